@@ -2,7 +2,7 @@
 //! Linux 6.6.
 //!
 //! Such a kernel returns EINVAL for `BPF_LINK_CREATE`. For agents started in [`without_links`], a
-//! seccomp filter does this.
+//! seccomp filter returns the same error.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -59,7 +59,7 @@ pub fn without_links<T: Send>(work: impl FnOnce() -> T + Send) -> T {
     })
 }
 
-/// Returns the filters on one side of the balancer's NIC, as text of `tc`.
+/// Returns the filters on one side of the balancer's NIC, as `tc` prints them.
 fn filters(lab: &Lab, side: &str) -> String {
     nic(lab, "tc", &["filter", "show", side, "dev"])
 }
@@ -87,7 +87,7 @@ fn connections_survive_a_killed_agent_and_its_filter_is_adopted() {
     let mut idle = site.connect().unwrap();
     idle.ping().unwrap();
     let steady = SteadyLoad::start(site.client(), address::READ, 3);
-    // The last restart is on a kernel with links, which must continue to use the filter.
+    // At the last restart, links are available, but the agent must continue to use the filter.
     for has_links in [false, false, true] {
         assert!(steady.wait_for_more(100, PATIENCE));
         site.balancer.kill().unwrap();
@@ -141,9 +141,9 @@ fn foreign_filters_and_their_qdisc_are_not_removed() {
     privileged!();
     let mut site = without_links(|| Site::with(&spec_for(Hook::Tc), Hook::Tc, |_| {}));
     // A filter that matches no packet.
-    let others = ["bpf", "bytecode", "1,6 0 0 0"];
+    let filter = ["bpf", "bytecode", "1,6 0 0 0"];
     let at = ["dev", NIC, "ingress", "pref", "50000"];
-    tc(&site.lab, &[&["filter", "add"], &at[..], &others].concat());
+    tc(&site.lab, &[&["filter", "add"], &at[..], &filter].concat());
     site.connect().unwrap().ping().unwrap();
     assert!(site.balancer.terminate().unwrap().success());
     let left = filters(&site.lab, "ingress");
@@ -168,17 +168,17 @@ fn lb_is_attached_before_a_filter_that_accepts_everything() {
     privileged!();
     let mut site = without_links(|| Site::with(&spec_for(Hook::Tc), Hook::Tc, |_| {}));
     // This filter accepts all packets.
-    let other = ["bpf", "da", "bytecode", "1,6 0 0 0"];
+    let filter = ["bpf", "da", "bytecode", "1,6 0 0 0"];
     let at = ["dev", NIC, "ingress", "pref", "10"];
-    tc(&site.lab, &[&["filter", "add"], &at[..], &other].concat());
+    tc(&site.lab, &[&["filter", "add"], &at[..], &filter].concat());
     assert!(site.connect().is_err());
     for _ in 0..2 {
         site.balancer.kill().unwrap();
         without_links(|| site.balancer.start_again()).unwrap();
         site.wait_for_all_targets();
         site.connect().unwrap().ping().unwrap();
-        let there = filters(&site.lab, "ingress");
-        assert_eq!(there.matches("lb_tc direct-action").count(), 1, "{there}");
+        let shown = filters(&site.lab, "ingress");
+        assert_eq!(shown.matches("lb_tc direct-action").count(), 1, "{shown}");
     }
     assert!(site.balancer.terminate().unwrap().success());
     let left = filters(&site.lab, "ingress");
@@ -229,8 +229,8 @@ fn a_filter_without_pins_is_replaced_if_its_agent_is_dead() {
     without_links(|| second.start_again()).unwrap();
     second.wait_until_serving(PATIENCE).unwrap();
     site.connect().unwrap().ping().unwrap();
-    let there = filters(&site.lab, "ingress");
-    assert_eq!(there.matches("direct-action").count(), 1, "{there}");
+    let shown = filters(&site.lab, "ingress");
+    assert_eq!(shown.matches("direct-action").count(), 1, "{shown}");
     assert!(second.terminate().unwrap().success());
     assert_eq!(filters(&site.lab, "ingress"), "");
 }

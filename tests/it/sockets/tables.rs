@@ -1,13 +1,13 @@
-//! Changes the tables of redirected IPv4 sockets, to the state that other sockets or another
-//! release would cause.
+//! Edits the pinned tables of redirected IPv4 sockets, to simulate many other sockets or an older
+//! release of `lb`.
 
 use std::fs;
 use std::path::Path;
 
 use aya::maps::{Array, HashMap, Map, MapData};
 
-/// A cell: a socket cookie, an entry, and the number of other sockets with the same cell in the
-/// hash map.
+/// An element of the array SOCKET_CELLS_V4: a socket cookie, the socket's entry, and the number of
+/// sockets that overflowed from this cell into the hash map SOCKETS_V4.
 type Cell = [u8; 32];
 /// An entry of the hash map.
 type Entry = [u8; 16];

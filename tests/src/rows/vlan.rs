@@ -24,7 +24,7 @@ pub(super) fn rows() -> Vec<Row> {
 fn rows_with(what: &str, tags: &[[u8; 4]]) -> Vec<Row> {
     let open = || TableState::new().established();
     let tagged = |packet: &Tcp| packet.clone().tags(tags).build();
-    let sentence = |rest: &str| format!("{what} {rest}");
+    let name = |rest: &str| format!("{what} {rest}");
     let syn = segment(FROM_CLIENT, SYN).numbers(1000, 0);
     let request = segment(FROM_CLIENT, ACK | PSH)
         .numbers(1001, 5001)
@@ -32,42 +32,42 @@ fn rows_with(what: &str, tags: &[[u8; 4]]) -> Vec<Row> {
     let response = segment(FROM_SERVER, ACK | PSH)
         .numbers(5001, 1001)
         .payload(b"200 OK");
-    let here = || TableState::new().mode(Mode::Local).established();
-    let answer = segment(AWAY, ACK | PSH)
+    let local = || TableState::new().mode(Mode::Local).established();
+    let local_response = segment(AWAY, ACK | PSH)
         .numbers(5001, 1001)
         .payload(b"200 OK");
     let reset = segment(TO_CLIENT, RST).numbers(5001, 0).generated();
     vec![
-        row(sentence("stays on a SYN"), TableState::new(), tagged(&syn)).transmits(
+        row(name("stays on a SYN"), TableState::new(), tagged(&syn)).transmits(
             Reason::Opened,
             tagged(&syn.hop(TO_SERVER)),
             TableState::new().opened(),
         ),
-        row(sentence("stays on a request"), open(), tagged(&request)).transmits(
+        row(name("stays on a request"), open(), tagged(&request)).transmits(
             Reason::Forward,
             tagged(&request.clone().hop(TO_SERVER)),
             open(),
         ),
-        row(sentence("stays on a response"), open(), tagged(&response)).transmits(
+        row(name("stays on a response"), open(), tagged(&response)).transmits(
             Reason::Reply,
             tagged(&response.hop(TO_CLIENT)),
             open(),
         ),
         row(
-            sentence("stays on the RST for a segment"),
+            name("stays on the RST for a segment"),
             open().connections_reset(),
             tagged(&request),
         )
         .resets(Reason::CutOff, tagged(&reset), open().connections_reset()),
         row(
-            sentence("stays on a response of a local server"),
-            here(),
-            tagged(&answer),
+            name("stays on a response of a local server"),
+            local(),
+            tagged(&local_response),
         )
         .delivers(
             Reason::Reply,
-            tagged(&answer.clone().with_leg(TO_CLIENT)),
-            here(),
+            tagged(&local_response.clone().with_leg(TO_CLIENT)),
+            local(),
         )
         .at_egress(),
     ]

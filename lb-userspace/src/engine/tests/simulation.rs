@@ -7,14 +7,14 @@
 //!
 //! - All write services together use at most one server.
 //! - Slots only have installed targets that accept connections.
-//! - The entries after each table match its targets.
+//! - The list of targets that is stored after a service's slots has the same targets as the slots.
 //! - The server of a target ID does not change while there are connections to it.
 //!
 //! After every event:
 //!
-//! - If there is a writer, its last report is a claim with the highest term since the start of the
-//!   agent, and no other server has reported the same.
-//! - Until all servers have been checked, the writer is the adopted one.
+//! - If write services use a server (the writer), its last report claims leadership with the
+//!   highest term since the start of the agent, and no other server claims it with that term.
+//! - Until all servers have been checked, the writer is the one adopted from the previous agent.
 //! - Write services have no open connections to other servers.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -231,7 +231,8 @@ impl World {
             self.crash_after = None;
             self.expected = ExpectedWriter::with_adopted(self.kernel.writers(&self.config));
             self.load_config();
-            // A half that was written but is not in use belongs to no service.
+            // Each service's range of slots has two halves. A half that the killed agent wrote but
+            // did not activate belongs to no service, so the next agent does not see it.
             let tables = &mut self.kernel.tables;
             let in_use: BTreeSet<u32> = tables
                 .services
@@ -263,7 +264,8 @@ impl World {
             for flow in &self.kernel.flows {
                 let target = &self.kernel.tables.targets[&flow.id];
                 let alive = flow.generation == self.kernel.generation(flow.id);
-                // A lost route resets no connections. A lost leader does.
+                // Connections are reset if their server is no longer the leader, but not if only
+                // the route to the server is lost.
                 let is_leader = self.agent_leader() == Some(target.server);
                 prop_assert!(
                     target.service != entry.id
@@ -315,7 +317,8 @@ impl World {
             }),
             Step::Wait(ticks) => {
                 for _ in 0..ticks {
-                    // Again for each tick: if the agent is killed, the timeouts start again.
+                    // Record the wait before each tick: if the agent is killed during a tick,
+                    // `expected` is replaced and the timeouts start again.
                     self.expected.wait();
                     self.now += TICK;
                     self.handle(Event::Tick)?;

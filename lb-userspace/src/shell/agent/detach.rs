@@ -18,8 +18,8 @@ use crate::shell::process::host_events::HostEvents;
 /// The result of [`detach`].
 #[derive(Debug, Default)]
 pub struct Detached {
-    /// The data paths that were detached, by the name of their first NIC, and the VIPs that were
-    /// removed from all of their NICs.
+    /// The data paths that were detached. The key is the name of a data path's first NIC, and the
+    /// value has the VIPs that were removed from its NICs.
     pub free: BTreeMap<String, Vec<IpAddr>>,
     /// The first NIC of each data path with a running agent. They were not changed.
     pub served: BTreeSet<String>,
@@ -61,8 +61,8 @@ pub async fn detach(
             Err(error) => return Err(error.into()),
         }
     }
-    // First the program, then the VIP. Without the program, but with the VIP, the host answers
-    // packets of open connections with a RST, so that clients notice at once.
+    // The VIPs are removed after the programs. In between, the host answers packets of open
+    // connections with a RST, so that clients notice at once.
     for (name, nics) in nics {
         let nics: Vec<String> = nics.difference(&served_nics).cloned().collect();
         if nics.is_empty() {
@@ -99,7 +99,8 @@ pub async fn detach(
 /// Removes the files of a dead agent that the next one does not need. Overrides are kept.
 fn remove_agent_files(run_dir: &Path) {
     let socket = run_dir.join(SOCKET_NAME);
-    // Binding fails if an agent is running. Then its files stay.
+    // Binding replaces a stale socket file, and dropping the socket deletes the file. Binding fails
+    // if an agent is running. Then its files stay.
     if socket.exists()
         && let Ok(bound_socket) = Socket::bind(&socket)
     {

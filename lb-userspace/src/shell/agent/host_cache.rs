@@ -33,8 +33,8 @@ impl HostCache {
         &self.answers
     }
 
-    /// Stores the addresses that were looked up for a new file, and removes host names that the
-    /// file does not contain.
+    /// Stores the addresses that were looked up when the configuration `file` was loaded, and
+    /// removes host names that `file` does not contain.
     pub fn update(&mut self, file: &Config) {
         let mut answers = ResolvedHosts::new();
         for host_servers in file.pools.values().flat_map(|pool| &pool.host_servers) {
@@ -64,7 +64,7 @@ impl HostCache {
         self.answers.extend(found);
     }
 
-    /// Returns the file's configuration with the servers for its host names.
+    /// Returns the configuration `file` with one server for each known address of its host names.
     #[must_use]
     pub fn resolve(&self, file: &Config) -> Config {
         file.resolve_hosts(&self.answers)

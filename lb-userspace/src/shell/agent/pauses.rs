@@ -1,5 +1,5 @@
-//! `lb pause` and `lb resume`. The pauses are saved in the run directory, in a file of their own,
-//! because older releases reject a file with overrides that they do not know.
+//! `lb pause` and `lb resume`. The pauses are saved in the run directory. They are not in the file
+//! with the overrides, because older releases would reject that file if it contained pauses.
 
 use std::io;
 use std::path::Path;
@@ -36,7 +36,7 @@ impl Balancer {
     /// Pauses a service.
     ///
     /// # Errors
-    /// A BPF map cannot be read or written. The inner error is for the operator.
+    /// A BPF map cannot be read or written. The inner error is the response to a failed request.
     pub(crate) async fn pause(
         &mut self,
         request: PauseRequest,
@@ -60,7 +60,7 @@ impl Balancer {
     /// Ends the pause of a service.
     ///
     /// # Errors
-    /// A BPF map cannot be read or written. The inner error is for the operator.
+    /// A BPF map cannot be read or written. The inner error is the response to a failed request.
     pub(crate) async fn resume(
         &mut self,
         request: ResumeRequest,
@@ -82,8 +82,8 @@ impl Balancer {
         }
     }
 
-    /// Saves and applies new pauses. `changed` are the changed services, and `text` describes the
-    /// change.
+    /// Saves and applies new pauses. `changed` has the services that were paused or resumed, or the
+    /// reason why the request is invalid. `text` is the message for the log and the event.
     async fn apply_pauses(
         &mut self,
         layers: ConfigLayers,
@@ -120,7 +120,7 @@ mod tests {
     use super::*;
     use crate::config::{Config, SMALLEST};
 
-    /// As the first release with `lb pause` writes it.
+    /// The file in the format of the first release that has `lb pause`.
     const STORED: &str = r#"{
   "s": {
     "since_unix_ms": 4000000000000,

@@ -18,11 +18,11 @@ pub struct OwnMacs {
 }
 
 impl OwnMacs {
-    /// Opens the map, which is empty. Until the first [`update`](Self::update), the kernel program
-    /// accepts all frames.
+    /// Opens both maps, which are empty. Until the first [`update`](Self::update), the kernel
+    /// program accepts all frames.
     ///
     /// # Errors
-    /// The map does not exist.
+    /// A map does not exist.
     pub fn open(datapath: &mut Datapath) -> Result<Self, OpenError> {
         Ok(Self {
             map: datapath.take_typed_map("MACS")?,

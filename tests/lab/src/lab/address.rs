@@ -132,7 +132,7 @@ impl Family {
 /// A subnet of a lab.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Network {
-    /// The network of all hosts, except in labs with more than one network: 10.87.0.0/24 and
+    /// The network of the clients, the balancers and, by default, the nodes: 10.87.0.0/24 and
     /// fd87::/64.
     Front,
     /// The network behind the router: 10.88.0.0/24 and fd88::/64.

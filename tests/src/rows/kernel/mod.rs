@@ -1,4 +1,4 @@
-//! Runs the data path in the kernel: loads the programs of a release and runs them on single
+//! Runs the data path in the kernel: loads the same programs as the agent and runs them on single
 //! packets with BPF_PROG_TEST_RUN. They are not attached.
 
 mod run;
@@ -84,8 +84,8 @@ pub struct Kernel {
 }
 
 impl Kernel {
-    /// Loads the program for a hook that handles partial checksums as in `partial`. All tables are
-    /// empty.
+    /// Loads the programs. `partial` selects whether they finish partial checksums or keep them.
+    /// All tables are empty.
     ///
     /// # Errors
     /// The kernel object does not exist, or the kernel rejects it. The error includes the end of
@@ -111,8 +111,8 @@ impl Kernel {
     ///
     /// # Errors
     /// Same as [`Self::load`].
-    pub fn with_room(partial: PartialChecksum, room: TableSizes) -> Result<Self> {
-        Self::loaded(partial, room, false)
+    pub fn with_room(partial: PartialChecksum, sizes: TableSizes) -> Result<Self> {
+        Self::loaded(partial, sizes, false)
     }
 
     /// Same as [`Self::load`], but the program also sends events for ordinary connections, as if
@@ -126,14 +126,14 @@ impl Kernel {
 
     fn loaded(
         partial: PartialChecksum,
-        room: TableSizes,
+        sizes: TableSizes,
         report_ordinary_events: bool,
     ) -> Result<Self> {
         let TableSizes {
             flows,
             lru,
             connections,
-        } = room;
+        } = sizes;
         let keep: u8 = match partial {
             PartialChecksum::Finish => 0,
             PartialChecksum::Keep => 1,
@@ -209,16 +209,16 @@ impl Kernel {
         Ok(total(&self.verdicts.get(&(reason as u32), 0)?).packets)
     }
 
-    /// Replaces the content of the tables with `world`.
+    /// Replaces the content of the tables with `state`.
     ///
     /// # Errors
     /// A map rejects an entry.
-    pub fn install<A: HasMaps>(&mut self, world: &TableState<A>) -> Result<()> {
-        self.maps.install(world)
+    pub fn install<A: HasMaps>(&mut self, state: &TableState<A>) -> Result<()> {
+        self.maps.install(state)
     }
 
-    /// Processes `packet`, which must have 14 bytes to [`FRAME_MAX`]. The tables keep
-    /// the changes.
+    /// Processes `packet`, which must be 14 to [`FRAME_MAX`] bytes long. The tables keep the
+    /// changes.
     ///
     /// # Errors
     /// The program returns an unknown action, or does not count exactly one verdict.
@@ -349,7 +349,7 @@ impl Kernel {
         Ok(self.target_counters.get(&target.0, 0)?.to_vec())
     }
 
-    /// Returns the number of RST packets of `target` for connections that it had accepted.
+    /// Returns the number of RST packets that `target` sent on connections that it had accepted.
     ///
     /// # Errors
     /// The map cannot be read.

@@ -38,7 +38,7 @@ const HTML: &str = "text/html; charset=utf-8";
 const SCRIPT: &str = "text/javascript; charset=utf-8";
 
 /// Content security policy of the page: it can load these files and send requests to this server.
-/// Text cannot become HTML.
+/// Trusted Types prevent its scripts from inserting strings as HTML, as with `innerHTML`.
 pub(super) const CONTENT_SECURITY_POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self'; \
     connect-src 'self'; base-uri 'none'; form-action 'none'; frame-ancestors 'none'; \
     require-trusted-types-for 'script'; trusted-types 'none'";
@@ -63,7 +63,7 @@ mod tests {
     #[test]
     fn the_page_only_references_existing_files() {
         for (path, _, text) in FILES {
-            let named = |name: &str| {
+            let exists = |name: &str| {
                 let name = name.trim_start_matches("./");
                 let (path, page) = (format!("/{name}"), format!("/page/{name}"));
                 FILES
@@ -77,7 +77,7 @@ mod tests {
                     .any(|end| name.ends_with(end))
             });
             for name in files {
-                assert!(named(name), "{path} names {name}");
+                assert!(exists(name), "{path} names {name}");
             }
             // The XML namespace is not an address that is loaded.
             let text = text.replace("http://www.w3.org/2000/svg", "");
