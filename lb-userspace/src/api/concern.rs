@@ -73,8 +73,9 @@ words! {
 }
 
 impl Status {
-    /// Returns the current messages, the most urgent first. `earlier` are the verdict counters of
-    /// some seconds before `verdicts`. If a counter has increased, the problem still exists.
+    /// Returns the current messages, the most urgent first. `earlier` has the same counters as
+    /// `verdicts`, read some seconds before. Rejections are only reported if their counter has
+    /// increased since then.
     pub fn concerns(
         &self,
         table: &TableStats,
@@ -157,12 +158,12 @@ impl Status {
             let summary = format!("There is a problem with the leader of {}.", pool.name);
             return Some(important_concern(summary, sentence(problem)));
         }
-        let writes = |service: &ServiceStatus| {
+        let needs_leader = |service: &ServiceStatus| {
             service.route == Route::Leader
                 && service.pool == pool.name
                 && service.state != ServiceState::Paused
         };
-        let is_reported = self.services.iter().any(writes);
+        let is_reported = self.services.iter().any(needs_leader);
         (!is_reported).then(|| {
             important_concern(format!("{} has no leader.", pool.name), leader_advice(pool))
         })
@@ -200,7 +201,8 @@ fn leader_advice(pool: &PoolStatus) -> String {
     )
 }
 
-/// Returns a message about the servers that this host cannot check. The reason names what it lacks.
+/// Returns a message about the servers that this host cannot check, for example because it has no
+/// free file descriptor.
 fn unchecked_servers(pool: &PoolStatus) -> Option<Concern> {
     let last_checks = pool.servers.iter().filter_map(|server| {
         let check = server.check.as_ref()?;

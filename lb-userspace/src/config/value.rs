@@ -15,7 +15,7 @@ use super::problem::suggest_word;
 use super::word::Word;
 use super::{Endpoint, Host, LocalClients, StatusRange};
 
-/// The value of `cgroup` for none.
+/// The value of the key `cgroup` that selects no cgroup.
 pub(super) const NO_CGROUP: &str = "none";
 
 /// Parses a string.
@@ -170,7 +170,8 @@ pub(super) fn parse_endpoint(text: &str) -> Result<Endpoint, String> {
     }
 }
 
-/// Like `socket_address`, for a text. Loopback addresses are allowed and must be checked later.
+/// Like `socket_address`, for a text. Accepts loopback addresses, so the caller must check whether
+/// they are allowed.
 pub(super) fn parse_socket_address(text: &str) -> Result<SocketAddr, String> {
     let Ok(socket) = text.parse::<SocketAddr>() else {
         return Err(explain_invalid_socket_address(text));

@@ -63,11 +63,13 @@ impl Settings {
         })
     }
 
-    /// Returns the maximum age of a confirmation for each role.
+    /// Returns how long a node keeps reporting its role: the leader after a quorum last confirmed
+    /// it, and a replica after the leader's last message.
     ///
     /// Leader: `election_max`. A follower rejects other candidates for this time after a leader's
-    /// message, and starts an election half a heartbeat later at the earliest. The leader's time
-    /// starts when it sends the message, so its role ends before another node can become leader.
+    /// message, and starts an election half a heartbeat later at the earliest. The leader counts
+    /// from the moment it sends the message, so its role ends before another node can become
+    /// leader.
     ///
     /// Replica: three times as long. This covers an ordinary election, so that reads which do not
     /// need a leader continue.
@@ -142,8 +144,9 @@ fn check_raft(args: &ServeArgs) -> anyhow::Result<openraft::Config> {
         // receives heartbeats while it installs a snapshot.
         install_snapshot_timeout: 30_000,
         snapshot_policy: openraft::SnapshotPolicy::LogsSinceLast(args.snapshot_every),
-        // Keep as many entries before the snapshot as can follow it. A follower that lacks fewer
-        // than both together gets entries instead of a snapshot.
+        // The log keeps `snapshot_every` entries from before the snapshot, and up to as many newer
+        // ones. A follower that is less than twice that number behind gets entries instead of a
+        // snapshot.
         max_in_snapshot_log_to_keep: args.snapshot_every,
         replication_lag_threshold: args.snapshot_every.saturating_mul(2),
         ..openraft::Config::default()

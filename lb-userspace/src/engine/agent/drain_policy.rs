@@ -57,7 +57,8 @@ impl Agent {
             let policy = DrainPolicy::Drain(Deadline::After(time));
             return (policy, ResetCause::Drained);
         };
-        // A server with an open circuit was used before. Its existing connections work.
+        // An open circuit breaker only stops new connections. Ignore it here, so that the server
+        // keeps its existing connections.
         let mut candidates = pool.route_candidates();
         for candidate in &mut candidates {
             candidate.tripped = false;
@@ -72,7 +73,8 @@ impl Agent {
         let usable = route::select_servers(service.route, &candidates);
         let policy = match server {
             None => policy_for_removed_server(service, leader_status(pool)),
-            // Only the route to the server is missing. It may come back.
+            // The service may use the server, so a temporary cause such as a missing network route
+            // stops its new connections.
             Some((_, route_candidate))
                 if !is_replaced && usable.contains(&route_candidate.server) =>
             {
@@ -138,8 +140,8 @@ fn policy_for_unusable_server(
     drain: Option<Drain>,
     leadership: LeaderStatus,
 ) -> DrainPolicy {
-    // The previous agent may have drained the leader or paused the service. Then the leader is in
-    // no slot, so it was not adopted as the leader.
+    // The previous agent may have drained the leader or paused the service. Then the kernel's
+    // tables do not show which server leads, and this agent only knows after the first checks.
     let may_lead =
         leadership == LeaderStatus::Unknown && (drain.is_some() || service.pause.is_some());
     let lost_leadership =
@@ -271,7 +273,7 @@ mod tests {
                     assert_eq!(policy_for(usability, role), change, "{usability:?}");
                 }
             }
-            // The leader itself can be in a state without new connections.
+            // The leader itself gets no new connections in MAINT, while draining, or with weight 0.
             assert_eq!(policy_for(Usability::Maint, Role::Leader), down);
             assert_eq!(policy_for(Usability::Draining, Role::Leader), DRAIN);
             assert_eq!(

@@ -61,7 +61,8 @@ fn turns(weights: &[u32]) -> impl Iterator<Item = usize> {
 }
 
 /// Returns the number of slots of each member in the table from [`fill`], without computing the
-/// table. It matches the weight to 1 % or about one slot, and is at least one.
+/// table. Each number is at least 1, and differs from the member's exact share by at most 1 % or
+/// about one slot.
 pub fn shares(weights: &[u32]) -> Vec<u32> {
     let mut shares = vec![0; weights.len()];
     for member in turns(weights).take(SLOTS) {
@@ -134,7 +135,7 @@ mod tests {
         format!("10.0.0.{host}:8081")
     }
 
-    fn equal<T: std::fmt::Display>(hosts: impl IntoIterator<Item = T>) -> Vec<(String, u32)> {
+    fn unweighted<T: std::fmt::Display>(hosts: impl IntoIterator<Item = T>) -> Vec<(String, u32)> {
         hosts.into_iter().map(|host| (address(host), 1)).collect()
     }
 
@@ -180,7 +181,7 @@ mod tests {
     /// this file.
     #[test]
     fn the_table_of_three_servers_is_the_same_in_every_release() {
-        let table = fill(&equal([11, 12, 13]));
+        let table = fill(&unweighted([11, 12, 13]));
         let bytes: Vec<u8> = table.iter().map(|&member| member as u8).collect();
         assert_eq!(
             table[..16],
@@ -195,7 +196,7 @@ mod tests {
     }
 
     #[test]
-    fn the_lightest_of_many_has_a_slot() {
+    fn a_member_with_weight_1_among_many_with_weight_256_has_a_slot() {
         let mut weights = vec![256; 200];
         weights.push(1);
         assert!(shares(&weights)[200] >= 1);
@@ -206,7 +207,7 @@ mod tests {
 
         #[test]
         fn shares_differ_by_one_slot_at_most(hosts in prop::collection::btree_set(any::<u8>(), 1..40)) {
-            let members = equal(&hosts);
+            let members = unweighted(&hosts);
             let shares = count_slots(&fill(&members), members.len());
             let (least, most) = (shares.iter().min().unwrap(), shares.iter().max().unwrap());
             prop_assert!(most - least <= 1, "{} to {}", least, most);
@@ -234,7 +235,7 @@ mod tests {
         fn removing_one_of_ten_members_moves_at_most_1_percent_of_the_other_slots(
             hosts in prop::collection::btree_set(any::<u16>(), 10),
         ) {
-            let members = equal(&hosts);
+            let members = unweighted(&hosts);
             let moved = (0..10).map(|removed| moved(&members, removed));
             let moved: Vec<f64> = moved.collect();
             let mean = moved.iter().sum::<f64>() / 10.0;

@@ -49,7 +49,7 @@ mod tests {
     #[test]
     fn the_next_agent_loads_saved_overrides() {
         let directory = tempfile::tempdir().unwrap();
-        let file = Config::parse(SMALLEST).unwrap();
+        let config = Config::parse(SMALLEST).unwrap();
         assert!(load(directory.path()).is_empty());
         let mut overrides = Overrides::default();
         let change = Change::Weight {
@@ -61,7 +61,7 @@ mod tests {
             now: Instant::now(),
             system_time: SystemTime::now(),
         };
-        overrides.apply_change(&file, change, clock).unwrap();
+        overrides.apply_change(&config, change, clock).unwrap();
         save(directory.path(), &overrides).unwrap();
         assert_eq!(load(directory.path()), overrides);
         assert_eq!(fs::read_dir(directory.path()).unwrap().count(), 1);
@@ -83,7 +83,7 @@ mod tests {
     fn a_file_that_cannot_be_read_is_kept() {
         let directory = tempfile::tempdir().unwrap();
         let path = directory.path().join(FILE_NAME);
-        // A file mode does not help here, because the test may run as root.
+        // A link to itself cannot be read. Mode 000 would not work, because root ignores it.
         std::os::unix::fs::symlink("overrides.json", &path).unwrap();
         assert!(load(directory.path()).is_empty());
         let backup = directory.path().join("overrides.json.bad");

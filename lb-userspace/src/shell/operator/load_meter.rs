@@ -8,7 +8,8 @@ use lb_common::tables::target::TargetId;
 
 use crate::api::LoadStats;
 
-/// Identifies a target. With the ID only, a new target would continue the values of an old one.
+/// Identifies a target. The ID is not enough, because IDs are reused: a new target would inherit
+/// the statistics of a removed one.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct MeasuredTarget {
     /// Its ID.
@@ -83,7 +84,8 @@ impl LoadMeter {
 impl LoadStats {
     /// Returns the values after a measurement.
     fn next(self, open: u64, rate: u64) -> Self {
-        // If all new connections are already closed, at least one was open.
+        // Connections can open and close between two measurements. If there were new connections,
+        // the maximum is at least 1.
         let open = open.max(u64::from(rate > 0));
         Self {
             open_max: self.open_max.max(open),
@@ -146,7 +148,7 @@ mod tests {
     }
 
     #[test]
-    fn a_new_target_does_not_continue_the_values_of_an_old_one_with_its_id() {
+    fn a_new_target_with_a_reused_id_does_not_inherit_old_statistics() {
         let (old, new) = (target(1, "10.0.0.1:80"), target(1, "10.0.0.2:80"));
         let mut meter = LoadMeter::default();
         let start = Instant::now();
@@ -156,7 +158,7 @@ mod tests {
         meter.update(later, [(new, load(3, 60))].into_iter());
         assert_eq!(meter.target(&new), stats(3, 60, 60));
         assert_eq!(meter.target(&old), LoadStats::default());
-        // A short connection between two measurements was open.
+        // A connection that opened and closed between two measurements counts for `open_max`.
         let later = later + Duration::from_secs(1);
         meter.update(later, [(old, load(0, 1))].into_iter());
         assert_eq!(meter.target(&old), stats(1, 1, 1));

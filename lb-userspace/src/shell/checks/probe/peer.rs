@@ -48,14 +48,14 @@ impl PoolCredentials {
         Peer::new(server.check_address, ports, self.checks.as_ref(), server)
     }
 
-    /// Returns how to reach the agent of `server`, or `None` if it has none.
+    /// Returns how to reach the port for the agent check of `server`, or `None` if it has none.
     pub fn to_agent(&self, server: &Server, ports: SourcePorts) -> Option<Peer> {
         let address = server.agent_address?;
         Some(Peer::new(address, ports, self.agents.as_ref(), server))
     }
 }
 
-/// Address of a server or agent, and how to connect to it.
+/// Address for a health check or an agent check of a server, and how to connect to it.
 #[derive(Clone, Debug)]
 pub struct Peer {
     /// IP address and port.
@@ -86,14 +86,14 @@ struct SessionCache {
 /// State of the warning about the server's certificate.
 #[derive(Debug, Default)]
 struct CertificateExpiry {
-    /// End of the validity period, if it is soon.
+    /// Expiry date of the certificate. `None` unless it expires soon.
     expires_on: Option<String>,
     /// Time of the last warning in the log.
     last_warning: Option<Instant>,
 }
 
-/// Returns the host name of the server's address. For SRV records, the host name is that of the
-/// service, so there is none.
+/// Returns the host name of the server's address. Returns `None` for a server from an SRV record,
+/// because the configured name belongs to the service and not to this server.
 fn host_name(server: &Server) -> Option<String> {
     let host = server.host.as_ref().filter(|host| host.port().is_some())?;
     Some(host.name().trim_end_matches('.').to_owned())
@@ -189,7 +189,7 @@ impl Peer {
             .map_err(|why| io::Error::other(why.to_string()))
     }
 
-    /// Removes secrets from a text of the server, because some servers repeat the request.
+    /// Removes secrets from a server's answer, because some servers echo the request.
     pub fn redact(&self, text: String) -> String {
         let current = self
             .security

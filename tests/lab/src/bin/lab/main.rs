@@ -2,7 +2,7 @@
 //! and checks what `lb` does.
 //!
 //! `cargo xtask run` starts this program. Ctrl-C and SIGTERM remove the lab. If the program is
-//! killed, the next start removes it.
+//! killed, its next start removes the lab that was left.
 
 mod guard;
 mod restarts;
@@ -64,8 +64,8 @@ enum Outcome {
     Failed,
 }
 
-fn run(verb: Command) -> Result<Outcome> {
-    let needs_root = !matches!(verb, Command::Guard { .. });
+fn run(command: Command) -> Result<Outcome> {
+    let needs_root = !matches!(command, Command::Guard { .. });
     if needs_root && !rustix::process::geteuid().is_root() {
         anyhow::bail!(
             "root is required to create network namespaces; try: sudo -E env PATH=$PATH cargo xtask run"
@@ -77,7 +77,7 @@ fn run(verb: Command) -> Result<Outcome> {
             .and_then(|_| signal_hook::flag::register(signal, Arc::clone(interruption())))
             .context("cannot handle signals")?;
     }
-    match verb {
+    match command {
         Command::Up => up::up().map(|()| Outcome::Passed),
         Command::Tour => tour::tour(),
         Command::Clean => lb_lab::lab::clean_up().map(|()| Outcome::Passed),

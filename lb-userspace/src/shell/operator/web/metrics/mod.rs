@@ -1,8 +1,8 @@
 //! `GET /metrics`: the latest snapshot for Prometheus, as OpenMetrics or in the older text format.
 //!
 //! Names never change between releases. Metrics with the same meaning as in HAProxy's exporter have
-//! similar names. Units and suffixes follow the rules of Prometheus. Labels only have configured
-//! names or values of fixed lists.
+//! similar names. Units and suffixes follow the rules of Prometheus. A label's value is a name from
+//! the configuration, or comes from a fixed list.
 
 mod agent;
 mod pools;
@@ -26,7 +26,7 @@ pub enum Kind {
     Counter,
     /// Can increase and decrease.
     Gauge,
-    /// Counts values by size.
+    /// Counts observed values in buckets.
     Histogram,
 }
 
