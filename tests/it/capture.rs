@@ -8,7 +8,7 @@ use lb_tests::machine::Machine;
 use lb_tests::privileged;
 use lb_tests::wait::wait_until;
 
-use crate::connections::{PATIENCE, Site, spec_for};
+use crate::connections::{Site, WAIT_TIMEOUT, spec_for};
 
 #[test]
 #[ignore = "not every machine allows tracing programs: `kernels` runs this in a virtual machine"]
@@ -21,7 +21,7 @@ fn xdpdump_shows_what_happens_to_packets() {
     let log = site.lab.run_directory().join("xdpdump.log");
     let xdpdump = site.lab.balancer().spawn(xdpdump, &log).unwrap();
     let expect_output = |text: &str| {
-        let printed = wait_until(PATIENCE, || xdpdump.output().contains(text));
+        let printed = wait_until(WAIT_TIMEOUT, || xdpdump.output().contains(text));
         assert!(printed, "no {text:?} in:\n{}", xdpdump.output());
     };
     expect_output("listening on");

@@ -14,7 +14,7 @@ use lb_tests::lab::{Lab, NIC, Spec, address};
 use lb_tests::privileged;
 use lb_tests::wait::wait_until;
 
-use crate::failover::PATIENCE;
+use crate::failover::WAIT_TIMEOUT;
 
 /// Sends a command on an open connection and returns true if there is an answer.
 fn is_alive(mut session: &TcpStream) -> bool {
@@ -27,7 +27,7 @@ fn is_alive(mut session: &TcpStream) -> bool {
 
 fn connect(lab: &Lab) -> io::Result<TcpStream> {
     let session = lab.client().enter(|| TcpStream::connect(address::WRITE))?;
-    session.set_read_timeout(Some(PATIENCE))?;
+    session.set_read_timeout(Some(WAIT_TIMEOUT))?;
     Ok(session)
 }
 
@@ -51,7 +51,7 @@ fn connections_survive_a_restart_of_the_health_endpoint() {
     };
     let mut balancer = Balancer::start(&lab, &configuration).unwrap();
     balancer
-        .wait_for_status("lb is ready", PATIENCE, has_target)
+        .wait_for_status("lb is ready", WAIT_TIMEOUT, has_target)
         .unwrap();
     let session = connect(&lab).unwrap();
     assert!(is_alive(&session));
@@ -61,21 +61,23 @@ fn connections_survive_a_restart_of_the_health_endpoint() {
         format!("connection refused at port {HEALTH_PORT}, service port {API_PORT} accepts");
     let is_shown = || balancer.lb(&["explain", "n1"]).unwrap().contains(&detail);
     assert!(
-        wait_until(PATIENCE, is_shown),
+        wait_until(WAIT_TIMEOUT, is_shown),
         "{:?}",
         balancer.lb(&["explain", "n1"])
     );
     assert!(is_alive(&session));
     let health_endpoint = serve_health();
     let well = || balancer.lb(&["explain", "n1"]).unwrap().contains("L7OK");
-    assert!(wait_until(PATIENCE, well));
+    assert!(wait_until(WAIT_TIMEOUT, well));
     assert!(is_alive(&session));
 
     // Both ports refuse connections, so the server is DOWN before the thousandth failure.
     drop(health_endpoint);
     drop(service);
     let down = |status: &Status| status.pools[0].servers[0].state == "DOWN";
-    balancer.wait_for_status("DOWN", PATIENCE, down).unwrap();
+    balancer
+        .wait_for_status("DOWN", WAIT_TIMEOUT, down)
+        .unwrap();
     assert!(!is_alive(&session));
 }
 
@@ -141,7 +143,7 @@ route = "any"
     let mut balancer = Balancer::with_configuration(&lab, &configuration("")).unwrap();
     balancer.start_again().unwrap();
     balancer
-        .wait_for_status("lb is ready", PATIENCE, has_target)
+        .wait_for_status("lb is ready", WAIT_TIMEOUT, has_target)
         .unwrap();
     // The clients reconnect, so the advice is logged at the latest when the agent has counted them.
     let mut sessions = Vec::new();
@@ -151,7 +153,7 @@ route = "any"
         let log = balancer.output();
         log.contains("if the server limits connections per address, set another address in [snat]")
     };
-    assert!(wait_until(PATIENCE, advised), "{}", balancer.output());
+    assert!(wait_until(WAIT_TIMEOUT, advised), "{}", balancer.output());
     drop(sessions);
     assert!(balancer.terminate().unwrap().success());
 
@@ -163,7 +165,7 @@ route = "any"
     fs::write(balancer.configuration(), configuration(&snat)).unwrap();
     balancer.start_again().unwrap();
     balancer
-        .wait_for_status("lb is ready", PATIENCE, has_target)
+        .wait_for_status("lb is ready", WAIT_TIMEOUT, has_target)
         .unwrap();
     let sessions: Vec<TcpStream> = (0..LIMIT).map(|_| connect(&lab).unwrap()).collect();
     assert!(sessions.iter().all(is_alive));
@@ -173,6 +175,6 @@ route = "any"
         clients.answers.get(&own).copied().unwrap_or(0)
     };
     let before = checks();
-    assert!(wait_until(PATIENCE, || checks() >= before + 10));
+    assert!(wait_until(WAIT_TIMEOUT, || checks() >= before + 10));
     assert!(sessions.iter().all(is_alive));
 }

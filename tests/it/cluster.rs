@@ -10,7 +10,7 @@ use lb_tests::traffic::connections::count_answers;
 use lb_tests::traffic::writes::{Plan, WriteStream};
 use lb_tests::wait::wait_until;
 
-const PATIENCE: Duration = Duration::from_secs(20);
+const WAIT_TIMEOUT: Duration = Duration::from_secs(20);
 
 fn cluster() -> (RaftCluster, Lab) {
     let lab = Lab::new(&Spec::for_test(3)).unwrap();
@@ -22,7 +22,7 @@ fn cluster() -> (RaftCluster, Lab) {
 fn one_node_leads_and_each_node_reports_its_own_id() {
     privileged!();
     let (cluster, lab) = cluster();
-    let leader = cluster.wait_until_settled(PATIENCE).unwrap();
+    let leader = cluster.wait_until_settled(WAIT_TIMEOUT).unwrap();
     let roles = cluster.roles();
     assert_eq!(roles[&leader], Role::Leader);
     assert_eq!(
@@ -43,9 +43,9 @@ fn one_node_leads_and_each_node_reports_its_own_id() {
 fn acknowledged_writes_survive_the_kill_of_every_node_at_once() {
     privileged!();
     let (mut cluster, lab) = cluster();
-    let leader = cluster.wait_until_settled(PATIENCE).unwrap();
+    let leader = cluster.wait_until_settled(WAIT_TIMEOUT).unwrap();
     let stream = WriteStream::start(lab.client(), api_address(leader), &Plan::steady("k"));
-    assert!(stream.wait_for_more(21, PATIENCE), "too few writes");
+    assert!(stream.wait_for_more(21, WAIT_TIMEOUT), "too few writes");
     for id in cluster.ids() {
         cluster.kill(id).unwrap();
     }
@@ -54,7 +54,7 @@ fn acknowledged_writes_survive_the_kill_of_every_node_at_once() {
     for id in cluster.ids() {
         cluster.start_node(id).unwrap();
     }
-    let leader = cluster.wait_until_settled(PATIENCE).unwrap();
+    let leader = cluster.wait_until_settled(WAIT_TIMEOUT).unwrap();
     let lost = report.lost(lab.client(), api_address(leader)).unwrap();
     assert_eq!(lost, Vec::<String>::new());
 }
@@ -63,10 +63,10 @@ fn acknowledged_writes_survive_the_kill_of_every_node_at_once() {
 fn an_isolated_leader_stops_claiming_to_lead_and_another_node_does() {
     privileged!();
     let (cluster, lab) = cluster();
-    let old = cluster.wait_until_settled(PATIENCE).unwrap();
+    let old = cluster.wait_until_settled(WAIT_TIMEOUT).unwrap();
     lab.isolate(old).unwrap();
     let isolated_at = Instant::now();
-    let new = cluster.wait_for_leader(Some(old), PATIENCE).unwrap();
+    let new = cluster.wait_for_leader(Some(old), WAIT_TIMEOUT).unwrap();
     println!(
         "n{new} is the leader {:?} after n{old} was isolated",
         isolated_at.elapsed()
@@ -75,20 +75,20 @@ fn an_isolated_leader_stops_claiming_to_lead_and_another_node_does() {
         cluster.roles()[&old] == Role::Unknown
     }));
     lab.end_isolation(old).unwrap();
-    assert!(wait_until(PATIENCE, || cluster.roles()[&old] == Role::Replica));
+    assert!(wait_until(WAIT_TIMEOUT, || cluster.roles()[&old] == Role::Replica));
 }
 
 #[test]
 fn a_stopped_leader_is_replaced() {
     privileged!();
     let (mut cluster, _lab) = cluster();
-    let old = cluster.wait_until_settled(PATIENCE).unwrap();
+    let old = cluster.wait_until_settled(WAIT_TIMEOUT).unwrap();
     cluster.suspend(old).unwrap();
-    let new = cluster.wait_for_leader(Some(old), PATIENCE).unwrap();
+    let new = cluster.wait_for_leader(Some(old), WAIT_TIMEOUT).unwrap();
     assert_eq!(cluster.roles()[&old], Role::NoAnswer);
     cluster.resume(old).unwrap();
-    assert!(wait_until(PATIENCE, || cluster.roles()[&old] == Role::Replica));
+    assert!(wait_until(WAIT_TIMEOUT, || cluster.roles()[&old] == Role::Replica));
     // The previous leader may be elected again.
-    assert!(wait_until(PATIENCE, || cluster.leader().is_some()));
+    assert!(wait_until(WAIT_TIMEOUT, || cluster.leader().is_some()));
     assert_ne!(new, old);
 }

@@ -18,7 +18,7 @@ use lb_tests::wait::{wait_for, wait_until};
 use rustix::process::Signal;
 use serde_json::Value;
 
-use crate::connections::{Echo, PATIENCE, Site};
+use crate::connections::{Echo, Site, WAIT_TIMEOUT};
 
 /// More connections than the kernel's buffer, a pipe and the agent can store.
 const MANY: usize = 20_000;
@@ -61,7 +61,7 @@ fn lines(path: &Path) -> Vec<Value> {
 
 /// Returns the log line of the connection from the client port `port`.
 fn line_of(path: &Path, port: u16) -> Value {
-    let found = wait_for(PATIENCE, || {
+    let found = wait_for(WAIT_TIMEOUT, || {
         let mut all = lines(path).into_iter();
         all.find(|line| line["client_port"] == port)
     });
@@ -124,7 +124,7 @@ fn each_connection_has_a_log_line_with_its_result() {
     // The leader loses its role.
     site.nodes[0].set_role(ReportedRole::replica(2));
     site.nodes[1].set_role(ReportedRole::leader(2));
-    assert!(wait_until(PATIENCE, || kept.ping().is_err()));
+    assert!(wait_until(WAIT_TIMEOUT, || kept.ping().is_err()));
     let line = line_of(&path, 30_003);
     assert_eq!(line["end"], "lost_lead", "{line}");
     assert!(line["bytes_uploaded"].as_u64() >= Some(2), "{line}");
@@ -132,10 +132,10 @@ fn each_connection_has_a_log_line_with_its_result() {
 
     // There is no leader.
     site.nodes[1].set_role(ReportedRole::replica(2));
-    let refused = wait_for(PATIENCE, || site.connect_from(30_004).err());
+    let refused = wait_for(WAIT_TIMEOUT, || site.connect_from(30_004).err());
     assert!(refused.is_some());
     // The previous attempt may have succeeded.
-    let line = wait_for(PATIENCE, || {
+    let line = wait_for(WAIT_TIMEOUT, || {
         let mut all = lines(&path).into_iter();
         all.find(|line| line["client_port"] == 30_004 && line["end"] == "no_target")
     });
@@ -150,7 +150,7 @@ fn rotating_or_reconfiguring_the_log_loses_no_line_and_no_connection() {
     let mut open = site.connect_from(30_001).unwrap();
     open.ping().unwrap();
     let steady = SteadyLoad::start(site.client(), address::READ, 2);
-    assert!(steady.wait_for_more(50, PATIENCE));
+    assert!(steady.wait_for_more(50, WAIT_TIMEOUT));
     assert!(!path.exists());
     switch(&site, log("all", &path, "json"));
     open.ping().unwrap();
@@ -167,19 +167,19 @@ fn rotating_or_reconfiguring_the_log_loses_no_line_and_no_connection() {
         .map(|n| path.with_extension(format!("{n}")))
         .collect();
     for (number, moved) in moved.iter().enumerate() {
-        assert!(steady.wait_for_more(200, PATIENCE));
+        assert!(steady.wait_for_more(200, WAIT_TIMEOUT));
         fs::rename(&path, moved).unwrap();
         if number == 1 {
             site.balancer.signal(Signal::HUP).unwrap();
         }
-        assert!(wait_until(PATIENCE, || path.exists()));
+        assert!(wait_until(WAIT_TIMEOUT, || path.exists()));
     }
     let answers = steady.stop();
     assert_eq!(answers.failures, BTreeMap::new());
     // All log lines must be in one of the files.
     let files = || moved.iter().chain([&path]).flat_map(|path| lines(path));
     let log_stats = || site.balancer.stats().unwrap().connection_log.unwrap();
-    let all = wait_until(PATIENCE, || files().count() as u64 == log_stats().lines);
+    let all = wait_until(WAIT_TIMEOUT, || files().count() as u64 == log_stats().lines);
     assert!(all, "{} lines, {:?}", files().count(), log_stats());
     assert_eq!(log_stats().lost, 0);
     let ports = files().map(|line| line["client_port"].as_u64());
@@ -213,7 +213,7 @@ fn a_log_that_cannot_be_written_does_not_delay_connections_and_lost_lines_are_co
     assert!(ratio > 0.5, "{without}, {with}");
 
     let log_stats = || site.balancer.stats().unwrap().connection_log.unwrap();
-    let all = wait_until(PATIENCE, || {
+    let all = wait_until(WAIT_TIMEOUT, || {
         log_stats().lines + log_stats().lost == MANY as u64
     });
     assert!(all, "{:?}", log_stats());
@@ -230,7 +230,7 @@ fn a_log_that_cannot_be_written_does_not_delay_connections_and_lost_lines_are_co
             .count() as u64
     };
     assert!(
-        wait_until(PATIENCE, || written() == log_stats().lines),
+        wait_until(WAIT_TIMEOUT, || written() == log_stats().lines),
         "{} {:?}",
         written(),
         log_stats()

@@ -19,7 +19,7 @@ use lb_tests::traffic::connections::request_node_id;
 use lb_tests::traffic::steady_load::SteadyLoad;
 use lb_tests::wait::wait_until;
 
-use crate::connections::{Echo, PATIENCE, Site, spec_for};
+use crate::connections::{Echo, Site, WAIT_TIMEOUT, spec_for};
 
 const RELOADS: usize = 100;
 const KILLS: usize = 100;
@@ -52,10 +52,10 @@ impl Load {
 
     /// Checks that all sessions work, and that new connections and the transfer continue.
     fn check(&mut self, site: &Site, when: &str) {
-        let goes_on = self.steady.wait_for_more(5, PATIENCE);
+        let goes_on = self.steady.wait_for_more(5, WAIT_TIMEOUT);
         assert!(goes_on, "{when}: no new connections");
         let received = self.transfer.received();
-        let goes_on = wait_until(PATIENCE, || self.transfer.received() > received);
+        let goes_on = wait_until(WAIT_TIMEOUT, || self.transfer.received() > received);
         assert!(goes_on, "{when}: no data after {received} bytes");
         for session in &mut self.sessions {
             let answer = session.ping();
@@ -149,7 +149,7 @@ fn a_hundred_kills_of_the_agent_lose_no_connection_and_refuse_none() {
         if death.is_multiple_of(4) {
             std::thread::sleep(Duration::from_millis(5 * (death as u64 % 16)));
         } else {
-            let up = wait_until(PATIENCE, || site.balancer.status().is_ok());
+            let up = wait_until(WAIT_TIMEOUT, || site.balancer.status().is_ok());
             assert!(up, "{}", site.balancer.output());
         }
         load.check(&site, &format!("kill {death}"));

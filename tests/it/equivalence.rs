@@ -27,7 +27,7 @@ const PACKETS: u64 = 250_000;
 /// Number of packets at TC.
 const PACKETS_AT_TC: u64 = 50_000;
 /// Timeout: several times the duration on a busy machine.
-const PATIENCE: Duration = Duration::from_secs(300);
+const WAIT_TIMEOUT: Duration = Duration::from_secs(300);
 /// Number of packets before the agent's tables change.
 const PACKETS_PER_WORLD: u64 = 20;
 /// Number of table changes before everything starts again with a new seed.
@@ -158,7 +158,7 @@ fn fuzz<A: Family>(mode: Mode) -> Result<()> {
     let patience = match (asked, seconds) {
         (_, Some(seconds)) => Duration::from_secs(seconds),
         (Some(_), None) => Duration::MAX,
-        (None, None) => PATIENCE,
+        (None, None) => WAIT_TIMEOUT,
     };
     let first_seed = number("LB_FUZZ_SEED")?.unwrap_or(1);
     let family = A::NAME;

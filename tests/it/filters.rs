@@ -23,7 +23,7 @@ use seccompiler::{
     SeccompRule, apply_filter,
 };
 
-use crate::connections::{PATIENCE, Site, nic, spec_for};
+use crate::connections::{Site, WAIT_TIMEOUT, nic, spec_for};
 
 /// Runs `work` with a seccomp filter that prevents the creation of BPF links. The filter also
 /// applies to processes that `work` starts.
@@ -89,9 +89,9 @@ fn connections_survive_a_killed_agent_and_its_filter_is_adopted() {
     let steady = SteadyLoad::start(site.client(), address::READ, 3);
     // At the last restart, links are available, but the agent must continue to use the filter.
     for has_links in [false, false, true] {
-        assert!(steady.wait_for_more(100, PATIENCE));
+        assert!(steady.wait_for_more(100, WAIT_TIMEOUT));
         site.balancer.kill().unwrap();
-        assert!(steady.wait_for_more(200, PATIENCE));
+        assert!(steady.wait_for_more(200, WAIT_TIMEOUT));
         let before = filters(&site.lab, "ingress");
         let balancer = &mut site.balancer;
         if has_links {
@@ -100,7 +100,7 @@ fn connections_survive_a_killed_agent_and_its_filter_is_adopted() {
             without_links(|| balancer.start_again()).unwrap();
         }
         site.wait_for_all_targets();
-        assert!(steady.wait_for_more(100, PATIENCE));
+        assert!(steady.wait_for_more(100, WAIT_TIMEOUT));
         idle.ping().unwrap();
         let after = filters(&site.lab, "ingress");
         assert_eq!(after.matches("direct-action").count(), 1, "{after}");
@@ -129,7 +129,7 @@ fn replies_of_local_servers_pass_the_egress_filter() {
     configuration.write_service = "mode = \"local\"".to_owned();
     configuration.read_service = "mode = \"local\"".to_owned();
     let mut balancer = without_links(|| Balancer::start(&lab, &configuration)).unwrap();
-    balancer.wait_until_serving(PATIENCE).unwrap();
+    balancer.wait_until_serving(WAIT_TIMEOUT).unwrap();
     bulk::echo(lab.client(), Family::V4.write(), 500_000, 1).unwrap();
     assert!(filters(&lab, "egress").contains(" lb_egress "));
     assert!(balancer.terminate().unwrap().success());
@@ -215,7 +215,7 @@ fn a_filter_without_pins_is_replaced_if_its_agent_is_dead() {
     // As in a container with its own bpffs.
     let mut second = Balancer::on_host(&site.lab, host, "second", &toml).unwrap();
     without_links(|| second.start_again()).unwrap();
-    assert!(wait_until(PATIENCE, || second.exit_status().is_some()));
+    assert!(wait_until(WAIT_TIMEOUT, || second.exit_status().is_some()));
     let output = second.output();
     assert!(
         output.contains("another agent already serves eth0"),
@@ -227,7 +227,7 @@ fn a_filter_without_pins_is_replaced_if_its_agent_is_dead() {
     fs::remove_dir_all(site.balancer.pins().unwrap()).unwrap();
     second.take_exit_status().unwrap();
     without_links(|| second.start_again()).unwrap();
-    second.wait_until_serving(PATIENCE).unwrap();
+    second.wait_until_serving(WAIT_TIMEOUT).unwrap();
     site.connect().unwrap().ping().unwrap();
     let shown = filters(&site.lab, "ingress");
     assert_eq!(shown.matches("direct-action").count(), 1, "{shown}");

@@ -14,7 +14,7 @@ use lb_tests::traffic::connections::count_answers;
 use lb_tests::traffic::frames::{FrameSender, mac_address};
 use lb_tests::wait::wait_until;
 
-use crate::connections::{PATIENCE, Site, spec_for};
+use crate::connections::{Site, WAIT_TIMEOUT, spec_for};
 
 /// Number of frames of each kind.
 const EACH: u64 = 1000;
@@ -59,7 +59,7 @@ fn send_every_kind(site: &Site) {
         *expected.entry(reason).or_default() += EACH;
     }
     let counted = |stats: &Stats, reason| stats.packets(reason) - before.packets(reason);
-    let all = wait_until(PATIENCE, || {
+    let all = wait_until(WAIT_TIMEOUT, || {
         let now = site.balancer.stats().unwrap();
         let mut reasons = expected.iter();
         reasons.all(|(reason, count)| counted(&now, reason) >= *count)
@@ -107,7 +107,7 @@ fn send_random_bytes(site: &Site) {
         }
         sender.send(&frame).unwrap();
     }
-    let all = wait_until(PATIENCE, || {
+    let all = wait_until(WAIT_TIMEOUT, || {
         total(&site.balancer.stats().unwrap()) >= before + RANDOM
     });
     assert!(all, "frames were lost or not counted");

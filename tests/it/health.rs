@@ -17,7 +17,7 @@ use lb_tests::traffic::Failure;
 use lb_tests::traffic::connections::{count_answers, request_node_id};
 use lb_tests::wait::wait_until;
 
-use crate::failover::PATIENCE;
+use crate::failover::WAIT_TIMEOUT;
 
 const REDIS_PORT: u16 = 6379;
 const AGENT_PORT: u16 = 7777;
@@ -131,7 +131,7 @@ route = "replicas-first"
 }
 
 fn wait_for(balancer: &mut Balancer, what: &str, holds: impl FnMut(&Status) -> bool) {
-    balancer.wait_for_status(what, PATIENCE, holds).unwrap();
+    balancer.wait_for_status(what, WAIT_TIMEOUT, holds).unwrap();
 }
 
 fn reads(status: &Status, expected: &[&str]) -> bool {
@@ -244,7 +244,7 @@ fn watch_messages_are_used_between_health_checks() {
             status.targets(WRITE_SERVICE) == [&name[..]]
         });
         let answered = || lab.client().enter(|| request_node_id(address::WRITE)) == Ok(id as u64);
-        assert!(wait_until(PATIENCE, answered));
+        assert!(wait_until(WAIT_TIMEOUT, answered));
     };
     writer(&mut balancer, 1);
     for term in 6..20_usize {

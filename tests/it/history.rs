@@ -9,7 +9,7 @@ use lb_tests::privileged;
 use lb_tests::wait::wait_until;
 use serde_json::Value;
 
-use crate::connections::{PATIENCE, Site};
+use crate::connections::{Site, WAIT_TIMEOUT};
 
 #[test]
 fn the_event_history_survives_the_agent() {
@@ -21,20 +21,20 @@ fn the_event_history_survives_the_agent() {
     site.nodes[0].set_role(ReportedRole::replica(1));
     let events = |site: &Site| site.table(&["events"]);
     let lost = "WARN pool kv: n1 no longer leads, no new leader: it reports replica in term 1";
-    let is_lost = wait_until(PATIENCE, || events(&site).contains(lost));
+    let is_lost = wait_until(WAIT_TIMEOUT, || events(&site).contains(lost));
     assert!(is_lost, "{}", events(&site));
     thread::sleep(OUTAGE);
     site.nodes[1].set_role(ReportedRole::leader(2));
     let found = "INFO pool kv: n2 leads, term 2, after ";
-    let is_found = wait_until(PATIENCE, || events(&site).contains(found));
+    let is_found = wait_until(WAIT_TIMEOUT, || events(&site).contains(found));
     assert!(is_found, "{}", events(&site));
 
     let kept = site.lab.run_directory().join("events.json");
     let is_kept = || fs::read_to_string(&kept).is_ok_and(|kept| kept.contains("n2 leads"));
-    assert!(wait_until(PATIENCE, is_kept));
+    assert!(wait_until(WAIT_TIMEOUT, is_kept));
     site.balancer.kill().unwrap();
     site.balancer.start_again().unwrap();
-    assert!(wait_until(PATIENCE, || site.balancer.status().is_ok()));
+    assert!(wait_until(WAIT_TIMEOUT, || site.balancer.status().is_ok()));
     let told = events(&site);
     let expected = [
         "attached a new data path",

@@ -23,7 +23,7 @@ use lb_tests::wait::{pause, wait_until};
 const NODES: usize = 3;
 /// Connections to find out which servers a service uses. They get connections in turn.
 const CONNECTIONS: usize = 2 * NODES;
-const PATIENCE: Duration = Duration::from_secs(20);
+const WAIT_TIMEOUT: Duration = Duration::from_secs(20);
 /// The client's request for the ID of the server.
 const NODE_QUERY: &str = "whoami";
 
@@ -378,7 +378,7 @@ impl<'a> Comparison<'a> {
             let mut services = status.services.iter();
             services.all(|service| !service.targets.is_empty())
         };
-        let served = balancer.wait_for_status("waiting for all services", PATIENCE, is_serving);
+        let served = balancer.wait_for_status("waiting for all services", WAIT_TIMEOUT, is_serving);
         served.unwrap();
         Self {
             lab,
@@ -394,7 +394,7 @@ impl<'a> Comparison<'a> {
             let expected = BTreeSet::from_iter(expected(index).iter().copied());
             for balancer in BALANCERS {
                 let mut found = Ok(BTreeSet::new());
-                let is_expected = wait_until(PATIENCE, || {
+                let is_expected = wait_until(WAIT_TIMEOUT, || {
                     found = self.servers((balancer, *port).into());
                     found.as_ref().is_ok_and(|found| *found == expected)
                 });

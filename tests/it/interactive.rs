@@ -16,7 +16,7 @@ use rustix::process::{Pid, Signal, kill_process};
 
 use crate::footprint::footprint;
 
-const PATIENCE: Duration = Duration::from_secs(60);
+const WAIT_TIMEOUT: Duration = Duration::from_secs(60);
 /// Configuration file of the lab's `lb`.
 const LB_CONFIGURATION: &str = "/run/lb-lab/lb/lb.toml";
 /// The lab copies the log of a failed `lb` to this file.
@@ -46,7 +46,7 @@ impl Running {
     }
 
     fn wait_for_output(&mut self, text: &str) {
-        let printed = wait_until(PATIENCE, || {
+        let printed = wait_until(WAIT_TIMEOUT, || {
             self.output().contains(text) || self.child.try_wait().unwrap().is_some()
         });
         assert!(printed && self.output().contains(text), "{}", self.output());
@@ -60,7 +60,7 @@ impl Running {
     }
 
     fn wait(&mut self) -> Option<i32> {
-        let ended = wait_until(PATIENCE, || self.child.try_wait().unwrap().is_some());
+        let ended = wait_until(WAIT_TIMEOUT, || self.child.try_wait().unwrap().is_some());
         assert!(ended, "timeout: {}", self.output());
         self.child.wait().unwrap().code()
     }
@@ -102,7 +102,7 @@ fn the_lab_runs_until_sigint_and_leaves_nothing_behind() {
     let output = lab.output();
     let (_, link) = output.split_once("in a browser   http://").unwrap();
     let page: SocketAddr = link.split('/').next().unwrap().parse().unwrap();
-    let page = http::get(page, "/", PATIENCE).unwrap();
+    let page = http::get(page, "/", WAIT_TIMEOUT).unwrap();
     assert_eq!(page.status, 200, "{page:?}");
     assert!(!remaining_parts().is_empty());
     let second = Command::new(binaries::find("lab").unwrap())

@@ -15,7 +15,7 @@ use lb_tests::privilege::has_requirements;
 use lb_tests::traffic::connections::request_node_id;
 use lb_tests::{binaries, privileged};
 
-use crate::connections::PATIENCE;
+use crate::connections::WAIT_TIMEOUT;
 
 const MANIFESTS: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../deploy/kubernetes");
 /// Installed by `cargo xtask test`.
@@ -107,19 +107,19 @@ fn pods_reach_the_leader_through_the_daemonset() {
     balancer.set_program(container(&lab));
     balancer.start_again().unwrap();
     let leads = |server: &'static str| move |status: &Status| status.targets("write") == [server];
-    let serving = balancer.wait_for_status("db-0 leads", PATIENCE, leads("db-0"));
+    let serving = balancer.wait_for_status("db-0 leads", WAIT_TIMEOUT, leads("db-0"));
     serving.unwrap_or_else(|error| panic!("{error:#}\n{}", balancer.output()));
 
     // A pod has its own network namespace.
     let pod = lab.client();
     assert_eq!(pod.enter(|| request_node_id(WRITE)), Ok(1));
-    let mut idle = pod.enter(|| Connection::open(WRITE, PATIENCE)).unwrap();
+    let mut idle = pod.enter(|| Connection::open(WRITE, WAIT_TIMEOUT)).unwrap();
     nodes[0].set_role(ReportedRole::replica(2));
     nodes[1].set_role(ReportedRole::leader(2));
     let error = idle.receive().unwrap_err().kind();
     let reset = [ErrorKind::ConnectionAborted, ErrorKind::ConnectionReset];
     assert!(reset.contains(&error), "{error:?}");
-    let serving = balancer.wait_for_status("db-1 leads", PATIENCE, leads("db-1"));
+    let serving = balancer.wait_for_status("db-1 leads", WAIT_TIMEOUT, leads("db-1"));
     serving.unwrap();
     assert_eq!(pod.enter(|| request_node_id(WRITE)), Ok(2));
 }

@@ -16,7 +16,7 @@ use lb_tests::privileged;
 use lb_tests::traffic::Failure;
 use lb_tests::wait::wait_until;
 
-use crate::connections::{Echo, PATIENCE, nic};
+use crate::connections::{Echo, WAIT_TIMEOUT, nic};
 
 #[test]
 fn xdp_native() {
@@ -88,7 +88,7 @@ fn run_life_cycle(hook: Hook, mode: &str) {
 
     print_step("removes closed connections");
     drop(late);
-    let forgotten = wait_until(PATIENCE, || balancer.flows().unwrap().total == 2);
+    let forgotten = wait_until(WAIT_TIMEOUT, || balancer.flows().unwrap().total == 2);
     assert!(forgotten, "{:?}", balancer.flows());
 
     print_step("resets idle connections of a server in maintenance");
@@ -100,14 +100,14 @@ fn run_life_cycle(hook: Hook, mode: &str) {
             Ok(bytes) => panic!("{bytes} unexpected bytes"),
             Err(error) => Failure::from(error) == Failure::Reset,
         };
-        assert!(wait_until(PATIENCE, is_reset));
+        assert!(wait_until(WAIT_TIMEOUT, is_reset));
     }
 
     print_step("leaves nothing behind");
     let programs = programs_of(&balancer);
     assert!(!programs.is_empty());
     assert!(balancer.terminate().unwrap().success());
-    let gone = wait_until(PATIENCE, || {
+    let gone = wait_until(WAIT_TIMEOUT, || {
         let mut loaded = loaded_programs().flatten();
         !loaded.any(|program| programs.contains(&program.id()))
     });
@@ -138,7 +138,9 @@ fn start(balancer: &mut Balancer) {
         services.all(|service| status.targets(service) == ["server"])
     };
     let what = "waiting for both services";
-    balancer.wait_for_status(what, PATIENCE, serving).unwrap();
+    balancer
+        .wait_for_status(what, WAIT_TIMEOUT, serving)
+        .unwrap();
 }
 
 /// Returns the ids of the BPF programs that the agent has open.

@@ -10,7 +10,7 @@ use lb_tests::lab::{Lab, Spec, address};
 use lb_tests::privileged;
 use lb_tests::wait::wait_until;
 
-use crate::connections::PATIENCE;
+use crate::connections::WAIT_TIMEOUT;
 
 const SECURITY: &str = include_str!("../../docs/security.md");
 
@@ -79,7 +79,7 @@ fn the_open_sockets_are_documented() {
     let lab = Lab::new(&Spec::for_test(1)).unwrap();
     let _node = FakeNode::start(lab.node(1), 1, address::node(1), ReportedRole::leader(1)).unwrap();
     let mut balancer = Balancer::start(&lab, &Configuration::for_nodes(&lab)).unwrap();
-    balancer.wait_until_serving(PATIENCE).unwrap();
+    balancer.wait_until_serving(WAIT_TIMEOUT).unwrap();
     let rows = SECURITY.lines().filter_map(|line| line.strip_prefix("| `"));
     let described = rows.filter_map(|row| {
         let (socket, rest) = row.split_once('`')?;
@@ -88,6 +88,6 @@ fn the_open_sockets_are_documented() {
     });
     let described: BTreeSet<String> = described.collect();
     let pid = balancer.pid().unwrap();
-    let same = wait_until(PATIENCE, || open(pid) == described);
+    let same = wait_until(WAIT_TIMEOUT, || open(pid) == described);
     assert!(same, "open: {:?}; described: {described:?}", open(pid));
 }

@@ -11,7 +11,7 @@ use lb_tests::traffic::writes::{Plan, WriteStream};
 use lb_tests::wait::{pause, wait_until};
 use lb_tests::{binaries, privileged};
 
-use crate::connections::PATIENCE;
+use crate::connections::WAIT_TIMEOUT;
 
 const DISCOVER: &str = r#"discover = { path = "/members", interval = "200ms", name = "n{/id}", address = "{/api}", check_address = "{/health}" }"#;
 
@@ -25,7 +25,7 @@ fn servers(status: &Status) -> Vec<String> {
 fn wait_for(balancer: &mut Balancer, names: &[&str]) {
     let what = format!("waiting for {names:?}");
     let has = |status: &Status| servers(status) == names;
-    balancer.wait_for_status(&what, PATIENCE, has).unwrap();
+    balancer.wait_for_status(&what, WAIT_TIMEOUT, has).unwrap();
 }
 
 /// Sends a command to node `at` of the cluster.
@@ -52,7 +52,9 @@ fn expect_members(lab: &Lab, balancer: &mut Balancer, ids: &[u64]) {
         targets == names && servers(status) == names
     };
     let what = format!("waiting until {names:?} have targets");
-    let status = balancer.wait_for_status(&what, PATIENCE, serve).unwrap();
+    let status = balancer
+        .wait_for_status(&what, WAIT_TIMEOUT, serve)
+        .unwrap();
     let answers = count_answers(lab.client(), address::READ, 400, 4);
     assert!(answers.failures.is_empty(), "{answers:?}");
     let answered = answers.by_node.keys().map(|id| format!("n{id}"));
@@ -66,7 +68,7 @@ fn nodes_that_leave_the_cluster_are_removed_from_the_pool() {
     privileged!();
     let lab = Lab::new(&Spec::for_test(4)).unwrap();
     let cluster = RaftCluster::start(&lab).unwrap();
-    let leader = cluster.wait_until_settled(PATIENCE).unwrap();
+    let leader = cluster.wait_until_settled(WAIT_TIMEOUT).unwrap();
     // The configuration only lists the leader.
     let mut configuration = Configuration::for_nodes(&lab);
     configuration
@@ -75,7 +77,7 @@ fn nodes_that_leave_the_cluster_are_removed_from_the_pool() {
     configuration.pool = DISCOVER.to_owned();
     let mut balancer = Balancer::start(&lab, &configuration).unwrap();
     wait_for(&mut balancer, &["n1", "n2", "n3", "n4"]);
-    balancer.wait_until_serving(PATIENCE).unwrap();
+    balancer.wait_until_serving(WAIT_TIMEOUT).unwrap();
 
     let writes = WriteStream::start(lab.client(), address::WRITE, &Plan::steady("k"));
     let gone = (1..=4).find(|&id| id != leader).unwrap();
@@ -90,12 +92,12 @@ fn nodes_that_leave_the_cluster_are_removed_from_the_pool() {
     // The next agent already knows the members when it starts.
     balancer.kill().unwrap();
     balancer.start_again().unwrap();
-    let status = balancer.wait_for_status("waiting for an answer", PATIENCE, |_| true);
+    let status = balancer.wait_for_status("waiting for an answer", WAIT_TIMEOUT, |_| true);
     assert_eq!(servers(&status.unwrap()), names);
-    assert!(writes.wait_for_more(21, PATIENCE), "too few writes");
+    assert!(writes.wait_for_more(21, WAIT_TIMEOUT), "too few writes");
     let report = writes.stop();
     // The removed node does not follow a leader any more.
-    let leader = cluster.wait_for_leader(None, PATIENCE).unwrap();
+    let leader = cluster.wait_for_leader(None, WAIT_TIMEOUT).unwrap();
     let lost = report.lost(lab.client(), api_address(leader)).unwrap();
     assert_eq!(lost, Vec::<String>::new());
     let log = balancer.output();
@@ -110,7 +112,7 @@ fn nodes_that_join_the_cluster_get_reads_until_they_leave() {
     for id in 1..=3 {
         cluster.start_node(id).unwrap();
     }
-    let leader = cluster.wait_until_settled(PATIENCE).unwrap();
+    let leader = cluster.wait_until_settled(WAIT_TIMEOUT).unwrap();
     let mut configuration = Configuration::for_nodes(&lab);
     configuration.servers.truncate(3);
     configuration.pool = DISCOVER.to_owned();
@@ -121,7 +123,7 @@ fn nodes_that_join_the_cluster_get_reads_until_they_leave() {
     for id in [4, 5] {
         cluster.start_node(id).unwrap();
         let answers = || cluster.roles()[&id] != Role::NoAnswer;
-        assert!(wait_until(PATIENCE, answers), "n{id} does not start");
+        assert!(wait_until(WAIT_TIMEOUT, answers), "n{id} does not start");
     }
     // Running nodes are not used until they are members.
     pause(Duration::from_secs(1));

@@ -16,7 +16,7 @@ use lb_tests::wait::{wait_for, wait_until};
 use lb_tests::{http, privileged};
 use serde_json::Value;
 
-use crate::connections::PATIENCE;
+use crate::connections::WAIT_TIMEOUT;
 
 /// Prometheus's address in the balancer's namespace.
 const PROMETHEUS: ([u8; 4], u16) = ([127, 0, 0, 1], 9090);
@@ -90,7 +90,7 @@ impl Site {
         };
         let nodes = (1..=3).map(node).collect();
         let mut balancer = Balancer::start(&lab, &Configuration::for_nodes(&lab)).unwrap();
-        balancer.wait_until_serving(PATIENCE).unwrap();
+        balancer.wait_until_serving(WAIT_TIMEOUT).unwrap();
 
         let run = lab.run_directory();
         let file = run.join("prometheus.yml");
@@ -115,7 +115,7 @@ impl Site {
             lab,
         };
         let scraped = || !site.query("up{job=\"lb\"} == 1").is_empty();
-        let up = wait_until(PATIENCE, scraped);
+        let up = wait_until(WAIT_TIMEOUT, scraped);
         assert!(up, "{}", fs::read_to_string(log).unwrap());
         site
     }
@@ -125,7 +125,7 @@ impl Site {
         let query: String = query.bytes().map(|byte| format!("%{byte:02x}")).collect();
         let path = format!("/api/v1/query?query={query}");
         let answer = self.lab.balancer();
-        let answer = answer.enter(|| http::get(PROMETHEUS, &path, PATIENCE));
+        let answer = answer.enter(|| http::get(PROMETHEUS, &path, WAIT_TIMEOUT));
         let Ok(answer) = answer else {
             return Vec::new();
         };
@@ -137,7 +137,7 @@ impl Site {
 
     /// Waits until a query has a result.
     fn wait_for_result(&self, query: &str) -> Vec<String> {
-        let found = wait_for(PATIENCE, || {
+        let found = wait_for(WAIT_TIMEOUT, || {
             let answer = self.query(query);
             (!answer.is_empty()).then_some(answer)
         });
@@ -173,7 +173,7 @@ fn the_alerts_and_the_dashboard_work_with_real_metrics() {
     let leads = |status: &lb_tests::balancer::Status| status.targets(WRITE_SERVICE) == ["n2"];
     let balancer = &mut site.balancer;
     balancer
-        .wait_for_status("n2 leads", PATIENCE, leads)
+        .wait_for_status("n2 leads", WAIT_TIMEOUT, leads)
         .unwrap();
     site.connect();
     site.wait_for_result("lb_server_leader{server=\"n2\"} == 1");
@@ -231,13 +231,13 @@ fn promtool_accepts_the_metrics() {
     let lab = Lab::new(&Spec::for_test(1)).unwrap();
     let _node = FakeNode::start(lab.node(1), 1, address::node(1), ReportedRole::leader(1)).unwrap();
     let mut balancer = Balancer::start(&lab, &Configuration::for_nodes(&lab)).unwrap();
-    balancer.wait_until_serving(PATIENCE).unwrap();
+    balancer.wait_until_serving(WAIT_TIMEOUT).unwrap();
     let check = "curl -sf http://127.0.0.1:8404/metrics | promtool check metrics";
     let mut shell = Command::new("sh");
     shell.args(["-c", check]);
     let patience = Duration::from_millis(100);
     let mut said = String::new();
-    let good = wait_until(PATIENCE, || {
+    let good = wait_until(WAIT_TIMEOUT, || {
         let output = lab.balancer().enter(|| shell.output()).unwrap();
         said = String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned();
         std::thread::sleep(patience);

@@ -12,7 +12,7 @@ use lb_tests::privileged;
 use lb_tests::wait::wait_until;
 
 use crate::connection_log;
-use crate::connections::{PATIENCE, Site};
+use crate::connections::{Site, WAIT_TIMEOUT};
 use crate::top::Terminal;
 
 /// The directory with the unpacked packages.
@@ -40,7 +40,7 @@ fn expect_output(site: &Site, command: Command, texts: &[&str]) {
     let name = Path::new(command.get_program()).file_name().unwrap();
     let log = site.lab.run_directory().join(name).with_extension("log");
     let process = site.lab.balancer().spawn(command, &log).unwrap();
-    let printed = wait_until(PATIENCE, || {
+    let printed = wait_until(WAIT_TIMEOUT, || {
         let output = process.output();
         texts.iter().all(|text| output.contains(text))
     });
@@ -51,7 +51,7 @@ fn expect_output(site: &Site, command: Command, texts: &[&str]) {
 /// Waits until the statistics contain the open connection, which is measured once per second.
 fn wait_for_measurement(site: &Site) {
     let mut csv = String::new();
-    let measured = wait_until(PATIENCE, || {
+    let measured = wait_until(WAIT_TIMEOUT, || {
         csv = site.table(&["stats", "--csv"]);
         csv.lines().any(|line| {
             let fields: Vec<&str> = line.split(',').collect();
@@ -168,7 +168,7 @@ fn halog_and_lnav_read_the_connection_log() {
             .lines()
             .count()
     };
-    assert!(wait_until(PATIENCE, || count() == 3), "{}", count());
+    assert!(wait_until(WAIT_TIMEOUT, || count() == 3), "{}", count());
 
     // Prints the pauses between new connections. Their number depends on the speed of the machine.
     let mut halog = Command::new("halog");

@@ -17,7 +17,7 @@ use lb_tests::lab::{Lab, NIC, Spec, address};
 use lb_tests::privileged;
 use lb_tests::wait::wait_until;
 
-use crate::failover::PATIENCE;
+use crate::failover::WAIT_TIMEOUT;
 
 const NAME: &str = "db.example";
 
@@ -134,7 +134,7 @@ fn server_id(mut session: &TcpStream) -> io::Result<usize> {
 
 fn connect(lab: &Lab) -> io::Result<TcpStream> {
     let session = lab.client().enter(|| TcpStream::connect(address::READ))?;
-    session.set_read_timeout(Some(PATIENCE))?;
+    session.set_read_timeout(Some(WAIT_TIMEOUT))?;
     Ok(session)
 }
 
@@ -159,23 +159,30 @@ fn a_server_follows_its_dns_name_and_keeps_its_address_while_dns_is_unavailable(
     let mut balancer = Balancer::with_configuration(&lab, &toml).unwrap();
     balancer.use_own_resolver_files();
     balancer.start_again().unwrap();
-    balancer.wait_for_status("n1", PATIENCE, is_at(1)).unwrap();
+    balancer
+        .wait_for_status("n1", WAIT_TIMEOUT, is_at(1))
+        .unwrap();
     let session = connect(&lab).unwrap();
     assert_eq!(server_id(&session).unwrap(), 1);
 
     let both = |status: &Status| status.targets(READ_SERVICE) == ["db", "db.2"];
     dns.set(&[address::node(2)]);
-    balancer.wait_for_status("both", PATIENCE, both).unwrap();
+    balancer
+        .wait_for_status("both", WAIT_TIMEOUT, both)
+        .unwrap();
     assert_eq!(server_id(&session).unwrap(), 1);
     // The old server fails, too, so only the new one is left.
     drop(servers.remove(0));
-    balancer.wait_for_status("n2", PATIENCE, is_at(2)).unwrap();
+    balancer
+        .wait_for_status("n2", WAIT_TIMEOUT, is_at(2))
+        .unwrap();
     assert_eq!(server_id(&connect(&lab).unwrap()).unwrap(), 2);
 
     drop(dns);
     let explained = || balancer.lb(&["explain", "db"]).unwrap();
     assert!(
-        wait_until(PATIENCE, || explained().contains("last lookup failed: ")),
+        wait_until(WAIT_TIMEOUT, || explained()
+            .contains("last lookup failed: ")),
         "{}",
         explained()
     );
@@ -186,11 +193,15 @@ fn a_server_follows_its_dns_name_and_keeps_its_address_while_dns_is_unavailable(
     // The next agent starts without DNS.
     balancer.kill().unwrap();
     balancer.start_again().unwrap();
-    balancer.wait_for_status("n2", PATIENCE, is_at(2)).unwrap();
+    balancer
+        .wait_for_status("n2", WAIT_TIMEOUT, is_at(2))
+        .unwrap();
     assert_eq!(server_id(&connect(&lab).unwrap()).unwrap(), 2);
 
     let _dns = Dns::start(&lab, &[address::node(2), address::node(3)]);
-    balancer.wait_for_status("both", PATIENCE, both).unwrap();
+    balancer
+        .wait_for_status("both", WAIT_TIMEOUT, both)
+        .unwrap();
 }
 
 #[test]
@@ -206,7 +217,7 @@ fn a_server_added_at_run_time_follows_its_dns_name() {
     balancer.use_own_resolver_files();
     balancer.start_again().unwrap();
     let only = |status: &Status| status.targets(READ_SERVICE) == ["db"];
-    balancer.wait_for_status("n1", PATIENCE, only).unwrap();
+    balancer.wait_for_status("n1", WAIT_TIMEOUT, only).unwrap();
 
     let place = format!("{NAME}:{API_PORT}");
     balancer.lb(&["add", "kv", "new", &place]).unwrap();
@@ -218,15 +229,15 @@ fn a_server_added_at_run_time_follows_its_dns_name() {
             is_there && status.targets(READ_SERVICE) == ["db", "new"]
         }
     };
-    balancer.wait_for_status("n2", PATIENCE, at(2)).unwrap();
+    balancer.wait_for_status("n2", WAIT_TIMEOUT, at(2)).unwrap();
     dns.set(&[address::node(3)]);
     drop(servers.remove(1));
-    balancer.wait_for_status("n3", PATIENCE, at(3)).unwrap();
+    balancer.wait_for_status("n3", WAIT_TIMEOUT, at(3)).unwrap();
     // The next agent still knows the server, and starts without DNS.
     drop(dns);
     balancer.kill().unwrap();
     balancer.start_again().unwrap();
-    balancer.wait_for_status("n3", PATIENCE, at(3)).unwrap();
+    balancer.wait_for_status("n3", WAIT_TIMEOUT, at(3)).unwrap();
     balancer.lb(&["remove", "kv/new"]).unwrap();
-    balancer.wait_for_status("n1", PATIENCE, only).unwrap();
+    balancer.wait_for_status("n1", WAIT_TIMEOUT, only).unwrap();
 }

@@ -13,7 +13,7 @@ use lb_tests::machine::Machine;
 use lb_tests::traffic::connections::request_node_id;
 use lb_tests::wait::wait_until;
 
-use crate::connections::PATIENCE;
+use crate::connections::WAIT_TIMEOUT;
 
 /// The first Linux version where the cgroup `connect` program can set the call's return value.
 const OLDEST: (u32, u32) = (5, 18);
@@ -53,7 +53,7 @@ fn programs_of_the_host_reach_the_services_and_containers_are_not_affected() {
         .set_ip([10, 98, 0, 2].into());
     let balancer = Balancer::with_configuration(&lab, &configuration.to_toml()).unwrap();
     let mut agent = Agent(balancer.command().unwrap().spawn().unwrap());
-    let reached = wait_until(PATIENCE, || request_node_id(WRITE) == Ok(1));
+    let reached = wait_until(WAIT_TIMEOUT, || request_node_id(WRITE) == Ok(1));
     assert!(reached, "{:?}", balancer.status());
     let status = balancer.status().unwrap();
     assert_eq!(status.cgroup.as_deref(), Some("/"));
@@ -68,7 +68,7 @@ fn programs_of_the_host_reach_the_services_and_containers_are_not_affected() {
     assert_eq!(later, connections + 1);
 
     drop(node);
-    let refused = wait_until(PATIENCE, || request_node_id(WRITE).is_err());
+    let refused = wait_until(WAIT_TIMEOUT, || request_node_id(WRITE).is_err());
     assert!(refused, "{:?}", balancer.status());
     agent.stop();
 }

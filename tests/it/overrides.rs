@@ -14,7 +14,7 @@ use lb_tests::privileged;
 use lb_tests::traffic::connections::request_node_id;
 use lb_tests::wait::wait_until;
 
-use crate::connections::{PATIENCE, Site, spec_for};
+use crate::connections::{Site, WAIT_TIMEOUT, spec_for};
 
 #[test]
 fn a_drained_leader_gets_no_writes_until_it_is_cleared_and_its_connections_end_at_the_deadline() {
@@ -43,9 +43,9 @@ fn a_drained_leader_gets_no_writes_until_it_is_cleared_and_its_connections_end_a
     // The next agent knows the override, and its deadline does not start again.
     site.balancer.kill().unwrap();
     site.balancer.start_again().unwrap();
-    assert!(wait_until(PATIENCE, || site.balancer.status().is_ok()));
+    assert!(wait_until(WAIT_TIMEOUT, || site.balancer.status().is_ok()));
     assert!(site.connect().is_err());
-    let reset = wait_until(PATIENCE, || open.ping().is_err());
+    let reset = wait_until(WAIT_TIMEOUT, || open.ping().is_err());
     assert!(reset, "{}", site.table(&["status"]));
     assert!(begun.elapsed() >= Duration::from_secs(3));
 
@@ -64,7 +64,7 @@ fn a_drained_leader_gets_no_writes_until_it_is_cleared_and_its_connections_end_a
     site.balancer
         .lb(&["set", "kv/n1", "state", "maint"])
         .unwrap();
-    assert!(wait_until(PATIENCE, || open.ping().is_err()));
+    assert!(wait_until(WAIT_TIMEOUT, || open.ping().is_err()));
     assert!(site.connect().is_err());
     site.balancer
         .lb(&["set", "kv/n1", "state", "ready"])
@@ -91,7 +91,7 @@ fn servers_can_be_removed_added_and_drained() {
     assert_eq!(said, format!("kv/m3: added, {at}, weight 2\n"));
     let both = |status: &Status| targets(status, &["m3", "n2"]);
     site.balancer
-        .wait_for_status("waiting for m3", PATIENCE, both)
+        .wait_for_status("waiting for m3", WAIT_TIMEOUT, both)
         .unwrap();
     site.client()
         .enter(|| request_node_id(address::READ))
@@ -148,7 +148,7 @@ fn a_reset_ends_one_connection_at_both_ends() {
     // Both ends notice it although neither of them sends anything.
     let error = ended.stream().read(&mut [0]).unwrap_err();
     assert_eq!(error.kind(), ErrorKind::ConnectionReset);
-    let error = server_errors.recv_timeout(PATIENCE);
+    let error = server_errors.recv_timeout(WAIT_TIMEOUT);
     assert_eq!(error, Ok(ErrorKind::ConnectionReset));
     kept.ping().unwrap();
 

@@ -17,7 +17,7 @@ use lb_tests::{privilege, privileged};
 
 use crate::connections::Site;
 
-const PATIENCE: Duration = Duration::from_secs(30);
+const WAIT_TIMEOUT: Duration = Duration::from_secs(30);
 const PAGE: &str = "http://127.0.0.1:8404/";
 const PORT: (Ipv4Addr, u16) = (Ipv4Addr::LOCALHOST, 8404);
 /// Window sizes: a phone and a desktop screen.
@@ -40,8 +40,8 @@ fn the_page_shows_a_new_leader_within_a_second_and_a_lost_agent() {
         browser.resize(width, height).unwrap();
         browser.open(PAGE).unwrap();
         let well = "document.getElementById('headline').textContent === 'No problems.'";
-        browser.wait_until(PATIENCE, well).unwrap();
-        browser.wait_until(PATIENCE, FITS).unwrap();
+        browser.wait_until(WAIT_TIMEOUT, well).unwrap();
+        browser.wait_until(WAIT_TIMEOUT, FITS).unwrap();
     }
     let mut lags = Vec::new();
     for _ in 0..3 {
@@ -60,7 +60,7 @@ fn the_page_shows_a_new_leader_within_a_second_and_a_lost_agent() {
     // A resolved problem remains visible for some time.
     let over = "document.getElementById('headline').textContent === 'No problems.' \
         && /^Solved problem, reported (just now|\\d+ min ago): (pool|server) kv/.test(document.getElementById('over').innerText)";
-    browser.wait_until(PATIENCE, over).unwrap();
+    browser.wait_until(WAIT_TIMEOUT, over).unwrap();
     let events = browser.text("#events").unwrap();
     assert!(events.contains(" has no server"), "{events}");
     assert!(!events.contains("no-target"), "{events}");
@@ -68,28 +68,28 @@ fn the_page_shows_a_new_leader_within_a_second_and_a_lost_agent() {
 
     deployment.balancer.kill().unwrap();
     let silent = "document.getElementById('headline').textContent === 'The agent does not answer.'";
-    browser.wait_until(PATIENCE, silent).unwrap();
+    browser.wait_until(WAIT_TIMEOUT, silent).unwrap();
     let advice = browser.text("#advice").unwrap();
     assert!(advice.contains("has stopped, hangs, or"), "{advice}");
     deployment.balancer.start_again().unwrap();
     let back = "document.getElementById('link').textContent === 'live'";
-    browser.wait_until(PATIENCE, back).unwrap();
+    browser.wait_until(WAIT_TIMEOUT, back).unwrap();
     browser
-        .wait_until(PATIENCE, &format!("!({silent})"))
+        .wait_until(WAIT_TIMEOUT, &format!("!({silent})"))
         .unwrap();
 }
 
 /// Kills the leader and starts it again after another one has been elected. Returns how much later
 /// than `lb status` the page shows the new leader.
 fn fail_over(deployment: &mut Deployment, browser: &mut Browser) -> Duration {
-    let old = deployment.cluster.wait_until_settled(PATIENCE).unwrap();
+    let old = deployment.cluster.wait_until_settled(WAIT_TIMEOUT).unwrap();
     let old_name = format!("n{old}");
     browser
-        .wait_until(PATIENCE, &format!("{LEADER} === '{old_name} leads'"))
+        .wait_until(WAIT_TIMEOUT, &format!("{LEADER} === '{old_name} leads'"))
         .unwrap();
     deployment.cluster.kill(old).unwrap();
     let (mut told, mut shown) = (None, None);
-    let both = wait_until(PATIENCE, || {
+    let both = wait_until(WAIT_TIMEOUT, || {
         if told.is_none() {
             let status = deployment.balancer.status().unwrap();
             let leader = status.pools[0].leader.as_ref();
@@ -195,7 +195,7 @@ impl PageSite {
         balancer.start_again().unwrap();
         let down = |name: &str| name != "good";
         balancer
-            .wait_for_status("waiting for all checks", PATIENCE, |status| {
+            .wait_for_status("waiting for all checks", WAIT_TIMEOUT, |status| {
                 let mut servers = status.pools.iter().flat_map(|pool| &pool.servers);
                 servers.all(|server| (server.state == "DOWN") == down(&server.name))
                     && !status.targets("few").is_empty()
@@ -206,7 +206,7 @@ impl PageSite {
         browser.open(PAGE).unwrap();
         let all = servers + 2;
         let crowd = format!("parseInt({FOUND}.replace(',', '')) === {all}");
-        browser.wait_until(PATIENCE, &crowd).unwrap();
+        browser.wait_until(WAIT_TIMEOUT, &crowd).unwrap();
         Self {
             browser,
             balancer,
@@ -241,7 +241,7 @@ impl PageSite {
             body.len()
         );
         let answer = self.lab.balancer().enter(|| {
-            let mut connection = Connection::open(PORT, PATIENCE)?;
+            let mut connection = Connection::open(PORT, WAIT_TIMEOUT)?;
             connection.send_bytes(request.as_bytes())?;
             connection.receive()
         });
@@ -280,10 +280,10 @@ fn a_thousand_servers_can_be_searched_and_their_output_is_escaped() {
     // The text was not interpreted as HTML, and its control characters were removed.
     assert_eq!(crowd.number("document.images.length"), 0);
     let clean = r"!/[\p{Cc}\p{Cf}]/u.test(document.body.textContent.replaceAll('\n', ''))";
-    crowd.browser.wait_until(PATIENCE, clean).unwrap();
+    crowd.browser.wait_until(WAIT_TIMEOUT, clean).unwrap();
     let named = "document.title.includes('owned')";
     assert_eq!(crowd.browser.evaluate(named).unwrap(), false);
-    crowd.browser.wait_until(PATIENCE, FITS).unwrap();
+    crowd.browser.wait_until(WAIT_TIMEOUT, FITS).unwrap();
 
     // Without events, the page is barely modified.
     crowd.search("");
@@ -311,14 +311,14 @@ fn a_page_that_is_opened_later_shows_the_same_state() {
     let silent = format!(
         "{shown} && document.querySelector('.servers [data-slot=opened]').textContent === '0'"
     );
-    crowd.browser.wait_until(PATIENCE, &silent).unwrap();
+    crowd.browser.wait_until(WAIT_TIMEOUT, &silent).unwrap();
     crowd
         .browser
         .evaluate("document.body.dataset.old = true")
         .unwrap();
     crowd.browser.open(PAGE).unwrap();
     let anew = format!("!document.body.dataset.old && {shown}");
-    crowd.browser.wait_until(PATIENCE, &anew).unwrap();
+    crowd.browser.wait_until(WAIT_TIMEOUT, &anew).unwrap();
     // The charts can also show the last day.
     let select = "(() => { const span = document.querySelector('.span'); span.value = '86400'; \
         span.dispatchEvent(new Event('change')); })()";
@@ -326,7 +326,7 @@ fn a_page_that_is_opened_later_shows_the_same_state() {
     let first_point =
         "document.querySelector('[data-series=opened]').getAttribute('d').slice(0, 4)";
     let is_recent = format!("{first_point} === 'M299' || {first_point} === 'M300'");
-    crowd.browser.wait_until(PATIENCE, &is_recent).unwrap();
+    crowd.browser.wait_until(WAIT_TIMEOUT, &is_recent).unwrap();
     let minutes = "fetch('history').then((answer) => answer.json()).then((all) => all.length > 0)";
     assert_eq!(crowd.browser.evaluate(minutes).unwrap(), true);
 
@@ -338,7 +338,7 @@ fn a_page_that_is_opened_later_shows_the_same_state() {
         "document.querySelector('#clients li')?.textContent === '{}: 1 connection'",
         address::client(1)
     );
-    crowd.browser.wait_until(PATIENCE, &client).unwrap();
+    crowd.browser.wait_until(WAIT_TIMEOUT, &client).unwrap();
 
     // The page adds one point per second. The other points are from the time before it was loaded.
     for line in ["[data-series=opened]", ".services path"] {
@@ -346,7 +346,7 @@ fn a_page_that_is_opened_later_shows_the_same_state() {
             "document.querySelector('{line}').getAttribute('d').split(/[ML]/).length \
              > performance.now() / 1000 + 3"
         );
-        crowd.browser.wait_until(PATIENCE, &past).unwrap();
+        crowd.browser.wait_until(WAIT_TIMEOUT, &past).unwrap();
     }
 }
 
@@ -365,10 +365,10 @@ fn only_another_leader_is_marked_and_events_scroll() {
             node.set_role(ReportedRole::none());
         }
         let leaderless = format!("{LEADER} === 'no leader'");
-        browser.wait_until(PATIENCE, &leaderless).unwrap();
+        browser.wait_until(WAIT_TIMEOUT, &leaderless).unwrap();
         site.nodes[node - 1].set_role(ReportedRole::leader(term));
         let leads = format!("{LEADER} === 'n{node} leads'");
-        browser.wait_until(PATIENCE, &leads).unwrap();
+        browser.wait_until(WAIT_TIMEOUT, &leads).unwrap();
         let marks = "document.querySelector('.marks').getAttribute('d').split('M').length - 1";
         browser.evaluate(marks).unwrap()
     };
@@ -382,15 +382,15 @@ fn only_another_leader_is_marked_and_events_scroll() {
         return list.scrollHeight > list.clientHeight \
             && list.getBoundingClientRect().bottom \
                 <= document.getElementById('servers').getBoundingClientRect().bottom; })()";
-    browser.wait_until(PATIENCE, scrolls).unwrap();
+    browser.wait_until(WAIT_TIMEOUT, scrolls).unwrap();
 
     browser.press_key("/").unwrap();
     let searches = "document.activeElement.id === 'search'";
-    browser.wait_until(PATIENCE, searches).unwrap();
+    browser.wait_until(WAIT_TIMEOUT, searches).unwrap();
     browser.evaluate("document.activeElement.blur()").unwrap();
     browser.press_key("?").unwrap();
     let helps = "document.getElementById('help').open";
-    browser.wait_until(PATIENCE, helps).unwrap();
+    browser.wait_until(WAIT_TIMEOUT, helps).unwrap();
     assert_eq!(browser.take_errors(), [""; 0]);
 }
 
@@ -437,10 +437,10 @@ fn servers_can_only_be_changed_with_the_token() {
     assert_eq!(crowd.text("#question-title"), "Drain few/good?");
     confirm_with_token(&mut crowd, OTHER_TOKEN);
     let refused = "document.getElementById('refusal').textContent.includes('token')";
-    crowd.browser.wait_until(PATIENCE, refused).unwrap();
+    crowd.browser.wait_until(WAIT_TIMEOUT, refused).unwrap();
     confirm_with_token(&mut crowd, TOKEN);
     let drained = "document.querySelector('.servers tbody .state').textContent === 'DRAIN'";
-    crowd.browser.wait_until(PATIENCE, drained).unwrap();
+    crowd.browser.wait_until(WAIT_TIMEOUT, drained).unwrap();
     assert_eq!(
         crowd.balancer.lb(&["clear"]).unwrap(),
         "few/good: no override\n"
@@ -449,7 +449,7 @@ fn servers_can_only_be_changed_with_the_token() {
     // A changed token file is used without a restart.
     fs::write(&crowd.token_file, OTHER_TOKEN).unwrap();
     let origin = "origin: http://localhost:8404\r\n";
-    let renewed = wait_until(PATIENCE, || {
+    let renewed = wait_until(WAIT_TIMEOUT, || {
         crowd.post(&format!("{here}{json}{other}{origin}")) == 200
     });
     assert!(renewed, "{}", crowd.balancer.last_lines(5));

@@ -7,7 +7,7 @@ use lb_tests::balancer::WRITE_SERVICE;
 use lb_tests::privileged;
 use lb_tests::wait::wait_until;
 
-use crate::connections::{PATIENCE, Site};
+use crate::connections::{Site, WAIT_TIMEOUT};
 
 #[test]
 fn clients_of_a_paused_service_wait_until_it_resumes() {
@@ -44,13 +44,13 @@ fn clients_of_a_paused_service_wait_until_it_resumes() {
     let paused = Instant::now();
     site.balancer.kill().unwrap();
     site.balancer.start_again().unwrap();
-    assert!(wait_until(PATIENCE, || site.balancer.status().is_ok()));
+    assert!(wait_until(WAIT_TIMEOUT, || site.balancer.status().is_ok()));
     assert!(site.table(&["status"]).contains(&first));
     site.connect().unwrap().ping().unwrap();
     assert!(paused.elapsed() >= Duration::from_secs(4));
     open.ping().unwrap();
     let stored = site.lab.run_directory().join("pauses.json");
-    assert!(wait_until(PATIENCE, || !stored.exists()));
+    assert!(wait_until(WAIT_TIMEOUT, || !stored.exists()));
 }
 
 #[test]
@@ -70,6 +70,6 @@ fn a_pause_with_a_drain_ends_open_connections() {
         ])
         .unwrap();
     assert!(begun.elapsed() >= Duration::from_secs(1));
-    assert!(wait_until(PATIENCE, || open.ping().is_err()));
+    assert!(wait_until(WAIT_TIMEOUT, || open.ping().is_err()));
     site.connect().unwrap().ping().unwrap();
 }

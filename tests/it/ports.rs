@@ -10,7 +10,7 @@ use lb_tests::lab::{Lab, NIC, Spec, address};
 use lb_tests::privileged;
 use lb_tests::wait::wait_until;
 
-use crate::failover::PATIENCE;
+use crate::failover::WAIT_TIMEOUT;
 
 const FIRST: u16 = 9001;
 const LAST: u16 = 9003;
@@ -29,7 +29,7 @@ fn serve(lab: &Lab, port: u16) -> Server {
 fn ask(lab: &Lab, port: u16) -> (TcpStream, u16) {
     let to = SocketAddrV4::new(address::VIP, port);
     let mut stream = lab.client().enter(|| TcpStream::connect(to)).unwrap();
-    stream.set_read_timeout(Some(PATIENCE)).unwrap();
+    stream.set_read_timeout(Some(WAIT_TIMEOUT)).unwrap();
     let mut answer = [0; 2];
     stream.read_exact(&mut answer).unwrap();
     (stream, u16::from_be_bytes(answer))
@@ -64,7 +64,9 @@ route = "any"
     let serve = |status: &lb_tests::balancer::Status| {
         names.iter().all(|name| status.targets(name) == ["n1"])
     };
-    balancer.wait_for_status("all", PATIENCE, serve).unwrap();
+    balancer
+        .wait_for_status("all", WAIT_TIMEOUT, serve)
+        .unwrap();
     let mut open = Vec::new();
     for (port, expected) in [
         (9001, 9001),
@@ -88,5 +90,5 @@ route = "any"
     // The health check uses the first port. If that is closed, no port is used.
     drop(servers.remove(0));
     let down = || balancer.status().unwrap().targets("last").is_empty();
-    assert!(wait_until(PATIENCE, down));
+    assert!(wait_until(WAIT_TIMEOUT, down));
 }

@@ -24,7 +24,7 @@ use lb_tests::wait::wait_until;
 
 use crate::failover::ip;
 
-const PATIENCE: Duration = Duration::from_secs(30);
+const WAIT_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Keys of a service with a queue.
 const QUEUE: &str = "queue_timeout = \"20s\"";
@@ -62,7 +62,7 @@ impl Pair {
         configuration.hook = hook;
         configuration.write_service = write_service.to_owned();
         let mut balancer = Balancer::start(&lab, &configuration).unwrap();
-        balancer.wait_until_serving(PATIENCE).unwrap();
+        balancer.wait_until_serving(WAIT_TIMEOUT).unwrap();
         Self {
             balancer,
             nodes,
@@ -86,21 +86,25 @@ impl Pair {
             node.set_role(ReportedRole::replica(self.term));
         }
         let waiting = "waiting until there is no leader";
-        let status = self.balancer.wait_for_status(waiting, PATIENCE, |status| {
-            status.targets(WRITE_SERVICE).is_empty()
-        });
+        let status = self
+            .balancer
+            .wait_for_status(waiting, WAIT_TIMEOUT, |status| {
+                status.targets(WRITE_SERVICE).is_empty()
+            });
         status.unwrap();
     }
 
     /// Waits until the queue can admit connections: until then, it has no status.
     fn wait_for_queue(&mut self) {
         let waiting = "waiting for the queue";
-        let status = self.balancer.wait_for_status(waiting, PATIENCE, |status| {
-            status
-                .services
-                .iter()
-                .any(|service| service.queue.is_some())
-        });
+        let status = self
+            .balancer
+            .wait_for_status(waiting, WAIT_TIMEOUT, |status| {
+                status
+                    .services
+                    .iter()
+                    .any(|service| service.queue.is_some())
+            });
         status.unwrap();
     }
 
@@ -202,14 +206,16 @@ fn check_mode(mode: &str, (hook, family): (Hook, Family), is_local: bool) {
     configuration.servers = vec![ServerEntry::new("n1", (address, port))];
     configuration.write_service = format!("mode = \"{mode}\"\n{QUEUE}");
     let mut balancer = Balancer::start(&lab, &configuration).unwrap();
-    let status = balancer.wait_for_status("waiting for the replica", PATIENCE, |status| {
+    let status = balancer.wait_for_status("waiting for the replica", WAIT_TIMEOUT, |status| {
         !status.targets(READ_SERVICE).is_empty()
     });
     status.unwrap();
     let (outcome, took) = thread::scope(|scope| {
         let begun = Instant::now();
         let client = scope.spawn(|| bulk::echo(lab.client(), family.write(), 100_000, 1));
-        let queued = wait_until(PATIENCE, || balancer.stats().unwrap().packets("queued") > 0);
+        let queued = wait_until(WAIT_TIMEOUT, || {
+            balancer.stats().unwrap().packets("queued") > 0
+        });
         assert!(queued, "{what}: the connection does not wait");
         node.set_role(ReportedRole::leader(2));
         (client.join().unwrap(), begun.elapsed())
@@ -313,7 +319,7 @@ fn all_free_places_of_a_server_are_used_at_once() {
     let service = format!("max_connections = {}\n{QUEUE}", CLIENTS + 1);
     let pair = Pair::start_with_queue(Hook::Tc, Family::V4, &service);
     let connect = || {
-        let mut connection = Connection::open(pair.service, PATIENCE).unwrap();
+        let mut connection = Connection::open(pair.service, WAIT_TIMEOUT).unwrap();
         connection.request("GET", "/whoami", None).unwrap();
         connection
     };
@@ -388,13 +394,16 @@ fn a_waiting_connection_keeps_its_vlan_tag() {
     let sender = FrameSender::open(pair.lab.switch(), "balancer").unwrap();
     sender.send(&syn).unwrap();
     let waits = || pair.balancer.stats().unwrap().packets("queued") > 0;
-    assert!(wait_until(PATIENCE, waits), "the connection does not wait");
+    assert!(
+        wait_until(WAIT_TIMEOUT, waits),
+        "the connection does not wait"
+    );
     pair.nodes[1].set_role(ReportedRole::leader(pair.term));
     let node = mac_address(pair.lab.node(2)).unwrap();
     let admitted = |frame: &[u8]| frame.starts_with(&node) && frame[addresses..].starts_with(&tag);
     let begun = Instant::now();
     while !admitted(&receiver.receive().unwrap()) {
-        assert!(begun.elapsed() < PATIENCE, "no SYN with a VLAN tag");
+        assert!(begun.elapsed() < WAIT_TIMEOUT, "no SYN with a VLAN tag");
     }
 }
 
@@ -407,13 +416,13 @@ fn clients_are_admitted_during_a_flood() {
         target: pair.service,
         rate: 10_000,
         count_max: 100_000,
-        duration_max: PATIENCE,
+        duration_max: WAIT_TIMEOUT,
         seed: 1,
     };
     let (client, balancer) = (pair.lab.client(), pair.lab.balancer());
     let flood = Flood::start(client, balancer, &plan).unwrap();
     let (answers, _) = pair.connect_during(|| {
-        assert!(wait_until(PATIENCE, || flood.sent() > 15_000));
+        assert!(wait_until(WAIT_TIMEOUT, || flood.sent() > 15_000));
         pair.nodes[1].set_role(ReportedRole::leader(pair.term));
     });
     flood.stop().unwrap();
@@ -448,29 +457,32 @@ fn no_connection_is_refused_when_the_leader_fails() {
     .unwrap();
     let stream = WriteStream::start(it.lab.client(), address::WRITE, &Plan::steady("queue"));
     let expect_writes = |after: &str| {
-        assert!(stream.wait_for_more(50, PATIENCE), "no write after {after}");
+        assert!(
+            stream.wait_for_more(50, WAIT_TIMEOUT),
+            "no write after {after}"
+        );
     };
     expect_writes("the start");
 
-    let leader = it.cluster.wait_until_settled(PATIENCE).unwrap();
+    let leader = it.cluster.wait_until_settled(WAIT_TIMEOUT).unwrap();
     it.cluster.kill(leader).unwrap();
     it.cluster.start_node(leader).unwrap();
     // The restarted node may win the election again.
-    let next = it.cluster.wait_for_leader(None, PATIENCE).unwrap();
+    let next = it.cluster.wait_for_leader(None, WAIT_TIMEOUT).unwrap();
     it.cluster.kill(next).unwrap();
     it.cluster.start_node(next).unwrap();
     expect_writes("two elections in a row");
 
-    let leader = it.cluster.wait_until_settled(PATIENCE).unwrap();
+    let leader = it.cluster.wait_until_settled(WAIT_TIMEOUT).unwrap();
     it.cluster.suspend(leader).unwrap();
     expect_writes("the leader was frozen");
     it.cluster.resume(leader).unwrap();
 
-    let leader = it.cluster.wait_until_settled(PATIENCE).unwrap();
+    let leader = it.cluster.wait_until_settled(WAIT_TIMEOUT).unwrap();
     it.lab.isolate(leader).unwrap();
     expect_writes("the leader was isolated");
     it.lab.end_isolation(leader).unwrap();
-    it.cluster.wait_until_settled(PATIENCE).unwrap();
+    it.cluster.wait_until_settled(WAIT_TIMEOUT).unwrap();
 
     let report = stream.stop();
     let refused = report

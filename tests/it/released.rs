@@ -14,7 +14,7 @@ use lb_tests::privileged;
 use lb_tests::traffic::steady_load::SteadyLoad;
 use lb_tests::wait::wait_until;
 
-use crate::connections::PATIENCE;
+use crate::connections::WAIT_TIMEOUT;
 
 /// Number of copies of a real connection in the tables.
 const CONNECTIONS: u32 = 100_000;
@@ -48,7 +48,7 @@ fn upgrade_from(commit: &str) {
         .take(SESSIONS)
         .map(|service| {
             client
-                .enter(|| Connection::open(service, PATIENCE))
+                .enter(|| Connection::open(service, WAIT_TIMEOUT))
                 .unwrap()
         })
         .collect();
@@ -60,15 +60,15 @@ fn upgrade_from(commit: &str) {
     };
     use_all();
     let steady = SteadyLoad::start(&client, address::READ, 2);
-    assert!(steady.wait_for_more(100, PATIENCE));
+    assert!(steady.wait_for_more(100, WAIT_TIMEOUT));
     let before = table.balancer.stats().unwrap();
 
     table.balancer.kill().unwrap();
     table.balancer.set_program(None);
-    assert!(steady.wait_for_more(50, PATIENCE));
+    assert!(steady.wait_for_more(50, WAIT_TIMEOUT));
     table.balancer.start_again().unwrap();
-    table.balancer.wait_until_serving(PATIENCE).unwrap();
-    assert!(steady.wait_for_more(100, PATIENCE));
+    table.balancer.wait_until_serving(WAIT_TIMEOUT).unwrap();
+    assert!(steady.wait_for_more(100, WAIT_TIMEOUT));
     use_all();
 
     let log = table.balancer.output();
@@ -89,13 +89,13 @@ fn upgrade_from(commit: &str) {
 
     // The agent can interpret the timestamps of both programs, so it does not remove active flows.
     let sweeps = table.sweeps().len();
-    assert!(wait_until(PATIENCE, || table.sweeps().len() > sweeps + 1));
+    assert!(wait_until(WAIT_TIMEOUT, || table.sweeps().len() > sweeps + 1));
     use_all();
     let file = table.balancer.configuration();
     let toml = fs::read_to_string(file).unwrap();
     fs::write(file, toml.replace(IDLE[0], IDLE[1])).unwrap();
     table.balancer.reload().unwrap();
-    let gone = wait_until(PATIENCE, || {
+    let gone = wait_until(WAIT_TIMEOUT, || {
         let flows = table.balancer.flows();
         flows.is_ok_and(|flows| flows.total <= SESSIONS as u64 / 2)
     });

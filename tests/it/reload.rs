@@ -12,7 +12,7 @@ use lb_tests::traffic::connections::request_node_id;
 use lb_tests::wait::wait_until;
 use rustix::process::Signal;
 
-use crate::connections::{Echo, PATIENCE, Site};
+use crate::connections::{Echo, Site, WAIT_TIMEOUT};
 
 /// A second VIP.
 const VIP: Ipv4Addr = Ipv4Addr::new(10, 87, 0, 101);
@@ -53,7 +53,11 @@ fn an_invalid_file_is_rejected_with_the_errors_of_lb_check() {
 
     site.balancer.signal(Signal::HUP).unwrap();
     let logged = || site.balancer.output().matches("not reloaded: ").count() >= 4;
-    assert!(wait_until(PATIENCE, logged), "{}", site.balancer.output());
+    assert!(
+        wait_until(WAIT_TIMEOUT, logged),
+        "{}",
+        site.balancer.output()
+    );
     for line in said.lines() {
         assert!(site.balancer.output().contains(line));
     }
@@ -75,7 +79,7 @@ fn an_invalid_file_is_rejected_with_the_errors_of_lb_check() {
             .output()
             .contains("reloaded the configuration")
     };
-    assert!(wait_until(PATIENCE, logged));
+    assert!(wait_until(WAIT_TIMEOUT, logged));
     open.ping().unwrap();
 }
 
@@ -108,10 +112,10 @@ fn services_can_be_added_and_removed_and_their_connections_are_drained() {
     // New connections are rejected by the host.
     assert!(site.client().enter(|| Echo::connect(from, listen)).is_err());
 
-    let reset = wait_until(PATIENCE, || through.ping().is_err());
+    let reset = wait_until(WAIT_TIMEOUT, || through.ping().is_err());
     assert!(reset, "{}", site.table(&["status"]));
     let gone = || !addresses().contains("10.87.0.101");
-    assert!(wait_until(PATIENCE, gone), "{}", addresses());
+    assert!(wait_until(WAIT_TIMEOUT, gone), "{}", addresses());
     elsewhere.ping().unwrap();
 }
 
@@ -152,7 +156,7 @@ fn only_the_connections_of_removed_servers_are_reset() {
     assert!(site.connect().is_err());
     let status = site.table(&["status"]);
     assert!(status.contains("\ndraining\n"), "{status}");
-    assert!(wait_until(PATIENCE, || leaders.ping().is_err()));
+    assert!(wait_until(WAIT_TIMEOUT, || leaders.ping().is_err()));
     site.client()
         .enter(|| request_node_id(address::READ))
         .unwrap();

@@ -20,7 +20,7 @@ use lb_tests::{binaries, privileged};
 use rustix::fs::{Mode, OFlags};
 use rustix::process::{Pid, Resource, Rlimit, getrlimit, prlimit};
 
-use crate::failover::PATIENCE;
+use crate::failover::WAIT_TIMEOUT;
 
 /// Address of the web port.
 const WEB: &str = "127.0.0.1:8404";
@@ -69,7 +69,7 @@ impl Host {
         let what = format!("n{id} gets the writes");
         let leads = |status: &Status| status.targets(WRITE_SERVICE) == [format!("n{id}")];
         self.balancer
-            .wait_for_status(&what, PATIENCE, leads)
+            .wait_for_status(&what, WAIT_TIMEOUT, leads)
             .unwrap();
         let answer = self.lab.client().enter(|| request_node_id(address::WRITE));
         assert_eq!(answer, Ok(id as u64));
@@ -98,7 +98,7 @@ impl Host {
     fn wait_for_log_problem(&self, why: &str) {
         let status = || self.balancer.lb(&["status"]).unwrap_or_default();
         let told = || status().contains("agent log: ") && status().contains(why);
-        assert!(wait_until(PATIENCE, told), "{}", status());
+        assert!(wait_until(WAIT_TIMEOUT, told), "{}", status());
     }
 }
 
@@ -165,7 +165,7 @@ fn an_agent_without_file_descriptors_continues_and_reports_the_limit() {
     limit(Some(16));
     let told = || host.balancer.output().contains("reached its limit of");
     assert!(
-        wait_until(PATIENCE, told),
+        wait_until(WAIT_TIMEOUT, told),
         "{}",
         host.balancer.last_lines(20)
     );
@@ -209,14 +209,14 @@ fn a_queue_without_file_descriptors_is_reported_until_it_has_the_documented_numb
     let status = || host.balancer.lb(&["status"]).unwrap_or_default();
     let warning = "The queue does not work: lb has reached its limit of";
     assert!(
-        wait_until(PATIENCE, || status().contains(warning)),
+        wait_until(WAIT_TIMEOUT, || status().contains(warning)),
         "{}",
         status()
     );
 
     set_limit(448 + aya::util::nr_cpus().unwrap());
     assert!(
-        wait_until(PATIENCE, || status().contains("WAITING")),
+        wait_until(WAIT_TIMEOUT, || status().contains("WAITING")),
         "{}",
         status()
     );
@@ -272,7 +272,7 @@ fn servers_stay_up_while_the_interface_has_no_carrier() {
         let status = host.balancer.lb(&["status"]).unwrap();
         status.contains("SOCKERR") && status.contains("no carrier")
     };
-    assert!(wait_until(PATIENCE, is_reported));
+    assert!(wait_until(WAIT_TIMEOUT, is_reported));
     // Longer than `fall` checks.
     thread::sleep(Duration::from_secs(2));
     host.lab.plug_balancer(1).unwrap();
@@ -304,7 +304,7 @@ fn unresponsive_servers_do_not_use_up_the_file_descriptors() {
     let log = host.lab.run_directory().join("limited.log");
     host.start("ulimit -n 256", &log);
     let serving = |status: &Status| status.targets(WRITE_SERVICE) == ["n1"];
-    let patience = 3 * PATIENCE;
+    let patience = 3 * WAIT_TIMEOUT;
     host.balancer
         .wait_for_status("n1 gets the writes", patience, serving)
         .unwrap();

@@ -11,7 +11,7 @@ use lb_tests::traffic::connections::{count_answers, request_node_id};
 use lb_tests::traffic::leader_probe::LeaderProbe;
 use lb_tests::wait::{pause, wait_until};
 
-use crate::failover::PATIENCE;
+use crate::failover::WAIT_TIMEOUT;
 use crate::failover::trial::check_statuses;
 
 /// Three fake servers and `lb`.
@@ -51,7 +51,7 @@ impl Stage {
     }
 
     fn wait_for(&mut self, what: &str, holds: impl FnMut(&Status) -> bool) {
-        let found = self.balancer.wait_for_status(what, PATIENCE, holds);
+        let found = self.balancer.wait_for_status(what, WAIT_TIMEOUT, holds);
         found.unwrap();
     }
 

@@ -9,7 +9,7 @@ use lb_tests::privilege::has_requirements;
 use lb_tests::privileged;
 use lb_tests::wait::wait_until;
 
-use crate::connections::{PATIENCE, Site};
+use crate::connections::{Site, WAIT_TIMEOUT};
 
 /// A running HAProxy, killed when dropped.
 struct Haproxy(Child);
@@ -48,7 +48,7 @@ fn the_columns_are_in_the_order_of_haproxy() {
         .spawn();
     let _haproxy = Haproxy(haproxy.unwrap());
     let mut theirs = String::new();
-    let answers = wait_until(PATIENCE, || {
+    let answers = wait_until(WAIT_TIMEOUT, || {
         let Ok(mut stream) = UnixStream::connect(&socket) else {
             return false;
         };

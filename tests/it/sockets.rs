@@ -23,7 +23,7 @@ use lb_tests::wait::wait_until;
 use rustix::io::Errno;
 use rustix::net::{self, Protocol, SocketFlags, SocketType, ipproto};
 
-const PATIENCE: Duration = Duration::from_secs(20);
+const WAIT_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// `lb` without a NIC, and two fake nodes. No host has the VIPs.
 struct Stage {
@@ -54,7 +54,7 @@ impl Stage {
         let mut balancer = Balancer::with_configuration(&lab, &toml).unwrap();
         balancer.set_log_filter("info,lb_userspace::shell::kernel::sockets=debug");
         balancer.start_again().unwrap();
-        balancer.wait_until_serving(PATIENCE).unwrap();
+        balancer.wait_until_serving(WAIT_TIMEOUT).unwrap();
         Self {
             balancer,
             nodes,
@@ -79,11 +79,11 @@ impl Stage {
 
     fn wait_for_writer(&mut self, name: Option<&str>) {
         let name: Vec<&str> = name.into_iter().collect();
-        let found = self
-            .balancer
-            .wait_for_status("the target for writes", PATIENCE, |status| {
-                status.targets(WRITE_SERVICE) == name
-            });
+        let found =
+            self.balancer
+                .wait_for_status("the target for writes", WAIT_TIMEOUT, |status| {
+                    status.targets(WRITE_SERVICE) == name
+                });
         found.unwrap();
     }
 
@@ -91,7 +91,7 @@ impl Stage {
     fn sessions(&self, target: SocketAddr) -> Vec<Connection> {
         let sessions = self.namespaces().map(|namespace| {
             namespace.enter(|| {
-                let mut session = Connection::open(target, PATIENCE).unwrap();
+                let mut session = Connection::open(target, WAIT_TIMEOUT).unwrap();
                 session.request("GET", "/whoami", None).unwrap();
                 session
             })
@@ -111,7 +111,7 @@ impl Stage {
     /// Waits until the target for writes has no connections. The kernel program must have noticed
     /// their end, not only the agent's search for sockets that no longer exist.
     fn wait_for_end_of_connections(&self) {
-        let are_gone = wait_until(PATIENCE, || self.writer_connections() == 0);
+        let are_gone = wait_until(WAIT_TIMEOUT, || self.writer_connections() == 0);
         assert!(are_gone, "{:?}", self.balancer.flows());
         let log = self.balancer.output();
         assert!(!log.contains("removed the entries"), "{log}");
@@ -126,11 +126,14 @@ fn expect_reset(sessions: Vec<Connection>) {
         let expected = [ErrorKind::ConnectionAborted, ErrorKind::ConnectionReset];
         assert!(expected.contains(&error), "{error:?}");
     }
-    assert!(begun.elapsed() < PATIENCE, "the connections were not reset");
+    assert!(
+        begun.elapsed() < WAIT_TIMEOUT,
+        "the connections were not reset"
+    );
 }
 
 fn expect_log(balancer: &Balancer, words: &str) {
-    let is_there = wait_until(PATIENCE, || balancer.output().contains(words));
+    let is_there = wait_until(WAIT_TIMEOUT, || balancer.output().contains(words));
     assert!(is_there, "{words} is not in: {}", balancer.output());
 }
 
@@ -297,7 +300,7 @@ fn local_connections_are_in_the_connection_log() {
     fs::write(file, format!("{log}\n{before}")).unwrap();
     stage.balancer.reload().unwrap();
     assert_eq!(stage.lab.client().enter(|| request_node_id(WRITE)), Ok(1));
-    let has_line = wait_until(PATIENCE, || {
+    let has_line = wait_until(WAIT_TIMEOUT, || {
         let lines = fs::read_to_string(&path).unwrap_or_default();
         let mut lines = lines.lines();
         lines.any(|line| line.contains(" kv-write kv/n1 ") && line.ends_with(" socket_closed"))
@@ -344,7 +347,7 @@ fn sockets_that_are_closed_after_a_restart_are_removed_from_the_tables() {
         assert_eq!(stage.writer_connections(), 2);
         assert_eq!(stage.balancer.flows().unwrap().total, 2);
         drop(sessions);
-        let are_gone = wait_until(PATIENCE, || stage.writer_connections() == 0);
+        let are_gone = wait_until(WAIT_TIMEOUT, || stage.writer_connections() == 0);
         assert!(
             are_gone,
             "connections remain; release with cells: {has_cells}"
@@ -375,7 +378,7 @@ fn sockets_without_a_free_cell_work_like_others() {
     let stage = Stage::start(Family::V4, "");
     tables::fill_all_cells(&stage.balancer.pins().unwrap());
     drop(stage.sessions(WRITE.into()));
-    assert!(wait_until(PATIENCE, || stage.writer_connections() == 0));
+    assert!(wait_until(WAIT_TIMEOUT, || stage.writer_connections() == 0));
     let sessions = stage.sessions(WRITE.into());
     assert_eq!(stage.writer_connections(), 2);
     let peer = stage.lab.client().enter(|| {
@@ -403,7 +406,7 @@ fn sigterm_removes_the_cgroup_programs() {
     // No host has the VIP.
     let route = format!("route add unreachable {}/32", WRITE.ip());
     crate::failover::ip(stage.lab.client(), &route);
-    let gone = wait_until(PATIENCE, || {
+    let gone = wait_until(WAIT_TIMEOUT, || {
         let found = stage.lab.client().enter(|| request_node_id(WRITE));
         matches!(found, Err(Failure::Other(_)))
     });
@@ -424,7 +427,7 @@ fn a_balancer_on_a_nic_can_also_serve_its_own_host() {
         ..Configuration::for_nodes(&lab)
     };
     let mut balancer = Balancer::start(&lab, &configuration).unwrap();
-    balancer.wait_until_serving(PATIENCE).unwrap();
+    balancer.wait_until_serving(WAIT_TIMEOUT).unwrap();
     assert_eq!(lab.client().enter(|| request_node_id(WRITE)), Ok(1));
     let packets = balancer.stats().unwrap().targets[0].packets_in;
 
@@ -434,7 +437,7 @@ fn a_balancer_on_a_nic_can_also_serve_its_own_host() {
     );
     let log = lab.run_directory().join("ask.log");
     let mut asking = lab.balancer().spawn(cgroup.shell(&ask), &log).unwrap();
-    let answered = wait_until(PATIENCE, || asking.output().contains("\"node\":1"));
+    let answered = wait_until(WAIT_TIMEOUT, || asking.output().contains("\"node\":1"));
     assert!(answered, "{}", asking.output());
     asking.kill().unwrap();
     let stats = balancer.stats().unwrap();

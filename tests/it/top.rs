@@ -12,7 +12,7 @@ use lb_tests::privileged;
 use lb_tests::wait::wait_until;
 use rustix::process::{Pid, Signal, kill_process};
 
-use crate::connections::{PATIENCE, Site};
+use crate::connections::{Site, WAIT_TIMEOUT};
 
 /// A terminal of 80 × 24 characters that runs one program. It is a tmux server that is stopped on
 /// drop.
@@ -79,7 +79,7 @@ impl Terminal {
             let screen = self.screen();
             texts.iter().all(|text| screen.contains(text))
         };
-        let shown = wait_until(PATIENCE, is_shown);
+        let shown = wait_until(WAIT_TIMEOUT, is_shown);
         let screen = self.screen();
         assert!(shown, "{texts:?} are not all on the screen:\n{screen}");
         println!("{screen}");
@@ -140,7 +140,7 @@ fn top_shows_a_failover_and_can_drain_a_server() {
     top.press(&["y"]);
     top.expect_text(&["UP"]);
     let is_cleared = || !site.table(&["status"]).contains("DRAIN");
-    assert!(wait_until(PATIENCE, is_cleared));
+    assert!(wait_until(WAIT_TIMEOUT, is_cleared));
 
     // Without an agent, `lb top` waits for the next one.
     site.balancer.kill().unwrap();

@@ -16,7 +16,7 @@ use lb_tests::traffic::steady_load::SteadyLoad;
 use lb_tests::wait::wait_until;
 use rustix::mount::{MountFlags, UnmountFlags, mount, unmount};
 
-use crate::connections::{PATIENCE, Site, spec_for};
+use crate::connections::{Site, WAIT_TIMEOUT, spec_for};
 
 #[test]
 fn connections_survive_kills_of_the_agent_under_load_with_native_xdp() {
@@ -37,18 +37,18 @@ fn killed_under_load(hook: Hook) {
     let steady = SteadyLoad::start(site.client(), address::READ, 3);
     let transfer = Transfer::start(site.client(), address::WRITE, 1);
     for restart in 1..=3 {
-        assert!(steady.wait_for_more(100, PATIENCE));
+        assert!(steady.wait_for_more(100, WAIT_TIMEOUT));
         let before = site.balancer.stats().unwrap();
         let received = transfer.received();
         site.balancer.kill().unwrap();
         // Without an agent, existing and new connections continue to work.
-        assert!(steady.wait_for_more(200, PATIENCE));
-        assert!(wait_until(PATIENCE, || transfer.received() > received));
+        assert!(steady.wait_for_more(200, WAIT_TIMEOUT));
+        assert!(wait_until(WAIT_TIMEOUT, || transfer.received() > received));
         site.connect().unwrap().ping().unwrap();
 
         site.balancer.start_again().unwrap();
         site.wait_for_all_targets();
-        assert!(steady.wait_for_more(100, PATIENCE));
+        assert!(steady.wait_for_more(100, WAIT_TIMEOUT));
         let after = site.balancer.stats().unwrap();
         // Connections are also counted while there is no agent.
         for (service, at_least) in [(READ_SERVICE, 200), (WRITE_SERVICE, 1)] {
@@ -89,7 +89,7 @@ fn changing_the_hook_interrupts_no_connection() {
     let steady = SteadyLoad::start(site.client(), address::READ, 3);
     let file = site.balancer.configuration().to_owned();
     for (from, to) in [("xdp-generic", "tc"), ("tc", "xdp-generic")] {
-        assert!(steady.wait_for_more(100, PATIENCE));
+        assert!(steady.wait_for_more(100, WAIT_TIMEOUT));
         site.balancer.kill().unwrap();
         let toml = fs::read_to_string(&file).unwrap();
         let (old, new) = (format!("\"{from}\""), format!("\"{to}\""));
@@ -98,7 +98,7 @@ fn changing_the_hook_interrupts_no_connection() {
         site.wait_for_all_targets();
         let output = site.balancer.output();
         assert!(output.contains(&format!("hook={to}")), "{output}");
-        assert!(steady.wait_for_more(100, PATIENCE));
+        assert!(steady.wait_for_more(100, WAIT_TIMEOUT));
         idle.ping().unwrap();
     }
     let answers = steady.stop();
@@ -130,7 +130,9 @@ fn a_larger_slots_map_replaces_the_old_one_and_connections_survive() {
     site.balancer.start_again().unwrap();
     let all = |status: &Status| (0..40).all(|i| status.targets(&format!("more{i}")).len() == 2);
     let what = "waiting for the new services";
-    site.balancer.wait_for_status(what, PATIENCE, all).unwrap();
+    site.balancer
+        .wait_for_status(what, WAIT_TIMEOUT, all)
+        .unwrap();
     assert!(site.balancer.output().contains("adopted=true"));
     idle.ping().unwrap();
     for port in [address::READ.port(), 20_000, 20_039] {
@@ -183,7 +185,7 @@ fn more_services_than_the_maps_have_room_for_need_a_stop() {
     let what = "waiting for all services but one";
     let all_but_one = |status: &Status| without_targets(status) == 1;
     site.balancer
-        .wait_for_status(what, PATIENCE, all_but_one)
+        .wait_for_status(what, WAIT_TIMEOUT, all_but_one)
         .unwrap();
     idle.ping().unwrap();
     request(&site, 20_000).unwrap();
@@ -197,7 +199,9 @@ fn more_services_than_the_maps_have_room_for_need_a_stop() {
     site.balancer.start_again().unwrap();
     let what = "waiting for all services";
     let all = |status: &Status| without_targets(status) == 0;
-    site.balancer.wait_for_status(what, PATIENCE, all).unwrap();
+    site.balancer
+        .wait_for_status(what, WAIT_TIMEOUT, all)
+        .unwrap();
     for port in [20_000, 21_022] {
         request(&site, port).unwrap();
     }
@@ -216,7 +220,7 @@ fn pins_of_another_layout_are_reported_and_their_data_path_continues() {
     let other = all.join(format!("{NIC}-v1"));
     fs::rename(ours, &other).unwrap();
     site.balancer.start_again().unwrap();
-    let ended = wait_until(PATIENCE, || site.balancer.exit_status().is_some());
+    let ended = wait_until(WAIT_TIMEOUT, || site.balancer.exit_status().is_some());
     assert!(ended, "{}", site.balancer.output());
     let said = site.balancer.output();
     for part in ["eth0-v1 has the maps of another version", "layout 1"] {
@@ -240,7 +244,7 @@ fn an_incompatible_pinned_map_is_reported_and_its_data_path_continues() {
     let there = pins(&pins_of_ours);
 
     site.balancer.start_again().unwrap();
-    let ended = wait_until(PATIENCE, || site.balancer.exit_status().is_some());
+    let ended = wait_until(WAIT_TIMEOUT, || site.balancer.exit_status().is_some());
     let said = site.balancer.output();
     assert!(ended, "{said}");
     for part in [
@@ -273,7 +277,7 @@ fn if_pins_are_removed_during_a_start_it_fails_with_a_message_or_continues() {
         assert!(site.balancer.terminate().unwrap().success());
         site.balancer.start_again().unwrap();
         let (mut is_there, mut removed) = (false, false);
-        let settled = wait_until(PATIENCE, || {
+        let settled = wait_until(WAIT_TIMEOUT, || {
             let mut names = fs::read_dir(&ours).into_iter().flatten().flatten();
             is_there |= names.any(|name| name.file_name().to_string_lossy().starts_with(pin));
             removed = removed || is_there && fs::remove_dir_all(&ours).is_ok();
@@ -368,12 +372,12 @@ fn connections_survive_restarts_with_on_stop_leave() {
         assert!(site.balancer.terminate().unwrap().success());
         assert!(!site.balancer.socket().exists());
         // Without an agent, existing and new connections continue to work.
-        assert!(steady.wait_for_more(100, PATIENCE));
+        assert!(steady.wait_for_more(100, WAIT_TIMEOUT));
         open.ping().unwrap();
         assert!(addresses(&site).contains("10.87.0.100/32"));
         site.balancer.start_again().unwrap();
         site.wait_for_all_targets();
-        assert!(steady.wait_for_more(100, PATIENCE));
+        assert!(steady.wait_for_more(100, WAIT_TIMEOUT));
     }
     open.ping().unwrap();
     assert_eq!(site.balancer.output().matches("adopted=true").count(), 3);

@@ -16,7 +16,7 @@ use rustix::net::{AddressFamily, SocketFlags, SocketType, connect, socket_with};
 use super::load::{CONNECTIONS, Connections};
 
 /// How long the client waits for the last responses.
-const PATIENCE: Duration = Duration::from_secs(5);
+const WAIT_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Latencies in microseconds.
 #[derive(Debug, Clone, Copy, PartialEq)]
@@ -79,14 +79,14 @@ pub fn measure(
         if active.is_empty() && sent == count {
             break;
         }
-        if start.elapsed() > duration + PATIENCE {
+        if start.elapsed() > duration + WAIT_TIMEOUT {
             errors += active.len() as u32 + count - sent;
             break;
         }
         let timeout = if may_send {
             next_due.saturating_sub(start.elapsed())
         } else {
-            PATIENCE
+            WAIT_TIMEOUT
         };
         // From the last one on, so that `swap_remove` does not move a request that comes later.
         for index in ready(&active, timeout)?.into_iter().rev() {
@@ -108,7 +108,7 @@ pub fn measure(
     latencies.sort_unstable();
     let percentile = |share: f64| {
         let index = (latencies.len() as f64 * share) as usize;
-        let latency = latencies.get(index).copied().unwrap_or(PATIENCE);
+        let latency = latencies.get(index).copied().unwrap_or(WAIT_TIMEOUT);
         latency.as_secs_f64() * 1e6
     };
     Ok(Latencies {

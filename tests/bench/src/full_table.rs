@@ -28,7 +28,7 @@ use lb_lab::lab::address::Family;
 use lb_lab::lab::{Lab, Spec, join_result};
 use lb_lab::wait::wait_until;
 
-/// Timeout for everything.
+/// Longest wait for any one event.
 const TIMEOUT: Duration = Duration::from_secs(60);
 /// Additional room in the table for real connections.
 const SPARE_CONNECTIONS: u32 = 20_000;

@@ -28,7 +28,7 @@ const NETWORK: Ipv4Addr = Ipv4Addr::new(10, 96, 0, 0);
 const PORT: u16 = 9001;
 /// Number of open pages.
 const PAGES: usize = 3;
-/// Timeout for everything.
+/// Longest wait for any one event.
 const TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Measures everything.

@@ -35,7 +35,7 @@ const CHECK_INTERVAL: Duration = Duration::from_millis(500);
 /// Number of measurements of the idle agent, one for each check interval. Every five seconds, the
 /// agent reads all counters, which affects only one of them and not the median.
 const IDLE_SAMPLES: usize = 10;
-/// Timeout for everything.
+/// Longest wait for any one event.
 const TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Measures everything.

@@ -23,7 +23,7 @@ use rustix::fs::OFlags;
 use serde_json::Value;
 
 use super::log;
-use crate::connections::{PATIENCE, Site, spec_for};
+use crate::connections::{Site, WAIT_TIMEOUT, spec_for};
 use crate::life::programs_of;
 
 /// Name of the TC program.
@@ -102,7 +102,7 @@ fn hand_over(site: &Site, first_term: u64) -> (Vec<u64>, u64) {
         let new = 1 - (term % 2) as usize;
         site.nodes[1 - new].set_role(ReportedRole::replica(term));
         site.nodes[new].set_role(ReportedRole::leader(term));
-        let followed = wait_until(PATIENCE, || {
+        let followed = wait_until(WAIT_TIMEOUT, || {
             let status = site.balancer.query::<Value>("status").unwrap();
             delay = delay.max(status["delay_ms"].as_u64().unwrap());
             status["pools"][0]["term"] == term
@@ -186,7 +186,7 @@ fn logging_fifty_thousand_connections_a_second_does_not_delay_a_leader_change() 
         term += HANDOVERS;
         if connections != "off" {
             sent_in_all += u64::from(sent);
-            let all = wait_until(PATIENCE, || {
+            let all = wait_until(WAIT_TIMEOUT, || {
                 let (lines, lost) = log_stats();
                 lines + lost == sent_in_all
             });

@@ -13,7 +13,7 @@ use lb_tests::traffic::bulk;
 use lb_tests::traffic::connections::count_answers;
 
 use super::site::Echo;
-use super::{PATIENCE, Site};
+use super::{Site, WAIT_TIMEOUT};
 
 #[test]
 fn stats_count_every_connection_at_its_service_and_its_target() {
@@ -97,7 +97,7 @@ fn status_and_flows_show_the_connections_that_are_open() {
     };
     let status =
         site.balancer
-            .wait_for_status("five open connections", PATIENCE, open_at_leader(5));
+            .wait_for_status("five open connections", WAIT_TIMEOUT, open_at_leader(5));
     status.unwrap();
 
     let flows = site.balancer.flows().unwrap();
@@ -136,7 +136,7 @@ fn status_and_flows_show_the_connections_that_are_open() {
     drop(open);
     let closed =
         site.balancer
-            .wait_for_status("all connections closed", PATIENCE, open_at_leader(0));
+            .wait_for_status("all connections closed", WAIT_TIMEOUT, open_at_leader(0));
     closed.unwrap();
     let flows = site.balancer.flows().unwrap().flows;
     assert!(flows.iter().all(|flow| flow.state == "closed"), "{flows:?}");

@@ -14,7 +14,7 @@ use lb_tests::traffic::Failure;
 use lb_tests::traffic::flood::{Flood, Plan};
 use lb_tests::wait::wait_until;
 
-use super::{PATIENCE, Site, spec_for};
+use super::{Site, WAIT_TIMEOUT, spec_for};
 
 fn site(family: Family, top: &str, write_service: &str) -> Site {
     Site::in_family(family, &spec_for(Hook::Native), Hook::Native, |lb| {
@@ -48,9 +48,9 @@ fn both_ends_of_an_idle_connection_are_reset() {
         // Neither end sends anything.
         let client = idle.stream().read(&mut [0]).map_err(|error| error.kind());
         assert_eq!(client, Err(ErrorKind::ConnectionReset));
-        let server = server_errors.recv_timeout(PATIENCE).unwrap();
+        let server = server_errors.recv_timeout(WAIT_TIMEOUT).unwrap();
         assert_eq!(server, Err(ErrorKind::ConnectionReset));
-        let is_removed = wait_until(PATIENCE, || listed(&site, "stale") == 0);
+        let is_removed = wait_until(WAIT_TIMEOUT, || listed(&site, "stale") == 0);
         assert!(is_removed, "{:?}", site.balancer.flows());
     }
 }
@@ -69,7 +69,7 @@ fn an_idle_connection_can_be_removed_without_a_reset() {
             flows.iter().any(|flow| flow.client == client)
         };
         assert!(listed(&site, &idle.client()));
-        let forgotten = wait_until(PATIENCE, || {
+        let forgotten = wait_until(WAIT_TIMEOUT, || {
             busy.ping().unwrap();
             !listed(&site, &idle.client())
         });
@@ -96,14 +96,14 @@ fn unfinished_handshakes_expire_and_connections_do_not() {
             target: family.write(),
             rate: 10_000,
             count_max: HANDSHAKES,
-            duration_max: PATIENCE,
+            duration_max: WAIT_TIMEOUT,
             seed: 3,
         };
         let flood = Flood::start(site.client(), site.lab.balancer(), &plan).unwrap();
         assert_eq!(flood.wait().unwrap().sent, HANDSHAKES);
         let opening = listed(&site, "opening");
         assert_eq!(opening as u64, HANDSHAKES, "{:?}", site.balancer.flows());
-        let forgotten = wait_until(PATIENCE, || listed(&site, "opening") == 0);
+        let forgotten = wait_until(WAIT_TIMEOUT, || listed(&site, "opening") == 0);
         assert!(forgotten, "{:?}", site.balancer.flows());
         assert_eq!(listed(&site, "established"), 1);
         open.ping().unwrap();
@@ -156,7 +156,7 @@ fn remove_one_flow<A: Address>(family: Family, suffix: &str) {
     assert_eq!(all.len(), 4);
     assert!(flows.remove(forward));
 
-    let forgotten = wait_until(PATIENCE, || entries().len() == 2);
+    let forgotten = wait_until(WAIT_TIMEOUT, || entries().len() == 2);
     assert!(forgotten, "{:?}", entries());
     // Longer than the timeout of a single flow.
     std::thread::sleep(Duration::from_secs(2));

@@ -10,5 +10,5 @@ mod starts;
 mod steering;
 mod transfers;
 
-pub use self::site::{Echo, PATIENCE, Site, nic, spec_for};
+pub use self::site::{Echo, Site, WAIT_TIMEOUT, nic, spec_for};
 pub use self::starts::{attach_new_nic, ip};

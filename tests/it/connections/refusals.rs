@@ -13,7 +13,7 @@ use lb_tests::traffic::bulk;
 use lb_tests::wait::wait_until;
 
 use super::site::Echo;
-use super::{PATIENCE, Site, spec_for};
+use super::{Site, WAIT_TIMEOUT, spec_for};
 
 #[test]
 fn a_vip_port_without_a_service_is_refused_by_the_host() {
@@ -55,7 +55,7 @@ fn connections_are_refused_while_all_source_ports_are_in_use() {
     four.remove(0).abort();
     site.connect_from(30_000).unwrap().abort();
     // Another client can use the source port after the timeout.
-    let freed = wait_until(PATIENCE, || {
+    let freed = wait_until(WAIT_TIMEOUT, || {
         assert!(four.iter_mut().all(|open| open.ping().is_ok()));
         site.connect_from(30_004)
             .is_ok_and(|mut open| open.ping().is_ok())
@@ -73,7 +73,7 @@ fn a_full_table_refuses_new_connections_and_keeps_established_ones() {
     });
     let notices = |notice: &str| site.balancer.output().matches(notice).count();
     let logged_once = |notice: &str| {
-        assert!(wait_until(PATIENCE, || notices(notice) > 0), "{notice}");
+        assert!(wait_until(WAIT_TIMEOUT, || notices(notice) > 0), "{notice}");
         assert_eq!(notices(notice), 1, "{notice}");
     };
     let mut open: Vec<Echo> = (30_000..30_000 + ROOM)
@@ -152,8 +152,8 @@ fn a_server_that_has_finished_sending_still_receives() {
     };
     assert_eq!(state(&site).as_deref(), Some("closing"));
     stream.shutdown(Shutdown::Write).unwrap();
-    let (length, text) = received.recv_timeout(PATIENCE).unwrap();
+    let (length, text) = received.recv_timeout(WAIT_TIMEOUT).unwrap();
     assert_eq!(length, message.len());
     assert!(text == message);
-    assert!(wait_until(PATIENCE, || state(&site).as_deref() == Some("closed")));
+    assert!(wait_until(WAIT_TIMEOUT, || state(&site).as_deref() == Some("closed")));
 }

@@ -19,7 +19,7 @@ use lb_tests::wait::{wait_for, wait_until};
 use rustix::net::{self, SocketType};
 
 use super::site::Echo;
-use super::{PATIENCE, Site};
+use super::{Site, WAIT_TIMEOUT};
 
 /// Maximum delay of a report.
 const LATE: Duration = Duration::from_millis(10);
@@ -46,7 +46,7 @@ fn site(port: u16, change: impl FnOnce(&mut Configuration)) -> Site {
         .set_log_filter("info,lb_userspace::shell::kernel::events=debug");
     site.balancer.kill().unwrap();
     site.balancer.start_again().unwrap();
-    let up = wait_until(PATIENCE, || {
+    let up = wait_until(WAIT_TIMEOUT, || {
         site.balancer
             .output()
             .matches("the data path is up")
@@ -78,7 +78,7 @@ fn time_of(line: &str) -> Duration {
 /// address and port `end`.
 fn reported(site: &Site, reason: &str, field: &str, end: SocketAddr) -> Duration {
     let (reason, end) = (format!("reason=\"{reason}\""), format!(" {field}={end} "));
-    let found = wait_for(PATIENCE, || {
+    let found = wait_for(WAIT_TIMEOUT, || {
         let log = site.balancer.output();
         let mut lines = log.lines();
         let line = lines.find(|line| line.contains(&reason) && line.contains(&end))?;
@@ -163,13 +163,13 @@ route = "any"
             target: flooded,
             rate: 10_000,
             count_max: u64::MAX,
-            duration_max: PATIENCE,
+            duration_max: WAIT_TIMEOUT,
             seed,
         };
         Flood::start(site.client(), site.lab.balancer(), &plan).unwrap()
     });
     let floods: Vec<Flood> = floods.collect();
-    assert!(wait_until(PATIENCE, || {
+    assert!(wait_until(WAIT_TIMEOUT, || {
         site.balancer.stats().unwrap().packets("no_target") > 10_000
     }));
     let clients = (FIRST_PORT..FIRST_PORT + SYNS).map(|port| {
@@ -196,7 +196,7 @@ pub(super) fn ignore_syns(node: &Namespace, at: SocketAddr) -> (rustix::fd::Owne
         let listener = net::socket(Family::V4.address_family(), SocketType::STREAM, None).unwrap();
         net::bind(&listener, &at).unwrap();
         net::listen(&listener, 0).unwrap();
-        (listener, Connection::open(at, PATIENCE).unwrap())
+        (listener, Connection::open(at, WAIT_TIMEOUT).unwrap())
     })
 }
 

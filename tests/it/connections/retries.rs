@@ -13,7 +13,7 @@ use lb_tests::traffic::Failure;
 
 use super::reports::{CLOSED_PORT, ignore_syns};
 use super::site::Echo;
-use super::{PATIENCE, Site};
+use super::{Site, WAIT_TIMEOUT};
 
 /// Port of the service.
 const PORT: u16 = 8090;
@@ -45,7 +45,7 @@ route = "any"
     });
     let all = |status: &Status| status.targets("some") == names;
     site.balancer
-        .wait_for_status("waiting for all servers", PATIENCE, all)
+        .wait_for_status("waiting for all servers", WAIT_TIMEOUT, all)
         .unwrap();
     site
 }

@@ -13,8 +13,8 @@ use lb_tests::lab::{Lab, NIC, Namespace, Spec};
 use lb_tests::traffic::Failure;
 use rustix::net::{self, SocketFlags, SocketType, sockopt};
 
-/// Timeout for everything.
-pub const PATIENCE: Duration = Duration::from_secs(20);
+/// Longest wait for any one event.
+pub const WAIT_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// A lab with `lb` and three fake nodes. Node 1 is the leader and echoes what clients send. Nodes 2
 /// and 3 are replicas and return their ID.
@@ -112,7 +112,7 @@ impl Site {
             status.targets(WRITE_SERVICE) == ["n1"] && status.targets(READ_SERVICE) == ["n2", "n3"]
         };
         self.balancer
-            .wait_for_status("waiting for all targets", PATIENCE, all)
+            .wait_for_status("waiting for all targets", WAIT_TIMEOUT, all)
             .unwrap();
     }
 
@@ -175,11 +175,11 @@ impl Echo {
             let socket = net::socket_with(family, SocketType::STREAM, cloexec, None)?;
             sockopt::set_socket_reuseaddr(&socket, true)?;
             // For a blocking socket, this is also the timeout of the connect.
-            sockopt::set_socket_timeout(&socket, sockopt::Timeout::Send, Some(PATIENCE / 4))?;
+            sockopt::set_socket_timeout(&socket, sockopt::Timeout::Send, Some(WAIT_TIMEOUT / 4))?;
             net::bind(&socket, &from)?;
             net::connect(&socket, &target)?;
             let stream = TcpStream::from(socket);
-            stream.set_read_timeout(Some(PATIENCE / 4))?;
+            stream.set_read_timeout(Some(WAIT_TIMEOUT / 4))?;
             stream.set_nodelay(true)?;
             Ok(stream)
         };

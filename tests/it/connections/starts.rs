@@ -16,7 +16,7 @@ use lb_tests::privileged;
 use lb_tests::wait::wait_until;
 
 use super::site::nic;
-use super::{PATIENCE, Site, spec_for};
+use super::{Site, WAIT_TIMEOUT, spec_for};
 
 /// A start of `lb` in its own lab. It must fail.
 struct Start {
@@ -210,12 +210,12 @@ fn a_nic_name_can_contain_a_dot() {
     for adopted in ["adopted=false", "adopted=true"] {
         balancer.start_again().unwrap();
         // The log is written in the background, and would be lost if the agent was killed earlier.
-        let up = wait_until(PATIENCE, || balancer.output().contains(adopted));
+        let up = wait_until(WAIT_TIMEOUT, || balancer.output().contains(adopted));
         assert!(up, "{}", balancer.output());
         balancer.kill().unwrap();
     }
     balancer.start_again().unwrap();
-    assert!(wait_until(PATIENCE, || balancer.status().is_ok()));
+    assert!(wait_until(WAIT_TIMEOUT, || balancer.status().is_ok()));
     assert!(balancer.terminate().unwrap().success());
     assert!(!lab.bpffs().join("lb").exists());
 }
@@ -259,8 +259,8 @@ fn unreachable_servers_and_unknown_source_addresses_are_logged() {
     configuration.top = "snat = { address = \"10.87.0.99\" }".to_owned();
     let mut balancer = Balancer::start(&lab, &configuration).unwrap();
     // Another balancer may have the address now, so this one still needs a route to the server.
-    balancer.wait_until_serving(PATIENCE).unwrap();
-    let warned = wait_until(PATIENCE, || {
+    balancer.wait_until_serving(WAIT_TIMEOUT).unwrap();
+    let warned = wait_until(WAIT_TIMEOUT, || {
         let output = balancer.output();
         output.contains("this host does not have this source address")
             && output.contains("address=10.87.0.99")
@@ -275,7 +275,7 @@ fn the_agent_exits_when_its_interface_is_removed_and_the_next_one_adopts_the_con
     let mut site = Site::with(&spec_for(Hook::Generic), Hook::Generic, |_| {});
     drop(site.connect().unwrap());
     nic(&site.lab, "ip", &["link", "del"]);
-    assert!(wait_until(PATIENCE, || site
+    assert!(wait_until(WAIT_TIMEOUT, || site
         .balancer
         .exit_status()
         .is_some()));

@@ -11,17 +11,17 @@ use lb_tests::privileged;
 use lb_tests::traffic::connections::{Answers, request_node_id_from_port};
 use serde_json::json;
 
-use super::{PATIENCE, Site};
+use super::{Site, WAIT_TIMEOUT};
 
 #[test]
 fn all_writes_reach_the_leader() {
     privileged!();
     let deployment = Deployment::start(&Spec::for_test(3)).unwrap();
-    let leader = deployment.cluster.wait_until_settled(PATIENCE).unwrap();
+    let leader = deployment.cluster.wait_until_settled(WAIT_TIMEOUT).unwrap();
     let leader = leader.to_string();
     deployment.lab.client().enter(|| {
         for number in 0..50 {
-            let mut connection = Connection::open(address::WRITE, PATIENCE / 4).unwrap();
+            let mut connection = Connection::open(address::WRITE, WAIT_TIMEOUT / 4).unwrap();
             let body = json!({ "key": format!("k{number}"), "value": "v" });
             let answer = connection.request("POST", "/kv", Some(&body)).unwrap();
             assert_eq!(answer.status, 200, "write {number}");

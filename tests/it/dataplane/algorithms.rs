@@ -15,7 +15,7 @@ use lb_tests::traffic::congestion::Congestion;
 use lb_tests::traffic::steady_load::SteadyLoad;
 use lb_tests::wait::wait_until;
 
-use super::{Call, PATIENCE, Stage};
+use super::{Call, Stage, WAIT_TIMEOUT};
 
 fn stage(service: &str, weights: [u32; 3]) -> Stage {
     Stage::start(|configuration| set_weights(configuration, service, weights))
@@ -188,10 +188,10 @@ fn connection_counts_return_to_zero_after_servers_go_down_and_up() {
     for server in [1, 2, 3, 1, 2, 3] {
         let others: Vec<usize> = (1..=3).filter(|&id| id != server).collect();
         held.extend((0..20).filter_map(|_| stage.call().ok()));
-        assert!(load.wait_for_more(CONNECTIONS / 6, PATIENCE));
+        assert!(load.wait_for_more(CONNECTIONS / 6, WAIT_TIMEOUT));
         stage.stop_server(server);
         stage.wait_for_targets(&others);
-        assert!(load.wait_for_more(CONNECTIONS / 6, PATIENCE));
+        assert!(load.wait_for_more(CONNECTIONS / 6, WAIT_TIMEOUT));
         stage.start_server(server);
         stage.wait_for_targets(&[1, 2, 3]);
     }
@@ -217,7 +217,7 @@ fn connection_counts_return_to_zero_after_servers_go_down_and_up() {
 fn least_latency_uses_every_server() {
     privileged!();
     let stage = stage(r#"algorithm = "least-latency""#, [1, 1, 1]);
-    let all_met = wait_until(PATIENCE, || stage.connections_by_server(30).len() == 3);
+    let all_met = wait_until(WAIT_TIMEOUT, || stage.connections_by_server(30).len() == 3);
     assert!(all_met, "a server gets no connections");
     stage.wait_until_all_closed();
 }
@@ -248,14 +248,14 @@ fn least_latency_prefers_faster_servers() {
     let client = Family::V4.client(1);
     let congestion = Congestion::start(stage.lab.node(1), client).unwrap();
     // The queue has to fill first. A busy machine is slow to accept connections, too.
-    let congested = wait_until(PATIENCE, || {
+    let congested = wait_until(WAIT_TIMEOUT, || {
         let [slow, quick] = [1, 2].map(|id| accepts_within(&stage, id));
         println!("n1 accepts after {slow:?}, n2 after {quick:?}");
         slow > quick * 4
     });
     assert!(congested, "n1 is not slower than n2");
     // The latency from before the congestion is used until a new one is measured.
-    let met = wait_until(PATIENCE, || {
+    let met = wait_until(WAIT_TIMEOUT, || {
         stage.connections_by_server(10).contains_key(&1)
     });
     assert!(met, "n1 gets no connections");
@@ -263,7 +263,7 @@ fn least_latency_prefers_faster_servers() {
     // selection, it would get one in three, and such a low share would practically never occur.
     // Repeat the measurement, because another server may have been slow for a moment on a busy
     // machine.
-    let avoided = wait_until(PATIENCE, || {
+    let avoided = wait_until(WAIT_TIMEOUT, || {
         let shares = stage.connections_by_server(CALLS);
         println!("{shares:?}");
         shares.get(&1).copied().unwrap_or(0) < CALLS / 6
@@ -275,7 +275,7 @@ fn least_latency_prefers_faster_servers() {
 
     // The server is used again when it is as fast as the others.
     drop(congestion);
-    let met = wait_until(PATIENCE, || {
+    let met = wait_until(WAIT_TIMEOUT, || {
         let shares = stage.connections_by_server(30);
         shares.get(&1).is_some_and(|&share| share >= 7)
     });

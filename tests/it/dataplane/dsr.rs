@@ -11,7 +11,7 @@ use lb_tests::lab::{Lab, Namespace, Spec};
 use lb_tests::privileged;
 use lb_tests::traffic::bulk;
 
-use super::{PATIENCE, Stage, for_each_hook_and_family};
+use super::{Stage, WAIT_TIMEOUT, for_each_hook_and_family};
 
 /// Starts a server on the VIP. The channel receives the address of each client.
 fn serve(node: &Namespace, vip: SocketAddr) -> (Server, mpsc::Receiver<SocketAddr>) {
@@ -46,7 +46,7 @@ fn check_connection(hook: Hook, family: Family, what: &str) {
     }
     for (_, seen) in &servers {
         for _ in 0..2 {
-            let peer = seen.recv_timeout(PATIENCE).unwrap();
+            let peer = seen.recv_timeout(WAIT_TIMEOUT).unwrap();
             assert_eq!(peer.ip(), family.client(1), "{what}");
         }
         assert!(seen.recv_timeout(Duration::ZERO).is_err());

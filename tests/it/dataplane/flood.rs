@@ -10,7 +10,7 @@ use lb_tests::traffic::connections::{Answers, count_answers};
 use lb_tests::traffic::flood::{Flood, Plan};
 use lb_tests::wait::wait_until;
 
-use super::{Call, PATIENCE, Stage};
+use super::{Call, Stage, WAIT_TIMEOUT};
 
 /// Size of the half-open table.
 const HALF_OPEN: u64 = 512;
@@ -40,15 +40,15 @@ fn check_flood(family: Family) {
         rate: 20_000,
         count_max: u64::MAX,
         // The flood must continue until the test stops it.
-        duration_max: 3 * PATIENCE,
+        duration_max: 3 * WAIT_TIMEOUT,
         seed: 7,
     };
     let flood = Flood::start(&stage.lab.clients()[1], stage.lab.balancer(), &plan).unwrap();
     // The flood must have filled the table before the first regular connection.
-    assert!(wait_until(PATIENCE, || flood.sent() >= 2 * HALF_OPEN));
+    assert!(wait_until(WAIT_TIMEOUT, || flood.sent() >= 2 * HALF_OPEN));
     let opened = || stage.balancer.stats().unwrap().packets("opened");
     let (before, mut answers) = (opened(), Answers::default());
-    let enough = wait_until(PATIENCE, || {
+    let enough = wait_until(WAIT_TIMEOUT, || {
         answers.merge(count_answers(stage.client(), family.read(), ROUND, 4));
         for call in &mut established {
             call.ping().unwrap();

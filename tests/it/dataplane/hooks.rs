@@ -10,7 +10,7 @@ use lb_tests::traffic::bulk;
 use lb_tests::traffic::connections::count_answers;
 use lb_tests::wait::wait_until;
 
-use crate::connections::{PATIENCE, Site, spec_for};
+use crate::connections::{Site, WAIT_TIMEOUT, spec_for};
 
 const READS: usize = 300;
 
@@ -43,7 +43,7 @@ fn auto_selects_tc_on_a_virtual_interface_and_logs_why() {
     let toml = toml.replacen("\"xdp-native\"", "\"auto\"", 1);
     let mut balancer = Balancer::with_configuration(&lab, &toml).unwrap();
     balancer.start_again().unwrap();
-    let up = wait_until(PATIENCE, || balancer.output().contains("is attached"));
+    let up = wait_until(WAIT_TIMEOUT, || balancer.output().contains("is attached"));
     let output = balancer.output();
     assert!(up, "{output}");
     assert!(output.contains("hook=tc"), "{output}");

@@ -9,7 +9,7 @@ use lb_tests::privileged;
 use lb_tests::traffic::bulk;
 use lb_tests::wait::wait_until;
 
-use super::{PATIENCE, Stage, for_each_hook_and_family, strict_lab};
+use super::{Stage, WAIT_TIMEOUT, for_each_hook_and_family, strict_lab};
 use crate::lab::path_mtu;
 
 #[test]
@@ -40,7 +40,7 @@ fn check_connection(hook: Hook, family: Family, what: &str) {
         Family::V4 => 20,
         Family::V6 => 40,
     };
-    let learned = wait_until(PATIENCE, || {
+    let learned = wait_until(WAIT_TIMEOUT, || {
         path_mtu(stage.client(), family.vip()) == Some(1500 - header)
     });
     let stats = stage.balancer.stats().unwrap();

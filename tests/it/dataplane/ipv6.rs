@@ -16,7 +16,7 @@ use lb_tests::traffic::connections::count_answers;
 use lb_tests::traffic::{Failure, bulk};
 use lb_tests::wait::wait_until;
 
-use super::PATIENCE;
+use super::WAIT_TIMEOUT;
 use crate::connections::{Echo, Site, nic, spec_for};
 
 const MEGABYTE: usize = 1_000_000;
@@ -75,7 +75,7 @@ fn when_the_leader_changes_its_idle_clients_are_reset() {
     }
     let new_leader = |status: &Status| status.targets(WRITE_SERVICE) == ["n2"];
     site.balancer
-        .wait_for_status("a new leader", PATIENCE, new_leader)
+        .wait_for_status("a new leader", WAIT_TIMEOUT, new_leader)
         .unwrap();
     let answers = count_answers(site.client(), Family::V6.write(), 20, 2);
     assert_eq!(answers.by_node, BTreeMap::from([(2, 20)]));
@@ -95,7 +95,7 @@ fn status_flows_and_stats_show_addresses_in_brackets() {
         write.targets[0].connections == 1
     };
     site.balancer
-        .wait_for_status("an open connection", PATIENCE, one_open)
+        .wait_for_status("an open connection", WAIT_TIMEOUT, one_open)
         .unwrap();
 
     let flows = site.balancer.flows().unwrap();
@@ -170,7 +170,7 @@ fn the_host_itself_does_not_send_from_the_vip() {
     let connection = site
         .lab
         .balancer()
-        .enter(|| Connection::open(server, PATIENCE));
+        .enter(|| Connection::open(server, WAIT_TIMEOUT));
     let from = connection.unwrap().local_address().unwrap();
     assert_eq!(from.ip(), Family::V6.balancer());
 }
@@ -189,7 +189,7 @@ fn the_vip_is_announced_after_it_moves_to_another_host() {
     assert!(command.status().unwrap().success());
     site.balancer.start_again().unwrap();
     site.wait_for_all_targets();
-    let advertised = wait_until(PATIENCE, || {
+    let advertised = wait_until(WAIT_TIMEOUT, || {
         let mut command = Command::new("ip");
         command.args(["-n", &client, "-6", "neigh", "show", "fd87::100"]);
         let shown = String::from_utf8(command.output().unwrap().stdout).unwrap();

@@ -12,7 +12,7 @@ use lb_tests::privileged;
 use lb_tests::traffic::Failure;
 use lb_tests::wait::wait_until;
 
-use super::{Call, PATIENCE, Stage};
+use super::{Call, Stage, WAIT_TIMEOUT};
 
 /// Starts a stage with these keys for the service and for each server.
 fn stage(service: &str, servers: &str) -> Stage {
@@ -31,7 +31,7 @@ fn open_connections(stage: &Stage, count: usize) -> Vec<Call> {
 /// Waits until a connection is accepted.
 fn wait_for_connection(stage: &Stage) -> Call {
     let mut call = None;
-    wait_until(PATIENCE, || {
+    wait_until(WAIT_TIMEOUT, || {
         call = stage.call().ok();
         call.is_some()
     });

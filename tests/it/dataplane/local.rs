@@ -11,7 +11,7 @@ use lb_tests::privileged;
 use lb_tests::traffic::bulk;
 use lb_tests::wait::wait_until;
 
-use super::{Call, PATIENCE, for_each_hook_and_family, strict_lab};
+use super::{Call, WAIT_TIMEOUT, for_each_hook_and_family, strict_lab};
 
 #[test]
 fn a_local_server_sees_the_clients_address() {
@@ -34,7 +34,7 @@ fn check_connection(hook: Hook, family: Family, what: &str) {
     configuration.write_service = "mode = \"local\"".to_owned();
     configuration.read_service = "mode = \"local\"".to_owned();
     let mut balancer = Balancer::start(&lab, &configuration).unwrap();
-    balancer.wait_until_serving(PATIENCE).unwrap();
+    balancer.wait_until_serving(WAIT_TIMEOUT).unwrap();
     for seed in 0..4 {
         let outcome = bulk::echo(lab.client(), family.write(), 500_000, seed);
         let log = balancer.output();
@@ -85,7 +85,7 @@ fn check_local_and_remote(hook: Hook, family: Family, what: &str) {
         nodes[leader - 1].set_role(ReportedRole::leader(term));
         let names = [leader, replica].map(|id| format!("n{id}"));
         let serving = format!("{what}: waiting for {names:?}");
-        let status = balancer.wait_for_status(&serving, PATIENCE, |status| {
+        let status = balancer.wait_for_status(&serving, WAIT_TIMEOUT, |status| {
             status.targets(WRITE_SERVICE) == names[..1]
                 && status.targets(READ_SERVICE) == names[1..]
         });
@@ -103,13 +103,13 @@ fn check_local_and_remote(hook: Hook, family: Family, what: &str) {
             read.ping().unwrap();
             assert_eq!(call(family.write()).server, leader as u64);
             balancer.start_again().unwrap();
-            balancer.wait_until_serving(PATIENCE).unwrap();
+            balancer.wait_until_serving(WAIT_TIMEOUT).unwrap();
             write.ping().unwrap();
         }
         let new_leader = &nodes[replica - 1];
         new_leader.set_role(ReportedRole::leader(term + 1));
         nodes[leader - 1].set_role(ReportedRole::replica(term + 1));
-        let cut = wait_until(PATIENCE, || write.ping().is_err());
+        let cut = wait_until(WAIT_TIMEOUT, || write.ping().is_err());
         assert!(
             cut,
             "{what}: a connection to the deposed leader n{leader} was not reset"
@@ -141,7 +141,7 @@ fn on_one_address(hook: Hook, family: Family, what: &str) {
     let mut balancer = Balancer::with_configuration(&lab, &toml).unwrap();
     balancer.start_again().unwrap();
     let serving = format!("{what}: waiting for both servers");
-    let status = balancer.wait_for_status(&serving, PATIENCE, |status| {
+    let status = balancer.wait_for_status(&serving, WAIT_TIMEOUT, |status| {
         status.targets(WRITE_SERVICE) == ["n1"] && status.targets(READ_SERVICE) == ["n2"]
     });
     status.unwrap();

@@ -18,4 +18,4 @@ mod traces;
 mod two_arms;
 
 pub use self::stage::{Call, Stage, for_each_hook_and_family, strict_lab};
-pub use crate::connections::PATIENCE;
+pub use crate::connections::WAIT_TIMEOUT;

@@ -10,7 +10,7 @@ use lb_tests::lab::{Lab, Spec};
 use lb_tests::privileged;
 use lb_tests::traffic::bulk;
 
-use super::{PATIENCE, for_each_hook_and_family};
+use super::{WAIT_TIMEOUT, for_each_hook_and_family};
 use crate::connections::Site;
 use crate::lab::path_mtu;
 
@@ -54,7 +54,7 @@ fn check_remote_server(hook: Hook, family: Family, what: &str) {
     let mut balancer = Balancer::start(&lab, &configuration).unwrap();
     let serving = |status: &Status| status.targets(WRITE_SERVICE) == ["n1"];
     balancer
-        .wait_for_status("waiting for the server", PATIENCE, serving)
+        .wait_for_status("waiting for the server", WAIT_TIMEOUT, serving)
         .unwrap();
     let outcome = bulk::echo(lab.client(), family.write(), BYTES, 2);
     let stats = balancer.stats().unwrap();

@@ -10,7 +10,7 @@ use lb_tests::privileged;
 use lb_tests::traffic::Failure;
 use lb_tests::wait::wait_until;
 
-use super::{Call, PATIENCE, Stage};
+use super::{Call, Stage, WAIT_TIMEOUT};
 
 /// Two additional addresses of the balancer.
 fn addresses(family: Family) -> [String; 2] {
@@ -86,7 +86,7 @@ fn exhausted_ports_are_counted_and_available_again_after_the_timeout() {
         held.into_iter().for_each(end);
         stage.wait_until_all_closed();
         // The table is empty after the timeouts, so no port was lost.
-        let rested = wait_until(PATIENCE, || stage.balancer.flows().unwrap().total == 0);
+        let rested = wait_until(WAIT_TIMEOUT, || stage.balancer.flows().unwrap().total == 0);
         assert!(rested, "{:?}", stage.balancer.flows());
     }
 }

@@ -11,7 +11,7 @@ use lb_tests::lab::{Lab, Namespace, Spec};
 use lb_tests::traffic::Failure;
 use lb_tests::wait::wait_until;
 
-use super::PATIENCE;
+use super::WAIT_TIMEOUT;
 
 /// Calls `through` for each hook and address family. The text describes both.
 pub fn for_each_hook_and_family(through: impl Fn(Hook, Family, &str)) {
@@ -98,7 +98,7 @@ impl Stage {
     pub fn wait_for_targets(&mut self, ids: &[usize]) {
         let names: Vec<String> = ids.iter().map(|id| format!("n{id}")).collect();
         self.balancer
-            .wait_for_status(&format!("waiting for {names:?}"), PATIENCE, |status| {
+            .wait_for_status(&format!("waiting for {names:?}"), WAIT_TIMEOUT, |status| {
                 status.targets(READ_SERVICE) == names
             })
             .unwrap();
@@ -144,7 +144,7 @@ impl Stage {
     /// Waits until `holds` returns true for the output of `lb stats`.
     pub fn wait_for_stats(&self, what: &str, holds: impl Fn(&Stats) -> bool) {
         let mut last = None;
-        let reached = wait_until(PATIENCE, || {
+        let reached = wait_until(WAIT_TIMEOUT, || {
             let stats = self.balancer.stats().unwrap();
             let held = holds(&stats);
             last = Some(stats);
@@ -172,7 +172,7 @@ pub struct Call {
 impl Call {
     /// Connects from the calling thread's namespace and requests the server's ID.
     pub fn connect(from: SocketAddr, target: SocketAddr) -> Result<Self, Failure> {
-        let connection = Connection::open_from_address(from, target, PATIENCE / 4)?;
+        let connection = Connection::open_from_address(from, target, WAIT_TIMEOUT / 4)?;
         let mut call = Self {
             server: 0,
             connection,

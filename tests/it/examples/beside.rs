@@ -20,7 +20,7 @@ use super::servers::{Servers, directory_of};
 
 /// Timeout for the start of the servers and for a failover. A RabbitMQ cluster needs several
 /// minutes on a busy machine.
-pub const PATIENCE: Duration = Duration::from_secs(300);
+pub const WAIT_TIMEOUT: Duration = Duration::from_secs(300);
 /// Number of connections to find out which nodes answer. An example has at most three nodes. They
 /// get connections in turn, so each node gets at least one.
 const CONNECTIONS: usize = 9;
@@ -97,7 +97,7 @@ impl Comparison {
         let target = SocketAddr::from((balancer, port));
         let expected = BTreeSet::from_iter(nodes.iter().copied());
         let mut found = Ok(BTreeSet::new());
-        let right = wait_until(PATIENCE, || {
+        let right = wait_until(WAIT_TIMEOUT, || {
             found = self.nodes_at(target);
             found.as_ref().is_ok_and(|found| *found == expected)
         });
@@ -112,7 +112,7 @@ impl Comparison {
     /// returns it.
     pub fn common_node(&self, port: u16) -> usize {
         let found_by = |ip: Ipv4Addr| self.nodes_at((ip, port).into());
-        let agreed = wait_for(PATIENCE, || {
+        let agreed = wait_for(WAIT_TIMEOUT, || {
             let found = found_by(address::BALANCER).ok()?;
             let same = found.len() == 1 && found_by(address::VIP).ok()? == found;
             found.first().copied().filter(|_| same)

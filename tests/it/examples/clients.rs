@@ -20,7 +20,7 @@ use super::commands::{commands_of, shell};
 use super::redis::{Client, TIMEOUT};
 use super::servers::{NodeFailure, Servers, directory_of};
 
-const PATIENCE: Duration = Duration::from_secs(60);
+const WAIT_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Packages of PyPI.
 const PACKAGES: [&str; 3] = ["psycopg[binary]==3.*", "sqlalchemy==2.*", "redis==5.*"];
@@ -64,7 +64,7 @@ fn clients_of_postgresql_and_redis_see_no_errors_when_the_primary_is_killed() {
     let toml = fs::read_to_string(directory_of("postgresql").join("lb.toml")).unwrap();
     let mut balancer = Balancer::with_configuration(&lab, &(toml + REDIS_CONFIGURATION)).unwrap();
     balancer.start_again().unwrap();
-    let serves = balancer.wait_for_status("waiting for all servers", PATIENCE, |status| {
+    let serves = balancer.wait_for_status("waiting for all servers", WAIT_TIMEOUT, |status| {
         let mut servers = status.pools.iter().flat_map(|pool| &pool.servers);
         let services = ["write", "read", "cache"];
         // A replica that is still starting cannot be promoted.
@@ -125,10 +125,10 @@ fn wrk_has_no_failed_connections_when_the_leader_is_killed() {
         .spawn(wrk, &it.lab.run_directory().join("wrk.log"))
         .unwrap();
     let connects = || it.balancer.stats().unwrap().packets("opened") > 100;
-    assert!(wait_until(PATIENCE, connects));
-    let leader = it.cluster.wait_until_settled(PATIENCE).unwrap();
+    assert!(wait_until(WAIT_TIMEOUT, connects));
+    let leader = it.cluster.wait_until_settled(WAIT_TIMEOUT).unwrap();
     it.cluster.kill(leader).unwrap();
-    assert!(wait_until(PATIENCE, || wrk
+    assert!(wait_until(WAIT_TIMEOUT, || wrk
         .output()
         .contains("Requests/sec")));
     let report = wrk.output();

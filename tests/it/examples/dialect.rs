@@ -37,7 +37,7 @@ pub trait Dialect: Send + Sync {
     /// The start of a command on the example's page that succeeds during a failover.
     const COMMAND: Option<&'static str> = None;
     /// Timeout for the start of a cluster, and for a failover.
-    const PATIENCE: Duration;
+    const WAIT_TIMEOUT: Duration;
 
     /// Changes the example before it starts: its files in `directory`, and its `lb.toml`.
     ///

@@ -51,7 +51,7 @@ impl Dialect for Etcd {
     const PORT: u16 = PORT;
     const SERVICES: [u16; 2] = [2379, 2381];
     const COMMAND: Option<&'static str> = Some("etcdctl --endpoints 10.87.0.100:2379");
-    const PATIENCE: Duration = Duration::from_secs(30);
+    const WAIT_TIMEOUT: Duration = Duration::from_secs(30);
 
     // etcd expects keys and values in base64. Those of the tests are valid base64 as they are.
 
@@ -129,7 +129,7 @@ fn a_disconnected_etcd_follower_does_not_affect_writes() {
         pause(Duration::from_millis(60));
     }
     stage.lab.end_isolation(lost).unwrap();
-    stage.write_until_success(Etcd::PATIENCE);
+    stage.write_until_success(Etcd::WAIT_TIMEOUT);
     stage.wait_for("reads from both followers", |status| {
         status.targets(READ).len() == 2
     });
@@ -155,7 +155,7 @@ fn an_etcd_learner_gets_no_reads_until_it_is_promoted() {
     // been connected for some seconds.
     let member = stage.in_client(|_| number(learner)).unwrap();
     let member = json!({ "ID": member });
-    let left = wait_until(Etcd::PATIENCE, || {
+    let left = wait_until(Etcd::WAIT_TIMEOUT, || {
         let answer = stage.in_client(|_| ask(node(leader), "/v3/cluster/member/remove", &member));
         answer.is_ok()
     });
@@ -168,7 +168,7 @@ fn an_etcd_learner_gets_no_reads_until_it_is_promoted() {
     fs::remove_dir_all(data).unwrap();
     let peer = format!("http://{}:2380", address::node(learner));
     let member = json!({ "peerURLs": [peer], "isLearner": true });
-    let joined = wait_until(Etcd::PATIENCE, || {
+    let joined = wait_until(Etcd::WAIT_TIMEOUT, || {
         let answer = stage.in_client(|_| ask(node(leader), "/v3/cluster/member/add", &member));
         answer.is_ok()
     });
@@ -176,7 +176,7 @@ fn an_etcd_learner_gets_no_reads_until_it_is_promoted() {
     let joins = [("ETCD_INITIAL_CLUSTER_STATE", "existing")];
     let started = stage.servers.start_node_with(&stage.lab, learner, &joins);
     started.unwrap();
-    let learns = wait_until(Etcd::PATIENCE, || {
+    let learns = wait_until(Etcd::WAIT_TIMEOUT, || {
         let status = stage.in_client(|_| status(node(learner)));
         status.is_ok_and(|status| status["isLearner"] == true && status["leader"].is_string())
     });
@@ -190,7 +190,7 @@ fn an_etcd_learner_gets_no_reads_until_it_is_promoted() {
         assert_eq!(status.targets(READ), [format!("n{other}")]);
         pause(Duration::from_millis(50));
     }
-    let promoted = wait_until(Etcd::PATIENCE, || {
+    let promoted = wait_until(Etcd::WAIT_TIMEOUT, || {
         let answer = stage.in_client(|_| {
             let member = json!({ "ID": number(learner)? });
             ask(node(leader), "/v3/cluster/member/promote", &member)

@@ -17,7 +17,7 @@ use lb_tests::{privilege, privileged};
 use super::certificates::Certificates;
 use super::servers::directory_of;
 
-const PATIENCE: Duration = Duration::from_secs(30);
+const WAIT_TIMEOUT: Duration = Duration::from_secs(30);
 const NODES: usize = 3;
 const TOKEN: &str = "9ffeb43e-031d-df89-6ffe-611468e8c3f5";
 
@@ -178,7 +178,7 @@ impl Site {
             targets.sort_unstable();
             targets == names
         };
-        let has_leader = self.balancer.wait_for_status(service, PATIENCE, leads);
+        let has_leader = self.balancer.wait_for_status(service, WAIT_TIMEOUT, leads);
         has_leader.unwrap();
         let target = SocketAddr::from((address::VIP, port));
         let node = self.lab.client().enter(|| connected_node(target)).unwrap();
@@ -187,7 +187,7 @@ impl Site {
 
     /// Waits until the output of `lb status` contains `words`.
     fn expect_status(&self, words: &str) {
-        let shown = wait_until(PATIENCE, || {
+        let shown = wait_until(WAIT_TIMEOUT, || {
             let status = self.balancer.lb(&["status"]).unwrap();
             status.contains(words)
         });

@@ -18,7 +18,7 @@ use super::servers::directory_of;
 
 const EXAMPLE: &str = "one-host";
 const TIMEOUT: Duration = Duration::from_secs(3);
-const PATIENCE: Duration = Duration::from_secs(20);
+const WAIT_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// The addresses for clients in the example's README.
 const WRITE: ([u8; 4], u16) = ([127, 0, 0, 1], 8080);
@@ -77,17 +77,18 @@ fn one_host_without_a_nic_survives_its_leader_and_its_balancer() {
         let written = host.enter(|| wait_for(patience, || write(value).ok()));
         written.unwrap_or_else(|| panic!("{:?}", host.enter(|| write(value))))
     };
-    let leader = must_write(1, PATIENCE);
+    let leader = must_write(1, WAIT_TIMEOUT);
     // Until a replica is UP, reads go to the leader.
     let by_a_replica = || read().ok().filter(|(reader, _)| *reader != leader);
-    let (_, value) = host.enter(|| wait_for(PATIENCE, by_a_replica)).unwrap();
+    let (_, value) = host.enter(|| wait_for(WAIT_TIMEOUT, by_a_replica)).unwrap();
     assert_eq!(value, "1");
 
-    let mut session = host.enter(|| Connection::open(SocketAddr::from(WRITE), PATIENCE).unwrap());
+    let mut session =
+        host.enter(|| Connection::open(SocketAddr::from(WRITE), WAIT_TIMEOUT).unwrap());
     session.request("GET", "/whoami", None).unwrap();
     nodes[leader - 1].kill().unwrap();
     assert!(session.receive().is_err());
-    let next = must_write(2, PATIENCE);
+    let next = must_write(2, WAIT_TIMEOUT);
     assert_ne!(next, leader);
     assert_eq!(host.enter(read).unwrap().1, "2");
 
@@ -95,10 +96,10 @@ fn one_host_without_a_nic_survives_its_leader_and_its_balancer() {
     assert_eq!(must_write(3, Duration::ZERO), next);
     balancer.start_again().unwrap();
     let serves = |status: &Status| status.targets("write") == [format!("n{next}")];
-    let back = balancer.wait_for_status("the next agent", PATIENCE, serves);
+    let back = balancer.wait_for_status("the next agent", WAIT_TIMEOUT, serves);
     back.unwrap();
     nodes[leader - 1] = start_node(&lab, leader).unwrap();
-    must_write(4, PATIENCE);
+    must_write(4, WAIT_TIMEOUT);
     assert!(balancer.terminate().unwrap().success());
     assert!(host.enter(|| write(5)).is_err());
 }

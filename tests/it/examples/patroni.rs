@@ -47,7 +47,7 @@ impl Dialect for Patroni {
     // Reads are distributed by client address.
     const READERS: usize = 1;
     const COMMAND: Option<&'static str> = Some("psql 'host=10.87.0.100 port=5000");
-    const PATIENCE: Duration = Duration::from_secs(60);
+    const WAIT_TIMEOUT: Duration = Duration::from_secs(60);
 
     fn prepare(&self, directory: &Path, toml: &mut String) -> Result<()> {
         if !self.is_secure {
@@ -247,7 +247,7 @@ fn the_primary_keeps_the_writes_while_patroni_cannot_reach_it(stage: &mut Stage<
     let end = "select pg_terminate_backend(pid) from pg_stat_activity \
                where pid <> pg_backend_pid() and backend_type = 'client backend'";
     let log = stage.balancer.output().len();
-    let untold = wait_until(Patroni::PATIENCE, || {
+    let untold = wait_until(Patroni::WAIT_TIMEOUT, || {
         stage.in_client(|_| psql(node, &[end])).unwrap();
         let status = stage.balancer.status().unwrap();
         let server = &status.pools[0].servers[primary - 1];

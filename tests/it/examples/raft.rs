@@ -22,7 +22,7 @@ impl Dialect for Raft {
     const REQUIREMENTS: &'static [&'static str] = &[];
     const PORT: u16 = 8081;
     const SERVICES: [u16; 2] = [8080, 8081];
-    const PATIENCE: Duration = Duration::from_secs(20);
+    const WAIT_TIMEOUT: Duration = Duration::from_secs(20);
 
     fn write(&self, target: SocketAddr, key: &str, value: &str) -> Result<usize> {
         let body = json!({ "key": key, "value": value });

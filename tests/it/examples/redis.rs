@@ -26,7 +26,7 @@ impl Dialect for Redis {
     const PORT: u16 = 6379;
     const SERVICES: [u16; 2] = [6379, 6380];
     const COMMAND: Option<&'static str> = Some("redis-cli -h 10.87.0.100 -p 6379");
-    const PATIENCE: Duration = Duration::from_secs(40);
+    const WAIT_TIMEOUT: Duration = Duration::from_secs(40);
 
     fn is_ready(&self) -> Result<bool> {
         sentinels_know_all()
@@ -209,7 +209,7 @@ fn a_previous_redis_primary_gets_no_writes_even_if_it_has_a_replica() {
         let says = stage.in_client(|_| ask(old, "INFO replication"));
         says.is_ok_and(|says| says.contains("role:master\r\nconnected_slaves:1"))
     };
-    let back = wait_until(Redis::PATIENCE, || is_deposed(&stage));
+    let back = wait_until(Redis::WAIT_TIMEOUT, || is_deposed(&stage));
     assert!(back, "the old primary has no replica; {}", stage.logs());
     let begun = Instant::now();
     while is_deposed(&stage) {
@@ -223,7 +223,7 @@ fn a_previous_redis_primary_gets_no_writes_even_if_it_has_a_replica() {
     }
     println!("two primaries for {} ms", begun.elapsed().as_millis());
     // On a busy machine, the Sentinels may have selected another primary again.
-    assert_ne!(stage.write_until_success(Redis::PATIENCE), old);
+    assert_ne!(stage.write_until_success(Redis::WAIT_TIMEOUT), old);
     stage.finish();
 }
 

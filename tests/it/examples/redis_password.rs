@@ -6,7 +6,7 @@ use anyhow::Result;
 use lb_tests::privileged;
 use lb_tests::wait::wait_until;
 
-use super::beside::{Comparison, PATIENCE};
+use super::beside::{Comparison, WAIT_TIMEOUT};
 use super::redis::{Client, TIMEOUT, sentinels_know_all};
 use super::servers::NodeFailure;
 
@@ -36,7 +36,7 @@ fn lb_and_haproxy_select_the_same_redis_servers() {
     site.expect_nodes(WRITE, &[1]);
     site.expect_nodes(READ, &[2, 3]);
     let client = site.lab.client();
-    let ready = wait_until(PATIENCE, || {
+    let ready = wait_until(WAIT_TIMEOUT, || {
         client.enter(|| sentinels_know_all().is_ok_and(|ready| ready))
     });
     assert!(ready, "{}", site.logs());

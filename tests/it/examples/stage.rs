@@ -94,7 +94,7 @@ impl<D: Dialect> Stage<D> {
         let client = self.lab.client();
         let command =
             command.map(|command| client.background(move || shell(&command).output().unwrap()));
-        let new = self.write_until_success(D::PATIENCE);
+        let new = self.write_until_success(D::WAIT_TIMEOUT);
         if let Some(output) = command.map(|command| command.join().unwrap()) {
             assert!(output.status.success(), "{output:?}; {}", self.logs());
         }
@@ -124,7 +124,7 @@ impl<D: Dialect> Stage<D> {
     pub fn restart_as_replica(&mut self, id: usize) {
         let primary = self.write_until_success(Duration::ZERO);
         self.servers.start_node(&self.lab, id).unwrap();
-        let back = wait_for(D::PATIENCE, || {
+        let back = wait_for(D::WAIT_TIMEOUT, || {
             assert_eq!(self.write_until_success(Duration::ZERO), primary);
             let status = self.balancer.status().unwrap();
             (status.targets(READ).len() == NODES - 1).then_some(())
@@ -150,7 +150,7 @@ impl<D: Dialect> Stage<D> {
         self.expect_key(&all, &self.last_key());
         let replicas: Vec<usize> = all.into_iter().filter(|&id| id != primary).collect();
         self.expect_read_nodes(&replicas);
-        let ready = wait_until(D::PATIENCE, || {
+        let ready = wait_until(D::WAIT_TIMEOUT, || {
             self.in_client(|dialect| dialect.is_ready())
                 .unwrap_or(false)
         });
@@ -190,7 +190,7 @@ impl<D: Dialect> Stage<D> {
         for &id in nodes {
             let target = SocketAddr::from((address::node(id), D::PORT));
             let mut seen = Ok((0, None));
-            let there = wait_until(D::PATIENCE, || {
+            let there = wait_until(D::WAIT_TIMEOUT, || {
                 seen = self.in_client(|dialect| dialect.read(target, key));
                 matches!(&seen, Ok((node, Some(value))) if *node == id && value == key)
             });
@@ -241,7 +241,7 @@ impl<D: Dialect> Stage<D> {
     }
 
     pub fn wait_for(&mut self, what: &str, holds: impl FnMut(&Status) -> bool) -> Status {
-        let found = self.balancer.wait_for_status(what, D::PATIENCE, holds);
+        let found = self.balancer.wait_for_status(what, D::WAIT_TIMEOUT, holds);
         found.unwrap_or_else(|error| panic!("{error:#}\n{}", self.servers.logs()))
     }
 

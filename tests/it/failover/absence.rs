@@ -13,7 +13,7 @@ use lb_tests::traffic::connections::request_node_id;
 use lb_tests::traffic::writes::{Plan, WriteStream};
 
 use super::trial::name;
-use super::{PATIENCE, ip};
+use super::{WAIT_TIMEOUT, ip};
 
 /// Linux retransmits a lost SYN after one second. If a connection fails within this time, its first
 /// SYN was answered.
@@ -26,7 +26,7 @@ fn without_servers_connections_are_refused_immediately() {
     let mut cluster = RaftCluster::new(&lab);
     let mut balancer = Balancer::start(&lab, &Configuration::for_nodes(&lab)).unwrap();
     balancer
-        .wait_for_status("waiting for the first checks", PATIENCE, |status| {
+        .wait_for_status("waiting for the first checks", WAIT_TIMEOUT, |status| {
             let servers = &status.pools[0].servers;
             servers.iter().all(|server| server.state == "DOWN")
         })
@@ -36,9 +36,9 @@ fn without_servers_connections_are_refused_immediately() {
     for id in cluster.ids() {
         cluster.start_node(id).unwrap();
     }
-    balancer.wait_until_serving(PATIENCE).unwrap();
+    balancer.wait_until_serving(WAIT_TIMEOUT).unwrap();
     let stream = WriteStream::start(lab.client(), address::WRITE, &Plan::steady("first"));
-    assert!(stream.wait_for_more(50, PATIENCE), "no write succeeds");
+    assert!(stream.wait_for_more(50, WAIT_TIMEOUT), "no write succeeds");
 
     // Kill all nodes at once, while clients write.
     for id in cluster.ids() {
@@ -47,7 +47,7 @@ fn without_servers_connections_are_refused_immediately() {
     balancer
         .wait_for_status(
             "waiting until no service has a target",
-            PATIENCE,
+            WAIT_TIMEOUT,
             |status| {
                 let services = [WRITE_SERVICE, READ_SERVICE];
                 services.iter().all(|name| status.targets(name).is_empty())
@@ -59,7 +59,7 @@ fn without_servers_connections_are_refused_immediately() {
     for id in cluster.ids() {
         cluster.start_node(id).unwrap();
     }
-    assert!(stream.wait_for_more(50, PATIENCE), "no write succeeds");
+    assert!(stream.wait_for_more(50, WAIT_TIMEOUT), "no write succeeds");
     let report = stream.stop();
     let lost = report.lost(lab.client(), address::WRITE).unwrap();
     assert_eq!(lost, Vec::<String>::new());
@@ -77,7 +77,7 @@ fn without_hosts_connections_are_refused_immediately() {
     }
     let mut balancer = Balancer::start(&lab, &Configuration::for_nodes(&lab)).unwrap();
     balancer
-        .wait_for_status("waiting for the first checks", PATIENCE, |status| {
+        .wait_for_status("waiting for the first checks", WAIT_TIMEOUT, |status| {
             let servers = &status.pools[0].servers;
             servers.iter().all(|server| server.state == "DOWN")
         })
@@ -88,7 +88,7 @@ fn without_hosts_connections_are_refused_immediately() {
         ip(lab.switch(), &format!("link set {} up", name(id)));
     }
     let cluster = RaftCluster::start(&lab).unwrap();
-    balancer.wait_until_serving(PATIENCE).unwrap();
+    balancer.wait_until_serving(WAIT_TIMEOUT).unwrap();
     let mut it = Deployment {
         balancer,
         cluster,
@@ -103,13 +103,13 @@ fn without_hosts_connections_are_refused_immediately() {
     it.balancer
         .wait_for_status(
             "waiting for a status without a leader",
-            PATIENCE,
+            WAIT_TIMEOUT,
             |status| status.targets(WRITE_SERVICE).is_empty(),
         )
         .unwrap();
     it.lab.client().enter(|| expect_refusal(address::WRITE));
     it.cluster.start_node(1).unwrap();
-    it.balancer.wait_until_serving(PATIENCE).unwrap();
+    it.balancer.wait_until_serving(WAIT_TIMEOUT).unwrap();
     it.shut_down().unwrap();
 }
 

@@ -17,7 +17,7 @@ use lb_tests::wait::{pause, wait_until};
 use rustix::process::Signal;
 
 use super::trial::{Trial, name};
-use super::{PATIENCE, ip};
+use super::{WAIT_TIMEOUT, ip};
 
 #[test]
 fn writes_continue_when_the_agent_is_killed_together_with_the_leader() {
@@ -30,7 +30,9 @@ fn writes_continue_when_the_agent_is_killed_together_with_the_leader() {
             // Restart the agent either during the election or after it. In both cases, its tables
             // have the previous leader.
             if round % 2 == 0 {
-                it.cluster.wait_for_leader(Some(leader), PATIENCE).unwrap();
+                it.cluster
+                    .wait_for_leader(Some(leader), WAIT_TIMEOUT)
+                    .unwrap();
             }
             it.balancer.start_again().unwrap();
         });
@@ -46,10 +48,14 @@ fn a_stopped_agent_follows_a_leader_change_when_it_continues() {
     let old = trial.fail_leader(|it, leader| {
         it.balancer.signal(Signal::STOP).unwrap();
         it.cluster.kill(leader).unwrap();
-        it.cluster.wait_for_leader(Some(leader), PATIENCE).unwrap();
+        it.cluster
+            .wait_for_leader(Some(leader), WAIT_TIMEOUT)
+            .unwrap();
         // The old leader is restarted as a replica before the agent continues.
         it.cluster.start_node(leader).unwrap();
-        let back = wait_until(PATIENCE, || it.cluster.roles()[&leader] == Role::Replica);
+        let back = wait_until(WAIT_TIMEOUT, || {
+            it.cluster.roles()[&leader] == Role::Replica
+        });
         assert!(back, "n{leader} does not get reads again");
         it.balancer.signal(Signal::CONT).unwrap();
     });
@@ -74,7 +80,7 @@ fn if_only_the_balancer_cannot_reach_the_leader_there_is_no_target_for_writes() 
     it.balancer
         .wait_for_status(
             "waiting until the leader gets no writes",
-            PATIENCE,
+            WAIT_TIMEOUT,
             |status| status.targets(WRITE_SERVICE).is_empty(),
         )
         .unwrap();
@@ -86,7 +92,7 @@ fn if_only_the_balancer_cannot_reach_the_leader_there_is_no_target_for_writes() 
     it.balancer
         .wait_for_status(
             "waiting until the leader gets writes again",
-            PATIENCE,
+            WAIT_TIMEOUT,
             |status| status.targets(WRITE_SERVICE) == [name(leader)],
         )
         .unwrap();
@@ -124,7 +130,7 @@ fn writes_continue_after_the_balancers_link_was_down() {
         let status = it.balancer.lb(&["status"]).unwrap();
         status.contains("SOCKERR")
     };
-    assert!(wait_until(PATIENCE, is_reported));
+    assert!(wait_until(WAIT_TIMEOUT, is_reported));
     ip(it.lab.switch(), "link set balancer up");
     trial.wait_for_writes();
     trial.finish();

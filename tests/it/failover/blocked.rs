@@ -16,7 +16,7 @@ use lb_tests::traffic::sampling::Sample;
 use serde_json::json;
 
 use super::trial::name;
-use super::{PATIENCE, ip};
+use super::{WAIT_TIMEOUT, ip};
 
 /// Maximum time from the leader change until a waiting client is reset. Normally, it takes some
 /// milliseconds, and longer on a busy machine.
@@ -40,7 +40,7 @@ fn idle_clients_of_a_stopped_leader_are_reset() {
     // From now on, the node's kernel acknowledges packets, but there is no response.
     blocked.check(&mut it, |it| it.cluster.suspend(old).unwrap());
     it.cluster.resume(old).unwrap();
-    it.cluster.wait_until_settled(PATIENCE).unwrap();
+    it.cluster.wait_until_settled(WAIT_TIMEOUT).unwrap();
     it.shut_down().unwrap();
 }
 
@@ -48,7 +48,7 @@ fn idle_clients_of_a_stopped_leader_are_reset() {
 fn a_retransmitted_syn_reaches_the_new_leader() {
     privileged!();
     let it = Deployment::start(&Spec::for_test(3)).unwrap();
-    let old = it.cluster.wait_until_settled(PATIENCE).unwrap();
+    let old = it.cluster.wait_until_settled(WAIT_TIMEOUT).unwrap();
     let refusals_before = refusals(&it);
     let status = it.balancer.watch_status(LOOK_PAUSE);
     ip(it.lab.switch(), &format!("link set {} down", name(old)));
@@ -59,12 +59,12 @@ fn a_retransmitted_syn_reaches_the_new_leader() {
         // election takes longer than that, there is no leader, and the client is refused and tries
         // again.
         let outcome = loop {
-            let outcome = Connection::open(address::WRITE, PATIENCE)
+            let outcome = Connection::open(address::WRITE, WAIT_TIMEOUT)
                 .and_then(|mut connection| connection.request("GET", "/whoami", None));
             match outcome {
                 Err(error)
                     if error.kind() == ErrorKind::ConnectionRefused
-                        && begun.elapsed() < PATIENCE =>
+                        && begun.elapsed() < WAIT_TIMEOUT =>
                 {
                     refused.push(Instant::now());
                     thread::sleep(PAUSE);
@@ -75,7 +75,7 @@ fn a_retransmitted_syn_reaches_the_new_leader() {
         let node = outcome.map(|answer| answer.json()["node"].clone());
         (begun.elapsed(), refused, node)
     });
-    let new = it.cluster.wait_for_leader(Some(old), PATIENCE).unwrap();
+    let new = it.cluster.wait_for_leader(Some(old), WAIT_TIMEOUT).unwrap();
     let (took, refused, outcome) = connecting.join().unwrap();
     println!(
         "{outcome:?} after {took:?} and {} refused connections",
@@ -98,7 +98,7 @@ fn a_retransmitted_syn_reaches_the_new_leader() {
     assert_eq!(leaderless - leaderless_before, count);
     assert_eq!(all - all_before, count);
     ip(it.lab.switch(), &format!("link set {} up", name(old)));
-    it.cluster.wait_until_settled(PATIENCE).unwrap();
+    it.cluster.wait_until_settled(WAIT_TIMEOUT).unwrap();
     it.shut_down().unwrap();
 }
 
@@ -141,7 +141,7 @@ fn idle_clients_of_an_unreachable_leader_are_reset() {
         ip(it.lab.switch(), &format!("link set {port} down"));
     });
     ip(it.lab.switch(), &format!("link set {port} up"));
-    it.cluster.wait_until_settled(PATIENCE).unwrap();
+    it.cluster.wait_until_settled(WAIT_TIMEOUT).unwrap();
     it.shut_down().unwrap();
 }
 
@@ -155,9 +155,9 @@ struct Blocked {
 
 impl Blocked {
     fn connect(it: &Deployment) -> Self {
-        let leader = it.cluster.wait_until_settled(PATIENCE).unwrap();
+        let leader = it.cluster.wait_until_settled(WAIT_TIMEOUT).unwrap();
         let connect = || {
-            let mut connection = Connection::open(address::WRITE, PATIENCE).unwrap();
+            let mut connection = Connection::open(address::WRITE, WAIT_TIMEOUT).unwrap();
             let answer = connection.request("GET", "/whoami", None).unwrap();
             assert_eq!(answer.json()["node"], leader, "the leader has changed");
             connection
@@ -195,7 +195,7 @@ impl Blocked {
         let ends = ends.map(|(client, end)| (client, end.join().unwrap()));
         // Read the status until the leader is removed.
         it.balancer
-            .wait_for_status("the update", PATIENCE, |status| {
+            .wait_for_status("the update", WAIT_TIMEOUT, |status| {
                 !status
                     .targets(WRITE_SERVICE)
                     .contains(&name(leader).as_str())

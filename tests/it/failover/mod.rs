@@ -15,7 +15,7 @@ use std::time::Duration;
 use lb_tests::lab::Namespace;
 
 /// Timeout for everything, for slow machines.
-pub const PATIENCE: Duration = Duration::from_secs(30);
+pub const WAIT_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Runs `ip` in a namespace.
 pub fn ip(namespace: &Namespace, arguments: &str) {

@@ -11,7 +11,7 @@ use lb_tests::lab::{Cgroup, Lab, Spec};
 use lb_tests::privileged;
 use rustix::net;
 
-use super::PATIENCE;
+use super::WAIT_TIMEOUT;
 
 /// Port of the servers.
 const PORT: u16 = 9000;
@@ -38,7 +38,7 @@ fn read_from_deposed_leader(top: String) -> io::Result<usize> {
         ..Configuration::for_nodes(&lab)
     };
     let mut balancer = Balancer::start(&lab, &configuration).unwrap();
-    balancer.wait_until_serving(PATIENCE).unwrap();
+    balancer.wait_until_serving(WAIT_TIMEOUT).unwrap();
     let mut client = lab.client().enter(|| {
         let socket = multipath_socket().unwrap();
         net::connect(&socket, &SocketAddr::from(WRITE)).unwrap();

@@ -9,7 +9,7 @@ use lb_tests::lab::{Spec, address};
 use lb_tests::privileged;
 use lb_tests::traffic::connections::{Answers, count_answers};
 
-use super::PATIENCE;
+use super::WAIT_TIMEOUT;
 use super::trial::name;
 
 /// Number of connections to find out which nodes answer. The probability to miss a replica is
@@ -20,7 +20,7 @@ const CONNECTIONS: usize = 100;
 fn a_failed_replica_gets_no_reads_until_it_recovers() {
     privileged!();
     let mut it = Deployment::start(&Spec::for_test(3)).unwrap();
-    let leader = it.cluster.wait_until_settled(PATIENCE).unwrap();
+    let leader = it.cluster.wait_until_settled(WAIT_TIMEOUT).unwrap();
     let replicas: Vec<usize> = it.cluster.ids().filter(|&id| id != leader).collect();
     let [one, other] = replicas[..] else {
         unreachable!("three nodes");
@@ -62,7 +62,7 @@ fn expect_read_nodes(it: &mut Deployment, nodes: &[usize]) {
     let mut names: Vec<String> = nodes.iter().map(|&id| name(id)).collect();
     names.sort_unstable();
     it.balancer
-        .wait_for_status(&format!("reads from {names:?}"), PATIENCE, |status| {
+        .wait_for_status(&format!("reads from {names:?}"), WAIT_TIMEOUT, |status| {
             let mut targets = status.targets(READ_SERVICE);
             targets.sort_unstable();
             targets == names

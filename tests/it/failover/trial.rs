@@ -15,7 +15,7 @@ use lb_tests::traffic::sampling::{Sample, Sampler};
 use lb_tests::traffic::writes::{Plan, Report, WriteStream};
 use lb_tests::wait::wait_for;
 
-use super::PATIENCE;
+use super::WAIT_TIMEOUT;
 
 /// Number of acknowledgements that show that writes work. It is higher than the number of writes
 /// that can be in progress.
@@ -67,7 +67,7 @@ impl Trial {
         let Deployment {
             balancer, cluster, ..
         } = &self.deployment;
-        let settled = wait_for(PATIENCE, || {
+        let settled = wait_for(WAIT_TIMEOUT, || {
             let leader = cluster.leader()?;
             let status = balancer.status().ok()?;
             let replicas: Vec<String> =
@@ -105,7 +105,7 @@ impl Trial {
 
     /// Waits until more writes are acknowledged.
     pub fn wait_for_writes(&self) {
-        if !self.stream.wait_for_more(RESUMED, PATIENCE) {
+        if !self.stream.wait_for_more(RESUMED, WAIT_TIMEOUT) {
             let roles = self.deployment.cluster.roles();
             panic!(
                 "no write is acknowledged; {roles:?}:\n{}",

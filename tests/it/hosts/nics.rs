@@ -9,7 +9,7 @@ use lb_tests::lab::{NIC, address};
 use lb_tests::privileged;
 use lb_tests::wait::wait_until;
 
-use crate::connections::{PATIENCE, Site, ip, spec_for};
+use crate::connections::{Site, WAIT_TIMEOUT, ip, spec_for};
 
 /// A bridge for containers on the balancer's host.
 const BRIDGE: &str = "br-app";
@@ -39,20 +39,24 @@ fn the_loss_of_one_nic_does_not_affect_the_others() {
 
         add_bridge(&site);
         let is_used = || !status_text(&site).contains(&missing);
-        assert!(wait_until(PATIENCE, is_used), "{}", site.balancer.output());
+        assert!(
+            wait_until(WAIT_TIMEOUT, is_used),
+            "{}",
+            site.balancer.output()
+        );
         let mut open = site.connect().unwrap();
         ip(site.lab.balancer(), &format!("link del {BRIDGE}"));
         let is_missing = || status_text(&site).contains(&missing);
-        assert!(wait_until(PATIENCE, is_missing));
+        assert!(wait_until(WAIT_TIMEOUT, is_missing));
         open.ping().unwrap();
-        assert!(wait_until(PATIENCE, || site.connect().is_ok()));
+        assert!(wait_until(WAIT_TIMEOUT, || site.connect().is_ok()));
 
         // The agent still runs, and follows the leader.
         site.nodes[0].set_role(ReportedRole::replica(2));
         site.nodes[1].set_role(ReportedRole::leader(2));
         let follows = |status: &Status| status.targets(WRITE_SERVICE) == ["n2"];
         site.balancer
-            .wait_for_status("waiting for the new leader", PATIENCE, follows)
+            .wait_for_status("waiting for the new leader", WAIT_TIMEOUT, follows)
             .unwrap();
         let events = site.balancer.lb(&["events"]).unwrap();
         assert!(events.contains(&format!("the interface {BRIDGE} is gone")));
@@ -86,7 +90,7 @@ fn a_detached_program_is_attached_again() {
             .output()
             .contains("another program has detached lb")
     };
-    assert!(wait_until(PATIENCE, is_said));
+    assert!(wait_until(WAIT_TIMEOUT, is_said));
     site.connect().unwrap().ping().unwrap();
 }
 
@@ -130,11 +134,11 @@ fn frames_for_another_machine_are_ignored() {
             ),
         );
         ip(host, "link set vrrp1 up");
-        assert!(wait_until(PATIENCE, || site.connect().is_ok()));
+        assert!(wait_until(WAIT_TIMEOUT, || site.connect().is_ok()));
 
         // The other balancer has taken over the address.
         ip(host, "link delete vrrp1");
-        assert!(wait_until(PATIENCE, || {
+        assert!(wait_until(WAIT_TIMEOUT, || {
             let before = opened();
             site.connect().is_err() && opened() == before
         }));
@@ -159,5 +163,5 @@ fn a_second_nic_in_the_same_network_is_reported() {
     ip(site.lab.balancer(), "link set eth9 up");
     let fix = format!("interface = [\"{NIC}\", \"eth9\"]");
     let is_said = || status_text(&site).contains(&fix);
-    assert!(wait_until(PATIENCE, is_said), "{}", status_text(&site));
+    assert!(wait_until(WAIT_TIMEOUT, is_said), "{}", status_text(&site));
 }

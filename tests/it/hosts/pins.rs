@@ -11,7 +11,7 @@ use lb_tests::traffic::steady_load::SteadyLoad;
 use lb_tests::wait::wait_until;
 use rustix::mount::{UnmountFlags, unmount};
 
-use crate::connections::{PATIENCE, Site, spec_for};
+use crate::connections::{Site, WAIT_TIMEOUT, spec_for};
 
 #[test]
 fn removed_pins_are_restored() {
@@ -43,14 +43,18 @@ fn check_restore(hook: Hook, take_away: impl Fn(&Site)) {
     };
     let before = names();
     let steady = SteadyLoad::start(site.client(), address::READ, 2);
-    assert!(steady.wait_for_more(20, PATIENCE));
+    assert!(steady.wait_for_more(20, WAIT_TIMEOUT));
     take_away(&site);
-    assert!(wait_until(PATIENCE, || names() == before), "{:?}", names());
-    assert!(steady.wait_for_more(20, PATIENCE));
+    assert!(
+        wait_until(WAIT_TIMEOUT, || names() == before),
+        "{:?}",
+        names()
+    );
+    assert!(steady.wait_for_more(20, WAIT_TIMEOUT));
     idle.ping().unwrap();
 
     site.balancer.kill().unwrap();
-    assert!(steady.wait_for_more(20, PATIENCE));
+    assert!(steady.wait_for_more(20, WAIT_TIMEOUT));
     site.balancer.start_again().unwrap();
     site.wait_for_all_targets();
     assert!(site.balancer.output().contains("adopted=true"));

@@ -12,7 +12,7 @@ use lb_tests::lab::address::Family;
 use lb_tests::privileged;
 use lb_tests::wait::wait_until;
 
-use crate::connections::{Echo, PATIENCE, Site, spec_for};
+use crate::connections::{Echo, Site, WAIT_TIMEOUT, spec_for};
 
 const RESERVED: &str = "/proc/sys/net/ipv4/ip_local_reserved_ports";
 
@@ -30,7 +30,7 @@ fn source_ports_of_clients_are_reserved_if_the_host_would_use_them() {
     let mut balancer = Balancer::start(&lab, &configuration).unwrap();
     let reserved = || host.enter(|| fs::read_to_string(RESERVED)).unwrap();
     let is_reserved = || reserved().trim() == "1024-32767,40000";
-    assert!(wait_until(PATIENCE, is_reserved), "{}", reserved());
+    assert!(wait_until(WAIT_TIMEOUT, is_reserved), "{}", reserved());
     assert!(balancer.terminate().unwrap().success());
     assert_eq!(reserved().trim(), "40000");
 }
@@ -43,14 +43,14 @@ fn removed_files_of_the_run_directory_are_restored() {
     let run = site.balancer.socket().parent().unwrap().to_owned();
     let files = ["lb.sock", "overrides.json", "events.json"];
     let are_there = || files.iter().all(|file| run.join(file).exists());
-    assert!(wait_until(PATIENCE, are_there));
+    assert!(wait_until(WAIT_TIMEOUT, are_there));
     // The agent looks for the files once per second.
     thread::sleep(Duration::from_secs(2));
     for file in files {
         fs::remove_file(run.join(file)).unwrap();
     }
     assert!(
-        wait_until(PATIENCE, are_there),
+        wait_until(WAIT_TIMEOUT, are_there),
         "{}",
         site.balancer.output()
     );
@@ -81,5 +81,5 @@ fn a_hook_that_loses_packets_is_a_problem() {
         let _ = lab.client().enter(connect);
         problem().is_some_and(|problem| problem.contains("loses those that lb sends"))
     };
-    assert!(wait_until(PATIENCE, is_said), "{:?}", problem());
+    assert!(wait_until(WAIT_TIMEOUT, is_said), "{:?}", problem());
 }

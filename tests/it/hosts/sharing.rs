@@ -9,7 +9,7 @@ use lb_tests::lab::address::{self, Family};
 use lb_tests::privileged;
 use lb_tests::wait::wait_until;
 
-use crate::connections::{Echo, PATIENCE, Site, nic, spec_for};
+use crate::connections::{Echo, Site, WAIT_TIMEOUT, nic, spec_for};
 use crate::filters::without_links;
 
 /// VIP of the second container.
@@ -35,7 +35,7 @@ fn check_two_containers(hook: Hook) {
     let mut second = Balancer::on_host(&site.lab, host, "second", &toml).unwrap();
     second.set_bpffs(site.lab.bpffs());
     second.start_again().unwrap();
-    second.wait_until_serving(PATIENCE).unwrap();
+    second.wait_until_serving(WAIT_TIMEOUT).unwrap();
     assert!(second.output().contains("adopted=false"));
     connect_to_other(&site).unwrap().ping().unwrap();
     idle.ping().unwrap();
@@ -47,11 +47,11 @@ fn check_two_containers(hook: Hook) {
     site.balancer.start_again().unwrap();
     second.start_again().unwrap();
     site.wait_for_all_targets();
-    second.wait_until_serving(PATIENCE).unwrap();
+    second.wait_until_serving(WAIT_TIMEOUT).unwrap();
     for balancer in [&site.balancer, &second] {
         let count = || balancer.output().matches("adopted=true").count();
         assert!(
-            wait_until(PATIENCE, || count() > 0),
+            wait_until(WAIT_TIMEOUT, || count() > 0),
             "{}",
             balancer.output()
         );
@@ -93,7 +93,7 @@ fn an_agent_with_another_bpffs_is_only_replaced_if_it_is_dead() {
         let host = site.lab.balancer();
         let mut second = Balancer::on_host(&site.lab, host, "second", &toml).unwrap();
         second.start_again().unwrap();
-        assert!(wait_until(PATIENCE, || second.exit_status().is_some()));
+        assert!(wait_until(WAIT_TIMEOUT, || second.exit_status().is_some()));
         let output = second.output();
         let fault = "another agent already serves eth0, with its pins on another bpffs";
         assert!(output.contains(fault), "{output}");
@@ -102,7 +102,7 @@ fn an_agent_with_another_bpffs_is_only_replaced_if_it_is_dead() {
         site.balancer.kill().unwrap();
         second.take_exit_status().unwrap();
         second.start_again().unwrap();
-        second.wait_until_serving(PATIENCE).unwrap();
+        second.wait_until_serving(WAIT_TIMEOUT).unwrap();
         let output = second.output();
         assert!(
             output.contains("detached the program of a dead agent"),
@@ -133,7 +133,7 @@ fn an_xdp_program_that_takes_packets_is_reported() {
     assert!(site.balancer.terminate().unwrap().success());
     let _other = site.lab.attach_foreign_xdp_program().unwrap();
     site.balancer.start_again().unwrap();
-    let ended = wait_until(PATIENCE, || site.balancer.exit_status().is_some());
+    let ended = wait_until(WAIT_TIMEOUT, || site.balancer.exit_status().is_some());
     let output = site.balancer.output();
     assert!(ended, "{output}");
     for part in ["\"lab_bounce\" on eth0 redirects packets", "xdp off"] {

@@ -9,7 +9,7 @@ use lb_tests::lab::{Lab, NIC};
 use lb_tests::privileged;
 use lb_tests::wait::wait_until;
 
-use crate::connections::{PATIENCE, Site, attach_new_nic, ip, nic, spec_for};
+use crate::connections::{Site, WAIT_TIMEOUT, attach_new_nic, ip, nic, spec_for};
 
 /// Opens a connection from a client without a neighbor entry for the VIP.
 fn is_reached(site: &Site) -> bool {
@@ -36,7 +36,7 @@ fn a_removed_vip_is_added_again() {
     let vip = format!("{}/32", address::VIP);
     for _ in 0..2 {
         nic(&site.lab, "ip", &["address", "del", &vip, "dev"]);
-        assert!(wait_until(PATIENCE, || is_reached(&site)));
+        assert!(wait_until(WAIT_TIMEOUT, || is_reached(&site)));
     }
     assert!(addresses(&site.lab).contains(&vip));
     let output = site.balancer.output();
@@ -58,7 +58,7 @@ fn an_ipv6_vip_survives_a_link_that_was_down() {
     let mut site = Site::in_family(family, &spec_for(hook), hook, |_| {});
     let host = site.lab.balancer();
     ip(host, &format!("link set {NIC} down"));
-    let is_said = wait_until(PATIENCE, || {
+    let is_said = wait_until(WAIT_TIMEOUT, || {
         ready_error(&site.balancer).contains("eth0 is down")
     });
     assert!(is_said, "{}", site.balancer.output());
@@ -70,8 +70,8 @@ fn an_ipv6_vip_survives_a_link_that_was_down() {
     let own = format!("{}/{}", family.balancer(), family.prefix_length());
     ip(host, &format!("address add {own} dev {NIC} nodad"));
     site.wait_for_all_targets();
-    assert!(wait_until(PATIENCE, || is_reached(&site)));
-    assert!(wait_until(PATIENCE, || ready_error(&site.balancer).is_empty()));
+    assert!(wait_until(WAIT_TIMEOUT, || is_reached(&site)));
+    assert!(wait_until(WAIT_TIMEOUT, || ready_error(&site.balancer).is_empty()));
     assert!(site.balancer.terminate().unwrap().success());
 }
 
@@ -81,7 +81,7 @@ fn a_vip_is_announced_when_the_carrier_is_back() {
     let site = Site::with(&spec_for(Hook::Tc), Hook::Tc, |_| {});
     let switch = site.lab.switch();
     ip(switch, "link set balancer down");
-    let is_said = wait_until(PATIENCE, || {
+    let is_said = wait_until(WAIT_TIMEOUT, || {
         ready_error(&site.balancer).contains("no carrier")
     });
     assert!(is_said, "{}", site.balancer.output());
@@ -105,9 +105,9 @@ fn a_vip_is_announced_when_the_carrier_is_back() {
     };
     assert!(knows_other());
     ip(switch, "link set balancer up");
-    assert!(wait_until(PATIENCE, || !knows_other()));
+    assert!(wait_until(WAIT_TIMEOUT, || !knows_other()));
     site.connect().unwrap().ping().unwrap();
-    assert!(wait_until(PATIENCE, || ready_error(&site.balancer).is_empty()));
+    assert!(wait_until(WAIT_TIMEOUT, || ready_error(&site.balancer).is_empty()));
 }
 
 #[test]
@@ -119,7 +119,7 @@ fn a_recreated_nic_is_used_by_the_same_agent() {
         nic(&site.lab, "ip", &["link", "del"]);
         attach_new_nic(&site.lab);
         assert!(
-            wait_until(PATIENCE, || is_reached(&site)),
+            wait_until(WAIT_TIMEOUT, || is_reached(&site)),
             "{}",
             site.balancer.output()
         );

@@ -9,7 +9,7 @@ use lb_tests::lab::address::{self, Family};
 use lb_tests::lab::{Lab, NIC, Spec};
 use lb_tests::privileged;
 
-use crate::connections::{Echo, PATIENCE, Site, ip, spec_for};
+use crate::connections::{Echo, Site, WAIT_TIMEOUT, ip, spec_for};
 
 /// Address of a server that is only reachable through a route.
 const BEHIND: &str = "10.99.0.1";
@@ -31,7 +31,7 @@ fn check_routes(routes: &[&str]) {
     configuration.hook = Hook::Tc;
     configuration.servers = vec![ServerEntry::new("n1", SocketAddr::new(at, API_PORT))];
     let mut balancer = Balancer::start(&lab, &configuration).unwrap();
-    balancer.wait_until_serving(PATIENCE).unwrap();
+    balancer.wait_until_serving(WAIT_TIMEOUT).unwrap();
     let from = SocketAddr::new(Family::V4.unspecified(), 0);
     let connect = || Echo::connect(from, Family::V4.write());
     lab.client().enter(connect).unwrap().ping().unwrap();
@@ -112,7 +112,7 @@ fn an_unreachable_server_is_not_used_and_the_reason_is_reported() {
     let mut balancer = Balancer::start(&lab, &configuration).unwrap();
     let is_up = |state: &str| state == "UP";
     let status = balancer
-        .wait_for_status("waiting for the server", PATIENCE, |status| {
+        .wait_for_status("waiting for the server", WAIT_TIMEOUT, |status| {
             let server = &status.pools[0].servers[0];
             is_up(&server.state) && server.unreachable.is_some()
         })

@@ -8,7 +8,7 @@ use std::process::{Command, Output};
 use lb_tests::lab::{Lab, Process};
 use lb_tests::wait::wait_for;
 
-use crate::connections::PATIENCE;
+use crate::connections::WAIT_TIMEOUT;
 
 const BOOT: &str = include_str!("boot.sh");
 /// Created by `cargo xtask test`.
@@ -62,12 +62,12 @@ impl Debian {
         let process = lab.balancer().spawn(command, &log).unwrap();
         let children = format!("/proc/{0}/task/{0}/children", process.pid());
         let child = || fs::read_to_string(&children).ok()?.trim().parse().ok();
-        let pid = wait_for(PATIENCE, child).expect("unshare has no child process");
+        let pid = wait_for(WAIT_TIMEOUT, child).expect("unshare has no child process");
         let debian = Self {
             _process: process,
             pid,
         };
-        let up = wait_for(PATIENCE, || {
+        let up = wait_for(WAIT_TIMEOUT, || {
             let state = debian.try_run(&["systemctl", "is-system-running"]);
             (state.stdout == b"running\n").then_some(())
         });

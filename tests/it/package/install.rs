@@ -12,7 +12,7 @@ use lb_tests::traffic::steady_load::SteadyLoad;
 use lb_tests::wait::{wait_for, wait_until};
 
 use super::debian::{Debian, debian_package, package_file, tarball};
-use crate::connections::{PATIENCE, Site};
+use crate::connections::{Site, WAIT_TIMEOUT};
 
 /// The version of Debian 11.
 const GLIBC_MINOR_MAX: u32 = 31;
@@ -89,7 +89,7 @@ fn restarts_by_systemd_keep_connections_and_a_stop_removes_everything() {
     fs::copy(site.balancer.configuration(), &configuration).unwrap();
     debian.run(&["systemctl", "start", "lb"]);
 
-    let connected = wait_for(PATIENCE, || site.connect().ok());
+    let connected = wait_for(WAIT_TIMEOUT, || site.connect().ok());
     let mut open = connected.unwrap_or_else(|| panic!("{}", debian.journal()));
     let steady = SteadyLoad::start(site.client(), address::READ, 2);
     let restart = ["systemctl", "restart", "lb"];
@@ -98,19 +98,19 @@ fn restarts_by_systemd_keep_connections_and_a_stop_removes_everything() {
     open.ping().unwrap();
     debian.run(&kill);
     open.ping().unwrap();
-    assert!(steady.wait_for_more(100, PATIENCE));
+    assert!(steady.wait_for_more(100, WAIT_TIMEOUT));
     debian.install();
     open.ping().unwrap();
     // The agent cannot start with this configuration, but the data path continues to work.
     let valid = fs::read_to_string(&configuration).unwrap();
     fs::write(&configuration, "nonsense").unwrap();
     assert!(!debian.try_run(&restart).status.success());
-    assert!(steady.wait_for_more(100, PATIENCE));
+    assert!(steady.wait_for_more(100, WAIT_TIMEOUT));
     open.ping().unwrap();
     fs::write(&configuration, valid).unwrap();
     debian.run(&restart);
     open.ping().unwrap();
-    assert!(steady.wait_for_more(100, PATIENCE));
+    assert!(steady.wait_for_more(100, WAIT_TIMEOUT));
     assert_eq!(steady.stop().failures, BTreeMap::new());
 
     let is_attached = || {
@@ -121,7 +121,7 @@ fn restarts_by_systemd_keep_connections_and_a_stop_removes_everything() {
     };
     assert!(is_attached());
     debian.run(&["systemctl", "stop", "lb"]);
-    let gone = wait_until(PATIENCE, || !is_attached());
+    let gone = wait_until(WAIT_TIMEOUT, || !is_attached());
     assert!(gone, "{}", debian.journal());
     debian.run(&["systemctl", "start", "lb"]);
     assert!(is_attached());

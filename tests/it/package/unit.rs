@@ -12,7 +12,7 @@ use lb_tests::lab::address;
 use lb_tests::traffic::steady_load::SteadyLoad;
 use lb_tests::{binaries, privileged};
 
-use crate::connections::{PATIENCE, Site};
+use crate::connections::{Site, WAIT_TIMEOUT};
 
 const UNIT: &str = include_str!("../../../lb-userspace/package/lb.service");
 /// The user and group id used instead of `lb`, which may not exist on this machine.
@@ -37,7 +37,7 @@ impl Service {
         chown(&run, Some(USER), Some(USER)).unwrap();
         let socket = run.join("notify");
         let notices = UnixDatagram::bind(&socket).unwrap();
-        notices.set_read_timeout(Some(PATIENCE)).unwrap();
+        notices.set_read_timeout(Some(WAIT_TIMEOUT)).unwrap();
         fs::set_permissions(&socket, fs::Permissions::from_mode(0o777)).unwrap();
         // The user must be able to read the binary.
         let program = run.join("lb");
@@ -162,10 +162,10 @@ fn restarts_of_an_unprivileged_agent_lose_no_connection() {
         assert_eq!(service.identity("CapBnd:"), four);
         service.site.wait_for_all_targets();
         service.wait_for("WATCHDOG=1");
-        assert!(steady.wait_for_more(100, PATIENCE));
+        assert!(steady.wait_for_more(100, WAIT_TIMEOUT));
         open.ping().unwrap();
         service.stop();
-        assert!(steady.wait_for_more(100, PATIENCE));
+        assert!(steady.wait_for_more(100, WAIT_TIMEOUT));
         open.ping().unwrap();
     }
     let log = service.site.balancer.output();

@@ -12,7 +12,7 @@ use lb_tests::privileged;
 use lb_tests::traffic::Failure;
 use lb_tests::traffic::frames::mac_address;
 
-use super::PATIENCE;
+use super::WAIT_TIMEOUT;
 use crate::dataplane::Call;
 
 const SERVERS: usize = 5;
@@ -50,7 +50,7 @@ impl BalancerPair {
             balancer.start_again().unwrap();
         }
         for balancer in &mut balancers {
-            let all = balancer.wait_for_status("all servers", PATIENCE, |status| {
+            let all = balancer.wait_for_status("all servers", WAIT_TIMEOUT, |status| {
                 status
                     .services
                     .iter()

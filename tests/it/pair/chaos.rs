@@ -16,7 +16,7 @@ use lb_tests::privileged;
 use lb_tests::wait::wait_until;
 use rustix::process::Signal;
 
-use super::PATIENCE;
+use super::WAIT_TIMEOUT;
 use super::replication::move_vip;
 use super::stage::{Pair, replication_settings, wait};
 use crate::failover::ip;
@@ -151,7 +151,7 @@ fn client_operations_are_linearizable_while_balancers_fail() {
         thread::sleep(PAUSE);
         site.inject(fault);
     }
-    let is_stable = wait_until(PATIENCE, || {
+    let is_stable = wait_until(WAIT_TIMEOUT, || {
         let before = clients.progress();
         thread::sleep(STABLE_TIME);
         clients.progress().without_failures_since(&before)

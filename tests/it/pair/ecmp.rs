@@ -12,7 +12,7 @@ use lb_tests::lab::{Lab, NIC, Namespace, Process, Spec, address};
 use lb_tests::traffic::Failure;
 use lb_tests::{binaries, privileged};
 
-use super::PATIENCE;
+use super::WAIT_TIMEOUT;
 use super::replication::open_connections;
 use super::stage::{Clients, Pair, example, has_vip, replication_settings, wait};
 use crate::dataplane::Call;
@@ -115,7 +115,7 @@ impl EcmpPair {
     /// Waits until each balancer has all connections.
     fn wait_until_replicated(&mut self) {
         for balancer in &mut self.pair.balancers {
-            let replicated = balancer.wait_for_status("replication", PATIENCE, |status| {
+            let replicated = balancer.wait_for_status("replication", WAIT_TIMEOUT, |status| {
                 let peer = status.peer.as_ref();
                 open_connections(status) == CONNECTIONS as u64
                     && peer.is_some_and(|peer| peer.missing.is_empty())
@@ -138,7 +138,7 @@ impl EcmpPair {
 
     fn shut_down(mut self) {
         for announcer in &mut self.announcers {
-            announcer.terminate(PATIENCE).unwrap();
+            announcer.terminate(WAIT_TIMEOUT).unwrap();
         }
         self.pair.shut_down();
     }
@@ -257,7 +257,7 @@ fn open_connections_continue_when_the_router_moves_them() {
     // Both balancers notice the end of each connection, although routing is asymmetric.
     drop(calls);
     for balancer in &mut it.pair.balancers {
-        let ended = balancer.wait_for_status("no open connections", PATIENCE, |status| {
+        let ended = balancer.wait_for_status("no open connections", WAIT_TIMEOUT, |status| {
             open_connections(status) == 0
         });
         ended.unwrap();
@@ -276,7 +276,7 @@ fn stopping_the_announcement_before_lb_refuses_no_connection() {
     it.pair.wait_for_writes(&clients);
 
     // A planned stop: first the announcement, then `lb`.
-    it.announcers[0].terminate(PATIENCE).unwrap();
+    it.announcers[0].terminate(WAIT_TIMEOUT).unwrap();
     it.wait_for_routes(&[2]);
     let without_leader = it.without_leader(1);
     assert!(it.pair.balancer(1).terminate().unwrap().success());

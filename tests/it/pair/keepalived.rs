@@ -14,7 +14,7 @@ use lb_tests::traffic::Failure;
 use lb_tests::traffic::writes::Report;
 use lb_tests::{binaries, privileged};
 
-use super::PATIENCE;
+use super::WAIT_TIMEOUT;
 use super::stage::{Clients, Pair, example, has_vip, replication_settings, wait};
 use crate::dataplane::Call;
 
@@ -59,7 +59,7 @@ impl KeepalivedPair {
     /// Restarts keepalived with another interval.
     fn set_interval(&mut self, interval: &str) {
         for number in [1, 2] {
-            self.daemons[number - 1].terminate(PATIENCE).unwrap();
+            self.daemons[number - 1].terminate(WAIT_TIMEOUT).unwrap();
             let balancer = &self.pair.balancers[number - 1];
             self.daemons[number - 1] = daemon(&self.pair.lab, balancer, number, interval, FALL);
         }
@@ -94,7 +94,7 @@ impl KeepalivedPair {
 
     fn shut_down(mut self) {
         for daemon in &mut self.daemons {
-            daemon.terminate(PATIENCE).unwrap();
+            daemon.terminate(WAIT_TIMEOUT).unwrap();
         }
         self.pair.shut_down();
     }
@@ -214,7 +214,11 @@ fn open_connections_continue_when_the_vip_moves() {
     };
     let balancer = it.pair.balancer(active);
     balancer
-        .wait_for_status("all connections are replicated", PATIENCE, is_replicated)
+        .wait_for_status(
+            "all connections are replicated",
+            WAIT_TIMEOUT,
+            is_replicated,
+        )
         .unwrap();
     it.pair.lab.unplug_balancer(active).unwrap();
     wait("the VIP on the other balancer", || {
@@ -231,10 +235,14 @@ fn open_connections_continue_when_the_vip_moves() {
     it.wait_for_standby(active);
     let balancer = it.pair.balancer(standby);
     balancer
-        .wait_for_status("all connections are replicated", PATIENCE, is_replicated)
+        .wait_for_status(
+            "all connections are replicated",
+            WAIT_TIMEOUT,
+            is_replicated,
+        )
         .unwrap();
     balancer.lb(&["handover"]).unwrap();
-    it.daemons[standby - 1].terminate(PATIENCE).unwrap();
+    it.daemons[standby - 1].terminate(WAIT_TIMEOUT).unwrap();
     it.must_be_active(active);
     let failures = failures_of(&mut calls);
     if it.pair.cluster_term() == term {
@@ -286,7 +294,7 @@ fn the_vip_moves_when_lb_or_keepalived_is_stopped() {
     let clients = Clients::start(it.pair.lab.client());
     it.pair.wait_for_writes(&clients);
     let planned = Instant::now();
-    it.daemons[second - 1].terminate(PATIENCE).unwrap();
+    it.daemons[second - 1].terminate(WAIT_TIMEOUT).unwrap();
     it.pair.wait_for_writes(&clients);
     it.must_be_active(first);
     println!(

@@ -11,4 +11,4 @@ mod stage;
 use std::time::Duration;
 
 /// Timeout for expected events.
-const PATIENCE: Duration = Duration::from_secs(20);
+const WAIT_TIMEOUT: Duration = Duration::from_secs(20);

@@ -19,7 +19,7 @@ use lb_tests::traffic::frames::mac_address;
 use lb_tests::wait::wait_until;
 use rustix::process::{Resource, Rlimit, Signal, getrlimit, setrlimit};
 
-use super::PATIENCE;
+use super::WAIT_TIMEOUT;
 use crate::failover::ip;
 
 const SERVERS: usize = 2;
@@ -83,7 +83,7 @@ struct Connections {
 impl Connections {
     fn open(client: &Namespace, service: SocketAddr, count: usize) -> Self {
         let connect = |_| {
-            let stream = TcpStream::connect_timeout(&service, PATIENCE).unwrap();
+            let stream = TcpStream::connect_timeout(&service, WAIT_TIMEOUT).unwrap();
             stream.set_nonblocking(true).unwrap();
             stream.set_nodelay(true).unwrap();
             stream
@@ -107,7 +107,7 @@ impl Connections {
         let begun = Instant::now();
         let mut waiting: Vec<&mut TcpStream> = self.streams.iter_mut().collect();
         let (mut answered, mut reset) = (0, 0);
-        while !waiting.is_empty() && begun.elapsed() < 2 * PATIENCE {
+        while !waiting.is_empty() && begun.elapsed() < 2 * WAIT_TIMEOUT {
             waiting.retain_mut(|stream| match stream.read(&mut [0; 64]) {
                 Ok(1..) => {
                     answered += 1;
@@ -209,7 +209,7 @@ impl ReplicatingPair {
     fn wait_until_replicated(&mut self, index: usize, count: usize) {
         let replicated = self.balancers[index].wait_for_status(
             &format!("{count} replicated connections"),
-            PATIENCE,
+            WAIT_TIMEOUT,
             |status| {
                 let peer = status.peer.as_ref();
                 peer.is_some_and(|peer| peer.replicated == count as u64)
@@ -253,7 +253,7 @@ pub fn open_connections(status: &Status) -> u64 {
 
 /// Waits until a balancer knows all servers and the connections of the other balancer.
 fn wait_until_connected(balancer: &mut Balancer) {
-    let ready = balancer.wait_for_status("all servers and the peer", PATIENCE, |status| {
+    let ready = balancer.wait_for_status("all servers and the peer", WAIT_TIMEOUT, |status| {
         let peer = status.peer.as_ref();
         status.targets(READ_SERVICE).len() == SERVERS
             && status.targets(WRITE_SERVICE).len() == 1
@@ -264,7 +264,7 @@ fn wait_until_connected(balancer: &mut Balancer) {
 
 /// Waits until a balancer reports a problem with the other one that contains `text`.
 fn wait_for_problem(balancer: &mut Balancer, text: &str) {
-    let reported = balancer.wait_for_status(text, PATIENCE, |status| {
+    let reported = balancer.wait_for_status(text, WAIT_TIMEOUT, |status| {
         let problem = status.peer.as_ref().and_then(|peer| peer.problem.as_ref());
         problem.is_some_and(|problem| problem.contains(text))
     });
@@ -310,9 +310,10 @@ fn check_failover(hook: Hook, family: Family, mode: &str, count: usize) {
     assert!(flows.flows.iter().all(|flow| is_own(&flow.state)), "{what}");
     // All connections end, and are counted once.
     drop(connections);
-    let counted = pair.balancers[1].wait_for_status("no open connections", PATIENCE, |status| {
-        open_connections(status) == 0
-    });
+    let counted =
+        pair.balancers[1].wait_for_status("no open connections", WAIT_TIMEOUT, |status| {
+            open_connections(status) == 0
+        });
     counted.unwrap();
 }
 
@@ -362,7 +363,7 @@ fn a_returning_balancer_gets_all_connections_before_it_is_ready() {
     fs::remove_dir_all(pins).unwrap();
     pair.lab.plug_balancer(1).unwrap();
     pair.balancers[0].start_again().unwrap();
-    let is_ready = wait_until(PATIENCE, || pair.balancers[0].lb(&["ready"]).is_ok());
+    let is_ready = wait_until(WAIT_TIMEOUT, || pair.balancers[0].lb(&["ready"]).is_ok());
     assert!(is_ready, "{}", pair.balancers[0].last_lines(20));
     let flows = pair.balancers[0].flows().unwrap();
     assert_eq!(flows.total, COUNT as u64);
@@ -392,7 +393,7 @@ fn connections_that_end_unnoticed_are_not_counted_after_a_failover() {
     thread::sleep(PAUSE);
     pair.fail(0);
     assert_eq!(pair.balancers[1].flows().unwrap().total, COUNT as u64);
-    let is_exact = wait_until(PATIENCE, || {
+    let is_exact = wait_until(WAIT_TIMEOUT, || {
         connections.send();
         assert_eq!(connections.count_answers(), (COUNT / 2, 0));
         open_connections(&pair.balancers[1].status().unwrap()) == COUNT as u64 / 2
@@ -456,7 +457,7 @@ fn a_handover_loses_no_connection() {
         });
         let wait_for = |count| {
             let is_reached = || opened.load(Ordering::Relaxed) >= count;
-            assert!(wait_until(PATIENCE, is_reached));
+            assert!(wait_until(WAIT_TIMEOUT, is_reached));
         };
         wait_for(COUNT);
         let begun = Instant::now();
@@ -488,7 +489,7 @@ fn a_handover_fails_if_the_other_balancer_has_just_reset_connections() {
         assert!(error.contains("connections would be lost"), "{error}");
         pair.balancers[1].lb(&["clear"]).unwrap();
     }
-    let is_possible = wait_until(PATIENCE, || pair.balancers[0].lb(&["handover"]).is_ok());
+    let is_possible = wait_until(WAIT_TIMEOUT, || pair.balancers[0].lb(&["handover"]).is_ok());
     assert!(is_possible, "{:?}", pair.balancers[0].status());
     pair.move_vip(1);
     connections.send();

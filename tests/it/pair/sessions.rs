@@ -10,7 +10,7 @@ use lb_tests::balancer::Balancer;
 use lb_tests::lab::{Lab, Namespace, Spec, address};
 use lb_tests::{privilege, privileged};
 
-use super::PATIENCE;
+use super::WAIT_TIMEOUT;
 use super::keepalived::{PATIENT_FALL, PATIENT_INTERVAL, start_daemons};
 use super::stage::{example, has_vip, replication_settings, wait};
 use crate::examples::patroni::command_of;
@@ -105,10 +105,11 @@ fn psql_sessions_continue_when_the_active_balancer_fails() {
         let statement = format!("select set_config('application_name', 's{number}', false)");
         assert_eq!(session.ask(&statement), format!("s{number}"));
     }
-    let replicated = balancers[active].wait_for_status("replicated sessions", PATIENCE, |status| {
-        let peer = status.peer.as_ref();
-        peer.is_some_and(|peer| peer.replicated == SESSIONS as u64)
-    });
+    let replicated =
+        balancers[active].wait_for_status("replicated sessions", WAIT_TIMEOUT, |status| {
+            let peer = status.peer.as_ref();
+            peer.is_some_and(|peer| peer.replicated == SESSIONS as u64)
+        });
     replicated.unwrap();
     let cut = Instant::now();
     lab.unplug_balancer(active + 1).unwrap();

@@ -14,7 +14,7 @@ use lb_tests::privilege;
 use lb_tests::traffic::writes::{Plan, Report, WriteStream};
 use lb_tests::wait::wait_until;
 
-use super::PATIENCE;
+use super::WAIT_TIMEOUT;
 use super::replication::write_key;
 
 /// Timeout until writes continue. On a busy machine, this may include an election.
@@ -56,14 +56,14 @@ impl Pair {
         }
         let lab = Lab::new(&spec.balancers(2)).unwrap();
         let cluster = RaftCluster::start(&lab).unwrap();
-        cluster.wait_until_settled(PATIENCE).unwrap();
+        cluster.wait_until_settled(WAIT_TIMEOUT).unwrap();
         let toml = fs::read_to_string(example(name, "lb.toml")).unwrap() + &more(&lab);
         let mut balancers = Balancer::on_each(&lab, &toml).unwrap();
         for balancer in &mut balancers {
             balancer.start_again().unwrap();
         }
         for balancer in &mut balancers {
-            balancer.wait_until_serving(PATIENCE).unwrap();
+            balancer.wait_until_serving(WAIT_TIMEOUT).unwrap();
         }
         Some(Self {
             balancers,
@@ -224,6 +224,6 @@ pub fn has_vip(namespace: &Namespace) -> bool {
 /// Waits until `holds` returns true, and returns the time that it took.
 pub fn wait(what: &str, holds: impl FnMut() -> bool) -> Duration {
     let begun = Instant::now();
-    assert!(wait_until(PATIENCE, holds), "{what}: timeout");
+    assert!(wait_until(WAIT_TIMEOUT, holds), "{what}: timeout");
     begun.elapsed()
 }

@@ -15,7 +15,7 @@ use lb_tests::traffic::connections::request_node_id;
 use lb_tests::traffic::steady_load::SteadyLoad;
 use lb_tests::wait::wait_until;
 
-use super::{PATIENCE, Stage};
+use super::{Stage, WAIT_TIMEOUT};
 
 const KILLS: usize = 30;
 const RELOADS: usize = 30;
@@ -40,7 +40,7 @@ fn kills_and_reloads_of_the_agent_lose_no_connection_and_refuse_none() {
     let steady = SteadyLoad::start(stage.lab.client(), READ, 1);
     let mut check = |when: &str| {
         assert!(
-            steady.wait_for_more(3, PATIENCE),
+            steady.wait_for_more(3, WAIT_TIMEOUT),
             "{when}: no new connections"
         );
         for session in &mut sessions {
@@ -55,7 +55,7 @@ fn kills_and_reloads_of_the_agent_lose_no_connection_and_refuse_none() {
         if death.is_multiple_of(4) {
             thread::sleep(Duration::from_millis(5 * (death as u64 % 16)));
         } else {
-            let up = wait_until(PATIENCE, || stage.balancer.status().is_ok());
+            let up = wait_until(WAIT_TIMEOUT, || stage.balancer.status().is_ok());
             assert!(up, "{}", stage.balancer.output());
         }
         check(&format!("kill {death}"));
@@ -96,11 +96,11 @@ fn no_connection_to_the_old_leader_survives_a_leader_change_under_load() {
     let connect = || {
         let begun = Instant::now();
         let mut held = VecDeque::with_capacity(HELD);
-        while goes_on.load(Ordering::Relaxed) && begun.elapsed() < PATIENCE {
+        while goes_on.load(Ordering::Relaxed) && begun.elapsed() < WAIT_TIMEOUT {
             if held.len() == HELD {
                 held.pop_front();
             }
-            held.extend(Connection::open(WRITE, PATIENCE));
+            held.extend(Connection::open(WRITE, WAIT_TIMEOUT));
             thread::sleep(PAUSE);
         }
         held
