@@ -1,4 +1,4 @@
-//! Output and exit codes of commands that need no agent.
+//! Tests the output and exit codes of commands that need no agent.
 
 use std::fs;
 use std::path::Path;
@@ -51,13 +51,13 @@ fn check_lists_every_problem_and_exits_with_1() {
 }
 
 #[test]
-fn check_warns_about_missing_certificate_files() {
+fn check_warns_about_a_missing_token_file() {
     let directory = tempfile::tempdir().unwrap();
     let valid = fs::read_to_string(examples().join("raft-kv.toml")).unwrap();
     let token = directory.path().join("token");
     let headers = format!("headers = {{ X-Vault-Token = {{ file = {token:?} }} }}");
-    let secret = valid.replace("type = \"http\"", &format!("type = \"http\", {headers}"));
-    fs::write(directory.path().join("lb.toml"), secret).unwrap();
+    let with_token_file = valid.replace("type = \"http\"", &format!("type = \"http\", {headers}"));
+    fs::write(directory.path().join("lb.toml"), with_token_file).unwrap();
     let check = || lb(directory.path(), &["check", "-f", "lb.toml"]);
     let output = check();
     let why = "does not exist; create it, or set another path";
@@ -84,8 +84,8 @@ fn run_rejects_an_invalid_file() {
 fn run_without_an_interface_explains_how_to_set_it() {
     let directory = tempfile::tempdir().unwrap();
     let valid = fs::read_to_string(examples().join("raft-kv.toml")).unwrap();
-    let nowhere = valid.replace("interface = \"eth0\"", "");
-    fs::write(directory.path().join("lb.toml"), nowhere).unwrap();
+    let without_interface = valid.replace("interface = \"eth0\"", "");
+    fs::write(directory.path().join("lb.toml"), without_interface).unwrap();
     let why = "no network interface; add interface = \"eth0\" to the file, or use `lb run --interface \
                eth0`. If all clients are on this host, add cgroup = \"/\" instead\n";
     for command in ["check", "run"] {
@@ -138,26 +138,26 @@ fn check_prints_json() {
 fn check_also_finds_what_this_host_lacks() {
     let directory = tempfile::tempdir().unwrap();
     let valid = fs::read_to_string(examples().join("raft-kv.toml")).unwrap();
-    let elsewhere = valid.replace("\"eth0\"", "\"absent0\"");
-    fs::write(directory.path().join("lb.toml"), elsewhere).unwrap();
+    let with_absent_interface = valid.replace("\"eth0\"", "\"absent0\"");
+    fs::write(directory.path().join("lb.toml"), with_absent_interface).unwrap();
     let output = lb(directory.path(), &["check", "-f", "lb.toml"]);
     assert_eq!((text(&output.stderr), output.status.code()), ("", Some(0)));
     let output = lb(directory.path(), &["check", "-f", "lb.toml", "--host"]);
     let why = "lb.toml: there is no interface absent0; there are: ";
     assert!(text(&output.stderr).starts_with(why), "{output:?}");
     assert_eq!(output.status.code(), Some(1));
-    let local = valid.replace("interface = \"eth0\"", "cgroup = \"/absent\"");
-    fs::write(directory.path().join("lb.toml"), local).unwrap();
+    let with_absent_cgroup = valid.replace("interface = \"eth0\"", "cgroup = \"/absent\"");
+    fs::write(directory.path().join("lb.toml"), with_absent_cgroup).unwrap();
     let output = lb(directory.path(), &["check", "-f", "lb.toml", "--host"]);
     let why = "lb.toml: there is no cgroup /absent; create it with `mkdir ";
     assert!(text(&output.stderr).starts_with(why), "{output:?}");
 }
 
 #[test]
-fn a_missing_file_is_named() {
+fn a_missing_file_is_named_in_the_error() {
     let directory = tempfile::tempdir().unwrap();
-    for verb in ["check", "run"] {
-        let output = lb(directory.path(), &[verb, "-f", "lb.toml"]);
+    for command in ["check", "run"] {
+        let output = lb(directory.path(), &[command, "-f", "lb.toml"]);
         let expected = "lb.toml: no such file; create it, or select another one with --config\n";
         assert_eq!(text(&output.stderr), expected);
         assert_eq!(output.status.code(), Some(1));
@@ -208,8 +208,8 @@ fn help_names_the_exit_codes() {
 fn import_writes_a_valid_file_and_lists_the_differences() {
     let directory = tempfile::tempdir().unwrap();
     let lb = |arguments: &[&str]| lb(directory.path(), arguments);
-    let same = "listen a\n bind 10.0.0.100:80\n server s 10.0.0.1:80 check\n";
-    fs::write(directory.path().join("haproxy.cfg"), same).unwrap();
+    let convertible = "listen a\n bind 10.0.0.100:80\n server s 10.0.0.1:80 check\n";
+    fs::write(directory.path().join("haproxy.cfg"), convertible).unwrap();
     let output = lb(&["import", "haproxy.cfg", "--interface", "eth0"]);
     assert_eq!(text(&output.stderr), "");
     assert_eq!(output.status.code(), Some(0));
@@ -217,12 +217,12 @@ fn import_writes_a_valid_file_and_lists_the_differences() {
     assert_eq!(lb(&["check", "-f", "lb.toml"]).status.code(), Some(0));
     let printed = lb(&["check", "-f", "lb.toml", "--print"]).stdout;
     fs::write(directory.path().join("lb.toml"), &printed).unwrap();
-    let again = lb(&["check", "-f", "lb.toml", "--print"]).stdout;
-    assert_eq!(text(&again), text(&printed));
+    let printed_again = lb(&["check", "-f", "lb.toml", "--print"]).stdout;
+    assert_eq!(text(&printed_again), text(&printed));
 
     fs::write(
         directory.path().join("haproxy.cfg"),
-        format!("{same} balance uri\n"),
+        format!("{convertible} balance uri\n"),
     )
     .unwrap();
     let output = lb(&["import", "haproxy.cfg"]);

@@ -28,7 +28,7 @@ fn socket(text: &str) -> SocketAddr {
 #[test]
 fn examples_are_valid_and_printing_them_changes_nothing() {
     let examples = Path::new(env!("CARGO_MANIFEST_DIR")).join("examples");
-    let mut seen = 0;
+    let mut count = 0;
     for entry in fs::read_dir(examples).unwrap() {
         let name = entry.unwrap().file_name().into_string().unwrap();
         let config = example(&name);
@@ -38,9 +38,9 @@ fn examples_are_valid_and_printing_them_changes_nothing() {
             config,
             "{name}: {printed}"
         );
-        seen += 1;
+        count += 1;
     }
-    assert!(seen >= 2);
+    assert!(count >= 2);
 }
 
 #[test]
@@ -271,7 +271,7 @@ fn the_vips_are_the_source_addresses_of_a_pair() {
 }
 
 #[test]
-fn two_active_balancers_need_source_addresses_that_are_no_vips() {
+fn two_active_balancers_need_source_addresses_that_are_not_vips() {
     let parse = |sources: &str| {
         Config::parse(&format!(
             r#"
@@ -315,14 +315,14 @@ fn expected_statuses_are_codes_and_ranges() {
         panic!("no http check");
     };
     assert_eq!(path.as_deref(), Some("/health"));
-    let good = |status| expect_status.iter().any(|range| range.contains(status));
-    assert!(good(200) && good(202) && good(204));
-    assert!(!good(201) && !good(205) && !good(503));
+    let is_expected = |status| expect_status.iter().any(|range| range.contains(status));
+    assert!(is_expected(200) && is_expected(202) && is_expected(204));
+    assert!(!is_expected(201) && !is_expected(205) && !is_expected(503));
 }
 
-/// Returns a configuration with a pool of two servers and a service `s` on port 80. `top` and
-/// `service` have further lines.
-fn with(top: &str, service: &str) -> Config {
+/// Returns a configuration with a pool of two servers and a service `s` on port 80. The lines in
+/// `top` are added at the top of the file, and the lines in `service` are added to the service.
+fn config_with(top: &str, service: &str) -> Config {
     let text = format!(
         "{top}
         [pool.p]
@@ -341,20 +341,20 @@ fn with(top: &str, service: &str) -> Config {
 }
 
 fn service(lines: &str) -> Service {
-    with("", lines).services["s"].clone()
+    config_with("", lines).services["s"].clone()
 }
 
 #[test]
 fn one_interface_or_several() {
-    assert_eq!(with("interface = \"eth0\"", "").interfaces, ["eth0"]);
-    let two = with("interface = [\"eth0\", \"eth1\"]", "");
+    assert_eq!(config_with("interface = \"eth0\"", "").interfaces, ["eth0"]);
+    let two = config_with("interface = [\"eth0\", \"eth1\"]", "");
     assert_eq!(two.interfaces, ["eth0", "eth1"]);
 }
 
 #[test]
-fn on_stop_leave_is_read() {
+fn every_on_stop_value_is_read() {
     for on_stop in OnStop::ALL {
-        let config = with(&format!("on_stop = \"{on_stop}\""), "");
+        let config = config_with(&format!("on_stop = \"{on_stop}\""), "");
         assert_eq!(config.on_stop, *on_stop);
     }
 }
@@ -362,14 +362,14 @@ fn on_stop_leave_is_read() {
 #[test]
 fn every_vips_value_is_read() {
     for vips in Vips::ALL {
-        assert_eq!(with(&format!("vips = \"{vips}\""), "").vips, *vips);
+        assert_eq!(config_with(&format!("vips = \"{vips}\""), "").vips, *vips);
     }
 }
 
 #[test]
 fn every_hook_is_read() {
     for hook in Hook::ALL {
-        assert_eq!(with(&format!("hook = \"{hook}\""), "").hook, *hook);
+        assert_eq!(config_with(&format!("hook = \"{hook}\""), "").hook, *hook);
     }
 }
 
@@ -382,13 +382,13 @@ fn timeouts_are_read() {
         reset: Duration::from_secs(7),
         rest: Duration::from_secs(8),
     };
-    assert_eq!(with(text, "").timeouts, expected);
+    assert_eq!(config_with(text, "").timeouts, expected);
 }
 
 #[test]
 fn snat_addresses_keep_their_order() {
     let text = "[snat]\naddresses = [\"10.0.0.20\", \"10.0.0.10\", \"fd87::10\"]";
-    let addresses = with(text, "").snat.addresses;
+    let addresses = config_with(text, "").snat.addresses;
     let expected: [IpAddr; 3] =
         ["10.0.0.20", "10.0.0.10", "fd87::10"].map(|text| text.parse().unwrap());
     assert_eq!(addresses, expected);
@@ -396,7 +396,7 @@ fn snat_addresses_keep_their_order() {
 
 #[test]
 fn servers_have_weights_and_limits() {
-    let servers = &with("", "").pools["p"].servers;
+    let servers = &config_with("", "").pools["p"].servers;
     assert_eq!(
         (servers[0].weight, servers[0].max_connections),
         (3, Some(500))
@@ -405,7 +405,7 @@ fn servers_have_weights_and_limits() {
 
 #[test]
 fn backup_and_slow_start_are_read() {
-    let pool = &with("", "").pools["p"];
+    let pool = &config_with("", "").pools["p"];
     let backups: Vec<bool> = pool.servers.iter().map(|server| server.backup).collect();
     assert_eq!(backups, [false, true]);
     assert_eq!(pool.slow_start, Some(Duration::from_secs(30)));
@@ -563,7 +563,7 @@ fn a_vip_can_be_the_address_of_a_local_server() {
 
 #[test]
 fn a_local_server_can_have_the_snat_address() {
-    let config = with("[snat]\naddress = \"10.0.0.1\"", "mode = \"local\"");
+    let config = config_with("[snat]\naddress = \"10.0.0.1\"", "mode = \"local\"");
     assert_eq!(config.services["s"].mode, Mode::Local);
 }
 
@@ -571,7 +571,8 @@ fn a_local_server_can_have_the_snat_address() {
 fn loopback_addresses_need_a_cgroup() {
     let text = include_str!("../../examples/one-host/lb.toml");
     assert!(Config::parse(text).unwrap().interfaces.is_empty());
-    // Packets from a network interface could not reach the three servers.
+    // The three servers have loopback addresses, which packets from a network interface cannot
+    // reach.
     let problems = Config::parse(&format!("interface = \"eth0\"\n{text}")).unwrap_err();
     assert_eq!(problems.len(), 3, "{problems:?}");
 }

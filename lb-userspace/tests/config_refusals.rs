@@ -7,7 +7,7 @@ use std::time::Instant;
 use lb_userspace::config::{Config, LoadError};
 use proptest::prelude::*;
 
-/// A valid configuration. Each case changes one place in it.
+/// A valid configuration. Each case replaces one part of it.
 const VALID: &str = r#"interface = "eth0"
 hook = "xdp-native"
 [limits]
@@ -36,7 +36,7 @@ algorithm = "maglev"
 /// A case in `config_refusals.txt`.
 #[derive(Debug, Default)]
 struct Case {
-    what: String,
+    title: String,
     old: String,
     new: String,
     problems: Vec<String>,
@@ -44,7 +44,7 @@ struct Case {
 
 #[test]
 fn every_case_has_its_error_message() {
-    let mut wrong = Vec::new();
+    let mut mismatches = Vec::new();
     let cases = cases();
     assert!(cases.len() >= 175, "only {} cases were found", cases.len());
     for case in cases {
@@ -52,14 +52,14 @@ fn every_case_has_its_error_message() {
         assert!(!case.problems.is_empty(), "{case:?}");
         let found = problems(&VALID.replace(&case.old, &case.new));
         if found != case.problems {
-            let what = case.what;
-            wrong.push(format!(
-                "{what}:\n  expected {:#?}\n  found {found:#?}",
+            let title = case.title;
+            mismatches.push(format!(
+                "{title}:\n  expected {:#?}\n  found {found:#?}",
                 case.problems
             ));
         }
     }
-    assert!(wrong.is_empty(), "{}", wrong.join("\n"));
+    assert!(mismatches.is_empty(), "{}", mismatches.join("\n"));
 }
 
 #[test]
@@ -96,7 +96,7 @@ fn an_empty_file_is_refused() {
 fn the_maximum_number_of_services_fits_the_slot_table() {
     for algorithm in ["maglev", "round-robin"] {
         let route = format!("route = \"any\"\nalgorithm = \"{algorithm}\"");
-        assert_eq!(problems(&many(1024, &route, 31)), [""; 0]);
+        assert_eq!(problems(&config_with_many(1024, &route, 31)), [""; 0]);
     }
 }
 
@@ -137,7 +137,7 @@ fn too_many_rules_are_rejected() {
 
 #[test]
 fn too_many_targets_are_rejected() {
-    let problems = problems(&many(33, "route = \"leader\"", 1000));
+    let problems = problems(&config_with_many(33, "route = \"leader\"", 1000));
     assert_eq!(
         problems,
         [
@@ -149,7 +149,7 @@ fn too_many_targets_are_rejected() {
 
 #[test]
 fn too_many_services_are_rejected() {
-    let problems = problems(&many(4097, "route = \"leader\"", 1));
+    let problems = problems(&config_with_many(4097, "route = \"leader\"", 1));
     assert_eq!(
         problems,
         [
@@ -162,31 +162,31 @@ fn too_many_services_are_rejected() {
 #[test]
 fn an_unreadable_file_is_named_in_the_error() {
     let directory = tempfile::tempdir().unwrap();
-    let here = directory.path().display();
+    let path = directory.path().display();
     let missing = directory.path().join("missing.toml");
     assert_eq!(
         load_error(&missing),
         format!(
-            "{here}/missing.toml: no such file; create it, or select another one with --config"
+            "{path}/missing.toml: no such file; create it, or select another one with --config"
         )
     );
     assert_eq!(
         load_error(directory.path()),
-        format!("{here}: this is a directory; select a file")
+        format!("{path}: this is a directory; select a file")
     );
     let binary = directory.path().join("binary.toml");
     fs::write(&binary, b"interface = \"eth0\"\n# \xff\n").unwrap();
     assert_eq!(
         load_error(&binary),
-        format!("{here}/binary.toml:2:3: byte 0xff is not UTF-8; save the file as UTF-8")
+        format!("{path}/binary.toml:2:3: byte 0xff is not UTF-8; save the file as UTF-8")
     );
     let wrong = directory.path().join("wrong.toml");
     fs::write(&wrong, VALID.replace("hook", "hok").replace("\"n2\"", "2")).unwrap();
     assert_eq!(
         load_error(&wrong),
         format!(
-            "{here}/wrong.toml:2:1: unknown key \"hok\" in the file; did you mean \"hook\"?\n\
-             {here}/wrong.toml:13:12: name: expected a string in quotes, found an integer"
+            "{path}/wrong.toml:2:1: unknown key \"hok\" in the file; did you mean \"hook\"?\n\
+             {path}/wrong.toml:13:12: name: expected a string in quotes, found an integer"
         )
     );
 }
@@ -197,12 +197,12 @@ proptest! {
     /// An arbitrary change of a valid file gives a valid file, or problems with valid positions.
     #[test]
     fn a_corrupted_file_does_not_panic(
-        at in 0..VALID.len(),
+        position in 0..VALID.len(),
         removed in 0..40_usize,
         inserted in "[\\[\\]{}=\",.\\\\ \nab0é\u{feff}-]{0,6}",
     ) {
-        let end = (at + removed).min(VALID.len());
-        let text = format!("{}{inserted}{}", &VALID[..at], &VALID[end..]);
+        let end = (position + removed).min(VALID.len());
+        let text = format!("{}{inserted}{}", &VALID[..position], &VALID[end..]);
         if let Err(problems) = Config::parse(&text) {
             prop_assert!(!problems.is_empty());
             for problem in problems {
@@ -240,7 +240,7 @@ fn problems(text: &str) -> Vec<String> {
 }
 
 /// Returns a file with this number of services, and a pool with this number of servers.
-fn many(services: u16, route: &str, servers: u16) -> String {
+fn config_with_many(services: u16, route: &str, servers: u16) -> String {
     let mut text = String::from(
         "[pool.p]\ncheck = { type = \"http\" }\n\
          role = { leader = \"/leader\", replica = \"/replica\" }\nserver = [\n",
@@ -258,17 +258,17 @@ fn many(services: u16, route: &str, servers: u16) -> String {
     text
 }
 
-/// Reads the cases: `#` begins a case, `-` and `+` are the lines of a diff, and `!` the expected
-/// problems.
+/// Reads the cases: a line with `#` begins a case, lines with `-` and `+` are a diff of [`VALID`],
+/// and each line with `!` is an expected problem.
 fn cases() -> Vec<Case> {
     let table = include_str!("config_refusals.txt");
     let (_, table) = table.split_once("\n## ").expect("no section");
     let mut cases: Vec<Case> = Vec::new();
     for line in table.lines() {
-        if let Some(what) = line.strip_prefix("# ") {
-            let what = what.to_owned();
+        if let Some(title) = line.strip_prefix("# ") {
+            let title = title.to_owned();
             cases.push(Case {
-                what,
+                title,
                 ..Case::default()
             });
             continue;
@@ -287,8 +287,8 @@ fn cases() -> Vec<Case> {
     cases
 }
 
-/// Returns a file with ten thousand servers.
-fn large(server: impl Fn(usize) -> String) -> String {
+/// Returns a file with ten thousand servers. `server` returns the keys for a server's number.
+fn large_config(server: impl Fn(usize) -> String) -> String {
     let mut text = String::new();
     for pool in 0..10 {
         text += &format!("[pool.p{pool}]\ncheck = {{ type = \"tcp\" }}\nserver = [\n");
@@ -299,7 +299,7 @@ fn large(server: impl Fn(usize) -> String) -> String {
     text + "[service.s]\nlisten = \"10.99.0.1:80\"\npool = \"p0\"\nroute = \"any\"\n"
 }
 
-fn one_of_many(number: usize) -> String {
+fn numbered_server(number: usize) -> String {
     let (block, host) = (number / 250, number % 250 + 1);
     format!("name = \"n{number}\", address = \"10.1.{block}.{host}:80\"")
 }
@@ -307,14 +307,14 @@ fn one_of_many(number: usize) -> String {
 #[test]
 fn an_invalid_large_file_is_rejected_quickly() {
     let timed = |text: &str| {
-        let begun = Instant::now();
+        let start = Instant::now();
         let problems = Config::parse(text).err().unwrap_or_default();
-        (begun.elapsed(), problems.len())
+        (start.elapsed(), problems.len())
     };
-    let valid = large(one_of_many);
-    let (usual, problems) = timed(&valid);
+    let valid = large_config(numbered_server);
+    let (valid_duration, problems) = timed(&valid);
     assert_eq!(problems, 0);
-    let unknown = large(|number| one_of_many(number) + ", adress = 1");
+    let unknown = large_config(|number| numbered_server(number) + ", adress = 1");
     let service = |number| {
         format!(
             "[service.x{number}]\nlisten = \"10.99.0.2:80\"\npool = \"x{number}\"\nroute = \"any\"\n\
@@ -328,10 +328,16 @@ fn an_invalid_large_file_is_rejected_quickly() {
         ("all of them in one line", unknown.replace("},\n", "},")),
         (
             "one name",
-            large(|n| one_of_many(n).replace(&format!("n{n}\""), "n\"")),
+            large_config(|n| numbered_server(n).replace(&format!("n{n}\""), "n\"")),
         ),
-        ("no commas", large(|n| one_of_many(n).replace(", ", " "))),
-        ("keys twice", large(|n| one_of_many(n) + ", name = \"x\"")),
+        (
+            "no commas",
+            large_config(|n| numbered_server(n).replace(", ", " ")),
+        ),
+        (
+            "keys twice",
+            large_config(|n| numbered_server(n) + ", name = \"x\""),
+        ),
         ("unknown pools", valid.clone() + &services),
         ("a list that repeats itself", interfaces + &valid),
         (
@@ -342,12 +348,12 @@ fn an_invalid_large_file_is_rejected_quickly() {
     ];
     for (what, text) in table {
         let (took, problems) = timed(&text);
-        println!("{what}: {problems} problems in {took:?}, {usual:?} without");
+        println!("{what}: {problems} problems in {took:?}, {valid_duration:?} without");
         assert!(problems > 0, "{what}");
         let size = text.len().div_ceil(valid.len()) as u32;
         assert!(
-            took < 10 * size * usual,
-            "{what}: {took:?}, {usual:?} without"
+            took < 10 * size * valid_duration,
+            "{what}: {took:?}, {valid_duration:?} for the valid file"
         );
     }
 }

@@ -17,30 +17,31 @@ const TROUBLESHOOTING: &str = include_str!("../../docs/troubleshooting.md");
 const CONNECTION_LOG: &str = include_str!("../../docs/connection-log.md");
 const ADMIN_API: &str = include_str!("../../docs/admin-api.md");
 
-/// An unknown key without any similar known key.
-const NONSENSE: &str = "xyzzyxyzzy";
+/// An unknown key that is not similar to any known key. The error message therefore lists all known
+/// keys instead of suggesting one.
+const UNKNOWN_KEY: &str = "xyzzyxyzzy";
 
-/// Returns all known keys. Each table has an unknown key, and its error message lists the known
-/// ones.
+/// Returns all configuration keys that `lb` knows. To find them, it parses a file with an unknown
+/// key in each table: the error messages list the known keys.
 fn known_keys() -> BTreeSet<String> {
     let text = format!(
-        "{NONSENSE} = 0
-        limits = {{ {NONSENSE} = 0 }}
-        snat = {{ {NONSENSE} = 0 }}
-        log = {{ {NONSENSE} = 0 }}
-        timeouts = {{ {NONSENSE} = 0 }}
-        web = {{ {NONSENSE} = 0 }}
-        peers = {{ {NONSENSE} = 0 }}
+        "{UNKNOWN_KEY} = 0
+        limits = {{ {UNKNOWN_KEY} = 0 }}
+        snat = {{ {UNKNOWN_KEY} = 0 }}
+        log = {{ {UNKNOWN_KEY} = 0 }}
+        timeouts = {{ {UNKNOWN_KEY} = 0 }}
+        web = {{ {UNKNOWN_KEY} = 0 }}
+        peers = {{ {UNKNOWN_KEY} = 0 }}
         [pool.p]
-        {NONSENSE} = 0
-        check = {{ {NONSENSE} = 0, json = {{ {NONSENSE} = 0 }}, expect = {{ {NONSENSE} = 0 }},
-            tls = {{ {NONSENSE} = 0 }}, headers = {{ Host = {{ {NONSENSE} = 0 }} }} }}
-        discover = {{ {NONSENSE} = 0 }}
-        role = {{ {NONSENSE} = 0, leader = {{ {NONSENSE} = 0 }} }}
-        server = [{{ {NONSENSE} = 0 }}]
+        {UNKNOWN_KEY} = 0
+        check = {{ {UNKNOWN_KEY} = 0, json = {{ {UNKNOWN_KEY} = 0 }}, expect = {{ {UNKNOWN_KEY} = 0 }},
+            tls = {{ {UNKNOWN_KEY} = 0 }}, headers = {{ Host = {{ {UNKNOWN_KEY} = 0 }} }} }}
+        discover = {{ {UNKNOWN_KEY} = 0 }}
+        role = {{ {UNKNOWN_KEY} = 0, leader = {{ {UNKNOWN_KEY} = 0 }} }}
+        server = [{{ {UNKNOWN_KEY} = 0 }}]
         [service.s]
-        source = {{ {NONSENSE} = 0 }}
-        {NONSENSE} = 0"
+        source = {{ {UNKNOWN_KEY} = 0 }}
+        {UNKNOWN_KEY} = 0"
     );
     let problems = Config::parse(&text).unwrap_err();
     let lists: Vec<&str> = problems
@@ -67,10 +68,10 @@ fn every_documented_key_exists() {
     let rows = CONFIGURATION
         .lines()
         .filter_map(|line| line.strip_prefix("| `")?.split_once("` |"))
-        // In quotes: a value of a key.
+        // A row that starts with a quoted string describes a value, not a key.
         .filter(|(key, _)| !key.starts_with('"'));
-    let described: BTreeSet<String> = rows.map(|(key, _)| key.to_owned()).collect();
-    assert_eq!(described, known);
+    let documented: BTreeSet<String> = rows.map(|(key, _)| key.to_owned()).collect();
+    assert_eq!(documented, known);
 }
 
 #[test]
@@ -182,9 +183,9 @@ fn documented_defaults_are_correct() {
     assert!(CONFIGURATION.contains(&format!("| `vips` | `\"{}\"` |", config.vips)));
     assert!(CONFIGURATION.contains(&format!("| `algorithm` | `\"{}\"` |", service.algorithm)));
     assert!(CONFIGURATION.contains(&format!("| `mode` | `\"{}\"` |", service.mode)));
-    let (none, full) = (service.on_no_target, service.on_full);
-    assert!(CONFIGURATION.contains(&format!("| `on_no_target` | `\"{none}\"` |")));
-    assert!(CONFIGURATION.contains(&format!("| `on_full` | `\"{full}\"` |")));
+    let (on_no_target, on_full) = (service.on_no_target, service.on_full);
+    assert!(CONFIGURATION.contains(&format!("| `on_no_target` | `\"{on_no_target}\"` |")));
+    assert!(CONFIGURATION.contains(&format!("| `on_full` | `\"{on_full}\"` |")));
     assert!(CONFIGURATION.contains(&format!("| `retries` | {} |", service.retries)));
     assert!(CONFIGURATION.contains(&format!(
         "| `weight` | {} |",

@@ -6,16 +6,17 @@ use std::path::{Path, PathBuf};
 use lb_userspace::config::Config;
 use lb_userspace::import::{ImportError, ImportOptions, ImportResult, InputFile, import};
 
-/// Returns the test files of other load balancers. The expected result is next to each one.
+/// Returns the configuration files of other load balancers in `tests/import`. The expected result
+/// for each file is in the `.toml` file with the same name.
 fn files() -> Vec<PathBuf> {
     let directory = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/import");
     let entries = fs::read_dir(directory).unwrap();
     let paths = entries.map(|entry| entry.unwrap().path());
-    let others = paths.filter(|path| path.extension().is_some_and(|end| end != "toml"));
-    others.collect()
+    let inputs = paths.filter(|path| path.extension().is_some_and(|end| end != "toml"));
+    inputs.collect()
 }
 
-fn given() -> ImportOptions {
+fn options() -> ImportOptions {
     ImportOptions {
         interfaces: vec!["eth0".to_owned()],
         addresses: vec!["10.0.0.100".parse().unwrap()],
@@ -30,8 +31,8 @@ fn input(path: &Path, bytes: &[u8]) -> InputFile {
     }
 }
 
-fn imported(path: &Path, bytes: &[u8]) -> ImportResult {
-    import(vec![input(path, bytes)], &given()).unwrap()
+fn import_bytes(path: &Path, bytes: &[u8]) -> ImportResult {
+    import(vec![input(path, bytes)], &options()).unwrap()
 }
 
 #[test]
@@ -39,15 +40,12 @@ fn imported_files_match_the_expected_toml() {
     let files = files();
     assert!(!files.is_empty());
     for path in files {
-        let ImportResult {
-            text,
-            warnings: changes,
-        } = imported(&path, &fs::read(&path).unwrap());
+        let ImportResult { text, warnings } = import_bytes(&path, &fs::read(&path).unwrap());
         let expected = fs::read_to_string(path.with_extension("toml")).unwrap_or_default();
         assert_eq!(text, expected, "{}:\n{text}", path.display());
         // Every difference that clients or servers notice is marked with `!`.
         let marked = text.lines().filter(|line| line.starts_with("# ! "));
-        assert_eq!(marked.count(), changes.len(), "{changes:?}");
+        assert_eq!(marked.count(), warnings.len(), "{warnings:?}");
         let config = Config::parse(&text).unwrap();
         assert_eq!(Config::parse(&config.to_string()).unwrap(), config);
     }
@@ -58,22 +56,22 @@ fn encoding_line_endings_and_case_do_not_matter() {
     for path in files() {
         let bytes = fs::read(&path).unwrap();
         let text = String::from_utf8(bytes.clone()).unwrap();
-        let expected = imported(&path, &bytes).text;
-        let wide = format!("\u{feff}{text}");
+        let expected = import_bytes(&path, &bytes).text;
+        let with_bom = format!("\u{feff}{text}");
         let variants = [
             text.replace('\n', "\r\n").into_bytes(),
-            wide.clone().into_bytes(),
-            wide.encode_utf16().flat_map(u16::to_le_bytes).collect(),
+            with_bom.clone().into_bytes(),
+            with_bom.encode_utf16().flat_map(u16::to_le_bytes).collect(),
             text.replace("    ", "\u{a0}\t").into_bytes(),
         ];
         for (number, bytes) in variants.iter().enumerate() {
-            let found = imported(&path, bytes).text;
+            let found = import_bytes(&path, bytes).text;
             assert_eq!(found, expected, "{}, {number}", path.display());
         }
     }
     let capitals = "LISTEN a\n BIND 10.0.0.9:80\n SERVER s 10.0.0.1:80 CHECK\n";
     let expected = capitals.to_ascii_lowercase();
-    let text = |text: &str| imported(Path::new("a"), text.as_bytes()).text;
+    let text = |text: &str| import_bytes(Path::new("a"), text.as_bytes()).text;
     assert_eq!(text(capitals), text(&expected));
 }
 
@@ -83,16 +81,21 @@ fn import_errors_explain_the_fix() {
         let inputs = vec![input(Path::new("a"), text.as_bytes())];
         import(inputs, &ImportOptions::default()).unwrap_err().error
     };
-    let nowhere = refusal("listen a\n bind *:80\n server s 10.0.0.1:80\n");
-    assert_eq!(nowhere.line(), Some(2));
-    assert!(nowhere.to_string().contains("`bind *:80` has no address"));
-    assert!(nowhere.to_string().contains("--address"));
+    let without_address = refusal("listen a\n bind *:80\n server s 10.0.0.1:80\n");
+    assert_eq!(without_address.line(), Some(2));
+    assert!(
+        without_address
+            .to_string()
+            .contains("`bind *:80` has no address")
+    );
+    assert!(without_address.to_string().contains("--address"));
     assert_eq!(refusal("[pool.a]\n"), ImportError::AlreadyToml);
     assert_eq!(refusal("Dear all,\n"), ImportError::UnknownFormat);
     assert_eq!(refusal("\0\u{1}"), ImportError::UnknownFormat);
 }
 
-/// Writes files and imports `arguments`, which are paths in the same directory.
+/// Writes `files` to a temporary directory and imports `arguments`, which are paths relative to
+/// that directory.
 fn import_files(files: &[(&str, &str)], arguments: &[&str]) -> ImportResult {
     let directory = tempfile::tempdir().unwrap();
     for (name, text) in files {
@@ -102,7 +105,7 @@ fn import_files(files: &[(&str, &str)], arguments: &[&str]) -> ImportResult {
     }
     let paths = arguments.iter().map(|name| directory.path().join(name));
     let inputs = paths.flat_map(|path| InputFile::read(&path).unwrap());
-    import(inputs.collect(), &given()).unwrap()
+    import(inputs.collect(), &options()).unwrap()
 }
 
 /// Returns the services and the addresses of their servers.
@@ -175,7 +178,7 @@ fn included_files_are_read() {
         );
     }
 
-    // All files were copied to one directory.
+    // Included files are also found if the user has copied all files to one directory.
     let files = [("nginx.conf", MAIN), ("a.conf", SERVER), ("acl", "")];
     let result = import_files(&files, &["nginx.conf", "a.conf", "acl"]);
     assert_eq!(result.warnings, []);
@@ -208,14 +211,14 @@ fn a_file_that_includes_itself_is_an_error() {
     let directory = tempfile::tempdir().unwrap();
     let path = directory.path().join("nginx.conf");
     fs::write(&path, "stream {\n include *.conf;\n}\n").unwrap();
-    let error = import(InputFile::read(&path).unwrap(), &given()).unwrap_err();
+    let error = import(InputFile::read(&path).unwrap(), &options()).unwrap_err();
     assert_eq!(error.error, ImportError::IncludesItself { line: 2 });
     assert_eq!(error.location.line, Some(2));
 }
 
 /// Imports `text`. Returns the warnings, and the output without comments.
 fn import_text(text: &str) -> (Vec<String>, String) {
-    let result = imported(Path::new("a"), text.as_bytes());
+    let result = import_bytes(Path::new("a"), text.as_bytes());
     Config::parse(&result.text).unwrap();
     let warnings = result.warnings.into_iter().map(|warning| warning.message);
     let lines = result.text.lines().filter(|line| !line.starts_with('#'));
@@ -258,8 +261,9 @@ fn nginx(common: &str, server: &str) -> String {
 fn nginx_blocks_replace_inherited_directives() {
     let common =
         "allow 10.0.0.0/8; deny all; proxy_protocol on; limit_conn_zone $remote_addr zone=c:1m;";
-    let own = "allow 10.1.0.0/16; deny 10.1.1.1; deny all; proxy_protocol off; limit_conn c 5;";
-    let text = nginx(common, own);
+    let server_directives =
+        "allow 10.1.0.0/16; deny 10.1.1.1; deny all; proxy_protocol off; limit_conn c 5;";
+    let text = nginx(common, server_directives);
     expect_import(
         &text,
         &[
@@ -378,10 +382,16 @@ fn keepalived_can_check_another_port() {
         output.contains("check_port = 8080") && !output.contains("service_port"),
         "{output}"
     );
-    let own = "TCP_CHECK {\n connect_ip 10.0.0.1\n connect_port 80\n}";
-    expect_import(&keepalived("", own), &["address = \"10.0.0.1:80\" }"]);
-    let two = format!("{check}\n{check}");
-    expect_warning(&keepalived("", &two), "the last of these health checks");
+    let check_of_own_address = "TCP_CHECK {\n connect_ip 10.0.0.1\n connect_port 80\n}";
+    expect_import(
+        &keepalived("", check_of_own_address),
+        &["address = \"10.0.0.1:80\" }"],
+    );
+    let two_checks = format!("{check}\n{check}");
+    expect_warning(
+        &keepalived("", &two_checks),
+        "the last of these health checks",
+    );
 }
 
 #[test]
@@ -390,7 +400,7 @@ fn keepalived_prefers_the_server_with_the_highest_weight() {
                 ${RS}.1 80 {\n weight 1\n }\n ${RS}.2 80 {\n weight 200\n }\n \
                 ${RS}.3 80 {\n weight 9\n }\n}\n";
     expect_import(text, &["algorithm = \"first\""]);
-    let config = Config::parse(&imported(Path::new("a"), text.as_bytes()).text).unwrap();
+    let config = Config::parse(&import_bytes(Path::new("a"), text.as_bytes()).text).unwrap();
     let servers = config.pools.values().flat_map(|pool| &pool.servers);
     let servers: Vec<String> = servers.map(|server| server.name.to_string()).collect();
     assert_eq!(servers, ["10.0.0.2", "10.0.0.3", "10.0.0.1"]);
@@ -447,7 +457,7 @@ fn haproxy_disabled_backends_get_no_connections() {
         "use_backend old if { nbsrv(old) gt 0 }",
     ] {
         let text = frontend_and_backend(rule, disabled);
-        let result = imported(Path::new("a"), text.as_bytes());
+        let result = import_bytes(Path::new("a"), text.as_bytes());
         assert_eq!(services(&result), ["10.0.0.100:80 10.0.0.1:80"]);
     }
 }

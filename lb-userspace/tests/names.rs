@@ -22,12 +22,13 @@ Later releases may add names, but never rename or remove one.
 This page is generated from the source code by `WRITE=1 cargo test -p lb-userspace --test names`.
 ";
 
-fn sources(folder: &Path, found: &mut Vec<PathBuf>) {
+/// Adds all Rust files below `folder` to `found`, except tests.
+fn collect_source_files(folder: &Path, found: &mut Vec<PathBuf>) {
     for entry in fs::read_dir(folder).unwrap() {
         let path = entry.unwrap().path();
         let name = path.file_name().unwrap().to_str().unwrap();
         if path.is_dir() && name != "tests" {
-            sources(&path, found);
+            collect_source_files(&path, found);
         } else if name.ends_with(".rs") && name != "tests.rs" {
             found.push(path);
         }
@@ -35,7 +36,7 @@ fn sources(folder: &Path, found: &mut Vec<PathBuf>) {
     found.sort();
 }
 
-fn parsed(path: &Path) -> syn::File {
+fn parse_source_file(path: &Path) -> syn::File {
     syn::parse_file(&fs::read_to_string(path).unwrap()).unwrap()
 }
 
@@ -80,7 +81,7 @@ impl<'ast> Visit<'ast> for ApiStructs {
 }
 
 /// Returns the names of all types in `ty`.
-fn parts(ty: &Type) -> Vec<String> {
+fn type_names(ty: &Type) -> Vec<String> {
     struct Names(Vec<String>);
     impl<'ast> Visit<'ast> for Names {
         fn visit_path_segment(&mut self, segment: &'ast syn::PathSegment) {
@@ -94,18 +95,18 @@ fn parts(ty: &Type) -> Vec<String> {
 }
 
 fn write_api_fields(page: &mut String) {
-    let mut answers = ApiStructs::default();
+    let mut api_structs = ApiStructs::default();
     let mut files = vec![PathBuf::from("src/api.rs")];
-    sources(Path::new("src/api"), &mut files);
+    collect_source_files(Path::new("src/api"), &mut files);
     for file in &files {
-        answers.visit_file(&parsed(file));
+        api_structs.visit_file(&parse_source_file(file));
     }
-    let known: BTreeSet<String> = answers
+    let known: BTreeSet<String> = api_structs
         .structs
         .iter()
         .map(|item| item.ident.to_string())
         .collect();
-    for item in &answers.structs {
+    for item in &api_structs.structs {
         let name = item.ident.to_string();
         writeln!(
             page,
@@ -115,7 +116,10 @@ fn write_api_fields(page: &mut String) {
         .unwrap();
         for field in &item.fields {
             let mut text = doc_text(&field.attrs);
-            for part in parts(&field.ty).iter().filter(|part| known.contains(*part)) {
+            for part in type_names(&field.ty)
+                .iter()
+                .filter(|part| known.contains(*part))
+            {
                 write!(text, ": [{part}](#{})", part.to_lowercase()).unwrap();
             }
             writeln!(page, "| `{}` | {text} |", field.ident.as_ref().unwrap()).unwrap();
@@ -128,21 +132,22 @@ fn write_api_fields(page: &mut String) {
 struct LogKeys(BTreeSet<String>);
 
 impl LogKeys {
+    /// Collects the keys from the arguments of a logging macro.
     fn read(&mut self, arguments: TokenStream) {
         let mut key = String::new();
-        let mut done = false;
+        let mut is_in_value = false;
         for token in arguments {
             match token {
-                TokenTree::Punct(sign) if sign.as_char() == ',' => {
+                TokenTree::Punct(punct) if punct.as_char() == ',' => {
                     if !key.is_empty() {
                         self.0.insert(std::mem::take(&mut key));
                     }
-                    done = false;
+                    is_in_value = false;
                 }
-                TokenTree::Punct(sign) if sign.as_char() == '=' => done = true,
-                TokenTree::Ident(part) if !done => key = part.to_string(),
+                TokenTree::Punct(punct) if punct.as_char() == '=' => is_in_value = true,
+                TokenTree::Ident(part) if !is_in_value => key = part.to_string(),
                 // The message follows the keys.
-                TokenTree::Literal(_) if !done => return,
+                TokenTree::Literal(_) if !is_in_value => return,
                 _ => {}
             }
         }
@@ -150,10 +155,10 @@ impl LogKeys {
 }
 
 impl<'ast> Visit<'ast> for LogKeys {
-    fn visit_macro(&mut self, one: &'ast Macro) {
+    fn visit_macro(&mut self, invocation: &'ast Macro) {
         let levels = ["error", "warn", "info"];
-        if levels.iter().any(|level| one.path.is_ident(level)) {
-            self.read(one.tokens.clone());
+        if levels.iter().any(|level| invocation.path.is_ident(level)) {
+            self.read(invocation.tokens.clone());
         }
     }
 }
@@ -190,9 +195,9 @@ fn page() -> String {
     page += ".\n\n## Keys of the agent's log\nWith `--log-format json`, a log line has `message` and some of these keys: ";
     let mut keys = LogKeys::default();
     let mut files = Vec::new();
-    sources(Path::new("src"), &mut files);
+    collect_source_files(Path::new("src"), &mut files);
     for file in &files {
-        keys.visit_file(&parsed(file));
+        keys.visit_file(&parse_source_file(file));
     }
     page += &quoted(keys.0.iter().map(String::as_str));
     page += ".\n";
@@ -208,11 +213,11 @@ fn all_machine_readable_names_are_documented() {
     let written = fs::read_to_string(PAGE).unwrap();
     let (written, page): (BTreeSet<_>, BTreeSet<_>) =
         (written.lines().collect(), page.lines().collect());
-    let gone: Vec<_> = written.difference(&page).collect();
+    let removed: Vec<_> = written.difference(&page).collect();
     let new: Vec<_> = page.difference(&written).collect();
     assert!(
-        gone.is_empty() && new.is_empty(),
-        "removed, although programs may use it: {gone:#?}\nnot in {PAGE}: {new:#?}\nThe first lines of {PAGE} \
+        removed.is_empty() && new.is_empty(),
+        "removed, although programs may use it: {removed:#?}\nnot in {PAGE}: {new:#?}\nThe first lines of {PAGE} \
          have the command that updates it."
     );
 }

@@ -7,21 +7,21 @@ use std::process::Command;
 fn every_command_has_a_man_page() {
     let lb = || Command::new(env!("CARGO_BIN_EXE_lb"));
     let share = tempfile::tempdir().unwrap();
-    let written = lb().arg("pages").arg(share.path()).status().unwrap();
-    assert!(written.success());
+    let status = lb().arg("pages").arg(share.path()).status().unwrap();
+    assert!(status.success());
     let read = |name: &str| fs::read_to_string(share.path().join(name)).unwrap();
 
     let help = String::from_utf8(lb().arg("help").output().unwrap().stdout).unwrap();
     let (_, commands) = help.split_once("Commands:\n").unwrap();
     let lines = commands.lines().take_while(|line| !line.is_empty());
-    let verbs = lines.filter_map(|line| line.strip_prefix("  ")?.split(' ').next());
-    let verbs: Vec<&str> = verbs
-        .filter(|verb| !verb.is_empty() && *verb != "help")
+    let command_names = lines.filter_map(|line| line.strip_prefix("  ")?.split(' ').next());
+    let command_names: Vec<&str> = command_names
+        .filter(|command| !command.is_empty() && *command != "help")
         .collect();
-    assert!(verbs.contains(&"detach"), "{verbs:?}");
-    for verb in verbs {
-        let page = read(&format!("man/man1/lb-{verb}.1"));
-        assert!(page.contains(&format!("lb\\-{verb} \\- ")), "{page}");
+    assert!(command_names.contains(&"detach"), "{command_names:?}");
+    for command in command_names {
+        let page = read(&format!("man/man1/lb-{command}.1"));
+        assert!(page.contains(&format!("lb\\-{command} \\- ")), "{page}");
     }
     assert!(read("man/man1/lb.1").contains("Exit codes:"));
 

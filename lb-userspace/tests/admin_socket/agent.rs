@@ -1,4 +1,4 @@
-//! A scripted agent: the real admin API with constant responses.
+//! A scripted agent, which serves the real admin API but gives fixed responses.
 
 use std::io::{Read, Write};
 use std::net::SocketAddr;
@@ -29,12 +29,12 @@ pub struct Agent {
 }
 
 impl Agent {
-    /// Starts an agent. `answer` answers all queries.
+    /// Starts an agent that calls `answer` for each query.
     pub fn start(answer: fn(Query)) -> Self {
         Self::start_in(tempfile::tempdir().unwrap(), answer)
     }
 
-    /// Like [`start`](Self::start), in the directory of an earlier agent.
+    /// Starts an agent like [`start`](Self::start), but in the directory of an earlier agent.
     pub fn start_in(directory: TempDir, answer: fn(Query)) -> Self {
         Self::run(directory, move |mut queries| async move {
             while let Some(query) = queries.recv().await {
@@ -43,13 +43,13 @@ impl Agent {
         })
     }
 
-    /// Stops the agent and returns its directory for another one.
+    /// Stops the agent and returns its directory so that the next agent can use it.
     pub fn stop(self) -> TempDir {
         drop(self.runtime);
         self.directory
     }
 
-    /// Starts an agent. `answer` receives all queries.
+    /// Starts an agent that runs `answer` as its main loop, with the channel of incoming queries.
     pub fn start_loop<F>(answer: impl FnOnce(mpsc::Receiver<Query>) -> F) -> Self
     where
         F: Future<Output = ()> + Send + 'static,
@@ -62,12 +62,12 @@ impl Agent {
         F: Future<Output = ()> + Send + 'static,
     {
         let runtime = Runtime::new().unwrap();
-        let (asked, queries) = admin::query_channel();
+        let (sender, queries) = admin::query_channel();
         let socket = {
-            let _within = runtime.enter();
+            let _runtime_guard = runtime.enter();
             Socket::bind(&directory.path().join("lb.sock")).unwrap()
         };
-        runtime.spawn(admin::serve(socket, asked));
+        runtime.spawn(admin::serve(socket, sender));
         runtime.spawn(answer(queries));
         Self { directory, runtime }
     }
@@ -77,7 +77,7 @@ impl Agent {
         self.directory.path().join("lb.sock")
     }
 
-    /// Runs `lb` with this agent.
+    /// Runs `lb` with the admin socket of this agent.
     pub fn lb(&self, arguments: &[&str]) -> Output {
         lb(&self.socket(), arguments)
     }
@@ -117,13 +117,13 @@ pub fn answer(query: Query) {
         Query::Snapshot(answer) => drop(answer.send(Ok(snapshot()))),
         Query::Flows(filter, answer) => drop(answer.send(flows(&filter))),
         Query::Events(filter, answer) => drop(answer.send(Ok(events(&filter)))),
-        Query::Trace(query, answer) => drop(answer.send(crate::trace::traced(&query))),
+        Query::Trace(query, answer) => drop(answer.send(crate::trace::trace_response(&query))),
         Query::Reload(answer) => drop(answer.send(Ok(RELOADED))),
-        Query::Change(change, answer) => drop(answer.send(Ok(changed(&change)))),
-        Query::Accept(accept, answer) => drop(answer.send(accepted(accept))),
-        Query::Pause(request, answer) => drop(answer.send(paused(request.service))),
-        Query::Reset(request, answer) => drop(answer.send(Ok(reset(request.client)))),
-        Query::Resume(request, answer) => drop(answer.send(paused(request.service))),
+        Query::Change(change, answer) => drop(answer.send(Ok(change_response(&change)))),
+        Query::Accept(accept, answer) => drop(answer.send(accept_response(accept))),
+        Query::Pause(request, answer) => drop(answer.send(pause_response(request.service))),
+        Query::Reset(request, answer) => drop(answer.send(Ok(reset_response(request.client)))),
+        Query::Resume(request, answer) => drop(answer.send(pause_response(request.service))),
     }
 }
 
@@ -135,8 +135,9 @@ fn snapshot() -> Snapshot {
     }
 }
 
-/// Returns the response to a change. It contains the change as JSON.
-pub fn changed(change: &Change) -> ChangeResponse {
+/// Returns the response to a change. The response repeats the change as JSON, so that tests can see
+/// what the agent has received.
+pub fn change_response(change: &Change) -> ChangeResponse {
     let (pool, server) = ("kv".into(), "n1".into());
     let what = Some(serde_json::to_string(change).unwrap());
     ChangeResponse {
@@ -144,8 +145,8 @@ pub fn changed(change: &Change) -> ChangeResponse {
     }
 }
 
-/// Accepts every server except n2, in term 1.
-pub fn accepted(accept: AcceptRequest) -> Result<AcceptResponse, QueryError> {
+/// Returns the response to `lb accept`: every server except n2 is accepted as the leader of term 1.
+pub fn accept_response(accept: AcceptRequest) -> Result<AcceptResponse, QueryError> {
     let AcceptRequest { pool, server } = accept;
     if server.as_str() == "n2" {
         let why = "lb: not accepted: n1 leads in term 7, and its claim is valid";
@@ -155,8 +156,9 @@ pub fn accepted(accept: AcceptRequest) -> Result<AcceptResponse, QueryError> {
     Ok(AcceptResponse { pool, server, term })
 }
 
-/// Accepts a pause of kv-write. Other services were not paused, so there is nothing to resume.
-fn paused(service: ServiceName) -> Result<PauseResponse, QueryError> {
+/// Returns the response to `lb pause` and `lb resume`. It lists `service` as changed only if that
+/// is kv-write.
+fn pause_response(service: ServiceName) -> Result<PauseResponse, QueryError> {
     let services = [service].into_iter();
     let services = services.filter(|service| service.as_str() == "kv-write");
     Ok(PauseResponse {
@@ -370,25 +372,25 @@ pub fn events(filter: &EventFilter) -> Events {
         pool: pool.map(Into::into),
         ..AgentEvent::new(kind, text.to_owned())
     };
-    let lost = "pool kv: n1 no longer leads, no new leader: it \u{1b}[2Jis DOWN";
-    let found = "pool kv: n2 leads, term 8, after 340ms without a leader";
+    let leader_lost = "pool kv: n1 no longer leads, no new leader: it \u{1b}[2Jis DOWN";
+    let leader_found = "pool kv: n2 leads, term 8, after 340ms without a leader";
     let events = [
-        event(7, true, EventKind::Leader, Some("kv"), lost),
-        event(8, false, EventKind::Leader, Some("kv"), found),
+        event(7, true, EventKind::Leader, Some("kv"), leader_lost),
+        event(8, false, EventKind::Leader, Some("kv"), leader_found),
         event(9, false, EventKind::Configuration, None, "reloaded"),
     ];
-    let wanted = |event: &AgentEvent| {
+    let matches_filter = |event: &AgentEvent| {
         event.id > filter.after.unwrap_or(0)
             && (filter.pool.is_none() || filter.pool == event.pool)
             && event.at_ms >= filter.since_ms.unwrap_or(0)
     };
     Events {
-        events: events.into_iter().filter(wanted).collect(),
+        events: events.into_iter().filter(matches_filter).collect(),
     }
 }
 
 /// Returns the response to the reset of a client's connection.
-fn reset(client: SocketAddr) -> ResetResponse {
+fn reset_response(client: SocketAddr) -> ResetResponse {
     let flows = flows(&FlowFilter::default()).unwrap().flows;
     let connections = flows.into_iter().filter(|flow| flow.client == client);
     ResetResponse {

@@ -27,8 +27,8 @@ fn events_are_printed_with_local_time() {
 2025-12-18 06:19:35.009+01:00 INFO reloaded
 ";
     assert_prints(&events(&[], "CET-1"), expected);
-    let two: String = expected.split_inclusive('\n').take(2).collect();
-    assert_prints(&events(&["--pool", "kv"], "CET-1"), &two);
+    let pool_events: String = expected.split_inclusive('\n').take(2).collect();
+    assert_prints(&events(&["--pool", "kv"], "CET-1"), &pool_events);
     assert_prints(&events(&["--since", "1h"], "CET-1"), "");
     assert_prints(&events(&["--since", "100years"], "CET-1"), expected);
     let utc = events(&[], "UTC0").stdout;
@@ -37,7 +37,8 @@ fn events_are_printed_with_local_time() {
     assert_eq!(json.events.len(), 3);
 }
 
-/// The second agent knows one event more, and is asked for nothing else.
+/// The second agent has the same three events as the first agent, and a new one. `lb events` must
+/// print only the new event.
 #[test]
 fn follow_prints_each_event_once_and_waits_for_a_new_agent() {
     let mut agent = Some(Agent::start(answer));
@@ -57,9 +58,9 @@ fn follow_prints_each_event_once_and_waits_for_a_new_agent() {
     assert_eq!(ids.by_ref().take(3).collect::<Vec<_>>(), [7, 8, 9]);
     let directory = agent.take().unwrap().stop();
     let mut errors = BufReader::new(lb.stderr.take().unwrap()).lines();
-    let said = errors.next().unwrap().unwrap();
-    assert!(said.ends_with("waiting for the next agent"), "{said}");
-    let _next = Agent::start_in(directory, |query| {
+    let message = errors.next().unwrap().unwrap();
+    assert!(message.ends_with("waiting for the next agent"), "{message}");
+    let _next_agent = Agent::start_in(directory, |query| {
         let Query::Events(filter, answer) = query else {
             panic!("not about events");
         };

@@ -1,4 +1,4 @@
-//! `lb handover`.
+//! Tests `lb handover`.
 
 use lb_userspace::api::{PeerStatus, Status};
 use lb_userspace::shell::operator::admin::Query;
@@ -7,7 +7,8 @@ use serde_json::{Value, json};
 use crate::agent::{Agent, answer, status};
 use crate::{assert_fails, text};
 
-/// Returns a status with a connected balancer that has all 3 connections, except `missing`.
+/// Returns a status with 3 connections and a connected peer balancer. The connections are
+/// replicated to the peer, except those in `missing`, which has pairs of a reason and a count.
 fn with_peer(missing: &[(&str, u64)]) -> Status {
     let mut peer = PeerStatus::new([10, 0, 0, 9].into());
     peer.connected = true;

@@ -1,5 +1,5 @@
-//! Tests the admin API and the commands that use it. The server and the program are real, and a
-//! scripted agent answers the requests.
+//! Tests the admin API and the commands that use it. The API server and the `lb` program are real,
+//! and a scripted agent answers the requests.
 
 mod agent;
 mod events;
@@ -143,9 +143,9 @@ kv/n1 at 10.0.0.11:8081: UP for 2m05s
     let json = agent.lb(&["explain", "n1", "--json"]);
     let shown: Vec<ServerStatus> = serde_json::from_slice(&json.stdout).unwrap();
     assert_eq!(shown, status().pools[0].servers[..1]);
-    for wrong in ["n9", "web/n1"] {
-        let line = format!("lb: there is no server \"{wrong}\"; `lb status` lists them");
-        assert_fails(&agent.lb(&["explain", wrong]), 1, &line);
+    for unknown_server in ["n9", "web/n1"] {
+        let line = format!("lb: there is no server \"{unknown_server}\"; `lb status` lists them");
+        assert_fails(&agent.lb(&["explain", unknown_server]), 1, &line);
     }
 }
 
@@ -196,8 +196,8 @@ fn not_ready_if_clients_cannot_connect() {
     let reason = "lb: not ready: eth0 has no ?carrier";
     assert_fails(&agent.lb(&["ready"]), 1, reason);
     let output = agent.lb(&["status"]);
-    let second = text(&output.stdout).lines().nth(1);
-    assert_eq!(second, Some("problem: eth0 has no ?carrier"));
+    let second_line = text(&output.stdout).lines().nth(1);
+    assert_eq!(second_line, Some("problem: eth0 has no ?carrier"));
 }
 
 #[test]
@@ -207,6 +207,7 @@ fn not_ready_before_the_first_checks() {
             panic!("not about the status");
         };
         let mut status = status();
+        // n3 has no check result, and its state is as old as the agent.
         status.uptime_ms = status.pools[0].servers[2].since_ms;
         let _ = reply.send(Ok(status));
     });
@@ -345,7 +346,7 @@ fn idle_connections_do_not_block_others() {
     let connect = |_| UnixStream::connect(agent.socket()).unwrap();
     let mut idle: Vec<UnixStream> = (0..300).map(connect).collect();
     assert!(agent.lb(&["status"]).status.success());
-    // The oldest ones were closed to make room.
+    // The agent has closed the oldest connections to make room for new ones.
     assert_eq!(idle[0].read(&mut [0]).unwrap(), 0);
 }
 
@@ -354,9 +355,9 @@ fn a_missing_socket_is_explained() {
     let directory = tempfile::tempdir().unwrap();
     let socket = directory.path().join("lb.sock");
     let path = socket.display();
-    for verb in ["status", "stats", "flows", "ready"] {
+    for command in ["status", "stats", "flows", "ready"] {
         assert_fails(
-            &lb(&socket, &[verb]),
+            &lb(&socket, &[command]),
             3,
             &format!(
                 "lb: no agent answers on {path}: it does not run; `systemctl status lb` shows why. \
@@ -377,7 +378,7 @@ fn the_socket_of_a_dead_agent_is_explained() {
 }
 
 #[test]
-fn a_closed_pipe_is_no_error() {
+fn a_closed_pipe_is_not_an_error() {
     let agent = Agent::start(answer);
     let mut child = Command::new(env!("CARGO_BIN_EXE_lb"))
         .args(["flows", "--json"])
@@ -388,11 +389,11 @@ fn a_closed_pipe_is_no_error() {
         .unwrap();
     // Close the pipe before the program writes to it.
     drop(child.stdout.take());
-    let mut complaint = String::new();
+    let mut error_line = String::new();
     BufReader::new(child.stderr.take().unwrap())
-        .read_line(&mut complaint)
+        .read_line(&mut error_line)
         .unwrap();
-    assert_eq!(complaint, "");
+    assert_eq!(error_line, "");
     assert_eq!(child.wait().unwrap().code(), Some(0));
 }
 
@@ -435,7 +436,7 @@ fn reload_prints_the_result_or_the_problems() {
         let problems = "lb.toml:1:1: one\nlb.toml:2:2: another";
         let _ = reply.send(Err(QueryError::Invalid(problems.into())));
     });
-    // The same output as for `lb check`.
+    // The problems are printed in the same format as by `lb check`.
     let problems = "lb.toml:1:1: one\nlb.toml:2:2: another";
     assert_fails(&agent.lb(&["reload"]), 1, problems);
     let output = agent.lb(&["reload", "--json"]);
@@ -451,12 +452,12 @@ fn options_for_the_agent_can_be_written_before_the_command() {
     let expected = agent.lb(&["stats", "--json"]).stdout;
     let socket = agent.socket();
     let socket = socket.to_str().unwrap();
-    let elsewhere = Path::new("/nowhere");
+    let missing_socket = Path::new("/nowhere");
     for options in [
         &["--json", "--socket", socket, "stats"][..],
         &[&format!("--socket={socket}"), "stats", "--json"],
     ] {
-        assert_eq!(lb(elsewhere, options).stdout, expected, "{options:?}");
+        assert_eq!(lb(missing_socket, options).stdout, expected, "{options:?}");
     }
     for unknown in [["--json", "run"], ["--json", "version"]] {
         let output = agent.lb(&unknown);
@@ -518,18 +519,18 @@ fn accept_prints_the_result_or_the_reason() {
 #[test]
 fn changes_are_sent_unchanged() {
     let agent = Agent::start(answer);
-    let one = r#""pool":"kv","server":"n1""#;
+    let server_fields = r#""pool":"kv","server":"n1""#;
     let deadline = r#""deadline_ms""#;
-    let drain = format!(r#"{{"change":"state",{one},"state":"drain",{deadline}:"#);
-    let add = format!(r#"{{"change":"add",{one},"address":"10.0.0.9:80","weight":2,"#);
+    let drain = format!(r#"{{"change":"state",{server_fields},"state":"drain",{deadline}:"#);
+    let add = format!(r#"{{"change":"add",{server_fields},"address":"10.0.0.9:80","weight":2,"#);
     let table: [(&[&str], String); 8] = [
         (
             &["set", "kv/n1", "weight", "5"],
-            format!(r#"{{"change":"weight",{one},"weight":5}}"#),
+            format!(r#"{{"change":"weight",{server_fields},"weight":5}}"#),
         ),
         (
             &["set", "kv/n1", "state", "maint"],
-            format!(r#"{{"change":"state",{one},"state":"maint",{deadline}:null}}"#),
+            format!(r#"{{"change":"state",{server_fields},"state":"maint",{deadline}:null}}"#),
         ),
         (&["drain", "kv/n1"], format!("{drain}null}}")),
         (
@@ -542,11 +543,11 @@ fn changes_are_sent_unchanged() {
         ),
         (
             &["remove", "kv/n1"],
-            format!(r#"{{"change":"remove",{one}}}"#),
+            format!(r#"{{"change":"remove",{server_fields}}}"#),
         ),
         (
             &["clear", "kv/n1"],
-            format!(r#"{{"change":"clear",{one}}}"#),
+            format!(r#"{{"change":"clear",{server_fields}}}"#),
         ),
         (
             &["clear"],
@@ -556,7 +557,7 @@ fn changes_are_sent_unchanged() {
     for (arguments, body) in table {
         assert_prints(&agent.lb(arguments), &format!("kv/n1: {body}\n"));
     }
-    for wrong in [
+    for invalid_arguments in [
         &["set", "n1", "weight", "5"][..],
         &["set", "kv/n1", "weight", "many"],
         &["set", "kv/n1", "state", "gone"],
@@ -564,12 +565,16 @@ fn changes_are_sent_unchanged() {
         &["drain", "kv/n1", "--deadline", "5"],
         &["add", "kv", "n1", "somewhere"],
     ] {
-        assert_eq!(agent.lb(wrong).status.code(), Some(2), "{wrong:?}");
+        assert_eq!(
+            agent.lb(invalid_arguments).status.code(),
+            Some(2),
+            "{invalid_arguments:?}"
+        );
     }
-    let said = "lb: n2: the pool is missing; write kv/n2";
-    assert_fails(&agent.lb(&["drain", "n2"]), 2, said);
-    let said = "lb: n7: write POOL/SERVER; `lb status` lists the servers";
-    assert_fails(&agent.lb(&["remove", "n7"]), 2, said);
+    let message = "lb: n2: the pool is missing; write kv/n2";
+    assert_fails(&agent.lb(&["drain", "n2"]), 2, message);
+    let message = "lb: n7: write POOL/SERVER; `lb status` lists the servers";
+    assert_fails(&agent.lb(&["remove", "n7"]), 2, message);
 }
 
 #[test]
@@ -588,8 +593,8 @@ fn an_invalid_query_is_rejected() {
 #[test]
 fn pause_and_resume_name_the_changed_services() {
     let agent = Agent::start(answer);
-    let said = "kv-write: paused for 30s, new connections wait\n";
-    assert_prints(&agent.lb(&["pause", "kv-write"]), said);
+    let message = "kv-write: paused for 30s, new connections wait\n";
+    assert_prints(&agent.lb(&["pause", "kv-write"]), message);
     assert_prints(&agent.lb(&["resume", "kv-write"]), "kv-write: resumed\n");
     assert_prints(
         &agent.lb(&["resume", "kv-read"]),

@@ -15,8 +15,9 @@ use nix::pty::openpty;
 use crate::agent::{Agent, answer, stats, status};
 use crate::text;
 
-/// Parses HAProxy's CSV format by its header, like monitoring tools.
-fn read(csv: &str) -> Vec<HashMap<&str, &str>> {
+/// Parses HAProxy's CSV format by its header, as monitoring tools do. Returns a map from column
+/// name to value for each line.
+fn parse_csv(csv: &str) -> Vec<HashMap<&str, &str>> {
     let mut lines = csv.lines();
     let header = lines.next().unwrap().strip_prefix("# ").unwrap();
     let columns: Vec<&str> = header.split(',').collect();
@@ -35,7 +36,7 @@ fn csv_has_the_columns_of_haproxy() {
     let output = agent.lb(&["stats", "--csv"]);
     let csv = text(&output.stdout);
     assert_eq!(csv, show_stat(&status(), &stats()));
-    let lines = read(csv);
+    let lines = parse_csv(csv);
     let names: Vec<_> = lines
         .iter()
         .map(|line| (line["pxname"], line["svname"]))
@@ -47,7 +48,7 @@ fn csv_has_the_columns_of_haproxy() {
     assert_eq!(column("status"), ["OPEN", "UP", "DOWN", "DOWN", "UP"]);
     assert_eq!(
         lines[1]["status"], "NOLB",
-        "it leads, and replicas are read from"
+        "n1 is the leader, and kv-read only uses replicas"
     );
     assert_eq!(column("scur"), ["3", "3", "0", "0", "3"]);
     assert_eq!(column("smax"), ["3", "5", "0", "0", "3"]);
@@ -63,7 +64,7 @@ fn csv_has_the_columns_of_haproxy() {
     assert_eq!(column("act"), ["", "1", "1", "1", "1"]);
     assert_eq!(column("check_status"), ["", "L7OK", "L7STS", "", ""]);
     assert_eq!(column("last_chk"), ["", "", "503 ?[2J", "", ""]);
-    // Columns that are documented as empty are empty.
+    // A column without a description must be empty in all lines.
     for (name, meaning) in COLUMNS {
         let used = lines.iter().any(|line| !line[name].is_empty());
         assert!(!used || !meaning.is_empty(), "{name}");
@@ -86,14 +87,14 @@ fn csv_contains_the_first_failed_check() {
     let mut first = server.check.clone().unwrap();
     (first.code, first.detail) = ("L7TOUT".into(), "no answer".into());
     server.first_failure = Some(first);
-    for (last, found) in [
+    for (last_detail, expected) in [
         ("refused", "refused; at first L7TOUT, no answer"),
         ("", "at first L7TOUT, no answer"),
     ] {
         let server = &mut status.pools[0].servers[1];
-        server.check.as_mut().unwrap().detail = last.into();
+        server.check.as_mut().unwrap().detail = last_detail.into();
         let csv = show_stat(&status, &stats());
-        assert!(csv.contains(&format!(",\"{found}\",")), "{csv}");
+        assert!(csv.contains(&format!(",\"{expected}\",")), "{csv}");
     }
 }
 
@@ -105,24 +106,25 @@ fn status_shows_the_first_failed_check() {
         };
         let mut status = status();
         let server = &mut status.pools[0].servers[1];
-        let mut found = server.check.clone().unwrap();
-        (found.code, found.detail) = ("L7TOUT".into(), "no answer".into());
-        found.ago_ms = 61_000;
-        server.first_failure = Some(found.clone());
-        (found.code, found.ago_ms) = ("L4TOUT".into(), 40);
-        server.check = Some(found);
+        let mut check = server.check.clone().unwrap();
+        (check.code, check.detail) = ("L7TOUT".into(), "no answer".into());
+        check.ago_ms = 61_000;
+        server.first_failure = Some(check.clone());
+        (check.code, check.ago_ms) = ("L4TOUT".into(), 40);
+        server.check = Some(check);
         let _ = reply.send(Ok(status));
     });
     let output = agent.lb(&["status"]);
-    let found = "  L4TOUT in 2ms, 40ms ago: no answer; first L7TOUT, 1m01s ago: no answer\n";
-    assert!(text(&output.stdout).contains(found), "{output:?}");
+    let expected = "  L4TOUT in 2ms, 40ms ago: no answer; first L7TOUT, 1m01s ago: no answer\n";
+    assert!(text(&output.stdout).contains(expected), "{output:?}");
 }
 
 #[test]
 fn top_ends_when_its_terminal_is_closed() {
     let agent = Agent::start(answer);
     let pty = openpty(None, None).unwrap();
-    // The terminal is closed when no process has this end open.
+    // `lb` must not inherit the master end, because the terminal only closes when no process has
+    // that end open.
     fcntl(&pty.master, FcntlArg::F_SETFD(FdFlag::FD_CLOEXEC)).unwrap();
     let mut top = Command::new(env!("CARGO_BIN_EXE_lb"))
         .arg("top")
@@ -145,8 +147,8 @@ fn top_ends_when_its_terminal_is_closed() {
     assert!(ended, "lb top still runs");
 }
 
-/// Runs the program with a terminal as standard output, until it ends.
-fn on_a_terminal(agent: &Agent, arguments: &[&str], no_color: &str) -> String {
+/// Runs `lb` with a terminal as standard output, and returns what it has printed.
+fn run_on_terminal(agent: &Agent, arguments: &[&str], no_color: &str) -> String {
     let pty = openpty(None, None).unwrap();
     let mut lb = Command::new(env!("CARGO_BIN_EXE_lb"))
         .args(arguments)
@@ -167,9 +169,12 @@ fn on_a_terminal(agent: &Agent, arguments: &[&str], no_color: &str) -> String {
 fn colors_need_a_terminal_and_respect_no_color() {
     let agent = Agent::start(answer);
     let plain = agent.lb(&["status"]);
-    let colourful = on_a_terminal(&agent, &["status"], "");
+    let colourful = run_on_terminal(&agent, &["status"], "");
     assert!(colourful.contains("\u{1b}[38;5;1mDOWN"), "{colourful:?}");
-    assert_eq!(on_a_terminal(&agent, &["status"], "1"), text(&plain.stdout));
+    assert_eq!(
+        run_on_terminal(&agent, &["status"], "1"),
+        text(&plain.stdout)
+    );
 }
 
 #[test]
@@ -195,7 +200,7 @@ fn watch_prints_the_time_and_rates() {
     lb.kill().unwrap();
     lb.wait().unwrap();
 
-    // With JSON, nothing else is printed.
+    // With `--json`, only the responses are printed, without the time.
     let (mut lb, lines) = watch(&["status", "--json"]);
     for line in lines.take(2) {
         assert_eq!(serde_json::from_str::<Status>(&line).unwrap(), status());

@@ -11,7 +11,7 @@ use crate::agent::{Agent, answer};
 use crate::{assert_fails, assert_prints, text};
 
 /// Returns a trace: connections to kv-write get n1, and kv-read has no server.
-pub fn traced(query: &TraceQuery) -> Result<Trace, QueryError> {
+pub fn trace_response(query: &TraceQuery) -> Result<Trace, QueryError> {
     let TraceQuery { client, service } = query;
     let (port, served) = match service.as_str() {
         "kv-write" => (8080, true),
@@ -40,7 +40,7 @@ pub fn traced(query: &TraceQuery) -> Result<Trace, QueryError> {
             "no_target",
         ),
     };
-    let any = client.port.is_none();
+    let is_any_port = client.port.is_none();
     Ok(Trace {
         client: SocketAddr::new(client.address, client.port.unwrap_or(32_768)),
         listen: SocketAddr::new([10, 0, 0, 100].into(), port),
@@ -53,8 +53,8 @@ pub fn traced(query: &TraceQuery) -> Result<Trace, QueryError> {
             step: "service".into(),
             found: format!("{service} \u{7}"),
         }],
-        attempts: if any { 1000 } else { 0 },
-        shares: if any {
+        attempts: if is_any_port { 1000 } else { 0 },
+        shares: if is_any_port {
             vec![share("n1", 666), share("n2", 334)]
         } else {
             vec![]
@@ -119,7 +119,10 @@ fn json_output_has_the_same_exit_code() {
         let trace: Trace = serde_json::from_slice(&output.stdout).unwrap();
         let client = "10.0.0.50:4711".parse().unwrap();
         let service = service.to_owned();
-        assert_eq!(trace, traced(&TraceQuery { client, service }).unwrap());
+        assert_eq!(
+            trace,
+            trace_response(&TraceQuery { client, service }).unwrap()
+        );
         assert_eq!(output.status.code(), Some(code));
     }
     assert!(path::GET_PATHS.contains(&path::TRACE));
