@@ -25,10 +25,10 @@ const RELOADS: usize = 100;
 const KILLS: usize = 100;
 const UPGRADES: usize = 10;
 
-/// An address without a host.
+/// An address that no host in the lab has.
 const UNUSED_ADDRESS: Ipv4Addr = Ipv4Addr::new(10, 87, 0, 250);
 
-/// Open connections that transfer data after each change.
+/// Number of open connections that transfer data after each change.
 const SESSIONS: usize = 20;
 
 /// The traffic during the test.
@@ -36,7 +36,7 @@ struct Load {
     sessions: Vec<Echo>,
     steady: SteadyLoad,
     transfer: Transfer,
-    begun: Instant,
+    started_at: Instant,
 }
 
 impl Load {
@@ -46,17 +46,17 @@ impl Load {
             sessions: sessions.collect(),
             steady: SteadyLoad::start(site.client(), address::READ, 1),
             transfer: Transfer::start(site.client(), address::WRITE, 1),
-            begun: Instant::now(),
+            started_at: Instant::now(),
         }
     }
 
     /// Checks that all sessions work, and that new connections and the transfer continue.
     fn check(&mut self, site: &Site, when: &str) {
-        let goes_on = self.steady.wait_for_more(5, WAIT_TIMEOUT);
-        assert!(goes_on, "{when}: no new connections");
+        let continues = self.steady.wait_for_more(5, WAIT_TIMEOUT);
+        assert!(continues, "{when}: no new connections");
         let received = self.transfer.received();
-        let goes_on = wait_until(WAIT_TIMEOUT, || self.transfer.received() > received);
-        assert!(goes_on, "{when}: no data after {received} bytes");
+        let continues = wait_until(WAIT_TIMEOUT, || self.transfer.received() > received);
+        assert!(continues, "{when}: no data after {received} bytes");
         for session in &mut self.sessions {
             let answer = session.ping();
             assert!(
@@ -74,7 +74,7 @@ impl Load {
         let stats = site.balancer.stats().unwrap();
         println!(
             "{what} in {:.1?}: {} new connections, {} stalled, {bytes} bytes, {SESSIONS} open connections",
-            self.begun.elapsed(),
+            self.started_at.elapsed(),
             answers.total(),
             answers.stalled
         );
@@ -91,20 +91,20 @@ impl Load {
     }
 }
 
-/// Returns the configuration for a reload. It changes a weight, and adds or removes a server
-/// without connections and a service.
-fn configuration(site: &Site, turn: usize) -> Configuration {
+/// Returns the configuration for a reload. Depending on `round`, it changes a weight, and has an
+/// additional service and an additional server that gets no connections.
+fn configuration(site: &Site, round: usize) -> Configuration {
     let mut configuration = Configuration::for_nodes(&site.lab);
     configuration.check = Site::CHECK.to_owned();
-    configuration.servers[1].keys = format!("weight = {}", 1 + turn % 3);
-    if !turn.is_multiple_of(2) {
-        // The address has no host, so this server is never UP.
+    configuration.servers[1].keys = format!("weight = {}", 1 + round % 3);
+    if !round.is_multiple_of(2) {
+        // No host has this address, so this server is never UP.
         let unreachable = SocketAddrV4::new(UNUSED_ADDRESS, 8081);
         configuration
             .servers
             .push(ServerEntry::new("n9", unreachable));
     }
-    if !turn.is_multiple_of(3) {
+    if !round.is_multiple_of(3) {
         let listen = SocketAddrV4::new(address::VIP, 9000);
         configuration.read_service = format!(
             "[service.more]\nlisten = \"{listen}\"\npool = \"{POOL}\"\nroute = \"replicas\"\n"
@@ -118,21 +118,21 @@ fn a_hundred_reloads_lose_no_connection_and_refuse_none() {
     privileged!();
     let site = Site::start(|_| {});
     let mut load = Load::start(&site);
-    for turn in 1..=RELOADS {
-        let next = configuration(&site, turn);
+    for round in 1..=RELOADS {
+        let next = configuration(&site, round);
         site.balancer.write(&next).unwrap();
-        let said = site.balancer.reload().unwrap();
-        let services = if turn.is_multiple_of(3) { 2 } else { 3 };
+        let output = site.balancer.reload().unwrap();
+        let services = if round.is_multiple_of(3) { 2 } else { 3 };
         assert!(
-            said.starts_with(&format!("reloaded: {services} services")),
-            "{said}"
+            output.starts_with(&format!("reloaded: {services} services")),
+            "{output}"
         );
-        if !turn.is_multiple_of(3) {
+        if !round.is_multiple_of(3) {
             let listen = SocketAddrV4::new(address::VIP, 9000);
-            let there = site.client().enter(|| request_node_id(listen));
-            assert!(there.is_ok(), "reload {turn}: {there:?}");
+            let node_id = site.client().enter(|| request_node_id(listen));
+            assert!(node_id.is_ok(), "reload {round}: {node_id:?}");
         }
-        load.check(&site, &format!("reload {turn}"));
+        load.check(&site, &format!("reload {round}"));
     }
     load.finish(&site, "a hundred reloads");
 }
@@ -142,17 +142,17 @@ fn a_hundred_kills_of_the_agent_lose_no_connection_and_refuse_none() {
     privileged!();
     let mut site = Site::start(|_| {});
     let mut load = Load::start(&site);
-    for death in 1..=KILLS {
+    for kill_count in 1..=KILLS {
         site.balancer.kill().unwrap();
         site.balancer.start_again().unwrap();
         // In some rounds, do not wait, so that the next kill happens during the start.
-        if death.is_multiple_of(4) {
-            std::thread::sleep(Duration::from_millis(5 * (death as u64 % 16)));
+        if kill_count.is_multiple_of(4) {
+            std::thread::sleep(Duration::from_millis(5 * (kill_count as u64 % 16)));
         } else {
             let up = wait_until(WAIT_TIMEOUT, || site.balancer.status().is_ok());
             assert!(up, "{}", site.balancer.output());
         }
-        load.check(&site, &format!("kill {death}"));
+        load.check(&site, &format!("kill {kill_count}"));
     }
     site.wait_for_all_targets();
     load.finish(&site, "a hundred kills");
@@ -201,11 +201,11 @@ fn ten_upgrades(hook: Hook) {
     let programs = [with_modified_program(&lb).unwrap(), lb];
     let mut attached = vec![Attached::at(&site, hook)];
     for (upgrade, program) in (1..=UPGRADES).zip(programs.iter().cycle()) {
-        let other = site.lab.run_directory().join(format!("lb-{upgrade}"));
-        fs::write(&other, program).unwrap();
-        fs::set_permissions(&other, fs::Permissions::from_mode(0o755)).unwrap();
+        let path = site.lab.run_directory().join(format!("lb-{upgrade}"));
+        fs::write(&path, program).unwrap();
+        fs::set_permissions(&path, fs::Permissions::from_mode(0o755)).unwrap();
         site.balancer.kill().unwrap();
-        site.balancer.set_program(other);
+        site.balancer.set_program(path);
         site.balancer.start_again().unwrap();
         site.wait_for_all_targets();
         load.check(&site, &format!("upgrade {upgrade}"));
@@ -215,7 +215,7 @@ fn ten_upgrades(hook: Hook) {
     }
     load.finish(&site, &format!("ten upgrades of {}", hook.name()));
     for (before, after) in attached.iter().zip(&attached[1..]) {
-        // The link has not changed, so the program was never detached.
+        // The BPF link has not changed, so the program was never detached.
         assert_eq!(before.link, after.link);
         assert_ne!(before.program, after.program);
         assert_ne!(before.tag, after.tag);

@@ -1,8 +1,8 @@
-//! Sends random packets with random tables through the kernel program and through the data path on
-//! the host, and compares the results.
+//! Sends random packets through the kernel program and through the same data path code in user
+//! space (called the host here), and compares the results. Both start with the same random tables.
 //!
-//! `LB_FUZZ_PACKETS`, `LB_FUZZ_SECONDS` and `LB_FUZZ_SEED` run it for longer than a normal test.
-//! `cargo xtask fuzz --minutes 10` sets them.
+//! `LB_FUZZ_PACKETS`, `LB_FUZZ_SECONDS` and `LB_FUZZ_SEED` control how long the tests run and which
+//! seed they start with. `cargo xtask fuzz --minutes 10` sets them.
 
 use std::env;
 use std::time::{Duration, Instant};
@@ -26,18 +26,18 @@ use lb_tests::rows::{Hook, ObservedPacket, Outcome, REASONS_WITHOUT_ROW, host};
 const PACKETS: u64 = 250_000;
 /// Number of packets at TC.
 const PACKETS_AT_TC: u64 = 50_000;
-/// Timeout: several times the duration on a busy machine.
+/// The timeout of a test, which is several times its duration on a busy machine.
 const WAIT_TIMEOUT: Duration = Duration::from_secs(300);
-/// Number of packets before the agent's tables change.
-const PACKETS_PER_WORLD: u64 = 20;
+/// Number of packets between two changes of the tables that the agent writes.
+const PACKETS_PER_TABLE_STATE: u64 = 20;
 /// Number of table changes before everything starts again with a new seed.
-const WORLDS_PER_LIFE: u64 = 8;
+const TABLE_STATES_PER_SEED: u64 = 8;
 
 /// Number of packets for each verdict reason.
 #[derive(Debug)]
-struct Census([u64; Reason::COUNT]);
+struct ReasonCounts([u64; Reason::COUNT]);
 
-impl Default for Census {
+impl Default for ReasonCounts {
     fn default() -> Self {
         Self([0; Reason::COUNT])
     }
@@ -47,10 +47,10 @@ impl Default for Census {
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum Compare {
     /// After each packet.
-    Often,
+    AfterEachPacket,
     /// Before each change of the tables. This is much faster, and a difference is still visible
     /// then.
-    Seldom,
+    BeforeTableChange,
 }
 
 /// The hook of the kernel program.
@@ -65,7 +65,7 @@ enum Mode {
 }
 
 impl Mode {
-    const fn partial(self) -> PartialChecksum {
+    const fn partial_checksum(self) -> PartialChecksum {
         match self {
             Self::Native => PartialChecksum::Finish,
             Self::Generic | Self::Tc => PartialChecksum::Keep,
@@ -81,7 +81,7 @@ impl Mode {
 
     fn load(self) -> Result<Kernel> {
         match self {
-            Self::Native | Self::Generic => Kernel::load(self.partial()),
+            Self::Native | Self::Generic => Kernel::load(self.partial_checksum()),
             Self::Tc => Kernel::at_tc(),
         }
     }
@@ -97,10 +97,11 @@ impl Mode {
 
     /// Changes `packet` so that BPF_PROG_TEST_RUN can run it at this hook. Returns `None` if this
     /// is not possible.
-    fn shown(self, mut packet: Vec<u8>) -> Option<Vec<u8>> {
+    fn adapt_packet(self, mut packet: Vec<u8>) -> Option<Vec<u8>> {
         if self != Self::Tc {
             return Some(packet);
         }
+        // Remove all VLAN tags.
         while let Some([0x81, 0x00] | [0x88, 0xa8]) = packet.get(12..14) {
             packet.drain(12..packet.len().min(16));
         }
@@ -148,44 +149,44 @@ fn kernel_and_host_agree_over_ipv6_in_generic_mode() {
 }
 
 fn fuzz<A: Family>(mode: Mode) -> Result<()> {
-    let asked = number("LB_FUZZ_PACKETS")?;
-    let seconds = number("LB_FUZZ_SECONDS")?;
-    let packets = asked.unwrap_or(if seconds.is_some() {
+    let requested_packets = number_from_environment("LB_FUZZ_PACKETS")?;
+    let seconds = number_from_environment("LB_FUZZ_SECONDS")?;
+    let packets = requested_packets.unwrap_or(if seconds.is_some() {
         u64::MAX
     } else {
         mode.packets()
     });
-    let patience = match (asked, seconds) {
+    let time_limit = match (requested_packets, seconds) {
         (_, Some(seconds)) => Duration::from_secs(seconds),
         (Some(_), None) => Duration::MAX,
         (None, None) => WAIT_TIMEOUT,
     };
-    let first_seed = number("LB_FUZZ_SEED")?.unwrap_or(1);
+    let first_seed = number_from_environment("LB_FUZZ_SEED")?.unwrap_or(1);
     let family = A::NAME;
     println!("{family}, {mode:?}: starting with LB_FUZZ_SEED={first_seed}");
     let mut kernel = mode.load()?;
-    let mut census = Census::default();
+    let mut counts = ReasonCounts::default();
     let start = Instant::now();
     let mut seed = first_seed;
-    while census.packets() < packets && start.elapsed() < patience {
-        run_seed::<A>(&mut kernel, mode, seed, &mut census).with_context(|| {
+    while counts.packets() < packets && start.elapsed() < time_limit {
+        run_seed::<A>(&mut kernel, mode, seed, &mut counts).with_context(|| {
             format!("with LB_FUZZ_SEED={seed} LB_FUZZ_PACKETS=1 ({family}, {mode:?})")
         })?;
         seed = seed.wrapping_add(1);
     }
-    let (all, took) = (census.packets(), start.elapsed().as_secs_f32());
-    println!("{family}, {mode:?}: {all} packets in {took:.1} s, no difference; {census}");
+    let (total, took) = (counts.packets(), start.elapsed().as_secs_f32());
+    println!("{family}, {mode:?}: {total} packets in {took:.1} s, no difference; {counts}");
     ensure!(
-        seconds.is_some() || all >= packets,
-        "only {all} of {packets} packets in {took:.1} s"
+        seconds.is_some() || total >= packets,
+        "only {total} of {packets} packets in {took:.1} s"
     );
-    if all < PACKETS || mode == Mode::Tc {
+    if total < PACKETS || mode == Mode::Tc {
         return Ok(());
     }
-    census.complete()
+    counts.check_all_reasons_occurred()
 }
 
-fn number(name: &str) -> Result<Option<u64>> {
+fn number_from_environment(name: &str) -> Result<Option<u64>> {
     let Some(value) = env::var_os(name) else {
         return Ok(None);
     };
@@ -200,13 +201,20 @@ fn run_seed<A: Family>(
     kernel: &mut Kernel,
     mode: Mode,
     seed: u64,
-    census: &mut Census,
+    counts: &mut ReasonCounts,
 ) -> Result<()> {
-    let Err(error) = run_seed_once::<A>(kernel, mode, seed, census, Compare::Seldom) else {
+    let Err(error) = run_seed_once::<A>(kernel, mode, seed, counts, Compare::BeforeTableChange)
+    else {
         return Ok(());
     };
-    let mut again = Census::default();
-    run_seed_once::<A>(kernel, mode, seed, &mut again, Compare::Often)?;
+    let mut discarded_counts = ReasonCounts::default();
+    run_seed_once::<A>(
+        kernel,
+        mode,
+        seed,
+        &mut discarded_counts,
+        Compare::AfterEachPacket,
+    )?;
     Err(error)
 }
 
@@ -214,11 +222,11 @@ fn run_seed_once<A: Family>(
     kernel: &mut Kernel,
     mode: Mode,
     seed: u64,
-    census: &mut Census,
+    counts: &mut ReasonCounts,
     compare: Compare,
 ) -> Result<()> {
     let mut random = Random::new(seed);
-    let mut world = random::world(&mut random).translate::<A>();
+    let mut state = random::world(&mut random).translate::<A>();
     // Enable the connection log for every other seed.
     let logged = if seed.is_multiple_of(2) {
         connection_log::ALL
@@ -226,20 +234,21 @@ fn run_seed_once<A: Family>(
         LogSampling::OFF
     };
     kernel.set_logged(logged)?;
-    for _ in 0..WORLDS_PER_LIFE {
-        let mut tables = world.to_fake_tables();
+    for _ in 0..TABLE_STATES_PER_SEED {
+        let mut tables = state.to_fake_tables();
         tables.log_sampling = logged;
-        kernel.install(&world)?;
-        for _ in 0..PACKETS_PER_WORLD {
+        kernel.install(&state)?;
+        for _ in 0..PACKETS_PER_TABLE_STATE {
             let packet = random::packet(&mut random, &host::connections(&tables));
             let hook = mode.hook(&mut random);
-            let Some(packet) = mode.shown(packet) else {
+            let Some(packet) = mode.adapt_packet(packet) else {
                 continue;
             };
-            let by_host = host::run_packet(&tables, hook, &packet, mode.partial());
-            let sane = check_result(&packet, &by_host, mode.partial());
-            sane.with_context(|| format!("invalid result for {}: {by_host:#?}", hex(&packet)))?;
-            census.0[by_host.reason as usize] += 1;
+            let by_host = host::run_packet(&tables, hook, &packet, mode.partial_checksum());
+            let validity = check_result(&packet, &by_host, mode.partial_checksum());
+            validity
+                .with_context(|| format!("invalid result for {}: {by_host:#?}", hex(&packet)))?;
+            counts.0[by_host.reason as usize] += 1;
             // BPF_PROG_TEST_RUN needs at least an Ethernet header.
             if packet.len() < ETH {
                 continue;
@@ -257,11 +266,11 @@ fn run_seed_once<A: Family>(
             if !difference.is_empty() {
                 bail!("{}: result of the kernel:\n{difference}", hex(&packet));
             }
-            if compare == Compare::Often {
-                let of_host = host::connections(&tables);
+            if compare == Compare::AfterEachPacket {
+                let host_connections = host::connections(&tables);
                 let difference = kernel_outcome::<A>(kernel, &by_host)?.difference(&Outcome {
                     observed: by_host,
-                    connections: of_host,
+                    connections: host_connections,
                 });
                 if let Some(difference) = difference {
                     bail!("{}: result of the kernel:\n{difference}", hex(&packet));
@@ -274,18 +283,19 @@ fn run_seed_once<A: Family>(
             by_kernel == connections,
             "the tables of kernel and host differ"
         );
-        let told: Vec<LogEntry> = kernel.ended().iter().map(LogEntry::of).collect();
-        let by_host: Vec<LogEntry> = tables.ended.borrow().iter().map(LogEntry::of).collect();
+        let kernel_log: Vec<LogEntry> = kernel.ended().iter().map(LogEntry::of).collect();
+        let host_log: Vec<LogEntry> = tables.ended.borrow().iter().map(LogEntry::of).collect();
         ensure!(
-            told == by_host,
-            "the kernel logged {told:#?}, the host {by_host:#?}"
+            kernel_log == host_log,
+            "the kernel logged {kernel_log:#?}, the host {host_log:#?}"
         );
-        world = random::next_state(&mut random, &world, connections);
+        state = random::next_state(&mut random, &state, connections);
     }
     Ok(())
 }
 
-/// Returns the kernel's tables with a result that was already compared.
+/// Returns an outcome with the kernel's connections and with `observed`. The packet was already
+/// compared, so only the connections can differ from the host's outcome.
 fn kernel_outcome<A: Family>(kernel: &mut Kernel, observed: &ObservedPacket) -> Result<Outcome<A>> {
     Ok(Outcome {
         observed: observed.clone(),
@@ -293,18 +303,18 @@ fn kernel_outcome<A: Family>(kernel: &mut Kernel, observed: &ObservedPacket) -> 
     })
 }
 
-impl Census {
+impl ReasonCounts {
     fn packets(&self) -> u64 {
         self.0.iter().sum()
     }
 
     /// Checks that each verdict reason has occurred, because otherwise the fuzzer would not test
     /// everything.
-    fn complete(&self) -> Result<()> {
+    fn check_all_reasons_occurred(&self) -> Result<()> {
         for (reason, count) in Reason::ALL.iter().zip(self.0) {
-            let out_of_reach = REASONS_WITHOUT_ROW.contains(reason);
+            let is_unreachable = REASONS_WITHOUT_ROW.contains(reason);
             ensure!(
-                out_of_reach || count > 0,
+                is_unreachable || count > 0,
                 "no packet with the reason {reason:?}"
             );
         }
@@ -312,7 +322,7 @@ impl Census {
     }
 }
 
-impl std::fmt::Display for Census {
+impl std::fmt::Display for ReasonCounts {
     fn fmt(&self, out: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         for (reason, count) in Reason::ALL.iter().zip(self.0) {
             write!(out, "{} {count} ", reason.name())?;

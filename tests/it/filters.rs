@@ -1,5 +1,5 @@
-//! TC filters. Programs are attached with a filter if the kernel has no BPF links for TC, as before
-//! Linux 6.6.
+//! Tests TC filters. `lb` attaches its programs with a filter if the kernel has no BPF links for
+//! TC, as before Linux 6.6.
 //!
 //! Such a kernel returns EINVAL for `BPF_LINK_CREATE`. For agents started in [`without_links`], a
 //! seccomp filter returns the same error.
@@ -41,10 +41,10 @@ pub fn without_links<T: Send>(work: impl FnOnce() -> T + Send) -> T {
         SeccompCmpOp::Eq,
         BPF_LINK_CREATE,
     );
-    let links = SeccompRule::new(vec![command.unwrap()]).unwrap();
+    let link_rule = SeccompRule::new(vec![command.unwrap()]).unwrap();
     const EINVAL: u32 = 22;
     let filter = SeccompFilter::new(
-        BTreeMap::from([(BPF, vec![links])]),
+        BTreeMap::from([(BPF, vec![link_rule])]),
         SeccompAction::Allow,
         SeccompAction::Errno(EINVAL),
         std::env::consts::ARCH.try_into().unwrap(),
@@ -59,22 +59,22 @@ pub fn without_links<T: Send>(work: impl FnOnce() -> T + Send) -> T {
     })
 }
 
-/// Returns the filters on one side of the balancer's NIC, as `tc` prints them.
-fn filters(lab: &Lab, side: &str) -> String {
-    nic(lab, "tc", &["filter", "show", side, "dev"])
+/// Returns the ingress or egress filters of the balancer's NIC, as `tc` prints them.
+fn filters(lab: &Lab, direction: &str) -> String {
+    nic(lab, "tc", &["filter", "show", direction, "dev"])
 }
 
-fn disciplines(lab: &Lab) -> String {
+fn qdiscs(lab: &Lab) -> String {
     nic(lab, "tc", &["qdisc", "show", "dev"])
 }
 
 /// Checks that `lb` has left nothing on the NIC and no pinned maps.
 #[track_caller]
-fn is_clean(lab: &Lab) {
-    for side in ["ingress", "egress"] {
-        assert_eq!(filters(lab, side), "");
+fn assert_cleaned_up(lab: &Lab) {
+    for direction in ["ingress", "egress"] {
+        assert_eq!(filters(lab, direction), "");
     }
-    assert!(!disciplines(lab).contains("clsact"), "{}", disciplines(lab));
+    assert!(!qdiscs(lab).contains("clsact"), "{}", qdiscs(lab));
     assert!(!lab.bpffs().join("lb").exists());
 }
 
@@ -114,18 +114,19 @@ fn connections_survive_a_killed_agent_and_its_filter_is_adopted() {
         assert_eq!(stats.packets(reason), 0, "{reason}");
     }
     assert!(site.balancer.terminate().unwrap().success());
-    is_clean(&site.lab);
+    assert_cleaned_up(&site.lab);
 }
 
 #[test]
 fn replies_of_local_servers_pass_the_egress_filter() {
     privileged!();
     let lab = Lab::new(&spec_for(Hook::Generic)).unwrap();
-    let (host, own) = (lab.balancer(), Family::V4.balancer());
-    let _node = FakeNode::start_with_api(host, 1, own, ReportedRole::leader(1), echo).unwrap();
+    let (host, own_address) = (lab.balancer(), Family::V4.balancer());
+    let _node =
+        FakeNode::start_with_api(host, 1, own_address, ReportedRole::leader(1), echo).unwrap();
     let mut configuration = Configuration::for_nodes(&lab);
     configuration.hook = Hook::Tc;
-    configuration.servers = vec![ServerEntry::new("n1", (own, API_PORT))];
+    configuration.servers = vec![ServerEntry::new("n1", (own_address, API_PORT))];
     configuration.write_service = "mode = \"local\"".to_owned();
     configuration.read_service = "mode = \"local\"".to_owned();
     let mut balancer = without_links(|| Balancer::start(&lab, &configuration)).unwrap();
@@ -133,7 +134,7 @@ fn replies_of_local_servers_pass_the_egress_filter() {
     bulk::echo(lab.client(), Family::V4.write(), 500_000, 1).unwrap();
     assert!(filters(&lab, "egress").contains(" lb_egress "));
     assert!(balancer.terminate().unwrap().success());
-    is_clean(&lab);
+    assert_cleaned_up(&lab);
 }
 
 #[test]
@@ -142,25 +143,28 @@ fn foreign_filters_and_their_qdisc_are_not_removed() {
     let mut site = without_links(|| Site::with(&spec_for(Hook::Tc), Hook::Tc, |_| {}));
     // A filter that matches no packet.
     let filter = ["bpf", "bytecode", "1,6 0 0 0"];
-    let at = ["dev", NIC, "ingress", "pref", "50000"];
-    tc(&site.lab, &[&["filter", "add"], &at[..], &filter].concat());
+    let position = ["dev", NIC, "ingress", "pref", "50000"];
+    tc(
+        &site.lab,
+        &[&["filter", "add"], &position[..], &filter].concat(),
+    );
     site.connect().unwrap().ping().unwrap();
     assert!(site.balancer.terminate().unwrap().success());
-    let left = filters(&site.lab, "ingress");
+    let remaining_filters = filters(&site.lab, "ingress");
     assert!(
-        left.contains("pref 50000") && !left.contains("lb_tc"),
-        "{left}"
+        remaining_filters.contains("pref 50000") && !remaining_filters.contains("lb_tc"),
+        "{remaining_filters}"
     );
 
     // A `clsact` qdisc that existed before `lb` was started must not be removed, even if it has no
     // filters.
-    tc(&site.lab, &[&["filter", "del"], &at[..]].concat());
+    tc(&site.lab, &[&["filter", "del"], &position[..]].concat());
     let balancer = &mut site.balancer;
     without_links(|| balancer.start_again()).unwrap();
     site.wait_for_all_targets();
     assert!(site.balancer.terminate().unwrap().success());
     assert_eq!(filters(&site.lab, "ingress"), "");
-    assert!(disciplines(&site.lab).contains("clsact"));
+    assert!(qdiscs(&site.lab).contains("clsact"));
 }
 
 #[test]
@@ -169,8 +173,11 @@ fn lb_is_attached_before_a_filter_that_accepts_everything() {
     let mut site = without_links(|| Site::with(&spec_for(Hook::Tc), Hook::Tc, |_| {}));
     // This filter accepts all packets.
     let filter = ["bpf", "da", "bytecode", "1,6 0 0 0"];
-    let at = ["dev", NIC, "ingress", "pref", "10"];
-    tc(&site.lab, &[&["filter", "add"], &at[..], &filter].concat());
+    let position = ["dev", NIC, "ingress", "pref", "10"];
+    tc(
+        &site.lab,
+        &[&["filter", "add"], &position[..], &filter].concat(),
+    );
     assert!(site.connect().is_err());
     for _ in 0..2 {
         site.balancer.kill().unwrap();
@@ -181,10 +188,10 @@ fn lb_is_attached_before_a_filter_that_accepts_everything() {
         assert_eq!(shown.matches("lb_tc direct-action").count(), 1, "{shown}");
     }
     assert!(site.balancer.terminate().unwrap().success());
-    let left = filters(&site.lab, "ingress");
+    let remaining_filters = filters(&site.lab, "ingress");
     assert!(
-        left.contains("pref 10 ") && !left.contains("lb_tc"),
-        "{left}"
+        remaining_filters.contains("pref 10 ") && !remaining_filters.contains("lb_tc"),
+        "{remaining_filters}"
     );
 }
 
@@ -201,9 +208,9 @@ fn another_hook_can_replace_a_filter() {
     site.wait_for_all_targets();
     idle.ping().unwrap();
     assert_eq!(filters(&site.lab, "ingress"), "");
-    assert!(!disciplines(&site.lab).contains("clsact"));
+    assert!(!qdiscs(&site.lab).contains("clsact"));
     assert!(site.balancer.terminate().unwrap().success());
-    is_clean(&site.lab);
+    assert_cleaned_up(&site.lab);
 }
 
 #[test]
@@ -212,7 +219,7 @@ fn a_filter_without_pins_is_replaced_if_its_agent_is_dead() {
     let mut site = without_links(|| Site::with(&spec_for(Hook::Tc), Hook::Tc, |_| {}));
     let toml = fs::read_to_string(site.balancer.configuration()).unwrap();
     let host = site.lab.balancer();
-    // As in a container with its own bpffs.
+    // The second agent has its own bpffs, as it would in a container.
     let mut second = Balancer::on_host(&site.lab, host, "second", &toml).unwrap();
     without_links(|| second.start_again()).unwrap();
     assert!(wait_until(WAIT_TIMEOUT, || second.exit_status().is_some()));

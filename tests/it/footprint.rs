@@ -2,23 +2,23 @@
 
 use std::fs;
 
-/// Returns all namespaces, network links, records, directories, mounts and processes of labs for
-/// if `belongs` returns true for the name.
-pub fn footprint(belongs: impl Fn(&str) -> bool) -> Vec<String> {
+/// Returns all namespaces, network links, records, directories, mounts and processes of the labs
+/// that `is_selected` selects by their name.
+pub fn footprint(is_selected: impl Fn(&str) -> bool) -> Vec<String> {
     let mut found = Vec::new();
     // A directory, and the prefix of its entries before the lab's name.
-    let places = [
+    let directories = [
         ("/run/netns", ""),
         ("/sys/class/net", ""),
         ("/run/lb-lab", ""),
         ("/var/tmp", "lb-lab-"),
     ];
-    for (directory, before) in places {
+    for (directory, prefix) in directories {
         for entry in fs::read_dir(directory).into_iter().flatten().flatten() {
             let name = entry.file_name().to_string_lossy().into_owned();
             if name
-                .strip_prefix(before)
-                .is_some_and(|name| belongs(lab(name)))
+                .strip_prefix(prefix)
+                .is_some_and(|name| is_selected(lab_name(name)))
             {
                 found.push(entry.path().display().to_string());
             }
@@ -26,10 +26,12 @@ pub fn footprint(belongs: impl Fn(&str) -> bool) -> Vec<String> {
     }
     let mounts = fs::read_to_string("/proc/self/mounts").unwrap();
     for line in mounts.lines() {
-        let point = line.split(' ').nth(1).unwrap_or_default();
-        let inside = ["/run/netns/", "/run/lb-lab/"];
-        let name = inside.iter().find_map(|place| point.strip_prefix(place));
-        if name.is_some_and(|name| belongs(lab(name))) {
+        let mount_point = line.split(' ').nth(1).unwrap_or_default();
+        let parent_directories = ["/run/netns/", "/run/lb-lab/"];
+        let name = parent_directories
+            .iter()
+            .find_map(|parent| mount_point.strip_prefix(parent));
+        if name.is_some_and(|name| is_selected(lab_name(name))) {
             found.push(line.to_owned());
         }
     }
@@ -39,7 +41,7 @@ pub fn footprint(belongs: impl Fn(&str) -> bool) -> Vec<String> {
         let mut names = variables
             .split('\0')
             .filter_map(|variable| variable.strip_prefix("LB_LAB="));
-        if names.any(&belongs) {
+        if names.any(&is_selected) {
             let command = fs::read_to_string(entry.path().join("comm")).unwrap_or_default();
             found.push(format!("{} {}", entry.path().display(), command.trim()));
         }
@@ -49,6 +51,6 @@ pub fn footprint(belongs: impl Fn(&str) -> bool) -> Vec<String> {
 }
 
 /// Returns the lab's name, which is the part before a suffix such as `-client`, `.json` or `/bpf`.
-fn lab(name: &str) -> &str {
+fn lab_name(name: &str) -> &str {
     name.split(['-', '.', '/']).next().unwrap_or_default()
 }

@@ -17,9 +17,9 @@ use lb_tests::wait::wait_until;
 use crate::connections::{Site, WAIT_TIMEOUT, spec_for};
 
 /// Number of frames of each kind.
-const EACH: u64 = 1000;
+const FRAMES_PER_KIND: u64 = 1000;
 /// Number of frames with random bytes.
-const RANDOM: u64 = 6000;
+const RANDOM_FRAMES: u64 = 6000;
 
 #[test]
 fn invalid_frames_are_counted_and_cause_no_errors_with_native_xdp() {
@@ -27,10 +27,12 @@ fn invalid_frames_are_counted_and_cause_no_errors_with_native_xdp() {
     let site = Site::with(&spec_for(Hook::Native), Hook::Native, |_| {});
     send_every_kind(&site);
     send_random_bytes(&site);
-    // The driver also counts aborted programs as drops, and `lb` does not.
-    let (driver, ours) = (driver_drops(&site), drops(&site.balancer.stats().unwrap()));
+    // The driver also counts aborted programs as drops, and `lb` does not. Equal counts therefore
+    // show that the program never aborted.
+    let (dropped_by_driver, dropped_by_lb) =
+        (driver_drops(&site), drops(&site.balancer.stats().unwrap()));
     assert_eq!(
-        driver, ours,
+        dropped_by_driver, dropped_by_lb,
         "a frame was dropped by another part of the kernel"
     );
 }
@@ -43,23 +45,24 @@ fn invalid_frames_are_counted_and_cause_no_errors_with_generic_xdp() {
     send_random_bytes(&site);
 }
 
-/// Sends [`EACH`] frames of each kind alternately, then checks the count for each reason.
+/// Sends [`FRAMES_PER_KIND`] frames of each kind, interleaved, and then checks the count for each
+/// reason.
 fn send_every_kind(site: &Site) {
-    let mut open = site.connect().unwrap();
+    let mut connection = site.connect().unwrap();
     let kinds = invalid_frames(site);
     let before = site.balancer.stats().unwrap();
     let sender = FrameSender::open(site.lab.switch(), "balancer").unwrap();
-    for _ in 0..EACH {
+    for _ in 0..FRAMES_PER_KIND {
         for (_, frame) in &kinds {
             sender.send(frame).unwrap();
         }
     }
     let mut expected: BTreeMap<&str, u64> = BTreeMap::new();
     for (reason, _) in &kinds {
-        *expected.entry(reason).or_default() += EACH;
+        *expected.entry(reason).or_default() += FRAMES_PER_KIND;
     }
     let counted = |stats: &Stats, reason| stats.packets(reason) - before.packets(reason);
-    let all = wait_until(WAIT_TIMEOUT, || {
+    let all_counted = wait_until(WAIT_TIMEOUT, || {
         let now = site.balancer.stats().unwrap();
         let mut reasons = expected.iter();
         reasons.all(|(reason, count)| counted(&now, reason) >= *count)
@@ -69,24 +72,27 @@ fn send_every_kind(site: &Site) {
         .keys()
         .map(|reason| (*reason, counted(&now, reason)))
         .collect();
-    assert!(all, "expected {expected:?}, found {found:?}");
+    assert!(all_counted, "expected {expected:?}, found {found:?}");
     for (reason, count) in &expected {
         // ARP packets and responses to health checks have these reasons, too.
-        let others = if ["not_ip", "not_ours"].contains(reason) {
+        let tolerance = if ["not_ip", "not_ours"].contains(reason) {
             2000
         } else {
             0
         };
-        assert!(found[reason] <= count + others, "{expected:?}, {found:?}");
+        assert!(
+            found[reason] <= count + tolerance,
+            "{expected:?}, {found:?}"
+        );
     }
-    open.ping().unwrap();
+    connection.ping().unwrap();
     check_connection(site);
 }
 
 /// Sends frames with the balancer's MAC address, a correct header up to a random position, and
 /// random bytes after that.
 fn send_random_bytes(site: &Site) {
-    let mut open = site.connect().unwrap();
+    let mut connection = site.connect().unwrap();
     let total = |stats: &Stats| {
         stats
             .verdicts
@@ -97,21 +103,21 @@ fn send_random_bytes(site: &Site) {
     let before = total(&site.balancer.stats().unwrap());
     let sender = FrameSender::open(site.lab.switch(), "balancer").unwrap();
     let mut random = Random(0x1b_5eed);
-    let whole = segment(leg(site), SYN).payload(&[7; 1400]).build();
-    for _ in 0..RANDOM {
-        let length = 14 + random.below(whole.len() - 14);
-        let right = 12 + random.below(60);
-        let mut frame = whole[..length].to_vec();
-        for byte in frame.iter_mut().skip(right) {
+    let valid_frame = segment(leg(site), SYN).payload(&[7; 1400]).build();
+    for _ in 0..RANDOM_FRAMES {
+        let length = 14 + random.below(valid_frame.len() - 14);
+        let valid_length = 12 + random.below(60);
+        let mut frame = valid_frame[..length].to_vec();
+        for byte in frame.iter_mut().skip(valid_length) {
             *byte = random.next() as u8;
         }
         sender.send(&frame).unwrap();
     }
-    let all = wait_until(WAIT_TIMEOUT, || {
-        total(&site.balancer.stats().unwrap()) >= before + RANDOM
+    let all_counted = wait_until(WAIT_TIMEOUT, || {
+        total(&site.balancer.stats().unwrap()) >= before + RANDOM_FRAMES
     });
-    assert!(all, "frames were lost or not counted");
-    open.ping().unwrap();
+    assert!(all_counted, "frames were lost or not counted");
+    connection.ping().unwrap();
     check_connection(site);
 }
 
@@ -120,7 +126,8 @@ fn check_connection(site: &Site) {
     assert_eq!(answers.failures, BTreeMap::new());
 }
 
-/// Returns the leg from the client to the write service.
+/// Returns the MAC addresses, IP addresses and ports of a packet from the client to the write
+/// service.
 fn leg(site: &Site) -> Leg {
     Leg {
         from: mac_address(site.client()).unwrap(),
@@ -136,7 +143,7 @@ fn invalid_frames(site: &Site) -> Vec<(&'static str, Vec<u8>)> {
     let syn = segment(leg, SYN).build();
     // Long enough for an IPv6 header instead of the IPv4 header.
     let mut other_type = segment(leg, SYN).payload(&[7; 40]).build();
-    let with = |change: &dyn Fn(&mut Vec<u8>)| {
+    let modified_frame = |change: &dyn Fn(&mut Vec<u8>)| {
         let mut frame = syn.clone();
         change(&mut frame);
         frame
@@ -151,20 +158,29 @@ fn invalid_frames(site: &Site) -> Vec<(&'static str, Vec<u8>)> {
         destination: (address::BALANCER.into(), 9),
         ..leg
     };
-    let options = with(&|frame| {
-        // Four no-operations, and a header length that is one word longer.
+    let options = modified_frame(&|frame| {
+        // Insert four NOP options, and increase the header length by one word.
         frame[ETH] = 0x46;
         frame.splice(ETH + IP..ETH + IP, [1, 1, 1, 1]);
     });
     other_type[12..14].copy_from_slice(&[0x86, 0xdd]);
     vec![
-        ("truncated", with(&|frame| frame.truncate(ETH))),
-        ("truncated", with(&|frame| frame.truncate(ETH + 1))),
-        ("truncated", with(&|frame| frame.truncate(ETH + IP))),
-        ("truncated", with(&|frame| frame.truncate(HEADERS - 1))),
+        ("truncated", modified_frame(&|frame| frame.truncate(ETH))),
+        (
+            "truncated",
+            modified_frame(&|frame| frame.truncate(ETH + 1)),
+        ),
+        (
+            "truncated",
+            modified_frame(&|frame| frame.truncate(ETH + IP)),
+        ),
+        (
+            "truncated",
+            modified_frame(&|frame| frame.truncate(HEADERS - 1)),
+        ),
         (
             "not_ip",
-            with(&|frame| frame[12..14].copy_from_slice(&[0x88, 0xb5])),
+            modified_frame(&|frame| frame[12..14].copy_from_slice(&[0x88, 0xb5])),
         ),
         ("not_ip", vlan(&vlan(&vlan(&syn)))),
         ("options", options),
@@ -195,8 +211,14 @@ fn invalid_frames(site: &Site) -> Vec<(&'static str, Vec<u8>)> {
         ),
         ("malformed", ip(&|ip| ip[2..4].copy_from_slice(&[0, 0]))),
         // The length of the TCP header is wrong.
-        ("malformed", with(&|frame| frame[ETH + IP + 12] = 0xf0)),
-        ("malformed", with(&|frame| frame[ETH + IP + 12] = 0x40)),
+        (
+            "malformed",
+            modified_frame(&|frame| frame[ETH + IP + 12] = 0xf0),
+        ),
+        (
+            "malformed",
+            modified_frame(&|frame| frame[ETH + IP + 12] = 0x40),
+        ),
         ("unknown_flow", segment(leg, ACK).build()),
         ("unknown_flow", segment(leg, 0).build()),
         ("unknown_flow", segment(leg, !RST).build()),
@@ -206,7 +228,7 @@ fn invalid_frames(site: &Site) -> Vec<(&'static str, Vec<u8>)> {
     ]
 }
 
-/// Converts the segment to IPv6, with another protocol number.
+/// Converts the segment to IPv6, and sets its next header field to `protocol`.
 fn over_ipv6(frame: &[u8], protocol: u8) -> Vec<u8> {
     let mut frame = frame::convert_to_ipv6(frame, map_to_ipv6, |port| port);
     frame[ETH + 6] = protocol;
@@ -242,7 +264,8 @@ fn driver_drops(site: &Site) -> u64 {
     counts.iter().sum()
 }
 
-/// SplitMix64, which returns the same numbers each time.
+/// The random number generator SplitMix64. With a fixed seed, each run of the test gets the same
+/// numbers.
 struct Random(u64);
 
 impl Random {

@@ -1,5 +1,5 @@
-//! Server states from other sources: TCP responses, agent checks, watch messages, and failed client
-//! connections.
+//! Server states from sources other than HTTP health checks: TCP responses, agent checks, watch
+//! messages, and failed client connections.
 
 use std::collections::BTreeMap;
 use std::io::{self, Read as _, Write as _};
@@ -24,11 +24,11 @@ const AGENT_PORT: u16 = 7777;
 /// A port on which no server listens.
 const DEAD_PORT: u16 = 9;
 
-/// A text that a server sends. Tests can change it.
+/// A response that a server sends. Tests can change it while the server runs.
 #[derive(Clone, Default)]
-struct Text(Arc<Mutex<String>>);
+struct SharedResponse(Arc<Mutex<String>>);
 
-impl Text {
+impl SharedResponse {
     fn set(&self, text: &str) {
         *self.0.lock().unwrap_or_else(PoisonError::into_inner) = text.to_owned();
     }
@@ -43,29 +43,32 @@ impl Text {
 
 /// A simulated Redis server with an agent for agent checks.
 struct Redis {
-    replication: Text,
-    advice: Text,
+    replication: SharedResponse,
+    agent_response: SharedResponse,
     _servers: (Server, Server, FakeNode),
 }
 
 const MASTER: &str = "role:master\r\n";
 const SLAVE: &str = "role:slave\r\nmaster_link_status:up\r\nmaster_last_io_seconds_ago:1\r\n";
-const BEHIND: &str = "role:slave\r\nmaster_link_status:up\r\nmaster_last_io_seconds_ago:99\r\n";
+const LAGGING_SLAVE: &str =
+    "role:slave\r\nmaster_link_status:up\r\nmaster_last_io_seconds_ago:99\r\n";
 
 impl Redis {
     fn start(lab: &Lab, id: usize, replication: &str) -> Self {
-        let (says, advice) = (Text::default(), Text::default());
-        says.set(replication);
-        let (saying, advising) = (says.clone(), advice.clone());
+        let (replication_info, agent_response) =
+            (SharedResponse::default(), SharedResponse::default());
+        replication_info.set(replication);
+        let (served_info, served_agent_response) =
+            (replication_info.clone(), agent_response.clone());
         let at = |port| SocketAddr::from((address::node(id), port));
         let redis = Server::start(lab.node(id), at(REDIS_PORT), move |stream| {
-            answer_info(stream, &saying.get())
+            answer_info(stream, &served_info.get())
         });
         let agent = Server::start(
             lab.node(id),
             at(AGENT_PORT),
             move |mut stream: TcpStream| {
-                stream.write_all(format!("{}\n", advising.get()).as_bytes())
+                stream.write_all(format!("{}\n", served_agent_response.get()).as_bytes())
             },
         );
         // The service port returns the node's ID.
@@ -76,8 +79,8 @@ impl Redis {
             ReportedRole::none(),
         );
         Self {
-            replication: says,
-            advice,
+            replication: replication_info,
+            agent_response,
             _servers: (redis.unwrap(), agent.unwrap(), node.unwrap()),
         }
     }
@@ -130,11 +133,13 @@ route = "replicas-first"
     )
 }
 
-fn wait_for(balancer: &mut Balancer, what: &str, holds: impl FnMut(&Status) -> bool) {
-    balancer.wait_for_status(what, WAIT_TIMEOUT, holds).unwrap();
+fn wait_for(balancer: &mut Balancer, what: &str, condition: impl FnMut(&Status) -> bool) {
+    balancer
+        .wait_for_status(what, WAIT_TIMEOUT, condition)
+        .unwrap();
 }
 
-fn reads(status: &Status, expected: &[&str]) -> bool {
+fn has_read_targets(status: &Status, expected: &[&str]) -> bool {
     let mut targets = status.targets(READ_SERVICE);
     targets.sort_unstable();
     targets == expected
@@ -155,18 +160,18 @@ fn explain(balancer: &Balancer, server: &str) -> String {
 fn redis_roles_and_agent_checks_are_used() {
     privileged!();
     let lab = Lab::new(&Spec::for_test(3)).unwrap();
-    let nodes: Vec<Redis> = [MASTER, SLAVE, BEHIND]
+    let nodes: Vec<Redis> = [MASTER, SLAVE, LAGGING_SLAVE]
         .iter()
         .zip(1..)
-        .map(|(says, id)| Redis::start(&lab, id, says))
+        .map(|(replication_info, id)| Redis::start(&lab, id, replication_info))
         .collect();
-    nodes.iter().for_each(|node| node.advice.set("up"));
+    nodes.iter().for_each(|node| node.agent_response.set("up"));
     let mut balancer = Balancer::with_configuration(&lab, &redis_configuration()).unwrap();
     balancer.start_again().unwrap();
     wait_for(
         &mut balancer,
         "n1 gets writes, n2 reads, and n3 is behind",
-        |status| status.targets(WRITE_SERVICE) == ["n1"] && reads(status, &["n2"]),
+        |status| status.targets(WRITE_SERVICE) == ["n1"] && has_read_targets(status, &["n2"]),
     );
     assert_eq!(
         lab.client().enter(|| request_node_id(address::WRITE)),
@@ -179,17 +184,17 @@ fn redis_roles_and_agent_checks_are_used() {
         "{explained}"
     );
 
-    nodes[1].advice.set("drain");
+    nodes[1].agent_response.set("drain");
     wait_for(&mut balancer, "the leader gets reads", |status| {
-        reads(status, &["n1"]) && status.pools[0].servers[1].state == "DRAIN"
+        has_read_targets(status, &["n1"]) && status.pools[0].servers[1].state == "DRAIN"
     });
     nodes[2].replication.set(SLAVE);
     wait_for(&mut balancer, "n3 gets reads again", |status| {
-        reads(status, &["n3"])
+        has_read_targets(status, &["n3"])
     });
 
-    // A leader change without terms: there is no target for writes until only one server reports to
-    // be the leader.
+    // A leader change without terms: there is no target for writes until only one server reports
+    // that it is the leader.
     nodes[0].replication.set(SLAVE);
     nodes[1].replication.set(MASTER);
     wait_for(
@@ -203,9 +208,9 @@ fn redis_roles_and_agent_checks_are_used() {
     let refused =
         || lab.client().enter(|| request_node_id(address::WRITE)) == Err(Failure::Refused);
     assert!(refused());
-    nodes[1].advice.set("ready 100% up");
+    nodes[1].agent_response.set("ready 100% up");
     wait_for(&mut balancer, "n2 writes, n1 and n3 read", |status| {
-        status.targets(WRITE_SERVICE) == ["n2"] && reads(status, &["n1", "n3"])
+        status.targets(WRITE_SERVICE) == ["n2"] && has_read_targets(status, &["n1", "n3"])
     });
     assert_eq!(
         lab.client().enter(|| request_node_id(address::WRITE)),
@@ -218,8 +223,8 @@ fn redis_roles_and_agent_checks_are_used() {
 fn watch_messages_are_used_between_health_checks() {
     privileged!();
     let lab = Lab::new(&Spec::for_test(3)).unwrap();
-    let start = |id: usize, claim| {
-        FakeNode::start(lab.node(id), id as u64, address::node(id), claim).unwrap()
+    let start = |id: usize, role| {
+        FakeNode::start(lab.node(id), id as u64, address::node(id), role).unwrap()
     };
     let nodes = [
         start(1, ReportedRole::leader(5)),
@@ -238,7 +243,7 @@ fn watch_messages_are_used_between_health_checks() {
     assert!(toml.contains("watch"));
     let mut balancer = Balancer::with_configuration(&lab, &toml).unwrap();
     balancer.start_again().unwrap();
-    let writer = |balancer: &mut Balancer, id: usize| {
+    let expect_write_target = |balancer: &mut Balancer, id: usize| {
         let name = format!("n{id}");
         wait_for(balancer, &format!("{name} gets writes"), |status| {
             status.targets(WRITE_SERVICE) == [&name[..]]
@@ -246,12 +251,12 @@ fn watch_messages_are_used_between_health_checks() {
         let answered = || lab.client().enter(|| request_node_id(address::WRITE)) == Ok(id as u64);
         assert!(wait_until(WAIT_TIMEOUT, answered));
     };
-    writer(&mut balancer, 1);
+    expect_write_target(&mut balancer, 1);
     for term in 6..20_usize {
         let (old, new) = ((term - 6) % 3, (term - 5) % 3);
         nodes[new].set_role(ReportedRole::leader(term as u64));
         nodes[old].set_role(ReportedRole::replica(term as u64));
-        writer(&mut balancer, new + 1);
+        expect_write_target(&mut balancer, new + 1);
     }
     // The leader reports that it has lost its role, so there is no target for writes.
     nodes[(19 - 5) % 3].set_role(ReportedRole::none());
@@ -266,8 +271,8 @@ fn watch_messages_are_used_between_health_checks() {
 fn a_server_that_refuses_clients_is_not_used_for_some_time() {
     privileged!();
     let lab = Lab::new(&Spec::for_test(3)).unwrap();
-    let start = |id: usize, claim| {
-        FakeNode::start(lab.node(id), id as u64, address::node(id), claim).unwrap()
+    let start = |id: usize, role| {
+        FakeNode::start(lab.node(id), id as u64, address::node(id), role).unwrap()
     };
     let _nodes = [
         start(1, ReportedRole::leader(5)),
@@ -285,7 +290,7 @@ fn a_server_that_refuses_clients_is_not_used_for_some_time() {
     configuration.servers[2].address.set_port(DEAD_PORT);
     let mut balancer = Balancer::start(&lab, &configuration).unwrap();
     wait_for(&mut balancer, "n2 and n3 get reads", |status| {
-        reads(status, &["n2", "n3"])
+        has_read_targets(status, &["n2", "n3"])
     });
     // Refused connections are retried on another server, so clients do not notice.
     let ask = || {
@@ -297,7 +302,7 @@ fn a_server_that_refuses_clients_is_not_used_for_some_time() {
     let before = refused(&balancer);
     assert!(before >= 3, "{before} refused connections");
     wait_for(&mut balancer, "n3 gets no connections", |status| {
-        reads(status, &["n2"]) && status.pools[0].servers[2].state == "DOWN"
+        has_read_targets(status, &["n2"]) && status.pools[0].servers[2].state == "DOWN"
     });
     let before = refused(&balancer);
     ask();
@@ -305,6 +310,6 @@ fn a_server_that_refuses_clients_is_not_used_for_some_time() {
     let explained = explain(&balancer, "n3");
     assert!(explained.contains("circuit: "), "{explained}");
     wait_for(&mut balancer, "n3 gets connections again", |status| {
-        reads(status, &["n2", "n3"])
+        has_read_targets(status, &["n2", "n3"])
     });
 }

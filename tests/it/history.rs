@@ -17,42 +17,43 @@ fn the_event_history_survives_the_agent() {
     privileged!();
     let mut site = Site::start(|_| {});
     site.balancer.lb(&["set", "kv/n3", "weight", "2"]).unwrap();
-    let begun = Instant::now();
+    let start = Instant::now();
     site.nodes[0].set_role(ReportedRole::replica(1));
     let events = |site: &Site| site.table(&["events"]);
-    let lost = "WARN pool kv: n1 no longer leads, no new leader: it reports replica in term 1";
-    let is_lost = wait_until(WAIT_TIMEOUT, || events(&site).contains(lost));
+    let leader_lost =
+        "WARN pool kv: n1 no longer leads, no new leader: it reports replica in term 1";
+    let is_lost = wait_until(WAIT_TIMEOUT, || events(&site).contains(leader_lost));
     assert!(is_lost, "{}", events(&site));
     thread::sleep(OUTAGE);
     site.nodes[1].set_role(ReportedRole::leader(2));
-    let found = "INFO pool kv: n2 leads, term 2, after ";
-    let is_found = wait_until(WAIT_TIMEOUT, || events(&site).contains(found));
+    let leader_found = "INFO pool kv: n2 leads, term 2, after ";
+    let is_found = wait_until(WAIT_TIMEOUT, || events(&site).contains(leader_found));
     assert!(is_found, "{}", events(&site));
 
-    let kept = site.lab.run_directory().join("events.json");
-    let is_kept = || fs::read_to_string(&kept).is_ok_and(|kept| kept.contains("n2 leads"));
-    assert!(wait_until(WAIT_TIMEOUT, is_kept));
+    let events_file = site.lab.run_directory().join("events.json");
+    let is_saved = || fs::read_to_string(&events_file).is_ok_and(|text| text.contains("n2 leads"));
+    assert!(wait_until(WAIT_TIMEOUT, is_saved));
     site.balancer.kill().unwrap();
     site.balancer.start_again().unwrap();
     assert!(wait_until(WAIT_TIMEOUT, || site.balancer.status().is_ok()));
-    let told = events(&site);
+    let history = events(&site);
     let expected = [
         "attached a new data path",
         "an operator changed kv/n3: weight 2",
-        lost,
-        found,
+        leader_lost,
+        leader_found,
         "adopted the existing data path",
     ];
-    let mut rest = &told[..];
+    let mut rest = &history[..];
     for line in expected {
-        let (_, after) = rest.split_once(line).expect(&told);
+        let (_, after) = rest.split_once(line).expect(&history);
         rest = after;
     }
 
     let status: Value = site.balancer.query("status").unwrap();
     let pool = &status["pools"][0];
-    let without = pool["without_leader_ms"].as_u64().unwrap();
-    let bounds = OUTAGE.as_millis()..=begun.elapsed().as_millis();
-    assert!(bounds.contains(&u128::from(without)), "{pool}");
+    let without_leader_ms = pool["without_leader_ms"].as_u64().unwrap();
+    let bounds = OUTAGE.as_millis()..=start.elapsed().as_millis();
+    assert!(bounds.contains(&u128::from(without_leader_ms)), "{pool}");
     assert_eq!(pool["leader_changes"], 1);
 }

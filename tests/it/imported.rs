@@ -1,6 +1,6 @@
-//! Runs HAProxy and nginx beside `lb` with the configuration that `lb import` creates from their file.
-//! Clients must reach the same servers through both, before and after a server fails, and the same
-//! sessions must end.
+//! Runs HAProxy or nginx beside `lb`. `lb` uses the configuration that `lb import` creates from the
+//! other program's file. Clients must reach the same servers through both load balancers, before
+//! and after a server fails, and the same sessions must end.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -21,7 +21,8 @@ use lb_tests::wait::{pause, wait_until};
 
 /// Number of servers.
 const NODES: usize = 3;
-/// Connections to find out which servers a service uses. They get connections in turn.
+/// Number of connections to find out which servers a service uses. The servers get connections in
+/// turn.
 const CONNECTIONS: usize = 2 * NODES;
 const WAIT_TIMEOUT: Duration = Duration::from_secs(20);
 /// The client's request for the ID of the server.
@@ -45,8 +46,8 @@ impl Program {
     /// Returns the whole configuration for the text of a [`File`].
     fn configuration(self, text: &str) -> String {
         match self {
-            Self::HaProxy => format!("{DEFAULTS}{text}"),
-            Self::Nginx => format!("{NGINX}stream {{{text}}}\n"),
+            Self::HaProxy => format!("{HAPROXY_DEFAULTS}{text}"),
+            Self::Nginx => format!("{NGINX_SETTINGS}stream {{{text}}}\n"),
         }
     }
 
@@ -74,15 +75,15 @@ struct File {
     text: &'static str,
     /// The ports of the servers.
     ports: &'static [u16],
-    /// The ports of the services, with the servers that clients reach before and after node 1 fails.
+    /// The port of each service, with the servers that clients reach before and after node 1 fails.
     services: &'static [(u16, &'static [usize], &'static [usize])],
-    /// Node 1 also closes its ports.
+    /// True if node 1 closes its ports when it fails, instead of only failing its health checks.
     closes_ports: bool,
-    /// Sessions with node 1 end when it fails.
+    /// True if sessions with node 1 end when it fails.
     ends_sessions: bool,
 }
 
-const FILES: [File; 6] = [
+const HAPROXY_FILES: [File; 6] = [
     File {
         name: "patroni",
         text: "
@@ -204,8 +205,8 @@ listen etcd
     },
 ];
 
-/// The settings of all files.
-const DEFAULTS: &str = "
+/// The settings that all HAProxy files share.
+const HAPROXY_DEFAULTS: &str = "
 global
     log /dev/log local0
 defaults
@@ -261,7 +262,7 @@ const NGINX_FILES: [File; 2] = [
 ];
 
 /// The settings of nginx's process.
-const NGINX: &str = "
+const NGINX_SETTINGS: &str = "
 load_module /usr/lib/nginx/modules/ngx_stream_module.so;
 daemon off;
 master_process off;
@@ -368,7 +369,7 @@ impl<'a> Comparison<'a> {
         import.arg("import").arg(&path);
         import.args(["--interface", NIC, "--address", &address::VIP.to_string()]);
         let import = import.output().unwrap();
-        // Without a difference, there is no warning.
+        // `lb import` only succeeds if it has no difference in behavior to warn about.
         assert!(import.status.success(), "{}: {import:?}", file.name);
         let toml = String::from_utf8(import.stdout).unwrap();
         let mut balancer = Balancer::with_configuration(lab, &toml).unwrap();
@@ -432,7 +433,7 @@ impl<'a> Comparison<'a> {
 #[test]
 fn imported_files_have_the_same_traffic_as_haproxy() {
     privileged!();
-    compare(Program::HaProxy, &FILES);
+    compare(Program::HaProxy, &HAPROXY_FILES);
 }
 
 #[test]

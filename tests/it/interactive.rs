@@ -23,17 +23,17 @@ const LB_CONFIGURATION: &str = "/run/lb-lab/lb/lb.toml";
 const KEPT_LOG: &str = "/var/log/lb-lab.log";
 
 /// A running `lab`, killed when dropped.
-struct Running {
+struct RunningLab {
     child: Child,
     output: PathBuf,
 }
 
-impl Running {
-    fn start(verb: &str) -> Self {
-        let output = PathBuf::from(format!("/tmp/lb-it-{}-{verb}", std::process::id()));
+impl RunningLab {
+    fn start(subcommand: &str) -> Self {
+        let output = PathBuf::from(format!("/tmp/lb-it-{}-{subcommand}", std::process::id()));
         let file = File::create(&output).unwrap();
         let child = Command::new(binaries::find("lab").unwrap())
-            .arg(verb)
+            .arg(subcommand)
             .stdout(file.try_clone().unwrap())
             .stderr(file)
             .spawn()
@@ -66,7 +66,7 @@ impl Running {
     }
 }
 
-impl Drop for Running {
+impl Drop for RunningLab {
     fn drop(&mut self) {
         let _ = self.child.kill();
         let _ = self.child.wait();
@@ -82,7 +82,7 @@ fn remaining_parts() -> Vec<String> {
 #[test]
 fn the_tour_passes_and_leaves_nothing_behind() {
     privileged!(alone);
-    let mut tour = Running::start("tour");
+    let mut tour = RunningLab::start("tour");
     let code = tour.wait();
     let output = tour.output();
     println!("{output}");
@@ -95,9 +95,9 @@ fn the_tour_passes_and_leaves_nothing_behind() {
 #[test]
 fn the_lab_runs_until_sigint_and_leaves_nothing_behind() {
     privileged!(alone);
-    let mut lab = Running::start("up");
+    let mut lab = RunningLab::start("up");
     lab.wait_for_output("Press Ctrl-C");
-    // From root's own network namespace, as the printed guide describes.
+    // Connect from the host's own network namespace, as the printed guide describes.
     request_node_id(address::READ).unwrap();
     let output = lab.output();
     let (_, link) = output.split_once("in a browser   http://").unwrap();
@@ -121,7 +121,7 @@ fn the_lab_runs_until_sigint_and_leaves_nothing_behind() {
 #[test]
 fn a_killed_lb_is_restarted() {
     privileged!(alone);
-    let mut lab = Running::start("up");
+    let mut lab = RunningLab::start("up");
     lab.wait_for_output("Press Ctrl-C");
     let lab_output = lab.output();
     kill_printed_pid(&lab_output, "kill the agent of lb");
@@ -134,8 +134,8 @@ fn a_killed_lb_is_restarted() {
 
     // If `lb` cannot start, the lab gives up.
     fs::write(LB_CONFIGURATION, "nonsense").unwrap();
-    let said = lab.output();
-    kill_printed_pid(&said, "lb was restarted with pid");
+    let output_before_kill = lab.output();
+    kill_printed_pid(&output_before_kill, "lb was restarted with pid");
     assert_eq!(lab.wait(), Some(1), "{}", lab.output());
     let output = lab.output();
     assert!(output.contains("everything was removed"), "{output}");
@@ -146,9 +146,9 @@ fn a_killed_lb_is_restarted() {
     fs::remove_file(KEPT_LOG).unwrap();
 }
 
-/// Kills the process with the ID that is printed after `what`.
-fn kill_printed_pid(output: &str, what: &str) {
-    let (_, after) = output.split_once(what).unwrap();
+/// Kills the process with the ID that is printed after `label`.
+fn kill_printed_pid(output: &str, label: &str) {
+    let (_, after) = output.split_once(label).unwrap();
     let mut words = after.split(|letter: char| !letter.is_ascii_digit());
     // Skip the 9 of `kill -9`.
     let pid = words.find_map(|word| word.parse().ok().filter(|&pid| pid > 9));
@@ -158,11 +158,11 @@ fn kill_printed_pid(output: &str, what: &str) {
 #[test]
 fn a_killed_lab_can_be_cleaned_up() {
     privileged!(alone);
-    let mut lab = Running::start("up");
+    let mut lab = RunningLab::start("up");
     lab.wait_for_output("starting the Raft nodes");
     lab.end(Signal::KILL);
     assert!(!remaining_parts().is_empty());
-    let mut clean = Running::start("clean");
+    let mut clean = RunningLab::start("clean");
     assert_eq!(clean.wait(), Some(0), "{}", clean.output());
     assert_eq!(remaining_parts(), Vec::<String>::new());
 }
@@ -170,7 +170,7 @@ fn a_killed_lab_can_be_cleaned_up() {
 #[test]
 fn sigterm_during_the_start_leaves_nothing_behind() {
     privileged!(alone);
-    let mut lab = Running::start("up");
+    let mut lab = RunningLab::start("up");
     lab.wait_for_output("waiting for a leader");
     assert_ne!(lab.end(Signal::TERM), Some(0));
     assert_eq!(remaining_parts(), Vec::<String>::new());

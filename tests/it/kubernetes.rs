@@ -1,5 +1,5 @@
-//! The manifests in `deploy/kubernetes`: they fit the schemas, and the capabilities and mounts of
-//! the DaemonSet are sufficient. No Kubernetes is needed.
+//! The manifests in `deploy/kubernetes`: they match the schemas, and the capabilities and mounts of
+//! the DaemonSet are sufficient. The tests do not need a Kubernetes cluster.
 
 use std::fs;
 use std::io::ErrorKind;
@@ -48,8 +48,8 @@ fn manifests_fit_the_published_schemas() {
     }
 }
 
-/// Returns a program that starts `lb` like the container of the DaemonSet: with its capabilities, in
-/// a cgroup namespace, and with the cgroups of the host at another path.
+/// Returns a program that starts `lb` as the container of the DaemonSet does: with its
+/// capabilities, in a cgroup namespace, and with the cgroups of the host at another path.
 fn container(lab: &Lab) -> PathBuf {
     let (_, list) = DAEMONSET.split_once("add: [").unwrap();
     let (list, _) = list.split_once(']').unwrap();
@@ -73,18 +73,18 @@ fn container(lab: &Lab) -> PathBuf {
 #[test]
 fn pods_reach_the_leader_through_the_daemonset() {
     privileged!();
-    // Only processes of this test are clients, not all of this host.
+    // Only processes of this test are clients, not all processes of this host.
     let cgroup = Cgroup::enter().unwrap();
     let lab = Lab::new(&Spec::for_test(2)).unwrap();
-    let claims = [ReportedRole::leader(1), ReportedRole::replica(1)];
-    let nodes = (1..).zip(claims);
-    let nodes = nodes.map(|(id, claim)| {
-        FakeNode::start(lab.node(id), id as u64, address::node(id), claim).unwrap()
+    let roles = [ReportedRole::leader(1), ReportedRole::replica(1)];
+    let nodes = (1..).zip(roles);
+    let nodes = nodes.map(|(id, role)| {
+        FakeNode::start(lab.node(id), id as u64, address::node(id), role).unwrap()
     });
     let nodes: Vec<FakeNode> = nodes.collect();
 
     let mut toml = CONFIGURATION.to_owned();
-    for (in_cluster, here) in [
+    for (in_cluster, in_lab) in [
         (
             "cgroup = \"/\"",
             &*format!("cgroup = \"{}\"", cgroup.path()),
@@ -95,14 +95,14 @@ fn pods_reach_the_leader_through_the_daemonset() {
         ("\"/timeline\"", "\"/term\""),
     ] {
         assert!(toml.contains(in_cluster), "{in_cluster}");
-        toml = toml.replace(in_cluster, here);
+        toml = toml.replace(in_cluster, in_lab);
     }
     let mut balancer = Balancer::with_configuration(&lab, &toml).unwrap();
     let names = (0..).zip([address::node(1), address::node(2)]);
     let names = names.map(|(pod, ip)| format!("{ip} db-{pod}.db.default.svc.cluster.local\n"));
-    let run = lab.run_directory();
-    fs::write(run.join("hosts"), names.collect::<String>()).unwrap();
-    fs::write(run.join("resolv.conf"), "").unwrap();
+    let run_directory = lab.run_directory();
+    fs::write(run_directory.join("hosts"), names.collect::<String>()).unwrap();
+    fs::write(run_directory.join("resolv.conf"), "").unwrap();
     balancer.use_own_resolver_files();
     balancer.set_program(container(&lab));
     balancer.start_again().unwrap();

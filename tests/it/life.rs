@@ -63,8 +63,8 @@ fn run_life_cycle(hook: Hook, mode: &str) {
     print_step("starts");
     start(&mut balancer);
     print_step("serves");
-    let mut early = connect();
-    ping(&mut early);
+    let mut early_connections = connect();
+    ping(&mut early_connections);
 
     print_step("predicts the result of a connection");
     for (family, service) in Family::BOTH.into_iter().zip(["four", "six"]) {
@@ -75,27 +75,29 @@ fn run_life_cycle(hook: Hook, mode: &str) {
 
     print_step("connections continue when the agent is killed");
     balancer.kill().unwrap();
-    let mut late = connect();
-    ping(&mut early);
-    ping(&mut late);
+    let mut late_connections = connect();
+    ping(&mut early_connections);
+    ping(&mut late_connections);
 
     print_step("the next agent adopts the connections");
     start(&mut balancer);
     assert!(balancer.output().contains("adopted=true"));
-    ping(&mut early);
-    ping(&mut late);
+    ping(&mut early_connections);
+    ping(&mut late_connections);
     assert_eq!(balancer.flows().unwrap().total, 4);
 
     print_step("removes closed connections");
-    drop(late);
-    let forgotten = wait_until(WAIT_TIMEOUT, || balancer.flows().unwrap().total == 2);
-    assert!(forgotten, "{:?}", balancer.flows());
+    drop(late_connections);
+    let removed = wait_until(WAIT_TIMEOUT, || balancer.flows().unwrap().total == 2);
+    assert!(removed, "{:?}", balancer.flows());
 
     print_step("resets idle connections of a server in maintenance");
-    for pool in ["four/server", "six/server"] {
-        balancer.lb(&["set", pool, "state", "maint"]).unwrap();
+    for server_name in ["four/server", "six/server"] {
+        balancer
+            .lb(&["set", server_name, "state", "maint"])
+            .unwrap();
     }
-    for connection in &early {
+    for connection in &early_connections {
         let is_reset = || match connection.stream().read(&mut [0]) {
             Ok(bytes) => panic!("{bytes} unexpected bytes"),
             Err(error) => Failure::from(error) == Failure::Reset,
@@ -107,18 +109,18 @@ fn run_life_cycle(hook: Hook, mode: &str) {
     let programs = programs_of(&balancer);
     assert!(!programs.is_empty());
     assert!(balancer.terminate().unwrap().success());
-    let gone = wait_until(WAIT_TIMEOUT, || {
+    let unloaded = wait_until(WAIT_TIMEOUT, || {
         let mut loaded = loaded_programs().flatten();
         !loaded.any(|program| programs.contains(&program.id()))
     });
-    assert!(gone, "one of the programs {programs:?} is still loaded");
+    assert!(unloaded, "one of the programs {programs:?} is still loaded");
     let addresses = nic(&lab, "ip", &["address", "show", "dev"]);
     for vip in Family::BOTH.map(|family| family.vip().to_string()) {
         assert!(!addresses.contains(&vip), "{addresses}");
     }
 }
 
-/// Prints the next step. The table of `cargo xtask test kernels` shows the last one of a failed
+/// Prints the next step. The table of `cargo xtask test kernels` shows the last step of a failed
 /// test.
 fn print_step(what: &str) {
     println!("step: {what}");
@@ -147,15 +149,16 @@ fn start(balancer: &mut Balancer) {
 pub fn programs_of(balancer: &Balancer) -> BTreeSet<u32> {
     let files = format!("/proc/{}/fdinfo", balancer.pid().unwrap());
     let files = fs::read_dir(files).unwrap().flatten();
-    let told = files.filter_map(|file| fs::read_to_string(file.path()).ok());
+    let contents = files.filter_map(|file| fs::read_to_string(file.path()).ok());
     let id = |line: &str| line.strip_prefix("prog_id:")?.trim().parse().ok();
-    told.flat_map(|told| told.lines().filter_map(id).collect::<Vec<u32>>())
+    contents
+        .flat_map(|text| text.lines().filter_map(id).collect::<Vec<u32>>())
         .collect()
 }
 
 fn configuration(hook: Hook, mode: &str, servers: [SocketAddr; 2]) -> String {
     let hook = hook.name();
-    let [four, six] = servers;
+    let [ipv4_server, ipv6_server] = servers;
     let [vip4, vip6] = Family::BOTH.map(Family::write);
     // An emulated machine answers slowly.
     let check = r#"{ type = "tcp", interval = "1s", timeout = "1s", rise = 1, fall = 10 }"#;
@@ -166,10 +169,10 @@ hook = "{hook}"
 fin = "1s"
 [pool.four]
 check = {check}
-server = [{{ name = "server", address = "{four}" }}]
+server = [{{ name = "server", address = "{ipv4_server}" }}]
 [pool.six]
 check = {check}
-server = [{{ name = "server", address = "{six}" }}]
+server = [{{ name = "server", address = "{ipv6_server}" }}]
 [service.four]
 listen = "{vip4}"
 pool = "four"

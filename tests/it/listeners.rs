@@ -16,7 +16,7 @@ const SECURITY: &str = include_str!("../../docs/security.md");
 
 /// Returns the sockets through which a process can be reached, in the documentation's notation. Of
 /// TCP and Unix sockets, these are only the listening ones.
-fn open(pid: u32) -> BTreeSet<String> {
+fn open_sockets(pid: u32) -> BTreeSet<String> {
     let entries = fs::read_dir(format!("/proc/{pid}/fd")).unwrap().flatten();
     let links = entries.filter_map(|entry| fs::read_link(entry.path()).ok());
     let inodes: BTreeSet<String> = links
@@ -26,7 +26,7 @@ fn open(pid: u32) -> BTreeSet<String> {
         })
         .collect();
     let mut found = BTreeSet::new();
-    // The column of the inode number.
+    // The tables in /proc/PID/net, each with the column of the inode number.
     let tables = BTreeMap::from([
         ("tcp", 9),
         ("tcp6", 9),
@@ -48,6 +48,8 @@ fn open(pid: u32) -> BTreeSet<String> {
             {
                 continue;
             }
+            // Skip sockets that do not listen: 0A is the TCP state LISTEN, and 00010000 is the flag
+            // of a listening Unix socket.
             match kind {
                 "tcp" | "tcp6" if words[3] != "0A" => {}
                 "tcp" => drop(found.insert(format!("tcp {}", tcp_address(words[1])))),
@@ -81,13 +83,18 @@ fn the_open_sockets_are_documented() {
     let mut balancer = Balancer::start(&lab, &Configuration::for_nodes(&lab)).unwrap();
     balancer.wait_until_serving(WAIT_TIMEOUT).unwrap();
     let rows = SECURITY.lines().filter_map(|line| line.strip_prefix("| `"));
-    let described = rows.filter_map(|row| {
+    let documented = rows.filter_map(|row| {
         let (socket, rest) = row.split_once('`')?;
-        // Other text after the name is a condition, which this configuration does not fulfil.
+        // If text follows the socket's name, the socket is only open under a condition, which this
+        // configuration does not meet.
         rest.starts_with(" |").then(|| socket.to_owned())
     });
-    let described: BTreeSet<String> = described.collect();
+    let documented: BTreeSet<String> = documented.collect();
     let pid = balancer.pid().unwrap();
-    let same = wait_until(WAIT_TIMEOUT, || open(pid) == described);
-    assert!(same, "open: {:?}; described: {described:?}", open(pid));
+    let is_documented = wait_until(WAIT_TIMEOUT, || open_sockets(pid) == documented);
+    assert!(
+        is_documented,
+        "open: {:?}; described: {documented:?}",
+        open_sockets(pid)
+    );
 }

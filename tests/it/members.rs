@@ -24,28 +24,30 @@ fn servers(status: &Status) -> Vec<String> {
 
 fn wait_for(balancer: &mut Balancer, names: &[&str]) {
     let what = format!("waiting for {names:?}");
-    let has = |status: &Status| servers(status) == names;
-    balancer.wait_for_status(&what, WAIT_TIMEOUT, has).unwrap();
+    let has_servers = |status: &Status| servers(status) == names;
+    balancer
+        .wait_for_status(&what, WAIT_TIMEOUT, has_servers)
+        .unwrap();
 }
 
-/// Sends a command to node `at` of the cluster.
-fn run_client_command(lab: &Lab, at: usize, arguments: [&str; 2]) {
+/// Sends a command to node `node_id` of the cluster.
+fn run_client_command(lab: &Lab, node_id: usize, arguments: [&str; 2]) {
     let mut command = Command::new(binaries::find("raft-node").unwrap());
     command.args([
         "client",
         "--endpoint",
-        &format!("http://{}", api_address(at)),
+        &format!("http://{}", api_address(node_id)),
     ]);
     command.args(arguments);
     let output = lab.client().enter(|| command.output()).unwrap();
     assert!(output.status.success(), "{output:?}");
 }
 
-/// Waits until the pool consists of these nodes, with one target for writes and the others for
-/// reads. Then checks that clients reach each of the others.
+/// Waits until the pool consists of these nodes, and each node is a target for writes or for reads.
+/// Then checks that clients reach each target for reads.
 fn expect_members(lab: &Lab, balancer: &mut Balancer, ids: &[u64]) {
     let names: Vec<String> = ids.iter().map(|id| format!("n{id}")).collect();
-    let serve = |status: &Status| {
+    let all_are_targets = |status: &Status| {
         let mut targets = status.targets(READ_SERVICE);
         targets.extend(status.targets(WRITE_SERVICE));
         targets.sort_unstable();
@@ -53,7 +55,7 @@ fn expect_members(lab: &Lab, balancer: &mut Balancer, ids: &[u64]) {
     };
     let what = format!("waiting until {names:?} have targets");
     let status = balancer
-        .wait_for_status(&what, WAIT_TIMEOUT, serve)
+        .wait_for_status(&what, WAIT_TIMEOUT, all_are_targets)
         .unwrap();
     let answers = count_answers(lab.client(), address::READ, 400, 4);
     assert!(answers.failures.is_empty(), "{answers:?}");
@@ -80,10 +82,10 @@ fn nodes_that_leave_the_cluster_are_removed_from_the_pool() {
     balancer.wait_until_serving(WAIT_TIMEOUT).unwrap();
 
     let writes = WriteStream::start(lab.client(), address::WRITE, &Plan::steady("k"));
-    let gone = (1..=4).find(|&id| id != leader).unwrap();
-    run_client_command(&lab, leader, ["remove", &gone.to_string()]);
+    let removed_node = (1..=4).find(|&id| id != leader).unwrap();
+    run_client_command(&lab, leader, ["remove", &removed_node.to_string()]);
     let names: Vec<String> = (1..=4)
-        .filter(|&id| id != gone)
+        .filter(|&id| id != removed_node)
         .map(|id| format!("n{id}"))
         .collect();
     let names: Vec<&str> = names.iter().map(String::as_str).collect();

@@ -21,7 +21,7 @@ use crate::connections::WAIT_TIMEOUT;
 /// Prometheus's address in the balancer's namespace.
 const PROMETHEUS: ([u8; 4], u16) = ([127, 0, 0, 1], 9090);
 
-fn deployed(name: &str) -> PathBuf {
+fn deploy_file(name: &str) -> PathBuf {
     Path::new(concat!(env!("CARGO_MANIFEST_DIR"), "/../deploy")).join(name)
 }
 
@@ -30,39 +30,42 @@ fn alerts_are_valid_and_pass_their_own_tests() {
     if !has_requirements(&["promtool"]) {
         return;
     }
-    for (verb, file) in [
+    for (subcommand, file) in [
         ("check", "prometheus/lb.rules.yml"),
         ("test", "prometheus/lb.rules.test.yml"),
     ] {
         let mut promtool = Command::new("promtool");
-        let output = promtool.args([verb, "rules"]).arg(deployed(file)).output();
+        let output = promtool
+            .args([subcommand, "rules"])
+            .arg(deploy_file(file))
+            .output();
         let output = output.unwrap();
-        let said = String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned();
-        assert!(output.status.success(), "{said}");
+        let text = String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned();
+        assert!(output.status.success(), "{text}");
     }
 }
 
 #[test]
 fn the_inhibition_rules_only_name_existing_alerts() {
-    let rules = fs::read_to_string(deployed("prometheus/lb.rules.yml")).unwrap();
+    let rules = fs::read_to_string(deploy_file("prometheus/lb.rules.yml")).unwrap();
     let alerts = rules
         .lines()
         .filter_map(|line| line.split_once("- alert: "));
     let alerts: BTreeSet<&str> = alerts.map(|(_, name)| name).collect();
-    let silencing = deployed("prometheus/alertmanager.yml");
-    let text = fs::read_to_string(&silencing).unwrap();
+    let alertmanager_file = deploy_file("prometheus/alertmanager.yml");
+    let text = fs::read_to_string(&alertmanager_file).unwrap();
     let matchers = text.lines().filter(|line| line.contains("_matchers: "));
     let words = matchers.flat_map(|line| line.split(|c: char| !c.is_ascii_alphanumeric()));
-    let named: BTreeSet<&str> = words.filter(|word| word.starts_with("Lb")).collect();
-    assert!(named.len() >= 5, "{named:?}");
+    let mentioned_alerts: BTreeSet<&str> = words.filter(|word| word.starts_with("Lb")).collect();
+    assert!(mentioned_alerts.len() >= 5, "{mentioned_alerts:?}");
     assert!(
-        named.is_subset(&alerts),
-        "{named:?} are not all in {alerts:?}"
+        mentioned_alerts.is_subset(&alerts),
+        "{mentioned_alerts:?} are not all in {alerts:?}"
     );
     // If `amtool` is installed, also check the file with it.
     let check = Command::new("amtool")
         .arg("check-config")
-        .arg(silencing)
+        .arg(alertmanager_file)
         .output();
     match check {
         Ok(output) => assert!(output.status.success(), "{output:?}"),
@@ -82,19 +85,19 @@ impl Site {
     fn start() -> Self {
         let lab = Lab::new(&Spec::for_test(3)).unwrap();
         let node = |id: usize| {
-            let claim = match id {
+            let role = match id {
                 1 => ReportedRole::leader(1),
                 _ => ReportedRole::replica(1),
             };
-            FakeNode::start(lab.node(id), id as u64, address::node(id), claim).unwrap()
+            FakeNode::start(lab.node(id), id as u64, address::node(id), role).unwrap()
         };
         let nodes = (1..=3).map(node).collect();
         let mut balancer = Balancer::start(&lab, &Configuration::for_nodes(&lab)).unwrap();
         balancer.wait_until_serving(WAIT_TIMEOUT).unwrap();
 
-        let run = lab.run_directory();
-        let file = run.join("prometheus.yml");
-        let rules = deployed("prometheus/lb.rules.yml");
+        let run_directory = lab.run_directory();
+        let file = run_directory.join("prometheus.yml");
+        let rules = deploy_file("prometheus/lb.rules.yml");
         let configuration = format!(
             "global: {{ scrape_interval: 300ms, evaluation_interval: 300ms }}\n\
              rule_files: [{rules:?}]\n\
@@ -106,7 +109,7 @@ impl Site {
         let storage = lab.data_directory().join("prometheus");
         command.arg(format!("--storage.tsdb.path={}", storage.display()));
         command.args(["--web.listen-address=127.0.0.1:9090", "--log.level=warn"]);
-        let log = run.join("prometheus.log");
+        let log = run_directory.join("prometheus.log");
         let prometheus = lab.balancer().spawn(command, &log).unwrap();
         let site = Self {
             balancer,
@@ -178,10 +181,10 @@ fn the_alerts_and_the_dashboard_work_with_real_metrics() {
     site.connect();
     site.wait_for_result("lb_server_leader{server=\"n2\"} == 1");
 
-    let dashboard = fs::read(deployed("grafana/lb.json")).unwrap();
+    let dashboard = fs::read(deploy_file("grafana/lb.json")).unwrap();
     let dashboard: Value = serde_json::from_slice(&dashboard).unwrap();
     let mut queries = Vec::new();
-    collect(&dashboard, &mut queries);
+    collect_queries(&dashboard, &mut queries);
     assert!(queries.len() >= 20, "{queries:?}");
     for query in &queries {
         let query = query
@@ -190,9 +193,9 @@ fn the_alerts_and_the_dashboard_work_with_real_metrics() {
             .replace("$__interval", "5m");
         site.wait_for_result(&query);
     }
-    // All metrics that the alerts use must exist, even if no alert is active. Those about the other
-    // balancer need a pair.
-    let rules = fs::read_to_string(deployed("prometheus/lb.rules.yml")).unwrap();
+    // All metrics that the alerts use must exist, even if no alert is active. The `lb_peer_`
+    // metrics are skipped, because they only exist in a pair of balancers.
+    let rules = fs::read_to_string(deploy_file("prometheus/lb.rules.yml")).unwrap();
     let lines = rules.lines().filter(|line| line.contains("expr:"));
     let words = lines.flat_map(|line| line.split(|c: char| !c.is_ascii_alphanumeric() && c != '_'));
     let names: BTreeSet<&str> = words
@@ -206,7 +209,7 @@ fn the_alerts_and_the_dashboard_work_with_real_metrics() {
 }
 
 /// Collects all queries of a dashboard.
-fn collect(value: &Value, queries: &mut Vec<String>) {
+fn collect_queries(value: &Value, queries: &mut Vec<String>) {
     match value {
         Value::Object(fields) => {
             queries.extend(
@@ -215,9 +218,13 @@ fn collect(value: &Value, queries: &mut Vec<String>) {
                     .and_then(Value::as_str)
                     .map(str::to_owned),
             );
-            fields.values().for_each(|value| collect(value, queries));
+            fields
+                .values()
+                .for_each(|value| collect_queries(value, queries));
         }
-        Value::Array(values) => values.iter().for_each(|value| collect(value, queries)),
+        Value::Array(values) => values
+            .iter()
+            .for_each(|value| collect_queries(value, queries)),
         _ => {}
     }
 }
@@ -235,13 +242,13 @@ fn promtool_accepts_the_metrics() {
     let check = "curl -sf http://127.0.0.1:8404/metrics | promtool check metrics";
     let mut shell = Command::new("sh");
     shell.args(["-c", check]);
-    let patience = Duration::from_millis(100);
-    let mut said = String::new();
-    let good = wait_until(WAIT_TIMEOUT, || {
+    let retry_pause = Duration::from_millis(100);
+    let mut text = String::new();
+    let is_accepted = wait_until(WAIT_TIMEOUT, || {
         let output = lab.balancer().enter(|| shell.output()).unwrap();
-        said = String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned();
-        std::thread::sleep(patience);
+        text = String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned();
+        std::thread::sleep(retry_pause);
         output.status.success()
     });
-    assert!(good, "{said}");
+    assert!(is_accepted, "{text}");
 }

@@ -1,5 +1,5 @@
-//! Tests monitoring tools for HAProxy with `lb`. `cargo xtask test` unpacks them from Debian's
-//! packages.
+//! Tests that monitoring tools for HAProxy work with `lb`. `cargo xtask test` unpacks them from
+//! Debian's packages.
 
 use std::fs::{self, File};
 use std::path::{Path, PathBuf};
@@ -48,7 +48,8 @@ fn expect_output(site: &Site, command: Command, texts: &[&str]) {
     assert!(printed, "{texts:?} are not all in {log:?}:\n{output}");
 }
 
-/// Waits until the statistics contain the open connection, which is measured once per second.
+/// Waits until the statistics contain the open connection. The agent measures the connections once
+/// per second.
 fn wait_for_measurement(site: &Site) {
     let mut csv = String::new();
     let measured = wait_until(WAIT_TIMEOUT, || {
@@ -170,7 +171,8 @@ fn halog_and_lnav_read_the_connection_log() {
     };
     assert!(wait_until(WAIT_TIMEOUT, || count() == 3), "{}", count());
 
-    // Prints the pauses between new connections. Their number depends on the speed of the machine.
+    // With these options, `halog` prints the pauses between new connections. The number of pauses
+    // depends on the speed of the machine, so only the summary is checked.
     let mut halog = Command::new("halog");
     halog.args(["-ad", "0", "-ac", "1"]);
     halog.stdin(File::open(&path).unwrap());

@@ -1,4 +1,4 @@
-//! Servers with DNS names, resolved by a DNS server of the test. `lb` follows changes of the
+//! Servers with DNS names, resolved by a DNS server that the test runs. `lb` follows changes of the
 //! address, existing connections stay on the old address, and nothing changes while DNS is
 //! unavailable.
 
@@ -24,7 +24,7 @@ const NAME: &str = "db.example";
 /// A DNS server that knows one name. It stops when it is dropped.
 struct Dns {
     addresses: Arc<Mutex<Vec<Ipv4Addr>>>,
-    ends: Arc<AtomicBool>,
+    stop_flag: Arc<AtomicBool>,
     thread: Option<JoinHandle<()>>,
 }
 
@@ -37,11 +37,11 @@ impl Dns {
             .set_read_timeout(Some(Duration::from_millis(50)))
             .unwrap();
         let addresses = Arc::new(Mutex::new(addresses.to_vec()));
-        let ends = Arc::new(AtomicBool::new(false));
-        let (known, ending) = (Arc::clone(&addresses), Arc::clone(&ends));
+        let stop_flag = Arc::new(AtomicBool::new(false));
+        let (known, should_stop) = (Arc::clone(&addresses), Arc::clone(&stop_flag));
         let thread = thread::spawn(move || {
             let mut question = [0; 512];
-            while !ending.load(Ordering::Relaxed) {
+            while !should_stop.load(Ordering::Relaxed) {
                 if let Ok((length, client)) = socket.recv_from(&mut question) {
                     let known = known.lock().unwrap_or_else(PoisonError::into_inner);
                     let answer = answer(&question[..length], &known);
@@ -51,7 +51,7 @@ impl Dns {
         });
         Self {
             addresses,
-            ends,
+            stop_flag,
             thread: Some(thread),
         }
     }
@@ -65,7 +65,7 @@ impl Dns {
 
 impl Drop for Dns {
     fn drop(&mut self) {
-        self.ends.store(true, Ordering::Relaxed);
+        self.stop_flag.store(true, Ordering::Relaxed);
         if let Some(thread) = self.thread.take() {
             let _ = thread.join();
         }
@@ -97,16 +97,16 @@ fn answer(message: &[u8], addresses: &[Ipv4Addr]) -> Vec<u8> {
     answer
 }
 
-/// A server that sends its id for each byte that it receives.
+/// Starts a server that sends its ID for each byte that it receives.
 fn serve(lab: &Lab, id: usize) -> Server {
     let at = (address::node(id), API_PORT);
-    let says = move |mut stream: TcpStream| {
+    let send_id = move |mut stream: TcpStream| {
         while stream.read_exact(&mut [0]).is_ok() {
             stream.write_all(&[id as u8])?;
         }
         Ok(())
     };
-    Server::start(lab.node(id), at, says).unwrap()
+    Server::start(lab.node(id), at, send_id).unwrap()
 }
 
 /// Returns a configuration with one server.
@@ -138,12 +138,12 @@ fn connect(lab: &Lab) -> io::Result<TcpStream> {
     Ok(session)
 }
 
-fn is_at(id: usize) -> impl Fn(&Status) -> bool {
+fn has_node_address(id: usize) -> impl Fn(&Status) -> bool {
     let address = SocketAddr::from((address::node(id), API_PORT));
     move |status| {
         let server = &status.pools[0].servers[0];
-        let has = server.address == address;
-        has && status.targets(READ_SERVICE) == ["db"]
+        let has_address = server.address == address;
+        has_address && status.targets(READ_SERVICE) == ["db"]
     }
 }
 
@@ -153,28 +153,28 @@ fn a_server_follows_its_dns_name_and_keeps_its_address_while_dns_is_unavailable(
     let lab = Lab::new(&Spec::for_test(3)).unwrap();
     let mut servers: Vec<Server> = (1..=3).map(|id| serve(&lab, id)).collect();
     let dns = Dns::start(&lab, &[address::node(1)]);
-    let files = lab.run_directory();
-    fs::write(files.join("resolv.conf"), "nameserver 127.0.0.1\n").unwrap();
+    let run_directory = lab.run_directory();
+    fs::write(run_directory.join("resolv.conf"), "nameserver 127.0.0.1\n").unwrap();
     let toml = toml(&format!("{NAME}:{API_PORT}"));
     let mut balancer = Balancer::with_configuration(&lab, &toml).unwrap();
     balancer.use_own_resolver_files();
     balancer.start_again().unwrap();
     balancer
-        .wait_for_status("n1", WAIT_TIMEOUT, is_at(1))
+        .wait_for_status("n1", WAIT_TIMEOUT, has_node_address(1))
         .unwrap();
     let session = connect(&lab).unwrap();
     assert_eq!(server_id(&session).unwrap(), 1);
 
-    let both = |status: &Status| status.targets(READ_SERVICE) == ["db", "db.2"];
+    let has_both_targets = |status: &Status| status.targets(READ_SERVICE) == ["db", "db.2"];
     dns.set(&[address::node(2)]);
     balancer
-        .wait_for_status("both", WAIT_TIMEOUT, both)
+        .wait_for_status("both", WAIT_TIMEOUT, has_both_targets)
         .unwrap();
     assert_eq!(server_id(&session).unwrap(), 1);
     // The old server fails, too, so only the new one is left.
     drop(servers.remove(0));
     balancer
-        .wait_for_status("n2", WAIT_TIMEOUT, is_at(2))
+        .wait_for_status("n2", WAIT_TIMEOUT, has_node_address(2))
         .unwrap();
     assert_eq!(server_id(&connect(&lab).unwrap()).unwrap(), 2);
 
@@ -186,21 +186,21 @@ fn a_server_follows_its_dns_name_and_keeps_its_address_while_dns_is_unavailable(
         "{}",
         explained()
     );
-    let place = format!("{NAME}:{API_PORT} is {}:{API_PORT}", address::node(2));
-    assert!(explained().contains(&place), "{}", explained());
+    let name_and_address = format!("{NAME}:{API_PORT} is {}:{API_PORT}", address::node(2));
+    assert!(explained().contains(&name_and_address), "{}", explained());
     assert_eq!(server_id(&connect(&lab).unwrap()).unwrap(), 2);
 
     // The next agent starts without DNS.
     balancer.kill().unwrap();
     balancer.start_again().unwrap();
     balancer
-        .wait_for_status("n2", WAIT_TIMEOUT, is_at(2))
+        .wait_for_status("n2", WAIT_TIMEOUT, has_node_address(2))
         .unwrap();
     assert_eq!(server_id(&connect(&lab).unwrap()).unwrap(), 2);
 
     let _dns = Dns::start(&lab, &[address::node(2), address::node(3)]);
     balancer
-        .wait_for_status("both", WAIT_TIMEOUT, both)
+        .wait_for_status("both", WAIT_TIMEOUT, has_both_targets)
         .unwrap();
 }
 
@@ -210,34 +210,45 @@ fn a_server_added_at_run_time_follows_its_dns_name() {
     let lab = Lab::new(&Spec::for_test(3)).unwrap();
     let mut servers: Vec<Server> = (1..=3).map(|id| serve(&lab, id)).collect();
     let dns = Dns::start(&lab, &[address::node(2)]);
-    let files = lab.run_directory();
-    fs::write(files.join("resolv.conf"), "nameserver 127.0.0.1\n").unwrap();
+    let run_directory = lab.run_directory();
+    fs::write(run_directory.join("resolv.conf"), "nameserver 127.0.0.1\n").unwrap();
     let toml = toml(&format!("{}:{API_PORT}", address::node(1)));
     let mut balancer = Balancer::with_configuration(&lab, &toml).unwrap();
     balancer.use_own_resolver_files();
     balancer.start_again().unwrap();
-    let only = |status: &Status| status.targets(READ_SERVICE) == ["db"];
-    balancer.wait_for_status("n1", WAIT_TIMEOUT, only).unwrap();
+    let has_only_db = |status: &Status| status.targets(READ_SERVICE) == ["db"];
+    balancer
+        .wait_for_status("n1", WAIT_TIMEOUT, has_only_db)
+        .unwrap();
 
-    let place = format!("{NAME}:{API_PORT}");
-    balancer.lb(&["add", "kv", "new", &place]).unwrap();
-    let at = |id: usize| {
+    let name_and_port = format!("{NAME}:{API_PORT}");
+    balancer.lb(&["add", "kv", "new", &name_and_port]).unwrap();
+    let new_server_is_node = |id: usize| {
         let address = SocketAddr::from((address::node(id), API_PORT));
         move |status: &Status| {
             let mut servers = status.pools[0].servers.iter();
-            let is_there = servers.any(|server| server.name == "new" && server.address == address);
-            is_there && status.targets(READ_SERVICE) == ["db", "new"]
+            let has_server =
+                servers.any(|server| server.name == "new" && server.address == address);
+            has_server && status.targets(READ_SERVICE) == ["db", "new"]
         }
     };
-    balancer.wait_for_status("n2", WAIT_TIMEOUT, at(2)).unwrap();
+    balancer
+        .wait_for_status("n2", WAIT_TIMEOUT, new_server_is_node(2))
+        .unwrap();
     dns.set(&[address::node(3)]);
     drop(servers.remove(1));
-    balancer.wait_for_status("n3", WAIT_TIMEOUT, at(3)).unwrap();
+    balancer
+        .wait_for_status("n3", WAIT_TIMEOUT, new_server_is_node(3))
+        .unwrap();
     // The next agent still knows the server, and starts without DNS.
     drop(dns);
     balancer.kill().unwrap();
     balancer.start_again().unwrap();
-    balancer.wait_for_status("n3", WAIT_TIMEOUT, at(3)).unwrap();
+    balancer
+        .wait_for_status("n3", WAIT_TIMEOUT, new_server_is_node(3))
+        .unwrap();
     balancer.lb(&["remove", "kv/new"]).unwrap();
-    balancer.wait_for_status("n1", WAIT_TIMEOUT, only).unwrap();
+    balancer
+        .wait_for_status("n1", WAIT_TIMEOUT, has_only_db)
+        .unwrap();
 }

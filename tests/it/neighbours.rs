@@ -16,7 +16,7 @@ use lb_tests::wait::wait_until;
 use crate::connections::WAIT_TIMEOUT;
 
 /// The first Linux version where the cgroup `connect` program can set the call's return value.
-const OLDEST: (u32, u32) = (5, 18);
+const OLDEST_KERNEL: (u32, u32) = (5, 18);
 
 /// The host's end of the link to the server, and the server's end.
 const LINK: [&str; 2] = ["lb-host", "lb-server"];
@@ -25,28 +25,28 @@ const LINK: [&str; 2] = ["lb-host", "lb-server"];
 #[ignore = "affects the whole host; `kernels` starts a virtual machine for it"]
 fn programs_of_the_host_reach_the_services_and_containers_are_not_affected() {
     assert!(Machine::is_inside(), "only in a virtual machine");
-    if kernel() < OLDEST {
+    if kernel_version() < OLDEST_KERNEL {
         eprintln!("SKIPPED: Linux before 5.18 does not support the cgroup program");
         return;
     }
     let lab = Lab::new(&Spec::for_test(1)).unwrap();
     let server = lab.node(1);
-    let [near, far] = LINK;
+    let [host_end, server_end] = LINK;
     ip(&format!(
-        "link add {near} type veth peer name {far} netns {}",
+        "link add {host_end} type veth peer name {server_end} netns {}",
         server.name()
     ));
-    ip(&format!("address add 10.98.0.1/24 dev {near}"));
-    ip(&format!("link set {near} up"));
+    ip(&format!("address add 10.98.0.1/24 dev {host_end}"));
+    ip(&format!("link set {host_end} up"));
     ip(&format!(
-        "-n {} address add 10.98.0.2/24 dev {far}",
+        "-n {} address add 10.98.0.2/24 dev {server_end}",
         server.name()
     ));
-    ip(&format!("-n {} link set {far} up", server.name()));
+    ip(&format!("-n {} link set {server_end} up", server.name()));
     let node = FakeNode::start(server, 1, [10, 98, 0, 2], ReportedRole::leader(1)).unwrap();
 
     let mut configuration = Configuration::for_nodes(&lab);
-    configuration.interfaces = vec![near];
+    configuration.interfaces = vec![host_end];
     configuration.hook = Hook::Tc;
     configuration.servers[0]
         .address
@@ -58,14 +58,14 @@ fn programs_of_the_host_reach_the_services_and_containers_are_not_affected() {
     let status = balancer.status().unwrap();
     assert_eq!(status.cgroup.as_deref(), Some("/"));
     let packets = || balancer.stats().unwrap().targets[0].packets_in;
-    assert_eq!(packets(), 0, "no packets arrived on the NIC");
+    assert_eq!(packets(), 0, "no packets may arrive on the NIC");
 
     // The client has its own network namespace, and no route to the server.
     assert!(lab.client().enter(|| request_node_id(WRITE)).is_err());
     let connections = balancer.stats().unwrap().service("kv-write").connections;
     assert!(request_node_id(WRITE).is_ok());
-    let later = balancer.stats().unwrap().service("kv-write").connections;
-    assert_eq!(later, connections + 1);
+    let connections_after = balancer.stats().unwrap().service("kv-write").connections;
+    assert_eq!(connections_after, connections + 1);
 
     drop(node);
     let refused = wait_until(WAIT_TIMEOUT, || request_node_id(WRITE).is_err());
@@ -74,7 +74,7 @@ fn programs_of_the_host_reach_the_services_and_containers_are_not_affected() {
 }
 
 /// Returns the version of the running kernel: 6.1 for `6.1.0-40-amd64`.
-fn kernel() -> (u32, u32) {
+fn kernel_version() -> (u32, u32) {
     let release = fs::read_to_string("/proc/sys/kernel/osrelease").unwrap();
     let mut numbers = release.split('.').map(|part| part.parse().unwrap());
     (numbers.next().unwrap(), numbers.next().unwrap())

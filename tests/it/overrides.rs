@@ -1,5 +1,5 @@
-//! Changes that operators make at run time. They are effective, survive a restart of the agent, are
-//! shown, and can be cleared.
+//! Changes that operators make at run time. They take effect, survive a restart of the agent, are
+//! shown by `lb status`, and can be cleared.
 
 use std::fs;
 use std::io::{ErrorKind, Read as _, Write as _};
@@ -21,12 +21,12 @@ fn a_drained_leader_gets_no_writes_until_it_is_cleared_and_its_connections_end_a
     privileged!();
     let mut site = Site::start(|_| {});
     let mut open = site.connect().unwrap();
-    let begun = Instant::now();
-    let said = site
+    let start = Instant::now();
+    let output = site
         .balancer
         .lb(&["drain", "kv/n1", "--deadline", "3s"])
         .unwrap();
-    assert_eq!(said, "kv/n1: drain within 3s\n");
+    assert_eq!(output, "kv/n1: drain within 3s\n");
     open.ping().unwrap();
     assert!(
         site.connect().is_err(),
@@ -37,8 +37,11 @@ fn a_drained_leader_gets_no_writes_until_it_is_cleared_and_its_connections_end_a
     let (draining, overrides) = rest.split_once("\noverrides\n").expect(&status);
     assert!(draining.contains("n1"), "{status}");
     assert!(overrides.contains("kv/n1   drain within 3s"), "{status}");
-    let why = site.table(&["explain", "n1"]);
-    assert!(why.contains("override: drain within 3s"), "{why}");
+    let explanation = site.table(&["explain", "n1"]);
+    assert!(
+        explanation.contains("override: drain within 3s"),
+        "{explanation}"
+    );
 
     // The next agent knows the override, and its deadline does not start again.
     site.balancer.kill().unwrap();
@@ -47,7 +50,7 @@ fn a_drained_leader_gets_no_writes_until_it_is_cleared_and_its_connections_end_a
     assert!(site.connect().is_err());
     let reset = wait_until(WAIT_TIMEOUT, || open.ping().is_err());
     assert!(reset, "{}", site.table(&["status"]));
-    assert!(begun.elapsed() >= Duration::from_secs(3));
+    assert!(start.elapsed() >= Duration::from_secs(3));
 
     // A reload does not remove the override. Only `clear` makes the leader available again.
     site.balancer.reload().unwrap();
@@ -83,15 +86,18 @@ fn servers_can_be_removed_added_and_drained() {
     site.balancer.lb(&["remove", "kv/n3"]).unwrap();
     assert!(targets(&site.balancer.status().unwrap(), &["n2"]));
     // Add the same server with another name.
-    let at = format!("{address}:8081");
-    let said = site
+    let server_address = format!("{address}:8081");
+    let output = site
         .balancer
-        .lb(&["add", "kv", "m3", &at, "--weight", "2"])
+        .lb(&["add", "kv", "m3", &server_address, "--weight", "2"])
         .unwrap();
-    assert_eq!(said, format!("kv/m3: added, {at}, weight 2\n"));
-    let both = |status: &Status| targets(status, &["m3", "n2"]);
+    assert_eq!(
+        output,
+        format!("kv/m3: added, {server_address}, weight 2\n")
+    );
+    let has_both_targets = |status: &Status| targets(status, &["m3", "n2"]);
     site.balancer
-        .wait_for_status("waiting for m3", WAIT_TIMEOUT, both)
+        .wait_for_status("waiting for m3", WAIT_TIMEOUT, has_both_targets)
         .unwrap();
     site.client()
         .enter(|| request_node_id(address::READ))
@@ -106,7 +112,8 @@ fn servers_can_be_removed_added_and_drained() {
         "{refused}"
     );
 
-    // If the configuration file contains a server with the same name, the added one is dropped.
+    // If the configuration file contains a server with the same name, the override that added the
+    // server is dropped.
     let file = site.balancer.configuration().to_owned();
     let toml = fs::read_to_string(&file).unwrap();
     fs::write(&file, toml.replace("\"n3\"", "\"m3\"")).unwrap();
@@ -145,7 +152,7 @@ fn a_reset_ends_one_connection_at_both_ends() {
     let output = site.balancer.lb(&["reset", &client]).unwrap();
     let expected = format!("{client}: reset, service {WRITE_SERVICE}, server n1\n");
     assert_eq!(output, expected);
-    // Both ends notice it although neither of them sends anything.
+    // Both ends notice the reset although neither of them sends anything.
     let error = ended.stream().read(&mut [0]).unwrap_err();
     assert_eq!(error.kind(), ErrorKind::ConnectionReset);
     let error = server_errors.recv_timeout(WAIT_TIMEOUT);

@@ -1,7 +1,8 @@
 //! Compares `lb` with HAProxy in the examples that replace a HAProxy. HAProxy runs with the
 //! example's `haproxy.cfg` on the balancer's own address, and `lb` on the VIP, with the
 //! configuration that `lb import` creates from `haproxy.cfg`. Clients must reach the same nodes
-//! through both. After that, `lb` uses the example's `lb.toml`.
+//! through both load balancers. The tests then repeat the comparison with the example's own
+//! `lb.toml`.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -36,7 +37,7 @@ pub struct Comparison {
     pub servers: Servers,
     pub lab: Lab,
     example: &'static str,
-    who: FindNode,
+    find_node: FindNode,
 }
 
 impl Comparison {
@@ -45,25 +46,25 @@ impl Comparison {
         example: &'static str,
         requirements: &[&str],
         nodes: usize,
-        who: FindNode,
+        find_node: FindNode,
     ) -> Option<Self> {
         if !privilege::has_requirements(&[requirements, &["haproxy"]].concat()) {
             return None;
         }
         let lab = Lab::new(&Spec::for_test(nodes)).unwrap();
         let servers = Servers::start(&lab, example).unwrap();
-        let theirs = directory_of(example).join("haproxy.cfg");
+        let haproxy_file = directory_of(example).join("haproxy.cfg");
         let mut haproxy = Command::new("haproxy");
-        haproxy.args(["-db", "-f"]).arg(&theirs);
+        haproxy.args(["-db", "-f"]).arg(&haproxy_file);
         let log = lab.run_directory().join("haproxy.log");
         let haproxy = lab.balancer().spawn(haproxy, &log).unwrap();
         let vip = address::VIP.to_string();
         let mut import = Command::new(binaries::find("lb").unwrap());
-        import.arg("import").arg(&theirs);
+        import.arg("import").arg(&haproxy_file);
         import.args(["--interface", NIC, "--address", &vip]);
-        let toml = printed(import).unwrap();
+        let toml = output_of(import).unwrap();
         let mut balancer = Balancer::with_configuration(&lab, &toml).unwrap();
-        must_be_valid(&balancer);
+        assert_valid_configuration(&balancer);
         balancer.start_again().unwrap();
         Some(Self {
             balancer,
@@ -71,17 +72,17 @@ impl Comparison {
             servers,
             lab,
             example,
-            who,
+            find_node,
         })
     }
 
-    /// Restarts `lb` with the example's own configuration, after `change`.
+    /// Restarts `lb` with the example's own configuration, modified by `change`.
     pub fn restart_with_example(&mut self, change: impl FnOnce(&mut String)) {
         let mut toml = fs::read_to_string(directory_of(self.example).join("lb.toml")).unwrap();
         change(&mut toml);
         assert!(self.balancer.terminate().unwrap().success());
         fs::write(self.balancer.configuration(), toml).unwrap();
-        must_be_valid(&self.balancer);
+        assert_valid_configuration(&self.balancer);
         self.balancer.start_again().unwrap();
     }
 
@@ -91,18 +92,18 @@ impl Comparison {
         self.expect_nodes_through(address::VIP, port, nodes);
     }
 
-    /// Same as [`expect_nodes`](Self::expect_nodes), for HAProxy ([`address::BALANCER`])
-    /// or `lb` ([`address::VIP`]) only.
+    /// Waits like [`expect_nodes`](Self::expect_nodes), but for HAProxy ([`address::BALANCER`]) or
+    /// `lb` ([`address::VIP`]) only.
     pub fn expect_nodes_through(&self, balancer: Ipv4Addr, port: u16, nodes: &[usize]) {
         let target = SocketAddr::from((balancer, port));
         let expected = BTreeSet::from_iter(nodes.iter().copied());
         let mut found = Ok(BTreeSet::new());
-        let right = wait_until(WAIT_TIMEOUT, || {
+        let is_expected = wait_until(WAIT_TIMEOUT, || {
             found = self.nodes_at(target);
             found.as_ref().is_ok_and(|found| *found == expected)
         });
         assert!(
-            right,
+            is_expected,
             "connections to {target} reach {found:?} instead of {expected:?}\n{}",
             self.logs()
         );
@@ -111,11 +112,11 @@ impl Comparison {
     /// Waits until both load balancers send clients of this port to the same single node, and
     /// returns it.
     pub fn common_node(&self, port: u16) -> usize {
-        let found_by = |ip: Ipv4Addr| self.nodes_at((ip, port).into());
+        let nodes_through = |ip: Ipv4Addr| self.nodes_at((ip, port).into());
         let agreed = wait_for(WAIT_TIMEOUT, || {
-            let found = found_by(address::BALANCER).ok()?;
-            let same = found.len() == 1 && found_by(address::VIP).ok()? == found;
-            found.first().copied().filter(|_| same)
+            let found = nodes_through(address::BALANCER).ok()?;
+            let is_same_node = found.len() == 1 && nodes_through(address::VIP).ok()? == found;
+            found.first().copied().filter(|_| is_same_node)
         });
         agreed.unwrap_or_else(|| {
             panic!(
@@ -127,7 +128,7 @@ impl Comparison {
 
     fn nodes_at(&self, target: SocketAddr) -> Result<BTreeSet<usize>> {
         let client = self.lab.client();
-        client.enter(|| (0..CONNECTIONS).map(|_| (self.who)(target)).collect())
+        client.enter(|| (0..CONNECTIONS).map(|_| (self.find_node)(target)).collect())
     }
 
     /// Returns the status and the logs, for error messages.
@@ -142,14 +143,14 @@ impl Comparison {
     }
 }
 
-fn must_be_valid(balancer: &Balancer) {
+fn assert_valid_configuration(balancer: &Balancer) {
     let mut check = Command::new(binaries::find("lb").unwrap());
     check.args(["check", "-f"]).arg(balancer.configuration());
-    printed(check).unwrap();
+    output_of(check).unwrap();
 }
 
 /// Returns the output of a command, which must succeed.
-fn printed(mut command: Command) -> Result<String> {
+fn output_of(mut command: Command) -> Result<String> {
     let output = command.output()?;
     let stderr = String::from_utf8_lossy(&output.stderr);
     ensure!(output.status.success(), "{command:?}: {stderr}");

@@ -19,15 +19,15 @@ impl Certificates {
     /// `name`.
     pub fn make(directory: &Path, name: &str) -> Result<Self> {
         let file = |name: &str| directory.join(name);
-        let (authority, its_key) = (file("ca.crt"), file("ca.key"));
-        openssl("CN = authority", (&authority, &its_key), &[])?;
+        let (authority, authority_key) = (file("ca.crt"), file("ca.key"));
+        openssl("CN = authority", (&authority, &authority_key), &[])?;
         let ips = (1..=3).map(address::node).chain([address::VIP]);
         let ips: String = ips.map(|ip| format!(", IP:{ip}")).collect();
         let names = format!("subjectAltName = DNS:{name}{ips}");
         let (certificate, key) = (file("server.crt"), file("server.key"));
-        let by = ["-CA", text(&authority)?, "-CAkey", text(&its_key)?];
-        let is_none = ["-addext", "basicConstraints = critical, CA:FALSE"];
-        let arguments = [&by[..], &is_none, &["-addext", &names]].concat();
+        let signed_by = ["-CA", text(&authority)?, "-CAkey", text(&authority_key)?];
+        let not_a_ca = ["-addext", "basicConstraints = critical, CA:FALSE"];
+        let arguments = [&signed_by[..], &not_a_ca, &["-addext", &names]].concat();
         openssl("CN = servers", (&certificate, &key), &arguments)?;
         Ok(Self {
             authority,
@@ -37,14 +37,18 @@ impl Certificates {
     }
 }
 
-fn openssl(subject: &str, (certificate, key): (&Path, &Path), more: &[&str]) -> Result<()> {
+fn openssl(
+    subject: &str,
+    (certificate, key): (&Path, &Path),
+    extra_arguments: &[&str],
+) -> Result<()> {
     let mut command = Command::new("openssl");
     command.args([
         "req", "-x509", "-newkey", "rsa:2048", "-nodes", "-days", "90",
     ]);
     command.args(["-subj", &format!("/{}", subject.replace(' ', ""))]);
     command.arg("-out").arg(certificate);
-    command.arg("-keyout").arg(key).args(more);
+    command.arg("-keyout").arg(key).args(extra_arguments);
     let output = command.output().context("cannot start openssl")?;
     let stderr = String::from_utf8_lossy(&output.stderr);
     ensure!(output.status.success(), "openssl: {stderr}");

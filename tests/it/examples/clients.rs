@@ -22,10 +22,10 @@ use super::servers::{NodeFailure, Servers, directory_of};
 
 const WAIT_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// Packages of PyPI.
+/// The PyPI packages that `clients.py` needs.
 const PACKAGES: [&str; 3] = ["psycopg[binary]==3.*", "sqlalchemy==2.*", "redis==5.*"];
 
-const REDIS: u16 = 6379;
+const REDIS_PORT: u16 = 6379;
 
 /// A pool and a service for two Redis servers without Sentinel.
 const REDIS_CONFIGURATION: &str = r#"
@@ -64,7 +64,7 @@ fn clients_of_postgresql_and_redis_see_no_errors_when_the_primary_is_killed() {
     let toml = fs::read_to_string(directory_of("postgresql").join("lb.toml")).unwrap();
     let mut balancer = Balancer::with_configuration(&lab, &(toml + REDIS_CONFIGURATION)).unwrap();
     balancer.start_again().unwrap();
-    let serves = balancer.wait_for_status("waiting for all servers", WAIT_TIMEOUT, |status| {
+    let serving = balancer.wait_for_status("waiting for all servers", WAIT_TIMEOUT, |status| {
         let mut servers = status.pools.iter().flat_map(|pool| &pool.servers);
         let services = ["write", "read", "cache"];
         // A replica that is still starting cannot be promoted.
@@ -73,7 +73,7 @@ fn clients_of_postgresql_and_redis_see_no_errors_when_the_primary_is_killed() {
                 .iter()
                 .all(|service| !status.targets(service).is_empty())
     });
-    serves.unwrap_or_else(|error| panic!("{error:#}\n{}", servers.logs()));
+    serving.unwrap_or_else(|error| panic!("{error:#}\n{}", servers.logs()));
     let commands = commands_of("postgresql", "psql '");
     let [create, _, promote, insert] = &commands[..] else {
         panic!("the page has other commands");
@@ -83,17 +83,18 @@ fn clients_of_postgresql_and_redis_see_no_errors_when_the_primary_is_killed() {
 
     let clients = Clients::start(&lab, &packages).unwrap();
     servers.fail_node(&lab, 1, NodeFailure::Kill).unwrap();
-    let killed = now();
+    let killed_at = now();
     run_in_client(promote);
     run_in_client(insert);
     lab.client().enter(|| {
-        let mut redis = Client::open((address::node(2), REDIS).into(), TIMEOUT).unwrap();
+        let mut redis = Client::open((address::node(2), REDIS_PORT).into(), TIMEOUT).unwrap();
         redis.ask("REPLICAOF NO ONE").unwrap();
     });
     let failures = clients.stop().unwrap();
     println!("{failures:?}");
     for (client, failures) in failures {
-        let avoidable = failures.iter().filter(|(started, _)| *started > killed);
+        // Only operations that started before the kill may fail.
+        let avoidable = failures.iter().filter(|(started, _)| *started > killed_at);
         let avoidable: Vec<_> = avoidable.collect();
         assert!(
             avoidable.is_empty(),
@@ -109,7 +110,7 @@ fn wrk_has_no_failed_connections_when_the_leader_is_killed() {
     if !privilege::has_requirements(&["wrk"]) {
         return;
     }
-    let mut it = Deployment::start_with(
+    let mut deployment = Deployment::start_with(
         &Spec::for_test(3),
         |configuration| configuration.write_service = "queue_timeout = \"20s\"".to_owned(),
         |_| {},
@@ -119,15 +120,15 @@ fn wrk_has_no_failed_connections_when_the_leader_is_killed() {
     wrk.args(["--threads", "1", "--connections", "20", "--duration", "4s"]);
     wrk.args(["--timeout", "10s", "--header", "Connection: close"]);
     wrk.arg(format!("http://{}/whoami", address::WRITE));
-    let wrk = it
+    let wrk = deployment
         .lab
         .client()
-        .spawn(wrk, &it.lab.run_directory().join("wrk.log"))
+        .spawn(wrk, &deployment.lab.run_directory().join("wrk.log"))
         .unwrap();
-    let connects = || it.balancer.stats().unwrap().packets("opened") > 100;
-    assert!(wait_until(WAIT_TIMEOUT, connects));
-    let leader = it.cluster.wait_until_settled(WAIT_TIMEOUT).unwrap();
-    it.cluster.kill(leader).unwrap();
+    let has_connections = || deployment.balancer.stats().unwrap().packets("opened") > 100;
+    assert!(wait_until(WAIT_TIMEOUT, has_connections));
+    let leader = deployment.cluster.wait_until_settled(WAIT_TIMEOUT).unwrap();
+    deployment.cluster.kill(leader).unwrap();
     assert!(wait_until(WAIT_TIMEOUT, || wrk
         .output()
         .contains("Requests/sec")));
@@ -137,24 +138,25 @@ fn wrk_has_no_failed_connections_when_the_leader_is_killed() {
     println!("{report}");
 }
 
-/// Installs the packages into the folder `target`, once for each version of Python. Returns their
-/// directory. If this is not possible, prints the reason and returns `None`, or panics if `CI` is set.
+/// Installs the packages into Cargo's `target` directory, once for each version of Python. Returns
+/// their directory. If this is not possible, prints the reason and returns `None`, or panics if
+/// `CI` is set.
 fn python_packages() -> Option<PathBuf> {
-    let installed = || -> Result<PathBuf> {
+    let install = || -> Result<PathBuf> {
         let version = "import sys; print(sys.implementation.cache_tag)";
         let version = run(Command::new("python3").args(["-c", version]))?;
         let directory = format!("../target/python-clients/{}", version.trim());
         let directory = Path::new(env!("CARGO_MANIFEST_DIR")).join(directory);
-        let complete = directory.join("complete");
-        if !complete.exists() {
+        let marker_file = directory.join("complete");
+        if !marker_file.exists() {
             let mut pip = Command::new("python3");
             pip.args(["-m", "pip", "install", "--quiet", "--upgrade", "--target"]);
             run(pip.arg(&directory).args(PACKAGES))?;
-            fs::write(complete, PACKAGES.join("\n"))?;
+            fs::write(marker_file, PACKAGES.join("\n"))?;
         }
         Ok(directory)
     };
-    match installed() {
+    match install() {
         Ok(directory) => Some(directory),
         Err(error) => {
             assert!(std::env::var_os("CI").is_none(), "{error:#}");
@@ -218,9 +220,9 @@ impl Clients {
             process,
             output: BufReader::new(output),
         };
-        let mut first = String::new();
-        clients.output.read_line(&mut first)?;
-        ensure!(first == "ready\n", "unexpected output: {first:?}");
+        let mut first_line = String::new();
+        clients.output.read_line(&mut first_line)?;
+        ensure!(first_line == "ready\n", "unexpected output: {first_line:?}");
         Ok(clients)
     }
 

@@ -1,4 +1,5 @@
-//! The commands in an example's `README.md`, as a reader copies them.
+//! Extracts the commands from an example's `README.md`, so that tests run exactly what a reader
+//! would copy.
 
 use std::fs;
 use std::process::Command;
@@ -8,7 +9,7 @@ use super::servers::directory_of;
 /// Returns the commands that begin with `start`, from code blocks and from the text.
 ///
 /// # Panics
-/// There is no such command.
+/// If no command begins with `start`.
 pub fn commands_of(example: &str, start: &str) -> Vec<String> {
     let page = fs::read_to_string(directory_of(example).join("README.md")).unwrap();
     let commands = page.lines().filter_map(|line| {
@@ -21,7 +22,8 @@ pub fn commands_of(example: &str, start: &str) -> Vec<String> {
     commands
 }
 
-/// Returns the shell that runs this command, with the password of the examples with PostgreSQL.
+/// Returns a shell that runs `command`. Its environment has the password of the PostgreSQL
+/// examples.
 pub fn shell(command: &str) -> Command {
     let mut shell = Command::new("sh");
     shell.args(["-c", command]).env("PGPASSWORD", "change-me-1");

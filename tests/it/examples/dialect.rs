@@ -8,7 +8,7 @@ use std::time::Duration;
 use anyhow::Result;
 use lb_tests::http::Connection;
 
-/// Waits until an idle session ends.
+/// A function that waits until an idle session ends.
 pub type IdleSession = Box<dyn FnOnce() -> SessionEnd + Send>;
 
 /// How an idle session has ended, from the client's point of view.
@@ -34,7 +34,7 @@ pub trait Dialect: Send + Sync {
     const SERVICES: [u16; 2];
     /// Number of servers that answer the reads of a single client.
     const READERS: usize = 2;
-    /// The start of a command on the example's page that succeeds during a failover.
+    /// The first words of a command in the example's README that must succeed during a failover.
     const COMMAND: Option<&'static str> = None;
     /// Timeout for the start of a cluster, and for a failover.
     const WAIT_TIMEOUT: Duration;
@@ -56,18 +56,19 @@ pub trait Dialect: Send + Sync {
     /// Writes a value and returns the node that has processed the write.
     ///
     /// # Errors
-    /// Also if this node is not the primary.
+    /// The write fails, or the node that it reaches is not the primary.
     fn write(&self, target: SocketAddr, key: &str, value: &str) -> Result<usize>;
 
     /// Reads a value from the node's own data. Returns the node and the value.
     fn read(&self, target: SocketAddr, key: &str) -> Result<(usize, Option<String>)>;
 
     /// Opens a session and checks that it works. Returns a function that waits up to `limit` for
-    /// its end.
+    /// the end of the session.
     fn session(&self, target: SocketAddr, limit: Duration) -> Result<IdleSession>;
 }
 
-/// An idle HTTP session, after a successful request.
+/// Turns an HTTP connection into an idle session. The caller has already made a successful request
+/// on it.
 pub fn idle_http_session(mut connection: Connection) -> IdleSession {
     Box::new(move || match connection.receive() {
         Ok(answer) => SessionEnd::Other(format!("unexpected response: {}", answer.status)),

@@ -20,8 +20,8 @@ use super::stage::{READ, Stage};
 const TIMEOUT: Duration = Duration::from_secs(3);
 const PORT: u16 = 2379;
 
-/// Maps the member IDs to nodes. etcd selects these IDs, so they are requested from each node. They
-/// do not change.
+/// Maps the member IDs to nodes. etcd selects these IDs itself, so the test asks each node for its
+/// ID. The IDs do not change.
 #[derive(Default)]
 struct Etcd(Mutex<Vec<(String, usize)>>);
 
@@ -40,7 +40,9 @@ impl Etcd {
                 known.push((member.to_owned(), id));
             }
         }
-        let node = known.iter().find(|(one, _)| one == member);
+        let node = known
+            .iter()
+            .find(|(known_member, _)| known_member == member);
         Ok(node.context("unknown member ID")?.1)
     }
 }
@@ -53,7 +55,8 @@ impl Dialect for Etcd {
     const COMMAND: Option<&'static str> = Some("etcdctl --endpoints 10.87.0.100:2379");
     const WAIT_TIMEOUT: Duration = Duration::from_secs(30);
 
-    // etcd expects keys and values in base64. Those of the tests are valid base64 as they are.
+    // etcd expects keys and values in base64. The keys and values of the tests are already valid
+    // base64.
 
     fn write(&self, target: SocketAddr, key: &str, value: &str) -> Result<usize> {
         let body = json!({ "key": key, "value": value });
@@ -99,14 +102,15 @@ fn writes_follow_the_leader_of_etcd_and_reads_its_followers() {
         return;
     };
     for failure in [NodeFailure::Kill, NodeFailure::Power] {
-        let lost = stage.fail_primary(failure);
-        stage.restart_as_replica(lost);
+        let failed_node = stage.fail_primary(failure);
+        stage.restart_as_replica(failed_node);
     }
     stage.finish();
 }
 
-/// In etcd 3.4, a member that is disconnected from the others starts elections without asking
-/// first, so its term increases repeatedly. `lb` can still reach it, and must keep the leader.
+/// In etcd 3.4, a member that is disconnected from the others starts elections without a pre-vote,
+/// so its term increases repeatedly. `lb` can still reach this member, and must keep sending writes
+/// to the leader.
 #[test]
 fn a_disconnected_etcd_follower_does_not_affect_writes() {
     privileged!();
@@ -114,8 +118,8 @@ fn a_disconnected_etcd_follower_does_not_affect_writes() {
         return;
     };
     let leader = stage.write_until_success(Duration::ZERO);
-    let lost = leader % 3 + 1;
-    stage.lab.isolate(lost).unwrap();
+    let isolated = leader % 3 + 1;
+    stage.lab.isolate(isolated).unwrap();
     stage.wait_for("reads only from the other follower", |status| {
         status.targets(READ).len() == 1
     });
@@ -128,7 +132,7 @@ fn a_disconnected_etcd_follower_does_not_affect_writes() {
         );
         pause(Duration::from_millis(60));
     }
-    stage.lab.end_isolation(lost).unwrap();
+    stage.lab.end_isolation(isolated).unwrap();
     stage.write_until_success(Etcd::WAIT_TIMEOUT);
     stage.wait_for("reads from both followers", |status| {
         status.targets(READ).len() == 2
@@ -144,22 +148,22 @@ fn an_etcd_learner_gets_no_reads_until_it_is_promoted() {
         return;
     };
     let leader = stage.write_until_success(Duration::ZERO);
-    let (learner, other) = (leader % 3 + 1, (leader + 1) % 3 + 1);
+    let (learner, follower) = (leader % 3 + 1, (leader + 1) % 3 + 1);
     let node = |id| SocketAddr::from((address::node(id), PORT));
-    let number = |id| {
+    let member_id = |id| {
         let status = status(node(id))?;
-        let number = status["header"]["member_id"].as_str();
-        anyhow::Ok(number.context("no member ID")?.to_owned())
+        let member = status["header"]["member_id"].as_str();
+        anyhow::Ok(member.context("no member ID")?.to_owned())
     };
     // Remove the member and add it again as a learner. etcd rejects this until its members have
     // been connected for some seconds.
-    let member = stage.in_client(|_| number(learner)).unwrap();
+    let member = stage.in_client(|_| member_id(learner)).unwrap();
     let member = json!({ "ID": member });
-    let left = wait_until(Etcd::WAIT_TIMEOUT, || {
+    let removed = wait_until(Etcd::WAIT_TIMEOUT, || {
         let answer = stage.in_client(|_| ask(node(leader), "/v3/cluster/member/remove", &member));
         answer.is_ok()
     });
-    assert!(left, "{}", stage.logs());
+    assert!(removed, "{}", stage.logs());
     stage
         .servers
         .fail_node(&stage.lab, learner, NodeFailure::Kill)
@@ -173,26 +177,28 @@ fn an_etcd_learner_gets_no_reads_until_it_is_promoted() {
         answer.is_ok()
     });
     assert!(joined, "{}", stage.logs());
-    let joins = [("ETCD_INITIAL_CLUSTER_STATE", "existing")];
-    let started = stage.servers.start_node_with(&stage.lab, learner, &joins);
+    let environment = [("ETCD_INITIAL_CLUSTER_STATE", "existing")];
+    let started = stage
+        .servers
+        .start_node_with(&stage.lab, learner, &environment);
     started.unwrap();
-    let learns = wait_until(Etcd::WAIT_TIMEOUT, || {
+    let is_learner = wait_until(Etcd::WAIT_TIMEOUT, || {
         let status = stage.in_client(|_| status(node(learner)));
         status.is_ok_and(|status| status["isLearner"] == true && status["leader"].is_string())
     });
-    assert!(learns, "{}", stage.logs());
+    assert!(is_learner, "{}", stage.logs());
     // At the start, the member does not know that it is a learner.
     stage.wait_for("reads only from the follower", |status| {
-        status.targets(READ) == [format!("n{other}")]
+        status.targets(READ) == [format!("n{follower}")]
     });
     for _ in 0..20 {
         let status = stage.balancer.status().unwrap();
-        assert_eq!(status.targets(READ), [format!("n{other}")]);
+        assert_eq!(status.targets(READ), [format!("n{follower}")]);
         pause(Duration::from_millis(50));
     }
     let promoted = wait_until(Etcd::WAIT_TIMEOUT, || {
         let answer = stage.in_client(|_| {
-            let member = json!({ "ID": number(learner)? });
+            let member = json!({ "ID": member_id(learner)? });
             ask(node(leader), "/v3/cluster/member/promote", &member)
         });
         answer.is_ok()

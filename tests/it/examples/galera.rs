@@ -1,4 +1,4 @@
-//! The example `examples/galera`: all nodes accept writes, but only one gets them.
+//! The example `examples/galera`: all nodes accept writes, but `lb` sends them to only one node.
 
 use std::net::SocketAddr;
 use std::process::Command;
@@ -53,7 +53,7 @@ fn writes_stay_on_one_galera_node() {
         .unwrap();
     site.expect_nodes(READ, &[2, 3]);
     site.expect_nodes(WRITE, &[2]);
-    // HAProxy moves the writes back to this node, and `lb` does not.
+    // HAProxy moves the writes back to the restarted node, and `lb` does not.
     site.servers.start_node(&site.lab, 1).unwrap();
     site.expect_nodes(READ, &[1, 2, 3]);
     site.expect_nodes_through(address::BALANCER, WRITE, &[1]);

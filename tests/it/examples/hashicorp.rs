@@ -1,6 +1,6 @@
 //! The examples `examples/consul` and `examples/vault`. Debian has packages for neither of them.
-//! Instead, nginx answers the health checks over TLS with responses of Consul 1.7.3 and Vault
-//! 2.0.1.
+//! Instead, nginx answers the health checks over TLS with responses taken from Consul 1.7.3 and
+//! Vault 2.0.1.
 
 use std::fs;
 use std::net::SocketAddr;
@@ -27,9 +27,10 @@ struct Kind {
     port: u16,
     /// Path of the health check.
     path: &'static str,
-    /// A required header.
+    /// The header that must contain [`TOKEN`], in the notation of nginx's variables.
     token: Option<&'static str>,
-    /// The response without the header, or if no other response is set.
+    /// The status and body that are sent if the token is missing or wrong, or if the test has set
+    /// no response.
     refusal: (u16, &'static str),
 }
 
@@ -49,7 +50,7 @@ const VAULT: Kind = Kind {
     refusal: (503, r#"{"errors":["Vault is sealed"]}"#),
 };
 
-/// Consul's response, without most of the fields that `lb` does not use.
+/// Returns Consul's response, without most of the fields that `lb` does not use.
 fn consul(id: usize, state: &str, term: u64) -> String {
     format!(
         r#"{{"Config":{{"Datacenter":"dc1","NodeName":"n{id}","NodeID":"a04d0147-c201-303c-690b-d5c870d2e7ff","Revision":"","Server":true,"Version":"1.7.3"}},"Stats":{{"raft":{{"applied_index":"19","num_peers":"2","state":"{state}","term":"{term}"}}}}}}"#
@@ -77,17 +78,17 @@ impl Site {
             return None;
         }
         let lab = Lab::new(&Spec::for_test(NODES)).unwrap();
-        let own = lab.run_directory();
-        let certificates = Certificates::make(own, "server.dc1.consul").unwrap();
-        let token = own.join("consul.token");
+        let run_directory = lab.run_directory();
+        let certificates = Certificates::make(run_directory, "server.dc1.consul").unwrap();
+        let token = run_directory.join("consul.token");
         fs::write(&token, format!("{TOKEN}\n")).unwrap();
         let mut toml = fs::read_to_string(directory_of(kind.example).join("lb.toml")).unwrap();
-        for (usual, here) in [
+        for (example_path, test_path) in [
             ("/etc/lb/consul-agent-ca.pem", &certificates.authority),
             ("/etc/lb/vault-ca.pem", &certificates.authority),
             ("/etc/lb/consul.token", &token),
         ] {
-            toml = toml.replace(usual, here.to_str().unwrap());
+            toml = toml.replace(example_path, test_path.to_str().unwrap());
         }
         assert!(!toml.contains("/etc/"), "{toml}");
         let balancer = Balancer::with_configuration(&lab, &toml).unwrap();
@@ -156,7 +157,7 @@ impl Site {
         self.lab.data_directory().join(format!("n{id}"))
     }
 
-    /// Sets the response of a node. `None` is the refusal.
+    /// Sets the response of a node. With `None`, the node sends [`Kind::refusal`].
     fn set_response(&self, id: usize, answer: Option<String>) {
         let (file, new) = (
             self.directory(id).join("answer"),
@@ -170,16 +171,19 @@ impl Site {
         }
     }
 
-    /// Waits until clients of this port reach exactly these nodes.
+    /// Waits until exactly these nodes are the targets of `service`, and checks that a client of
+    /// `port` reaches one of them.
     fn expect_nodes(&mut self, service: &str, port: u16, nodes: &[usize]) {
         let names: Vec<String> = nodes.iter().map(|id| format!("n{id}")).collect();
-        let leads = |status: &Status| {
+        let has_targets = |status: &Status| {
             let mut targets = status.targets(service);
             targets.sort_unstable();
             targets == names
         };
-        let has_leader = self.balancer.wait_for_status(service, WAIT_TIMEOUT, leads);
-        has_leader.unwrap();
+        let result = self
+            .balancer
+            .wait_for_status(service, WAIT_TIMEOUT, has_targets);
+        result.unwrap();
         let target = SocketAddr::from((address::VIP, port));
         let node = self.lab.client().enter(|| connected_node(target)).unwrap();
         assert!(nodes.contains(&node), "{service} is answered by n{node}");
@@ -226,14 +230,14 @@ fn writes_follow_the_leader_of_consul() {
     site.expect_nodes("write", write, &[2]);
     site.expect_nodes("read", read, &[3]);
 
-    let wrong = "9ffeb43e-031d-df89-6ffe-another";
-    fs::write(site.lab.run_directory().join("consul.token"), wrong).unwrap();
+    let wrong_token = "9ffeb43e-031d-df89-6ffe-another";
+    fs::write(site.lab.run_directory().join("consul.token"), wrong_token).unwrap();
     site.expect_status("403 Forbidden at /v1/agent/self");
     site.expect_status("see `headers` of its check");
-    let told = site.balancer.output() + &site.balancer.lb(&["status", "--json"]).unwrap();
+    let output = site.balancer.output() + &site.balancer.lb(&["status", "--json"]).unwrap();
     assert!(
-        told.contains("ACL not found") && !told.contains("9ffeb43e"),
-        "{told}"
+        output.contains("ACL not found") && !output.contains("9ffeb43e"),
+        "{output}"
     );
 }
 

@@ -1,4 +1,5 @@
-//! The example `examples/kubernetes`: servers with TLS and a path for their readiness.
+//! The example `examples/kubernetes`: API servers with TLS that report their readiness at
+//! `/readyz`.
 
 use std::fs;
 use std::net::SocketAddr;
@@ -32,18 +33,18 @@ fn only_api_servers_that_are_ready_get_connections() {
         return;
     };
     site.expect_nodes(API, &[1, 2, 3]);
-    // The server continues to answer, as during a shutdown.
-    let ready = site.lab.data_directory().join("n1/pages/readyz");
-    fs::remove_file(&ready).unwrap();
+    // The server is not ready but continues to answer, as during a shutdown.
+    let readyz_file = site.lab.data_directory().join("n1/pages/readyz");
+    fs::remove_file(&readyz_file).unwrap();
     site.expect_nodes(API, &[2, 3]);
 
     let authority = site.lab.run_directory().join(EXAMPLE).join("ca.crt");
     site.restart_with_example(|toml| {
-        let usual = "/etc/kubernetes/pki/ca.crt";
-        assert_eq!(toml.matches(usual).count(), 1);
-        *toml = toml.replace(usual, authority.to_str().unwrap());
+        let example_path = "/etc/kubernetes/pki/ca.crt";
+        assert_eq!(toml.matches(example_path).count(), 1);
+        *toml = toml.replace(example_path, authority.to_str().unwrap());
     });
     site.expect_nodes(API, &[2, 3]);
-    fs::write(ready, "ok").unwrap();
+    fs::write(readyz_file, "ok").unwrap();
     site.expect_nodes(API, &[1, 2, 3]);
 }

@@ -1,6 +1,7 @@
 //! Runs the examples in `examples/`: their scripts start the servers, and `lb` uses their
-//! `lb.toml`. All of them run the same test ([`stage`]), with a [`Dialect`] for the client
-//! protocol. Examples with a `haproxy.cfg` are compared with HAProxy ([`beside`]).
+//! `lb.toml`. Examples with a primary and replicas share one failover test ([`stage`]), and a
+//! [`Dialect`] implements the client protocol of each. Examples with a `haproxy.cfg` are compared
+//! with HAProxy ([`beside`]).
 //!
 //! The servers come from Debian packages, which `cargo xtask test` installs.
 
@@ -28,7 +29,8 @@ use std::process::Command;
 use dialect::Dialect;
 use lb_tests::binaries;
 
-/// Checks the program itself, because unit tests are built with more features of the dependencies.
+/// Checks the file with the `lb` binary. A unit test is not enough, because unit tests are built
+/// with more features of the dependencies than the binary.
 #[test]
 fn the_program_accepts_every_key() {
     let file = concat!(

@@ -65,22 +65,24 @@ fn one_host_without_a_nic_survives_its_leader_and_its_balancer() {
     let lab = Lab::new(&Spec::for_test(0)).unwrap();
     let mut nodes: Vec<_> = (1..=3).map(|id| start_node(&lab, id).unwrap()).collect();
     let toml = fs::read_to_string(directory_of(EXAMPLE).join("lb.toml")).unwrap();
-    let named = "cgroup = \"/one-host\"";
-    assert_eq!(toml.matches(named).count(), 1);
+    let cgroup_line = "cgroup = \"/one-host\"";
+    assert_eq!(toml.matches(cgroup_line).count(), 1);
     // Use another cgroup, because the example may be running on this machine.
-    let toml = toml.replace(named, &format!("cgroup = \"{}\"", cgroup.path()));
+    let toml = toml.replace(cgroup_line, &format!("cgroup = \"{}\"", cgroup.path()));
     let mut balancer = Balancer::with_configuration(&lab, &toml).unwrap();
     balancer.start_again().unwrap();
 
     let host = lab.balancer().clone();
-    let must_write = |value, patience| {
-        let written = host.enter(|| wait_for(patience, || write(value).ok()));
+    let must_write = |value, timeout| {
+        let written = host.enter(|| wait_for(timeout, || write(value).ok()));
         written.unwrap_or_else(|| panic!("{:?}", host.enter(|| write(value))))
     };
     let leader = must_write(1, WAIT_TIMEOUT);
     // Until a replica is UP, reads go to the leader.
-    let by_a_replica = || read().ok().filter(|(reader, _)| *reader != leader);
-    let (_, value) = host.enter(|| wait_for(WAIT_TIMEOUT, by_a_replica)).unwrap();
+    let read_from_replica = || read().ok().filter(|(reader, _)| *reader != leader);
+    let (_, value) = host
+        .enter(|| wait_for(WAIT_TIMEOUT, read_from_replica))
+        .unwrap();
     assert_eq!(value, "1");
 
     let mut session =
@@ -88,16 +90,16 @@ fn one_host_without_a_nic_survives_its_leader_and_its_balancer() {
     session.request("GET", "/whoami", None).unwrap();
     nodes[leader - 1].kill().unwrap();
     assert!(session.receive().is_err());
-    let next = must_write(2, WAIT_TIMEOUT);
-    assert_ne!(next, leader);
+    let next_leader = must_write(2, WAIT_TIMEOUT);
+    assert_ne!(next_leader, leader);
     assert_eq!(host.enter(read).unwrap().1, "2");
 
     balancer.kill().unwrap();
-    assert_eq!(must_write(3, Duration::ZERO), next);
+    assert_eq!(must_write(3, Duration::ZERO), next_leader);
     balancer.start_again().unwrap();
-    let serves = |status: &Status| status.targets("write") == [format!("n{next}")];
-    let back = balancer.wait_for_status("the next agent", WAIT_TIMEOUT, serves);
-    back.unwrap();
+    let serves = |status: &Status| status.targets("write") == [format!("n{next_leader}")];
+    let result = balancer.wait_for_status("the next agent", WAIT_TIMEOUT, serves);
+    result.unwrap();
     nodes[leader - 1] = start_node(&lab, leader).unwrap();
     must_write(4, WAIT_TIMEOUT);
     assert!(balancer.terminate().unwrap().success());

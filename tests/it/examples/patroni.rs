@@ -28,14 +28,14 @@ const CLOSED: &str = "server closed the connection unexpectedly";
 /// PostgreSQL's error for a write on a server that was not promoted yet.
 const READ_ONLY: &str = "in a read-only transaction";
 /// Port of Patroni's API.
-const API: u16 = 8008;
+const API_PORT: u16 = 8008;
 
 #[derive(Default)]
 struct Patroni {
-    /// Patroni's API uses TLS, with the settings from the example's README.
-    is_secure: bool,
-    /// A write was sent to a server that does not accept writes.
-    missent: AtomicBool,
+    /// True if Patroni's API uses TLS, with the settings from the example's README.
+    uses_tls: bool,
+    /// True if a write was sent to a server that does not accept writes.
+    wrote_to_replica: AtomicBool,
 }
 
 impl Dialect for Patroni {
@@ -50,36 +50,38 @@ impl Dialect for Patroni {
     const WAIT_TIMEOUT: Duration = Duration::from_secs(60);
 
     fn prepare(&self, directory: &Path, toml: &mut String) -> Result<()> {
-        if !self.is_secure {
+        if !self.uses_tls {
             return Ok(());
         }
         // Patroni does not run as root, and cannot read the copy of the example.
-        let readable = directory.with_file_name("certificates");
-        fs::create_dir(&readable)?;
-        let made = Certificates::make(&readable, "localhost")?;
-        fs::set_permissions(&made.key, Permissions::from_mode(0o644))?;
+        let readable_directory = directory.with_file_name("certificates");
+        fs::create_dir(&readable_directory)?;
+        let certificates = Certificates::make(&readable_directory, "localhost")?;
+        fs::set_permissions(&certificates.key, Permissions::from_mode(0o644))?;
         let readme = fs::read_to_string(directory.join("README.md"))?;
+        // Returns the README's code block in the language `kind`, with the paths under /etc
+        // replaced by those of the test's certificates.
         let block = |kind: &str| {
             let (_, block) = readme
                 .split_once(&format!("```{kind}\n"))
                 .context("no such section")?;
             let (mut block, _) = block.split_once("```").context("the section has no end")?;
-            let mut found = String::new();
+            let mut replaced = String::new();
             while let Some((before, after)) = block.split_once("/etc/") {
                 let end = after.find(['"', '\n']).context("the path has no end")?;
                 let file = match &after[..end] {
-                    file if file.ends_with("ca.crt") => &made.authority,
-                    file if file.ends_with(".crt") => &made.certificate,
-                    _ => &made.key,
+                    file if file.ends_with("ca.crt") => &certificates.authority,
+                    file if file.ends_with(".crt") => &certificates.certificate,
+                    _ => &certificates.key,
                 };
-                found += &format!("{before}{}", file.display());
+                replaced += &format!("{before}{}", file.display());
                 block = &after[end..];
             }
-            anyhow::Ok(found + block)
+            anyhow::Ok(replaced + block)
         };
         let yaml = directory.join("patroni.yml");
-        let usual = fs::read_to_string(&yaml)?;
-        fs::write(&yaml, usual.replace("restapi:\n", &block("yaml")?))?;
+        let original = fs::read_to_string(&yaml)?;
+        fs::write(&yaml, original.replace("restapi:\n", &block("yaml")?))?;
         *toml = toml.replace("type = \"http\"\n", &block("toml")?);
         Ok(())
     }
@@ -92,7 +94,7 @@ impl Dialect for Patroni {
         if let Err(error) = &answer
             && error.to_string().contains(READ_ONLY)
         {
-            self.missent.store(true, Ordering::Relaxed);
+            self.wrote_to_replica.store(true, Ordering::Relaxed);
         }
         node_of(&answer?)
     }
@@ -112,20 +114,23 @@ impl Dialect for Patroni {
             .stderr(Stdio::piped())
             .spawn()?;
         let stdout = session.stdout.take().context("psql has no output")?;
-        let mut first = String::new();
-        BufReader::new(stdout).read_line(&mut first)?;
-        ensure!(first == "1\n", "unexpected output of psql: {first:?}");
+        let mut first_line = String::new();
+        BufReader::new(stdout).read_line(&mut first_line)?;
+        ensure!(
+            first_line == "1\n",
+            "unexpected output of psql: {first_line:?}"
+        );
         Ok(Box::new(move || {
             let ended = wait_uninterrupted(limit, || session.try_wait().ok().flatten());
             if ended.is_none() {
-                // Only the end of the process matters.
+                // Ignore the error if the process has already ended.
                 let _ = session.kill();
             }
             match session.wait_with_output() {
                 _ if ended.is_none() => {
                     SessionEnd::Other(format!("still no result after {limit:?}"))
                 }
-                Ok(output) => ending(&String::from_utf8_lossy(&output.stderr)),
+                Ok(output) => session_end(&String::from_utf8_lossy(&output.stderr)),
                 Err(error) => SessionEnd::Other(error.to_string()),
             }
         }))
@@ -136,7 +141,8 @@ fn command(target: SocketAddr) -> Command {
     command_of(&["psql"], target)
 }
 
-/// Returns a command that runs `psql` through another program.
+/// Returns a `psql` command that connects to `target`. `program` is the start of the command line:
+/// `psql` itself, or a wrapper that ends with `psql`.
 pub fn command_of(program: &[&str], target: SocketAddr) -> Command {
     let mut command = Command::new(program[0]);
     command.args(&program[1..]);
@@ -163,14 +169,14 @@ pub fn psql(target: SocketAddr, statements: &[&str]) -> Result<String> {
     Ok(String::from_utf8(output.stdout)?)
 }
 
-/// Returns the node with the address in the last line.
+/// Returns the ID of the node that has the IP address in the last line of `answer`.
 pub fn node_of(answer: &str) -> Result<usize> {
     let ip: Ipv4Addr = answer.lines().last().context("no result")?.parse()?;
     let node = (1..=3).find(|&id| address::node(id) == ip);
     node.with_context(|| format!("{ip} is not the address of a node"))
 }
 
-fn ending(stderr: &str) -> SessionEnd {
+fn session_end(stderr: &str) -> SessionEnd {
     if stderr.contains(CLOSED) {
         SessionEnd::Closed
     } else {
@@ -184,22 +190,31 @@ fn writes_follow_the_primary_of_patroni_and_reads_its_replicas() {
     let Some(mut stage) = Stage::start(Patroni::default(), |_| {}) else {
         return;
     };
-    a_query_is_cancelled_through_the_read_service(&stage);
-    the_primary_keeps_the_writes_while_patroni_cannot_reach_it(&mut stage);
+    check_query_cancellation_through_the_read_service(&stage);
+    check_writes_while_patroni_cannot_query_the_primary(&mut stage);
     // With this setting, a promoted server holds the leader lock for three seconds before it
     // accepts writes.
     let primary = stage.write_until_success(Duration::ZERO);
-    let slowly = json!({ "postgresql": { "pre_promote": "sleep 3" } });
+    let slow_promotion = json!({ "postgresql": { "pre_promote": "sleep 3" } });
     let patched = stage.in_client(|_| {
-        let api = (address::node(primary), API);
-        Connection::open(api, Duration::from_secs(3))?.request("PATCH", "/config", Some(&slowly))
+        let api = (address::node(primary), API_PORT);
+        Connection::open(api, Duration::from_secs(3))?.request(
+            "PATCH",
+            "/config",
+            Some(&slow_promotion),
+        )
     });
     assert_eq!(patched.unwrap().status, 200);
     // One failure is enough, because each takes as long as Patroni's `ttl`.
-    let lost = stage.fail_primary(NodeFailure::Power);
-    let missent = stage.in_client(|patroni| patroni.missent.load(Ordering::Relaxed));
-    assert!(!missent, "a write went to a replica; {}", stage.logs());
-    stage.restart_as_replica(lost);
+    let failed_node = stage.fail_primary(NodeFailure::Power);
+    let wrote_to_replica =
+        stage.in_client(|patroni| patroni.wrote_to_replica.load(Ordering::Relaxed));
+    assert!(
+        !wrote_to_replica,
+        "a write went to a replica; {}",
+        stage.logs()
+    );
+    stage.restart_as_replica(failed_node);
     stage.finish();
 }
 
@@ -207,7 +222,7 @@ fn writes_follow_the_primary_of_patroni_and_reads_its_replicas() {
 fn health_checks_can_use_a_client_certificate_for_patroni() {
     privileged!();
     let patroni = Patroni {
-        is_secure: true,
+        uses_tls: true,
         ..Patroni::default()
     };
     let Some(mut stage) = Stage::start(patroni, |_| {}) else {
@@ -218,8 +233,8 @@ fn health_checks_can_use_a_client_certificate_for_patroni() {
 }
 
 /// Cancels queries with Ctrl-C. `psql` sends the cancel request on a second connection.
-fn a_query_is_cancelled_through_the_read_service(stage: &Stage<Patroni>) {
-    // SIGKILL after five more seconds, if the query was not cancelled.
+fn check_query_cancellation_through_the_read_service(stage: &Stage<Patroni>) {
+    // Send SIGINT after two seconds, and SIGKILL five seconds later if the query was not cancelled.
     let with_timeout = ["timeout", "--signal=INT", "--kill-after=5", "2", "psql"];
     const KILLED: i32 = 128 + 9;
     let target = (address::VIP, Patroni::SERVICES[1]).into();
@@ -233,32 +248,34 @@ fn a_query_is_cancelled_through_the_read_service(stage: &Stage<Patroni>) {
             Some(KILLED),
             "the query was not canceled"
         );
-        let said = String::from_utf8_lossy(&output.stderr);
-        cancelled += usize::from(said.contains("canceling statement due to user request"));
+        let stderr = String::from_utf8_lossy(&output.stderr);
+        cancelled += usize::from(stderr.contains("canceling statement due to user request"));
     }
     assert!(cancelled > 0, "no query was canceled");
 }
 
 /// Ends Patroni's own database session repeatedly. Patroni then still returns 200 for /primary, but
 /// without a timeline.
-fn the_primary_keeps_the_writes_while_patroni_cannot_reach_it(stage: &mut Stage<Patroni>) {
+fn check_writes_while_patroni_cannot_query_the_primary(stage: &mut Stage<Patroni>) {
     let primary = stage.write_until_success(Duration::ZERO);
     let node = (address::node(primary), Patroni::PORT).into();
-    let end = "select pg_terminate_backend(pid) from pg_stat_activity \
+    let terminate_sessions = "select pg_terminate_backend(pid) from pg_stat_activity \
                where pid <> pg_backend_pid() and backend_type = 'client backend'";
-    let log = stage.balancer.output().len();
-    let untold = wait_until(Patroni::WAIT_TIMEOUT, || {
-        stage.in_client(|_| psql(node, &[end])).unwrap();
+    let log_length = stage.balancer.output().len();
+    let omits_timeline = wait_until(Patroni::WAIT_TIMEOUT, || {
+        stage
+            .in_client(|_| psql(node, &[terminate_sessions]))
+            .unwrap();
         let status = stage.balancer.status().unwrap();
         let server = &status.pools[0].servers[primary - 1];
         server.role == "leader" && server.term.is_none()
     });
     assert!(
-        untold,
+        omits_timeline,
         "Patroni never omitted the timeline; {}",
         stage.logs()
     );
     assert_eq!(stage.write_until_success(Duration::ZERO), primary);
-    let since = &stage.balancer.output()[log..];
-    assert!(!since.contains("no longer leads"), "{since}");
+    let new_log = &stage.balancer.output()[log_length..];
+    assert!(!new_log.contains("no longer leads"), "{new_log}");
 }

@@ -33,7 +33,8 @@ fn the_newer_of_two_postgresql_primaries_gets_the_writes() {
     site.expect_nodes(WRITE, &[1]);
     site.expect_nodes(READ, &[2]);
 
-    // The old primary is still running and accepts writes, which would be lost.
+    // Promote the standby while the old primary is still running. The old primary continues to
+    // accept writes, which would be lost.
     let standby = (address::node(2), WRITE).into();
     let client = site.lab.client();
     client

@@ -1,4 +1,4 @@
-//! The example `examples/rabbitmq`: all nodes of a cluster can be used.
+//! The example `examples/rabbitmq`: clients can use any node of the cluster.
 
 use std::io::{Read as _, Write as _};
 use std::net::{SocketAddr, TcpStream};
@@ -24,8 +24,8 @@ fn connected_node(target: SocketAddr) -> Result<usize> {
     let length = u32::from_be_bytes([head[3], head[4], head[5], head[6]]);
     let mut frame = Vec::new();
     stream.take(length.into()).read_to_end(&mut frame)?;
-    let at = frame.windows(KEY.len()).position(|part| part == KEY);
-    let digit = at.and_then(|at| frame.get(at + KEY.len()));
+    let offset = frame.windows(KEY.len()).position(|part| part == KEY);
+    let digit = offset.and_then(|offset| frame.get(offset + KEY.len()));
     let digit = digit.context("the response has no node name")?;
     Ok(usize::from(digit - b'0'))
 }

@@ -61,8 +61,8 @@ fn writes_follow_the_leader_of_the_sample_cluster_and_reads_its_replicas() {
         return;
     };
     for failure in [NodeFailure::Kill, NodeFailure::Power] {
-        let lost = stage.fail_primary(failure);
-        stage.restart_as_replica(lost);
+        let failed_node = stage.fail_primary(failure);
+        stage.restart_as_replica(failed_node);
     }
     stage.finish();
 }

@@ -29,7 +29,7 @@ impl Dialect for Redis {
     const WAIT_TIMEOUT: Duration = Duration::from_secs(40);
 
     fn is_ready(&self) -> Result<bool> {
-        sentinels_know_all()
+        sentinels_are_ready()
     }
 
     fn write(&self, target: SocketAddr, key: &str, value: &str) -> Result<usize> {
@@ -61,7 +61,7 @@ impl Dialect for Redis {
 /// Returns true if the Sentinels are ready for a failure of the primary. They discover each other
 /// and the replicas through the primary within ten seconds. A replica that they do not know by then
 /// would continue to follow the failed primary.
-pub fn sentinels_know_all() -> Result<bool> {
+pub fn sentinels_are_ready() -> Result<bool> {
     let mut ready = true;
     for id in 1..=3 {
         let mut sentinel = Client::open((address::node(id), SENTINEL).into(), TIMEOUT)?;
@@ -104,7 +104,7 @@ impl Client {
         }
     }
 
-    /// Returns the ID of the node, which is part of its data directory.
+    /// Returns the ID of the node, which is part of the name of its data directory.
     pub fn node(&mut self) -> Result<usize> {
         let answer = self.ask("CONFIG GET dir")?;
         let name = answer.last().and_then(|path| path.rsplit('/').next());
@@ -143,15 +143,15 @@ fn writes_follow_the_primary_of_redis_and_reads_its_replicas() {
         return;
     };
     for failure in [NodeFailure::Kill, NodeFailure::Power] {
-        let lost = stage.fail_primary(failure);
-        // The restarted server reports to be the primary until Sentinel reconfigures it. Writes
-        // must continue at the new primary.
-        stage.restart_as_replica(lost);
+        let failed_node = stage.fail_primary(failure);
+        // The restarted server reports that it is the primary until Sentinel reconfigures it.
+        // Writes must continue at the new primary.
+        stage.restart_as_replica(failed_node);
     }
     stage.finish();
 }
 
-/// Shows why the example uses `sentinel`.
+/// Shows why the example's `lb.toml` sets the key `sentinel`.
 #[test]
 fn without_sentinel_two_redis_primaries_get_no_writes() {
     privileged!();
@@ -162,8 +162,8 @@ fn without_sentinel_two_redis_primaries_get_no_writes() {
     }) else {
         return;
     };
-    let lost = stage.fail_primary(NodeFailure::Kill);
-    stage.servers.start_node(&stage.lab, lost).unwrap();
+    let failed_node = stage.fail_primary(NodeFailure::Kill);
+    stage.servers.start_node(&stage.lab, failed_node).unwrap();
     let status = stage.wait_for("two primaries, and no target for writes", |status| {
         status.targets(WRITE).is_empty() && status.pools[0].problem.is_some()
     });
@@ -172,13 +172,13 @@ fn without_sentinel_two_redis_primaries_get_no_writes() {
         problem.contains("claim to lead without a term: no writer"),
         "{problem}"
     );
-    let begun = Instant::now();
+    let start = Instant::now();
     assert!(stage.try_write().is_err());
     stage.wait_for("a single primary", |status| {
         status.targets(WRITE).len() == 1 && status.targets(READ).len() == 2
     });
-    println!("two primaries for {} ms", begun.elapsed().as_millis());
-    assert_ne!(stage.write_until_success(Duration::ZERO), lost);
+    println!("two primaries for {} ms", start.elapsed().as_millis());
+    assert_ne!(stage.write_until_success(Duration::ZERO), failed_node);
     stage.finish();
 }
 
@@ -191,39 +191,48 @@ fn a_previous_redis_primary_gets_no_writes_even_if_it_has_a_replica() {
     let Some(mut stage) = Stage::start(Redis, |_| {}) else {
         return;
     };
-    let old = stage.check_cluster();
-    let (away, new) = (old % 3 + 1, (old + 1) % 3 + 1);
-    // Their Sentinels continue to run.
-    for id in [away, old] {
+    let old_primary = stage.check_cluster();
+    let (stale_replica, new_primary) = (old_primary % 3 + 1, (old_primary + 1) % 3 + 1);
+    // Stop a replica and the primary. The Sentinels on their nodes continue to run.
+    for id in [stale_replica, old_primary] {
         let ended = stage.in_client(|_| ask(id, "SHUTDOWN NOSAVE"));
         assert!(ended.is_err(), "{ended:?}");
     }
-    let writer = format!("n{new}");
+    let new_primary_name = format!("n{new_primary}");
     stage.wait_for("the new primary", |status| {
-        status.targets(WRITE) == [&writer]
+        status.targets(WRITE) == [&new_primary_name]
     });
-    for id in [old, away] {
+    for id in [old_primary, stale_replica] {
         stage.servers.start_node(&stage.lab, id).unwrap();
     }
-    let is_deposed = |stage: &Stage<Redis>| {
-        let says = stage.in_client(|_| ask(old, "INFO replication"));
-        says.is_ok_and(|says| says.contains("role:master\r\nconnected_slaves:1"))
+    let old_primary_has_replica = |stage: &Stage<Redis>| {
+        let info = stage.in_client(|_| ask(old_primary, "INFO replication"));
+        info.is_ok_and(|info| info.contains("role:master\r\nconnected_slaves:1"))
     };
-    let back = wait_until(Redis::WAIT_TIMEOUT, || is_deposed(&stage));
-    assert!(back, "the old primary has no replica; {}", stage.logs());
-    let begun = Instant::now();
-    while is_deposed(&stage) {
+    let has_replica = wait_until(Redis::WAIT_TIMEOUT, || old_primary_has_replica(&stage));
+    assert!(
+        has_replica,
+        "the old primary has no replica; {}",
+        stage.logs()
+    );
+    let start = Instant::now();
+    while old_primary_has_replica(&stage) {
         let status = stage.balancer.status().unwrap();
-        assert_eq!(status.targets(WRITE), [&writer], "{}", stage.logs());
+        assert_eq!(
+            status.targets(WRITE),
+            [&new_primary_name],
+            "{}",
+            stage.logs()
+        );
         // Without a replica, Redis rejects writes.
         if let Ok(node) = stage.try_write() {
-            assert_eq!(node, new);
+            assert_eq!(node, new_primary);
         }
         pause(Duration::from_millis(50));
     }
-    println!("two primaries for {} ms", begun.elapsed().as_millis());
+    println!("two primaries for {} ms", start.elapsed().as_millis());
     // On a busy machine, the Sentinels may have selected another primary again.
-    assert_ne!(stage.write_until_success(Redis::WAIT_TIMEOUT), old);
+    assert_ne!(stage.write_until_success(Redis::WAIT_TIMEOUT), old_primary);
     stage.finish();
 }
 

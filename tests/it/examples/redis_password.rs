@@ -7,7 +7,7 @@ use lb_tests::privileged;
 use lb_tests::wait::wait_until;
 
 use super::beside::{Comparison, WAIT_TIMEOUT};
-use super::redis::{Client, TIMEOUT, sentinels_know_all};
+use super::redis::{Client, TIMEOUT, sentinels_are_ready};
 use super::servers::NodeFailure;
 
 const WRITE: u16 = 6379;
@@ -37,13 +37,14 @@ fn lb_and_haproxy_select_the_same_redis_servers() {
     site.expect_nodes(READ, &[2, 3]);
     let client = site.lab.client();
     let ready = wait_until(WAIT_TIMEOUT, || {
-        client.enter(|| sentinels_know_all().is_ok_and(|ready| ready))
+        client.enter(|| sentinels_are_ready().is_ok_and(|ready| ready))
     });
     assert!(ready, "{}", site.logs());
     site.servers
         .fail_node(&site.lab, 1, NodeFailure::Kill)
         .unwrap();
     // The Sentinels select the new primary. Both load balancers must use it.
-    let next = site.common_node(WRITE);
-    site.expect_nodes(READ, &[5 - next]);
+    let new_primary = site.common_node(WRITE);
+    // Of the nodes 2 and 3, the one that is not the new primary gets the reads.
+    site.expect_nodes(READ, &[5 - new_primary]);
 }

@@ -34,14 +34,14 @@ impl Servers {
         Self::start_after(lab, example, |_| Ok(()))
     }
 
-    /// Same as [`start`](Self::start), after `change` has modified the copy of the example.
+    /// Starts all nodes after `change` has modified the copy of the example.
     pub fn start_after(
         lab: &Lab,
         example: &str,
         change: impl FnOnce(&Path) -> Result<()>,
     ) -> Result<Self> {
         // Copy the example to a directory that only root can read, like a clone in root's home
-        // directory: some servers do not run as root.
+        // directory. The example must work from there although some servers do not run as root.
         let directory = lab.run_directory().join(example);
         copy(&directory_of(example), &directory)?;
         fs::set_permissions(&directory, Permissions::from_mode(0o700))?;
@@ -61,7 +61,7 @@ impl Servers {
         self.start_node_with(lab, id, &[])
     }
 
-    /// Same as [`start_node`](Self::start_node), with additional environment variables.
+    /// Starts a node like [`start_node`](Self::start_node), with additional environment variables.
     pub fn start_node_with(
         &mut self,
         lab: &Lab,
@@ -81,7 +81,7 @@ impl Servers {
         Ok(())
     }
 
-    /// Lets node `id` fail, with all its servers.
+    /// Makes node `id` fail, with all its servers.
     pub fn fail_node(&mut self, lab: &Lab, id: usize, failure: NodeFailure) -> Result<()> {
         if failure == NodeFailure::Power {
             ip(lab.switch(), &format!("link set n{id} down"));

@@ -1,6 +1,6 @@
-//! The test for all examples: writes reach the primary and reads reach a replica. The primary
-//! fails, its sessions are reset, and writes continue on another node. The failed node is restarted
-//! and becomes a replica.
+//! The failover test that several examples share: writes reach the primary and reads reach a
+//! replica. The primary fails, its sessions are reset, and writes continue on another node. The
+//! failed node is restarted and becomes a replica.
 
 use std::collections::BTreeSet;
 use std::fmt::Write as _;
@@ -27,8 +27,8 @@ use super::servers::{NodeFailure, Servers, directory_of};
 const NODES: usize = 3;
 /// An idle session with a failed node must end within this time, which is much shorter than TCP's
 /// own timeout.
-const CUT: Duration = Duration::from_secs(30);
-/// Number of reads to find out which nodes answer. The probability to miss a replica is 2^-20.
+const SESSION_END_TIMEOUT: Duration = Duration::from_secs(30);
+/// Number of reads to find out which nodes answer. The probability of missing a replica is 2^-20.
 const READS: usize = 20;
 
 /// Name of the write service in each example's `lb.toml`.
@@ -43,13 +43,13 @@ pub struct Stage<D> {
     pub servers: Servers,
     pub lab: Lab,
     dialect: D,
-    /// Number of written keys. Keys start at 1, and each value is the same as its key.
+    /// Number of written keys. Keys are numbered from 1, and each value is the same as its key.
     written: usize,
 }
 
 impl<D: Dialect> Stage<D> {
-    /// Starts everything with the example's `lb.toml` after `change`, and waits until writes and
-    /// reads work. If the servers are not installed, prints what is missing and returns `None`.
+    /// Starts everything with the example's `lb.toml`, modified by `change`, and waits until writes
+    /// and reads work. If the servers are not installed, prints what is missing and returns `None`.
     pub fn start(dialect: D, change: impl FnOnce(&mut String)) -> Option<Self> {
         if !privilege::has_requirements(D::REQUIREMENTS) {
             return None;
@@ -81,42 +81,48 @@ impl<D: Dialect> Stage<D> {
         Some(stage)
     }
 
-    /// Lets the primary fail and checks the failover. Returns the failed node.
+    /// Makes the primary fail and checks the failover. Returns the failed node.
     pub fn fail_primary(&mut self, failure: NodeFailure) -> usize {
-        let old = self.check_cluster();
-        let before = self.last_key();
+        let old_primary = self.check_cluster();
+        let key_before_failure = self.last_key();
         let session = self.open_session();
-        let lost = Instant::now();
-        self.servers.fail_node(&self.lab, old, failure).unwrap();
-        // The client waits for the next primary.
+        let failed_at = Instant::now();
+        self.servers
+            .fail_node(&self.lab, old_primary, failure)
+            .unwrap();
+        // The client command from the example's README must succeed, because its connection waits
+        // for the next primary.
         let command = D::COMMAND.map(|start| commands_of(D::EXAMPLE, start));
         let command = command.and_then(|mut commands| commands.pop());
         let client = self.lab.client();
         let command =
             command.map(|command| client.background(move || shell(&command).output().unwrap()));
-        let new = self.write_until_success(D::WAIT_TIMEOUT);
+        let new_primary = self.write_until_success(D::WAIT_TIMEOUT);
         if let Some(output) = command.map(|command| command.join().unwrap()) {
             assert!(output.status.success(), "{output:?}; {}", self.logs());
         }
-        let outage = lost.elapsed();
-        let (ending, ended) = session.join().unwrap();
-        // After a power failure, only the balancer can have ended the session. After SIGKILL, it
-        // was the balancer or the node's kernel.
-        let cut = matches!(ending, SessionEnd::Reset | SessionEnd::Closed);
-        assert!(cut, "{ending:?}; {}", self.logs());
+        let outage = failed_at.elapsed();
+        let (ending, ended_at) = session.join().unwrap();
+        // After a power failure, only the balancer can have ended the session. After SIGKILL,
+        // either the balancer or the node's kernel has ended it.
+        let was_disconnected = matches!(ending, SessionEnd::Reset | SessionEnd::Closed);
+        assert!(was_disconnected, "{ending:?}; {}", self.logs());
         println!(
             "{}, {failure:?}: the idle connection ended after {} ms ({ending:?}), writes continued after {} ms",
             D::EXAMPLE,
-            (ended - lost).as_millis(),
+            (ended_at - failed_at).as_millis(),
             outage.as_millis(),
         );
-        assert_ne!(new, old, "{}", self.logs());
-        let left: Vec<usize> = (1..=NODES).filter(|&id| id != old).collect();
-        self.expect_key(&left, &before);
-        self.expect_key(&left, &self.last_key());
-        let replica = left.into_iter().find(|&id| id != new).expect("three nodes");
+        assert_ne!(new_primary, old_primary, "{}", self.logs());
+        let remaining: Vec<usize> = (1..=NODES).filter(|&id| id != old_primary).collect();
+        self.expect_key(&remaining, &key_before_failure);
+        self.expect_key(&remaining, &self.last_key());
+        let replica = remaining
+            .into_iter()
+            .find(|&id| id != new_primary)
+            .expect("three nodes");
         self.expect_read_nodes(&[replica]);
-        old
+        old_primary
     }
 
     /// Restarts a failed node. It must get reads but no writes, and writes must continue without
@@ -124,20 +130,20 @@ impl<D: Dialect> Stage<D> {
     pub fn restart_as_replica(&mut self, id: usize) {
         let primary = self.write_until_success(Duration::ZERO);
         self.servers.start_node(&self.lab, id).unwrap();
-        let back = wait_for(D::WAIT_TIMEOUT, || {
+        let rejoined = wait_for(D::WAIT_TIMEOUT, || {
             assert_eq!(self.write_until_success(Duration::ZERO), primary);
             let status = self.balancer.status().unwrap();
             (status.targets(READ).len() == NODES - 1).then_some(())
         });
         assert!(
-            back.is_some(),
+            rejoined.is_some(),
             "n{id} does not get reads again; {}",
             self.logs()
         );
         assert_eq!(self.check_cluster(), primary);
     }
 
-    /// Ends the test.
+    /// Stops `lb` and checks that it exits normally.
     pub fn finish(mut self) {
         assert!(self.balancer.terminate().unwrap().success());
     }
@@ -160,16 +166,16 @@ impl<D: Dialect> Stage<D> {
 
     /// Repeats a write through the balancer until it succeeds. Returns the node that has processed
     /// it.
-    pub fn write_until_success(&mut self, patience: Duration) -> usize {
-        let mut last = None;
-        let found = wait_for(patience, || match self.try_write() {
+    pub fn write_until_success(&mut self, timeout: Duration) -> usize {
+        let mut last_error = None;
+        let found = wait_for(timeout, || match self.try_write() {
             Ok(node) => Some(node),
             Err(error) => {
-                last = Some(error);
+                last_error = Some(error);
                 None
             }
         });
-        found.unwrap_or_else(|| panic!("no write succeeded: {last:?}; {}", self.logs()))
+        found.unwrap_or_else(|| panic!("no write succeeded: {last_error:?}; {}", self.logs()))
     }
 
     /// Writes a new key through the balancer once. Returns the node that has processed it.
@@ -185,18 +191,18 @@ impl<D: Dialect> Stage<D> {
         key(self.written)
     }
 
-    /// Waits until each of these nodes has the key, with a direct request to each.
+    /// Waits until each of these nodes has the key. The requests bypass the balancer.
     fn expect_key(&self, nodes: &[usize], key: &str) {
         for &id in nodes {
             let target = SocketAddr::from((address::node(id), D::PORT));
-            let mut seen = Ok((0, None));
-            let there = wait_until(D::WAIT_TIMEOUT, || {
-                seen = self.in_client(|dialect| dialect.read(target, key));
-                matches!(&seen, Ok((node, Some(value))) if *node == id && value == key)
+            let mut last_read = Ok((0, None));
+            let has_key = wait_until(D::WAIT_TIMEOUT, || {
+                last_read = self.in_client(|dialect| dialect.read(target, key));
+                matches!(&last_read, Ok((node, Some(value))) if *node == id && value == key)
             });
             assert!(
-                there,
-                "n{id} does not have {key}: {seen:?}; {}",
+                has_key,
+                "n{id} does not have {key}: {last_read:?}; {}",
                 self.logs()
             );
         }
@@ -227,12 +233,13 @@ impl<D: Dialect> Stage<D> {
         );
     }
 
-    /// Opens a session with the primary, which then remains idle.
+    /// Opens a session with the primary and leaves it idle. The returned thread waits for the end
+    /// of the session, and returns how and when it ended.
     fn open_session(&self) -> thread::JoinHandle<(SessionEnd, Instant)> {
         let target = vip(D::SERVICES[0]);
-        let session = self.in_client(|dialect| dialect.session(target, CUT));
-        let silence = session.unwrap();
-        thread::spawn(move || (silence(), Instant::now()))
+        let session = self.in_client(|dialect| dialect.session(target, SESSION_END_TIMEOUT));
+        let wait_for_end = session.unwrap();
+        thread::spawn(move || (wait_for_end(), Instant::now()))
     }
 
     /// Runs `work` with the example's client protocol in the client's namespace.
@@ -240,17 +247,19 @@ impl<D: Dialect> Stage<D> {
         self.lab.client().enter(|| work(&self.dialect))
     }
 
-    pub fn wait_for(&mut self, what: &str, holds: impl FnMut(&Status) -> bool) -> Status {
-        let found = self.balancer.wait_for_status(what, D::WAIT_TIMEOUT, holds);
+    pub fn wait_for(&mut self, what: &str, condition: impl FnMut(&Status) -> bool) -> Status {
+        let found = self
+            .balancer
+            .wait_for_status(what, D::WAIT_TIMEOUT, condition);
         found.unwrap_or_else(|error| panic!("{error:#}\n{}", self.servers.logs()))
     }
 
     /// Returns the status and the logs, for error messages.
     pub fn logs(&self) -> String {
-        let mut story = String::new();
-        let _ = writeln!(story, "lb status: {:?}", self.balancer.status());
-        let _ = writeln!(story, "lb's log:\n{}", self.balancer.output());
-        story + &self.servers.logs()
+        let mut text = String::new();
+        let _ = writeln!(text, "lb status: {:?}", self.balancer.status());
+        let _ = writeln!(text, "lb's log:\n{}", self.balancer.output());
+        text + &self.servers.logs()
     }
 }
 

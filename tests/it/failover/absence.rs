@@ -1,4 +1,5 @@
-//! Services without servers: connections are refused immediately, and accepted as soon as possible.
+//! Services without servers: connections are refused immediately, and are accepted again as soon as
+//! a server is available.
 
 use std::net::SocketAddrV4;
 use std::time::{Duration, Instant};
@@ -17,7 +18,7 @@ use super::{WAIT_TIMEOUT, ip};
 
 /// Linux retransmits a lost SYN after one second. If a connection fails within this time, its first
 /// SYN was answered.
-const FIRST_SYN: Duration = Duration::from_millis(900);
+const FIRST_SYN_TIMEOUT: Duration = Duration::from_millis(900);
 
 #[test]
 fn without_servers_connections_are_refused_immediately() {
@@ -89,28 +90,35 @@ fn without_hosts_connections_are_refused_immediately() {
     }
     let cluster = RaftCluster::start(&lab).unwrap();
     balancer.wait_until_serving(WAIT_TIMEOUT).unwrap();
-    let mut it = Deployment {
+    let mut deployment = Deployment {
         balancer,
         cluster,
         lab,
     };
-    let client = it.lab.client();
+    let client = deployment.lab.client();
     assert!(client.enter(|| request_node_id(address::READ)).is_ok());
     // The quorum is lost: the remaining node cannot be the leader.
     for id in [1, 2] {
-        it.cluster.kill(id).unwrap();
+        deployment.cluster.kill(id).unwrap();
     }
-    it.balancer
+    deployment
+        .balancer
         .wait_for_status(
             "waiting for a status without a leader",
             WAIT_TIMEOUT,
             |status| status.targets(WRITE_SERVICE).is_empty(),
         )
         .unwrap();
-    it.lab.client().enter(|| expect_refusal(address::WRITE));
-    it.cluster.start_node(1).unwrap();
-    it.balancer.wait_until_serving(WAIT_TIMEOUT).unwrap();
-    it.shut_down().unwrap();
+    deployment
+        .lab
+        .client()
+        .enter(|| expect_refusal(address::WRITE));
+    deployment.cluster.start_node(1).unwrap();
+    deployment
+        .balancer
+        .wait_until_serving(WAIT_TIMEOUT)
+        .unwrap();
+    deployment.shut_down().unwrap();
 }
 
 fn expect_immediate_refusal(lab: &Lab) {
@@ -123,7 +131,7 @@ fn expect_immediate_refusal(lab: &Lab) {
 }
 
 fn expect_refusal(target: SocketAddrV4) {
-    let begun = Instant::now();
+    let start = Instant::now();
     assert_eq!(request_node_id(target), Err(Failure::Refused), "{target}");
-    assert!(begun.elapsed() < FIRST_SYN, "{:?}", begun.elapsed());
+    assert!(start.elapsed() < FIRST_SYN_TIMEOUT, "{:?}", start.elapsed());
 }

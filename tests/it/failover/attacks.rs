@@ -24,19 +24,20 @@ fn writes_continue_when_the_agent_is_killed_together_with_the_leader() {
     privileged!();
     let mut trial = Trial::start();
     for round in 0..4 {
-        let old = trial.fail_leader(|it, leader| {
-            it.balancer.kill().unwrap();
-            it.cluster.kill(leader).unwrap();
-            // Restart the agent either during the election or after it. In both cases, its tables
-            // have the previous leader.
+        let old_leader = trial.fail_leader(|deployment, leader| {
+            deployment.balancer.kill().unwrap();
+            deployment.cluster.kill(leader).unwrap();
+            // Restart the agent either during the election or after it. In both cases, the kernel's
+            // tables still have the previous leader.
             if round % 2 == 0 {
-                it.cluster
+                deployment
+                    .cluster
                     .wait_for_leader(Some(leader), WAIT_TIMEOUT)
                     .unwrap();
             }
-            it.balancer.start_again().unwrap();
+            deployment.balancer.start_again().unwrap();
         });
-        trial.deployment.cluster.start_node(old).unwrap();
+        trial.deployment.cluster.start_node(old_leader).unwrap();
     }
     trial.finish().print_outages("SIGKILL of leader and lb");
 }
@@ -45,25 +46,29 @@ fn writes_continue_when_the_agent_is_killed_together_with_the_leader() {
 fn a_stopped_agent_follows_a_leader_change_when_it_continues() {
     privileged!();
     let mut trial = Trial::start();
-    let old = trial.fail_leader(|it, leader| {
-        it.balancer.signal(Signal::STOP).unwrap();
-        it.cluster.kill(leader).unwrap();
-        it.cluster
+    let old_leader = trial.fail_leader(|deployment, leader| {
+        deployment.balancer.signal(Signal::STOP).unwrap();
+        deployment.cluster.kill(leader).unwrap();
+        deployment
+            .cluster
             .wait_for_leader(Some(leader), WAIT_TIMEOUT)
             .unwrap();
         // The old leader is restarted as a replica before the agent continues.
-        it.cluster.start_node(leader).unwrap();
-        let back = wait_until(WAIT_TIMEOUT, || {
-            it.cluster.roles()[&leader] == Role::Replica
+        deployment.cluster.start_node(leader).unwrap();
+        let is_replica = wait_until(WAIT_TIMEOUT, || {
+            deployment.cluster.roles()[&leader] == Role::Replica
         });
-        assert!(back, "n{leader} does not get reads again");
-        it.balancer.signal(Signal::CONT).unwrap();
+        assert!(is_replica, "n{leader} does not get reads again");
+        deployment.balancer.signal(Signal::CONT).unwrap();
     });
     trial.wait_for_writes();
-    let conclusion = trial.finish();
-    let turns = conclusion.probe_results.answering_nodes();
-    assert_eq!(turns.last().map(|&id| id != old as u64), Some(true));
-    conclusion.print_outages("lb paused");
+    let results = trial.finish();
+    let answering_nodes = results.probe_results.answering_nodes();
+    assert_eq!(
+        answering_nodes.last().map(|&id| id != old_leader as u64),
+        Some(true)
+    );
+    results.print_outages("lb paused");
 }
 
 #[test]
@@ -71,13 +76,14 @@ fn if_only_the_balancer_cannot_reach_the_leader_there_is_no_target_for_writes() 
     privileged!();
     let mut trial = Trial::start();
     let leader = trial.wait_until_settled();
-    let it = &mut trial.deployment;
-    let node = it.lab.node(leader).clone();
+    let deployment = &mut trial.deployment;
+    let node = deployment.lab.node(leader).clone();
     // Block packets from the node to the balancer. Because of the reverse path filter, the node
     // does not receive packets from the balancer either.
     let blackhole = format!("blackhole {}/32", address::BALANCER);
     ip(&node, &format!("route add {blackhole}"));
-    it.balancer
+    deployment
+        .balancer
         .wait_for_status(
             "waiting until the leader gets no writes",
             WAIT_TIMEOUT,
@@ -85,11 +91,15 @@ fn if_only_the_balancer_cannot_reach_the_leader_there_is_no_target_for_writes() 
         )
         .unwrap();
     // The node is still the leader, so no other node may get the writes.
-    assert_eq!(it.cluster.roles()[&leader], Role::Leader);
-    let refused = it.lab.client().enter(|| request_node_id(address::WRITE));
+    assert_eq!(deployment.cluster.roles()[&leader], Role::Leader);
+    let refused = deployment
+        .lab
+        .client()
+        .enter(|| request_node_id(address::WRITE));
     assert_eq!(refused, Err(Failure::Refused));
     ip(&node, &format!("route del {blackhole}"));
-    it.balancer
+    deployment
+        .balancer
         .wait_for_status(
             "waiting until the leader gets writes again",
             WAIT_TIMEOUT,
@@ -97,8 +107,8 @@ fn if_only_the_balancer_cannot_reach_the_leader_there_is_no_target_for_writes() 
         )
         .unwrap();
     trial.wait_for_writes();
-    let conclusion = trial.finish();
-    assert_eq!(conclusion.probe_results.answering_nodes(), [leader as u64]);
+    let results = trial.finish();
+    assert_eq!(results.probe_results.answering_nodes(), [leader as u64]);
 }
 
 #[test]
@@ -106,12 +116,18 @@ fn leader_changes_are_correct_while_the_leaders_link_flaps() {
     privileged!();
     let mut trial = Trial::start();
     let leader = trial.wait_until_settled();
-    let it = &mut trial.deployment;
-    // Some times are shorter than a check or an election, and some are longer than both.
-    for down in [20, 50, 100, 200, 300, 400, 600, 800] {
-        ip(it.lab.switch(), &format!("link set {} down", name(leader)));
-        pause(Duration::from_millis(down));
-        ip(it.lab.switch(), &format!("link set {} up", name(leader)));
+    let deployment = &mut trial.deployment;
+    // Some outages are shorter than a check or an election, and some are longer than both.
+    for down_ms in [20, 50, 100, 200, 300, 400, 600, 800] {
+        ip(
+            deployment.lab.switch(),
+            &format!("link set {} down", name(leader)),
+        );
+        pause(Duration::from_millis(down_ms));
+        ip(
+            deployment.lab.switch(),
+            &format!("link set {} up", name(leader)),
+        );
         pause(Duration::from_millis(100));
     }
     trial.wait_for_writes();
@@ -123,15 +139,15 @@ fn writes_continue_after_the_balancers_link_was_down() {
     privileged!();
     let mut trial = Trial::start();
     trial.wait_until_settled();
-    let it = &mut trial.deployment;
-    ip(it.lab.switch(), "link set balancer down");
-    // The servers stay UP, because the cause is on this host.
+    let deployment = &mut trial.deployment;
+    ip(deployment.lab.switch(), "link set balancer down");
+    // The servers stay UP, because the checks fail with an error of the balancer's own host.
     let is_reported = || {
-        let status = it.balancer.lb(&["status"]).unwrap();
+        let status = deployment.balancer.lb(&["status"]).unwrap();
         status.contains("SOCKERR")
     };
     assert!(wait_until(WAIT_TIMEOUT, is_reported));
-    ip(it.lab.switch(), "link set balancer up");
+    ip(deployment.lab.switch(), "link set balancer up");
     trial.wait_for_writes();
     trial.finish();
 }
@@ -140,21 +156,24 @@ fn writes_continue_after_the_balancers_link_was_down() {
 fn a_node_that_comes_back_with_another_mac_address_is_found() {
     privileged!();
     let mut trial = Trial::start();
-    let old = trial.fail_leader(|it, leader| {
-        it.cluster.kill(leader).unwrap();
-        let node = it.lab.node(leader);
+    let old_leader = trial.fail_leader(|deployment, leader| {
+        deployment.cluster.kill(leader).unwrap();
+        let node = deployment.lab.node(leader);
         // Announce the new MAC address, as in a failover to another machine.
         let announce = format!("ipv4/conf/{NIC}/arp_notify");
         node.set_sysctl(&announce, "1").unwrap();
         let address = "02:00:00:00:77:01";
         ip(node, &format!("link set {NIC} address {address}"));
     });
-    trial.deployment.cluster.start_node(old).unwrap();
+    trial.deployment.cluster.start_node(old_leader).unwrap();
     trial.wait_until_settled();
     let client = trial.deployment.lab.client();
     let answers = count_answers(client, address::READ, 100, 4);
     assert_eq!(answers.failures, BTreeMap::new());
-    assert!(answers.by_node.contains_key(&(old as u64)), "{answers:?}");
+    assert!(
+        answers.by_node.contains_key(&(old_leader as u64)),
+        "{answers:?}"
+    );
     trial.finish();
 }
 
@@ -163,16 +182,17 @@ fn a_node_that_lost_its_data_comes_back_as_a_replica_and_no_write_is_lost() {
     privileged!();
     let mut trial = Trial::start();
     let leader = trial.wait_until_settled();
-    let it = &mut trial.deployment;
-    let lost = it.cluster.ids().find(|&id| id != leader).unwrap();
-    it.cluster.kill(lost).unwrap();
-    fs::remove_dir_all(it.lab.data_directory().join(name(lost))).unwrap();
-    it.cluster.start_node(lost).unwrap();
+    let deployment = &mut trial.deployment;
+    let wiped_node = deployment.cluster.ids().find(|&id| id != leader).unwrap();
+    deployment.cluster.kill(wiped_node).unwrap();
+    fs::remove_dir_all(deployment.lab.data_directory().join(name(wiped_node))).unwrap();
+    deployment.cluster.start_node(wiped_node).unwrap();
     trial.wait_for_writes();
     trial.wait_until_settled();
     // By now, the restarted node must have all data: it forms a majority with one other node.
-    let old = trial.fail_leader(|it, leader| it.cluster.kill(leader).unwrap());
-    trial.deployment.cluster.start_node(old).unwrap();
+    let old_leader =
+        trial.fail_leader(|deployment, leader| deployment.cluster.kill(leader).unwrap());
+    trial.deployment.cluster.start_node(old_leader).unwrap();
     trial.finish().print_outages("after a loss of data");
 }
 
@@ -185,14 +205,15 @@ fn without_cpu_time_lb_is_slow_but_correct() {
         let _load = Load::start(6);
         // Long enough for several elections, if the load causes any.
         pause(Duration::from_secs(3));
-        let old = trial.fail_leader(|it, leader| it.cluster.suspend(leader).unwrap());
-        trial.deployment.cluster.resume(old).unwrap();
+        let old_leader =
+            trial.fail_leader(|deployment, leader| deployment.cluster.suspend(leader).unwrap());
+        trial.deployment.cluster.resume(old_leader).unwrap();
     }
     trial.wait_for_writes();
     trial.finish().print_outages("without CPU time");
 }
 
-/// Threads that use as much CPU time as possible. Dropping it stops them.
+/// Threads that use as much CPU time as possible. They stop when this value is dropped.
 struct Load {
     stop: &'static AtomicBool,
     threads: Vec<thread::JoinHandle<()>>,

@@ -1,5 +1,5 @@
 //! Clients that wait for a response of a failed leader. They send no packets that the balancer
-//! could answer with a RST, so it must send the RST without a packet from the client.
+//! could answer with a RST, so the balancer must send the RST on its own initiative.
 
 use std::collections::BTreeSet;
 use std::io::{self, ErrorKind};
@@ -18,42 +18,47 @@ use serde_json::json;
 use super::trial::name;
 use super::{WAIT_TIMEOUT, ip};
 
-/// Maximum time from the leader change until a waiting client is reset. Normally, it takes some
-/// milliseconds, and longer on a busy machine.
+/// Maximum time from the leader change until a waiting client is reset. The reset normally takes a
+/// few milliseconds, but longer on a busy machine.
 const RESET_MAX: Duration = Duration::from_millis(1500);
 
 /// Pause between two calls of `lb status`.
-const LOOK_PAUSE: Duration = Duration::from_millis(5);
+const STATUS_PAUSE: Duration = Duration::from_millis(5);
 
 /// How long a client may still be refused after a new leader was elected.
 const UPDATE_DELAY: Duration = Duration::from_millis(100);
 
 /// Pause after a refused connection.
-const PAUSE: Duration = Duration::from_millis(50);
+const RETRY_PAUSE: Duration = Duration::from_millis(50);
 
 #[test]
 fn idle_clients_of_a_stopped_leader_are_reset() {
     privileged!();
-    let mut it = Deployment::start(&Spec::for_test(3)).unwrap();
-    let blocked = Blocked::connect(&it);
-    let old = blocked.leader;
+    let mut deployment = Deployment::start(&Spec::for_test(3)).unwrap();
+    let blocked = Blocked::connect(&deployment);
+    let old_leader = blocked.leader;
     // From now on, the node's kernel acknowledges packets, but there is no response.
-    blocked.check(&mut it, |it| it.cluster.suspend(old).unwrap());
-    it.cluster.resume(old).unwrap();
-    it.cluster.wait_until_settled(WAIT_TIMEOUT).unwrap();
-    it.shut_down().unwrap();
+    blocked.check(&mut deployment, |deployment| {
+        deployment.cluster.suspend(old_leader).unwrap()
+    });
+    deployment.cluster.resume(old_leader).unwrap();
+    deployment.cluster.wait_until_settled(WAIT_TIMEOUT).unwrap();
+    deployment.shut_down().unwrap();
 }
 
 #[test]
 fn a_retransmitted_syn_reaches_the_new_leader() {
     privileged!();
-    let it = Deployment::start(&Spec::for_test(3)).unwrap();
-    let old = it.cluster.wait_until_settled(WAIT_TIMEOUT).unwrap();
-    let refusals_before = refusals(&it);
-    let status = it.balancer.watch_status(LOOK_PAUSE);
-    ip(it.lab.switch(), &format!("link set {} down", name(old)));
-    let connecting = it.lab.client().background(|| {
-        let begun = Instant::now();
+    let deployment = Deployment::start(&Spec::for_test(3)).unwrap();
+    let old_leader = deployment.cluster.wait_until_settled(WAIT_TIMEOUT).unwrap();
+    let refusals_before = refusals(&deployment);
+    let status = deployment.balancer.watch_status(STATUS_PAUSE);
+    ip(
+        deployment.lab.switch(),
+        &format!("link set {} down", name(old_leader)),
+    );
+    let connecting = deployment.lab.client().background(|| {
+        let start = Instant::now();
         let mut refused = Vec::new();
         // The kernel retransmits the SYN after one second, and again after two more. If the
         // election takes longer than that, there is no leader, and the client is refused and tries
@@ -64,65 +69,72 @@ fn a_retransmitted_syn_reaches_the_new_leader() {
             match outcome {
                 Err(error)
                     if error.kind() == ErrorKind::ConnectionRefused
-                        && begun.elapsed() < WAIT_TIMEOUT =>
+                        && start.elapsed() < WAIT_TIMEOUT =>
                 {
                     refused.push(Instant::now());
-                    thread::sleep(PAUSE);
+                    thread::sleep(RETRY_PAUSE);
                 }
                 other => break other,
             }
         };
         let node = outcome.map(|answer| answer.json()["node"].clone());
-        (begun.elapsed(), refused, node)
+        (start.elapsed(), refused, node)
     });
-    let new = it.cluster.wait_for_leader(Some(old), WAIT_TIMEOUT).unwrap();
+    let new_leader = deployment
+        .cluster
+        .wait_for_leader(Some(old_leader), WAIT_TIMEOUT)
+        .unwrap();
     let (took, refused, outcome) = connecting.join().unwrap();
     println!(
         "{outcome:?} after {took:?} and {} refused connections",
         refused.len()
     );
-    assert_eq!(outcome.unwrap(), new);
-    let looks = status.stop();
-    for at in &refused {
-        let leaders = leaders_around(&looks, *at);
+    assert_eq!(outcome.unwrap(), new_leader);
+    let samples = status.stop();
+    for time in &refused {
+        let leaders = leaders_around(&samples, *time);
         let has_one_leader = leaders.len() == 1 && !leaders.contains(&Vec::new());
         assert!(
             !has_one_leader,
             "refused although the leader was always {leaders:?}"
         );
     }
-    // No connection may be refused for another reason than a missing leader.
-    let [all, leaderless] = refusals(&it);
+    // No connection may be refused for any reason other than a missing leader.
+    let [all, leaderless] = refusals(&deployment);
     let count = refused.len() as u64;
     let [all_before, leaderless_before] = refusals_before;
     assert_eq!(leaderless - leaderless_before, count);
     assert_eq!(all - all_before, count);
-    ip(it.lab.switch(), &format!("link set {} up", name(old)));
-    it.cluster.wait_until_settled(WAIT_TIMEOUT).unwrap();
-    it.shut_down().unwrap();
+    ip(
+        deployment.lab.switch(),
+        &format!("link set {} up", name(old_leader)),
+    );
+    deployment.cluster.wait_until_settled(WAIT_TIMEOUT).unwrap();
+    deployment.shut_down().unwrap();
 }
 
 /// Returns the number of refused connections to the write service, and the number of connections
 /// to any service that were refused because it had no target.
-fn refusals(it: &Deployment) -> [u64; 2] {
-    let stats = it.balancer.stats().unwrap();
+fn refusals(deployment: &Deployment) -> [u64; 2] {
+    let stats = deployment.balancer.stats().unwrap();
     let all = stats.service(WRITE_SERVICE).refused;
     [all, stats.packets("no_target")]
 }
 
-/// Returns the write service's targets in each status around the time `at`: from the last status
+/// Returns the write service's targets in each status around the time `time`: from the last status
 /// that is at least [`UPDATE_DELAY`] older, to the first one that is newer.
-fn leaders_around(looks: &[Sample<Result<Status>>], at: Instant) -> BTreeSet<Vec<&str>> {
-    let from = looks
+fn leaders_around(samples: &[Sample<Result<Status>>], time: Instant) -> BTreeSet<Vec<&str>> {
+    let from = samples
         .iter()
-        .rposition(|look| look.ended + UPDATE_DELAY <= at);
-    let to = looks.iter().position(|look| look.started >= at);
-    let looks =
-        &looks[from.expect("there is an earlier status")..=to.expect("there is a later status")];
-    looks
+        .rposition(|sample| sample.ended + UPDATE_DELAY <= time);
+    let to = samples.iter().position(|sample| sample.started >= time);
+    let samples =
+        &samples[from.expect("there is an earlier status")..=to.expect("there is a later status")];
+    samples
         .iter()
-        .map(|look| {
-            look.value
+        .map(|sample| {
+            sample
+                .value
                 .as_ref()
                 .expect("a status")
                 .targets(WRITE_SERVICE)
@@ -133,103 +145,111 @@ fn leaders_around(looks: &[Sample<Result<Status>>], at: Instant) -> BTreeSet<Vec
 #[test]
 fn idle_clients_of_an_unreachable_leader_are_reset() {
     privileged!();
-    let mut it = Deployment::start(&Spec::for_test(3)).unwrap();
-    let blocked = Blocked::connect(&it);
+    let mut deployment = Deployment::start(&Spec::for_test(3)).unwrap();
+    let blocked = Blocked::connect(&deployment);
     let port = name(blocked.leader);
     // Not even the node's kernel answers.
-    blocked.check(&mut it, |it| {
-        ip(it.lab.switch(), &format!("link set {port} down"));
+    blocked.check(&mut deployment, |deployment| {
+        ip(deployment.lab.switch(), &format!("link set {port} down"));
     });
-    ip(it.lab.switch(), &format!("link set {port} up"));
-    it.cluster.wait_until_settled(WAIT_TIMEOUT).unwrap();
-    it.shut_down().unwrap();
+    ip(deployment.lab.switch(), &format!("link set {port} up"));
+    deployment.cluster.wait_until_settled(WAIT_TIMEOUT).unwrap();
+    deployment.shut_down().unwrap();
 }
 
 /// Connections to the write service that were answered by the leader.
 struct Blocked {
     leader: usize,
+    /// Sends nothing after the leader has failed.
     idle: Connection,
-    halfway: Connection,
+    /// Sends half of a request after the leader has failed.
+    half_sent: Connection,
+    /// Sends a complete request after the leader has failed.
     waiting: Connection,
 }
 
 impl Blocked {
-    fn connect(it: &Deployment) -> Self {
-        let leader = it.cluster.wait_until_settled(WAIT_TIMEOUT).unwrap();
+    fn connect(deployment: &Deployment) -> Self {
+        let leader = deployment.cluster.wait_until_settled(WAIT_TIMEOUT).unwrap();
         let connect = || {
             let mut connection = Connection::open(address::WRITE, WAIT_TIMEOUT).unwrap();
             let answer = connection.request("GET", "/whoami", None).unwrap();
             assert_eq!(answer.json()["node"], leader, "the leader has changed");
             connection
         };
-        let [idle, halfway, waiting] = it.lab.client().enter(|| [(); 3].map(|()| connect()));
+        let [idle, half_sent, waiting] = deployment
+            .lab
+            .client()
+            .enter(|| [(); 3].map(|()| connect()));
         Self {
             leader,
             idle,
-            halfway,
+            half_sent,
             waiting,
         }
     }
 
-    /// Lets the leader fail. All three connections must be reset shortly after `lb` has removed the
-    /// leader.
-    fn check(self, it: &mut Deployment, strike: impl FnOnce(&mut Deployment)) {
+    /// Makes the leader fail. All three connections must be reset shortly after `lb` has removed
+    /// the leader.
+    fn check(self, deployment: &mut Deployment, inject_fault: impl FnOnce(&mut Deployment)) {
         let Self {
             leader,
             idle,
-            mut halfway,
+            mut half_sent,
             mut waiting,
         } = self;
-        let status = it.balancer.watch_status(LOOK_PAUSE);
-        strike(it);
-        halfway
+        let status = deployment.balancer.watch_status(STATUS_PAUSE);
+        inject_fault(deployment);
+        half_sent
             .send_bytes(b"POST /kv HTTP/1.1\r\nhost: lab\r\ncontent-le")
             .unwrap();
         let body = json!({ "key": "blocked", "value": "for ever" });
         waiting.send("POST", "/kv", Some(&body)).unwrap();
         let ends = [
             ("idle", wait_in_recv(idle)),
-            ("half-sent", wait_in_recv(halfway)),
+            ("half-sent", wait_in_recv(half_sent)),
             ("unanswered", wait_in_recv(waiting)),
         ];
         let ends = ends.map(|(client, end)| (client, end.join().unwrap()));
         // Read the status until the leader is removed.
-        it.balancer
+        deployment
+            .balancer
             .wait_for_status("the update", WAIT_TIMEOUT, |status| {
                 !status
                     .targets(WRITE_SERVICE)
                     .contains(&name(leader).as_str())
             })
             .unwrap();
-        let looks = status.stop();
-        let before_flip = looks
+        let samples = status.stop();
+        let before_update = samples
             .iter()
-            .filter(|look| look.value.is_ok())
-            .take_while(|look| {
-                let status = look.value.as_ref().unwrap();
+            .filter(|sample| sample.value.is_ok())
+            .take_while(|sample| {
+                let status = sample.value.as_ref().unwrap();
                 status.targets(WRITE_SERVICE) == [name(leader)]
             });
-        let flipped_after = before_flip
+        let last_seen_as_leader = before_update
             .last()
             .expect("lb used the old leader before")
             .started;
-        for (client, (at, outcome)) in ends {
+        for (client, (time, outcome)) in ends {
             assert_eq!(
                 outcome,
                 Err(io::ErrorKind::ConnectionReset),
                 "the {client} connection"
             );
-            let took = at.saturating_duration_since(flipped_after);
+            let took = time.saturating_duration_since(last_seen_as_leader);
             println!("the {client} connection was reset {took:?} after the update (maximum)");
             assert!(took < RESET_MAX, "{took:?}");
         }
     }
 }
 
-type End = (Instant, std::result::Result<u16, io::ErrorKind>);
+type TimedOutcome = (Instant, std::result::Result<u16, io::ErrorKind>);
 
-/// Waits for a response. Returns the time and the status code or the error.
-fn wait_in_recv(mut connection: Connection) -> JoinHandle<End> {
+/// Starts a thread that waits for a response. The thread returns the time at which the wait ended,
+/// and the status code or the error.
+fn wait_in_recv(mut connection: Connection) -> JoinHandle<TimedOutcome> {
     std::thread::spawn(move || {
         let outcome = connection.receive();
         let outcome = outcome

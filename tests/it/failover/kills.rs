@@ -9,8 +9,9 @@ fn writes_continue_after_ten_kills_of_the_leader_and_none_is_lost() {
     privileged!();
     let mut trial = Trial::start();
     for _ in 0..10 {
-        let old = trial.fail_leader(|it, leader| it.cluster.kill(leader).unwrap());
-        trial.deployment.cluster.start_node(old).unwrap();
+        let old_leader =
+            trial.fail_leader(|deployment, leader| deployment.cluster.kill(leader).unwrap());
+        trial.deployment.cluster.start_node(old_leader).unwrap();
     }
     trial.finish().print_outages("SIGKILL");
 }
@@ -20,9 +21,11 @@ fn a_stopped_leader_loses_the_writes_and_does_not_get_them_back_when_it_continue
     privileged!();
     let mut trial = Trial::start();
     for _ in 0..4 {
-        let old = trial.fail_leader(|it, leader| it.cluster.suspend(leader).unwrap());
-        // The node continues as the previous leader, with connections that its kernel has accepted.
-        trial.deployment.cluster.resume(old).unwrap();
+        let old_leader =
+            trial.fail_leader(|deployment, leader| deployment.cluster.suspend(leader).unwrap());
+        // When the node resumes, it still considers itself the leader, and has connections that its
+        // kernel accepted while it was stopped.
+        trial.deployment.cluster.resume(old_leader).unwrap();
         trial.wait_for_writes();
     }
     trial.finish().print_outages("SIGSTOP");
@@ -33,8 +36,9 @@ fn an_isolated_leader_loses_the_writes_and_there_are_never_two_write_targets() {
     privileged!();
     let mut trial = Trial::start();
     for _ in 0..3 {
-        let old = trial.fail_leader(|it, leader| it.lab.isolate(leader).unwrap());
-        trial.deployment.lab.end_isolation(old).unwrap();
+        let old_leader =
+            trial.fail_leader(|deployment, leader| deployment.lab.isolate(leader).unwrap());
+        trial.deployment.lab.end_isolation(old_leader).unwrap();
         trial.wait_for_writes();
     }
     trial.finish().print_outages("isolation");
@@ -45,8 +49,9 @@ fn a_terminated_leader_transfers_the_writes() {
     privileged!();
     let mut trial = Trial::start();
     for _ in 0..3 {
-        let old = trial.fail_leader(|it, leader| it.cluster.terminate(leader).unwrap());
-        trial.deployment.cluster.start_node(old).unwrap();
+        let old_leader =
+            trial.fail_leader(|deployment, leader| deployment.cluster.terminate(leader).unwrap());
+        trial.deployment.cluster.start_node(old_leader).unwrap();
     }
     trial.finish().print_outages("SIGTERM");
 }

@@ -14,7 +14,7 @@ use std::time::Duration;
 
 use lb_tests::lab::Namespace;
 
-/// Timeout for everything, for slow machines.
+/// Timeout for all waits. It is long enough for slow machines.
 pub const WAIT_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Runs `ip` in a namespace.

@@ -16,12 +16,12 @@ use super::WAIT_TIMEOUT;
 /// Port of the servers.
 const PORT: u16 = 9000;
 
-/// Maximum time until a client knows that its leader was deposed. With Multipath TCP, it would be a
-/// minute.
+/// Maximum time until a client notices that its server is no longer the leader. If the connection
+/// really used Multipath TCP, this would take a minute.
 const RESET_MAX: Duration = Duration::from_secs(5);
 
-/// Connects to the leader by Multipath TCP, and deposes the leader. Returns what the waiting client
-/// reads. `top` is the beginning of the configuration.
+/// Connects to the leader with a Multipath TCP socket, and then makes the other node the leader.
+/// Returns the result of the client's next read. `top` is the beginning of the configuration.
 fn read_from_deposed_leader(top: String) -> io::Result<usize> {
     let lab = Lab::new(&Spec::for_test(2)).unwrap();
     let roles = [ReportedRole::leader(1), ReportedRole::replica(1)];

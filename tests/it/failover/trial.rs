@@ -19,10 +19,10 @@ use super::WAIT_TIMEOUT;
 
 /// Number of acknowledgements that show that writes work. It is higher than the number of writes
 /// that can be in progress.
-const RESUMED: usize = 50;
-/// Pause between two requests to find out when a node becomes leader.
+const ACKNOWLEDGEMENTS: usize = 50;
+/// Pause between the requests that detect when a node becomes leader.
 const ELECTION_PAUSE: Duration = Duration::from_millis(4);
-/// Pause between two calls of `lb status`, which is a new process each time.
+/// Pause between two calls of `lb status`, each of which starts a new process.
 const STATUS_PAUSE: Duration = Duration::from_millis(15);
 
 /// A deployment with three nodes and its observers.
@@ -37,11 +37,12 @@ pub struct Trial {
 /// A time without acknowledged writes.
 #[derive(Debug, Clone, Copy)]
 struct Outage {
-    struck: Instant,
+    /// When the fault was injected.
+    fault_at: Instant,
     /// The previous leader.
-    old: usize,
+    old_leader: usize,
     /// When `/primary` of another node returned 200 for the first time.
-    elected: Option<Instant>,
+    elected_at: Option<Instant>,
 }
 
 impl Trial {
@@ -87,25 +88,27 @@ impl Trial {
 
     /// Injects a fault into the leader and waits until writes work again. Returns the previous
     /// leader.
-    pub fn fail_leader(&mut self, strike: impl FnOnce(&mut Deployment, usize)) -> usize {
-        let old = self.wait_until_settled();
-        let election = watch_election(&self.deployment.lab, old);
-        let struck = Instant::now();
-        strike(&mut self.deployment, old);
+    pub fn fail_leader(&mut self, inject_fault: impl FnOnce(&mut Deployment, usize)) -> usize {
+        let old_leader = self.wait_until_settled();
+        let election = watch_election(&self.deployment.lab, old_leader);
+        let fault_at = Instant::now();
+        inject_fault(&mut self.deployment, old_leader);
         self.wait_for_writes();
-        let mut looks = election.stop().into_iter();
-        let elected = looks.find(|look| look.value).map(|look| look.ended);
+        let mut samples = election.stop().into_iter();
+        let elected_at = samples
+            .find(|sample| sample.value)
+            .map(|sample| sample.ended);
         self.outages.push(Outage {
-            struck,
-            old,
-            elected,
+            fault_at,
+            old_leader,
+            elected_at,
         });
-        old
+        old_leader
     }
 
     /// Waits until more writes are acknowledged.
     pub fn wait_for_writes(&self) {
-        if !self.stream.wait_for_more(RESUMED, WAIT_TIMEOUT) {
+        if !self.stream.wait_for_more(ACKNOWLEDGEMENTS, WAIT_TIMEOUT) {
             let roles = self.deployment.cluster.roles();
             panic!(
                 "no write is acknowledged; {roles:?}:\n{}",
@@ -159,8 +162,8 @@ pub fn check_probe_results(probe_results: &ProbeResults, deployment: &Deployment
 /// Checks that there was never more than one target for writes, and that the terms never decreased.
 pub fn check_statuses(statuses: &[Sample<Result<Status>>]) {
     assert_eq!(contradictions(statuses), Vec::<String>::new());
-    let seen = statuses.iter().any(|sample| sample.value.is_ok());
-    assert!(seen, "`lb status` never succeeded");
+    let has_succeeded = statuses.iter().any(|sample| sample.value.is_ok());
+    assert!(has_succeeded, "`lb status` never succeeded");
 }
 
 /// Results of a trial.
@@ -171,28 +174,35 @@ pub struct TrialResults {
 }
 
 impl TrialResults {
-    /// Prints the minimum, median and maximum duration of the write outages, and of the part that
-    /// the balancer needed: from the new leader's first `/primary` 200 to the first write
-    /// acknowledged through the VIP.
+    /// Prints the minimum, median and maximum duration of the write outages, and of the part of
+    /// each outage that the balancer caused. That part lasts from the new leader's first 200
+    /// response at `/primary` to the first write acknowledged through the VIP.
     pub fn print_outages(&self, what: &str) {
-        let (mut outages, mut shares) = (Vec::new(), Vec::new());
+        let (mut outages, mut balancer_delays) = (Vec::new(), Vec::new());
         for outage in &self.outages {
-            let by_another = |node: Option<u64>| node.is_some_and(|id| id != outage.old as u64);
+            let is_another_node =
+                |node: Option<u64>| node.is_some_and(|id| id != outage.old_leader as u64);
             let mut acknowledged = self.report.acknowledged();
             let resumed = acknowledged.find(|attempt| {
-                attempt.started >= outage.struck
-                    && attempt.outcome.as_ref().is_ok_and(|&node| by_another(node))
+                attempt.started >= outage.fault_at
+                    && attempt
+                        .outcome
+                        .as_ref()
+                        .is_ok_and(|&node| is_another_node(node))
             });
             let resumed = resumed.expect("writes continued").ended;
-            outages.push(resumed - outage.struck);
-            shares.extend(
+            outages.push(resumed - outage.fault_at);
+            balancer_delays.extend(
                 outage
-                    .elected
-                    .map(|elected| resumed.saturating_duration_since(elected)),
+                    .elected_at
+                    .map(|elected_at| resumed.saturating_duration_since(elected_at)),
             );
         }
         println!("{what}: time without writes: {}", MinMedianMax(outages));
-        println!("{what}: part of lb in this time: {}", MinMedianMax(shares));
+        println!(
+            "{what}: part of lb in this time: {}",
+            MinMedianMax(balancer_delays)
+        );
         println!(
             "{what}: {} writes acknowledged, {} failed; {} responses from the write VIP, by {:?} one after the other",
             self.report.acknowledged().count(),
@@ -225,11 +235,12 @@ impl fmt::Display for MinMedianMax {
     }
 }
 
-/// Records whether a node other than `old` reports to be the leader.
-fn watch_election(lab: &Lab, old: usize) -> Sampler<bool> {
-    let others = (1..=lab.nodes().len()).filter(|&id| id != old);
+/// Records whether a node other than `old_leader` reports that it is the leader.
+fn watch_election(lab: &Lab, old_leader: usize) -> Sampler<bool> {
+    let other_nodes = (1..=lab.nodes().len()).filter(|&id| id != old_leader);
     // Reuse the connections, because a new one for each request would use too much CPU time.
-    let mut connections: Vec<(usize, Option<Connection>)> = others.map(|id| (id, None)).collect();
+    let mut connections: Vec<(usize, Option<Connection>)> =
+        other_nodes.map(|id| (id, None)).collect();
     Sampler::start(lab.client(), ELECTION_PAUSE, move || {
         connections.iter_mut().any(|(id, connection)| {
             is_leader(*id, connection).unwrap_or_else(|_| {

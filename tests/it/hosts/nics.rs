@@ -44,11 +44,11 @@ fn the_loss_of_one_nic_does_not_affect_the_others() {
             "{}",
             site.balancer.output()
         );
-        let mut open = site.connect().unwrap();
+        let mut connection = site.connect().unwrap();
         ip(site.lab.balancer(), &format!("link del {BRIDGE}"));
         let is_missing = || status_text(&site).contains(&missing);
         assert!(wait_until(WAIT_TIMEOUT, is_missing));
-        open.ping().unwrap();
+        connection.ping().unwrap();
         assert!(wait_until(WAIT_TIMEOUT, || site.connect().is_ok()));
 
         // The agent still runs, and follows the leader.
@@ -85,12 +85,12 @@ fn a_detached_program_is_attached_again() {
     let detach = ["link", "detach", "id", &id];
     let detached = Command::new("bpftool").args(detach).status();
     assert!(detached.unwrap().success());
-    let is_said = || {
+    let is_reported = || {
         site.balancer
             .output()
             .contains("another program has detached lb")
     };
-    assert!(wait_until(WAIT_TIMEOUT, is_said));
+    assert!(wait_until(WAIT_TIMEOUT, is_reported));
     site.connect().unwrap().ping().unwrap();
 }
 
@@ -100,14 +100,14 @@ fn frames_for_another_machine_are_ignored() {
     for hook in [Hook::Generic, Hook::Tc] {
         let site = Site::with(&spec_for(hook), hook, |_| {});
         drop(site.connect().unwrap());
-        // The switch does not know this address, so it sends the frames to all ports, and a veth
-        // accepts them.
-        let other = "02:00:00:00:00:99";
-        let wrong = format!(
-            "neighbour replace {} lladdr {other} nud permanent dev {NIC}",
+        // The switch does not know this MAC address, so it sends the frames to all ports, and a
+        // veth accepts them.
+        let other_mac = "02:00:00:00:00:99";
+        let set_wrong_neighbor = format!(
+            "neighbour replace {} lladdr {other_mac} nud permanent dev {NIC}",
             address::VIP
         );
-        ip(site.client(), &wrong);
+        ip(site.client(), &set_wrong_neighbor);
         let opened = || {
             let stats = site.balancer.stats().unwrap();
             let mut verdicts = stats.verdicts.iter();
@@ -120,11 +120,14 @@ fn frames_for_another_machine_are_ignored() {
         assert!(site.connect().is_err());
         assert_eq!(opened(), before);
 
-        // A VRRP interface has this address.
+        // Now a VRRP interface on the balancer's host gets this MAC address, so `lb` must accept
+        // the frames.
         let host = site.lab.balancer();
         ip(
             host,
-            &format!("link add link {NIC} name vrrp1 address {other} type macvlan mode private"),
+            &format!(
+                "link add link {NIC} name vrrp1 address {other_mac} type macvlan mode private"
+            ),
         );
         ip(
             host,
@@ -136,7 +139,7 @@ fn frames_for_another_machine_are_ignored() {
         ip(host, "link set vrrp1 up");
         assert!(wait_until(WAIT_TIMEOUT, || site.connect().is_ok()));
 
-        // The other balancer has taken over the address.
+        // The VRRP interface is removed, as when another balancer takes over the MAC address.
         ip(host, "link delete vrrp1");
         assert!(wait_until(WAIT_TIMEOUT, || {
             let before = opened();
@@ -162,6 +165,10 @@ fn a_second_nic_in_the_same_network_is_reported() {
     );
     ip(site.lab.balancer(), "link set eth9 up");
     let fix = format!("interface = [\"{NIC}\", \"eth9\"]");
-    let is_said = || status_text(&site).contains(&fix);
-    assert!(wait_until(WAIT_TIMEOUT, is_said), "{}", status_text(&site));
+    let is_reported = || status_text(&site).contains(&fix);
+    assert!(
+        wait_until(WAIT_TIMEOUT, is_reported),
+        "{}",
+        status_text(&site)
+    );
 }

@@ -31,7 +31,7 @@ fn an_unmounted_bpffs_is_restored() {
     });
 }
 
-fn check_restore(hook: Hook, take_away: impl Fn(&Site)) {
+fn check_restore(hook: Hook, remove_pins: impl Fn(&Site)) {
     let mut site = Site::with(&spec_for(hook), hook, |_| {});
     let mut idle = site.connect().unwrap();
     let pins = site.balancer.pins().unwrap();
@@ -44,7 +44,7 @@ fn check_restore(hook: Hook, take_away: impl Fn(&Site)) {
     let before = names();
     let steady = SteadyLoad::start(site.client(), address::READ, 2);
     assert!(steady.wait_for_more(20, WAIT_TIMEOUT));
-    take_away(&site);
+    remove_pins(&site);
     assert!(
         wait_until(WAIT_TIMEOUT, || names() == before),
         "{:?}",

@@ -40,17 +40,17 @@ fn removed_files_of_the_run_directory_are_restored() {
     privileged!();
     let mut site = Site::with(&spec_for(Hook::Tc), Hook::Tc, |_| {});
     site.balancer.lb(&["set", "kv/n2", "weight", "5"]).unwrap();
-    let run = site.balancer.socket().parent().unwrap().to_owned();
+    let run_directory = site.balancer.socket().parent().unwrap().to_owned();
     let files = ["lb.sock", "overrides.json", "events.json"];
-    let are_there = || files.iter().all(|file| run.join(file).exists());
-    assert!(wait_until(WAIT_TIMEOUT, are_there));
+    let files_exist = || files.iter().all(|file| run_directory.join(file).exists());
+    assert!(wait_until(WAIT_TIMEOUT, files_exist));
     // The agent looks for the files once per second.
     thread::sleep(Duration::from_secs(2));
     for file in files {
-        fs::remove_file(run.join(file)).unwrap();
+        fs::remove_file(run_directory.join(file)).unwrap();
     }
     assert!(
-        wait_until(WAIT_TIMEOUT, are_there),
+        wait_until(WAIT_TIMEOUT, files_exist),
         "{}",
         site.balancer.output()
     );
@@ -69,17 +69,17 @@ fn a_hook_that_loses_packets_is_a_problem() {
     // Native XDP on a veth loses packets if its peer has no XDP program.
     let spec = spec_for(Hook::Native).without_peer_program();
     let lab = Lab::new(&spec).unwrap();
-    let at = lab.node_address(Family::V4, 1);
+    let node_address = lab.node_address(Family::V4, 1);
     let leader = ReportedRole::leader(1);
-    let _node = FakeNode::start(lab.node(1), 1, at, leader).unwrap();
+    let _node = FakeNode::start(lab.node(1), 1, node_address, leader).unwrap();
     let balancer = Balancer::start(&lab, &Configuration::for_nodes(&lab)).unwrap();
     let problem = || balancer.lb(&["ready"]).err().map(|error| error.to_string());
-    let is_said = || {
+    let is_reported = || {
         let from = SocketAddr::new(Family::V4.unspecified(), 0);
         let to = Family::V4.write();
         let connect = || Echo::connect(from, to);
         let _ = lab.client().enter(connect);
         problem().is_some_and(|problem| problem.contains("loses those that lb sends"))
     };
-    assert!(wait_until(WAIT_TIMEOUT, is_said), "{:?}", problem());
+    assert!(wait_until(WAIT_TIMEOUT, is_reported), "{:?}", problem());
 }

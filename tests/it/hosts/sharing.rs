@@ -22,7 +22,7 @@ fn connect_to_other(site: &Site) -> Result<Echo, lb_tests::traffic::Failure> {
 }
 
 /// Two hosts have a NIC with the same name and share a bpffs. The second agent is started while the
-/// first one is not running, which is then restarted.
+/// first agent is not running. Then both agents are restarted.
 fn check_two_containers(hook: Hook) {
     let mut site = Site::with(&spec_for(hook).balancers(2), hook, |_| {});
     let mut idle = site.connect().unwrap();
@@ -81,22 +81,22 @@ fn containers_that_share_a_bpffs_are_separate_without_bpf_links() {
 #[test]
 fn an_agent_with_another_bpffs_is_only_replaced_if_it_is_dead() {
     privileged!();
-    for (first, then) in [
+    for (first_hook, second_hook) in [
         (Hook::Generic, "tc"),
         (Hook::Tc, "tc"),
         (Hook::Tc, "xdp-generic"),
     ] {
-        let mut site = Site::with(&spec_for(first), first, |_| {});
+        let mut site = Site::with(&spec_for(first_hook), first_hook, |_| {});
         let toml = fs::read_to_string(site.balancer.configuration()).unwrap();
-        let hook = format!("hook = \"{}\"", first.name());
-        let toml = toml.replace(&hook, &format!("hook = \"{then}\""));
+        let hook = format!("hook = \"{}\"", first_hook.name());
+        let toml = toml.replace(&hook, &format!("hook = \"{second_hook}\""));
         let host = site.lab.balancer();
         let mut second = Balancer::on_host(&site.lab, host, "second", &toml).unwrap();
         second.start_again().unwrap();
         assert!(wait_until(WAIT_TIMEOUT, || second.exit_status().is_some()));
         let output = second.output();
-        let fault = "another agent already serves eth0, with its pins on another bpffs";
-        assert!(output.contains(fault), "{output}");
+        let error = "another agent already serves eth0, with its pins on another bpffs";
+        assert!(output.contains(error), "{output}");
         site.connect().unwrap().ping().unwrap();
 
         site.balancer.kill().unwrap();
@@ -120,7 +120,7 @@ fn lb_is_attached_before_a_tc_program_that_accepts_everything() {
     let mut site = Site::with(&spec_for(hook), hook, |_| {});
     site.connect().unwrap().ping().unwrap();
     assert!(site.balancer.terminate().unwrap().success());
-    let _other = site.lab.attach_foreign_tc_program().unwrap();
+    let _foreign_program = site.lab.attach_foreign_tc_program().unwrap();
     site.balancer.start_again().unwrap();
     site.wait_for_all_targets();
     site.connect().unwrap().ping().unwrap();
@@ -131,7 +131,7 @@ fn an_xdp_program_that_takes_packets_is_reported() {
     privileged!();
     let mut site = Site::with(&spec_for(Hook::Tc), Hook::Tc, |_| {});
     assert!(site.balancer.terminate().unwrap().success());
-    let _other = site.lab.attach_foreign_xdp_program().unwrap();
+    let _foreign_program = site.lab.attach_foreign_xdp_program().unwrap();
     site.balancer.start_again().unwrap();
     let ended = wait_until(WAIT_TIMEOUT, || site.balancer.exit_status().is_some());
     let output = site.balancer.output();
@@ -139,6 +139,9 @@ fn an_xdp_program_that_takes_packets_is_reported() {
     for part in ["\"lab_bounce\" on eth0 redirects packets", "xdp off"] {
         assert!(output.contains(part), "{output}");
     }
-    let left = nic(&site.lab, "ip", &["address", "show", "dev"]);
-    assert!(!left.contains(&address::VIP.to_string()), "{left}");
+    let addresses = nic(&site.lab, "ip", &["address", "show", "dev"]);
+    assert!(
+        !addresses.contains(&address::VIP.to_string()),
+        "{addresses}"
+    );
 }

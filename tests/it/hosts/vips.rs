@@ -11,16 +11,17 @@ use lb_tests::wait::wait_until;
 
 use crate::connections::{Site, WAIT_TIMEOUT, attach_new_nic, ip, nic, spec_for};
 
-/// Opens a connection from a client without a neighbor entry for the VIP.
-fn is_reached(site: &Site) -> bool {
+/// Returns true if the client can connect after its neighbor entries were flushed.
+fn is_reachable(site: &Site) -> bool {
     ip(site.client(), &format!("neighbour flush dev {NIC}"));
     site.connect().is_ok()
 }
 
 /// Returns the error of `lb ready`, or an empty string if it succeeds.
 fn ready_error(balancer: &Balancer) -> String {
-    let said = balancer.lb(&["ready"]);
-    said.err()
+    let result = balancer.lb(&["ready"]);
+    result
+        .err()
         .map(|error| error.to_string())
         .unwrap_or_default()
 }
@@ -36,19 +37,22 @@ fn a_removed_vip_is_added_again() {
     let vip = format!("{}/32", address::VIP);
     for _ in 0..2 {
         nic(&site.lab, "ip", &["address", "del", &vip, "dev"]);
-        assert!(wait_until(WAIT_TIMEOUT, || is_reached(&site)));
+        assert!(wait_until(WAIT_TIMEOUT, || is_reachable(&site)));
     }
     assert!(addresses(&site.lab).contains(&vip));
     let output = site.balancer.output();
-    let said = output
+    let count = output
         .matches("the VIP was removed from the interface")
         .count();
-    assert_eq!(said, 2, "{output}");
+    assert_eq!(count, 2, "{output}");
     assert_eq!(ready_error(&site.balancer), "");
     assert!(site.balancer.terminate().unwrap().success());
-    let left = addresses(&site.lab);
-    assert!(!left.contains(&vip), "{left}");
-    assert!(left.contains(&address::BALANCER.to_string()), "{left}");
+    let remaining_addresses = addresses(&site.lab);
+    assert!(!remaining_addresses.contains(&vip), "{remaining_addresses}");
+    assert!(
+        remaining_addresses.contains(&address::BALANCER.to_string()),
+        "{remaining_addresses}"
+    );
 }
 
 #[test]
@@ -58,19 +62,19 @@ fn an_ipv6_vip_survives_a_link_that_was_down() {
     let mut site = Site::in_family(family, &spec_for(hook), hook, |_| {});
     let host = site.lab.balancer();
     ip(host, &format!("link set {NIC} down"));
-    let is_said = wait_until(WAIT_TIMEOUT, || {
+    let is_reported = wait_until(WAIT_TIMEOUT, || {
         ready_error(&site.balancer).contains("eth0 is down")
     });
-    assert!(is_said, "{}", site.balancer.output());
+    assert!(is_reported, "{}", site.balancer.output());
     let status = site.balancer.status().unwrap();
     assert_eq!(status.problems.len(), 1, "{status:?}");
 
     ip(host, &format!("link set {NIC} up"));
     // The host's own address has to be added again by its administrator.
-    let own = format!("{}/{}", family.balancer(), family.prefix_length());
-    ip(host, &format!("address add {own} dev {NIC} nodad"));
+    let own_address = format!("{}/{}", family.balancer(), family.prefix_length());
+    ip(host, &format!("address add {own_address} dev {NIC} nodad"));
     site.wait_for_all_targets();
-    assert!(wait_until(WAIT_TIMEOUT, || is_reached(&site)));
+    assert!(wait_until(WAIT_TIMEOUT, || is_reachable(&site)));
     assert!(wait_until(WAIT_TIMEOUT, || ready_error(&site.balancer).is_empty()));
     assert!(site.balancer.terminate().unwrap().success());
 }
@@ -81,16 +85,17 @@ fn a_vip_is_announced_when_the_carrier_is_back() {
     let site = Site::with(&spec_for(Hook::Tc), Hook::Tc, |_| {});
     let switch = site.lab.switch();
     ip(switch, "link set balancer down");
-    let is_said = wait_until(WAIT_TIMEOUT, || {
+    let is_reported = wait_until(WAIT_TIMEOUT, || {
         ready_error(&site.balancer).contains("no carrier")
     });
-    assert!(is_said, "{}", site.balancer.output());
+    assert!(is_reported, "{}", site.balancer.output());
 
     // The client has a neighbor entry with the MAC address of another machine.
-    let (vip, other) = (address::VIP, "02:00:00:00:00:99");
-    let wrong = format!("neighbour replace {vip} lladdr {other} nud reachable dev {NIC}");
-    ip(site.client(), &wrong);
-    let knows_other = || {
+    let (vip, other_mac) = (address::VIP, "02:00:00:00:00:99");
+    let set_wrong_neighbor =
+        format!("neighbour replace {vip} lladdr {other_mac} nud reachable dev {NIC}");
+    ip(site.client(), &set_wrong_neighbor);
+    let has_wrong_mac = || {
         let mut show = Command::new("ip");
         show.args([
             "-n",
@@ -101,11 +106,11 @@ fn a_vip_is_announced_when_the_carrier_is_back() {
         ]);
         let shown = String::from_utf8(show.output().unwrap().stdout).unwrap();
         assert!(shown.contains("lladdr"), "{shown}");
-        shown.contains(other)
+        shown.contains(other_mac)
     };
-    assert!(knows_other());
+    assert!(has_wrong_mac());
     ip(switch, "link set balancer up");
-    assert!(wait_until(WAIT_TIMEOUT, || !knows_other()));
+    assert!(wait_until(WAIT_TIMEOUT, || !has_wrong_mac()));
     site.connect().unwrap().ping().unwrap();
     assert!(wait_until(WAIT_TIMEOUT, || ready_error(&site.balancer).is_empty()));
 }
@@ -115,19 +120,22 @@ fn a_recreated_nic_is_used_by_the_same_agent() {
     privileged!();
     for hook in [Hook::Generic, Hook::Tc] {
         let mut site = Site::with(&spec_for(hook), hook, |_| {});
-        let before = site.balancer.pid();
+        let pid_before = site.balancer.pid();
         nic(&site.lab, "ip", &["link", "del"]);
         attach_new_nic(&site.lab);
         assert!(
-            wait_until(WAIT_TIMEOUT, || is_reached(&site)),
+            wait_until(WAIT_TIMEOUT, || is_reachable(&site)),
             "{}",
             site.balancer.output()
         );
         site.wait_for_all_targets();
-        assert_eq!(site.balancer.status().unwrap().pid, before.unwrap());
+        assert_eq!(site.balancer.status().unwrap().pid, pid_before.unwrap());
         assert!(site.balancer.terminate().unwrap().success());
-        let left = addresses(&site.lab);
-        assert!(!left.contains(&address::VIP.to_string()), "{left}");
+        let remaining_addresses = addresses(&site.lab);
+        assert!(
+            !remaining_addresses.contains(&address::VIP.to_string()),
+            "{remaining_addresses}"
+        );
         assert!(!site.lab.bpffs().join("lb").exists());
     }
 }

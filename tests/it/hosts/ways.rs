@@ -12,7 +12,7 @@ use lb_tests::privileged;
 use crate::connections::{Echo, Site, WAIT_TIMEOUT, ip, spec_for};
 
 /// Address of a server that is only reachable through a route.
-const BEHIND: &str = "10.99.0.1";
+const ROUTED_SERVER: &str = "10.99.0.1";
 
 /// Starts a server on node 1 with an address outside of the network, and a balancer with these
 /// `routes`. Checks that the server is reached.
@@ -21,15 +21,16 @@ fn check_routes(routes: &[&str]) {
     let node = lab.node(1);
     // Like a router, the node answers ARP only for its own address.
     node.set_sysctl("ipv4/conf/all/arp_ignore", "1").unwrap();
-    ip(node, &format!("address add {BEHIND}/32 dev lo"));
+    ip(node, &format!("address add {ROUTED_SERVER}/32 dev lo"));
     for route in routes {
         ip(lab.balancer(), route);
     }
-    let at: IpAddr = BEHIND.parse().unwrap();
-    let _server = FakeNode::start_with_api(node, 1, at, ReportedRole::leader(1), echo).unwrap();
+    let server_ip: IpAddr = ROUTED_SERVER.parse().unwrap();
+    let _server =
+        FakeNode::start_with_api(node, 1, server_ip, ReportedRole::leader(1), echo).unwrap();
     let mut configuration = Configuration::for_nodes(&lab);
     configuration.hook = Hook::Tc;
-    configuration.servers = vec![ServerEntry::new("n1", SocketAddr::new(at, API_PORT))];
+    configuration.servers = vec![ServerEntry::new("n1", SocketAddr::new(server_ip, API_PORT))];
     let mut balancer = Balancer::start(&lab, &configuration).unwrap();
     balancer.wait_until_serving(WAIT_TIMEOUT).unwrap();
     let from = SocketAddr::new(Family::V4.unspecified(), 0);
@@ -42,7 +43,7 @@ fn check_routes(routes: &[&str]) {
 fn an_ipv4_server_behind_an_ipv6_gateway_is_reached() {
     privileged!();
     let gateway = Family::V6.node(1);
-    let route = format!("route add {BEHIND}/32 via inet6 {gateway} dev {NIC}");
+    let route = format!("route add {ROUTED_SERVER}/32 via inet6 {gateway} dev {NIC}");
     check_routes(&[&route]);
 }
 
@@ -50,11 +51,11 @@ fn an_ipv4_server_behind_an_ipv6_gateway_is_reached() {
 fn source_based_routing_rules_are_used() {
     privileged!();
     // The route in the main table uses a node that does not forward packets.
-    let (wrong, right) = (address::node(2), address::node(1));
+    let (wrong_gateway, right_gateway) = (address::node(2), address::node(1));
     let rule = format!("rule add from {} lookup 100", address::BALANCER);
     check_routes(&[
-        &format!("route add {BEHIND}/32 via {wrong} dev {NIC}"),
-        &format!("route add {BEHIND}/32 via {right} dev {NIC} table 100"),
+        &format!("route add {ROUTED_SERVER}/32 via {wrong_gateway} dev {NIC}"),
+        &format!("route add {ROUTED_SERVER}/32 via {right_gateway} dev {NIC} table 100"),
         &rule,
     ]);
 }
@@ -62,9 +63,9 @@ fn source_based_routing_rules_are_used() {
 #[test]
 fn multipath_routes_are_used() {
     privileged!();
-    let (one, same) = (address::node(1), Family::V6.node(1));
+    let (ipv4_gateway, ipv6_gateway) = (address::node(1), Family::V6.node(1));
     let route = format!(
-        "route add {BEHIND}/32 nexthop via {one} dev {NIC} nexthop via inet6 {same} dev {NIC}"
+        "route add {ROUTED_SERVER}/32 nexthop via {ipv4_gateway} dev {NIC} nexthop via inet6 {ipv6_gateway} dev {NIC}"
     );
     check_routes(&[&route]);
 }
@@ -76,23 +77,24 @@ fn replies_follow_a_gateway_that_fails_over() {
         let site = Site::with(&spec_for(hook).remote_host(1400), hook, |_| {});
         let from = SocketAddr::new(Family::V4.unspecified(), 0);
         let connect = || Echo::connect(from, Family::V4.write()).unwrap();
-        let mut open = site.lab.remote().enter(connect);
-        open.ping().unwrap();
-        // Another router takes over the address. With VRRP, it announces this.
+        let mut connection = site.lab.remote().enter(connect);
+        connection.ping().unwrap();
+        // Simulate that another router takes over the gateway's IP address: the MAC address
+        // changes. A router with VRRP announces the change.
         let router = site.lab.router();
         let notify = format!("ipv4/conf/{NIC}/arp_notify");
-        for (last, announces) in [(1, true), (2, true), (3, false), (4, false)] {
+        for (last_digit, announces) in [(1, true), (2, true), (3, false), (4, false)] {
             router
                 .set_sysctl(&notify, if announces { "1" } else { "0" })
                 .unwrap();
             ip(
                 router,
-                &format!("link set {NIC} address 02:00:00:00:77:0{last}"),
+                &format!("link set {NIC} address 02:00:00:00:77:0{last_digit}"),
             );
             if !announces {
                 ip(site.lab.balancer(), &format!("neighbour flush dev {NIC}"));
             }
-            open.ping().unwrap();
+            connection.ping().unwrap();
         }
         site.lab.remote().enter(connect).ping().unwrap();
         site.connect().unwrap().ping().unwrap();
@@ -104,9 +106,9 @@ fn an_unreachable_server_is_not_used_and_the_reason_is_reported() {
     privileged!();
     // The host's route uses a NIC to which `lb` is not attached.
     let lab = Lab::new(&Hook::Tc.adapt_spec(Spec::for_test(1)).two_arms()).unwrap();
-    let at = lab.node_address(Family::V4, 1);
+    let server_ip = lab.node_address(Family::V4, 1);
     let _server =
-        FakeNode::start_with_api(lab.node(1), 1, at, ReportedRole::leader(1), echo).unwrap();
+        FakeNode::start_with_api(lab.node(1), 1, server_ip, ReportedRole::leader(1), echo).unwrap();
     let mut configuration = Configuration::for_nodes(&lab);
     configuration.hook = Hook::Tc;
     let mut balancer = Balancer::start(&lab, &configuration).unwrap();
@@ -120,8 +122,8 @@ fn an_unreachable_server_is_not_used_and_the_reason_is_reported() {
     assert!(status.targets(WRITE_SERVICE).is_empty(), "{status:?}");
     let reason = "the host's route to it does not use eth0";
     assert!(balancer.output().contains(reason));
-    for verb in [&["status"][..], &["explain", "n1"]] {
-        let said = balancer.lb(verb).unwrap();
-        assert!(said.contains(reason), "{said}");
+    for arguments in [&["status"][..], &["explain", "n1"]] {
+        let output = balancer.lb(arguments).unwrap();
+        assert!(output.contains(reason), "{output}");
     }
 }

@@ -1,5 +1,5 @@
-//! Labs in which senders compute every checksum and receivers verify it, instead of leaving that
-//! to the virtual NICs.
+//! Tests labs in which senders compute every checksum and receivers verify it, instead of leaving
+//! that to the virtual NICs.
 
 use std::net::{IpAddr, SocketAddr, UdpSocket};
 use std::process::Command;
@@ -31,8 +31,8 @@ fn hosts_that_verify_checksums_drop_wrong_ones() {
         assert!(!datagram_arrives(&lab, family, 0x0101));
         assert!(datagram_arrives(&lab, family, 0));
     }
-    // The sender computed those checksums. No port may offer checksum offload: the next host would
-    // accept an unfinished checksum without verifying it.
+    // The test computed the checksums above itself. For other packets, no port may offer checksum
+    // offload, because the next host would accept an unfinished checksum without verifying it.
     assert!(!offloads_checksums(lab.client(), NIC));
     assert!(!offloads_checksums(lab.switch(), "n1"));
     let lab = Lab::new(&Spec::for_test(1)).unwrap();

@@ -6,10 +6,11 @@ use lb_tests::lab::Namespace;
 use lb_tests::lab::address::Family;
 use rustix::net::{SendFlags, SocketType, ipproto, sendto, socket};
 
+/// The source port and the destination port.
 const PORTS: (u16, u16) = (7001, 7002);
 const UDP: u8 = 17;
 /// Protocol numbers of IPv4 and IPv6 in a tunnel.
-const TUNNEL: (u8, u8) = (4, 41);
+const TUNNEL_PROTOCOLS: (u8, u8) = (4, 41);
 
 /// An empty UDP datagram.
 #[derive(Clone, Copy)]
@@ -40,13 +41,18 @@ impl Datagram {
 
     /// Returns the datagram inside an IP packet of the same family from `from` to `to`.
     pub fn tunnelled(&self, from: IpAddr, to: IpAddr) -> Vec<u8> {
-        let protocol = if to.is_ipv4() { TUNNEL.0 } else { TUNNEL.1 };
-        // The kernel only completes the outer header.
+        let protocol = if to.is_ipv4() {
+            TUNNEL_PROTOCOLS.0
+        } else {
+            TUNNEL_PROTOCOLS.1
+        };
+        // The kernel only fills in the length and checksum of the outer header, so those of the
+        // inner header are set here.
         let mut inner = self.packet(0);
         if to.is_ipv4() {
             let length = (inner.len() as u16).to_be_bytes();
             inner[2..4].copy_from_slice(&length);
-            let sum = complement(words(&inner[..20]));
+            let sum = complement(sum_of_words(&inner[..20]));
             inner[10..12].copy_from_slice(&sum.to_be_bytes());
         }
         packet(from, to, protocol, &inner)
@@ -55,8 +61,12 @@ impl Datagram {
     /// Returns the correct checksum, over the pseudo-header and the UDP header (RFC 768).
     fn checksum(&self) -> u16 {
         let addresses = match (self.from, self.to) {
-            (IpAddr::V4(from), IpAddr::V4(to)) => words(&from.octets()) + words(&to.octets()),
-            (IpAddr::V6(from), IpAddr::V6(to)) => words(&from.octets()) + words(&to.octets()),
+            (IpAddr::V4(from), IpAddr::V4(to)) => {
+                sum_of_words(&from.octets()) + sum_of_words(&to.octets())
+            }
+            (IpAddr::V6(from), IpAddr::V6(to)) => {
+                sum_of_words(&from.octets()) + sum_of_words(&to.octets())
+            }
             _ => panic!("{} and {} have different families", self.from, self.to),
         };
         let (from, to) = PORTS;
@@ -94,13 +104,14 @@ fn packet(from: IpAddr, to: IpAddr, protocol: u8, payload: &[u8]) -> Vec<u8> {
     packet
 }
 
-fn words(bytes: &[u8]) -> u32 {
+fn sum_of_words(bytes: &[u8]) -> u32 {
     let pairs = bytes.chunks_exact(2);
     pairs
         .map(|pair| u32::from(u16::from_be_bytes([pair[0], pair[1]])))
         .sum()
 }
 
+/// Folds `sum` to 16 bits and returns its one's complement, as for an Internet checksum.
 fn complement(mut sum: u32) -> u16 {
     while sum > 0xffff {
         sum = (sum & 0xffff) + (sum >> 16);

@@ -25,15 +25,15 @@ fn a_flood_has_the_planned_length_and_rate_and_gets_no_replies() {
             duration_max: 10 * SECOND,
             seed: 1,
         };
-        let sent_before = received_by(lab.balancer(), NIC);
-        let heard_before = received_by(lab.client(), NIC);
+        let balancer_frames_before = received_by(lab.balancer(), NIC);
+        let client_frames_before = received_by(lab.client(), NIC);
         let flood = Flood::start(lab.client(), lab.balancer(), &plan).unwrap();
-        let account = flood.wait().unwrap();
-        assert_eq!(account.sent, COUNT);
-        assert!(account.rate() < 42_000.0, "{account:?}");
-        let arrived = || received_by(lab.balancer(), NIC) - sent_before;
+        let report = flood.wait().unwrap();
+        assert_eq!(report.sent, COUNT);
+        assert!(report.rate() < 42_000.0, "{report:?}");
+        let arrived = || received_by(lab.balancer(), NIC) - balancer_frames_before;
         assert!(wait_until(SECOND, || arrived() >= COUNT), "{}", arrived());
-        assert!(received_by(lab.client(), NIC) <= heard_before + 2);
+        assert!(received_by(lab.client(), NIC) <= client_frames_before + 2);
     }
 }
 
@@ -49,8 +49,8 @@ fn a_flood_reaches_a_hundred_thousand_syns_a_second() {
         seed: 2,
     };
     let flood = Flood::start(lab.client(), lab.balancer(), &plan).unwrap();
-    let account = flood.wait().unwrap();
-    println!("{:.0} SYNs a second", account.rate());
-    assert!(account.took < SECOND, "{account:?}");
-    assert!(account.rate() > 100_000.0, "{account:?}");
+    let report = flood.wait().unwrap();
+    println!("{:.0} SYNs a second", report.rate());
+    assert!(report.took < SECOND, "{report:?}");
+    assert!(report.rate() > 100_000.0, "{report:?}");
 }

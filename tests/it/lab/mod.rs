@@ -66,29 +66,31 @@ fn all_hosts_reach_each_other() {
 }
 
 #[test]
-fn an_isolated_node_only_loses_the_other_nodes() {
+fn an_isolated_node_is_only_disconnected_from_the_other_nodes() {
     privileged!();
     let (lab, _servers) = lab_with_echo(Spec::for_test(2)).unwrap();
     for family in Family::BOTH {
-        let (one, two) = (family.node(1), family.node(2));
+        let (first_node, second_node) = (family.node(1), family.node(2));
         // Isolation must also interrupt open connections.
-        let mut open = lab.node(2).enter(|| TcpStream::connect(at(one)).unwrap());
-        assert!(echoes(&mut open));
+        let mut connection = lab
+            .node(2)
+            .enter(|| TcpStream::connect(at(first_node)).unwrap());
+        assert!(echoes(&mut connection));
 
         lab.isolate(1).unwrap();
         let before = received_frames(&lab, 1);
-        assert!(!lab.node(1).enter(|| connects(two)));
-        assert!(!lab.node(2).enter(|| connects(one)));
-        assert!(!echoes(&mut open));
-        // The node does not even receive the packets, except ARP requests and neighbor
-        // solicitations.
+        assert!(!lab.node(1).enter(|| connects(second_node)));
+        assert!(!lab.node(2).enter(|| connects(first_node)));
+        assert!(!echoes(&mut connection));
+        // The isolated node does not even receive packets from the other node, except ARP requests
+        // and neighbor solicitations.
         assert!(received_frames(&lab, 1) <= before + 2);
-        assert!(lab.client().enter(|| connects(one)));
-        assert!(lab.balancer().enter(|| connects(one)));
+        assert!(lab.client().enter(|| connects(first_node)));
+        assert!(lab.balancer().enter(|| connects(first_node)));
 
         lab.end_isolation(1).unwrap();
-        assert!(lab.node(1).enter(|| connects(two)));
-        assert!(lab.node(2).enter(|| connects(one)));
+        assert!(lab.node(1).enter(|| connects(second_node)));
+        assert!(lab.node(2).enter(|| connects(first_node)));
     }
 }
 
@@ -132,7 +134,7 @@ fn received_by(namespace: &Namespace, nic: &str) -> u64 {
 }
 
 #[test]
-fn a_fake_node_reports_its_claim() {
+fn a_fake_node_reports_its_role() {
     privileged!();
     let lab = Lab::new(&Spec::for_test(1)).unwrap();
     let node = FakeNode::start(lab.node(1), 7, address::node(1), ReportedRole::leader(3)).unwrap();
@@ -198,7 +200,7 @@ fn a_new_lab_has_no_background_traffic() {
 #[test]
 fn a_dropped_lab_leaves_nothing_behind() {
     privileged!();
-    assert_eq!(left_by(std::process::id()), Vec::<String>::new());
+    assert_eq!(leftovers_of(std::process::id()), Vec::<String>::new());
     let lab = Lab::new(&Spec::for_test(1)).unwrap();
     let mut sleep = Command::new("sleep");
     sleep.arg("1000");
@@ -208,13 +210,13 @@ fn a_dropped_lab_leaves_nothing_behind() {
         .unwrap();
     for part in ["switch", "bpf", "sleep", ".json", "/var/tmp"] {
         // The environment of a new process is not readable immediately.
-        let left = || left_by(std::process::id());
-        let is_there = || left().iter().any(|entry| entry.contains(part));
-        assert!(wait_until(SECOND, is_there), "no {part}: {:?}", left());
+        let leftovers = || leftovers_of(std::process::id());
+        let exists = || leftovers().iter().any(|entry| entry.contains(part));
+        assert!(wait_until(SECOND, exists), "no {part}: {:?}", leftovers());
     }
     drop(process);
     drop(lab);
-    assert_eq!(left_by(std::process::id()), Vec::<String>::new());
+    assert_eq!(leftovers_of(std::process::id()), Vec::<String>::new());
 }
 
 #[test]
@@ -228,12 +230,12 @@ fn a_process_without_environment_is_killed_with_its_lab() {
     assert!(wait_until(SECOND, || shell.output().ends_with('\n')));
     let command_line = format!("/proc/{}/cmdline", shell.output().trim());
     // The file is empty during `exec` and after the process has ended.
-    let runs = || fs::read(&command_line).is_ok_and(|line| line.starts_with(b"sleep"));
-    assert!(wait_until(SECOND, runs));
+    let is_running = || fs::read(&command_line).is_ok_and(|line| line.starts_with(b"sleep"));
+    assert!(wait_until(SECOND, is_running));
     drop(shell);
-    assert!(runs());
+    assert!(is_running());
     drop(lab);
-    assert!(!runs());
+    assert!(!is_running());
 }
 
 #[test]
@@ -245,36 +247,41 @@ fn the_lab_of_a_killed_process_is_cleaned_up_by_the_next_one() {
             "lab::helper_lab_that_is_orphaned_by_another_test",
             "--ignored",
         ])
-        .env(ORPHAN, "1")
+        .env(ORPHAN_VARIABLE, "1")
         .stdout(Stdio::null())
         .spawn()
         .unwrap();
     let pid = owner.id();
-    let has_sleeper = || left_by(pid).iter().any(|entry| entry.contains("sleep"));
-    let made = wait_until(10 * SECOND, has_sleeper);
+    let has_sleep_process = || {
+        leftovers_of(pid)
+            .iter()
+            .any(|entry| entry.contains("sleep"))
+    };
+    let was_created = wait_until(10 * SECOND, has_sleep_process);
     // While the owner is running, its lab is not removed.
     clean_up().unwrap();
-    let kept = has_sleeper();
+    let was_kept = has_sleep_process();
     owner.kill().unwrap();
     owner.wait().unwrap();
-    assert!(made, "the other process created no lab");
-    assert!(kept, "the lab of a running process was removed");
+    assert!(was_created, "the other process created no lab");
+    assert!(was_kept, "the lab of a running process was removed");
 
     clean_up().unwrap();
-    assert_eq!(left_by(pid), Vec::<String>::new());
+    assert_eq!(leftovers_of(pid), Vec::<String>::new());
 }
 
 /// Returns everything that remains of the labs of test process `pid`.
-fn left_by(pid: u32) -> Vec<String> {
+fn leftovers_of(pid: u32) -> Vec<String> {
     footprint(|lab| lab.starts_with(&format!("lbt{pid}x")))
 }
 
-const ORPHAN: &str = "LB_TEST_ORPHAN";
+/// The helper test below only creates its lab if this environment variable is set.
+const ORPHAN_VARIABLE: &str = "LB_TEST_ORPHAN";
 
 #[test]
 #[ignore = "started by another test, which kills it"]
 fn helper_lab_that_is_orphaned_by_another_test() {
-    if std::env::var_os(ORPHAN).is_none() {
+    if std::env::var_os(ORPHAN_VARIABLE).is_none() {
         return;
     }
     let lab = Lab::new(&Spec::for_test(1)).unwrap();

@@ -1,4 +1,4 @@
-//! Labs with several networks.
+//! Tests labs with several networks.
 
 use std::net::IpAddr;
 use std::process::Command;
@@ -33,7 +33,7 @@ fn check_path_mtu(lab: &Lab) {
         bulk::echo(lab.remote(), at(node), 1 << 20, 1).unwrap();
         assert_eq!(path_mtu(lab.remote(), node), Some(MTU), "{family:?}");
         assert_eq!(path_mtu(lab.node(1), remote), Some(MTU), "{family:?}");
-        // The remote host can also be a server, and all others have a route to it.
+        // The remote host can also be a server, and all other hosts have a route to it.
         let _server = Server::echo(lab.remote(), at(remote)).unwrap();
         for from in [lab.balancer(), lab.client()] {
             bulk::echo(from, at(remote), 1 << 20, 1).unwrap();
@@ -64,10 +64,10 @@ fn with_two_arms_clients_and_nodes_are_separated() {
         assert!(lab.node(2).enter(|| connects(node)));
         bulk::echo(lab.balancer(), at(node), 1 << 20, 1).unwrap();
         // The balancer has an address in both networks.
-        let front = Server::echo(lab.balancer(), at(family.balancer())).unwrap();
+        let front_server = Server::echo(lab.balancer(), at(family.balancer())).unwrap();
         assert!(lab.client().enter(|| connects(family.balancer())));
         assert!(!lab.node(1).enter(|| connects(family.balancer())));
-        drop(front);
+        drop(front_server);
 
         lab.isolate(1).unwrap();
         assert!(!lab.node(2).enter(|| connects(node)));
@@ -75,14 +75,14 @@ fn with_two_arms_clients_and_nodes_are_separated() {
         lab.end_isolation(1).unwrap();
     }
     let has_program = |port: &str| {
-        let shown = Command::new("ip")
+        let output = Command::new("ip")
             .args(["-n", lab.switch().name(), "link", "show", port])
             .output()
             .unwrap();
-        String::from_utf8_lossy(&shown.stdout).contains("prog/xdp")
+        String::from_utf8_lossy(&output.stdout).contains("prog/xdp")
     };
-    let shown = || has_program("balancer") && has_program("balancer-back");
-    assert!(wait_until(SECOND, shown));
+    let has_both_programs = || has_program("balancer") && has_program("balancer-back");
+    assert!(wait_until(SECOND, has_both_programs));
     assert!(lab.balancer().enter(|| {
         std::fs::read_to_string("/proc/thread-self/net/dev")
             .is_ok_and(|devices| devices.contains(BACK_NIC))

@@ -1,4 +1,4 @@
-//! Nodes that accept tunneled packets and packets to the VIP.
+//! Tests nodes that accept tunneled packets and packets to the VIP.
 
 use std::net::{SocketAddr, UdpSocket};
 use std::process::Command;
@@ -62,12 +62,12 @@ fn a_node_serves_the_vip_without_announcing_it() {
             !lab.client().enter(|| connects(vip)),
             "{family:?}: a host answered for {vip}"
         );
-        // With a static neighbor entry, the client is served by the node, from the VIP.
-        let node = mac_address(lab.node(1)).unwrap();
-        let node = node.map(|octet| format!("{octet:02x}")).join(":");
+        // With a static neighbor entry, the client reaches the node, which replies from the VIP.
+        let mac = mac_address(lab.node(1)).unwrap();
+        let mac = mac.map(|octet| format!("{octet:02x}")).join(":");
         let status = Command::new("ip")
             .args(["-n", lab.client().name(), "neigh", "replace"])
-            .args([&vip.to_string(), "lladdr", &node, "dev", NIC])
+            .args([&vip.to_string(), "lladdr", &mac, "dev", NIC])
             .status();
         assert!(status.unwrap().success());
         bulk::echo(lab.client(), at(vip), 1 << 20, 1).unwrap();
