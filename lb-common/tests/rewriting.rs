@@ -20,7 +20,7 @@ use lb_common::wire::tcp::pseudo_sum;
 use proptest::prelude::*;
 use proptest::test_runner::TestCaseError;
 
-/// A segment of a family of addresses.
+/// The headers of a segment in the address family `A`.
 type Segment<A> = Headers<<A as Address>::Header>;
 
 /// Length of the longest headers in bytes.
@@ -110,7 +110,7 @@ fn process_frame<A: Address>(frame: &[u8], tables: &FakeTables<A>) -> (Verdict, 
 }
 
 /// Rewrites a segment. Returns `None` if its checksum looks like a partial one, which happens to
-/// one in 65536.
+/// one segment in 65536.
 fn rewritten<A: Address>(
     mut segment: Segment<A>,
     from: &FlowKey<A>,
@@ -118,9 +118,9 @@ fn rewritten<A: Address>(
 ) -> Option<Segment<A>> {
     let rewrite = rewrite(from, to);
     let deltas = (rewrite.address_delta, rewrite.port_delta);
-    let remainder = nat::update_checksum(&mut segment, deltas, PartialChecksum::Finish);
+    let remaining_step = nat::update_checksum(&mut segment, deltas, PartialChecksum::Finish);
     nat::rewrite_headers(&mut segment, &rewrite);
-    (remainder == ChecksumStep::None).then_some(segment)
+    (remaining_step == ChecksumStep::None).then_some(segment)
 }
 
 /// Checks that a segment is valid after a rewrite, and that the reverse rewrite restores it, except
@@ -131,18 +131,18 @@ fn check_round_trip<A: Address>(
     to: &FlowKey<A>,
 ) -> Result<Option<Segment<A>>, TestCaseError> {
     let hops = original.network.hops();
-    let Some(there) = rewritten::<A>(original, from, to) else {
+    let Some(translated) = rewritten::<A>(original, from, to) else {
         return Ok(None);
     };
-    prop_assert_eq!(there.key(), *to);
-    prop_assert_eq!(there.network.hops(), hops - 1);
-    prop_assert!(transport_valid::<A>(&there));
-    let Some(back) = rewritten::<A>(there, to, from) else {
+    prop_assert_eq!(translated.key(), *to);
+    prop_assert_eq!(translated.network.hops(), hops - 1);
+    prop_assert!(transport_valid::<A>(&translated));
+    let Some(restored) = rewritten::<A>(translated, to, from) else {
         return Ok(None);
     };
-    prop_assert_eq!(back.key(), *from);
-    prop_assert_eq!(back.tcp, original.tcp);
-    Ok(Some(there))
+    prop_assert_eq!(restored.key(), *from);
+    prop_assert_eq!(restored.tcp, original.tcp);
+    Ok(Some(translated))
 }
 
 /// Checks the RST that answers a segment with these bytes.
@@ -174,15 +174,15 @@ proptest! {
         from in ipv4_keys(), to in ipv4_keys(), sequence: u32, ttl in 3_u8..,
     ) {
         let mut original = emit::ack_probe(&from, sequence);
-        // Checksum delta for another TTL.
+        // Change the TTL, and update the header checksum accordingly.
         let word = |ttl: u8| u16::from_ne_bytes([ttl, original.network.protocol]);
         let delta = Sum::default().add_u16(!word(original.network.ttl)).add_u16(word(ttl));
         original.network.checksum = update(original.network.checksum, delta.fold());
         original.network.ttl = ttl;
         prop_assert!(network_valid(&original.network));
         prop_assert!(transport_valid::<Ipv4>(&original));
-        if let Some(there) = check_round_trip(original, &from, &to)? {
-            prop_assert!(network_valid(&there.network));
+        if let Some(translated) = check_round_trip(original, &from, &to)? {
+            prop_assert!(network_valid(&translated.network));
         }
     }
 
@@ -199,10 +199,10 @@ proptest! {
     #[test]
     fn a_reset_is_valid_and_goes_back_where_the_segment_came_from(
         bytes in proptest::array::uniform32(any::<u8>()),
-        more in proptest::array::uniform28(any::<u8>()),
+        more_bytes in proptest::array::uniform28(any::<u8>()),
         form in forms(),
     ) {
-        let bytes = [&bytes[..], &more[..]].concat();
+        let bytes = [&bytes[..], &more_bytes[..]].concat();
         let reset = check_reset::<Ipv4>(&bytes, form)?;
         prop_assert!(network_valid(&reset.network));
         let reset = check_reset::<Ipv6>(&bytes, form)?;
@@ -221,8 +221,8 @@ proptest! {
         ],
     ) {
         let mut bytes = bytes;
-        if let (Some(ether_type), Some(place)) = (ether_type, bytes.get_mut(12..14)) {
-            place.copy_from_slice(&ether_type);
+        if let (Some(ether_type), Some(field)) = (ether_type, bytes.get_mut(12..14)) {
+            field.copy_from_slice(&ether_type);
         }
         let (verdict, after) = process_frame(&bytes, &FakeTables::<Ipv4>::default());
         prop_assert_eq!(verdict.action(), PacketAction::Pass);
@@ -239,18 +239,18 @@ proptest! {
         missing in 1..LONGEST,
     ) {
         let segment = emit::ack_probe(&key, 1);
-        let whole = tagged(frame::<Ipv4>(&segment), &tags);
-        let cut = &whole[..whole.len().saturating_sub(missing)];
-        let (verdict, after) = process_frame(cut, &tables_for::<Ipv4>(&segment));
+        let full_frame = tagged(frame::<Ipv4>(&segment), &tags);
+        let truncated = &full_frame[..full_frame.len().saturating_sub(missing)];
+        let (verdict, after) = process_frame(truncated, &tables_for::<Ipv4>(&segment));
         prop_assert_eq!(verdict.reason, Reason::Truncated);
-        prop_assert_eq!(after, cut);
+        prop_assert_eq!(after, truncated);
 
         let segment = emit::ack_probe(&other, 1);
-        let whole = tagged(frame::<Ipv6>(&segment), &tags);
-        let cut = &whole[..whole.len().saturating_sub(missing)];
-        let (verdict, after) = process_frame(cut, &tables_for::<Ipv6>(&segment));
+        let full_frame = tagged(frame::<Ipv6>(&segment), &tags);
+        let truncated = &full_frame[..full_frame.len().saturating_sub(missing)];
+        let (verdict, after) = process_frame(truncated, &tables_for::<Ipv6>(&segment));
         prop_assert_eq!(verdict.reason, Reason::Truncated);
-        prop_assert_eq!(after, cut);
+        prop_assert_eq!(after, truncated);
     }
 
     #[test]
@@ -268,13 +268,13 @@ proptest! {
     #[test]
     fn only_valid_ipv4_segments_are_answered(
         bytes in proptest::array::uniform32(any::<u8>()),
-        more in proptest::array::uniform8(any::<u8>()),
-        plain in any::<[bool; 4]>(),
+        more_bytes in proptest::array::uniform8(any::<u8>()),
+        make_valid in any::<[bool; 4]>(),
     ) {
         let mut headers: Segment<Ipv4> =
-            read_from(&[&bytes[..], &more[..]].concat()).expect("enough");
-        // Random fields seldom have the values of a valid segment.
-        let [version, fragment, protocol, lengths] = plain;
+            read_from(&[&bytes[..], &more_bytes[..]].concat()).expect("long enough");
+        // Random fields are seldom valid, so each field gets a valid value in half of the cases.
+        let [version, fragment, protocol, lengths] = make_valid;
         if version { headers.network.version_length = 0x45; }
         if fragment { headers.network.fragment = 0; }
         if protocol { headers.network.protocol = 6; }
@@ -288,12 +288,12 @@ proptest! {
     #[test]
     fn only_valid_ipv6_segments_are_answered(
         bytes in proptest::array::uniform32(any::<u8>()),
-        more in proptest::array::uniform28(any::<u8>()),
-        plain in any::<[bool; 3]>(),
+        more_bytes in proptest::array::uniform28(any::<u8>()),
+        make_valid in any::<[bool; 3]>(),
     ) {
         let mut headers: Segment<Ipv6> =
-            read_from(&[&bytes[..], &more[..]].concat()).expect("enough");
-        let [version, protocol, lengths] = plain;
+            read_from(&[&bytes[..], &more_bytes[..]].concat()).expect("long enough");
+        let [version, protocol, lengths] = make_valid;
         if version { headers.network.version_class = 0x60; }
         if protocol { headers.network.next_header = 6; }
         if lengths {

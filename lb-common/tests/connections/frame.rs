@@ -1,4 +1,4 @@
-//! Packets of clients and servers in this model, and the checks of packets that arrive.
+//! Builds the packets of the model's clients and servers, and checks the packets that they receive.
 
 use lb_common::packet::emit;
 use lb_common::tables::flow::FlowKey;
@@ -15,7 +15,8 @@ pub trait Family: Address {
     /// Returns the address that ends in `bytes`.
     fn ending_in(bytes: [u8; 4]) -> Self;
 
-    /// Returns true if the checksum of the network header is valid, or if it has none.
+    /// Returns true if the checksum of the network header is valid, or if the header has no
+    /// checksum.
     fn header_valid(header: &Self::Header) -> bool;
 }
 
@@ -88,7 +89,7 @@ pub fn headers<A: Family>(frame: &[u8]) -> Segment<A> {
     let segment = &frame[EthernetHeader::LENGTH..];
     let length = Segment::<A>::LENGTH;
     assert_eq!(segment.len(), length, "no segment here has a payload");
-    read_from(segment).expect("as long as headers")
+    read_from(segment).expect("the length was checked")
 }
 
 fn transport_sum<A: Family>(headers: &Segment<A>) -> u16 {

@@ -1,4 +1,5 @@
-//! Tables that interrupt the code that uses them, once, between two of its steps.
+//! A wrapper for the tables that simulates another CPU: it interrupts the code under test once,
+//! between two table accesses.
 
 use std::cell::{Cell, RefCell};
 
@@ -18,13 +19,14 @@ use lb_common::wire::addr::Ipv4;
 use lb_common::wire::frame::Headers;
 use lb_common::wire::ipv4::Ipv4Header;
 
-/// Tables that call a function before one of the accesses to them.
+/// Tables that allow `steps_left` accesses, and call `interruption` before the next access.
 pub struct Interrupted<'a> {
     pub tables: &'a FakeTables,
     pub steps_left: Cell<usize>,
     pub interruption: RefCell<Option<Box<dyn FnOnce() + 'a>>>,
-    /// The target with connections that the agent has reset, if there is one.
-    pub cut: &'a Cell<Option<TargetId>>,
+    /// If set, the agent has reset the connections of this target: its slots appear empty, and its
+    /// generation is one higher.
+    pub reset_target: &'a Cell<Option<TargetId>>,
 }
 
 impl Interrupted<'_> {
@@ -47,7 +49,7 @@ impl SharedTables for Interrupted<'_> {
 
     fn slot(&self, index: u32) -> TargetId {
         let id = self.step().slot(index);
-        if self.cut.get() == Some(id) {
+        if self.reset_target.get() == Some(id) {
             TargetId::NONE
         } else {
             id
@@ -55,7 +57,7 @@ impl SharedTables for Interrupted<'_> {
     }
     fn generation(&self, id: TargetId) -> Generation {
         let generation = self.step().generation(id);
-        Generation(generation.0 + u32::from(self.cut.get() == Some(id)))
+        Generation(generation.0 + u32::from(self.reset_target.get() == Some(id)))
     }
     fn load(&self, id: TargetId) -> Load {
         self.step().load(id)

@@ -14,28 +14,28 @@ use proptest::prelude::*;
 use proptest::test_runner::TestCaseError;
 
 use crate::frame::{Family, checksums_valid};
-use crate::world::{ALL_TARGETS, Acknowledgment, Event, PacketTrace, World};
+use crate::world::{ALL_TARGETS, Acknowledgment, Event, Model, PacketTrace};
 
-type Checked = Result<(), TestCaseError>;
+type CheckResult = Result<(), TestCaseError>;
 
 /// FLOWS, PENDING and the connection counts at one moment.
 pub struct Snapshot<A> {
     flows: BTreeMap<FlowKey<A>, Flow<A>>,
     pending: BTreeMap<FlowKey<A>, HalfOpenFlow<A>>,
-    /// For each target. The total is under [`TargetId::NONE`].
+    /// Open connections of each target. The total is under [`TargetId::NONE`].
     connections: BTreeMap<TargetId, u32>,
     service_connections: BTreeMap<ServiceId, u32>,
     source_connections: BTreeMap<SourceKey<A>, u32>,
 }
 
 impl<A: Family> Snapshot<A> {
-    pub fn of(world: &World<A>) -> Self {
-        let tables = &world.tables;
+    pub fn of(model: &Model<A>) -> Self {
+        let tables = &model.tables;
         let targets = (0..=ALL_TARGETS).map(TargetId);
         let services = tables.services.values().map(|service| service.id);
         let sources = tables.sources.borrow();
         Self {
-            flows: world.flows().into_iter().collect(),
+            flows: model.flows().into_iter().collect(),
             pending: tables.half_open.borrow().clone(),
             connections: targets.map(|id| (id, tables.connections_of(id))).collect(),
             service_connections: services
@@ -49,13 +49,13 @@ impl<A: Family> Snapshot<A> {
     }
 
     /// Returns true if the connection of `flow` is closed or stale.
-    fn is_closed_or_stale(&self, world: &World<A>, key: &FlowKey<A>, flow: &Flow<A>) -> bool {
+    fn is_closed_or_stale(&self, model: &Model<A>, key: &FlowKey<A>, flow: &Flow<A>) -> bool {
         let forward = match flow.direction() {
             Direction::Forward => *key,
-            Direction::Reply => world.pair_key(key, flow),
+            Direction::Reply => model.pair_key(key, flow),
         };
         let closed = self.flows.get(&forward).map(|f| f.progress().is_closed());
-        closed == Some(true) || world.generation(flow.target()) != flow.generation
+        closed == Some(true) || model.generation(flow.target()) != flow.generation
     }
 
     /// Returns the flow under `key` in either table.
@@ -65,29 +65,31 @@ impl<A: Family> Snapshot<A> {
     }
 }
 
-/// Keys of half-open flows that lost their pair because it was evicted.
+/// Keys of half-open flows that have no pair (the flow for the opposite direction), because the
+/// pair was evicted.
 #[derive(Default)]
 pub struct Orphans<A>(BTreeSet<FlowKey<A>>);
 
 impl<A: Family> Orphans<A> {
-    /// Adds the pairs of flows that this event has evicted.
+    /// Adds the pair of each flow that this event has evicted, and removes the keys of orphans that
+    /// were removed or replaced.
     pub fn update(
         &mut self,
-        world: &World<A>,
+        model: &Model<A>,
         event: &Event,
         before: &Snapshot<A>,
         after: &Snapshot<A>,
     ) {
         if let Event::Evict(_) = event {
             for (key, pending) in &before.pending {
-                if !after.pending.contains_key(key) && world.sees_replies(&pending.flow) {
-                    self.0.insert(world.pair_key(key, &pending.flow));
+                if !after.pending.contains_key(key) && model.sees_replies(&pending.flow) {
+                    self.0.insert(model.pair_key(key, &pending.flow));
                 }
             }
         }
         self.0.retain(|key| match after.pending.get(key) {
-            Some(now) => before.pending.get(key).is_some_and(|then| {
-                world.pair_key(key, &then.flow) == world.pair_key(key, &now.flow)
+            Some(new_entry) => before.pending.get(key).is_some_and(|old_entry| {
+                model.pair_key(key, &old_entry.flow) == model.pair_key(key, &new_entry.flow)
             }),
             None => false,
         });
@@ -96,31 +98,31 @@ impl<A: Family> Orphans<A> {
 
 /// Checks FLOWS and PENDING after each event.
 pub fn check_tables<A: Family>(
-    world: &World<A>,
+    model: &Model<A>,
     after: &Snapshot<A>,
     orphans: &Orphans<A>,
-) -> Checked {
+) -> CheckResult {
     for (key, flow) in &after.flows {
         prop_assert!(
             !after.pending.contains_key(key),
             "{key:?} is in both tables"
         );
-        if !world.sees_replies(flow) {
+        if !model.sees_replies(flow) {
             prop_assert_eq!(flow.direction(), Direction::Forward);
             continue;
         }
-        let pair = after.flows.get(&world.pair_key(key, flow));
+        let pair = after.flows.get(&model.pair_key(key, flow));
         prop_assert!(pair.is_some(), "{key:?} in FLOWS has no pair");
-        check_pair(world, key, flow, pair.expect("just seen"))?;
+        check_pair(model, key, flow, pair.expect("the entry exists"))?;
     }
     for (key, pending) in &after.pending {
-        if !world.sees_replies(&pending.flow) {
+        if !model.sees_replies(&pending.flow) {
             continue;
         }
-        let pair_key = world.pair_key(key, &pending.flow);
+        let pair_key = model.pair_key(key, &pending.flow);
         let pair = after.pending.get(&pair_key);
-        match pair.filter(|pair| world.pair_key(&pair_key, &pair.flow) == *key) {
-            Some(pair) => check_pair(world, key, &pending.flow, &pair.flow)?,
+        match pair.filter(|pair| model.pair_key(&pair_key, &pair.flow) == *key) {
+            Some(pair) => check_pair(model, key, &pending.flow, &pair.flow)?,
             None => prop_assert!(
                 orphans.0.contains(key),
                 "{key:?} in PENDING has no pair, although nothing was evicted"
@@ -132,13 +134,17 @@ pub fn check_tables<A: Family>(
 
 /// Checks that both flows of a pair belong to the same connection.
 fn check_pair<A: Family>(
-    world: &World<A>,
+    model: &Model<A>,
     key: &FlowKey<A>,
     flow: &Flow<A>,
     pair: &Flow<A>,
-) -> Checked {
-    let back = world.pair_key(&world.pair_key(key, flow), pair);
-    prop_assert_eq!(back, *key, "the pair key belongs to another connection");
+) -> CheckResult {
+    let pair_of_pair = model.pair_key(&model.pair_key(key, flow), pair);
+    prop_assert_eq!(
+        pair_of_pair,
+        *key,
+        "the pair key belongs to another connection"
+    );
     prop_assert_ne!(flow.direction(), pair.direction());
     prop_assert_eq!(flow.target_version(), pair.target_version());
     Ok(())
@@ -146,7 +152,7 @@ fn check_pair<A: Family>(
 
 /// Checks the connection counts: they are equal to the number of open connections in FLOWS, in
 /// total and for each target, service and client address. No count is above its limit.
-pub fn check_connection_counts<A: Family>(world: &World<A>, after: &Snapshot<A>) -> Checked {
+pub fn check_connection_counts<A: Family>(model: &Model<A>, after: &Snapshot<A>) -> CheckResult {
     let mut open = BTreeMap::<_, u32>::new();
     let mut services = BTreeMap::<_, u32>::new();
     let mut sources = BTreeMap::<_, u32>::new();
@@ -155,20 +161,20 @@ pub fn check_connection_counts<A: Family>(world: &World<A>, after: &Snapshot<A>)
             *open.entry(flow.target()).or_default() += 1;
             *open.entry(TargetId::NONE).or_default() += 1;
             *services
-                .entry(world.tables.targets[&flow.target()].service)
+                .entry(model.tables.targets[&flow.target()].service)
                 .or_default() += 1;
-            let source = SourceKey::new(key.source, world.tables.targets[&flow.target()].service);
+            let source = SourceKey::new(key.source, model.tables.targets[&flow.target()].service);
             *sources.entry(source).or_default() += 1;
         }
     }
-    let really = |count: Option<&u32>| count.copied().unwrap_or(0);
+    let actual = |count: Option<&u32>| count.copied().unwrap_or(0);
     for (id, counted) in &after.connections {
-        prop_assert_eq!(*counted, really(open.get(id)), "connections of {:?}", id);
+        prop_assert_eq!(*counted, actual(open.get(id)), "connections of {:?}", id);
     }
     for (id, counted) in &after.service_connections {
         prop_assert_eq!(
             *counted,
-            really(services.get(id)),
+            actual(services.get(id)),
             "connections of {:?}",
             id
         );
@@ -176,37 +182,37 @@ pub fn check_connection_counts<A: Family>(world: &World<A>, after: &Snapshot<A>)
     for (key, counted) in &after.source_connections {
         prop_assert_eq!(
             *counted,
-            really(sources.get(key)),
+            actual(sources.get(key)),
             "connections of {:?}",
             key
         );
     }
-    let limited = world.setup.source_max != 0 || world.setup.source_interval != 0;
+    let limited = model.setup.source_max != 0 || model.setup.source_interval != 0;
     for key in sources.keys() {
-        let known = after.source_connections.contains_key(key);
-        prop_assert_eq!(known, limited, "an entry of {:?} in SOURCES", key);
+        let has_entry = after.source_connections.contains_key(key);
+        prop_assert_eq!(has_entry, limited, "an entry of {:?} in SOURCES", key);
     }
-    let kept = |limit: u32, open: u32| limit == 0 || open <= limit;
-    let setup = world.setup;
+    let is_within = |limit: u32, open: u32| limit == 0 || open <= limit;
+    let setup = model.setup;
     for id in (1..=ALL_TARGETS).map(TargetId) {
         prop_assert!(
-            kept(setup.target_max, after.connections[&id]),
+            is_within(setup.target_max, after.connections[&id]),
             "{id:?} is above its limit"
         );
     }
-    prop_assert!(kept(
+    prop_assert!(is_within(
         setup.connections_max,
         after.connections[&TargetId::NONE]
     ));
     for open in after.service_connections.values() {
         prop_assert!(
-            kept(setup.service_max, *open),
+            is_within(setup.service_max, *open),
             "a service is above its limit"
         );
     }
     for open in after.source_connections.values() {
         prop_assert!(
-            kept(setup.source_max, *open),
+            is_within(setup.source_max, *open),
             "a client address is above its limit"
         );
     }
@@ -215,16 +221,16 @@ pub fn check_connection_counts<A: Family>(world: &World<A>, after: &Snapshot<A>)
 
 /// Checks that an established flow keeps its target, and is only removed for a reason.
 pub fn check_established<A: Family>(
-    world: &World<A>,
+    model: &Model<A>,
     before: &Snapshot<A>,
     after: &Snapshot<A>,
     event: &Event,
-) -> Checked {
+) -> CheckResult {
     for (key, old) in &before.flows {
         let Some(new) = after.flows.get(key) else {
             let reaped = matches!(event, Event::Reap | Event::ReapOne(_));
             prop_assert!(
-                reaped || before.is_closed_or_stale(world, key, old),
+                reaped || before.is_closed_or_stale(model, key, old),
                 "{key:?} was removed"
             );
             continue;
@@ -235,20 +241,26 @@ pub fn check_established<A: Family>(
             "{:?} has another target",
             key
         );
-        let way = |flow| world.rewrite(key, flow);
-        prop_assert_eq!(way(old), way(new), "{:?} is rewritten in another way", key);
+        let rewritten_key = |flow| model.rewrite(key, flow);
+        prop_assert_eq!(
+            rewritten_key(old),
+            rewritten_key(new),
+            "{:?} is rewritten in another way",
+            key
+        );
         let progress = new.progress();
         prop_assert!(progress.contains(old.progress()), "{key:?} lost a mark");
     }
     Ok(())
 }
 
-/// Checks a packet and what was done with it.
+/// Checks that the packet after processing matches its verdict, and that no packet of a stale
+/// connection is forwarded.
 pub fn check_packet<A: Family>(
-    world: &World<A>,
+    model: &Model<A>,
     before: &Snapshot<A>,
     trace: &PacketTrace<A>,
-) -> Checked {
+) -> CheckResult {
     let PacketTrace {
         before: packet,
         verdict,
@@ -271,17 +283,17 @@ pub fn check_packet<A: Family>(
         }
         PacketAction::Transmit => {
             prop_assert!(checksums_valid::<A>(frame));
-            check_transmitted(world, before, trace)?;
+            check_transmitted(model, before, trace)?;
         }
         PacketAction::Deliver => prop_assert!(false, "no server is on this host"),
         PacketAction::Notify => prop_assert!(false, "no server is behind a tunnel"),
     }
     if let Some(old) = before.find(&key) {
-        let stale = world.generation(old.target()) != old.generation;
-        let may_go_on = !stale || verdict.reason == Reason::Opened;
-        let goes_on = verdict.action() == PacketAction::Transmit;
+        let stale = model.generation(old.target()) != old.generation;
+        let may_forward = !stale || verdict.reason == Reason::Opened;
+        let is_forwarded = verdict.action() == PacketAction::Transmit;
         prop_assert!(
-            may_go_on || !goes_on,
+            may_forward || !is_forwarded,
             "a packet of a stale connection was forwarded"
         );
     }
@@ -290,25 +302,25 @@ pub fn check_packet<A: Family>(
 
 /// Checks that a forwarded packet goes to the address from which the other direction comes.
 fn check_transmitted<A: Family>(
-    world: &World<A>,
+    model: &Model<A>,
     before: &Snapshot<A>,
     trace: &PacketTrace<A>,
-) -> Checked {
+) -> CheckResult {
     let (packet, frame) = (trace.before.key(), trace.after.key());
-    let after = Snapshot::of(world);
+    let after = Snapshot::of(model);
     let find = |key| after.find(key).or_else(|| before.find(key));
     let Some(flow) = find(&packet) else {
         prop_assert!(false, "{packet:?} was forwarded without a flow");
         return Ok(());
     };
-    prop_assert_eq!(world.rewrite(&packet, &flow), frame);
+    prop_assert_eq!(model.rewrite(&packet, &flow), frame);
     prop_assert_eq!(
-        world.generation(flow.target()),
+        model.generation(flow.target()),
         flow.generation,
         "forwarded to a target after a reset"
     );
     prop_assert_eq!(trace.verdict.target, flow.target());
-    if !world.sees_replies(&flow) {
+    if !model.sees_replies(&flow) {
         prop_assert_eq!(frame, packet, "only Ethernet addresses change");
         return Ok(());
     }
@@ -316,10 +328,10 @@ fn check_transmitted<A: Family>(
         prop_assert!(false, "{packet:?} was forwarded without a pair");
         return Ok(());
     };
-    let back = world.pair_key(&frame.reversed(), &pair);
-    prop_assert_eq!(back, packet, "replies go to another client");
+    let pair_of_pair = model.pair_key(&frame.reversed(), &pair);
+    prop_assert_eq!(pair_of_pair, packet, "replies go to another client");
     if trace.verdict.direction == Direction::Forward {
-        let server = world.tables.targets[&flow.target()].server;
+        let server = model.tables.targets[&flow.target()].server;
         prop_assert_eq!(frame.destination, server);
     }
     Ok(())
@@ -328,17 +340,17 @@ fn check_transmitted<A: Family>(
 /// Checks that a new connection was only admitted below all limits, to a target that accepts
 /// connections.
 pub fn check_admission<A: Family>(
-    world: &World<A>,
+    model: &Model<A>,
     before: &Snapshot<A>,
     trace: &PacketTrace<A>,
-) -> Checked {
+) -> CheckResult {
     let verdict = trace.verdict;
     if !matches!(verdict.reason, Reason::Opened | Reason::Redispatched) {
         return Ok(());
     }
-    let setup = world.setup;
+    let setup = model.setup;
     let key = trace.before.key();
-    // A SYN that replaces a connection makes room for itself.
+    // If the SYN replaces an open connection, that connection does not count toward the limits.
     let replaced = u32::from(
         before
             .flows
@@ -348,7 +360,7 @@ pub fn check_admission<A: Family>(
     let below = |limit: u32, open: u32| limit == 0 || open < limit + replaced;
     let source = SourceKey::new(key.source, verdict.service);
     let open_of_source = before.source_connections.get(&source).copied();
-    prop_assert_ne!(world.tables.targets[&verdict.target].accepts_connections, 0);
+    prop_assert_ne!(model.tables.targets[&verdict.target].accepts_connections, 0);
     prop_assert!(below(setup.target_max, before.connections[&verdict.target]));
     prop_assert!(below(
         setup.connections_max,
@@ -365,31 +377,31 @@ pub fn check_admission<A: Family>(
 /// Checks that a connection is only retried on another server if its server has not answered, and
 /// that the client only gets a RST if no other server can be tried.
 pub fn check_retry<A: Family>(
-    world: &World<A>,
+    model: &Model<A>,
     before: &Snapshot<A>,
     trace: &PacketTrace<A>,
-) -> Checked {
+) -> CheckResult {
     let (packet, verdict) = (trace.before.key(), trace.verdict);
     let Some(pending) = before.pending.get(&packet) else {
         return Ok(());
     };
-    let pair = before.pending.get(&world.pair_key(&packet, &pending.flow));
+    let pair = before.pending.get(&model.pair_key(&packet, &pending.flow));
     let failed = pending.flow.target();
     match verdict.reason {
         Reason::Redispatched => {
-            let reply = pair.expect("both halves");
+            let reply = pair.expect("both flows exist");
             prop_assert!(!reply.progress.contains(Progress::ANSWERED));
             prop_assert_ne!(verdict.target, failed);
-            prop_assert_ne!(world.setup.retries, 0);
+            prop_assert_ne!(model.setup.retries, 0);
         }
         Reason::RefusalWithheld => {
-            let others = world.tables.targets.iter().filter(|(id, target)| {
+            let other_targets = model.tables.targets.iter().filter(|(id, target)| {
                 **id != failed
                     && target.service == verdict.service
                     && target.accepts_connections != 0
             });
-            prop_assert_ne!(others.count(), 0, "there is no other server");
-            prop_assert_ne!(world.setup.retries, 0);
+            prop_assert_ne!(other_targets.count(), 0, "there is no other server");
+            prop_assert_ne!(model.setup.retries, 0);
             let is_accepted = trace.after.tcp.acknowledgment() == 1001;
             prop_assert!(!is_accepted, "the client accepts the refusal");
         }
@@ -397,13 +409,15 @@ pub fn check_retry<A: Family>(
             prop_assert_eq!(trace.after.tcp.acknowledgment(), 1001);
             let answered = pending.progress.contains(Progress::ANSWERED);
             let tried = pair.map_or(0, |pair| PackedServers(pair.server_sequence).count());
-            let all = world.setup.target_max != 0 || tried >= world.setup.retries.into();
-            let others = world.tables.targets.iter().filter(|(id, target)| {
+            let retries_may_be_exhausted =
+                model.setup.target_max != 0 || tried >= model.setup.retries.into();
+            let other_targets = model.tables.targets.iter().filter(|(id, target)| {
                 **id != failed
                     && target.service == verdict.service
                     && target.accepts_connections != 0
             });
-            let may_be_accepted = all || answered || others.count() <= tried as usize;
+            let may_be_accepted =
+                retries_may_be_exhausted || answered || other_targets.count() <= tried as usize;
             prop_assert!(may_be_accepted, "another server was not tried");
         }
         _ => {}
@@ -412,17 +426,17 @@ pub fn check_retry<A: Family>(
 }
 
 /// Checks that replies are sent to the next hop that the client's last packet came from.
-pub fn check_next_hop<A: Family>(world: &World<A>, trace: &PacketTrace<A>) -> Checked {
+pub fn check_next_hop<A: Family>(model: &Model<A>, trace: &PacketTrace<A>) -> CheckResult {
     if trace.verdict.reason == Reason::Reply {
         let client = trace.after.key().reversed();
-        prop_assert_eq!(trace.next_hop, world.last_routers[&client]);
+        prop_assert_eq!(trace.next_hop, model.last_routers[&client]);
     }
     Ok(())
 }
 
-/// Checks that a handshake is not finished without the server's sequence number, if the server's
-/// packets pass through the balancer.
-pub fn check_proof<A: Family>(event: &Event, trace: &PacketTrace<A>) -> Checked {
+/// Checks that an ACK with a wrong number does not finish a handshake. This only applies if the
+/// server's packets pass through the balancer.
+pub fn check_handshake_ack<A: Family>(event: &Event, trace: &PacketTrace<A>) -> CheckResult {
     if let Event::Client(_, _, Acknowledgment::Wrong(number)) = event
         && trace.verdict.mode.sees_replies()
     {
@@ -438,31 +452,31 @@ pub fn check_proof<A: Family>(event: &Event, trace: &PacketTrace<A>) -> Checked 
 }
 
 /// Checks that a packet restarts the idle time of its connection.
-pub fn check_time<A: Family>(
-    world: &World<A>,
+pub fn check_last_seen<A: Family>(
+    model: &Model<A>,
     after: &Snapshot<A>,
     trace: &PacketTrace<A>,
-) -> Checked {
+) -> CheckResult {
     if let Some(flow) = after.flows.get(&trace.before.key())
         && trace.verdict.action() == PacketAction::Transmit
         && trace.verdict.reason != Reason::Established
     {
-        prop_assert_eq!(flow.last_seen, world.now);
+        prop_assert_eq!(flow.last_seen, model.now);
     }
     Ok(())
 }
 
 /// Checks that all connection counts are 0 after the agent has removed every flow.
-pub fn check_end<A: Family>(world: &mut World<A>) -> Checked {
-    while !world.flows().is_empty() {
-        world.apply(&Event::ReapOne(0));
+pub fn check_counts_after_removal<A: Family>(model: &mut Model<A>) -> CheckResult {
+    while !model.flows().is_empty() {
+        model.apply(&Event::ReapOne(0));
     }
-    check_connection_counts(world, &Snapshot::of(world))?;
-    prop_assert_eq!(world.tables.load(TargetId::NONE).connections, 0);
-    let sources = world.tables.sources.borrow();
+    check_connection_counts(model, &Snapshot::of(model))?;
+    prop_assert_eq!(model.tables.load(TargetId::NONE).connections, 0);
+    let sources = model.tables.sources.borrow();
     for key in sources.keys() {
-        let account = world.tables.find_source(key).expect("just seen");
-        prop_assert_eq!(account.get().connections, 0);
+        let source_entry = model.tables.find_source(key).expect("the entry exists");
+        prop_assert_eq!(source_entry.get().connections, 0);
     }
     Ok(())
 }

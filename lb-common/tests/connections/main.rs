@@ -1,5 +1,6 @@
 //! Tests of connections: random sequences of events are processed with `process`, and the
-//! invariants of the policy are checked after every event. There are also tests of single cases.
+//! invariants of the policy are checked after every event. There are also tests of specific
+//! scenarios.
 
 mod admission;
 mod connection_counts;
@@ -18,14 +19,14 @@ use proptest::test_runner::TestCaseError;
 
 use frame::Family;
 use invariants::{Orphans, Snapshot};
-use world::{Event, Setup, World, event, setup};
+use world::{Event, Model, Setup, event, setup};
 
-/// Returns a configuration with enough cases to find every bug that was tried. PROPTEST_CASES can
-/// increase the number.
-fn cases(least: u32) -> ProptestConfig {
+/// Returns a configuration with at least `minimum` cases. The callers' numbers were enough to find
+/// every bug that was introduced on purpose. `PROPTEST_CASES` can increase the number.
+fn cases(minimum: u32) -> ProptestConfig {
     let default = ProptestConfig::default();
     ProptestConfig {
-        cases: default.cases.max(least),
+        cases: default.cases.max(minimum),
         ..default
     }
 }
@@ -35,26 +36,26 @@ fn event_sequences() -> impl Strategy<Value = Vec<Event>> {
 }
 
 fn run_events<A: Family>(setup: Setup, history: &[Event]) -> Result<(), TestCaseError> {
-    let mut world = World::<A>::new(setup);
+    let mut model = Model::<A>::new(setup);
     let mut orphans = Orphans::default();
     for event in history {
-        let before = Snapshot::of(&world);
-        let trace = world.apply(event);
-        let after = Snapshot::of(&world);
-        orphans.update(&world, event, &before, &after);
-        invariants::check_tables(&world, &after, &orphans)?;
-        invariants::check_connection_counts(&world, &after)?;
-        invariants::check_established(&world, &before, &after, event)?;
+        let before = Snapshot::of(&model);
+        let trace = model.apply(event);
+        let after = Snapshot::of(&model);
+        orphans.update(&model, event, &before, &after);
+        invariants::check_tables(&model, &after, &orphans)?;
+        invariants::check_connection_counts(&model, &after)?;
+        invariants::check_established(&model, &before, &after, event)?;
         if let Some(trace) = trace {
-            invariants::check_packet(&world, &before, &trace)?;
-            invariants::check_admission(&world, &before, &trace)?;
-            invariants::check_next_hop(&world, &trace)?;
-            invariants::check_retry(&world, &before, &trace)?;
-            invariants::check_proof(event, &trace)?;
-            invariants::check_time(&world, &after, &trace)?;
+            invariants::check_packet(&model, &before, &trace)?;
+            invariants::check_admission(&model, &before, &trace)?;
+            invariants::check_next_hop(&model, &trace)?;
+            invariants::check_retry(&model, &before, &trace)?;
+            invariants::check_handshake_ack(event, &trace)?;
+            invariants::check_last_seen(&model, &after, &trace)?;
         }
     }
-    invariants::check_end(&mut world)
+    invariants::check_counts_after_removal(&mut model)
 }
 
 proptest! {

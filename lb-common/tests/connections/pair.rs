@@ -1,5 +1,6 @@
-//! Two balancers: random events on the first one, which reports its connections with a delay. Then
-//! the second one continues them.
+//! Tests of replication between two balancers. The first balancer processes random events and
+//! reports its connections to the second one, with a delay. Then the second balancer takes over the
+//! connections.
 
 use std::collections::{BTreeMap, HashMap, VecDeque};
 
@@ -17,25 +18,26 @@ use proptest::test_runner::TestCaseError;
 
 use crate::world::{ALL_TARGETS, Acknowledgment, CLIENTS, Event, Setup, client_key, event, setup};
 
-type World = crate::world::World<Ipv4>;
+type Model = crate::world::Model<Ipv4>;
 type Connections = BTreeMap<FlowKey<Ipv4>, Flow<Ipv4>>;
 
-/// The connection table of the first balancer.
+/// Identifies the connection table of the first balancer.
 const ORIGIN: u32 = 7;
 
 /// Returns the forward flows that the first balancer reports.
-fn connections(world: &World) -> Connections {
-    let flows = world.flows().into_iter();
+fn connections(model: &Model) -> Connections {
+    let flows = model.flows().into_iter();
     let flows = flows.filter(|(_, flow)| {
-        flow.direction() == Direction::Forward && world.generation(flow.target()) == flow.generation
+        flow.direction() == Direction::Forward && model.generation(flow.target()) == flow.generation
     });
     flows.collect()
 }
 
 /// The second balancer.
 struct Standby {
-    world: World,
-    /// The generation of a target here when a connection with this generation was first reported.
+    model: Model,
+    /// Maps a target and its generation on the first balancer to the generation that the target had
+    /// on this balancer when the first such connection was reported.
     generations: HashMap<(TargetId, Generation), Generation>,
     /// See [`ReplicaMark::by_active`].
     by_active: bool,
@@ -43,43 +45,44 @@ struct Standby {
 
 impl Standby {
     fn new(setup: Setup) -> Self {
-        let mut world = World::new(setup);
-        world.tables.flows_max = usize::MAX;
-        world.tables.connections_max = u32::MAX;
+        let mut model = Model::new(setup);
+        model.tables.flows_max = usize::MAX;
+        model.tables.connections_max = u32::MAX;
         Self {
-            world,
+            model,
             generations: HashMap::new(),
             by_active: false,
         }
     }
 
     fn generation_for(&mut self, flow: &Flow<Ipv4>) -> Generation {
-        let current = self.world.generation(flow.target());
+        let current = self.model.generation(flow.target());
         let known = self.generations.entry((flow.target(), flow.generation));
         *known.or_insert(current)
     }
 
-    /// Returns true if the connections of the flow's target were reset here after the report.
+    /// Returns true if the connections of the flow's target were reset on this balancer after the
+    /// report.
     fn has_reset(&self, flow: &Flow<Ipv4>) -> bool {
         self.generations.get(&(flow.target(), flow.generation))
-            != Some(&self.world.generation(flow.target()))
+            != Some(&self.model.generation(flow.target()))
     }
 
     fn receive(&mut self, key: FlowKey<Ipv4>, flow: &Flow<Ipv4>) -> ReplicationResult {
         let generation = self.generation_for(flow);
-        let target = self.world.tables.targets[&flow.target()];
+        let target = self.model.tables.targets[&flow.target()];
         let rewritten = flow.rewritten_key(&key, &target);
-        let owner = TargetVersion {
+        let version = TargetVersion {
             target: flow.target(),
             generation,
         };
         let mark = ReplicaMark {
             origin: ORIGIN,
-            reported: self.world.now,
+            reported: self.model.now,
             by_active: self.by_active,
         };
         let new = |key: &_, rewritten: &_, direction, hop| {
-            Flow::new(key, rewritten, direction, owner, hop, flow.last_seen)
+            Flow::new(key, rewritten, direction, version, hop, flow.last_seen)
         };
         let mut context = PacketContext::default();
         context.segment.key = key;
@@ -92,7 +95,7 @@ impl Standby {
             Direction::Reply,
             Default::default(),
         );
-        let tables = &self.world.tables;
+        let tables = &self.model.tables;
         replicate(
             || update_replicated(tables, &context),
             || make_room(tables, &context),
@@ -100,17 +103,18 @@ impl Standby {
         )
     }
 
-    /// Reports all connections again, and removes those that were not reported.
+    /// Receives all connections of the first balancer again, and removes the replicated connections
+    /// that are not among them.
     fn synchronize(&mut self, all: &Connections) -> Result<(), TestCaseError> {
-        self.world.now.0 += 1;
-        let start = self.world.now;
+        self.model.now.0 += 1;
+        let start = self.model.now;
         for (key, flow) in all {
             let result = self.receive(*key, flow);
             prop_assert_ne!(result, ReplicationResult::Conflict, "{:?}", flow);
         }
-        for (key, flow) in self.world.flows() {
+        for (key, flow) in self.model.flows() {
             if ReplicaMark::of(&flow).is_some_and(|mark| start.is_after(mark.reported)) {
-                self.world.tables.remove_if_idle(&key, self.world.now);
+                self.model.tables.remove_if_idle(&key, self.model.now);
             }
         }
         Ok(())
@@ -118,11 +122,11 @@ impl Standby {
 }
 
 fn run(setup: Setup, history: &[(Event, u8, u8)]) -> Result<(), TestCaseError> {
-    let mut first = World::new(setup);
+    let mut first = Model::new(setup);
     let mut second = Standby::new(setup);
     let mut reported = Connections::new();
     let mut in_transit = VecDeque::new();
-    for (event, received, reset) in history {
+    for (event, reports_delivered, reset_target) in history {
         first.apply(event);
         let current = connections(&first);
         let state = |flow: &Flow<Ipv4>| (*flow).with_progress(reported_progress(flow.progress()));
@@ -132,32 +136,33 @@ fn run(setup: Setup, history: &[(Event, u8, u8)]) -> Result<(), TestCaseError> {
             }
         }
         reported = current;
-        second.world.now = first.now;
-        if (1..=ALL_TARGETS as u8).contains(reset) {
-            let id = TargetId(u32::from(*reset));
-            second.world.tables.reset_connections(id);
+        second.model.now = first.now;
+        if (1..=ALL_TARGETS as u8).contains(reset_target) {
+            let id = TargetId(u32::from(*reset_target));
+            second.model.tables.reset_connections(id);
         }
-        for (key, flow) in in_transit.drain(..in_transit.len().min((*received).into())) {
+        for (key, flow) in in_transit.drain(..in_transit.len().min((*reports_delivered).into())) {
             second.receive(key, &flow);
-            check_tables(&second.world)?;
+            check_tables(&second.model)?;
         }
     }
     for (key, flow) in in_transit {
         second.receive(key, &flow);
-        check_tables(&second.world)?;
+        check_tables(&second.model)?;
     }
     second.synchronize(&reported)?;
-    check_tables(&second.world)?;
+    check_tables(&second.model)?;
     check_connections(&second, &reported)?;
     check_failover(&mut second, &reported)
 }
 
-/// Both flows of each connection are in the table, and each open connection is counted once.
-fn check_tables(world: &World) -> Result<(), TestCaseError> {
+/// Checks that both flows of each connection are in the table, and that each open connection is
+/// counted once.
+fn check_tables(model: &Model) -> Result<(), TestCaseError> {
     let mut open = BTreeMap::<TargetId, u32>::new();
-    for (key, flow) in world.flows() {
-        if world.sees_replies(&flow) {
-            let pair = world.tables.flow_at(&world.pair_key(&key, &flow));
+    for (key, flow) in model.flows() {
+        if model.sees_replies(&flow) {
+            let pair = model.tables.flow_at(&model.pair_key(&key, &flow));
             prop_assert!(pair.is_some(), "{key:?} has no pair");
         }
         if flow.direction() == Direction::Forward && !flow.progress().is_closed() {
@@ -167,16 +172,16 @@ fn check_tables(world: &World) -> Result<(), TestCaseError> {
     }
     for id in (0..=ALL_TARGETS).map(TargetId) {
         let expected = open.get(&id).copied().unwrap_or(0);
-        prop_assert_eq!(world.tables.load(id).connections, expected, "{:?}", id);
+        prop_assert_eq!(model.tables.load(id).connections, expected, "{:?}", id);
     }
     Ok(())
 }
 
-/// The second balancer has all open connections of the first one except those that it has reset,
-/// and no others.
+/// Checks that the second balancer has exactly the open connections of the first balancer, except
+/// for those that the second balancer has reset.
 fn check_connections(second: &Standby, first: &Connections) -> Result<(), TestCaseError> {
     let is_open = |flow: &Flow<Ipv4>| !flow.progress().is_closed();
-    let known = connections(&second.world);
+    let known = connections(&second.model);
     for (key, flow) in known.iter().filter(|(_, flow)| is_open(flow)) {
         let original = first.get(key);
         prop_assert!(original.is_some_and(is_open), "{flow:?} has ended");
@@ -192,7 +197,8 @@ fn check_connections(second: &Standby, first: &Connections) -> Result<(), TestCa
     Ok(())
 }
 
-/// The first balancer fails, and all clients send a packet through the second one.
+/// Simulates a failure of the first balancer, and checks that the second balancer forwards or
+/// resets a packet of each open connection.
 fn check_failover(second: &mut Standby, first: &Connections) -> Result<(), TestCaseError> {
     for client in 0..CLIENTS {
         let key = client_key(client);
@@ -200,16 +206,20 @@ fn check_failover(second: &mut Standby, first: &Connections) -> Result<(), TestC
             continue;
         };
         let packet = Event::Client(client, Flags::ACK, Acknowledgment::Right);
-        let trace = second.world.apply(&packet).expect("it is a packet");
+        let trace = second.model.apply(&packet).expect("it is a packet");
         if second.has_reset(flow) {
             prop_assert_eq!(trace.verdict.action(), PacketAction::Reset);
             continue;
         }
         prop_assert_eq!(trace.verdict.action(), PacketAction::Transmit);
-        let target = second.world.tables.targets[&flow.target()];
+        let target = second.model.tables.targets[&flow.target()];
         prop_assert_eq!(trace.after.key(), flow.rewritten_key(&key, &target));
-        let own = second.world.tables.flow_at(&key).expect("it is open");
-        prop_assert_eq!(ReplicaMark::of(&own), None);
+        let stored_flow = second
+            .model
+            .tables
+            .flow_at(&key)
+            .expect("the connection is open");
+        prop_assert_eq!(ReplicaMark::of(&stored_flow), None);
     }
     Ok(())
 }
@@ -218,8 +228,14 @@ fn check_failover(second: &mut Standby, first: &Connections) -> Result<(), TestC
 fn a_standby_balancer_no_longer_owns_the_connections_that_the_active_one_reports() {
     let mut balancer = Standby::new(Setup::default());
     let key = client_key(0);
-    balancer.world.connect(0).expect("there are servers");
-    let flow = |balancer: &Standby| balancer.world.tables.flow_at(&key).expect("it is open");
+    balancer.model.connect(0).expect("there are servers");
+    let flow = |balancer: &Standby| {
+        balancer
+            .model
+            .tables
+            .flow_at(&key)
+            .expect("the connection is open")
+    };
     for by_active in [false, true] {
         balancer.by_active = by_active;
         let reported = flow(&balancer);
@@ -227,7 +243,7 @@ fn a_standby_balancer_no_longer_owns_the_connections_that_the_active_one_reports
         assert_eq!(ReplicaMark::of(&flow(&balancer)).is_some(), by_active);
     }
     let packet = Event::Client(0, Flags::ACK, Acknowledgment::Right);
-    balancer.world.apply(&packet);
+    balancer.model.apply(&packet);
     assert_eq!(ReplicaMark::of(&flow(&balancer)), None);
 }
 
@@ -235,13 +251,21 @@ fn a_standby_balancer_no_longer_owns_the_connections_that_the_active_one_reports
 fn the_balancer_with_the_newest_packet_of_the_client_owns_a_connection() {
     let mut balancer = Standby::new(Setup::default());
     let key = client_key(0);
-    balancer.world.connect(0).expect("there are servers");
-    let flow = balancer.world.tables.flow_at(&key).expect("it is open");
+    balancer.model.connect(0).expect("there are servers");
+    let flow = balancer
+        .model
+        .tables
+        .flow_at(&key)
+        .expect("the connection is open");
     for (seconds, is_moved) in [(0, false), (2, true)] {
         let mut reported = flow;
         reported.last_seen.0 += Tick::from_nanoseconds(seconds * 1_000_000_000).0;
         balancer.receive(key, &reported);
-        let stored = balancer.world.tables.flow_at(&key).expect("it is open");
+        let stored = balancer
+            .model
+            .tables
+            .flow_at(&key)
+            .expect("the connection is open");
         assert_eq!(ReplicaMark::of(&stored).is_some(), is_moved);
         assert_eq!(stored.last_seen, reported.last_seen);
     }

@@ -1,5 +1,6 @@
-//! Races between two CPUs: while one CPU processes a packet, another one processes a whole packet,
-//! before each of the first one's steps in turn.
+//! Tests of races between two CPUs. The first CPU is interrupted before one of its table accesses,
+//! and the second CPU processes a whole packet in the meantime. This is repeated for each table
+//! access of the first CPU.
 
 use std::cell::{Cell, RefCell};
 
@@ -18,11 +19,11 @@ use crate::interrupted::Interrupted;
 use crate::invariants::{Orphans, Snapshot, check_connection_counts, check_tables};
 use crate::world::{Acknowledgment, Event, Setup, client_key};
 
-type World = crate::world::World<Ipv4>;
+type Model = crate::world::Model<Ipv4>;
 
-/// The verdicts of two CPUs, and the world after that.
+/// The verdicts of two CPUs, and the model after both have finished.
 struct Outcome {
-    world: World,
+    model: Model,
     first: Verdict,
     second: Verdict,
 }
@@ -32,41 +33,42 @@ fn handle<T: Tables<Ipv4>>(tables: &T, packet: &Segment<Ipv4>) -> Verdict {
     process(&mut buffer, tables, PartialChecksum::Finish, Tick(9)).verdict
 }
 
-/// The situation before a race: a world, and the events in it.
+/// The situation before a race: the settings of the model, and the events that have happened.
 struct Scenario {
     setup: Setup,
     events: Vec<Event>,
 }
 
 impl Scenario {
-    /// Creates a situation in which the first target has all slots, because the selected target
-    /// does not matter here.
+    /// Creates a scenario in which the first target has all slots, because the selected target does
+    /// not matter here.
     fn new(history: &[Event]) -> Self {
-        let alone = (0..4).map(|slot| Event::Slot(ServiceId(1), slot, 1));
+        let slot_changes = (0..4).map(|slot| Event::Slot(ServiceId(1), slot, 1));
         Self {
             setup: Setup::default(),
-            events: alone.chain(history.iter().cloned()).collect(),
+            events: slot_changes.chain(history.iter().cloned()).collect(),
         }
     }
 
-    fn world(&self) -> World {
-        World::after(self.setup, &self.events)
+    fn model(&self) -> Model {
+        Model::after(self.setup, &self.events)
     }
 
-    /// Returns the results for every step of `first` before which `second` can be processed.
+    /// Processes `first` repeatedly, and interrupts it with `second` before another table access
+    /// each time. Returns the outcome of each run.
     fn interleavings(&self, first: &Segment<Ipv4>, second: &Segment<Ipv4>) -> Vec<Outcome> {
-        let never = Cell::new(None);
+        let no_reset = Cell::new(None);
         let mut outcomes = Vec::new();
         for steps in 0.. {
-            let world = self.world();
+            let model = self.model();
             let verdict = Cell::new(None);
             let interrupted = Interrupted {
-                tables: &world.tables,
+                tables: &model.tables,
                 steps_left: Cell::new(steps),
                 interruption: RefCell::new(Some(Box::new(|| {
-                    verdict.set(Some(handle(&world.tables, second)));
+                    verdict.set(Some(handle(&model.tables, second)));
                 }))),
-                cut: &never,
+                reset_target: &no_reset,
             };
             let first = handle(&interrupted, first);
             drop(interrupted);
@@ -74,7 +76,7 @@ impl Scenario {
                 break;
             };
             outcomes.push(Outcome {
-                world,
+                model,
                 first,
                 second,
             });
@@ -86,10 +88,10 @@ impl Scenario {
 
 /// Checks that no flow has lost its pair, no key belongs to two connections, and the connection
 /// counts are correct.
-fn assert_sound(world: &World) {
-    let snapshot = Snapshot::of(world);
-    check_tables(world, &snapshot, &Orphans::default()).expect("the tables are consistent");
-    check_connection_counts(world, &snapshot).expect("the connection counts are correct");
+fn assert_consistent(model: &Model) {
+    let snapshot = Snapshot::of(model);
+    check_tables(model, &snapshot, &Orphans::default()).expect("the tables are consistent");
+    check_connection_counts(model, &snapshot).expect("the connection counts are correct");
 }
 
 const OPENED: Event = Event::Client(0, Flags::SYN, Acknowledgment::Right);
@@ -107,12 +109,13 @@ fn from_client(client: u8, flags: Flags) -> Segment<Ipv4> {
     segment::<Ipv4>(&client_key(client), flags, 1001, 8 << 20)
 }
 
-/// Returns a packet of the first client's server. A SYN+ACK is a retransmitted one.
-fn from_server(world: &World, flags: Flags) -> Segment<Ipv4> {
-    let pending = world.tables.half_open.borrow();
+/// Returns a packet from the server to client 0. It has the sequence number of the server's first
+/// packet, so a SYN+ACK is a retransmission.
+fn from_server(model: &Model, flags: Flags) -> Segment<Ipv4> {
+    let pending = model.tables.half_open.borrow();
     let pending = pending.get(&client_key(0)).map(|pending| pending.flow);
-    let flow = pending.or_else(|| world.tables.flow_at(&client_key(0)));
-    let key = world.pair_key(&client_key(0), &flow.expect("it exists"));
+    let flow = pending.or_else(|| model.tables.flow_at(&client_key(0)));
+    let key = model.pair_key(&client_key(0), &flow.expect("the flow exists"));
     segment::<Ipv4>(&key, flags, (8 << 20) - 1, 1001)
 }
 
@@ -120,13 +123,13 @@ fn from_server(world: &World, flags: Flags) -> Segment<Ipv4> {
 fn one_syn_on_two_cpus_opens_one_connection() {
     let syn = from_client(0, Flags::SYN);
     for Outcome {
-        world,
+        model,
         first,
         second,
     } in Scenario::new(&[]).interleavings(&syn, &syn)
     {
-        assert_sound(&world);
-        assert_eq!(world.tables.half_open.borrow().len(), 2);
+        assert_consistent(&model);
+        assert_eq!(model.tables.half_open.borrow().len(), 2);
         let opened = [first.reason, second.reason]
             .into_iter()
             .filter(|reason| *reason == Reason::Opened);
@@ -137,18 +140,18 @@ fn one_syn_on_two_cpus_opens_one_connection() {
 #[test]
 fn two_clients_on_two_cpus_never_share_a_port() {
     let (first, second) = (from_client(0, Flags::SYN), from_client(1, Flags::SYN));
-    for Outcome { world, .. } in Scenario::new(&[]).interleavings(&first, &second) {
-        assert_sound(&world);
-        assert_eq!(world.tables.half_open.borrow().len(), 4);
+    for Outcome { model, .. } in Scenario::new(&[]).interleavings(&first, &second) {
+        assert_consistent(&model);
+        assert_eq!(model.tables.half_open.borrow().len(), 4);
     }
 }
 
 #[test]
 fn a_segment_that_races_the_last_handshake_ack_gets_no_rst() {
-    let start = Scenario::new(&answered());
+    let scenario = Scenario::new(&answered());
     let ack = from_client(0, Flags::ACK);
     let data = from_client(0, Flags::ACK | Flags::PSH);
-    let syn_ack = from_server(&start.world(), Flags::SYN | Flags::ACK);
+    let syn_ack = from_server(&scenario.model(), Flags::SYN | Flags::ACK);
     for (first, second) in [
         (&ack, &data),
         (&data, &ack),
@@ -157,14 +160,14 @@ fn a_segment_that_races_the_last_handshake_ack_gets_no_rst() {
         (&ack, &ack),
     ] {
         for Outcome {
-            world,
+            model,
             first,
             second,
-        } in start.interleavings(first, second)
+        } in scenario.interleavings(first, second)
         {
-            assert_sound(&world);
-            assert_eq!(world.tables.flows.borrow().len(), 2);
-            assert!(world.tables.half_open.borrow().is_empty());
+            assert_consistent(&model);
+            assert_eq!(model.tables.flows.borrow().len(), 2);
+            assert!(model.tables.half_open.borrow().is_empty());
             for verdict in [first, second] {
                 assert_eq!(
                     verdict.action(),
@@ -179,7 +182,7 @@ fn a_segment_that_races_the_last_handshake_ack_gets_no_rst() {
 
 #[test]
 fn one_ack_on_two_cpus_opens_one_connection_with_unseen_replies() {
-    let start = Scenario {
+    let scenario = Scenario {
         setup: Setup {
             modes: [Mode::Dsr; 3],
             ..Setup::default()
@@ -188,13 +191,13 @@ fn one_ack_on_two_cpus_opens_one_connection_with_unseen_replies() {
     };
     let ack = from_client(0, Flags::ACK);
     for Outcome {
-        world,
+        model,
         first,
         second,
-    } in start.interleavings(&ack, &ack)
+    } in scenario.interleavings(&ack, &ack)
     {
-        assert_sound(&world);
-        assert_eq!(world.tables.flows.borrow().len(), 1);
+        assert_consistent(&model);
+        assert_eq!(model.tables.flows.borrow().len(), 1);
         for verdict in [first, second] {
             assert_eq!(
                 verdict.action(),
@@ -208,7 +211,7 @@ fn one_ack_on_two_cpus_opens_one_connection_with_unseen_replies() {
 
 #[test]
 fn an_answer_that_races_a_retry_keeps_the_invariants() {
-    let start = Scenario {
+    let scenario = Scenario {
         setup: Setup {
             retries: 1,
             ..Setup::default()
@@ -218,14 +221,14 @@ fn an_answer_that_races_a_retry_keeps_the_invariants() {
     let syn = from_client(0, Flags::SYN);
     let refusal = Event::Server(0, Flags::RST | Flags::ACK);
     let refused = Scenario {
-        setup: start.setup,
-        events: start.events.iter().cloned().chain([refusal]).collect(),
+        setup: scenario.setup,
+        events: scenario.events.iter().cloned().chain([refusal]).collect(),
     };
     for answer in [Flags::SYN | Flags::ACK, Flags::RST | Flags::ACK] {
-        let answer = from_server(&start.world(), answer);
+        let answer = from_server(&scenario.model(), answer);
         for (first, second) in [(&syn, &answer), (&answer, &syn)] {
-            for Outcome { world, .. } in refused.interleavings(first, second) {
-                assert_sound(&world);
+            for Outcome { model, .. } in refused.interleavings(first, second) {
+                assert_consistent(&model);
             }
         }
     }
@@ -234,11 +237,11 @@ fn an_answer_that_races_a_retry_keeps_the_invariants() {
 #[test]
 fn a_full_table_on_two_cpus_leaves_no_flow_without_its_pair() {
     let ack = from_client(0, Flags::ACK);
-    for room in 0..3 {
+    for capacity in 0..3 {
         let mut history = answered().to_vec();
-        history.push(Event::FlowsMax(room));
-        for Outcome { world, .. } in Scenario::new(&history).interleavings(&ack, &ack) {
-            assert_sound(&world);
+        history.push(Event::FlowsMax(capacity));
+        for Outcome { model, .. } in Scenario::new(&history).interleavings(&ack, &ack) {
+            assert_consistent(&model);
         }
     }
 }
@@ -248,7 +251,7 @@ fn the_limit_of_a_target_holds_on_two_cpus() {
     let mut history = answered().to_vec();
     history.push(Event::Client(1, Flags::SYN, Acknowledgment::Right));
     history.push(Event::Server(1, Flags(0x12)));
-    let start = Scenario {
+    let scenario = Scenario {
         setup: Setup {
             target_max: 1,
             ..Setup::default()
@@ -257,12 +260,12 @@ fn the_limit_of_a_target_holds_on_two_cpus() {
     };
     let (first, second) = (from_client(0, Flags::ACK), from_client(1, Flags::ACK));
     for Outcome {
-        world,
+        model,
         first,
         second,
-    } in start.interleavings(&first, &second)
+    } in scenario.interleavings(&first, &second)
     {
-        assert_sound(&world);
+        assert_consistent(&model);
         let reasons = [first.reason, second.reason];
         assert!(reasons.contains(&Reason::Established), "{reasons:?}");
         assert!(reasons.contains(&Reason::ServersFull), "{reasons:?}");
@@ -271,9 +274,9 @@ fn the_limit_of_a_target_holds_on_two_cpus() {
 
 #[test]
 fn a_connection_closed_on_two_cpus_is_counted_once() {
-    let start = Scenario::new(&established());
+    let scenario = Scenario::new(&established());
     let client = |flags| from_client(0, flags);
-    let server = |flags| from_server(&start.world(), flags);
+    let server = |flags| from_server(&scenario.model(), flags);
     let fin = Flags::FIN | Flags::ACK;
     for (first, second) in [
         (client(fin), server(fin)),
@@ -282,9 +285,9 @@ fn a_connection_closed_on_two_cpus_is_counted_once() {
         (server(Flags::RST), client(fin)),
         (client(Flags::RST), server(fin)),
     ] {
-        for Outcome { world, .. } in start.interleavings(&first, &second) {
-            assert_sound(&world);
-            assert!(world.progress(0).expect("not expired").is_closed());
+        for Outcome { model, .. } in scenario.interleavings(&first, &second) {
+            assert_consistent(&model);
+            assert!(model.progress(0).expect("not expired").is_closed());
         }
     }
 }
@@ -294,10 +297,10 @@ fn a_syn_on_two_cpus_replaces_a_closed_connection_once() {
     let mut history = established();
     history.push(Event::Client(0, Flags::RST, Acknowledgment::Right));
     let syn = from_client(0, Flags::SYN);
-    for Outcome { world, .. } in Scenario::new(&history).interleavings(&syn, &syn) {
-        assert_sound(&world);
-        assert!(world.tables.flows.borrow().is_empty());
-        assert_eq!(world.tables.half_open.borrow().len(), 2);
+    for Outcome { model, .. } in Scenario::new(&history).interleavings(&syn, &syn) {
+        assert_consistent(&model);
+        assert!(model.tables.flows.borrow().is_empty());
+        assert_eq!(model.tables.half_open.borrow().len(), 2);
     }
 }
 
@@ -306,34 +309,35 @@ fn a_syn_on_two_cpus_replaces_a_stale_connection_once() {
     let mut history = established();
     history.push(Event::ResetConnections(1));
     let syn = from_client(0, Flags::SYN);
-    for Outcome { world, .. } in Scenario::new(&history).interleavings(&syn, &syn) {
-        assert_sound(&world);
-        assert!(world.tables.flows.borrow().is_empty());
-        assert_eq!(world.tables.half_open.borrow().len(), 2);
+    for Outcome { model, .. } in Scenario::new(&history).interleavings(&syn, &syn) {
+        assert_consistent(&model);
+        assert!(model.tables.flows.borrow().is_empty());
+        assert_eq!(model.tables.half_open.borrow().len(), 2);
     }
 }
 
-/// The agent changes the slot first, and then increments the generation.
+/// To reset connections, the agent first empties the slot, and then increments the generation. A
+/// SYN that has read the old slot must not get the new generation.
 #[test]
 fn no_connection_opened_during_a_reset_survives_it() {
     let syn = from_client(0, Flags::SYN);
     let target = TargetId(1);
     for steps in 0.. {
-        let world = Scenario::new(&[]).world();
-        let cut = Cell::new(None);
+        let model = Scenario::new(&[]).model();
+        let reset_target = Cell::new(None);
         let interrupted = Interrupted {
-            tables: &world.tables,
+            tables: &model.tables,
             steps_left: Cell::new(steps),
-            interruption: RefCell::new(Some(Box::new(|| cut.set(Some(target))))),
-            cut: &cut,
+            interruption: RefCell::new(Some(Box::new(|| reset_target.set(Some(target))))),
+            reset_target: &reset_target,
         };
         let _ = handle(&interrupted, &syn);
-        if cut.get().is_none() {
+        if reset_target.get().is_none() {
             assert!(steps > 1, "there is nothing to interrupt");
             break;
         }
         let generation = interrupted.generation(target);
-        for pending in world.tables.half_open.borrow().values() {
+        for pending in model.tables.half_open.borrow().values() {
             assert_ne!(pending.flow.generation, generation, "after {steps} steps");
         }
     }

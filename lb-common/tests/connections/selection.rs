@@ -18,7 +18,7 @@ use proptest::prelude::*;
 use crate::frame::key;
 
 /// The first slot of the service.
-const FIRST: u32 = 100;
+const FIRST_SLOT: u32 = 100;
 const SERVICE: ServiceId = ServiceId(4);
 
 /// A service with one target for each of the `weights`. Each target has as many slots as its
@@ -43,7 +43,7 @@ impl Selection {
             slots.extend(std::iter::repeat_n(id, usize::from(*weight)));
         }
         let service = Service {
-            first_slot: FIRST,
+            first_slot: FIRST_SLOT,
             slot_count: slots.len() as u32,
             member_count: weights.len() as u32,
             algorithm: algorithm as u8,
@@ -51,7 +51,7 @@ impl Selection {
             ..Service::default()
         };
         slots.extend(tables.targets.keys());
-        tables.slots = (FIRST..).zip(slots).collect();
+        tables.slots = (FIRST_SLOT..).zip(slots).collect();
         Self { tables, service }
     }
 
@@ -74,17 +74,24 @@ impl Selection {
     /// Returns how often each target is selected for this number of new connections, which all stay
     /// open.
     fn selected_counts(&self, times: u16) -> BTreeMap<TargetId, u32> {
-        let mut census = BTreeMap::new();
+        let mut counts_by_target = BTreeMap::new();
         for port in 0..times {
-            let id = self.choose((port % 200) as u8, port).expect("there is one");
+            let id = self
+                .choose((port % 200) as u8, port)
+                .expect("a target is available");
             self.tables.add_connection(id);
-            *census.entry(id).or_default() += 1;
+            *counts_by_target.entry(id).or_default() += 1;
         }
-        census
+        counts_by_target
     }
 
     fn change(&mut self, id: u32, change: impl FnOnce(&mut Target<Ipv4>)) {
-        change(self.tables.targets.get_mut(&TargetId(id)).expect("there"));
+        change(
+            self.tables
+                .targets
+                .get_mut(&TargetId(id))
+                .expect("the target exists"),
+        );
     }
 
     fn load(&self, id: u32, load: Load) {
@@ -110,8 +117,8 @@ fn algorithms() -> impl Strategy<Value = Algorithm> {
 fn round_robin_gives_each_target_its_weight_in_every_cycle() {
     let selection = Selection::new(Algorithm::RoundRobin, &[1, 3, 2]);
     for _ in 0..5 {
-        let census = selection.selected_counts(6);
-        let counts: Vec<_> = census.into_values().collect();
+        let counts_by_target = selection.selected_counts(6);
+        let counts: Vec<_> = counts_by_target.into_values().collect();
         assert_eq!(counts, [1, 3, 2]);
     }
 }
@@ -131,7 +138,7 @@ fn round_robin_continues_after_its_counter_wraps() {
 fn a_source_hash_keeps_a_client_with_its_target_and_maglev_does_not() {
     let targets = |algorithm| {
         let selection = Selection::new(algorithm, &[10, 10, 10]);
-        let chosen = (0..100).map(|port| selection.choose(7, port).expect("one"));
+        let chosen = (0..100).map(|port| selection.choose(7, port).expect("a target"));
         chosen.collect::<std::collections::BTreeSet<_>>().len()
     };
     assert_eq!(targets(Algorithm::SourceHash), 1);
@@ -148,15 +155,16 @@ fn a_source_hash_spreads_the_clients() {
 
 #[test]
 fn random_selection_follows_the_weights() {
-    let census = Selection::new(Algorithm::Random, &[1, 3]).selected_counts(4000);
-    let first = census[&TargetId(1)];
+    let counts_by_target = Selection::new(Algorithm::Random, &[1, 3]).selected_counts(4000);
+    let first = counts_by_target[&TargetId(1)];
     assert!((900..=1100).contains(&first), "{first} of 4000");
 }
 
 #[test]
 fn least_connections_fills_targets_by_their_weight() {
-    let census = Selection::new(Algorithm::LeastConnections, &[1, 1, 2]).selected_counts(4000);
-    let counts: Vec<_> = census.into_values().collect();
+    let counts_by_target =
+        Selection::new(Algorithm::LeastConnections, &[1, 1, 2]).selected_counts(4000);
+    let counts: Vec<_> = counts_by_target.into_values().collect();
     for (count, expected) in counts.iter().zip([1000, 1000, 2000]) {
         assert!(count.abs_diff(expected) <= 20, "{counts:?}");
     }
@@ -172,15 +180,15 @@ fn least_connections_prefers_a_target_that_has_returned() {
             handshake_time_us: 0,
         },
     );
-    let census = selection.selected_counts(200);
+    let counts_by_target = selection.selected_counts(200);
     // The busy target is only selected if both random slots belong to it.
-    assert!(census[&TargetId(2)] > 120, "{census:?}");
+    assert!(counts_by_target[&TargetId(2)] > 120, "{counts_by_target:?}");
 }
 
 #[test]
 fn least_latency_prefers_fast_and_unmeasured_targets() {
     let selection = Selection::new(Algorithm::LeastLatency, &[1, 1]);
-    let share = |first: u32, second: u32| {
+    let count_first_target = |first: u32, second: u32| {
         selection.load(
             1,
             Load {
@@ -199,9 +207,9 @@ fn least_latency_prefers_fast_and_unmeasured_targets() {
         chosen.count()
     };
     // With a probability of 3/4, at least one of the two random slots belongs to the first target.
-    assert!((260..=340).contains(&share(100, 200)));
-    assert!((60..=140).contains(&share(200, 100)));
-    assert!((260..=340).contains(&share(0, 100)));
+    assert!((260..=340).contains(&count_first_target(100, 200)));
+    assert!((60..=140).contains(&count_first_target(200, 100)));
+    assert!((260..=340).contains(&count_first_target(0, 100)));
 }
 
 #[test]
@@ -229,7 +237,7 @@ fn a_slow_target_with_fewer_connections_is_chosen_again() {
 fn affinity_lasts_for_its_timeout() {
     let mut selection = Selection::new(Algorithm::Maglev, &[5, 5, 5]);
     selection.service.affinity_timeout = 10;
-    let remember = |selection: &Selection, since: u32| {
+    let store_affinity = |selection: &Selection, since: u32| {
         let affinity = Affinity {
             target: TargetId(2),
             generation: selection.tables.generation(TargetId(2)),
@@ -238,7 +246,7 @@ fn affinity_lasts_for_its_timeout() {
         let source = SourceKey::new(syn(7, 0).key.source, SERVICE);
         selection.tables.set_affinity(&source, &affinity);
     };
-    let always = |selection: &Selection, now: u32| {
+    let always_selects_target_2 = |selection: &Selection, now: u32| {
         (0..50).all(|port| {
             selection
                 .select_at(7, port, now)
@@ -246,21 +254,24 @@ fn affinity_lasts_for_its_timeout() {
                 == Ok(TargetId(2))
         })
     };
-    remember(&selection, 100);
-    assert!(always(&selection, 100) && always(&selection, 110));
-    assert!(!always(&selection, 111), "too old");
-    // With an overflow of the clock.
-    remember(&selection, u32::MAX - 4);
-    assert!(always(&selection, 5) && !always(&selection, 6));
-    remember(&selection, 100);
+    store_affinity(&selection, 100);
+    assert!(always_selects_target_2(&selection, 100) && always_selects_target_2(&selection, 110));
+    assert!(!always_selects_target_2(&selection, 111), "too old");
+    // The clock wraps around within the timeout.
+    store_affinity(&selection, u32::MAX - 4);
+    assert!(always_selects_target_2(&selection, 5) && !always_selects_target_2(&selection, 6));
+    store_affinity(&selection, 100);
     selection.service.affinity_timeout = 0;
-    assert!(!always(&selection, 100), "not asked for");
+    assert!(
+        !always_selects_target_2(&selection, 100),
+        "affinity is disabled"
+    );
     selection.service.affinity_timeout = 10;
     selection.change(2, |target| target.accepts_connections = 0);
-    assert!(!always(&selection, 100), "drained");
+    assert!(!always_selects_target_2(&selection, 100), "drained");
     selection.change(2, |target| target.accepts_connections = 1);
     selection.change(2, |target| target.connections_max = 1);
-    assert!(always(&selection, 100));
+    assert!(always_selects_target_2(&selection, 100));
     selection.load(
         2,
         Load {
@@ -268,10 +279,13 @@ fn affinity_lasts_for_its_timeout() {
             handshake_time_us: 0,
         },
     );
-    assert!(!always(&selection, 100), "full");
+    assert!(!always_selects_target_2(&selection, 100), "full");
     selection.load(2, Load::default());
     selection.tables.reset_connections(TargetId(2));
-    assert!(!always(&selection, 100), "cut off");
+    assert!(
+        !always_selects_target_2(&selection, 100),
+        "connections were reset"
+    );
 }
 
 #[test]
@@ -280,17 +294,20 @@ fn if_the_selected_target_is_full_another_one_is_tried() {
     for id in 1..=3 {
         selection.change(id, |target| target.connections_max = 2);
     }
-    let census = selection.selected_counts(6);
-    assert!(census.values().all(|count| *count == 2), "{census:?}");
+    let counts_by_target = selection.selected_counts(6);
+    assert!(
+        counts_by_target.values().all(|count| *count == 2),
+        "{counts_by_target:?}"
+    );
     assert_eq!(selection.choose(9, 9), Err(Reason::ServersFull));
     selection.tables.remove_connection(TargetId(3));
     assert_eq!(selection.choose(9, 9), Ok(TargetId(3)));
 }
 
 #[test]
-fn the_next_target_has_no_slot_and_is_not_draining() {
+fn the_fallback_target_is_not_draining_and_is_selected_without_a_slot() {
     let mut selection = Selection::new(Algorithm::RoundRobin, &[1, 1, 1]);
-    selection.tables.slots.insert(FIRST, TargetId(1));
+    selection.tables.slots.insert(FIRST_SLOT, TargetId(1));
     selection.change(1, |target| target.connections_max = 1);
     selection.change(2, |target| target.accepts_connections = 0);
     selection.load(
@@ -300,7 +317,9 @@ fn the_next_target_has_no_slot_and_is_not_draining() {
             handshake_time_us: 0,
         },
     );
-    let choice = selection.select_at(1, 1, 0).expect("there is the third");
+    let choice = selection
+        .select_at(1, 1, 0)
+        .expect("the third target is available");
     assert_eq!(
         (choice.version.target, choice.slot),
         (TargetId(3), Choice::NO_SLOT)

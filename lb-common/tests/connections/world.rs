@@ -1,5 +1,5 @@
-//! The model: few clients, few servers and very few ports, so that conflicts are frequent, and all
-//! events that can happen.
+//! A model of a balancer with its clients and servers, and all events that can happen in it. It has
+//! few clients, few servers and very few ports, so that conflicts are frequent.
 
 use std::collections::BTreeMap;
 
@@ -20,9 +20,10 @@ use crate::frame::{self, Family, Segment, frame, key, segment};
 pub const CLIENTS: u8 = 6;
 /// Number of targets of each service.
 const TARGETS: u32 = 3;
-/// Targets of the first service, and then of the second one. Both have the same servers.
+/// Total number of targets. The IDs of the first service's targets come first. Both services use
+/// the same servers.
 pub const ALL_TARGETS: u32 = 2 * TARGETS;
-/// Number of client addresses. Some have two clients.
+/// Number of client addresses. Some addresses are shared by two clients.
 const SOURCES: u8 = 4;
 /// Number of ports of each SNAT address. Together, there are fewer ports than clients.
 const PORTS: u16 = 2;
@@ -30,21 +31,21 @@ const SNATS: [[u8; 4]; 2] = [[10, 0, 0, 101], [10, 0, 0, 102]];
 const SLOTS: u32 = 4;
 const VIP: [u8; 4] = [10, 0, 0, 100];
 
-/// Smaller than the sequence numbers of all servers.
+/// Servers only send sequence numbers above this one, so any smaller ACK number is wrong.
 const FIRST_SEQUENCE: u32 = 7 << 20;
 
-/// Settings of a world. By default: Maglev, NAT, no limits.
+/// Settings of the model. The default is Maglev and NAT without limits.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Setup {
     pub algorithm: Algorithm,
     pub modes: [Mode; TARGETS as usize],
-    /// In ticks.
+    /// Affinity timeout in ticks.
     pub affinity: u32,
-    /// For each target. 0 means no limit, here and below.
+    /// Connection limit of each target. For this limit and the following ones, 0 means no limit.
     pub target_max: u32,
     pub service_max: u32,
     pub source_max: u32,
-    /// In microseconds.
+    /// Rate limit of a client address: microseconds between two new connections.
     pub source_interval: u32,
     pub connections_max: u32,
     /// Rejected connections get no answer.
@@ -103,13 +104,13 @@ pub fn setup() -> impl Strategy<Value = Setup> {
 pub enum Event {
     /// A client sends a packet to the VIP.
     Client(u8, Flags, Acknowledgment),
-    /// The server answers the last packet that it got from a client.
+    /// The server answers the last packet that it got from the client with this number.
     Server(u8, Flags),
     /// The client's next packets come through the router with this number.
     Reroute(u8, u8),
     /// The connections of a target are reset.
     ResetConnections(u32),
-    /// A target gets new connections, or no more.
+    /// A target starts or stops accepting new connections.
     Accept(u32, bool),
     /// A slot of a service gets another target, or none.
     Slot(ServiceId, u32, u32),
@@ -128,7 +129,7 @@ pub enum Event {
 /// The acknowledgment number of a client's packet.
 #[derive(Clone, Copy, Debug)]
 pub enum Acknowledgment {
-    /// The server's last sequence number.
+    /// The number that acknowledges the server's last packet.
     Right,
     /// A number that no server has sent.
     Wrong(u32),
@@ -138,14 +139,14 @@ pub enum Acknowledgment {
 pub fn event() -> impl Strategy<Value = Event> {
     let client = 0..CLIENTS;
     let target = 1..=ALL_TARGETS;
-    let by_client = prop_oneof![
+    let client_flags = prop_oneof![
         4 => Just(Flags::SYN),
         5 => Just(Flags::ACK),
         2 => Just(Flags::FIN | Flags::ACK),
         1 => Just(Flags::RST),
         1 => any::<u8>().prop_map(Flags),
     ];
-    let by_server = prop_oneof![
+    let server_flags = prop_oneof![
         6 => Just(Flags::SYN | Flags::ACK),
         2 => Just(Flags::ACK),
         2 => Just(Flags::FIN | Flags::ACK),
@@ -157,8 +158,8 @@ pub fn event() -> impl Strategy<Value = Event> {
         1 => (0..FIRST_SEQUENCE).prop_map(Acknowledgment::Wrong),
     ];
     prop_oneof![
-        12 => (client.clone(), by_client, number).prop_map(|(c, f, n)| Event::Client(c, f, n)),
-        10 => (client.clone(), by_server).prop_map(|(c, f)| Event::Server(c, f)),
+        12 => (client.clone(), client_flags, number).prop_map(|(c, f, n)| Event::Client(c, f, n)),
+        10 => (client.clone(), server_flags).prop_map(|(c, f)| Event::Server(c, f)),
         1 => (client, any::<u8>()).prop_map(|(client, router)| Event::Reroute(client, router)),
         1 => target.clone().prop_map(Event::ResetConnections),
         1 => (target, any::<bool>()).prop_map(|(t, accept)| Event::Accept(t, accept)),
@@ -185,21 +186,21 @@ pub struct PacketTrace<A: Family> {
 }
 
 /// The current state of the model.
-pub struct World<A: Family> {
+pub struct Model<A: Family> {
     pub tables: FakeTables<A>,
     pub setup: Setup,
-    /// The router of each client's packets.
+    /// The router that each client's packets come through.
     routers: BTreeMap<u8, Mac>,
-    /// The router that the last packet with each key came from. Only of clients.
+    /// For each key that a client has used, the router that the last packet came from.
     pub last_routers: BTreeMap<FlowKey<A>, Mac>,
     /// Key of the last packet that each client's server has received.
-    seen: BTreeMap<u8, FlowKey<A>>,
+    last_forwarded: BTreeMap<u8, FlowKey<A>>,
     /// Sequence number of the next packet from the server to each client.
     sequence: BTreeMap<u8, u32>,
     pub now: Tick,
 }
 
-impl<A: Family> World<A> {
+impl<A: Family> Model<A> {
     pub fn new(setup: Setup) -> Self {
         let mut tables = FakeTables {
             flows_max: 8,
@@ -235,22 +236,22 @@ impl<A: Family> World<A> {
             setup,
             routers: BTreeMap::new(),
             last_routers: BTreeMap::new(),
-            seen: BTreeMap::new(),
+            last_forwarded: BTreeMap::new(),
             sequence: BTreeMap::new(),
             now: Tick(0),
         }
     }
 
-    /// Returns a world after these events.
+    /// Creates a model and applies these events to it.
     pub fn after(setup: Setup, history: &[Event]) -> Self {
-        let mut world = Self::new(setup);
+        let mut model = Self::new(setup);
         for event in history {
-            world.apply(event);
+            model.apply(event);
         }
-        world
+        model
     }
 
-    /// Applies an event. Returns the packet before and after, if the event is one.
+    /// Applies an event. If the event is a packet, returns the packet before and after processing.
     pub fn apply(&mut self, event: &Event) -> Option<PacketTrace<A>> {
         self.now.0 += 1;
         match *event {
@@ -265,7 +266,7 @@ impl<A: Family> World<A> {
                 return Some(self.send(client, packet, router));
             }
             Event::Server(client, flags) => {
-                let key = self.seen.get(&client)?.reversed();
+                let key = self.last_forwarded.get(&client)?.reversed();
                 let sequence = self.sequence.entry(client).or_insert(FIRST_SEQUENCE);
                 // Each SYN+ACK has another number. A client that acknowledges an old one has not
                 // received the new one.
@@ -283,9 +284,9 @@ impl<A: Family> World<A> {
                 self.tables.slots.insert(first_slot(service) + slot, id);
             }
             Event::Reap => self.reap(),
-            Event::ReapOne(at) => self.reap_one(at),
-            Event::FlowsMax(room) => self.tables.flows_max = room,
-            Event::Evict(at) => self.evict(at),
+            Event::ReapOne(index) => self.reap_one(index),
+            Event::FlowsMax(capacity) => self.tables.flows_max = capacity,
+            Event::Evict(index) => self.evict(index),
             Event::Wait(time) => {
                 let clock = &self.tables.now_us;
                 clock.set(clock.get() + time);
@@ -300,9 +301,9 @@ impl<A: Family> World<A> {
         let partial = PartialChecksum::Finish;
         let verdict = process(&mut buffer, &self.tables, partial, self.now).verdict;
         let after = frame::headers::<A>(&buffer.bytes());
-        let eth: EthernetHeader = read_from(&buffer.bytes()).expect("it has a header");
+        let eth: EthernetHeader = read_from(&buffer.bytes()).expect("the frame has a header");
         if verdict.action() == PacketAction::Transmit && verdict.direction == Direction::Forward {
-            self.seen.insert(client, after.key());
+            self.last_forwarded.insert(client, after.key());
         }
         PacketTrace {
             before: packet,
@@ -327,26 +328,26 @@ impl<A: Family> World<A> {
 
     fn accept(&mut self, target: u32, accept: bool) {
         let target = self.tables.targets.get_mut(&TargetId(target));
-        target.expect("it exists").accepts_connections = u8::from(accept);
+        target.expect("the target exists").accepts_connections = u8::from(accept);
     }
 
     /// Removes all connections that are closed or stale.
     fn reap(&mut self) {
-        let over = |flow: &Flow<A>| {
+        let is_closed_or_stale = |flow: &Flow<A>| {
             let stale = self.generation(flow.target()) != flow.generation;
             flow.direction() == Direction::Forward && (stale || flow.progress().is_closed())
         };
         for (key, flow) in self.flows() {
-            if over(&flow) {
+            if is_closed_or_stale(&flow) {
                 assert!(self.tables.remove_if_idle(&key, self.now));
             }
         }
     }
 
-    fn reap_one(&mut self, at: usize) {
+    fn reap_one(&mut self, index: usize) {
         let flows = self.flows();
-        if let Some(at) = at.checked_rem(flows.len()) {
-            let (key, _) = flows[at];
+        if let Some(index) = index.checked_rem(flows.len()) {
+            let (key, _) = flows[index];
             assert!(self.tables.remove_if_idle(&key, self.now));
         }
     }
@@ -357,10 +358,10 @@ impl<A: Family> World<A> {
         flows.iter().map(|(key, flow)| (*key, flow.get())).collect()
     }
 
-    fn evict(&mut self, at: usize) {
+    fn evict(&mut self, index: usize) {
         let mut pending = self.tables.half_open.borrow_mut();
-        if let Some(at) = at.checked_rem(pending.len()) {
-            let key = *pending.keys().nth(at).expect("it is among them");
+        if let Some(index) = index.checked_rem(pending.len()) {
+            let key = *pending.keys().nth(index).expect("the index is in range");
             pending.remove(&key);
         }
     }
@@ -370,7 +371,7 @@ impl<A: Family> World<A> {
         generations.get(&id).copied().unwrap_or_default()
     }
 
-    /// Returns the key with which packets of a flow leave.
+    /// Returns the key that the packets of a flow have after they are rewritten.
     pub fn rewrite(&self, key: &FlowKey<A>, flow: &Flow<A>) -> FlowKey<A> {
         flow.rewritten_key(key, &self.tables.targets[&flow.target()])
     }
@@ -380,12 +381,12 @@ impl<A: Family> World<A> {
         self.tables.targets[&flow.target()].mode().sees_replies()
     }
 
-    /// Returns the key of a flow's pair.
+    /// Returns the key of a flow's pair, which is the flow for the opposite direction.
     pub fn pair_key(&self, key: &FlowKey<A>, flow: &Flow<A>) -> FlowKey<A> {
         self.rewrite(key, flow).reversed()
     }
 
-    /// Returns the marks of a client's connection, if it is in FLOWS.
+    /// Returns the progress marks (FIN, RST) of a client's connection, if it is in FLOWS.
     pub fn progress(&self, client: u8) -> Option<Progress> {
         let flow = self.tables.flow_at(&client_key(client))?;
         Some(flow.progress())
@@ -437,7 +438,7 @@ fn first_slot(service: ServiceId) -> u32 {
     u32::from(service.0 - 1) * (SLOTS + TARGETS)
 }
 
-/// Returns the ID of a service's target with this number. 0 is no target.
+/// Returns the ID of a service's target with this number. Number 0 gives [`TargetId::NONE`].
 fn target_of(service: ServiceId, number: u32) -> TargetId {
     match number {
         0 => TargetId::NONE,
@@ -455,7 +456,8 @@ pub fn service_of(client: u8) -> ServiceId {
     ServiceId(1 + u16::from(client + 1 == CLIENTS))
 }
 
-/// Returns the key of a client's packets. All clients prefer the same source port for the server.
+/// Returns the key of a client's packets. The ports are chosen so that all clients prefer the same
+/// SNAT port.
 pub fn client_key<A: Family>(client: u8) -> FlowKey<A> {
     let port = 40_000 + u16::from(client / SOURCES) * PORTS;
     let vip = (VIP, port_of(service_of(client)).number());

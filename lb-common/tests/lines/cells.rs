@@ -1,4 +1,5 @@
-//! A hash table of atomic words. Each test brings its own type of atomics.
+//! A hash table of atomic words for the tests. It is a macro, so that each test can choose between
+//! the atomics of `std` and those of `loom`.
 
 /// Defines the bucket `Cell`, and `Table` with an array of them. The value of an entry is equal to
 /// its key.
@@ -10,7 +11,7 @@ macro_rules! cells {
             Ordering::{AcqRel, Acquire, Release},
         };
 
-        /// A bucket. Its value is stored like the other words.
+        /// A bucket. Its value is an atomic word, like its other fields.
         #[derive(Default)]
         pub struct Cell {
             header: AtomicU64,
@@ -105,8 +106,8 @@ macro_rules! cells {
 
             /// Returns the value under `key`.
             pub fn get(&self, key: u32) -> Option<u32> {
-                let place = flow_hash::find(&self, key).checked_sub(1)?;
-                Some(self.cells[place as usize].value.load(Acquire))
+                let position = flow_hash::find(&self, key).checked_sub(1)?;
+                Some(self.cells[position as usize].value.load(Acquire))
             }
 
             pub fn remove(&self, key: u32) -> bool {
@@ -129,12 +130,15 @@ macro_rules! cells {
                     && self.cells.iter().all(|cell| cell.header() == 0)
             }
 
-            /// Checks the content when no other thread uses the table. `there` says for each key
-            /// how often it was inserted minus how often it was removed.
-            pub fn holds(&self, there: impl IntoIterator<Item = (u32, i32)>) {
+            /// Checks the content when no other thread uses the table. `counts` has, for each key,
+            /// the number of insertions minus the number of removals.
+            pub fn assert_content(&self, counts: impl IntoIterator<Item = (u32, i32)>) {
                 let mut expected = Vec::new();
-                for (key, count) in there {
-                    assert!(matches!(count, 0 | 1), "{key} is there {count} times");
+                for (key, count) in counts {
+                    assert!(
+                        matches!(count, 0 | 1),
+                        "{key} is in the table {count} times"
+                    );
                     assert_eq!(self.get(key), (count == 1).then_some(key));
                     expected.extend((count == 1).then_some(key));
                 }

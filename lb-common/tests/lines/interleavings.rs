@@ -1,12 +1,13 @@
-//! All orders in which the steps of two CPUs can run, and in which each CPU can see the stores of
-//! the other one, with a limited number of switches between them.
+//! Uses `loom` to test all orders in which the steps of two CPUs can run, and in which each CPU can
+//! see the stores of the other CPU. The number of switches between the CPUs is limited.
 
 use loom::sync::Arc;
 use loom::thread;
 
 use super::cells::cells;
 
-// With two buckets for each home bucket, a third entry goes to the overflow area.
+// The probe limit is two buckets, so a third entry with the same home bucket goes to the overflow
+// area.
 cells!(loom::sync::atomic, 2, 2, true, |key: u32| key << 30);
 
 /// An operation of a CPU. All keys have the same home bucket.
@@ -24,41 +25,46 @@ const B: u32 = 8;
 const C: u32 = 12;
 const D: u32 = 16;
 
-const SHAPE: TableLayout = TableLayout {
+const LAYOUT: TableLayout = TableLayout {
     entries: 8,
     buckets: 1,
     overflow_buckets: 1,
     reserved: 0,
 };
 
-/// Runs these steps. Returns for each key how often it was inserted minus how often it was removed.
+/// Runs these steps. Returns the key of each step with 1 if it was inserted, -1 if it was removed,
+/// and 0 if the step failed.
 fn run_steps(table: &Table, steps: &[Step]) -> Vec<(u32, i32)> {
     let steps = steps.iter();
-    let take = |step: &Step| match *step {
+    let run_step = |step: &Step| match *step {
         Insert(key) => (key, i32::from(table.insert(key).is_ok())),
         Remove(key) => (key, -i32::from(table.remove(key))),
     };
-    steps.map(take).collect()
+    steps.map(run_step).collect()
 }
 
-fn check_all_orders(before: &'static [u32], one: &'static [Step], other: &'static [Step]) {
+fn check_all_orders(
+    initial_keys: &'static [u32],
+    first_cpu: &'static [Step],
+    second_cpu: &'static [Step],
+) {
     let mut model = loom::model::Builder::new();
     model.preemption_bound = Some(3);
     model.check(move || {
-        let table = Arc::new(Table::new(SHAPE));
-        for &key in before {
+        let table = Arc::new(Table::new(LAYOUT));
+        for &key in initial_keys {
             table.insert(key).unwrap();
         }
-        let there = Arc::clone(&table);
-        let thread = thread::spawn(move || run_steps(&there, one));
-        let mut changes = run_steps(&table, other);
+        let shared_table = Arc::clone(&table);
+        let thread = thread::spawn(move || run_steps(&shared_table, first_cpu));
+        let mut changes = run_steps(&table, second_cpu);
         changes.extend(thread.join().unwrap());
-        changes.extend(before.iter().map(|&key| (key, 1)));
+        changes.extend(initial_keys.iter().map(|&key| (key, 1)));
         let sum = |key| {
             let of_key = changes.iter().filter(|(other, _)| *other == key);
             (key, of_key.map(|(_, change)| change).sum())
         };
-        table.holds([A, B, C, D].map(sum));
+        table.assert_content([A, B, C, D].map(sum));
         for key in [A, B, C, D] {
             table.remove(key);
         }
@@ -94,16 +100,16 @@ fn a_key_in_the_overflow_area_is_removed_once() {
 /// A key that exists is found at any time, with its value.
 #[test]
 fn an_existing_key_is_always_found() {
-    for before in [&[A, B][..], &[B, C, A]] {
+    for initial_keys in [&[A, B][..], &[B, C, A]] {
         let mut model = loom::model::Builder::new();
         model.preemption_bound = Some(3);
         model.check(move || {
-            let table = Arc::new(Table::new(SHAPE));
-            for &key in before {
+            let table = Arc::new(Table::new(LAYOUT));
+            for &key in initial_keys {
                 table.insert(key).unwrap();
             }
-            let there = Arc::clone(&table);
-            let thread = thread::spawn(move || run_steps(&there, &[Remove(B), Insert(D)]));
+            let shared_table = Arc::clone(&table);
+            let thread = thread::spawn(move || run_steps(&shared_table, &[Remove(B), Insert(D)]));
             assert_eq!(table.get(A), Some(A));
             thread.join().unwrap();
         });

@@ -1,5 +1,5 @@
-//! The hash table for connections contains what was inserted, whatever the order of the steps of
-//! several CPUs.
+//! Tests that the hash table for connections contains what was inserted, whatever the order of the
+//! steps of several CPUs.
 
 mod cells;
 mod eviction;

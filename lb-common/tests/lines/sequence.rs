@@ -1,4 +1,4 @@
-//! One CPU: the table behaves like a set of keys with a limit.
+//! Tests that on one CPU, the table behaves like a set of keys with a maximum size.
 
 use std::collections::BTreeSet;
 
@@ -26,7 +26,7 @@ proptest! {
             if insert {
                 let expected = match (keys.contains(&key), keys.len()) {
                     (true, _) => Err(EXISTS),
-                    (false, there) if there == entries as usize => Err(FULL),
+                    (false, length) if length == entries as usize => Err(FULL),
                     (false, _) => Ok(()),
                 };
                 prop_assert_eq!(table.insert(key), expected);
@@ -38,7 +38,7 @@ proptest! {
             }
             prop_assert_eq!(table.get(key), keys.get(&key).copied());
         }
-        table.holds((0..80).map(|key| (key, i32::from(keys.contains(&key)))));
+        table.assert_content((0..80).map(|key| (key, i32::from(keys.contains(&key)))));
         for key in keys {
             table.remove(key);
         }
@@ -46,8 +46,8 @@ proptest! {
     }
 }
 
-/// Although there should be room, one entry in a million may be rejected, because all its buckets
-/// are occupied. This test inserts two million, until the table has reached its limit.
+/// Even below the table's limit, one entry in a million may be rejected, because all its buckets
+/// are occupied. This test fills a table with a limit of two million entries.
 #[test]
 fn a_table_accepts_as_many_entries_as_promised() {
     const ENTRIES: u32 = 2_000_000;

@@ -1,4 +1,5 @@
-//! Several threads with few keys: long sequences, in addition to all orders of a few steps.
+//! Runs long random sequences of operations on a few keys in several threads. This complements
+//! `interleavings`, which tests all orders of only a few steps.
 
 use std::sync::atomic::AtomicI32;
 use std::thread;
@@ -19,10 +20,10 @@ fn concurrent_inserts_and_removals_are_consistent() {
         overflow_buckets: 4,
         reserved: 0,
     });
-    let there: Vec<AtomicI32> = (0..KEYS).map(|_| AtomicI32::new(0)).collect();
+    let counts: Vec<AtomicI32> = (0..KEYS).map(|_| AtomicI32::new(0)).collect();
     thread::scope(|scope| {
         for thread in 1..=4 {
-            let (table, there) = (&table, &there);
+            let (table, counts) = (&table, &counts);
             scope.spawn(move || {
                 let mut random = 0x9e37_79b9_u32.wrapping_mul(thread);
                 for _ in 0..STEPS {
@@ -30,16 +31,17 @@ fn concurrent_inserts_and_removals_are_consistent() {
                     random ^= random >> 17;
                     random ^= random << 5;
                     let key = (random >> 8) % KEYS;
-                    let count = &there[key as usize];
+                    let count = &counts[key as usize];
                     match random % 5 {
                         0 | 1 if table.insert(key).is_ok() => _ = count.fetch_add(1, AcqRel),
                         2 | 3 if table.remove(key) => _ = count.fetch_sub(1, AcqRel),
-                        // Its bucket may have another entry when the value is read.
+                        // The result is not checked, because the bucket may already hold another
+                        // entry when the value is read.
                         _ => _ = table.get(key),
                     }
                 }
             });
         }
     });
-    table.holds((0..).zip(there.iter().map(|count| count.load(Acquire))));
+    table.assert_content((0..).zip(counts.iter().map(|count| count.load(Acquire))));
 }

@@ -62,7 +62,7 @@ fn a_repeated_connect_counts_once<A: Family>() {
         assert_eq!(open_connection(&tables, SOCKET).reason, Reason::Opened);
         assert_eq!(connection_counts(&tables), [1; 3]);
     }
-    // If it is rejected later, it does not count any more.
+    // If a later `connect()` is rejected, the socket no longer counts.
     tables.slots.clear();
     assert_eq!(open_connection(&tables, SOCKET).reason, Reason::NoTarget);
     assert_eq!(connection_counts(&tables), [0; 3]);
@@ -80,14 +80,14 @@ fn connect_has_the_same_limits_as_packets<A: Family>() {
     });
     let mut table_full = tables::<A>(Mode::Nat);
     table_full.connections_max = 1;
-    let mut no_room = tables::<A>(Mode::Nat);
-    no_room.flows_max = 1;
+    let mut no_free_entry = tables::<A>(Mode::Nat);
+    no_free_entry.flows_max = 1;
     for (tables, reason) in [
         (full, Reason::ServiceFull),
         (server_full, Reason::ServersFull),
         (source_full, Reason::SourceFull),
         (table_full, Reason::TableFull),
-        (no_room, Reason::TableFull),
+        (no_free_entry, Reason::TableFull),
     ] {
         assert_eq!(open_connection(&tables, SOCKET).reason, Reason::Opened);
         let refused = open_connection(&tables, SocketCookie(1));
@@ -144,35 +144,45 @@ fn the_log_has_a_line_when_a_socket_is_closed_and_when_it_is_refused<A: Family>(
         ended: 1,
         refused: 1,
     };
-    const BEGIN: u64 = 5_000_000;
-    const CUT: SocketCookie = SocketCookie(9);
-    tables.now_us.set(BEGIN);
+    const START_US: u64 = 5_000_000;
+    const RESET_SOCKET: SocketCookie = SocketCookie(9);
+    tables.now_us.set(START_US);
     assert_eq!(open_connection(&tables, SOCKET).reason, Reason::Opened);
-    assert_eq!(open_connection(&tables, CUT).reason, Reason::Opened);
+    assert_eq!(
+        open_connection(&tables, RESET_SOCKET).reason,
+        Reason::Opened
+    );
     assert_eq!(*tables.ended.borrow(), []);
-    tables.now_us.set(BEGIN + 3_000_000);
+    tables.now_us.set(START_US + 3_000_000);
     release(&tables, SOCKET);
     tables.reset_connections(ID);
-    release(&tables, CUT);
+    release(&tables, RESET_SOCKET);
     tables.slots.clear();
     assert_eq!(open_connection(&tables, SOCKET).reason, Reason::NoTarget);
 
     let ended = tables.ended.borrow();
-    let how = |ended: &EndedConnection| (EndKind::ALL[usize::from(ended.end)], ended.reason);
+    let end_and_reason =
+        |ended: &EndedConnection| (EndKind::ALL[usize::from(ended.end)], ended.reason);
     let closed = [EndKind::SocketClosed, EndKind::ResetByBalancer].map(|end| (end, 0));
-    assert_eq!(ended.iter().map(how).collect::<Vec<_>>()[..2], closed);
-    assert_eq!(how(&ended[2]), (EndKind::Failed, Reason::NoTarget as u8));
-    assert_eq!(ended[0].connections, 1, "the other one");
+    assert_eq!(
+        ended.iter().map(end_and_reason).collect::<Vec<_>>()[..2],
+        closed
+    );
+    assert_eq!(
+        end_and_reason(&ended[2]),
+        (EndKind::Failed, Reason::NoTarget as u8)
+    );
+    assert_eq!(ended[0].connections, 1, "the other socket is still open");
     for line in ended.iter() {
         let vip = (line.vip, line.vip_port);
         assert_eq!(vip, (A::address(VIP).mapped(), Port::new(80)));
         assert_eq!((line.client, line.client_port), (vip.0, Port::new(0)));
     }
-    let took = ended[0].ended_us - ended[0].opened_us;
-    assert!(took.abs_diff(3_000_000) < 2_000, "{took}");
+    let duration_us = ended[0].ended_us - ended[0].opened_us;
+    assert!(duration_us.abs_diff(3_000_000) < 2_000, "{duration_us}");
 }
 
-/// The trace names the server that was full, and not only the one that takes its place.
+/// The trace names the server that was full, and not only the server that is selected instead.
 fn a_trace_names_the_full_server_first<A: Family>() {
     let mut tables = tables::<A>(Mode::Nat);
     let other = TargetId(8);

@@ -13,8 +13,8 @@ use lb_common::wire::tcp::Flags;
 
 use crate::world::*;
 
-/// Returns the error of a router about a packet that is too big, with an MTU of 1400. It goes to
-/// the sender of a packet with this `key`, and quotes this packet, which has 100 bytes of payload.
+/// Returns a router's "packet too big" error with an MTU of 1400. The error quotes a packet with
+/// this `key` and 100 bytes of payload, and is addressed to the sender of that packet.
 pub fn too_big<A: Family>(key: &FlowKey<A>) -> Vec<u8> {
     let segment = segment(key, Flags::ACK, (1000, 2000), 100);
     let mut message = match A::Header::ETHER_TYPE {
@@ -43,6 +43,7 @@ pub fn icmp_sum<A: Address>(network: &A::Header, message: &[u8]) -> u16 {
         .fold()
 }
 
+/// Parses the ICMP error in a frame, and asserts that its checksums are valid.
 pub fn error<A: Address>(frame: &[u8]) -> IcmpError<A::Header> {
     let error: IcmpError<A::Header> = read_from(&frame[14..]).expect("long enough");
     let length = usize::from(A::Header::LENGTH);

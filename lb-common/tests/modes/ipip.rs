@@ -13,8 +13,9 @@ use lb_common::wire::tcp::Flags;
 use crate::icmp::{icmp_sum, too_big};
 use crate::world::*;
 
-/// Returns the outer header of a frame, and the frame without it.
-fn unwrap<A: Address>(frame: &[u8], link: usize) -> (A::Header, Vec<u8>) {
+/// Returns the outer header of a frame, and the frame without that header. `link` is the length of
+/// the Ethernet header, including VLAN tags.
+fn decapsulate<A: Address>(frame: &[u8], link: usize) -> (A::Header, Vec<u8>) {
     let outer: A::Header = read_from(&frame[link..]).expect("an outer header");
     let length = usize::from(A::Header::LENGTH);
     if A::Header::ETHER_TYPE == EthernetHeader::IPV4 {
@@ -30,14 +31,14 @@ fn a_segment_is_encapsulated<A: Family>() {
     let (result, after) = receive(&tables, &before);
     assert_eq!(result.verdict.reason, Reason::Forward);
     assert_eq!(result.ifindex, TO_SERVER.ifindex);
-    let (outer, inner) = unwrap::<A>(&after, 14);
+    let (outer, inner) = decapsulate::<A>(&after, 14);
     assert_eq!(outer.source(), A::address(TUNNEL));
     assert_eq!(outer.destination(), A::address(SERVER));
     assert_eq!(outer.hops(), 64);
     assert_eq!(inner[..6], bytes_of(&TO_SERVER)[..6]);
-    let (was, is) = (headers::<A>(&before), headers::<A>(&inner));
-    assert_eq!(is.network.hops(), was.network.hops() - 1);
-    assert_eq!(is.key(), was.key());
+    let (original, encapsulated) = (headers::<A>(&before), headers::<A>(&inner));
+    assert_eq!(encapsulated.network.hops(), original.network.hops() - 1);
+    assert_eq!(encapsulated.key(), original.key());
     let tcp = 14 + usize::from(A::Header::LENGTH);
     assert_eq!(inner[tcp..], before[tcp..]);
 }
@@ -50,37 +51,40 @@ fn vlan_tags_stay_before_the_outer_header<A: Family>() {
     let (result, after) = receive(&tables, &before);
     assert_eq!(result.verdict.reason, Reason::Forward);
     assert_eq!(after[12..22], before[12..22]);
-    let (_, unwrapped) = unwrap::<A>(&after, 22);
+    let (_, unwrapped) = decapsulate::<A>(&after, 22);
     assert_eq!(unwrapped.len(), before.len());
 }
 
 fn a_segment_that_is_too_big_gets_an_icmp_error_with_the_mtu<A: Family>() {
     let (tables, _) = established::<A>(Mode::Ipip);
     let headers_length = usize::from(A::Header::LENGTH) + 20;
-    let fits = 1500 - usize::from(A::Header::LENGTH);
+    let inner_mtu = 1500 - usize::from(A::Header::LENGTH);
     let segment =
         |length: usize| segment(&key::<A>(), Flags::ACK, (101, 501), length - headers_length);
-    let (result, after) = receive(&tables, &segment(fits));
+    let (result, after) = receive(&tables, &segment(inner_mtu));
     assert_eq!(result.verdict.reason, Reason::Forward);
     assert_eq!(after.len(), 14 + 1500);
 
-    let before = segment(fits + 1);
+    let before = segment(inner_mtu + 1);
     let (result, after) = receive(&tables, &before);
     assert_eq!(result.verdict.reason, Reason::TooBig);
     assert_eq!(result.verdict.action(), PacketAction::Notify);
     assert_eq!(result.ifindex, 1);
     assert_eq!(after[..6], before[6..12]);
-    let notice: IcmpErrorHeaders<A::Header> = read_from(&after[14..]).expect("a notice");
-    assert_eq!(notice.network.source(), A::address(VIP));
-    assert_eq!(notice.network.destination(), A::address(CLIENT));
-    assert_eq!((notice.icmp.kind, notice.icmp.code), A::Header::TOO_BIG);
-    assert_eq!(notice.icmp.rest, [0, (fits as u16).to_be()]);
+    let icmp_error: IcmpErrorHeaders<A::Header> = read_from(&after[14..]).expect("an ICMP error");
+    assert_eq!(icmp_error.network.source(), A::address(VIP));
+    assert_eq!(icmp_error.network.destination(), A::address(CLIENT));
+    assert_eq!(
+        (icmp_error.icmp.kind, icmp_error.icmp.code),
+        A::Header::TOO_BIG
+    );
+    assert_eq!(icmp_error.icmp.rest, [0, (inner_mtu as u16).to_be()]);
     let (network, message) = after[14..].split_at(usize::from(A::Header::LENGTH));
     assert_eq!(
         network.len() + message.len(),
-        notice.network.packet_length() as usize
+        icmp_error.network.packet_length() as usize
     );
-    assert_eq!(icmp_sum::<A>(&notice.network, message), 0xffff);
+    assert_eq!(icmp_sum::<A>(&icmp_error.network, message), 0xffff);
     assert_eq!(message[8..], before[14..14 + headers_length]);
 }
 
@@ -88,7 +92,7 @@ fn an_icmp_error_for_the_server_is_encapsulated<A: Family>() {
     let (tables, _) = established::<A>(Mode::Ipip);
     let (result, after) = receive(&tables, &too_big(&key::<A>().reversed()));
     assert_eq!(result.verdict.reason, Reason::IcmpTranslated);
-    let (outer, inner) = unwrap::<A>(&after, 14);
+    let (outer, inner) = decapsulate::<A>(&after, 14);
     assert_eq!(outer.destination(), A::address(SERVER));
     let inner: A::Header = read_from(&inner[14..]).expect("a header");
     assert_eq!(inner.source(), A::address(ROUTER));

@@ -13,7 +13,7 @@ use crate::icmp::too_big;
 use crate::world::*;
 
 /// Returns true if the TCP checksum of a segment is valid.
-fn valid<A: Family>(frame: &[u8]) -> bool {
+fn tcp_checksum_valid<A: Family>(frame: &[u8]) -> bool {
     let headers = headers::<A>(frame);
     let tcp = &frame[14 + usize::from(A::Header::LENGTH)..];
     let (source, destination) = (headers.network.source(), headers.network.destination());
@@ -36,7 +36,7 @@ fn a_segment_is_delivered_to_a_local_server<A: Family>() {
     assert_eq!(headers.network.source(), A::address(CLIENT));
     assert_eq!(headers.tcp.destination, Port::new(8080));
     assert_eq!(headers.network.hops(), 64);
-    assert!(valid::<A>(&after));
+    assert!(tcp_checksum_valid::<A>(&after));
 }
 
 fn a_reply_has_the_vip_as_its_source<A: Family>() {
@@ -53,19 +53,19 @@ fn a_reply_has_the_vip_as_its_source<A: Family>() {
     let headers = headers::<A>(&after);
     assert_eq!(headers.key(), key::<A>().reversed());
     assert_eq!(headers.network.hops(), 64);
-    assert!(valid::<A>(&after));
+    assert!(tcp_checksum_valid::<A>(&after));
 }
 
 fn other_outgoing_packets_are_unchanged<A: Family>() {
     let (tables, to_server) = established::<A>(Mode::Local);
     let mut other_key = to_server.reversed();
     other_key.destination_port.0 ^= 1;
-    let (nat, of_nat) = established::<A>(Mode::Nat);
+    let (nat_tables, nat_key) = established::<A>(Mode::Nat);
     for (tables, key) in [
         (&tables, other_key),
         // From a client to a server: such packets do not leave this host.
         (&tables, key()),
-        (&nat, of_nat.reversed()),
+        (&nat_tables, nat_key.reversed()),
     ] {
         let before = segment(&key, Flags::ACK, (1, 1), 0);
         assert_eq!(transmit(tables, &before), (None, before));

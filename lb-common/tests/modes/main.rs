@@ -1,5 +1,6 @@
-//! Packets other than TCP with NAT: ICMP errors, tunnels, servers on this host, and connections
-//! that are steered before there is a packet. Each test runs with IPv4 and IPv6.
+//! Tests of cases other than plain TCP with NAT: ICMP errors, tunnels, servers on this host, and
+//! connections that are steered in `connect()`, before any packet is sent. Each test runs with IPv4
+//! and IPv6.
 
 /// Defines each test for both address families.
 macro_rules! on_both_families {

@@ -1,4 +1,4 @@
-//! Clients with Multipath TCP get an ordinary TCP connection, which a RST can end.
+//! Clients with Multipath TCP get an ordinary TCP connection, so that a RST can end the connection.
 
 use lb_common::tables::layout::bytes_of;
 use lb_common::tables::target::Mode;
@@ -43,7 +43,7 @@ fn the_server_does_not_see_the_option<A: Family>() {
             let length = 20 + options.len();
             let segment = &forwarded[forwarded.len() - length..];
             assert_eq!(segment[20..], expected);
-            // A tunnel adds a header before these.
+            // Count from the end of the frame, because a tunnel adds an outer header.
             let network = forwarded.len() - length - usize::from(A::Header::LENGTH);
             let key = headers::<A>(&[&forwarded[..14], &forwarded[network..]].concat()).key();
             let total = pseudo_sum(key.source, key.destination, length as u16).add(sum(segment));
@@ -52,8 +52,9 @@ fn the_server_does_not_see_the_option<A: Family>() {
     }
 }
 
-fn other_options_stay<A: Family>() {
-    // The option ends before a byte that looks like MP_CAPABLE, or the list does.
+fn other_options_are_unchanged<A: Family>() {
+    // A byte that looks like the kind of MP_CAPABLE (30) is part of another option, or follows the
+    // end of the list. The last two lists end early or have an invalid length.
     for options in [[2, 4, 30, 4], [1, 1, 0, 30], [3, 3, 7, 0], [8, 0, 0, 0]] {
         let tables = tables::<A>(Mode::Nat);
         let (_, forwarded) = receive(&tables, &with_options::<A>(Flags::SYN, &options));
@@ -63,5 +64,5 @@ fn other_options_stay<A: Family>() {
 
 on_both_families! {
     the_server_does_not_see_the_option
-    other_options_stay
+    other_options_are_unchanged
 }

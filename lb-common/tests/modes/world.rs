@@ -45,7 +45,7 @@ pub const ID: TargetId = TargetId(7);
 
 /// The next hop to the server.
 pub const TO_SERVER: Hop = hop(9, 2);
-/// The next hop to the client, from which its SYN comes.
+/// The next hop to the client. The client's SYN comes from this hop.
 pub const TO_CLIENT: Hop = hop(8, 1);
 
 const fn hop(neighbour: u16, ifindex: u32) -> Hop {
@@ -105,7 +105,7 @@ pub fn key<A: Family>() -> FlowKey<A> {
 
 /// Returns a frame with these headers and this payload.
 pub fn frame<T: Pod>(ether_type: u16, headers: &T, payload: &[u8]) -> Vec<u8> {
-    // Like frames from the client, so that replies leave to `TO_CLIENT`.
+    // Use the addresses of a frame from the client, so that replies are sent to `TO_CLIENT`.
     let eth = EthernetHeader {
         destination: TO_CLIENT.source,
         source: TO_CLIENT.destination,
@@ -114,7 +114,8 @@ pub fn frame<T: Pod>(ether_type: u16, headers: &T, payload: &[u8]) -> Vec<u8> {
     [bytes_of(&eth), bytes_of(headers), payload].concat()
 }
 
-/// Returns a frame with a segment with `payload` bytes and a complete checksum.
+/// Returns a frame with a TCP segment that has `payload` bytes of data and a complete checksum.
+/// `numbers` are the sequence number and the acknowledgment number.
 pub fn segment<A: Address>(
     key: &FlowKey<A>,
     flags: Flags,
@@ -154,7 +155,7 @@ pub fn headers<A: Address>(frame: &[u8]) -> Headers<A::Header> {
     read_from(&frame[14..]).expect("headers")
 }
 
-/// Returns the key with which packets of an unfinished connection leave. They arrive with `key`.
+/// Returns the rewritten key for packets of a half-open connection that arrive with `key`.
 pub fn rewritten<A: Address>(tables: &FakeTables<A>, key: &FlowKey<A>) -> FlowKey<A> {
     let flow = tables.half_open.borrow()[key].flow;
     flow.rewritten_key(key, &tables.targets[&flow.target()])
@@ -164,10 +165,10 @@ pub fn rewritten<A: Address>(tables: &FakeTables<A>, key: &FlowKey<A>) -> FlowKe
 pub fn established<A: Family>(mode: Mode) -> (FakeTables<A>, FlowKey<A>) {
     let tables = tables(mode);
     let key = key::<A>();
-    let (_, there) = receive(&tables, &segment(&key, Flags::SYN, (100, 0), 0));
+    let (_, forwarded_syn) = receive(&tables, &segment(&key, Flags::SYN, (100, 0), 0));
     let to_server = rewritten(&tables, &key);
     if mode != Mode::Ipip {
-        assert_eq!(headers::<A>(&there).key(), to_server);
+        assert_eq!(headers::<A>(&forwarded_syn).key(), to_server);
     }
     if mode.sees_replies() {
         let answer = segment(
