@@ -1,9 +1,10 @@
-//! Shared code of the tests in `it/`. Also re-exports the modules of the crate `lb-lab`, which has
-//! the lab.
+//! Shared code of the tests in `it/`. Also re-exports the modules of the crate `lb-lab`, which
+//! builds the lab: a test network of namespaces.
 //!
 //! - [`chaos`]: injects many faults at once and checks the results.
-//! - [`rows`]: test cases for the data path. Each has a packet, the tables and the expected result.
-//! - [`machine`]: runs programs of this machine on another kernel.
+//! - [`rows`]: test cases for the data path. Each case ("row") has a packet, the tables and the
+//!   expected result.
+//! - [`machine`]: runs local programs on another kernel, in a virtual machine.
 //! - [`traffic`]: the lab's clients, and raw frames.
 //! - [`modified_program`]: an `lb` with a modified kernel program.
 

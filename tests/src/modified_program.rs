@@ -14,16 +14,17 @@ const WIDE_LOAD: u8 = 0x18;
 /// Their operands can be swapped.
 const SYMMETRIC_JUMPS: [u8; 4] = [0x1d, 0x5d, 0x1e, 0x5e];
 
-/// Returns the file `lb` with a modified kernel program.
+/// Returns a copy of the executable `lb` with a modified kernel program.
 ///
 /// # Errors
 /// `lb` does not contain the kernel object of the last `cargo xtask build`.
 pub fn with_modified_program(lb: &[u8]) -> Result<Vec<u8>> {
     let object = lb_object::LB;
-    let at = lb.windows(object.len()).position(|part| part == object);
-    let at = at.context("the BPF programs of lb are from another build; run: cargo xtask build")?;
+    let offset = lb.windows(object.len()).position(|part| part == object);
+    let offset =
+        offset.context("the BPF programs of lb are from another build; run: cargo xtask build")?;
     let mut build = lb.to_vec();
-    build[at..][..object.len()].copy_from_slice(&swap_registers(object.to_vec())?);
+    build[offset..][..object.len()].copy_from_slice(&swap_registers(object.to_vec())?);
     Ok(build)
 }
 

@@ -37,11 +37,11 @@ struct Cli {
 
 fn main() -> ExitCode {
     let cli = Cli::parse();
-    let done = match &cli.check {
+    let result = match &cli.check {
         Some(file) => check_file(file),
         None => run(&cli),
     };
-    match done {
+    match result {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {
             eprintln!("chaos: error: {error:#}");
@@ -64,15 +64,15 @@ fn run(cli: &Cli) -> Result<()> {
             .context("cannot handle signals")?;
     }
     let end = Instant::now() + Duration::from_secs(60 * cli.minutes);
-    let first = cli.seed.unwrap_or_else(time_seed);
-    for seed in first.. {
+    let first_seed = cli.seed.unwrap_or_else(time_seed);
+    for seed in first_seed.. {
         println!("episode with seed {seed}");
         let plan = Plan {
             seed,
             faults: FAULT_TIME,
             out: cli.out.clone(),
         };
-        let summary = episode::run(&plan, &mut |what| println!("  {what}"));
+        let summary = episode::run(&plan, &mut |description| println!("  {description}"));
         if interrupted() {
             bail!("interrupted; everything was removed");
         }

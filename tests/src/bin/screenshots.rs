@@ -16,7 +16,7 @@ use lb_tests::wait::{interruption, pause};
 use signal_hook::consts::{SIGHUP, SIGINT, SIGTERM};
 
 const TIMEOUT: Duration = Duration::from_secs(30);
-/// Time with traffic before the first screenshot, because the charts show five minutes.
+/// Time with traffic before the first screenshot. It fills the charts, which show five minutes.
 const WARM_UP: Duration = Duration::from_mins(5);
 /// Time between the loss of the quorum and the next screenshots.
 const OUTAGE_TIME: Duration = Duration::from_secs(8);
@@ -64,8 +64,8 @@ fn run(directory: &Path) -> Result<()> {
     deployment.cluster.start_node(leader)?;
     pause(WARM_UP / 2);
     check_load(&clients)?;
-    let well = "document.getElementById('summary').dataset.urgency === 'well'";
-    browser.wait_until(TIMEOUT, well)?;
+    let is_healthy = "document.getElementById('summary').dataset.urgency === 'well'";
+    browser.wait_until(TIMEOUT, is_healthy)?;
     take_screenshots(
         &mut browser,
         directory,
@@ -75,8 +75,8 @@ fn run(directory: &Path) -> Result<()> {
 
     let leader = deployment.cluster.wait_for_leader(None, TIMEOUT)?;
     deployment.cluster.kill(leader)?;
-    let next = deployment.cluster.wait_for_leader(Some(leader), TIMEOUT)?;
-    deployment.cluster.kill(next)?;
+    let next_leader = deployment.cluster.wait_for_leader(Some(leader), TIMEOUT)?;
+    deployment.cluster.kill(next_leader)?;
     pause(OUTAGE_TIME);
     browser.wait_until(
         TIMEOUT,
@@ -98,7 +98,8 @@ fn run(directory: &Path) -> Result<()> {
     Ok(())
 }
 
-/// Checks that all clients still connect. Otherwise, they would end after some minutes.
+/// Checks that all clients still connect. This also keeps them running: a `SteadyLoad` stops by
+/// itself if `wait_for_more` is not called for three minutes.
 fn check_load(clients: &[SteadyLoad]) -> Result<()> {
     for clients in clients {
         ensure!(clients.wait_for_more(1, TIMEOUT), "a client gets no answer");

@@ -2,10 +2,10 @@
 //!
 //! - The linearizable operations on each key are linearizable ([`linearizability`]).
 //! - No linearizable read misses a write that was acknowledged before.
-//! - Every read, including eventual ones, returns a value for which a write was sent before and not
-//!   rejected.
-//! - Writes are in the order of time in the log: a write that starts after the acknowledgement of
-//!   another has a higher index, and no lower term.
+//! - Every read, including eventual ones, returns the value of a write that was sent earlier and
+//!   was not rejected.
+//! - The Raft log has the writes in chronological order: a write that starts after another write
+//!   was acknowledged has a higher index, and the same or a higher term.
 //! - In each term, only one node acknowledges writes.
 
 use std::collections::{BTreeMap, HashMap};
@@ -81,17 +81,17 @@ fn operations_until(operations: &[&Operation], at: u64) -> Vec<Operation> {
     let mut ended: Vec<&Operation> = operations.to_vec();
     ended.retain(|operation| operation.ended <= at);
     ended.sort_by_key(|operation| operation.ended);
-    let shown = ended.len().saturating_sub(OPERATIONS_SHOWN);
-    ended[shown..].iter().copied().cloned().collect()
+    let first_shown = ended.len().saturating_sub(OPERATIONS_SHOWN);
+    ended[first_shown..].iter().copied().cloned().collect()
 }
 
 /// Returns reads with an impossible value. All operations are on one key.
 fn unknown_values<'a>(operations: &[&'a Operation]) -> impl Iterator<Item = &'a Operation> {
-    let mut asked: HashMap<&str, u64> = HashMap::new();
+    let mut write_starts: HashMap<&str, u64> = HashMap::new();
     for operation in operations {
         let refused = matches!(operation.outcome, Outcome::Refused(_));
         if let Some(value) = operation.put().filter(|_| !refused) {
-            asked.insert(value, operation.invoked);
+            write_starts.insert(value, operation.invoked);
         }
     }
     operations.iter().copied().filter(move |read| {
@@ -101,14 +101,14 @@ fn unknown_values<'a>(operations: &[&'a Operation]) -> impl Iterator<Item = &'a 
         else {
             return false;
         };
-        asked
+        write_starts
             .get(value.as_str())
             .is_none_or(|&invoked| read.ended < invoked)
     })
 }
 
-/// Returns a read without a value after an acknowledged write. All operations are on one key, and
-/// keys are never deleted.
+/// Returns a violation if a linearizable read finds no value after a write was acknowledged. All
+/// operations are on one key, and keys are never deleted.
 fn find_lost_write(operations: &[&Operation]) -> Option<Violation> {
     let acknowledged = operations
         .iter()
@@ -145,14 +145,14 @@ fn acknowledged<'a>(operations: &'a [Operation]) -> Vec<Acknowledged<'a>> {
 }
 
 fn out_of_order(operations: &[Operation]) -> Vec<Violation> {
-    let mut begun = acknowledged(operations);
-    begun.sort_by_key(|write| write.operation.invoked);
+    let mut by_start = acknowledged(operations);
+    by_start.sort_by_key(|write| write.operation.invoked);
     let mut ended = acknowledged(operations);
     ended.sort_by_key(|write| write.operation.ended);
     let mut ended = ended.into_iter().peekable();
     let mut newest: Option<Acknowledged<'_>> = None;
     let mut violations = Vec::new();
-    for later in begun {
+    for later in by_start {
         while let Some(earlier) =
             ended.next_if(|earlier| earlier.operation.ended < later.operation.invoked)
         {
@@ -324,7 +324,7 @@ mod tests {
 
     #[test]
     fn eventual_reads_may_be_stale_but_return_only_written_values() {
-        let late = [
+        let stale_reads = [
             put(1, 2, "a"),
             put(3, 4, "b"),
             eventual(5, 6, Some("a")),
@@ -332,7 +332,7 @@ mod tests {
             unknown(9, 10, "c"),
             eventual(11, 12, Some("c")),
         ];
-        assert_eq!(violations(&late), []);
+        assert_eq!(violations(&stale_reads), []);
         for wrong in [eventual(1, 2, Some("x")), eventual(1, 2, Some("a"))] {
             let history = [put(3, 4, "a"), wrong.clone()];
             assert_eq!(violations(&history), [Violation::UnknownValue(wrong)]);

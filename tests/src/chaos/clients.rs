@@ -26,9 +26,9 @@ const REQUESTS_MAX: u64 = 100_000;
 /// Nanoseconds after which the clients switch to new keys. This limits the history of each key, so
 /// that it can be checked.
 const KEY_LIFETIME_NS: u64 = 5_000_000_000;
-/// Timeout for each read at the end, including retries.
+/// Timeout for each read at the end of an episode, including retries.
 const READ_TIMEOUT: Duration = Duration::from_secs(20);
-/// Number of parallel clients for the reads at the end.
+/// Number of parallel clients for the reads at the end of an episode.
 const READERS: usize = 4;
 
 /// Numbers of successful and failed requests of one client.
@@ -55,7 +55,7 @@ impl Progress {
     }
 }
 
-/// Running clients. They end when this is stopped or dropped.
+/// Running clients. They end when this value is stopped or dropped.
 #[derive(Debug)]
 pub struct ClientThreads {
     stop: Arc<AtomicBool>,
@@ -65,7 +65,7 @@ pub struct ClientThreads {
 
 impl ClientThreads {
     /// Starts clients in `namespace`. Half of them are in the cgroup `steered`, so their
-    /// connections are load balanced in `connect()`. For the others, `lb` forwards the packets.
+    /// connections are load balanced in `connect()`. For the other half, `lb` forwards the packets.
     pub fn start(
         namespace: &Namespace,
         steered: &ThreadCgroup,
@@ -78,7 +78,7 @@ impl ClientThreads {
         let threads = (0..clients).map(|number| {
             let mut client = Client::new(number, clock);
             let mut workload = Workload::new(seed, number);
-            let (stop, fortunes) = (Arc::clone(&stop), Arc::clone(&counts));
+            let (stop, all_counts) = (Arc::clone(&stop), Arc::clone(&counts));
             let work = move || {
                 let mut operations = Vec::new();
                 for _ in 0..REQUESTS_MAX {
@@ -86,10 +86,10 @@ impl ClientThreads {
                         break;
                     }
                     let operation = client.run_request(workload.next_request());
-                    let disturbance = &fortunes[number];
+                    let own_counts = &all_counts[number];
                     let count = match operation.outcome {
-                        Outcome::Written { .. } | Outcome::Found { .. } => &disturbance.successes,
-                        Outcome::Refused(_) | Outcome::Unknown(_) => &disturbance.failures,
+                        Outcome::Written { .. } | Outcome::Found { .. } => &own_counts.successes,
+                        Outcome::Refused(_) | Outcome::Unknown(_) => &own_counts.failures,
                     };
                     count.fetch_add(1, Ordering::Relaxed);
                     operations.push(operation);
@@ -146,19 +146,21 @@ pub fn read_all(
     first: usize,
     keys: &[String],
 ) -> Result<Vec<Operation>> {
-    let share = keys.len().div_ceil(READERS).max(1);
-    let readers = (first..).zip(keys.chunks(share)).map(|(number, keys)| {
-        let keys = keys.to_vec();
-        namespace.background(move || {
-            let mut client = Client::new(number, clock);
-            let mut ways = [Via::Write, Via::Read].into_iter().cycle();
-            let reads = keys.into_iter().map(|key| {
-                let via = ways.next().unwrap_or(Via::Write);
-                client.read_with_retries(via, &key)
-            });
-            reads.collect::<Result<Vec<Operation>>>()
-        })
-    });
+    let keys_per_reader = keys.len().div_ceil(READERS).max(1);
+    let readers = (first..)
+        .zip(keys.chunks(keys_per_reader))
+        .map(|(number, keys)| {
+            let keys = keys.to_vec();
+            namespace.background(move || {
+                let mut client = Client::new(number, clock);
+                let mut vips = [Via::Write, Via::Read].into_iter().cycle();
+                let reads = keys.into_iter().map(|key| {
+                    let via = vips.next().unwrap_or(Via::Write);
+                    client.read_with_retries(via, &key)
+                });
+                reads.collect::<Result<Vec<Operation>>>()
+            })
+        });
     let readers: Vec<_> = readers.collect();
     let mut operations = Vec::new();
     for reader in readers {
@@ -185,7 +187,7 @@ impl Client {
 
     fn run_request(&mut self, request: Request) -> Operation {
         let Request {
-            subject,
+            key_kind,
             action,
             via,
             connection,
@@ -195,7 +197,7 @@ impl Client {
         if connection == ConnectionChoice::New {
             *self.connection(via) = None;
         }
-        let key = match (subject, &action) {
+        let key = match (key_kind, &action) {
             (KeyKind::WrittenOnce, Action::Put(value)) => format!("mark-{value}"),
             (KeyKind::WrittenOnce, Action::Get(_)) => {
                 unreachable!("all keys can be read at the end")
@@ -209,19 +211,19 @@ impl Client {
 
     /// Repeats a read until it succeeds. Failed attempts are not recorded.
     fn read_with_retries(&mut self, via: Via, key: &str) -> Result<Operation> {
-        let mut last = None;
+        let mut last_failure = None;
         let found = wait_for(READ_TIMEOUT, || {
             let action = Action::Get(Consistency::Linearizable);
             let read = self.run_operation(via, key.to_owned(), action);
             match read.outcome {
                 Outcome::Found { .. } => Some(read),
                 failed => {
-                    last = Some(failed);
+                    last_failure = Some(failed);
                     None
                 }
             }
         });
-        found.with_context(|| format!("cannot read {key} at the {via:?} VIP: {last:?}"))
+        found.with_context(|| format!("cannot read {key} at the {via:?} VIP: {last_failure:?}"))
     }
 
     fn run_operation(&mut self, via: Via, key: String, action: Action) -> Operation {
@@ -288,23 +290,24 @@ fn address_of(via: Via) -> SocketAddr {
     }
 }
 
-/// A failed read has no effect, but a failed write may have been processed.
-fn failure_outcome(action: &Action, why: String) -> Outcome {
+/// Returns the outcome of a failed request. A failed read has no effect, but a failed write may
+/// have been processed.
+fn failure_outcome(action: &Action, reason: String) -> Outcome {
     match action {
-        Action::Put(_) => Outcome::Unknown(why),
-        Action::Get(_) => Outcome::Refused(why),
+        Action::Put(_) => Outcome::Unknown(reason),
+        Action::Get(_) => Outcome::Refused(reason),
     }
 }
 
 fn parse_response(action: &Action, answer: &Response) -> Outcome {
     let body = answer.json();
-    let word = body["error"].as_str().unwrap_or_default();
-    let why = || format!("status {} {word}", answer.status);
+    let error_code = body["error"].as_str().unwrap_or_default();
+    let reason = || format!("status {} {error_code}", answer.status);
     let Some(node) = answer
         .header("x-raft-node")
         .and_then(|node| node.parse().ok())
     else {
-        return failure_outcome(action, format!("{}, by an unknown node", why()));
+        return failure_outcome(action, format!("{}, by an unknown node", reason()));
     };
     match (action, answer.status) {
         (Action::Put(_), 200) => match (body["index"].as_u64(), body["term"].as_u64()) {
@@ -312,14 +315,16 @@ fn parse_response(action: &Action, answer: &Response) -> Outcome {
             _ => Outcome::Unknown("acknowledged without a log index".to_owned()),
         },
         // Only these errors guarantee that the write was not processed.
-        (Action::Put(_), 503) if matches!(word, "not_leader" | "removed") => {
-            Outcome::Refused(why())
+        (Action::Put(_), 503) if matches!(error_code, "not_leader" | "removed") => {
+            Outcome::Refused(reason())
         }
         (Action::Get(_), 200) => Outcome::Found {
             value: body["value"].as_str().map(str::to_owned),
             node,
         },
-        (Action::Get(_), 404) if word == "no_such_key" => Outcome::Found { value: None, node },
-        _ => failure_outcome(action, why()),
+        (Action::Get(_), 404) if error_code == "no_such_key" => {
+            Outcome::Found { value: None, node }
+        }
+        _ => failure_outcome(action, reason()),
     }
 }

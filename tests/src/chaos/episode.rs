@@ -27,16 +27,18 @@ use crate::wait::{pause, wait_for, wait_until};
 const NODES: usize = 3;
 /// Number of clients.
 const CLIENTS: usize = 8;
-/// Timeout for everything, for slow machines.
+/// General timeout for waiting. It is long enough for slow machines.
 const TIMEOUT: Duration = Duration::from_secs(30);
 /// Number of log entries between two snapshots. It is low, so that nodes that were down receive
 /// snapshots.
 const SNAPSHOT_EVERY: u64 = 500;
 /// Pause between two calls of `lb status`, which is a new process each time.
 const STATUS_PAUSE: Duration = Duration::from_millis(15);
-/// New connections wait for a server, longer than the clients' own timeout.
+/// The setting that lets new connections wait for a server. Its timeout is longer than that of the
+/// clients.
 const QUEUE: &str = "queue_timeout = \"5s\"";
-/// More connections than an episode leaves in the table.
+/// Limit for `lb flows`. It is higher than the number of connections that an episode leaves in the
+/// table.
 const FLOWS_MAX: &str = "1000000";
 /// After the last fault, no request may fail for this time.
 const STABLE_TIME: Duration = Duration::from_secs(3);
@@ -78,7 +80,7 @@ pub struct Summary {
 /// A check failed. The error describes how to repeat the episode.
 pub fn run(plan: &Plan, log: &mut dyn FnMut(&str)) -> Result<Summary> {
     let file = plan.out.join(format!("{}.jsonl", plan.seed));
-    // Declared before the lab, because the lab's processes are in the parent cgroup.
+    // Create the cgroup before the lab. The lab's processes are in its parent cgroup.
     let steered = ThreadCgroup::new()?;
     let deployed = deploy(plan.seed, &steered);
     let mut deployment = deployed.context("cannot start the deployment")?;
@@ -108,7 +110,7 @@ pub fn run(plan: &Plan, log: &mut dyn FnMut(&str)) -> Result<Summary> {
 }
 
 /// Starts three nodes with frequent snapshots, and an `lb` that receives connections on its NIC and
-/// through `connect()` in the cgroup `cgroup`. With odd seeds, it uses the nodes' `/watch` in
+/// through `connect()` in the cgroup `cgroup`. With odd seeds, `lb` uses the nodes' `/watch` in
 /// addition to health checks.
 fn deploy(seed: u64, cgroup: &ThreadCgroup) -> Result<Deployment> {
     let lab = Lab::new(&Spec::for_test(NODES))?;
@@ -156,8 +158,8 @@ fn observe(
     let clock = Clock::start();
     let clients = ClientThreads::start(&client, cgroup, clock, plan.seed, CLIENTS);
     let statuses = deployment.balancer.watch_status(STATUS_PAUSE);
-    let look = || LeaderProbe::start(&client, address::WRITE);
-    let leader_probe = look().merge(cgroup.enter(look));
+    let start_probe = || LeaderProbe::start(&client, address::WRITE);
+    let leader_probe = start_probe().merge(cgroup.enter(start_probe));
     let steps = schedule(plan.seed, NODES, plan.faults);
     let mut injector = FaultInjector::new(deployment, &steps, clock, log);
     let fault_result = injector.run();
@@ -176,19 +178,19 @@ fn observe(
                 .map(|operation| operation.key.as_str())
                 .collect();
             let keys: Vec<String> = keys.into_iter().map(str::to_owned).collect();
-            let last = read_all(&client, clock, CLIENTS, &keys)?;
-            errors.extend(differing_nodes(deployment, &last));
-            operations.extend(last);
+            let final_reads = read_all(&client, clock, CLIENTS, &keys)?;
+            errors.extend(differing_nodes(deployment, &final_reads));
+            operations.extend(final_reads);
         }
         Err(error) => errors.push(format!("{error:#}")),
     }
     errors.extend(first_errors(contradictions(&statuses).into_iter()));
     let answers = probe_results.contradictions();
     errors.extend(first_errors(answers.iter().map(ToString::to_string)));
-    let seen = |sample: &&Sample<Result<Status>>| sample.value.is_ok();
+    let has_status = |sample: &&Sample<Result<Status>>| sample.value.is_ok();
     Ok(Observed {
         errors,
-        statuses: statuses.iter().filter(seen).count(),
+        statuses: statuses.iter().filter(has_status).count(),
         answers: probe_results.answers().count(),
         history: History {
             operations,
@@ -204,8 +206,8 @@ fn wait_until_stable(
     clients: &ClientThreads,
     log: &mut dyn FnMut(&str),
 ) -> Result<()> {
-    let begun = Instant::now();
-    let mut failed = String::from("the cluster and lb never agreed");
+    let started = Instant::now();
+    let mut last_failure = String::from("the cluster and lb never agreed");
     let stable = wait_for(TIMEOUT, || {
         let leader = agreed_leader(deployment)?;
         let before = clients.progress();
@@ -214,13 +216,13 @@ fn wait_until_stable(
         if after.without_failures_since(&before) && agreed_leader(deployment) == Some(leader) {
             return Some(());
         }
-        failed =
+        last_failure =
             format!("n{leader} was the leader, but then requests failed: {before:?}, {after:?}");
         None
     });
     if stable.is_none() {
         bail!(
-            "not stable within {TIMEOUT:?} after the last fault: {failed}; {:?}; {:?}",
+            "not stable within {TIMEOUT:?} after the last fault: {last_failure}; {:?}; {:?}",
             deployment.cluster.roles(),
             deployment.balancer.status()
         );
@@ -228,7 +230,7 @@ fn wait_until_stable(
     check_connect_and_packet_steering(&deployment.balancer)?;
     log(&format!(
         "stable {:.1} s after the last fault",
-        (begun.elapsed() - STABLE_TIME).as_secs_f64()
+        (started.elapsed() - STABLE_TIME).as_secs_f64()
     ));
     Ok(())
 }
@@ -255,8 +257,8 @@ fn agreed_leader(deployment: &Deployment) -> Option<usize> {
     let leader = cluster.leader()?;
     let status = balancer.status().ok()?;
     let name = |id| format!("n{id}");
-    let others = cluster.ids().filter(|&id| id != leader);
-    let replicas: Vec<String> = others.map(name).collect();
+    let other_nodes = cluster.ids().filter(|&id| id != leader);
+    let replicas: Vec<String> = other_nodes.map(name).collect();
     let mut reads = status.targets(READ_SERVICE);
     reads.sort_unstable();
     (status.targets(WRITE_SERVICE) == [name(leader)] && reads == replicas).then_some(leader)
@@ -274,12 +276,12 @@ fn differing_nodes(deployment: &Deployment, reads: &[Operation]) -> Vec<String> 
         let answer = http::get(cluster::api_address(id), &path, READ_TIMEOUT);
         !answer.is_ok_and(|answer| answer.json()["value"].as_str() == value.as_deref())
     };
-    let hot = || reads.iter().filter(|read| read.key.starts_with("hot-"));
+    let shared_key_reads = || reads.iter().filter(|read| read.key.starts_with("hot-"));
     let compare = |id| -> Option<String> {
         let read = client.enter(|| {
-            let mut differing = hot().find(|read| differs(id, read));
+            let mut differing = shared_key_reads().find(|read| differs(id, read));
             wait_until(TIMEOUT / 3, || {
-                differing = hot().find(|read| differs(id, read));
+                differing = shared_key_reads().find(|read| differs(id, read));
                 differing.is_none()
             });
             differing
@@ -289,18 +291,18 @@ fn differing_nodes(deployment: &Deployment, reads: &[Operation]) -> Vec<String> 
     deployment.cluster.ids().filter_map(compare).collect()
 }
 
-/// Returns the first errors, and the number of the others.
+/// Returns the first [`ERRORS_SHOWN`] errors, followed by a line with the number of omitted errors.
 fn first_errors(errors: impl ExactSizeIterator<Item = String>) -> Vec<String> {
     let count = errors.len();
-    let mut some: Vec<String> = errors.take(ERRORS_SHOWN).collect();
+    let mut shown: Vec<String> = errors.take(ERRORS_SHOWN).collect();
     if count > ERRORS_SHOWN {
-        some.push(format!("and {} more", count - ERRORS_SHOWN));
+        shown.push(format!("and {} more", count - ERRORS_SHOWN));
     }
-    some
+    shown
 }
 
 fn keep_logs(from: &Path, to: &Path) -> Result<()> {
-    let kept = || -> std::io::Result<()> {
+    let copy_logs = || -> std::io::Result<()> {
         fs::create_dir_all(to)?;
         for entry in fs::read_dir(from)? {
             let entry = entry?;
@@ -311,10 +313,10 @@ fn keep_logs(from: &Path, to: &Path) -> Result<()> {
         }
         Ok(())
     };
-    kept().with_context(|| format!("cannot copy the logs to {}", to.display()))
+    copy_logs().with_context(|| format!("cannot copy the logs to {}", to.display()))
 }
 
-fn summary(file: PathBuf, history: &History, statuses: usize, sightings: usize) -> Summary {
+fn summary(file: PathBuf, history: &History, statuses: usize, answers: usize) -> Summary {
     let count = |wanted: fn(&Outcome) -> bool| {
         let operations = history.operations.iter();
         operations
@@ -341,7 +343,7 @@ fn summary(file: PathBuf, history: &History, statuses: usize, sightings: usize) 
         terms: terms.len(),
         longest_gap: Duration::from_nanos(gaps.max().unwrap_or_default()),
         statuses,
-        answers: sightings,
+        answers,
     }
 }
 
@@ -357,7 +359,7 @@ impl fmt::Display for Summary {
             terms,
             longest_gap,
             statuses,
-            answers: sightings,
+            answers,
         } = self;
         writeln!(
             out,
@@ -367,7 +369,7 @@ impl fmt::Display for Summary {
         )?;
         write!(
             out,
-            "linearizable, no lost writes, one writer at a time: {incidents} events, {statuses} samples of lb status, {sightings} of the write VIP; {}",
+            "linearizable, no lost writes, one writer at a time: {incidents} events, {statuses} samples of lb status, {answers} of the write VIP; {}",
             history.display()
         )
     }

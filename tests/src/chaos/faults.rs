@@ -22,7 +22,7 @@ use crate::wait::{interrupted, pause};
 const STUTTER_STOP: Duration = Duration::from_millis(60);
 /// For `Fault::Stutter`: time between two stops.
 const STUTTER_PERIOD: Duration = Duration::from_millis(100);
-/// The check interval of the configuration, and another one for reloads.
+/// The check interval of the configuration, and the interval that every second reload switches to.
 const DEFAULT_INTERVAL: &str = "interval = \"100ms\"";
 const SLOWER_INTERVAL: &str = "interval = \"120ms\"";
 /// A line that selects another algorithm for the read service. That service is the last one in the
@@ -31,7 +31,7 @@ const RANDOM: &str = "algorithm = \"random\"\n";
 /// Timeout of a leadership transfer.
 const HANDOVER_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// A file without free space.
+/// A device on which every write fails, as on a full disk.
 const FULL_DEVICE: &str = "/dev/full";
 
 /// A part of the deployment. It can have one fault at a time.
@@ -63,14 +63,20 @@ enum Event {
 #[derive(Debug, Clone, Copy)]
 enum Undo {
     Start(usize),
+    /// Continues a stopped node.
     Thaw(usize),
+    /// Ends the isolation of a node.
     Rejoin(usize),
+    /// Reconnects two nodes.
     Mend(usize, usize),
+    /// Sets a link up again.
     Plug(Part),
     StartAgent,
+    /// Continues the stopped agent.
     ThawAgent,
     /// Restarts the agent with a log that can be written.
     EmptyLog,
+    /// Restores the agent's limit of open files.
     AllowFiles(Rlimit),
 }
 
@@ -171,46 +177,56 @@ impl<'a> FaultInjector<'a> {
     fn inject(&mut self, step: Step, at: Duration) -> Result<()> {
         let end = at + step.duration;
         let undo = match step.fault {
-            Fault::Kill(victim) => self.inject_into_node("SIGKILL", victim, |it, id| {
-                it.cluster.kill(id)?;
+            Fault::Kill(victim) => self.inject_into_node("SIGKILL", victim, |deployment, id| {
+                deployment.cluster.kill(id)?;
                 Ok(Undo::Start(id))
             })?,
-            Fault::Terminate(victim) => self.inject_into_node("SIGTERM", victim, |it, id| {
-                it.cluster.terminate(id)?;
-                Ok(Undo::Start(id))
-            })?,
-            Fault::Suspend(victim) => self.inject_into_node("SIGSTOP", victim, |it, id| {
-                it.cluster.suspend(id)?;
-                Ok(Undo::Thaw(id))
-            })?,
+            Fault::Terminate(victim) => {
+                self.inject_into_node("SIGTERM", victim, |deployment, id| {
+                    deployment.cluster.terminate(id)?;
+                    Ok(Undo::Start(id))
+                })?
+            }
+            Fault::Suspend(victim) => {
+                self.inject_into_node("SIGSTOP", victim, |deployment, id| {
+                    deployment.cluster.suspend(id)?;
+                    Ok(Undo::Thaw(id))
+                })?
+            }
             Fault::Stutter(victim) => self.stutter(victim, at, end)?,
-            Fault::Isolate(victim) => self.inject_into_node("isolated", victim, |it, id| {
-                it.lab.isolate(id)?;
-                Ok(Undo::Rejoin(id))
-            })?,
+            Fault::Isolate(victim) => {
+                self.inject_into_node("isolated", victim, |deployment, id| {
+                    deployment.lab.isolate(id)?;
+                    Ok(Undo::Rejoin(id))
+                })?
+            }
             Fault::Disconnect(victim) => self.disconnect_nodes(victim)?,
-            Fault::Unplug(victim) => self.inject_into_node("link down", victim, |it, id| {
-                set_link(it, Part::Node(id), "down")?;
-                Ok(Undo::Plug(Part::Node(id)))
-            })?,
-            Fault::KillAgent => self.inject_into_balancer("SIGKILL of lb", |it| {
-                it.balancer.kill()?;
+            Fault::Unplug(victim) => {
+                self.inject_into_node("link down", victim, |deployment, id| {
+                    set_link(deployment, Part::Node(id), "down")?;
+                    Ok(Undo::Plug(Part::Node(id)))
+                })?
+            }
+            Fault::KillAgent => self.inject_into_balancer("SIGKILL of lb", |deployment| {
+                deployment.balancer.kill()?;
                 Ok(Undo::StartAgent)
             })?,
-            Fault::SuspendAgent => self.inject_into_balancer("SIGSTOP of lb", |it| {
-                it.balancer.signal(Signal::STOP)?;
+            Fault::SuspendAgent => self.inject_into_balancer("SIGSTOP of lb", |deployment| {
+                deployment.balancer.signal(Signal::STOP)?;
                 Ok(Undo::ThawAgent)
             })?,
             Fault::UnplugBalancer => {
-                self.inject_into_balancer("link of the balancer down", |it| {
-                    set_link(it, Part::Balancer, "down")?;
+                self.inject_into_balancer("link of the balancer down", |deployment| {
+                    set_link(deployment, Part::Balancer, "down")?;
                     Ok(Undo::Plug(Part::Balancer))
                 })?
             }
             Fault::FillLog => {
-                self.inject_into_balancer("SIGKILL of lb, and its log is full", |it| {
-                    it.balancer.kill()?;
-                    it.balancer.start_logging_to(Path::new(FULL_DEVICE))?;
+                self.inject_into_balancer("SIGKILL of lb, and its log is full", |deployment| {
+                    deployment.balancer.kill()?;
+                    deployment
+                        .balancer
+                        .start_logging_to(Path::new(FULL_DEVICE))?;
                     Ok(Undo::EmptyLog)
                 })?
             }
@@ -234,14 +250,14 @@ impl<'a> FaultInjector<'a> {
         &mut self,
         what: &str,
         victim: FaultTarget,
-        strike: impl FnOnce(&mut Deployment, usize) -> Result<Undo>,
+        apply_fault: impl FnOnce(&mut Deployment, usize) -> Result<Undo>,
     ) -> Result<Option<Undo>> {
         let Some(id) = self.find_node(victim) else {
             self.record(format!("{what}: skipped, no node without a fault"));
             return Ok(None);
         };
         self.record(format!("n{id}: {what} ({victim:?})"));
-        let undo = strike(self.deployment, id)?;
+        let undo = apply_fault(self.deployment, id)?;
         self.affected.extend(undo.parts());
         Ok(Some(undo))
     }
@@ -249,19 +265,20 @@ impl<'a> FaultInjector<'a> {
     fn inject_into_balancer(
         &mut self,
         what: &str,
-        strike: impl FnOnce(&mut Deployment) -> Result<Undo>,
+        apply_fault: impl FnOnce(&mut Deployment) -> Result<Undo>,
     ) -> Result<Option<Undo>> {
         if self.affected.contains(&Part::Balancer) {
             self.record(format!("{what}: skipped, the balancer already has a fault"));
             return Ok(None);
         }
         self.record(what);
-        let undo = strike(self.deployment)?;
+        let undo = apply_fault(self.deployment)?;
         self.affected.extend(undo.parts());
         Ok(Some(undo))
     }
 
-    /// Returns the selected node, or the next one without a fault.
+    /// Returns the node that `victim` selects. If that node already has a fault, returns the next
+    /// node without a fault.
     fn find_node(&self, victim: FaultTarget) -> Option<usize> {
         let nodes = self.deployment.cluster.ids();
         let first = match victim {
@@ -269,8 +286,8 @@ impl<'a> FaultInjector<'a> {
             FaultTarget::Leader => self.deployment.cluster.leader().unwrap_or(1),
         };
         let count = *nodes.end();
-        let mut turn = (0..count).map(|step| (first - 1 + step) % count + 1);
-        turn.find(|&id| !self.affected.contains(&Part::Node(id)))
+        let mut candidates = (0..count).map(|step| (first - 1 + step) % count + 1);
+        candidates.find(|&id| !self.affected.contains(&Part::Node(id)))
     }
 
     fn stutter(
@@ -301,8 +318,9 @@ impl<'a> FaultInjector<'a> {
             return Ok(None);
         };
         let nodes = self.deployment.cluster.ids();
-        let mut others = nodes.filter(|&id| id != one && !self.affected.contains(&Part::Node(id)));
-        let Some(other) = others.next() else {
+        let mut other_nodes =
+            nodes.filter(|&id| id != one && !self.affected.contains(&Part::Node(id)));
+        let Some(other) = other_nodes.next() else {
             self.record(format!(
                 "n{one}: disconnected pair: skipped, no other node without a fault"
             ));
@@ -320,8 +338,8 @@ impl<'a> FaultInjector<'a> {
     /// Removes the VIP, as a restart of systemd-networkd does.
     fn remove_vip(&mut self) -> Result<()> {
         let line = format!("address delete {}/32 dev {NIC}", address::VIP);
-        let taken = ip::batch(self.deployment.lab.balancer().name(), &[line]);
-        self.record(match taken {
+        let removal = ip::batch(self.deployment.lab.balancer().name(), &[line]);
+        self.record(match removal {
             Ok(()) => "the VIP was removed",
             // The agent may not have added it again after the previous removal.
             Err(_) => "the VIP could not be removed: it does not exist",
@@ -334,8 +352,8 @@ impl<'a> FaultInjector<'a> {
             self.record("pins: skipped, the balancer already has a fault");
             return Ok(());
         }
-        // While `lb` starts, it would exit without its pins, and a service manager would have to
-        // restart it.
+        // If its pins were removed while it starts, `lb` would exit, and a service manager would
+        // have to restart it.
         if self.deployment.balancer.status().is_err() {
             self.record("pins: skipped, lb is starting");
             return Ok(());
@@ -371,11 +389,11 @@ impl<'a> FaultInjector<'a> {
         let balancer = &mut self.deployment.balancer;
         let file = balancer.configuration().to_owned();
         let toml = fs::read_to_string(&file)?;
-        let other = match toml.strip_suffix(RANDOM) {
+        let new_toml = match toml.strip_suffix(RANDOM) {
             Some(rest) => rest.replace(SLOWER_INTERVAL, DEFAULT_INTERVAL),
             None => toml.replace(DEFAULT_INTERVAL, SLOWER_INTERVAL) + RANDOM,
         };
-        fs::write(&file, other)?;
+        fs::write(&file, new_toml)?;
         // A starting agent does not accept commands yet, but reads the new file anyway.
         let reloaded = match balancer.status() {
             Ok(_) => balancer.reload().context("the reload was rejected")?,
@@ -385,8 +403,8 @@ impl<'a> FaultInjector<'a> {
         Ok(())
     }
 
-    /// Transfers the leadership. Only records the result, because the leader may fail at the same
-    /// time.
+    /// Transfers the leadership. The result is recorded but not checked, because the leader may
+    /// fail at the same time.
     fn hand_over(&mut self) -> Result<()> {
         let Some(leader) = self.deployment.cluster.leader() else {
             self.record("handover: skipped, there is no leader");
@@ -448,16 +466,19 @@ impl<'a> FaultInjector<'a> {
 }
 
 /// Limits the agent's open files to the current number.
-fn exhaust_files(it: &mut Deployment) -> Result<Undo> {
-    let pid = it.balancer.pid().context("lb is not running")?;
+fn exhaust_files(deployment: &mut Deployment) -> Result<Undo> {
+    let pid = deployment.balancer.pid().context("lb is not running")?;
     let open = fs::read_dir(format!("/proc/{pid}/fd"))?.count() as u64;
-    let none = Rlimit {
+    let limit = Rlimit {
         current: Some(open),
         // Keep the hard limit, which the agent has inherited from this process. A lower one could
         // not be raised again.
         maximum: getrlimit(Resource::Nofile).maximum,
     };
-    Ok(Undo::AllowFiles(set_files_max(&it.balancer, none)?))
+    Ok(Undo::AllowFiles(set_files_max(
+        &deployment.balancer,
+        limit,
+    )?))
 }
 
 /// Sets the agent's maximum number of open files, and returns the previous limit.
@@ -468,13 +489,13 @@ fn set_files_max(balancer: &Balancer, limit: Rlimit) -> Result<Rlimit> {
 }
 
 /// Sets the state of a switch port.
-fn set_link(it: &Deployment, part: Part, state: &str) -> Result<()> {
+fn set_link(deployment: &Deployment, part: Part, state: &str) -> Result<()> {
     let port = match part {
         Part::Node(id) => format!("n{id}"),
         Part::Balancer => "balancer".to_owned(),
     };
     ip::batch(
-        it.lab.switch().name(),
+        deployment.lab.switch().name(),
         &[format!("link set {port} {state}")],
     )
 }

@@ -39,9 +39,9 @@ pub enum Via {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Consistency {
-    /// Returns all writes that were acknowledged before.
+    /// The read sees all writes that were acknowledged before it started.
     Linearizable,
-    /// Returns any value that was written before.
+    /// The read may return any value that was written earlier.
     Eventual,
 }
 
@@ -133,9 +133,9 @@ pub struct Incident {
 /// The history of an episode.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct History {
-    /// In any order.
+    /// The operations of all clients, in any order.
     pub operations: Vec<Operation>,
-    /// In any order.
+    /// The faults and their ends, in any order.
     pub incidents: Vec<Incident>,
 }
 
@@ -164,7 +164,7 @@ impl History {
         let incidents = self.incidents.iter().cloned().map(Line::Incident);
         let mut lines: Vec<Line> = operations.chain(incidents).collect();
         lines.sort_by_key(Line::at);
-        let written = || -> Result<()> {
+        let write_lines = || -> Result<()> {
             if let Some(directory) = path.parent() {
                 fs::create_dir_all(directory)?;
             }
@@ -175,19 +175,19 @@ impl History {
             }
             Ok(file.flush()?)
         };
-        written().with_context(|| format!("cannot write {}", path.display()))
+        write_lines().with_context(|| format!("cannot write {}", path.display()))
     }
 
-    /// Reads a file from [`write`](Self::write).
+    /// Reads a file that [`write`](Self::write) has created.
     pub fn read(path: &Path) -> Result<Self> {
-        let cannot = || format!("cannot read the history {}", path.display());
-        let file = File::open(path).with_context(cannot)?;
+        let error_context = || format!("cannot read the history {}", path.display());
+        let file = File::open(path).with_context(error_context)?;
         let mut history = Self::default();
         for (number, line) in (1..).zip(BufReader::new(file).lines()) {
-            let line = line.with_context(cannot)?;
+            let line = line.with_context(error_context)?;
             let parsed = serde_json::from_str(&line)
                 .with_context(|| format!("line {number} is not valid"))
-                .with_context(cannot)?;
+                .with_context(error_context)?;
             match parsed {
                 Line::Operation(operation) => history.operations.push(operation),
                 Line::Incident(incident) => history.incidents.push(incident),

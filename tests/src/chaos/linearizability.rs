@@ -1,16 +1,16 @@
-//! Checks that the operations on one key are linearizable. The search is that of the crate
-//! `todc_utils`: Wing and Gong's algorithm with Lowe's cache. This module prepares the history for
-//! it.
+//! Checks that the operations on one key are linearizable. The crate `todc_utils` does the search,
+//! with Wing and Gong's algorithm and Lowe's cache. This module prepares the history for the
+//! search.
 //!
 //! A write with an unknown result could take effect at any later time, and the search would try all
-//! of them. This is avoided, because no value is written twice:
+//! of these times. Because no value is written twice, two shortcuts avoid that:
 //!
 //! - A write with an unknown result is ignored if its value was never read.
 //! - In any valid order, the first read of a value directly follows its write. So the write took
-//!   effect before the earliest end of a read with its value. It can be moved to the earliest start
-//!   of such a read, or to its own end.
+//!   effect before the earliest end of a read with its value. The start of the write can be moved
+//!   to the earliest start of such a read, or to the end of the write if that is earlier.
 //!
-//! The result is the same, and the search remains short.
+//! The shortcuts do not change the result, and keep the search short.
 
 use std::collections::HashMap;
 
@@ -50,15 +50,15 @@ impl Specification for Register {
     }
 }
 
-/// Searches an order of `operations`, all on the same key, that explains each linearizable read. If
-/// there is none, returns the earliest time at which the operations that have ended cannot be
-/// explained.
+/// Searches for an order of `operations`, all on the same key, that explains each linearizable
+/// read. If there is none, returns the earliest time at which the operations that have ended cannot
+/// be explained.
 pub fn check(operations: &[&Operation]) -> Result<(), u64> {
     if is_linearizable(operations, u64::MAX) {
         return Ok(());
     }
-    // If a prefix of the history is not linearizable, no longer prefix is. So the first one can be
-    // found with a binary search.
+    // If a prefix of the history is not linearizable, all longer prefixes are not linearizable
+    // either. So a binary search finds the shortest such prefix.
     let mut ends: Vec<u64> = operations.iter().map(|operation| operation.ended).collect();
     ends.sort_unstable();
     let first = ends.partition_point(|&end| is_linearizable(operations, end));
@@ -73,29 +73,29 @@ fn is_linearizable(operations: &[&Operation], until: u64) -> bool {
     events.is_empty() || WGLChecker::<Register>::is_linearizable(History::from_actions(events))
 }
 
-/// Returns the calls and responses in the order of time. Each operation is a process of its own.
+/// Returns the calls and responses in chronological order. Each operation is a process of its own.
 /// Returns `None` if a value was read before its write started.
 fn events(operations: &[&Operation], until: u64) -> Option<Vec<(usize, Action<Access>)>> {
-    let mut sightings: HashMap<&str, ReadTimes> = HashMap::new();
+    let mut reads_by_value: HashMap<&str, ReadTimes> = HashMap::new();
     for read in operations
         .iter()
         .filter(|operation| operation.ended <= until)
     {
         if let Some(Some(value)) = read.linearizable_read() {
-            sightings.entry(value).or_default().add(read);
+            reads_by_value.entry(value).or_default().add(read);
         }
     }
     let mut numbers = ValueNumbers::default();
     let mut events = Vec::new();
     for (process, operation) in operations.iter().enumerate() {
-        let Some((access, begin, end)) = numbers.access(operation, until, &sightings) else {
+        let Some((access, begin, end)) = numbers.access(operation, until, &reads_by_value) else {
             continue;
         };
         if end < begin {
             return None;
         }
-        // At the same time, calls are before responses, so that the operations overlap. This allows
-        // most orders.
+        // If a call and a response have the same time, the call is sorted first, so that the two
+        // operations overlap. This allows the largest number of orders.
         events.push((begin, Edge::Call, process, access));
         events.push((end, Edge::Response, process, access));
     }
@@ -151,7 +151,7 @@ impl<'a> ValueNumbers<'a> {
         &mut self,
         operation: &'a Operation,
         until: u64,
-        sightings: &HashMap<&str, ReadTimes>,
+        reads_by_value: &HashMap<&str, ReadTimes>,
     ) -> Option<(Access, u64, u64)> {
         let Operation { invoked, ended, .. } = *operation;
         if let Some(value) = operation.linearizable_read() {
@@ -159,16 +159,16 @@ impl<'a> ValueNumbers<'a> {
             return (ended <= until).then_some((Access::Read(value), invoked, ended));
         }
         let value = operation.put().filter(|_| invoked <= until)?;
-        let seen = sightings.get(value);
+        let reads = reads_by_value.get(value);
         let latest = match operation.outcome {
             Outcome::Written { .. } if ended <= until => ended,
-            Outcome::Written { .. } | Outcome::Unknown(_) => seen?.ended,
+            Outcome::Written { .. } | Outcome::Unknown(_) => reads?.ended,
             Outcome::Refused(_) | Outcome::Found { .. } => return None,
         };
-        let (begin, end) = match seen {
-            Some(seen) => {
-                let end = latest.min(seen.ended);
-                (invoked.max(seen.begun.min(end)), end)
+        let (begin, end) = match reads {
+            Some(reads) => {
+                let end = latest.min(reads.ended);
+                (invoked.max(reads.begun.min(end)), end)
             }
             None => (invoked, latest),
         };
@@ -259,7 +259,7 @@ mod tests {
     }
 
     #[test]
-    fn a_value_that_was_refused_or_not_yet_asked_for_cannot_be_read() {
+    fn a_value_cannot_be_read_if_its_write_was_refused_or_has_not_started() {
         let history = [refused(0, 1, "a"), get(2, 3, Some("a"))];
         assert_eq!(verdict(&history), Err(3));
         let history = [get(0, 1, Some("a")), unknown(2, 3, "a")];
@@ -320,9 +320,9 @@ mod tests {
     }
 
     #[test]
-    fn thousands_of_operations_with_open_writes_among_them_are_checked() {
-        // Eight clients. Each write takes effect in its middle. Every twentieth write is not
-        // answered, and some of these take effect late.
+    fn thousands_of_operations_including_unanswered_writes_are_checked() {
+        // Eight clients. Each write takes effect halfway between its start and its end. Every
+        // twentieth write is not answered, and some of these take effect late.
         let mut history = Vec::new();
         let mut effects: Vec<(u64, String)> = Vec::new();
         for number in 0..3000_u64 {
@@ -346,12 +346,14 @@ mod tests {
         effects.sort();
         for number in (1..3000_u64).step_by(2) {
             let (begin, at) = (number * 10, number * 10 + 15);
-            let seen = effects.partition_point(|(effect, _)| *effect <= at);
-            let value = seen.checked_sub(1).map(|last| effects[last].1.as_str());
+            let applied_count = effects.partition_point(|(effect, _)| *effect <= at);
+            let value = applied_count
+                .checked_sub(1)
+                .map(|last| effects[last].1.as_str());
             history.push(get(begin, begin + 30, value));
         }
         assert_eq!(verdict(&history), Ok(()));
-        // Replace one read with a value that is two writes old.
+        // Let one of the late reads return a value that was overwritten long ago.
         let late = history.len() - 200;
         history[late] = get(history[late].invoked, history[late].ended, Some("v2"));
         assert_eq!(verdict(&history), Err(history[late].ended));

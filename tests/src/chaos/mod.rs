@@ -1,8 +1,8 @@
 //! Injects many faults at once while clients read and write, then checks that the clients' results
 //! are consistent.
 //!
-//! - [`schedule`] selects the faults from a seed, and [`workload`] the requests. [`faults`] and
-//!   [`clients`] run them.
+//! - [`schedule`] selects the faults from a seed, and [`workload`] selects the requests. [`faults`]
+//!   injects the faults, and [`clients`] sends the requests.
 //! - [`history`] stores the results of the clients, and [`check`] checks them.
 //! - [`episode`] combines all of these.
 //!

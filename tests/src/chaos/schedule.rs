@@ -5,9 +5,9 @@ use std::time::Duration;
 use crate::rows::random::Random;
 
 /// Milliseconds from the start to the first fault.
-const FIRST: u64 = 1500;
+const FIRST_FAULT_MS: u64 = 1500;
 /// Minimum and maximum milliseconds between the starts of two faults. Faults may overlap.
-const PAUSE: [u64; 2] = [600, 2400];
+const PAUSE_MS: [u64; 2] = [600, 2400];
 
 /// The node for a fault.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -128,30 +128,30 @@ pub struct Step {
 pub fn schedule(seed: u64, nodes: usize, duration: Duration) -> Vec<Step> {
     let mut random = Random::new(seed);
     let mut steps = Vec::new();
-    let mut deck = Vec::new();
-    let mut at = Duration::from_millis(FIRST);
+    let mut unused_faults = Vec::new();
+    let mut at = Duration::from_millis(FIRST_FAULT_MS);
     loop {
-        if deck.is_empty() {
-            deck = Fault::one_of_each(&mut random, nodes);
+        if unused_faults.is_empty() {
+            unused_faults = Fault::one_of_each(&mut random, nodes);
         }
-        let fault: Fault = deck.swap_remove(random.below(deck.len()));
-        let lasts = random_duration(&mut random, fault.duration_ms());
-        if at + lasts > duration {
+        let fault: Fault = unused_faults.swap_remove(random.below(unused_faults.len()));
+        let fault_duration = random_duration(&mut random, fault.duration_ms());
+        if at + fault_duration > duration {
             return steps;
         }
         steps.push(Step {
             at,
-            duration: lasts,
+            duration: fault_duration,
             fault,
         });
-        at += random_duration(&mut random, PAUSE);
+        at += random_duration(&mut random, PAUSE_MS);
     }
 }
 
 /// Returns a random duration in this range of milliseconds.
-fn random_duration(random: &mut Random, [least, most]: [u64; 2]) -> Duration {
-    let more = random.below((most - least) as usize + 1) as u64;
-    Duration::from_millis(least + more)
+fn random_duration(random: &mut Random, [min_ms, max_ms]: [u64; 2]) -> Duration {
+    let extra_ms = random.below((max_ms - min_ms) as usize + 1) as u64;
+    Duration::from_millis(min_ms + extra_ms)
 }
 
 #[cfg(test)]
@@ -184,9 +184,9 @@ mod tests {
                 Fault::one_of_each(&mut Random::new(seed), 3).len()
             );
             for step in steps {
-                let least = Duration::from_millis(step.fault.duration_ms()[0]);
-                let most = Duration::from_millis(step.fault.duration_ms()[1]);
-                assert!((least..=most).contains(&step.duration), "{step:?}");
+                let min_ms = Duration::from_millis(step.fault.duration_ms()[0]);
+                let max_ms = Duration::from_millis(step.fault.duration_ms()[1]);
+                assert!((min_ms..=max_ms).contains(&step.duration), "{step:?}");
             }
         }
     }

@@ -4,14 +4,14 @@ use super::history::{Action, Consistency, Via};
 use crate::rows::random::Random;
 
 /// Number of keys that all clients use at the same time.
-const HOT_KEYS: usize = 4;
+const SHARED_KEYS: usize = 4;
 
 /// The key of a request.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum KeyKind {
     /// One of the keys that all clients write and read.
     Shared(usize),
-    /// A key that is only written once, by one client. It must exist at the end.
+    /// A key that is only written once, by one client. It must exist at the end of the episode.
     WrittenOnce,
 }
 
@@ -19,7 +19,7 @@ pub enum KeyKind {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Request {
     /// The key.
-    pub subject: KeyKind,
+    pub key_kind: KeyKind,
     /// The operation.
     pub action: Action,
     /// The VIP.
@@ -51,9 +51,9 @@ impl Workload {
     /// Creates the requests of client number `client`.
     pub fn new(seed: u64, client: usize) -> Self {
         let mut random = Random::new(seed);
-        let own = (0..=client).map(|_| random.next_u64()).last();
+        let client_seed = (0..=client).map(|_| random.next_u64()).last();
         Self {
-            random: Random::new(own.unwrap_or_default()),
+            random: Random::new(client_seed.unwrap_or_default()),
             client,
             requests: 0,
         }
@@ -64,20 +64,28 @@ impl Workload {
         let random = &mut self.random;
         self.requests += 1;
         let value = format!("{}-{}", self.client, self.requests);
-        let hot = KeyKind::Shared(random.below(HOT_KEYS));
-        let (subject, action, via) = match random.below(100) {
-            0..40 => (hot, Action::Put(value), Via::Write),
+        let shared_key = KeyKind::Shared(random.below(SHARED_KEYS));
+        let (key_kind, action, via) = match random.below(100) {
+            0..40 => (shared_key, Action::Put(value), Via::Write),
             40..45 => (KeyKind::WrittenOnce, Action::Put(value), Via::Write),
-            45..55 => (hot, Action::Get(Consistency::Linearizable), Via::Write),
-            55..80 => (hot, Action::Get(Consistency::Linearizable), Via::Read),
-            _ => (hot, Action::Get(Consistency::Eventual), Via::Read),
+            45..55 => (
+                shared_key,
+                Action::Get(Consistency::Linearizable),
+                Via::Write,
+            ),
+            55..80 => (
+                shared_key,
+                Action::Get(Consistency::Linearizable),
+                Via::Read,
+            ),
+            _ => (shared_key, Action::Get(Consistency::Eventual), Via::Read),
         };
         let connection = match random.once_in(20) {
             true => ConnectionChoice::New,
             false => ConnectionChoice::Reuse,
         };
         Request {
-            subject,
+            key_kind,
             action,
             via,
             connection,

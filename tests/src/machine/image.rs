@@ -10,8 +10,8 @@ use anyhow::{Context as _, Result};
 use cpio::newc::{self, Builder, ModeFileType};
 use rustix::fs::{MemfdFlags, memfd_create};
 
-/// The files by their path in the machine. The order ensures that directories come before their
-/// content.
+/// The files by their path in the virtual machine. The order ensures that directories come before
+/// their content.
 #[derive(Debug, Default)]
 pub struct Image(BTreeMap<PathBuf, Content>);
 
@@ -24,23 +24,23 @@ enum Content {
 
 impl Image {
     /// Adds a directory and its parents.
-    pub fn add_directory(&mut self, at: impl AsRef<Path>) {
-        for directory in at.as_ref().ancestors() {
+    pub fn add_directory(&mut self, guest_path: impl AsRef<Path>) {
+        for directory in guest_path.as_ref().ancestors() {
             self.0.insert(directory.to_owned(), Content::Directory);
         }
     }
 
     /// Adds an executable file with this text.
-    pub fn add_text(&mut self, at: impl AsRef<Path>, text: &str) {
-        self.add(at.as_ref(), Content::Text(text.to_owned()));
+    pub fn add_text(&mut self, guest_path: impl AsRef<Path>, text: &str) {
+        self.add(guest_path.as_ref(), Content::Text(text.to_owned()));
     }
 
-    /// Adds a copy of a file of this machine.
-    pub fn add_file(&mut self, at: impl AsRef<Path>, file: &Path) {
-        self.add(at.as_ref(), Content::CopyOf(file.to_owned()));
+    /// Adds a copy of a file of the host.
+    pub fn add_file(&mut self, guest_path: impl AsRef<Path>, file: &Path) {
+        self.add(guest_path.as_ref(), Content::CopyOf(file.to_owned()));
     }
 
-    /// Adds a program of this machine and its libraries.
+    /// Adds a program of the host and its libraries.
     pub fn add_program(&mut self, program: &Path) -> Result<()> {
         self.add_file(program, program);
         let output = Command::new("ldd").arg(program).output();
@@ -54,18 +54,18 @@ impl Image {
         Ok(())
     }
 
-    fn add(&mut self, at: &Path, content: Content) {
-        if let Some(directory) = at.parent() {
+    fn add(&mut self, guest_path: &Path, content: Content) {
+        if let Some(directory) = guest_path.parent() {
             self.add_directory(directory);
         }
-        self.0.insert(at.to_owned(), content);
+        self.0.insert(guest_path.to_owned(), content);
     }
 
     /// Returns the archive as a file in memory. Child processes inherit its file descriptor.
     pub fn create_archive(self) -> Result<File> {
         let archive = File::from(memfd_create("initramfs", MemfdFlags::empty())?);
         let mut output = BufWriter::new(&archive);
-        for (number, (at, content)) in (1..).zip(self.0) {
+        for (number, (guest_path, content)) in (1..).zip(self.0) {
             let (kind, bytes) = match content {
                 Content::Directory => (ModeFileType::Directory, Vec::new()),
                 Content::Text(text) => (ModeFileType::Regular, text.into_bytes()),
@@ -75,8 +75,8 @@ impl Image {
                     (ModeFileType::Regular, bytes)
                 }
             };
-            let name = at.strip_prefix("/")?.to_str();
-            let name = name.with_context(|| format!("{} is not UTF-8", at.display()))?;
+            let name = guest_path.strip_prefix("/")?.to_str();
+            let name = name.with_context(|| format!("{} is not UTF-8", guest_path.display()))?;
             if name.is_empty() {
                 continue;
             }

@@ -1,5 +1,5 @@
-//! Runs programs of this machine on another kernel, in a virtual machine without disk and network.
-//! Its files are copies of this machine's files with the same paths.
+//! Runs programs of the host on another kernel, in a virtual machine without disk and network. The
+//! files in the virtual machine are copies of the host's files, with the same paths.
 //!
 //! QEMU emulates the processor, so neither root nor KVM is needed. Everything takes 10 to 30 times
 //! as long, so times cannot be compared.
@@ -27,16 +27,16 @@ const DIRECTORY: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../target/kernels"
 const PROGRAMS: [&str; 4] = ["ip", "tc", "ethtool", "xdpdump"];
 /// The BPF program of `xdpdump`.
 const XDPDUMP_OBJECT: &str = "/usr/lib/x86_64-linux-gnu/bpf/xdpdump_bpf.o";
-/// Timeout for a machine without output.
+/// Maximum time that the virtual machine may run without printing anything.
 const OUTPUT_TIMEOUT: Duration = Duration::from_secs(600);
-/// The last line of `init.sh` has this prefix, followed by the exit code.
+/// The last line that `init.sh` prints has this prefix, followed by the exit code.
 const EXIT_STATUS_PREFIX: &str = "the program ended with ";
-/// Disables kernel messages, and watchdogs that would report the slow emulation as a hang. Reboots
-/// after a panic, which ends QEMU.
+/// The kernel's command line. It disables kernel messages, and watchdogs that would report the slow
+/// emulation as a hang. After a panic, the kernel reboots, which ends QEMU.
 const COMMAND_LINE: &str = "console=ttyS0 quiet loglevel=1 panic=-1 mitigations=off init_on_alloc=0 \
      nowatchdog rcupdate.rcu_cpu_stall_suppress=1";
 
-/// The command to run, with one argument per line.
+/// The file in the virtual machine that contains the command to run, with one argument per line.
 const COMMAND_FILE: &str = "/command";
 
 /// A virtual machine that can be started repeatedly.
@@ -46,7 +46,7 @@ pub struct Machine {
 }
 
 impl Machine {
-    /// Returns true if this process runs in such a machine.
+    /// Returns true if this process runs inside the virtual machine.
     #[must_use]
     pub fn is_inside() -> bool {
         Path::new(COMMAND_FILE).exists()
@@ -69,7 +69,7 @@ impl Machine {
         Ok(Self { kernel })
     }
 
-    /// Uses the oldest kernel that this machine's distribution offers.
+    /// Uses the oldest kernel that the host's distribution offers.
     pub fn with_oldest_kernel() -> Result<Self> {
         Self::new(Path::new(DIRECTORY).join("oldest"))
     }
@@ -95,7 +95,7 @@ impl Machine {
         qemu.args(["-initrd", &format!("/proc/self/fd/{}", image.as_raw_fd())]);
         qemu.args(["-append", COMMAND_LINE]);
         qemu.stdin(Stdio::null()).stdout(Stdio::piped());
-        let mut qemu = Running(qemu.spawn().context("cannot start QEMU")?);
+        let mut qemu = KillOnDrop(qemu.spawn().context("cannot start QEMU")?);
         let lines = read_lines(qemu.0.stdout.take().context("QEMU has no stdout")?);
         loop {
             let line = match lines.recv_timeout(OUTPUT_TIMEOUT) {
@@ -149,10 +149,10 @@ impl Machine {
     }
 }
 
-/// Dropping it kills the process.
-struct Running(Child);
+/// A child process that is killed when this value is dropped.
+struct KillOnDrop(Child);
 
-impl Drop for Running {
+impl Drop for KillOnDrop {
     fn drop(&mut self) {
         let _ = self.0.kill();
         let _ = self.0.wait();

@@ -18,60 +18,67 @@ const PAYLOADS: [usize; 22] = [
     1460, 3001,
 ];
 
-/// Returns a payload without repetitions, so that a shifted checksum is always found.
+/// Returns a payload without a repeating pattern, so that a checksum over the wrong range of bytes
+/// is always detected.
 fn payload(length: usize) -> Vec<u8> {
     (0..length).map(|n| (n * 7 + n / 251 + 1) as u8).collect()
 }
 
 pub(super) fn rows(partial: PartialChecksum) -> Vec<Row> {
     let offload = Offload {
-        sent: Checksum::Partial,
-        left: match partial {
+        incoming: Checksum::Partial,
+        outgoing: match partial {
             PartialChecksum::Finish => Checksum::Complete,
             PartialChecksum::Keep => Checksum::Partial,
         },
     };
-    [offload.payloads(), offload.odd_ends(), offload.answers()].concat()
+    [
+        offload.payloads(),
+        offload.options_and_padding(),
+        offload.answers(),
+    ]
+    .concat()
 }
 
-/// The checksums of the received and of the expected frame.
+/// The kinds of checksum in the frame that the data path receives, and in the expected frame.
 struct Offload {
-    sent: Checksum,
-    left: Checksum,
+    incoming: Checksum,
+    outgoing: Checksum,
 }
 
 impl Offload {
     fn payloads(&self) -> Vec<Row> {
-        let there = |length| {
+        let to_server = |length| {
             let request = segment(FROM_CLIENT, ACK | PSH)
                 .numbers(1001, 5001)
                 .payload(&payload(length));
-            let sentence =
+            let description =
                 format!("a partial checksum over {length} bytes is correct at the server");
-            (sentence, Reason::Forward, request, TO_SERVER)
+            (description, Reason::Forward, request, TO_SERVER)
         };
-        let back = |length| {
+        let to_client = |length| {
             let response = segment(FROM_SERVER, ACK | PSH)
                 .numbers(5001, 1001)
                 .payload(&payload(length));
-            let sentence =
+            let description =
                 format!("a partial checksum over {length} bytes is correct at the client");
-            (sentence, Reason::Reply, response, TO_CLIENT)
+            (description, Reason::Reply, response, TO_CLIENT)
         };
-        let ways = PAYLOADS.into_iter().map(there);
-        ways.chain(PAYLOADS.into_iter().map(back))
-            .map(|(sentence, reason, packet, leg)| {
+        let requests = PAYLOADS.into_iter().map(to_server);
+        requests
+            .chain(PAYLOADS.into_iter().map(to_client))
+            .map(|(description, reason, packet, leg)| {
                 let open = TableState::new().established();
-                row(sentence, open.clone(), self.sent(&packet)).transmits(
+                row(description, open.clone(), self.incoming(&packet)).transmits(
                     reason,
-                    self.left(packet.hop(leg)),
+                    self.outgoing(packet.hop(leg)),
                     open,
                 )
             })
             .collect()
     }
 
-    fn odd_ends(&self) -> Vec<Row> {
+    fn options_and_padding(&self) -> Vec<Row> {
         let syn = segment(FROM_CLIENT, SYN)
             .numbers(1000, 0)
             .options(&super::handshake::SYN_OPTIONS);
@@ -86,29 +93,29 @@ impl Offload {
             row(
                 "a partial checksum of a SYN is correct at the server",
                 TableState::new(),
-                self.sent(&syn),
+                self.incoming(&syn),
             )
             .transmits(
                 Reason::Opened,
-                self.left(syn.clone().hop(TO_SERVER)),
+                self.outgoing(syn.clone().hop(TO_SERVER)),
                 TableState::new().opened(),
             ),
             row(
                 "a partial checksum is correct after the option for Multipath TCP was hidden",
                 TableState::new(),
-                self.sent(&multipath(&MULTIPATH_OPTIONS)),
+                self.incoming(&multipath(&MULTIPATH_OPTIONS)),
             )
             .transmits(
                 Reason::Opened,
-                self.left(multipath(&hidden).hop(TO_SERVER)),
+                self.outgoing(multipath(&hidden).hop(TO_SERVER)),
                 TableState::new().opened(),
             ),
             row(
                 "a partial checksum does not include padding",
                 open.clone(),
-                self.sent(&padded),
+                self.incoming(&padded),
             )
-            .transmits(Reason::Forward, self.left(padded.hop(TO_SERVER)), open),
+            .transmits(Reason::Forward, self.outgoing(padded.hop(TO_SERVER)), open),
         ]
     }
 
@@ -122,9 +129,9 @@ impl Offload {
             row(
                 "a RST for a segment with a partial checksum has the checksum that the hook needs",
                 stale.clone(),
-                self.sent(&request),
+                self.incoming(&request),
             )
-            .resets(Reason::CutOff, self.left(reset.clone()), stale.clone()),
+            .resets(Reason::CutOff, self.outgoing(reset.clone()), stale.clone()),
             row(
                 "a RST for a segment with a complete checksum has a complete one",
                 stale.clone(),
@@ -134,11 +141,11 @@ impl Offload {
         ]
     }
 
-    fn sent(&self, packet: &Tcp) -> Vec<u8> {
-        packet.clone().checksum(self.sent).build()
+    fn incoming(&self, packet: &Tcp) -> Vec<u8> {
+        packet.clone().checksum(self.incoming).build()
     }
 
-    fn left(&self, packet: Tcp) -> Vec<u8> {
-        packet.checksum(self.left).build()
+    fn outgoing(&self, packet: Tcp) -> Vec<u8> {
+        packet.checksum(self.outgoing).build()
     }
 }

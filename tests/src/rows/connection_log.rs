@@ -1,5 +1,5 @@
 //! Test cases for the connection log. Each has the initial tables, a sequence of packets, and the
-//! expected entries in ENDED.
+//! expected entries in ENDED, the ring buffer for connections that have ended.
 //!
 //! Like the rows, they run on the host and in the kernel.
 
@@ -39,7 +39,7 @@ pub struct LogScenario {
     pub logged: LogSampling,
     /// The packets, in the order of arrival.
     pub packets: Vec<Vec<u8>>,
-    /// The agent removes the client's connection after the packets.
+    /// True if the agent removes the client's connection after the last packet.
     pub removed: bool,
     /// The expected log entries.
     pub expected: Vec<LogEntry>,
@@ -164,7 +164,7 @@ fn scenario(
     description: &'static str,
     given: TableState,
     packets: &[Tcp],
-    told: &[LogEntry],
+    expected: &[LogEntry],
 ) -> LogScenario {
     LogScenario {
         description,
@@ -172,7 +172,7 @@ fn scenario(
         logged: ALL,
         packets: packets.iter().map(Tcp::build).collect(),
         removed: false,
-        expected: told.to_vec(),
+        expected: expected.to_vec(),
     }
 }
 
@@ -192,7 +192,7 @@ pub fn scenarios() -> Vec<LogScenario> {
 fn normal_endings() -> Vec<LogScenario> {
     let request = client(ACK | PSH).payload(b"GET");
     let response = server(ACK | PSH).payload(b"200 OK");
-    let told = LogEntry::established;
+    let log_entry = LogEntry::established;
     vec![
         scenario(
             "the client closes first",
@@ -204,7 +204,7 @@ fn normal_endings() -> Vec<LogScenario> {
                 server(FIN | ACK).numbers(5007, 1005),
                 client(ACK).numbers(1005, 5008),
             ]),
-            &[told(EndKind::ClientClosed, 3, 6)],
+            &[log_entry(EndKind::ClientClosed, 3, 6)],
         ),
         scenario(
             "the server closes first, with its last data, and its FIN is retransmitted",
@@ -216,7 +216,7 @@ fn normal_endings() -> Vec<LogScenario> {
                 client(FIN | ACK).numbers(1004, 5008),
                 client(FIN | ACK).numbers(1004, 5008),
             ]),
-            &[told(EndKind::ServerClosed, 3, 6)],
+            &[log_entry(EndKind::ServerClosed, 3, 6)],
         ),
         scenario(
             "retransmitted data is counted once, also if segments are reordered",
@@ -229,7 +229,7 @@ fn normal_endings() -> Vec<LogScenario> {
                 response,
                 client(RST | ACK).numbers(1008, 5007),
             ]),
-            &[told(EndKind::ClientReset, 7, 6)],
+            &[log_entry(EndKind::ClientReset, 7, 6)],
         ),
         scenario(
             "the ACK that completes the handshake has data",
@@ -239,7 +239,7 @@ fn normal_endings() -> Vec<LogScenario> {
                 &[request, server(RST | ACK).numbers(5001, 1004)],
             ]
             .concat(),
-            &[told(EndKind::ServerReset, 3, 0)],
+            &[log_entry(EndKind::ServerReset, 3, 0)],
         ),
     ]
 }
@@ -282,14 +282,14 @@ fn resets_and_timeouts() -> Vec<LogScenario> {
 }
 
 fn log_enabled_late() -> Vec<LogScenario> {
-    let over = Progress::CLIENT_FIN.with(Progress::SERVER_FIN);
-    let half_seen = |mode| TableState::new().mode(mode);
+    let closed = Progress::CLIENT_FIN.with(Progress::SERVER_FIN);
+    let with_mode = |mode| TableState::new().mode(mode);
     let one_way = [
         segment(FROM_CLIENT, SYN).numbers(1000, 0),
         client(ACK | PSH).payload(b"GET"),
         client(FIN | ACK).numbers(1004, 5007),
     ];
-    let told = LogEntry {
+    let one_way_entry = LogEntry {
         received: None,
         ends: [
             socket_address(CLIENT),
@@ -309,35 +309,35 @@ fn log_enabled_late() -> Vec<LogScenario> {
             removed: true,
             ..scenario(
                 "the connection was closed before logging was enabled",
-                TableState::new().progressed(over),
+                TableState::new().progressed(closed),
                 &[client(ACK)],
                 &[],
             )
         },
         scenario(
             "DSR: the server answers the client directly",
-            half_seen(Mode::Dsr),
+            with_mode(Mode::Dsr),
             &one_way,
-            &[told],
+            &[one_way_entry],
         ),
         scenario(
             "IPIP: the server answers the client directly",
-            half_seen(Mode::Ipip).target(|target| target.mtu = 1500),
+            with_mode(Mode::Ipip).target(|target| target.mtu = 1500),
             &one_way,
-            &[told],
+            &[one_way_entry],
         ),
     ]
 }
 
 fn failed() -> Vec<LogScenario> {
     let syn = segment(FROM_CLIENT, SYN).numbers(1000, 0);
-    let none = |reason| [LogEntry::failed(reason, TargetId::NONE)];
+    let without_target = |reason| [LogEntry::failed(reason, TargetId::NONE)];
     vec![
         scenario(
             "there is no server",
             TableState::new().without_leader(),
             std::slice::from_ref(&syn),
-            &none(Reason::NoTarget),
+            &without_target(Reason::NoTarget),
         ),
         scenario(
             "the service is full",
@@ -345,7 +345,7 @@ fn failed() -> Vec<LogScenario> {
                 .with_open_connections(3)
                 .service(|service| service.connections_max = 3),
             std::slice::from_ref(&syn),
-            &none(Reason::ServiceFull),
+            &without_target(Reason::ServiceFull),
         ),
         scenario(
             "the server refuses",
@@ -429,23 +429,27 @@ mod tests {
 
     #[test]
     fn log_entries_are_as_expected() {
-        for story in scenarios() {
-            let mut tables = story.given.to_fake_tables();
-            tables.log_sampling = story.logged;
-            for packet in &story.packets {
+        for scenario in scenarios() {
+            let mut tables = scenario.given.to_fake_tables();
+            tables.log_sampling = scenario.logged;
+            for packet in &scenario.packets {
                 let _ = run_packet(&tables, Hook::Ingress, packet, PartialChecksum::Finish);
             }
-            if story.removed {
+            if scenario.removed {
                 assert!(
                     tables.remove_if_idle(&client_key(), NOW),
                     "{}",
-                    story.description
+                    scenario.description
                 );
             }
-            let told: Vec<LogEntry> = tables.ended.borrow().iter().map(LogEntry::of).collect();
-            assert_eq!(told, story.expected, "{}", story.description);
-            let is_open = tables.records.borrow().len();
-            assert_eq!(is_open, 0, "{}: unexpected log entries", story.description);
+            let entries: Vec<LogEntry> = tables.ended.borrow().iter().map(LogEntry::of).collect();
+            assert_eq!(entries, scenario.expected, "{}", scenario.description);
+            let open_records = tables.records.borrow().len();
+            assert_eq!(
+                open_records, 0,
+                "{}: a connection record remains",
+                scenario.description
+            );
         }
     }
 }

@@ -24,7 +24,7 @@ const CLOSED_BY_SERVER: Progress = CLIENT_FIN.with(SERVER_FIN_FIRST);
 /// One end has sent a RST.
 const RESET: Progress = Progress::RESET;
 
-/// Two no-operations and a timestamp, as in nearly all packets.
+/// TCP options: two NOPs and a timestamp, as in nearly all packets.
 const TIMESTAMP: [u8; 12] = [1, 1, 8, 10, 0, 1, 2, 3, 4, 5, 6, 7];
 
 fn client(flags: u8) -> Tcp {
@@ -39,17 +39,17 @@ pub(super) fn rows() -> Vec<Row> {
     [forwarding(), hops(), closing(), reopening()].concat()
 }
 
-/// `packet` is forwarded to `leg`, and the progress of the connection changes from `before` to
-/// `after`.
+/// Returns a row in which `packet` is forwarded on `leg`, and the progress of the connection
+/// changes from `before` to `after`.
 fn step(
-    sentence: &str,
+    description: &str,
     reason: Reason,
     [before, after]: [Progress; 2],
     packet: Tcp,
     leg: Leg,
 ) -> Row {
     row(
-        sentence,
+        description,
         TableState::new().progressed(before),
         packet.build(),
     )
@@ -61,39 +61,48 @@ fn step(
 }
 
 fn forwarding() -> Vec<Row> {
-    let there = |sentence, packet| step(sentence, Reason::Forward, [OPEN, OPEN], packet, TO_SERVER);
-    let back = |sentence, packet| step(sentence, Reason::Reply, [OPEN, OPEN], packet, TO_CLIENT);
+    let to_server = |description, packet| {
+        step(
+            description,
+            Reason::Forward,
+            [OPEN, OPEN],
+            packet,
+            TO_SERVER,
+        )
+    };
+    let to_client =
+        |description, packet| step(description, Reason::Reply, [OPEN, OPEN], packet, TO_CLIENT);
     vec![
-        there("an ACK reaches the server", client(ACK)),
-        back("an ACK reaches the client", server(ACK)),
-        there(
+        to_server("an ACK reaches the server", client(ACK)),
+        to_client("an ACK reaches the client", server(ACK)),
+        to_server(
             "a request reaches the server",
             client(ACK | PSH)
                 .options(&TIMESTAMP)
                 .payload(b"PUT /kv\r\n"),
         ),
-        back(
+        to_client(
             "a response reaches the client",
             server(ACK | PSH).options(&TIMESTAMP).payload(b"200 OK\r\n"),
         ),
-        there(
+        to_server(
             "the padding of a short frame is not changed",
             client(ACK).padding(6),
         ),
-        there(
+        to_server(
             "padding is not part of the checksum",
             client(ACK | PSH).payload(b"odd").padding(3),
         ),
-        there(
+        to_server(
             "a full-sized segment reaches the server",
             client(ACK).payload(&[0xa5; 1460]),
         ),
-        there("a segment with invalid flags is forwarded", client(0)),
-        there(
+        to_server("a segment with invalid flags is forwarded", client(0)),
+        to_server(
             "a SYN in an open connection is forwarded",
             segment(FROM_CLIENT, SYN).numbers(77, 0),
         ),
-        back(
+        to_client(
             "a SYN+ACK that is retransmitted after the handshake reaches the client",
             server(SYN | ACK),
         ),
@@ -111,28 +120,28 @@ fn forwarding() -> Vec<Row> {
 }
 
 /// Removes all services.
-fn without_services(mut world: TableState) -> TableState {
-    world.services.clear();
-    world
+fn without_services(mut state: TableState) -> TableState {
+    state.services.clear();
+    state
 }
 
 fn hops() -> Vec<Row> {
-    let expired = |sentence, packet: Tcp| {
-        row(sentence, TableState::new().established(), packet.build())
+    let expired = |description, packet: Tcp| {
+        row(description, TableState::new().established(), packet.build())
             .drops(Reason::TtlExpired, TableState::new().established())
     };
-    let by = |hop| {
+    let with_hop = |hop| {
         TableState::new()
             .established()
             .target(|target| target.hop = hop)
     };
-    let moved = by(hop(SECOND_SERVER_MAC));
-    let elsewhere = Leg {
+    let moved = with_hop(hop(SECOND_SERVER_MAC));
+    let to_new_hop = Leg {
         to: SECOND_SERVER_MAC,
         ..TO_SERVER
     };
-    let unresolved = by(Hop::default());
-    let nowhere = Leg {
+    let unresolved = with_hop(Hop::default());
+    let without_macs = Leg {
         from: [0; 6],
         to: [0; 6],
         ..TO_SERVER
@@ -186,7 +195,7 @@ fn hops() -> Vec<Row> {
         )
         .transmits(
             Reason::Forward,
-            client(ACK).hop(elsewhere).build(),
+            client(ACK).hop(to_new_hop).build(),
             TableState::new().established(),
         ),
         row(
@@ -196,17 +205,25 @@ fn hops() -> Vec<Row> {
         )
         .redirects(
             Reason::Forward,
-            client(ACK).hop(nowhere).build(),
+            client(ACK).hop(without_macs).build(),
             TableState::new().established(),
         ),
     ]
 }
 
 fn closing() -> Vec<Row> {
-    let fin =
-        |sentence, progress, packet, leg| step(sentence, Reason::Closing, progress, packet, leg);
-    let reset =
-        |sentence, packet, leg| step(sentence, Reason::ResetRelayed, [OPEN, RESET], packet, leg);
+    let fin = |description, progress, packet, leg| {
+        step(description, Reason::Closing, progress, packet, leg)
+    };
+    let reset = |description, packet, leg| {
+        step(
+            description,
+            Reason::ResetRelayed,
+            [OPEN, RESET],
+            packet,
+            leg,
+        )
+    };
     vec![
         fin(
             "a client's FIN is stored",
@@ -275,25 +292,26 @@ fn closing() -> Vec<Row> {
     ]
 }
 
-/// The reply flow can remain alone if the agent was killed between two removals.
+/// Returns a row for a reply flow without its forward flow. This happens if the agent is killed
+/// after it has removed only one of the two flows.
 fn orphaned_reply() -> Row {
-    let mut half = TableState::new().established();
-    let (forward, _) = half.pair();
-    half.connections.flows.remove(&forward.0);
+    let mut state = TableState::new().established();
+    let (forward, _) = state.pair();
+    state.connections.flows.remove(&forward.0);
     let packet = server(FIN | ACK);
     row(
         "a FIN is forwarded even if the forward flow does not exist",
-        half.clone(),
+        state.clone(),
         packet.build(),
     )
-    .transmits(Reason::Closing, packet.hop(TO_CLIENT).build(), half)
+    .transmits(Reason::Closing, packet.hop(TO_CLIENT).build(), state)
 }
 
 fn reopening() -> Vec<Row> {
     let syn = segment(FROM_CLIENT, SYN).numbers(90_000, 0);
-    let again = |sentence, progress| {
+    let reopens = |description, progress| {
         row(
-            sentence,
+            description,
             TableState::new().progressed(progress).leader_changed(),
             syn.build(),
         )
@@ -304,11 +322,11 @@ fn reopening() -> Vec<Row> {
         )
     };
     vec![
-        again(
+        reopens(
             "a SYN with the ports of a closed connection opens a new one",
             CLOSED,
         ),
-        again(
+        reopens(
             "a SYN with the ports of a reset connection opens a new one",
             RESET,
         ),
@@ -341,7 +359,7 @@ fn reopening() -> Vec<Row> {
     ]
 }
 
-/// The client's reply flow was removed, and another client uses its key.
-fn with_reply_key_reused(world: TableState) -> TableState {
-    world.with_port_taken()
+/// Replaces the client's reply flow with that of another client, which uses the same key.
+fn with_reply_key_reused(state: TableState) -> TableState {
+    state.with_port_taken()
 }

@@ -1,8 +1,8 @@
 //! Defines the input format of the coverage-guided fuzzer, and the checks for each input.
 //!
-//! An input selects the tables of a row and has a packet. Byte 0 has the flags [`EGRESS`],
-//! [`KEEP_PARTIAL`] and [`IPV6`], bytes 1 and 2 are the number of the row in little-endian order,
-//! and the rest is the packet.
+//! An input consists of a packet and the number of a row, which provides the tables. Byte 0 has the
+//! flags [`EGRESS`], [`KEEP_PARTIAL`] and [`IPV6`], bytes 1 and 2 are the number of the row in
+//! little-endian order, and the rest is the packet.
 
 use std::path::Path;
 use std::sync::LazyLock;
@@ -34,25 +34,30 @@ static ROWS_IPV6: LazyLock<Vec<Row<Ipv6>>> = LazyLock::new(|| ipv6(PartialChecks
 /// # Panics
 /// The data path panics, which the fuzzer reports.
 pub fn check(input: &[u8]) -> Result<()> {
-    let Some((&[way, low, high], packet)) = input.split_first_chunk() else {
+    let Some((&[flags, low, high], packet)) = input.split_first_chunk() else {
         return Ok(());
     };
     let number = u16::from_le_bytes([low, high]).into();
-    if way & IPV6 == 0 {
-        check_among(&ROWS_IPV4, number, way, packet)
+    if flags & IPV6 == 0 {
+        check_with_rows(&ROWS_IPV4, number, flags, packet)
     } else {
-        check_among(&ROWS_IPV6, number, way, packet)
+        check_with_rows(&ROWS_IPV6, number, flags, packet)
     }
 }
 
-fn check_among<A: Family>(rows: &[Row<A>], number: usize, way: u8, packet: &[u8]) -> Result<()> {
+fn check_with_rows<A: Family>(
+    rows: &[Row<A>],
+    number: usize,
+    flags: u8,
+    packet: &[u8],
+) -> Result<()> {
     let row = &rows[number % rows.len()];
-    let partial = if way & (KEEP_PARTIAL | EGRESS) == 0 {
+    let partial = if flags & (KEEP_PARTIAL | EGRESS) == 0 {
         PartialChecksum::Finish
     } else {
         PartialChecksum::Keep
     };
-    let hook = if way & EGRESS == 0 {
+    let hook = if flags & EGRESS == 0 {
         Hook::Ingress
     } else {
         Hook::Egress
@@ -77,15 +82,16 @@ fn seeds() -> impl Iterator<Item = Vec<u8>> {
 }
 
 fn seed<A: Family>((number, row): (u16, &Row<A>), family: u8) -> Vec<u8> {
-    let way = match row.hook {
+    let flags = match row.hook {
         Hook::Ingress => family,
         Hook::Egress => family | EGRESS,
     };
     let [low, high] = number.to_le_bytes();
-    [&[way, low, high], &row.packet[..]].concat()
+    [&[flags, low, high], &row.packet[..]].concat()
 }
 
-/// Writes the inputs for all rows to `directory`, one file each. Removes its previous content.
+/// Writes the inputs for all rows to `directory`, one file each. Removes the previous content of
+/// the directory.
 ///
 /// # Errors
 /// A file cannot be written.
@@ -114,9 +120,9 @@ mod tests {
                 short.pop();
                 short
             }] {
-                check(&input).expect("the rules are kept");
+                check(&input).expect("no invariant is violated");
                 input[0] |= KEEP_PARTIAL;
-                check(&input).expect("the rules are kept");
+                check(&input).expect("no invariant is violated");
             }
         }
         assert!(seeds().count() > 500);
@@ -125,7 +131,7 @@ mod tests {
     #[test]
     fn short_input_is_ignored() {
         for length in 0..3 {
-            check(&vec![0xff; length]).expect("the rules are kept");
+            check(&vec![0xff; length]).expect("no invariant is violated");
         }
         check(&[0xff; 3]).expect("an empty packet");
     }

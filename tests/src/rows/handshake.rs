@@ -17,7 +17,7 @@ const ECE_CWR: u8 = 0xc0;
 /// Maximum segment size 1460, selective acknowledgments, window scale 7.
 pub(super) const SYN_OPTIONS: [u8; 12] = [2, 4, 5, 0xb4, 1, 1, 4, 2, 1, 3, 3, 7];
 
-/// The options of Linux for Multipath TCP: maximum segment size, selective acknowledgments,
+/// The options in a Multipath TCP SYN from Linux: maximum segment size, selective acknowledgments,
 /// timestamp, window scale, and MP_CAPABLE.
 pub(super) const MULTIPATH_OPTIONS: [u8; 24] = [
     2, 4, 5, 0xb4, 4, 2, 8, 10, 1, 2, 3, 4, 0, 0, 0, 0, 1, 3, 3, 7, 30, 4, 0x01, 0x81,
@@ -60,9 +60,9 @@ pub(super) fn rows() -> Vec<Row> {
 /// Rows for SYNs with the option for Multipath TCP.
 fn multipath() -> Vec<Row> {
     let syn = |options: &[u8]| segment(FROM_CLIENT, SYN).numbers(1000, 0).options(options);
-    let opened = |sentence, options: &[u8], position| {
+    let opened = |description, options: &[u8], position| {
         let hidden = hidden(options.to_vec(), position);
-        row(sentence, TableState::new(), syn(options).build()).transmits(
+        row(description, TableState::new(), syn(options).build()).transmits(
             Reason::Opened,
             syn(&hidden).hop(TO_SERVER).build(),
             TableState::new().opened(),
@@ -70,8 +70,8 @@ fn multipath() -> Vec<Row> {
     };
     let first_version = [[30, 12, 0x00, 0x81].as_slice(), &[7; 8]].concat();
     let shifted = [1, 30, 4, 1, 0x81, 1, 1, 1];
-    let last = [[1; 36].as_slice(), &[30, 4, 1, 0x81]].concat();
-    let joining = [30, 12, 0x10, 1, 1, 2, 3, 4, 5, 6, 7, 8];
+    let last_option = [[1; 36].as_slice(), &[30, 4, 1, 0x81]].concat();
+    let join_option = [30, 12, 0x10, 1, 1, 2, 3, 4, 5, 6, 7, 8];
     let ack = ack(ISN + 1).options(&first_version);
     vec![
         opened(
@@ -91,12 +91,12 @@ fn multipath() -> Vec<Row> {
         ),
         opened(
             "the option for Multipath TCP is hidden after the largest number of other options",
-            &last,
+            &last_option,
             36,
         ),
         opened(
             "a second path of a Multipath TCP connection becomes a connection of its own",
-            &joining,
+            &join_option,
             0,
         ),
         row(
@@ -125,11 +125,11 @@ fn multipath() -> Vec<Row> {
 }
 
 fn opening() -> Vec<Row> {
-    let second = Leg {
+    let from_second_port = Leg {
         source: (SNAT.0, SECOND_PORT),
         ..TO_SERVER
     };
-    let itself = segment(
+    let syn_from_server = segment(
         Leg {
             source: SERVER,
             ..FROM_CLIENT
@@ -196,7 +196,7 @@ fn opening() -> Vec<Row> {
         )
         .transmits(
             Reason::Opened,
-            syn().hop(second).build(),
+            syn().hop(from_second_port).build(),
             TableState::new()
                 .with_port_reserved()
                 .opened_from(SECOND_PORT),
@@ -208,35 +208,35 @@ fn opening() -> Vec<Row> {
         )
         .transmits(
             Reason::Opened,
-            syn().hop(second).build(),
+            syn().hop(from_second_port).build(),
             TableState::new().with_port_taken().opened_from(SECOND_PORT),
         ),
         row(
             "a SYN is dropped if its reply flow would have the key of its forward flow",
             TableState::new().with_vip_as_snat(),
-            itself.numbers(1000, 0).build(),
+            syn_from_server.numbers(1000, 0).build(),
         )
         .drops(Reason::SynLost, TableState::new()),
     ]
 }
 
 fn establishing() -> Vec<Row> {
-    let finished = |sentence: &str, packet: Tcp| {
-        row(sentence, TableState::new().answered(ISN), packet.build()).transmits(
+    let finished = |description: &str, packet: Tcp| {
+        row(description, TableState::new().answered(ISN), packet.build()).transmits(
             Reason::Established,
             packet.hop(TO_SERVER).build(),
             TableState::new().established(),
         )
     };
-    let unfinished = |sentence: &str, given: TableState, packet: Tcp| {
-        row(sentence, given.clone(), packet.build()).transmits(
+    let unfinished = |description: &str, given: TableState, packet: Tcp| {
+        row(description, given.clone(), packet.build()).transmits(
             Reason::Handshake,
             packet.hop(TO_SERVER).build(),
             given,
         )
     };
-    let answer = |sentence: &str, given: TableState, sequence: u32| {
-        row(sentence, given, syn_ack(sequence).build()).transmits(
+    let answer = |description: &str, given: TableState, sequence: u32| {
+        row(description, given, syn_ack(sequence).build()).transmits(
             Reason::Handshake,
             syn_ack(sequence).hop(TO_CLIENT).build(),
             TableState::new().answered(sequence),
@@ -325,8 +325,9 @@ fn establishing() -> Vec<Row> {
 fn aborting() -> Vec<Row> {
     let client_reset = segment(FROM_CLIENT, RST).numbers(1001, 0);
     let server_reset = segment(FROM_SERVER, RST | ACK).numbers(0, 1001);
-    let full = |room: usize| TableState::new().answered(ISN).with_room_for(room);
-    let rest = |room: usize| TableState::new().with_room_for(room);
+    let answered_with_free_entries =
+        |free_entries: usize| TableState::new().answered(ISN).with_room_for(free_entries);
+    let only_free_entries = |free_entries: usize| TableState::new().with_room_for(free_entries);
     let refusal = segment(TO_CLIENT, RST).numbers(ISN + 1, 0).generated();
     vec![
         row(
@@ -351,51 +352,52 @@ fn aborting() -> Vec<Row> {
         ),
         row(
             "a handshake is reset if the connection table is full",
-            full(0),
+            answered_with_free_entries(0),
             ack(ISN + 1).build(),
         )
-        .resets(Reason::TableFull, refusal.build(), rest(0)),
+        .resets(Reason::TableFull, refusal.build(), only_free_entries(0)),
         row(
             "a handshake is reset if only one of its flows fits into the connection table",
-            full(1),
+            answered_with_free_entries(1),
             ack(ISN + 1).build(),
         )
-        .resets(Reason::TableFull, refusal.build(), rest(1)),
+        .resets(Reason::TableFull, refusal.build(), only_free_entries(1)),
         row(
             "a handshake is completed if exactly its two flows fit into the connection table",
-            full(2),
+            answered_with_free_entries(2),
             ack(ISN + 1).build(),
         )
         .transmits(
             Reason::Established,
             ack(ISN + 1).hop(TO_SERVER).build(),
-            rest(2).established(),
+            only_free_entries(2).established(),
         ),
     ]
 }
 
-/// PENDING evicts old entries. A flood may evict only one of the two entries of a handshake.
+/// Rows for handshakes that have lost one of their two entries. PENDING evicts old entries, and a
+/// flood may evict only one of the two entries of a handshake.
 fn one_half_lost() -> Vec<Row> {
     let refusal = segment(TO_CLIENT, RST).numbers(ISN + 1, 0).generated();
-    let headless = || TableState::new().answered(ISN).without_reply_half();
+    let without_reply = || TableState::new().answered(ISN).without_reply_half();
     // Another client's handshake uses the port now.
-    let overtaken = || headless().with_port_reserved();
+    let port_reused = || without_reply().with_port_reserved();
     let refusal_to_server = segment(TO_SERVER, RST).numbers(1001, 0).generated();
     let reset = segment(FROM_CLIENT, RST).numbers(1001, 0);
-    let second = Leg {
+    let from_second_port = Leg {
         source: (SNAT.0, SECOND_PORT),
         ..TO_SERVER
     };
     vec![
         row(
             "an ACK of a handshake without its reply entry is reset",
-            headless(),
+            without_reply(),
             ack(ISN + 1).build(),
         )
         .resets(Reason::HandshakeLost, refusal.build(), TableState::new()),
         row(
             "an ACK of a handshake is reset if another client uses its port, and the other client is not affected",
-            overtaken(),
+            port_reused(),
             ack(ISN + 1).build(),
         )
         .resets(
@@ -405,7 +407,7 @@ fn one_half_lost() -> Vec<Row> {
         ),
         row(
             "a SYN of a handshake without its reply entry opens it again",
-            headless(),
+            without_reply(),
             syn().build(),
         )
         .transmits(
@@ -415,17 +417,17 @@ fn one_half_lost() -> Vec<Row> {
         ),
         row(
             "a SYN of a handshake gets another port if another client uses the first one",
-            overtaken(),
+            port_reused(),
             syn().build(),
         )
         .transmits(
             Reason::Opened,
-            syn().hop(second).build(),
+            syn().hop(from_second_port).build(),
             TableState::new().with_port_reserved().opened_from(SECOND_PORT),
         ),
         row(
             "a RST of a handshake is dropped if another client uses its port",
-            overtaken(),
+            port_reused(),
             reset.build(),
         )
         .drops(Reason::StrayReset, TableState::new().with_port_reserved()),

@@ -1,6 +1,6 @@
 //! Rows for ICMP errors. An error about a connection is forwarded to its other end, with the
-//! addresses that this end knows. If a packet is too long for a tunnel, the data path sends an ICMP
-//! error itself. For other ICMP messages, see `other_icmp`.
+//! addresses that the receiving end knows. If a packet is too long for a tunnel, the data path
+//! sends an ICMP error itself. For other ICMP messages, see `other_icmp`.
 
 use std::marker::PhantomData;
 use std::net::{IpAddr, Ipv4Addr};
@@ -32,19 +32,19 @@ const MTU: u16 = 1400;
 pub(super) const PAYLOAD: usize = 11;
 
 /// Returns the leg of an error from the router to the sender of the packets on `leg`. It arrives on
-/// the same NIC as the packets on `by`.
-const fn error_leg(by: Leg, leg: Leg) -> Leg {
+/// the same NIC as the packets on `arrival`.
+const fn error_leg(arrival: Leg, leg: Leg) -> Leg {
     Leg {
         source: ROUTER,
         destination: leg.source,
-        ..by
+        ..arrival
     }
 }
 
-/// For an error about a packet to the server.
-pub(super) const OF_SERVER: Leg = error_leg(FROM_SERVER, TO_SERVER);
-/// For an error about a packet to the client.
-const OF_CLIENT: Leg = error_leg(FROM_CLIENT, TO_CLIENT);
+/// The leg of an error about a packet to the server.
+pub(super) const ABOUT_PACKET_TO_SERVER: Leg = error_leg(FROM_SERVER, TO_SERVER);
+/// The leg of an error about a packet to the client.
+const ABOUT_PACKET_TO_CLIENT: Leg = error_leg(FROM_CLIENT, TO_CLIENT);
 
 /// Shared code of the rows of one address family.
 pub(super) struct IcmpRows<A: Family> {
@@ -66,8 +66,8 @@ pub(super) fn rows<A: Family>() -> Vec<Row<A>> {
         rows.translated(),
         rows.wrong_checksums(),
         rows.modes(),
-        rows.too_narrow(),
-        rows.strays(),
+        rows.too_big_for_tunnel(),
+        rows.passed_messages(),
     ]
     .concat()
 }
@@ -84,12 +84,15 @@ impl<A: Family> IcmpRows<A> {
         quote(&Self::segment(leg), length)
     }
 
-    /// Returns the quote of a packet on `as_sent` that was rewritten for `as_left`. Its checksum,
-    /// if it is part of the quote, is that of the rewritten packet.
-    fn quote_of(&self, as_sent: Leg, as_left: Leg, length: usize) -> Vec<u8> {
-        let whole = self.header + TCP;
-        let [mut quote, left] = [as_sent, as_left].map(|leg| Self::quote(leg, whole + PAYLOAD));
-        quote[whole - 4..whole - 2].copy_from_slice(&left[whole - 4..whole - 2]);
+    /// Returns the quote in a translated error. It has the addresses and ports of the packet on
+    /// `original`. If the quote includes the TCP checksum, that checksum is still the one of the
+    /// packet on `rewritten`.
+    fn quote_of(&self, original: Leg, rewritten: Leg, length: usize) -> Vec<u8> {
+        let headers_length = self.header + TCP;
+        let [mut quote, rewritten_quote] =
+            [original, rewritten].map(|leg| Self::quote(leg, headers_length + PAYLOAD));
+        quote[headers_length - 4..headers_length - 2]
+            .copy_from_slice(&rewritten_quote[headers_length - 4..headers_length - 2]);
         quote.truncate(length);
         quote
     }
@@ -101,13 +104,19 @@ impl<A: Family> IcmpRows<A> {
     }
 
     /// Returns "too big" with a quote of a whole packet to the server.
-    pub(super) fn of_server(&self) -> Icmp {
-        Self::error(TOO_BIG, OF_SERVER, TO_SERVER, self.header + TCP + PAYLOAD)
+    pub(super) fn too_big_for_server(&self) -> Icmp {
+        Self::error(
+            TOO_BIG,
+            ABOUT_PACKET_TO_SERVER,
+            TO_SERVER,
+            self.header + TCP + PAYLOAD,
+        )
     }
 
-    /// Returns the same error as forwarded to the client.
+    /// Returns an error about a packet to the server, in the form in which it is forwarded to the
+    /// client.
     fn for_client(&self, kind: Kind, length: usize) -> Icmp {
-        let error = Self::error(kind, OF_SERVER, TO_SERVER, length);
+        let error = Self::error(kind, ABOUT_PACKET_TO_SERVER, TO_SERVER, length);
         let quoted = self.quote_of(FROM_CLIENT, TO_SERVER, length);
         error.hop(TO_CLIENT.in_family::<A>(), &quoted)
     }
@@ -116,32 +125,37 @@ impl<A: Family> IcmpRows<A> {
         TableState::new().established().translate()
     }
 
-    pub(super) fn row(given: TableState<A>, sentence: &str, packet: Vec<u8>) -> RowBuilder<A> {
-        row(format!("{}: {sentence}", A::NAME), given, packet)
+    pub(super) fn row(given: TableState<A>, description: &str, packet: Vec<u8>) -> RowBuilder<A> {
+        row(format!("{}: {description}", A::NAME), given, packet)
     }
 
-    pub(super) fn passes(sentence: &str, packet: Vec<u8>, reason: Reason) -> Row<A> {
-        Self::row(Self::established(), sentence, packet).passes(reason)
+    pub(super) fn passes(description: &str, packet: Vec<u8>, reason: Reason) -> Row<A> {
+        Self::row(Self::established(), description, packet).passes(reason)
     }
 
-    fn translates(sentence: &str, given: TableState<A>, packet: Vec<u8>, frame: Vec<u8>) -> Row<A> {
-        let case = Self::row(given.clone(), sentence, packet);
-        case.transmits(Reason::IcmpTranslated, frame, given)
+    fn translates(
+        description: &str,
+        given: TableState<A>,
+        packet: Vec<u8>,
+        frame: Vec<u8>,
+    ) -> Row<A> {
+        let builder = Self::row(given.clone(), description, packet);
+        builder.transmits(Reason::IcmpTranslated, frame, given)
     }
 
     fn translated(&self) -> Vec<Row<A>> {
-        let whole = self.header + TCP + PAYLOAD;
+        let packet_length = self.header + TCP + PAYLOAD;
         let to_client = |(name, kind): (&str, Kind)| {
             Self::translates(
                 &format!("{name} about a segment to the server reaches the client"),
                 Self::established(),
-                Self::error(kind, OF_SERVER, TO_SERVER, whole).build(),
-                self.for_client(kind, whole).build(),
+                Self::error(kind, ABOUT_PACKET_TO_SERVER, TO_SERVER, packet_length).build(),
+                self.for_client(kind, packet_length).build(),
             )
         };
         let to_server = |(name, kind): (&str, Kind)| {
-            let error = Self::error(kind, OF_CLIENT, TO_CLIENT, whole);
-            let quoted = self.quote_of(FROM_SERVER, TO_CLIENT, whole);
+            let error = Self::error(kind, ABOUT_PACKET_TO_CLIENT, TO_CLIENT, packet_length);
+            let quoted = self.quote_of(FROM_SERVER, TO_CLIENT, packet_length);
             Self::translates(
                 &format!("{name} about a segment to the client reaches the server"),
                 Self::established(),
@@ -162,12 +176,12 @@ impl<A: Family> IcmpRows<A> {
             Self::translates(
                 &format!("an error that quotes {what} reaches the client"),
                 Self::established(),
-                Self::error(TOO_BIG, OF_SERVER, TO_SERVER, length).build(),
+                Self::error(TOO_BIG, ABOUT_PACKET_TO_SERVER, TO_SERVER, length).build(),
                 self.for_client(TOO_BIG, length).build(),
             )
         };
         let tags = [[0x88, 0xa8, 0, 7], [0x81, 0, 0xa0, 42]];
-        let across = Self::across();
+        let client_on_other_nic = Self::client_on_other_nic();
         rows.extend([
             of_length("only the ports and the sequence number", self.header + 8),
             of_length("an odd number of bytes", self.header + 9),
@@ -175,70 +189,70 @@ impl<A: Family> IcmpRows<A> {
             Self::translates(
                 "an error about a SYN reaches the client",
                 TableState::new().opened().translate(),
-                self.of_server().build(),
-                self.for_client(TOO_BIG, whole).build(),
+                self.too_big_for_server().build(),
+                self.for_client(TOO_BIG, packet_length).build(),
             ),
             Self::translates(
                 "VLAN tags of an error are kept",
                 Self::established(),
-                self.of_server().tags(&tags).build(),
-                self.for_client(TOO_BIG, whole).tags(&tags).build(),
+                self.too_big_for_server().tags(&tags).build(),
+                self.for_client(TOO_BIG, packet_length).tags(&tags).build(),
             ),
             Self::translates(
                 "an error with a TTL of 2 is forwarded",
                 Self::established(),
-                self.of_server().ttl(2).build(),
-                self.for_client(TOO_BIG, whole).ttl(1).build(),
+                self.too_big_for_server().ttl(2).build(),
+                self.for_client(TOO_BIG, packet_length).ttl(1).build(),
             ),
             Self::row(
                 Self::established(),
                 "an error with a TTL of 1 is dropped",
-                self.of_server().ttl(1).build(),
+                self.too_big_for_server().ttl(1).build(),
             )
             .drops(Reason::TtlExpired, Self::established()),
             Self::row(
-                across.clone(),
+                client_on_other_nic.clone(),
                 "an error leaves through the client's NIC",
-                self.of_server().build(),
+                self.too_big_for_server().build(),
             )
             .redirects(
                 Reason::IcmpTranslated,
-                self.for_client(TOO_BIG, whole).build(),
-                across,
+                self.for_client(TOO_BIG, packet_length).build(),
+                client_on_other_nic,
             ),
         ]);
         rows
     }
 
     /// Returns tables for a client on another NIC.
-    fn across() -> TableState<A> {
-        let mut across = TableState::new().established();
-        let (_, (reply, mut flow)) = across.pair();
+    fn client_on_other_nic() -> TableState<A> {
+        let mut client_on_other_nic = TableState::new().established();
+        let (_, (reply, mut flow)) = client_on_other_nic.pair();
         flow.hop = Hop {
             ifindex: 7,
             ..hop(CLIENT_MAC)
         };
-        across.connections.flows.insert(reply, flow);
-        across.translate()
+        client_on_other_nic.connections.flows.insert(reply, flow);
+        client_on_other_nic.translate()
     }
 
     fn wrong_checksums(&self) -> Vec<Row<A>> {
-        let whole = self.header + TCP + PAYLOAD;
-        let mut error = self.of_server().build();
-        let mut left = self.for_client(TOO_BIG, whole).build();
+        let packet_length = self.header + TCP + PAYLOAD;
+        let mut error = self.too_big_for_server().build();
+        let mut forwarded_error = self.for_client(TOO_BIG, packet_length).build();
         break_icmp_checksum(&mut error);
-        break_icmp_checksum(&mut left);
+        break_icmp_checksum(&mut forwarded_error);
         let wrong = Self::translates(
             "a wrong checksum of an error remains wrong by the same difference",
             Self::established(),
             error,
-            left,
+            forwarded_error,
         );
         if self.header == IP6 {
             return vec![wrong];
         }
         // Add one to the checksum of the quoted header, and correct the checksum of the error.
-        let spoiled = |mut frame: Vec<u8>| {
+        let corrupt = |mut frame: Vec<u8>| {
             let low = ETH + IP + ICMP_HEADER + 11;
             frame[low] = frame[low].checked_add(1).expect("no carry");
             set_icmp_checksum(&mut frame);
@@ -247,35 +261,35 @@ impl<A: Family> IcmpRows<A> {
         let quoted = Self::translates(
             "a wrong checksum of a quoted header remains wrong by the same difference",
             Self::established(),
-            spoiled(self.of_server().build()),
-            spoiled(self.for_client(TOO_BIG, whole).build()),
+            corrupt(self.too_big_for_server().build()),
+            corrupt(self.for_client(TOO_BIG, packet_length).build()),
         );
         vec![wrong, quoted]
     }
 
     /// Rows for other modes.
     fn modes(&self) -> Vec<Row<A>> {
-        let begun = Progress::default();
+        let no_marks = Progress::default();
         let length = self.header + 8;
-        // About a packet that the server has sent directly to the client.
-        let error = Self::error(TOO_BIG, OF_CLIENT, TO_CLIENT, length);
+        // The error is about a packet that the server has sent directly to the client.
+        let error = Self::error(TOO_BIG, ABOUT_PACKET_TO_CLIENT, TO_CLIENT, length);
         let quoted = Self::quote(TO_CLIENT, length);
         let to_server = Leg {
             source: ROUTER,
             destination: VIP,
             ..TO_SERVER
         };
-        let on = error
+        let forwarded = error
             .clone()
             .hop(to_server.in_family::<A>(), &quoted)
             .build();
-        let tunnelled = open(Mode::Ipip, begun).translate();
-        let narrow = open(Mode::Ipip, begun).target(|target| target.mtu = 60);
-        let here = TableState::new()
+        let tunnelled = open(Mode::Ipip, no_marks).translate();
+        let small_mtu = open(Mode::Ipip, no_marks).target(|target| target.mtu = 60);
+        let local_tables = TableState::new()
             .mode(Mode::Local)
             .established()
             .translate();
-        let from_here = Leg {
+        let from_local_server = Leg {
             source: SERVER,
             destination: CLIENT,
             ..TO_CLIENT
@@ -285,38 +299,38 @@ impl<A: Family> IcmpRows<A> {
             destination: SERVER,
             ..FROM_CLIENT
         };
-        let quote_here = Self::quote(from_here, length);
+        let local_quote = Self::quote(from_local_server, length);
         let arriving = error.clone().ttl(65);
         vec![
             Self::translates(
                 "an error reaches a DSR server unchanged",
-                open(Mode::Dsr, begun).translate(),
+                open(Mode::Dsr, no_marks).translate(),
                 error.build(),
-                on.clone(),
+                forwarded.clone(),
             ),
             Self::translates(
                 "an error reaches an IPIP server through the tunnel",
                 tunnelled,
                 error.build(),
-                encapsulate(&on, Self::tunnel()),
+                encapsulate(&forwarded, Self::tunnel()),
             ),
             Self::row(
-                narrow.translate(),
+                small_mtu.translate(),
                 "an error that is too large for the tunnel passes",
                 error.build(),
             )
             .passes(Reason::NotTcp),
             Self::row(
-                here.clone(),
+                local_tables.clone(),
                 "an error reaches a local server, with an unchanged TTL",
                 error.build(),
             )
             .delivers(
                 Reason::IcmpTranslated,
                 arriving
-                    .hop(delivered.in_family::<A>(), &quote_here)
+                    .hop(delivered.in_family::<A>(), &local_quote)
                     .build(),
-                here,
+                local_tables,
             ),
         ]
     }
@@ -329,66 +343,70 @@ impl<A: Family> IcmpRows<A> {
     }
 
     /// Rows for packets that are too long for a tunnel.
-    fn too_narrow(&self) -> Vec<Row<A>> {
-        let begun = Progress::default();
-        let world = |mtu: usize| {
-            let narrow = open(Mode::Ipip, begun).target(|target| target.mtu = mtu as u16);
-            narrow.translate::<A>()
+    fn too_big_for_tunnel(&self) -> Vec<Row<A>> {
+        let no_marks = Progress::default();
+        let tunnel_tables = |mtu: usize| {
+            let small_mtu = open(Mode::Ipip, no_marks).target(|target| target.mtu = mtu as u16);
+            small_mtu.translate::<A>()
         };
         let opening = TableState::new()
             .mode(Mode::Ipip)
             .target(|target| target.mtu = 1);
         let request = Self::segment(FROM_CLIENT).ttl(64);
         let length = self.header + TCP + PAYLOAD;
-        let on = request
+        let forwarded = request
             .clone()
             .hop(TO_SERVER_DIRECTLY.in_family::<A>())
             .build();
-        let notice = |request: &Tcp, room: usize| {
+        let too_big_error = |request: &Tcp, inner_mtu: usize| {
             let quoted = quote(request, self.header + TCP);
-            let notice = message(TO_CLIENT.in_family::<A>(), TOO_BIG, &quoted);
-            notice.mtu(room as u16).generated()
+            let too_big_error = message(TO_CLIENT.in_family::<A>(), TOO_BIG, &quoted);
+            too_big_error.mtu(inner_mtu as u16).generated()
         };
         let tags = [[0x81, 0, 0xa0, 42]];
         let syn = segment(FROM_CLIENT.in_family::<A>(), SYN).numbers(1000, 0);
-        let refused = |sentence, room: usize, request: &Tcp, notice: Icmp| {
-            let case = Self::row(world(self.header + room), sentence, request.build());
-            case.answers_with_icmp(Reason::TooBig, notice.build())
+        let refused = |description, inner_mtu: usize, request: &Tcp, too_big_error: Icmp| {
+            let builder = Self::row(
+                tunnel_tables(self.header + inner_mtu),
+                description,
+                request.build(),
+            );
+            builder.answers_with_icmp(Reason::TooBig, too_big_error.build())
         };
         let opened = {
-            let mut world = opening.clone();
-            let (key, flow) = open(Mode::Ipip, begun)
+            let mut tables = opening.clone();
+            let (key, flow) = open(Mode::Ipip, no_marks)
                 .connections
                 .flows
                 .into_iter()
                 .next()
-                .expect("one");
+                .expect("there is one flow");
             let pending = new_handshake((key, flow));
-            world.connections.pending.extend([pending]);
-            world.translate()
+            tables.connections.pending.extend([pending]);
+            tables.translate()
         };
         vec![
             Self::row(
-                world(self.header + length),
+                tunnel_tables(self.header + length),
                 "a segment with the maximum length is sent through the tunnel",
                 request.build(),
             )
             .transmits(
                 Reason::Forward,
-                encapsulate(&on, Self::tunnel()),
-                world(self.header + length),
+                encapsulate(&forwarded, Self::tunnel()),
+                tunnel_tables(self.header + length),
             ),
             refused(
                 "a segment that is one byte too long gets an ICMP error with the MTU",
                 length - 1,
                 &request,
-                notice(&request, length - 1),
+                too_big_error(&request, length - 1),
             ),
             refused(
                 "VLAN tags are kept in the ICMP error for a segment that is too long",
                 length - 1,
                 &request.clone().tags(&tags),
-                notice(&request, length - 1).tags(&tags),
+                too_big_error(&request, length - 1).tags(&tags),
             ),
             Self::row(
                 opening.translate(),
@@ -398,7 +416,7 @@ impl<A: Family> IcmpRows<A> {
             .finish(
                 PacketAction::Notify,
                 Reason::TooBig,
-                Some(notice(&syn, 0).build()),
+                Some(too_big_error(&syn, 0).build()),
                 opened,
             ),
         ]

@@ -87,7 +87,7 @@ impl Icmp {
         self
     }
 
-    /// Sets the fields as in an error of the kernel program: no identification.
+    /// Sets the IP identification to 0, as in an error that the kernel program generates.
     #[must_use]
     pub fn generated(mut self) -> Self {
         self.identification = 0;
@@ -120,12 +120,12 @@ impl Icmp {
             IpAddr::V6(_) => (ICMP6, ipv6),
         };
         let length = ICMP_HEADER + self.body.len();
-        let about = (self.ttl, self.identification);
+        let ttl_and_identification = (self.ttl, self.identification);
         let mut bytes = link_header(self.leg, &self.tags);
         bytes.extend(network_header(
             (source, destination),
             protocol,
-            about,
+            ttl_and_identification,
             length,
         ));
         bytes.extend([kind, code, 0, 0, 0, 0]);
@@ -138,10 +138,10 @@ impl Icmp {
 
 /// Sets the ICMP checksum of a frame without IP options. No-op if the packet is too short.
 pub fn set_icmp_checksum(frame: &mut [u8]) {
-    if let Some(place) = checksum_offset(frame) {
-        write_word(frame, place, 0);
+    if let Some(offset) = checksum_offset(frame) {
+        write_word(frame, offset, 0);
         let sum = message_sum(frame).expect("a message");
-        write_word(frame, place, !sum);
+        write_word(frame, offset, !sum);
     }
 }
 
@@ -150,9 +150,9 @@ pub fn set_icmp_checksum(frame: &mut [u8]) {
 /// # Panics
 /// The frame has no ICMP message.
 pub fn break_icmp_checksum(frame: &mut [u8]) {
-    let place = checksum_offset(frame).expect("a message");
-    let checksum = u16::from_be_bytes([frame[place], frame[place + 1]]);
-    write_word(frame, place, fold(u32::from(checksum) + 1));
+    let offset = checksum_offset(frame).expect("a message");
+    let checksum = u16::from_be_bytes([frame[offset], frame[offset + 1]]);
+    write_word(frame, offset, fold(u32::from(checksum) + 1));
 }
 
 fn checksum_offset(frame: &[u8]) -> Option<usize> {
@@ -196,8 +196,8 @@ pub fn inner_packet(frame: &[u8]) -> Vec<u8> {
     [&frame[..parts.network], &frame[parts.transport..parts.end]].concat()
 }
 
-/// Returns true if the quoted header of an ICMP error has a correct checksum, if it is incomplete,
-/// or if it is IPv6.
+/// Returns true if the quoted header of an ICMP error has a correct checksum. Also returns true if
+/// there is nothing to check, because the header is incomplete or is an IPv6 header.
 fn quoted_checksum_valid(frame: &[u8]) -> bool {
     let parts = packet_parts(frame).expect("a packet");
     let quoted = parts.transport + ICMP_HEADER;

@@ -40,9 +40,9 @@ pub fn check_result(
         ensure!(untouched, "a packet that passes is not changed");
         return Ok(());
     };
-    let was_right = ip_checksum_valid(packet);
+    let was_valid = ip_checksum_valid(packet);
     ensure!(
-        ip_checksum_valid(frame) || !was_right,
+        ip_checksum_valid(frame) || !was_valid,
         "the IP checksum is as correct as before"
     );
     let left_to_nic = protocol(packet) == Some(TCP_PROTOCOL) && checksum_partial(packet);
@@ -62,8 +62,8 @@ pub fn check_result(
             if stays_partial {
                 set_quoted_checksum(&mut frame);
             }
-            let right = icmp_checksums_valid(&frame) || !was_right;
-            ensure!(right, "the checksums of an ICMP error are correct");
+            let is_valid = icmp_checksums_valid(&frame) || !was_valid;
+            ensure!(is_valid, "the checksums of an ICMP error are correct");
         }
         PacketAction::Transmit
         | PacketAction::Deliver
@@ -81,7 +81,7 @@ pub fn check_result(
                     checksum_partial(&frame),
                     "a partial checksum remains partial"
                 );
-            } else if left_to_nic && was_right || icmp_checksums_valid(packet) {
+            } else if left_to_nic && was_valid || icmp_checksums_valid(packet) {
                 ensure!(icmp_checksums_valid(&frame), "the checksums are correct");
             }
         }
@@ -124,26 +124,26 @@ fn check_parser_of<A: Address>(frame: &[u8], network: usize) -> Result<()> {
     let headers = read_from::<Headers<A::Header>>(&frame[network..]);
     if let Some(headers) = headers.filter(|headers| headers.check(available).is_ok()) {
         let segment = headers.segment();
-        let mut again = frame.to_vec();
-        let packet = &mut again[network..];
+        let mut rebuilt = frame.to_vec();
+        let packet = &mut rebuilt[network..];
         write_key(packet, header, &segment.key);
         write_length(packet, header, segment.length as usize);
         packet[if header == IP { 8 } else { 7 }] = segment.hops;
         packet[header + 4..header + 8].copy_from_slice(&segment.sequence.to_be_bytes());
         packet[header + 8..header + 12].copy_from_slice(&segment.acknowledgment.to_be_bytes());
         packet[header + 13] = segment.flags.0;
-        ensure!(again == frame, "the segment was parsed as {segment:?}");
+        ensure!(rebuilt == frame, "the segment was parsed as {segment:?}");
     }
     let error = read_from::<IcmpError<A::Header>>(&frame[network..]);
     if let Some(error) = error.filter(|error| error.check(available).is_ok()) {
-        let mut again = frame.to_vec();
-        let packet = &mut again[network..];
+        let mut rebuilt = frame.to_vec();
+        let packet = &mut rebuilt[network..];
         write_length(packet, header, error.network.packet_length() as usize);
         let quoted = &mut packet[header + ICMP_HEADER..];
         write_key(quoted, header, &error.key());
         write_length(quoted, header, error.quoted.packet_length() as usize);
         ensure!(
-            again == frame,
+            rebuilt == frame,
             "the ICMP error was parsed as one about {:?}",
             error.key()
         );
@@ -193,11 +193,11 @@ mod tests {
             let (Some(frame), PacketAction::Transmit) = (&observed.frame, observed.action) else {
                 continue;
             };
-            let right = icmp_checksums_valid(&row.packet) && row.hook == Hook::Ingress;
-            if !right || frame.len() > 200 {
+            let is_valid = icmp_checksums_valid(&row.packet) && row.hook == Hook::Ingress;
+            if !is_valid || frame.len() > 200 {
                 continue;
             }
-            check_result(&row.packet, &observed, partial).expect("the packet has a TCP header");
+            check_result(&row.packet, &observed, partial).expect("the expected result is valid");
             let parts = packet_parts(frame).expect("a packet");
             protocols.insert(parts.protocol);
             for bit in parts.network * 8..parts.end * 8 {
@@ -207,8 +207,8 @@ mod tests {
                     frame: Some(changed),
                     ..observed.clone()
                 };
-                let noticed = check_result(&row.packet, &changed, partial).is_err();
-                assert!(noticed, "{}: bit {bit}", row.description);
+                let is_detected = check_result(&row.packet, &changed, partial).is_err();
+                assert!(is_detected, "{}: bit {bit}", row.description);
             }
         }
         assert_eq!(protocols, [1, IP_IN_IP, TCP_PROTOCOL].into());
@@ -219,7 +219,10 @@ mod tests {
         for row in ipv4(PartialChecksum::Finish) {
             let mut observed = row.expected.observed;
             if observed.action == PacketAction::Pass {
-                observed.frame.as_mut().expect("the packet is sent")[0] ^= 1;
+                observed
+                    .frame
+                    .as_mut()
+                    .expect("a passed packet has a frame")[0] ^= 1;
                 assert!(check_result(&row.packet, &observed, PartialChecksum::Finish).is_err());
             }
         }

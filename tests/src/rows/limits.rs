@@ -29,24 +29,24 @@ fn refusal() -> Vec<u8> {
         .build()
 }
 
-fn refused(sentence: &str, given: TableState, reason: Reason) -> Row {
-    row(sentence, given.clone(), syn().build()).resets(reason, refusal(), given)
+fn refused(description: &str, given: TableState, reason: Reason) -> Row {
+    row(description, given.clone(), syn().build()).resets(reason, refusal(), given)
 }
 
-fn dropped(sentence: &str, given: TableState, reason: Reason) -> Row {
-    row(sentence, given.clone(), syn().build()).drops(reason, given)
+fn dropped(description: &str, given: TableState, reason: Reason) -> Row {
+    row(description, given.clone(), syn().build()).drops(reason, given)
 }
 
-fn opens(sentence: &str, given: TableState, then: TableState) -> Row {
-    row(sentence, given, syn().build()).transmits(
+fn opens(description: &str, given: TableState, then: TableState) -> Row {
+    row(description, given, syn().build()).transmits(
         Reason::Opened,
         syn().hop(TO_SERVER).build(),
         then,
     )
 }
 
-fn opens_to_new_target(sentence: &str, given: TableState, then: TableState) -> Row {
-    row(sentence, given, syn().build()).transmits(
+fn opens_to_new_target(description: &str, given: TableState, then: TableState) -> Row {
+    row(description, given, syn().build()).transmits(
         Reason::Opened,
         syn().hop(TO_SECOND_SERVER).build(),
         then,
@@ -64,9 +64,9 @@ fn targets() -> Vec<Row> {
             .with_open_connections(open)
     };
     let all_full = || {
-        let mut world = full(3).service(|service| service.member_count = 1);
-        world.slots.insert(SLOT + 2, TargetId::NONE);
-        world
+        let mut tables = full(3).service(|service| service.member_count = 1);
+        tables.slots.insert(SLOT + 2, TargetId::NONE);
+        tables
     };
     let drained = || TableState::new().target(|target| target.accepts_connections = 0);
     let ack = segment(FROM_CLIENT, ACK).numbers(1001, 5001);
@@ -142,7 +142,8 @@ fn services() -> Vec<Row> {
             .service(|service| service.connections_max = 3)
             .with_open_connections(open)
     };
-    let silent = |options, world: TableState| world.service(|service| service.options = options);
+    let with_options =
+        |options, tables: TableState| tables.service(|service| service.options = options);
     vec![
         opens(
             "a service gets its last allowed connection",
@@ -156,17 +157,17 @@ fn services() -> Vec<Row> {
         ),
         dropped(
             "a SYN for a full service is dropped if configured",
-            silent(Options::DROP_FULL, limited(3)),
+            with_options(Options::DROP_FULL, limited(3)),
             Reason::ServiceFull,
         ),
         dropped(
             "a SYN for a service without a target is dropped if configured",
-            silent(Options::DROP_NO_TARGET, TableState::new().without_leader()),
+            with_options(Options::DROP_NO_TARGET, TableState::new().without_leader()),
             Reason::NoTarget,
         ),
         refused(
             "a SYN for a service without a target is refused if only SYNs for full services are dropped",
-            silent(Options::DROP_FULL, TableState::new().without_leader()),
+            with_options(Options::DROP_FULL, TableState::new().without_leader()),
             Reason::NoTarget,
         ),
         opens(
@@ -185,59 +186,59 @@ fn services() -> Vec<Row> {
 }
 
 fn rules() -> Vec<Row> {
-    let ruled = |source, rule, options: Options| {
-        let mut world = TableState::new().service(|service| service.options = options);
-        world
+    let with_rule = |source, rule, options: Options| {
+        let mut tables = TableState::new().service(|service| service.options = options);
+        tables
             .rules
             .insert((SERVICE, Ipv4::map_address(source)), rule);
-        world
+        tables
     };
-    let only = Options::HAS_RULES.with(Options::DENY_BY_DEFAULT, true);
+    let deny_by_default = Options::HAS_RULES.with(Options::DENY_BY_DEFAULT, true);
     vec![
         dropped(
             "a SYN of a denied client is dropped",
-            ruled(CLIENT.0, Rule::DENY, Options::HAS_RULES),
+            with_rule(CLIENT.0, Rule::DENY, Options::HAS_RULES),
             Reason::Denied,
         ),
         opens(
             "a client is accepted if a rule denies another one",
-            ruled(OTHER_CLIENT, Rule::DENY, Options::HAS_RULES),
+            with_rule(OTHER_CLIENT, Rule::DENY, Options::HAS_RULES),
             TableState::new().opened(),
         ),
         opens(
             "rules are ignored if the service has none",
-            ruled(CLIENT.0, Rule::DENY, Options::default()),
+            with_rule(CLIENT.0, Rule::DENY, Options::default()),
             TableState::new().opened(),
         ),
         opens(
             "an allowed client is accepted if others are denied",
-            ruled(CLIENT.0, Rule::ALLOW, only),
+            with_rule(CLIENT.0, Rule::ALLOW, deny_by_default),
             TableState::new().opened(),
         ),
         dropped(
             "a client without a rule is dropped if only some clients are allowed",
-            ruled(OTHER_CLIENT, Rule::ALLOW, only),
+            with_rule(OTHER_CLIENT, Rule::ALLOW, deny_by_default),
             Reason::Denied,
         ),
     ]
 }
 
 /// Adds a `SOURCES` entry for the client, with its number of open connections and the time at which
-/// its next one is due.
-pub(super) fn with_source_state(mut world: TableState, due: u64, open: u32) -> TableState {
+/// its rate limit allows the next connection.
+pub(super) fn with_source_state(mut tables: TableState, due: u64, open: u32) -> TableState {
     let state = SourceState {
         next_due_us: due,
         connections: open,
         reserved: 0,
     };
     let source = SourceKey::new(Ipv4::map_address(CLIENT.0), SERVICE);
-    world.connections.sources.insert(source, state);
-    world
+    tables.connections.sources.insert(source, state);
+    tables
 }
 
 fn sources() -> Vec<Row> {
     let limited = || TableState::new().service(|service| service.source_connections_max = 2);
-    let paced = || {
+    let rate_limited = || {
         TableState::new().service(|service| {
             service.source_interval_us = u32::MAX;
             service.source_burst = 1;
@@ -285,103 +286,104 @@ fn sources() -> Vec<Row> {
         ),
         opens(
             "a source within its rate is accepted, and the time of its next connection is stored",
-            paced(),
-            with_source_state(paced().opened(), FAR_FUTURE, 0),
+            rate_limited(),
+            with_source_state(rate_limited().opened(), FAR_FUTURE, 0),
         ),
         dropped(
             "a source above its rate is dropped",
-            with_source_state(paced(), FAR_FUTURE, 0),
+            with_source_state(rate_limited(), FAR_FUTURE, 0),
             Reason::SourceRate,
         ),
     ]
 }
 
 fn selection() -> Vec<Row> {
-    let by = |algorithm: Algorithm| {
+    let with_algorithm = |algorithm: Algorithm| {
         TableState::new().service(|service| service.algorithm = algorithm as u8)
     };
     // The second of the two slots has the other target.
-    let in_turn = |turn| {
-        let mut world = by(Algorithm::RoundRobin).service(|service| {
+    let round_robin_at = |turn| {
+        let mut tables = with_algorithm(Algorithm::RoundRobin).service(|service| {
             service.first_slot = SLOT + 1;
             service.slot_count = 2;
         });
-        world.turns.insert(SERVICE, turn);
-        world
+        tables.turns.insert(SERVICE, turn);
+        tables
     };
     // Both slots have the same target.
-    let by_chance = |algorithm| by(algorithm).service(|service| service.slot_count = 2);
-    let affine = |to| {
-        let mut world = TableState::new().service(|service| service.affinity_timeout = u32::MAX);
+    let with_two_slots =
+        |algorithm| with_algorithm(algorithm).service(|service| service.slot_count = 2);
+    let with_affinity = |target_id| {
+        let mut tables = TableState::new().service(|service| service.affinity_timeout = u32::MAX);
         let affinity = Affinity {
-            target: to,
-            generation: world.generations[&to],
+            target: target_id,
+            generation: tables.generations[&target_id],
             last_used: Tick(0),
         };
         let source = SourceKey::new(Ipv4::map_address(CLIENT.0), SERVICE);
-        world.connections.affinities.insert(source, affinity);
-        world
+        tables.connections.affinities.insert(source, affinity);
+        tables
     };
     let no_stored_target =
         || TableState::new().service(|service| service.affinity_timeout = u32::MAX);
-    let mut drained = affine(SECOND_TARGET);
+    let mut drained = with_affinity(SECOND_TARGET);
     let new_target = drained
         .targets
         .get_mut(&SECOND_TARGET)
         .expect("the target exists");
     new_target.accepts_connections = 0;
-    let mut forgotten = affine(SECOND_TARGET);
-    forgotten.generations.entry(SECOND_TARGET).or_default().0 += 1;
+    let mut after_reset = with_affinity(SECOND_TARGET);
+    after_reset.generations.entry(SECOND_TARGET).or_default().0 += 1;
     vec![
         opens(
             "round robin starts with the slot of its counter",
-            in_turn(2),
+            round_robin_at(2),
             TableState::new().opened(),
         ),
         opens_to_new_target(
             "round robin continues with the next slot",
-            in_turn(3),
+            round_robin_at(3),
             TableState::new().opened_to_second_server(),
         ),
         opens(
             "source-hash selects a slot",
-            by(Algorithm::SourceHash),
+            with_algorithm(Algorithm::SourceHash),
             TableState::new().opened(),
         ),
         opens(
             "random selects a slot",
-            by_chance(Algorithm::Random),
+            with_two_slots(Algorithm::Random),
             TableState::new().opened(),
         ),
         opens(
             "least-connections selects a slot",
-            by_chance(Algorithm::LeastConnections),
+            with_two_slots(Algorithm::LeastConnections),
             TableState::new().opened(),
         ),
         opens(
             "least-latency selects a slot",
-            by_chance(Algorithm::LeastLatency),
+            with_two_slots(Algorithm::LeastLatency),
             TableState::new().opened(),
         ),
         opens(
             "the target of a client is stored if the service has affinity",
             no_stored_target(),
-            affine(TARGET).opened(),
+            with_affinity(TARGET).opened(),
         ),
         opens_to_new_target(
             "affinity has priority over the slot",
-            affine(SECOND_TARGET),
-            affine(SECOND_TARGET).opened_to_second_server(),
+            with_affinity(SECOND_TARGET),
+            with_affinity(SECOND_TARGET).opened_to_second_server(),
         ),
         opens(
             "a client gets another target if its stored one is drained",
             drained,
-            affine(TARGET).opened(),
+            with_affinity(TARGET).opened(),
         ),
         opens(
             "a client gets another target if the connections of its stored one were reset",
-            forgotten,
-            affine(TARGET).opened(),
+            after_reset,
+            with_affinity(TARGET).opened(),
         ),
     ]
 }

@@ -11,26 +11,26 @@ use super::table_state::{
 };
 use super::{Row, row};
 
-/// To the server: the frame is addressed to this host.
-const HERE: Leg = Leg {
+/// The leg to the server. The frame is still addressed to this host.
+const TO_LOCAL_SERVER: Leg = Leg {
     destination: SERVER,
     ..FROM_CLIENT
 };
-/// From the server, as sent by the host's network stack.
-pub(super) const AWAY: Leg = Leg {
+/// The leg from the server, as the host's network stack sends the frame.
+pub(super) const FROM_LOCAL_SERVER: Leg = Leg {
     from: BALANCER_MAC,
     to: CLIENT_MAC,
     source: SERVER,
     destination: CLIENT,
 };
 
-fn world() -> TableState {
+fn local_tables() -> TableState {
     TableState::new().mode(Mode::Local)
 }
 
 /// Returns tables with the connection in this state.
 fn progressed(progress: Progress) -> TableState {
-    world().progressed(progress)
+    local_tables().progressed(progress)
 }
 
 pub(super) fn rows() -> Vec<Row> {
@@ -38,32 +38,32 @@ pub(super) fn rows() -> Vec<Row> {
 }
 
 fn arriving() -> Vec<Row> {
-    let open = || world().established();
+    let open = || local_tables().established();
     let client = |flags| segment(FROM_CLIENT, flags).numbers(1001, 5001);
     let syn = segment(FROM_CLIENT, SYN).numbers(1000, 0);
-    let delivered = |sentence: &str, given, packet: Tcp, reason, then| {
-        let frame = packet.clone().with_leg(HERE).build();
-        row(sentence, given, packet.build()).delivers(reason, frame, then)
+    let delivered = |description: &str, given, packet: Tcp, reason, then| {
+        let frame = packet.clone().with_leg(TO_LOCAL_SERVER).build();
+        row(description, given, packet.build()).delivers(reason, frame, then)
     };
     let reset = segment(TO_CLIENT, RST).numbers(5001, 0).generated();
     vec![
         delivered(
             "a SYN reaches a local server",
-            world(),
+            local_tables(),
             syn.clone(),
             Reason::Opened,
-            world().opened(),
+            local_tables().opened(),
         ),
         delivered(
             "a retransmitted SYN reaches a local server",
-            world().opened(),
+            local_tables().opened(),
             syn,
             Reason::SynUnanswered,
-            world().opened(),
+            local_tables().opened(),
         ),
         delivered(
             "the ACK that completes the handshake reaches a local server",
-            world().answered(5000),
+            local_tables().answered(5000),
             client(ACK),
             Reason::Established,
             open(),
@@ -106,25 +106,25 @@ fn arriving() -> Vec<Row> {
 }
 
 fn leaving() -> Vec<Row> {
-    let open = || world().established();
-    let server = |flags| segment(AWAY, flags).numbers(5001, 1001);
-    let answered = |sentence: &str, given, packet: Tcp, reason, then| {
+    let open = || local_tables().established();
+    let server = |flags| segment(FROM_LOCAL_SERVER, flags).numbers(5001, 1001);
+    let answered = |description: &str, given, packet: Tcp, reason, then| {
         let frame = packet.clone().with_leg(TO_CLIENT).build();
-        let row = row(sentence, given, packet.build()).delivers(reason, frame, then);
+        let row = row(description, given, packet.build()).delivers(reason, frame, then);
         row.at_egress()
     };
     let server_first = Progress::SERVER_FIN.with(Progress::SERVER_CLOSED_FIRST);
-    let untouched = |sentence: &str, given: TableState, packet: Tcp| {
-        let row = row(sentence, given, packet.build()).passes(Reason::NotOurs);
+    let untouched = |description: &str, given: TableState, packet: Tcp| {
+        let row = row(description, given, packet.build()).passes(Reason::NotOurs);
         row.at_egress()
     };
     vec![
         answered(
             "a SYN+ACK of a local server gets the VIP as its source",
-            world().opened(),
-            segment(AWAY, SYN | ACK).numbers(5000, 1001),
+            local_tables().opened(),
+            segment(FROM_LOCAL_SERVER, SYN | ACK).numbers(5000, 1001),
             Reason::Handshake,
-            world().answered(5000),
+            local_tables().answered(5000),
         ),
         answered(
             "a response of a local server gets the VIP as its source",
@@ -149,10 +149,10 @@ fn leaving() -> Vec<Row> {
         ),
         answered(
             "a local server refuses a connection",
-            world().opened(),
-            segment(AWAY, RST | ACK).numbers(0, 1001),
+            local_tables().opened(),
+            segment(FROM_LOCAL_SERVER, RST | ACK).numbers(0, 1001),
             Reason::BackendRefused,
-            world(),
+            local_tables(),
         ),
         row(
             "after a reset of the connections of a local server, its response is dropped",
@@ -172,7 +172,7 @@ fn leaving() -> Vec<Row> {
             segment(
                 Leg {
                     destination: (CLIENT.0, CLIENT.1 + 1),
-                    ..AWAY
+                    ..FROM_LOCAL_SERVER
                 },
                 ACK,
             ),

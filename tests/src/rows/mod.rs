@@ -1,6 +1,6 @@
-//! Test cases for the data path. Each row has a packet, the content of the tables, the expected
-//! verdict with its reason, the expected frame, and the expected content of the connection-related
-//! tables afterwards.
+//! Test cases for the data path. A test case is called a row. Each row has a packet, the content of
+//! the tables, the expected verdict with its reason, the expected frame, and the expected content
+//! of the connection-related tables afterwards.
 //!
 //! All rows are run twice: on the host ([`host`]), with `lb_common` and tables in memory, and in
 //! the kernel ([`kernel`]), with BPF_PROG_TEST_RUN.
@@ -108,11 +108,11 @@ impl ObservedPacket {
     /// Returns the result as seen at TC, where the NIC of a redirect is unknown.
     #[must_use]
     pub fn at_tc(self) -> Self {
-        let way = match self.exit {
+        let exit = match self.exit {
             ExitNic::None => ExitNic::None,
             ExitNic::SameNic | ExitNic::OtherNic | ExitNic::Unknown => ExitNic::Unknown,
         };
-        Self { exit: way, ..self }
+        Self { exit, ..self }
     }
 
     /// Returns a description of the difference to `expected`, or an empty string.
@@ -120,9 +120,9 @@ impl ObservedPacket {
     pub fn difference(&self, expected: &Self) -> String {
         let mut text = String::new();
         let verdict = |observed: &Self| (observed.action, observed.reason, observed.exit);
-        let (is, wanted) = (verdict(self), verdict(expected));
-        if is != wanted {
-            text += &format!("  verdict {is:?}, expected {wanted:?}\n");
+        let (actual, wanted) = (verdict(self), verdict(expected));
+        if actual != wanted {
+            text += &format!("  verdict {actual:?}, expected {wanted:?}\n");
         }
         if self.frame != expected.frame {
             let hex = |observed: &Self| {
@@ -130,8 +130,8 @@ impl ObservedPacket {
                     bytes.iter().map(|byte| format!("{byte:02x}")).collect()
                 })
             };
-            let (is, wanted) = (hex(self), hex(expected));
-            text += &format!("  frame {is},\n  expected {wanted}\n");
+            let (actual, wanted) = (hex(self), hex(expected));
+            text += &format!("  frame {actual},\n  expected {wanted}\n");
         }
         text
     }
@@ -144,15 +144,19 @@ impl<A: Address> Outcome<A> {
         if self == expected {
             return None;
         }
-        let is = &self.connections;
+        let actual = &self.connections;
         let wanted = &expected.connections;
         let mut text = self.observed.difference(&expected.observed);
-        text += &table_difference("FLOWS", &is.flows, &wanted.flows);
-        text += &table_difference("PENDING", &is.pending, &wanted.pending);
-        text += &table_difference("SOURCES", &is.sources, &wanted.sources);
-        text += &table_difference("AFFINITIES", &is.affinities, &wanted.affinities);
-        text += &table_difference("LOAD", &is.open, &wanted.open);
-        text += &table_difference("SERVICE_LOAD", &is.open_by_service, &wanted.open_by_service);
+        text += &table_difference("FLOWS", &actual.flows, &wanted.flows);
+        text += &table_difference("PENDING", &actual.pending, &wanted.pending);
+        text += &table_difference("SOURCES", &actual.sources, &wanted.sources);
+        text += &table_difference("AFFINITIES", &actual.affinities, &wanted.affinities);
+        text += &table_difference("LOAD", &actual.open, &wanted.open);
+        text += &table_difference(
+            "SERVICE_LOAD",
+            &actual.open_by_service,
+            &wanted.open_by_service,
+        );
         Some(text)
     }
 }
@@ -160,21 +164,21 @@ impl<A: Address> Outcome<A> {
 /// Describes the entries of a table that differ from `expected`.
 fn table_difference<K: Ord + Debug, V: PartialEq + Debug>(
     table: &str,
-    is: &BTreeMap<K, V>,
+    actual: &BTreeMap<K, V>,
     expected: &BTreeMap<K, V>,
 ) -> String {
-    let keys: BTreeSet<&K> = is.keys().chain(expected.keys()).collect();
+    let keys: BTreeSet<&K> = actual.keys().chain(expected.keys()).collect();
     keys.into_iter()
-        .map(|key| (key, is.get(key), expected.get(key)))
-        .filter(|(_, is, expected)| is != expected)
-        .map(|(key, is, expected)| {
-            format!("  {table} {key:?}:\n    {is:?},\n    expected {expected:?}\n")
+        .map(|key| (key, actual.get(key), expected.get(key)))
+        .filter(|(_, actual, expected)| actual != expected)
+        .map(|(key, actual, expected)| {
+            format!("  {table} {key:?}:\n    {actual:?},\n    expected {expected:?}\n")
         })
         .collect()
 }
 
-/// Returns the rows for both address families, for a hook that handles partial checksums as in
-/// `partial`.
+/// Returns the rows that apply to both address families, in their IPv4 form. `partial` says whether
+/// the hook finishes or keeps partial checksums.
 fn common_rows(partial: PartialChecksum) -> Vec<Row> {
     let rows = [
         handshake::rows(),
@@ -192,7 +196,7 @@ fn common_rows(partial: PartialChecksum) -> Vec<Row> {
     rows.concat()
 }
 
-/// Returns all rows for IPv4, for a hook that handles partial checksums as in `partial`.
+/// Returns all rows for IPv4. `partial` says whether the hook finishes or keeps partial checksums.
 #[must_use]
 pub fn ipv4(partial: PartialChecksum) -> Vec<Row> {
     [
@@ -207,9 +211,10 @@ pub fn ipv4(partial: PartialChecksum) -> Vec<Row> {
 /// Returns all rows for IPv6.
 #[must_use]
 pub fn ipv6(partial: PartialChecksum) -> Vec<Row<Ipv6>> {
-    let both = common_rows(partial);
-    let both = both.iter().map(Row::over_ipv6);
-    both.chain(icmp::rows())
+    let common = common_rows(partial);
+    let common = common.iter().map(Row::over_ipv6);
+    common
+        .chain(icmp::rows())
         .chain(unsupported_ipv6::rows())
         .collect()
 }
@@ -221,7 +226,7 @@ impl Row {
         let ObservedPacket {
             reason,
             action,
-            exit: way,
+            exit,
             ..
         } = self.expected.observed;
         let then = TableState {
@@ -238,7 +243,7 @@ impl Row {
                 observed: ObservedPacket {
                     reason,
                     action,
-                    exit: way,
+                    exit,
                     frame: self.expected.observed.frame.as_deref().map(frame),
                 },
                 connections: then.translate().connections,
@@ -248,25 +253,25 @@ impl Row {
 }
 
 /// Verdict reasons without a row. They cannot occur with packets in memory, which always have
-/// headroom and short enough checksums. For the kernel, see
-/// `tests/it/datapath/room.rs`.
+/// headroom, and never have a checksum that covers too many bytes. The kernel is tested for these
+/// reasons in `tests/it/datapath/room.rs`.
 pub const REASONS_WITHOUT_ROW: [Reason; 1] = [Reason::Unfinished];
 
 /// A row without its expected result.
 struct RowBuilder<A: Address> {
-    sentence: String,
+    description: String,
     given: TableState<A>,
     packet: Vec<u8>,
 }
 
 /// Starts a row: `packet` is processed with the tables `given`.
 fn row<A: Address>(
-    sentence: impl Into<String>,
+    description: impl Into<String>,
     given: TableState<A>,
     packet: Vec<u8>,
 ) -> RowBuilder<A> {
     RowBuilder {
-        sentence: sentence.into(),
+        description: description.into(),
         given,
         packet,
     }
@@ -278,8 +283,8 @@ impl<A: Address> RowBuilder<A> {
         self.finish(PacketAction::Transmit, reason, Some(frame), then)
     }
 
-    /// Same as [`transmits`](Self::transmits), through another NIC than the one on which the packet
-    /// arrived.
+    /// Like [`transmits`](Self::transmits), but expects that the frame leaves through a different
+    /// NIC from the one on which the packet arrived.
     fn redirects(self, reason: Reason, frame: Vec<u8>, then: TableState<A>) -> Row<A> {
         let mut row = self.transmits(reason, frame, then);
         row.expected.observed.exit = ExitNic::OtherNic;
@@ -330,12 +335,12 @@ impl<A: Address> RowBuilder<A> {
         then: TableState<A>,
     ) -> Row<A> {
         let Self {
-            sentence,
+            description,
             given,
             packet,
         } = self;
         Row {
-            description: sentence,
+            description,
             given,
             hook: Hook::Ingress,
             packet,
@@ -375,23 +380,23 @@ mod tests {
     use crate::rows::family::Family;
 
     /// Returns a description of the rows that fail on the host.
-    fn wrong<A: Family>(rows: &[Row<A>], partial: PartialChecksum) -> String {
-        let mut wrong = String::new();
+    fn describe_failures<A: Family>(rows: &[Row<A>], partial: PartialChecksum) -> String {
+        let mut failures = String::new();
         for row in rows {
             let outcome = host::run(&row.given.to_fake_tables(), row.hook, &row.packet, partial);
             if let Some(difference) = outcome.difference(&row.expected) {
-                wrong += &format!("{} ({partial:?}):\n{difference}", row.description);
+                failures += &format!("{} ({partial:?}):\n{difference}", row.description);
             }
         }
-        wrong
+        failures
     }
 
     #[test]
     fn every_row_holds_on_the_host() {
         let mut all = String::new();
         for partial in [PartialChecksum::Finish, PartialChecksum::Keep] {
-            all += &wrong(&ipv4(partial), partial);
-            all += &wrong(&ipv6(partial), partial);
+            all += &describe_failures(&ipv4(partial), partial);
+            all += &describe_failures(&ipv6(partial), partial);
         }
         assert!(all.is_empty(), "{all}");
     }
@@ -400,10 +405,12 @@ mod tests {
     fn row_descriptions_are_unique() {
         let ipv4 = ipv4(PartialChecksum::Finish).into_iter();
         let ipv6 = ipv6(PartialChecksum::Finish).into_iter();
-        let sentences = ipv4.map(|row| row.description);
-        let sentences: Vec<_> = sentences.chain(ipv6.map(|row| row.description)).collect();
-        let different: BTreeSet<_> = sentences.iter().collect();
-        assert_eq!(sentences.len(), different.len());
+        let descriptions = ipv4.map(|row| row.description);
+        let descriptions: Vec<_> = descriptions
+            .chain(ipv6.map(|row| row.description))
+            .collect();
+        let unique: BTreeSet<_> = descriptions.iter().collect();
+        assert_eq!(descriptions.len(), unique.len());
     }
 
     #[test]
@@ -417,9 +424,9 @@ mod tests {
             .map(|row| row.expected.observed.reason)
             .collect();
         for reason in Reason::ALL {
-            let within_reach = !REASONS_WITHOUT_ROW.contains(reason);
-            assert_eq!(ipv4.contains(reason), within_reach, "{reason:?}");
-            assert_eq!(ipv6.contains(reason), within_reach, "{reason:?}");
+            let needs_row = !REASONS_WITHOUT_ROW.contains(reason);
+            assert_eq!(ipv4.contains(reason), needs_row, "{reason:?}");
+            assert_eq!(ipv6.contains(reason), needs_row, "{reason:?}");
         }
     }
 }

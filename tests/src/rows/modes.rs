@@ -17,7 +17,7 @@ use super::table_state::{
 };
 use super::{Row, row};
 
-/// To the server, without address translation.
+/// The leg to the server without address translation.
 pub(super) const TO_SERVER_DIRECTLY: Leg = Leg {
     from: BALANCER_MAC,
     to: SERVER_MAC,
@@ -38,44 +38,44 @@ pub(super) fn rows() -> Vec<Row> {
 }
 
 fn snats() -> Vec<Row> {
-    let second = (IpAddr::from([10, 0, 0, 102]), SNAT.1);
+    let second_snat = (IpAddr::from([10, 0, 0, 102]), SNAT.1);
     let one_port = |address| Snat {
         address: Ipv4::map_address(address),
         first_port: SNAT.1,
         port_count: 1,
     };
     let to_server = Leg {
-        source: second,
+        source: second_snat,
         ..TO_SERVER
     };
     let syn = segment(FROM_CLIENT, SYN).numbers(1000, 0);
-    let opened = |mut world: TableState| {
-        let (forward, reply) = world.pair_via(TARGET, CLIENT, second);
+    let opened = |mut tables: TableState| {
+        let (forward, reply) = tables.pair_via(TARGET, CLIENT, second_snat);
         let both = [forward, reply].map(new_handshake);
-        world.connections.pending.extend(both);
-        world
+        tables.connections.pending.extend(both);
+        tables
     };
-    let mut another = TableState::new().target(|target| target.first_snat = 1);
-    another.snats = [SNAT.0, second.0].map(one_port).to_vec();
+    let mut second_snat_only = TableState::new().target(|target| target.first_snat = 1);
+    second_snat_only.snats = [SNAT.0, second_snat.0].map(one_port).to_vec();
     let mut taken = TableState::new()
         .target(|target| target.snat_count = 2)
         .with_port_taken();
-    taken.snats = [SNAT.0, second.0].map(one_port).to_vec();
+    taken.snats = [SNAT.0, second_snat.0].map(one_port).to_vec();
     let mut both_taken = taken.clone();
     let (forward, reply) =
-        both_taken.pair_via(TARGET, (super::table_state::OTHER_CLIENT, 7), second);
+        both_taken.pair_via(TARGET, (super::table_state::OTHER_CLIENT, 7), second_snat);
     both_taken.connections.flows.extend([forward, reply]);
     let refusal = segment(TO_CLIENT, RST | ACK).numbers(0, 1001).generated();
     vec![
         row(
             "a SYN uses an SNAT address of its target",
-            another.clone(),
+            second_snat_only.clone(),
             syn.build(),
         )
         .transmits(
             Reason::Opened,
             syn.clone().hop(to_server).build(),
-            opened(another),
+            opened(second_snat_only),
         ),
         row(
             "a SYN uses the second SNAT address if the ports of the first one are in use",
@@ -98,60 +98,71 @@ fn snats() -> Vec<Row> {
 
 /// Rows for clients and servers on different NICs.
 fn nics() -> Vec<Row> {
-    let across = |hop| Hop { ifindex: 7, ..hop };
-    let away = || TableState::new().target(|target| target.hop = across(target.hop));
-    let mut back = TableState::new().established();
-    let (_, (reply, mut flow)) = back.pair();
-    flow.hop = across(hop(CLIENT_MAC));
-    back.connections.flows.insert(reply, flow);
+    let on_other_nic = |hop| Hop { ifindex: 7, ..hop };
+    let server_on_other_nic =
+        || TableState::new().target(|target| target.hop = on_other_nic(target.hop));
+    let mut client_on_other_nic = TableState::new().established();
+    let (_, (reply, mut flow)) = client_on_other_nic.pair();
+    flow.hop = on_other_nic(hop(CLIENT_MAC));
+    client_on_other_nic.connections.flows.insert(reply, flow);
     let syn = segment(FROM_CLIENT, SYN).numbers(1000, 0);
     let request = segment(FROM_CLIENT, ACK).numbers(1001, 5001);
     let response = segment(FROM_SERVER, ACK).numbers(5001, 1001);
     let fin = segment(FROM_SERVER, FIN | ACK).numbers(5001, 1001);
-    let mut closing = back.clone();
+    let mut closing = client_on_other_nic.clone();
     let (forward, _) = closing.pair();
     let server_first = Progress::SERVER_FIN.with(Progress::SERVER_CLOSED_FIRST);
     let flows = &mut closing.connections.flows;
-    let flow = flows.get_mut(&forward.0).expect("there");
+    let flow = flows.get_mut(&forward.0).expect("the flow exists");
     *flow = flow.with_progress(server_first);
     let reset = segment(TO_CLIENT, RST).numbers(5001, 0).generated();
     assert_eq!(hop(SERVER_MAC).ifindex, NIC);
     vec![
-        row("a SYN leaves through the server's NIC", away(), syn.build()).redirects(
+        row(
+            "a SYN leaves through the server's NIC",
+            server_on_other_nic(),
+            syn.build(),
+        )
+        .redirects(
             Reason::Opened,
             syn.hop(TO_SERVER).build(),
-            away().opened(),
+            server_on_other_nic().opened(),
         ),
         row(
             "a request leaves through the server's NIC",
-            away().established(),
+            server_on_other_nic().established(),
             request.build(),
         )
         .redirects(
             Reason::Forward,
             request.clone().hop(TO_SERVER).build(),
-            away().established(),
+            server_on_other_nic().established(),
         ),
         row(
             "a response leaves through the client's NIC",
-            back.clone(),
+            client_on_other_nic.clone(),
             response.build(),
         )
-        .redirects(Reason::Reply, response.hop(TO_CLIENT).build(), back.clone()),
-        row("a FIN leaves through the client's NIC", back, fin.build()).redirects(
-            Reason::Closing,
-            fin.hop(TO_CLIENT).build(),
-            closing,
+        .redirects(
+            Reason::Reply,
+            response.hop(TO_CLIENT).build(),
+            client_on_other_nic.clone(),
         ),
         row(
+            "a FIN leaves through the client's NIC",
+            client_on_other_nic,
+            fin.build(),
+        )
+        .redirects(Reason::Closing, fin.hop(TO_CLIENT).build(), closing),
+        row(
             "a RST of the balancer leaves through the NIC on which the segment arrived",
-            away().established().connections_reset(),
+            server_on_other_nic().established().connections_reset(),
             request.build(),
         )
         .resets(
             Reason::CutOff,
             reset.build(),
-            away().established().connections_reset(),
+            server_on_other_nic().established().connections_reset(),
         ),
     ]
 }
@@ -161,32 +172,32 @@ fn direct(mode: Mode) -> TableState {
     TableState::new().mode(mode)
 }
 
-/// Adds an open connection with this progress. It only has a forward flow, which does not change
-/// addresses.
+/// Returns tables with an established connection that has this progress. The connection only has a
+/// forward flow, which does not change addresses.
 pub(super) fn open(mode: Mode, progress: Progress) -> TableState {
-    let mut world = direct(mode);
+    let mut tables = direct(mode);
     let (key, flow) = forward_flow(mode);
-    world
+    tables
         .connections
         .flows
         .insert(key, flow.with_progress(progress));
-    world
+    tables
 }
 
 fn opened(mode: Mode) -> TableState {
-    let mut world = direct(mode);
-    world
+    let mut tables = direct(mode);
+    tables
         .connections
         .pending
         .extend([new_handshake(forward_flow(mode))]);
-    world
+    tables
 }
 
 fn forward_flow(mode: Mode) -> super::connections::Entry {
     use lb_common::tables::flow::{Direction, Flow, Tick};
     let (key, flow) = direct(mode).pair().0;
-    let (owner, hop) = (flow.target_version(), hop(CLIENT_MAC));
-    let flow = Flow::new(&key, &key, Direction::Forward, owner, hop, Tick(0));
+    let (version, hop) = (flow.target_version(), hop(CLIENT_MAC));
+    let flow = Flow::new(&key, &key, Direction::Forward, version, hop, Tick(0));
     (key, flow)
 }
 
@@ -200,15 +211,19 @@ fn expected_frame(mode: Mode, packet: Tcp) -> Vec<u8> {
 }
 
 fn modes_without_replies(mode: Mode, server: &str) -> Vec<Row> {
-    let step = |sentence: &str, given: TableState, packet: Tcp, reason, then| {
-        let sentence = sentence.replace("the server", server);
-        row(sentence, given, packet.build()).transmits(reason, expected_frame(mode, packet), then)
+    let step = |description: &str, given: TableState, packet: Tcp, reason, then| {
+        let description = description.replace("the server", server);
+        row(description, given, packet.build()).transmits(
+            reason,
+            expected_frame(mode, packet),
+            then,
+        )
     };
     let client = |flags| segment(FROM_CLIENT, flags).numbers(1001, 5001);
     let syn = || segment(FROM_CLIENT, SYN).numbers(1000, 0);
     let (direct, opened) = (|| direct(mode), || opened(mode));
     let open = |progress| open(mode, progress);
-    let begun = Progress::default();
+    let no_marks = Progress::default();
     let reset = segment(TO_CLIENT, RST).numbers(5001, 0).generated();
     vec![
         step(
@@ -230,7 +245,7 @@ fn modes_without_replies(mode: Mode, server: &str) -> Vec<Row> {
             opened(),
             client(ACK),
             Reason::Established,
-            open(begun),
+            open(no_marks),
         ),
         step(
             "a first ACK with a FIN to the server closes the connection",
@@ -241,30 +256,30 @@ fn modes_without_replies(mode: Mode, server: &str) -> Vec<Row> {
         ),
         step(
             "a request to the server keeps its addresses",
-            open(begun),
+            open(no_marks),
             client(ACK | PSH).payload(b"GET"),
             Reason::Forward,
-            open(begun),
+            open(no_marks),
         ),
         step(
             "VLAN tags of a request to the server are kept",
-            open(begun),
+            open(no_marks),
             client(ACK | PSH)
                 .payload(b"GET")
                 .tags(&[[0x88, 0xa8, 0, 7], [0x81, 0, 0xa0, 42]]),
             Reason::Forward,
-            open(begun),
+            open(no_marks),
         ),
         step(
             "a client's FIN to the server counts for both directions",
-            open(begun),
+            open(no_marks),
             client(FIN | ACK),
             Reason::Closing,
             open(CLOSED),
         ),
         step(
             "a client's RST ends a connection to the server",
-            open(begun),
+            open(no_marks),
             client(RST),
             Reason::ResetRelayed,
             open(Progress::RESET),
@@ -285,9 +300,9 @@ fn modes_without_replies(mode: Mode, server: &str) -> Vec<Row> {
         ),
         row(
             format!("after a reset of the connections of {server}, the client gets a RST with the right numbers"),
-            open(begun).connections_reset(),
+            open(no_marks).connections_reset(),
             client(ACK).build(),
         )
-        .resets(Reason::CutOff, reset.build(), open(begun)),
+        .resets(Reason::CutOff, reset.build(), open(no_marks)),
     ]
 }

@@ -6,14 +6,14 @@ use lb_common::tables::verdict::Reason;
 use super::Row;
 use super::family::Family;
 use super::frame::{ETH, IP, IP6, Leg, TCP, set_ip_checksum};
-use super::icmp::{IcmpRows, OF_SERVER, PAYLOAD};
+use super::icmp::{ABOUT_PACKET_TO_SERVER, IcmpRows, PAYLOAD};
 use super::icmp_message::{
     ECHO, ECHO_REPLY, ICMP_HEADER, REDIRECT, TOO_BIG, message, set_icmp_checksum,
 };
 use super::table_state::{FROM_CLIENT, FROM_SERVER, SERVER, SNAT, TO_SERVER, TableState, VIP};
 
 impl<A: Family> IcmpRows<A> {
-    pub(super) fn strays(&self) -> Vec<Row<A>> {
+    pub(super) fn passed_messages(&self) -> Vec<Row<A>> {
         [
             self.other_messages(),
             self.errors_about_other_connections(),
@@ -28,9 +28,10 @@ impl<A: Family> IcmpRows<A> {
             let ping = message(FROM_CLIENT.in_family::<A>(), kind, b"0123456789abcdef");
             ping.build()
         };
-        let whole = self.header + TCP + PAYLOAD;
-        let about = |kind| Self::error(kind, OF_SERVER, TO_SERVER, whole).build();
-        let passes = |sentence, packet| Self::passes(sentence, packet, Reason::NotTcp);
+        let packet_length = self.header + TCP + PAYLOAD;
+        let about =
+            |kind| Self::error(kind, ABOUT_PACKET_TO_SERVER, TO_SERVER, packet_length).build();
+        let passes = |description, packet| Self::passes(description, packet, Reason::NotTcp);
         vec![
             passes("an echo request to the VIP passes", to_vip(ECHO)),
             passes("an echo reply to the VIP passes", to_vip(ECHO_REPLY)),
@@ -46,7 +47,7 @@ impl<A: Family> IcmpRows<A> {
             passes("a message of an unknown type passes", about([(250, 0); 2])),
             Self::passes(
                 "an error without a quoted packet passes",
-                message(OF_SERVER.in_family::<A>(), TOO_BIG, &[]).build(),
+                message(ABOUT_PACKET_TO_SERVER.in_family::<A>(), TOO_BIG, &[]).build(),
                 Reason::Truncated,
             ),
         ]
@@ -54,28 +55,28 @@ impl<A: Family> IcmpRows<A> {
 
     /// Errors about other connections.
     fn errors_about_other_connections(&self) -> Vec<Row<A>> {
-        let whole = self.header + TCP + PAYLOAD;
-        let about = |leg| Self::error(TOO_BIG, OF_SERVER, leg, whole).build();
+        let packet_length = self.header + TCP + PAYLOAD;
+        let about = |leg| Self::error(TOO_BIG, ABOUT_PACKET_TO_SERVER, leg, packet_length).build();
         let unknown = Leg {
             source: (SNAT.0, SNAT.1 + 1),
             ..TO_SERVER
         };
-        let elsewhere = Leg {
+        let other_server = Leg {
             destination: (SERVER.0, SERVER.1 + 1),
             ..TO_SERVER
         };
         let to_vip = Leg {
             destination: VIP,
-            ..OF_SERVER
+            ..ABOUT_PACKET_TO_SERVER
         };
-        let passes = |sentence, packet| Self::passes(sentence, packet, Reason::NotTcp);
-        let cut = TableState::new()
+        let passes = |description, packet| Self::passes(description, packet, Reason::NotTcp);
+        let reset_tables = TableState::new()
             .established()
             .connections_reset()
             .translate();
         vec![
             passes("an error about another source port passes", about(unknown)),
-            passes("an error about another server passes", about(elsewhere)),
+            passes("an error about another server passes", about(other_server)),
             // An end of a connection gets no errors about packets that it has received itself.
             passes(
                 "an error about an incoming segment passes",
@@ -83,12 +84,12 @@ impl<A: Family> IcmpRows<A> {
             ),
             passes(
                 "an error passes if it is not addressed to the sender of the quoted packet",
-                Self::error(TOO_BIG, to_vip, TO_SERVER, whole).build(),
+                Self::error(TOO_BIG, to_vip, TO_SERVER, packet_length).build(),
             ),
             Self::row(
-                cut,
+                reset_tables,
                 "an error about a reset connection passes",
-                self.of_server().build(),
+                self.too_big_for_server().build(),
             )
             .passes(Reason::NotTcp),
         ]
@@ -96,83 +97,92 @@ impl<A: Family> IcmpRows<A> {
 
     /// Errors with inconsistent headers, or with inconsistent quoted headers.
     fn malformed(&self) -> Vec<Row<A>> {
-        let whole = self.of_server().build();
+        let valid_frame = self.too_big_for_server().build();
         let quoted = ETH + self.header + ICMP_HEADER;
-        let with = |at: usize, bytes: &[u8]| {
-            let mut frame = whole.clone();
-            frame[at..at + bytes.len()].copy_from_slice(bytes);
+        let with_bytes = |offset: usize, bytes: &[u8]| {
+            let mut frame = valid_frame.clone();
+            frame[offset..offset + bytes.len()].copy_from_slice(bytes);
             set_ip_checksum(&mut frame);
             set_icmp_checksum(&mut frame);
             frame
         };
-        let length_of = |length: usize| {
-            let (at, length) = match self.header {
+        let with_length = |length: usize| {
+            let (offset, length) = match self.header {
                 IP => (ETH + 2, length),
                 _ => (ETH + 4, length - IP6),
             };
-            with(at, &(length as u16).to_be_bytes())
+            with_bytes(offset, &(length as u16).to_be_bytes())
         };
         let shortest = 2 * self.header + ICMP_HEADER + 8;
-        let not_tcp = |sentence: &str, packet| Self::passes(sentence, packet, Reason::NotTcp);
-        let segment = ETH + self.header + TCP;
+        let not_tcp = |description: &str, packet| Self::passes(description, packet, Reason::NotTcp);
+        let headers_length = ETH + self.header + TCP;
         let mut rows: Vec<_> = (ETH..ETH + shortest)
             .map(|length| {
-                let reason = if length < segment {
+                let reason = if length < headers_length {
                     Reason::Truncated
                 } else {
                     Reason::NotTcp
                 };
-                let sentence = format!("an error of {length} bytes passes");
-                Self::passes(&sentence, whole[..length].to_vec(), reason)
+                let description = format!("an error of {length} bytes passes");
+                Self::passes(&description, valid_frame[..length].to_vec(), reason)
             })
             .collect();
         rows.extend([
             not_tcp(
                 "an error that is one byte longer than its frame passes",
-                length_of(whole.len() - ETH + 1),
+                with_length(valid_frame.len() - ETH + 1),
             ),
             not_tcp(
                 "an error with incomplete ports passes",
-                length_of(shortest - 1),
+                with_length(shortest - 1),
             ),
             not_tcp(
                 "a quoted packet with another IP version passes",
-                with(quoted, &[0x55]),
+                with_bytes(quoted, &[0x55]),
             ),
         ]);
         let (protocol, fragment) = match self.header {
-            IP => (9, with(quoted + 6, &[0x20, 0])),
-            _ => (6, with(quoted + 6, &[44])),
+            IP => (9, with_bytes(quoted + 6, &[0x20, 0])),
+            _ => (6, with_bytes(quoted + 6, &[44])),
         };
         rows.extend([
-            not_tcp("a quoted UDP packet passes", with(quoted + protocol, &[17])),
+            not_tcp(
+                "a quoted UDP packet passes",
+                with_bytes(quoted + protocol, &[17]),
+            ),
             not_tcp("a quoted fragment passes", fragment),
         ]);
         if self.header == IP {
             rows.extend([
                 not_tcp(
                     "a quoted packet with IP options passes",
-                    with(quoted, &[0x46]),
+                    with_bytes(quoted, &[0x46]),
                 ),
                 Self::passes(
                     "an error with IP options passes",
-                    with(ETH, &[0x46]),
+                    with_bytes(ETH, &[0x46]),
                     Reason::Options,
                 ),
                 Self::passes(
                     "a fragment of an error passes",
-                    with(ETH + 6, &[0x20, 0]),
+                    with_bytes(ETH + 6, &[0x20, 0]),
                     Reason::Fragment,
                 ),
-                not_tcp("an ICMPv6 error over IPv4 passes", with(ETH + 9, &[58])),
+                not_tcp(
+                    "an ICMPv6 error over IPv4 passes",
+                    with_bytes(ETH + 9, &[58]),
+                ),
             ]);
         } else {
             rows.extend([
                 not_tcp(
                     "a quoted packet with extension headers passes",
-                    with(quoted + 6, &[60]),
+                    with_bytes(quoted + 6, &[60]),
                 ),
-                not_tcp("an ICMPv4 error over IPv6 passes", with(ETH + 6, &[1])),
+                not_tcp(
+                    "an ICMPv4 error over IPv6 passes",
+                    with_bytes(ETH + 6, &[1]),
+                ),
             ]);
         }
         rows

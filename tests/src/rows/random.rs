@@ -65,20 +65,20 @@ impl Random {
 #[must_use]
 pub fn world(random: &mut Random) -> TableState {
     let mode = random.one_of(&[Mode::Nat, Mode::Nat, Mode::Nat, Mode::Local]);
-    let world = TableState::new().mode(mode).target(|target| {
+    let tables = TableState::new().mode(mode).target(|target| {
         target.hop.ifindex = random.one_of(&[NIC, NIC, 7]);
     });
-    let world = match random.below(10) {
-        0 => world,
-        8 | 9 => change_mode(random, world),
-        1 if random.once_in(4) => world.pending(Progress::REFUSED, 0),
-        1 => world.opened(),
-        2 => world.answered(random.one_of(&[5000, u32::MAX, 0])),
-        3 => world.answered(5000).without_reply_half(),
-        4 => world.answered(5000).without_forward_half(),
-        5 => world.with_port_reserved(),
-        6 => world.with_port_taken(),
-        _ => world.progressed(random.one_of(&[
+    let tables = match random.below(10) {
+        0 => tables,
+        8 | 9 => change_mode(random, tables),
+        1 if random.once_in(4) => tables.pending(Progress::REFUSED, 0),
+        1 => tables.opened(),
+        2 => tables.answered(random.one_of(&[5000, u32::MAX, 0])),
+        3 => tables.answered(5000).without_reply_half(),
+        4 => tables.answered(5000).without_forward_half(),
+        5 => tables.with_port_reserved(),
+        6 => tables.with_port_taken(),
+        _ => tables.progressed(random.one_of(&[
             Progress(0),
             Progress::CLIENT_FIN,
             Progress::SERVER_FIN.with(Progress::SERVER_CLOSED_FIRST),
@@ -86,63 +86,63 @@ pub fn world(random: &mut Random) -> TableState {
             Progress::RESET,
         ])),
     };
-    let world = world.with_retries(random.one_of(&[0, 1, 3]));
-    let room = random.below(5);
-    if random.once_in(3) && world.connections.flows.len() + room <= FLOWS_MAX {
-        return change_tables(random, world.with_room_for(room));
+    let tables = tables.with_retries(random.one_of(&[0, 1, 3]));
+    let free_entries = random.below(5);
+    if random.once_in(3) && tables.connections.flows.len() + free_entries <= FLOWS_MAX {
+        return change_tables(random, tables.with_room_for(free_entries));
     }
-    change_tables(random, world)
+    change_tables(random, tables)
 }
 
 /// Changes the tables at random, as the agent could do.
 #[must_use]
-pub fn change_tables<A: Family>(random: &mut Random, mut world: TableState<A>) -> TableState<A> {
+pub fn change_tables<A: Family>(random: &mut Random, mut tables: TableState<A>) -> TableState<A> {
     match random.below(12) {
-        0 => world.connections_reset(),
-        1 => world.connections_reset().leader_changed(),
-        2 => world.leader_changed(),
-        3 if random.once_in(2) => world.without_leader(),
+        0 => tables.connections_reset(),
+        1 => tables.connections_reset().leader_changed(),
+        2 => tables.leader_changed(),
+        3 if random.once_in(2) => tables.without_leader(),
         4 => {
-            world.slots.insert(SLOT, TARGET);
-            world
+            tables.slots.insert(SLOT, TARGET);
+            tables
         }
         5 if random.once_in(2) => {
-            world.snats[0].port_count = random.one_of(&[0, 1, 2, 31_744]);
-            world
+            tables.snats[0].port_count = random.one_of(&[0, 1, 2, 31_744]);
+            tables
         }
-        6 => change_service(random, world),
-        7 => world.target(|target| {
+        6 => change_service(random, tables),
+        7 => tables.target(|target| {
             target.accepts_connections = random.one_of(&[0, 1]);
             target.connections_max = random.one_of(&[0, 0, 1, 2]);
         }),
-        8 if random.once_in(2) => change_mode(random, world),
+        8 if random.once_in(2) => change_mode(random, tables),
         9 if random.once_in(4) => {
             let open = random.one_of(&[0, 1, super::table_state::CONNECTIONS_MAX]);
-            world.connections.open.insert(TargetId::NONE, open);
-            world
+            tables.connections.open.insert(TargetId::NONE, open);
+            tables
         }
-        10 if random.once_in(4) => world.with_vip_as_snat(),
-        _ => world,
+        10 if random.once_in(4) => tables.with_vip_as_snat(),
+        _ => tables,
     }
 }
 
 /// Changes the mode and the MTU of the target. The mode does not change if there are connections.
-fn change_mode<A: Family>(random: &mut Random, world: TableState<A>) -> TableState<A> {
+fn change_mode<A: Family>(random: &mut Random, tables: TableState<A>) -> TableState<A> {
     let mode = random.one_of(&[Mode::Nat, Mode::Local, Mode::Dsr, Mode::Ipip, Mode::Ipip]);
     let mtu = random.one_of(&[0, 1500, 120, 60, 1]);
-    let Connections { flows, pending, .. } = &world.connections;
-    let world = if flows.is_empty() && pending.is_empty() {
-        world.mode(mode)
+    let Connections { flows, pending, .. } = &tables.connections;
+    let tables = if flows.is_empty() && pending.is_empty() {
+        tables.mode(mode)
     } else {
-        world
+        tables
     };
-    world.target(|target| target.mtu = mtu)
+    tables.target(|target| target.mtu = mtu)
 }
 
-/// Changes the configuration of the service. Uses no settings with results that depend on chance or
-/// time.
-fn change_service<A: Family>(random: &mut Random, mut world: TableState<A>) -> TableState<A> {
-    for service in world.services.values_mut() {
+/// Changes the configuration of the service. Avoids settings that make the result depend on random
+/// numbers or on the time.
+fn change_service<A: Family>(random: &mut Random, mut tables: TableState<A>) -> TableState<A> {
+    for service in tables.services.values_mut() {
         let algorithms = [
             Algorithm::Maglev,
             Algorithm::SourceHash,
@@ -161,14 +161,14 @@ fn change_service<A: Family>(random: &mut Random, mut world: TableState<A>) -> T
     }
     let source = A::map_address(random.one_of(&[CLIENT.0, OTHER_CLIENT]));
     let rule = random.one_of(&[Rule::ALLOW, Rule::DENY]);
-    world.rules.insert((SERVICE, source), rule);
-    world
+    tables.rules.insert((SERVICE, source), rule);
+    tables
 }
 
 /// Returns a random packet for tables with these connections.
 #[must_use]
 pub fn packet<A: Family>(random: &mut Random, connections: &Connections<A>) -> Vec<u8> {
-    let (leg, awaited) = choose_leg(random, connections);
+    let (leg, expected_ack) = choose_leg(random, connections);
     let header = if leg.source.0.is_ipv4() { IP } else { IP6 };
     let mut frame = if random.once_in(5) {
         let mut frame = icmp(random, leg, header).build();
@@ -177,7 +177,7 @@ pub fn packet<A: Family>(random: &mut Random, connections: &Connections<A>) -> V
         }
         frame
     } else {
-        tcp(random, leg, awaited).build()
+        tcp(random, leg, expected_ack).build()
     };
     if random.once_in(3) {
         for _ in 0..=random.below(3) {
@@ -220,17 +220,21 @@ fn icmp(random: &mut Random, leg: Leg, header: usize) -> Icmp {
         ..leg
     };
     let quoted = tcp(random, answer, None);
-    let least = header + random.one_of(&[0, 7, 8, 9, 20]);
-    let whole = quoted.build().len() - ETH;
-    let length = random.one_of(&[least, least, whole, header + 8]);
+    let short_length = header + random.one_of(&[0, 7, 8, 9, 20]);
+    let full_length = quoted.build().len() - ETH;
+    let length = random.one_of(&[short_length, short_length, full_length, header + 8]);
     let router = random.one_of(&[leg.source, leg.source, leg.destination]);
-    let stray = random.once_in(16);
-    let way = Leg {
+    let is_misaddressed = random.once_in(16);
+    let error_leg = Leg {
         source: router,
-        destination: if stray { leg.source } else { leg.destination },
+        destination: if is_misaddressed {
+            leg.source
+        } else {
+            leg.destination
+        },
         ..leg
     };
-    message(way, kind, &quote(&quoted, length))
+    message(error_leg, kind, &quote(&quoted, length))
         .mtu(random.one_of(&[0, 68, 1280, 1400, u16::MAX]))
         .ttl(random.one_of(&[64, 64, 64, 64, 255, 2, 1, 0]))
 }
@@ -239,11 +243,11 @@ fn icmp(random: &mut Random, leg: Leg, header: usize) -> Icmp {
 /// returns the acknowledgment number that finishes it.
 fn choose_leg<A: Family>(random: &mut Random, connections: &Connections<A>) -> (Leg, Option<u32>) {
     let Connections { flows, pending, .. } = connections;
-    let known = flows.len() + pending.len();
-    if known == 0 || random.once_in(4) {
+    let flow_count = flows.len() + pending.len();
+    if flow_count == 0 || random.once_in(4) {
         return (random_leg::<A>(random), None);
     }
-    let at = random.below(known);
+    let at = random.below(flow_count);
     let mut keys = flows.keys().chain(pending.keys());
     let key = keys.nth(at).expect("the list is not empty");
     let server = pending
@@ -253,8 +257,8 @@ fn choose_leg<A: Family>(random: &mut Random, connections: &Connections<A>) -> (
                 && other.flow.client_address(at) == key.source
         })
         .map(|(_, other)| other);
-    let awaited = server.map(|server| server.server_sequence.wrapping_add(1));
-    (leg_of(key), awaited)
+    let expected_ack = server.map(|server| server.server_sequence.wrapping_add(1));
+    (leg_of(key), expected_ack)
 }
 
 fn random_leg<A: Family>(random: &mut Random) -> Leg {
@@ -292,7 +296,7 @@ fn leg_of<A: Family>(key: &FlowKey<A>) -> Leg {
     }
 }
 
-fn tcp(random: &mut Random, leg: Leg, awaited: Option<u32>) -> Tcp {
+fn tcp(random: &mut Random, leg: Leg, expected_ack: Option<u32>) -> Tcp {
     let flags = match random.below(10) {
         0..3 => SYN,
         3 => SYN | ACK,
@@ -304,12 +308,12 @@ fn tcp(random: &mut Random, leg: Leg, awaited: Option<u32>) -> Tcp {
     };
     let any = random.next_u64() as u32;
     let numbers = [0, 1000, 1001, 5000, 5001, u32::MAX, any];
-    let acknowledgment = match awaited {
+    let acknowledgment = match expected_ack {
         // Values at the limits of the accepted range.
-        Some(awaited) if random.once_in(4) => {
-            awaited.wrapping_add(random.one_of(&[u32::MAX, 1, 0xffff, 0x1_0000]))
+        Some(expected_ack) if random.once_in(4) => {
+            expected_ack.wrapping_add(random.one_of(&[u32::MAX, 1, 0xffff, 0x1_0000]))
         }
-        Some(awaited) if random.once_in(2) => awaited,
+        Some(expected_ack) if random.once_in(2) => expected_ack,
         _ => random.one_of(&numbers),
     };
     let payload = match random.below(6) {
@@ -321,7 +325,8 @@ fn tcp(random: &mut Random, leg: Leg, awaited: Option<u32>) -> Tcp {
     let bytes: Vec<u8> = (0..payload).map(|_| random.byte()).collect();
     let mut options = vec![1; 4 * random.one_of(&[0, 0, 3, 10])];
     for _ in 0..random.below(3).min(options.len()) {
-        // Among others, options for Multipath TCP, the end of the list, and invalid lengths.
+        // This creates options for Multipath TCP, MSS options, end-of-list markers and invalid
+        // lengths.
         let (kind, length) = (random.one_of(&[30, 30, 2, 0]), random.byte() % 14);
         let position = random.below(options.len() - 1);
         options[position..position + 2].copy_from_slice(&[kind, length]);
@@ -380,24 +385,24 @@ fn mutate_icmp(random: &mut Random, frame: &mut [u8], header: usize) {
     let icmp = ETH + header;
     let quoted = icmp + ICMP_HEADER;
     let ports = quoted + header;
-    let places: &[usize] = match random.below(5) {
+    let offsets: &[usize] = match random.below(5) {
         0 => &[icmp, icmp + 1, icmp + 2, icmp + 3],
         1 => &[quoted, quoted + 6, quoted + 7, quoted + 9, quoted + 10],
         2 => &[ports, ports + 1, ports + 2, ports + 3],
         3 => &[ports - 1, ports - 5, ETH + header - 1],
         _ => &[ETH + 2, ETH + 3, ETH + 4, ETH + 5],
     };
-    set_random_byte(random, frame, places);
+    set_random_byte(random, frame, offsets);
     if random.once_in(2) {
         set_ip_checksum(frame);
         set_icmp_checksum(frame);
     }
 }
 
-/// Writes a random byte to one of `places`.
-fn set_random_byte(random: &mut Random, frame: &mut [u8], places: &[usize]) {
-    let place = random.one_of(places);
-    if let Some(byte) = frame.get_mut(place) {
+/// Writes a random byte to one of `offsets`.
+fn set_random_byte(random: &mut Random, frame: &mut [u8], offsets: &[usize]) {
+    let offset = random.one_of(offsets);
+    if let Some(byte) = frame.get_mut(offset) {
         *byte = random.byte();
     }
 }
@@ -407,10 +412,10 @@ fn set_random_byte(random: &mut Random, frame: &mut [u8], places: &[usize]) {
 #[must_use]
 pub fn next_state<A: Family>(
     random: &mut Random,
-    world: &TableState<A>,
+    tables: &TableState<A>,
     connections: Connections<A>,
 ) -> TableState<A> {
-    let mut next = world.clone();
+    let mut next = tables.clone();
     next.connections = connections;
     // These counts are calculated from the flows.
     next.connections.open.clear();

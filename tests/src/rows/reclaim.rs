@@ -9,50 +9,51 @@ use super::table_state::{
 };
 use super::{Row, row};
 
-const OVER: Progress = Progress::CLIENT_FIN.with(Progress::SERVER_FIN);
+const CLOSED: Progress = Progress::CLIENT_FIN.with(Progress::SERVER_FIN);
 
 /// Limits the SNAT address to this port, and lets closed connections expire immediately.
-fn with_only(port: u16, world: TableState) -> TableState {
-    let mut world = world.with_short_timeouts();
-    let snat = &mut world.snats[0];
+fn with_only_port(port: u16, tables: TableState) -> TableState {
+    let mut tables = tables.with_short_timeouts();
+    let snat = &mut tables.snats[0];
     (snat.first_port, snat.port_count) = (port, 1);
-    world
+    tables
 }
 
 pub(super) fn rows() -> Vec<Row> {
     let syn = segment(FROM_CLIENT, SYN).numbers(1000, 0);
-    let takes = |sentence, given: TableState, then: TableState| {
+    let reuses_port = |description, given: TableState, then: TableState| {
         let hop = syn.clone().hop(TO_SERVER).build();
-        row(sentence, with_only(SNAT.1, given), syn.clone().build()).transmits(
-            Reason::Opened,
-            hop,
-            then,
+        row(
+            description,
+            with_only_port(SNAT.1, given),
+            syn.clone().build(),
         )
+        .transmits(Reason::Opened, hop, then)
     };
-    let refused = |sentence, given: TableState| {
+    let refused = |description, given: TableState| {
         let refusal = segment(TO_CLIENT, RST | ACK)
             .numbers(0, 1001)
             .generated()
             .build();
-        let given = with_only(SNAT.1, given);
-        row(sentence, given.clone(), syn.clone().build()).resets(
+        let given = with_only_port(SNAT.1, given);
+        row(description, given.clone(), syn.clone().build()).resets(
             Reason::PortsExhausted,
             refusal,
             given,
         )
     };
     vec![
-        takes(
+        reuses_port(
             "a SYN reuses the only port if both ends have closed its connection",
-            TableState::new().with_port_in_use(OVER),
+            TableState::new().with_port_in_use(CLOSED),
             TableState::new().opened(),
         ),
-        takes(
+        reuses_port(
             "a SYN reuses the only port if its connection was reset",
             TableState::new().with_port_in_use(Progress::RESET),
             TableState::new().opened(),
         ),
-        takes(
+        reuses_port(
             "a SYN reuses the only port if its handshake was not completed",
             TableState::new().with_port_reserved(),
             TableState::new().with_port_reserved().opened(),
@@ -65,20 +66,20 @@ pub(super) fn rows() -> Vec<Row> {
             "a SYN does not reuse the port of a half-closed connection",
             TableState::new().with_port_in_use(Progress::CLIENT_FIN),
         ),
-        room(),
+        full_table(),
     ]
 }
 
-fn room() -> Row {
+fn full_table() -> Row {
     let mut full = TableState::new().answered(5000);
     let other_port = SNAT.1 + 1;
     let (mut forward, reply) = full.pair_of(TARGET, (OTHER_CLIENT, CLIENT.1), other_port);
-    forward.1 = forward.1.with_progress(OVER);
+    forward.1 = forward.1.with_progress(CLOSED);
     full.connections.flows.extend([forward, reply]);
     let ack = segment(FROM_CLIENT, ACK).numbers(1001, 5001);
     row(
         "a handshake reuses the entries of a closed connection if the connection table is full",
-        with_only(other_port, full.with_room_for(0)),
+        with_only_port(other_port, full.with_room_for(0)),
         ack.clone().build(),
     )
     .transmits(

@@ -27,8 +27,8 @@ pub(super) fn rows() -> Vec<Row> {
 }
 
 fn no_target() -> Vec<Row> {
-    let refused = |sentence, given: TableState, syn: Tcp, acknowledgment| {
-        row(sentence, given.clone(), syn.build()).resets(
+    let refused = |description, given: TableState, syn: Tcp, acknowledgment| {
+        row(description, given.clone(), syn.build()).resets(
             Reason::NoTarget,
             refusal(acknowledgment),
             given,
@@ -41,15 +41,15 @@ fn no_target() -> Vec<Row> {
     target_missing.slots.insert(SLOT, TargetId(9));
     let mut out_of_range = TableState::new();
     out_of_range.slots.insert(SLOT, TargetId(u32::MAX));
-    let mut uninstalled = TableState::new();
-    let target = uninstalled
+    let mut without_port = TableState::new();
+    let target = without_port
         .targets
         .get_mut(&TARGET)
         .expect("the target exists");
     target.port = Port(0);
-    let mut zeroth = TableState::new().without_leader();
-    let target = zeroth.targets[&TARGET];
-    zeroth.targets.insert(TargetId::NONE, target);
+    let mut with_target_zero = TableState::new().without_leader();
+    let target = with_target_zero.targets[&TARGET];
+    with_target_zero.targets.insert(TargetId::NONE, target);
     let queue = |service: &mut Service| {
         service.options = service.options.with(Options::QUEUE, true);
     };
@@ -63,7 +63,7 @@ fn no_target() -> Vec<Row> {
         .drops(Reason::Queued, waiting),
         refused(
             "a SYN is refused if the slot is empty, even if there is a target with ID 0",
-            zeroth,
+            with_target_zero,
             syn(1000),
             1001,
         ),
@@ -105,7 +105,7 @@ fn no_target() -> Vec<Row> {
         ),
         refused(
             "a SYN is refused if the slot's target has no port",
-            uninstalled,
+            without_port,
             syn(1000),
             1001,
         ),
@@ -119,14 +119,14 @@ fn no_target() -> Vec<Row> {
 }
 
 fn no_port() -> Vec<Row> {
-    let exhausted = |sentence, given: TableState| {
+    let exhausted = |description, given: TableState| {
         let syn = segment(FROM_CLIENT, SYN).numbers(1000, 0).build();
-        row(sentence, given.clone(), syn).resets(Reason::PortsExhausted, refusal(1001), given)
+        row(description, given.clone(), syn).resets(Reason::PortsExhausted, refusal(1001), given)
     };
-    let ports = |count, mut world: TableState| {
-        let snat = &mut world.snats[0];
+    let ports = |count, mut tables: TableState| {
+        let snat = &mut tables.snats[0];
         (snat.first_port, snat.port_count) = (SNAT.1, count);
-        world
+        tables
     };
     vec![
         exhausted(
@@ -149,39 +149,39 @@ fn no_port() -> Vec<Row> {
 }
 
 fn unknown() -> Vec<Row> {
-    let answered = |sentence, packet: Tcp, frame| {
-        row(sentence, TableState::new(), packet.build()).resets(
+    let answered = |description, packet: Tcp, frame| {
+        row(description, TableState::new(), packet.build()).resets(
             Reason::UnknownFlow,
             frame,
             TableState::new(),
         )
     };
-    let exact = || segment(TO_CLIENT, RST).numbers(5001, 0).generated().build();
+    let exact_reset = || segment(TO_CLIENT, RST).numbers(5001, 0).generated().build();
     let client = |flags| segment(FROM_CLIENT, flags).numbers(1001, 5001);
-    let stray = |sentence, packet: Tcp| {
-        row(sentence, TableState::new(), packet.build())
+    let stray = |description, packet: Tcp| {
+        row(description, TableState::new(), packet.build())
             .drops(Reason::StrayReset, TableState::new())
     };
     vec![
         answered(
             "an ACK without a connection gets a RST with the right numbers",
             client(ACK),
-            exact(),
+            exact_reset(),
         ),
         answered(
             "data without a connection gets a RST with the right numbers",
             client(ACK | PSH).payload(b"PUT"),
-            exact(),
+            exact_reset(),
         ),
         answered(
             "a FIN without a connection gets a RST with the right numbers",
             client(FIN | ACK),
-            exact(),
+            exact_reset(),
         ),
         answered(
             "a SYN+ACK without a connection gets a RST with the right numbers",
             client(SYN | ACK),
-            exact(),
+            exact_reset(),
         ),
         answered(
             "a FIN without ACK and without a connection gets a RST that acknowledges it",
@@ -206,7 +206,7 @@ fn unknown() -> Vec<Row> {
         answered(
             "the RST for a segment with a low TTL has a new TTL",
             client(ACK).ttl(1),
-            exact(),
+            exact_reset(),
         ),
         stray("a RST without a connection is not answered", client(RST)),
         stray(
@@ -221,9 +221,9 @@ fn unknown() -> Vec<Row> {
 }
 
 fn not_ours() -> Vec<Row> {
-    let passes = |sentence, leg, flags| {
+    let passes = |description, leg, flags| {
         let packet = segment(leg, flags).numbers(1, 2).payload(b"x").build();
-        row(sentence, TableState::new(), packet).passes(Reason::NotOurs)
+        row(description, TableState::new(), packet).passes(Reason::NotOurs)
     };
     let other_port = Leg {
         destination: (VIP.0, 22),
@@ -266,11 +266,11 @@ fn not_ours() -> Vec<Row> {
         )
         .passes(Reason::NotOurs),
         {
-            let mut unlisted = TableState::new();
-            unlisted.services.clear();
+            let mut without_service = TableState::new();
+            without_service.services.clear();
             row(
                 "a SYN to a removed service passes to the host",
-                unlisted,
+                without_service,
                 segment(FROM_CLIENT, SYN).build(),
             )
             .passes(Reason::NotOurs)

@@ -1,5 +1,5 @@
-//! Rows for connections that were reset by incrementing their target's generation: each packet is
-//! answered with a valid RST, except for a RST.
+//! Rows for connections that were reset by incrementing their target's generation: each packet that
+//! is not itself a RST is answered with a valid RST.
 
 use lb_common::tables::flow::Progress;
 use lb_common::tables::verdict::Reason;
@@ -40,12 +40,12 @@ pub(super) fn rows() -> Vec<Row> {
 
 fn established() -> Vec<Row> {
     let stale = || TableState::new().established().connections_reset();
-    let answered = |sentence, packet: Tcp, frame| {
-        row(sentence, stale(), packet.build()).resets(Reason::CutOff, frame, stale())
+    let answered = |description, packet: Tcp, frame| {
+        row(description, stale(), packet.build()).resets(Reason::CutOff, frame, stale())
     };
-    let dropped = |sentence, packet: Tcp, gone| {
-        let after = TableState::new().progressed(gone).connections_reset();
-        row(sentence, stale(), packet.build()).drops(Reason::StrayReset, after)
+    let dropped = |description, packet: Tcp, progress| {
+        let after = TableState::new().progressed(progress).connections_reset();
+        row(description, stale(), packet.build()).drops(Reason::StrayReset, after)
     };
     vec![
         answered(
@@ -135,9 +135,9 @@ fn half_open() -> Vec<Row> {
 
 fn reopened() -> Vec<Row> {
     let syn = segment(FROM_CLIENT, SYN).numbers(1000, 0);
-    let to_new_target = |sentence, given: TableState| {
+    let to_new_target = |description, given: TableState| {
         row(
-            sentence,
+            description,
             given.connections_reset().leader_changed(),
             syn.build(),
         )
@@ -147,9 +147,9 @@ fn reopened() -> Vec<Row> {
             TableState::new().opened_to_second_server(),
         )
     };
-    let refused = |sentence, given: TableState| {
+    let refused = |description, given: TableState| {
         row(
-            sentence,
+            description,
             given.connections_reset().without_leader(),
             syn.build(),
         )

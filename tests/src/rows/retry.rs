@@ -8,7 +8,7 @@ use lb_common::tables::verdict::Reason;
 use super::connections::FAR_FUTURE;
 use super::frame::{ACK, Leg, RST, SYN, Tcp, segment};
 use super::limits::with_source_state;
-use super::local::AWAY;
+use super::local::FROM_LOCAL_SERVER;
 use super::table_state::{
     FROM_CLIENT, FROM_SECOND_SERVER, FROM_SERVER, SECOND_TARGET, TARGET, TO_CLIENT,
     TO_SECOND_SERVER, TO_SERVER, TableState,
@@ -16,18 +16,19 @@ use super::table_state::{
 use super::{Row, row};
 
 /// A server that no longer exists.
-const GONE: TargetId = TargetId(9);
-/// The RST of a hidden refusal acknowledges a number that is this much too low.
-const BEHIND: u32 = 1 << 15;
+const REMOVED_TARGET: TargetId = TargetId(9);
+/// To hide a refusal, the data path lowers the ACK number of the server's RST by this amount, so
+/// that the client ignores the RST.
+const ACK_OFFSET: u32 = 1 << 15;
 
-/// Returns tables with two servers, which a connection may both try.
-fn world() -> TableState {
+/// Returns tables with two servers and enough retries for a connection to try both.
+fn two_servers() -> TableState {
     TableState::new().with_retries(3)
 }
 
 /// Returns tables in which the server has refused the client's connection.
 fn refused() -> TableState {
-    world().pending(Progress::REFUSED, 0)
+    two_servers().pending(Progress::REFUSED, 0)
 }
 
 fn syn() -> Tcp {
@@ -39,26 +40,26 @@ fn refusal(leg: Leg) -> Tcp {
 }
 
 fn hidden_refusal(leg: Leg) -> Tcp {
-    segment(leg, RST | ACK).numbers(0, 1001_u32.wrapping_sub(BEHIND))
+    segment(leg, RST | ACK).numbers(0, 1001_u32.wrapping_sub(ACK_OFFSET))
 }
 
 pub(super) fn rows() -> Vec<Row> {
-    [refusals(), again()].concat()
+    [refusals(), retransmissions()].concat()
 }
 
 fn refusals() -> Vec<Row> {
-    let relayed = |sentence: &str, given: TableState, then: TableState| {
-        row(sentence, given, refusal(FROM_SERVER).build()).transmits(
+    let relayed = |description: &str, given: TableState, then: TableState| {
+        row(description, given, refusal(FROM_SERVER).build()).transmits(
             Reason::BackendRefused,
             refusal(FROM_SERVER).hop(TO_CLIENT).build(),
             then,
         )
     };
-    let local = || world().mode(Mode::Local);
+    let local = || two_servers().mode(Mode::Local);
     vec![
         row(
             "a RST in answer to a SYN is invalidated if there is another server",
-            world().opened(),
+            two_servers().opened(),
             refusal(FROM_SERVER).build(),
         )
         .transmits(
@@ -79,7 +80,7 @@ fn refusals() -> Vec<Row> {
         row(
             "a RST of a local server is invalidated if there is another server",
             local().opened(),
-            refusal(AWAY).build(),
+            refusal(FROM_LOCAL_SERVER).build(),
         )
         .delivers(
             Reason::RefusalWithheld,
@@ -89,13 +90,13 @@ fn refusals() -> Vec<Row> {
         .at_egress(),
         row(
             "the RST of the last server reaches the client",
-            world().opened_to_second_server().tried(&[TARGET]),
+            two_servers().opened_to_second_server().tried(&[TARGET]),
             refusal(FROM_SECOND_SERVER).build(),
         )
         .transmits(
             Reason::BackendRefused,
             refusal(FROM_SECOND_SERVER).hop(TO_CLIENT).build(),
-            world(),
+            two_servers(),
         ),
         relayed(
             "a RST reaches the client if the service has no retries",
@@ -104,7 +105,7 @@ fn refusals() -> Vec<Row> {
         ),
         relayed(
             "a RST reaches the client after the service's maximum number of retries",
-            TableState::new().with_retries(1).opened().tried(&[GONE]),
+            TableState::new().with_retries(1).opened().tried(&[REMOVED_TARGET]),
             TableState::new(),
         ),
         relayed(
@@ -114,7 +115,7 @@ fn refusals() -> Vec<Row> {
         ),
         relayed(
             "a RST after a SYN+ACK reaches the client",
-            world().answered(5000),
+            two_servers().answered(5000),
             TableState::new(),
         ),
     ]
@@ -122,79 +123,82 @@ fn refusals() -> Vec<Row> {
 
 /// Returns tables in which the second server gets no connections.
 fn without_other_server() -> TableState {
-    let mut world = world();
-    let new_target = world
+    let mut tables = two_servers();
+    let second_target = tables
         .targets
         .get_mut(&SECOND_TARGET)
         .expect("the target exists");
-    new_target.accepts_connections = 0;
-    world
+    second_target.accepts_connections = 0;
+    tables
 }
 
-fn again() -> Vec<Row> {
-    let elsewhere = |sentence: &str, given: TableState| {
-        row(sentence, given, syn().build()).transmits(
+fn retransmissions() -> Vec<Row> {
+    let uses_other_server = |description: &str, given: TableState| {
+        row(description, given, syn().build()).transmits(
             Reason::Redispatched,
             syn().hop(TO_SECOND_SERVER).build(),
-            world().opened_to_second_server().tried(&[TARGET]),
+            two_servers().opened_to_second_server().tried(&[TARGET]),
         )
     };
-    let same = |sentence: &str, given: TableState| {
-        row(sentence, given.clone(), syn().build()).transmits(
+    let uses_same_server = |description: &str, given: TableState| {
+        row(description, given.clone(), syn().build()).transmits(
             Reason::SynUnanswered,
             syn().hop(TO_SERVER).build(),
             given,
         )
     };
-    let paced = |service: &mut Service| service.source_interval_us = u32::MAX;
-    let late = segment(FROM_SERVER, SYN | ACK).numbers(5000, 1001);
-    let gives_up = segment(FROM_CLIENT, RST).numbers(1001, 0);
+    let limit_rate = |service: &mut Service| service.source_interval_us = u32::MAX;
+    let late_answer = segment(FROM_SERVER, SYN | ACK).numbers(5000, 1001);
+    let client_reset = segment(FROM_CLIENT, RST).numbers(1001, 0);
     vec![
-        elsewhere(
+        uses_other_server(
             "a retransmitted SYN after a RST uses another server",
             refused(),
         ),
-        elsewhere(
+        uses_other_server(
             "a SYN without an answer for some time uses another server",
-            world().opened(),
+            two_servers().opened(),
         ),
         row(
             "a retransmitted SYN after a RST does not count for the rate of its source",
-            with_source_state(refused().service(paced), FAR_FUTURE, 0),
+            with_source_state(refused().service(limit_rate), FAR_FUTURE, 0),
             syn().build(),
         )
         .transmits(
             Reason::Redispatched,
             syn().hop(TO_SECOND_SERVER).build(),
             with_source_state(
-                world().opened_to_second_server().tried(&[TARGET]),
+                two_servers().opened_to_second_server().tried(&[TARGET]),
                 FAR_FUTURE,
                 0,
             ),
         ),
-        same(
+        uses_same_server(
             "a retransmitted SYN after a RST uses the same server if there is no other one",
             without_other_server().pending(Progress::REFUSED, 0),
         ),
-        same(
+        uses_same_server(
             "a retransmitted SYN uses the same server after the service's maximum number of retries",
-            TableState::new().with_retries(1).opened().tried(&[GONE]),
+            TableState::new()
+                .with_retries(1)
+                .opened()
+                .tried(&[REMOVED_TARGET]),
         ),
         row(
             "a late answer of the first server after a retry passes to the host",
-            world().opened_to_second_server().tried(&[TARGET]),
-            late.build(),
+            two_servers().opened_to_second_server().tried(&[TARGET]),
+            late_answer.build(),
         )
         .passes(Reason::NotOurs),
         row(
             "a client can reset the handshake after a RST",
             refused(),
-            gives_up.build(),
+            client_reset.build(),
         )
         .transmits(
             Reason::ResetRelayed,
-            gives_up.hop(TO_SERVER).build(),
-            world(),
+            client_reset.hop(TO_SERVER).build(),
+            two_servers(),
         ),
     ]
 }

@@ -7,8 +7,8 @@
 //!             options=[("MSS", 1460), ("NOP", None), ("NOP", None),
 //!                      ("SAckOK", b""), ("NOP", None), ("WScale", 7)])).hex()
 //! ```
-//! The expected frame has the addresses and ports of the other leg and `ttl=63`. A RST of the data
-//! path has `id=0`, `ttl=64` and `window=0`.
+//! The expected frame has the rewritten addresses and ports, and `ttl=63`. A RST that the data path
+//! generates has `id=0`, `ttl=64` and `window=0`.
 
 use lb_common::tables::verdict::Reason;
 

@@ -42,38 +42,41 @@ pub const REASONS: [Reason; 15] = [
 ];
 
 /// Returns random tables for `seed`, and the maximum number of SYNs for them. With short timeouts,
-/// it is 1: the entry of the first SYN expires immediately, but the clock on the host does not
-/// advance.
+/// only one SYN is allowed: its entry expires immediately in the kernel, but not on the host, where
+/// the clock does not advance.
 #[must_use]
 pub fn world<A: Family>(seed: u64) -> (Random, TableState<A>, usize) {
     let mut random = Random::new(seed);
-    let mut world = random::world(&mut random);
+    let mut tables = random::world(&mut random);
     let mut syns = 4;
     if random.once_in(3) {
-        (world, syns) = (world.with_short_timeouts(), 1);
+        (tables, syns) = (tables.with_short_timeouts(), 1);
     }
     if random.once_in(3) {
-        world = near_limits(&mut random, world);
+        tables = near_limits(&mut random, tables);
     }
-    (random, world.translate(), syns)
+    (random, tables.translate(), syns)
 }
 
 /// Adds connections of the client and the servers, so that they are close to their limits.
-fn near_limits(random: &mut Random, mut world: TableState) -> TableState {
-    for target in world.targets.values_mut() {
+fn near_limits(random: &mut Random, mut tables: TableState) -> TableState {
+    for target in tables.targets.values_mut() {
         target.connections_max = random.one_of(&[0, 1, 1]);
     }
     for id in [TARGET, SECOND_TARGET] {
-        world.connections.open.insert(id, random.one_of(&[0, 1, 1]));
+        tables
+            .connections
+            .open
+            .insert(id, random.one_of(&[0, 1, 1]));
     }
     let client = SourceKey::new(Ipv4::map_address(CLIENT.0), SERVICE);
-    let account = SourceState {
+    let source_state = SourceState {
         connections: random.one_of(&[0, 1]),
         next_due_us: random.one_of(&[0, FAR_FUTURE]),
         reserved: 0,
     };
-    world.connections.sources.insert(client, account);
-    world.service(|service| service.source_connections_max = 1)
+    tables.connections.sources.insert(client, source_state);
+    tables.service(|service| service.source_connections_max = 1)
 }
 
 /// Returns the trace of a SYN on the host.
@@ -99,18 +102,18 @@ pub fn without_times<A: Family>(mut trace: Trace<A>) -> Trace<A> {
 ///
 /// # Errors
 /// Describes the difference.
-pub fn check_trace<A: Family>(trace: &Trace<A>, became: &ObservedPacket) -> Result<()> {
-    let said = Reason::from_number(trace.reason).context("no reason")?;
-    // For a connection that waits, the trace has the reason.
-    let waits = became.reason == Reason::Queued && said.can_wait();
+pub fn check_trace<A: Family>(trace: &Trace<A>, observed: &ObservedPacket) -> Result<()> {
+    let predicted = Reason::from_number(trace.reason).context("no reason")?;
+    // For a queued connection, the trace has the reason why the connection has to wait.
+    let waits = observed.reason == Reason::Queued && predicted.can_wait();
     ensure!(
-        said == became.reason || waits,
-        "the trace predicted {said:?}, but the result was {became:?}"
+        predicted == observed.reason || waits,
+        "the trace predicted {predicted:?}, but the result was {observed:?}"
     );
-    if !said.is_forwarded() || trace.mode == Mode::Ipip as u8 {
+    if !predicted.is_forwarded() || trace.mode == Mode::Ipip as u8 {
         return Ok(());
     }
-    let frame = became
+    let frame = observed
         .frame
         .as_ref()
         .context("a packet without a frame was sent")?;
@@ -128,10 +131,10 @@ pub fn check_trace<A: Family>(trace: &Trace<A>, became: &ObservedPacket) -> Resu
 ///
 /// # Errors
 /// Lists the missing reasons.
-pub fn check_all_reasons(met: &BTreeSet<Reason>) -> Result<()> {
+pub fn check_all_reasons(seen_reasons: &BTreeSet<Reason>) -> Result<()> {
     let missing: Vec<_> = REASONS
         .iter()
-        .filter(|reason| !met.contains(reason))
+        .filter(|reason| !seen_reasons.contains(reason))
         .collect();
     ensure!(missing.is_empty(), "no SYN with the results {missing:?}");
     Ok(())
@@ -146,10 +149,10 @@ mod tests {
     use crate::rows::host;
 
     fn check_traces<A: Family>() -> Result<()> {
-        let mut met = BTreeSet::new();
+        let mut seen_reasons = BTreeSet::new();
         for seed in 0..5000 {
-            let (mut random, world, syns) = world::<A>(seed);
-            let tables = world.to_fake_tables();
+            let (mut random, state, syns) = world::<A>(seed);
+            let tables = state.to_fake_tables();
             for _ in 0..syns {
                 let syn = random::syn(&mut random, &host::connections(&tables));
                 let (before, turns) = (host::connections(&tables), tables.turns.clone());
@@ -162,12 +165,13 @@ mod tests {
                     tables.turns == turns,
                     "seed {seed}: the trace changed a round-robin counter"
                 );
-                let became = host::run_ingress(&tables, &syn, PartialChecksum::Finish);
-                check_trace(&trace, &became).with_context(|| format!("seed {seed}: {trace:#?}"))?;
-                met.insert(became.reason);
+                let observed = host::run_ingress(&tables, &syn, PartialChecksum::Finish);
+                check_trace(&trace, &observed)
+                    .with_context(|| format!("seed {seed}: {trace:#?}"))?;
+                seen_reasons.insert(observed.reason);
             }
         }
-        check_all_reasons(&met)
+        check_all_reasons(&seen_reasons)
     }
 
     #[test]

@@ -23,7 +23,7 @@ pub(super) fn request<A: Family>() -> Vec<u8> {
         .build()
 }
 
-/// Returns the same frame with `bytes` at `offset` and a correct header checksum.
+/// Returns the frame of [`request`] with `bytes` at `offset` and a correct header checksum.
 pub(super) fn request_with_bytes<A: Family>(offset: usize, bytes: &[u8]) -> Vec<u8> {
     let mut frame = request::<A>();
     frame[offset..offset + bytes.len()].copy_from_slice(bytes);
@@ -31,8 +31,8 @@ pub(super) fn request_with_bytes<A: Family>(offset: usize, bytes: &[u8]) -> Vec<
     frame
 }
 
-/// Returns the same packet with another header length, in words. `offset` is the position of the
-/// length field.
+/// Returns the frame of [`request`] with another TCP header length, in 32-bit words. `offset` is
+/// the position of the length field.
 pub(super) fn request_with_header_words<A: Family>(offset: usize, words: u8) -> Vec<u8> {
     let mut frame = request_with_bytes::<A>(offset, &[words << 4]);
     set_tcp_checksum(&mut frame);
@@ -40,22 +40,23 @@ pub(super) fn request_with_header_words<A: Family>(offset: usize, words: u8) -> 
 }
 
 pub(super) fn passes<A: Family>(
-    sentence: impl Into<String>,
+    description: impl Into<String>,
     packet: Vec<u8>,
     reason: Reason,
 ) -> Row<A> {
-    let world = TableState::new().established().translate();
-    row(sentence, world, packet).passes(reason)
+    let tables = TableState::new().established().translate();
+    row(description, tables, packet).passes(reason)
 }
 
-/// Returns rows for frames that are shorter than their `headers` bytes of headers.
+/// Returns rows for frames that end within their headers. `headers` is the total length of the
+/// headers in bytes.
 pub(super) fn truncated<A: Family>(headers: usize) -> Vec<Row<A>> {
     (ETH..headers)
         .map(|length| {
             let mut packet = request::<A>();
             packet.truncate(length);
-            let sentence = format!("a frame of {length} bytes of {} passes", A::NAME);
-            passes(sentence, packet, Reason::Truncated)
+            let description = format!("a frame of {length} bytes of {} passes", A::NAME);
+            passes(description, packet, Reason::Truncated)
         })
         .collect()
 }
@@ -132,13 +133,17 @@ fn other_protocols() -> Vec<Row> {
 }
 
 fn options() -> Vec<Row> {
-    let mut optional = request::<Ipv4>();
+    let mut with_options = request::<Ipv4>();
     // Router alert.
-    optional.splice(ETH + IP..ETH + IP, [0x94, 4, 0, 0]);
-    optional[ETH] = 0x46;
+    with_options.splice(ETH + IP..ETH + IP, [0x94, 4, 0, 0]);
+    with_options[ETH] = 0x46;
     let version = |byte| request_with_bytes::<Ipv4>(ETH, &[byte]);
     vec![
-        passes("a header with IP options passes", optional, Reason::Options),
+        passes(
+            "a header with IP options passes",
+            with_options,
+            Reason::Options,
+        ),
         passes(
             "a header length of 60 bytes without options passes",
             version(0x4f),
@@ -193,11 +198,11 @@ fn wrong_lengths() -> Vec<Row> {
     let payload = request::<Ipv4>().len() - HEADERS;
     let total =
         |length: usize| request_with_bytes::<Ipv4>(TOTAL_LENGTH, &(length as u16).to_be_bytes());
-    let malformed = |sentence, packet| passes(sentence, packet, Reason::Malformed);
+    let malformed = |description, packet| passes(description, packet, Reason::Malformed);
     let header = |words| request_with_header_words::<Ipv4>(DATA_OFFSET, words);
     let words_of_segment = ((20 + payload) / 4) as u8;
-    let mut bare = segment(FROM_CLIENT, SYN).numbers(1000, 0).build();
-    bare[DATA_OFFSET] = 6 << 4;
+    let mut syn_without_data = segment(FROM_CLIENT, SYN).numbers(1000, 0).build();
+    syn_without_data[DATA_OFFSET] = 6 << 4;
     vec![
         malformed(
             "a total length that is one byte longer than the frame passes",
@@ -225,7 +230,7 @@ fn wrong_lengths() -> Vec<Row> {
         ),
         malformed(
             "a data offset after the end of a segment without data passes",
-            bare,
+            syn_without_data,
         ),
     ]
 }

@@ -19,9 +19,9 @@ pub(super) fn rows() -> Vec<Row<Ipv6>> {
 }
 
 fn headers() -> Vec<Row<Ipv6>> {
-    let next = |sentence, number, reason| {
+    let next = |description, number, reason| {
         passes(
-            sentence,
+            description,
             request_with_bytes::<Ipv6>(NEXT_HEADER, &[number]),
             reason,
         )
@@ -50,7 +50,7 @@ fn headers() -> Vec<Row<Ipv6>> {
 /// Lengths that do not match the frame or each other.
 fn wrong_lengths() -> Vec<Row<Ipv6>> {
     let payload = request::<Ipv6>().len() - HEADERS6;
-    let malformed = |sentence, packet| passes(sentence, packet, Reason::Malformed);
+    let malformed = |description, packet| passes(description, packet, Reason::Malformed);
     let length =
         |length: usize| request_with_bytes::<Ipv6>(PAYLOAD_LENGTH, &(length as u16).to_be_bytes());
     let header = |words| request_with_header_words::<Ipv6>(DATA_OFFSET, words);

@@ -4,7 +4,7 @@ use lb_common::tables::target::Mode;
 use lb_common::tables::verdict::Reason;
 
 use super::frame::{ACK, PSH, RST, SYN, Tcp, segment};
-use super::local::AWAY;
+use super::local::FROM_LOCAL_SERVER;
 use super::table_state::{FROM_CLIENT, FROM_SERVER, TO_CLIENT, TO_SERVER, TableState};
 use super::{Row, row};
 
@@ -33,7 +33,7 @@ fn rows_with(what: &str, tags: &[[u8; 4]]) -> Vec<Row> {
         .numbers(5001, 1001)
         .payload(b"200 OK");
     let local = || TableState::new().mode(Mode::Local).established();
-    let local_response = segment(AWAY, ACK | PSH)
+    let local_response = segment(FROM_LOCAL_SERVER, ACK | PSH)
         .numbers(5001, 1001)
         .payload(b"200 OK");
     let reset = segment(TO_CLIENT, RST).numbers(5001, 0).generated();

@@ -1,5 +1,5 @@
 //! A SYN flood from source addresses that do not exist, so the handshakes are never finished or
-//! reset. Rate, number and duration are limited.
+//! reset. The rate, the number of SYNs and the duration are limited.
 
 use std::net::{IpAddr, Ipv6Addr, SocketAddr};
 use std::sync::Arc;
@@ -16,7 +16,7 @@ use crate::rows::random::Random;
 
 /// Maximum duration of any flood.
 const DURATION_MAX: Duration = Duration::from_secs(60);
-/// Frames for each system call.
+/// Maximum number of frames per system call.
 const BATCH: usize = 64;
 /// Pause if the flood is faster than its rate.
 const PAUSE: Duration = Duration::from_micros(200);
@@ -118,11 +118,11 @@ fn run(
     stopped: &AtomicBool,
     counter: &AtomicU64,
 ) -> Result<FloodResult> {
-    let begun = Instant::now();
+    let started = Instant::now();
     let end = plan.duration_max.min(DURATION_MAX);
     let mut sent = 0;
     loop {
-        let took = begun.elapsed();
+        let took = started.elapsed();
         if sent >= plan.count_max || took >= end || stopped.load(Ordering::Relaxed) {
             return Ok(FloodResult { sent, took });
         }
@@ -280,11 +280,15 @@ mod tests {
                 Family::V4 => frame[ETH + 12..ETH + 16].to_vec(),
                 Family::V6 => frame[ETH + 8..ETH + 24].to_vec(),
             };
-            let known: &[u8] = match family {
+            let expected_prefix: &[u8] = match family {
                 Family::V4 => &[198],
                 Family::V6 => &[0x20, 0x01, 0, 2, 0, 0],
             };
-            assert!(frames.iter().all(|frame| source(frame).starts_with(known)));
+            assert!(
+                frames
+                    .iter()
+                    .all(|frame| source(frame).starts_with(expected_prefix))
+            );
             let sources: BTreeSet<Vec<u8>> = frames.iter().map(|frame| source(frame)).collect();
             assert!(sources.len() > frames.len() * 9 / 10, "{}", sources.len());
         }

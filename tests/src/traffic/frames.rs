@@ -35,8 +35,8 @@ struct LinkAddress {
     unused: [u8; 12],
 }
 
-// SAFETY: a `LinkAddress` has the layout of the `sockaddr_ll` that its family
-// announces, and lives until the call that borrows it is over.
+// SAFETY: a `LinkAddress` has the layout of `sockaddr_ll`, which is the address type of its family,
+// and it lives until the call that borrows it returns.
 unsafe impl SocketAddrArg for LinkAddress {
     unsafe fn with_sockaddr<R>(
         &self,
@@ -50,9 +50,9 @@ unsafe impl SocketAddrArg for LinkAddress {
 }
 
 impl FrameSender {
-    /// Opens a sender on the interface `link` in `namespace`. Use a port of the switch: its frames
-    /// arrive at the other end without changes. Frames that pass through the switch would be
-    /// checked by the kernel, and some would be dropped.
+    /// Opens a sender on the interface `link` in `namespace`. Use a port of the switch, because
+    /// frames that are sent there arrive unchanged at the other end of the link. Frames that pass
+    /// through the switch would be checked by the kernel, and some would be dropped.
     pub fn open(namespace: &Namespace, link: &str) -> Result<Self> {
         Ok(Self(open_socket(namespace, link, 0)?))
     }
@@ -75,14 +75,14 @@ impl FrameSender {
             .iter()
             .map(|frame| [IoSlice::new(frame.as_ref())])
             .collect();
-        let mut nothing: Vec<SendAncillaryBuffer<'_, '_, '_>> = frames
+        let mut ancillary: Vec<SendAncillaryBuffer<'_, '_, '_>> = frames
             .iter()
             .map(|_| SendAncillaryBuffer::default())
             .collect();
         let mut messages: Vec<MMsgHdr<'_>> = parts
             .iter()
-            .zip(&mut nothing)
-            .map(|(part, nothing)| MMsgHdr::new(part, nothing))
+            .zip(&mut ancillary)
+            .map(|(part, ancillary)| MMsgHdr::new(part, ancillary))
             .collect();
         match sendmmsg(&self.0, &mut messages, SendFlags::empty()) {
             Err(Errno::NOBUFS) => Ok(0),
@@ -129,17 +129,17 @@ fn open_socket(namespace: &Namespace, link: &str, protocol: u16) -> Result<Owned
 
 /// Returns the MAC address of the NIC in `namespace`.
 pub fn mac_address(namespace: &Namespace) -> Result<MacAddress> {
-    let shown = Command::new("ip")
+    let output = Command::new("ip")
         .args(["-n", namespace.name(), "-oneline", "link", "show", NIC])
         .output()
         .context("cannot start `ip` (package iproute2)")?;
-    let shown = String::from_utf8_lossy(&shown.stdout).into_owned();
-    let mut words = shown.split_whitespace();
+    let output = String::from_utf8_lossy(&output.stdout).into_owned();
+    let mut words = output.split_whitespace();
     words.find(|word| *word == "link/ether");
     let octets = words.next().unwrap_or_default().split(':');
     let octets: Vec<u8> = octets
         .filter_map(|octet| u8::from_str_radix(octet, 16).ok())
         .collect();
     let address = MacAddress::try_from(octets).ok();
-    address.with_context(|| format!("no Ethernet address in {shown:?}"))
+    address.with_context(|| format!("no Ethernet address in {output:?}"))
 }

@@ -55,8 +55,8 @@ impl TableSizes {
     };
 }
 
-/// With this many bytes of metadata, there is no room for another header in front of the packet:
-/// the headroom of 256 bytes minus `struct xdp_frame`.
+/// With this many bytes of metadata, there is no room for another header in front of the packet. It
+/// is the headroom of 256 bytes minus `struct xdp_frame`.
 const METADATA: usize = 216;
 
 /// The program for incoming packets.
@@ -78,7 +78,7 @@ pub struct Kernel {
     target_traffic: PerCpuArray<MapData, Traffic>,
     events: RingBuf<MapData>,
     ended: RingBuf<MapData>,
-    lines: PerCpuArray<MapData, LogCounters>,
+    log_counters: PerCpuArray<MapData, LogCounters>,
     /// Content of VERDICTS after the last packet.
     last_verdicts: Vec<Traffic>,
 }
@@ -94,7 +94,7 @@ impl Kernel {
         Self::with_room(partial, TableSizes::DEFAULT)
     }
 
-    /// Loads the programs for packets that arrive at TC. Only for packets for which
+    /// Loads the programs for packets that arrive at TC. Only use the result with packets for which
     /// [`can_run_at_tc`] returns true.
     ///
     /// # Errors
@@ -112,7 +112,7 @@ impl Kernel {
     /// # Errors
     /// Same as [`Self::load`].
     pub fn with_room(partial: PartialChecksum, sizes: TableSizes) -> Result<Self> {
-        Self::loaded(partial, sizes, false)
+        Self::load_with(partial, sizes, false)
     }
 
     /// Same as [`Self::load`], but the program also sends events for ordinary connections, as if
@@ -121,10 +121,10 @@ impl Kernel {
     /// # Errors
     /// Same as [`Self::load`].
     pub fn with_all_events(partial: PartialChecksum) -> Result<Self> {
-        Self::loaded(partial, TableSizes::DEFAULT, true)
+        Self::load_with(partial, TableSizes::DEFAULT, true)
     }
 
-    fn loaded(
+    fn load_with(
         partial: PartialChecksum,
         sizes: TableSizes,
         report_ordinary_events: bool,
@@ -153,15 +153,15 @@ impl Kernel {
             .map_max_entries("AFFINITIES_V6", lru)
             .load(lb_object::LB)
             .context("cannot load the BPF programs")?;
-        let refused =
+        let load_error =
             |name, error| anyhow::anyhow!("cannot load the BPF program {name}: {error:#}");
         for name in ["lb", "lb_reap_v4"] {
             let xdp: &mut Xdp = program_mut(&mut ebpf, name)?;
-            xdp.load().map_err(|error| refused(name, error))?;
+            xdp.load().map_err(|error| load_error(name, error))?;
         }
         for name in ["lb_tc", "lb_egress"] {
             let classifier: &mut SchedClassifier = program_mut(&mut ebpf, name)?;
-            classifier.load().map_err(|error| refused(name, error))?;
+            classifier.load().map_err(|error| load_error(name, error))?;
         }
         let mut kernel = Self {
             maps: Maps::take_map(&mut ebpf)?,
@@ -172,7 +172,7 @@ impl Kernel {
             target_traffic: take_map(&mut ebpf, "TARGET_TRAFFIC")?,
             events: take_map(&mut ebpf, "EVENTS")?,
             ended: take_map(&mut ebpf, "ENDED")?,
-            lines: take_map(&mut ebpf, "LINES")?,
+            log_counters: take_map(&mut ebpf, "LINES")?,
             ebpf,
             ingress_hook: IngressHook::Xdp,
             last_verdicts: Vec::new(),
@@ -253,7 +253,7 @@ impl Kernel {
     /// # Errors
     /// Same as [`Self::run`].
     pub fn run_ingress(&mut self, packet: &[u8]) -> Result<ObservedPacket> {
-        let (action, frame) = self.arrive(packet)?;
+        let (action, frame) = self.run_ingress_program(packet)?;
         let reason = self.reason(packet.len())?;
         self.observed(action, frame, reason)
     }
@@ -280,7 +280,7 @@ impl Kernel {
         run::result_at_xdp(result.return_value, frame.split_off(METADATA), reason)
     }
 
-    fn arrive(&self, packet: &[u8]) -> Result<(u32, Vec<u8>)> {
+    fn run_ingress_program(&self, packet: &[u8]) -> Result<(u32, Vec<u8>)> {
         match self.ingress_hook {
             IngressHook::Xdp => test_run(self.program()?, packet),
             IngressHook::Tc => {
@@ -297,19 +297,19 @@ impl Kernel {
         }
     }
 
-    /// Same as [`Self::run_ingress`], for a known verdict reason. Takes a tenth of the time,
-    /// because it does not have to find the reason.
+    /// Same as [`Self::run_ingress`], for a known verdict reason. It takes a tenth of the time,
+    /// because it reads only the counter of that reason.
     ///
     /// # Errors
     /// Same as [`Self::run`], or the verdict has another reason.
     pub fn run_expecting(&mut self, packet: &[u8], expected: Reason) -> Result<ObservedPacket> {
-        let (action, frame) = self.arrive(packet)?;
+        let (action, frame) = self.run_ingress_program(packet)?;
         let number = expected as u32;
         let after = total(&self.verdicts.get(&number, 0)?);
         let before = &mut self.last_verdicts[expected as usize];
-        let one_more = after.packets == before.packets + 1;
+        let was_counted = after.packets == before.packets + 1;
         *before = after;
-        if !one_more {
+        if !was_counted {
             let reason = self.reason(packet.len());
             bail!("verdict {reason:?}, expected {expected:?}");
         }
@@ -397,7 +397,7 @@ impl Kernel {
     /// # Errors
     /// The map cannot be read.
     pub fn log_counts(&self) -> Result<LogCounters> {
-        let cpus = self.lines.get(&0, 0)?;
+        let cpus = self.log_counters.get(&0, 0)?;
         Ok(cpus
             .iter()
             .fold(LogCounters::default(), |sum, cpu| LogCounters {
@@ -415,8 +415,8 @@ impl Kernel {
     fn changed_verdicts(&mut self) -> Result<Vec<(Reason, u64, u64)>> {
         let before = std::mem::take(&mut self.last_verdicts);
         self.last_verdicts = self.read_verdicts()?;
-        let both = Reason::ALL.iter().zip(before).zip(&self.last_verdicts);
-        Ok(both
+        let before_and_after = Reason::ALL.iter().zip(before).zip(&self.last_verdicts);
+        Ok(before_and_after
             .map(|((reason, before), after)| {
                 let bytes = after.bytes - before.bytes;
                 (*reason, after.packets - before.packets, bytes)
@@ -450,8 +450,8 @@ impl Programs<'_> {
     }
 
     /// Runs the reaper for these connections, at most
-    /// [`lb_common::tables::reap_list::CANDIDATES_MAX`]. It removes those that have expired and
-    /// returns their number.
+    /// [`lb_common::tables::reap_list::CANDIDATES_MAX`]. The reaper removes the connections that
+    /// have expired. Returns their number.
     ///
     /// # Errors
     /// The kernel cannot run the program.

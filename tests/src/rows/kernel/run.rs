@@ -1,8 +1,8 @@
 //! Runs a program on one packet with BPF_PROG_TEST_RUN, and converts its result.
 //!
-//! A program at TC does not get all packets as from a NIC: there are no partial checksums and no
-//! incomplete network headers, and all VLAN tags are in the packet data, although the kernel
-//! normally removes the first one. The NIC of a redirect is unknown, too.
+//! At TC, a test run differs from a real NIC. It cannot pass partial checksums or incomplete
+//! network headers to the program. All VLAN tags are in the packet data, although the kernel
+//! normally removes the first tag. The result does not say to which NIC a packet is redirected.
 
 use anyhow::{Result, bail};
 use aya::programs::{TestRun, TestRunOptions, TestRunResult};
@@ -31,12 +31,12 @@ const TC_REDIRECT: u32 = 7;
 /// Returns true if BPF_PROG_TEST_RUN can pass `packet` to a TC program without changes.
 #[must_use]
 pub fn can_run_at_tc(packet: &[u8]) -> bool {
-    let least = match packet.get(12..ETH) {
+    let min_length = match packet.get(12..ETH) {
         Some([0x08, 0x00]) => ETH + IP,
         Some([0x86, 0xdd]) => ETH + IP6,
         _ => ETH,
     };
-    packet.len() >= least && !checksum_partial(packet)
+    packet.len() >= min_length && !checksum_partial(packet)
 }
 
 /// Runs `program` on `packet`. Returns its return value and the frame.
@@ -56,7 +56,7 @@ where
 
 /// Converts the return value of an XDP program. `reason` is the counted verdict reason.
 pub fn result_at_xdp(action: u32, frame: Vec<u8>, reason: Reason) -> Result<ObservedPacket> {
-    let (action, way) = match action {
+    let (action, exit) = match action {
         XDP_PASS => (action_if_passed(reason), ExitNic::None),
         XDP_TX => (action_if_sent(reason), ExitNic::SameNic),
         XDP_REDIRECT => (action_if_sent(reason), ExitNic::OtherNic),
@@ -64,18 +64,18 @@ pub fn result_at_xdp(action: u32, frame: Vec<u8>, reason: Reason) -> Result<Obse
         XDP_ABORTED => bail!("the program aborted, and the counted reason is {reason:?}"),
         other => bail!("the program returned {other}, and the counted reason is {reason:?}"),
     };
-    Ok(observed_packet(reason, action, way, frame))
+    Ok(observed_packet(reason, action, exit, frame))
 }
 
 /// Converts the return value of a TC program. `reason` is the counted verdict reason.
 pub fn result_at_tc(action: u32, frame: Vec<u8>, reason: Reason) -> Result<ObservedPacket> {
-    let (action, way) = match action {
+    let (action, exit) = match action {
         TC_UNSPEC => (action_if_passed(reason), ExitNic::None),
         TC_REDIRECT => (action_if_sent(reason), ExitNic::Unknown),
         TC_DROP => (PacketAction::Drop, ExitNic::None),
         other => bail!("the program returned {other}, and the counted reason is {reason:?}"),
     };
-    Ok(observed_packet(reason, action, way, frame))
+    Ok(observed_packet(reason, action, exit, frame))
 }
 
 /// Creates a result. A dropped packet has no frame.

@@ -25,8 +25,8 @@ impl Kernel {
         Ok(traces.get(&0, 0)?)
     }
 
-    /// Returns a text with all table entries that a
-    /// [`TableState`](crate::rows::table_state::TableState) uses and all counters of its packets.
+    /// Formats all table entries that a [`TableState`](crate::rows::table_state::TableState) uses,
+    /// and the packet counters, as text.
     ///
     /// # Errors
     /// A map cannot be read.
