@@ -9,7 +9,7 @@
 use std::env;
 use std::path::Path;
 
-use lb_tests::rows::wire;
+use lb_tests::rows::fuzz_input;
 
 /// Environment variable with the directory for the initial inputs. If it is not set, none are
 /// written.
@@ -17,12 +17,12 @@ const SEEDS: &str = "LB_FUZZ_SEEDS";
 
 fn seed() {
     if let Some(directory) = env::var_os(SEEDS) {
-        wire::write_seeds(Path::new(&directory)).expect("the seeds can be written");
+        fuzz_input::write_seeds(Path::new(&directory)).expect("the seeds can be written");
     }
 }
 
 libfuzzer_sys::fuzz_target!(init: seed(), |input: &[u8]| {
-    if let Err(error) = wire::check(input) {
+    if let Err(error) = fuzz_input::check(input) {
         panic!("{error:?}");
     }
 });
