@@ -1,4 +1,5 @@
-//! Runs each benchmark briefly and checks its rows. The measured values do not matter.
+//! Runs each benchmark briefly and checks the rows of its report. The measured values do not
+//! matter.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -25,40 +26,36 @@ fn row_key(name: impl Into<String>, path: &str, unit: &str) -> RowKey {
     (name.into(), path.into(), unit.into())
 }
 
-/// Writes `rows` to a file, reads them back and returns what they are about. All values must be
-/// numbers, and only rows for which `may_be_nothing` returns true may be 0.
-fn check_rows(
-    bench: &str,
-    rows: &[Row],
-    may_be_nothing: impl Fn(&Row) -> bool,
-) -> BTreeSet<RowKey> {
+/// Writes `rows` to a file, reads them back and returns their keys. All values must be numbers, and
+/// only rows for which `may_be_zero` returns true may be 0.
+fn check_rows(bench: &str, rows: &[Row], may_be_zero: impl Fn(&Row) -> bool) -> BTreeSet<RowKey> {
     let directory = Path::new(env!("CARGO_TARGET_TMPDIR")).join("bench");
     let file = write(&directory, bench, rows).expect("the file can be written");
     // A value that is not a number would be `null` in the file, which `read` rejects.
-    let back = read(&file).expect("the file has valid rows");
-    for row in &back {
+    let read_back = read(&file).expect("the file has valid rows");
+    for row in &read_back {
         assert_eq!(row.bench, bench);
-        assert!(row.median > 0.0 || may_be_nothing(row), "{row:?}");
+        assert!(row.median > 0.0 || may_be_zero(row), "{row:?}");
     }
-    let about = |row: &Row| row_key(&row.name, &row.path, &row.unit);
-    let kept: BTreeSet<RowKey> = back.iter().map(about).collect();
+    let key_of = |row: &Row| row_key(&row.name, &row.path, &row.unit);
+    let row_keys: BTreeSet<RowKey> = read_back.iter().map(key_of).collect();
     assert_eq!(
-        kept.len(),
+        row_keys.len(),
         rows.len(),
         "two rows have the same name, path and unit: {rows:#?}"
     );
-    kept
+    row_keys
 }
 
 #[test]
-fn bench_micro_writes_rows_of_all_fields() {
+fn bench_micro_writes_rows_with_all_fields() {
     privileged!(alone);
     let rows = micro::run(Effort::Smoke).expect("the benchmark runs");
     let directory = Path::new(env!("CARGO_TARGET_TMPDIR")).join("bench");
     let file = write(&directory, "micro", &rows).expect("the file can be written");
     let names = |rows: &[Row]| rows.iter().map(|row| row.name.clone()).collect::<Vec<_>>();
-    let back = read(&file).expect("the file has valid rows");
-    assert_eq!(names(&back), names(&rows));
+    let read_back = read(&file).expect("the file has valid rows");
+    assert_eq!(names(&read_back), names(&rows));
 
     let text = fs::read_to_string(&file).expect("the file exists");
     let written: Vec<Value> = serde_json::from_str(&text).expect("the file is a JSON array");
@@ -67,7 +64,7 @@ fn bench_micro_writes_rows_of_all_fields() {
         let fields: BTreeSet<&str> = row.keys().map(String::as_str).collect();
         assert_eq!(fields, BTreeSet::from(FIELDS));
     }
-    let named = |path: &str, name: &str| {
+    let find_row = |path: &str, name: &str| {
         let mut rows = rows.iter();
         rows.find(|row| row.path == path && row.name.starts_with(name))
     };
@@ -89,22 +86,22 @@ fn bench_micro_writes_rows_of_all_fields() {
             "not ours, no service",
         ] {
             let name = format!("{family}: {what}");
-            let row = named(path, &name).unwrap_or_else(|| panic!("no row {name} at {path}"));
+            let row = find_row(path, &name).unwrap_or_else(|| panic!("no row {name} at {path}"));
             assert_eq!((row.unit.as_str(), row.runs), ("ns", 1), "{row:?}");
         }
-        let room = named(path, &format!("{family}: SYN accepted, 1k"));
-        assert!(room.is_some_and(|row| row.unit == "ns" && row.ratio.is_some()));
-        // The harness must run the program: a lookup takes some time.
-        let forward = named(path, &format!("{family}: forward"));
+        let accepted_syn = find_row(path, &format!("{family}: SYN accepted, 1k"));
+        assert!(accepted_syn.is_some_and(|row| row.unit == "ns" && row.ratio.is_some()));
+        // A time near 0 would mean that the harness does not run the program.
+        let forward = find_row(path, &format!("{family}: forward"));
         assert!(forward.is_some_and(|row| row.median > 2.0));
     }
     for family in ["IPv4", "IPv6"] {
         for what in ["hash map lookup, 1k", "hash map lookup, used, 1k"] {
-            assert!(named("xdp", &format!("{family}: {what}")).is_some());
+            assert!(find_row("xdp", &format!("{family}: {what}")).is_some());
         }
     }
     for what in ["connect(), service", "connect(), other address"] {
-        let row = named("lb", what).unwrap_or_else(|| panic!("no row {what}"));
+        let row = find_row("lb", what).unwrap_or_else(|| panic!("no row {what}"));
         assert_eq!(row.ratio_to.as_deref(), Some("connection over loopback"));
         assert!(row.unit == "ns" && row.median > 0.0, "{row:?}");
     }
@@ -118,14 +115,14 @@ fn bench_micro_writes_rows_of_all_fields() {
 }
 
 #[test]
-fn bench_failover_splits_an_outage_and_loses_no_write() {
+fn bench_failover_splits_an_outage_into_phases_and_loses_no_write() {
     privileged!(alone);
     let figures = Path::new(env!("CARGO_TARGET_TMPDIR")).join("bench");
     let scenarios = [Scenario::Kill, Scenario::Handover, Scenario::StoppedReplica];
     let rows = failover::run(Effort::Smoke, &scenarios, &figures).expect("the benchmark runs");
     let file = write(&figures, "failover", &rows).expect("the file can be written");
-    let back = read(&file).expect("the file has valid rows");
-    assert_eq!(back.len(), rows.len());
+    let read_back = read(&file).expect("the file has valid rows");
+    assert_eq!(read_back.len(), rows.len());
     let find = |name: &str, path: &str| {
         let mut rows = rows.iter();
         rows.find(|row| row.name == name && row.path == path)
@@ -153,14 +150,14 @@ fn bench_failover_splits_an_outage_and_loses_no_write() {
 }
 
 #[test]
-fn bench_e2e_measures_every_way() {
+fn bench_e2e_measures_every_path() {
     privileged!(alone);
     if !has_requirements(&["haproxy", "nginx", "nft", "wrk", "iperf3"]) {
         return;
     }
     let rows = e2e::run(Effort::Smoke, &[]).expect("the benchmark runs");
-    let kept = check_rows("e2e", &rows, |row| row.name.starts_with("errors "));
-    let mut promised = BTreeSet::new();
+    let row_keys = check_rows("e2e", &rows, |row| row.name.starts_with("errors "));
+    let mut expected = BTreeSet::new();
     for path in [
         "direct",
         "redirect only, xdp-native",
@@ -189,24 +186,25 @@ fn bench_e2e_measures_every_way() {
             ("connections p99 at a fixed rate", "us"),
             ("errors at a fixed rate", "count"),
         ] {
-            promised.insert(row_key(name, path, unit));
+            expected.insert(row_key(name, path, unit));
         }
     }
-    assert_eq!(kept, promised);
+    assert_eq!(row_keys, expected);
 }
 
 #[test]
 fn bench_scale_measures_tables_and_the_agent() {
     privileged!(alone);
     let rows = scale::run(Effort::Smoke).expect("the benchmark runs");
-    // CPU times have a low resolution, and the time of a lookup is close to that of the harness,
-    // which is subtracted.
-    let small = |row: &Row| {
-        let near = ["CPU ", "main loop delay "];
-        near.iter().any(|near| row.name.starts_with(near)) || row.name.contains(": hash map lookup")
+    // Some values may be 0: CPU times have a low resolution, and a lookup takes hardly longer than
+    // the harness alone, which is subtracted from the result.
+    let is_below_resolution = |row: &Row| {
+        let prefixes = ["CPU ", "main loop delay "];
+        prefixes.iter().any(|prefix| row.name.starts_with(prefix))
+            || row.name.contains(": hash map lookup")
     };
-    let kept = check_rows("scale", &rows, small);
-    let mut promised = BTreeSet::new();
+    let row_keys = check_rows("scale", &rows, is_below_resolution);
+    let mut expected = BTreeSet::new();
     for family in ["IPv4", "IPv6"] {
         for (what, unit) in [
             ("hash map lookup", "ns"),
@@ -217,7 +215,7 @@ fn bench_scale_measures_tables_and_the_agent() {
             ("filling two tables", "s"),
         ] {
             let name = format!("{family}: {what}, 1000 connections");
-            promised.insert(row_key(name, "xdp", unit));
+            expected.insert(row_key(name, "xdp", unit));
         }
     }
     for (what, unit) in [
@@ -231,17 +229,17 @@ fn bench_scale_measures_tables_and_the_agent() {
         ("RSS", "MiB"),
     ] {
         let name = format!("{what}, 1 x 32 targets");
-        promised.insert(row_key(name, "agent", unit));
+        expected.insert(row_key(name, "agent", unit));
     }
-    assert_eq!(kept, promised);
+    assert_eq!(row_keys, expected);
 }
 
 #[test]
 fn bench_large_measures_the_agent() {
     privileged!(alone);
     let rows = large::run(Effort::Smoke).expect("the benchmark runs");
-    let kept = check_rows("large", &rows, |row| row.name.starts_with("CPU of "));
-    let promised = [
+    let row_keys = check_rows("large", &rows, |row| row.name.starts_with("CPU of "));
+    let expected = [
         ("CPU for the start", "s"),
         ("CPU when idle", "% of a core"),
         ("CPU of lb status", "ms"),
@@ -249,21 +247,21 @@ fn bench_large_measures_the_agent() {
         ("RSS", "MiB"),
     ]
     .map(|(what, unit)| row_key(format!("{what}, 2 x 20 servers"), "agent", unit));
-    assert_eq!(kept, BTreeSet::from(promised));
+    assert_eq!(row_keys, BTreeSet::from(expected));
 }
 
 #[test]
 fn bench_pps_sends_through_a_driver() {
     privileged!(alone);
     let rows = match pps::run(Effort::Smoke) {
-        // Also skipped in CI: the kernel does not support live frames.
+        // The kernel does not support live frames. In this case, the test is skipped even in CI.
         Err(error) if error.is::<Unsupported>() => {
             eprintln!("SKIPPED: {error}");
             return;
         }
         outcome => outcome.expect("the benchmark runs"),
     };
-    let mut promised = BTreeSet::new();
+    let mut expected = BTreeSet::new();
     for family in ["IPv4", "IPv6"] {
         for what in [
             "MAC swap + TX",
@@ -272,17 +270,17 @@ fn bench_pps_sends_through_a_driver() {
             "forward, 1000 connections",
             "SYN refused",
         ] {
-            promised.insert(row_key(format!("{family}: {what}"), "veth native", "Mpps"));
+            expected.insert(row_key(format!("{family}: {what}"), "veth native", "Mpps"));
         }
     }
-    assert_eq!(check_rows("pps", &rows, |_| false), promised);
+    assert_eq!(check_rows("pps", &rows, |_| false), expected);
 }
 
 #[test]
 fn bench_probes_measures_each_kind_of_check() {
     privileged!(alone);
     let rows = probes::run(Effort::Smoke).expect("the benchmark runs");
-    let mut promised = BTreeSet::new();
+    let mut expected = BTreeSet::new();
     for (path, what) in [
         ("minimal loop", "connect"),
         ("agent", "connect"),
@@ -295,11 +293,11 @@ fn bench_probes_measures_each_kind_of_check() {
         ("agent", "page over TLS, full handshake"),
     ] {
         let name = format!("{what}, 20 servers a second");
-        promised.insert(row_key(name, path, "% of a core"));
+        expected.insert(row_key(name, path, "% of a core"));
     }
-    // The agent's CPU time has a low resolution.
-    let kept = check_rows("probes", &rows, |row| row.path == "agent");
-    assert_eq!(kept, promised);
+    // The agent's CPU time has a low resolution, so it may be 0.
+    let row_keys = check_rows("probes", &rows, |row| row.path == "agent");
+    assert_eq!(row_keys, expected);
 }
 
 #[test]
@@ -309,42 +307,42 @@ fn bench_cluster_measures_both_clusters() {
         return;
     }
     let rows = cluster::run(Effort::Smoke).expect("the benchmark runs");
-    let mut promised = BTreeSet::new();
+    let mut expected = BTreeSet::new();
     for path in ["raft-node", "etcd"] {
         for workload in ["put", "get linearizable", "get eventual"] {
             for (what, unit) in [("", "requests/s"), (" p50", "ms"), (" p99", "ms")] {
                 let name = format!("{workload}{what}, 64 clients");
-                promised.insert(row_key(name, path, unit));
+                expected.insert(row_key(name, path, unit));
             }
         }
     }
-    assert_eq!(check_rows("cluster", &rows, |_| false), promised);
+    assert_eq!(check_rows("cluster", &rows, |_| false), expected);
 }
 
 #[test]
 fn bench_replication_measures_the_full_sync_and_the_lag() {
     privileged!(alone);
     let rows = replication::run(Effort::Smoke).expect("the benchmark runs");
-    // The time of a full sync has a low resolution.
-    let kept = check_rows("replication", &rows, |row| {
+    // The time of a full sync has a low resolution, so it may be 0.
+    let row_keys = check_rows("replication", &rows, |row| {
         row.name.starts_with("full sync")
     });
-    let promised = [("full sync", "s"), ("lag of a new connection", "ms")]
+    let expected = [("full sync", "s"), ("lag of a new connection", "ms")]
         .map(|(what, unit)| row_key(format!("{what}, 1000 connections"), "agent", unit));
-    assert_eq!(kept, BTreeSet::from(promised));
+    assert_eq!(row_keys, BTreeSet::from(expected));
 }
 
 #[test]
 fn bench_stalls_connects_through_every_hook() {
     privileged!(alone);
     let rows = stalls::run(Effort::Smoke).expect("the benchmark runs");
-    let happens =
+    let is_never_zero =
         |row: &Row| row.name == "connections answered" || row.name == "ActiveOpens, clients";
-    let kept = check_rows("stalls", &rows, |row| !happens(row));
+    let row_keys = check_rows("stalls", &rows, |row| !is_never_zero(row));
     for path in ["xdp-native", "xdp-generic", "tc"] {
-        let mut promised = BTreeSet::from([row_key("ActiveOpens, clients", path, "times")]);
+        let mut expected = BTreeSet::from([row_key("ActiveOpens, clients", path, "times")]);
         for name in ["connections answered", "failed", "took more than 900 ms"] {
-            promised.insert(row_key(name, path, "connections"));
+            expected.insert(row_key(name, path, "connections"));
         }
         for name in [
             "syn_retransmitted",
@@ -353,9 +351,9 @@ fn bench_stalls_connects_through_every_hook() {
             "unknown_flow",
             "ports_exhausted",
         ] {
-            promised.insert(row_key(name, path, "packets"));
+            expected.insert(row_key(name, path, "packets"));
         }
-        let missing: Vec<&RowKey> = promised.difference(&kept).collect();
+        let missing: Vec<&RowKey> = expected.difference(&row_keys).collect();
         assert!(missing.is_empty(), "{missing:?}");
         let count = |name: &str| {
             let mut rows = rows.iter();

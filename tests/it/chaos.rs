@@ -1,6 +1,6 @@
 //! Injects random faults for half a minute with each seed: see [`lb_tests::chaos`].
 //!
-//! `LB_CHAOS_SEED` selects another seed. `cargo xtask chaos` runs for a longer time.
+//! Set `LB_CHAOS_SEED` to use another seed. For a longer run, use `cargo xtask chaos`.
 
 use std::env;
 use std::path::Path;
@@ -9,7 +9,8 @@ use std::time::Duration;
 use lb_tests::chaos::episode::{Plan, run};
 use lb_tests::privileged;
 
-/// With an odd seed, `lb` uses the nodes' `/watch`. With an even seed, it only uses health checks.
+/// With an odd seed, `lb` uses the `/watch` endpoint of the nodes. With an even seed, it only uses
+/// health checks.
 const SEEDS: [u64; 2] = [1, 2];
 
 #[test]

@@ -1,5 +1,5 @@
-//! Health checks and client connections of the same server: a restart of its health endpoint, and a
-//! server that limits connections per client address.
+//! Tests how the health checks of a server and its client connections affect each other: when the
+//! health endpoint restarts, and when the server limits connections per client address.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -37,11 +37,11 @@ fn connections_survive_a_restart_of_the_health_endpoint() {
     let lab = Lab::new(&Spec::for_test(1)).unwrap();
     let serve_health = || {
         let at = (address::node(1), HEALTH_PORT);
-        let leads = |mut stream: TcpStream| {
+        let respond_ok = |mut stream: TcpStream| {
             let _ = stream.read(&mut [0; 4096])?;
             stream.write_all(b"HTTP/1.0 200 OK\r\nContent-Length: 0\r\n\r\n")
         };
-        Server::start(lab.node(1), at, leads).unwrap()
+        Server::start(lab.node(1), at, respond_ok).unwrap()
     };
     let health_endpoint = serve_health();
     let service = Server::echo(lab.node(1), (address::node(1), API_PORT)).unwrap();
@@ -67,11 +67,12 @@ fn connections_survive_a_restart_of_the_health_endpoint() {
     );
     assert!(is_alive(&session));
     let health_endpoint = serve_health();
-    let well = || balancer.lb(&["explain", "n1"]).unwrap().contains("L7OK");
-    assert!(wait_until(WAIT_TIMEOUT, well));
+    let is_healthy = || balancer.lb(&["explain", "n1"]).unwrap().contains("L7OK");
+    assert!(wait_until(WAIT_TIMEOUT, is_healthy));
     assert!(is_alive(&session));
 
-    // Both ports refuse connections, so the server is DOWN before the thousandth failure.
+    // Both ports refuse connections, so the server is DOWN without waiting for `fall` = 1000 failed
+    // checks.
     drop(health_endpoint);
     drop(service);
     let down = |status: &Status| status.pools[0].servers[0].state == "DOWN";
@@ -85,24 +86,24 @@ fn has_target(status: &Status) -> bool {
     status.targets(WRITE_SERVICE) == ["n1"]
 }
 
-/// Open connections and answers for each client address.
+/// The numbers of open connections and of answers for each client address.
 #[derive(Default)]
 struct Clients {
     open: BTreeMap<IpAddr, usize>,
     answers: BTreeMap<IpAddr, usize>,
 }
 
-/// Like ZooKeeper's `maxClientCnxns`, which is 60 by default.
-const LIMIT: usize = 12;
+/// The server's limit. It imitates ZooKeeper's `maxClientCnxns`, which is 60 by default.
+const CONNECTIONS_PER_ADDRESS: usize = 12;
 
-/// Answers `imok`, on up to [`LIMIT`] connections per client address.
+/// Answers `imok`, on up to [`CONNECTIONS_PER_ADDRESS`] connections per client address.
 fn serve(mut stream: TcpStream, clients: &Mutex<Clients>) -> io::Result<()> {
     let clients = || clients.lock().unwrap_or_else(PoisonError::into_inner);
     let client = stream.peer_addr()?.ip();
     {
         let mut clients = clients();
         let open = clients.open.entry(client).or_default();
-        if *open == LIMIT {
+        if *open == CONNECTIONS_PER_ADDRESS {
             return Ok(());
         }
         *open += 1;
@@ -122,9 +123,12 @@ fn checks_work_when_clients_reach_the_servers_limit_per_address() {
     privileged!();
     let lab = Lab::new(&Spec::for_test(1)).unwrap();
     let clients = Arc::new(Mutex::new(Clients::default()));
-    let counting = Arc::clone(&clients);
+    let server_clients = Arc::clone(&clients);
     let at = SocketAddr::from((address::node(1), API_PORT));
-    let _server = Server::start(lab.node(1), at, move |stream| serve(stream, &counting)).unwrap();
+    let _server = Server::start(lab.node(1), at, move |stream| {
+        serve(stream, &server_clients)
+    })
+    .unwrap();
     let configuration = |snat: &str| {
         format!(
             r#"interface = "{NIC}"
@@ -145,19 +149,24 @@ route = "any"
     balancer
         .wait_for_status("lb is ready", WAIT_TIMEOUT, has_target)
         .unwrap();
-    // The clients reconnect, so the advice is logged at the latest when the agent has counted them.
+    // The clients use up the server's limit, so the health checks fail. Clients that lose their
+    // connection reconnect, so the agent eventually counts them and logs its advice.
     let mut sessions = Vec::new();
-    let advised = || {
+    let is_advice_logged = || {
         sessions.retain(is_alive);
-        sessions.extend((sessions.len()..LIMIT).flat_map(|_| connect(&lab)));
+        sessions.extend((sessions.len()..CONNECTIONS_PER_ADDRESS).flat_map(|_| connect(&lab)));
         let log = balancer.output();
         log.contains("if the server limits connections per address, set another address in [snat]")
     };
-    assert!(wait_until(WAIT_TIMEOUT, advised), "{}", balancer.output());
+    assert!(
+        wait_until(WAIT_TIMEOUT, is_advice_logged),
+        "{}",
+        balancer.output()
+    );
     drop(sessions);
     assert!(balancer.terminate().unwrap().success());
 
-    // Follow the advice. The host has no other address than its VIP.
+    // Follow the advice. The VIP is the only other address that the host has.
     let snat = format!(
         "snat = {{ address = \"{}\", ports = \"10000-32767\" }}",
         address::VIP
@@ -167,14 +176,16 @@ route = "any"
     balancer
         .wait_for_status("lb is ready", WAIT_TIMEOUT, has_target)
         .unwrap();
-    let sessions: Vec<TcpStream> = (0..LIMIT).map(|_| connect(&lab).unwrap()).collect();
+    let sessions: Vec<TcpStream> = (0..CONNECTIONS_PER_ADDRESS)
+        .map(|_| connect(&lab).unwrap())
+        .collect();
     assert!(sessions.iter().all(is_alive));
-    let checks = || {
+    let answered_checks = || {
         let clients = clients.lock().unwrap_or_else(PoisonError::into_inner);
-        let own = IpAddr::from(address::BALANCER);
-        clients.answers.get(&own).copied().unwrap_or(0)
+        let balancer_address = IpAddr::from(address::BALANCER);
+        clients.answers.get(&balancer_address).copied().unwrap_or(0)
     };
-    let before = checks();
-    assert!(wait_until(WAIT_TIMEOUT, || checks() >= before + 10));
+    let before = answered_checks();
+    assert!(wait_until(WAIT_TIMEOUT, || answered_checks() >= before + 10));
     assert!(sessions.iter().all(is_alive));
 }

@@ -1,4 +1,4 @@
-//! The sample cluster without a balancer.
+//! Tests the sample Raft cluster without a balancer.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
@@ -12,7 +12,7 @@ use lb_tests::wait::wait_until;
 
 const WAIT_TIMEOUT: Duration = Duration::from_secs(20);
 
-fn cluster() -> (RaftCluster, Lab) {
+fn start_cluster() -> (RaftCluster, Lab) {
     let lab = Lab::new(&Spec::for_test(3)).unwrap();
     let cluster = RaftCluster::start(&lab).unwrap();
     (cluster, lab)
@@ -21,7 +21,7 @@ fn cluster() -> (RaftCluster, Lab) {
 #[test]
 fn one_node_leads_and_each_node_reports_its_own_id() {
     privileged!();
-    let (cluster, lab) = cluster();
+    let (cluster, lab) = start_cluster();
     let leader = cluster.wait_until_settled(WAIT_TIMEOUT).unwrap();
     let roles = cluster.roles();
     assert_eq!(roles[&leader], Role::Leader);
@@ -42,7 +42,7 @@ fn one_node_leads_and_each_node_reports_its_own_id() {
 #[test]
 fn acknowledged_writes_survive_the_kill_of_every_node_at_once() {
     privileged!();
-    let (mut cluster, lab) = cluster();
+    let (mut cluster, lab) = start_cluster();
     let leader = cluster.wait_until_settled(WAIT_TIMEOUT).unwrap();
     let stream = WriteStream::start(lab.client(), api_address(leader), &Plan::steady("k"));
     assert!(stream.wait_for_more(21, WAIT_TIMEOUT), "too few writes");
@@ -62,33 +62,39 @@ fn acknowledged_writes_survive_the_kill_of_every_node_at_once() {
 #[test]
 fn an_isolated_leader_stops_claiming_to_lead_and_another_node_does() {
     privileged!();
-    let (cluster, lab) = cluster();
-    let old = cluster.wait_until_settled(WAIT_TIMEOUT).unwrap();
-    lab.isolate(old).unwrap();
+    let (cluster, lab) = start_cluster();
+    let old_leader = cluster.wait_until_settled(WAIT_TIMEOUT).unwrap();
+    lab.isolate(old_leader).unwrap();
     let isolated_at = Instant::now();
-    let new = cluster.wait_for_leader(Some(old), WAIT_TIMEOUT).unwrap();
+    let new_leader = cluster
+        .wait_for_leader(Some(old_leader), WAIT_TIMEOUT)
+        .unwrap();
     println!(
-        "n{new} is the leader {:?} after n{old} was isolated",
+        "n{new_leader} is the leader {:?} after n{old_leader} was isolated",
         isolated_at.elapsed()
     );
     assert!(wait_until(Duration::from_secs(1), || {
-        cluster.roles()[&old] == Role::Unknown
+        cluster.roles()[&old_leader] == Role::Unknown
     }));
-    lab.end_isolation(old).unwrap();
-    assert!(wait_until(WAIT_TIMEOUT, || cluster.roles()[&old] == Role::Replica));
+    lab.end_isolation(old_leader).unwrap();
+    assert!(wait_until(WAIT_TIMEOUT, || cluster.roles()[&old_leader]
+        == Role::Replica));
 }
 
 #[test]
 fn a_stopped_leader_is_replaced() {
     privileged!();
-    let (mut cluster, _lab) = cluster();
-    let old = cluster.wait_until_settled(WAIT_TIMEOUT).unwrap();
-    cluster.suspend(old).unwrap();
-    let new = cluster.wait_for_leader(Some(old), WAIT_TIMEOUT).unwrap();
-    assert_eq!(cluster.roles()[&old], Role::NoAnswer);
-    cluster.resume(old).unwrap();
-    assert!(wait_until(WAIT_TIMEOUT, || cluster.roles()[&old] == Role::Replica));
+    let (mut cluster, _lab) = start_cluster();
+    let old_leader = cluster.wait_until_settled(WAIT_TIMEOUT).unwrap();
+    cluster.suspend(old_leader).unwrap();
+    let new_leader = cluster
+        .wait_for_leader(Some(old_leader), WAIT_TIMEOUT)
+        .unwrap();
+    assert_eq!(cluster.roles()[&old_leader], Role::NoAnswer);
+    cluster.resume(old_leader).unwrap();
+    assert!(wait_until(WAIT_TIMEOUT, || cluster.roles()[&old_leader]
+        == Role::Replica));
     // The previous leader may be elected again.
     assert!(wait_until(WAIT_TIMEOUT, || cluster.leader().is_some()));
-    assert_ne!(new, old);
+    assert_ne!(new_leader, old_leader);
 }

@@ -1,4 +1,5 @@
-//! The connection log: it has a line for each connection and never delays one.
+//! Tests the connection log. It must have a line for each connection and must never delay a
+//! connection.
 
 mod flood;
 
@@ -21,10 +22,10 @@ use serde_json::Value;
 use crate::connections::{Echo, Site, WAIT_TIMEOUT};
 
 /// More connections than the kernel's buffer, a pipe and the agent can store.
-const MANY: usize = 20_000;
-/// Enough connections to measure the average time. Together with [`MANY`], each has its own source
-/// port: the client has 28,000, and a port can only be reused after a minute.
-const FEW: usize = 4_000;
+const MANY_CONNECTIONS: usize = 20_000;
+/// Enough connections to measure the average time. The sum with [`MANY_CONNECTIONS`] must stay
+/// below the client's 28,000 source ports, because a port can only be reused after a minute.
+const FEW_CONNECTIONS: usize = 4_000;
 const CLIENTS: usize = 8;
 
 /// Returns the configuration line for the connection log.
@@ -35,7 +36,7 @@ fn log(connections: &str, output: &Path, format: &str) -> String {
     )
 }
 
-/// Starts a site without a log, and returns the path for one.
+/// Starts a site with the connection log off. Also returns a path that tests can use for the log.
 pub fn site() -> (Site, PathBuf) {
     let site = Site::start(|_| {});
     let path = site.lab.run_directory().join("connections.log");
@@ -51,10 +52,11 @@ pub fn switch(site: &Site, log: String) {
     site.balancer.reload().unwrap();
 }
 
+/// Returns the complete lines of a log in JSON format.
 fn lines(path: &Path) -> Vec<Value> {
     let text = fs::read_to_string(path).unwrap_or_default();
-    let whole = text.lines().filter(|line| line.ends_with('}'));
-    whole
+    let complete_lines = text.lines().filter(|line| line.ends_with('}'));
+    complete_lines
         .map(|line| serde_json::from_str(line).unwrap())
         .collect()
 }
@@ -68,7 +70,7 @@ fn line_of(path: &Path, port: u16) -> Value {
     found.unwrap_or_else(|| panic!("no log line for port {port}: {:?}", lines(path)))
 }
 
-/// Sends this number of bytes and reads them back.
+/// Sends `bytes` bytes and reads them back.
 fn exchange(echo: &Echo, bytes: usize) {
     let mut stream = echo.stream();
     let sent = vec![7; bytes];
@@ -94,8 +96,8 @@ fn each_connection_has_a_log_line_with_its_result() {
     let mut aborted = site.connect_from(30_002).unwrap();
     aborted.ping().unwrap();
     aborted.abort();
-    let mut kept = site.connect_from(30_003).unwrap();
-    kept.ping().unwrap();
+    let mut long_lived = site.connect_from(30_003).unwrap();
+    long_lived.ping().unwrap();
 
     let line = line_of(&path, 30_001);
     assert_eq!(line["bytes_read"], BYTES, "{line}");
@@ -120,11 +122,11 @@ fn each_connection_has_a_log_line_with_its_result() {
     site.balancer.kill().unwrap();
     site.balancer.start_again().unwrap();
     site.wait_for_all_targets();
-    kept.ping().unwrap();
+    long_lived.ping().unwrap();
     // The leader loses its role.
     site.nodes[0].set_role(ReportedRole::replica(2));
     site.nodes[1].set_role(ReportedRole::leader(2));
-    assert!(wait_until(WAIT_TIMEOUT, || kept.ping().is_err()));
+    assert!(wait_until(WAIT_TIMEOUT, || long_lived.ping().is_err()));
     let line = line_of(&path, 30_003);
     assert_eq!(line["end"], "lost_lead", "{line}");
     assert!(line["bytes_uploaded"].as_u64() >= Some(2), "{line}");
@@ -134,7 +136,7 @@ fn each_connection_has_a_log_line_with_its_result() {
     site.nodes[1].set_role(ReportedRole::replica(2));
     let refused = wait_for(WAIT_TIMEOUT, || site.connect_from(30_004).err());
     assert!(refused.is_some());
-    // The previous attempt may have succeeded.
+    // An earlier attempt from this port may have succeeded and have its own line.
     let line = wait_for(WAIT_TIMEOUT, || {
         let mut all = lines(&path).into_iter();
         all.find(|line| line["client_port"] == 30_004 && line["end"] == "no_target")
@@ -155,7 +157,8 @@ fn rotating_or_reconfiguring_the_log_loses_no_line_and_no_connection() {
     switch(&site, log("all", &path, "json"));
     open.ping().unwrap();
     drop(open);
-    // Connections that were open before have a log line without the unknown values.
+    // A connection that was opened before the log was enabled gets a line, too. The values that
+    // were not recorded are null.
     let line = line_of(&path, 30_001);
     assert_eq!(line["end"], "client_closed");
     assert!(
@@ -163,12 +166,12 @@ fn rotating_or_reconfiguring_the_log_loses_no_line_and_no_connection() {
         "{line}"
     );
 
-    let moved: Vec<PathBuf> = (1..=3)
+    let rotated: Vec<PathBuf> = (1..=3)
         .map(|n| path.with_extension(format!("{n}")))
         .collect();
-    for (number, moved) in moved.iter().enumerate() {
+    for (number, rotated) in rotated.iter().enumerate() {
         assert!(steady.wait_for_more(200, WAIT_TIMEOUT));
-        fs::rename(&path, moved).unwrap();
+        fs::rename(&path, rotated).unwrap();
         if number == 1 {
             site.balancer.signal(Signal::HUP).unwrap();
         }
@@ -177,14 +180,14 @@ fn rotating_or_reconfiguring_the_log_loses_no_line_and_no_connection() {
     let answers = steady.stop();
     assert_eq!(answers.failures, BTreeMap::new());
     // All log lines must be in one of the files.
-    let files = || moved.iter().chain([&path]).flat_map(|path| lines(path));
+    let files = || rotated.iter().chain([&path]).flat_map(|path| lines(path));
     let log_stats = || site.balancer.stats().unwrap().connection_log.unwrap();
-    let all = wait_until(WAIT_TIMEOUT, || files().count() as u64 == log_stats().lines);
-    assert!(all, "{} lines, {:?}", files().count(), log_stats());
+    let all_written = wait_until(WAIT_TIMEOUT, || files().count() as u64 == log_stats().lines);
+    assert!(all_written, "{} lines, {:?}", files().count(), log_stats());
     assert_eq!(log_stats().lost, 0);
     let ports = files().map(|line| line["client_port"].as_u64());
-    let different: BTreeSet<_> = ports.collect();
-    assert!(different.len() > 100);
+    let distinct_ports: BTreeSet<_> = ports.collect();
+    assert!(distinct_ports.len() > 100);
 
     switch(&site, log("off", &path, "json"));
     let before = fs::metadata(&path).unwrap().len();
@@ -197,31 +200,31 @@ fn rotating_or_reconfiguring_the_log_loses_no_line_and_no_connection() {
 fn a_log_that_cannot_be_written_does_not_delay_connections_and_lost_lines_are_counted() {
     privileged!(alone);
     let (site, path) = site();
-    let time_of_one = |connections: usize| {
+    let seconds_per_connection = |connections: usize| {
         let begun = Instant::now();
         let answers = count_answers(site.client(), address::READ, connections, CLIENTS);
         assert_eq!(answers.failures, BTreeMap::new());
         begun.elapsed().as_secs_f64() / connections as f64
     };
-    let without = time_of_one(FEW);
+    let without_log = seconds_per_connection(FEW_CONNECTIONS);
     switch(&site, log("all", Path::new("/dev/full"), "text"));
-    let with = time_of_one(MANY);
-    let ratio = without / with;
+    let with_log = seconds_per_connection(MANY_CONNECTIONS);
+    let ratio = without_log / with_log;
     println!(
-        "duration of a connection: {without} s without a log, {with} s with one: ratio {ratio:.2}"
+        "duration of a connection: {without_log} s without a log, {with_log} s with one: ratio {ratio:.2}"
     );
-    assert!(ratio > 0.5, "{without}, {with}");
+    assert!(ratio > 0.5, "{without_log}, {with_log}");
 
     let log_stats = || site.balancer.stats().unwrap().connection_log.unwrap();
-    let all = wait_until(WAIT_TIMEOUT, || {
-        log_stats().lines + log_stats().lost == MANY as u64
+    let all_counted = wait_until(WAIT_TIMEOUT, || {
+        log_stats().lines + log_stats().lost == MANY_CONNECTIONS as u64
     });
-    assert!(all, "{:?}", log_stats());
+    assert!(all_counted, "{:?}", log_stats());
     assert!(log_stats().lost > 0);
     let status = site.table(&["status"]);
     assert!(status.contains("/dev/full: No space left"), "{status}");
 
-    // The log can be written again: the lines in the buffer arrive.
+    // When the log is writable again, the buffered lines are written to it.
     switch(&site, log("all", &path, "text"));
     let written = || {
         fs::read_to_string(&path)

@@ -1,5 +1,5 @@
-//! An agent with a million flows: the cost of sweeping them, removing all at once, and listing some
-//! of them.
+//! Tests an agent with a million flows: the cost of sweeping them, of removing all of them at once,
+//! and of listing some of them.
 
 use std::fs;
 use std::io::ErrorKind;
@@ -42,7 +42,8 @@ fn a_million_flows_can_be_swept_listed_and_removed() {
             listing.took, listing.agent_mebibytes, listing.cli_mebibytes
         );
     }
-    // `FullTable` copies one real connection. The number can include this connection, too.
+    // `FullTable` copies one real connection. The number of removed connections can include the
+    // original, too.
     assert!(removed >= u64::from(CONNECTIONS));
     assert_eq!(open, (0, 0));
     for sweep in [idle_sweep, removing_sweep] {
@@ -66,13 +67,16 @@ fn a_million_flows_can_be_swept_listed_and_removed() {
         assert!(listing.agent_mebibytes < table_mebibytes / 10.0, "{name}");
         assert!(listing.cli_mebibytes < table_mebibytes / 4.0, "{name}");
         let (flows, total) = (&listing.flows.flows, listing.flows.total);
-        let (shown, all) = match name {
+        let (expected_shown, expected_total) = match name {
             "one client" => (10, 1 << 14),
             "a thousand of one server" => (1000, u64::from(CONNECTIONS)),
             _ => (10, u64::from(CONNECTIONS)),
         };
-        assert_eq!(flows.len(), shown, "{name}");
-        assert!((all..all + 4).contains(&total), "{name}: {total}");
+        assert_eq!(flows.len(), expected_shown, "{name}");
+        assert!(
+            (expected_total..expected_total + 4).contains(&total),
+            "{name}: {total}"
+        );
     }
 }
 
@@ -86,29 +90,31 @@ fn expired_handshakes_are_removed_in_slices() {
     privileged!(alone);
     let mut full_table =
         FullTable::start(HANDSHAKES, "1h", "timeouts = { half_open = \"1s\" }").unwrap();
-    // The timeout of all handshakes starts after this delay, when the table is full.
+    // The handshakes' timeout only starts after this delay, so that none expires before the table
+    // is full.
     let expiry_delay = Duration::from_secs(10);
     full_table.fill_handshakes(expiry_delay).unwrap();
-    let all = u64::from(HANDSHAKES) * 2;
+    let entries = u64::from(HANDSHAKES) * 2;
     let mut sweeps = full_table.sweeps();
-    let gone = wait_until(TIMEOUT, || {
+    let are_removed = wait_until(TIMEOUT, || {
         sweeps = full_table.sweeps();
-        let full = sweeps
+        let first_full_sweep = sweeps
             .iter()
-            .position(|sweep| sweep.pending >= all / 100 * 99);
-        full.is_some_and(|full| sweeps[full..].iter().any(|sweep| sweep.pending == 0))
+            .position(|sweep| sweep.pending >= entries / 100 * 99);
+        first_full_sweep.is_some_and(|index| sweeps[index..].iter().any(|sweep| sweep.pending == 0))
     });
-    assert!(gone, "{sweeps:?}");
+    assert!(are_removed, "{sweeps:?}");
     let slowest: &dyn Fn(fn(&SweepReport) -> Duration) -> Duration =
-        &|of| sweeps.iter().map(of).max().unwrap();
+        &|duration_of| sweeps.iter().map(duration_of).max().unwrap();
     let (cpu, slice) = (slowest(|sweep| sweep.cpu), slowest(|s| s.longest_slice));
-    println!("{all} entries: maximum {cpu:?} per sweep, {slice:?} per slice");
+    println!("{entries} entries: maximum {cpu:?} per sweep, {slice:?} per slice");
     assert!(cpu < Duration::from_millis(500), "{cpu:?}");
     assert!(slice < Duration::from_millis(50), "{slice:?}");
 }
 
-/// Maximum time until an idle client of a deposed leader is reset. Normally, it takes some
-/// milliseconds, and longer on a busy machine. Resetting all other connections takes much longer.
+/// Maximum time until an idle client of a deposed leader is reset. Normally, it takes a few
+/// milliseconds, and longer on a busy machine. Resetting all other connections takes much longer
+/// than this limit.
 const RESET_MAX: Duration = Duration::from_millis(1500);
 
 #[test]
@@ -127,13 +133,13 @@ fn a_client_of_a_deposed_leader_does_not_wait_for_other_resets() {
         writer.request("GET", "/whoami", None).unwrap();
         writer
     });
-    // The drain timeout of the removed service resets its connections.
-    let (rest, _) = toml
+    // Remove the read service. Its connections are reset when its drain timeout expires.
+    let (without_read_service, _) = toml
         .split_once(&format!("[service.{READ_SERVICE}]"))
         .unwrap();
-    fs::write(&file, rest).unwrap();
+    fs::write(&file, without_read_service).unwrap();
     full_table.balancer.reload().unwrap();
-    // The resets begin now, and take some seconds.
+    // Wait until these resets have begun. They take several seconds.
     thread::sleep(Duration::from_millis(1200));
     let deposed = Instant::now();
     full_table.node.set_role(ReportedRole::replica(2));
@@ -168,8 +174,12 @@ fn a_missing_reply_flow_does_not_make_sweeps_slower() {
 /// before the table was changed.
 fn fastest_next_sweep(full_table: &FullTable) -> Duration {
     let before = full_table.sweeps().len() + 1;
-    let more = || full_table.sweeps().len() >= before + 4;
-    assert!(wait_until(TIMEOUT, more), "{:?}", full_table.sweeps());
+    let has_enough_sweeps = || full_table.sweeps().len() >= before + 4;
+    assert!(
+        wait_until(TIMEOUT, has_enough_sweeps),
+        "{:?}",
+        full_table.sweeps()
+    );
     let sweeps = &full_table.sweeps()[before..];
     sweeps.iter().map(|sweep| sweep.cpu).min().unwrap()
 }

@@ -18,13 +18,14 @@ use lb_tests::{privilege, privileged};
 use crate::connections::Site;
 
 const WAIT_TIMEOUT: Duration = Duration::from_secs(30);
-const PAGE: &str = "http://127.0.0.1:8404/";
-const PORT: (Ipv4Addr, u16) = (Ipv4Addr::LOCALHOST, 8404);
+const PAGE_URL: &str = "http://127.0.0.1:8404/";
+const WEB_ADDRESS: (Ipv4Addr, u16) = (Ipv4Addr::LOCALHOST, 8404);
 /// Window sizes: a phone and a desktop screen.
 const SIZES: [(u32, u32); 2] = [(360, 780), (1280, 900)];
 
-/// There is no horizontal scrolling, and no state overlaps the next column.
-const FITS: &str = "document.documentElement.scrollWidth <= document.documentElement.clientWidth \
+/// JavaScript that is true if the page needs no horizontal scrolling and no server's state overlaps
+/// the next column.
+const LAYOUT_FITS: &str = "document.documentElement.scrollWidth <= document.documentElement.clientWidth \
     && [...document.querySelectorAll('.state')].every((state) => \
         state.getBoundingClientRect().right <= state.closest('td').getBoundingClientRect().right)";
 
@@ -38,10 +39,11 @@ fn the_page_shows_a_new_leader_within_a_second_and_a_lost_agent() {
     let mut browser = Browser::start(&deployment.lab, deployment.lab.balancer()).unwrap();
     for (width, height) in SIZES {
         browser.resize(width, height).unwrap();
-        browser.open(PAGE).unwrap();
-        let well = "document.getElementById('headline').textContent === 'No problems.'";
-        browser.wait_until(WAIT_TIMEOUT, well).unwrap();
-        browser.wait_until(WAIT_TIMEOUT, FITS).unwrap();
+        browser.open(PAGE_URL).unwrap();
+        let shows_no_problems =
+            "document.getElementById('headline').textContent === 'No problems.'";
+        browser.wait_until(WAIT_TIMEOUT, shows_no_problems).unwrap();
+        browser.wait_until(WAIT_TIMEOUT, LAYOUT_FITS).unwrap();
     }
     let mut lags = Vec::new();
     for _ in 0..3 {
@@ -58,58 +60,70 @@ fn the_page_shows_a_new_leader_within_a_second_and_a_lost_agent() {
         "{lags:?}"
     );
     // A resolved problem remains visible for some time.
-    let over = "document.getElementById('headline').textContent === 'No problems.' \
+    let shows_solved_problem = "document.getElementById('headline').textContent === 'No problems.' \
         && /^Solved problem, reported (just now|\\d+ min ago): (pool|server) kv/.test(document.getElementById('over').innerText)";
-    browser.wait_until(WAIT_TIMEOUT, over).unwrap();
+    browser
+        .wait_until(WAIT_TIMEOUT, shows_solved_problem)
+        .unwrap();
     let events = browser.text("#events").unwrap();
     assert!(events.contains(" has no server"), "{events}");
     assert!(!events.contains("no-target"), "{events}");
     assert_eq!(browser.take_errors(), [""; 0]);
 
     deployment.balancer.kill().unwrap();
-    let silent = "document.getElementById('headline').textContent === 'The agent does not answer.'";
-    browser.wait_until(WAIT_TIMEOUT, silent).unwrap();
+    let shows_no_answer =
+        "document.getElementById('headline').textContent === 'The agent does not answer.'";
+    browser.wait_until(WAIT_TIMEOUT, shows_no_answer).unwrap();
     let advice = browser.text("#advice").unwrap();
     assert!(advice.contains("has stopped, hangs, or"), "{advice}");
     deployment.balancer.start_again().unwrap();
-    let back = "document.getElementById('link').textContent === 'live'";
-    browser.wait_until(WAIT_TIMEOUT, back).unwrap();
+    let is_live = "document.getElementById('link').textContent === 'live'";
+    browser.wait_until(WAIT_TIMEOUT, is_live).unwrap();
     browser
-        .wait_until(WAIT_TIMEOUT, &format!("!({silent})"))
+        .wait_until(WAIT_TIMEOUT, &format!("!({shows_no_answer})"))
         .unwrap();
 }
 
-/// Kills the leader and starts it again after another one has been elected. Returns how much later
-/// than `lb status` the page shows the new leader.
+/// Kills the leader and starts it again after another leader has been elected. Returns how much
+/// later than `lb status` the page shows the new leader.
 fn fail_over(deployment: &mut Deployment, browser: &mut Browser) -> Duration {
     let old = deployment.cluster.wait_until_settled(WAIT_TIMEOUT).unwrap();
     let old_name = format!("n{old}");
     browser
-        .wait_until(WAIT_TIMEOUT, &format!("{LEADER} === '{old_name} leads'"))
+        .wait_until(
+            WAIT_TIMEOUT,
+            &format!("{LEADER_TEXT} === '{old_name} leads'"),
+        )
         .unwrap();
     deployment.cluster.kill(old).unwrap();
-    let (mut told, mut shown) = (None, None);
-    let both = wait_until(WAIT_TIMEOUT, || {
-        if told.is_none() {
+    let (mut in_status_at, mut on_page_at) = (None, None);
+    let both_show_leader = wait_until(WAIT_TIMEOUT, || {
+        if in_status_at.is_none() {
             let status = deployment.balancer.status().unwrap();
             let leader = status.pools[0].leader.as_ref();
-            told = leader
+            in_status_at = leader
                 .filter(|name| **name != old_name)
                 .map(|_| Instant::now());
         }
-        let leader = browser.evaluate(LEADER).unwrap();
+        let leader = browser.evaluate(LEADER_TEXT).unwrap();
         let leader = leader.as_str().unwrap_or_default();
-        if shown.is_none() && leader.starts_with('n') && leader != format!("{old_name} leads") {
-            shown = Some(Instant::now());
+        if on_page_at.is_none() && leader.starts_with('n') && leader != format!("{old_name} leads")
+        {
+            on_page_at = Some(Instant::now());
         }
-        told.is_some() && shown.is_some()
+        in_status_at.is_some() && on_page_at.is_some()
     });
-    assert!(both, "lb status: {told:?}, page: {shown:?}");
+    assert!(
+        both_show_leader,
+        "lb status: {in_status_at:?}, page: {on_page_at:?}"
+    );
     deployment.cluster.start_node(old).unwrap();
-    shown.unwrap().saturating_duration_since(told.unwrap())
+    on_page_at
+        .unwrap()
+        .saturating_duration_since(in_status_at.unwrap())
 }
 
-const LEADER: &str = "document.querySelector('.leader strong').textContent";
+const LEADER_TEXT: &str = "document.querySelector('.leader strong').textContent";
 
 const TOKEN: &str = "7d1c0fb2a3f64c1c9d7f2a55";
 const OTHER_TOKEN: &str = "0b8e5b1e6c9a4d7f8a21c3d4";
@@ -163,7 +177,7 @@ route = "any"
     )
 }
 
-/// A lab with an agent that uses this configuration, and a browser that shows its page.
+/// A lab with an agent that uses [`configuration`], and a browser that shows its page.
 struct PageSite {
     browser: Browser,
     balancer: Balancer,
@@ -180,49 +194,52 @@ impl PageSite {
     fn with_servers(servers: usize) -> Self {
         let lab = Lab::new(&Spec::for_test(1)).unwrap();
         let at = |port| SocketAddr::from((address::node(1), port));
-        let odd = |mut stream: TcpStream| {
+        let respond_maliciously = |mut stream: TcpStream| {
             stream.read_exact(&mut [0; 6])?;
             stream.write_all(MALICIOUS_RESPONSE.as_bytes())
         };
-        let alive = [
+        let running_servers = [
             Server::start(lab.node(1), at(ECHO_PORT), echo).unwrap(),
-            Server::start(lab.node(1), at(MALICIOUS_PORT), odd).unwrap(),
+            Server::start(lab.node(1), at(MALICIOUS_PORT), respond_maliciously).unwrap(),
         ];
         let token_file = lab.run_directory().join("token");
         fs::write(&token_file, TOKEN).unwrap();
         let toml = configuration(token_file.to_str().unwrap(), servers);
         let mut balancer = Balancer::with_configuration(&lab, &toml).unwrap();
         balancer.start_again().unwrap();
-        let down = |name: &str| name != "good";
+        let should_be_down = |name: &str| name != "good";
         balancer
             .wait_for_status("waiting for all checks", WAIT_TIMEOUT, |status| {
                 let mut servers = status.pools.iter().flat_map(|pool| &pool.servers);
-                servers.all(|server| (server.state == "DOWN") == down(&server.name))
+                servers.all(|server| (server.state == "DOWN") == should_be_down(&server.name))
                     && !status.targets("few").is_empty()
             })
             .unwrap();
         let mut browser = Browser::start(&lab, lab.balancer()).unwrap();
         browser.resize(1280, 900).unwrap();
-        browser.open(PAGE).unwrap();
-        let all = servers + 2;
-        let crowd = format!("parseInt({FOUND}.replace(',', '')) === {all}");
-        browser.wait_until(WAIT_TIMEOUT, &crowd).unwrap();
+        browser.open(PAGE_URL).unwrap();
+        let server_count = servers + 2;
+        let shows_all_servers =
+            format!("parseInt({FOUND_TEXT}.replace(',', '')) === {server_count}");
+        browser
+            .wait_until(WAIT_TIMEOUT, &shows_all_servers)
+            .unwrap();
         Self {
             browser,
             balancer,
             token_file,
-            _servers: alive,
+            _servers: running_servers,
             lab,
         }
     }
 
     /// Enters text in the page's search field.
     fn search(&mut self, text: &str) {
-        let type_it = format!(
+        let script = format!(
             "(() => {{ const search = document.getElementById('search'); search.value = '{text}'; \
              search.dispatchEvent(new Event('input')); }})()"
         );
-        self.browser.evaluate(&type_it).unwrap();
+        self.browser.evaluate(&script).unwrap();
     }
 
     fn text(&mut self, selector: &str) -> String {
@@ -241,7 +258,7 @@ impl PageSite {
             body.len()
         );
         let answer = self.lab.balancer().enter(|| {
-            let mut connection = Connection::open(PORT, WAIT_TIMEOUT)?;
+            let mut connection = Connection::open(WEB_ADDRESS, WAIT_TIMEOUT)?;
             connection.send_bytes(request.as_bytes())?;
             connection.receive()
         });
@@ -249,8 +266,8 @@ impl PageSite {
     }
 }
 
-const FOUND: &str = "document.getElementById('found').textContent";
-const ROWS: &str = "document.querySelectorAll('.servers tbody').length";
+const FOUND_TEXT: &str = "document.getElementById('found').textContent";
+const ROW_COUNT: &str = "document.querySelectorAll('.servers tbody').length";
 
 #[test]
 fn a_thousand_servers_can_be_searched_and_their_output_is_escaped() {
@@ -258,42 +275,49 @@ fn a_thousand_servers_can_be_searched_and_their_output_is_escaped() {
     if !privilege::has_requirements(&["chromium"]) {
         return;
     }
-    let mut crowd = PageSite::start();
+    let mut page_site = PageSite::start();
     assert!(
-        crowd.number(ROWS) < 100,
+        page_site.number(ROW_COUNT) < 100,
         "too many rows outside of the window"
     );
-    crowd.search("s0777");
-    assert_eq!(crowd.text("#found"), "1 of 1,002 servers");
-    assert_eq!(crowd.number(ROWS), 1);
-    assert_eq!(crowd.text(".servers tbody button"), "s0777");
-    crowd.search("");
-    crowd
+    page_site.search("s0777");
+    assert_eq!(page_site.text("#found"), "1 of 1,002 servers");
+    assert_eq!(page_site.number(ROW_COUNT), 1);
+    assert_eq!(page_site.text(".servers tbody button"), "s0777");
+    page_site.search("");
+    page_site
         .browser
         .evaluate("document.getElementById('wrong').click()")
         .unwrap();
-    assert_eq!(crowd.text("#found"), "1,001 of 1,002 servers");
+    assert_eq!(page_site.text("#found"), "1,001 of 1,002 servers");
 
-    crowd.search("odd");
-    let said = crowd.text(".servers tbody .last");
-    assert!(said.contains("<img src=x onerror="), "{said}");
+    page_site.search("odd");
+    let last_check = page_site.text(".servers tbody .last");
+    assert!(last_check.contains("<img src=x onerror="), "{last_check}");
     // The text was not interpreted as HTML, and its control characters were removed.
-    assert_eq!(crowd.number("document.images.length"), 0);
-    let clean = r"!/[\p{Cc}\p{Cf}]/u.test(document.body.textContent.replaceAll('\n', ''))";
-    crowd.browser.wait_until(WAIT_TIMEOUT, clean).unwrap();
-    let named = "document.title.includes('owned')";
-    assert_eq!(crowd.browser.evaluate(named).unwrap(), false);
-    crowd.browser.wait_until(WAIT_TIMEOUT, FITS).unwrap();
+    assert_eq!(page_site.number("document.images.length"), 0);
+    let has_no_control_characters =
+        r"!/[\p{Cc}\p{Cf}]/u.test(document.body.textContent.replaceAll('\n', ''))";
+    page_site
+        .browser
+        .wait_until(WAIT_TIMEOUT, has_no_control_characters)
+        .unwrap();
+    let is_title_changed = "document.title.includes('owned')";
+    assert_eq!(page_site.browser.evaluate(is_title_changed).unwrap(), false);
+    page_site
+        .browser
+        .wait_until(WAIT_TIMEOUT, LAYOUT_FITS)
+        .unwrap();
 
-    // Without events, the page is barely modified.
-    crowd.search("");
-    let written = "new Promise((done) => { let written = 0; \
+    // While nothing happens, the page must hardly change its DOM.
+    page_site.search("");
+    let count_changes = "new Promise((done) => { let written = 0; \
         const observer = new MutationObserver((records) => { written += records.length; }); \
         observer.observe(document.body, { subtree: true, childList: true, characterData: true }); \
         setTimeout(() => done(written), 3000); })";
-    let written = crowd.number(written);
-    assert!(written < 100, "{written} DOM changes in 3 s");
-    assert_eq!(crowd.browser.take_errors(), [""; 0]);
+    let dom_changes = page_site.number(count_changes);
+    assert!(dom_changes < 100, "{dom_changes} DOM changes in 3 s");
+    assert_eq!(page_site.browser.take_errors(), [""; 0]);
 }
 
 #[test]
@@ -302,35 +326,45 @@ fn a_page_that_is_opened_later_shows_the_same_state() {
     if !privilege::has_requirements(&["chromium"]) {
         return;
     }
-    let mut crowd = PageSite::with_servers(1);
+    let mut page_site = PageSite::with_servers(1);
     // An idle client causes no updates, so the page must get it from the initial state.
-    let client = crowd.lab.client();
+    let client = page_site.lab.client();
     let _open = client.enter(|| TcpStream::connect((address::VIP, 1)).unwrap());
-    let shown = "document.querySelector('.servers [data-slot=open]').textContent === '1' \
+    let shows_open_connection = "document.querySelector('.servers [data-slot=open]').textContent === '1' \
         && document.querySelector('.services [data-slot=open]').textContent === '1'";
-    let silent = format!(
-        "{shown} && document.querySelector('.servers [data-slot=opened]').textContent === '0'"
+    let shows_idle_connection = format!(
+        "{shows_open_connection} && document.querySelector('.servers [data-slot=opened]').textContent === '0'"
     );
-    crowd.browser.wait_until(WAIT_TIMEOUT, &silent).unwrap();
-    crowd
+    page_site
+        .browser
+        .wait_until(WAIT_TIMEOUT, &shows_idle_connection)
+        .unwrap();
+    page_site
         .browser
         .evaluate("document.body.dataset.old = true")
         .unwrap();
-    crowd.browser.open(PAGE).unwrap();
-    let anew = format!("!document.body.dataset.old && {shown}");
-    crowd.browser.wait_until(WAIT_TIMEOUT, &anew).unwrap();
+    page_site.browser.open(PAGE_URL).unwrap();
+    let is_reloaded = format!("!document.body.dataset.old && {shows_open_connection}");
+    page_site
+        .browser
+        .wait_until(WAIT_TIMEOUT, &is_reloaded)
+        .unwrap();
     // The charts can also show the last day.
     let select = "(() => { const span = document.querySelector('.span'); span.value = '86400'; \
         span.dispatchEvent(new Event('change')); })()";
-    crowd.browser.evaluate(select).unwrap();
+    page_site.browser.evaluate(select).unwrap();
     let first_point =
         "document.querySelector('[data-series=opened]').getAttribute('d').slice(0, 4)";
     let is_recent = format!("{first_point} === 'M299' || {first_point} === 'M300'");
-    crowd.browser.wait_until(WAIT_TIMEOUT, &is_recent).unwrap();
-    let minutes = "fetch('history').then((answer) => answer.json()).then((all) => all.length > 0)";
-    assert_eq!(crowd.browser.evaluate(minutes).unwrap(), true);
+    page_site
+        .browser
+        .wait_until(WAIT_TIMEOUT, &is_recent)
+        .unwrap();
+    let has_history =
+        "fetch('history').then((answer) => answer.json()).then((all) => all.length > 0)";
+    assert_eq!(page_site.browser.evaluate(has_history).unwrap(), true);
 
-    crowd
+    page_site
         .browser
         .evaluate("document.querySelector('#clients summary').click()")
         .unwrap();
@@ -338,20 +372,24 @@ fn a_page_that_is_opened_later_shows_the_same_state() {
         "document.querySelector('#clients li')?.textContent === '{}: 1 connection'",
         address::client(1)
     );
-    crowd.browser.wait_until(WAIT_TIMEOUT, &client).unwrap();
+    page_site.browser.wait_until(WAIT_TIMEOUT, &client).unwrap();
 
-    // The page adds one point per second. The other points are from the time before it was loaded.
+    // The page adds one point per second. Any additional points must be from the time before the
+    // page was loaded.
     for line in ["[data-series=opened]", ".services path"] {
-        let past = format!(
+        let has_earlier_points = format!(
             "document.querySelector('{line}').getAttribute('d').split(/[ML]/).length \
              > performance.now() / 1000 + 3"
         );
-        crowd.browser.wait_until(WAIT_TIMEOUT, &past).unwrap();
+        page_site
+            .browser
+            .wait_until(WAIT_TIMEOUT, &has_earlier_points)
+            .unwrap();
     }
 }
 
 #[test]
-fn only_another_leader_is_marked_and_events_scroll() {
+fn the_chart_only_marks_a_change_to_another_leader_and_the_event_list_scrolls() {
     privileged!();
     if !privilege::has_requirements(&["chromium"]) {
         return;
@@ -359,25 +397,29 @@ fn only_another_leader_is_marked_and_events_scroll() {
     let site = Site::start(|_| {});
     let mut browser = Browser::start(&site.lab, site.lab.balancer()).unwrap();
     browser.resize(1280, 900).unwrap();
-    browser.open(PAGE).unwrap();
-    let mut lead = |node: usize, term| {
+    browser.open(PAGE_URL).unwrap();
+    let mut elect_and_count_marks = |node: usize, term| {
         for node in &site.nodes {
             node.set_role(ReportedRole::none());
         }
-        let leaderless = format!("{LEADER} === 'no leader'");
+        let leaderless = format!("{LEADER_TEXT} === 'no leader'");
         browser.wait_until(WAIT_TIMEOUT, &leaderless).unwrap();
         site.nodes[node - 1].set_role(ReportedRole::leader(term));
-        let leads = format!("{LEADER} === 'n{node} leads'");
+        let leads = format!("{LEADER_TEXT} === 'n{node} leads'");
         browser.wait_until(WAIT_TIMEOUT, &leads).unwrap();
         let marks = "document.querySelector('.marks').getAttribute('d').split('M').length - 1";
         browser.evaluate(marks).unwrap()
     };
-    assert_eq!(lead(1, 1), 0, "n1 has led before");
-    assert_eq!(lead(2, 2), 1);
-    assert_eq!(lead(2, 2), 1);
-    assert_eq!(lead(1, 3), 2);
+    assert_eq!(
+        elect_and_count_marks(1, 1),
+        0,
+        "n1 was already the leader, so this is no leader change"
+    );
+    assert_eq!(elect_and_count_marks(2, 2), 1);
+    assert_eq!(elect_and_count_marks(2, 2), 1);
+    assert_eq!(elect_and_count_marks(1, 3), 2);
 
-    // The list of events is not higher than the services and servers beside it.
+    // The list of events scrolls instead of extending below the services and servers beside it.
     let scrolls = "(() => { const list = document.getElementById('events'); \
         return list.scrollHeight > list.clientHeight \
             && list.getBoundingClientRect().bottom \
@@ -385,12 +427,12 @@ fn only_another_leader_is_marked_and_events_scroll() {
     browser.wait_until(WAIT_TIMEOUT, scrolls).unwrap();
 
     browser.press_key("/").unwrap();
-    let searches = "document.activeElement.id === 'search'";
-    browser.wait_until(WAIT_TIMEOUT, searches).unwrap();
+    let search_has_focus = "document.activeElement.id === 'search'";
+    browser.wait_until(WAIT_TIMEOUT, search_has_focus).unwrap();
     browser.evaluate("document.activeElement.blur()").unwrap();
     browser.press_key("?").unwrap();
-    let helps = "document.getElementById('help').open";
-    browser.wait_until(WAIT_TIMEOUT, helps).unwrap();
+    let help_is_open = "document.getElementById('help').open";
+    browser.wait_until(WAIT_TIMEOUT, help_is_open).unwrap();
     assert_eq!(browser.take_errors(), [""; 0]);
 }
 
@@ -400,20 +442,20 @@ fn servers_can_only_be_changed_with_the_token() {
     if !privilege::has_requirements(&["chromium"]) {
         return;
     }
-    let mut crowd = PageSite::start();
-    let here = "host: localhost:8404\r\n";
+    let mut page_site = PageSite::start();
+    let host = "host: localhost:8404\r\n";
     let json = "content-type: application/json\r\n";
     let bearer = |token| format!("authorization: Bearer {token}\r\n");
-    let (token, other) = (bearer(TOKEN), bearer(OTHER_TOKEN));
+    let (token, other_token) = (bearer(TOKEN), bearer(OTHER_TOKEN));
     let table = [
-        (format!("{here}{json}"), 401),
-        (format!("{here}{json}{other}"), 401),
-        (format!("{here}{token}content-type: text/plain\r\n"), 400),
+        (format!("{host}{json}"), 401),
+        (format!("{host}{json}{other_token}"), 401),
+        (format!("{host}{token}content-type: text/plain\r\n"), 400),
         (
-            format!("{here}{json}{token}origin: http://example.com\r\n"),
+            format!("{host}{json}{token}origin: http://example.com\r\n"),
             403,
         ),
-        (format!("{here}{json}{token}origin: null\r\n"), 403),
+        (format!("{host}{json}{token}origin: null\r\n"), 403),
         // A DNS name that an attacker has pointed at this host.
         (
             format!("host: example.com\r\n{json}{token}origin: http://example.com\r\n"),
@@ -421,48 +463,51 @@ fn servers_can_only_be_changed_with_the_token() {
         ),
     ];
     for (headers, status) in table {
-        assert_eq!(crowd.post(&headers), status, "{headers}");
+        assert_eq!(page_site.post(&headers), status, "{headers}");
     }
-    assert_eq!(crowd.balancer.lb(&["clear"]).unwrap(), "nothing to clear\n");
+    assert_eq!(
+        page_site.balancer.lb(&["clear"]).unwrap(),
+        "nothing to clear\n"
+    );
 
-    // With the keyboard: select the server, its button, and the confirmation.
-    crowd.search("good");
-    crowd
+    // Use the keyboard to open the server's details and to press its button for draining.
+    page_site.search("good");
+    page_site
         .browser
         .evaluate("document.querySelector('.servers tbody button').focus()")
         .unwrap();
-    crowd.browser.press_key("Enter").unwrap();
-    crowd.browser.press_key("Tab").unwrap();
-    crowd.browser.press_key("Enter").unwrap();
-    assert_eq!(crowd.text("#question-title"), "Drain few/good?");
-    confirm_with_token(&mut crowd, OTHER_TOKEN);
+    page_site.browser.press_key("Enter").unwrap();
+    page_site.browser.press_key("Tab").unwrap();
+    page_site.browser.press_key("Enter").unwrap();
+    assert_eq!(page_site.text("#question-title"), "Drain few/good?");
+    confirm_with_token(&mut page_site, OTHER_TOKEN);
     let refused = "document.getElementById('refusal').textContent.includes('token')";
-    crowd.browser.wait_until(WAIT_TIMEOUT, refused).unwrap();
-    confirm_with_token(&mut crowd, TOKEN);
+    page_site.browser.wait_until(WAIT_TIMEOUT, refused).unwrap();
+    confirm_with_token(&mut page_site, TOKEN);
     let drained = "document.querySelector('.servers tbody .state').textContent === 'DRAIN'";
-    crowd.browser.wait_until(WAIT_TIMEOUT, drained).unwrap();
+    page_site.browser.wait_until(WAIT_TIMEOUT, drained).unwrap();
     assert_eq!(
-        crowd.balancer.lb(&["clear"]).unwrap(),
+        page_site.balancer.lb(&["clear"]).unwrap(),
         "few/good: no override\n"
     );
 
     // A changed token file is used without a restart.
-    fs::write(&crowd.token_file, OTHER_TOKEN).unwrap();
+    fs::write(&page_site.token_file, OTHER_TOKEN).unwrap();
     let origin = "origin: http://localhost:8404\r\n";
     let renewed = wait_until(WAIT_TIMEOUT, || {
-        crowd.post(&format!("{here}{json}{other}{origin}")) == 200
+        page_site.post(&format!("{host}{json}{other_token}{origin}")) == 200
     });
-    assert!(renewed, "{}", crowd.balancer.last_lines(5));
-    assert_eq!(crowd.post(&format!("{here}{json}{token}")), 401);
-    let log = crowd.balancer.output();
+    assert!(renewed, "{}", page_site.balancer.last_lines(5));
+    assert_eq!(page_site.post(&format!("{host}{json}{token}")), 401);
+    let log = page_site.balancer.output();
     assert!(!log.contains(TOKEN) && !log.contains(OTHER_TOKEN), "{log}");
 }
 
 /// Enters a token in the open dialog and confirms it.
-fn confirm_with_token(crowd: &mut PageSite, token: &str) {
-    let yes = format!(
+fn confirm_with_token(page_site: &mut PageSite, token: &str) {
+    let confirm_script = format!(
         "document.querySelector('#token input').value = '{token}'; \
          document.getElementById('yes').click()"
     );
-    crowd.browser.evaluate(&yes).unwrap();
+    page_site.browser.evaluate(&confirm_script).unwrap();
 }

@@ -1,4 +1,4 @@
-//! `lb pause` and `lb resume`.
+//! Tests `lb pause` and `lb resume`.
 
 use std::thread;
 use std::time::{Duration, Instant};
@@ -18,13 +18,13 @@ fn clients_of_a_paused_service_wait_until_it_resumes() {
         .lb(&["pause", WRITE_SERVICE, "--timeout", "1m"])
         .unwrap();
     let status = site.table(&["status"]);
-    let first = format!("warning: {WRITE_SERVICE} is paused for another ");
+    let warning = format!("warning: {WRITE_SERVICE} is paused for another ");
     assert!(
-        status.lines().nth(1).unwrap().starts_with(&first),
+        status.lines().nth(1).unwrap().starts_with(&warning),
         "{status}"
     );
-    let metrics = site.table(&["events"]);
-    assert!(metrics.contains(&format!("an operator paused {WRITE_SERVICE} for 1m")));
+    let events = site.table(&["events"]);
+    assert!(events.contains(&format!("an operator paused {WRITE_SERVICE} for 1m")));
     assert!(site.balancer.trace("10.0.0.50", WRITE_SERVICE).is_ok());
 
     thread::scope(|scope| {
@@ -37,7 +37,7 @@ fn clients_of_a_paused_service_wait_until_it_resumes() {
     });
     open.ping().unwrap();
 
-    // The next agent knows the pause, and resets no connection.
+    // A restarted agent continues the pause, and resets no connection.
     site.balancer
         .lb(&["pause", WRITE_SERVICE, "--timeout", "4s"])
         .unwrap();
@@ -45,12 +45,12 @@ fn clients_of_a_paused_service_wait_until_it_resumes() {
     site.balancer.kill().unwrap();
     site.balancer.start_again().unwrap();
     assert!(wait_until(WAIT_TIMEOUT, || site.balancer.status().is_ok()));
-    assert!(site.table(&["status"]).contains(&first));
+    assert!(site.table(&["status"]).contains(&warning));
     site.connect().unwrap().ping().unwrap();
     assert!(paused.elapsed() >= Duration::from_secs(4));
     open.ping().unwrap();
-    let stored = site.lab.run_directory().join("pauses.json");
-    assert!(wait_until(WAIT_TIMEOUT, || !stored.exists()));
+    let pauses_file = site.lab.run_directory().join("pauses.json");
+    assert!(wait_until(WAIT_TIMEOUT, || !pauses_file.exists()));
 }
 
 #[test]

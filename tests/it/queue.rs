@@ -1,4 +1,4 @@
-//! New connections wait for a server instead of being refused.
+//! Tests the queue, in which new connections wait for a server instead of being refused.
 
 use std::net::{SocketAddr, TcpStream};
 use std::sync::Barrier;
@@ -26,17 +26,17 @@ use crate::failover::ip;
 
 const WAIT_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// Keys of a service with a queue.
+/// The configuration line that gives a service a queue.
 const QUEUE: &str = "queue_timeout = \"20s\"";
 
-/// Linux retransmits a lost SYN after one second. A connection that takes less time did not need
-/// this.
-const FIRST_SYN: Duration = Duration::from_millis(900);
+/// Linux retransmits a lost SYN after one second. A connection that takes less than this time
+/// needed no retransmission.
+const BEFORE_RETRANSMISSION: Duration = Duration::from_millis(900);
 
 /// Clients that connect at the same time.
 const CLIENTS: usize = 20;
 
-/// Two nodes with `lb` in front of them. The first is the leader.
+/// Two nodes with `lb` in front of them. The first node is the leader.
 struct Pair {
     /// Declared before the lab, so that it is dropped first.
     balancer: Balancer,
@@ -94,7 +94,7 @@ impl Pair {
         status.unwrap();
     }
 
-    /// Waits until the queue can admit connections: until then, it has no status.
+    /// Waits until the queue can admit connections. Only then does it appear in `lb status`.
     fn wait_for_queue(&mut self) {
         let waiting = "waiting for the queue";
         let status = self
@@ -163,14 +163,14 @@ fn new_connections_wait_for_a_leader_with_every_hook() {
                 let log = pair.balancer.output();
                 let what = format!("{hook:?} {family:?}: {slowest:?}\n{log}");
                 assert_eq!(answers, vec![Ok(leader as u64); CLIENTS], "{what}");
-                assert!(slowest < FIRST_SYN || !is_ready, "{what}");
+                assert!(slowest < BEFORE_RETRANSMISSION || !is_ready, "{what}");
             }
             pair.expect_no_refusals();
         }
     }
 }
 
-/// Combinations that contain every hook and both address families.
+/// A selection of combinations that covers every hook and both address families.
 const HOOKS: [(Hook, Family); 4] = [
     (Hook::Native, Family::V4),
     (Hook::Generic, Family::V6),
@@ -179,7 +179,7 @@ const HOOKS: [(Hook, Family); 4] = [
 ];
 
 /// Starts `lb` in this mode with a single server, a replica. Checks that a connection waits until
-/// the server leads. `is_local`: the server runs on the balancer's host.
+/// the server leads. If `is_local` is true, the server runs on the balancer's host.
 fn check_mode(mode: &str, (hook, family): (Hook, Family), is_local: bool) {
     let what = format!("{mode} {hook:?} {family:?}");
     let lab = Lab::new(&hook.adapt_spec(Spec::for_test(1).checksums_verified())).unwrap();
@@ -249,7 +249,7 @@ fn connections_wait_in_ipip_mode() {
     }
 }
 
-/// The SYNs are sent to the old leader, and lost.
+/// The SYNs are first sent to the old leader, and are lost because its link is down.
 #[test]
 fn connections_to_an_unreachable_leader_are_opened_at_the_next_one() {
     privileged!();
@@ -261,7 +261,7 @@ fn connections_to_an_unreachable_leader_are_opened_at_the_next_one() {
         });
         let what = format!("{family:?}: {slowest:?}\n{}", pair.balancer.output());
         assert_eq!(answers, vec![Ok(2); CLIENTS], "{what}");
-        assert!(slowest < FIRST_SYN, "{what}");
+        assert!(slowest < BEFORE_RETRANSMISSION, "{what}");
     }
 }
 
@@ -309,12 +309,12 @@ fn connections_wait_for_a_full_server() {
     // Each client closes its connection when it has an answer, so that the next one is admitted.
     let (answers, slowest) = pair.connect_during(|| ());
     assert_eq!(answers, vec![Ok(1); CLIENTS]);
-    assert!(slowest < FIRST_SYN, "{slowest:?}");
+    assert!(slowest < BEFORE_RETRANSMISSION, "{slowest:?}");
     pair.expect_no_refusals();
 }
 
 #[test]
-fn all_free_places_of_a_server_are_used_at_once() {
+fn all_free_capacity_of_a_server_is_used_at_once() {
     privileged!();
     let service = format!("max_connections = {}\n{QUEUE}", CLIENTS + 1);
     let pair = Pair::start_with_queue(Hook::Tc, Family::V4, &service);
@@ -327,8 +327,9 @@ fn all_free_places_of_a_server_are_used_at_once() {
         .lab
         .client()
         .enter(|| (0..=CLIENTS).map(|_| connect()).collect());
-    let (full, free) = (Barrier::new(CLIENTS + 1), Barrier::new(CLIENTS + 1));
-    // The first connection in the queue has a client that does not exist.
+    let (start_barrier, connected_barrier) = (Barrier::new(CLIENTS + 1), Barrier::new(CLIENTS + 1));
+    // The first SYN in the queue is from a client that does not exist, so its handshake never
+    // finishes.
     let sender = FrameSender::open(pair.lab.switch(), "balancer").unwrap();
     sender
         .send(&segment(pair.forged_leg(), SYN).build())
@@ -336,19 +337,19 @@ fn all_free_places_of_a_server_are_used_at_once() {
     let slowest = pair.lab.client().enter(|| {
         thread::scope(|scope| {
             let client = || {
-                full.wait();
+                start_barrier.wait();
                 let begun = Instant::now();
                 let connection = connect();
-                // No client closes its connection before all have one.
-                free.wait();
+                // No client closes its connection before all clients are connected.
+                connected_barrier.wait();
                 drop(connection);
                 begun.elapsed()
             };
             let clients: Vec<_> = (0..CLIENTS).map(|_| scope.spawn(client)).collect();
-            full.wait();
+            start_barrier.wait();
             thread::sleep(Duration::from_millis(100));
             drop(open);
-            free.wait();
+            connected_barrier.wait();
             clients
                 .into_iter()
                 .map(|client| client.join().unwrap())
@@ -356,13 +357,13 @@ fn all_free_places_of_a_server_are_used_at_once() {
         })
     });
     let log = pair.balancer.output();
-    assert!(slowest < Some(FIRST_SYN), "{slowest:?}\n{log}");
+    assert!(slowest < Some(BEFORE_RETRANSMISSION), "{slowest:?}\n{log}");
     pair.expect_no_refusals();
 }
 
 /// The connection table still has the previous connection from this port.
 #[test]
-fn a_connection_from_the_port_of_a_closed_one_waits() {
+fn a_connection_waits_even_if_it_reuses_the_port_of_a_closed_connection() {
     privileged!();
     let mut pair = Pair::start_with_queue(Hook::Tc, Family::V4, QUEUE);
     let client = pair.lab.client().clone();
@@ -378,7 +379,11 @@ fn a_connection_from_the_port_of_a_closed_one_waits() {
         waiting.join().unwrap()
     });
     assert_eq!(answer, Ok(2));
-    assert!(begun.elapsed() < FIRST_SYN, "{:?}", begun.elapsed());
+    assert!(
+        begun.elapsed() < BEFORE_RETRANSMISSION,
+        "{:?}",
+        begun.elapsed()
+    );
 }
 
 #[test]
@@ -388,21 +393,22 @@ fn a_waiting_connection_keeps_its_vlan_tag() {
     pair.depose();
     let mut syn = segment(pair.forged_leg(), SYN).build();
     let tag = [0x81, 0, 0, 42];
-    let addresses = 2 * size_of::<MacAddress>();
-    syn.splice(addresses..addresses, tag);
+    let tag_offset = 2 * size_of::<MacAddress>();
+    syn.splice(tag_offset..tag_offset, tag);
     let receiver = FrameReceiver::open(pair.lab.balancer(), NIC).unwrap();
     let sender = FrameSender::open(pair.lab.switch(), "balancer").unwrap();
     sender.send(&syn).unwrap();
-    let waits = || pair.balancer.stats().unwrap().packets("queued") > 0;
+    let is_queued = || pair.balancer.stats().unwrap().packets("queued") > 0;
     assert!(
-        wait_until(WAIT_TIMEOUT, waits),
+        wait_until(WAIT_TIMEOUT, is_queued),
         "the connection does not wait"
     );
     pair.nodes[1].set_role(ReportedRole::leader(pair.term));
-    let node = mac_address(pair.lab.node(2)).unwrap();
-    let admitted = |frame: &[u8]| frame.starts_with(&node) && frame[addresses..].starts_with(&tag);
+    let node_mac = mac_address(pair.lab.node(2)).unwrap();
+    let is_admitted_syn =
+        |frame: &[u8]| frame.starts_with(&node_mac) && frame[tag_offset..].starts_with(&tag);
     let begun = Instant::now();
-    while !admitted(&receiver.receive().unwrap()) {
+    while !is_admitted_syn(&receiver.receive().unwrap()) {
         assert!(begun.elapsed() < WAIT_TIMEOUT, "no SYN with a VLAN tag");
     }
 }
@@ -449,13 +455,17 @@ fn connections_survive_a_restart_of_the_agent_while_they_wait() {
 #[test]
 fn no_connection_is_refused_when_the_leader_fails() {
     privileged!();
-    let mut it = Deployment::start_with(
+    let mut deployment = Deployment::start_with(
         &Spec::for_test(3),
         |configuration| configuration.write_service = QUEUE.to_owned(),
         |_| {},
     )
     .unwrap();
-    let stream = WriteStream::start(it.lab.client(), address::WRITE, &Plan::steady("queue"));
+    let stream = WriteStream::start(
+        deployment.lab.client(),
+        address::WRITE,
+        &Plan::steady("queue"),
+    );
     let expect_writes = |after: &str| {
         assert!(
             stream.wait_for_more(50, WAIT_TIMEOUT),
@@ -464,25 +474,28 @@ fn no_connection_is_refused_when_the_leader_fails() {
     };
     expect_writes("the start");
 
-    let leader = it.cluster.wait_until_settled(WAIT_TIMEOUT).unwrap();
-    it.cluster.kill(leader).unwrap();
-    it.cluster.start_node(leader).unwrap();
+    let leader = deployment.cluster.wait_until_settled(WAIT_TIMEOUT).unwrap();
+    deployment.cluster.kill(leader).unwrap();
+    deployment.cluster.start_node(leader).unwrap();
     // The restarted node may win the election again.
-    let next = it.cluster.wait_for_leader(None, WAIT_TIMEOUT).unwrap();
-    it.cluster.kill(next).unwrap();
-    it.cluster.start_node(next).unwrap();
+    let next = deployment
+        .cluster
+        .wait_for_leader(None, WAIT_TIMEOUT)
+        .unwrap();
+    deployment.cluster.kill(next).unwrap();
+    deployment.cluster.start_node(next).unwrap();
     expect_writes("two elections in a row");
 
-    let leader = it.cluster.wait_until_settled(WAIT_TIMEOUT).unwrap();
-    it.cluster.suspend(leader).unwrap();
+    let leader = deployment.cluster.wait_until_settled(WAIT_TIMEOUT).unwrap();
+    deployment.cluster.suspend(leader).unwrap();
     expect_writes("the leader was frozen");
-    it.cluster.resume(leader).unwrap();
+    deployment.cluster.resume(leader).unwrap();
 
-    let leader = it.cluster.wait_until_settled(WAIT_TIMEOUT).unwrap();
-    it.lab.isolate(leader).unwrap();
+    let leader = deployment.cluster.wait_until_settled(WAIT_TIMEOUT).unwrap();
+    deployment.lab.isolate(leader).unwrap();
     expect_writes("the leader was isolated");
-    it.lab.end_isolation(leader).unwrap();
-    it.cluster.wait_until_settled(WAIT_TIMEOUT).unwrap();
+    deployment.lab.end_isolation(leader).unwrap();
+    deployment.cluster.wait_until_settled(WAIT_TIMEOUT).unwrap();
 
     let report = stream.stop();
     let refused = report
@@ -490,5 +503,5 @@ fn no_connection_is_refused_when_the_leader_fails() {
         .filter(|(_, failure)| **failure == Failure::Refused);
     let refused: Vec<_> = refused.collect();
     assert!(refused.is_empty(), "{refused:?}");
-    it.shut_down().unwrap();
+    deployment.shut_down().unwrap();
 }

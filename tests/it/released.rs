@@ -20,16 +20,16 @@ use crate::connections::WAIT_TIMEOUT;
 const CONNECTIONS: u32 = 100_000;
 /// Number of real connections that are used before and after the upgrade.
 const SESSIONS: usize = 50;
-/// The idle timeout, first long and then short.
-const IDLE: [&str; 2] = ["1h", "1s"];
+/// The idle timeouts: a long one during the upgrade, and a short one to let the flows expire.
+const IDLE_TIMEOUTS: [&str; 2] = ["1h", "1s"];
 
-/// Pinned maps of layout 5, with counters for 34 verdict reasons.
+/// This release has pinned maps of layout 5, with counters for 34 verdict reasons.
 #[test]
 fn an_upgrade_from_e8e67a2_loses_no_connection_and_refuses_none() {
     upgrade_from("e8e67a2");
 }
 
-/// Pinned maps with flows and sockets in buckets.
+/// This release stores flows and sockets in buckets in its pinned maps.
 #[test]
 fn an_upgrade_from_4ad3d37_loses_no_connection_and_refuses_none() {
     upgrade_from("4ad3d37");
@@ -40,7 +40,8 @@ fn upgrade_from(commit: &str) {
     let Some(released) = program(commit) else {
         return;
     };
-    let mut table = FullTable::start_program(Some(released), CONNECTIONS, IDLE[0], "").unwrap();
+    let mut table =
+        FullTable::start_program(Some(released), CONNECTIONS, IDLE_TIMEOUTS[0], "").unwrap();
     table.fill(Duration::ZERO).unwrap();
     let client = table.lab.client().clone();
     let sessions = [address::WRITE, address::READ].into_iter().cycle();
@@ -52,13 +53,13 @@ fn upgrade_from(commit: &str) {
                 .unwrap()
         })
         .collect();
-    let mut use_all = || {
+    let mut use_all_sessions = || {
         for session in &mut sessions {
             let answer = session.request("GET", "/whoami", None).unwrap();
             assert_eq!(answer.status, 200);
         }
     };
-    use_all();
+    use_all_sessions();
     let steady = SteadyLoad::start(&client, address::READ, 2);
     assert!(steady.wait_for_more(100, WAIT_TIMEOUT));
     let before = table.balancer.stats().unwrap();
@@ -69,7 +70,7 @@ fn upgrade_from(commit: &str) {
     table.balancer.start_again().unwrap();
     table.balancer.wait_until_serving(WAIT_TIMEOUT).unwrap();
     assert!(steady.wait_for_more(100, WAIT_TIMEOUT));
-    use_all();
+    use_all_sessions();
 
     let log = table.balancer.output();
     assert!(log.contains("adopted=true"), "{log}");
@@ -87,22 +88,24 @@ fn upgrade_from(commit: &str) {
         assert_eq!(after.packets(reason), 0, "{reason}");
     }
 
-    // The agent can interpret the timestamps of both programs, so it does not remove active flows.
+    // The agent can interpret the timestamps of both the old and the new kernel program, so it does
+    // not remove active flows.
     let sweeps = table.sweeps().len();
     assert!(wait_until(WAIT_TIMEOUT, || table.sweeps().len() > sweeps + 1));
-    use_all();
+    use_all_sessions();
     let file = table.balancer.configuration();
     let toml = fs::read_to_string(file).unwrap();
-    fs::write(file, toml.replace(IDLE[0], IDLE[1])).unwrap();
+    fs::write(file, toml.replace(IDLE_TIMEOUTS[0], IDLE_TIMEOUTS[1])).unwrap();
     table.balancer.reload().unwrap();
-    let gone = wait_until(WAIT_TIMEOUT, || {
+    let have_expired = wait_until(WAIT_TIMEOUT, || {
         let flows = table.balancer.flows();
         flows.is_ok_and(|flows| flows.total <= SESSIONS as u64 / 2)
     });
-    assert!(gone, "{:?}", table.sweeps().last());
+    assert!(have_expired, "{:?}", table.sweeps().last());
 }
 
-/// Returns the path of `lb` built from an earlier commit by `cargo xtask test`.
+/// Returns the path of `lb` built from an earlier commit by `cargo xtask test`. Returns `None` if
+/// the binary is missing and the test must be skipped.
 fn program(commit: &str) -> Option<PathBuf> {
     let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("..");
     let program = root.join(format!("target/released/lb-{commit}"));

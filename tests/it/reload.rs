@@ -1,4 +1,4 @@
-//! Reloads of the configuration: what changes, what stays the same, and what is rejected.
+//! Tests reloads of the configuration: what changes, what stays the same, and what is rejected.
 
 use std::fs;
 use std::net::{Ipv4Addr, SocketAddr, SocketAddrV4};
@@ -14,8 +14,7 @@ use rustix::process::Signal;
 
 use crate::connections::{Echo, Site, WAIT_TIMEOUT};
 
-/// A second VIP.
-const VIP: Ipv4Addr = Ipv4Addr::new(10, 87, 0, 101);
+const SECOND_VIP: Ipv4Addr = Ipv4Addr::new(10, 87, 0, 101);
 
 /// Returns the configuration of `site` with one change.
 fn configuration(site: &Site, change: impl FnOnce(&mut Configuration)) -> Configuration {
@@ -25,9 +24,9 @@ fn configuration(site: &Site, change: impl FnOnce(&mut Configuration)) -> Config
     configuration
 }
 
-/// Returns another service for the leader, on the second VIP.
-fn more() -> String {
-    let listen = SocketAddrV4::new(VIP, 9000);
+/// Returns the configuration of another service for the leader, on the second VIP.
+fn extra_service() -> String {
+    let listen = SocketAddrV4::new(SECOND_VIP, 9000);
     format!(
         "[service.more]\nlisten = \"{listen}\"\npool = \"{POOL}\"\nroute = \"leader\"\ndrain_timeout = \"2s\"\n"
     )
@@ -39,17 +38,17 @@ fn an_invalid_file_is_rejected_with_the_errors_of_lb_check() {
     let mut site = Site::start(|_| {});
     let mut open = site.connect().unwrap();
     let file = site.balancer.configuration().to_owned();
-    let good = fs::read_to_string(&file).unwrap();
-    let bad = good.replace("route = \"leader\"", "route = \"leadr\"");
-    fs::write(&file, bad + "hok = \"tc\"\n").unwrap();
+    let valid = fs::read_to_string(&file).unwrap();
+    let invalid = valid.replace("route = \"leader\"", "route = \"leadr\"");
+    fs::write(&file, invalid + "hok = \"tc\"\n").unwrap();
     let lb = binaries::find("lb").unwrap();
     let check = Command::new(lb).arg("check").arg("-f").arg(&file).output();
     let check = check.unwrap();
-    let said = String::from_utf8(check.stderr).unwrap();
-    assert_eq!(said.lines().count(), 2, "{said}");
+    let check_errors = String::from_utf8(check.stderr).unwrap();
+    assert_eq!(check_errors.lines().count(), 2, "{check_errors}");
     assert_eq!(check.status.code(), Some(1));
     let refused = site.balancer.reload().unwrap_err().to_string();
-    assert_eq!(refused, said.trim_end());
+    assert_eq!(refused, check_errors.trim_end());
 
     site.balancer.signal(Signal::HUP).unwrap();
     let logged = || site.balancer.output().matches("not reloaded: ").count() >= 4;
@@ -58,12 +57,12 @@ fn an_invalid_file_is_rejected_with_the_errors_of_lb_check() {
         "{}",
         site.balancer.output()
     );
-    for line in said.lines() {
+    for line in check_errors.lines() {
         assert!(site.balancer.output().contains(line));
     }
 
     let limits = "hook = \"tc\"\nlimits = { connections = 1000 }";
-    fs::write(&file, good.replace("hook = \"xdp-native\"", limits)).unwrap();
+    fs::write(&file, valid.replace("hook = \"xdp-native\"", limits)).unwrap();
     let refused = site.balancer.reload().unwrap_err().to_string();
     let expected = "needs a restart of the agent: hook; needs a stop with SIGTERM and a new start, \
                     which ends all connections: limits; nothing has changed";
@@ -71,8 +70,8 @@ fn an_invalid_file_is_rejected_with_the_errors_of_lb_check() {
     open.ping().unwrap();
     site.wait_for_all_targets();
 
-    // The old content again: SIGHUP reloads it.
-    fs::write(&file, good).unwrap();
+    // Restore the valid file. SIGHUP must reload it.
+    fs::write(&file, valid).unwrap();
     site.balancer.signal(Signal::HUP).unwrap();
     let logged = || {
         site.balancer
@@ -87,76 +86,79 @@ fn an_invalid_file_is_rejected_with_the_errors_of_lb_check() {
 fn services_can_be_added_and_removed_and_their_connections_are_drained() {
     privileged!();
     let site = Site::start(|_| {});
-    let mut elsewhere = site.connect().unwrap();
-    let with = configuration(&site, |configuration| configuration.read_service = more());
-    site.balancer.write(&with).unwrap();
-    let said = site.balancer.reload().unwrap();
-    assert_eq!(said, "reloaded: 3 services, 1 pool, 3 servers\n");
+    let mut unaffected = site.connect().unwrap();
+    let with_extra_service = configuration(&site, |configuration| {
+        configuration.read_service = extra_service();
+    });
+    site.balancer.write(&with_extra_service).unwrap();
+    let output = site.balancer.reload().unwrap();
+    assert_eq!(output, "reloaded: 3 services, 1 pool, 3 servers\n");
     // When `reload` returns, the new service works and the NIC has the VIP.
     let from = SocketAddr::from(([0, 0, 0, 0], 0));
-    let listen = SocketAddrV4::new(VIP, 9000).into();
-    let mut through = site.client().enter(|| Echo::connect(from, listen)).unwrap();
-    through.ping().unwrap();
+    let listen = SocketAddrV4::new(SECOND_VIP, 9000).into();
+    let mut to_extra_service = site.client().enter(|| Echo::connect(from, listen)).unwrap();
+    to_extra_service.ping().unwrap();
     let addresses = || site.nic("ip", &["address", "show", "dev"]);
     assert!(addresses().contains("10.87.0.101/32"));
 
     site.balancer.write(&configuration(&site, |_| {})).unwrap();
     site.balancer.reload().unwrap();
-    through.ping().unwrap();
+    to_extra_service.ping().unwrap();
     assert!(addresses().contains("10.87.0.101/32"));
     let status = site.table(&["status"]);
     let (_, draining) = status.split_once("\ndraining\n").expect(&status);
     assert!(draining.contains("10.87.0.101:9000"), "{status}");
     let flows = site.table(&["flows"]);
-    assert!(flows.contains(&through.client()), "{flows}");
+    assert!(flows.contains(&to_extra_service.client()), "{flows}");
     // New connections are rejected by the host.
     assert!(site.client().enter(|| Echo::connect(from, listen)).is_err());
 
-    let reset = wait_until(WAIT_TIMEOUT, || through.ping().is_err());
+    let reset = wait_until(WAIT_TIMEOUT, || to_extra_service.ping().is_err());
     assert!(reset, "{}", site.table(&["status"]));
-    let gone = || !addresses().contains("10.87.0.101");
-    assert!(wait_until(WAIT_TIMEOUT, gone), "{}", addresses());
-    elsewhere.ping().unwrap();
+    let is_vip_removed = || !addresses().contains("10.87.0.101");
+    assert!(wait_until(WAIT_TIMEOUT, is_vip_removed), "{}", addresses());
+    unaffected.ping().unwrap();
 }
 
 #[test]
 fn only_the_connections_of_removed_servers_are_reset() {
     privileged!();
     let mut site = Site::start(|_| {});
-    let mut leaders = site.connect().unwrap();
+    let mut to_leader = site.connect().unwrap();
     let change = |configuration: &mut Configuration| {
         let drain = "drain_timeout = \"2s\"\n";
         configuration.read_service = drain.to_owned();
         configuration.write_service = drain.to_owned();
     };
-    let fewer = configuration(&site, |configuration| {
+    let without_n3 = configuration(&site, |configuration| {
         change(configuration);
         configuration.servers.truncate(2);
     });
-    site.balancer.write(&fewer).unwrap();
+    site.balancer.write(&without_n3).unwrap();
     site.balancer.reload().unwrap();
     let status = site.balancer.status().unwrap();
     assert_eq!(status.targets(READ_SERVICE), ["n2"]);
     site.balancer.write(&configuration(&site, change)).unwrap();
     site.balancer.reload().unwrap();
     site.wait_for_all_targets();
-    leaders.ping().unwrap();
+    to_leader.ping().unwrap();
     site.client()
         .enter(|| request_node_id(address::READ))
         .unwrap();
 
-    // The leader is removed: there is no target for writes, and existing connections have 2 s.
-    let without = configuration(&site, |configuration| {
+    // The leader is removed: there is no target for writes, and existing connections are drained
+    // for 2 s.
+    let without_leader = configuration(&site, |configuration| {
         change(configuration);
         configuration.servers.remove(0);
     });
-    site.balancer.write(&without).unwrap();
+    site.balancer.write(&without_leader).unwrap();
     site.balancer.reload().unwrap();
-    leaders.ping().unwrap();
+    to_leader.ping().unwrap();
     assert!(site.connect().is_err());
     let status = site.table(&["status"]);
     assert!(status.contains("\ndraining\n"), "{status}");
-    assert!(wait_until(WAIT_TIMEOUT, || leaders.ping().is_err()));
+    assert!(wait_until(WAIT_TIMEOUT, || to_leader.ping().is_err()));
     site.client()
         .enter(|| request_node_id(address::READ))
         .unwrap();

@@ -1,5 +1,6 @@
-//! An agent on a host without enough resources: a full disk for its log, too few file descriptors,
-//! or a very large configuration. It must still follow the leader.
+//! Tests an agent on a host without enough resources: a full disk for its log, too few file
+//! descriptors, or a very large configuration. The agent must still send writes to the current
+//! leader.
 
 use std::fs::{self, File};
 use std::io::{BufRead as _, BufReader, Read as _, Write as _};
@@ -34,17 +35,17 @@ struct Host {
 }
 
 impl Host {
-    /// Does not start `lb`.
+    /// Creates the lab and starts the servers, but does not start `lb`.
     fn new() -> Self {
         let lab = Lab::new(&Spec::for_test(3)).unwrap();
         let toml = Configuration::for_nodes(&lab).to_toml();
         let node = |id: usize| {
-            let claim = if id == 1 {
+            let role = if id == 1 {
                 ReportedRole::leader(1)
             } else {
                 ReportedRole::replica(1)
             };
-            FakeNode::start(lab.node(id), id as u64, address::node(id), claim).unwrap()
+            FakeNode::start(lab.node(id), id as u64, address::node(id), role).unwrap()
         };
         Self {
             balancer: Balancer::with_configuration(&lab, &toml).unwrap(),
@@ -54,10 +55,14 @@ impl Host {
         }
     }
 
-    /// Starts `lb` from a shell script that runs `before` first. Redirects the log to `to`.
-    fn start(&mut self, before: &str, to: &Path) {
-        let (lb, to) = (binaries::find("lb").unwrap(), to.display());
-        let script = format!("#!/bin/sh\n{before}\nexec {} \"$@\" 2>{to}\n", lb.display());
+    /// Starts `lb` from a shell script that runs `shell_command` first. Redirects the log to
+    /// `log_path`.
+    fn start(&mut self, shell_command: &str, log_path: &Path) {
+        let (lb, log_path) = (binaries::find("lb").unwrap(), log_path.display());
+        let script = format!(
+            "#!/bin/sh\n{shell_command}\nexec {} \"$@\" 2>{log_path}\n",
+            lb.display()
+        );
         let wrapper = self.lab.run_directory().join("wrapper");
         fs::write(&wrapper, script).unwrap();
         fs::set_permissions(&wrapper, fs::Permissions::from_mode(0o755)).unwrap();
@@ -89,16 +94,16 @@ impl Host {
 
     fn pipe(&self) -> PathBuf {
         let pipe = self.lab.run_directory().join("pipe");
-        let made = Command::new("mkfifo").arg(&pipe).status().unwrap();
-        assert!(made.success());
+        let exit_status = Command::new("mkfifo").arg(&pipe).status().unwrap();
+        assert!(exit_status.success());
         pipe
     }
 
     /// Waits until `lb status` shows this problem of the log.
-    fn wait_for_log_problem(&self, why: &str) {
+    fn wait_for_log_problem(&self, reason: &str) {
         let status = || self.balancer.lb(&["status"]).unwrap_or_default();
-        let told = || status().contains("agent log: ") && status().contains(why);
-        assert!(wait_until(WAIT_TIMEOUT, told), "{}", status());
+        let is_shown = || status().contains("agent log: ") && status().contains(reason);
+        assert!(wait_until(WAIT_TIMEOUT, is_shown), "{}", status());
     }
 }
 
@@ -161,15 +166,15 @@ fn an_agent_without_file_descriptors_continues_and_reports_the_limit() {
         let limit = Rlimit { current, maximum };
         prlimit(Pid::from_raw(pid as i32), Resource::Nofile, limit).unwrap();
     };
-    // The agent already has more open files.
+    // The agent already has more than 16 open files.
     limit(Some(16));
-    let told = || host.balancer.output().contains("reached its limit of");
+    let is_shown = || host.balancer.output().contains("reached its limit of");
     assert!(
-        wait_until(WAIT_TIMEOUT, told),
+        wait_until(WAIT_TIMEOUT, is_shown),
         "{}",
         host.balancer.last_lines(20)
     );
-    // Longer than `fall` checks.
+    // Keep connecting for longer than it takes for `fall` checks to fail.
     for _ in 0..20 {
         let answer = host.lab.client().enter(|| request_node_id(address::WRITE));
         assert_eq!(answer, Ok(1), "{}", host.balancer.last_lines(20));
@@ -187,7 +192,7 @@ fn an_agent_without_file_descriptors_continues_and_reports_the_limit() {
 }
 
 #[test]
-fn a_queue_without_file_descriptors_is_reported_until_it_has_the_documented_number() {
+fn a_queue_without_file_descriptors_is_reported_until_the_limit_has_the_documented_value() {
     privileged!();
     let mut host = Host::new();
     host.balancer.start_again().unwrap();
@@ -200,7 +205,7 @@ fn a_queue_without_file_descriptors_is_reported_until_it_has_the_documented_numb
         };
         prlimit(Pid::from_raw(pid as i32), Resource::Nofile, limit).unwrap();
     };
-    // Enough for checks and commands, but not for the maps of the queue.
+    // This limit is enough for checks and commands, but not for the maps of the queue.
     set_limit(fs::read_dir(format!("/proc/{pid}/fd")).unwrap().count() + 30);
     let mut configuration = Configuration::for_nodes(&host.lab);
     configuration.write_service += "\nqueue_timeout = \"5s\"\n";
@@ -214,6 +219,7 @@ fn a_queue_without_file_descriptors_is_reported_until_it_has_the_documented_numb
         status()
     );
 
+    // The number of file descriptors that `lb` reserves according to `docs/cli.md`.
     set_limit(448 + aya::util::nr_cpus().unwrap());
     assert!(
         wait_until(WAIT_TIMEOUT, || status().contains("WAITING")),
@@ -229,15 +235,15 @@ fn a_queue_without_file_descriptors_is_reported_until_it_has_the_documented_numb
 #[test]
 fn idle_clients_do_not_use_up_the_file_descriptors() {
     privileged!();
-    const IDLE: usize = 600;
+    const IDLE_CLIENTS: usize = 600;
     let mut host = Host::new();
     let log = host.lab.run_directory().join("limited.log");
     host.start("ulimit -n 512", &log);
     host.wait_for_writer(1);
     let web = || host.lab.balancer().enter(|| TcpStream::connect(WEB));
     let admin = || UnixStream::connect(host.balancer.socket());
-    let web_clients: Vec<_> = (0..IDLE).map(|_| web().unwrap()).collect();
-    let admin_clients: Vec<_> = (0..IDLE).map(|_| admin().unwrap()).collect();
+    let web_clients: Vec<_> = (0..IDLE_CLIENTS).map(|_| web().unwrap()).collect();
+    let admin_clients: Vec<_> = (0..IDLE_CLIENTS).map(|_| admin().unwrap()).collect();
     for path in ["/healthz", "/metrics"] {
         let mut stream = web().unwrap();
         let request =
@@ -254,7 +260,7 @@ fn idle_clients_do_not_use_up_the_file_descriptors() {
     drop((web_clients, admin_clients));
 }
 
-/// Returns the log lines about servers that were DOWN.
+/// Returns the lines of `lb events` about servers that went DOWN.
 fn down_servers(balancer: &Balancer) -> String {
     let events = balancer.lb(&["events"]).unwrap();
     let lines = events.lines().filter(|line| line.contains("is DOWN"));
@@ -273,7 +279,7 @@ fn servers_stay_up_while_the_interface_has_no_carrier() {
         status.contains("SOCKERR") && status.contains("no carrier")
     };
     assert!(wait_until(WAIT_TIMEOUT, is_reported));
-    // Longer than `fall` checks.
+    // Wait longer than it takes for `fall` checks to fail.
     thread::sleep(Duration::from_secs(2));
     host.lab.plug_balancer(1).unwrap();
     host.wait_for_writer(1);
@@ -283,30 +289,34 @@ fn servers_stay_up_while_the_interface_has_no_carrier() {
 #[test]
 fn unresponsive_servers_do_not_use_up_the_file_descriptors() {
     privileged!();
-    const DARK: u16 = 300;
+    const UNRESPONSIVE_SERVERS: u16 = 300;
     let mut host = Host::new();
-    let good = fs::read_to_string(host.balancer.configuration()).unwrap();
-    let dark = address::node(3);
-    let server = |port| format!("{{ name = \"d{port}\", address = \"{dark}:{port}\" }},\n");
-    let servers: String = (20_000..20_000 + DARK).map(server).collect();
-    let rack = format!(
+    let valid = fs::read_to_string(host.balancer.configuration()).unwrap();
+    let unresponsive_address = address::node(3);
+    let server =
+        |port| format!("{{ name = \"d{port}\", address = \"{unresponsive_address}:{port}\" }},\n");
+    let servers: String = (20_000..20_000 + UNRESPONSIVE_SERVERS)
+        .map(server)
+        .collect();
+    let unresponsive_pool = format!(
         "[pool.rack]\ncheck = {{ type = \"tcp\", interval = \"1s\" }}\nserver = [{servers}]\n"
     );
-    fs::write(host.balancer.configuration(), good + &rack).unwrap();
+    fs::write(host.balancer.configuration(), valid + &unresponsive_pool).unwrap();
     // This server receives SYNs, but its replies are dropped.
-    let away = format!("{}/32", address::BALANCER);
-    let gone = host.lab.node(3).enter(|| {
+    let balancer_prefix = format!("{}/32", address::BALANCER);
+    let route_status = host.lab.node(3).enter(|| {
         let mut ip = Command::new("ip");
-        ip.args(["route", "add", "blackhole", &away]).status()
+        ip.args(["route", "add", "blackhole", &balancer_prefix])
+            .status()
     });
-    assert!(gone.unwrap().success());
+    assert!(route_status.unwrap().success());
 
     let log = host.lab.run_directory().join("limited.log");
     host.start("ulimit -n 256", &log);
     let serving = |status: &Status| status.targets(WRITE_SERVICE) == ["n1"];
-    let patience = 3 * WAIT_TIMEOUT;
+    let timeout = 3 * WAIT_TIMEOUT;
     host.balancer
-        .wait_for_status("n1 gets the writes", patience, serving)
+        .wait_for_status("n1 gets the writes", timeout, serving)
         .unwrap();
     for _ in 0..50 {
         let answer = host.lab.client().enter(|| request_node_id(address::WRITE));
@@ -326,7 +336,7 @@ fn the_leader_is_followed_while_a_large_configuration_is_rejected() {
     host.balancer.start_again().unwrap();
     host.wait_for_writer(1);
     let file = host.balancer.configuration().to_owned();
-    let good = fs::read_to_string(&file).unwrap();
+    let valid = fs::read_to_string(&file).unwrap();
     let server = |number: usize| {
         let (block, host) = (number / 250, number % 250 + 1);
         let padding = "#".repeat(150);
@@ -335,9 +345,9 @@ fn the_leader_is_followed_while_a_large_configuration_is_rejected() {
         )
     };
     let servers: String = (0..20_000).map(server).collect();
-    let bad =
-        format!("{good}\n[pool.large]\ncheck = {{ type = \"tcp\" }}\nserver = [\n{servers}]\n");
-    fs::write(&file, bad).unwrap();
+    let invalid =
+        format!("{valid}\n[pool.large]\ncheck = {{ type = \"tcp\" }}\nserver = [\n{servers}]\n");
+    fs::write(&file, invalid).unwrap();
 
     let reload = thread::scope(|scope| {
         let socket = host.balancer.socket();
@@ -355,11 +365,11 @@ fn the_leader_is_followed_while_a_large_configuration_is_rejected() {
         );
         reload.join().unwrap()
     });
-    let said = String::from_utf8(reload.stderr).unwrap();
-    assert_eq!(reload.status.code(), Some(1), "{said}");
-    assert_eq!(said.lines().count(), 21, "{said}");
-    assert!(said.contains("19980 more problems"), "{said}");
+    let stderr = String::from_utf8(reload.stderr).unwrap();
+    assert_eq!(reload.status.code(), Some(1), "{stderr}");
+    assert_eq!(stderr.lines().count(), 21, "{stderr}");
+    assert!(stderr.contains("19980 more problems"), "{stderr}");
     host.change_leader(3);
-    fs::write(&file, good).unwrap();
+    fs::write(&file, valid).unwrap();
     host.balancer.reload().unwrap();
 }

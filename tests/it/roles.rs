@@ -1,4 +1,5 @@
-//! Servers with different claims: which one gets the writes, and what `lb status` shows.
+//! Tests servers that report different roles and terms: which server gets the writes, and what
+//! `lb status` shows.
 
 use std::time::Duration;
 
@@ -50,8 +51,8 @@ impl Stage {
         self.nodes[id - 1] = Some(start_node(&self.lab, id, claim));
     }
 
-    fn wait_for(&mut self, what: &str, holds: impl FnMut(&Status) -> bool) {
-        let found = self.balancer.wait_for_status(what, WAIT_TIMEOUT, holds);
+    fn wait_for(&mut self, what: &str, condition: impl FnMut(&Status) -> bool) {
+        let found = self.balancer.wait_for_status(what, WAIT_TIMEOUT, condition);
         found.unwrap();
     }
 
@@ -65,10 +66,10 @@ impl Stage {
     }
 
     /// Waits until there is no target for writes and `lb status` shows the reason.
-    fn expect_no_writer(&mut self, why: &str) {
+    fn expect_no_writer(&mut self, reason: &str) {
         self.wait_for(
-            &format!("no target for writes, because {why:?}"),
-            |status| status.targets(WRITE_SERVICE).is_empty() && problem(status).contains(why),
+            &format!("no target for writes, because {reason:?}"),
+            |status| status.targets(WRITE_SERVICE).is_empty() && problem(status).contains(reason),
         );
         assert_eq!(self.node_at_write_vip(), Err(Failure::Refused));
     }
@@ -138,10 +139,14 @@ fn two_leaders_with_the_same_term_get_no_writes() {
 #[test]
 fn a_leader_without_a_term_is_replaced_by_one_with_a_term() {
     privileged!();
-    let without = ReportedRole::leader_without_term();
-    let mut stage = Stage::start([without, ReportedRole::none(), ReportedRole::none()]);
+    let leader_without_term = ReportedRole::leader_without_term();
+    let mut stage = Stage::start([
+        leader_without_term,
+        ReportedRole::none(),
+        ReportedRole::none(),
+    ]);
     stage.expect_writer(1);
-    stage.set_claim(2, without);
+    stage.set_claim(2, leader_without_term);
     stage.expect_no_writer("n1 and n2 claim to lead without a term: no writer");
     stage.set_claim(3, ReportedRole::leader(1));
     stage.expect_writer(3);
@@ -163,7 +168,7 @@ fn a_term_that_goes_backwards_is_not_accepted() {
     stage.set_claim(1, ReportedRole::none());
     stage.set_claim(2, ReportedRole::leader(5));
     stage.expect_no_writer("n2 claims to lead in term 5, but term 6 was seen");
-    // A newer term of a follower also deposes the leader.
+    // The leader is also deposed if a replica reports a newer term.
     stage.set_claim(2, ReportedRole::leader(7));
     stage.expect_writer(2);
     stage.set_claim(3, ReportedRole::replica(8));
@@ -171,7 +176,7 @@ fn a_term_that_goes_backwards_is_not_accepted() {
     let accept = ["accept", "kv/n2"];
     let refused = stage.balancer.lb(&accept).unwrap_err().to_string();
     assert!(refused.contains("n3 is in a newer term"), "{refused}");
-    // The message describes the command for a cluster that was recreated.
+    // The message suggests the command that is needed after a cluster was reinitialized.
     stage.set_claim(3, ReportedRole::replica(7));
     stage.expect_no_writer(
         "only if the cluster was reinitialized, for example by pg_upgrade: lb accept kv/n2",
@@ -180,7 +185,7 @@ fn a_term_that_goes_backwards_is_not_accepted() {
     stage.expect_writer(2);
     stage.set_claim(2, ReportedRole::leader(6));
     stage.expect_no_writer("n2 claims to lead in term 6, but term 7 was seen");
-    // A restarted agent does not know any term.
+    // A restarted agent does not remember the terms that the previous agent has seen.
     stage.set_claim(3, ReportedRole::replica(6));
     assert!(stage.balancer.terminate().unwrap().success());
     stage.balancer.start_again().unwrap();
@@ -196,7 +201,7 @@ fn a_leader_that_omits_its_term_once_keeps_its_clients() {
         ReportedRole::replica(5),
     ]);
     stage.expect_writer(1);
-    let log = stage.balancer.output().len();
+    let log_length = stage.balancer.output().len();
     stage.set_claim(1, ReportedRole::leader_without_term());
     stage.wait_for("a leader without a term", |status| {
         let n1 = &status.pools[0].servers[0];
@@ -207,8 +212,8 @@ fn a_leader_that_omits_its_term_once_keeps_its_clients() {
     stage.wait_for("a leader with its term", |status| {
         status.pools[0].servers[0].term == Some(5)
     });
-    let since = &stage.balancer.output()[log..];
-    assert!(!since.contains("leads"), "{since}");
+    let new_log = &stage.balancer.output()[log_length..];
+    assert!(!new_log.contains("leads"), "{new_log}");
     stage.set_claim(2, ReportedRole::leader(6));
     stage.expect_writer(2);
 }
@@ -234,16 +239,16 @@ fn a_restarted_agent_does_not_select_the_old_leader() {
     }
     stage.expect_writer(2);
     let probe_results = leader_probe.stop();
-    let shown: Vec<String> = probe_results
+    let contradictions: Vec<String> = probe_results
         .contradictions()
         .iter()
         .map(ToString::to_string)
         .collect();
     assert!(
-        shown.is_empty(),
+        contradictions.is_empty(),
         "{} wrong responses: {:?}",
-        shown.len(),
-        shown.first()
+        contradictions.len(),
+        contradictions.first()
     );
     check_statuses(&statuses.stop());
 }
@@ -261,8 +266,8 @@ fn rapid_leader_changes_are_followed_in_order() {
     let statuses = stage.balancer.watch_status(Duration::from_millis(10));
     let (mut leader, mut term) = (1, 1);
     for round in 0..30 {
-        // Two changes, with intervals shorter and longer than the check interval. The old leader
-        // still claims to lead for a while, or stops immediately.
+        // Change the leader twice. Depending on the round, the old leader stops claiming to lead
+        // immediately, or after a pause that is shorter or longer than the check interval.
         for _ in 0..2 {
             let next = leader % 3 + 1;
             term += 1;
@@ -279,16 +284,16 @@ fn rapid_leader_changes_are_followed_in_order() {
     }
     stage.expect_writer(leader);
     let probe_results = leader_probe.stop();
-    let shown: Vec<String> = probe_results
+    let contradictions: Vec<String> = probe_results
         .contradictions()
         .iter()
         .map(ToString::to_string)
         .collect();
     assert!(
-        shown.is_empty(),
+        contradictions.is_empty(),
         "{} wrong responses: {:?}",
-        shown.len(),
-        shown.first()
+        contradictions.len(),
+        contradictions.first()
     );
     println!(
         "nodes that answered, one after the other: {:?}",

@@ -1,6 +1,6 @@
-//! Connections of local processes, redirected in `connect()` by cgroup programs. The tests use real
-//! sockets in a cgroup of their own and in two network namespaces, mostly without any program on a
-//! NIC.
+//! Tests connections of local processes, which are redirected in `connect()` by cgroup programs.
+//! The tests use real sockets in a cgroup of their own and in two network namespaces, mostly
+//! without any program on a NIC.
 
 mod load;
 mod tables;
@@ -34,7 +34,7 @@ struct Stage {
 }
 
 impl Stage {
-    fn start(family: Family, more: &str) -> Self {
+    fn start(family: Family, service_settings: &str) -> Self {
         let cgroup = Cgroup::enter().unwrap();
         let lab = Lab::new(&Spec::for_test(2)).unwrap();
         let claims = [ReportedRole::leader(1), ReportedRole::replica(1)];
@@ -44,7 +44,7 @@ impl Stage {
         });
         let nodes = nodes.collect();
         let configuration = Configuration {
-            write_service: more.to_owned(),
+            write_service: service_settings.to_owned(),
             ..Configuration::for_family(&lab, family)
         };
         let toml = configuration.to_toml();
@@ -63,7 +63,8 @@ impl Stage {
         }
     }
 
-    /// The balancer's own namespace, and another one as a container would have.
+    /// Returns the balancer's own network namespace, and a second namespace that represents a
+    /// container.
     fn namespaces(&self) -> [&Namespace; 2] {
         [self.lab.balancer(), self.lab.client()]
     }
@@ -87,7 +88,7 @@ impl Stage {
         found.unwrap();
     }
 
-    /// Opens an idle connection to the target for writes in each namespace.
+    /// Opens an idle connection to `target` in each namespace.
     fn sessions(&self, target: SocketAddr) -> Vec<Connection> {
         let sessions = self.namespaces().map(|namespace| {
             namespace.enter(|| {
@@ -108,11 +109,11 @@ impl Stage {
         })
     }
 
-    /// Waits until the target for writes has no connections. The kernel program must have noticed
-    /// their end, not only the agent's search for sockets that no longer exist.
+    /// Waits until the target for writes has no connections. Checks that the kernel program has
+    /// removed their entries, and not the agent's search for sockets that no longer exist.
     fn wait_for_end_of_connections(&self) {
-        let are_gone = wait_until(WAIT_TIMEOUT, || self.writer_connections() == 0);
-        assert!(are_gone, "{:?}", self.balancer.flows());
+        let have_ended = wait_until(WAIT_TIMEOUT, || self.writer_connections() == 0);
+        assert!(have_ended, "{:?}", self.balancer.flows());
         let log = self.balancer.output();
         assert!(!log.contains("removed the entries"), "{log}");
     }
@@ -132,9 +133,9 @@ fn expect_reset(sessions: Vec<Connection>) {
     );
 }
 
-fn expect_log(balancer: &Balancer, words: &str) {
-    let is_there = wait_until(WAIT_TIMEOUT, || balancer.output().contains(words));
-    assert!(is_there, "{words} is not in: {}", balancer.output());
+fn expect_log(balancer: &Balancer, text: &str) {
+    let is_logged = wait_until(WAIT_TIMEOUT, || balancer.output().contains(text));
+    assert!(is_logged, "{text} is not in: {}", balancer.output());
 }
 
 #[test]
@@ -176,8 +177,8 @@ fn idle_clients_of_a_deposed_leader_are_reset_in_every_namespace() {
         let mut stage = Stage::start(family, "");
         let sessions = stage.sessions(family.write());
         let readers = stage.sessions(family.read());
-        // Two writers and two readers. `lb` knows the sockets of all four, so it does not search
-        // for them.
+        // There are two writers and two readers. Wait until `lb` has looked up all four sockets, so
+        // that it can reset connections without a search.
         expect_log(&stage.balancer, " known=4");
         stage.nodes[0].set_role(ReportedRole::replica(2));
         stage.nodes[1].set_role(ReportedRole::leader(2));
@@ -200,12 +201,12 @@ fn an_operator_can_reset_a_single_connection() {
     privileged!();
     let stage = Stage::start(Family::V4, "");
     let mut sessions = stage.sessions(WRITE.into());
-    let ended = sessions.pop().unwrap();
-    let client = ended.local_address().unwrap().to_string();
+    let reset_session = sessions.pop().unwrap();
+    let client = reset_session.local_address().unwrap().to_string();
     let output = stage.balancer.lb(&["reset", &client]).unwrap();
     let expected = format!("{client}: reset, service {WRITE_SERVICE}, server n1\n");
     assert_eq!(output, expected);
-    expect_reset(vec![ended]);
+    expect_reset(vec![reset_session]);
     let response = sessions[0].request("GET", "/whoami", None).unwrap();
     assert_eq!(response.status, 200);
 }
@@ -247,18 +248,18 @@ fn refused_connections_look_like_a_closed_port() {
 fn a_refused_socket_can_connect_to_another_address() {
     privileged!();
     for family in Family::BOTH {
-        // The leader has no program at this port.
+        // The leader does not listen on this port.
         let stage = Stage::start(family, "server_port = 9");
-        let other = SocketAddr::new(stage.lab.node_address(family, 2), 8081);
+        let other_address = SocketAddr::new(stage.lab.node_address(family, 2), 8081);
         let peer = stage.lab.client().enter(|| {
             let socket = open_socket(family, None);
             let refused = net::connect(&socket, &family.write()).unwrap_err();
             assert_eq!(refused, Errno::CONNREFUSED);
             assert_eq!(stage.writer_connections(), 0);
-            net::connect(&socket, &other).unwrap();
+            net::connect(&socket, &other_address).unwrap();
             TcpStream::from(socket).peer_addr().unwrap()
         });
-        assert_eq!(peer, other);
+        assert_eq!(peer, other_address);
         assert_eq!(stage.balancer.flows().unwrap().total, 0);
     }
 }
@@ -347,9 +348,9 @@ fn sockets_that_are_closed_after_a_restart_are_removed_from_the_tables() {
         assert_eq!(stage.writer_connections(), 2);
         assert_eq!(stage.balancer.flows().unwrap().total, 2);
         drop(sessions);
-        let are_gone = wait_until(WAIT_TIMEOUT, || stage.writer_connections() == 0);
+        let have_ended = wait_until(WAIT_TIMEOUT, || stage.writer_connections() == 0);
         assert!(
-            are_gone,
+            have_ended,
             "connections remain; release with cells: {has_cells}"
         );
     }
@@ -365,7 +366,7 @@ fn a_program_that_an_older_release_did_not_have_is_attached() {
     stage.balancer.start_again().unwrap();
     stage.wait_for_writer(Some("n1"));
     assert_eq!(stage.writer_connections(), 2);
-    // Only this program notices the end of such a connection.
+    // Only `lb_ended` notices the end of a Multipath TCP connection.
     let socket = stage.connect_with_multipath(Family::V4);
     assert_eq!(stage.writer_connections(), 3);
     drop((socket, sessions));
@@ -373,7 +374,7 @@ fn a_program_that_an_older_release_did_not_have_is_attached() {
 }
 
 #[test]
-fn sockets_without_a_free_cell_work_like_others() {
+fn sockets_without_a_free_cell_work_like_other_sockets() {
     privileged!();
     let stage = Stage::start(Family::V4, "");
     tables::fill_all_cells(&stage.balancer.pins().unwrap());
@@ -399,22 +400,23 @@ fn sigterm_removes_the_cgroup_programs() {
     assert!(stage.balancer.pins().is_ok());
     stage.balancer.terminate().unwrap();
     assert!(stage.balancer.pins().is_err());
-    // `lb` did not handle their packets, so connections continue.
+    // `lb` only redirects `connect()` and does not handle the packets, so open connections
+    // continue.
     for session in &mut sessions {
         assert_eq!(session.request("GET", "/whoami", None).unwrap().status, 200);
     }
-    // No host has the VIP.
+    // No host has the VIP. With this route, a connection that is not redirected fails immediately.
     let route = format!("route add unreachable {}/32", WRITE.ip());
     crate::failover::ip(stage.lab.client(), &route);
-    let gone = wait_until(WAIT_TIMEOUT, || {
+    let is_unreachable = wait_until(WAIT_TIMEOUT, || {
         let found = stage.lab.client().enter(|| request_node_id(WRITE));
         matches!(found, Err(Failure::Other(_)))
     });
-    assert!(gone);
+    assert!(is_unreachable);
 }
 
-/// The client on another host is not in the cgroup. The balancer's host has the VIP on its own NIC,
-/// and is served by the cgroup program.
+/// A client on another host is not in the cgroup, and uses the program on the NIC. A client on the
+/// balancer's host is redirected by the cgroup program, although this host has the VIP on its NIC.
 #[test]
 fn a_balancer_on_a_nic_can_also_serve_its_own_host() {
     privileged!();
@@ -432,14 +434,19 @@ fn a_balancer_on_a_nic_can_also_serve_its_own_host() {
     let packets = balancer.stats().unwrap().targets[0].packets_in;
 
     let (ip, port) = (WRITE.ip(), WRITE.port());
-    let ask = format!(
+    let request_script = format!(
         "exec 3<>/dev/tcp/{ip}/{port} && printf 'GET /whoami HTTP/1.0\\r\\n\\r\\n' >&3 && cat <&3"
     );
     let log = lab.run_directory().join("ask.log");
-    let mut asking = lab.balancer().spawn(cgroup.shell(&ask), &log).unwrap();
-    let answered = wait_until(WAIT_TIMEOUT, || asking.output().contains("\"node\":1"));
-    assert!(answered, "{}", asking.output());
-    asking.kill().unwrap();
+    let mut client_process = lab
+        .balancer()
+        .spawn(cgroup.shell(&request_script), &log)
+        .unwrap();
+    let answered = wait_until(WAIT_TIMEOUT, || {
+        client_process.output().contains("\"node\":1")
+    });
+    assert!(answered, "{}", client_process.output());
+    client_process.kill().unwrap();
     let stats = balancer.stats().unwrap();
     assert_eq!(stats.service(WRITE_SERVICE).connections, 2);
     assert_eq!(stats.targets[0].packets_in, packets);

@@ -1,4 +1,4 @@
-//! Tests `lb top` and the questions of other commands in a terminal.
+//! Tests `lb top` and the confirmation prompts of other commands in a terminal.
 
 use std::fs;
 use std::path::PathBuf;
@@ -21,7 +21,7 @@ pub struct Terminal {
 }
 
 impl Terminal {
-    /// Runs `lb` with this command for this balancer.
+    /// Runs `lb` with the subcommand `command` against the site's agent.
     fn run(site: &Site, command: &str) -> Self {
         let lb = binaries::find("lb").unwrap();
         let socket = site.balancer.socket();
@@ -60,8 +60,8 @@ impl Terminal {
             .env("LC_ALL", "C")
             .output()
             .unwrap();
-        let said = String::from_utf8_lossy(&stderr);
-        assert!(status.success(), "tmux {arguments:?}: {said}");
+        let error_text = String::from_utf8_lossy(&stderr);
+        assert!(status.success(), "tmux {arguments:?}: {error_text}");
         String::from_utf8_lossy(&stdout).into_owned()
     }
 
@@ -110,7 +110,7 @@ fn top_shows_a_failover_and_can_drain_a_server() {
         "EVENTS",
     ]);
 
-    // The leader fails, and another one is elected.
+    // The leader fails, and another leader is elected.
     site.nodes[0].set_role(ReportedRole::none());
     top.expect_text(&[
         "! kv-write rejects new connections: kv has no leader.",
@@ -119,7 +119,7 @@ fn top_shows_a_failover_and_can_drain_a_server() {
     site.nodes[1].set_role(ReportedRole::leader(2));
     top.expect_text(&["n2 leads, term 2, after"]);
 
-    // The search leaves one server, and Enter shows its details.
+    // The search matches one server, and Enter shows its details.
     top.press(&["/", "n3"]);
     top.expect_text(&["/n3_", ">kv/n3"]);
     assert!(!top.screen().contains("kv/n2 "), "{}", top.screen());

@@ -1,5 +1,5 @@
-//! The life cycle of the agent: killed under load, replaced by the next one, rejected if another
-//! agent is running, and removed without leaving anything behind.
+//! Tests the life cycle of the agent: it is killed under load, replaced by the next agent, rejected
+//! if another agent is running, and terminated without leaving anything behind.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -21,16 +21,16 @@ use crate::connections::{Site, WAIT_TIMEOUT, spec_for};
 #[test]
 fn connections_survive_kills_of_the_agent_under_load_with_native_xdp() {
     privileged!();
-    killed_under_load(Hook::Native);
+    check_kills_under_load(Hook::Native);
 }
 
 #[test]
 fn connections_survive_kills_of_the_agent_under_load_with_generic_xdp() {
     privileged!();
-    killed_under_load(Hook::Generic);
+    check_kills_under_load(Hook::Generic);
 }
 
-fn killed_under_load(hook: Hook) {
+fn check_kills_under_load(hook: Hook) {
     let mut site = Site::with(&spec_for(hook), hook, |_| {});
     let mut idle = site.connect().unwrap();
     idle.ping().unwrap();
@@ -74,9 +74,9 @@ fn killed_under_load(hook: Hook) {
     );
     let log = site.balancer.output();
     assert_eq!(answers.failures, BTreeMap::new(), "{log}");
-    let reset = site.balancer.stats().unwrap();
+    let final_stats = site.balancer.stats().unwrap();
     for reason in ["cut_off", "unknown_flow", "handshake_lost", "no_target"] {
-        assert_eq!(reset.packets(reason), 0, "{reason}");
+        assert_eq!(final_stats.packets(reason), 0, "{reason}");
     }
 }
 
@@ -139,14 +139,14 @@ fn a_larger_slots_map_replaces_the_old_one_and_connections_survive() {
         let listen = SocketAddrV4::new(address::VIP, port);
         site.client().enter(|| request_node_id(listen)).unwrap();
     }
-    let aside = |path: &Path| {
+    let has_old_slots_map = |path: &Path| {
         fs::read_dir(path)
             .unwrap()
             .flatten()
             .any(|pin| pin.file_name() == "SLOTS_BEFORE")
     };
     for pins in fs::read_dir(site.lab.bpffs().join("lb")).unwrap().flatten() {
-        assert!(!aside(&pins.path()));
+        assert!(!has_old_slots_map(&pins.path()));
     }
 }
 
@@ -191,7 +191,7 @@ fn more_services_than_the_maps_have_room_for_need_a_stop() {
     request(&site, 20_000).unwrap();
     let log = site.balancer.output();
     assert!(log.contains("no room in the BPF maps"), "{log}");
-    // Other changes are possible.
+    // Changes that need no more room in the maps are still possible.
     let server = format!("{POOL}/n3");
     site.balancer.lb(&["drain", &server]).unwrap();
 
@@ -213,22 +213,22 @@ fn pins_of_another_layout_are_reported_and_their_data_path_continues() {
     let mut site = Site::start(|_| {});
     let mut open = site.connect().unwrap();
     site.balancer.kill().unwrap();
-    let all = site.lab.bpffs().join("lb");
-    let [ours] = &pins(&all)[..] else {
-        panic!("{:?}", pins(&all));
+    let pin_root = site.lab.bpffs().join("lb");
+    let [own_pins] = &pins(&pin_root)[..] else {
+        panic!("{:?}", pins(&pin_root));
     };
-    let other = all.join(format!("{NIC}-v1"));
-    fs::rename(ours, &other).unwrap();
+    let old_layout_pins = pin_root.join(format!("{NIC}-v1"));
+    fs::rename(own_pins, &old_layout_pins).unwrap();
     site.balancer.start_again().unwrap();
     let ended = wait_until(WAIT_TIMEOUT, || site.balancer.exit_status().is_some());
     assert!(ended, "{}", site.balancer.output());
-    let said = site.balancer.output();
+    let agent_log = site.balancer.output();
     for part in ["eth0-v1 has the maps of another version", "layout 1"] {
-        assert!(said.contains(part), "{said}");
+        assert!(agent_log.contains(part), "{agent_log}");
     }
     open.ping().unwrap();
     site.connect().unwrap().ping().unwrap();
-    assert_eq!(pins(&all), [other]);
+    assert_eq!(pins(&pin_root), [old_layout_pins]);
 }
 
 #[test]
@@ -237,57 +237,59 @@ fn an_incompatible_pinned_map_is_reported_and_its_data_path_continues() {
     let mut site = Site::start(|_| {});
     let mut open = site.connect().unwrap();
     site.balancer.kill().unwrap();
-    // The attached program still uses its maps.
-    let pins_of_ours = site.balancer.pins().unwrap();
-    let at = |name| pins_of_ours.join(name);
+    // Replace a pin with a map of another value size. This does not affect the attached program,
+    // which keeps using its maps.
+    let pin_directory = site.balancer.pins().unwrap();
+    let at = |name| pin_directory.join(name);
     fs::rename(at("TARGETS_V6"), at("TARGETS_V4")).unwrap();
-    let there = pins(&pins_of_ours);
+    let pins_before = pins(&pin_directory);
 
     site.balancer.start_again().unwrap();
     let ended = wait_until(WAIT_TIMEOUT, || site.balancer.exit_status().is_some());
-    let said = site.balancer.output();
-    assert!(ended, "{said}");
+    let agent_log = site.balancer.output();
+    assert!(ended, "{agent_log}");
     for part in [
         "has maps that this version cannot use: TARGETS_V4 (value size",
         "`rm -r ",
     ] {
-        assert!(said.contains(part), "{said}");
+        assert!(agent_log.contains(part), "{agent_log}");
     }
-    assert!(!said.contains("adopted=true"), "{said}");
+    assert!(!agent_log.contains("adopted=true"), "{agent_log}");
     open.ping().unwrap();
     site.connect().unwrap().ping().unwrap();
-    assert_eq!(pins(&pins_of_ours), there);
+    assert_eq!(pins(&pin_directory), pins_before);
 
-    // The suggested command fixes the problem.
-    fs::remove_dir_all(&pins_of_ours).unwrap();
+    // Removing the directory, as the error suggests, fixes the problem.
+    fs::remove_dir_all(&pin_directory).unwrap();
     site.balancer.take_exit_status().unwrap();
     site.balancer.start_again().unwrap();
     site.wait_for_all_targets();
     site.connect().unwrap().ping().unwrap();
 }
 
-/// If the pins are removed before the links are pinned, the start fails. Later, the agent pins
-/// everything again.
+/// If the pins are removed before the links are pinned, the start fails. If they are removed later,
+/// the agent pins everything again.
 #[test]
 fn if_pins_are_removed_during_a_start_it_fails_with_a_message_or_continues() {
     privileged!();
     let mut site = Site::start(|_| {});
-    let ours = site.balancer.pins().unwrap();
+    let own_pins = site.balancer.pins().unwrap();
     for pin in ["SLOTS", "link-"] {
         assert!(site.balancer.terminate().unwrap().success());
         site.balancer.start_again().unwrap();
-        let (mut is_there, mut removed) = (false, false);
+        let (mut pin_exists, mut removed) = (false, false);
         let settled = wait_until(WAIT_TIMEOUT, || {
-            let mut names = fs::read_dir(&ours).into_iter().flatten().flatten();
-            is_there |= names.any(|name| name.file_name().to_string_lossy().starts_with(pin));
-            removed = removed || is_there && fs::remove_dir_all(&ours).is_ok();
+            let mut names = fs::read_dir(&own_pins).into_iter().flatten().flatten();
+            pin_exists |= names.any(|name| name.file_name().to_string_lossy().starts_with(pin));
+            removed = removed || pin_exists && fs::remove_dir_all(&own_pins).is_ok();
             removed && (site.balancer.exit_status().is_some() || site.balancer.status().is_ok())
         });
-        let said = site.balancer.output();
-        assert!(settled, "{pin}: {said}");
+        let agent_log = site.balancer.output();
+        assert!(settled, "{pin}: {agent_log}");
         if site.balancer.exit_status().is_some() {
-            let why = format!("{} was removed while lb was starting", ours.display());
-            assert!(said.contains(&why), "{pin}: {said}");
+            let expected_error =
+                format!("{} was removed while lb was starting", own_pins.display());
+            assert!(agent_log.contains(&expected_error), "{pin}: {agent_log}");
             site.balancer.take_exit_status().unwrap();
             site.balancer.start_again().unwrap();
         }
@@ -303,10 +305,10 @@ fn a_second_agent_is_rejected_and_changes_nothing() {
     let mut open = site.connect().unwrap();
     open.ping().unwrap();
     let run = site.lab.run_directory();
-    let (bpffs, elsewhere) = (site.lab.bpffs().to_owned(), run.join("elsewhere"));
-    let mounted = Bpffs::mount(elsewhere.join("bpf"));
+    let (bpffs, other_run_directory) = (site.lab.bpffs().to_owned(), run.join("elsewhere"));
+    let mounted = Bpffs::mount(other_run_directory.join("bpf"));
     let other_bpffs = &mounted.0;
-    let second = |run: &Path, bpffs: &Path| {
+    let run_second_agent = |run: &Path, bpffs: &Path| {
         let mut command = Command::new(lb_tests::binaries::find("lb").unwrap());
         command.arg("run").arg("--config");
         command.arg(site.balancer.configuration());
@@ -319,15 +321,19 @@ fn a_second_agent_is_rejected_and_changes_nothing() {
     };
     for (run, bpffs, expected_error) in [
         (run, &bpffs, "another agent uses"),
-        (&elsewhere, &bpffs, "another agent already serves eth0"),
         (
-            &elsewhere,
+            &other_run_directory,
+            &bpffs,
+            "another agent already serves eth0",
+        ),
+        (
+            &other_run_directory,
             other_bpffs,
             "another XDP program is attached to eth0",
         ),
     ] {
-        let said = second(run, bpffs);
-        assert!(said.contains(expected_error), "{said}");
+        let stderr = run_second_agent(run, bpffs);
+        assert!(stderr.contains(expected_error), "{stderr}");
         open.ping().unwrap();
         site.client()
             .enter(|| request_node_id(address::READ))
@@ -336,7 +342,7 @@ fn a_second_agent_is_rejected_and_changes_nothing() {
             site.balancer.status().unwrap().pid,
             site.balancer.pid().unwrap()
         );
-        assert!(!elsewhere.join("lb.sock").exists());
+        assert!(!other_run_directory.join("lb.sock").exists());
     }
     assert_eq!(pins(other_bpffs), Vec::<PathBuf>::new());
 }

@@ -1,5 +1,5 @@
 //! Logs 50,000 connections per second. The network of the lab is too slow for this, so the test
-//! runs the agent's own program on the packets, with BPF_PROG_TEST_RUN.
+//! passes the packets directly to the agent's TC program, with `BPF_PROG_TEST_RUN`.
 
 use std::fs::OpenOptions;
 use std::io::Read as _;
@@ -27,26 +27,27 @@ use crate::connections::{Site, WAIT_TIMEOUT, spec_for};
 use crate::life::programs_of;
 
 /// Name of the TC program.
-const NAME: &str = "lb_tc";
+const PROGRAM_NAME: &str = "lb_tc";
 /// Connections per second.
 const RATE: f64 = 50_000.0;
 /// Client ports per address.
 const PORTS: u32 = 1 << 14;
 /// Port of a service without a server.
-const EMPTY: u16 = 7;
+const PORT_WITHOUT_SERVER: u16 = 7;
 /// Number of leader changes during the flood.
-const HANDOVERS: u64 = 6;
+const LEADER_CHANGES: u64 = 6;
 /// Bytes that the slow reader of the pipe reads at a time, and its pause after that.
 const READ_SIZE: usize = 1 << 16;
 const READ_PAUSE: Duration = Duration::from_millis(50);
 
 /// Returns the program that the agent has attached to its NIC.
 fn program_of(balancer: &Balancer) -> SchedClassifier {
-    let held = programs_of(balancer);
+    let program_ids = programs_of(balancer);
     let mut loaded = loaded_programs().flatten();
-    let ours =
-        loaded.find(|program| held.contains(&program.id()) && program.name_as_str() == Some(NAME));
-    SchedClassifier::from_program_info(ours.unwrap(), NAME.into()).unwrap()
+    let tc_program = loaded.find(|program| {
+        program_ids.contains(&program.id()) && program.name_as_str() == Some(PROGRAM_NAME)
+    });
+    SchedClassifier::from_program_info(tc_program.unwrap(), PROGRAM_NAME.into()).unwrap()
 }
 
 /// Returns the Ethernet address of the balancer's NIC.
@@ -68,10 +69,11 @@ fn balancer_mac(lab: &Lab) -> [u8; 6] {
     bytes.collect::<Vec<u8>>().try_into().unwrap()
 }
 
-/// Opens connections until `ends` is set. Returns their number and the average time of the program.
-fn flood(program: &SchedClassifier, to: [u8; 6], ends: &AtomicBool) -> (u32, Duration) {
+/// Sends SYNs to the service without a server until `stop` is set. Returns their number and the
+/// program's average run time.
+fn flood(program: &SchedClassifier, to: [u8; 6], stop: &AtomicBool) -> (u32, Duration) {
     let (begun, mut sent, mut spent) = (Instant::now(), 0, Duration::ZERO);
-    while !ends.load(Ordering::Relaxed) {
+    while !stop.load(Ordering::Relaxed) {
         if f64::from(sent) > begun.elapsed().as_secs_f64() * RATE {
             thread::sleep(Duration::from_millis(1));
             continue;
@@ -81,7 +83,7 @@ fn flood(program: &SchedClassifier, to: [u8; 6], ends: &AtomicBool) -> (u32, Dur
             from: CLIENT_MAC,
             to,
             source: (client.into(), 1024 + (sent % PORTS) as u16),
-            destination: (address::VIP.into(), EMPTY),
+            destination: (address::VIP.into(), PORT_WITHOUT_SERVER),
         };
         let packet = segment(leg, SYN).build();
         let options = TestRunOptions {
@@ -96,9 +98,9 @@ fn flood(program: &SchedClassifier, to: [u8; 6], ends: &AtomicBool) -> (u32, Dur
 
 /// Changes the leader repeatedly. Returns the time without a leader for each change in
 /// milliseconds, and the longest delay of the agent's loop.
-fn hand_over(site: &Site, first_term: u64) -> (Vec<u64>, u64) {
-    let (mut without, mut delay) = (Vec::new(), 0);
-    for term in first_term..first_term + HANDOVERS {
+fn change_leaders(site: &Site, first_term: u64) -> (Vec<u64>, u64) {
+    let (mut leaderless_ms, mut delay) = (Vec::new(), 0);
+    for term in first_term..first_term + LEADER_CHANGES {
         let new = 1 - (term % 2) as usize;
         site.nodes[1 - new].set_role(ReportedRole::replica(term));
         site.nodes[new].set_role(ReportedRole::leader(term));
@@ -110,23 +112,23 @@ fn hand_over(site: &Site, first_term: u64) -> (Vec<u64>, u64) {
         assert!(followed, "{}", site.balancer.last_lines(10));
         let events = site.balancer.query::<Value>("events").unwrap();
         let mut events = events["events"].as_array().unwrap().iter().rev();
-        without.extend(events.find_map(|event| event["without_leader_ms"].as_u64()));
+        leaderless_ms.extend(events.find_map(|event| event["without_leader_ms"].as_u64()));
     }
-    assert_eq!(without.len() as u64, HANDOVERS);
-    without.sort_unstable();
-    (without, delay)
+    assert_eq!(leaderless_ms.len() as u64, LEADER_CHANGES);
+    leaderless_ms.sort_unstable();
+    (leaderless_ms, delay)
 }
 
 /// Reads the pipe `path` more slowly than it is written.
-fn read_slowly(path: &Path, ends: &AtomicBool) {
-    // Open the pipe for writing, too, so that reading never reaches the end.
+fn read_slowly(path: &Path, stop: &AtomicBool) {
+    // Open the pipe for writing, too, so that a read never returns end of file.
     let mut pipe = OpenOptions::new();
     pipe.read(true).write(true);
     pipe.custom_flags(OFlags::NONBLOCK.bits().cast_signed());
     let mut pipe = pipe.open(path).unwrap();
-    let mut taken = vec![0; READ_SIZE];
-    while !ends.load(Ordering::Relaxed) {
-        let _ = pipe.read(&mut taken);
+    let mut buffer = vec![0; READ_SIZE];
+    while !stop.load(Ordering::Relaxed) {
+        let _ = pipe.read(&mut buffer);
         thread::sleep(READ_PAUSE);
     }
 }
@@ -135,8 +137,8 @@ fn read_slowly(path: &Path, ends: &AtomicBool) {
 fn logging_fifty_thousand_connections_a_second_does_not_delay_a_leader_change() {
     privileged!(alone);
     let site = Site::with(&spec_for(Hook::Tc), Hook::Tc, |_| {});
-    let (without, delay) = hand_over(&site, 2);
-    println!("no log: {without:?} ms without a leader, main loop delay up to {delay} ms");
+    let (leaderless_ms, delay) = change_leaders(&site, 2);
+    println!("no log: {leaderless_ms:?} ms without a leader, main loop delay up to {delay} ms");
     let run = site.lab.run_directory();
     let (file, pipe) = (run.join("connections.log"), run.join("pipe"));
     assert!(
@@ -151,9 +153,9 @@ fn logging_fifty_thousand_connections_a_second_does_not_delay_a_leader_change() 
     configuration.check = Site::CHECK.to_owned();
     let (node, vip) = (address::node(1), address::VIP);
     configuration.read_service = format!(
-        "[pool.none]\nserver = [{{ name = \"none\", address = \"{node}:{EMPTY}\" }}]\n\
+        "[pool.none]\nserver = [{{ name = \"none\", address = \"{node}:{PORT_WITHOUT_SERVER}\" }}]\n\
          check = {{ type = \"tcp\" }}\n\
-         [service.none]\nlisten = \"{vip}:{EMPTY}\"\npool = \"none\"\nroute = \"any\"\n"
+         [service.none]\nlisten = \"{vip}:{PORT_WITHOUT_SERVER}\"\npool = \"none\"\nroute = \"any\"\n"
     );
     let program = program_of(&site.balancer);
     let mac = balancer_mac(&site.lab);
@@ -161,8 +163,8 @@ fn logging_fifty_thousand_connections_a_second_does_not_delay_a_leader_change() 
         let log_stats = site.balancer.stats().unwrap().connection_log;
         log_stats.map_or((0, 0), |log_stats| (log_stats.lines, log_stats.lost))
     };
-    let mut term = 2 + HANDOVERS;
-    let mut sent_in_all = 0;
+    let mut term = 2 + LEADER_CHANGES;
+    let mut total_sent = 0;
     for (what, connections, output) in [
         ("log off", "off", &file),
         ("a file", "all", &file),
@@ -171,31 +173,31 @@ fn logging_fifty_thousand_connections_a_second_does_not_delay_a_leader_change() 
         configuration.top = log(connections, output, "text");
         site.balancer.write(&configuration).unwrap();
         site.balancer.reload().unwrap();
-        let ends = AtomicBool::new(false);
+        let stop = AtomicBool::new(false);
         let (lines, lost) = log_stats();
-        let (sent, cost, without, delay) = thread::scope(|scope| {
+        let (sent, cost, leaderless_ms, delay) = thread::scope(|scope| {
             if output == &pipe {
-                scope.spawn(|| read_slowly(&pipe, &ends));
+                scope.spawn(|| read_slowly(&pipe, &stop));
             }
-            let flood = scope.spawn(|| flood(&program, mac, &ends));
-            let (without, delay) = hand_over(&site, term);
-            ends.store(true, Ordering::Relaxed);
+            let flood = scope.spawn(|| flood(&program, mac, &stop));
+            let (leaderless_ms, delay) = change_leaders(&site, term);
+            stop.store(true, Ordering::Relaxed);
             let (sent, cost) = flood.join().unwrap();
-            (sent, cost, without, delay)
+            (sent, cost, leaderless_ms, delay)
         });
-        term += HANDOVERS;
+        term += LEADER_CHANGES;
         if connections != "off" {
-            sent_in_all += u64::from(sent);
-            let all = wait_until(WAIT_TIMEOUT, || {
+            total_sent += u64::from(sent);
+            let all_counted = wait_until(WAIT_TIMEOUT, || {
                 let (lines, lost) = log_stats();
-                lines + lost == sent_in_all
+                lines + lost == total_sent
             });
-            assert!(all, "{:?} of {sent_in_all}", log_stats());
+            assert!(all_counted, "{:?} of {total_sent}", log_stats());
         }
         let (lines, lost) = (log_stats().0 - lines, log_stats().1 - lost);
         println!(
             "{what}: {sent} connections, {cost:?} each in the kernel, {lines} lines, {lost} lost; \
-         {without:?} ms without a leader, main loop delay up to {delay} ms"
+         {leaderless_ms:?} ms without a leader, main loop delay up to {delay} ms"
         );
         assert!(
             output != &pipe || lost > 0,

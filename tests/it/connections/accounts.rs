@@ -16,7 +16,7 @@ use super::site::Echo;
 use super::{Site, WAIT_TIMEOUT};
 
 #[test]
-fn stats_count_every_connection_at_its_service_and_its_target() {
+fn stats_count_every_connection_for_its_service_and_its_target() {
     privileged!();
     const READS: usize = 300;
     const WRITES: u64 = 7;
@@ -50,20 +50,22 @@ fn stats_count_every_connection_at_its_service_and_its_target() {
             (target.packets_in, target.bytes_in),
             (target.packets_out, target.bytes_out),
         ] {
-            // Headers of IPv4 and TCP, with or without options.
+            // The IPv4 and TCP headers of a packet take 40 to 100 bytes, depending on their
+            // options.
             let headers = 40 * packets..=100 * packets;
-            let request = 200 * connections;
+            let request_bytes_max = 200 * connections;
             assert!(packets >= 4 * connections, "{name}: {packets} packets");
             assert!(
-                bytes >= payload + headers.start() && bytes <= payload + request + headers.end(),
+                bytes >= payload + headers.start()
+                    && bytes <= payload + request_bytes_max + headers.end(),
                 "{name}: {packets} packets of {bytes} bytes"
             );
         }
     }
     // Node 1 is not a target of the read service, and nodes 2 and 3 are not targets of the write
     // service.
-    let traffic = |target: &&lb_tests::balancer::TargetCount| target.connections > 0;
-    assert_eq!(stats.targets.iter().filter(traffic).count(), 3);
+    let has_connections = |target: &&lb_tests::balancer::TargetCount| target.connections > 0;
+    assert_eq!(stats.targets.iter().filter(has_connections).count(), 3);
 
     let table = site.table(&["stats"]);
     assert_eq!(
@@ -104,8 +106,8 @@ fn status_and_flows_show_the_connections_that_are_open() {
     check_flows(&flows, &open);
     let table = site.table(&["flows"]);
     for flow in &flows.flows {
-        let wanted = [&flow.service, &flow.client, &flow.snat, "n1", "established"];
-        row(&table, &wanted);
+        let expected = [&flow.service, &flow.client, &flow.snat, "n1", "established"];
+        row(&table, &expected);
     }
     assert!(table.ends_with("5 connections\n"), "{table}");
     let table = site.table(&["status"]);
@@ -122,7 +124,7 @@ fn status_and_flows_show_the_connections_that_are_open() {
     );
     assert!(table.contains("pool kv, leader n1, term 1\n"), "{table}");
 
-    for (arguments, last) in [
+    for (arguments, last_line) in [
         (&["--service", WRITE_SERVICE][..], "5 connections"),
         (&["--service", READ_SERVICE], "0 connections"),
         (&["--server", "n1"], "5 connections"),
@@ -130,7 +132,11 @@ fn status_and_flows_show_the_connections_that_are_open() {
         (&["--limit", "2"], "2 of 5 connections; --limit shows more"),
     ] {
         let table = site.table(&[&["flows"], arguments].concat());
-        assert_eq!(table.lines().last(), Some(last), "{arguments:?}: {table}");
+        assert_eq!(
+            table.lines().last(),
+            Some(last_line),
+            "{arguments:?}: {table}"
+        );
     }
 
     drop(open);
@@ -151,7 +157,7 @@ fn flows_are_listed_by_client_or_by_how_long_they_have_been_idle() {
         let mut echo = site.connect_from(port).unwrap();
         echo.ping().unwrap();
         open.push(echo);
-        // The delay must be longer than the client's delayed ACK.
+        // Wait longer than the client delays its ACK, which would change the order of idle times.
         thread::sleep(Duration::from_millis(300));
     }
     let ports = |arguments: &[&str]| {
@@ -160,17 +166,18 @@ fn flows_are_listed_by_client_or_by_how_long_they_have_been_idle() {
         let client = |row: &str| row.split_whitespace().nth(1).unwrap().parse().unwrap();
         rows.map(|row| SocketAddr::port(&client(row))).collect()
     };
-    for (arguments, wanted) in [
+    for (arguments, expected) in [
         (&[][..], &[30_001, 30_002, 30_003][..]),
         (&["--sort", "client", "--limit", "2"], &[30_001, 30_002]),
         (&["--sort", "idle"], &[30_003, 30_001, 30_002]),
         (&["--sort", "idle", "--limit", "2"], &[30_003, 30_001]),
     ] {
         let listed: Vec<u16> = ports(arguments);
-        assert_eq!(listed, wanted, "{arguments:?}");
+        assert_eq!(listed, expected, "{arguments:?}");
     }
 }
 
+/// Checks that `flows` lists exactly the connections in `open`, as established to the leader.
 fn check_flows(flows: &Flows, open: &[Echo]) {
     assert_eq!(flows.total, open.len() as u64);
     let mut listed: Vec<&str> = flows
@@ -178,10 +185,10 @@ fn check_flows(flows: &Flows, open: &[Echo]) {
         .iter()
         .map(|flow| flow.client.as_str())
         .collect();
-    let mut wanted: Vec<String> = open.iter().map(Echo::client).collect();
+    let mut expected: Vec<String> = open.iter().map(Echo::client).collect();
     listed.sort_unstable();
-    wanted.sort_unstable();
-    assert_eq!(listed, wanted);
+    expected.sort_unstable();
+    assert_eq!(listed, expected);
     for flow in &flows.flows {
         assert_eq!(flow.service, WRITE_SERVICE);
         assert_eq!(flow.server_name, "n1");

@@ -1,4 +1,5 @@
-//! Expiry of idle connections, unfinished handshakes and single flows, over IPv4 and IPv6.
+//! Tests the expiry of idle connections, of unfinished handshakes, and of flows that have lost the
+//! flow of their other direction, over IPv4 and IPv6.
 
 use std::io::{self, ErrorKind, Read as _};
 use std::sync::mpsc;
@@ -24,7 +25,7 @@ fn site(family: Family, top: &str, write_service: &str) -> Site {
 }
 
 /// Returns the number of connections in this state in `lb flows`.
-fn listed(site: &Site, state: &str) -> usize {
+fn count_in_state(site: &Site, state: &str) -> usize {
     let flows = site.balancer.flows().unwrap().flows;
     flows.iter().filter(|flow| flow.state == state).count()
 }
@@ -50,7 +51,7 @@ fn both_ends_of_an_idle_connection_are_reset() {
         assert_eq!(client, Err(ErrorKind::ConnectionReset));
         let server = server_errors.recv_timeout(WAIT_TIMEOUT).unwrap();
         assert_eq!(server, Err(ErrorKind::ConnectionReset));
-        let is_removed = wait_until(WAIT_TIMEOUT, || listed(&site, "stale") == 0);
+        let is_removed = wait_until(WAIT_TIMEOUT, || count_in_state(&site, "stale") == 0);
         assert!(is_removed, "{:?}", site.balancer.flows());
     }
 }
@@ -64,17 +65,17 @@ fn an_idle_connection_can_be_removed_without_a_reset() {
         let mut idle = site.connect().unwrap();
         let mut busy = site.connect().unwrap();
         idle.ping().unwrap();
-        let listed = |site: &Site, client: &str| {
+        let is_listed = |site: &Site, client: &str| {
             let flows = site.balancer.flows().unwrap().flows;
             flows.iter().any(|flow| flow.client == client)
         };
-        assert!(listed(&site, &idle.client()));
-        let forgotten = wait_until(WAIT_TIMEOUT, || {
+        assert!(is_listed(&site, &idle.client()));
+        let has_expired = wait_until(WAIT_TIMEOUT, || {
             busy.ping().unwrap();
-            !listed(&site, &idle.client())
+            !is_listed(&site, &idle.client())
         });
-        assert!(forgotten, "{:?}", site.balancer.flows());
-        assert!(listed(&site, &busy.client()));
+        assert!(has_expired, "{:?}", site.balancer.flows());
+        assert!(is_listed(&site, &busy.client()));
         let before = site.balancer.stats().unwrap().packets("unknown_flow");
         assert_eq!(idle.ping().unwrap_err(), Failure::Reset);
         let after = site.balancer.stats().unwrap().packets("unknown_flow");
@@ -101,11 +102,11 @@ fn unfinished_handshakes_expire_and_connections_do_not() {
         };
         let flood = Flood::start(site.client(), site.lab.balancer(), &plan).unwrap();
         assert_eq!(flood.wait().unwrap().sent, HANDSHAKES);
-        let opening = listed(&site, "opening");
+        let opening = count_in_state(&site, "opening");
         assert_eq!(opening as u64, HANDSHAKES, "{:?}", site.balancer.flows());
-        let forgotten = wait_until(WAIT_TIMEOUT, || listed(&site, "opening") == 0);
-        assert!(forgotten, "{:?}", site.balancer.flows());
-        assert_eq!(listed(&site, "established"), 1);
+        let has_expired = wait_until(WAIT_TIMEOUT, || count_in_state(&site, "opening") == 0);
+        assert!(has_expired, "{:?}", site.balancer.flows());
+        assert_eq!(count_in_state(&site, "established"), 1);
         open.ping().unwrap();
     }
 }
@@ -122,7 +123,7 @@ fn ports_of_closed_connections_are_reused_without_an_agent() {
         for connection in 0..PORTS * 5 / 2 {
             let connected = site.connect().and_then(|mut echo| echo.ping());
             assert_eq!(connected, Ok(()), "connection {connection}");
-            // With this delay, one second has half as many connections as there are ports.
+            // With this delay, at most half of the ports are used within the `fin` timeout of 1 s.
             std::thread::sleep(Duration::from_millis(20));
         }
         open.ping().unwrap();
@@ -136,30 +137,34 @@ fn a_flow_without_its_pair_is_removed_and_complete_connections_are_not() {
     remove_one_flow::<Ipv6>(Family::V6, "V6");
 }
 
-/// Removes one flow of a connection, as if the agent was killed between the removal of the two.
+/// Removes one flow of a connection, as if the agent had been killed after it removed the first of
+/// the two flows.
 fn remove_one_flow<A: Address>(family: Family, suffix: &str) {
     let site = site(family, "timeouts = { fin = \"1s\" }", "");
-    let mut whole = site.connect().unwrap();
-    let mut halved = site.connect().unwrap();
-    for echo in [&mut whole, &mut halved] {
+    let mut intact = site.connect().unwrap();
+    let mut damaged = site.connect().unwrap();
+    for echo in [&mut intact, &mut damaged] {
         echo.ping().unwrap();
     }
     let pins = site.balancer.pins().unwrap();
     let flows = open_pinned_table::<A, Flow<A>>(&pins, "FLOW", suffix).unwrap();
-    let port = halved.stream().local_addr().unwrap().port();
-    let of_halved = |key: &FlowKey<A>, flow: &Flow<A>| {
+    let port = damaged.stream().local_addr().unwrap().port();
+    let is_damaged_forward_flow = |key: &FlowKey<A>, flow: &Flow<A>| {
         flow.direction() == Direction::Forward && key.source_port.number() == port
     };
     let entries = || flows.iter().collect::<Vec<_>>();
     let all = entries();
-    let (forward, _) = all.iter().find(|(key, flow)| of_halved(key, flow)).unwrap();
+    let (forward, _) = all
+        .iter()
+        .find(|(key, flow)| is_damaged_forward_flow(key, flow))
+        .unwrap();
     assert_eq!(all.len(), 4);
     assert!(flows.remove(forward));
 
-    let forgotten = wait_until(WAIT_TIMEOUT, || entries().len() == 2);
-    assert!(forgotten, "{:?}", entries());
-    // Longer than the timeout of a single flow.
+    let has_expired = wait_until(WAIT_TIMEOUT, || entries().len() == 2);
+    assert!(has_expired, "{:?}", entries());
+    // Wait longer than the timeout of an unpaired flow. The intact connection must survive this.
     std::thread::sleep(Duration::from_secs(2));
-    whole.ping().unwrap();
-    assert_eq!(halved.ping().unwrap_err(), Failure::Reset);
+    intact.ping().unwrap();
+    assert_eq!(damaged.ping().unwrap_err(), Failure::Reset);
 }

@@ -1,4 +1,5 @@
-//! Connections through `lb`: server selection, data transfer, refusals, timeouts and counters.
+//! Tests connections through `lb`: server selection, data transfer, refusals, timeouts and
+//! counters.
 
 mod accounts;
 mod forgotten;

@@ -1,4 +1,4 @@
-//! Refused connections (no service, no source port, full table), and half-closed connections.
+//! Tests refused connections (no service, no source port, full table), and half-closed connections.
 
 use std::io::{Read as _, Write as _};
 use std::net::{Shutdown, SocketAddr};
@@ -20,9 +20,9 @@ fn a_vip_port_without_a_service_is_refused_by_the_host() {
     privileged!();
     let site = Site::start(|_| {});
     let target = SocketAddr::new(Family::V4.vip(), 8082);
-    let any = SocketAddr::new(Family::V4.unspecified(), 0);
+    let any_address = SocketAddr::new(Family::V4.unspecified(), 0);
     let before = site.balancer.stats().unwrap();
-    let outcome = site.client().enter(|| Echo::connect(any, target));
+    let outcome = site.client().enter(|| Echo::connect(any_address, target));
     assert_eq!(outcome.unwrap_err(), Failure::Refused);
     let after = site.balancer.stats().unwrap();
     assert!(after.packets("not_ours") > before.packets("not_ours"));
@@ -39,8 +39,8 @@ fn connections_are_refused_while_all_source_ports_are_in_use() {
         // This timeout also limits how long the port of a reset connection is kept.
         configuration.write_service = "idle_timeout = \"2s\"".to_owned();
     });
-    // Each client port is mapped to another source port.
-    let mut four: Vec<Echo> = (30_000..30_004)
+    // Each client port is mapped to a different source port.
+    let mut connections: Vec<Echo> = (30_000..30_004)
         .map(|port| site.connect_from(port).unwrap())
         .collect();
     for attempt in 1..=3 {
@@ -49,14 +49,14 @@ fn connections_are_refused_while_all_source_ports_are_in_use() {
         assert_eq!(stats.packets("ports_exhausted"), attempt);
         assert_eq!(stats.service(WRITE_SERVICE).refused, attempt);
     }
-    assert!(four.iter_mut().all(|open| open.ping().is_ok()));
+    assert!(connections.iter_mut().all(|open| open.ping().is_ok()));
 
     // The same client port can be reused immediately.
-    four.remove(0).abort();
+    connections.remove(0).abort();
     site.connect_from(30_000).unwrap().abort();
     // Another client can use the source port after the timeout.
     let freed = wait_until(WAIT_TIMEOUT, || {
-        assert!(four.iter_mut().all(|open| open.ping().is_ok()));
+        assert!(connections.iter_mut().all(|open| open.ping().is_ok()));
         site.connect_from(30_004)
             .is_ok_and(|mut open| open.ping().is_ok())
     });
@@ -67,23 +67,26 @@ fn connections_are_refused_while_all_source_ports_are_in_use() {
 #[test]
 fn a_full_table_refuses_new_connections_and_keeps_established_ones() {
     privileged!();
-    const ROOM: u16 = 16;
+    const TABLE_SIZE: u16 = 16;
     let site = Site::start(|configuration| {
-        configuration.top = format!("limits = {{ connections = {ROOM} }}");
+        configuration.top = format!("limits = {{ connections = {TABLE_SIZE} }}");
     });
-    let notices = |notice: &str| site.balancer.output().matches(notice).count();
-    let logged_once = |notice: &str| {
-        assert!(wait_until(WAIT_TIMEOUT, || notices(notice) > 0), "{notice}");
-        assert_eq!(notices(notice), 1, "{notice}");
+    let count_in_log = |notice: &str| site.balancer.output().matches(notice).count();
+    let expect_logged_once = |notice: &str| {
+        assert!(
+            wait_until(WAIT_TIMEOUT, || count_in_log(notice) > 0),
+            "{notice}"
+        );
+        assert_eq!(count_in_log(notice), 1, "{notice}");
     };
-    let mut open: Vec<Echo> = (30_000..30_000 + ROOM)
+    let mut open: Vec<Echo> = (30_000..30_000 + TABLE_SIZE)
         .map(|port| site.connect_from(port).unwrap())
         .collect();
     assert!(open.iter_mut().all(|open| open.ping().is_ok()));
-    logged_once("connection table is nearly full");
+    expect_logged_once("connection table is nearly full");
     for attempt in 1..=5 {
-        // The end of the handshake is rejected, so the client may have received the SYN+ACK
-        // already.
+        // `lb` may only reject the last ACK of the handshake. The client has then already received
+        // the SYN+ACK, and sees a reset instead of a refusal.
         let outcome = site.connect().and_then(|mut one_more| one_more.ping());
         assert!(
             matches!(outcome, Err(Failure::Refused | Failure::Reset)),
@@ -92,7 +95,10 @@ fn a_full_table_refuses_new_connections_and_keeps_established_ones() {
         let stats = site.balancer.stats().unwrap();
         assert_eq!(stats.packets("table_full"), attempt);
         let write = stats.service(WRITE_SERVICE);
-        assert_eq!((write.connections, write.refused), (ROOM.into(), attempt));
+        assert_eq!(
+            (write.connections, write.refused),
+            (TABLE_SIZE.into(), attempt)
+        );
     }
     assert!(open.iter_mut().all(|open| open.ping().is_ok()));
 
@@ -100,11 +106,11 @@ fn a_full_table_refuses_new_connections_and_keeps_established_ones() {
     open.remove(0).abort();
     site.connect_from(30_000).unwrap().ping().unwrap();
 
-    logged_once("connection table is full, and new connections are refused");
-    assert_eq!(notices("connection table has room again"), 0);
+    expect_logged_once("connection table is full, and new connections are refused");
+    assert_eq!(count_in_log("connection table has room again"), 0);
     open.into_iter().for_each(Echo::abort);
-    logged_once("connection table has room again");
-    assert_eq!(notices("connection table is nearly full"), 1);
+    expect_logged_once("connection table has room again");
+    assert_eq!(count_in_log("connection table is nearly full"), 1);
 }
 
 #[test]
@@ -145,10 +151,10 @@ fn a_server_that_has_finished_sending_still_receives() {
     stream.write_all(message.as_bytes()).unwrap();
     let state = |site: &Site| {
         let flows = site.balancer.flows().unwrap().flows;
-        let mut own = flows
+        let mut own_flows = flows
             .into_iter()
             .filter(|flow| flow.client == client.client());
-        own.next().map(|flow| flow.state)
+        own_flows.next().map(|flow| flow.state)
     };
     assert_eq!(state(&site).as_deref(), Some("closing"));
     stream.shutdown(Shutdown::Write).unwrap();

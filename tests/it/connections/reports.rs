@@ -1,6 +1,7 @@
-//! How soon the kernel reports refused and unanswered SYNs to the agent.
+//! Tests how soon the kernel program reports refused and unanswered SYNs to the agent.
 //!
-//! The agent's debug log has the time at which it received the event. The test uses the same clock.
+//! The agent's debug log has the time at which the agent received an event. The test reads the same
+//! system clock.
 
 use std::net::SocketAddr;
 use std::thread;
@@ -22,20 +23,22 @@ use super::site::Echo;
 use super::{Site, WAIT_TIMEOUT};
 
 /// Maximum delay of a report.
-const LATE: Duration = Duration::from_millis(10);
-/// Length of the interval for which the kernel program has an event budget.
+const DELAY_MAX: Duration = Duration::from_millis(10);
+/// The kernel program limits the number of events in each interval of this length.
 const BUDGET_WINDOW: Duration = Duration::from_millis(67);
 /// SYNs per round.
 const SYNS: u16 = 20;
 /// Number of rounds. On a busy machine, a thread may have to wait longer for a CPU, so it is
-/// sufficient if all reports of one round are in time. Polling would be too slow in every round.
+/// sufficient if all reports of one round are in time. An agent that polled for events would be too
+/// slow in every round.
 const ROUNDS: u16 = 8;
 /// The first client port of the first round.
 const FIRST_PORT: u16 = 30_000;
 /// A port on which no node listens.
 pub(super) const CLOSED_PORT: u16 = 8999;
 
-/// Starts a site that forwards to this port of the leader. Its agent logs every kernel event.
+/// Starts a site that forwards connections to `port` of the leader. Its agent logs every kernel
+/// event.
 fn site(port: u16, change: impl FnOnce(&mut Configuration)) -> Site {
     let mut site = Site::start(|configuration| {
         configuration.servers[0].address.set_port(port);
@@ -74,47 +77,50 @@ fn time_of(line: &str) -> Duration {
     Duration::from_secs_f64(seconds)
 }
 
-/// Returns when the agent has logged an event with this reason and with a `field` that is the
-/// address and port `end`.
-fn reported(site: &Site, reason: &str, field: &str, end: SocketAddr) -> Duration {
-    let (reason, end) = (format!("reason=\"{reason}\""), format!(" {field}={end} "));
+/// Waits until the agent has logged an event with `reason` in which `field` has the value
+/// `endpoint`. Returns the time of the log line.
+fn wait_for_report(site: &Site, reason: &str, field: &str, endpoint: SocketAddr) -> Duration {
+    let (reason, endpoint) = (
+        format!("reason=\"{reason}\""),
+        format!(" {field}={endpoint} "),
+    );
     let found = wait_for(WAIT_TIMEOUT, || {
         let log = site.balancer.output();
         let mut lines = log.lines();
-        let line = lines.find(|line| line.contains(&reason) && line.contains(&end))?;
+        let line = lines.find(|line| line.contains(&reason) && line.contains(&endpoint))?;
         Some(time_of(line))
     });
     found.unwrap_or_else(|| {
         panic!(
-            "no event {reason} with {end} in:\n{}",
+            "no event {reason} with {endpoint} in:\n{}",
             site.balancer.output()
         )
     })
 }
 
-/// Checks that the agent receives events in time. `provoke` causes an event for a client port, and
-/// returns the time before it and the address in the event.
-fn on_time(
+/// Checks that the agent receives events in time. `trigger` causes an event for a client port, and
+/// returns the time just before the event and the address that the event has in `field`.
+fn check_reported_in_time(
     site: &Site,
     reason: &str,
     field: &str,
-    provoke: impl Fn(u16) -> (Duration, SocketAddr),
+    trigger: impl Fn(u16) -> (Duration, SocketAddr),
 ) {
     let mut slowest = Vec::new();
     for round in 0..ROUNDS {
         let first = FIRST_PORT + round * SYNS;
-        let provoked: Vec<_> = (first..first + SYNS).map(&provoke).collect();
-        let late = provoked
-            .into_iter()
-            .map(|(start, end)| reported(site, reason, field, end).saturating_sub(start));
-        let mut late: Vec<_> = late.collect();
-        late.sort();
-        let (median, most) = (late[late.len() / 2], late[late.len() - 1]);
-        println!("{reason}: reported after {median:?} (median), {most:?} (maximum of {SYNS})");
-        if most <= LATE {
+        let triggered: Vec<_> = (first..first + SYNS).map(&trigger).collect();
+        let delays = triggered.into_iter().map(|(start, endpoint)| {
+            wait_for_report(site, reason, field, endpoint).saturating_sub(start)
+        });
+        let mut delays: Vec<_> = delays.collect();
+        delays.sort();
+        let (median, longest) = (delays[delays.len() / 2], delays[delays.len() - 1]);
+        println!("{reason}: reported after {median:?} (median), {longest:?} (maximum of {SYNS})");
+        if longest <= DELAY_MAX {
             return;
         }
-        slowest.push(most);
+        slowest.push(longest);
     }
     panic!("{reason} is reported too late in every round: {slowest:?}");
 }
@@ -124,7 +130,7 @@ fn a_refused_syn_is_reported_to_the_agent_within_ten_milliseconds() {
     privileged!(alone);
     // The server is UP because of its health port, but refuses connections to the service port.
     let site = site(CLOSED_PORT, |_| {});
-    on_time(&site, "backend_refused", "to", |port| {
+    check_reported_in_time(&site, "backend_refused", "to", |port| {
         let client = SocketAddr::new(Family::V4.client(1), port);
         let from = SocketAddr::new(Family::V4.unspecified(), port);
         let (start, outcome) = site.client().enter(|| {
@@ -157,7 +163,8 @@ route = "any"
 "#
         );
     });
-    // One flood for each CPU that may receive the RST, because each CPU has its own event budget.
+    // Start one flood for each CPU that may receive the RST, because each CPU has its own event
+    // budget.
     let floods = (0..thread::available_parallelism().unwrap().get() as u64).map(|seed| {
         let plan = Plan {
             target: flooded,
@@ -185,12 +192,12 @@ route = "any"
     let sent: u64 = floods.into_iter().map(|f| f.stop().unwrap().sent).sum();
     println!("{sent} SYNs for services without a server");
     for client in clients {
-        reported(&site, "backend_refused", "to", client);
+        wait_for_report(&site, "backend_refused", "to", client);
     }
 }
 
-/// Creates a listener on the node that ignores every SYN, because its queue is full with a
-/// connection that is never accepted. The returned values must be kept alive.
+/// Creates a listener on the node that ignores every SYN, because a connection that is never
+/// accepted fills its accept queue. The returned values must be kept alive.
 pub(super) fn ignore_syns(node: &Namespace, at: SocketAddr) -> (rustix::fd::OwnedFd, Connection) {
     node.enter(|| {
         let listener = net::socket(Family::V4.address_family(), SocketType::STREAM, None).unwrap();
@@ -209,8 +216,8 @@ fn an_unanswered_syn_is_reported_within_ten_milliseconds_of_its_retransmission()
     let sender = FrameSender::open(site.client(), NIC).unwrap();
     let from = mac_address(site.client()).unwrap();
     let to = mac_address(site.lab.balancer()).unwrap();
-    // In this test, the source port is the client's port.
-    on_time(&site, "syn_unanswered", "from", |port| {
+    // The event has the address after SNAT. In this test, SNAT keeps the client's port.
+    check_reported_in_time(&site, "syn_unanswered", "from", |port| {
         let leg = Leg {
             from,
             to,
@@ -222,7 +229,7 @@ fn an_unanswered_syn_is_reported_within_ten_milliseconds_of_its_retransmission()
         thread::sleep(Duration::from_millis(5));
         let start = clock();
         sender.send(&syn).unwrap();
-        let seen_as = format!("{}:{port}", Family::V4.balancer());
-        (start, seen_as.parse().unwrap())
+        let snat_address = format!("{}:{port}", Family::V4.balancer());
+        (start, snat_address.parse().unwrap())
     });
 }

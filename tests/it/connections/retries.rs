@@ -1,4 +1,4 @@
-//! Retries: if one server refuses a connection or does not answer, the connection is sent to
+//! Tests retries: if one server refuses a connection or does not answer, the connection is sent to
 //! another server during the same `connect()`.
 
 use std::net::{SocketAddr, TcpListener};
@@ -18,8 +18,8 @@ use super::{Site, WAIT_TIMEOUT};
 /// Port of the service.
 const PORT: u16 = 8090;
 
-/// Starts a site with a service that has this number of servers. They are UP even if their service
-/// port is closed.
+/// Starts a site with a service that has `servers` servers. The servers are UP even if their
+/// service port is closed.
 fn site(servers: usize) -> Site {
     let name = |id| format!("p{id}");
     let names: Vec<String> = (1..=servers).map(name).collect();
@@ -43,9 +43,9 @@ route = "any"
             vip(),
         );
     });
-    let all = |status: &Status| status.targets("some") == names;
+    let has_all_targets = |status: &Status| status.targets("some") == names;
     site.balancer
-        .wait_for_status("waiting for all servers", WAIT_TIMEOUT, all)
+        .wait_for_status("waiting for all servers", WAIT_TIMEOUT, has_all_targets)
         .unwrap();
     site
 }
@@ -54,44 +54,44 @@ fn vip() -> SocketAddr {
     SocketAddr::new(Family::V4.vip(), PORT)
 }
 
-fn at(site: &Site, id: usize) -> SocketAddr {
+fn server_address(site: &Site, id: usize) -> SocketAddr {
     SocketAddr::new(site.lab.node_address(Family::V4, id), CLOSED_PORT)
 }
 
 fn listen(site: &Site, id: usize) -> TcpListener {
-    let at = at(site, id);
+    let at = server_address(site, id);
     site.lab.node(id).enter(|| TcpListener::bind(at)).unwrap()
 }
 
 fn connect(site: &Site) -> Result<Echo, Failure> {
-    let any = SocketAddr::new(Family::V4.unspecified(), 0);
-    site.client().enter(|| Echo::connect(any, vip()))
+    let any_address = SocketAddr::new(Family::V4.unspecified(), 0);
+    site.client().enter(|| Echo::connect(any_address, vip()))
 }
 
 #[test]
 fn no_connection_fails_when_one_of_two_servers_dies() {
     privileged!();
     let site = site(2);
-    let mut first = Some(listen(&site, 1));
-    let _second = listen(&site, 2);
+    let mut first_listener = Some(listen(&site, 1));
+    let _second_listener = listen(&site, 2);
     let mut open = Vec::new();
     let mut slowest = Duration::ZERO;
     for number in 0..40 {
         if number == 10 {
-            first = None;
+            first_listener = None;
         }
         let start = Instant::now();
         open.push(connect(&site).unwrap_or_else(|error| panic!("{number}: {error:?}")));
         slowest = slowest.max(start.elapsed());
     }
-    assert!(first.is_none());
+    assert!(first_listener.is_none());
     let stats = site.balancer.stats().unwrap();
-    let again = stats.packets("redispatched");
+    let retried = stats.packets("redispatched");
     println!(
-        "{again} of 40 connections were retried on the second server; the slowest took {slowest:?}"
+        "{retried} of 40 connections were retried on the second server; the slowest took {slowest:?}"
     );
-    assert!(again > 0, "no connection was retried");
-    assert_eq!(stats.packets("refusal_withheld"), again);
+    assert!(retried > 0, "no connection was retried");
+    assert_eq!(stats.packets("refusal_withheld"), retried);
     assert_eq!(stats.packets("backend_refused"), 0);
     assert_eq!(stats.service("some").connections, 40);
 }
@@ -100,8 +100,8 @@ fn no_connection_fails_when_one_of_two_servers_dies() {
 fn an_unanswered_connection_is_retried_on_the_other_server() {
     privileged!();
     let site = site(2);
-    let _ignored = ignore_syns(site.lab.node(1), at(&site, 1));
-    let _second = listen(&site, 2);
+    let _ignored = ignore_syns(site.lab.node(1), server_address(&site, 1));
+    let _second_listener = listen(&site, 2);
     let site = &site;
     let outcomes = thread::scope(|scope| {
         let clients: Vec<_> = (0..16).map(|_| scope.spawn(|| connect(site))).collect();

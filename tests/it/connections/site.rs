@@ -33,8 +33,8 @@ pub fn spec_for(hook: Hook) -> Spec {
 }
 
 impl Site {
-    /// Settings of the health checks. The servers stay UP even if their threads have to wait for a
-    /// CPU.
+    /// Settings of the health checks, with which the servers stay UP even if their threads have to
+    /// wait for a CPU.
     pub const CHECK: &str = r#"interval = "250ms", timeout = "250ms", rise = 1, fall = 10"#;
 
     /// Starts a site with native XDP. `change` modifies the configuration.
@@ -85,11 +85,11 @@ impl Site {
         serve: impl Fn(TcpStream) -> io::Result<()> + Send + Sync + 'static,
     ) -> Self {
         let lab = Lab::new(spec).unwrap();
-        let (at, claim) = (lab.node_address(family, 1), ReportedRole::leader(1));
-        let mut nodes = vec![FakeNode::start_with_api(lab.node(1), 1, at, claim, serve).unwrap()];
+        let (at, role) = (lab.node_address(family, 1), ReportedRole::leader(1));
+        let mut nodes = vec![FakeNode::start_with_api(lab.node(1), 1, at, role, serve).unwrap()];
         for id in [2, 3] {
-            let (at, claim) = (lab.node_address(family, id), ReportedRole::replica(1));
-            nodes.push(FakeNode::start(lab.node(id), id as u64, at, claim).unwrap());
+            let (at, role) = (lab.node_address(family, id), ReportedRole::replica(1));
+            nodes.push(FakeNode::start(lab.node(id), id as u64, at, role).unwrap());
         }
         let mut configuration = Configuration::for_family(&lab, family);
         configuration.hook = hook;
@@ -108,11 +108,11 @@ impl Site {
     /// Waits until both services have all their targets. Until a replica is found and has a route,
     /// the leader is the target of the read service.
     pub fn wait_for_all_targets(&mut self) {
-        let all = |status: &Status| {
+        let has_all_targets = |status: &Status| {
             status.targets(WRITE_SERVICE) == ["n1"] && status.targets(READ_SERVICE) == ["n2", "n3"]
         };
         self.balancer
-            .wait_for_status("waiting for all targets", WAIT_TIMEOUT, all)
+            .wait_for_status("waiting for all targets", WAIT_TIMEOUT, has_all_targets)
             .unwrap();
     }
 
@@ -145,13 +145,14 @@ impl Site {
         String::from_utf8(output.stdout).unwrap()
     }
 
-    /// Runs `ip` or `ethtool` for the balancer's NIC and returns the output.
+    /// Runs `ip` or `ethtool` with the balancer's NIC as its last argument, and returns the output.
     pub fn nic(&self, program: &str, arguments: &[&str]) -> String {
         nic(&self.lab, program, arguments)
     }
 }
 
-/// Runs a program for the balancer's NIC in the balancer's namespace and returns the output.
+/// Runs `program` in the balancer's namespace, with the name of the NIC as its last argument.
+/// Returns the output.
 pub fn nic(lab: &Lab, program: &str, arguments: &[&str]) -> String {
     let mut command = Command::new(program);
     command.args(arguments).arg(NIC);
@@ -174,7 +175,7 @@ impl Echo {
             let cloexec = SocketFlags::CLOEXEC;
             let socket = net::socket_with(family, SocketType::STREAM, cloexec, None)?;
             sockopt::set_socket_reuseaddr(&socket, true)?;
-            // For a blocking socket, this is also the timeout of the connect.
+            // For a blocking socket, this is also the timeout of `connect()`.
             sockopt::set_socket_timeout(&socket, sockopt::Timeout::Send, Some(WAIT_TIMEOUT / 4))?;
             net::bind(&socket, &from)?;
             net::connect(&socket, &target)?;

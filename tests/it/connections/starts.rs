@@ -1,5 +1,5 @@
-//! Starts that must fail, and changes of the host while the agent is running. The error must
-//! describe the problem and how to fix it, and nothing may be left behind.
+//! Tests starts of `lb` that must fail, and changes to the host while the agent is running. The
+//! error must describe the problem and how to fix it, and nothing may be left behind.
 
 use std::fs::{self, Permissions};
 use std::net::SocketAddrV4;
@@ -18,7 +18,7 @@ use lb_tests::wait::wait_until;
 use super::site::nic;
 use super::{Site, WAIT_TIMEOUT, spec_for};
 
-/// A start of `lb` in its own lab. It must fail.
+/// The settings for a start of `lb` that must fail, and the lab in which it runs.
 struct Start {
     lab: Lab,
     interface: &'static str,
@@ -26,9 +26,9 @@ struct Start {
     bpffs: PathBuf,
     user: u32,
     /// Lines at the end of the configuration.
-    more: &'static str,
+    extra_configuration: &'static str,
     /// Maximum number of open files.
-    files: u32,
+    open_files_max: u32,
 }
 
 impl Start {
@@ -44,64 +44,61 @@ impl Start {
             run_dir: lab.run_directory().to_owned(),
             bpffs: lab.bpffs().to_owned(),
             user: 0,
-            more: "",
-            files: 1024,
+            extra_configuration: "",
+            open_files_max: 1024,
             lab,
         }
     }
 
-    fn refused(self) -> FailedStart {
+    /// Runs `lb` with these settings and checks that it exits with code 1.
+    fn expect_failure(self) -> FailedStart {
         let Self {
             lab,
             interface,
             run_dir,
             bpffs,
             user,
-            more,
-            files,
+            extra_configuration,
+            open_files_max,
         } = self;
-        let toml = Configuration::for_nodes(&lab).to_toml() + more;
+        let toml = Configuration::for_nodes(&lab).to_toml() + extra_configuration;
         let file = lab.run_directory().join("lb.toml");
         fs::write(&file, toml).unwrap();
         // The user may have no access to the build directory.
         let program = lab.run_directory().join("lb");
         fs::copy(binaries::find("lb").unwrap(), &program).unwrap();
         let mut command = Command::new("prlimit");
-        command.arg(format!("--nofile={files}")).arg(program);
+        command
+            .arg(format!("--nofile={open_files_max}"))
+            .arg(program);
         command.args(["run", "--interface", interface, "--config"]);
         command.arg(file).arg("--run-dir").arg(run_dir);
         command.arg("--bpffs").arg(bpffs).uid(user).gid(user);
         let output = lab.balancer().enter(move || command.output()).unwrap();
         let output_text = String::from_utf8(output.stderr).unwrap();
         assert_eq!(output.status.code(), Some(1), "{output_text}");
-        FailedStart {
-            lab,
-            said: output_text,
-        }
+        FailedStart { lab, output_text }
     }
 }
 
 /// The output of a failed start, and its lab.
 struct FailedStart {
     lab: Lab,
-    said: String,
+    output_text: String,
 }
 
 impl FailedStart {
     /// Checks that the output is a single line with all `texts`, and that nothing is left behind.
     #[track_caller]
     fn expect_line(&self, texts: &[&str]) {
-        assert_eq!(self.said.lines().count(), 1, "{}", self.said);
+        assert_eq!(self.output_text.lines().count(), 1, "{}", self.output_text);
         self.expect_last_line(texts);
     }
 
     /// Same as [`Self::expect_line`], for the last line of the output.
     #[track_caller]
     fn expect_last_line(&self, texts: &[&str]) {
-        let Self {
-            lab,
-            said: output_text,
-        } = self;
+        let Self { lab, output_text } = self;
         let last = output_text.lines().last().unwrap_or_default();
         for text in texts {
             assert!(last.contains(text), "{text:?} is not in: {output_text}");
@@ -119,8 +116,8 @@ fn the_error_for_an_unknown_interface_lists_the_existing_ones() {
     privileged!();
     let mut start = Start::new();
     start.interface = "eth7";
-    let refused = start.refused();
-    refused.expect_line(&["there is no interface eth7", "there are: lo, eth0"]);
+    let failed_start = start.expect_failure();
+    failed_start.expect_line(&["there is no interface eth7", "there are: lo, eth0"]);
 }
 
 #[test]
@@ -128,8 +125,8 @@ fn the_error_for_an_interface_without_native_xdp_suggests_another_hook() {
     privileged!();
     let mut start = Start::new();
     start.interface = "lo";
-    let refused = start.refused();
-    refused.expect_line(&["the program to lo as xdp-native", "xdp-generic"]);
+    let failed_start = start.expect_failure();
+    failed_start.expect_line(&["the program to lo as xdp-native", "xdp-generic"]);
 }
 
 #[test]
@@ -138,8 +135,8 @@ fn a_tunnel_interface_is_rejected() {
     let mut start = Start::new();
     ip(start.lab.balancer(), "tuntap add tun0 mode tun");
     start.interface = "tun0";
-    let refused = start.refused();
-    refused.expect_line(&[
+    let failed_start = start.expect_failure();
+    failed_start.expect_line(&[
         "tun0 is a tunnel without Ethernet frames",
         "Set an Ethernet interface",
     ]);
@@ -148,49 +145,51 @@ fn a_tunnel_interface_is_rejected() {
 #[test]
 fn the_error_for_a_too_large_mtu_describes_the_fix() {
     privileged!();
-    // Without the XDP program of the peer, which would limit its MTU.
+    // Omit the XDP program on the veth peer, because it would limit the peer's MTU.
     let start = Start::in_lab(&Spec::for_test(1).without_peer_program());
     ip(start.lab.switch(), "link set balancer mtu 9000");
-    let refused = start.refused();
-    refused.expect_line(&["cannot attach the program to eth0", "its MTU"]);
+    let failed_start = start.expect_failure();
+    failed_start.expect_line(&["cannot attach the program to eth0", "its MTU"]);
 }
 
 #[test]
 fn the_error_without_root_names_the_missing_privileges() {
     privileged!();
-    const NOBODY: u32 = 65534;
+    const UNPRIVILEGED_USER: u32 = 65534;
     let mut start = Start::new();
-    start.user = NOBODY;
-    let refused = start.refused();
-    refused.expect_line(&["lb.sock", "run lb as root"]);
+    start.user = UNPRIVILEGED_USER;
+    let failed_start = start.expect_failure();
+    failed_start.expect_line(&["lb.sock", "run lb as root"]);
 
     let mut start = Start::new();
-    start.user = NOBODY;
+    start.user = UNPRIVILEGED_USER;
     fs::set_permissions(&start.run_dir, Permissions::from_mode(0o777)).unwrap();
-    start.refused().expect_line(&["needs root", "CAP_BPF"]);
+    start
+        .expect_failure()
+        .expect_line(&["needs root", "CAP_BPF"]);
 }
 
 #[test]
 fn if_a_vip_cannot_be_added_the_others_are_removed() {
     privileged!();
     let mut start = Start::new();
-    start.more = "[pool.six]\nserver = [{ name = \"s1\", address = \"[fd87::9]:80\" }]\n\
+    start.extra_configuration = "[pool.six]\nserver = [{ name = \"s1\", address = \"[fd87::9]:80\" }]\n\
                   [service.six]\nlisten = \"[fd87::100]:80\"\npool = \"six\"\nroute = \"any\"\n";
     let no_ipv6 = format!("ipv6/conf/{NIC}/disable_ipv6");
     start.lab.balancer().set_sysctl(&no_ipv6, "1").unwrap();
-    let refused = start.refused();
-    refused.expect_last_line(&["cannot add the VIPs", "fd87::100", "disable_ipv6=0"]);
+    let failed_start = start.expect_failure();
+    failed_start.expect_last_line(&["cannot add the VIPs", "fd87::100", "disable_ipv6=0"]);
 }
 
 #[test]
 fn a_failed_start_leaves_nothing_behind() {
     privileged!();
-    // The start fails at different steps, because each step opens files.
-    for files in [20, 40, 64, 66, 69, 72, 80] {
+    // Each step of the start opens files, so each limit makes the start fail at a different step.
+    for open_files_max in [20, 40, 64, 66, 69, 72, 80] {
         let mut start = Start::new();
-        start.files = files;
-        let refused = start.refused();
-        refused.expect_last_line(&["Too many open files", "LimitNOFILE="]);
+        start.open_files_max = open_files_max;
+        let failed_start = start.expect_failure();
+        failed_start.expect_last_line(&["Too many open files", "LimitNOFILE="]);
     }
 }
 
@@ -198,18 +197,19 @@ fn a_failed_start_leaves_nothing_behind() {
 fn a_nic_name_can_contain_a_dot() {
     privileged!();
     let lab = Lab::new(&spec_for(Hook::Tc)).unwrap();
-    // Like the name of a VLAN interface.
-    let dotted = format!("{NIC}.7");
-    let pair = format!("link add {dotted} up type veth peer name other");
+    // VLAN interfaces usually have such a name.
+    let dotted_name = format!("{NIC}.7");
+    let pair = format!("link add {dotted_name} up type veth peer name other");
     ip(lab.balancer(), &pair);
     let mut configuration = Configuration::for_nodes(&lab);
     configuration.hook = Hook::Tc;
     let toml = configuration.to_toml();
-    let toml = toml.replacen(&format!("[\"{NIC}\"]"), &format!("[\"{dotted}\"]"), 1);
+    let toml = toml.replacen(&format!("[\"{NIC}\"]"), &format!("[\"{dotted_name}\"]"), 1);
     let mut balancer = Balancer::with_configuration(&lab, &toml).unwrap();
     for adopted in ["adopted=false", "adopted=true"] {
         balancer.start_again().unwrap();
-        // The log is written in the background, and would be lost if the agent was killed earlier.
+        // The log is written in the background, and would be lost if the agent were killed without
+        // this wait.
         let up = wait_until(WAIT_TIMEOUT, || balancer.output().contains(adopted));
         assert!(up, "{}", balancer.output());
         balancer.kill().unwrap();
@@ -225,8 +225,8 @@ fn the_error_for_an_invalid_run_directory_names_it() {
     privileged!();
     let mut start = Start::new();
     start.run_dir = "/proc/version".into();
-    let refused = start.refused();
-    refused.expect_line(&["/proc/version/lb.sock", "set another --run-dir"]);
+    let failed_start = start.expect_failure();
+    failed_start.expect_line(&["/proc/version/lb.sock", "set another --run-dir"]);
 }
 
 #[test]
@@ -234,18 +234,18 @@ fn the_error_for_an_invalid_bpffs_names_it() {
     privileged!();
     let mut start = Start::new();
     start.bpffs = "/proc/version".into();
-    let refused = start.refused();
-    refused.expect_line(&["/proc/version is not a BPF file system", "mount -t bpf"]);
+    let failed_start = start.expect_failure();
+    failed_start.expect_line(&["/proc/version is not a BPF file system", "mount -t bpf"]);
 }
 
 #[test]
 fn unreachable_servers_and_unknown_source_addresses_are_logged() {
     privileged!();
     let mut site = Site::start(|configuration| {
-        let elsewhere = SocketAddrV4::new([172, 31, 9, 9].into(), 8081);
+        let unreachable = SocketAddrV4::new([172, 31, 9, 9].into(), 8081);
         configuration
             .servers
-            .push(ServerEntry::new("n4", elsewhere));
+            .push(ServerEntry::new("n4", unreachable));
     });
     let output = site.balancer.output();
     assert!(output.contains("the server is unreachable server=172.31.9.9"));
@@ -258,7 +258,8 @@ fn unreachable_servers_and_unknown_source_addresses_are_logged() {
     let mut configuration = Configuration::for_nodes(&lab);
     configuration.top = "snat = { address = \"10.87.0.99\" }".to_owned();
     let mut balancer = Balancer::start(&lab, &configuration).unwrap();
-    // Another balancer may have the address now, so this one still needs a route to the server.
+    // The missing source address is only a warning, because another balancer may have it at the
+    // moment. This balancer must still find a route to the server.
     balancer.wait_until_serving(WAIT_TIMEOUT).unwrap();
     let warned = wait_until(WAIT_TIMEOUT, || {
         let output = balancer.output();
@@ -282,8 +283,8 @@ fn the_agent_exits_when_its_interface_is_removed_and_the_next_one_adopts_the_con
     let status = site.balancer.exit_status().unwrap();
     assert_eq!(status.code(), Some(1));
     let output = site.balancer.output();
-    let fault = "the interface eth0 is gone; start lb again when it is back";
-    assert!(output.contains(fault), "{output}");
+    let expected_error = "the interface eth0 is gone; start lb again when it is back";
+    assert!(output.contains(expected_error), "{output}");
 
     attach_new_nic(&site.lab);
     site.balancer.kill().unwrap();
@@ -296,17 +297,17 @@ fn the_agent_exits_when_its_interface_is_removed_and_the_next_one_adopts_the_con
 
 /// Creates a new NIC for the balancer with the same name as the removed one.
 pub fn attach_new_nic(lab: &Lab) {
-    let (own, length) = (address::BALANCER, address::PREFIX_LENGTH);
+    let (own_address, length) = (address::BALANCER, address::PREFIX_LENGTH);
     let name = lab.balancer().name();
     let pair = format!("link add balancer type veth peer name {NIC} netns {name}");
     ip(lab.switch(), &pair);
     ip(lab.switch(), "link set balancer master br0 up");
-    let address = format!("address add {own}/{length} dev {NIC}");
+    let address = format!("address add {own_address}/{length} dev {NIC}");
     ip(lab.balancer(), &address);
     ip(lab.balancer(), &format!("link set {NIC} up"));
 }
 
-/// Runs `ip` in a namespace. `line` has the arguments.
+/// Runs `ip` in a namespace. `line` contains the arguments, separated by spaces.
 pub fn ip(namespace: &Namespace, line: &str) {
     let mut ip = Command::new("ip");
     ip.args(["-n", namespace.name()]).args(line.split(' '));

@@ -1,5 +1,5 @@
-//! Server selection: writes reach the leader, reads are distributed evenly over the replicas, and a
-//! client port always reaches the same server.
+//! Tests server selection: writes reach the leader, reads are distributed evenly over the replicas,
+//! and a client port always reaches the same server.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
@@ -37,7 +37,7 @@ fn three_thousand_reads_spread_over_both_replicas_within_ten_percent() {
     let site = Site::start(|_| {});
     // Use consecutive ports, as a client's kernel does. The result is reproducible, and a weak hash
     // would distribute them badly.
-    let answers = readers(&site, 20_000..23_000);
+    let answers = read_from_ports(&site, 20_000..23_000);
     println!("{:?}: {:.3} apart", answers.by_node, answers.imbalance());
     assert_eq!(answers.failures, BTreeMap::new());
     assert_eq!(answers.by_node.keys().collect::<Vec<_>>(), [&2, &3]);
@@ -48,25 +48,25 @@ fn three_thousand_reads_spread_over_both_replicas_within_ten_percent() {
 fn a_client_port_always_reaches_the_same_server_even_after_restarts() {
     privileged!();
     let mut site = Site::start(|_| {});
-    let first = servers_by_port(&site);
-    let nodes: BTreeSet<_> = first.values().collect();
+    let initial_servers = servers_by_port(&site);
+    let nodes: BTreeSet<_> = initial_servers.values().collect();
     assert_eq!(
         nodes.len(),
         2,
         "all ports select the same server, so the test proves nothing"
     );
     for _ in 0..3 {
-        assert_eq!(servers_by_port(&site), first);
+        assert_eq!(servers_by_port(&site), initial_servers);
     }
-    let restarts: [fn(&mut Site); 2] = [
+    let ways_to_stop: [fn(&mut Site); 2] = [
         |site| site.balancer.kill().unwrap(),
         |site| assert!(site.balancer.terminate().unwrap().success()),
     ];
-    for stop in restarts {
+    for stop in ways_to_stop {
         stop(&mut site);
         site.balancer.start_again().unwrap();
         site.wait_for_all_targets();
-        assert_eq!(servers_by_port(&site), first);
+        assert_eq!(servers_by_port(&site), initial_servers);
     }
 }
 
@@ -83,7 +83,7 @@ fn servers_by_port(site: &Site) -> BTreeMap<u16, u64> {
 }
 
 /// Opens a connection to the read service from each of these ports.
-fn readers(site: &Site, ports: Range<u16>) -> Answers {
+fn read_from_ports(site: &Site, ports: Range<u16>) -> Answers {
     site.client().enter(|| {
         let mut answers = Answers::default();
         for port in ports {

@@ -1,4 +1,4 @@
-//! Large transfers on one connection, and small ones on many connections.
+//! Tests large transfers on one connection, and small ones on many connections.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -18,68 +18,68 @@ const CLIENTS: usize = 8;
 #[test]
 fn five_megabytes_arrive_both_ways_with_native_xdp() {
     privileged!();
-    transfer(&spec_for(Hook::Native), Hook::Native);
+    check_transfer(&spec_for(Hook::Native), Hook::Native);
 }
 
 #[test]
 fn five_megabytes_arrive_both_ways_with_native_xdp_at_endpoints_that_verify_checksums() {
     privileged!();
-    transfer(&spec_for(Hook::Native).checksums_verified(), Hook::Native);
+    check_transfer(&spec_for(Hook::Native).checksums_verified(), Hook::Native);
 }
 
 #[test]
 fn five_megabytes_arrive_both_ways_with_generic_xdp() {
     privileged!();
-    transfer(&spec_for(Hook::Generic), Hook::Generic);
+    check_transfer(&spec_for(Hook::Generic), Hook::Generic);
 }
 
 #[test]
 fn five_megabytes_arrive_both_ways_with_generic_xdp_at_endpoints_that_verify_checksums() {
     privileged!();
-    transfer(&spec_for(Hook::Generic).checksums_verified(), Hook::Generic);
+    check_transfer(&spec_for(Hook::Generic).checksums_verified(), Hook::Generic);
 }
 
-fn transfer(spec: &Spec, hook: Hook) {
+fn check_transfer(spec: &Spec, hook: Hook) {
     let site = Site::with(spec, hook, |_| {});
     let took = bulk::echo(site.client(), address::WRITE, 5 * MEGABYTE, 5).unwrap();
-    let wrong = total(&site, "Tcp:InCsumErrors");
-    println!("5 MB in both directions in {took:?}, {wrong} wrong checksums");
-    // One in 65536 complete checksums looks like a partial one. With generic XDP, they cannot be
-    // distinguished: the packet is lost and retransmitted with another timestamp. A transfer has
-    // about 15000 packets for which this may happen.
-    let by_chance = match hook {
+    let wrong_checksums = counter_sum(&site, "Tcp:InCsumErrors");
+    println!("5 MB in both directions in {took:?}, {wrong_checksums} wrong checksums");
+    // One in 65536 complete checksums looks like a partial checksum. Generic XDP cannot tell the
+    // two apart, so the packet gets a wrong checksum. It is dropped and retransmitted with another
+    // timestamp. A transfer has about 15000 packets for which this may happen.
+    let tolerated = match hook {
         Hook::Native => 0,
         Hook::Generic | Hook::Tc => 4,
     };
     assert!(
-        wrong <= by_chance,
-        "the hosts received {wrong} wrong checksums"
+        wrong_checksums <= tolerated,
+        "the hosts received {wrong_checksums} wrong checksums"
     );
 }
 
 #[test]
 fn twenty_thousand_short_connections_succeed_with_native_xdp() {
     privileged!();
-    short_connections(&Site::with(&spec_for(Hook::Native), Hook::Native, |_| {}));
+    check_short_connections(&Site::with(&spec_for(Hook::Native), Hook::Native, |_| {}));
 }
 
 #[test]
 fn twenty_thousand_short_connections_succeed_with_generic_xdp() {
     privileged!();
-    short_connections(&Site::with(&spec_for(Hook::Generic), Hook::Generic, |_| {}));
+    check_short_connections(&Site::with(&spec_for(Hook::Generic), Hook::Generic, |_| {}));
 }
 
-fn short_connections(site: &Site) {
+fn check_short_connections(site: &Site) {
     let answers = count_answers(site.client(), address::READ, CONNECTIONS, CLIENTS);
     println!("{CONNECTIONS} connections, {} stalled", answers.stalled);
     let endpoints = [site.client(), site.lab.node(2), site.lab.node(3)];
-    for name in STALL_SIGNS {
+    for name in STALL_COUNTERS {
         let counts = endpoints.map(|endpoint| counter(endpoint, name));
         println!("{name} of the client and both servers: {counts:?}");
     }
-    let counted = site.balancer.stats().unwrap();
+    let stats = site.balancer.stats().unwrap();
     let log = site.balancer.output();
-    // On a busy machine, a server's kernel resets about one of several hundred thousand
+    // On a busy machine, a server's kernel resets about one in several hundred thousand
     // connections. `lb` only forwards this RST.
     let mut failures = answers.failures.clone();
     let resets = failures.remove(&Failure::Reset).unwrap_or_default();
@@ -87,19 +87,19 @@ fn short_connections(site: &Site) {
     let sent: u64 = sent
         .map(|server| counter(server, "Tcp:OutRsts").unwrap())
         .sum();
-    let relayed = counted.packets("reset_relayed");
+    let relayed = stats.packets("reset_relayed");
     assert!(
         resets <= 1 && resets as u64 <= sent.min(relayed),
         "{resets} resets, {sent} sent, {relayed} forwarded\n{log}"
     );
     assert_eq!(failures, BTreeMap::new(), "{log}");
     assert_eq!(answers.total(), CONNECTIONS);
-    assert_eq!(counted.packets("established"), CONNECTIONS as u64);
-    assert_eq!(counted.packets("unknown_flow"), 0);
+    assert_eq!(stats.packets("established"), CONNECTIONS as u64);
+    assert_eq!(stats.packets("unknown_flow"), 0);
 }
 
 /// Counters that show why a connection had to wait for a retransmission.
-const STALL_SIGNS: [&str; 6] = [
+const STALL_COUNTERS: [&str; 6] = [
     "Tcp:RetransSegs",
     "Tcp:OutRsts",
     "TcpExt:TCPTimeouts",
@@ -109,7 +109,7 @@ const STALL_SIGNS: [&str; 6] = [
 ];
 
 /// Returns the sum of a counter over the client and all nodes.
-fn total(site: &Site, name: &str) -> u64 {
+fn counter_sum(site: &Site, name: &str) -> u64 {
     let endpoints = [site.client()].into_iter().chain(site.lab.nodes());
     endpoints
         .map(|endpoint| counter(endpoint, name).unwrap())
@@ -126,11 +126,11 @@ fn counter(namespace: &Namespace, name: &str) -> Option<u64> {
         let mut rows = text
             .lines()
             .filter_map(|line| line.split_once(": "))
-            .filter(|(of, _)| *of == table)
+            .filter(|(row_table, _)| *row_table == table)
             .map(|(_, row)| row.split(' '));
         let (names, values) = (rows.next().unwrap(), rows.next().unwrap());
         let mut pairs = names.zip(values);
-        let (_, value) = pairs.find(|(present, _)| *present == name)?;
+        let (_, value) = pairs.find(|(column, _)| *column == name)?;
         Some(value.parse().unwrap())
     })
 }

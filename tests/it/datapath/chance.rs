@@ -1,5 +1,5 @@
-//! Results of the kernel program that depend on chance or time, so the host's data path cannot
-//! predict them.
+//! Tests results of the kernel program that depend on random numbers or on time. They cannot be
+//! compared with a run of the same code in user space.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -17,11 +17,11 @@ use lb_tests::rows::table_state::{
     FROM_CLIENT, SECOND_SERVER, SECOND_TARGET, SERVER, SLOT, TARGET, TableState,
 };
 
-const TIMES: u16 = 400;
+const CONNECTIONS: u16 = 400;
 
-fn loaded(world: &TableState) -> Kernel {
+fn load_kernel(tables: &TableState) -> Kernel {
     let mut kernel = Kernel::load(PartialChecksum::Finish).expect("the program loads");
-    kernel.install(world).expect("the tables can be written");
+    kernel.install(tables).expect("the tables can be written");
     kernel
 }
 
@@ -34,25 +34,29 @@ fn syn(port: u16) -> Vec<u8> {
     segment(leg, SYN).numbers(1000, 0).build()
 }
 
-/// Returns tables with one slot for each of two servers. The first server has `busy` connections,
-/// the second has twice the weight.
-fn world(algorithm: Algorithm, busy: u32) -> TableState {
-    let mut world = TableState::new()
-        .with_open_connections(busy)
+/// Returns tables with one slot for each of two servers. The first server has `open_connections`
+/// connections, the second has twice the weight.
+fn two_servers(algorithm: Algorithm, open_connections: u32) -> TableState {
+    let mut tables = TableState::new()
+        .with_open_connections(open_connections)
         .service(|service| {
             service.first_slot = SLOT + 1;
             service.slot_count = 2;
             service.algorithm = algorithm as u8;
         });
-    world.targets.get_mut(&SECOND_TARGET).expect("there").weight = 2;
-    world
+    tables
+        .targets
+        .get_mut(&SECOND_TARGET)
+        .expect("the target exists")
+        .weight = 2;
+    tables
 }
 
-/// Returns how often each target is selected for [`TIMES`] new connections.
-fn census(world: &TableState) -> BTreeMap<TargetId, u16> {
-    let mut kernel = loaded(world);
-    let mut census = BTreeMap::new();
-    for port in 0..TIMES {
+/// Returns how often each target is selected for [`CONNECTIONS`] new connections.
+fn count_selections(tables: &TableState) -> BTreeMap<TargetId, u16> {
+    let mut kernel = load_kernel(tables);
+    let mut selections = BTreeMap::new();
+    for port in 0..CONNECTIONS {
         let observed = kernel
             .run_ingress(&syn(2000 + port))
             .expect("the program runs");
@@ -65,46 +69,46 @@ fn census(world: &TableState) -> BTreeMap<TargetId, u16> {
             SECOND_TARGET
         };
         assert!(to == SERVER.0 || to == SECOND_SERVER.0);
-        *census.entry(id).or_default() += 1;
+        *selections.entry(id).or_default() += 1;
     }
-    census
+    selections
 }
 
 #[test]
 fn random_selects_both_slots() {
     privileged!();
-    let census = census(&world(Algorithm::Random, 0));
-    assert!((130..=270).contains(&census[&TARGET]), "{census:?}");
+    let selections = count_selections(&two_servers(Algorithm::Random, 0));
+    assert!((130..=270).contains(&selections[&TARGET]), "{selections:?}");
 }
 
 #[test]
 fn least_connections_avoids_the_target_with_more_connections_per_weight() {
     privileged!();
-    // The algorithm compares two random targets, so the busy one is only selected if both are the
-    // same.
-    let avoided = census(&world(Algorithm::LeastConnections, 10));
-    assert!((50..=150).contains(&avoided[&TARGET]), "{avoided:?}");
-    // The higher weight gives the first connection to the other target.
-    let idle = census(&world(Algorithm::LeastConnections, 0));
-    assert!((50..=150).contains(&idle[&TARGET]), "{idle:?}");
+    // The algorithm compares two random targets, so the busy target is only selected if it is drawn
+    // twice.
+    let when_busy = count_selections(&two_servers(Algorithm::LeastConnections, 10));
+    assert!((50..=150).contains(&when_busy[&TARGET]), "{when_busy:?}");
+    // If neither target has connections, the second target wins because of its higher weight.
+    let when_idle = count_selections(&two_servers(Algorithm::LeastConnections, 0));
+    assert!((50..=150).contains(&when_idle[&TARGET]), "{when_idle:?}");
 }
 
 #[test]
 fn least_latency_uses_connection_counts_without_measurements() {
     privileged!();
-    let census = census(&world(Algorithm::LeastLatency, 10));
-    assert!((50..=150).contains(&census[&TARGET]), "{census:?}");
+    let selections = count_selections(&two_servers(Algorithm::LeastLatency, 10));
+    assert!((50..=150).contains(&selections[&TARGET]), "{selections:?}");
 }
 
 #[test]
 fn the_rate_limit_of_a_source_is_enforced() {
     privileged!();
     let interval = Duration::from_millis(200);
-    let world = TableState::new().service(|service| {
+    let tables = TableState::new().service(|service| {
         service.source_interval_us = interval.as_micros() as u32;
         service.source_burst = 3;
     });
-    let mut kernel = loaded(&world);
+    let mut kernel = load_kernel(&tables);
     let mut reason = |port| {
         kernel
             .run_ingress(&syn(port))

@@ -1,4 +1,4 @@
-//! Counters and events of the kernel program.
+//! Tests the counters and events of the kernel program.
 
 use std::net::IpAddr;
 
@@ -18,7 +18,7 @@ use lb_tests::rows::table_state::{
 };
 
 /// Returns the packets of a complete connection with their verdict reasons.
-fn conversation() -> Vec<(Tcp, Reason)> {
+fn connection_packets() -> Vec<(Tcp, Reason)> {
     let client = |flags| segment(FROM_CLIENT, flags).numbers(1001, 5001);
     let server = |flags| segment(FROM_SERVER, flags).numbers(5001, 1004);
     vec![
@@ -40,7 +40,7 @@ fn conversation() -> Vec<(Tcp, Reason)> {
     ]
 }
 
-fn loaded() -> Result<Kernel> {
+fn load_kernel() -> Result<Kernel> {
     let mut kernel = Kernel::load(PartialChecksum::Finish)?;
     kernel.install(&TableState::new())?;
     Ok(kernel)
@@ -49,7 +49,7 @@ fn loaded() -> Result<Kernel> {
 /// Returns the events for a complete connection.
 fn events_of_connection(mut kernel: Kernel) -> Result<Vec<Event>> {
     kernel.install(&TableState::new())?;
-    for (packet, _) in conversation() {
+    for (packet, _) in connection_packets() {
         kernel.run_ingress(&packet.build())?;
     }
     Ok(kernel.events())
@@ -57,10 +57,11 @@ fn events_of_connection(mut kernel: Kernel) -> Result<Vec<Event>> {
 
 /// Returns the sum of the counters of all CPUs.
 fn counters(kernel: &Kernel) -> TargetCounters {
-    let all = kernel
+    let per_cpu = kernel
         .target_counters(TARGET)
         .expect("the counters can be read");
-    all.iter()
+    per_cpu
+        .iter()
         .fold(TargetCounters::default(), |sum, cpu| TargetCounters {
             opened: sum.opened + cpu.opened,
             established: sum.established + cpu.established,
@@ -72,9 +73,9 @@ fn counters(kernel: &Kernel) -> TargetCounters {
 #[test]
 fn a_connection_is_counted_by_reason_service_and_target() {
     privileged!();
-    let mut kernel = loaded().expect("the program loads");
-    let (mut there, mut back) = ([0, 0], [0, 0]);
-    for (packet, reason) in conversation() {
+    let mut kernel = load_kernel().expect("the program loads");
+    let (mut to_server, mut to_client) = ([0, 0], [0, 0]);
+    for (packet, reason) in connection_packets() {
         let packet = packet.build();
         let observed = kernel.run_ingress(&packet).expect("the program runs");
         assert_eq!(
@@ -85,11 +86,18 @@ fn a_connection_is_counted_by_reason_service_and_target() {
             panic!("the rows use IPv4");
         };
         let from_client = packet[ETH + 12..ETH + 16] == client.octets();
-        let way = if from_client { &mut there } else { &mut back };
-        way[0] += 1;
-        way[1] += (packet.len() - ETH) as u64;
+        let packets_and_bytes = if from_client {
+            &mut to_server
+        } else {
+            &mut to_client
+        };
+        packets_and_bytes[0] += 1;
+        packets_and_bytes[1] += (packet.len() - ETH) as u64;
     }
-    for (direction, expected) in [(Direction::Forward, there), (Direction::Reply, back)] {
+    for (direction, expected) in [
+        (Direction::Forward, to_server),
+        (Direction::Reply, to_client),
+    ] {
         let traffic = kernel
             .target_traffic(TARGET, direction)
             .expect("the counters can be read");
@@ -101,16 +109,16 @@ fn a_connection_is_counted_by_reason_service_and_target() {
         ..TargetCounters::default()
     };
     assert_eq!(counters(&kernel), expected);
-    let rare = |reason| {
+    let service_packets = |reason| {
         kernel
             .service_packets(SERVICE, reason)
             .expect("the counters can be read")
     };
-    assert_eq!(rare(Reason::SynUnanswered), 1);
-    assert_eq!(rare(Reason::Established), 1);
-    assert_eq!(rare(Reason::Closing), 2);
+    assert_eq!(service_packets(Reason::SynUnanswered), 1);
+    assert_eq!(service_packets(Reason::Established), 1);
+    assert_eq!(service_packets(Reason::Closing), 2);
     assert_eq!(
-        rare(Reason::Forward),
+        service_packets(Reason::Forward),
         0,
         "forwarded packets are only counted per target"
     );
@@ -119,7 +127,7 @@ fn a_connection_is_counted_by_reason_service_and_target() {
 #[test]
 fn refusals_and_resets_are_counted_for_the_target() {
     privileged!();
-    let mut kernel = loaded().expect("the program loads");
+    let mut kernel = load_kernel().expect("the program loads");
     let refusal = segment(FROM_SERVER, RST | ACK).numbers(0, 1001).build();
     kernel
         .install(&TableState::new().opened())
@@ -147,7 +155,7 @@ fn refusals_and_resets_are_counted_for_the_target() {
 #[test]
 fn only_resets_by_the_server_are_counted_for_the_target() {
     privileged!();
-    let mut kernel = loaded().expect("the program loads");
+    let mut kernel = load_kernel().expect("the program loads");
     for (frame, resets) in [
         (segment(FROM_CLIENT, RST).numbers(1001, 0), 0),
         (segment(FROM_SERVER, RST).numbers(5001, 0), 1),
@@ -168,13 +176,13 @@ fn the_start_and_end_of_connections_are_reported_if_enabled() {
     privileged!();
     let kernel = Kernel::with_all_events(PartialChecksum::Finish).expect("the program loads");
     let events = events_of_connection(kernel).expect("the program runs");
-    let told: Vec<_> = events
+    let reported: Vec<_> = events
         .iter()
         .map(|event| (Reason::from_number(event.reason), event.direction))
         .collect();
     let [forward, reply] = [Direction::Forward as u8, Direction::Reply as u8];
     assert_eq!(
-        told,
+        reported,
         [
             (Some(Reason::SynUnanswered), forward),
             (Some(Reason::Established), forward),
@@ -197,36 +205,36 @@ fn ordinary_connections_are_not_reported_by_default() {
     privileged!();
     let kernel = Kernel::load(PartialChecksum::Finish).expect("the program loads");
     let events = events_of_connection(kernel).expect("the program runs");
-    let told: Vec<_> = events
+    let reported: Vec<_> = events
         .iter()
         .map(|event| Reason::from_number(event.reason))
         .collect();
-    assert_eq!(told, [Some(Reason::SynUnanswered)]);
+    assert_eq!(reported, [Some(Reason::SynUnanswered)]);
 }
 
 #[test]
 fn each_packet_updates_the_time_of_its_own_direction() {
     privileged!();
-    let mut kernel = loaded().expect("the program loads");
+    let mut kernel = load_kernel().expect("the program loads");
     let open = TableState::new().established();
     let ((forward, _), (reply, _)) = open.pair();
     kernel.install(&open).expect("the tables can be written");
-    let stamps = |kernel: &mut Kernel| {
+    let has_timestamps = |kernel: &mut Kernel| {
         [forward, reply].map(|key| kernel.last_seen(&key).expect("the flow exists") != Tick(0))
     };
-    assert_eq!(stamps(&mut kernel), [false, false]);
+    assert_eq!(has_timestamps(&mut kernel), [false, false]);
     let request = segment(FROM_CLIENT, ACK).numbers(1001, 5001).build();
     kernel.run_ingress(&request).expect("the program runs");
-    assert_eq!(stamps(&mut kernel), [true, false]);
+    assert_eq!(has_timestamps(&mut kernel), [true, false]);
     let response = segment(FROM_SERVER, ACK).numbers(5001, 1001).build();
     kernel.run_ingress(&response).expect("the program runs");
-    assert_eq!(stamps(&mut kernel), [true, true]);
+    assert_eq!(has_timestamps(&mut kernel), [true, true]);
 }
 
 #[test]
 fn a_full_table_is_reported() {
     privileged!();
-    let mut kernel = loaded().expect("the program loads");
+    let mut kernel = load_kernel().expect("the program loads");
     let full = TableState::new().answered(5000).with_room_for(0);
     kernel.install(&full).expect("the tables can be written");
     let ack = segment(FROM_CLIENT, ACK).numbers(1001, 5001).build();

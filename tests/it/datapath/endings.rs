@@ -1,4 +1,4 @@
-//! Entries for the connection log from the kernel program.
+//! Tests the entries that the kernel program writes for the connection log.
 
 use lb_common::packet::nat::PartialChecksum;
 use lb_common::tables::flow::Tick;
@@ -19,7 +19,8 @@ fn check_log_entries(kernel: &mut Kernel, scenario: &LogScenario) {
     if scenario.removed {
         let candidate = Candidate {
             key: client_key(),
-            // The last packet has just arrived.
+            // The last packet has just arrived, so the flow only counts as idle for a time in the
+            // future.
             idle_since: Tick(u32::MAX / 4),
         };
         let (programs, _) = kernel.split().unwrap();

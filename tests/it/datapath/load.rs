@@ -1,4 +1,4 @@
-//! All programs pass the verifier, with a limited number of instructions.
+//! Tests that all programs pass the verifier, and limits the number of verified instructions.
 
 use aya::programs::Xdp;
 use lb_bench::datapath::verified_instructions;
@@ -7,9 +7,11 @@ use lb_tests::privileged;
 use lb_tests::rows::kernel::Kernel;
 
 /// The verifier's limit is one million instructions. This limit is much lower, because older
-/// kernels need up to twice as many, and the verifier delays the agent's start.
+/// kernels verify up to twice as many instructions, and because verification delays the agent's
+/// start.
 const VERIFIED_MAX: u32 = 100_000;
 
+/// Prints the size of the program and returns its number of verified instructions.
 fn describe(program: &Xdp, partial: PartialChecksum) -> u32 {
     let info = program
         .info()
@@ -38,7 +40,7 @@ fn every_program_passes_the_verifier_far_below_its_limit() {
     privileged!();
     let programs = verified_instructions().expect("the programs load");
     let names: Vec<&str> = programs.iter().map(|(name, _)| name.as_str()).collect();
-    let all = [
+    let expected_names = [
         "lb",
         "lb_clock",
         "lb_closed",
@@ -57,7 +59,7 @@ fn every_program_passes_the_verifier_far_below_its_limit() {
         "lb_trace_v4",
         "lb_trace_v6",
     ];
-    assert_eq!(names, all);
+    assert_eq!(names, expected_names);
     for (name, instructions) in &programs {
         println!("{name}: {instructions} verified instructions");
     }

@@ -22,15 +22,16 @@ use lb_tests::rows::maps::Maps;
 use lb_tests::rows::random::Random;
 use lb_tests::rows::table_state::{BALANCER_MAC, CLIENT_MAC, SERVER_MAC, TableState, VIP, target};
 
-/// Total number of connections. The counts are checked after each part.
+/// Total number of connections.
 const CONNECTIONS: usize = 1_000_000;
+/// The test runs in this many parts, and checks the connection counts after each part.
 const PARTS: usize = 4;
 /// Number of threads that open connections.
 const DRIVERS: usize = 2;
-/// Number of shared connections that a thread collects before it closes its end.
-const CONTESTED: usize = 32;
+/// Number of shared connections that a thread collects before it closes its end of them.
+const SHARED_BATCH: usize = 32;
 /// The tables are so small that they are full at times.
-const ROOM: TableSizes = TableSizes {
+const TABLE_SIZES: TableSizes = TableSizes {
     flows: 1 << 17,
     lru: 1 << 15,
     connections: 1 << 16,
@@ -43,7 +44,7 @@ const SERVICES: [(ServiceId, u16, Algorithm); 2] = [
 /// Targets per service, one for each slot.
 const TARGETS: u32 = 4;
 /// Connection limit of the first target of each service.
-const TARGET_FULL: u32 = 300;
+const TARGET_CONNECTIONS_MAX: u32 = 300;
 
 fn first_slot(service: usize) -> u32 {
     100 * (1 + service as u32)
@@ -54,8 +55,8 @@ fn target_of(service: usize, index: u32) -> TargetId {
 }
 
 /// Returns the tables for two services with four targets each.
-fn world() -> TableState {
-    let mut world = TableState {
+fn initial_tables() -> TableState {
+    let mut tables = TableState {
         snats: TableState::new().snats,
         ..TableState::empty()
     };
@@ -69,25 +70,25 @@ fn world() -> TableState {
             algorithm: algorithm as u8,
             ..Service::default()
         };
-        world.services.insert(listener, service);
+        tables.services.insert(listener, service);
         for index in 0..TARGETS {
-            let of_service = target_of(number, index);
+            let target_id = target_of(number, index);
             let server = Ipv4Addr::new(10, 0, 1 + number as u8, 1 + index as u8);
             let mut entry = target((server.into(), 9000), SERVER_MAC);
             (entry.service, entry.vip_port) = (id, Port::new(port));
             if index == 0 {
-                entry.connections_max = TARGET_FULL;
+                entry.connections_max = TARGET_CONNECTIONS_MAX;
             }
-            world.targets.insert(of_service, entry);
-            world.generations.insert(of_service, Generation(1));
+            tables.targets.insert(target_id, entry);
+            tables.generations.insert(target_id, Generation(1));
             // The slots are followed by the list of members.
             let slot = first_slot(number) + index;
-            world
+            tables
                 .slots
-                .extend([(slot, of_service), (slot + TARGETS, of_service)]);
+                .extend([(slot, target_id), (slot + TARGETS, target_id)]);
         }
     }
-    world
+    tables
 }
 
 /// The client's and the server's end of a connection, as seen by the balancer.
@@ -100,7 +101,8 @@ struct Endpoints {
 /// Shared data of the threads.
 struct Drivers<'a> {
     programs: Programs<'a>,
-    /// For each thread, the connections that both threads close, each at another end.
+    /// For each thread, the shared connections that it still has to close. One thread closes the
+    /// client's end of such a connection, and the other thread closes the server's end.
     shared_connections: [Mutex<Vec<Endpoints>>; DRIVERS],
 }
 
@@ -154,7 +156,7 @@ impl Drivers<'_> {
         Some(Endpoints { client, server })
     }
 
-    /// Opens connections until `wanted` were established.
+    /// Opens connections until `wanted` of them have been established.
     fn drive(&self, driver: usize, part: usize, wanted: usize) {
         let mut random = Random::new((part * DRIVERS + driver) as u64);
         let (mut established, mut number) = (0, 0);
@@ -165,7 +167,7 @@ impl Drivers<'_> {
                 established += 1;
                 established += usize::from(self.end(ends, &mut random));
             }
-            if self.lock_shared_connections(driver).len() >= CONTESTED {
+            if self.lock_shared_connections(driver).len() >= SHARED_BATCH {
                 self.close_shared_connections(driver, &mut random);
             }
         }
@@ -219,7 +221,8 @@ fn address(frame: &[u8], offset: usize) -> IpAddr {
     IpAddr::from([frame[at], frame[at + 1], frame[at + 2], frame[at + 3]])
 }
 
-/// Returns the leg of a new client. Its address is not used by other threads.
+/// Returns the addresses and ports for the packets of a new client. No other thread uses this
+/// client address.
 fn client(driver: usize, part: usize, number: usize) -> Leg {
     let [_, high, low] = [0, number >> 21, number >> 13].map(|part| part as u8);
     let address = Ipv4Addr::new(10, 64 + (driver * PARTS + part) as u8, high, low);
@@ -239,7 +242,7 @@ fn change_target(maps: &mut Maps, random: &mut Random) {
     let service = random.below(SERVICES.len());
     let index = random.below(TARGETS as usize) as u32;
     let old_target = target_of(service, index);
-    // Select the slot's own target, or another one.
+    // The new target may be the slot's original target.
     let new_target = target_of(service, random.below(TARGETS as usize) as u32);
     maps.set_slot(first_slot(service) + index, new_target)
         .expect("the slot exists");
@@ -249,16 +252,21 @@ fn change_target(maps: &mut Maps, random: &mut Random) {
     }
 }
 
-/// Removes all closed connections, and those open ones for which `others` returns true.
-fn reap(programs: Programs<'_>, maps: &mut Maps, mut others: impl FnMut() -> bool) -> u32 {
+/// Removes all closed connections, and each open connection for which `should_remove_open` returns
+/// true. Returns the number of removed connections.
+fn reap(
+    programs: Programs<'_>,
+    maps: &mut Maps,
+    mut should_remove_open: impl FnMut() -> bool,
+) -> u32 {
     let flows = maps.flows::<Ipv4>().expect("the flows can be read");
     let candidates = flows.into_iter().filter_map(|(key, flow)| {
-        let due =
-            flow.direction() == Direction::Forward && (flow.progress().is_closed() || others());
+        let due = flow.direction() == Direction::Forward
+            && (flow.progress().is_closed() || should_remove_open());
         due.then_some(Candidate {
             key,
-            // Remove the connection even if a packet arrives at the same time. This test is not
-            // about this race.
+            // Remove the connection even if a packet arrives at the same time. That race is not
+            // tested here.
             idle_since: Tick(flow.last_seen.0.wrapping_add(1 << 20)),
         })
     });
@@ -273,8 +281,8 @@ fn reap(programs: Programs<'_>, maps: &mut Maps, mut others: impl FnMut() -> boo
         .sum()
 }
 
-/// Checks that LOAD and SERVICE_LOAD match the content of FLOWS. Returns the number of open
-/// connections.
+/// Checks that the connection counts in the maps `LOAD` and `SERVICE_LOAD` match the content of
+/// `FLOWS`. Returns the number of open connections.
 fn check_counters(kernel: &mut Kernel) -> u32 {
     let found = kernel.connections::<Ipv4>().expect("the maps can be read");
     let Connections {
@@ -283,21 +291,24 @@ fn check_counters(kernel: &mut Kernel) -> u32 {
         open_by_service,
         ..
     } = found;
-    let held = Connections {
+    let expected = Connections {
         flows,
         ..Connections::default()
     }
-    .with_counts(&world().targets);
-    assert_eq!(open, held.open);
-    assert_eq!(open_by_service, held.open_by_service);
-    held.open.get(&TargetId::NONE).copied().unwrap_or(0)
+    .with_counts(&initial_tables().targets);
+    assert_eq!(open, expected.open);
+    assert_eq!(open_by_service, expected.open_by_service);
+    expected.open.get(&TargetId::NONE).copied().unwrap_or(0)
 }
 
 #[test]
 fn open_connections_are_counted_correctly_after_a_million_connections() {
     privileged!();
-    let mut kernel = Kernel::with_room(PartialChecksum::Finish, ROOM).expect("the program loads");
-    kernel.install(&world()).expect("the tables can be written");
+    let mut kernel =
+        Kernel::with_room(PartialChecksum::Finish, TABLE_SIZES).expect("the program loads");
+    kernel
+        .install(&initial_tables())
+        .expect("the tables can be written");
     let mut random = Random::new(1);
     let mut reaped = 0;
     for part in 0..PARTS {
@@ -341,6 +352,10 @@ fn open_connections_are_counted_correctly_after_a_million_connections() {
     let (programs, maps) = kernel.split().expect("the programs exist");
     reap(programs, maps, || true);
     assert_eq!(check_counters(&mut kernel), 0);
-    let left = kernel.connections::<Ipv4>().expect("the maps can be read");
-    assert!(left.flows.is_empty(), "{} flows remain", left.flows.len());
+    let remaining = kernel.connections::<Ipv4>().expect("the maps can be read");
+    assert!(
+        remaining.flows.is_empty(),
+        "{} flows remain",
+        remaining.flows.len()
+    );
 }

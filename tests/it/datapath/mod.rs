@@ -1,5 +1,5 @@
-//! Runs the test cases of `lb_tests::rows` in the kernel with BPF_PROG_TEST_RUN, and tests that
-//! only apply to the kernel program.
+//! Runs the test cases of `lb_tests::rows` in the kernel with `BPF_PROG_TEST_RUN`. Also contains
+//! the tests that only apply to the kernel program.
 
 mod chance;
 mod counters;

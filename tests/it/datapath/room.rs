@@ -1,5 +1,5 @@
-//! Packets without headroom: a NIC's buffer may not have room for another header in front of the
-//! packet.
+//! Tests packets without headroom: a NIC's buffer may not have room for another header in front of
+//! the packet.
 
 use lb_common::packet::nat::PartialChecksum;
 use lb_common::tables::target::Mode;
@@ -13,8 +13,8 @@ use lb_tests::rows::table_state::{FROM_CLIENT, TableState};
 fn a_tunneled_packet_without_headroom_is_dropped_and_counted() {
     privileged!();
     let mut kernel = Kernel::load(PartialChecksum::Finish).expect("the program loads");
-    let world = TableState::new().mode(Mode::Ipip);
-    kernel.install(&world).expect("the tables can be written");
+    let tables = TableState::new().mode(Mode::Ipip);
+    kernel.install(&tables).expect("the tables can be written");
     let syn = segment(FROM_CLIENT, SYN).numbers(1000, 0).build();
     let observed = kernel.run_without_headroom(&syn).expect("the program runs");
     assert_eq!(
@@ -30,10 +30,12 @@ fn a_tunneled_packet_without_headroom_is_dropped_and_counted() {
 fn an_icmp_error_without_headroom_is_dropped_and_counted() {
     privileged!();
     let mut kernel = Kernel::load(PartialChecksum::Finish).expect("the program loads");
-    let narrow = TableState::new()
+    let small_mtu = TableState::new()
         .mode(Mode::Ipip)
         .target(|target| target.mtu = 1);
-    kernel.install(&narrow).expect("the tables can be written");
+    kernel
+        .install(&small_mtu)
+        .expect("the tables can be written");
     let request = segment(FROM_CLIENT, SYN).numbers(1000, 0).build();
     let observed = kernel
         .run_without_headroom(&request)

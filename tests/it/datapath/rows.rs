@@ -1,4 +1,5 @@
-//! Runs all rows in the kernel. The results must be the same as on the host.
+//! Runs all rows (the test cases in `lb_tests::rows`) in the kernel. The results must be the same
+//! as when the code runs in user space.
 
 use anyhow::Result;
 use lb_common::packet::nat::PartialChecksum;
@@ -12,24 +13,24 @@ use lb_tests::rows::{ExitNic, ObservedPacket, Row, ipv4, ipv6};
 /// Runs all rows and returns a description of those that fail.
 fn run_all_rows(partial: PartialChecksum) -> Result<String> {
     let mut kernel = Kernel::load(partial)?;
-    let wrong_of_ipv4 = run_rows(&mut kernel, ipv4(partial))?;
-    Ok(wrong_of_ipv4 + &run_rows(&mut kernel, ipv6(partial))?)
+    let ipv4_failures = run_rows(&mut kernel, ipv4(partial))?;
+    Ok(ipv4_failures + &run_rows(&mut kernel, ipv6(partial))?)
 }
 
 fn run_rows<A: Family>(kernel: &mut Kernel, rows: Vec<Row<A>>) -> Result<String> {
-    let mut wrong = String::new();
+    let mut failures = String::new();
     for row in rows {
         kernel.install(&row.given)?;
         match kernel.run(row.hook, &row.packet) {
             Ok(outcome) => {
                 if let Some(difference) = outcome.difference(&row.expected) {
-                    wrong += &format!("{}:\n{difference}", row.description);
+                    failures += &format!("{}:\n{difference}", row.description);
                 }
             }
-            Err(error) => wrong += &format!("{}:\n  {error:#}\n", row.description),
+            Err(error) => failures += &format!("{}:\n  {error:#}\n", row.description),
         }
     }
-    Ok(wrong)
+    Ok(failures)
 }
 
 /// Selects the rows that can run at TC, and adjusts their expected results to those at TC.
@@ -40,7 +41,7 @@ fn at_tc<A: Address>(mut rows: Vec<Row<A>>) -> Vec<Row<A>> {
         *observed = observed.clone().at_tc();
         // The kernel cannot add headroom behind a VLAN tag in the packet data.
         let frame = observed.frame.as_ref();
-        if tagged(&row.packet) && frame.is_some_and(|frame| frame.len() > row.packet.len()) {
+        if has_vlan_tag(&row.packet) && frame.is_some_and(|frame| frame.len() > row.packet.len()) {
             *observed = ObservedPacket {
                 reason: Reason::Unfinished,
                 action: PacketAction::Drop,
@@ -52,33 +53,33 @@ fn at_tc<A: Address>(mut rows: Vec<Row<A>>) -> Vec<Row<A>> {
     rows
 }
 
-fn tagged(packet: &[u8]) -> bool {
+fn has_vlan_tag(packet: &[u8]) -> bool {
     matches!(packet.get(12..14), Some([0x81, 0x00] | [0x88, 0xa8]))
 }
 
 #[test]
-fn every_row_holds_in_the_kernel_at_tc() {
+fn every_row_passes_in_the_kernel_at_tc() {
     privileged!();
-    let wrong = || -> Result<String> {
+    let run_at_tc = || -> Result<String> {
         let mut kernel = Kernel::at_tc()?;
         let partial = PartialChecksum::Keep;
-        let wrong_of_ipv4 = run_rows(&mut kernel, at_tc(ipv4(partial)))?;
-        Ok(wrong_of_ipv4 + &run_rows(&mut kernel, at_tc(ipv6(partial)))?)
+        let ipv4_failures = run_rows(&mut kernel, at_tc(ipv4(partial)))?;
+        Ok(ipv4_failures + &run_rows(&mut kernel, at_tc(ipv6(partial)))?)
     };
-    let wrong = wrong().expect("the rows run");
-    assert!(wrong.is_empty(), "{wrong}");
+    let failures = run_at_tc().expect("the rows run");
+    assert!(failures.is_empty(), "{failures}");
 }
 
 #[test]
-fn every_row_holds_in_the_kernel_in_native_mode() {
+fn every_row_passes_in_the_kernel_in_native_mode() {
     privileged!();
-    let wrong = run_all_rows(PartialChecksum::Finish).expect("the rows run");
-    assert!(wrong.is_empty(), "{wrong}");
+    let failures = run_all_rows(PartialChecksum::Finish).expect("the rows run");
+    assert!(failures.is_empty(), "{failures}");
 }
 
 #[test]
-fn every_row_holds_in_the_kernel_in_generic_mode() {
+fn every_row_passes_in_the_kernel_in_generic_mode() {
     privileged!();
-    let wrong = run_all_rows(PartialChecksum::Keep).expect("the rows run");
-    assert!(wrong.is_empty(), "{wrong}");
+    let failures = run_all_rows(PartialChecksum::Keep).expect("the rows run");
+    assert!(failures.is_empty(), "{failures}");
 }

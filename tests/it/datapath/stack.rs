@@ -1,4 +1,4 @@
-//! Stack usage of the kernel programs along their deepest call chains.
+//! Checks the stack usage of the kernel programs along their deepest call chains.
 
 use lb_bench::stack::chains;
 

@@ -1,5 +1,5 @@
-//! The tracer in the kernel: its result must match the result on the host and the actual verdict,
-//! and it must not change maps or counters.
+//! Tests the program for `lb trace` in the kernel. Its result must match the result of the same
+//! code in user space, and the verdict for a real packet. It must not change maps or counters.
 
 use std::collections::BTreeSet;
 
@@ -11,7 +11,7 @@ use lb_tests::rows::family::Family;
 use lb_tests::rows::kernel::Kernel;
 use lb_tests::rows::{host, random, trace};
 
-const WORLDS: u64 = 1500;
+const SEEDS: u64 = 1500;
 
 #[test]
 fn the_kernel_trace_predicts_the_verdict_over_ipv4() {
@@ -27,11 +27,11 @@ fn the_kernel_trace_predicts_the_verdict_over_ipv6() {
 
 fn compare_traces<A: Family>() -> Result<()> {
     let mut kernel = Kernel::load(PartialChecksum::Finish)?;
-    let mut met = BTreeSet::new();
-    for seed in 0..WORLDS {
-        let (mut random, world, syns) = trace::world::<A>(seed);
-        let tables = world.to_fake_tables();
-        kernel.install(&world)?;
+    let mut seen_reasons = BTreeSet::new();
+    for seed in 0..SEEDS {
+        let (mut random, table_state, syns) = trace::world::<A>(seed);
+        let tables = table_state.to_fake_tables();
+        kernel.install(&table_state)?;
         for _ in 0..syns {
             let syn = random::syn(&mut random, &host::connections(&tables));
             let before = kernel.dump::<A>()?;
@@ -41,17 +41,17 @@ fn compare_traces<A: Family>() -> Result<()> {
                 before == after,
                 "seed {seed}: before:\n{before}\nafter:\n{after}"
             );
-            let of_host = trace::on_host(&tables, &syn);
+            let host_trace = trace::on_host(&tables, &syn);
             ensure!(
-                traced == of_host,
-                "seed {seed}: kernel: {traced:#?}, host: {of_host:#?}"
+                traced == host_trace,
+                "seed {seed}: kernel: {traced:#?}, host: {host_trace:#?}"
             );
-            let became = kernel.run_ingress(&syn)?;
-            let held = trace::check_trace(&traced, &became);
-            held.with_context(|| format!("seed {seed}: {traced:#?}"))?;
+            let observed = kernel.run_ingress(&syn)?;
+            let checked = trace::check_trace(&traced, &observed);
+            checked.with_context(|| format!("seed {seed}: {traced:#?}"))?;
             let _ = host::run_ingress(&tables, &syn, PartialChecksum::Finish);
-            met.insert(became.reason);
+            seen_reasons.insert(observed.reason);
         }
     }
-    trace::check_all_reasons(&met)
+    trace::check_all_reasons(&seen_reasons)
 }

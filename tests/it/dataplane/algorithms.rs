@@ -1,4 +1,4 @@
-//! Server selection with each algorithm.
+//! Tests server selection with each algorithm.
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr, TcpStream};
@@ -35,9 +35,9 @@ fn round_robin_follows_the_weights_exactly() {
         let stage = stage(r#"algorithm = "round-robin""#, weights);
         let cycle: u32 = weights.iter().sum();
         let cycles = 30;
-        let exactly = (1..).zip(weights.map(|weight| weight as usize * cycles));
+        let exact_shares = (1..).zip(weights.map(|weight| weight as usize * cycles));
         let shares = stage.connections_by_server(cycle as usize * cycles);
-        assert_eq!(shares, exactly.collect::<BTreeMap<_, _>>());
+        assert_eq!(shares, exact_shares.collect::<BTreeMap<_, _>>());
     }
 }
 
@@ -54,16 +54,16 @@ fn random_follows_the_weights_approximately() {
     }
     for (server, weight) in [(1, 3), (2, 2), (3, 1)] {
         let expected = CALLS * weight / 6;
-        let count = order.iter().filter(|&&one| one == server).count();
-        // Five standard deviations of the largest share.
+        let count = order.iter().filter(|&&selected| selected == server).count();
+        // The tolerance is five standard deviations of the largest share.
         assert!(count.abs_diff(expected) < 62, "n{server}: {count}");
     }
-    // The order must not repeat.
+    // Unlike with round robin, the order must not repeat.
     let (first, second) = order.split_at(CALLS / 2);
     assert_ne!(first, second);
 }
 
-/// Additional client addresses.
+/// The last octets of additional client addresses.
 const SOURCES: [u8; 24] = {
     let mut sources = [0; 24];
     let mut index = 0;
@@ -74,13 +74,13 @@ const SOURCES: [u8; 24] = {
     sources
 };
 
-fn source(last: u8) -> IpAddr {
-    Ipv4Addr::new(10, 87, 0, last).into()
+fn source(last_octet: u8) -> IpAddr {
+    Ipv4Addr::new(10, 87, 0, last_octet).into()
 }
 
 fn add_client_addresses(client: &Namespace) {
-    for last in SOURCES {
-        let address = format!("{}/24", source(last));
+    for last_octet in SOURCES {
+        let address = format!("{}/24", source(last_octet));
         let mut command = Command::new("ip");
         command.args(["-n", client.name(), "addr", "add", &address, "dev", NIC]);
         assert!(command.status().unwrap().success());
@@ -89,13 +89,15 @@ fn add_client_addresses(client: &Namespace) {
 
 /// Returns the server for each source address. Each connection uses a new port.
 fn servers_by_source(stage: &Stage) -> BTreeMap<u8, u64> {
-    let ask = |last| {
-        let call = stage.call_from(stage.client(), source(last), 0).unwrap();
+    let server_of = |last_octet| {
+        let call = stage
+            .call_from(stage.client(), source(last_octet), 0)
+            .unwrap();
         let server = call.server;
         call.abort();
-        (last, server)
+        (last_octet, server)
     };
-    SOURCES.into_iter().map(ask).collect()
+    SOURCES.into_iter().map(server_of).collect()
 }
 
 #[test]
@@ -103,29 +105,32 @@ fn source_hash_selects_the_same_server_for_all_ports_of_a_client() {
     privileged!();
     let mut stage = stage(r#"algorithm = "source-hash""#, [1, 1, 1]);
     add_client_addresses(stage.client());
-    let all = servers_by_source(&stage);
+    let initial = servers_by_source(&stage);
     for _ in 0..5 {
-        assert_eq!(servers_by_source(&stage), all);
+        assert_eq!(servers_by_source(&stage), initial);
     }
     for server in [1, 2, 3] {
-        let clients = all.values().filter(|&&one| one == server).count();
-        assert!(clients > 0, "n{server} gets no connections: {all:?}");
+        let clients = initial
+            .values()
+            .filter(|&&selected| selected == server)
+            .count();
+        assert!(clients > 0, "n{server} gets no connections: {initial:?}");
     }
 
     stage.stop_server(3);
     stage.wait_for_targets(&[1, 2]);
-    let without = servers_by_source(&stage);
-    let others_moved = all
+    let without_n3 = servers_by_source(&stage);
+    let needlessly_moved = initial
         .iter()
-        .filter(|(client, server)| **server != 3 && without[*client] != **server);
+        .filter(|(client, server)| **server != 3 && without_n3[*client] != **server);
     assert!(
-        others_moved.count() <= 1,
-        "before: {all:?}, after: {without:?}"
+        needlessly_moved.count() <= 1,
+        "before: {initial:?}, after: {without_n3:?}"
     );
 
     stage.start_server(3);
     stage.wait_for_targets(&[1, 2, 3]);
-    assert_eq!(servers_by_source(&stage), all);
+    assert_eq!(servers_by_source(&stage), initial);
 }
 
 #[test]
@@ -135,21 +140,24 @@ fn affinity_keeps_clients_on_their_server_until_it_expires() {
     let service = "algorithm = \"source-hash\"\naffinity = \"4s\"";
     let mut stage = stage(service, [1, 1, 1]);
     add_client_addresses(stage.client());
-    let all = servers_by_source(&stage);
-    assert!(all.values().any(|&server| server == 3), "{all:?}");
+    let initial = servers_by_source(&stage);
+    assert!(initial.values().any(|&server| server == 3), "{initial:?}");
 
     // Clients are moved if their server is down.
     stage.stop_server(3);
     stage.wait_for_targets(&[1, 2]);
-    let without = servers_by_source(&stage);
-    assert!(without.values().all(|&server| server != 3), "{without:?}");
+    let without_n3 = servers_by_source(&stage);
+    assert!(
+        without_n3.values().all(|&server| server != 3),
+        "{without_n3:?}"
+    );
     stage.start_server(3);
     stage.wait_for_targets(&[1, 2, 3]);
-    assert_eq!(servers_by_source(&stage), without);
+    assert_eq!(servers_by_source(&stage), without_n3);
 
     // After the timeout, the affinity is no longer used.
     thread::sleep(AFFINITY + Duration::from_millis(500));
-    assert_eq!(servers_by_source(&stage), all);
+    assert_eq!(servers_by_source(&stage), initial);
 }
 
 #[test]
@@ -169,10 +177,10 @@ fn least_connections_prefers_servers_with_fewer_connections() {
     }
     assert_eq!(stage.target(1).open, HELD as u64);
     let shares = stage.connections_by_server(CALLS);
-    // If two random servers are compared, the busy one gets one in nine connections. With a random
-    // selection, it would get one in three.
-    let at_loaded = shares.get(&1).copied().unwrap_or(0);
-    assert!(at_loaded < CALLS * 2 / 9, "{shares:?}");
+    // The algorithm compares two random servers, so the busy server gets one in nine connections.
+    // With a random selection, it would get one in three.
+    let at_busy_server = shares.get(&1).copied().unwrap_or(0);
+    assert!(at_busy_server < CALLS * 2 / 9, "{shares:?}");
     assert!(held.iter_mut().all(|call| call.ping().is_ok()));
     drop(held);
     stage.wait_until_all_closed();
@@ -186,11 +194,11 @@ fn connection_counts_return_to_zero_after_servers_go_down_and_up() {
     let load = SteadyLoad::start(stage.client(), address::READ, 4);
     let mut held: Vec<Call> = Vec::new();
     for server in [1, 2, 3, 1, 2, 3] {
-        let others: Vec<usize> = (1..=3).filter(|&id| id != server).collect();
+        let other_servers: Vec<usize> = (1..=3).filter(|&id| id != server).collect();
         held.extend((0..20).filter_map(|_| stage.call().ok()));
         assert!(load.wait_for_more(CONNECTIONS / 6, WAIT_TIMEOUT));
         stage.stop_server(server);
-        stage.wait_for_targets(&others);
+        stage.wait_for_targets(&other_servers);
         assert!(load.wait_for_more(CONNECTIONS / 6, WAIT_TIMEOUT));
         stage.start_server(server);
         stage.wait_for_targets(&[1, 2, 3]);
@@ -217,21 +225,21 @@ fn connection_counts_return_to_zero_after_servers_go_down_and_up() {
 fn least_latency_uses_every_server() {
     privileged!();
     let stage = stage(r#"algorithm = "least-latency""#, [1, 1, 1]);
-    let all_met = wait_until(WAIT_TIMEOUT, || stage.connections_by_server(30).len() == 3);
-    assert!(all_met, "a server gets no connections");
+    let all_are_used = wait_until(WAIT_TIMEOUT, || stage.connections_by_server(30).len() == 3);
+    assert!(all_are_used, "a server gets no connections");
     stage.wait_until_all_closed();
 }
 
 /// Returns the median time in which a server accepts a direct connection.
-fn accepts_within(stage: &Stage, id: usize) -> Duration {
+fn median_connect_time(stage: &Stage, id: usize) -> Duration {
     let at = stage.lab.node_address(Family::V4, id);
-    let once = |_| {
+    let time_connect = |_| {
         let begun = Instant::now();
         let accepted = TcpStream::connect((at, API_PORT));
         assert!(accepted.is_ok(), "{accepted:?}");
         begun.elapsed()
     };
-    let mut took: Vec<_> = stage.client().enter(|| (0..9).map(once).collect());
+    let mut took: Vec<_> = stage.client().enter(|| (0..9).map(time_connect).collect());
     took.sort();
     took[took.len() / 2]
 }
@@ -247,21 +255,23 @@ fn least_latency_prefers_faster_servers() {
     });
     let client = Family::V4.client(1);
     let congestion = Congestion::start(stage.lab.node(1), client).unwrap();
-    // The queue has to fill first. A busy machine is slow to accept connections, too.
+    // Wait until the link's queue has filled. Compare n1 with n2 instead of a fixed time, because
+    // all servers are slow to accept connections on a busy machine.
     let congested = wait_until(WAIT_TIMEOUT, || {
-        let [slow, quick] = [1, 2].map(|id| accepts_within(&stage, id));
+        let [slow, quick] = [1, 2].map(|id| median_connect_time(&stage, id));
         println!("n1 accepts after {slow:?}, n2 after {quick:?}");
         slow > quick * 4
     });
     assert!(congested, "n1 is not slower than n2");
-    // The latency from before the congestion is used until a new one is measured.
-    let met = wait_until(WAIT_TIMEOUT, || {
+    // `lb` uses the latency from before the congestion until a connection to n1 gives it a new
+    // measurement.
+    let is_used = wait_until(WAIT_TIMEOUT, || {
         stage.connections_by_server(10).contains_key(&1)
     });
-    assert!(met, "n1 gets no connections");
-    // If two random servers are compared, the slow one gets one in nine connections. With a random
-    // selection, it would get one in three, and such a low share would practically never occur.
-    // Repeat the measurement, because another server may have been slow for a moment on a busy
+    assert!(is_used, "n1 gets no connections");
+    // The algorithm compares two random servers, so the slow server gets one in nine connections.
+    // With a random selection, it would get one in three, and practically never fewer than one in
+    // six. Repeat the measurement, because another server may have been slow for a moment on a busy
     // machine.
     let avoided = wait_until(WAIT_TIMEOUT, || {
         let shares = stage.connections_by_server(CALLS);
@@ -275,12 +285,12 @@ fn least_latency_prefers_faster_servers() {
 
     // The server is used again when it is as fast as the others.
     drop(congestion);
-    let met = wait_until(WAIT_TIMEOUT, || {
+    let is_used = wait_until(WAIT_TIMEOUT, || {
         let shares = stage.connections_by_server(30);
         shares.get(&1).is_some_and(|&share| share >= 7)
     });
     assert!(
-        met,
+        is_used,
         "n1 is as fast as the others, but gets fewer connections"
     );
 }

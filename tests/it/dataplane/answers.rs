@@ -1,6 +1,6 @@
-//! Resets by the balancer: for rejected connections, and for idle and busy connections to a
-//! previous leader. Each hook sends them in another way, and endpoints that verify checksums must
-//! accept them.
+//! Tests the RSTs that the balancer sends: for rejected connections, and for idle and busy
+//! connections to a previous leader. Each hook sends them in a different way, and endpoints that
+//! verify checksums must accept them.
 
 use std::io::{Read as _, Write as _};
 use std::thread;
@@ -29,27 +29,27 @@ fn check_resets(spec: &Spec, hook: Hook, family: Family, what: &str) {
     let site = Site::in_family(family, spec, hook, |configuration| {
         configuration.write_service = "max_connections = 2".to_owned();
     });
-    let (mut silent, mut speaker) = (site.connect().unwrap(), site.connect().unwrap());
-    for echo in [&mut silent, &mut speaker] {
+    let (mut idle, mut busy) = (site.connect().unwrap(), site.connect().unwrap());
+    for echo in [&mut idle, &mut busy] {
         echo.ping().unwrap();
     }
     assert_eq!(site.connect().unwrap_err(), Failure::Refused, "{what}");
 
     thread::scope(|scope| {
-        let speech = scope.spawn(|| {
+        let writer = scope.spawn(|| {
             // The data is not read back, so the server's window closes after some time.
-            let words = [b'x'; 1 << 16];
+            let data = [b'x'; 1 << 16];
             loop {
-                if let Err(error) = speaker.stream().write_all(&words) {
+                if let Err(error) = busy.stream().write_all(&data) {
                     return Failure::from(error);
                 }
             }
         });
         site.nodes[0].set_role(ReportedRole::replica(2));
         site.nodes[1].set_role(ReportedRole::leader(2));
-        let told = silent.stream().read(&mut [0]).unwrap_err();
-        assert_eq!(Failure::from(told), Failure::Reset, "{what}");
-        assert_eq!(speech.join().unwrap(), Failure::Reset, "{what}");
+        let read_error = idle.stream().read(&mut [0]).unwrap_err();
+        assert_eq!(Failure::from(read_error), Failure::Reset, "{what}");
+        assert_eq!(writer.join().unwrap(), Failure::Reset, "{what}");
     });
     let stats = site.balancer.stats().unwrap();
     assert_eq!(stats.packets("service_full"), 1, "{what}");

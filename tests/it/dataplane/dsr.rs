@@ -1,4 +1,4 @@
-//! Servers with the VIP that answer clients directly.
+//! Tests direct server return (DSR): the servers have the VIP and answer clients directly.
 
 use std::net::SocketAddr;
 use std::sync::mpsc;
@@ -15,12 +15,12 @@ use super::{Stage, WAIT_TIMEOUT, for_each_hook_and_family};
 
 /// Starts a server on the VIP. The channel receives the address of each client.
 fn serve(node: &Namespace, vip: SocketAddr) -> (Server, mpsc::Receiver<SocketAddr>) {
-    let (told, seen) = mpsc::channel();
+    let (sender, client_addresses) = mpsc::channel();
     let server = Server::start(node, vip, move |stream| {
-        let _ = told.send(stream.peer_addr()?);
+        let _ = sender.send(stream.peer_addr()?);
         echo(stream)
     });
-    (server.unwrap(), seen)
+    (server.unwrap(), client_addresses)
 }
 
 #[test]
@@ -44,14 +44,18 @@ fn check_connection(hook: Hook, family: Family, what: &str) {
     for seed in 0..4 {
         bulk::echo(stage.client(), vip, 500_000, seed).unwrap();
     }
-    for (_, seen) in &servers {
+    for (_, client_addresses) in &servers {
         for _ in 0..2 {
-            let peer = seen.recv_timeout(WAIT_TIMEOUT).unwrap();
+            let peer = client_addresses.recv_timeout(WAIT_TIMEOUT).unwrap();
             assert_eq!(peer.ip(), family.client(1), "{what}");
         }
-        assert!(seen.recv_timeout(Duration::ZERO).is_err());
+        assert!(client_addresses.recv_timeout(Duration::ZERO).is_err());
     }
-    let counted = stage.balancer.stats().unwrap().service(READ_SERVICE);
-    assert_eq!((counted.connections, counted.refused), (4, 0), "{what}");
+    let service_stats = stage.balancer.stats().unwrap().service(READ_SERVICE);
+    assert_eq!(
+        (service_stats.connections, service_stats.refused),
+        (4, 0),
+        "{what}"
+    );
     stage.wait_until_all_closed();
 }

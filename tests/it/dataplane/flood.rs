@@ -1,5 +1,5 @@
-//! A SYN flood with ten times as many SYNs as the half-open table has entries. Open connections
-//! must not be affected, and nearly all new connections must succeed.
+//! Tests a SYN flood with ten times as many SYNs as the half-open table has entries. Open
+//! connections must not be affected, and nearly all new connections must succeed.
 
 use std::collections::BTreeMap;
 
@@ -53,22 +53,22 @@ fn check_flood(family: Family) {
         for call in &mut established {
             call.ping().unwrap();
         }
-        let of_others = (opened() - before).saturating_sub(answers.total() as u64);
-        of_others >= SYNS && answers.total() >= CONNECTIONS
+        let flood_syns = (opened() - before).saturating_sub(answers.total() as u64);
+        flood_syns >= SYNS && answers.total() >= CONNECTIONS
     });
-    let account = flood.stop().unwrap();
-    println!("{family:?}: {account:?}; {answers:?}");
+    let flood_report = flood.stop().unwrap();
+    println!("{family:?}: {flood_report:?}; {answers:?}");
     assert!(enough, "the flood is too slow");
     assert!(
-        account.took < plan.duration_max,
+        flood_report.took < plan.duration_max,
         "the flood ended too early"
     );
-    let all = answers.total();
+    let total = answers.total();
     let succeeded: usize = answers.by_node.values().sum();
-    assert!(succeeded * 100 >= all * 95, "{succeeded} of {all}");
+    assert!(succeeded * 100 >= total * 95, "{succeeded} of {total}");
     assert!(
-        answers.stalled * 100 <= all * 5,
-        "{} of {all}",
+        answers.stalled * 100 <= total * 5,
+        "{} of {total}",
         answers.stalled
     );
     // After the flood, everything works as before.

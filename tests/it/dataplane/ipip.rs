@@ -1,4 +1,5 @@
-//! Servers with the VIP behind a tunnel, which answer clients directly.
+//! Tests the mode `ipip`: the servers are behind a tunnel, have the VIP, and answer clients
+//! directly.
 
 use std::net::SocketAddr;
 
@@ -34,8 +35,8 @@ fn check_connection(hook: Hook, family: Family, what: &str) {
     });
     let outcome = bulk::echo(stage.client(), vip, 1_000_000, 1);
     assert!(outcome.is_ok(), "{what}: {outcome:?}");
-    // A full packet and the tunnel header exceed the MTU, so the client must learn a smaller path
-    // MTU.
+    // A full-sized packet and the tunnel header exceed the MTU, so the client must learn a smaller
+    // path MTU.
     let header = match family {
         Family::V4 => 20,
         Family::V6 => 40,

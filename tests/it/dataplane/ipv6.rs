@@ -1,4 +1,4 @@
-//! A VIP and servers with IPv6 addresses.
+//! Tests a VIP and servers with IPv6 addresses.
 
 use std::collections::BTreeMap;
 use std::io::Read as _;
@@ -23,19 +23,19 @@ const MEGABYTE: usize = 1_000_000;
 const VIP: &str = "fd87::100/128";
 
 fn site() -> Site {
-    with(&spec_for(Hook::Native), Hook::Native)
+    site_with(&spec_for(Hook::Native), Hook::Native)
 }
 
-fn with(spec: &Spec, hook: Hook) -> Site {
+fn site_with(spec: &Spec, hook: Hook) -> Site {
     Site::in_family(Family::V6, spec, hook, |_| {})
 }
 
 #[test]
-fn five_megabytes_arrive_both_ways_in_every_hook_checksums_verified_or_not() {
+fn five_megabytes_arrive_both_ways_with_every_hook_with_and_without_checksum_verification() {
     privileged!();
     for hook in Hook::ALL {
         for spec in [spec_for(hook), spec_for(hook).checksums_verified()] {
-            let site = with(&spec, hook);
+            let site = site_with(&spec, hook);
             let write = Family::V6.write();
             bulk::echo(site.client(), write, 5 * MEGABYTE, 5).unwrap();
         }
@@ -47,7 +47,7 @@ fn reads_use_both_replicas_and_each_connection_is_counted() {
     privileged!();
     const READS: usize = 2000;
     for hook in Hook::ALL {
-        let site = with(&spec_for(hook), hook);
+        let site = site_with(&spec_for(hook), hook);
         let answers = count_answers(site.client(), Family::V6.read(), READS, 4);
         assert_eq!(answers.failures, BTreeMap::new());
         assert_eq!(answers.by_node.keys().collect::<Vec<_>>(), [&2, &3]);
@@ -70,8 +70,8 @@ fn when_the_leader_changes_its_idle_clients_are_reset() {
     site.nodes[1].set_role(ReportedRole::leader(2));
     for echo in &idle {
         // The clients do not send anything, but the RST must arrive.
-        let told = echo.stream().read(&mut [0]).unwrap_err();
-        assert_eq!(Failure::from(told), Failure::Reset);
+        let read_error = echo.stream().read(&mut [0]).unwrap_err();
+        assert_eq!(Failure::from(read_error), Failure::Reset);
     }
     let new_leader = |status: &Status| status.targets(WRITE_SERVICE) == ["n2"];
     site.balancer
@@ -112,16 +112,16 @@ fn status_flows_and_stats_show_addresses_in_brackets() {
     let at_leader = targets.find(|target| target.service == WRITE_SERVICE && target.server == "n1");
     let at_leader = at_leader.unwrap();
     assert_eq!((at_leader.open, at_leader.connections), (1, 1));
-    for (verb, shown) in [
+    for (subcommand, expected) in [
         ("status", "[fd87::100]:8080"),
         ("status", "[fd87::11]:8081"),
         ("stats", "[fd87::100]:8080"),
         ("flows", &open.client()),
     ] {
-        let table = site.table(&[verb]);
+        let table = site.table(&[subcommand]);
         assert!(
-            table.contains(shown),
-            "lb {verb}: {shown} is not in\n{table}"
+            table.contains(expected),
+            "lb {subcommand}: {expected} is not in\n{table}"
         );
     }
 }
@@ -130,17 +130,17 @@ fn status_flows_and_stats_show_addresses_in_brackets() {
 fn connections_survive_a_killed_agent_and_are_adopted_by_the_next_one() {
     privileged!();
     let mut site = site();
-    let mut before = site.connect().unwrap();
-    before.ping().unwrap();
+    let mut opened_with_agent = site.connect().unwrap();
+    opened_with_agent.ping().unwrap();
     site.balancer.kill().unwrap();
-    let mut meanwhile = site.connect().unwrap();
-    for open in [&mut before, &mut meanwhile] {
+    let mut opened_without_agent = site.connect().unwrap();
+    for open in [&mut opened_with_agent, &mut opened_without_agent] {
         open.ping().unwrap();
     }
     site.balancer.start_again().unwrap();
     site.wait_for_all_targets();
     assert!(site.balancer.output().contains("adopted=true"));
-    for open in [&mut before, &mut meanwhile] {
+    for open in [&mut opened_with_agent, &mut opened_without_agent] {
         open.ping().unwrap();
     }
     site.connect().unwrap().ping().unwrap();
@@ -151,15 +151,19 @@ fn connections_survive_a_killed_agent_and_are_adopted_by_the_next_one() {
 fn the_vip_is_added_to_the_nic_and_removed_again() {
     privileged!();
     let mut site = site();
-    let shown = |site: &Site| nic(&site.lab, "ip", &["-6", "addr", "show", "dev"]);
-    assert!(shown(&site).contains(VIP), "{}", shown(&site));
-    assert!(!shown(&site).contains("tentative"), "{}", shown(&site));
+    let addresses = |site: &Site| nic(&site.lab, "ip", &["-6", "addr", "show", "dev"]);
+    assert!(addresses(&site).contains(VIP), "{}", addresses(&site));
+    assert!(
+        !addresses(&site).contains("tentative"),
+        "{}",
+        addresses(&site)
+    );
     site.balancer.kill().unwrap();
-    assert!(shown(&site).contains(VIP), "{}", shown(&site));
+    assert!(addresses(&site).contains(VIP), "{}", addresses(&site));
     site.balancer.start_again().unwrap();
     site.wait_for_all_targets();
     assert!(site.balancer.terminate().unwrap().success());
-    assert!(!shown(&site).contains(VIP), "{}", shown(&site));
+    assert!(!addresses(&site).contains(VIP), "{}", addresses(&site));
 }
 
 #[test]
@@ -181,11 +185,13 @@ fn the_vip_is_announced_after_it_moves_to_another_host() {
     let mut site = site();
     site.connect().unwrap().ping().unwrap();
     assert!(site.balancer.terminate().unwrap().success());
-    // A wrong neighbor entry, as left by a balancer that was replaced.
+    // Give the client a wrong neighbor entry, as if another balancer had had the VIP before.
     let client = site.client().name().to_owned();
-    let wrong = "neigh replace fd87::100 lladdr 02:00:00:00:00:99 dev eth0 nud stale";
+    let set_wrong_entry = "neigh replace fd87::100 lladdr 02:00:00:00:00:99 dev eth0 nud stale";
     let mut command = Command::new("ip");
-    command.args(["-n", &client]).args(wrong.split(' '));
+    command
+        .args(["-n", &client])
+        .args(set_wrong_entry.split(' '));
     assert!(command.status().unwrap().success());
     site.balancer.start_again().unwrap();
     site.wait_for_all_targets();

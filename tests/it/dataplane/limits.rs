@@ -1,4 +1,5 @@
-//! Rejected connections: limits of servers, services and client addresses, and access rules.
+//! Tests why connections are rejected: limits of servers, services and client addresses, and access
+//! rules.
 
 use std::net::IpAddr;
 use std::thread;
@@ -14,7 +15,7 @@ use lb_tests::wait::wait_until;
 
 use super::{Call, Stage, WAIT_TIMEOUT};
 
-/// Starts a stage with these keys for the service and for each server.
+/// Starts a stage with these configuration lines for the read service and for each server.
 fn stage(service: &str, servers: &str) -> Stage {
     Stage::start(|configuration| {
         configuration.read_service = service.to_owned();
@@ -38,7 +39,7 @@ fn wait_for_connection(stage: &Stage) -> Call {
     call.expect("the service has room again, but clients cannot connect")
 }
 
-fn refused(stage: &Stage) -> u64 {
+fn refused_count(stage: &Stage) -> u64 {
     stage
         .balancer
         .stats()
@@ -50,29 +51,29 @@ fn refused(stage: &Stage) -> u64 {
 #[test]
 fn full_servers_get_no_connections_and_clients_are_reset_if_all_are_full() {
     privileged!();
-    const EACH: usize = 4;
+    const LIMIT_PER_SERVER: usize = 4;
     for algorithm in ["maglev", "round-robin", "random", "least-connections"] {
         let service = format!("algorithm = \"{algorithm}\"");
-        let stage = stage(&service, &format!("max_connections = {EACH}"));
-        let mut held = open_connections(&stage, 3 * EACH);
+        let stage = stage(&service, &format!("max_connections = {LIMIT_PER_SERVER}"));
+        let mut held = open_connections(&stage, 3 * LIMIT_PER_SERVER);
         for server in 1..=3 {
             let at_server = held.iter().filter(|call| call.server == server).count();
-            assert_eq!(at_server, EACH, "{algorithm}: n{server}");
+            assert_eq!(at_server, LIMIT_PER_SERVER, "{algorithm}: n{server}");
         }
         for attempt in 1..=3 {
             assert_eq!(stage.call().unwrap_err(), Failure::Refused, "{algorithm}");
             let stats = stage.balancer.stats().unwrap();
             assert_eq!(stats.packets("servers_full"), attempt, "{algorithm}");
-            assert_eq!(refused(&stage), attempt, "{algorithm}");
+            assert_eq!(refused_count(&stage), attempt, "{algorithm}");
         }
         // The closed connection only frees room on its own server.
         for end in [Call::abort, drop] {
             let closed = held.remove(0);
             let server = closed.server;
             end(closed);
-            let again = wait_for_connection(&stage);
-            assert_eq!(again.server, server, "{algorithm}");
-            held.push(again);
+            let replacement = wait_for_connection(&stage);
+            assert_eq!(replacement.server, server, "{algorithm}");
+            held.push(replacement);
         }
         assert_eq!(stage.call().unwrap_err(), Failure::Refused, "{algorithm}");
         assert!(held.iter_mut().all(|call| call.ping().is_ok()));
@@ -82,9 +83,9 @@ fn full_servers_get_no_connections_and_clients_are_reset_if_all_are_full() {
 #[test]
 fn parallel_connections_never_exceed_a_servers_limit() {
     privileged!();
-    const EACH: usize = 4;
+    const LIMIT_PER_SERVER: usize = 4;
     const CLIENTS: usize = 40;
-    let stage = stage("", &format!("max_connections = {EACH}"));
+    let stage = stage("", &format!("max_connections = {LIMIT_PER_SERVER}"));
     for _ in 0..3 {
         let held: Vec<Call> = thread::scope(|scope| {
             let calls: Vec<_> = (0..CLIENTS).map(|_| scope.spawn(|| stage.call())).collect();
@@ -93,8 +94,8 @@ fn parallel_connections_never_exceed_a_servers_limit() {
         });
         for server in 1..=3 {
             let at_server = held.iter().filter(|call| call.server == server).count();
-            assert_eq!(at_server, EACH, "n{server}");
-            assert_eq!(stage.target(server as usize).open, EACH as u64);
+            assert_eq!(at_server, LIMIT_PER_SERVER, "n{server}");
+            assert_eq!(stage.target(server as usize).open, LIMIT_PER_SERVER as u64);
         }
         drop(held);
         stage.wait_until_all_closed();
@@ -121,7 +122,7 @@ fn a_full_service_accepts_connections_again_when_one_ends() {
 }
 
 /// Returns true if the SYN of a new connection is dropped.
-fn unanswered(stage: &Stage) -> bool {
+fn is_syn_dropped(stage: &Stage) -> bool {
     let target = Family::V4.read();
     stage.client().enter(|| {
         // Time out before the SYN is retransmitted after one second.
@@ -135,8 +136,8 @@ fn with_on_full_drop_a_client_connects_when_there_is_room() {
     privileged!();
     let stage = stage("max_connections = 2\non_full = \"drop\"", "");
     let mut held = open_connections(&stage, 2);
-    assert!(unanswered(&stage));
-    assert_eq!(refused(&stage), 1);
+    assert!(is_syn_dropped(&stage));
+    assert_eq!(refused_count(&stage), 1);
     // The client retransmits its SYN and is accepted.
     thread::scope(|scope| {
         let waiting = scope.spawn(|| stage.call());
@@ -149,8 +150,8 @@ fn with_on_full_drop_a_client_connects_when_there_is_room() {
 #[test]
 fn without_a_target_clients_are_reset_or_dropped() {
     privileged!();
-    for silent in [false, true] {
-        let keys = if silent {
+    for drops_syns in [false, true] {
+        let keys = if drops_syns {
             "on_no_target = \"drop\""
         } else {
             ""
@@ -160,8 +161,8 @@ fn without_a_target_clients_are_reset_or_dropped() {
             stage.stop_server(id);
         }
         stage.wait_for_targets(&[]);
-        if silent {
-            assert!(unanswered(&stage));
+        if drops_syns {
+            assert!(is_syn_dropped(&stage));
         } else {
             assert_eq!(stage.call().unwrap_err(), Failure::Refused);
         }
@@ -171,7 +172,7 @@ fn without_a_target_clients_are_reset_or_dropped() {
 }
 
 #[test]
-fn a_source_can_open_a_burst_and_then_its_rate() {
+fn a_source_can_open_a_burst_of_connections_and_is_then_limited_to_its_rate() {
     privileged!();
     const BURST: u64 = 10;
     const RATE: u64 = 5;
@@ -180,7 +181,7 @@ fn a_source_can_open_a_burst_and_then_its_rate() {
         configuration.read_service = format!("source = {{ rate = {RATE}, burst = {BURST} }}");
     });
     // The timeout is shorter than the time to the retransmission, so each attempt sends one SYN.
-    let attempts = |client: usize, count: usize| {
+    let try_connections = |client: usize, count: usize| {
         let target = Family::V4.read();
         let begun = Instant::now();
         let connects = stage.lab.clients()[client].enter(|| {
@@ -189,18 +190,18 @@ fn a_source_can_open_a_burst_and_then_its_rate() {
         });
         (connects as u64, begun.elapsed())
     };
-    let (opened, took) = attempts(0, 20);
-    let by_then = BURST + RATE * took.as_secs() + RATE;
+    let (opened, took) = try_connections(0, 20);
+    let opened_max = BURST + RATE * took.as_secs() + RATE;
     assert!(
-        (BURST..=by_then).contains(&opened),
+        (BURST..=opened_max).contains(&opened),
         "{opened} connections in {took:?}"
     );
     assert!(stage.balancer.stats().unwrap().packets("source_rate") > 0);
     // Other clients have their own limit.
-    assert_eq!(attempts(1, BURST as usize).0, BURST);
+    assert_eq!(try_connections(1, BURST as usize).0, BURST);
     // After a pause, a full burst is possible again.
     thread::sleep(Duration::from_millis(1000 * BURST / RATE));
-    assert_eq!(attempts(0, BURST as usize).0, BURST);
+    assert_eq!(try_connections(0, BURST as usize).0, BURST);
 }
 
 #[test]
@@ -210,20 +211,20 @@ fn the_connection_limit_of_a_source_is_enforced() {
     let mut stage = Stage::in_lab(lab, Family::V4, |configuration| {
         configuration.read_service = "source = { connections = 3 }".to_owned();
     });
-    let any = Family::V4.unspecified();
+    let any_address = Family::V4.unspecified();
     for end in [Call::abort, drop] {
         let mut held = open_connections(&stage, 3);
-        // The next agent must know the open connections.
+        // A restarted agent must still count the open connections.
         stage.balancer.kill().unwrap();
         stage.balancer.start_again().unwrap();
         stage.wait_for_targets(&[1, 2]);
         assert_eq!(stage.call().unwrap_err(), Failure::Refused);
-        let other = &stage.lab.clients()[1];
+        let other_client = &stage.lab.clients()[1];
         for _ in 0..3 {
-            held.push(stage.call_from(other, any, 0).unwrap());
+            held.push(stage.call_from(other_client, any_address, 0).unwrap());
         }
         assert_eq!(
-            stage.call_from(other, any, 0).unwrap_err(),
+            stage.call_from(other_client, any_address, 0).unwrap_err(),
             Failure::Refused
         );
         end(held.remove(0));
@@ -233,8 +234,8 @@ fn the_connection_limit_of_a_source_is_enforced() {
         held.into_iter().for_each(end);
         stage.wait_until_all_closed();
     }
-    let counted = stage.balancer.stats().unwrap().packets("source_full");
-    assert!(counted >= 6, "{counted}");
+    let rejected = stage.balancer.stats().unwrap().packets("source_full");
+    assert!(rejected >= 6, "{rejected}");
 }
 
 #[test]
@@ -247,16 +248,16 @@ fn the_longest_matching_prefix_decides() {
             Family::V4 => "10.87.0.0/24",
             Family::V6 => "fd87::/64",
         };
-        let (one, two) = (host(first), host(second));
+        let (first_prefix, second_prefix) = (host(first), host(second));
         for (keys, allowed) in [
-            (format!("allow = [\"{one}\"]"), [true, false]),
-            (format!("deny = [\"{one}\"]"), [false, true]),
+            (format!("allow = [\"{first_prefix}\"]"), [true, false]),
+            (format!("deny = [\"{first_prefix}\"]"), [false, true]),
             (
-                format!("deny = [\"{network}\"]\nallow = [\"{two}\"]"),
+                format!("deny = [\"{network}\"]\nallow = [\"{second_prefix}\"]"),
                 [false, true],
             ),
             (
-                format!("allow = [\"{network}\"]\ndeny = [\"{two}\"]"),
+                format!("allow = [\"{network}\"]\ndeny = [\"{second_prefix}\"]"),
                 [true, false],
             ),
         ] {
@@ -264,11 +265,11 @@ fn the_longest_matching_prefix_decides() {
             let stage = Stage::in_lab(lab, family, |configuration| {
                 configuration.read_service.clone_from(&keys);
             });
-            for (client, may) in stage.lab.clients().iter().zip(allowed) {
+            for (client, is_allowed) in stage.lab.clients().iter().zip(allowed) {
                 let target = family.read();
                 let connected =
                     client.enter(|| Connection::open(target, Duration::from_millis(500)).map(drop));
-                assert_eq!(connected.is_ok(), may, "{keys}: {connected:?}");
+                assert_eq!(connected.is_ok(), is_allowed, "{keys}: {connected:?}");
             }
             let stats = stage.balancer.stats().unwrap();
             assert_eq!(stats.packets("denied"), 1, "{keys}");

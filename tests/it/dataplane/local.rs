@@ -1,4 +1,4 @@
-//! Servers on the balancer's host.
+//! Tests servers that run on the balancer's host.
 
 use std::net::SocketAddr;
 
@@ -26,11 +26,12 @@ fn check_connection(hook: Hook, family: Family, what: &str) {
         assert_eq!(stream.peer_addr()?.ip(), client);
         echo(stream)
     };
-    let (host, own) = (lab.balancer(), family.balancer());
-    let _node = FakeNode::start_with_api(host, 1, own, ReportedRole::leader(1), serve).unwrap();
+    let (host, own_address) = (lab.balancer(), family.balancer());
+    let _node =
+        FakeNode::start_with_api(host, 1, own_address, ReportedRole::leader(1), serve).unwrap();
     let mut configuration = Configuration::for_family(&lab, family);
     configuration.hook = hook;
-    configuration.servers = vec![ServerEntry::new("n1", (own, API_PORT))];
+    configuration.servers = vec![ServerEntry::new("n1", (own_address, API_PORT))];
     configuration.write_service = "mode = \"local\"".to_owned();
     configuration.read_service = "mode = \"local\"".to_owned();
     let mut balancer = Balancer::start(&lab, &configuration).unwrap();
@@ -49,18 +50,18 @@ fn check_connection(hook: Hook, family: Family, what: &str) {
 
 /// Starts a leader on the balancer's host and a replica on another host.
 fn start_local_and_remote(lab: &Lab, hook: Hook, family: Family) -> ([FakeNode; 2], Configuration) {
-    let (own, other) = (family.balancer(), lab.node_address(family, 1));
+    let (own_address, remote_address) = (family.balancer(), lab.node_address(family, 1));
     let nodes = [
-        FakeNode::start(lab.balancer(), 1, own, ReportedRole::leader(1)).unwrap(),
-        FakeNode::start(lab.node(1), 2, other, ReportedRole::replica(1)).unwrap(),
+        FakeNode::start(lab.balancer(), 1, own_address, ReportedRole::leader(1)).unwrap(),
+        FakeNode::start(lab.node(1), 2, remote_address, ReportedRole::replica(1)).unwrap(),
     ];
     let mut configuration = Configuration::for_family(lab, family);
     configuration.hook = hook;
     configuration.check =
         r#"interval = "250ms", timeout = "250ms", rise = 1, fall = 10"#.to_owned();
     configuration.servers = vec![
-        ServerEntry::new("n1", (own, API_PORT)),
-        ServerEntry::new("n2", (other, API_PORT)),
+        ServerEntry::new("n1", (own_address, API_PORT)),
+        ServerEntry::new("n2", (remote_address, API_PORT)),
     ];
     (nodes, configuration)
 }
@@ -84,8 +85,8 @@ fn check_local_and_remote(hook: Hook, family: Family, what: &str) {
         nodes[replica - 1].set_role(ReportedRole::replica(term));
         nodes[leader - 1].set_role(ReportedRole::leader(term));
         let names = [leader, replica].map(|id| format!("n{id}"));
-        let serving = format!("{what}: waiting for {names:?}");
-        let status = balancer.wait_for_status(&serving, WAIT_TIMEOUT, |status| {
+        let description = format!("{what}: waiting for {names:?}");
+        let status = balancer.wait_for_status(&description, WAIT_TIMEOUT, |status| {
             status.targets(WRITE_SERVICE) == names[..1]
                 && status.targets(READ_SERVICE) == names[1..]
         });
@@ -109,9 +110,9 @@ fn check_local_and_remote(hook: Hook, family: Family, what: &str) {
         let new_leader = &nodes[replica - 1];
         new_leader.set_role(ReportedRole::leader(term + 1));
         nodes[leader - 1].set_role(ReportedRole::replica(term + 1));
-        let cut = wait_until(WAIT_TIMEOUT, || write.ping().is_err());
+        let was_reset = wait_until(WAIT_TIMEOUT, || write.ping().is_err());
         assert!(
-            cut,
+            was_reset,
             "{what}: a connection to the deposed leader n{leader} was not reset"
         );
     }
@@ -121,46 +122,51 @@ fn check_local_and_remote(hook: Hook, family: Family, what: &str) {
 #[test]
 fn a_service_and_a_local_server_can_share_one_address() {
     privileged!();
-    for_each_hook_and_family(on_one_address);
+    for_each_hook_and_family(check_shared_address);
 }
 
-/// As on a database server that clients only know by its own address.
-fn on_one_address(hook: Hook, family: Family, what: &str) {
+/// Lets the services listen on the host's own address instead of a VIP, as on a database server
+/// that clients only know by this address.
+fn check_shared_address(hook: Hook, family: Family, what: &str) {
     let lab = strict_lab(hook);
     let (_nodes, configuration) = start_local_and_remote(&lab, hook, family);
-    let own = family.balancer();
-    let at = |service: SocketAddr| SocketAddr::new(own, 5000 + service.port() % 1000);
+    let own_address = family.balancer();
+    let listen_address =
+        |service: SocketAddr| SocketAddr::new(own_address, 5000 + service.port() % 1000);
     let services = [family.write(), family.read()];
     let mut toml = configuration.to_toml();
     for service in services {
         toml = toml.replace(
             &format!("listen = \"{service}\""),
-            &format!("listen = \"{}\"", at(service)),
+            &format!("listen = \"{}\"", listen_address(service)),
         );
     }
     let mut balancer = Balancer::with_configuration(&lab, &toml).unwrap();
     balancer.start_again().unwrap();
-    let serving = format!("{what}: waiting for both servers");
-    let status = balancer.wait_for_status(&serving, WAIT_TIMEOUT, |status| {
+    let description = format!("{what}: waiting for both servers");
+    let status = balancer.wait_for_status(&description, WAIT_TIMEOUT, |status| {
         status.targets(WRITE_SERVICE) == ["n1"] && status.targets(READ_SERVICE) == ["n2"]
     });
     status.unwrap();
     for (service, server) in services.into_iter().zip([1, 2]) {
         let from = SocketAddr::new(family.unspecified(), 0);
-        let call = lab.client().enter(|| Call::connect(from, at(service)));
+        let call = lab
+            .client()
+            .enter(|| Call::connect(from, listen_address(service)));
         let mut call = call.unwrap_or_else(|error| panic!("{what}: {service}: {error:?}"));
         assert_eq!(call.server, server, "{what}");
         call.ping().unwrap();
     }
-    // The host's own port can still be reached, and the address is not removed at the end.
-    let direct = SocketAddr::new(own, API_PORT);
-    let asked = lab
+    // The local server can still be reached directly at its own port, and `lb` does not remove the
+    // host's address when it stops.
+    let direct = SocketAddr::new(own_address, API_PORT);
+    let direct_call = lab
         .client()
         .enter(|| Call::connect(SocketAddr::new(family.unspecified(), 0), direct));
-    assert_eq!(asked.unwrap().server, 1);
+    assert_eq!(direct_call.unwrap().server, 1);
     assert!(balancer.terminate().unwrap().success());
-    let asked = lab
+    let direct_call = lab
         .client()
         .enter(|| Call::connect(SocketAddr::new(family.unspecified(), 0), direct));
-    assert_eq!(asked.unwrap().server, 1);
+    assert_eq!(direct_call.unwrap().server, 1);
 }

@@ -1,4 +1,4 @@
-//! Data path features: both address families, and all algorithms, modes and limits.
+//! Tests data path features: both address families, and all algorithms, modes and limits.
 
 mod algorithms;
 mod answers;

@@ -1,5 +1,5 @@
-//! Path MTU discovery: the ICMP error of a router must reach the sender, both for clients and for
-//! servers.
+//! Tests path MTU discovery: the ICMP error of a router must reach the sender, both for clients and
+//! for servers.
 
 use lb_tests::balancer::Balancer;
 use lb_tests::balancer::{Configuration, Hook, ServerEntry, Status, WRITE_SERVICE};
@@ -31,7 +31,7 @@ fn a_server_learns_the_path_mtu_to_a_client() {
         let stats = site.balancer.stats().unwrap();
         assert!(outcome.is_ok(), "{what}: {outcome:?}\n{stats:?}");
         assert!(stats.packets("icmp_translated") > 0, "{what}: {stats:?}");
-        // The server's peer is the balancer.
+        // Because of SNAT, the server learns the MTU for the balancer's address.
         let learned = path_mtu(site.lab.node(1), family.balancer());
         assert_eq!(learned, Some(MTU), "{what}");
     });

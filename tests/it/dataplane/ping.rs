@@ -1,4 +1,4 @@
-//! Ping to a VIP.
+//! Tests that a VIP answers pings.
 
 use lb_tests::lab::Spec;
 use lb_tests::lab::address::Family;

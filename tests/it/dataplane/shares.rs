@@ -1,4 +1,4 @@
-//! Backup servers and slow start.
+//! Tests backup servers and slow start.
 
 use std::collections::BTreeMap;
 
@@ -9,7 +9,7 @@ use super::Stage;
 use super::stage::BACKUP;
 
 #[test]
-fn a_backup_server_is_used_only_without_other_servers() {
+fn a_backup_server_is_used_only_if_all_other_servers_are_down() {
     privileged!();
     let mut stage = Stage::start(|configuration| {
         configuration.servers[2].keys = BACKUP.to_owned();
@@ -48,9 +48,9 @@ fn a_recovered_server_starts_with_a_tenth_of_its_share() {
     );
     let status: Value = stage.balancer.query("status").unwrap();
     let servers = status["pools"][0]["servers"].as_array().unwrap();
-    let warmth: Vec<_> = servers
+    let share_percentages: Vec<_> = servers
         .iter()
         .map(|server| server["warmth"].as_u64())
         .collect();
-    assert_eq!(warmth, [Some(100), Some(100), Some(10)]);
+    assert_eq!(share_percentages, [Some(100), Some(100), Some(10)]);
 }

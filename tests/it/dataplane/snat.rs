@@ -1,4 +1,4 @@
-//! Source addresses and ports: several addresses, port ranges, and their exhaustion.
+//! Tests SNAT addresses and ports: several addresses, port ranges, and their exhaustion.
 
 use std::collections::BTreeSet;
 use std::process::Command;
@@ -12,7 +12,7 @@ use lb_tests::wait::wait_until;
 
 use super::{Call, Stage, WAIT_TIMEOUT};
 
-/// Two additional addresses of the balancer.
+/// Returns two additional addresses of the balancer.
 fn addresses(family: Family) -> [String; 2] {
     match family {
         Family::V4 => ["10.87.0.201", "10.87.0.202"].map(str::to_owned),
@@ -67,26 +67,27 @@ fn exhausted_ports_are_counted_and_available_again_after_the_timeout() {
                              timeouts = { fin = \"1s\", reset = \"1s\", rest = \"1s\" }"
             .to_owned();
     });
-    let mut counted = 0;
+    let mut refusals = 0;
     for end in [Call::abort, drop] {
-        // Each client port is mapped to another source port, without a retry.
-        let from = |port| stage.call_from(stage.client(), Family::V4.unspecified(), port);
+        // Each client port is mapped to a different source port at the first attempt.
+        let call_from_port = |port| stage.call_from(stage.client(), Family::V4.unspecified(), port);
         let mut held = Vec::new();
         for port in 0..PORTS as u16 {
-            held.push(from(30_000 + port).unwrap());
+            held.push(call_from_port(30_000 + port).unwrap());
         }
         for _ in 0..3 {
-            assert_eq!(from(30_100).unwrap_err(), Failure::Refused);
-            counted += 1;
+            assert_eq!(call_from_port(30_100).unwrap_err(), Failure::Refused);
+            refusals += 1;
             let stats = stage.balancer.stats().unwrap();
-            assert_eq!(stats.packets("ports_exhausted"), counted);
-            assert_eq!(stats.service(READ_SERVICE).refused, counted);
+            assert_eq!(stats.packets("ports_exhausted"), refusals);
+            assert_eq!(stats.service(READ_SERVICE).refused, refusals);
         }
         assert!(held.iter_mut().all(|call| call.ping().is_ok()));
         held.into_iter().for_each(end);
         stage.wait_until_all_closed();
-        // The table is empty after the timeouts, so no port was lost.
-        let rested = wait_until(WAIT_TIMEOUT, || stage.balancer.flows().unwrap().total == 0);
-        assert!(rested, "{:?}", stage.balancer.flows());
+        // The table is empty after the timeouts, so no port has leaked.
+        let is_table_empty =
+            wait_until(WAIT_TIMEOUT, || stage.balancer.flows().unwrap().total == 0);
+        assert!(is_table_empty, "{:?}", stage.balancer.flows());
     }
 }

@@ -13,16 +13,17 @@ use lb_tests::wait::wait_until;
 
 use super::WAIT_TIMEOUT;
 
-/// Calls `through` for each hook and address family. The text describes both.
-pub fn for_each_hook_and_family(through: impl Fn(Hook, Family, &str)) {
+/// Calls `test` for each hook and address family. The third argument of `test` describes the
+/// combination, for failure messages.
+pub fn for_each_hook_and_family(test: impl Fn(Hook, Family, &str)) {
     for hook in Hook::ALL {
         for family in Family::BOTH {
-            through(hook, family, &format!("{hook:?} {family:?}"));
+            test(hook, family, &format!("{hook:?} {family:?}"));
         }
     }
 }
 
-/// Server keys for a backup server.
+/// The configuration line that makes a server a backup server.
 pub const BACKUP: &str = "backup = true";
 
 /// Creates a lab with one node for `hook`. All hosts verify checksums.
@@ -31,8 +32,8 @@ pub fn strict_lab(hook: Hook) -> Lab {
     Lab::new(&hook.adapt_spec(spec)).unwrap()
 }
 
-/// A lab with `lb` and a server on each node. The read service uses all servers, the write service
-/// the first.
+/// A lab with `lb` and a server on each node. The read service uses all servers, and the write
+/// service uses the first server.
 pub struct Stage {
     /// Declared before the lab, so that it is dropped first.
     pub balancer: Balancer,
@@ -56,13 +57,13 @@ impl Stage {
     pub fn in_lab(lab: Lab, family: Family, change: impl FnOnce(&mut Configuration)) -> Self {
         let mut configuration = Configuration::for_family(&lab, family);
         configuration.read_route = "any";
-        // The servers stay UP even if their threads have to wait for a CPU.
+        // With these settings, the servers stay UP even if their threads have to wait for a CPU.
         configuration.check =
             r#"interval = "250ms", timeout = "250ms", rise = 1, fall = 10"#.to_owned();
         change(&mut configuration);
         let servers = (1..).zip(&configuration.servers);
-        let regular = servers.filter(|(_, server)| server.keys != BACKUP);
-        let regular: Vec<usize> = regular.map(|(id, _)| id).collect();
+        let non_backup = servers.filter(|(_, server)| server.keys != BACKUP);
+        let non_backup: Vec<usize> = non_backup.map(|(id, _)| id).collect();
         let mut stage = Self {
             nodes: lab.nodes().iter().map(|_| None).collect(),
             balancer: Balancer::with_configuration(&lab, &configuration.to_toml()).unwrap(),
@@ -73,19 +74,19 @@ impl Stage {
             stage.start_server(id);
         }
         stage.balancer.start_again().unwrap();
-        stage.wait_for_targets(&regular);
+        stage.wait_for_targets(&non_backup);
         stage
     }
 
     /// Starts the server of node `id`, which must not be running.
     pub fn start_server(&mut self, id: usize) {
-        let claim = if id == 1 {
+        let role = if id == 1 {
             ReportedRole::leader(1)
         } else {
             ReportedRole::replica(1)
         };
         let at = self.lab.node_address(self.family, id);
-        let node = FakeNode::start(self.lab.node(id), id as u64, at, claim);
+        let node = FakeNode::start(self.lab.node(id), id as u64, at, role);
         self.nodes[id - 1] = Some(node.unwrap());
     }
 
@@ -141,16 +142,16 @@ impl Stage {
         found.unwrap_or_else(|| panic!("lb stats has no {name}"))
     }
 
-    /// Waits until `holds` returns true for the output of `lb stats`.
-    pub fn wait_for_stats(&self, what: &str, holds: impl Fn(&Stats) -> bool) {
+    /// Waits until `condition` returns true for the output of `lb stats`.
+    pub fn wait_for_stats(&self, what: &str, condition: impl Fn(&Stats) -> bool) {
         let mut last = None;
         let reached = wait_until(WAIT_TIMEOUT, || {
             let stats = self.balancer.stats().unwrap();
-            let held = holds(&stats);
+            let is_met = condition(&stats);
             last = Some(stats);
-            held
+            is_met
         });
-        assert!(reached, "{what}: no success: {last:?}");
+        assert!(reached, "{what}: timeout; last stats: {last:?}");
     }
 
     /// Waits until `lb` counts no open connections.
@@ -177,13 +178,13 @@ impl Call {
             server: 0,
             connection,
         };
-        call.server = call.ask()?;
+        call.server = call.request_node_id()?;
         Ok(call)
     }
 
     /// Checks that the connection still works and reaches the same server.
     pub fn ping(&mut self) -> Result<(), Failure> {
-        let server = self.ask()?;
+        let server = self.request_node_id()?;
         assert_eq!(server, self.server, "a connection uses another server");
         Ok(())
     }
@@ -198,7 +199,7 @@ impl Call {
         self.connection.abort().unwrap();
     }
 
-    fn ask(&mut self) -> Result<u64, Failure> {
+    fn request_node_id(&mut self) -> Result<u64, Failure> {
         let answer = self.connection.request("GET", "/whoami", None)?;
         let node = answer.json()["node"].as_u64();
         node.ok_or_else(|| Failure::Other("no node ID in the response".into()))

@@ -1,4 +1,5 @@
-//! `lb trace` must predict the result of a connection, for each reason to reject a new one.
+//! `lb trace` must predict the result of a connection, for each reason for which a new connection
+//! can be rejected.
 
 use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
@@ -13,11 +14,11 @@ use lb_tests::traffic::Failure;
 use super::{Call, Stage};
 
 const READ: &str = "kv-read";
-/// A client port that is not used automatically in these tests.
+/// A client port that the kernel does not assign to other connections in these tests.
 const PORT: u16 = 20_000;
 
-/// Starts a stage with one server and these settings: top of the configuration, read service,
-/// server.
+/// Starts a stage with one server and additional configuration lines: `top` at the top level,
+/// `service` for the read service, and `server` for the server.
 fn stage(top: &str, service: &str, server: &str) -> Stage {
     let lab = Lab::new(&Spec::for_test(1)).unwrap();
     Stage::in_lab(lab, Family::V4, |configuration| {
@@ -46,7 +47,7 @@ fn connect(stage: &Stage) -> Result<(), Failure> {
 fn each_refusal_is_predicted_without_side_effects() {
     privileged!();
     let deny = format!("deny = [\"{}/32\"]", client());
-    let some = "allow = [\"192.0.2.0/24\"]";
+    let allow_others = "allow = [\"192.0.2.0/24\"]";
     let (refused, dropped) = (Failure::Refused, Failure::TimedOut);
     for (top, service, server, held, reason, outcome) in [
         ("", "max_connections = 2", "", 2, "service_full", &refused),
@@ -76,7 +77,7 @@ fn each_refusal_is_predicted_without_side_effects() {
         ),
         ("", "", "max_connections = 2", 2, "servers_full", &refused),
         ("", &deny, "", 0, "denied", &dropped),
-        ("", some, "", 0, "denied", &dropped),
+        ("", allow_others, "", 0, "denied", &dropped),
         (
             "limits = { connections = 16 }",
             "",
@@ -100,14 +101,14 @@ fn each_refusal_is_predicted_without_side_effects() {
         for _ in 0..2 {
             let traced = trace(&stage.balancer, PORT);
             assert_eq!(traced.reason.as_deref(), Some(reason), "{what}: {traced:?}");
-            let word = if *outcome == dropped {
+            let expected_outcome = if *outcome == dropped {
                 "dropped"
             } else {
                 "refused"
             };
             assert_eq!(
                 (&traced.outcome[..], traced.code),
-                (word, 1),
+                (expected_outcome, 1),
                 "{what}: {traced:?}"
             );
         }
@@ -144,13 +145,21 @@ fn the_server_and_source_port_are_predicted() {
                 .unwrap();
             assert_eq!(flow.snat, server.snat, "{algorithm}");
             // The same client and port now have a connection.
-            let again = trace(&stage.balancer, port);
-            assert_eq!(again.reason.as_deref(), Some("forward"), "{again:?}");
-            assert_eq!(again.server.unwrap().name, server.name);
+            let second_trace = trace(&stage.balancer, port);
+            assert_eq!(
+                second_trace.reason.as_deref(),
+                Some("forward"),
+                "{second_trace:?}"
+            );
+            assert_eq!(second_trace.server.unwrap().name, server.name);
         }
-        let any = stage.balancer.trace(&client().to_string(), READ).unwrap();
+        let without_port = stage.balancer.trace(&client().to_string(), READ).unwrap();
         let servers = if algorithm == "maglev" { 3 } else { 0 };
-        assert_eq!(any.shares.len(), servers, "{algorithm}: {any:?}");
+        assert_eq!(
+            without_port.shares.len(),
+            servers,
+            "{algorithm}: {without_port:?}"
+        );
 
         for id in 1..=3 {
             stage.stop_server(id);
@@ -158,9 +167,9 @@ fn the_server_and_source_port_are_predicted() {
         stage.wait_for_targets(&[]);
         let traced = trace(&stage.balancer, PORT + 6);
         assert_eq!(traced.reason.as_deref(), Some("no_target"), "{traced:?}");
-        let of_server = |name| traced.steps.iter().any(|step| step.found.starts_with(name));
+        let has_step = |name| traced.steps.iter().any(|step| step.found.starts_with(name));
         assert!(
-            ["n1: DOWN", "n2: DOWN", "n3: DOWN"].iter().all(of_server),
+            ["n1: DOWN", "n2: DOWN", "n3: DOWN"].iter().all(has_step),
             "{traced:?}"
         );
         assert_eq!(connect(&stage).unwrap_err(), Failure::Refused);
@@ -171,9 +180,9 @@ fn the_server_and_source_port_are_predicted() {
 fn packets_for_the_host_are_predicted_as_passed() {
     privileged!();
     let stage = stage("", "", "");
-    let elsewhere = SocketAddr::new(Family::V4.vip(), 22).to_string();
+    let host_port = SocketAddr::new(Family::V4.vip(), 22).to_string();
     for (client, service) in [
-        (client().to_string(), elsewhere.as_str()),
+        (client().to_string(), host_port.as_str()),
         (Family::V4.balancer().to_string(), READ),
     ] {
         let traced = stage.balancer.trace(&client, service).unwrap();
@@ -183,9 +192,9 @@ fn packets_for_the_host_are_predicted_as_passed() {
             "{traced:?}"
         );
     }
-    let other = stage
+    let ipv6_trace = stage
         .balancer
         .trace(&Family::V6.client(1).to_string(), READ);
-    let error = other.unwrap_err().to_string();
+    let error = ipv6_trace.unwrap_err().to_string();
     assert!(error.contains("which is an IPv4 address"), "{error}");
 }

@@ -1,4 +1,4 @@
-//! Clients and servers on different NICs.
+//! Tests clients and servers that are behind different NICs of the balancer.
 
 use std::collections::BTreeMap;
 
@@ -33,9 +33,10 @@ fn clients_reach_servers_on_another_nic() {
             let flows = stage.balancer.flows().unwrap().flows;
             let flow = flows.iter().find(|flow| flow.client == call.client());
             let flow = flow.expect("a flow of the open connection");
-            // The source address that the host itself would use for this server.
-            let back = stage.lab.node_address(family, 1).to_string();
-            let network = back.trim_end_matches("11");
+            // SNAT must use the source address that the host itself would use for this server,
+            // which is in the server's network.
+            let server_address = stage.lab.node_address(family, 1).to_string();
+            let network = server_address.trim_end_matches("11");
             assert!(flow.snat.contains(network), "{}", flow.snat);
             ping(stage.client(), family.vip(), 56).unwrap();
             drop(call);

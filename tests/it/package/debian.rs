@@ -11,7 +11,7 @@ use lb_tests::wait::wait_for;
 use crate::connections::WAIT_TIMEOUT;
 
 const BOOT: &str = include_str!("boot.sh");
-/// Created by `cargo xtask test`.
+/// The directory with the packages, which is created by `cargo xtask test`.
 const PACKAGES: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../target/package");
 const VERSION: &str = env!("CARGO_PKG_VERSION");
 
@@ -38,10 +38,10 @@ pub fn tarball() -> String {
     format!("lb-{VERSION}-{}-linux", std::env::consts::ARCH)
 }
 
-/// All its processes end when it is dropped.
+/// A running Debian system. All its processes end when this value is dropped.
 pub struct Debian {
     _process: Process,
-    /// The pid of its systemd outside of its pid namespace.
+    /// The PID of the system's systemd, as seen from outside of its PID namespace.
     pid: u32,
 }
 
@@ -50,14 +50,14 @@ impl Debian {
     pub fn boot(lab: &Lab) -> Self {
         let base = package_file("debian-12");
         let run = lab.run_directory();
-        let (script, place) = (run.join("boot.sh"), run.join("debian"));
+        let (script, directory) = (run.join("boot.sh"), run.join("debian"));
         fs::write(&script, BOOT).unwrap();
         fs::set_permissions(&script, fs::Permissions::from_mode(0o755)).unwrap();
-        fs::create_dir(&place).unwrap();
+        fs::create_dir(&directory).unwrap();
         let mut command = Command::new("unshare");
         command.args(["--mount", "--pid", "--fork", "--kill-child"]);
         command.args(["--uts", "--ipc", "--cgroup"]);
-        command.arg(script).arg(base).arg(PACKAGES).arg(place);
+        command.arg(script).arg(base).arg(PACKAGES).arg(directory);
         let log = run.join("debian.log");
         let process = lab.balancer().spawn(command, &log).unwrap();
         let children = format!("/proc/{0}/task/{0}/children", process.pid());
@@ -79,6 +79,7 @@ impl Debian {
     /// Installs or reinstalls the package.
     pub fn install(&self) {
         let package = debian_package();
+        // Panics with instructions if the package has not been built.
         package_file(&package);
         let package = format!("/mnt/{package}");
         self.run(&["apt-get", "install", "-y", "--reinstall", &package]);
@@ -87,22 +88,22 @@ impl Debian {
     /// Runs a command that must succeed, and returns its output.
     pub fn run(&self, command: &[&str]) -> String {
         let output = self.try_run(command);
-        let said = String::from_utf8_lossy(&output.stderr);
+        let stderr = String::from_utf8_lossy(&output.stderr);
         assert!(
             output.status.success(),
-            "{command:?}: {said}\n{}",
+            "{command:?}: {stderr}\n{}",
             self.journal()
         );
         String::from_utf8(output.stdout).unwrap()
     }
 
     pub fn try_run(&self, command: &[&str]) -> Output {
-        let mut inside = Command::new("nsenter");
-        inside.args(["--target", &self.pid.to_string()]);
-        inside.args(["--mount", "--pid", "--net", "--uts", "--ipc", "--"]);
-        inside.args(["env", "-i", "PATH=/usr/sbin:/usr/bin:/sbin:/bin"]);
-        inside.args(["DEBIAN_FRONTEND=noninteractive", "timeout", "60"]);
-        inside.args(command).output().unwrap()
+        let mut nsenter = Command::new("nsenter");
+        nsenter.args(["--target", &self.pid.to_string()]);
+        nsenter.args(["--mount", "--pid", "--net", "--uts", "--ipc", "--"]);
+        nsenter.args(["env", "-i", "PATH=/usr/sbin:/usr/bin:/sbin:/bin"]);
+        nsenter.args(["DEBIAN_FRONTEND=noninteractive", "timeout", "60"]);
+        nsenter.args(command).output().unwrap()
     }
 
     /// Returns the log of the services.
@@ -111,7 +112,7 @@ impl Debian {
         String::from_utf8_lossy(&output.stdout).into_owned()
     }
 
-    /// Returns the path, outside of its mount namespace, of one of its files.
+    /// Returns the path at which the test can access the file `inside` of the Debian system.
     pub fn path(&self, inside: &str) -> PathBuf {
         PathBuf::from(format!("/proc/{}/root{inside}", self.pid))
     }

@@ -14,7 +14,7 @@ use lb_tests::wait::{wait_for, wait_until};
 use super::debian::{Debian, debian_package, package_file, tarball};
 use crate::connections::{Site, WAIT_TIMEOUT};
 
-/// The version of Debian 11.
+/// Debian 11 has glibc 2.31.
 const GLIBC_MINOR_MAX: u32 = 31;
 
 #[test]
@@ -22,7 +22,8 @@ fn the_package_installs_everything_and_is_removed_completely() {
     privileged!();
     let lab = Lab::new(&Spec::for_test(1)).unwrap();
     let debian = Debian::boot(&lab);
-    // All files except those that dpkg and systemd keep after a package has been purged.
+    // Lists all files outside of `/var`, where dpkg and systemd keep files even after a package has
+    // been purged.
     let files = || {
         debian.run(&[
             "find", "/", "-xdev", "-path", "/var", "-prune", "-o", "-print",
@@ -121,8 +122,8 @@ fn restarts_by_systemd_keep_connections_and_a_stop_removes_everything() {
     };
     assert!(is_attached());
     debian.run(&["systemctl", "stop", "lb"]);
-    let gone = wait_until(WAIT_TIMEOUT, || !is_attached());
-    assert!(gone, "{}", debian.journal());
+    let is_detached = wait_until(WAIT_TIMEOUT, || !is_attached());
+    assert!(is_detached, "{}", debian.journal());
     debian.run(&["systemctl", "start", "lb"]);
     assert!(is_attached());
     debian.run(&["apt-get", "remove", "-y", "lb"]);
@@ -150,24 +151,24 @@ fn the_package_follows_the_rules_of_debian() {
 fn the_tarball_works_with_old_glibc_and_contains_the_files_for_its_image() {
     privileged!();
     let name = tarball();
-    let directory = package_file(&format!("{name}.tar.gz"));
+    let archive = package_file(&format!("{name}.tar.gz"));
     let unpacked = |file: &str| {
         let mut tar = Command::new("tar");
-        tar.arg("-xzOf")
-            .arg(&directory)
-            .arg(format!("{name}/{file}"));
+        tar.arg("-xzOf").arg(&archive).arg(format!("{name}/{file}"));
         let output = tar.output().unwrap();
         assert!(output.status.success(), "{file} is not in the tarball");
         output.stdout
     };
-    let recipe = String::from_utf8(unpacked("Containerfile")).unwrap();
-    let copied = recipe.lines().filter_map(|line| line.strip_prefix("COPY "));
+    let containerfile = String::from_utf8(unpacked("Containerfile")).unwrap();
+    let copied = containerfile
+        .lines()
+        .filter_map(|line| line.strip_prefix("COPY "));
     let copied: Vec<&str> = copied.filter_map(|line| line.split(' ').next()).collect();
     assert_eq!(copied, ["usr/bin/lb"]);
     let binary = unpacked(copied[0]);
-    let wanted = b"GLIBC_2.";
-    let versions = binary.windows(wanted.len() + 2).filter_map(|window| {
-        let minor = window.strip_prefix(wanted)?;
+    let prefix = b"GLIBC_2.";
+    let versions = binary.windows(prefix.len() + 2).filter_map(|window| {
+        let minor = window.strip_prefix(prefix)?;
         let digits = minor.iter().take_while(|byte| byte.is_ascii_digit());
         let digits: Vec<u8> = digits.copied().collect();
         String::from_utf8(digits).ok()?.parse::<u32>().ok()

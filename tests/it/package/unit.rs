@@ -1,4 +1,4 @@
-//! Tests the agent with the settings of `lb.service`: as an unprivileged user with few
+//! Tests the agent with the settings of `lb.service`: running as an unprivileged user with few
 //! capabilities, restarts without interruption, and `lb detach`.
 
 use std::collections::BTreeMap;
@@ -24,14 +24,15 @@ fn settings(key: &str) -> impl Iterator<Item = &'static str> {
     values.filter_map(|value| value.strip_prefix('='))
 }
 
-/// Starts agents like systemd.
+/// Starts and stops agents in the same way as systemd.
 struct Service {
     site: Site,
     notices: UnixDatagram,
 }
 
 impl Service {
-    /// Replaces an agent that ran as root.
+    /// Takes a site with a stopped agent that ran as root, and prepares it to start agents with the
+    /// unit's user and capabilities.
     fn new(mut site: Site) -> Self {
         let run = site.lab.run_directory().to_owned();
         chown(&run, Some(USER), Some(USER)).unwrap();
@@ -44,16 +45,16 @@ impl Service {
         fs::copy(binaries::find("lb").unwrap(), &program).unwrap();
 
         let capabilities = settings("AmbientCapabilities").next().unwrap();
-        let named = capabilities
+        let additions = capabilities
             .split(' ')
             .map(|capability| capability.replace("CAP_", ",+"));
-        let only = format!("-all{}", named.collect::<String>().to_lowercase());
-        let started = settings("ExecStart").next().unwrap();
-        let more = started.strip_prefix("/usr/bin/lb run").unwrap();
+        let capability_set = format!("-all{}", additions.collect::<String>().to_lowercase());
+        let exec_start = settings("ExecStart").next().unwrap();
+        let arguments = exec_start.strip_prefix("/usr/bin/lb run").unwrap();
         let script = format!(
             "#!/bin/sh\nexport NOTIFY_SOCKET='{}' WATCHDOG_USEC=1000000\n\
              exec setpriv --reuid={USER} --regid={USER} --clear-groups --no-new-privs \
-             --inh-caps={only} --ambient-caps={only} --bounding-set={only} '{}' \"$@\" {more}\n",
+             --inh-caps={capability_set} --ambient-caps={capability_set} --bounding-set={capability_set} '{}' \"$@\" {arguments}\n",
             socket.display(),
             program.display(),
         );
@@ -67,8 +68,8 @@ impl Service {
     /// Runs the unit's `ExecStartPre` commands on the lab's bpffs, then starts the agent.
     fn start(&mut self) {
         let bpffs = self.site.lab.bpffs().display().to_string();
-        for before in settings("ExecStartPre") {
-            let command = before.strip_prefix('+').unwrap();
+        for exec_start_pre in settings("ExecStartPre") {
+            let command = exec_start_pre.strip_prefix('+').unwrap();
             let command = command.replace("/sys/fs/bpf", &bpffs);
             let command = command.replace("lb:lb", &format!("{USER}:{USER}"));
             let done = Command::new("sh").args(["-c", &command]).status().unwrap();
@@ -89,15 +90,15 @@ impl Service {
             let length = self.notices.recv(&mut buffer).unwrap_or_else(|error| {
                 panic!("no {notice}: {error}\n{}", self.site.balancer.output())
             });
-            let said = String::from_utf8_lossy(&buffer[..length]);
-            if said.lines().any(|line| line == notice) {
+            let message = String::from_utf8_lossy(&buffer[..length]);
+            if message.lines().any(|line| line == notice) {
                 return;
             }
         }
     }
 
     /// Returns a value from the agent's `/proc/PID/status`.
-    fn identity(&self, key: &str) -> String {
+    fn process_status(&self, key: &str) -> String {
         let pid = self.site.balancer.pid().unwrap();
         let status = fs::read_to_string(format!("/proc/{pid}/status")).unwrap();
         let line = status.lines().find_map(|line| line.strip_prefix(key));
@@ -145,7 +146,7 @@ fn restarts_of_an_unprivileged_agent_lose_no_connection() {
     open.ping().unwrap();
     let steady = SteadyLoad::start(site.client(), address::READ, 2);
     assert!(site.balancer.terminate().unwrap().success());
-    // From now on, the unit's arguments must set `on_stop`, not the file.
+    // From now on, `on_stop` must come from the unit's arguments, not from the configuration file.
     let file = site.balancer.configuration().to_owned();
     let toml = fs::read_to_string(&file).unwrap();
     fs::write(&file, toml.replace("on_stop = \"leave\"\n", "")).unwrap();
@@ -153,13 +154,13 @@ fn restarts_of_an_unprivileged_agent_lose_no_connection() {
     for _ in 0..3 {
         service.start();
         assert_eq!(
-            service.identity("Uid:"),
+            service.process_status("Uid:"),
             format!("{USER}\t{USER}\t{USER}\t{USER}")
         );
-        // CAP_NET_ADMIN, CAP_NET_RAW, CAP_PERFMON, CAP_BPF.
-        let four = format!("{:016x}", 1_u64 << 12 | 1 << 13 | 1 << 38 | 1 << 39);
-        assert_eq!(service.identity("CapEff:"), four);
-        assert_eq!(service.identity("CapBnd:"), four);
+        // The bits are CAP_NET_ADMIN, CAP_NET_RAW, CAP_PERFMON and CAP_BPF.
+        let capability_mask = format!("{:016x}", 1_u64 << 12 | 1 << 13 | 1 << 38 | 1 << 39);
+        assert_eq!(service.process_status("CapEff:"), capability_mask);
+        assert_eq!(service.process_status("CapBnd:"), capability_mask);
         service.site.wait_for_all_targets();
         service.wait_for("WATCHDOG=1");
         assert!(steady.wait_for_more(100, WAIT_TIMEOUT));
@@ -184,8 +185,8 @@ fn detach_removes_the_data_path_only_if_no_agent_is_running() {
     open.ping().unwrap();
 
     let refused = service.detach();
-    let said = String::from_utf8(refused.stderr).unwrap();
-    assert_eq!(said, "lb: an agent is running on eth0; stop it first\n");
+    let printed = String::from_utf8(refused.stderr).unwrap();
+    assert_eq!(printed, "lb: an agent is running on eth0; stop it first\n");
     assert_eq!(refused.status.code(), Some(1));
     open.ping().unwrap();
     assert!(service.is_attached());
@@ -198,8 +199,8 @@ fn detach_removes_the_data_path_only_if_no_agent_is_running() {
         assert!(service.is_attached());
         let done = service.detach();
         assert!(done.status.success(), "{done:?}");
-        let said = String::from_utf8(done.stdout).unwrap();
-        assert_eq!(said, "eth0: detached, 10.87.0.100 removed\n");
+        let printed = String::from_utf8(done.stdout).unwrap();
+        assert_eq!(printed, "eth0: detached, 10.87.0.100 removed\n");
         assert!(!service.is_attached());
         assert!(!service.site.balancer.socket().exists());
         service.start();

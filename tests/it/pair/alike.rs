@@ -23,7 +23,7 @@ const FAMILY: Family = Family::V4;
 /// Two balancers with a service on all servers. The test selects which one gets the client's
 /// packets, like a router would.
 struct BalancerPair {
-    // In drop order.
+    // The fields are dropped in this order, so the lab must be last.
     balancers: Vec<Balancer>,
     _servers: Vec<FakeNode>,
     lab: Lab,
@@ -65,7 +65,7 @@ impl BalancerPair {
         }
     }
 
-    /// From now on, the client's packets to the VIP go to balancer `index`.
+    /// Sends the client's future packets for the VIP to balancer `index`.
     fn route_through(&self, index: usize) {
         let mac = mac_address(&self.lab.balancers()[index]).unwrap();
         let mac = mac.map(|octet| format!("{octet:02x}")).join(":");
@@ -82,7 +82,7 @@ impl BalancerPair {
         client.enter(|| Call::connect(from, FAMILY.read()))
     }
 
-    /// Returns the server that each port of the client gets.
+    /// Returns the server that is selected for each client port.
     fn selected_servers(&self) -> BTreeMap<u16, u64> {
         let choice = |port| {
             let call = self.call(port).unwrap();
@@ -98,18 +98,22 @@ impl BalancerPair {
 fn both_balancers_select_the_same_server_for_a_client() {
     privileged!();
     for read_service in ["", "algorithm = \"source-hash\""] {
-        let sides = BalancerPair::start(read_service);
-        sides.route_through(0);
-        let first = sides.selected_servers();
-        sides.route_through(1);
-        assert_eq!(sides.selected_servers(), first, "{read_service}");
-        let served = |balancer: &Balancer| balancer.stats().unwrap().packets("opened");
-        for balancer in &sides.balancers {
-            assert!(served(balancer) >= PORTS.len() as u64);
+        let pair = BalancerPair::start(read_service);
+        pair.route_through(0);
+        let selected_by_first = pair.selected_servers();
+        pair.route_through(1);
+        assert_eq!(pair.selected_servers(), selected_by_first, "{read_service}");
+        let opened = |balancer: &Balancer| balancer.stats().unwrap().packets("opened");
+        for balancer in &pair.balancers {
+            assert!(opened(balancer) >= PORTS.len() as u64);
         }
-        let servers: Vec<u64> = first.into_values().collect();
-        let one = servers.iter().all(|&server| server == servers[0]);
-        assert_eq!(one, read_service.contains("source-hash"), "{servers:?}");
+        let servers: Vec<u64> = selected_by_first.into_values().collect();
+        let is_single_server = servers.iter().all(|&server| server == servers[0]);
+        assert_eq!(
+            is_single_server,
+            read_service.contains("source-hash"),
+            "{servers:?}"
+        );
     }
 }
 
@@ -117,16 +121,16 @@ fn both_balancers_select_the_same_server_for_a_client() {
 fn an_open_connection_that_moves_to_the_other_balancer_is_reset_in_every_mode() {
     privileged!();
     for mode in ["nat", "dsr"] {
-        let sides = BalancerPair::start(&format!("mode = \"{mode}\""));
-        sides.route_through(0);
-        let mut call = sides.call(0).unwrap();
+        let pair = BalancerPair::start(&format!("mode = \"{mode}\""));
+        pair.route_through(0);
+        let mut call = pair.call(0).unwrap();
         call.ping().unwrap();
-        sides.route_through(1);
+        pair.route_through(1);
         // The other balancer would select the same server, but it does not know the connection.
         assert_eq!(call.ping(), Err(Failure::Reset), "{mode}");
-        let unknown = sides.balancers[1].stats().unwrap();
-        assert!(unknown.packets("unknown_flow") > 0, "{mode}");
+        let stats = pair.balancers[1].stats().unwrap();
+        assert!(stats.packets("unknown_flow") > 0, "{mode}");
         // A new connection works immediately.
-        sides.call(0).unwrap().ping().unwrap();
+        pair.call(0).unwrap().ping().unwrap();
     }
 }

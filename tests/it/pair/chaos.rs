@@ -1,5 +1,5 @@
-//! Failures of a pair of balancers while clients read and write. The answers to all clients must be
-//! linearizable.
+//! Injects faults into a pair of balancers while clients read and write. The answers to all clients
+//! must be linearizable.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -24,8 +24,8 @@ use crate::failover::ip;
 const CLIENTS: usize = 6;
 /// Time between two faults.
 const PAUSE: Duration = Duration::from_millis(700);
-/// Longer than the balancers wait for each other.
-const LONG: Duration = Duration::from_secs(4);
+/// Duration of a replication fault. It is longer than the balancers' timeout for each other.
+const FAULT_DURATION: Duration = Duration::from_secs(4);
 /// After the last fault, no request may fail for this time.
 const STABLE_TIME: Duration = Duration::from_secs(2);
 
@@ -33,7 +33,7 @@ const STABLE_TIME: Duration = Duration::from_secs(2);
 enum Fault {
     /// The active balancer loses its power, and returns later.
     PowerLoss,
-    /// The leader is killed at the same time.
+    /// Like `PowerLoss`, and the cluster's leader is killed at the same time.
     PowerLossAndLeaderChange,
     /// The balancers cannot reach each other.
     NoChannel,
@@ -43,7 +43,7 @@ enum Fault {
     BothActive,
 }
 
-/// Each failure of a balancer comes after a fault of the replication.
+/// The faults in their order. Power losses also follow the faults that disturb the replication.
 const FAULTS: [Fault; 7] = [
     Fault::PowerLoss,
     Fault::NoChannel,
@@ -88,12 +88,12 @@ impl Site {
                 let peer = Family::V4.nth_balancer(standby + 1);
                 let namespace = self.pair.namespace(self.active + 1).clone();
                 ip(&namespace, &format!("route add blackhole {peer}/32"));
-                thread::sleep(LONG);
+                thread::sleep(FAULT_DURATION);
                 ip(&namespace, &format!("route delete blackhole {peer}/32"));
             }
             Fault::StandbyHangs => {
                 self.pair.balancers[standby].signal(Signal::STOP).unwrap();
-                thread::sleep(LONG);
+                thread::sleep(FAULT_DURATION);
                 self.pair.balancers[standby].signal(Signal::CONT).unwrap();
             }
             Fault::BothActive => {
@@ -113,7 +113,7 @@ impl Site {
         self.pair.balancers[failed].kill().unwrap();
         self.move_vip();
         thread::sleep(PAUSE);
-        // The pinned tables are lost, too.
+        // A real power loss would also remove the pinned tables.
         let balancer = &mut self.pair.balancers[failed];
         fs::remove_dir_all(balancer.pins().unwrap()).unwrap();
         self.pair.lab.plug_balancer(failed + 1).unwrap();
@@ -144,7 +144,7 @@ fn client_operations_are_linearizable_while_balancers_fail() {
     };
     site.move_vip();
     let client = site.pair.lab.client().clone();
-    // The clients use no `connect()` hook here.
+    // `ClientThreads` needs a cgroup, but this test attaches no `connect()` hook to it.
     let cgroup = ThreadCgroup::new().unwrap();
     let clients = ClientThreads::start(&client, &cgroup, clock, 1, CLIENTS);
     for fault in FAULTS {

@@ -30,14 +30,16 @@ const SOURCE_NETWORK: &str = "10.87.1.0/24";
 
 /// Two balancers that announce the VIP to a router.
 struct EcmpPair {
-    // In drop order. These are the processes of `vip-while-ready.sh`, one per balancer.
+    // The processes of `vip-while-ready.sh`, one per balancer. The fields are dropped in this
+    // order, so the pair must be last.
     announcers: Vec<Process>,
     _daemons: Vec<Process>,
     pair: Pair,
 }
 
 impl EcmpPair {
-    /// Returns when the router has a route through each balancer.
+    /// Starts the pair and waits until the router has a route through each balancer. Returns `None`
+    /// if BIRD is not installed.
     fn start() -> Option<Self> {
         let spec = Spec::for_test(3).remote_host(MTU);
         let pair = Pair::start(EXAMPLE, spec, &["bird"])?;
@@ -61,24 +63,24 @@ impl EcmpPair {
         Some(Self::announce(pair, SOURCES.map(Some)))
     }
 
-    /// Starts BIRD, and the announcement of the VIP and of each balancer's source address.
+    /// Starts BIRD, and the scripts that announce the VIP and each balancer's source address.
     fn announce(pair: Pair, sources: [Option<&'static str>; 2]) -> Self {
         let router = pair.lab.router();
         router
             .set_sysctl("ipv4/fib_multipath_hash_policy", "1")
             .unwrap();
-        let mut daemons = vec![bird(&pair, router, "router.conf")];
+        let mut daemons = vec![start_bird(&pair, router, "router.conf")];
         for number in [1, 2] {
-            daemons.push(bird(&pair, pair.namespace(number), "balancer.conf"));
+            daemons.push(start_bird(&pair, pair.namespace(number), "balancer.conf"));
         }
-        let announcers = [1, 2].map(|number| announcer(&pair, number, sources[number - 1]));
-        let it = Self {
+        let announcers = [1, 2].map(|number| start_announcer(&pair, number, sources[number - 1]));
+        let ecmp = Self {
             announcers: announcers.into(),
             _daemons: daemons,
             pair,
         };
-        it.wait_for_routes(&[1, 2]);
-        it
+        ecmp.wait_for_routes(&[1, 2]);
+        ecmp
     }
 
     /// Waits until the router uses exactly these balancers.
@@ -131,7 +133,7 @@ impl EcmpPair {
     }
 
     /// Returns the number of packets that a balancer rejected because there was no leader.
-    fn without_leader(&self, number: usize) -> u64 {
+    fn leaderless_rejections(&self, number: usize) -> u64 {
         let stats = self.pair.balancers[number - 1].stats().unwrap();
         stats.packets("no_target")
     }
@@ -145,9 +147,9 @@ impl EcmpPair {
 }
 
 /// Starts BIRD in `namespace` with a configuration file of the example.
-fn bird(pair: &Pair, namespace: &Namespace, file: &str) -> Process {
-    let path = |end: &str| {
-        let name = format!("{}{end}", namespace.name());
+fn start_bird(pair: &Pair, namespace: &Namespace, file: &str) -> Process {
+    let path = |suffix: &str| {
+        let name = format!("{}{suffix}", namespace.name());
         pair.lab.run_directory().join(name)
     };
     let mut command = Command::new("bird");
@@ -158,13 +160,13 @@ fn bird(pair: &Pair, namespace: &Namespace, file: &str) -> Process {
 }
 
 /// Starts the example's script for balancer `number`.
-fn announcer(pair: &Pair, number: usize, source: Option<&str>) -> Process {
+fn start_announcer(pair: &Pair, number: usize, source: Option<&str>) -> Process {
     let mut command = Command::new(example(EXAMPLE, "vip-while-ready.sh"));
     command.args(source);
     let lb = binaries::find("lb").unwrap();
-    let ours = lb.parent().map(Path::to_path_buf);
+    let lb_directory = lb.parent().map(Path::to_path_buf);
     let path = std::env::var_os("PATH").unwrap_or_default();
-    let directories = ours.into_iter().chain(std::env::split_paths(&path));
+    let directories = lb_directory.into_iter().chain(std::env::split_paths(&path));
     command.env("PATH", std::env::join_paths(directories).unwrap());
     command.env("LB_SOCKET", pair.balancers[number - 1].socket());
     let log = format!("vip-while-ready{number}.log");
@@ -172,7 +174,8 @@ fn announcer(pair: &Pair, number: usize, source: Option<&str>) -> Process {
     pair.namespace(number).spawn(command, &log).unwrap()
 }
 
-/// Returns the connections that still work, and checks that the others were reset.
+/// Returns the client addresses of the connections that still work, and checks that all other
+/// connections were reset.
 fn working_connections(calls: &mut [Call]) -> BTreeSet<String> {
     let mut survivors = BTreeSet::new();
     for call in calls {
@@ -187,139 +190,147 @@ fn working_connections(calls: &mut [Call]) -> BTreeSet<String> {
 #[test]
 fn a_failed_balancer_only_loses_its_own_connections() {
     privileged!();
-    let Some(it) = EcmpPair::start() else { return };
-    let mut calls = it.calls();
-    let shares = [1, 2].map(|number| it.clients_of(number));
-    let all: BTreeSet<String> = calls.iter().map(Call::client).collect();
+    let Some(ecmp) = EcmpPair::start() else {
+        return;
+    };
+    let mut calls = ecmp.calls();
+    let shares = [1, 2].map(|number| ecmp.clients_of(number));
+    let all_clients: BTreeSet<String> = calls.iter().map(Call::client).collect();
     assert!(shares.iter().all(|share| !share.is_empty()), "{shares:?}");
-    assert_eq!(shares[0].len() + shares[1].len(), all.len());
+    assert_eq!(shares[0].len() + shares[1].len(), all_clients.len());
 
-    let cut = Instant::now();
-    it.pair.lab.unplug_balancer(1).unwrap();
-    it.wait_for_routes(&[2]);
+    let unplugged_at = Instant::now();
+    ecmp.pair.lab.unplug_balancer(1).unwrap();
+    ecmp.wait_for_routes(&[2]);
     println!(
         "disconnected balancer: BFD, BGP and the route took {:?}",
-        cut.elapsed()
+        unplugged_at.elapsed()
     );
     assert_eq!(working_connections(&mut calls), shares[1]);
 
-    // A second next hop also moves connections of the first one: the kernel selects the next hop by
-    // a hash of the ports and the number of next hops.
-    let mut calls = it.calls();
-    it.pair.lab.plug_balancer(1).unwrap();
-    it.wait_for_routes(&[1, 2]);
-    let left = working_connections(&mut calls).len();
-    println!("a balancer returned: {left} of {CONNECTIONS} connections were not moved");
+    // When a second next hop is added, some existing connections move to it: the router's kernel
+    // selects the next hop by a hash of the ports and the number of next hops.
+    let mut calls = ecmp.calls();
+    ecmp.pair.lab.plug_balancer(1).unwrap();
+    ecmp.wait_for_routes(&[1, 2]);
+    let not_moved = working_connections(&mut calls).len();
+    println!("a balancer returned: {not_moved} of {CONNECTIONS} connections were not moved");
     assert!(
-        left < CONNECTIONS,
+        not_moved < CONNECTIONS,
         "no connection was moved to the new route"
     );
-    it.shut_down();
+    ecmp.shut_down();
 }
 
 #[test]
 fn open_connections_continue_when_the_router_moves_them() {
     privileged!();
-    let Some(mut it) = EcmpPair::start_replicating() else {
+    let Some(mut ecmp) = EcmpPair::start_replicating() else {
         return;
     };
-    let mut calls = it.calls();
-    let term = it.pair.cluster_term();
-    let all: BTreeSet<String> = calls.iter().map(Call::client).collect();
-    let mut check = |it: &EcmpPair, what: &str| {
+    let mut calls = ecmp.calls();
+    let term = ecmp.pair.cluster_term();
+    let all_clients: BTreeSet<String> = calls.iter().map(Call::client).collect();
+    let mut check = |ecmp: &EcmpPair, what: &str| {
         let working = working_connections(&mut calls);
         // If the leader has changed, its connections were reset.
-        if it.pair.cluster_term() == term {
-            assert_eq!(working, all, "{what}\n{}", it.pair.logs());
+        if ecmp.pair.cluster_term() == term {
+            assert_eq!(working, all_clients, "{what}\n{}", ecmp.pair.logs());
         }
     };
-    it.wait_until_replicated();
+    ecmp.wait_until_replicated();
 
-    let cut = Instant::now();
-    it.pair.lab.unplug_balancer(1).unwrap();
-    it.wait_for_routes(&[2]);
-    check(&it, "the first balancer has failed");
-    println!("all connections continue after {:?}", cut.elapsed());
+    let unplugged_at = Instant::now();
+    ecmp.pair.lab.unplug_balancer(1).unwrap();
+    ecmp.wait_for_routes(&[2]);
+    check(&ecmp, "the first balancer has failed");
+    println!(
+        "all connections continue after {:?}",
+        unplugged_at.elapsed()
+    );
 
-    // The returning balancer gets some of the connections, and the replies of some others.
-    it.pair.lab.plug_balancer(1).unwrap();
-    it.wait_for_routes(&[1, 2]);
-    check(&it, "the first balancer is back");
-    it.wait_until_replicated();
-    it.pair.lab.unplug_balancer(2).unwrap();
-    it.wait_for_routes(&[1]);
-    check(&it, "the second balancer has failed");
-    it.pair.lab.plug_balancer(2).unwrap();
-    it.wait_for_routes(&[1, 2]);
-    check(&it, "the second balancer is back");
-    it.wait_until_replicated();
+    // The returning balancer gets the client's packets of some connections, and the server's
+    // packets of some other connections.
+    ecmp.pair.lab.plug_balancer(1).unwrap();
+    ecmp.wait_for_routes(&[1, 2]);
+    check(&ecmp, "the first balancer is back");
+    ecmp.wait_until_replicated();
+    ecmp.pair.lab.unplug_balancer(2).unwrap();
+    ecmp.wait_for_routes(&[1]);
+    check(&ecmp, "the second balancer has failed");
+    ecmp.pair.lab.plug_balancer(2).unwrap();
+    ecmp.wait_for_routes(&[1, 2]);
+    check(&ecmp, "the second balancer is back");
+    ecmp.wait_until_replicated();
 
     // Both balancers notice the end of each connection, although routing is asymmetric.
     drop(calls);
-    for balancer in &mut it.pair.balancers {
+    for balancer in &mut ecmp.pair.balancers {
         let ended = balancer.wait_for_status("no open connections", WAIT_TIMEOUT, |status| {
             open_connections(status) == 0
         });
         ended.unwrap();
     }
-    it.shut_down();
+    ecmp.shut_down();
 }
 
 #[test]
 fn stopping_the_announcement_before_lb_refuses_no_connection() {
     privileged!();
-    let Some(mut it) = EcmpPair::start() else {
+    let Some(mut ecmp) = EcmpPair::start() else {
         return;
     };
-    let client = it.pair.lab.remote().clone();
+    let client = ecmp.pair.lab.remote().clone();
     let clients = Clients::start(&client);
-    it.pair.wait_for_writes(&clients);
+    ecmp.pair.wait_for_writes(&clients);
 
-    // A planned stop: first the announcement, then `lb`.
-    it.announcers[0].terminate(WAIT_TIMEOUT).unwrap();
-    it.wait_for_routes(&[2]);
-    let without_leader = it.without_leader(1);
-    assert!(it.pair.balancer(1).terminate().unwrap().success());
-    it.pair.wait_for_writes(&clients);
-    let seen = clients.stop();
+    // In a planned stop, the announcement is stopped first, and then `lb`.
+    ecmp.announcers[0].terminate(WAIT_TIMEOUT).unwrap();
+    ecmp.wait_for_routes(&[2]);
+    let leaderless_rejections = ecmp.leaderless_rejections(1);
+    assert!(ecmp.pair.balancer(1).terminate().unwrap().success());
+    ecmp.pair.wait_for_writes(&clients);
+    let reports = clients.stop();
     // On a busy machine the leader may change during the test. Connections are then correctly
     // rejected.
-    if without_leader + it.without_leader(2) == 0 {
-        let mut failures = seen
+    if leaderless_rejections + ecmp.leaderless_rejections(2) == 0 {
+        let mut failures = reports
             .frequent_writes
             .failures()
-            .chain(seen.patient_writes.failures());
-        assert!(failures.all(|(_, how)| *how != Failure::Refused));
+            .chain(reports.patient_writes.failures());
+        assert!(failures.all(|(_, write_failure)| *write_failure != Failure::Refused));
     }
 
-    // An unplanned stop: the agent stops, and the script detects it.
-    it.pair.balancer(1).start_again().unwrap();
-    it.announcers[0] = announcer(&it.pair, 1, None);
-    it.wait_for_routes(&[1, 2]);
-    assert!(it.pair.balancer(2).terminate().unwrap().success());
-    let took = wait("removal of the VIP", || !has_vip(it.pair.namespace(2)));
+    // In an unplanned stop, only the agent stops. The script detects this and removes the VIP.
+    ecmp.pair.balancer(1).start_again().unwrap();
+    ecmp.announcers[0] = start_announcer(&ecmp.pair, 1, None);
+    ecmp.wait_for_routes(&[1, 2]);
+    assert!(ecmp.pair.balancer(2).terminate().unwrap().success());
+    let took = wait("removal of the VIP", || !has_vip(ecmp.pair.namespace(2)));
     println!("lb stopped without notice: the VIP was removed after {took:?}");
-    it.wait_for_routes(&[1]);
-    drop(it.calls());
-    it.shut_down();
+    ecmp.wait_for_routes(&[1]);
+    drop(ecmp.calls());
+    ecmp.shut_down();
 }
 
 #[test]
 fn time_without_writes_after_a_balancer_with_ecmp_is_disconnected() {
     privileged!(alone);
-    let Some(it) = EcmpPair::start() else { return };
-    let client = it.pair.lab.remote().clone();
+    let Some(ecmp) = EcmpPair::start() else {
+        return;
+    };
+    let client = ecmp.pair.lab.remote().clone();
     for round in 0..ROUNDS {
         let number = 1 + round % 2;
         let clients = Clients::start(&client);
-        it.pair.wait_for_writes(&clients);
-        let cut = Instant::now();
-        it.pair.lab.unplug_balancer(number).unwrap();
-        it.wait_for_routes(&[3 - number]);
-        it.pair.wait_for_writes(&clients);
-        println!("BFD 3 × 50 ms: {}", clients.stop().outage(cut));
-        it.pair.lab.plug_balancer(number).unwrap();
-        it.wait_for_routes(&[1, 2]);
+        ecmp.pair.wait_for_writes(&clients);
+        let unplugged_at = Instant::now();
+        ecmp.pair.lab.unplug_balancer(number).unwrap();
+        ecmp.wait_for_routes(&[3 - number]);
+        ecmp.pair.wait_for_writes(&clients);
+        println!("BFD 3 × 50 ms: {}", clients.stop().outage(unplugged_at));
+        ecmp.pair.lab.plug_balancer(number).unwrap();
+        ecmp.wait_for_routes(&[1, 2]);
     }
-    it.shut_down();
+    ecmp.shut_down();
 }

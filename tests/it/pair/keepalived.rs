@@ -1,5 +1,5 @@
-//! Tests `examples/keepalived`: one balancer has the VIP, and the other one takes over when it
-//! fails.
+//! Tests `examples/keepalived`: one balancer has the VIP, and the other balancer takes over when
+//! the first one fails.
 
 use std::fs;
 use std::net::SocketAddr;
@@ -19,23 +19,24 @@ use super::stage::{Clients, Pair, example, has_vip, replication_settings, wait};
 use crate::dataplane::Call;
 
 const EXAMPLE: &str = "keepalived";
-/// Settings in the example's file.
+/// Lines of the example's `keepalived.conf` that the tests replace.
 const INTERVAL: &str = "advert_int 0.1";
 const FALL: &str = "fall 3";
-/// For busy machines, where `lb` may take longer to start.
+/// Replaces `FALL` to tolerate busy machines, where `lb` may take longer to start.
 pub const PATIENT_FALL: &str = "fall 15";
-/// For busy machines, where advertisements may be late. Otherwise, the VIP can move at any time.
+/// Replaces `INTERVAL` to tolerate busy machines, where advertisements may be late. With the short
+/// interval, the VIP could move at any time.
 pub const PATIENT_INTERVAL: &str = "advert_int 1";
 /// The advertisement intervals that are measured, `ROUNDS` times each.
 const INTERVALS: [&str; 3] = ["advert_int 0.1", "advert_int 0.3", "advert_int 1"];
 const ROUNDS: usize = 3;
 /// How long to wait to make sure that nothing happens. This is longer than any reaction of
 /// keepalived takes.
-const QUIET: Duration = Duration::from_secs(3);
+const QUIET_TIME: Duration = Duration::from_secs(3);
 
 /// Two balancers with keepalived.
 struct KeepalivedPair {
-    // Before the pair, because fields are dropped in this order.
+    // Declared before the pair, so that the daemons are dropped first.
     daemons: [Process; 2],
     pair: Pair,
 }
@@ -65,20 +66,21 @@ impl KeepalivedPair {
         }
     }
 
-    /// Waits until exactly one balancer has the VIP. Returns its number and the other one's.
+    /// Waits until exactly one balancer has the VIP. Returns the numbers of the active balancer and
+    /// of the standby balancer.
     fn roles(&self) -> (usize, usize) {
         let mut active = 0;
         wait("exactly one balancer with the VIP", || {
-            let mut with = vec![1, 2];
-            with.retain(|&number| has_vip(self.pair.namespace(number)));
-            active = with.first().copied().unwrap_or_default();
-            with.len() == 1
+            let mut with_vip = vec![1, 2];
+            with_vip.retain(|&number| has_vip(self.pair.namespace(number)));
+            active = with_vip.first().copied().unwrap_or_default();
+            with_vip.len() == 1
         });
         (active, 3 - active)
     }
 
     /// Checks that balancer `number` has the VIP and the other one does not.
-    fn must_be_active(&self, number: usize) {
+    fn expect_active(&self, number: usize) {
         let (active, _) = self.roles();
         assert_eq!(active, number, "the VIP has moved:\n{}", self.pair.logs());
     }
@@ -112,21 +114,21 @@ pub fn start_daemons(
 
 fn daemon(lab: &Lab, balancer: &Balancer, number: usize, interval: &str, fall: &str) -> Process {
     let mut text = fs::read_to_string(example(EXAMPLE, "keepalived.conf")).unwrap();
-    for (theirs, ours) in [
+    for (original, replacement) in [
         // This option requires that only root can write to the program's directory, which is not
         // true for a developer's build.
         ("enable_script_security", ""),
         (INTERVAL, interval),
         (FALL, fall),
     ] {
-        assert_eq!(text.matches(theirs).count(), 1, "{theirs}");
-        text = text.replace(theirs, ours);
+        assert_eq!(text.matches(original).count(), 1, "{original}");
+        text = text.replace(original, replacement);
     }
     let run = lab.run_directory();
     let path = |name: &str| run.join(format!("keepalived{number}{name}"));
     fs::write(path(".conf"), text).unwrap();
     let mut command = Command::new("keepalived");
-    // The file calls `lb` by its name.
+    // `keepalived.conf` runs `lb` without a path.
     command.env("PATH", binaries::search_path().unwrap());
     command.env("LB_SOCKET", balancer.socket());
     command.args(["--dont-fork", "--log-console", "--log-detail", "--vrrp"]);
@@ -141,67 +143,70 @@ fn daemon(lab: &Lab, balancer: &Balancer, number: usize, interval: &str, fall: &
 #[test]
 fn the_vip_moves_to_the_working_balancer_and_stays_there() {
     privileged!(alone);
-    let Some(mut it) = KeepalivedPair::start(PATIENT_FALL) else {
+    let Some(mut setup) = KeepalivedPair::start(PATIENT_FALL) else {
         return;
     };
-    let client = it.pair.lab.client().clone();
-    let (active, standby) = it.roles();
-    let term = it.pair.cluster_term();
+    let client = setup.pair.lab.client().clone();
+    let (active, standby) = setup.roles();
+    let term = setup.pair.cluster_term();
     let clients = Clients::start(&client);
-    it.pair.wait_for_writes(&clients);
+    setup.pair.wait_for_writes(&clients);
 
     // Only the agent is killed and restarted: this must have no effect.
-    it.pair.balancer(active).kill().unwrap();
-    it.pair.balancer(active).start_again().unwrap();
-    thread::sleep(QUIET);
-    it.pair.wait_for_writes(&clients);
-    it.must_be_active(active);
+    setup.pair.balancer(active).kill().unwrap();
+    setup.pair.balancer(active).start_again().unwrap();
+    thread::sleep(QUIET_TIME);
+    setup.pair.wait_for_writes(&clients);
+    setup.expect_active(active);
 
     // The active balancer loses its link.
-    let before = it.pair.balancer(active).output();
-    let cut = Instant::now();
-    it.pair.lab.unplug_balancer(active).unwrap();
-    it.pair.wait_for_writes(&clients);
-    assert!(has_vip(it.pair.namespace(standby)));
+    let log_before = setup.pair.balancer(active).output();
+    let unplugged_at = Instant::now();
+    setup.pair.lab.unplug_balancer(active).unwrap();
+    setup.pair.wait_for_writes(&clients);
+    assert!(has_vip(setup.pair.namespace(standby)));
 
     // When the link is back, the other balancer keeps the VIP.
-    it.pair.lab.plug_balancer(active).unwrap();
-    it.wait_for_standby(active);
-    let back = Instant::now();
-    thread::sleep(QUIET);
-    it.must_be_active(standby);
-    it.pair.wait_for_writes(&clients);
+    setup.pair.lab.plug_balancer(active).unwrap();
+    setup.wait_for_standby(active);
+    let plugged_at = Instant::now();
+    thread::sleep(QUIET_TIME);
+    setup.expect_active(standby);
+    setup.pair.wait_for_writes(&clients);
 
-    let seen = clients.stop();
-    println!("the active balancer was disconnected: {}", seen.outage(cut));
+    let reports = clients.stop();
+    println!(
+        "the active balancer was disconnected: {}",
+        reports.outage(unplugged_at)
+    );
     // Clients may also see errors because of an election of the cluster, on a busy machine.
-    if it.pair.cluster_term() == term {
-        let failures = failures_outside(&seen.patient_writes, cut, back);
-        assert_eq!(failures, [""; 0], "{before}\n{}", it.pair.logs());
+    if setup.pair.cluster_term() == term {
+        let failures = failures_outside(&reports.patient_writes, unplugged_at, plugged_at);
+        assert_eq!(failures, [""; 0], "{log_before}\n{}", setup.pair.logs());
     }
-    for report in [&seen.frequent_writes, &seen.patient_writes] {
+    for report in [&reports.frequent_writes, &reports.patient_writes] {
         assert_eq!(report.lost(&client, address::WRITE).unwrap(), [""; 0]);
     }
-    // The other balancer does not know the connections of the failed one, and resets them.
-    let mut failures = seen.patient_writes.failures();
-    assert!(failures.any(|(_, how)| *how == Failure::Reset));
-    let stats = it.pair.balancer(standby).stats().unwrap();
+    // The standby balancer does not know the connections of the failed balancer, and resets them.
+    let mut failures = reports.patient_writes.failures();
+    assert!(failures.any(|(_, failure)| *failure == Failure::Reset));
+    let stats = setup.pair.balancer(standby).stats().unwrap();
     assert!(stats.packets("unknown_flow") > 0);
-    it.shut_down();
+    setup.shut_down();
 }
 
 #[test]
 fn open_connections_continue_when_the_vip_moves() {
     privileged!(alone);
     const CONNECTIONS: usize = 40;
-    let Some(mut it) = KeepalivedPair::start_replicating() else {
+    let Some(mut setup) = KeepalivedPair::start_replicating() else {
         return;
     };
-    let (active, standby) = it.roles();
-    let term = it.pair.cluster_term();
+    let (active, standby) = setup.roles();
+    let term = setup.pair.cluster_term();
     let from = SocketAddr::new(Family::V4.unspecified(), 0);
     let services = [Family::V4.read(), Family::V4.write()].into_iter().cycle();
-    let client = it.pair.lab.client().clone();
+    let client = setup.pair.lab.client().clone();
     let mut calls: Vec<Call> = client.enter(|| {
         let services = services.take(CONNECTIONS);
         services
@@ -212,7 +217,7 @@ fn open_connections_continue_when_the_vip_moves() {
         let peer = status.peer.as_ref();
         peer.is_some_and(|peer| peer.replicated == CONNECTIONS as u64)
     };
-    let balancer = it.pair.balancer(active);
+    let balancer = setup.pair.balancer(active);
     balancer
         .wait_for_status(
             "all connections are replicated",
@@ -220,20 +225,20 @@ fn open_connections_continue_when_the_vip_moves() {
             is_replicated,
         )
         .unwrap();
-    it.pair.lab.unplug_balancer(active).unwrap();
+    setup.pair.lab.unplug_balancer(active).unwrap();
     wait("the VIP on the other balancer", || {
-        has_vip(it.pair.namespace(standby))
+        has_vip(setup.pair.namespace(standby))
     });
     let failures = failures_of(&mut calls);
     // On a busy machine, the leader may change during the test. Its connections are reset then.
-    if it.pair.cluster_term() == term {
-        assert_eq!(failures, [], "{}", it.pair.logs());
+    if setup.pair.cluster_term() == term {
+        assert_eq!(failures, [], "{}", setup.pair.logs());
     }
 
     // The VIP returns in a planned switchover.
-    it.pair.lab.plug_balancer(active).unwrap();
-    it.wait_for_standby(active);
-    let balancer = it.pair.balancer(standby);
+    setup.pair.lab.plug_balancer(active).unwrap();
+    setup.wait_for_standby(active);
+    let balancer = setup.pair.balancer(standby);
     balancer
         .wait_for_status(
             "all connections are replicated",
@@ -242,16 +247,16 @@ fn open_connections_continue_when_the_vip_moves() {
         )
         .unwrap();
     balancer.lb(&["handover"]).unwrap();
-    it.daemons[standby - 1].terminate(WAIT_TIMEOUT).unwrap();
-    it.must_be_active(active);
+    setup.daemons[standby - 1].terminate(WAIT_TIMEOUT).unwrap();
+    setup.expect_active(active);
     let failures = failures_of(&mut calls);
-    if it.pair.cluster_term() == term {
-        assert_eq!(failures, [], "{}", it.pair.logs());
+    if setup.pair.cluster_term() == term {
+        assert_eq!(failures, [], "{}", setup.pair.logs());
     }
-    it.shut_down();
+    setup.shut_down();
 }
 
-/// Returns the failures of open connections.
+/// Sends a request on each connection and returns the failures.
 fn failures_of(calls: &mut [Call]) -> Vec<Failure> {
     let results = calls.iter_mut().map(Call::ping);
     results.filter_map(Result::err).collect()
@@ -263,67 +268,68 @@ fn failures_outside(report: &Report, from: Instant, until: Instant) -> Vec<Strin
         .failures()
         .filter(|(attempt, _)| attempt.ended < from || attempt.started >= until);
     outside
-        .map(|(attempt, how)| format!("{}: {how}", attempt.key))
+        .map(|(attempt, failure)| format!("{}: {failure}", attempt.key))
         .collect()
 }
 
 #[test]
 fn the_vip_moves_when_lb_or_keepalived_is_stopped() {
     privileged!();
-    let Some(mut it) = KeepalivedPair::start(FALL) else {
+    let Some(mut setup) = KeepalivedPair::start(FALL) else {
         return;
     };
-    let (first, second) = it.roles();
-    let clients = Clients::start(it.pair.lab.client());
-    it.pair.wait_for_writes(&clients);
+    let (first, second) = setup.roles();
+    let clients = Clients::start(setup.pair.lab.client());
+    setup.pair.wait_for_writes(&clients);
 
     // The agent is terminated: this removes the data path, and the check script fails.
     let stopped = Instant::now();
-    assert!(it.pair.balancer(first).terminate().unwrap().success());
+    assert!(setup.pair.balancer(first).terminate().unwrap().success());
     wait("the VIP on the other balancer", || {
-        has_vip(it.pair.namespace(second)) && !has_vip(it.pair.namespace(first))
+        has_vip(setup.pair.namespace(second)) && !has_vip(setup.pair.namespace(first))
     });
-    it.pair.wait_for_writes(&clients);
+    setup.pair.wait_for_writes(&clients);
     println!("lb was terminated: {}", clients.stop().outage(stopped));
 
-    // After the restart, it remains the backup until the other one is stopped.
-    it.pair.balancer(first).start_again().unwrap();
-    it.wait_for_standby(first);
-    thread::sleep(QUIET);
-    it.must_be_active(second);
-    let clients = Clients::start(it.pair.lab.client());
-    it.pair.wait_for_writes(&clients);
-    let planned = Instant::now();
-    it.daemons[second - 1].terminate(WAIT_TIMEOUT).unwrap();
-    it.pair.wait_for_writes(&clients);
-    it.must_be_active(first);
+    // After the restart, the first balancer remains the backup until keepalived on the second
+    // balancer is stopped.
+    setup.pair.balancer(first).start_again().unwrap();
+    setup.wait_for_standby(first);
+    thread::sleep(QUIET_TIME);
+    setup.expect_active(second);
+    let clients = Clients::start(setup.pair.lab.client());
+    setup.pair.wait_for_writes(&clients);
+    let terminated_at = Instant::now();
+    setup.daemons[second - 1].terminate(WAIT_TIMEOUT).unwrap();
+    setup.pair.wait_for_writes(&clients);
+    setup.expect_active(first);
     println!(
         "keepalived was terminated: {}",
-        clients.stop().outage(planned)
+        clients.stop().outage(terminated_at)
     );
-    it.shut_down();
+    setup.shut_down();
 }
 
 #[test]
 fn time_without_writes_after_the_active_balancer_is_disconnected() {
     privileged!(alone);
-    let Some(mut it) = KeepalivedPair::start(FALL) else {
+    let Some(mut setup) = KeepalivedPair::start(FALL) else {
         return;
     };
     for interval in INTERVALS {
-        it.set_interval(interval);
+        setup.set_interval(interval);
         for _ in 0..ROUNDS {
-            let (active, standby) = it.roles();
-            let clients = Clients::start(it.pair.lab.client());
-            it.pair.wait_for_writes(&clients);
-            let cut = Instant::now();
-            it.pair.lab.unplug_balancer(active).unwrap();
-            it.pair.wait_for_writes(&clients);
-            println!("{interval}: {}", clients.stop().outage(cut));
-            it.pair.lab.plug_balancer(active).unwrap();
-            it.wait_for_standby(active);
-            it.must_be_active(standby);
+            let (active, standby) = setup.roles();
+            let clients = Clients::start(setup.pair.lab.client());
+            setup.pair.wait_for_writes(&clients);
+            let unplugged_at = Instant::now();
+            setup.pair.lab.unplug_balancer(active).unwrap();
+            setup.pair.wait_for_writes(&clients);
+            println!("{interval}: {}", clients.stop().outage(unplugged_at));
+            setup.pair.lab.plug_balancer(active).unwrap();
+            setup.wait_for_standby(active);
+            setup.expect_active(standby);
         }
     }
-    it.shut_down();
+    setup.shut_down();
 }

@@ -1,4 +1,4 @@
-//! Two balancers: failover between them, and identical selection of servers.
+//! Tests two balancers: the failover between them, and their identical selection of servers.
 
 mod alike;
 mod chaos;

@@ -1,4 +1,5 @@
-//! Connections that survive the failure of their balancer, because the other one has them, too.
+//! Tests that connections survive the failure of their balancer, because they are replicated to the
+//! other balancer.
 
 use std::fs;
 use std::io::{ErrorKind, Read as _, Write as _};
@@ -23,13 +24,13 @@ use super::WAIT_TIMEOUT;
 use crate::failover::ip;
 
 const SERVERS: usize = 2;
-/// Port of the servers that answer each byte.
+/// Port of the echo servers.
 const ECHO_PORT: u16 = 9000;
-/// Time for the end of connections.
-const PAUSE: Duration = Duration::from_millis(200);
-const SCAN_PAUSE: Duration = Duration::from_millis(2);
+/// Time that closed connections get to exchange their last packets.
+const CLOSE_TIME: Duration = Duration::from_millis(200);
+const POLL_INTERVAL: Duration = Duration::from_millis(2);
 
-/// A server that answers each byte, on many connections.
+/// An echo server that polls all its connections in a single thread.
 struct EchoServer {
     is_stopped: Arc<AtomicBool>,
     thread: Option<JoinHandle<()>>,
@@ -56,7 +57,7 @@ impl EchoServer {
                         Err(error) => error.kind() == ErrorKind::WouldBlock,
                     }
                 });
-                thread::sleep(SCAN_PAUSE);
+                thread::sleep(POLL_INTERVAL);
             }
         });
         Self {
@@ -96,12 +97,12 @@ impl Connections {
     /// Sends a byte on each connection.
     fn send(&mut self) {
         for stream in &mut self.streams {
-            // An error appears in `count_answers`, too.
+            // An error is ignored here, because `count_answers` counts the connection as reset.
             let _ = stream.write(b"x");
         }
     }
 
-    /// Waits for an answer on each connection. Returns how many connections have got one, and how
+    /// Waits for an answer on each connection. Returns how many connections got an answer, and how
     /// many were reset.
     fn count_answers(&mut self) -> (usize, usize) {
         let begun = Instant::now();
@@ -119,7 +120,7 @@ impl Connections {
                     false
                 }
             });
-            thread::sleep(SCAN_PAUSE);
+            thread::sleep(POLL_INTERVAL);
         }
         (answered, reset)
     }
@@ -127,7 +128,7 @@ impl Connections {
 
 /// Two balancers that replicate their connections. The test decides which one has the VIP.
 struct ReplicatingPair {
-    // In drop order.
+    // The fields are dropped in this order, so the lab must be last.
     balancers: Vec<Balancer>,
     nodes: Vec<FakeNode>,
     _echo_servers: Vec<EchoServer>,
@@ -262,7 +263,7 @@ fn wait_until_connected(balancer: &mut Balancer) {
     ready.unwrap();
 }
 
-/// Waits until a balancer reports a problem with the other one that contains `text`.
+/// Waits until a balancer reports a problem with its peer, with `text` in the description.
 fn wait_for_problem(balancer: &mut Balancer, text: &str) {
     let reported = balancer.wait_for_status(text, WAIT_TIMEOUT, |status| {
         let problem = status.peer.as_ref().and_then(|peer| peer.problem.as_ref());
@@ -271,10 +272,10 @@ fn wait_for_problem(balancer: &mut Balancer, text: &str) {
     reported.unwrap();
 }
 
-/// Raises the limit of open files. Returns the number of connections that are possible, up to
-/// `count`: this process has both ends of each.
+/// Raises the limit of open files. Returns how many connections the limit allows, up to `count`.
+/// Each connection needs two files, because this process has both of its ends.
 fn prepare_connections(count: usize) -> usize {
-    /// For everything else.
+    /// Files that are reserved for everything except these connections.
     const OTHER_FILES: usize = 500;
     let maximum = getrlimit(Resource::Nofile).maximum;
     let limit = Rlimit {
@@ -292,22 +293,25 @@ fn check_failover(hook: Hook, family: Family, mode: &str, count: usize) {
     connections.send();
     assert_eq!(connections.count_answers(), (count, 0));
     pair.wait_until_replicated(0, count);
-    // The cable is pulled while there are packets on the way.
+    // The balancer fails while packets are in flight.
     connections.send();
-    let cut = Instant::now();
+    let failed_at = Instant::now();
     pair.fail(0);
     let what = format!("{hook:?} {family:?} {mode}");
     assert_eq!(connections.count_answers(), (count, 0), "{what}");
     println!(
         "{what}: {count} connections continue after {:?}",
-        cut.elapsed()
+        failed_at.elapsed()
     );
     connections.send();
     assert_eq!(connections.count_answers(), (count, 0), "{what}");
     let flows = pair.balancers[1].flows().unwrap();
     assert_eq!(flows.total, count as u64, "{what}");
-    let is_own = |state: &str| state == "established";
-    assert!(flows.flows.iter().all(|flow| is_own(&flow.state)), "{what}");
+    let is_established = |state: &str| state == "established";
+    assert!(
+        flows.flows.iter().all(|flow| is_established(&flow.state)),
+        "{what}"
+    );
     // All connections end, and are counted once.
     drop(connections);
     let counted =
@@ -382,7 +386,8 @@ fn connections_that_end_unnoticed_are_not_counted_after_a_failover() {
     let mut pair = ReplicatingPair::start(Hook::Native, Family::V4, "nat");
     let mut connections = pair.open(COUNT);
     pair.wait_until_replicated(0, COUNT);
-    // The second balancer does not notice the end of these connections.
+    // Interrupt the replication, so that the second balancer does not learn that half of the
+    // connections end.
     let peer = pair.family.nth_balancer(2);
     ip(
         pair.lab.balancer(),
@@ -390,7 +395,7 @@ fn connections_that_end_unnoticed_are_not_counted_after_a_failover() {
     );
     wait_for_problem(&mut pair.balancers[1], "");
     drop(connections.streams.split_off(COUNT / 2));
-    thread::sleep(PAUSE);
+    thread::sleep(CLOSE_TIME);
     pair.fail(0);
     assert_eq!(pair.balancers[1].flows().unwrap().total, COUNT as u64);
     let is_exact = wait_until(WAIT_TIMEOUT, || {
@@ -409,18 +414,18 @@ fn connections_that_the_other_balancer_resets_do_not_survive() {
     let mut connections = pair.open(COUNT);
     pair.wait_until_replicated(0, COUNT);
     let flows = pair.balancers[0].flows().unwrap().flows;
-    let to_first = flows.iter().filter(|flow| flow.server_name == "n1").count();
-    assert!((1..COUNT).contains(&to_first));
-    // Only the other balancer considers n1 unusable.
+    let to_n1 = flows.iter().filter(|flow| flow.server_name == "n1").count();
+    assert!((1..COUNT).contains(&to_n1));
+    // Only the standby balancer considers n1 unusable.
     pair.balancers[1]
         .lb(&["set", "kv/n1", "state", "maint"])
         .unwrap();
-    pair.wait_until_replicated(0, COUNT - to_first);
+    pair.wait_until_replicated(0, COUNT - to_n1);
     connections.send();
     assert_eq!(connections.count_answers(), (COUNT, 0));
     pair.fail(0);
     connections.send();
-    assert_eq!(connections.count_answers(), (COUNT - to_first, to_first));
+    assert_eq!(connections.count_answers(), (COUNT - to_n1, to_n1));
 }
 
 #[test]
@@ -440,7 +445,7 @@ fn all_connections_to_a_former_leader_are_reset_if_its_balancer_fails_at_the_sam
 #[test]
 fn a_handover_loses_no_connection() {
     privileged!();
-    /// Connections before and after the handover.
+    /// Number of connections that are opened before the handover, and again after it.
     const COUNT: usize = 50;
     let pair = ReplicatingPair::start(Hook::Native, Family::V4, "nat");
     let (client, service) = (pair.lab.client().clone(), pair.family.read());
@@ -451,7 +456,7 @@ fn a_handover_loses_no_connection() {
             while !is_stopped.load(Ordering::Relaxed) {
                 streams.extend(Connections::open(&client, service, 1).streams);
                 opened.store(streams.len(), Ordering::Relaxed);
-                thread::sleep(SCAN_PAUSE);
+                thread::sleep(POLL_INTERVAL);
             }
             Connections { streams }
         });
@@ -517,8 +522,8 @@ fn a_balancer_that_hangs_or_has_another_key_only_prevents_the_replication() {
     write_key(&pair.lab, "other.key", "fedcba9876543210");
     pair.balancers[1].start_again().unwrap();
     wait_for_problem(&mut pair.balancers[0], "different keys");
-    let mut more = pair.open(COUNT);
-    for connections in [&mut connections, &mut more] {
+    let mut new_connections = pair.open(COUNT);
+    for connections in [&mut connections, &mut new_connections] {
         connections.send();
         assert_eq!(connections.count_answers(), (COUNT, 0));
     }

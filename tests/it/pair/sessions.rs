@@ -1,4 +1,4 @@
-//! Sessions of `psql` that continue when keepalived moves the VIP to the other balancer.
+//! Tests that `psql` sessions continue when keepalived moves the VIP to the other balancer.
 
 use std::fs;
 use std::io::{BufRead as _, BufReader, Write as _};
@@ -54,7 +54,7 @@ impl Session {
 
 impl Drop for Session {
     fn drop(&mut self) {
-        // It may have ended.
+        // Errors are ignored, because `psql` may already have ended.
         let _ = self.process.kill();
         let _ = self.process.wait();
     }
@@ -70,7 +70,7 @@ fn psql_sessions_continue_when_the_active_balancer_fails() {
     let servers = Servers::start_after(&lab, "postgresql", |directory| {
         let script = directory.join("node.sh");
         let text = fs::read_to_string(&script)?;
-        // Health checks come from both balancers.
+        // Let PostgreSQL accept health checks from both balancers.
         fs::write(&script, text.replace("lb 10.87.0.10/32", "lb 10.87.0.8/30"))?;
         Ok(())
     });
@@ -101,7 +101,7 @@ fn psql_sessions_continue_when_the_active_balancer_fails() {
         .map(|port| Session::start(lab.client(), (address::VIP, port).into()))
         .collect();
     for (number, session) in sessions.iter_mut().enumerate() {
-        // A setting that only this session has.
+        // Give each session its own name, to recognize it after the failover.
         let statement = format!("select set_config('application_name', 's{number}', false)");
         assert_eq!(session.ask(&statement), format!("s{number}"));
     }
@@ -111,14 +111,14 @@ fn psql_sessions_continue_when_the_active_balancer_fails() {
             peer.is_some_and(|peer| peer.replicated == SESSIONS as u64)
         });
     replicated.unwrap();
-    let cut = Instant::now();
+    let unplugged_at = Instant::now();
     lab.unplug_balancer(active + 1).unwrap();
     for (number, session) in sessions.iter_mut().enumerate() {
         assert_eq!(session.ask("show application_name"), format!("s{number}"));
     }
     println!(
         "{SESSIONS} sessions of psql continue after {:?}",
-        cut.elapsed()
+        unplugged_at.elapsed()
     );
     assert!(has_vip(1 - active));
 }

@@ -1,4 +1,4 @@
-//! The sample cluster, two balancers with an example's configuration, and clients that write.
+//! The sample cluster, two balancers with an example's configuration, and clients that send writes.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -17,10 +17,11 @@ use lb_tests::wait::wait_until;
 use super::WAIT_TIMEOUT;
 use super::replication::write_key;
 
-/// Timeout until writes continue. On a busy machine, this may include an election.
+/// Timeout until writes continue. On a busy machine, the cluster may have to elect a new leader
+/// first.
 const RESUME_TIMEOUT: Duration = Duration::from_secs(40);
 /// This number of acknowledgements shows that writes continue. It is higher than the number of
-/// writes that can have been in progress before.
+/// writes that can already be in progress when the wait begins.
 const RESUMED_WRITES: usize = 40;
 
 /// Returns the path of a file of an example.
@@ -31,7 +32,7 @@ pub fn example(example: &str, name: &str) -> PathBuf {
 
 /// Two balancers in front of the sample cluster.
 pub struct Pair {
-    // In drop order.
+    // The fields are dropped in this order, so the lab must be last.
     pub balancers: Vec<Balancer>,
     pub cluster: RaftCluster,
     pub lab: Lab,
@@ -49,7 +50,7 @@ impl Pair {
         name: &str,
         spec: Spec,
         requirements: &[&str],
-        more: impl FnOnce(&Lab) -> String,
+        extra_configuration: impl FnOnce(&Lab) -> String,
     ) -> Option<Self> {
         if !privilege::has_requirements(requirements) {
             return None;
@@ -57,7 +58,8 @@ impl Pair {
         let lab = Lab::new(&spec.balancers(2)).unwrap();
         let cluster = RaftCluster::start(&lab).unwrap();
         cluster.wait_until_settled(WAIT_TIMEOUT).unwrap();
-        let toml = fs::read_to_string(example(name, "lb.toml")).unwrap() + &more(&lab);
+        let toml =
+            fs::read_to_string(example(name, "lb.toml")).unwrap() + &extra_configuration(&lab);
         let mut balancers = Balancer::on_each(&lab, &toml).unwrap();
         for balancer in &mut balancers {
             balancer.start_again().unwrap();
@@ -100,13 +102,13 @@ impl Pair {
     pub fn logs(&self) -> String {
         let files = fs::read_dir(self.lab.run_directory()).unwrap().flatten();
         let logs = files.map(|file| file.path()).filter(|path| path.is_file());
-        let ends = logs.map(|path| {
+        let tails = logs.map(|path| {
             let log = fs::read_to_string(&path).unwrap_or_default();
             let lines: Vec<&str> = log.lines().collect();
-            let end = lines[lines.len().saturating_sub(15)..].join("\n");
-            format!("{}:\n{end}\n", path.display())
+            let tail = lines[lines.len().saturating_sub(15)..].join("\n");
+            format!("{}:\n{tail}\n", path.display())
         });
-        ends.collect()
+        tails.collect()
     }
 
     /// Terminates all processes and checks their exit status.
@@ -162,11 +164,11 @@ pub struct ClientReports {
 impl ClientReports {
     /// Returns the time without writes after `event`, as text.
     pub fn outage(&self, event: Instant) -> String {
-        let (frequent, patient_writes) = (
+        let (frequent_outage, patient_outage) = (
             Outage::new(&self.frequent_writes, event),
             Outage::new(&self.patient_writes, event),
         );
-        format!("clients with a timeout of 100 ms: {frequent}; of 3 s: {patient_writes}")
+        format!("clients with a timeout of 100 ms: {frequent_outage}; of 3 s: {patient_outage}")
     }
 }
 
@@ -200,8 +202,8 @@ impl fmt::Display for Outage {
     }
 }
 
-/// Returns the settings for replicated connections in the README of an example, with a key file in
-/// the lab.
+/// Reads the settings for replicated connections from the README of an example. Returns them with
+/// the path of a new key file in the lab.
 pub fn replication_settings(lab: &Lab, name: &str) -> String {
     let readme = fs::read_to_string(example(name, "README.md")).unwrap();
     let (_, block) = readme.split_once("```toml\n").unwrap();
@@ -221,9 +223,9 @@ pub fn has_vip(namespace: &Namespace) -> bool {
     !output.stdout.is_empty()
 }
 
-/// Waits until `holds` returns true, and returns the time that it took.
-pub fn wait(what: &str, holds: impl FnMut() -> bool) -> Duration {
+/// Waits until `condition` returns true, and returns the time that it took.
+pub fn wait(what: &str, condition: impl FnMut() -> bool) -> Duration {
     let begun = Instant::now();
-    assert!(wait_until(WAIT_TIMEOUT, holds), "{what}: timeout");
+    assert!(wait_until(WAIT_TIMEOUT, condition), "{what}: timeout");
     begun.elapsed()
 }

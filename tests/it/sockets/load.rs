@@ -1,4 +1,4 @@
-//! Many connections through the cgroup program, while the agent is killed, reloads its
+//! Tests many connections through the cgroup program, while the agent is killed, reloads its
 //! configuration and changes the target for writes.
 
 use std::collections::{BTreeMap, VecDeque};
@@ -20,17 +20,18 @@ use super::{Stage, WAIT_TIMEOUT};
 const KILLS: usize = 30;
 const RELOADS: usize = 30;
 
-/// Number of clients that connect continuously, and number of connections that each one keeps open.
+/// Number of clients that connect continuously.
 const CLIENTS: usize = 4;
-const HELD: usize = 500;
+/// Number of connections that each client keeps open.
+const HELD_PER_CLIENT: usize = 500;
 
 /// Pause between two connections of a client. Without it, the server's accept queue would be full.
 const PAUSE: Duration = Duration::from_millis(1);
 
 /// Duration of the load before and after the change of the leader.
-const BEFORE: Duration = Duration::from_millis(300);
+const LOAD_TIME: Duration = Duration::from_millis(300);
 /// Time for connections to be reset.
-const AFTER: Duration = Duration::from_secs(1);
+const RESET_TIME: Duration = Duration::from_secs(1);
 
 #[test]
 fn kills_and_reloads_of_the_agent_lose_no_connection_and_refuse_none() {
@@ -48,31 +49,43 @@ fn kills_and_reloads_of_the_agent_lose_no_connection_and_refuse_none() {
             assert_eq!(answer.expect(when).status, 200, "{when}");
         }
     };
-    for death in 1..=KILLS {
+    for kill_number in 1..=KILLS {
         stage.balancer.kill().unwrap();
         stage.balancer.start_again().unwrap();
         // Sometimes the next kill happens during the start.
-        if death.is_multiple_of(4) {
-            thread::sleep(Duration::from_millis(5 * (death as u64 % 16)));
+        if kill_number.is_multiple_of(4) {
+            thread::sleep(Duration::from_millis(5 * (kill_number as u64 % 16)));
         } else {
             let up = wait_until(WAIT_TIMEOUT, || stage.balancer.status().is_ok());
             assert!(up, "{}", stage.balancer.output());
         }
-        check(&format!("kill {death}"));
+        check(&format!("kill {kill_number}"));
     }
     stage.wait_for_writer(Some("n1"));
 
     let file = stage.balancer.configuration().to_owned();
-    let once = fs::read_to_string(&file).unwrap();
-    let more = format!(
-        "{once}\n[service.more]\nlisten = \"{VIP}:9000\"\npool = \"kv\"\nroute = \"leader\"\n"
+    let original = fs::read_to_string(&file).unwrap();
+    let with_extra_service = format!(
+        "{original}\n[service.more]\nlisten = \"{VIP}:9000\"\npool = \"kv\"\nroute = \"leader\"\n"
     );
     for reload in 1..=RELOADS {
-        let is_there = !reload.is_multiple_of(2);
-        fs::write(&file, if is_there { &more } else { &once }).unwrap();
+        let has_extra_service = !reload.is_multiple_of(2);
+        fs::write(
+            &file,
+            if has_extra_service {
+                &with_extra_service
+            } else {
+                &original
+            },
+        )
+        .unwrap();
         stage.balancer.reload().unwrap();
         let found = stage.lab.client().enter(|| request_node_id((VIP, 9000)));
-        assert_eq!(found.is_ok(), is_there, "reload {reload}: {found:?}");
+        assert_eq!(
+            found.is_ok(),
+            has_extra_service,
+            "reload {reload}: {found:?}"
+        );
         check(&format!("reload {reload}"));
     }
     let answers = steady.stop();
@@ -92,12 +105,12 @@ fn no_connection_to_the_old_leader_survives_a_leader_change_under_load() {
     privileged!();
     let mut stage = Stage::start(Family::V4, "");
     let client = stage.lab.client().clone();
-    let goes_on = AtomicBool::new(true);
+    let is_running = AtomicBool::new(true);
     let connect = || {
         let begun = Instant::now();
-        let mut held = VecDeque::with_capacity(HELD);
-        while goes_on.load(Ordering::Relaxed) && begun.elapsed() < WAIT_TIMEOUT {
-            if held.len() == HELD {
+        let mut held = VecDeque::with_capacity(HELD_PER_CLIENT);
+        while is_running.load(Ordering::Relaxed) && begun.elapsed() < WAIT_TIMEOUT {
+            if held.len() == HELD_PER_CLIENT {
                 held.pop_front();
             }
             held.extend(Connection::open(WRITE, WAIT_TIMEOUT));
@@ -107,18 +120,18 @@ fn no_connection_to_the_old_leader_survives_a_leader_change_under_load() {
     };
     let held: Vec<_> = thread::scope(|scope| {
         let clients = [(); CLIENTS].map(|()| scope.spawn(|| client.enter(connect)));
-        thread::sleep(BEFORE);
+        thread::sleep(LOAD_TIME);
         stage.nodes[0].set_role(ReportedRole::replica(2));
         stage.nodes[1].set_role(ReportedRole::leader(2));
         stage.wait_for_writer(Some("n2"));
-        thread::sleep(BEFORE);
-        goes_on.store(false, Ordering::Relaxed);
+        thread::sleep(LOAD_TIME);
+        is_running.store(false, Ordering::Relaxed);
         clients
             .into_iter()
             .flat_map(|client| client.join().unwrap())
             .collect()
     });
-    thread::sleep(AFTER);
+    thread::sleep(RESET_TIME);
     let mut answers: BTreeMap<Option<u64>, usize> = BTreeMap::new();
     for mut connection in held {
         let answer = connection.request("GET", "/whoami", None);
@@ -129,9 +142,9 @@ fn no_connection_to_the_old_leader_survives_a_leader_change_under_load() {
     }
     println!("open connections, by node: {answers:?}");
     assert_eq!(answers.get(&Some(1)), None, "{answers:?}");
-    let were_cut = answers.get(&None).is_some_and(|&cut| cut > CLIENTS);
+    let were_reset = answers.get(&None).is_some_and(|&count| count > CLIENTS);
     assert!(
-        were_cut,
+        were_reset,
         "no connection was open during the change: {answers:?}"
     );
 }

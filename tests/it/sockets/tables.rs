@@ -20,17 +20,18 @@ fn cells(pins: &Path) -> Array<MapData, Cell> {
     open(pins, "SOCKET_CELLS_V4").try_into().unwrap()
 }
 
-/// Fills all cells with a socket that does not exist.
+/// Marks every cell as used by a socket that does not exist.
 pub fn fill_all_cells(pins: &Path) {
     let mut cells = cells(pins);
-    let mut taken = Cell::default();
-    taken[..8].copy_from_slice(&(u64::MAX - 1).to_ne_bytes());
+    let mut used_cell = Cell::default();
+    used_cell[..8].copy_from_slice(&(u64::MAX - 1).to_ne_bytes());
     for index in 0..cells.len() {
-        cells.set(index, taken, 0).unwrap();
+        cells.set(index, used_cell, 0).unwrap();
     }
 }
 
-/// Moves all sockets to the hash map and removes the cells, like a release without cells.
+/// Moves all sockets to the hash map and removes the cells, to imitate an older release that has no
+/// cells.
 pub fn remove_cells(pins: &Path) {
     let mut sockets = HashMap::<_, u64, Entry>::try_from(open(pins, "SOCKETS_V4")).unwrap();
     for cell in cells(pins).iter().map(Result::unwrap) {
@@ -45,7 +46,7 @@ pub fn remove_cells(pins: &Path) {
     }
 }
 
-/// Detaches a program from the cgroup, like a release without this program.
+/// Detaches a program from the cgroup, to imitate an older release that does not have this program.
 pub fn detach_program(pins: &Path, name: &str) {
     let pins = fs::read_dir(pins).unwrap().flatten();
     let mut links = pins.filter(|pin| pin.file_name().to_string_lossy().contains(name));
