@@ -33,10 +33,10 @@ pub fn find(name: &str) -> Result<PathBuf> {
 
 /// Returns the `PATH` of this process, with the directory of the project's binaries first.
 pub fn search_path() -> Result<OsString> {
-    let lb_location = find("lb")?;
-    let lb_location = lb_location.parent().context("a binary has a directory")?;
+    let lb_path = find("lb")?;
+    let lb_directory = lb_path.parent().context("a binary has a directory")?;
     let old_path = env::var_os("PATH").unwrap_or_default();
-    let directories = [lb_location.to_owned()]
+    let directories = [lb_directory.to_owned()]
         .into_iter()
         .chain(env::split_paths(&old_path));
     Ok(env::join_paths(directories)?)

@@ -20,7 +20,8 @@ use crate::wait::{wait_for, wait_uninterrupted};
 
 /// Timeout for every command.
 const TIMEOUT: Duration = Duration::from_secs(60);
-/// Chromium reads from file descriptor 3 and writes to file descriptor 4.
+/// Shell script that starts Chromium with the pipes where it expects them: it reads commands from
+/// file descriptor 3 and writes messages to file descriptor 4.
 const PIPE_SCRIPT: &str = r#"exec "$0" "$@" 3<&0 4>&1 0</dev/null 1>&2"#;
 const FLAGS: [&str; 8] = [
     "--headless",
@@ -49,7 +50,7 @@ pub struct Browser {
     commands: ChildStdin,
     messages: Receiver<Value>,
     session: Option<String>,
-    sent: u64,
+    last_command_id: u64,
     errors: Vec<String>,
 }
 
@@ -91,7 +92,7 @@ impl Browser {
             commands,
             messages,
             session: None,
-            sent: 0,
+            last_command_id: 0,
             errors: Vec::new(),
         };
         let page = browser.call("Target.createTarget", json!({ "url": "about:blank" }))?;
@@ -155,15 +156,15 @@ impl Browser {
 
     /// Waits until an expression is true.
     pub fn wait_until(&mut self, time_limit: Duration, expression: &str) -> Result<()> {
-        let mut last = Ok(Value::Null);
+        let mut last_value = Ok(Value::Null);
         let result = wait_for(time_limit, || {
-            last = self.evaluate(expression);
-            matches!(last, Ok(Value::Bool(true))).then_some(())
+            last_value = self.evaluate(expression);
+            matches!(last_value, Ok(Value::Bool(true))).then_some(())
         });
         if result.is_none() {
             let page = self.evaluate("document.body.innerText")?;
             let page = page.as_str().unwrap_or_default();
-            bail!("timeout: {expression} is {last:?}; text of the page:\n{page}");
+            bail!("timeout: {expression} is {last_value:?}; text of the page:\n{page}");
         }
         Ok(())
     }
@@ -201,8 +202,8 @@ impl Browser {
     }
 
     fn call(&mut self, method: &str, parameters: Value) -> Result<Value> {
-        self.sent += 1;
-        let id = self.sent;
+        self.last_command_id += 1;
+        let id = self.last_command_id;
         let mut message = json!({ "id": id, "method": method, "params": parameters });
         if let Some(session) = &self.session {
             message["sessionId"] = Value::from(session.as_str());
@@ -243,7 +244,7 @@ impl Browser {
 impl Drop for Browser {
     fn drop(&mut self) {
         self.session = None;
-        // This also ends its child processes.
+        // `Browser.close` also ends the child processes of Chromium.
         let closed = self.call("Browser.close", json!({}));
         let has_exited = |child: &mut Child| matches!(child.try_wait(), Ok(Some(_)));
         if closed.is_err()

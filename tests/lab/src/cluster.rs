@@ -83,13 +83,15 @@ impl RaftCluster {
         }
     }
 
-    /// Only the first `count` nodes form the initial cluster. The others start with `--join`.
+    /// Limits the initial cluster to the first `count` nodes. The remaining nodes start with
+    /// `--join`.
     pub fn with_initial_members(mut self, count: usize) -> Self {
         self.initial_members = count;
         self
     }
 
-    /// Nodes that are started from now on take a snapshot after each `entries` applied entries.
+    /// Sets after how many applied log entries a node takes a snapshot. Only affects nodes that are
+    /// started later.
     pub fn snapshot_every(mut self, entries: u64) -> Self {
         self.snapshot_every = Some(entries);
         self

@@ -14,7 +14,7 @@ const START_TIMEOUT: Duration = Duration::from_secs(20);
 /// A lab in which all nodes are running and `lb` serves. Dropping it ends all processes.
 #[derive(Debug)]
 pub struct Deployment {
-    /// Declared before the lab, so that it is dropped first.
+    /// The `lb` process. Declared before the lab, so that it is dropped first.
     pub balancer: Balancer,
     /// The Raft nodes.
     pub cluster: RaftCluster,

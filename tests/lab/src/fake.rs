@@ -1,4 +1,4 @@
-//! Test servers: an echo server, and a node that reports any role.
+//! Test servers: an echo server, and a fake Raft node that reports the role that the test sets.
 
 use std::io::{self, BufRead as _, BufReader, Read as _, Write as _};
 use std::net::{IpAddr, SocketAddr, TcpListener, TcpStream};
@@ -15,7 +15,7 @@ use crate::cluster::{API_PORT, HEALTH_PORT};
 use crate::lab::Namespace;
 
 /// Connections are closed after this time without data.
-const IDLE_MAX: Duration = Duration::from_secs(60);
+const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// A TCP server in a namespace, with a thread for each connection. Dropping it closes the listener.
 /// Open connections continue until the client closes them.
@@ -65,9 +65,9 @@ impl Server {
             while let Ok((stream, _)) = accept_listener.accept() {
                 let serve = Arc::clone(&serve);
                 thread::spawn(move || {
-                    let _ = stream.set_read_timeout(Some(IDLE_MAX));
+                    let _ = stream.set_read_timeout(Some(IDLE_TIMEOUT));
                     let _ = stream.set_nodelay(true);
-                    // The client reports errors of the connection.
+                    // Ignore errors: the client sees and reports them, too.
                     let _ = serve(stream);
                 });
             }
@@ -106,7 +106,7 @@ impl Drop for Server {
     }
 }
 
-/// Returns all received data to the client, then closes the connection.
+/// Sends all received data back to the client, then closes the connection.
 pub fn echo(mut stream: TcpStream) -> io::Result<()> {
     let mut writer = stream.try_clone()?;
     io::copy(&mut stream, &mut writer)?;
@@ -181,7 +181,8 @@ impl ReportedRole {
     }
 }
 
-/// A server with the health port of a node, including `/watch`, and `GET /whoami` on the API port.
+/// A server that imitates `raft-node`. It answers the checks and `/watch` on the health port, and
+/// `GET /whoami` on the API port.
 #[derive(Debug)]
 pub struct FakeNode {
     role: Arc<Mutex<ReportedRole>>,
@@ -244,7 +245,8 @@ impl FakeNode {
             let reported_role = || *shared_role.lock().unwrap_or_else(PoisonError::into_inner);
             let watch = stream.try_clone()?;
             serve_requests(stream, |path| match path {
-                // Returns when the client closes the connection.
+                // `stream_changes` only returns after the client has closed the connection, so no
+                // client sees the 503.
                 "/watch" => {
                     let _ = stream_changes(&watch, id, reported_role);
                     Response::status("503 Service Unavailable")
@@ -312,13 +314,13 @@ fn health_answer(id: u64, reported_role: ReportedRole, path: &str) -> Response {
     }
 }
 
-/// Sends an endless response: one line for each change, and at least one per second.
+/// Sends an endless response: one line for each change of the role, and at least one per second.
 fn stream_changes(
     mut stream: &TcpStream,
     id: u64,
     reported_role: impl Fn() -> ReportedRole,
 ) -> io::Result<()> {
-    const LOOK_EVERY: Duration = Duration::from_millis(5);
+    const POLL_INTERVAL: Duration = Duration::from_millis(5);
     const HEARTBEAT: Duration = Duration::from_secs(1);
     stream.write_all(b"HTTP/1.1 200 OK\r\ntransfer-encoding: chunked\r\n\r\n")?;
     loop {
@@ -328,7 +330,7 @@ fn stream_changes(
         stream.write_all(format!("{:x}\r\n{line}\r\n", line.len()).as_bytes())?;
         let started = Instant::now();
         while reported_role() == sent_role && started.elapsed() < HEARTBEAT {
-            thread::sleep(LOOK_EVERY);
+            thread::sleep(POLL_INTERVAL);
         }
     }
 }

@@ -14,7 +14,7 @@ use crate::lab::address::Family;
 /// Maximum length of a line or a body.
 const SIZE_MAX: u64 = 1 << 20;
 
-/// A connection for one request after the other.
+/// A keep-alive connection that sends one request at a time.
 #[derive(Debug)]
 pub struct Connection {
     server: SocketAddr,
@@ -36,7 +36,7 @@ impl Response {
     pub fn header(&self, name: &str) -> Option<&str> {
         self.headers
             .iter()
-            .find(|(present, _)| present.eq_ignore_ascii_case(name))
+            .find(|(header_name, _)| header_name.eq_ignore_ascii_case(name))
             .map(|(_, value)| value.as_str())
     }
 
@@ -56,7 +56,8 @@ impl Connection {
         )
     }
 
-    /// Same as [`open`](Self::open), from a given port. The port may have been in use just before.
+    /// Same as [`open`](Self::open), but from the source port `port`. Works even if the port was in
+    /// use just before.
     pub fn open_from(
         port: u16,
         address: impl Into<SocketAddr>,
@@ -67,7 +68,7 @@ impl Connection {
         Self::open_from_address(SocketAddr::new(any_address, port), address, timeout)
     }
 
-    /// Same as [`open_from`](Self::open_from), from a given address and port.
+    /// Same as [`open_from`](Self::open_from), but with a given source address, too.
     pub fn open_from_address(
         local_address: SocketAddr,
         address: SocketAddr,

@@ -3,9 +3,9 @@
 //!
 //! - [`lab`]: network namespaces, veths and a switch. Dropping the lab removes them.
 //! - [`cluster`], [`balancer`]: run `raft-node` and `lb` in a lab.
-//! - [`deployment`]: starts a lab with both.
+//! - [`deployment`]: starts a lab with a Raft cluster and `lb`.
 //! - [`traffic`]: clients that write, read, connect and transfer data, and record the results.
-//! - [`fake`]: test servers with given responses.
+//! - [`fake`]: test servers with responses that the test controls.
 //! - [`browser`]: a headless browser.
 //! - [`http`]: a small HTTP client.
 //!

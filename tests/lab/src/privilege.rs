@@ -4,13 +4,13 @@ use std::fs;
 use std::process::Command;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
-/// Set while `cargo xtask test` runs several tests at a time, each in its own process. Then a test
-/// that has to run alone exits with the code [`ALONE`] at once, and is started again later. Both
-/// are also in `xtask/src/test/runner.rs`.
+/// Environment variable that is set while `cargo xtask test` runs several tests at a time, each in
+/// its own process. A test that has to run alone then exits immediately with the code [`ALONE`],
+/// and is started again later. `xtask/src/test/runner.rs` defines the same two constants.
 const SIDE_BY_SIDE_VARIABLE: &str = "LB_TESTS_SIDE_BY_SIDE";
 const ALONE: i32 = 75;
 
-/// In a process with several tests, privileged tests run one at a time.
+/// The lock that makes the privileged tests of one process run one at a time.
 static TURN: Mutex<()> = Mutex::new(());
 
 /// The lock of a privileged test. The next test starts when this is dropped.
@@ -18,7 +18,7 @@ static TURN: Mutex<()> = Mutex::new(());
 pub struct Turn(#[expect(dead_code, reason = "keeps the lock")] MutexGuard<'static, ()>);
 
 /// Same as [`wait_for_turn`], for a test that must not run at the same time as any other test: it
-/// measures, or uses something that the machine has only once.
+/// takes measurements, or uses a resource that the whole machine shares.
 pub fn wait_for_turn_alone() -> Option<Turn> {
     if std::env::var_os(SIDE_BY_SIDE_VARIABLE).is_some() {
         std::process::exit(ALONE);
@@ -40,7 +40,7 @@ pub fn wait_for_turn() -> Option<Turn> {
         eprintln!("SKIPPED: this test requires root");
         return None;
     }
-    // Ignore the poisoned lock: a test that panicked has already reported it.
+    // Ignore the poisoned lock: the test that panicked has already failed.
     Some(Turn(TURN.lock().unwrap_or_else(PoisonError::into_inner)))
 }
 
@@ -69,7 +69,8 @@ pub fn has_requirements(requirements: &[&str]) -> bool {
     false
 }
 
-/// Searches programs in `PATH` and in Debian's directories for PostgreSQL.
+/// Returns true if the user, file or program exists. Looks for programs in `PATH` and in Debian's
+/// PostgreSQL directories.
 fn is_installed(requirement: &str) -> bool {
     if let Some(user) = requirement.strip_prefix("user ") {
         let id = Command::new("id").args(["-u", user]).output();
@@ -80,7 +81,8 @@ fn is_installed(requirement: &str) -> bool {
     let versions = versions.flatten().map(|version| version.path().join("bin"));
     std::env::split_paths(&path)
         .chain(versions)
-        // `join` returns an absolute path as it is.
+        // This also works for the path of a file, because `join` returns an absolute path
+        // unchanged.
         .any(|directory| directory.join(requirement).is_file())
 }
 

@@ -11,7 +11,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(10);
 /// Environment variable with a factor for all timeouts, for emulated machines.
 pub const SLOWNESS_VARIABLE: &str = "LB_SLOWNESS";
 
-/// Returns a flag that ends all waiting in this process. Signal handlers set it.
+/// Returns the flag that interrupts all waits in this process. Signal handlers set it.
 pub fn interruption() -> &'static Arc<AtomicBool> {
     static INTERRUPTION: OnceLock<Arc<AtomicBool>> = OnceLock::new();
     INTERRUPTION.get_or_init(Arc::default)
@@ -32,7 +32,8 @@ pub fn wait_for<T>(time_limit: Duration, mut poll: impl FnMut() -> Option<T>) ->
     .flatten()
 }
 
-/// Same as [`wait_for`], but cannot be interrupted. For cleanup.
+/// Same as [`wait_for`], but cannot be interrupted. Cleanup code uses it, because it must also work
+/// after Ctrl-C.
 pub fn wait_uninterrupted<T>(time_limit: Duration, poll: impl FnMut() -> Option<T>) -> Option<T> {
     let slowdown = slowdown_factor();
     poll_until(

@@ -28,7 +28,7 @@ impl Hook {
     /// All hooks.
     pub const ALL: [Self; 3] = [Self::Native, Self::Generic, Self::Tc];
 
-    /// Returns the name in the configuration.
+    /// Returns the value of `hook` in `lb.toml`.
     pub fn name(self) -> &'static str {
         match self {
             Self::Native => "xdp-native",
@@ -68,7 +68,7 @@ pub struct Configuration {
     pub read_route: &'static str,
     /// Additional lines for the read service.
     pub read_service: String,
-    /// Lines at the top of the file.
+    /// Additional lines at the top level of `lb.toml`, before the first table.
     pub top: String,
 }
 
@@ -135,7 +135,7 @@ impl Configuration {
             top,
         } = self;
         let hook = hook.name();
-        let mut list = String::new();
+        let mut server_lines = String::new();
         for ServerEntry {
             name,
             address,
@@ -144,7 +144,7 @@ impl Configuration {
         {
             let comma = if keys.is_empty() { "" } else { ", " };
             let _ = writeln!(
-                list,
+                server_lines,
                 "  {{ name = \"{name}\", address = \"{address}\"{comma}{keys} }},"
             );
         }
@@ -156,7 +156,7 @@ hook = "{hook}"
 check = {{ type = "http", port = {port}, {check} }}
 role = {{ leader = "/primary", replica = "/replica" }}
 server = [
-{list}]
+{server_lines}]
 {pool}
 [service.{WRITE_SERVICE}]
 listen = "{write}"

@@ -26,7 +26,7 @@ use crate::lab::{Lab, Namespace, Process};
 use crate::traffic::sampling::Sampler;
 use crate::wait::wait_for;
 
-/// Time in which the agent writes a line to its log.
+/// How long to wait for the agent, which writes its log in the background.
 const LOG_DELAY: Duration = Duration::from_millis(50);
 
 /// How long `lb` may take to exit after SIGTERM.
@@ -39,7 +39,7 @@ pub struct Balancer {
     namespace: Namespace,
     configuration: PathBuf,
     bpffs: PathBuf,
-    run: PathBuf,
+    run_directory: PathBuf,
     log: PathBuf,
     log_filter: Option<&'static str>,
     has_own_resolver_files: bool,
@@ -62,8 +62,8 @@ impl Balancer {
         Self::in_directories(lab.balancer(), run, bpffs, toml)
     }
 
-    /// Same as [`with_configuration`](Self::with_configuration), on another host of the lab. `name`
-    /// is the name of the directory for its files and of the one for its pins.
+    /// Same as [`with_configuration`](Self::with_configuration), but on another host of the lab.
+    /// Its files and its pins are stored in subdirectories called `name`.
     pub fn on_host(lab: &Lab, host: &Namespace, name: &str, toml: &str) -> Result<Self> {
         let (run, bpffs) = (lab.run_directory().join(name), lab.bpffs().join(name));
         for directory in [&run, &bpffs] {
@@ -73,7 +73,8 @@ impl Balancer {
         Self::in_directories(host, run, bpffs, toml)
     }
 
-    /// Creates one for each balancer of the lab, all with the same `toml`. Does not start them.
+    /// Creates a `Balancer` on each balancer host of the lab, all with the same `toml`. Does not
+    /// start them.
     pub fn on_each(lab: &Lab, toml: &str) -> Result<Vec<Self>> {
         let hosts = lab.balancers().iter();
         hosts
@@ -95,7 +96,7 @@ impl Balancer {
             configuration,
             log: run.join("lb.log"),
             bpffs,
-            run,
+            run_directory: run,
             log_filter: None,
             has_own_resolver_files: false,
             program: None,
@@ -103,8 +104,8 @@ impl Balancer {
         })
     }
 
-    /// Returns the command that starts `lb` in this lab. Tests also use it for a second `lb` that
-    /// must be rejected.
+    /// Returns the command that starts `lb` in this lab. Tests also use the command to check that a
+    /// second `lb` refuses to start.
     pub fn command(&self) -> Result<Command> {
         let mut command = match &self.program {
             Some(program) => Command::new(program),
@@ -113,15 +114,15 @@ impl Balancer {
         command.arg("run");
         command.arg("--config").arg(&self.configuration);
         command.arg("--bpffs").arg(&self.bpffs);
-        command.arg("--run-dir").arg(&self.run);
+        command.arg("--run-dir").arg(&self.run_directory);
         if let Some(filter) = self.log_filter {
             command.env("RUST_LOG", filter);
         }
         if self.has_own_resolver_files {
             command
                 .arg("--resolv-conf")
-                .arg(self.run.join("resolv.conf"));
-            command.arg("--hosts").arg(self.run.join("hosts"));
+                .arg(self.run_directory.join("resolv.conf"));
+            command.arg("--hosts").arg(self.run_directory.join("hosts"));
         }
         Ok(command)
     }
@@ -142,7 +143,7 @@ impl Balancer {
         self.has_own_resolver_files = true;
     }
 
-    /// Sets the program for the next start. `None` is the `lb` of this build.
+    /// Sets the program for the next start. `None` selects the `lb` of this build.
     pub fn set_program(&mut self, program: impl Into<Option<PathBuf>>) {
         self.program = program.into();
     }
@@ -153,7 +154,7 @@ impl Balancer {
         self.start_logging_to(&self.log.clone())
     }
 
-    /// Same as [`start_again`](Self::start_again), with the output in another file.
+    /// Same as [`start_again`](Self::start_again), but writes the output to `log`.
     pub fn start_logging_to(&mut self, log: &Path) -> Result<()> {
         ensure!(self.process.is_none(), "lb is already running");
         self.process = Some(self.namespace.spawn(self.command()?, log)?);
@@ -184,7 +185,8 @@ impl Balancer {
         self.process.as_mut()?.exit_status()
     }
 
-    /// Same as [`exit_status`](Self::exit_status). After that, `lb` can be started again.
+    /// Same as [`exit_status`](Self::exit_status). If the process has exited, also drops its
+    /// handle, so that `lb` can be started again.
     pub fn take_exit_status(&mut self) -> Option<ExitStatus> {
         let status = self.exit_status()?;
         self.process = None;
@@ -198,7 +200,7 @@ impl Balancer {
 
     /// Returns the path of the admin socket.
     pub fn socket(&self) -> PathBuf {
-        self.run.join("lb.sock")
+        self.run_directory.join("lb.sock")
     }
 
     /// Returns the path of the configuration file.
@@ -242,12 +244,13 @@ impl Balancer {
         self.query("flows")
     }
 
-    /// Runs `lb reload` and returns its output. The error is its standard error.
+    /// Runs `lb reload` and returns its output. If it fails, the error contains its standard error.
     pub fn reload(&self) -> Result<String> {
         self.lb(&["reload"])
     }
 
-    /// Runs an `lb` command and returns its output. If it fails, the error is its standard error.
+    /// Runs an `lb` command and returns its output. If it fails, the error contains its standard
+    /// error.
     pub fn lb(&self, arguments: &[&str]) -> Result<String> {
         let mut command = Command::new(binaries::find("lb")?);
         command.args(arguments).arg("--socket").arg(self.socket());
@@ -273,22 +276,25 @@ impl Balancer {
 
     /// Returns the directory with the pinned maps.
     pub fn pins(&self) -> Result<PathBuf> {
-        let mut found = fs::read_dir(self.bpffs.join("lb"))?.flatten();
-        Ok(found.next().context("lb has not pinned anything")?.path())
+        let mut directories = fs::read_dir(self.bpffs.join("lb"))?.flatten();
+        Ok(directories
+            .next()
+            .context("lb has not pinned anything")?
+            .path())
     }
 
-    /// Writes another configuration, without a reload.
+    /// Overwrites the configuration file. Does not reload `lb`.
     pub fn write(&self, configuration: &Configuration) -> Result<()> {
         fs::write(&self.configuration, configuration.to_toml())?;
         Ok(())
     }
 
     /// Runs an `lb` command with `--json` and returns its parsed output.
-    pub fn query<T: DeserializeOwned>(&self, verb: &str) -> Result<T> {
-        query(&self.socket(), verb)
+    pub fn query<T: DeserializeOwned>(&self, subcommand: &str) -> Result<T> {
+        query(&self.socket(), subcommand)
     }
 
-    /// Runs `lb status` repeatedly in the background, also while `lb` is not running.
+    /// Runs `lb status` repeatedly in the background, even while `lb` is not running.
     pub fn watch_status(&self, pause: Duration) -> Sampler<Result<Status>> {
         let socket = self.socket();
         Sampler::start(&self.namespace, pause, move || query(&socket, "status"))
@@ -301,25 +307,25 @@ impl Balancer {
         time_limit: Duration,
         mut condition: impl FnMut(&Status) -> bool,
     ) -> Result<Status> {
-        let mut last = Err(anyhow::anyhow!("no status yet"));
+        let mut last_status = Err(anyhow::anyhow!("no status yet"));
         let found = wait_for(time_limit, || {
             if let Some(status) = self.exit_status() {
                 return Some(Err(anyhow::anyhow!("lb exited ({status})")));
             }
-            last = self.status();
-            match &last {
+            last_status = self.status();
+            match &last_status {
                 Ok(status) if condition(status) => Some(Ok(status.clone())),
                 _ => None,
             }
         });
         let error = match found {
             Some(Ok(status)) => return Ok(status),
-            Some(Err(ended)) => ended,
-            None => anyhow::anyhow!("no success after {time_limit:?}; lb status: {last:?}"),
+            Some(Err(exit_error)) => exit_error,
+            None => anyhow::anyhow!("no success after {time_limit:?}; lb status: {last_status:?}"),
         };
-        let end = self.last_lines(20);
+        let log_tail = self.last_lines(20);
         Err(error.context(format!(
-            "{description}: failed; the log of lb ends with:\n{end}\n"
+            "{description}: failed; the log of lb ends with:\n{log_tail}\n"
         )))
     }
 
@@ -337,15 +343,15 @@ impl Balancer {
     }
 }
 
-fn query<T: DeserializeOwned>(socket: &Path, verb: &str) -> Result<T> {
+fn query<T: DeserializeOwned>(socket: &Path, subcommand: &str) -> Result<T> {
     let output = Command::new(binaries::find("lb")?)
-        .args([verb, "--json", "--socket"])
+        .args([subcommand, "--json", "--socket"])
         .arg(socket)
         .output()?;
     if !output.status.success() {
         let stderr = String::from_utf8_lossy(&output.stderr);
-        bail!("`lb {verb}` failed: {}", stderr.trim());
+        bail!("`lb {subcommand}` failed: {}", stderr.trim());
     }
     serde_json::from_slice(&output.stdout)
-        .with_context(|| format!("unexpected output of `lb {verb} --json`"))
+        .with_context(|| format!("unexpected output of `lb {subcommand} --json`"))
 }

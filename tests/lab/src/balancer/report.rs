@@ -33,18 +33,18 @@ pub struct Peer {
     pub synced: bool,
     /// Connections that would survive a failure of this balancer.
     pub replicated: u64,
-    /// Connections that would not survive.
+    /// Connections that would not survive a failure of this balancer, by cause.
     pub missing: Vec<MissingConnections>,
     /// Why the balancers are not connected.
     pub problem: Option<String>,
 }
 
-/// Connections that would end in [`Peer`].
+/// An entry of [`Peer::missing`]: connections that the other balancer does not have.
 #[derive(Debug, Clone, Deserialize)]
 pub struct MissingConnections {
-    /// The cause.
+    /// Why the other balancer does not have these connections.
     pub reason: String,
-    /// Their number.
+    /// Number of connections.
     pub connections: u64,
 }
 
@@ -53,7 +53,7 @@ impl Status {
     pub fn targets(&self, service: &str) -> Vec<&str> {
         self.services
             .iter()
-            .filter(|present| present.name == service)
+            .filter(|candidate| candidate.name == service)
             .flat_map(|service| &service.targets)
             .map(|target| target.server.as_str())
             .collect()
@@ -76,7 +76,7 @@ pub struct Service {
 /// The queue of a service in [`Status`].
 #[derive(Debug, Clone, Deserialize)]
 pub struct Queue {
-    /// Connections that wait now.
+    /// Number of connections that are currently waiting.
     pub waiting: u64,
 }
 
@@ -100,7 +100,7 @@ pub struct Pool {
     pub leader: Option<String>,
     /// Term of the leader.
     pub term: Option<u64>,
-    /// Problem of the pool.
+    /// The problem that `lb` reports for the pool, if any.
     pub problem: Option<String>,
     /// All servers.
     pub servers: Vec<Server>,

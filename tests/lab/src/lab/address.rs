@@ -104,7 +104,7 @@ impl Family {
         }
     }
 
-    /// Returns the address family of sockets.
+    /// Returns the address family for `socket()`.
     pub fn address_family(self) -> AddressFamily {
         match self {
             Self::V4 => AddressFamily::INET,
@@ -180,8 +180,17 @@ impl Network {
     }
 
     fn ipv6(self, host: Host) -> Ipv6Addr {
-        let first = 0xfd00 | decimal_as_hex(self.number());
-        Ipv6Addr::new(first, 0, 0, 0, 0, 0, 0, decimal_as_hex(host.number()))
+        let first_segment = 0xfd00 | decimal_as_hex(self.number());
+        Ipv6Addr::new(
+            first_segment,
+            0,
+            0,
+            0,
+            0,
+            0,
+            0,
+            decimal_as_hex(host.number()),
+        )
     }
 
     fn number(self) -> u8 {
@@ -215,7 +224,7 @@ fn host_number(base: u8, number: usize, max: usize) -> u8 {
     base + number as u8
 }
 
-/// Returns `number` with its decimal digits as hexadecimal digits.
+/// Reads the decimal digits of `number` as hexadecimal digits: 87 becomes 0x87.
 fn decimal_as_hex(number: u8) -> u16 {
     let number = u16::from(number);
     number / 100 * 0x100 + number / 10 % 10 * 0x10 + number % 10
@@ -227,19 +236,19 @@ mod tests {
 
     #[test]
     fn both_families_have_the_same_digits() {
-        let shown = |network: Network, host| {
+        let address_texts = |network: Network, host| {
             Family::BOTH.map(|family| network.address(family, host).to_string())
         };
         assert_eq!(
-            shown(Network::Front, Host::Vip),
+            address_texts(Network::Front, Host::Vip),
             ["10.87.0.100", "fd87::100"]
         );
         assert_eq!(
-            shown(Network::Back, Host::Node(30)),
+            address_texts(Network::Back, Host::Node(30)),
             ["10.89.0.40", "fd89::40"]
         );
         assert_eq!(
-            shown(Network::Remote, Host::Client(1)),
+            address_texts(Network::Remote, Host::Client(1)),
             ["10.88.0.50", "fd88::50"]
         );
         assert_eq!(Network::Remote.prefix(Family::V6), "fd88::/64");

@@ -1,5 +1,5 @@
-//! A cgroup for the test process, or for some of its threads. It is removed when the owner drops
-//! it.
+//! A cgroup for the test process, or for some of its threads. The cgroup is removed when it is
+//! dropped.
 
 use std::fs::{self, File};
 use std::io;
@@ -13,7 +13,8 @@ use anyhow::{Context as _, Result, ensure};
 use super::namespace::join_result;
 use crate::wait::wait_uninterrupted;
 
-/// Prefix of the cgroups' names. The ID of the process that has created the cgroup follows.
+/// Prefix of the cgroups' names. The rest of the name is the ID of the process that created the
+/// cgroup.
 const PREFIX: &str = "lb-test-";
 
 /// How long processes in the cgroup may take to exit.
@@ -37,14 +38,14 @@ impl Cgroup {
     pub fn enter() -> Result<Self> {
         let cgroup = Self::new()?;
         let own_pid = std::process::id().to_string();
-        fs::write(cgroup.directory.join(PROCESSES), own_pid)?;
+        fs::write(cgroup.directory.join(PROCESSES_FILE), own_pid)?;
         Ok(cgroup)
     }
 
     /// Creates an empty cgroup, and removes the cgroups of processes that no longer exist.
     ///
     /// # Errors
-    /// Also if the machine has no cgroup v2.
+    /// The cgroup cannot be created, for example because the machine has no cgroup v2.
     pub fn new() -> Result<Self> {
         let root = cgroup_root()?;
         remove_abandoned_in(&root)?;
@@ -67,7 +68,10 @@ impl Cgroup {
     /// Returns a command that runs `script` with `bash` in this cgroup.
     pub fn shell(&self, script: &str) -> Command {
         let mut bash = Command::new("bash");
-        let enter_command = format!("echo $$ > {}", self.directory.join(PROCESSES).display());
+        let enter_command = format!(
+            "echo $$ > {}",
+            self.directory.join(PROCESSES_FILE).display()
+        );
         bash.arg("-c").arg(format!("{enter_command} && {script}"));
         bash
     }
@@ -90,9 +94,10 @@ impl Drop for Cgroup {
     fn drop(&mut self) {
         let removed = wait_uninterrupted(REMOVE_TIMEOUT, || {
             // Move the processes that are still in the cgroup back to the previous one.
-            let processes = fs::read_to_string(self.directory.join(PROCESSES)).unwrap_or_default();
+            let processes =
+                fs::read_to_string(self.directory.join(PROCESSES_FILE)).unwrap_or_default();
             for process in processes.lines() {
-                let _ = fs::write(self.previous.join(PROCESSES), process);
+                let _ = fs::write(self.previous.join(PROCESSES_FILE), process);
             }
             remove(&self.directory).ok()
         });
@@ -116,11 +121,11 @@ impl ThreadCgroup {
     /// Same as [`Cgroup::new`].
     pub fn new() -> Result<Self> {
         let process = Cgroup::enter()?;
-        let directory = process.directory.join(THREADS);
+        let directory = process.directory.join(THREAD_CGROUP);
         fs::create_dir(&directory)
             .and_then(|()| fs::write(directory.join("cgroup.type"), "threaded"))
             .with_context(|| format!("cannot create {}", directory.display()))?;
-        let path = format!("{}/{THREADS}", process.path);
+        let path = format!("{}/{THREAD_CGROUP}", process.path);
         Ok(Self { process, path })
     }
 
@@ -130,10 +135,14 @@ impl ThreadCgroup {
     /// # Panics
     /// `work` panics, or the thread cannot be moved.
     pub fn enter<T: Send>(&self, work: impl FnOnce() -> T + Send) -> T {
-        let threads_file = self.process.directory.join(THREADS).join("cgroup.threads");
+        let threads_file = self
+            .process
+            .directory
+            .join(THREAD_CGROUP)
+            .join("cgroup.threads");
         thread::scope(|scope| {
             let thread = scope.spawn(|| {
-                // 0 is the thread that writes it.
+                // The ID 0 means the calling thread.
                 let result = fs::write(&threads_file, "0");
                 result.unwrap_or_else(|error| panic!("{}: {error}", threads_file.display()));
                 work()
@@ -156,34 +165,34 @@ pub(super) fn remove_abandoned() -> Result<()> {
 fn remove_abandoned_in(root: &Path) -> Result<()> {
     for entry in fs::read_dir(root)?.flatten() {
         let name = entry.file_name().to_string_lossy().into_owned();
-        let maker = name.strip_prefix(PREFIX);
-        if maker.is_some_and(|maker| !Path::new("/proc").join(maker).exists()) {
-            // Fails while some of its processes are running. Then the next test tries again.
+        let creator_pid = name.strip_prefix(PREFIX);
+        if creator_pid.is_some_and(|creator_pid| !Path::new("/proc").join(creator_pid).exists()) {
+            // This fails while the cgroup still contains processes. The next test then tries again.
             let _ = remove(&entry.path());
         }
     }
     Ok(())
 }
 
-/// Removes an empty cgroup, and the one for threads below it.
+/// Removes an empty cgroup, including its child cgroup for threads.
 fn remove(directory: &Path) -> std::io::Result<()> {
     // Usually, this directory does not exist.
-    let _ = fs::remove_dir(directory.join(THREADS));
+    let _ = fs::remove_dir(directory.join(THREAD_CGROUP));
     fs::remove_dir(directory)
 }
 
-/// Name of the cgroup for threads, below that of the process.
-const THREADS: &str = "threads";
+/// Name of the cgroup for threads, which is a child of the process's cgroup.
+const THREAD_CGROUP: &str = "threads";
 /// The file with the process IDs of a cgroup. Writing a process ID to it moves the process.
-const PROCESSES: &str = "cgroup.procs";
+const PROCESSES_FILE: &str = "cgroup.procs";
 
 /// Returns the mount point of cgroup v2.
 fn cgroup_root() -> Result<PathBuf> {
     let mounts = fs::read_to_string("/proc/self/mounts")?;
     let mut mounts = mounts.lines().map(|line| line.split(' '));
     let found = mounts.find_map(|mut fields| {
-        let at = fields.nth(1)?;
-        (fields.next()? == "cgroup2").then(|| PathBuf::from(at))
+        let mount_point = fields.nth(1)?;
+        (fields.next()? == "cgroup2").then(|| PathBuf::from(mount_point))
     });
     found.context("cgroup v2 is not mounted")
 }

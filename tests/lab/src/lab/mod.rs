@@ -1,4 +1,4 @@
-//! A lab: a switch, a balancer, nodes and clients, each in a network namespace, connected by an
+//! A lab: a switch, a balancer, nodes and clients, each in a network namespace, connected by
 //! Ethernet.
 //!
 //! ```text
@@ -7,8 +7,8 @@
 //!  balancer ┴── switch ───┴── n3      (root: an additional veth, if requested)
 //! ```
 //!
-//! Each has an IPv4 and an IPv6 address. A [`Spec`] can add a host behind a router with a smaller
-//! MTU, a second NIC of the balancer with the nodes behind it, or more balancers.
+//! Each host has an IPv4 and an IPv6 address. A [`Spec`] can add a host behind a router with a
+//! smaller MTU, a second NIC of the balancer with the nodes behind it, or more balancers.
 //!
 //! ```text
 //!  client ───┬─ switch ── balancer ── switch ──┬── n1
@@ -54,8 +54,8 @@ use self::spec::{balancer_role, client_role, node_role};
 pub const NIC: &str = "eth0";
 /// Name of the balancer's second NIC.
 pub const BACK_NIC: &str = "eth1";
-/// Route metric for two nodes that are disconnected from each other. The metric for an isolated
-/// node is its ID, which is always lower.
+/// Metric of the blackhole routes between two disconnected nodes. It cannot clash with the routes
+/// of an isolated node, because their metric is the node's ID, which is always lower.
 const DISCONNECTED_METRIC: usize = 1000;
 
 /// A running lab. Dropping it removes everything that it has created and kills all processes in it.
@@ -70,9 +70,10 @@ pub struct Lab {
     run: PathBuf,
     bpffs: PathBuf,
     data: PathBuf,
-    /// Declared before the claim, so that the programs are detached before their ports are removed.
-    peers: Vec<AttachedProgram>,
-    _claim: Teardown,
+    /// The XDP programs on the switch ports of the balancers. Declared before `_teardown`, so that
+    /// they are detached before the ports are removed.
+    peer_programs: Vec<AttachedProgram>,
+    _teardown: Teardown,
 }
 
 /// A host behind a router.
@@ -113,8 +114,8 @@ impl Lab {
             run: run.clone(),
             bpffs: record.bpffs.clone(),
             data: data.clone(),
-            peers: Vec::new(),
-            _claim: teardown,
+            peer_programs: Vec::new(),
+            _teardown: teardown,
         };
         for number in 1..=spec.balancers {
             lab.balancers.push(namespace(&balancer_role(number))?);
@@ -137,7 +138,7 @@ impl Lab {
             let back = (1..=spec.balancers).filter(|_| spec.two_arms);
             for port in front.chain(back.map(back_port)) {
                 let program = AttachedProgram::new(Program::Pass, &lab.switch, &port)?;
-                lab.peers.push(program);
+                lab.peer_programs.push(program);
             }
         }
         Ok(lab)
@@ -245,11 +246,12 @@ impl Lab {
         self.change_routes(id, "del")
     }
 
-    /// Adds or removes blackhole routes on both ends, for packets from the node and to it. The
-    /// metric is the ID of the isolated node, because each of two isolated nodes needs its own
-    /// routes to the other.
-    fn change_routes(&self, id: usize, verb: &str) -> Result<()> {
-        let blackhole = |to: usize| Family::BOTH.map(|family| self.blackhole(family, to, verb, id));
+    /// Adds or removes the blackhole routes between node `id` and all other nodes, in both
+    /// directions. The metric is `id`, so that two isolated nodes have separate routes: if the
+    /// isolation of one node ends, the other node stays isolated.
+    fn change_routes(&self, id: usize, action: &str) -> Result<()> {
+        let blackhole =
+            |to: usize| Family::BOTH.map(|family| self.blackhole(family, to, action, id));
         let peers = || (1..=self.nodes.len()).filter(|&peer| peer != id);
         let lines: Vec<String> = peers().flat_map(blackhole).collect();
         ip::batch(self.node(id).name(), &lines)?;
@@ -269,17 +271,17 @@ impl Lab {
         self.change_routes_between(first, second, "del")
     }
 
-    fn change_routes_between(&self, first: usize, second: usize, verb: &str) -> Result<()> {
+    fn change_routes_between(&self, first: usize, second: usize, action: &str) -> Result<()> {
         for (from, to) in [(first, second), (second, first)] {
-            let line = |family| self.blackhole(family, to, verb, DISCONNECTED_METRIC);
+            let line = |family| self.blackhole(family, to, action, DISCONNECTED_METRIC);
             ip::batch(self.node(from).name(), &Family::BOTH.map(line))?;
         }
         Ok(())
     }
 
-    fn blackhole(&self, family: Family, to: usize, verb: &str, metric: usize) -> String {
+    fn blackhole(&self, family: Family, to: usize, action: &str, metric: usize) -> String {
         let (to, length) = (self.node_address(family, to), family.host_prefix_length());
-        format!("route {verb} blackhole {to}/{length} metric {metric}")
+        format!("route {action} blackhole {to}/{length} metric {metric}")
     }
 
     /// Lets node `id` receive tunneled packets, IPv4 in IPv4 and IPv6 in IPv6, until the returned
@@ -288,13 +290,14 @@ impl Lab {
         AttachedProgram::new(Program::Decapsulate, self.node(id), NIC)
     }
 
-    /// Attaches another program to TC ingress of the balancer's NIC. It accepts all packets, so
-    /// later programs do not see them.
+    /// Simulates another application: attaches a program to TC ingress of the balancer's NIC. It
+    /// accepts all packets, so later programs do not see them.
     pub fn attach_foreign_tc_program(&self) -> Result<AttachedProgram> {
         AttachedProgram::new(Program::Accept, self.balancer(), NIC)
     }
 
-    /// Attaches another XDP program to the balancer's NIC. It sends all packets back.
+    /// Simulates another application: attaches an XDP program to the balancer's NIC. It sends all
+    /// packets back.
     pub fn attach_foreign_xdp_program(&self) -> Result<AttachedProgram> {
         AttachedProgram::new(Program::Bounce, self.balancer(), NIC)
     }

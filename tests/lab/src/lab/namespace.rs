@@ -2,7 +2,7 @@
 //! and `nsenter` can use it.
 //!
 //! Only the network is separate. Threads and processes in the namespace keep the mounts of this
-//! process, so they can use the lab's bpffs. With `ip netns exec`, it would not be visible.
+//! process, so they can use the lab's bpffs. With `ip netns exec`, the bpffs would not be visible.
 
 use std::fs::{self, File};
 use std::io;
@@ -76,7 +76,7 @@ impl Namespace {
         })
     }
 
-    /// Same as [`enter`](Self::enter), without waiting for the end of `work`.
+    /// Same as [`enter`](Self::enter), but does not wait until `work` has finished.
     pub fn background<T: Send + 'static>(
         &self,
         work: impl FnOnce() -> T + Send + 'static,
@@ -167,7 +167,8 @@ fn identity(path: impl AsRef<Path>) -> io::Result<Identity> {
     Ok((file.dev(), file.ino()))
 }
 
-/// Returns the result of a thread. If the thread has panicked, this panics, too.
+/// Returns the result of a thread. If the thread has panicked, resumes the panic in the calling
+/// thread.
 pub fn join_result<T>(outcome: thread::Result<T>) -> T {
     outcome.unwrap_or_else(|panic| resume_unwind(panic))
 }
@@ -179,7 +180,8 @@ pub(super) fn remove(name: &str) -> Result<()> {
     if !path.exists() {
         return Ok(());
     }
-    // Fails if the creating process ended between the creation of the file and the mount.
+    // Ignore errors: nothing is mounted if the lab's process died after it created the file, but
+    // before it mounted the namespace.
     let _ = unmount(&path, UnmountFlags::DETACH);
     fs::remove_file(&path).with_context(|| format!("cannot remove {}", path.display()))?;
     let _ = remove_empty_directory();
@@ -190,7 +192,7 @@ pub(super) fn remove(name: &str) -> Result<()> {
 fn make_file(path: &Path) -> io::Result<()> {
     loop {
         fs::create_dir_all(DIRECTORY)?;
-        let result = lock_directory().and_then(|_alone| {
+        let result = lock_directory().and_then(|_lock| {
             make_directory_shared()?;
             File::create_new(path)
         });
@@ -215,7 +217,7 @@ fn make_directory_shared() -> io::Result<()> {
 
 /// Removes the directory if it is empty, no matter which process has created it.
 fn remove_empty_directory() -> io::Result<()> {
-    let _alone = lock_directory()?;
+    let _lock = lock_directory()?;
     if fs::read_dir(DIRECTORY)?.next().is_none() {
         unmount(DIRECTORY, UnmountFlags::DETACH)?;
         fs::remove_dir(DIRECTORY)?;

@@ -1,4 +1,4 @@
-//! A child process that ends with its owner.
+//! A child process that is killed when its handle is dropped.
 
 use std::fs::{self, File};
 use std::os::unix::process::CommandExt as _;
@@ -13,8 +13,8 @@ use rustix::process::{Pid, PidfdFlags, Signal, kill_process, pidfd_open, pidfd_s
 
 use crate::wait::wait_uninterrupted;
 
-/// Environment variable with the lab's name, in all processes of a lab. The cleanup after a killed
-/// lab uses it to find them.
+/// Environment variable with the lab's name, set in all processes of a lab. The cleanup after a
+/// killed lab uses it to find these processes.
 pub const LAB_VARIABLE: &str = "LB_LAB";
 
 /// Timeout for the exit of killed processes.
@@ -157,11 +157,11 @@ pub(super) fn kill_if(pid: Pid, should_kill: impl FnOnce() -> bool) -> bool {
 /// Returns true if `variable` has this value in the environment of the process. Returns false if
 /// the process has exited.
 pub(super) fn has_variable(pid: Pid, variable: &str, value: &str) -> bool {
-    let wanted = format!("{variable}={value}");
+    let wanted_entry = format!("{variable}={value}");
     fs::read(format!("/proc/{}/environ", pid.as_raw_nonzero())).is_ok_and(|environment| {
         environment
             .split(|&byte| byte == 0)
-            .any(|entry| entry == wanted.as_bytes())
+            .any(|entry| entry == wanted_entry.as_bytes())
     })
 }
 
@@ -172,7 +172,7 @@ pub(super) fn has_variable(pid: Pid, variable: &str, value: &str) -> bool {
 /// A process does not exit.
 pub fn kill_all_with(variable: &str, value: &str) -> Result<()> {
     let mut killed = Vec::new();
-    let gone = wait_uninterrupted(EXIT_TIMEOUT, || {
+    let all_exited = wait_uninterrupted(EXIT_TIMEOUT, || {
         for pid in other_processes() {
             // Open the pidfd first: see `kill_if`.
             let process = pidfd_open(pid, PidfdFlags::empty()).ok();
@@ -183,7 +183,7 @@ pub fn kill_all_with(variable: &str, value: &str) -> Result<()> {
         killed.retain(|process| !has_exited(process));
         killed.is_empty().then_some(())
     });
-    gone.with_context(|| format!("processes with {variable}={value} do not exit"))
+    all_exited.with_context(|| format!("processes with {variable}={value} do not exit"))
 }
 
 /// Returns true if the process has exited and closed its files.

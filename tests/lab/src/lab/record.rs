@@ -2,8 +2,8 @@
 //! process is killed.
 //!
 //! The record is written before anything in it is created. The process holds a lock on the record
-//! until it exits, so a record that can be locked belongs to a dead lab. All of this is done while
-//! a lock on the directory is held, by one process at a time.
+//! until it exits, so a record that can be locked belongs to a dead lab. A second lock, on the
+//! directory, ensures that only one process at a time creates or removes records.
 
 use std::fs::{self, File, TryLockError};
 use std::io;
@@ -26,7 +26,8 @@ pub const DIRECTORY: &str = "/run/lb-lab";
 pub(super) struct Record {
     /// Name of the lab, which its processes have in `LB_LAB`.
     pub lab: String,
-    /// Process ID of the owner, for messages only. Whether it is alive is decided by the lock.
+    /// ID of the process that created the lab. The lock on the record, not this ID, decides whether
+    /// the lab is still running.
     pub owner: u32,
     /// Names in `/run/netns`.
     pub namespaces: Vec<String>,
@@ -53,7 +54,7 @@ impl OwnedRecord {
     /// A running lab has the same name, or something in `record` exists and does not belong to a
     /// lab.
     pub fn new(record: Record) -> Result<Self> {
-        let _directory = lock_directory()?;
+        let _directory_lock = lock_directory()?;
         remove_dead_labs()?;
         let path = path_of(&record.lab);
         if let Ok(text) = fs::read(&path) {
@@ -80,18 +81,18 @@ impl OwnedRecord {
         }
         // Rename the file only when it is complete and locked, so that no process reads a partial
         // record.
-        let new = path.with_extension("new");
-        let locked =
-            File::create(&new).with_context(|| format!("cannot create {}", new.display()))?;
+        let temporary_path = path.with_extension("new");
+        let locked = File::create(&temporary_path)
+            .with_context(|| format!("cannot create {}", temporary_path.display()))?;
         locked.lock()?;
         serde_json::to_writer(&locked, &record)?;
-        fs::rename(&new, &path)?;
+        fs::rename(&temporary_path, &path)?;
         Ok(Self { record, locked })
     }
 
     /// Removes everything in the record, then the record itself.
     pub fn release(&self) -> Result<()> {
-        let _directory = lock_directory()?;
+        let _directory_lock = lock_directory()?;
         let outcome = tear_down(&self.record);
         remove_empty_directory();
         outcome
@@ -100,7 +101,7 @@ impl OwnedRecord {
 
 /// Removes all labs and cgroups of processes that no longer exist.
 pub fn clean_up() -> Result<()> {
-    let _directory = lock_directory()?;
+    let _directory_lock = lock_directory()?;
     let outcome = remove_dead_labs();
     remove_empty_directory();
     outcome.and(cgroup::remove_abandoned())
@@ -135,8 +136,9 @@ fn remove_dead_labs() -> Result<()> {
     Ok(())
 }
 
-/// Returns true if the record is not locked. If the owner was killed while it started a child
-/// process, the child holds the lock, too, until it calls `exec`.
+/// Returns true if the record is not locked. If it is locked but its owner no longer exists, waits
+/// up to two seconds: the owner may have been killed while it started a child process, and the
+/// child holds the lock until it calls `exec`.
 fn is_abandoned(record: &File, owner: u32) -> Result<bool> {
     let lock_result = wait_uninterrupted(Duration::from_secs(2), || match record.try_lock() {
         Ok(()) => Some(Ok(true)),
@@ -149,8 +151,8 @@ fn is_abandoned(record: &File, owner: u32) -> Result<bool> {
     Ok(lock_result.transpose()?.unwrap_or(false))
 }
 
-/// Removes everything in the record that still exists. If a step fails, the others are still run,
-/// and the record is kept.
+/// Removes everything in the record that still exists. If a step fails, the remaining steps still
+/// run, and the record is kept.
 fn tear_down(record: &Record) -> Result<()> {
     let Record {
         lab,

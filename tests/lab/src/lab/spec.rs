@@ -8,7 +8,7 @@ use super::record::{self, Record};
 /// Name of the interactive lab.
 const INTERACTIVE: &str = "lb";
 /// Parent directory of the nodes' data. It must be on a disk, and `/run` may be in memory.
-const DATA: &str = "/var/tmp";
+const DATA_DIRECTORY: &str = "/var/tmp";
 
 /// Describes the hosts of a lab.
 #[derive(Debug, Clone)]
@@ -25,7 +25,7 @@ pub struct Spec {
 }
 
 impl Spec {
-    /// Creates a lab for a test, with a unique name and one client.
+    /// Describes a lab for a test, with a unique name and one client.
     pub fn for_test(nodes: usize) -> Self {
         static SEQUENCE: AtomicU32 = AtomicU32::new(1);
         let sequence = SEQUENCE.fetch_add(1, Ordering::Relaxed);
@@ -42,8 +42,8 @@ impl Spec {
         }
     }
 
-    /// Creates the interactive lab, with fixed names. It is reachable from the machine's own
-    /// namespace. Only one can run at a time.
+    /// Describes the interactive lab, which is reachable from the machine's own namespace. Its
+    /// names are fixed, so only one interactive lab can run at a time.
     pub fn interactive(nodes: usize) -> Self {
         Self {
             name: INTERACTIVE.to_owned(),
@@ -122,7 +122,10 @@ impl Spec {
             namespaces: roles.map(|role| self.namespace(&role)).collect(),
             root_link: self.root_access.then(|| self.namespace("root")),
             bpffs: run.join("bpf"),
-            directories: vec![run, Path::new(DATA).join(format!("lb-lab-{}", self.name))],
+            directories: vec![
+                run,
+                Path::new(DATA_DIRECTORY).join(format!("lb-lab-{}", self.name)),
+            ],
         }
     }
 }
@@ -139,7 +142,8 @@ pub(super) fn balancer_role(number: usize) -> String {
     role("balancer", number)
 }
 
-/// The first host of a kind has no number, because most labs have only one.
+/// Returns the name of a host. The first host of a kind has no number, because most labs have only
+/// one.
 fn role(name: &str, number: usize) -> String {
     if number == 1 {
         name.to_owned()

@@ -157,14 +157,14 @@ pub(super) fn add_address(address: IpAddr, prefix: u8, link: &str) -> String {
     format!("addr add {address}/{prefix} dev {link}{flags}")
 }
 
-/// Creates a veth from the machine's own namespace to the switch. Does not change sysctls there: if
-/// they disable IPv6, the interface gets no IPv6 address.
+/// Creates a veth from the machine's own namespace to the switch. Does not change the machine's
+/// sysctls: if they disable IPv6, the interface gets no IPv6 address.
 fn connect_root(switch: &Namespace, link: &str) -> Result<()> {
     let lines = [
         "link add root type veth peer name root-peer".to_owned(),
         "link set root master br0 up".to_owned(),
-        // Use the ID of this process as the namespace. `netns 1` would be the one of process 1,
-        // which can be another one in a container.
+        // Select the namespace by the ID of this process. `netns 1` would select the namespace of
+        // process 1, which can be a different namespace in a container.
         format!(
             "link set root-peer name {link} netns {}",
             std::process::id()
@@ -185,7 +185,8 @@ fn connect_root(switch: &Namespace, link: &str) -> Result<()> {
 
 /// Connects a host behind a router, which forwards packets of up to `mtu` bytes. The limit is set
 /// on the routes, not on the links: a link would drop longer packets without an ICMP error, and the
-/// MSS of its own host would already fit, so path MTU discovery would never happen.
+/// host on that link would announce an MSS that already fits, so path MTU discovery would never
+/// happen.
 fn connect_remote(spec: &Spec, router: &Namespace, host: &Namespace, mtu: u16) -> Result<()> {
     disable_unsolicited_packets(host)?;
     widen_port_range(host)?;
@@ -206,7 +207,8 @@ fn connect_remote(spec: &Spec, router: &Namespace, host: &Namespace, mtu: u16) -
     for family in Family::BOTH {
         for (network, nic) in [(Network::Front, NIC), (Network::Remote, REMOTE_NIC)] {
             let prefix = network.prefix(family);
-            // In IPv6, this route exists in addition to that of the link, and needs a lower metric.
+            // In IPv6, this route does not replace the link's own route, so it needs a lower
+            // metric.
             let line = format!("route replace {prefix} dev {nic} mtu {mtu}");
             router_commands.push(match family {
                 Family::V4 => line,

@@ -33,13 +33,13 @@ pub fn echo(
     namespace.enter(|| {
         let started = Instant::now();
         let mut remaining = bytes;
-        let next = || {
+        let next_length = || {
             let length = remaining.min(CHUNK);
             remaining -= length;
             length
         };
         let received = AtomicUsize::new(0);
-        exchange(&connect(target)?, seed, next, &received)?;
+        exchange(&connect(target)?, seed, next_length, &received)?;
         let received = received.into_inner();
         ensure!(
             received == bytes,
@@ -66,8 +66,8 @@ impl Transfer {
         let received = Arc::new(AtomicUsize::new(0));
         let (thread_lease, counter) = (lease.clone(), Arc::clone(&received));
         let work = namespace.background(move || {
-            let next = || if thread_lease.is_active() { CHUNK } else { 0 };
-            exchange(&connect(target)?, seed, next, &counter)
+            let next_length = || if thread_lease.is_active() { CHUNK } else { 0 };
+            exchange(&connect(target)?, seed, next_length, &counter)
         });
         Self {
             lease,
@@ -101,18 +101,18 @@ fn connect(target: SocketAddr) -> Result<TcpStream> {
     Ok(stream)
 }
 
-/// Sends the number of bytes that `next` returns, until `next` returns 0. Then closes its half of
-/// the connection. Compares all data that comes back.
+/// Sends chunks with the lengths that `next_length` returns, until it returns 0. Then shuts down
+/// the sending side of the connection. Compares all data that comes back.
 fn exchange(
     stream: &TcpStream,
     seed: u64,
-    next: impl FnMut() -> usize + Send,
+    next_length: impl FnMut() -> usize + Send,
     received: &AtomicUsize,
 ) -> Result<()> {
     let mut sender = stream.try_clone()?;
     let mut receiver = stream.try_clone()?;
     thread::scope(|scope| {
-        let send_thread = scope.spawn(move || send(&mut sender, seed, next));
+        let send_thread = scope.spawn(move || send(&mut sender, seed, next_length));
         let comparison = compare(&mut receiver, seed, received);
         if comparison.is_err() {
             // Stop the sender, because its data is no longer read.
@@ -127,12 +127,16 @@ fn exchange(
 }
 
 /// Returns the number of bytes sent.
-fn send(stream: &mut TcpStream, seed: u64, mut next: impl FnMut() -> usize) -> Result<usize> {
+fn send(
+    stream: &mut TcpStream,
+    seed: u64,
+    mut next_length: impl FnMut() -> usize,
+) -> Result<usize> {
     let mut random = RandomBytes(seed);
     let mut buffer = vec![0; CHUNK];
     let mut sent = 0;
     loop {
-        let length = next();
+        let length = next_length();
         if length == 0 {
             break;
         }
@@ -159,16 +163,17 @@ fn compare(stream: &mut TcpStream, seed: u64, received: &AtomicUsize) -> Result<
             return Ok(());
         }
         random.fill(&mut expected[..length]);
-        let first_difference = (0..length).find(|&at| buffer[at] != expected[at]);
-        if let Some(at) = first_difference {
-            anyhow::bail!("byte {} is wrong", offset + at);
+        let first_difference = (0..length).find(|&index| buffer[index] != expected[index]);
+        if let Some(index) = first_difference {
+            anyhow::bail!("byte {} is wrong", offset + index);
         }
         offset += length;
         received.store(offset, Ordering::Relaxed);
     }
 }
 
-/// Reproducible pseudorandom bytes (SplitMix64). With these, a misplaced segment is always found.
+/// Reproducible pseudorandom bytes (SplitMix64). Unlike a repeating pattern, they reveal a
+/// misplaced segment.
 struct RandomBytes(u64);
 
 impl RandomBytes {

@@ -16,7 +16,7 @@ use crate::lab::{NIC, Namespace};
 const RATE: &str = "1mbit";
 /// Burst size in bytes: one full frame.
 const BURST: &str = "1600";
-/// Size of the queue in bytes. It is never full.
+/// Size of the queue in bytes. It is large enough that the queue never fills up.
 const LIMIT: &str = "100000";
 /// Payload of a datagram, which occupies the link for 11 ms.
 const DATAGRAM: [u8; 1400] = [0; 1400];
@@ -24,7 +24,7 @@ const DATAGRAM: [u8; 1400] = [0; 1400];
 const BUFFER: usize = 4096;
 /// Port of the discard service (RFC 863).
 const DISCARD: u16 = 9;
-/// The congestion ends after this time, even if it is not dropped.
+/// The congestion ends after this time, even if the [`Congestion`] is not dropped.
 const DURATION_MAX: Duration = Duration::from_secs(120);
 
 /// A congested link. Dropping it ends the congestion.

@@ -77,10 +77,10 @@ pub fn count_answers(
     concurrency: usize,
 ) -> Answers {
     let target = target.into();
-    let next = AtomicUsize::new(0);
+    let next_number = AtomicUsize::new(0);
     let work = || {
         let mut answers = Answers::default();
-        while next.fetch_add(1, Ordering::Relaxed) < count {
+        while next_number.fetch_add(1, Ordering::Relaxed) < count {
             answers.send_request(target);
         }
         answers
@@ -89,11 +89,11 @@ pub fn count_answers(
         thread::scope(|scope| {
             // New threads inherit the namespace.
             let workers: Vec<_> = (0..concurrency).map(|_| scope.spawn(work)).collect();
-            let mut all = Answers::default();
+            let mut total = Answers::default();
             for worker in workers {
-                all.merge(join_result(worker.join()));
+                total.merge(join_result(worker.join()));
             }
-            all
+            total
         })
     })
 }

@@ -75,7 +75,7 @@ fn parse_answer(answer: &Response) -> Option<NodeAnswer> {
 /// The results of a [`LeaderProbe`].
 #[derive(Debug)]
 pub struct ProbeResults {
-    /// In the order of the start times.
+    /// All requests with their results, in the order of their start times.
     pub samples: Vec<Sample<Result<NodeAnswer, Failure>>>,
 }
 
@@ -103,7 +103,7 @@ impl ProbeResults {
         nodes
     }
 
-    /// Returns the responses that must not happen: after the leader of a term has answered at the
+    /// Returns the responses that violate this rule: after the leader of a term has answered at the
     /// write service, no other server may answer a connection that is opened later, except for the
     /// leader of a newer term.
     ///
@@ -118,7 +118,7 @@ impl ProbeResults {
         leaders.sort_by_key(|answer| answer.ended);
         let mut leaders = leaders.into_iter().peekable();
         let mut newest: Option<NodeAnswer> = None;
-        let mut found = Vec::new();
+        let mut contradictions = Vec::new();
         for answer in self.answers() {
             while let Some(leader) = leaders.next_if(|leader| leader.ended < answer.started) {
                 if newest.is_none_or(|newest| newest.term < leader.value.term) {
@@ -130,10 +130,10 @@ impl ProbeResults {
                 && answer.value.term <= leader.term
             {
                 let later = answer.value;
-                found.push(Contradiction { leader, later });
+                contradictions.push(Contradiction { leader, later });
             }
         }
-        found
+        contradictions
     }
 }
 
@@ -163,14 +163,15 @@ mod tests {
 
     use super::*;
 
-    /// Takes responses as (start in ms, end in ms, node, is leader, term).
+    /// Returns the number of contradictions. Each response is given as (start in ms, end in ms,
+    /// node, is leader, term).
     fn contradictions(answers: &[(u64, u64, u64, bool, u64)]) -> usize {
         let start = Instant::now();
         let at = |ms| start + Duration::from_millis(ms);
         let samples = answers
             .iter()
-            .map(|&(begun, ended, node, leads, term)| Sample {
-                started: at(begun),
+            .map(|&(start_ms, ended, node, leads, term)| Sample {
+                started: at(start_ms),
                 ended: at(ended),
                 value: Ok(NodeAnswer { node, leads, term }),
             });

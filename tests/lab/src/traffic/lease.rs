@@ -13,32 +13,32 @@ pub(super) struct Lease(Arc<State>);
 
 #[derive(Debug)]
 struct State {
-    begun: Instant,
-    /// Milliseconds from `begun` to the last [`Lease::renew`].
-    renewed: AtomicU64,
+    created: Instant,
+    /// Milliseconds from `created` to the last [`Lease::renew`].
+    renewed_ms: AtomicU64,
     ended: AtomicBool,
 }
 
 impl Lease {
     pub(super) fn new() -> Self {
         Self(Arc::new(State {
-            begun: Instant::now(),
-            renewed: AtomicU64::new(0),
+            created: Instant::now(),
+            renewed_ms: AtomicU64::new(0),
             ended: AtomicBool::new(false),
         }))
     }
 
     /// Returns true if the load should continue.
     pub(super) fn is_active(&self) -> bool {
-        let last_renewal = Duration::from_millis(self.0.renewed.load(Ordering::Relaxed));
+        let last_renewal = Duration::from_millis(self.0.renewed_ms.load(Ordering::Relaxed));
         !self.0.ended.load(Ordering::Relaxed)
-            && self.0.begun.elapsed().saturating_sub(last_renewal) < LEASE_TIME
+            && self.0.created.elapsed().saturating_sub(last_renewal) < LEASE_TIME
     }
 
     /// Extends the lease by [`LEASE_TIME`] from now.
     pub(super) fn renew(&self) {
-        let elapsed = self.0.begun.elapsed().as_millis();
-        self.0.renewed.store(
+        let elapsed = self.0.created.elapsed().as_millis();
+        self.0.renewed_ms.store(
             u64::try_from(elapsed).unwrap_or(u64::MAX),
             Ordering::Relaxed,
         );

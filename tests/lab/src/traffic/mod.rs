@@ -4,13 +4,14 @@
 //! - [`connections`]: many short connections, counted by the node that answers.
 //! - [`bulk`]: data to an echo server and back, with a comparison.
 //! - [`leader_probe`]: requests to the write service, to find nodes that answer although another
-//!   one leads.
+//!   node is the leader.
 //! - [`steady_load`]: short connections until the load is stopped.
 //! - [`congestion`]: a congested link.
 //! - [`ping`]: ICMP echo.
 //! - [`sampling`]: calls a function repeatedly in the background.
 //!
-//! A load that is not stopped ends when its test no longer uses it (`lease`).
+//! If a test does not stop a background load, the load ends by itself after a while: see the module
+//! `lease`.
 
 pub mod bulk;
 pub mod congestion;
@@ -36,7 +37,7 @@ pub enum Failure {
     TimedOut,
     /// The server closed the connection without a response.
     Closed,
-    /// The server answered with another status than 200.
+    /// The server answered with a status other than 200.
     Status(u16),
     /// Another error of the operating system.
     Other(String),
@@ -63,7 +64,7 @@ impl fmt::Display for Failure {
             Self::TimedOut => f.write_str("timed out"),
             Self::Closed => f.write_str("closed"),
             Self::Status(status) => write!(f, "status {status}"),
-            Self::Other(what) => f.write_str(what),
+            Self::Other(message) => f.write_str(message),
         }
     }
 }

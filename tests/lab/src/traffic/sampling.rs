@@ -13,9 +13,9 @@ const DURATION_MAX: Duration = Duration::from_secs(180);
 /// A value with its time.
 #[derive(Debug, Clone)]
 pub struct Sample<T> {
-    /// Before the call.
+    /// When the call started.
     pub started: Instant,
-    /// After the call.
+    /// When the call returned.
     pub ended: Instant,
     /// The returned value.
     pub value: T,

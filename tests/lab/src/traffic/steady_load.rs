@@ -14,8 +14,8 @@ use crate::wait::wait_until;
 /// Pause between two connections of a client, so that the load does not use the whole CPU.
 const PAUSE: Duration = Duration::from_millis(1);
 
-/// Running clients. They end when this is stopped or dropped, or if [`SteadyLoad::wait_for_more`]
-/// was not called for three minutes.
+/// Running clients. They end when the load is stopped or dropped, or if
+/// [`SteadyLoad::wait_for_more`] was not called for three minutes.
 #[derive(Debug)]
 pub struct SteadyLoad {
     lease: Lease,
@@ -62,11 +62,11 @@ impl SteadyLoad {
     /// Stops the clients and returns their counts.
     pub fn stop(mut self) -> Answers {
         self.lease.end();
-        let mut all = Answers::default();
+        let mut total = Answers::default();
         for client in self.clients.drain(..) {
-            all.merge(join_result(client.join()));
+            total.merge(join_result(client.join()));
         }
-        all
+        total
     }
 }
 

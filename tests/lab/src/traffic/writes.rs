@@ -60,11 +60,11 @@ pub struct Attempt {
     pub started: Instant,
     /// End of the request.
     pub ended: Instant,
-    /// ID of the node that acknowledged the write, if it was in the response.
+    /// The failure, or the ID of the node that acknowledged the write if the response contains it.
     pub outcome: Result<Option<u64>, Failure>,
 }
 
-/// Running writers. They end when this is stopped or dropped.
+/// Running writers. They end when the stream is stopped or dropped.
 #[derive(Debug)]
 pub struct WriteStream {
     stop: Arc<AtomicBool>,
@@ -259,7 +259,7 @@ impl Report {
     }
 }
 
-/// Reads keys at one address, on one connection until it fails.
+/// Reads keys from one server. Reuses its connection until a request fails.
 struct Reader {
     target: SocketAddr,
     connection: Option<Connection>,

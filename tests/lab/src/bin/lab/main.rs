@@ -2,7 +2,7 @@
 //! and checks what `lb` does.
 //!
 //! `cargo xtask run` starts this program. Ctrl-C and SIGTERM remove the lab. If the program is
-//! killed, its next start removes the lab that was left.
+//! killed, its next start removes the leftover lab.
 
 mod guard;
 mod restarts;

@@ -14,9 +14,9 @@ use crate::view::View;
 
 /// Time from the exit of a process to its restart.
 pub const RESTART_DELAY: Duration = Duration::from_secs(10);
-/// How many log lines an error message has.
+/// Number of log lines that an error message includes.
 const LOG_LINES: usize = 20;
-/// Copy of `lb`'s log if `lb` cannot be restarted. It is not removed with the lab.
+/// If `lb` cannot be restarted, its log is copied to this path, which is not removed with the lab.
 const KEPT_LOG: &str = "/var/log/lb-lab.log";
 
 /// Processes that have exited, with the time of their restart.
@@ -27,6 +27,7 @@ pub struct Restarts {
 
 enum AgentState {
     Running,
+    /// `lb` has exited. The value is the time at which it will be restarted.
     Stopped(Instant),
     /// `lb` was restarted and has not answered yet. The value is the length of its log before the
     /// restart.
@@ -57,10 +58,10 @@ impl Restarts {
             ));
             self.agent = AgentState::Stopped(Instant::now() + RESTART_DELAY);
         }
-        if matches!(self.agent, AgentState::Stopped(until) if Instant::now() >= until) {
-            let log = deployment.balancer.output().len();
+        if matches!(self.agent, AgentState::Stopped(restart_at) if Instant::now() >= restart_at) {
+            let log_length = deployment.balancer.output().len();
             deployment.balancer.start_again()?;
-            self.agent = AgentState::Starting(log);
+            self.agent = AgentState::Starting(log_length);
         }
         Ok(())
     }
@@ -84,11 +85,11 @@ impl Restarts {
         Ok(())
     }
 
-    /// Reports the restart of `lb`. Must be called when `lb` answers.
+    /// Must be called whenever `lb` answers. Logs the restart if this is the first answer after it.
     pub fn record_answer(&mut self, balancer: &Balancer, view: &mut View) {
-        if let AgentState::Starting(log) = self.agent {
+        if let AgentState::Starting(log_length) = self.agent {
             let pid = balancer.pid().unwrap_or_default();
-            let new_output = balancer.output().split_off(log);
+            let new_output = balancer.output().split_off(log_length);
             let adoption_note = match new_output.contains("adopted=true") {
                 true => "; it adopted the existing data path",
                 false => "",
@@ -99,8 +100,8 @@ impl Restarts {
     }
 }
 
-/// Returns what happens to connections while `lb` is not running. After SIGTERM, `lb` has removed
-/// its pins.
+/// Describes what happens to connections while `lb` is not running. That depends on its pins: `lb`
+/// removes them on SIGTERM, but they remain if it is killed.
 fn forwarding_state(bpffs: &Path) -> &'static str {
     match bpffs.join("lb").exists() {
         true => "the data path in the kernel continues to work",

@@ -1,4 +1,4 @@
-//! `lab tour`: demonstrates and checks the functions of `lb` in several steps.
+//! `lab tour`: demonstrates and checks the features of `lb` in several steps.
 
 use std::collections::BTreeMap;
 use std::net::TcpStream;
@@ -37,17 +37,18 @@ const STEP_TIMEOUT: Duration = Duration::from_secs(20);
 pub fn tour() -> Result<Outcome> {
     println!("Tour of lb: three Raft nodes, one address for writes and one for reads.\n");
     let started = Instant::now();
-    let deployment = Deployment::start_with(&Spec::interactive(NODES), wait_for_leader, |next| {
-        println!("      {next} …")
-    })?;
+    let deployment =
+        Deployment::start_with(&Spec::interactive(NODES), enable_write_queue, |step| {
+            println!("      {step} …")
+        })?;
     println!(
         "PASS  the lab is running ({:.1} s)",
         started.elapsed().as_secs_f64()
     );
     let mut tour = Tour {
         deployment,
-        killed: None,
-        failed: 0,
+        killed_node: None,
+        failed_steps: 0,
     };
     tour.step("writes reach the leader", Tour::write)?;
     tour.step("reads reach the replicas", Tour::read)?;
@@ -64,8 +65,8 @@ pub fn tour() -> Result<Outcome> {
 struct Tour {
     deployment: Deployment,
     /// The node that was killed, until it is restarted.
-    killed: Option<usize>,
-    failed: usize,
+    killed_node: Option<usize>,
+    failed_steps: usize,
 }
 
 impl Tour {
@@ -73,15 +74,15 @@ impl Tour {
     ///
     /// # Errors
     /// Only if the user interrupts the tour.
-    fn step(&mut self, title: &str, act: fn(&mut Self) -> Result<String>) -> Result<()> {
-        let outcome = act(self);
+    fn step(&mut self, title: &str, action: fn(&mut Self) -> Result<String>) -> Result<()> {
+        let outcome = action(self);
         if interrupted() {
             bail!("interrupted");
         }
         match outcome {
             Ok(detail) => println!("PASS  {title}: {detail}"),
             Err(error) => {
-                self.failed += 1;
+                self.failed_steps += 1;
                 println!("FAIL  {title}: {error:#}");
             }
         }
@@ -90,14 +91,16 @@ impl Tour {
 
     fn finish(self) -> Result<Outcome> {
         let Self {
-            deployment, failed, ..
+            deployment,
+            failed_steps,
+            ..
         } = self;
         let shutdown = deployment.shut_down();
         match &shutdown {
             Ok(()) => println!("PASS  all processes exited normally, and the lab was removed"),
             Err(error) => println!("FAIL  shutdown of the lab: {error:#}"),
         }
-        if failed == 0 && shutdown.is_ok() {
+        if failed_steps == 0 && shutdown.is_ok() {
             println!("\nAll steps passed.");
             return Ok(Outcome::Passed);
         }
@@ -109,7 +112,8 @@ impl Tour {
         self.deployment.lab.client()
     }
 
-    /// Uses a new connection for each write, because `lb` selects the server for each connection.
+    /// Checks that the leader answers all writes. Uses a new connection for each write, because
+    /// `lb` selects the server for each connection.
     fn write(&mut self) -> Result<String> {
         let leader = self
             .deployment
@@ -167,7 +171,7 @@ impl Tour {
     }
 
     fn kill_leader(&mut self) -> Result<String> {
-        let old = self
+        let old_leader = self
             .deployment
             .cluster
             .wait_for_leader(None, STEP_TIMEOUT)?;
@@ -178,14 +182,14 @@ impl Tour {
             connected.map(drop).map_err(|error| error.to_string())
         });
         pause(STREAM_TIME);
-        self.deployment.cluster.kill(old)?;
-        self.killed = Some(old);
+        self.deployment.cluster.kill(old_leader)?;
+        self.killed_node = Some(old_leader);
         let killed_at = Instant::now();
-        println!("      the leader, n{old}, was killed (SIGKILL)");
-        let new = self
+        println!("      the leader, n{old_leader}, was killed (SIGKILL)");
+        let new_leader = self
             .deployment
             .cluster
-            .wait_for_leader(Some(old), STEP_TIMEOUT)?;
+            .wait_for_leader(Some(old_leader), STEP_TIMEOUT)?;
         pause(STREAM_TIME);
         let report = stream.stop();
         let slowest = slowest_connection(&connections.stop())?;
@@ -194,7 +198,7 @@ impl Tour {
             .outage(killed_at)
             .context("no write was acknowledged after the leader was killed")?;
         println!(
-            "      n{new} is the new leader; first successful write after {} ms, last failed write after {} ms",
+            "      n{new_leader} is the new leader; first successful write after {} ms, last failed write after {} ms",
             outage.until_acknowledged.as_millis(),
             outage.until_last_failure.unwrap_or_default().as_millis()
         );
@@ -206,12 +210,12 @@ impl Tour {
         let status = self.deployment.balancer.status()?;
         let target = status.targets(WRITE_SERVICE);
         ensure!(
-            target == [format!("n{new}")],
-            "n{new} is the leader, but the write service uses {target:?}"
+            target == [format!("n{new_leader}")],
+            "n{new_leader} is the leader, but the write service uses {target:?}"
         );
-        self.check_nothing_lost(&report, new)?;
+        self.check_nothing_lost(&report, new_leader)?;
         Ok(format!(
-            "writes continued on n{new} after {} ms; no new connection was refused, and the slowest \
+            "writes continued on n{new_leader} after {} ms; no new connection was refused, and the slowest \
              took {} ms; {} writes acknowledged, none lost, {} failed",
             outage.until_acknowledged.as_millis(),
             slowest.as_millis(),
@@ -232,7 +236,7 @@ impl Tour {
     }
 
     fn restart(&mut self) -> Result<String> {
-        let id = self.killed.take().context("no node was killed")?;
+        let id = self.killed_node.take().context("no node was killed")?;
         self.deployment.cluster.start_node(id)?;
         let started = Instant::now();
         let name = format!("n{id}");
@@ -269,7 +273,8 @@ impl Tour {
             targets.map(|target| target.connections).sum::<u64>()
         };
         let (writes, reads) = (connections(WRITE_SERVICE), connections(READ_SERVICE));
-        // The writers of `kill_leader` had connections, too.
+        // Both counts must exceed `REQUESTS`, because `kill_leader` and `read_from_host` opened
+        // connections, too.
         ensure!(
             writes > REQUESTS as u64 && reads > REQUESTS as u64,
             "lb counted only {writes} connections for writes and {reads} for reads"
@@ -280,8 +285,9 @@ impl Tour {
     }
 }
 
-/// Turns on the queue of the write service.
-pub fn wait_for_leader(configuration: &mut Configuration) {
+/// Enables the queue of the write service, so that new connections wait for a leader instead of
+/// being refused.
+pub fn enable_write_queue(configuration: &mut Configuration) {
     configuration.write_service = "queue_timeout = \"10s\"".to_owned();
 }
 
@@ -292,7 +298,9 @@ fn slowest_connection(connections: &[Sample<Result<(), String>>]) -> Result<Dura
             bail!("a new connection failed: {error}");
         }
     }
-    let times = connections.iter().map(|one| one.ended - one.started);
+    let times = connections
+        .iter()
+        .map(|sample| sample.ended - sample.started);
     times.max().context("there was no connection")
 }
 

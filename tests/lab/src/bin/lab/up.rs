@@ -11,7 +11,7 @@ use lb_lab::lab::{Spec, address};
 use lb_lab::wait::{interrupted, pause};
 
 use crate::restarts::{RESTART_DELAY, Restarts};
-use crate::tour::wait_for_leader;
+use crate::tour::enable_write_queue;
 use crate::view::{Snapshot, View};
 
 /// Number of nodes in the lab.
@@ -19,17 +19,17 @@ pub const NODES: usize = 3;
 /// The address of the web page of `lb`. Browsers on this machine can reach it.
 const WEB_PAGE: SocketAddrV4 = SocketAddrV4::new(address::BALANCER, 8404);
 /// Interval at which the state is updated.
-const REFRESH: Duration = Duration::from_millis(500);
+const REFRESH_INTERVAL: Duration = Duration::from_millis(500);
 
 /// Runs the lab until Ctrl-C.
 pub fn up() -> Result<()> {
     let mut view = View::new();
     let change = |configuration: &mut Configuration| {
-        wait_for_leader(configuration);
+        enable_write_queue(configuration);
         configuration.top = format!("web = {{ listen = \"{WEB_PAGE}\" }}");
     };
-    let deployment = Deployment::start_with(&Spec::interactive(NODES), change, |next| {
-        view.log(&format!("{next} …"))
+    let deployment = Deployment::start_with(&Spec::interactive(NODES), change, |step| {
+        view.log(&format!("{step} …"))
     })?;
     let result = run_until_interrupted(deployment, &mut view);
     view.log("everything was removed");
@@ -56,7 +56,7 @@ fn watch(deployment: &mut Deployment, view: &mut View) -> Result<()> {
             }
             Err(_) => view.show_no_answer(),
         }
-        pause(REFRESH);
+        pause(REFRESH_INTERVAL);
     }
     Ok(())
 }
@@ -73,7 +73,7 @@ fn usage(deployment: &Deployment) -> Result<String> {
     let raft_node = raft_node.display();
     let socket = deployment.balancer.socket();
     let socket = socket.display();
-    let agent = deployment.balancer.pid().unwrap_or_default();
+    let agent_pid = deployment.balancer.pid().unwrap_or_default();
     let logs = deployment.lab.run_directory().display();
     Ok(format!(
         r#"
@@ -91,7 +91,7 @@ The lab is running. Commands for another terminal on this machine, as root:
 
   kill the leader (n{leader})     kill -9 {pid}      (it is restarted after {RESTART_DELAY:?})
   pause and continue it    kill -STOP {pid};  kill -CONT {pid}      (the current leader and its pid are shown below)
-  kill the agent of lb     kill -9 {agent}      (connections continue to work; it is restarted after {RESTART_DELAY:?})
+  kill the agent of lb     kill -9 {agent_pid}      (connections continue to work; it is restarted after {RESTART_DELAY:?})
   shell on the client      ip netns exec lb-client bash      (or lb-balancer, lb-n1 … lb-n{NODES}, lb-switch)
   configuration and logs   {logs}
 

@@ -13,7 +13,7 @@ const NO_ANSWER: &str = "lb does not answer";
 
 /// The terminal, from the current line downwards.
 pub struct View {
-    terminal: bool,
+    is_terminal: bool,
     /// Number of lines of the table on the screen.
     table_lines: usize,
     /// The last summary that was printed.
@@ -24,7 +24,7 @@ pub struct View {
 impl View {
     pub fn new() -> Self {
         Self {
-            terminal: io::stdout().is_terminal(),
+            is_terminal: io::stdout().is_terminal(),
             table_lines: 0,
             last_summary: String::new(),
             started: Instant::now(),
@@ -51,7 +51,7 @@ impl View {
 
     /// On a terminal, replaces the table. Otherwise prints the summary if it has changed.
     fn draw(&mut self, table: &str, summary: String) {
-        if self.terminal {
+        if self.is_terminal {
             let erase_sequence = self.erase();
             self.table_lines = table.lines().count();
             print(&format!("{erase_sequence}{table}"));
@@ -71,7 +71,8 @@ impl View {
     }
 }
 
-/// Prints `text` and ignores errors, because the reader of a pipe may end first.
+/// Prints `text` and ignores errors, because the reader of a pipe may exit before this program
+/// does.
 fn print(text: &str) {
     let mut out = io::stdout().lock();
     let _ = out.write_all(text.as_bytes()).and_then(|()| out.flush());
@@ -101,7 +102,7 @@ impl Snapshot {
             status
                 .services
                 .iter()
-                .filter(|present| present.name == service)
+                .filter(|candidate| candidate.name == service)
                 .flat_map(|service| &service.targets)
                 .filter(|target| target.server == server)
                 .map(|target| target.connections)
@@ -156,7 +157,8 @@ impl Snapshot {
         table
     }
 
-    /// Does not include connection counts, because they change all the time.
+    /// Returns the state as one line. Leaves out the connection counts, because they change all the
+    /// time.
     fn summary(&self) -> String {
         let servers: Vec<String> = self
             .servers
@@ -191,7 +193,7 @@ fn format_names(targets: &[String]) -> String {
 mod tests {
     use super::*;
 
-    fn scene() -> Snapshot {
+    fn sample_snapshot() -> Snapshot {
         let server = |name: &str, role: &str, pid| ServerLine {
             name: name.into(),
             state: "UP".into(),
@@ -214,7 +216,7 @@ mod tests {
 
     #[test]
     fn the_table_has_a_line_for_each_node() {
-        let table = scene().table();
+        let table = sample_snapshot().table();
         let lines: Vec<Vec<&str>> = table
             .lines()
             .map(|line| line.split_whitespace().collect())
@@ -226,11 +228,11 @@ mod tests {
 
     #[test]
     fn the_summary_changes_with_roles_and_not_with_connections() {
-        let summary = scene().summary();
-        let mut busy = scene();
+        let summary = sample_snapshot().summary();
+        let mut busy = sample_snapshot();
         busy.servers[0].write_connections = 5;
         assert_eq!(busy.summary(), summary);
-        let mut without_leader = scene();
+        let mut without_leader = sample_snapshot();
         without_leader.write.clear();
         without_leader.leader = None;
         without_leader.problem = Some("two servers claim to lead".into());
