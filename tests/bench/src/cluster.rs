@@ -28,7 +28,7 @@ const WORKLOADS: [&str; 3] = ["put", "linearizable", "eventual"];
 /// A running cluster.
 struct Cluster {
     api: &'static str,
-    /// The client URLs. The leader's is the first.
+    /// The client URLs. For etcd, the leader's URL is the first.
     endpoints: Vec<String>,
     members: Vec<Child>,
 }
@@ -49,7 +49,7 @@ struct TemporaryDirectory(PathBuf);
 
 impl Drop for TemporaryDirectory {
     fn drop(&mut self) {
-        // Ignore errors: `target` may contain old files.
+        // Ignore errors: leftover files in `target` do no harm.
         let _ = fs::remove_dir_all(&self.0);
     }
 }
@@ -65,9 +65,9 @@ pub fn run(effort: Effort) -> Result<Vec<Row>> {
         Effort::Smoke => (1, "200ms"),
     };
     let raft_node = binaries::find("raft-node")?;
-    let beside = raft_node.parent().context("a binary has a directory")?;
+    let binary_directory = raft_node.parent().context("a binary has a directory")?;
     let directory =
-        TemporaryDirectory(beside.join(format!("bench-cluster-{}", std::process::id())));
+        TemporaryDirectory(binary_directory.join(format!("bench-cluster-{}", std::process::id())));
     fs::create_dir_all(&directory.0)?;
     let clusters = [
         start_etcd(&directory.0)?,
@@ -86,15 +86,15 @@ pub fn run(effort: Effort) -> Result<Vec<Row>> {
                     if !samples.contains_key(&key) {
                         order.push(key.clone());
                     }
-                    let of_row: &mut Vec<f64> = samples.entry(key).or_default();
-                    of_row.push(row.median);
+                    let row_samples: &mut Vec<f64> = samples.entry(key).or_default();
+                    row_samples.push(row.median);
                 }
             }
         }
     }
     order.sort_by(|a, b| {
-        let place = |name: &str| workload_index(name);
-        (place(&a.0), &a.0, &a.2).cmp(&(place(&b.0), &b.0, &b.2))
+        let position = |name: &str| workload_index(name);
+        (position(&a.0), &a.0, &a.2).cmp(&(position(&b.0), &b.0, &b.2))
     });
     let row = |key: &(String, String, String)| {
         let (name, unit, path) = key;
@@ -162,14 +162,14 @@ fn start_raft_node(raft_node: &Path, directory: &Path) -> Result<Cluster> {
         endpoints: endpoints.collect(),
         members,
     };
-    let first = cluster.endpoints[0].clone();
-    let leads = wait_for(START_TIMEOUT, || {
+    let first_endpoint = cluster.endpoints[0].clone();
+    let first_write = wait_for(START_TIMEOUT, || {
         let mut command = Command::new(raft_node);
-        command.args(["client", "--timeout", "1s", "--endpoint", &first]);
+        command.args(["client", "--timeout", "1s", "--endpoint", &first_endpoint]);
         let output = command.args(["put", "started", "yes"]).output().ok()?;
         output.status.success().then_some(())
     });
-    leads.context("the cluster of raft-node has no leader")?;
+    first_write.context("the cluster of raft-node has no leader")?;
     cluster.endpoints.sort();
     Ok(cluster)
 }
@@ -177,7 +177,7 @@ fn start_raft_node(raft_node: &Path, directory: &Path) -> Result<Cluster> {
 fn start_etcd(directory: &Path) -> Result<Cluster> {
     let client = |id: u8| format!("http://127.87.2.{id}:2379");
     let peer = |id: u8| format!("http://127.87.2.{id}:2380");
-    let initial: Vec<String> = MEMBERS
+    let initial_cluster: Vec<String> = MEMBERS
         .iter()
         .map(|&id| format!("e{id}={}", peer(id)))
         .collect();
@@ -192,7 +192,7 @@ fn start_etcd(directory: &Path) -> Result<Cluster> {
         command.arg("--initial-advertise-peer-urls").arg(peer(id));
         command.arg("--listen-client-urls").arg(client(id));
         command.arg("--advertise-client-urls").arg(client(id));
-        command.args(["--initial-cluster", &initial.join(",")]);
+        command.args(["--initial-cluster", &initial_cluster.join(",")]);
         command.args(["--initial-cluster-state", "new", "--log-level", "error"]);
         let started = spawn(command, directory, &format!("etcd-{id}.log"));
         members.push(started.context("try: apt-get install etcd-server etcd-client")?);
@@ -202,10 +202,10 @@ fn start_etcd(directory: &Path) -> Result<Cluster> {
         endpoints: MEMBERS.iter().map(|&id| client(id)).collect(),
         members,
     };
-    let all = cluster.endpoints.join(",");
-    let leader = wait_for(START_TIMEOUT, || etcd_leader(&all));
+    let all_endpoints = cluster.endpoints.join(",");
+    let leader = wait_for(START_TIMEOUT, || etcd_leader(&all_endpoints));
     let leader = leader.context("the cluster of etcd has no leader")?;
-    // `false` sorts before `true`.
+    // Move the leader to the front: `false` sorts before `true`.
     cluster
         .endpoints
         .sort_by_key(|endpoint| *endpoint != leader);
@@ -220,12 +220,12 @@ fn etcd_leader(endpoints: &str) -> Option<String> {
         .args(["--endpoints", endpoints]);
     let output = command.args(["endpoint", "status", "-w", "json"]).output();
     let statuses: Vec<Value> = serde_json::from_slice(&output.ok()?.stdout).ok()?;
-    let leads = |status: &&Value| {
+    let is_leader = |status: &&Value| {
         let leader = &status["Status"]["leader"];
         leader.as_u64().is_some_and(|id| id > 0)
             && *leader == status["Status"]["header"]["member_id"]
     };
-    let leader = statuses.iter().find(leads)?;
+    let leader = statuses.iter().find(is_leader)?;
     leader["Endpoint"].as_str().map(str::to_owned)
 }
 

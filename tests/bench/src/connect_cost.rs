@@ -39,64 +39,76 @@ pub fn run(effort: Effort) -> Result<Vec<Row>> {
         Ok(listener)
     };
     let server = listen(lab.node(1), Way::Direct.client_target(HTTP))?;
-    // The configuration of this setup has a service for this port, too.
+    // `way.start` waits until all services have a target, and this port has a service, too.
     let _bulk = listen(lab.node(1), Way::Direct.client_target(BULK))?;
     let loopback = SocketAddrV4::new(Ipv4Addr::LOCALHOST, HTTP);
-    let neighbour = listen(lab.client(), loopback)?;
-    let before = last_loaded(PROGRAMS[0]).map_or(0, |program| program.id());
+    let loopback_listener = listen(lab.client(), loopback)?;
+    let previous_program_id = last_loaded(PROGRAMS[0]).map_or(0, |program| program.id());
     let lb = way.start(&lab)?;
-    let _idle = attach_empty_programs(lb.cgroup().context("lb has no cgroup")?)?;
-    let loaded = last_loaded(PROGRAMS[0]).is_some_and(|program| program.id() > before);
+    let _empty_programs = attach_empty_programs(lb.cgroup().context("lb has no cgroup")?)?;
+    let loaded = last_loaded(PROGRAMS[0]).is_some_and(|program| program.id() > previous_program_id);
     ensure!(loaded, "lb has loaded no program for connect()");
     let measure = |target, listener: &TcpListener| -> Result<[f64; 3]> {
         // Measure the whole connection without the kernel's statistics, because collecting them
         // takes time.
-        let whole = lab
+        let whole_connection = lab
             .client()
             .enter(|| time_connections(target, listener, connections))?;
-        let counting = enable_stats(Stats::RunTime)?;
+        let stats_guard = enable_stats(Stats::RunTime)?;
         let start = program_times()?;
         lab.client()
             .enter(|| time_connections(target, listener, connections))?;
         let end = program_times()?;
-        drop(counting);
-        let times = [0, 1, 2, 3].map(|which| {
-            let ((runs, spent), (runs_before, spent_before)) = (end[which], start[which]);
+        drop(stats_guard);
+        let times = [0, 1, 2, 3].map(|index| {
+            let ((runs, spent), (runs_before, spent_before)) = (end[index], start[index]);
             (spent - spent_before).as_nanos() as f64 / (runs - runs_before) as f64
         });
-        let [connecting, closing, idle_connecting, idle_closing] = times;
-        let ran = end[0].0 - start[0].0;
+        let [
+            connect_time,
+            close_time,
+            empty_connect_time,
+            empty_close_time,
+        ] = times;
+        let run_count = end[0].0 - start[0].0;
         ensure!(
-            ran >= u64::from(connections),
+            run_count >= u64::from(connections),
             "lb's program did not run for each connection"
         );
-        Ok([connecting - idle_connecting, closing - idle_closing, whole])
+        Ok([
+            connect_time - empty_connect_time,
+            close_time - empty_close_time,
+            whole_connection,
+        ])
     };
-    let ways = [
-        (loopback, &neighbour),
+    let targets = [
+        (loopback, &loopback_listener),
         (Way::Direct.client_target(HTTP), &server),
         (way.client_target(HTTP), &server),
     ];
-    let mut samples = ways.map(|_| [const { Vec::new() }; 3]);
+    let mut samples = targets.map(|_| [const { Vec::new() }; 3]);
     for _ in 0..calls {
-        for ((target, listener), samples) in ways.iter().zip(&mut samples) {
+        for ((target, listener), samples) in targets.iter().zip(&mut samples) {
             for (samples, sample) in samples.iter_mut().zip(measure(*target, listener)?) {
                 samples.push(sample);
             }
         }
     }
     let row = |name, samples: &[f64]| Row::new(BENCH, name, "lb", "ns", samples);
-    let [not_ours, [_, _, direct], steered] = &samples;
-    let ([connect, close, over_loopback], [steer, release, whole]) = (not_ours, steered);
+    let [loopback_samples, [_, _, direct], service_samples] = &samples;
+    let ([connect, close, over_loopback], [service_connect, service_close, whole_connection]) =
+        (loopback_samples, service_samples);
     let over_loopback = row("connection over loopback", over_loopback);
     let direct = row("connection to the server", direct);
-    let beside = |row: Row| row.compare_with(&over_loopback, "connection over loopback");
+    let compare_with_loopback =
+        |row: Row| row.compare_with(&over_loopback, "connection over loopback");
     Ok(vec![
-        beside(row("connect(), other address", connect)),
-        beside(row("close(), other address", close)),
-        beside(row("connect(), service", steer)),
-        beside(row("close(), service", release)),
-        row("connection to a service", whole).compare_with(&direct, "connection to the server"),
+        compare_with_loopback(row("connect(), other address", connect)),
+        compare_with_loopback(row("close(), other address", close)),
+        compare_with_loopback(row("connect(), service", service_connect)),
+        compare_with_loopback(row("close(), service", service_close)),
+        row("connection to a service", whole_connection)
+            .compare_with(&direct, "connection to the server"),
         over_loopback,
         direct,
     ])
@@ -104,18 +116,22 @@ pub fn run(effort: Effort) -> Result<Vec<Row>> {
 
 /// Attaches the empty programs. They are detached when the returned object is dropped.
 fn attach_empty_programs(cgroup: &Cgroup) -> Result<Ebpf> {
-    let mut idle =
+    let mut empty_programs =
         Ebpf::load(lb_object::BENCH).context("cannot load the benchmarks' BPF programs")?;
     let mode = CgroupAttachMode::Single;
-    let program = idle.program_mut(PROGRAMS[2]).context("no such program")?;
+    let program = empty_programs
+        .program_mut(PROGRAMS[2])
+        .context("no such program")?;
     let program: &mut CgroupSockAddr = program.try_into()?;
     program.load()?;
     program.attach(cgroup.open()?, mode)?;
-    let program = idle.program_mut(PROGRAMS[3]).context("no such program")?;
+    let program = empty_programs
+        .program_mut(PROGRAMS[3])
+        .context("no such program")?;
     let program: &mut CgroupSock = program.try_into()?;
     program.load()?;
     program.attach(cgroup.open()?, mode)?;
-    Ok(idle)
+    Ok(empty_programs)
 }
 
 /// Returns the number of runs and the total run time of each program in [`PROGRAMS`].
@@ -132,9 +148,9 @@ fn program_times() -> Result<[(u64, Duration); 4]> {
 
 /// Returns the program called `name` that was loaded last.
 fn last_loaded(name: &str) -> Option<ProgramInfo> {
-    let all = loaded_programs().flatten();
-    let called = all.filter(|program| program.name_as_str() == Some(name));
-    called.max_by_key(ProgramInfo::id)
+    let programs = loaded_programs().flatten();
+    let with_name = programs.filter(|program| program.name_as_str() == Some(name));
+    with_name.max_by_key(ProgramInfo::id)
 }
 
 /// Returns the average time to open a connection and close it at both ends, in nanoseconds.
@@ -143,15 +159,15 @@ fn time_connections(
     listener: &TcpListener,
     connections: u32,
 ) -> io::Result<f64> {
-    let begun = Instant::now();
+    let started = Instant::now();
     for _ in 0..connections {
         let client = TcpStream::connect(target)?;
-        // Also accept the connections of health checks: if the queue were full, clients would wait
-        // for one second.
+        // Accept all pending connections, including those of health checks: if the accept queue
+        // were full, clients would wait for one second.
         while let Ok(accepted) = listener.accept() {
             drop(accepted);
         }
         drop(client);
     }
-    Ok(begun.elapsed().as_nanos() as f64 / f64::from(connections))
+    Ok(started.elapsed().as_nanos() as f64 / f64::from(connections))
 }

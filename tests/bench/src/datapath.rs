@@ -1,8 +1,9 @@
-//! Runs the kernel program with BPF_PROG_TEST_RUN, with tables of any size and packets of any of
-//! their flows.
+//! Runs the kernel program with BPF_PROG_TEST_RUN, with tables of any size. The packets can belong
+//! to any flow in these tables.
 //!
-//! The harness is `lb-ebpf/src/bin/bench.rs`. It writes the headers again before each round, so
-//! that no round gets the output of the previous one.
+//! The harness is `lb-ebpf/src/bin/bench.rs`. A round is one run of the measured program on one
+//! packet. The harness restores the headers before each round, so that no round gets the output of
+//! the previous round.
 
 use std::fs;
 use std::io::ErrorKind;
@@ -38,32 +39,34 @@ use crate::packets::table_state::{
 /// Size of the half-open table. Each handshake needs two entries. This is the agent's default.
 pub(super) const PENDING_MAX: u32 = 32_768;
 /// Number of live frames in each batch of the kernel's generator.
-const FRAMES_AT_ONCE: u32 = 64;
+const FRAMES_PER_BATCH: u32 = 64;
 /// Length of the harness's `Round` in 64-bit words: the template, then random state, number of
-/// flows, order, side, first address, and whether each round waits for the previous one.
+/// flows, order, whether the source or the destination varies, first address, and whether each
+/// round waits for the previous round.
 const ROUND_WORDS: usize = TEMPLATE_WORDS + 6;
 const TEMPLATE_WORDS: usize = 10;
 /// Largest number of packets in the harness for whole connections.
 const PACKETS_MAX: usize = 16;
-/// The harness counts times in steps of this many nanoseconds.
+/// The harness records a histogram of times for each packet. This is the width of a step of the
+/// histogram, in nanoseconds.
 const TIME_STEP_NS: f64 = 8.0;
-/// Number of steps for each packet. The last one has all longer times.
+/// Number of steps in each histogram. The last step also counts all longer times.
 const TIME_STEPS: usize = 1024;
 /// Number of connections that are added at a time.
 const CHUNK: u32 = 10_000;
 /// Number of source ports of each client address: see [`client_address`].
 const PORTS: u32 = 1 << 14;
 /// First client address with established connections.
-const ESTABLISHED: Ipv4Addr = Ipv4Addr::new(10, 1, 0, 0);
+const FIRST_ESTABLISHED_CLIENT: Ipv4Addr = Ipv4Addr::new(10, 1, 0, 0);
 /// First client address for new connections.
-const NEW: Ipv4Addr = Ipv4Addr::new(10, 128, 0, 0);
+const FIRST_NEW_CLIENT: Ipv4Addr = Ipv4Addr::new(10, 128, 0, 0);
 
 /// The loaded programs and their tables.
 pub struct DataPath<A: BenchFamily> {
     lb: Ebpf,
     bench: Ebpf,
     /// The tables that were installed first.
-    world: TableState,
+    table_state: TableState,
     maps: Maps,
     lookup_table: Box<dyn LookupTable<A>>,
     verdicts: PerCpuArray<MapData, Traffic>,
@@ -85,14 +88,14 @@ impl<A: BenchFamily> DataPath<A> {
 
     /// Same as [`load`](Self::load), for packets that leave through the interface with this index.
     pub fn load_for(connections_max: u32, interface: u32) -> Result<Self> {
-        let mut world = TableState::new();
-        for target in world.targets.values_mut() {
+        let mut table_state = TableState::new();
+        for target in table_state.targets.values_mut() {
             target.hop.ifindex = interface;
         }
-        let room = connections_max.max(1) * 2;
+        let flows_max = connections_max.max(1) * 2;
         let map = |name: &str| format!("{name}_{}", A::SUFFIX.to_uppercase());
         let mut lb = EbpfLoader::new()
-            .map_max_entries(&map("FLOW_LINES"), buckets_for::<Flow<A>>(room))
+            .map_max_entries(&map("FLOW_LINES"), buckets_for::<Flow<A>>(flows_max))
             .map_max_entries(
                 &map("PEND_LINES"),
                 buckets_for::<HalfOpenFlow<A>>(PENDING_MAX),
@@ -102,7 +105,7 @@ impl<A: BenchFamily> DataPath<A> {
             .load(lb_object::LB)
             .context("cannot load the BPF programs")?;
         let mut bench = EbpfLoader::new()
-            .map_max_entries(&map("BARE"), room)
+            .map_max_entries(&map("BARE"), flows_max)
             .load(lb_object::BENCH)
             .context("cannot load the benchmarks' BPF programs")?;
         for hook_point in HookPoint::ALL {
@@ -118,13 +121,13 @@ impl<A: BenchFamily> DataPath<A> {
         }
         load(&mut bench, "bench_drop")?;
         let mut maps = Maps::take_map(&mut lb)?;
-        maps.install(&world.translate::<A>())?;
+        maps.install(&table_state.translate::<A>())?;
         // The agent stores the Ethernet addresses of its host, too.
         let own_mac = Mac::from(BALANCER_MAC).key();
         let mut macs: Array<MapData, u64> = take_map(&mut lb, "MAC_CACHE")?;
         macs.set(mac_cache_index(own_mac), own_mac, 0)?;
         Ok(Self {
-            world,
+            table_state,
             maps,
             verdicts: take_map(&mut lb, "VERDICTS")?,
             lookup_table: A::lookup_table(&mut bench)?,
@@ -148,14 +151,14 @@ impl<A: BenchFamily> DataPath<A> {
     pub fn fill(&mut self, connections: u32) -> Result<()> {
         while self.connections < connections {
             let end = connections.min(self.connections + CHUNK);
-            let mut world = TableState::<A>::empty();
-            let flows =
-                (self.connections..end).flat_map(|number| connection_flows(&self.world, number));
-            world.connections.flows.extend(flows);
-            for (key, flow) in &world.connections.flows {
+            let mut table_state = TableState::<A>::empty();
+            let flows = (self.connections..end)
+                .flat_map(|number| connection_flows(&self.table_state, number));
+            table_state.connections.flows.extend(flows);
+            for (key, flow) in &table_state.connections.flows {
                 self.lookup_table.insert(&(*key, *flow))?;
             }
-            self.maps.fill_table(&world)?;
+            self.maps.fill_table(&table_state)?;
             self.connections = end;
         }
         Ok(())
@@ -214,7 +217,7 @@ impl<A: BenchFamily> DataPath<A> {
             else {
                 bail!("the packets of a connection have no IPv4 addresses");
             };
-            // Only the port varies, which is the same on both sides.
+            // Only the port varies. The client's port and the SNAT port are equal.
             let from_server = packet.leg == FROM_SERVER;
             let address = if from_server { destination } else { source };
             let order = Order::Sequence(PORTS);
@@ -236,7 +239,8 @@ impl<A: BenchFamily> DataPath<A> {
         if program == Program::Lb {
             self.check_verdicts(before, Reason::Closing, connections * 2)?;
         }
-        // Closed connections stay in the table, and would have to be replaced in the next call.
+        // Closed connections stay in the table. Remove them, so that the next call does not have to
+        // replace them.
         A::maps(&mut self.maps).clear_flows()?;
         let mut medians = [0.0; CONNECTION.len()];
         for (median, packet) in medians.iter_mut().zip(0_u32..) {
@@ -250,8 +254,8 @@ impl<A: BenchFamily> DataPath<A> {
         Ok(medians)
     }
 
-    /// Checks that nearly `packets` packets have got the verdict `reason` since the counters were
-    /// `before`. For some SYNs, all source ports that are tried may be in use.
+    /// Checks that the counter of `reason` has grown by at least 99 % of `packets`, compared with
+    /// `before`. The margin is needed because a SYN may find all source ports that it tries in use.
     fn check_verdicts(
         &self,
         before: Vec<(Reason, u64)>,
@@ -262,10 +266,10 @@ impl<A: BenchFamily> DataPath<A> {
         counted
             .iter_mut()
             .zip(before)
-            .for_each(|(now, then)| now.1 -= then.1);
+            .for_each(|(now, earlier)| now.1 -= earlier.1);
         counted.retain(|(_, packets)| *packets > 0);
-        let expected = |&(is, counted): &(Reason, u64)| {
-            is == reason && counted >= u64::from(packets) * 99 / 100
+        let expected = |&(counted_reason, counted): &(Reason, u64)| {
+            counted_reason == reason && counted >= u64::from(packets) * 99 / 100
         };
         ensure!(
             counted.iter().any(expected),
@@ -332,7 +336,7 @@ impl<A: BenchFamily> DataPath<A> {
             data_in: Some(&frame),
             ctx_in: Some(&context),
             repeat,
-            attrs: TestRunAttrs::new().xdp_live_frames(FRAMES_AT_ONCE),
+            attrs: TestRunAttrs::new().xdp_live_frames(FRAMES_PER_BATCH),
             ..TestRunOptions::new()
         });
         run.map_err(live_frames_error)?;
@@ -346,7 +350,7 @@ impl<A: BenchFamily> DataPath<A> {
     /// Returns the memory of the connection table in bytes, as reported by the kernel, and its
     /// maximum number of connections.
     pub fn memory(&self) -> Result<(u64, u32)> {
-        let lines = buckets_for::<Flow<A>>(self.connections_max * 2);
+        let buckets = buckets_for::<Flow<A>>(self.connections_max * 2);
         for entry in fs::read_dir("/proc/self/fdinfo")? {
             let Ok(text) = fs::read_to_string(entry?.path()) else {
                 continue;
@@ -357,7 +361,7 @@ impl<A: BenchFamily> DataPath<A> {
                 value.trim().parse::<u64>().ok()
             };
             let found = field("value_size:") == Some(size_of::<FlowBucket<A>>() as u64)
-                && field("max_entries:") == Some(u64::from(lines));
+                && field("max_entries:") == Some(u64::from(buckets));
             if let (true, Some(bytes)) = (found, field("memlock:")) {
                 return Ok((bytes, self.connections_max));
             }
@@ -396,9 +400,9 @@ impl<A: BenchFamily> DataPath<A> {
         let state = self.round.get(&0, 0)?[TEMPLATE_WORDS];
         let at_destination = packets == Packets::Reply;
         let first = match packets {
-            Packets::Syn | Packets::SynRefused => NEW,
+            Packets::Syn | Packets::SynRefused => FIRST_NEW_CLIENT,
             Packets::Forward | Packets::Reply | Packets::NoService | Packets::Foreign => {
-                ESTABLISHED
+                FIRST_ESTABLISHED_CLIENT
             }
         };
         let round = round(packets.frame::<A>(), state, order, at_destination, first);
@@ -427,8 +431,9 @@ impl<A: BenchFamily> DataPath<A> {
     }
 }
 
-/// Returns the harness's `Round` for packets with the headers of `frame`. Their source address and
-/// port, or the destination, vary from `first` on.
+/// Returns the harness's `Round` for packets with the headers of `frame`. The source address and
+/// port vary, or those of the destination if `at_destination` is set. The addresses start at
+/// `first`.
 fn round(
     mut frame: Vec<u8>,
     state: u64,
@@ -500,11 +505,11 @@ fn instructions_in_log(lb: &mut Ebpf, name: &str) -> Result<u32> {
         other => bail!("{name} is of an unknown type: {:?}", other.prog_type()),
     }
     let limit = getrlimit(Resource::Nofile);
-    let none = Rlimit {
+    let no_files = Rlimit {
         current: Some(0),
         ..limit
     };
-    setrlimit(Resource::Nofile, none)?;
+    setrlimit(Resource::Nofile, no_files)?;
     let outcome = load(lb, name);
     setrlimit(Resource::Nofile, limit)?;
     let log = format!(
@@ -522,32 +527,32 @@ fn instructions_in_log(lb: &mut Ebpf, name: &str) -> Result<u32> {
 /// Returns the two flows of an established connection. The client's address and port come from
 /// [`client_address`]. The server sees the same address and port, because one SNAT address does not
 /// have enough ports for a million connections.
-fn connection_flows<A: BenchFamily>(world: &TableState, number: u32) -> [Entry<A>; 2] {
+fn connection_flows<A: BenchFamily>(table_state: &TableState, number: u32) -> [Entry<A>; 2] {
     let (address, port) = client_address(number);
     let client = (address.into(), port);
     let (forward, reply) = (key::<A>(client, VIP), key::<A>(SERVER, client));
-    let target = &world.targets[&TARGET];
-    let owner = TargetVersion {
+    let target = &table_state.targets[&TARGET];
+    let target_version = TargetVersion {
         target: TARGET,
-        generation: world.generations[&TARGET],
+        generation: table_state.generations[&TARGET],
     };
     let to_client = Hop {
         ifindex: target.hop.ifindex,
         ..hop(CLIENT_MAC)
     };
     let flow = |key: &FlowKey<A>, rewrite: FlowKey<A>, direction| {
-        Flow::new(key, &rewrite, direction, owner, to_client, Tick(0))
+        Flow::new(key, &rewrite, direction, target_version, to_client, Tick(0))
     };
-    let (there, back) = (reply.reversed(), forward.reversed());
-    let there = flow(&forward, there, Direction::Forward);
-    let back = flow(&reply, back, Direction::Reply);
-    [(forward, there), (reply, back)]
+    let (forward_rewrite, reply_rewrite) = (reply.reversed(), forward.reversed());
+    let forward_flow = flow(&forward, forward_rewrite, Direction::Forward);
+    let reply_flow = flow(&reply, reply_rewrite, Direction::Reply);
+    [(forward, forward_flow), (reply, reply_flow)]
 }
 
 /// Returns the client address and port for connection number `flow`. The harness uses the same
 /// formula.
 fn client_address(flow: u32) -> (Ipv4Addr, u16) {
-    let address = Ipv4Addr::from_bits(ESTABLISHED.to_bits() + (flow >> 14));
+    let address = Ipv4Addr::from_bits(FIRST_ESTABLISHED_CLIENT.to_bits() + (flow >> 14));
     (address, 1024 + (flow & 0x3fff) as u16)
 }
 

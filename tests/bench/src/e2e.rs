@@ -19,7 +19,7 @@ use lb_lab::lab::{Lab, join_result};
 use lb_lab::wait::interrupted;
 
 /// The measured values: name and unit.
-const FIGURES: [(&str, &str); 13] = [
+const METRICS: [(&str, &str); 13] = [
     ("connections", "1/s"),
     ("keep-alive requests", "1/s"),
     ("keep-alive p50", "us"),
@@ -35,35 +35,39 @@ const FIGURES: [(&str, &str); 13] = [
     ("errors at a fixed rate", "count"),
 ];
 
-/// The values of one way in one round, in the order of [`FIGURES`].
-type Numbers = [f64; FIGURES.len()];
+/// The values of one way in one round, in the order of [`METRICS`].
+type MetricValues = [f64; METRICS.len()];
 
-/// Measures the ways with one of the words `chosen` in their names, or the most important ones.
+/// Measures the ways that have one of the words in `chosen` in their name. If `chosen` is empty,
+/// measures the most important ways.
 pub fn run(effort: Effort, chosen: &[String]) -> Result<Vec<Row>> {
     let ways = select_ways(effort, chosen)?;
     // `wrk` runs for at least one second, so the smoke test measures all ways in parallel.
-    let (measurements, load, abreast) = match effort {
+    let (measurements, timing, ways_in_parallel) = match effort {
         Effort::Full => (84, Timing::of(3, 3), 1),
         Effort::Quick => (12, Timing::of(1, 1), 1),
         Effort::Smoke => {
-            let load = Timing {
+            let timing = Timing {
                 fixed_rates: (500, 100),
                 ..Timing::of(1, 0)
             };
-            (1, load, ways.len())
+            (1, timing, ways.len())
         }
     };
-    // Many short rounds decide about small differences earlier than a few long ones.
+    // Many short rounds reveal small differences sooner than a few long rounds.
     let rounds = (measurements / ways.len()).max(1);
-    let mut samples: Vec<Vec<Numbers>> = vec![Vec::new(); ways.len()];
+    let mut samples: Vec<Vec<MetricValues>> = vec![Vec::new(); ways.len()];
     'rounds: for _ in 0..rounds {
-        for (ways, samples) in ways.chunks(abreast).zip(samples.chunks_mut(abreast)) {
-            let found = measure_in_parallel(ways, load);
+        for (ways, samples) in ways
+            .chunks(ways_in_parallel)
+            .zip(samples.chunks_mut(ways_in_parallel))
+        {
+            let results = measure_in_parallel(ways, timing);
             if interrupted() {
                 break 'rounds;
             }
-            for (numbers, samples) in found.into_iter().zip(samples) {
-                samples.push(numbers?);
+            for (values, samples) in results.into_iter().zip(samples) {
+                samples.push(values?);
             }
         }
     }
@@ -73,9 +77,9 @@ pub fn run(effort: Effort, chosen: &[String]) -> Result<Vec<Row>> {
 fn select_ways(effort: Effort, chosen: &[String]) -> Result<Vec<Way>> {
     let names = Way::ALL.map(Way::name);
     for word in chosen {
-        let known = names.iter().any(|name| name.contains(word.as_str()));
+        let is_known = names.iter().any(|name| name.contains(word.as_str()));
         ensure!(
-            known,
+            is_known,
             "no path contains `{word}` in its name; there are: {}",
             names.join("; ")
         );
@@ -91,29 +95,29 @@ fn select_ways(effort: Effort, chosen: &[String]) -> Result<Vec<Way>> {
 }
 
 /// Measures several ways in parallel, each in its own lab.
-fn measure_in_parallel(ways: &[Way], load: Timing) -> Vec<Result<Numbers>> {
-    let one =
-        |way: Way| measure(way, load).with_context(|| format!("cannot set up {}", way.name()));
+fn measure_in_parallel(ways: &[Way], timing: Timing) -> Vec<Result<MetricValues>> {
+    let measure_way =
+        |way: Way| measure(way, timing).with_context(|| format!("cannot set up {}", way.name()));
     thread::scope(|scope| {
         let threads: Vec<_> = ways
             .iter()
-            .map(|&way| scope.spawn(move || one(way)))
+            .map(|&way| scope.spawn(move || measure_way(way)))
             .collect();
-        let found = threads.into_iter().map(|thread| join_result(thread.join()));
-        found.collect()
+        let results = threads.into_iter().map(|thread| join_result(thread.join()));
+        results.collect()
     })
 }
 
-/// Durations.
+/// The durations and request rates of a measurement.
 #[derive(Clone, Copy)]
 struct Timing {
     /// Seconds for each measurement.
     seconds: u64,
-    /// Pause after the start of the balancer. The kernel is still busy with it, and with removing
-    /// the previous lab.
+    /// Pause after the start of the balancer. The kernel is still busy with setting up the
+    /// balancer, and with removing the previous lab.
     pause: Duration,
-    /// Keep-alive requests per second, and connections per second with one request each, for
-    /// latencies at a fixed rate.
+    /// The fixed rates at which latencies are measured: keep-alive requests per second, and
+    /// connections per second with one request each.
     fixed_rates: (u32, u32),
 }
 
@@ -127,14 +131,15 @@ impl Timing {
     }
 }
 
-fn measure(way: Way, load: Timing) -> Result<Numbers> {
+fn measure(way: Way, timing: Timing) -> Result<MetricValues> {
     let Timing {
         seconds,
         pause,
         fixed_rates,
-    } = load;
+    } = timing;
     let lab = Lab::new(&way.spec())?;
-    // Linux's default. With BBR, which some hosts use, the rates would depend on its pacing.
+    // Do not inherit the host's congestion control. With BBR, which some hosts use, the rates would
+    // depend on its pacing.
     for host in [lab.client(), lab.balancer(), lab.node(1)] {
         host.set_sysctl("ipv4/tcp_congestion_control", "reno")?;
     }
@@ -142,45 +147,45 @@ fn measure(way: Way, load: Timing) -> Result<Numbers> {
     for port in [HTTP, BULK] {
         wait_for_port(&lab, Way::Direct.client_target(port))?;
     }
-    let _between = way.start(&lab)?;
-    let (http, bytes) = (way.client_target(HTTP), way.client_target(BULK));
+    let _balancer = way.start(&lab)?;
+    let (http, bulk_target) = (way.client_target(HTTP), way.client_target(BULK));
     wait_for_port(&lab, http)?;
     thread::sleep(pause);
-    let kept = requests(&lab, http, Connections::KeepAlive, seconds)?;
-    let gigabits = bulk(&lab, bytes, seconds)?;
+    let keep_alive = requests(&lab, http, Connections::KeepAlive, seconds)?;
+    let gigabits = bulk(&lab, bulk_target, seconds)?;
     let at_rate = |connections, rate| {
         let duration = Duration::from_secs(seconds);
         lab.client()
             .enter(|| fixed_rate::measure(http.into(), connections, rate, duration))
             .context("cannot send requests at a fixed rate")
     };
-    let fixed_kept = at_rate(Connections::KeepAlive, fixed_rates.0)?;
+    let fixed_keep_alive = at_rate(Connections::KeepAlive, fixed_rates.0)?;
     let fixed_short = at_rate(Connections::Short, fixed_rates.1)?;
     let short = requests(&lab, http, Connections::Short, seconds)?;
     Ok([
         short.rate,
-        kept.rate,
-        kept.p50,
-        kept.p99,
+        keep_alive.rate,
+        keep_alive.p50,
+        keep_alive.p99,
         gigabits,
         short.cpu,
-        kept.cpu,
-        short.errors + kept.errors,
-        fixed_kept.p50,
-        fixed_kept.p99,
+        keep_alive.cpu,
+        short.errors + keep_alive.errors,
+        fixed_keep_alive.p50,
+        fixed_keep_alive.p99,
         fixed_short.p50,
         fixed_short.p99,
-        fixed_kept.errors + fixed_short.errors,
+        fixed_keep_alive.errors + fixed_short.errors,
     ])
 }
 
 /// Returns the rows, grouped by value. In each group, the direct way is the first row.
-fn rows(ways: &[Way], samples: &[Vec<Numbers>]) -> Vec<Row> {
+fn rows(ways: &[Way], samples: &[Vec<MetricValues>]) -> Vec<Row> {
     let mut rows: Vec<Row> = Vec::new();
-    for (index, (name, unit)) in FIGURES.into_iter().enumerate() {
+    for (index, (name, unit)) in METRICS.into_iter().enumerate() {
         let first = rows.len();
         for (way, samples) in ways.iter().zip(samples) {
-            let samples: Vec<f64> = samples.iter().map(|numbers| numbers[index]).collect();
+            let samples: Vec<f64> = samples.iter().map(|values| values[index]).collect();
             let row = Row::new("e2e", name, way.name(), unit, &samples);
             let row = match rows.get(first) {
                 Some(direct) => row.compare_with(direct, direct.path.clone().as_str()),

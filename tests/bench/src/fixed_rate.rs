@@ -31,16 +31,16 @@ pub struct Latencies {
 
 /// A request and its connection.
 struct Request {
-    /// When it should be sent, after the start.
+    /// When the request is due, measured from the start of the run.
     due: Duration,
     stream: TcpStream,
     is_sent: bool,
     has_response: bool,
 }
 
-/// Sends `rate` requests per second to `at`, on at most [`CONNECTIONS`] connections at a time.
+/// Sends `rate` requests per second to `server`, on at most [`CONNECTIONS`] connections at a time.
 pub fn measure(
-    at: SocketAddr,
+    server: SocketAddr,
     connections: Connections,
     rate: u32,
     duration: Duration,
@@ -49,7 +49,7 @@ pub fn measure(
     let mut idle = VecDeque::new();
     if connections == Connections::KeepAlive {
         for _ in 0..CONNECTIONS {
-            let stream = TcpStream::connect(at)?;
+            let stream = TcpStream::connect(server)?;
             stream.set_nonblocking(true)?;
             idle.push_back(stream);
         }
@@ -62,7 +62,7 @@ pub fn measure(
         let next_due = Duration::from_secs(1) * sent / rate;
         let may_send = sent < count && active.len() < CONNECTIONS as usize;
         if may_send && next_due <= start.elapsed() {
-            let stream = idle.pop_front().map_or_else(|| open(at), Ok)?;
+            let stream = idle.pop_front().map_or_else(|| open(server), Ok)?;
             let mut request = Request {
                 due: next_due,
                 stream,
@@ -88,7 +88,8 @@ pub fn measure(
         } else {
             WAIT_TIMEOUT
         };
-        // From the last one on, so that `swap_remove` does not move a request that comes later.
+        // Go backwards, so that `swap_remove` does not move a request that still has to be
+        // processed.
         for index in ready(&active, timeout)?.into_iter().rev() {
             let outcome = active[index].advance(connections);
             if matches!(outcome, Ok(false)) {
@@ -119,14 +120,14 @@ pub fn measure(
 }
 
 /// Starts to open a connection.
-fn open(at: SocketAddr) -> io::Result<TcpStream> {
-    let family = match at {
+fn open(server: SocketAddr) -> io::Result<TcpStream> {
+    let family = match server {
         SocketAddr::V4(_) => AddressFamily::INET,
         SocketAddr::V6(_) => AddressFamily::INET6,
     };
     let flags = SocketFlags::CLOEXEC | SocketFlags::NONBLOCK;
     let socket = socket_with(family, SocketType::STREAM, flags, None)?;
-    match connect(&socket, &at) {
+    match connect(&socket, &server) {
         Ok(()) | Err(Errno::INPROGRESS) => Ok(socket.into()),
         Err(error) => Err(error.into()),
     }
@@ -134,7 +135,7 @@ fn open(at: SocketAddr) -> io::Result<TcpStream> {
 
 /// Returns the indices of the requests that can continue.
 fn ready(requests: &[Request], timeout: Duration) -> io::Result<Vec<usize>> {
-    let mut waiting: Vec<PollFd> = requests
+    let mut poll_fds: Vec<PollFd> = requests
         .iter()
         .map(|request| {
             let event = match request.is_sent {
@@ -148,12 +149,12 @@ fn ready(requests: &[Request], timeout: Duration) -> io::Result<Vec<usize>> {
         tv_sec: timeout.as_secs() as i64,
         tv_nsec: timeout.subsec_nanos().into(),
     };
-    match poll(&mut waiting, Some(&timeout)) {
+    match poll(&mut poll_fds, Some(&timeout)) {
         Ok(_) | Err(Errno::INTR) => {}
         Err(error) => return Err(error.into()),
     }
-    let waiting = waiting.iter().enumerate();
-    let ready = waiting.filter(|(_, stream)| !stream.revents().is_empty());
+    let poll_fds = poll_fds.iter().enumerate();
+    let ready = poll_fds.filter(|(_, stream)| !stream.revents().is_empty());
     Ok(ready.map(|(index, _)| index).collect())
 }
 
@@ -181,8 +182,8 @@ impl Request {
         Ok(())
     }
 
-    /// A response fits into one segment. If the connection is closed after it, this belongs to the
-    /// request.
+    /// Reads the response, which fits into one segment. Returns true if the request is complete. On
+    /// a short connection, it is only complete when the server has closed the connection.
     fn receive(&mut self, connections: Connections) -> io::Result<bool> {
         let mut buffer = [0; 1024];
         let length = self.stream.read(&mut buffer)?;
@@ -207,7 +208,7 @@ mod tests {
 
     use super::*;
 
-    /// Answers this number of requests. The server begins after a `pause`.
+    /// Sleeps for `pause`, then answers `count` requests.
     fn serve(listener: &TcpListener, count: usize, pause: Duration) {
         thread::sleep(pause);
         for _ in 0..count {
@@ -220,11 +221,11 @@ mod tests {
     #[test]
     fn a_pause_of_the_server_counts_for_all_requests_that_were_due() {
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
-        let at = listener.local_addr().unwrap();
+        let server = listener.local_addr().unwrap();
         let pause = Duration::from_millis(300);
         let latencies = thread::scope(|scope| {
             scope.spawn(|| serve(&listener, 20, pause));
-            measure(at, Connections::Short, 200, Duration::from_millis(100)).unwrap()
+            measure(server, Connections::Short, 200, Duration::from_millis(100)).unwrap()
         });
         assert_eq!(latencies.errors, 0.0);
         // All requests were due in the first 100 ms, and answered after 300 ms.

@@ -1,4 +1,5 @@
-//! The connection table of a running `lb`, also of older releases with a hash map.
+//! Access to the connection table of a running `lb`. Also supports older releases, in which the
+//! table is a BPF hash map.
 
 use std::path::Path;
 
@@ -24,8 +25,8 @@ pub fn open_pinned_table<A: Address, V: TableValue>(
 
 /// The IPv4 flows in the connection table.
 pub enum Flows {
-    /// The current format.
-    Lines(FlowTable<Ipv4>),
+    /// The hash table of the current release.
+    Buckets(FlowTable<Ipv4>),
     /// The hash map of older releases.
     Hash(HashMap<MapData, FlowKey<Ipv4>, Flow<Ipv4>>),
 }
@@ -34,7 +35,7 @@ impl Flows {
     /// Opens the table that is pinned in `pins`.
     pub fn open(pins: &Path) -> Result<Self> {
         if pins.join("FLOW_LINES_V4").exists() {
-            return Ok(Self::Lines(open_pinned_table(pins, "FLOW", "V4")?));
+            return Ok(Self::Buckets(open_pinned_table(pins, "FLOW", "V4")?));
         }
         let map = MapData::from_pin(pins.join("FLOWS_V4"))?;
         Ok(Self::Hash(HashMap::try_from(Map::HashMap(map))?))
@@ -43,7 +44,7 @@ impl Flows {
     /// Returns all flows.
     pub fn all(&self) -> Result<Vec<Entry>> {
         match self {
-            Self::Lines(table) => Ok(table.iter().collect()),
+            Self::Buckets(table) => Ok(table.iter().collect()),
             Self::Hash(map) => Ok(map.iter().collect::<Result<_, _>>()?),
         }
     }
@@ -51,7 +52,7 @@ impl Flows {
     /// Returns true if there is a flow with this key.
     pub fn contains(&self, key: &FlowKey<Ipv4>) -> Result<bool> {
         match self {
-            Self::Lines(table) => Ok(table.get(key).is_some()),
+            Self::Buckets(table) => Ok(table.get(key).is_some()),
             Self::Hash(map) => match map.get(key, 0) {
                 Ok(_) => Ok(true),
                 Err(MapError::KeyNotFound) => Ok(false),
@@ -63,7 +64,7 @@ impl Flows {
     /// Adds a flow.
     pub fn insert(&mut self, (key, flow): &Entry) -> Result<()> {
         match self {
-            Self::Lines(table) => {
+            Self::Buckets(table) => {
                 let inserted = table.insert(key, flow);
                 ensure!(inserted == Inserted::Yes, "{key:?}: {inserted:?}");
             }
@@ -75,7 +76,7 @@ impl Flows {
     /// Removes a flow.
     pub fn remove(&mut self, key: &FlowKey<Ipv4>) -> Result<()> {
         match self {
-            Self::Lines(table) => table
+            Self::Buckets(table) => table
                 .remove(key)
                 .then_some(())
                 .context("the flow does not exist"),

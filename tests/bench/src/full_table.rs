@@ -1,5 +1,5 @@
-//! Fills the connection table of a running `lb` with copies of one real connection. The copies have
-//! other client addresses and other source ports.
+//! Fills the connection table of a running `lb` with copies of one real connection. Each copy has
+//! its own combination of client address and source port.
 
 use std::fs;
 use std::io::Read as _;
@@ -36,11 +36,11 @@ const SPARE_CONNECTIONS: u32 = 20_000;
 const HALF_OPEN_MAX: u32 = 1 << 20;
 /// Ports for each client address.
 pub const PORTS: u32 = 1 << 14;
-/// The last packet of the copies is this far in the future, so that they do not expire while the
-/// table is filled and listed.
+/// The last-seen time of the copies is set this far in the future, so that they do not expire while
+/// the table is filled and listed.
 const TIME_TO_EXPIRY: Duration = Duration::from_secs(25);
 /// Address of the first client.
-const CLIENTS: Ipv4Addr = Ipv4Addr::new(10, 128, 0, 0);
+const FIRST_CLIENT: Ipv4Addr = Ipv4Addr::new(10, 128, 0, 0);
 /// First SNAT address.
 pub const SNATS: Ipv4Addr = Ipv4Addr::new(10, 192, 0, 0);
 
@@ -49,7 +49,7 @@ pub struct FullTable {
     /// The `lb` process.
     pub balancer: Balancer,
     flows: Flows,
-    /// `None` for an older release with a different table.
+    /// The half-open table. `None` for an older release, in which it has a different layout.
     pending: Option<FlowTable<Ipv4, HalfOpenFlow<Ipv4>>>,
     load: Array<MapData, Load>,
     service_load: Array<MapData, u32>,
@@ -58,7 +58,7 @@ pub struct FullTable {
     /// Target of the connection.
     target: Target<Ipv4>,
     connections: u32,
-    /// The server, which leads.
+    /// The only server. It reports that it is the leader.
     pub node: FakeNode,
     /// The lab.
     pub lab: Lab,
@@ -82,7 +82,8 @@ impl FullTable {
         Self::start_in(lab, program, connections, idle_timeout, top)
     }
 
-    /// Same as [`start_program`](Self::start_program), in a lab with one node.
+    /// Same as [`start_program`](Self::start_program), but in the given lab, which must have one
+    /// node.
     pub fn start_in(
         lab: Lab,
         program: Option<PathBuf>,
@@ -90,8 +91,8 @@ impl FullTable {
         idle_timeout: &str,
         top: &str,
     ) -> Result<Self> {
-        let at = lab.node_address(Family::V4, 1);
-        let node = FakeNode::start(lab.node(1), 1, at, ReportedRole::leader(1))?;
+        let node_ip = lab.node_address(Family::V4, 1);
+        let node = FakeNode::start(lab.node(1), 1, node_ip, ReportedRole::leader(1))?;
         let mut configuration = Configuration::for_nodes(&lab);
         // If the half-open table is at most half full, no handshake is evicted.
         configuration.top = format!(
@@ -143,9 +144,10 @@ impl FullTable {
         Ok(table)
     }
 
-    /// Adds the copies to the tables as open connections. Their last packet is `ahead` in the
-    /// future, so that all of them expire at the same time, no matter how long this function takes.
-    pub fn fill(&mut self, ahead: Duration) -> Result<()> {
+    /// Adds the copies to the tables as open connections. Their last-seen time is `time_offset`
+    /// later than that of the real connection, so that all of them expire at the same time, no
+    /// matter how long this function takes.
+    pub fn fill(&mut self, time_offset: Duration) -> Result<()> {
         let (target, service) = (self.pair[0].1.target().0, u32::from(self.target.service.0));
         let Load {
             connections,
@@ -160,14 +162,22 @@ impl FullTable {
             },
             0,
         )?;
-        let all = self.load.get(&0, 0)?;
-        let connections = all.connections + self.connections;
-        self.load.set(0, Load { connections, ..all }, 0)?;
+        let total_load = self.load.get(&0, 0)?;
+        let connections = total_load.connections + self.connections;
+        self.load.set(
+            0,
+            Load {
+                connections,
+                ..total_load
+            },
+            0,
+        )?;
         let connections = self.service_load.get(&service, 0)? + self.connections;
         self.service_load.set(service, connections, 0)?;
-        for (key, flow) in copies(self.pair, self.connections, ahead) {
+        for (key, flow) in copies(self.pair, self.connections, time_offset) {
             if key == self.pair[1].0 {
-                // The closed real connection has this source port, unless it has expired already.
+                // This copy has the same reply key as the closed real connection. Remove the real
+                // connection, unless it has already expired.
                 for (real_key, _) in &self.pair {
                     drop(self.flows.remove(real_key));
                 }
@@ -178,12 +188,12 @@ impl FullTable {
     }
 
     /// Adds the copies to the half-open table.
-    pub fn fill_handshakes(&mut self, ahead: Duration) -> Result<()> {
+    pub fn fill_handshakes(&mut self, time_offset: Duration) -> Result<()> {
         let table = self
             .pending
             .as_ref()
             .context("the half-open table has another layout")?;
-        for (key, flow) in copies(self.pair, self.connections, ahead) {
+        for (key, flow) in copies(self.pair, self.connections, time_offset) {
             let pending = HalfOpenFlow {
                 flow,
                 server_sequence: 0,
@@ -208,9 +218,9 @@ impl FullTable {
     /// Returns the number of open connections: of the target, and of the service.
     pub fn open_connections(&self) -> Result<(u32, u32)> {
         let TargetId(target) = self.pair[0].1.target();
-        let of_target = self.load.get(&target, 0)?.connections;
+        let target_connections = self.load.get(&target, 0)?.connections;
         let service = u32::from(self.target.service.0);
-        Ok((of_target, self.service_load.get(&service, 0)?))
+        Ok((target_connections, self.service_load.get(&service, 0)?))
     }
 
     /// Returns the sweeps that the agent has logged so far.
@@ -224,7 +234,7 @@ impl FullTable {
         let agent = self.balancer.pid().context("lb is not running")?;
         reset_peak_memory(agent)?;
         let before = peak_mebibytes(agent)?;
-        let begun = Instant::now();
+        let started = Instant::now();
         let mut child = Command::new(binaries::find("lb")?)
             .args(["flows", "--json", "--socket"])
             .arg(self.balancer.socket())
@@ -242,7 +252,7 @@ impl FullTable {
             cli_mebibytes = cli_mebibytes.max(memory_field(child.id(), "RssAnon:").unwrap_or(0.0));
             thread::sleep(Duration::from_millis(1));
         }
-        let took = begun.elapsed();
+        let took = started.elapsed();
         let text = join_result(reader.join())?;
         Ok(Listing {
             flows: serde_json::from_str(&text).context("`lb flows --json` did not print JSON")?,
@@ -254,31 +264,36 @@ impl FullTable {
 }
 
 /// Returns `connections` copies of a connection. Each has its own client and source port, and its
-/// last packet is `ahead` later than that of the original.
-fn copies(pair: [Entry; 2], connections: u32, ahead: Duration) -> impl Iterator<Item = Entry> {
+/// last-seen time is `time_offset` later than that of the original.
+fn copies(
+    pair: [Entry; 2],
+    connections: u32,
+    time_offset: Duration,
+) -> impl Iterator<Item = Entry> {
     let [(forward_key, forward), (reply_key, reply)] = pair;
-    let Tick(ahead) = Tick::from_nanoseconds(ahead.as_nanos() as u64);
-    let last_seen = Tick(forward.last_seen.0.wrapping_add(ahead));
-    let like = move |flow: &Flow<Ipv4>, key: &FlowKey<Ipv4>, other: &FlowKey<Ipv4>| {
-        let (direction, owner) = (flow.direction(), flow.target_version());
+    let Tick(time_offset) = Tick::from_nanoseconds(time_offset.as_nanos() as u64);
+    let last_seen = Tick(forward.last_seen.0.wrapping_add(time_offset));
+    let copy_flow = move |flow: &Flow<Ipv4>, key: &FlowKey<Ipv4>, opposite_key: &FlowKey<Ipv4>| {
+        let (direction, target_version) = (flow.direction(), flow.target_version());
         Flow::new(
             key,
-            &other.reversed(),
+            &opposite_key.reversed(),
             direction,
-            owner,
+            target_version,
             flow.hop,
             last_seen,
         )
     };
     (0..connections).flat_map(move |number| {
-        let (nth, port) = (number / PORTS, Port::new(1024 + (number % PORTS) as u16));
-        let address = |first: Ipv4Addr| Ipv4::from(Ipv4Addr::from_bits(first.to_bits() + nth));
+        let (address_index, port) = (number / PORTS, Port::new(1024 + (number % PORTS) as u16));
+        let address =
+            |first: Ipv4Addr| Ipv4::from(Ipv4Addr::from_bits(first.to_bits() + address_index));
         let (mut key, mut reply_key) = (forward_key, reply_key);
-        (key.source, key.source_port) = (address(CLIENTS), port);
+        (key.source, key.source_port) = (address(FIRST_CLIENT), port);
         (reply_key.destination, reply_key.destination_port) = (address(SNATS), port);
         [
-            (key, like(&forward, &key, &reply_key)),
-            (reply_key, like(&reply, &reply_key, &key)),
+            (key, copy_flow(&forward, &key, &reply_key)),
+            (reply_key, copy_flow(&reply, &reply_key, &key)),
         ]
     })
 }
@@ -362,13 +377,16 @@ pub fn measure(connections: u32) -> Result<Measurements> {
     // On a busy machine, filling the table and listing take several seconds.
     table.fill(TIME_TO_EXPIRY)?;
     let filled = Instant::now();
-    let socket = table.balancer.watch_status(Duration::from_millis(10));
-    let all = u64::from(connections) * 2;
-    let whole = |report: &&SweepReport| report.flows >= all && report.removed == 0;
-    let found = wait_until(TIMEOUT, || table.sweeps().iter().filter(whole).count() >= 3);
+    let status_sampler = table.balancer.watch_status(Duration::from_millis(10));
+    let flow_count = u64::from(connections) * 2;
+    let is_full_idle_sweep =
+        |report: &&SweepReport| report.flows >= flow_count && report.removed == 0;
+    let found = wait_until(TIMEOUT, || {
+        table.sweeps().iter().filter(is_full_idle_sweep).count() >= 3
+    });
     ensure!(
         found,
-        "the agent does not process {all} flows: {:?}",
+        "the agent does not process {flow_count} flows: {:?}",
         table.sweeps()
     );
     let listings = LISTINGS.into_iter();
@@ -383,28 +401,29 @@ pub fn measure(connections: u32) -> Result<Measurements> {
     let agent = table.balancer.pid().context("lb is not running")?;
     reset_peak_memory(agent)?;
     let before = peak_mebibytes(agent)?;
-    let forgotten = |table: &FullTable| table.sweeps().iter().map(|sweep| sweep.removed).sum();
-    let gone = wait_until(TIMEOUT, || {
-        forgotten(&table) >= u64::from(connections)
+    let removed_count = |table: &FullTable| table.sweeps().iter().map(|sweep| sweep.removed).sum();
+    let all_removed = wait_until(TIMEOUT, || {
+        removed_count(&table) >= u64::from(connections)
             && table.open_connections().is_ok_and(|open| open.0 == 0)
     });
-    ensure!(gone, "the flows do not expire: {:?}", table.sweeps());
+    ensure!(all_removed, "the flows do not expire: {:?}", table.sweeps());
     let sweeps = table.sweeps();
-    let most = |wanted: &dyn Fn(&&SweepReport) -> bool| {
+    let costliest_sweep = |predicate: &dyn Fn(&&SweepReport) -> bool| {
         sweeps
             .iter()
-            .filter(wanted)
+            .filter(predicate)
             .max_by_key(|report| report.cpu)
             .copied()
     };
-    let slowest_status = socket
+    let slowest_status = status_sampler
         .stop()
         .into_iter()
         .map(|sample| sample.ended - sample.started);
     Ok(Measurements {
-        idle_sweep: most(&whole).context("no sweep was reported")?,
-        removing_sweep: most(&|report| report.removed > 0).context("no sweep was reported")?,
-        removed: forgotten(&table),
+        idle_sweep: costliest_sweep(&is_full_idle_sweep).context("no sweep was reported")?,
+        removing_sweep: costliest_sweep(&|report| report.removed > 0)
+            .context("no sweep was reported")?,
+        removed: removed_count(&table),
         removing_mebibytes: peak_mebibytes(agent)? - before,
         slowest_status: slowest_status.max().unwrap_or_default(),
         open: table.open_connections()?,
@@ -451,19 +470,19 @@ fn find_connection(
     targets: &Array<MapData, Target<Ipv4>>,
     client: SocketAddr,
 ) -> Result<([Entry; 2], Target<Ipv4>)> {
-    let all = flows.all()?;
-    let of_client = |source: &FlowKey<Ipv4>, flow: &Flow<Ipv4>| {
+    let all_flows = flows.all()?;
+    let is_from_client = |source: &FlowKey<Ipv4>, flow: &Flow<Ipv4>| {
         flow.direction() == Direction::Forward
             && source.source == Ipv4::map_address(client.ip())
             && source.source_port.number() == client.port()
     };
-    let forward = all
+    let forward = all_flows
         .iter()
-        .find(|(key, flow)| of_client(key, flow))
+        .find(|(key, flow)| is_from_client(key, flow))
         .context("the connection is not in FLOWS")?;
     let target = targets.get(&forward.1.target().0, 0)?;
     let pair_key = forward.1.pair_key(&forward.0, &target);
-    let reply = all.iter().find(|(key, _)| *key == pair_key);
+    let reply = all_flows.iter().find(|(key, _)| *key == pair_key);
     let reply = reply.context("the connection has no reply flow")?;
     let paired = forward.1.is_paired_with(&forward.0, &target, &reply.1);
     ensure!(paired, "the flows of the connection do not match");

@@ -1,7 +1,7 @@
-//! Measures the agent with many services, each with a pool of its own: CPU time for the start, when
-//! idle, for `lb status` and for open web pages.
+//! Measures the agent with many services, each with a pool of its own: the CPU time that it needs
+//! to start, while it is idle, to answer `lb status`, and to update open web pages.
 //!
-//! All servers are a single node, which answers on each address of its own network.
+//! A single node simulates all servers: it answers on every address of the servers' network.
 
 use std::fmt::Write as _;
 use std::io::{self, Write as _};
@@ -39,8 +39,8 @@ pub fn run(effort: Effort) -> Result<Vec<Row>> {
         Effort::Smoke => (2, Duration::from_millis(500), 1),
     };
     let lab = Lab::new(&Spec::for_test(1))?;
-    let local = format!("route add local {NETWORK}/16 dev lo");
-    ip::batch(lab.node(1).name(), &[local])?;
+    let local_route = format!("route add local {NETWORK}/16 dev lo");
+    ip::batch(lab.node(1).name(), &[local_route])?;
     let route = format!("route add {NETWORK}/16 via {}", address::node(1));
     ip::batch(lab.balancer().name(), &[route])?;
     let any_address = SocketAddrV4::new(Ipv4Addr::UNSPECIFIED, PORT);
@@ -48,7 +48,7 @@ pub fn run(effort: Effort) -> Result<Vec<Row>> {
     let mut balancer = Balancer::with_configuration(&lab, &configuration(services, interval))?;
     balancer.start_again()?;
     let pid = balancer.pid().context("lb is not running")?;
-    // There are no queries during the start, because they need CPU time, too.
+    // Do not query the agent while it starts, because the queries would add CPU time.
     pause(interval * 3);
     let start = cpu_seconds(pid)?;
     balancer.wait_for_status("waiting for all servers", TIMEOUT, |status| {
@@ -57,9 +57,9 @@ pub fn run(effort: Effort) -> Result<Vec<Row>> {
     })?;
 
     let cpu_share = |time: Duration| -> Result<f64> {
-        let (before, begun) = (cpu_seconds(pid)?, Instant::now());
+        let (before, started) = (cpu_seconds(pid)?, Instant::now());
         pause(time);
-        Ok((cpu_seconds(pid)? - before) / begun.elapsed().as_secs_f64())
+        Ok((cpu_seconds(pid)? - before) / started.elapsed().as_secs_f64())
     };
     let idle = cpu_share(interval * 2)?;
     let mut status = Vec::new();
@@ -67,10 +67,10 @@ pub fn run(effort: Effort) -> Result<Vec<Row>> {
         if interrupted() {
             break;
         }
-        let (before, begun) = (cpu_seconds(pid)?, Instant::now());
+        let (before, started) = (cpu_seconds(pid)?, Instant::now());
         balancer.lb(&["status"])?;
-        let checks = idle * begun.elapsed().as_secs_f64();
-        status.push((cpu_seconds(pid)? - before - checks).max(0.0) * 1e3);
+        let idle_cpu_seconds = idle * started.elapsed().as_secs_f64();
+        status.push((cpu_seconds(pid)? - before - idle_cpu_seconds).max(0.0) * 1e3);
     }
     let pages = (0..PAGES).map(|_| Page::open(&lab));
     let pages: Vec<Page> = pages.collect::<Result<_>>()?;

@@ -3,8 +3,8 @@
 //!
 //! - [`micro`]: runs the kernel program on single packets with BPF_PROG_TEST_RUN.
 //! - [`connect_cost`]: cost of `connect()` on the balancer's host.
-//! - [`e2e`]: a client, a balancer and a server in a lab, under load ([`load`], [`fixed_rate`]), with
-//!   `lb`, other load balancers ([`peers`]) and a minimal program ([`relay`]).
+//! - [`e2e`]: a client, a balancer and a server in a lab, under load ([`load`], [`fixed_rate`]),
+//!   with `lb`, other load balancers ([`peers`]) and a minimal program ([`relay`]).
 //! - [`scale`]: many flows and services. Uses [`full_table`] for an agent with many flows.
 //! - [`large`]: CPU time of the agent with thousands of servers.
 //! - [`pps`]: packets per second through a network driver.
@@ -12,14 +12,14 @@
 //! - [`cluster`]: the sample cluster compared with etcd.
 //! - [`failover`]: duration of a write outage when the leader is lost, compared with HAProxy.
 //! - [`stalls`]: connections that wait for a retransmission.
-//! - [`replication`]: connections of a pair of balancers.
+//! - [`replication`]: replication of connections between a pair of balancers.
 //! - [`stack`]: stack usage of the kernel programs.
 //! - [`report`], [`plot`]: the table, the JSON and the figures.
 //! - [`packets`]: packets and tables for the measurements, which the tests use, too.
 //! - [`options`]: command line options.
 //!
 //! For the meaning of each row, see `docs/benchmarks.md`. [`datapath`] loads the kernel program,
-//! and [`workload`] describes what it is measured with.
+//! and [`workload`] describes the packets that it is measured with.
 
 pub mod cluster;
 pub mod connect_cost;

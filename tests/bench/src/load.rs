@@ -34,7 +34,7 @@ impl Backend {
     pub fn start(lab: &Lab) -> Result<Self> {
         let node = lab.node(1);
         node.set_sysctl("core/somaxconn", "4096")?;
-        // Use Linux's default range, because that of the lab is wider.
+        // Restore Linux's default range of source ports, which the lab has widened.
         lab.client()
             .set_sysctl("ipv4/ip_local_port_range", "32768 60999")?;
         let http = format!(
@@ -60,14 +60,14 @@ impl Backend {
     }
 }
 
-/// Waits until `at` accepts a connection from the client.
-pub fn wait_for_port(lab: &Lab, at: SocketAddrV4) -> Result<()> {
+/// Waits until `target` accepts a connection from the client.
+pub fn wait_for_port(lab: &Lab, target: SocketAddrV4) -> Result<()> {
     let timeout = Duration::from_secs(1);
     let connected = wait_for(EXTRA_TIME, || {
         lab.client()
-            .enter(|| TcpStream::connect_timeout(&at.into(), timeout).ok())
+            .enter(|| TcpStream::connect_timeout(&target.into(), timeout).ok())
     });
-    ensure!(connected.is_some(), "no server listens on {at}");
+    ensure!(connected.is_some(), "no server listens on {target}");
     Ok(())
 }
 
@@ -95,10 +95,10 @@ pub enum Connections {
     KeepAlive,
 }
 
-/// Sends HTTP requests to `at` for a number of seconds.
+/// Sends HTTP requests to `target` for a number of seconds.
 pub fn requests(
     lab: &Lab,
-    at: SocketAddrV4,
+    target: SocketAddrV4,
     connections: Connections,
     seconds: u64,
 ) -> Result<Requests> {
@@ -109,7 +109,7 @@ pub fn requests(
     if connections == Connections::Short {
         wrk.args(["--header", "Connection: close"]);
     }
-    wrk.arg(format!("http://{at}/"));
+    wrk.arg(format!("http://{target}/"));
     let before = busy_seconds()?;
     let output = run_client(lab, wrk, "wrk", seconds)?;
     let busy = busy_seconds()? - before;
@@ -118,22 +118,24 @@ pub fn requests(
 
 /// Parses wrk's output. `busy` is the CPU time of the run in seconds.
 fn parse_wrk(output: &str, busy: f64) -> Result<Requests> {
-    let after = |label: &str| {
+    let text_after = |label: &str| {
         let mut lines = output.lines();
         lines.find_map(|line| line.trim().strip_prefix(label).map(str::trim))
     };
-    let rate: f64 = after("Requests/sec:").context("no request rate")?.parse()?;
+    let rate: f64 = text_after("Requests/sec:")
+        .context("no request rate")?
+        .parse()?;
     let (count, _) = output
         .split_once(" requests in ")
         .context("no number of requests")?;
     let count: f64 = count.split_whitespace().last().unwrap_or("0").parse()?;
-    let socket: f64 = after("Socket errors:").map_or(0.0, sum_of_numbers);
-    let status: f64 = after("Non-2xx or 3xx responses:").map_or(0.0, sum_of_numbers);
+    let socket_errors: f64 = text_after("Socket errors:").map_or(0.0, sum_of_numbers);
+    let status_errors: f64 = text_after("Non-2xx or 3xx responses:").map_or(0.0, sum_of_numbers);
     Ok(Requests {
         rate,
-        p50: microseconds(after("50%").context("no p50")?)?,
-        p99: microseconds(after("99%").context("no p99")?)?,
-        errors: socket + status,
+        p50: microseconds(text_after("50%").context("no p50")?)?,
+        p99: microseconds(text_after("99%").context("no p99")?)?,
+        errors: socket_errors + status_errors,
         cpu: busy * 1e6 / count.max(1.0),
     })
 }
@@ -154,11 +156,11 @@ fn microseconds(text: &str) -> Result<f64> {
     bail!("invalid duration: {text:?}")
 }
 
-/// Transfers data from the client to `at` over one connection and returns the rate in Gbit/s.
-pub fn bulk(lab: &Lab, at: SocketAddrV4, seconds: u64) -> Result<f64> {
+/// Transfers data from the client to `target` over one connection and returns the rate in Gbit/s.
+pub fn bulk(lab: &Lab, target: SocketAddrV4, seconds: u64) -> Result<f64> {
     let mut iperf = Command::new("iperf3");
-    iperf.args(["--json", "--client", &at.ip().to_string()]);
-    iperf.args(["--port", &at.port().to_string()]);
+    iperf.args(["--json", "--client", &target.ip().to_string()]);
+    iperf.args(["--port", &target.port().to_string()]);
     iperf.args(["--time", &seconds.to_string()]);
     let output = run_client(lab, iperf, "iperf3", seconds)?;
     let report: Value =
@@ -174,8 +176,8 @@ fn run_client(lab: &Lab, command: Command, name: &str, seconds: u64) -> Result<S
     // Remove the log of a previous command, because new output is appended.
     let _ = std::fs::remove_file(&log);
     let mut process = lab.client().spawn(command, &log)?;
-    let patience = Duration::from_secs(seconds) + EXTRA_TIME;
-    wait_for(patience, || process.exit_status())
+    let time_limit = Duration::from_secs(seconds) + EXTRA_TIME;
+    wait_for(time_limit, || process.exit_status())
         .with_context(|| format!("{name} does not exit"))?;
     Ok(process.output())
 }
@@ -202,7 +204,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_report_of_wrk_is_read() {
+    fn the_output_of_wrk_is_parsed() {
         let report = "Running 1s test @ http://10.87.0.100:8080/
   1 threads and 64 connections
   Thread Stats   Avg      Stdev     Max   +/- Stdev

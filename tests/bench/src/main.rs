@@ -118,7 +118,10 @@ fn figures(directory: &Path, bench: Bench, rows: &[Row]) -> Result<()> {
         let Some(figure) = Figure::of(bench, row) else {
             continue;
         };
-        match figures.iter_mut().find(|(known, _)| *known == figure) {
+        match figures
+            .iter_mut()
+            .find(|(existing_figure, _)| *existing_figure == figure)
+        {
             Some((_, rows)) => rows.push(row),
             None => figures.push((figure, vec![row])),
         }
@@ -149,14 +152,15 @@ impl Figure {
         } = row;
         let (subject, title, label) = match bench {
             Bench::Micro if unit == "ns" => {
-                // The groups differ by orders of magnitude.
-                let what = match name.ends_with("k connections") || name.ends_with("M connections")
+                // Each group gets its own figure, because their times differ by orders of
+                // magnitude.
+                let group = match name.ends_with("k connections") || name.ends_with("M connections")
                 {
                     true if name.contains("SYN") => "new connections",
                     true => "many connections",
                     false => "one connection",
                 };
-                let subject = format!("{path} {what}");
+                let subject = format!("{path} {group}");
                 let title = format!("{path}: nanoseconds per packet, without the harness");
                 (subject, title, plot::Label::Name)
             }
@@ -174,7 +178,7 @@ impl Figure {
                 ("veth".to_owned(), title, plot::Label::Name)
             }
             Bench::Large | Bench::Replication => return None,
-            // Usually, all values are zero.
+            // A figure would show little, because most values are usually zero.
             Bench::Stalls => return None,
             Bench::Cluster if unit == "ms" => return None,
             Bench::Cluster => {

@@ -24,13 +24,14 @@ const BENCH: &str = "micro";
 /// used again.
 const NEW_CLIENTS: u32 = 1 << 22;
 /// Number of handshakes that leave a quarter of the half-open table free. Each needs two entries.
-const HANDSHAKES_WITH_ROOM: u32 = PENDING_MAX / 2 / 4 * 3;
-/// These calls have fewer packets, so there are more of them.
-const CALLS_WITH_ROOM: usize = 3;
+const HANDSHAKES_PER_CALL: u32 = PENDING_MAX / 2 / 4 * 3;
+/// A call with [`HANDSHAKES_PER_CALL`] SYNs is short, so the number of calls is multiplied by this
+/// factor.
+const SYN_CALLS_FACTOR: usize = 3;
 
 /// Size of a measurement.
 struct Plan {
-    /// Calls for each value.
+    /// Number of BPF_PROG_TEST_RUN calls for each measured value.
     calls: usize,
     /// Packets per call.
     repeat: u32,
@@ -40,18 +41,19 @@ struct Plan {
 
 impl Plan {
     /// Returns the number of connections for which the connection table has room.
-    fn most_connections(&self) -> u32 {
+    fn connections_max(&self) -> u32 {
         self.connections.iter().copied().max().unwrap_or(1)
     }
 
-    /// Returns how many whole connections are opened in each call. They stay in the connection table.
+    /// Returns how many whole connections are opened in each call. They stay in the connection
+    /// table until the call ends.
     fn connections_per_call(&self, caches: Caches) -> u32 {
         let connections = match caches {
             Caches::Warm => 10_000,
             // Filling the caches takes longer than a hundred packets.
             Caches::Cold => 100,
         };
-        connections.min(self.most_connections() / 2)
+        connections.min(self.connections_max() / 2)
     }
 
     fn new(effort: Effort) -> Self {
@@ -88,17 +90,17 @@ pub fn run(effort: Effort) -> Result<Vec<Row>> {
 fn measure_family<A: BenchFamily>(effort: Effort) -> Result<Vec<Row>> {
     let plan = Plan::new(effort);
     let mut bench = Bench {
-        path: DataPath::<A>::load(plan.most_connections())?,
+        data_path: DataPath::<A>::load(plan.connections_max())?,
         plan,
         rows: Vec::new(),
     };
-    bench.path.keep_in_dispatcher("lo")?;
+    bench.data_path.keep_in_dispatcher("lo")?;
     for hook in HookPoint::ALL {
         for caches in Caches::ALL {
             bench.measure_connections(hook, caches)?;
         }
     }
-    bench.path.fill(1)?;
+    bench.data_path.fill(1)?;
     for hook in HookPoint::ALL {
         bench.measure_without_table(hook)?;
     }
@@ -106,17 +108,17 @@ fn measure_family<A: BenchFamily>(effort: Effort) -> Result<Vec<Row>> {
         if interrupted() {
             break;
         }
-        bench.path.fill(*connections)?;
-        let used = bench.measure_lookups(*connections)?;
+        bench.data_path.fill(*connections)?;
+        let lookup_row = bench.measure_lookups(*connections)?;
         for hook in HookPoint::ALL {
-            bench.measure_with_table(hook, *connections, &used)?;
+            bench.measure_with_table(hook, *connections, &lookup_row)?;
         }
     }
     Ok(bench.rows)
 }
 
 struct Bench<A: BenchFamily> {
-    path: DataPath<A>,
+    data_path: DataPath<A>,
     plan: Plan,
     rows: Vec<Row>,
 }
@@ -126,12 +128,12 @@ impl<A: BenchFamily> Bench<A> {
     fn measure_connections(&mut self, hook: HookPoint, caches: Caches) -> Result<()> {
         let mut samples = Vec::new();
         for _ in 0..self.plan.calls {
-            let mut once = |program| {
+            let mut time_program = |program| {
                 let connections = self.plan.connections_per_call(caches);
-                self.path
+                self.data_path
                     .time_connections(hook, program, caches, connections)
             };
-            let (harness, gross) = (once(Program::Pass)?, once(Program::Lb)?);
+            let (harness, gross) = (time_program(Program::Pass)?, time_program(Program::Lb)?);
             let net = gross
                 .iter()
                 .zip(harness)
@@ -147,11 +149,11 @@ impl<A: BenchFamily> Bench<A> {
         for kind in PACKET_KINDS {
             row(kind, &|times| {
                 let packets = times.iter().zip(&CONNECTION);
-                let of_kind: Vec<f64> = packets
+                let times_of_kind: Vec<f64> = packets
                     .filter(|(_, packet)| packet.kind == kind)
                     .map(|(time, _)| *time)
                     .collect();
-                of_kind.iter().sum::<f64>() / of_kind.len() as f64
+                times_of_kind.iter().sum::<f64>() / times_of_kind.len() as f64
             });
         }
         row("all packets", &|times| times.iter().sum());
@@ -162,29 +164,35 @@ impl<A: BenchFamily> Bench<A> {
     /// table.
     fn measure_without_table(&mut self, hook: HookPoint) -> Result<()> {
         let repeat = self.plan.repeat;
-        let once = Order::Random(1);
-        let mut gross = |name: &str, one: &mut dyn FnMut(&mut DataPath<A>) -> Result<f64>| {
-            let samples: Vec<f64> = (0..self.plan.calls)
-                .map(|_| one(&mut self.path))
-                .collect::<Result<_>>()?;
-            let name = format!("{}: {name}", A::NAME);
-            self.rows
-                .push(Row::new(BENCH, &name, hook.name(), "ns", &samples));
-            anyhow::Ok(())
-        };
+        let single_flow = Order::Random(1);
+        let mut add_gross_row =
+            |name: &str, measure_once: &mut dyn FnMut(&mut DataPath<A>) -> Result<f64>| {
+                let samples: Vec<f64> = (0..self.plan.calls)
+                    .map(|_| measure_once(&mut self.data_path))
+                    .collect::<Result<_>>()?;
+                let name = format!("{}: {name}", A::NAME);
+                self.rows
+                    .push(Row::new(BENCH, &name, hook.name(), "ns", &samples));
+                anyhow::Ok(())
+            };
         for (name, program) in [
             ("pass, no harness (gross)", Program::Pass),
             ("MAC swap + TX, no harness (gross)", Program::Swap),
         ] {
-            gross(name, &mut |path| {
-                path.time_without_harness(hook, program, Packets::Forward, repeat)
+            add_gross_row(name, &mut |data_path| {
+                data_path.time_without_harness(hook, program, Packets::Forward, repeat)
             })?;
         }
-        gross("harness + pass (gross)", &mut |path| {
-            path.time(hook, Program::Pass, Packets::Forward, once, repeat)
+        add_gross_row("harness + pass (gross)", &mut |data_path| {
+            data_path.time(hook, Program::Pass, Packets::Forward, single_flow, repeat)
         })?;
-        let swap =
-            self.measure_net("MAC swap + TX", hook, Program::Swap, Packets::Forward, once)?;
+        let swap = self.measure_net(
+            "MAC swap + TX",
+            hook,
+            Program::Swap,
+            Packets::Forward,
+            single_flow,
+        )?;
         self.rows.push(swap.clone());
         for (name, packets) in [
             ("not ours, another address", Packets::Foreign),
@@ -193,16 +201,17 @@ impl<A: BenchFamily> Bench<A> {
             ("reply, one connection", Packets::Reply),
             ("SYN refused", Packets::SynRefused),
         ] {
-            let row = self.measure_net(name, hook, Program::Lb, packets, once)?;
+            let row = self.measure_net(name, hook, Program::Lb, packets, single_flow)?;
             self.rows.push(row.compare_with(&swap, &swap.name));
         }
         Ok(())
     }
 
-    /// Measures lookups in a plain hash map. Returns the row of the lookup with a used result.
+    /// Measures lookups in a plain hash map. Returns the row of the program that also uses the
+    /// result of its lookup.
     fn measure_lookups(&mut self, connections: u32) -> Result<Row> {
         let random = Order::Random(connections);
-        let [empty, used] = [
+        let [unused_result, used_result] = [
             ("hash map lookup", Program::Lookup),
             ("hash map lookup, used", Program::LookupUsed),
         ]
@@ -210,44 +219,54 @@ impl<A: BenchFamily> Bench<A> {
             let name = format!("{name}, {}", format_count(connections));
             self.measure_net(&name, HookPoint::Xdp, program, Packets::Forward, random)
         });
-        let (empty, used) = (empty?, used?);
-        self.rows
-            .push(empty.clone().compare_with(&used, &used.name));
-        self.rows.push(used.clone());
-        Ok(used)
+        let (unused_result, used_result) = (unused_result?, used_result?);
+        self.rows.push(
+            unused_result
+                .clone()
+                .compare_with(&used_result, &used_result.name),
+        );
+        self.rows.push(used_result.clone());
+        Ok(used_result)
     }
 
     /// Measures everything that depends on the number of connections.
-    fn measure_with_table(&mut self, hook: HookPoint, connections: u32, used: &Row) -> Result<()> {
+    fn measure_with_table(
+        &mut self,
+        hook: HookPoint,
+        connections: u32,
+        lookup_row: &Row,
+    ) -> Result<()> {
         let random = Order::Random(connections);
         for (name, packets) in [("forward", Packets::Forward), ("reply", Packets::Reply)] {
             let name = format!("{name}, {}", format_count(connections));
             let row = self.measure_net(&name, hook, Program::Lb, packets, random)?;
-            self.rows.push(row.compare_with(used, &used.name));
+            self.rows
+                .push(row.compare_with(lookup_row, &lookup_row.name));
         }
-        let room = self.syn_with_room(hook, connections)?;
-        self.rows.push(room.clone().compare_with(used, &used.name));
+        let syn_row = self.measure_syn_without_flood(hook, connections)?;
+        self.rows
+            .push(syn_row.clone().compare_with(lookup_row, &lookup_row.name));
         let name = format!("SYN accepted in a flood, {}", format_count(connections));
-        let new = Order::Sequence(NEW_CLIENTS);
-        let flood = self.measure_net(&name, hook, Program::Lb, Packets::Syn, new)?;
-        self.rows.push(flood.compare_with(&room, &room.name));
+        let order = Order::Sequence(NEW_CLIENTS);
+        let flood = self.measure_net(&name, hook, Program::Lb, Packets::Syn, order)?;
+        self.rows.push(flood.compare_with(&syn_row, &syn_row.name));
         Ok(())
     }
 
     /// Measures SYNs while the half-open table has room, as in normal operation. The table is
     /// cleared before each call.
-    fn syn_with_room(&mut self, hook: HookPoint, connections: u32) -> Result<Row> {
+    fn measure_syn_without_flood(&mut self, hook: HookPoint, connections: u32) -> Result<Row> {
         // Clients without a connection, with addresses after those of existing clients.
-        let (packets, new) = (Packets::Syn, Order::Sequence(NEW_CLIENTS));
-        let samples: Vec<f64> = (0..self.plan.calls * CALLS_WITH_ROOM)
+        let (packets, order) = (Packets::Syn, Order::Sequence(NEW_CLIENTS));
+        let samples: Vec<f64> = (0..self.plan.calls * SYN_CALLS_FACTOR)
             .map(|_| {
-                self.path.clear_handshakes()?;
-                let mut once = |program| {
-                    self.path
-                        .time(hook, program, packets, new, HANDSHAKES_WITH_ROOM)
+                self.data_path.clear_handshakes()?;
+                let mut time_program = |program| {
+                    self.data_path
+                        .time(hook, program, packets, order, HANDSHAKES_PER_CALL)
                 };
-                let harness = once(Program::Pass)?;
-                Ok(once(Program::Lb)? - harness)
+                let harness = time_program(Program::Pass)?;
+                Ok(time_program(Program::Lb)? - harness)
             })
             .collect::<Result<_>>()?;
         let name = format!("{}: SYN accepted, {}", A::NAME, format_count(connections));
@@ -266,14 +285,14 @@ impl<A: BenchFamily> Bench<A> {
         let repeat = self.plan.repeat;
         // Run once to fill the caches, train the branch predictor and, for SYNs, fill the half-open
         // table as under load.
-        self.path
+        self.data_path
             .time(hook, program, packets, order, repeat.min(100_000))?;
         let samples: Vec<f64> = (0..self.plan.calls)
             .map(|_| {
                 let harness = self
-                    .path
+                    .data_path
                     .time(hook, Program::Pass, packets, order, repeat)?;
-                let gross = self.path.time(hook, program, packets, order, repeat)?;
+                let gross = self.data_path.time(hook, program, packets, order, repeat)?;
                 Ok(gross - harness)
             })
             .collect::<Result<_>>()?;

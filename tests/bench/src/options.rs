@@ -11,8 +11,8 @@ pub struct Options {
     /// Limit each benchmark to two minutes. Increases the error.
     #[arg(long)]
     pub quick: bool,
-    /// Only for e2e: measure `direct` and the ways with NAME in their name. The fewer ways, the more
-    /// rounds. Default: six of them.
+    /// Only for e2e: measure `direct` and the forwarding paths with NAME in their name. With fewer
+    /// paths, each gets more rounds. Default: the six most important paths.
     #[arg(long = "way", value_name = "NAME")]
     pub ways: Vec<String>,
     /// Only for failover: run only this scenario.
@@ -50,7 +50,7 @@ pub enum Bench {
     Cluster,
     /// Share of connections that wait for a retransmission.
     Stalls,
-    /// Time until the other balancer has one connection, and all of them.
+    /// Time to replicate a new connection, and all connections, to the other balancer.
     Replication,
     /// Duration of a write outage when the leader is lost, compared with HAProxy.
     Failover,

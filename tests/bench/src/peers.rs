@@ -36,7 +36,7 @@ pub enum Way {
     Relay(Hook),
     /// `lb` with this hook.
     Lb(Hook),
-    /// `lb` on the client's host, with `connect()`.
+    /// `lb` on the client's host, where it balances in `connect()`.
     LbConnect,
     /// DNAT and SNAT in the kernel.
     Nftables,
@@ -47,7 +47,7 @@ pub enum Way {
 }
 
 impl Way {
-    /// All ways. The first one is the reference for the others.
+    /// All ways. The direct connection comes first, because all other ways are compared with it.
     pub const ALL: [Self; 11] = [
         Self::Direct,
         Self::Relay(Hook::Native),
@@ -188,7 +188,7 @@ route = "any"
 }
 
 fn nftables(lab: &Lab) -> Result<Running> {
-    let (node, vip, own) = (address::node(1), address::VIP, address::BALANCER);
+    let (node, vip, balancer_address) = (address::node(1), address::VIP, address::BALANCER);
     add_vip(lab, vip)?;
     let balancer = lab.balancer();
     balancer.set_sysctl("ipv4/ip_forward", "1")?;
@@ -204,7 +204,7 @@ fn nftables(lab: &Lab) -> Result<Running> {
   }}
   chain out {{
     type nat hook postrouting priority srcnat;
-    ip daddr {node} snat to {own}
+    ip daddr {node} snat to {balancer_address}
   }}
 }}
 "
@@ -289,8 +289,8 @@ pub enum NginxHost {
     Node,
 }
 
-/// Starts an nginx with a single process. nginx clears the environment of worker processes, and the
-/// cleanup of a killed lab could not find them.
+/// Starts nginx as a single process, without workers. nginx clears the environment of its workers,
+/// so the cleanup of a killed lab could not recognize them by their environment.
 pub fn nginx(
     lab: &Lab,
     proxy_host: NginxHost,
@@ -328,7 +328,7 @@ fn add_vip(lab: &Lab, vip: Ipv4Addr) -> Result<()> {
     run_to_end(lab, ip)
 }
 
-/// Runs a command in the balancer's namespace and waits for its end.
+/// Runs a command in the balancer's namespace and waits until it has exited.
 fn run_to_end(lab: &Lab, command: Command) -> Result<()> {
     let log = lab.run_directory().join("setup.log");
     let mut process = lab.balancer().spawn(command, &log)?;

@@ -11,13 +11,13 @@ use super::report::{Row, format_number};
 /// Width of the figure in pixels.
 const WIDTH: u32 = 900;
 /// Width of the labels on the left.
-const LABELS: i32 = 330;
+const LABELS_WIDTH: i32 = 330;
 /// Width of the numbers on the right.
-const NUMBERS: i32 = 120;
+const NUMBERS_WIDTH: i32 = 120;
 /// Distance between two bars.
-const PITCH: i32 = 26;
+const BAR_PITCH: i32 = 26;
 /// Height of the title.
-const TITLE: i32 = 48;
+const TITLE_HEIGHT: i32 = 48;
 
 /// Which field of a row is the label of its bar.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -32,47 +32,47 @@ pub enum Label {
 /// with. A thin line shows the range from minimum to maximum.
 pub fn bars(path: &Path, title: &str, label: Label, rows: &[&Row]) -> Result<()> {
     let count = i32::try_from(rows.len())?;
-    let height = u32::try_from(TITLE + PITCH * count + 12)?;
+    let height = u32::try_from(TITLE_HEIGHT + BAR_PITCH * count + 12)?;
     let area = SVGBackend::new(path, (WIDTH, height)).into_drawing_area();
-    let failed = |error| anyhow!("cannot draw {}: {error}", path.display());
-    area.fill(&WHITE).map_err(failed)?;
+    let draw_error = |error| anyhow!("cannot draw {}: {error}", path.display());
+    area.fill(&WHITE).map_err(draw_error)?;
     let heading = ("sans-serif", 18).into_font().color(&BLACK);
     area.draw(&Text::new(title.to_owned(), (12, 14), heading))
-        .map_err(failed)?;
+        .map_err(draw_error)?;
 
     let largest = rows
         .iter()
         .map(|row| row.max)
         .fold(f64::MIN_POSITIVE, f64::max);
-    let room = f64::from(WIDTH as i32 - LABELS - NUMBERS);
-    let x = |value: f64| LABELS + (value.max(0.0) / largest * room) as i32;
-    let words = ("sans-serif", 13).into_font().color(&BLACK);
-    let left = words.pos(Pos::new(HPos::Right, VPos::Center));
-    let right = words.pos(Pos::new(HPos::Left, VPos::Center));
+    let plot_width = f64::from(WIDTH as i32 - LABELS_WIDTH - NUMBERS_WIDTH);
+    let x = |value: f64| LABELS_WIDTH + (value.max(0.0) / largest * plot_width) as i32;
+    let font = ("sans-serif", 13).into_font().color(&BLACK);
+    let label_style = font.pos(Pos::new(HPos::Right, VPos::Center));
+    let value_style = font.pos(Pos::new(HPos::Left, VPos::Center));
     for (row, index) in rows.iter().zip(0..) {
-        let top = TITLE + PITCH * index;
-        let middle = top + PITCH / 2 - 3;
-        let called = match label {
+        let top = TITLE_HEIGHT + BAR_PITCH * index;
+        let middle = top + BAR_PITCH / 2 - 3;
+        let label_text = match label {
             Label::Name => &row.name,
             Label::Path => &row.path,
         };
         area.draw(&Text::new(
-            called.clone(),
-            (LABELS - 8, middle),
-            left.clone(),
+            label_text.clone(),
+            (LABELS_WIDTH - 8, middle),
+            label_style.clone(),
         ))
-        .map_err(failed)?;
-        let bar = [(LABELS, top), (x(row.median), top + PITCH - 6)];
+        .map_err(draw_error)?;
+        let bar = [(LABELS_WIDTH, top), (x(row.median), top + BAR_PITCH - 6)];
         area.draw(&Rectangle::new(bar, RGBColor(0x4a, 0x7f, 0xb5).filled()))
-            .map_err(failed)?;
+            .map_err(draw_error)?;
         let range = vec![(x(row.min), middle), (x(row.max), middle)];
         area.draw(&PathElement::new(range, BLACK.stroke_width(2)))
-            .map_err(failed)?;
+            .map_err(draw_error)?;
         let ratio = row.ratio.map(|ratio| format!("  ({ratio:.2} ×)"));
         let bar_label = format!("{}{}", format_number(row.median), ratio.unwrap_or_default());
-        let beside = (x(row.max).max(x(row.median)) + 8, middle);
-        area.draw(&Text::new(bar_label, beside, right.clone()))
-            .map_err(failed)?;
+        let value_position = (x(row.max).max(x(row.median)) + 8, middle);
+        area.draw(&Text::new(bar_label, value_position, value_style.clone()))
+            .map_err(draw_error)?;
     }
-    area.present().map_err(failed)
+    area.present().map_err(draw_error)
 }

@@ -18,31 +18,31 @@ use lb_lab::wait::interrupted;
 
 /// Measures everything.
 pub fn run(effort: Effort) -> Result<Vec<Row>> {
-    let mut rows = family::<Ipv4>(effort)?;
-    rows.extend(family::<Ipv6>(effort)?);
+    let mut rows = measure_family::<Ipv4>(effort)?;
+    rows.extend(measure_family::<Ipv6>(effort)?);
     Ok(rows)
 }
 
-fn family<A: BenchFamily>(effort: Effort) -> Result<Vec<Row>> {
-    let (runs, frames, many) = match effort {
+fn measure_family<A: BenchFamily>(effort: Effort) -> Result<Vec<Row>> {
+    let (runs, frames, connections) = match effort {
         Effort::Full => (9, 4_000_000, 1_000_000),
         Effort::Quick => (3, 1_000_000, 100_000),
         Effort::Smoke => (1, 100_000, 1_000),
     };
     let lab = Lab::new(&Spec::for_test(1).without_peer_program())?;
-    let ingress = index(lab.balancer())?;
-    let mut path = DataPath::<A>::load_for(many, ingress)?;
-    lab.balancer().enter(|| path.attach_near(NIC))?;
-    lab.switch().enter(|| path.attach_far("balancer"))?;
-    path.fill(many)?;
+    let ingress = nic_index(lab.balancer())?;
+    let mut data_path = DataPath::<A>::load_for(connections, ingress)?;
+    lab.balancer().enter(|| data_path.attach_near(NIC))?;
+    lab.switch().enter(|| data_path.attach_far("balancer"))?;
+    data_path.fill(connections)?;
 
-    let forward = format!("forward, {many} connections");
+    let forward_name = format!("forward, {connections} connections");
     let cases = [
         ("MAC swap + TX", Program::Swap, Packets::Forward, 1),
         ("forward, one connection", Program::Lb, Packets::Forward, 1),
         ("reply, one connection", Program::Lb, Packets::Reply, 1),
-        (&forward, Program::Lb, Packets::Forward, many),
-        ("SYN refused", Program::Lb, Packets::SynRefused, many),
+        (&forward_name, Program::Lb, Packets::Forward, connections),
+        ("SYN refused", Program::Lb, Packets::SynRefused, connections),
     ];
     let mut rows: Vec<Row> = Vec::new();
     for (name, program, packets, flows) in cases {
@@ -51,11 +51,11 @@ fn family<A: BenchFamily>(effort: Effort) -> Result<Vec<Row>> {
             if interrupted() {
                 return Ok(rows);
             }
-            let begun = Instant::now();
-            let arrived = lab
-                .balancer()
-                .enter(|| path.send(program, packets, Order::Random(flows), frames, ingress))?;
-            let took = begun.elapsed().as_secs_f64();
+            let started = Instant::now();
+            let arrived = lab.balancer().enter(|| {
+                data_path.send(program, packets, Order::Random(flows), frames, ingress)
+            })?;
+            let took = started.elapsed().as_secs_f64();
             ensure!(
                 arrived >= u64::from(frames) * 9 / 10,
                 "{name}: only {arrived} of {frames} frames arrived"
@@ -74,7 +74,7 @@ fn family<A: BenchFamily>(effort: Effort) -> Result<Vec<Row>> {
 }
 
 /// Returns the index of the NIC in `namespace`.
-fn index(namespace: &Namespace) -> Result<u32> {
+fn nic_index(namespace: &Namespace) -> Result<u32> {
     namespace
         .enter(|| {
             let socket = socket(AddressFamily::INET, SocketType::DGRAM, None)?;

@@ -1,12 +1,13 @@
-//! Measures the agent's CPU usage for checks of a thousand servers per second.
+//! Measures the agent's CPU usage while it checks a thousand servers once per second.
 //!
-//! All servers are a single node, which answers on each address of its own network. On a veth, the
-//! sender of a packet also does the work of the receiver. To avoid counting this for the agent, the
-//! kernel processes received packets on the last CPU (RPS), as if a NIC's interrupt arrived there.
-//! The node and the benchmark run on that CPU, too, and the agent on the others.
+//! A single node simulates all servers: it answers on every address of the servers' network. On a
+//! veth, the sender of a packet also does the work of the receiver. So that this work is not
+//! charged to the agent, the kernel processes received packets on the last CPU (RPS), as if a NIC's
+//! interrupt arrived there. The node and the benchmark run on that CPU, too, and the agent runs on
+//! the remaining CPUs.
 //!
-//! Most of the time for `connect` is spent in the kernel's TCP. `baseline` measures this part
-//! alone.
+//! The check `connect` spends most of its time in the kernel's TCP stack. `baseline` measures this
+//! part alone.
 
 mod baseline;
 mod tls_server;
@@ -62,7 +63,7 @@ const CHECKS: [(&str, &str, &str); 6] = [
 ];
 
 /// The checks over TLS: name, and whether the server resumes sessions.
-const SECURE: [(&str, Sessions); 2] = [
+const TLS_CHECKS: [(&str, Sessions); 2] = [
     ("page over TLS", Sessions::Resumed),
     ("page over TLS, full handshake", Sessions::NotResumed),
 ];
@@ -74,13 +75,13 @@ pub fn run(effort: Effort) -> Result<Vec<Row>> {
         Effort::Quick => (1000, 1, Duration::from_secs(5)),
         Effort::Smoke => (20, 1, Duration::from_millis(200)),
     };
-    let floor = measure(runs, || baseline_cpu_share(servers, window))?;
-    let floor = row("connect", servers, "minimal loop", &floor);
-    let plain = CHECKS.map(|(name, check, role)| (name, check, role, None));
-    let page = r#"type = "https", path = "/health", service_port = false"#;
-    let secure = SECURE.map(|(name, sessions)| (name, page, "", Some(sessions)));
+    let baseline_shares = measure(runs, || baseline_cpu_share(servers, window))?;
+    let baseline_row = row("connect", servers, "minimal loop", &baseline_shares);
+    let plain_checks = CHECKS.map(|(name, check, role)| (name, check, role, None));
+    let https_check = r#"type = "https", path = "/health", service_port = false"#;
+    let tls_checks = TLS_CHECKS.map(|(name, sessions)| (name, https_check, "", Some(sessions)));
     let mut rows = Vec::new();
-    for (name, check, role, sessions) in plain.into_iter().chain(secure) {
+    for (name, check, role, sessions) in plain_checks.into_iter().chain(tls_checks) {
         let shares = measure(runs, || {
             agent_cpu_share(servers, (check, role), sessions, window)
         })?;
@@ -90,9 +91,9 @@ pub fn run(effort: Effort) -> Result<Vec<Row>> {
         rows.push(row(name, servers, "agent", &shares));
     }
     if let Some(connect) = rows.first_mut() {
-        *connect = connect.clone().compare_with(&floor, "minimal loop");
+        *connect = connect.clone().compare_with(&baseline_row, "minimal loop");
     }
-    rows.insert(0, floor);
+    rows.insert(0, baseline_row);
     Ok(rows)
 }
 
@@ -154,13 +155,13 @@ fn agent_cpu_share(
     window: Duration,
 ) -> Result<f64> {
     let ProbeLab { cpus, lab, .. } = &ProbeLab::new()?;
-    let secure = sessions.map(|sessions| cpus.run_on_last(|| TlsServer::start(lab, sessions)));
-    let secure = secure.transpose()?;
-    let there = match &secure {
-        Some(secure) => secure.check_keys(),
+    let tls_server = sessions.map(|sessions| cpus.run_on_last(|| TlsServer::start(lab, sessions)));
+    let tls_server = tls_server.transpose()?;
+    let port_and_tls_keys = match &tls_server {
+        Some(tls_server) => tls_server.check_keys(),
         None => format!(", port = {HEALTH_PORT}"),
     };
-    let configuration = configuration(servers, &format!("{check}{there}"), role);
+    let configuration = configuration(servers, &format!("{check}{port_and_tls_keys}"), role);
     let mut balancer = Balancer::with_configuration(lab, &configuration)?;
     cpus.run_on_others(|| balancer.start_again())?;
     balancer.wait_for_status("all servers are UP", START_TIMEOUT, |status| {
@@ -168,9 +169,9 @@ fn agent_cpu_share(
         servers.iter().all(|server| server.state == "UP")
     })?;
     let pid = balancer.pid().context("lb is not running")?;
-    let (before, begun) = (cpu_seconds(pid)?, Instant::now());
+    let (before, started) = (cpu_seconds(pid)?, Instant::now());
     pause(window);
-    let share = (cpu_seconds(pid)? - before) / begun.elapsed().as_secs_f64();
+    let share = (cpu_seconds(pid)? - before) / started.elapsed().as_secs_f64();
     let status = balancer.status()?;
     let up = |server: &&lb_lab::balancer::Server| server.state == "UP";
     let up = status.pools[0].servers.iter().filter(up).count();
@@ -220,11 +221,11 @@ impl Cpus {
         self.run_on(&others, work)
     }
 
-    fn run_on<T>(&self, some: &CpuSet, work: impl FnOnce() -> Result<T>) -> Result<T> {
-        sched_setaffinity(None, some).context("cannot set the CPU affinity")?;
-        let done = work();
+    fn run_on<T>(&self, cpus: &CpuSet, work: impl FnOnce() -> Result<T>) -> Result<T> {
+        sched_setaffinity(None, cpus).context("cannot set the CPU affinity")?;
+        let result = work();
         sched_setaffinity(None, &self.all).context("cannot set the CPU affinity")?;
-        done
+        result
     }
 
     /// Lets the NICs of `namespace` process received packets on the last CPU.
@@ -262,13 +263,13 @@ impl Cpus {
 }
 
 fn configuration(servers: u16, check: &str, role: &str) -> String {
-    let mut list = String::new();
+    let mut server_lines = String::new();
     for server in 0..servers {
-        let at = server_address(server);
+        let server_ip = server_address(server);
         // Writing to a `String` cannot fail.
         let _ = writeln!(
-            list,
-            "  {{ name = \"s{server}\", address = \"{at}:{API_PORT}\" }},"
+            server_lines,
+            "  {{ name = \"s{server}\", address = \"{server_ip}:{API_PORT}\" }},"
         );
     }
     format!(
@@ -277,7 +278,7 @@ fn configuration(servers: u16, check: &str, role: &str) -> String {
 check = {{ {check}, interval = "1s", fast_interval = "1s", fall = 5 }}
 {role}
 server = [
-{list}]
+{server_lines}]
 [service.s]
 listen = "{}"
 pool = "p"

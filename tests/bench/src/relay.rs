@@ -1,6 +1,6 @@
-//! The minimal work of a load balancer with one NIC: the program sends packets from each end to the
-//! other and only changes MAC addresses. Its cost is that of the additional link and of the hook
-//! itself.
+//! A program that does the least that a load balancer with one NIC must do: it relays packets
+//! between the client and the server, and only changes their MAC addresses. Its cost is that of the
+//! additional link and of the hook itself.
 
 use anyhow::{Context as _, Result, bail};
 use aya::Ebpf;
@@ -24,28 +24,28 @@ impl Relay {
     /// and attaches the program there.
     pub fn start(lab: &Lab, hook: Hook) -> Result<Self> {
         let (client, node) = (lab.client().name(), lab.node(1).name());
-        let link = |mac| format!("link set {NIC} address {}", format_mac(mac));
-        let beyond = |address| {
+        let set_mac = |mac| format!("link set {NIC} address {}", format_mac(mac));
+        let via_balancer = |address| {
             let balancer = format_mac(BALANCER);
             format!("neigh replace {address} lladdr {balancer} dev {NIC} nud permanent")
         };
-        ip::batch(lab.balancer().name(), &[link(BALANCER)])?;
-        ip::batch(client, &[link(CLIENT), beyond(address::node(1))])?;
-        ip::batch(node, &[link(SERVER), beyond(address::client(1))])?;
+        ip::batch(lab.balancer().name(), &[set_mac(BALANCER)])?;
+        ip::batch(client, &[set_mac(CLIENT), via_balancer(address::node(1))])?;
+        ip::batch(node, &[set_mac(SERVER), via_balancer(address::client(1))])?;
 
-        let mut loaded =
+        let mut ebpf =
             Ebpf::load(lb_object::BENCH).context("cannot load the benchmarks' BPF programs")?;
         let mut ends: Array<_, [u16; 4]> =
-            loaded.map_mut("ENDS").context("no map ENDS")?.try_into()?;
+            ebpf.map_mut("ENDS").context("no map ENDS")?.try_into()?;
         ends.set(0, mac_words(CLIENT), 0)?;
         ends.set(1, mac_words(SERVER), 0)?;
         let name = match hook {
             Hook::Native | Hook::Generic => "bench_relay",
             Hook::Tc => "bench_relay_tc",
         };
-        let program = loaded.program_mut(name).context("no relay program")?;
+        let program = ebpf.program_mut(name).context("no relay program")?;
         lab.balancer().enter(|| attach(program, hook))?;
-        Ok(Self(loaded))
+        Ok(Self(ebpf))
     }
 }
 

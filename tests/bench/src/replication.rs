@@ -1,5 +1,5 @@
-//! Measures the replication between two balancers: how long a full sync takes, and after which time
-//! the other balancer has a new connection.
+//! Measures the replication between two balancers: how long a full sync takes, and how long a new
+//! connection needs to reach the other balancer.
 
 use std::fs::{self, Permissions};
 use std::net::Ipv4Addr;
@@ -27,13 +27,13 @@ const TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Measures everything.
 pub fn run(effort: Effort) -> Result<Vec<Row>> {
-    let (tables, samples): (&[u32], usize) = match effort {
+    let (table_sizes, samples): (&[u32], usize) = match effort {
         Effort::Full => (&[100_000, 1_000_000], 500),
         Effort::Quick => (&[100_000, 1_000_000], 100),
         Effort::Smoke => (&[1_000], 3),
     };
     let mut rows = Vec::new();
-    for &connections in tables {
+    for &connections in table_sizes {
         if !interrupted() {
             rows.extend(measure(connections, samples)?);
         }
@@ -45,18 +45,19 @@ fn measure(connections: u32, samples: usize) -> Result<Vec<Row>> {
     let lab = Lab::new(&Spec::for_test(1).balancers(2))?;
     let vip = format!("address add {}/32 dev {NIC}", address::VIP);
     ip::batch(lab.balancer().name(), &[vip])?;
-    // The copies have source addresses of a network behind the balancer.
+    // The connections that `FullTable` adds use SNAT addresses from a separate network, so the
+    // server needs a route to it.
     let route = format!("route add {SNATS}/16 via {}", address::BALANCER);
     ip::batch(lab.node(1).name(), &[route])?;
     let key = lab.run_directory().join("peers.key");
     fs::write(&key, "0123456789abcdef".repeat(4))?;
     fs::set_permissions(&key, Permissions::from_mode(0o600))?;
-    let sources = (0..connections.div_ceil(PORTS))
+    let snat_addresses = (0..connections.div_ceil(PORTS))
         .map(|number| Ipv4Addr::from_bits(SNATS.to_bits() + number).to_string());
     let top = format!(
         "vips = \"external\"\nsnat = {{ addresses = {:?} }}\n\
          peers = {{ balancers = [\"{}\", \"{}\"], key_file = {key:?} }}",
-        sources.collect::<Vec<_>>(),
+        snat_addresses.collect::<Vec<_>>(),
         Family::V4.nth_balancer(1),
         Family::V4.nth_balancer(2),
     );
@@ -67,12 +68,12 @@ fn measure(connections: u32, samples: usize) -> Result<Vec<Row>> {
     let mut standby = Balancer::on_host(&table.lab, &table.lab.balancers()[1], "standby", &toml)?;
     standby.set_log_filter("info,lb_userspace::shell::peers=debug");
     standby.start_again()?;
-    let all = u64::from(connections);
+    let expected_count = u64::from(connections);
     table
         .balancer
         .wait_for_status("a full sync", TIMEOUT, |status| {
             let peer = status.peer.as_ref();
-            peer.is_some_and(|peer| peer.replicated == all && peer.missing.is_empty())
+            peer.is_some_and(|peer| peer.replicated == expected_count && peer.missing.is_empty())
         })?;
     let sync = full_sync_time(&standby.output())?;
 
@@ -91,8 +92,8 @@ fn measure(connections: u32, samples: usize) -> Result<Vec<Row>> {
     ])
 }
 
-/// Returns the time of the slowest full sync in the log. Before the servers are UP, the agent accepts
-/// no connections to them, so the first one may be shorter.
+/// Returns the time of the slowest full sync in the log. Before the servers are UP, the agent
+/// accepts no connections to them, so the first sync may transfer fewer connections.
 fn full_sync_time(log: &str) -> Result<Duration> {
     let times = log.lines().filter_map(|line| {
         let (_, fields) = line.split_once("received all connections of the other balancer ")?;
@@ -103,7 +104,8 @@ fn full_sync_time(log: &str) -> Result<Duration> {
     times.max().context("the log has no full sync")
 }
 
-/// Connects through the first balancer. Returns the time until the other one has the connection.
+/// Connects through the first balancer. Returns the time until the standby balancer has the
+/// connection.
 fn connect_and_wait(table: &FullTable, standby: &Flows) -> Result<Duration> {
     let service = Family::V4.read();
     let client = table.lab.client();

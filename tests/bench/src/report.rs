@@ -52,10 +52,10 @@ impl Row {
         }
     }
 
-    /// Adds the ratio to `other`. `called` is the name of that row.
+    /// Adds the ratio to `other`. `other_name` is the name of that row.
     #[must_use]
-    pub fn compare_with(mut self, other: &Self, called: &str) -> Self {
-        self.ratio_to = Some(called.to_owned());
+    pub fn compare_with(mut self, other: &Self, other_name: &str) -> Self {
+        self.ratio_to = Some(other_name.to_owned());
         self.ratio = (other.median > 0.0).then_some(self.median / other.median);
         self
     }
@@ -115,7 +115,7 @@ pub fn write(directory: &Path, bench: &str, rows: &[Row]) -> Result<PathBuf> {
 /// Reads a file from [`write()`] and checks its content.
 ///
 /// # Errors
-/// A field is missing or unknown, or the values of a row are not in order.
+/// A field is missing, or the values of a row are not in order.
 pub fn read(path: &Path) -> Result<Vec<Row>> {
     let text = fs::read(path).with_context(|| format!("cannot read {}", path.display()))?;
     let rows: Vec<Row> = serde_json::from_slice(&text)
@@ -145,14 +145,14 @@ mod tests {
 
     #[test]
     fn there_is_no_ratio_to_zero() {
-        let nothing = Row::new("micro", "a", "xdp", "ns", &[0.0]);
-        let row = Row::new("micro", "b", "xdp", "ns", &[1.0]).compare_with(&nothing, "a");
+        let zero_row = Row::new("micro", "a", "xdp", "ns", &[0.0]);
+        let row = Row::new("micro", "b", "xdp", "ns", &[1.0]).compare_with(&zero_row, "a");
         assert_eq!(row.ratio, None);
     }
 
     #[test]
     fn numbers_have_at_least_three_digits() {
-        let shown = [0.123, 1.234, 12.34, 123.4, 123_456.7].map(format_number);
-        assert_eq!(shown, ["0.12", "1.23", "12.3", "123", "123457"]);
+        let texts = [0.123, 1.234, 12.34, 123.4, 123_456.7].map(format_number);
+        assert_eq!(texts, ["0.12", "1.23", "12.3", "123", "123457"]);
     }
 }

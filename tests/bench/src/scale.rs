@@ -28,12 +28,12 @@ const SERVERS: u16 = 32;
 const FIRST_PORT: u16 = 9001;
 /// Address of the agent's metrics and web page.
 pub(super) const WEB_PORT: SocketAddrV4 = SocketAddrV4::new(Ipv4Addr::LOCALHOST, 8404);
-/// Time between two scrapes. It is long enough that each gets new values.
+/// Time between two scrapes. It is long enough that each scrape gets new values.
 const SCRAPE_INTERVAL: Duration = Duration::from_millis(600);
 /// Interval of the health checks.
 const CHECK_INTERVAL: Duration = Duration::from_millis(500);
 /// Number of measurements of the idle agent, one for each check interval. Every five seconds, the
-/// agent reads all counters, which affects only one of them and not the median.
+/// agent reads all counters, which affects only one measurement and not the median.
 const IDLE_SAMPLES: usize = 10;
 /// Longest wait for any one event.
 const TIMEOUT: Duration = Duration::from_secs(60);
@@ -78,17 +78,18 @@ fn measure_table<A: BenchFamily>(connections: u32, runs: usize) -> Result<Vec<Ro
         let name = format!("{}: {name}, {connections} connections", A::NAME);
         Row::new(BENCH, &name, HookPoint::Xdp.name(), unit, samples)
     };
-    let mut path = DataPath::<A>::load(connections)?;
-    let begun = Instant::now();
-    path.fill(connections)?;
-    let filled = begun.elapsed().as_secs_f64();
+    let mut data_path = DataPath::<A>::load(connections)?;
+    let started = Instant::now();
+    data_path.fill(connections)?;
+    let fill_seconds = started.elapsed().as_secs_f64();
     let mut time = |program, packets| {
         let order = Order::Random(connections);
-        let mut once = |program| path.time(HookPoint::Xdp, program, packets, order, 200_000);
+        let mut time_program =
+            |program| data_path.time(HookPoint::Xdp, program, packets, order, 200_000);
         (0..runs)
             .map(|_| {
-                let harness = once(Program::Pass)?;
-                Ok(once(program)? - harness)
+                let harness = time_program(Program::Pass)?;
+                Ok(time_program(program)? - harness)
             })
             .collect::<Result<Vec<f64>>>()
     };
@@ -97,22 +98,22 @@ fn measure_table<A: BenchFamily>(connections: u32, runs: usize) -> Result<Vec<Ro
         "ns",
         &time(Program::Lookup, Packets::Forward)?,
     );
-    let used = row(
+    let lookup_row = row(
         "hash map lookup, used",
         "ns",
         &time(Program::LookupUsed, Packets::Forward)?,
     );
     let forward = row("forward", "ns", &time(Program::Lb, Packets::Forward)?);
     let reply = row("reply", "ns", &time(Program::Lb, Packets::Reply)?);
-    let (bytes, room) = path.memory()?;
-    let bytes = bytes as f64 / f64::from(room);
+    let (bytes, connections_max) = data_path.memory()?;
+    let bytes = bytes as f64 / f64::from(connections_max);
     Ok(vec![
-        hash_map_lookup.compare_with(&used, &used.name),
-        forward.compare_with(&used, &used.name),
-        reply.compare_with(&used, &used.name),
-        used,
+        hash_map_lookup.compare_with(&lookup_row, &lookup_row.name),
+        forward.compare_with(&lookup_row, &lookup_row.name),
+        reply.compare_with(&lookup_row, &lookup_row.name),
+        lookup_row,
         row("memory of a connection", "B", &[bytes]),
-        row("filling two tables", "s", &[filled]),
+        row("filling two tables", "s", &[fill_seconds]),
     ])
 }
 
@@ -147,7 +148,9 @@ fn measure_full_table(connections: u32) -> Result<Vec<Row>> {
         row("slowest lb status during a sweep", "ms", ms(slowest_status)),
     ];
     for (name, listing) in listings {
-        let row = |what: &str, unit, value| row(&format!("lb flows, {name}: {what}"), unit, value);
+        let row = |description: &str, unit, value| {
+            row(&format!("lb flows, {name}: {description}"), unit, value)
+        };
         rows.extend([
             row("time", "ms", ms(listing.took)),
             row("agent", "MiB", listing.agent_mebibytes),
@@ -162,50 +165,50 @@ fn measure_agent(services: u16, scrapes: usize) -> Result<Vec<Row>> {
     let lab = Lab::new(&Spec::for_test(1))?;
     let mut servers = (0..SERVERS)
         .map(|index| {
-            let at = SocketAddrV4::new(address::node(1), FIRST_PORT + index);
-            Server::echo(lab.node(1), at)
+            let server_address = SocketAddrV4::new(address::node(1), FIRST_PORT + index);
+            Server::echo(lab.node(1), server_address)
         })
         .collect::<Result<Vec<_>>>()?;
-    let begun = Instant::now();
+    let started = Instant::now();
     let mut balancer = Balancer::with_configuration(&lab, &configuration(services))?;
     balancer.start_again()?;
     wait_for_targets(&mut balancer, services, SERVERS)?;
-    let installed = begun.elapsed().as_secs_f64();
+    let start_seconds = started.elapsed().as_secs_f64();
     let pid = balancer.pid().context("lb is not running")?;
-    let cpu_installed = cpu_seconds(pid)?;
+    let start_cpu = cpu_seconds(pid)?;
 
-    let (before, begun) = (cpu_seconds(pid)?, Instant::now());
+    let (before, started) = (cpu_seconds(pid)?, Instant::now());
     servers.pop();
     wait_for_targets(&mut balancer, services, SERVERS - 1)?;
-    let changed = begun.elapsed().as_secs_f64();
-    let cpu_changed = cpu_seconds(pid)? - before;
+    let removal_seconds = started.elapsed().as_secs_f64();
+    let removal_cpu = cpu_seconds(pid)? - before;
 
     let row = |name: &str, unit: &str, samples: &[f64]| {
         let name = format!("{name}, {services} x {SERVERS} targets");
         Row::new(BENCH, &name, "agent", unit, samples)
     };
-    let mut at_rest = Vec::new();
+    let mut idle_cpu = Vec::new();
     for _ in 0..IDLE_SAMPLES {
-        let (before, begun) = (cpu_seconds(pid)?, Instant::now());
+        let (before, started) = (cpu_seconds(pid)?, Instant::now());
         pause(CHECK_INTERVAL);
-        at_rest.push((cpu_seconds(pid)? - before) / begun.elapsed().as_secs_f64() * 100.0);
+        idle_cpu.push((cpu_seconds(pid)? - before) / started.elapsed().as_secs_f64() * 100.0);
     }
-    let at_rest = row("CPU when idle", "% of a core", &at_rest);
+    let idle_cpu = row("CPU when idle", "% of a core", &idle_cpu);
 
     let (mut delays, mut cpu_scrapes) = (Vec::new(), Vec::new());
     for _ in 0..scrapes {
-        let (before, begun) = (cpu_seconds(pid)?, Instant::now());
+        let (before, started) = (cpu_seconds(pid)?, Instant::now());
         delays.push(scrape(&lab)? * 1e3);
         pause(SCRAPE_INTERVAL);
-        let rest = begun.elapsed().as_secs_f64() * at_rest.median / 100.0;
-        cpu_scrapes.push((cpu_seconds(pid)? - before - rest).max(0.0) * 1e3);
+        let idle_cpu_seconds = started.elapsed().as_secs_f64() * idle_cpu.median / 100.0;
+        cpu_scrapes.push((cpu_seconds(pid)? - before - idle_cpu_seconds).max(0.0) * 1e3);
     }
     Ok(vec![
-        row("start until ready", "s", &[installed]),
-        row("CPU for the start", "s", &[cpu_installed]),
-        row("removal of a server", "s", &[changed]),
-        row("CPU for the removal", "s", &[cpu_changed]),
-        at_rest,
+        row("start until ready", "s", &[start_seconds]),
+        row("CPU for the start", "s", &[start_cpu]),
+        row("removal of a server", "s", &[removal_seconds]),
+        row("CPU for the removal", "s", &[removal_cpu]),
+        idle_cpu,
         row("CPU of a scrape", "ms", &cpu_scrapes),
         row("main loop delay during a scrape", "ms", &delays),
         row("RSS", "MiB", &[resident_mebibytes(pid)?]),
@@ -215,15 +218,15 @@ fn measure_agent(services: u16, scrapes: usize) -> Result<Vec<Row>> {
 /// Reads all metrics, as Prometheus does. Returns the delay of the agent's event loop in seconds.
 fn scrape(lab: &Lab) -> Result<f64> {
     let text = lab.balancer().enter(|| {
-        let mut port = TcpStream::connect(WEB_PORT)?;
-        port.set_read_timeout(Some(TIMEOUT))?;
+        let mut stream = TcpStream::connect(WEB_PORT)?;
+        stream.set_read_timeout(Some(TIMEOUT))?;
         let accept = "accept: application/openmetrics-text";
         write!(
-            port,
+            stream,
             "GET /metrics HTTP/1.0\r\nhost: localhost\r\n{accept}\r\n\r\n"
         )?;
         let mut text = String::new();
-        port.read_to_string(&mut text).map(|_| text)
+        stream.read_to_string(&mut text).map(|_| text)
     })?;
     let mut lines = text.lines();
     let delay = lines.find_map(|line| line.strip_prefix("lb_loop_delay_seconds "));
@@ -231,14 +234,14 @@ fn scrape(lab: &Lab) -> Result<f64> {
 }
 
 fn wait_for_targets(balancer: &mut Balancer, services: u16, servers: u16) -> Result<()> {
-    let what = format!("waiting for {servers} targets of each of {services} services");
-    let all = |count: usize, wanted: u16| count == usize::from(wanted);
-    balancer.wait_for_status(&what, TIMEOUT, |status| {
-        all(status.services.len(), services)
+    let description = format!("waiting for {servers} targets of each of {services} services");
+    let has_count = |count: usize, wanted: u16| count == usize::from(wanted);
+    balancer.wait_for_status(&description, TIMEOUT, |status| {
+        has_count(status.services.len(), services)
             && status
                 .services
                 .iter()
-                .all(|service| all(service.targets.len(), servers))
+                .all(|service| has_count(service.targets.len(), servers))
     })?;
     Ok(())
 }
@@ -248,8 +251,8 @@ fn wait_for_targets(balancer: &mut Balancer, services: u16, servers: u16) -> Res
 fn configuration(services: u16) -> String {
     let mut toml = format!("interface = \"{NIC}\"\n[pool.all]\nserver = [\n");
     for index in 0..SERVERS {
-        let at = SocketAddrV4::new(address::node(1), FIRST_PORT + index);
-        toml += &format!("  {{ name = \"s{index}\", address = \"{at}\" }},\n");
+        let server_address = SocketAddrV4::new(address::node(1), FIRST_PORT + index);
+        toml += &format!("  {{ name = \"s{index}\", address = \"{server_address}\" }},\n");
     }
     toml += "]\ncheck = { type = \"tcp\", interval = \"500ms\", rise = 1 }\n";
     for index in 0..services {
@@ -264,8 +267,8 @@ fn configuration(services: u16) -> String {
 /// Returns the CPU time of a process in seconds.
 pub(super) fn cpu_seconds(pid: u32) -> Result<f64> {
     let pid = Pid::from_raw(i32::try_from(pid)?);
-    let taken = ClockId::pid_cpu_clock_id(pid).and_then(ClockId::now);
-    Ok(Duration::from(taken.context("lb is not running")?).as_secs_f64())
+    let cpu_time = ClockId::pid_cpu_clock_id(pid).and_then(ClockId::now);
+    Ok(Duration::from(cpu_time.context("lb is not running")?).as_secs_f64())
 }
 
 /// Returns the resident memory of a process.

@@ -9,10 +9,10 @@ use object::{
 };
 
 /// The verifier rounds up each stack frame to a multiple of this size.
-const FRAME: usize = 32;
+const FRAME_ALIGNMENT: usize = 32;
 
 /// Length of an instruction in bytes.
-const INSTRUCTION: u64 = 8;
+const INSTRUCTION_SIZE: u64 = 8;
 
 /// Start of a function: index of its section, and offset in the section.
 type CodeLocation = (usize, u64);
@@ -33,7 +33,8 @@ struct Function {
     name: String,
     /// Size of the stack frame in bytes.
     depth: usize,
-    /// The function is the entry point of a program: these are in separate sections.
+    /// True if the function is the entry point of a program. Entry points are not in the section
+    /// `.text`.
     program: bool,
     /// The functions that it calls.
     calls: Vec<CodeLocation>,
@@ -44,8 +45,8 @@ pub fn chains(object: &[u8]) -> Result<Vec<Chain>> {
     let file = File::parse(object).context("not an ELF file")?;
     let functions = functions(&file)?;
     let programs = functions.iter().filter(|(_, function)| function.program);
-    let chains = programs.map(|(&place, function)| {
-        let (depth, calls) = deepest_chain(&functions, place);
+    let chains = programs.map(|(&location, function)| {
+        let (depth, calls) = deepest_chain(&functions, location);
         Chain {
             program: function.name.clone(),
             depth,
@@ -66,10 +67,10 @@ fn deepest_chain(
         .calls
         .iter()
         .map(|&callee| deepest_chain(functions, callee));
-    let (below, names) = callees.max().unwrap_or_default();
-    let frame = function.depth.max(1).next_multiple_of(FRAME);
-    let own = format!("{} {}", function.name, function.depth);
-    (frame + below, [vec![own], names].concat())
+    let (callee_depth, names) = callees.max().unwrap_or_default();
+    let frame = function.depth.max(1).next_multiple_of(FRAME_ALIGNMENT);
+    let own_entry = format!("{} {}", function.name, function.depth);
+    (frame + callee_depth, [vec![own_entry], names].concat())
 }
 
 fn functions(file: &File<'_>) -> Result<BTreeMap<CodeLocation, Function>> {
@@ -119,13 +120,13 @@ fn calls(file: &File<'_>, section: &Section<'_, '_>, begin: u64, code: &[u8]) ->
         .map(|(instruction, index)| {
             let [.., a, b, c, d] = *instruction;
             let distance = i64::from(i32::from_le_bytes([a, b, c, d])) + 1;
-            let at = begin + index * INSTRUCTION;
+            let at = begin + index * INSTRUCTION_SIZE;
             // If there is a relocation, the distance is relative to its symbol.
             let (section, from) = match relocations.get(&at) {
-                Some(place) => *place,
+                Some(location) => *location,
                 None => (section.index().0, at),
             };
-            let target = from.wrapping_add_signed(distance * INSTRUCTION as i64);
+            let target = from.wrapping_add_signed(distance * INSTRUCTION_SIZE as i64);
             (section, target)
         })
         .collect()
@@ -140,7 +141,7 @@ fn depth(code: &[u8]) -> usize {
     const ADD_IMMEDIATE: u8 = 0x07;
     const MOVE_REGISTER: u8 = 0xbf;
     let mut deepest = 0;
-    // The register to which the last instruction has copied the frame pointer.
+    // The register to which the previous instruction has copied the frame pointer.
     let mut copy = None;
     for instruction in code.as_chunks::<8>().0 {
         let [opcode, registers, low, high, immediate @ ..] = *instruction;
@@ -148,14 +149,14 @@ fn depth(code: &[u8]) -> usize {
         let offset = i16::from_le_bytes([low, high]);
         let class = opcode & 7;
         let base = if class == LOAD { from } else { to };
-        let reach = if base == FRAME_POINTER && (class == LOAD || STORES.contains(&class)) {
+        let stack_offset = if base == FRAME_POINTER && (class == LOAD || STORES.contains(&class)) {
             i32::from(offset)
         } else if opcode == ADD_IMMEDIATE && copy == Some(to) {
             i32::from_le_bytes(immediate)
         } else {
             0
         };
-        deepest = deepest.max(usize::try_from(-reach).unwrap_or(0));
+        deepest = deepest.max(usize::try_from(-stack_offset).unwrap_or(0));
         copy = (opcode == MOVE_REGISTER && from == FRAME_POINTER).then_some(to);
     }
     deepest

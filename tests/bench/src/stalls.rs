@@ -61,8 +61,8 @@ fn measure_hook(hook: Hook, count: usize) -> Result<Vec<Row>> {
     };
     let lab = Lab::new(&spec)?;
     let start = |(id, node)| {
-        let at = lab.node_address(Family::V4, id);
-        FakeNode::start(node, id as u64, at, ReportedRole::replica(1))
+        let address = lab.node_address(Family::V4, id);
+        FakeNode::start(node, id as u64, address, ReportedRole::replica(1))
     };
     let _nodes = (1..)
         .zip(lab.nodes())
@@ -122,17 +122,18 @@ fn measure_hook(hook: Hook, count: usize) -> Result<Vec<Row>> {
 /// Opens the connections from all clients in parallel, two at a time for each client.
 fn connect(lab: &Lab, count: usize) -> Answers {
     thread::scope(|scope| {
-        let ask = |client| move || count_answers(client, Family::V4.read(), count / CLIENTS, 2);
+        let client_task =
+            |client| move || count_answers(client, Family::V4.read(), count / CLIENTS, 2);
         let threads: Vec<_> = lab
             .clients()
             .iter()
-            .map(|client| scope.spawn(ask(client)))
+            .map(|client| scope.spawn(client_task(client)))
             .collect();
-        let mut all = Answers::default();
+        let mut total = Answers::default();
         for thread in threads {
-            all.merge(join_result(thread.join()));
+            total.merge(join_result(thread.join()));
         }
-        all
+        total
     })
 }
 
@@ -145,11 +146,12 @@ impl Counters {
         let mut sums = COUNTERS.map(|name| (name, 0)).to_vec();
         for namespace in namespaces {
             let text = namespace.enter(|| -> std::io::Result<String> {
-                let all = ["netstat", "snmp"].map(|file| {
-                    // The file of the thread, because the process itself is in another namespace.
+                let texts = ["netstat", "snmp"].map(|file| {
+                    // Read the file of this thread, because the process itself is in another
+                    // namespace.
                     fs::read_to_string(format!("/proc/thread-self/net/{file}"))
                 });
-                let [netstat, snmp] = all;
+                let [netstat, snmp] = texts;
                 Ok(netstat? + &snmp?)
             });
             let text = text.context("cannot read the kernel's counters")?;
@@ -162,8 +164,9 @@ impl Counters {
 
     /// Returns the increase since `before`, without counters that have not changed.
     fn increase_since(&self, before: &Self) -> Vec<(&'static str, u64)> {
-        let both = self.0.iter().zip(&before.0);
-        both.map(|((name, now), (_, then))| (*name, now - then))
+        let pairs = self.0.iter().zip(&before.0);
+        pairs
+            .map(|((name, now), (_, earlier))| (*name, now - earlier))
             .filter(|(_, count)| *count > 0)
             .collect()
     }
@@ -180,8 +183,8 @@ fn parse_counter(text: &str, name: &str) -> Option<u64> {
         if !["Tcp:", "TcpExt:"].contains(&protocol) || !numbers.starts_with(protocol) {
             return None;
         }
-        let at = names.position(|candidate| candidate == name)?;
-        numbers.split_whitespace().nth(at + 1)?.parse().ok()
+        let column = names.position(|candidate| candidate == name)?;
+        numbers.split_whitespace().nth(column + 1)?.parse().ok()
     })
 }
 

@@ -158,9 +158,10 @@ pub enum Packets {
 /// Whether the program finds its data in the caches.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Caches {
-    /// It does, as far as the caches are large enough.
+    /// The data stays in the caches, as far as they are large enough.
     Warm,
-    /// Before each packet, the core's own caches are filled with other data, as sockets do.
+    /// Before each packet, the core's own caches are filled with other data, as happens when the
+    /// core also processes sockets.
     Cold,
 }
 
@@ -238,10 +239,10 @@ impl ConnectionPacket {
 /// How the flow of each packet is selected.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Order {
-    /// At random from this number of flows. If there is more than one, each round waits for the
-    /// result of the previous one.
+    /// Selects at random from this number of flows. If there is more than one, each round waits for
+    /// the result of the previous one.
     Random(u32),
-    /// One after the other, from this number of flows.
+    /// Cycles through this number of flows in order.
     Sequence(u32),
 }
 

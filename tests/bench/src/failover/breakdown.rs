@@ -24,7 +24,7 @@ pub struct Breakdown {
     /// From the election to the balancer's decision to send writes to the new leader.
     pub detection: f64,
     /// From the decision until the balancer's tables are updated.
-    pub store: f64,
+    pub map_update: f64,
     /// From the update of the tables to the first acknowledged write.
     pub first_write: f64,
     /// From the fault until the idle connection was closed. `None` if it was not closed.
@@ -44,49 +44,64 @@ pub struct Breakdown {
 ///
 /// # Errors
 /// No write was acknowledged, or the balancer has not selected the new leader.
-pub fn break_down(observed: &RoundResult) -> Result<Breakdown, String> {
+pub fn break_down(result: &RoundResult) -> Result<Breakdown, String> {
     let RoundResult {
         way,
-        injected,
+        fault_time,
         old,
         elected: (elected, new),
         decisions,
         attempts,
         idle_closed,
         connections,
-    } = observed;
-    let since_fault = || connections.iter().filter(|one| one.ended >= *injected);
-    let response_times = since_fault().map(|one| millis(one.started, one.ended));
-    let first_where = |holds: &dyn Fn(TargetChange) -> bool| {
-        let mut decisions = decisions.iter();
-        decisions.find(|decision| holds(decision.change))
+    } = result;
+    let since_fault = || {
+        connections
+            .iter()
+            .filter(|connection| connection.ended >= *fault_time)
     };
-    let takes = first_where(&|word| word == TargetChange::Added(*new));
-    let takes = takes.ok_or_else(|| format!("{} did not select n{new}", way.name()))?;
-    let flip = first_where(&|word| matches!(word, TargetChange::Removed(one) if one == *old));
-    let by_another = |node: Option<u64>| node.is_some_and(|id| id != *old as u64);
+    let response_times =
+        since_fault().map(|connection| millis(connection.started, connection.ended));
+    let find_decision = |predicate: &dyn Fn(TargetChange) -> bool| {
+        let mut decisions = decisions.iter();
+        decisions.find(|decision| predicate(decision.change))
+    };
+    let new_leader_added = find_decision(&|change| change == TargetChange::Added(*new));
+    let new_leader_added =
+        new_leader_added.ok_or_else(|| format!("{} did not select n{new}", way.name()))?;
+    let old_leader_removed =
+        find_decision(&|change| matches!(change, TargetChange::Removed(node) if node == *old));
+    let is_other_node = |node: Option<u64>| node.is_some_and(|id| id != *old as u64);
     let resumed = attempts.iter().find(|attempt| {
-        attempt.started >= *injected && attempt.outcome.as_ref().is_ok_and(|&node| by_another(node))
+        attempt.started >= *fault_time
+            && attempt
+                .outcome
+                .as_ref()
+                .is_ok_and(|&node| is_other_node(node))
     });
     let resumed = resumed.ok_or_else(|| format!("no write succeeded through {}", way.name()))?;
     let failed = || attempts.iter().filter(|attempt| attempt.outcome.is_err());
-    let last_failure = failed().rfind(|attempt| attempt.ended >= *injected);
+    let last_failure = failed().rfind(|attempt| attempt.ended >= *fault_time);
     Ok(Breakdown {
-        outage: millis(*injected, resumed.ended),
-        last_failure: last_failure.map_or(0.0, |attempt| millis(*injected, attempt.ended)),
-        election: millis(*injected, *elected),
-        detection: millis(*elected, takes.decided),
-        store: millis(takes.decided, takes.applied),
-        first_write: millis(takes.applied, resumed.ended),
-        idle_closed: idle_closed.map(|idle_closed| millis(*injected, idle_closed)),
+        outage: millis(*fault_time, resumed.ended),
+        last_failure: last_failure.map_or(0.0, |attempt| millis(*fault_time, attempt.ended)),
+        election: millis(*fault_time, *elected),
+        detection: millis(*elected, new_leader_added.decided),
+        map_update: millis(new_leader_added.decided, new_leader_added.applied),
+        first_write: millis(new_leader_added.applied, resumed.ended),
+        idle_closed: idle_closed.map(|idle_closed| millis(*fault_time, idle_closed)),
         idle_closed_after_change: idle_closed
-            .zip(flip)
-            .map(|(idle_closed, flip)| millis(flip.applied, idle_closed))
+            .zip(old_leader_removed)
+            .map(|(idle_closed, old_leader_removed)| {
+                millis(old_leader_removed.applied, idle_closed)
+            })
             .filter(|&after| after >= 0.0),
         flaps: failed()
             .filter(|attempt| attempt.started >= resumed.ended)
             .count(),
-        refused: since_fault().filter(|one| one.value.is_err()).count(),
+        refused: since_fault()
+            .filter(|connection| connection.value.is_err())
+            .count(),
         slowest_connection: response_times.fold(0.0, f64::max),
     })
 }
@@ -94,7 +109,7 @@ pub fn break_down(observed: &RoundResult) -> Result<Breakdown, String> {
 impl Breakdown {
     /// Returns the time that the balancer adds to the election.
     pub fn balancer_time(&self) -> f64 {
-        self.detection + self.store
+        self.detection + self.map_update
     }
 }
 
@@ -124,11 +139,11 @@ mod tests {
             self.0 + Duration::from_millis(ms)
         }
 
-        fn attempt(&self, begun: u64, ended: u64, outcome: Result<u64, Failure>) -> Attempt {
+        fn attempt(&self, started_ms: u64, ended: u64, outcome: Result<u64, Failure>) -> Attempt {
             Attempt {
                 key: "k".into(),
                 value: "v".into(),
-                started: self.at(begun),
+                started: self.at(started_ms),
                 ended: self.at(ended),
                 outcome: outcome.map(Some),
             }
@@ -147,19 +162,19 @@ mod tests {
             }
         }
 
-        fn decision(&self, change: TargetChange, decided: u64, done: u64) -> Decision {
+        fn decision(&self, change: TargetChange, decided: u64, applied_ms: u64) -> Decision {
             Decision {
                 change,
                 decided: self.at(decided),
-                applied: self.at(done),
+                applied: self.at(applied_ms),
             }
         }
 
         /// Node 1 fails at 1000 ms, and node 2 becomes leader at 1400 ms.
-        fn observed(&self) -> RoundResult {
+        fn round_result(&self) -> RoundResult {
             RoundResult {
                 way: Way::Push,
-                injected: self.at(1000),
+                fault_time: self.at(1000),
                 old: 1,
                 elected: (self.at(1400), 2),
                 decisions: vec![
@@ -185,15 +200,15 @@ mod tests {
     }
 
     #[test]
-    fn the_parts_make_up_the_whole() {
+    fn the_parts_add_up_to_the_outage() {
         let round = TestRound(Instant::now());
-        let split = break_down(&round.observed()).unwrap();
+        let breakdown = break_down(&round.round_result()).unwrap();
         let expected = Breakdown {
             outage: 410.0,
             last_failure: 27.0,
             election: 400.0,
             detection: 3.0,
-            store: 1.0,
+            map_update: 1.0,
             first_write: 6.0,
             idle_closed: Some(24.0),
             idle_closed_after_change: Some(3.0),
@@ -201,36 +216,36 @@ mod tests {
             refused: 1,
             slowest_connection: 415.0,
         };
-        assert_eq!(split, expected);
-        assert_eq!(split.balancer_time(), 4.0);
-        let parts = split.election + split.balancer_time() + split.first_write;
-        assert_eq!(parts, split.outage);
+        assert_eq!(breakdown, expected);
+        assert_eq!(breakdown.balancer_time(), 4.0);
+        let parts = breakdown.election + breakdown.balancer_time() + breakdown.first_write;
+        assert_eq!(parts, breakdown.outage);
     }
 
     #[test]
     fn a_failure_after_the_first_acknowledgement_is_a_flap() {
         let round = TestRound(Instant::now());
-        let mut observed = round.observed();
+        let mut round_result = round.round_result();
         let late = round.attempt(1420, 1425, Err(Failure::Status(503)));
-        observed.attempts.push(late);
-        let found = break_down(&observed).unwrap();
-        assert_eq!((found.flaps, found.last_failure), (1, 425.0));
+        round_result.attempts.push(late);
+        let breakdown = break_down(&round_result).unwrap();
+        assert_eq!((breakdown.flaps, breakdown.last_failure), (1, 425.0));
     }
 
     #[test]
     fn a_connection_closed_before_the_leader_change_has_no_time_after_it() {
         let round = TestRound(Instant::now());
-        let mut observed = round.observed();
-        observed.idle_closed = Some(round.at(1002));
-        let found = break_down(&observed).unwrap();
+        let mut round_result = round.round_result();
+        round_result.idle_closed = Some(round.at(1002));
+        let breakdown = break_down(&round_result).unwrap();
         assert_eq!(
-            (found.idle_closed, found.idle_closed_after_change),
+            (breakdown.idle_closed, breakdown.idle_closed_after_change),
             (Some(2.0), None)
         );
-        observed.idle_closed = None;
-        let found = break_down(&observed).unwrap();
+        round_result.idle_closed = None;
+        let breakdown = break_down(&round_result).unwrap();
         assert_eq!(
-            (found.idle_closed, found.idle_closed_after_change),
+            (breakdown.idle_closed, breakdown.idle_closed_after_change),
             (None, None)
         );
     }
@@ -238,12 +253,12 @@ mod tests {
     #[test]
     fn a_missing_decision_or_acknowledgement_is_an_error() {
         let round = TestRound(Instant::now());
-        let mut observed = round.observed();
-        observed.attempts.pop();
-        assert!(break_down(&observed).is_err());
-        let mut observed = round.observed();
-        observed.decisions.pop();
-        assert!(break_down(&observed).is_err());
+        let mut round_result = round.round_result();
+        round_result.attempts.pop();
+        assert!(break_down(&round_result).is_err());
+        let mut round_result = round.round_result();
+        round_result.decisions.pop();
+        assert!(break_down(&round_result).is_err());
     }
 
     #[test]

@@ -51,23 +51,28 @@ enum Kind {
 }
 
 impl ComparedBalancer {
-    /// Starts `way` on `host`. `steered` is the cgroup of the clients that use `connect()`
-    /// steering. Does not wait for a decision.
-    pub fn start(lab: &Lab, host: &Namespace, way: Way, steered: &ThreadCgroup) -> Result<Self> {
+    /// Starts `way` on `host`. `client_cgroup` is the cgroup of the clients that are load balanced
+    /// in `connect()`. Does not wait for a decision.
+    pub fn start(
+        lab: &Lab,
+        host: &Namespace,
+        way: Way,
+        client_cgroup: &ThreadCgroup,
+    ) -> Result<Self> {
         let kind = match way {
-            Way::Push | Way::Poll | Way::Connect => start_lb(lab, host, way, steered)?,
+            Way::Push | Way::Poll | Way::Connect => start_lb(lab, host, way, client_cgroup)?,
             Way::Tuned | Way::Usual => start_haproxy(lab, host, way)?,
         };
         // HAProxy assumes that all servers are UP until the first check.
-        let at_first: BTreeSet<usize> = match way {
+        let initial_nodes: BTreeSet<usize> = match way {
             Way::Push | Way::Poll | Way::Connect => BTreeSet::new(),
             Way::Tuned | Way::Usual => (1..=lab.nodes().len()).collect(),
         };
         Ok(Self {
             way,
             decisions: Vec::new(),
-            writers: at_first.clone(),
-            readers: at_first,
+            writers: initial_nodes.clone(),
+            readers: initial_nodes,
             kind,
         })
     }
@@ -122,8 +127,8 @@ impl ComparedBalancer {
     }
 
     /// Waits until only `leader` gets writes.
-    pub fn wait_for_writer(&mut self, leader: usize, patience: Duration) -> Result<()> {
-        self.wait("writes only to the leader", patience, |compared| {
+    pub fn wait_for_writer(&mut self, leader: usize, time_limit: Duration) -> Result<()> {
+        self.wait("writes only to the leader", time_limit, |compared| {
             compared.refresh()?;
             Ok(compared.writers == BTreeSet::from([leader]))
         })
@@ -131,8 +136,12 @@ impl ComparedBalancer {
     }
 
     /// Waits until exactly these nodes get reads.
-    pub fn wait_for_readers(&mut self, nodes: &BTreeSet<usize>, patience: Duration) -> Result<()> {
-        self.wait("reads from exactly the replicas", patience, |compared| {
+    pub fn wait_for_readers(
+        &mut self,
+        nodes: &BTreeSet<usize>,
+        time_limit: Duration,
+    ) -> Result<()> {
+        self.wait("reads from exactly the replicas", time_limit, |compared| {
             compared.refresh()?;
             let Kind::Lb { balancer, .. } = &compared.kind else {
                 return Ok(compared.readers == *nodes);
@@ -148,25 +157,26 @@ impl ComparedBalancer {
 
     fn wait(
         &mut self,
-        what: &str,
-        patience: Duration,
-        mut holds: impl FnMut(&mut Self) -> Result<bool>,
+        description: &str,
+        time_limit: Duration,
+        mut condition: impl FnMut(&mut Self) -> Result<bool>,
     ) -> Result<()> {
-        let outcome = wait_for(patience, || match holds(self) {
+        let outcome = wait_for(time_limit, || match condition(self) {
             Ok(true) => Some(Ok(())),
             Ok(false) => None,
             Err(error) => Some(Err(error)),
         });
         outcome.unwrap_or_else(|| {
             let (name, writers, readers) = (self.way.name(), &self.writers, &self.readers);
-            bail!("{name}: no {what} within {patience:?}; nodes with writes {writers:?}, with reads {readers:?}")
+            bail!("{name}: no {description} within {time_limit:?}; nodes with writes {writers:?}, with reads {readers:?}")
         })
     }
 
     /// Returns the decisions since `time`.
     pub fn decisions_since(&self, time: Instant) -> Vec<Decision> {
-        let all = self.decisions.iter();
-        all.filter(|decision| decision.applied >= time)
+        let decisions = self.decisions.iter();
+        decisions
+            .filter(|decision| decision.applied >= time)
             .copied()
             .collect()
     }
@@ -179,8 +189,8 @@ fn apply_change(nodes: &mut BTreeSet<usize>, change: TargetChange) {
     }
 }
 
-fn start_lb(lab: &Lab, host: &Namespace, way: Way, steered: &ThreadCgroup) -> Result<Kind> {
-    let toml = lb_toml(lab, way, steered);
+fn start_lb(lab: &Lab, host: &Namespace, way: Way, client_cgroup: &ThreadCgroup) -> Result<Kind> {
+    let toml = lb_toml(lab, way, client_cgroup);
     let mut balancer = Balancer::on_host(lab, host, way.slug(), &toml)?;
     balancer.set_log_filter("info,lb=debug");
     balancer.start_again()?;
@@ -224,14 +234,15 @@ fn start_haproxy(lab: &Lab, host: &Namespace, way: Way) -> Result<Kind> {
     })
 }
 
-/// Returns the complete lines of a file after the first `read` bytes.
+/// Returns the complete lines of a file after the first `read` bytes, and adds their length to
+/// `read`.
 fn new_lines(path: &Path, read: &mut u64) -> Result<Vec<String>> {
     let mut text = Vec::new();
     let mut file = File::open(path).with_context(|| format!("cannot read {}", path.display()))?;
     file.seek(SeekFrom::Start(*read))?;
     file.read_to_end(&mut text)?;
-    let whole = text.iter().rposition(|&byte| byte == b'\n');
-    text.truncate(whole.map_or(0, |last| last + 1));
+    let last_newline = text.iter().rposition(|&byte| byte == b'\n');
+    text.truncate(last_newline.map_or(0, |last| last + 1));
     *read += text.len() as u64;
     let text = String::from_utf8_lossy(&text);
     Ok(text.lines().map(str::to_owned).collect())

@@ -1,8 +1,8 @@
 //! Reads the decisions of a balancer from its log.
 //!
-//! `lb` logs each change of the leader after it has updated the tables, and with log level debug
-//! also how long the update took. The times in its log have microseconds. HAProxy logs each server
-//! that goes UP or DOWN.
+//! `lb` logs each change of the leader after it has updated the tables, and at log level debug also
+//! how long the update took. Its timestamps have a resolution of one microsecond. HAProxy logs each
+//! server that goes UP or DOWN.
 
 use std::time::{Duration, Instant, SystemTime};
 
@@ -54,11 +54,11 @@ impl Clock {
 
     /// Converts a time of day to an `Instant`. The result is within twelve hours of this clock.
     pub fn time(self, TimeOfDay(micros): TimeOfDay) -> Instant {
-        let later = (micros + DAY_US - self.time.0) % DAY_US;
-        if later < DAY_US / 2 {
-            self.instant + Duration::from_micros(later)
+        let micros_ahead = (micros + DAY_US - self.time.0) % DAY_US;
+        if micros_ahead < DAY_US / 2 {
+            self.instant + Duration::from_micros(micros_ahead)
         } else {
-            self.instant - Duration::from_micros(DAY_US - later)
+            self.instant - Duration::from_micros(DAY_US - micros_ahead)
         }
     }
 }
@@ -67,7 +67,7 @@ impl Clock {
 #[derive(Debug, Default)]
 pub struct LogReader {
     /// The last update of the tables: when it ended, and how long it took.
-    changed: Option<(Instant, Duration)>,
+    last_update: Option<(Instant, Duration)>,
 }
 
 impl LogReader {
@@ -86,14 +86,14 @@ impl LogReader {
             let mut fields = fields.split(' ');
             let took = fields.find_map(|field| field.strip_prefix("took_us="));
             let took = took.and_then(|took| took.trim().parse().ok());
-            self.changed = took.map(|took| (at, Duration::from_micros(took)));
+            self.last_update = took.map(|took| (at, Duration::from_micros(took)));
             return Vec::new();
         }
-        let words = parse_leader_change(message.trim());
+        let changes = parse_leader_change(message.trim());
         // The tables are updated before the leader change is logged. Without an update, they were
         // already correct.
-        let (applied, took) = match self.changed {
-            Some(changed) if !words.is_empty() => changed,
+        let (applied, took) = match self.last_update {
+            Some(last_update) if !changes.is_empty() => last_update,
             Some(_) | None => (at, Duration::ZERO),
         };
         let decision = |change| Decision {
@@ -101,7 +101,7 @@ impl LogReader {
             decided: applied - took,
             applied,
         };
-        words.into_iter().map(decision).collect()
+        changes.into_iter().map(decision).collect()
     }
 }
 
@@ -119,34 +119,34 @@ fn time_of_day(text: &str) -> Option<TimeOfDay> {
 
 /// Parses a leader change, for example `pool kv: n2 leads instead of n1, term 7`.
 fn parse_leader_change(message: &str) -> Vec<TargetChange> {
-    let said = message.strip_prefix(&format!("pool {POOL}: ") as &str);
-    let words: Vec<&str> = said.unwrap_or_default().split([' ', ',']).collect();
-    let (takes, loses) = match words[..] {
+    let text = message.strip_prefix(&format!("pool {POOL}: ") as &str);
+    let words: Vec<&str> = text.unwrap_or_default().split([' ', ',']).collect();
+    let (new_leader, old_leader) = match words[..] {
         [from, "no", "longer", "leads", ..] => (None, node_id(from)),
         [to, "leads", "instead", "of", from, ..] => (node_id(to), node_id(from)),
         [to, "leads", ..] => (node_id(to), None),
         _ => (None, None),
     };
-    let loses = loses.map(TargetChange::Removed);
-    loses
+    let removal = old_leader.map(TargetChange::Removed);
+    removal
         .into_iter()
-        .chain(takes.map(TargetChange::Added))
+        .chain(new_leader.map(TargetChange::Added))
         .collect()
 }
 
 /// Parses a line of HAProxy's log, for example `Server write/n2 is DOWN, reason: …`. Returns the
 /// service and the change.
 pub fn parse_haproxy_line(line: &str) -> Option<(&str, TargetChange)> {
-    let (_, said) = line.split_once("Server ")?;
-    let (server, state) = said.split_once(" is ")?;
+    let (_, text) = line.split_once("Server ")?;
+    let (server, state) = text.split_once(" is ")?;
     let (service, node) = server.split_once('/')?;
     let node = node_id(node)?;
-    let word = match &state[..state.find([',', '.', ' ']).unwrap_or(state.len())] {
+    let change = match &state[..state.find([',', '.', ' ']).unwrap_or(state.len())] {
         "UP" => TargetChange::Added(node),
         "DOWN" => TargetChange::Removed(node),
         _ => return None,
     };
-    Some((service, word))
+    Some((service, change))
 }
 
 /// Returns the ID of the node with this name.
@@ -159,7 +159,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn lb_logs_the_new_leader_after_the_time_of_the_change() {
+    fn a_leader_change_gets_the_times_of_the_preceding_table_update() {
         let clock = Clock::now();
         let mut reader = LogReader::default();
         let at = |time: &str| clock.time(time_of_day(time).unwrap());
@@ -177,21 +177,22 @@ mod tests {
             ("WARN pool kv: no server claims to lead", &[]),
             ("INFO pool other: n2 leads, term 7", &[]),
         ];
-        for (line, words) in table {
-            let change = "2026-11-28T12:40:01.000500Z DEBUG changed the tables steps=3 took_us=400";
-            assert!(reader.read(clock, change).is_empty());
-            let said = reader.read(clock, &format!("2026-11-28T12:40:01.000700Z  {line}"));
-            let expected = words.iter().map(|&word| Decision {
-                change: word,
+        for (line, changes) in table {
+            let update_line =
+                "2026-11-28T12:40:01.000500Z DEBUG changed the tables steps=3 took_us=400";
+            assert!(reader.read(clock, update_line).is_empty());
+            let decisions = reader.read(clock, &format!("2026-11-28T12:40:01.000700Z  {line}"));
+            let expected = changes.iter().map(|&change| Decision {
+                change,
                 decided: at("2026-11-28T12:40:01.000100Z"),
                 applied: at("2026-11-28T12:40:01.000500Z"),
             });
-            assert_eq!(said, expected.collect::<Vec<_>>(), "{line}");
+            assert_eq!(decisions, expected.collect::<Vec<_>>(), "{line}");
         }
     }
 
     #[test]
-    fn a_time_of_day_is_the_nearest_one() {
+    fn a_time_of_day_is_converted_to_the_nearest_instant() {
         let clock = Clock {
             instant: Instant::now() + Duration::from_secs(3600),
             time: time_of_day("2026-11-28T00:00:01.0Z").unwrap(),

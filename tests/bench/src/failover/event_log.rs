@@ -30,7 +30,7 @@ impl<T> Shared<T> {
 }
 
 impl<T: Clone + Send + 'static> EventLog<T> {
-    /// Creates a collection without listeners.
+    /// Creates an empty log without listeners.
     pub fn empty() -> Self {
         let shared = Shared {
             events: Mutex::default(),
@@ -55,16 +55,16 @@ impl<T: Clone + Send + 'static> EventLog<T> {
 
     /// Returns the events since `time`.
     pub fn since(&self, time: Instant) -> Vec<(Instant, T)> {
-        let received = self.shared.lock_events();
-        let first = received.partition_point(|(at, _)| *at < time);
-        received[first..].to_vec()
+        let events = self.shared.lock_events();
+        let first = events.partition_point(|(at, _)| *at < time);
+        events[first..].to_vec()
     }
 
-    /// Returns all events after the first `known` ones.
-    pub fn skip(&self, known: usize) -> Vec<(Instant, T)> {
+    /// Returns all events except for the first `count`.
+    pub fn skip(&self, count: usize) -> Vec<(Instant, T)> {
         self.shared
             .lock_events()
-            .get(known..)
+            .get(count..)
             .unwrap_or_default()
             .to_vec()
     }
@@ -74,7 +74,7 @@ impl<T> Drop for EventLog<T> {
     fn drop(&mut self) {
         self.shared.stop.store(true, Ordering::Relaxed);
         for thread in self.threads.drain(..) {
-            // A thread that has panicked has already reported it.
+            // Ignore errors: a thread that panicked has already printed its message.
             let _ = thread.join();
         }
     }
@@ -91,9 +91,9 @@ impl<T> Listener<T> {
     }
 
     /// Records an event with the current time.
-    pub fn record(&self, what: T) {
-        let mut received = self.0.lock_events();
+    pub fn record(&self, event: T) {
+        let mut events = self.0.lock_events();
         // Get the time while the lock is held, so that the events are in order.
-        received.push((Instant::now(), what));
+        events.push((Instant::now(), event));
     }
 }

@@ -1,7 +1,8 @@
 //! Measures how long writes fail when the leader is lost, and which part of that time each
 //! component needs. `lb` and HAProxy run in parallel in front of one cluster.
 //!
-//! - [`way`]: the balancers and their configuration. [`compared_balancer`]: a running balancer.
+//! - [`way`]: the compared balancers (each is called a "way") and their configuration.
+//!   [`compared_balancer`]: a running balancer.
 //! - [`scenario`]: the faults. [`round`]: one round with all balancers. [`reads`]: the scenario for
 //!   reads.
 //! - [`node_watcher`], [`decision`], [`idle`]: record when a node became leader, when a balancer
@@ -51,7 +52,7 @@ const SETTLE_TIMEOUT: Duration = Duration::from_secs(45);
 /// the client's host. Dropping it ends all processes.
 #[derive(Debug)]
 pub struct Testbed {
-    /// Declared before the lab, so that they are dropped first.
+    /// The running balancers. Declared before the lab, so that they are dropped first.
     pub balancers: Vec<ComparedBalancer>,
     /// Role changes of the nodes.
     node_watcher: NodeWatcher,
@@ -61,15 +62,15 @@ pub struct Testbed {
     pub lab: Lab,
     /// The cgroup of clients that are load balanced in `connect()`. Declared after the
     /// lab, because the lab's processes are in the same parent cgroup.
-    steered: ThreadCgroup,
+    client_cgroup: ThreadCgroup,
 }
 
 impl Testbed {
     /// Starts all processes. Returns when all balancers serve.
     pub fn start(ways: &[Way]) -> Result<Self> {
-        let steered = ThreadCgroup::new()?;
-        // The first balancer runs on the lab's balancer. The others run on hosts for additional
-        // clients.
+        let client_cgroup = ThreadCgroup::new()?;
+        // The first balancer runs in the lab's balancer namespace. The remaining balancers run in
+        // additional client namespaces.
         let spec = Spec::for_test(3).clients(ways.len()).without_peer_program();
         let lab = Lab::new(&spec)?;
         let cluster = RaftCluster::start(&lab)?;
@@ -80,7 +81,7 @@ impl Testbed {
                 Way::Connect => lab.client(),
                 Way::Push | Way::Poll | Way::Tuned | Way::Usual => host,
             };
-            ComparedBalancer::start(&lab, host, way, &steered)
+            ComparedBalancer::start(&lab, host, way, &client_cgroup)
         });
         let compared_balancers: Result<_> = compared_balancers.collect();
         Ok(Self {
@@ -88,15 +89,15 @@ impl Testbed {
             node_watcher: NodeWatcher::start(&lab),
             cluster,
             lab,
-            steered,
+            client_cgroup,
         })
     }
 
-    /// Runs `start`, which starts clients of `way`. If `way` uses `connect()`, they are started in
-    /// its cgroup.
+    /// Runs `start`, which starts clients of `way`. If `way` balances in `connect()`, the clients
+    /// are started in the cgroup that it handles.
     pub fn start_clients<T: Send>(&self, way: Way, start: impl FnOnce() -> T + Send) -> T {
         match way {
-            Way::Connect => self.steered.enter(start),
+            Way::Connect => self.client_cgroup.enter(start),
             Way::Push | Way::Poll | Way::Tuned | Way::Usual => start(),
         }
     }
@@ -112,16 +113,16 @@ impl Testbed {
     }
 
     /// Waits until a node other than `old` reports that it is the leader, after `fault_time`.
-    pub fn await_election(
+    pub fn wait_for_election(
         &self,
         fault_time: Instant,
         old: usize,
-        patience: Duration,
+        time_limit: Duration,
     ) -> Result<(Instant, usize)> {
-        let elected = wait_for(patience, || {
+        let elected = wait_for(time_limit, || {
             self.node_watcher.find_election(fault_time, old)
         });
-        elected.with_context(|| format!("no new leader after n{old} within {patience:?}"))
+        elected.with_context(|| format!("no new leader after n{old} within {time_limit:?}"))
     }
 }
 
@@ -136,58 +137,58 @@ pub fn run(effort: Effort, scenarios: &[Scenario], figures: &Path) -> Result<Vec
     };
     let scenarios = match scenarios {
         [] => Scenario::value_variants(),
-        some => some,
+        selected => selected,
     };
     fs::create_dir_all(figures).with_context(|| format!("cannot create {}", figures.display()))?;
-    let mut site = Testbed::start(ways)?;
+    let mut testbed = Testbed::start(ways)?;
     let mut rows = Vec::new();
     for &scenario in scenarios {
-        let found = match scenario {
-            Scenario::StoppedReplica => measure_reads(&mut site, rounds)?,
+        let scenario_rows = match scenario {
+            Scenario::StoppedReplica => measure_reads(&mut testbed, rounds)?,
             Scenario::Kill
             | Scenario::Stop
             | Scenario::LinkCut
             | Scenario::Isolate
-            | Scenario::Handover => measure_outages(&mut site, scenario, rounds, figures)?,
+            | Scenario::Handover => measure_outages(&mut testbed, scenario, rounds, figures)?,
         };
         if interrupted() {
             break;
         }
-        rows.extend(found);
+        rows.extend(scenario_rows);
     }
     Ok(rows)
 }
 
 /// Runs all rounds of a scenario with a fault of the leader.
 fn measure_outages(
-    site: &mut Testbed,
+    testbed: &mut Testbed,
     scenario: Scenario,
     rounds: usize,
     figures: &Path,
 ) -> Result<Vec<Row>> {
-    let mut splits: BTreeMap<Way, Vec<_>> = BTreeMap::new();
-    let mut written: BTreeMap<Way, Report> = BTreeMap::new();
+    let mut breakdowns: BTreeMap<Way, Vec<_>> = BTreeMap::new();
+    let mut write_reports: BTreeMap<Way, Report> = BTreeMap::new();
     let mut lines = Vec::new();
     for round in 0..rounds {
-        let observed = round::run(site, scenario, round);
+        let results = round::run(testbed, scenario, round);
         if interrupted() {
             return Ok(Vec::new());
         }
         let name = scenario.name();
-        for observed in observed.with_context(|| format!("{name}, round {round}"))? {
-            let split =
-                break_down(&observed).map_err(|why| anyhow!("{name}, round {round}: {why}"))?;
-            splits.entry(observed.way).or_default().push(split);
-            lines.push(Line::of(&observed));
-            let RoundResult { way, attempts, .. } = observed;
-            let report = written.entry(way).or_insert(Report {
+        for result in results.with_context(|| format!("{name}, round {round}"))? {
+            let breakdown =
+                break_down(&result).map_err(|reason| anyhow!("{name}, round {round}: {reason}"))?;
+            breakdowns.entry(result.way).or_default().push(breakdown);
+            lines.push(Line::of(&result));
+            let RoundResult { way, attempts, .. } = result;
+            let report = write_reports.entry(way).or_insert(Report {
                 attempts: Vec::new(),
             });
             report.attempts.extend(attempts);
         }
     }
-    let mut rows = table::outages(scenario, &splits);
-    rows.extend(find_lost_writes(site, scenario, &written)?);
+    let mut rows = table::outages(scenario, &breakdowns);
+    rows.extend(find_lost_writes(testbed, scenario, &write_reports)?);
     let title = format!("{}: writes of {rounds} rounds", scenario.name());
     let path = figures.join(format!("failover-{}-timeline.svg", scenario.slug()));
     timeline::draw(&path, &title, &lines)?;
@@ -197,12 +198,12 @@ fn measure_outages(
 
 /// Checks that the leader has every acknowledged write, after all rounds.
 fn find_lost_writes(
-    site: &mut Testbed,
+    testbed: &mut Testbed,
     scenario: Scenario,
-    written: &BTreeMap<Way, Report>,
+    write_reports: &BTreeMap<Way, Report>,
 ) -> Result<Vec<Row>> {
-    let leader = api_address(site.wait_until_settled()?);
-    let client = site.lab.client();
+    let leader = api_address(testbed.wait_until_settled()?);
+    let client = testbed.lab.client();
     let lost: Vec<(Way, Result<Vec<String>>)> = thread::scope(|scope| {
         let start = |(&way, report)| {
             (
@@ -210,7 +211,7 @@ fn find_lost_writes(
                 scope.spawn(move || Report::lost(report, client, leader)),
             )
         };
-        let threads: Vec<_> = written.iter().map(start).collect();
+        let threads: Vec<_> = write_reports.iter().map(start).collect();
         let threads = threads.into_iter();
         threads
             .map(|(way, thread)| (way, join_result(thread.join())))
@@ -218,24 +219,24 @@ fn find_lost_writes(
     });
     let mut rows = Vec::new();
     for (way, lost) in lost {
-        let acknowledged = written[&way].acknowledged().count();
+        let acknowledged = write_reports[&way].acknowledged().count();
         rows.extend(table::lost(scenario, way, acknowledged, lost?.len()));
     }
     Ok(rows)
 }
 
 /// Runs all rounds of the scenario for reads.
-fn measure_reads(site: &mut Testbed, rounds: usize) -> Result<Vec<Row>> {
-    let mut found: BTreeMap<Way, Vec<_>> = BTreeMap::new();
+fn measure_reads(testbed: &mut Testbed, rounds: usize) -> Result<Vec<Row>> {
+    let mut outages_by_way: BTreeMap<Way, Vec<_>> = BTreeMap::new();
     for round in 0..rounds {
-        let disturbances = reads::run(site, round);
+        let read_outages = reads::run(testbed, round);
         if interrupted() {
             return Ok(Vec::new());
         }
         let name = Scenario::StoppedReplica.name();
-        for one in disturbances.with_context(|| format!("{name}, round {round}"))? {
-            found.entry(one.way).or_default().push(one);
+        for outage in read_outages.with_context(|| format!("{name}, round {round}"))? {
+            outages_by_way.entry(outage.way).or_default().push(outage);
         }
     }
-    Ok(table::reads(&found))
+    Ok(table::reads(&outages_by_way))
 }

@@ -1,5 +1,5 @@
-//! Records the roles of the nodes with their `/watch` API: which one is the leader, in which term,
-//! and since when. This separates the time of the election from everything that follows it.
+//! Records the roles of the nodes through their `/watch` API: which node is the leader, in which
+//! term, and since when. This separates the time of the election from everything that follows it.
 
 use std::io::{self, BufRead as _, BufReader, ErrorKind, Write as _};
 use std::net::{SocketAddr, TcpStream};
@@ -13,7 +13,7 @@ use lb_lab::cluster;
 use lb_lab::lab::Lab;
 
 /// Pause between two connection attempts.
-const RETRY: Duration = Duration::from_millis(20);
+const RETRY_PAUSE: Duration = Duration::from_millis(20);
 
 /// A role report.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -33,33 +33,33 @@ pub struct NodeWatcher(EventLog<RoleReport>);
 impl NodeWatcher {
     /// Starts to watch the nodes from the client's namespace.
     pub fn start(lab: &Lab) -> Self {
-        let mut collection = EventLog::empty();
+        let mut event_log = EventLog::empty();
         for node in 1..=lab.nodes().len() {
-            collection.start_listener(lab.client(), move |listener| {
+            event_log.start_listener(lab.client(), move |listener| {
                 while listener.is_active() {
                     // The node may be restarted, so try again.
                     let _ = watch_node(node, listener);
-                    thread::sleep(RETRY);
+                    thread::sleep(RETRY_PAUSE);
                 }
             });
         }
-        Self(collection)
+        Self(event_log)
     }
 
-    /// Returns the first node other than `old` that has reported to be the leader since `time`,
+    /// Returns the first node other than `old` that has reported itself as the leader since `time`,
     /// with the time of the report.
     pub fn find_election(&self, time: Instant, old: usize) -> Option<(Instant, usize)> {
-        let words = self.0.since(time);
-        let new = words
+        let reports = self.0.since(time);
+        let election = reports
             .iter()
-            .find(|(_, word)| word.leads && word.node != old);
-        new.map(|(at, word)| (*at, word.node))
+            .find(|(_, report)| report.leads && report.node != old);
+        election.map(|(at, report)| (*at, report.node))
     }
 }
 
 fn watch_node(node: usize, listener: &Listener<RoleReport>) -> io::Result<()> {
-    let at = SocketAddr::from(cluster::health_address(node));
-    let mut stream = TcpStream::connect_timeout(&at, READ_TIMEOUT)?;
+    let address = SocketAddr::from(cluster::health_address(node));
+    let mut stream = TcpStream::connect_timeout(&address, READ_TIMEOUT)?;
     stream.set_read_timeout(Some(READ_TIMEOUT))?;
     stream.set_nodelay(true)?;
     stream.write_all(b"GET /watch HTTP/1.1\r\nhost: lab\r\n\r\n")?;
@@ -69,8 +69,8 @@ fn watch_node(node: usize, listener: &Listener<RoleReport>) -> io::Result<()> {
         match stream.read_until(b'\n', &mut line) {
             Ok(0) => break,
             Ok(_) => {
-                if let Some(word) = parse_line(node, &line) {
-                    listener.record(word);
+                if let Some(report) = parse_line(node, &line) {
+                    listener.record(report);
                 }
                 line.clear();
             }
@@ -98,13 +98,13 @@ mod tests {
 
     #[test]
     fn lines_without_a_role_are_ignored() {
-        let word = parse_line(2, b"{\"id\":2,\"role\":\"leader\",\"term\":7}\n");
+        let report = parse_line(2, b"{\"id\":2,\"role\":\"leader\",\"term\":7}\n");
         let leads = |node, term| RoleReport {
             node,
             leads: true,
             term,
         };
-        assert_eq!(word, Some(leads(2, 7)));
+        assert_eq!(report, Some(leads(2, 7)));
         for line in ["HTTP/1.1 200 OK\r\n", "\r\n", "5a\r\n", "{\"id\":2}\n"] {
             assert_eq!(parse_line(2, line.as_bytes()), None, "{line:?}");
         }

@@ -40,41 +40,41 @@ pub struct ReadOutage {
 }
 
 /// Runs a round.
-pub fn run(site: &mut Testbed, round: usize) -> Result<Vec<ReadOutage>> {
+pub fn run(testbed: &mut Testbed, round: usize) -> Result<Vec<ReadOutage>> {
     let scenario = Scenario::StoppedReplica;
-    let leader = site.wait_until_settled()?;
-    let replicas: BTreeSet<usize> = site.cluster.ids().filter(|&id| id != leader).collect();
-    for compared in &mut site.balancers {
+    let leader = testbed.wait_until_settled()?;
+    let replicas: BTreeSet<usize> = testbed.cluster.ids().filter(|&id| id != leader).collect();
+    for compared in &mut testbed.balancers {
         compared.wait_for_readers(&replicas, SETTLE_TIMEOUT)?;
     }
     // Alternate between the replicas.
     let stopped = replicas.iter().nth(round % replicas.len());
     let stopped = *stopped.expect("a cluster of three has replicas");
-    let others = replicas
+    let running_replicas = replicas
         .iter()
         .copied()
         .filter(|&id| id != stopped)
         .collect();
 
-    let client = site.lab.client();
-    let readers: Vec<Vec<Sampler<Result<(), Failure>>>> = site
+    let client = testbed.lab.client();
+    let readers: Vec<Vec<Sampler<Result<(), Failure>>>> = testbed
         .balancers
         .iter()
         .map(|compared| {
             let target = compared.way.read_address();
             let start = |_| Sampler::start(client, PAUSE, move || read(target));
-            site.start_clients(compared.way, || (0..READERS).map(start).collect())
+            testbed.start_clients(compared.way, || (0..READERS).map(start).collect())
         })
         .collect();
     pause(SETTLE_TIME);
     let fault_time = Instant::now();
-    scenario.inject(&site.lab, &mut site.cluster, stopped)?;
-    for compared in &mut site.balancers {
-        compared.wait_for_readers(&others, SETTLE_TIMEOUT)?;
+    scenario.inject(&testbed.lab, &mut testbed.cluster, stopped)?;
+    for compared in &mut testbed.balancers {
+        compared.wait_for_readers(&running_replicas, SETTLE_TIMEOUT)?;
     }
     pause(TIMEOUT + SETTLE_TIME);
-    let mut found = Vec::new();
-    for (compared, readers) in site.balancers.iter().zip(readers) {
+    let mut outages = Vec::new();
+    for (compared, readers) in testbed.balancers.iter().zip(readers) {
         let samples: Vec<_> = readers.into_iter().flat_map(Sampler::stop).collect();
         ensure!(
             samples
@@ -83,11 +83,11 @@ pub fn run(site: &mut Testbed, round: usize) -> Result<Vec<ReadOutage>> {
             "no read succeeded through {}",
             compared.way.name()
         );
-        found.push(read_outage(compared.way, fault_time, &samples));
+        outages.push(read_outage(compared.way, fault_time, &samples));
     }
-    scenario.undo(&site.lab, &mut site.cluster, stopped)?;
-    site.cluster.wait_until_settled(SETTLE_TIMEOUT)?;
-    Ok(found)
+    scenario.undo(&testbed.lab, &mut testbed.cluster, stopped)?;
+    testbed.cluster.wait_until_settled(SETTLE_TIMEOUT)?;
+    Ok(outages)
 }
 
 fn read(target: std::net::SocketAddrV4) -> Result<(), Failure> {
@@ -104,13 +104,13 @@ fn read_outage(
     fault_time: Instant,
     samples: &[Sample<Result<(), Failure>>],
 ) -> ReadOutage {
-    let after = || samples.iter().filter(|sample| sample.ended >= fault_time);
-    let failed = || after().filter(|sample| sample.value.is_err());
+    let after_fault = || samples.iter().filter(|sample| sample.ended >= fault_time);
+    let failed = || after_fault().filter(|sample| sample.value.is_err());
     let largest = |numbers: &mut dyn Iterator<Item = f64>| numbers.fold(0.0, f64::max);
     ReadOutage {
         way,
         last_failure: largest(&mut failed().map(|sample| millis(fault_time, sample.ended))),
-        longest: largest(&mut after().map(|sample| millis(sample.started, sample.ended))),
+        longest: largest(&mut after_fault().map(|sample| millis(sample.started, sample.ended))),
         failed: failed().count(),
     }
 }
@@ -123,8 +123,8 @@ mod tests {
     fn reads_are_disturbed_until_the_last_failure_ends() {
         let start = Instant::now();
         let at = |ms| start + Duration::from_millis(ms);
-        let sample = |begun, ended, value| Sample {
-            started: at(begun),
+        let sample = |started_ms, ended, value| Sample {
+            started: at(started_ms),
             ended: at(ended),
             value,
         };
@@ -135,15 +135,18 @@ mod tests {
             sample(120, 340, Err(Failure::Reset)),
             sample(400, 420, Ok(())),
         ];
-        let found = read_outage(Way::Poll, at(100), &samples);
+        let outage = read_outage(Way::Poll, at(100), &samples);
         let expected = ReadOutage {
             way: Way::Poll,
             last_failure: 250.0,
             longest: 260.0,
             failed: 2,
         };
-        assert_eq!(found, expected);
-        let calm = read_outage(Way::Poll, at(400), &samples[4..]);
-        assert_eq!((calm.last_failure, calm.failed), (0.0, 0));
+        assert_eq!(outage, expected);
+        let without_failures = read_outage(Way::Poll, at(400), &samples[4..]);
+        assert_eq!(
+            (without_failures.last_failure, without_failures.failed),
+            (0.0, 0)
+        );
     }
 }

@@ -1,5 +1,5 @@
-//! A round with a fault of the leader. During the round, one client writes through each balancer,
-//! and another has an idle connection to each.
+//! A round with a fault of the leader. During the round, each balancer has three clients: one
+//! writes, one keeps an idle connection open, and one opens new connections.
 
 use std::time::{Duration, Instant};
 
@@ -32,7 +32,7 @@ pub struct RoundResult {
     /// The balancer.
     pub way: Way,
     /// When the fault was injected.
-    pub injected: Instant,
+    pub fault_time: Instant,
     /// The leader before the fault.
     pub old: usize,
     /// When another node became leader, and which one.
@@ -48,72 +48,78 @@ pub struct RoundResult {
 }
 
 /// Runs a round and returns the results of each balancer.
-pub fn run(site: &mut Testbed, scenario: Scenario, round: usize) -> Result<Vec<RoundResult>> {
-    let old = site.wait_until_settled()?;
-    let client = site.lab.client().clone();
+pub fn run(testbed: &mut Testbed, scenario: Scenario, round: usize) -> Result<Vec<RoundResult>> {
+    let old = testbed.wait_until_settled()?;
+    let client = testbed.lab.client().clone();
     let mut streams = Vec::new();
     let mut idle = Vec::new();
     let mut connections = Vec::new();
-    for lane in &site.balancers {
+    for balancer in &testbed.balancers {
         let plan = Plan {
-            prefix: format!("{}-{round}-{}", scenario.slug(), lane.way.slug()),
+            prefix: format!("{}-{round}-{}", scenario.slug(), balancer.way.slug()),
             writers: 1,
             pause: Duration::from_millis(10),
             retry: Duration::from_millis(4),
             duration_max: 2 * SETTLE_TIMEOUT,
             ..Plan::steady("")
         };
-        let (write, name) = (lane.way.write_address(), lane.way.name());
-        let (waiting, writing, connecting) = site.start_clients(lane.way, || {
-            let waiting = IdleClient::connect(&client, write, old);
-            let connecting = Sampler::start(&client, CONNECT_PAUSE, move || request_node_id(write));
-            (
-                waiting,
-                WriteStream::start(&client, write, &plan),
-                connecting,
-            )
-        });
-        connections.push(connecting);
-        idle.push(waiting.context(name)?);
-        streams.push(writing);
+        let (write, name) = (balancer.way.write_address(), balancer.way.name());
+        let (idle_client, write_stream, connection_sampler) =
+            testbed.start_clients(balancer.way, || {
+                let idle_client = IdleClient::connect(&client, write, old);
+                let connection_sampler =
+                    Sampler::start(&client, CONNECT_PAUSE, move || request_node_id(write));
+                (
+                    idle_client,
+                    WriteStream::start(&client, write, &plan),
+                    connection_sampler,
+                )
+            });
+        connections.push(connection_sampler);
+        idle.push(idle_client.context(name)?);
+        streams.push(write_stream);
     }
-    wait_for_writes(site, &streams)?;
+    wait_for_writes(testbed, &streams)?;
     pause(SETTLE_TIME);
 
-    let injected = Instant::now();
-    scenario.inject(&site.lab, &mut site.cluster, old)?;
-    let elected = site.await_election(injected, old, SETTLE_TIMEOUT)?;
-    for lane in &mut site.balancers {
-        lane.wait_for_writer(elected.1, SETTLE_TIMEOUT)?;
+    let fault_time = Instant::now();
+    scenario.inject(&testbed.lab, &mut testbed.cluster, old)?;
+    let elected = testbed.wait_for_election(fault_time, old, SETTLE_TIMEOUT)?;
+    for balancer in &mut testbed.balancers {
+        balancer.wait_for_writer(elected.1, SETTLE_TIMEOUT)?;
     }
-    wait_for_writes(site, &streams)?;
-    scenario.undo(&site.lab, &mut site.cluster, old)?;
-    site.cluster.wait_until_settled(SETTLE_TIMEOUT)?;
+    wait_for_writes(testbed, &streams)?;
+    scenario.undo(&testbed.lab, &mut testbed.cluster, old)?;
+    testbed.cluster.wait_until_settled(SETTLE_TIMEOUT)?;
     pause(SETTLE_TIME);
 
-    let mut observed = Vec::new();
+    let mut results = Vec::new();
     let clients = streams.into_iter().zip(idle).zip(connections);
-    for (lane, ((stream, idle), connections)) in site.balancers.iter_mut().zip(clients) {
+    for (balancer, ((stream, idle), connections)) in testbed.balancers.iter_mut().zip(clients) {
         let attempts = stream.stop().attempts;
-        lane.refresh()?;
-        observed.push(RoundResult {
-            way: lane.way,
-            injected,
+        balancer.refresh()?;
+        results.push(RoundResult {
+            way: balancer.way,
+            fault_time,
             old,
             elected,
-            decisions: lane.decisions_since(injected),
+            decisions: balancer.decisions_since(fault_time),
             attempts,
             idle_closed: idle.stop(),
             connections: connections.stop(),
         });
     }
-    Ok(observed)
+    Ok(results)
 }
 
-fn wait_for_writes(site: &Testbed, streams: &[WriteStream]) -> Result<()> {
-    for (lane, stream) in site.balancers.iter().zip(streams) {
-        let goes_on = stream.wait_for_more(WRITES_MIN, SETTLE_TIMEOUT);
-        ensure!(goes_on, "no write succeeded through {}", lane.way.name());
+fn wait_for_writes(testbed: &Testbed, streams: &[WriteStream]) -> Result<()> {
+    for (balancer, stream) in testbed.balancers.iter().zip(streams) {
+        let has_progress = stream.wait_for_more(WRITES_MIN, SETTLE_TIMEOUT);
+        ensure!(
+            has_progress,
+            "no write succeeded through {}",
+            balancer.way.name()
+        );
     }
     Ok(())
 }

@@ -14,54 +14,74 @@ const BENCH: &str = "failover";
 const BASELINE: Way = Way::Tuned;
 
 /// Returns the rows of a scenario with a fault of the leader.
-pub fn outages(scenario: Scenario, splits: &BTreeMap<Way, Vec<Breakdown>>) -> Vec<Row> {
+pub fn outages(scenario: Scenario, breakdowns: &BTreeMap<Way, Vec<Breakdown>>) -> Vec<Row> {
     let mut rows = Vec::new();
-    let mut figure = |name: &str, unit: &str, of: &dyn Fn(&Breakdown) -> Option<f64>| {
-        rows.extend(compare_with_baseline(scenario, name, unit, splits, of));
+    let mut add_rows = |name: &str, unit: &str, value_of: &dyn Fn(&Breakdown) -> Option<f64>| {
+        rows.extend(compare_with_baseline(
+            scenario, name, unit, breakdowns, value_of,
+        ));
     };
-    figure("time without writes", "ms", &|split| Some(split.outage));
-    figure("refused connections", "connections", &|split| {
-        Some(split.refused as f64)
+    add_rows("time without writes", "ms", &|breakdown| {
+        Some(breakdown.outage)
     });
-    figure("slowest new connection", "ms", &|split| {
-        Some(split.slowest_connection)
+    add_rows("refused connections", "connections", &|breakdown| {
+        Some(breakdown.refused as f64)
     });
-    figure("last failed write", "ms", &|split| Some(split.last_failure));
-    figure("flaps", "writes", &|split| Some(split.flaps as f64));
-    figure("idle client notified", "ms", &|split| split.idle_closed);
-    figure("added by the balancer", "ms", &|split| {
-        Some(split.balancer_time())
+    add_rows("slowest new connection", "ms", &|breakdown| {
+        Some(breakdown.slowest_connection)
     });
-    figure("detection", "ms", &|split| Some(split.detection));
-    figure("first write", "ms", &|split| Some(split.first_write));
-    // Not for HAProxy: its log has no separate times for the decision and the update.
-    let ours = splits.iter().filter(|(way, _)| way.is_lb());
-    let ours: BTreeMap<Way, Vec<Breakdown>> =
-        ours.map(|(&way, splits)| (way, splits.clone())).collect();
-    let mut figure = |name: &str, of: &dyn Fn(&Breakdown) -> Option<f64>| {
-        rows.extend(compare_with_baseline(scenario, name, "ms", &ours, of));
+    add_rows("last failed write", "ms", &|breakdown| {
+        Some(breakdown.last_failure)
+    });
+    add_rows("flaps", "writes", &|breakdown| Some(breakdown.flaps as f64));
+    add_rows("idle client notified", "ms", &|breakdown| {
+        breakdown.idle_closed
+    });
+    add_rows("added by the balancer", "ms", &|breakdown| {
+        Some(breakdown.balancer_time())
+    });
+    add_rows("detection", "ms", &|breakdown| Some(breakdown.detection));
+    add_rows("first write", "ms", &|breakdown| {
+        Some(breakdown.first_write)
+    });
+    // The following rows exist only for `lb`, because the log of HAProxy has no separate times for
+    // the decision and the update.
+    let lb_breakdowns = breakdowns.iter().filter(|(way, _)| way.is_lb());
+    let lb_breakdowns: BTreeMap<Way, Vec<Breakdown>> = lb_breakdowns
+        .map(|(&way, breakdowns)| (way, breakdowns.clone()))
+        .collect();
+    let mut add_rows = |name: &str, value_of: &dyn Fn(&Breakdown) -> Option<f64>| {
+        rows.extend(compare_with_baseline(
+            scenario,
+            name,
+            "ms",
+            &lb_breakdowns,
+            value_of,
+        ));
     };
-    figure("map update", &|split| Some(split.store));
-    figure("idle client notified, after the update", &|split| {
-        split.idle_closed_after_change
+    add_rows("map update", &|breakdown| Some(breakdown.map_update));
+    add_rows("idle client notified, after the update", &|breakdown| {
+        breakdown.idle_closed_after_change
     });
     // The election is the same for all balancers.
-    let elections = splits.values().next().into_iter().flatten();
-    let elections: Vec<f64> = elections.map(|split| split.election).collect();
+    let elections = breakdowns.values().next().into_iter().flatten();
+    let elections: Vec<f64> = elections.map(|breakdown| breakdown.election).collect();
     let name = format!("{}: election", scenario.name());
     rows.push(Row::new(BENCH, &name, "raft-node", "ms", &elections));
     rows
 }
 
 /// Returns the rows of the scenario for reads.
-pub fn reads(found: &BTreeMap<Way, Vec<ReadOutage>>) -> Vec<Row> {
+pub fn reads(results: &BTreeMap<Way, Vec<ReadOutage>>) -> Vec<Row> {
     let scenario = Scenario::StoppedReplica;
-    let figure = |name: &str, unit: &str, of: &dyn Fn(&ReadOutage) -> f64| {
-        compare_with_baseline(scenario, name, unit, found, &|result| Some(of(result)))
+    let rows_for = |name: &str, unit: &str, value_of: &dyn Fn(&ReadOutage) -> f64| {
+        compare_with_baseline(scenario, name, unit, results, &|result| {
+            Some(value_of(result))
+        })
     };
-    let mut rows = figure("reads disturbed", "ms", &|outage| outage.last_failure);
-    rows.extend(figure("longest read", "ms", &|outage| outage.longest));
-    rows.extend(figure("failed reads", "reads", &|outage| {
+    let mut rows = rows_for("reads disturbed", "ms", &|outage| outage.last_failure);
+    rows.extend(rows_for("longest read", "ms", &|outage| outage.longest));
+    rows.extend(rows_for("failed reads", "reads", &|outage| {
         outage.failed as f64
     }));
     rows
@@ -81,35 +101,35 @@ fn compare_with_baseline<T>(
     scenario: Scenario,
     name: &str,
     unit: &str,
-    found: &BTreeMap<Way, Vec<T>>,
-    of: &dyn Fn(&T) -> Option<f64>,
+    results: &BTreeMap<Way, Vec<T>>,
+    value_of: &dyn Fn(&T) -> Option<f64>,
 ) -> Vec<Row> {
     let name = format!("{}: {name}", scenario.name());
-    let rows = found.iter().filter_map(|(way, found)| {
-        let samples: Vec<f64> = found.iter().filter_map(of).collect();
+    let rows = results.iter().filter_map(|(way, results)| {
+        let samples: Vec<f64> = results.iter().filter_map(value_of).collect();
         let row = || Row::new(BENCH, &name, way.name(), unit, &samples);
         (!samples.is_empty()).then(row)
     });
     let rows: Vec<Row> = rows.collect();
     let tuned = rows.iter().find(|row| row.path == BASELINE.name()).cloned();
-    let against = |row: Row| match &tuned {
+    let add_ratio = |row: Row| match &tuned {
         Some(tuned) if row.path != tuned.path => row.compare_with(tuned, &tuned.path),
         Some(_) | None => row,
     };
-    rows.into_iter().map(against).collect()
+    rows.into_iter().map(add_ratio).collect()
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    fn split(out: f64) -> Breakdown {
+    fn breakdown(outage: f64) -> Breakdown {
         Breakdown {
-            outage: out,
+            outage,
             last_failure: 0.0,
             election: 400.0,
             detection: 2.0,
-            store: 0.5,
+            map_update: 0.5,
             first_write: 5.0,
             idle_closed: Some(1.0),
             idle_closed_after_change: None,
@@ -121,27 +141,33 @@ mod tests {
 
     #[test]
     fn rows_are_compared_with_the_tuned_haproxy() {
-        let splits = BTreeMap::from([
-            (Way::Push, vec![split(400.0), split(420.0), split(500.0)]),
-            (Way::Tuned, vec![split(840.0)]),
+        let breakdowns = BTreeMap::from([
+            (
+                Way::Push,
+                vec![breakdown(400.0), breakdown(420.0), breakdown(500.0)],
+            ),
+            (Way::Tuned, vec![breakdown(840.0)]),
         ]);
-        let rows = outages(Scenario::Kill, &splits);
+        let rows = outages(Scenario::Kill, &breakdowns);
         let find = |name: &str, path: &str| {
             let mut rows = rows.iter();
             rows.find(|row| row.name == name && row.path == path)
         };
-        let out = find("SIGKILL: time without writes", "lb, push").unwrap();
-        assert_eq!((out.min, out.median, out.max), (400.0, 420.0, 500.0));
-        assert_eq!(out.ratio, Some(0.5));
-        assert_eq!(out.ratio_to.as_deref(), Some("HAProxy, tuned"));
+        let outage_row = find("SIGKILL: time without writes", "lb, push").unwrap();
+        assert_eq!(
+            (outage_row.min, outage_row.median, outage_row.max),
+            (400.0, 420.0, 500.0)
+        );
+        assert_eq!(outage_row.ratio, Some(0.5));
+        assert_eq!(outage_row.ratio_to.as_deref(), Some("HAProxy, tuned"));
         assert_eq!(
             find("SIGKILL: added by the balancer", "lb, push")
                 .unwrap()
                 .median,
             2.5
         );
-        let told = "SIGKILL: idle client notified, after the update";
-        assert!(find(told, "lb, push").is_none(), "there is no sample");
+        let row_name = "SIGKILL: idle client notified, after the update";
+        assert!(find(row_name, "lb, push").is_none(), "there is no sample");
         assert!(find("SIGKILL: map update", "HAProxy, tuned").is_none());
         let election = find("SIGKILL: election", "raft-node").unwrap();
         assert_eq!(election.runs, 3);

@@ -16,20 +16,20 @@ use super::way::Way;
 /// Width of the figure in pixels.
 const WIDTH: i32 = 1100;
 /// Width of the names on the left.
-const NAMES: i32 = 130;
-const RIGHT: i32 = 20;
-const TITLE: i32 = 60;
+const NAMES_WIDTH: i32 = 130;
+const RIGHT_MARGIN: i32 = 20;
+const TITLE_HEIGHT: i32 = 60;
 /// Distance between two rounds.
-const PITCH: i32 = 7;
+const LINE_PITCH: i32 = 7;
 /// Distance between two bands.
-const GAP: i32 = 22;
-const AXIS: i32 = 40;
-/// Milliseconds before the fault.
-const BEFORE: f64 = 200.0;
-/// Maximum number of milliseconds after the fault.
-const AFTER_MAX: f64 = 12_000.0;
-/// Acknowledgements with a smaller distance, in milliseconds, are drawn as one line.
-const GAP_MAX: f64 = 60.0;
+const BAND_GAP: i32 = 22;
+const AXIS_HEIGHT: i32 = 40;
+/// Number of milliseconds that are shown before the fault.
+const BEFORE_MS: f64 = 200.0;
+/// Maximum number of milliseconds that are shown after the fault.
+const AFTER_MAX_MS: f64 = 12_000.0;
+/// Acknowledgements that are at most this many milliseconds apart are drawn as one line.
+const MERGE_GAP_MS: f64 = 60.0;
 
 const ACKNOWLEDGED: RGBColor = RGBColor(0x4a, 0x7f, 0xb5);
 const FAILED: RGBColor = RGBColor(0xc8, 0x4a, 0x3c);
@@ -41,26 +41,27 @@ pub struct Line {
     acknowledged: Vec<(f64, f64)>,
     failed: Vec<f64>,
     elected: f64,
+    /// When the balancer started to send writes to the new leader.
     chosen: Option<f64>,
 }
 
 impl Line {
     /// Selects the parts of a round that are drawn.
-    pub fn of(observed: &RoundResult) -> Self {
-        let since = |at: Instant| millis(observed.injected, at);
+    pub fn of(result: &RoundResult) -> Self {
+        let since = |at: Instant| millis(result.fault_time, at);
         let outcomes = |is_ok: bool| {
-            let attempts = observed.attempts.iter();
-            let those = attempts.filter(move |attempt| attempt.outcome.is_ok() == is_ok);
-            those.map(|attempt| since(attempt.ended))
+            let attempts = result.attempts.iter();
+            let matching = attempts.filter(move |attempt| attempt.outcome.is_ok() == is_ok);
+            matching.map(|attempt| since(attempt.ended))
         };
-        let new = TargetChange::Added(observed.elected.1);
-        let mut decisions = observed.decisions.iter();
+        let new = TargetChange::Added(result.elected.1);
+        let mut decisions = result.decisions.iter();
         let chosen = decisions.find(|decision| decision.change == new);
         Self {
-            way: observed.way,
-            acknowledged: join(outcomes(true)),
+            way: result.way,
+            acknowledged: merge_into_intervals(outcomes(true)),
             failed: outcomes(false).collect(),
-            elected: since(observed.elected.0),
+            elected: since(result.elected.0),
             chosen: chosen.map(|decision| since(decision.applied)),
         }
     }
@@ -74,15 +75,15 @@ impl Line {
 }
 
 /// Combines times that are close together into intervals.
-fn join(moments: impl Iterator<Item = f64>) -> Vec<(f64, f64)> {
-    let mut lines: Vec<(f64, f64)> = Vec::new();
+fn merge_into_intervals(moments: impl Iterator<Item = f64>) -> Vec<(f64, f64)> {
+    let mut intervals: Vec<(f64, f64)> = Vec::new();
     for at in moments {
-        match lines.last_mut() {
-            Some((_, until)) if at - *until <= GAP_MAX => *until = at,
-            _ => lines.push((at, at)),
+        match intervals.last_mut() {
+            Some((_, until)) if at - *until <= MERGE_GAP_MS => *until = at,
+            _ => intervals.push((at, at)),
         }
     }
-    lines
+    intervals
 }
 
 /// Draws all rounds.
@@ -94,14 +95,17 @@ pub fn draw(path: &Path, title: &str, lines: &[Line]) -> Result<()> {
             None => bands.push((line.way, vec![line])),
         }
     }
-    let tall: i32 = bands
+    let bands_height: i32 = bands
         .iter()
-        .map(|(_, band)| PITCH * band.len() as i32 + GAP)
+        .map(|(_, band)| LINE_PITCH * band.len() as i32 + BAND_GAP)
         .sum();
-    let size = (WIDTH as u32, u32::try_from(TITLE + tall + AXIS)?);
+    let size = (
+        WIDTH as u32,
+        u32::try_from(TITLE_HEIGHT + bands_height + AXIS_HEIGHT)?,
+    );
     let after = lines.iter().map(Line::end).fold(500.0, f64::max);
     let scale = Scale {
-        after: (after * 1.1).min(AFTER_MAX),
+        after: (after * 1.1).min(AFTER_MAX_MS),
     };
     let area = SVGBackend::new(path, size).into_drawing_area();
     let drawn = paint(&area, title, &bands, scale).and_then(|()| area.present());
@@ -116,47 +120,47 @@ struct Scale {
 
 impl Scale {
     fn x(self, ms: f64) -> i32 {
-        let room = f64::from(WIDTH - NAMES - RIGHT);
-        let part = (ms.clamp(-BEFORE, self.after) + BEFORE) / (BEFORE + self.after);
-        NAMES + (part * room) as i32
+        let plot_width = f64::from(WIDTH - NAMES_WIDTH - RIGHT_MARGIN);
+        let fraction = (ms.clamp(-BEFORE_MS, self.after) + BEFORE_MS) / (BEFORE_MS + self.after);
+        NAMES_WIDTH + (fraction * plot_width) as i32
     }
 
     fn shows(self, ms: f64) -> bool {
-        (-BEFORE..=self.after).contains(&ms)
+        (-BEFORE_MS..=self.after).contains(&ms)
     }
 }
 
 type Area<'a> = DrawingArea<SVGBackend<'a>, plotters::coord::Shift>;
-type Drawn = Result<(), DrawingAreaErrorKind<std::io::Error>>;
+type DrawResult = Result<(), DrawingAreaErrorKind<std::io::Error>>;
 
-fn paint(area: &Area<'_>, title: &str, bands: &[(Way, Vec<&Line>)], scale: Scale) -> Drawn {
+fn paint(area: &Area<'_>, title: &str, bands: &[(Way, Vec<&Line>)], scale: Scale) -> DrawResult {
     area.fill(&WHITE)?;
-    let words = |size: u32| ("sans-serif", size).into_font().color(&BLACK);
-    area.draw(&Text::new(title.to_owned(), (12, 14), words(18)))?;
+    let font = |size: u32| ("sans-serif", size).into_font().color(&BLACK);
+    area.draw(&Text::new(title.to_owned(), (12, 14), font(18)))?;
     let legend = "blue: acknowledged writes; red: failed writes; black: another node reports that it is the leader; \
                    green: the balancer sends writes to it";
-    area.draw(&Text::new(legend.to_owned(), (12, 38), words(12)))?;
-    let right = words(13).pos(Pos::new(HPos::Right, VPos::Center));
-    let mut top = TITLE;
+    area.draw(&Text::new(legend.to_owned(), (12, 38), font(12)))?;
+    let right = font(13).pos(Pos::new(HPos::Right, VPos::Center));
+    let mut top = TITLE_HEIGHT;
     for (way, band) in bands {
-        let height = PITCH * band.len() as i32;
-        let beside = (NAMES - 8, top + height / 2);
-        area.draw(&Text::new(way.name(), beside, right.clone()))?;
+        let height = LINE_PITCH * band.len() as i32;
+        let label_position = (NAMES_WIDTH - 8, top + height / 2);
+        area.draw(&Text::new(way.name(), label_position, right.clone()))?;
         for (line, row) in band.iter().zip(0..) {
-            paint_line(area, line, top + PITCH * row, scale)?;
+            paint_line(area, line, top + LINE_PITCH * row, scale)?;
         }
-        top += height + GAP;
+        top += height + BAND_GAP;
     }
     paint_axis(area, top, scale)
 }
 
-fn paint_line(area: &Area<'_>, line: &Line, top: i32, scale: Scale) -> Drawn {
-    let bottom = top + PITCH - 2;
+fn paint_line(area: &Area<'_>, line: &Line, top: i32, scale: Scale) -> DrawResult {
+    let bottom = top + LINE_PITCH - 2;
     let block = |from: f64, to: f64, color: RGBColor| {
         let right = scale.x(to).max(scale.x(from) + 1);
         Rectangle::new([(scale.x(from), top), (right, bottom)], color.filled())
     };
-    let visible = |from: f64, to: f64| to >= -BEFORE && from <= scale.after;
+    let visible = |from: f64, to: f64| to >= -BEFORE_MS && from <= scale.after;
     for &(from, to) in &line.acknowledged {
         if visible(from, to) {
             area.draw(&block(from, to, ACKNOWLEDGED))?;
@@ -179,9 +183,9 @@ fn paint_line(area: &Area<'_>, line: &Line, top: i32, scale: Scale) -> Drawn {
     Ok(())
 }
 
-fn paint_axis(area: &Area<'_>, top: i32, scale: Scale) -> Drawn {
-    let words = ("sans-serif", 12).into_font().color(&BLACK);
-    let below = words.pos(Pos::new(HPos::Center, VPos::Top));
+fn paint_axis(area: &Area<'_>, top: i32, scale: Scale) -> DrawResult {
+    let font = ("sans-serif", 12).into_font().color(&BLACK);
+    let tick_style = font.pos(Pos::new(HPos::Center, VPos::Top));
     let steps = [100.0, 200.0, 500.0, 1000.0, 2000.0];
     let step = steps.into_iter().find(|step| scale.after / step <= 14.0);
     let step = step.unwrap_or(2000.0);
@@ -189,10 +193,17 @@ fn paint_axis(area: &Area<'_>, top: i32, scale: Scale) -> Drawn {
     for at in (0..=count).map(|index| f64::from(index) * step) {
         let x = scale.x(at);
         let grid = BLACK.mix(if at == 0.0 { 0.9 } else { 0.15 });
-        area.draw(&PathElement::new(vec![(x, TITLE - 4), (x, top)], grid))?;
-        area.draw(&Text::new(format!("{at:.0}"), (x, top + 4), below.clone()))?;
+        area.draw(&PathElement::new(
+            vec![(x, TITLE_HEIGHT - 4), (x, top)],
+            grid,
+        ))?;
+        area.draw(&Text::new(
+            format!("{at:.0}"),
+            (x, top + 4),
+            tick_style.clone(),
+        ))?;
     }
-    let end = (WIDTH - RIGHT, top + 20);
+    let end = (WIDTH - RIGHT_MARGIN, top + 20);
     let right = ("sans-serif", 12).into_font().color(&BLACK);
     let right = right.pos(Pos::new(HPos::Right, VPos::Top));
     area.draw(&Text::new("ms since the failure", end, right))
@@ -204,7 +215,7 @@ mod tests {
 
     #[test]
     fn acknowledgements_close_together_are_one_line() {
-        let lines = join([0.0, 10.0, 60.0, 500.0, 505.0].into_iter());
+        let lines = merge_into_intervals([0.0, 10.0, 60.0, 500.0, 505.0].into_iter());
         assert_eq!(lines, [(0.0, 60.0), (500.0, 505.0)]);
     }
 

@@ -81,10 +81,10 @@ impl Way {
     }
 }
 
-/// Returns the `lb.toml` for `way`. `steered` is the cgroup of the clients on the same host.
-pub fn lb_toml(lab: &Lab, way: Way, steered: &ThreadCgroup) -> String {
+/// Returns the `lb.toml` for `way`. `client_cgroup` is the cgroup of the clients on the same host.
+pub fn lb_toml(lab: &Lab, way: Way, client_cgroup: &ThreadCgroup) -> String {
     let clients = match way {
-        Way::Connect => format!("cgroup = \"{}\"", steered.path()),
+        Way::Connect => format!("cgroup = \"{}\"", client_cgroup.path()),
         Way::Push | Way::Poll | Way::Tuned | Way::Usual => {
             format!("interface = \"{NIC}\"\nhook = \"tc\"")
         }
@@ -126,11 +126,11 @@ route = "replicas-first"
 
 /// Returns the `haproxy.cfg` for `way`, with `log` as the log server.
 ///
-/// `Usual` has the settings of Patroni's example, with other ports: timeouts, checks, and the end
-/// of sessions when their server goes down. It also has the settings with which HAProxy's users
-/// avoid refused connections: retries, `option redispatch` and `timeout queue`. `Tuned` does not
-/// retry a refused connection: by default, HAProxy waits for one second and tries the same server
-/// again.
+/// `Usual` has the timeouts and checks of Patroni's example, with different ports, and like the
+/// example it closes sessions when their server goes down. It also has the settings that HAProxy's
+/// users add to avoid refused connections: retries, `option redispatch` and `timeout queue`.
+/// `Tuned` does not retry a refused connection: by default, HAProxy waits for one second and tries
+/// the same server again.
 pub fn haproxy_cfg(lab: &Lab, way: Way, log: SocketAddrV4) -> String {
     let (timeout, retries, checks) = match way {
         Way::Usual => (

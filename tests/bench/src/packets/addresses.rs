@@ -51,7 +51,7 @@ pub const SERVICE: ServiceId = ServiceId(3);
 pub const TARGET: TargetId = TargetId(5);
 /// Target ID of the second server.
 pub const SECOND_TARGET: TargetId = TargetId(6);
-/// The service's only slot. The list of its members follows.
+/// Index of the service's only slot in SLOTS. The entries after it list the service's members.
 pub const SLOT: u32 = 40;
 /// First port of the SNAT address, and the number of ports.
 pub const SNAT_PORTS: (u16, u16) = (1024, 31_744);

@@ -72,7 +72,7 @@ impl<A: Address> Connections<A> {
         self
     }
 
-    /// Adds the counts of all open flows. `targets` has the targets of the connections.
+    /// Adds the counts of all open flows. `targets` must contain the target of each flow.
     #[must_use]
     pub fn with_counts(mut self, targets: &BTreeMap<TargetId, Target<A>>) -> Self {
         for flow in self.flows.values() {

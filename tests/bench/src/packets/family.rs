@@ -79,10 +79,10 @@ impl Leg {
     /// Converts this IPv4 leg to another family.
     #[must_use]
     pub fn in_family<A: Family>(self) -> Self {
-        let over = |(address, port)| (A::map_address(address).into(), A::map_port(port));
+        let convert = |(address, port)| (A::map_address(address).into(), A::map_port(port));
         Self {
-            source: over(self.source),
-            destination: over(self.destination),
+            source: convert(self.source),
+            destination: convert(self.destination),
             ..self
         }
     }
@@ -157,7 +157,7 @@ impl<A: Address> TableState<A> {
                     .collect(),
                 affinities: affinities
                     .into_iter()
-                    .map(|(key, to)| (source(key), to))
+                    .map(|(key, affinity)| (source(key), affinity))
                     .collect(),
                 open,
                 open_by_service,
@@ -186,7 +186,7 @@ fn translate_flow<A: Address, B: Family>(
 ) -> Entry<B> {
     let translated = translate_key(&key);
     let target = &targets[&flow.target()];
-    let mut other = Flow::new(
+    let mut translated_flow = Flow::new(
         &translated,
         &translate_key(&flow.rewritten_key(&key, target)),
         flow.direction(),
@@ -194,9 +194,9 @@ fn translate_flow<A: Address, B: Family>(
         flow.hop,
         flow.last_seen,
     );
-    // Keep the next hop, or the progress of the connection, which is stored in the same field.
-    other.hop = flow.hop;
-    (translated, other)
+    // Copy `hop` unchanged, because it holds either the next hop or the progress of the connection.
+    translated_flow.hop = flow.hop;
+    (translated, translated_flow)
 }
 
 fn translate_target<A: Address, B: Family>(target: &Target<A>) -> Target<B> {

@@ -1,6 +1,6 @@
 //! Creates frames as clients and servers send and expect them. Does not use the code under test:
-//! offsets, byte order and checksums are implemented again. `scapy.rs` compares the result with
-//! another tool.
+//! offsets, byte order and checksums are implemented again. `tests/src/rows/scapy.rs` compares the
+//! frames with those of Scapy.
 
 use std::net::{IpAddr, Ipv6Addr};
 
@@ -160,8 +160,8 @@ impl Tcp {
         self
     }
 
-    /// Sets the fields as in a RST of the kernel program: no window, no identification, and a new
-    /// time to live.
+    /// Sets the fields as in a RST that the kernel program generates: no window, no identification,
+    /// and a new time to live.
     #[must_use]
     pub fn generated(mut self) -> Self {
         (self.window, self.identification, self.ttl) = (0, 0, 64);
@@ -383,16 +383,16 @@ pub fn encapsulate(frame: &[u8], addresses: (IpAddr, IpAddr)) -> Vec<u8> {
     [link, &outer, packet].concat()
 }
 
-/// Converts a TCP frame from IPv4 to IPv6. `like` and `port` convert the addresses and ports. A
-/// tunneled packet is converted, too.
+/// Converts a TCP frame from IPv4 to IPv6. `map_address` and `map_port` convert the addresses and
+/// ports. A tunneled packet is converted, too.
 ///
 /// # Panics
 /// The frame has no TCP segment over IPv4.
 #[must_use]
 pub fn convert_to_ipv6(
     frame: &[u8],
-    like: fn(IpAddr) -> Ipv6Addr,
-    port: fn(u16) -> u16,
+    map_address: fn(IpAddr) -> Ipv6Addr,
+    map_port: fn(u16) -> u16,
 ) -> Vec<u8> {
     let parts = tcp_parts(frame).expect("the frame has a TCP segment");
     let (link, rest) = frame.split_at(parts.network);
@@ -402,9 +402,10 @@ pub fn convert_to_ipv6(
         [0x08, 0x00],
         "the frame has an IPv4 packet"
     );
-    let address = |at: usize| like(IpAddr::from([ip[at], ip[at + 1], ip[at + 2], ip[at + 3]]));
+    let address =
+        |at: usize| map_address(IpAddr::from([ip[at], ip[at + 1], ip[at + 2], ip[at + 3]]));
     if parts.protocol == IP_IN_IP {
-        let inner = convert_to_ipv6(&[link, tcp].concat(), like, port);
+        let inner = convert_to_ipv6(&[link, tcp].concat(), map_address, map_port);
         return encapsulate(&inner, (address(12).into(), address(16).into()));
     }
     let mut bytes = link[..link.len() - 2].to_vec();
@@ -417,7 +418,7 @@ pub fn convert_to_ipv6(
     bytes.extend(tcp);
     for at in [transport, transport + 2] {
         let number = u16::from_be_bytes([bytes[at], bytes[at + 1]]);
-        write_word(&mut bytes, at, port(number));
+        write_word(&mut bytes, at, map_port(number));
     }
     if checksum_partial(frame) {
         set_partial_tcp_checksum(&mut bytes);

@@ -28,7 +28,7 @@ use super::table_state::TableState;
 pub trait HasMaps: Address {
     /// Name of the program that predicts the verdict for a connection.
     const TRACER: &'static str;
-    /// Name of the map with its result.
+    /// Name of the map that holds the result of [`Self::TRACER`].
     const TRACES: &'static str;
 
     /// The maps of this family.
@@ -37,17 +37,17 @@ pub trait HasMaps: Address {
 
 /// The maps of one family.
 pub trait FamilyMaps<A: Address> {
-    /// Clears all maps and the entries of `targets`.
+    /// Clears all maps. In the array TARGETS, clears only the entries with the IDs in `targets`.
     ///
     /// # Errors
     /// A map cannot be changed.
     fn clear_table(&mut self, targets: &BTreeSet<TargetId>) -> Result<()>;
 
-    /// Writes `world` to empty maps.
+    /// Writes `state` to empty maps.
     ///
     /// # Errors
     /// A map rejects an entry.
-    fn fill(&mut self, world: &TableState<A>) -> Result<()>;
+    fn fill(&mut self, state: &TableState<A>) -> Result<()>;
 
     /// Clears PENDING.
     ///
@@ -127,20 +127,20 @@ macro_rules! family_maps {
                 clear_map(&mut self.records)
             }
 
-            fn fill(&mut self, world: &TableState<$address>) -> Result<()> {
-                let connections = &world.connections;
-                for (id, target) in &world.targets {
+            fn fill(&mut self, state: &TableState<$address>) -> Result<()> {
+                let connections = &state.connections;
+                for (id, target) in &state.targets {
                     self.targets.set(id.0, *target, 0)?;
                 }
-                for (index, snat) in (0..).zip(&world.snats) {
+                for (index, snat) in (0..).zip(&state.snats) {
                     self.snats.set(index, *snat, 0)?;
                 }
-                for ((service, address), rule) in &world.rules {
+                for ((service, address), rule) in &state.rules {
                     let prefix = Prefix::new(*service, *address);
                     let key = PrefixKey::new(Prefix::<$address>::HOST_BITS, prefix);
                     self.prefixes.insert(&key, *rule, 0)?;
                 }
-                fill_map(&mut self.services, &world.services)?;
+                fill_map(&mut self.services, &state.services)?;
                 fill_table(&self.flows, &connections.flows)?;
                 fill_table(&self.pending, &connections.pending)?;
                 fill_map(&mut self.sources, &connections.sources)?;
@@ -220,7 +220,7 @@ impl Maps {
     /// # Errors
     /// A map does not exist or has another type.
     pub fn take_map(ebpf: &mut Ebpf) -> Result<Self> {
-        // A program must be loaded before its maps are taken, and this one must run after the
+        // The clock program must be loaded before its maps are taken, but it must not run until the
         // connection tables are initialized.
         clock_program(ebpf)?.load()?;
         let (ipv4, ipv6) = (Ipv4Maps::take(ebpf)?, Ipv6Maps::take(ebpf)?);
@@ -241,25 +241,25 @@ impl Maps {
         })
     }
 
-    /// Replaces the content of all maps with `world`.
+    /// Replaces the content of all maps with `state`.
     ///
     /// # Errors
     /// A map rejects an entry.
-    pub fn install<A: HasMaps>(&mut self, world: &TableState<A>) -> Result<()> {
+    pub fn install<A: HasMaps>(&mut self, state: &TableState<A>) -> Result<()> {
         self.clear_table()?;
         self.filter = AddressFilter::EMPTY;
-        self.update_filter(world)?;
-        for (slot, target) in &world.slots {
+        self.update_filter(state)?;
+        for (slot, target) in &state.slots {
             self.slots.set(*slot, *target, 0)?;
         }
-        for (id, generation) in &world.generations {
+        for (id, generation) in &state.generations {
             self.generations.set(id.0, *generation, 0)?;
         }
-        for (id, turn) in &world.turns {
+        for (id, turn) in &state.turns {
             self.turns.set(u32::from(id.0), *turn, 0)?;
         }
-        self.timeouts.set(0, world.timeouts, 0)?;
-        let counted = world.connections.clone().with_counts(&world.targets);
+        self.timeouts.set(0, state.timeouts, 0)?;
+        let counted = state.connections.clone().with_counts(&state.targets);
         for (id, connections) in counted.open {
             let load = Load {
                 connections,
@@ -270,25 +270,25 @@ impl Maps {
         for (id, connections) in counted.open_by_service {
             self.service_load.set(u32::from(id.0), connections, 0)?;
         }
-        let targets = world.targets.keys().copied();
-        let services = world.services.values().map(|service| service.id);
-        let bearers = world.targets.values().map(|target| target.service);
+        let targets = state.targets.keys().copied();
+        let services = state.services.values().map(|service| service.id);
+        let target_services = state.targets.values().map(|target| target.service);
         self.used = UsedEntries {
-            slots: world.slots.keys().copied().collect(),
+            slots: state.slots.keys().copied().collect(),
             targets: targets.chain([TargetId::NONE]).collect(),
-            services: services.chain(bearers).collect(),
+            services: services.chain(target_services).collect(),
         };
-        A::maps(self).fill(world)
+        A::maps(self).fill(state)
     }
 
-    /// Adds the connections of `world` to the maps. Does not update the numbers of open
+    /// Adds the connections of `state` to the maps. Does not update the numbers of open
     /// connections.
     ///
     /// # Errors
     /// A map rejects an entry.
-    pub fn fill_table<A: HasMaps>(&mut self, world: &TableState<A>) -> Result<()> {
-        self.update_filter(world)?;
-        A::maps(self).fill(world)
+    pub fn fill_table<A: HasMaps>(&mut self, state: &TableState<A>) -> Result<()> {
+        self.update_filter(state)?;
+        A::maps(self).fill(state)
     }
 
     /// Sets the target of `slot`.
@@ -324,8 +324,8 @@ impl Maps {
         A::maps(self).flows()
     }
 
-    fn update_filter<A: HasMaps>(&mut self, world: &TableState<A>) -> Result<()> {
-        world.add_to_filter(&mut self.filter);
+    fn update_filter<A: HasMaps>(&mut self, state: &TableState<A>) -> Result<()> {
+        state.add_to_filter(&mut self.filter);
         Ok(self.addresses.set(0, self.filter, 0)?)
     }
 
@@ -395,7 +395,8 @@ pub fn take_map<T: TryFrom<Map, Error = MapError>>(ebpf: &mut Ebpf, name: &str) 
     Ok(map.try_into()?)
 }
 
-/// Opens the table with this suffix.
+/// Opens the flow table that consists of the maps `{name}_LINES_{suffix}` and
+/// `{name}_CONTROL_{suffix}`.
 fn take_table<A: Address, V: TableValue>(
     ebpf: &Ebpf,
     name: &str,

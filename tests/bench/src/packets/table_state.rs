@@ -1,5 +1,6 @@
 //! The state of all tables in a test case: one client, one balancer, and a service with one server,
-//! at any stage of their connection.
+//! at any stage of their connection. The comments of many builder methods describe the state that
+//! the method sets up.
 
 use std::cell::Cell;
 use std::collections::BTreeMap;
@@ -35,12 +36,12 @@ pub struct TableState<A: Address = Ipv4> {
     pub generations: BTreeMap<TargetId, Generation>,
     /// PREFIXES, with single addresses only.
     pub rules: BTreeMap<(ServiceId, A), Rule>,
-    /// TURNS.
+    /// TURNS, the round-robin counter of each service.
     pub turns: BTreeMap<ServiceId, u32>,
     /// TIMEOUTS.
     pub timeouts: Timeouts,
-    /// FLOWS, PENDING, SOURCES and AFFINITIES. Its numbers of open connections are added to those
-    /// of the flows.
+    /// FLOWS, PENDING, SOURCES and AFFINITIES. The connection counts in this field are added to the
+    /// counts that result from the flows.
     pub connections: Connections<A>,
 }
 
@@ -69,14 +70,14 @@ impl<A: Address> TableState<A> {
         self
     }
 
-    /// The slot has the second server's target.
+    /// The second server is the leader: the slot points to its target.
     #[must_use]
     pub fn leader_changed(mut self) -> Self {
         self.slots.insert(SLOT, SECOND_TARGET);
         self
     }
 
-    /// The slot has no target.
+    /// There is no leader: the slot has no target.
     #[must_use]
     pub fn without_leader(mut self) -> Self {
         self.slots.insert(SLOT, TargetId::NONE);
@@ -103,12 +104,12 @@ impl<A: Address> TableState<A> {
     /// SYN and its reply then have the same addresses and ports.
     #[must_use]
     pub fn with_vip_as_snat(mut self) -> Self {
-        let itself = |listener: &Listener<A>| Snat {
+        let listener_as_snat = |listener: &Listener<A>| Snat {
             address: listener.address,
             first_port: listener.port.number(),
             port_count: 1,
         };
-        self.snats = self.services.keys().map(itself).collect();
+        self.snats = self.services.keys().map(listener_as_snat).collect();
         self
     }
 
@@ -118,7 +119,8 @@ impl<A: Address> TableState<A> {
         self.service(|service| service.options = service.options.with_retries(retries))
     }
 
-    /// Adds these servers to those that connections in PENDING have already tried.
+    /// Sets the servers that the connections in PENDING have already tried. A forward flow stores
+    /// them in `server_sequence`.
     #[must_use]
     pub fn tried(mut self, servers: &[TargetId]) -> Self {
         let servers = servers.iter();
@@ -315,10 +317,10 @@ impl TableState {
         self
     }
 
-    /// Fills FLOWS with connections of another client until there is room for `room` more entries.
+    /// Fills FLOWS with connections of another client until only `free_entries` entries are free.
     #[must_use]
-    pub fn with_room_for(mut self, room: usize) -> Self {
-        let missing = FLOWS_MAX - room - self.connections.flows.len();
+    pub fn with_room_for(mut self, free_entries: usize) -> Self {
+        let missing = FLOWS_MAX - free_entries - self.connections.flows.len();
         for port in 1..=missing as u16 {
             let (forward, _) = self.pair_of(TARGET, (OTHER_CLIENT, port), port);
             self.connections.flows.extend([forward]);
@@ -367,8 +369,8 @@ impl TableState {
     #[must_use]
     pub fn with_port_reserved(mut self) -> Self {
         let (forward, reply) = self.pair_of(TARGET, (OTHER_CLIENT, CLIENT.1), SNAT.1);
-        let both = [forward, reply].map(new_handshake);
-        self.connections.pending.extend(both);
+        let entries = [forward, reply].map(new_handshake);
+        self.connections.pending.extend(entries);
         self
     }
 
@@ -384,8 +386,8 @@ impl TableState {
     #[must_use]
     pub fn opened_from(mut self, port: u16) -> Self {
         let (forward, reply) = self.pair_of(TARGET, CLIENT, port);
-        let both = [forward, reply].map(new_handshake);
-        self.connections.pending.extend(both);
+        let entries = [forward, reply].map(new_handshake);
+        self.connections.pending.extend(entries);
         self
     }
 
@@ -426,17 +428,24 @@ impl TableState {
         let forward: FlowKey<Ipv4> = key(client, VIP);
         let server = (target.server.into(), target.port.number());
         let reply = key(server, snat);
-        let owner = TargetVersion {
+        let target_version = TargetVersion {
             target: id,
             generation: self.generations[&id],
         };
         let flow = |key: &FlowKey<Ipv4>, rewrite: FlowKey<Ipv4>, direction| {
-            Flow::new(key, &rewrite, direction, owner, hop(CLIENT_MAC), Tick(0))
+            Flow::new(
+                key,
+                &rewrite,
+                direction,
+                target_version,
+                hop(CLIENT_MAC),
+                Tick(0),
+            )
         };
-        let (there, back) = (reply.reversed(), forward.reversed());
-        let there = flow(&forward, there, Direction::Forward);
-        let back = flow(&reply, back, Direction::Reply);
-        ((forward, there), (reply, back))
+        let (forward_rewrite, reply_rewrite) = (reply.reversed(), forward.reversed());
+        let forward_flow = flow(&forward, forward_rewrite, Direction::Forward);
+        let reply_flow = flow(&reply, reply_rewrite, Direction::Reply);
+        ((forward, forward_flow), (reply, reply_flow))
     }
 }
 

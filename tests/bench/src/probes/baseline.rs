@@ -1,5 +1,5 @@
-//! The minimum cost of checks by connecting: a loop that only opens and resets the same number of
-//! connections per second.
+//! Measures the minimum cost of TCP checks: a loop that only opens and resets connections, at the
+//! same rate as `lb`.
 
 use std::fs;
 use std::net::SocketAddr;
@@ -19,29 +19,29 @@ const BATCHES: usize = 50;
 /// the calling thread, as a share of one core.
 pub(super) fn cpu_share(servers: &[SocketAddr], window: Duration) -> Result<f64> {
     let batches = servers.chunks(servers.len().div_ceil(BATCHES));
-    let beat = Duration::from_secs(1) / batches.len() as u32;
+    let batch_interval = Duration::from_secs(1) / batches.len() as u32;
     let mut open = Vec::new();
-    let (mut asked, mut connected) = (0, 0);
-    let (begun, before) = (Instant::now(), cpu_seconds()?);
-    let mut due = begun;
+    let (mut attempted, mut connected) = (0, 0);
+    let (started, before) = (Instant::now(), cpu_seconds()?);
+    let mut due = started;
     for batch in batches.cycle() {
-        // This also resets the connections.
+        // Dropping the sockets resets their connections, because the linger time is 0.
         let answered = open.drain(..).filter(|socket| getpeername(socket).is_ok());
         connected += answered.count();
-        if due - begun >= window {
+        if due - started >= window {
             break;
         }
         for server in batch {
             open.push(probe_port(server)?);
         }
-        asked += batch.len();
-        due += beat;
+        attempted += batch.len();
+        due += batch_interval;
         thread::sleep(due.saturating_duration_since(Instant::now()));
     }
-    let share = (cpu_seconds()? - before) / begun.elapsed().as_secs_f64();
+    let share = (cpu_seconds()? - before) / started.elapsed().as_secs_f64();
     ensure!(
-        connected * 10 >= asked * 9,
-        "only {connected} of {asked} connections succeeded"
+        connected * 10 >= attempted * 9,
+        "only {connected} of {attempted} connections succeeded"
     );
     Ok(share)
 }
@@ -58,8 +58,8 @@ fn probe_port(server: &SocketAddr) -> Result<OwnedFd> {
     }
 }
 
-/// Returns the CPU time of the calling thread in seconds. `schedstat` has nanoseconds, unlike
-/// `stat`.
+/// Returns the CPU time of the calling thread in seconds. `schedstat` has a resolution of
+/// nanoseconds, unlike `stat`.
 fn cpu_seconds() -> Result<f64> {
     let text = fs::read_to_string("/proc/thread-self/schedstat")?;
     let nanoseconds = text.split(' ').next().and_then(|field| field.parse().ok());

@@ -60,8 +60,8 @@ impl TlsServer {
             Sessions::NotResumed => config.send_tls13_tickets = 0,
         }
         let config = Arc::new(config);
-        let at = (Ipv4Addr::UNSPECIFIED, PORT);
-        let server = Server::start(lab.node(1), at, move |stream| answer(&config, stream))?;
+        let address = (Ipv4Addr::UNSPECIFIED, PORT);
+        let server = Server::start(lab.node(1), address, move |stream| answer(&config, stream))?;
         Ok(Self {
             _server: server,
             ca_file,
