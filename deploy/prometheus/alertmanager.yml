@@ -1,4 +1,4 @@
-# Suppresses alerts of lb if another one already reports the cause. Copy `inhibit_rules`
+# Suppresses alerts of lb if another alert already reports the cause. Copy `inhibit_rules`
 # to the configuration of Alertmanager. `amtool check-config alertmanager.yml` checks them.
 route: { receiver: operators }
 receivers: [{ name: operators }]

@@ -147,7 +147,7 @@ tests:
     input_series:
       - { series: 'lb_pool_leaderless_seconds_total{instance="a", pool="kv"}', values: '0x5 1+2x5 11x50' }
       - { series: 'lb_server_state_changes_total{instance="a", pool="kv", server="n2"}', values: '0x5 0+2x5 10x50' }
-      # The server of another pool does flap.
+      # This pool keeps its leader, so its flapping server causes the alert.
       - { series: 'lb_pool_leaderless_seconds_total{instance="a", pool="pg"}', values: '3x60' }
       - { series: 'lb_server_state_changes_total{instance="a", pool="pg", server="p1"}', values: '0x5 0+2x5 10x50' }
     alert_rule_test:

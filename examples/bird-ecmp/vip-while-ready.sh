@@ -4,15 +4,15 @@
 # agent has no effect.
 #   vip-while-ready.sh [SOURCE]
 # SOURCE is this balancer's source address towards the servers, if the balancers
-# replicate their connections. The other balancer gets packets to it if this one fails,
-# because both also announce the network of these addresses.
+# replicate their connections. If this balancer fails, packets for SOURCE reach the other
+# balancer, because both also announce the network of the source addresses.
 
 ADDRESSES=10.87.0.100/32
 FALL=3
 if [ -n "$1" ]; then
     ADDRESSES="$ADDRESSES $1/32 $1/24"
-    # Connections continue on the other balancer. This one must not get them back before it
-    # is ready.
+    # Withdraw after the first failure: connections continue on the other balancer, and this
+    # balancer must not get them back before it is ready.
     FALL=1
 fi
 INTERVAL=1

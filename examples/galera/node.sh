@@ -1,12 +1,12 @@
 #!/bin/sh
-# Starts MariaDB on a node. As root, or as the user `mysql`.
+# Starts MariaDB on a node. Run it as root or as the user `mysql`.
 #   node.sh ID DIRECTORY        ID is 1, 2 or 3; DIRECTORY keeps the node's data
 # The user `mysql` needs access to DIRECTORY, so it must not be in /root.
 # Node 1 creates the cluster, and the other nodes copy the data.
 set -eu
 id=$1 directory=$2 here=$(cd "$(dirname "$0")" && pwd)
 if [ "$(id -u)" = 0 ]; then
-    # MariaDB should not run as root. Copy the files, because its user may have no access to them.
+    # MariaDB should not run as root. Copy the files, because `mysql` may not be able to read them.
     install -d -o mysql "$directory"
     install -o mysql -m 600 "$here/node.sh" "$here/galera.cnf" "$directory"
     cd "$directory"
@@ -33,7 +33,7 @@ create user lb@'10.87.0.10';
 SQL
     fi
 fi
-# After all nodes were stopped, the last one that was stopped starts the cluster again.
+# After all nodes were stopped, the node that was stopped last starts the cluster again.
 if grep -qs "^safe_to_bootstrap: 1" "$data/grastate.dat"; then
     begins=--wsrep-new-cluster
 fi

@@ -29,7 +29,7 @@ export PATRONI_POSTGRESQL_BIN_DIR
 # PostgreSQL requires a data directory that other users cannot read.
 umask 077
 if [ "$(id -u)" = 0 ]; then
-    # PostgreSQL does not run as root. Copy the file, because its user may have no access to it.
+    # PostgreSQL does not run as root. Copy the file, because `postgres` may not be able to read it.
     install -d -o postgres postgres
     install -o postgres -m 600 "$here/patroni.yml" postgres
     exec setpriv --reuid postgres --regid postgres --init-groups \

@@ -7,7 +7,7 @@
 set -eu
 id=$1 directory=$2 primary=${3-}
 if [ "$(id -u)" = 0 ]; then
-    # PostgreSQL does not run as root. Copy this file, because its user may have no access to it.
+    # PostgreSQL does not run as root. Copy this file, because `postgres` may be unable to read it.
     install -d -o postgres "$directory"
     install -o postgres -m 600 "$0" "$directory/node.sh"
     cd "$directory"

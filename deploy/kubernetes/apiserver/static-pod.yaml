@@ -38,7 +38,7 @@ spec:
       hostPath: { path: /etc/lb, type: Directory }
     - name: ca
       hostPath: { path: /etc/kubernetes/pki/ca.crt, type: File }
-    # The next pod continues with this state.
+    # The agent's run directory is on the host, so that the next pod finds its state.
     - name: state
       hostPath: { path: /run/lb, type: DirectoryOrCreate }
     - name: bpffs

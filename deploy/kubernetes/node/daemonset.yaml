@@ -56,7 +56,7 @@ spec:
       volumes:
         - name: config
           configMap: { name: lb }
-        # The next pod continues with this state.
+        # The agent's run directory is on the host, so that the next pod finds its state.
         - name: state
           hostPath: { path: /run/lb, type: DirectoryOrCreate }
         - name: bpffs
