@@ -17,6 +17,7 @@ use lb_common::tables::flow_buckets::{
 use lb_common::tables::target::Hop;
 use lb_common::tables::{FlowEntry, Inserted};
 use lb_common::wire::addr::{Address, Ipv4, Ipv6};
+use lb_common::wire::frame::Headers;
 
 use crate::global::{global, global_with_key};
 use crate::kernel;
@@ -290,6 +291,21 @@ impl<A: AddressFamily> FlowRef<A> {
             flow,
             index_plus_one,
         })
+    }
+
+    /// Returns the entry under the key of `headers`, like [`Self::find`]. Checks the home bucket
+    /// first, so that most packets need no function call.
+    #[inline(always)]
+    pub fn find_for_packet(headers: &Headers<A::Header>) -> Option<Self> {
+        let key = || A::key_words(&headers.key());
+        let home = probe::<A::Flows>(&headers.key())?;
+        if home.is_at_home(key()) {
+            return Some(Self {
+                flow: home.bucket().value(),
+                index_plus_one: home.index() + 1,
+            });
+        }
+        home.may_exist().then(|| Self::find(key()))?
     }
 
     /// Returns an entry in the table of an older release.

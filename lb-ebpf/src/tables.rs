@@ -424,7 +424,7 @@ impl<A: AddressFamily> Tables<A> for Maps {
 
     #[inline(always)]
     fn flow_fast(&self, headers: &Headers<A::Header>) -> Option<FlowRef<A>> {
-        FlowRef::find(A::key_words(&headers.key()))
+        FlowRef::find_for_packet(headers)
     }
 
     #[inline(always)]

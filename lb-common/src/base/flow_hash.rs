@@ -157,7 +157,7 @@ const ONE_OVERFLOWED: u64 = 1 << 48;
 const LOCKED: u64 = 1 << 63;
 
 /// The home bucket of a key.
-#[derive(Clone, Copy)]
+#[derive(Clone, Copy, Debug)]
 struct HomeBucket {
     index: u32,
     /// The key's fingerprint in the header of the home bucket: 1 to 15.
@@ -251,16 +251,28 @@ pub fn find<L: Buckets>(table: &L, key: KeyOf<L>) -> u32 {
 #[derive(Clone, Copy, Debug)]
 pub struct Probe<B> {
     bucket: B,
-    hash: u32,
+    home: HomeBucket,
 }
 
 impl<B: Bucket> Probe<B> {
     /// Returns the probe for `key`, or `None` if the array is smaller than its layout.
     #[inline(always)]
     pub fn new<L: Buckets<Bucket = B>>(table: &L, key: B::Key) -> Option<Self> {
-        let hash = table.hash(key);
-        let bucket = table.bucket(HomeBucket::main(table, hash).index)?;
-        Some(Self { bucket, hash })
+        let home = HomeBucket::main(table, table.hash(key));
+        let bucket = table.bucket(home.index)?;
+        Some(Self { bucket, home })
+    }
+
+    /// Returns the index of the home bucket.
+    #[inline(always)]
+    pub const fn index(self) -> u32 {
+        self.home.index
+    }
+
+    /// Returns true if `key` is in the home bucket itself, like most keys that exist.
+    #[inline(always)]
+    pub fn is_at_home(self, key: B::Key) -> bool {
+        self.home.is_at_home(self.bucket, self.bucket.header(), key)
     }
 
     /// Returns the home bucket.
@@ -273,8 +285,7 @@ impl<B: Bucket> Probe<B> {
     /// the home bucket, which is enough to exclude nearly all keys that do not exist.
     #[inline(always)]
     pub fn may_exist(self) -> bool {
-        // Only the fingerprint is used, which does not depend on the size of the table.
-        HomeBucket::new(self.hash, 0, 0).may_exist(self.bucket.header())
+        self.home.may_exist(self.bucket.header())
     }
 }
 
