@@ -98,9 +98,20 @@ impl<N: NetworkHeader> Headers<N> {
     /// One in 65536 complete checksums looks like this by chance.
     #[inline(always)]
     pub fn has_partial_checksum(&self) -> bool {
+        self.tcp.checksum == self.pseudo_sum()
+    }
+
+    /// Returns [`Self::has_partial_checksum`] for the headers as they were before their addresses
+    /// changed by `address_delta`. The checksum field must not have changed yet.
+    #[inline(always)]
+    pub fn had_partial_checksum(&self, address_delta: u16) -> bool {
+        checksum::plus(self.tcp.checksum, address_delta) == self.pseudo_sum()
+    }
+
+    #[inline(always)]
+    fn pseudo_sum(&self) -> u16 {
         let (source, destination) = (self.network.source(), self.network.destination());
-        let pseudo = pseudo_sum(source, destination, self.tcp_length());
-        self.tcp.checksum == pseudo.fold()
+        pseudo_sum(source, destination, self.tcp_length()).fold()
     }
 
     /// Returns the content of the TCP checksum field, if partial checksums are treated like this.

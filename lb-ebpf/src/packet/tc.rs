@@ -1,8 +1,10 @@
 //! Packets in socket buffers, at TC ingress and egress.
 //!
 //! A checksum may be complete, partial, or stored as a sum that the NIC has computed over the whole
-//! packet. Only the kernel knows this, so its helpers change the checksums. This also works for
-//! several segments in one buffer (GSO).
+//! packet. A partial checksum equals the sum of the pseudo header, so any other checksum is complete
+//! and is changed here. But a complete checksum can have this value by chance. Only the kernel knows
+//! the difference, so its helpers change such checksums, and those of buffers with several segments
+//! (GSO).
 
 use aya_ebpf::bindings::{
     BPF_F_ADJ_ROOM_ENCAP_L3_IPV4, BPF_F_ADJ_ROOM_ENCAP_L3_IPV6, BPF_F_PSEUDO_HDR, TC_ACT_SHOT,
@@ -90,6 +92,32 @@ impl TcPacket {
             }
         }
         self.change_checksum::<A>(delta, flags)
+    }
+
+    /// Changes a TCP checksum that may be partial.
+    #[inline(always)]
+    fn change_unknown_checksum<A: Address>(&mut self, rewrite: &Rewrite<A>) -> Option<()> {
+        let before = self.headers::<A>()?.1.tcp.checksum;
+        self.change_pseudo_header::<A>(rewrite.address_delta)?;
+        let field = &mut self.headers::<A>()?.1.tcp.checksum;
+        if *field == before {
+            // An unchanged field does not show whether the checksum is partial, so the kernel's
+            // helper has to apply the port change.
+            return self.change_checksum::<A>(rewrite.port_delta, 0);
+        }
+        // A partial checksum does not include the ports. In a complete one, the changes of the
+        // ports and of the field cancel each other, so a sum over the whole packet stays valid.
+        if !checksum::was_partial(before, rewrite.address_delta, *field) {
+            *field = checksum::update(*field, rewrite.port_delta);
+        }
+        Some(())
+    }
+
+    /// Returns the length of each segment's payload if the buffer has several segments, or 0.
+    #[inline(always)]
+    fn gso_size(&self) -> u32 {
+        // SAFETY: the context is the one that the kernel called us with.
+        unsafe { (*self.context.skb.skb).gso_size }
     }
 
     /// Returns the content of the TCP checksum field, and changes the field. Only the kernel knows
@@ -234,8 +262,7 @@ impl Packet for TcPacket {
 
     #[inline(always)]
     fn longest_segment<A: Address>(&mut self, length: u32) -> u32 {
-        // SAFETY: the context is the one that the kernel called us with.
-        let segment = unsafe { (*self.context.skb.skb).gso_size };
+        let segment = self.gso_size();
         if segment == 0 {
             return length;
         }
@@ -252,6 +279,7 @@ impl Packet for TcPacket {
         None
     }
 
+    /// Leaves everything to [`Self::finish_checksum`], which can call the kernel's helpers.
     #[inline(always)]
     fn update_checksum<N: NetworkHeader>(
         _: &mut Headers<N>,
@@ -266,18 +294,17 @@ impl Packet for TcPacket {
         if rewrite.is_local == 0 && A::Header::HOP_DELTA != 0 {
             self.update_packet_sum(A::Header::HOP_DELTA);
         }
-        let before = self.headers::<A>()?.1.tcp.checksum;
-        self.change_pseudo_header::<A>(rewrite.address_delta)?;
-        let field = &mut self.headers::<A>()?.1.tcp.checksum;
-        if *field == before {
-            // An unchanged field does not show whether the checksum is partial, so the kernel's
-            // helper has to apply the port change.
-            return self.change_checksum::<A>(rewrite.port_delta, 0);
+        let is_gso = self.gso_size() != 0;
+        let headers = self.headers::<A>()?.1;
+        if is_gso || headers.had_partial_checksum(rewrite.address_delta) {
+            return self.change_unknown_checksum(rewrite);
         }
-        // A partial checksum does not include the ports. In a complete one, the changes of the
-        // ports and of the field cancel each other, so a sum over the whole packet stays valid.
-        if !checksum::was_partial(before, rewrite.address_delta, *field) {
-            *field = checksum::update(*field, rewrite.port_delta);
+        let delta = checksum::plus(rewrite.address_delta, rewrite.port_delta);
+        headers.tcp.checksum = checksum::update(headers.tcp.checksum, delta);
+        // In a sum over the whole packet, the change of the field cancels the changes of the
+        // addresses and ports. But IPv4's header checksum has already cancelled the addresses.
+        if !A::Header::ICMP_COVERS_ADDRESSES {
+            self.update_packet_sum(!rewrite.address_delta);
         }
         Some(())
     }
