@@ -219,6 +219,12 @@ fn probe<T: Table>(key: &FlowKey<T::Address>) -> Option<Probe<BucketPtr<T::Addre
     Probe::new(&buckets::<T>(), T::Address::key_words(key))
 }
 
+/// Returns false if the header of its home bucket shows that `key` is not in FLOWS.
+#[inline(always)]
+pub fn may_have_flow<A: AddressFamily>(key: &FlowKey<A>) -> bool {
+    probe::<A::Flows>(key).is_none_or(Probe::may_exist)
+}
+
 /// Reads the home buckets of `key` and `pair_key` in both tables at the same time. Returns true if
 /// `key` may be in one of the tables, or `None` if a bucket does not exist.
 #[inline(always)]
@@ -235,6 +241,9 @@ pub fn may_exist<A: AddressFamily>(
         pair_flow.bucket().header();
         pair_half_open.bucket().prefetch();
         half_open.bucket().prefetch();
+        // If a home bucket is occupied, the insertion tries the buckets after it.
+        bucket::<A::HalfOpenFlows>(pair_half_open.index() + 2)?.state();
+        bucket::<A::HalfOpenFlows>(half_open.index() + 2)?.state();
     }
     Some(flow.may_exist() | half_open.may_exist())
 }

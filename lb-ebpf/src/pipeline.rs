@@ -20,8 +20,11 @@ use crate::policy::Policy;
 use crate::tables::{AddressFamily, Maps};
 use crate::{admission, kernel, log, report};
 
-/// Not a return code: the fast path has not decided.
+// Results of `fast_path_or_parse` that are not return codes.
+/// The packet is parsed into its context, and the full policy must decide.
 const NEEDS_POLICY: i32 = i32::MIN;
+/// The packet context has a verdict, which must still be applied.
+const HAS_VERDICT: i32 = NEEDS_POLICY + 1;
 
 /// Processes a packet that arrives. Returns the return code of the program.
 #[inline(always)]
@@ -56,12 +59,12 @@ where
     if log::tracks_connections() {
         count_bytes::<A, P>(packet);
     }
-    let action = fast_path::<A, P>(packet);
-    if action != NEEDS_POLICY {
-        return action;
+    let result = fast_path_or_parse::<A, P>(packet);
+    if result > HAS_VERDICT {
+        return result;
     }
     let length = packet.length();
-    if parse::<A, P>(packet) {
+    if result == NEEDS_POLICY {
         steer::steer(&mut Policy::<A>(PhantomData));
     }
     let Some(context) = Maps::context::<A>() else {
@@ -71,9 +74,11 @@ where
     if context.has_new_options != 0 {
         write_options::<A, P>(packet, context);
     }
+    if context.verdict.reason == Reason::Queued {
+        queue(packet);
+    }
     let ifindex = match context.verdict.reason {
         Reason::NotTcp => translate::<A, P>(packet, context),
-        Reason::Queued => queue::<A, P>(packet),
         _ => apply_verdict::<A, P>(packet, context),
     };
     let verdict = context.verdict;
@@ -85,8 +90,10 @@ fn count_bytes<A: AddressFamily, P: Packet>(packet: &mut P) -> bool {
     connection_log::count_bytes::<A, _, _>(packet, &Maps).is_some()
 }
 
+/// Runs the fast path, and returns the return code of the program. If the fast path cannot decide,
+/// parses the packet, and returns [`NEEDS_POLICY`] or [`HAS_VERDICT`].
 #[inline(never)]
-fn fast_path<A: AddressFamily, P: Hook>(packet: &mut P) -> i32 {
+fn fast_path_or_parse<A: AddressFamily, P: Hook>(packet: &mut P) -> i32 {
     let partial = packet.partial_checksum();
     match datapath::fast_path::<A, _, _>(packet, &Maps, partial, kernel::now) {
         FastPath::Forwarded(result) => {
@@ -96,11 +103,12 @@ fn fast_path<A: AddressFamily, P: Hook>(packet: &mut P) -> i32 {
             finish(packet, packet.length(), &result)
         }
         FastPath::NotForwarded(reason) => pass(packet, reason),
-        FastPath::NeedsPolicy => NEEDS_POLICY,
+        FastPath::NeedsPolicy if parse::<A, P>(packet) => NEEDS_POLICY,
+        FastPath::NeedsPolicy => HAS_VERDICT,
     }
 }
 
-#[inline(never)]
+#[inline(always)]
 fn parse<A: AddressFamily, P: Packet>(packet: &mut P) -> bool {
     let Some(context) = Maps::context::<A>() else {
         return false;
@@ -119,17 +127,17 @@ fn write_options<A: AddressFamily, P: Packet>(packet: &mut P, context: &PacketCo
 fn apply_verdict<A: AddressFamily, P: Hook>(packet: &mut P, context: &mut PacketContext<A>) -> u32 {
     let partial = packet.partial_checksum();
     let ifindex = datapath::apply_verdict(packet, context, partial);
-    A::report();
+    if report::count_policy_verdict(&context.verdict) {
+        A::send_event();
+    }
     ifindex
 }
 
-/// Drops the packet and sends a copy to the agent's queue. Returns 0, because the packet does not
-/// leave.
+/// Sends a copy of the packet to the agent's queue. Always returns true.
 #[inline(never)]
-fn queue<A: AddressFamily, P: Hook>(packet: &mut P) -> u32 {
+fn queue<P: Hook>(packet: &P) -> bool {
     packet.queue();
-    A::report();
-    0
+    true
 }
 
 #[inline(never)]

@@ -35,29 +35,23 @@ pub fn count(verdict: &Verdict, length: usize) {
     }
 }
 
-/// Counts the verdict of the full policy, and sends an event to the agent if necessary. Returns
-/// true if an event was sent.
+/// Counts the verdict of the full policy. Returns true if the agent needs an event about it: then
+/// the caller must call [`send_event`].
 #[inline(always)]
-pub fn report<A: Address>(context: &PacketContext<A>) -> bool {
-    let verdict = &context.verdict;
+pub fn count_policy_verdict(verdict: &Verdict) -> bool {
     admission::store_target(verdict);
     if admission::is_admission() && !verdict.reason.is_forwarded() {
         return false;
     }
-    match verdict.action() {
-        PacketAction::Pass => return false,
-        PacketAction::Transmit
-        | PacketAction::Deliver
-        | PacketAction::Reset
-        | PacketAction::Notify
-        | PacketAction::Drop => {}
+    if verdict.action() == PacketAction::Pass {
+        return false;
     }
     match verdict.reason {
         // Only counted as traffic.
         Reason::Forward | Reason::Reply => {}
         _ => count_event(verdict),
     }
-    send_event(context).is_some()
+    verdict.reason.urgency().is_some_and(is_reported)
 }
 
 #[inline(always)]
@@ -118,14 +112,11 @@ pub fn is_reported(urgency: Urgency) -> bool {
     urgency != Urgency::Ordinary || kernel::setting(&REPORT_ORDINARY_EVENTS) != 0
 }
 
-/// Sends an event about the verdict to the agent, if it needs one.
+/// Sends an event about the verdict to the agent. Returns `None` if no event was sent.
 #[inline(always)]
-fn send_event<A: Address>(context: &PacketContext<A>) -> Option<()> {
+pub fn send_event<A: Address>(context: &PacketContext<A>) -> Option<()> {
     let verdict = &context.verdict;
-    let urgency = verdict
-        .reason
-        .urgency()
-        .filter(|urgency| is_reported(*urgency))?;
+    let urgency = verdict.reason.urgency()?;
     let target = context.reported_target()?;
     spend_budget(urgency)?;
     let event = Event {

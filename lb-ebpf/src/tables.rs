@@ -316,9 +316,8 @@ pub trait AddressFamily: Address {
     /// See [`choose::free_target`]. Returns the target's ID, and its generation in the upper half.
     /// Returns 0 if the target is not available.
     fn free_target(slot: u32, last_tried: u32, tried_earlier: u32) -> u64;
-    /// Counts the verdict of the full policy in this CPU's packet context, and sends an event to
-    /// the agent if necessary.
-    fn report() -> bool;
+    /// Calls [`report::send_event`] with this CPU's packet context.
+    fn send_event() -> bool;
     /// See [`connection_count::mark_fin`].
     fn mark_fin(key: Self::KeyWords) -> bool;
     /// See [`connection_log::log_removed_connection`].
@@ -353,8 +352,8 @@ macro_rules! address_family {
                 choose::free_target::<$address, _>(&Maps, slot, &tried)
                     .map_or(0, |found| found.target.0 as u64 | (found.generation.0 as u64) << 32)
             });
-            global!($suffix; fn report() -> bool {
-                Maps::context::<$address>().is_some_and(|context| report::report(context))
+            global!($suffix; fn send_event() -> bool {
+                Maps::context::<$address>().and_then(|context| report::send_event(context)).is_some()
             });
             global_with_key!($suffix, $address, $key; fn mark_fin -> bool = |key| {
                 connection_count::mark_fin::<$address, _>(&Maps, &from_words::<$address, _>(key))
@@ -425,6 +424,11 @@ impl<A: AddressFamily> Tables<A> for Maps {
     #[inline(always)]
     fn flow_fast(&self, headers: &Headers<A::Header>) -> Option<FlowRef<A>> {
         FlowRef::find_for_packet(headers)
+    }
+
+    #[inline(always)]
+    fn has_flow(&self, key: &FlowKey<A>) -> bool {
+        (flows::has_older_tables() || flows::may_have_flow(key)) && self.flow(key).is_some()
     }
 
     #[inline(always)]

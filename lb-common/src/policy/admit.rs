@@ -289,7 +289,7 @@ fn add_half_open<A: Address, T: Tables<A>>(
         // insertion: a finished handshake is added to the connection table before it is removed
         // from the half-open table, so a connection that is being moved is always found in one
         // of them.
-        if target.mode().sees_replies() && tables.flow(&context.reply_key).is_some() {
+        if target.mode().sees_replies() && tables.has_flow(&context.reply_key) {
             tables.remove_half_open(key);
             tables.remove_half_open(&context.reply_key);
             return reject(Reason::PortsExhausted, id);

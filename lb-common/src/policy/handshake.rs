@@ -65,7 +65,9 @@ pub enum HandshakeResult {
     /// There is no verdict, because the handshake has ended. The packet may open a connection.
     #[default]
     Ended,
-    /// There is a verdict.
+    /// There is a verdict, and the handshake goes on.
+    Continues,
+    /// There is a verdict, and the handshake has ended.
     Decided,
     /// There is a verdict: FLOWS has no room for the connection.
     TableFull,
@@ -87,6 +89,7 @@ pub fn continue_handshake<A: Address, T: Tables<A>>(
     match context.verdict.reason {
         Reason::TableFull => HandshakeResult::TableFull,
         Reason::BackendRefused | Reason::SynUnanswered => HandshakeResult::ServerFailed,
+        _ if context.handshake_ended == 0 => HandshakeResult::Continues,
         _ => HandshakeResult::Decided,
     }
 }

@@ -212,6 +212,9 @@ fn check_handshake(steps: &mut impl PolicySteps) -> bool {
         return false;
     }
     let mut result = steps.continue_handshake();
+    if result == HandshakeResult::Continues {
+        return true;
+    }
     steps.remove_ended_handshake();
     if result == HandshakeResult::Decided {
         return true;
@@ -221,7 +224,7 @@ fn check_handshake(steps: &mut impl PolicySteps) -> bool {
     }
     let opens_new_connection = match result {
         HandshakeResult::Ended => true,
-        HandshakeResult::Decided | HandshakeResult::TableFull => false,
+        HandshakeResult::Continues | HandshakeResult::Decided | HandshakeResult::TableFull => false,
         HandshakeResult::ServerFailed => steps.retry_other_server() || steps.wait_after_refusal(),
     };
     steps.remove_ended_handshake();

@@ -180,6 +180,11 @@ pub trait Tables<A: Address>: SharedTables {
     fn flow_fast(&self, headers: &Headers<A::Header>) -> Option<Self::FlowEntry> {
         self.flow(&headers.key())
     }
+    /// Returns true if FLOWS has this key. Faster than [`Self::flow`] if it does not.
+    #[inline(always)]
+    fn has_flow(&self, key: &FlowKey<A>) -> bool {
+        self.flow(key).is_some()
+    }
     /// Sets the marks for a FIN in FLOWS: see
     /// [`mark_fin`](crate::policy::connection_count::mark_fin). The kernel program has a separate
     /// function for this.
