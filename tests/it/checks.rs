@@ -145,7 +145,7 @@ route = "any"
         )
     };
     let mut balancer = Balancer::with_configuration(&lab, &configuration("")).unwrap();
-    balancer.start_again().unwrap();
+    balancer.start_process().unwrap();
     balancer
         .wait_for_status("lb is ready", WAIT_TIMEOUT, has_target)
         .unwrap();
@@ -172,7 +172,7 @@ route = "any"
         address::VIP
     );
     fs::write(balancer.configuration(), configuration(&snat)).unwrap();
-    balancer.start_again().unwrap();
+    balancer.start_process().unwrap();
     balancer
         .wait_for_status("lb is ready", WAIT_TIMEOUT, has_target)
         .unwrap();

@@ -44,7 +44,7 @@ pub fn site() -> (Site, PathBuf) {
 }
 
 /// Changes the log settings with a reload.
-pub fn switch(site: &Site, log: String) {
+pub fn reload_with_log(site: &Site, log: String) {
     let mut configuration = Configuration::for_nodes(&site.lab);
     configuration.check = Site::CHECK.to_owned();
     configuration.top = log;
@@ -89,7 +89,7 @@ fn each_connection_has_a_log_line_with_its_result() {
     privileged!();
     const BYTES: usize = 3_000_001;
     let (mut site, path) = site();
-    switch(&site, log("all", &path, "json"));
+    reload_with_log(&site, log("all", &path, "json"));
     let closed = site.connect_from(30_001).unwrap();
     exchange(&closed, BYTES);
     drop(closed);
@@ -120,7 +120,7 @@ fn each_connection_has_a_log_line_with_its_result() {
 
     // Restart the agent, as for an upgrade: the byte counts are kept.
     site.balancer.kill().unwrap();
-    site.balancer.start_again().unwrap();
+    site.balancer.start_process().unwrap();
     site.wait_for_all_targets();
     long_lived.ping().unwrap();
     // The leader loses its role.
@@ -154,7 +154,7 @@ fn rotating_or_reconfiguring_the_log_loses_no_line_and_no_connection() {
     let steady = SteadyLoad::start(site.client(), address::READ, 2);
     assert!(steady.wait_for_more(50, WAIT_TIMEOUT));
     assert!(!path.exists());
-    switch(&site, log("all", &path, "json"));
+    reload_with_log(&site, log("all", &path, "json"));
     open.ping().unwrap();
     drop(open);
     // A connection that was opened before the log was enabled gets a line, too. The values that
@@ -189,7 +189,7 @@ fn rotating_or_reconfiguring_the_log_loses_no_line_and_no_connection() {
     let distinct_ports: BTreeSet<_> = ports.collect();
     assert!(distinct_ports.len() > 100);
 
-    switch(&site, log("off", &path, "json"));
+    reload_with_log(&site, log("off", &path, "json"));
     let before = fs::metadata(&path).unwrap().len();
     site.connect().unwrap().ping().unwrap();
     std::thread::sleep(Duration::from_millis(300));
@@ -207,7 +207,7 @@ fn a_log_that_cannot_be_written_does_not_delay_connections_and_lost_lines_are_co
         begun.elapsed().as_secs_f64() / connections as f64
     };
     let without_log = seconds_per_connection(FEW_CONNECTIONS);
-    switch(&site, log("all", Path::new("/dev/full"), "text"));
+    reload_with_log(&site, log("all", Path::new("/dev/full"), "text"));
     let with_log = seconds_per_connection(MANY_CONNECTIONS);
     let ratio = without_log / with_log;
     println!(
@@ -221,11 +221,11 @@ fn a_log_that_cannot_be_written_does_not_delay_connections_and_lost_lines_are_co
     });
     assert!(all_counted, "{:?}", log_stats());
     assert!(log_stats().lost > 0);
-    let status = site.table(&["status"]);
+    let status = site.lb_output(&["status"]);
     assert!(status.contains("/dev/full: No space left"), "{status}");
 
     // When the log is writable again, the buffered lines are written to it.
-    switch(&site, log("all", &path, "text"));
+    reload_with_log(&site, log("all", &path, "text"));
     let written = || {
         fs::read_to_string(&path)
             .unwrap_or_default()

@@ -144,7 +144,7 @@ fn a_hundred_kills_of_the_agent_lose_no_connection_and_refuse_none() {
     let mut load = Load::start(&site);
     for kill_count in 1..=KILLS {
         site.balancer.kill().unwrap();
-        site.balancer.start_again().unwrap();
+        site.balancer.start_process().unwrap();
         // In some rounds, do not wait, so that the next kill happens during the start.
         if kill_count.is_multiple_of(4) {
             std::thread::sleep(Duration::from_millis(5 * (kill_count as u64 % 16)));
@@ -206,7 +206,7 @@ fn ten_upgrades(hook: Hook) {
         fs::set_permissions(&path, fs::Permissions::from_mode(0o755)).unwrap();
         site.balancer.kill().unwrap();
         site.balancer.set_program(path);
-        site.balancer.start_again().unwrap();
+        site.balancer.start_process().unwrap();
         site.wait_for_all_targets();
         load.check(&site, &format!("upgrade {upgrade}"));
         let adopted = site.balancer.output().matches("adopted=true").count();

@@ -226,7 +226,7 @@ fn run_seed_once<A: Family>(
     compare: Compare,
 ) -> Result<()> {
     let mut random = Random::new(seed);
-    let mut state = random::world(&mut random).translate::<A>();
+    let mut state = random::random_tables(&mut random).translate::<A>();
     // Enable the connection log for every other seed.
     let logged = if seed.is_multiple_of(2) {
         connection_log::ALL

@@ -95,9 +95,9 @@ fn connections_survive_a_killed_agent_and_its_filter_is_adopted() {
         let before = filters(&site.lab, "ingress");
         let balancer = &mut site.balancer;
         if has_links {
-            balancer.start_again().unwrap();
+            balancer.start_process().unwrap();
         } else {
-            without_links(|| balancer.start_again()).unwrap();
+            without_links(|| balancer.start_process()).unwrap();
         }
         site.wait_for_all_targets();
         assert!(steady.wait_for_more(100, WAIT_TIMEOUT));
@@ -160,7 +160,7 @@ fn foreign_filters_and_their_qdisc_are_not_removed() {
     // filters.
     tc(&site.lab, &[&["filter", "del"], &position[..]].concat());
     let balancer = &mut site.balancer;
-    without_links(|| balancer.start_again()).unwrap();
+    without_links(|| balancer.start_process()).unwrap();
     site.wait_for_all_targets();
     assert!(site.balancer.terminate().unwrap().success());
     assert_eq!(filters(&site.lab, "ingress"), "");
@@ -181,7 +181,7 @@ fn lb_is_attached_before_a_filter_that_accepts_everything() {
     assert!(site.connect().is_err());
     for _ in 0..2 {
         site.balancer.kill().unwrap();
-        without_links(|| site.balancer.start_again()).unwrap();
+        without_links(|| site.balancer.start_process()).unwrap();
         site.wait_for_all_targets();
         site.connect().unwrap().ping().unwrap();
         let shown = filters(&site.lab, "ingress");
@@ -204,7 +204,7 @@ fn another_hook_can_replace_a_filter() {
     let file = site.balancer.configuration().to_owned();
     let toml = fs::read_to_string(&file).unwrap();
     fs::write(&file, toml.replacen("\"tc\"", "\"xdp-generic\"", 1)).unwrap();
-    site.balancer.start_again().unwrap();
+    site.balancer.start_process().unwrap();
     site.wait_for_all_targets();
     idle.ping().unwrap();
     assert_eq!(filters(&site.lab, "ingress"), "");
@@ -221,7 +221,7 @@ fn a_filter_without_pins_is_replaced_if_its_agent_is_dead() {
     let host = site.lab.balancer();
     // The second agent has its own bpffs, as it would in a container.
     let mut second = Balancer::on_host(&site.lab, host, "second", &toml).unwrap();
-    without_links(|| second.start_again()).unwrap();
+    without_links(|| second.start_process()).unwrap();
     assert!(wait_until(WAIT_TIMEOUT, || second.exit_status().is_some()));
     let output = second.output();
     assert!(
@@ -233,7 +233,7 @@ fn a_filter_without_pins_is_replaced_if_its_agent_is_dead() {
     site.balancer.kill().unwrap();
     fs::remove_dir_all(site.balancer.pins().unwrap()).unwrap();
     second.take_exit_status().unwrap();
-    without_links(|| second.start_again()).unwrap();
+    without_links(|| second.start_process()).unwrap();
     second.wait_until_serving(WAIT_TIMEOUT).unwrap();
     site.connect().unwrap().ping().unwrap();
     let shown = filters(&site.lab, "ingress");

@@ -167,7 +167,7 @@ fn redis_roles_and_agent_checks_are_used() {
         .collect();
     nodes.iter().for_each(|node| node.agent_response.set("up"));
     let mut balancer = Balancer::with_configuration(&lab, &redis_configuration()).unwrap();
-    balancer.start_again().unwrap();
+    balancer.start_process().unwrap();
     wait_for(
         &mut balancer,
         "n1 gets writes, n2 reads, and n3 is behind",
@@ -242,7 +242,7 @@ fn watch_messages_are_used_between_health_checks() {
     let toml = toml.replace(role, &format!("{role}, watch = \"/watch\""));
     assert!(toml.contains("watch"));
     let mut balancer = Balancer::with_configuration(&lab, &toml).unwrap();
-    balancer.start_again().unwrap();
+    balancer.start_process().unwrap();
     let expect_write_target = |balancer: &mut Balancer, id: usize| {
         let name = format!("n{id}");
         wait_for(balancer, &format!("{name} gets writes"), |status| {

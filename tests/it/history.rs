@@ -19,7 +19,7 @@ fn the_event_history_survives_the_agent() {
     site.balancer.lb(&["set", "kv/n3", "weight", "2"]).unwrap();
     let start = Instant::now();
     site.nodes[0].set_role(ReportedRole::replica(1));
-    let events = |site: &Site| site.table(&["events"]);
+    let events = |site: &Site| site.lb_output(&["events"]);
     let leader_lost =
         "WARN pool kv: n1 no longer leads, no new leader: it reports replica in term 1";
     let is_lost = wait_until(WAIT_TIMEOUT, || events(&site).contains(leader_lost));
@@ -34,7 +34,7 @@ fn the_event_history_survives_the_agent() {
     let is_saved = || fs::read_to_string(&events_file).is_ok_and(|text| text.contains("n2 leads"));
     assert!(wait_until(WAIT_TIMEOUT, is_saved));
     site.balancer.kill().unwrap();
-    site.balancer.start_again().unwrap();
+    site.balancer.start_process().unwrap();
     assert!(wait_until(WAIT_TIMEOUT, || site.balancer.status().is_ok()));
     let history = events(&site);
     let expected = [

@@ -373,7 +373,7 @@ impl<'a> Comparison<'a> {
         assert!(import.status.success(), "{}: {import:?}", file.name);
         let toml = String::from_utf8(import.stdout).unwrap();
         let mut balancer = Balancer::with_configuration(lab, &toml).unwrap();
-        balancer.start_again().unwrap();
+        balancer.start_process().unwrap();
         // Until `lb` serves the VIP, the other load balancer gets its connections, too.
         let is_serving = |status: &Status| {
             let mut services = status.services.iter();

@@ -23,7 +23,7 @@ fn the_agent_works_on_the_oldest_supported_kernel() {
     let arguments = [
         "--exact",
         "capture::xdpdump_shows_what_happens_to_packets",
-        "life::xdp_native",
+        "life_cycle::xdp_native",
         "neighbours::programs_of_the_host_reach_the_services_and_containers_are_not_affected",
         "--include-ignored",
         "--test-threads=1",

@@ -105,7 +105,7 @@ fn pods_reach_the_leader_through_the_daemonset() {
     fs::write(run_directory.join("resolv.conf"), "").unwrap();
     balancer.use_own_resolver_files();
     balancer.set_program(container(&lab));
-    balancer.start_again().unwrap();
+    balancer.start_process().unwrap();
     let leads = |server: &'static str| move |status: &Status| status.targets("write") == [server];
     let serving = balancer.wait_for_status("db-0 leads", WAIT_TIMEOUT, leads("db-0"));
     serving.unwrap_or_else(|error| panic!("{error:#}\n{}", balancer.output()));

@@ -93,7 +93,7 @@ fn nodes_that_leave_the_cluster_are_removed_from_the_pool() {
 
     // The next agent already knows the members when it starts.
     balancer.kill().unwrap();
-    balancer.start_again().unwrap();
+    balancer.start_process().unwrap();
     let status = balancer.wait_for_status("waiting for an answer", WAIT_TIMEOUT, |_| true);
     assert_eq!(servers(&status.unwrap()), names);
     assert!(writes.wait_for_more(21, WAIT_TIMEOUT), "too few writes");

@@ -53,7 +53,7 @@ fn expect_output(site: &Site, command: Command, texts: &[&str]) {
 fn wait_for_measurement(site: &Site) {
     let mut csv = String::new();
     let measured = wait_until(WAIT_TIMEOUT, || {
-        csv = site.table(&["stats", "--csv"]);
+        csv = site.lb_output(&["stats", "--csv"]);
         csv.lines().any(|line| {
             let fields: Vec<&str> = line.split(',').collect();
             // The open connections, their maximum, and the maximum of the rate.
@@ -159,7 +159,7 @@ fn halog_and_lnav_read_the_connection_log() {
     let (site, path) = connection_log::site();
     let settings =
         format!("log = {{ connections = \"all\", output = {path:?}, header = \"rfc3164\" }}");
-    connection_log::switch(&site, settings);
+    connection_log::reload_with_log(&site, settings);
     for _ in 0..3 {
         site.connect().unwrap().ping().unwrap();
     }

@@ -158,7 +158,7 @@ fn a_server_follows_its_dns_name_and_keeps_its_address_while_dns_is_unavailable(
     let toml = toml(&format!("{NAME}:{API_PORT}"));
     let mut balancer = Balancer::with_configuration(&lab, &toml).unwrap();
     balancer.use_own_resolver_files();
-    balancer.start_again().unwrap();
+    balancer.start_process().unwrap();
     balancer
         .wait_for_status("n1", WAIT_TIMEOUT, has_node_address(1))
         .unwrap();
@@ -192,7 +192,7 @@ fn a_server_follows_its_dns_name_and_keeps_its_address_while_dns_is_unavailable(
 
     // The next agent starts without DNS.
     balancer.kill().unwrap();
-    balancer.start_again().unwrap();
+    balancer.start_process().unwrap();
     balancer
         .wait_for_status("n2", WAIT_TIMEOUT, has_node_address(2))
         .unwrap();
@@ -215,7 +215,7 @@ fn a_server_added_at_run_time_follows_its_dns_name() {
     let toml = toml(&format!("{}:{API_PORT}", address::node(1)));
     let mut balancer = Balancer::with_configuration(&lab, &toml).unwrap();
     balancer.use_own_resolver_files();
-    balancer.start_again().unwrap();
+    balancer.start_process().unwrap();
     let has_only_db = |status: &Status| status.targets(READ_SERVICE) == ["db"];
     balancer
         .wait_for_status("n1", WAIT_TIMEOUT, has_only_db)
@@ -243,7 +243,7 @@ fn a_server_added_at_run_time_follows_its_dns_name() {
     // The next agent still knows the server, and starts without DNS.
     drop(dns);
     balancer.kill().unwrap();
-    balancer.start_again().unwrap();
+    balancer.start_process().unwrap();
     balancer
         .wait_for_status("n3", WAIT_TIMEOUT, new_server_is_node(3))
         .unwrap();

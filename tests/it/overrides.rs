@@ -32,12 +32,12 @@ fn a_drained_leader_gets_no_writes_until_it_is_cleared_and_its_connections_end_a
         site.connect().is_err(),
         "there must be no target for writes"
     );
-    let status = site.table(&["status"]);
+    let status = site.lb_output(&["status"]);
     let (_, rest) = status.split_once("\ndraining\n").expect(&status);
     let (draining, overrides) = rest.split_once("\noverrides\n").expect(&status);
     assert!(draining.contains("n1"), "{status}");
     assert!(overrides.contains("kv/n1   drain within 3s"), "{status}");
-    let explanation = site.table(&["explain", "n1"]);
+    let explanation = site.lb_output(&["explain", "n1"]);
     assert!(
         explanation.contains("override: drain within 3s"),
         "{explanation}"
@@ -45,11 +45,11 @@ fn a_drained_leader_gets_no_writes_until_it_is_cleared_and_its_connections_end_a
 
     // The next agent knows the override, and its deadline does not start again.
     site.balancer.kill().unwrap();
-    site.balancer.start_again().unwrap();
+    site.balancer.start_process().unwrap();
     assert!(wait_until(WAIT_TIMEOUT, || site.balancer.status().is_ok()));
     assert!(site.connect().is_err());
     let reset = wait_until(WAIT_TIMEOUT, || open.ping().is_err());
-    assert!(reset, "{}", site.table(&["status"]));
+    assert!(reset, "{}", site.lb_output(&["status"]));
     assert!(start.elapsed() >= Duration::from_secs(3));
 
     // A reload does not remove the override. Only `clear` makes the leader available again.
@@ -119,7 +119,7 @@ fn servers_can_be_removed_added_and_drained() {
     fs::write(&file, toml.replace("\"n3\"", "\"m3\"")).unwrap();
     site.balancer.reload().unwrap();
     assert!(site.balancer.output().contains("dropped an override"));
-    assert!(!site.table(&["status"]).contains("\noverrides\n"));
+    assert!(!site.lb_output(&["status"]).contains("\noverrides\n"));
 
     site.balancer.lb(&["drain", "kv/m3", "--wait"]).unwrap();
     assert!(targets(&site.balancer.status().unwrap(), &["n2"]));

@@ -76,7 +76,7 @@ fn the_page_shows_a_new_leader_within_a_second_and_a_lost_agent() {
     browser.wait_until(WAIT_TIMEOUT, shows_no_answer).unwrap();
     let advice = browser.text("#advice").unwrap();
     assert!(advice.contains("has stopped, hangs, or"), "{advice}");
-    deployment.balancer.start_again().unwrap();
+    deployment.balancer.start_process().unwrap();
     let is_live = "document.getElementById('link').textContent === 'live'";
     browser.wait_until(WAIT_TIMEOUT, is_live).unwrap();
     browser
@@ -206,7 +206,7 @@ impl PageSite {
         fs::write(&token_file, TOKEN).unwrap();
         let toml = configuration(token_file.to_str().unwrap(), servers);
         let mut balancer = Balancer::with_configuration(&lab, &toml).unwrap();
-        balancer.start_again().unwrap();
+        balancer.start_process().unwrap();
         let should_be_down = |name: &str| name != "good";
         balancer
             .wait_for_status("waiting for all checks", WAIT_TIMEOUT, |status| {

@@ -17,13 +17,13 @@ fn clients_of_a_paused_service_wait_until_it_resumes() {
     site.balancer
         .lb(&["pause", WRITE_SERVICE, "--timeout", "1m"])
         .unwrap();
-    let status = site.table(&["status"]);
+    let status = site.lb_output(&["status"]);
     let warning = format!("warning: {WRITE_SERVICE} is paused for another ");
     assert!(
         status.lines().nth(1).unwrap().starts_with(&warning),
         "{status}"
     );
-    let events = site.table(&["events"]);
+    let events = site.lb_output(&["events"]);
     assert!(events.contains(&format!("an operator paused {WRITE_SERVICE} for 1m")));
     assert!(site.balancer.trace("10.0.0.50", WRITE_SERVICE).is_ok());
 
@@ -43,9 +43,9 @@ fn clients_of_a_paused_service_wait_until_it_resumes() {
         .unwrap();
     let paused = Instant::now();
     site.balancer.kill().unwrap();
-    site.balancer.start_again().unwrap();
+    site.balancer.start_process().unwrap();
     assert!(wait_until(WAIT_TIMEOUT, || site.balancer.status().is_ok()));
-    assert!(site.table(&["status"]).contains(&warning));
+    assert!(site.lb_output(&["status"]).contains(&warning));
     site.connect().unwrap().ping().unwrap();
     assert!(paused.elapsed() >= Duration::from_secs(4));
     open.ping().unwrap();

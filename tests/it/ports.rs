@@ -65,7 +65,7 @@ route = "any"
 "#
     );
     let mut balancer = Balancer::with_configuration(&lab, &toml).unwrap();
-    balancer.start_again().unwrap();
+    balancer.start_process().unwrap();
     let names = ["last", "last.2", "same", "same.2", "same.3"];
     let all_have_targets = |status: &lb_tests::balancer::Status| {
         names.iter().all(|name| status.targets(name) == ["n1"])

@@ -446,7 +446,7 @@ fn connections_survive_a_restart_of_the_agent_while_they_wait() {
         thread::sleep(Duration::from_millis(100));
         pair.balancer.kill().unwrap();
         pair.nodes[1].set_role(ReportedRole::leader(pair.term));
-        pair.balancer.start_again().unwrap();
+        pair.balancer.start_process().unwrap();
         waiting.join().unwrap()
     });
     assert_eq!(answer, Ok(2));

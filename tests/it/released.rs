@@ -67,7 +67,7 @@ fn upgrade_from(commit: &str) {
     table.balancer.kill().unwrap();
     table.balancer.set_program(None);
     assert!(steady.wait_for_more(50, WAIT_TIMEOUT));
-    table.balancer.start_again().unwrap();
+    table.balancer.start_process().unwrap();
     table.balancer.wait_until_serving(WAIT_TIMEOUT).unwrap();
     assert!(steady.wait_for_more(100, WAIT_TIMEOUT));
     use_all_sessions();

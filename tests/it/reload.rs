@@ -105,16 +105,16 @@ fn services_can_be_added_and_removed_and_their_connections_are_drained() {
     site.balancer.reload().unwrap();
     to_extra_service.ping().unwrap();
     assert!(addresses().contains("10.87.0.101/32"));
-    let status = site.table(&["status"]);
+    let status = site.lb_output(&["status"]);
     let (_, draining) = status.split_once("\ndraining\n").expect(&status);
     assert!(draining.contains("10.87.0.101:9000"), "{status}");
-    let flows = site.table(&["flows"]);
+    let flows = site.lb_output(&["flows"]);
     assert!(flows.contains(&to_extra_service.client()), "{flows}");
     // New connections are rejected by the host.
     assert!(site.client().enter(|| Echo::connect(from, listen)).is_err());
 
     let reset = wait_until(WAIT_TIMEOUT, || to_extra_service.ping().is_err());
-    assert!(reset, "{}", site.table(&["status"]));
+    assert!(reset, "{}", site.lb_output(&["status"]));
     let is_vip_removed = || !addresses().contains("10.87.0.101");
     assert!(wait_until(WAIT_TIMEOUT, is_vip_removed), "{}", addresses());
     unaffected.ping().unwrap();
@@ -156,7 +156,7 @@ fn only_the_connections_of_removed_servers_are_reset() {
     site.balancer.reload().unwrap();
     to_leader.ping().unwrap();
     assert!(site.connect().is_err());
-    let status = site.table(&["status"]);
+    let status = site.lb_output(&["status"]);
     assert!(status.contains("\ndraining\n"), "{status}");
     assert!(wait_until(WAIT_TIMEOUT, || to_leader.ping().is_err()));
     site.client()

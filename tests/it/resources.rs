@@ -67,7 +67,7 @@ impl Host {
         fs::write(&wrapper, script).unwrap();
         fs::set_permissions(&wrapper, fs::Permissions::from_mode(0o755)).unwrap();
         self.balancer.set_program(wrapper);
-        self.balancer.start_again().unwrap();
+        self.balancer.start_process().unwrap();
     }
 
     fn wait_for_writer(&mut self, id: usize) {
@@ -158,7 +158,7 @@ fn the_leader_is_followed_while_the_log_pipe_is_full() {
 fn an_agent_without_file_descriptors_continues_and_reports_the_limit() {
     privileged!();
     let mut host = Host::new();
-    host.balancer.start_again().unwrap();
+    host.balancer.start_process().unwrap();
     host.wait_for_writer(1);
     let pid = host.balancer.pid().unwrap();
     let Rlimit { maximum, .. } = getrlimit(Resource::Nofile);
@@ -195,7 +195,7 @@ fn an_agent_without_file_descriptors_continues_and_reports_the_limit() {
 fn a_queue_without_file_descriptors_is_reported_until_the_limit_has_the_documented_value() {
     privileged!();
     let mut host = Host::new();
-    host.balancer.start_again().unwrap();
+    host.balancer.start_process().unwrap();
     host.wait_for_writer(1);
     let pid = host.balancer.pid().unwrap();
     let set_limit = |files: usize| {
@@ -271,7 +271,7 @@ fn down_servers(balancer: &Balancer) -> String {
 fn servers_stay_up_while_the_interface_has_no_carrier() {
     privileged!();
     let mut host = Host::new();
-    host.balancer.start_again().unwrap();
+    host.balancer.start_process().unwrap();
     host.wait_for_writer(1);
     host.lab.unplug_balancer(1).unwrap();
     let is_reported = || {
@@ -333,7 +333,7 @@ fn unresponsive_servers_do_not_use_up_the_file_descriptors() {
 fn the_leader_is_followed_while_a_large_configuration_is_rejected() {
     privileged!();
     let mut host = Host::new();
-    host.balancer.start_again().unwrap();
+    host.balancer.start_process().unwrap();
     host.wait_for_writer(1);
     let file = host.balancer.configuration().to_owned();
     let valid = fs::read_to_string(&file).unwrap();

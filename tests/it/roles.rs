@@ -188,7 +188,7 @@ fn a_term_that_goes_backwards_is_not_accepted() {
     // A restarted agent does not remember the terms that the previous agent has seen.
     stage.set_claim(3, ReportedRole::replica(6));
     assert!(stage.balancer.terminate().unwrap().success());
-    stage.balancer.start_again().unwrap();
+    stage.balancer.start_process().unwrap();
     stage.expect_writer(2);
 }
 
@@ -232,7 +232,7 @@ fn a_restarted_agent_does_not_select_the_old_leader() {
     let statuses = stage.balancer.watch_status(Duration::from_millis(10));
     for _ in 0..3 {
         stage.balancer.kill().unwrap();
-        stage.balancer.start_again().unwrap();
+        stage.balancer.start_process().unwrap();
         stage.wait_for("all servers checked", |status| {
             problem(status).contains("n1 claims to lead in term 5")
         });

@@ -58,7 +58,7 @@ fn the_columns_are_in_the_order_of_haproxy() {
             && theirs.starts_with("# pxname")
     });
     assert!(answers, "{theirs}");
-    let ours = site.table(&["stats", "--csv"]);
+    let ours = site.lb_output(&["stats", "--csv"]);
     let (theirs, ours) = (theirs.lines().next().unwrap(), ours.lines().next().unwrap());
     assert!(theirs.starts_with(ours), "\n{theirs}\n{ours}");
 }

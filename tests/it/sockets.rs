@@ -53,7 +53,7 @@ impl Stage {
         let toml = format!("cgroup = \"{}\"\n{rest}", cgroup.path());
         let mut balancer = Balancer::with_configuration(&lab, &toml).unwrap();
         balancer.set_log_filter("info,lb_userspace::shell::kernel::sockets=debug");
-        balancer.start_again().unwrap();
+        balancer.start_process().unwrap();
         balancer.wait_until_serving(WAIT_TIMEOUT).unwrap();
         Self {
             balancer,
@@ -322,7 +322,7 @@ fn the_next_agent_resets_connections_to_a_leader_that_was_deposed_without_an_age
     );
     stage.nodes[0].set_role(ReportedRole::replica(2));
     stage.nodes[1].set_role(ReportedRole::leader(2));
-    stage.balancer.start_again().unwrap();
+    stage.balancer.start_process().unwrap();
     expect_reset(sessions);
     stage.wait_for_writer(Some("n2"));
     assert!(stage.balancer.output().contains("adopted=true"));
@@ -343,7 +343,7 @@ fn sockets_that_are_closed_after_a_restart_are_removed_from_the_tables() {
         if !has_cells {
             tables::remove_cells(&stage.balancer.pins().unwrap());
         }
-        stage.balancer.start_again().unwrap();
+        stage.balancer.start_process().unwrap();
         stage.wait_for_writer(Some("n1"));
         assert_eq!(stage.writer_connections(), 2);
         assert_eq!(stage.balancer.flows().unwrap().total, 2);
@@ -363,7 +363,7 @@ fn a_program_that_an_older_release_did_not_have_is_attached() {
     let sessions = stage.sessions(WRITE.into());
     stage.balancer.kill().unwrap();
     tables::detach_program(&stage.balancer.pins().unwrap(), "lb_ended");
-    stage.balancer.start_again().unwrap();
+    stage.balancer.start_process().unwrap();
     stage.wait_for_writer(Some("n1"));
     assert_eq!(stage.writer_connections(), 2);
     // Only `lb_ended` notices the end of a Multipath TCP connection.

@@ -133,19 +133,19 @@ fn top_shows_a_failover_and_can_drain_a_server() {
     top.press(&["n"]);
     top.press(&["d"]);
     top.expect_text(&["(y/n) Drain kv/n3?"]);
-    assert!(!site.table(&["status"]).contains("overrides"));
+    assert!(!site.lb_output(&["status"]).contains("overrides"));
     top.press(&["y"]);
     top.expect_text(&["kv/n3: drain", "DRAIN"]);
     top.press(&["r"]);
     top.press(&["y"]);
     top.expect_text(&["UP"]);
-    let is_cleared = || !site.table(&["status"]).contains("DRAIN");
+    let is_cleared = || !site.lb_output(&["status"]).contains("DRAIN");
     assert!(wait_until(WAIT_TIMEOUT, is_cleared));
 
     // Without an agent, `lb top` waits for the next one.
     site.balancer.kill().unwrap();
     top.expect_text(&["! no agent answers on", "! waiting for the agent"]);
-    site.balancer.start_again().unwrap();
+    site.balancer.start_process().unwrap();
     top.expect_text(&["! n1 of kv is DOWN: L7STS"]);
 
     top.press(&["Escape"]);
@@ -186,9 +186,9 @@ fn draining_the_leader_needs_a_confirmation() {
     for (answer, result) in [("n", "exit code 1"), ("y", "kv/n1: drain")] {
         let drain = Terminal::run(&site, "drain kv/n1");
         drain.expect_text(&["kv/n1 is the leader: new connections of kv-write", "[y/N]"]);
-        assert!(!site.table(&["status"]).contains("overrides"));
+        assert!(!site.lb_output(&["status"]).contains("overrides"));
         drain.press(&[answer, "Enter"]);
         drain.expect_text(&[result]);
     }
-    assert!(site.table(&["status"]).contains("overrides"));
+    assert!(site.lb_output(&["status"]).contains("overrides"));
 }

@@ -46,7 +46,7 @@ fn check_kills_under_load(hook: Hook) {
         assert!(wait_until(WAIT_TIMEOUT, || transfer.received() > received));
         site.connect().unwrap().ping().unwrap();
 
-        site.balancer.start_again().unwrap();
+        site.balancer.start_process().unwrap();
         site.wait_for_all_targets();
         assert!(steady.wait_for_more(100, WAIT_TIMEOUT));
         let after = site.balancer.stats().unwrap();
@@ -59,7 +59,7 @@ fn check_kills_under_load(hook: Hook) {
             );
             assert_eq!((before.refused, after.refused), (0, 0));
         }
-        let flows = site.table(&["flows", "--service", WRITE_SERVICE]);
+        let flows = site.lb_output(&["flows", "--service", WRITE_SERVICE]);
         assert!(flows.contains(&idle.client()), "{flows}");
         let adopted = site.balancer.output().matches("adopted=true").count();
         assert_eq!(adopted, restart, "{}", site.balancer.output());
@@ -94,7 +94,7 @@ fn changing_the_hook_interrupts_no_connection() {
         let toml = fs::read_to_string(&file).unwrap();
         let (old, new) = (format!("\"{from}\""), format!("\"{to}\""));
         fs::write(&file, toml.replacen(&old, &new, 1)).unwrap();
-        site.balancer.start_again().unwrap();
+        site.balancer.start_process().unwrap();
         site.wait_for_all_targets();
         let output = site.balancer.output();
         assert!(output.contains(&format!("hook={to}")), "{output}");
@@ -127,7 +127,7 @@ fn a_larger_slots_map_replaces_the_old_one_and_connections_survive() {
     let toml = fs::read_to_string(&file).unwrap() + &services.collect::<String>();
     fs::write(file, toml).unwrap();
 
-    site.balancer.start_again().unwrap();
+    site.balancer.start_process().unwrap();
     let all = |status: &Status| (0..40).all(|i| status.targets(&format!("more{i}")).len() == 2);
     let what = "waiting for the new services";
     site.balancer
@@ -181,7 +181,7 @@ fn more_services_than_the_maps_have_room_for_need_a_stop() {
         site.client().enter(|| request_node_id(listen))
     };
     site.balancer.kill().unwrap();
-    site.balancer.start_again().unwrap();
+    site.balancer.start_process().unwrap();
     let what = "waiting for all services but one";
     let all_but_one = |status: &Status| without_targets(status) == 1;
     site.balancer
@@ -196,7 +196,7 @@ fn more_services_than_the_maps_have_room_for_need_a_stop() {
     site.balancer.lb(&["drain", &server]).unwrap();
 
     assert!(site.balancer.terminate().unwrap().success());
-    site.balancer.start_again().unwrap();
+    site.balancer.start_process().unwrap();
     let what = "waiting for all services";
     let all = |status: &Status| without_targets(status) == 0;
     site.balancer
@@ -219,7 +219,7 @@ fn pins_of_another_layout_are_reported_and_their_data_path_continues() {
     };
     let old_layout_pins = pin_root.join(format!("{NIC}-v1"));
     fs::rename(own_pins, &old_layout_pins).unwrap();
-    site.balancer.start_again().unwrap();
+    site.balancer.start_process().unwrap();
     let ended = wait_until(WAIT_TIMEOUT, || site.balancer.exit_status().is_some());
     assert!(ended, "{}", site.balancer.output());
     let agent_log = site.balancer.output();
@@ -244,7 +244,7 @@ fn an_incompatible_pinned_map_is_reported_and_its_data_path_continues() {
     fs::rename(at("TARGETS_V6"), at("TARGETS_V4")).unwrap();
     let pins_before = pins(&pin_directory);
 
-    site.balancer.start_again().unwrap();
+    site.balancer.start_process().unwrap();
     let ended = wait_until(WAIT_TIMEOUT, || site.balancer.exit_status().is_some());
     let agent_log = site.balancer.output();
     assert!(ended, "{agent_log}");
@@ -262,7 +262,7 @@ fn an_incompatible_pinned_map_is_reported_and_its_data_path_continues() {
     // Removing the directory, as the error suggests, fixes the problem.
     fs::remove_dir_all(&pin_directory).unwrap();
     site.balancer.take_exit_status().unwrap();
-    site.balancer.start_again().unwrap();
+    site.balancer.start_process().unwrap();
     site.wait_for_all_targets();
     site.connect().unwrap().ping().unwrap();
 }
@@ -276,7 +276,7 @@ fn if_pins_are_removed_during_a_start_it_fails_with_a_message_or_continues() {
     let own_pins = site.balancer.pins().unwrap();
     for pin in ["SLOTS", "link-"] {
         assert!(site.balancer.terminate().unwrap().success());
-        site.balancer.start_again().unwrap();
+        site.balancer.start_process().unwrap();
         let (mut pin_exists, mut removed) = (false, false);
         let settled = wait_until(WAIT_TIMEOUT, || {
             let mut names = fs::read_dir(&own_pins).into_iter().flatten().flatten();
@@ -291,7 +291,7 @@ fn if_pins_are_removed_during_a_start_it_fails_with_a_message_or_continues() {
                 format!("{} was removed while lb was starting", own_pins.display());
             assert!(agent_log.contains(&expected_error), "{pin}: {agent_log}");
             site.balancer.take_exit_status().unwrap();
-            site.balancer.start_again().unwrap();
+            site.balancer.start_process().unwrap();
         }
         site.wait_for_all_targets();
         site.connect().unwrap().ping().unwrap();
@@ -381,7 +381,7 @@ fn connections_survive_restarts_with_on_stop_leave() {
         assert!(steady.wait_for_more(100, WAIT_TIMEOUT));
         open.ping().unwrap();
         assert!(addresses(&site).contains("10.87.0.100/32"));
-        site.balancer.start_again().unwrap();
+        site.balancer.start_process().unwrap();
         site.wait_for_all_targets();
         assert!(steady.wait_for_more(100, WAIT_TIMEOUT));
     }
@@ -396,7 +396,7 @@ fn a_terminated_agent_also_removes_what_a_killed_one_left_behind() {
     let mut site = Site::start(|_| {});
     site.balancer.kill().unwrap();
     assert!(site.nic("ip", &["link", "show"]).contains("prog/xdp"));
-    site.balancer.start_again().unwrap();
+    site.balancer.start_process().unwrap();
     site.wait_for_all_targets();
     assert!(site.balancer.terminate().unwrap().success());
     assert!(!site.nic("ip", &["link", "show"]).contains("prog/xdp"));
@@ -412,7 +412,7 @@ fn a_vip_that_was_on_the_nic_before_the_start_is_not_removed() {
     assert!(site.balancer.terminate().unwrap().success());
     site.nic("ip", &["address", "add", "10.87.0.100/24", "dev"]);
     assert!(addresses(&site).contains("10.87.0.100/24"));
-    site.balancer.start_again().unwrap();
+    site.balancer.start_process().unwrap();
     site.wait_for_all_targets();
     site.connect().unwrap().ping().unwrap();
     assert!(site.balancer.terminate().unwrap().success());

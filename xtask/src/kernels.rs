@@ -2,7 +2,7 @@
 //! (QEMU).
 //!
 //! The tests start an agent with each way of attaching. They also run on this machine's kernel
-//! (`tests/it/life.rs`). The program `boot` of the lab runs them in the virtual machine.
+//! (`tests/it/life_cycle.rs`). The program `boot` of the lab runs them in the virtual machine.
 
 mod report;
 mod store;
@@ -22,7 +22,7 @@ use crate::step::step;
 use crate::workspace::Workspace;
 
 /// Prefixes of the names of the tests that run on each kernel.
-const TESTS: [&str; 2] = ["life::", "datapath::load::every_program"];
+const TESTS: [&str; 2] = ["life_cycle::", "datapath::load::every_program"];
 
 #[derive(Args)]
 pub struct Options {

@@ -8,9 +8,9 @@ use lb_common::wire::addr::Ipv4;
 use lb_common::wire::tcp::Flags;
 
 use crate::frame::Family as _;
-use crate::world::{Acknowledgment, Event, Setup, client_key};
+use crate::model::{Acknowledgment, Event, Setup, client_key};
 
-type Model = crate::world::Model<Ipv4>;
+type Model = crate::model::Model<Ipv4>;
 
 fn syn(model: &mut Model, client: u8) -> Verdict {
     let syn = Event::Client(client, Flags::SYN, Acknowledgment::Right);

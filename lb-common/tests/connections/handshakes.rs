@@ -8,9 +8,9 @@ use lb_common::wire::addr::Ipv4;
 use lb_common::wire::tcp::Flags;
 
 use crate::invariants::{Orphans, Snapshot, check_connection_counts, check_tables};
-use crate::world::{Acknowledgment, Event, Setup};
+use crate::model::{Acknowledgment, Event, Setup};
 
-type Model = crate::world::Model<Ipv4>;
+type Model = crate::model::Model<Ipv4>;
 
 const SYN_ACK: Event = Event::Server(0, Flags(0x12));
 

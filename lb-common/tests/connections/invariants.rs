@@ -14,7 +14,7 @@ use proptest::prelude::*;
 use proptest::test_runner::TestCaseError;
 
 use crate::frame::{Family, checksums_valid};
-use crate::world::{ALL_TARGETS, Acknowledgment, Event, Model, PacketTrace};
+use crate::model::{ALL_TARGETS, Acknowledgment, Event, Model, PacketTrace};
 
 type CheckResult = Result<(), TestCaseError>;
 

@@ -8,10 +8,10 @@ mod frame;
 mod handshakes;
 mod interrupted;
 mod invariants;
+mod model;
 mod pair;
 mod races;
 mod selection;
-mod world;
 
 use lb_common::wire::addr::{Ipv4, Ipv6};
 use proptest::prelude::*;
@@ -19,7 +19,7 @@ use proptest::test_runner::TestCaseError;
 
 use frame::Family;
 use invariants::{Orphans, Snapshot};
-use world::{Event, Model, Setup, event, setup};
+use model::{Event, Model, Setup, event, setup};
 
 /// Returns a configuration with at least `minimum` cases. The callers' numbers were enough to find
 /// every bug that was introduced on purpose. `PROPTEST_CASES` can increase the number.

@@ -16,9 +16,9 @@ use lb_common::wire::tcp::Flags;
 use proptest::prelude::*;
 use proptest::test_runner::TestCaseError;
 
-use crate::world::{ALL_TARGETS, Acknowledgment, CLIENTS, Event, Setup, client_key, event, setup};
+use crate::model::{ALL_TARGETS, Acknowledgment, CLIENTS, Event, Setup, client_key, event, setup};
 
-type Model = crate::world::Model<Ipv4>;
+type Model = crate::model::Model<Ipv4>;
 type Connections = BTreeMap<FlowKey<Ipv4>, Flow<Ipv4>>;
 
 /// Identifies the connection table of the first balancer.

@@ -17,9 +17,9 @@ use lb_common::wire::tcp::Flags;
 use crate::frame::{Segment, frame, segment};
 use crate::interrupted::Interrupted;
 use crate::invariants::{Orphans, Snapshot, check_connection_counts, check_tables};
-use crate::world::{Acknowledgment, Event, Setup, client_key};
+use crate::model::{Acknowledgment, Event, Setup, client_key};
 
-type Model = crate::world::Model<Ipv4>;
+type Model = crate::model::Model<Ipv4>;
 
 /// The verdicts of two CPUs, and the model after both have finished.
 struct Outcome {

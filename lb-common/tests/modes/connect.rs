@@ -12,7 +12,7 @@ use lb_common::tables::{SharedTables as _, Sockets as _};
 use lb_common::wire::addr::Port;
 use lb_common::wire::tcp::Flags;
 
-use crate::world::*;
+use crate::fixtures::*;
 
 const SOCKET: SocketCookie = SocketCookie(0x1_0000_4711);
 

@@ -11,7 +11,7 @@ use lb_common::wire::icmp::IcmpError;
 use lb_common::wire::network::NetworkHeader;
 use lb_common::wire::tcp::Flags;
 
-use crate::world::*;
+use crate::fixtures::*;
 
 /// Returns a router's "packet too big" error with an MTU of 1400. The error quotes a packet with
 /// this `key` and 100 bytes of payload, and is addressed to the sender of that packet.

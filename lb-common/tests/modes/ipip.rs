@@ -10,8 +10,8 @@ use lb_common::wire::icmp::IcmpErrorHeaders;
 use lb_common::wire::network::NetworkHeader;
 use lb_common::wire::tcp::Flags;
 
+use crate::fixtures::*;
 use crate::icmp::{icmp_sum, too_big};
-use crate::world::*;
 
 /// Returns the outer header of a frame, and the frame without that header. `link` is the length of
 /// the Ethernet header, including VLAN tags.

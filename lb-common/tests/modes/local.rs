@@ -9,8 +9,8 @@ use lb_common::wire::network::NetworkHeader;
 use lb_common::wire::tcp::Flags;
 use lb_common::wire::tcp::pseudo_sum;
 
+use crate::fixtures::*;
 use crate::icmp::too_big;
-use crate::world::*;
 
 /// Returns true if the TCP checksum of a segment is valid.
 fn tcp_checksum_valid<A: Family>(frame: &[u8]) -> bool {

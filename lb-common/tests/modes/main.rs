@@ -11,9 +11,9 @@ macro_rules! on_both_families {
 }
 
 mod connect;
+mod fixtures;
 mod icmp;
 mod ipip;
 mod local;
 mod multipath;
 mod resets;
-mod world;

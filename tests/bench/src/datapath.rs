@@ -120,7 +120,7 @@ impl<A: BenchFamily> DataPath<A> {
             load(&mut bench, &program.name(HookPoint::Xdp, A::SUFFIX))?;
         }
         load(&mut bench, "bench_drop")?;
-        let mut maps = Maps::take_map(&mut lb)?;
+        let mut maps = Maps::take_all(&mut lb)?;
         maps.install(&table_state.translate::<A>())?;
         // The agent stores the Ethernet addresses of its host, too.
         let own_mac = Mac::from(BALANCER_MAC).key();

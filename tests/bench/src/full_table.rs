@@ -107,7 +107,7 @@ impl FullTable {
         let mut balancer = Balancer::with_configuration(&lab, &configuration.to_toml())?;
         balancer.set_program(program);
         balancer.set_log_filter("info,lb_userspace::shell::kernel::flows=debug");
-        balancer.start_again()?;
+        balancer.start_process()?;
         balancer.wait_until_serving(TIMEOUT)?;
         let pins = balancer.pins()?;
         let map = |name: &str| Ok::<_, anyhow::Error>(MapData::from_pin(pins.join(name))?);

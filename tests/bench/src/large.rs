@@ -46,7 +46,7 @@ pub fn run(effort: Effort) -> Result<Vec<Row>> {
     let any_address = SocketAddrV4::new(Ipv4Addr::UNSPECIFIED, PORT);
     let _server = Server::echo(lab.node(1), any_address)?;
     let mut balancer = Balancer::with_configuration(&lab, &configuration(services, interval))?;
-    balancer.start_again()?;
+    balancer.start_process()?;
     let pid = balancer.pid().context("lb is not running")?;
     // Do not query the agent while it starts, because the queries would add CPU time.
     pause(interval * 3);

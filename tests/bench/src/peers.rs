@@ -175,7 +175,7 @@ route = "any"
         );
     }
     let mut balancer = Balancer::with_configuration(lab, &toml)?;
-    balancer.start_again()?;
+    balancer.start_process()?;
     balancer.wait_for_status("waiting for both services", START_TIMEOUT, |status| {
         ["http", "bulk"]
             .iter()

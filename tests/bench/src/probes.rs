@@ -163,7 +163,7 @@ fn agent_cpu_share(
     };
     let configuration = configuration(servers, &format!("{check}{port_and_tls_keys}"), role);
     let mut balancer = Balancer::with_configuration(lab, &configuration)?;
-    cpus.run_on_others(|| balancer.start_again())?;
+    cpus.run_on_others(|| balancer.start_process())?;
     balancer.wait_for_status("all servers are UP", START_TIMEOUT, |status| {
         let servers = &status.pools[0].servers;
         servers.iter().all(|server| server.state == "UP")

@@ -171,7 +171,7 @@ fn measure_agent(services: u16, scrapes: usize) -> Result<Vec<Row>> {
         .collect::<Result<Vec<_>>>()?;
     let started = Instant::now();
     let mut balancer = Balancer::with_configuration(&lab, &configuration(services))?;
-    balancer.start_again()?;
+    balancer.start_process()?;
     wait_for_targets(&mut balancer, services, SERVERS)?;
     let start_seconds = started.elapsed().as_secs_f64();
     let pid = balancer.pid().context("lb is not running")?;

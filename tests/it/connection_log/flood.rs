@@ -24,7 +24,7 @@ use serde_json::Value;
 
 use super::log;
 use crate::connections::{Site, WAIT_TIMEOUT, spec_for};
-use crate::life::programs_of;
+use crate::life_cycle::programs_of;
 
 /// Name of the TC program.
 const PROGRAM_NAME: &str = "lb_tc";

@@ -1,8 +1,8 @@
 //! Tests connections through `lb`: server selection, data transfer, refusals, timeouts and
 //! counters.
 
-mod accounts;
-mod forgotten;
+mod counters;
+mod expiry;
 mod refusals;
 mod reports;
 mod retries;

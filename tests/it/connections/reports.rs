@@ -48,7 +48,7 @@ fn site(port: u16, change: impl FnOnce(&mut Configuration)) -> Site {
     site.balancer
         .set_log_filter("info,lb_userspace::shell::kernel::events=debug");
     site.balancer.kill().unwrap();
-    site.balancer.start_again().unwrap();
+    site.balancer.start_process().unwrap();
     let up = wait_until(WAIT_TIMEOUT, || {
         site.balancer
             .output()

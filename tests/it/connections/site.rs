@@ -133,7 +133,7 @@ impl Site {
     }
 
     /// Runs an `lb` command and returns its output as text.
-    pub fn table(&self, arguments: &[&str]) -> String {
+    pub fn lb_output(&self, arguments: &[&str]) -> String {
         let output = Command::new(binaries::find("lb").unwrap())
             .args(arguments)
             .arg("--socket")

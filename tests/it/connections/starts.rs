@@ -207,14 +207,14 @@ fn a_nic_name_can_contain_a_dot() {
     let toml = toml.replacen(&format!("[\"{NIC}\"]"), &format!("[\"{dotted_name}\"]"), 1);
     let mut balancer = Balancer::with_configuration(&lab, &toml).unwrap();
     for adopted in ["adopted=false", "adopted=true"] {
-        balancer.start_again().unwrap();
+        balancer.start_process().unwrap();
         // The log is written in the background, and would be lost if the agent were killed without
         // this wait.
         let up = wait_until(WAIT_TIMEOUT, || balancer.output().contains(adopted));
         assert!(up, "{}", balancer.output());
         balancer.kill().unwrap();
     }
-    balancer.start_again().unwrap();
+    balancer.start_process().unwrap();
     assert!(wait_until(WAIT_TIMEOUT, || balancer.status().is_ok()));
     assert!(balancer.terminate().unwrap().success());
     assert!(!lab.bpffs().join("lb").exists());
@@ -288,7 +288,7 @@ fn the_agent_exits_when_its_interface_is_removed_and_the_next_one_adopts_the_con
 
     attach_new_nic(&site.lab);
     site.balancer.kill().unwrap();
-    site.balancer.start_again().unwrap();
+    site.balancer.start_process().unwrap();
     site.wait_for_all_targets();
     assert!(site.balancer.output().contains("adopted=true"));
     site.connect().unwrap().ping().unwrap();

@@ -64,7 +64,7 @@ fn a_client_port_always_reaches_the_same_server_even_after_restarts() {
     ];
     for stop in ways_to_stop {
         stop(&mut site);
-        site.balancer.start_again().unwrap();
+        site.balancer.start_process().unwrap();
         site.wait_for_all_targets();
         assert_eq!(servers_by_port(&site), initial_servers);
     }

@@ -20,7 +20,7 @@ fn describe(program: &Xdp, partial: PartialChecksum) -> u32 {
         .verified_instruction_count()
         .expect("the kernel reports the number of verified instructions");
     let size = info.size_translated().unwrap_or_default();
-    println!("{partial:?}: {verified} verified instructions, {size} bytes of machine code");
+    println!("{partial:?}: {verified} verified instructions, {size} bytes of BPF instructions");
     assert_eq!(info.name_as_str(), Some("lb"));
     verified
 }

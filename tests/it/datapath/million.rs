@@ -305,7 +305,7 @@ fn check_counters(kernel: &mut Kernel) -> u32 {
 fn open_connections_are_counted_correctly_after_a_million_connections() {
     privileged!();
     let mut kernel =
-        Kernel::with_room(PartialChecksum::Finish, TABLE_SIZES).expect("the program loads");
+        Kernel::with_table_sizes(PartialChecksum::Finish, TABLE_SIZES).expect("the program loads");
     kernel
         .install(&initial_tables())
         .expect("the tables can be written");

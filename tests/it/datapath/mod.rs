@@ -1,12 +1,12 @@
 //! Runs the test cases of `lb_tests::rows` in the kernel with `BPF_PROG_TEST_RUN`. Also contains
 //! the tests that only apply to the kernel program.
 
-mod chance;
+mod connection_log;
 mod counters;
-mod endings;
+mod headroom;
 mod load;
 mod million;
-mod room;
+mod randomness;
 mod rows;
 mod stack;
 mod trace;

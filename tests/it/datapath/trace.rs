@@ -29,7 +29,7 @@ fn compare_traces<A: Family>() -> Result<()> {
     let mut kernel = Kernel::load(PartialChecksum::Finish)?;
     let mut seen_reasons = BTreeSet::new();
     for seed in 0..SEEDS {
-        let (mut random, table_state, syns) = trace::world::<A>(seed);
+        let (mut random, table_state, syns) = trace::tables_for_seed::<A>(seed);
         let tables = table_state.to_fake_tables();
         kernel.install(&table_state)?;
         for _ in 0..syns {

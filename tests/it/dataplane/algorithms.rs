@@ -15,7 +15,7 @@ use lb_tests::traffic::congestion::Congestion;
 use lb_tests::traffic::steady_load::SteadyLoad;
 use lb_tests::wait::wait_until;
 
-use super::{Call, Stage, WAIT_TIMEOUT};
+use super::{ServerConnection, Stage, WAIT_TIMEOUT};
 
 fn stage(service: &str, weights: [u32; 3]) -> Stage {
     Stage::start(|configuration| set_weights(configuration, service, weights))
@@ -48,9 +48,9 @@ fn random_follows_the_weights_approximately() {
     let stage = stage(r#"algorithm = "random""#, [3, 2, 1]);
     let mut order = Vec::new();
     for _ in 0..CALLS {
-        let call = stage.call().unwrap();
-        order.push(call.server);
-        call.abort();
+        let connection = stage.connect().unwrap();
+        order.push(connection.server);
+        connection.abort();
     }
     for (server, weight) in [(1, 3), (2, 2), (3, 1)] {
         let expected = CALLS * weight / 6;
@@ -90,11 +90,11 @@ fn add_client_addresses(client: &Namespace) {
 /// Returns the server for each source address. Each connection uses a new port.
 fn servers_by_source(stage: &Stage) -> BTreeMap<u8, u64> {
     let server_of = |last_octet| {
-        let call = stage
-            .call_from(stage.client(), source(last_octet), 0)
+        let connection = stage
+            .connect_from(stage.client(), source(last_octet), 0)
             .unwrap();
-        let server = call.server;
-        call.abort();
+        let server = connection.server;
+        connection.abort();
         (last_octet, server)
     };
     SOURCES.into_iter().map(server_of).collect()
@@ -166,13 +166,13 @@ fn least_connections_prefers_servers_with_fewer_connections() {
     const HELD: usize = 40;
     const CALLS: usize = 180;
     let stage = stage(r#"algorithm = "least-connections""#, [1, 1, 1]);
-    let mut held: Vec<Call> = Vec::new();
+    let mut held: Vec<ServerConnection> = Vec::new();
     while held.len() < HELD {
-        let call = stage.call().unwrap();
-        if call.server == 1 {
-            held.push(call);
+        let connection = stage.connect().unwrap();
+        if connection.server == 1 {
+            held.push(connection);
         } else {
-            call.abort();
+            connection.abort();
         }
     }
     assert_eq!(stage.target(1).open, HELD as u64);
@@ -181,7 +181,7 @@ fn least_connections_prefers_servers_with_fewer_connections() {
     // With a random selection, it would get one in three.
     let at_busy_server = shares.get(&1).copied().unwrap_or(0);
     assert!(at_busy_server < CALLS * 2 / 9, "{shares:?}");
-    assert!(held.iter_mut().all(|call| call.ping().is_ok()));
+    assert!(held.iter_mut().all(|connection| connection.ping().is_ok()));
     drop(held);
     stage.wait_until_all_closed();
 }
@@ -192,10 +192,10 @@ fn connection_counts_return_to_zero_after_servers_go_down_and_up() {
     const CONNECTIONS: usize = 1500;
     let mut stage = stage(r#"algorithm = "least-connections""#, [3, 2, 1]);
     let load = SteadyLoad::start(stage.client(), address::READ, 4);
-    let mut held: Vec<Call> = Vec::new();
+    let mut held: Vec<ServerConnection> = Vec::new();
     for server in [1, 2, 3, 1, 2, 3] {
         let other_servers: Vec<usize> = (1..=3).filter(|&id| id != server).collect();
-        held.extend((0..20).filter_map(|_| stage.call().ok()));
+        held.extend((0..20).filter_map(|_| stage.connect().ok()));
         assert!(load.wait_for_more(CONNECTIONS / 6, WAIT_TIMEOUT));
         stage.stop_server(server);
         stage.wait_for_targets(&other_servers);
@@ -210,7 +210,7 @@ fn connection_counts_return_to_zero_after_servers_go_down_and_up() {
         answers.failures
     );
     // Connections that were not reset are still open and must be counted.
-    held.retain_mut(|call| call.ping().is_ok());
+    held.retain_mut(|connection| connection.ping().is_ok());
     let alive = held.len() as u64;
     stage.wait_for_stats(&format!("{alive} open connections"), |stats| {
         stats.targets.iter().map(|target| target.open).sum::<u64>() == alive

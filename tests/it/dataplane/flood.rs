@@ -10,7 +10,7 @@ use lb_tests::traffic::connections::{Answers, count_answers};
 use lb_tests::traffic::flood::{Flood, Plan};
 use lb_tests::wait::wait_until;
 
-use super::{Call, Stage, WAIT_TIMEOUT};
+use super::{ServerConnection, Stage, WAIT_TIMEOUT};
 
 /// Size of the half-open table.
 const HALF_OPEN: u64 = 512;
@@ -34,7 +34,8 @@ fn check_flood(family: Family) {
     let stage = Stage::with(&spec, family, |configuration| {
         configuration.top = format!("limits = {{ half_open = {HALF_OPEN} }}");
     });
-    let mut established: Vec<Call> = (0..50).map(|_| stage.call().unwrap()).collect();
+    let mut established: Vec<ServerConnection> =
+        (0..50).map(|_| stage.connect().unwrap()).collect();
     let plan = Plan {
         target: family.read(),
         rate: 20_000,
@@ -50,8 +51,8 @@ fn check_flood(family: Family) {
     let (before, mut answers) = (opened(), Answers::default());
     let enough = wait_until(WAIT_TIMEOUT, || {
         answers.merge(count_answers(stage.client(), family.read(), ROUND, 4));
-        for call in &mut established {
-            call.ping().unwrap();
+        for connection in &mut established {
+            connection.ping().unwrap();
         }
         let flood_syns = (opened() - before).saturating_sub(answers.total() as u64);
         flood_syns >= SYNS && answers.total() >= CONNECTIONS
@@ -74,8 +75,8 @@ fn check_flood(family: Family) {
     // After the flood, everything works as before.
     let after = count_answers(stage.client(), family.read(), 100, 2);
     assert_eq!(after.failures, BTreeMap::new());
-    for call in &mut established {
-        call.ping().unwrap();
+    for connection in &mut established {
+        connection.ping().unwrap();
     }
     drop(established);
     stage.wait_until_all_closed();

@@ -42,7 +42,7 @@ fn auto_selects_tc_on_a_virtual_interface_and_logs_why() {
     let toml = Configuration::for_nodes(&lab).to_toml();
     let toml = toml.replacen("\"xdp-native\"", "\"auto\"", 1);
     let mut balancer = Balancer::with_configuration(&lab, &toml).unwrap();
-    balancer.start_again().unwrap();
+    balancer.start_process().unwrap();
     let up = wait_until(WAIT_TIMEOUT, || balancer.output().contains("is attached"));
     let output = balancer.output();
     assert!(up, "{output}");

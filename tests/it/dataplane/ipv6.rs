@@ -118,7 +118,7 @@ fn status_flows_and_stats_show_addresses_in_brackets() {
         ("stats", "[fd87::100]:8080"),
         ("flows", &open.client()),
     ] {
-        let table = site.table(&[subcommand]);
+        let table = site.lb_output(&[subcommand]);
         assert!(
             table.contains(expected),
             "lb {subcommand}: {expected} is not in\n{table}"
@@ -137,7 +137,7 @@ fn connections_survive_a_killed_agent_and_are_adopted_by_the_next_one() {
     for open in [&mut opened_with_agent, &mut opened_without_agent] {
         open.ping().unwrap();
     }
-    site.balancer.start_again().unwrap();
+    site.balancer.start_process().unwrap();
     site.wait_for_all_targets();
     assert!(site.balancer.output().contains("adopted=true"));
     for open in [&mut opened_with_agent, &mut opened_without_agent] {
@@ -160,7 +160,7 @@ fn the_vip_is_added_to_the_nic_and_removed_again() {
     );
     site.balancer.kill().unwrap();
     assert!(addresses(&site).contains(VIP), "{}", addresses(&site));
-    site.balancer.start_again().unwrap();
+    site.balancer.start_process().unwrap();
     site.wait_for_all_targets();
     assert!(site.balancer.terminate().unwrap().success());
     assert!(!addresses(&site).contains(VIP), "{}", addresses(&site));
@@ -193,7 +193,7 @@ fn the_vip_is_announced_after_it_moves_to_another_host() {
         .args(["-n", &client])
         .args(set_wrong_entry.split(' '));
     assert!(command.status().unwrap().success());
-    site.balancer.start_again().unwrap();
+    site.balancer.start_process().unwrap();
     site.wait_for_all_targets();
     let advertised = wait_until(WAIT_TIMEOUT, || {
         let mut command = Command::new("ip");

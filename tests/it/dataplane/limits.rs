@@ -13,7 +13,7 @@ use lb_tests::privileged;
 use lb_tests::traffic::Failure;
 use lb_tests::wait::wait_until;
 
-use super::{Call, Stage, WAIT_TIMEOUT};
+use super::{ServerConnection, Stage, WAIT_TIMEOUT};
 
 /// Starts a stage with these configuration lines for the read service and for each server.
 fn stage(service: &str, servers: &str) -> Stage {
@@ -25,18 +25,18 @@ fn stage(service: &str, servers: &str) -> Stage {
     })
 }
 
-fn open_connections(stage: &Stage, count: usize) -> Vec<Call> {
-    (0..count).map(|_| stage.call().unwrap()).collect()
+fn open_connections(stage: &Stage, count: usize) -> Vec<ServerConnection> {
+    (0..count).map(|_| stage.connect().unwrap()).collect()
 }
 
 /// Waits until a connection is accepted.
-fn wait_for_connection(stage: &Stage) -> Call {
-    let mut call = None;
+fn wait_for_connection(stage: &Stage) -> ServerConnection {
+    let mut connection = None;
     wait_until(WAIT_TIMEOUT, || {
-        call = stage.call().ok();
-        call.is_some()
+        connection = stage.connect().ok();
+        connection.is_some()
     });
-    call.expect("the service has room again, but clients cannot connect")
+    connection.expect("the service has room again, but clients cannot connect")
 }
 
 fn refused_count(stage: &Stage) -> u64 {
@@ -57,17 +57,24 @@ fn full_servers_get_no_connections_and_clients_are_reset_if_all_are_full() {
         let stage = stage(&service, &format!("max_connections = {LIMIT_PER_SERVER}"));
         let mut held = open_connections(&stage, 3 * LIMIT_PER_SERVER);
         for server in 1..=3 {
-            let at_server = held.iter().filter(|call| call.server == server).count();
+            let at_server = held
+                .iter()
+                .filter(|connection| connection.server == server)
+                .count();
             assert_eq!(at_server, LIMIT_PER_SERVER, "{algorithm}: n{server}");
         }
         for attempt in 1..=3 {
-            assert_eq!(stage.call().unwrap_err(), Failure::Refused, "{algorithm}");
+            assert_eq!(
+                stage.connect().unwrap_err(),
+                Failure::Refused,
+                "{algorithm}"
+            );
             let stats = stage.balancer.stats().unwrap();
             assert_eq!(stats.packets("servers_full"), attempt, "{algorithm}");
             assert_eq!(refused_count(&stage), attempt, "{algorithm}");
         }
         // The closed connection only frees room on its own server.
-        for end in [Call::abort, drop] {
+        for end in [ServerConnection::abort, drop] {
             let closed = held.remove(0);
             let server = closed.server;
             end(closed);
@@ -75,8 +82,12 @@ fn full_servers_get_no_connections_and_clients_are_reset_if_all_are_full() {
             assert_eq!(replacement.server, server, "{algorithm}");
             held.push(replacement);
         }
-        assert_eq!(stage.call().unwrap_err(), Failure::Refused, "{algorithm}");
-        assert!(held.iter_mut().all(|call| call.ping().is_ok()));
+        assert_eq!(
+            stage.connect().unwrap_err(),
+            Failure::Refused,
+            "{algorithm}"
+        );
+        assert!(held.iter_mut().all(|connection| connection.ping().is_ok()));
     }
 }
 
@@ -87,13 +98,20 @@ fn parallel_connections_never_exceed_a_servers_limit() {
     const CLIENTS: usize = 40;
     let stage = stage("", &format!("max_connections = {LIMIT_PER_SERVER}"));
     for _ in 0..3 {
-        let held: Vec<Call> = thread::scope(|scope| {
-            let calls: Vec<_> = (0..CLIENTS).map(|_| scope.spawn(|| stage.call())).collect();
-            let calls = calls.into_iter().map(|call| call.join().unwrap());
-            calls.filter_map(Result::ok).collect()
+        let held: Vec<ServerConnection> = thread::scope(|scope| {
+            let connections: Vec<_> = (0..CLIENTS)
+                .map(|_| scope.spawn(|| stage.connect()))
+                .collect();
+            let connections = connections
+                .into_iter()
+                .map(|connection| connection.join().unwrap());
+            connections.filter_map(Result::ok).collect()
         });
         for server in 1..=3 {
-            let at_server = held.iter().filter(|call| call.server == server).count();
+            let at_server = held
+                .iter()
+                .filter(|connection| connection.server == server)
+                .count();
             assert_eq!(at_server, LIMIT_PER_SERVER, "n{server}");
             assert_eq!(stage.target(server as usize).open, LIMIT_PER_SERVER as u64);
         }
@@ -108,14 +126,14 @@ fn a_full_service_accepts_connections_again_when_one_ends() {
     let stage = stage("max_connections = 5", "");
     let mut held = open_connections(&stage, 5);
     for attempt in 1..=3 {
-        assert_eq!(stage.call().unwrap_err(), Failure::Refused);
+        assert_eq!(stage.connect().unwrap_err(), Failure::Refused);
         let stats = stage.balancer.stats().unwrap();
         assert_eq!(stats.packets("service_full"), attempt);
     }
     drop(held.pop());
     held.push(wait_for_connection(&stage));
-    assert_eq!(stage.call().unwrap_err(), Failure::Refused);
-    assert!(held.iter_mut().all(|call| call.ping().is_ok()));
+    assert_eq!(stage.connect().unwrap_err(), Failure::Refused);
+    assert!(held.iter_mut().all(|connection| connection.ping().is_ok()));
     drop(held);
     stage.wait_until_all_closed();
     assert_eq!(open_connections(&stage, 5).len(), 5);
@@ -140,7 +158,7 @@ fn with_on_full_drop_a_client_connects_when_there_is_room() {
     assert_eq!(refused_count(&stage), 1);
     // The client retransmits its SYN and is accepted.
     thread::scope(|scope| {
-        let waiting = scope.spawn(|| stage.call());
+        let waiting = scope.spawn(|| stage.connect());
         stage.wait_for_stats("another SYN", |stats| stats.packets("service_full") >= 2);
         drop(held.pop());
         waiting.join().unwrap().unwrap();
@@ -164,7 +182,7 @@ fn without_a_target_clients_are_reset_or_dropped() {
         if drops_syns {
             assert!(is_syn_dropped(&stage));
         } else {
-            assert_eq!(stage.call().unwrap_err(), Failure::Refused);
+            assert_eq!(stage.connect().unwrap_err(), Failure::Refused);
         }
         let stats = stage.balancer.stats().unwrap();
         assert!(stats.packets("no_target") >= 1);
@@ -212,25 +230,27 @@ fn the_connection_limit_of_a_source_is_enforced() {
         configuration.read_service = "source = { connections = 3 }".to_owned();
     });
     let any_address = Family::V4.unspecified();
-    for end in [Call::abort, drop] {
+    for end in [ServerConnection::abort, drop] {
         let mut held = open_connections(&stage, 3);
         // A restarted agent must still count the open connections.
         stage.balancer.kill().unwrap();
-        stage.balancer.start_again().unwrap();
+        stage.balancer.start_process().unwrap();
         stage.wait_for_targets(&[1, 2]);
-        assert_eq!(stage.call().unwrap_err(), Failure::Refused);
+        assert_eq!(stage.connect().unwrap_err(), Failure::Refused);
         let other_client = &stage.lab.clients()[1];
         for _ in 0..3 {
-            held.push(stage.call_from(other_client, any_address, 0).unwrap());
+            held.push(stage.connect_from(other_client, any_address, 0).unwrap());
         }
         assert_eq!(
-            stage.call_from(other_client, any_address, 0).unwrap_err(),
+            stage
+                .connect_from(other_client, any_address, 0)
+                .unwrap_err(),
             Failure::Refused
         );
         end(held.remove(0));
         held.push(wait_for_connection(&stage));
-        assert_eq!(stage.call().unwrap_err(), Failure::Refused);
-        assert!(held.iter_mut().all(|call| call.ping().is_ok()));
+        assert_eq!(stage.connect().unwrap_err(), Failure::Refused);
+        assert!(held.iter_mut().all(|connection| connection.ping().is_ok()));
         held.into_iter().for_each(end);
         stage.wait_until_all_closed();
     }

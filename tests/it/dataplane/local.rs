@@ -11,7 +11,7 @@ use lb_tests::privileged;
 use lb_tests::traffic::bulk;
 use lb_tests::wait::wait_until;
 
-use super::{Call, WAIT_TIMEOUT, for_each_hook_and_family, strict_lab};
+use super::{ServerConnection, WAIT_TIMEOUT, for_each_hook_and_family, strict_lab};
 
 #[test]
 fn a_local_server_sees_the_clients_address() {
@@ -77,9 +77,11 @@ fn check_local_and_remote(hook: Hook, family: Family, what: &str) {
     let lab = strict_lab(hook);
     let (nodes, configuration) = start_local_and_remote(&lab, hook, family);
     let mut balancer = Balancer::start(&lab, &configuration).unwrap();
-    let call = |service| {
+    let connection = |service| {
         let from = SocketAddr::new(family.unspecified(), 0);
-        lab.client().enter(|| Call::connect(from, service)).unwrap()
+        lab.client()
+            .enter(|| ServerConnection::connect(from, service))
+            .unwrap()
     };
     for (term, [leader, replica]) in (1..).zip([[1, 2], [2, 1], [1, 2]]) {
         nodes[replica - 1].set_role(ReportedRole::replica(term));
@@ -91,7 +93,7 @@ fn check_local_and_remote(hook: Hook, family: Family, what: &str) {
                 && status.targets(READ_SERVICE) == names[1..]
         });
         status.unwrap();
-        let (mut write, mut read) = (call(family.write()), call(family.read()));
+        let (mut write, mut read) = (connection(family.write()), connection(family.read()));
         assert_eq!(
             [write.server, read.server],
             [leader, replica].map(|id| id as u64)
@@ -102,8 +104,8 @@ fn check_local_and_remote(hook: Hook, family: Family, what: &str) {
             balancer.kill().unwrap();
             write.ping().unwrap();
             read.ping().unwrap();
-            assert_eq!(call(family.write()).server, leader as u64);
-            balancer.start_again().unwrap();
+            assert_eq!(connection(family.write()).server, leader as u64);
+            balancer.start_process().unwrap();
             balancer.wait_until_serving(WAIT_TIMEOUT).unwrap();
             write.ping().unwrap();
         }
@@ -142,7 +144,7 @@ fn check_shared_address(hook: Hook, family: Family, what: &str) {
         );
     }
     let mut balancer = Balancer::with_configuration(&lab, &toml).unwrap();
-    balancer.start_again().unwrap();
+    balancer.start_process().unwrap();
     let description = format!("{what}: waiting for both servers");
     let status = balancer.wait_for_status(&description, WAIT_TIMEOUT, |status| {
         status.targets(WRITE_SERVICE) == ["n1"] && status.targets(READ_SERVICE) == ["n2"]
@@ -150,23 +152,24 @@ fn check_shared_address(hook: Hook, family: Family, what: &str) {
     status.unwrap();
     for (service, server) in services.into_iter().zip([1, 2]) {
         let from = SocketAddr::new(family.unspecified(), 0);
-        let call = lab
+        let connection = lab
             .client()
-            .enter(|| Call::connect(from, listen_address(service)));
-        let mut call = call.unwrap_or_else(|error| panic!("{what}: {service}: {error:?}"));
-        assert_eq!(call.server, server, "{what}");
-        call.ping().unwrap();
+            .enter(|| ServerConnection::connect(from, listen_address(service)));
+        let mut connection =
+            connection.unwrap_or_else(|error| panic!("{what}: {service}: {error:?}"));
+        assert_eq!(connection.server, server, "{what}");
+        connection.ping().unwrap();
     }
     // The local server can still be reached directly at its own port, and `lb` does not remove the
     // host's address when it stops.
     let direct = SocketAddr::new(own_address, API_PORT);
     let direct_call = lab
         .client()
-        .enter(|| Call::connect(SocketAddr::new(family.unspecified(), 0), direct));
+        .enter(|| ServerConnection::connect(SocketAddr::new(family.unspecified(), 0), direct));
     assert_eq!(direct_call.unwrap().server, 1);
     assert!(balancer.terminate().unwrap().success());
     let direct_call = lab
         .client()
-        .enter(|| Call::connect(SocketAddr::new(family.unspecified(), 0), direct));
+        .enter(|| ServerConnection::connect(SocketAddr::new(family.unspecified(), 0), direct));
     assert_eq!(direct_call.unwrap().server, 1);
 }

@@ -1,7 +1,6 @@
 //! Tests data path features: both address families, and all algorithms, modes and limits.
 
 mod algorithms;
-mod answers;
 mod dsr;
 mod flood;
 mod hooks;
@@ -11,11 +10,12 @@ mod limits;
 mod local;
 mod mtu;
 mod ping;
+mod resets;
 mod shares;
 mod snat;
 mod stage;
 mod traces;
 mod two_arms;
 
-pub use self::stage::{Call, Stage, for_each_hook_and_family, strict_lab};
+pub use self::stage::{ServerConnection, Stage, for_each_hook_and_family, strict_lab};
 pub use crate::connections::WAIT_TIMEOUT;

@@ -19,7 +19,7 @@ fn a_backup_server_is_used_only_if_all_other_servers_are_down() {
     stage.wait_for_targets(&[2]);
     stage.stop_server(2);
     stage.wait_for_targets(&[3]);
-    let mut at_backup = stage.call().unwrap();
+    let mut at_backup = stage.connect().unwrap();
     assert_eq!(at_backup.server, 3);
     stage.start_server(2);
     stage.wait_for_targets(&[2]);

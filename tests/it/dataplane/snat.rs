@@ -10,7 +10,7 @@ use lb_tests::privileged;
 use lb_tests::traffic::Failure;
 use lb_tests::wait::wait_until;
 
-use super::{Call, Stage, WAIT_TIMEOUT};
+use super::{ServerConnection, Stage, WAIT_TIMEOUT};
 
 /// Returns two additional addresses of the balancer.
 fn addresses(family: Family) -> [String; 2] {
@@ -44,8 +44,8 @@ fn every_source_address_is_used() {
         let stage = Stage::in_lab(lab, family, |configuration| {
             configuration.top = format!("snat = {{ addresses = {addresses:?} }}");
         });
-        let mut held: Vec<Call> = (0..40).map(|_| stage.call().unwrap()).collect();
-        assert!(held.iter_mut().all(|call| call.ping().is_ok()));
+        let mut held: Vec<ServerConnection> = (0..40).map(|_| stage.connect().unwrap()).collect();
+        assert!(held.iter_mut().all(|connection| connection.ping().is_ok()));
         let flows = stage.balancer.flows().unwrap().flows;
         let seen: BTreeSet<String> = flows
             .iter()
@@ -68,9 +68,10 @@ fn exhausted_ports_are_counted_and_available_again_after_the_timeout() {
             .to_owned();
     });
     let mut refusals = 0;
-    for end in [Call::abort, drop] {
+    for end in [ServerConnection::abort, drop] {
         // Each client port is mapped to a different source port at the first attempt.
-        let call_from_port = |port| stage.call_from(stage.client(), Family::V4.unspecified(), port);
+        let call_from_port =
+            |port| stage.connect_from(stage.client(), Family::V4.unspecified(), port);
         let mut held = Vec::new();
         for port in 0..PORTS as u16 {
             held.push(call_from_port(30_000 + port).unwrap());
@@ -82,7 +83,7 @@ fn exhausted_ports_are_counted_and_available_again_after_the_timeout() {
             assert_eq!(stats.packets("ports_exhausted"), refusals);
             assert_eq!(stats.service(READ_SERVICE).refused, refusals);
         }
-        assert!(held.iter_mut().all(|call| call.ping().is_ok()));
+        assert!(held.iter_mut().all(|connection| connection.ping().is_ok()));
         held.into_iter().for_each(end);
         stage.wait_until_all_closed();
         // The table is empty after the timeouts, so no port has leaked.

@@ -73,7 +73,7 @@ impl Stage {
         for id in 1..=stage.nodes.len() {
             stage.start_server(id);
         }
-        stage.balancer.start_again().unwrap();
+        stage.balancer.start_process().unwrap();
         stage.wait_for_targets(&non_backup);
         stage
     }
@@ -110,23 +110,28 @@ impl Stage {
     }
 
     /// Opens a connection to the read service from any port.
-    pub fn call(&self) -> Result<Call, Failure> {
-        self.call_from(self.client(), self.family.unspecified(), 0)
+    pub fn connect(&self) -> Result<ServerConnection, Failure> {
+        self.connect_from(self.client(), self.family.unspecified(), 0)
     }
 
-    /// Same as [`call`](Self::call), from this client, address and port.
-    pub fn call_from(&self, client: &Namespace, ip: IpAddr, port: u16) -> Result<Call, Failure> {
+    /// Same as [`connect`](Self::connect), from this client, address and port.
+    pub fn connect_from(
+        &self,
+        client: &Namespace,
+        ip: IpAddr,
+        port: u16,
+    ) -> Result<ServerConnection, Failure> {
         let target = self.family.read();
-        client.enter(|| Call::connect(SocketAddr::new(ip, port), target))
+        client.enter(|| ServerConnection::connect(SocketAddr::new(ip, port), target))
     }
 
     /// Opens connections one after the other and returns how many each server has answered.
     pub fn connections_by_server(&self, connections: usize) -> BTreeMap<u64, usize> {
         let mut shares = BTreeMap::new();
         for _ in 0..connections {
-            let call = self.call().unwrap();
-            *shares.entry(call.server).or_default() += 1;
-            call.abort();
+            let connection = self.connect().unwrap();
+            *shares.entry(connection.server).or_default() += 1;
+            connection.abort();
         }
         shares
     }
@@ -164,22 +169,22 @@ impl Stage {
 
 /// An open connection and its server.
 #[derive(Debug)]
-pub struct Call {
+pub struct ServerConnection {
     /// ID of the server's node.
     pub server: u64,
     connection: Connection,
 }
 
-impl Call {
+impl ServerConnection {
     /// Connects from the calling thread's namespace and requests the server's ID.
     pub fn connect(from: SocketAddr, target: SocketAddr) -> Result<Self, Failure> {
         let connection = Connection::open_from_address(from, target, WAIT_TIMEOUT / 4)?;
-        let mut call = Self {
+        let mut connection = Self {
             server: 0,
             connection,
         };
-        call.server = call.request_node_id()?;
-        Ok(call)
+        connection.server = connection.request_node_id()?;
+        Ok(connection)
     }
 
     /// Checks that the connection still works and reaches the same server.

@@ -11,7 +11,7 @@ use lb_tests::lab::{Lab, Spec};
 use lb_tests::privileged;
 use lb_tests::traffic::Failure;
 
-use super::{Call, Stage};
+use super::{ServerConnection, Stage};
 
 const READ: &str = "kv-read";
 /// A client port that the kernel does not assign to other connections in these tests.
@@ -97,7 +97,7 @@ fn each_refusal_is_predicted_without_side_effects() {
     ] {
         let what = format!("{top} {service} {server}");
         let stage = stage(top, service, server);
-        let _held: Vec<Call> = (0..held).map(|_| stage.call().unwrap()).collect();
+        let _held: Vec<ServerConnection> = (0..held).map(|_| stage.connect().unwrap()).collect();
         for _ in 0..2 {
             let traced = trace(&stage.balancer, PORT);
             assert_eq!(traced.reason.as_deref(), Some(reason), "{what}: {traced:?}");
@@ -129,19 +129,19 @@ fn the_server_and_source_port_are_predicted() {
         for port in PORT..PORT + 6 {
             let traced = trace(&stage.balancer, port);
             assert_eq!(traced.code, 0, "{traced:?}");
-            let call = stage
-                .call_from(&stage.client().clone(), client(), port)
+            let connection = stage
+                .connect_from(&stage.client().clone(), client(), port)
                 .unwrap();
             let server = traced.server.as_ref().unwrap();
             assert_eq!(
                 server.name,
-                format!("n{}", call.server),
+                format!("n{}", connection.server),
                 "{algorithm}: {traced:?}"
             );
             let flows = stage.balancer.flows().unwrap().flows;
             let flow = flows
                 .iter()
-                .find(|flow| flow.client == call.client())
+                .find(|flow| flow.client == connection.client())
                 .unwrap();
             assert_eq!(flow.snat, server.snat, "{algorithm}");
             // The same client and port now have a connection.

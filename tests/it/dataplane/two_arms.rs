@@ -26,12 +26,12 @@ fn clients_reach_servers_on_another_nic() {
                 stage.connections_by_server(40),
                 BTreeMap::from([(1, 20), (2, 20)])
             );
-            let mut call = stage.call().unwrap();
+            let mut connection = stage.connect().unwrap();
             for _ in 0..100 {
-                call.ping().unwrap();
+                connection.ping().unwrap();
             }
             let flows = stage.balancer.flows().unwrap().flows;
-            let flow = flows.iter().find(|flow| flow.client == call.client());
+            let flow = flows.iter().find(|flow| flow.client == connection.client());
             let flow = flow.expect("a flow of the open connection");
             // SNAT must use the source address that the host itself would use for this server,
             // which is in the server's network.
@@ -39,7 +39,7 @@ fn clients_reach_servers_on_another_nic() {
             let network = server_address.trim_end_matches("11");
             assert!(flow.snat.contains(network), "{}", flow.snat);
             ping(stage.client(), family.vip(), 56).unwrap();
-            drop(call);
+            drop(connection);
             stage.wait_until_all_closed();
             let service = stage.balancer.stats().unwrap().service(READ_SERVICE);
             assert_eq!((service.connections, service.refused), (41, 0));

@@ -63,7 +63,7 @@ fn clients_of_postgresql_and_redis_see_no_errors_when_the_primary_is_killed() {
     let _redis = [1, 2].map(|id| start_redis(&lab, id).unwrap());
     let toml = fs::read_to_string(directory_of("postgresql").join("lb.toml")).unwrap();
     let mut balancer = Balancer::with_configuration(&lab, &(toml + REDIS_CONFIGURATION)).unwrap();
-    balancer.start_again().unwrap();
+    balancer.start_process().unwrap();
     let serving = balancer.wait_for_status("waiting for all servers", WAIT_TIMEOUT, |status| {
         let mut servers = status.pools.iter().flat_map(|pool| &pool.servers);
         let services = ["write", "read", "cache"];

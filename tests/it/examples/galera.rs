@@ -7,7 +7,7 @@ use anyhow::{Context as _, Result, ensure};
 use lb_tests::lab::address;
 use lb_tests::privileged;
 
-use super::beside::Comparison;
+use super::haproxy_comparison::Comparison;
 use super::servers::NodeFailure;
 
 const WRITE: u16 = 3306;

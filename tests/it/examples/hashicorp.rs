@@ -103,7 +103,7 @@ impl Site {
             site.nodes.push(node);
             site.set_response(id, answer);
         }
-        site.balancer.start_again().unwrap();
+        site.balancer.start_process().unwrap();
         Some(site)
     }
 

@@ -9,7 +9,7 @@ use anyhow::{Context as _, Result, ensure};
 use lb_tests::privileged;
 use serde_json::Value;
 
-use super::beside::Comparison;
+use super::haproxy_comparison::Comparison;
 
 const API: u16 = 6443;
 const EXAMPLE: &str = "kubernetes";

@@ -1,17 +1,17 @@
 //! Runs the examples in `examples/`: their scripts start the servers, and `lb` uses their
 //! `lb.toml`. Examples with a primary and replicas share one failover test ([`stage`]), and a
 //! [`Dialect`] implements the client protocol of each. Examples with a `haproxy.cfg` are compared
-//! with HAProxy ([`beside`]).
+//! with HAProxy ([`haproxy_comparison`]).
 //!
 //! The servers come from Debian packages, which `cargo xtask test` installs.
 
-mod beside;
 mod certificates;
 mod clients;
 mod commands;
 mod dialect;
 mod etcd;
 mod galera;
+mod haproxy_comparison;
 mod hashicorp;
 mod kubernetes;
 mod one_host;

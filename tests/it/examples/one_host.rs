@@ -70,7 +70,7 @@ fn one_host_without_a_nic_survives_its_leader_and_its_balancer() {
     // Use another cgroup, because the example may be running on this machine.
     let toml = toml.replace(cgroup_line, &format!("cgroup = \"{}\"", cgroup.path()));
     let mut balancer = Balancer::with_configuration(&lab, &toml).unwrap();
-    balancer.start_again().unwrap();
+    balancer.start_process().unwrap();
 
     let host = lab.balancer().clone();
     let must_write = |value, timeout| {
@@ -96,7 +96,7 @@ fn one_host_without_a_nic_survives_its_leader_and_its_balancer() {
 
     balancer.kill().unwrap();
     assert_eq!(must_write(3, Duration::ZERO), next_leader);
-    balancer.start_again().unwrap();
+    balancer.start_process().unwrap();
     let serves = |status: &Status| status.targets("write") == [format!("n{next_leader}")];
     let result = balancer.wait_for_status("the next agent", WAIT_TIMEOUT, serves);
     result.unwrap();

@@ -6,7 +6,7 @@ use anyhow::Result;
 use lb_tests::lab::address;
 use lb_tests::privileged;
 
-use super::beside::Comparison;
+use super::haproxy_comparison::Comparison;
 use super::patroni::{node_of, psql};
 
 const WRITE: u16 = 5432;

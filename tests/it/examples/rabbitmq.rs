@@ -7,7 +7,7 @@ use std::time::Duration;
 use anyhow::{Context as _, Result};
 use lb_tests::privileged;
 
-use super::beside::Comparison;
+use super::haproxy_comparison::Comparison;
 use super::servers::NodeFailure;
 
 const AMQP: u16 = 5672;

@@ -6,7 +6,7 @@ use anyhow::Result;
 use lb_tests::privileged;
 use lb_tests::wait::wait_until;
 
-use super::beside::{Comparison, WAIT_TIMEOUT};
+use super::haproxy_comparison::{Comparison, WAIT_TIMEOUT};
 use super::redis::{Client, TIMEOUT, sentinels_are_ready};
 use super::servers::NodeFailure;
 

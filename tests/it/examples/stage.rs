@@ -67,7 +67,7 @@ impl<D: Dialect> Stage<D> {
         let prepare = |directory: &Path| dialect.prepare(directory, &mut toml);
         let servers = Servers::start_after(&lab, D::EXAMPLE, prepare).unwrap();
         let mut balancer = Balancer::with_configuration(&lab, &toml).unwrap();
-        balancer.start_again().unwrap();
+        balancer.start_process().unwrap();
         let mut stage = Self {
             balancer,
             servers,

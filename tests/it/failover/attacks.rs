@@ -35,7 +35,7 @@ fn writes_continue_when_the_agent_is_killed_together_with_the_leader() {
                     .wait_for_leader(Some(leader), WAIT_TIMEOUT)
                     .unwrap();
             }
-            deployment.balancer.start_again().unwrap();
+            deployment.balancer.start_process().unwrap();
         });
         trial.deployment.cluster.start_node(old_leader).unwrap();
     }

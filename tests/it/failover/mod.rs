@@ -1,11 +1,11 @@
 //! Failover tests: leaders are killed, stopped or disconnected while clients write and read. At the
 //! end, the results of all clients must be consistent.
 
-mod absence;
 mod attacks;
 mod blocked;
 mod kills;
 mod multipath;
+mod no_server;
 mod reads;
 pub mod trial;
 

@@ -3,7 +3,7 @@
 
 mod nics;
 mod pins;
+mod routes;
 mod settings;
 mod sharing;
 mod vips;
-mod ways;

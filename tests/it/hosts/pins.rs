@@ -55,7 +55,7 @@ fn check_restore(hook: Hook, remove_pins: impl Fn(&Site)) {
 
     site.balancer.kill().unwrap();
     assert!(steady.wait_for_more(20, WAIT_TIMEOUT));
-    site.balancer.start_again().unwrap();
+    site.balancer.start_process().unwrap();
     site.wait_for_all_targets();
     assert!(site.balancer.output().contains("adopted=true"));
     idle.ping().unwrap();

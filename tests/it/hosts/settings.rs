@@ -57,7 +57,7 @@ fn removed_files_of_the_run_directory_are_restored() {
     let events = site.balancer.lb(&["events"]).unwrap();
     assert!(events.contains("overrides.json was removed"), "{events}");
     site.balancer.kill().unwrap();
-    site.balancer.start_again().unwrap();
+    site.balancer.start_process().unwrap();
     site.wait_for_all_targets();
     let status = site.balancer.lb(&["status"]).unwrap();
     assert!(status.contains("weight 5"), "{status}");

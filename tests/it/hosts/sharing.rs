@@ -34,7 +34,7 @@ fn check_two_containers(hook: Hook) {
     let host = &site.lab.balancers()[1];
     let mut second = Balancer::on_host(&site.lab, host, "second", &toml).unwrap();
     second.set_bpffs(site.lab.bpffs());
-    second.start_again().unwrap();
+    second.start_process().unwrap();
     second.wait_until_serving(WAIT_TIMEOUT).unwrap();
     assert!(second.output().contains("adopted=false"));
     connect_to_other(&site).unwrap().ping().unwrap();
@@ -44,8 +44,8 @@ fn check_two_containers(hook: Hook) {
     // Each agent must find its own pins again.
     let mut other_idle = connect_to_other(&site).unwrap();
     second.kill().unwrap();
-    site.balancer.start_again().unwrap();
-    second.start_again().unwrap();
+    site.balancer.start_process().unwrap();
+    second.start_process().unwrap();
     site.wait_for_all_targets();
     second.wait_until_serving(WAIT_TIMEOUT).unwrap();
     for balancer in [&site.balancer, &second] {
@@ -92,7 +92,7 @@ fn an_agent_with_another_bpffs_is_only_replaced_if_it_is_dead() {
         let toml = toml.replace(&hook, &format!("hook = \"{second_hook}\""));
         let host = site.lab.balancer();
         let mut second = Balancer::on_host(&site.lab, host, "second", &toml).unwrap();
-        second.start_again().unwrap();
+        second.start_process().unwrap();
         assert!(wait_until(WAIT_TIMEOUT, || second.exit_status().is_some()));
         let output = second.output();
         let error = "another agent already serves eth0, with its pins on another bpffs";
@@ -101,7 +101,7 @@ fn an_agent_with_another_bpffs_is_only_replaced_if_it_is_dead() {
 
         site.balancer.kill().unwrap();
         second.take_exit_status().unwrap();
-        second.start_again().unwrap();
+        second.start_process().unwrap();
         second.wait_until_serving(WAIT_TIMEOUT).unwrap();
         let output = second.output();
         assert!(
@@ -121,7 +121,7 @@ fn lb_is_attached_before_a_tc_program_that_accepts_everything() {
     site.connect().unwrap().ping().unwrap();
     assert!(site.balancer.terminate().unwrap().success());
     let _foreign_program = site.lab.attach_foreign_tc_program().unwrap();
-    site.balancer.start_again().unwrap();
+    site.balancer.start_process().unwrap();
     site.wait_for_all_targets();
     site.connect().unwrap().ping().unwrap();
 }
@@ -132,7 +132,7 @@ fn an_xdp_program_that_takes_packets_is_reported() {
     let mut site = Site::with(&spec_for(Hook::Tc), Hook::Tc, |_| {});
     assert!(site.balancer.terminate().unwrap().success());
     let _foreign_program = site.lab.attach_foreign_xdp_program().unwrap();
-    site.balancer.start_again().unwrap();
+    site.balancer.start_process().unwrap();
     let ended = wait_until(WAIT_TIMEOUT, || site.balancer.exit_status().is_some());
     let output = site.balancer.output();
     assert!(ended, "{output}");

@@ -75,7 +75,7 @@ impl Service {
             let done = Command::new("sh").args(["-c", &command]).status().unwrap();
             assert!(done.success(), "{command}");
         }
-        self.site.balancer.start_again().unwrap();
+        self.site.balancer.start_process().unwrap();
         self.wait_for("READY=1");
     }
 

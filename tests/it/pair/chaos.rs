@@ -117,7 +117,7 @@ impl Site {
         let balancer = &mut self.pair.balancers[failed];
         fs::remove_dir_all(balancer.pins().unwrap()).unwrap();
         self.pair.lab.plug_balancer(failed + 1).unwrap();
-        balancer.start_again().unwrap();
+        balancer.start_process().unwrap();
         wait("the failed balancer", || balancer.lb(&["ready"]).is_ok());
         self.record(format!("balancer {failed} is back"));
     }

@@ -15,7 +15,7 @@ use lb_tests::{binaries, privileged};
 use super::WAIT_TIMEOUT;
 use super::replication::open_connections;
 use super::stage::{Clients, Pair, example, has_vip, replication_settings, wait};
-use crate::dataplane::Call;
+use crate::dataplane::ServerConnection;
 use crate::failover::ip;
 
 const EXAMPLE: &str = "bird-ecmp";
@@ -107,11 +107,11 @@ impl EcmpPair {
     }
 
     /// Opens connections to the read service from behind the router.
-    fn calls(&self) -> Vec<Call> {
+    fn connections(&self) -> Vec<ServerConnection> {
         let from = SocketAddr::new(Family::V4.unspecified(), 0);
-        let call = || Call::connect(from, Family::V4.read()).unwrap();
+        let connection = || ServerConnection::connect(from, Family::V4.read()).unwrap();
         let client = self.pair.lab.remote();
-        client.enter(|| (0..CONNECTIONS).map(|_| call()).collect())
+        client.enter(|| (0..CONNECTIONS).map(|_| connection()).collect())
     }
 
     /// Waits until each balancer has all connections.
@@ -176,11 +176,11 @@ fn start_announcer(pair: &Pair, number: usize, source: Option<&str>) -> Process 
 
 /// Returns the client addresses of the connections that still work, and checks that all other
 /// connections were reset.
-fn working_connections(calls: &mut [Call]) -> BTreeSet<String> {
+fn working_connections(connections: &mut [ServerConnection]) -> BTreeSet<String> {
     let mut survivors = BTreeSet::new();
-    for call in calls {
-        match call.ping() {
-            Ok(()) => drop(survivors.insert(call.client())),
+    for connection in connections {
+        match connection.ping() {
+            Ok(()) => drop(survivors.insert(connection.client())),
             Err(failure) => assert_eq!(failure, Failure::Reset),
         }
     }
@@ -193,9 +193,9 @@ fn a_failed_balancer_only_loses_its_own_connections() {
     let Some(ecmp) = EcmpPair::start() else {
         return;
     };
-    let mut calls = ecmp.calls();
+    let mut connections = ecmp.connections();
     let shares = [1, 2].map(|number| ecmp.clients_of(number));
-    let all_clients: BTreeSet<String> = calls.iter().map(Call::client).collect();
+    let all_clients: BTreeSet<String> = connections.iter().map(ServerConnection::client).collect();
     assert!(shares.iter().all(|share| !share.is_empty()), "{shares:?}");
     assert_eq!(shares[0].len() + shares[1].len(), all_clients.len());
 
@@ -206,14 +206,14 @@ fn a_failed_balancer_only_loses_its_own_connections() {
         "disconnected balancer: BFD, BGP and the route took {:?}",
         unplugged_at.elapsed()
     );
-    assert_eq!(working_connections(&mut calls), shares[1]);
+    assert_eq!(working_connections(&mut connections), shares[1]);
 
     // When a second next hop is added, some existing connections move to it: the router's kernel
     // selects the next hop by a hash of the ports and the number of next hops.
-    let mut calls = ecmp.calls();
+    let mut connections = ecmp.connections();
     ecmp.pair.lab.plug_balancer(1).unwrap();
     ecmp.wait_for_routes(&[1, 2]);
-    let not_moved = working_connections(&mut calls).len();
+    let not_moved = working_connections(&mut connections).len();
     println!("a balancer returned: {not_moved} of {CONNECTIONS} connections were not moved");
     assert!(
         not_moved < CONNECTIONS,
@@ -228,11 +228,11 @@ fn open_connections_continue_when_the_router_moves_them() {
     let Some(mut ecmp) = EcmpPair::start_replicating() else {
         return;
     };
-    let mut calls = ecmp.calls();
+    let mut connections = ecmp.connections();
     let term = ecmp.pair.cluster_term();
-    let all_clients: BTreeSet<String> = calls.iter().map(Call::client).collect();
+    let all_clients: BTreeSet<String> = connections.iter().map(ServerConnection::client).collect();
     let mut check = |ecmp: &EcmpPair, what: &str| {
-        let working = working_connections(&mut calls);
+        let working = working_connections(&mut connections);
         // If the leader has changed, its connections were reset.
         if ecmp.pair.cluster_term() == term {
             assert_eq!(working, all_clients, "{what}\n{}", ecmp.pair.logs());
@@ -264,7 +264,7 @@ fn open_connections_continue_when_the_router_moves_them() {
     ecmp.wait_until_replicated();
 
     // Both balancers notice the end of each connection, although routing is asymmetric.
-    drop(calls);
+    drop(connections);
     for balancer in &mut ecmp.pair.balancers {
         let ended = balancer.wait_for_status("no open connections", WAIT_TIMEOUT, |status| {
             open_connections(status) == 0
@@ -302,14 +302,14 @@ fn stopping_the_announcement_before_lb_refuses_no_connection() {
     }
 
     // In an unplanned stop, only the agent stops. The script detects this and removes the VIP.
-    ecmp.pair.balancer(1).start_again().unwrap();
+    ecmp.pair.balancer(1).start_process().unwrap();
     ecmp.announcers[0] = start_announcer(&ecmp.pair, 1, None);
     ecmp.wait_for_routes(&[1, 2]);
     assert!(ecmp.pair.balancer(2).terminate().unwrap().success());
     let took = wait("removal of the VIP", || !has_vip(ecmp.pair.namespace(2)));
     println!("lb stopped without notice: the VIP was removed after {took:?}");
     ecmp.wait_for_routes(&[1]);
-    drop(ecmp.calls());
+    drop(ecmp.connections());
     ecmp.shut_down();
 }
 

@@ -16,7 +16,7 @@ use lb_tests::{binaries, privileged};
 
 use super::WAIT_TIMEOUT;
 use super::stage::{Clients, Pair, example, has_vip, replication_settings, wait};
-use crate::dataplane::Call;
+use crate::dataplane::ServerConnection;
 
 const EXAMPLE: &str = "keepalived";
 /// Lines of the example's `keepalived.conf` that the tests replace.
@@ -154,7 +154,7 @@ fn the_vip_moves_to_the_working_balancer_and_stays_there() {
 
     // Only the agent is killed and restarted: this must have no effect.
     setup.pair.balancer(active).kill().unwrap();
-    setup.pair.balancer(active).start_again().unwrap();
+    setup.pair.balancer(active).start_process().unwrap();
     thread::sleep(QUIET_TIME);
     setup.pair.wait_for_writes(&clients);
     setup.expect_active(active);
@@ -207,10 +207,10 @@ fn open_connections_continue_when_the_vip_moves() {
     let from = SocketAddr::new(Family::V4.unspecified(), 0);
     let services = [Family::V4.read(), Family::V4.write()].into_iter().cycle();
     let client = setup.pair.lab.client().clone();
-    let mut calls: Vec<Call> = client.enter(|| {
+    let mut connections: Vec<ServerConnection> = client.enter(|| {
         let services = services.take(CONNECTIONS);
         services
-            .map(|service| Call::connect(from, service).unwrap())
+            .map(|service| ServerConnection::connect(from, service).unwrap())
             .collect()
     });
     let is_replicated = |status: &Status| {
@@ -229,7 +229,7 @@ fn open_connections_continue_when_the_vip_moves() {
     wait("the VIP on the other balancer", || {
         has_vip(setup.pair.namespace(standby))
     });
-    let failures = failures_of(&mut calls);
+    let failures = failures_of(&mut connections);
     // On a busy machine, the leader may change during the test. Its connections are reset then.
     if setup.pair.cluster_term() == term {
         assert_eq!(failures, [], "{}", setup.pair.logs());
@@ -249,7 +249,7 @@ fn open_connections_continue_when_the_vip_moves() {
     balancer.lb(&["handover"]).unwrap();
     setup.daemons[standby - 1].terminate(WAIT_TIMEOUT).unwrap();
     setup.expect_active(active);
-    let failures = failures_of(&mut calls);
+    let failures = failures_of(&mut connections);
     if setup.pair.cluster_term() == term {
         assert_eq!(failures, [], "{}", setup.pair.logs());
     }
@@ -257,8 +257,8 @@ fn open_connections_continue_when_the_vip_moves() {
 }
 
 /// Sends a request on each connection and returns the failures.
-fn failures_of(calls: &mut [Call]) -> Vec<Failure> {
-    let results = calls.iter_mut().map(Call::ping);
+fn failures_of(connections: &mut [ServerConnection]) -> Vec<Failure> {
+    let results = connections.iter_mut().map(ServerConnection::ping);
     results.filter_map(Result::err).collect()
 }
 
@@ -293,7 +293,7 @@ fn the_vip_moves_when_lb_or_keepalived_is_stopped() {
 
     // After the restart, the first balancer remains the backup until keepalived on the second
     // balancer is stopped.
-    setup.pair.balancer(first).start_again().unwrap();
+    setup.pair.balancer(first).start_process().unwrap();
     setup.wait_for_standby(first);
     thread::sleep(QUIET_TIME);
     setup.expect_active(second);

@@ -1,10 +1,10 @@
 //! Tests two balancers: the failover between them, and their identical selection of servers.
 
-mod alike;
 mod chaos;
 mod ecmp;
 mod keepalived;
 mod replication;
+mod same_selection;
 mod sessions;
 mod stage;
 

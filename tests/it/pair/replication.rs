@@ -179,7 +179,7 @@ impl ReplicatingPair {
         }
         let mut balancers = Balancer::on_each(&lab, &configuration.to_toml()).unwrap();
         for balancer in &mut balancers {
-            balancer.start_again().unwrap();
+            balancer.start_process().unwrap();
         }
         let mut pair = Self {
             balancers,
@@ -366,7 +366,7 @@ fn a_returning_balancer_gets_all_connections_before_it_is_ready() {
     let pins = pair.balancers[0].pins().unwrap();
     fs::remove_dir_all(pins).unwrap();
     pair.lab.plug_balancer(1).unwrap();
-    pair.balancers[0].start_again().unwrap();
+    pair.balancers[0].start_process().unwrap();
     let is_ready = wait_until(WAIT_TIMEOUT, || pair.balancers[0].lb(&["ready"]).is_ok());
     assert!(is_ready, "{}", pair.balancers[0].last_lines(20));
     let flows = pair.balancers[0].flows().unwrap();
@@ -520,7 +520,7 @@ fn a_balancer_that_hangs_or_has_another_key_only_prevents_the_replication() {
     let toml = fs::read_to_string(configuration).unwrap();
     fs::write(configuration, toml.replace("peers.key", "other.key")).unwrap();
     write_key(&pair.lab, "other.key", "fedcba9876543210");
-    pair.balancers[1].start_again().unwrap();
+    pair.balancers[1].start_process().unwrap();
     wait_for_problem(&mut pair.balancers[0], "different keys");
     let mut new_connections = pair.open(COUNT);
     for connections in [&mut connections, &mut new_connections] {

@@ -80,7 +80,7 @@ fn psql_sessions_continue_when_the_active_balancer_fails() {
     let toml = format!("vips = \"external\"\n{toml}\n{peers}");
     let mut balancers = Balancer::on_each(&lab, &toml).unwrap();
     for balancer in &mut balancers {
-        balancer.start_again().unwrap();
+        balancer.start_process().unwrap();
     }
     for balancer in &mut balancers {
         let serving = balancer.wait_for_status("all services", START_TIMEOUT, |status| {

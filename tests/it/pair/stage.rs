@@ -62,7 +62,7 @@ impl Pair {
             fs::read_to_string(example(name, "lb.toml")).unwrap() + &extra_configuration(&lab);
         let mut balancers = Balancer::on_each(&lab, &toml).unwrap();
         for balancer in &mut balancers {
-            balancer.start_again().unwrap();
+            balancer.start_process().unwrap();
         }
         for balancer in &mut balancers {
             balancer.wait_until_serving(WAIT_TIMEOUT).unwrap();

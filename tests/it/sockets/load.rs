@@ -51,7 +51,7 @@ fn kills_and_reloads_of_the_agent_lose_no_connection_and_refuse_none() {
     };
     for kill_number in 1..=KILLS {
         stage.balancer.kill().unwrap();
-        stage.balancer.start_again().unwrap();
+        stage.balancer.start_process().unwrap();
         // Sometimes the next kill happens during the start.
         if kill_number.is_multiple_of(4) {
             thread::sleep(Duration::from_millis(5 * (kill_number as u64 % 16)));

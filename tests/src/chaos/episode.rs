@@ -131,7 +131,7 @@ fn deploy(seed: u64, cgroup: &ThreadCgroup) -> Result<Deployment> {
         toml = toml.replace(role, &format!("{role}, watch = \"/watch\""));
     }
     let mut balancer = Balancer::with_configuration(&lab, &toml)?;
-    balancer.start_again()?;
+    balancer.start_process()?;
     balancer.wait_until_serving(TIMEOUT)?;
     Ok(Deployment {
         balancer,

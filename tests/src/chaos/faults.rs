@@ -454,9 +454,9 @@ impl<'a> FaultInjector<'a> {
             Undo::Rejoin(id) => lab.end_isolation(id),
             Undo::Mend(one, other) => lab.reconnect_nodes(one, other),
             Undo::Plug(part) => set_link(self.deployment, part, "up"),
-            Undo::StartAgent => balancer.start_again(),
+            Undo::StartAgent => balancer.start_process(),
             Undo::ThawAgent => balancer.signal(Signal::CONT),
-            Undo::EmptyLog => balancer.kill().and_then(|()| balancer.start_again()),
+            Undo::EmptyLog => balancer.kill().and_then(|()| balancer.start_process()),
             Undo::AllowFiles(limit) => set_files_max(balancer, limit).map(drop),
         }
         .with_context(|| format!("cannot undo {undo:?}"))?;

@@ -254,7 +254,7 @@ impl Row {
 
 /// Verdict reasons without a row. They cannot occur with packets in memory, which always have
 /// headroom, and never have a checksum that covers too many bytes. The kernel is tested for these
-/// reasons in `tests/it/datapath/room.rs`.
+/// reasons in `tests/it/datapath/headroom.rs`.
 pub const REASONS_WITHOUT_ROW: [Reason; 1] = [Reason::Unfinished];
 
 /// A row without its expected result.

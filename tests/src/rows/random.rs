@@ -63,7 +63,7 @@ impl Random {
 
 /// Returns random tables.
 #[must_use]
-pub fn world(random: &mut Random) -> TableState {
+pub fn random_tables(random: &mut Random) -> TableState {
     let mode = random.one_of(&[Mode::Nat, Mode::Nat, Mode::Nat, Mode::Local]);
     let tables = TableState::new().mode(mode).target(|target| {
         target.hop.ifindex = random.one_of(&[NIC, NIC, 7]);

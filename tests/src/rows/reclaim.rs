@@ -45,12 +45,12 @@ pub(super) fn rows() -> Vec<Row> {
     vec![
         reuses_port(
             "a SYN reuses the only port if both ends have closed its connection",
-            TableState::new().with_port_in_use(CLOSED),
+            TableState::new().with_port_taken_and_progress(CLOSED),
             TableState::new().opened(),
         ),
         reuses_port(
             "a SYN reuses the only port if its connection was reset",
-            TableState::new().with_port_in_use(Progress::RESET),
+            TableState::new().with_port_taken_and_progress(Progress::RESET),
             TableState::new().opened(),
         ),
         reuses_port(
@@ -64,7 +64,7 @@ pub(super) fn rows() -> Vec<Row> {
         ),
         refused(
             "a SYN does not reuse the port of a half-closed connection",
-            TableState::new().with_port_in_use(Progress::CLIENT_FIN),
+            TableState::new().with_port_taken_and_progress(Progress::CLIENT_FIN),
         ),
         full_table(),
     ]

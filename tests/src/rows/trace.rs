@@ -45,9 +45,9 @@ pub const REASONS: [Reason; 15] = [
 /// only one SYN is allowed: its entry expires immediately in the kernel, but not on the host, where
 /// the clock does not advance.
 #[must_use]
-pub fn world<A: Family>(seed: u64) -> (Random, TableState<A>, usize) {
+pub fn tables_for_seed<A: Family>(seed: u64) -> (Random, TableState<A>, usize) {
     let mut random = Random::new(seed);
-    let mut tables = random::world(&mut random);
+    let mut tables = random::random_tables(&mut random);
     let mut syns = 4;
     if random.once_in(3) {
         (tables, syns) = (tables.with_short_timeouts(), 1);
@@ -151,7 +151,7 @@ mod tests {
     fn check_traces<A: Family>() -> Result<()> {
         let mut seen_reasons = BTreeSet::new();
         for seed in 0..5000 {
-            let (mut random, state, syns) = world::<A>(seed);
+            let (mut random, state, syns) = tables_for_seed::<A>(seed);
             let tables = state.to_fake_tables();
             for _ in 0..syns {
                 let syn = random::syn(&mut random, &host::connections(&tables));

@@ -193,7 +193,7 @@ fn start_lb(lab: &Lab, host: &Namespace, way: Way, client_cgroup: &ThreadCgroup)
     let toml = lb_toml(lab, way, client_cgroup);
     let mut balancer = Balancer::on_host(lab, host, way.slug(), &toml)?;
     balancer.set_log_filter("info,lb=debug");
-    balancer.start_again()?;
+    balancer.start_process()?;
     balancer.wait_until_serving(START_TIMEOUT)?;
     Ok(Kind::Lb {
         balancer,

@@ -219,7 +219,7 @@ impl Maps {
     ///
     /// # Errors
     /// A map does not exist or has another type.
-    pub fn take_map(ebpf: &mut Ebpf) -> Result<Self> {
+    pub fn take_all(ebpf: &mut Ebpf) -> Result<Self> {
         // The clock program must be loaded before its maps are taken, but it must not run until the
         // connection tables are initialized.
         clock_program(ebpf)?.load()?;

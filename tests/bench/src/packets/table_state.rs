@@ -342,7 +342,7 @@ impl TableState {
 
     /// A connection of another client uses the preferred source port and has this progress.
     #[must_use]
-    pub fn with_port_in_use(mut self, progress: Progress) -> Self {
+    pub fn with_port_taken_and_progress(mut self, progress: Progress) -> Self {
         let (mut forward, reply) = self.pair_of(TARGET, (OTHER_CLIENT, CLIENT.1), SNAT.1);
         forward.1 = forward.1.with_progress(progress);
         self.connections.flows.extend([forward, reply]);

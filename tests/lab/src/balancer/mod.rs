@@ -51,7 +51,7 @@ impl Balancer {
     /// Writes the configuration and starts `lb`. Does not wait until it serves.
     pub fn start(lab: &Lab, configuration: &Configuration) -> Result<Self> {
         let mut balancer = Self::with_configuration(lab, &configuration.to_toml())?;
-        balancer.start_again()?;
+        balancer.start_process()?;
         Ok(balancer)
     }
 
@@ -150,11 +150,11 @@ impl Balancer {
 
     /// Starts `lb`, which must not be running. It uses the pinned maps and links of the previous
     /// process, if there are any.
-    pub fn start_again(&mut self) -> Result<()> {
+    pub fn start_process(&mut self) -> Result<()> {
         self.start_logging_to(&self.log.clone())
     }
 
-    /// Same as [`start_again`](Self::start_again), but writes the output to `log`.
+    /// Same as [`start_process`](Self::start_process), but writes the output to `log`.
     pub fn start_logging_to(&mut self, log: &Path) -> Result<()> {
         ensure!(self.process.is_none(), "lb is already running");
         self.process = Some(self.namespace.spawn(self.command()?, log)?);

@@ -91,7 +91,7 @@ impl Kernel {
     /// The kernel object does not exist, or the kernel rejects it. The error includes the end of
     /// the verifier's log.
     pub fn load(partial: PartialChecksum) -> Result<Self> {
-        Self::with_room(partial, TableSizes::DEFAULT)
+        Self::with_table_sizes(partial, TableSizes::DEFAULT)
     }
 
     /// Loads the programs for packets that arrive at TC. Only use the result with packets for which
@@ -111,7 +111,7 @@ impl Kernel {
     ///
     /// # Errors
     /// Same as [`Self::load`].
-    pub fn with_room(partial: PartialChecksum, sizes: TableSizes) -> Result<Self> {
+    pub fn with_table_sizes(partial: PartialChecksum, sizes: TableSizes) -> Result<Self> {
         Self::load_with(partial, sizes, false)
     }
 
@@ -164,7 +164,7 @@ impl Kernel {
             classifier.load().map_err(|error| load_error(name, error))?;
         }
         let mut kernel = Self {
-            maps: Maps::take_map(&mut ebpf)?,
+            maps: Maps::take_all(&mut ebpf)?,
             verdicts: take_map(&mut ebpf, "VERDICTS")?,
             service_verdicts: take_map(&mut ebpf, "SERVICE_VERDICTS")?,
             target_counters: take_map(&mut ebpf, "TARGET_COUNTERS")?,
@@ -187,6 +187,14 @@ impl Kernel {
     /// The object has no such program.
     pub fn program(&self) -> Result<&Xdp> {
         program(&self.ebpf, "lb")
+    }
+
+    /// Returns the TC program for incoming packets.
+    ///
+    /// # Errors
+    /// The object has no such program.
+    pub fn tc_program(&self) -> Result<&SchedClassifier> {
+        program(&self.ebpf, "lb_tc")
     }
 
     /// Returns the programs, which can run on several CPUs at once, and the tables.
@@ -283,10 +291,7 @@ impl Kernel {
     fn run_ingress_program(&self, packet: &[u8]) -> Result<(u32, Vec<u8>)> {
         match self.ingress_hook {
             IngressHook::Xdp => test_run(self.program()?, packet),
-            IngressHook::Tc => {
-                let program: &SchedClassifier = program(&self.ebpf, "lb_tc")?;
-                test_run(program, packet)
-            }
+            IngressHook::Tc => test_run(self.tc_program()?, packet),
         }
     }
 

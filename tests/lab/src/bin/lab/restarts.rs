@@ -60,7 +60,7 @@ impl Restarts {
         }
         if matches!(self.agent, AgentState::Stopped(restart_at) if Instant::now() >= restart_at) {
             let log_length = deployment.balancer.output().len();
-            deployment.balancer.start_again()?;
+            deployment.balancer.start_process()?;
             self.agent = AgentState::Starting(log_length);
         }
         Ok(())

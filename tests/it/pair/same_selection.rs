@@ -13,7 +13,7 @@ use lb_tests::traffic::Failure;
 use lb_tests::traffic::frames::mac_address;
 
 use super::WAIT_TIMEOUT;
-use crate::dataplane::Call;
+use crate::dataplane::ServerConnection;
 
 const SERVERS: usize = 5;
 /// The client ports that are compared.
@@ -47,7 +47,7 @@ impl BalancerPair {
         configuration.read_service = read_service.to_owned();
         let mut balancers = Balancer::on_each(&lab, &configuration.to_toml()).unwrap();
         for balancer in &mut balancers {
-            balancer.start_again().unwrap();
+            balancer.start_process().unwrap();
         }
         for balancer in &mut balancers {
             let all = balancer.wait_for_status("all servers", WAIT_TIMEOUT, |status| {
@@ -76,18 +76,18 @@ impl BalancerPair {
         assert!(command.status().unwrap().success());
     }
 
-    fn call(&self, port: u16) -> Result<Call, Failure> {
+    fn connect(&self, port: u16) -> Result<ServerConnection, Failure> {
         let from = SocketAddr::new(FAMILY.client(1), port);
         let client = self.lab.client();
-        client.enter(|| Call::connect(from, FAMILY.read()))
+        client.enter(|| ServerConnection::connect(from, FAMILY.read()))
     }
 
     /// Returns the server that is selected for each client port.
     fn selected_servers(&self) -> BTreeMap<u16, u64> {
         let choice = |port| {
-            let call = self.call(port).unwrap();
-            let server = call.server;
-            call.abort();
+            let connection = self.connect(port).unwrap();
+            let server = connection.server;
+            connection.abort();
             (port, server)
         };
         PORTS.map(choice).collect()
@@ -123,14 +123,14 @@ fn an_open_connection_that_moves_to_the_other_balancer_is_reset_in_every_mode() 
     for mode in ["nat", "dsr"] {
         let pair = BalancerPair::start(&format!("mode = \"{mode}\""));
         pair.route_through(0);
-        let mut call = pair.call(0).unwrap();
-        call.ping().unwrap();
+        let mut connection = pair.connect(0).unwrap();
+        connection.ping().unwrap();
         pair.route_through(1);
         // The other balancer would select the same server, but it does not know the connection.
-        assert_eq!(call.ping(), Err(Failure::Reset), "{mode}");
+        assert_eq!(connection.ping(), Err(Failure::Reset), "{mode}");
         let stats = pair.balancers[1].stats().unwrap();
         assert!(stats.packets("unknown_flow") > 0, "{mode}");
         // A new connection works immediately.
-        pair.call(0).unwrap().ping().unwrap();
+        pair.connect(0).unwrap().ping().unwrap();
     }
 }

@@ -134,7 +134,7 @@ fn ping(connections: &mut [Echo; 2]) {
 
 /// Starts the agent and waits until both services have their server.
 fn start(balancer: &mut Balancer) {
-    balancer.start_again().unwrap();
+    balancer.start_process().unwrap();
     let serving = |status: &Status| {
         let mut services = ["four", "six"].iter();
         services.all(|service| status.targets(service) == ["server"])

@@ -67,7 +67,7 @@ fn stats_count_every_connection_for_its_service_and_its_target() {
     let has_connections = |target: &&lb_tests::balancer::TargetCount| target.connections > 0;
     assert_eq!(stats.targets.iter().filter(has_connections).count(), 3);
 
-    let table = site.table(&["stats"]);
+    let table = site.lb_output(&["stats"]);
     assert_eq!(
         row(&table, &[READ_SERVICE, "10.87.0.100:8081"]),
         [READS.to_string(), "0".into()]
@@ -104,13 +104,13 @@ fn status_and_flows_show_the_connections_that_are_open() {
 
     let flows = site.balancer.flows().unwrap();
     check_flows(&flows, &open);
-    let table = site.table(&["flows"]);
+    let table = site.lb_output(&["flows"]);
     for flow in &flows.flows {
         let expected = [&flow.service, &flow.client, &flow.snat, "n1", "established"];
         row(&table, &expected);
     }
     assert!(table.ends_with("5 connections\n"), "{table}");
-    let table = site.table(&["status"]);
+    let table = site.lb_output(&["status"]);
     assert_eq!(
         row(&table, &[WRITE_SERVICE, "10.87.0.100:8080", "leader", "kv"]),
         ["serving", "5", "n1"]
@@ -131,7 +131,7 @@ fn status_and_flows_show_the_connections_that_are_open() {
         (&["--server", "n2"], "0 connections"),
         (&["--limit", "2"], "2 of 5 connections; --limit shows more"),
     ] {
-        let table = site.table(&[&["flows"], arguments].concat());
+        let table = site.lb_output(&[&["flows"], arguments].concat());
         assert_eq!(
             table.lines().last(),
             Some(last_line),
@@ -161,7 +161,7 @@ fn flows_are_listed_by_client_or_by_how_long_they_have_been_idle() {
         thread::sleep(Duration::from_millis(300));
     }
     let ports = |arguments: &[&str]| {
-        let table = site.table(&[&["flows"], arguments].concat());
+        let table = site.lb_output(&[&["flows"], arguments].concat());
         let rows = table.lines().filter(|line| line.starts_with(WRITE_SERVICE));
         let client = |row: &str| row.split_whitespace().nth(1).unwrap().parse().unwrap();
         rows.map(|row| SocketAddr::port(&client(row))).collect()

@@ -65,7 +65,7 @@ impl Comparison {
         let toml = output_of(import).unwrap();
         let mut balancer = Balancer::with_configuration(&lab, &toml).unwrap();
         assert_valid_configuration(&balancer);
-        balancer.start_again().unwrap();
+        balancer.start_process().unwrap();
         Some(Self {
             balancer,
             haproxy,
@@ -83,7 +83,7 @@ impl Comparison {
         assert!(self.balancer.terminate().unwrap().success());
         fs::write(self.balancer.configuration(), toml).unwrap();
         assert_valid_configuration(&self.balancer);
-        self.balancer.start_again().unwrap();
+        self.balancer.start_process().unwrap();
     }
 
     /// Waits until clients of this port reach exactly these nodes through each load balancer.
