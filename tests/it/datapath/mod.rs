@@ -9,4 +9,5 @@ mod million;
 mod randomness;
 mod rows;
 mod stack;
+mod tc_checksums;
 mod trace;

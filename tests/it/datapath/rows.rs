@@ -53,7 +53,7 @@ fn at_tc<A: Address>(mut rows: Vec<Row<A>>) -> Vec<Row<A>> {
     rows
 }
 
-fn has_vlan_tag(packet: &[u8]) -> bool {
+pub fn has_vlan_tag(packet: &[u8]) -> bool {
     matches!(packet.get(12..14), Some([0x81, 0x00] | [0x88, 0xa8]))
 }
 

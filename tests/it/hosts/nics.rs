@@ -1,11 +1,9 @@
 //! NICs that are removed, or that another program uses: the other NICs continue to work, and
 //! `lb status` explains the problem.
 
-use std::process::Command;
-
 use lb_tests::balancer::{Hook, Status, WRITE_SERVICE};
 use lb_tests::fake::ReportedRole;
-use lb_tests::lab::{NIC, address};
+use lb_tests::lab::{NIC, address, bpf};
 use lb_tests::privileged;
 use lb_tests::wait::wait_until;
 
@@ -68,23 +66,8 @@ fn the_loss_of_one_nic_does_not_affect_the_others() {
 fn a_detached_program_is_attached_again() {
     privileged!();
     let site = Site::with(&spec_for(Hook::Generic), Hook::Generic, |_| {});
-    let links = Command::new("bpftool")
-        .args(["link", "show", "pinned"])
-        .arg(
-            site.balancer
-                .pins()
-                .unwrap()
-                .join(format!("link-xdp-generic-{NIC}")),
-        )
-        .output();
-    let Ok(links) = links else {
-        return eprintln!("SKIPPED: there is no bpftool");
-    };
-    let links = String::from_utf8(links.stdout).unwrap();
-    let id = links.split(':').next().unwrap().to_owned();
-    let detach = ["link", "detach", "id", &id];
-    let detached = Command::new("bpftool").args(detach).status();
-    assert!(detached.unwrap().success());
+    let pins = site.balancer.pins().unwrap();
+    bpf::detach_link(&pins.join(format!("link-xdp-generic-{NIC}"))).unwrap();
     let is_reported = || {
         site.balancer
             .output()

@@ -21,6 +21,7 @@
 //! For the IP addresses, see [`address`].
 
 pub mod address;
+pub mod bpf;
 mod cgroup;
 pub mod ip;
 mod namespace;

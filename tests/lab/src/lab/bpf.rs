@@ -1,0 +1,75 @@
+//! Commands of the `bpf` system call for which aya has no function.
+
+use std::ffi::CString;
+use std::io;
+use std::os::fd::{AsRawFd as _, BorrowedFd, FromRawFd as _, OwnedFd};
+use std::os::unix::ffi::OsStrExt as _;
+use std::path::Path;
+
+const BPF_OBJ_GET: i32 = 7;
+const BPF_PROG_TEST_RUN: i32 = 10;
+const BPF_LINK_DETACH: i32 = 34;
+const BPF_F_TEST_SKB_CHECKSUM_COMPLETE: u32 = 1 << 2;
+
+/// The part of `union bpf_attr` for BPF_PROG_TEST_RUN.
+#[repr(C)]
+#[derive(Default)]
+struct TestRun {
+    program: i32,
+    return_value: u32,
+    input_length: u32,
+    output_length: u32,
+    input: u64,
+    /// The output, the number of runs, their duration, and the context.
+    unused: [u64; 5],
+    flags: u32,
+    cpu: u32,
+}
+
+/// Runs `command`, and returns its result.
+///
+/// # Safety
+/// `attributes` has the layout that the command expects, and all addresses in it are valid.
+unsafe fn bpf<T>(command: i32, attributes: &mut T) -> io::Result<i32> {
+    let address = std::ptr::from_mut(attributes);
+    // SAFETY: as the caller promises.
+    match unsafe { libc::syscall(libc::SYS_bpf, command, address, size_of::<T>()) } {
+        -1 => Err(io::Error::last_os_error()),
+        result => Ok(result as i32),
+    }
+}
+
+/// Detaches the program of the link that is pinned at `pin`, like `bpftool link detach`.
+///
+/// # Errors
+/// There is no link at `pin`, or the kernel cannot detach it.
+pub fn detach_link(pin: &Path) -> io::Result<()> {
+    let pin = CString::new(pin.as_os_str().as_bytes())?;
+    // SAFETY: the first attribute of BPF_OBJ_GET is the address of the path, and the result is a
+    // new descriptor. The only attribute of BPF_LINK_DETACH is the descriptor of the link.
+    unsafe {
+        let link = OwnedFd::from_raw_fd(bpf(BPF_OBJ_GET, &mut pin.as_ptr())?);
+        bpf(BPF_LINK_DETACH, &mut link.as_raw_fd())?;
+    }
+    Ok(())
+}
+
+/// Runs a TC program on `frame`, as if a NIC had computed the sum over the whole packet
+/// (CHECKSUM_COMPLETE). Returns true if this sum is still correct afterwards.
+///
+/// # Errors
+/// [`io::ErrorKind::InvalidInput`] before Linux 6.11, which cannot run this test.
+pub fn keeps_packet_sum(program: BorrowedFd<'_>, frame: &[u8]) -> io::Result<bool> {
+    let mut test = TestRun {
+        program: program.as_raw_fd(),
+        input_length: frame.len() as u32,
+        input: frame.as_ptr() as u64,
+        flags: BPF_F_TEST_SKB_CHECKSUM_COMPLETE,
+        ..TestRun::default()
+    };
+    // SAFETY: the layout is that of the command, and the only address is that of `frame`.
+    match unsafe { bpf(BPF_PROG_TEST_RUN, &mut test) } {
+        Err(error) if error.raw_os_error() == Some(libc::EBADMSG) => Ok(false),
+        result => result.map(|_| true),
+    }
+}
