@@ -40,7 +40,8 @@ fn a_deny_rule_applies_to_its_address_and_service_only() {
         (Reason::Denied, PacketAction::Drop)
     );
     assert_eq!(syn(&mut model, 1).reason, Reason::Opened);
-    // Client 5 uses another service.
+    // Client 5 has the address of client 1, but uses another service.
+    add_rule(&mut model, 1, Rule::DENY);
     assert_eq!(syn(&mut model, 5).reason, Reason::Opened);
     assert!(model.tables.sources.borrow().is_empty());
 }
