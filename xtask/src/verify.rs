@@ -18,6 +18,7 @@ pub fn verify(workspace: &Workspace) -> Result<()> {
     step("checking the lints", || {
         let mut cargo = workspace.cargo("clippy");
         cargo.args(["--workspace", "--exclude", "lb-ebpf", "--all-targets"]);
+        cargo.args(["--features", "lb-tests/fuzz-source"]);
         run(cargo.args(["--", "-D", "warnings"]))
     })?;
     step("checking the lints of lb-ebpf", || {
