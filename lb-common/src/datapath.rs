@@ -1,5 +1,5 @@
-//! Processes a packet from bytes to bytes: parses it, decides, and applies the verdict. All
-//! hooks share this code. They only differ in how they access packets and maps.
+//! Processes a packet from start to end: parses it, decides what to do with it, and applies the
+//! verdict. All hooks share this code. They only differ in how they access packets and maps.
 //!
 //! A hook calls these functions one after the other, so that each can have its own stack:
 //! 1. [`fast_path`], the fast path for most packets
@@ -59,7 +59,8 @@ pub enum FastPath {
     NeedsPolicy,
 }
 
-/// Decides on packets of established connections, and on packets that are not for us.
+/// Forwards packets of established connections, and recognizes packets that are not for the
+/// balancer. Other packets need the full policy.
 ///
 /// `clock` is only called for packets of established connections.
 #[inline(always)]
@@ -88,8 +89,8 @@ pub fn fast_path<A: Address, P: Packet, T: Tables<A>>(
     let (entry, target) = match established {
         Some((entry, target)) if !entry.get().is_from_new_hop(eth.return_hop(0)) => (entry, target),
         _ if tables.is_own_mac(eth.destination) => return FastPath::NeedsPolicy,
-        // The kernel ignores a frame for another machine, which only arrives if the switch floods
-        // it and the NIC accepts all frames.
+        // The frame is for another machine, and the kernel will ignore it. Such a frame only
+        // arrives if the switch floods it and the NIC is in promiscuous mode.
         _ => return FastPath::NotForwarded(Reason::NotOurs),
     };
     if headers.tcp.flags.intersects(Flags::FIN) {
@@ -100,8 +101,8 @@ pub fn fast_path<A: Address, P: Packet, T: Tables<A>>(
     let checksum_step = P::update_checksum(headers, deltas, partial);
     let rewrite = Rewrite::for_flow(|| headers.key(), &entry.get(), &target);
     rewrite_frame(eth, headers, &rewrite);
-    // The verdict comes last. Otherwise, the kernel's verifier would check the code for the
-    // checksum once for each reason.
+    // The verdict is computed after the checksum. Otherwise, the kernel's verifier would check the
+    // code for the checksum once for each reason.
     let flags = headers.tcp.flags;
     if packet.finish_checksum(&rewrite, checksum_step).is_none() {
         return FastPath::NotForwarded(Reason::Unfinished);
@@ -151,9 +152,9 @@ pub fn parse<A: Address, P: Packet>(
     true
 }
 
-/// Parses a packet that leaves this host. Returns false if it cannot be a reply of a server on
-/// this host, and true if [`steer_reply`](crate::policy::steer::steer_reply) must decide. Does
-/// not set the next hop to the sender.
+/// Parses a packet that leaves this host. Returns false if it cannot be a reply of a server on this
+/// host, and true if [`steer_reply`](crate::policy::steer::steer_reply) must decide. Unlike
+/// [`parse`], does not set [`PacketContext::return_hop`].
 #[inline(always)]
 pub fn parse_reply<A: Address, P: Packet, T: Tables<A>>(
     packet: &mut P,

@@ -1,9 +1,8 @@
-//! The dry run for `lb trace`: the policy decides on a SYN as usual, but the tables are only
-//! read.
+//! The dry run for `lb trace`: the policy processes a SYN as usual, but the tables are only read.
 //!
-//! Removed entries are remembered, because the policy may look for them again: the client's
-//! previous connection from the same port, and a closed connection that loses its source port to
-//! the new one.
+//! The keys of entries that the policy wants to remove are remembered, because the policy may look
+//! them up again. These entries belong to the client's previous connection from the same port, or
+//! to a closed connection that loses its source port to the new connection.
 
 use core::cell::Cell;
 
@@ -52,7 +51,8 @@ pub fn parse_syn<A: Address, P: Packet, T: Tables<A>>(
 pub fn store_result<A: Address>(trace: &mut Trace<A>, context: &PacketContext<A>) {
     let verdict = &context.verdict;
     trace.target = verdict.target;
-    // The agent sees in the service's options that the connection would wait.
+    // For a connection that would wait in the queue, store why it cannot be admitted now. The agent
+    // can tell from the service's options that it would wait.
     trace.reason = match verdict.reason {
         Reason::Queued => verdict.refusal,
         reason => reason,
@@ -109,9 +109,10 @@ impl<'a, A: Address, T> DryTables<'a, A, T> {
         }
     }
 
-    /// Returns true if the SYN would end a connection of the client. All counts that are read
-    /// after that are one lower. This does not apply to a connection that only loses its source
-    /// port, because no count is read after that.
+    /// Returns true if the SYN would end an earlier connection of the client. The connection counts
+    /// that the policy reads afterwards are then reduced by one. A connection that only loses its
+    /// source port needs no such correction, because the policy reads no count after it has
+    /// reclaimed a port.
     #[inline(always)]
     fn has_ended_connection(&self) -> bool {
         self.ended_target.get() != TargetId::NONE
@@ -141,7 +142,7 @@ impl<A: Address> RemovedKeys<'_, A> {
     }
 }
 
-/// A flow that is not changed.
+/// An entry of FLOWS that ignores all changes.
 #[derive(Debug)]
 pub struct DryFlow<E>(E);
 
@@ -163,7 +164,7 @@ impl<A: Address, E: FlowEntry<A>> FlowEntry<A> for DryFlow<E> {
     }
 }
 
-/// The state of a client address, which is not changed.
+/// An entry of SOURCES that ignores all changes.
 #[derive(Debug)]
 pub struct DrySource(SourceState);
 
@@ -219,7 +220,8 @@ impl<A: Address, T: Tables<A>> SharedTables for DryTables<'_, A, T> {
         if id == TargetId::NONE {
             self.connections.set(load.connections);
             // The total limit is checked once, before a server is selected. Slots that were read
-            // before that only show whether a retry is possible, so they are forgotten.
+            // before that only show whether a retry is possible, so they are removed from the
+            // trace.
             self.slots_read.set(0);
             self.drawn_targets.set([TargetId::NONE; 2]);
             self.slot.set(0);

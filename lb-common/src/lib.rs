@@ -13,7 +13,7 @@
 //! - [`dry_run`]: the decision for a SYN without its effects, for `lb trace`
 //! - [`fake`]: tables and packets in ordinary memory, for tests
 //!
-//! Nothing here does IO, reads a clock or allocates memory. The policy is generic over the `Tables`
+//! The policy does no IO, reads no clock and allocates no memory. It is generic over the `Tables`
 //! trait, so the same code runs in the kernel and in ordinary tests.
 
 #![cfg_attr(target_arch = "bpf", feature(asm_experimental_arch))]

@@ -2,15 +2,16 @@
 //! made for many lookups and few changes. A bucket fills whole cache lines.
 //!
 //! Open addressing: an entry is in its home bucket or one of the next 11. The header of the home
-//! bucket has a 4-bit fingerprint for each of these 12 buckets, or 0 if none of its entries is
-//! there. So a lookup usually reads one bucket if the key does not exist, and one or two if it
-//! does. The few entries that do not fit go to an overflow area at the end of the array, which
-//! works in the same way. The header counts them.
+//! bucket has a 4-bit fingerprint for each of these 12 buckets, or 0 if that bucket has no entry
+//! with this home bucket. So a lookup usually reads one bucket if the key does not exist, and one
+//! or two if it does. The few entries that do not fit go to an overflow area at the end of the
+//! array, which works in the same way. The header of their home bucket in the main area counts
+//! these entries.
 //!
-//! Lookups take no lock. An insertion or removal locks the entry's home bucket, and then also its
-//! home bucket in the overflow area if it is needed. So a key is never stored twice, and insertions
-//! with different home buckets only compete for free buckets. An entry exists as soon as the header
-//! of its home bucket has its fingerprint.
+//! Lookups take no lock. An insertion or removal locks the entry's home bucket, and then, if the
+//! entry is in the overflow area, also its home bucket there. So a key is never stored twice, and
+//! insertions with different home buckets only compete for free buckets. An entry exists as soon as
+//! the header of its home bucket has its fingerprint.
 //!
 //! All of this needs loads and stores in program order, as on x86-64.
 
@@ -46,8 +47,9 @@ pub trait Buckets: Sized {
 
     /// Number of buckets in which an entry may be: its home bucket and those after it. At most 12.
     const PROBE_LIMIT: u32 = 12;
-    /// Whether there is an overflow area, for entries that do not fit near their home bucket. If
-    /// not, old entries are evicted instead ([`find_victim`]), and entries are not counted.
+    /// Whether there is an overflow area, for entries that do not fit near their home bucket.
+    /// Without an overflow area, old entries are evicted instead ([`find_victim`]), and entries are
+    /// not counted.
     const HAS_OVERFLOW: bool = true;
     /// Number of attempts to lock a home bucket. A lock is held for less than a microsecond. If all
     /// attempts fail, the CPU that holds the lock is not running.
@@ -97,8 +99,8 @@ impl TableLayout {
         }
     }
 
-    /// Returns the layout for this number of entries if old ones are evicted. Nearly all buckets
-    /// may be occupied.
+    /// Returns the layout for this number of entries, for a table that evicts old entries. Nearly
+    /// all buckets may be occupied.
     #[must_use]
     pub const fn for_evictable_entries(entries: u32) -> Self {
         Self {
@@ -150,8 +152,8 @@ const CLAIMED: u32 = 1;
 /// The bucket has a complete entry.
 pub const OCCUPIED: u32 = 2;
 
-// Header, from the lowest bit: 4-bit fingerprints for 12 buckets, number of entries in the overflow
-// area, lock.
+// A header consists of these fields, from the lowest bit: 4-bit fingerprints for 12 buckets, the
+// number of entries in the overflow area, and the lock bit.
 const FINGERPRINTS: u64 = (1 << 48) - 1;
 const ONE_OVERFLOWED: u64 = 1 << 48;
 const LOCKED: u64 = 1 << 63;
@@ -190,12 +192,13 @@ impl HomeBucket {
     }
 
     /// Returns the buckets that have the key's fingerprint in `header`, as the highest bit of each
-    /// 4-bit field. Above a match, there may be a false one, so the key must be compared.
+    /// 4-bit field. The fields above a matching field may match falsely, so the caller must compare
+    /// the key.
     #[inline(always)]
     const fn matches(self, header: u64) -> u64 {
         /// A 1 in each 4-bit field.
         const ONES: u64 = FINGERPRINTS / 15;
-        // 0 in the fields with this fingerprint.
+        // A field of `differences` is 0 if the header has this fingerprint in that field.
         let differences = (header & FINGERPRINTS) ^ (self.fingerprint * ONES);
         differences.wrapping_sub(ONES) & !differences & ONES << 3
     }
@@ -221,7 +224,7 @@ impl HomeBucket {
     }
 }
 
-/// Returns the index of the bucket with this `key` plus 1, or 0 if the key does not exist.
+/// Returns 1 plus the index of the bucket with this `key`, or 0 if the key does not exist.
 #[inline(always)]
 pub fn find<L: Buckets>(table: &L, key: KeyOf<L>) -> u32 {
     let hash = table.hash(key);
@@ -300,8 +303,8 @@ fn search_near<L: Buckets>(table: &L, home: HomeBucket, header: u64, key: KeyOf<
         let index = home.index + first_match(matches);
         if let Some(bucket) = table.bucket(index)
             // Read the state before the key. Another CPU may have reused the bucket since the
-            // header was read. It writes the new key first, and then the state. In the opposite
-            // order, this CPU could read the old key and then the new state, and return the wrong
+            // header was read. It writes the new key first, and then the state. If this CPU read
+            // the key first, it could see the old key and then the new state, and return the wrong
             // entry.
             && bucket.state() == OCCUPIED
             && bucket.has_key(key)
@@ -436,7 +439,7 @@ pub fn publish<L: Buckets>(
     }
 }
 
-/// Second half of an insertion into the bucket `index` of the overflow area.
+/// Finishes an insertion into the bucket `index` of the overflow area, like [`publish`].
 #[inline(always)]
 pub fn publish_overflow<L: Buckets>(table: &L, index: u32) {
     if let Some(bucket) = table.bucket(index) {
@@ -448,7 +451,8 @@ pub fn publish_overflow<L: Buckets>(table: &L, index: u32) {
 }
 
 /// Adds the fingerprint of the entry in the bucket `index` to the headers of its home buckets, or
-/// subtracts it: `change` returns the summand for a fingerprint. Unlocks the home buckets.
+/// subtracts it. `change` gets the value that an insertion adds to a header, and returns it
+/// unchanged for an insertion, or negated for a removal. Unlocks the home buckets.
 #[inline(always)]
 fn update_headers<L: Buckets>(table: &L, (hash, index): (u32, u32), change: impl Fn(u64) -> u64) {
     let home = HomeBucket::main(table, hash);
@@ -501,12 +505,13 @@ pub fn remove<L: Buckets>(table: &L, key: KeyOf<L>) -> bool {
     true
 }
 
-/// Returns the index of the bucket with the oldest entry near the home bucket of `key` plus 1, or 0
-/// if there is none. The caller evicts this entry to make room for `key`.
+/// Finds the oldest entry near the home bucket of `key`. Returns 1 plus the index of its bucket, or
+/// 0 if there is no entry. The caller evicts this entry to make room for `key`.
 #[inline(always)]
 pub fn find_victim<L: Buckets>(table: &L, key: KeyOf<L>, age: impl Fn(L::Bucket) -> u32) -> u32 {
     let home = HomeBucket::main(table, table.hash(key));
-    // Age in the upper half, result in the lower half.
+    // The age is in the upper half and the result in the lower half, so one comparison selects
+    // both.
     let mut oldest = 0;
     let mut distance = 0;
     while distance < L::PROBE_LIMIT {

@@ -22,7 +22,7 @@ pub const fn finish(hash: u32) -> u32 {
 }
 
 /// Maps `hash` evenly to a number below `count`, or to 0 if `count` is 0. Uses a multiplication,
-/// because a remainder needs a slow division.
+/// because the modulo operation needs a slow division.
 #[inline(always)]
 pub const fn below(hash: u32, count: u32) -> u32 {
     ((hash as u64 * count as u64) >> 32) as u32

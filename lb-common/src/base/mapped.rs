@@ -1,5 +1,5 @@
-//! BPF arrays as memory of this process. With system calls, each element would take about a
-//! microsecond.
+//! BPF arrays that are mapped into the memory of this process. With system calls, each access to an
+//! element would take about a microsecond.
 
 use core::ptr::NonNull;
 use std::io;
@@ -26,7 +26,8 @@ impl<T> Mapped<T> {
     /// Maps `map`, which was created with BPF_F_MMAPABLE.
     ///
     /// # Errors
-    /// The system call failed, or an element, rounded up to 8 bytes, has another size than `T`.
+    /// The system call failed, or the size of an element, rounded up to 8 bytes, differs from the
+    /// size of `T`.
     pub fn of(map: &MapData) -> io::Result<Self> {
         let info = map.info().map_err(io::Error::other)?;
         if info.value_size().next_multiple_of(8) as usize != size_of::<T>() {

@@ -36,7 +36,7 @@ pub fn read_from<T: Pod>(bytes: &[u8]) -> Option<T> {
     Some(unsafe { bytes.as_ptr().cast::<T>().read_unaligned() })
 }
 
-/// Returns the value in the first words. Returns `None` if there are too few.
+/// Returns a reference to the start of `words` as a `T`. Returns `None` if there are too few words.
 ///
 /// # Panics
 /// If `T` needs a greater alignment than a word.
@@ -50,7 +50,7 @@ pub fn view<T: Pod>(words: &mut [u16]) -> Option<&mut T> {
     Some(unsafe { &mut *words.as_mut_ptr().cast() })
 }
 
-/// Joins two 16-bit words to the 32-bit word that they are in memory.
+/// Joins two 16-bit words into the 32-bit word that has the same bytes in memory.
 #[inline(always)]
 pub(crate) const fn join([first, second]: [u16; 2]) -> u32 {
     if cfg!(target_endian = "little") {

@@ -188,7 +188,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_reason_has_the_number_of_its_place_in_the_list() {
+    fn the_number_of_a_reason_is_its_index_in_the_list() {
         for (number, reason) in (0..).zip(Reason::ALL) {
             assert_eq!(Reason::from_number(number), Some(*reason));
         }
@@ -241,8 +241,8 @@ mod tests {
     #[test]
     fn names_are_unique_and_descriptions_are_sentences() {
         for reason in Reason::ALL {
-            let same = Reason::ALL.iter().filter(|r| r.name() == reason.name());
-            assert_eq!(same.count(), 1, "{}", reason.name());
+            let same_name = Reason::ALL.iter().filter(|r| r.name() == reason.name());
+            assert_eq!(same_name.count(), 1, "{}", reason.name());
             assert!(reason.description().ends_with('.'), "{reason:?}");
         }
     }

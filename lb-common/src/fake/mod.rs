@@ -33,7 +33,8 @@ pub use packet::{FakePacket, process, process_reply, trace};
 /// Flows by key.
 type Flows<A> = BTreeMap<FlowKey<A>, Rc<Cell<Flow<A>>>>;
 
-/// The maps of one address family.
+/// The maps of one address family. The comment of a field names the BPF map that the field
+/// replaces.
 #[derive(Debug)]
 pub struct FakeTables<A: Copy = Ipv4> {
     /// FLOWS.
@@ -289,7 +290,7 @@ impl<A: Address> SharedTables for FakeTables<A> {
         self.turns.borrow().get(&id).copied().unwrap_or_default()
     }
 
-    /// Marsaglia's xorshift.
+    /// Uses Marsaglia's xorshift generator.
     fn random(&self) -> u32 {
         let mut state = self.random.get();
         state ^= state << 13;

@@ -87,7 +87,8 @@ pub fn process_reply<A: Address, T: Tables<A>>(
         && parse_reply(packet, tables, &mut context, now)
         && steer_reply(&mut DirectSteps(tables, &mut context));
     is_local_reply.then(|| {
-        // This hook cannot send a RST back, so a packet that would be answered is dropped.
+        // This hook cannot send a RST back, so a packet that would be answered with a RST is
+        // dropped.
         context.verdict.silent = true;
         apply_verdict(packet, &mut context, partial);
         context.verdict
@@ -97,7 +98,7 @@ pub fn process_reply<A: Address, T: Tables<A>>(
 /// A frame in ordinary memory.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct FakePacket {
-    /// 16-bit words, because headers begin at even addresses.
+    /// The frame is stored as 16-bit words, because headers must begin at even addresses.
     words: Vec<u16>,
     length: usize,
     /// Offset of the network header in bytes.

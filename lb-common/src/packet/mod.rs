@@ -40,10 +40,10 @@ pub trait Packet {
     #[inline(always)]
     fn update_packet_sum(&mut self, _delta: u16) {}
     /// Returns the sum over `length` bytes from the TCP header on. `None` if the frame is shorter,
-    /// or if these are too many bytes.
+    /// or if `length` is more than the hook can sum.
     fn transport_sum<A: Address>(&self, length: u16) -> Option<Sum>;
-    /// Returns the length of the longest packet that is sent for this one, which has `length`
-    /// bytes. It is shorter if the kernel divides the packet into several (GSO).
+    /// Returns `length`, the length of this packet. If the kernel will split the packet into
+    /// several segments (GSO), returns the length of the longest segment instead.
     #[inline(always)]
     fn longest_segment<A: Address>(&mut self, length: u32) -> u32 {
         length
@@ -113,7 +113,8 @@ pub trait Packet {
     }
 }
 
-/// Returns the offset of [`TcpOptions`] with `length` bytes of options from the network header on.
+/// Returns the offset of [`TcpOptions`] from the start of the network header, for a packet with
+/// `length` bytes of options.
 #[inline(always)]
 pub const fn options_offset<A: Address>(length: usize) -> usize {
     Headers::<A::Header>::LENGTH - TcpOptions::LENGTH_MAX + length

@@ -20,8 +20,8 @@ pub struct Rewrite<A> {
     pub port_delta: u16,
     /// The next hop.
     pub hop: Hop,
-    /// Not 0: the packet goes to a server on this host, or comes from there. Its Ethernet addresses
-    /// and its TTL stay, and [`Self::hop`] is not used.
+    /// Not 0: the packet goes to a server on this host, or comes from such a server. Its Ethernet
+    /// addresses and its TTL stay unchanged, and [`Self::hop`] is not used.
     pub is_local: u32,
 }
 

@@ -35,16 +35,18 @@ pub enum AdmitResult {
     /// The selected target is full, or the connection has already tried it. Another target may
     /// be free: see [`try_next_server`]. If none is free, the verdict `ServersFull` is final.
     TargetFull,
-    /// The tables must be searched first.
+    /// There is no result yet: the caller must search FLOWS and PENDING for the connection, and
+    /// then call [`admit`] again.
     Postponed,
 }
 
 /// Decides whether a packet without an entry in the connection table and the half-open table
 /// may open a connection, and selects the target.
 ///
-/// The first `attempt`, with number 0, is only for SYNs, and comes before the tables are searched.
-/// The second one, with number 1, comes after that, if the result of the first one was
-/// [`AdmitResult::Postponed`] or the connection is in one of the tables.
+/// This function is called up to twice for a packet. The call with `attempt` 0 is only made for
+/// SYNs, before the tables are searched. The call with `attempt` 1 comes after the search, unless
+/// the search has led to a verdict. It is also skipped if the first call had a result other than
+/// [`AdmitResult::Postponed`] and [`is_new_connection`] has returned true.
 #[inline(always)]
 pub fn admit<A: Address, T: Tables<A>>(
     tables: &T,
@@ -135,8 +137,9 @@ fn admit_to(service: &Service, choice: Choice) -> Admission {
 }
 
 /// Returns the selected target, or the verdict for a packet that opens no connection. Returns
-/// `None` if `is_before_search`, and the service limits its clients or selects servers in turn: a
-/// retransmitted SYN must not count.
+/// `None` if the tables have not been searched yet (`is_before_search`), and the service has limits
+/// per client or uses round-robin. The SYN may be a retransmission, which must not count against a
+/// limit or advance the round-robin counter.
 #[inline(always)]
 fn check_packet<A: Address, T: Tables<A>>(
     tables: &T,
@@ -179,7 +182,8 @@ fn check_packet<A: Address, T: Tables<A>>(
         return Ok(None);
     }
     let choice = match check_limits(tables, segment, &service, tried) {
-        // Other connections wait for this full service. This one does not overtake them.
+        // Other connections wait in the queue of this full service. A new connection must not
+        // overtake them.
         Ok(())
             if service.options.contains(Options::QUEUE)
                 && tried.counts_for_rate()
@@ -279,7 +283,8 @@ fn add_half_open<A: Address, T: Tables<A>>(
         };
         tables.set_affinity(&SourceKey::new(key.source, admission.service), &affinity);
     }
-    // The forward flow has no server sequence number. It stores the tried servers there.
+    // The forward flow needs no server sequence number, so this field stores the servers that were
+    // tried.
     context.half_open.server_sequence = context.tried.pack().0;
     let (rewrite, hop) = (context.reply_key.reversed(), context.return_hop);
     context.half_open.flow =
@@ -351,8 +356,8 @@ pub(crate) fn check_limits<A: Address, T: Tables<A>>(
             entry.set_next_due(due.ok_or(Reason::SourceRate)?);
         }
     }
-    // Last, so that the connections that wait in the queue of a full service are within the limits
-    // of their client address.
+    // The limit of the service is checked last, so that a connection only waits in the queue of a
+    // full service if it is within the limits of its client address.
     if service.connections_max != 0
         && tables.service_connections(service.id)
             + tables.reserved(ReservedIndex::of_service(service.id))
@@ -381,8 +386,8 @@ pub(crate) fn reply_key<A: Address, T: Tables<A>>(
     })
 }
 
-/// Returns the source address and port that the server sees, for this `attempt`. A server on
-/// this host sees the client's own, so there is only one attempt.
+/// Returns the source address and port that the server sees, for this `attempt`. Without NAT, the
+/// server sees the client's own address and port, so there is only one attempt.
 #[inline(always)]
 fn select_source<A: Address, T: Tables<A>>(
     tables: &T,
@@ -399,7 +404,7 @@ fn select_source<A: Address, T: Tables<A>>(
     let (mut hash, mut snat_offset) = (0, 0);
     if attempt != 0 || snat_count != 1 {
         hash = select::hash(client);
-        // The address needs another hash than the port. With the same hash, each address would
+        // The address needs a different hash from the port. With the same hash, each address would
         // only be combined with some of its ports.
         snat_offset = below(finish(mix(hash, attempt)), snat_count);
     }
@@ -409,9 +414,9 @@ fn select_source<A: Address, T: Tables<A>>(
     Some((snat.address, Port::new(port)))
 }
 
-/// Sets the key of the server's packets. If these pass through the balancer, also adds the reply
-/// flow to the half-open table, which reserves the source port. Returns false if the source port
-/// is taken.
+/// Sets the key of the server's packets. If these packets pass through the balancer, also adds the
+/// reply flow to the half-open table, which reserves the source port. Returns false if the source
+/// port is taken.
 #[inline(always)]
 fn reserve_source_port<A: Address, T: Tables<A>>(
     tables: &T,

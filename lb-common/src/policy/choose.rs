@@ -13,7 +13,7 @@ use crate::tables::{Affinity, Tables};
 use crate::wire::addr::Address;
 use crate::wire::frame::Segment;
 
-/// Targets that are tried if the selected one is full.
+/// Number of other targets that are tried if the selected target is full.
 pub(crate) const TARGET_ATTEMPTS: u32 = 16;
 
 /// The target that was selected for a new connection.
@@ -42,9 +42,9 @@ impl Choice {
 /// Whether a target accepts another connection.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum Availability {
-    /// It accepts one.
+    /// The target accepts another connection.
     Free,
-    /// It has reached its connection limit.
+    /// The target has reached its connection limit.
     Full,
     /// The target does not exist, or gets no new connections.
     Unavailable,
@@ -67,8 +67,8 @@ fn availability<A: Address, T: Tables<A>>(tables: &T, id: TargetId) -> Availabil
     }
 }
 
-/// Selects a target of `service` for the connection that `segment` opens. If the selected target
-/// is full or in `tried`, tries others.
+/// Selects a target of `service` for the connection that `segment` opens. If the selected target is
+/// full or in `tried`, tries other targets.
 ///
 /// # Errors
 /// [`Reason::NoTarget`] if the selected slot has no available target, [`Reason::ServersFull`] if
@@ -89,7 +89,7 @@ pub fn select_free_target<A: Address, T: Tables<A>>(
     }
 }
 
-/// Selects a target like [`select_free_target`], but does not try others. Returns
+/// Selects a target like [`select_free_target`], but does not try other targets. Returns
 /// [`Reason::ServersFull`] if the selected target is full or in `tried`: then the caller tries
 /// [`next_free_target`].
 #[inline(always)]
@@ -107,7 +107,7 @@ pub(crate) fn select_target<A: Address, T: Tables<A>>(
         return Ok(choice);
     }
     let first = service.first_slot.wrapping_add(match service.algorithm() {
-        // A service for writes has one slot, and needs no hash.
+        // A service with the route `leader` has one slot, and needs no hash.
         Algorithm::Maglev if service.slot_count == 1 => 0,
         Algorithm::Maglev => below(select::hash(&segment.key), service.slot_count),
         Algorithm::SourceHash => below(select::source_hash(segment.key.source), service.slot_count),
@@ -160,7 +160,8 @@ fn affinity_target<A: Address, T: Tables<A>>(
         .then_some(Choice::without_slot(TargetVersion { target, generation }))
 }
 
-/// Returns the slot of the target with the lower [`cost`], and the target.
+/// Compares the targets in the slots `first` and `second`. Returns the slot and the target with the
+/// lower [`cost`].
 #[inline(always)]
 fn less_loaded_slot<A: Address, T: Tables<A>>(
     tables: &T,
@@ -177,9 +178,9 @@ fn less_loaded_slot<A: Address, T: Tables<A>>(
     }
 }
 
-/// Returns the cost of another connection: (open connections + 1) / weight, and with `by_latency`
-/// multiplied by the average handshake time. A target without a measured time is treated as the
-/// fastest, so that it is measured soon.
+/// Returns the cost of another connection: (open connections + 1) / weight. If `by_latency` is
+/// true, the cost is multiplied by the average handshake time. A target without a measured time is
+/// treated as the fastest, so that it is measured soon.
 #[inline(always)]
 fn cost<A: Address, T: Tables<A>>(tables: &T, id: TargetId, by_latency: bool) -> u64 {
     let Load {
@@ -211,7 +212,7 @@ pub(crate) fn first_free_target<A: Address, T: Tables<A>>(
 ) -> Option<Choice> {
     let first = search_start(key, service);
     // Unrolled by hand: if the counter of a loop is on the stack, the verifier of Linux 6.1 and
-    // older takes the loop for an endless one.
+    // older mistakes the loop for an infinite loop.
     macro_rules! first_of {
         ($($attempt:literal)+) => {$(
             let choice = next_free_target(tables, service, first, tried, $attempt);

@@ -164,7 +164,7 @@ pub fn release<A: Address, T: Sockets<A>>(tables: &T, cookie: SocketCookie) {
     };
     cold_path();
     // The connection may end on one CPU while the process closes the socket on another one. Only
-    // one of them counts.
+    // the CPU that removes the entry counts the connection as closed.
     if !tables.remove_socket(cookie) {
         return;
     }

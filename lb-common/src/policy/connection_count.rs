@@ -7,7 +7,7 @@ use crate::tables::target::{Target, TargetId};
 use crate::tables::{FlowEntry, SourceEntry, Tables};
 use crate::wire::addr::Address;
 
-/// Open connections before a new one was counted.
+/// The numbers of open connections before a new connection was counted.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct PreviousCounts {
     /// All connections.
@@ -20,7 +20,7 @@ pub struct PreviousCounts {
     pub target: u32,
 }
 
-/// Counts a connection as open. Returns the counts before.
+/// Counts a connection as open. Returns the previous counts.
 #[inline(always)]
 pub fn count_opened<A: Address, T: Tables<A>>(
     tables: &T,
@@ -53,8 +53,9 @@ pub fn count_closed<A: Address, T: Tables<A>>(
     tables.remove_connection(target);
 }
 
-/// Returns true if new marks have to be reported to the other balancer of a pair. A removed connection
-/// is not in FLOWS any more when the agent reads the changes.
+/// Returns true if `marks` are new and must be reported to the other balancer of a pair. A removal
+/// is not reported this way, because the connection is no longer in FLOWS when the agent reads the
+/// changes.
 #[inline(always)]
 const fn is_reported_change(previous: Progress, marks: Progress) -> bool {
     !previous.contains(marks) && !marks.contains(Progress::REMOVED)
@@ -85,7 +86,8 @@ pub fn update_progress<A: Address, T: Tables<A>>(
                 return;
             };
             let forward_flow = forward.get();
-            // A reply flow has no marks. The key belongs to another connection by now.
+            // If a reply flow has the forward key, the key belongs to another connection by now. A
+            // reply flow has no marks.
             if forward_flow.direction() == Direction::Reply {
                 return;
             }
@@ -125,8 +127,9 @@ pub fn mark_fin<A: Address, T: Tables<A>>(tables: &T, key: &FlowKey<A>) -> bool 
     true
 }
 
-/// Returns the marks for a FIN. The end that sends its FIN first keeps TIME_WAIT. If the
-/// server answers the client directly, the client's FIN stands for both ends.
+/// Returns the marks for a FIN. The end that sends its FIN first keeps TIME_WAIT. If the server
+/// answers the client directly, the balancer never sees the server's FIN, so the client's FIN sets
+/// the marks for both ends.
 #[inline(always)]
 const fn fin_progress(direction: Direction, sees_replies: bool, progress: Progress) -> Progress {
     match direction {
@@ -139,8 +142,8 @@ const fn fin_progress(direction: Direction, sees_replies: bool, progress: Progre
 
 /// Removes a connection from FLOWS. `flow` is either of its flows.
 ///
-/// If an earlier removal has removed only one of the flows, the key of the other one may
-/// belong to another connection by now. That entry stays.
+/// If an earlier removal has removed only one of the flows, the key of that flow may belong to
+/// another connection by now. The entry of that connection is not removed.
 #[inline(always)]
 pub fn remove_connection<A: Address, T: Tables<A>>(
     tables: &T,
@@ -159,9 +162,9 @@ pub fn remove_connection<A: Address, T: Tables<A>>(
     tables.remove_flow(key);
 }
 
-/// Removes an idle connection for the agent. `key` is the key of either flow. If it is not in
-/// FLOWS, removes the half-open flow with this key from PENDING. Returns false if there is
-/// none, or if a packet has passed after `idle_since`, in either direction.
+/// Removes an idle connection for the agent. `key` is the key of either flow. If the key is not in
+/// FLOWS, removes the half-open flow with this key from PENDING. Returns false if neither table has
+/// the key, or if a packet has passed after `idle_since`, in either direction.
 #[inline(always)]
 pub fn remove_if_idle<A: Address, T: Tables<A>>(
     tables: &T,
@@ -172,33 +175,34 @@ pub fn remove_if_idle<A: Address, T: Tables<A>>(
         return remove_idle_handshake(tables, key, idle_since);
     }
     remove_idle_connection(tables, key, idle_since, |flow| {
-        // The agent names a reply flow only if its forward flow is missing. Then the connection
-        // is already logged.
+        // The agent passes the key of a reply flow only if its forward flow is missing. Then the
+        // connection is already logged.
         if flow.direction() == Direction::Forward && tables.log_sampling().tracks_connections() {
             tables.log_removed_connection(key);
         }
     })
 }
 
-/// Removes one flow of a handshake from PENDING. Returns false if there is none, or if its SYN
-/// arrived after `idle_since`.
+/// Removes one flow of a handshake from PENDING. Returns false if the flow does not exist, or if
+/// its SYN arrived after `idle_since`.
 #[inline(always)]
 pub fn remove_idle_handshake<A: Address, T: Tables<A>>(
     tables: &T,
     key: &FlowKey<A>,
     idle_since: Tick,
 ) -> bool {
-    let overdue = tables
+    let is_expired = tables
         .half_open(key)
         .is_some_and(|pending| !pending.flow.last_seen.is_after(idle_since));
-    if overdue {
+    if is_expired {
         tables.remove_half_open(key);
     }
-    overdue
+    is_expired
 }
 
-/// Removes an idle connection from FLOWS, and calls `before_removal` just before. Returns false if
-/// there is none, or if a packet has passed after `idle_since`, in either direction.
+/// Removes an idle connection from FLOWS, and calls `before_removal` just before the removal.
+/// Returns false if the connection does not exist, or if a packet has passed after `idle_since`, in
+/// either direction.
 #[inline(always)]
 pub fn remove_idle_connection<A: Address, T: Tables<A>>(
     tables: &T,

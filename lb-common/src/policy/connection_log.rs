@@ -22,8 +22,8 @@ use crate::tables::verdict::Verdict;
 use crate::tables::{FlowEntry as _, RecordEntry as _, Tables};
 use crate::wire::addr::{Address, Port};
 
-/// Returns true if a connection is in the sample of the log. One of `one_in` connections is. `key`
-/// is the key of its forward flow.
+/// Returns true if a connection is in the sample of the log, which contains one in `one_in`
+/// connections. `key` is the key of the connection's forward flow.
 #[inline(always)]
 pub fn is_sampled<A: Address>(one_in: u32, key: &FlowKey<A>) -> bool {
     /// Makes the hash independent of the one that selects the server.
@@ -79,9 +79,9 @@ fn update_bytes<A: Address, T: Tables<A>>(
     }
 }
 
-/// Last step of the policy. Logs a connection that this packet has ended, or that was rejected.
-/// Records the data of a connection that was established. Returns true if the connection was never
-/// established.
+/// This is the last step of the policy. It logs a connection that this packet has ended, or that
+/// was rejected, and records the data of a connection that was established. Returns true if the
+/// connection was never established.
 #[inline(always)]
 pub fn log_verdict<A: Address, T: Tables<A>>(tables: &T, context: &PacketContext<A>) -> bool {
     let has_failed = match context.verdict.reason {
@@ -200,7 +200,8 @@ fn end_of_stale_connection<A: Address>(flow: &Flow<A>) -> EndKind {
 
 /// Logs an open connection that is about to be removed from FLOWS, because it was idle or because
 /// `lb` has reset it. `key` is the key of its forward flow. Returns `None` if there is no such
-/// connection. The other balancer of a pair logs the connections that it forwards.
+/// connection. Replicated connections are skipped, because the other balancer of the pair logs
+/// them.
 #[inline(always)]
 pub fn log_removed_connection<A: Address, T: Tables<A>>(
     tables: &T,
@@ -298,7 +299,8 @@ fn log_failed_connection<A: Address, T: Tables<A>>(tables: &T, context: &PacketC
     }
 }
 
-/// Logs a connection that was rejected in `connect()`. The source port in `key` is not a real one.
+/// Logs a connection that was rejected in `connect()`. The source port in `key` comes from the
+/// socket's cookie, so it is not logged.
 #[inline(always)]
 pub fn log_refused_connect<A: Address, T: Tables<A>>(
     tables: &T,

@@ -44,7 +44,8 @@ pub struct PacketContext<A> {
     /// The packet's flow, as it was found or is being created. If it is from FLOWS, only the
     /// field `flow` is valid.
     pub half_open: HalfOpenFlow<A>,
-    /// Not 0: [`Self::half_open_pair`] was found, too.
+    /// Not 0: the half-open flow in the other direction was found, too, and is in
+    /// [`Self::half_open_pair`].
     pub has_pair: u32,
     /// The half-open flow in the other direction.
     pub half_open_pair: HalfOpenFlow<A>,
@@ -102,9 +103,9 @@ impl<A: Address> Default for PacketContext<A> {
 }
 
 impl<A: Address> PacketContext<A> {
-    /// Returns the target that is reported to the agent with this verdict. After a retry, this
-    /// is the server that did not answer. `None` if it refused, because that was already
-    /// reported.
+    /// Returns the target that is reported to the agent with this verdict. After a retry, this is
+    /// the server that did not answer. Returns `None` if that server refused the connection,
+    /// because the refusal was already reported.
     #[inline(always)]
     pub const fn reported_target(&self) -> Option<TargetId> {
         match self.verdict.reason {
@@ -114,7 +115,7 @@ impl<A: Address> PacketContext<A> {
         }
     }
 
-    /// Stores the verdict, if there is one. Returns true if there is.
+    /// Stores the verdict and returns true. Returns false if `verdict` is `None`.
     #[inline(always)]
     pub(crate) fn set_verdict(&mut self, verdict: Option<Verdict>) -> bool {
         match verdict {
@@ -127,8 +128,9 @@ impl<A: Address> PacketContext<A> {
     }
 }
 
-/// Returns the verdict for a packet of a connection that no longer exists. `reason` sends a RST,
-/// but a RST never gets an answer.
+/// Returns the verdict for a packet of a connection that no longer exists. `reason` is a reason
+/// that answers the packet with a RST. If the packet is itself a RST, it is dropped instead,
+/// because a RST must never be answered.
 #[inline(always)]
 pub fn reset_verdict<A: Address>(
     segment: &Segment<A>,
@@ -144,8 +146,8 @@ pub fn reset_verdict<A: Address>(
     Verdict::for_flow(reason, flow, target)
 }
 
-/// For a packet that is forwarded: sets how it is rewritten. If it cannot be forwarded, changes the
-/// reason of the verdict. Returns true if its TCP options may have to change, too.
+/// Sets how the packet is rewritten, if its verdict is to forward it. If it cannot be forwarded,
+/// changes the reason of the verdict. Returns true if its TCP options may have to change, too.
 #[inline(always)]
 pub fn prepare_rewrite<A: Address, T: Tables<A>>(
     tables: &T,
@@ -160,8 +162,8 @@ pub fn prepare_rewrite<A: Address, T: Tables<A>>(
     false
 }
 
-/// Sets how the packet is rewritten along the flow in its context. Returns `reason`, or the reason
-/// why the packet cannot be forwarded.
+/// Sets how the packet is rewritten, according to the flow in its context. Returns `reason`, or the
+/// reason why the packet cannot be forwarded.
 #[inline(always)]
 pub fn set_rewrite<A: Address>(
     context: &mut PacketContext<A>,

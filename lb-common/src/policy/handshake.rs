@@ -14,7 +14,7 @@ use crate::wire::tcp::Flags;
 
 /// How much a client's first acknowledgment may differ from the server's sequence number: the
 /// amount of data that a server may send with its SYN+ACK (TCP Fast Open). A forged number is
-/// accepted with a probability of this / 2^32.
+/// accepted with a probability of `FIRST_ACK_WINDOW` / 2^32.
 const FIRST_ACK_WINDOW: u32 = 1 << 16;
 
 /// Copies the flows of the packet's connection from PENDING to its context. All later steps use
@@ -76,7 +76,7 @@ pub enum HandshakeResult {
     ServerFailed,
 }
 
-/// Decides on a packet of an unfinished handshake.
+/// Sets the verdict for a packet of an unfinished handshake.
 #[inline(always)]
 pub fn continue_handshake<A: Address, T: Tables<A>>(
     tables: &T,
@@ -123,7 +123,8 @@ fn handshake_verdict<A: Address, T: Tables<A>>(
                     if target.mode().sees_replies() && half_open_pair.flow.hop != *return_hop {
                         half_open_pair.flow.hop = *return_hop;
                         // This may overwrite the mark of a SYN+ACK that another CPU processes at
-                        // the same time. The server answers a retransmitted SYN again.
+                        // the same time. That does no harm, because the server answers this
+                        // retransmitted SYN with another SYN+ACK.
                         if segment.flags.is_initial_syn() {
                             let reply_key = flow.pair_key(&segment.key, target);
                             tables.update_half_open(&reply_key, half_open_pair);
@@ -151,8 +152,8 @@ fn handshake_verdict<A: Address, T: Tables<A>>(
     Some(verdict)
 }
 
-/// Returns true if a packet with this `reason` ends the handshake. A refusal does not, because
-/// another server may be tried.
+/// Returns true if a packet with this `reason` ends the handshake. A refusal does not end it,
+/// because another server may be tried.
 #[inline(always)]
 const fn ends_handshake(reason: Reason) -> bool {
     !matches!(
@@ -229,7 +230,7 @@ fn check_server_segment<A: Address, T: Tables<A>>(
 }
 
 /// Moves a connection from PENDING to FLOWS, if the client has acknowledged the server's SYN+ACK.
-/// If the server answers the client directly, this cannot be checked.
+/// If the server answers the client directly, the acknowledgment number cannot be checked.
 #[inline(always)]
 fn establish<A: Address, T: Tables<A>>(
     tables: &T,
@@ -246,8 +247,8 @@ fn establish<A: Address, T: Tables<A>>(
     {
         return Reason::Handshake;
     }
-    // The flows still have the time of the SYN, so the idle time starts there. That does no harm,
-    // and changed copies of both flows would not fit on the kernel's stack.
+    // The flows still have the time of the SYN, so the idle time is measured from the SYN. That
+    // does no harm, and changed copies of both flows would not fit on the kernel's stack.
     let reason = insert_pair(
         tables,
         &segment.key,
@@ -269,8 +270,8 @@ fn establish<A: Address, T: Tables<A>>(
 }
 
 /// Adds both flows to FLOWS, or none, and counts the connection. If two CPUs have a copy of the
-/// same ACK, only the one that inserts the first flow does this. The other one forwards its
-/// packet and does not change the tables.
+/// same ACK, only the CPU that inserts the first flow continues. The other CPU forwards its packet
+/// and does not change the tables.
 ///
 /// `exceeded_limit` returns why the connection exceeds a limit of the service, from the counts
 /// before it was added.
@@ -348,8 +349,8 @@ pub(crate) fn exceeded_limit<A: Address, T: Tables<A>>(
 /// Removes an ended handshake from PENDING. This comes after its connection was added to FLOWS:
 /// otherwise, another CPU could find a packet's flow in neither table, and send a RST.
 ///
-/// If the pair key belongs to another connection by now, that entry stays. Returns false if there
-/// is no ended handshake.
+/// If the pair key belongs to another connection by now, the entry of that connection is not
+/// removed. Returns false if there is no ended handshake.
 #[inline(always)]
 pub fn remove_ended_handshake<A: Address, T: Tables<A>>(
     tables: &T,

@@ -3,9 +3,9 @@
 //!
 //! An error quotes a packet that the balancer has sent. The reverse of its addresses and ports is
 //! the key of the connection's other flow. The error is rewritten like a packet of that flow, and
-//! so are the headers that it quotes: it reaches the other end, which recognizes its own packet.
-//! As with Linux' connection tracking, the source of the error is then the address that this end
-//! has connected to, and not the router that sent it.
+//! so are the headers that it quotes. So the error reaches the original sender of the quoted
+//! packet, which recognizes that packet. As with Linux' connection tracking, the source of the
+//! error is then the address of that sender's peer, and not the router that sent it.
 
 use crate::packet::Packet;
 use crate::packet::nat::Rewrite;
@@ -21,7 +21,7 @@ use crate::wire::key::address_delta;
 use crate::wire::network::NetworkHeader as _;
 use crate::wire::tcp::Flags;
 
-/// Decides on a packet that is IP but not TCP, and applies the verdict. Returns the index of the
+/// Sets the verdict for a packet that is IP but not TCP, and applies it. Returns the index of the
 /// NIC that the packet leaves by, or 0 if it does not leave.
 #[inline(always)]
 pub fn translate<A: Address, P: Packet, T: Tables<A>>(
@@ -103,7 +103,8 @@ fn rewrite_error<A: Address>(error: &mut IcmpError<A::Header>, rewrite: &Rewrite
     } = error;
     let new_key = &rewrite.to;
     let old_addresses = (network.source(), network.destination());
-    // A server that answers clients directly has the VIP, and gets the original source.
+    // A server that answers clients directly has the VIP as its own address, so the error keeps its
+    // original source address.
     let source = if mode.sees_replies() {
         new_key.source
     } else {

@@ -1,8 +1,8 @@
 //! Makes both ends of a connection use ordinary TCP instead of Multipath TCP (RFC 8684).
 //!
-//! A RST only ends one path of a Multipath TCP connection, so an idle client would not notice that its
-//! leader was deposed. If the server does not recognize the option for Multipath TCP in the SYN, both
-//! ends fall back to ordinary TCP (RFC 8684, 3.7).
+//! A RST only ends one path of a Multipath TCP connection, so an idle client would not notice that
+//! its leader was deposed. If the server does not recognize the option for Multipath TCP in the
+//! SYN, both ends fall back to ordinary TCP (RFC 8684, 3.7).
 
 use crate::policy::context::PacketContext;
 use crate::tables::Tables;
@@ -10,8 +10,8 @@ use crate::wire::addr::Address;
 use crate::wire::checksum;
 use crate::wire::tcp::TcpOptions;
 
-/// For a SYN that is forwarded: replaces the kind of the option for Multipath TCP by an
-/// unknown one. Returns false if the SYN has no such option.
+/// Hides the option for Multipath TCP in a SYN that is forwarded, by changing the option's kind to
+/// one that servers ignore. Returns false if the SYN has no such option.
 #[inline(always)]
 pub fn hide_multipath<A: Address, T: Tables<A>>(_: &T, context: &mut PacketContext<A>) -> bool {
     let options = &mut context.options;

@@ -1,5 +1,5 @@
 //! Reclaims expired entries: if a new connection finds no source port or no room in a table, it can
-//! replace an expired one. Usually, the agent has removed these before.
+//! replace an expired connection. Usually, the agent has already removed the expired connections.
 
 use crate::policy::admit::reply_key;
 use crate::policy::connection_count;
@@ -10,8 +10,8 @@ use crate::tables::{FlowEntry, Tables};
 use crate::wire::addr::Address;
 
 /// Called if a new connection has found no source port or no room. Removes the connection or
-/// handshake that has the source port for this `attempt`, if it has expired. Returns false if there
-/// is none.
+/// handshake that has the source port for this `attempt`, if it has expired. Returns false if
+/// nothing was removed.
 #[inline(always)]
 pub fn reclaim<A: Address, T: Tables<A>>(
     tables: &T,
@@ -27,22 +27,22 @@ pub fn reclaim<A: Address, T: Tables<A>>(
     reclaim_handshake(tables, &key, context.now) || reclaim_connection(tables, &key, context.now)
 }
 
-/// Returns the latest time that the last packet of an expired connection may have. Returns `None`
-/// if the agent has not set the timeout yet: then nothing is reclaimed.
+/// Returns the cutoff time: a connection without a packet after this time has expired. Returns
+/// `None` if the agent has not set the timeout yet: then nothing is reclaimed.
 #[inline(always)]
 fn idle_since(now: Tick, timeout: u32) -> Option<Tick> {
     (timeout != 0).then(|| now.minus(timeout))
 }
 
-/// Removes the handshake with this `key` of its reply flow from PENDING, if it has expired.
+/// Removes a handshake from PENDING, if it has expired. `key` is the key of its reply flow.
 #[inline(always)]
 fn reclaim_handshake<A: Address, T: Tables<A>>(tables: &T, key: &FlowKey<A>, now: Tick) -> bool {
     idle_since(now, tables.timeouts().half_open)
         .is_some_and(|since| connection_count::remove_idle_handshake(tables, key, since))
 }
 
-/// Removes the connection with this `key` of its reply flow from FLOWS, if it is closed and has
-/// expired.
+/// Removes a connection from FLOWS, if it is closed and has expired. `key` is the key of its reply
+/// flow.
 #[inline(always)]
 fn reclaim_connection<A: Address, T: Tables<A>>(tables: &T, key: &FlowKey<A>, now: Tick) -> bool {
     let Some(entry) = tables.flow(key) else {

@@ -1,8 +1,8 @@
 //! Adds a replicated connection to FLOWS, or updates it: see [`crate::tables::replication`].
 //!
-//! The connection is in the fields of the packet context that also have an unfinished handshake:
-//! the key, the forward flow and the reply flow. Each function is a step with its own stack in the
-//! kernel program.
+//! The connection is passed in the packet context, in the fields that otherwise describe an
+//! unfinished handshake: the key is in `segment`, the forward flow in `half_open`, and the reply
+//! flow in `half_open_pair`. Each function is a step with its own stack in the kernel program.
 
 use crate::policy::connection_count;
 use crate::policy::context::PacketContext;
@@ -13,11 +13,12 @@ use crate::tables::verdict::Reason;
 use crate::tables::{FlowEntry, Tables};
 use crate::wire::addr::Address;
 
-/// If the other balancer has seen a packet of the client this much later, in ticks, it forwards the
-/// connection now. Longer than a report takes, because a late report makes packets look younger.
+/// If the other balancer has seen a packet of the client more than this many ticks later than this
+/// balancer, the connection has moved to the other balancer. This time is longer than a report
+/// takes to arrive, because the delay of a report makes its last packet look more recent.
 const MOVED_AFTER: u32 = Tick::from_nanoseconds(1_000_000_000).0;
 
-/// Runs the steps.
+/// Runs the three steps below: updates the connection, or makes room for it and adds it.
 #[inline(always)]
 pub fn replicate(
     update: impl FnOnce() -> ReplicationResult,
@@ -31,8 +32,8 @@ pub fn replicate(
     }
 }
 
-/// First step: updates the connection, if it is in FLOWS. Its progress and the time of its last packet
-/// only increase, so a connection may be reported several times, and by both balancers.
+/// First step: updates the connection, if it is in FLOWS. Its progress and the time of its last
+/// packet only increase, so a connection may be reported several times, and by both balancers.
 #[inline(always)]
 pub fn update_replicated<A: Address, T: Tables<A>>(
     tables: &T,
@@ -56,7 +57,8 @@ pub fn update_replicated<A: Address, T: Tables<A>>(
     if !flow.is_same_connection(reported) {
         return missing;
     }
-    // Both balancers may be active, and a router may send the client's packets to the other one now.
+    // Both balancers may be active, and a router may send the client's packets to the other
+    // balancer now.
     let has_moved = reported
         .last_seen
         .minus(MOVED_AFTER)
@@ -76,8 +78,8 @@ pub fn update_replicated<A: Address, T: Tables<A>>(
 }
 
 /// Second step: removes connections with the same key or source port that have ended, or that are
-/// replicated themselves, so that the new report replaces an old one. Returns false if one of them
-/// is open and forwarded by this balancer.
+/// replicated themselves, so that the new report replaces an old one. Returns false if such a
+/// connection is open and forwarded by this balancer.
 #[inline(always)]
 pub fn make_room<A: Address, T: Tables<A>>(tables: &T, context: &PacketContext<A>) -> bool {
     let (key, flow) = (&context.segment.key, &context.half_open.flow);
@@ -89,8 +91,8 @@ pub fn make_room<A: Address, T: Tables<A>>(tables: &T, context: &PacketContext<A
             || remove_replaceable(tables, &flow.pair_key(key, &target)))
 }
 
-/// Removes the connection with this key of either flow, if a report may replace it. Returns false
-/// if it stays.
+/// Removes a connection, if a report may replace it. `key` is the key of either of its flows.
+/// Returns false if the connection must stay.
 #[inline(always)]
 fn remove_replaceable<A: Address, T: Tables<A>>(tables: &T, key: &FlowKey<A>) -> bool {
     let Some(entry) = tables.flow(key) else {

@@ -81,7 +81,7 @@ pub fn retry_other_server<A: Address, T: Tables<A>>(
 }
 
 /// Called if [`retry_other_server`] has returned false. If the service has a queue, a connection
-/// that was refused waits for another server, or tries the same one again after a while. Returns
+/// that was refused waits for another server, or tries the same server again after a while. Returns
 /// true if this packet is a SYN that opens the connection.
 #[inline(always)]
 pub fn wait_after_refusal<A: Address, T: Tables<A>>(
@@ -91,7 +91,7 @@ pub fn wait_after_refusal<A: Address, T: Tables<A>>(
     let reply = match context.verdict.reason {
         Reason::BackendRefused => &context.half_open,
         Reason::SynUnanswered => &context.half_open_pair,
-        // There is another server.
+        // `retry_other_server` has found another server, and has already withheld the refusal.
         _ => return false,
     };
     let Some(target) = tables.target(reply.flow.target()) else {
@@ -111,16 +111,16 @@ pub fn wait_after_refusal<A: Address, T: Tables<A>>(
     if !reply.progress.contains(Progress::REFUSED) {
         return false;
     }
-    let is_over = !reply
+    let is_retry_due = !reply
         .flow
         .last_seen
         .is_after(context.now.minus(ANSWER_TIMEOUT));
-    context.handshake_ended = u32::from(is_over);
-    if !is_over {
+    context.handshake_ended = u32::from(is_retry_due);
+    if !is_retry_due {
         let (id, options) = (service.id, service.options);
         context.verdict = rejection(Reason::NoTarget, id, options, TargetId::NONE);
     }
-    is_over
+    is_retry_due
 }
 
 /// Keeps the handshake for the client's next SYN. The refusal is forwarded with an invalid ACK

@@ -1,8 +1,9 @@
-//! The policy: decides on a packet by its headers and the tables.
+//! The policy: decides what to do with a packet, based on its headers and the tables.
 //!
 //! It does not access the packet or the clock, so the same code runs in the kernel, in tests and in
 //! a fuzzer. Invariants:
-//! - A flow is only in FLOWS together with its pair, except between two insertions.
+//! - A flow is only in FLOWS together with the other flow of its connection, except between their
+//!   two insertions.
 //! - The key of a reply flow belongs to one connection at a time.
 //! - An established connection never changes its target.
 //! - Each open connection is counted once.
@@ -150,7 +151,8 @@ fn opens_connection(steps: &mut impl PolicySteps) -> bool {
         if steps.check_established() || check_handshake(steps) {
             return false;
         }
-        // The connection may have tried a server, or replaces a closed one.
+        // Select the target again: the connection may already have tried a server, or it may
+        // replace a closed connection.
         result = AdmitResult::Postponed;
     }
     if result == AdmitResult::Postponed {
@@ -186,7 +188,8 @@ fn open_with_any_port(steps: &mut impl PolicySteps) -> bool {
     (0..PORT_ATTEMPTS).any(|attempt| steps.open(attempt))
 }
 
-/// Removes an expired connection to make room for the new one. Returns false if there is none.
+/// Removes an expired connection to make room for the new connection. Returns false if nothing was
+/// removed.
 #[inline(always)]
 fn reclaim_any(steps: &mut impl PolicySteps) -> bool {
     (0..PORT_ATTEMPTS).any(|attempt| steps.reclaim(attempt))
@@ -204,8 +207,8 @@ pub fn steer_reply(steps: &mut impl PolicySteps) -> bool {
     is_handled
 }
 
-/// Decides on a packet of an unfinished handshake. Returns false if there is none, or if the packet
-/// may open a new connection.
+/// Sets the verdict for a packet of an unfinished handshake. Returns false if there is no such
+/// handshake, or if the packet may open a new connection.
 #[inline(always)]
 fn check_handshake(steps: &mut impl PolicySteps) -> bool {
     if !steps.find_half_open() {
@@ -249,7 +252,8 @@ pub fn is_local_reply<A: Address, T: Tables<A>>(tables: &T, context: &PacketCont
     }
 }
 
-/// Decides on a packet of an established connection. Returns false if there is no verdict.
+/// Sets the verdict for a packet of an established connection. Returns false if there is no
+/// verdict.
 #[inline(always)]
 pub fn check_established<A: Address, T: Tables<A>>(
     tables: &T,
@@ -260,7 +264,8 @@ pub fn check_established<A: Address, T: Tables<A>>(
 }
 
 /// Returns the verdict on a packet with a connection in FLOWS. Returns `None` if there is no such
-/// connection, or if the packet replaces it by a new one. In this case, the old one is removed.
+/// connection, or if the packet opens a new connection in its place. In the latter case, the old
+/// connection is removed.
 #[inline(always)]
 fn established_verdict<A: Address, T: Tables<A>>(
     tables: &T,

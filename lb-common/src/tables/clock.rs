@@ -2,8 +2,8 @@
 //! monotonic clock.
 //!
 //! A jiffy has a fixed length of 1 to 10 ms, which depends on the kernel's configuration. The
-//! kernel's counter does not start at 0, but five minutes before its first overflow of 32 bits.
-//! So the offset to the monotonic clock must be measured. It stays the same, because both
+//! kernel's counter does not start at 0, but five minutes before its first overflow of 32 bits. So
+//! the offset to the monotonic clock must be measured. The offset stays constant, because both
 //! clocks stop while the host sleeps.
 
 use crate::tables::flow::Tick;
@@ -38,19 +38,19 @@ impl Clock {
             .wrapping_add(self.offset_ns)
     }
 
-    /// Returns the clock that shows `nanoseconds` at `jiffies`. If this one does so within the
-    /// tolerance, returns it unchanged.
+    /// Returns the clock that shows `nanoseconds` at `jiffies`. If `self` is within the tolerance
+    /// of that time, returns `self` unchanged.
     #[inline(always)]
     #[must_use]
     pub const fn synchronize(self, jiffies: u64, nanoseconds: u64) -> Self {
         let tolerance = Self::TOLERANCE * self.jiffy_ns;
-        let behind = nanoseconds.wrapping_sub(self.nanoseconds(jiffies));
-        if behind.wrapping_add(tolerance) <= 2 * tolerance {
+        let deviation = nanoseconds.wrapping_sub(self.nanoseconds(jiffies));
+        if deviation.wrapping_add(tolerance) <= 2 * tolerance {
             return self;
         }
         Self {
             jiffy_ns: self.jiffy_ns,
-            offset_ns: self.offset_ns.wrapping_add(behind),
+            offset_ns: self.offset_ns.wrapping_add(deviation),
         }
     }
 }
@@ -64,12 +64,12 @@ mod tests {
     const SECOND: u64 = 1_000_000_000;
 
     /// Returns the kernel's counter at boot: five minutes before 32 bits overflow.
-    const fn first(hz: u64) -> u64 {
+    const fn jiffies_at_boot(hz: u64) -> u64 {
         (1 << 32) - 300 * hz
     }
 
     /// Returns the number of ticks between `found` and `expected`.
-    fn off(found: Tick, expected: Tick) -> u32 {
+    fn tick_distance(found: Tick, expected: Tick) -> u32 {
         let ticks = found.0.wrapping_sub(expected.0);
         ticks.min(ticks.wrapping_neg())
     }
@@ -84,11 +84,11 @@ mod tests {
             boot in 0..10 * SECOND,
         ) {
             let jiffy_ns = (SECOND + hz / 2) / hz;
-            let jiffies = |nanoseconds: u64| first(hz) + nanoseconds / jiffy_ns;
+            let jiffies = |nanoseconds: u64| jiffies_at_boot(hz) + nanoseconds / jiffy_ns;
             let clock = Clock { jiffy_ns, offset_ns: 0 }.synchronize(jiffies(set_at), boot + set_at);
             for at in [set_at, set_at + later] {
                 let tolerance = u32::try_from(jiffy_ns / Tick::NANOSECONDS + 1).unwrap();
-                prop_assert!(off(clock.tick_at(jiffies(at)), Tick::from_nanoseconds(boot + at)) <= tolerance);
+                prop_assert!(tick_distance(clock.tick_at(jiffies(at)), Tick::from_nanoseconds(boot + at)) <= tolerance);
             }
         }
     }
@@ -96,25 +96,25 @@ mod tests {
     #[test]
     fn only_a_wrong_clock_is_corrected() {
         let jiffy_ns = 4_000_000;
-        let jiffies = first(250);
+        let jiffies = jiffies_at_boot(250);
         let clock = Clock {
             jiffy_ns,
             offset_ns: 0,
         }
         .synchronize(jiffies, SECOND);
         assert_eq!(clock.tick_at(jiffies), Tick::from_nanoseconds(SECOND));
-        for nearly in [SECOND - 4 * jiffy_ns, SECOND + 4 * jiffy_ns] {
-            assert_eq!(clock.synchronize(jiffies, nearly), clock);
+        for close_time in [SECOND - 4 * jiffy_ns, SECOND + 4 * jiffy_ns] {
+            assert_eq!(clock.synchronize(jiffies, close_time), clock);
         }
-        for other in [
+        for distant_time in [
             SECOND / 2,
             SECOND - 5 * jiffy_ns,
             SECOND + 5 * jiffy_ns,
             7 * SECOND,
         ] {
             assert_eq!(
-                clock.synchronize(jiffies, other).tick_at(jiffies),
-                Tick::from_nanoseconds(other)
+                clock.synchronize(jiffies, distant_time).tick_at(jiffies),
+                Tick::from_nanoseconds(distant_time)
             );
         }
     }

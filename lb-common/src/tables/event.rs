@@ -8,8 +8,9 @@ use crate::tables::target::TargetId;
 use crate::tables::verdict::Reason;
 use crate::wire::addr::Ipv6;
 
-/// How urgent an event is. Each urgency has its own budget, so that ordinary connections cannot
-/// displace problems, and clients cannot displace news about failed servers.
+/// How urgent an event is. Each urgency has its own budget, so that events about ordinary
+/// connections cannot displace events about problems, and clients cannot displace events about
+/// failed servers.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Urgency {
     /// A connection was opened or closed. Only sent if the agent logs each of them (level debug).
@@ -26,8 +27,9 @@ impl Urgency {
     /// Number of urgencies.
     pub const COUNT: u32 = Self::Queued as u32 + 1;
 
-    /// Returns the number of events that a CPU may send within [`BUDGET_WINDOW_TICKS`]. After a
-    /// failover, many clients connect at the same time.
+    /// Returns the number of events that a CPU may send within [`BUDGET_WINDOW_TICKS`]. The budget
+    /// for waiting connections is larger, because many clients connect at the same time after a
+    /// failover.
     #[inline(always)]
     #[must_use]
     pub const fn events_per_window(self) -> u32 {
@@ -52,8 +54,8 @@ pub struct Budget {
 }
 
 impl Budget {
-    /// Returns the budget for events of this urgency after another one at `tick`, or `None` if it
-    /// is used up.
+    /// Spends the budget on one event of this urgency at the time `tick`. Returns the new budget,
+    /// or `None` if the budget is used up.
     #[inline(always)]
     #[must_use]
     pub const fn spend(self, urgency: Urgency, tick: crate::tables::flow::Tick) -> Option<Self> {
@@ -137,7 +139,7 @@ mod tests {
     use crate::tables::flow::Tick;
 
     #[test]
-    fn a_budget_runs_out_and_comes_back_with_the_next_window() {
+    fn a_budget_is_used_up_and_is_renewed_in_the_next_window() {
         let urgency = Urgency::Trouble;
         let mut budget = Budget::default();
         for _ in 0..urgency.events_per_window() {

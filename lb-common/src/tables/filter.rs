@@ -1,4 +1,4 @@
-//! A Bloom filter with one hash function. It shows that most packets are not for the balancer,
+//! A Bloom filter with one hash function. It excludes most packets that are not for the balancer,
 //! without any other lookup.
 
 use crate::tables::service::Listener;
@@ -22,8 +22,8 @@ impl AddressFilter {
     /// A filter without addresses.
     pub const EMPTY: Self = Self([0; Self::WORDS]);
 
-    // Hashed in place of a port number, for a block of ports and for an address without a port.
-    // Port numbers are smaller, so they cannot be confused with these values.
+    // These values are hashed in place of a port number, for a block of ports and for an address
+    // without a port. Port numbers are smaller, so they cannot be confused with these values.
     const PORT_BLOCK: u32 = 1 << 16;
     const ANY_PORT: u32 = 1 << 17;
 
@@ -106,8 +106,8 @@ mod tests {
     use super::*;
     use crate::wire::addr::{Ipv4, Ipv6};
 
-    const OURS: Ipv4 = Ipv4(u32::from_ne_bytes([10, 0, 0, 100]));
-    const OURS_TOO: Ipv6 = Ipv6([1, 2, 3, 4]);
+    const OWN_IPV4: Ipv4 = Ipv4(u32::from_ne_bytes([10, 0, 0, 100]));
+    const OWN_IPV6: Ipv6 = Ipv6([1, 2, 3, 4]);
 
     fn listener<A: Address>(address: A) -> Listener<A> {
         Listener::new(address, Port::new(8080))
@@ -116,9 +116,9 @@ mod tests {
     #[test]
     fn added_addresses_match_and_few_others_do() {
         let mut filter = AddressFilter::EMPTY;
-        filter.add_listener(&listener(OURS));
-        filter.add_listener(&listener(OURS_TOO));
-        assert!(filter.contains(OURS) && filter.contains(OURS_TOO));
+        filter.add_listener(&listener(OWN_IPV4));
+        filter.add_listener(&listener(OWN_IPV6));
+        assert!(filter.contains(OWN_IPV4) && filter.contains(OWN_IPV6));
         let false_positives = (0..1_000_000_u32)
             .filter(|&address| filter.contains(Ipv4(address)))
             .count();
@@ -128,11 +128,11 @@ mod tests {
     #[test]
     fn only_service_ports_of_a_vip_match() {
         let mut filter = AddressFilter::EMPTY;
-        filter.add_listener(&listener(OURS));
-        filter.add_listener(&listener(OURS_TOO));
+        filter.add_listener(&listener(OWN_IPV4));
+        filter.add_listener(&listener(OWN_IPV6));
         let matching = |&port: &u16| {
             let port = Port::new(port);
-            filter.contains_port(OURS, port) || filter.contains_port(OURS_TOO, port)
+            filter.contains_port(OWN_IPV4, port) || filter.contains_port(OWN_IPV6, port)
         };
         let matching: Vec<u16> = (0..=u16::MAX).filter(matching).collect();
         assert!(matching.contains(&8080));
@@ -144,18 +144,18 @@ mod tests {
         for (first, count) in [(1024, 31_744), (1, u16::MAX), (60_000, 1), (50_000, 15_536)] {
             let mut filter = AddressFilter::EMPTY;
             filter.add_snat(&Snat {
-                address: OURS,
+                address: OWN_IPV4,
                 first_port: first,
                 port_count: count,
             });
-            assert!(filter.contains(OURS));
+            assert!(filter.contains(OWN_IPV4));
             for offset in 0..count {
-                assert!(filter.contains_port(OURS, Port::new(first + offset)));
+                assert!(filter.contains_port(OWN_IPV4, Port::new(first + offset)));
             }
             let other_ports =
                 (0..1024).filter(|port| !(first..=first + (count - 1)).contains(port));
             let false_positives =
-                other_ports.filter(|&port| filter.contains_port(OURS, Port::new(port)));
+                other_ports.filter(|&port| filter.contains_port(OWN_IPV4, Port::new(port)));
             assert!(false_positives.count() < 100);
         }
     }

@@ -116,8 +116,8 @@ impl Progress {
 #[repr(C)]
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
 pub struct Flow<A> {
-    /// The address of rewritten packets that is not stored in the target. Forward flow: the
-    /// client's address as the server sees it. Reply flow: the client's address.
+    /// Rewritten packets have two addresses. One is stored in the target, and this is the other.
+    /// Forward flow: the client's address as the server sees it. Reply flow: the client's address.
     peer: A,
     /// Checksum delta of the new addresses.
     pub address_delta: u16,
@@ -128,9 +128,9 @@ pub struct Flow<A> {
     /// Time of the flow's last packet.
     pub last_seen: Tick,
     /// The next hop to the client, from which its last packet came. Only a reply flow uses it to
-    /// send packets. A forward flow only has the Ethernet addresses, to notice packets from
-    /// another next hop, and the last word is the [`Progress`]. The next hop to the server may
-    /// change, so it is in the target.
+    /// send packets. A forward flow only uses the Ethernet addresses, to notice packets from
+    /// another next hop. Its field `ifindex` stores the [`Progress`] instead of a NIC. The next hop
+    /// to the server may change, so it is in the target.
     pub hop: Hop,
     /// The port that belongs to [`Self::peer`].
     peer_port: Port,
@@ -150,12 +150,12 @@ impl<A: Address> Flow<A> {
         key: &FlowKey<A>,
         rewrite: &FlowKey<A>,
         direction: Direction,
-        owner: TargetVersion,
+        version: TargetVersion,
         hop: Hop,
         now: Tick,
     ) -> Self {
         let (address_delta, port_delta) = deltas(key, rewrite);
-        let (peer, peer_port, side, hop) = match direction {
+        let (peer, peer_port, direction_bit, hop) = match direction {
             Direction::Forward => (rewrite.source, rewrite.source_port, 0, hop.with_ifindex(0)),
             Direction::Reply => (rewrite.destination, rewrite.destination_port, REPLY, hop),
         };
@@ -163,11 +163,11 @@ impl<A: Address> Flow<A> {
             peer,
             address_delta,
             port_delta,
-            generation: owner.generation,
+            generation: version.generation,
             last_seen: now,
             hop,
             peer_port,
-            target_and_direction: owner.target.0 as u16 & !REPLY | side,
+            target_and_direction: version.target.0 as u16 & !REPLY | direction_bit,
         }
     }
 
@@ -196,8 +196,8 @@ impl<A: Address> Flow<A> {
         }
     }
 
-    /// Returns true if a client's packet with this `return_hop` came from another next hop
-    /// than the previous ones: its router has failed over, or the client has moved.
+    /// Returns true if a client's packet with this `return_hop` came from a different next hop than
+    /// its previous packets: its router has failed over, or the client has moved.
     #[inline(always)]
     pub fn is_from_new_hop(&self, return_hop: Hop) -> bool {
         self.direction() == Direction::Forward && !self.hop.has_addresses_of(return_hop)

@@ -15,7 +15,8 @@ use crate::wire::addr::{Address, Ipv4, Ipv6};
 pub struct FlowBucket<A, V = Flow<A>> {
     /// See [`Bucket::header`].
     pub header: u64,
-    /// The key of the entry. Its position allows to read two of its words at once.
+    /// The key of the entry. It is aligned to 8 bytes, so that two of its 32-bit words can be read
+    /// at once.
     pub key: FlowKey<A>,
     /// See [`Bucket::state`].
     pub state: u32,
@@ -23,7 +24,7 @@ pub struct FlowBucket<A, V = Flow<A>> {
     pub value: V,
 }
 
-/// A value in such a bucket.
+/// The value in a [`FlowBucket`].
 pub trait TableValue: Copy {
     /// Whether old entries are evicted if there is no room for a new one.
     const IS_EVICTABLE: bool;
@@ -48,7 +49,7 @@ impl<A: Copy> TableValue for HalfOpenFlow<A> {
 const _: () = assert!(size_of::<FlowBucket<Ipv4>>() == 64);
 const _: () = assert!(size_of::<FlowBucket<Ipv6>>() == 96);
 
-/// The settings of a table. They never change, because the places of all entries depend on them.
+/// The settings of a table. They never change, because the positions of all entries depend on them.
 #[repr(C)]
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct TableSettings {
@@ -67,11 +68,11 @@ pub struct TableControl {
     pub settings: TableSettings,
     /// Not 0: a program that uses the table has been attached.
     pub in_use: u64,
-    /// Fills the cache lines of the fields above.
+    /// Padding, so that `entries` does not share a cache line with the fields above.
     pub reserved: [u64; 3],
     /// Number of entries.
     pub entries: u32,
-    /// Fills the cache line of the field above, which changes with every new connection.
+    /// Padding that fills the cache line of `entries`, which changes with every new connection.
     pub also_reserved: [u32; 15],
 }
 

@@ -31,14 +31,14 @@ pub fn buckets_for<V: TableValue>(entries: u32) -> u32 {
 }
 
 impl<A: Address, V: TableValue> FlowTable<A, V> {
-    /// Opens the table that consists of the maps `lines` and `control`. If they are new, they are
+    /// Opens the table that consists of the maps `buckets` and `control`. If they are new, they are
     /// initialized: this must happen before the kernel program runs.
     ///
     /// # Errors
     /// The maps cannot be mapped into memory, or do not belong together.
-    pub fn open(lines: &MapData, control: &MapData) -> io::Result<Self> {
+    pub fn open(buckets: &MapData, control: &MapData) -> io::Result<Self> {
         let table = Self {
-            buckets: Mapped::of(lines)?,
+            buckets: Mapped::of(buckets)?,
             control: Mapped::of(control)?,
         };
         let control = table.control.get(0).ok_or(io::ErrorKind::InvalidData)?;
@@ -70,7 +70,8 @@ impl<A: Address, V: TableValue> FlowTable<A, V> {
 
     /// Returns a random number that was chosen when the table was created.
     pub fn id(&self) -> u32 {
-        // The last secret is only used for IPv6. Mixed, it does not reveal the hash function.
+        // The last secret is only used for IPv6. After this mixing step, the result does not reveal
+        // the secret.
         let [.., last] = self.settings().secrets;
         (last.wrapping_mul(0x9e37_79b9_7f4a_7c15) >> 32) as u32
     }
@@ -86,7 +87,7 @@ impl<A: Address, V: TableValue> FlowTable<A, V> {
         unsafe { (*self.control()).in_use != 0 }
     }
 
-    /// Stores that such a program has been attached.
+    /// Records that a program that uses the table has been attached.
     pub fn set_in_use(&self) {
         // SAFETY: the element exists, and only the agent reads and writes this field.
         unsafe { (*self.control()).in_use = 1 };
@@ -105,9 +106,9 @@ impl<A: Address, V: TableValue> FlowTable<A, V> {
         Some(unsafe { bucket.value().read_volatile() })
     }
 
-    /// Inserts an entry, without evicting others. Only for tests, like [`remove`](Self::remove):
-    /// if the process is killed in the middle, the entry's home bucket stays locked. This cannot
-    /// happen to a kernel program.
+    /// Inserts an entry, without evicting other entries. This is only for tests, like
+    /// [`remove`](Self::remove): if the process is killed in the middle, the entry's home bucket
+    /// stays locked. This cannot happen to a kernel program.
     pub fn insert(&self, key: &FlowKey<A>, value: &V) -> Inserted {
         let reserved = flow_hash::reserve(self, A::key_words(key));
         let index = reserved as u32;
@@ -200,7 +201,7 @@ impl<A: Address> FlowTable<A> {
     }
 }
 
-/// An address family with tables that are read in parts.
+/// Reads a table in batches. Each address family implements this trait.
 pub trait ReadEntries<V>: Address {
     /// Appends the entries of up to `count` buckets, from `first` on, to `entries`. Returns false
     /// if there are no such buckets.
@@ -212,8 +213,8 @@ pub trait ReadEntries<V>: Address {
     ) -> bool;
 }
 
-/// Implements the trait for one type at a time. A generic implementation would be compiled with
-/// the agent, and be slow if the agent is built for tests.
+/// Implements the trait for one type at a time. A generic implementation would be compiled as part
+/// of the agent's crate, and would be slow if that crate is built for tests.
 macro_rules! impl_read_entries {
     ($address:ty, $value:ty) => {
         impl ReadEntries<$value> for $address {

@@ -186,7 +186,8 @@ unsafe impl<N: NetworkHeader> Pod for IcmpErrorHeaders<N> {}
 /// Number of entries in MACS.
 pub const MACS_CAPACITY: u32 = 1024;
 
-/// A key of MACS that is no Ethernet address: the map has all addresses of this host.
+/// A key of MACS that is not an Ethernet address. If this key exists, MACS contains all Ethernet
+/// addresses of this host.
 pub const MACS_KNOWN: u64 = u64::MAX;
 
 /// Number of elements in MAC_CACHE.

@@ -28,8 +28,8 @@ pub struct Affinity {
     pub last_used: Tick,
 }
 
-/// Returns when the next connection is due after one that arrives at `now`, or `None` if that one
-/// exceeds the rate. All times are in microseconds.
+/// Returns when the next connection is due after a connection that arrives at `now`, or `None` if
+/// the arriving connection exceeds the rate. All times are in microseconds.
 ///
 /// This is the generic cell rate algorithm (ITU-T I.371). It works like a token bucket with
 /// `burst` tokens that gets one token per `interval`, but only needs to store one time.
@@ -63,7 +63,7 @@ mod tests {
     }
 
     #[test]
-    fn a_burst_gets_through_at_once_and_the_rate_after_it() {
+    fn a_burst_is_admitted_at_once_and_later_connections_at_the_rate() {
         let now = 1_000_000;
         assert_eq!(admitted(&[now; 50], 10_000, 20), 20);
         let mut times = vec![now; 20];
@@ -73,7 +73,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn never_more_than_the_burst_and_the_rate(
+        fn admitted_connections_never_exceed_the_burst_plus_the_rate(
             mut times in prop::collection::vec(0..10_000_000_u64, 1..300),
             interval in 1..100_000_u32, burst in 1..50_u32,
         ) {

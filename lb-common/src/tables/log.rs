@@ -6,7 +6,7 @@ use crate::tables::target::TargetId;
 use crate::wire::addr::{Ipv6, Port};
 
 /// Which connections are logged. 0: none, 1: all, N: one of N. They are selected by a hash of their
-/// addresses and ports, so that several balancers select the same ones.
+/// addresses and ports, so that several balancers select the same connections.
 #[repr(C)]
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct LogSampling {
@@ -58,8 +58,8 @@ pub struct ConnectionRecord {
 }
 
 impl ConnectionRecord {
-    /// Returns the number of bytes up to sequence number `end`. `bytes` is the previous number, and
-    /// `first` the sequence number of the first byte. The number never decreases.
+    /// Returns the number of bytes up to sequence number `end`. `bytes` is the previous byte count,
+    /// and `first` is the sequence number of the first byte. The byte count never decreases.
     ///
     /// Sequence numbers wrap after 4 GiB. This is no problem, because a packet is always less than
     /// 2 GiB ahead of the previous one.

@@ -1,8 +1,8 @@
 //! The tables that the policy uses, as traits. The kernel program implements them with BPF maps,
 //! and tests with ordinary maps.
 //!
-//! All methods are safe to call while other CPUs use the same tables. A lookup returns the entry in
-//! its place and not a copy, because the kernel's stack is small.
+//! All methods are safe to call while other CPUs use the same tables. A lookup returns a reference
+//! to the entry and not a copy, because the kernel's stack is small.
 
 pub mod clock;
 pub mod counters;
@@ -49,9 +49,9 @@ pub trait FlowEntry<A> {
     /// Stores the time of a packet.
     fn touch(&self, now: Tick);
     /// Changes the next hop to the client. In the worst case, another CPU sends one packet to a
-    /// mixture of the old and the new one.
+    /// mixture of the old and the new address.
     fn set_client_hop(&self, hop: Hop);
-    /// Sets marks atomically. Returns the previous ones.
+    /// Sets marks atomically. Returns the previous marks.
     fn add_progress(&self, flags: Progress) -> Progress;
     /// Adds the connection of this forward flow to CHANGES, if
     /// [changes are recorded](Tables::records_changes).
@@ -116,7 +116,8 @@ pub trait SharedTables {
     /// Returns the number of open connections of a service.
     fn service_connections(&self, id: ServiceId) -> u32;
     /// Returns the number of connections that were admitted from the queue, but are not counted
-    /// yet. Always 0 in the program for packets.
+    /// yet. This is always 0, except in the copy of the program that admits connections from the
+    /// queue.
     fn reserved(&self, _: ReservedIndex) -> u32 {
         0
     }
@@ -128,7 +129,7 @@ pub trait SharedTables {
     fn remove_service_connection(&self, id: ServiceId);
     /// Returns the round-robin counter of a service, and increments it.
     fn take_turn(&self, id: ServiceId) -> u32;
-    /// Returns the round-robin counter of a service without a change.
+    /// Returns the round-robin counter of a service without incrementing it.
     fn peek_turn(&self, id: ServiceId) -> u32;
     /// Returns a random number.
     fn random(&self) -> u32;
@@ -166,21 +167,22 @@ pub trait Tables<A: Address>: SharedTables {
     /// Result of [`Tables::record`].
     type RecordEntry: RecordEntry;
 
-    /// Returns true if `address` may belong to the balancer. This may be wrong for another address,
-    /// but a false result is always right.
+    /// Returns true if `address` may belong to the balancer. There may be false positives, but no
+    /// false negatives.
     fn may_own_address(&self, address: A) -> bool;
     /// Returns true if the packet may be sent to an address and port of the balancer.
     fn may_own_destination(&self, headers: &Headers<A::Header>) -> bool;
 
     /// Looks up a flow in FLOWS.
     fn flow(&self, key: &FlowKey<A>) -> Option<Self::FlowEntry>;
-    /// Looks up the flow of a packet on the fast path. Returns `None` also if the lookup would take
-    /// longer than usual.
+    /// Looks up the flow of a packet on the fast path. May also return `None` for a flow that needs
+    /// a slower lookup: the full policy then finds it.
     #[inline(always)]
     fn flow_fast(&self, headers: &Headers<A::Header>) -> Option<Self::FlowEntry> {
         self.flow(&headers.key())
     }
-    /// Returns true if FLOWS has this key. Faster than [`Self::flow`] if it does not.
+    /// Returns true if FLOWS has this key. This is faster than [`Self::flow`] if the key does not
+    /// exist.
     #[inline(always)]
     fn has_flow(&self, key: &FlowKey<A>) -> bool {
         self.flow(key).is_some()

@@ -2,8 +2,8 @@
 //! other about them.
 //!
 //! The kernel program drops the client's packet and sends a copy to the agent. When a server may be
-//! available, the agent runs a second copy of the program on this packet, and sends the resulting
-//! frame.
+//! available, the agent runs a second instance of the kernel program on this packet, and sends the
+//! resulting frame.
 
 use crate::tables::flow::Tick;
 use crate::tables::service::ServiceId;
@@ -30,14 +30,14 @@ impl QueuedFrame {
 }
 
 /// An element of WAITING: until when new connections of a service wait behind those in its queue.
-/// The agent sets this whenever a waiting connection finds the service full. If the agent ends, it
-/// expires.
+/// The agent sets this whenever a waiting connection finds the service full. The value expires by
+/// itself, so it has no lasting effect if the agent stops.
 #[repr(transparent)]
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct WaitingUntil(pub Tick);
 
 impl WaitingUntil {
-    /// The time after which it expires: 0.1 s.
+    /// The value expires after this many ticks: 0.1 s.
     const TICKS: u32 = 95;
 
     /// Returns the value for a service that is full `now`.
@@ -58,8 +58,8 @@ impl WaitingUntil {
 /// The verdict on a packet from the queue.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Admission {
-    /// The reason. If the connection is not admitted, the frame is the answer to the client, and it
-    /// may also be sent later or never.
+    /// The reason. If the connection is not admitted, the frame is the refusal for the client. The
+    /// agent may send it later, or not at all.
     pub reason: Reason,
     /// Index of the NIC that the frame is to be sent to. 0: this host's own network stack, or
     /// nowhere.

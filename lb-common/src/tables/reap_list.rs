@@ -6,7 +6,8 @@ use crate::tables::flow::{FlowKey, Tick};
 #[repr(C)]
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
 pub struct Candidate<A> {
-    /// Key of its forward flow. If that is missing, key of its reply flow.
+    /// The key of the connection's forward flow, or of its reply flow if the forward flow is
+    /// missing.
     pub key: FlowKey<A>,
     /// The connection stays if a packet has passed after this time, in either direction.
     pub idle_since: Tick,

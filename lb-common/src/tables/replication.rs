@@ -7,24 +7,24 @@ use crate::wire::addr::{Address, Port};
 
 /// The mark of a replicated connection. Its forward flow has this mark in place of the Ethernet
 /// addresses of the client's packets. As soon as a packet of the client passes, the flow gets real
-/// addresses, and the connection is one of this balancer.
+/// addresses, and the connection belongs to this balancer.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct ReplicaMark {
-    /// The connection table of the other balancer.
+    /// The ID of the other balancer's connection table.
     pub origin: u32,
-    /// When the other balancer has reported the connection last.
+    /// When the other balancer last reported the connection.
     pub reported: Tick,
-    /// True if only the other balancer forwards packets now. Then connections that this balancer has
-    /// forwarded before get the mark, too.
+    /// True if only the other balancer forwards packets now. Then connections that this balancer
+    /// has forwarded before get the mark, too.
     pub by_active: bool,
 }
 
 impl ReplicaMark {
-    /// The first byte of the mark. No packet comes from such an address, because it belongs to a
-    /// group.
+    /// The first byte of the mark. No packet comes from such an address, because it is a multicast
+    /// (group) address.
     const GROUP: u8 = 1;
 
-    /// Returns the mark in place of Ethernet addresses.
+    /// Returns the mark, encoded as the Ethernet addresses of a next hop.
     pub fn to_hop(self) -> Hop {
         let [a, b, c, d] = self.origin.to_ne_bytes();
         let [e, f, g, h] = self.reported.0.to_ne_bytes();
@@ -35,8 +35,8 @@ impl ReplicaMark {
         }
     }
 
-    /// Returns the mark of a connection. `None`: this is no forward flow, or this balancer forwards
-    /// the connection.
+    /// Returns the mark of a connection. Returns `None` if `flow` is not a forward flow, or if this
+    /// balancer forwards the connection.
     pub fn of<A: Address>(flow: &Flow<A>) -> Option<Self> {
         let [first, by_active, a, b, c, d] = <[u8; 6]>::from(flow.hop.destination);
         let [_, _, e, f, g, h] = <[u8; 6]>::from(flow.hop.source);
@@ -79,7 +79,7 @@ pub struct ReportedConnection<A> {
     pub progress: u32,
     /// Ethernet address of the next hop to the client.
     pub client_mac: [u8; 6],
-    /// Position of the NIC for packets to the client in the configuration.
+    /// The NIC for packets to the client, as its position in the configuration.
     pub nic: u16,
     /// The client's port.
     pub client_port: Port,
@@ -121,7 +121,7 @@ pub struct ReplicatedConnection<A> {
 /// Largest number of connections in a list for the kernel program: it must fit into a page.
 pub const REPLICATED_MAX: usize = 24;
 
-/// What has happened to a connection in such a list.
+/// What the kernel program has done with a replicated connection.
 #[repr(u32)]
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub enum ReplicationResult {
@@ -139,7 +139,8 @@ pub enum ReplicationResult {
 }
 
 impl ReplicationResult {
-    /// Returns the summand of the kernel program's return code for this result.
+    /// Returns what this result adds to the kernel program's return code. Each byte of the return
+    /// code counts the connections with one result.
     #[inline(always)]
     pub const fn summand(self) -> u32 {
         1 << (8 * (self as u32 & 3))
@@ -151,8 +152,8 @@ impl ReplicationResult {
     }
 }
 
-/// CHANGES: a ring buffer with the buckets of connections that have changed. The first word counts
-/// all changes, and the ring begins after its cache line.
+/// Index at which the ring buffer begins in CHANGES. The ring has the buckets of connections that
+/// have changed. The first word of CHANGES counts all changes, and has its own cache line.
 pub const CHANGES_START: u32 = 8;
 /// Number of changes in the ring buffer.
 pub const CHANGES_CAPACITY: u32 = 1 << 16;

@@ -87,7 +87,7 @@ impl Options {
     pub const HAS_RULES: Self = Self(4);
     /// A client address without a rule is denied.
     pub const DENY_BY_DEFAULT: Self = Self(8);
-    /// Position of two bits with a number: how many other servers are tried if a server refuses a
+    /// Position of the two bits that store how many other servers are tried if a server refuses a
     /// connection or does not answer.
     const RETRIES_SHIFT: u32 = 4;
     /// If no target is available or a limit is reached, the connection waits in the agent's queue.

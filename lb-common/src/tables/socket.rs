@@ -14,7 +14,7 @@ pub struct SocketCookie(pub u64);
 #[repr(C)]
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct SteeredSocket<A> {
-    /// The client address in the connection counts.
+    /// The client address under which the connection is counted.
     pub client: A,
     /// The target.
     pub target: TargetId,

@@ -1,9 +1,9 @@
 //! SOCKET_CELLS: an array with the entries of most steered sockets. The other entries are in
 //! SOCKETS.
 //!
-//! The last bits of a socket's cookie select its cell. The kernel assigns cookies one after the
+//! The lowest bits of a socket's cookie select its cell. The kernel assigns cookies one after the
 //! other, so sockets that are opened one after the other have neighboring cells, which are in the
-//! CPU's cache when they are needed. This is never the case for entries of a hash map.
+//! CPU's cache when they are needed. A hash map would scatter their entries.
 //!
 //! When an entry is inserted or removed, its socket is locked. Code for other sockets may run at
 //! the same time.
@@ -23,14 +23,14 @@ pub const fn index(cookie: SocketCookie) -> u32 {
     cookie.0 as u32 % CELLS
 }
 
-/// The cell of all sockets with the same last bits in their cookies. It has room for one entry.
+/// The cell of all sockets with the same lowest bits in their cookies. It has room for one entry.
 #[repr(C)]
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct SocketCell<A> {
     /// Cookie of the socket that has its entry here, [`FREE`] or [`CLAIMED`].
     cookie: u64,
     steered: SteeredSocket<A>,
-    /// Number of other sockets that have their entry in SOCKETS.
+    /// Number of sockets that belong to this cell, but have their entry in SOCKETS.
     overflow_count: u32,
 }
 
@@ -39,7 +39,8 @@ const FREE: u64 = 0;
 /// The entry is being written.
 const CLAIMED: u64 = u64::MAX;
 
-/// Stands for the unknown number of sockets that a release without cells has added to SOCKETS.
+/// Added to `overflow_count` if an older release, which had no cells, has added an unknown number
+/// of sockets to SOCKETS. It is so large that the count never reaches 0.
 const UNKNOWN_OVERFLOW: u32 = 1 << 24;
 
 /// Where the entry of a socket is.
@@ -149,8 +150,9 @@ impl<A: Copy + PartialEq> SocketCell<A> {
     /// Same as [`Self::find`].
     pub unsafe fn entry(cell: *const Self) -> Option<(SocketCookie, SteeredSocket<A>)> {
         loop {
-            // SAFETY: as the caller promises. The cell may be read while another CPU writes it.
-            // Such an entry is not returned: a second read must have the same result.
+            // SAFETY: as the caller promises. The cell may be read while another CPU writes it. To
+            // detect this, the cell is read twice, and the entry is only returned if both reads
+            // agree.
             let first = unsafe { read_volatile(cell) };
             fence(Ordering::Acquire);
             // SAFETY: as the caller promises.

@@ -31,8 +31,9 @@ impl Generation {
     /// generation.
     pub const OPERATOR_RESET: Self = Self(u32::MAX - 1);
 
-    /// Returns true for a flow of a single connection that is reset, and false if the flow is reset
-    /// together with all others of its target, or not at all.
+    /// Returns true if this generation marks a connection that was reset individually. Returns
+    /// false if the connection was reset together with all connections of its target, or was not
+    /// reset.
     #[inline(always)]
     pub const fn resets_single_connection(self) -> bool {
         self.0 >= Self::OPERATOR_RESET.0
@@ -150,7 +151,7 @@ pub struct Load {
 }
 
 impl Load {
-    /// The weight of a new sample in the average is 1 / this.
+    /// The weight of a new sample in the average is 1 / `SMOOTHING`.
     const SMOOTHING: u32 = 8;
 
     /// Returns the average after another handshake of `sample` microseconds.

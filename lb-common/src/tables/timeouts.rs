@@ -1,5 +1,5 @@
-//! Timeouts of closed connections. They are kept for late packets, and because a server in
-//! TIME_WAIT ignores a new connection from the same port.
+//! Timeouts of closed connections. A closed connection stays in the table for late packets, and
+//! because a server in TIME_WAIT ignores a new connection from the same port.
 
 use crate::tables::flow::Progress;
 
@@ -8,13 +8,16 @@ use crate::tables::flow::Progress;
 #[repr(C)]
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct Timeouts {
-    /// Closed by both ends, the client first.
+    /// For a connection that both ends have closed, the client first.
     pub fin: u32,
-    /// Closed by both ends, the server first.
+    /// For a connection that both ends have closed, the server first. The server then stays in
+    /// TIME_WAIT, and ignores a SYN of another client from the same source port. So the source port
+    /// must "rest" for this time before it is reused. The name is that of the configuration key
+    /// `timeouts.rest`.
     pub rest: u32,
-    /// Reset by the client, the server or `lb`.
+    /// For a connection that the client, the server or `lb` has reset.
     pub reset: u32,
-    /// The handshake is not finished.
+    /// For a connection with an unfinished handshake.
     pub half_open: u32,
 }
 
@@ -50,7 +53,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_connection_ends_once_both_have_closed_it_or_one_has_reset_it() {
+    fn a_connection_ends_with_a_fin_from_both_ends_or_with_a_reset() {
         let client_fin = Progress::CLIENT_FIN;
         let server_first = Progress::SERVER_FIN.with(Progress::SERVER_CLOSED_FIRST);
         for (progress, ending) in [

@@ -50,7 +50,7 @@ pub struct Trace<A> {
     pub reserved: u8,
     /// Target of the connection that would be closed.
     pub(crate) ended_target: TargetId,
-    /// Service of this connection.
+    /// Service of the connection that would be closed.
     pub(crate) ended_service: u32,
     /// Keys that would be removed from FLOWS.
     pub(crate) removed_flows: [FlowKey<A>; REMOVED_MAX],
@@ -93,8 +93,9 @@ impl<A: Address> Trace<A> {
     /// Value of [`Self::rule`] if no rule applies, or if none was needed.
     pub const NO_RULE: u32 = u32::MAX;
 
-    /// Returns true if the SYN would replace an earlier connection or handshake. That is one from
-    /// the same client port, or an expired one with a SNAT port that is used again.
+    /// Returns true if the SYN would replace an earlier connection or handshake. The earlier
+    /// connection either came from the same client port, or has expired and loses its SNAT port to
+    /// the new connection.
     pub fn replaces_another(&self) -> bool {
         let none = FlowKey::default();
         self.removed_flows[0] != none || self.removed_half_open[0] != none

@@ -2,14 +2,15 @@
 
 use crate::tables::target::TargetId;
 
-/// The servers that refused a connection or did not answer before the current one: their number,
-/// and the last two of them. Stored in the forward flow in PENDING.
+/// The servers that a connection has tried before its current server, and that refused it or did
+/// not answer. One word has their number and the IDs of the last two. It is stored in the forward
+/// flow in PENDING.
 #[repr(transparent)]
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct PackedServers(pub u32);
 
 impl PackedServers {
-    /// Largest number. No service has more retries.
+    /// Largest number of servers that is counted. No service has more retries.
     pub const MAX: u32 = 3;
     /// Length of a target ID in bits.
     const BITS: u32 = 15;
@@ -39,15 +40,17 @@ impl PackedServers {
 
 const _: () = assert!(TargetId::CAPACITY == 1 << PackedServers::BITS);
 
-/// Servers that refused this connection or did not answer. It does not try them again.
+/// Servers that refused this connection or did not answer. The connection does not try them again.
 #[repr(C)]
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct TriedServers {
-    /// The last one. [`TargetId::NONE`]: no server has been tried yet.
+    /// The last server that was tried. [`TargetId::NONE`]: no server has been tried yet.
     pub last: TargetId,
-    /// The servers before it.
+    /// The servers that were tried before the last one.
     pub earlier: PackedServers,
-    /// Not 0: the last one did not answer. If it refused, this was already reported to the agent.
+    /// Not 0: the last server did not answer. 0: it refused the connection, which was already
+    /// reported to the agent. If no server has been tried, a value other than 0 means
+    /// [`Self::QUEUED`].
     pub unanswered: u32,
 }
 
@@ -59,8 +62,8 @@ impl TriedServers {
         unanswered: 1,
     };
 
-    /// Returns true if the connection is a new one for the rate limit: it has neither tried a
-    /// server nor waited in the agent's queue.
+    /// Returns true if the connection counts against the rate limit: it has neither tried a server
+    /// nor waited in the agent's queue.
     #[inline(always)]
     #[must_use]
     pub const fn counts_for_rate(&self) -> bool {
@@ -79,7 +82,8 @@ impl TriedServers {
         self.last.0 == id.0 || self.earlier.contains(id)
     }
 
-    /// Returns all servers as they are stored in the next flow.
+    /// Returns all tried servers in the form in which the half-open flow to the next server stores
+    /// them.
     #[inline(always)]
     pub const fn pack(&self) -> PackedServers {
         if self.is_empty() {
@@ -95,7 +99,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_last_two_are_known_and_all_are_counted() {
+    fn the_last_two_servers_are_stored_and_up_to_three_are_counted() {
         let last = TargetId(TargetId::CAPACITY - 1);
         let mut tried = PackedServers::default();
         assert!(!tried.contains(TargetId::NONE));

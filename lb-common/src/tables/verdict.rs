@@ -26,8 +26,8 @@ pub struct Verdict {
     pub silent: bool,
     /// The service, or 0 if there is none.
     pub service: ServiceId,
-    /// The same as `reason`, or for [`Reason::Queued`] the reason for a refusal if the connection
-    /// does not wait any longer.
+    /// If `reason` is [`Reason::Queued`], the reason with which the connection is refused if it
+    /// cannot wait any longer. Otherwise, the same as `reason`.
     pub refusal: Reason,
     /// Always 0. Padding without a value would be stored from any register, which the verifier
     /// rejects.

@@ -19,7 +19,7 @@ use crate::wire::network::NetworkHeader;
 pub trait Address:
     Copy + Eq + Ord + Default + core::hash::Hash + fmt::Debug + Into<IpAddr> + 'static
 {
-    /// The network header with such addresses.
+    /// The network header of this address family.
     type Header: NetworkHeader<Address = Self>;
 
     /// A key as 64-bit words. The upper half of the last word is 0.

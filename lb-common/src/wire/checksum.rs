@@ -1,7 +1,7 @@
 //! The Internet checksum (RFC 1071) and its incremental update (RFC 1624).
 //!
 //! Sums are computed over words as the CPU loads them. The one's complement sum does not depend on
-//! the byte order, as long as all words have the same one (RFC 1071, 2B).
+//! the byte order, as long as all words have the same byte order (RFC 1071, 2B).
 
 /// An unfinished one's complement sum. The carries are in the upper bits. [`Self::fold`] needs a
 /// value below 2^47, which is far more than the sum of any packet.
@@ -34,7 +34,8 @@ impl Sum {
     #[inline(always)]
     #[must_use]
     pub const fn subtract(self, other: Self) -> Self {
-        /// A multiple of 0xffff is zero in one's complement. This one is larger than `other`.
+        /// A multiple of 0xffff is zero in one's complement. This multiple is larger than `other`,
+        /// so the subtraction does not underflow.
         const ZERO: u64 = 0xffff << 24;
         Self(self.0 + (ZERO - other.0))
     }
@@ -85,8 +86,8 @@ pub const fn plus(a: u16, b: u16) -> u16 {
 
 /// Returns true if a checksum field is partial. The kernel has added `delta` to the sum of the
 /// pseudo header, which has changed the field from `before` to `after`. A partial checksum contains
-/// this sum, and a complete one its complement. Returns false if `delta` is zero, because then both
-/// stay the same.
+/// this sum, and a complete one its complement. Returns false if `delta` is zero, because then
+/// neither form of checksum changes.
 #[inline(always)]
 pub const fn was_partial(before: u16, delta: u16, after: u16) -> bool {
     after != before && after == plus(before, delta)
@@ -103,7 +104,7 @@ pub enum PartialChecksum {
     Keep,
 }
 
-/// Content of a TCP checksum field.
+/// The form of the checksum in a TCP checksum field.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum ChecksumForm {
     /// The complete checksum.

@@ -114,7 +114,8 @@ impl<N: NetworkHeader> Headers<N> {
         pseudo_sum(source, destination, self.tcp_length()).fold()
     }
 
-    /// Returns the content of the TCP checksum field, if partial checksums are treated like this.
+    /// Returns the form of the TCP checksum. The result is only `Partial` if `partial` says that
+    /// the hook keeps partial checksums.
     #[inline(always)]
     pub fn checksum_form(&self, partial: PartialChecksum) -> ChecksumForm {
         match partial {
@@ -123,7 +124,8 @@ impl<N: NetworkHeader> Headers<N> {
         }
     }
 
-    /// Returns the sum over these headers, with the TCP checksum that they have on the wire.
+    /// Returns the sum over these headers, for an ICMP error that quotes them. It includes the TCP
+    /// checksum that they will have on the wire.
     #[inline(always)]
     #[must_use]
     pub fn quoted_sum(&self, form: ChecksumForm) -> Sum {

@@ -19,8 +19,8 @@ pub struct IcmpHeader {
     pub code: u8,
     /// Checksum over the message. With ICMPv6, also over a pseudo header.
     pub checksum: u16,
-    /// Depends on the type. In an error about a packet that is too big, the MTU: with IPv6 in both
-    /// words, with IPv4 in the second one.
+    /// The rest of the header, which depends on the type. In an error about a packet that is too
+    /// big, it is the MTU. IPv6 uses both words for the MTU, and IPv4 only the second word.
     pub rest: [u16; 2],
 }
 
@@ -61,8 +61,8 @@ pub struct IcmpErrorHeaders<N> {
 
 impl<N: NetworkHeader> IcmpErrorHeaders<N> {
     /// Returns the error for the sender of a packet with this `key`: only packets of up to `mtu`
-    /// bytes can be forwarded. `quoted` is the sum over the packet's headers, which come after
-    /// these.
+    /// bytes can be forwarded. `quoted` is the sum over the packet's headers, which the error
+    /// quotes after its own headers.
     #[inline(always)]
     pub fn too_big(key: &FlowKey<N::Address>, mtu: u16, quoted: Sum) -> Self {
         let length = (size_of::<IcmpHeader>() + size_of::<Headers<N>>()) as u16;

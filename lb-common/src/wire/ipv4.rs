@@ -79,7 +79,7 @@ impl NetworkHeader for Ipv4Header {
     /// The header's own checksum compensates for the change of the TTL.
     const HOP_DELTA: u16 = 0;
 
-    /// Destination unreachable, time exceeded, parameter problem.
+    /// The errors are: destination unreachable, time exceeded and parameter problem.
     #[inline(always)]
     fn is_icmp_error(kind: u8) -> bool {
         kind == 3 || kind == 11 || kind == 12

@@ -33,8 +33,8 @@ impl Ipv6Header {
     pub const VERSION: u8 = 6 << 4;
 }
 
-/// Extension headers except the one of fragments: hop-by-hop options, routing, authentication,
-/// destination options.
+/// The extension headers other than the fragment header: hop-by-hop options, routing,
+/// authentication, destination options.
 const EXTENSIONS: [u8; 4] = [
     IpProto::HopOpt as u8,
     IpProto::Ipv6Route as u8,
@@ -53,7 +53,7 @@ impl NetworkHeader for Ipv6Header {
     const ICMP_COVERS_ADDRESSES: bool = true;
     const HOP_DELTA: u16 = !u16::from_ne_bytes([0, 1]);
 
-    /// Destination unreachable, packet too big, time exceeded, parameter
+    /// The errors are: destination unreachable, packet too big, time exceeded and parameter
     /// problem.
     #[inline(always)]
     fn is_icmp_error(kind: u8) -> bool {

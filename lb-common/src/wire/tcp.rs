@@ -127,8 +127,8 @@ impl BitOr for Flags {
     }
 }
 
-/// The TCP options of a segment: the last 40 bytes of its headers. If there are fewer options,
-/// other headers come before them.
+/// The TCP options of a segment: the last 40 bytes of its headers. If the options are shorter than
+/// that, the first bytes belong to the TCP and network headers before them.
 #[repr(C)]
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct TcpOptions {
@@ -172,16 +172,17 @@ impl TcpOptions {
                 return None;
             }
             if found == kind {
-                // An invalid length can lead to a place before the first option: see below.
+                // After an invalid length, the mask below can wrap the offset to a position before
+                // the first option.
                 return (offset >= start).then_some(offset);
             }
-            // 0 for NO_OPERATION, which has only one byte, and 1 for all other kinds. A branch
-            // would multiply the paths that the kernel's verifier checks.
+            // `has_length` is 0 for NO_OPERATION, which has only one byte, and 1 for all other
+            // kinds. A branch would multiply the paths that the kernel's verifier checks.
             let has_length = (usize::from(found) + 255 - usize::from(Self::NO_OPERATION)) >> 8;
             let option_length = has_length * usize::from(length_byte) + (1 - has_length);
-            // The mask only matters for invalid lengths. With it, the kernel's verifier knows the
-            // same about each offset. Otherwise, it would check the loop again for each possible
-            // one.
+            // The mask only matters for invalid lengths. With it, the offset has the same range in
+            // every iteration for the kernel's verifier. Otherwise, the verifier would check the
+            // loop again for each possible offset.
             offset = (offset + option_length) & 63;
         }
         None
