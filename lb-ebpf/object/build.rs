@@ -10,8 +10,9 @@ use std::process::ExitCode;
 use lb_toolchain::{Build, BuildError};
 use object::build::elf::{Builder, SectionData};
 
-/// For what would go wrong with another order of loads, see `lb-common/src/policy/admit.rs`.
-const OTHER_MACHINE: &str = "lb only runs on x86-64: after a leader change, it needs the memory \
+/// The error for all architectures except x86-64. For what would go wrong if a CPU reordered loads,
+/// see `lb-common/src/policy/admit.rs`.
+const NOT_X86_ERROR: &str = "lb only runs on x86-64: after a leader change, it needs the memory \
     ordering of this architecture to reset all connections to the old leader";
 
 /// The binaries of `lb-ebpf` that `src/lib.rs` embeds.
@@ -23,7 +24,8 @@ fn main() -> ExitCode {
     };
     println!("cargo::error={error}");
     match error.downcast_ref() {
-        // After a failure, cargo shows the compiler's output.
+        // `cargo::error` fails the build in any case. But cargo only shows the compiler's output if
+        // this script also exits with a failure.
         Some(BuildError::Refused(_)) => ExitCode::FAILURE,
         _ => ExitCode::SUCCESS,
     }
@@ -31,7 +33,7 @@ fn main() -> ExitCode {
 
 fn run() -> Result<(), Box<dyn Error>> {
     if env::var("CARGO_CFG_TARGET_ARCH")? != "x86_64" {
-        return Err(OTHER_MACHINE.into());
+        return Err(NOT_X86_ERROR.into());
     }
     let crate_directory = PathBuf::from(env::var("CARGO_MANIFEST_DIR")?);
     let out = PathBuf::from(env::var("OUT_DIR")?);
@@ -48,8 +50,9 @@ fn run() -> Result<(), Box<dyn Error>> {
         );
     }
     let build = Build {
-        // All profiles share one directory, because the programs are the same. `cargo install` has
-        // the sources in its own directory, which should not change.
+        // All profiles share one directory, because the programs are the same. But with `cargo
+        // install`, the sources are in cargo's own directory (marked by `.cargo-ok`), which must
+        // not be changed.
         target: match workspace.join(".cargo-ok").exists() {
             true => out.join("bpf"),
             false => workspace.join("target/bpf"),

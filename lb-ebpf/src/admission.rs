@@ -24,7 +24,8 @@ pub fn is_admission() -> bool {
     kernel::setting(&ADMITS) != 0
 }
 
-/// Called before the policy: the rate limit has already counted this connection.
+/// Called before the policy. Marks a connection from the queue, so that the rate limit does not
+/// count it again.
 #[inline(always)]
 pub fn prepare<A>(context: &mut PacketContext<A>) {
     if is_admission() {
@@ -52,8 +53,8 @@ pub fn store_target(verdict: &Verdict) {
             service: verdict.service,
             reserved: 0,
         };
-        // SAFETY: the element exists as long as the map. The agent runs the program again only after
-        // it has read the element.
+        // SAFETY: the element exists as long as the map. The agent runs the program again only
+        // after it has read the element.
         unsafe { stored.write(target) };
     }
 }
@@ -65,7 +66,7 @@ pub fn return_code(result: &PacketResult) -> i32 {
 }
 
 /// Returns how many connections were admitted from the queue, but are not counted yet. Returns 0 in
-/// the program for packets.
+/// the copy of the program that is attached to NICs.
 #[inline(always)]
 pub fn reserved(index: ReservedIndex) -> u32 {
     if !is_admission() {

@@ -1,7 +1,7 @@
 //! FLOWS and PENDING: hash tables in arrays, and the hash maps of an older release.
 //!
-//! Each lookup, insertion and removal is a global function. If it was inlined, the verifier would
-//! check its loops again for each state of every caller.
+//! Lookups, insertions and removals are global functions (see [`crate::global`]). If one were
+//! inlined, the verifier would check its loops again for each state of every caller.
 
 use core::marker::PhantomData;
 
@@ -175,17 +175,18 @@ fn settings<T: Table>() -> &'static TableSettings {
 
 #[inline(always)]
 fn bucket<T: Table>(index: u32) -> Option<BucketPtr<T::Address, T::Entry>> {
-    let line = T::BUCKETS.get_ptr_mut(index)?;
+    let element = T::BUCKETS.get_ptr_mut(index)?;
     // SAFETY: the bucket exists as long as the map, and is only changed by this type.
-    Some(unsafe { BucketPtr::at(line) })
+    Some(unsafe { BucketPtr::at(element) })
 }
 
 #[inline(always)]
 fn find_oldest<T: Table>(key: Words<T>) -> u32 {
-    // Later than the current time of any other CPU.
+    // Add about a second, so that `now` is later than the current time of any other CPU, and no age
+    // wraps around.
     let now = kernel::now().0.wrapping_add(1 << 10);
     flow_hash::find_victim(&buckets::<T>(), key, |bucket| {
-        // A half-open flow begins with its flow.
+        // The first field of a `HalfOpenFlow` is a `Flow`, so the cast is valid for both tables.
         let flow = bucket.value().cast::<Flow<T::Address>>();
         // SAFETY: the bucket exists as long as the map; one word is read at once.
         let seen = unsafe { (&raw const (*flow).last_seen).read_volatile() };
@@ -236,7 +237,8 @@ pub fn may_exist<A: AddressFamily>(
     if let Some(pair_key) = pair_key {
         let pair_flow = probe::<A::Flows>(pair_key)?;
         let pair_half_open = probe::<A::HalfOpenFlows>(pair_key)?;
-        // FLOWS first: it is larger, so its buckets take longer to arrive.
+        // These loads only prefetch the buckets, so their results are not used. FLOWS comes first:
+        // it is larger, so its buckets take longer to arrive.
         flow.bucket().header();
         pair_flow.bucket().header();
         pair_half_open.bucket().prefetch();
@@ -283,7 +285,8 @@ pub fn remove<T: Table>(key: &FlowKey<T::Address>) {
 /// An entry of FLOWS.
 pub struct FlowRef<A> {
     flow: *mut Flow<A>,
-    /// Its bucket plus 1, or 0 in the table of an older release.
+    /// 1 plus the index of the entry's bucket, or 0 if the entry is in the hash map of an older
+    /// release.
     index_plus_one: u32,
 }
 

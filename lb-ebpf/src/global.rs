@@ -1,6 +1,6 @@
 //! Global functions, which are exported. The verifier checks a global function once, and any other
-//! function again for each state in which a caller may be. But in a global function, it knows
-//! nothing about the caller's data. So global functions only take numbers, and return one.
+//! function again for each state in which a caller may be. But in a global function, the verifier
+//! knows nothing about the caller's data. So global functions only take and return integers.
 
 use lb_common::tables::layout::Pod;
 use lb_common::wire::addr::Address;
@@ -39,7 +39,7 @@ macro_rules! global_with_key {
 
 pub(crate) use {global, global_with_key};
 
-/// Returns the value with these words in memory: a key, or a longer value that begins with one.
+/// Reinterprets `words` as a `T`, which is a key, or a longer value that begins with a key.
 #[inline(always)]
 pub fn from_words<A: Address, T: Pod>(words: A::KeyWords) -> T {
     const { assert!(size_of::<T>() <= size_of::<A::KeyWords>()) };

@@ -89,8 +89,8 @@ pub fn opaque(number: u32) -> u32 {
 }
 
 /// Returns `number`, which is less than 32, but hides its value from the verifier. So the verifier
-/// checks the following code once, and not for each possible number. `unknown` is any word that the
-/// verifier does not know.
+/// checks the following code once, and not for each possible number. `unknown` is any word with a
+/// value that the verifier does not know.
 #[inline(always)]
 pub fn hide_value(number: usize, unknown: usize) -> usize {
     #[cfg(target_arch = "bpf")]

@@ -13,7 +13,7 @@ use crate::maps::{ENDED, ENDED_BYTES, LINES};
 
 /// Which connections are logged. The agent changes it while the program runs, with the map `.data`,
 /// so this section must have no other static. The compiler sees no code that changes it, and could
-/// place it in a read-only section if none was given.
+/// place it in a read-only section without `link_section`.
 #[unsafe(no_mangle)]
 #[unsafe(link_section = ".data")]
 static mut LOGGED: LogSampling = LogSampling::OFF;
@@ -93,16 +93,18 @@ impl LogEntry {
 #[inline(always)]
 pub fn reserve_log_entry(end: EndKind) -> Option<LogEntry> {
     // SAFETY: the element belongs to this CPU, and programs on one CPU do not interrupt each other.
-    let lines = LINES.get_ptr_mut(0).map(|lines| unsafe { &mut *lines })?;
+    let counters = LINES
+        .get_ptr_mut(0)
+        .map(|counters| unsafe { &mut *counters })?;
     // Rejected connections may only use half of the buffer, so that a flood of them leaves room for
     // other entries.
-    let is_crowded = matches!(end, EndKind::Failed)
+    let is_over_quota = matches!(end, EndKind::Failed)
         && ENDED.query(BPF_RB_AVAIL_DATA as u64) > ENDED_BYTES as u64 / 2;
-    if !is_crowded && let Some(mut entry) = ENDED.reserve::<EndedConnection>(0) {
-        lines.submitted += 1;
+    if !is_over_quota && let Some(mut entry) = ENDED.reserve::<EndedConnection>(0) {
+        counters.submitted += 1;
         entry.write(EndedConnection::default());
         return Some(LogEntry(entry));
     }
-    lines.lost += 1;
+    counters.lost += 1;
     None
 }

@@ -78,13 +78,13 @@ pub fn lb_clock(context: XdpContext) -> u32 {
     u32::from(flows::copy_settings())
 }
 
-/// Runs the policy on an IPv4 SYN without any change, for `lb trace`.
+/// Runs the policy on an IPv4 SYN without changing any table, for `lb trace`.
 #[xdp]
 pub fn lb_trace_v4(context: XdpContext) -> u32 {
     trace::trace::<Ipv4>(context)
 }
 
-/// Runs the policy on an IPv6 SYN without any change, for `lb trace`.
+/// Runs the policy on an IPv6 SYN without changing any table, for `lb trace`.
 #[xdp]
 pub fn lb_trace_v6(context: XdpContext) -> u32 {
     trace::trace::<Ipv6>(context)
@@ -117,7 +117,8 @@ pub fn lb_connect4(context: SockAddrContext) -> i32 {
     socket::connect4(&context)
 }
 
-/// Steers connections of IPv6 sockets in `connect()`. They may have an IPv4 address.
+/// Steers connections of IPv6 sockets in `connect()`. Their destination may be an IPv4-mapped
+/// address.
 #[cgroup_sock_addr(connect6)]
 pub fn lb_connect6(context: SockAddrContext) -> i32 {
     socket::connect6(&context)

@@ -54,7 +54,8 @@ macro_rules! family_maps {
         pub const $maps: FamilyMaps<$address> = {
             type A = $address;
             $(
-                // Like aya's attribute `map`, which only takes a name without a macro.
+                // This does the same as aya's attribute `map`, which does not accept a name that a
+                // macro builds.
                 #[unsafe(link_section = "maps")]
                 #[unsafe(export_name = concat!(stringify!($name), $suffix))]
                 static $name: $type = $map;
@@ -168,8 +169,9 @@ pub static WAITING: Array<WaitingUntil> = Array::with_max_entries(ServiceId::CAP
 /// The server and the service in the verdict on the last packet from the queue.
 #[map]
 pub static ADMISSION: Array<AdmissionTarget> = Array::with_max_entries(1, 0);
-/// Admitted connections that are not counted yet, by [`ReservedIndex`]. Only the program for
-/// admissions uses this, for which the agent sets the size.
+/// Admitted connections that are not counted yet, by [`ReservedIndex`]. Only the copy of the
+/// program that admits connections from the queue uses this map. The agent sets the size for that
+/// copy.
 #[map]
 pub static RESERVED: Array<u32> = Array::with_max_entries(1, 0);
 /// Entries of the connection log: [`lb_common::tables::log::EndedConnection`].

@@ -2,8 +2,8 @@
 //! the packet are subprograms, and the steps of the policy between them are global functions. So
 //! each has its own stack, and they run one after the other.
 //!
-//! Each function returns a number. Without a result, the verifier could find a pointer to the stack
-//! in the register for it.
+//! Each function returns a number, even if the caller does not need it. Otherwise, the register for
+//! the return value could still contain a pointer to the stack, which the verifier rejects.
 
 use core::marker::PhantomData;
 
@@ -169,7 +169,7 @@ where
         return None;
     }
     let context = Maps::context::<A>()?;
-    // This hook cannot send a RST back, so a packet that would be answered is dropped.
+    // This hook cannot send a RST back, so a packet that would be answered with a RST is dropped.
     context.verdict.silent = true;
     apply_verdict::<A, P>(packet, context);
     Some(context.verdict)

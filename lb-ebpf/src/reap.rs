@@ -15,8 +15,8 @@ use crate::tables::{AddressFamily, Maps};
 /// Removes the connections in the list that have been idle for long enough. Returns their number.
 ///
 /// The verifier checks the global function for one connection once, and not for each position in
-/// the list. Without it, Linux up to 6.1 rejects the program, because each possible number of
-/// removed connections is a separate case for its verifier.
+/// the list. Without this global function, Linux up to 6.1 rejects the program, because each
+/// possible number of removed connections is a separate case for its verifier.
 #[inline(always)]
 pub fn reap<A: AddressFamily>(list: &XdpContext) -> u32 {
     const { assert!(size_of::<A::KeyWords>() == size_of::<Candidate<A>>()) };

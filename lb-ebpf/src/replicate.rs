@@ -1,5 +1,5 @@
-//! Connections of two balancers: adds those of the other balancer to FLOWS for the agent, and
-//! records in CHANGES which connections of this balancer have changed.
+//! Replication between two balancers: adds the connections of the other balancer to FLOWS for the
+//! agent, and records in CHANGES which connections of this balancer have changed.
 //!
 //! The agent runs the program with a "packet" that has a list of connections
 //! ([`lb_common::tables::replication`]).
@@ -68,7 +68,7 @@ pub fn replicate<A: AddressFamily>(list: &XdpContext) -> u32 {
     results
 }
 
-/// Adds the connection in the context. Returns the summand for its result.
+/// Adds the connection in the context. Returns what its result adds to the return code.
 #[inline(always)]
 pub fn replicate_one<A: AddressFamily>() -> u32 {
     replicate::replicate(A::update_replicated, A::make_room, A::add_replicated).summand()
@@ -95,7 +95,7 @@ pub fn record_change<A: AddressFamily>(index_plus_one: u32) {
     let Some(count) = changes.get_ptr_mut(0) else {
         return;
     };
-    // SAFETY: the element exists as long as the map. Only the lower half counts.
+    // SAFETY: the element exists as long as the map. The counter is only its lower half.
     let number = unsafe { fetch_add(count.cast(), 1) };
     let Some(change) = changes.get_ptr_mut(change_index(number)) else {
         return;

@@ -20,7 +20,8 @@ use crate::{admission, kernel};
 /// Counts a verdict on a frame of `length` bytes. Only bytes from the IP header on are counted.
 #[inline(always)]
 pub fn count(verdict: &Verdict, length: usize) {
-    // The client is still waiting, and its connection will be tried again.
+    // A connection from the queue that was not admitted is not counted: the client is still
+    // waiting, and the agent will try again.
     if admission::is_admission() && !verdict.reason.is_forwarded() {
         return;
     }
@@ -47,7 +48,7 @@ pub fn count_policy_verdict(verdict: &Verdict) -> bool {
         return false;
     }
     match verdict.reason {
-        // Only counted as traffic.
+        // These packets are only counted as traffic, by `count`.
         Reason::Forward | Reason::Reply => {}
         _ => count_event(verdict),
     }
@@ -139,8 +140,8 @@ fn spend_budget(urgency: Urgency) -> Option<()> {
     Some(())
 }
 
-/// Sends the frame in `context` to the agent's queue. If it is too long, the buffer is full or the
-/// budget is used up, the agent gets the client's next packet.
+/// Sends the frame in `context` to the agent's queue. The frame is lost if it is too long, the
+/// buffer is full or the budget is used up. The agent then gets the client's next packet instead.
 #[inline(always)]
 pub fn send_queued_frame<C: EbpfContext>(context: &C, frame: &QueuedFrame) {
     if frame.length > QueuedFrame::LENGTH_MAX as u32 || spend_budget(Urgency::Queued).is_none() {

@@ -473,8 +473,8 @@ impl<A: AddressFamily> Tables<A> for Maps {
     fn update_half_open(&self, key: &FlowKey<A>, pending: &HalfOpenFlow<A>) {
         // If it does not exist, it was evicted, and the handshake is lost anyway.
         if let Some(found) = flows::find::<A::HalfOpenFlows>(A::key_words(key)) {
-            // Another CPU may read half of the change. The change only matters to packets that
-            // cannot arrive before this one was forwarded.
+            // Another CPU may read half of the change. That does no harm: the change only matters
+            // to packets that cannot arrive before the current packet has been forwarded.
             // SAFETY: the entry was found in this run of the program, so its memory is not freed.
             unsafe { found.write(*pending) };
         } else if flows::has_older_tables() {
@@ -533,7 +533,7 @@ impl<A: AddressFamily> Tables<A> for Maps {
         if existing.is_some() {
             return existing;
         }
-        // Only written once, because all CPUs read its cache line for every packet.
+        // The static is only written once, because all CPUs read its cache line for every packet.
         if !has_sources() {
             // SAFETY: the static is valid, and stored as a whole word.
             unsafe { core::ptr::write_volatile(&raw mut HAS_SOURCES, 1) };
@@ -562,7 +562,8 @@ impl<A: AddressFamily> Tables<A> for Maps {
 
     #[inline(always)]
     fn set_affinity(&self, key: &SourceKey<A>, affinity: &Affinity) {
-        // If there is no room, the client's next connection is hashed again.
+        // If there is no room, the service's algorithm selects the target for the client's next
+        // connection.
         let _ = A::MAPS.affinities.insert(key, affinity, u64::from(BPF_ANY));
     }
 

@@ -1,8 +1,9 @@
 //! The dry run for `lb trace`: runs the policy on a SYN that was never sent, and only reads the
 //! tables.
 //!
-//! The agent loads this program when it is needed, with new copies of the maps that are not pinned.
-//! So the packet context and the trace are not shared with other programs. Runs do not overlap.
+//! The agent loads this program when it is needed, with its own copy of each map that is not
+//! pinned. So the packet context and the trace are not shared with other programs. Runs do not
+//! overlap.
 
 use core::marker::PhantomData;
 

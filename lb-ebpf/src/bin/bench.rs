@@ -7,8 +7,8 @@
 //! harness for each address family and hook, because a program array only takes programs of one
 //! type.
 //!
-//! `bench_connection_…` does the same with the packets of whole connections, and measures each packet
-//! by itself.
+//! `bench_connection_…` does the same with the packets of whole connections, and measures each
+//! packet by itself.
 
 #![no_std]
 #![no_main]
@@ -58,7 +58,7 @@ const ABORTED: i32 = XDP_ABORTED as i32;
 
 /// Largest number of packets in [`Connection`].
 const PACKETS_MAX: usize = 16;
-/// Times of one packet in [`TIMES`], in steps of [`TIME_STEP_NS`].
+/// Number of histogram buckets for each packet in [`TIMES`]. Each is [`TIME_STEP_NS`] wide.
 const TIME_STEPS: usize = 1024;
 const TIME_STEP_NS: u64 = 8;
 /// Words of a cache line.
@@ -76,7 +76,7 @@ pub struct Round {
     flows: u64,
     /// 0: a random flow each time. Otherwise: one flow after the other.
     in_order: u64,
-    /// 0: the source varies. Otherwise: the destination.
+    /// 0: the source varies. Otherwise: the destination varies.
     destination: u64,
     /// Address of the first flow.
     address: u64,
@@ -104,10 +104,11 @@ pub struct Connection {
 static ROUND: Array<Round> = Array::with_max_entries(PACKETS_MAX as u32, 0);
 #[map]
 static CONNECTION: Array<Connection> = Array::with_max_entries(1, 0);
-/// How often each packet of a connection took which time.
+/// A histogram of processing times for each packet of a connection.
 #[map]
 static TIMES: Array<u64> = Array::with_max_entries((PACKETS_MAX * TIME_STEPS) as u32, 0);
-/// What is read to fill the caches: twice the size of a core's own caches.
+/// Data that is read to evict other data from the caches. It is twice as large as a core's own
+/// caches.
 #[map]
 static OTHER_DATA: Array<[u64; 1 << 18]> = Array::with_max_entries(1, 0);
 /// The measured program, for XDP.
@@ -265,7 +266,7 @@ fn now_ns() -> u64 {
     unsafe { bpf_ktime_get_ns() }
 }
 
-/// Reads this number of cache lines. Returns the sum of a word of each.
+/// Reads this number of cache lines. Returns the XOR of the first word of each line.
 #[inline(never)]
 fn read_other_data(lines: u64) -> u64 {
     const AT_ONCE: usize = 16;
@@ -349,7 +350,7 @@ fn next(round: &mut Round) -> u32 {
     round.state as u32
 }
 
-/// Does nothing: the lower limit of every comparison.
+/// Does nothing. This is the baseline of every comparison.
 #[xdp]
 pub fn bench_pass(_: XdpContext) -> u32 {
     XDP_PASS
@@ -426,7 +427,8 @@ fn relay(data: usize, end: usize) -> Option<()> {
     let (first_end, second_end) = (ENDS.get(0)?, ENDS.get(1)?);
     // SAFETY: `mac_addresses` has checked the range.
     let [a, b, c, d, e, f] = unsafe { *addresses };
-    // A frame for several receivers, such as ARP, which the host answers.
+    // A multicast or broadcast frame, such as an ARP request, is passed to the host, which answers
+    // it.
     if a & 1 != 0 {
         return None;
     }

@@ -3,8 +3,8 @@
 //! - `lab_pass`: with native XDP on veth, packets that the peer sends with XDP_TX are lost, unless
 //!   the receiving end has an XDP program, too.
 //! - `lab_decap`: the end of an IPIP tunnel, for kernels without the driver.
-//! - `lab_accept`, `lab_bounce`: programs of other software, which leave no packets to the programs
-//!   after them.
+//! - `lab_accept`, `lab_bounce`: simulate programs of other software, which pass no packets on to
+//!   the programs after them.
 
 #![no_std]
 #![no_main]
@@ -42,7 +42,7 @@ pub fn lab_pass(_: XdpContext) -> u32 {
     XDP_PASS
 }
 
-/// Passes every packet to the host's network stack, without the programs after this one.
+/// Passes every packet to the host's network stack, and skips the programs after this one.
 #[classifier]
 pub fn lab_accept(_: TcContext) -> i32 {
     TC_ACT_OK

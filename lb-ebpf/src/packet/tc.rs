@@ -1,10 +1,11 @@
 //! Packets in socket buffers, at TC ingress and egress.
 //!
-//! A checksum may be complete, partial, or stored as a sum that the NIC has computed over the whole
-//! packet. A partial checksum equals the sum of the pseudo header, so any other checksum is complete
-//! and is changed here. But a complete checksum can have this value by chance. Only the kernel knows
-//! the difference, so its helpers change such checksums, and those of buffers with several segments
-//! (GSO).
+//! A TCP checksum is either complete or partial. In addition, the kernel may have stored a sum that
+//! the NIC has computed over the whole packet, which must stay valid. A partial checksum equals the
+//! sum of the pseudo header. So a checksum with any other value is complete, and this module
+//! changes it directly. But a complete checksum can equal that sum by chance, and only the kernel
+//! knows the difference. So the kernel's helpers change checksums with that value, and the
+//! checksums of buffers with several segments (GSO).
 
 use aya_ebpf::bindings::{
     BPF_F_ADJ_ROOM_ENCAP_L3_IPV4, BPF_F_ADJ_ROOM_ENCAP_L3_IPV6, BPF_F_PSEUDO_HDR, TC_ACT_SHOT,
@@ -36,15 +37,15 @@ use crate::report;
 
 /// Largest number of bytes that are read: an ICMPv6 error about a TCP packet, after an Ethernet
 /// header and two VLAN tags.
-const LINEAR: usize = 136;
+const LINEAR_LENGTH: usize = 136;
 
 /// Length of an Ethernet header with two VLAN tags.
-const ETHERNET: usize = EthernetHeader::LENGTH + VlanTag::MAX * VlanTag::LENGTH;
+const ETHERNET_LENGTH_MAX: usize = EthernetHeader::LENGTH + VlanTag::MAX * VlanTag::LENGTH;
 
-/// BPF_F_IPV6, since Linux 6.16: the change is one of IPv6 addresses, which have no header checksum
-/// to compensate for them. An older kernel rejects the flag, and can only treat the change as one
-/// of IPv4 addresses. Then the sum that a NIC has computed over the whole packet is wrong, and the
-/// receiver has to compute it again.
+/// BPF_F_IPV6, since Linux 6.16: tells the helper that IPv6 addresses have changed, for which no
+/// header checksum compensates. An older kernel rejects the flag, and can only treat the change as
+/// if IPv4 addresses had changed. Then the sum that a NIC has computed over the whole packet is
+/// wrong, and the receiver has to compute it again.
 const IPV6: u64 = 1 << 7;
 
 /// The packet that the program was called for.
@@ -54,16 +55,17 @@ impl TcPacket {
     /// Makes the first `needed` bytes accessible.
     ///
     /// In a packet from this host, the payload is elsewhere in memory. Copying a part of it to the
-    /// headers takes half as long as all the rest, so this is only done if headers are missing.
+    /// headers takes half as long as all the rest of the processing, so this is only done if
+    /// headers are missing.
     #[inline(always)]
     fn pull(&self, needed: usize) {
         if self.context.data() + needed > self.context.data_end() {
-            // SAFETY: the kernel called us with this context. Volatile: the length is read once
-            // more, so that the verifier learns nothing about the stored one.
+            // SAFETY: the kernel called us with this context. The volatile read gets the length
+            // again, so that the verifier learns nothing about `self.length`.
             let length = unsafe { (&raw const (*self.context.skb.skb).len).read_volatile() };
             // SAFETY: the context is the one that the kernel called us with, and there is no
             // reference to the packet yet. If this fails, headers are missing.
-            unsafe { bpf_skb_pull_data(self.context.skb.skb, length.min(LINEAR as u32)) };
+            unsafe { bpf_skb_pull_data(self.context.skb.skb, length.min(LINEAR_LENGTH as u32)) };
         }
     }
 
@@ -85,6 +87,7 @@ impl TcPacket {
     #[inline(always)]
     fn change_pseudo_header<A: Address>(&mut self, delta: u16) -> Option<()> {
         let flags = BPF_F_PSEUDO_HDR as u64;
+        // This constant is true for IPv6 and false for IPv4.
         if A::Header::ICMP_COVERS_ADDRESSES {
             let changed = self.change_checksum::<A>(delta, flags | IPV6);
             if changed.is_some() {
@@ -120,8 +123,9 @@ impl TcPacket {
         unsafe { (*self.context.skb.skb).gso_size }
     }
 
-    /// Returns the content of the TCP checksum field, and changes the field. Only the kernel knows
-    /// the content: it does not change a partial checksum if the addresses stay the same.
+    /// Returns whether the TCP checksum is partial or complete, which only the kernel knows. The
+    /// test asks the kernel for a change outside of the pseudo header, which it applies only to a
+    /// complete checksum. So the caller must restore or overwrite the checksum field afterwards.
     #[inline(always)]
     fn checksum_form<A: Address>(&mut self) -> Option<ChecksumForm> {
         let before = self.headers::<A>()?.1.tcp.checksum;
@@ -158,7 +162,7 @@ impl TcPacket {
             return None;
         }
         self.length += header_length;
-        self.pull(LINEAR);
+        self.pull(LINEAR_LENGTH);
         let header_start = self.context.at::<T>(self.network)?;
         // SAFETY: `at` has checked the range, and for the alignment see `Buffer::windows`.
         unsafe { header_start.write(*header) };
@@ -180,7 +184,7 @@ impl Hook for TcPacket {
 
     #[inline(always)]
     fn pull_headers(&mut self) {
-        self.pull(LINEAR);
+        self.pull(LINEAR_LENGTH);
     }
 
     #[inline(always)]
@@ -220,10 +224,10 @@ impl Hook for TcPacket {
 impl Packet for TcPacket {
     #[inline(always)]
     fn ether_type(&mut self) -> Option<u16> {
-        self.pull(ETHERNET + size_of::<Headers<Ipv4Header>>());
+        self.pull(ETHERNET_LENGTH_MAX + size_of::<Headers<Ipv4Header>>());
         let ether_type = self.find_network()?;
         if ether_type == EthernetHeader::IPV6 {
-            self.pull(ETHERNET + size_of::<Headers<Ipv6Header>>());
+            self.pull(ETHERNET_LENGTH_MAX + size_of::<Headers<Ipv6Header>>());
         }
         Some(ether_type)
     }
@@ -266,7 +270,8 @@ impl Packet for TcPacket {
         if segment == 0 {
             return length;
         }
-        // With an additional outer header, the kernel creates shorter segments.
+        // The IP header is not counted: when an outer IP header is added, the kernel shortens the
+        // payload of each segment by the length of that header.
         match self.headers::<A>() {
             Some((_, headers)) => segment + headers.tcp.length() as u32,
             None => length,
@@ -302,7 +307,8 @@ impl Packet for TcPacket {
         let delta = checksum::plus(rewrite.address_delta, rewrite.port_delta);
         headers.tcp.checksum = checksum::update(headers.tcp.checksum, delta);
         // In a sum over the whole packet, the change of the field cancels the changes of the
-        // addresses and ports. But IPv4's header checksum has already cancelled the addresses.
+        // addresses and ports. But with IPv4, the header checksum has already cancelled the change
+        // of the addresses, so it is cancelled twice, and the stored sum must be corrected.
         if !A::Header::ICMP_COVERS_ADDRESSES {
             self.update_packet_sum(!rewrite.address_delta);
         }

@@ -42,7 +42,7 @@ impl XdpPacket {
     }
 
     /// Returns the sum over `length` bytes from `start` on. `None` if the frame is shorter, or if
-    /// these are too many bytes.
+    /// `length` is too large.
     ///
     /// The position of each piece is computed from `length`, which the verifier does not know, and
     /// not from the previous pieces. So all paths to a piece look the same to the verifier, and it
@@ -104,7 +104,7 @@ impl Bytes {
     #[inline(always)]
     fn add<const LENGTH: usize>(&self, sum: u32, offset: usize) -> Option<u32> {
         let bytes = self.at::<[u8; LENGTH]>(offset)?;
-        // The helper only fails for other lengths.
+        // The helper only fails for a length that is not a multiple of four.
         // SAFETY: `at` has checked the range, and the helper only reads it.
         let sum =
             unsafe { bpf_csum_diff(core::ptr::null_mut(), 0, bytes.cast(), LENGTH as u32, sum) };
@@ -152,7 +152,8 @@ impl Hook for XdpPacket {
         }
         let action = match result.verdict.action() {
             PacketAction::Pass | PacketAction::Deliver => XDP_PASS,
-            // By the NIC that it arrived on, or by another one.
+            // XDP_TX can only send a packet by the NIC that it arrived on. Other NICs need a
+            // redirect.
             PacketAction::Transmit | PacketAction::Reset | PacketAction::Notify
                 if result.ifindex == self.ifindex() =>
             {

@@ -56,7 +56,7 @@ pub fn connect4(context: &SockAddrContext) -> i32 {
     steer_connect::<Ipv4>(context)
 }
 
-/// Handles `connect()` of an IPv6 socket, which may have an IPv4 address.
+/// Handles `connect()` of an IPv6 socket, which may connect to an IPv4-mapped address.
 #[inline(always)]
 pub fn connect6(context: &SockAddrContext) -> i32 {
     if address::protocol(context.sock_addr) != TCP {
@@ -149,7 +149,7 @@ pub fn closed(context: &SockContext) -> i32 {
 /// ends.
 ///
 /// [`closed`] is not enough: a process can keep the socket and connect it to another address, and
-/// it is not called for sockets that belong to the kernel (Multipath TCP, NFS).
+/// [`closed`] is not called for sockets that belong to the kernel (Multipath TCP, NFS).
 #[inline(always)]
 pub fn connection_event(context: &SockOpsContext) -> u32 {
     // SAFETY: the context is the one that the kernel called us with.
@@ -179,7 +179,8 @@ pub fn release_any_family(cookie: SocketCookie) {
     release_socket(cookie, AF_INET6);
 }
 
-/// Removes the entry of a socket. An IPv6 socket may have one for an IPv4 address.
+/// Removes the entry of a socket. An IPv6 socket has its entry in the IPv4 tables if it is
+/// connected to an IPv4-mapped address.
 #[inline(always)]
 fn release_socket(cookie: SocketCookie, family: u32) {
     release::<Ipv4, _>(&Maps, cookie);
@@ -194,8 +195,9 @@ fn cookie(context: &SockAddrContext) -> SocketCookie {
     SocketCookie(unsafe { bpf_get_socket_cookie(context.as_ptr()) })
 }
 
-/// Counts a verdict like that on a SYN, but without bytes. The end of the handshake does not pass
-/// through the balancer, so an admitted connection also counts as established.
+/// Counts the verdict for a `connect()` like the verdict for a SYN, but without bytes. The end of
+/// the handshake does not pass through the balancer, so an admitted connection also counts as
+/// established.
 #[inline(always)]
 fn count(verdict: &Verdict) {
     count_total(verdict.reason);
@@ -203,7 +205,7 @@ fn count(verdict: &Verdict) {
         cold_path();
         count_for_service(verdict.service, verdict.reason);
     } else {
-        // SYNs are not counted for services.
+        // For the service, only `Established` is counted, and not `Opened`.
         count_total(Reason::Established);
         count_for_service(verdict.service, Reason::Established);
         if let Some(counters) = TARGET_COUNTERS.get_ptr_mut(verdict.target.0) {

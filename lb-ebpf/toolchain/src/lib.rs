@@ -70,8 +70,8 @@ impl Compiler {
                 cargo
             }
         };
-        // Clippy is such a wrapper, and has no `core` for kernel programs. With incremental
-        // compilation, the programs need more stack than the kernel has.
+        // Clippy runs as a wrapper of `rustc`, and has no `core` for kernel programs. With
+        // incremental compilation, the programs need more stack than the kernel has.
         for name in [
             "RUSTC_WRAPPER",
             "RUSTC_WORKSPACE_WRAPPER",
@@ -98,11 +98,11 @@ fn has_prebuilt_core(root: &Path, rustc: &Path) -> bool {
         Some(directory) => PathBuf::from(directory),
         None => root.join("usr/lib/rustlib").join(TARGET).join("lib"),
     };
-    holds_core(&directory)
+    contains_core(&directory)
 }
 
 /// Returns true if a library directory has `libcore-*.rlib`.
-fn holds_core(directory: &Path) -> bool {
+fn contains_core(directory: &Path) -> bool {
     let Ok(entries) = fs::read_dir(directory) else {
         return false;
     };
@@ -178,14 +178,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_library_directory_without_core_is_no_toolchain() {
+    fn a_library_directory_without_core_is_not_a_toolchain() {
         let directory = tempfile::tempdir().unwrap();
-        assert!(!holds_core(directory.path()));
-        assert!(!holds_core(&directory.path().join("absent")));
+        assert!(!contains_core(directory.path()));
+        assert!(!contains_core(&directory.path().join("absent")));
         fs::write(directory.path().join("libcompiler_builtins-1.rlib"), "").unwrap();
-        assert!(!holds_core(directory.path()));
+        assert!(!contains_core(directory.path()));
         fs::write(directory.path().join("libcore-1.rlib"), "").unwrap();
-        assert!(holds_core(directory.path()));
+        assert!(contains_core(directory.path()));
     }
 
     #[test]
