@@ -1,7 +1,7 @@
 //! Handles queries of the admin API and the web server in the main loop.
 
 use std::net::IpAddr;
-use std::sync::{Arc, PoisonError};
+use std::sync::Arc;
 use std::time::Instant;
 
 use tokio::task::spawn_blocking;
@@ -127,11 +127,10 @@ impl Balancer {
     fn agent_view(&self) -> AgentView {
         // This also reads the last sweep, so it comes before the lock.
         let peer = self.peer.as_ref().map(PeerLink::status);
-        let sweep = self.last_sweep.lock();
         AgentView {
             agent: self.agent.clone(),
             overrides: self.layers.overrides.clone(),
-            last_sweep: Arc::clone(&sweep.unwrap_or_else(PoisonError::into_inner)),
+            last_sweep: Arc::clone(&self.last_sweep.lock()),
             history: self.history.clone(),
             vip_problems: self.vip_manager.problems(),
             reload_error: self.reload_error.clone(),

@@ -1,10 +1,11 @@
 //! Reports the result of each sweep over the connection table, and each change of how full the
 //! table is.
 
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use lb_common::tables::verdict::Reason;
+use parking_lot::Mutex;
 use tokio::sync::mpsc;
 use tracing::{info, warn};
 
@@ -41,7 +42,7 @@ pub(crate) fn report_sweeps(
         sweep.rejects_new = usage.update(&sweep);
         sweep.unanswered_for = usage.unanswered_time();
         let open = sweep.connections.clone();
-        *last_sweep.lock().unwrap_or_else(PoisonError::into_inner) = Arc::new(sweep);
+        *last_sweep.lock() = Arc::new(sweep);
         // If the channel is full, the next sweep reports the same.
         let _ = events.try_send(Event::ConnectionsCounted { open });
     }

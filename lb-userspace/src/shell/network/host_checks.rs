@@ -8,7 +8,7 @@ use std::collections::BTreeSet;
 use std::io;
 use std::net::SocketAddr;
 use std::ops::RangeInclusive;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use rtnetlink::Handle;
@@ -20,6 +20,7 @@ use tracing::{info, warn};
 use super::next_hops::connect;
 use crate::api::{Concern, Urgency};
 use crate::config::Config;
+use parking_lot::Mutex;
 use source_ports::ReservedPorts;
 
 /// Time between two checks.
@@ -118,7 +119,7 @@ impl HostChecks {
         self.task.abort();
         // Wait for the end of the task, because it could reserve the ports again.
         let _ = (&mut self.task).await;
-        lock(&self.reserved_ports).release();
+        self.reserved_ports.lock().release();
     }
 }
 
@@ -126,10 +127,6 @@ impl Drop for HostChecks {
     fn drop(&mut self) {
         self.task.abort();
     }
-}
-
-fn lock(ports: &Mutex<ReservedPorts>) -> std::sync::MutexGuard<'_, ReservedPorts> {
-    ports.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 struct Checker {
@@ -172,7 +169,7 @@ impl Checker {
         }
         let other_nics = timeout(CHECK_TIMEOUT, other_nics::check(&self.handle, settings)).await;
         let ports = settings.snat_ports.as_ref();
-        let ports = ports.and_then(|ports| lock(&self.reserved_ports).check(ports));
+        let ports = ports.and_then(|ports| self.reserved_ports.lock().check(ports));
         self.check_firewall(settings).await;
         let other_nics = match other_nics {
             Ok(Ok(concerns)) => concerns,

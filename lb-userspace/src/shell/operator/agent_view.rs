@@ -6,14 +6,15 @@
 use std::collections::BTreeMap;
 use std::io;
 use std::net::SocketAddr;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
 use lb_common::tables::flow::Direction;
 use lb_common::tables::service::ServiceId;
 use lb_common::tables::target::TargetId;
 use lb_common::tables::verdict::{PacketAction, Reason};
+use parking_lot::Mutex;
 use tokio::task::spawn_blocking;
 
 use crate::api::{
@@ -113,13 +114,8 @@ impl AgentResources {
             };
             (measured_target(id, entry), load)
         });
-        self.load_meter().update(Instant::now(), loads);
+        self.load_meter.lock().update(Instant::now(), loads);
         Ok(())
-    }
-
-    fn load_meter(&self) -> MutexGuard<'_, LoadMeter> {
-        let meter = self.load_meter.lock();
-        meter.unwrap_or_else(PoisonError::into_inner)
     }
 }
 
@@ -312,7 +308,7 @@ impl AgentView {
 
     fn services(&self, counts: &Counts) -> Vec<ServiceStats> {
         let installed = &self.agent.installed().services;
-        let load_meter = self.resources.load_meter();
+        let load_meter = self.resources.load_meter.lock();
         let services = self.agent.config().services.values().map(|service| {
             let Service { name, listen, .. } = service;
             let mut stats = ServiceStats {
@@ -340,7 +336,7 @@ impl AgentView {
 
     fn targets(&self, counts: &Counts) -> Vec<TargetStats> {
         let installed = &self.agent.installed().targets;
-        let load_meter = self.resources.load_meter();
+        let load_meter = self.resources.load_meter.lock();
         let targets = self.agent.all_target_names().map(|(id, service, server)| {
             let load = installed.get(&id).map(|entry| {
                 let target = measured_target(id, entry);

@@ -5,7 +5,7 @@
 
 use std::collections::BTreeMap;
 use std::convert::Infallible;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use axum::Router;
@@ -16,6 +16,7 @@ use hyper::server::conn::http1;
 use hyper::service::{Service as _, service_fn};
 use hyper_util::rt::{TokioIo, TokioTimer};
 use hyper_util::service::TowerToHyperService;
+use parking_lot::Mutex;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::sync::oneshot;
 use tokio::task::{JoinSet, yield_now};
@@ -58,7 +59,7 @@ pub async fn accept_clients<L: Listener, F>(
     loop {
         let (client, _) = listener.accept().await;
         while clients.try_join_next().is_some() {}
-        let is_full = open.lock().senders.len() >= max_connections;
+        let is_full = open.0.lock().senders.len() >= max_connections;
         if is_full {
             open.close_first();
         }
@@ -146,19 +147,15 @@ impl RankedConnections {
 }
 
 impl OpenConnections {
-    fn lock(&self) -> MutexGuard<'_, RankedConnections> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Closes the first connection in the order of [`Rank`].
     fn close_first(&self) {
-        drop(self.lock().senders.pop_first());
+        drop(self.0.lock().senders.pop_first());
     }
 
     /// Adds a connection. The receiver gets an error when the connection must be closed.
     fn add(&self) -> (ClientConnection, oneshot::Receiver<()>) {
         let (sender, replaced) = oneshot::channel();
-        let rank = self.lock().insert(false, sender);
+        let rank = self.0.lock().insert(false, sender);
         let entry = Entry {
             open: self.clone(),
             rank: Mutex::new(rank),
@@ -179,8 +176,8 @@ struct Entry {
 
 impl Entry {
     fn set_has_request(&self, has_request: bool) {
-        let mut rank = self.rank.lock().unwrap_or_else(PoisonError::into_inner);
-        let mut open = self.open.lock();
+        let mut rank = self.rank.lock();
+        let mut open = self.open.0.lock();
         // If the connection is being closed, it is no longer in the list.
         if let Some(sender) = open.senders.remove(&rank) {
             *rank = open.insert(has_request, sender);
@@ -190,8 +187,7 @@ impl Entry {
 
 impl Drop for Entry {
     fn drop(&mut self) {
-        let rank = self.rank.get_mut().unwrap_or_else(PoisonError::into_inner);
-        self.open.lock().senders.remove(rank);
+        self.open.0.lock().senders.remove(self.rank.get_mut());
     }
 }
 
@@ -238,10 +234,10 @@ mod tests {
         }
         assert_eq!(closed, [3, 2, 0, 1]);
         drop(requests);
-        assert!(open.lock().senders.is_empty());
+        assert!(open.0.lock().senders.is_empty());
         connections.push(open.add().0);
-        assert_eq!(open.lock().senders.len(), 1);
+        assert_eq!(open.0.lock().senders.len(), 1);
         drop(connections);
-        assert!(open.lock().senders.is_empty());
+        assert!(open.0.lock().senders.is_empty());
     }
 }

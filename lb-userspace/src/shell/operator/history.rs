@@ -5,9 +5,10 @@
 
 use std::collections::{BTreeMap, VecDeque};
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
+use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
 use tokio::task::spawn_blocking;
@@ -113,8 +114,8 @@ impl History {
     pub fn open(run_dir: &Path) -> Self {
         let path = run_dir.join(FILE_NAME);
         let history = Self::default();
-        *history.record() = state_file::load(&path);
-        history.file().path = path;
+        *history.0.record.lock() = state_file::load(&path);
+        history.0.file.lock().path = path;
         let latest_id = history.subscribe();
         tokio::spawn(history.clone().save_changes(latest_id));
         history
@@ -130,7 +131,7 @@ impl History {
             ..
         } = notice
         {
-            let mut record = self.record();
+            let mut record = self.0.record.lock();
             let leadership = record.pools.entry(pool.clone()).or_default();
             let leaderless_ms =
                 leadership.record_leader(unix_time(), to.as_ref(), *leaderless_time);
@@ -156,7 +157,7 @@ impl History {
             event.text.push('…');
         }
         event.at_ms = unix_time();
-        let events = &mut self.record().events;
+        let events = &mut self.0.record.lock().events;
         event.id = events.back().map_or(1, |last| last.id + 1);
         self.0.latest_id.send_replace(event.id);
         events.push_back(Arc::new(event));
@@ -187,7 +188,7 @@ impl History {
     /// is from another history and ignored.
     #[must_use]
     pub fn events(&self, filter: &EventFilter) -> Events {
-        let events = self.record().events.clone();
+        let events = self.0.record.lock().events.clone();
         let newest = events.back().map_or(0, |last| last.id);
         let after = filter.after.filter(|&after| after <= newest).unwrap_or(0);
         let matching = events.iter().filter(|event| {
@@ -203,7 +204,7 @@ impl History {
     /// Adds the leadership history to the status of the pools.
     pub fn add_leader_history(&self, pools: &mut [PoolStatus]) {
         let now = unix_time();
-        let record = self.record();
+        let record = self.0.record.lock();
         for pool in pools {
             let Some(known) = record.pools.get(&pool.name) else {
                 continue;
@@ -224,7 +225,7 @@ impl History {
                 .get(name)
                 .is_some_and(|pool| pool.role.is_some())
         };
-        self.record().pools.retain(|name, _| has_roles(name));
+        self.0.record.lock().pools.retain(|name, _| has_roles(name));
     }
 
     /// Waits until everything is written to the file, with a timeout.
@@ -244,9 +245,9 @@ impl History {
     async fn save(&self) {
         let history = self.clone();
         let write = move || {
-            let mut file = history.file();
+            let mut file = history.0.file.lock();
             // Copied after `file` is locked, so that an older record never replaces a newer one.
-            let record = history.record().clone();
+            let record = history.0.record.lock().clone();
             let saved = state_file::save(&file.path, &record);
             if let (Err(error), false) = (&saved, file.has_failed) {
                 let path = file.path.display();
@@ -256,15 +257,6 @@ impl History {
         };
         // This fails only if the runtime ends.
         let _ = spawn_blocking(write).await;
-    }
-
-    fn record(&self) -> MutexGuard<'_, Record> {
-        let record = self.0.record.lock();
-        record.unwrap_or_else(PoisonError::into_inner)
-    }
-
-    fn file(&self) -> MutexGuard<'_, HistoryFile> {
-        self.0.file.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 

@@ -12,8 +12,8 @@ mod reporter;
 
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, UdpSocket};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::thread;
 use std::time::{Duration, Instant};
 
@@ -30,6 +30,7 @@ use crate::shell::kernel::load::{Datapath, OpenError};
 use crate::shell::process::host_events::HostEvents;
 pub use channel::ChannelKeys;
 use message::{Hello, Status};
+use parking_lot::{Mutex, MutexGuard};
 use receiver::Receiver;
 use reporter::Reporter;
 use tracing::error;
@@ -374,7 +375,7 @@ fn explain(error: &io::Error) -> String {
 
 impl Shared {
     fn state(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+        self.state.lock()
     }
 
     fn role(&self) -> Role {
@@ -385,8 +386,7 @@ impl Shared {
     }
 
     fn sweep(&self) -> Arc<Sweep> {
-        let sweep = self.last_sweep.lock();
-        Arc::clone(&sweep.unwrap_or_else(PoisonError::into_inner))
+        Arc::clone(&self.last_sweep.lock())
     }
 
     const fn peer(&self) -> SocketAddr {

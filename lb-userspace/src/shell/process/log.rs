@@ -7,10 +7,11 @@
 
 use std::collections::VecDeque;
 use std::io::{self, Write};
-use std::sync::{Arc, Condvar, Mutex, MutexGuard, OnceLock, PoisonError};
+use std::sync::{Arc, OnceLock};
 use std::thread;
 use std::time::{Duration, Instant};
 
+use parking_lot::{Condvar, Mutex, MutexGuard};
 use tracing::warn;
 
 /// Maximum size of the queue in bytes. This is enough for about 5000 lines.
@@ -105,8 +106,7 @@ impl LogWriter {
     }
 
     fn state(&self) -> MutexGuard<'_, LogState> {
-        let state = self.0.state.lock();
-        state.unwrap_or_else(PoisonError::into_inner)
+        self.0.state.lock()
     }
 
     /// Queues a line, or drops it if the queue is full.
@@ -174,8 +174,7 @@ impl LogWriter {
                 self.0.changed.notify_all();
                 return None;
             }
-            let changed = self.0.changed.wait(state);
-            state = changed.unwrap_or_else(PoisonError::into_inner);
+            self.0.changed.wait(&mut state);
         }
     }
 
@@ -186,8 +185,7 @@ impl LogWriter {
         state.last_error = Some(error.to_string());
         let is_open = |state: &mut LogState| state.stage == Stage::Open;
         let changed = &self.0.changed;
-        let waited = changed.wait_timeout_while(state, RETRY_INTERVAL, is_open);
-        (state, _) = waited.unwrap_or_else(PoisonError::into_inner);
+        changed.wait_while_for(&mut state, is_open, RETRY_INTERVAL);
         if state.stage == Stage::Closing {
             state.stage = Stage::Closed;
             self.0.changed.notify_all();
@@ -203,7 +201,7 @@ impl LogWriter {
         let is_open = |state: &mut LogState| state.stage != Stage::Closed;
         // Ignore a timeout: the process ends anyway.
         let changed = &self.0.changed;
-        drop(changed.wait_timeout_while(state, CLOSE_TIMEOUT, is_open));
+        changed.wait_while_for(&mut state, is_open, CLOSE_TIMEOUT);
     }
 
     fn problem(&self) -> Option<String> {

@@ -3,9 +3,10 @@
 use std::fs;
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use parking_lot::Mutex;
 use tokio::sync::watch;
 use tokio::task::spawn_blocking;
 use tracing::{info, warn};
@@ -89,7 +90,7 @@ impl CredentialFiles {
 
     /// Checks the files for changes if the last check is more than a second ago.
     fn check_if_due(self: &Arc<Self>) {
-        let mut file_state = self.watch();
+        let mut file_state = self.watch.lock();
         let is_due = file_state
             .last_check
             .is_none_or(|last_check| last_check.elapsed() >= CHECK_INTERVAL);
@@ -102,9 +103,9 @@ impl CredentialFiles {
 
     fn refresh(&self) {
         let stamps: Vec<Option<Stamp>> = self.file_names().map(|name| stamp(&name.path)).collect();
-        let is_same = self.watch().stamps == stamps;
+        let is_same = self.watch.lock().stamps == stamps;
         let is_fresh =
-            (self.watch().last_read).is_some_and(|read| read.elapsed() < REREAD_INTERVAL);
+            (self.watch.lock().last_read).is_some_and(|read| read.elapsed() < REREAD_INTERVAL);
         // After an error, read again even if these files are unchanged. The cause may be somewhere
         // else, for example the host's trusted CAs.
         let is_known = is_same && is_fresh && self.current().is_some();
@@ -112,7 +113,7 @@ impl CredentialFiles {
             let read = Credentials::read(self.tls.as_ref(), &self.headers);
             self.store(read.map(Arc::new), is_same);
         }
-        let mut file_state = self.watch();
+        let mut file_state = self.watch.lock();
         let now = Instant::now();
         if !is_known {
             file_state.last_read = Some(now);
@@ -163,10 +164,6 @@ impl CredentialFiles {
                 HeaderSource::File { file, .. } => Some(file),
             });
         tls.flatten().chain(headers)
-    }
-
-    fn watch(&self) -> MutexGuard<'_, FileWatch> {
-        self.watch.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 

@@ -4,10 +4,11 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 use std::ops::RangeInclusive;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use futures_util::future::join_all;
+use parking_lot::Mutex;
 
 use crate::config::{Host, HostLookups};
 use crate::shell::network::resolver::SystemResolver;
@@ -60,10 +61,7 @@ impl MemberHosts {
         reporting_server: SocketAddr,
     ) -> Result<SocketAddr, String> {
         let key = (host.clone(), reporting_server.is_ipv4());
-        let previous = {
-            let found = self.cache.lock().unwrap_or_else(PoisonError::into_inner);
-            found.get(&key).cloned()
-        };
+        let previous = self.cache.lock().get(&key).cloned();
         if let Some(previous) = previous
             .as_ref()
             .filter(|cached| Instant::now() < cached.until)
@@ -91,7 +89,7 @@ impl MemberHosts {
             address: address.clone(),
             until: now + lifetime.clamp(*TTL_RANGE.start(), *TTL_RANGE.end()),
         };
-        let mut cache = self.cache.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut cache = self.cache.lock();
         cache.retain(|_, cached| now < cached.until + KEEP_UNUSED);
         cache.insert(key, found);
         address

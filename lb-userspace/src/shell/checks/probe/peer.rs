@@ -5,9 +5,10 @@
 
 use std::io;
 use std::net::SocketAddr;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Instant;
 
+use parking_lot::Mutex;
 use tokio::net::TcpStream;
 use tokio_rustls::TlsConnector;
 use tokio_rustls::rustls::client::Resumption;
@@ -204,10 +205,7 @@ impl Peer {
     /// Returns a warning if the server's certificate or the client's certificate expires soon.
     pub fn expiry_warning(&self) -> Option<String> {
         let security = self.security.as_ref()?;
-        let expiry = security
-            .expiry
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner);
+        let expiry = security.expiry.lock();
         let server_warning = expiry.expires_on.as_ref();
         let server_warning =
             server_warning.map(|date| format!("its certificate expires on {date}"));
@@ -231,7 +229,7 @@ impl PeerSecurity {
         let validity = chain.and_then(|chain| Validity::of(chain.first()?));
         let expiry_date = validity.filter(|validity| validity.expires_soon());
         let expiry_date = expiry_date.map(|validity| format_date(validity.not_after));
-        let mut expiry = self.expiry.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut expiry = self.expiry.lock();
         if let Some(date) = &expiry_date
             && is_due_daily(&mut expiry.last_warning)
         {
@@ -245,7 +243,7 @@ impl PeerSecurity {
     /// Returns the TLS settings for the next connection, or `None` without TLS.
     fn client_config(&self, credentials: &Arc<Credentials>) -> Option<Arc<ClientConfig>> {
         let shared_config = credentials.tls.as_ref()?;
-        let mut sessions = self.sessions.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut sessions = self.sessions.lock();
         if let Some(SessionCache {
             credentials: cached_credentials,
             config,

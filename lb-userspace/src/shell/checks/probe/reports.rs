@@ -4,8 +4,7 @@
 //! it runs anyway, at the latest at its next tick. New results wake it up. All results are in one
 //! queue, so their order is kept.
 
-use std::sync::{Mutex, PoisonError};
-
+use parking_lot::Mutex;
 use tokio::sync::Notify;
 
 use crate::engine::Event;
@@ -21,8 +20,7 @@ pub struct Reports {
 impl Reports {
     /// Adds a result that can wait.
     pub fn push(&self, report: Event) {
-        let mut queue = self.queue.lock().unwrap_or_else(PoisonError::into_inner);
-        queue.push(report);
+        self.queue.lock().push(report);
     }
 
     /// Adds a result and wakes up the main loop.
@@ -38,7 +36,6 @@ impl Reports {
 
     /// Returns all results and empties the queue.
     pub fn take(&self) -> Vec<Event> {
-        let mut queue = self.queue.lock().unwrap_or_else(PoisonError::into_inner);
-        std::mem::take(&mut queue)
+        std::mem::take(&mut self.queue.lock())
     }
 }

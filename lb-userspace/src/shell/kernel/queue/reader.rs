@@ -2,8 +2,10 @@
 
 use std::collections::{BTreeMap, HashMap};
 use std::net::SocketAddr;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
+
+use parking_lot::Mutex;
 
 use crate::api::{Concern, QueueStatus, Urgency};
 use crate::engine::queue::{Connection, Queues};
@@ -27,18 +29,18 @@ struct State {
 impl QueueReader {
     /// Returns the state of each queue, by address and port of its service.
     pub fn status(&self) -> BTreeMap<SocketAddr, QueueStatus> {
-        self.state().status.clone()
+        self.0.lock().status.clone()
     }
 
     /// Returns how long a connection has waited before it was admitted, and removes this entry.
     pub fn take_wait(&self, client: SocketAddr, service: SocketAddr) -> Duration {
-        let waited = self.state().waits.remove(&Connection { client, service });
+        let waited = self.0.lock().waits.remove(&Connection { client, service });
         waited.unwrap_or_default()
     }
 
     /// Returns a message for the operator if the queues do not work.
     pub fn concern(&self) -> Option<Concern> {
-        self.state().error.as_ref().map(|error| Concern {
+        self.0.lock().error.as_ref().map(|error| Concern {
             urgency: Urgency::Soon,
             what: format!("The queue does not work: {error}."),
             mend: "Connections cannot wait for a server. lb tries again every second.".to_owned(),
@@ -48,22 +50,22 @@ impl QueueReader {
     /// Stores why the queues do not work, and removes their status. Returns true if the error is
     /// new.
     pub(super) fn set_error(&self, error: &str) -> bool {
-        let mut state = self.state();
+        let mut state = self.0.lock();
         state.status.clear();
         state.error.replace(error.to_owned()).as_deref() != Some(error)
     }
 
     pub(super) fn clear_error(&self) {
-        self.state().error = None;
+        self.0.lock().error = None;
     }
 
     pub(super) fn update(&self, queues: &Queues) {
-        self.state().status = queues.status(Instant::now());
+        self.0.lock().status = queues.status(Instant::now());
     }
 
     /// Stores how long an admitted connection has waited.
     pub(super) fn add_wait(&self, connection: Connection, waited: Duration) {
-        let waits = &mut self.state().waits;
+        let waits = &mut self.0.lock().waits;
         if waits.len() < WAITS_MAX {
             waits.insert(connection, waited);
         }
@@ -71,10 +73,6 @@ impl QueueReader {
 
     /// Removes all waiting times, because connections are not logged any more.
     pub(super) fn clear_waits(&self) {
-        self.state().waits = HashMap::new();
-    }
-
-    fn state(&self) -> MutexGuard<'_, State> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock().waits = HashMap::new();
     }
 }

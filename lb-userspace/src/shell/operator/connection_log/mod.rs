@@ -11,9 +11,9 @@ pub mod output;
 
 use std::collections::BTreeMap;
 use std::io;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::mpsc::{Receiver, RecvTimeoutError, Sender, channel};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::thread;
 use std::time::{Duration, Instant, SystemTime};
 
@@ -25,6 +25,7 @@ use lb_common::tables::log::{ConnectionRecord, EndedConnection, LogCounters, Log
 use lb_common::tables::target::TargetId;
 use lb_common::wire::addr::{Ipv4, Ipv6};
 use nix::time::{ClockId, clock_gettime};
+use parking_lot::Mutex;
 use tracing::warn;
 
 use self::line::LogLine;
@@ -88,7 +89,7 @@ impl LogStatus {
             return Ok(None);
         }
         let mut stats = ConnectionLogStats {
-            trouble: self.problem().clone(),
+            trouble: self.problem.lock().clone(),
             ..ConnectionLogStats::default()
         };
         let counters = self.line_counters.get(&0, 0);
@@ -97,10 +98,6 @@ impl LogStatus {
             stats.lost += cpu.lost;
         }
         Ok(Some(stats))
-    }
-
-    fn problem(&self) -> MutexGuard<'_, Option<String>> {
-        self.problem.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
@@ -350,7 +347,7 @@ impl LogWorker {
     fn record_result(&mut self, result: Result<(), &io::Error>) {
         let Err(error) = result else {
             if self.failing_since.take().is_some() {
-                *self.state.problem() = None;
+                *self.state.problem.lock() = None;
             }
             return;
         };
@@ -359,7 +356,7 @@ impl LogWorker {
             return;
         }
         let problem = format!("cannot write to {}: {error}", self.log.output);
-        let mut previous = self.state.problem();
+        let mut previous = self.state.problem.lock();
         if previous.as_ref() != Some(&problem) {
             warn!("connection log: {problem}");
             *previous = Some(problem);

@@ -109,14 +109,14 @@ async fn the_first_released_format_is_read() {
     let events = all_events(&history);
     assert_eq!((events[0].id, events[0].without_leader_ms), (41, Some(340)));
     assert_eq!((events[1].kind, events[1].bad), (EventKind::Other, true));
-    assert_eq!(history.record().pools["kv"].changes, 3);
+    assert_eq!(history.0.record.lock().pools["kv"].changes, 3);
     history.close().await;
 }
 
 #[test]
 fn leader_changes_and_leaderless_time_are_counted() {
     let history = History::default();
-    let known = || history.record().pools["kv"].clone();
+    let known = || history.0.record.lock().pools["kv"].clone();
     history.record_notice(&leader_notice(None, Some("n1"), None));
     assert_eq!((known().changes, known().without_leader_ms), (0, 0));
     history.record_notice(&leader_notice(Some("n1"), None, Some(40)));

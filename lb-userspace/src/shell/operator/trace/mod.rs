@@ -8,7 +8,6 @@ mod explain;
 mod kernel;
 
 use std::net::SocketAddr;
-use std::sync::{Mutex, PoisonError};
 
 use lb_common::tables::timeouts::Timeouts;
 use lb_common::wire::addr::{Ipv4, Ipv6};
@@ -21,6 +20,7 @@ use crate::shell::operator::admin::QueryError;
 use crate::shell::operator::agent_view::AgentView;
 use explain::KernelAnswer;
 use kernel::{Distribution, Program, TraceResult};
+use parking_lot::Mutex;
 
 /// Runs the kernel's trace programs. They are loaded for the first request, and stay loaded.
 pub(crate) struct Tracer {
@@ -71,7 +71,7 @@ impl Tracer {
         listen: SocketAddr,
         timeouts: Timeouts,
     ) -> anyhow::Result<(TraceResult, Distribution)> {
-        let mut programs = self.programs.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut programs = self.programs.lock();
         let Programs { v4, v6 } = &mut *programs;
         match listen {
             SocketAddr::V4(_) => load_once(v4, &self.tables)?.trace(client, listen, timeouts),

@@ -10,11 +10,11 @@
 
 use std::net::{IpAddr, SocketAddr};
 use std::path::PathBuf;
-use std::sync::{PoisonError, RwLock};
 
 use axum::http::{HeaderMap, Method, header};
 use base64::Engine as _;
 use base64::prelude::BASE64_STANDARD;
+use parking_lot::RwLock;
 use subtle::ConstantTimeEq as _;
 
 /// Minimum length of the token, so that it cannot be guessed.
@@ -96,14 +96,13 @@ impl AccessControl {
         let token = text.ok().and_then(|text| parse_token(&text).ok());
         let exists = token.is_some();
         if exists && token != self.token() {
-            *self.token.write().unwrap_or_else(PoisonError::into_inner) = token;
+            *self.token.write() = token;
         }
         exists
     }
 
     fn token(&self) -> Option<Vec<u8>> {
-        let token = self.token.read();
-        token.unwrap_or_else(PoisonError::into_inner).clone()
+        self.token.read().clone()
     }
 
     /// Checks whether a request is allowed.

@@ -12,10 +12,11 @@ mod targets;
 mod text;
 
 use std::fmt::Write as _;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::{SystemTime, UNIX_EPOCH};
 
 use crate::shell::operator::snapshot::Snapshot;
+use parking_lot::Mutex;
 use targets::TargetTotals;
 use text::Response;
 
@@ -84,7 +85,7 @@ impl Metrics {
         pools::write_pools(&mut response, status);
         pools::write_servers(&mut response, status);
         services::write_services(&mut response, status, stats);
-        let mut targets = self.totals.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut targets = self.totals.lock();
         targets.update(&stats.targets);
         targets.write(&mut response);
         response
