@@ -1,36 +1,44 @@
 //! The paths of the API, with the query for each.
 
-use axum::extract::rejection::{JsonRejection, QueryRejection};
+use axum::extract::rejection::JsonRejection;
 use axum::extract::{self, Request, State};
 use axum::http::{Method, StatusCode, Uri};
 use axum::middleware::{self, Next};
 use axum::response::{IntoResponse, Response};
-use axum::routing::{get, post};
+use axum::routing::{MethodRouter, get, post};
 use axum::{Json, Router};
 use serde::Serialize;
+use serde::de::DeserializeOwned;
 use tokio::sync::mpsc;
 use tokio::time::timeout;
 
 use super::{Query, QueryError, Reply};
-use crate::api::{
-    AcceptRequest, AcceptResponse, Change, ChangeResponse, ErrorResponse, EventFilter, Events,
-    FlowFilter, Flows, PauseRequest, PauseResponse, ReloadResponse, ResetRequest, ResetResponse,
-    ResumeRequest, Stats, Status, Trace, TraceQuery, path,
-};
+use crate::api::{ErrorResponse, path};
+
+/// The channel to the main loop.
+type Queries = mpsc::Sender<Query>;
+
+/// The parameters of `GET /v1/flows`, for error messages.
+const FLOW_FILTERS: &str = "service, server, source, sort, limit";
+/// The parameters of `GET /v1/events`, for error messages.
+pub(crate) const EVENT_FILTERS: &str = "pool, after, since_ms";
 
 /// Returns the router with all paths.
-pub(super) fn router(queries: mpsc::Sender<Query>) -> Router {
+pub(super) fn router(queries: Queries) -> Router {
+    let status = get(|state, uri| ask(state, uri, Query::Status));
+    let stats = get(|state, uri| ask(state, uri, Query::Stats));
+    let reload = post(|state, uri| ask(state, uri, Query::Reload));
     Router::new()
-        .route(path::STATUS, get(status))
-        .route(path::STATS, get(stats))
-        .route(path::FLOWS, get(flows))
-        .route(path::EVENTS, get(events))
-        .route(path::TRACE, get(trace))
-        .route(path::RELOAD, post(reload))
-        .route(path::ACCEPT, post(accept))
-        .route(path::PAUSE, post(pause))
-        .route(path::RESUME, post(resume))
-        .route(path::RESET, post(reset))
+        .route(path::STATUS, status)
+        .route(path::STATS, stats)
+        .route(path::FLOWS, with_filter(Query::Flows, FLOW_FILTERS))
+        .route(path::EVENTS, with_filter(Query::Events, EVENT_FILTERS))
+        .route(path::TRACE, with_filter(Query::Trace, "client, service"))
+        .route(path::RELOAD, reload)
+        .route(path::ACCEPT, with_body(Query::Accept))
+        .route(path::PAUSE, with_body(Query::Pause))
+        .route(path::RESUME, with_body(Query::Resume))
+        .route(path::RESET, with_body(Query::Reset))
         .merge(change_routes())
         .fallback(not_found)
         .method_not_allowed_fallback(method_not_allowed)
@@ -52,93 +60,52 @@ pub(crate) async fn limit_time(request: Request, next: Next) -> Response {
 }
 
 /// Returns the routes for changes that the web server offers, too.
-pub(crate) fn change_routes() -> Router<mpsc::Sender<Query>> {
-    Router::new().route(path::OVERRIDES, post(change))
+pub(crate) fn change_routes() -> Router<Queries> {
+    Router::new().route(path::OVERRIDES, with_body(Query::Change))
 }
 
-async fn status(State(queries): State<mpsc::Sender<Query>>) -> Result<Json<Status>, ApiError> {
-    ask(&queries, path::STATUS, Query::Status).await
+/// Returns a GET route that sends `query` with the parameters of the URL.
+fn with_filter<F, T>(query: fn(F, Reply<T>) -> Query, known: &'static str) -> MethodRouter<Queries>
+where
+    F: DeserializeOwned + Send + 'static,
+    T: Serialize + Send + 'static,
+{
+    get(move |state, uri: Uri| async move {
+        let filter = parse_filter(&uri, known)?;
+        ask(state, uri, |reply| query(filter, reply)).await
+    })
 }
 
-async fn stats(State(queries): State<mpsc::Sender<Query>>) -> Result<Json<Stats>, ApiError> {
-    ask(&queries, path::STATS, Query::Stats).await
+/// Returns a POST route that sends `query` with the JSON body of the request.
+fn with_body<B, T>(query: fn(B, Reply<T>) -> Query) -> MethodRouter<Queries>
+where
+    B: DeserializeOwned + Send + 'static,
+    T: Serialize + Send + 'static,
+{
+    let invalid = |error: JsonRejection| ApiError(StatusCode::BAD_REQUEST, error.body_text());
+    post(move |state, uri, body: Result<Json<B>, _>| async move {
+        let Json(body) = body.map_err(invalid)?;
+        ask(state, uri, |reply| query(body, reply)).await
+    })
 }
 
-async fn flows(
-    State(queries): State<mpsc::Sender<Query>>,
-    filter: Result<extract::Query<FlowFilter>, QueryRejection>,
-) -> Result<Json<Flows>, ApiError> {
-    let filter = parse_filter(filter, "service, server, source, sort, limit")?;
-    ask(&queries, path::FLOWS, |reply| Query::Flows(filter, reply)).await
+/// Sends a query to the main loop and returns the answer as JSON.
+async fn ask<T>(
+    State(queries): State<Queries>,
+    uri: Uri,
+    query: impl FnOnce(Reply<T>) -> Query,
+) -> Result<Json<T>, ApiError> {
+    let time_limit = path::response_timeout(uri.path());
+    Ok(Json(super::ask(&queries, time_limit, query).await?))
 }
 
-async fn events(
-    State(queries): State<mpsc::Sender<Query>>,
-    filter: Result<extract::Query<EventFilter>, QueryRejection>,
-) -> Result<Json<Events>, ApiError> {
-    let filter = parse_filter(filter, "pool, after, since_ms")?;
-    ask(&queries, path::EVENTS, |reply| Query::Events(filter, reply)).await
-}
-
-/// Returns the parsed parameters. Otherwise, the error lists the `known` ones.
-pub(crate) fn parse_filter<T>(
-    filter: Result<extract::Query<T>, QueryRejection>,
-    known: &str,
-) -> Result<T, ApiError> {
-    let extract::Query(filter) = filter.map_err(|rejection| {
+/// Returns the parsed parameters of `uri`. Otherwise, the error lists the `known` ones.
+pub(crate) fn parse_filter<T: DeserializeOwned>(uri: &Uri, known: &str) -> Result<T, ApiError> {
+    let extract::Query(filter) = extract::Query::try_from_uri(uri).map_err(|rejection| {
         let reason = format!("{}; known: {known}", rejection.body_text());
         ApiError(StatusCode::BAD_REQUEST, reason)
     })?;
     Ok(filter)
-}
-
-async fn trace(
-    State(queries): State<mpsc::Sender<Query>>,
-    query: Result<extract::Query<TraceQuery>, QueryRejection>,
-) -> Result<Json<Trace>, ApiError> {
-    let query = parse_filter(query, "client, service")?;
-    ask(&queries, path::TRACE, |reply| Query::Trace(query, reply)).await
-}
-
-async fn reload(
-    State(queries): State<mpsc::Sender<Query>>,
-) -> Result<Json<ReloadResponse>, ApiError> {
-    ask(&queries, path::RELOAD, Query::Reload).await
-}
-
-async fn change(
-    State(queries): State<mpsc::Sender<Query>>,
-    change: Result<Json<Change>, JsonRejection>,
-) -> Result<Json<ChangeResponse>, ApiError> {
-    ask_with_body(&queries, path::OVERRIDES, change, Query::Change).await
-}
-
-async fn accept(
-    State(queries): State<mpsc::Sender<Query>>,
-    accept: Result<Json<AcceptRequest>, JsonRejection>,
-) -> Result<Json<AcceptResponse>, ApiError> {
-    ask_with_body(&queries, path::ACCEPT, accept, Query::Accept).await
-}
-
-async fn pause(
-    State(queries): State<mpsc::Sender<Query>>,
-    request: Result<Json<PauseRequest>, JsonRejection>,
-) -> Result<Json<PauseResponse>, ApiError> {
-    ask_with_body(&queries, path::PAUSE, request, Query::Pause).await
-}
-
-async fn resume(
-    State(queries): State<mpsc::Sender<Query>>,
-    request: Result<Json<ResumeRequest>, JsonRejection>,
-) -> Result<Json<PauseResponse>, ApiError> {
-    ask_with_body(&queries, path::RESUME, request, Query::Resume).await
-}
-
-async fn reset(
-    State(queries): State<mpsc::Sender<Query>>,
-    request: Result<Json<ResetRequest>, JsonRejection>,
-) -> Result<Json<ResetResponse>, ApiError> {
-    ask_with_body(&queries, path::RESET, request, Query::Reset).await
 }
 
 async fn not_found(uri: Uri) -> ApiError {
@@ -159,28 +126,6 @@ async fn method_not_allowed(method: Method, uri: Uri) -> ApiError {
     };
     let reason = format!("{method} {} is not allowed: {known}", uri.path());
     ApiError(StatusCode::METHOD_NOT_ALLOWED, reason)
-}
-
-/// Sends a query to the main loop and returns the answer as JSON.
-async fn ask<T: Serialize>(
-    queries: &mpsc::Sender<Query>,
-    path: &str,
-    query: impl FnOnce(Reply<T>) -> Query,
-) -> Result<Json<T>, ApiError> {
-    let answer = super::ask(queries, path::response_timeout(path), query).await?;
-    Ok(Json(answer))
-}
-
-/// Like [`ask`], for a query with the contents of the request's body.
-async fn ask_with_body<B, T: Serialize>(
-    queries: &mpsc::Sender<Query>,
-    path: &str,
-    body: Result<Json<B>, JsonRejection>,
-    query: impl FnOnce(B, Reply<T>) -> Query,
-) -> Result<Json<T>, ApiError> {
-    let Json(body) =
-        body.map_err(|rejection| ApiError(StatusCode::BAD_REQUEST, rejection.body_text()))?;
-    ask(queries, path, |reply| query(body, reply)).await
 }
 
 /// A response with an error status.

@@ -2,8 +2,7 @@
 
 use std::sync::Arc;
 
-use axum::extract::rejection::QueryRejection;
-use axum::extract::{DefaultBodyLimit, Query, RawQuery, Request, State};
+use axum::extract::{DefaultBodyLimit, RawQuery, Request, State};
 use axum::http::{HeaderMap, HeaderValue, Method, StatusCode, Uri, header};
 use axum::middleware::{self, Next};
 use axum::response::{IntoResponse, Redirect, Response};
@@ -14,9 +13,11 @@ use super::access::{AccessControl, Denial, PUBLIC_PATHS};
 use super::live::to_json;
 use super::metrics::to_prometheus_text;
 use super::{AppState, clients, live, manual, page};
-use crate::api::{EventFilter, Events, path, show_stat};
+use crate::api::{Events, path, show_stat};
 use crate::config::is_valid_name;
-use crate::shell::operator::admin::routes::{ApiError, change_routes, limit_time, parse_filter};
+use crate::shell::operator::admin::routes::{
+    ApiError, EVENT_FILTERS, change_routes, limit_time, parse_filter,
+};
 use crate::shell::operator::snapshot::Snapshot;
 
 /// Maximum size of a request's body in bytes.
@@ -159,11 +160,8 @@ async fn respond(
     Ok(([(header::CONTENT_TYPE, content_type)], text).into_response())
 }
 
-async fn events(
-    State(state): State<AppState>,
-    filter: Result<Query<EventFilter>, QueryRejection>,
-) -> Result<Json<Events>, ApiError> {
-    let filter = parse_filter(filter, "pool, after, since_ms")?;
+async fn events(State(state): State<AppState>, uri: Uri) -> Result<Json<Events>, ApiError> {
+    let filter = parse_filter(&uri, EVENT_FILTERS)?;
     Ok(Json(state.history.events(&filter)))
 }
 
