@@ -156,17 +156,17 @@ impl Peer {
     pub async fn start_tls(&self, stream: TcpStream) -> io::Result<Stream> {
         let (Some(security), Some(credentials)) = (&self.security, self.credentials().await?)
         else {
-            return Ok(Stream::Plain(stream));
+            return Ok(Box::new(stream));
         };
         let Some(config) = security.client_config(&credentials) else {
-            return Ok(Stream::Plain(stream));
+            return Ok(Box::new(stream));
         };
         let name = security.name.clone();
         let name = name.ok_or_else(|| io::Error::other("server_name is not a host name"))?;
         match TlsConnector::from(config).connect(name, stream).await {
             Ok(stream) => {
                 security.check_expiry(stream.get_ref().1);
-                Ok(Stream::Tls(Box::new(stream)))
+                Ok(Box::new(stream))
             }
             Err(error) if explain_tls_error(&error).is_some() => Err(error),
             Err(error) => {
