@@ -13,7 +13,7 @@ use std::time::Duration;
 
 use rtnetlink::Handle;
 use tokio::sync::watch;
-use tokio::task::{JoinHandle, spawn_blocking};
+use tokio::task::{JoinHandle, JoinSet, spawn_blocking};
 use tokio::time::{Instant, sleep, timeout};
 use tracing::{info, warn};
 
@@ -71,7 +71,8 @@ pub struct HostChecks {
     settings: watch::Sender<Settings>,
     concerns: watch::Receiver<Vec<Concern>>,
     reserved_ports: Arc<Mutex<ReservedPorts>>,
-    task: JoinHandle<()>,
+    /// The task that runs the checks. It is aborted when the set is dropped.
+    task: JoinSet<()>,
 }
 
 impl HostChecks {
@@ -90,11 +91,13 @@ impl HostChecks {
             firewall_due: Instant::now(),
             firewall_search: None,
         };
+        let mut task = JoinSet::new();
+        task.spawn(checker.run(receiver, sender));
         Ok(Self {
             settings,
             concerns,
             reserved_ports,
-            task: tokio::spawn(checker.run(receiver, sender)),
+            task,
         })
     }
 
@@ -116,16 +119,9 @@ impl HostChecks {
 
     /// Ends the checks, and reverts the changes of the host.
     pub async fn stop(mut self) {
-        self.task.abort();
         // Wait for the end of the task, because it could reserve the ports again.
-        let _ = (&mut self.task).await;
+        self.task.shutdown().await;
         self.reserved_ports.lock().release();
-    }
-}
-
-impl Drop for HostChecks {
-    fn drop(&mut self) {
-        self.task.abort();
     }
 }
 

@@ -18,7 +18,7 @@ use std::time::Duration;
 use lb_common::wire::addr::Mac;
 use rtnetlink::{Handle, MulticastGroup};
 use tokio::sync::{Mutex, watch};
-use tokio::task::JoinHandle;
+use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep};
 use tracing::{info, warn};
 
@@ -44,7 +44,8 @@ const CHANGE_DELAY: Duration = Duration::from_millis(200);
 pub struct VipManager {
     vips: Arc<Mutex<Vips>>,
     problems: watch::Receiver<Vec<String>>,
-    task: JoinHandle<()>,
+    /// The task that keeps the VIPs on the NIC. It is aborted when the set is dropped.
+    task: JoinSet<()>,
 }
 
 impl VipManager {
@@ -72,7 +73,8 @@ impl VipManager {
             MulticastGroup::Ipv4Ifaddr,
             MulticastGroup::Ipv6Ifaddr,
         ])?;
-        let task = tokio::spawn(refresh_vips(Arc::clone(&vips), changes));
+        let mut task = JoinSet::new();
+        task.spawn(refresh_vips(Arc::clone(&vips), changes));
         Ok(Self {
             vips,
             problems,
@@ -114,28 +116,15 @@ impl VipManager {
 
     /// Removes all VIPs that an agent has added to the NIC, and returns them.
     pub async fn remove_all(mut self) -> Vec<IpAddr> {
-        self.stop().await;
+        self.task.shutdown().await;
         self.vips.lock().await.remove(|_| true).await
     }
 
     /// Removes the VIPs that this agent has added. Those of earlier agents stay.
     pub async fn remove_added(mut self) {
-        self.stop().await;
+        self.task.shutdown().await;
         let vips = self.vips.lock().await;
         vips.remove(|vip| vips.added.contains(&vip)).await;
-    }
-
-    /// Stops the task that keeps the VIPs on the NIC.
-    async fn stop(&mut self) {
-        self.task.abort();
-        // The task never ends by itself, so the result only says that it was aborted.
-        let _ = (&mut self.task).await;
-    }
-}
-
-impl Drop for VipManager {
-    fn drop(&mut self) {
-        self.task.abort();
     }
 }
 

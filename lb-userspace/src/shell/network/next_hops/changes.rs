@@ -9,7 +9,7 @@ use futures_util::{FutureExt as _, Stream, StreamExt as _};
 use rtnetlink::packet_core::NetlinkPayload;
 use rtnetlink::packet_route::RouteNetlinkMessage;
 use rtnetlink::{MulticastGroup, new_multicast_connection};
-use tokio::task::JoinHandle;
+use tokio::task::JoinSet;
 use tracing::warn;
 
 use super::neighbour_table::{Neighbour, NeighbourKey, parse_entry};
@@ -49,14 +49,8 @@ pub struct NetlinkChanges {
     /// Changes that [`next`](Self::next) has received, but not returned yet. The caller may cancel
     /// it.
     received: Vec<Change>,
-    /// The task that reads from the kernel.
-    connection: JoinHandle<()>,
-}
-
-impl Drop for NetlinkChanges {
-    fn drop(&mut self) {
-        self.connection.abort();
-    }
+    /// The task that reads from the kernel. It is aborted when the set is dropped.
+    _task: JoinSet<()>,
 }
 
 impl NetlinkChanges {
@@ -66,12 +60,13 @@ impl NetlinkChanges {
     /// Netlink is not available.
     pub fn subscribe(groups: &[MulticastGroup]) -> io::Result<Self> {
         let (connection, _, notifications) = new_multicast_connection(groups)?;
-        let connection = tokio::spawn(connection);
+        let mut task = JoinSet::new();
+        task.spawn(connection);
         let changes = notifications.map(|(message, _)| Change::parse(message.payload));
         Ok(Self {
             notifications: Some(Box::pin(changes)),
             received: Vec::new(),
-            connection,
+            _task: task,
         })
     }
 
