@@ -6,8 +6,8 @@ use std::path::Path;
 use std::time::Duration;
 
 use lb_userspace::config::{
-    Access, AgentCheck, Algorithm, Breaker, Check, CheckKind, Condition, Config, Hook, InitState,
-    Limits, Mode, Observe, OnChange, OnDown, OnIdle, OnStop, Rate, RejectAction, RoleCheck,
+    Access, AgentCheck, Algorithm, Breaker, Check, CheckKind, Condition, Config, ConnectionAction,
+    Hook, InitState, Limits, Mode, Observe, OnIdle, OnStop, Rate, RejectAction, RoleCheck,
     RolePage, RoleSource, Route, Server, Service, Snat, SourceLimits, Timeouts, Vips,
 };
 
@@ -84,11 +84,11 @@ fn the_raft_example_has_two_services_and_three_servers() {
     let (write, read) = (&config.services["kv-write"], &config.services["kv-read"]);
     assert_eq!(
         (write.route, write.on_change),
-        (Route::Leader, OnChange::Reset)
+        (Route::Leader, ConnectionAction::Reset)
     );
     assert_eq!(
         (read.route, read.on_change),
-        (Route::ReplicasFirst, OnChange::Keep)
+        (Route::ReplicasFirst, ConnectionAction::Keep)
     );
     assert_eq!(write.listen, socket("10.0.0.100:8080"));
 }
@@ -179,7 +179,7 @@ fn missing_keys_get_the_documented_defaults() {
     assert_eq!((service.rules.len(), service.default_access()), (0, None));
     assert_eq!(
         (service.on_change, service.on_down),
-        (OnChange::Keep, OnDown::Reset)
+        (ConnectionAction::Keep, ConnectionAction::Reset)
     );
     assert_eq!(service.drain_timeout, Duration::from_secs(30));
     assert_eq!(service.idle_timeout, Duration::from_secs(350));

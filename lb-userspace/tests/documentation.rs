@@ -5,8 +5,8 @@ use std::collections::BTreeSet;
 use lb_common::tables::verdict::Reason;
 use lb_userspace::api::path;
 use lb_userspace::config::{
-    Algorithm, Config, Facility, Hook, InitState, Limits, LineFormat, Method, Mode, Observe,
-    OnChange, OnDown, OnStop, RejectAction, Route, Timeouts, Vips, Web,
+    Algorithm, Config, ConnectionAction, Facility, Hook, InitState, Limits, LineFormat, Method,
+    Mode, Observe, OnStop, RejectAction, Route, Timeouts, Vips, Web,
 };
 use lb_userspace::shell::operator::connection_log::line;
 
@@ -82,8 +82,7 @@ fn every_configuration_value_is_documented() {
         .chain(Algorithm::ALL.iter().map(|word| word.word()))
         .chain(Mode::ALL.iter().map(|word| word.word()))
         .chain(RejectAction::ALL.iter().map(|word| word.word()))
-        .chain(OnChange::ALL.iter().map(|word| word.word()))
-        .chain(OnDown::ALL.iter().map(|word| word.word()))
+        .chain(ConnectionAction::ALL.iter().map(|word| word.word()))
         .chain(OnStop::ALL.iter().map(|word| word.word()))
         .chain(Method::ALL.iter().map(|word| word.word()))
         .chain(InitState::ALL.iter().map(|word| word.word()))

@@ -66,7 +66,7 @@ pub use overrides::{Clock, Override, Overrides, ServerKey};
 pub use pauses::{Pause, Pauses};
 pub use peers::{ActiveBalancers, Peers};
 pub use policy::{
-    Access, AdminState, Algorithm, Mode, OnChange, OnDown, OnIdle, QueueWhen, Rate, RejectAction,
+    Access, AdminState, Algorithm, ConnectionAction, Mode, OnIdle, QueueWhen, Rate, RejectAction,
     Route, SourceLimits,
 };
 pub use problem::{LoadError, Problem, explain_io_error};
@@ -426,9 +426,9 @@ pub struct Service {
     pub rules: BTreeMap<IpNet, Access>,
     /// What happens to connections to a server that no longer has the role for the route. Default:
     /// `reset` for `leader`, else `keep`.
-    pub on_change: OnChange,
+    pub on_change: ConnectionAction,
     /// What happens to connections to a server that is DOWN. Default `reset`.
-    pub on_down: OnDown,
+    pub on_down: ConnectionAction,
     /// How long connections to a draining server may continue before they are reset.
     #[serde(serialize_with = "print::duration")]
     pub drain_timeout: Duration,

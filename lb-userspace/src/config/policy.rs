@@ -131,20 +131,9 @@ words! {
 }
 
 words! {
-    /// What happens to connections to a server that no longer has the required role.
-    pub enum OnChange {
-        /// They are reset immediately, including idle connections.
-        Reset = "reset",
-        /// They may continue for `drain_timeout` and are reset after that.
-        Drain = "drain",
-        /// They may continue without a limit.
-        Keep = "keep",
-    }
-}
-
-words! {
-    /// What happens to connections to a server that is DOWN or in maintenance.
-    pub enum OnDown {
+    /// What happens to connections to a server that has lost the required role (`on_change`), or
+    /// that is DOWN or in maintenance (`on_down`).
+    pub enum ConnectionAction {
         /// They are reset immediately, including idle connections.
         Reset = "reset",
         /// They may continue for `drain_timeout` and are reset after that.

@@ -12,7 +12,7 @@ use super::fields::Fields;
 use super::file::MAX_CONNECTIONS_RANGE;
 use super::listen::{self, ServerPort};
 use super::{
-    Access, Algorithm, Mode, OnChange, OnDown, OnIdle, PoolName, Rate, Route, Service, ServiceName,
+    Access, Algorithm, ConnectionAction, Mode, OnIdle, PoolName, Rate, Route, Service, ServiceName,
     SourceLimits, value,
 };
 
@@ -100,8 +100,8 @@ pub(super) fn read(name: ServiceName, span: Range<usize>, mut fields: Fields<'_>
             rules: rules
                 .map(|(prefix, access)| (*prefix.get_ref(), *access))
                 .collect(),
-            on_change: on_change.unwrap_or(OnChange::default_for(route)),
-            on_down: on_down.unwrap_or(OnDown::Reset),
+            on_change: on_change.unwrap_or(ConnectionAction::default_on_change(route)),
+            on_down: on_down.unwrap_or(ConnectionAction::Reset),
             drain_timeout: drain_timeout.unwrap_or(Service::DRAIN_TIMEOUT),
             idle_timeout: idle_timeout.unwrap_or(Service::IDLE_TIMEOUT),
             on_idle: on_idle.unwrap_or(OnIdle::Reset),
@@ -198,10 +198,10 @@ fn read_rules(fields: &mut Fields<'_>) -> Vec<(Spanned<IpNet>, Access)> {
     rules
 }
 
-impl OnChange {
-    /// Returns the default for a service with this route. Writes would fail on a former leader, so
+impl ConnectionAction {
+    /// Returns the default `on_change` for this route. Writes would fail on a former leader, so
     /// their connections are reset. Reads can continue.
-    pub(super) const fn default_for(route: Route) -> Self {
+    pub(super) const fn default_on_change(route: Route) -> Self {
         match route {
             Route::Leader => Self::Reset,
             Route::Replicas | Route::ReplicasFirst | Route::Any => Self::Keep,

@@ -15,7 +15,7 @@ use super::model::{
 };
 use super::names::Names;
 use super::server_protocols;
-use crate::config::{Algorithm, CheckKind, Mode, OnDown, OnIdle, Tls};
+use crate::config::{Algorithm, CheckKind, ConnectionAction, Mode, OnIdle, Tls};
 
 /// Returns keepalived's default of a directive.
 fn default(directive: &str) -> Duration {
@@ -372,7 +372,7 @@ impl VirtualServer {
                         service.server_port = Some("same");
                     }
                     // IPVS never resets connections.
-                    service.on_down = Some(OnDown::Keep);
+                    service.on_down = Some(ConnectionAction::Keep);
                     service.idle_timeout = Some(idle);
                     service.on_idle = Some(OnIdle::Remove);
                     source.services.push(service);

@@ -11,7 +11,7 @@ use serde::{Serialize, Serializer};
 
 use crate::config::print::{bytes, duration, tls};
 use crate::config::{
-    Algorithm, CheckKind, Log, Mode, Observe, OnChange, OnDown, OnIdle, Pattern, QueueWhen,
+    Algorithm, CheckKind, ConnectionAction, Log, Mode, Observe, OnIdle, Pattern, QueueWhen,
     RejectAction, Route, ServerCheck, SourceLimits, Tls,
 };
 
@@ -282,8 +282,8 @@ pub(super) struct Service {
     pub(super) source: Option<SourceLimits>,
     pub(super) allow: Vec<IpNet>,
     pub(super) deny: Vec<IpNet>,
-    pub(super) on_change: Option<OnChange>,
-    pub(super) on_down: Option<OnDown>,
+    pub(super) on_change: Option<ConnectionAction>,
+    pub(super) on_down: Option<ConnectionAction>,
     #[serde(serialize_with = "duration")]
     pub(super) idle_timeout: Option<Duration>,
     pub(super) on_idle: Option<OnIdle>,

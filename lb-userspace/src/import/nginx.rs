@@ -18,7 +18,7 @@ use super::mapping::{
 use super::model::{Check, Host, Notes, Pool, Server, ServerAddress, Service, SourceConfig};
 use super::names::Names;
 use super::{ImportError, ImportOptions};
-use crate::config::{self, Algorithm, Observe, OnDown, SourceLimits};
+use crate::config::{self, Algorithm, ConnectionAction, Observe, SourceLimits};
 
 /// Parses and converts an `nginx.conf`, or files that its `stream` block includes.
 pub(super) fn read(
@@ -429,7 +429,7 @@ impl ServerBlock {
                 let idle = self.idle;
                 service.idle_timeout =
                     Some(idle.unwrap_or_else(|| default_time("nginx", "proxy_timeout")));
-                service.on_down = Some(OnDown::Keep);
+                service.on_down = Some(ConnectionAction::Keep);
                 service.source = self.client_connections.map(|limit| SourceLimits {
                     connections: Some(limit),
                     ..SourceLimits::default()

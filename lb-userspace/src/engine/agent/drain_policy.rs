@@ -4,7 +4,7 @@
 use lb_common::tables::target::TargetId;
 
 use crate::config::word::words;
-use crate::config::{Algorithm, Drain, OnChange, OnDown, Route, Service};
+use crate::config::{Algorithm, ConnectionAction, Drain, Route, Service};
 use crate::engine::agent::Agent;
 use crate::engine::agent::draining::{Deadline, DrainPolicy};
 use crate::engine::event::Role;
@@ -127,7 +127,7 @@ fn leader_status(pool: &Pool) -> LeaderStatus {
 /// server is not the leader.
 fn policy_for_removed_server(service: &Service, leadership: LeaderStatus) -> DrainPolicy {
     if service.route == Route::Leader && leadership == LeaderStatus::HasLeader {
-        drain_timeout_policy(service).max(on_change_policy(service))
+        drain_timeout_policy(service).max(action_policy(service, service.on_change))
     } else {
         drain_timeout_policy(service)
     }
@@ -147,15 +147,15 @@ fn policy_for_unusable_server(
     let lost_leadership =
         service.route == Route::Leader && candidate.role != Role::Leader && !may_lead;
     let by_usability = match candidate.usability {
-        Usability::Down | Usability::Maint => on_down_policy(service),
+        Usability::Down | Usability::Maint => action_policy(service, service.on_down),
         Usability::Draining => policy_for_draining_server(service, drain),
         Usability::Unchecked | Usability::NoWeight => DrainPolicy::Keep,
         Usability::Up if may_lead => DrainPolicy::Keep,
-        Usability::Up => on_change_policy(service),
+        Usability::Up => action_policy(service, service.on_change),
     };
     if lost_leadership {
         // The stricter policy applies, because the server is no longer the leader.
-        by_usability.max(on_change_policy(service))
+        by_usability.max(action_policy(service, service.on_change))
     } else {
         by_usability
     }
@@ -177,19 +177,12 @@ fn drain_timeout_policy(service: &Service) -> DrainPolicy {
     DrainPolicy::Drain(Deadline::After(service.drain_timeout))
 }
 
-fn on_change_policy(service: &Service) -> DrainPolicy {
-    match service.on_change {
-        OnChange::Reset => DrainPolicy::Reset,
-        OnChange::Drain => drain_timeout_policy(service),
-        OnChange::Keep => DrainPolicy::Keep,
-    }
-}
-
-fn on_down_policy(service: &Service) -> DrainPolicy {
-    match service.on_down {
-        OnDown::Reset => DrainPolicy::Reset,
-        OnDown::Drain => drain_timeout_policy(service),
-        OnDown::Keep => DrainPolicy::Keep,
+/// Returns the policy for the `on_change` or `on_down` of `service`.
+fn action_policy(service: &Service, action: ConnectionAction) -> DrainPolicy {
+    match action {
+        ConnectionAction::Reset => DrainPolicy::Reset,
+        ConnectionAction::Drain => drain_timeout_policy(service),
+        ConnectionAction::Keep => DrainPolicy::Keep,
     }
 }
 
@@ -203,13 +196,13 @@ mod tests {
     const TIME: Duration = Duration::from_secs(7);
     const DRAIN: DrainPolicy = DrainPolicy::Drain(Deadline::After(TIME));
 
-    /// In the order of `OnChange::ALL` and `OnDown::ALL`: reset, drain, keep.
+    /// In the order of `ConnectionAction::ALL`: reset, drain, keep.
     const POLICIES: [DrainPolicy; 3] = [DrainPolicy::Reset, DRAIN, DrainPolicy::Keep];
 
     fn service(route: Route, change: usize, down: usize) -> Service {
         Service {
-            on_change: OnChange::ALL[change],
-            on_down: OnDown::ALL[down],
+            on_change: ConnectionAction::ALL[change],
+            on_down: ConnectionAction::ALL[down],
             drain_timeout: TIME,
             ..fixtures::service("one", 80, route)
         }
@@ -246,7 +239,10 @@ mod tests {
         for (index, policy) in POLICIES.into_iter().enumerate() {
             let service = service(Route::Any, index, index);
             assert_eq!(
-                (on_change_policy(&service), on_down_policy(&service)),
+                (
+                    action_policy(&service, service.on_change),
+                    action_policy(&service, service.on_down)
+                ),
                 (policy, policy)
             );
         }

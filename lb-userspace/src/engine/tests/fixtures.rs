@@ -7,8 +7,8 @@ use std::time::{Duration, Instant};
 use lb_common::tables::target::Hop;
 
 use crate::config::{
-    Algorithm, Check, CheckKind, Config, Discover, Hook, Limits, LocalClients, Mode, OnChange,
-    OnDown, OnIdle, OnStop, Pool, QueueWhen, RejectAction, RoleCheck, Route, Server, Service, Snat,
+    Algorithm, Check, CheckKind, Config, ConnectionAction, Discover, Hook, Limits, LocalClients,
+    Mode, OnIdle, OnStop, Pool, QueueWhen, RejectAction, RoleCheck, Route, Server, Service, Snat,
     SourceLimits, Template, Timeouts, Vips, Web,
 };
 use crate::engine::{CheckReport, Event, NextHop, Outcome, Role, RoleReport, WatchReport};
@@ -85,11 +85,11 @@ pub fn service(name: &str, port: u16, route: Route) -> Service {
         source: SourceLimits::default(),
         rules: BTreeMap::new(),
         on_change: if route == Route::Leader {
-            OnChange::Reset
+            ConnectionAction::Reset
         } else {
-            OnChange::Keep
+            ConnectionAction::Keep
         },
-        on_down: OnDown::Reset,
+        on_down: ConnectionAction::Reset,
         drain_timeout: Service::DRAIN_TIMEOUT,
         idle_timeout: Service::IDLE_TIMEOUT,
         on_idle: OnIdle::Reset,

@@ -13,7 +13,7 @@ use super::proxy::{Proxy, StickTable, Stickiness};
 use super::sections::Kind;
 use super::server::{Port, Server};
 use crate::config::{
-    self, Algorithm, Limits, OnChange, OnDown, QueueWhen, RejectAction, Route, SourceLimits,
+    self, Algorithm, ConnectionAction, Limits, QueueWhen, RejectAction, Route, SourceLimits,
 };
 use crate::import::address::{self, AddressSpec};
 use crate::import::line::Line;
@@ -386,12 +386,12 @@ impl Builder<'_> {
             .servers
             .iter()
             .any(|server| server.options.resets_backups_on_up);
-        service.on_down = (!resets_connections).then_some(OnDown::Keep);
+        service.on_down = (!resets_connections).then_some(ConnectionAction::Keep);
         service.on_change = match (service.route, resets_connections) {
             (Route::Leader, true) => None,
-            (Route::Leader, false) => Some(OnChange::Keep),
-            (Route::Any, _) => resets_backups.then_some(OnChange::Reset),
-            (_, true) => Some(OnChange::Reset),
+            (Route::Leader, false) => Some(ConnectionAction::Keep),
+            (Route::Any, _) => resets_backups.then_some(ConnectionAction::Reset),
+            (_, true) => Some(ConnectionAction::Reset),
             (_, false) => None,
         };
         if service.route == Route::Leader {

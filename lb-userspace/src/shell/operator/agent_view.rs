@@ -18,16 +18,14 @@ use parking_lot::Mutex;
 use tokio::task::spawn_blocking;
 
 use crate::api::{
-    ClientFlows, Concern, FlowFilter, FlowOrder, FlowStatus, Flows, OverrideStatus, PeerStatus,
-    ResetRequest, ServiceStats, Stats, Status, TableStats, TargetStats, VerdictStats,
+    ClientFlows, Concern, FlowFilter, FlowStatus, Flows, OverrideStatus, PeerStatus, ResetRequest,
+    ServiceStats, Stats, Status, TableStats, TargetStats, VerdictStats,
 };
 use crate::config::{Config, Hook, Overrides, Server, Service};
 use crate::engine::Agent;
 use crate::engine::tables::installed::{KernelTables, TargetEntry};
 use crate::shell::kernel::counters::{Counters, Counts};
-use crate::shell::kernel::flows::{
-    Connection, ConnectionFilter, ConnectionState, FlowSweeper, SortOrder, Sweep,
-};
+use crate::shell::kernel::flows::{Connection, ConnectionFilter, FlowSweeper, Sweep};
 use crate::shell::kernel::load::{Datapath, OpenError};
 use crate::shell::kernel::queue::QueueReader;
 use crate::shell::kernel::sockets::SocketTable;
@@ -463,15 +461,7 @@ impl AgentView {
             server: connection.server,
             server_name: server
                 .map_or_else(|| connection.server.to_string().into(), |s| s.name.clone()),
-            state: match connection.state {
-                ConnectionState::Opening => "opening",
-                ConnectionState::Established => "established",
-                ConnectionState::Closing => "closing",
-                ConnectionState::Closed => "closed",
-                ConnectionState::Stale => "stale",
-                ConnectionState::Replicated => "replicated",
-            }
-            .to_owned(),
+            state: connection.state.to_string(),
             idle_ms: connection.idle_ms,
         }
     }
@@ -511,10 +501,7 @@ impl AgentView {
             targets,
             source: filter.source,
             source_port: None,
-            order: match filter.sort {
-                FlowOrder::Client => SortOrder::Client,
-                FlowOrder::Idle => SortOrder::Idle,
-            },
+            order: filter.sort,
             limit: filter.limit(),
         })
     }

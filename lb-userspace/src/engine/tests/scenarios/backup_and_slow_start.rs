@@ -58,9 +58,9 @@ fn a_backup_gets_connections_only_without_other_servers() {
 #[test]
 fn on_change_applies_to_a_backup_when_other_servers_are_back() {
     for (on_change, cut) in [
-        (OnChange::Keep, false),
-        (OnChange::Drain, false),
-        (OnChange::Reset, true),
+        (ConnectionAction::Keep, false),
+        (ConnectionAction::Drain, false),
+        (ConnectionAction::Reset, true),
     ] {
         let mut config = edited(Route::Replicas, |pool| pool.servers[2].backup = true);
         config.services.get_mut("read").unwrap().on_change = on_change;

@@ -5,7 +5,7 @@ use super::*;
 /// Response of a healthy server.
 const PASSED: Response = Replica(Some(5));
 
-fn one_at_a_time(failback: bool, on_change: OnChange) -> Config {
+fn one_at_a_time(failback: bool, on_change: ConnectionAction) -> Config {
     config(&[Service {
         algorithm: Algorithm::First,
         failback,
@@ -16,7 +16,7 @@ fn one_at_a_time(failback: bool, on_change: OnChange) -> Config {
 
 #[test]
 fn a_server_waits_for_the_checks_of_those_before_it() {
-    let mut test_agent = TestAgent::new(one_at_a_time(true, OnChange::Keep));
+    let mut test_agent = TestAgent::new(one_at_a_time(true, ConnectionAction::Keep));
     test_agent.check(2, PASSED);
     assert_eq!(test_agent.targets(READ), [0; 0]);
     test_agent.check(1, Refused);
@@ -25,7 +25,7 @@ fn a_server_waits_for_the_checks_of_those_before_it() {
 
 #[test]
 fn the_next_server_takes_over_until_the_first_one_is_back() {
-    let mut test_agent = TestAgent::new(one_at_a_time(true, OnChange::Reset));
+    let mut test_agent = TestAgent::new(one_at_a_time(true, ConnectionAction::Reset));
     test_agent.check(1, PASSED);
     assert_eq!(test_agent.targets(READ), [1]);
     test_agent.check(2, PASSED);
@@ -47,7 +47,7 @@ fn the_next_server_takes_over_until_the_first_one_is_back() {
 
 #[test]
 fn without_failback_the_current_server_stays_also_after_a_restart() {
-    let config = one_at_a_time(false, OnChange::Reset);
+    let config = one_at_a_time(false, ConnectionAction::Reset);
     let mut test_agent = TestAgent::new(config.clone());
     test_agent.check(1, Refused);
     test_agent.check(2, PASSED);
@@ -66,7 +66,7 @@ fn without_failback_the_current_server_stays_also_after_a_restart() {
 
 #[test]
 fn a_lost_route_resets_no_connections() {
-    let mut test_agent = TestAgent::new(one_at_a_time(true, OnChange::Reset));
+    let mut test_agent = TestAgent::new(one_at_a_time(true, ConnectionAction::Reset));
     test_agent.check(2, Refused);
     test_agent.check(3, Refused);
     test_agent.check(1, PASSED);

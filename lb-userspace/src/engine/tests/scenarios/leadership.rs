@@ -300,7 +300,7 @@ fn a_leader_that_returns_has_the_same_target_id() {
 #[test]
 fn on_change_keep_keeps_connections_until_the_server_is_down() {
     let mut write = service("write", WRITE, Route::Leader);
-    write.on_change = OnChange::Keep;
+    write.on_change = ConnectionAction::Keep;
     let mut test_agent = TestAgent::with_leader(config(&[write]));
     let old = test_agent.id(WRITE, 1);
     assert_eq!(reset_targets(&test_agent.check(2, Leader(Some(6)))), []);
@@ -310,7 +310,7 @@ fn on_change_keep_keeps_connections_until_the_server_is_down() {
 #[test]
 fn on_change_drain_resets_connections_at_the_deadline() {
     let mut write = service("write", WRITE, Route::Leader);
-    write.on_change = OnChange::Drain;
+    write.on_change = ConnectionAction::Drain;
     let mut test_agent = TestAgent::with_leader(config(&[write]));
     let old = test_agent.id(WRITE, 1);
     assert_eq!(reset_targets(&test_agent.check(2, Leader(Some(6)))), []);

@@ -23,7 +23,7 @@ use std::time::{Duration, Instant};
 use lb_common::tables::target::TargetId;
 
 use crate::api::{NOT_CHECKED, ServerState, ServiceState};
-use crate::config::{Algorithm, Config, OnChange, Route, Service};
+use crate::config::{Algorithm, Config, ConnectionAction, Route, Service};
 use crate::engine::tests::fixtures::*;
 use crate::engine::{
     Action, Agent, CheckInterval, Event, KernelTables, Notice, Op, ProblemSource, TICK,

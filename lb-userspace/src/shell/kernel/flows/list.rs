@@ -13,6 +13,8 @@ use lb_common::tables::target::{Target, TargetId};
 
 use super::table::{FamilyFlows, FlowMaps, Generations, SLICE};
 use super::top_clients::TopClients;
+use crate::api::FlowOrder;
+use crate::config::word::words;
 use crate::shell::kernel::clock;
 use crate::shell::kernel::tables::{Family, socket_address};
 
@@ -28,7 +30,7 @@ pub struct ConnectionFilter {
     /// Only connections from this port of the clients.
     pub source_port: Option<u16>,
     /// The sort order.
-    pub order: SortOrder,
+    pub order: FlowOrder,
     /// Maximum number of connections.
     pub limit: usize,
 }
@@ -41,7 +43,7 @@ impl ConnectionFilter {
             targets: None,
             source: Some(client.ip().into()),
             source_port: Some(client.port()).filter(|&port| port != 0),
-            order: SortOrder::Client,
+            order: FlowOrder::Client,
             limit: usize::MAX,
         }
     }
@@ -62,31 +64,22 @@ impl ConnectionFilter {
     }
 }
 
-/// The sort order of a list.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub enum SortOrder {
-    /// By the client's address and port.
-    #[default]
-    Client,
-    /// Longest idle time first.
-    Idle,
-}
-
-/// The state of a connection.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum ConnectionState {
-    /// The handshake is not finished.
-    Opening,
-    /// Open.
-    Established,
-    /// One side has sent a FIN.
-    Closing,
-    /// Closed. The entry stays until its timeout, so that the source port is not reused too early.
-    Closed,
-    /// The connections of the target were reset. More segments are answered with a RST.
-    Stale,
-    /// The other balancer of a pair forwards it.
-    Replicated,
+words! {
+    /// The state of a connection.
+    pub enum ConnectionState {
+        /// The handshake is not finished.
+        Opening = "opening",
+        /// Open.
+        Established = "established",
+        /// One side has sent a FIN.
+        Closing = "closing",
+        /// Closed. The entry stays until its timeout, so that the source port is not reused too early.
+        Closed = "closed",
+        /// The connections of the target were reset. More segments are answered with a RST.
+        Stale = "stale",
+        /// The other balancer of a pair forwards it.
+        Replicated = "replicated",
+    }
 }
 
 impl ConnectionState {
@@ -232,10 +225,10 @@ impl ConnectionList {
     /// Sorts the connections and keeps the first ones.
     fn trim(&mut self, filter: &ConnectionFilter) {
         match filter.order {
-            SortOrder::Idle => self
+            FlowOrder::Idle => self
                 .connections
                 .sort_by_key(|connection| Reverse(connection.idle_ms)),
-            SortOrder::Client => self.connections.sort_by_key(|connection| connection.client),
+            FlowOrder::Client => self.connections.sort_by_key(|connection| connection.client),
         }
         self.connections.truncate(filter.limit);
     }
@@ -255,7 +248,7 @@ mod tests {
 
     /// Returns the client ports of the first connections of many, which are added in mixed order. A
     /// connection with a higher port has been idle for longer.
-    fn first_client_ports(order: SortOrder) -> Vec<u16> {
+    fn first_client_ports(order: FlowOrder) -> Vec<u16> {
         let filter = ConnectionFilter {
             service: None,
             targets: None,
@@ -300,10 +293,10 @@ mod tests {
 
     #[test]
     fn the_limit_keeps_the_first_connections_in_sort_order() {
-        assert_eq!(first_client_ports(SortOrder::Client), [0, 1, 2]);
+        assert_eq!(first_client_ports(FlowOrder::Client), [0, 1, 2]);
         let last = (COUNT - 1) as u16;
         assert_eq!(
-            first_client_ports(SortOrder::Idle),
+            first_client_ports(FlowOrder::Idle),
             [last, last - 1, last - 2]
         );
     }

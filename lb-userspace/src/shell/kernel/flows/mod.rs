@@ -34,7 +34,7 @@ use crate::engine::queue;
 use crate::shell::kernel::worker::Worker;
 use crate::shell::network::next_hops::NeighbourMove;
 pub use cpu_meter::Cost;
-pub use list::{Connection, ConnectionFilter, ConnectionList, ConnectionState, SortOrder};
+pub use list::{Connection, ConnectionFilter, ConnectionList, ConnectionState};
 pub use replica_probes::ReplicaProbes;
 pub use replication::{ConnectionReader, ConnectionWriter, Excluded, RejectedConnections, Reports};
 pub use resets::{FlowResets, Urgency};
