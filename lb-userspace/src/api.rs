@@ -17,6 +17,7 @@ mod text;
 mod trace;
 
 use std::collections::BTreeMap;
+use std::fmt;
 use std::net::SocketAddr;
 
 use serde::{Deserialize, Serialize};
@@ -38,7 +39,7 @@ pub use flows::{
 };
 pub use haproxy::{COLUMNS, show_info, show_servers_state, show_stat};
 pub use peer::{MissingConnections, PeerStatus};
-pub use text::printable;
+pub use text::{count, printable};
 pub use trace::{Trace, TraceClient, TraceOutcome, TraceQuery, TraceServer, TraceShare, TraceStep};
 
 /// Default for agents that do not report a weight.
@@ -143,6 +144,13 @@ pub struct OverrideStatus {
     pub server: ServerName,
     /// The settings that differ: `weight 5, drain`. `None`: there are none.
     pub what: Option<String>,
+}
+
+impl fmt::Display for OverrideStatus {
+    fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let what = self.what.as_deref().unwrap_or("no override");
+        write!(out, "{}/{}: {what}", self.pool, self.server)
+    }
 }
 
 /// A target that gets no new connections, and its remaining connections.
@@ -539,7 +547,7 @@ impl TableStats {
 }
 
 /// Answer to `POST /v1/reload`: size of the new configuration.
-#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub struct ReloadResponse {
     /// Number of services.
     pub services: usize,
@@ -547,6 +555,15 @@ pub struct ReloadResponse {
     pub pools: usize,
     /// Number of servers in all pools.
     pub servers: usize,
+}
+
+impl fmt::Display for ReloadResponse {
+    fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let services = count(self.services as u64, "service");
+        let pools = count(self.pools as u64, "pool");
+        let servers = count(self.servers as u64, "server");
+        write!(out, "{services}, {pools}, {servers}")
+    }
 }
 
 /// Body of all answers with another status than 200.

@@ -10,6 +10,12 @@ pub fn printable(text: &str) -> String {
     text.replace(is_control, "?")
 }
 
+/// Returns `number` with `noun` in singular or plural: `1 pool`, `2 pools`.
+pub fn count(number: u64, noun: &str) -> String {
+    let plural = if number == 1 { "" } else { "s" };
+    format!("{number} {noun}{plural}")
+}
+
 #[cfg(test)]
 mod tests {
     use super::printable;

@@ -17,9 +17,9 @@ pub(super) struct Arguments {
 }
 
 pub(super) fn execute(arguments: &Arguments, out: &mut dyn Write) -> Result<(), Failure> {
-    let (pool, server) = arguments.server.key(&arguments.connection)?;
-    let body = serde_json::to_vec(&AcceptRequest { pool, server }).map_err(io::Error::other)?;
-    arguments.connection.change(path::ACCEPT, body, out, print)
+    let Arguments { server, connection } = arguments;
+    let (pool, server) = server.key(connection)?;
+    connection.change(path::ACCEPT, &AcceptRequest { pool, server }, out, print)
 }
 
 fn print(accepted: &AcceptResponse, out: &mut dyn Write) -> io::Result<()> {

@@ -206,8 +206,7 @@ pub(super) fn clear(arguments: &Clear, out: &mut dyn Write) -> Result<(), Failur
 
 impl Connection {
     fn send_override(&self, change: &Change, out: &mut dyn Write) -> Result<(), Failure> {
-        let body = serde_json::to_vec(change).map_err(io::Error::other)?;
-        self.change(path::OVERRIDES, body, out, print)
+        self.change(path::OVERRIDES, change, out, print)
     }
 }
 
@@ -215,13 +214,8 @@ fn print(changed: &ChangeResponse, out: &mut dyn Write) -> io::Result<()> {
     if changed.servers.is_empty() {
         return writeln!(out, "nothing to clear");
     }
-    for changed_server in &changed.servers {
-        let description = changed_server.what.as_deref().unwrap_or("no override");
-        writeln!(
-            out,
-            "{}/{}: {description}",
-            changed_server.pool, changed_server.server
-        )?;
+    for server in &changed.servers {
+        writeln!(out, "{server}")?;
     }
     Ok(())
 }

@@ -1,13 +1,14 @@
 //! `lb check`: validates a configuration.
 
-use std::io::{self, Write};
+use std::io::Write;
 use std::path::Path;
 
 use serde::Serialize;
 
 use super::error::NO_INTERFACE;
 use super::run::interface;
-use super::{ConfigFile, Failure};
+use super::{ConfigFile, Failure, print_json};
+use crate::api::ReloadResponse;
 use crate::config::{Config, LoadError, Problem, explain_io_error};
 use crate::shell::checks::credentials;
 use crate::shell::kernel::load::missing_on_host;
@@ -39,9 +40,8 @@ pub(super) struct Arguments {
 struct CheckResult {
     /// True if there are no errors.
     valid: bool,
-    services: usize,
-    pools: usize,
-    servers: usize,
+    #[serde(flatten)]
+    counts: ReloadResponse,
     errors: Vec<Finding>,
     /// What this host lacks, without `--host`.
     warnings: Vec<Finding>,
@@ -106,33 +106,20 @@ pub(super) fn execute(arguments: &Arguments, out: &mut dyn Write) -> Result<(), 
         },
     };
     if arguments.json {
-        serde_json::to_writer(&mut *out, &result).map_err(io::Error::other)?;
-        writeln!(out)?;
+        print_json(&result, out)?;
     } else {
         for Finding { message, .. } in &result.warnings {
             log::print_line(&format!("{}: warning: {message}", file.display()));
         }
         if result.valid {
-            writeln!(
-                out,
-                "{}: valid: {}, {}, {}",
-                file.display(),
-                count(result.services, "service"),
-                count(result.pools, "pool"),
-                count(result.servers, "server"),
-            )?;
+            writeln!(out, "{}: valid: {}", file.display(), result.counts)?;
         }
     }
     out.flush()?;
+    let errors = result.errors.iter().map(|error| error.format(file));
     match result.valid {
         true => Ok(()),
-        false => Err(Failure::Check {
-            errors: result
-                .errors
-                .iter()
-                .map(|error| error.format(file))
-                .collect(),
-        }),
+        false => Err(Failure::Problems(errors.collect())),
     }
 }
 
@@ -165,15 +152,12 @@ fn check(mut config: Config, arguments: &Arguments) -> Result<CheckResult, Failu
     let servers = pools.map(|pool| pool.servers.len() + pool.host_servers.len());
     Ok(CheckResult {
         valid: errors.is_empty(),
-        services: config.services.len(),
-        pools: config.pools.len(),
-        servers: servers.sum(),
+        counts: ReloadResponse {
+            services: config.services.len(),
+            pools: config.pools.len(),
+            servers: servers.sum(),
+        },
         errors,
         warnings,
     })
-}
-
-pub(super) fn count(number: usize, noun: &str) -> String {
-    let plural = if number == 1 { "" } else { "s" };
-    format!("{number} {noun}{plural}")
 }

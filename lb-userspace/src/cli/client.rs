@@ -10,6 +10,7 @@ use hyper::client::conn::http1;
 use hyper::http::request::Builder;
 use hyper::{Request, StatusCode, header};
 use hyper_util::rt::TokioIo;
+use serde::Serialize;
 use serde::de::DeserializeOwned;
 use tokio::net::UnixStream;
 use tokio::time::timeout;
@@ -128,11 +129,25 @@ pub(super) fn parse<T: DeserializeOwned>(body: &[u8]) -> Result<T, RequestError>
     serde_json::from_slice(body).map_err(RequestError::InvalidResponse)
 }
 
-/// Sends `body` to `path`, to change something.
+/// Sends `body` as JSON to `path`, to change something.
 ///
 /// # Errors
 /// Same as for [`get`].
-pub(super) fn post(socket: &Path, path: &str, body: Vec<u8>) -> Result<Vec<u8>, RequestError> {
+pub(super) fn post(
+    socket: &Path,
+    path: &str,
+    body: &impl Serialize,
+) -> Result<Vec<u8>, RequestError> {
+    let body = serde_json::to_vec(body).map_err(RequestError::InvalidResponse)?;
+    post_bytes(socket, path, body)
+}
+
+/// Like [`post`], for a body that is already encoded, or empty.
+pub(super) fn post_bytes(
+    socket: &Path,
+    path: &str,
+    body: Vec<u8>,
+) -> Result<Vec<u8>, RequestError> {
     let json = Request::post(path).header(header::CONTENT_TYPE, "application/json");
     send(socket, path, json, body)
 }

@@ -27,20 +27,11 @@ impl Severity {
     }
 
     /// Returns a color that is readable on light and dark backgrounds.
-    const fn color(self) -> Color {
+    pub(super) const fn color(self) -> Color {
         match self {
             Self::Good => Color::DarkGreen,
             Self::Warning => Color::DarkYellow,
             Self::Bad => Color::DarkRed,
-        }
-    }
-
-    /// Returns the color for a table cell.
-    pub(super) const fn cell_color(self) -> comfy_table::Color {
-        match self {
-            Self::Good => comfy_table::Color::DarkGreen,
-            Self::Warning => comfy_table::Color::DarkYellow,
-            Self::Bad => comfy_table::Color::DarkRed,
         }
     }
 

@@ -20,12 +20,9 @@ pub enum Failure {
     /// The configuration file is invalid.
     #[error(transparent)]
     Config(#[from] LoadError),
-    /// `lb check`: `lb run` would reject the configuration.
-    #[error("{}", errors.join("\n"))]
-    Check {
-        /// All errors, each with the name of the file.
-        errors: Vec<String>,
-    },
+    /// The problems that `lb check` or `lb import` has found, each with its position.
+    #[error("{}", .0.join("\n"))]
+    Problems(Vec<String>),
     /// There is no network interface to attach to.
     #[error("{}: {}", config.display(), NO_INTERFACE)]
     NoInterface {
@@ -99,12 +96,6 @@ pub enum Failure {
         /// The error of the operating system.
         source: io::Error,
     },
-    /// `lb import`: the file cannot be converted, or clients or servers can notice a difference.
-    #[error("{}", lines.join("\n"))]
-    Import {
-        /// The messages, each with its position.
-        lines: Vec<String>,
-    },
     /// Standard output could not be written to.
     #[error("cannot write to standard output")]
     Output(#[from] io::Error),
@@ -137,9 +128,8 @@ impl Failure {
     /// each, which begins with the file name, so that editors can find the position.
     pub(super) fn message(&self) -> String {
         if let Self::Config(_)
-        | Self::Check { .. }
+        | Self::Problems(_)
         | Self::NoInterface { .. }
-        | Self::Import { .. }
         | Self::InvalidRequest { .. }
         | Self::Request(RequestError::Invalid { .. }) = self
         {

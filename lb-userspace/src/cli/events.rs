@@ -8,7 +8,7 @@ use super::client::{self, RequestError};
 use super::color::Severity;
 use super::flows::parse_name;
 use super::table::local_time;
-use super::{Connection, Failure, completion};
+use super::{Connection, Failure, completion, print_json};
 use crate::api::{AgentEvent, Events, path, printable};
 use crate::shell::process::log;
 
@@ -64,7 +64,10 @@ fn follow(arguments: &Arguments, out: &mut dyn Write) -> Result<(), Failure> {
                 last = events.last().map(|newest| newest.id).or(last).or(Some(0));
                 is_disconnected = false;
                 if *json {
-                    print_json(&events, out)?;
+                    // One event per line, so that programs can process a stream.
+                    for event in &events {
+                        print_json(event, out)?;
+                    }
                 } else {
                     print(&events, out)?;
                 }
@@ -91,15 +94,6 @@ fn print(events: &[AgentEvent], out: &mut dyn Write) -> io::Result<()> {
         };
         let text = printable(&event.text);
         writeln!(out, "{} {level} {text}", local_time(event.at_ms))?;
-    }
-    Ok(())
-}
-
-/// Prints one event per line, so that programs can process a stream.
-fn print_json(events: &[AgentEvent], out: &mut dyn Write) -> io::Result<()> {
-    for event in events {
-        serde_json::to_writer(&mut *out, event)?;
-        writeln!(out)?;
     }
     Ok(())
 }

@@ -4,7 +4,7 @@ use std::io::{self, Write};
 
 use super::status::server_address;
 use super::table::duration;
-use super::{Connection, Failure, client, completion};
+use super::{Connection, Failure, client, completion, print_json};
 use crate::api::{PoolStatus, ServerStatus, Status, path, printable};
 
 #[derive(Debug, clap::Args)]
@@ -25,8 +25,7 @@ pub(super) fn execute(arguments: &Arguments, out: &mut dyn Write) -> Result<(), 
     }
     if arguments.connection.json {
         let servers: Vec<&ServerStatus> = found.iter().map(|(_, server)| *server).collect();
-        serde_json::to_writer(&mut *out, &servers).map_err(io::Error::other)?;
-        writeln!(out)?;
+        print_json(&servers, out)?;
     } else {
         for (pool, server) in found {
             print(pool, server, out)?;

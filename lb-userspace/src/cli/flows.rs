@@ -9,7 +9,7 @@ use ipnet::IpNet;
 use super::table::{Table, duration};
 use super::watch::Watch;
 use super::{Connection, Failure, completion};
-use crate::api::{FlowFilter, FlowOrder, Flows, path};
+use crate::api::{FlowFilter, FlowOrder, Flows, count, path};
 use crate::config::is_valid_name;
 
 /// The arguments of `lb flows`.
@@ -109,7 +109,6 @@ fn print(flows: &Flows, out: &mut dyn Write) -> io::Result<()> {
         let shown = flows.len();
         writeln!(out, "{shown} of {total} connections; --limit shows more")
     } else {
-        let plural = if *total == 1 { "" } else { "s" };
-        writeln!(out, "{total} connection{plural}")
+        writeln!(out, "{}", count(*total, "connection"))
     }
 }

@@ -1,6 +1,6 @@
 //! `lb handover`: prepares a planned switch to the other balancer of a pair.
 
-use std::io::{self, Write};
+use std::io::Write;
 use std::path::Path;
 use std::thread;
 use std::time::{Duration, Instant};
@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 use serde_json::json;
 
 use super::change::parse_duration;
-use super::{Connection, Failure, client};
+use super::{Connection, Failure, client, print_json};
 use crate::api::{PauseRequest, PauseResponse, PeerStatus, ResumeRequest, Status, path, printable};
 use crate::config::ServiceName;
 
@@ -38,8 +38,7 @@ pub(super) fn execute(arguments: &Arguments, out: &mut dyn Write) -> Result<(), 
             "connections": prepared.as_ref().ok().map(|peer| peer.connections),
             "reason": prepared.as_ref().err().map(reason),
         });
-        serde_json::to_writer(&mut *out, &answer).map_err(io::Error::other)?;
-        writeln!(out)?;
+        print_json(&answer, out)?;
     } else if let Ok(peer) = &prepared {
         writeln!(
             out,
@@ -71,11 +70,10 @@ fn prepare(socket: &Path, timeout: Duration) -> Result<PeerStatus, Failure> {
         .and_then(|()| wait_until_replicated(socket));
     if prepared.is_err() {
         for service in paused {
-            let body = serde_json::to_vec(&ResumeRequest { service });
-            let body = body.map_err(io::Error::other)?;
+            let request = ResumeRequest { service };
             // The reason for the failure is more important than another one here. A service resumes
             // by itself, too.
-            drop(client::post(socket, path::RESUME, body));
+            drop(client::post(socket, path::RESUME, &request));
         }
     }
     prepared
@@ -97,8 +95,7 @@ fn pause_services(
             timeout_ms: u64::try_from(timeout.as_millis()).unwrap_or(u64::MAX),
             drain: false,
         };
-        let body = serde_json::to_vec(&request).map_err(io::Error::other)?;
-        let response: PauseResponse = client::parse(&client::post(socket, path::PAUSE, body)?)?;
+        let response: PauseResponse = client::parse(&client::post(socket, path::PAUSE, &request)?)?;
         paused.extend(response.services);
     }
     Ok(())

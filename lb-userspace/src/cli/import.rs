@@ -48,16 +48,13 @@ pub(super) fn execute(arguments: Arguments, out: &mut dyn Write) -> Result<(), F
         addresses,
         variables: variables.collect(),
     };
-    let result = import(inputs, &options).map_err(|failure| Failure::Import {
-        lines: vec![failure.to_string()],
-    })?;
+    let result =
+        import(inputs, &options).map_err(|failure| Failure::Problems(vec![failure.to_string()]))?;
     out.write_all(result.text.as_bytes())?;
     out.flush()?;
     if result.warnings.is_empty() {
         return Ok(());
     }
     let lines = result.warnings.iter().map(Warning::to_string);
-    Err(Failure::Import {
-        lines: lines.collect(),
-    })
+    Err(Failure::Problems(lines.collect()))
 }

@@ -21,7 +21,6 @@ mod incidents;
 mod pages;
 mod pause;
 mod ready;
-mod reload;
 mod report;
 mod reset;
 mod run;
@@ -44,8 +43,9 @@ use serde::de::DeserializeOwned;
 
 use client::RequestError;
 pub use error::Failure;
+use serde::Serialize;
 
-use crate::api::{ErrorResponse, path};
+use crate::api::{ErrorResponse, ReloadResponse, path};
 use crate::shell::operator::admin;
 use crate::shell::process::log;
 
@@ -177,6 +177,12 @@ fn default_socket() -> PathBuf {
     PathBuf::from(RUN_DIR).join(admin::SOCKET_NAME)
 }
 
+/// Prints `value` as one line of JSON.
+fn print_json(value: &impl Serialize, out: &mut dyn Write) -> io::Result<()> {
+    serde_json::to_writer(&mut *out, value).map_err(io::Error::other)?;
+    writeln!(out)
+}
+
 impl Arguments {
     /// Executes the command and prints the result to `out`.
     ///
@@ -189,7 +195,10 @@ impl Arguments {
             Command::Check(arguments) => check::execute(&arguments, out),
             Command::Import(arguments) => import::execute(arguments, out),
             Command::Reload(connection) => {
-                connection.change(path::RELOAD, Vec::new(), out, reload::print)
+                let response = client::post_bytes(&connection.socket, path::RELOAD, Vec::new());
+                connection.print_response(response, out, |counts: &ReloadResponse, out| {
+                    writeln!(out, "reloaded: {counts}")
+                })
             }
             Command::Set(arguments) => change::set(&arguments, out),
             Command::Drain(arguments) => change::drain(&arguments, out),
@@ -231,7 +240,7 @@ impl Connection {
     fn change<T: DeserializeOwned>(
         &self,
         path: &str,
-        body: Vec<u8>,
+        body: &impl Serialize,
         out: &mut dyn Write,
         print: impl FnOnce(&T, &mut dyn Write) -> io::Result<()>,
     ) -> Result<(), Failure> {
@@ -247,17 +256,16 @@ impl Connection {
     ) -> Result<(), Failure> {
         match &response {
             // Unchanged, so that fields that this version does not know are included.
-            Ok(body) if self.json => out.write_all(body)?,
+            Ok(body) if self.json => {
+                out.write_all(body)?;
+                writeln!(out)?;
+            }
             Ok(body) => print(&client::parse(body)?, out)?,
             Err(error) if self.json => {
                 let error = error.to_string();
-                serde_json::to_writer(&mut *out, &ErrorResponse { error })
-                    .map_err(io::Error::other)?;
+                print_json(&ErrorResponse { error }, out)?;
             }
             Err(_) => {}
-        }
-        if self.json {
-            writeln!(out)?;
         }
         out.flush()?;
         Ok(response.map(|_| ())?)

@@ -1,6 +1,6 @@
 //! `lb pause` and `lb resume`.
 
-use std::io::{self, Write};
+use std::io::Write;
 use std::path::Path;
 use std::thread;
 use std::time::Duration;
@@ -53,14 +53,14 @@ pub(super) fn pause(arguments: &Pause, out: &mut dyn Write) -> Result<(), Failur
         timeout_ms: u64::try_from(timeout.as_millis()).unwrap_or(u64::MAX),
         drain: *drain,
     };
-    let body = serde_json::to_vec(&request).map_err(io::Error::other)?;
-    connection.change(path::PAUSE, body, out, |response: &PauseResponse, out| {
+    let print = |response: &PauseResponse, out: &mut dyn Write| {
         let timeout = humantime::format_duration(*timeout);
         for service in &response.services {
             writeln!(out, "{service}: paused for {timeout}, new connections wait")?;
         }
         Ok(())
-    })?;
+    };
+    connection.change(path::PAUSE, &request, out, print)?;
     while *wait && is_draining(&connection.socket, service)? {
         thread::sleep(POLL_INTERVAL);
     }
@@ -86,8 +86,7 @@ pub(super) fn resume(arguments: &Resume, out: &mut dyn Write) -> Result<(), Fail
     let request = ResumeRequest {
         service: service.clone(),
     };
-    let body = serde_json::to_vec(&request).map_err(io::Error::other)?;
-    connection.change(path::RESUME, body, out, |response: &PauseResponse, out| {
+    let print = |response: &PauseResponse, out: &mut dyn Write| {
         if response.services.is_empty() {
             return writeln!(out, "{service} was not paused");
         }
@@ -95,5 +94,6 @@ pub(super) fn resume(arguments: &Resume, out: &mut dyn Write) -> Result<(), Fail
             writeln!(out, "{service}: resumed")?;
         }
         Ok(())
-    })
+    };
+    connection.change(path::RESUME, &request, out, print)
 }

@@ -1,11 +1,11 @@
 //! `lb ready`: shows by its exit code whether this balancer can serve clients. `api::ready` has
 //! the conditions.
 
-use std::io::{self, Write};
+use std::io::Write;
 
 use serde_json::json;
 
-use super::{Connection, Failure, client, completion};
+use super::{Connection, Failure, client, completion, print_json};
 use crate::api::{Status, path, printable};
 
 #[derive(Debug, clap::Args)]
@@ -27,8 +27,7 @@ pub(super) fn execute(arguments: &Arguments, out: &mut dyn Write) -> Result<(), 
     let reason = reason.map(|reason| printable(&reason));
     if *json {
         let answer = json!({ "ready": reason.is_none(), "reason": reason });
-        serde_json::to_writer(&mut *out, &answer).map_err(io::Error::other)?;
-        writeln!(out)?;
+        print_json(&answer, out)?;
     } else if reason.is_none() {
         writeln!(out, "ready")?;
     }

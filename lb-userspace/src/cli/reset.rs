@@ -35,8 +35,7 @@ fn parse_client(text: &str) -> Result<SocketAddr, String> {
 pub(super) fn execute(arguments: &Arguments, out: &mut dyn Write) -> Result<(), Failure> {
     let Arguments { client, connection } = arguments;
     let request = ResetRequest { client: *client };
-    let body = serde_json::to_vec(&request).map_err(io::Error::other)?;
-    connection.change(path::RESET, body, out, print)
+    connection.change(path::RESET, &request, out, print)
 }
 
 fn print(response: &ResetResponse, out: &mut dyn Write) -> io::Result<()> {

@@ -42,7 +42,7 @@ impl<'a, T> Table<'a, T> {
         self.column(title, CellAlignment::Left, |item| {
             let text = text(item);
             match Severity::for_state(&text) {
-                Some(severity) => create_cell(&text).fg(severity.cell_color()),
+                Some(severity) => create_cell(&text).fg(severity.color()),
                 None => create_cell(&text),
             }
         })

@@ -104,16 +104,11 @@ fn run_poller(socket: &Path, changes: &Receiver<Change>, updates: &Sender<Update
 
 /// Sends a change to the agent and returns the result as one line.
 fn send_change(socket: &Path, change: &Change) -> String {
-    let changed = serde_json::to_vec(change)
-        .map_err(RequestError::InvalidResponse)
-        .and_then(|body| client::post(socket, path::OVERRIDES, body))
-        .and_then(|body| client::parse(&body));
+    let changed =
+        client::post(socket, path::OVERRIDES, change).and_then(|body| client::parse(&body));
     match changed {
         Ok(ChangeResponse { servers }) => {
-            let results = servers.iter().map(|server| {
-                let description = server.what.as_deref().unwrap_or("no override");
-                format!("{}/{}: {description}", server.pool, server.server)
-            });
+            let results = servers.iter().map(ToString::to_string);
             results.collect::<Vec<_>>().join(", ")
         }
         Err(error) => Failure::from(error).message(),

@@ -231,10 +231,10 @@ impl Balancer {
             Ok(changed) => changed,
             Err(error) => return Ok(Err(error)),
         };
-        for OverrideStatus { pool, server, what } in &servers {
+        for status @ OverrideStatus { pool, server, what } in &servers {
             let what = what.as_deref().unwrap_or("no override");
             info!(%pool, %server, what, "an operator changed a server");
-            let text = format!("an operator changed {pool}/{server}: {what}");
+            let text = format!("an operator changed {status}");
             self.history.add(AgentEvent {
                 pool: Some(pool.clone()),
                 server: Some(server.clone()),
