@@ -110,6 +110,17 @@ pub struct Status {
 }
 
 impl Status {
+    /// Returns the pool with this name.
+    pub fn pool(&self, name: &PoolName) -> Option<&PoolStatus> {
+        self.pools.iter().find(|pool| pool.name == *name)
+    }
+
+    /// Returns the servers of all pools, each with its pool.
+    pub fn servers(&self) -> impl Iterator<Item = (&PoolStatus, &ServerStatus)> {
+        let pools = self.pools.iter();
+        pools.flat_map(|pool| pool.servers.iter().map(move |server| (pool, server)))
+    }
+
     /// Returns where the program is attached: `eth0 (tc), cgroup /apps`.
     pub fn attachment(&self) -> String {
         let Self {

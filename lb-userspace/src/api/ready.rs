@@ -23,18 +23,14 @@ impl Status {
                 peer.address
             ));
         }
-        let servers = || {
-            let pools = self.pools.iter();
-            pools.flat_map(|pool| pool.servers.iter().map(move |server| (pool, server)))
-        };
         // A server that was added later does not mean that the balancer has just started.
         let unchecked =
             |server: &ServerStatus| server.check.is_none() && server.since_ms >= self.uptime_ms;
-        if let Some((pool, server)) = servers().find(|(_, server)| unchecked(server)) {
+        if let Some((pool, server)) = self.servers().find(|(_, server)| unchecked(server)) {
             let (pool, server) = (&pool.name, &server.name);
             return Some(format!("{pool}/{server} has not been checked yet"));
         }
-        if !servers().any(|(_, server)| is_reachable(server)) {
+        if !self.servers().any(|(_, server)| is_reachable(server)) {
             let reason = "no server answers its checks; `lb status` shows them";
             return Some(reason.to_owned());
         }
@@ -53,9 +49,7 @@ impl Status {
             }
         })
     }
-}
 
-impl Status {
     /// Returns how long this balancer has had a server without interruption, in milliseconds. If it has
     /// none, returns the time since the start of the agent.
     fn has_servers_since_ms(&self) -> u64 {

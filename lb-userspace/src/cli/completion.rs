@@ -49,12 +49,9 @@ pub(super) fn services() -> ArgValueCandidates {
 /// Returns all servers in the form POOL/SERVER.
 pub(super) fn servers() -> ArgValueCandidates {
     ArgValueCandidates::new(|| {
-        let pools = status().pools;
-        let names = pools.iter().flat_map(|pool| {
-            let servers = pool.servers.iter();
-            servers.map(move |server| format!("{}/{}", pool.name, server.name))
-        });
-        candidates(names)
+        let status = status();
+        let servers = status.servers();
+        candidates(servers.map(|(pool, server)| format!("{}/{}", pool.name, server.name)))
     })
 }
 

@@ -39,12 +39,11 @@ fn find<'a>(status: &'a Status, server_name: &str) -> Vec<(&'a PoolStatus, &'a S
         Some((pool, server)) => (Some(pool), server),
         None => (None, server_name),
     };
-    let pools = status.pools.iter();
-    let pools = pools.filter(|status| pool.is_none_or(|pool| status.name.as_str() == pool));
-    let servers = pools.flat_map(|pool| pool.servers.iter().map(move |server| (pool, server)));
-    servers
-        .filter(|(_, status)| status.name.as_str() == server)
-        .collect()
+    let servers = status
+        .servers()
+        .filter(|(_, found)| found.name.as_str() == server);
+    let servers = servers.filter(|(found, _)| pool.is_none_or(|pool| found.name.as_str() == pool));
+    servers.collect()
 }
 
 fn print(pool: &PoolStatus, server: &ServerStatus, out: &mut dyn Write) -> io::Result<()> {

@@ -265,6 +265,11 @@ impl HostServers {
 }
 
 impl Config {
+    /// Returns the servers with a host name, of all pools.
+    pub fn host_servers(&self) -> impl Iterator<Item = &HostServers> {
+        self.pools.values().flat_map(|pool| &pool.host_servers)
+    }
+
     /// Returns the configuration with one server per resolved address.
     #[must_use]
     pub fn resolve_hosts(&self, answers: &ResolvedHosts) -> Self {

@@ -15,8 +15,7 @@ impl Status {
         let mut causes: BTreeMap<(bool, (String, String)), Vec<&str>> = BTreeMap::new();
         let has_no_target = |service: &&ServiceStatus| service.state == ServiceState::NoTarget;
         for service in self.services.iter().filter(has_no_target) {
-            let mut pools = self.pools.iter();
-            let pool = pools.find(|pool| pool.name == service.pool);
+            let pool = self.pool(&service.pool);
             if pool.is_some_and(|pool| self.is_behind_down_link(pool)) {
                 continue;
             }

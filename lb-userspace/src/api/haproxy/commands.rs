@@ -54,8 +54,7 @@ pub fn show_info(status: &Status, stats: &Stats) -> String {
 pub fn show_servers_state(status: &Status) -> String {
     let mut lines = format!("1\n# {STATE_COLUMNS}\n");
     for (service_id, service) in (1..).zip(&status.services) {
-        let mut pools = status.pools.iter();
-        let pool = pools.find(|pool| pool.name == service.pool);
+        let pool = status.pool(&service.pool);
         let servers = pool.map_or(&[][..], |pool| &pool.servers);
         for (server_id, server) in (1..).zip(servers) {
             // HAProxy's numbers: stopped, running and stopping; maintenance and drain.

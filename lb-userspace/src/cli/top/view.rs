@@ -9,10 +9,7 @@ use crossterm::event::{KeyCode, KeyEvent, KeyModifiers};
 use super::poller::{Snapshot, Update};
 use crate::api::{Change, Concern, PoolStatus, Role, ServerState, ServerStatus};
 use crate::config::word::words;
-use crate::config::{AdminState, PoolName, ServerName, ServiceName};
-
-/// Identifies a server.
-pub(super) type ServerKey = (PoolName, ServerName);
+use crate::config::{AdminState, PoolName, ServerKey, ServerName, ServiceName};
 
 /// Number of rows for PgUp and PgDn.
 const PAGE: usize = 10;
@@ -208,8 +205,7 @@ impl View {
 
     /// Returns the servers that match the filter, in their sort order.
     pub(super) fn rows(&self) -> Vec<(&PoolStatus, &ServerStatus)> {
-        let pools = self.snapshot.status.pools.iter();
-        let rows = pools.flat_map(|pool| pool.servers.iter().map(move |server| (pool, server)));
+        let rows = self.snapshot.status.servers();
         let mut rows: Vec<_> = rows
             .filter(|(pool, server)| self.matches_filter(pool, server))
             .collect();
@@ -252,8 +248,7 @@ impl View {
     /// Returns the selected server, if it still exists.
     pub(super) fn selected_server(&self) -> Option<(&PoolStatus, &ServerStatus)> {
         let (pool, server) = self.selected.as_ref()?;
-        let mut pools = self.snapshot.status.pools.iter();
-        let pool = pools.find(|status| status.name == *pool)?;
+        let pool = self.snapshot.status.pool(pool)?;
         let server = pool.servers.iter().find(|status| status.name == *server)?;
         Some((pool, server))
     }

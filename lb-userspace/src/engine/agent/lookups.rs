@@ -61,11 +61,7 @@ struct Missing {
 impl Lookups {
     /// Uses the host names of a new configuration. New ones are looked up at once.
     pub fn update_hosts(&mut self, config: &Config, now: Instant) {
-        let pools = config.pools.values();
-        let host_servers = pools.flat_map(|pool| &pool.host_servers);
-        let hosts: BTreeSet<&Host> = host_servers
-            .map(|host_servers| &host_servers.host)
-            .collect();
+        let hosts: BTreeSet<&Host> = config.host_servers().map(|servers| &servers.host).collect();
         self.0.retain(|host, _| hosts.contains(host));
         for host in hosts {
             if !self.0.contains_key(host) {
@@ -294,11 +290,7 @@ impl Agent {
     /// Removes the addresses in `found`, which DNS returns for `host`, from host names that had
     /// them before.
     fn release_addresses(&self, host: &Host, found: &BTreeSet<SocketAddr>) -> Vec<Action> {
-        let host_servers = self
-            .config
-            .pools
-            .values()
-            .flat_map(|pool| &pool.host_servers);
+        let host_servers = self.config.host_servers();
         let others = host_servers.filter(|other| other.host != *host);
         let actions = others.filter_map(|other| {
             let moved = other.addresses.iter().map(|(_, address)| address);
@@ -316,8 +308,7 @@ impl Agent {
 
     /// Returns the current addresses of a host name.
     fn host_addresses(&self, host: &Host) -> ResolvedAddresses {
-        let pools = self.config.pools.values();
-        let mut host_servers = pools.flat_map(|pool| &pool.host_servers);
+        let mut host_servers = self.config.host_servers();
         let host_servers = host_servers.find(|host_servers| host_servers.host == *host);
         host_servers.map_or(ResolvedAddresses::default(), |host_servers| {
             host_servers.addresses.clone()

@@ -37,7 +37,7 @@ impl HostCache {
     /// removes host names that `file` does not contain.
     pub fn update(&mut self, file: &Config) {
         let mut answers = ResolvedHosts::new();
-        for host_servers in file.pools.values().flat_map(|pool| &pool.host_servers) {
+        for host_servers in file.host_servers() {
             let known = self
                 .answers
                 .get(&host_servers.host)

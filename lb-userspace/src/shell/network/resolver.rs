@@ -165,8 +165,7 @@ impl SystemResolver {
     /// Resolves the host names of a configuration before it takes effect, except for those that are
     /// `known`. Host names without an answer in time stay without addresses for now.
     pub async fn resolve_config(&self, file: &mut Config, known: &ResolvedHosts) {
-        let host_servers = file.pools.values().flat_map(|pool| &pool.host_servers);
-        let hosts = host_servers.map(|host_servers| host_servers.host.clone());
+        let hosts = file.host_servers().map(|servers| servers.host.clone());
         let hosts: BTreeSet<Host> = hosts.filter(|host| !known.contains_key(host)).collect();
         if hosts.is_empty() {
             return;

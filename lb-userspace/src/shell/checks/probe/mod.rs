@@ -51,7 +51,7 @@ use tokio::task::JoinSet;
 use tokio::time::Instant;
 use tracing::warn;
 
-use crate::config::{self, Config, Pool, PoolName, RoleCheck, Server, ServerName};
+use crate::config::{self, Config, Pool, PoolName, RoleCheck, Server, ServerKey, ServerName};
 use crate::engine::{CheckInterval, Event, WatchReport};
 use crate::shell::network::resolver::SystemResolver;
 use crate::shell::process::open_files::ConnectionBudget;
@@ -68,9 +68,6 @@ use schedule::{Intervals, Schedule};
 use scheduler::{CheckId, CheckScheduler, CheckedServer};
 use sentinel::SentinelWatch;
 use watch::{ReportSender, Watch};
-
-/// Pool and name of a server.
-type ServerKey = (PoolName, ServerName);
 
 /// All checks. Dropping this ends them.
 #[derive(Debug)]

@@ -1,7 +1,6 @@
 //! Finds the Ethernet addresses of frames for this host.
 
 use std::collections::BTreeSet;
-use std::net::IpAddr;
 
 use futures_util::TryStreamExt as _;
 use lb_common::wire::addr::Mac;
@@ -9,6 +8,7 @@ use rtnetlink::Handle;
 use rtnetlink::packet_route::link::LinkAttribute;
 
 use super::link::parse_mac;
+use super::route::is_routable;
 use crate::shell::network::interface::Interface;
 use crate::shell::network::vips::addresses;
 
@@ -22,13 +22,9 @@ pub(super) async fn read_own_macs(
     interfaces: &[Interface],
 ) -> Result<BTreeSet<Mac>, rtnetlink::Error> {
     let assigned = addresses(handle, None).await?;
-    let is_global = |address: IpAddr| match address {
-        IpAddr::V4(_) => true,
-        IpAddr::V6(address) => !address.is_unicast_link_local(),
-    };
     let with_address = assigned
         .iter()
-        .filter(|assigned| is_global(assigned.address))
+        .filter(|assigned| is_routable(assigned.address))
         .map(|assigned| assigned.message.header.index);
     let ours: BTreeSet<u32> = interfaces
         .iter()

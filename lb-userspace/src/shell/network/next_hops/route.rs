@@ -102,7 +102,7 @@ impl NextHopWatcher {
 }
 
 /// Returns true if an address can be used beyond the local link.
-const fn is_routable(address: IpAddr) -> bool {
+pub(super) const fn is_routable(address: IpAddr) -> bool {
     match address {
         IpAddr::V4(_) => true,
         IpAddr::V6(address) => !address.is_unicast_link_local(),

@@ -35,8 +35,7 @@ pub(super) fn build_trace(
         .services
         .iter()
         .find(|service| service.listen == listen);
-    let pool =
-        service.and_then(|service| status.pools.iter().find(|pool| pool.name == service.pool));
+    let pool = service.and_then(|service| status.pool(&service.pool));
     let view = ServiceView { service, pool };
     let mut steps = vec![step("service", view.describe(listen))];
     steps.extend(

@@ -73,9 +73,7 @@ fn write_check_durations(response: &mut Response, pools: &[PoolStatus]) {
 
 /// Writes the metrics of all servers.
 pub(super) fn write_servers(response: &mut Response, status: &Status) {
-    let pools = status.pools.iter();
-    let servers = pools.flat_map(|pool| pool.servers.iter().map(move |server| (pool, server)));
-    let servers: Vec<(&PoolStatus, &ServerStatus)> = servers.collect();
+    let servers: Vec<(&PoolStatus, &ServerStatus)> = status.servers().collect();
     let labeled = servers.iter().map(|&(pool, server)| {
         let labels = [pool.name.as_str(), server.name.as_str()];
         (labels, (pool, server))
