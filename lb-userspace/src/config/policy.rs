@@ -35,9 +35,11 @@ words! {
 
 words! {
     /// How a server is selected for a new connection.
+    #[derive(Default)]
     pub enum Algorithm {
         /// Consistent hashing of the addresses and ports of client and service. Balancers with the
         /// same servers select the same one.
+        #[default]
         Maglev = "maglev",
         /// Consistent hashing of the client address.
         SourceHash = "source-hash",

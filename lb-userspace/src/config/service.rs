@@ -124,7 +124,7 @@ pub(super) fn read(name: ServiceName, span: Range<usize>, mut fields: Fields<'_>
 fn read_algorithm(fields: &mut Fields<'_>) -> (Algorithm, Option<Duration>) {
     let algorithm = fields.read("algorithm", value::word);
     let is_invalid = algorithm.is_none() && fields.value("algorithm").is_some();
-    let algorithm = algorithm.unwrap_or(Algorithm::Maglev);
+    let algorithm = algorithm.unwrap_or_default();
     let affinity = fields.read_spanned("affinity", value::duration(AFFINITY_RANGE));
     if let Some(affinity) = &affinity
         && algorithm != Algorithm::SourceHash

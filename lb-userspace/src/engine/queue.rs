@@ -46,7 +46,7 @@ const SWEEP: Duration = Duration::from_millis(500);
 const REPORT_INTERVAL: Duration = Duration::from_secs(60);
 
 /// Limits of a service's queue.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct QueueLimits {
     /// How long a connection waits at most. While the service is paused, this time does not run.
     pub timeout: Duration,
@@ -129,13 +129,12 @@ impl Queues {
     /// already are still admitted.
     pub fn set_limits(&mut self, limits: &BTreeMap<SocketAddr, QueueLimits>) {
         for (service, queue) in &mut self.0 {
-            match limits.get(service) {
-                Some(&limits) => queue.limits = limits,
-                None => (queue.limits.length, queue.limits.paused_until) = (0, None),
+            if !limits.contains_key(service) {
+                (queue.limits.length, queue.limits.paused_until) = (0, None);
             }
         }
         for (&service, &limits) in limits {
-            self.0.entry(service).or_insert_with(|| Queue::new(limits));
+            self.0.entry(service).or_default().limits = limits;
         }
     }
 
@@ -191,7 +190,7 @@ impl Waiting {
 }
 
 /// The queue of one service.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 struct Queue {
     limits: QueueLimits,
     /// By number of arrival.
@@ -245,24 +244,6 @@ struct WaitSoFar {
 }
 
 impl Queue {
-    fn new(limits: QueueLimits) -> Self {
-        Self {
-            limits,
-            waiting: BTreeMap::new(),
-            numbers: HashMap::new(),
-            sources: HashMap::new(),
-            sources_by_count: BTreeSet::new(),
-            challenged: BTreeSet::new(),
-            next_number: 0,
-            next_tried: 0,
-            last_sweep: None,
-            last_paused: None,
-            counts: Counts::default(),
-            wait: WaitSoFar::default(),
-            last_report: None,
-        }
-    }
-
     fn add(&mut self, now: Instant, packet: WaitingPacket, admitter: &mut impl Admitter) {
         let client = packet.connection.client;
         if let Some(number) = self.numbers.get(&client)

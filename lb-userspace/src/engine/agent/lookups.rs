@@ -34,7 +34,7 @@ const MISSING_TIME: Duration = Duration::from_mins(5);
 #[derive(Clone, Debug, Default)]
 pub struct Lookups(BTreeMap<Host, Lookup>);
 
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, Default)]
 struct Lookup {
     /// Time of the next lookup. `None`: a lookup is in progress.
     due: Option<Instant>,
@@ -67,12 +67,7 @@ impl Lookups {
             if !self.0.contains_key(host) {
                 let lookup = Lookup {
                     due: Some(now),
-                    last_request: None,
-                    last_answer: None,
-                    error: None,
-                    found: BTreeSet::new(),
-                    shared: BTreeSet::new(),
-                    missing: BTreeMap::new(),
+                    ..Lookup::default()
                 };
                 self.0.insert(host.clone(), lookup);
             }

@@ -84,16 +84,8 @@ impl Agent {
                 })
                 .collect(),
             draining: self.draining(now),
-            overrides: Vec::new(),
-            log_trouble: None,
-            reload_error: None,
-            connection_log: None,
-            delay_ms: 0,
-            problems: Vec::new(),
-            host_concerns: Vec::new(),
-            concerns: Vec::new(),
-            table_full: false,
-            peer: None,
+            // The shell sets the other fields.
+            ..Status::default()
         }
     }
 

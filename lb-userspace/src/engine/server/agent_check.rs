@@ -32,6 +32,12 @@ pub enum Share {
     Weight(u32),
 }
 
+impl Default for Share {
+    fn default() -> Self {
+        Self::FULL
+    }
+}
+
 impl Share {
     /// The configured weight.
     pub const FULL: Self = Self::Percent(100);
@@ -69,7 +75,7 @@ pub enum OperationalState {
 }
 
 /// Current values from agent checks.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct AgentCheckState {
     /// Share of new connections.
     pub share: Share,
@@ -81,18 +87,6 @@ pub struct AgentCheckState {
     pub operating: OperationalState,
     /// Unknown word in the last answer.
     pub unknown_word: Option<String>,
-}
-
-impl Default for AgentCheckState {
-    fn default() -> Self {
-        Self {
-            share: Share::FULL,
-            max_connections: None,
-            admin: AdminState::Ready,
-            operating: OperationalState::Up,
-            unknown_word: None,
-        }
-    }
 }
 
 impl AgentCheckState {

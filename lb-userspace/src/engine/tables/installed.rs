@@ -120,7 +120,7 @@ pub struct ServiceEntry {
 }
 
 /// Settings of a service for new connections.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Settings {
     /// How a target is selected.
     pub algorithm: Algorithm,
@@ -140,22 +140,6 @@ pub struct Settings {
     pub source: SourceLimits,
     /// Whether clients without a matching rule may connect. `None`: there are no rules.
     pub rules: Option<Access>,
-}
-
-impl Default for Settings {
-    fn default() -> Self {
-        Self {
-            algorithm: Algorithm::Maglev,
-            affinity: None,
-            max_connections: None,
-            on_no_target: RejectAction::default(),
-            on_full: RejectAction::default(),
-            queue: false,
-            retries: 0,
-            source: SourceLimits::default(),
-            rules: None,
-        }
-    }
 }
 
 /// Contents of the BPF maps: either the installed ones, at first as read from the pinned maps, or

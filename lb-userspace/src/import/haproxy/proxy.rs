@@ -14,7 +14,7 @@ use crate::import::mapping::{GENERAL, NO_HTTP};
 use crate::import::model::Notes;
 
 /// A `frontend`, `backend` or `listen` section.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(super) struct Proxy {
     pub(super) name: String,
     pub(super) line: usize,
@@ -77,30 +77,7 @@ impl Proxy {
             name: section.name.clone(),
             line: section.line,
             kind: section.kind,
-            disabled: false,
-            http_mode: None,
-            binds: Vec::new(),
-            servers: Vec::new(),
-            has_template: false,
-            default_backend: None,
-            use_backend_lines: Vec::new(),
-            acls: BTreeMap::new(),
-            connection_rules: Vec::new(),
-            logs: Vec::new(),
-            log_option: None,
-            check: CheckLines::default(),
-            check_timeout: None,
-            connect_timeout: None,
-            timeouts: [None; 3],
-            queue_timeout: None,
-            max_connections: None,
-            retries: None,
-            redispatch: None,
-            balance: None,
-            all_backups: false,
-            stick: None,
-            stick_table: None,
-            source: None,
+            ..Self::default()
         };
         // `listen NAME ADDRESS`, the syntax of old versions.
         if let Some(address) = section.rest.first().filter(|word| word.contains(':')) {

@@ -19,7 +19,7 @@ pub(super) struct Section {
     pub(super) lines: Vec<Line>,
 }
 
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) enum Kind {
     Global,
     Defaults,
@@ -27,6 +27,7 @@ pub(super) enum Kind {
     Backend,
     Listen,
     /// A section without an equivalent in `lb`.
+    #[default]
     Other,
 }
 

@@ -168,6 +168,7 @@ impl CheckScheduler {
     }
 }
 
+#[derive(Default)]
 struct Runner {
     /// All servers by ID. Servers that are due at the same time have neighboring IDs.
     servers: BTreeMap<CheckId, CheckedServer>,
@@ -189,15 +190,9 @@ struct Runner {
 impl Runner {
     fn new(reports: Arc<Reports>, max_connections: usize) -> Self {
         Self {
-            servers: BTreeMap::new(),
-            waiting: BTreeMap::new(),
-            tasks: JoinSet::new(),
-            running: BTreeSet::new(),
             max_connections,
-            open_connections: 0,
-            protected_connections: 0,
-            has_warned: false,
             reports,
+            ..Self::default()
         }
     }
 
