@@ -3,20 +3,21 @@
 use super::ImportError;
 
 /// Decodes UTF-8, or UTF-16 with a byte order mark. Invalid bytes are allowed in comments.
-pub(super) fn decode(bytes: &[u8]) -> Result<String, ImportError> {
+/// `first_line` is the number of the first line in an error.
+pub(super) fn decode(bytes: &[u8], first_line: usize) -> Result<String, ImportError> {
     let text = match bytes {
         [0xff, 0xfe, rest @ ..] => utf16(rest, u16::from_le_bytes),
         [0xfe, 0xff, rest @ ..] => utf16(rest, u16::from_be_bytes),
-        [0xef, 0xbb, 0xbf, rest @ ..] => utf8(rest)?,
-        bytes => utf8(bytes)?,
+        [0xef, 0xbb, 0xbf, rest @ ..] => utf8(rest, first_line)?,
+        bytes => utf8(bytes, first_line)?,
     };
     // A single CR was a line break in old systems. Some files still contain it by mistake.
     Ok(text.replace("\r\n", "\n").replace('\r', "\n"))
 }
 
-fn utf8(bytes: &[u8]) -> Result<String, ImportError> {
+fn utf8(bytes: &[u8], first_line: usize) -> Result<String, ImportError> {
     let mut text = String::new();
-    for (number, line) in (1..).zip(bytes.split_inclusive(|byte| *byte == b'\n')) {
+    for (number, line) in (first_line..).zip(bytes.split_inclusive(|byte| *byte == b'\n')) {
         if let Err(error) = std::str::from_utf8(line) {
             let (before, rest) = line.split_at(error.valid_up_to());
             if !before.contains(&b'#') && !before.trim_ascii_start().starts_with(b"!") {
@@ -59,14 +60,17 @@ mod tests {
             [&b"\xff\xfe"[..], &little].concat(),
             [&b"\xfe\xff"[..], &big].concat(),
         ] {
-            assert_eq!(decode(&bytes).unwrap(), text, "{bytes:?}");
+            assert_eq!(decode(&bytes, 1).unwrap(), text, "{bytes:?}");
         }
     }
 
     #[test]
     fn invalid_utf8_is_only_allowed_in_comments() {
-        assert_eq!(decode(b"a # B\xfccher\n").unwrap(), "a # B\u{fffd}cher\n");
-        let error = decode(b"a\nlisten b\xfccher").unwrap_err();
+        assert_eq!(
+            decode(b"a # B\xfccher\n", 1).unwrap(),
+            "a # B\u{fffd}cher\n"
+        );
+        let error = decode(b"a\nlisten b\xfccher", 1).unwrap_err();
         assert_eq!(error.line(), Some(2));
         assert!(error.to_string().contains("byte 0xfc"), "{error}");
     }

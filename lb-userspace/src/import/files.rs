@@ -109,7 +109,7 @@ impl Files {
     pub(super) fn add(&mut self, file: InputFile) -> Result<usize, ImportError> {
         let next_line = |last: &File| last.first_line + last.text.lines().count();
         let first_line = self.0.last().map_or(1, next_line);
-        let decoded = encoding::decode(&file.bytes);
+        let decoded = encoding::decode(&file.bytes, first_line);
         // An empty file has one line, so that no two files have the same first line.
         let mut text = decoded.as_ref().cloned().unwrap_or_default();
         if !text.ends_with('\n') {
@@ -121,14 +121,7 @@ impl Files {
             first_line,
             text,
         });
-        match decoded {
-            Err(ImportError::NotUtf8 { line, byte }) => Err(ImportError::NotUtf8 {
-                line: first_line + line - 1,
-                byte,
-            }),
-            Err(error) => Err(error),
-            Ok(_) => Ok(self.0.len() - 1),
-        }
+        decoded.map(|_| self.0.len() - 1)
     }
 
     /// Returns the text of all files.

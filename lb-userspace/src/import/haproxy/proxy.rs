@@ -115,8 +115,8 @@ impl Proxy {
             ("server", _) => self.servers.extend(Server::read(line, defaults, notes)),
             ("server-template", _) => {
                 self.has_template = true;
-                let servers = Server::read_template(line, defaults, notes);
-                self.servers.extend(servers);
+                let server = Server::read_template(line, defaults, notes);
+                self.servers.extend(server);
             }
             ("default-server", _) => defaults.add_words(line, 1, notes),
             ("default_backend", _) => self.default_backend = Some(line.word(1).to_owned()),

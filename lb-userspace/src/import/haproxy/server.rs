@@ -280,12 +280,11 @@ impl Server {
         line: &Line,
         defaults: &ServerOptions,
         notes: &mut Notes,
-    ) -> Vec<Self> {
+    ) -> Option<Self> {
         let mut options = defaults.clone();
         options.add_words(line, 4, notes);
         let name = format!("{}1", line.word(1));
-        let server = Self::at(line, &name, line.word(3), options, notes);
-        server.into_iter().collect()
+        Self::at(line, &name, line.word(3), options, notes)
     }
 
     fn at(
