@@ -26,12 +26,11 @@ pub fn run(workspace: &Workspace, options: &Options) -> Result<()> {
     let is_comparison =
         |bench: &Bench| matches!(bench, Bench::E2e | Bench::Cluster | Bench::Failover);
     let peers = options.benches().iter().any(is_comparison);
-    let setup_options = if peers {
-        setup::Options::for_benchmarks()
-    } else {
-        setup::Options::for_running()
+    let purpose = match peers {
+        true => setup::Purpose::Benchmarks,
+        false => setup::Purpose::Running,
     };
-    setup::run(workspace, &setup_options)?;
+    setup::install(purpose)?;
     let packages = ["lb-userspace", "raft-node", "lb-bench"];
     build::binaries(workspace, Profile::Release, &packages, &[])?;
     let mut command = Command::new(workspace.binary(Profile::Release, "bench"));

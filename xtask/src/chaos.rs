@@ -47,7 +47,7 @@ pub fn run(workspace: &Workspace, options: &Options) -> Result<()> {
             .arg("--out")
             .arg(workspace.output_directory("chaos"));
     }
-    setup::run(workspace, &setup::Options::for_running())?;
+    setup::install(setup::Purpose::Running)?;
     let packages = ["lb-userspace", "raft-node", "lb-tests"];
     build::binaries(workspace, Profile::Dev, &packages, &[])?;
     exec(&mut command)

@@ -81,7 +81,7 @@ pub fn run(workspace: &Workspace, options: &Options) -> Result<()> {
 /// Runs the comparison tests. They print their seeds and numbers of packets. If the results differ,
 /// they fail and print the seed and the packet.
 fn fuzz_kernel(workspace: &Workspace, duration: Duration, seed: u64) -> Result<()> {
-    setup::run(workspace, &setup::Options::for_building())?;
+    setup::install(setup::Purpose::Building)?;
     let binary = step("building the kernel fuzzer", || compile(workspace))?;
     let seconds = (duration / TESTS_COUNT).as_secs();
     let mut fuzzer = Command::new(binary);

@@ -80,9 +80,9 @@ fn main() -> ExitCode {
 fn dispatch(verb: Command) -> anyhow::Result<()> {
     let workspace = Workspace::locate()?;
     match verb {
-        Command::Setup(options) => setup::run(&workspace, &options),
+        Command::Setup(options) => setup::run(&options),
         Command::Build(options) => {
-            setup::run(&workspace, &setup::Options::for_building())?;
+            setup::install(setup::Purpose::Building)?;
             build::release(&workspace, options)
         }
         Command::Run(options) => run::run(&workspace, &options),

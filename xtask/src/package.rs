@@ -41,7 +41,7 @@ pub struct BuildOptions<'a> {
 
 /// Builds the optimized Debian package and tarball.
 pub fn run(workspace: &Workspace) -> Result<()> {
-    setup::run(workspace, &setup::Options::for_building())?;
+    setup::install(setup::Purpose::Building)?;
     let source = BuildOptions {
         profile: Profile::Release,
         packages: &["lb-userspace"],

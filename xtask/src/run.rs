@@ -28,7 +28,7 @@ pub struct Options {
 /// Installs and builds what is needed, and replaces this process with the selected program.
 pub fn run(workspace: &Workspace, options: &Options) -> Result<()> {
     setup::require_root("create network namespaces and attach XDP programs")?;
-    setup::run(workspace, &setup::Options::for_running())?;
+    setup::install(setup::Purpose::Running)?;
     exec(&mut program(workspace, options)?)
 }
 

@@ -20,7 +20,7 @@ const NEEDED: [(&str, &str); 2] = [
 /// Installs and builds what is needed, and replaces this process with the screenshot program.
 pub fn take(workspace: &Workspace) -> Result<()> {
     setup::require_root("load eBPF programs and create network namespaces")?;
-    setup::run(workspace, &setup::Options::for_running())?;
+    setup::install(setup::Purpose::Running)?;
     let missing = NEEDED.iter().filter(|(path, _)| !Path::new(path).exists());
     let missing: Vec<&str> = missing.map(|(_, package)| *package).collect();
     if !missing.is_empty() {

@@ -16,7 +16,6 @@ use lb_toolchain::{
 };
 
 use crate::step::{run as run_command, step};
-use crate::workspace::Workspace;
 
 /// Programs that the lab uses, and their Debian packages.
 const TOOLS: [(&str, &str); 3] = [("ip", "iproute2"), ("ethtool", "ethtool"), ("curl", "curl")];
@@ -47,59 +46,41 @@ pub struct Options {
     /// Search for installed files in this directory; implies --dry-run
     #[arg(long, default_value = "/", hide = true)]
     root: PathBuf,
-    #[arg(skip = Purpose::Running)]
-    purpose: Purpose,
-}
-
-impl Options {
-    fn for_purpose(purpose: Purpose) -> Self {
-        Self {
-            dry_run: false,
-            root: "/".into(),
-            purpose,
-        }
-    }
-
-    /// Dependencies of `build`: compiler and linker.
-    pub fn for_building() -> Self {
-        Self::for_purpose(Purpose::Building)
-    }
-
-    /// Dependencies of `run` and `test`: also the tools of the lab.
-    pub fn for_running() -> Self {
-        Self::for_purpose(Purpose::Running)
-    }
-
-    /// Dependencies of `fuzz`: also a C++ compiler.
-    pub fn for_fuzzing() -> Self {
-        Self::for_purpose(Purpose::Fuzzing)
-    }
-
-    /// Dependencies of the end-to-end benchmarks: also other load balancers and load generators.
-    pub fn for_benchmarks() -> Self {
-        Self::for_purpose(Purpose::Benchmarks)
-    }
 }
 
 /// What the dependencies are needed for.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Purpose {
+pub enum Purpose {
+    /// `build`: compiler and linker.
     Building,
+    /// `run` and `test`: also the tools of the lab.
     Running,
+    /// `fuzz`: also a C++ compiler.
     Fuzzing,
+    /// The end-to-end benchmarks: also other load balancers and load generators.
     Benchmarks,
 }
 
-/// Installs missing dependencies.
+/// Runs `cargo xtask setup`.
+pub fn run(options: &Options) -> Result<()> {
+    let dry = options.dry_run || options.root != Path::new("/");
+    install_missing(&options.root, Purpose::Running, dry)
+}
+
+/// Installs the missing dependencies for `purpose` on this machine.
+pub fn install(purpose: Purpose) -> Result<()> {
+    install_missing(Path::new("/"), purpose, false)
+}
+
+/// Installs the dependencies that are missing below `root`, or only prints them if `dry` is set.
 ///
 /// # Errors
 /// If something has to be installed by the user, the error lists it.
-pub fn run(_workspace: &Workspace, options: &Options) -> Result<()> {
-    let mut machine = Machine::inspect(&options.root, options.purpose);
+fn install_missing(root: &Path, purpose: Purpose, dry: bool) -> Result<()> {
+    let mut machine = Machine::inspect(root, purpose);
     if machine.is_complete() {
         return Ok(());
     }
-    let dry = options.dry_run || options.root != Path::new("/");
     if machine.apt && machine.may_need_packages() && !dry {
         require_root("install Debian packages")?;
         update_package_lists()?;
@@ -115,7 +96,7 @@ pub fn run(_workspace: &Workspace, options: &Options) -> Result<()> {
     if dry {
         return Ok(());
     }
-    let after = Machine::inspect(&options.root, options.purpose);
+    let after = Machine::inspect(root, purpose);
     if !after.is_complete() {
         bail!("still missing after the installation: {after}");
     }

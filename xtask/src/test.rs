@@ -56,7 +56,7 @@ impl Options {
 
 /// Installs what is missing, builds everything, and runs the tests.
 pub fn run(workspace: &Workspace, options: &Options) -> Result<()> {
-    setup::run(workspace, &setup::Options::for_running())?;
+    setup::install(setup::Purpose::Running)?;
     if options.instead.is_none() {
         servers::install()?;
         servers::install_manifest_validator(workspace);

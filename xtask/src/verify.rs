@@ -10,7 +10,7 @@ use crate::{setup, test};
 
 /// Checks format, lints, unit tests, tidy tests and docs.
 pub fn verify(workspace: &Workspace) -> Result<()> {
-    setup::run(workspace, &setup::Options::for_building())?;
+    setup::install(setup::Purpose::Building)?;
     step("checking the format", || {
         let mut cargo = workspace.cargo("fmt");
         run(cargo.args(["--all", "--check"]))
@@ -48,7 +48,7 @@ fn kernel_clippy(workspace: &Workspace) -> Command {
 
 /// Formats the source files and applies clippy's suggestions.
 pub fn fix(workspace: &Workspace) -> Result<()> {
-    setup::run(workspace, &setup::Options::for_building())?;
+    setup::install(setup::Purpose::Building)?;
     step("applying clippy's suggestions", || {
         let mut cargo = workspace.cargo("clippy");
         cargo.args(["--workspace", "--exclude", "lb-ebpf", "--all-targets"]);

@@ -75,7 +75,7 @@ pub fn replay(workspace: &Workspace, file: &Path) -> Result<()> {
 }
 
 fn build(workspace: &Workspace) -> Result<PathBuf> {
-    setup::run(workspace, &setup::Options::for_fuzzing())?;
+    setup::install(setup::Purpose::Fuzzing)?;
     let host = host_triple().context("cannot get the host target from rustc")?;
     let mut cargo = workspace.cargo("build");
     cargo
