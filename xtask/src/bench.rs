@@ -6,10 +6,10 @@ use std::process::Command;
 
 use anyhow::Result;
 
-use crate::build::Profile;
+use crate::build::{Binaries, Profile};
+use crate::setup;
 use crate::step::exec;
 use crate::workspace::Workspace;
-use crate::{build, setup};
 
 /// The options of the benchmark program, from the same file. So xtask can reject invalid options
 /// before it builds anything.
@@ -32,7 +32,7 @@ pub fn run(workspace: &Workspace, options: &Options) -> Result<()> {
     };
     setup::install(purpose)?;
     let packages = ["lb-userspace", "raft-node", "lb-bench"];
-    build::binaries(workspace, Profile::Release, &packages, &[])?;
+    Binaries::new(Profile::Release, &packages).build(workspace)?;
     let mut command = Command::new(workspace.binary(Profile::Release, "bench"));
     // All arguments after `bench`, unchanged.
     command.args(env::args_os().skip(2));

@@ -2,9 +2,9 @@
 //! `lb-object`.
 
 use std::path::PathBuf;
-use std::process::Command;
+use std::process::{Command, Stdio};
 
-use anyhow::{Context as _, Result};
+use anyhow::{Context as _, Result, ensure};
 use clap::Args;
 use lb_toolchain::output_of;
 use serde_json::Value;
@@ -32,64 +32,80 @@ pub enum Profile {
 /// The packages with the binaries of the lab.
 pub const LAB_PACKAGES: [&str; 3] = ["lb-userspace", "raft-node", "lb-lab"];
 
+/// A run of `cargo build --bins`.
+#[derive(Clone, Copy, Debug)]
+pub struct Binaries<'a> {
+    /// Build profile.
+    pub profile: Profile,
+    /// Packages that are built together. They determine the features of shared dependencies.
+    pub packages: &'a [&'a str],
+    /// Additional arguments for cargo.
+    pub extra_args: &'a [&'a str],
+}
+
 /// Builds optimized binaries of `lb`, `raft-node` and the lab.
 pub fn release(workspace: &Workspace, options: Options) -> Result<()> {
-    let features: &[&str] = match options.kernel_log {
-        true => &["--features", "lb-userspace/kernel-log"],
-        false => &[],
-    };
-    binaries(workspace, Profile::Release, &LAB_PACKAGES, features)
-}
-
-/// Builds the binaries of `packages`. `extra_args` has additional arguments for cargo.
-pub fn binaries(
-    workspace: &Workspace,
-    profile: Profile,
-    packages: &[&str],
-    extra_args: &[&str],
-) -> Result<()> {
-    let description = match packages {
-        [] => "all binaries".to_owned(),
-        packages => packages.join(", "),
-    };
-    step(format!("building {description}"), || {
-        run(&mut command(workspace, profile, packages, extra_args))
-    })
-}
-
-/// Returns the path of the library `name`, as compiled by [`binaries`] with the same arguments.
-pub fn library_path(
-    workspace: &Workspace,
-    profile: Profile,
-    packages: &[&str],
-    extra_args: &[&str],
-    name: &str,
-) -> Result<PathBuf> {
-    let mut cargo = command(workspace, profile, packages, extra_args);
-    cargo.arg("--message-format=json-render-diagnostics");
-    let messages = output_of(&mut cargo).context("the binaries do not compile")?;
-    let files = messages.lines().flat_map(|line| {
-        let message: Value = serde_json::from_str(line).unwrap_or_default();
-        let has_name = message["target"]["name"] == name;
-        let files = message["filenames"].as_array().cloned();
-        files.filter(|_| has_name).unwrap_or_default()
-    });
-    let mut files = files.filter_map(|file| Some(PathBuf::from(file.as_str()?)));
-    let library = files.find(|file| file.extension().is_some_and(|end| end == "rlib"));
-    library.with_context(|| format!("cargo built no library {name}"))
-}
-
-fn command(
-    workspace: &Workspace,
-    profile: Profile,
-    packages: &[&str],
-    extra_args: &[&str],
-) -> Command {
-    let mut cargo = workspace.cargo("build");
-    cargo.arg("--bins").args(extra_args);
-    cargo.args(packages.iter().flat_map(|package| ["-p", package]));
-    if profile == Profile::Release {
-        cargo.arg("--release");
+    let mut binaries = Binaries::new(Profile::Release, &LAB_PACKAGES);
+    if options.kernel_log {
+        binaries.extra_args = &["--features", "lb-userspace/kernel-log"];
     }
-    cargo
+    binaries.build(workspace)
+}
+
+impl<'a> Binaries<'a> {
+    /// Selects the binaries of `packages`.
+    pub fn new(profile: Profile, packages: &'a [&'a str]) -> Self {
+        Self {
+            profile,
+            packages,
+            extra_args: &[],
+        }
+    }
+
+    /// Builds the binaries.
+    pub fn build(self, workspace: &Workspace) -> Result<()> {
+        let description = match self.packages {
+            [] => "all binaries".to_owned(),
+            packages => packages.join(", "),
+        };
+        step(format!("building {description}"), || {
+            run(&mut self.command(workspace))
+        })
+    }
+
+    /// Returns the path of the library `name`, as compiled by [`Self::build`].
+    pub fn library_path(self, workspace: &Workspace, name: &str) -> Result<PathBuf> {
+        let mut cargo = self.command(workspace);
+        cargo.arg("--message-format=json-render-diagnostics");
+        let messages = output_of(&mut cargo).context("the binaries do not compile")?;
+        let files = messages.lines().flat_map(|line| {
+            let message: Value = serde_json::from_str(line).unwrap_or_default();
+            let has_name = message["target"]["name"] == name;
+            let files = message["filenames"].as_array().cloned();
+            files.filter(|_| has_name).unwrap_or_default()
+        });
+        let mut files = files.filter_map(|file| Some(PathBuf::from(file.as_str()?)));
+        let library = files.find(|file| file.extension().is_some_and(|end| end == "rlib"));
+        library.with_context(|| format!("cargo built no library {name}"))
+    }
+
+    fn command(self, workspace: &Workspace) -> Command {
+        let mut cargo = workspace.cargo("build");
+        cargo.arg("--bins").args(self.extra_args);
+        cargo.args(self.packages.iter().flat_map(|package| ["-p", package]));
+        if self.profile == Profile::Release {
+            cargo.arg("--release");
+        }
+        cargo
+    }
+}
+
+/// Runs `cargo` and returns its messages, one JSON object per line. `failure` is the error if it
+/// does not succeed.
+pub fn cargo_messages(cargo: &mut Command, failure: &'static str) -> Result<String> {
+    cargo.arg("--message-format=json-render-diagnostics");
+    let output = cargo.stderr(Stdio::inherit()).output();
+    let output = output.context("cannot start cargo")?;
+    ensure!(output.status.success(), failure);
+    Ok(String::from_utf8_lossy(&output.stdout).into_owned())
 }

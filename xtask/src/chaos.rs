@@ -7,10 +7,10 @@ use std::process::Command;
 use anyhow::Result;
 use clap::Args;
 
-use crate::build::Profile;
+use crate::build::{Binaries, Profile};
+use crate::setup;
 use crate::step::exec;
 use crate::workspace::Workspace;
-use crate::{build, setup};
 
 #[derive(Args)]
 pub struct Options {
@@ -49,6 +49,6 @@ pub fn run(workspace: &Workspace, options: &Options) -> Result<()> {
     }
     setup::install(setup::Purpose::Running)?;
     let packages = ["lb-userspace", "raft-node", "lb-tests"];
-    build::binaries(workspace, Profile::Dev, &packages, &[])?;
+    Binaries::new(Profile::Dev, &packages).build(workspace)?;
     exec(&mut command)
 }

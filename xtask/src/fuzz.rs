@@ -6,16 +6,16 @@
 mod wire;
 
 use std::path::PathBuf;
-use std::process::{Command, Stdio};
+use std::process::Command;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
-use anyhow::{Context as _, Result, bail};
+use anyhow::{Context as _, Result};
 use clap::{Args, ValueEnum};
 use lb_toolchain::search_path_variable;
 
 use crate::step::{run as run_command, step};
 use crate::workspace::Workspace;
-use crate::{setup, test};
+use crate::{build, setup, test};
 
 /// Tests in `tests/it` that share the time: one for each combination of mode and address family.
 const TESTS: &str = "equivalence::kernel_and_host_agree";
@@ -118,15 +118,7 @@ fn compile(workspace: &Workspace) -> Result<PathBuf> {
 /// Builds with `cargo` and returns the executable. `named` extracts it from a line of cargo's
 /// messages.
 fn build_executable(cargo: &mut Command, named: fn(&str) -> Option<PathBuf>) -> Result<PathBuf> {
-    let output = cargo
-        .arg("--message-format=json-render-diagnostics")
-        .stderr(Stdio::inherit())
-        .output()
-        .context("cannot start cargo")?;
-    if !output.status.success() {
-        bail!("the fuzzer does not compile");
-    }
-    let text = String::from_utf8_lossy(&output.stdout);
+    let text = build::cargo_messages(cargo, "the fuzzer does not compile")?;
     let mut binaries = text.lines().filter_map(named);
     binaries.next().context("cargo built no fuzzer")
 }

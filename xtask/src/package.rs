@@ -14,10 +14,10 @@ use std::process::{Command, Stdio};
 use anyhow::{Context as _, Result, bail};
 use lb_toolchain::{search_path_variable, which};
 
-use crate::build::Profile;
+use crate::build::{Binaries, Profile};
 use crate::step::{run as run_command, step};
 use crate::workspace::Workspace;
-use crate::{build, man_page, python, setup};
+use crate::{man_page, python, setup};
 
 /// glibc version of Debian 11. Ubuntu 22.04 and later have newer versions.
 const GLIBC: &str = "2.31";
@@ -29,36 +29,17 @@ const ZIG: &str = "0.17.1";
 const TEST_DEBIAN: (&str, &str) = ("debian-12", "bookworm");
 const VERSION: &str = env!("CARGO_PKG_VERSION");
 
-/// Selects the compiled library of `lb` that is packaged.
-pub struct BuildOptions<'a> {
-    /// Build profile.
-    pub profile: Profile,
-    /// Packages that were built together. They determine the features of shared dependencies.
-    pub packages: &'a [&'a str],
-    /// Additional arguments for cargo.
-    pub extra_args: &'a [&'a str],
-}
-
 /// Builds the optimized Debian package and tarball.
 pub fn run(workspace: &Workspace) -> Result<()> {
     setup::install(setup::Purpose::Building)?;
-    let source = BuildOptions {
-        profile: Profile::Release,
-        packages: &["lb-userspace"],
-        extra_args: &[],
-    };
-    build::binaries(
-        workspace,
-        source.profile,
-        source.packages,
-        source.extra_args,
-    )?;
+    let source = Binaries::new(Profile::Release, &["lb-userspace"]);
+    source.build(workspace)?;
     make_packages(workspace, &source)
 }
 
 /// Prepares the package tests: builds the packages from the test build, and installs a clean Debian
 /// to test them on.
-pub fn prepare_for_tests(workspace: &Workspace, source: &BuildOptions<'_>) -> Result<()> {
+pub fn prepare_for_tests(workspace: &Workspace, source: &Binaries<'_>) -> Result<()> {
     make_packages(workspace, source)?;
     let root = workspace.output_directory("package").join(TEST_DEBIAN.0);
     if root.exists() {
@@ -88,7 +69,7 @@ pub fn prepare_for_tests(workspace: &Workspace, source: &BuildOptions<'_>) -> Re
 }
 
 /// Builds the packages from compiled libraries.
-pub fn make_packages(workspace: &Workspace, source: &BuildOptions<'_>) -> Result<()> {
+pub fn make_packages(workspace: &Workspace, source: &Binaries<'_>) -> Result<()> {
     let directory = workspace.output_directory("package");
     fs::create_dir_all(&directory)?;
     install_cargo_deb()?;
@@ -122,16 +103,11 @@ pub fn make_packages(workspace: &Workspace, source: &BuildOptions<'_>) -> Result
 /// linker or another selection of packages, cargo would compile all dependencies again.
 fn link_binary(
     workspace: &Workspace,
-    source: &BuildOptions<'_>,
+    source: &Binaries<'_>,
     linker: &Path,
     binary: &Path,
 ) -> Result<()> {
-    let BuildOptions {
-        profile,
-        packages,
-        extra_args,
-    } = *source;
-    let library = build::library_path(workspace, profile, packages, extra_args, "lb_userspace")?;
+    let library = source.library_path(workspace, "lb_userspace")?;
     let dependencies = library
         .parent()
         .context("the library has no parent directory")?;

@@ -6,7 +6,7 @@ use std::process::Command;
 use anyhow::Result;
 use clap::Args;
 
-use crate::build::Profile;
+use crate::build::{Binaries, Profile};
 use crate::step::exec;
 use crate::workspace::Workspace;
 use crate::{build, setup};
@@ -35,14 +35,14 @@ pub fn run(workspace: &Workspace, options: &Options) -> Result<()> {
 /// Builds only the selected program, and returns the command to start it.
 fn program(workspace: &Workspace, options: &Options) -> Result<Command> {
     if let (Some(interface), Some(config)) = (&options.interface, &options.config) {
-        build::binaries(workspace, Profile::Release, &["lb-userspace"], &[])?;
+        Binaries::new(Profile::Release, &["lb-userspace"]).build(workspace)?;
         let mut lb = Command::new(workspace.binary(Profile::Release, "lb"));
         lb.args(["run", "--interface", interface])
             .arg("--config")
             .arg(config);
         return Ok(lb);
     }
-    build::binaries(workspace, Profile::Dev, &build::LAB_PACKAGES, &[])?;
+    Binaries::new(Profile::Dev, &build::LAB_PACKAGES).build(workspace)?;
     let mut lab = Command::new(workspace.binary(Profile::Dev, "lab"));
     lab.arg(if options.tour { "tour" } else { "up" });
     Ok(lab)

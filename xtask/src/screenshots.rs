@@ -6,10 +6,10 @@ use std::process::Command;
 
 use anyhow::Result;
 
-use crate::build::Profile;
+use crate::build::{Binaries, Profile};
+use crate::setup;
 use crate::step::{exec, run as run_command, step};
 use crate::workspace::Workspace;
-use crate::{build, setup};
 
 /// The browser and the web page's preferred font: a path to check, and the Debian package.
 const NEEDED: [(&str, &str); 2] = [
@@ -30,7 +30,7 @@ pub fn take(workspace: &Workspace) -> Result<()> {
         })?;
     }
     let packages = ["lb-userspace", "raft-node", "lb-tests"];
-    build::binaries(workspace, Profile::Dev, &packages, &[])?;
+    Binaries::new(Profile::Dev, &packages).build(workspace)?;
     // The page shows the host name, so set one in a new UTS namespace.
     let mut command = Command::new("unshare");
     let script = r#"hostname balancer-1 && exec "$0" "$@""#;

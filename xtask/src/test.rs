@@ -18,10 +18,10 @@ use self::binary::{Binary, Selection};
 use self::output::Output;
 use self::runner::Guard;
 use self::summary::{Finished, summarize};
-use crate::build::Profile;
+use crate::build::{Binaries, Profile};
 use crate::step::step;
 use crate::workspace::Workspace;
-use crate::{build, kernels, monitoring, package, released, servers, setup};
+use crate::{kernels, monitoring, package, released, servers, setup};
 
 #[derive(Args)]
 #[command(args_conflicts_with_subcommands = true)]
@@ -65,8 +65,11 @@ pub fn run(workspace: &Workspace, options: &Options) -> Result<()> {
     }
     // Select the same packages as for the tests. With another selection, dependencies would have
     // other features and be compiled twice.
-    let workspace_alike = ["--workspace", "--exclude", "lb-ebpf"];
-    build::binaries(workspace, Profile::Dev, &[], &workspace_alike)?;
+    let source = Binaries {
+        extra_args: &["--workspace", "--exclude", "lb-ebpf"],
+        ..Binaries::new(Profile::Dev, &[])
+    };
+    source.build(workspace)?;
     let selection = match options.instead {
         Some(Instead::Kernels(_)) => Selection::Lab,
         None => Selection::All,
@@ -82,11 +85,6 @@ pub fn run(workspace: &Workspace, options: &Options) -> Result<()> {
     }
     let filter = options.filter.as_deref();
     if filter.is_none_or(|filter| filter.contains("package")) {
-        let source = package::BuildOptions {
-            profile: Profile::Dev,
-            packages: &[],
-            extra_args: &workspace_alike,
-        };
         package::prepare_for_tests(workspace, &source)?;
     }
     if filter.is_none_or(|filter| filter.contains("released")) {

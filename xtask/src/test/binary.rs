@@ -1,12 +1,13 @@
 //! The workspace's test binaries, and the tests in them.
 
 use std::path::{Path, PathBuf};
-use std::process::{Command, Stdio};
+use std::process::Command;
 
-use anyhow::{Context as _, Result, bail};
+use anyhow::{Context as _, Result};
 use lb_toolchain::{output_of, search_path_variable};
 use serde_json::Value;
 
+use crate::build::cargo_messages;
 use crate::workspace::Workspace;
 
 /// Which test binaries to build.
@@ -40,20 +41,12 @@ impl Binary {
         // Always the same packages. With others, cargo would enable other features, and compile
         // dependencies twice.
         cargo.args(["--workspace", "--exclude", "lb-ebpf", "--no-run"]);
-        cargo.arg("--message-format=json-render-diagnostics");
         match selection {
             Selection::All => {}
             Selection::Unit => _ = cargo.args(["--lib", "--bins"]),
             Selection::Lab => _ = cargo.args(["--test", "it"]),
         }
-        let output = cargo
-            .stderr(Stdio::inherit())
-            .output()
-            .context("cannot start cargo")?;
-        if !output.status.success() {
-            bail!("the tests do not compile");
-        }
-        let text = String::from_utf8_lossy(&output.stdout);
+        let text = cargo_messages(&mut cargo, "the tests do not compile")?;
         Ok(text.lines().filter_map(Self::from_message).collect())
     }
 
