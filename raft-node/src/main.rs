@@ -5,7 +5,7 @@ use std::process::ExitCode;
 
 use clap::Parser;
 use raft_node::config::Settings;
-use raft_node::config::raw::{ClientArgs, Command, CommandLine, LogFormat, ServeArgs};
+use raft_node::config::raw::{Command, CommandLine, LogFormat};
 use raft_node::{client, serve};
 use tracing_subscriber::EnvFilter;
 
@@ -19,40 +19,30 @@ static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 const LOG_DEFAULT: &str = "info,openraft=off";
 
 fn main() -> ExitCode {
-    let CommandLine { command } = CommandLine::parse();
-    let runtime = match tokio::runtime::Runtime::new() {
-        Ok(runtime) => runtime,
-        Err(error) => return fail(error),
-    };
-    let status = match command {
-        Command::Serve(args) => runtime.block_on(run_serve(&args)),
-        Command::Client(args) => runtime.block_on(run_client(&args)),
+    match run(CommandLine::parse().command) {
+        Ok(()) => ExitCode::SUCCESS,
+        Err(error) => {
+            eprintln!("raft-node: {error:#}");
+            ExitCode::FAILURE
+        }
+    }
+}
+
+fn run(command: Command) -> anyhow::Result<()> {
+    let runtime = tokio::runtime::Runtime::new()?;
+    let result = match command {
+        Command::Serve(args) => {
+            start_log(args.log_format);
+            runtime.block_on(serve::run(Settings::from_args(&args)?))
+        }
+        Command::Client(args) => {
+            let line = runtime.block_on(client::run(&args));
+            line.map(|line| println!("{line}"))
+        }
     };
     // A blocked file operation must not delay the end of the process.
     runtime.shutdown_background();
-    status
-}
-
-async fn run_serve(args: &ServeArgs) -> ExitCode {
-    start_log(args.log_format);
-    let settings = match Settings::from_args(args) {
-        Ok(settings) => settings,
-        Err(error) => return fail(error),
-    };
-    match serve::run(settings).await {
-        Ok(()) => ExitCode::SUCCESS,
-        Err(error) => fail(error),
-    }
-}
-
-async fn run_client(args: &ClientArgs) -> ExitCode {
-    match client::run(args).await {
-        Ok(line) => {
-            println!("{line}");
-            ExitCode::SUCCESS
-        }
-        Err(error) => fail(error),
-    }
+    result
 }
 
 fn start_log(format: LogFormat) {
@@ -66,10 +56,4 @@ fn start_log(format: LogFormat) {
         LogFormat::Text => log.with_ansi(false).init(),
         LogFormat::Json => log.json().init(),
     }
-}
-
-/// Prints the error and its causes in one line.
-fn fail(error: impl Into<anyhow::Error>) -> ExitCode {
-    eprintln!("raft-node: {:#}", error.into());
-    ExitCode::FAILURE
 }

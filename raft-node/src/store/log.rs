@@ -21,7 +21,7 @@ use std::thread::{self, JoinHandle};
 
 use openraft::storage::{LogFlushed, RaftLogStorage};
 use openraft::{AnyError, EntryPayload, LogState, OptionalSend, RaftLogReader, StorageIOError};
-use parking_lot::{Condvar, Mutex, MutexGuard};
+use parking_lot::{Condvar, Mutex};
 use thiserror::Error;
 use tokio::sync::watch;
 
@@ -113,22 +113,22 @@ impl LogStore {
     /// Returns the id of the last entry. If the log is empty, returns the id of the last purged
     /// entry.
     pub fn last_log_id(&self) -> Option<LogId> {
-        self.shared().lock().entries.last_id()
+        self.shared().state.lock().entries.last_id()
     }
 
     /// Returns the id of the last purged entry.
     pub(super) fn purged_log_id(&self) -> Option<LogId> {
-        self.shared().lock().entries.purged()
+        self.shared().state.lock().entries.purged()
     }
 
     /// Returns the vote, if there is one.
     pub fn vote(&self) -> Option<Vote> {
-        self.shared().lock().vote
+        self.shared().state.lock().vote
     }
 
     /// Returns the current end of the queue.
     pub fn queue_position(&self) -> QueuePosition {
-        self.shared().lock().queued
+        self.shared().state.lock().queued
     }
 
     /// Waits until everything up to `queued` is on disk.
@@ -165,7 +165,7 @@ impl LogStore {
     /// If the write fails.
     pub async fn flush(&self) -> Result<(), LogWriteError> {
         let queued = {
-            let mut state = self.shared().lock();
+            let mut state = self.shared().state.lock();
             match (state.committed_unsaved, state.committed) {
                 (true, Some(committed)) => self
                     .shared()
@@ -186,14 +186,14 @@ impl LogStore {
         records: impl IntoIterator<Item = Record>,
         change: impl FnOnce(&mut StoreState),
     ) -> QueuePosition {
-        let mut state = self.shared().lock();
+        let mut state = self.shared().state.lock();
         change(&mut state);
         self.shared().queue(&mut state, records)
     }
 
     /// Returns the entries of `range` in order, up to `bytes_max` bytes, but at least one.
     fn read(&self, range: impl RangeBounds<u64>, bytes_max: usize) -> io::Result<Vec<Entry>> {
-        let state = self.shared().lock();
+        let state = self.shared().state.lock();
         let mut found = Vec::new();
         let mut bytes_read = 0;
         for slot in state.entries.range(range) {
@@ -213,7 +213,7 @@ impl LogStore {
 
 impl Drop for WriterThread {
     fn drop(&mut self) {
-        self.shared.lock().closed = true;
+        self.shared.state.lock().closed = true;
         self.shared.work_available.notify_one();
         if let Some(handle) = self.handle.take() {
             // The thread has already reported a write error.
@@ -223,10 +223,6 @@ impl Drop for WriterThread {
 }
 
 impl Shared {
-    fn lock(&self) -> MutexGuard<'_, StoreState> {
-        self.state.lock()
-    }
-
     fn queue(
         &self,
         state: &mut StoreState,
@@ -243,7 +239,7 @@ impl Shared {
         while let Some((records, queued)) = self.next_batch() {
             match journal.write(&records) {
                 Ok(locations) => {
-                    let mut state = self.lock();
+                    let mut state = self.state.lock();
                     for (id, location) in locations {
                         state.entries.set_location(id, location);
                     }
@@ -264,7 +260,7 @@ impl Shared {
 
     /// Waits for records to write. Returns `None` when the log is closed and everything is written.
     fn next_batch(&self) -> Option<(Vec<Record>, QueuePosition)> {
-        let mut state = self.lock();
+        let mut state = self.state.lock();
         while state.queue.is_empty() && !state.closed {
             self.work_available.wait(&mut state);
         }
@@ -291,7 +287,7 @@ impl Shared {
 
     /// Finds the memberships in the log and records them in `voters`.
     fn record_memberships(&self) -> io::Result<()> {
-        let state = self.lock();
+        let state = self.state.lock();
         for slot in state.entries.range(..) {
             let entry = self.load(slot.entry.clone(), slot.location)?;
             if let EntryPayload::Membership(membership) = &entry.payload {
@@ -338,7 +334,7 @@ impl RaftLogStorage<KvCluster> for LogStore {
     type LogReader = Self;
 
     async fn get_log_state(&mut self) -> Result<LogState<KvCluster>, StorageError> {
-        let state = self.shared().lock();
+        let state = self.shared().state.lock();
         Ok(LogState {
             last_purged_log_id: state.entries.purged(),
             last_log_id: state.entries.last_id(),
@@ -360,14 +356,14 @@ impl RaftLogStorage<KvCluster> for LogStore {
     }
 
     async fn save_committed(&mut self, committed: Option<LogId>) -> Result<(), StorageError> {
-        let mut state = self.shared().lock();
+        let mut state = self.shared().state.lock();
         state.committed = committed;
         state.committed_unsaved = true;
         Ok(())
     }
 
     async fn read_committed(&mut self) -> Result<Option<LogId>, StorageError> {
-        Ok(self.shared().lock().committed)
+        Ok(self.shared().state.lock().committed)
     }
 
     async fn append<I>(

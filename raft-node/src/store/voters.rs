@@ -25,33 +25,26 @@ impl Voters {
             .get_joint_config()
             .iter()
             .any(|voters| voters.len() < 2);
-        self.update(|known| known.insert(index, is_single_voter));
+        self.single_voter.lock().insert(index, is_single_voter);
     }
 
     /// Removes the memberships of log entries from `first_removed` on.
     pub(super) fn truncate(&self, first_removed: u64) {
-        self.update(|known| known.split_off(&first_removed));
+        self.single_voter.lock().split_off(&first_removed);
     }
 
     /// Removes the memberships before the one that is in effect at `upto`.
     pub(super) fn purge(&self, upto: u64) {
-        self.update(|known| {
-            let current_index = known.range(..=upto).next_back().map(|(&index, _)| index);
-            *known = known.split_off(&current_index.unwrap_or(0));
-        });
+        let mut known = self.single_voter.lock();
+        let current_index = known.range(..=upto).next_back().map(|(&index, _)| index);
+        *known = known.split_off(&current_index.unwrap_or(0));
     }
 
     /// Returns true if one voter can be a quorum now, or if the membership is not known.
     pub(super) fn may_be_single_voter(&self) -> bool {
-        self.update(|known| {
-            known
-                .last_key_value()
-                .is_none_or(|(_, &is_single_voter)| is_single_voter)
-        })
-    }
-
-    fn update<T>(&self, change: impl FnOnce(&mut BTreeMap<u64, bool>) -> T) -> T {
-        change(&mut self.single_voter.lock())
+        let known = self.single_voter.lock();
+        let last = known.last_key_value();
+        last.is_none_or(|(_, &is_single_voter)| is_single_voter)
     }
 }
 
