@@ -244,24 +244,6 @@ pub enum Outcome {
 }
 
 impl Outcome {
-    /// All outcomes.
-    pub const ALL: &'static [Self] = &[
-        Self::Connected,
-        Self::Answered,
-        Self::Refused,
-        Self::ConnectFailed,
-        Self::ConnectTimeout,
-        Self::TlsConnected,
-        Self::TlsFailed,
-        Self::TlsTimeout,
-        Self::UnexpectedStatus,
-        Self::UnexpectedContent,
-        Self::AnswerTimeout,
-        Self::InvalidAnswer,
-        Self::Closed,
-        Self::NotChecked,
-    ];
-
     /// Returns HAProxy's code for the outcome.
     #[must_use]
     pub const fn code(self) -> &'static str {

@@ -49,11 +49,6 @@ impl Reports {
         self.v6.clear();
         self.targets.clear();
     }
-
-    /// Returns true if there are no connections.
-    pub fn is_empty(&self) -> bool {
-        self.v4.is_empty() && self.v6.is_empty()
-    }
 }
 
 /// Connections that this balancer does not report.
