@@ -39,6 +39,8 @@ pub trait Table {
     fn find(key: Words<Self>) -> u32;
     /// See [`flow_hash::reserve`].
     fn reserve(key: Words<Self>) -> Reservation;
+    /// See [`flow_hash::claim`].
+    fn claim(home_index: u32) -> u32;
     /// See [`flow_hash::publish_overflow`].
     fn publish_overflow(index: u32) -> bool;
     /// See [`flow_hash::remove`].
@@ -79,6 +81,9 @@ macro_rules! table {
             });
             global_with_key!($suffix, $address, $words; fn reserve -> u64 = |key| {
                 flow_hash::reserve(&buckets::<$table>(), key)
+            });
+            global!($suffix; fn claim(home_index: u32) -> u32 {
+                flow_hash::claim(&buckets::<$table>(), home_index)
             });
             global!($suffix; fn publish_overflow(index: u32) -> bool {
                 flow_hash::publish_overflow(&buckets::<$table>(), index);
@@ -159,6 +164,11 @@ impl<T: Table> Buckets for TableBuckets<T> {
     #[inline(always)]
     fn find(&self, key: Words<T>) -> u32 {
         T::find(key)
+    }
+
+    #[inline(always)]
+    fn claim(&self, home_index: u32) -> u32 {
+        T::claim(home_index)
     }
 }
 

@@ -68,6 +68,11 @@ pub trait Buckets: Sized {
     fn find(&self, key: KeyOf<Self>) -> u32 {
         find(self, key)
     }
+    /// Calls [`claim`], for a table with an overflow area. The kernel program has a separate
+    /// function for this, so that the verifier checks its loop only once for both areas.
+    fn claim(&self, home_index: u32) -> u32 {
+        claim(self, home_index)
+    }
 }
 
 type KeyOf<L> = <<L as Buckets>::Bucket as Bucket>::Key;
@@ -342,17 +347,16 @@ fn lock<L: Buckets>(table: &L, home: HomeBucket) -> Option<(L::Bucket, u64)> {
     None
 }
 
-/// Claims a free bucket near `home` for `key`. Returns its index, or [`FULL`].
+/// Claims a free bucket near the home bucket `home_index`. Returns its index, or [`FULL`].
 #[inline(always)]
-fn claim<L: Buckets>(table: &L, home: HomeBucket, key: KeyOf<L>) -> u32 {
+pub fn claim<L: Buckets>(table: &L, home_index: u32) -> u32 {
     let mut distance = 0;
     while distance < L::PROBE_LIMIT {
-        let index = home.index + distance;
+        let index = home_index + distance;
         let Some(bucket) = table.bucket(index) else {
             return FULL;
         };
         if bucket.state() == FREE && bucket.compare_exchange_state(FREE, CLAIMED) == FREE {
-            bucket.set_key(key);
             return index;
         }
         distance += 1;
@@ -378,10 +382,13 @@ pub fn reserve<L: Buckets>(table: &L, key: KeyOf<L>) -> Reservation {
     let index = if home.may_exist(header) && table.find(key) != 0 {
         EXISTS
     } else if L::HAS_OVERFLOW {
-        claim_with_overflow(table, (hash, home), key)
+        claim_with_overflow(table, hash, home)
     } else {
-        claim(table, home, key)
+        claim(table, home.index)
     };
+    if let Some(bucket) = table.bucket(index) {
+        bucket.set_key(key);
+    }
     let distance = index.wrapping_sub(home.index) as u64;
     if index >= FULL {
         home_bucket.set_header(header);
@@ -393,19 +400,15 @@ pub fn reserve<L: Buckets>(table: &L, key: KeyOf<L>) -> Reservation {
 
 /// Counts the entry and claims a bucket for it, if necessary in the overflow area.
 #[inline(always)]
-fn claim_with_overflow<L: Buckets>(
-    table: &L,
-    (hash, home): (u32, HomeBucket),
-    key: KeyOf<L>,
-) -> u32 {
+fn claim_with_overflow<L: Buckets>(table: &L, hash: u32, home: HomeBucket) -> u32 {
     if table.add_to_count(1) < table.layout().entries {
-        let index = claim(table, home, key);
+        let index = table.claim(home.index);
         if index != FULL {
             return index;
         }
         let home = HomeBucket::overflow(table, hash);
         if let Some((overflow, header)) = lock(table, home) {
-            let index = claim(table, home, key);
+            let index = table.claim(home.index);
             if index != FULL {
                 return index;
             }

@@ -52,7 +52,7 @@ pub fn count_bytes<A: Address, P: Packet, T: Tables<A>>(packet: &mut P, tables: 
     if length == 0 || !headers.tcp.flags.is_plain_ack() || !tables.may_own_destination(headers) {
         return None;
     }
-    let flow = tables.flow_fast(headers)?.get();
+    let flow = tables.flow(&headers.key())?.get();
     let target = tables.target(flow.target())?;
     if tables.generation(flow.target()) == flow.generation {
         let key = flow.forward_key(|| headers.key(), &target);
