@@ -210,7 +210,7 @@ pub struct ServiceStatus {
     /// Open connections, including those to servers that get no new ones. `None`: not counted.
     #[serde(default)]
     pub connections: Option<u64>,
-    /// Its queue. `None`: it has none.
+    /// Its queue. `None`: the service has no queue.
     #[serde(default)]
     pub queue: Option<QueueStatus>,
     /// Limit of open connections. `None`: it has no limit of its own.
@@ -221,7 +221,7 @@ pub struct ServiceStatus {
     pub since_ms: u64,
 }
 
-/// Connections that wait for a server. Counters start with the agent.
+/// Connections that wait for a server. The counters are 0 when the agent starts.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct QueueStatus {
     /// Connections that wait now.
@@ -253,7 +253,8 @@ words! {
 }
 
 impl ServiceState {
-    /// Returns the state for display: with a full connection table, a target is not enough to serve.
+    /// Returns the state for display. If the connection table is full, even a service with a target
+    /// rejects new connections, so it is shown as `table-full`.
     pub fn label(self, table_is_full: bool) -> &'static str {
         match self {
             Self::Serving if table_is_full => "table-full",
@@ -284,8 +285,8 @@ pub struct PoolStatus {
     pub leader: Option<ServerName>,
     /// Term of the leader, if the servers report terms.
     pub term: Option<u64>,
-    /// How long the current leader has led, or how long there has been none. Restarts of the agent
-    /// do not matter.
+    /// How long the current leader has led, or how long there has been none. A restart of the agent
+    /// does not reset this time.
     #[serde(default)]
     pub leader_since_ms: Option<u64>,
     /// Number of leader changes.
@@ -342,9 +343,10 @@ pub struct ServerStatus {
     pub term: Option<u64>,
     /// Last check. `None`: none has finished yet.
     pub check: Option<CheckStatus>,
-    /// First failed check, if the last check failed with another code. It may be closer to the
-    /// cause: a server process that hangs first does not answer (`L7TOUT`). When its accept queue
-    /// is full, it no longer accepts connections (`L4TOUT`).
+    /// First failed check, if the last check failed with another code. The first failure often
+    /// shows the cause better. For example, a server process that hangs still accepts connections,
+    /// but does not answer (`L7TOUT`). Later, its accept queue is full, and connections time out
+    /// (`L4TOUT`).
     #[serde(default)]
     pub first_failure: Option<CheckStatus>,
     /// Time since the last change of `state`.
@@ -479,8 +481,8 @@ pub struct ServiceStats {
     pub load: LoadStats,
 }
 
-/// Rate and maxima of connections, measured once per second since the start of the agent. Shorter
-/// peaks can be missing.
+/// Rate and maxima of connections, measured once per second since the start of the agent. Peaks
+/// that last less than a second can be missed.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct LoadStats {
     /// Largest number of open connections.
@@ -518,7 +520,8 @@ pub struct TargetStats {
     /// after a leader change or a failure.
     #[serde(default)]
     pub cut_off: u64,
-    /// RST packets of the server for connections that it had accepted. A connection can have several.
+    /// RST packets of the server for connections that it had accepted. A connection can have
+    /// several.
     #[serde(default)]
     pub resets: u64,
     /// Rate and maxima.
@@ -580,6 +583,6 @@ impl fmt::Display for ReloadResponse {
 /// Body of all answers with another status than 200.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct ErrorResponse {
-    /// The error in one line. With status 422, one line for each error.
+    /// The error in one line. With status 422, the text has one line for each error.
     pub error: String,
 }

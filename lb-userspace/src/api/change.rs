@@ -44,7 +44,8 @@ pub struct ResumeRequest {
 /// Answer to `POST /v1/pause` and `POST /v1/resume`: the services that have changed.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PauseResponse {
-    /// One service for each listener. Empty if a service that should resume was not paused.
+    /// One service for each listener. After `POST /v1/resume`, the list is empty if the service was
+    /// not paused.
     pub services: Vec<ServiceName>,
 }
 

@@ -17,13 +17,13 @@ use crate::config::{Route, word::words};
 use down::down_servers;
 pub use down::{NO_ROLE, ONLY_CHECK_PORT_REFUSES};
 
-/// Usage of the connection table in percent from which on there is a warning.
+/// A warning is shown if at least this percentage of the connection table is used.
 const USAGE_WARNING_PERCENT: u64 = 90;
 
-/// Number of names in a list before the rest is summarized.
+/// Maximum number of names that a message lists. Further names are only counted.
 const NAMES_MAX: usize = 3;
 
-/// Reasons for rejected connections that are not intended, each with a description and a fix.
+/// The verdict reasons that show a lack of capacity, each with a description and a fix.
 const REFUSALS: [(Reason, &str, &str); 3] = [
     (
         Reason::PortsExhausted,
@@ -67,7 +67,7 @@ words! {
         Now = "now",
         /// Clients are served, but there is a problem.
         Soon = "soon",
-        /// No problem, but a difference to the configuration file.
+        /// There is no problem, but the running configuration differs from the file.
         Note = "note",
     }
 }
@@ -269,7 +269,7 @@ fn join_names(names: &[&str]) -> String {
     }
 }
 
-/// Returns a message for each unintended reason for which connections were rejected since
+/// Returns a message for each reason in [`REFUSALS`] with a higher counter in `verdicts` than in
 /// `earlier`.
 fn new_rejections(verdicts: &[VerdictStats], earlier: &[VerdictStats]) -> Vec<Concern> {
     let packets = |stats: &[VerdictStats], reason: Reason| {

@@ -14,8 +14,8 @@ pub struct Events {
 /// A change.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct AgentEvent {
-    /// Number of the event. It increases by one with each event, so that clients can ask for new
-    /// ones.
+    /// Number of the event. It increases by one with each event, so that clients can ask for only
+    /// the events that they have not seen.
     pub id: u64,
     /// Time of the event, as Unix time in milliseconds.
     pub at_ms: u64,
@@ -37,7 +37,8 @@ pub struct AgentEvent {
 }
 
 impl AgentEvent {
-    /// Creates an event without a subject. `id` and `at_ms` are set when it is stored.
+    /// Creates an event without a pool, server or service. `id` and `at_ms` are set when it is
+    /// stored.
     pub const fn new(kind: EventKind, text: String) -> Self {
         Self {
             id: 0,
@@ -72,7 +73,7 @@ words! {
         Configuration = "configuration",
         /// The agent has started or stopped.
         Agent = "agent",
-        /// Unknown to this version.
+        /// A kind of event that this version does not know.
         #[serde(other)]
         Other = "other",
     }

@@ -203,12 +203,12 @@ pub fn show_stat(status: &Status, stats: &Stats) -> String {
     csv
 }
 
-/// Data about a service.
+/// The data for the lines of one service: its frontend, its servers and its backend.
 struct ServiceRows<'a> {
     position: usize,
     service: &'a ServiceStatus,
     servers: &'a [ServerStatus],
-    /// Its counters. `None`: the agent does not know it yet.
+    /// The counters of the service. `None`: the agent has none for it yet.
     counts: Option<&'a ServiceStats>,
     /// Limit of open connections.
     max_connections: u64,
@@ -248,7 +248,8 @@ impl ServiceRows<'_> {
     }
 
     fn server(&self, index: usize, server: &ServerStatus) -> Cells {
-        let count = |pick: fn(&TargetStats) -> u64| self.traffic[index].map_or(0, pick).to_string();
+        let count =
+            |counter: fn(&TargetStats) -> u64| self.traffic[index].map_or(0, counter).to_string();
         let status = match server.state {
             ServerState::Up if !self.uses(server) => "NOLB",
             state => state.word(),
@@ -379,22 +380,22 @@ impl ServiceRows<'_> {
     }
 
     /// Returns a counter of the service.
-    fn count(&self, pick: fn(&ServiceStats) -> u64) -> u64 {
-        self.counts.map_or(0, pick)
+    fn count(&self, counter: fn(&ServiceStats) -> u64) -> u64 {
+        self.counts.map_or(0, counter)
     }
 
     /// Returns the sum of a counter of all targets.
-    fn sum(&self, pick: fn(&TargetStats) -> u64) -> u64 {
+    fn sum(&self, counter: fn(&TargetStats) -> u64) -> u64 {
         let targets = self.traffic.iter().flatten();
-        targets.map(|target| pick(target)).sum()
+        targets.map(|target| counter(target)).sum()
     }
 
     fn open(&self) -> u64 {
         self.sum(|target| target.open)
     }
 
-    /// Returns the largest number of open connections. The current number can be newer than the last
-    /// measurement.
+    /// Returns the largest number of open connections. The maximum is only measured once per
+    /// second, so the current number can be higher.
     fn open_max(&self) -> u64 {
         self.count(|service| service.load.open_max).max(self.open())
     }

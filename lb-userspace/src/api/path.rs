@@ -1,4 +1,5 @@
-//! Paths of the API, and their timeouts.
+//! Paths of the API, and their timeouts. The comment on each path begins with the type of its
+//! response.
 
 use std::time::Duration;
 

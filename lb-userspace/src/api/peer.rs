@@ -14,7 +14,8 @@ pub struct PeerStatus {
     /// True if all connections of the other balancer were received since the two are connected, and
     /// since this balancer has last reset connections.
     pub synced: bool,
-    /// Age of the newest state of which the other balancer has confirmed all connections.
+    /// Age of the newest state of which the other balancer has confirmed all connections. It has
+    /// confirmed every change that is older than this.
     pub updated_ms: Option<u64>,
     /// Why the balancers are not connected.
     pub problem: Option<String>,
@@ -39,7 +40,7 @@ impl PeerStatus {
     /// The reason for connections that were opened or reported a moment ago.
     pub const PENDING: &str = "they are not replicated yet";
 
-    /// Returns the state without any message of the balancer at `address`.
+    /// Returns the state before any message from the balancer at `address` has arrived.
     pub const fn new(address: IpAddr) -> Self {
         Self {
             address,
@@ -53,26 +54,29 @@ impl PeerStatus {
         }
     }
 
-    /// Returns true if this balancer has just started or was isolated, and still receives the
-    /// connections of the other one. If it gets the VIPs now, clients lose connections.
-    /// `has_servers_since_ms` is the time since it has reached its servers again.
+    /// Returns true if this balancer has just started or was isolated, and is still receiving the
+    /// connections of the other balancer. If this balancer got the VIPs now, clients would lose
+    /// connections. `has_servers_since_ms` is how long it has had a server that is UP.
     pub(super) const fn is_waiting_for_sync(&self, has_servers_since_ms: u64) -> bool {
-        const LONGEST_MS: u64 = 30_000;
-        /// After the start of a host, the first attempts to connect may fail.
-        const LONGEST_WITH_PROBLEM_MS: u64 = 5_000;
-        /// Connections to servers that were DOWN a moment ago are requested within this time.
-        const SHORTEST_MS: u64 = 500;
-        if self.connected && has_servers_since_ms < SHORTEST_MS {
+        const WAIT_MAX_MS: u64 = 30_000;
+        /// The wait if the balancers are not connected. It is not 0, because the first attempts to
+        /// connect may fail after a host has started.
+        const WAIT_MAX_WITH_PROBLEM_MS: u64 = 5_000;
+        /// After a server comes UP, this balancer requests the connections to it from the other
+        /// balancer within this time.
+        const WAIT_MIN_MS: u64 = 500;
+        if self.connected && has_servers_since_ms < WAIT_MIN_MS {
             return true;
         }
-        let longest = match self.problem {
-            Some(_) => LONGEST_WITH_PROBLEM_MS,
-            None => LONGEST_MS,
+        let wait_max_ms = match self.problem {
+            Some(_) => WAIT_MAX_WITH_PROBLEM_MS,
+            None => WAIT_MAX_MS,
         };
-        !self.synced && has_servers_since_ms < longest
+        !self.synced && has_servers_since_ms < wait_max_ms
     }
 
-    /// Adds connections that would end. Several calls with the same reason are combined.
+    /// Adds connections that would end if this host failed. Counts with the same reason are added
+    /// up.
     pub fn add_missing(&mut self, reason: &str, connections: u64) {
         if connections == 0 {
             return;

@@ -1,15 +1,15 @@
 //! Readiness of the balancer: `lb ready`, and `/readyz` on the HTTP port.
 //!
-//! This is about the balancer, not about the cluster behind it. During an election, all balancers
-//! lose their target, so it would not help to use another balancer. Services are only checked if
-//! they are named.
+//! Readiness describes the balancer, not the cluster behind it. During an election, all balancers
+//! lose their target, so it would not help to use another balancer. Therefore a service is only
+//! checked if the caller names it.
 
 use super::{NOT_CHECKED, ServerState, ServerStatus, ServiceState, Status};
 
 impl Status {
     /// Returns why the balancer is not ready, or `None` if it is. Each of `services` must have a
-    /// target. The status itself shows that the program is attached: the agent only answers after
-    /// that, and exits if it loses all network interfaces.
+    /// target. There is no need to check that the eBPF program is attached: the agent only answers
+    /// after it has attached the program, and exits if it loses all network interfaces.
     #[must_use]
     pub fn why_not_ready(&self, services: &[String]) -> Option<String> {
         if let Some(problem) = self.problems.first() {
@@ -23,7 +23,8 @@ impl Status {
                 peer.address
             ));
         }
-        // A server that was added later does not mean that the balancer has just started.
+        // Only wait for the first check of servers that have existed since the agent started. A
+        // server that was added later must not make the balancer unready.
         let unchecked =
             |server: &ServerStatus| server.check.is_none() && server.since_ms >= self.uptime_ms;
         if let Some((pool, server)) = self.servers().find(|(_, server)| unchecked(server)) {
@@ -41,8 +42,8 @@ impl Status {
                     "no service is named \"{wanted}\"; `lb status` lists them"
                 )),
                 Some(service) => match service.state {
-                    // Another balancer would not help: its service is not paused, and the planned
-                    // work would break its connections.
+                    // A paused service counts as ready. The other balancer has not paused the
+                    // service, so it would admit connections that the planned work then breaks.
                     ServiceState::Serving | ServiceState::Paused => None,
                     ServiceState::NoTarget => Some(format!("service \"{wanted}\" has no target")),
                 },
@@ -50,8 +51,8 @@ impl Status {
         })
     }
 
-    /// Returns how long this balancer has had a server without interruption, in milliseconds. If it has
-    /// none, returns the time since the start of the agent.
+    /// Returns how long this balancer has had a server that is UP without interruption, in
+    /// milliseconds. If no server is UP, returns the time since the start of the agent.
     fn has_servers_since_ms(&self) -> u64 {
         let servers = self.pools.iter().flat_map(|pool| &pool.servers);
         let up = servers.filter(|server| server.state == ServerState::Up);

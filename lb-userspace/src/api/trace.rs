@@ -95,7 +95,7 @@ pub struct Trace {
     pub server: Option<TraceServer>,
     /// The steps of the decision.
     pub steps: Vec<TraceStep>,
-    /// Number of attempts for `shares`. 0: one attempt shows the whole result.
+    /// Number of attempts for `shares`. It is 0 if all attempts would have the same result.
     pub attempts: u32,
     /// Results for other client ports, or for repeated attempts if the selection is random. The
     /// most frequent one is first.

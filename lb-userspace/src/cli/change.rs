@@ -105,7 +105,7 @@ pub(super) struct Clear {
     connection: Connection,
 }
 
-/// Parses a time for a command: at most 24 hours.
+/// Parses a duration of at most 24 hours.
 pub(super) fn parse_duration(text: &str) -> Result<Duration, String> {
     match humantime::parse_duration(text) {
         Ok(time) if time <= TIME_MAX => Ok(time),

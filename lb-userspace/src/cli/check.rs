@@ -43,7 +43,7 @@ struct CheckResult {
     #[serde(flatten)]
     counts: ReloadResponse,
     errors: Vec<Finding>,
-    /// What this host lacks, without `--host`.
+    /// Missing or invalid files that the configuration names. With `--host`, they are errors.
     warnings: Vec<Finding>,
 }
 
@@ -123,7 +123,8 @@ pub(super) fn execute(arguments: &Arguments, out: &mut dyn Write) -> Result<(), 
     }
 }
 
-/// Finds what `lb run` rejects in a configuration that follows all rules for the file.
+/// Checks a configuration that was parsed without errors for further problems: no interface or
+/// cgroup, missing files, and with `--host` anything else that this host lacks.
 fn check(mut config: Config, arguments: &Arguments) -> Result<CheckResult, Failure> {
     if !arguments.interface.is_empty() {
         config.interfaces.clone_from(&arguments.interface);

@@ -18,7 +18,8 @@ use tokio::time::timeout;
 use crate::api;
 use crate::shell::process::open_files;
 
-/// Extra time for the response. The agent's own timeout ends first, so its error is shown.
+/// How much longer than the agent's own timeout the client waits, so that the agent's error message
+/// can still arrive.
 const EXTRA_TIMEOUT: Duration = Duration::from_secs(1);
 /// Maximum size of a response. Enough for a million connections with long names.
 const BODY_MAX: usize = 256 << 20;
@@ -82,7 +83,7 @@ pub enum RequestError {
         /// The problems, one per line.
         problems: String,
     },
-    /// The response has another format.
+    /// The response does not have the expected format.
     #[error("the agent's response has an unknown format; use the same version of lb as the agent")]
     InvalidResponse(#[source] serde_json::Error),
 }
@@ -91,7 +92,8 @@ fn explain_connect_error(cause: &io::Error) -> String {
     let fix = "`systemctl status lb` shows why. If the agent has another socket, use --socket";
     match cause.kind() {
         io::ErrorKind::NotFound => format!("it does not run; {fix}"),
-        // A regular stop removes the socket, and the eBPF programs.
+        // The socket file exists, but no process listens. A regular stop would have removed the
+        // socket and the eBPF programs, so the agent has died.
         io::ErrorKind::ConnectionRefused => {
             "it has died, and the kernel forwards connections with its last settings, also after a \
              leader change; `systemctl status lb` shows why, and `systemctl restart lb` keeps open \
@@ -116,7 +118,7 @@ pub(super) fn get(socket: &Path, path: &str) -> Result<Vec<u8>, RequestError> {
 /// Requests `path` from the agent, and parses the response.
 ///
 /// # Errors
-/// As for [`get`], or the response has another format.
+/// As for [`get`], or the response does not have the expected format.
 pub(super) fn fetch<T: DeserializeOwned>(socket: &Path, path: &str) -> Result<T, RequestError> {
     parse(&get(socket, path)?)
 }
@@ -124,7 +126,7 @@ pub(super) fn fetch<T: DeserializeOwned>(socket: &Path, path: &str) -> Result<T,
 /// Parses the JSON of a response.
 ///
 /// # Errors
-/// The response has another format.
+/// The response does not have the expected format.
 pub(super) fn parse<T: DeserializeOwned>(body: &[u8]) -> Result<T, RequestError> {
     serde_json::from_slice(body).map_err(RequestError::InvalidResponse)
 }
@@ -190,7 +192,7 @@ async fn send_request(
     body: Vec<u8>,
     time_limit: Duration,
 ) -> Result<(StatusCode, Vec<u8>), RequestError> {
-    // This never waits: it fails if the accept queue is full.
+    // `connect` needs no timeout: on a Unix socket, it fails at once if the accept queue is full.
     let stream = UnixStream::connect(socket).await;
     let stream = stream.map_err(|cause| RequestError::Unreachable {
         socket: socket.to_owned(),

@@ -46,8 +46,8 @@ impl Severity {
 
 /// Returns true if colors are enabled.
 pub(super) fn has_colors() -> bool {
-    static COLOURFUL: OnceLock<bool> = OnceLock::new();
-    *COLOURFUL.get_or_init(|| is_interactive() && !is_set("NO_COLOR"))
+    static HAS_COLORS: OnceLock<bool> = OnceLock::new();
+    *HAS_COLORS.get_or_init(|| is_interactive() && !is_set("NO_COLOR"))
 }
 
 /// Returns true if standard output is a terminal that can move its cursor.

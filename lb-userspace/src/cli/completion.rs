@@ -1,4 +1,5 @@
-//! Shell completion. The shell runs `lb` for it, so names come from the running agent.
+//! Shell completion. The shell runs `lb` to get the candidates, so `lb` can ask the running agent
+//! for the names of services, pools and servers.
 
 use std::collections::BTreeSet;
 
@@ -12,8 +13,8 @@ use crate::api::{AdminState, Status, path};
 /// The shell sets this variable when it runs `lb` to complete a command line.
 const VARIABLE: &str = "LB_COMPLETE";
 
-/// The files with the completions, below the data directory. Each asks `lb` for the code, so that it
-/// always fits the installed version.
+/// The completion files: their paths below the data directory, and their contents. Each file gets
+/// the actual script from `lb`, so that the script always matches the installed version.
 pub(super) const FILES: [(&str, &str); 3] = [
     (
         "bash-completion/completions/lb",

@@ -1,4 +1,4 @@
-//! `lb detach`: removes what a stopped agent has left.
+//! `lb detach`: removes the eBPF programs and VIPs that a stopped agent has left behind.
 
 use std::io::Write;
 use std::path::PathBuf;

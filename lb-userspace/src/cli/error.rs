@@ -141,7 +141,7 @@ impl Failure {
             line += &format!(": {error}");
             cause = error.source();
         }
-        // Compare texts, because the original error may be hidden in another one.
+        // Search the text, because the `io::Error` may be wrapped in an error of another type.
         let too_many_files = io::Error::from_raw_os_error(libc::EMFILE).to_string();
         if line.contains(&too_many_files) {
             line += "; increase the limit (`ulimit -n`, LimitNOFILE=)";

@@ -32,7 +32,7 @@ pub(super) struct Arguments {
 }
 
 impl Arguments {
-    /// Returns the API path for all events after the event `last`.
+    /// Returns the API path for all events after the event with the ID `last`.
     fn path(&self, last: u64) -> String {
         let pool = self.pool.as_ref();
         let pool = pool.map_or(String::new(), |pool| format!("&pool={pool}"));
@@ -56,12 +56,16 @@ pub(super) fn execute(arguments: &Arguments, out: &mut dyn Write) -> Result<(), 
 /// Prints old and new events. Continues after the agent restarts.
 fn follow(arguments: &Arguments, out: &mut dyn Write) -> Result<(), Failure> {
     let Connection { socket, json } = &arguments.connection;
-    let mut last = None;
+    let mut last_id = None;
     let mut is_disconnected = false;
     loop {
-        match client::fetch(socket, &arguments.path(last.unwrap_or(0))) {
+        match client::fetch(socket, &arguments.path(last_id.unwrap_or(0))) {
             Ok(Events { events }) => {
-                last = events.last().map(|newest| newest.id).or(last).or(Some(0));
+                last_id = events
+                    .last()
+                    .map(|newest| newest.id)
+                    .or(last_id)
+                    .or(Some(0));
                 is_disconnected = false;
                 if *json {
                     // One event per line, so that programs can process a stream.
@@ -73,7 +77,9 @@ fn follow(arguments: &Arguments, out: &mut dyn Write) -> Result<(), Failure> {
                 }
                 out.flush()?;
             }
-            Err(error) if last.is_none() || matches!(error, RequestError::InvalidResponse(_)) => {
+            Err(error)
+                if last_id.is_none() || matches!(error, RequestError::InvalidResponse(_)) =>
+            {
                 return Err(error.into());
             }
             Err(error) => {

@@ -12,11 +12,11 @@ use super::{Connection, Failure, client, print_json};
 use crate::api::{PauseRequest, PauseResponse, PeerStatus, ResumeRequest, Status, path, printable};
 use crate::config::ServiceName;
 
-/// Time for the handshakes that have begun before the pause.
+/// How long to wait for handshakes that began before the pause to finish.
 const HANDSHAKE_TIME: Duration = Duration::from_millis(500);
 /// How long the other balancer may take to get the last connections.
 const REPLICATION_TIME: Duration = Duration::from_secs(5);
-/// Time between two looks at the state of the replication.
+/// Time between two requests for the state of the replication.
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 #[derive(Debug, clap::Args)]
@@ -71,8 +71,8 @@ fn prepare(socket: &Path, timeout: Duration) -> Result<PeerStatus, Failure> {
     if prepared.is_err() {
         for service in paused {
             let request = ResumeRequest { service };
-            // The reason for the failure is more important than another one here. A service resumes
-            // by itself, too.
+            // Ignore an error of this request, so that the original failure is reported. The
+            // service also resumes by itself after the timeout.
             drop(client::post(socket, path::RESUME, &request));
         }
     }
@@ -104,10 +104,10 @@ fn pause_services(
 /// Waits until the other balancer has all connections that were open before the call.
 fn wait_until_replicated(socket: &Path) -> Result<PeerStatus, Failure> {
     thread::sleep(HANDSHAKE_TIME);
-    let begun = Instant::now();
+    let start = Instant::now();
     loop {
         let status: Status = client::fetch(socket, path::STATUS)?;
-        let waited = begun.elapsed();
+        let waited = start.elapsed();
         let peer = connected_peer(&status)?;
         let is_current = peer
             .updated_ms
@@ -123,8 +123,9 @@ fn wait_until_replicated(socket: &Path) -> Result<PeerStatus, Failure> {
     }
 }
 
-/// Fails if connections would end. Those that are not replicated yet do not count, because the numbers
-/// of connections are a second old. `updated_ms` shows whether the other balancer has the newest ones.
+/// Fails if a handover would end connections. Connections that are only waiting to be replicated
+/// are ignored, because the counts are up to a second old. `wait_until_replicated` uses
+/// `updated_ms` instead to check that the other balancer has the newest connections.
 fn check_survival(peer: &PeerStatus) -> Result<(), Failure> {
     let missing = peer.missing.iter();
     let missing = missing.filter(|missing| missing.reason != PeerStatus::PENDING);

@@ -6,8 +6,8 @@ use serde_json::{Value, json};
 use super::{status, top};
 use crate::api::{NOT_CHECKED, Stats, Status};
 
-/// What has happened, the changes to a healthy status by JSON pointer, the beginning of the first
-/// line, and the next step in it.
+/// A test case: the name of the incident, the changes to a healthy status as JSON pointers with
+/// values, the expected beginning of the first line, and the next step that this line must contain.
 type Incident = (
     &'static str,
     Vec<(&'static str, Value)>,
@@ -68,7 +68,7 @@ fn the_first_line_names_the_cause_and_the_next_step() {
             (PROBLEM, json!("no server claims to lead")),
         ]
     };
-    let both = |code: &str, detail: &str| {
+    let both_servers_down = |code: &str, detail: &str| {
         let check = check(code, detail);
         let down = [(N1_STATE, json!("DOWN")), (N2_STATE, json!("DOWN"))];
         let checks = [(N1_CHECK, check.clone()), (N2_CHECK, check)];
@@ -109,20 +109,20 @@ fn the_first_line_names_the_cause_and_the_next_step() {
         ),
         (
             "this host has no free file descriptors",
-            both(NOT_CHECKED, no_files),
+            both_servers_down(NOT_CHECKED, no_files),
             "problem: db-write rejects new connections: no server of db is UP.",
             "lb cannot check the servers: lb has reached its limit of 1024 open files; raise it",
         ),
         (
             "this host has no CA certificates",
-            both(NOT_CHECKED, no_ca),
+            both_servers_down(NOT_CHECKED, no_ca),
             "problem: db-write rejects new connections: no server of db is UP.",
             "lb cannot check the servers: this host has no trusted CAs: install ca-certificates",
         ),
         (
             "the network interface of this host is down",
             [
-                &both("L4CON", no_route)[..],
+                &both_servers_down("L4CON", no_route)[..],
                 &[("/problems", json!([interface_down]))],
             ]
             .concat(),
@@ -131,7 +131,7 @@ fn the_first_line_names_the_cause_and_the_next_step() {
         ),
         (
             "all servers have stopped",
-            both("L4CON", "connection refused"),
+            both_servers_down("L4CON", "connection refused"),
             "problem: db-write rejects new connections: no server of db is UP.",
             "No process listens at 10.0.0.11:8008 and 10.0.0.11:8008: start the servers",
         ),

@@ -255,7 +255,7 @@ impl Connection {
         print: impl FnOnce(&T, &mut dyn Write) -> io::Result<()>,
     ) -> Result<(), Failure> {
         match &response {
-            // Unchanged, so that fields that this version does not know are included.
+            // Print the body unchanged, so that it includes fields that this version does not know.
             Ok(body) if self.json => {
                 out.write_all(body)?;
                 writeln!(out)?;
@@ -272,21 +272,22 @@ impl Connection {
     }
 }
 
-/// Moves `--socket` and `--json` from before the command to behind it: `lb --json status` means
-/// `lb status --json`. So a command without such an option rejects it.
+/// Moves `--socket` and `--json` from before the command to after it: `lb --json status` means
+/// `lb status --json`. Unlike with a global option, a command that does not support the option then
+/// rejects it.
 fn move_options_behind_command(mut arguments: Vec<OsString>) -> Vec<OsString> {
-    let mut command = 1;
+    let mut command_index = 1;
     while let Some(argument) = arguments
-        .get(command)
+        .get(command_index)
         .and_then(|argument| argument.to_str())
     {
-        command += match argument {
+        command_index += match argument {
             "--socket" => 2,
             _ if argument == "--json" || argument.starts_with("--socket=") => 1,
             _ => break,
         };
     }
-    if let Some(options_and_command) = arguments.get_mut(1..=command) {
+    if let Some(options_and_command) = arguments.get_mut(1..=command_index) {
         options_and_command.rotate_right(1);
     }
     arguments

@@ -21,7 +21,7 @@ pub(super) struct Arguments {
     socket: PathBuf,
 }
 
-/// The commands of `lb` in the report.
+/// The commands of `lb` that are run for the report.
 const OWN_COMMANDS: [&str; 7] = [
     "status",
     "stats",
@@ -32,7 +32,7 @@ const OWN_COMMANDS: [&str; 7] = [
     "stats --json",
 ];
 
-/// The other commands in the report. Some of them may not be installed.
+/// The other programs that are run for the report. Some of them may not be installed.
 const HOST_COMMANDS: [&str; 18] = [
     "systemctl status --no-pager --lines 0 lb lb-datapath",
     "journalctl --no-pager --unit lb --lines 1000",

@@ -1,4 +1,4 @@
-//! `lb reset`: ends the connections of a client at both ends.
+//! `lb reset`: resets the connections of a client at both ends.
 
 use std::io::{self, Write};
 use std::net::SocketAddr;

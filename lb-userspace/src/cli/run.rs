@@ -109,7 +109,7 @@ pub(super) fn execute(arguments: Arguments) -> Result<(), Failure> {
     Ok(outcome?)
 }
 
-/// Starts the log on standard error with this `level`, unless RUST_LOG has another one.
+/// Starts the log on standard error with this `level`, unless `RUST_LOG` sets a level.
 ///
 /// # Errors
 /// The thread for the log cannot be started.

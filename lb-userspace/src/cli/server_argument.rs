@@ -11,7 +11,7 @@ use crate::config::{PoolName, Route, ServerKey, ServerName, is_valid_name};
 pub(super) enum ServerArgument {
     /// `POOL/SERVER`.
     Complete(ServerKey),
-    /// Only the server's name. This is an error, which suggests complete names.
+    /// Only the server's name. `key` rejects it with an error that suggests complete names.
     WithoutPool(ServerName),
 }
 
@@ -31,7 +31,7 @@ impl ServerArgument {
     /// Returns the pool and the name of the server.
     ///
     /// # Errors
-    /// The pool is missing. The message has the servers that may be meant.
+    /// The pool is missing. The message lists the servers with this name.
     pub(super) fn key(&self, connection: &Connection) -> Result<ServerKey, Failure> {
         let server = match self {
             Self::Complete(key) => return Ok(key.clone()),
@@ -87,7 +87,8 @@ impl Confirmation {
     }
 }
 
-/// Returns a warning if services lose their only server without this one, because it is the leader.
+/// Returns a warning if the server is the leader, and services with the route `leader` currently
+/// use it.
 fn leader_warning(status: &Status, (pool, server): &ServerKey) -> Option<String> {
     let mut pools = status.pools.iter();
     pools.find(|known| known.name == *pool && known.leader.as_ref() == Some(server))?;

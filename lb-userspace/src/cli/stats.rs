@@ -139,7 +139,8 @@ fn print_services(
     table.print(out)
 }
 
-/// Prints the targets, with rates instead of most totals, because there is no room for both.
+/// Prints the targets. If `rates` is given, rates replace most totals, because a line is too short
+/// for both.
 fn print_targets(
     targets: &[TargetStats],
     rates: Option<&Rates<'_>>,

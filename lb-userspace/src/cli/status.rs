@@ -110,7 +110,7 @@ pub(super) fn print(status: &Status, out: &mut dyn Write) -> io::Result<()> {
     Ok(())
 }
 
-/// Prints how many connections would survive a failure of this host, and why others would not.
+/// Prints how many connections would survive a failure of this host, and why the rest would not.
 fn print_peer(peer: &PeerStatus, out: &mut dyn Write) -> io::Result<()> {
     let PeerStatus {
         address,
@@ -174,7 +174,7 @@ fn print_services(
     table.left("TARGETS", targets).print(out)
 }
 
-/// Formats the queue: `140, 341ms`.
+/// Formats the number of waiting connections and the longest waiting time: `140, 341ms`.
 fn waiting(service: &ServiceStatus) -> String {
     match service.queue {
         None => "-".to_owned(),
@@ -214,7 +214,7 @@ fn print_pool(pool: &PoolStatus, out: &mut dyn Write) -> io::Result<()> {
     }
     writeln!(out)?;
     // Hide columns that would be empty.
-    let any_server = |is: fn(&ServerStatus) -> bool| pool.servers.iter().any(is);
+    let any_server = |condition: fn(&ServerStatus) -> bool| pool.servers.iter().any(condition);
     let mut table = Table::new(&pool.servers)
         .left("SERVER", |server| server.name.to_string())
         .left("ADDRESS", server_address)

@@ -1,7 +1,8 @@
 //! Formats tables, numbers and durations.
 //!
-//! The output is the same on a terminal, in a pipe and in a file, except for colors. Only the last
-//! cell of a row can contain spaces, so that tools such as `awk` can split the columns.
+//! The output is the same on a terminal, in a pipe and in a file, except for colors. Numbers and
+//! durations contain no spaces, so that tools such as `awk` can split the columns. Text with spaces
+//! is in the last column, except for the optional columns WAITING, WEIGHT and AGENT of `lb status`.
 
 use std::io::{self, Write};
 
@@ -143,7 +144,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn quantities_keep_five_digits_then_take_a_unit() {
+    fn quantities_with_more_than_five_digits_get_a_unit() {
         let cases = [
             (0, "0"),
             (99_999, "99999"),

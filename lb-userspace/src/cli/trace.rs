@@ -83,8 +83,8 @@ fn print(trace: &Trace, out: &mut dyn Write) -> io::Result<()> {
     Ok(())
 }
 
-/// Formats a share, for example `n1 34 %`. If these connections got no server, the reason is in
-/// place of its name.
+/// Formats a share, for example `n1 34 %`. If these connections got no server, the verdict reason
+/// is shown instead of a server name.
 fn describe(share: &TraceShare, attempts: u32) -> String {
     let percent = f64::from(share.count) * 100.0 / f64::from(attempts);
     let server = share.server.as_ref().filter(|_| share.reason == "opened");

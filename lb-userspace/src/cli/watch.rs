@@ -61,12 +61,12 @@ impl Watch {
         if in_place {
             out.queue(Clear(ClearType::All))?;
         }
-        let mut answered = false;
+        let mut has_answered = false;
         loop {
             let mut output = Vec::new();
             match show(&mut output) {
-                Ok(()) => answered = true,
-                Err(failure) if !answered || plain => return Err(failure),
+                Ok(()) => has_answered = true,
+                Err(failure) if !has_answered || plain => return Err(failure),
                 // The agent may come back.
                 Err(failure) => writeln!(output, "{}", failure.message())?,
             }

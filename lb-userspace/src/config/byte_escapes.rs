@@ -8,7 +8,7 @@ use toml::de::{DeTable, DeValue};
 
 use super::problem::Problems;
 
-/// Reports all strings in `table` with such an escape.
+/// Reports all strings in `table` that have an escape `\xHH` above 0x7f.
 pub(super) fn report_byte_escapes(table: &DeTable<'_>, text: &str, problems: &Problems) {
     for value in table.values() {
         report_value(value, text, problems);
@@ -22,16 +22,16 @@ fn report_value(value: &Spanned<DeValue<'_>>, text: &str, problems: &Problems) {
             .iter()
             .for_each(|value| report_value(value, text, problems)),
         // A string with such an escape always has a non-ASCII character.
-        DeValue::String(read) if !read.is_ascii() => {
+        DeValue::String(string) if !string.is_ascii() => {
             let literal = text.get(value.span()).unwrap_or_default();
             if let Some(escape) = find_byte_escape(literal) {
-                let (at, byte) = (
+                let (escape_text, byte) = (
                     &literal[escape.clone()],
                     &literal[escape.end - 2..escape.end],
                 );
                 let start = value.span().start + escape.start;
                 let reason = format!(
-                    "{at} is a character with two bytes; for a single byte, write the whole value \
+                    "{escape_text} is a character with two bytes; for a single byte, write the whole value \
                      as {{ hex = \"… {byte} …\" }}"
                 );
                 problems.report(&(start..start), reason);

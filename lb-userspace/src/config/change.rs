@@ -41,10 +41,10 @@ pub enum Change {
         /// 1 to 256.
         #[serde(default)]
         weight: Option<u32>,
-        /// The port for health checks. Default: the one of the pool.
+        /// The port for health checks. Default: the check port of the pool.
         #[serde(default)]
         check_port: Option<u16>,
-        /// Maximum of open connections.
+        /// Maximum number of open connections.
         #[serde(default)]
         max_connections: Option<u32>,
     },

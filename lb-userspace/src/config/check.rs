@@ -151,7 +151,8 @@ fn read_kind(
     }
 }
 
-/// Reports keys that an HTTP check without a path cannot have. It only asks for the role.
+/// Validates an HTTP check without a path. Such a check only asks for the role, so the pool needs
+/// `role`, and the keys for the check's own request are not allowed.
 fn check_missing_path(fields: &mut Fields<'_>, role_key: RoleTable) {
     if role_key == RoleTable::Absent {
         let reason = "an http check without a role needs a path; add path = \"/health\"";

@@ -23,8 +23,8 @@ pub struct Check {
     pub headers: Vec<Header>,
     /// The check port of servers without `check_port`. `None`: the port for clients' connections.
     pub port: Option<u16>,
-    /// If the check port differs from the port for clients' connections: whether that port must
-    /// accept connections, too. Default true.
+    /// Whether the port for clients' connections must accept connections, too, if it differs from
+    /// the check port. Default true.
     pub service_port: bool,
     /// Time from the start of a check to the start of the next one. Default 1 s.
     #[serde(serialize_with = "print::duration")]
@@ -96,7 +96,7 @@ impl Check {
         }
     }
 
-    /// Returns the check for one server: the settings of the pool with those of the server.
+    /// Returns the check for one server: the settings in `server_check` override those of the pool.
     #[must_use]
     pub fn for_server(&self, server_check: ServerCheck) -> Self {
         let interval = server_check.interval.unwrap_or(self.interval);
@@ -302,7 +302,7 @@ pub struct RoleCheck {
     pub lag: Option<Extractor>,
     /// Replicas with a greater lag, or without a known one, get no reads. `None`: no limit.
     pub max_lag: Option<u64>,
-    /// The path of an endless response with a line of JSON for each change.
+    /// The path of a streaming response, in which the server sends a line of JSON for each change.
     pub watch: Option<String>,
     /// The name of the primary at the Redis Sentinels, which report the primary and its term.
     /// `None`: no Sentinels.
@@ -361,9 +361,9 @@ pub enum RoleSource {
         #[serde(serialize_with = "print::role_page")]
         replica: RolePage,
     },
-    /// One response shows the role: that of an HTTP request, or of the TCP check.
+    /// A single response shows the role: the response to an HTTP request, or to the TCP check.
     Answer {
-        /// `None`: the response to the TCP check.
+        /// The HTTP request. `None`: the response to the TCP check is used.
         #[serde(flatten)]
         page: Option<RoleRequest>,
         /// The condition for the leader. It is evaluated first.

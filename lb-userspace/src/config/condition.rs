@@ -46,7 +46,8 @@ pub(super) fn read_condition(mut table: Fields<'_>) -> Option<Condition> {
     let test = if is_json {
         json_test(&mut table)
     } else {
-        // These keys are known, but need a `pointer`.
+        // Mark these keys as known, so that they are not reported as unknown. They only have an
+        // effect with `pointer`.
         for key in ["equals", "same_as", "differs_from"] {
             table.value(key);
         }
@@ -188,6 +189,6 @@ fn parse_expected_values(value: &DeValue<'_>) -> Result<Vec<String>, String> {
             .iter()
             .map(|element| text(element.get_ref()))
             .collect(),
-        one => Ok(vec![text(one)?]),
+        single_value => Ok(vec![text(single_value)?]),
     }
 }

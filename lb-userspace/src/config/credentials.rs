@@ -1,7 +1,7 @@
-//! `tls` and `headers`: the certificates and credentials of health checks. Has the types, and
-//! reads them from the configuration.
+//! `tls` and `headers`: the certificates and credentials of health checks. This module defines
+//! their types and reads them from the configuration.
 //!
-//! The files that are named here are read by `shell::checks::credentials`.
+//! The files that these keys name are read by `shell::checks::credentials`.
 
 use std::fmt;
 use std::path::PathBuf;
@@ -36,7 +36,7 @@ pub struct Tls {
     /// The client certificate and its intermediate certificates, as PEM. `None`: no client
     /// certificate.
     pub certificate: Option<FileReference>,
-    /// The private key of the client certificate. `None`: it is in the same file.
+    /// The private key of the client certificate. `None`: the key is in the file `certificate`.
     pub key: Option<FileReference>,
     /// The expected name in the server's certificate. `{name}` stands for the name of the server.
     /// `None`: the server's address.

@@ -239,14 +239,14 @@ impl ParsedFile<'_> {
             targets += (self.pool_of(service).map_or(0, count) * listener_count) as u64;
             rules += service.rules.len() * listener_count;
             // Target ID 0 is reserved.
-            let exceeded_limits = [
+            let limits = [
                 ("services", services, ServiceId::CAPACITY),
                 ("targets", targets, TargetId::CAPACITY - 1),
             ];
-            let exceeded_limits = exceeded_limits
+            let exceeded_limit = limits
                 .into_iter()
                 .find(|(_, used, maximum)| *used > u64::from(*maximum));
-            if let Some((kind, used, maximum)) = exceeded_limits {
+            if let Some((kind, used, maximum)) = exceeded_limit {
                 let reason = format!(
                     "too many {kind}: {used} up to this service, but the maximum is {maximum}; use \
                      fewer services, or fewer servers in their pools"
@@ -266,7 +266,7 @@ impl ParsedFile<'_> {
     }
 }
 
-/// Reports an address that packets from other hosts cannot have.
+/// Reports a loopback address, or any other address that other hosts cannot reach.
 fn check_loopback(key: &str, address: SocketAddr, span: &Range<usize>, problems: &Problems) {
     if let Err(reason) = check_unicast(address.ip()) {
         problems.report(span, format!("{key}: {reason}"));

@@ -62,8 +62,8 @@ impl Template {
     pub(crate) fn parse(text: &str) -> Result<Self, String> {
         let mut parts = Vec::new();
         let mut rest = text;
-        while let Some((before, behind)) = rest.split_once('{') {
-            let Some((inner, after)) = behind.split_once('}') else {
+        while let Some((before, after_brace)) = rest.split_once('{') {
+            let Some((inner, after)) = after_brace.split_once('}') else {
                 return Err(format!("\"{text}\" has a {{ without a }}"));
             };
             parts.push(TemplatePart::Text(before.to_owned()));
@@ -172,7 +172,8 @@ impl Discover {
             }
             members.push(member);
         }
-        // A server that is not in its own list has left the cluster, or the list is something else.
+        // If the server is not in its own list, it has left the cluster, or the response is not a
+        // member list.
         if !members
             .iter()
             .any(|member| member.address == reporting_server)
@@ -198,7 +199,7 @@ impl Discover {
             Some(template) => resolve_address(&template.fill(entry)?, known)?.0,
             None => SocketAddr::new(address.ip(), check.port.unwrap_or(address.port())),
         };
-        // Only a server on this host can name members with loopback addresses.
+        // Loopback addresses are only accepted in a list from a server on this host.
         if !reporting_server.ip().is_loopback() {
             value::check_unicast(address.ip())?;
             value::check_unicast(check_address.ip())?;
@@ -240,7 +241,7 @@ pub struct Member {
 }
 
 impl Member {
-    /// Returns the addresses for connections and for health checks.
+    /// Returns the address for connections and the address for health checks.
     pub fn resolve_address(&self) -> (SocketAddr, SocketAddr) {
         (self.address, self.check_address)
     }
@@ -350,7 +351,7 @@ mod tests {
         Template::parse(text).unwrap()
     }
 
-    fn raft() -> Discover {
+    fn raft_discover() -> Discover {
         fixtures::discover_config()
     }
 
@@ -359,9 +360,9 @@ mod tests {
         json!({ "id": id, "api": format!("{ip}:8081"), "health": format!("{ip}:10002") })
     }
 
-    fn listed(list: &[Json]) -> Result<Vec<Member>, String> {
+    fn parse_list(list: &[Json]) -> Result<Vec<Member>, String> {
         let answer = json!({ "members": list });
-        raft().parse_members(
+        raft_discover().parse_members(
             &fixtures::pool().check,
             fixtures::server_address(1),
             &answer,
@@ -373,7 +374,7 @@ mod tests {
     fn configured_servers_keep_their_settings() {
         let mut pool = fixtures::pool();
         pool.servers[0].weight = 3;
-        let servers = pool.servers_for_members(&listed(&[member(1), member(4)]).unwrap());
+        let servers = pool.servers_for_members(&parse_list(&[member(1), member(4)]).unwrap());
         assert_eq!(servers[0], pool.servers[0]);
         assert_eq!(servers[1].name, "n4".into());
         assert_eq!(servers[1].address, fixtures::server_address(4));
@@ -388,7 +389,7 @@ mod tests {
             name: template("{/name}"),
             address: template("{/host}:{/port}"),
             check_address: None,
-            ..raft()
+            ..raft_discover()
         };
         let answer = json!({ "members": [
             { "name": "pg1", "host": "10.0.0.11", "port": 8081 },
@@ -413,15 +414,15 @@ mod tests {
             { "id": 1, "api": "pg1.example:8081", "health": "pg1.example:10001" },
             { "id": 4, "api": "10.0.0.14:8081", "health": "10.0.0.14:10001" },
         ]});
-        let hosts = raft().host_names(&answer);
+        let hosts = raft_discover().host_names(&answer);
         let hosts: Vec<String> = hosts.iter().map(Host::to_string).collect();
         assert_eq!(hosts, ["pg1.example:8081", "pg1.example:10001"]);
         let check = fixtures::pool().check;
         let read = |known: &HostLookups| {
-            raft().parse_members(&check, fixtures::server_address(1), &answer, known)
+            raft_discover().parse_members(&check, fixtures::server_address(1), &answer, known)
         };
         let known =
-            |port: u16, place| (Host::parse(&format!("pg1.example:{port}")).unwrap(), place);
+            |port: u16, result| (Host::parse(&format!("pg1.example:{port}")).unwrap(), result);
         let at = |port| Ok(SocketAddr::new(fixtures::server_address(1).ip(), port));
         let members = read(&HostLookups::from([
             known(8081, at(8081)),
@@ -449,16 +450,19 @@ mod tests {
         let error_with = |key: &str, value: Json| {
             let mut invalid_member = member(4);
             invalid_member[key] = value;
-            listed(&[member(1), invalid_member]).unwrap_err()
+            parse_list(&[member(1), invalid_member]).unwrap_err()
         };
         let errors = [
-            (listed(&[]).unwrap_err(), "is not in its own member list"),
             (
-                listed(&[member(2)]).unwrap_err(),
+                parse_list(&[]).unwrap_err(),
                 "is not in its own member list",
             ),
             (
-                listed(&[member(1), member(1)]).unwrap_err(),
+                parse_list(&[member(2)]).unwrap_err(),
+                "is not in its own member list",
+            ),
+            (
+                parse_list(&[member(1), member(1)]).unwrap_err(),
                 "have the same name or address",
             ),
             (error_with("id", json!("a b")), "is not a valid name"),
@@ -471,7 +475,7 @@ mod tests {
             assert!(reason.contains(expected), "{reason}");
         }
         let check = fixtures::pool().check;
-        let no_list = raft().parse_members(
+        let no_list = raft_discover().parse_members(
             &check,
             fixtures::server_address(1),
             &json!({}),
@@ -483,7 +487,7 @@ mod tests {
         );
         let many: Vec<Json> = (1..=65).map(member).collect();
         assert_eq!(
-            listed(&many).unwrap_err(),
+            parse_list(&many).unwrap_err(),
             "65 members are too many; the maximum is 64"
         );
     }

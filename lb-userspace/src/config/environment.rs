@@ -1,5 +1,5 @@
 //! Replaces `${env:NAME}` in the strings of a configuration by the value of an environment
-//! variable. `${env:NAME:-DEFAULT}` has a default.
+//! variable. `${env:NAME:-DEFAULT}` gives `DEFAULT` if the variable is not set or is empty.
 //!
 //! This is the syntax of the OpenTelemetry Collector. Unlike `$NAME` in HAProxy and Vector, it does
 //! not change regular expressions and passwords that contain a `$`.
@@ -34,7 +34,7 @@ fn replace_in_value(
             .iter_mut()
             .for_each(|value| replace_in_value(value, variable, problems)),
         DeValue::String(text) if text.contains(START) => {
-            *text = replaced(text, variable, &span, problems).into();
+            *text = expand_variables(text, variable, &span, problems).into();
         }
         _ => {}
     }
@@ -42,8 +42,8 @@ fn replace_in_value(
 
 const START: &str = "${env:";
 
-/// Returns `text` with the values of its variables.
-fn replaced(
+/// Returns `text` with each variable replaced by its value.
+fn expand_variables(
     text: &str,
     variable: &dyn Fn(&str) -> Option<String>,
     span: &Range<usize>,
@@ -92,7 +92,7 @@ mod tests {
             _ => None,
         };
         let problems = Problems::default();
-        let result = replaced(text, &variable, &(0..0), &problems);
+        let result = expand_variables(text, &variable, &(0..0), &problems);
         match problems.into_sorted("").pop() {
             Some(problem) => Err(problem.message),
             None => Ok(result),

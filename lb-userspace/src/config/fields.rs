@@ -1,8 +1,8 @@
 //! Reads tables with keys, values and their positions.
 //!
-//! [`Fields`] returns the values of a table by key. All requested keys are known keys. The
-//! others are reported as unknown at the end. Serde's `deny_unknown_fields` is no alternative,
-//! because it stops at the first error.
+//! [`Fields`] returns the values of a table by key. It remembers which keys were requested, and
+//! `report_unknown_keys` reports all other keys of the table. Serde's `deny_unknown_fields` is not
+//! used, because it stops at the first error.
 
 use std::ops::Range;
 
@@ -12,7 +12,8 @@ use toml::de::{DeTable, DeValue};
 use super::misplaced_key;
 use super::problem::{Problems, is_similar, suggest_word};
 
-/// Examples of tables, for a key that has a value of another type.
+/// Keys that need a table, each with an example. The error message shows the example if the value
+/// is not a table.
 const TABLE_EXAMPLES: [(&str, &str); 3] = [
     ("check", "{ type = \"http\", path = \"/health\" }"),
     ("role", "{ leader = \"/primary\", replica = \"/replica\" }"),
@@ -54,8 +55,8 @@ impl<'a> Fields<'a> {
         }
     }
 
-    /// Reads a value that should be a table. Reports a problem if it is not. Messages call it
-    /// `name`.
+    /// Reads a value that should be a table. Reports a problem if it is not. `name` is the name of
+    /// the table in messages.
     pub(super) fn subtable(&self, value: Value<'a>, name: impl Into<String>) -> Option<Self> {
         let name = name.into();
         let DeValue::Table(table) = value.get_ref() else {
@@ -91,7 +92,7 @@ impl<'a> Fields<'a> {
         &self.span
     }
 
-    /// Returns the value of `key`, if it exists.
+    /// Returns the value of `key`, if it exists, and marks the key as known.
     pub(super) fn value(&mut self, key: &'static str) -> Option<Value<'a>> {
         if !self.known.contains(&key) {
             self.known.push(key);
@@ -189,7 +190,8 @@ impl<'a> Fields<'a> {
         value
     }
 
-    /// Returns the fields of the table `key`, if it exists. Messages call it `name`.
+    /// Returns the fields of the table `key`, if it exists. `name` is the name of the table in
+    /// messages.
     pub(super) fn table(&mut self, key: &'static str, name: impl Into<String>) -> Option<Self> {
         let value = self.value(key)?;
         let mut examples = TABLE_EXAMPLES.iter();

@@ -25,7 +25,8 @@ use super::{
     Config, Limits, Peers, PoolName, Program, ServiceName, Snat, Timeouts, log, value, web,
 };
 
-/// The maximum is limited by memory: a connection has two flows with more than 100 bytes each.
+/// Allowed values of `limits.connections`. The maximum is limited by memory: a connection has two
+/// flows with more than 100 bytes each.
 const CONNECTIONS_RANGE: RangeInclusive<u32> = 16..=4_194_304;
 const HALF_OPEN_RANGE: RangeInclusive<u32> = 16..=1_048_576;
 /// Allowed values of `max_connections`.
@@ -141,7 +142,8 @@ fn read<'a>(document: &'a DeTable<'a>, text: &str, problems: &'a Problems) -> Op
     let web = web.map(web::read);
     let pools = fields.named_tables("pool").map(read_pools);
     let services = fields.named_tables("service").map(read_services);
-    // Whatever moves the VIPs to the other balancer then also moves the replies of the servers.
+    // A pair with one active balancer uses the VIPs as SNAT addresses by default. When the VIPs
+    // move to the other balancer, the replies of the servers then move with them.
     let is_one_active = peers
         .as_ref()
         .is_none_or(|parsed| parsed.peers.active == ActiveBalancers::One);
@@ -252,16 +254,16 @@ fn read_snat(mut fields: Fields<'_>) -> (Vec<Spanned<IpAddr>>, Option<RangeInclu
     let address_span = fields.value("address").map(Spanned::span);
     let addresses_span = fields.value("addresses").map(Spanned::span);
     fields.report_unknown_keys();
-    if let (Some(_), Some(at)) = (address_span, &addresses_span) {
+    if let (Some(_), Some(span)) = (address_span, &addresses_span) {
         let reason = "addresses: not allowed together with address; write all addresses here, and \
                       remove address";
-        fields.report(at, reason);
+        fields.report(span, reason);
     }
     report_duplicates(&fields, "addresses", &addresses);
-    if let (Some(at), true) = (addresses_span, addresses.len() > SNAT_ADDRESSES_MAX) {
+    if let (Some(span), true) = (addresses_span, addresses.len() > SNAT_ADDRESSES_MAX) {
         let count = addresses.len();
         let reason = format!("addresses: {count} are too many; write at most {SNAT_ADDRESSES_MAX}");
-        fields.report(&at, reason);
+        fields.report(&span, reason);
     }
     addresses.extend(address);
     (addresses, ports)

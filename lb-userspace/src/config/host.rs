@@ -123,9 +123,9 @@ fn check_host_name(name: &str) -> Result<(), String> {
 }
 
 /// The resolved addresses of a host name. An address keeps its index as long as it is resolved,
-/// even if other addresses are added or removed. The names of the servers depend on this index,
-/// so they do not change. Only the last remaining address gets the index 0, and so the name without
-/// a number.
+/// even if other addresses are added or removed. The names of the servers depend on this index, so
+/// they do not change. There is one exception: if a single address remains, it moves to index 0, so
+/// its server gets the name without a number.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ResolvedAddresses {
     v4: Vec<Option<SocketAddr>>,
@@ -138,9 +138,9 @@ impl ResolvedAddresses {
         self.v4.is_empty() && self.v6.is_empty()
     }
 
-    /// Returns the addresses after a lookup. `found` has the addresses in the answer. If it has
-    /// none of a family, the old addresses of this family stay: IPv4 and IPv6 are separate queries,
-    /// and one query may have failed.
+    /// Returns the addresses after a lookup. `found` has the addresses in the answer. If it has no
+    /// address of one family, the old addresses of that family are kept: IPv4 and IPv6 are separate
+    /// queries, and one query may have failed.
     #[must_use]
     pub fn update(&self, found: &BTreeSet<SocketAddr>) -> Self {
         let (v4, v6) = found.iter().partition(|address| address.is_ipv4());
@@ -224,9 +224,9 @@ pub type ResolvedHosts = BTreeMap<Host, ResolvedAddresses>;
 pub struct HostServers {
     /// The host name.
     pub host: Host,
-    /// The number of servers with an IP address before it in the file.
+    /// How many servers with an IP address come before this entry in the file.
     pub position: usize,
-    /// The settings from the file. Its addresses are not used.
+    /// A server with the settings from the file. Its addresses are placeholders.
     pub template: Server,
     /// The port for health checks, if it differs from the port for clients' connections.
     pub check_port: Option<u16>,
@@ -243,8 +243,8 @@ impl HostServers {
         SocketAddr::new(unspecified, host.port.unwrap_or_default())
     }
 
-    /// Returns one server per address. The first has the configured name, the others have a number
-    /// after it.
+    /// Returns one server per address. The first server has the configured name, such as `db`.
+    /// Further servers are named `db.2`, `db.3` and so on.
     pub(super) fn servers(&self) -> impl Iterator<Item = Server> {
         self.addresses.iter().map(|(index, address)| {
             let name = match index {
@@ -302,10 +302,10 @@ impl Config {
             );
             position = host_servers.position;
             for server in host_servers.servers() {
-                let mut others = pool.servers.iter().chain(&servers);
+                let mut known_servers = pool.servers.iter().chain(&servers);
                 let is_duplicate =
                     |other: &Server| other.address == server.address || other.name == server.name;
-                if !others.any(is_duplicate)
+                if !known_servers.any(is_duplicate)
                     && self
                         .check_server_address(&pool.name, server.address)
                         .is_ok()
@@ -342,8 +342,9 @@ impl Config {
         let pools: Vec<&Pool> = pools.collect();
         let mut usable = BTreeSet::new();
         let mut last_error = "it has no address".to_owned();
-        // `/etc/hosts` can have a loopback address for this host, in addition to its address in
-        // the network. Only one of them is used.
+        // `/etc/hosts` can have a loopback address for this host, in addition to its address in the
+        // network. If all clients are on this host, only the loopback addresses are used.
+        // Otherwise, only the network addresses are used.
         let is_loopback = |address: &SocketAddr| address.ip().is_loopback();
         let use_loopback = self.serves_only_local_clients() && found.iter().any(is_loopback);
         let found = found
@@ -420,7 +421,7 @@ mod tests {
 
     #[test]
     fn an_address_keeps_its_number() {
-        let at = |hosts: &[u8]| -> BTreeSet<SocketAddr> {
+        let addresses_of = |hosts: &[u8]| -> BTreeSet<SocketAddr> {
             let address = |&host: &u8| SocketAddr::from(([10, 0, 0, host], 80));
             hosts.iter().map(address).collect()
         };
@@ -431,15 +432,15 @@ mod tests {
                 .map(|(number, address)| (number, last(address)))
                 .collect()
         };
-        let first = ResolvedAddresses::default().update(&at(&[3, 1, 2]));
+        let first = ResolvedAddresses::default().update(&addresses_of(&[3, 1, 2]));
         assert_eq!(numbers(&first), [(0, 1), (1, 2), (2, 3)]);
-        let second = first.update(&at(&[3, 9]));
+        let second = first.update(&addresses_of(&[3, 9]));
         assert_eq!(numbers(&second), [(0, 9), (2, 3)]);
-        let third = second.update(&at(&[9]));
+        let third = second.update(&addresses_of(&[9]));
         assert_eq!(numbers(&third), [(0, 9)]);
-        assert_eq!(third.update(&at(&[])), third);
+        assert_eq!(third.update(&addresses_of(&[])), third);
         let many: Vec<u8> = (1..=200).collect();
-        let all = third.update(&at(&many));
+        let all = third.update(&addresses_of(&many));
         assert_eq!(numbers(&all).len(), MEMBERS_MAX);
 
         let v6: SocketAddr = "[fd00::1]:80".parse().unwrap();

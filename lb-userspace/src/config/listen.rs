@@ -9,7 +9,8 @@ use toml::de::DeValue;
 use super::fields::Fields;
 use super::{ServiceName, value};
 
-/// Maximum number of ports in a range: one service each, limited by the kernel's table.
+/// Maximum number of ports in a range. Each port becomes a service, so the limit is the size of the
+/// kernel's service table.
 const PORTS_MAX: usize = lb_common::tables::service::ServiceId::CAPACITY as usize;
 
 /// The destination port on the servers.
@@ -52,13 +53,13 @@ pub(super) fn read(fields: &mut Fields<'_>) -> Vec<Spanned<SocketAddr>> {
 fn parse_listeners(value: &DeValue<'_>) -> Result<Vec<SocketAddr>, String> {
     let text = value::text(value)?;
     if let Some((host @ ("" | "*" | "0.0.0.0" | "[::]"), port)) = text.rsplit_once(':') {
-        let all = if host.is_empty() {
+        let problem = if host.is_empty() {
             "no address"
         } else {
             "no specific address"
         };
         return Err(format!(
-            "\"{text}\" has {all}; write the VIP, to which clients connect: \"VIP:{port}\""
+            "\"{text}\" has {problem}; write the VIP, to which clients connect: \"VIP:{port}\""
         ));
     }
     let range = text.rsplit_once(':').and_then(|(host, ports)| {
@@ -101,8 +102,8 @@ pub(super) fn parse_server_port(value: &DeValue<'_>) -> Result<ServerPort, Strin
     value::port(value).map(ServerPort::Fixed)
 }
 
-/// Returns the name of a listener. The first has the name of the service, the others have a
-/// number after it, like servers with several addresses.
+/// Returns the name of a listener. The first listener has the name of the service, such as `web`.
+/// Further listeners are named `web.2`, `web.3` and so on, like servers with several addresses.
 pub(super) fn listener_name(service: &ServiceName, index: usize) -> ServiceName {
     match index {
         0 => service.clone(),
@@ -134,11 +135,11 @@ mod tests {
     fn each_listener_becomes_a_service() {
         let lines = "listen = [\"10.0.0.9:80\", \"10.0.0.9:5000-5001\"]\nserver_port = \"same\"";
         let found = services(lines).unwrap().into_iter().map(|service| {
-            let (listen, to) = (
+            let (listen, destination) = (
                 service.listen.to_string(),
                 service.server_address(([10, 0, 0, 1], 80).into()),
             );
-            (service.name.as_str().to_owned(), listen, to.port())
+            (service.name.as_str().to_owned(), listen, destination.port())
         });
         let expected = [("s", 80), ("s.2", 5000), ("s.3", 5001)]
             .map(|(name, port)| (name.to_owned(), format!("10.0.0.9:{port}"), port));
@@ -147,10 +148,10 @@ mod tests {
 
     #[test]
     fn a_server_port_with_a_loop_or_duplicate_servers_is_rejected() {
-        let back = services("listen = \"10.0.0.1:81\"\nserver_port = 81").unwrap_err();
+        let error = services("listen = \"10.0.0.1:81\"\nserver_port = 81").unwrap_err();
         assert!(
-            back.contains("server_port") && back.contains("a loop"),
-            "{back}"
+            error.contains("server_port") && error.contains("a loop"),
+            "{error}"
         );
         let text = "[pool.p]
             server = [{ name = \"a\", address = \"10.0.0.1:80\" }, { name = \"b\", address = \"10.0.0.1:81\" }]

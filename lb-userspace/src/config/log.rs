@@ -52,7 +52,7 @@ pub enum LoggedConnections {
     Refused,
     /// All connections.
     All,
-    /// One of this many connections, including rejected ones.
+    /// One in N connections, including rejected ones.
     Sampled(u32),
 }
 

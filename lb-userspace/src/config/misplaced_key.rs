@@ -4,14 +4,14 @@ use std::sync::LazyLock;
 
 use toml::{Table, Value};
 
-/// All keys in their tables.
+/// An example configuration that has every key in its correct table.
 static EVERY_KEY: LazyLock<Table> = LazyLock::new(|| {
     let file = include_str!("../../examples/every-key.toml");
     file.parse().unwrap_or_default()
 });
 
-/// Returns where `key` belongs, if it is unknown in the table `found_in`, for example
-/// `service "web"` or `[timeouts]`.
+/// Returns a hint where `key` belongs. `found_in` is the name of the table in which the key is
+/// unknown, for example `service "web"` or `[timeouts]`.
 pub(super) fn find_place(key: &str, found_in: &str) -> Option<&'static str> {
     if found_in == "[timeouts]" {
         // HAProxy's timeouts.

@@ -188,7 +188,8 @@ words! {
 /// The sizes of the kernel's connection tables. They cannot change while the maps exist.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
 pub struct Limits {
-    /// Open connections. If the table is full, new connections are rejected. None is evicted.
+    /// Open connections. If the table is full, new connections are rejected. No open connection is
+    /// evicted.
     pub connections: u32,
     /// Unfinished handshakes. If the table is full, the oldest are replaced.
     pub half_open: u32,
@@ -218,8 +219,8 @@ pub struct Timeouts {
     /// and ignored by both ends.
     #[serde(serialize_with = "print::duration")]
     pub reset: Duration,
-    /// A connection that the server closed first. Linux keeps TIME_WAIT for this time, and the
-    /// source port cannot be reused before.
+    /// A connection that the server closed first. A Linux server keeps the connection in TIME_WAIT
+    /// for this time, and the source port cannot be reused until then.
     #[serde(serialize_with = "print::duration")]
     pub rest: Duration,
 }
@@ -238,8 +239,9 @@ impl Default for Timeouts {
 /// The source addresses and ports of connections to the servers.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 pub struct Snat {
-    /// In the order of the file, both IPv4 and IPv6. Without an address of a family, the balancer
-    /// uses the one that the host itself would use to reach the server.
+    /// The IPv4 and IPv6 source addresses, in the order of the file. If there is none for an
+    /// address family, the balancer uses the address that the host itself would use to reach the
+    /// server.
     pub addresses: Vec<IpAddr>,
     /// Source ports. The default is below Linux's ephemeral range (32768 to 60999), which remains
     /// free for the host's own connections.
@@ -272,8 +274,8 @@ pub struct Pool {
     pub slow_start: Option<Duration>,
     /// How to get the member list from the cluster. `None`: the servers are those of the file.
     pub discover: Option<Discover>,
-    /// In the order of the file. Names and addresses are unique. Empty only if none of the host
-    /// names has been resolved yet.
+    /// The servers, in the order of the file. Names and addresses are unique. The list is only
+    /// empty if none of the host names has been resolved yet.
     #[serde(skip)]
     pub servers: Vec<Server>,
     /// The servers of the file with a host name as address.
@@ -299,7 +301,7 @@ pub struct Server {
     pub agent_address: Option<SocketAddr>,
     /// Its share of new connections, relative to other servers. Default 1.
     pub weight: u32,
-    /// Maximum of open connections, for each service that uses the server. `None`: no limit.
+    /// Maximum number of open connections, for each service that uses the server. `None`: no limit.
     pub max_connections: Option<u32>,
     /// If true, the server is only used if no other server is available.
     pub backup: bool,
@@ -379,7 +381,7 @@ pub struct Service {
     /// The service's name: `kv-write` in `[service.kv-write]`.
     #[serde(skip)]
     pub name: ServiceName,
-    /// Unique among all services. Never the address of a server.
+    /// The VIP and port. They are unique among all services, and never the address of a server.
     pub listen: SocketAddr,
     /// The destination port of connections to the servers. `None`: the port in each server's
     /// address.
@@ -401,7 +403,7 @@ pub struct Service {
     pub failback: bool,
     /// How packets are forwarded to the servers.
     pub mode: Mode,
-    /// Maximum of open connections. `None`: no limit.
+    /// Maximum number of open connections. `None`: no limit.
     pub max_connections: Option<u32>,
     /// How new connections are rejected if no server is available. Default `reset`.
     pub on_no_target: RejectAction,
@@ -456,8 +458,8 @@ impl Service {
     /// Default of `max_queue`.
     pub const MAX_QUEUE: u32 = 10_000;
 
-    /// Default and maximum of `retries`. HAProxy has the same default. The kernel program cannot
-    /// store more tried servers.
+    /// Default and maximum of `retries`. HAProxy has the same default. The kernel program can only
+    /// remember this many servers that a connection has already tried.
     pub const RETRIES: u8 = 3;
 
     /// Returns the destination of the service's connections to the server with this address.

@@ -57,7 +57,7 @@ const SYNONYMS: &[(&str, &[&str])] = &[
     ("tls", &["check-ssl", "ssl"]),
 ];
 
-/// Returns the name in `lb` for `word` of another load balancer, if it is one of `known`.
+/// Returns the name in `known` that means the same as `word` does in another load balancer.
 pub(super) fn find_synonym<'a>(word: &str, known: &[&'a str]) -> Option<&'a str> {
     let has_word = |words: &[&str]| {
         words
@@ -86,7 +86,7 @@ impl Program {
     /// Detects the program that the configuration `text` belongs to.
     pub fn detect(text: &str) -> Option<Self> {
         let lines = text.lines().map(str::trim);
-        // A configuration of `lb`, possibly with errors.
+        // These tables show that the text is a configuration of `lb`, possibly with errors.
         if lines
             .clone()
             .any(|line| line.starts_with("[pool.") || line.starts_with("[service."))

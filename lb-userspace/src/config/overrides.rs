@@ -1,8 +1,8 @@
 //! Overrides: changes that operators make at run time.
 //!
-//! The configuration in force is the one of the file, changed by the overrides. An override is
-//! valid until it is cleared, or until it does not fit a new version of the file. In that case
-//! it is removed, and the agent logs this.
+//! The agent uses the configuration file with the overrides applied to it. An override lasts until
+//! it is cleared, or until it conflicts with a new version of the file. In that case the agent
+//! removes the override and logs this.
 
 mod host_names;
 mod new_server;
@@ -76,7 +76,7 @@ pub struct Override {
     presence: Option<Presence>,
 }
 
-/// The administrative state. Without it, the server is `ready`.
+/// An override of the administrative state. A server without this override is `ready`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 enum StateOverride {
@@ -292,7 +292,8 @@ impl Overrides {
             // Clearing a server without overrides is allowed, but the server must exist.
             find_server(file, &(pool.clone(), server.clone()))?;
         }
-        // A removed server comes back now. Another server may have its address in the meantime.
+        // Clearing restores a removed server, but a server that was added in the meantime may have
+        // the same address.
         if let Some((name, reason)) = remaining.clone().find_invalid(file) {
             let (pool, server) = name;
             return Err(format!(
@@ -303,7 +304,7 @@ impl Overrides {
         Ok(cleared)
     }
 
-    /// Removes the overrides that do not fit `file`. Returns them with the reasons.
+    /// Removes the overrides that conflict with `file`. Returns them with the reasons.
     pub fn remove_invalid(&mut self, file: &Config) -> Vec<(ServerKey, String)> {
         std::iter::from_fn(|| {
             let (name, reason) = self.find_invalid(file)?;
@@ -313,7 +314,7 @@ impl Overrides {
         .collect()
     }
 
-    /// Returns the first override that does not fit `file`, and the reason.
+    /// Returns the first override that conflicts with `file`, and the reason.
     fn find_invalid(&self, file: &Config) -> Option<(ServerKey, String)> {
         let mut config = file.clone();
         for (name, server_override) in &self.0 {
@@ -338,8 +339,8 @@ impl Overrides {
     #[must_use]
     pub fn apply(&self, file: &Config, clock: Clock) -> Config {
         let mut config = file.clone();
-        for (name, one) in &self.0 {
-            one.apply_to(name, &mut config, Some(clock));
+        for (name, server_override) in &self.0 {
+            server_override.apply_to(name, &mut config, Some(clock));
         }
         config
     }
@@ -367,8 +368,8 @@ impl Override {
                     .flat_map(HostServers::servers)
                     .collect();
                 for server in servers {
-                    let mut others = pool.servers.iter();
-                    if !others
+                    let mut known_servers = pool.servers.iter();
+                    if !known_servers
                         .any(|known| known.name == server.name || known.address == server.address)
                     {
                         pool.servers.push(server);

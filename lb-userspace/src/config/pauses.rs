@@ -20,12 +20,12 @@ pub struct Pause {
     pub reset_at: Option<Instant>,
 }
 
-/// The pauses of all services, as stored in the run directory. A pause is deleted when the agent
-/// has ended it, so an expired one has ended while no agent was running.
+/// The pauses of all services, as stored in the run directory. The agent deletes a pause when it
+/// ends the pause. So if a stored pause has expired, it expired while no agent was running.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Pauses(BTreeMap<ServiceName, StoredPause>);
 
-/// One pause. It has system times, because the next agent reads it, too.
+/// One stored pause. It uses the system clock, because the next agent also reads it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 struct StoredPause {
     since_unix_ms: u64,
@@ -36,8 +36,8 @@ struct StoredPause {
 }
 
 impl StoredPause {
-    /// Returns the remaining time of the pause. If the system clock was set back, the pause does not
-    /// last longer than its timeout.
+    /// Returns the remaining time of the pause. If the system clock was set back, the pause does
+    /// not last longer than its timeout.
     fn remaining(self, clock: Clock) -> Duration {
         let end = self.since_unix_ms.saturating_add(self.timeout_ms);
         Duration::from_millis(end.saturating_sub(clock.unix_ms()).min(self.timeout_ms))
@@ -46,7 +46,7 @@ impl StoredPause {
     fn effective(self, service: &Service, clock: Clock) -> Pause {
         let remaining = self.remaining(clock);
         let timeout = Duration::from_millis(self.timeout_ms);
-        // At least half of the pause is left for the work that it was made for.
+        // Draining takes at most half of the pause, so that the rest is left for the planned work.
         let after_drain = timeout - service.drain_timeout.min(timeout / 2);
         Pause {
             until: clock.now + remaining,
@@ -88,7 +88,7 @@ impl Pauses {
             timeout_ms: u64::try_from(timeout.as_millis()).unwrap_or(u64::MAX),
             drain,
         };
-        // Services that were removed from the file while they were paused.
+        // Delete the pauses of services that were removed from the file while they were paused.
         self.0.retain(|name, _| config.services.contains_key(name));
         let paused = listeners.iter().map(|name| (name.clone(), pause));
         self.0.extend(paused);
@@ -126,8 +126,8 @@ impl Pauses {
 }
 
 /// Returns the names of all listeners of a service: `name`, and if it has several `listen`
-/// addresses, `name.2` and so on. Another service may have such a name, but not with the same
-/// settings.
+/// addresses, `name.2` and so on. A separate service may also be called `name.2`, so a service only
+/// counts as a listener if its settings are the same as those of `name`.
 fn find_listeners(config: &Config, name: &ServiceName) -> Result<Vec<ServiceName>, String> {
     let first = config.services.get(name).ok_or_else(|| {
         let names: Vec<&str> = config.services.keys().map(ServiceName::as_str).collect();
@@ -136,17 +136,20 @@ fn find_listeners(config: &Config, name: &ServiceName) -> Result<Vec<ServiceName
     let is_listener = |service: &&Service| {
         let suffix = service.name.as_str().strip_prefix(name.as_str());
         let index = suffix.and_then(|suffix| suffix.strip_prefix('.'));
-        let as_first = Service {
+        let normalized_service = Service {
             name: first.name.clone(),
             listen: first.listen,
             server_port: first.server_port,
             ..(*service).clone()
         };
-        index.is_some_and(|index| index.parse::<usize>().is_ok()) && as_first == *first
+        index.is_some_and(|index| index.parse::<usize>().is_ok()) && normalized_service == *first
     };
-    let others = config.services.values().filter(is_listener);
-    let others = others.map(|service| service.name.clone());
-    Ok([name.clone()].into_iter().chain(others).collect())
+    let further_listeners = config.services.values().filter(is_listener);
+    let further_listeners = further_listeners.map(|service| service.name.clone());
+    Ok([name.clone()]
+        .into_iter()
+        .chain(further_listeners)
+        .collect())
 }
 
 #[cfg(test)]
@@ -217,22 +220,22 @@ mod tests {
         let pauses: Pauses = serde_json::from_str(&json).unwrap();
         let later = after(clock, TIMEOUT / 2);
         let pause = pause_of(&pauses, "s.9", later).unwrap();
-        let difference = |at: Instant, expected: Duration| {
+        let is_about = |at: Instant, expected: Duration| {
             let after_start = at.saturating_duration_since(clock.now);
             after_start.abs_diff(expected) <= Duration::from_millis(2)
         };
-        assert!(difference(pause.until, TIMEOUT), "{pause:?}");
+        assert!(is_about(pause.until, TIMEOUT), "{pause:?}");
         // The drain timeout of 10 s has expired before.
         assert!(pause.reset_at.unwrap() <= later.now, "{pause:?}");
         let end = after(clock, TIMEOUT * 2);
         assert_eq!(pause_of(&pauses, "s.9", end).unwrap().until, end.now);
         // A clock that was set back does not extend the pause.
-        let back = Clock {
+        let clock_set_back = Clock {
             system_time: clock.system_time - TIMEOUT * 10,
             ..clock
         };
-        let pause = pause_of(&pauses, "s.9", back).unwrap();
-        assert!(difference(pause.until, TIMEOUT), "{pause:?}");
+        let pause = pause_of(&pauses, "s.9", clock_set_back).unwrap();
+        assert!(is_about(pause.until, TIMEOUT), "{pause:?}");
     }
 
     #[test]

@@ -14,14 +14,14 @@ use super::web::parse_path;
 use super::word::words;
 use super::{FileReference, ServiceName, Vips, value};
 
-/// The two balancers of a pair. Both have the same file.
+/// The two balancers of a pair. Both use the same configuration file.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 pub struct Peers {
-    /// Their own addresses. Each balancer finds out which one it has.
+    /// The addresses of the two balancers. Each balancer finds out which of them is its own.
     pub balancers: Vec<IpAddr>,
-    /// The file with the secret that both have.
+    /// The file with the secret that both balancers share.
     pub key_file: FileReference,
-    /// Which of them forward packets.
+    /// Which balancers forward packets.
     pub active: ActiveBalancers,
 }
 
@@ -29,7 +29,7 @@ words! {
     /// Which balancers of a pair forward packets.
     #[derive(Default)]
     pub enum ActiveBalancers {
-        /// The one with the VIPs, which may change at any time.
+        /// Only the balancer that has the VIPs. The VIPs may move at any time.
         #[default]
         One = "one",
         /// Both. A router distributes the connections, and may move them.
@@ -41,7 +41,8 @@ impl Peers {
     /// The port for connections between the balancers.
     pub const PORT: u16 = 8405;
 
-    /// Default of `snat.ports` if the VIPs are the source addresses: services rarely listen there.
+    /// Default of `snat.ports` if the VIPs are the source addresses. Services rarely listen on
+    /// these ports.
     pub(super) const SNAT_PORTS: RangeInclusive<u16> = 32_768..=u16::MAX;
 }
 
@@ -108,8 +109,9 @@ impl ParsedPeers {
         }
     }
 
-    /// Reports missing source addresses of a pair with two active balancers. Each needs its own ones,
-    /// because replies to a shared address could reach either balancer during a handshake.
+    /// Reports missing source addresses of a pair with two active balancers. Each balancer needs
+    /// its own source addresses, because replies to a shared address could reach either balancer
+    /// during a handshake.
     pub(super) fn check_sources(
         &self,
         sources: &[Spanned<IpAddr>],

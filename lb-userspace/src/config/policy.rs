@@ -171,6 +171,6 @@ pub struct Rate {
     /// Average number of new connections per second.
     #[serde(rename = "rate")]
     pub per_second: u32,
-    /// Number of connections that can be opened at once after a pause.
+    /// Number of connections that can be opened at once after an idle period.
     pub burst: u32,
 }

@@ -18,8 +18,8 @@ pub(super) const WEIGHT_RANGE: RangeInclusive<u32> = 1..=256;
 /// Allowed values of `slow_start`.
 const SLOW_START_RANGE: RangeInclusive<Duration> = Duration::from_secs(1)..=Duration::from_hours(1);
 
-/// A pool as far as it could be read, with the positions for error messages of checks that need
-/// both pools and services. Values that could not be read have their defaults.
+/// A pool as far as it could be read, with the positions that `cross_checks` needs for its error
+/// messages. Values that could not be read have their defaults.
 pub(super) struct ParsedPool {
     pub(super) pool: Pool,
     pub(super) role_key: RoleTable,
@@ -57,13 +57,13 @@ pub(super) fn read(name: PoolName, mut fields: Fields<'_>) -> ParsedPool {
     let (mut servers, mut address_spans, mut host_servers) = (Vec::new(), Vec::new(), Vec::new());
     for entry in entries {
         match entry {
-            ServerEntry::Address(server, at) => {
+            ServerEntry::Address(server, address_span) => {
                 servers.push(server);
-                address_spans.push(at);
+                address_spans.push(address_span);
             }
-            ServerEntry::Host(one) => host_servers.push(HostServers {
+            ServerEntry::Host(host_entry) => host_servers.push(HostServers {
                 position: servers.len(),
-                ..one
+                ..host_entry
             }),
         }
     }
@@ -112,7 +112,7 @@ fn read_servers(fields: &mut Fields<'_>, check: &Check) -> Vec<ServerEntry> {
         let reason = format!("server: the pool is empty; write {SERVER_EXAMPLE}");
         fields.report(&list.span(), reason);
     }
-    let mut seen = Seen::default();
+    let mut seen = SeenServers::default();
     let entries = entries.into_iter().enumerate();
     let servers = entries.filter_map(|(index, entry)| {
         let number = index + 1;
@@ -133,12 +133,16 @@ fn read_servers(fields: &mut Fields<'_>, check: &Check) -> Vec<ServerEntry> {
 
 /// The names and addresses of the servers read so far, to find duplicates.
 #[derive(Default)]
-struct Seen {
+struct SeenServers {
     names: BTreeSet<ServerName>,
     addresses: BTreeMap<String, ServerName>,
 }
 
-fn read_server(mut fields: Fields<'_>, check: &Check, seen: &mut Seen) -> Option<ServerEntry> {
+fn read_server(
+    mut fields: Fields<'_>,
+    check: &Check,
+    seen: &mut SeenServers,
+) -> Option<ServerEntry> {
     let name = fields.read_required("name", "name = \"n1\"", |value| {
         value::text(value)
             .and_then(value::check_name)

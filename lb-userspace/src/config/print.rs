@@ -73,13 +73,13 @@ fn server_rows(pool: &Pool) -> Value {
     // Servers that were resolved from host names are not in the file.
     let static_servers = pool.servers.iter().filter(|server| server.host.is_none());
     let mut rows: Vec<Table> = static_servers.map(to_table).collect();
-    for (index, named) in pool.host_servers.iter().enumerate() {
-        let mut row = to_table(&named.template);
-        row["address"] = named.host.to_string().into();
-        if named.check_port.is_none() {
+    for (index, host_entry) in pool.host_servers.iter().enumerate() {
+        let mut row = to_table(&host_entry.template);
+        row["address"] = host_entry.host.to_string().into();
+        if host_entry.check_port.is_none() {
             row.remove("check_port");
         }
-        rows.insert(named.position + index, row);
+        rows.insert(host_entry.position + index, row);
     }
     rows.into()
 }
@@ -144,7 +144,8 @@ pub(super) fn pattern_condition<S: Serializer>(
     }
 }
 
-/// Prints a condition in another one. Converting it to a table first ends the recursion of types.
+/// Prints a condition that is nested in another condition. It is converted to a table first,
+/// because the compiler would otherwise instantiate the generic serializer types without end.
 pub(super) fn condition<S: Serializer>(condition: &Condition, out: S) -> Result<S::Ok, S::Error> {
     to_table(condition).serialize(out)
 }

@@ -30,7 +30,8 @@ pub enum LoadError {
         /// The error of the operating system.
         source: io::Error,
     },
-    /// The file is invalid. The message shows the first problems and the number of others.
+    /// The file is invalid. The message shows the first problems and the number of further
+    /// problems.
     #[error("{}", ProblemList { path, problems })]
     Invalid {
         /// The path as given by the user.
@@ -115,8 +116,8 @@ impl Problems {
         self.found.borrow().is_empty()
     }
 
-    /// Returns true if there are more problems than a message shows. Suggestions for more unknown
-    /// names would only take time then.
+    /// Returns true if there are more problems than a message shows. The caller can then skip the
+    /// slow search for similar names.
     pub(super) fn exceed_shown_max(&self) -> bool {
         self.found.borrow().len() > PROBLEMS_SHOWN_MAX
     }
@@ -214,7 +215,7 @@ fn find_similar<'a>(unknown: &str, known: &[&'a str]) -> Option<&'a str> {
     let distance_max = (length / 3).max(1);
     known
         .iter()
-        // The comparison is slow for long words, so skip those with another length.
+        // The comparison is slow for long words, so skip words if their length differs too much.
         .filter(|word| word.chars().count().abs_diff(length) <= distance_max)
         .map(|word| {
             let distance = strsim::damerau_levenshtein(&unknown, &word.to_lowercase());

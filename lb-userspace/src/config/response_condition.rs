@@ -208,8 +208,9 @@ impl Extractor {
 }
 
 impl Extractor {
-    /// Like [`Self::extract`], but for numbers. Keeps a `0x` before the group of a regular
-    /// expression. Also returns values that are no number, so that they can be reported.
+    /// Like [`Self::extract`], but for numbers. If `0x` comes directly before the group of a
+    /// regular expression, it is included in the result. Values that are not numbers are also
+    /// returned, so that they can be reported.
     #[must_use]
     pub fn extract_number(&self, answer: &ParsedResponse<'_>) -> Option<String> {
         match self {
@@ -239,12 +240,12 @@ fn number_after(bytes: &[u8], marker: &[u8]) -> Option<String> {
     Some(u64::from_be_bytes(number).to_string())
 }
 
-/// Returns a string, a number or a boolean as text, else `None`.
+/// Returns the value at `pointer` as text, if it is a nonempty string, a number or a boolean.
 pub(super) fn text_at(json: &Json, pointer: &str) -> Option<String> {
     match json.pointer(pointer)? {
         Json::String(text) if !text.is_empty() => Some(text.clone()),
         Json::Number(number) => Some(number.to_string()),
-        Json::Bool(truth) => Some(truth.to_string()),
+        Json::Bool(boolean) => Some(boolean.to_string()),
         Json::Null | Json::String(_) | Json::Array(_) | Json::Object(_) => None,
     }
 }

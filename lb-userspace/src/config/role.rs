@@ -18,7 +18,7 @@ const LAG_RANGE: RangeInclusive<u64> = 0..=1 << 53;
 enum RoleTest {
     /// A path that returns status 200.
     Page(RolePage),
-    /// A condition on the common response.
+    /// A condition on the single response that is used for both roles.
     Condition(Condition),
 }
 

@@ -1,7 +1,8 @@
 //! Calculates how many slots of the kernel's slot table a service needs.
 //!
-//! The size of the slot table depends on the configuration. Each service gets a power of two of
-//! slots, aligned to its size. With first-fit allocation, this leaves no unusable gaps.
+//! The size of the slot table depends on the configuration. Each service gets a range of slots. The
+//! size of the range is a power of two, and its start is aligned to that size. With first-fit
+//! allocation, this leaves no unusable gaps.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -10,17 +11,17 @@ use lb_common::tables::service::SLOTS_MIN;
 
 use super::{Algorithm, Config, MEMBERS_MAX, Pool, Route, Server};
 
-/// The table size for consistent hashing. It is a prime, 2 modulo 3, and the largest one that
-/// leaves room for the IDs of 1024 servers after the table in 16384 slots. Half the size would be
-/// too small for the guarantee of `engine::tables::maglev`: if one of ten servers is removed, at
-/// most 1 % of the slots of other servers change.
+/// The table size for consistent hashing. It must be a prime that is 2 modulo 3 (ADR 0014). This is
+/// the largest such prime for which the table and the IDs of 1024 servers fit into 16384 slots.
+/// Half the size would be too small for the guarantee of `engine::tables::maglev`: if one of ten
+/// servers is removed, at most 1 % of the slots of other servers change.
 pub const MAGLEV_SLOTS: u32 = 15_359;
 
 /// The maximum length of the weighted sequence for other algorithms.
 pub const SEQUENCE_SLOTS_MAX: u32 = 16_384;
 
 /// Returns how many slots one unit of weight has. With slow start or agent checks, a server can
-/// have a part of its weight, in steps of 1 %.
+/// have a fraction of its weight, in steps of 1 %.
 pub fn weight_steps(pool: &Pool) -> u32 {
     let mut servers = pool.servers.iter();
     let mut host_servers = pool.host_servers.iter();
@@ -38,8 +39,8 @@ pub fn has_single_slot(route: Route, algorithm: Algorithm) -> bool {
     route == Route::Leader || algorithm == Algorithm::First
 }
 
-/// Returns the number of slots for one of the two tables of a service. A service with one server
-/// at a time has a single slot.
+/// Returns the number of slots for one of the two tables of a service. Each table is one half of
+/// the service's range. A service with one server at a time has a single slot.
 pub fn slots_per_table(route: Route, algorithm: Algorithm, pool: &Pool) -> u32 {
     if has_single_slot(route, algorithm) {
         return 1;
@@ -51,7 +52,7 @@ pub fn slots_per_table(route: Route, algorithm: Algorithm, pool: &Pool) -> u32 {
     let host_weights = pool
         .host_servers
         .iter()
-        .map(|host_weights| host_weights.template.weight);
+        .map(|host_servers| host_servers.template.weight);
     let max_weight = u64::from(host_weights.max().unwrap_or(Server::WEIGHT));
     let members = u32::try_from(servers.len().max(reserved)).unwrap_or(u32::MAX);
     let table = if algorithm.is_consistent_hash() {

@@ -1,7 +1,7 @@
 //! Reports syntax errors of the TOML parser.
 //!
-//! The parser continues after an error and often finds errors that follow from the first one,
-//! for example in the whole rest of the file after a missing bracket. Only the first ones are
+//! The parser continues after an error and often finds errors that follow from the first one, for
+//! example in the whole rest of the file after a missing bracket. Only the first errors are
 //! reported in detail.
 
 use std::collections::BTreeSet;
@@ -11,7 +11,7 @@ use toml::de::Error;
 
 use super::problem::{LineStarts, Problems};
 
-/// Maximum number of lines with errors that are reported, except for missing brackets.
+/// Maximum number of lines for which errors are reported. A missing bracket is always reported.
 const LINES_MAX: usize = 3;
 
 /// Reports `errors`, which are in the order of `text`.

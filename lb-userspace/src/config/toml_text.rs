@@ -1,4 +1,4 @@
-//! Writes tables as TOML: short ones in a line, and long ones as sections.
+//! Writes tables as TOML: short tables inline, and long tables as sections.
 
 use serde::Serialize;
 use toml::{Table, Value};
@@ -26,8 +26,8 @@ fn remove_empty(table: &mut Table) {
     });
 }
 
-/// Returns the section `[name]` and the sections in it, separated by empty lines. The file itself
-/// has no name.
+/// Returns the section `[name]` and the sections in it, separated by empty lines. For the top level
+/// of the file, `name` is empty.
 pub(crate) fn format_sections(name: &str, table: &Table) -> String {
     // `[limits]` and `[pool.kv]` are always sections. `{ hex = "…" }` never is.
     let is_section = |value: &Value| {

@@ -60,7 +60,7 @@ where
 /// Parses a boolean.
 pub(super) fn boolean(value: &DeValue<'_>) -> Result<bool, String> {
     match value {
-        DeValue::Boolean(truth) => Ok(*truth),
+        DeValue::Boolean(boolean_value) => Ok(*boolean_value),
         other => Err(format!(
             "expected true or false, found {}",
             type_name(other)

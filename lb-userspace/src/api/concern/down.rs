@@ -19,8 +19,8 @@ const CREDENTIALS_FIX: &str = "The server expects credentials: see `headers` of 
 /// Servers that are DOWN for the same reason, each with its last check.
 struct Failure<'a> {
     servers: Vec<(&'a ServerStatus, &'a CheckStatus)>,
-    /// Code of the first failed check, if it differs.
-    first: Option<&'a str>,
+    /// Code of the first failed check, if it differs from the code of the last check.
+    first_code: Option<&'a str>,
     lacks_credentials: bool,
 }
 
@@ -30,12 +30,17 @@ fn failures(pool: &PoolStatus) -> Vec<Failure<'_>> {
     let down = pool.servers.iter();
     for server in down.filter(|server| server.state == ServerState::Down) {
         let Some(check) = &server.check else { continue };
-        let first = server.first_failure.as_ref().map(|first| &first.code[..]);
+        let first_code = server.first_failure.as_ref().map(|first| &first.code[..]);
         let lacks_credentials = lacks_credentials(check);
-        let cause = (&check.code[..], first, lacks_credentials, host_error(check));
+        let cause = (
+            &check.code[..],
+            first_code,
+            lacks_credentials,
+            host_error(check),
+        );
         let failure = failures.entry(cause).or_insert_with(|| Failure {
             servers: Vec::new(),
-            first,
+            first_code,
             lacks_credentials,
         });
         failure.servers.push((server, check));
@@ -46,7 +51,7 @@ fn failures(pool: &PoolStatus) -> Vec<Failure<'_>> {
 impl Failure<'_> {
     /// Returns how to fix the servers.
     fn fix(&self) -> String {
-        let [(server, check), others @ ..] = &self.servers[..] else {
+        let [(server, check), other_servers @ ..] = &self.servers[..] else {
             return String::new();
         };
         if let Some(problem) = host_error(check) {
@@ -75,16 +80,16 @@ impl Failure<'_> {
                 "Connections to {address} fail in the network: check the routes and the firewalls."
             );
         }
-        if check.code == "L4CON" && !others.is_empty() {
+        if check.code == "L4CON" && !other_servers.is_empty() {
             return format!(
                 "No process listens at {address}: start the servers, or check their logs."
             );
         }
-        fix_for_code(&check.code, self.first, &address)
+        fix_for_code(&check.code, self.first_code, &address)
     }
 }
 
-/// Returns how to fix most of the servers that are DOWN.
+/// Returns the fix for the largest group of servers that are DOWN for the same reason.
 pub(super) fn main_fix(pool: &PoolStatus) -> String {
     let failures = failures(pool).into_iter();
     let main = failures.min_by_key(|failure| Reverse(failure.servers.len()));
@@ -109,16 +114,16 @@ pub(super) fn down_servers(pool: &PoolStatus) -> Vec<Concern> {
         let names = names_in_pool(pool, &names);
         let is_healthy = !failure.lacks_credentials && checks.all(reports_no_role);
         if without_leader && is_healthy {
-            let verb = match failure.servers.len() {
+            let answers_but_reports = match failure.servers.len() {
                 1 => "answers, but reports",
                 _ => "answer, but report",
             };
             let fix = "This is normal for a healthy server without a majority: fix the other \
                        servers first.";
-            return important_concern(format!("{names} {verb} no role."), fix);
+            return important_concern(format!("{names} {answers_but_reports} no role."), fix);
         }
-        let first = failure.first;
-        let first = first.map_or_else(String::new, |first| format!("; at first {first}"));
+        let first_code = failure.first_code;
+        let first = first_code.map_or_else(String::new, |first| format!("; at first {first}"));
         let summary = match &failure.servers[..] {
             [(_, check)] => format!("{names} is DOWN: {check}{first}."),
             [(_, check), ..] => format!("{names} are DOWN: {}{first}.", check.code),
@@ -144,7 +149,7 @@ fn host_error(check: &CheckStatus) -> Option<&str> {
     (check.code == NOT_CHECKED).then_some(&check.detail[..])
 }
 
-/// Returns true if the server rejects the check, because it expects a token or has another token.
+/// Returns true if the server rejects the check, because the token is missing or wrong.
 fn lacks_credentials(check: &CheckStatus) -> bool {
     ["401 ", "403 "]
         .iter()
@@ -157,11 +162,11 @@ fn reports_no_role(check: &CheckStatus) -> bool {
     check.code == "L7STS" || (check.detail.contains(NO_ROLE) && !is_error_status)
 }
 
-/// Returns how to fix a failed check with this code. `first` is the code of the first failed check
-/// if it differs.
-fn fix_for_code(code: &str, first: Option<&str>, address: &str) -> String {
+/// Returns how to fix a failed check with this code. `first_code` is the code of the first failed
+/// check, if it differs from `code`.
+fn fix_for_code(code: &str, first_code: Option<&str>, address: &str) -> String {
     match code {
-        "L4TOUT" if matches!(first, Some("L6TOUT" | "L7TOUT")) => {
+        "L4TOUT" if matches!(first_code, Some("L6TOUT" | "L7TOUT")) => {
             "At first, it accepted connections but did not answer: it hangs, and its accept \
              queue is full now."
                 .to_owned()
@@ -186,7 +191,7 @@ fn fix_for_code(code: &str, first: Option<&str>, address: &str) -> String {
             "Its answer differs from what its check expects: send it the same request manually."
                 .to_owned()
         }
-        // Its checks pass, so there is another reason.
+        // The server's checks pass, so it is DOWN for another reason.
         _ => "`lb explain SERVER` shows the reason.".to_owned(),
     }
 }

@@ -69,13 +69,14 @@ impl Status {
         unknown_cause(service)
     }
 
-    /// Returns the cause if the leader, or for reads every server, is drained or in maintenance.
+    /// Returns the cause and the fix if the servers that the service needs are drained or in
+    /// maintenance: the leader for the route `leader`, and all servers for the other routes.
     fn servers_out_of_service(
         &self,
         service: &ServiceStatus,
         pool: &PoolStatus,
     ) -> Option<(String, String)> {
-        let is_out = |server: &&ServerStatus| {
+        let is_out_of_service = |server: &&ServerStatus| {
             matches!(server.state, ServerState::Drain | ServerState::Maint)
         };
         let (server, reason) = match service.route {
@@ -84,7 +85,7 @@ impl Status {
                     Some(leader) => server.name == *leader,
                     None => server.role == Role::Leader,
                 };
-                let leader = pool.servers.iter().filter(is_out).find(leads)?;
+                let leader = pool.servers.iter().filter(is_out_of_service).find(leads)?;
                 let (name, state) = (&leader.name, leader.state);
                 (
                     leader,
@@ -92,8 +93,9 @@ impl Status {
                 )
             }
             Route::Replicas | Route::ReplicasFirst | Route::Any => {
-                let all_out = pool.servers.iter().all(|server| is_out(&server));
-                let first = pool.servers.first().filter(|_| all_out)?;
+                let all_out_of_service =
+                    pool.servers.iter().all(|server| is_out_of_service(&server));
+                let first = pool.servers.first().filter(|_| all_out_of_service)?;
                 (
                     first,
                     format!("every server of {} is in state DRAIN or MAINT", pool.name),

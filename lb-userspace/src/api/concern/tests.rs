@@ -19,7 +19,8 @@ fn refused() -> Value {
     json!({ "code": "L4CON", "detail": "Connection refused", "took_ms": 1, "ago_ms": 1 })
 }
 
-/// Returns the status of a pool `kv` with a write service, with the fields in `change`.
+/// Returns a status with the pool `kv` and a write service. `change` sets `leader` and `problem` of
+/// the pool. Its other keys replace fields of the status.
 fn status(servers: Value, change: Value) -> Status {
     let has_leader = change["leader"].is_string();
     let mut status = json!({
@@ -42,7 +43,7 @@ fn status(servers: Value, change: Value) -> Status {
     serde_json::from_value(status).unwrap()
 }
 
-fn counted(reason: &str, packets: u64) -> VerdictStats {
+fn verdict_stats(reason: &str, packets: u64) -> VerdictStats {
     VerdictStats {
         reason: reason.to_owned(),
         action: "reset".to_owned(),
@@ -197,7 +198,7 @@ fn a_hanging_server_is_not_reported_as_a_network_problem() {
 #[test]
 fn a_server_without_a_majority_is_not_reported_as_broken() {
     let mut servers = json!([server("n1", "DOWN", refused()), server("n2", "DOWN", ok())]);
-    for (code, detail, is_sound) in [
+    for (code, detail, is_healthy) in [
         ("L7STS", "503 at /primary, 503 at /replica", true),
         ("L7STS", "403 at /primary, 403 at /replica", false),
         ("L7RSP", &format!("200 OK at /self {NO_ROLE}: x"), true),
@@ -212,7 +213,7 @@ fn a_server_without_a_majority_is_not_reported_as_broken() {
                         a healthy server without a majority: fix the other servers first.";
         assert_eq!(
             texts(&status).last().unwrap() == expected,
-            is_sound,
+            is_healthy,
             "{detail}"
         );
         status.pools[0].leader = Some("n3".into());
@@ -242,7 +243,7 @@ fn a_full_and_a_nearly_full_table_are_reported() {
 #[test]
 fn a_reached_limit_is_reported_while_connections_are_rejected() {
     let status = status(json!([]), json!({ "leader": "n1" }));
-    let [before, after] = [5, 6].map(|packets| counted("service_full", packets));
+    let [before, after] = [5, 6].map(|packets| verdict_stats("service_full", packets));
     let concerns =
         |current| status.concerns(&table(0, false), &[current], std::slice::from_ref(&before));
     assert_eq!(concerns(before.clone()), []);

@@ -8,7 +8,8 @@ const STATE_COLUMNS: &str = "be_id be_name srv_id srv_name srv_addr srv_op_state
     srv_check_health srv_check_state srv_agent_state bk_f_forced_id srv_f_forced_id srv_fqdn \
     srv_port srvrecord srv_use_ssl srv_check_port srv_check_addr srv_agent_addr srv_agent_port";
 
-/// Returns one line for each value, as HAProxy does. Values that `lb` does not have are 0.
+/// Returns the answer to `show info`: one line for each value, as in HAProxy. Values that `lb` does
+/// not have are 0.
 #[must_use]
 pub fn show_info(status: &Status, stats: &Stats) -> String {
     let open: u64 = stats.targets.iter().map(|target| target.open).sum();
@@ -57,7 +58,8 @@ pub fn show_servers_state(status: &Status) -> String {
         let pool = status.pool(&service.pool);
         let servers = pool.map_or(&[][..], |pool| &pool.servers);
         for (server_id, server) in (1..).zip(servers) {
-            // HAProxy's numbers: stopped, running and stopping; maintenance and drain.
+            // HAProxy's operational states are 0 (stopped), 2 (running) and 3 (stopping). Its
+            // administrative flags are 1 (maintenance) and 8 (drain).
             let (operational, administrative) = match server.state {
                 ServerState::Up => (2, 0),
                 ServerState::Down => (0, 0),

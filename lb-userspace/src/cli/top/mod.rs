@@ -48,7 +48,7 @@ pub(super) fn execute(arguments: &Arguments) -> Result<(), Failure> {
         return Err(Failure::NoTerminal);
     }
     // Without an agent, fail like other commands, before the screen changes.
-    let first = Snapshot::fetch(&arguments.socket)?;
+    let first_snapshot = Snapshot::fetch(&arguments.socket)?;
     let stopped = Arc::new(AtomicBool::new(false));
     for signal in [SIGTERM, SIGHUP] {
         // A second signal ends the process even if it hangs.
@@ -57,15 +57,15 @@ pub(super) fn execute(arguments: &Arguments) -> Result<(), Failure> {
     }
     exit_when_terminal_closes()?;
     let poller = Poller::start(arguments.socket.clone())?;
-    // Also restores the terminal after a panic.
+    // `try_init` also installs a panic hook that restores the terminal.
     let mut terminal = ratatui::try_init()?;
-    let outcome = run(&mut terminal, View::new(first), poller, &stopped);
+    let outcome = run(&mut terminal, View::new(first_snapshot), poller, &stopped);
     ratatui::restore();
     outcome
 }
 
-/// Starts a thread that ends the process when its terminal is closed. `event::poll` does not return
-/// then, and uses a whole CPU.
+/// Starts a thread that ends the process when its terminal is closed. The main loop cannot do this:
+/// with a closed terminal, `event::poll` never returns and uses a whole CPU.
 fn exit_when_terminal_closes() -> io::Result<()> {
     let thread = thread::Builder::new().name("terminal".to_owned());
     thread.spawn(|| {
@@ -92,7 +92,7 @@ fn run(
                 // The thread only ends by a panic.
                 Err(TryRecvError::Disconnected) => match poller.thread.join() {
                     Ok(()) => return Ok(()),
-                    Err(fault) => resume_unwind(fault),
+                    Err(panic_payload) => resume_unwind(panic_payload),
                 },
             }
         }

@@ -20,12 +20,12 @@ use crate::config::AdminState;
 
 /// Maximum number of problems that are shown.
 const PROBLEMS_MAX: usize = 3;
-/// Maximum number of lines for the cause of the first problem, and for its next step.
+/// Maximum number of lines for the cause of the first problem. Its fix has the same limit.
 const WRAPPED_LINES_MAX: usize = 5;
 /// Maximum number of queues that are shown.
 const QUEUES_MAX: usize = 2;
 
-/// The columns of a load, with their widths.
+/// The titles and widths of the columns that show a [`Load`].
 const LOAD_COLUMNS: [(&str, u16); 4] = [("OPEN", 6), ("CONN/S", 6), ("IN/S", 6), ("OUT/S", 6)];
 
 const KEYS: [(&str, &str); 10] = [
@@ -56,41 +56,48 @@ const KEYS: [(&str, &str); 10] = [
 pub(super) fn draw(view: &mut View, frame: &mut Frame<'_>) {
     let area = frame.area();
     let status_text = status_lines(view, area.width.into());
-    // On a small screen, services get at most a fifth of it, to leave room for servers.
-    let services = view
+    // Services get at most a fifth of the screen, to leave room for the servers.
+    let service_rows = view
         .snapshot
         .status
         .services
         .len()
         .min(usize::from(area.height) / 5);
-    let events = if area.height >= 16 {
+    let event_rows = if area.height >= 16 {
         area.height / 4
     } else {
         0
     };
-    let [head, top, middle, bottom, last, foot] = Layout::vertical([
+    let [
+        head,
+        status_area,
+        services_area,
+        servers_area,
+        events_area,
+        foot,
+    ] = Layout::vertical([
         Constraint::Length(1),
         Constraint::Length(status_text.len() as u16),
-        Constraint::Length(services as u16 + 2),
+        Constraint::Length(service_rows as u16 + 2),
         Constraint::Min(2),
-        Constraint::Length(events),
+        Constraint::Length(event_rows),
         Constraint::Length(1),
     ])
     .areas(area);
     draw_head(view, frame, head);
-    frame.render_widget(Text::from(status_text), top);
-    draw_services(view, frame, middle);
-    let rest = Rect {
-        height: bottom.height + last.height,
-        ..bottom
+    frame.render_widget(Text::from(status_text), status_area);
+    draw_services(view, frame, services_area);
+    let lower_area = Rect {
+        height: servers_area.height + events_area.height,
+        ..servers_area
     };
     match view.mode {
-        Mode::Help => draw_help(frame, rest),
-        Mode::Details => draw_details(view, frame, rest),
+        Mode::Help => draw_help(frame, lower_area),
+        Mode::Details => draw_details(view, frame, lower_area),
         Mode::List | Mode::Filter | Mode::Confirm(_) => {
-            draw_servers(view, frame, bottom);
+            draw_servers(view, frame, servers_area);
             let events = &view.snapshot.events;
-            draw_events(events.iter().collect(), frame, last);
+            draw_events(events.iter().collect(), frame, events_area);
         }
     }
     frame.render_widget(foot_line(view), foot);
@@ -149,7 +156,7 @@ fn draw_head(view: &View, frame: &mut Frame<'_>, area: Rect) {
     frame.render_widget(load, right);
 }
 
-/// Splits a text between words into lines with this number of characters.
+/// Splits a text between words into lines of at most `width` characters.
 fn wrap(text: &str, width: usize) -> Vec<String> {
     let mut lines: Vec<String> = Vec::new();
     for word in text.split(' ') {
@@ -173,13 +180,14 @@ fn wrap_with_marker(marker: char, text: &str, width: usize) -> impl Iterator<Ite
         .map(|(marker, text)| line(&format!("{marker} {text}")))
 }
 
-/// Returns the current problems, or a line that there are none.
+/// Returns the lines about current problems and queues. If there is no problem, the first line says
+/// so.
 fn status_lines(view: &View, width: usize) -> Vec<Line<'static>> {
     if let Some(reason) = &view.disconnected {
-        let old = duration(view.snapshot.at.elapsed().as_millis() as u64);
+        let age = duration(view.snapshot.at.elapsed().as_millis() as u64);
         let mut lines = wrap(&format!("! {reason}"), width);
         lines.push(format!(
-            "! waiting for the agent; the data below is {old} old"
+            "! waiting for the agent; the data below is {age} old"
         ));
         let lines = lines
             .iter()
@@ -257,7 +265,8 @@ fn draw_services(view: &View, frame: &mut Frame<'_>, area: Rect) {
     let rows_max = usize::from(area.height).saturating_sub(2);
     let mut services: Vec<_> = all.iter().collect();
     if services.len() > rows_max {
-        // Services with problems first, then those that use the selected server.
+        // Not all services fit. Show those with problems first, then those that use the pool of the
+        // selected server.
         let pool = view.selected.as_ref().map(|(pool, _)| pool);
         services.sort_by_key(|service| {
             (
@@ -270,22 +279,25 @@ fn draw_services(view: &View, frame: &mut Frame<'_>, area: Rect) {
         .iter()
         .map(|service| service.name.as_str().len())
         .max();
-    let name = longest
+    let name_width = longest
         .unwrap_or(0)
         .clamp(7, usize::from(area.width / 4).max(7)) as u16;
     let table_is_full = view.snapshot.stats.table.refuses;
     let state_width = if table_is_full { 10 } else { 9 };
-    let mut widths = vec![Constraint::Length(name), Constraint::Length(state_width)];
+    let mut widths = vec![
+        Constraint::Length(name_width),
+        Constraint::Length(state_width),
+    ];
     widths.extend(LOAD_COLUMNS.map(|(_, width)| Constraint::Length(width)));
     widths.extend([Constraint::Length(21), Constraint::Fill(1)]);
     let header = [Cell::new("SERVICE"), Cell::new("STATE")].into_iter();
     let header = header.chain(LOAD_COLUMNS.map(|(title, _)| right(title)));
     let hidden_count = all.len().saturating_sub(rows_max);
-    let more = match hidden_count {
+    let targets_title = match hidden_count {
         0 => "TARGETS".to_owned(),
         more => format!("TARGETS ({more} more services)"),
     };
-    let header = header.chain([Cell::new("LISTEN"), Cell::new(more)]);
+    let header = header.chain([Cell::new("LISTEN"), Cell::new(targets_title)]);
     let rows = services.into_iter().take(rows_max).map(|service| {
         let targets = service.targets.iter().map(|target| target.server.as_str());
         let targets: Vec<&str> = targets.collect();
@@ -374,9 +386,9 @@ fn draw_events(events: Vec<&AgentEvent>, frame: &mut Frame<'_>, area: Rect) {
         return;
     }
     let events_max = usize::from(area.height) - 1;
-    let last = events.len().saturating_sub(events_max);
+    let first_shown = events.len().saturating_sub(events_max);
     let mut lines = vec![title("EVENTS")];
-    for event in &events[last..] {
+    for event in &events[first_shown..] {
         // Omit the year and the time zone.
         let time = local_time(event.at_ms);
         let time = time.get(5..19).unwrap_or(&time).to_owned();

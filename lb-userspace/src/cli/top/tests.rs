@@ -86,7 +86,7 @@ pub(in crate::cli) fn lines(status: Status, stats: Stats) -> Vec<String> {
     screen(&mut View::new(snapshot), 80, 24)
 }
 
-fn type_in(view: &mut View, keys: &str) -> Option<UserRequest> {
+fn press_keys(view: &mut View, keys: &str) -> Option<UserRequest> {
     let mut request = None;
     for key in keys.chars() {
         let code = match key {
@@ -121,7 +121,7 @@ fn everything_fits_a_small_terminal() {
     for (width, height) in [(1, 1), (20, 3), (40, 10), (300, 100)] {
         for keys in ["", "\n", "?", "/"] {
             let mut view = view();
-            type_in(&mut view, keys);
+            press_keys(&mut view, keys);
             assert_eq!(screen(&mut view, width, height).len(), usize::from(height));
         }
     }
@@ -173,16 +173,16 @@ fn the_filter_moves_the_selection() {
             .map(|(_, server)| server.name.to_string());
         rows.collect::<Vec<_>>()
     };
-    assert_eq!(type_in(&mut view, "/kv down"), None);
+    assert_eq!(press_keys(&mut view, "/kv down"), None);
     assert_eq!(
         (names(&view), view.selected_row()),
         (vec!["n3".to_owned()], Some(0))
     );
-    type_in(&mut view, "\n");
+    press_keys(&mut view, "\n");
     assert_eq!((&view.mode, names(&view).len()), (&Mode::List, 1));
-    type_in(&mut view, "\u{1b}s");
+    press_keys(&mut view, "\u{1b}s");
     assert_eq!((view.sort, names(&view)[0].as_str()), (Sort::State, "n3"));
-    type_in(&mut view, "\n");
+    press_keys(&mut view, "\n");
     let lines = screen(&mut view, 80, 24);
     assert!(
         lines.contains(&"  checks: they say ?[2J".to_owned()),
@@ -193,8 +193,8 @@ fn the_filter_moves_the_selection() {
 #[test]
 fn a_change_needs_confirmation() {
     let mut view = view();
-    for no in ["dn", "d\n", "d\u{1b}", "dd", "y"] {
-        assert_eq!(type_in(&mut view, no), None, "{no:?}");
+    for keys in ["dn", "d\n", "d\u{1b}", "dd", "y"] {
+        assert_eq!(press_keys(&mut view, keys), None, "{keys:?}");
         view.mode = Mode::List;
     }
     let expected = |state| {
@@ -205,10 +205,10 @@ fn a_change_needs_confirmation() {
             deadline_ms: None,
         }))
     };
-    type_in(&mut view, "j");
-    assert_eq!(type_in(&mut view, "dy"), expected(AdminState::Drain));
-    assert_eq!(type_in(&mut view, "ry"), expected(AdminState::Ready));
-    assert_eq!(type_in(&mut view, "q"), Some(UserRequest::Quit));
+    press_keys(&mut view, "j");
+    assert_eq!(press_keys(&mut view, "dy"), expected(AdminState::Drain));
+    assert_eq!(press_keys(&mut view, "ry"), expected(AdminState::Ready));
+    assert_eq!(press_keys(&mut view, "q"), Some(UserRequest::Quit));
 }
 
 #[test]

@@ -12,9 +12,9 @@ use crate::config::word::words;
 use crate::config::{AdminState, PoolName, ServerKey, ServerName, ServiceName};
 
 /// Number of rows for PgUp and PgDn.
-const PAGE: usize = 10;
+const PAGE_ROWS: usize = 10;
 
-/// A request of the user that the view cannot do itself.
+/// A request of the user that the main loop must carry out, because the view does no IO.
 #[derive(Debug, PartialEq)]
 pub(super) enum UserRequest {
     Quit,
@@ -46,7 +46,7 @@ impl Sort {
     }
 }
 
-/// Defines what keys do.
+/// The mode of the view. It decides what is shown and what the keys do.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum Mode {
     /// The list of servers.
@@ -57,7 +57,7 @@ pub(super) enum Mode {
     Details,
     /// The list of keys.
     Help,
-    /// A confirmation for changing the state of the selected server.
+    /// The user is asked to confirm this new state for the selected server.
     Confirm(AdminState),
 }
 
@@ -145,7 +145,8 @@ impl View {
                 self.update_rates(elapsed);
                 if self.selected_server().is_none() {
                     self.select_row(0);
-                    // The next key was meant for the server that no longer exists.
+                    // The selected server no longer exists. Return to the list, so that the next
+                    // key does not act on another server.
                     if matches!(self.mode, Mode::Confirm(_) | Mode::Details) {
                         self.mode = Mode::List;
                     }
@@ -261,7 +262,7 @@ impl View {
             .position(|row| (&row.0.name, &row.1.name) == (pool, server))
     }
 
-    /// Selects the server in this row, or the last one.
+    /// Selects the server in the row `index`, or in the last row if `index` is too large.
     fn select_row(&mut self, index: usize) {
         let rows = self.rows();
         let row = rows.get(index).or(rows.last());
@@ -308,8 +309,8 @@ impl View {
             KeyCode::Esc => self.filter.clear(),
             KeyCode::Up | KeyCode::Char('k') => self.select_row(index.saturating_sub(1)),
             KeyCode::Down | KeyCode::Char('j') => self.select_row(index + 1),
-            KeyCode::PageUp => self.select_row(index.saturating_sub(PAGE)),
-            KeyCode::PageDown => self.select_row(index + PAGE),
+            KeyCode::PageUp => self.select_row(index.saturating_sub(PAGE_ROWS)),
+            KeyCode::PageDown => self.select_row(index + PAGE_ROWS),
             KeyCode::Home => self.select_row(0),
             KeyCode::End => self.select_row(usize::MAX),
             KeyCode::Char('/') => self.mode = Mode::Filter,
@@ -359,7 +360,7 @@ fn compute_rates<K: Eq + std::hash::Hash>(
     current.into_iter().map(load).collect()
 }
 
-/// Returns the role for display. `leader?` is a server that reports to be the leader, but gets no
+/// Returns the role for display. `leader?` is a server that claims to be the leader, but gets no
 /// writes.
 pub(super) fn role(pool: &PoolStatus, server: &ServerStatus) -> &'static str {
     match server.role {

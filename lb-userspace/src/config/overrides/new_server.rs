@@ -16,19 +16,20 @@ pub(super) fn check_new_host(
     already_added: bool,
 ) -> Result<(), String> {
     let (pool, server) = name;
-    let Some(found) = config.pools.get(pool) else {
+    let Some(pool_config) = config.pools.get(pool) else {
         return find_server(config, name).map(drop);
     };
-    let is_same_server = |at: Option<&Host>| already_added && at == Some(host);
-    let mut servers = found.servers.iter();
-    let mut named = found.host_servers.iter();
+    let is_same_server = |known_host: Option<&Host>| already_added && known_host == Some(host);
+    let mut servers = pool_config.servers.iter();
+    let mut host_entries = pool_config.host_servers.iter();
     if servers.any(|known| known.name == *server && !is_same_server(known.host.as_ref()))
-        || named.any(|known| known.template.name == *server && !is_same_server(Some(&known.host)))
+        || host_entries
+            .any(|known| known.template.name == *server && !is_same_server(Some(&known.host)))
     {
         return Err(format!("pool {pool} already has a server {server}"));
     }
-    let mut others = found.host_servers.iter();
-    match others.find(|known| known.host == *host && known.template.name != *server) {
+    let mut other_entries = pool_config.host_servers.iter();
+    match other_entries.find(|known| known.host == *host && known.template.name != *server) {
         Some(other) => {
             let other = &other.template.name;
             Err(format!(
@@ -46,17 +47,21 @@ pub(super) fn check_new_server(
     address: SocketAddr,
 ) -> Result<(), String> {
     let (pool, server) = name;
-    let Some(found) = config.pools.get(pool) else {
+    let Some(pool_config) = config.pools.get(pool) else {
         return find_server(config, name).map(drop);
     };
     if !address.ip().is_loopback() || !config.serves_only_local_clients() {
         value::check_unicast(address.ip())?;
     }
-    if found.servers.iter().any(|known| known.name == *server) {
+    if pool_config
+        .servers
+        .iter()
+        .any(|known| known.name == *server)
+    {
         return Err(format!("pool {pool} already has a server {server}"));
     }
-    let mut others = found.servers.iter();
-    if let Some(other) = others.find(|known| known.address == address) {
+    let mut other_servers = pool_config.servers.iter();
+    if let Some(other) = other_servers.find(|known| known.address == address) {
         return Err(format!(
             "server {} of pool {pool} already has the address {address}",
             other.name
@@ -82,18 +87,18 @@ pub(super) fn find_server<'a>(
     config: &'a Config,
     (pool, server): &ServerKey,
 ) -> Result<&'a Server, String> {
-    let Some(found) = config.pools.get(pool) else {
+    let Some(pool_config) = config.pools.get(pool) else {
         let known: Vec<&str> = config.pools.keys().map(PoolName::as_str).collect();
         return Err(format!(
             "there is no pool {pool}; known: {}",
             known.join(", ")
         ));
     };
-    let mut servers = found.servers.iter();
+    let mut servers = pool_config.servers.iter();
     servers
         .find(|known_server| known_server.name == *server)
         .ok_or_else(|| {
-            let known: Vec<&str> = found
+            let known: Vec<&str> = pool_config
                 .servers
                 .iter()
                 .map(|known_server| known_server.name.as_str())

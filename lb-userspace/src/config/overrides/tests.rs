@@ -74,7 +74,7 @@ fn clear(server: Option<&str>) -> Change {
     }
 }
 
-fn with(changes: impl IntoIterator<Item = Change>) -> Overrides {
+fn overrides_with(changes: impl IntoIterator<Item = Change>) -> Overrides {
     let mut overrides = Overrides::default();
     for change in changes {
         overrides.apply_change(&file(), change, clock()).unwrap();
@@ -90,7 +90,7 @@ fn describe(overrides: &Overrides) -> Vec<String> {
 
 #[test]
 fn overrides_change_the_configuration() {
-    let overrides = with([
+    let overrides = overrides_with([
         weight("n1", 5),
         state("n1", AdminState::Drain),
         state("n2", AdminState::Maint),
@@ -134,7 +134,7 @@ fn clear_restores_the_settings_of_the_file() {
         vec![clear(None)],
         vec![clear(Some("n1")), clear(Some("n2")), clear(Some("n3"))],
     ] {
-        let mut overrides = with(all.clone());
+        let mut overrides = overrides_with(all.clone());
         assert_eq!(
             overrides.apply(&file(), clock()).pools["kv"].servers.len(),
             2
@@ -146,26 +146,26 @@ fn clear_restores_the_settings_of_the_file() {
         assert_eq!(overrides.apply(&file(), clock()), file());
     }
     // `ready` only removes the state.
-    let overrides = with([
+    let overrides = overrides_with([
         weight("n1", 5),
         state("n1", AdminState::Maint),
         state("n1", AdminState::Ready),
     ]);
     assert_eq!(describe(&overrides), ["kv/n1: weight 5"]);
     // Removing an added server removes its override.
-    assert!(with([add("n3", "10.0.0.13:80"), remove("n3")]).is_empty());
+    assert!(overrides_with([add("n3", "10.0.0.13:80"), remove("n3")]).is_empty());
 }
 
 #[test]
 fn invalid_overrides_are_rejected() {
     let error_of = |before: &[Change], change: Change| {
-        let mut overrides = with(before.iter().cloned());
+        let mut overrides = overrides_with(before.iter().cloned());
         let unchanged = overrides.clone();
-        let error_of = overrides
+        let error = overrides
             .apply_change(&file(), change, clock())
             .unwrap_err();
         assert_eq!(overrides, unchanged);
-        error_of
+        error
     };
     let table = [
         (weight("n9", 1), "pool kv has no server n9; known: n1, n2"),
@@ -213,7 +213,7 @@ fn overrides_that_do_not_fit_a_new_file_are_removed() {
         add("n3", "10.0.0.13:80"),
         add("n4", "10.0.0.14:80"),
     ];
-    let mut overrides = with(all);
+    let mut overrides = overrides_with(all);
     let new_file = FILE
         .replace("\"n2\"", "\"n4\"")
         .replace("10.0.0.12", "10.0.0.13");
@@ -226,7 +226,7 @@ fn overrides_that_do_not_fit_a_new_file_are_removed() {
 
 #[test]
 fn an_added_server_may_have_a_host_name() {
-    let mut overrides = with([add("db", "DB.example:80")]);
+    let mut overrides = overrides_with([add("db", "DB.example:80")]);
     assert_eq!(
         describe(&overrides),
         ["kv/db: added, db.example:80, weight 2"]
