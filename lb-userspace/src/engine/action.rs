@@ -1,7 +1,7 @@
 //! Output of the engine.
 //!
-//! The `shell` executes all actions in their order. [`Notice`] is data, so that the log, the
-//! metrics and the tests use the same values.
+//! The `shell` executes all actions in their order. A [`Notice`] is structured data instead of a
+//! text, so that the log, the metrics and the tests can use the same values.
 
 use std::collections::BTreeSet;
 use std::fmt;
@@ -57,10 +57,12 @@ pub enum Action {
     SetHostAddresses {
         /// The host name.
         host: Host,
-        /// All addresses. Each keeps its index, so that its server keeps its name.
+        /// All addresses of the host name. Each address keeps its index, because the name of its
+        /// server is derived from the index.
         addresses: ResolvedAddresses,
     },
-    /// Add VIPs to the network interface, and remove others.
+    /// Add the wanted VIPs to the network interface, and keep or remove the VIPs that are no longer
+    /// configured.
     SetVips(NicVips),
     /// Log a message.
     Notice(Notice),
@@ -90,7 +92,8 @@ pub enum CheckInterval {
     /// `interval`.
     #[default]
     Normal,
-    /// `fast_interval`: the server is between UP and DOWN, or its pool needs a leader and has none.
+    /// `fast_interval`: the server is on its way from UP to DOWN or back, or its pool needs a
+    /// leader and has none.
     Fast,
     /// `down_interval`: the server is DOWN.
     Down,
@@ -107,10 +110,10 @@ pub enum Notice {
         server: ServerName,
         /// The new state.
         state: ServerState,
-        /// Code of the check that caused the change, such as `L4CON`. Empty: there was another
-        /// cause.
+        /// Code of the check that caused the change, such as `L4CON`. Empty if the change was not
+        /// caused by a check.
         code: &'static str,
-        /// Details of the check, or the other cause.
+        /// Details of the check. If `code` is empty, a description of the cause.
         detail: String,
     },
     /// A pool has a new leader, or no longer has one.
@@ -149,7 +152,7 @@ pub enum Notice {
         /// All addresses.
         addresses: ResolvedAddresses,
     },
-    /// A service has its first target, has lost its last one, or was paused or resumed.
+    /// A service has got its first target, has lost its last target, or was paused or resumed.
     Service {
         /// The service.
         service: ServiceName,

@@ -1,8 +1,9 @@
 //! The agent's decisions: events in, actions out.
 //!
 //! An [`Agent`] knows the state of all pools, the routes to the servers and the contents of the BPF
-//! maps. After each event, it computes the desired tables and returns a plan with the difference.
-//! The `shell` must apply each plan completely, because the agent assumes that it was applied.
+//! maps. After each event, it computes the desired tables and returns a plan: the steps that turn
+//! the installed tables into the desired ones. The `shell` must apply each plan completely, because
+//! the agent assumes that it was applied.
 
 pub(crate) mod drain_policy;
 mod draining;
@@ -38,11 +39,11 @@ use crate::engine::tables::installed::Op;
 use crate::engine::tables::installed::{KernelTables, TargetEntry};
 use crate::engine::tables::plan::plan;
 
-/// Limit of the work in one plan for services that change only in their servers or weights. One
-/// unit is the work to copy a slot table.
+/// Limits the work that one plan spends on services in which only the usable servers or their
+/// weights have changed. One unit is the work to copy a slot table.
 const TABLE_WORK_PER_PLAN: usize = 32;
 /// The work to compute a slot table, which takes about a millisecond. If the previous service in
-/// the plan has the same table, it is only copied.
+/// the plan needs an equal table, that table is copied instead, which costs one unit.
 const NEW_TABLE_WORK: usize = 4;
 
 /// The configured services, by VIP and port.
@@ -69,14 +70,14 @@ pub struct Agent {
     pub(crate) draining: Arc<Draining>,
     /// Targets for new connections, by VIP and port of the service.
     pub(crate) serving: Arc<BTreeMap<SocketAddr, BTreeSet<TargetId>>>,
-    /// Last state of each service, and since when, to report changes.
+    /// Last known state of each service, and when the service entered it. Used to report changes.
     pub(crate) service_states: BTreeMap<SocketAddr, (ServiceState, Instant)>,
     /// Routes to the server addresses, or why there is none.
     pub(crate) routes: Arc<BTreeMap<IpAddr, Result<NextHop, String>>>,
     /// Network interfaces that cannot send packets, and why.
     pub(crate) down_links: Arc<BTreeMap<u32, String>>,
     pub(crate) listeners: Listeners,
-    /// The pools that have a server with this address.
+    /// For each IP address, the pools that have a server with this address.
     pub(crate) pools_by_address: Arc<BTreeMap<IpAddr, Vec<PoolName>>>,
     /// Services in the tables, and removed services that still have targets.
     pub(crate) service_records: BTreeMap<ServiceId, ServiceRecord>,
@@ -88,7 +89,7 @@ pub struct Agent {
     pub(crate) changed_pools: BTreeSet<PoolName>,
     /// Services that get their new tables in a later plan.
     pub(crate) deferred_services: BTreeSet<ServiceName>,
-    /// Index of the service that gets the first new table of the next plan.
+    /// Index of the first deferred service in the configuration. The next plan starts with it.
     next_service: usize,
     /// Services and servers that were left out of the desired tables, because the BPF maps are
     /// full.
@@ -102,8 +103,9 @@ pub struct Agent {
 impl Agent {
     /// Creates an agent that adopts the tables in `installed`.
     ///
-    /// Servers in these tables count as UP, and the target of a write service as the leader, until
-    /// the first check of the server has finished. So a restart of the agent changes no connection.
+    /// Until a server's first check has finished, the server counts as UP if these tables send new
+    /// connections to it, and as the leader if it is the target of a write service. So a restart of
+    /// the agent changes no connection.
     pub fn new(config: Config, installed: KernelTables, now: Instant) -> (Self, Vec<Action>) {
         let pools = config
             .pools
@@ -259,7 +261,7 @@ impl Agent {
     }
 
     /// Makes a server the leader of its pool with the term that it reports, although a newer term
-    /// was seen. See `lb accept`. Returns this term and the actions for it.
+    /// was seen. See `lb accept`. Returns the accepted term and the resulting actions.
     ///
     /// # Errors
     /// The reason why the server cannot be the leader.
@@ -412,15 +414,15 @@ impl Agent {
         })
     }
 
-    /// If the tables must change, adds the plan before all other `actions`, because connections
-    /// depend on it.
+    /// If the tables must change, inserts the plan before all other `actions`, so that they do not
+    /// delay a change that affects client connections.
     fn plan_changes(&mut self, now: Instant, mut actions: Vec<Action>) -> Vec<Action> {
         if !self.tables_outdated && !self.draining.is_reset_due(now) {
             return actions;
         }
         let change = self.table_change(&mut actions);
-        // If a service had no space in the slot table, try again. Another service may have been
-        // removed.
+        // If a service had no space in the tables, try again after the next event, because the
+        // removal of another service may have freed space.
         self.tables_outdated = self.has_deferred_changes()
             || self.without_room.iter().any(|(_, server)| server.is_none());
         let resets = self.targets_to_reset(now);
@@ -444,8 +446,8 @@ impl Agent {
         actions
     }
 
-    /// Returns how the tables must change. The change is empty if nothing has changed that they
-    /// depend on, which is the usual case.
+    /// Returns how the tables must change. In the usual case, no input of the tables has changed,
+    /// and the result is empty.
     fn table_change(&mut self, actions: &mut Vec<Action>) -> TableChange {
         let specs = self.changed_specs();
         let unused = self.unused_targets();
@@ -476,7 +478,7 @@ impl Agent {
             all_serving.insert(spec.listen, change.desired.selectable(spec.listen));
             self.specs.insert(spec.listen, Arc::new(spec));
         }
-        // The next plan tries them again.
+        // Without a stored spec, a service that lacked space is tried again by the next plan.
         for (listen, _) in &change.without_room {
             self.specs.remove(listen);
         }
@@ -486,12 +488,13 @@ impl Agent {
 
     /// Returns the specs of the changed services. Defers services beyond [`TABLE_WORK_PER_PLAN`] to
     /// later plans, so that a leader change does not wait for a thousand tables. Services with a
-    /// single slot are never deferred, so there is at most one writer.
+    /// single slot are never deferred, because a deferred write service would still use the old
+    /// leader while other services use the new one.
     fn changed_specs(&mut self) -> Vec<ServiceSpec> {
         let config = Arc::clone(&self.config);
         let changed_pools = std::mem::take(&mut self.changed_pools);
         let deferred = std::mem::take(&mut self.deferred_services);
-        // Continue after the last plan, so that each service has its turn.
+        // Start with the first service that the last plan deferred, so that no service starves.
         let start = std::mem::take(&mut self.next_service);
         let services = config.services.values().enumerate();
         let services = services.clone().skip(start).chain(services.take(start));

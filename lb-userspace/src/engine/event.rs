@@ -26,8 +26,8 @@ pub enum Event {
         /// Result of the check.
         report: CheckReport,
     },
-    /// The route to a server address is known or has changed, or there is none. Until it is known,
-    /// servers with this address get no connections.
+    /// The route to a server address was found, has changed, or does not exist. Until a route is
+    /// known, servers with this address get no connections.
     RouteChanged {
         /// Address of one or more servers.
         server: IpAddr,
@@ -113,7 +113,7 @@ pub struct Answer {
 pub enum ClientFailure {
     /// The server answered the SYN with a RST.
     Refused,
-    /// The client repeated its SYN, and the server had not answered.
+    /// The client retransmitted its SYN because the server had not answered.
     Unanswered,
 }
 
@@ -164,9 +164,9 @@ impl NextHop {
 pub struct CheckReport {
     /// How the check ended.
     pub outcome: Outcome,
-    /// More about the outcome, for people.
+    /// Human-readable details of the outcome.
     pub detail: String,
-    /// Role that the server reported. `None`: it was not asked or did not answer.
+    /// Role that the server reported. `None`: the server was not asked or did not answer.
     pub role: Option<RoleReport>,
     /// When the check began. Watch messages that arrived after that may be newer than the answer.
     pub began: Instant,

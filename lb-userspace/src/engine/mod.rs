@@ -1,9 +1,9 @@
 //! Decisions of the agent, without any IO. The IO is in [`shell`](crate::shell), which sends the
 //! events and executes the actions.
 //!
-//! [`Agent`] handles one [`Event`] at a time and returns [`Action`]s. It has no clock, sockets,
-//! BPF maps, log or random numbers: the time is an argument, and the same events always result
-//! in the same actions. A decision is made in this order:
+//! [`Agent`] handles one [`Event`] at a time and returns [`Action`]s. It has no clock, sockets, BPF
+//! maps, log or random numbers: the time is an argument, and the same events always result in the
+//! same actions. The modules, in the order from input to output:
 //!
 //! - `event`: input, for example the result of a health check
 //! - `server`: the health of one server

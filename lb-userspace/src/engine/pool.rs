@@ -1,7 +1,7 @@
 //! A pool: the health of its servers and its leader.
 //!
 //! After each observation (`pool::observed`) and each timeout, the pool updates its leader, reports
-//! problems and requests the checks that it needs at once. It does not know services or tables.
+//! problems and requests immediate checks if it needs them. It does not know services or tables.
 
 pub(crate) mod discovery;
 pub(crate) mod member;
@@ -38,8 +38,8 @@ pub struct Pool {
     pub members: Vec<Member>,
     /// Index of each server in `members`.
     index_by_name: HashMap<ServerName, usize>,
-    /// Until this time, no server can change its state by a timeout alone. `None`: unknown, so
-    /// check all of them.
+    /// Until this time, no server can change its state by a timeout alone. `None`: the time is
+    /// unknown, so the next tick must look at all servers.
     no_expiry_before: Option<Instant>,
     settings: PoolSettings,
     pub(crate) leader_state: LeaderState,
@@ -57,7 +57,7 @@ struct PoolSettings {
     thresholds: Thresholds,
     /// How servers are asked for their roles, if at all.
     role: Option<RoleCheck>,
-    /// Time without a check result until the server counts as failed.
+    /// A server is overdue after this time without a check result.
     report_lifetime: Duration,
     observe: Observe,
     circuit_breaker: Breaker,
@@ -108,9 +108,9 @@ impl Pool {
         members.find(|member| service.server_address(member.server.address) == address)
     }
 
-    /// Sets a server's initial state from the tables of the previous agent. It applies until the
-    /// first check of the server. This is called for each service that uses the pool. If a server
-    /// was the leader for one of them, it stays the leader.
+    /// Sets a server's initial state from the tables of the previous agent. This state applies
+    /// until the first check of the server. The function is called for each service that uses the
+    /// pool. If the server was the leader for any of these services, it stays the leader.
     pub fn adopt(&mut self, server: SocketAddr, role: Role) {
         let mut members = self.members.iter_mut();
         let Some(member) = members.find(|member| member.server.address == server) else {
@@ -166,8 +166,8 @@ impl Pool {
             .collect()
     }
 
-    /// Returns the current share of each server from its agent check, its slow start in percent,
-    /// and its limit of open connections from the agent check.
+    /// Returns three values for each server: the share that its agent check reports, its slow start
+    /// percentage, and the connection limit that its agent check reports.
     pub fn weights_and_limits(&self) -> Vec<(Share, u32, Option<Option<u32>>)> {
         let settings = self.members.iter().map(|member| {
             let agent_check = &member.agent_check;
@@ -197,10 +197,11 @@ impl Pool {
     }
 
     /// Marks servers as overdue if no check has had a result for too long. Every check has a
-    /// timeout, so this host is the cause, and the servers keep their state. Servers without a
-    /// finished check are marked as DOWN, so that the leader decision no longer waits for them.
+    /// timeout, so a missing result is the fault of this host, and the servers keep their state.
+    /// Servers without a finished check are marked as DOWN, so that the leader decision no longer
+    /// waits for them.
     ///
-    /// There are no results during `stalls` of the agent, so they do not count.
+    /// No check can finish during `stalls` of the agent, so that time is not counted.
     pub(crate) fn expire(&mut self, now: Instant, stalls: &Stalls) -> Vec<Action> {
         let mut actions = Vec::new();
         let mut expired = false;
@@ -245,15 +246,15 @@ impl Pool {
     }
 
     /// Returns true if a timeout or slow start changes a server now. Otherwise, stores the time
-    /// until which [`Self::can_skip_expiry`] returns true, because this function looks at all
-    /// servers.
+    /// until which [`Self::can_skip_expiry`] returns true. This saves calls of this function, which
+    /// has to look at all servers.
     pub(crate) fn needs_expiry(&mut self, now: Instant, stalls: &Stalls) -> bool {
         let is_affected = |member: &Member| {
             member.slow_start != SlowStart::Finished || self.overdue(member, now, stalls).is_some()
         };
         let any_affected = self.members.iter().any(is_affected);
-        let waiting = self.members.iter().filter(|member| !member.is_overdue);
-        let oldest = waiting.map(|member| member.last_checked).min();
+        let not_overdue = self.members.iter().filter(|member| !member.is_overdue);
+        let oldest = not_overdue.map(|member| member.last_checked).min();
         self.no_expiry_before = oldest
             .filter(|_| !any_affected)
             .map(|oldest| oldest + self.settings.report_lifetime);
@@ -321,8 +322,8 @@ impl Pool {
 
         let claims_to_lead = |member: &Member| matches!(member.claim, Claim::Leader { .. });
         if self.members.iter().any(claims_to_lead) {
-            // There is no decision until all servers are checked, so do not wait for their
-            // intervals.
+            // There is no decision until all servers have been checked, so check the remaining
+            // servers now instead of at their next interval.
             let mut unchecked: Vec<usize> = (0..self.members.len()).collect();
             unchecked.retain(|&server| self.members[server].is_unchecked());
             self.request_checks(unchecked, checked_now, actions);
@@ -343,8 +344,8 @@ impl Pool {
         }
     }
 
-    /// Returns true until every server has finished its first check. With Sentinels, also until
-    /// there is a first result from each connection to them.
+    /// Returns true until every server has finished its first check. With Sentinels, each Sentinel
+    /// connection must also have delivered a message or failed.
     pub(crate) fn is_starting(&self) -> bool {
         !self.leader_state.first_checks_done && self.lacks_first_reports()
     }
@@ -356,8 +357,9 @@ impl Pool {
         !self.leader_state.unresolved.is_empty() || self.members.iter().any(lacks_report)
     }
 
-    /// Reports the first check that failed because of this host, and when all servers can be
-    /// checked again. `missing` is a server that could not be checked, and the reason.
+    /// Reports a problem when a check first fails because of this host, and reports it as solved
+    /// when all servers can be checked again. `missing` is a server that could not be checked, and
+    /// the reason.
     fn report_missing_checks(
         &mut self,
         missing: Option<(usize, String)>,
@@ -381,8 +383,9 @@ impl Pool {
         }));
     }
 
-    /// Removes the claims to lead of overdue servers if another server has confirmed its claim. So
-    /// a leader that this host cannot check any more does not prevent a new one.
+    /// Withdraws the leadership claims of overdue servers if a server that is not overdue claims to
+    /// lead in the current term. So a leader that this host can no longer check does not block a
+    /// new leader.
     fn withdraw_overdue_claims(&mut self) {
         let LeaderState {
             terms,

@@ -4,12 +4,14 @@
 //! connections again, in the order of their arrival, and rejects those that have waited for too
 //! long. The shell calls it every [`ROUND`] while connections wait.
 //!
-//! Several connections may be opened at the same time when there is only room for one of them. Then
-//! the others wait with the packet that ends their handshake, instead of a SYN.
+//! Several handshakes may be in progress when a connection limit only allows one more connection.
+//! The connections that exceed the limit then wait in the queue with the last packet of their
+//! handshake instead of a SYN.
 //!
 //! The queue of each service is bounded. If it is half full, new clients are challenged to repeat
-//! their SYN, so that it does not fill with forged ones. If it is full, a client address with
-//! several waiting connections loses its newest one to an address with fewer.
+//! their SYN, so that forged SYNs cannot fill the queue. If the queue is full, the client address
+//! with the most waiting connections may lose its newest connection to make room for an address
+//! with fewer connections.
 
 mod reservations;
 
@@ -23,12 +25,12 @@ pub use reservations::Reservations;
 /// Interval between two rounds while connections wait.
 pub const ROUND: Duration = Duration::from_millis(2);
 
-/// Connections of a service that are admitted in one round: 10,000 per second. So a new leader does
-/// not get all waiting clients at the same moment.
+/// Maximum number of connections per service that are admitted in one round, which is 10,000 per
+/// second. So a new leader does not get all waiting clients at the same moment.
 const ADMISSIONS_PER_ROUND: usize = 20;
 
-/// Connections of a service that are passed over in one round, because their client address has
-/// reached a limit. The next round continues after them.
+/// Maximum number of connections per service that are skipped in one round because their client
+/// address has reached a limit. The next round continues after them.
 const SKIPPED_PER_ROUND: usize = 16;
 
 /// Grace period before a silent client counts as gone, in addition to its exponential backoff. It
@@ -36,10 +38,10 @@ const SKIPPED_PER_ROUND: usize = 16;
 const SILENCE_MIN: Duration = Duration::from_millis(3500);
 
 /// Time that a challenged client has to repeat its SYN. Linux does so within 20 ms.
-const PROOF_TIME: Duration = Duration::from_millis(200);
+const CHALLENGE_TIMEOUT: Duration = Duration::from_millis(200);
 
-/// Interval in which connections are removed that no longer wait.
-const SWEEP: Duration = Duration::from_millis(500);
+/// Interval between two sweeps, which remove the connections that are already open or abandoned.
+const SWEEP_INTERVAL: Duration = Duration::from_millis(500);
 
 /// Interval between two reports of a service that has no server. Without it, each rejected
 /// connection could have its own report.
@@ -48,7 +50,7 @@ const REPORT_INTERVAL: Duration = Duration::from_secs(60);
 /// Limits of a service's queue.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct QueueLimits {
-    /// How long a connection waits at most. While the service is paused, this time does not run.
+    /// How long a connection waits at most. While the service is paused, this timeout is suspended.
     pub timeout: Duration,
     /// The end of the service's pause.
     pub paused_until: Option<Instant>,
@@ -85,18 +87,20 @@ pub enum Attempt {
     NoServer,
     /// All servers or the service are full.
     Full,
-    /// The connection cannot be admitted now, but others of this service can.
+    /// The connection cannot be admitted now, for example because its client address has reached a
+    /// limit. Other connections of this service may be admitted.
     ClientLimited,
-    /// The connection no longer needs a server: its client may not connect any more.
+    /// The connection no longer needs a server: its client is no longer allowed to connect.
     Dropped,
 }
 
-/// Tries and rejects connections.
+/// Admits, rejects and challenges waiting connections on behalf of the queue.
 pub trait Admitter {
-    /// Tries to send the packet to a server. The connection has waited for this time.
+    /// Tries to send the packet to a server. `waited` is the time that the connection has spent in
+    /// the queue.
     fn admit(&mut self, packet: &WaitingPacket, waited: Duration) -> Attempt;
-    /// Returns true if the connection is open: the client has repeated its SYN when there was a
-    /// server.
+    /// Returns true if the connection is open: the client has retransmitted its SYN at a time when
+    /// a server was available.
     fn is_open(&self, connection: Connection) -> bool;
     /// Rejects the connection in the way that its service is configured to.
     fn reject(&mut self, packet: &WaitingPacket);
@@ -104,7 +108,7 @@ pub trait Admitter {
     fn challenge(&mut self, packet: &WaitingPacket);
 }
 
-/// A time in which connections of a service waited because there was no server.
+/// A period in which connections of a service waited because there was no server.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Wait {
     /// The address and port of the service.
@@ -125,8 +129,8 @@ pub struct Wait {
 pub struct Queues(BTreeMap<SocketAddr, Queue>);
 
 impl Queues {
-    /// Sets the services with a queue. If a service has no queue any more, connections that wait
-    /// already are still admitted.
+    /// Sets the services with a queue. If a service has no queue any more, the connections that are
+    /// already waiting can still be admitted.
     pub fn set_limits(&mut self, limits: &BTreeMap<SocketAddr, QueueLimits>) {
         for (service, queue) in &mut self.0 {
             if !limits.contains_key(service) {
@@ -144,7 +148,7 @@ impl Queues {
     }
 
     /// Adds the connection of this packet, or notes that its client is still waiting. If the queue
-    /// is full, rejects this connection, or another one that loses its place.
+    /// is full, rejects this connection, or evicts a waiting connection to make room for it.
     pub fn add(&mut self, now: Instant, packet: WaitingPacket, admitter: &mut impl Admitter) {
         match self.0.get_mut(&packet.connection.service) {
             Some(queue) => queue.add(now, packet, admitter),
@@ -182,7 +186,7 @@ struct Waiting {
 }
 
 impl Waiting {
-    /// Returns true if the client has not repeated its packet when it should have.
+    /// Returns true if the client's next retransmission is overdue, assuming exponential backoff.
     fn is_abandoned(&self, now: Instant) -> bool {
         let repeated_after = self.last_packet - self.since;
         now - self.last_packet > repeated_after * 2 + SILENCE_MIN
@@ -193,18 +197,18 @@ impl Waiting {
 #[derive(Debug, Default)]
 struct Queue {
     limits: QueueLimits,
-    /// By number of arrival.
+    /// The waiting connections by arrival number, which increases with each new connection.
     waiting: BTreeMap<u64, Waiting>,
-    /// The number of arrival of each client's connection.
+    /// The arrival number of each connection, by client address and port.
     numbers: HashMap<SocketAddr, u64>,
-    /// The numbers of arrival of each source's connections.
+    /// The arrival numbers of the connections from each source. See [`source_of`].
     sources: HashMap<IpAddr, BTreeSet<u64>>,
     /// The sources, ordered by how many of their connections wait.
     sources_by_count: BTreeSet<(usize, IpAddr)>,
-    /// The numbers of arrival of challenged connections. Their clients have not repeated the SYN.
+    /// The arrival numbers of challenged connections. Their clients have not repeated the SYN.
     challenged: BTreeSet<u64>,
     next_number: u64,
-    /// The number of arrival at which the next round begins.
+    /// The arrival number at which the next round begins.
     next_tried: u64,
     /// When abandoned connections were last removed.
     last_sweep: Option<Instant>,
@@ -212,7 +216,8 @@ struct Queue {
     last_paused: Option<Instant>,
     counts: Counts,
     wait: WaitSoFar,
-    /// When it was last reported that there is still no server. `None`: not since there was one.
+    /// When it was last reported that there is still no server. `None`: there has been no such
+    /// report since a server was last available.
     last_report: Option<Instant>,
 }
 
@@ -223,23 +228,23 @@ struct Counts {
     admitted: u64,
     rejected: u64,
     abandoned: u64,
-    /// How long all admitted connections have waited together.
-    admitted_after: Duration,
+    /// Sum of the waiting times of all admitted connections.
+    total_admitted_wait: Duration,
 }
 
-/// What has happened since the last report, or since the queue was last empty if there was a
-/// server.
+/// Statistics for the next [`Wait`] report. They restart when the queue becomes empty, unless the
+/// report is postponed because of [`REPORT_INTERVAL`].
 #[derive(Clone, Copy, Debug, Default)]
 struct WaitSoFar {
     /// When the first connection arrived that found no server.
     begun: Option<Instant>,
-    /// Time from then until a connection was admitted. `None`: there is still no server.
+    /// Time from `begun` until a connection was admitted. `None`: there is still no server.
     resumed_after: Option<Duration>,
     /// When the queue became empty, if the wait was not reported.
     emptied: Option<Instant>,
     longest: Duration,
     connections: u64,
-    /// Value of [`Counts::rejected`] at the start.
+    /// Value of [`Counts::rejected`] when these statistics were restarted.
     rejected_before: u64,
 }
 
@@ -256,7 +261,8 @@ impl Queue {
         }
         if self.waiting.len() >= self.limits.length {
             if let Some(number) = self.forged_number(now) {
-                // Evict it without a RST, so that a real client can retransmit its SYN.
+                // Evict the probably forged connection without a RST. If its client is real, it can
+                // still retransmit its SYN.
                 self.counts.abandoned += 1;
                 self.remove(number);
             } else {
@@ -293,23 +299,24 @@ impl Queue {
         self.counts.waiting_max = self.counts.waiting_max.max(self.waiting.len());
     }
 
-    /// Returns a connection with a challenged client that has not repeated its SYN in time.
+    /// Returns the arrival number of the oldest challenged connection, if its client has not
+    /// repeated its SYN in time.
     fn forged_number(&self, now: Instant) -> Option<u64> {
         let first = self.challenged.first()?;
-        let is_over = now - self.waiting.get(first)?.since >= PROOF_TIME;
+        let is_over = now - self.waiting.get(first)?.since >= CHALLENGE_TIMEOUT;
         is_over.then_some(*first)
     }
 
-    /// Returns the newest connection of the source with the most connections, if it has at least
-    /// two more than `source`, and a tenth of the queue. So a flood of forged sources does not
-    /// displace clients with some connections.
+    /// Returns the newest connection of the source with the most connections, if that source has at
+    /// least two more connections than `source` and occupies at least a tenth of the queue. So a
+    /// flood of forged sources does not displace clients that only have a few connections.
     fn number_to_displace(&self, source: IpAddr) -> Option<u64> {
         let own_count = self.sources.get(&source).map_or(0, BTreeSet::len);
-        let (count, largest) = self.sources_by_count.last()?;
+        let (count, largest_source) = self.sources_by_count.last()?;
         if *count < own_count + 2 || *count < self.limits.length / 10 {
             return None;
         }
-        self.sources.get(largest)?.last().copied()
+        self.sources.get(largest_source)?.last().copied()
     }
 
     fn remove(&mut self, number: u64) -> Option<Waiting> {
@@ -328,12 +335,12 @@ impl Queue {
         if let Some(waiting) = self.remove(number) {
             let waited = now - waiting.since;
             self.counts.admitted += 1;
-            self.counts.admitted_after += waited;
+            self.counts.total_admitted_wait += waited;
             self.wait.longest = self.wait.longest.max(waited);
         }
     }
 
-    /// Changes the numbers of a source's connections, and its place in the order of sources.
+    /// Applies `change` to the arrival numbers of a source, and updates `sources_by_count`.
     fn update_source(&mut self, source: IpAddr, change: impl FnOnce(&mut BTreeSet<u64>)) {
         let numbers = self.sources.entry(source).or_default();
         self.sources_by_count.remove(&(numbers.len(), source));
@@ -370,7 +377,7 @@ impl Queue {
         self.last_paused.map_or(since, |paused| paused.max(since))
     }
 
-    /// Returns the wait that has just ended, if it was because of a missing server.
+    /// Returns the wait that has just ended, if the connections waited because there was no server.
     fn take_ended_wait(&mut self, now: Instant, service: SocketAddr) -> Option<Wait> {
         if !self.waiting.is_empty() {
             return None;
@@ -448,9 +455,12 @@ impl Queue {
     }
 
     /// Removes connections that are open, connections that the client has given up, and forged
-    /// ones, which are never repeated.
+    /// connections, for which no SYN is ever retransmitted.
     fn remove_gone(&mut self, now: Instant, admitter: &impl Admitter) {
-        if self.last_sweep.is_some_and(|last| now - last < SWEEP) {
+        if self
+            .last_sweep
+            .is_some_and(|last| now - last < SWEEP_INTERVAL)
+        {
             return;
         }
         self.last_sweep = Some(now);
@@ -477,7 +487,7 @@ impl Queue {
             admitted,
             rejected,
             abandoned,
-            admitted_after,
+            total_admitted_wait,
         } = self.counts;
         let first = self.waiting.first_key_value();
         let longest = first.map_or(Duration::ZERO, |(_, first)| now - first.since);
@@ -486,15 +496,16 @@ impl Queue {
             waiting_max: waiting_max as u64,
             longest_ms: longest.as_millis() as u64,
             admitted,
-            average_ms: admitted_after.as_millis() as u64 / admitted.max(1),
+            average_ms: total_admitted_wait.as_millis() as u64 / admitted.max(1),
             rejected,
             abandoned,
         }
     }
 }
 
-/// Returns the source that shares the queue with others: an IPv4 address, or an IPv6 network with a
-/// prefix of 64 bits, because a client can use all addresses of its network.
+/// Returns the source of a client, which is the unit for sharing the queue fairly. It is the IPv4
+/// address, or the /64 network of an IPv6 address, because an IPv6 client can use all addresses of
+/// its network.
 fn source_of(client: SocketAddr) -> IpAddr {
     match client.ip() {
         IpAddr::V6(address) => Ipv6Addr::from_bits(address.to_bits() >> 64 << 64).into(),

@@ -1,5 +1,5 @@
-//! What happens to the connections of a target that gets no new ones. This depends on the state of
-//! its server and on the settings of its service.
+//! What happens to the connections of a target that gets no new connections. The policy depends on
+//! the state of its server and on the settings of its service.
 
 use lb_common::tables::target::TargetId;
 
@@ -25,7 +25,7 @@ words! {
         Maintenance = "maintenance",
         /// The drain timeout has expired.
         Drained = "drained",
-        /// An earlier agent reset them.
+        /// A previous agent reset the connections, so the cause is unknown.
         #[default]
         Unknown = "cut_off",
     }
@@ -73,8 +73,8 @@ impl Agent {
         let usable = route::select_servers(service.route, &candidates);
         let policy = match server {
             None => policy_for_removed_server(service, leader_status(pool)),
-            // The service may use the server, so a temporary cause such as a missing network route
-            // stops its new connections.
+            // The service may still use the server. So the target can only be without new
+            // connections for a temporary reason, such as a missing network route.
             Some((_, route_candidate))
                 if !is_replaced && usable.contains(&route_candidate.server) =>
             {
@@ -123,8 +123,8 @@ fn leader_status(pool: &Pool) -> LeaderStatus {
     }
 }
 
-/// Returns the policy for a server that was removed from the pool. If the pool has a leader, this
-/// server is not the leader.
+/// Returns the policy for a server that was removed from the pool. If the pool has a leader, the
+/// removed server cannot be the leader, so `on_change` also applies to a write service.
 fn policy_for_removed_server(service: &Service, leadership: LeaderStatus) -> DrainPolicy {
     if service.route == Route::Leader && leadership == LeaderStatus::HasLeader {
         drain_timeout_policy(service).max(action_policy(service, service.on_change))
@@ -141,7 +141,8 @@ fn policy_for_unusable_server(
     leadership: LeaderStatus,
 ) -> DrainPolicy {
     // The previous agent may have drained the leader or paused the service. Then the kernel's
-    // tables do not show which server leads, and this agent only knows after the first checks.
+    // tables do not show which server leads, and this agent only finds the leader with its first
+    // checks.
     let may_lead =
         leadership == LeaderStatus::Unknown && (drain.is_some() || service.pause.is_some());
     let lost_leadership =
@@ -161,8 +162,8 @@ fn policy_for_unusable_server(
     }
 }
 
-/// Returns the policy for a draining server. The timeout of `lb drain` starts with the command,
-/// also if the agent was restarted since then.
+/// Returns the policy for a draining server. The timeout of `lb drain` starts when the command is
+/// run, even if the agent was restarted since then.
 fn policy_for_draining_server(service: &Service, drain: Option<Drain>) -> DrainPolicy {
     match drain {
         Some(Drain { since, deadline }) => {
@@ -219,8 +220,8 @@ mod tests {
         }
     }
 
-    /// Returns services with all combinations of `on_change` and `on_down`, and the policies for
-    /// these.
+    /// Returns services with all combinations of `on_change` and `on_down`, each with the policies
+    /// that these two settings stand for.
     fn policy_combinations(route: Route) -> Vec<(Service, DrainPolicy, DrainPolicy)> {
         let pairs = (0..3).flat_map(|change| (0..3).map(move |down| (change, down)));
         pairs

@@ -1,20 +1,21 @@
 //! Connections of draining targets, which get no new connections.
 //!
 //! After each event, the current [`DrainPolicy`] of each draining target is applied again. So if an
-//! agent dies before it has reset the connections of a target, the next agent does it. This module
-//! also counts connections, to find out when a target ID is free.
+//! agent dies before it has reset the connections of a target, the next agent resets them. This
+//! module also counts connections, to find out when a target ID is free.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
 use lb_common::tables::target::TargetId;
 
-/// Number of consecutive counts without connections until a target ID is free. The first count may
-/// have begun while the target still got connections.
+/// A target ID is free after this many consecutive sweeps of the connection tables have found no
+/// connection to the target. One sweep is not enough, because it may have begun while the target
+/// still got new connections.
 const EMPTY_SWEEPS: u8 = 2;
 
-/// What happens to the connections of a target that gets no new ones. The stricter policy is
-/// greater.
+/// What happens to the connections of a target that gets no new ones. A stricter policy compares as
+/// greater, so `max` selects it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum DrainPolicy {
     /// They stay open.
@@ -46,10 +47,10 @@ impl Deadline {
 /// State of one target.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 struct DrainState {
-    /// It is in a slot, so it gets new connections.
+    /// True if the target is in a slot, so it gets new connections.
     in_slots: bool,
-    /// It was in a slot since its connections were last reset, or the other balancer of a pair has
-    /// reported connections to it. So it may have connections.
+    /// True if, since its connections were last reset, the target has been in a slot or the other
+    /// balancer of a pair has reported connections to it.
     may_have_connections: bool,
     /// Start of the drain.
     drain_start: Option<Instant>,
@@ -80,8 +81,8 @@ impl Draining {
         }
     }
 
-    /// Records that a target may get connections without being in a slot. Returns true if this is
-    /// new.
+    /// Records that a target may get connections without being in a slot. Returns true if the
+    /// target was not expected to have connections before.
     pub fn expect_connections(&mut self, id: TargetId) -> bool {
         let state = self.states.entry(id).or_default();
         state.empty_sweeps = 0;
@@ -103,8 +104,8 @@ impl Draining {
             ..DrainState::default()
         };
         let mut resets = BTreeSet::new();
-        // Both are in the order of the IDs. With thousands of targets, searching each one would take
-        // much longer.
+        // `serving` and `states` are both sorted by ID, so walk through them together. With
+        // thousands of targets, a lookup for each target would take much longer.
         let mut serving = serving.iter().copied().peekable();
         let mut new_targets = Vec::new();
         for (&id, state) in &mut self.states {
@@ -288,7 +289,7 @@ mod tests {
     }
 
     #[test]
-    fn a_missing_reset_of_a_dead_agent_is_made_up_for() {
+    fn a_new_agent_does_the_reset_that_a_dead_agent_missed() {
         let mut draining = Draining::default();
         draining.adopt([A].into_iter());
         assert_eq!(

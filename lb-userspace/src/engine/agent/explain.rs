@@ -17,7 +17,7 @@ pub struct Explainer<'a> {
     agent: &'a Agent,
     pool: &'a Pool,
     now: Instant,
-    /// In the order of the pool's members.
+    /// One candidate for each member of the pool, in the same order.
     candidates: Vec<RouteCandidate>,
     /// Services of the pool, each with the sorted addresses of the servers that get its new
     /// connections.

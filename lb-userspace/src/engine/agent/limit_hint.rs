@@ -7,7 +7,8 @@ use crate::config::{Mode, PoolName, ServerName};
 use crate::engine::agent::Agent;
 use crate::engine::event::{CheckReport, Outcome};
 
-/// Smallest limit that we expect on a server.
+/// Smallest limit per address that a server is likely to have. With fewer client connections, there
+/// is no hint.
 const SMALLEST_LIMIT: u64 = 10;
 
 impl Agent {

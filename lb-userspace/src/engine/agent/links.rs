@@ -30,7 +30,8 @@ impl Agent {
     }
 
     /// Returns why the interface towards a server is down, or `None` if it is not. If an interface
-    /// is set down, its routes are gone. So a server without a route is behind this interface.
+    /// is set down, its routes are gone. So a server without a route is assumed to be behind the
+    /// first interface that is down.
     fn why_link_is_down(&self, pool: &PoolName, server: &ServerName) -> Option<&String> {
         let pool = self.pools.get(pool)?;
         let address = pool.members[pool.index_of(server)?].server.address.ip();

@@ -4,8 +4,9 @@
 //! server has failed, because the server may have a new address. The last addresses stay in use
 //! until there is a new answer.
 //!
-//! An answer may have only some of the addresses: DNS servers limit their number, or return another
-//! one each time. So a server stays until several answers in a row lack its address.
+//! An answer may have only some of the addresses: a DNS server may limit the number of addresses,
+//! or return a different address each time. So a server stays until several answers in a row lack
+//! its address.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
@@ -24,10 +25,11 @@ pub const RETRY: Duration = Duration::from_secs(2);
 /// The TTL of each answer is clamped to this range.
 const TTL_RANGE: RangeInclusive<Duration> = Duration::from_secs(1)..=Duration::from_secs(60);
 
-/// Number of answers in a row without an address, after which its server is removed.
+/// A server is removed when this many answers in a row have lacked its address.
 const MISSING_ANSWERS: u32 = 5;
 
-/// How long a server stays at least after the last answer with its address, if it is UP.
+/// A server that is not DOWN is only removed when the answers have also lacked its address for this
+/// long.
 const MISSING_TIME: Duration = Duration::from_mins(5);
 
 /// State of the lookups for each host name. The addresses are in the configuration.
@@ -44,8 +46,9 @@ struct Lookup {
     error: Option<String>,
     /// Addresses in the last answer. Empty if the last lookup has failed.
     found: BTreeSet<SocketAddr>,
-    /// Addresses that DNS has returned for this host name while another one had them, too. If a
-    /// later answer lacks them, they have not moved to the other host name.
+    /// Addresses that DNS has returned for this host name and for another host name at the same
+    /// time. If a later answer lacks such an address, this does not mean that it has moved to the
+    /// other host name.
     shared: BTreeSet<SocketAddr>,
     /// Addresses that are still used, but that the last answers lack.
     missing: BTreeMap<SocketAddr, Missing>,
@@ -95,8 +98,8 @@ impl Lookups {
         }
     }
 
-    /// Stores the TTL of an answer, or why there is none. Returns true if lookups have started to
-    /// fail or work again.
+    /// Stores the TTL of an answer, or why there is none. Returns true if this is the first failed
+    /// lookup, or the first successful lookup after a failure.
     fn record_answer(
         &mut self,
         host: &Host,
@@ -143,7 +146,8 @@ impl Lookups {
             lookup.is_some_and(|lookup| lookup.shared.contains(address))
         };
         let is_moved = |address: &SocketAddr| has_other_host(address) && !is_shared(address);
-        // Without an answer for a family, all its addresses stay.
+        // If the answer has no address of a family (IPv4 or IPv6), `ResolvedAddresses::update`
+        // keeps the old addresses of that family, so they do not count as missing.
         let is_answered = |address: &SocketAddr| {
             let mut found = found.iter();
             found.any(|other| other.is_ipv4() == address.is_ipv4())
@@ -176,8 +180,8 @@ impl Lookups {
         lookup.missing.keys().copied().collect()
     }
 
-    /// Returns true if the last lookup of the host name has not returned this address, and the host
-    /// name did not share it before.
+    /// Returns true if the last lookup of the host name has not returned this address, and the
+    /// address is not known to be shared with another host name.
     fn is_unconfirmed(&self, host: &Host, address: SocketAddr) -> bool {
         self.0.get(host).is_some_and(|lookup| {
             let is_answered = lookup.last_answer.is_some() || lookup.error.is_some();
@@ -250,8 +254,9 @@ impl Agent {
         let mut addresses = old_addresses.clone();
         if let Ok((mut found, answer)) = result {
             actions.extend(self.release_addresses(host, &found));
-            // For a host name with a port, only the query for one family may have failed. `update`
-            // keeps the addresses of this family.
+            // For a host name with a port, an incomplete answer means that the query for one
+            // address family has failed. Such an answer can be used, because `update` keeps the old
+            // addresses of that family.
             if answer.complete || host.port().is_some() {
                 let pools = &self.pools;
                 let is_up = |address| {
@@ -272,7 +277,8 @@ impl Agent {
             let host = host.clone();
             actions.push(Action::SetHostAddresses { host, addresses });
         } else {
-            // There is no new server, so the leader decision does not have to wait for its check.
+            // The lookup has added no server, so the leader decision does not have to wait for this
+            // host name any longer.
             let names: Vec<PoolName> = self.pools.keys().cloned().collect();
             for name in names {
                 actions
@@ -282,8 +288,8 @@ impl Agent {
         actions
     }
 
-    /// Removes the addresses in `found`, which DNS returns for `host`, from host names that had
-    /// them before.
+    /// Removes the addresses in `found`, which DNS returns for `host`, from other host names that
+    /// had them before and no longer resolve to them.
     fn release_addresses(&self, host: &Host, found: &BTreeSet<SocketAddr>) -> Vec<Action> {
         let host_servers = self.config.host_servers();
         let others = host_servers.filter(|other| other.host != *host);

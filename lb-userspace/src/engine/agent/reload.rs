@@ -56,7 +56,8 @@ impl Agent {
         self.tables_outdated = true;
     }
 
-    /// Asks the leaders of pools with `discover` for the members of their cluster, if this is due.
+    /// Asks the leaders of pools with `discover` for the members of their cluster, if
+    /// `discover.interval` has passed or the leader is new.
     pub(crate) fn request_member_lists(&mut self, now: Instant, actions: &mut Vec<Action>) {
         for (name, pool) in &mut self.pools {
             let pool_config = self.config.pools.get(name);
@@ -104,9 +105,9 @@ impl Agent {
         let Ok(members) = valid_members else {
             return actions;
         };
-        // The file or an operator may change a listed server. Then every list differs from the pool
-        // and causes `SetMembers`. This is harmless, because the `shell` ignores a list that it
-        // already has.
+        // The configuration file or an operator may override the settings of a listed server. Then
+        // every list differs from the pool and causes `SetMembers`. This is harmless, because the
+        // `shell` ignores a list that it already has.
         let servers = pool.members.iter().map(|member| &member.server);
         let current: BTreeSet<_> = servers
             .map(|current_server| (current_server.address, current_server.check_address))

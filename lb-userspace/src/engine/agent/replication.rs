@@ -1,5 +1,6 @@
-//! Targets for connections of the other balancer of a pair, which come into the table without a
-//! decision of this agent.
+//! Finds the local targets for connections that are replicated from the other balancer of a pair.
+//! These connections enter the connection table although this balancer has not selected their
+//! server.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -15,7 +16,8 @@ use crate::engine::agent::draining::DrainPolicy;
 use crate::engine::pool::Pool;
 use crate::engine::tables::installed::TargetEntry;
 
-/// A target as both balancers know it. Their target IDs differ.
+/// Identifies a target between the two balancers of a pair. A target ID cannot be used for this,
+/// because each balancer assigns its own IDs.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct TargetDescription {
     /// VIP and port of the service.
@@ -49,9 +51,10 @@ impl Agent {
         }
     }
 
-    /// Returns the targets for connections of the other balancer. From now on, they are reset like
-    /// connections that this balancer has opened, even if a target was never in a slot. An error is
-    /// the reason why this balancer would reset the connections.
+    /// Returns the local target ID for each target of the other balancer. From now on, the
+    /// replicated connections to these targets are reset like connections that this balancer has
+    /// opened, even if a target was never in a slot. An error is the reason why this balancer would
+    /// reset the connections.
     pub fn expect_connections(
         &mut self,
         descriptions: &[TargetDescription],

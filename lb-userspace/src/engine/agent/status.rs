@@ -163,7 +163,7 @@ impl Agent {
         let Some(pool_config) = self.config.pools.get(&pool.name) else {
             return Vec::new();
         };
-        let is_server_of = |host_servers: &HostServers, member: &Member| {
+        let belongs_to_host = |host_servers: &HostServers, member: &Member| {
             let host = member.server.host.as_ref();
             host == Some(&host_servers.host)
         };
@@ -172,7 +172,7 @@ impl Agent {
             !pool
                 .members
                 .iter()
-                .any(|member| is_server_of(unresolved, member))
+                .any(|member| belongs_to_host(unresolved, member))
         });
         let status = host_servers.map(|host_servers| {
             let problem = self.why_unresolved(pool, host_servers, now);
@@ -199,11 +199,11 @@ impl Agent {
 
     fn why_unresolved(&self, pool: &Pool, host_servers: &HostServers, now: Instant) -> String {
         let host = &host_servers.host;
-        let is_at = |member: &&Member| {
+        let has_host_address = |member: &&Member| {
             let mut addresses = host_servers.addresses.iter();
             addresses.any(|(_, address)| address == member.server.address)
         };
-        match pool.members.iter().find(is_at) {
+        match pool.members.iter().find(has_host_address) {
             Some(duplicate) => {
                 let (name, address) = (&duplicate.server.name, duplicate.server.address);
                 format!("{host} is {address}, which is already the address of server {name}")

@@ -1,7 +1,9 @@
-//! `lb accept`: terms of a cluster that was set up again. For example, `pg_upgrade` restarts at
-//! timeline 1, and new Sentinels restart at epoch 0.
+//! `lb accept`: accepts the leader of a cluster that was set up again, so that its terms have
+//! restarted. For example, `pg_upgrade` restarts at timeline 1, and new Sentinels restart at epoch
+//! 0.
 //!
-//! Such a leader looks like one that was replaced long ago. Only an operator knows the difference.
+//! Such a leader looks like one that was replaced long ago. Only an operator can tell the two cases
+//! apart.
 
 use std::time::Instant;
 
@@ -15,7 +17,7 @@ use crate::engine::pool::member::Member;
 
 impl Pool {
     /// Makes a server the leader with the term that it reports, although a newer term was seen.
-    /// Returns this term and the actions for it.
+    /// Returns the accepted term and the resulting actions.
     ///
     /// # Errors
     /// The reason why the server cannot be the leader.

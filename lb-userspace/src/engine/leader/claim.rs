@@ -5,19 +5,20 @@ use crate::engine::event::{Role, RoleReport};
 /// A server's claim about its role, from its last checks.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Claim {
-    /// It was the leader in the tables of the previous agent, and has not answered a check yet.
+    /// The server was the leader in the tables of the previous agent, and has not answered a check
+    /// yet.
     Adopted,
-    /// It reports that it leads.
+    /// The server reports that it leads.
     Leader {
         /// Its term, if it reports one.
         term: Option<u64>,
     },
-    /// It reports that it follows a leader.
+    /// The server reports that it follows a leader.
     Replica {
         /// Its term, if it reports one.
         term: Option<u64>,
     },
-    /// It has no role, or has not answered.
+    /// The server has no role, or has not answered.
     Unknown,
 }
 
@@ -33,7 +34,8 @@ impl RoleReport {
 }
 
 impl Claim {
-    /// Returns the new claim after a passed check, with `reported` from its answer.
+    /// Returns the new claim after a passed check, where `reported` is the claim in the server's
+    /// answer.
     ///
     /// A leader that omits its term in a later check keeps the term of its previous claim. Patroni
     /// omits the timeline if its own query fails.

@@ -1,11 +1,11 @@
 //! Reports of leader changes, and the time without a leader.
 //!
-//! This time begins with the first sign that the old leader was lost:
+//! The time without a leader begins with the first sign that the old leader was lost:
 //! - the start of its first failed check
-//! - otherwise, the message or the newer term that removed it
-//! - if there was no sign before the new leader: its last passed check
+//! - otherwise, the arrival of the watch message or the newer term that demoted it
+//! - if there was no sign before the new leader appeared: the old leader's last passed check
 //!
-//! It ends when clients are sent to the new leader.
+//! The time without a leader ends when clients are sent to the new leader.
 
 use std::time::Instant;
 

@@ -87,8 +87,8 @@ impl Pool {
         ))
     }
 
-    /// Returns why a server's claim to lead is ignored, if its term is outdated, and how to accept
-    /// it.
+    /// Returns why a server's claim to lead is ignored, if its term is outdated, and how an
+    /// operator can accept the claim.
     pub fn why_ignored(&self, member: &Member) -> Option<String> {
         self.outdated_claim(self.index_of(&member.server.name)?)
     }

@@ -1,9 +1,9 @@
 //! The leader decision: at most one server of a pool is the leader.
 //!
 //! Each server has a [`Claim`], and [`Terms`] has the highest term that a leader or a replica has
-//! reported. [`LeaderState::decide`] compares them. If two servers claim to lead and their terms do
-//! not decide, there is no leader: it is better to reject writes for a moment than to send them to
-//! two servers.
+//! reported. [`LeaderState::decide`] compares the claims with this term. If two servers claim to
+//! lead and neither has a newer term, there is no leader: it is better to reject writes for a
+//! moment than to send them to two servers.
 //!
 //! - `claim`: what a server claims, and how its reports change this
 //! - `sentinels`: Redis Sentinels, which name the leader
@@ -28,7 +28,7 @@ use crate::engine::pool::member::Member;
 /// What is known about the leader of a pool.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct LeaderState {
-    /// The leader and its term.
+    /// The leader's index in the pool's members, and its term.
     pub(crate) leader: Option<(usize, Option<u64>)>,
     pub(crate) terms: Terms,
     /// Messages from Redis Sentinels.
@@ -55,13 +55,13 @@ pub(crate) enum LeaderDecision {
         /// Its term, if it reports one.
         term: Option<u64>,
     },
-    /// One server claims to lead, but cannot be selected yet. It must be UP, or named by a
-    /// Sentinel.
+    /// One server claims to lead, but cannot be selected yet. It is not UP, or no Sentinel has
+    /// named it.
     Waiting {
-        /// This server.
+        /// The server that claims to lead.
         server: usize,
     },
-    /// Several servers claim to lead, and their terms do not decide.
+    /// Several servers claim to lead, and none of them has a newer term than the rest.
     Conflict {
         /// Two or more servers.
         servers: Vec<usize>,
@@ -86,7 +86,7 @@ impl LeaderState {
         self.leader.is_some_and(|(leader, _)| leader == server)
     }
 
-    /// Selects the leader. The caller stores it.
+    /// Selects the leader. The caller must store the result in `self.leader`.
     pub(crate) fn decide(&mut self, members: &[Member], has_sentinels: bool) -> LeaderDecision {
         let terms = self.terms;
         let current_leader = self.leader.map(|(server, _)| server);
@@ -108,7 +108,7 @@ impl LeaderState {
         });
 
         // The leader of the previous agent is replaced by a server that claims to lead with a term.
-        // If the claim has no term, there is a conflict.
+        // If the new claim has no term, the two servers are in conflict.
         let term = terms.highest_seen.filter(|_| !servers.is_empty());
         if term.is_none() {
             servers.extend(servers_with(&|_, member| member.claim == Claim::Adopted));
@@ -121,8 +121,8 @@ impl LeaderState {
             _ => return LeaderDecision::Conflict { servers, term },
         };
 
-        // A server must be UP, except for the first claim with a newer term: the old leader is
-        // already replaced, so do not wait for `rise`.
+        // A server must be UP to become the leader, unless it is the first to claim a newer term.
+        // In that case, the old leader has already been replaced, so do not wait for `rise`.
         if !members[server].phase.is_up() && term <= terms.last_led {
             return LeaderDecision::Waiting { server };
         }
@@ -139,7 +139,8 @@ impl LeaderState {
             }
         }
 
-        // With Sentinels, a new leader has no term until they have named it.
+        // With Sentinels, a claim only gets a term when they name the server. A new leader must
+        // wait for that.
         let is_new = current_leader != Some(server) && members[server].claim != Claim::Adopted;
         if has_sentinels && term.is_none() && is_new {
             return LeaderDecision::Waiting { server };
@@ -162,7 +163,8 @@ pub(crate) fn unresolved_hosts(pool: &config::Pool) -> BTreeSet<Host> {
 pub(crate) struct Terms {
     /// Highest term that a leader or a replica has reported.
     highest_seen: Option<u64>,
-    /// Highest term in which a server was accepted. Claims with this term are no longer new.
+    /// Highest term in which a server was accepted as the leader. Claims with this term are no
+    /// longer new.
     last_led: Option<u64>,
 }
 
@@ -288,7 +290,7 @@ mod tests {
         state.decide(&members, false)
     }
 
-    /// Each row: candidates and the expected decision.
+    /// Each row has a description, the candidates and the expected decision.
     #[test]
     fn leader_decisions() {
         let (four, five) = (Some(4), Some(5));
@@ -390,11 +392,11 @@ mod tests {
                 conflict(&[0, 1], None),
             ),
         ];
-        for (sentence, candidates, expected) in table {
+        for (description, candidates, expected) in table {
             assert_eq!(
                 decide(&mut checked_pool(), candidates),
                 *expected,
-                "{sentence}"
+                "{description}"
             );
         }
     }

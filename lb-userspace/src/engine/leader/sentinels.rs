@@ -1,8 +1,8 @@
 //! Redis Sentinels: they decide which server leads.
 //!
-//! Redis servers report no term. The Sentinels agree on an epoch for each failover and name the
-//! primary in it. `lb` uses this epoch as the term of the server's claim. A server only becomes the
-//! leader after a Sentinel has named it.
+//! Redis servers report no term. The Sentinels agree on an epoch for each failover and announce the
+//! primary of this epoch. `lb` uses this epoch as the term of the server's claim. A server only
+//! becomes the leader after a Sentinel has named it.
 
 use std::time::Instant;
 

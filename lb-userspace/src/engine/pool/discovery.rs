@@ -4,7 +4,7 @@ use std::time::{Duration, Instant};
 
 use crate::config::ServerName;
 
-/// State of the requests to one pool.
+/// State of the member list requests of one pool.
 #[derive(Clone, Debug, Default)]
 pub struct Discovery {
     /// The server that was asked last, and when.
@@ -16,8 +16,8 @@ pub struct Discovery {
 }
 
 impl Discovery {
-    /// Returns true if `leader` should be asked now, and records this. A new leader is asked at
-    /// once.
+    /// Returns true if `leader` should be asked now, and then records the request. A new leader is
+    /// asked at once.
     pub fn start_if_due(&mut self, now: Instant, leader: &ServerName, interval: Duration) -> bool {
         let is_too_early = self.last_request.as_ref().is_some_and(|(last_server, at)| {
             last_server == leader && now.saturating_duration_since(*at) < interval

@@ -45,7 +45,8 @@ pub struct Member {
     pub(crate) claim: Claim,
     /// Node ID of the server in its cluster.
     pub(crate) node_id: Option<String>,
-    /// When its last check with a result ended, or when it was added.
+    /// When its last check with a result ended, or when the pool's configuration was last applied,
+    /// if that is later.
     pub(crate) last_checked: Instant,
     /// Number of failed checks.
     pub failed_checks: u64,
@@ -57,8 +58,8 @@ pub struct Member {
     pub(crate) first_failed_check: Option<(CheckReport, Instant)>,
     /// When the last watch message with a role arrived.
     pub(crate) last_watch_message: Option<Instant>,
-    /// An immediate check was requested and has not ended yet. If it is the first check, this stays
-    /// true until the server has a result.
+    /// True if an immediate check was requested and has not ended yet. For the first check, the
+    /// flag stays true until the server has a result.
     pub(crate) check_requested: bool,
     /// Interval of its checks.
     pub(crate) check_interval: CheckInterval,
@@ -113,9 +114,9 @@ impl Member {
         }
     }
 
-    /// Returns the first failed check if the last check failed with another code. For example, a
-    /// server process that hangs first does not answer. When its accept queue is full, it no longer
-    /// accepts connections.
+    /// Returns the first failed check if the last check failed with another code. For example, if a
+    /// server process hangs, the first checks get no answer. Later, its accept queue is full, and
+    /// the checks cannot even connect.
     pub fn first_failure(&self) -> Option<&(CheckReport, Instant)> {
         let (last, _) = self.last_check.as_ref()?;
         let first = self.first_failed_check.as_ref();
@@ -175,7 +176,8 @@ impl Member {
         }
     }
 
-    /// Returns the stricter setting of the operator and the agent check.
+    /// Returns the administrative state that the operator has set or that the agent check reports,
+    /// whichever is stricter.
     pub fn admin(&self) -> AdminState {
         self.server.admin.max(self.agent_check.admin)
     }
@@ -208,7 +210,8 @@ impl Member {
             |(report, _): &(CheckReport, Instant)| report.only_check_port_refuses();
         match self.phase {
             _ if !has_leader => CheckInterval::Fast,
-            // Its service port still accepts clients. So `fall` counts normal intervals.
+            // Only the check port refuses connections, and the service port still accepts clients.
+            // Keep the normal interval, so that the server is not marked DOWN sooner.
             Phase::Up { .. } if self.last_check.as_ref().is_some_and(refuses_check_port) => {
                 CheckInterval::Normal
             }

@@ -1,8 +1,9 @@
 //! Changes of a pool's configuration while the agent runs.
 //!
-//! A server that does not change keeps its state, and its checks continue. Terms are kept, too.
-//! Only a new role check resets them, because its terms may have another meaning. The leader then
-//! stays until the first checks have finished, as after a restart of the agent.
+//! A server that does not change keeps its state, and its checks continue. Terms are kept, too. A
+//! changed role check resets the terms, because the terms that it reads may have a different
+//! meaning. The leader then stays until the first checks have finished, as after a restart of the
+//! agent.
 
 use std::time::{Duration, Instant};
 
@@ -69,14 +70,15 @@ impl Pool {
         // The servers that could not be checked may be gone.
         self.report_missing_checks(None, &mut actions);
         self.update_leader(now, None, &mut actions);
-        // Checks that were restarted begin with the normal interval.
+        // The `shell` may have restarted checks, which then use the normal interval. So set the
+        // interval of each server again.
         let intervals = self.members.iter();
         actions.extend(intervals.map(|member| member.set_check_interval(&self.name)));
         actions
     }
 
-    /// Removes the servers from the pool and returns those that stay, in the order of the new
-    /// configuration.
+    /// Takes all members out of the pool. Returns one item for each server in the new
+    /// configuration: its existing member, or `None` if the server is new.
     fn keep_members(&mut self, now: Instant, pool: &config::Pool) -> Vec<Option<Member>> {
         let mut old: Vec<Option<Member>> = self.members.drain(..).map(Some).collect();
         let take_member = |server: &Server| {
@@ -109,7 +111,8 @@ impl Pool {
         self.leader_state.leader = leader.map(|index| (index, None));
         for (index, member) in self.members.iter_mut().enumerate() {
             member.last_check = None;
-            // The leader decision waits for its first check again, but not without a limit.
+            // The leader decision waits for this server's first check again. Clear the flag, so
+            // that `expire` can end that wait.
             member.is_overdue = false;
             member.last_role = None;
             member.lag = None;
@@ -129,8 +132,9 @@ impl Pool {
     }
 }
 
-/// Returns true if both are the same server, so its state can be kept. The names of servers with
-/// the same host name have numbers, which may change.
+/// Returns true if both are the same server, so its state can be kept. Servers that come from one
+/// host name may have different names and still be the same, because the number in such a name
+/// (`db.2`) can change.
 fn is_same_server(a: &Server, b: &Server) -> bool {
     let has_same_name = a.name == b.name || a.host.is_some() && a.host == b.host;
     has_same_name && a.address == b.address && a.check_address == b.check_address

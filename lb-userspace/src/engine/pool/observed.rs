@@ -38,9 +38,9 @@ impl Pool {
 
     /// Updates the server's health and role after a check, and the pool's leader.
     ///
-    /// If this host could not check the server, the server keeps its state, and its role unless the
-    /// report contradicts it. If this was its first check, it stays unchecked: [`Pool::expire`]
-    /// limits the time for which the leader decision waits for it.
+    /// If this host could not check the server, the server keeps its state. It also keeps its role,
+    /// unless the report contradicts the role. If this was its first check, it stays unchecked:
+    /// [`Pool::expire`] limits the time for which the leader decision waits for it.
     pub fn record_check(
         &mut self,
         now: Instant,
@@ -55,7 +55,7 @@ impl Pool {
         let evidence = report.evidence();
         let member = &mut self.members[index];
         // After a first check without a result, wait for the next regular check. Otherwise, servers
-        // that this host cannot check would be checked without a pause.
+        // that this host cannot check would be checked in a busy loop.
         member.check_requested &= evidence.is_none() && member.is_unchecked();
         if passed {
             member.first_failed_check = None;
@@ -175,8 +175,8 @@ impl Pool {
         actions
     }
 
-    /// Records the result of an agent check. If the agent does not respond, its last answer
-    /// stays valid.
+    /// Records the result of an agent check. If the agent program on the server does not respond,
+    /// its last answer stays valid.
     pub fn record_agent_report(
         &mut self,
         now: Instant,
@@ -265,7 +265,7 @@ impl Pool {
     /// Returns the servers that may be the leader named in `role`, or none if the previous report
     /// of `reporter` already named this leader.
     ///
-    /// If no server is known by that name, it may be any server without a known node ID.
+    /// If no server is known by that name, the leader may be any server without a known node ID.
     fn possible_leaders(&self, reporter: usize, role: &RoleReport) -> Vec<usize> {
         let Some(leader) = role.leader.as_ref() else {
             return Vec::new();

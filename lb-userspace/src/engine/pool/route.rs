@@ -16,8 +16,8 @@ pub struct RouteCandidate {
     pub role: Role,
     /// True if its lag is too large for reads.
     pub lagging: bool,
-    /// True if its circuit is open. It is only used if there is no other server. A leader with an
-    /// open circuit still gets writes, because no other server accepts them.
+    /// True if its circuit is open. Such a server is only used if there is no other server. A
+    /// leader with an open circuit still gets writes, because no other server accepts them.
     pub tripped: bool,
     /// True for a backup server. It is only used if no regular server is available, but before
     /// servers with an open circuit.
@@ -70,12 +70,15 @@ pub fn select_servers(route: Route, candidates: &[RouteCandidate]) -> Vec<Socket
     let leader = || up_servers(&|candidate| candidate.role == Role::Leader);
     let regular_leader =
         || up_servers(&|candidate| candidate.role == Role::Leader && !candidate.backup);
-    let replicas = |rank| {
+    let replicas = |priority| {
         up_servers(&|candidate| {
-            candidate.role == Role::Replica && !candidate.lagging && candidate.priority() == rank
+            candidate.role == Role::Replica
+                && !candidate.lagging
+                && candidate.priority() == priority
         })
     };
-    let any = |rank| up_servers(&|candidate| !candidate.lagging && candidate.priority() == rank);
+    let any =
+        |priority| up_servers(&|candidate| !candidate.lagging && candidate.priority() == priority);
     use Priority::{Backup, Regular, Tripped};
     match route {
         Route::Leader => leader(),
@@ -92,8 +95,9 @@ pub fn select_servers(route: Route, candidates: &[RouteCandidate]) -> Vec<Socket
 }
 
 /// Returns the server for a service that uses one server at a time: the first one that the route
-/// may use. `current` is the server so far. It stays in use without `failback`, and until the
-/// checks of all servers before it have finished.
+/// may use. `current` is the server in use. Without `failback`, it stays in use as long as it is
+/// usable. With `failback`, it stays in use while the server that would replace it has not finished
+/// its first check.
 pub fn select_first_server(
     route: Route,
     candidates: &[RouteCandidate],

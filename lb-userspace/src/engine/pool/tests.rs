@@ -28,7 +28,7 @@ enum Source {
     Check,
     /// A check that began before the last watch message.
     OutdatedCheck,
-    /// A watch message. Without a role, it is the end of the connection.
+    /// A watch message. A response without a role stands for the loss of the watch connection.
     WatchMessage,
 }
 
@@ -106,7 +106,8 @@ fn after_silence(pool: &Pool, now: Instant, number: u8) -> Pool {
     pool
 }
 
-/// Returns true if the state fulfils the conditions for every state.
+/// Returns true if the invariant holds: the leader, if there is one, is UP and has the only valid
+/// claim.
 fn check_state(pool: &Pool) -> bool {
     pool.leader_state.leader.is_none_or(|(server, term)| {
         let member = &pool.members[server];
@@ -136,7 +137,7 @@ fn check_state(pool: &Pool) -> bool {
     })
 }
 
-/// Returns an error if a step violates one of the conditions for every step.
+/// Returns an error if a step violates one of the invariants that hold for every step.
 fn check_step(
     before: &Pool,
     number: u8,
@@ -301,7 +302,8 @@ fn every_event_in_every_state_of_two_servers() {
             }
         }
     }
-    // Each server was the leader, and there was none, in both terms and without a term.
+    // All combinations have occurred: n1, n2 or no server as the leader, with term 5, term 6 or no
+    // term.
     assert_eq!(leaders.len(), 3 * 3, "{leaders:?}");
     assert!(
         known_states.len() > 2000 && steps > 20_000,

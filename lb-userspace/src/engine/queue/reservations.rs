@@ -1,6 +1,6 @@
 //! Connections that were admitted from the queue, but are not counted yet, because their handshake
-//! has not ended. The kernel program adds them to the open connections, so that it admits as many
-//! waiting connections as there is room for.
+//! has not ended. The kernel program adds the number of these reservations to the number of open
+//! connections, so that it admits no more waiting connections than the limits allow.
 
 use std::collections::{BTreeMap, HashMap};
 use std::time::{Duration, Instant};
@@ -9,7 +9,7 @@ use lb_common::tables::queue::ReservedIndex;
 
 use super::Connection;
 
-/// A handshake that takes longer is not counted: its client may be gone.
+/// A reservation expires if the handshake takes longer than this, because the client may be gone.
 const HANDSHAKE_MAX: Duration = Duration::from_secs(1);
 
 #[derive(Debug)]
@@ -38,8 +38,8 @@ impl Reservations {
             .insert(connection, Handshake { begun, places });
     }
 
-    /// Releases the places of a connection, if it has any: it waits again, because the server has
-    /// refused it.
+    /// Releases the places of a connection, if it has any. This is needed when the server has
+    /// refused the connection, so that it waits again.
     pub fn release(&mut self, connection: Connection) {
         if let Some(handshake) = self.handshakes.remove(&connection) {
             for index in handshake.places {
@@ -48,7 +48,7 @@ impl Reservations {
         }
     }
 
-    /// Releases the places of connections after the end of their handshake, or if it takes too long.
+    /// Releases the places of connections if their handshake has ended or has taken too long.
     pub fn release_ended(&mut self, now: Instant, has_ended: impl Fn(Connection) -> bool) {
         let handshakes = self.handshakes.iter();
         let ended = handshakes.filter(|&(&connection, handshake)| {

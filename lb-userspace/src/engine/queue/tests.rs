@@ -204,7 +204,7 @@ fn a_service_without_a_server_is_reported_once_a_minute() {
     let next = reject(61).unwrap();
     assert_eq!((next.connections, next.rejected), (60, 60));
     assert_eq!(reject(62), None);
-    // This connection belongs to another failure.
+    // This connection arrives much later, so it starts a new wait.
     test.add(200_000, client(2, 1));
     test.round(200_010);
     test.servers.free = 1;
@@ -240,7 +240,7 @@ fn the_timeout_does_not_run_during_a_pause() {
     let mut test = Test::with(limits(Some(pause_end)));
     test.add(0, client(1, 1));
     test.round(3000);
-    // The service resumes earlier.
+    // The service resumes before the planned end of its pause.
     test.queues.set_limits(&[(SERVICE, limits(None))].into());
     test.round(3299);
     assert_eq!(test.servers.rejected, []);
@@ -291,7 +291,8 @@ fn no_source_fills_the_queue_alone() {
     for port in 1..=10 {
         assert_eq!(test.add(0, client(1, port)), None);
     }
-    // The queue is full. Its only source gets no more places, but loses half of them to another.
+    // The queue is full. Its only source gets no more places, but loses half of its places to a
+    // second source.
     assert_eq!(test.add(1, client(1, 11)), Some(client(1, 11)));
     for port in 1..=5 {
         let displaced = Some(client(1, 11 - port));
@@ -310,7 +311,7 @@ fn forged_clients_do_not_fill_the_queue() {
     }
     let challenged: Vec<_> = (6..=10).map(|host| client(host, 1)).collect();
     assert_eq!(test.servers.challenged, challenged);
-    // This client exists.
+    // This client is real: it repeats its SYN after the challenge.
     test.add(10, client(6, 1));
     assert_eq!(test.add(199, client(11, 1)), Some(client(11, 1)));
     for host in 11..=14 {
@@ -336,11 +337,11 @@ fn an_ipv6_network_is_one_source() {
 }
 
 #[test]
-fn clients_that_do_not_repeat_their_syn_are_forgotten() {
+fn clients_that_do_not_repeat_their_syn_are_removed() {
     let mut test = Test::new(60_000, 100);
     let [forged, waiting] = [client(1, 1), client(2, 1)];
     test.add(0, forged);
-    // As Linux does before version 6.5.
+    // The real client retransmits its SYN at the same times as Linux before version 6.5.
     for ms in [0, 1000, 3000, 7000, 15_000, 31_000] {
         test.round(ms);
         test.add(ms, waiting);

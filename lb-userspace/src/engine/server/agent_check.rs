@@ -1,7 +1,7 @@
 //! HAProxy's agent check: a small program on the server, which HAProxy calls agent, reports the
 //! server's weight, administrative state and health.
 //!
-//! An answer may omit some of these values. Omitted values keep their last setting, also if the
+//! An answer may omit some of these values. Omitted values keep their last setting, even if the
 //! program no longer answers.
 
 use std::fmt;
@@ -64,7 +64,7 @@ impl Share {
     }
 }
 
-/// Health of a server according to its agent.
+/// Health of a server according to its agent check.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub enum OperationalState {
     /// The server works.
@@ -112,7 +112,7 @@ impl AgentCheckState {
 }
 
 impl fmt::Display for AgentCheckState {
-    /// Formats the values as an agent does: `up drain 50%`.
+    /// Formats the values like the answer to an agent check: `up drain 50%`.
     fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
         match &self.operating {
             OperationalState::Up => write!(out, "up")?,
@@ -154,35 +154,35 @@ mod tests {
             state.update(&report);
             state.to_string()
         };
-        let nothing = AgentReport::default();
-        assert_eq!(apply(&mut state, nothing.clone()), "up");
+        let empty_report = AgentReport::default();
+        assert_eq!(apply(&mut state, empty_report.clone()), "up");
         let half = AgentReport {
             share: Some(Share::Percent(50)),
-            ..nothing.clone()
+            ..empty_report.clone()
         };
         assert_eq!(apply(&mut state, half), "up 50%");
         let drain = AgentReport {
             admin: Some(AdminState::Drain),
             max_connections: Some(30),
-            ..nothing.clone()
+            ..empty_report.clone()
         };
         assert_eq!(apply(&mut state, drain), "up drain 50% maxconn:30");
         let down = AgentReport {
             operating: Some(OperationalState::Down("stopped: upgrade".into())),
-            ..nothing.clone()
+            ..empty_report.clone()
         };
         assert_eq!(
             apply(&mut state, down),
             "stopped: upgrade drain 50% maxconn:30"
         );
-        let back = AgentReport {
+        let recovered = AgentReport {
             admin: Some(AdminState::Ready),
             operating: Some(OperationalState::Up),
             max_connections: Some(0),
             share: Some(Share::Weight(30)),
-            ..nothing
+            ..empty_report
         };
-        assert_eq!(apply(&mut state, back), "up weight:30 maxconn:0");
+        assert_eq!(apply(&mut state, recovered), "up weight:30 maxconn:0");
         assert_eq!(state.max_connections, Some(None));
     }
 }

@@ -19,7 +19,7 @@ pub enum Circuit {
     },
     /// The server gets no connections.
     Open {
-        /// From when on checks can close the circuit.
+        /// Checks can close the circuit from this time on.
         until: Instant,
     },
     /// The server gets no connections yet.
@@ -61,7 +61,7 @@ impl Circuit {
                     Self::opened(now, breaker)
                 }
             }
-            // The connection is older, or there was no other server for it.
+            // The connection began before the circuit opened, or there was no other server for it.
             open @ Self::Open { .. } => open,
             Self::HalfOpen { .. } => Self::opened(now, breaker),
         }
@@ -119,7 +119,7 @@ mod tests {
             until: now + BREAKER.open_time,
         };
         let open = |until| Circuit::Open { until };
-        let half = |passes| Circuit::HalfOpen { passes };
+        let half_open = |passes| Circuit::HalfOpen { passes };
         // State, then the state after a client failure, a passed check and a failed check.
         let table = [
             (closed(&[]), closed(&[now]), closed(&[]), closed(&[])),
@@ -136,19 +136,19 @@ mod tests {
                 closed(&[before, before]),
             ),
             (open(later), open(later), open(later), open(later)),
-            (open(due), open(due), half(1), opened.clone()),
-            (half(0), opened.clone(), half(1), opened.clone()),
-            (half(1), opened.clone(), closed(&[]), opened.clone()),
+            (open(due), open(due), half_open(1), opened.clone()),
+            (half_open(0), opened.clone(), half_open(1), opened.clone()),
+            (half_open(1), opened.clone(), closed(&[]), opened.clone()),
         ];
-        for (circuit, failed, passed, refused) in table {
-            let probed = |passed| circuit.clone().after_check(now, passed, 2, &BREAKER);
+        for (circuit, failed, passed, after_failed_check) in table {
+            let after_check_with = |passed| circuit.clone().after_check(now, passed, 2, &BREAKER);
             assert_eq!(
                 circuit.clone().after_client_failure(now, &BREAKER),
                 failed,
                 "{circuit:?}"
             );
-            assert_eq!(probed(true), passed, "{circuit:?}");
-            assert_eq!(probed(false), refused, "{circuit:?}");
+            assert_eq!(after_check_with(true), passed, "{circuit:?}");
+            assert_eq!(after_check_with(false), after_failed_check, "{circuit:?}");
         }
     }
 

@@ -8,7 +8,7 @@
 pub enum Evidence {
     /// The check passed.
     Passed,
-    /// The check failed, maybe by chance.
+    /// The check failed, but the failure may be transient.
     Failed,
     /// The check proves that the server is down: the port that clients use refuses connections.
     Conclusive,

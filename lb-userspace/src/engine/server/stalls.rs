@@ -6,8 +6,8 @@ use std::time::{Duration, Instant};
 
 use crate::engine::TICK;
 
-/// Time that a check result may take in addition to `interval` and `timeout`, before the server
-/// counts as failed. It covers delays in the agent itself.
+/// Time that a check result may take in addition to `interval` and `timeout`, before the server is
+/// overdue. It covers delays in the agent itself.
 pub const REPORT_DELAY_MAX: Duration = Duration::from_millis(500);
 
 /// Number of stalls that are stored. Older ones ended before any check that matters.

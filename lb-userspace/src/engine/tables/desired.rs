@@ -1,7 +1,7 @@
 //! Computes the desired contents of the BPF maps.
 //!
 //! The input is one [`ServiceSpec`] for each service. The installed tables only determine IDs and
-//! locations, which do not change without need.
+//! locations, which are kept if possible.
 
 use std::cell::OnceCell;
 use std::collections::{BTreeMap, BTreeSet};
@@ -26,7 +26,7 @@ use crate::engine::tables::slot_allocator::SlotAllocator;
 pub struct ServiceSpec {
     /// VIP and port.
     pub listen: SocketAddr,
-    /// The servers that it may use.
+    /// The service's `route` setting: which roles its servers must have.
     pub route: Route,
     /// Algorithm and limits.
     pub settings: Settings,
@@ -34,9 +34,10 @@ pub struct ServiceSpec {
     pub mode: Mode,
     /// Access rules by client address.
     pub rules: BTreeMap<IpNet, Access>,
-    /// Length of each of its two table halves. It depends on the configuration only.
+    /// Length of each of the service's two halves in SLOTS: see `slot_allocator`. The length only
+    /// depends on the configuration.
     pub half_length: u32,
-    /// All servers with a known route.
+    /// All servers with a known network route.
     pub servers: Vec<ServerSpec>,
 }
 
@@ -47,7 +48,7 @@ impl ServiceSpec {
     }
 
     /// Returns true if the only difference to the spec `previous` is the selection of servers, and
-    /// the table for it takes time to compute.
+    /// the service has a table that takes time to compute, not a single slot.
     pub fn only_needs_new_table(&self, previous: &Self) -> bool {
         let settings = |spec: &Self| (spec.route, spec.settings, spec.mode, spec.half_length);
         !self.is_single()
@@ -84,26 +85,28 @@ pub struct ServerSpec {
     pub usable: bool,
 }
 
-/// A service, or one of its servers, for which the BPF maps have no space.
+/// A service, or one of its servers, for which the BPF maps have no space: the VIP and port of the
+/// service, and the address of the server. The address is `None` if the service itself has no
+/// space.
 pub type NoRoom = (SocketAddr, Option<SocketAddr>);
 
-/// A change of the tables. Services that stay the same are in neither part.
+/// A change of the tables. Services that stay the same are neither in `installed` nor in `desired`.
 #[derive(Default)]
 pub struct TableChange {
     /// The part of the installed tables that may change.
     pub installed: KernelTables,
     /// The desired contents of this part.
     pub desired: KernelTables,
-    /// What has no space in the tables.
+    /// Services and servers for which the tables have no space.
     pub without_room: Vec<NoRoom>,
 }
 
-/// Returns the change that gives the services in `specs` these contents.
+/// Returns the change that makes the tables match `specs`.
 ///
-/// `half_lengths` has all configured services. Those without a spec stay the same, and other
-/// installed services are removed. Targets of removed services and servers stay but get no new
-/// connections. Only those in `unused` are removed. `previous_ids` has the IDs of removed services:
-/// see [`IdAllocator::from_tables`].
+/// `half_lengths` has all configured services. Configured services without a spec stay the same.
+/// Installed services that are not configured are removed. Targets of removed services and servers
+/// stay but get no new connections. Only the targets in `unused` are removed. `previous_ids` has
+/// the IDs of removed services: see [`IdAllocator::from_tables`].
 pub fn build_tables(
     installed: &KernelTables,
     previous_ids: &BTreeMap<SocketAddr, ServiceId>,
@@ -156,7 +159,8 @@ pub fn build_tables(
         let rules = rules.map(|(&prefix, &access)| ((id, prefix), access));
         desired.rules.extend(rules);
     }
-    // Not earlier, so that the ID of a removed target is not reused in the same plan.
+    // Remove unused targets last, so that the ID of a removed target is not reused in the same
+    // plan.
     desired.targets.retain(|id, _| !unused.contains(id));
     TableChange {
         installed: changing,
@@ -213,7 +217,7 @@ struct UsableTarget {
 }
 
 /// Adds the targets of a service. Returns the usable ones, ordered by address. The order must be
-/// the same on all balancers, and target IDs are not.
+/// the same on all balancers, so it cannot be based on target IDs, which differ between balancers.
 fn add_targets(
     desired: &mut KernelTables,
     ids: &mut IdAllocator<'_>,
@@ -278,8 +282,8 @@ fn build_range(
         return SlotRange { slots, members };
     }
     let is_hashed = spec.settings.algorithm.is_consistent_hash();
-    // Agent checks can set any weight, but the half only has the length that the configured weights
-    // need.
+    // Agent checks can set any weight, but the service's half in SLOTS is only as long as the
+    // configured weights require. So the length of the table must be limited.
     let slot_limit = spec.half_length.saturating_sub(length(&ids));
     let contents = cache.get_or_compute((!is_hashed).then_some(slot_limit), members);
     let current = installed.services.get(&spec.listen);

@@ -1,4 +1,4 @@
-//! Allocation of service IDs and target IDs. IDs in the tables never change.
+//! Allocation of service IDs and target IDs. An installed service or target keeps its ID.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;

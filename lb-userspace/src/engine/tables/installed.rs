@@ -73,7 +73,7 @@ pub enum Op {
 }
 
 impl Op {
-    /// Returns true if this step installs a target on this host.
+    /// Returns true if this step installs a target for a server that runs on this host.
     pub fn reaches_this_host(&self) -> bool {
         matches!(self, Self::SetTarget { target, .. } if target.mode == Mode::Local)
     }
@@ -142,8 +142,8 @@ pub struct Settings {
     pub rules: Option<Access>,
 }
 
-/// Contents of the BPF maps: either the installed ones, at first as read from the pinned maps, or
-/// the desired ones.
+/// The installed or the desired contents of the BPF maps. When the agent starts, the installed
+/// contents are read from the pinned maps.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct KernelTables {
     /// Number of services for which the maps have room.
@@ -172,8 +172,8 @@ impl Default for KernelTables {
 }
 
 impl KernelTables {
-    /// Returns the existing targets among `ids`. IDs of one service usually follow each other. This
-    /// is fast, because only the first of them is looked up.
+    /// Returns the existing targets among `ids`. The IDs of one service are usually consecutive. In
+    /// that case, only the first ID needs a lookup, and the rest are found by iterating.
     pub fn targets_of<'a>(
         &'a self,
         ids: impl IntoIterator<Item = &'a TargetId>,
@@ -202,7 +202,8 @@ impl KernelTables {
         self.split_range(listen).0
     }
 
-    /// Returns the targets in this table without duplicates. Empty for a single slot.
+    /// Returns the targets in the table of the service at `listen`, without duplicates. Empty for a
+    /// single slot.
     pub fn members_of(&self, listen: SocketAddr) -> &[TargetId] {
         self.split_range(listen).1
     }

@@ -2,7 +2,7 @@
 //! weight. If the members change, most slots keep their member.
 //!
 //! The algorithm is from Eisenbud et al., "Maglev: A Fast and Reliable Software Network Load
-//! Balancer", NSDI 2016, section 3.4, with other permutations. The paper uses arithmetic
+//! Balancer", NSDI 2016, section 3.4, but with different permutations. The paper uses arithmetic
 //! progressions. If the steps of two members are almost multiples of each other, these members
 //! compete for the same slots, and removing one of them moves up to 5 % of the other members'
 //! slots. Here, the progressions are cubed modulo the table size, which removes this relation.
@@ -45,8 +45,9 @@ impl Permutation {
     }
 }
 
-/// Returns an endless sequence of turns. The heaviest members have a turn in every round, and
-/// others in proportion to their weight.
+/// Returns an endless sequence of member indices: the order in which the members take a slot. The
+/// members with the highest weight have a turn in every round, and the other members have turns in
+/// proportion to their weight.
 fn turns(weights: &[u32]) -> impl Iterator<Item = usize> {
     let max_weight = weights.iter().copied().max().unwrap_or(0);
     let mut credits: Vec<u32> = weights.iter().map(|weight| max_weight - weight).collect();
@@ -86,7 +87,8 @@ pub fn fill<K: AsRef<[u8]>>(members: &[(K, u32)]) -> Vec<usize> {
     let mut table: Vec<Option<usize>> = vec![None; SLOTS];
     for member in turns(&weights).take(SLOTS) {
         let permutation = &mut permutations[member];
-        // There is always a free slot: the permutation has all of them, and each turn uses one.
+        // There is always a free slot: the permutation visits all slots, and there are only as many
+        // turns as slots.
         let slot = loop {
             let slot = permutation.next_slot();
             if table[slot].is_none() {
@@ -139,7 +141,7 @@ mod tests {
         hosts.into_iter().map(|host| (address(host), 1)).collect()
     }
 
-    /// Returns which part of the other members' slots moves if one member is removed.
+    /// Returns the fraction of the other members' slots that move if one member is removed.
     fn moved(members: &[(String, u32)], removed: usize) -> f64 {
         let mut remaining = members.to_vec();
         remaining.remove(removed);
@@ -229,8 +231,8 @@ mod tests {
         }
 
         /// An ideal algorithm would only move the slots of the removed member. Maglev also moves
-        /// some others, to keep the shares equal. In about one of 1000 cases, this is slightly more
-        /// than 1 %.
+        /// some slots of other members, to keep the shares equal. In about one of 1000 cases,
+        /// slightly more than 1 % of these slots move.
         #[test]
         fn removing_one_of_ten_members_moves_at_most_1_percent_of_the_other_slots(
             hosts in prop::collection::btree_set(any::<u16>(), 10),

@@ -1,8 +1,9 @@
 //! The contents of the kernel's tables.
 //!
-//! `desired` computes what the tables should contain, and `plan` the steps from the `installed`
-//! contents to that. `maglev` and `sequence` fill the slots of a service, `slot_allocator` finds
-//! room for them, and `ids` assigns the numbers of targets and services.
+//! `desired` computes what the tables should contain, and `plan` computes the steps from the
+//! `installed` contents to the desired contents. `maglev` and `sequence` fill the slots of a
+//! service, `slot_allocator` allocates ranges for these slots, and `ids` assigns the IDs of targets
+//! and services.
 
 pub(crate) mod desired;
 mod ids;

@@ -4,7 +4,7 @@
 //! The order of the steps:
 //!
 //! 1. Targets, so that slots only have existing targets that accept connections.
-//! 2. New rules, so that a service never accepts clients without them.
+//! 2. New rules, so that a service never accepts clients before its rules exist.
 //! 3. Slots and services. From here on, new connections use the new tables.
 //! 4. Targets that no longer accept connections, then resets of connections. A client that
 //!    reconnects at once already uses the new tables.
@@ -125,11 +125,11 @@ fn clear(installed: &KernelTables, desired: &KernelTables) -> Vec<Op> {
     rules.chain(targets).collect()
 }
 
-/// Returns the single slots that must be emptied before others are filled.
+/// Returns the single slots that must be emptied before any slot gets a new target.
 ///
-/// For one write service, the leader changes with a single write. For several write services of one
-/// pool, there would be two writers between the first and the last write. So if several services
-/// change, all of their slots are emptied first.
+/// For one write service, the leader changes with a single map update. For several write services
+/// of one pool, two servers would get writes between the first and the last update. So if several
+/// services change, all of their slots are emptied first.
 fn slots_to_empty_first(installed: &KernelTables, desired: &KernelTables) -> BTreeSet<u32> {
     let single = KernelTables::single_target;
     let listeners: BTreeSet<SocketAddr> = installed

@@ -1,11 +1,12 @@
 //! Allocates ranges in SLOTS for the tables of the services.
 //!
-//! A write service has a single slot. Each other service has two halves: the kernel reads one, and
-//! the agent writes the next table to the other. The length of a half is a power of two that only
-//! depends on the configuration (`config::slot_count`). Halves are aligned to their length, so the
-//! location of one half determines the other, also after a restart of the agent. An idle half is
-//! not used for other services, because a program that read the service just before the change may
-//! still use it.
+//! A service that uses one server at a time, such as a write service, has a single slot. Every
+//! other service has a range with two halves: the kernel reads one half, and the agent writes the
+//! next table to the other, idle half. The length of a half is a power of two that only depends on
+//! the configuration (`config::slot_count`). Halves are aligned to their length, so the location of
+//! one half determines the other, also after a restart of the agent. An idle half is not used for
+//! other services, because a BPF program that read the service's entry just before the switch may
+//! still read that half.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -32,7 +33,7 @@ impl SlotAllocator {
         half_length: impl Fn(SocketAddr) -> Option<u32>,
     ) -> Self {
         let ranges = installed.slots.iter();
-        let mut space = Self {
+        let mut allocator = Self {
             capacity,
             allocated: ranges
                 .map(|(&first, slots)| (first, first.saturating_add(length(slots))))
@@ -44,20 +45,20 @@ impl SlotAllocator {
             let Some(half) = half_length(listen).filter(|&half| length <= half) else {
                 continue;
             };
-            // Ranges in another location were allocated for another configuration. They have no
-            // idle half.
+            // A range that is not aligned, or that has no free space for both halves, was allocated
+            // for a different configuration. It has no idle half.
             let first = service.first_slot;
             let idle = first ^ half;
             if first % half == 0
-                && space.is_free(first + length, first + half)
-                && space.is_free(idle, idle + half)
+                && allocator.is_free(first + length, first + half)
+                && allocator.is_free(idle, idle + half)
             {
-                space.allocated.insert(first, first + half);
-                space.allocated.insert(idle, idle + half);
-                space.idle.insert(first, idle);
+                allocator.allocated.insert(first, first + half);
+                allocator.allocated.insert(idle, idle + half);
+                allocator.idle.insert(first, idle);
             }
         }
-        space
+        allocator
     }
 
     /// Allocates a single slot.
@@ -152,34 +153,34 @@ mod tests {
 
     #[test]
     fn there_is_space_for_32_maglev_tables() {
-        let mut space = empty();
+        let mut allocator = empty();
         for pair in 0..32 {
-            assert_eq!(space.allocate_pair(MAGLEV), Some(pair * 2 * MAGLEV));
+            assert_eq!(allocator.allocate_pair(MAGLEV), Some(pair * 2 * MAGLEV));
         }
-        assert_eq!(space.allocate_pair(MAGLEV), None);
-        assert_eq!(space.allocate_single(), None);
+        assert_eq!(allocator.allocate_pair(MAGLEV), None);
+        assert_eq!(allocator.allocate_single(), None);
     }
 
     #[test]
     fn there_is_space_for_1024_single_slots_and_31_maglev_tables() {
-        let mut space = empty();
+        let mut allocator = empty();
         for slot in 0..1024 {
-            assert_eq!(space.allocate_single(), Some(slot));
+            assert_eq!(allocator.allocate_single(), Some(slot));
         }
         for _ in 0..31 {
-            assert!(space.allocate_pair(MAGLEV).is_some());
+            assert!(allocator.allocate_pair(MAGLEV).is_some());
         }
-        assert_eq!(space.allocate_pair(MAGLEV), None);
+        assert_eq!(allocator.allocate_pair(MAGLEV), None);
     }
 
     #[test]
     fn a_table_alternates_between_its_two_halves() {
-        let here = SlotAllocator::new(&tables(&[(0, 6)]), CAPACITY, |_| Some(8));
-        assert_eq!(here.idle_half(0), Some(8));
-        let mut there = SlotAllocator::new(&tables(&[(8, 5)]), CAPACITY, |_| Some(8));
-        assert_eq!(there.idle_half(8), Some(0));
+        let in_first_half = SlotAllocator::new(&tables(&[(0, 6)]), CAPACITY, |_| Some(8));
+        assert_eq!(in_first_half.idle_half(0), Some(8));
+        let mut in_second_half = SlotAllocator::new(&tables(&[(8, 5)]), CAPACITY, |_| Some(8));
+        assert_eq!(in_second_half.idle_half(8), Some(0));
         assert_eq!(
-            there.allocate_single(),
+            in_second_half.allocate_single(),
             Some(16),
             "the idle half is reserved"
         );
@@ -195,25 +196,25 @@ mod tests {
 
     #[test]
     fn a_half_that_another_service_uses_is_not_idle() {
-        let mut space = SlotAllocator::new(&tables(&[(0, 6), (12, 1)]), CAPACITY, |at| {
+        let mut allocator = SlotAllocator::new(&tables(&[(0, 6), (12, 1)]), CAPACITY, |at| {
             (at.port() == 0).then_some(8)
         });
-        assert_eq!(space.idle_half(0), None);
-        assert_eq!(space.allocate_pair(2), Some(8));
-        assert_eq!(space.allocate_pair(8), Some(16));
+        assert_eq!(allocator.idle_half(0), None);
+        assert_eq!(allocator.allocate_pair(2), Some(8));
+        assert_eq!(allocator.allocate_pair(8), Some(16));
     }
 
     proptest! {
         /// `config::slot_count` relies on this: it only adds up the lengths.
         #[test]
         fn ranges_fit_in_any_order_if_their_sum_does(exponents in prop::collection::vec(0..17_u32, 1..400)) {
-            let mut space = empty();
+            let mut allocator = empty();
             let mut sum: u64 = 0;
             for exponent in exponents {
-                let room = 1_u32 << exponent;
-                sum += u64::from(room);
+                let range_length = 1_u32 << exponent;
+                sum += u64::from(range_length);
                 let fits = sum <= u64::from(CAPACITY);
-                prop_assert_eq!(space.allocate(room).is_some(), fits, "{} of {}", room, sum);
+                prop_assert_eq!(allocator.allocate(range_length).is_some(), fits, "{} of {}", range_length, sum);
                 if !fits {
                     break;
                 }

@@ -225,7 +225,8 @@ pub fn checked(now: Instant, number: u8, response: Response) -> Event {
     }
 }
 
-/// Returns a watch message from server `number`. Without a role, it is the end of the connection.
+/// Returns a watch message from server `number`. If `response` has no role report, returns the loss
+/// of the watch connection instead.
 pub fn watch_event(number: u8, response: Response) -> Event {
     let report = match outcome_and_role(response).1 {
         Some(role) => WatchReport::Role(role),

@@ -2,12 +2,12 @@
 //!
 //! Unlike in `simulation`, the servers only report what they know. Check results and watch messages
 //! can arrive in any order, except that the watch messages of one connection stay in order.
-//! Connections can break, answers can be lost, the service port can stop to respond, and events can
+//! Connections can break, answers can be lost, the service port can stop responding, and events can
 //! wait until the agent handles them. After every step:
 //!
 //! - There is at most one writer, also after each operation of a plan.
-//! - Its term is the newest one that has arrived.
-//! - The newest message from it is a claim to lead.
+//! - The writer's term is the newest term that has arrived.
+//! - The newest message from the writer is a claim to lead.
 //! - No other server has claimed the same term in its last check, without a watch message since.
 //!
 //! When all messages have arrived, the real leader gets the writes.
@@ -32,9 +32,9 @@ enum Step {
     Elect(usize),
     /// The node learns about the leader in the newest term.
     LearnLeader(usize),
-    /// The node loses contact to the others.
+    /// The node loses contact with the other nodes.
     LoseContact(usize),
-    /// The service port of the node stops to respond, or responds again.
+    /// The service port of the node stops responding, or responds again.
     ToggleStuck(usize),
     /// A check of the node begins, unless one is in progress.
     StartCheck(usize),
@@ -101,7 +101,7 @@ struct Node {
     confirmed_claim: Option<Response>,
 }
 
-struct World {
+struct Simulation {
     config: Config,
     agent: Agent,
     tables: KernelTables,
@@ -117,7 +117,7 @@ struct World {
     now: Instant,
 }
 
-impl World {
+impl Simulation {
     fn new(with_terms: bool) -> Self {
         let now = Instant::now();
         let config = write_and_read();
@@ -131,7 +131,7 @@ impl World {
             last_watch_message: None,
             confirmed_claim: None,
         };
-        let mut world = Self {
+        let mut simulation = Self {
             config,
             tables: agent.installed().clone(),
             agent,
@@ -145,9 +145,9 @@ impl World {
             now,
         };
         for number in 1..=3 {
-            world.handle(route_event(number)).unwrap();
+            simulation.handle(route_event(number)).unwrap();
         }
-        world
+        simulation
     }
 
     fn writers(&self) -> BTreeSet<SocketAddr> {
@@ -176,7 +176,7 @@ impl World {
             let newest = self.nodes[node].newest.map(|message| message.response);
             prop_assert!(
                 matches!(newest, Some(Response::Leader(_))),
-                "it said {:?}",
+                "the writer's newest message is {:?}",
                 newest
             );
             let term = self.agent.status(self.now).pools[0].term;
@@ -184,7 +184,12 @@ impl World {
             let others = (0..NODES).filter(|&other| other != node);
             let rivals = others
                 .filter(|&other| self.nodes[other].confirmed_claim == Some(Response::Leader(term)));
-            prop_assert_eq!(rivals.count(), 0, "beside n{}", node + 1);
+            prop_assert_eq!(
+                rivals.count(),
+                0,
+                "another server has the same claim as n{}",
+                node + 1
+            );
         }
         Ok(())
     }
@@ -320,7 +325,8 @@ impl World {
         self.check()
     }
 
-    /// One node leads, all others follow it, and all messages arrive.
+    /// Elects one node, makes all other nodes follow it and delivers all messages. Then checks that
+    /// this node gets the writes.
     fn stabilize(&mut self) -> TestCaseResult {
         let leader = self.leader.unwrap_or(0);
         self.step(Step::Elect(leader))?;
@@ -352,19 +358,19 @@ proptest! {
 
     #[test]
     fn reordered_messages_with_terms(steps in prop::collection::vec(step(), 1..120)) {
-        let mut world = World::new(true);
+        let mut simulation = Simulation::new(true);
         for step in steps {
-            world.step(step)?;
+            simulation.step(step)?;
         }
-        world.stabilize()?;
+        simulation.stabilize()?;
     }
 
     #[test]
     fn reordered_messages_without_terms(steps in prop::collection::vec(step(), 1..120)) {
-        let mut world = World::new(false);
+        let mut simulation = Simulation::new(false);
         for step in steps {
-            world.step(step)?;
+            simulation.step(step)?;
         }
-        world.stabilize()?;
+        simulation.stabilize()?;
     }
 }

@@ -174,7 +174,7 @@ impl Kernel {
     }
 }
 
-struct World {
+struct Simulation {
     config: Config,
     /// The other version of the configuration file. Each time the file is read, the versions are
     /// swapped.
@@ -186,11 +186,11 @@ struct World {
     crash_after: Option<usize>,
 }
 
-impl World {
+impl Simulation {
     fn new(config: Config) -> Self {
         let now = Instant::now();
         let (agent, actions) = Agent::new(config.clone(), KernelTables::default(), now);
-        let mut world = Self {
+        let mut simulation = Self {
             config,
             other_config: None,
             agent,
@@ -199,8 +199,8 @@ impl World {
             now,
             crash_after: None,
         };
-        world.execute(actions).unwrap();
-        world
+        simulation.execute(actions).unwrap();
+        simulation
     }
 
     fn execute(&mut self, actions: Vec<Action>) -> TestCaseResult {
@@ -361,9 +361,9 @@ proptest! {
     #[test]
     fn two_write_services(steps in steps(80)) {
         let services = [service("a", 8080, Route::Leader), service("b", 8081, Route::Leader)];
-        let mut world = World::new(config(&services));
+        let mut simulation = Simulation::new(config(&services));
         for step in &steps {
-            world.step(step)?;
+            simulation.step(step)?;
         }
     }
 }
@@ -374,9 +374,9 @@ proptest! {
     #[test]
     fn a_write_and_a_read_service(steps in steps(60)) {
         let services = [service("a", 8080, Route::Leader), service("b", 8081, Route::ReplicasFirst)];
-        let mut world = World::new(config(&services));
+        let mut simulation = Simulation::new(config(&services));
         for step in &steps {
-            world.step(step)?;
+            simulation.step(step)?;
         }
     }
 
@@ -394,14 +394,14 @@ proptest! {
         for (server, weight) in pool.servers.iter_mut().zip([5, 3, 2]) {
             server.weight = weight;
         }
-        let mut world = World::new(config(&[write, before]));
-        world.other_config = Some(edited);
+        let mut simulation = Simulation::new(config(&[write, before]));
+        simulation.other_config = Some(edited);
         for step in &steps {
-            world.step(step)?;
+            simulation.step(step)?;
         }
-        let tables = &world.kernel.tables;
+        let tables = &simulation.kernel.tables;
         for (listen, entry) in &tables.services {
-            let mut services = world.config.services.values();
+            let mut services = simulation.config.services.values();
             let service = services.find(|service| service.listen == *listen).unwrap();
             prop_assert_eq!(entry.settings.algorithm, service.algorithm);
             prop_assert_eq!(entry.settings.max_connections, service.max_connections);
@@ -414,22 +414,22 @@ proptest! {
     /// After any events, a healthy cluster gets connections as configured.
     #[test]
     fn afterwards_a_healthy_cluster_gets_connections(steps in steps(40)) {
-        let mut world = World::new(write_and_read());
+        let mut simulation = Simulation::new(write_and_read());
         for step in &steps {
-            world.step(step)?;
+            simulation.step(step)?;
         }
-        world.crash_after = None;
+        simulation.crash_after = None;
         for number in 1..=3 {
-            world.step(&Step::RouteFound(number))?;
+            simulation.step(&Step::RouteFound(number))?;
         }
         for _ in 0..2 {
-            world.step(&Step::Check(1, Response::Leader(Some(9))))?;
-            world.step(&Step::Check(2, Response::Replica(Some(9))))?;
-            world.step(&Step::Check(3, Response::Replica(Some(9))))?;
+            simulation.step(&Step::Check(1, Response::Leader(Some(9))))?;
+            simulation.step(&Step::Check(2, Response::Replica(Some(9))))?;
+            simulation.step(&Step::Check(3, Response::Replica(Some(9))))?;
         }
         let serving = |port| {
-            let ids = world.kernel.tables.selectable(vip(port)).into_iter();
-            ids.map(|id| world.kernel.tables.targets[&id].server).collect::<BTreeSet<_>>()
+            let ids = simulation.kernel.tables.selectable(vip(port)).into_iter();
+            ids.map(|id| simulation.kernel.tables.targets[&id].server).collect::<BTreeSet<_>>()
         };
         prop_assert_eq!(serving(8080), BTreeSet::from([server_address(1)]));
         prop_assert_eq!(serving(8081), BTreeSet::from([server_address(2), server_address(3)]));

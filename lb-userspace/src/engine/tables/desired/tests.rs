@@ -49,7 +49,7 @@ fn weighted(port: u16, weights: &[u32]) -> ServiceSpec {
     spec
 }
 
-fn next(installed: &KernelTables, specs: &[ServiceSpec]) -> KernelTables {
+fn next_tables(installed: &KernelTables, specs: &[ServiceSpec]) -> KernelTables {
     let change = build_all(installed, specs, &BTreeSet::new());
     assert_eq!(change.without_room, []);
     change.desired
@@ -81,7 +81,7 @@ fn shares(tables: &KernelTables, port: u16) -> Vec<usize> {
 
 #[test]
 fn a_read_service_shares_its_slots_evenly() {
-    let tables = next(
+    let tables = next_tables(
         &KernelTables::default(),
         &[service_spec(1, Route::Any, &[1, 2, 3], &[1, 2, 3])],
     );
@@ -92,13 +92,13 @@ fn a_read_service_shares_its_slots_evenly() {
 #[test]
 fn two_balancers_with_different_ids_fill_the_same_table() {
     let specs = [service_spec(1, Route::Any, &[1, 2], &[1, 2])];
-    let first = next(&KernelTables::default(), &specs);
+    let first = next_tables(&KernelTables::default(), &specs);
     // On the other balancer, server 2 was added first.
-    let second = next(
+    let second = next_tables(
         &KernelTables::default(),
         &[service_spec(1, Route::Any, &[2], &[2])],
     );
-    let second = next(&second, &specs);
+    let second = next_tables(&second, &specs);
     let servers = |tables: &KernelTables| -> Vec<SocketAddr> {
         tables
             .slots_of(vip(1))
@@ -116,10 +116,10 @@ fn two_balancers_with_different_ids_fill_the_same_table() {
 
 #[test]
 fn slots_match_the_weights_exactly_also_after_a_change() {
-    let before = next(&KernelTables::default(), &[weighted(1, &[3, 2, 1])]);
+    let before = next_tables(&KernelTables::default(), &[weighted(1, &[3, 2, 1])]);
     assert_eq!(before.slots_of(vip(1)), [1, 2, 1, 3, 2, 1].map(TargetId));
     assert_eq!(before.members_of(vip(1)), [1, 2, 3].map(TargetId));
-    let after = next(&before, &[weighted(1, &[3, 3, 1])]);
+    let after = next_tables(&before, &[weighted(1, &[3, 3, 1])]);
     assert_eq!(shares(&after, 1), [3, 3, 1]);
     assert_eq!(after.targets[&TargetId(2)].weight, 3);
     let first_slots = [&before, &after].map(|tables| tables.services[&vip(1)].first_slot);
@@ -129,13 +129,13 @@ fn slots_match_the_weights_exactly_also_after_a_change() {
 #[test]
 fn a_new_algorithm_gets_a_new_table_only_if_the_contents_differ() {
     let mut spec = weighted(1, &[3, 2, 1]);
-    let before = next(&KernelTables::default(), std::slice::from_ref(&spec));
+    let before = next_tables(&KernelTables::default(), std::slice::from_ref(&spec));
     spec.settings.algorithm = Algorithm::LeastConnections;
-    let after = next(&before, std::slice::from_ref(&spec));
+    let after = next_tables(&before, std::slice::from_ref(&spec));
     assert_eq!(before.slots, after.slots);
     spec.settings.algorithm = Algorithm::SourceHash;
     spec.half_length = 16_384;
-    let hashed = next(&after, &[spec]);
+    let hashed = next_tables(&after, &[spec]);
     assert_eq!(hashed.slots_of(vip(1)).len(), maglev::SLOTS);
     assert_eq!(shares(&hashed, 1), [7680, 5119, 2560]);
 }
@@ -149,14 +149,14 @@ fn servers_that_are_not_usable_or_not_asked_for_do_not_accept() {
             .map(|target| target.accepts)
             .collect()
     };
-    let tables = next(
+    let tables = next_tables(
         &KernelTables::default(),
         &[service_spec(1, Route::Any, &[1, 2], &[1])],
     );
     assert_eq!(accepting(&tables), [true, false]);
-    let unreachable = next(&tables, &[service_spec(1, Route::Any, &[2], &[2])]);
+    let unreachable = next_tables(&tables, &[service_spec(1, Route::Any, &[2], &[2])]);
     assert_eq!(accepting(&unreachable), [false, true]);
-    assert_eq!(accepting(&next(&tables, &[])), [false, false]);
+    assert_eq!(accepting(&next_tables(&tables, &[])), [false, false]);
 }
 
 #[test]
@@ -164,14 +164,14 @@ fn a_service_id_is_not_reused_while_rules_have_it() {
     let mut old = KernelTables::default();
     let rule = (ServiceId(0), "10.0.0.0/8".parse().unwrap());
     old.rules.insert(rule, Access::Deny);
-    let new = next(&old, &[service_spec(1, Route::Any, &[1], &[1])]);
+    let new = next_tables(&old, &[service_spec(1, Route::Any, &[1], &[1])]);
     assert_eq!(new.services[&vip(1)].id, ServiceId(1));
     assert_eq!(new.rules, BTreeMap::new());
 }
 
 #[test]
 fn an_unusable_server_keeps_its_id_and_gets_no_slot() {
-    let tables = next(
+    let tables = next_tables(
         &KernelTables::default(),
         &[service_spec(1, Route::Leader, &[1, 2], &[])],
     );
@@ -181,37 +181,37 @@ fn an_unusable_server_keeps_its_id_and_gets_no_slot() {
 
 #[test]
 fn an_id_in_use_is_not_given_to_another_server_and_a_retired_one_is() {
-    let old = next(
+    let old = next_tables(
         &KernelTables::default(),
         &[service_spec(1, Route::Any, &[1], &[1])],
     );
     let new = [service_spec(1, Route::Any, &[2], &[2])];
-    let kept = next(&old, &new);
+    let kept = next_tables(&old, &new);
     assert_eq!(kept.targets[&TargetId(1)].server, server(1));
     assert_eq!(kept.targets[&TargetId(2)].server, server(2));
     let cleared = build_all(&kept, &new, &BTreeSet::from([TargetId(1)])).desired;
     assert!(!cleared.targets.contains_key(&TargetId(1)));
-    let reused = next(&cleared, &[service_spec(1, Route::Any, &[2, 3], &[2])]);
+    let reused = next_tables(&cleared, &[service_spec(1, Route::Any, &[2, 3], &[2])]);
     assert_eq!(reused.targets[&TargetId(1)].server, server(3));
 }
 
 #[test]
 fn a_service_id_is_not_reused_while_a_target_has_it() {
     let spec = |port| service_spec(port, Route::Any, &[1], &[1]);
-    let old = next(&KernelTables::default(), &[spec(1)]);
-    let gone = next(&old, &[]);
+    let old = next_tables(&KernelTables::default(), &[spec(1)]);
+    let gone = next_tables(&old, &[]);
     assert_eq!(gone.services.len(), 0);
-    let new = next(&gone, &[spec(2)]);
+    let new = next_tables(&gone, &[spec(2)]);
     assert_eq!(new.services[&vip(2)].id, ServiceId(1));
     let cleared = build_all(&gone, &[], &BTreeSet::from([TargetId(1)])).desired;
-    let new = next(&cleared, &[spec(2)]);
+    let new = next_tables(&cleared, &[spec(2)]);
     assert_eq!(new.services[&vip(2)].id, ServiceId(0));
 }
 
 #[test]
 fn services_without_a_spec_keep_their_tables() {
     let specs = [1, 2, 3].map(|port| service_spec(port, Route::Any, &[1, 2], &[1, 2]));
-    let before = next(&KernelTables::default(), &specs);
+    let before = next_tables(&KernelTables::default(), &specs);
     let half_lengths = [1, 2].map(|port| (vip(port), Some(16_384))).into();
     let changed = [service_spec(2, Route::Any, &[1, 2], &[1])];
     let (ids, unused) = (BTreeMap::new(), BTreeSet::new());
@@ -314,7 +314,7 @@ proptest! {
     fn a_plan_results_in_the_desired_tables(steps in prop::collection::vec(service_specs(), 1..5)) {
         let mut installed = KernelTables::default();
         for specs in &steps {
-            let desired = next(&installed, specs);
+            let desired = next_tables(&installed, specs);
             for op in plan(&installed, &desired, &BTreeSet::new()) {
                 let read = installed.services.values().map(|service| service.first_slot);
                 if let Op::SetSlots { first, targets } = &op && targets.len() > 1 {
@@ -331,7 +331,7 @@ proptest! {
                 }
             }
             prop_assert_eq!(&installed, &desired);
-            prop_assert_eq!(&next(&installed, specs), &installed, "not settled");
+            prop_assert_eq!(&next_tables(&installed, specs), &installed, "not settled");
         }
     }
 }

@@ -15,7 +15,7 @@ use crate::engine::tests::fixtures::next_hop;
 const HALF: u32 = 8;
 
 /// Returns tables with one service for each item. `One(n)` is a single slot with target n. `Many`
-/// is a table. Its contents determine the half in which it is.
+/// is a table, which is in the first or the second half depending on the sum of its target IDs.
 fn tables(contents: &[Content]) -> KernelTables {
     let mut tables = KernelTables::default();
     for (number, content) in contents.iter().enumerate() {
@@ -93,7 +93,8 @@ enum Content {
     Many(Vec<u32>, Vec<(IpNet, Access)>),
 }
 
-/// Each service keeps its kind. The first three have a single slot, the others a table.
+/// Each service keeps its kind. The first three services have a single slot, and the last two have
+/// a table.
 fn contents() -> impl Strategy<Value = Vec<Content>> {
     let one = prop_oneof![Just(Content::Absent), (0..5_u32).prop_map(Content::One)];
     let many = prop_oneof![
@@ -179,15 +180,15 @@ proptest! {
             let one = |on: bool| if on { Content::One(id) } else { Content::Absent };
             tables(&present.map(|p| one(p[side])))
         };
-        let (mut now, desired) = (side(0, old), side(1, new));
-        let ops = plan(&now, &desired, &target_ids(&[]));
+        let (mut current, desired) = (side(0, old), side(1, new));
+        let ops = plan(&current, &desired, &target_ids(&[]));
         for op in ops {
-            now.apply(&op);
+            current.apply(&op);
             let writers: BTreeSet<_> =
-                now.services.keys().flat_map(|&listen| now.selectable(listen)).collect();
+                current.services.keys().flat_map(|&listen| current.selectable(listen)).collect();
             prop_assert!(writers.len() <= 1, "{:?} after {:?}", writers, op);
         }
-        prop_assert_eq!(now, desired);
+        prop_assert_eq!(current, desired);
     }
 
     #[test]
@@ -196,18 +197,18 @@ proptest! {
     ) {
         let (old, new) = (tables(&a), tables(&b));
         prop_assume!(compatible(&old, &new));
-        let mut now = old.clone();
+        let mut current = old.clone();
         let clients = [CLIENT, IpAddr::from([198, 51, 100, end]), IpAddr::from([198, end, 0, 1])];
         for op in plan(&old, &new, &target_ids(&[])) {
-            now.apply(&op);
-            for &listen in now.services.keys() {
+            current.apply(&op);
+            for &listen in current.services.keys() {
                 for client in clients {
-                    let free = |access: Option<Access>| access.unwrap_or(Access::Allow);
-                    let found = free(access(&now, listen, client));
-                    let meant = [&old, &new].map(|tables| {
-                        tables.services.contains_key(&listen).then(|| free(access(tables, listen, client)))
+                    let or_allow = |access: Option<Access>| access.unwrap_or(Access::Allow);
+                    let found = or_allow(access(&current, listen, client));
+                    let old_and_new_access = [&old, &new].map(|tables| {
+                        tables.services.contains_key(&listen).then(|| or_allow(access(tables, listen, client)))
                     });
-                    prop_assert!(meant.contains(&Some(found)), "{:?} after {:?}", found, op);
+                    prop_assert!(old_and_new_access.contains(&Some(found)), "{:?} after {:?}", found, op);
                 }
             }
         }
@@ -309,17 +310,17 @@ fn targets_are_found_with_gaps_between_ids() {
     for id in [1, 2, 3, 7, 8].map(TargetId) {
         installed.targets.insert(id, target(id, true));
     }
-    for (asked, there) in [
+    for (requested, expected) in [
         (&[1, 2, 3][..], &[1, 2, 3][..]),
         (&[2, 7, 8], &[2, 7, 8]),
         (&[0, 3, 4, 5, 8, 9], &[3, 8]),
         (&[8, 1, 2], &[8, 1, 2]),
     ] {
-        let asked: Vec<_> = asked.iter().copied().map(TargetId).collect();
-        let found = installed.targets_of(&asked);
+        let requested: Vec<_> = requested.iter().copied().map(TargetId).collect();
+        let found = installed.targets_of(&requested);
         let found: Vec<_> = found.map(|(id, target)| (id, *target)).collect();
-        let there = there.iter().copied().map(TargetId);
-        let there: Vec<_> = there.map(|id| (id, target(id, true))).collect();
-        assert_eq!(found, there);
+        let expected = expected.iter().copied().map(TargetId);
+        let expected: Vec<_> = expected.map(|id| (id, target(id, true))).collect();
+        assert_eq!(found, expected);
     }
 }

@@ -6,7 +6,7 @@ use crate::engine::{AdminState, AgentReport};
 const MINUTE: Duration = Duration::from_secs(60);
 
 /// Returns a write service and a read service with a modified pool.
-fn edited(read: Route, edit: impl Fn(&mut crate::config::Pool)) -> Config {
+fn config_with_pool(read: Route, edit: impl Fn(&mut crate::config::Pool)) -> Config {
     let mut config = config(&[
         service("write", WRITE, Route::Leader),
         service("read", READ, read),
@@ -16,11 +16,13 @@ fn edited(read: Route, edit: impl Fn(&mut crate::config::Pool)) -> Config {
 }
 
 fn with_backup(read: Route) -> TestAgent {
-    TestAgent::with_leader(edited(read, |pool| pool.servers[2].backup = true))
+    TestAgent::with_leader(config_with_pool(read, |pool| pool.servers[2].backup = true))
 }
 
 fn with_slow_start() -> TestAgent {
-    TestAgent::with_leader(edited(Route::Any, |pool| pool.slow_start = Some(MINUTE)))
+    TestAgent::with_leader(config_with_pool(Route::Any, |pool| {
+        pool.slow_start = Some(MINUTE)
+    }))
 }
 
 /// Advances the clock while all checks pass: n1 leads, and the others follow.
@@ -44,11 +46,11 @@ fn weights(test_agent: &TestAgent) -> [u32; 3] {
 
 #[test]
 fn a_backup_gets_connections_only_without_other_servers() {
-    for (route, without) in [(Route::Replicas, vec![3]), (Route::ReplicasFirst, vec![1])] {
+    for (route, fallback_targets) in [(Route::Replicas, vec![3]), (Route::ReplicasFirst, vec![1])] {
         let mut test_agent = with_backup(route);
         assert_eq!(test_agent.targets(READ), [2], "{route}");
         test_agent.check(2, Refused);
-        assert_eq!(test_agent.targets(READ), without, "{route}");
+        assert_eq!(test_agent.targets(READ), fallback_targets, "{route}");
         test_agent.check(2, Replica(Some(5)));
         test_agent.check(2, Replica(Some(5)));
         assert_eq!(test_agent.targets(READ), [2], "{route}");
@@ -57,12 +59,12 @@ fn a_backup_gets_connections_only_without_other_servers() {
 
 #[test]
 fn on_change_applies_to_a_backup_when_other_servers_are_back() {
-    for (on_change, cut) in [
+    for (on_change, expects_reset) in [
         (ConnectionAction::Keep, false),
         (ConnectionAction::Drain, false),
         (ConnectionAction::Reset, true),
     ] {
-        let mut config = edited(Route::Replicas, |pool| pool.servers[2].backup = true);
+        let mut config = config_with_pool(Route::Replicas, |pool| pool.servers[2].backup = true);
         config.services.get_mut("read").unwrap().on_change = on_change;
         let mut test_agent = TestAgent::with_leader(config);
         test_agent.check(2, Refused);
@@ -71,7 +73,7 @@ fn on_change_applies_to_a_backup_when_other_servers_are_back() {
         let actions = test_agent.check(2, Replica(Some(5)));
         assert_eq!(
             reset_targets(&actions).contains(&backup),
-            cut,
+            expects_reset,
             "{on_change}"
         );
     }

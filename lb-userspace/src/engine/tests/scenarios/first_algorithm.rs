@@ -36,10 +36,10 @@ fn the_next_server_takes_over_until_the_first_one_is_back() {
     assert_eq!(test_agent.targets(READ), [2]);
     let second = test_agent.id(READ, 2);
     test_agent.check(1, PASSED);
-    let back = test_agent.check(1, PASSED);
+    let failback_actions = test_agent.check(1, PASSED);
     assert_eq!(test_agent.targets(READ), [1]);
     assert_eq!(
-        reset_targets(&back),
+        reset_targets(&failback_actions),
         [second],
         "otherwise, two servers would get writes"
     );
@@ -55,13 +55,13 @@ fn without_failback_the_current_server_stays_also_after_a_restart() {
     test_agent.check(1, PASSED);
     assert_eq!(reset_targets(&test_agent.check(1, PASSED)), []);
     assert_eq!(test_agent.targets(READ), [2]);
-    let mut next = TestAgent::adopting(config, test_agent.agent.installed().clone());
+    let mut restarted = TestAgent::adopting(config, test_agent.agent.installed().clone());
     for server in [1, 3, 2] {
-        next.check(server, PASSED);
-        assert_eq!(next.targets(READ), [2]);
+        restarted.check(server, PASSED);
+        assert_eq!(restarted.targets(READ), [2]);
     }
-    next.check(2, Refused);
-    assert_eq!(next.targets(READ), [1]);
+    restarted.check(2, Refused);
+    assert_eq!(restarted.targets(READ), [1]);
 }
 
 #[test]
@@ -71,10 +71,10 @@ fn a_lost_route_resets_no_connections() {
     test_agent.check(3, Refused);
     test_agent.check(1, PASSED);
     assert_eq!(test_agent.targets(READ), [1]);
-    let unplugged = test_agent.handle(Event::RouteChanged {
+    let route_loss_actions = test_agent.handle(Event::RouteChanged {
         server: server_address(1).ip(),
         route: Err("it is unplugged".to_owned()),
     });
-    assert_eq!(reset_targets(&unplugged), []);
+    assert_eq!(reset_targets(&route_loss_actions), []);
     assert_eq!(test_agent.targets(READ), [0; 0]);
 }

@@ -24,7 +24,7 @@ fn client_failure_event(id: TargetId, failure: ClientFailure) -> Event {
 }
 
 /// Returns a write service and a read service with a modified pool.
-fn edited(edit: impl Fn(&mut crate::config::Pool)) -> Config {
+fn config_with_pool(edit: impl Fn(&mut crate::config::Pool)) -> Config {
     let mut config = write_and_read();
     config.pools.values_mut().for_each(edit);
     config
@@ -47,7 +47,7 @@ fn explain(test_agent: &TestAgent, number: usize) -> String {
 
 #[test]
 fn a_lagging_replica_gets_no_reads_until_it_has_caught_up() {
-    let mut test_agent = TestAgent::new(edited(|pool| {
+    let mut test_agent = TestAgent::new(config_with_pool(|pool| {
         pool.role.as_mut().unwrap().max_lag = Some(10);
     }));
     test_agent.handle(lagging(test_agent.now, 1, Leader(Some(5)), 0));
@@ -74,7 +74,7 @@ fn a_lagging_replica_gets_no_reads_until_it_has_caught_up() {
 
 #[test]
 fn with_max_lag_a_replica_without_a_lag_gets_no_reads() {
-    let mut test_agent = TestAgent::new(edited(|pool| {
+    let mut test_agent = TestAgent::new(config_with_pool(|pool| {
         pool.role.as_mut().unwrap().max_lag = Some(10);
     }));
     test_agent.check(1, Leader(Some(5)));
@@ -100,8 +100,8 @@ fn with_max_lag_a_replica_without_a_lag_gets_no_reads() {
 }
 
 #[test]
-fn only_the_agent_can_end_a_drain_or_down_that_it_requested() {
-    let nothing = AgentReport::default();
+fn only_the_agent_check_can_end_a_drain_or_down_that_it_requested() {
+    let empty_report = AgentReport::default();
     let mut test_agent = TestAgent::with_leader(write_and_read());
     let read = test_agent.id(READ, 2);
     let admin = |admin| AgentReport {
@@ -111,7 +111,7 @@ fn only_the_agent_can_end_a_drain_or_down_that_it_requested() {
     test_agent.handle(agent_event(2, admin(AdminState::Drain)));
     assert_eq!(test_agent.targets(READ), [3]);
     assert_eq!(states(&test_agent)[1], ServerState::Drain);
-    test_agent.handle(agent_event(2, nothing.clone()));
+    test_agent.handle(agent_event(2, empty_report.clone()));
     test_agent.check(2, Replica(Some(5)));
     assert_eq!(
         test_agent.targets(READ),
@@ -125,7 +125,7 @@ fn only_the_agent_can_end_a_drain_or_down_that_it_requested() {
 
     let down = AgentReport {
         operating: Some(OperationalState::Down("fail: disk".into())),
-        ..nothing.clone()
+        ..empty_report.clone()
     };
     let actions = test_agent.handle(agent_event(2, down));
     assert_eq!(
@@ -148,7 +148,7 @@ fn only_the_agent_can_end_a_drain_or_down_that_it_requested() {
     );
     let up = AgentReport {
         operating: Some(OperationalState::Up),
-        ..nothing
+        ..empty_report
     };
     test_agent.handle(agent_event(2, up));
     assert_eq!(test_agent.targets(READ), [2, 3]);
@@ -156,7 +156,7 @@ fn only_the_agent_can_end_a_drain_or_down_that_it_requested() {
 
 #[test]
 fn an_unreachable_agent_changes_nothing_and_is_reported() {
-    let mut test_agent = TestAgent::with_leader(edited(|pool| {
+    let mut test_agent = TestAgent::with_leader(config_with_pool(|pool| {
         pool.servers[1].agent_address = Some(server_address(2));
     }));
     test_agent.handle(Event::AgentChecked {
@@ -170,7 +170,7 @@ fn an_unreachable_agent_changes_nothing_and_is_reported() {
 
 #[test]
 fn an_unknown_word_of_an_agent_is_reported_and_the_others_apply() {
-    let mut test_agent = TestAgent::with_leader(edited(|pool| {
+    let mut test_agent = TestAgent::with_leader(config_with_pool(|pool| {
         pool.servers[1].agent_address = Some(server_address(2));
     }));
     let report = AgentReport {
@@ -200,8 +200,8 @@ fn a_draining_leader_gets_no_connections_and_is_still_the_leader() {
 }
 
 #[test]
-fn an_agents_weight_is_a_part_of_the_servers_own() {
-    let mut config = edited(|pool| {
+fn an_agent_check_scales_or_replaces_the_configured_weight() {
+    let mut config = config_with_pool(|pool| {
         for server in &mut pool.servers {
             server.agent_address = Some(server.address);
         }
@@ -237,7 +237,7 @@ fn an_agents_weight_is_a_part_of_the_servers_own() {
         (share(&test_agent, 2), share(&test_agent, 3)),
         ((1, 3), (2, 3))
     );
-    // Whatever the agents report, the table stays within its half.
+    // Whatever weights the agent checks report, the table stays within its half.
     test_agent.handle(agent_event(2, weight(256)));
     test_agent.handle(agent_event(3, weight(255)));
     let (own_slots, length) = share(&test_agent, 2);
@@ -265,8 +265,8 @@ fn an_agents_weight_is_a_part_of_the_servers_own() {
     assert_eq!(states(&test_agent)[1], ServerState::Drain);
 }
 
-fn observing() -> Config {
-    edited(|pool| {
+fn config_with_observe() -> Config {
+    config_with_pool(|pool| {
         pool.check.observe = Observe::Layer4;
         pool.check.breaker.error_limit = 3;
     })
@@ -328,7 +328,7 @@ fn the_first_failed_check_is_reported_with_the_last_one() {
 
 #[test]
 fn an_open_circuit_stops_new_connections_until_checks_have_passed() {
-    let mut test_agent = TestAgent::with_leader(observing());
+    let mut test_agent = TestAgent::with_leader(config_with_observe());
     let id = test_agent.id(READ, 2);
     test_agent.handle(client_failure_event(id, ClientFailure::Refused));
     test_agent.handle(client_failure_event(id, ClientFailure::Unanswered));
@@ -361,7 +361,7 @@ fn an_open_circuit_stops_new_connections_until_checks_have_passed() {
 
 #[test]
 fn the_leader_and_the_last_replicas_are_used_with_an_open_circuit() {
-    let mut test_agent = TestAgent::with_leader(observing());
+    let mut test_agent = TestAgent::with_leader(config_with_observe());
     for (port, number) in [(WRITE, 1), (READ, 2), (READ, 3)] {
         let id = test_agent.id(port, number);
         for _ in 0..3 {
@@ -421,7 +421,7 @@ fn init_state_applies_until_the_first_check() {
 #[test]
 fn no_initial_state_makes_a_writer() {
     for init_state in [InitState::FullyUp, InitState::Up] {
-        let config = edited(|pool| pool.check.init_state = init_state);
+        let config = config_with_pool(|pool| pool.check.init_state = init_state);
         let mut test_agent = TestAgent::new(config);
         assert_eq!(
             (test_agent.writer(), test_agent.targets(READ)),
@@ -546,7 +546,7 @@ fn a_possible_connection_limit_of_the_server_is_reported() {
         (60, vec![other, check_source], true),
     ];
     for (clients, addresses, expected) in table {
-        let mut config = edited(on_one_port);
+        let mut config = config_with_pool(on_one_port);
         config.snat.addresses = addresses.clone();
         let mut test_agent = TestAgent::with_leader(config);
         let open = [(test_agent.id(WRITE, 1), clients)].into();

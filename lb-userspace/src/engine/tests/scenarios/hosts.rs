@@ -8,7 +8,7 @@ const TTL: Duration = Duration::from_secs(30);
 
 /// A test agent, and the part of the shell that stores the addresses of host names.
 struct HostTest {
-    stage: TestAgent,
+    test_agent: TestAgent,
     file: Config,
     answers: ResolvedHosts,
     /// False if the queries for IPv6 addresses get no answer.
@@ -36,7 +36,7 @@ impl HostTest {
         let pool = file.pools.get_mut("kv").unwrap();
         (pool.servers, pool.host_servers) = (read.servers, read.host_servers);
         Self {
-            stage: TestAgent::new(file.clone()),
+            test_agent: TestAgent::new(file.clone()),
             file,
             answers: ResolvedHosts::new(),
             complete: true,
@@ -44,7 +44,7 @@ impl HostTest {
     }
 
     /// Handles a DNS answer as the shell does.
-    fn looked_up(&mut self, name: &str, report: Result<&[u8], &str>) -> Vec<Action> {
+    fn answer_lookup(&mut self, name: &str, report: Result<&[u8], &str>) -> Vec<Action> {
         let report = match report {
             Ok(numbers) => Ok(Answer {
                 addresses: numbers.iter().copied().map(server_address).collect(),
@@ -54,7 +54,7 @@ impl HostTest {
             Err(error) => Err(error.to_owned()),
         };
         let host = host(name);
-        let mut actions = self.stage.handle(Event::HostResolved { host, report });
+        let mut actions = self.test_agent.handle(Event::HostResolved { host, report });
         let found: ResolvedHosts = actions
             .iter()
             .filter_map(|action| match action {
@@ -67,85 +67,87 @@ impl HostTest {
         if !found.is_empty() {
             self.answers.extend(found);
             let config = Box::new(self.file.resolve_hosts(&self.answers));
-            actions.extend(self.stage.handle(Event::Configured { config }));
+            actions.extend(self.test_agent.handle(Event::Configured { config }));
             for number in 1..=3 {
-                self.stage.handle(route_event(number));
+                self.test_agent.handle(route_event(number));
             }
         }
         actions
     }
 
     /// Handles the check of a server by its name.
-    fn hears(&mut self, name: &str, response: Response) -> Vec<Action> {
-        let mut event = checked(self.stage.now, 0, response);
+    fn check(&mut self, name: &str, response: Response) -> Vec<Action> {
+        let mut event = checked(self.test_agent.now, 0, response);
         if let Event::Checked { server, .. } = &mut event {
             *server = name.into();
         }
-        self.stage.handle(event)
+        self.test_agent.handle(event)
     }
 
     /// Returns the name and address of each server in the pool.
     fn servers(&self) -> Vec<String> {
-        let status = self.stage.agent.status(self.stage.now);
+        let status = self.test_agent.agent.status(self.test_agent.now);
         let servers = status.pools[0].servers.iter();
         let servers = servers.map(|server| format!("{} {}", server.name, server.address.ip()));
         servers.collect()
     }
 
-    fn asked(&mut self, time: Duration) -> usize {
-        let actions = self.stage.wait(time);
-        let asked = |action: &&Action| matches!(action, Action::ResolveHost { .. });
-        actions.iter().filter(asked).count()
+    fn count_lookups_during(&mut self, time: Duration) -> usize {
+        let actions = self.test_agent.wait(time);
+        let is_lookup = |action: &&Action| matches!(action, Action::ResolveHost { .. });
+        actions.iter().filter(is_lookup).count()
     }
 }
 
 #[test]
 fn a_server_that_is_up_stays_until_dns_has_lacked_it_for_five_minutes() {
     let mut host_test = HostTest::new(&[("n1", "10.0.0.11:8081"), ("db", "db.example:8081")]);
-    host_test.looked_up("db.example:8081", Ok(&[2]));
-    host_test.hears("n1", Leader(Some(5)));
-    host_test.hears("db", Replica(Some(5)));
-    assert_eq!(host_test.stage.targets(READ), [2]);
-    let old_id = host_test.stage.id(READ, 2);
+    host_test.answer_lookup("db.example:8081", Ok(&[2]));
+    host_test.check("n1", Leader(Some(5)));
+    host_test.check("db", Replica(Some(5)));
+    assert_eq!(host_test.test_agent.targets(READ), [2]);
+    let old_id = host_test.test_agent.id(READ, 2);
     let open = [(old_id, 1)].into();
-    host_test.stage.handle(Event::ConnectionsCounted { open });
+    host_test
+        .test_agent
+        .handle(Event::ConnectionsCounted { open });
 
     let all = ["n1 10.0.0.11", "db 10.0.0.12", "db.2 10.0.0.13"];
     for _ in 0..5 {
-        host_test.looked_up("db.example:8081", Ok(&[3]));
+        host_test.answer_lookup("db.example:8081", Ok(&[3]));
         assert_eq!(host_test.servers(), all);
-        host_test.hears("db.2", Replica(Some(5)));
-        assert_eq!(host_test.stage.targets(READ), [2, 3]);
-        host_test.stage.now += Duration::from_mins(1);
-        host_test.hears("db", Replica(Some(5)));
-        host_test.hears("db.2", Replica(Some(5)));
-        host_test.hears("n1", Leader(Some(5)));
+        host_test.check("db.2", Replica(Some(5)));
+        assert_eq!(host_test.test_agent.targets(READ), [2, 3]);
+        host_test.test_agent.now += Duration::from_mins(1);
+        host_test.check("db", Replica(Some(5)));
+        host_test.check("db.2", Replica(Some(5)));
+        host_test.check("n1", Leader(Some(5)));
     }
-    let actions = host_test.looked_up("db.example:8081", Ok(&[3]));
+    let actions = host_test.answer_lookup("db.example:8081", Ok(&[3]));
     assert_eq!(reset_targets(&actions), [], "its connections stay open");
     // The remaining server keeps its state, and gets the name from the file.
     assert_eq!(host_test.servers(), ["n1 10.0.0.11", "db 10.0.0.13"]);
-    assert_eq!(host_test.stage.targets(READ), [3]);
-    assert_eq!(host_test.stage.writer(), Some(1));
-    let status = host_test.stage.agent.status(host_test.stage.now);
+    assert_eq!(host_test.test_agent.targets(READ), [3]);
+    assert_eq!(host_test.test_agent.writer(), Some(1));
+    let status = host_test.test_agent.agent.status(host_test.test_agent.now);
     assert_eq!(status.draining.len(), 1);
-    assert!(reset_targets(&host_test.stage.wait(DRAIN + TICK)).contains(&old_id));
+    assert!(reset_targets(&host_test.test_agent.wait(DRAIN + TICK)).contains(&old_id));
 }
 
 #[test]
 fn a_server_that_is_down_stays_for_five_answers_without_it() {
     let mut host_test = HostTest::new(&[("db", "db.example:8081")]);
-    host_test.looked_up("db.example:8081", Ok(&[2]));
+    host_test.answer_lookup("db.example:8081", Ok(&[2]));
     for _ in 0..4 {
-        host_test.looked_up("db.example:8081", Ok(&[3]));
+        host_test.answer_lookup("db.example:8081", Ok(&[3]));
         assert_eq!(host_test.servers(), ["db 10.0.0.12", "db.2 10.0.0.13"]);
     }
     // An answer with the address starts the count again.
-    host_test.looked_up("db.example:8081", Ok(&[2]));
-    host_test.looked_up("db.example:8081", Ok(&[3]));
+    host_test.answer_lookup("db.example:8081", Ok(&[2]));
+    host_test.answer_lookup("db.example:8081", Ok(&[3]));
     assert_eq!(host_test.servers().len(), 2);
     for _ in 0..4 {
-        host_test.looked_up("db.example:8081", Ok(&[3]));
+        host_test.answer_lookup("db.example:8081", Ok(&[3]));
     }
     assert_eq!(host_test.servers(), ["db 10.0.0.13"]);
 }
@@ -153,41 +155,41 @@ fn a_server_that_is_down_stays_for_five_answers_without_it() {
 #[test]
 fn an_old_address_is_removed_if_queries_for_ipv6_get_no_answer() {
     let mut host_test = HostTest::new(&[("db", "db.example:8081")]);
-    host_test.looked_up("db.example:8081", Ok(&[1, 2]));
+    host_test.answer_lookup("db.example:8081", Ok(&[1, 2]));
     host_test.complete = false;
     for _ in 0..5 {
         assert_eq!(host_test.servers(), ["db 10.0.0.11", "db.2 10.0.0.12"]);
-        host_test.looked_up("db.example:8081", Ok(&[2]));
+        host_test.answer_lookup("db.example:8081", Ok(&[2]));
     }
     assert_eq!(host_test.servers(), ["db 10.0.0.12"]);
 }
 
 #[test]
-fn a_leader_stays_when_its_server_gets_another_number() {
+fn a_leader_stays_when_the_number_in_its_name_changes() {
     let mut host_test = HostTest::new(&[("db", "db.example:8081")]);
-    host_test.looked_up("db.example:8081", Ok(&[1, 2]));
-    host_test.hears("db", Replica(Some(5)));
-    host_test.hears("db.2", Leader(Some(5)));
-    assert_eq!(host_test.stage.writer(), Some(2));
+    host_test.answer_lookup("db.example:8081", Ok(&[1, 2]));
+    host_test.check("db", Replica(Some(5)));
+    host_test.check("db.2", Leader(Some(5)));
+    assert_eq!(host_test.test_agent.writer(), Some(2));
     for _ in 0..3 {
-        host_test.hears("db", Timeout);
+        host_test.check("db", Timeout);
     }
     for _ in 0..5 {
-        host_test.looked_up("db.example:8081", Ok(&[2]));
+        host_test.answer_lookup("db.example:8081", Ok(&[2]));
     }
     assert_eq!(host_test.servers(), ["db 10.0.0.12"]);
-    assert_eq!(host_test.stage.writer(), Some(2));
+    assert_eq!(host_test.test_agent.writer(), Some(2));
 }
 
 #[test]
 fn an_address_that_dns_returns_for_another_host_is_removed_at_once() {
     let mut host_test = HostTest::new(&[("a", "a:8081"), ("b", "b:8081"), ("c", "c:8081")]);
-    host_test.looked_up("a:8081", Ok(&[1]));
-    host_test.looked_up("b:8081", Ok(&[2]));
-    host_test.looked_up("a:8081", Err("DNS has no such name"));
+    host_test.answer_lookup("a:8081", Ok(&[1]));
+    host_test.answer_lookup("b:8081", Ok(&[2]));
+    host_test.answer_lookup("a:8081", Err("DNS has no such name"));
     let before = ["a 10.0.0.11", "b 10.0.0.12", "c 0.0.0.0"];
     assert_eq!(host_test.servers(), before);
-    host_test.looked_up("c:8081", Ok(&[1]));
+    host_test.answer_lookup("c:8081", Ok(&[1]));
     let after = ["b 10.0.0.12", "c 10.0.0.11", "a 0.0.0.0"];
     assert_eq!(host_test.servers(), after);
 }
@@ -195,11 +197,11 @@ fn an_address_that_dns_returns_for_another_host_is_removed_at_once() {
 #[test]
 fn an_address_of_two_hosts_stays_although_some_answers_lack_it() {
     let mut host_test = HostTest::new(&[("a", "a:8081"), ("all", "all:8081")]);
-    host_test.looked_up("a:8081", Ok(&[1]));
-    host_test.looked_up("all:8081", Ok(&[1, 2]));
+    host_test.answer_lookup("a:8081", Ok(&[1]));
+    host_test.answer_lookup("all:8081", Ok(&[1, 2]));
     for _ in 0..3 {
-        host_test.looked_up("all:8081", Ok(&[2]));
-        host_test.looked_up("a:8081", Ok(&[1]));
+        host_test.answer_lookup("all:8081", Ok(&[2]));
+        host_test.answer_lookup("a:8081", Ok(&[1]));
         let addresses = host_test.answers[&host("all:8081")].to_string();
         assert_eq!(addresses, "10.0.0.11, 10.0.0.12");
     }
@@ -208,29 +210,31 @@ fn an_address_of_two_hosts_stays_although_some_answers_lack_it() {
 #[test]
 fn each_address_of_a_host_is_a_server_with_a_stable_name() {
     let mut host_test = HostTest::new(&[("kv", "kv.example:8081"), ("n3", "10.0.0.13:8081")]);
-    host_test.looked_up("kv.example:8081", Ok(&[1, 2]));
+    host_test.answer_lookup("kv.example:8081", Ok(&[1, 2]));
     let both = ["kv 10.0.0.11", "kv.2 10.0.0.12", "n3 10.0.0.13"];
     assert_eq!(host_test.servers(), both);
     // An address in the configuration file has priority over a resolved one.
     for _ in 0..5 {
-        host_test.looked_up("kv.example:8081", Ok(&[3, 2]));
+        host_test.answer_lookup("kv.example:8081", Ok(&[3, 2]));
     }
     assert_eq!(host_test.servers(), ["kv.2 10.0.0.12", "n3 10.0.0.13"]);
-    host_test.looked_up("kv.example:8081", Ok(&[2, 1]));
+    host_test.answer_lookup("kv.example:8081", Ok(&[2, 1]));
     assert_eq!(host_test.servers(), both);
 }
 
 #[test]
 fn an_incomplete_answer_removes_no_server() {
     let mut host_test = HostTest::new(&[("kv", "_kv._tcp.example")]);
-    host_test.looked_up("_kv._tcp.example", Ok(&[1, 2]));
+    host_test.answer_lookup("_kv._tcp.example", Ok(&[1, 2]));
     let report = Ok(Answer {
         addresses: vec![server_address(2), server_address(3)],
         ttl: TTL,
         complete: false,
     });
     let host = host("_kv._tcp.example");
-    let actions = host_test.stage.handle(Event::HostResolved { host, report });
+    let actions = host_test
+        .test_agent
+        .handle(Event::HostResolved { host, report });
     let found = actions.iter().find_map(|action| match action {
         Action::SetHostAddresses { addresses, .. } => Some(addresses.to_string()),
         _ => None,
@@ -241,60 +245,64 @@ fn an_incomplete_answer_removes_no_server() {
 #[test]
 fn the_last_answer_stays_valid_while_dns_fails() {
     let mut host_test = HostTest::new(&[("db", "db.example:8081")]);
-    host_test.looked_up("db.example:8081", Ok(&[1]));
-    host_test.hears("db", Leader(Some(5)));
+    host_test.answer_lookup("db.example:8081", Ok(&[1]));
+    host_test.check("db", Leader(Some(5)));
     let unresolved = |actions: &[Action]| {
         problems_with(actions, |source| {
             matches!(source, ProblemSource::HostName(_))
         })
     };
-    let after_error = host_test.looked_up("db.example:8081", Err("away"));
+    let after_error = host_test.answer_lookup("db.example:8081", Err("away"));
     assert_eq!(unresolved(&after_error), [Some("away".to_owned())]);
     // An answer without a usable address is another failure.
-    let after_empty_answer = host_test.looked_up("db.example:8081", Ok(&[]));
+    let after_empty_answer = host_test.answer_lookup("db.example:8081", Ok(&[]));
     assert_eq!(unresolved(&after_empty_answer), []);
-    let vip = host_test.looked_up("db.example:8081", Ok(&[90]));
+    let vip = host_test.answer_lookup("db.example:8081", Ok(&[90]));
     assert_eq!(unresolved(&vip), []);
-    assert_eq!(host_test.stage.writer(), Some(1));
-    let status = host_test.stage.agent.status(host_test.stage.now);
+    assert_eq!(host_test.test_agent.writer(), Some(1));
+    let status = host_test.test_agent.agent.status(host_test.test_agent.now);
     let reason = &status.pools[0].servers[0].why[0];
     assert!(
         reason.contains("db.example:8081 is 10.0.0.11:8081"),
         "{reason}"
     );
     assert!(reason.contains("last lookup failed"), "{reason}");
-    let after_recovery = host_test.looked_up("db.example:8081", Ok(&[1]));
+    let after_recovery = host_test.answer_lookup("db.example:8081", Ok(&[1]));
     assert_eq!(unresolved(&after_recovery), [None]);
 }
 
 #[test]
 fn a_host_is_looked_up_after_its_ttl_and_after_a_failed_check() {
     let mut host_test = HostTest::new(&[("db", "db.example:8081")]);
-    assert_eq!(host_test.asked(TICK * 3), 1);
-    assert_eq!(host_test.asked(TTL * 2), 0, "one lookup at a time");
-    host_test.looked_up("db.example:8081", Ok(&[1]));
-    host_test.hears("db", Leader(Some(5)));
-    assert_eq!(host_test.asked(TTL - TICK), 0);
-    assert_eq!(host_test.asked(TICK), 1);
-    host_test.looked_up("db.example:8081", Ok(&[1]));
-    host_test.stage.wait(TTL / 2);
-    host_test.hears("db", Timeout);
-    assert_eq!(host_test.asked(TICK), 1);
+    assert_eq!(host_test.count_lookups_during(TICK * 3), 1);
+    assert_eq!(
+        host_test.count_lookups_during(TTL * 2),
+        0,
+        "one lookup at a time"
+    );
+    host_test.answer_lookup("db.example:8081", Ok(&[1]));
+    host_test.check("db", Leader(Some(5)));
+    assert_eq!(host_test.count_lookups_during(TTL - TICK), 0);
+    assert_eq!(host_test.count_lookups_during(TICK), 1);
+    host_test.answer_lookup("db.example:8081", Ok(&[1]));
+    host_test.test_agent.wait(TTL / 2);
+    host_test.check("db", Timeout);
+    assert_eq!(host_test.count_lookups_during(TICK), 1);
     // If the server stays unreachable, not every failed check causes a lookup.
-    host_test.looked_up("db.example:8081", Ok(&[1]));
-    host_test.hears("db", Timeout);
-    assert_eq!(host_test.asked(TICK * 5), 0);
+    host_test.answer_lookup("db.example:8081", Ok(&[1]));
+    host_test.check("db", Timeout);
+    assert_eq!(host_test.count_lookups_during(TICK * 5), 0);
 }
 
 #[test]
 fn a_start_without_dns_uses_the_servers_with_an_address() {
     let mut host_test = HostTest::new(&[("n1", "10.0.0.11:8081"), ("db", "db.example:8081")]);
-    host_test.hears("n1", Leader(Some(4)));
+    host_test.check("n1", Leader(Some(4)));
     // The other server may lead in a newer term.
-    assert_eq!(host_test.stage.writer(), None);
-    host_test.looked_up("db.example:8081", Err("no DNS server answers"));
-    assert_eq!(host_test.stage.writer(), Some(1));
-    let status = host_test.stage.agent.status(host_test.stage.now);
+    assert_eq!(host_test.test_agent.writer(), None);
+    host_test.answer_lookup("db.example:8081", Err("no DNS server answers"));
+    assert_eq!(host_test.test_agent.writer(), Some(1));
+    let status = host_test.test_agent.agent.status(host_test.test_agent.now);
     let db = &status.pools[0].servers[1];
     let expected = "db.example:8081: cannot be looked up: no DNS server answers";
     assert_eq!(
@@ -307,13 +315,13 @@ fn a_start_without_dns_uses_the_servers_with_an_address() {
 #[test]
 fn no_leader_is_selected_before_all_hosts_are_resolved_and_checked() {
     let mut host_test = HostTest::new(&[("a", "a:8081"), ("b", "b:8081")]);
-    host_test.looked_up("a:8081", Err("away"));
-    host_test.looked_up("b:8081", Err("away"));
-    host_test.looked_up("a:8081", Ok(&[1]));
-    host_test.hears("a", Leader(Some(4)));
-    assert_eq!(host_test.stage.writer(), None);
-    host_test.looked_up("b:8081", Ok(&[2]));
-    assert_eq!(host_test.stage.writer(), None);
-    host_test.hears("b", Leader(Some(5)));
-    assert_eq!(host_test.stage.writer(), Some(2));
+    host_test.answer_lookup("a:8081", Err("away"));
+    host_test.answer_lookup("b:8081", Err("away"));
+    host_test.answer_lookup("a:8081", Ok(&[1]));
+    host_test.check("a", Leader(Some(4)));
+    assert_eq!(host_test.test_agent.writer(), None);
+    host_test.answer_lookup("b:8081", Ok(&[2]));
+    assert_eq!(host_test.test_agent.writer(), None);
+    host_test.check("b", Leader(Some(5)));
+    assert_eq!(host_test.test_agent.writer(), Some(2));
 }

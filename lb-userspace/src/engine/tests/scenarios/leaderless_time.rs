@@ -18,7 +18,7 @@ fn leaderless_time(actions: &[Action]) -> Option<Duration> {
 }
 
 #[test]
-fn it_is_unknown_for_the_first_leader() {
+fn the_time_is_unknown_for_the_first_leader() {
     let mut test_agent = TestAgent::new(write_and_read());
     test_agent.check(2, Replica(Some(5)));
     test_agent.check(3, Replica(Some(5)));
@@ -26,7 +26,7 @@ fn it_is_unknown_for_the_first_leader() {
 }
 
 #[test]
-fn it_starts_with_the_first_failed_check_of_the_old_leader() {
+fn the_time_starts_with_the_first_failed_check_of_the_old_leader() {
     let mut test_agent = TestAgent::with_leader(write_and_read());
     // One failed check, then the next one passes.
     test_agent.check(1, Timeout);
@@ -48,14 +48,14 @@ fn it_starts_with_the_first_failed_check_of_the_old_leader() {
 }
 
 #[test]
-fn it_starts_with_the_message_that_removes_the_old_leader() {
-    for word in [
+fn the_time_starts_with_the_message_that_removes_the_old_leader() {
+    for message in [
         watch_event(1, NoRole(Some(5))),
         watch_event(3, Replica(Some(6))),
     ] {
         let mut test_agent = TestAgent::with_leader(write_and_read());
         test_agent.wait(INTERVAL);
-        test_agent.handle(word);
+        test_agent.handle(message);
         assert_eq!(test_agent.writer(), None);
         test_agent.wait(DELAY);
         let actions = test_agent.check(2, Leader(Some(6)));
@@ -64,7 +64,7 @@ fn it_starts_with_the_message_that_removes_the_old_leader() {
 }
 
 #[test]
-fn otherwise_it_starts_with_the_last_passed_check() {
+fn without_an_earlier_sign_the_time_starts_with_the_last_passed_check() {
     let mut test_agent = TestAgent::with_leader(write_and_read());
     test_agent.wait(DELAY);
     let actions = test_agent.check(2, Leader(Some(6)));
@@ -72,7 +72,7 @@ fn otherwise_it_starts_with_the_last_passed_check() {
 }
 
 #[test]
-fn it_is_zero_if_the_same_server_leads_in_a_newer_term() {
+fn the_time_is_zero_if_the_same_server_leads_in_a_newer_term() {
     let mut test_agent = TestAgent::with_leader(write_and_read());
     test_agent.wait(DELAY);
     let actions = test_agent.check(1, Leader(Some(6)));

@@ -106,10 +106,10 @@ fn a_replica_with_a_newer_term_removes_the_leader_at_once() {
 /// The new leader was elected, but does not accept clients yet.
 #[test]
 fn a_newer_term_from_a_failed_check_removes_the_leader() {
-    for unready in [LeaderWithServicePortRefused, LeaderWithServicePortTimeout] {
+    for unready_response in [LeaderWithServicePortRefused, LeaderWithServicePortTimeout] {
         let mut test_agent = TestAgent::with_leader(write_and_read());
         let old = test_agent.id(WRITE, 1);
-        let actions = test_agent.check(2, unready(Some(6)));
+        let actions = test_agent.check(2, unready_response(Some(6)));
         assert_eq!(test_agent.writer(), None);
         assert!(reset_targets(&actions).contains(&old), "{actions:?}");
         assert_eq!(requested_checks(&actions), ["n1", "n3"]);
@@ -118,7 +118,11 @@ fn a_newer_term_from_a_failed_check_removes_the_leader() {
         test_agent.check(1, Leader(Some(5)));
         assert_eq!(test_agent.writer(), None);
         test_agent.check(2, Leader(Some(6)));
-        assert_eq!(test_agent.writer(), Some(2), "as soon as it passes");
+        assert_eq!(
+            test_agent.writer(),
+            Some(2),
+            "n2 leads after one passed check"
+        );
     }
 }
 
@@ -129,7 +133,11 @@ fn a_failed_check_of_the_leader_in_its_own_newer_term_is_one_failure() {
     test_agent.check(1, LeaderWithServicePortTimeout(Some(6)));
     assert_eq!(test_agent.writer(), Some(1));
     test_agent.check(1, LeaderWithServicePortTimeout(Some(6)));
-    assert_eq!(test_agent.writer(), None, "by fall");
+    assert_eq!(
+        test_agent.writer(),
+        None,
+        "the third failure reaches `fall`"
+    );
 }
 
 #[test]
@@ -354,7 +362,8 @@ fn servers_that_this_host_cannot_check_stay_in_use() {
         (Some(1), vec![2, 3])
     );
     assert_eq!(last_code(&test_agent, 1), NOT_CHECKED);
-    // Two failed checks and one without a result are no three failures in a row.
+    // A check without a result does not count, so these are only two of the three failures that
+    // `fall` requires.
     for response in [Timeout, NotChecked, Timeout] {
         test_agent.check(2, response);
     }
@@ -385,7 +394,7 @@ fn another_server_with_a_newer_term_replaces_a_leader_that_cannot_be_checked() {
 }
 
 #[test]
-fn a_leader_without_a_term_that_cannot_be_checked_for_long_gives_way_to_another_claim() {
+fn another_claim_replaces_an_overdue_leader_without_a_term() {
     let mut test_agent = TestAgent::new(write_and_read());
     for (number, response) in [(1, Leader(None)), (2, Replica(None)), (3, Replica(None))] {
         test_agent.check(number, response);
@@ -479,9 +488,9 @@ fn the_reason_for_a_lost_leader_is_reported() {
         (&[(2, Replica(Some(6)))], "term 6 was seen"),
         (&refused, "it is DOWN"),
     ];
-    for (words, expected) in table {
+    for (responses, expected) in table {
         let mut test_agent = TestAgent::with_leader(write_and_read());
-        let actions: Vec<Action> = words
+        let actions: Vec<Action> = responses
             .iter()
             .flat_map(|&(number, response)| test_agent.check(number, response))
             .collect();
@@ -490,7 +499,7 @@ fn the_reason_for_a_lost_leader_is_reported() {
             _ => None,
         });
         let expected = format!("pool kv: n1 no longer leads, no new leader: {expected}");
-        assert_eq!(message, Some(expected), "{words:?}");
+        assert_eq!(message, Some(expected), "{responses:?}");
     }
 }
 

@@ -7,7 +7,7 @@ use crate::config::{Pool, Server};
 use crate::engine::{NicVips, UnconfiguredVips};
 
 /// Port of a service that is added and removed.
-const MORE: u16 = 8082;
+const EXTRA_PORT: u16 = 8082;
 
 impl TestAgent {
     pub(super) fn configure(&mut self, config: Config) -> Vec<Action> {
@@ -15,7 +15,7 @@ impl TestAgent {
         self.handle(Event::Configured { config })
     }
 
-    fn swept(&mut self, open: &[(TargetId, u64)]) -> Vec<Action> {
+    fn count_connections(&mut self, open: &[(TargetId, u64)]) -> Vec<Action> {
         let open = open.iter().copied().collect();
         self.handle(Event::ConnectionsCounted { open })
     }
@@ -27,7 +27,7 @@ fn with_pool(mut config: Config, change: impl Fn(&mut Pool)) -> Config {
     config
 }
 
-fn without(number: usize) -> Config {
+fn config_without_server(number: usize) -> Config {
     with_pool(write_and_read(), |pool| {
         drop(pool.servers.remove(number - 1));
     })
@@ -76,16 +76,16 @@ fn removing_the_server_that_cannot_be_checked_solves_the_problem() {
     let actions = test_agent.check(3, NotChecked);
     let problems = problems_with(&actions, is_about_checks);
     assert_eq!(problems, [Some("n3: ".to_owned())]);
-    let actions = test_agent.configure(without(3));
+    let actions = test_agent.configure(config_without_server(3));
     assert_eq!(problems_with(&actions, is_about_checks), [None]);
 }
 
 #[test]
 fn a_server_that_joins_gets_connections_when_its_first_check_has_passed() {
-    let mut test_agent = TestAgent::new(without(3));
+    let mut test_agent = TestAgent::new(config_without_server(3));
     test_agent.check(1, Leader(Some(5)));
     test_agent.check(2, Replica(Some(5)));
-    let reading = test_agent.id(READ, 2);
+    let read_target = test_agent.id(READ, 2);
     let actions = test_agent.configure(write_and_read());
     assert_eq!((ops(&actions), test_agent.targets(READ)), (vec![], vec![2]));
     // The route to the new server is still missing.
@@ -98,13 +98,13 @@ fn a_server_that_joins_gets_connections_when_its_first_check_has_passed() {
     );
     assert_eq!(
         (test_agent.writer(), test_agent.id(READ, 2)),
-        (Some(1), reading)
+        (Some(1), read_target)
     );
 }
 
 #[test]
 fn a_server_that_joins_does_not_hold_up_a_leader_change() {
-    let mut test_agent = TestAgent::new(without(3));
+    let mut test_agent = TestAgent::new(config_without_server(3));
     test_agent.check(1, Leader(Some(5)));
     test_agent.check(2, Replica(Some(5)));
     test_agent.configure(write_and_read());
@@ -128,7 +128,7 @@ fn a_removed_server_is_drained() {
         (test_agent.targets(READ), reset_targets(&actions)),
         (vec![2], vec![])
     );
-    test_agent.swept(&[(removed, 4)]);
+    test_agent.count_connections(&[(removed, 4)]);
     let status = test_agent.agent.status(test_agent.now);
     let [draining] = &status.draining[..] else {
         panic!("{:?}", status.draining);
@@ -149,7 +149,7 @@ fn a_removed_server_is_drained() {
 fn a_server_that_comes_back_in_time_keeps_its_connections_and_its_id() {
     let mut test_agent = TestAgent::with_leader(write_and_read());
     let id = test_agent.id(READ, 3);
-    test_agent.configure(without(3));
+    test_agent.configure(config_without_server(3));
     test_agent.wait(INTERVAL);
     test_agent.configure(write_and_read());
     test_agent.handle(route_event(3));
@@ -158,25 +158,25 @@ fn a_server_that_comes_back_in_time_keeps_its_connections_and_its_id() {
         (test_agent.targets(READ), test_agent.id(READ, 3)),
         (vec![2, 3], id)
     );
-    let mut all = Vec::new();
+    let mut all_actions = Vec::new();
     for _ in 0..60 {
         for (number, response) in [
             (1, Leader(Some(5))),
             (2, Replica(Some(5))),
             (3, Replica(Some(5))),
         ] {
-            all.extend(test_agent.check(number, response));
+            all_actions.extend(test_agent.check(number, response));
         }
-        all.extend(test_agent.wait(Duration::from_millis(600)));
+        all_actions.extend(test_agent.wait(Duration::from_millis(600)));
     }
-    assert_eq!(reset_targets(&all), []);
+    assert_eq!(reset_targets(&all_actions), []);
 }
 
 #[test]
 fn connections_to_a_removed_leader_are_reset_when_another_server_leads() {
     let mut test_agent = TestAgent::with_leader(write_and_read());
     let old = test_agent.id(WRITE, 1);
-    let actions = test_agent.configure(without(1));
+    let actions = test_agent.configure(config_without_server(1));
     assert_eq!(
         (test_agent.writer(), reset_targets(&actions)),
         (None, vec![])
@@ -230,12 +230,12 @@ fn a_changed_weight_fills_the_idle_half_and_resets_no_connections() {
 
 #[test]
 fn a_changed_check_interval_marks_no_server_down() {
-    let fast = with_pool(write_and_read(), |pool| {
+    let slow_checks = with_pool(write_and_read(), |pool| {
         let check = &mut pool.check;
         (check.interval, check.down_interval) = (INTERVAL * 100, INTERVAL * 100);
     });
     // The interval changes from 10 s to 0.1 s. The last result is old by then.
-    let mut test_agent = TestAgent::with_leader(fast);
+    let mut test_agent = TestAgent::with_leader(slow_checks);
     test_agent.wait(INTERVAL * 90);
     test_agent.configure(write_and_read());
     test_agent.wait(INTERVAL);
@@ -309,13 +309,19 @@ fn replacing_all_servers_resets_the_terms() {
 fn the_vip_of_a_removed_service_stays_until_its_connections_are_closed() {
     let write_only = config(&[service("write", WRITE, Route::Leader)]);
     let mut test_agent = TestAgent::with_leader(write_only.clone());
-    let mut more = service("more", MORE, Route::Replicas);
-    more.listen.set_ip([10, 0, 0, 101].into());
-    let both = config(&[service("write", WRITE, Route::Leader), more.clone()]);
+    let mut extra_service = service("more", EXTRA_PORT, Route::Replicas);
+    extra_service.listen.set_ip([10, 0, 0, 101].into());
+    let both = config(&[
+        service("write", WRITE, Route::Leader),
+        extra_service.clone(),
+    ]);
     let actions = test_agent.configure(both);
-    let ids = test_agent.agent.installed().selectable(more.listen);
+    let ids = test_agent
+        .agent
+        .installed()
+        .selectable(extra_service.listen);
     assert_eq!((ids.len(), reset_targets(&actions)), (2, vec![]));
-    let wanted: BTreeSet<_> = [vip(WRITE).ip(), more.listen.ip()].into();
+    let wanted: BTreeSet<_> = [vip(WRITE).ip(), extra_service.listen.ip()].into();
     let unconfigured = UnconfiguredVips::Remove;
     assert_eq!(
         vip_actions(&actions),
@@ -341,20 +347,20 @@ fn the_vip_of_a_removed_service_stays_until_its_connections_are_closed() {
         test_agent
             .agent
             .installed()
-            .selectable(more.listen)
+            .selectable(extra_service.listen)
             .is_empty()
     );
-    test_agent.swept(&[(id, 1)]);
+    test_agent.count_connections(&[(id, 1)]);
     assert_eq!(
-        vip_actions(&test_agent.swept(&[(id, 1)])),
+        vip_actions(&test_agent.count_connections(&[(id, 1)])),
         Vec::<&NicVips>::new()
     );
     let [draining] = &test_agent.agent.status(test_agent.now).draining[..] else {
         panic!("one target has a connection");
     };
-    assert_eq!(draining.service.as_str(), more.listen.to_string());
-    test_agent.swept(&[]);
-    let actions = test_agent.swept(&[]);
+    assert_eq!(draining.service.as_str(), extra_service.listen.to_string());
+    test_agent.count_connections(&[]);
+    let actions = test_agent.count_connections(&[]);
     let unconfigured = UnconfiguredVips::Remove;
     assert_eq!(
         vip_actions(&actions),
@@ -370,7 +376,7 @@ fn a_service_that_returns_gets_its_old_target_ids() {
     let mut test_agent = TestAgent::with_leader(write_and_read());
     let before = test_agent.id(READ, 2);
     test_agent.configure(config(&[service("write", WRITE, Route::Leader)]));
-    test_agent.swept(&[(before, 1)]);
+    test_agent.count_connections(&[(before, 1)]);
     assert!(
         !test_agent
             .agent

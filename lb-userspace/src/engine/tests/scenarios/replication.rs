@@ -9,7 +9,7 @@ fn describe(test_agent: &TestAgent, port: u16, number: u8) -> TargetDescription 
     targets.find(|(found, _)| *found == id).unwrap().1
 }
 
-/// Returns the target if this balancer accepts connections of the other one to it.
+/// Returns the target if this balancer accepts the other balancer's connections to this target.
 fn expect(test_agent: &mut TestAgent, description: &TargetDescription) -> Option<TargetId> {
     let answers = test_agent
         .agent
@@ -18,7 +18,7 @@ fn expect(test_agent: &mut TestAgent, description: &TargetDescription) -> Option
 }
 
 #[test]
-fn connections_to_a_server_that_never_got_new_ones_here_are_reset() {
+fn replicated_connections_to_a_server_that_was_never_in_a_slot_are_reset() {
     // n3 is a backup server, so it is not in a slot.
     let mut config = write_and_read();
     let pools = config.pools.values_mut();
@@ -26,7 +26,7 @@ fn connections_to_a_server_that_never_got_new_ones_here_are_reset() {
     let mut test_agent = TestAgent::with_leader(config);
     assert_eq!(test_agent.targets(READ), [2]);
     let id = test_agent.id(READ, 3);
-    let down = |test_agent: &mut TestAgent| {
+    let resets_after_refusal = |test_agent: &mut TestAgent| {
         let mut actions = test_agent.check(3, Refused);
         actions.extend(test_agent.wait(TICK));
         reset_targets(&actions)
@@ -36,10 +36,10 @@ fn connections_to_a_server_that_never_got_new_ones_here_are_reset() {
         agent: test_agent.agent.clone(),
         now: test_agent.now,
     };
-    assert!(!down(&mut other).contains(&id));
+    assert!(!resets_after_refusal(&mut other).contains(&id));
     let description = describe(&test_agent, READ, 3);
     assert_eq!(expect(&mut test_agent, &description), Some(id));
-    let resets = down(&mut test_agent);
+    let resets = resets_after_refusal(&mut test_agent);
     assert_eq!(resets.iter().filter(|&&reset| reset == id).count(), 1);
     // The server is still DOWN, so new connections would have to be reset immediately.
     assert!(expect(&mut test_agent, &description).is_none());
@@ -52,13 +52,13 @@ fn only_connections_to_the_leader_of_the_same_term_are_accepted() {
     assert_eq!(leader.term, Some(5));
     let id = test_agent.id(WRITE, 1);
     assert_eq!(expect(&mut test_agent, &leader), Some(id));
-    let deposed = describe(&test_agent, WRITE, 2);
-    assert!(expect(&mut test_agent, &deposed).is_none());
-    let later = TargetDescription {
+    let non_leader = describe(&test_agent, WRITE, 2);
+    assert!(expect(&mut test_agent, &non_leader).is_none());
+    let newer_term = TargetDescription {
         term: Some(6),
         ..leader.clone()
     };
-    assert!(expect(&mut test_agent, &later).is_none());
+    assert!(expect(&mut test_agent, &newer_term).is_none());
     let actions = test_agent.check(2, Leader(Some(6)));
     assert_eq!(reset_targets(&actions), [id]);
     assert!(expect(&mut test_agent, &leader).is_none());

@@ -10,10 +10,10 @@ fn a_restart_and_the_first_checks_change_no_table() {
         .installed()
         .clone();
     let (_, actions) = Agent::new(write_and_read(), installed.clone(), Instant::now());
-    let flips = ops(&actions)
+    let table_changes = ops(&actions)
         .into_iter()
         .filter(|op| !matches!(op, Op::ResetConnections { .. }));
-    assert_eq!(flips.collect::<Vec<_>>(), []);
+    assert_eq!(table_changes.collect::<Vec<_>>(), []);
     let mut test_agent = TestAgent::adopting(write_and_read(), installed);
     for (number, response) in [
         (3, Replica(Some(5))),
@@ -199,7 +199,8 @@ fn a_removed_service_is_drained_and_then_its_ids_are_free() {
     );
 }
 
-/// A draining leader is in no slot. The next agent only knows that it leads after its first check.
+/// A draining leader is in no slot. The next agent only learns from the server's first check that
+/// it leads.
 #[test]
 fn a_restart_keeps_the_deadline_of_a_draining_leader() {
     let mut test_agent = TestAgent::with_leader(write_and_read());
@@ -232,7 +233,8 @@ fn a_restart_keeps_the_deadline_of_a_draining_leader() {
     let actions = agent.handle(since, checked(since, 2, Leader(Some(6))));
     assert!(reset_targets(&actions).contains(&old));
 
-    // No server leads. This is known after the last first check, although nothing else changes.
+    // No server leads. The agent knows this when all servers have had their first check. It must
+    // then reset the connections, although nothing else changes.
     let (mut agent, _) = Agent::new(drained, installed, since);
     for number in [1, 3] {
         let actions = agent.handle(since, checked(since, number, Replica(Some(5))));

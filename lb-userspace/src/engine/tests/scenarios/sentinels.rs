@@ -11,7 +11,7 @@ fn watched(number: u8, report: WatchReport) -> Event {
     }
 }
 
-/// Returns a message from the Sentinel at server `number` that `leader` leads.
+/// Returns a message in which the Sentinel at server `number` names server `leader` as the primary.
 fn sentinel_event(number: u8, leader: u8, term: u64) -> Event {
     let leader = server_address(leader);
     watched(
@@ -38,14 +38,14 @@ fn redis() -> Config {
 }
 
 /// Creates an agent with n1 as the leader in epoch 5, and n2 and n3 as its replicas.
-fn settled() -> TestAgent {
+fn agent_with_named_leader() -> TestAgent {
     let mut test_agent = TestAgent::new(redis());
     test_agent.check(1, Leader(None));
     test_agent.check(2, Replica(None));
     test_agent.check(3, Replica(None));
     assert_eq!(test_agent.writer(), None, "no message from a Sentinel");
-    for at in 1..=3 {
-        test_agent.handle(sentinel_event(at, 1, 5));
+    for number in 1..=3 {
+        test_agent.handle(sentinel_event(number, 1, 5));
     }
     assert_eq!(
         test_agent.writer(),
@@ -61,7 +61,7 @@ fn settled() -> TestAgent {
 
 #[test]
 fn the_epoch_of_the_sentinels_is_the_leaders_term() {
-    let mut test_agent = settled();
+    let mut test_agent = agent_with_named_leader();
     // n2 was promoted, but no Sentinel has reported this yet.
     test_agent.check(1, Refused);
     test_agent.check(2, Leader(None));
@@ -79,7 +79,7 @@ fn the_epoch_of_the_sentinels_is_the_leaders_term() {
 /// no replica.
 #[test]
 fn a_replaced_primary_never_becomes_the_leader_again() {
-    let mut test_agent = settled();
+    let mut test_agent = agent_with_named_leader();
     test_agent.check(1, Refused);
     test_agent.handle(sentinel_event(2, 2, 6));
     test_agent.check(2, Leader(None));
@@ -102,7 +102,7 @@ fn a_replaced_primary_never_becomes_the_leader_again() {
 
 #[test]
 fn a_newer_epoch_removes_the_old_leader() {
-    let mut test_agent = settled();
+    let mut test_agent = agent_with_named_leader();
     let old = test_agent.id(WRITE, 1);
     let actions = test_agent.handle(sentinel_event(2, 2, 6));
     assert_eq!(
@@ -113,11 +113,11 @@ fn a_newer_epoch_removes_the_old_leader() {
 
 #[test]
 fn without_sentinels_only_an_adopted_leader_gets_writes() {
-    let mut test_agent = settled();
+    let mut test_agent = agent_with_named_leader();
     let tables = test_agent.agent.installed().clone();
-    let mut next = TestAgent::adopting(redis(), tables);
+    let mut restarted = TestAgent::adopting(redis(), tables);
     for number in 1..=3 {
-        next.check(
+        restarted.check(
             number,
             if number == 1 {
                 Leader(None)
@@ -125,11 +125,14 @@ fn without_sentinels_only_an_adopted_leader_gets_writes() {
                 Replica(None)
             },
         );
-        next.handle(disconnected_event(number));
+        restarted.handle(disconnected_event(number));
     }
-    assert_eq!(next.writer(), Some(1));
-    assert_eq!(reset_targets(&next.handle(sentinel_event(2, 1, 5))), []);
-    assert_eq!(next.writer(), Some(1));
+    assert_eq!(restarted.writer(), Some(1));
+    assert_eq!(
+        reset_targets(&restarted.handle(sentinel_event(2, 1, 5))),
+        []
+    );
+    assert_eq!(restarted.writer(), Some(1));
 
     test_agent = TestAgent::new(redis());
     for number in 1..=3 {
@@ -150,12 +153,14 @@ fn without_sentinels_only_an_adopted_leader_gets_writes() {
     );
 }
 
-/// For example, because of NAT between the Sentinels and `lb`.
+/// The Sentinels may know a server by another address, for example because of NAT between them and
+/// `lb`.
 #[test]
 fn an_unknown_address_from_the_sentinels_is_reported_and_changes_nothing() {
-    let mut next = TestAgent::adopting(redis(), settled().agent.installed().clone());
+    let mut restarted =
+        TestAgent::adopting(redis(), agent_with_named_leader().agent.installed().clone());
     for number in 1..=3 {
-        next.check(
+        restarted.check(
             number,
             if number == 1 {
                 Leader(None)
@@ -163,10 +168,10 @@ fn an_unknown_address_from_the_sentinels_is_reported_and_changes_nothing() {
                 Replica(None)
             },
         );
-        next.handle(sentinel_event(number, 9, 5));
+        restarted.handle(sentinel_event(number, 9, 5));
     }
-    assert_eq!(next.writer(), Some(1));
-    let problem = next.problem().unwrap();
+    assert_eq!(restarted.writer(), Some(1));
+    let problem = restarted.problem().unwrap();
     assert_eq!(
         problem,
         "the Sentinels name 10.0.0.19:8081, but no server of the pool has this address"
@@ -175,7 +180,7 @@ fn an_unknown_address_from_the_sentinels_is_reported_and_changes_nothing() {
 
 #[test]
 fn after_lb_accept_the_epochs_start_again() {
-    let mut test_agent = settled();
+    let mut test_agent = agent_with_named_leader();
     test_agent.check(1, Refused);
     test_agent.handle(sentinel_event(2, 2, 0));
     test_agent.check(2, Leader(None));

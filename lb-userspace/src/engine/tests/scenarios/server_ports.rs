@@ -2,25 +2,25 @@
 
 use super::*;
 
-const OTHER: u16 = 5433;
+const OTHER_PORT: u16 = 5433;
 
 fn two_ports() -> Config {
     config(&[
         service("write", WRITE, Route::Leader),
         service("read", READ, Route::Any),
         Service {
-            server_port: Some(OTHER),
+            server_port: Some(OTHER_PORT),
             ..service("admin", 8082, Route::Any)
         },
     ])
 }
 
-fn at_other_port(test_agent: &TestAgent) -> Vec<(TargetId, u8)> {
+fn targets_at_other_port(test_agent: &TestAgent) -> Vec<(TargetId, u8)> {
     let installed = test_agent.agent.installed();
     let selectable = installed.selectable(vip(8082)).into_iter();
     let targets = selectable.map(|id| {
         let address = installed.targets[&id].server;
-        assert_eq!(address.port(), OTHER);
+        assert_eq!(address.port(), OTHER_PORT);
         let number = (1..=3).find(|&number| server_address(number).ip() == address.ip());
         (id, number.unwrap())
     });
@@ -31,7 +31,7 @@ fn at_other_port(test_agent: &TestAgent) -> Vec<(TargetId, u8)> {
 fn one_check_decides_for_both_ports() {
     let mut test_agent = TestAgent::with_leader(two_ports());
     assert_eq!(test_agent.targets(READ), [1, 2, 3]);
-    let targets = at_other_port(&test_agent);
+    let targets = targets_at_other_port(&test_agent);
     assert_eq!(targets.len(), 3);
     for &(id, number) in &targets {
         let (service, name) = test_agent.agent.target_names(id).unwrap();
@@ -47,23 +47,23 @@ fn one_check_decides_for_both_ports() {
     let expected = BTreeSet::from([second, test_agent.id(READ, 2)]);
     assert_eq!(BTreeSet::from_iter(reset_ids), expected);
     assert_eq!(test_agent.targets(READ), [1, 3]);
-    assert_eq!(at_other_port(&test_agent).len(), 2);
+    assert_eq!(targets_at_other_port(&test_agent).len(), 2);
 }
 
 #[test]
 fn a_restart_keeps_the_targets_at_the_other_port() {
     let test_agent = TestAgent::with_leader(two_ports());
-    let before = at_other_port(&test_agent);
-    let mut next = TestAgent::adopting(two_ports(), test_agent.agent.installed().clone());
-    assert_eq!(at_other_port(&next), before);
-    next.check(1, Leader(Some(5)));
-    assert_eq!(at_other_port(&next), before);
+    let before = targets_at_other_port(&test_agent);
+    let mut restarted = TestAgent::adopting(two_ports(), test_agent.agent.installed().clone());
+    assert_eq!(targets_at_other_port(&restarted), before);
+    restarted.check(1, Leader(Some(5)));
+    assert_eq!(targets_at_other_port(&restarted), before);
 }
 
 #[test]
 fn a_changed_server_port_drains_the_old_one() {
     let mut test_agent = TestAgent::with_leader(two_ports());
-    let before = at_other_port(&test_agent);
+    let before = targets_at_other_port(&test_agent);
     let mut config = two_ports();
     config.services.get_mut("admin").unwrap().server_port = None;
     let config = Box::new(config);

@@ -11,7 +11,7 @@ fn accept(test_agent: &mut TestAgent, number: u8) -> Result<Option<u64>, String>
     accepted.map(|(term, _)| term)
 }
 
-/// Patroni, if its own query fails: 200 at `/primary` without a timeline.
+/// If its own query fails, Patroni answers 200 at `/primary` without a timeline.
 #[test]
 fn a_leader_that_omits_its_term_keeps_the_last_one() {
     let mut test_agent = TestAgent::with_leader(write_and_read());
@@ -120,14 +120,14 @@ fn lb_accept_rejects_a_leader_that_was_replaced() {
             "the term of n1 is not the problem: n1 and n2 claim to lead in term 5",
         ),
     ];
-    for (words, number, expected) in table {
+    for (responses, number, expected) in table {
         let mut test_agent = TestAgent::with_leader(write_and_read());
-        for &(number, response) in words {
+        for &(number, response) in responses {
             test_agent.check(number, response);
         }
         let (writer, problem) = (test_agent.writer(), test_agent.problem());
         let error = accept(&mut test_agent, number).unwrap_err();
-        assert!(error.contains(expected), "{words:?}: {error}");
+        assert!(error.contains(expected), "{responses:?}: {error}");
         assert_eq!(
             (test_agent.writer(), test_agent.problem()),
             (writer, problem.clone())

@@ -89,7 +89,8 @@ fn a_check_that_began_before_a_watch_message_does_not_override_it() {
     test_agent.handle(watch_event(1, NoRole(None)));
     let message_time = test_agent.now;
     assert_eq!(test_agent.writer(), None);
-    // The time that the check itself took does not matter, only its age.
+    // Each of these checks began before the watch message, so it does not matter how late its
+    // result arrives.
     for _ in 0..3 {
         test_agent.now += DELAY;
         let delay = test_agent.now - message_time;

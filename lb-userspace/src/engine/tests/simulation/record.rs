@@ -11,16 +11,17 @@ use crate::engine::tests::fixtures::{Response, server_address};
 /// Reports of the servers since the start of the agent.
 #[derive(Default)]
 pub struct ExpectedWriter {
-    highest: Option<u64>,
+    highest_term: Option<u64>,
     last_response: BTreeMap<u8, Response>,
     /// Term in which a server last claimed to lead, if it has not reported another role since.
     last_leader_term: BTreeMap<u8, u64>,
     /// Servers with a finished check.
     checked: BTreeSet<u8>,
-    /// Servers that may be DOWN and so may have lost their claim: their last check only failed, or
-    /// there has been none for long.
+    /// Servers that may be DOWN and so may have lost their claim: their last check failed without
+    /// proving that they are down, or time has passed without a check.
     maybe_down: BTreeSet<u8>,
-    /// True after a wait that is long enough for all checks to expire.
+    /// True if time has passed without check results, so the agent may have stopped waiting for the
+    /// first checks.
     waited: bool,
     adopted: BTreeSet<SocketAddr>,
 }
@@ -34,8 +35,8 @@ impl ExpectedWriter {
         }
     }
 
-    /// Records a check. A failed check adds no claim. The term that the leader reports for itself
-    /// in it does not count.
+    /// Records a check. A failed check adds no claim. If the current leader reports a term in a
+    /// failed check, this term does not count.
     pub fn record_check(&mut self, number: u8, response: Response, is_leader: bool) {
         if response == Response::NotChecked {
             return;
@@ -59,7 +60,9 @@ impl ExpectedWriter {
             Response::Leader(term)
             | Response::Replica(term)
             | Response::LeaderWithServicePortRefused(term)
-            | Response::LeaderWithServicePortTimeout(term) => self.highest = self.highest.max(term),
+            | Response::LeaderWithServicePortTimeout(term) => {
+                self.highest_term = self.highest_term.max(term)
+            }
             Response::NoRole(_)
             | Response::Timeout
             | Response::NotChecked
@@ -85,7 +88,8 @@ impl ExpectedWriter {
         if !is_inconclusive {
             self.last_response.insert(number, response);
         } else if is_starting && !self.adopted.contains(&server_address(number)) {
-            // The server may be DOWN, and its claim was not used yet. So it is removed.
+            // The server may be DOWN, and its claim was not used yet. So its last response is
+            // removed.
             self.last_response.remove(&number);
         }
         // Otherwise, a failed check changes no claim before `fall` is reached.
@@ -102,10 +106,10 @@ impl ExpectedWriter {
             Response::Leader(term)
             | Response::LeaderWithServicePortRefused(term)
             | Response::LeaderWithServicePortTimeout(term) => {
-                self.highest = self.highest.max(term);
+                self.highest_term = self.highest_term.max(term);
             }
             Response::Replica(term) => {
-                self.highest = self.highest.max(term);
+                self.highest_term = self.highest_term.max(term);
                 self.last_response.insert(number, response);
             }
             Response::NoRole(_)
@@ -149,7 +153,7 @@ impl ExpectedWriter {
             };
             prop_assert_eq!(
                 response_with_term,
-                Response::Leader(self.highest),
+                Response::Leader(self.highest_term),
                 "n{} writes",
                 number
             );
@@ -159,7 +163,7 @@ impl ExpectedWriter {
         let is_rival = |other: &u8| {
             *other != number
                 && !self.maybe_down.contains(other)
-                && self.last_response.get(other) == Some(&Response::Leader(self.highest))
+                && self.last_response.get(other) == Some(&Response::Leader(self.highest_term))
         };
         prop_assert!(
             has_unchecked || !(1..=3).any(|other| is_rival(&other)),
