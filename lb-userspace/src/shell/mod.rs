@@ -8,7 +8,7 @@
 //! - [`checks`]: health checks and their credentials
 //! - [`peers`]: replication of connections to the other balancer of a pair
 //! - [`operator`]: admin socket, web port, connection log, history, `lb trace`
-//! - [`agent`]: the main loop, reloads, and the parts of the configuration
+//! - [`agent`]: the main loop, reloads, and the layers of the effective configuration
 
 pub mod process;
 

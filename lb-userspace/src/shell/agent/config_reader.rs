@@ -1,5 +1,5 @@
-//! Reads the configuration file outside of the main loop. A large file and its host names take
-//! time, and a hanging file system blocks forever.
+//! Reads the configuration file outside of the main loop. Parsing a large file and resolving its
+//! host names take time, and a hanging file system blocks forever.
 //!
 //! Only one read runs at a time. A request that arrives during a read gets the result of the next
 //! read, because the file may have changed after the current read started.
@@ -91,7 +91,7 @@ mod tests {
     #[tokio::test]
     async fn a_request_during_a_read_gets_the_next_read() {
         let directory = tempfile::tempdir().unwrap();
-        // Opening it for reading blocks until the test writes.
+        // The file is a FIFO, so reading it blocks until the test writes to it.
         let slow = directory.path().join("slow.toml");
         mkfifo(&slow, Mode::S_IRWXU).unwrap();
         let options = options(&slow);

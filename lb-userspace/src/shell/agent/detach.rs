@@ -21,12 +21,12 @@ pub struct Detached {
     /// The data paths that were detached. The key is the name of a data path's first NIC, and the
     /// value has the VIPs that were removed from its NICs.
     pub free: BTreeMap<String, Vec<IpAddr>>,
-    /// The first NIC of each data path with a running agent. They were not changed.
+    /// The first NIC of each data path with a running agent. These data paths were not changed.
     pub served: BTreeSet<String>,
 }
 
-/// Detaches data paths without an agent: those of the NICs in `interface_names`, or all if it is
-/// empty.
+/// Detaches the data paths that have no running agent. If `interface_names` is not empty, only
+/// detaches the data paths of these NICs.
 ///
 /// # Errors
 /// A NIC does not exist, or something cannot be removed.
@@ -36,15 +36,15 @@ pub async fn detach(
     interface_names: &[String],
 ) -> Result<Detached, RunError> {
     let mut detached = Detached::default();
-    let named = interface_names.iter();
-    let mut nics: BTreeMap<String, BTreeSet<String>> = named
+    let requested_names = interface_names.iter();
+    let mut nics: BTreeMap<String, BTreeSet<String>> = requested_names
         .map(|name| (name.clone(), BTreeSet::from([name.clone()])))
         .collect();
     let mut served_nics = BTreeSet::new();
     for leftover in Leftover::find_all(bpffs)? {
         let name = &leftover.interface;
-        let mut named = interface_names.iter();
-        if !interface_names.is_empty() && !named.any(|name| leftover.nics.contains(name))
+        let mut requested_names = interface_names.iter();
+        if !interface_names.is_empty() && !requested_names.any(|name| leftover.nics.contains(name))
             || leftover.is_in_other_namespace().await
         {
             continue;
@@ -84,19 +84,20 @@ pub async fn detach(
             Err(error) => return Err(OpenError::from(error).into()),
         }
     }
-    let mut is_clean = true;
+    let mut is_all_detached = true;
     for leftover in Leftover::find_all(bpffs)? {
-        is_clean &= leftover.is_in_other_namespace().await;
+        is_all_detached &= leftover.is_in_other_namespace().await;
     }
-    if is_clean {
-        // The directory is empty. If it cannot be removed, it does no harm.
+    if is_all_detached {
+        // No data path of this network namespace is left. If the directory cannot be removed, it
+        // does no harm.
         let _ = fs::remove_dir(bpffs.join("lb"));
         remove_agent_files(run_dir);
     }
     Ok(detached)
 }
 
-/// Removes the files of a dead agent that the next one does not need. Overrides are kept.
+/// Removes the files of a dead agent that the next agent does not need. Overrides are kept.
 fn remove_agent_files(run_dir: &Path) {
     let socket = run_dir.join(SOCKET_NAME);
     // Binding replaces a stale socket file, and dropping the socket deletes the file. Binding fails

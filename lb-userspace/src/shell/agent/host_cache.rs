@@ -59,7 +59,7 @@ impl HostCache {
         self.answers = answers;
     }
 
-    /// Adds new addresses.
+    /// Stores the addresses in `found`. They replace earlier addresses of the same host names.
     pub fn extend(&mut self, found: ResolvedHosts) {
         self.answers.extend(found);
     }

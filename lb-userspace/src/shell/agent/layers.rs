@@ -23,7 +23,7 @@ pub struct ConfigLayers {
 }
 
 impl ConfigLayers {
-    /// Returns the layers with the state that a previous agent saved.
+    /// Combines the configuration `file` with the state that a previous agent saved.
     pub async fn load(file: Config, options: &RunOptions) -> Self {
         let mut layers = Self {
             file,
@@ -33,7 +33,7 @@ impl ConfigLayers {
             pauses: pauses::load(&options.run_dir),
         };
         let mut config = layers.overrides.add_host_names(&layers.file);
-        // Host names with a saved address do not wait for DNS.
+        // The start does not wait for DNS if a host name has a saved address.
         let known = layers.hosts.answers();
         options.resolver.resolve_config(&mut config, known).await;
         let old_hosts = layers.hosts.clone();

@@ -1,7 +1,7 @@
-//! Lists of members that clusters report. They replace the servers of the file.
+//! Lists of members that clusters report. They replace the servers of the configuration file.
 //!
-//! They are saved in the run directory, so that the next agent has the servers of the kernel tables
-//! before the clusters report them again.
+//! The lists are saved in the run directory, so that the next agent knows the servers in the
+//! kernel's tables even before the clusters report them again.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
@@ -19,7 +19,7 @@ pub(super) const FILE_NAME: &str = "members.json";
 #[derive(Clone, Debug, Serialize, Deserialize)]
 struct MemberList {
     members: Vec<Member>,
-    /// Server addresses of the pool in the file at that time.
+    /// The pool's server addresses in the configuration file at the time of the report.
     file: BTreeSet<SocketAddr>,
 }
 
@@ -49,8 +49,8 @@ impl MemberCache {
     /// Returns the file's configuration with the reported members.
     ///
     /// If the file's servers changed since the report, they are used in addition to the members
-    /// until the cluster reports again. Otherwise, a cluster with new addresses only would never be
-    /// reached.
+    /// until the cluster reports again. Otherwise, a cluster in which all addresses have changed
+    /// would never be reached.
     #[must_use]
     pub fn apply_to(&self, file: &Config) -> Config {
         let mut config = file.clone();
@@ -75,7 +75,8 @@ impl MemberCache {
         config
     }
 
-    /// Returns true if this list is already used or was rejected. Names and order do not matter.
+    /// Returns true if this list is already used or was rejected. For the comparison with the list
+    /// in use, names and order do not matter.
     pub fn is_known(&self, file: &Config, pool: &PoolName, members: &[Member]) -> bool {
         let is_applied = self.lists.get(pool).is_some_and(|member_list| {
             member_addresses(&member_list.members) == member_addresses(members)
@@ -168,8 +169,8 @@ mod tests {
         server_names(&file(&[1, 2, 3]), members)
     }
 
-    /// If all members of the old list are gone, only a server of the new file can report a new
-    /// list.
+    /// If all members of the old list are gone, only a server of the new configuration file can
+    /// report a new list.
     #[test]
     fn servers_of_a_changed_file_are_added_to_an_old_list() {
         let directory = tempfile::tempdir().unwrap();
@@ -188,9 +189,9 @@ mod tests {
         assert!(reloaded.is_known(&after, &"kv".into(), &members()));
 
         // A member with the same name as a server of the file is skipped.
-        let mut namesake = members();
-        namesake[1].name = "n6".into();
-        reloaded.set(&before, "kv".into(), namesake);
+        let mut members_with_same_name = members();
+        members_with_same_name[1].name = "n6".into();
+        reloaded.set(&before, "kv".into(), members_with_same_name);
         assert_eq!(server_names(&after, &reloaded), ["n1", "n6"]);
     }
 
@@ -227,7 +228,7 @@ mod tests {
         new_members.reverse();
         new_members[0].name = "other".into();
         assert!(cache.is_known(&file, &pool, &new_members));
-        // Also for a member that is in the file.
+        // A new check address also counts for a member that is in the configuration file.
         for member in 0..2 {
             let mut new_members = members();
             new_members[member].check_address.set_port(10_002);

@@ -14,7 +14,8 @@ pub struct RunOptions {
     pub run_dir: PathBuf,
     /// Path of the configuration file.
     pub config_path: PathBuf,
-    /// Network interfaces that replace those of the file. Empty: use those of the file.
+    /// Network interfaces that replace those of the file. If the list is empty, the file's
+    /// interfaces are used.
     pub interfaces: Vec<String>,
     /// Replaces `on_stop` of the file.
     pub on_stop: Option<OnStop>,
@@ -26,8 +27,8 @@ impl RunOptions {
     /// Reads the configuration file and applies the settings from the command line.
     ///
     /// # Errors
-    /// The file cannot be read or is not valid, or `inspect` found errors in the files that it
-    /// names.
+    /// The file cannot be read or is not valid, or `inspect` found errors in the files that the
+    /// configuration refers to.
     pub fn load(
         &self,
         inspect: impl FnOnce(&Config) -> Vec<(usize, String)>,

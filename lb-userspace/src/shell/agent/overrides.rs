@@ -12,8 +12,8 @@ use crate::shell::process::state_file;
 /// File name in the run directory.
 pub(super) const FILE_NAME: &str = "overrides.json";
 
-/// Loads the overrides of a previous agent, without a check against the current configuration. An
-/// invalid file is logged and renamed.
+/// Loads the overrides of a previous agent, without checking them against the current
+/// configuration. An invalid file is logged and renamed.
 pub fn load(run_dir: &Path) -> Overrides {
     state_file::load(&run_dir.join(FILE_NAME))
 }

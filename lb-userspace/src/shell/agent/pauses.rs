@@ -120,7 +120,7 @@ mod tests {
     use super::*;
     use crate::config::{Config, SMALLEST};
 
-    /// The file in the format of the first release that has `lb pause`.
+    /// The content of `pauses.json`, in the format of the first release that has `lb pause`.
     const STORED: &str = r#"{
   "s": {
     "since_unix_ms": 4000000000000,

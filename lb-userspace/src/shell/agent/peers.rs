@@ -42,8 +42,9 @@ impl Balancer {
     ) -> Result<Vec<Result<AcceptedTarget, Refusal>>, RunError> {
         let accepted = self.agent.expect_connections(descriptions).into_iter();
         let accepted = accepted.map(|target| match target {
-            // The generation is read before the next reset can increment it. So connections that
-            // are added later with this generation are reset, too.
+            // The generation is read in the main loop, before the next reset can increment it. If
+            // the receiver thread adds connections after that reset, they have the old generation,
+            // so they are reset, too.
             Ok(target) => Ok(Ok(AcceptedTarget {
                 version: TargetVersion {
                     target,

@@ -97,7 +97,8 @@ impl Balancer {
         Ok(())
     }
 
-    /// `lb accept`: an operator confirms the leader of a cluster that was rebuilt with lower terms.
+    /// Handles `lb accept`, with which an operator confirms the leader of a cluster that was
+    /// rebuilt with lower terms.
     ///
     /// # Errors
     /// A BPF map cannot be read or written. The inner error is for the operator: the server cannot
@@ -125,7 +126,8 @@ impl Balancer {
 
     /// Returns a copy of the agent's state, which other threads can read.
     fn agent_view(&self) -> AgentView {
-        // This also reads the last sweep, so it comes before the lock.
+        // `PeerLink::status` also locks `last_sweep`, so it must be called before that lock is
+        // taken below.
         let peer = self.peer.as_ref().map(PeerLink::status);
         AgentView {
             agent: self.agent.clone(),

@@ -31,12 +31,12 @@ struct BlockedChanges {
 }
 
 impl BlockedChanges {
-    /// Finds such changes from `old` to `new`. `slots` is the number of entries in the BPF map
-    /// `SLOTS`, and `services` the number of services for which the maps have room.
+    /// Returns the blocked changes between `old` and `new`. `slots` is the number of entries in the
+    /// BPF map `SLOTS`, and `services` the number of services for which the maps have room.
     fn find(old: &Config, new: &Config, slots: usize, services: u32) -> Self {
-        let (had, has) = (Families::of(old), Families::of(new));
+        let (old_families, new_families) = (Families::of(old), Families::of(new));
         let too_many_slots = slot_count::slot_table_size_for(new) as usize > slots;
-        // After an upgrade, the agent may already have more services than that.
+        // After an upgrade, the agent may already have more services than `services`.
         let max_services = old.services.len().max(services as usize);
         let restart = [
             ("interface", old.interfaces != new.interfaces),
@@ -51,8 +51,14 @@ impl BlockedChanges {
         ];
         let new_tables = [
             ("limits", old.limits != new.limits),
-            ("the first IPv4 service", has.v4 && !had.v4),
-            ("the first IPv6 service", has.v6 && !had.v6),
+            (
+                "the first IPv4 service",
+                new_families.v4 && !old_families.v4,
+            ),
+            (
+                "the first IPv6 service",
+                new_families.v6 && !old_families.v6,
+            ),
             (
                 "more services than the BPF maps have room for",
                 new.services.len() > max_services,
@@ -96,7 +102,7 @@ fn summarize(message: &str) -> String {
     }
 }
 
-/// Returns the current time of both clocks.
+/// Returns the current time of the monotonic clock and of the system clock.
 pub(super) fn current_time() -> Clock {
     Clock {
         now: Instant::now(),
@@ -105,10 +111,12 @@ pub(super) fn current_time() -> Clock {
 }
 
 impl Balancer {
-    /// Applies the configuration that was read from the file, and answers the requests for it.
+    /// Applies the configuration that was read from the file, and answers the reload requests in
+    /// `waiters`.
     ///
     /// # Errors
-    /// A BPF map cannot be read or written. Errors in the file are logged and sent to the clients.
+    /// A BPF map cannot be read or written. Errors in the file are logged and sent to the
+    /// `waiters`.
     pub(crate) async fn reload(
         &mut self,
         file: Result<Config, LoadError>,
@@ -154,7 +162,8 @@ impl Balancer {
         };
         self.set_layers(layers);
         self.apply_config(config).await?;
-        // Also if `[web]` has not changed: the certificate or the token may be new.
+        // This is needed even if `[web]` has not changed, because the certificate file or the token
+        // file may have new content.
         self.web_server.configure(&self.config.web);
         info!(
             services = reloaded.services,
@@ -172,7 +181,7 @@ impl Balancer {
     }
 
     /// Replaces the configuration's layers, such as the file and the overrides. Saves overrides and
-    /// host addresses if they changed. If that fails, the next change saves them.
+    /// host addresses if they changed. If saving fails, they are saved with their next change.
     pub(crate) fn set_layers(&mut self, layers: ConfigLayers) {
         if layers.overrides != self.layers.overrides
             && let Err(error) = overrides::save(&self.options.run_dir, &layers.overrides)

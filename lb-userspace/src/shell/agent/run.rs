@@ -2,7 +2,7 @@
 //! engine, and executes the engine's actions.
 //!
 //! At the start, the steps that can fail come before the steps that change the host. The VIPs are
-//! added last. If the start fails, only its own changes are undone.
+//! added last. If the start fails, only the changes that this agent has made are undone.
 //!
 //! A regular stop undoes all changes that `on_stop` does not keep. If the agent is killed, the
 //! pinned maps and programs and the VIPs stay: traffic continues, and the next agent adopts them.
@@ -28,7 +28,7 @@ use crate::shell::agent::layers::ConfigLayers;
 use crate::shell::agent::options::RunOptions;
 use crate::shell::agent::peers::next_request;
 use crate::shell::agent::reload::current_time;
-use crate::shell::agent::state_files::StateFiles;
+use crate::shell::agent::state_files::StateFileWatcher;
 use crate::shell::agent::sweeps::{UsageMonitor, report_sweeps};
 use crate::shell::checks::probe::Probes;
 use crate::shell::kernel::counters::Counters;
@@ -60,7 +60,7 @@ use crate::shell::peers::{PeerLink, source_addresses};
 use crate::shell::process::host_events::HostEvents;
 use crate::shell::process::supervisor::Supervisor;
 
-/// Time between two measurements of connections.
+/// Time between two measurements of the open connections and their rate.
 const LOAD_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Error that stops the agent.
@@ -90,7 +90,7 @@ pub(super) fn io_error(action: &'static str) -> impl FnOnce(io::Error) -> RunErr
     move |source| RunError::Io { action, source }
 }
 
-/// Events that can wait for the main loop. If there are more, their senders wait.
+/// Capacity of the event channel to the main loop. If it is full, the senders wait.
 const EVENTS_MAX: usize = 1024;
 
 /// Runs the agent until SIGTERM or SIGINT.
@@ -176,7 +176,7 @@ pub(crate) struct Balancer {
     pub(crate) history: History,
     pub(crate) host_events: HostEvents,
     pub(crate) host_checks: HostChecks,
-    state_files: StateFiles,
+    state_files: StateFileWatcher,
     pub(crate) peer: Option<PeerLink>,
 }
 
@@ -204,11 +204,11 @@ impl Balancer {
         let adopted: Vec<TargetId> = installed.targets.keys().copied().collect();
         tables.rewrite_targets(&installed)?;
         tables.set_timeouts(&config.timeouts)?;
-        let (agent, first) = Agent::new(config.clone(), installed, Instant::now());
+        let (agent, first_actions) = Agent::new(config.clone(), installed, Instant::now());
         let history = History::open(&options.run_dir);
         history.retain_pools(&config);
         let host_events = history.record_host_events();
-        let state_files = StateFiles::watch(&options.run_dir);
+        let state_files = StateFileWatcher::watch(&options.run_dir);
         let frame_socket = FrameSocket::open().map_err(io_error("open a packet socket"))?;
         let vip_manager = VipManager::start(datapath.vip_interfaces(), host_events.clone());
         let vip_manager = vip_manager.map_err(io_error("announce the VIPs"))?;
@@ -312,7 +312,7 @@ impl Balancer {
             peer,
         };
         balancer.record_start();
-        if let Err(cause) = balancer.activate(first).await {
+        if let Err(cause) = balancer.activate(first_actions).await {
             balancer.host_checks.stop().await;
             balancer.vip_manager.remove_added().await;
             return Err(cause);
@@ -340,16 +340,16 @@ impl Balancer {
         self.history.add(AgentEvent::new(EventKind::Agent, text));
     }
 
-    /// Adds the VIPs, then executes the engine's `first` actions. Before this, attaching the BPF
+    /// Adds the VIPs, then executes the engine's `first_actions`. Before this, attaching the BPF
     /// program was the only change on the host.
-    async fn activate(&mut self, first: Vec<Action>) -> Result<(), RunError> {
-        for action in &first {
+    async fn activate(&mut self, first_actions: Vec<Action>) -> Result<(), RunError> {
+        for action in &first_actions {
             if let Action::SetVips(vips) = action {
                 let added = self.vip_manager.add_missing(&vips.wanted).await;
                 added.map_err(io_error("add the VIPs to the interface"))?;
             }
         }
-        self.execute(first).await
+        self.execute(first_actions).await
     }
 
     /// Handles events and queries. Returns only with an error.
@@ -362,7 +362,8 @@ impl Balancer {
         let mut load_tick = tokio::time::interval(LOAD_INTERVAL);
         load_tick.set_missed_tick_behavior(MissedTickBehavior::Delay);
         loop {
-            // After a long plan, operators and the web page must not wait for the next one.
+            // Answer the waiting queries first. Applying a plan can take long, and operators and
+            // the web page must not have to wait for a second plan.
             for _ in 0..query_receiver.len() {
                 if let Ok(query) = query_receiver.try_recv() {
                     self.answer_query(query).await?;
@@ -372,7 +373,8 @@ impl Balancer {
             let event = tokio::select! {
                 Some(event) = self.events.recv() => Some(event),
                 () = self.probes.wait_for_notification() => None,
-                // Other events and queries come first.
+                // The engine has deferred changes for its next plan. Yield first, so that other
+                // events and queries are not delayed.
                 () = yield_now(), if self.agent.has_deferred_changes() => None,
                 Some(query) = query_receiver.recv() => {
                     self.answer_query(query).await?;
@@ -416,7 +418,8 @@ impl Balancer {
         }
     }
 
-    /// Measures the connections in another thread, because it reads a counter of each target.
+    /// Measures the connections in another thread, because the measurement reads the counters of
+    /// each target.
     fn measure_load(&self) {
         let (resources, installed) = (
             Arc::clone(&self.resources),
@@ -491,12 +494,12 @@ impl Balancer {
         let took_us = started.elapsed().as_micros();
         debug!(steps = plan.len(), took_us, "changed the tables");
         if !reset_targets.is_empty() {
-            let (former_leaders, others): (Vec<TargetId>, Vec<_>) = reset_targets
+            let (former_leaders, other_targets): (Vec<TargetId>, Vec<_>) = reset_targets
                 .into_iter()
                 .partition(|&id| self.agent.needs_leader(id));
             self.flow_sweeper
                 .reset(Urgency::LeaderChange, former_leaders.clone());
-            self.flow_sweeper.reset(Urgency::Other, others);
+            self.flow_sweeper.reset(Urgency::Other, other_targets);
             self.socket_resets.reset(former_leaders);
             if let Some(peer) = &self.peer {
                 peer.request_sync();
@@ -512,7 +515,7 @@ impl Balancer {
     /// Detaches the data path and removes the VIPs, or leaves both for the next agent.
     async fn stop(self) {
         self.supervisor.notify_stopping();
-        // First the events: no sender waits for room in the channel.
+        // Close the event channel first, so that no sender stays blocked on a full channel.
         drop(self.events);
         drop(self.probes);
         let data_path = match self.config.on_stop {

@@ -28,9 +28,9 @@ const FILES: [&str; 5] = [
 
 /// Receives the names of removed files.
 #[derive(Debug)]
-pub(crate) struct StateFiles(mpsc::Receiver<&'static str>);
+pub(crate) struct StateFileWatcher(mpsc::Receiver<&'static str>);
 
-impl StateFiles {
+impl StateFileWatcher {
     /// Starts a task that checks the files in `run_dir`. It ends when this value is dropped.
     pub(crate) fn watch(run_dir: &Path) -> Self {
         let (sender, receiver) = mpsc::channel(FILES.len());
@@ -67,8 +67,8 @@ impl StateFiles {
 }
 
 impl Balancer {
-    /// Writes a removed file again. The agent itself removes a file if its last override or pause has
-    /// ended.
+    /// Writes a removed file again. Does nothing if the agent itself has removed the file, because
+    /// the last override or pause has ended.
     pub(crate) fn restore_state_file(&self, file: &'static str) {
         let (layers, run_dir) = (&self.layers, &self.options.run_dir);
         let result = match file {
@@ -84,7 +84,7 @@ impl Balancer {
                 layers.hosts.save();
                 Ok(())
             }
-            // The event below causes the history to be saved.
+            // The remaining file is the history. The event below causes it to be saved.
             _ => Ok(()),
         };
         let run_dir = run_dir.display();

@@ -20,8 +20,8 @@ use crate::shell::operator::history::History;
 /// The table counts as nearly full from this percentage on.
 const NEARLY_FULL: u64 = 90;
 
-/// The table has room again below this percentage. This is lower than `NEARLY_FULL`, so that small
-/// changes do not cause a report every second.
+/// The usage counts as normal again below this percentage. This is lower than `NEARLY_FULL`, so
+/// that small changes do not cause a report every second.
 const RECOVERED_BELOW: u64 = 80;
 
 /// Returns a function that is called after each sweep. It adds the connections of processes on this
@@ -43,12 +43,12 @@ pub(crate) fn report_sweeps(
         sweep.unanswered_for = usage.unanswered_time();
         let open = sweep.connections.clone();
         *last_sweep.lock() = Arc::new(sweep);
-        // If the channel is full, the next sweep reports the same.
+        // If the channel is full, the event is dropped. The next sweep sends new counts.
         let _ = events.try_send(Event::ConnectionsCounted { open });
     }
 }
 
-/// How much room the connection table has.
+/// How full the connection table is.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 enum Usage {
     #[default]
@@ -63,7 +63,7 @@ impl Usage {
     const fn after(self, percent: u64, refused: bool) -> Self {
         match self {
             _ if refused => Self::Full,
-            // Still full: there was no attempt since the last refusal.
+            // Still full: no client has tried to connect since the last refusal.
             Self::Full if percent >= RECOVERED_BELOW => Self::Full,
             Self::NearlyFull if percent >= RECOVERED_BELOW => Self::NearlyFull,
             _ if percent >= NEARLY_FULL => Self::NearlyFull,
@@ -77,8 +77,8 @@ pub struct UsageMonitor {
     counters: Counters,
     history: History,
     usage: Usage,
-    /// Number of connections that have been refused because the table was full, when it was last
-    /// read. `None` before the first sweep.
+    /// Total number of connections that were refused because the table was full, as of the previous
+    /// sweep. `None` before the first sweep.
     refused: Option<u64>,
     unanswered: UnansweredMonitor,
 }
@@ -150,7 +150,7 @@ mod tests {
 
     #[test]
     fn a_full_table_is_reported_once_and_cleared_once() {
-        let mut room = Usage::default();
+        let mut usage = Usage::default();
         let table = [
             (50, false, Usage::Normal),
             (89, false, Usage::Normal),
@@ -170,8 +170,8 @@ mod tests {
             (10, false, Usage::Normal),
         ];
         for (percent, refused, expected) in table {
-            room = room.after(percent, refused);
-            assert_eq!(room, expected, "{percent} % {refused}");
+            usage = usage.after(percent, refused);
+            assert_eq!(usage, expected, "{percent} % {refused}");
         }
     }
 }

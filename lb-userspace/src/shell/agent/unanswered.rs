@@ -1,6 +1,6 @@
-//! Detects that clients' packets are forwarded, but no server answers them. This happens if a driver
-//! loses the packets that lb sends, or if the servers drop packets from its source address. Health
-//! checks use the host's network stack, so they do not notice it.
+//! Detects that clients' packets are forwarded, but no server answers them. This happens if a
+//! driver loses the packets that lb sends, or if the servers drop packets from its source address.
+//! Health checks use the host's network stack, so they do not notice the problem.
 
 use std::time::{Duration, Instant};
 
@@ -22,10 +22,10 @@ const ANSWERS: [Reason; 6] = [
     Reason::RefusalWithheld,
 ];
 
-/// Number of attempts without an answer from which on this is a problem.
+/// Minimum number of unanswered attempts that counts as a problem.
 const ATTEMPTS_MIN: u64 = 3;
 
-/// If there is no attempt for this time, the problem is over or unknown.
+/// If there is no attempt for this time, the problem is no longer reported, because it may be over.
 const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Compares the numbers of attempts and answers.
@@ -76,7 +76,8 @@ mod tests {
     fn silence_begins_with_an_attempt_and_ends_with_an_answer() {
         let start = Instant::now();
         let mut monitor = UnansweredMonitor::default();
-        // After the start, the counters have the values of earlier agents.
+        // The counters do not start at 0, because they include the packets from the time of earlier
+        // agents.
         let table = [
             (0, 100, 900, 0),
             (1, 101, 900, 0),

@@ -53,9 +53,9 @@ pub struct AgentResources {
     pending_max: u64,
     counters: Counters,
     connection_log: Arc<connection_log::LogStatus>,
-    /// Events that the kernel counted before this agent started.
+    /// Number of events that the kernel program reported before this agent started.
     events_before_start: u64,
-    /// Events that this agent received.
+    /// Number of events that this agent has received from the kernel program.
     events_received: Arc<AtomicU64>,
     /// The highest number of dropped events that was reported so far.
     max_events_dropped: AtomicU64,
@@ -65,8 +65,8 @@ pub struct AgentResources {
 }
 
 impl AgentResources {
-    /// Opens the counters of this data path. `events_received` counts the agent's events, and
-    /// `queues` has the waiting connections.
+    /// Opens the counters of this data path. `events_received` counts the events that the agent
+    /// receives from the kernel program, and `queues` has the waiting connections.
     ///
     /// # Errors
     /// A BPF map with counters is missing.
@@ -125,7 +125,7 @@ pub struct AgentView {
     pub overrides: Overrides,
     /// Result of the last sweep over the connection tables.
     pub last_sweep: Arc<Sweep>,
-    /// Events of the past.
+    /// The history of events.
     pub history: History,
     /// Problems with the VIPs on this host.
     pub vip_problems: Vec<String>,
@@ -216,7 +216,7 @@ impl AgentView {
         }
     }
 
-    /// Returns status and counters of the same time.
+    /// Returns the status and the counters, taken at the same time.
     ///
     /// # Errors
     /// The counters cannot be read.
@@ -242,7 +242,8 @@ impl AgentView {
         let services = self.agent.installed().services.values();
         let last = services.map(|service| service.id.0).max();
         let last = ServiceId(last.unwrap_or_default());
-        // A reason without any packets has no packets of a service either.
+        // If the total counter of a reason is 0, so are its counters for all services. They do not
+        // have to be read.
         let reasons = Reason::ALL.iter().zip(&verdicts);
         let reasons =
             reasons.filter(|(reason, traffic)| traffic.packets > 0 && is_service_counter(**reason));
@@ -284,8 +285,8 @@ impl AgentView {
         let sent = resources.counters.event_count().map_err(io::Error::other)?;
         let received = resources.events_received.load(Ordering::Relaxed);
         let dropped = sent.saturating_sub(resources.events_before_start + received);
-        // Events that arrive in between are missing in the difference. Never return less than
-        // before.
+        // Events that arrive between the two reads make the difference too small. The result is a
+        // counter, so never return less than before.
         let before = &resources.max_events_dropped;
         Ok(dropped.max(before.fetch_max(dropped, Ordering::Relaxed)))
     }
@@ -365,7 +366,7 @@ impl AgentView {
         });
         let mut targets: Vec<TargetStats> = targets.collect();
         // Targets of a service are next to each other, and most services are in order already. So
-        // sorting each group first leaves little work for the last step.
+        // sorting each group first leaves little work for the final sort.
         for service_targets in targets.chunk_by_mut(|a, b| a.service == b.service) {
             service_targets.sort_by(|a, b| a.server.cmp(&b.server));
         }
@@ -418,7 +419,7 @@ impl AgentView {
     /// Resets the open connections of a client at both ends, and returns them.
     ///
     /// # Errors
-    /// There is none, or a table cannot be read.
+    /// The client has no open connection, or a table cannot be read.
     pub async fn reset_client(
         &self,
         flow_sweeper: &FlowSweeper,

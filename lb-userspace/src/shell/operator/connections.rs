@@ -1,7 +1,7 @@
 //! Accepts a limited number of clients of one listener, and serves HTTP/1 to them.
 //!
-//! Every connection is accepted. If there are too many, the connection that has waited longest for a
-//! request is closed. So clients that connect and send nothing cannot keep others from the API.
+//! Every connection is accepted. If there are too many, the connection that has waited longest for
+//! a request is closed. So clients that connect and send nothing cannot block other clients.
 
 use std::collections::BTreeMap;
 use std::convert::Infallible;
@@ -30,9 +30,9 @@ const HEAD_MAX: usize = 16 << 10;
 /// Limits for the clients of a listener.
 #[derive(Clone, Copy, Debug)]
 pub struct ClientLimits {
-    /// Connections at the same time.
+    /// Maximum number of connections at the same time.
     pub connections: usize,
-    /// Time from a response to the end of the next request's header.
+    /// Maximum time from a response to the end of the next request's header.
     pub timeout: Duration,
 }
 
@@ -63,7 +63,7 @@ pub async fn accept_clients<L: Listener, F>(
         if is_full {
             open.close_first();
         }
-        let (connection, replaced) = open.add();
+        let (connection, evicted) = open.add();
         // If a request causes a panic, do not end the process: the client would repeat the request
         // to the next agent.
         let client = panics::catch_panic(serve(client, connection));
@@ -72,11 +72,11 @@ pub async fn accept_clients<L: Listener, F>(
                 result = client => if let Err(error) = result {
                     debug!(error, "a client's connection failed");
                 },
-                _ = replaced => debug!("closed an idle connection, because there are too many"),
+                _ = evicted => debug!("closed an idle connection, because there are too many"),
             }
         });
         if is_full {
-            // Let the replaced connection end before the next one uses a file descriptor.
+            // Let the evicted connection close before the next connection uses a file descriptor.
             yield_now().await;
         }
     }
@@ -98,7 +98,8 @@ pub async fn serve_http(
         let response = routes.call(request);
         async move {
             let response = response.await?;
-            // The request ends when the response was sent, and hyper drops its body.
+            // The body owns `request_in_progress`, so the request counts as in progress until hyper
+            // has sent the response and drops the body.
             Ok::<_, Infallible>(response.map(|body: Body| {
                 body.map_frame(move |frame| {
                     let _ = &request_in_progress;
@@ -115,8 +116,9 @@ pub async fn serve_http(
     served.await.map_err(|error| error.to_string())
 }
 
-/// Position of a connection in the order in which connections are closed: first those without a
-/// request in progress, and first those with a request that began or ended earlier.
+/// Position of a connection in the order in which connections are evicted. Connections without a
+/// request in progress come first. Within both groups, connections are ordered by when they were
+/// last used: when they were accepted, or when a request began or ended.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 struct Rank {
     has_request: bool,
@@ -154,13 +156,13 @@ impl OpenConnections {
 
     /// Adds a connection. The receiver gets an error when the connection must be closed.
     fn add(&self) -> (ClientConnection, oneshot::Receiver<()>) {
-        let (sender, replaced) = oneshot::channel();
+        let (sender, evicted) = oneshot::channel();
         let rank = self.0.lock().insert(false, sender);
         let entry = Entry {
             open: self.clone(),
             rank: Mutex::new(rank),
         };
-        (ClientConnection(Arc::new(entry)), replaced)
+        (ClientConnection(Arc::new(entry)), evicted)
     }
 }
 
@@ -215,7 +217,7 @@ mod tests {
     #[test]
     fn idle_connections_are_closed_first_and_then_the_oldest_request() {
         let open = OpenConnections::default();
-        let (mut connections, mut replaced): (Vec<_>, Vec<_>) = (0..4).map(|_| open.add()).unzip();
+        let (mut connections, mut evicted): (Vec<_>, Vec<_>) = (0..4).map(|_| open.add()).unzip();
         let requests = [
             connections[0].begin_request(),
             connections[1].begin_request(),
@@ -229,7 +231,7 @@ mod tests {
                 receiver.try_recv() == Err(oneshot::error::TryRecvError::Closed)
             };
             let new =
-                (0..4).find(|index| !closed.contains(index) && is_closed(&mut replaced[*index]));
+                (0..4).find(|index| !closed.contains(index) && is_closed(&mut evicted[*index]));
             closed.extend(new);
         }
         assert_eq!(closed, [3, 2, 0, 1]);

@@ -1,5 +1,5 @@
-//! A socket for monitoring tools that read the stats socket of HAProxy: `show stat`, `show info` and
-//! `show servers state`.
+//! A socket for monitoring tools that read the stats socket of HAProxy: `show stat`, `show info`
+//! and `show servers state`.
 //!
 //! As with HAProxy, a client sends one line, which may have several commands, and the socket is
 //! closed after the answer. After the command `prompt`, the client can send more lines.
@@ -19,10 +19,10 @@ use crate::shell::operator::snapshot::SnapshotCache;
 /// Name of the socket in the run directory.
 pub const SOCKET_NAME: &str = "haproxy.sock";
 
-/// Clients at the same time.
+/// Maximum number of clients at the same time.
 const CLIENTS_MAX: usize = 16;
 
-/// How long a client can take for its next line.
+/// How long a client may take to send its next line.
 const LINE_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Maximum number of bytes that a client can send.
@@ -38,7 +38,7 @@ const HELP: &str = "The following commands are valid at this level:\n  \
 
 /// Answers clients until the future is dropped, which deletes the socket.
 pub async fn serve(socket: Socket, snapshots: SnapshotCache) {
-    let (listener, _removed_at_the_end) = socket.into_parts();
+    let (listener, _socket_file) = socket.into_parts();
     accept_clients(listener, CLIENTS_MAX, |stream, connection| {
         let snapshots = snapshots.clone();
         async move {
@@ -80,8 +80,8 @@ async fn answer(
     writer.shutdown().await
 }
 
-/// Returns the response to one command. Options such as `show stat -1 4 -1` are ignored, because
-/// clients must expect more lines than they ask for.
+/// Returns the response to one command. Filters, as in `show stat -1 4 -1`, are ignored, so a
+/// client may get more lines than it asked for.
 async fn respond(command: &str, snapshots: &SnapshotCache) -> String {
     let snapshot = match snapshots.latest().await {
         Ok(snapshot) => snapshot,
@@ -111,7 +111,7 @@ mod tests {
         ask_after(0, request).await
     }
 
-    /// Like [`ask`], but this number of other clients have connected before and send nothing.
+    /// Like [`ask`], but first connects `idle_clients` clients that send nothing.
     async fn ask_after(idle_clients: usize, request: &str) -> String {
         let (queries, mut query_receiver) = mpsc::channel(16);
         tokio::spawn(async move {
@@ -159,7 +159,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn idle_clients_do_not_keep_others_from_the_socket() {
+    async fn idle_clients_do_not_block_new_clients() {
         let info = ask_after(2 * CLIENTS_MAX, "show info\n").await;
         assert!(info.starts_with("Name: lb\n"), "{info}");
     }

@@ -68,8 +68,8 @@ struct Record {
 struct LeaderHistory {
     /// The current leader, if any.
     leader: Option<ServerName>,
-    /// Start of the current leader, or of the time without one, in Unix time. `None` if the pool
-    /// never had a leader.
+    /// When the current leader took over, or when the pool lost its leader, in Unix time. `None` if
+    /// the pool never had a leader.
     since_ms: Option<u64>,
     /// Number of leader changes.
     changes: u64,
@@ -79,8 +79,8 @@ struct LeaderHistory {
 
 impl LeaderHistory {
     /// Records the new leader, or that there is none. `leaderless_time` is the time without a
-    /// leader, if the engine knows it. Returns the length of the time without a leader if it has
-    /// just ended.
+    /// leader, if the engine knows it. If a period without a leader has just ended, returns its
+    /// length in milliseconds.
     fn record_leader(
         &mut self,
         now: u64,
@@ -138,9 +138,8 @@ impl History {
             drop(record);
             event.without_leader_ms = leaderless_ms;
             if let Some(leaderless_ms @ 1..) = leaderless_ms {
-                let leaderless_ms =
-                    humantime::format_duration(Duration::from_millis(leaderless_ms));
-                event.text += &format!(", after {leaderless_ms} without a leader");
+                let duration = humantime::format_duration(Duration::from_millis(leaderless_ms));
+                event.text += &format!(", after {duration} without a leader");
             }
         }
         match event.bad {
@@ -164,8 +163,8 @@ impl History {
         events.drain(..events.len().saturating_sub(EVENTS_MAX));
     }
 
-    /// Returns a sender for changes of the host, which are added to the history. Must be called in a
-    /// tokio runtime.
+    /// Returns a sender for changes of the host, which are added to the history. Must be called in
+    /// a tokio runtime.
     #[must_use]
     pub fn record_host_events(&self) -> HostEvents {
         let (sender, mut events) = HostEvents::channel();
@@ -185,7 +184,7 @@ impl History {
     }
 
     /// Returns the events that match the filter. If `after` is higher than the last event's ID, it
-    /// is from another history and ignored.
+    /// is ignored, because it must come from an earlier history that was lost.
     #[must_use]
     pub fn events(&self, filter: &EventFilter) -> Events {
         let events = self.0.record.lock().events.clone();
@@ -206,14 +205,14 @@ impl History {
         let now = unix_time();
         let record = self.0.record.lock();
         for pool in pools {
-            let Some(known) = record.pools.get(&pool.name) else {
+            let Some(leadership) = record.pools.get(&pool.name) else {
                 continue;
             };
-            let since = known.since_ms.map(|since| now.saturating_sub(since));
-            let current_gap = since.filter(|_| known.leader.is_none());
+            let since = leadership.since_ms.map(|since| now.saturating_sub(since));
+            let current_gap = since.filter(|_| leadership.leader.is_none());
             pool.leader_since_ms = since;
-            pool.leader_changes = known.changes;
-            pool.without_leader_ms = known.without_leader_ms + current_gap.unwrap_or(0);
+            pool.leader_changes = leadership.changes;
+            pool.without_leader_ms = leadership.without_leader_ms + current_gap.unwrap_or(0);
         }
     }
 
@@ -246,7 +245,8 @@ impl History {
         let history = self.clone();
         let write = move || {
             let mut file = history.0.file.lock();
-            // Copied after `file` is locked, so that an older record never replaces a newer one.
+            // Copy the record after `file` is locked, so that an older record never replaces a
+            // newer one.
             let record = history.0.record.lock().clone();
             let saved = state_file::save(&file.path, &record);
             if let (Err(error), false) = (&saved, file.has_failed) {

@@ -33,9 +33,9 @@ pub struct TargetLoad {
 #[derive(Debug, Default)]
 pub struct LoadMeter {
     measured: Option<Instant>,
-    /// Values of each target, and all of its connections so far.
+    /// Statistics of each target, and its total number of connections so far.
     targets: BTreeMap<MeasuredTarget, (LoadStats, u64)>,
-    /// Values of each service, by VIP and port.
+    /// Statistics of each service, by VIP and port.
     services: BTreeMap<SocketAddr, LoadStats>,
 }
 
@@ -69,20 +69,20 @@ impl LoadMeter {
         self.services = services.collect();
     }
 
-    /// Returns the values of a target.
+    /// Returns the statistics of a target.
     pub fn target(&self, target: &MeasuredTarget) -> LoadStats {
         let measured = self.targets.get(target);
         measured.map_or_else(LoadStats::default, |(stats, _)| *stats)
     }
 
-    /// Returns the values of the service at this VIP and port.
+    /// Returns the statistics of the service at this VIP and port.
     pub fn service(&self, listen: SocketAddr) -> LoadStats {
         self.services.get(&listen).copied().unwrap_or_default()
     }
 }
 
 impl LoadStats {
-    /// Returns the values after a measurement.
+    /// Returns the statistics, updated with a new measurement.
     fn next(self, open: u64, rate: u64) -> Self {
         // Connections can open and close between two measurements. If there were new connections,
         // the maximum is at least 1.
@@ -139,7 +139,8 @@ mod tests {
         assert_eq!(first, (stats(5, 0, 0), stats(1, 0, 0), stats(6, 0, 0)));
         let second = measure(1, [(9, 1030), (0, 70)]);
         assert_eq!(second, (stats(9, 30, 30), stats(1, 0, 0), stats(9, 30, 30)));
-        // The maxima of the servers were reached at other times than that of the service.
+        // The maxima of the servers were reached at different times, so the maximum of the service
+        // is less than their sum.
         let third = measure(3, [(2, 1030), (8, 90)]);
         assert_eq!(
             third,

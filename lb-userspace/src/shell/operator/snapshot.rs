@@ -1,7 +1,7 @@
 //! A cached view of the agent's state and counters for all readers.
 //!
-//! The main loop gets at most [two queries per second](MAX_AGE) for it, independent of the number
-//! of readers.
+//! The main loop gets at most [two queries per second](MAX_AGE) for it, regardless of the number of
+//! readers.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -47,8 +47,8 @@ impl SnapshotCache {
             .await
     }
 
-    /// Returns the current counters. This is much cheaper than a snapshot, which includes the status
-    /// of all servers.
+    /// Returns the current counters. This is much cheaper than a snapshot, which includes the
+    /// status of all servers.
     ///
     /// # Errors
     /// See [`latest`](Self::latest).

@@ -46,7 +46,7 @@ pub struct ChannelKeys {
 }
 
 impl ChannelKeys {
-    /// Reads the secret in a file.
+    /// Reads the secret from a file, and derives the keys from it.
     ///
     /// # Errors
     /// Why the file cannot be used, and how to fix it.
@@ -269,7 +269,7 @@ mod tests {
     }
 
     #[test]
-    fn a_key_that_others_can_read_or_guess_is_rejected() {
+    fn a_world_readable_or_short_key_is_rejected() {
         let directory = tempfile::tempdir().unwrap();
         let path = directory.path().join("peers.key");
         let read = |secret: &str, mode| {

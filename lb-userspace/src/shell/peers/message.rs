@@ -1,4 +1,4 @@
-//! Messages between two balancers. Each has its length and its kind before its content, so that an
+//! Messages between two balancers. Each message begins with its length and its kind, so that an
 //! older release can skip kinds that it does not know.
 
 use std::io::{self, Read, Write};
@@ -38,8 +38,8 @@ pub(super) enum Control {
     Targets(Vec<Target>),
     /// The full sync has ended.
     SyncEnd {
-        /// True if the sync had all connections of an active balancer, so all other connections
-        /// have ended.
+        /// True if the sync contained all connections of an active balancer. Connections that it
+        /// did not contain have then ended.
         #[serde(rename = "is_complete")]
         has_all_connections: bool,
     },
@@ -49,8 +49,8 @@ pub(super) enum Control {
     Clock(Clock),
 }
 
-/// What a balancer says about itself. Fields may be missing, so that `version` can be read in every
-/// version of the protocol.
+/// Information about the sending balancer. Fields may be missing, so that `version` can be read in
+/// every version of the protocol.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub(super) struct Hello {
@@ -64,7 +64,7 @@ pub(super) struct Hello {
     pub connections_max: u32,
 }
 
-/// The meaning of a target ID.
+/// Describes the target that has a given ID on the sender.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub(super) struct Target {
     /// ID on the balancer that sends this.
@@ -76,7 +76,7 @@ pub(super) struct Target {
     pub description: TargetDescription,
 }
 
-/// State of the replication in the opposite direction.
+/// The sender's state, and how it has handled the connections that the recipient has reported.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub(super) struct Status {
@@ -96,15 +96,15 @@ pub(super) struct Status {
     pub sync_interval: Option<Duration>,
 }
 
-/// Shows how up to date the other balancer is. Times are in milliseconds since the agent of one
-/// balancer has started, so only that balancer can interpret them.
+/// Shows how up to date the other balancer is. Times are in milliseconds since the start of the
+/// agent that reported the changes, so only that agent can interpret them.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub(super) struct Clock {
-    /// All changes until this time come before this message. `None`: not known before the end of the
-    /// next full sync.
+    /// All of the sender's changes up to this time were sent before this message. `None` if changes
+    /// may be missing until the next full sync has ended.
     pub complete_until: Option<u64>,
-    /// The last `complete_until` of the other balancer.
+    /// The last `complete_until` that the sender has received from the recipient.
     pub received_until: Option<u64>,
 }
 
@@ -113,7 +113,7 @@ pub(super) struct Clock {
 pub(super) enum Message {
     Control(Control),
     Connections(Reports),
-    /// A newer release sends messages that this one does not know.
+    /// A newer release sends messages that this release does not know.
     Unknown,
 }
 

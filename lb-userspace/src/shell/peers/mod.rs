@@ -1,9 +1,10 @@
 //! Replicates connections between the two balancers of a pair, so that they continue if one of the
 //! balancers fails.
 //!
-//! Each balancer reports the connections that it forwards to the other one ([`reporter`]), which
-//! adds them to its own table ([`receiver`]). Both have a thread of their own and only wait for each
-//! other, so a slow or silent balancer never delays the data path or the main loop.
+//! On each balancer, the [`reporter`] sends the connections that this balancer forwards. The
+//! [`receiver`] on the other balancer adds them to its own table. The reporter and the receiver
+//! each have their own thread, and only these threads wait for the other balancer. So a slow or
+//! silent balancer never delays the data path or the main loop.
 
 mod channel;
 mod message;
@@ -42,9 +43,10 @@ const CONNECT_TIMEOUT: Duration = Duration::from_millis(500);
 /// Pause before a reconnect. It is short, because a balancer that was disconnected must catch up
 /// before it gets packets again.
 const RETRY_PAUSE: Duration = Duration::from_millis(200);
-/// Maximum time between two full syncs. They correct everything that single changes have missed.
+/// Maximum time between two full syncs. A full sync sends all connections, and so corrects
+/// everything that the reports of single changes have missed.
 const SYNC_INTERVAL: Duration = Duration::from_secs(30);
-/// Number of requests that can wait for the main loop.
+/// Capacity of the request channel to the main loop.
 const REQUESTS_MAX: usize = 4;
 
 /// A request to the main loop about targets.
@@ -95,19 +97,20 @@ struct Shared {
 /// Which balancer forwards packets.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 enum Role {
-    /// Both balancers, or neither since they connected. Each reports the connections that it has
-    /// forwarded, and removes none. Silence alone does not make a balancer the standby, because its
-    /// clients may be idle.
+    /// Both balancers forward packets, or neither has done so since they connected. Each balancer
+    /// reports the connections that it has forwarded, and removes no replicated connections. A lack
+    /// of traffic alone does not make a balancer the standby, because its clients may be idle.
     #[default]
     BothOrNeither,
-    /// Only this balancer. It reports all of its connections, also those that were idle since it has
-    /// taken over.
+    /// Only this balancer forwards packets. It reports all of its connections, including those that
+    /// have been idle since it took over.
     Active,
-    /// Only the other balancer. This one removes the connections that the other one does not have.
+    /// Only the other balancer forwards packets. This balancer removes the connections that the
+    /// other balancer does not have.
     Standby,
 }
 
-/// What is known about the other balancer.
+/// State of the replication in both directions.
 #[derive(Debug, Default)]
 struct State {
     /// Since when the reporter has been connected.
@@ -118,15 +121,17 @@ struct State {
     receive_error: Option<String>,
     /// The other balancer's last status, while it is connected.
     status: Option<Status>,
-    /// Until when the other balancer has confirmed all changes, as [`Shared::clock`].
+    /// The other balancer has confirmed all changes up to this time of [`Shared::clock`].
     confirmed_until: Option<u64>,
-    /// Until when all changes of the other balancer were received, by its own clock.
+    /// All changes of the other balancer were received up to this time of the other balancer's
+    /// clock.
     received_until: Option<u64>,
     /// `limits.connections` of the other balancer.
     connections_max: Option<u32>,
-    /// True if all connections of the other balancer were received since the last reset here.
+    /// True if all connections of the other balancer were received since this balancer last
+    /// requested a full sync, for example after a reset of connections.
     is_synced: bool,
-    /// True if this balancer has not requested a full sync since the start of the current one.
+    /// True if this balancer has not requested another full sync since the current sync started.
     is_sync_current: bool,
     /// Set when this balancer forwards packets. Cleared after a reconnect, and when only the other
     /// balancer is active.
@@ -145,16 +150,16 @@ impl State {
         self.is_status_outdated |= self.own_status != old;
     }
 
-    /// Asks for three full syncs within the shortest `idle_timeout`. Only a full sync restarts the
-    /// idle timer of a replicated connection.
+    /// Sets the sync interval to a third of the shortest `idle_timeout`. Only a full sync restarts
+    /// the idle timer of a replicated connection.
     fn configure(&mut self, config: &Config) {
         let services = config.services.values();
         let interval = services.map(|service| service.idle_timeout / 3).min();
         self.update_own_status(|status| status.sync_interval = interval);
     }
 
-    /// Returns the time between two full syncs. The timeouts of both balancers count, because an
-    /// operator reloads one balancer before the other.
+    /// Returns the time between two full syncs. The shorter interval of the two balancers applies.
+    /// The intervals can differ, because an operator reloads one balancer before the other.
     fn sync_interval(&self) -> Duration {
         let statuses = self.status.iter().chain([&self.own_status]);
         let intervals = statuses.filter_map(|status| status.sync_interval);
@@ -168,8 +173,8 @@ impl State {
         (self.is_synced, self.is_sync_current) = (false, false);
     }
 
-    /// Stores the targets that this balancer refuses. `accepts_more`: a refused target is accepted
-    /// now, so its connections are missing.
+    /// Stores the targets that this balancer refuses. `accepts_more` is true if a target that was
+    /// refused is accepted now. Its connections are missing, so a full sync is requested.
     fn set_refused(&mut self, refused: Vec<(u16, String)>, accepts_more: bool) {
         self.update_own_status(|status| status.refused = refused);
         if accepts_more {
@@ -231,7 +236,8 @@ impl PeerLink {
         }
     }
 
-    /// Makes both balancers report all connections again, because some of them were reset here.
+    /// Makes both balancers report all connections again, because this balancer has reset some of
+    /// them.
     pub fn request_sync(&self) {
         if let Ok(shared) = &self.shared {
             shared.needs_sync.store(true, Ordering::Relaxed);
@@ -249,8 +255,9 @@ impl PeerLink {
     }
 }
 
-/// Returns the configured source addresses towards the servers: those of this balancer, and those of
-/// the other one if both are active. Then the addresses of each family alternate between both.
+/// Returns the configured source addresses towards the servers: those of this balancer, and those
+/// of the other one if both are active. In that case, the addresses of each family are assigned to
+/// the two balancers alternately.
 pub fn source_addresses(config: &Config) -> (Vec<IpAddr>, Vec<IpAddr>) {
     let addresses = &config.snat.addresses;
     let both_active = config.peers.as_ref();
@@ -329,7 +336,8 @@ fn own_index(peers: &Peers) -> usize {
 }
 
 /// Returns true if this host has the address: the kernel then selects it as the source address for
-/// packets to it. `bind` is no test, because `net.ipv4.ip_nonlocal_bind` allows any address.
+/// packets to it. A successful `bind` would prove nothing, because `net.ipv4.ip_nonlocal_bind`
+/// allows any address.
 fn is_own_address(address: IpAddr) -> bool {
     let unspecified: IpAddr = match address {
         IpAddr::V4(_) => Ipv4Addr::UNSPECIFIED.into(),
@@ -360,7 +368,7 @@ pub enum PeerError {
     Thread(#[from] io::Error),
 }
 
-/// Returns the text of an error of the connection between the balancers.
+/// Describes an error on the connection between the balancers.
 fn explain(error: &io::Error) -> String {
     match error.kind() {
         io::ErrorKind::WouldBlock | io::ErrorKind::TimedOut => "no answer".to_owned(),
@@ -429,18 +437,18 @@ impl Shared {
         status.updated_ms = confirmed.map(|until| self.clock().saturating_sub(until));
         // Both tables have the connections of both balancers.
         let open = sweep.forwarded + sweep.replicated;
-        let open_to = |id: u16| {
+        let open_to_target = |id: u16| {
             let open = sweep.open_connections.get(&TargetId(u32::from(id)));
             open.copied().unwrap_or_default()
         };
-        let refused: u64 = peer.refused.iter().map(|(id, _)| open_to(*id)).sum();
+        let refused: u64 = peer.refused.iter().map(|(id, _)| open_to_target(*id)).sum();
         // The other balancer counts once a second, so it may still count connections that it has
         // just reset.
         let mut missing = open.saturating_sub(peer.open).max(refused);
         missing = missing.min(status.connections);
         status.replicated = status.connections - missing;
         for (id, reason) in &peer.refused {
-            let connections = open_to(*id).min(missing);
+            let connections = open_to_target(*id).min(missing);
             missing -= connections;
             status.add_missing(reason, connections);
         }

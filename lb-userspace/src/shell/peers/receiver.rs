@@ -37,17 +37,19 @@ pub(super) struct Receiver {
     refused: BTreeMap<u16, (Target, String)>,
     /// When the refused targets were last checked.
     last_refusal_check: Instant,
-    /// Leaders without a term, by their ID on the other balancer, with the local generation at the
-    /// time of this description. A newer local generation means that this balancer has seen the
-    /// server lose the lead, and the other balancer has not.
+    /// Leaders without a term, by their ID on the other balancer. Each entry has the other
+    /// balancer's description of the target, and the local generation when that description was
+    /// first accepted. A newer local generation means that this balancer has seen the server lose
+    /// the lead, and the other balancer has not.
     leaders: BTreeMap<u16, (Target, Generation)>,
     probes: PendingProbes,
 }
 
-/// The search for connections that have ended while their balancer failed.
+/// State of the probes that find out which replicated connections ended while the other balancer
+/// was failing.
 enum PendingProbes {
     None,
-    /// It begins after this time, as soon as this balancer forwards packets.
+    /// The probes begin after this time, as soon as this balancer forwards packets.
     After(Instant),
     Started(ReplicaProbes),
 }
@@ -122,8 +124,8 @@ impl Receiver {
         }
     }
 
-    /// Waits for the next connection. After the failure of the other balancer, finds out meanwhile
-    /// which of its connections have ended.
+    /// Waits for the next connection. If the other balancer has failed, probes the replicated
+    /// connections while it waits, to find those that have ended.
     fn accept(&mut self, listener: &TcpListener) -> io::Result<(TcpStream, SocketAddr)> {
         listener.set_nonblocking(true)?;
         while !matches!(self.probes, PendingProbes::None) {
@@ -142,10 +144,10 @@ impl Receiver {
         listener.accept()
     }
 
-    /// Sends the next ACKs to the ends of replicated connections, if this balancer has taken over.
-    /// Returns the time until the next call.
+    /// Sends the next ACKs to the clients and servers of replicated connections, if this balancer
+    /// has taken over. Returns the time until the next call.
     fn probe_connections(&mut self) -> io::Result<Duration> {
-        /// Time until the next look at the listener, and at the role of this balancer.
+        /// Time until the listener and the role of this balancer are checked again.
         const PAUSE: Duration = Duration::from_millis(100);
         /// Limits the ACKs to 100,000 per second.
         const PAUSE_PER_ACK: Duration = Duration::from_micros(10);
@@ -236,15 +238,16 @@ impl Receiver {
                     state.received_until = clock.complete_until;
                     state.confirmed_until = clock.received_until;
                     drop(state);
-                    self.accept_refused_targets()?;
+                    self.recheck_refused_targets()?;
                 }
                 Message::Control(Control::Hello(_)) | Message::Unknown => {}
             }
         }
     }
 
-    /// Checks again whether refused targets are accepted now, for example because their server is UP.
-    fn accept_refused_targets(&mut self) -> io::Result<()> {
+    /// Checks again whether refused targets are accepted now, for example because their server is
+    /// UP.
+    fn recheck_refused_targets(&mut self) -> io::Result<()> {
         /// Time between two checks.
         const INTERVAL: Duration = Duration::from_millis(200);
         if self.refused.is_empty() || self.last_refusal_check.elapsed() < INTERVAL {
@@ -257,8 +260,8 @@ impl Receiver {
         Ok(())
     }
 
-    /// Finds the targets of this balancer. If one was refused before and is accepted now, asks the
-    /// other balancer for its connections.
+    /// Looks up the local target for each of the other balancer's `targets`. If a target was
+    /// refused before and is accepted now, asks the other balancer for its connections.
     fn accept_targets(&mut self, targets: Vec<Target>) -> io::Result<()> {
         let descriptions = targets.iter().map(|target| target.description.clone());
         let descriptions = descriptions.collect();
@@ -309,7 +312,7 @@ impl Receiver {
     }
 }
 
-/// Opens the port for the other balancer. Stores an error for the status.
+/// Opens the port for the other balancer. An error is also stored for the status.
 pub(super) fn listen(shared: &Shared, address: SocketAddr) -> io::Result<TcpListener> {
     let listener = TcpListener::bind(address);
     let describe = |error| format!("this host cannot listen on {address}: {}", explain(error));
@@ -317,7 +320,8 @@ pub(super) fn listen(shared: &Shared, address: SocketAddr) -> io::Result<TcpList
     listener
 }
 
-/// Exchanges the first messages. Stores an error for the status.
+/// Runs the TLS handshake and exchanges the `Hello` messages. An error is also stored for the
+/// status.
 pub(super) fn greet(shared: &Shared, tcp: TcpStream) -> io::Result<(Stream, Hello)> {
     let exchange = || {
         tcp.set_read_timeout(Some(CONNECT_TIMEOUT))?;

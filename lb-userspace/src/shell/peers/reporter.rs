@@ -1,5 +1,5 @@
-//! Reports the connections of this balancer to the other one: all of them after each connect and
-//! then regularly, and changes every few milliseconds.
+//! Reports the connections of this balancer to the other balancer. A full sync sends all
+//! connections, after each connect and then regularly. Changes are sent every few milliseconds.
 
 use std::io::{self, Write as _};
 use std::net::{SocketAddr, TcpStream};
@@ -37,7 +37,7 @@ pub(super) struct Reporter {
     described: Vec<Target>,
 }
 
-/// Something that is done regularly.
+/// Tells when a periodic task is due.
 struct Timer {
     interval: Duration,
     last: Option<Instant>,
@@ -51,8 +51,8 @@ impl Timer {
         }
     }
 
-    /// Returns true for the first time, and then whenever the interval has passed since the last
-    /// time.
+    /// Returns true on the first call, and then whenever the interval has passed since it last
+    /// returned true.
     fn is_due(&mut self) -> bool {
         let is_due = self.last.is_none_or(|last| last.elapsed() >= self.interval);
         if is_due {
@@ -62,7 +62,7 @@ impl Timer {
     }
 }
 
-/// How many of the connections the other balancer knows.
+/// State of the full sync, and whether the other balancer has received all changes.
 #[derive(Default)]
 struct Progress {
     /// A full sync is in progress.
@@ -115,8 +115,9 @@ impl Reporter {
         tcp.set_nodelay(true)?;
         tcp.set_read_timeout(Some(TIMEOUT))?;
         tcp.set_write_timeout(Some(TIMEOUT))?;
-        // A host without power does not close its connections. Without this, writes would succeed
-        // until the buffer is full, and the host would get no connections after its return.
+        // A host without power does not close its connections. Without this timeout, writes would
+        // succeed until the send buffer is full. Until then, the reporter would not reconnect, even
+        // if that host had already restarted.
         setsockopt(&tcp, sockopt::TcpUserTimeout, &(TIMEOUT.as_millis() as u32))?;
         let name = ServerName::from(shared.peer_address);
         let tls = ClientConnection::new(Arc::clone(&shared.keys.client), name);
@@ -134,9 +135,9 @@ impl Reporter {
         state.is_active = false;
         drop(state);
         self.described.clear();
-        let mut syncs = Timer::new(SYNC_INTERVAL);
-        let mut statuses = Timer::new(STATUS_INTERVAL);
-        let mut clocks = Timer::new(CLOCK_INTERVAL);
+        let mut sync_timer = Timer::new(SYNC_INTERVAL);
+        let mut status_timer = Timer::new(STATUS_INTERVAL);
+        let mut clock_timer = Timer::new(CLOCK_INTERVAL);
         let mut progress = Progress::default();
         let mut reports = Reports::default();
         let mut read_at = self.shared.clock();
@@ -145,8 +146,8 @@ impl Reporter {
             // The reader is one call behind: it returns the changes made before its previous call.
             let complete_until = std::mem::replace(&mut read_at, self.shared.clock());
             reports.clear();
-            // Read this before the status is sent. Otherwise, the other balancer could get the
-            // confirmation of connections before the status that refuses them.
+            // Read `received_until` before the status is sent. Otherwise, the other balancer could
+            // get the confirmation of connections before the status that refuses them.
             let received_until = self.shared.state().received_until;
             let role = self.shared.role();
             let excluded = match role {
@@ -158,19 +159,20 @@ impl Reporter {
                 (progress.has_lost_changes, progress.is_up_to_date) = (true, false);
                 self.shared.needs_sync.store(true, Ordering::Relaxed);
             }
-            if statuses.is_due() | self.shared.state().is_status_outdated {
+            if status_timer.is_due() | self.shared.state().is_status_outdated {
                 message::write_control(&mut out, &Control::Status(self.status()))?;
                 // The targets change if the leader has a new term, for example.
                 if role != progress.role || self.targets()? != self.described {
                     self.shared.needs_sync.store(true, Ordering::Relaxed);
                 }
             }
-            syncs.interval = self.shared.state().sync_interval();
+            sync_timer.interval = self.shared.state().sync_interval();
             let needs_sync =
                 !progress.is_syncing && self.shared.needs_sync.swap(false, Ordering::Relaxed);
-            if needs_sync || (!progress.is_syncing && syncs.is_due()) {
+            if needs_sync || (!progress.is_syncing && sync_timer.is_due()) {
                 (progress.is_syncing, progress.has_lost_changes) = (true, false);
-                // The other balancer may have reset connections that it knew.
+                // If the sync was requested, the other balancer may have reset replicated
+                // connections, so it no longer counts as up to date.
                 progress.is_up_to_date &= !needs_sync;
                 progress.role = role;
                 self.reader.restart();
@@ -181,8 +183,8 @@ impl Reporter {
             let has_more = progress.is_syncing
                 && role != Role::Standby
                 && self.reader.read_next(excluded, &mut reports)?;
-            let mut used = reports.targets.iter();
-            if !used.all(|(&id, &generation)| self.is_described(id, generation)) {
+            let mut used_targets = reports.targets.iter();
+            if !used_targets.all(|(&id, &generation)| self.is_described(id, generation)) {
                 self.describe_targets(&mut out)?;
             }
             message::write_connections(&mut out, &reports)?;
@@ -196,7 +198,7 @@ impl Reporter {
                     },
                 )?;
             }
-            if clocks.is_due() {
+            if clock_timer.is_due() {
                 let clock = Clock {
                     complete_until: progress.is_up_to_date.then_some(complete_until),
                     received_until,
@@ -221,7 +223,7 @@ impl Reporter {
     }
 
     fn describe_targets(&mut self, out: &mut Vec<u8>) -> io::Result<()> {
-        /// Keeps messages short.
+        /// Maximum number of targets in one message.
         const TARGETS_MAX: usize = 1024;
         self.described = self.targets()?;
         for part in self.described.chunks(TARGETS_MAX) {

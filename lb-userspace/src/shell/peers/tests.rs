@@ -10,7 +10,8 @@ use crate::config::SMALLEST;
 
 const LOCALHOST: IpAddr = IpAddr::V4(Ipv4Addr::LOCALHOST);
 
-/// Returns a balancer with a connected reporter, and without a connection from the other balancer.
+/// Returns the state of a balancer that is connected to the other balancer, but has no connection
+/// from it.
 fn reporting_balancer() -> Shared {
     Shared {
         own_address: LOCALHOST,

@@ -1,10 +1,11 @@
-//! Reports changes of the host to `lb events`, from parts of the agent that do not know the history.
+//! Reports changes of the host to `lb events`, from parts of the agent that have no access to the
+//! event history.
 
 use tokio::sync::mpsc::{UnboundedReceiver, UnboundedSender, unbounded_channel};
 
 use crate::api::{AgentEvent, EventKind};
 
-/// Sends events to the history. Clones send to the same one.
+/// Sends events to the history. All clones send to the same history.
 #[derive(Clone, Debug)]
 pub struct HostEvents(UnboundedSender<AgentEvent>);
 
@@ -27,7 +28,7 @@ impl HostEvents {
     }
 
     fn send(&self, text: String, bad: bool) {
-        // The receiver only ends with the agent.
+        // Sending only fails if the agent is stopping.
         let _ = self.0.send(AgentEvent {
             bad,
             ..AgentEvent::new(EventKind::Problem, text)

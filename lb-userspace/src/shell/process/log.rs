@@ -17,10 +17,11 @@ use tracing::warn;
 /// Maximum size of the queue in bytes. This is enough for about 5000 lines.
 const QUEUE_BYTES_MAX: usize = 1 << 20;
 
-/// Time between two attempts to write a line. A line that takes longer is reported as a problem.
+/// Time between two attempts to write a line. If writing a line takes longer than this, [`problem`]
+/// reports it.
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
-/// How long the process waits at its end until all lines are written.
+/// How long the process waits for the remaining lines to be written before it exits.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The log of this process, if it was started.
@@ -74,13 +75,13 @@ pub fn print_line(line: &str) {
     let line = format!("{line}\n");
     match LOG.get() {
         Some(log) => log.push(line.into_bytes()),
-        // If standard error is closed, only the exit code is left.
+        // If standard error is closed, the error cannot be reported anywhere.
         None => drop(io::stderr().write_all(line.as_bytes())),
     }
 }
 
-/// Prints several lines if the queue has enough room for them and for the agent's own log. Returns
-/// false if it does not.
+/// Queues lines of the connection log if enough room remains for the agent's own log. Returns false
+/// if the lines were not queued.
 pub fn try_print(lines: &[u8]) -> bool {
     LOG.get().is_some_and(|log| log.try_print(lines))
 }
@@ -136,7 +137,7 @@ impl LogWriter {
             let mut remaining = &line[..];
             while !remaining.is_empty() {
                 match out.write(remaining) {
-                    Ok(taken @ 1..) => remaining = &remaining[taken..],
+                    Ok(written_bytes @ 1..) => remaining = &remaining[written_bytes..],
                     Ok(0) => self.wait_for_retry(&io::ErrorKind::WriteZero.into()),
                     Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
                     Err(error) => self.wait_for_retry(&error),
@@ -160,7 +161,7 @@ impl LogWriter {
             }
             if state.lost > 0 {
                 let lines = std::mem::take(&mut state.lost);
-                // `warn` adds its line to this queue.
+                // Release the lock, because `warn!` adds its line to this queue.
                 drop(state);
                 warn!(
                     lines,
@@ -221,7 +222,7 @@ impl LogWriter {
     }
 }
 
-/// For `tracing`, which writes one line per call.
+/// Lets `tracing` write to the queue. It writes one line per call.
 impl Write for &LogWriter {
     fn write(&mut self, line: &[u8]) -> io::Result<usize> {
         self.push(line.to_vec());
@@ -241,7 +242,7 @@ mod tests {
 
     const TEST_TIMEOUT: Duration = Duration::from_secs(30);
 
-    /// Returns the results that the test sends, and blocks until there is one.
+    /// An output on which each write blocks until the test sends the result for it.
     struct ScriptedOutput {
         results: Receiver<io::Result<usize>>,
         written: Sender<String>,
@@ -249,8 +250,8 @@ mod tests {
 
     impl Write for ScriptedOutput {
         fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
-            let order = self.results.recv().unwrap_or(Ok(usize::MAX))?;
-            let bytes = &bytes[..order.min(bytes.len())];
+            let max_length = self.results.recv().unwrap_or(Ok(usize::MAX))?;
+            let bytes = &bytes[..max_length.min(bytes.len())];
             let _ = self
                 .written
                 .send(String::from_utf8_lossy(bytes).into_owned());
@@ -263,15 +264,15 @@ mod tests {
     }
 
     fn log() -> (LogWriter, Sender<io::Result<usize>>, Receiver<String>) {
-        let ((order, results), (written, lines)) = (channel(), channel());
+        let ((result_sender, results), (written, lines)) = (channel(), channel());
         let log = LogWriter::default();
         log.write_to(ScriptedOutput { results, written }).unwrap();
-        (log, order, lines)
+        (log, result_sender, lines)
     }
 
     #[test]
     fn logging_does_not_block_and_lost_lines_are_counted() {
-        let (log, order, lines) = log();
+        let (log, result_sender, lines) = log();
         let line = "x".repeat(1 << 10);
         let started = Instant::now();
         for _ in 0..3 * QUEUE_BYTES_MAX / line.len() {
@@ -285,7 +286,7 @@ mod tests {
         );
         assert!(log.state().queued_bytes <= QUEUE_BYTES_MAX);
         // The output blocks at first. Then it takes all queued lines.
-        drop(order);
+        drop(result_sender);
         assert_eq!(lines.recv_timeout(TEST_TIMEOUT).unwrap(), line);
         log.close();
         assert_eq!(log.state().stage, Stage::Closed);
@@ -294,24 +295,24 @@ mod tests {
 
     #[test]
     fn bulk_lines_use_at_most_half_of_the_queue() {
-        let (log, _order, _lines) = log();
+        let (log, _result_sender, _lines) = log();
         let lines = "line\n".repeat(10_000);
-        let offered = (0..)
+        let accepted = (0..)
             .take_while(|_| log.try_print(lines.as_bytes()))
             .count();
-        assert!((5..=11).contains(&offered), "{offered}");
+        assert!((5..=11).contains(&accepted), "{accepted}");
         (&log).write_all(b"the agent's own\n").unwrap();
         assert_eq!(log.state().lost, 0);
     }
 
     #[test]
     fn a_partly_written_line_is_completed_after_an_error() {
-        let (log, order, lines) = log();
+        let (log, result_sender, lines) = log();
         (&log).write_all(b"first\n").unwrap();
         (&log).write_all(b"second\n").unwrap();
-        order.send(Ok(2)).unwrap();
+        result_sender.send(Ok(2)).unwrap();
         let full = io::Error::from_raw_os_error(libc::ENOSPC);
-        order.send(Err(full)).unwrap();
+        result_sender.send(Err(full)).unwrap();
         assert_eq!(lines.recv_timeout(TEST_TIMEOUT).unwrap(), "fi");
         let started = Instant::now();
         let problem = loop {
@@ -326,20 +327,20 @@ mod tests {
             problem.contains("2 lines are queued, 0 were lost"),
             "{problem}"
         );
-        drop(order);
+        drop(result_sender);
         assert_eq!(lines.recv_timeout(TEST_TIMEOUT).unwrap(), "rst\n");
         assert_eq!(lines.recv_timeout(TEST_TIMEOUT).unwrap(), "second\n");
     }
 
     #[test]
     fn closing_waits_for_the_last_line_with_a_timeout() {
-        let (log, order, lines) = log();
+        let (log, result_sender, lines) = log();
         (&log).write_all(b"last\n").unwrap();
-        order.send(Ok(usize::MAX)).unwrap();
+        result_sender.send(Ok(usize::MAX)).unwrap();
         log.close();
         assert_eq!(lines.try_recv().unwrap(), "last\n");
 
-        let (log, _hangs, _lines) = self::log();
+        let (log, _result_sender, _lines) = self::log();
         (&log).write_all(b"never\n").unwrap();
         let started = Instant::now();
         log.close();

@@ -1,5 +1,5 @@
-//! The limit on open files, how it is divided, and explanations for errors because something has run
-//! out.
+//! The limit on open files, how it is divided among the kinds of connections, and explanations for
+//! errors that an exhausted resource causes.
 //!
 //! The number of connections of each kind is limited, so that health checks and the leader decision
 //! never lack a file descriptor.
@@ -10,10 +10,10 @@ use aya::util::nr_cpus;
 use nix::sys::resource::{Resource, getrlimit, setrlimit};
 use tracing::debug;
 
-/// File descriptors for BPF maps and programs, files and internal sockets. The queue and `lb trace`
-/// each load a program, which opens all maps again. With both, about 280 files stay open, and about
-/// 100 more are open during a load. The rest is a reserve for more interfaces, the cgroup and the
-/// other balancer.
+/// File descriptors for BPF maps and programs, files and internal sockets. The connection queue and
+/// `lb trace` each load a BPF program, which opens all maps again. With both programs, about 280
+/// files stay open, and about 100 more are open while a program is being loaded. The rest is a
+/// reserve for more interfaces, the cgroup and the other balancer.
 const INTERNAL_FILES: usize = 448;
 
 /// Maximum numbers of connections.
@@ -28,15 +28,15 @@ pub struct ConnectionBudget {
 }
 
 impl ConnectionBudget {
-    /// Returns the numbers for this process.
+    /// Returns the budget for this process.
     pub fn get() -> Self {
         let limit = usize::try_from(limit()).unwrap_or(usize::MAX);
         Self::for_limit(limit, nr_cpus().unwrap_or(1))
     }
 
-    /// Returns the numbers for a process that can have `limit` open files.
+    /// Returns the budget for a process that can have `limit` open files.
     fn for_limit(limit: usize, cpus: usize) -> Self {
-        // The queue has a buffer for each CPU.
+        // The connection queue has a buffer for each CPU.
         let internal = INTERNAL_FILES + cpus;
         let (web_clients, admin_clients) = ((limit / 16).min(256), (limit / 32).min(64));
         Self {
@@ -63,7 +63,7 @@ pub fn limit() -> u64 {
 }
 
 /// Returns the limit on open files of process `pid` if the process has reached it. Returns `None`
-/// without the permission to list its files.
+/// if the limit is not reached, or if the permission to list the files of the process is missing.
 pub fn reached_limit(pid: i32) -> Option<usize> {
     let limits = fs::read_to_string(format!("/proc/{pid}/limits")).ok()?;
     let (_, values) = limits.split_once("Max open files")?;
@@ -99,7 +99,8 @@ mod tests {
 
     #[test]
     fn clients_cannot_use_the_file_descriptors_for_servers() {
-        // Limit on open files, CPUs; web clients, admin clients, connections to servers.
+        // Columns: limit on open files, CPUs, and the expected budget (web clients, admin clients,
+        // connections to servers).
         let table = [
             (256, 2, (16, 8, 0)),
             (1024, 2, (64, 32, 478)),

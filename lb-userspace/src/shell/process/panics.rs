@@ -41,11 +41,11 @@ fn log_panic(info: &PanicHookInfo<'_>) {
     error!(thread, place, "bug in lb, please report it: {message}");
 }
 
-/// Runs `future`, and returns an error if it panics. For code that depends on input from servers or
-/// clients.
+/// Runs `future`, and returns an error if it panics. Use it for code that processes input from
+/// servers or clients.
 ///
 /// # Errors
-/// The error of `future`, or a text about the panic.
+/// The error of `future`, or a message that reports the panic.
 pub async fn catch_panic<T>(future: impl Future<Output = Result<T, String>>) -> Result<T, String> {
     let scoped = CATCHES_PANICS.scope((), future);
     let result = AssertUnwindSafe(scoped).catch_unwind().await;
@@ -65,10 +65,10 @@ mod tests {
 
     /// Runs the test `name` in a child process.
     fn run_in_child(name: &str) -> Output {
-        let mut this = Command::new(env::current_exe().unwrap());
+        let mut command = Command::new(env::current_exe().unwrap());
         let test = format!("{}::{name}", module_path!().split_once("::").unwrap().1);
-        let output = this.args(["--exact", &test, "--nocapture"]);
-        output.env(CHILD_VARIABLE, "1").output().unwrap()
+        let command = command.args(["--exact", &test, "--nocapture"]);
+        command.env(CHILD_VARIABLE, "1").output().unwrap()
     }
 
     /// Initializes logging and the panic hook as the agent does, then runs `future`.
@@ -97,8 +97,8 @@ mod tests {
     }
 
     #[test]
-    fn what_a_server_brings_about_ends_nothing_else() {
-        const NAME: &str = "what_a_server_brings_about_ends_nothing_else";
+    fn a_caught_panic_does_not_end_the_process() {
+        const NAME: &str = "a_caught_panic_does_not_end_the_process";
         if env::var_os(CHILD_VARIABLE).is_some() {
             return run(async {
                 let result = catch_panic(async { panic!("by a server") }).await;

@@ -22,7 +22,8 @@ pub(crate) fn load<T: DeserializeOwned + Default>(path: &Path) -> T {
         }
         Err(error) => {
             error!(path = %shown, %error, %kept, "cannot read the saved state, starting without it");
-            // Keep the original name, too: the next agent may be able to read the file.
+            // Leave the file under its original name, too: the next agent may be able to read the
+            // file.
             remove(&backup).and_then(|()| fs::hard_link(path, &backup))
         }
     };

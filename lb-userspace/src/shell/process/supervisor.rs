@@ -13,13 +13,14 @@ use crate::engine::{Agent, Summary};
 
 /// How often the agent's status is checked.
 const STATUS_INTERVAL: Duration = Duration::from_secs(1);
-/// How often the status is checked before the agent is ready. Other units may wait for that.
+/// How often the status is checked before the agent is ready. It is shorter, because other systemd
+/// units may be waiting for the agent.
 const STARTUP_INTERVAL: Duration = Duration::from_millis(100);
 /// The agent reports that it is ready after this time, even if some servers are not checked yet.
 /// Waiting longer would not help.
 const READY_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// The service manager, and what it was notified of so far.
+/// The service manager, and the notifications that it has received so far.
 #[derive(Debug)]
 pub struct Supervisor {
     /// True if there is a service manager that expects notifications.
@@ -149,17 +150,17 @@ mod tests {
     fn the_agent_is_ready_after_every_server_was_checked() {
         let mut now = Instant::now();
         let (mut agent, mut supervisor) = (agent(now), Supervisor::new(None, now));
-        let nothing = "STATUS=0 of 2 services have a target, 0 of 3 servers are UP";
-        assert_eq!(sent_messages(&mut supervisor, &agent, now), [nothing]);
+        let none_up = "STATUS=0 of 2 services have a target, 0 of 3 servers are UP";
+        assert_eq!(sent_messages(&mut supervisor, &agent, now), [none_up]);
         let roles = [Response::Leader(Some(1)), Response::Replica(Some(1))];
-        for (number, roles) in (1..).zip(roles) {
+        for (number, role) in (1..).zip(roles) {
             now += TICK;
-            let _ = agent.handle(now, checked(now, number, roles));
+            let _ = agent.handle(now, checked(now, number, role));
         }
-        let two = "STATUS=1 of 2 services have a target, 2 of 3 servers are UP";
-        assert_eq!(sent_messages(&mut supervisor, &agent, now), [two]);
+        let two_up = "STATUS=1 of 2 services have a target, 2 of 3 servers are UP";
+        assert_eq!(sent_messages(&mut supervisor, &agent, now), [two_up]);
         now += TICK;
-        // A failed check counts, too.
+        // A server with a failed check also counts as checked.
         let _ = agent.handle(now, checked(now, 3, Response::Refused));
         assert_eq!(sent_messages(&mut supervisor, &agent, now)[0], "READY=1");
         now += STATUS_INTERVAL;

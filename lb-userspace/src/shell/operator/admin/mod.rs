@@ -29,7 +29,7 @@ pub enum Query {
     Status(Reply<api::Status>),
     /// The kernel's counters.
     Stats(Reply<api::Stats>),
-    /// Status and counters of the same time.
+    /// Status and counters, taken at the same time.
     Snapshot(Reply<Snapshot>),
     /// Entries of the connection table that match the filter.
     Flows(api::FlowFilter, Reply<api::Flows>),
@@ -71,7 +71,7 @@ pub enum QueryError {
     Unavailable(String),
 }
 
-/// Queries that can wait for the main loop. If there are more, clients wait.
+/// Capacity of the query channel to the main loop. If it is full, clients wait.
 const QUERIES_MAX: usize = 16;
 
 /// Creates the channel between [`serve`] and the main loop.

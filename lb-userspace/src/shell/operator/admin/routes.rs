@@ -46,8 +46,8 @@ pub(super) fn router(queries: Queries) -> Router {
         .layer(middleware::from_fn(limit_time))
 }
 
-/// Limits the time for a request. The client may take as long for its request as the agent for the
-/// answer.
+/// Limits the time for a request. The limit is twice the response timeout: the client gets as much
+/// time to send its request as the agent gets to answer it.
 pub(crate) async fn limit_time(request: Request, next: Next) -> Response {
     let time_limit = 2 * path::response_timeout(request.uri().path());
     match timeout(time_limit, next.run(request)).await {
@@ -99,7 +99,8 @@ async fn ask<T>(
     Ok(Json(super::ask(&queries, time_limit, query).await?))
 }
 
-/// Returns the parsed parameters of `uri`. Otherwise, the error lists the `known` ones.
+/// Returns the parsed parameters of `uri`. If they are invalid, the error lists the `known`
+/// parameters.
 pub(crate) fn parse_filter<T: DeserializeOwned>(uri: &Uri, known: &str) -> Result<T, ApiError> {
     let extract::Query(filter) = extract::Query::try_from_uri(uri).map_err(|rejection| {
         let reason = format!("{}; known: {known}", rejection.body_text());
@@ -120,11 +121,11 @@ async fn not_found(uri: Uri) -> ApiError {
 }
 
 async fn method_not_allowed(method: Method, uri: Uri) -> ApiError {
-    let known = match path::GET_PATHS.contains(&uri.path()) {
+    let hint = match path::GET_PATHS.contains(&uri.path()) {
         true => "use GET",
         false => "use POST",
     };
-    let reason = format!("{method} {} is not allowed: {known}", uri.path());
+    let reason = format!("{method} {} is not allowed: {hint}", uri.path());
     ApiError(StatusCode::METHOD_NOT_ALLOWED, reason)
 }
 

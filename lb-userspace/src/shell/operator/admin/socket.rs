@@ -16,7 +16,8 @@ use crate::shell::process::state_file;
 /// Time between two checks whether the socket still exists.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Read and write access for owner and group. The group is root's until an operator changes it.
+/// Read and write access for owner and group. The socket has root's group until an operator changes
+/// it.
 const MODE: u32 = 0o660;
 
 /// Reason why the admin socket could not be opened.
@@ -109,7 +110,8 @@ fn check_unused(path: &Path) -> Result<(), BindError> {
     }
 }
 
-/// The file of the socket. It is deleted at the end, unless another agent has replaced it.
+/// The file of the socket. It is deleted when this value is dropped, unless another agent has
+/// replaced it.
 #[derive(Debug)]
 pub(crate) struct SocketFile {
     path: PathBuf,
@@ -127,7 +129,7 @@ impl SocketFile {
         })
     }
 
-    /// Returns when the file no longer exists.
+    /// Waits until the file no longer exists.
     pub(super) async fn wait_until_deleted(&self) {
         let is_missing = |error: io::Error| error.kind() == io::ErrorKind::NotFound;
         while !fs::symlink_metadata(&self.path).is_err_and(is_missing) {
@@ -135,10 +137,11 @@ impl SocketFile {
         }
     }
 
-    /// Creates the socket again, and tries this until it works.
+    /// Creates the socket again, and retries until that succeeds.
     pub(super) async fn create_again(self) -> Socket {
         let socket = self.path.clone();
-        // Drop this value now, because the new file may have the same inode.
+        // Drop this value now. The new file may get the same inode, so a later drop could delete
+        // it.
         drop(self);
         let path = socket.display();
         let mut has_failed = false;

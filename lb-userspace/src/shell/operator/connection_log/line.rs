@@ -1,9 +1,9 @@
 //! The lines of the connection log: all fields, and all ways in which a connection can end. A test
 //! compares the tables in the manual with these lists.
 //!
-//! The text format begins like HAProxy's `option tcplog`, so that programs for its log can read
-//! this one. Fields that only `lb` has are at the end. The JSON format uses the names from
-//! HAProxy's manual.
+//! The text format begins like HAProxy's `option tcplog`, so that programs that parse HAProxy's log
+//! can parse this log, too. Fields that only `lb` has are at the end. The JSON format uses the
+//! names from HAProxy's manual.
 
 use std::io::Write as _;
 use std::net::IpAddr;

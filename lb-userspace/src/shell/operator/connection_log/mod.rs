@@ -2,8 +2,8 @@
 //! a line for each.
 //!
 //! Nothing waits for this thread. If the lines cannot be written fast enough, the kernel's ring
-//! buffer fills up. Records without room in the buffer are lost and counted. Lines cannot be lost
-//! anywhere else.
+//! buffer fills up. Records that do not fit into the buffer are lost and counted. Lines cannot be
+//! lost anywhere else.
 
 pub mod line;
 pub mod names;
@@ -40,16 +40,16 @@ use crate::shell::kernel::queue::QueueReader;
 use crate::shell::kernel::tables::{Family, canonical_socket_address};
 
 /// Time between two reads of the ring buffer. The kernel does not wake up the thread for each
-/// record. The buffer has room for the records of this time at 100,000 connections per second.
+/// record. The buffer can hold the records of one interval at 100,000 connections per second.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
-/// Time between two reads while there is more than one chunk of lines at a time.
+/// Replaces [`POLL_INTERVAL`] as long as each read fills at least one chunk of lines.
 const BUSY_POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 /// Approximate size of the chunks in which lines are written, in bytes.
 const CHUNK_SIZE: usize = 1 << 16;
 
-/// How long the process waits at its end for the last lines.
+/// How long the process waits for the last lines to be written before it exits.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// How long writing has to fail before a warning is logged.
@@ -211,7 +211,7 @@ impl LogMaps {
 }
 
 impl RecordMaps {
-    /// Removes records that are not needed with the new settings.
+    /// Removes the records of connections that are not logged with the new `sampling`.
     fn remove_unwanted(&self, sampling: LogSampling) -> io::Result<()> {
         remove_unwanted_records::<Ipv4>(&self.records_v4, sampling)?;
         remove_unwanted_records::<Ipv6>(&self.records_v6, sampling)
@@ -288,7 +288,7 @@ impl LogWorker {
         }
     }
 
-    /// Writes the available lines, for about `time` at most, even if new ones keep arriving.
+    /// Writes the available lines, but stops after about `time`, even if new ones keep arriving.
     fn write(&mut self, time: Duration) {
         if self.log.connections == LoggedConnections::Off {
             return;
@@ -364,7 +364,8 @@ impl LogWorker {
     }
 }
 
-/// Returns the start time of the host, by the same clock as the kernel program uses.
+/// Returns the time at which the monotonic clock was 0. The kernel program's timestamps count from
+/// that time.
 fn boot_time() -> SystemTime {
     // This clock exists on every Linux.
     let uptime = clock_gettime(ClockId::CLOCK_MONOTONIC).map_or(Duration::ZERO, Duration::from);

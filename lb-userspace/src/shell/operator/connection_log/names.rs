@@ -11,7 +11,8 @@ use lb_common::tables::target::TargetId;
 use crate::config::{Config, PoolName, ServerName, ServiceName};
 use crate::shell::kernel::tables::canonical_socket_address;
 
-/// Names for a connection. Addresses if the configuration no longer contains them.
+/// Names for a connection. If a service or server is no longer in the configuration, its address is
+/// used as its name.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ConnectionNames<'a> {
     /// Name of the service.

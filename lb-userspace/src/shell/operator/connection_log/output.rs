@@ -1,5 +1,5 @@
 //! Outputs of the connection log. Each one writes as many lines as possible without blocking, and
-//! returns the number of bytes. The caller offers the rest again later.
+//! returns the number of bytes written. The caller retries the rest later.
 
 use std::fs::{self, File, OpenOptions};
 use std::io::{self, Write as _};
@@ -70,7 +70,7 @@ pub fn syslog_header() -> String {
     format!("{now} {host} lb[{}]: ", std::process::id())
 }
 
-/// A log file. If it is moved away, as `logrotate` does it, a new file is created for the next
+/// A log file. If it is moved away, for example by `logrotate`, a new file is created for the next
 /// lines.
 pub struct LogFile {
     path: PathBuf,
@@ -187,7 +187,7 @@ impl Syslog {
         Ok(accepted)
     }
 
-    /// Writes the header before a line. The syslog on this host adds the time itself.
+    /// Writes the header before a line. The local syslog daemon adds the time itself.
     fn write_header(&self, out: &mut Vec<u8>) -> io::Result<()> {
         const INFORMATION: u8 = 6;
         let (priority, pid) = (
@@ -239,7 +239,7 @@ mod tests {
         assert_eq!(file.write(b"third\n").unwrap(), 6);
         assert_eq!(fs::read(&path).unwrap(), b"third\n");
         assert_eq!(fs::read(&moved).unwrap(), TWO_LINES);
-        // As logrotate does it with `copytruncate`.
+        // Truncate the file, as `logrotate` does with `copytruncate`.
         File::create(&path).unwrap();
         file.write(b"fourth\n").unwrap();
         assert_eq!(fs::read(&path).unwrap(), b"fourth\n");

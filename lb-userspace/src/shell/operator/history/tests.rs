@@ -79,13 +79,13 @@ async fn the_next_agent_continues_the_history() {
 #[tokio::test]
 async fn an_invalid_file_is_renamed() {
     let directory = tempfile::tempdir().unwrap();
-    for foreign in ["{\"events\": 7}", "{\"events\": [", "\0\0"] {
-        fs::write(directory.path().join(FILE_NAME), foreign).unwrap();
+    for invalid_content in ["{\"events\": 7}", "{\"events\": [", "\0\0"] {
+        fs::write(directory.path().join(FILE_NAME), invalid_content).unwrap();
         let history = History::open(directory.path());
         assert_eq!(all_events(&history), []);
         history.close().await;
         let backup = directory.path().join("events.json.bad");
-        assert_eq!(fs::read_to_string(&backup).unwrap(), foreign);
+        assert_eq!(fs::read_to_string(&backup).unwrap(), invalid_content);
     }
 }
 
@@ -116,16 +116,22 @@ async fn the_first_released_format_is_read() {
 #[test]
 fn leader_changes_and_leaderless_time_are_counted() {
     let history = History::default();
-    let known = || history.0.record.lock().pools["kv"].clone();
+    let leadership = || history.0.record.lock().pools["kv"].clone();
     history.record_notice(&leader_notice(None, Some("n1"), None));
-    assert_eq!((known().changes, known().without_leader_ms), (0, 0));
+    assert_eq!(
+        (leadership().changes, leadership().without_leader_ms),
+        (0, 0)
+    );
     history.record_notice(&leader_notice(Some("n1"), None, Some(40)));
-    assert_eq!(known().leader, None);
+    assert_eq!(leadership().leader, None);
     history.record_notice(&leader_notice(None, Some("n2"), Some(340)));
     history.record_notice(&leader_notice(Some("n2"), Some("n3"), Some(0)));
     // The first notice of the next agent.
     history.record_notice(&leader_notice(None, Some("n3"), None));
-    assert_eq!((known().changes, known().without_leader_ms), (2, 340));
+    assert_eq!(
+        (leadership().changes, leadership().without_leader_ms),
+        (2, 340)
+    );
     let texts = texts(&history);
     let expected = "pool kv: n2 leads, after 340ms without a leader";
     assert_eq!((texts.len(), &texts[2][..]), (5, expected));
@@ -133,10 +139,13 @@ fn leader_changes_and_leaderless_time_are_counted() {
 
 #[test]
 fn leaderless_time_continues_across_a_restart() {
-    let mut known = LeaderHistory::default();
-    known.record_leader(1_000, Some(&"n1".into()), None);
-    known.record_leader(5_000, None, Some(Duration::from_secs(1)));
-    let leaderless_ms = known.record_leader(9_000, Some(&"n1".into()), None);
+    let mut leadership = LeaderHistory::default();
+    leadership.record_leader(1_000, Some(&"n1".into()), None);
+    leadership.record_leader(5_000, None, Some(Duration::from_secs(1)));
+    let leaderless_ms = leadership.record_leader(9_000, Some(&"n1".into()), None);
     assert_eq!(leaderless_ms, Some(5_000));
-    assert_eq!((known.changes, known.without_leader_ms), (1, 5_000));
+    assert_eq!(
+        (leadership.changes, leadership.without_leader_ms),
+        (1, 5_000)
+    );
 }

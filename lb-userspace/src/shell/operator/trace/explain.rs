@@ -20,7 +20,8 @@ pub(super) enum KernelAnswer {
     Traced(Box<TraceResult>, Distribution),
     /// The trace failed, for this reason.
     Failed(String),
-    /// No trace: connections of this host do not arrive at the interface.
+    /// No trace was run, because the client is this host. Its connections do not arrive at the
+    /// interface.
     HostAddress,
 }
 
@@ -66,10 +67,10 @@ pub(super) fn build_trace(
             trace.conclusion = format!("unknown, because the trace failed: {trouble}");
         }
         KernelAnswer::HostAddress => {
-            let (own, interface) = (client.address, &status.interface);
+            let (own_address, interface) = (client.address, &status.interface);
             let found = format!(
-                "{own} is an address of this host, and its own connections do not arrive at \
-                 {interface}"
+                "{own_address} is an address of this host, and its own connections do not \
+                 arrive at {interface}"
             );
             trace.steps.push(step("client", found));
             trace.outcome = TraceOutcome::Passed;
@@ -137,7 +138,7 @@ impl ServiceView<'_> {
         server.map_or_else(|| address.to_string().into(), |server| server.name.clone())
     }
 
-    /// For example `n1 (3 of 10 open)`.
+    /// Describes a target and its connections, for example `n1 (3 of 10 open)`.
     fn describe_load(&self, target: &TargetLoad) -> String {
         let open = describe_count(target.open, target.max_connections);
         format!("{} ({open})", self.name(target.server))
@@ -192,7 +193,7 @@ impl ServiceView<'_> {
             if reason != Reason::Denied {
                 steps.extend(describe_limits(result).map(|found| step("limits", found)));
             }
-            if has_choice(reason) {
+            if has_selected_server(reason) {
                 steps.push(step("choice", self.describe_choice(result)));
             }
         }
@@ -227,7 +228,8 @@ impl ServiceView<'_> {
             Algorithm::LeastConnections => return compare_two("least-connections"),
             Algorithm::LeastLatency => return compare_two("least-latency"),
         };
-        // After the slots there is a list with all servers of the service.
+        // The service's slots are followed by a list of all its servers. A slot in that list means
+        // that the first choice was full.
         match &result.drawn_targets[0] {
             Some(full) if slot >= service.slot_count => {
                 let full = self.describe_load(full);
@@ -250,7 +252,8 @@ impl ServiceView<'_> {
         }
     }
 
-    /// Explains for each server of the pool why it gets new connections of the service or not.
+    /// Explains for each server of the pool why it does or does not get new connections of the
+    /// service.
     fn describe_candidates(&self) -> Vec<TraceStep> {
         let (Some(service), Some(pool)) = (self.service, self.pool) else {
             return Vec::new();
@@ -329,7 +332,7 @@ fn is_new_connection(reason: Reason) -> bool {
 }
 
 /// Returns true if the policy has selected a server.
-fn has_choice(reason: Reason) -> bool {
+fn has_selected_server(reason: Reason) -> bool {
     matches!(
         reason,
         Reason::Opened | Reason::PortsExhausted | Reason::TooBig
@@ -351,7 +354,7 @@ fn describe_rejection(reason: Reason) -> &'static str {
     }
 }
 
-/// For example `3 of 10 open`, or `3 open` without a limit.
+/// Describes a number of connections, for example `3 of 10 open`, or `3 open` without a limit.
 fn describe_count(open: u32, limit: u32) -> String {
     match limit {
         0 => format!("{open} open"),
@@ -374,7 +377,7 @@ fn describe_rule(result: &TraceResult) -> String {
     }
 }
 
-/// Returns the limits that were checked, with their numbers, up to the one that is reached.
+/// Returns the limits that were checked, with their numbers, up to the first limit that is reached.
 fn describe_limits(result: &TraceResult) -> impl Iterator<Item = String> {
     let service = &result.service;
     let total_count = describe_count(result.open, result.connections_max);
@@ -425,12 +428,12 @@ fn describe_rate(result: &TraceResult) -> String {
 
 fn describe_route(result: &TraceResult) -> String {
     let TraceResult { snat, hop, .. } = result;
-    let by = format!("via {} to {}", interface_name(hop.ifindex), hop.destination);
+    let next_hop = format!("via {} to {}", interface_name(hop.ifindex), hop.destination);
     match result.mode {
-        Mode::Nat => format!("nat {by}; the server sees {snat}"),
+        Mode::Nat => format!("nat {next_hop}; the server sees {snat}"),
         Mode::Local => format!("local: to this host's network stack; the server sees {snat}"),
-        Mode::Dsr => format!("dsr {by}; the server sees {snat}, and answers it directly"),
-        Mode::Ipip => format!("ipip {by}; the server sees {snat}, and answers it directly"),
+        Mode::Dsr => format!("dsr {next_hop}; the server sees {snat}, and answers it directly"),
+        Mode::Ipip => format!("ipip {next_hop}; the server sees {snat}, and answers it directly"),
     }
 }
 

@@ -24,7 +24,8 @@ use crate::shell::kernel::bpf_syscall::run_program;
 use crate::shell::kernel::load::{OpenError, PinnedMaps, program_fd, take_map};
 use crate::shell::kernel::tables::{Family, rule_prefix, socket_address};
 
-/// Number of SYNs to try if a single one does not give the whole answer.
+/// Number of SYNs to try if the result can vary, because the client's port is not given or the
+/// algorithm is random.
 const ATTEMPTS: u16 = 1000;
 
 /// The ephemeral ports of Linux: the first one, and how many there are.
@@ -55,7 +56,7 @@ pub(super) struct TraceResult {
     pub rule: Option<(Rule, Option<IpNet>)>,
     /// True if the connection replaces an earlier one that has ended.
     pub reclaims_entry: bool,
-    /// The last slot that was read, counted from the service's first one. `None` if the client has
+    /// The last slot that was read, counted from the service's first slot. `None` if the client has
     /// affinity to its target.
     pub slot: Option<u32>,
     /// The targets in the first two slots that were read.
@@ -84,7 +85,7 @@ pub(super) struct TargetLoad {
 /// The results of several SYNs.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Distribution {
-    /// Number of SYNs, or 0 if one gave the whole answer.
+    /// Number of SYNs, or 0 if a single SYN was enough.
     pub attempts: u32,
     /// The reasons and servers, and how often each combination occurred, most frequent first.
     pub parts: Vec<(Reason, Option<SocketAddr>, u32)>,

@@ -45,7 +45,7 @@ impl Tracer {
     /// second, because the first call loads the program.
     ///
     /// # Errors
-    /// The service does not exist, or the client has another address family.
+    /// The service does not exist, or the client and the service have different address families.
     pub(crate) fn answer(&self, query: &TraceQuery, view: &AgentView) -> Result<Trace, QueryError> {
         let (client, status) = (query.client, view.status());
         let listen = find_listener(query, &status)?;
@@ -64,7 +64,7 @@ impl Tracer {
         Ok(trace)
     }
 
-    /// Runs one trace at a time.
+    /// Runs the trace program of the address family. Only one trace runs at a time.
     fn run(
         &self,
         client: TraceClient,

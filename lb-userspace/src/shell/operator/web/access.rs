@@ -20,7 +20,8 @@ use subtle::ConstantTimeEq as _;
 /// Minimum length of the token, so that it cannot be guessed.
 const TOKEN_LENGTH_MIN: usize = 16;
 
-/// Paths without access control. Their answers contain no data, and probes often have no token.
+/// Paths without access control. Their answers contain no data, and health probes often have no
+/// token.
 pub(super) const PUBLIC_PATHS: [&str; 2] = ["/healthz", "/readyz"];
 
 /// Reason why a token is not accepted.
@@ -127,7 +128,8 @@ impl AccessControl {
             };
         }
         let host = headers.get(header::HOST);
-        // Browsers always send the header `Host`.
+        // A request without the header `Host` passes this check, because browsers always send that
+        // header.
         let host = host.map(|host| String::from_utf8_lossy(host.as_bytes()));
         if let Some(host) = host.filter(|host| !self.is_own_host(host)) {
             return Err(Denial::Host(host.into_owned()));
@@ -241,7 +243,7 @@ mod tests {
     fn reading_and_changing_need_the_right_credentials() {
         let bearer = format!("bearer {TOKEN}");
         let basic = format!("Basic {}", BASE64_STANDARD.encode(format!("user:{TOKEN}")));
-        let other = "Bearer 0123456789abcdee";
+        let wrong_token = "Bearer 0123456789abcdee";
         let (loopback, external) = ("127.0.0.1:8404", "10.0.0.1:8404");
         let table = [
             (loopback, None, "", Ok(()), Err(Denial::ReadOnly)),
@@ -257,12 +259,13 @@ mod tests {
             (
                 external,
                 Some(TOKEN),
-                other,
+                wrong_token,
                 Err(Denial::Reading),
                 Err(Denial::Changing),
             ),
             (external, Some(TOKEN), &bearer, Ok(()), Ok(())),
-            // Browsers add a password to the requests of any page.
+            // A password does not allow changes, because browsers also add it to requests from
+            // pages of other sites.
             (external, Some(TOKEN), &basic, Ok(()), Err(Denial::Changing)),
             (external, None, &bearer, Ok(()), Err(Denial::ReadOnly)),
         ];
@@ -278,7 +281,7 @@ mod tests {
     #[test]
     fn an_unknown_host_name_is_rejected() {
         let access = access("0.0.0.0:8404", None);
-        for ours in [
+        for own_host in [
             "",
             "localhost",
             "LOCALHOST:8404",
@@ -289,18 +292,22 @@ mod tests {
             "[::1]:8404",
             "[fd00::1]",
         ] {
-            assert_eq!(ask(&access, Method::GET, ours, ""), Ok(()), "{ours}");
+            assert_eq!(
+                ask(&access, Method::GET, own_host, ""),
+                Ok(()),
+                "{own_host}"
+            );
         }
-        for others in [
+        for foreign_host in [
             "example.com",
             "lb1.example.com.evil.example:8404",
             "127.0.0.1.evil.example",
         ] {
-            let denied = Err(Denial::Host(others.to_owned()));
-            assert_eq!(ask(&access, Method::GET, others, ""), denied);
+            let denied = Err(Denial::Host(foreign_host.to_owned()));
+            assert_eq!(ask(&access, Method::GET, foreign_host, ""), denied);
         }
-        let open = HeaderMap::from_iter([(header::HOST, "example.com".parse().unwrap())]);
-        assert_eq!(access.check(&Method::GET, "/readyz", &open), Ok(()));
+        let headers = HeaderMap::from_iter([(header::HOST, "example.com".parse().unwrap())]);
+        assert_eq!(access.check(&Method::GET, "/readyz", &headers), Ok(()));
     }
 
     #[test]
@@ -308,11 +315,11 @@ mod tests {
         let access = access("127.0.0.1:8404", Some(TOKEN));
         let change = |host: &str, origin: &str| {
             let bearer = format!("Bearer {TOKEN}");
-            let named = [(header::HOST, host), (header::ORIGIN, origin)];
-            let named = named
+            let header_pairs = [(header::HOST, host), (header::ORIGIN, origin)];
+            let header_pairs = header_pairs
                 .into_iter()
                 .chain([(header::AUTHORIZATION, &bearer[..])]);
-            let headers = named.map(|(name, value)| (name, value.parse().unwrap()));
+            let headers = header_pairs.map(|(name, value)| (name, value.parse().unwrap()));
             access.check(&Method::POST, "/v1/overrides", &headers.collect())
         };
         assert_eq!(change("localhost:8404", "http://localhost:8404"), Ok(()));

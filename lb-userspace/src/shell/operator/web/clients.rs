@@ -14,14 +14,14 @@ use crate::api::{ClientFlows, FlowFilter, path};
 use crate::shell::operator::admin::routes::ApiError;
 use crate::shell::operator::admin::{Query, ask};
 
-/// Maximum age of an answer. The agent reads its whole connection table for it, so all pages share
-/// the answer.
+/// Maximum age of an answer. The agent reads its whole connection table for it, so all open pages
+/// share the answer.
 const MAX_AGE: Duration = Duration::from_secs(5);
 
 /// The last answer, and when it was requested.
 pub(super) type ClientCache = Arc<Mutex<Option<(Instant, TopClients)>>>;
 
-/// The answer.
+/// The answer to `GET /clients`.
 #[derive(Clone, Debug, Serialize)]
 pub(super) struct TopClients {
     clients: Vec<ClientFlows>,

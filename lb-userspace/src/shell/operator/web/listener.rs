@@ -123,8 +123,8 @@ async fn serve_client(
     serve_http(client.map_err(failed)?, connection, routes, time_limit).await
 }
 
-/// Opens the port, with a longer queue than usual: if it is full, clients only try again after a
-/// second.
+/// Opens the port, with a larger backlog than usual. If the backlog is full, the kernel drops SYNs,
+/// and clients only retransmit them after a second.
 fn listen(address: SocketAddr) -> io::Result<TcpListener> {
     let socket = match address {
         SocketAddr::V4(_) => TcpSocket::new_v4()?,

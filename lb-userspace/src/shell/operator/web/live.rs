@@ -1,9 +1,10 @@
 //! `GET /live`: updates for the web page as server-sent events, about every second and immediately
 //! after an event. `GET /history`: the load of the last day.
 //!
-//! One task creates the page state for all pages. Each page gets the changes since its last update,
-//! so a slow page misses updates without delaying others. If no page is open, the task only records
-//! the load from time to time, for the charts of the next page.
+//! A "page" is the web page in one browser tab. One task creates the page state for all pages. Each
+//! page gets the changes since its last update, so a slow page skips updates without delaying other
+//! pages. If no page is open, the task only records the load from time to time, so that the charts
+//! have data when a page is opened.
 
 mod load_history;
 mod page_state;
@@ -41,15 +42,15 @@ const UPDATE_INTERVAL: Duration = Duration::from_secs(1);
 const IDLE_INTERVAL: Duration = Duration::from_secs(5);
 /// Events within this time are sent together.
 const EVENT_DELAY: Duration = Duration::from_millis(100);
-/// Pause after an update, as a multiple of the time that the update took. With thousands of servers,
-/// an update needs a lot of CPU time.
+/// Pause after an update, as a multiple of the time that the update took. With thousands of
+/// servers, an update needs a lot of CPU time.
 const PAUSE_FACTOR: u32 = 10;
-/// Maximum pause for this reason. After five seconds without an update, a page reports that the
-/// connection is lost.
+/// Upper limit for the pause that results from [`PAUSE_FACTOR`]. After five seconds without an
+/// update, a page reports that the connection is lost.
 const PAUSE_MAX: Duration = Duration::from_secs(3);
-/// Same as [`PAUSE_FACTOR`], after an event.
+/// Replaces [`PAUSE_FACTOR`] after an event.
 const EVENT_PAUSE_FACTOR: u32 = 2;
-/// Same as [`PAUSE_MAX`], after an event.
+/// Replaces [`PAUSE_MAX`] after an event.
 const EVENT_PAUSE_MAX: Duration = Duration::from_millis(500);
 
 /// The latest page state. All pages share it.
@@ -88,10 +89,10 @@ async fn live(
         ApiError(StatusCode::SERVICE_UNAVAILABLE, reason)
     };
     let latest = app.live.subscribe().ok_or_else(full)?;
-    let events = stream::unfold((latest, None), |(mut latest, seen)| async move {
+    let events = stream::unfold((latest, None), |(mut latest, last_sent)| async move {
         let state = next_state(&mut latest).await?;
         // A slow page gets all changes since its last update.
-        let changes = state.changes_since(seen.as_deref());
+        let changes = state.changes_since(last_sent.as_deref());
         Some((Ok(Event::default().data(changes)), (latest, Some(state))))
     });
     Ok(Sse::new(events))
@@ -134,7 +135,7 @@ impl LivePages {
         } = &*self.0;
         let mut latest_event = history.subscribe();
         let mut builder = PageStateBuilder::default();
-        // If the port is closed, there are no pages.
+        // Wait while the port is closed, because no page can be open then.
         while web.wait_for(|web| web.listen.is_some()).await.is_ok() {
             let has_pages = latest.receiver_count() > 0;
             let started = Instant::now();
@@ -164,7 +165,8 @@ impl LivePages {
                     let pause = EVENT_PAUSE_MAX.min(took * EVENT_PAUSE_FACTOR);
                     sleep(EVENT_DELAY.max(pause)).await;
                 }
-                // Rates over a shorter time would be random.
+                // Wait briefly after a page is opened, because rates that are measured over a
+                // shorter time would be inaccurate.
                 () = page_opened.notified(), if !has_pages => sleep(EVENT_DELAY).await,
             }
         }
@@ -181,10 +183,10 @@ async fn build_page_state(
     let now = Instant::now();
     let snapshot = snapshots.newer_than(now).await?;
     let may_change = web.borrow().token_file.is_some();
-    let (mut taken, history) = (std::mem::take(builder), history.clone());
+    let (mut moved_builder, history) = (std::mem::take(builder), history.clone());
     let task = spawn_blocking(move || {
-        let page_state = taken.build(now, &snapshot, &history, may_change);
-        (taken, page_state)
+        let page_state = moved_builder.build(now, &snapshot, &history, may_change);
+        (moved_builder, page_state)
     });
     let stopping = |_| QueryError::Unavailable("the agent is stopping".to_owned());
     let (returned, page_state) = task.await.map_err(stopping)?;

@@ -1,4 +1,5 @@
-//! `/manual/`: the manual in the version of the agent. It needs no internet access.
+//! `/manual/`: the manual of this release. It is part of the program, so it needs no internet
+//! access.
 
 use axum::Router;
 use axum::extract::Path;
@@ -53,7 +54,7 @@ fn find(name: &str) -> Option<&'static (&'static str, &'static str)> {
 fn to_html(text: &str) -> String {
     let mut events: Vec<Event<'_>> = Vec::new();
     let mut heading = None;
-    let mut is_link = false;
+    let mut keeps_link = false;
     for event in Parser::new_ext(text, Options::ENABLE_TABLES) {
         match &event {
             Event::Start(Tag::Heading { .. }) => heading = Some((events.len(), String::new())),
@@ -69,14 +70,15 @@ fn to_html(text: &str) -> String {
                     *id = Some(anchor(&title).into());
                 }
             }
-            // Other files and images are not part of the agent. Only their text is shown.
+            // Images and files outside of the manual are not part of the program. For images and
+            // for links to such files, only the text is shown.
             Event::Start(Tag::Link { dest_url, .. }) => {
-                is_link = is_available(dest_url);
-                if !is_link {
+                keeps_link = is_available(dest_url);
+                if !keeps_link {
                     continue;
                 }
             }
-            Event::End(TagEnd::Link) if !is_link => continue,
+            Event::End(TagEnd::Link) if !keeps_link => continue,
             Event::Start(Tag::Image { .. }) | Event::End(TagEnd::Image) => continue,
             _ => {}
         }

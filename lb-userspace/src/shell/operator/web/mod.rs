@@ -2,7 +2,7 @@
 //! and a web page.
 //!
 //! It runs on its own thread. All data comes from [snapshots](crate::shell::operator::snapshot), so
-//! the main loop gets at most two queries per second, independent of the number of clients.
+//! the main loop gets at most two queries per second, regardless of the number of clients.
 //!
 //! - `listener`: opens the port
 //! - `access`: access control
@@ -136,7 +136,7 @@ async fn serve(mut settings: watch::Receiver<Web>, state: AppState) {
 }
 
 /// Opens the port and serves clients. If the port is in use, retries until it is free: the agent
-/// has to work without it.
+/// has to keep working without the web server.
 async fn open_and_serve(web: &Web, state: &AppState) {
     let Some(address) = web.listen else {
         return pending().await;

@@ -37,8 +37,8 @@ const FILES: [(&str, &str, &str); 13] = [
 const HTML: &str = "text/html; charset=utf-8";
 const SCRIPT: &str = "text/javascript; charset=utf-8";
 
-/// Content security policy of the page: it can load these files and send requests to this server.
-/// Trusted Types prevent its scripts from inserting strings as HTML, as with `innerHTML`.
+/// Content security policy of the page: it can only load files from this server and send requests
+/// to it. Trusted Types prevent its scripts from inserting strings as HTML, as with `innerHTML`.
 pub(super) const CONTENT_SECURITY_POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self'; \
     connect-src 'self'; base-uri 'none'; form-action 'none'; frame-ancestors 'none'; \
     require-trusted-types-for 'script'; trusted-types 'none'";

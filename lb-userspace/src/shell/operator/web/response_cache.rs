@@ -1,7 +1,7 @@
 //! Cached responses that are created from the latest snapshot. All clients share them.
 //!
-//! With many servers, a response is large. Slow clients keep old responses in memory, so their
-//! number is limited.
+//! With many servers, a response is large. Slow clients keep old responses in memory, so the number
+//! of responses in memory is limited.
 
 use std::collections::HashMap;
 use std::sync::{Arc, Weak};

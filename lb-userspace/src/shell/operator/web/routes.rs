@@ -108,18 +108,18 @@ async fn metrics(State(state): State<AppState>, headers: HeaderMap) -> Result<Re
     }
 }
 
-/// Answers requests for HAProxy's statistics at all addresses that monitoring tools use.
+/// Answers requests for HAProxy's statistics at all URLs that monitoring tools use.
 async fn answer_csv_requests(state: State<AppState>, request: Request, next: Next) -> Response {
-    match request.method() == Method::GET && is_csv_address(request.uri()) {
+    match request.method() == Method::GET && is_csv_url(request.uri()) {
         true => csv(state).await.into_response(),
         false => next.run(request).await,
     }
 }
 
-/// Returns true for `/stats;csv` and similar addresses. Monitoring tools append `;csv` to the
-/// address of HAProxy's page, which can be any path, and some append `;norefresh`. Paths without
-/// access control are excluded, because the statistics may need the token.
-fn is_csv_address(uri: &Uri) -> bool {
+/// Returns true for `/stats;csv` and similar URLs. Monitoring tools append `;csv` to the URL of
+/// HAProxy's page, which can be any path, and some append `;norefresh`. Paths without access
+/// control are excluded, because the statistics may need the token.
+fn is_csv_url(uri: &Uri) -> bool {
     let address = uri.path_and_query().map_or("", |address| address.as_str());
     !PUBLIC_PATHS.contains(&uri.path()) && address.split(';').skip(1).any(|option| option == "csv")
 }
@@ -178,7 +178,7 @@ async fn check_access(
 ) -> Response {
     let headers = request.headers_mut();
     if headers.contains_key(header::AUTHORIZATION) && !access.reload_token().await {
-        // The token cannot be read, so there is nothing to compare the header with.
+        // There is no valid token, so there is nothing to compare the header with.
         headers.remove(header::AUTHORIZATION);
     }
     let path = request.uri().path();

@@ -1,4 +1,4 @@
-//! The web server with different clients, and an agent with fixed answers.
+//! Tests of the web server, with different clients and an agent that gives fixed answers.
 
 use std::fs;
 use std::sync::Arc;
@@ -58,7 +58,7 @@ async fn send_request(address: std::net::SocketAddr, request: &str) -> String {
 async fn read_answer(stream: &mut (impl AsyncReadExt + Unpin)) -> String {
     let mut answer = Vec::new();
     let read = timeout(TEST_TIMEOUT, stream.read_to_end(&mut answer)).await;
-    // The end may also be a reset.
+    // Ignore a read error: the server may end the connection with a reset.
     let _ = read.expect("the port closes the connection");
     String::from_utf8(answer).unwrap()
 }
@@ -69,7 +69,7 @@ fn get_request(path: &str) -> String {
 
 #[tokio::test]
 async fn every_path_has_its_answer() {
-    let (address, _door) = open_port(Web::default(), |_| {}).await;
+    let (address, _server) = open_port(Web::default(), |_| {}).await;
     let table = [
         ("/healthz", "200 OK", "ok\n"),
         ("/readyz", "200 OK", "ready\n"),
@@ -119,7 +119,7 @@ async fn every_path_has_its_answer() {
 #[tokio::test]
 async fn malformed_and_huge_requests_are_rejected() {
     let time_limit = Duration::from_millis(200);
-    let (address, _door) = open_port(Web::default(), |limits| limits.timeout = time_limit).await;
+    let (address, _server) = open_port(Web::default(), |limits| limits.timeout = time_limit).await;
     let garbage = [
         "\r\n\r\n\r\n",
         "\u{16}\u{3}\u{1}\r\n\r\n",
@@ -157,7 +157,7 @@ async fn malformed_and_huge_requests_are_rejected() {
 
 #[tokio::test]
 async fn silent_clients_are_disconnected() {
-    let (address, _door) = open_port(Web::default(), |limits| {
+    let (address, _server) = open_port(Web::default(), |limits| {
         limits.connections = 4;
         limits.timeout = Duration::from_millis(200);
     })
@@ -184,7 +184,7 @@ async fn silent_clients_are_disconnected() {
 }
 
 #[tokio::test]
-async fn with_a_certificate_it_speaks_tls_only() {
+async fn with_a_certificate_only_tls_is_accepted() {
     let directory = tempfile::tempdir().unwrap();
     let CertifiedKey { cert, signing_key } =
         generate_simple_self_signed(["localhost".to_owned()]).unwrap();
@@ -199,7 +199,7 @@ async fn with_a_certificate_it_speaks_tls_only() {
         certificate,
         ..Web::default()
     };
-    let (address, _door) = open_port(web, |_| {}).await;
+    let (address, _server) = open_port(web, |_| {}).await;
     let plain = send_request(address, &get_request("/healthz")).await;
     assert!(!plain.contains("HTTP"), "{plain}");
 
@@ -227,17 +227,17 @@ async fn with_a_certificate_it_speaks_tls_only() {
 
 #[tokio::test]
 async fn a_port_that_is_taken_is_opened_once_it_is_free() {
-    let other = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
-    let address = other.local_addr().unwrap();
+    let other_program = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
+    let address = other_program.local_addr().unwrap();
     let web = Web {
         listen: Some(address),
         ..Web::default()
     };
     let error = WebListener::open(&web, address).await.err().unwrap();
     assert!(error.starts_with("the port is in use"), "{error}");
-    let port = WebServer::start(scripted_agent(), History::default()).unwrap();
-    port.configure(&web);
-    drop(other);
+    let web_server = WebServer::start(scripted_agent(), History::default()).unwrap();
+    web_server.configure(&web);
+    drop(other_program);
     let answered = async {
         loop {
             if TcpStream::connect(address).await.is_ok() {
@@ -253,7 +253,7 @@ async fn a_port_that_is_taken_is_opened_once_it_is_free() {
             .ends_with("ok\n")
     );
     // The port is closed if the configuration says so.
-    port.configure(&Web {
+    web_server.configure(&Web {
         listen: None,
         ..web
     });

@@ -1,5 +1,6 @@
-//! Load of the past, for the charts of a new page: the total of the last minutes, its average in each
-//! minute of the last day, and new connections of each service.
+//! The history of the load, for the charts of a newly opened page. It has the total load of the
+//! last minutes, the average total load in each minute of the last day, and the new connections of
+//! each service.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
@@ -87,7 +88,7 @@ impl MinuteHistory {
     }
 }
 
-/// New connections of each service over time. The oldest one is first.
+/// New connections of each service over time. The oldest point is first.
 #[derive(Clone, Debug, Default, Serialize)]
 pub(super) struct ServiceTrends {
     /// Unix time of each point.
@@ -122,9 +123,9 @@ impl ServiceTrends {
                 }
             }
         }
-        let known = self.at.len();
+        let point_count = self.at.len();
         self.opened.retain(|name, trend| {
-            trend.drain(..trend.len().saturating_sub(known));
+            trend.drain(..trend.len().saturating_sub(point_count));
             services.contains_key(name) && trend.iter().any(|&opened| opened > 0)
         });
     }
@@ -141,18 +142,18 @@ mod tests {
     use super::*;
 
     #[test]
-    fn it_keeps_five_minutes_at_any_interval_and_after_clock_changes() {
+    fn five_minutes_are_kept_at_any_interval_and_after_clock_changes() {
         let mut history = LoadHistory::default();
-        let spans = |history: &LoadHistory| (history.0[0].at, history.0.len());
+        let start_and_length = |history: &LoadHistory| (history.0[0].at, history.0.len());
         for tenth in 0..10_000 {
             history.add(1_000_000 + tenth * 100, Load::default());
         }
-        let (first, length) = spans(&history);
+        let (first, length) = start_and_length(&history);
         assert!((1_699_000..1_701_000).contains(&first), "{first}");
         assert!((290..=334).contains(&length), "{length}");
         // The clock is set back by an hour.
         history.add(10_000, Load::default());
-        assert_eq!(spans(&history), (10_000, 1));
+        assert_eq!(start_and_length(&history), (10_000, 1));
     }
 
     #[test]

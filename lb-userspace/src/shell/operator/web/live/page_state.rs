@@ -1,6 +1,6 @@
 //! The state of the web page as a map of facts, each with a name and a JSON value.
 //!
-//! A page only gets facts that changed since its last update. So they contain points in time and
+//! A page only gets facts that changed since its last update. So facts contain points in time and
 //! not ages, which would change with every update.
 
 use std::collections::{BTreeMap, HashMap, VecDeque};
@@ -45,8 +45,8 @@ impl PageState {
     /// Returns the changes since the `previous` state of a page, as JSON. Removed facts are null.
     /// A new page also gets the load of the last minutes.
     pub(super) fn changes_since(&self, previous: Option<&Self>) -> String {
-        let none = BTreeMap::new();
-        let old_facts = previous.map_or(&none, |previous| &previous.facts);
+        let empty = BTreeMap::new();
+        let old_facts = previous.map_or(&empty, |previous| &previous.facts);
         let new = self
             .facts
             .iter()
@@ -131,7 +131,7 @@ struct Loads<'a> {
 #[derive(Debug, Default)]
 pub(super) struct PageStateBuilder {
     last_stats: Option<(Instant, Arc<Stats>)>,
-    /// Counters of the last seconds. The oldest ones are first.
+    /// Verdict counters of the last [`REJECTION_PERIOD`]. The oldest counters are first.
     verdicts: VecDeque<(Instant, Vec<VerdictStats>)>,
     /// Load before the next state.
     past: LoadHistory,
@@ -210,7 +210,7 @@ impl PageStateBuilder {
         page_state
     }
 
-    /// Only records the load, with counters that were read at `now`.
+    /// Records the load without creating a page state. `stats` was read at `now`.
     pub(super) fn record_load(&mut self, now: Instant, stats: Stats) {
         // The load of each server is not recorded.
         let (stats, no_servers) = (Arc::new(stats), Status::default());
@@ -258,9 +258,9 @@ impl PageStateBuilder {
         let span = span.map_or(f64::INFINITY, |span| span.as_secs_f64().max(0.001));
         let rate =
             |now: u64, previous: u64| (now.saturating_sub(previous) as f64 / span).round() as u64;
-        let none = Vec::new();
+        let empty = Vec::new();
         let previous = self.last_stats.as_ref().map(|(_, stats)| stats);
-        let services = previous.map_or(&none, |stats| &stats.services);
+        let services = previous.map_or(&empty, |stats| &stats.services);
         let services: HashMap<_, _> = services
             .iter()
             .map(|entry| (&entry.service, entry))
@@ -281,8 +281,8 @@ impl PageStateBuilder {
             *loads.services.entry(&entry.service).or_default() += load;
             loads.total += load;
         }
-        let none = Vec::new();
-        let targets = previous.map_or(&none, |stats| &stats.targets);
+        let empty = Vec::new();
+        let targets = previous.map_or(&empty, |stats| &stats.targets);
         let targets: HashMap<u32, &TargetStats> =
             targets.iter().map(|entry| (entry.id, entry)).collect();
         let pools = status
@@ -326,7 +326,8 @@ impl PageState {
 }
 
 fn agent_fact(status: &Status, may_change: bool) -> Value {
-    // Read once, because the page must also name the host when no file can be opened.
+    // The host name is read only once, so that the page can still show it when the agent has run
+    // out of file descriptors.
     static HOST: LazyLock<String> =
         LazyLock::new(|| fs::read_to_string("/proc/sys/kernel/hostname").unwrap_or_default());
     let servers = || status.pools.iter().flat_map(|pool| &pool.servers);
@@ -357,20 +358,22 @@ fn server_fact(
     serves: &[&ServiceName],
     at: impl Fn(u64) -> u64,
 ) -> Value {
-    let found = |check: &CheckStatus| match &check.detail[..] {
+    let describe_check = |check: &CheckStatus| match &check.detail[..] {
         "" => check.code.clone(),
         detail => format!("{}: {detail}", check.code),
     };
     let check = server.check.as_ref().map(|check| {
         let took = rounded_duration(check.took_ms);
         let took = took.map_or_else(String::new, |ms| format!(", slow: {ms} ms or more"));
-        found(check) + &took
+        describe_check(check) + &took
     });
     let first = server.first_failure.as_ref();
-    let first = first.map(|first| json!({ "found": found(first), "at": at(first.ago_ms) }));
+    let first =
+        first.map(|first| json!({ "found": describe_check(first), "at": at(first.ago_ms) }));
     let has_no_problem =
         server.state == ServerState::Up && server.unreachable.is_none() && !server.lagging;
-    // The checks have their own fields. These sentences contain ages, which change all the time.
+    // Omit the sentences about checks from `why`. They contain ages, which change all the time, and
+    // the checks have their own fields.
     let checks = ["last check: ", "first failed check: "];
     let is_check = |why: &String| checks.iter().any(|check| why.starts_with(check));
     let why = server.why.iter().filter(|why| !is_check(why));
@@ -455,20 +458,23 @@ mod tests {
             builder.build(now, &snapshot, &history, false)
         };
         let first = build(0, snapshot("UP", 1000, 5000));
-        let whole = facts(&first.changes_since(None));
-        assert_eq!(whole["total"]["opened"], 0, "{whole:?}");
+        let all_facts = facts(&first.changes_since(None));
+        assert_eq!(all_facts["total"]["opened"], 0, "{all_facts:?}");
         assert_eq!(
-            whole["server/p/n1"]["check"],
+            all_facts["server/p/n1"]["check"],
             "L7OK: <b>, slow: 500 ms or more"
         );
-        assert_eq!(whole["server/p/n1"]["serves"], json!(["s"]));
+        assert_eq!(all_facts["server/p/n1"]["serves"], json!(["s"]));
 
         let second = build(2, snapshot("UP", 1010, 5400));
-        let busy = facts(&second.changes_since(Some(&first)));
-        let names: Vec<&str> = busy.keys().map(String::as_str).collect();
+        let changed_facts = facts(&second.changes_since(Some(&first)));
+        let names: Vec<&str> = changed_facts.keys().map(String::as_str).collect();
         assert_eq!(names, ["load/p/n1", "rates/s", "total"]);
         let load = json!({ "open": 2, "opened": 5, "refused": 0, "in": 200, "out": 0 });
-        assert!(busy.values().all(|value| *value == load), "{busy:?}");
+        assert!(
+            changed_facts.values().all(|value| *value == load),
+            "{changed_facts:?}"
+        );
 
         history.add(AgentEvent::new(EventKind::Agent, "it starts".to_owned()));
         let mut third = build(3, snapshot("DOWN", 1010, 5400));

@@ -1,32 +1,32 @@
 //! Metrics of the agent, its connection tables and all packets.
 
-use super::text::{Response, Value, seconds, whole};
+use super::text::{Response, Value, integer, seconds};
 use crate::api::{PeerStatus, Stats, Status, TableStats};
 
 /// Writes the metrics of the agent itself.
 pub(super) fn write_agent(response: &mut Response, status: &Status, stats: &Stats) {
     let mut version = response.group(&["version"], [([&status.version[..]], ())]);
-    version.gauge("lb_build_info", "Version of the agent.", |()| whole(1_u8));
+    version.gauge("lb_build_info", "Version of the agent.", |()| integer(1_u8));
     let mut agent = response.group(&[], [([], ())]);
     agent.gauge(
         "lb_problems",
         "Problems on this host that keep clients from the VIPs. lb status shows them.",
-        |()| whole(status.problems.len() as u64),
+        |()| integer(status.problems.len() as u64),
     );
     agent.gauge(
         "lb_log_blocked",
         "1 if the agent cannot write its log.",
-        |()| whole(status.log_trouble.is_some()),
+        |()| integer(status.log_trouble.is_some()),
     );
     agent.gauge(
         "lb_reload_failed",
         "1 if the last reload failed, so that the previous configuration is still in use.",
-        |()| whole(status.reload_error.is_some()),
+        |()| integer(status.reload_error.is_some()),
     );
     agent.gauge(
         "lb_overrides",
         "Servers with an override by an operator.",
-        |()| whole(status.overrides.len() as u64),
+        |()| integer(status.overrides.len() as u64),
     );
     agent.gauge(
         "lb_loop_delay_seconds",
@@ -44,7 +44,7 @@ pub(super) fn write_agent(response: &mut Response, status: &Status, stats: &Stat
     agent.counter(
         "lb_events_dropped_total",
         "Events from the kernel that the agent did not get, because there were too many. Counters are not affected.",
-        |()| whole(stats.events_dropped),
+        |()| integer(stats.events_dropped),
     );
 }
 
@@ -56,12 +56,12 @@ pub(super) fn write_peer(response: &mut Response, peer: Option<&PeerStatus>) {
     group.gauge(
         "lb_peer_up",
         "1 if this balancer replicates its connections to the other one.",
-        |peer| whole(peer.connected),
+        |peer| integer(peer.connected),
     );
     group.gauge(
         "lb_peer_connections_replicated",
         "Open connections that would survive a failure of this host.",
-        |peer| whole(peer.replicated),
+        |peer| integer(peer.replicated),
     );
     let missing = peer.into_iter().flat_map(|peer| &peer.missing);
     let missing = missing.map(|missing| ([address, &missing.reason], missing.connections));
@@ -69,7 +69,7 @@ pub(super) fn write_peer(response: &mut Response, peer: Option<&PeerStatus>) {
     group.gauge(
         "lb_peer_connections_missing",
         "Open connections that would not survive a failure of this host.",
-        |&connections| whole(connections),
+        |&connections| integer(connections),
     );
 }
 
@@ -99,12 +99,12 @@ pub(super) fn write_tables(response: &mut Response, table: &TableStats) {
     tables.gauge(
         "lb_table_connections",
         "Connections in the table, including closed ones before their timeout.",
-        |table| whole(table.entries),
+        |table| integer(table.entries),
     );
     tables.gauge(
         "lb_table_max_connections",
         "Maximum number of connections in the table.",
-        |table| whole(table.entries_max),
+        |table| integer(table.entries_max),
     );
     tables.gauge(
         "lb_table_used_ratio",
@@ -121,9 +121,9 @@ pub(super) fn write_verdicts(response: &mut Response, stats: &Stats) {
     verdicts.counter(
         "lb_packets_total",
         "Packets by action and reason.",
-        |verdict| whole(verdict.packets),
+        |verdict| integer(verdict.packets),
     );
     verdicts.counter("lb_bytes_total", "Bytes by action and reason.", |verdict| {
-        whole(verdict.bytes)
+        integer(verdict.bytes)
     });
 }

@@ -92,8 +92,8 @@ impl Metrics {
     }
 }
 
-/// Converts OpenMetrics to the older text format. Its `# HELP` and `# TYPE` lines have the names
-/// of counters with the suffix `_total`.
+/// Converts OpenMetrics to the older text format. In that format, the names of counters also have
+/// the suffix `_total` in the `# HELP` and `# TYPE` lines.
 pub fn to_prometheus_text(open_metrics: &str) -> String {
     let mut text = String::with_capacity(open_metrics.len() + 4096);
     let mut rest = open_metrics;

@@ -1,6 +1,6 @@
 //! Metrics of pools, servers and health checks.
 
-use super::text::{Response, Value, seconds, whole, write_labels};
+use super::text::{Response, Value, integer, seconds, write_labels};
 use super::{Kind, MetricInfo};
 use crate::api::{PoolStatus, Role, ServerState, ServerStatus, Status};
 
@@ -11,17 +11,17 @@ pub(super) fn write_pools(response: &mut Response, status: &Status) {
     pools.gauge(
         "lb_pool_has_leader",
         "1 if the pool has a leader. Only for pools with roles.",
-        |pool| whole(pool.leader.is_some()).filter(|_| pool.has_roles),
+        |pool| integer(pool.leader.is_some()).filter(|_| pool.has_roles),
     );
     pools.gauge(
         "lb_pool_term",
         "Term of the leader, if the servers report terms.",
-        |pool| pool.term.map(Value::Whole),
+        |pool| pool.term.map(Value::Integer),
     );
     pools.counter(
         "lb_pool_leader_changes_total",
         "Number of leader changes, including a return of the same leader after a time without one.",
-        |pool| whole(pool.leader_changes).filter(|_| pool.has_roles),
+        |pool| integer(pool.leader_changes).filter(|_| pool.has_roles),
     );
     pools.counter(
         "lb_pool_leaderless_seconds_total",
@@ -35,7 +35,7 @@ pub(super) fn write_pools(response: &mut Response, status: &Status) {
     response.group(&["pool", "code"], checks).counter(
         "lb_pool_checks_total",
         "Checks by result. L4OK and L7OK are successful.",
-        |&checks| whole(checks),
+        |&checks| integer(checks),
     );
     write_check_durations(response, &status.pools);
 }
@@ -56,11 +56,11 @@ fn write_check_durations(response: &mut Response, pools: &[PoolStatus]) {
         write_labels(&mut labels, [pool_label]);
         let seconds = Value::Real(checks.seconds);
         response.write_sample(&format!("{name}_sum"), &labels, seconds);
-        response.write_sample(&format!("{name}_count"), &labels, Value::Whole(count));
+        response.write_sample(&format!("{name}_count"), &labels, Value::Integer(count));
         let mut bucket = |bound: &str, count| {
             let mut labels = String::new();
             write_labels(&mut labels, [("le", bound), pool_label]);
-            response.write_sample(&format!("{name}_bucket"), &labels, Value::Whole(count));
+            response.write_sample(&format!("{name}_bucket"), &labels, Value::Integer(count));
         };
         let mut total_count = 0;
         for &(bound, count_in_bucket) in &checks.within {
@@ -84,13 +84,13 @@ pub(super) fn write_servers(response: &mut Response, status: &Status) {
         "1 if the server is the leader that gets writes. Only for pools with roles.",
         |(pool, server)| {
             let leads = pool.leader.as_ref() == Some(&server.name);
-            whole(leads).filter(|_| pool.has_roles)
+            integer(leads).filter(|_| pool.has_roles)
         },
     );
     group.gauge(
         "lb_server_weight",
         "Weight of the server, relative to the other servers.",
-        |(_, server)| whole(server.weight),
+        |(_, server)| integer(server.weight),
     );
     group.gauge(
         "lb_server_check_duration_seconds",
@@ -100,20 +100,21 @@ pub(super) fn write_servers(response: &mut Response, status: &Status) {
     group.gauge(
         "lb_server_lag",
         "Lag behind the leader that the server reports, in its own unit.",
-        |(_, server)| server.lag.map(Value::Whole),
+        |(_, server)| server.lag.map(Value::Integer),
     );
     group.gauge(
         "lb_server_unreachable",
         "1 if packets cannot reach the server, independent of its checks.",
-        |(_, server)| whole(server.unreachable.is_some()),
+        |(_, server)| integer(server.unreachable.is_some()),
     );
     group.counter(
         "lb_server_state_changes_total",
         "Number of changes of the server's state.",
-        |(_, server)| whole(server.changes),
+        |(_, server)| integer(server.changes),
     );
 
-    // The metrics below have the value in the label `state`.
+    // The metrics below report a state or a result in the label `state`. The sample is 1 if that
+    // state applies.
     let with_state = |state: fn(&ServerStatus) -> Option<&str>| {
         let labeled = servers.iter().filter_map(move |(pool, server)| {
             let labels = [pool.name.as_str(), server.name.as_str(), state(server)?];
@@ -131,7 +132,7 @@ pub(super) fn write_servers(response: &mut Response, status: &Status) {
     response.group(names, states).gauge(
         "lb_server_status",
         "1 for the current state of the server: UP, DOWN, DRAIN or MAINT. 0 for the other states.",
-        |&is_current| whole(is_current),
+        |&is_current| integer(is_current),
     );
     let roles = with_state(|server| {
         let role = server.role;
@@ -140,18 +141,18 @@ pub(super) fn write_servers(response: &mut Response, status: &Status) {
     response.group(names, roles).gauge(
         "lb_server_role",
         "1 for the role that the server reports: leader or replica. lb_server_leader shows which server gets writes.",
-        |&is_current| whole(is_current),
+        |&is_current| integer(is_current),
     );
     let checks = with_state(|server| Some(&server.check.as_ref()?.code));
     response.group(names, checks).gauge(
         "lb_server_check_status",
         "1 for the result of the server's last check. L4OK and L7OK are successful.",
-        |&is_current| whole(is_current),
+        |&is_current| integer(is_current),
     );
     let failures = with_state(|server| Some(&server.first_failure.as_ref()?.code));
     response.group(names, failures).gauge(
         "lb_server_first_failure",
         "1 for the result of the server's first failed check, if the last one had another result. It may be closer to the cause.",
-        |&is_current| whole(is_current),
+        |&is_current| integer(is_current),
     );
 }

@@ -5,7 +5,7 @@ use std::fs;
 use nix::sys::resource::{UsageWho, getrusage};
 use nix::sys::time::TimeVal;
 
-use super::text::{Response, Value, whole};
+use super::text::{Response, Value, integer};
 use crate::shell::process::open_files;
 
 /// Writes the metrics of this process. `started` is its start in Unix time.
@@ -19,22 +19,22 @@ pub(super) fn write_process(response: &mut Response, started: u64) {
     process.gauge(
         "process_resident_memory_bytes",
         "Memory of the agent.",
-        |()| resident_memory().map(Value::Whole),
+        |()| resident_memory().map(Value::Integer),
     );
     process.gauge(
         "process_start_time_seconds",
         "Start time of the agent, in Unix time.",
-        |()| whole(started),
+        |()| integer(started),
     );
     process.gauge(
         "process_open_fds",
         "Open file descriptors of the agent.",
-        |()| whole(fs::read_dir("/proc/self/fd").ok()?.count() as u64),
+        |()| integer(fs::read_dir("/proc/self/fd").ok()?.count() as u64),
     );
     process.gauge(
         "process_max_fds",
         "Maximum number of open file descriptors.",
-        |()| whole(open_files::limit()),
+        |()| integer(open_files::limit()),
     );
 }
 

@@ -4,30 +4,30 @@ use std::collections::HashMap;
 
 use lb_common::base::reason::Reason;
 
-use super::text::{Response, seconds, whole};
+use super::text::{Response, integer, seconds};
 use crate::api::{ServiceState, Stats, Status};
 
 /// Writes the metrics of all services.
 pub(super) fn write_services(response: &mut Response, status: &Status, stats: &Stats) {
-    let counted = stats
+    let stats_by_service = stats
         .services
         .iter()
         .map(|service| (&service.service, service));
-    let counted: HashMap<_, _> = counted.collect();
+    let stats_by_service: HashMap<_, _> = stats_by_service.collect();
     let services = status.services.iter().map(|service| {
-        let stats = counted.get(&service.name);
+        let stats = stats_by_service.get(&service.name);
         ([service.name.as_str()], (service, stats))
     });
     let mut services = response.group(&["service"], services);
     services.gauge(
         "lb_service_targets",
         "Servers that get new connections of the service.",
-        |(service, _)| whole(service.targets.len() as u64),
+        |(service, _)| integer(service.targets.len() as u64),
     );
     services.counter(
         "lb_service_connections_total",
         "Accepted connections.",
-        |(_, stats)| whole(stats.as_ref()?.connections),
+        |(_, stats)| integer(stats.as_ref()?.connections),
     );
     let queues = status.services.iter().filter_map(|service| {
         let queue = service.queue.as_ref()?;
@@ -37,7 +37,7 @@ pub(super) fn write_services(response: &mut Response, status: &Status, stats: &S
     queues.gauge(
         "lb_service_queue_connections",
         "Connections that wait for a server.",
-        |queue| whole(queue.waiting),
+        |queue| integer(queue.waiting),
     );
     queues.gauge(
         "lb_service_queue_longest_seconds",
@@ -47,17 +47,17 @@ pub(super) fn write_services(response: &mut Response, status: &Status, stats: &S
     queues.counter(
         "lb_service_queue_admitted_total",
         "Connections that waited and were admitted.",
-        |queue| whole(queue.admitted),
+        |queue| integer(queue.admitted),
     );
     queues.counter(
         "lb_service_queue_rejected_total",
         "Connections that were rejected after the timeout, or because the queue was full.",
-        |queue| whole(queue.rejected),
+        |queue| integer(queue.rejected),
     );
     queues.counter(
         "lb_service_queue_abandoned_total",
         "Waiting connections that the client gave up.",
-        |queue| whole(queue.abandoned),
+        |queue| integer(queue.abandoned),
     );
     let states = status.services.iter().flat_map(|service| {
         let labels = move |state: ServiceState| [service.name.as_str(), state.word()];
@@ -67,7 +67,7 @@ pub(super) fn write_services(response: &mut Response, status: &Status, stats: &S
     response.group(&["service", "state"], states).gauge(
         "lb_service_status",
         "1 for the current state of the service: serving, no-target or paused. 0 for the others.",
-        |&is_current| whole(is_current),
+        |&is_current| integer(is_current),
     );
     let refusals = stats.services.iter().flat_map(|service| {
         let refusals = service.refusals.iter();
@@ -84,6 +84,6 @@ pub(super) fn write_services(response: &mut Response, status: &Status, stats: &S
     response.group(&["service", "reason"], refusals).counter(
         "lb_service_refused_total",
         "Rejected connections by verdict reason. queued: after they have waited.",
-        |&refused| whole(refused),
+        |&refused| integer(refused),
     );
 }

@@ -4,7 +4,7 @@
 //! route changes. The metrics add the counts of its earlier IDs, so they do not go back to 0 after
 //! such a change.
 
-use super::text::{Response, whole};
+use super::text::{Response, integer};
 use crate::api::TargetStats;
 use crate::config::{ServerName, ServiceName};
 
@@ -72,14 +72,15 @@ impl TargetTotals {
     /// Updates the totals with the current counters, which are sorted by name, too. Targets that no
     /// longer exist are removed.
     pub(super) fn update(&mut self, targets: &[TargetStats]) {
-        let mut seen = std::mem::take(&mut self.0).into_iter().peekable();
+        let mut previous_targets = std::mem::take(&mut self.0).into_iter().peekable();
         let targets = targets.iter().map(|target| {
             let name = (&target.service, &target.server);
-            while seen
+            while previous_targets
                 .next_if(|target| (&target.service, &target.server) < name)
                 .is_some()
             {}
-            let before = seen.next_if(|target| (&target.service, &target.server) == name);
+            let before =
+                previous_targets.next_if(|target| (&target.service, &target.server) == name);
             Target {
                 service: target.service.clone(),
                 server: target.server.clone(),
@@ -108,11 +109,11 @@ impl TargetTotals {
         targets.gauge(
             "lb_target_current_connections",
             "Open connections of the service to the server.",
-            |target| whole(target.open),
+            |target| integer(target.open),
         );
         for (index, (name, help, _)) in COUNTERS.into_iter().enumerate() {
             targets.counter(name, help, |target| {
-                whole(target.earlier_ids[index] + target.counts[index])
+                integer(target.earlier_ids[index] + target.counts[index])
             });
         }
     }

@@ -116,7 +116,7 @@ fn the_start_time_does_not_change() {
 }
 
 #[test]
-fn the_catalogue_has_what_is_written_and_nothing_else() {
+fn the_list_of_metrics_matches_the_response() {
     let text = Metrics::default().write(&full_snapshot());
     let written = |text: &str| -> BTreeMap<String, String> {
         let lines = text.lines().filter_map(|line| line.strip_prefix("# TYPE "));
@@ -148,9 +148,9 @@ fn the_catalogue_has_what_is_written_and_nothing_else() {
         let samples: Vec<_> = samples.collect();
         assert!(!samples.is_empty() || name == "lb_server_role", "no {name}");
         for label in labels {
-            let named = format!("{label}=\"");
+            let label_prefix = format!("{label}=\"");
             assert!(
-                samples.iter().all(|line| line.contains(&named)),
+                samples.iter().all(|line| line.contains(&label_prefix)),
                 "{name} {label}"
             );
         }
@@ -211,7 +211,10 @@ fn the_cost_of_a_scrape_is_linear() {
         });
         durations.min().unwrap()
     };
-    let (some, many) = (measure(100), measure(1000));
-    println!("100 services: {some:?}; 1000 services, 32,000 targets: {many:?}");
-    assert!(many < some * 40, "{some:?}, then {many:?}");
+    let (time_for_100, time_for_1000) = (measure(100), measure(1000));
+    println!("100 services: {time_for_100:?}; 1000 services, 32,000 targets: {time_for_1000:?}");
+    assert!(
+        time_for_1000 < time_for_100 * 40,
+        "{time_for_100:?}, then {time_for_1000:?}"
+    );
 }

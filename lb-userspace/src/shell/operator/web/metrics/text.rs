@@ -5,12 +5,12 @@ use super::{Kind, MetricInfo};
 /// Value of a sample.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub(super) enum Value {
-    Whole(u64),
+    Integer(u64),
     Real(f64),
 }
 
-pub(super) fn whole(number: impl Into<u64>) -> Option<Value> {
-    Some(Value::Whole(number.into()))
+pub(super) fn integer(number: impl Into<u64>) -> Option<Value> {
+    Some(Value::Integer(number.into()))
 }
 
 #[expect(clippy::cast_precision_loss, reason = "exact for less than 285 years")]
@@ -25,8 +25,8 @@ pub(super) struct Response {
     pub(super) metrics: Vec<MetricInfo>,
 }
 
-/// Objects of one type, for example all servers. A thousand services have 250,000 lines, so the
-/// labels of each object are formatted only once for all its metrics.
+/// Objects of one type, for example all servers. With a thousand services, the response has 250,000
+/// lines, so the labels of each object are formatted only once for all its metrics.
 pub(super) struct Group<'a, T> {
     response: &'a mut Response,
     label_names: &'static [&'static str],
@@ -74,7 +74,7 @@ impl Response {
         let text = &mut self.text;
         text.extend([name, labels, " "]);
         match value {
-            Value::Whole(number) => text.push_str(itoa::Buffer::new().format(number)),
+            Value::Integer(number) => text.push_str(itoa::Buffer::new().format(number)),
             Value::Real(number) => text.push_str(dtoa::Buffer::new().format(number)),
         }
         text.push('\n');

@@ -5,11 +5,12 @@ import { quantity, slots, throughput, write } from "./text.js";
 // Size of the charts in their own coordinates.
 const WIDTH = 300;
 const HEIGHT = 100;
-// Points with a longer distance are not connected, because the rates in between are unknown. If no
-// page is open, the agent measures the rates every 5 s. Older points are averages of a minute.
+// Points that are further apart than these times are not connected, because the rates in between
+// are unknown. If no page is open, the agent measures the rates every 5 s. Older points are
+// averages of a minute.
 const MAX_GAP_S = 10;
 const MAX_MINUTES_GAP_S = 150;
-// Age from which on points are averages of a minute.
+// Points that are older than this are averages of a minute.
 const MINUTES_FROM_S = 290;
 
 // Returns the path of a line. Each point is `[age in seconds, value]`, the oldest one first. The

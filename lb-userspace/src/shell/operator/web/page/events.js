@@ -8,7 +8,7 @@ const EVENT_STATES = { ...SERVICE_STATES, "no-target": "has no server" };
 const list = document.getElementById("events");
 const nothing = document.getElementById("nothing");
 const entries = new Map();
-// Problems, and ends of a time without a leader. The latest one is the last.
+// Events that report a problem, or the end of a period without a leader. The latest event is last.
 const problems = new Map();
 // Events about the leader of a pool.
 const leaders = new Map();
@@ -45,7 +45,7 @@ export function leaderChanges() {
   const last = new Map();
   const changes = [];
   for (const { pool, server, bad, at_ms } of leaders.values()) {
-    // A loss of the leader names the old leader.
+    // Skip `bad` events: they report the loss of a leader, and `server` is the old leader.
     if (!bad && last.has(pool) && last.get(pool) !== server) changes.push(at_ms);
     last.set(pool, server);
   }
@@ -62,7 +62,7 @@ function describeState(text) {
 // Called after each update of the page.
 export function render() {
   nothing.hidden = entries.size > 0;
-  // With this role, screen readers announce new events. It is set after the first events were added,
-  // so that these are not announced.
+  // With this role, screen readers announce new events. It is set after the first events were
+  // added, so that the initial events are not announced.
   list.setAttribute("role", "log");
 }

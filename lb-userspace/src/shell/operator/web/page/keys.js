@@ -1,4 +1,4 @@
-// Keys, and the dialog that lists them.
+// Keyboard shortcuts, and the dialog that lists them.
 
 const help = document.getElementById("help");
 const search = document.getElementById("search");

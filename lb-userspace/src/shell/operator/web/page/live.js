@@ -6,8 +6,9 @@ const RETRY_MS = 1000;
 
 // Receives updates as long as the page is open, and reconnects after errors.
 //
-// `onUpdate` gets each update, and whether it is complete. All updates after the first one of a
-// connection only contain changes. `onLost` is called once when the connection is lost.
+// `onUpdate` gets each update, and whether it is complete. The first update of a connection is
+// complete, and later updates only contain changes. `onLost` is called once when the connection is
+// lost.
 export function listen(onUpdate, onLost) {
   let lost = false;
 

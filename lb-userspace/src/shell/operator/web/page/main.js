@@ -35,7 +35,7 @@ let lastUpdate = null;
 // after the row of its server was added.
 const handlers = {
   agent: (fact) => {
-    // Another version has another page.
+    // After an upgrade of the agent, load the page of the new version.
     if (agent && fact.version !== agent.version) location.reload();
     agent = fact;
     pools.allowChanges(fact.changes);
@@ -114,7 +114,7 @@ for (const select of spans) {
   });
 }
 
-// Shows the most urgent problem and how to fix it, and then all others.
+// Shows the most urgent problem and how to fix it, and then all other concerns.
 function showSummary() {
   const [first] = concerns.filter(({ urgency }) => urgency !== "note");
   const { services, servers, up } = agent;

@@ -4,8 +4,8 @@ import { ask } from "./change.js";
 import { ceiling, line } from "./chart.js";
 import { copy, count, describeQueue, duration, quantity, SERVICE_STATES, throughput, time, write } from "./text.js";
 
-// Number of servers that are shown of a large pool. The leader and servers with problems are always
-// included.
+// Maximum number of servers that are shown for a large pool. The leader and servers with problems
+// are selected first.
 const SHOWN = 40;
 const TREND_S = 60;
 
@@ -93,7 +93,8 @@ export function updateTrends({ at, opened }) {
   for (const [name, service] of services) service.setTrend(at, known.get(name) ?? []);
 }
 
-// Called after each update of the page, and when the filter changes. Updates the rows and durations.
+// Called after each update of the page, and when the filter changes. Updates the rows and
+// durations.
 export function render(now = latest) {
   latest = now;
   for (const pool of pools.values()) pool.tick(now);
@@ -108,7 +109,7 @@ export function render(now = latest) {
   write(found, filtered ? `${matching.toLocaleString("en")} of ${count(servers, "server")}` : count(servers, "server"));
 }
 
-// Inserts an element in the order of the names.
+// Inserts the element of `added` into `parent`, so that the items in `all` stay sorted by name.
 function insert(parent, added, all) {
   const name = (item) => item.fact?.name ?? item.name;
   const after = all
@@ -141,7 +142,7 @@ class Pool {
 
   tick(now) {
     const { leader, problem, term, since } = this.fact;
-    // A pool without roles has neither a leader nor a time without one.
+    // There is nothing to show for a pool without roles, because it never has a leader.
     if (!leader && !problem) return;
     const details = [
       term != null ? `in term ${term}` : "",
@@ -219,7 +220,8 @@ class Service {
     writeLoad(this.slots, this.rates);
   }
 
-  // `opened` has the values for the last of these times. Earlier values are 0.
+  // `opened` may be shorter than `times`. It then belongs to the last entries of `times`, and the
+  // earlier values are 0.
   setTrend(times, opened) {
     const missing = times.length - opened.length;
     this.trend = times.map((at, index) => [at, opened[index - missing] ?? 0]);

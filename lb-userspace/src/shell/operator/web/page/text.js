@@ -1,4 +1,5 @@
-// Formats texts, numbers and times. Texts of servers are only ever inserted as text, never as HTML.
+// Formats texts, numbers and times. Strings that come from servers are always inserted as text,
+// never as HTML.
 
 // Descriptions of a service's states.
 export const SERVICE_STATES = {
