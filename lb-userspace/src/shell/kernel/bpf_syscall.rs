@@ -2,8 +2,8 @@
 //! once (`BPF_MAP_LOOKUP_BATCH`, `BPF_MAP_DELETE_BATCH`), and running a program on given data
 //! (`BPF_PROG_RUN`).
 //!
-//! If entries are added or removed while a map is read, these may or may not be returned. All other
-//! entries are returned.
+//! If entries are added or removed while a map is read, these entries may or may not be returned.
+//! All other entries are returned.
 
 use std::io;
 use std::os::fd::{AsFd, AsRawFd as _, BorrowedFd};
@@ -11,7 +11,7 @@ use std::os::fd::{AsFd, AsRawFd as _, BorrowedFd};
 use aya_obj::generated::{bpf_attr, bpf_cmd};
 use lb_common::tables::layout::Pod;
 
-/// Iterates over the entries of a map in slices.
+/// Iterates over the entries of a map in batches.
 #[derive(Debug)]
 pub struct MapWalk<'a, K, V> {
     map: BorrowedFd<'a>,
@@ -20,7 +20,8 @@ pub struct MapWalk<'a, K, V> {
     batch_size: usize,
     /// Number of values for each key: one, or in a per-CPU map one for each CPU.
     values_per_key: usize,
-    /// The kernel's position: the number of a bucket or the last index. We only pass it on.
+    /// Where the last batch ended: the number of a hash bucket, or the last index of an array. The
+    /// kernel returns this value, and gets it back in the next call.
     position: Option<u32>,
     done: bool,
 }
@@ -40,7 +41,7 @@ impl<'a, K: Pod, V: Pod> MapWalk<'a, K, V> {
         }
     }
 
-    /// Iterates over a map with a value for each of `cpus`.
+    /// Iterates over a per-CPU map. `cpus` is the number of possible CPUs.
     pub fn per_cpu(map: &'a impl AsFd, batch_size: usize, cpus: usize) -> Self {
         Self {
             values_per_key: cpus,
@@ -92,7 +93,7 @@ impl<'a, K: Pod, V: Pod> MapWalk<'a, K, V> {
             attr.batch.map_fd = self.map.as_raw_fd() as u32;
             match bpf(bpf_cmd::BPF_MAP_LOOKUP_BATCH, &mut attr) {
                 Err(error) if error.raw_os_error() == Some(libc::ENOSPC) => {
-                    // A single bucket has more entries than a slice.
+                    // A single bucket has more entries than fit into a batch.
                     self.batch_size *= 2;
                     continue;
                 }
@@ -187,7 +188,7 @@ pub fn run_on_frame<'a>(
 
 /// Returns attributes for [`bpf`] that are all zero.
 pub(crate) const fn empty_attr() -> bpf_attr {
-    // SAFETY: the union only has numbers.
+    // SAFETY: all fields of the union are integers, so zero is a valid value.
     unsafe { std::mem::zeroed() }
 }
 

@@ -1,5 +1,5 @@
 //! The clock for the time stamps of connections. The kernel program counts jiffies. The agent
-//! synchronizes this with the monotonic clock, before the first packet and in each sweep.
+//! synchronizes this count with the monotonic clock, before the first packet and in each sweep.
 
 use std::io;
 use std::os::fd::AsFd;
@@ -12,7 +12,7 @@ use nix::time::{ClockId, clock_getres, clock_gettime};
 
 use crate::shell::kernel::bpf_syscall::run_program;
 
-/// Its resolution is one jiffy.
+/// The monotonic clock with a resolution of one jiffy.
 const COARSE: ClockId = ClockId::CLOCK_MONOTONIC_COARSE;
 
 /// Returns the current tick, as in the time stamps of connections.
@@ -23,7 +23,7 @@ pub fn now() -> Tick {
 }
 
 /// Runs `program`, which must be `lb_clock`, to set the clock of the programs that were loaded with
-/// it. The first run also gives them the settings of the connection tables.
+/// it. The first run also gives these programs the settings of the connection tables.
 ///
 /// # Errors
 /// The system call fails, or a connection table is not initialized.
@@ -48,12 +48,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_jiffy_is_as_long_as_kernels_are_built_for() {
+    fn the_jiffy_length_matches_a_standard_kernel_hz() {
         let jiffy = Duration::from(clock_getres(COARSE).unwrap());
         let hz = 1.0 / jiffy.as_secs_f64();
-        let built_for = [100.0, 250.0, 300.0, 1000.0_f64];
+        let standard_rates = [100.0, 250.0, 300.0, 1000.0_f64];
         assert!(
-            built_for.iter().any(|built| (hz - built).abs() < 0.1),
+            standard_rates.iter().any(|rate| (hz - rate).abs() < 0.1),
             "{hz}"
         );
     }

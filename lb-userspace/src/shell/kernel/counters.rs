@@ -19,8 +19,8 @@ use crate::shell::kernel::load::{Datapath, OpenError};
 
 /// Number of entries that one system call reads.
 const ENTRIES_PER_CALL: usize = 4096;
-/// Number of targets that are skipped together if they are unused. Reading an entry takes 200 ns,
-/// and a system call as long as four entries.
+/// Number of targets that one system call reads. The call is skipped if all of them are unused.
+/// Reading an entry takes 200 ns, and the call itself costs as much as four entries.
 const TARGETS_PER_CALL: usize = 64;
 
 /// The maps with the counters.
@@ -81,7 +81,7 @@ impl Counters {
     }
 
     /// Reads the counters of all services for these `reasons`, and those of all targets. `service`
-    /// and `target` are the highest IDs.
+    /// and `target` are the highest IDs to read.
     ///
     /// # Errors
     /// A map cannot be read.
@@ -121,7 +121,8 @@ impl Counters {
         Ok(sums)
     }
 
-    /// Returns the number of all connections so far of each target up to this one, by ID.
+    /// Returns how many connections each target has established so far, indexed by target ID.
+    /// `target` is the highest ID to read.
     ///
     /// # Errors
     /// The map cannot be read.
@@ -135,7 +136,8 @@ impl Counters {
         )
     }
 
-    /// Returns the number of open connections of each target up to this one, by ID.
+    /// Returns the number of open connections of each target, indexed by target ID. `target` is the
+    /// highest ID to read.
     ///
     /// # Errors
     /// The map cannot be read.
@@ -152,26 +154,27 @@ impl Counts {
 
     /// Returns the packets for `service` with a verdict for `reason`.
     pub fn service(&self, service: ServiceId, reason: Reason) -> u64 {
-        at(&self.services, service_verdict_index(service, reason))
+        count_at(&self.services, service_verdict_index(service, reason))
     }
 
     /// Returns the packets and bytes to or from `target`.
     pub fn traffic(&self, target: TargetId, direction: Direction) -> Traffic {
-        at(&self.traffic, target_traffic_index(target, direction))
+        count_at(&self.traffic, target_traffic_index(target, direction))
     }
 
-    /// Returns the number of RST packets of `target` for connections that it had accepted.
+    /// Returns the number of RST packets that `target` has sent for connections that it had
+    /// accepted.
     pub fn resets(&self, target: TargetId) -> u64 {
-        at(&self.resets, target.0)
+        count_at(&self.resets, target.0)
     }
 
-    /// Returns the other counters of `target`.
+    /// Returns the connection counters of `target`.
     pub fn target(&self, target: TargetId) -> TargetCounters {
-        at(&self.targets, target.0)
+        count_at(&self.targets, target.0)
     }
 }
 
-fn at<T: Copy + Default>(counts: &[T], index: u32) -> T {
+fn count_at<T: Copy + Default>(counts: &[T], index: u32) -> T {
     counts.get(index as usize).copied().unwrap_or_default()
 }
 

@@ -86,7 +86,7 @@ async fn read_events(
             log_event(&event);
             let failure = match Reason::from_number(event.reason) {
                 Some(Reason::BackendRefused | Reason::RefusalWithheld) => ClientFailure::Refused,
-                // After a retry on another server, the event has the first server.
+                // After a retry on another server, the event names the server that was tried first.
                 Some(Reason::SynUnanswered | Reason::Redispatched) => ClientFailure::Unanswered,
                 _ => continue,
             };

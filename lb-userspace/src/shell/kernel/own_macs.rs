@@ -34,7 +34,8 @@ impl OwnMacs {
     /// Replaces the addresses. An error is only logged.
     pub fn update(&mut self, macs: &BTreeSet<Mac>) {
         let mut keys: BTreeSet<u64> = macs.iter().map(|mac| mac.key()).collect();
-        // If there are too many, accept all frames.
+        // If the addresses do not fit into MACS, leave it empty. Without the key `MACS_KNOWN`, the
+        // kernel program accepts all frames.
         match keys.len() < MACS_CAPACITY as usize {
             true => drop(keys.insert(MACS_KNOWN)),
             false => keys.clear(),
@@ -51,14 +52,15 @@ impl OwnMacs {
         for key in keys.difference(&self.keys) {
             self.map.insert(key, 1, 0)?;
         }
-        // `MACS_KNOWN` is the largest key: it is added last, and must be removed first.
+        // `MACS_KNOWN` tells the kernel program that MACS is complete, so it must be added last and
+        // removed first. It is the largest key, so the sort order ensures this.
         let removed: Vec<u64> = self.keys.difference(&keys).copied().collect();
         for key in removed.iter().rev() {
             self.map.remove(key)?;
             self.cache.set(mac_cache_index(*key), 0, 0)?;
         }
-        // If keys have the same index, the last key is cached. The kernel program finds the other
-        // keys in MACS.
+        // If several keys have the same index in MAC_CACHE, the last key is cached. The kernel
+        // program finds the other keys in MACS.
         for key in keys.range(..MACS_KNOWN) {
             self.cache.set(mac_cache_index(*key), key, 0)?;
         }

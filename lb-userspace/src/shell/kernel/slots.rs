@@ -42,9 +42,9 @@ impl Slots {
         targets.map(TargetId).collect()
     }
 
-    /// Writes targets to the slots, starting at `first`. The kernel program sees them before
-    /// anything that the caller writes afterwards. Returns `None` without a change if there are not
-    /// enough slots.
+    /// Writes targets to the slots, starting at `first`. The kernel program sees the new targets
+    /// before anything that the caller writes afterwards. Returns `None` without a change if there
+    /// are not enough slots.
     pub fn store(&mut self, first: u32, targets: &[TargetId]) -> Option<()> {
         let end = (first as usize).checked_add(targets.len())?;
         let entries = self.entries().get(first as usize..end)?;

@@ -4,8 +4,8 @@ use std::io;
 use std::sync::mpsc::{Receiver, Sender, channel};
 use std::thread::{self, JoinHandle};
 
-/// Sends messages to a thread. If this is dropped, the thread handles the messages that it already
-/// got and ends.
+/// Sends messages to a thread. When the `Worker` is dropped, the thread handles the remaining
+/// messages and ends.
 #[derive(Debug)]
 pub(super) struct Worker<T> {
     messages: Option<Sender<T>>,

@@ -50,8 +50,8 @@ impl FrameSocket {
     /// Sends `frames` in their order. Waits for a short time if the queue of the NIC is full.
     ///
     /// # Errors
-    /// Some frames could not be sent. Returns their number and the last error. If only some of their
-    /// NICs do not exist, returns the last other error.
+    /// Some frames could not be sent. Returns their number and the last error. The error for a
+    /// missing NIC is only returned if there was no other kind of error.
     pub fn send(&self, mut frames: &[Frame]) -> Result<(), (usize, io::Error)> {
         let mut result = Ok(());
         let mut full_since: Option<Instant> = None;
@@ -85,7 +85,8 @@ impl FrameSocket {
         result
     }
 
-    /// Sends the first of `frames`, and returns their number, which is at least 1.
+    /// Sends frames from the start of `frames` with one system call. Returns how many were sent,
+    /// which is at least 1.
     ///
     /// # Errors
     /// The first frame was not sent.

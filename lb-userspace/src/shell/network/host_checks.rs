@@ -29,9 +29,9 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(10);
 /// Timeout for each check.
 const CHECK_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// A check of the firewall takes at most this part of the time, because there may be thousands of
-/// rules.
-const FIREWALL_SHARE: u32 = 200;
+/// The pause after a check of the firewall is this many times as long as the check took. This
+/// limits the CPU time, because there may be thousands of rules.
+const FIREWALL_PAUSE_FACTOR: u32 = 200;
 
 /// The part of the configuration that the checks need.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -42,7 +42,8 @@ struct Settings {
     listeners: BTreeSet<SocketAddr>,
     /// VIPs and ports of the services without access rules.
     open_listeners: BTreeSet<SocketAddr>,
-    /// `None`: the host itself does not use the source addresses, because all of them are VIPs.
+    /// The source ports for connections to servers. `None` if they cannot collide with the host's
+    /// own connections, because all source addresses are VIPs.
     snat_ports: Option<RangeInclusive<u16>>,
 }
 
@@ -117,7 +118,7 @@ impl HostChecks {
         self.concerns.borrow().clone()
     }
 
-    /// Ends the checks, and reverts the changes of the host.
+    /// Ends the checks, and releases the source ports that they have reserved on the host.
     pub async fn stop(mut self) {
         // Wait for the end of the task, because it could reserve the ports again.
         self.task.shutdown().await;
@@ -145,11 +146,17 @@ impl Checker {
         while !results.is_closed() {
             let current = settings.borrow_and_update().clone();
             let concerns = self.check(&current).await;
-            let before = results.send_replace(concerns.clone());
-            for concern in concerns.iter().filter(|concern| !before.contains(concern)) {
+            let previous_concerns = results.send_replace(concerns.clone());
+            for concern in concerns
+                .iter()
+                .filter(|concern| !previous_concerns.contains(concern))
+            {
                 warn!("{} {}", concern.what, concern.mend);
             }
-            for concern in before.iter().filter(|concern| !concerns.contains(concern)) {
+            for concern in previous_concerns
+                .iter()
+                .filter(|concern| !concerns.contains(concern))
+            {
                 info!("no longer a problem: {}", concern.what);
             }
             tokio::select! {
@@ -176,17 +183,17 @@ impl Checker {
     }
 
     /// Searches the firewall's rules if this is due. If the search takes too long, the last result
-    /// stays, and no other search starts until this one has ended.
+    /// stays, and no other search starts until the slow search has ended.
     async fn check_firewall(&mut self, settings: &Settings) {
         if self.firewall_search.is_none() && self.firewall_due <= Instant::now() {
             let listeners = settings.open_listeners.clone();
             let search = spawn_blocking(move || firewall::find_rules(&listeners));
             self.firewall_search = Some((Instant::now(), search));
         }
-        if let Some((begun, search)) = &mut self.firewall_search
+        if let Some((search_start, search)) = &mut self.firewall_search
             && let Ok(found) = timeout(CHECK_TIMEOUT, search).await
         {
-            self.firewall_due = Instant::now() + begun.elapsed() * FIREWALL_SHARE;
+            self.firewall_due = Instant::now() + search_start.elapsed() * FIREWALL_PAUSE_FACTOR;
             self.firewall = found.ok().flatten().map(firewall_concern);
             self.firewall_search = None;
         }

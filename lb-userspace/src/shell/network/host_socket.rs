@@ -22,7 +22,7 @@ impl HostSocket {
     /// # Errors
     /// The system call fails, for example with EPERM without CAP_NET_RAW.
     pub fn open() -> io::Result<Self> {
-        // With this protocol, packets have their own IP header.
+        // With `IPPROTO_RAW`, the caller supplies the IP header.
         let open = |family| {
             let protocol = SockProtocol::Raw;
             socket(family, SockType::Raw, SockFlag::SOCK_CLOEXEC, protocol)

@@ -94,8 +94,9 @@ impl Interface {
     /// under the same name. If the lookup fails, for example because no file descriptor is
     /// free, the NIC counts as present.
     pub fn is_gone(&self) -> bool {
-        // Not with `nix::net::if_::if_indextoname`: it takes a missing interface for one without a
-        // name, because it compares the returned pointer with -1 instead of NULL.
+        // Do not use `nix::net::if_::if_indextoname`: it mistakes a missing interface for an
+        // interface without a name, because it compares the returned pointer with -1 instead of
+        // NULL.
         let mut name = [0; libc::IF_NAMESIZE];
         // SAFETY: the C library writes at most IF_NAMESIZE bytes, including the final NUL.
         let found = unsafe { libc::if_indextoname(self.index, name.as_mut_ptr()) };

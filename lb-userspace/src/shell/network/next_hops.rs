@@ -41,7 +41,8 @@ use route::Route;
 /// Time between refreshes without a notification.
 const REFRESH_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Minimum number of refreshes in which every route is read once, if nothing changed.
+/// If nothing changes, each route is read again once in this many refreshes, or less often if there
+/// are many servers.
 const ROUTE_REFRESH_CYCLES: usize = 10;
 
 /// Maximum number of routes that a refresh reads again, if nothing changed. Each needs two or three
@@ -90,11 +91,11 @@ impl WatchedAddresses {
 /// Receives the Ethernet addresses of this host when they change.
 pub type OwnMacsHandler = Box<dyn FnMut(&BTreeSet<Mac>) + Send + Sync>;
 
-/// What is called after changes of the network.
+/// The functions that are called when the network changes.
 pub struct Callbacks {
     /// Called when a neighbour has a new MAC address.
     pub on_move: Box<dyn Fn(NeighbourMove) + Send + Sync>,
-    /// Called with the Ethernet addresses of frames for this host, when they have changed.
+    /// Called with the Ethernet addresses of this host when they have changed.
     pub on_own_macs: OwnMacsHandler,
 }
 
@@ -115,7 +116,7 @@ pub struct NextHopWatcher {
     last_macs: BTreeMap<NeighbourKey, Mac>,
     /// Neighbours with a new MAC address since the last refresh: the old and the new one.
     moved: Vec<(NeighbourKey, Mac, Mac)>,
-    /// The Ethernet addresses of frames for this host.
+    /// The Ethernet addresses at which this host receives frames.
     own_macs: BTreeSet<Mac>,
     /// True if routes, addresses or links have changed since the last refresh.
     has_routing_changed: bool,
@@ -140,7 +141,8 @@ pub(crate) fn connect() -> io::Result<Handle> {
 /// The route to a server.
 enum RouteState {
     Known(NextHop),
-    /// The MAC address of the next hop is not known yet. The text explains this.
+    /// The MAC address of the next hop is not known yet. The text is the explanation for the
+    /// operator.
     Resolving(String),
     /// The next hop did not answer, and the kernel has stopped asking for now.
     Unanswered(String),
@@ -152,8 +154,8 @@ impl NextHopWatcher {
     /// It sends each change to `events`, and all routes after an update of the addresses. It ends
     /// when the receiver of `events` is dropped.
     ///
-    /// `snats` are the source addresses that servers see. If a family has none, the host's own
-    /// choice is used.
+    /// `snats` are the source addresses that servers see. If none is configured for an address
+    /// family, the host selects the source address.
     ///
     /// # Errors
     /// Netlink is not available.
@@ -290,7 +292,7 @@ impl NextHopWatcher {
         }
         let mut all_known = true;
         self.refresh_count += 1;
-        let mut used = BTreeSet::new();
+        let mut requested_neighbours = BTreeSet::new();
         let cycles = ROUTE_REFRESH_CYCLES.max(self.watched.servers.len() / ROUTES_PER_REFRESH);
         for (index, server) in self.watched.servers.clone().into_iter().enumerate() {
             if (self.refresh_count + index).is_multiple_of(cycles) {
@@ -299,12 +301,13 @@ impl NextHopWatcher {
                 continue;
             }
             let previous = self.next_hops.get(&server).cloned();
-            // Keep a known next hop if the current one cannot be found out.
-            let unless_known = |why| match previous {
+            // Keep a known next hop if the current one cannot be determined.
+            let known_hop_or_error = |why| match previous {
                 Some(Ok(hop)) => Ok(hop),
                 _ => Err(why),
             };
-            let route_state = with_timeout(self.find_route(server, &mut used)).await;
+            let route_state =
+                with_timeout(self.find_route(server, &mut requested_neighbours)).await;
             all_known &= matches!(route_state, Ok(RouteState::Known(_)));
             let route = match route_state {
                 Ok(RouteState::Known(hop)) => {
@@ -315,12 +318,12 @@ impl NextHopWatcher {
                     wait = RETRY_INTERVAL;
                     // While the kernel confirms a neighbour again, its last MAC address stays
                     // valid.
-                    unless_known(why)
+                    known_hop_or_error(why)
                 }
                 Ok(RouteState::Unanswered(why)) => {
                     wait = RETRY_INTERVAL;
                     self.warn_once(server, &why);
-                    unless_known(why)
+                    known_hop_or_error(why)
                 }
                 Ok(RouteState::Unusable(why)) => {
                     self.warn_once(server, &why);
@@ -329,7 +332,7 @@ impl NextHopWatcher {
                 Err(why) => {
                     self.warn_once(server, &why);
                     self.reconnect();
-                    unless_known(why)
+                    known_hop_or_error(why)
                 }
             };
             if previous.as_ref() == Some(&route) && self.reported.contains(&server) {
@@ -342,7 +345,7 @@ impl NextHopWatcher {
                 break;
             }
         }
-        self.is_complete = all_known && used.is_empty();
+        self.is_complete = all_known && requested_neighbours.is_empty();
         wait
     }
 
@@ -379,7 +382,7 @@ impl NextHopWatcher {
         Ok(unchanged)
     }
 
-    /// Reads the Ethernet addresses of frames for this host, and reports changes.
+    /// Reads the Ethernet addresses at which this host receives frames, and reports changes.
     async fn update_own_macs(&mut self) {
         match with_timeout(own_macs::read_own_macs(&self.handle, &self.interfaces)).await {
             Ok(macs) if macs != self.own_macs => {
@@ -399,8 +402,8 @@ impl NextHopWatcher {
     }
 
     /// Warns about configured source addresses that this host does not have. The host does not
-    /// answer ARP requests for them, so replies only arrive if a router sends them here. A VIP may
-    /// be on another balancer now.
+    /// answer ARP requests for them, so replies only arrive if a router sends them here. VIPs are
+    /// not checked, because the other balancer may have them at the moment.
     async fn check_snats(&self) {
         let Ok(assigned) = crate::shell::network::vips::addresses(&self.handle, None).await else {
             return;
@@ -428,11 +431,12 @@ impl NextHopWatcher {
     }
 
     /// Finds the route to a server. Asks the kernel to resolve the next hop if its MAC address is
-    /// not confirmed. `used` has the neighbours that were already asked for.
+    /// not confirmed. `requested_neighbours` has the neighbours that this refresh has already asked
+    /// the kernel to resolve.
     async fn find_route(
         &mut self,
         server: IpAddr,
-        used: &mut BTreeSet<NeighbourKey>,
+        requested_neighbours: &mut BTreeSet<NeighbourKey>,
     ) -> Result<RouteState, rtnetlink::Error> {
         let route = match self.lookup_route(server).await {
             Ok(route) => route,
@@ -458,14 +462,18 @@ impl NextHopWatcher {
                 "{name} has no address of its family except VIPs; add one, or set snat.address"
             )));
         };
-        let next = (interface.index, route.gateway.unwrap_or(server));
-        let neighbour = self.neighbours.get(&next).copied().unwrap_or_default();
-        if !neighbour.is_confirmed && used.insert(next) {
-            request_resolution(&self.handle, next).await?;
+        let neighbour_key = (interface.index, route.gateway.unwrap_or(server));
+        let neighbour = self
+            .neighbours
+            .get(&neighbour_key)
+            .copied()
+            .unwrap_or_default();
+        if !neighbour.is_confirmed && requested_neighbours.insert(neighbour_key) {
+            request_resolution(&self.handle, neighbour_key).await?;
         }
         let (Some(destination), Some(link)) = (neighbour.mac, self.links.get(&interface.index))
         else {
-            let why = format!("{} does not answer on {}", next.1, interface.name);
+            let why = format!("{} does not answer on {}", neighbour_key.1, interface.name);
             return Ok(match neighbour.has_failed {
                 true => RouteState::Unanswered(why),
                 false => RouteState::Resolving(why),

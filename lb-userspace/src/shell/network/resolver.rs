@@ -137,7 +137,8 @@ impl SystemResolver {
             return found;
         }
         // Debian's installer and cloud-init write the line `127.0.1.1 HOSTNAME`. Clients on other
-        // hosts need the host's address in the network.
+        // hosts cannot use this loopback address, so the host's address in the network is also
+        // returned.
         let mut found = match found {
             Ok(found) => found,
             Err(_) => answer(
@@ -162,10 +163,10 @@ impl SystemResolver {
         })
     }
 
-    /// Resolves the host names of a configuration before it takes effect, except for those that are
-    /// `known`. Host names without an answer in time stay without addresses for now.
-    pub async fn resolve_config(&self, file: &mut Config, known: &ResolvedHosts) {
-        let hosts = file.host_servers().map(|servers| servers.host.clone());
+    /// Resolves the host names of a configuration before it takes effect, except for the names in
+    /// `known`. A name that is not resolved in time has no addresses for now.
+    pub async fn resolve_config(&self, config: &mut Config, known: &ResolvedHosts) {
+        let hosts = config.host_servers().map(|servers| servers.host.clone());
         let hosts: BTreeSet<Host> = hosts.filter(|host| !known.contains_key(host)).collect();
         if hosts.is_empty() {
             return;
@@ -179,8 +180,9 @@ impl SystemResolver {
             .take_until(sleep(FIRST_LOOKUP_TIMEOUT));
         let answers: Vec<_> = answers.collect().await;
         for (host, answer) in answers {
-            let usable = answer.and_then(|answer| file.usable_addresses(&host, &answer.addresses));
-            let pools = file.pools.values_mut();
+            let usable =
+                answer.and_then(|answer| config.usable_addresses(&host, &answer.addresses));
+            let pools = config.pools.values_mut();
             let host_servers = pools.flat_map(|pool| &mut pool.host_servers);
             if let Ok(usable) = usable {
                 for host_servers in host_servers.filter(|host_servers| host_servers.host == host) {

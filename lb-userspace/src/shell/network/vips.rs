@@ -49,8 +49,8 @@ pub struct VipManager {
 }
 
 impl VipManager {
-    /// Starts the task that keeps the VIPs on the first of `interfaces` that exists. There are none
-    /// yet.
+    /// Starts the task that keeps the VIPs on the first of `interfaces` that exists. There are no
+    /// VIPs until the first [`update`](Self::update).
     ///
     /// # Errors
     /// Netlink or a packet socket is not available.
@@ -97,10 +97,10 @@ impl VipManager {
         }
     }
 
-    /// Adds those of the `wanted` VIPs to the NIC that the host does not have.
+    /// Adds each of the `wanted` VIPs to the NIC, unless the host already has it.
     ///
     /// # Errors
-    /// The kernel rejected an address. Others may have been added.
+    /// The kernel rejected an address. Other addresses may have been added.
     pub async fn add_missing(&self, wanted: &BTreeSet<IpAddr>) -> io::Result<()> {
         let missing = self.vips.lock().await.add_missing(wanted).await;
         match missing.map_err(io::Error::other)?.pop_first() {
@@ -109,7 +109,8 @@ impl VipManager {
         }
     }
 
-    /// Returns the problems on this host that keep clients from the VIPs, one sentence each.
+    /// Returns the problems on this host that prevent clients from reaching the VIPs, one sentence
+    /// each.
     pub fn problems(&self) -> Vec<String> {
         self.problems.borrow().clone()
     }
@@ -179,7 +180,8 @@ impl Vips {
         let wanted = self.wanted.clone();
         let missing = match self.add_missing(&wanted).await {
             Ok(missing) => missing,
-            // The VIPs may be there, so keep the list of problems. The next check tries again.
+            // It is unknown whether the VIPs are on the NIC, so keep the list of problems. The next
+            // check tries again.
             Err(error) => return warn!(%error, "cannot read the host's addresses"),
         };
         let present = wanted.into_iter().filter(|vip| !missing.contains_key(vip));
@@ -196,11 +198,12 @@ impl Vips {
         self.report_problems(&missing);
     }
 
-    /// Adds those of the `wanted` VIPs to the NIC that the host does not have. Returns those that
-    /// cannot be added, with the reason.
+    /// Adds each of the `wanted` VIPs to the NIC, unless the host already has it. Returns the VIPs
+    /// that cannot be added, with the reason.
     ///
-    /// While the NIC is missing, another one gets the VIPs. When it is back, they are also added to
-    /// it: for IPv6, the host only answers neighbour solicitations on the NIC with the address.
+    /// While the first NIC is missing, another NIC gets the VIPs. When the first NIC is back, they
+    /// are added to it, too: for IPv6, the host only answers neighbour solicitations on the NIC
+    /// with the address.
     async fn add_missing(
         &mut self,
         wanted: &BTreeSet<IpAddr>,
@@ -242,7 +245,7 @@ impl Vips {
 
     /// Explains why `vip` cannot be added, and how to fix it.
     fn explain_add_error(&self, vip: IpAddr, error: &rtnetlink::Error) -> String {
-        // In the name of a sysctl, a slash stands for the dot of a VLAN interface.
+        // In the name of a sysctl, the dot in the name of a VLAN interface is written as a slash.
         let sysctl_name = self.interface().name.replace('.', "/");
         match error {
             rtnetlink::Error::NetlinkError(error)
@@ -273,7 +276,7 @@ impl Vips {
         }
     }
 
-    /// Logs problems that keep clients from the VIPs, if they have changed.
+    /// Logs problems that prevent clients from reaching the VIPs, if they have changed.
     fn report_problems(&self, missing: &BTreeMap<IpAddr, String>) {
         let name = self.interface().name;
         let link = explain_down(&name, self.link.as_ref());

@@ -1,12 +1,13 @@
-//! Resets stale connections: sends an ACK with an invalid sequence number to both ends. Each end has
-//! to answer, and the kernel program answers with a RST that has the right sequence number. So even
-//! a client that only waits for a reply notices at once that the leader is gone.
+//! Resets stale connections: sends an ACK with an invalid sequence number to both ends. Each end
+//! has to answer, and the kernel program answers with a RST that has the right sequence number. So
+//! even a client that only waits for a reply notices at once that the leader is gone.
 //!
 //! An end that was reset answers the next ACK with a RST. The kernel program stores this in the
 //! forward flow, so the end gets no further ACK.
 //!
-//! A client gets one such ACK, too, if its SYN was not answered: Linux then repeats the SYN at once,
-//! instead of after a second, and the connection is opened on another server.
+//! A client also gets one ACK with an invalid number if its SYN was not answered: Linux then
+//! repeats the SYN at once, instead of after a second, and the connection is opened on another
+//! server.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -27,13 +28,13 @@ use crate::shell::kernel::clock;
 use crate::shell::kernel::tables::Family;
 use crate::shell::network::frame_socket::Frame;
 
-/// Distance between the sequence numbers of two attempts. If the first one is in the receive window
-/// by chance, the next one is not.
+/// Distance between the sequence numbers of two attempts. If one number is in the receive window by
+/// chance, the number of the next attempt is not.
 const SEQUENCE_STRIDE: u32 = 0x5555_5555;
 
 /// Number of buckets that a pass reads in one step. A step is short, because a more urgent pass has
 /// to wait for its end.
-const STEP: u32 = 512;
+const BUCKETS_PER_STEP: u32 = 512;
 
 /// What a pass does with the stale connections of a target.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -47,7 +48,7 @@ pub(super) enum Task {
     Remove,
 }
 
-/// Clients without an answer to their SYN only get an ACK in this attempt.
+/// The only attempt in which clients with an unanswered SYN get an ACK.
 const FIRST_ATTEMPT: Task = Task::Probe { attempt: 0 };
 
 /// A pass through the connection table.
@@ -104,12 +105,12 @@ impl<'a, A: Family> FamilyPass<'a, A> {
             flows,
             targets: flows.targets(),
             half_open_walk: flows.walk_half_open(),
-            walk: flows.walk_in_slices(STEP),
+            walk: flows.walk_in_slices(BUCKETS_PER_STEP),
         }
     }
 
-    /// Processes the next part of the half-open table. Returns the ACKs for clients without an answer
-    /// to their SYN, or `None` at the end.
+    /// Processes the next part of the half-open table. Returns the ACKs for clients without an
+    /// answer to their SYN, or `None` at the end.
     fn step_half_open(
         &mut self,
         tasks: &BTreeMap<TargetId, Task>,
@@ -146,7 +147,7 @@ impl<'a, A: Family> FamilyPass<'a, A> {
             return Ok(None);
         };
         let mut frames = Vec::new();
-        let mut finished = Vec::new();
+        let mut to_remove = Vec::new();
         for (key, flow) in entries {
             let Some(&task) = tasks.get(&flow.target()) else {
                 continue;
@@ -162,13 +163,13 @@ impl<'a, A: Family> FamilyPass<'a, A> {
                 Task::Probe { attempt } if !is_reset(flow.progress(), target.mode()) => {
                     add_probes(self.flows, (key, flow), target, attempt, &mut frames)?;
                 }
-                Task::Probe { .. } | Task::Remove => finished.push(Candidate {
+                Task::Probe { .. } | Task::Remove => to_remove.push(Candidate {
                     key: *key,
                     idle_since: clock::now(),
                 }),
             }
         }
-        self.flows.remove_idle(&finished, &mut CpuMeter::start())?;
+        self.flows.remove_idle(&to_remove, &mut CpuMeter::start())?;
         Ok(Some(frames))
     }
 }
@@ -200,7 +201,7 @@ pub(super) fn probes_for<A: Family>(
 
 /// Adds an ACK for each end that may still have the connection.
 ///
-/// Adds none for a connection without a reply flow (`dsr` and `ipip`). Its next hop to the client
+/// Adds none for a connection without a reply flow (`dsr` and `ipip`). The next hop to its client
 /// is unknown, and the server answers the client directly, not through the balancer.
 pub(super) fn add_probes<A: Family>(
     flows: &FamilyFlows<A>,

@@ -7,7 +7,7 @@ use nix::time::{ClockId, clock_gettime};
 /// The CPU time of a sweep, including system calls.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Cost {
-    /// The total.
+    /// The CPU time of the whole sweep.
     pub cpu: Duration,
     /// The longest slice: one system call and the processing of its result.
     pub longest_slice: Duration,

@@ -23,11 +23,11 @@ use crate::shell::kernel::tables::{Family, socket_address};
 pub struct ConnectionFilter {
     /// Only connections of this service.
     pub service: Option<ServiceId>,
-    /// Only connections to these targets. One server may have several.
+    /// Only connections to these targets. One server may have several targets.
     pub targets: Option<BTreeSet<TargetId>>,
     /// Only connections of clients in this network.
     pub source: Option<IpNet>,
-    /// Only connections from this port of the clients.
+    /// Only connections with this client port.
     pub source_port: Option<u16>,
     /// The sort order.
     pub order: FlowOrder,
@@ -73,11 +73,12 @@ words! {
         Established = "established",
         /// One side has sent a FIN.
         Closing = "closing",
-        /// Closed. The entry stays until its timeout, so that the source port is not reused too early.
+        /// Closed. The entry stays until its timeout, so that the source port is not reused too
+        /// early.
         Closed = "closed",
-        /// The connections of the target were reset. More segments are answered with a RST.
+        /// The connections of the target were reset. Further segments are answered with a RST.
         Stale = "stale",
-        /// The other balancer of a pair forwards it.
+        /// The other balancer of a pair forwards the connection.
         Replicated = "replicated",
     }
 }
@@ -242,12 +243,13 @@ mod tests {
 
     use super::*;
 
-    /// More connections than are kept while reading.
+    /// Number of connections in the test. It is so large that the list is trimmed while it is
+    /// filled.
     const COUNT: u32 = 3 * SLICE as u32 + 1;
     const LIMIT: usize = 3;
 
-    /// Returns the client ports of the first connections of many, which are added in mixed order. A
-    /// connection with a higher port has been idle for longer.
+    /// Adds `COUNT` connections in mixed order, and returns the client ports of the first `LIMIT`
+    /// connections in the sort `order`. A connection with a higher port has been idle for longer.
     fn first_client_ports(order: FlowOrder) -> Vec<u16> {
         let filter = ConnectionFilter {
             service: None,
@@ -268,14 +270,15 @@ mod tests {
                 source_port: Port::new(port as u16),
                 destination_port: Port::new(80),
             };
-            let owner = TargetVersion {
+            let version = TargetVersion {
                 target: TargetId(1),
                 generation: Generation(0),
             };
-            // One second apart, so that the duration of this test does not matter.
+            // The time stamps are one second apart, so that the duration of this test does not
+            // matter.
             let last_seen = now.minus(port * 1000);
             let direction = Direction::Forward;
-            let flow = Flow::new(&key, &key, direction, owner, Hop::default(), last_seen);
+            let flow = Flow::new(&key, &key, direction, version, Hop::default(), last_seen);
             connection_list.add(
                 &filter,
                 (&key, &flow),

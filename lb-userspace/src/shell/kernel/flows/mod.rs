@@ -1,6 +1,6 @@
-//! Removes expired connections, counts open ones and lists them. This has its own thread, which
-//! reads the tables in slices, so that it never blocks the agent. A second thread resets
-//! connections (`resets`), and removes those of a target that was reset.
+//! Removes expired connections, counts open ones and lists them. This work runs in its own thread,
+//! which reads the tables in slices, so that it never blocks the agent. A second thread resets
+//! connections (`resets`), and removes the connections of a target after they were reset.
 //!
 //! The kernel program adds connections, but never removes an open one by itself. The agent decides
 //! which connections have expired (`sweep`), and the kernel program removes them, so that open
@@ -61,8 +61,8 @@ pub struct Sweep {
     pub flows: u64,
     /// Number of entries in PENDING, two for each half-open connection.
     pub pending: u64,
-    /// Percentage of the room for connections that is used: the highest value of FLOWS for IPv4,
-    /// FLOWS for IPv6, and the limit on open connections.
+    /// Percentage of the capacity for connections that is in use. This is the highest of three
+    /// percentages: of FLOWS for IPv4, of FLOWS for IPv6, and of the limit on open connections.
     pub used_percent: u64,
     /// Number of connections that this sweep removed. The other counts still include them.
     pub expired: u64,
@@ -110,7 +110,7 @@ impl FlowSweeper {
     /// Starts the thread for `table`. It calls `on_sweep` with the result of each sweep.
     ///
     /// First resets stale connections of the `adopted` targets, because a previous agent may have
-    /// died before it had finished that.
+    /// died before it had reset all of them.
     ///
     /// # Errors
     /// The thread cannot be started.
@@ -191,7 +191,7 @@ impl SweepWorker {
                 }
                 Ok(Command::ResetClient(client, reply)) => {
                     let _ = reply.send(self.reset_client(client));
-                    // The sweep resets both ends.
+                    // Sweep at once, because the sweep starts the reset of both ends.
                     next_sweep = Instant::now();
                 }
                 Ok(Command::Redirect(neighbour_move)) => self.redirect(&neighbour_move),

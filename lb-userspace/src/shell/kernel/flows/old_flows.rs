@@ -17,7 +17,7 @@ pub(super) struct OldFlows<A: Family> {
 }
 
 impl<A: Family> OldFlows<A> {
-    /// Opens the table. Returns `None` if there is none.
+    /// Opens the table. Returns `None` if no older release has left one.
     pub(super) fn open(datapath: &Datapath) -> Result<Option<Self>, OpenError> {
         if !datapath.is_pinned(A::OLD_FLOWS) {
             return Ok(None);

@@ -4,20 +4,21 @@
 //! the table for too long.
 //!
 //! To find the orphans themselves, the agent has to look up the forward flow of each reply flow. So
-//! it first compares the numbers of both. Reading the table is no snapshot: if connections begin
-//! and end meanwhile, a single sweep may count more reply flows than forward flows. Only orphans
-//! cause this in many sweeps in a row. Targets that answer their clients directly have no reply
-//! flows.
+//! it first compares the numbers of forward and reply flows. The table is not read atomically: if
+//! connections begin and end meanwhile, a single sweep may count more reply flows than forward
+//! flows. Only orphans cause such a surplus in many sweeps in a row. Targets that answer their
+//! clients directly have no reply flows.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use lb_common::tables::target::TargetId;
 
-/// After how many sweeps in a row with more reply flows than forward flows a target is searched for
-/// orphans.
+/// A target is searched for orphans after it had more reply flows than forward flows in this many
+/// sweeps in a row.
 const SWEEPS_IN_A_ROW: u32 = 10;
 
-/// The targets with more reply flows than forward flows, and in how many sweeps in a row.
+/// The targets with more reply flows than forward flows, each with the number of consecutive sweeps
+/// that found this surplus.
 #[derive(Debug, Default)]
 pub(super) struct OrphanDetector(BTreeMap<TargetId, u32>);
 
@@ -54,8 +55,9 @@ mod tests {
     const NAT: TargetId = TargetId(1);
     const DIRECT: TargetId = TargetId(2);
 
-    /// Returns the numbers of the sweeps after which a target is searched, for a list of its
-    /// forward and reply flows in each sweep. A second target never has reply flows.
+    /// Returns the numbers of the sweeps after which a target is searched for orphans. `sweeps` has
+    /// the target's numbers of forward and reply flows in each sweep. A second target never has
+    /// reply flows.
     fn suspicious_sweeps(sweeps: impl Iterator<Item = (u64, u64)>) -> Vec<usize> {
         let mut detector = OrphanDetector::default();
         let mut searches = Vec::new();

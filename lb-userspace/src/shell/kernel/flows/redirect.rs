@@ -1,5 +1,6 @@
 //! Replies are sent to the MAC address that the client's last packet came from. If a gateway fails
-//! over or a client moves, this module also updates it for connections with a silent client.
+//! over or a client moves, this module updates this MAC address in open connections, so that
+//! replies also reach clients that send nothing.
 
 use std::io;
 use std::net::IpAddr;
@@ -12,8 +13,8 @@ use crate::shell::network::next_hops::NeighbourMove;
 
 impl NeighbourMove {
     /// Returns true if this is a reply flow that has to use the new MAC address: the client has
-    /// moved, or it is behind a gateway that has moved. Clients in a network of the NIC have no
-    /// gateway.
+    /// moved, or it is behind a gateway that has moved. Clients in a network that is directly
+    /// connected to the NIC are not behind a gateway.
     fn affects<A: Family>(&self, key: &FlowKey<A>, flow: &Flow<A>) -> bool {
         let client: IpAddr = flow.client_address(key).into();
         let is_neighbour = || self.link_networks.iter().any(|link| link.contains(&client));
@@ -33,15 +34,15 @@ fn redirect_family<A: Family>(
     flows: &mut FamilyFlows<A>,
     neighbour_move: &NeighbourMove,
 ) -> io::Result<usize> {
-    let mut found = Vec::new();
+    let mut affected_keys = Vec::new();
     let mut walk = flows.walk();
     while let Some(entries) = walk.next_slice()? {
         let affected = entries
             .iter()
             .filter(|(key, flow)| neighbour_move.affects(key, flow));
-        found.extend(affected.map(|(key, _)| *key));
+        affected_keys.extend(affected.map(|(key, _)| *key));
     }
-    for key in &found {
+    for key in &affected_keys {
         // Read the flow again, because packets may have changed it in the meantime.
         if let Some(flow) = flows.flow(key)?
             && neighbour_move.affects(key, &flow)
@@ -49,7 +50,7 @@ fn redirect_family<A: Family>(
             flows.set_next_hop_mac(key, neighbour_move.to)?;
         }
     }
-    Ok(found.len())
+    Ok(affected_keys.len())
 }
 
 #[cfg(test)]
@@ -79,7 +80,7 @@ mod tests {
                 source_port: Port::new(80),
                 destination_port: Port::new(5000),
             };
-            let (arrives, leaves) = (
+            let (incoming_key, outgoing_key) = (
                 key([10, 0, 0, 11], [10, 0, 0, 10]),
                 key([10, 0, 0, 100], client),
             );
@@ -89,20 +90,20 @@ mod tests {
                 ..Hop::default()
             };
             let flow = Flow::new(
-                &arrives,
-                &leaves,
+                &incoming_key,
+                &outgoing_key,
                 direction,
                 TargetVersion::default(),
                 hop,
                 Tick(0),
             );
-            neighbour_move.affects(&arrives, &flow)
+            neighbour_move.affects(&incoming_key, &flow)
         };
-        let other = Mac::from([2, 0, 0, 0, 0, 9]);
+        let other_mac = Mac::from([2, 0, 0, 0, 0, 9]);
         assert!(is_affected([192, 0, 2, 7], gateway, 2, Direction::Reply));
         assert!(is_affected([10, 0, 0, 1], gateway, 2, Direction::Reply));
         assert!(!is_affected([10, 0, 0, 7], gateway, 2, Direction::Reply));
-        assert!(!is_affected([192, 0, 2, 7], other, 2, Direction::Reply));
+        assert!(!is_affected([192, 0, 2, 7], other_mac, 2, Direction::Reply));
         assert!(!is_affected([192, 0, 2, 7], gateway, 3, Direction::Reply));
         assert!(!is_affected([192, 0, 2, 7], gateway, 2, Direction::Forward));
     }

@@ -1,9 +1,9 @@
-//! Finds replicated connections that have ended unnoticed, because their balancer failed at the same
-//! time. Both ends get an ACK with an invalid sequence number, which they have to answer.
+//! Finds replicated connections that have ended unnoticed, because their balancer failed at the
+//! same time. Both ends get an ACK with an invalid sequence number, which they have to answer.
 //!
-//! An end without the connection answers with a RST, so the connection is closed here, too. The answer
-//! of a client with the connection removes the mark of the flow: from then on, this balancer forwards
-//! the connection.
+//! An end without the connection answers with a RST, so the connection is closed here, too. If the
+//! client still has the connection, its answer removes the `ReplicaMark` from the flow: from then
+//! on, this balancer forwards the connection.
 
 use std::io;
 
@@ -17,15 +17,15 @@ use crate::shell::kernel::tables::Family;
 use crate::shell::network::frame_socket::{Frame, FrameSocket};
 
 /// Number of buckets that are read in one step.
-const STEP: u32 = 512;
+const BUCKETS_PER_STEP: u32 = 512;
 /// Number of ACKs for each end, because one may be lost.
 const ATTEMPTS: usize = 2;
 
-/// The position in the connection tables.
+/// Sends the ACKs step by step, and stores how far it has got in the connection tables.
 pub struct ReplicaProbes {
     socket: FrameSocket,
     attempt: usize,
-    next: u32,
+    next_bucket: u32,
     is_v6: bool,
 }
 
@@ -38,7 +38,7 @@ impl ReplicaProbes {
         Ok(Self {
             socket: FrameSocket::open()?,
             attempt: 0,
-            next: 0,
+            next_bucket: 0,
             is_v6: false,
         })
     }
@@ -57,22 +57,22 @@ impl ReplicaProbes {
             true => self.add_next(&table.v6, &mut generations, &mut frames)?,
         };
         if has_more {
-            self.next += STEP;
+            self.next_bucket += BUCKETS_PER_STEP;
         } else if !self.is_v6 {
-            (self.next, self.is_v6) = (0, true);
+            (self.next_bucket, self.is_v6) = (0, true);
         } else if self.attempt + 1 < ATTEMPTS {
-            (self.next, self.is_v6) = (0, false);
+            (self.next_bucket, self.is_v6) = (0, false);
             self.attempt += 1;
         } else {
             return Ok(None);
         }
         let count = frames.len();
-        // An ACK that cannot be sent is like a lost one.
+        // Ignore errors: an ACK that cannot be sent is treated like an ACK that is lost.
         let _ = self.socket.send(&frames);
         Ok(Some(count))
     }
 
-    /// Adds the ACKs for the next buckets of a table. Returns false at its end.
+    /// Adds the ACKs for the next buckets of a table. Returns false at the end of the table.
     fn add_next<A: Family>(
         &self,
         flows: &FamilyFlows<A>,
@@ -80,7 +80,7 @@ impl ReplicaProbes {
         frames: &mut Vec<Frame>,
     ) -> io::Result<bool> {
         let mut entries = Vec::new();
-        let has_more = flows.read(self.next, STEP, &mut entries);
+        let has_more = flows.read(self.next_bucket, BUCKETS_PER_STEP, &mut entries);
         let mut targets = flows.targets();
         for (key, flow) in &entries {
             if flow.direction() == Direction::Forward

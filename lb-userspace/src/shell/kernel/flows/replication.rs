@@ -1,5 +1,5 @@
-//! Connections of a pair of balancers: reads those that this balancer forwards, and adds those that
-//! the other one forwards.
+//! Replicates connections between the two balancers of a pair: reads the connections that this
+//! balancer forwards, and adds the connections that the other balancer forwards.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -54,13 +54,13 @@ impl Reports {
 /// Connections that this balancer does not report.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Excluded {
-    /// None: only this balancer forwards packets.
+    /// No connection is excluded, because only this balancer forwards packets.
     Nothing,
-    /// Open connections that the balancer with this connection table has reported. If both
-    /// balancers forward packets, a FIN may reach only this balancer, so closing connections are
-    /// still reported.
+    /// Open connections that the balancer with this table ID has reported. If both balancers
+    /// forward packets, a FIN may reach only this balancer, so closing connections are still
+    /// reported.
     OpenFrom(u32),
-    /// All connections that the balancer with this connection table has reported.
+    /// All connections that the balancer with this table ID has reported.
     AllFrom(u32),
 }
 
@@ -103,7 +103,7 @@ impl ConnectionReader {
         })
     }
 
-    /// Returns a number for the connection tables. It changes if they are created anew.
+    /// Returns the ID of the connection tables. It changes if they are recreated.
     pub fn table_id(&self) -> u32 {
         self.table.v4.table_id() ^ self.table.v6.table_id().rotate_left(1)
     }
@@ -246,9 +246,9 @@ impl<'a> Reporter<'a> {
 /// Reads the ring buffer CHANGES of one address family.
 struct ChangeReader {
     ring: Mapped<u64>,
-    /// Number of the next change.
+    /// Sequence number of the next change to read.
     next: u32,
-    /// Number of changes at the last call.
+    /// How many changes the kernel program had counted at the last call of `read`.
     count: u32,
 }
 
@@ -265,7 +265,7 @@ impl ChangeReader {
         })
     }
 
-    fn word(&self, index: u32) -> u64 {
+    fn read_word(&self, index: u32) -> u64 {
         let Some(word) = self.ring.get(index) else {
             return 0;
         };
@@ -273,21 +273,21 @@ impl ChangeReader {
         unsafe { word.read_volatile() }
     }
 
-    /// Returns the buckets with changes between the two previous calls. `None`: the kernel program
-    /// has overwritten some of them.
+    /// Returns the buckets that changed between the two previous calls. Returns `None` if the
+    /// kernel program has already overwritten some of these changes in the ring buffer.
     ///
     /// The kernel program counts a change before it writes it. So this function only reads changes
-    /// that were counted at the last call. The others may not be written yet.
+    /// that were counted at the last call. Newer changes may not be written yet.
     fn read(&mut self) -> Option<BTreeSet<u32>> {
         let (start, end) = (self.next, self.count);
-        self.count = self.word(0) as u32;
+        self.count = self.read_word(0) as u32;
         self.next = end;
         let numbers = (0..end.wrapping_sub(start)).map(|offset| start.wrapping_add(offset));
         let buckets = numbers
             .take(CHANGES_CAPACITY as usize)
-            .filter_map(|number| (self.word(change_index(number)) as u32).checked_sub(1));
+            .filter_map(|number| (self.read_word(change_index(number)) as u32).checked_sub(1));
         let buckets = buckets.collect();
-        let newest = self.word(0) as u32;
+        let newest = self.read_word(0) as u32;
         (newest.wrapping_sub(start) <= CHANGES_CAPACITY).then_some(buckets)
     }
 }
@@ -302,8 +302,8 @@ pub struct RejectedConnections {
 }
 
 impl RejectedConnections {
-    /// Returns the reasons with the number of connections. They are for the operator of the other
-    /// balancer, so "the other balancer" is this one.
+    /// Returns the reasons with the number of connections. The texts are shown to the operator of
+    /// the peer, so "the other balancer" in them means this balancer.
     #[must_use]
     pub fn reasons(self) -> Vec<(String, u64)> {
         let reasons = [
@@ -380,8 +380,8 @@ impl ConnectionWriter {
         Ok(())
     }
 
-    /// Adds or updates connections that the other balancer has reported. `targets` has the targets
-    /// of this balancer, by the target ID of the other one.
+    /// Adds or updates connections that the other balancer has reported. `targets` maps the target
+    /// IDs of the other balancer to the targets of this balancer.
     ///
     /// # Errors
     /// A system call fails.
@@ -505,16 +505,17 @@ fn remove_unreported<A: Family>(
     generations: &mut Generations<'_>,
     start: Tick,
 ) -> io::Result<u64> {
-    /// The other balancer may not know younger connections yet.
+    /// Minimum idle time of a connection that was never reported. The other balancer may not know
+    /// more recent connections yet.
     const AGE_MIN: Duration = Duration::from_secs(5);
-    let not_recent = time_before(start, AGE_MIN);
+    let recent_after = time_before(start, AGE_MIN);
     let mut ended = Vec::new();
     let mut walk = flows.walk();
     while let Some(entries) = walk.next_slice()? {
         for (key, flow) in entries {
             let is_reported = match ReplicaMark::of(flow) {
                 Some(mark) => !start.is_after(mark.reported),
-                None => flow.last_seen.is_after(not_recent),
+                None => flow.last_seen.is_after(recent_after),
             };
             // Connections of a target that was reset are removed by `resets`, and closed ones after
             // their timeout.
@@ -523,14 +524,15 @@ fn remove_unreported<A: Family>(
                 && !flow.progress().is_closed()
                 && !generations.is_stale(flow)?
             {
-                let is_recent = flow.last_seen.is_after(not_recent);
-                // If a packet passes in the meantime, the connection continues here.
+                let is_recent = flow.last_seen.is_after(recent_after);
+                // If a packet passes in the meantime, the connection is not removed, and this
+                // balancer forwards it.
                 ended.push(Candidate {
                     key: *key,
                     idle_since: if is_recent {
                         flow.last_seen
                     } else {
-                        not_recent
+                        recent_after
                     },
                 });
             }

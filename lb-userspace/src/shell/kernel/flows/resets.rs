@@ -2,10 +2,10 @@
 //! that were idle for too long. `ack_probes` makes both ends of each connection send a segment, and
 //! the kernel program answers with a RST.
 //!
-//! This has its own thread, so that clients of a dead leader do not have to wait until a sweep or a
-//! list of a million connections is finished. They do not wait for the resets of other targets,
-//! either: the connections of a former leader come first, and a pass that has sent many ACKs waits
-//! for a pass that has sent fewer.
+//! This work runs in its own thread, so that clients of a dead leader do not have to wait until a
+//! sweep or a list of a million connections is finished. They do not wait for the resets of other
+//! targets, either: the connections of a former leader come first, and a pass that has sent many
+//! ACKs waits for a pass that has sent fewer.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -22,16 +22,17 @@ use super::table::FlowMaps;
 use crate::shell::kernel::worker::Worker;
 use crate::shell::network::frame_socket::{Frame, FrameSocket, is_nic_missing};
 
-/// When a connection is reset after the request, and when it is removed. Each reset is attempted
-/// several times, because an ACK may be lost or not answered.
+/// The times of the attempts to reset a connection, counted from the request. The last entry is the
+/// time when the connection is removed. Each reset is attempted several times, because an ACK may
+/// be lost or not answered.
 const SCHEDULE: [Duration; 5] = [
     Duration::ZERO,
     Duration::from_millis(700),
     Duration::from_millis(2000),
     Duration::from_millis(4000),
-    REMOVAL,
+    REMOVAL_DELAY,
 ];
-const REMOVAL: Duration = Duration::from_millis(5000);
+const REMOVAL_DELAY: Duration = Duration::from_millis(5000);
 
 /// Minimum number of attempts, if a pass takes longer than the whole schedule.
 const ATTEMPTS_MIN: usize = 2;
@@ -42,11 +43,11 @@ const PAUSE_MIN: Duration = Duration::from_millis(700);
 
 /// Pause before an attempt is repeated because some ACKs could not be sent.
 const UNSENT_PAUSE: Duration = Duration::from_secs(1);
-/// How long such attempts are repeated.
+/// How long an attempt is repeated if some of its ACKs cannot be sent.
 const UNSENT_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Number of ACKs after which a pass waits for a pass that has sent fewer.
-const BURST: usize = 1 << 12;
+const ACKS_PER_TURN: usize = 1 << 12;
 
 /// Number of expired connections that are reset in one step.
 const EXPIRED_STEP: usize = 256;
@@ -111,7 +112,8 @@ impl FlowResets {
         self.0.send(Request::Targets(urgency, targets));
     }
 
-    /// Resets connections that have expired. The caller repeats this until it removes them.
+    /// Resets connections that have expired. The caller must pass the connections again after each
+    /// sweep, until it has removed them.
     pub(super) fn reset_expired(&self, connections: ExpiredConnections) {
         self.0.send(Request::Expired(connections));
     }
@@ -154,7 +156,7 @@ impl TargetReset {
             return Some(self);
         }
         self.attempts += 1;
-        if self.attempts >= ATTEMPTS_MIN && now >= self.requested + REMOVAL {
+        if self.attempts >= ATTEMPTS_MIN && now >= self.requested + REMOVAL_DELAY {
             self.attempts = self.attempts.max(SCHEDULE.len() - 1);
         }
         let due = self.requested + *SCHEDULE.get(self.attempts)?;
@@ -174,9 +176,9 @@ struct Pass<'a> {
 }
 
 impl Pass<'_> {
-    /// Returns a sort key: the pass with the lowest one continues.
+    /// Returns a sort key: the pass with the lowest key takes the next step.
     const fn rank(&self) -> (Urgency, usize) {
-        (self.urgency, self.sent / BURST)
+        (self.urgency, self.sent / ACKS_PER_TURN)
     }
 }
 
@@ -190,7 +192,8 @@ struct ResetWorker<'a> {
     next_due: BTreeMap<Urgency, Instant>,
     passes: Vec<Pass<'a>>,
     expired: ExpiredConnections,
-    /// Number of lists of expired connections so far.
+    /// Number of lists of expired connections that were received. It serves as the attempt number,
+    /// so that the ACKs for each list have a different sequence number.
     expired_lists: usize,
 }
 
@@ -305,7 +308,7 @@ impl ResetWorker<'_> {
         let ExpiredConnections { v4, v6 } = &mut self.expired;
         let v4 = v4.split_off(v4.len().saturating_sub(EXPIRED_STEP));
         let v6 = v6.split_off(v6.len().saturating_sub(EXPIRED_STEP));
-        // If an ACK cannot be sent, the next list has its connection again.
+        // If an ACK cannot be sent, its connection is tried again with the next list.
         send(
             &self.socket,
             &probes_for(&self.table.v4, &v4, self.expired_lists)?,
@@ -325,7 +328,8 @@ fn send(socket: &FrameSocket, frames: &[Frame]) -> bool {
         Ok(()) => true,
         Err((unsent, error)) => {
             debug!(unsent, %error, "cannot send ACKs to reset connections");
-            // If the NIC is created again, it has another index.
+            // Another attempt cannot succeed if the NIC is missing: a recreated NIC has another
+            // index.
             is_nic_missing(&error)
         }
     }
@@ -353,7 +357,7 @@ mod tests {
         let mut reset = TargetReset::new(Urgency::Other, Instant::now());
         for attempt in 0..2 {
             assert_eq!(reset.task(), Task::Probe { attempt });
-            reset = reset.after_pass(true, reset.due + REMOVAL).unwrap();
+            reset = reset.after_pass(true, reset.due + REMOVAL_DELAY).unwrap();
         }
         assert_eq!(reset.task(), Task::Remove);
     }

@@ -22,20 +22,20 @@ use crate::config::{OnIdle, Service, Timeouts};
 use crate::shell::kernel::clock;
 use crate::shell::kernel::tables::Family;
 
-/// Maximum number of connections of a family that one sweep removes, and also of half-open ones and
-/// of repeated resets.
-/// This limits a sweep to about 0.2 s of CPU time if many connections expire at once.
+/// Maximum number of connections that one sweep removes in each address family. The same limit
+/// applies separately to half-open connections, and to connections that are reset again. This
+/// limits a sweep to about 0.2 s of CPU time if many connections expire at once.
 const MAX_REMOVED: usize = 1 << 17;
 
-/// How long a connection stays after its idle timeout, so that both ends can be sent a RST. Also the
-/// timeout of a stale handshake.
+/// How long a connection stays after its idle timeout, so that both ends can be sent a RST. Also
+/// the timeout of a stale handshake.
 const STALE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// If clients have sent packets in this time, this balancer is forwarding. Longer than the time
 /// between two sweeps.
 const FORWARDING_TIME: Duration = Duration::from_secs(2);
 
-/// After which time without a segment connections are removed.
+/// How long connections may stay without a segment before they are removed.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct FlowTimeouts {
     /// Timeouts of closed, reset and half-open connections.
@@ -45,7 +45,7 @@ pub struct FlowTimeouts {
 }
 
 impl FlowTimeouts {
-    /// Returns after which time without a segment a connection expires, and what happens then.
+    /// Returns how long a connection may stay without a segment, and what happens when it expires.
     fn timeout(&self, service: ServiceId, progress: Progress) -> (Duration, OnIdle) {
         let idle = self.idle.get(&service).copied();
         // The service may have been removed from the configuration.
@@ -80,7 +80,8 @@ pub(super) fn sweep(
     v6.add_to(&mut sweep);
     let open = sweep.open_connections.values().sum::<u64>();
     sweep.forwarded = open.saturating_sub(sweep.replicated);
-    // Each open connection has two flows. Only families in use have room for them.
+    // Each open connection has two flows. Use the larger table, because the table of an unused
+    // address family is tiny.
     let open_max = table.v4.capacity.max(table.v6.capacity) / 2;
     let open_percent = percent(open, open_max);
     sweep.used_percent = v4_percent.max(v6_percent).max(open_percent);
@@ -92,7 +93,7 @@ pub(super) fn sweep(
     Ok((sweep, to_reset))
 }
 
-/// Returns the percentage of `room` that is used.
+/// Returns `used` as a percentage of `capacity`.
 fn percent(used: u64, capacity: u64) -> u64 {
     used * 100 / capacity.max(1)
 }
@@ -168,7 +169,8 @@ fn sweep_family<A: Family>(
     }
     // The kernel program also checks the reply flow before it removes a connection.
     counts.sweep.expired = flows.remove_idle(&expired, meter)?;
-    // If none has expired, all of them had recent replies, so the next sweep can wait.
+    // If no candidate was removed or reset, all candidates had recent replies, so the next sweep
+    // can wait.
     counts.sweep.has_more_expired &= counts.sweep.expired > 0 || to_reset.len() > still_to_reset;
     if !suspects.is_empty() {
         remove_orphans(
@@ -203,8 +205,8 @@ pub(super) fn time_before(now: Tick, duration: Duration) -> Tick {
     now.minus(ticks)
 }
 
-/// Removes reply flows of `suspects` without a forward flow. They remain if the kernel program
-/// could only remove one of the two flows (docs/adr/0012).
+/// Removes reply flows that belong to the targets in `suspects` and have no forward flow. Such a
+/// flow remains if the kernel program could only remove one of the two flows (docs/adr/0012).
 fn remove_orphans<A: Family>(
     flows: &FamilyFlows<A>,
     suspects: &BTreeSet<TargetId>,
@@ -302,7 +304,8 @@ impl SweepCounts {
         &mut self.counts[index]
     }
 
-    /// Counts a flow. `recent` is the time after which a segment is a recent one.
+    /// Counts a flow. A client segment after the time `recent` shows that this balancer is
+    /// forwarding.
     fn count_flow<A: Address>(&mut self, flow: &Flow<A>, stale: bool, recent: Tick) {
         self.sweep.flows += 1;
         let count = self.target_mut(flow.target());
@@ -326,7 +329,7 @@ impl SweepCounts {
         }
     }
 
-    /// Returns the count that `of` selects, for each target where it is not zero.
+    /// Returns the count that `select_count` selects for each target, unless the count is zero.
     fn per_target(&self, select_count: impl Fn(&TargetFlows) -> u64) -> BTreeMap<TargetId, u64> {
         let counts = (0..)
             .map(TargetId)

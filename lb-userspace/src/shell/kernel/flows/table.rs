@@ -45,7 +45,7 @@ pub(super) struct FamilyFlows<A: Family> {
     pub(super) capacity: u64,
     /// Finds targets with orphaned reply flows.
     pub(super) orphan_detector: OrphanDetector,
-    /// The program that removes connections. `None` if the family has none.
+    /// The program that removes connections. `None` if the family is not in use.
     reaper: Option<ProgramFd>,
 }
 
@@ -65,8 +65,9 @@ impl FlowMaps {
 }
 
 impl FlowMaps {
-    /// Returns true if the handshake of this connection has ended, and it was not closed or reset. A
-    /// client may open a new connection from the port of a closed one.
+    /// Returns true if the connection has finished its handshake, and was not closed or reset. A
+    /// closed connection does not count, because the client may reuse its port for a new
+    /// connection.
     pub fn is_open(&self, connection: Connection) -> bool {
         let mut generations = Generations::of(&self.generations);
         self.v4.is_open(connection, &mut generations)
@@ -80,7 +81,8 @@ impl FlowMaps {
 }
 
 impl<A: Family> FamilyFlows<A> {
-    /// Makes the connection stale, if it is in this table, because an operator resets it.
+    /// Marks a connection as reset by an operator, which makes it stale. Does nothing if the
+    /// connection is not in this table.
     pub(super) fn reset_connection(&mut self, connection: Connection) -> io::Result<()> {
         let Some(key) = forward_key(connection) else {
             return Ok(());
@@ -121,13 +123,13 @@ impl<A: Family> FamilyFlows<A> {
         })
     }
 
-    /// Returns a number for FLOWS, which changes if it is created anew.
+    /// Returns the ID of FLOWS, which changes if the table is recreated.
     pub(super) fn table_id(&self) -> u32 {
         self.flows.id()
     }
 
-    /// Appends the entries of up to `count` buckets of FLOWS, from `first` on, to `entries`. Returns
-    /// false if there are no such buckets.
+    /// Appends the entries of up to `count` buckets of FLOWS, from `first` on, to `entries`.
+    /// Returns false if there are no such buckets.
     pub(super) fn read(
         &self,
         first: u32,
@@ -164,8 +166,8 @@ impl<A: Family> FamilyFlows<A> {
         }
     }
 
-    /// Returns the targets of flows. They are cached, so use this only for one iteration over the
-    /// table.
+    /// Returns a cache for looking up the targets of flows. It is never refreshed, so use it for
+    /// only one iteration over the table.
     pub(super) const fn targets(&self) -> TargetCache<'_, Target<A>> {
         TargetCache::of(&self.targets)
     }
@@ -190,8 +192,8 @@ impl<A: Family> FamilyFlows<A> {
         Ok(())
     }
 
-    /// Makes a connection stale if it is still idle in both directions, so that both ends are reset.
-    /// `reply_key` is the key of its reply flow. Returns false if it is not idle.
+    /// Makes a connection stale if it is still idle in both directions, so that both ends are
+    /// reset. `reply_key` is the key of its reply flow. Returns false if it is not idle.
     pub(super) fn expire_idle(
         &mut self,
         candidate: &Candidate<A>,
@@ -209,8 +211,8 @@ impl<A: Family> FamilyFlows<A> {
         Ok(true)
     }
 
-    /// Makes a connection stale, so that the next sweep resets both ends. `keys` are the keys of its
-    /// flows.
+    /// Makes a connection stale, so that the next sweep resets both ends. `keys` are the keys of
+    /// its flows.
     pub(super) fn reset(
         &mut self,
         keys: [&FlowKey<A>; 2],
@@ -229,11 +231,11 @@ impl<A: Family> FamilyFlows<A> {
         Ok(())
     }
 
-    /// Removes those of `candidates` that are idle in both directions, and idle half-open ones.
-    /// Returns how many were removed.
+    /// Removes the `candidates` that are idle in both directions. Candidates may also be half-open
+    /// connections. Returns how many were removed.
     ///
-    /// The kernel program does this, because it cannot be killed. If this process were killed while
-    /// it removes an entry, a part of the table would stay locked.
+    /// The kernel program removes the entries, because it cannot be killed. If this process were
+    /// killed while it removes an entry, a part of the table would stay locked.
     pub(super) fn remove_idle(
         &self,
         candidates: &[Candidate<A>],
@@ -262,13 +264,13 @@ fn forward_key<A: Family>(Connection { client, service }: Connection) -> Option<
     })
 }
 
-/// Opens a table by the names of its maps.
+/// Opens a table by the names of its two maps: the buckets and the control data.
 fn open<A: Family, V: TableValue>(
     datapath: &Datapath,
-    [lines, control]: [&'static str; 2],
+    [buckets, control]: [&'static str; 2],
 ) -> Result<Table<A, V>, OpenError> {
-    let (lines, control) = (datapath.reopen_map(lines)?, datapath.reopen_map(control)?);
-    Table::open(&lines, &control).map_err(OpenError::Flows)
+    let (buckets, control) = (datapath.reopen_map(buckets)?, datapath.reopen_map(control)?);
+    Table::open(&buckets, &control).map_err(OpenError::Flows)
 }
 
 /// A flow or a half-open connection with its key.

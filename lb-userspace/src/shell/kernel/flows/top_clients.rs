@@ -1,4 +1,5 @@
-//! Finds the clients with the most connections, in little memory for any number of clients.
+//! Finds the clients with the most connections. Needs little memory, however many clients there
+//! are.
 
 use std::cmp::Reverse;
 use std::collections::HashMap;
@@ -57,8 +58,8 @@ mod tests {
         for number in (0..MAX_CLIENTS).chain([7, 9, 7]) {
             clients.add(client(number));
         }
-        let most = [(client(7), 3), (client(9), 2), (client(0), 1)];
-        assert_eq!(clients.top(3), most);
+        let expected_top = [(client(7), 3), (client(9), 2), (client(0), 1)];
+        assert_eq!(clients.top(3), expected_top);
     }
 
     #[test]

@@ -78,7 +78,7 @@ pub(super) struct AttachContext<'a> {
     pub(super) interfaces: &'a [Interface],
     pub(super) pins: &'a Path,
     pub(super) interface_claim: &'a InterfaceClaim,
-    /// Processes in this cgroup are steered in `connect()`.
+    /// When a process in this cgroup calls `connect()` for a VIP, it is steered to a server.
     pub(super) cgroup: Option<&'a Cgroup>,
 }
 
@@ -86,10 +86,10 @@ pub(super) struct AttachContext<'a> {
 /// links, and creates and pins missing links.
 ///
 /// Programs at other hooks or NICs are detached afterwards. Until then, two programs process the
-/// same packets with the same tables. This is harmless, because a packet that one of them has sent
-/// does not reach the other.
+/// same packets with the same tables. This is harmless, because a packet that one program has
+/// forwarded does not reach the other program.
 ///
-/// If a program cannot be attached, the links that were created before are removed again.
+/// If a program cannot be attached, the links that this call has already created are removed.
 pub(super) async fn attach(
     ebpf: &mut Ebpf,
     attach_points: &[AttachPoint],
@@ -266,7 +266,8 @@ impl Program<'_> {
     /// Attaches the program in front of all others, then removes the old link at `pin`.
     fn reattach_first(&mut self, interface: &Interface, pin: &Path) -> Result<(), OpenError> {
         let link = self.attach_new_link(interface)?;
-        // This name is free, because no interface name ends with a colon.
+        // Pin the new link under a temporary name first. The name is free, because no interface
+        // name ends with a colon.
         let mut new = pin.to_owned().into_os_string();
         new.push(":");
         let new = PathBuf::from(new);
@@ -275,19 +276,19 @@ impl Program<'_> {
     }
 
     fn replace_in_link(&mut self, pin: &Path) -> Result<(), OpenError> {
-        let adopt = |source| OpenError::Adopt {
+        let adopt_error = |source| OpenError::Adopt {
             path: pin.to_owned(),
             source,
         };
-        let pinned = FdLink::from(PinnedLink::from_pin(pin).map_err(adopt)?);
-        // The pinned link stays attached without our own handle.
+        let pinned = FdLink::from(PinnedLink::from_pin(pin).map_err(adopt_error)?);
+        // The pinned link stays attached after our own handle is dropped.
         match self {
             Self::Xdp(program, _) => {
-                let id = program.attach_to_link(XdpLink::try_from(pinned).map_err(adopt)?)?;
+                let id = program.attach_to_link(XdpLink::try_from(pinned).map_err(adopt_error)?)?;
                 drop(program.take_link(id)?);
             }
             Self::Tc(program, _) => {
-                let link = SchedClassifierLink::try_from(pinned).map_err(adopt)?;
+                let link = SchedClassifierLink::try_from(pinned).map_err(adopt_error)?;
                 let id = program.attach_to_link(link)?;
                 drop(program.take_link(id)?);
             }
@@ -296,7 +297,7 @@ impl Program<'_> {
     }
 
     fn attach_new_link(&mut self, interface: &Interface) -> Result<FdLink, ProgramError> {
-        let no_link = |_| ProgramError::UnexpectedProgramType;
+        let wrong_link_type = |_| ProgramError::UnexpectedProgramType;
         match self {
             Self::Xdp(program, hook) => {
                 let mode = match hook {
@@ -304,7 +305,7 @@ impl Program<'_> {
                     _ => XdpMode::Driver,
                 };
                 let id = program.attach_to_if_index(interface.index, mode)?;
-                FdLink::try_from(program.take_link(id)?).map_err(no_link)
+                FdLink::try_from(program.take_link(id)?).map_err(wrong_link_type)
             }
             Self::Tc(program, direction) => {
                 let order = TcAttachOptions::TcxOrder(LinkOrder::first());
@@ -313,13 +314,13 @@ impl Program<'_> {
                     TcDirection::Egress => TcAttachType::Egress,
                 };
                 let id = program.attach_with_options(&interface.name, direction, order)?;
-                FdLink::try_from(program.take_link(id)?).map_err(no_link)
+                FdLink::try_from(program.take_link(id)?).map_err(wrong_link_type)
             }
         }
     }
 
     /// Returns true if the kernel does not support tcx links. It then returns EINVAL for the
-    /// unknown attach type. The kernel version is no criterion, because distributions backport
+    /// unknown attach type. The kernel version would be unreliable, because distributions backport
     /// features.
     fn lacks_tcx(&self, error: &ProgramError) -> bool {
         matches!(self, Self::Tc(..)) && os_error(error) == Some(libc::EINVAL)
@@ -339,7 +340,7 @@ impl Program<'_> {
         filter.attach(name, program.fd()?, interface_claim).await
     }
 
-    /// Converts an error of the kernel while attaching.
+    /// Converts the kernel's error from a failed attachment to an `OpenError`.
     fn attach_error(&self, source: ProgramError, interface: &Interface) -> OpenError {
         let interface = interface.name.clone();
         match (os_error(&source), self) {

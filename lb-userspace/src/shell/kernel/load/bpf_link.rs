@@ -18,7 +18,7 @@ use super::tc_filter::TcDirection;
 use crate::shell::kernel::bpf_syscall::{bpf, empty_attr};
 use crate::shell::network::next_hops::connect;
 
-/// Maximum number of programs on one side of a NIC (`BPF_MPROG_MAX`).
+/// Maximum number of programs for one direction of a NIC (`BPF_MPROG_MAX`).
 const PROGRAMS_MAX: usize = 64;
 
 /// The program and the NIC of a link.
@@ -31,8 +31,8 @@ pub(super) struct Attachment {
 }
 
 impl Attachment {
-    /// Returns true if the link is attached in this network namespace. The index alone is not
-    /// enough to know, because NICs of other namespaces may have the same one.
+    /// Returns true if the link is attached in this network namespace. The index of the NIC does
+    /// not show this, because a NIC in another namespace may have the same index.
     pub(super) async fn is_in_this_namespace(self) -> bool {
         let Some(nic) = self.nic else { return false };
         let attached = attached_programs(nic).await;
@@ -82,14 +82,14 @@ impl Link {
 
     /// Returns the attached program and its NIC.
     pub(super) fn attachment(&self) -> io::Result<Attachment> {
-        // SAFETY: the structure only has numbers.
+        // SAFETY: all fields of the structure are integers, so zero is a valid value.
         let mut info: bpf_link_info = unsafe { std::mem::zeroed() };
         let mut attr = empty_attr();
         attr.info.bpf_fd = self.0.as_raw_fd() as u32;
         attr.info.info_len = size_of::<bpf_link_info>() as u32;
         attr.info.info = std::ptr::from_mut(&mut info) as u64;
         bpf(bpf_cmd::BPF_OBJ_GET_INFO_BY_FD, &mut attr)?;
-        // SAFETY: the index is at the same place for XDP and tcx.
+        // SAFETY: `ifindex` has the same offset in the union for XDP and tcx links.
         let nic = unsafe { info.__bindgen_anon_1.xdp.ifindex };
         Ok(Attachment {
             program: info.prog_id,
@@ -158,8 +158,8 @@ pub(super) async fn attached_programs(nic: u32) -> io::Result<BTreeSet<u32>> {
     Ok(programs)
 }
 
-/// Returns the IDs of the programs with a tcx link on one side of a NIC, in the order in which they
-/// see packets. Empty if the kernel does not support tcx.
+/// Returns the IDs of the programs with a tcx link for one direction of a NIC, in the order in
+/// which they see packets. Empty if the kernel does not support tcx.
 pub(super) fn tcx_programs(nic: u32, direction: TcDirection) -> io::Result<Vec<u32>> {
     let hook = match direction {
         TcDirection::Ingress => bpf_attach_type::BPF_TCX_INGRESS,

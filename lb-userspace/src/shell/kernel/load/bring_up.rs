@@ -39,7 +39,7 @@ pub(super) async fn bring_up(
     loop {
         let hook = choice.hook;
         match bring_up_with_hook(hook, config, context).await {
-            Ok(mut up) => {
+            Ok(mut datapath) => {
                 info!(%hook, why = choice.reason, "the data path is attached");
                 if let Some(interface) = veth_without_replies(hook, virtual_links) {
                     warn!(
@@ -47,9 +47,9 @@ pub(super) async fn bring_up(
                         "clients may get no answer: native XDP on a veth loses the frames that it \
                          sends, unless the other end has an XDP program, too; set hook = \"tc\""
                     );
-                    up.lossy_interface = Some(interface.to_owned());
+                    datapath.lossy_interface = Some(interface.to_owned());
                 }
-                return Ok(up);
+                return Ok(datapath);
             }
             Err(error) => choice = choice.next_after(error)?,
         }
@@ -63,8 +63,9 @@ fn attach_points(hook: Hook, config: &Config, context: AttachContext<'_>) -> Vec
         return Vec::new();
     }
     let mut services = config.services.values();
-    let local = services.any(|service| service.mode == Mode::Local);
-    let egress = (local || AttachPoint::Egress.is_attached(context)).then_some(AttachPoint::Egress);
+    let has_local_servers = services.any(|service| service.mode == Mode::Local);
+    let egress = (has_local_servers || AttachPoint::Egress.is_attached(context))
+        .then_some(AttachPoint::Egress);
     [AttachPoint::Ingress(hook)]
         .into_iter()
         .chain(egress)
@@ -109,10 +110,10 @@ async fn bring_up_with_hook(
             .extend([AttachPoint::Ingress(hook), AttachPoint::Egress].map(AttachPoint::program));
     }
     let socket_programs = sockets::required_programs(context.cgroup, context.pins);
-    let may_fail = context
+    let is_steering_optional = context
         .cgroup
         .is_some_and(|cgroup| cgroup.host_network_only);
-    if !may_fail {
+    if !is_steering_optional {
         programs.extend(&socket_programs);
     }
     object::load_programs(&mut ebpf, &programs)?;
@@ -123,7 +124,7 @@ async fn bring_up_with_hook(
     attach(&mut ebpf, &attach_points, context).await?;
     flows.0.set_in_use();
     flows.1.set_in_use();
-    let steers_connections = match may_fail {
+    let steers_connections = match is_steering_optional {
         true => {
             let loaded = object::load_programs(&mut ebpf, &socket_programs);
             let attached =

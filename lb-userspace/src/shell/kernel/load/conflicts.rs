@@ -1,7 +1,8 @@
 //! Finds other programs on our NICs that would process the same packets.
 //!
-//! These are other load balancers, and an lb with its pins on another bpffs: two lb on one NIC
-//! reset each other's connections. Programs that handle other packets do no harm.
+//! Such a program belongs to another load balancer, or to another instance of lb with its pins on
+//! another bpffs. Two instances of lb on one NIC reset each other's connections. Programs that
+//! handle other packets do no harm.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -29,10 +30,10 @@ use crate::shell::kernel::bpf_syscall;
 /// A map that all programs of lb use, and no other program has.
 const LB_MAP_NAME: &[u8] = b"GENERATIONS";
 
-/// Detaches the programs of dead agents from the NICs. All others stay attached.
+/// Detaches the programs of dead agents from the NICs. All other programs stay attached.
 ///
-/// Without `CAP_SYS_ADMIN`, the owner and the effect of a program cannot be found out. A conflict
-/// then shows when our own program is attached.
+/// Without `CAP_SYS_ADMIN`, the owner and the effect of a program cannot be determined. A conflict
+/// is then only detected when our own program is attached.
 ///
 /// # Errors
 /// [`OpenError::ServedElsewhere`] if a running agent attached a program.
@@ -104,7 +105,8 @@ fn detach(program: &ProgramInfo, interface: &Interface) {
 }
 
 /// Returns an error if an XDP program redirects packets that clients send to a VIP. Such a program
-/// sees packets before our hooks. TC programs are no problem, because ours is the first one there.
+/// sees packets before our hooks. TC programs are no problem, because lb attaches its own TC
+/// program in front of them.
 fn check_other_balancer(
     config: &Config,
     program: &ProgramInfo,
@@ -132,7 +134,8 @@ fn check_other_balancer(
     Ok(())
 }
 
-/// Returns a packet of a client to a service, from a documentation address (RFC 5737, RFC 3849).
+/// Returns a packet from a client to a service. The client has an address that is reserved for
+/// documentation (RFC 5737, RFC 3849).
 fn test_frame(listen: SocketAddr) -> Vec<u8> {
     const CLIENT_V4: Ipv4Addr = Ipv4Addr::new(192, 0, 2, 1);
     const CLIENT_V6: Ipv6Addr = Ipv6Addr::new(0x2001, 0xdb8, 0, 0, 0, 0, 0, 1);

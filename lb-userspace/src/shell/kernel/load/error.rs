@@ -31,7 +31,7 @@ pub enum OpenError {
     UnknownCgroup {
         /// The cgroup as it is configured.
         path: String,
-        /// The directory where it should be.
+        /// The directory that the cgroup would have if it existed.
         directory: PathBuf,
     },
     /// The programs cannot be attached to the cgroup.
@@ -78,7 +78,7 @@ pub enum OpenError {
     PinsRemoved {
         /// The directory.
         path: PathBuf,
-        /// The first error because of that.
+        /// The first error that the removal caused.
         source: Box<Self>,
     },
     /// Another agent serves the NIC.

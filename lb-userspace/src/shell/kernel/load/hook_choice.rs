@@ -170,7 +170,7 @@ mod tests {
     }
 
     #[test]
-    fn errors_of_every_hook_have_no_fallback() {
+    fn errors_that_do_not_depend_on_the_hook_have_no_fallback() {
         let refused = |program: &str| OpenError::VerifierRejected {
             program: program.to_owned(),
             kernel: "6.1".to_owned(),

@@ -1,5 +1,5 @@
-//! Detects other agents that serve the same NIC. They may have their pins on another bpffs, where
-//! the lock on the directory of pins does not help.
+//! Detects other agents that serve the same NIC. They may have their pins on another bpffs, so the
+//! lock on our directory of pins does not exclude them.
 //!
 //! Each agent binds an abstract Unix socket that is named after its NIC. Such a name belongs to the
 //! network namespace, as the NIC does, and is free again when the process ends.
@@ -24,7 +24,7 @@ impl InterfaceClaim {
         Self(interfaces.iter().map(bind_socket).collect())
     }
 
-    /// Returns true if no other agent serves one of the interfaces.
+    /// Returns true if no other agent serves any of the interfaces.
     pub(super) const fn is_exclusive(&self) -> bool {
         self.0.is_ok()
     }

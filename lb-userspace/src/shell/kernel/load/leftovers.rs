@@ -1,5 +1,5 @@
-//! Finds and removes data paths without an agent. Searches
-//! for their pins, with any map layout.
+//! Finds and removes data paths without an agent. They are found by their pins, whichever version
+//! of the map layout they have.
 
 use std::collections::BTreeSet;
 use std::fs;

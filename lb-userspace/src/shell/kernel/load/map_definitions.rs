@@ -1,7 +1,8 @@
 //! Compares pinned maps with the definitions in the kernel object, because aya adopts any map that
 //! is pinned under the right name.
 //!
-//! `MAPS_VERSION` has to change with the maps. This check finds changes without a new version.
+//! `MAPS_VERSION` has to change with the maps. This check finds maps that were changed although
+//! `MAPS_VERSION` was not.
 
 use std::path::Path;
 
@@ -12,8 +13,8 @@ use aya_obj::{Map, Object};
 
 use super::{OpenError, is_permission_error, pinned_names};
 
-/// Maps that are adopted with any size, because it depends on the configuration, or because the map
-/// can be replaced by a larger one (see `resize`).
+/// Maps that are adopted with any size, because the size depends on the configuration, or because
+/// the map can be replaced by a larger one (see `resize`).
 const RESIZABLE_MAPS: &[&str] = &[
     "SLOTS",
     "SERVICES_V4",

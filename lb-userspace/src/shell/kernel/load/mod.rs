@@ -58,7 +58,7 @@ use crate::shell::kernel::sockets::{Cgroup, RELEASE_PROGRAM};
 use crate::shell::kernel::tables::Family;
 use crate::shell::network::interface::Interface;
 
-/// Maps that stay pinned after the agent ends, without those that exist for each address family.
+/// Maps that stay pinned after the agent ends. `PINNED_BY_FAMILY` lists further maps.
 const PINNED: &[&str] = &[
     "ADDRESSES",
     "SLOTS",
@@ -121,8 +121,8 @@ impl Families {
     }
 }
 
-/// Returns the name of `interface` for use in names of pins. A bpffs does not allow dots, which
-/// the names of VLAN interfaces have. They become colons, which no interface name has.
+/// Returns the name of `interface` for use in names of pins. The names of VLAN interfaces contain
+/// dots, which a bpffs does not allow. Dots become colons, which no interface name contains.
 fn pin_name(interface: &str) -> String {
     interface.replace('.', ":")
 }
@@ -140,7 +140,7 @@ pub struct Datapath {
     pub interfaces: Vec<Interface>,
     /// Whether the programs are attached to each of the NICs.
     nics: Vec<NicState>,
-    /// Processes in this cgroup are steered in `connect()`.
+    /// When a process in this cgroup calls `connect()` for a VIP, it is steered to a server.
     pub cgroup: Option<Cgroup>,
     /// The hook in use. Never [`Hook::Auto`].
     pub hook: Hook,
@@ -162,7 +162,7 @@ pub struct Datapath {
     attach_points: Vec<AttachPoint>,
     /// When the last attempt to restore missing pins failed.
     last_pin_failure: Option<Instant>,
-    /// Since when all NICs are missing.
+    /// The time since which all NICs have been missing.
     interface_gone_since: Option<Instant>,
     /// When the pinned links were checked last.
     last_link_check: Instant,
@@ -230,10 +230,11 @@ impl Datapath {
             steers_connections,
             lossy_interface,
         } = match result {
-            Ok(up) => up,
+            Ok(loaded_datapath) => loaded_datapath,
             Err(error) => {
                 let error = error.or_pins_removed(&pins, &lock);
-                // The directory at this path may belong to another agent now.
+                // Do not roll back if our directory was removed: a new directory at this path may
+                // belong to another agent.
                 if !matches!(error, OpenError::PinsRemoved { .. }) {
                     Rollback((!adopted).then_some(pins)).run().await;
                 }
@@ -268,7 +269,7 @@ impl Datapath {
     }
 
     /// Returns the NICs for the VIPs: the first one that exists gets them. Without a configured
-    /// NIC, this is the loopback, which gets no VIPs.
+    /// NIC, returns the loopback interface, which gets no VIPs.
     #[must_use]
     pub fn vip_interfaces(&self) -> Vec<Interface> {
         match self.interfaces.is_empty() {
@@ -388,7 +389,7 @@ impl Datapath {
         map.try_into().map_err(|_| OpenError::Missing(name))
     }
 
-    /// Returns what has to be undone if the start fails after this.
+    /// Returns what has to be undone if a later step of the start fails.
     #[must_use]
     pub fn rollback(&self) -> Rollback {
         Rollback((!self.adopted).then(|| self.pins.clone()))

@@ -102,7 +102,7 @@ pub(super) fn load(
     // Two flows for each connection.
     let flows = [v4, v6].map(|used| size(used && has_nic, connections.saturating_mul(2)));
     let pending = [v4, v6].map(|used| size(used && has_nic, half_open.saturating_mul(2)));
-    for (name, lines) in [
+    for (name, buckets) in [
         (Ipv4::FLOW_LINES, buckets_for::<Flow<Ipv4>>(flows[0])),
         (Ipv6::FLOW_LINES, buckets_for::<Flow<Ipv6>>(flows[1])),
         (
@@ -114,7 +114,7 @@ pub(super) fn load(
             buckets_for::<HalfOpenFlow<Ipv6>>(pending[1]),
         ),
     ] {
-        loader.map_max_entries(name, lines);
+        loader.map_max_entries(name, buckets);
     }
     let old_maps = old_flows::needed_old_maps(pins)?;
     let has_old_maps = u8::from(!old_maps.is_empty());
@@ -198,24 +198,31 @@ fn open_table<A: Family, V: TableValue>(
         Some(Map::Array(data)) => Ok(data),
         _ => Err(OpenError::Missing(name)),
     };
-    let [lines, control] = maps.map(array);
-    FlowTable::open(lines?, control?).map_err(OpenError::Flows)
+    let [buckets, control] = maps.map(array);
+    FlowTable::open(buckets?, control?).map_err(OpenError::Flows)
 }
 
 /// Returns the programs that remove connections from FLOWS, for each family that services use now,
 /// or used when a previous agent created the maps.
 pub(super) fn reapers(ebpf: &Ebpf, config: &Config) -> Result<Vec<&'static str>, OpenError> {
-    fn of<A: Family>(ebpf: &Ebpf, is_used: bool) -> Result<Option<&'static str>, OpenError> {
+    fn reaper_if_needed<A: Family>(
+        ebpf: &Ebpf,
+        is_used: bool,
+    ) -> Result<Option<&'static str>, OpenError> {
         let was_used =
             flow_table::<A>(ebpf)?.capacity() > MIN_ENTRIES || map_size(ebpf, A::OLD_FLOWS)? > 1;
         Ok((is_used || was_used).then_some(A::REAPER))
     }
     let Families { v4, v6 } = Families::of(config);
-    let reapers = [of::<Ipv4>(ebpf, v4)?, of::<Ipv6>(ebpf, v6)?];
+    let reapers = [
+        reaper_if_needed::<Ipv4>(ebpf, v4)?,
+        reaper_if_needed::<Ipv6>(ebpf, v6)?,
+    ];
     Ok(reapers.into_iter().flatten().collect())
 }
 
-/// Returns the programs that add connections of the other balancer to FLOWS, if there is one.
+/// Returns the programs that add connections of the other balancer to FLOWS. Returns none if this
+/// balancer is not part of a pair.
 pub(super) fn replicators(config: &Config) -> impl Iterator<Item = &'static str> {
     let Families { v4, v6 } = Families::of(config);
     let programs = [(Ipv4::REPLICATOR, v4), (Ipv6::REPLICATOR, v6)].into_iter();
@@ -255,7 +262,7 @@ pub(super) fn set_clock(ebpf: &Ebpf) -> Result<(), OpenError> {
 }
 
 /// Loads the programs called `names` into the kernel. They are loaded in parallel, because the
-/// verifier needs a large part of a second for each.
+/// verifier needs a large fraction of a second for each program.
 pub(super) fn load_programs(ebpf: &mut Ebpf, names: &[&'static str]) -> Result<(), OpenError> {
     if let Some(missing) = names.iter().find(|name| ebpf.program(name).is_none()) {
         return Err(OpenError::Missing(missing));
@@ -313,10 +320,14 @@ fn kernel_release() -> String {
 /// Returns in one line why the kernel rejected a program.
 fn rejection_reason(error: &io::Error, log: &str) -> String {
     /// Statistics that the verifier always adds to its log.
-    const COUNTS: [&str; 3] = ["processed ", "verification time ", "stack depth "];
-    let is_count = |line: &&str| COUNTS.iter().any(|count| line.starts_with(count));
+    const STATISTICS_PREFIXES: [&str; 3] = ["processed ", "verification time ", "stack depth "];
+    let is_statistics = |line: &&str| {
+        STATISTICS_PREFIXES
+            .iter()
+            .any(|prefix| line.starts_with(prefix))
+    };
     let lines = log.lines().map(str::trim).filter(|line| !line.is_empty());
-    let lines: Vec<&str> = lines.filter(|line| !is_count(line)).collect();
+    let lines: Vec<&str> = lines.filter(|line| !is_statistics(line)).collect();
     let last = &lines[lines.len().saturating_sub(2)..];
     let message = if last.is_empty() {
         error.to_string()

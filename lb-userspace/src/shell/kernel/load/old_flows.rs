@@ -11,7 +11,8 @@ use lb_common::wire::addr::{Ipv4, Ipv6};
 use super::OpenError;
 use crate::shell::kernel::tables::Family;
 
-/// Returns the old maps that are pinned and still needed, and removes the pins of the others.
+/// Returns the old maps that are pinned and still needed, and removes the pins of the other old
+/// maps.
 pub(super) fn needed_old_maps(pins: &Path) -> Result<Vec<&'static str>, OpenError> {
     let mut remaining = needed_in_family::<Ipv4>(pins)?;
     remaining.extend(needed_in_family::<Ipv6>(pins)?);
@@ -32,7 +33,8 @@ pub(super) fn pinned_old_maps(pins: &Path) -> impl Iterator<Item = &'static str>
 fn needed_in_family<A: Family>(pins: &Path) -> Result<Vec<&'static str>, OpenError> {
     let mut names = vec![A::OLD_FLOWS, A::OLD_PENDING];
     names.retain(|name| pins.join(name).exists());
-    // The program of the old release still adds new connections to the old maps.
+    // Until the new table is in use, the program of the old release still adds connections to the
+    // old maps, so all of them are needed.
     if names.is_empty() || !is_new_table_in_use::<A>(pins)? {
         return Ok(names);
     }
@@ -54,12 +56,12 @@ fn open_pinned_map(pins: &Path, name: &'static str) -> Result<MapData, OpenError
 
 /// Returns true if a program that uses the new connection table was attached.
 fn is_new_table_in_use<A: Family>(pins: &Path) -> Result<bool, OpenError> {
-    let (lines, control) = (A::FLOW_LINES, A::FLOW_CONTROL);
-    if !pins.join(lines).exists() || !pins.join(control).exists() {
+    let (buckets, control) = (A::FLOW_LINES, A::FLOW_CONTROL);
+    if !pins.join(buckets).exists() || !pins.join(control).exists() {
         return Ok(false);
     }
     let table = FlowTable::<A>::open(
-        &open_pinned_map(pins, lines)?,
+        &open_pinned_map(pins, buckets)?,
         &open_pinned_map(pins, control)?,
     );
     Ok(table.is_ok_and(|table| table.is_in_use()))

@@ -12,8 +12,8 @@ use lb_common::tables::queue::ReservedIndex;
 use super::old_flows;
 use super::{Datapath, OpenError, object, pinned_names};
 
-/// The program that admits connections from the queue. It is the one for packets, with the global
-/// ADMITS set.
+/// The program that admits connections from the queue. It is the program that also processes
+/// packets, loaded with the global variable `ADMITS` set.
 pub(crate) const ADMISSION: &str = "lb";
 
 /// The pinned maps of the data path, for loading another program.
@@ -35,10 +35,10 @@ impl Datapath {
 }
 
 impl PinnedMaps {
-    /// Loads `program` and the clock program, but none that processes packets. Maps that are not
+    /// Loads `program` and the clock program, but does not attach them to a NIC. Maps that are not
     /// pinned are created anew.
     ///
-    /// This takes a large part of a second in the kernel's verifier.
+    /// This takes a large fraction of a second in the kernel's verifier.
     ///
     /// # Errors
     /// The kernel rejects the program, or a pin is missing.
@@ -46,8 +46,8 @@ impl PinnedMaps {
         self.load(program, false)
     }
 
-    /// Loads the program that admits connections from the queue, and its clock program: like
-    /// [`load_program`](Self::load_program).
+    /// Loads the program that admits connections from the queue, and its clock program, in the same
+    /// way as [`load_program`](Self::load_program).
     ///
     /// # Errors
     /// The kernel rejects the program, or a pin is missing.

@@ -19,7 +19,7 @@ use super::interface_claim::InterfaceClaim;
 use super::tc_filter::TcFilter;
 use super::{OpenError, parse_pin_name, pin_name};
 
-/// Separates the number of the network namespace in the name of a directory.
+/// Precedes the number of the network namespace in the name of a directory.
 const NAMESPACE_SUFFIX: &str = "-netns";
 
 /// A directory of pins. It is locked until this value is dropped.
@@ -40,30 +40,34 @@ impl LockedPins {
         interface: &str,
         interface_claim: &InterfaceClaim,
     ) -> Result<Self, OpenError> {
-        let first = directory(bpffs, interface);
+        let default_directory = directory(bpffs, interface);
         let own_namespace = network_namespace_id();
         let own_namespace =
             own_namespace.map_err(OpenError::pin_directory(NAMESPACE_FILE.as_ref()))?;
-        let mut directory_name = first.clone().into_os_string();
+        let mut directory_name = default_directory.clone().into_os_string();
         directory_name.push(format!("{NAMESPACE_SUFFIX}{own_namespace}"));
-        let own_namespace = PathBuf::from(directory_name);
-        if !own_namespace.exists() {
-            create_directory(&first)?;
-            match lock_pins(&first, interface) {
-                Ok(lock) if !is_in_other_namespace(&first).await => {
-                    return Ok(Self { pins: first, lock });
+        let namespace_directory = PathBuf::from(directory_name);
+        if !namespace_directory.exists() {
+            create_directory(&default_directory)?;
+            match lock_pins(&default_directory, interface) {
+                Ok(lock) if !is_in_other_namespace(&default_directory).await => {
+                    return Ok(Self {
+                        pins: default_directory,
+                        lock,
+                    });
                 }
                 Ok(_) => {}
                 // Agents in the same network namespace find each other with `InterfaceClaim`. If
-                // there is no other one, the lock belongs to an agent in another namespace.
+                // there is no other agent in this namespace, the lock belongs to an agent in
+                // another namespace.
                 Err(OpenError::AlreadyServed { .. }) if interface_claim.is_exclusive() => {}
                 Err(error) => return Err(error),
             }
         }
-        create_directory(&own_namespace)?;
-        let lock = lock_pins(&own_namespace, interface)?;
+        create_directory(&namespace_directory)?;
+        let lock = lock_pins(&namespace_directory, interface)?;
         Ok(Self {
-            pins: own_namespace,
+            pins: namespace_directory,
             lock,
         })
     }

@@ -1,5 +1,6 @@
-//! Open handles of everything that is pinned. Without the pins, for example after their bpffs was
-//! unmounted, the maps and links still exist and can be pinned again.
+//! Open handles of everything that is pinned. If the pins disappear, for example because their
+//! bpffs is unmounted, these handles keep the maps and links alive, so that they can be pinned
+//! again.
 
 use std::fs;
 use std::io;
@@ -30,7 +31,7 @@ impl PinnedObjects {
         let entries = fs::read_dir(pins)?.flatten().map(|entry| {
             let path = entry.path();
             let pinned = match fs::read_link(&path) {
-                Ok(note) => PinnedObject::FilterMarker(note),
+                Ok(marker_text) => PinnedObject::FilterMarker(marker_text),
                 Err(_) => PinnedObject::Object(Link::from_pin(&path)?),
             };
             Ok((path, pinned))
@@ -60,7 +61,7 @@ impl PinnedObjects {
         let mut missing = self.0.iter().filter(|(path, _)| !exists(path));
         missing.try_for_each(|(path, pinned)| match pinned {
             PinnedObject::Object(object) => object.pin(path),
-            PinnedObject::FilterMarker(note) => symlink(note, path),
+            PinnedObject::FilterMarker(marker_text) => symlink(marker_text, path),
         })
     }
 }

@@ -26,11 +26,11 @@ const LINK_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// Whether the programs are attached to a NIC.
 #[derive(Debug)]
 pub(super) enum NicState {
-    /// They are attached to the NIC with this index.
+    /// The programs are attached to the NIC with this index.
     Attached(u32),
     /// The NIC does not exist.
     Missing,
-    /// They cannot be attached.
+    /// The programs cannot be attached.
     Failed { why: String, since: Instant },
 }
 
@@ -94,8 +94,9 @@ impl Datapath {
         self.pinned_objects.restore_missing().map_err(failed)
     }
 
-    /// Attaches the programs again to NICs that were recreated, and where another program has
-    /// detached them. Also restores missing pins. A missing NIC does not affect the others.
+    /// Attaches the programs again to NICs that were recreated, and to NICs from which another
+    /// program has detached them. Also restores missing pins. A missing NIC does not affect the
+    /// other NICs.
     ///
     /// # Errors
     /// [`OpenError::InterfaceGone`] if all NICs have been missing for too long.
@@ -193,7 +194,8 @@ impl Datapath {
         Ok(())
     }
 
-    /// Returns messages about NICs to which lb is not attached, if it is attached to others.
+    /// Returns messages about NICs to which lb is not attached. Returns none if lb is not attached
+    /// to any NIC.
     #[must_use]
     pub fn concerns(&self) -> Vec<Concern> {
         let states = || self.interfaces.iter().zip(&self.nics);

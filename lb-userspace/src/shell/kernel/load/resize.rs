@@ -1,5 +1,5 @@
-//! Replaces pinned maps that are too small: SLOTS if the configuration needs more slots, and the
-//! counters of a release that had fewer of them.
+//! Replaces pinned maps that are too small: SLOTS if the configuration needs more slots, and
+//! VERDICTS if an older release created it with fewer counters.
 //!
 //! The old map is set aside, loading the kernel object creates a larger one, and the entries are
 //! copied. Then the new program is attached. Until then, the old program uses the old map. SLOTS
@@ -27,7 +27,7 @@ pub(super) struct MapResize {
     old_pin: PathBuf,
 }
 
-/// Sets pinned maps aside that have too few entries. SLOTS needs at least `slots`.
+/// Sets aside the pinned maps that have too few entries. SLOTS needs at least `slots` entries.
 pub(super) fn start_resizes(pins: &Path, slots: u32) -> Result<Vec<MapResize>, OpenError> {
     let mut resizes = Vec::new();
     for (name, entries) in [(SLOTS, slots), (VERDICTS, REASONS_STRIDE)] {

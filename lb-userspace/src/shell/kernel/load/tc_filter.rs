@@ -1,8 +1,8 @@
 //! Attaches a program as a TC filter, for kernels without tcx links (before Linux 6.6).
 //!
 //! A filter belongs to the NIC and cannot be pinned. Instead, a symbolic link in the directory of
-//! pins marks our filter. It is created before the filter, and removed after it. The filter keeps
-//! running when its agent dies, and the next agent replaces its program atomically.
+//! pins marks our filter. This marker is created before the filter, and removed after it. The
+//! filter keeps running when its agent dies, and the next agent replaces its program atomically.
 
 use std::collections::BTreeSet;
 use std::fmt;
@@ -33,7 +33,7 @@ use crate::shell::network::next_hops::connect;
 
 /// Default priority of our filters ("lb" in ASCII), which no other program should use. Priorities
 /// chosen by the kernel start at 49152 and therefore come later. If another filter has a lower
-/// number, ours gets the number before it.
+/// number, our filter gets the next lower number, so that it runs first.
 const PRIORITY: u16 = 0x6c62;
 
 /// Handle of our filter within its priority.
@@ -103,18 +103,18 @@ impl TcFilter {
         let text = fs::read_link(path).ok()?;
         let mut parts = text.to_str()?.split('/');
         let (interface, direction) = (parts.next()?, parts.next()?);
-        let is_named = |known: &TcDirection| known.to_string() == direction;
+        let has_this_name = |known: &TcDirection| known.to_string() == direction;
         let priority = parts.next().map(str::parse).transpose().ok()?;
         Some(Self {
             interface: interface.to_owned(),
-            direction: TcDirection::BOTH.into_iter().find(is_named)?,
+            direction: TcDirection::BOTH.into_iter().find(has_this_name)?,
             priority: priority.unwrap_or(PRIORITY),
             marker: path.to_owned(),
         })
     }
 
-    /// Returns true if the filter is in another network namespace than this process. Without a
-    /// stored namespace, it counts as one of this namespace.
+    /// Returns true if the filter is in another network namespace than this process. If no
+    /// namespace is stored, the filter is assumed to be in this namespace.
     pub(super) fn is_in_other_namespace(&self) -> bool {
         let marked_namespace = fs::read_link(self.marker.with_file_name(NAMESPACE_MARKER));
         match (marked_namespace, network_namespace_id()) {
@@ -197,7 +197,8 @@ impl TcFilter {
         };
         let result = old_filter.delete(&handle).await;
         if result.is_err() {
-            // The marker of the old filter is restored, so the new one would never be removed.
+            // Remove the new filter again. The caller restores the marker of the old filter, so
+            // nothing would remove the new filter later.
             self.delete(&handle).await?;
         }
         result
@@ -220,10 +221,10 @@ impl TcFilter {
             (own_namespace, marker.with_file_name(NAMESPACE_MARKER)),
             (text, marker.clone()),
         ] {
-            let new = marker.with_file_name("note");
-            let _ = fs::remove_file(&new);
-            symlink(text, &new)?;
-            fs::rename(&new, marker)?;
+            let temporary_marker = marker.with_file_name("note");
+            let _ = fs::remove_file(&temporary_marker);
+            symlink(text, &temporary_marker)?;
+            fs::rename(&temporary_marker, marker)?;
         }
         Ok(())
     }
@@ -266,7 +267,7 @@ impl TcFilter {
     }
 
     /// Returns an error if the NIC has the older qdisc `ingress` instead of `clsact` and the filter
-    /// is for egress. It would then see incoming packets.
+    /// is for egress. The filter would then see incoming instead of outgoing packets.
     async fn check_egress_support(&self, handle: &Handle) -> io::Result<()> {
         let index = self.index()?;
         let mut qdiscs = std::pin::pin!(handle.qdisc().get().index(index).execute());
@@ -449,9 +450,12 @@ mod tests {
             assert_eq!(format!("{parsed:?}"), format!("{filter:?}"));
             assert!(!parsed.is_in_other_namespace());
         }
-        // The format of the first release.
-        let note = pins.path().join("first");
-        symlink("eth0/ingress", &note).unwrap();
-        assert_eq!(TcFilter::from_marker(&note).unwrap().priority, PRIORITY);
+        // The first release wrote markers without a priority.
+        let old_marker = pins.path().join("first");
+        symlink("eth0/ingress", &old_marker).unwrap();
+        assert_eq!(
+            TcFilter::from_marker(&old_marker).unwrap().priority,
+            PRIORITY
+        );
     }
 }

@@ -23,11 +23,11 @@ use crate::shell::kernel::load::{ADMISSION, CLOCK, PinnedMaps, program_fd, take_
 use crate::shell::network::frame_socket::{Frame, FrameSocket};
 use crate::shell::network::host_socket::HostSocket;
 
-/// Size of the buffer for the resulting frame. It is at most as long as the stored one and a tunnel
-/// header.
+/// Size of the buffer for the resulting frame. This frame is at most as long as the stored frame
+/// plus a tunnel header.
 const FRAME_MAX: usize = 512;
 
-/// A second copy of the program for packets, which uses the same tables.
+/// A second copy of the program that processes packets. Both copies use the same tables.
 pub(super) struct AdmissionProgram<'a> {
     program: ProgramFd,
     clock: ProgramFd,
@@ -36,21 +36,21 @@ pub(super) struct AdmissionProgram<'a> {
     target: Array<MapData, AdmissionTarget>,
     reserved: Array<MapData, u32>,
     reservations: Reservations,
-    /// WAITING of the program for packets.
+    /// The map WAITING of the attached program, which processes the packets from the NIC.
     waiting: &'a mut Array<MapData, WaitingUntil>,
     flows: &'a FlowMaps,
     socket: FrameSocket,
     host_socket: HostSocket,
     buffer: [u8; FRAME_MAX],
     reader: &'a QueueReader,
-    /// The waiting times of admitted connections are stored for the connection log.
+    /// True if the waiting times of admitted connections are stored for the connection log.
     logs: bool,
     /// Keeps the programs loaded.
     _ebpf: Ebpf,
 }
 
 impl<'a> AdmissionProgram<'a> {
-    /// Loads the program. This takes a large part of a second.
+    /// Loads the program. This takes a large fraction of a second.
     pub(super) fn load(
         tables: &PinnedMaps,
         flows: &'a FlowMaps,
@@ -76,8 +76,8 @@ impl<'a> AdmissionProgram<'a> {
         })
     }
 
-    /// Sets the timeouts of closed connections, because this copy of the program has its own map,
-    /// and whether connections are logged.
+    /// Sets whether connections are logged, and the timeouts of closed connections. This copy of
+    /// the program has its own map for the timeouts.
     pub(super) fn configure(&mut self, timeouts: Timeouts, logs: bool) -> anyhow::Result<()> {
         self.logs = logs;
         if !logs {
@@ -86,8 +86,9 @@ impl<'a> AdmissionProgram<'a> {
         Ok(self.timeouts.set(0, timeouts, 0)?)
     }
 
-    /// Called before each round. Sets the clock of this copy of the program, and releases the places
-    /// of connections that are counted now.
+    /// Prepares a round of attempts to admit waiting connections. Sets the clock of this copy of
+    /// the program, and releases the reservations of connections that have finished their
+    /// handshake, because the connection counts now include them.
     pub(super) fn prepare_round(&mut self) -> anyhow::Result<()> {
         clock::set_packet_clock(&self.clock.as_fd())?;
         let flows = self.flows;
@@ -96,13 +97,14 @@ impl<'a> AdmissionProgram<'a> {
         Ok(())
     }
 
-    /// Releases the place of a connection that waits again.
+    /// Releases the reservation of an admitted connection that is back in the queue.
     pub(super) fn release(&mut self, connection: Connection) {
         self.reservations.release(connection);
     }
 
-    /// Runs the program on the packet. If the verdict has a reason that `is_wanted`, sends the
-    /// resulting frame. Returns the reason.
+    /// Runs the program on the packet. Sends the resulting frame if `is_wanted` returns true for
+    /// the reason of the verdict. A forwarded packet that does not leave through a NIC goes to this
+    /// host's network stack. Returns the reason.
     fn run(
         &mut self,
         packet: &WaitingPacket,
@@ -141,12 +143,13 @@ impl<'a> AdmissionProgram<'a> {
             let until = WaitingUntil::after(clock::now());
             self.waiting.set(u32::from(service.0), until, 0)?;
         } else {
-            let places = [
+            let reserved_indexes = [
                 ReservedIndex::of_target(target),
                 ReservedIndex::of_service(service),
             ];
             let connection = packet.connection;
-            self.reservations.add(Instant::now(), connection, places);
+            self.reservations
+                .add(Instant::now(), connection, reserved_indexes);
         }
         Ok(attempt)
     }
@@ -187,7 +190,8 @@ impl Admitter for AdmissionProgram<'_> {
     fn challenge(&mut self, packet: &WaitingPacket) {
         let ifindex = packet.ifindex;
         let frame = challenge_for(&packet.frame).map(|bytes| Frame { ifindex, bytes });
-        // Without a challenge, the client repeats its SYN after a second.
+        // An error is harmless: without the challenge ACK, the client repeats its SYN after a
+        // second.
         if let Err((_, error)) = self.socket.send(frame.as_slice()) {
             debug!(%error, "cannot challenge a client");
         }

@@ -1,8 +1,8 @@
 //! Connections that wait for a server.
 //!
 //! A thread reads the packets that the kernel program reports in the map QUEUED, stores them in
-//! [`Queues`], and tries them again with `admission`. It has its own buffers, so a flood of SYNs
-//! does not delay the agent's decisions.
+//! [`Queues`], and tries them again with `admission`. The thread has its own buffers, so a flood of
+//! SYNs does not delay the agent's decisions.
 
 mod admission;
 mod packet_buffers;
@@ -46,7 +46,7 @@ const AFTER_PAUSE: Duration = Duration::from_secs(1);
 /// Pause before the thread starts again after an error.
 const RESTART_PAUSE: Duration = Duration::from_secs(1);
 
-/// The maps through which the program for packets and the queue communicate.
+/// The maps through which the kernel program and the queue thread communicate.
 pub struct QueueMaps {
     queued: PerfEventArray<MapData>,
     waiting: Array<MapData, WaitingUntil>,
@@ -71,7 +71,7 @@ struct QueueSettings {
     names: BTreeMap<SocketAddr, ServiceName>,
     limits: BTreeMap<SocketAddr, QueueLimits>,
     timeouts: Timeouts,
-    /// Ended connections are logged.
+    /// True if ended connections are logged.
     logs: bool,
 }
 
@@ -91,7 +91,9 @@ impl QueueSettings {
             });
         let names = config.services.values();
         Self {
-            names: names.map(|one| (one.listen, one.name.clone())).collect(),
+            names: names
+                .map(|service| (service.listen, service.name.clone()))
+                .collect(),
             limits: limits.collect(),
             timeouts: kernel_timeouts(&config.timeouts),
             logs: !config.log.log_filter().is_off(),
@@ -157,7 +159,7 @@ struct QueueWorker {
 
 impl QueueWorker {
     /// Runs until the sender of the settings is dropped. After an error, starts again with new
-    /// buffers and a new program, and with the connections that wait.
+    /// buffers and a new program, but keeps the waiting connections.
     async fn run(mut self, mut settings: watch::Receiver<QueueSettings>) {
         // Without a queue, the buffers and the program would only use memory.
         let has_queue = |settings: &QueueSettings| !settings.limits.is_empty();
@@ -208,18 +210,18 @@ impl QueueWorker {
                     });
                 }
                 () = &mut next_round, if is_waiting => {
-                    let begun = Instant::now();
+                    let round_start = Instant::now();
                     admission.prepare_round()?;
-                    let ended = self.queues.run_round(begun, &mut admission);
+                    let ended = self.queues.run_round(round_start, &mut admission);
                     for wait in ended {
                         let service = settings.borrow().names.get(&wait.service).cloned();
                         if let Some(service) = service {
                             (self.report)(&Notice::WaitEnded { service, wait });
                         }
                     }
-                    // With many services, a round takes longer. This leaves most of the CPU time to
-                    // others.
-                    let pause = ROUND.max(begun.elapsed() * 3);
+                    // With many services, a round takes longer. Pausing three times as long as the
+                    // round leaves most of the CPU time to other threads.
+                    let pause = ROUND.max(round_start.elapsed() * 3);
                     next_round.as_mut().reset((Instant::now() + pause).into());
                 }
             }
@@ -228,11 +230,11 @@ impl QueueWorker {
     }
 }
 
-/// Returns the cause of `error`. Without free file descriptors, each attempt fails at another map,
-/// so only the limit is named.
+/// Returns the cause of `error`. If no file descriptor is free, each attempt fails at a different
+/// map, so the text then only names the limit on open files.
 fn explain_error(error: &anyhow::Error) -> String {
     let text = format!("{error:#}");
-    // Compare texts, because the original error may be hidden in another one.
+    // Compare texts, because the original error may be wrapped in an error of another type.
     let too_many_files = io::Error::from_raw_os_error(libc::EMFILE);
     explain_exhaustion(&too_many_files)
         .filter(|_| text.contains(&too_many_files.to_string()))

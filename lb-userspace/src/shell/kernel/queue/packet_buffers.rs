@@ -38,8 +38,8 @@ impl PacketBuffers {
         let buffers = cpus.into_iter().map(|cpu| {
             let buffer = map.open(cpu, Some(PAGES));
             let buffer = buffer.context("cannot create a buffer for waiting connections")?;
-            // SAFETY: the buffer owns its file descriptor, always returns the same one, and lives as
-            // long as the `AsyncFd`.
+            // SAFETY: the buffer owns its file descriptor, always returns the same one, and lives
+            // as long as the `AsyncFd`.
             let buffer = unsafe { AsyncFd::register_with_interest(buffer, Interest::READABLE) };
             buffer.map_err(|error| anyhow::Error::new(error.into_parts().1))
         });
@@ -121,7 +121,8 @@ pub(super) fn packet_for_host(frame: &[u8]) -> Option<(IpAddr, &[u8])> {
     Some((destination.ip(), packet))
 }
 
-/// Returns the answer to a SYN that makes a client repeat it at once: an ACK with an invalid number.
+/// Returns the answer to a SYN that makes a client repeat it at once: an ACK with an invalid
+/// number.
 pub(super) fn challenge_for(frame: &[u8]) -> Option<Vec<u8>> {
     let (ether_type, packet) = ip_packet(frame)?;
     let mut answer = frame.get(..frame.len() - packet.len())?.to_vec();

@@ -10,7 +10,8 @@ use parking_lot::Mutex;
 use crate::api::{Concern, QueueStatus, Urgency};
 use crate::engine::queue::{Connection, Queues};
 
-/// Admitted connections of which the waiting time is stored until they are logged.
+/// Maximum number of stored waiting times. The waiting time of an admitted connection is stored
+/// until the connection is logged.
 const WAITS_MAX: usize = 100_000;
 
 /// Reads the state of the queues. Clones share it.

@@ -1,4 +1,5 @@
-//! SOCKET_CELLS, mapped into memory.
+//! SOCKET_CELLS, mapped into memory. This array has the entries of most steered sockets. Entries
+//! that do not fit into their cell overflow into the hash map SOCKETS.
 
 use std::io;
 use std::path::Path;
@@ -33,7 +34,7 @@ impl<A: Family> Cells<A> {
             .filter_map(|cell| unsafe { SocketCell::entry(cell.as_ptr()) })
     }
 
-    /// Returns true if SOCKETS may have more entries.
+    /// Returns true if entries may have overflowed into SOCKETS.
     pub(super) fn has_overflow(&self) -> bool {
         // SAFETY: the cell exists as long as the mapping.
         self.cells()
@@ -48,8 +49,9 @@ impl<A: Family> Cells<A> {
     }
 }
 
-/// Creates and pins SOCKET_CELLS if an older release only left SOCKETS. Because no cell has counted
-/// the entries in SOCKETS, each cell is set to expect more of them there.
+/// Creates and pins SOCKET_CELLS if an older release only left SOCKETS. The new cells have not
+/// counted the existing entries in SOCKETS, so each cell is marked as having an unknown number of
+/// overflow entries.
 pub(super) fn create_for_existing_sockets<A: Family>(pins: &Path) -> Result<(), OpenError> {
     let pin = pins.join(A::SOCKET_CELLS);
     if pin.exists() || !pins.join(A::SOCKETS).exists() {

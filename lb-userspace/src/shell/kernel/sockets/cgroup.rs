@@ -11,7 +11,7 @@ use super::diag::SockDiag;
 use crate::config::LocalClients;
 use crate::shell::kernel::load::OpenError;
 
-/// A cgroup of version 2. Programs can only be attached to these.
+/// A cgroup of version 2. BPF programs cannot be attached to cgroups of version 1.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Cgroup {
     /// The path, as in `/proc/PID/cgroup`.
@@ -72,7 +72,7 @@ impl Cgroup {
     /// The cgroup does not exist, or no cgroup2 file system is mounted.
     pub fn find(path: &str) -> Result<Self, OpenError> {
         let mounts = fs::read_to_string("/proc/self/mountinfo").unwrap_or_default();
-        // The inode number of the root is constant.
+        // The root of all cgroups always has the inode number 1.
         let is_root = |mount: &Path| fs::metadata(mount).is_ok_and(|mount| mount.ino() == 1);
         let directory = cgroup_directory(&mounts, path, is_root).ok_or(OpenError::NoCgroups)?;
         match fs::metadata(&directory) {
@@ -95,8 +95,8 @@ impl Cgroup {
     }
 }
 
-/// Logs that programs on this host cannot reach the services. This is no warning, because steering
-/// was not configured explicitly.
+/// Logs that processes on this host cannot reach the services. This is not a warning, because
+/// steering was not configured explicitly.
 pub(crate) fn log_host_not_steered(reason: &dyn Display) {
     info!(%reason, "programs on this host cannot connect to the services");
 }
@@ -105,7 +105,8 @@ pub(crate) fn log_host_not_steered(reason: &dyn Display) {
 /// `is_root` returns true if the root of all cgroups is mounted at a path.
 ///
 /// In a container, the paths in `mounts` begin at the container's own cgroup. The root of the host,
-/// if it is mounted, has a path such as `/../..`. So look for it first.
+/// if it is mounted, has a path such as `/../..`. So the root of the host is looked for first, with
+/// `is_root`.
 fn cgroup_directory(mounts: &str, path: &str, is_root: impl Fn(&Path) -> bool) -> Option<PathBuf> {
     let cgroup_mounts = mounts.lines().filter_map(|line| {
         let (mount, filesystem) = line.split_once(" - ")?;
@@ -131,7 +132,7 @@ fn cgroup_directory(mounts: &str, path: &str, is_root: impl Fn(&Path) -> bool) -
 mod tests {
     use super::*;
 
-    const HYBRID: &str = "\
+    const HYBRID_MOUNTS: &str = "\
         31 24 0:27 / /sys/fs/cgroup rw - tmpfs tmpfs rw,mode=755\n\
         32 31 0:28 / /sys/fs/cgroup/cpu rw,relatime shared:9 - cgroup cgroup rw,cpu\n\
         41 31 0:37 / /sys/fs/cgroup/unified rw,relatime - cgroup2 cgroup2 rw\n";
@@ -156,16 +157,16 @@ mod tests {
     fn a_cgroup_is_found_where_version_2_is_mounted() {
         let found = |mounts, path| found_at(cgroup_directory(mounts, path, |_| false));
         assert_eq!(
-            found(HYBRID, "/system.slice").as_deref(),
+            found(HYBRID_MOUNTS, "/system.slice").as_deref(),
             Some("/sys/fs/cgroup/unified/system.slice")
         );
         assert_eq!(
-            found(HYBRID, "/").as_deref(),
+            found(HYBRID_MOUNTS, "/").as_deref(),
             Some("/sys/fs/cgroup/unified/")
         );
-        let part = "41 31 0:37 /pod /cg rw - cgroup2 cgroup2 rw\n";
-        assert_eq!(found(part, "/pod/a").as_deref(), Some("/cg/a"));
-        assert_eq!(found(part, "/system.slice"), None);
+        let subtree_mount = "41 31 0:37 /pod /cg rw - cgroup2 cgroup2 rw\n";
+        assert_eq!(found(subtree_mount, "/pod/a").as_deref(), Some("/cg/a"));
+        assert_eq!(found(subtree_mount, "/system.slice"), None);
         assert_eq!(found("", "/"), None);
     }
 }

@@ -31,21 +31,21 @@ const IPPROTO_MPTCP: u32 = 262;
 /// The attribute of a request that has the protocol, if its number does not fit into a byte.
 const INET_DIAG_REQ_PROTOCOL: u16 = 3;
 
-/// `struct nlmsghdr`.
+/// Size of `struct nlmsghdr`.
 const HEADER_LENGTH: usize = 16;
-/// `struct inet_diag_sockid`.
+/// Size of `struct inet_diag_sockid`.
 const SOCKET_ID_LENGTH: usize = 48;
-/// The part of it that has the addresses and ports.
+/// Size of the part of `struct inet_diag_sockid` that has the addresses and ports.
 const ADDRESSES_LENGTH: usize = 36;
-/// `struct inet_diag_msg`.
+/// Size of `struct inet_diag_msg`.
 const MESSAGE_LENGTH: usize = 72;
-/// `idiag_inode` in it.
+/// Offset of `idiag_inode` in `struct inet_diag_msg`.
 const INODE_OFFSET: usize = 68;
 
 /// The attribute INET_DIAG_INFO in a message, and the flag that requests it.
 const INET_DIAG_INFO: u16 = 2;
 const REQUEST_INFO: u8 = 1 << (INET_DIAG_INFO - 1);
-/// `tcpi_last_data_sent` in `struct tcp_info`.
+/// Offset of `tcpi_last_data_sent` in `struct tcp_info`.
 const LAST_DATA_SENT_OFFSET: usize = 44;
 
 /// All states with a connection, one bit each, as a filter for requests. [`parse_state`] has their
@@ -100,7 +100,7 @@ impl SocketHandle {
         }
     }
 
-    /// Returns the netlink socket that this handle keeps open, possibly together with others.
+    /// Returns the netlink socket that this handle keeps open. Other handles may share it.
     pub(super) fn netlink_socket(&self) -> RawFd {
         self.diag.0.as_raw_fd()
     }
@@ -123,7 +123,7 @@ pub(super) fn find_sockets(
     result
 }
 
-/// Returns the inode numbers of the sockets for Multipath TCP that these connections belong to. Such a
+/// Returns the inode numbers of the Multipath TCP sockets that these connections belong to. Such a
 /// socket has the addresses and ports of its first connection.
 ///
 /// # Errors
@@ -132,11 +132,12 @@ pub(super) fn find_multipath_sockets(connections: &[SocketHandle]) -> io::Result
     let mut inodes = BTreeSet::new();
     let mut remaining: Vec<&SocketHandle> = connections.iter().collect();
     while let Some(first) = remaining.first().copied() {
-        let is_listed = |other: &&SocketHandle| {
+        let is_in_same_listing = |other: &&SocketHandle| {
             other.family == first.family && Arc::ptr_eq(&other.diag, &first.diag)
         };
-        let (listed, others): (Vec<_>, Vec<_>) = remaining.into_iter().partition(is_listed);
-        let addresses: BTreeSet<_> = listed
+        let (same_listing, other_listings): (Vec<_>, Vec<_>) =
+            remaining.into_iter().partition(is_in_same_listing);
+        let addresses: BTreeSet<_> = same_listing
             .iter()
             .filter_map(|connection| connection.id.get(..ADDRESSES_LENGTH))
             .collect();
@@ -147,7 +148,7 @@ pub(super) fn find_multipath_sockets(connections: &[SocketHandle]) -> io::Result
                 inodes.extend(u32_at(message, INODE_OFFSET).map(u64::from));
             }
         })?;
-        remaining = others;
+        remaining = other_listings;
     }
     Ok(inodes)
 }
@@ -157,7 +158,7 @@ pub(super) fn find_multipath_sockets(connections: &[SocketHandle]) -> io::Result
 pub(super) struct SockDiag(OwnedFd);
 
 impl SockDiag {
-    /// Opens the network namespace of the calling thread.
+    /// Connects to sock_diag in the network namespace of the calling thread.
     pub(super) fn open() -> io::Result<Self> {
         let fd = socket(
             AddressFamily::Netlink,
@@ -168,15 +169,20 @@ impl SockDiag {
         Ok(Self(fd))
     }
 
-    /// Opens this network namespace, and then all others that have a process or a name.
+    /// Connects to sock_diag in this network namespace, and then in all other namespaces that have
+    /// a process or a name.
     pub(super) fn open_all_namespaces() -> impl Iterator<Item = io::Result<Self>> {
-        let own = std::iter::once_with(Self::open);
-        let others = std::iter::once_with(|| other_namespaces().into_values());
-        own.chain(others.flatten().map(|file| Self::open_in(&file?)))
+        let own_namespace_diag = std::iter::once_with(Self::open);
+        let other_namespace_files = std::iter::once_with(|| other_namespaces().into_values());
+        own_namespace_diag.chain(
+            other_namespace_files
+                .flatten()
+                .map(|file| Self::open_in(&file?)),
+        )
     }
 
     fn open_in(namespace: &File) -> io::Result<Self> {
-        // setns changes the namespace of a thread, so use a new one and end it afterwards. The
+        // setns changes the namespace of a thread, so use a new thread and end it afterwards. The
         // socket stays in the namespace where it was opened.
         thread::scope(|scope| {
             let handle = scope.spawn(|| {
@@ -205,7 +211,8 @@ impl SockDiag {
         mut visit: impl FnMut(SocketCookie, SocketHandle) -> io::Result<()>,
     ) -> io::Result<()> {
         // The kernel reads all connections of the host to list one family, while a client may be
-        // waiting. Usually all sockets are found in the first one.
+        // waiting. Usually all sockets are found in the first family, and the second family is
+        // skipped.
         for family in [AF_INET, AF_INET6] {
             let mut found = Vec::new();
             self.list(family, 0, |socket| {
@@ -245,7 +252,7 @@ impl SockDiag {
         })
     }
 
-    /// Calls `visit` with a `struct inet_diag_msg` for each socket for Multipath TCP.
+    /// Calls `visit` with a `struct inet_diag_msg` for each Multipath TCP socket.
     fn list_multipath(&self, family: u8, visit: impl FnMut(&[u8])) -> io::Result<()> {
         let mut body = vec![family, 0, 0, 0];
         body.extend(CONNECTED_STATES.to_ne_bytes());
@@ -326,8 +333,8 @@ impl SockDiag {
 
 /// Returns true if this process can find the network namespaces of all processes of this host.
 ///
-/// In a container, process 1 has another PID namespace. Without `CAP_SYS_PTRACE`, its namespaces
-/// cannot be read.
+/// Returns false in a container, where process 1 is not in the host's PID namespace, and without
+/// `CAP_SYS_PTRACE`, which is needed to read the namespaces of process 1.
 pub(super) fn can_find_all_namespaces() -> bool {
     /// Inode number of the host's PID namespace (`PROC_PID_INIT_INO`).
     const HOST_PID_NAMESPACE: u64 = 0xefff_fffc;
@@ -345,12 +352,12 @@ fn other_namespaces() -> BTreeMap<u64, io::Result<File>> {
     let processes = fs::read_dir("/proc").into_iter().flatten().flatten();
     let processes = processes.map(|process| process.path().join("ns/net"));
     let mounts = fs::read_to_string("/proc/self/mountinfo").unwrap_or_default();
-    let named = mounts.lines().filter_map(|line| {
+    let named_namespaces = mounts.lines().filter_map(|line| {
         let mut fields = line.split(' ').skip(3);
         let is_namespace = fields.next()?.starts_with("net:[");
         is_namespace.then(|| fields.next().map(PathBuf::from))?
     });
-    for path in processes.chain(named) {
+    for path in processes.chain(named_namespaces) {
         // Another mount may hide a named namespace. Then there is an ordinary file at this path.
         if let Ok(namespace) = fs::metadata(&path)
             && namespace.dev() == own_namespace.dev()
@@ -394,7 +401,7 @@ fn parse_message(message: &[u8]) -> Option<ConnectedSocket> {
     })
 }
 
-/// Returns from the attributes for how long the process has sent nothing.
+/// Reads from the attributes how many milliseconds ago the process last sent data.
 fn parse_idle_ms(mut attributes: &[u8]) -> Option<u32> {
     loop {
         let length = usize::from(u16_at(attributes, 0)?);

@@ -1,7 +1,7 @@
 //! Looks up steered sockets in advance, so that they can be closed without delay. The kernel finds
 //! a socket quickly by its addresses and ports, but has to search all connections of the host for a
-//! cookie. This is only worthwhile for connections that stay open, such as those of clients that
-//! wait for a reply.
+//! cookie. The lookup in advance is only worthwhile for connections that stay open, such as those
+//! of clients that wait for a reply.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -21,7 +21,8 @@ const MIN_AGE: Duration = Duration::from_millis(200);
 const MAX_SOCKETS: usize = 1 << 16;
 
 /// Number of netlink sockets above which all known sockets are looked up again. Each search opens a
-/// netlink socket for each network namespace. It stays open while a socket that it found is known.
+/// netlink socket for each network namespace. A netlink socket stays open as long as any TCP socket
+/// that it found is known.
 const MAX_NETLINK_SOCKETS: usize = 64;
 
 /// The known sockets. The value is `None` if the socket was not found, or was already closed.
@@ -29,10 +30,12 @@ const MAX_NETLINK_SOCKETS: usize = 64;
 pub(super) struct KnownSockets(BTreeMap<SocketCookie, (SocketConnection, Option<SocketHandle>)>);
 
 impl KnownSockets {
-    /// Removes sockets that are no longer in `held`, and looks up new ones that are old enough.
-    pub(super) fn update(&mut self, held: &[SocketConnection]) {
+    /// Removes sockets that are no longer in `connections`, and looks up new ones that are old
+    /// enough.
+    pub(super) fn update(&mut self, connections: &[SocketConnection]) {
         if self.count_netlink_sockets() > MAX_NETLINK_SOCKETS {
-            // A single search for all sockets needs fewer.
+            // Start over: a single search for all sockets needs only one netlink socket for each
+            // network namespace.
             self.0.clear();
         }
         let mut previous = std::mem::take(&mut self.0);
@@ -41,10 +44,10 @@ impl KnownSockets {
             u128::from(connection.opened.milliseconds_before(now)) >= MIN_AGE.as_millis()
         };
         let mut new_connections = Vec::new();
-        for &connection in held {
+        for &connection in connections {
             let known = previous
                 .remove(&connection.cookie)
-                .filter(|(held, _)| *held == connection);
+                .filter(|(previous_connection, _)| *previous_connection == connection);
             if let Some(known) = known {
                 self.0.insert(connection.cookie, known);
             } else if is_old_enough(&connection)
@@ -75,7 +78,10 @@ impl KnownSockets {
         for connection in connections {
             self.0.insert(connection.cookie, (*connection, None));
         }
-        let mut wanted = connections.iter().map(|held| held.cookie).collect();
+        let mut wanted = connections
+            .iter()
+            .map(|connection| connection.cookie)
+            .collect();
         let result = find_sockets(&mut wanted, |cookie, handle| {
             if let Some((_, known)) = self.0.get_mut(&cookie) {
                 *known = Some(handle);
@@ -90,7 +96,8 @@ impl KnownSockets {
         result
     }
 
-    /// Closes a connection if its socket is known. Returns the handle of the socket if it was closed.
+    /// Closes a connection if its socket is known. Returns the handle of the socket if it was
+    /// closed.
     pub(super) fn destroy(&mut self, connection: &SocketConnection) -> Option<SocketHandle> {
         let known = self.0.get_mut(&connection.cookie);
         let known = known.filter(|(known, _)| known == connection);
@@ -164,11 +171,11 @@ mod tests {
         })
         .unwrap();
         let mut known_sockets = KnownSockets::default();
-        let mut most = 0;
+        let mut most_netlink_sockets = 0;
         for count in 1..=connections.len() {
             known_sockets.update(&connections[..count]);
-            most = most.max(known_sockets.count_netlink_sockets());
+            most_netlink_sockets = most_netlink_sockets.max(known_sockets.count_netlink_sockets());
         }
-        assert_eq!(most, MAX_NETLINK_SOCKETS + 1);
+        assert_eq!(most_netlink_sockets, MAX_NETLINK_SOCKETS + 1);
     }
 }

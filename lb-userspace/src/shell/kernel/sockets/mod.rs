@@ -1,12 +1,12 @@
-//! Load-balances connections of processes on this host, without packets: programs on a cgroup steer
-//! `connect()` to a server.
+//! Load-balances connections of processes on this host without touching their packets: programs on
+//! a cgroup steer `connect()` to a server.
 //!
 //! `table` and `cells` read the steered sockets. `resets` closes their connections, in any network
 //! namespace of the host, with the help of `known_sockets`, `diag` and `multipath`.
 //!
-//! The programs use the tables of the data path, and their links are pinned with the others, so new
-//! connections are steered while no agent runs. If the programs are detached, open connections stay
-//! connected, because their packets do not pass lb.
+//! The programs use the tables of the data path, and their links are pinned next to its other
+//! links, so new connections are steered while no agent runs. If the programs are detached, open
+//! connections stay connected, because their packets do not pass lb.
 
 mod cells;
 mod cgroup;
@@ -36,8 +36,8 @@ pub use resets::SocketResets;
 pub use table::SocketTable;
 
 /// Programs that count open connections and return the VIP as the peer's address. They stay
-/// attached while there are steered sockets, even if no new ones are steered. In the order of
-/// attachment.
+/// attached while there are steered sockets, even if no new ones are steered. They are listed in
+/// the order in which they are attached.
 const TRACKING_PROGRAMS: [&str; 4] = ["lb_closed", "lb_ended", "lb_peer4", "lb_peer6"];
 
 /// Programs that steer new connections. They are attached last, because the programs above have to
@@ -79,11 +79,12 @@ pub(crate) fn attach(
 ) -> Result<(), OpenError> {
     for pin in pinned_links(pins) {
         let name = pin.file_name().unwrap_or_default().to_string_lossy();
-        let is_linked = |cgroup: &Cgroup| name.ends_with(&format!("-{}", cgroup.id));
+        let is_link_to_cgroup = |cgroup: &Cgroup| name.ends_with(&format!("-{}", cgroup.id));
         let mut programs = TRACKING_PROGRAMS.into_iter().chain(CONNECT_PROGRAMS);
         let program = programs.find(|program| name.contains(program));
-        let kept_program = program
-            .filter(|program| TRACKING_PROGRAMS.contains(program) || cgroup.is_some_and(is_linked));
+        let kept_program = program.filter(|program| {
+            TRACKING_PROGRAMS.contains(program) || cgroup.is_some_and(is_link_to_cgroup)
+        });
         let failed = OpenError::pin_directory(&pin);
         match kept_program {
             Some(program) => {
@@ -133,7 +134,7 @@ fn attach_one(
         path: cgroup.path.clone(),
         source,
     };
-    let no_link = |_| ProgramError::UnexpectedProgramType;
+    let wrong_link_type = |_| ProgramError::UnexpectedProgramType;
     let directory = File::open(&cgroup.directory);
     let directory = directory.map_err(OpenError::pin_directory(&cgroup.directory))?;
     // With a link, all programs of the cgroup run, whatever the mode is.
@@ -141,15 +142,15 @@ fn attach_one(
     let link = match ebpf.program_mut(name).ok_or(OpenError::Missing(name))? {
         Program::CgroupSockAddr(program) => {
             let id = program.attach(directory, mode).map_err(refused)?;
-            FdLink::try_from(program.take_link(id)?).map_err(no_link)?
+            FdLink::try_from(program.take_link(id)?).map_err(wrong_link_type)?
         }
         Program::CgroupSock(program) => {
             let id = program.attach(directory, mode).map_err(refused)?;
-            FdLink::try_from(program.take_link(id)?).map_err(no_link)?
+            FdLink::try_from(program.take_link(id)?).map_err(wrong_link_type)?
         }
         Program::SockOps(program) => {
             let id = program.attach(directory, mode).map_err(refused)?;
-            FdLink::try_from(program.take_link(id)?).map_err(no_link)?
+            FdLink::try_from(program.take_link(id)?).map_err(wrong_link_type)?
         }
         _ => return Err(ProgramError::UnexpectedProgramType.into()),
     };
@@ -161,8 +162,8 @@ fn pinned_links(pins: &Path) -> impl Iterator<Item = PathBuf> + use<> {
     pins_with_prefix(pins, PIN_PREFIX)
 }
 
-/// Prepares the pinned tables for adoption. Removes tables that no program uses: these may have
-/// been created for a configuration without steering, with almost no room.
+/// Prepares the pinned tables for adoption. Removes tables that no program uses, because they are
+/// tiny if they were created for a configuration without steering.
 pub(crate) fn prepare_tables(pins: &Path) -> Result<(), OpenError> {
     if pinned_links(pins).next().is_some() {
         cells::create_for_existing_sockets::<Ipv4>(pins)?;

@@ -1,9 +1,9 @@
-//! Disconnects sockets for Multipath TCP (RFC 8684).
+//! Disconnects Multipath TCP sockets (RFC 8684).
 //!
 //! `SOCK_DESTROY` only closes one path of such a connection. Another path could still be opened, so
-//! the process would wait for a minute (`net.mptcp.close_timeout`). There is no request for the
-//! whole connection. So the agent copies the file descriptor from a process that has the socket, and
-//! disconnects the socket with it.
+//! the process would wait for a minute (`net.mptcp.close_timeout`). sock_diag has no request that
+//! closes the whole connection. So the agent copies the file descriptor from a process that has the
+//! socket, and disconnects the socket with it.
 
 use std::collections::BTreeSet;
 use std::ffi::OsStr;
@@ -47,7 +47,7 @@ fn parse<T: FromStr>(name: &OsStr) -> Option<T> {
     name.to_str()?.parse().ok()
 }
 
-/// Returns the inode number of the socket that a link in `/proc/PID/fd` stands for.
+/// Returns the inode number of the socket that a link in `/proc/PID/fd` points to.
 fn socket_inode(descriptor: &Path) -> Option<u64> {
     let target = fs::read_link(descriptor).ok()?;
     let inode = target.to_str()?.strip_prefix("socket:[")?;

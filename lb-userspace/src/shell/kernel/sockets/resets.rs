@@ -1,12 +1,13 @@
-//! Resets the connections of processes on this host to targets with a new generation.
+//! Resets the stale connections of processes on this host. A connection is stale if the generation
+//! of its target was incremented after the connection was opened.
 //!
 //! A thread searches for these connections after each change, and repeats the search until all are
 //! closed. A single search is not enough: `connect()` first adds the socket to SOCKETS, and
 //! sock_diag only lists the socket later.
 //!
 //! Connections of a former leader are closed first. After that, targets with few connections come
-//! first. Each new request is considered after a few connections, so it does not wait until thousands
-//! of others are closed.
+//! first. The thread checks for a new request after each small batch, so a request does not wait
+//! until thousands of other connections are closed.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -35,15 +36,16 @@ const PAUSE_IDLE: Duration = Duration::from_millis(500);
 /// If there was nothing to reset, the pause is also this many times as long as the search. So the
 /// searches use at most 1 % of a CPU core.
 const IDLE_PAUSE_FACTOR: u32 = 100;
-/// Maximum number of searches for a socket. One that is not found has no connection any more, but
-/// its process has not closed it yet.
+/// Maximum number of searches for a socket. A socket that is never found has no connection any
+/// more, but its process has not closed it yet.
 const MAX_SEARCHES: u32 = 20;
 /// Number of connections that are closed before a new request is considered.
 const BATCH: usize = 64;
 
 /// Time between two searches for sockets that no longer exist, but still have an entry.
 const MISSING_INTERVAL: Duration = Duration::from_secs(10);
-/// Minimum age of such an entry in milliseconds. sock_diag does not list a new socket at once.
+/// Minimum age of an entry, in milliseconds, before its socket can count as missing. sock_diag does
+/// not list a new socket at once.
 const MISSING_AGE_MS: u64 = 5000;
 
 /// Controls the thread that resets connections. The thread ends when this is dropped.
@@ -85,13 +87,14 @@ impl SocketResets {
 struct ResetWorker {
     table: SocketTable,
     known_sockets: KnownSockets,
-    /// How often each socket was searched that has to be closed. [`MAX_SEARCHES`]: it is closed.
+    /// The sockets that have to be closed, each with the number of searches for it. Closing a
+    /// socket adds [`MAX_SEARCHES`] to its number, so that it is not searched for again.
     searches: BTreeMap<SocketCookie, (SocketConnection, u32)>,
     /// Targets that no longer lead, and may have stale connections.
     deposed: BTreeSet<TargetId>,
     /// When the next search for sockets that no longer exist is due.
     next_missing_search: Instant,
-    /// The kernel can list sockets for Multipath TCP.
+    /// True if the kernel can list Multipath TCP sockets.
     lists_multipath: bool,
     has_warned: bool,
 }
@@ -135,7 +138,8 @@ impl ResetWorker {
     }
 
     /// Resets stale connections. Returns true if some may be left, and `None` if a new request has
-    /// interrupted this. If there are none, looks up the sockets that may have to be closed later.
+    /// interrupted the work. If there are no stale connections, looks up the sockets that may have
+    /// to be closed later.
     fn check(&mut self, receiver: &Receiver<Vec<TargetId>>) -> io::Result<Option<bool>> {
         let connections = self.table.sockets()?;
         let mut due = self.due_connections(&connections)?;
@@ -146,10 +150,11 @@ impl ResetWorker {
             return Ok(Some(false));
         }
         sort_by_urgency(&mut due, &self.deposed);
-        let first_other = due.partition_point(|held| self.deposed.contains(&held.target));
-        let (first, others) = due.split_at(first_other);
+        let deposed_count =
+            due.partition_point(|connection| self.deposed.contains(&connection.target));
+        let (of_deposed, of_other_targets) = due.split_at(deposed_count);
         let (mut result, mut at_once, mut left) = (Ok(()), due.len(), 0);
-        for connections in [first, others] {
+        for connections in [of_deposed, of_other_targets] {
             let Some(unknown) = self.destroy(connections, receiver) else {
                 return Ok(None);
             };
@@ -168,23 +173,26 @@ impl ResetWorker {
         result.map(|()| Some(left != 0))
     }
 
-    /// Removes the entries of sockets that no longer exist. The kernel program removes an entry when
-    /// the connection ends, but older releases did not do this for sockets that belong to the kernel
-    /// (Multipath TCP, NFS).
+    /// Removes the entries of sockets that no longer exist. The kernel program removes an entry
+    /// when the connection ends, but older releases did not do this for sockets that belong to the
+    /// kernel (Multipath TCP, NFS).
     ///
-    /// Removes none if the agent may not find all network namespaces, as in `lb.service` and in
-    /// containers. A leftover entry only makes a connection count too high, but an open connection
-    /// without an entry is not reset after a leader change.
+    /// Removes nothing if some network namespaces may be hidden from the agent, as they are with
+    /// `lb.service` and in containers. A leftover entry only makes a connection count too high, but
+    /// an open connection without an entry is not reset after a leader change.
     fn release_missing(&mut self, connections: &[SocketConnection]) -> io::Result<()> {
         if Instant::now() < self.next_missing_search {
             return Ok(());
         }
         self.next_missing_search = Instant::now() + MISSING_INTERVAL;
         let now = clock::now();
-        let is_old =
-            |held: &SocketConnection| held.opened.milliseconds_before(now) >= MISSING_AGE_MS;
-        let old_connections = connections.iter().filter(|held| is_old(held));
-        let mut missing: BTreeSet<_> = old_connections.map(|held| held.cookie).collect();
+        let is_old = |connection: &SocketConnection| {
+            connection.opened.milliseconds_before(now) >= MISSING_AGE_MS
+        };
+        let old_connections = connections.iter().filter(|connection| is_old(connection));
+        let mut missing: BTreeSet<_> = old_connections
+            .map(|connection| connection.cookie)
+            .collect();
         if missing.is_empty() || !can_find_all_namespaces() {
             return Ok(());
         }
@@ -200,7 +208,7 @@ impl ResetWorker {
         }
         // Read the entries again: a socket may have been closed or connected again meanwhile.
         let mut orphans = self.table.sockets()?;
-        orphans.retain(|held| missing.contains(&held.cookie) && is_old(held));
+        orphans.retain(|connection| missing.contains(&connection.cookie) && is_old(connection));
         for orphan in &orphans {
             self.table.release(orphan.cookie)?;
         }
@@ -213,23 +221,34 @@ impl ResetWorker {
         Ok(())
     }
 
-    /// Returns the stale connections that have to be closed, and removes all others from `searches`.
-    fn due_connections(&mut self, held: &[SocketConnection]) -> io::Result<Vec<SocketConnection>> {
-        let stale = self.table.stale_sockets(held)?.into_iter().map(|held| {
-            let previous = self.searches.get(&held.cookie);
-            // The process may have connected the same socket again, and the new connection may be
-            // stale, too.
-            let searches = previous.filter(|(previous, _)| *previous == held);
-            (held.cookie, (held, searches.map_or(0, |(_, count)| *count)))
-        });
+    /// Returns the stale connections that have to be closed, and removes connections that are not
+    /// stale from `searches`.
+    fn due_connections(
+        &mut self,
+        connections: &[SocketConnection],
+    ) -> io::Result<Vec<SocketConnection>> {
+        let stale = self
+            .table
+            .stale_sockets(connections)?
+            .into_iter()
+            .map(|connection| {
+                let previous = self.searches.get(&connection.cookie);
+                // The process may have connected the same socket again, and the new connection may
+                // be stale, too.
+                let searches = previous.filter(|(previous, _)| *previous == connection);
+                (
+                    connection.cookie,
+                    (connection, searches.map_or(0, |(_, count)| *count)),
+                )
+            });
         self.searches = stale.collect();
         let due = self.searches.values();
         let due = due.filter(|(_, searches)| *searches < MAX_SEARCHES);
-        Ok(due.map(|(held, _)| *held).collect())
+        Ok(due.map(|(connection, _)| *connection).collect())
     }
 
-    /// Closes the connections with a known socket. Returns the others, or `None` if there is a new
-    /// request.
+    /// Closes the connections with a known socket. Returns the remaining connections, or `None` if
+    /// there is a new request.
     fn destroy(
         &mut self,
         connections: &[SocketConnection],
@@ -256,7 +275,7 @@ impl ResetWorker {
         Some(unknown)
     }
 
-    /// Disconnects the sockets for Multipath TCP to which the `closed` connections belong. They would
+    /// Disconnects the Multipath TCP sockets to which the `closed` connections belong. They would
     /// stay connected otherwise.
     fn disconnect_multipath(&mut self, closed: &[SocketHandle]) {
         if !self.lists_multipath {
@@ -272,7 +291,7 @@ impl ResetWorker {
                     disconnected, "disconnected sockets for Multipath TCP"
                 );
             }
-            // Without this, the kernel would search for its module each time.
+            // Do not ask again, because the kernel would try to load the missing module each time.
             Err(_) => self.lists_multipath = false,
         }
     }
@@ -315,7 +334,10 @@ mod tests {
         let targets = [large, leader, large, small, large, leader, leader, leader];
         let mut connections: Vec<_> = (1..).zip(targets).map(connection).collect();
         sort_by_urgency(&mut connections, &BTreeSet::from([leader]));
-        let order: Vec<TargetId> = connections.iter().map(|held| held.target).collect();
+        let order: Vec<TargetId> = connections
+            .iter()
+            .map(|connection| connection.target)
+            .collect();
         let expected = [leader, leader, leader, leader, small, large, large, large];
         assert_eq!(order, expected);
     }

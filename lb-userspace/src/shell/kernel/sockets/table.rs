@@ -63,8 +63,8 @@ impl SocketTable {
         })
     }
 
-    /// Removes the entry of a socket, and counts its connection as closed. The kernel program does
-    /// this, as for all other entries.
+    /// Removes the entry of a socket, and counts its connection as closed. The agent runs a kernel
+    /// program for this, because all other entries are also removed in the kernel.
     pub(super) fn release(&self, SocketCookie(cookie): SocketCookie) -> io::Result<()> {
         if let Some(program) = &self.release_program {
             // The second word is padding: the kernel does not accept a shorter input.

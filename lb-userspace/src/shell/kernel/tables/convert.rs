@@ -59,8 +59,8 @@ pub(super) fn kernel_service(entry: &ServiceEntry) -> Service {
     }
 }
 
-/// Returns the settings of an adopted service. Durations and rates may be rounded. The first plan
-/// then writes the configured values again.
+/// Returns the settings of an adopted service. Durations and rates may be rounded. The engine's
+/// first plan then writes the configured values again.
 pub(super) fn service_settings(service: &Service) -> Settings {
     let reject_action = |drop| {
         if service.options.contains(drop) {

@@ -20,41 +20,41 @@ use crate::shell::kernel::load::{Datapath, OpenError};
 
 /// An address family: its address type, and the names of its maps and programs.
 pub trait Family: ReadEntries<Flow<Self>> + ReadEntries<HalfOpenFlow<Self>> {
-    /// FLOWS: the entries.
+    /// The map with the buckets of the connection table FLOWS.
     const FLOW_LINES: &'static str;
-    /// FLOWS: size and hash keys.
+    /// The map with the size and the hash keys of FLOWS.
     const FLOW_CONTROL: &'static str;
     /// FLOWS of older releases.
     const OLD_FLOWS: &'static str;
-    /// PENDING: the entries.
+    /// The map with the buckets of the half-open table PENDING.
     const PEND_LINES: &'static str;
-    /// PENDING: size and hash keys.
+    /// The map with the size and the hash keys of PENDING.
     const PEND_CONTROL: &'static str;
     /// PENDING of older releases.
     const OLD_PENDING: &'static str;
-    /// SERVICES.
+    /// The map of services, by VIP and port.
     const SERVICES: &'static str;
-    /// TARGETS.
+    /// The map of targets, by ID.
     const TARGETS: &'static str;
-    /// SNATS.
+    /// The map of source addresses and ports for connections to servers.
     const SNATS: &'static str;
-    /// PREFIXES.
+    /// The map of access rules, by service and client network.
     const PREFIXES: &'static str;
-    /// SOURCES.
+    /// The map with the state of the per-client limits.
     const SOURCES: &'static str;
-    /// SOCKETS.
+    /// The map of steered sockets that do not fit into SOCKET_CELLS.
     const SOCKETS: &'static str;
-    /// SOCKET_CELLS.
+    /// The map that has most of the steered sockets.
     const SOCKET_CELLS: &'static str;
     /// The program that removes connections from FLOWS.
     const REAPER: &'static str;
     /// The program that adds connections of the other balancer to FLOWS.
     const REPLICATOR: &'static str;
-    /// CHANGES.
+    /// The ring buffer of changed buckets of FLOWS, for replication.
     const CHANGES: &'static str;
-    /// The program for `lb trace`, which decides on a SYN without sending it.
+    /// The program for `lb trace`, which computes the verdict for a SYN without sending the packet.
     const TRACER: &'static str;
-    /// TRACES.
+    /// The map in which the program for `lb trace` stores its result.
     const TRACES: &'static str;
 
     /// Returns the address if it belongs to this family.
@@ -113,9 +113,11 @@ family!(
 /// The source addresses and ports that servers see, from the configuration.
 #[derive(Clone, Debug)]
 pub struct SnatConfig {
-    /// The addresses. If a family has none, the route to the server determines the address.
+    /// The addresses. If none is configured for an address family, the route to the server
+    /// determines the address.
     pub addresses: Vec<IpAddr>,
-    /// The addresses of the other balancer, if both are active: replies to them come here if it fails.
+    /// The addresses of the other balancer, if both balancers are active. If the other balancer
+    /// fails, replies to its addresses arrive here.
     pub peer_addresses: Vec<IpAddr>,
     /// The ports to use with each address.
     pub ports: RangeInclusive<u16>,
@@ -187,8 +189,8 @@ impl<A: Family> FamilyTables<A> {
                 let is_known = self.known_snats.iter().any(|snat| snat.address == address);
                 (!is_known).then(|| snat_entry(address, &self.ports))
             }
-            // The egress program handles its replies. It searches ADDRESSES for the server's
-            // address, without the port.
+            // The egress program handles the replies of a local server. It searches ADDRESSES for
+            // the server's address, without the port.
             Mode::Local => Some(Snat {
                 address: server,
                 ..Snat::default()

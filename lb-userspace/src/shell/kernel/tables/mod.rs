@@ -40,7 +40,7 @@ pub enum TableError {
     Slots {
         /// The first slot.
         first: u32,
-        /// How many.
+        /// The number of slots.
         count: usize,
     },
     /// SNATS has no room for another source address.
@@ -125,7 +125,7 @@ impl Tables {
         self.service_room
     }
 
-    /// Returns empty tables with the room of these maps.
+    /// Returns empty tables that have room for as many services as the kernel's maps.
     pub fn empty(&self) -> KernelTables {
         KernelTables {
             service_room: self.service_room,
@@ -216,8 +216,9 @@ impl Tables {
             }
             Op::ResetConnections { id } => self.increment_generation(*id),
             Op::ClearTarget { id } => {
-                // The other balancer of a pair may report connections to this target until it knows
-                // that it is gone. They must not get the next target with this ID.
+                // The other balancer of a pair may report connections to this target until it
+                // learns that the target is gone. The new generation keeps these connections away
+                // from the next target with this ID.
                 self.increment_generation(*id)?;
                 self.v4.clear_target(*id)?;
                 self.v6.clear_target(*id)
@@ -249,7 +250,7 @@ impl Tables {
     }
 
     /// Adds addresses to the filter in ADDRESSES. Packets to other addresses are not looked up in
-    /// the tables, so this must happen before packets can arrive at a new one.
+    /// the tables, so this must happen before packets can arrive at a new address.
     fn add_to_filter(&mut self, add: impl FnOnce(&mut AddressFilter)) -> Result<(), TableError> {
         let old_filter = self.filter;
         add(&mut self.filter);
@@ -312,8 +313,7 @@ fn map_error(action: &str) -> impl FnOnce(MapError) -> TableError {
     move |source| TableError::Map { action, source }
 }
 
-/// Returns an address and port for display. An IPv6 address that stands for an IPv4 address is
-/// converted back.
+/// Returns an address and port for display. An IPv4-mapped IPv6 address is converted back to IPv4.
 pub fn canonical_socket_address(address: Ipv6, port: Port) -> SocketAddr {
     let address = std::net::Ipv6Addr::from(address).to_canonical();
     (address, port.number()).into()

@@ -88,10 +88,10 @@ fn find_listener(rules: &str, listeners: &BTreeSet<SocketAddr>) -> Option<Socket
 
 /// Returns the ports after `dport`: a single one, or a list such as `{ 80, 5000-5010 }`.
 fn mentioned_ports(rule: &str) -> Vec<(u16, u16)> {
-    // `dport` or `dports`, and `!=` or `vmap`
-    let mut after = rule.split_whitespace().skip(1);
+    // Skip `dport` or `dports`. The search for the value below also skips `!=` and `vmap`.
+    let mut remaining_words = rule.split_whitespace().skip(1);
     let is_value = |word: &&str| word.starts_with('{') || word.starts_with(char::is_numeric);
-    match after.find(is_value) {
+    match remaining_words.find(is_value) {
         Some(word) if word.starts_with('{') => {
             let list = rule
                 .split_once('{')

@@ -1,7 +1,7 @@
 //! Finds interfaces without lb that attract packets for the VIPs.
 //!
-//! Linux answers ARP requests for each of its addresses on every interface. If two interfaces are in
-//! the same network, clients may find the VIP at either of them.
+//! Linux answers ARP requests for each of its addresses on every interface. If two interfaces are
+//! in the same network, clients may find the VIP at either of them.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -20,13 +20,15 @@ use crate::shell::network::vips::addresses;
 struct Nic {
     name: String,
     is_up: bool,
-    /// The interfaces above and below this one: their packets pass through both.
+    /// The interfaces that are stacked above or below this interface, such as its bridge or the
+    /// parent of a VLAN. The same packets pass through both interfaces.
     related: Vec<u32>,
     /// The IPv4 networks that are directly connected.
     networks: Vec<IpNet>,
 }
 
-/// Returns a message for each interface that answers ARP requests in a network of ours.
+/// Returns a message for each interface without lb that answers ARP requests in the same network as
+/// an interface with lb.
 pub(super) async fn check(
     handle: &Handle,
     settings: &Settings,
@@ -38,11 +40,11 @@ pub(super) async fn check(
     let is_ours = |nic: &Nic| settings.interfaces.contains(&nic.name);
     let mut concerns = Vec::new();
     for (index, other) in nics.iter().filter(|(_, nic)| nic.is_up && !is_ours(nic)) {
-        let shared = nics.iter().find_map(|(our_index, our)| {
-            let is_related = other.related.contains(our_index) || our.related.contains(index);
-            let mut networks = our.networks.iter();
+        let shared = nics.iter().find_map(|(our_index, our_nic)| {
+            let is_related = other.related.contains(our_index) || our_nic.related.contains(index);
+            let mut networks = our_nic.networks.iter();
             let network = networks.find(|network| other.networks.contains(network));
-            network.filter(|_| is_ours(our) && !is_related)
+            network.filter(|_| is_ours(our_nic) && !is_related)
         });
         if let Some(network) = shared
             && answers_for_other_interfaces(&other.name)
@@ -56,7 +58,7 @@ pub(super) async fn check(
 fn concern(settings: &Settings, other: &str, network: &IpNet) -> Concern {
     let mut interfaces = settings.interfaces.clone();
     interfaces.push(other.to_owned());
-    // In the name of a sysctl, a slash stands for the dot of a VLAN interface.
+    // In the name of a sysctl, the dot in the name of a VLAN interface is written as a slash.
     let sysctl_name = other.replace('.', "/");
     Concern {
         urgency: Urgency::Soon,

@@ -13,19 +13,19 @@ use crate::api::{Concern, Urgency};
 const LOCAL_PORTS: &str = "/proc/sys/net/ipv4/ip_local_port_range";
 /// Ports that Linux does not select.
 const RESERVED_PORTS: &str = "/proc/sys/net/ipv4/ip_local_reserved_ports";
-/// Ports are only reserved if this number remains for the host.
-const LEFT_MIN: usize = 8192;
+/// Ports are only reserved if at least this many ports remain for the host.
+const HOST_PORTS_MIN: usize = 8192;
 
 /// The ports that this agent has reserved.
 #[derive(Debug, Default)]
 pub(super) struct ReservedPorts {
-    /// The value of the sysctl before, and the one that the agent has set.
+    /// The original value of the sysctl, and the value that the agent has set.
     change: Option<[String; 2]>,
 }
 
 impl ReservedPorts {
-    /// Reserves the ports that are in `snat_ports` and in the range of the host. Returns a message if
-    /// this is not possible.
+    /// Reserves the ports that are in `snat_ports` and in the range of the host. Returns a message
+    /// if this is not possible.
     pub(super) fn check(&mut self, snat_ports: &RangeInclusive<u16>) -> Option<Concern> {
         let read = |path| fs::read_to_string(path).map(|text| text.trim().to_owned());
         let (local, reserved) = (read(LOCAL_PORTS).ok()?, read(RESERVED_PORTS).ok()?);
@@ -34,10 +34,10 @@ impl ReservedPorts {
             "" => overlap.ports,
             reserved => format!("{reserved},{}", overlap.ports),
         };
-        if overlap.left >= LEFT_MIN && self.reserve(&reserved, &new).is_ok() {
+        if overlap.remaining_ports >= HOST_PORTS_MIN && self.reserve(&reserved, &new).is_ok() {
             return None;
         }
-        let fix = match overlap.left >= LEFT_MIN {
+        let fix = match overlap.remaining_ports >= HOST_PORTS_MIN {
             true => format!("Run `sysctl -w net.ipv4.ip_local_reserved_ports={new}`."),
             false => "Set one of them to another range.".to_owned(),
         };
@@ -51,26 +51,30 @@ impl ReservedPorts {
         })
     }
 
-    fn reserve(&mut self, before: &str, new: &str) -> io::Result<()> {
+    fn reserve(&mut self, original_value: &str, new: &str) -> io::Result<()> {
         fs::write(RESERVED_PORTS, new)?;
         info!(
             ports = new,
             "reserved the source ports of clients (net.ipv4.ip_local_reserved_ports), because \
              net.ipv4.ip_local_port_range includes them"
         );
-        let set = fs::read_to_string(RESERVED_PORTS)?.trim().to_owned();
+        let written_value = fs::read_to_string(RESERVED_PORTS)?.trim().to_owned();
         let first = self.change.take().map(|[first, _]| first);
-        self.change = Some([first.unwrap_or_else(|| before.to_owned()), set]);
+        self.change = Some([
+            first.unwrap_or_else(|| original_value.to_owned()),
+            written_value,
+        ]);
         Ok(())
     }
 
     /// Restores the previous value, unless another program has changed it.
     pub(super) fn release(&mut self) {
-        if let Some([before, set]) = self.change.take()
-            && fs::read_to_string(RESERVED_PORTS).is_ok_and(|current| current.trim() == set)
+        if let Some([original_value, written_value]) = self.change.take()
+            && fs::read_to_string(RESERVED_PORTS)
+                .is_ok_and(|current| current.trim() == written_value)
         {
-            // Linux ignores an empty text, but an empty line removes all ports.
-            let _ = fs::write(RESERVED_PORTS, format!("{before}\n"));
+            // Linux ignores an empty write, but an empty line removes all ports.
+            let _ = fs::write(RESERVED_PORTS, format!("{original_value}\n"));
         }
     }
 }
@@ -81,12 +85,12 @@ struct Overlap {
     /// As a range: `1024-32767`.
     ports: String,
     /// Number of ports that would remain for the host.
-    left: usize,
+    remaining_ports: usize,
 }
 
 impl Overlap {
-    /// Returns the overlap, without ports that are reserved. `local` is `32768 60999`, and `reserved`
-    /// is `8080,9000-9100`.
+    /// Returns the overlap, without ports that are reserved. `local` has the format `32768 60999`,
+    /// and `reserved` has the format `8080,9000-9100`.
     fn find(local: &str, reserved: &str, snat_ports: &RangeInclusive<u16>) -> Option<Self> {
         let mut bounds = local.split_whitespace().map(str::parse::<u16>);
         let local = bounds.next()?.ok()?..=bounds.next()?.ok()?;
@@ -102,13 +106,13 @@ impl Overlap {
         let mut common = free.iter().filter(|port| snat_ports.contains(port));
         let first = common.next()?;
         let last = common.next_back().unwrap_or(first);
-        let left = free
+        let remaining_ports = free
             .iter()
             .filter(|port| !snat_ports.contains(port))
             .count();
         Some(Self {
             ports: format!("{first}-{last}"),
-            left,
+            remaining_ports,
         })
     }
 }
@@ -120,9 +124,10 @@ mod tests {
     #[test]
     fn ports_of_both_ranges_are_found() {
         let find = |local, reserved| {
-            Overlap::find(local, reserved, &(1024..=32_767)).map(|found| (found.ports, found.left))
+            Overlap::find(local, reserved, &(1024..=32_767))
+                .map(|found| (found.ports, found.remaining_ports))
         };
-        let found = |ports: &str, left| Some((ports.to_owned(), left));
+        let found = |ports: &str, remaining_ports| Some((ports.to_owned(), remaining_ports));
         assert_eq!(find("32768\t60999", ""), None);
         assert_eq!(find("1024\t65535", ""), found("1024-32767", 32_768));
         assert_eq!(

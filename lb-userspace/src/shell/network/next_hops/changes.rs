@@ -1,5 +1,5 @@
-//! Notifications about changes of neighbours, routes, addresses and links. Only those about
-//! neighbours have details. After the others, everything is read again.
+//! Notifications about changes of neighbours, routes, addresses and links. Only notifications about
+//! neighbours are parsed. After any other notification, everything is read again.
 
 use std::io;
 use std::pin::Pin;
@@ -15,7 +15,7 @@ use tracing::warn;
 use super::neighbour_table::{Neighbour, NeighbourKey, parse_entry};
 
 /// Notifications within this time are returned together.
-const BURST: Duration = Duration::from_millis(5);
+const BATCH_DELAY: Duration = Duration::from_millis(5);
 
 /// What changed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -27,7 +27,7 @@ pub(super) enum Change {
 }
 
 impl Change {
-    /// Returns `None` for a notification without relevance.
+    /// Parses a notification. Returns `None` if it is irrelevant.
     fn parse(payload: NetlinkPayload<RouteNetlinkMessage>) -> Option<Self> {
         match payload {
             NetlinkPayload::InnerMessage(RouteNetlinkMessage::NewNeighbour(message)) => {
@@ -41,13 +41,13 @@ impl Change {
     }
 }
 
-/// Receives notifications on its own netlink connection: if there are too many, the kernel drops
-/// messages, and these must not be responses to requests.
+/// Receives notifications on a separate netlink connection. If there are too many notifications,
+/// the kernel drops messages, and on a shared connection it could drop responses to requests.
 pub struct NetlinkChanges {
     /// `None` after the connection was lost.
     notifications: Option<Pin<Box<dyn Stream<Item = Option<Change>> + Send>>>,
-    /// Changes that [`next`](Self::next) has received, but not returned yet. The caller may cancel
-    /// it.
+    /// Changes that [`next`](Self::next) has received, but not returned yet. They are stored here
+    /// so that they are not lost if the caller cancels that future.
     received: Vec<Change>,
     /// The task that reads from the kernel. It is aborted when the set is dropped.
     _task: JoinSet<()>,
@@ -94,7 +94,7 @@ impl NetlinkChanges {
             };
             self.received.extend(first);
         }
-        tokio::time::sleep(BURST).await;
+        tokio::time::sleep(BATCH_DELAY).await;
         while let Some(Some(change)) = notifications.next().now_or_never() {
             self.received.extend(change);
         }

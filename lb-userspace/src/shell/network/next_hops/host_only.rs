@@ -9,11 +9,14 @@ use tokio::sync::{mpsc, watch};
 use super::WatchedAddresses;
 use crate::engine::{Event, NextHop};
 
-/// Reports a route for each server in `followed` to `events`, until the receiver is dropped.
-pub(super) fn spawn(mut followed: watch::Receiver<WatchedAddresses>, events: mpsc::Sender<Event>) {
+/// Reports a route for each server in `address_updates` to `events`, until the receiver is dropped.
+pub(super) fn spawn(
+    mut address_updates: watch::Receiver<WatchedAddresses>,
+    events: mpsc::Sender<Event>,
+) {
     tokio::spawn(async move {
         loop {
-            let servers = followed.borrow_and_update().servers.clone();
+            let servers = address_updates.borrow_and_update().servers.clone();
             for server in servers {
                 let route = Ok(next_hop(server));
                 if events
@@ -24,14 +27,14 @@ pub(super) fn spawn(mut followed: watch::Receiver<WatchedAddresses>, events: mps
                     return;
                 }
             }
-            if followed.changed().await.is_err() {
+            if address_updates.changed().await.is_err() {
                 return;
             }
         }
     });
 }
 
-/// Returns a route as to a server on this host. Only its address is used.
+/// Returns a placeholder next hop, like that of a server on this host. Only its address is used.
 fn next_hop(server: IpAddr) -> NextHop {
     NextHop {
         hop: Hop::default(),

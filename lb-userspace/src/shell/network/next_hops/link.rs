@@ -92,9 +92,9 @@ pub async fn read_link(handle: &Handle, index: u32) -> Result<Option<LinkState>,
     Ok(Some(state))
 }
 
-/// Returns the link type of each virtual interface, such as `veth` or `bridge`. Physical interfaces
-/// are left out, and those that netlink returns no data for. A missing interface counts as virtual,
-/// because devices are rarely removed.
+/// Returns the link type of each virtual interface, such as `veth` or `bridge`. Leaves out physical
+/// interfaces, and interfaces for which netlink returns no data. A missing interface counts as
+/// virtual, because physical devices are rarely removed.
 pub async fn virtual_link_kinds(interfaces: &[String]) -> BTreeMap<String, String> {
     let mut kinds = BTreeMap::new();
     let Ok(handle) = connect() else {

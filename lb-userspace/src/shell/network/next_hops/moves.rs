@@ -10,7 +10,8 @@ use super::NextHopWatcher;
 use super::neighbour_table::{Neighbour, NeighbourKey};
 use crate::shell::network::vips::addresses;
 
-/// If more MAC addresses are known, those of neighbours that the kernel has removed are dropped.
+/// If `last_macs` has more entries than this, the entries of neighbours that the kernel has removed
+/// are dropped.
 const LAST_MACS_MAX: usize = 1 << 14;
 
 /// A neighbour has a new MAC address.
@@ -49,7 +50,7 @@ impl NextHopWatcher {
         }
         for ((nic, address), from, to) in std::mem::take(&mut self.moved) {
             let assigned = addresses(&self.handle, Some(nic)).await?;
-            let link = assigned.iter().filter_map(|assigned| {
+            let link_networks = assigned.iter().filter_map(|assigned| {
                 let length = assigned.message.header.prefix_len;
                 IpNet::new(assigned.address, length).ok()
             });
@@ -58,7 +59,7 @@ impl NextHopWatcher {
                 address,
                 from,
                 to,
-                link_networks: link.collect(),
+                link_networks: link_networks.collect(),
             };
             (self.callbacks.on_move)(neighbour_move);
         }

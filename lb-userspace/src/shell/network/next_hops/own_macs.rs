@@ -1,4 +1,4 @@
-//! Finds the Ethernet addresses of frames for this host.
+//! Finds the Ethernet addresses at which this host receives frames.
 
 use std::collections::BTreeSet;
 
@@ -14,9 +14,9 @@ use crate::shell::network::vips::addresses;
 
 /// Returns the Ethernet addresses of `interfaces`, and of all interfaces with an IP address.
 ///
-/// These may be a bridge or bond above our NIC, or an interface with the virtual address of VRRP. On
-/// the standby, the latter only has a link-local address, and frames for it belong to the other
-/// machine.
+/// An interface with an IP address may be a bridge or bond above our NIC, or an interface with the
+/// virtual MAC address of VRRP. Link-local addresses do not count: on the standby, the VRRP
+/// interface only has a link-local address, and frames for it belong to the other machine.
 pub(super) async fn read_own_macs(
     handle: &Handle,
     interfaces: &[Interface],
@@ -26,7 +26,7 @@ pub(super) async fn read_own_macs(
         .iter()
         .filter(|assigned| is_routable(assigned.address))
         .map(|assigned| assigned.message.header.index);
-    let ours: BTreeSet<u32> = interfaces
+    let own_indexes: BTreeSet<u32> = interfaces
         .iter()
         .map(|interface| interface.index)
         .chain(with_address)
@@ -34,7 +34,7 @@ pub(super) async fn read_own_macs(
     let mut macs = BTreeSet::new();
     let mut links = std::pin::pin!(handle.link().get().execute());
     while let Some(link) = links.try_next().await? {
-        if ours.contains(&link.header.index) {
+        if own_indexes.contains(&link.header.index) {
             macs.extend(
                 link.attributes
                     .iter()

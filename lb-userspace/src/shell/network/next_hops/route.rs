@@ -18,7 +18,7 @@ pub(super) struct Route {
     pub(super) local: bool,
     /// Index of the interface that packets leave through.
     pub(super) output: Option<u32>,
-    /// May have another address family than the server.
+    /// The gateway, if any. Its address family may differ from that of the server.
     pub(super) gateway: Option<IpAddr>,
     pub(super) source: Option<IpAddr>,
     pub(super) mtu: Option<u32>,
@@ -95,9 +95,11 @@ impl NextHopWatcher {
         let mut assigned = addresses(&self.handle, Some(output)).await?;
         assigned
             .retain(|assigned| is_same_family(&assigned.address) && is_routable(assigned.address));
-        let other = assigned.iter().find(|assigned| !is_vip(&assigned.address));
-        let own = || assigned.iter().find(|assigned| !assigned.is_added_by_lb);
-        Ok(other.or_else(own).map(|assigned| assigned.address))
+        let non_vip = assigned.iter().find(|assigned| !is_vip(&assigned.address));
+        let vip_of_host = || assigned.iter().find(|assigned| !assigned.is_added_by_lb);
+        Ok(non_vip
+            .or_else(vip_of_host)
+            .map(|assigned| assigned.address))
     }
 }
 

@@ -19,21 +19,21 @@ use hickory_resolver::proto::rr::{Name, RData, RecordType};
 use resolv_conf::ScopedIp;
 use tokio::time::timeout;
 
-/// Maximum number of DNS servers, search attempts and dots, as in glibc.
+/// Limits for the number of DNS servers, and for the options `attempts` and `ndots`, as in glibc.
 const SERVERS_MAX: usize = 3;
 const ATTEMPTS_MAX: u32 = 5;
 const NDOTS_MAX: u32 = 15;
 
-/// How long a DNS server may take, unless `resolv.conf` says otherwise. With the usual 5 s, a start
-/// would not wait for the second server.
+/// How long a DNS server may take, unless `resolv.conf` says otherwise. With the usual 5 s, the
+/// agent's first lookup would time out before the second server is asked.
 const SERVER_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// How long the second of the queries for A and AAAA records may take after the first one has
 /// returned addresses. Some DNS servers and firewalls drop one kind of query.
 const SECOND_FAMILY_TIMEOUT: Duration = Duration::from_millis(200);
 
-/// Reason why a lookup has returned nothing. If several queries fail, the last of these reasons is
-/// reported.
+/// Why a lookup has returned nothing. If several queries fail, the reason that comes last in this
+/// enum is reported.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, thiserror::Error)]
 pub enum LookupError {
     /// DNS has no such name.
@@ -112,7 +112,8 @@ impl DnsClient {
         for candidate in self.candidates(name)? {
             match self.query_types(&candidate, types).await {
                 Ok(records) => return Ok(records),
-                // The next domain may have the same name for another host.
+                // Do not try the next search domain: there, the same name may belong to a different
+                // host.
                 Err(LookupError::NoAnswer) => return Err(LookupError::NoAnswer),
                 Err(reason) => error = error.max(reason),
             }
@@ -259,7 +260,7 @@ impl DnsClient {
 
     fn server_timeout(&self) -> Duration {
         match self.settings.timeout {
-            unchanged if unchanged == resolv_conf::Config::new().timeout => SERVER_TIMEOUT,
+            seconds if seconds == resolv_conf::Config::new().timeout => SERVER_TIMEOUT,
             seconds => Duration::from_secs(seconds.clamp(1, 30).into()),
         }
     }

@@ -31,7 +31,7 @@ fn records(name: &str, kind: RecordType) -> Vec<RData> {
         }
         ("v4-only.example.", RecordType::A) => vec![a(14)],
         ("large.example.", RecordType::A) => vec![a(15)],
-        // The last label of a name without a search domain.
+        // The name `db` in a second search domain, and without any search domain.
         ("db.other.", RecordType::A) => vec![a(16)],
         ("db.", RecordType::A) => vec![a(17)],
         ("_gone._tcp.example.", RecordType::SRV) => {
@@ -98,7 +98,7 @@ impl TestHost {
         Self::with_delay(Duration::ZERO).await
     }
 
-    /// `delay`: how long the DNS server needs for an answer.
+    /// Starts a DNS server that waits for `delay` before each answer over UDP.
     async fn with_delay(delay: Duration) -> Self {
         let directory = tempfile::tempdir().unwrap();
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
@@ -257,21 +257,21 @@ async fn an_unanswered_query_for_ipv6_addresses_does_not_delay_the_ipv4_address(
 #[tokio::test]
 async fn the_first_dns_server_in_the_file_decides() {
     let mut test_host = TestHost::with_delay(Duration::from_millis(100)).await;
-    // Without such a name, and faster.
-    let second = ("127.0.0.2", test_host.files.port);
-    let second = UdpSocket::bind(second).await.unwrap();
+    // A second DNS server answers faster, and says that the name does not exist.
+    let second_server = ("127.0.0.2", test_host.files.port);
+    let second_server = UdpSocket::bind(second_server).await.unwrap();
     test_host.servers.spawn(async move {
         let mut bytes = [0; 4096];
-        while let Ok((length, client)) = second.recv_from(&mut bytes).await {
+        while let Ok((length, client)) = second_server.recv_from(&mut bytes).await {
             let mut message = Message::from_vec(&bytes[..length]).unwrap().into_response();
             message.metadata.response_code = ResponseCode::NXDomain;
-            second
+            second_server
                 .send_to(&message.to_vec().unwrap(), client)
                 .await
                 .unwrap();
         }
     });
-    // Nothing answers on the first address of the second file.
+    // No DNS server listens on 127.0.0.3.
     for (servers, found) in [
         (["127.0.0.1", "127.0.0.2"], true),
         (["127.0.0.3", "127.0.0.1"], true),

@@ -1,8 +1,8 @@
 //! Lists, adds and marks addresses of the host with rtnetlink.
 //!
 //! The kernel stores a protocol number and a metric with each address (`ip -d address` shows them).
-//! lb adds its VIPs with its own numbers, so that an agent can remove the VIPs of an agent that
-//! crashed.
+//! lb marks its VIPs with its own values for both, so that an agent can recognize and remove the
+//! VIPs of an agent that crashed.
 
 use std::net::IpAddr;
 
@@ -16,8 +16,9 @@ use rtnetlink::packet_route::address::{
 /// The protocol (IFA_PROTO) of addresses that lb adds. No other program should use this number.
 const PROTOCOL: AddressProtocol = AddressProtocol::Other(0x6c);
 
-/// The metric (IFA_RT_PRIORITY) of addresses that lb adds. Before Linux 5.18, addresses have no
-/// protocol number. The metric has no effect, because there are no other routes to a VIP.
+/// The metric (IFA_RT_PRIORITY) of addresses that lb adds. It is needed as a second mark, because
+/// addresses have no protocol number before Linux 5.18. The metric has no effect, because there are
+/// no other routes to a VIP.
 const METRIC: u32 = 0x6c62;
 
 /// An address of the host.
@@ -81,7 +82,7 @@ pub(super) async fn add(handle: &Handle, index: u32, vip: IpAddr) -> Result<(), 
         let flags = AddressAttribute::Flags(AddressFlags::Nodad);
         // With a preferred lifetime of 0, the host does not select the VIP as a source address.
         // Otherwise it might, because it prefers the address with the longest matching prefix. A
-        // server that has the VIP, too, would then answer health checks to itself.
+        // server that has the VIP, too, would then send its answers to health checks to itself.
         let mut lifetimes = CacheInfo::default();
         lifetimes.ifa_preferred = 0;
         lifetimes.ifa_valid = u32::MAX;

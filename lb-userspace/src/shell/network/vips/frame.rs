@@ -43,14 +43,14 @@ pub(super) fn neighbour_advertisement(mac: Mac, vip: Ipv6Addr) -> Vec<u8> {
     let mac = <[u8; 6]>::from(mac);
     let mut message = [&HEAD[..], &vip.octets(), &OPTION, &mac].concat();
     let length = message.len() as u16;
-    let pseudo = [
+    let pseudo_header = [
         &vip.octets()[..],
         &ALL_NODES.octets(),
         &[0, 0],
         &length.to_be_bytes(),
         &[0, 0, 0, ICMP],
     ];
-    let sum = checksum::sum(&pseudo.concat()).add(checksum::sum(&message));
+    let sum = checksum::sum(&pseudo_header.concat()).add(checksum::sum(&message));
     message[2..4].copy_from_slice(&sum.checksum().to_ne_bytes());
     // IPv6, with a hop limit of 255. Receivers only accept this value, because a router would have
     // decreased it.
@@ -94,8 +94,8 @@ mod tests {
         assert_eq!(frame.len(), 14 + 40 + 32);
         // The frame of the kernel after `ip addr add fd87::100/64` with ndisc_notify = 1, without
         // the checksum, which is checked by adding it up.
-        let pseudo = [&frame[22..54], &[0, 0, 0, 32, 0, 0, 0, 58]].concat();
-        let sum = checksum::sum(&pseudo).add(checksum::sum(&frame[54..]));
+        let pseudo_header = [&frame[22..54], &[0, 0, 0, 32, 0, 0, 0, 58]].concat();
+        let sum = checksum::sum(&pseudo_header).add(checksum::sum(&frame[54..]));
         assert_eq!(sum.fold(), 0xffff);
         assert_eq!(frame[54..62], [136, 0, frame[56], frame[57], 0x20, 0, 0, 0]);
         assert_eq!(frame[62..78], vip.octets());
