@@ -7,9 +7,9 @@
 //! | `DELETE /kv/{key}` | 200 `{"index","term","existed"}` |
 //! | `GET /whoami` | 200 `{"node","role"}`, answered locally |
 //! | `/members`, `/snapshot` | see [`crate::membership`] |
-//! | `POST /transfer [{"to"}]` | 200 `{"leader","term"}` once another node leads |
+//! | `POST /transfer [{"to"}]` | 200 `{"leader","term"}` once another node is the leader |
 //!
-//! Writes of several clients can share a log index. The consistency of a read is `linearizable`
+//! Writes from several clients can share a log index. The consistency of a read is `linearizable`
 //! (default, on any node), `lease` or `eventual`. For `/transfer`, see [`crate::transfer`].
 //!
 //! | error | status and body |
@@ -44,7 +44,7 @@ use crate::write_queue::{WriteError, Written};
 /// Maximum length of a key in bytes.
 pub const KEY_BYTES_MAX: usize = 1 << 10;
 /// Maximum length of a request body in bytes: the key and the value as JSON. A larger write might
-/// not be replicated within a heartbeat, see [`crate::write_queue`].
+/// not be replicated within one heartbeat interval; see [`crate::write_queue`].
 pub const BODY_BYTES_MAX: usize = 256 << 10;
 
 /// Returns the routes of the API port.
@@ -82,7 +82,7 @@ impl ApiError {
     }
 
     /// 503: only the leader can do this. Names the leader if it is known. A node that was removed
-    /// from the cluster reports that instead.
+    /// from the cluster answers with the error `removed` instead.
     pub fn not_leader(node: &Node) -> Self {
         if node.is_removed() {
             return Self::unavailable("removed", GetError::Removed);
@@ -117,7 +117,7 @@ impl ApiError {
 
     /// Returns the label for this error in the metrics. All answers with status 503 count as
     /// `not_leader`.
-    fn result(&self) -> &'static str {
+    fn metric_label(&self) -> &'static str {
         match self.status {
             StatusCode::NOT_FOUND => "not_found",
             StatusCode::SERVICE_UNAVAILABLE => "not_leader",
@@ -240,7 +240,9 @@ fn count_and_respond(
     verb: &'static str,
     outcome: Result<serde_json::Value, ApiError>,
 ) -> Response {
-    let result = outcome.as_ref().map_or_else(ApiError::result, |_| "ok");
+    let result = outcome
+        .as_ref()
+        .map_or_else(ApiError::metric_label, |_| "ok");
     node.metrics.count(verb, result);
     outcome.map(Json).into_response()
 }

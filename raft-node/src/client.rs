@@ -1,7 +1,7 @@
 //! `raft-node client`: sends one request to the cluster's leader, within a time limit.
 //!
-//! A node that is not the leader names the leader, and the next attempt goes there. If a node does
-//! not answer, the next endpoint is tried.
+//! A node that is not the leader names the leader, in its answer, and the next attempt goes to that
+//! leader. If a node does not answer, the next endpoint is tried.
 
 use std::time::{Duration, Instant};
 
@@ -21,13 +21,14 @@ use crate::membership::MemberList;
 /// Time limit for one attempt to read or write a key. Longer than the default `--write-timeout` of
 /// a node, so that the node's own timeout answer arrives.
 const ATTEMPT_TIMEOUT: Duration = Duration::from_millis(2500);
-/// Delay after each endpoint was tried once, and between two redirects.
+/// Delay after each round of failed attempts at all endpoints, and between two consecutive
+/// redirects.
 const RETRY_DELAY: Duration = Duration::from_millis(50);
 
 /// Result of one attempt.
 enum Attempt {
     Answered(HttpAnswer),
-    /// The node is not the leader; this one is.
+    /// The node is not the leader, and has named this endpoint as the leader.
     Redirected(Endpoint),
     /// Try the next endpoint, or try again later.
     Failed(String),
@@ -80,7 +81,7 @@ pub async fn run(args: &ClientArgs) -> anyhow::Result<String> {
     line.with_context(|| format!("{endpoint} sent an invalid answer: {}", body()))
 }
 
-/// Formats the member list: a line with the age of the list, then one line per member.
+/// Formats the member list: a line that says how current the list is, then one line per member.
 fn format_members(listing: &MemberList) -> String {
     let index = listing
         .index
@@ -147,7 +148,8 @@ impl EncodedRequest {
             path,
             body,
             attempt_timeout: match request {
-                // A new node may have to receive the whole log first.
+                // Only the overall time limit applies to these requests, because they can take
+                // long: a new node, for example, may have to receive the whole log first.
                 ClientRequest::Add { .. }
                 | ClientRequest::Remove { .. }
                 | ClientRequest::Transfer { .. } => Duration::MAX,
@@ -166,8 +168,8 @@ async fn send_with_retries(
     let deadline = Instant::now() + limit;
     let mut endpoint_cycle = endpoints.iter().cycle();
     let mut redirect_target = None;
-    let mut last = String::from("no endpoint");
-    let mut tries = 0;
+    let mut last_error = String::from("no endpoint");
+    let mut failed_attempts = 0;
     loop {
         let time_left = deadline.saturating_duration_since(Instant::now());
         let was_redirected = redirect_target.is_some();
@@ -176,13 +178,13 @@ async fn send_with_retries(
             .or_else(|| endpoint_cycle.next().cloned())
             .filter(|_| !time_left.is_zero())
         else {
-            bail!("no success within {limit:?}; last error: {last}");
+            bail!("no success within {limit:?}; last error: {last_error}");
         };
         let attempt_limit = time_left.min(request.attempt_timeout);
         match send_once(&http_client, &endpoint, request, attempt_limit).await? {
             Attempt::Answered(answer) => return Ok((endpoint.url(""), answer)),
             Attempt::Redirected(leader) => {
-                last = format!(
+                last_error = format!(
                     "{} names {} as the leader",
                     endpoint.url(""),
                     leader.url("")
@@ -195,9 +197,9 @@ async fn send_with_retries(
                 redirect_target = Some(leader);
             }
             Attempt::Failed(reason) => {
-                last = reason;
-                tries += 1;
-                if tries % endpoints.len() == 0 {
+                last_error = reason;
+                failed_attempts += 1;
+                if failed_attempts % endpoints.len() == 0 {
                     tokio::time::sleep(RETRY_DELAY.min(time_left)).await;
                 }
             }

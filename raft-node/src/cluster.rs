@@ -7,17 +7,18 @@ use serde::{Deserialize, Serialize};
 
 use crate::kv::{Batch, Outcomes};
 
-/// The id of a node, chosen by the operator. Never reuse it for a node with other data.
+/// The id of a node, chosen by the operator. Never reuse an id for a node with a different data
+/// directory.
 pub type NodeId = u64;
 
 /// The addresses of one node.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Member {
-    /// Raft messages between nodes.
+    /// The address for Raft messages between nodes.
     pub raft: SocketAddr,
-    /// Clients that read and write keys.
+    /// The address for clients that read and write keys.
     pub api: SocketAddr,
-    /// Health probes that ask for the role.
+    /// The address for health probes, which ask for the node's role.
     pub health: SocketAddr,
 }
 

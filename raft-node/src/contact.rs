@@ -1,9 +1,8 @@
-//! Records when this node last heard from others: a leader from a quorum, a replica from its
-//! leader.
+//! Records when a leader last heard from a quorum, and when a replica last heard from its leader.
 //!
 //! openraft's metrics only say how old the last contact was when they were refreshed. After a
 //! process was suspended and resumed, this age is too low. This module stores monotonic timestamps
-//! instead. For a leader, they are taken before a message is sent, so the computed age is never too
+//! instead. A leader takes the timestamp before a message is sent, so the computed age is never too
 //! low.
 
 use std::collections::BTreeMap;
@@ -29,8 +28,8 @@ struct Acks {
 }
 
 impl QuorumAcks {
-    /// Records that `from` acknowledged the leader of `vote`, in answer to a message sent at
-    /// `sent_at`. Ignores acknowledgements for an older vote.
+    /// Records that the node `from` acknowledged the leader that was elected with `vote`, in answer
+    /// to a message sent at `sent_at`. Ignores acknowledgements for an older vote.
     pub fn record(&self, vote: Vote, from: NodeId, sent_at: Instant) {
         let mut acks = self.acks.lock();
         if vote > acks.vote {
@@ -45,7 +44,7 @@ impl QuorumAcks {
         }
     }
 
-    /// Returns when `from` last acknowledged the leader of `vote`.
+    /// Returns when the node `from` last acknowledged the leader that was elected with `vote`.
     pub fn acked_at(&self, vote: Vote, from: NodeId) -> Option<Instant> {
         let acks = self.acks.lock();
         acks.sent_at
@@ -54,10 +53,10 @@ impl QuorumAcks {
             .filter(|_| acks.vote == vote)
     }
 
-    /// Returns the latest time at which a quorum of `membership` followed the leader `own_id` of
-    /// `vote`; `None` if there was no such time.
+    /// Returns the latest time at which a quorum of `membership` acknowledged this node, `own_id`,
+    /// as the leader that was elected with `vote`. Returns `None` if no quorum has done so.
     ///
-    /// The leader itself counts with the time `now`.
+    /// The leader counts as having acknowledged itself at `now`.
     pub fn quorum_acked_at(
         &self,
         vote: Vote,
@@ -103,7 +102,8 @@ pub struct LeaderContact {
 }
 
 impl LeaderContact {
-    /// Records an accepted message, unless it is from an older leader than the last one.
+    /// Records an accepted message, unless its vote is older than the vote of the last recorded
+    /// message.
     pub fn record(&self, message: LeaderMessage) {
         self.last.send_if_modified(|last| {
             let is_newer = last.is_none_or(|last| message.vote >= last.vote);
@@ -114,7 +114,7 @@ impl LeaderContact {
         });
     }
 
-    /// Returns the last message if it is from the leader of `vote`.
+    /// Returns the last message if it is from the leader that was elected with `vote`.
     pub fn latest_from(&self, vote: Vote) -> Option<LeaderMessage> {
         self.latest().filter(|last| last.vote == vote)
     }
@@ -137,7 +137,7 @@ mod tests {
 
     use super::*;
 
-    const ME: NodeId = 1;
+    const OWN_ID: NodeId = 1;
 
     fn membership(configs: &[&[NodeId]]) -> Membership<NodeId, Member> {
         let configs: Vec<BTreeSet<NodeId>> = configs
@@ -153,7 +153,7 @@ mod tests {
     }
 
     fn vote(term: u64) -> Vote {
-        Vote::new_committed(term, ME)
+        Vote::new_committed(term, OWN_ID)
     }
 
     /// (configurations, milliseconds since each other node's last acknowledgement, expected age of
@@ -174,19 +174,19 @@ mod tests {
             (&[&[1, 2]], &[(2, 70)], Some(70)),
             (&[&[1, 2, 3, 4, 5]], &[(2, 10), (3, 20), (4, 30)], Some(20)),
             (&[&[1, 2, 3, 4, 5]], &[(2, 10)], None),
-            // A leader that is not a voter needs a quorum of the others.
+            // A leader that is not a voter does not count toward its own quorum.
             (&[&[2, 3]], &[(2, 10), (3, 90)], Some(90)),
             // A joint configuration needs a quorum of both halves.
             (&[&[1, 2, 3], &[1, 4, 5]], &[(2, 10), (4, 50)], Some(50)),
             (&[&[1, 2, 3], &[1, 4, 5]], &[(2, 10), (3, 10)], None),
         ];
         for (configs, acks, expected) in table {
-            let clock = QuorumAcks::default();
+            let quorum_acks = QuorumAcks::default();
             let now = Instant::now() + Duration::from_secs(1);
             for &(from, age) in *acks {
-                clock.record(vote(3), from, now - Duration::from_millis(age));
+                quorum_acks.record(vote(3), from, now - Duration::from_millis(age));
             }
-            let acked_at = clock.quorum_acked_at(vote(3), ME, &membership(configs), now);
+            let acked_at = quorum_acks.quorum_acked_at(vote(3), OWN_ID, &membership(configs), now);
             let age = acked_at.map(|at| u64::try_from((now - at).as_millis()).unwrap());
             assert_eq!(age, *expected, "{configs:?} {acks:?}");
         }
@@ -194,31 +194,40 @@ mod tests {
 
     #[test]
     fn acknowledgements_of_an_older_term_do_not_count() {
-        let clock = QuorumAcks::default();
+        let quorum_acks = QuorumAcks::default();
         let now = Instant::now();
-        let three = membership(&[&[1, 2, 3]]);
-        clock.record(vote(3), 2, now);
-        assert_eq!(clock.quorum_acked_at(vote(4), ME, &three, now), None);
-        clock.record(vote(4), 3, now);
-        clock.record(vote(3), 2, now);
-        assert_eq!(clock.quorum_acked_at(vote(4), ME, &three, now), Some(now));
-        assert_eq!(clock.quorum_acked_at(vote(3), ME, &three, now), None);
+        let three_voters = membership(&[&[1, 2, 3]]);
+        quorum_acks.record(vote(3), 2, now);
+        assert_eq!(
+            quorum_acks.quorum_acked_at(vote(4), OWN_ID, &three_voters, now),
+            None
+        );
+        quorum_acks.record(vote(4), 3, now);
+        quorum_acks.record(vote(3), 2, now);
+        assert_eq!(
+            quorum_acks.quorum_acked_at(vote(4), OWN_ID, &three_voters, now),
+            Some(now)
+        );
+        assert_eq!(
+            quorum_acks.quorum_acked_at(vote(3), OWN_ID, &three_voters, now),
+            None
+        );
     }
 
     #[test]
     fn a_late_answer_does_not_replace_a_newer_one() {
-        let clock = QuorumAcks::default();
+        let quorum_acks = QuorumAcks::default();
         let now = Instant::now() + Duration::from_secs(1);
-        clock.record(vote(3), 2, now);
-        clock.record(vote(3), 2, now - Duration::from_millis(500));
+        quorum_acks.record(vote(3), 2, now);
+        quorum_acks.record(vote(3), 2, now - Duration::from_millis(500));
         assert_eq!(
-            clock.quorum_acked_at(vote(3), ME, &membership(&[&[1, 2, 3]]), now),
+            quorum_acks.quorum_acked_at(vote(3), OWN_ID, &membership(&[&[1, 2, 3]]), now),
             Some(now)
         );
     }
 
     #[test]
-    fn a_message_of_a_deposed_leader_is_ignored() {
+    fn a_message_from_a_deposed_leader_is_ignored() {
         let contact = LeaderContact::default();
         let now = Instant::now();
         let message = |term| LeaderMessage {

@@ -1,16 +1,18 @@
 //! Decides whether and when a node starts an election (ADR 0028).
 //!
-//! *Whether*: pre-vote, which openraft 0.9 does not have. A node starts an election only if a
-//! quorum confirms that there is no leader. Without pre-vote, a node that was partitioned or
-//! suspended returns with a higher term and deposes a leader that all other nodes follow.
+//! *Whether*: this module implements pre-vote, which openraft 0.9 does not have. A node starts an
+//! election only if a quorum confirms that there is no leader. Without pre-vote, a node that was
+//! partitioned or suspended returns with a higher term and deposes a leader that all other nodes
+//! follow.
 //!
 //! *When*: openraft waits for the end of the leader's lease, then for a random election timeout,
-//! then for its next tick. Here, the voters of a failed leader start elections as soon as its lease
-//! ends, one after the other, so that they do not split the vote. A node that did not win, or never
-//! had a leader, waits for a random election timeout.
+//! then for its next tick. With this module, the voters start elections as soon as the failed
+//! leader's lease ends. They take turns, so that they do not split the vote. A node that did not
+//! win, or never had a leader, waits for a random election timeout.
 //!
-//! openraft's own elections are disabled. They could only be allowed in advance, and a process that
-//! is suspended after that would still be allowed to start an election when it resumes.
+//! openraft's own elections are disabled. Enabling them after a successful pre-vote would not be
+//! safe: a process that is suspended at that point would still start an election when it resumes,
+//! although the result of the pre-vote is outdated.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -24,10 +26,10 @@ use crate::network::ask_all;
 use crate::node::Node;
 use crate::role::Phase;
 
-/// Interval between two pre-vote rounds in one turn.
+/// Interval between two pre-vote rounds while it is this node's turn to start an election.
 const PRE_VOTE_INTERVAL: Duration = Duration::from_millis(10);
 
-/// The request that a node sends to all others before it starts an election.
+/// The request that a node sends to all other voters before it starts an election.
 #[derive(Debug, Clone, Copy, Serialize, Deserialize)]
 pub struct PreVote {
     /// Last entry of the sender's log. Nodes with a newer log reject the request.
@@ -38,21 +40,24 @@ pub struct PreVote {
 pub async fn run_elections(node: Arc<Node>) {
     let heartbeat = node.settings.heartbeat();
     let mut timer = ElectionTimer::new(&node);
-    // The vote of the leader after which this node has already started an election.
+    // The vote of the last failed leader for which this node has used its turn. A node gets only
+    // one turn for each failed leader.
     let mut last_tried_vote = None;
     let mut last_attempt = None;
     loop {
         let vote_before = current_vote(&node);
         let turn = next_turn(&node).filter(|turn| last_tried_vote != Some(turn.previous_vote));
-        let (due, retry) = match turn {
+        let (due, retry_interval) = match turn {
             Some(turn) => (turn.due, PRE_VOTE_INTERVAL.min(heartbeat)),
             None => (timer.due(&node), heartbeat),
         };
-        let next = last_attempt.map_or(due, |last_attempt: Instant| due.max(last_attempt + retry));
-        let time_left = next.saturating_duration_since(Instant::now());
+        let next_attempt = last_attempt.map_or(due, |last_attempt: Instant| {
+            due.max(last_attempt + retry_interval)
+        });
+        let time_left = next_attempt.saturating_duration_since(Instant::now());
         // Wake up at least once per heartbeat, because the due time can change.
         tokio::time::sleep(time_left.min(heartbeat)).await;
-        if Instant::now() < next {
+        if Instant::now() < next_attempt {
             continue;
         }
         let attempt_start = Instant::now();
@@ -61,8 +66,8 @@ pub async fn run_elections(node: Arc<Node>) {
             continue;
         }
         // Since the due time was computed, another node may have started an election or become
-        // leader. If this process was suspended during the pre-vote, it may not know that yet: then
-        // start over.
+        // leader. If this process was suspended during the pre-vote, it may not know that yet, so
+        // also start over if the pre-vote took longer than a heartbeat.
         if vote_before != current_vote(&node)
             || has_leader(&node)
             || attempt_start.elapsed() > heartbeat
@@ -78,7 +83,8 @@ pub async fn run_elections(node: Arc<Node>) {
     }
 }
 
-/// Election timer for a node without a turn: a random election timeout after its last vote.
+/// Election timer for a node that has no [`ElectionTurn`]. It expires a random election timeout
+/// after the node's vote last changed.
 #[derive(Debug)]
 struct ElectionTimer {
     vote: Vote,
@@ -126,10 +132,11 @@ struct ElectionTurn {
     due: Instant,
 }
 
-/// Returns the turn of this node if it has received a message from the current leader. It is due
-/// when the leader's lease ends, plus one heartbeat for each voter with a smaller id.
+/// Returns the turn of this node if it has received a message from the current leader. The turn is
+/// due when the leader's lease ends, plus one heartbeat for each voter with a smaller id.
 ///
-/// The additional half heartbeat gives the old leader time to notice that its lease has ended.
+/// Every turn is delayed by another half heartbeat, which gives the old leader time to notice that
+/// its lease has ended.
 fn next_turn(node: &Node) -> Option<ElectionTurn> {
     let metrics = node.raft.metrics();
     let metrics = metrics.borrow();
@@ -203,18 +210,24 @@ pub async fn win_quorum<Q: Serialize>(
     if is_quorum(membership, &granted) {
         return true;
     }
-    let others = membership
+    let voters_to_ask = membership
         .voter_ids()
         .filter(|id| !granted.contains(id))
         .filter_map(|id| Some(node.peers.peer(id, membership.get_node(&id)?)))
         .collect();
     let limit = node.settings.heartbeat();
-    ask_all(others, path, message, limit, |from, is_granted: bool| {
-        if is_granted {
-            granted.insert(from);
-        }
-        is_quorum(membership, &granted)
-    })
+    ask_all(
+        voters_to_ask,
+        path,
+        message,
+        limit,
+        |from, is_granted: bool| {
+            if is_granted {
+                granted.insert(from);
+            }
+            is_quorum(membership, &granted)
+        },
+    )
     .await
 }
 
@@ -253,7 +266,8 @@ mod tests {
     #[test]
     fn turns_skip_the_previous_leader() {
         let members = membership(&[&[1, 2, 4], &[2, 4, 7]], &[3]);
-        let turn_numbers = |leader| [1, 2, 3, 4, 7, 9].map(|me| turn_number(&members, leader, me));
+        let turn_numbers =
+            |leader| [1, 2, 3, 4, 7, 9].map(|own_id| turn_number(&members, leader, own_id));
         assert_eq!(
             turn_numbers(9),
             [Some(0), Some(1), None, Some(2), Some(3), None]

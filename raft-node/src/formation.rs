@@ -2,8 +2,8 @@
 //! peers already has.
 //!
 //! All nodes of a new cluster write the same first log entry, so several of them may initialize it.
-//! But if a late node initialized a cluster that is already running, it would start an election
-//! against a leader that it does not know yet.
+//! But if a node that starts late initialized a cluster that is already running, that node would
+//! start an election against a leader that it does not know yet.
 
 use std::sync::Arc;
 use std::time::Duration;

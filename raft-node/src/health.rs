@@ -1,13 +1,13 @@
-//! The health port: endpoints for load balancers and monitoring. GET, HEAD and OPTIONS; 200 for
-//! yes, 503 for no. No endpoint waits for another node.
+//! The health port: endpoints for load balancers and monitoring. They accept GET, HEAD and OPTIONS,
+//! and answer 200 for yes and 503 for no. No endpoint waits for another node.
 //!
 //! | path | 200 if |
 //! |---|---|
 //! | `/primary` | the node is the leader, and its role is confirmed (see [`crate::role`]) |
-//! | `/replica[?lag=N]` | recent contact to the leader, and at most N entries not applied |
+//! | `/replica[?lag=N]` | the node is a replica (see [`crate::role`]) at most N entries behind |
 //! | `/ready` | `/primary` or `/replica` returns 200 |
 //! | `/health`, `/live` | Raft is running and the storage works |
-//! | `/health/detailed` | as `/health`; the body has members and log positions |
+//! | `/health/detailed` | same as `/health`; the body also has members and log positions |
 //! | `/metrics` | always: metrics in Prometheus' text format |
 //! | `/members` | always: the member list, see [`crate::membership`] |
 //! | `/watch` | always: a stream with a line per change, see [`crate::watch`] |
@@ -68,8 +68,8 @@ struct ReplicaQuery {
 
 async fn replica(State(node): State<Arc<Node>>, Query(query): Query<ReplicaQuery>) -> Response {
     let report = node.report();
-    let close_enough = query.lag.is_none_or(|lag_max| report.lag <= lag_max);
-    let is_usable = report.role == Role::Replica && close_enough;
+    let is_lag_acceptable = query.lag.is_none_or(|lag_max| report.lag <= lag_max);
+    let is_usable = report.role == Role::Replica && is_lag_acceptable;
     answer(is_usable, &report, &report)
 }
 

@@ -14,8 +14,8 @@ use tracing_subscriber::EnvFilter;
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
-/// openraft logs at error level, many times per second, that a peer is down. This crate logs
-/// everything that an operator can act on.
+/// openraft logs at error level, many times per second, that a peer is down. So its log is off by
+/// default. This crate itself logs everything that an operator can act on.
 const LOG_DEFAULT: &str = "info,openraft=off";
 
 fn main() -> ExitCode {

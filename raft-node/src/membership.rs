@@ -1,5 +1,5 @@
-//! Changes of the cluster's members at run time, on the API port. The member list is also on the
-//! health port.
+//! Adds and removes members of the cluster at run time, through the API port. The health port also
+//! serves the member list.
 //!
 //! | request | answer |
 //! |---|---|
@@ -8,8 +8,8 @@
 //! | `DELETE /members/{id}` | 200 [`MemberList`] |
 //! | `POST /snapshot` | 202: this node writes a snapshot, then purges the log entries in it |
 //!
-//! `POST` answers when the new node has caught up and votes, `DELETE` when the others have agreed
-//! on the membership without the node.
+//! `POST /members` answers when the new node has caught up and is a voter. `DELETE` answers when
+//! the remaining nodes have agreed on the membership without the removed node.
 //!
 //! Only the leader accepts changes, one at a time. A new node is first added without a vote, and
 //! becomes a voter once it has caught up. Changes of the voters use joint consensus: for a short
@@ -37,7 +37,7 @@ use crate::node::Node;
 use crate::role::Role;
 use crate::transfer;
 
-/// Time for a new node to catch up, and for the others to agree.
+/// Time limit for a membership change: a new node must catch up, and the other nodes must agree.
 const CHANGE_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Returns the membership routes of the API port.
@@ -92,11 +92,11 @@ struct NewMember {
     raft: std::net::SocketAddr,
     api: std::net::SocketAddr,
     health: std::net::SocketAddr,
-    #[serde(default = "votes")]
+    #[serde(default = "is_voter_by_default")]
     voter: bool,
 }
 
-fn votes() -> bool {
+fn is_voter_by_default() -> bool {
     true
 }
 
@@ -105,10 +105,10 @@ type ChangeResult = Result<Json<MemberList>, ApiError>;
 /// Returns the members that `node` knows.
 pub fn member_list(node: &Node) -> MemberList {
     let report = node.report();
-    let known = node
+    let membership = node
         .state_machine
         .read(|applied| applied.membership.clone());
-    let voters: BTreeSet<NodeId> = known.voter_ids().collect();
+    let voters: BTreeSet<NodeId> = membership.voter_ids().collect();
     let to_entry = |(id, member): (&NodeId, &Member)| MemberListEntry {
         id: *id,
         member: member.clone(),
@@ -119,10 +119,10 @@ pub fn member_list(node: &Node) -> MemberList {
         node: report.id,
         term: report.term,
         leader: report.leader,
-        index: known.log_id().map(|id| id.index),
+        index: membership.log_id().map(|id| id.index),
         commit_index: report.last_applied,
-        changing: is_joint(&known),
-        members: known.nodes().map(to_entry).collect(),
+        changing: is_joint(&membership),
+        members: membership.nodes().map(to_entry).collect(),
     }
 }
 
@@ -141,8 +141,8 @@ async fn add(State(node): State<Arc<Node>>, body: Bytes) -> ChangeResult {
     } = serde_json::from_slice(&body).map_err(ApiError::malformed)?;
     let member = Member { raft, api, health };
     run_change(&node, async {
-        let known = latest_membership(&node);
-        if known
+        let membership = latest_membership(&node);
+        if membership
             .membership()
             .get_node(&id)
             .is_some_and(|old| *old != member)
@@ -150,11 +150,11 @@ async fn add(State(node): State<Arc<Node>>, body: Bytes) -> ChangeResult {
             let detail = format!("node {id} is a member with other addresses; remove it first");
             return Err(ApiError::conflict("other_addresses", detail));
         }
-        if known.voter_ids().any(|other| other == id) {
+        if membership.voter_ids().any(|other| other == id) {
             return Ok(());
         }
-        // Add it as a learner first: a voter with an empty log would count for the quorum and delay
-        // all writes.
+        // Add the node as a learner first: a voter with an empty log would count for the quorum and
+        // delay all writes.
         let result = node.raft.add_learner(id, member, true).await;
         result.map_err(|error| change_error(&node, error))?;
         if !voter {
@@ -175,12 +175,14 @@ async fn remove(State(node): State<Arc<Node>>, Path(id): Path<NodeId>) -> Change
         return Err(ApiError::not_leader(&node));
     }
     run_change(&node, async {
-        let known = latest_membership(&node);
-        if known.membership().get_node(&id).is_none() {
+        let membership = latest_membership(&node);
+        if membership.membership().get_node(&id).is_none() {
             return Ok(());
         }
-        let remaining_voters: BTreeSet<NodeId> =
-            known.voter_ids().filter(|voter| *voter != id).collect();
+        let remaining_voters: BTreeSet<NodeId> = membership
+            .voter_ids()
+            .filter(|voter| *voter != id)
+            .collect();
         if !is_quorum_reachable(&node, &remaining_voters) {
             let detail = format!(
                 "no quorum of the remaining voters {} has answered recently",
@@ -219,12 +221,13 @@ pub async fn finish_joint_changes(node: Arc<Node>) {
         if metrics.wait_for(is_half_done).await.is_err() {
             return;
         }
-        // A request on this node may be making the change: then wait until it has finished.
+        // If a request on this node is still making the change, wait until that request has
+        // finished.
         let _lock = node.membership_changes.lock().await;
         if !is_joint(&latest_membership(&node)) {
             continue;
         }
-        // In a joint membership, an empty change completes the step to the new voters.
+        // In a joint membership, an empty change completes the transition to the new voters.
         let no_change = ChangeMembers::AddVoterIds(BTreeSet::new());
         match tokio::time::timeout(CHANGE_TIMEOUT, propose_change(&node, no_change)).await {
             Ok(Ok(())) => {
@@ -243,7 +246,8 @@ async fn run_change(
 ) -> ChangeResult {
     let change = async {
         let _lock = node.membership_changes.lock().await;
-        // Check this after the lock, because the previous change may have taken long.
+        // Check the role after taking the lock, because this node may have lost leadership while it
+        // waited for the previous change.
         check_is_leader(node)?;
         steps.await
     };

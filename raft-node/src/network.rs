@@ -1,10 +1,10 @@
-//! Sends Raft messages to the other nodes as HTTP POST requests. Messages are JSON, except for
-//! AppendEntries, which is encoded like the log (postcard), and snapshots: one line of JSON, then
-//! the raw data.
+//! Sends Raft messages to the other nodes as HTTP POST requests. Messages are JSON, with two
+//! exceptions: AppendEntries is encoded like the log (postcard), and a snapshot is one line of JSON
+//! followed by the raw data.
 //!
 //! The path contains the id of the receiver. If another node has taken over the address, it rejects
-//! the message. If a peer does not answer, openraft retries after one heartbeat. Its default, half
-//! a second, is longer than the election timeout of a peer that has just restarted.
+//! the message. If a peer does not answer, openraft retries after one heartbeat. openraft's default
+//! delay, half a second, is longer than the election timeout of a peer that has just restarted.
 
 use std::future::Future;
 use std::sync::Arc;
@@ -136,8 +136,8 @@ impl RaftNetwork<KvCluster> for Peer {
             }
             AppendEntriesResponse::HigherVote(_) => {}
         }
-        // With the first acknowledgement, openraft also counts this node's own copy of the entries.
-        // So the copy must be on disk before that.
+        // When openraft gets the first acknowledgement, it also counts this node's own copy of the
+        // entries toward the quorum. So return the answer only when that copy is on disk.
         let durable = self.peers.log.wait_durable(log_position).await;
         durable.map_err(unreachable)?;
         Ok(answer)
@@ -179,7 +179,7 @@ impl RaftNetwork<KvCluster> for Peer {
 }
 
 /// Sends `message` to all `peers` at the same time. Returns true as soon as `is_enough` returns
-/// true for an answer; false if it does not within `limit`.
+/// true for an answer; returns false if no such answer arrives within `limit`.
 ///
 /// An unreachable peer may use the whole time limit, so this does not wait for all answers.
 pub async fn ask_all<Q: Serialize, A: DeserializeOwned>(

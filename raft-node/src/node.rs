@@ -249,7 +249,7 @@ impl Node {
         }
     }
 
-    /// Returns the reason if Raft has stopped with an error.
+    /// Returns the error message if Raft has stopped with an error.
     pub fn failure(&self) -> Option<String> {
         self.raft
             .metrics()
@@ -261,7 +261,7 @@ impl Node {
     }
 
     /// Returns when a quorum last confirmed this node as the leader; `None` if it is not the
-    /// leader, or if that never happened in this term.
+    /// leader, or if no quorum has confirmed it in this term.
     pub fn quorum_acked_at(&self, metrics: &RaftMetrics) -> Option<Instant> {
         if metrics.state != ServerState::Leader {
             return None;

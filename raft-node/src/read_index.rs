@@ -1,8 +1,8 @@
 //! Linearizable reads on any node: get the commit index from a leader that a quorum has just
 //! confirmed, then wait until this node has applied all entries up to it.
 //!
-//! Reads that arrive during a round share the next round, so the number of rounds does not depend
-//! on the number of clients.
+//! One such request for the commit index is called a round. Reads that arrive during a round share
+//! the next round, so the number of rounds does not depend on the number of clients.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -28,7 +28,7 @@ pub enum ReadError {
     /// The leader was not reachable, or no quorum confirmed it.
     #[error("the leader was not confirmed: {0}")]
     NotConfirmed(Arc<str>),
-    /// Timeout of the leader, of its quorum, or of this node, which has to apply the log first.
+    /// The leader or its quorum did not answer in time, or this node did not apply the log in time.
     #[error("not confirmed within {0:?}")]
     Timeout(Duration),
 }
@@ -38,7 +38,7 @@ pub enum ReadError {
 pub struct CommitIndexSource {
     /// The id of this node.
     pub node_id: NodeId,
-    /// Raft of this node.
+    /// The openraft instance of this node.
     pub raft: Raft,
     /// Client for the other nodes.
     pub peers: Peers,
@@ -115,8 +115,8 @@ impl ReadIndex {
 
 async fn run_rounds(source: CommitIndexSource, mut queue: mpsc::Receiver<Reply>) {
     while let Some(first) = queue.recv().await {
-        // The round must start after a read arrived. So later reads have to wait for the next
-        // round.
+        // A read may only use a round that starts after the read has arrived. So reads that arrive
+        // during this round have to wait for the next one.
         let mut replies = vec![first];
         while let Ok(reply) = queue.try_recv() {
             replies.push(reply);

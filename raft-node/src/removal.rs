@@ -1,8 +1,8 @@
 //! Detects that this node was removed from the cluster, even if it was down at that time.
 //!
 //! The other nodes send no messages to a removed node. So a node without a leader asks the members
-//! that it knows. It was removed if one of them has a newer membership without it. An older
-//! membership proves nothing.
+//! that it knows. The node was removed if one of these members has a newer membership that does not
+//! include the node. An older membership proves nothing.
 
 use std::sync::Arc;
 
@@ -26,14 +26,16 @@ pub struct MembershipAnswer {
 pub async fn detect_removal(node: Arc<Node>) {
     loop {
         tokio::time::sleep(node.settings.leader_lease()).await;
-        // A leader may make contact while the members are asked, so this is checked twice.
+        // A leader may make contact while the members are being asked, so check for contact both
+        // before and after asking.
         let removed =
             !has_leader_contact(&node) && was_removed(&node).await && !has_leader_contact(&node);
         node.set_removed(removed);
     }
 }
 
-/// Answers a node that has no contact to a leader.
+/// Returns whether `requester` is still a member. A node asks this if it has no contact with a
+/// leader.
 pub fn answer_membership(node: &Node, requester: NodeId) -> MembershipAnswer {
     node.state_machine.read(|applied| MembershipAnswer {
         index: applied.membership.log_id().map(|id| id.index),
@@ -55,17 +57,17 @@ fn has_leader_contact(node: &Node) -> bool {
 }
 
 async fn was_removed(node: &Node) -> bool {
-    let known = node.raft.metrics().borrow().membership_config.clone();
-    let index = known.log_id().map(|id| id.index);
+    let membership = node.raft.metrics().borrow().membership_config.clone();
+    let index = membership.log_id().map(|id| id.index);
     let own_id = node.id();
-    let others = known
+    let peers = membership
         .nodes()
         .filter(|(id, _)| **id != own_id)
         .map(|(&id, member)| node.peers.peer(id, member))
         .collect();
     let limit = node.settings.heartbeat();
     ask_all(
-        others,
+        peers,
         "belongs",
         &own_id,
         limit,

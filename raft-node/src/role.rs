@@ -20,7 +20,7 @@ pub enum Role {
     Leader,
     /// Follows the current leader and can serve reads.
     Replica,
-    /// Neither of the two is confirmed now.
+    /// The node is currently not confirmed as leader or as replica.
     Unknown,
 }
 
@@ -64,17 +64,18 @@ pub struct Observation {
     pub applied: AppliedPosition,
     /// For a leader: time since a quorum confirmed it in this term; `None` if that never happened.
     pub quorum_age: Option<Duration>,
-    /// For other nodes: time since the last message of this term's leader; `None` if there was
-    /// none.
+    /// For a node that is not the leader: time since the last message of this term's leader; `None`
+    /// if there was none.
     pub contact_age: Option<Duration>,
 }
 
 /// Maximum age of a confirmation.
 #[derive(Debug, Clone, Copy)]
 pub struct RoleTimeouts {
-    /// For a leader. After a confirmation, followers elect no other leader for longer than this.
+    /// The limit for a leader. After a follower has confirmed the leader, it waits longer than this
+    /// before it elects another leader.
     pub quorum_age_max: Duration,
-    /// For a replica.
+    /// The limit for a replica, since the last message from the leader.
     pub contact_age_max: Duration,
 }
 
@@ -145,7 +146,7 @@ fn decide_replica(observation: &Observation, timeouts: &RoleTimeouts) -> RoleDec
 mod tests {
     use super::*;
 
-    const FRESHNESS: RoleTimeouts = RoleTimeouts {
+    const TIMEOUTS: RoleTimeouts = RoleTimeouts {
         quorum_age_max: Duration::from_millis(300),
         contact_age_max: Duration::from_millis(900),
     };
@@ -322,9 +323,13 @@ mod tests {
                 },
             ),
         ];
-        for (sentence, expected, observation) in table {
-            let decision = decide(&observation, &FRESHNESS);
-            assert_eq!(decision.role, expected, "{sentence}: {}", decision.reason);
+        for (description, expected, observation) in table {
+            let decision = decide(&observation, &TIMEOUTS);
+            assert_eq!(
+                decision.role, expected,
+                "{description}: {}",
+                decision.reason
+            );
         }
     }
 }

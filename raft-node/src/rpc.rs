@@ -82,8 +82,8 @@ async fn append(State(node): State<Arc<Node>>, body: Bytes) -> Reply {
         | AppendEntriesResponse::Conflict => {
             record_leader_message(&node, vote, commit_index);
             // The leader relies on this: acknowledged entries must be on this node's disk.
-            let acknowledged = node.log.queue_position();
-            let durable = node.log.wait_durable(acknowledged).await;
+            let log_position = node.log.queue_position();
+            let durable = node.log.wait_durable(log_position).await;
             durable.map_err(unavailable)?;
         }
         AppendEntriesResponse::HigherVote(_) => {}
@@ -128,14 +128,14 @@ async fn pre_vote(State(node): State<Arc<Node>>, body: Bytes) -> Reply {
     encode(&election::grant_pre_vote(&node, &request))
 }
 
-/// The leader releases this voter for a leadership transfer.
+/// Handles the "release" step of a leadership transfer; see [`crate::transfer`].
 async fn release(State(node): State<Arc<Node>>, body: Bytes) -> Reply {
     let request: ReleaseRequest = decode(&body)?;
     let outcome = transfer::handle_release(&node, &request).await;
     encode(&outcome.map_err(unavailable)?)
 }
 
-/// The leader asks this node to become its successor.
+/// Handles the leader's request that this node start an election to become its successor.
 async fn request_election(State(node): State<Arc<Node>>, body: Bytes) -> Reply {
     let request: ElectionRequest = decode(&body)?;
     let outcome = transfer::handle_election_request(&node, &request).await;

@@ -1,5 +1,5 @@
-//! Runs a node: listen, start, serve. On SIGTERM: transfer leadership, report "not ready", drain,
-//! stop.
+//! Runs a node: binds its ports, starts Raft and serves requests. On SIGTERM, the node transfers
+//! leadership, reports "not ready", drains and stops.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -57,14 +57,14 @@ pub async fn run(settings: Settings) -> anyhow::Result<()> {
         formed.await.context("cannot form the cluster")?;
         let reason = tokio::select! {
             reason = wait_for_raft_failure(&node) => reason,
-            broken = node.log.wait_for_write_error() => broken.to_string(),
+            write_error = node.log.wait_for_write_error() => write_error.to_string(),
         };
         Err(anyhow!("raft stopped: {reason}"))
     };
     tokio::select! {
         _ = terminate.recv() => {}
         _ = interrupt.recv() => {}
-        failed = until_failure => return failed,
+        failure = until_failure => return failure,
     }
     stop(&node, servers).await;
     Ok(())
@@ -78,8 +78,8 @@ async fn listen(address: SocketAddr, purpose: &str) -> anyhow::Result<TcpListene
 fn serve(servers: &mut JoinSet<()>, listener: TcpListener, router: Router, node: &Node) {
     let mut phase = node.phase();
     let listener = listener.tap_io(|connection| {
-        // Without this, a small answer may wait for the client's delayed ACK. It fails only if the
-        // connection is already closed.
+        // Without `TCP_NODELAY`, a small answer may wait for the client's delayed ACK. The call
+        // fails only if the connection is already closed.
         let _ = connection.set_nodelay(true);
     });
     let shutdown = async move {
@@ -134,12 +134,12 @@ async fn wait_for_raft_failure(node: &Node) -> String {
 /// Logs one line per change of role, term or leader.
 async fn log_role_changes(node: Arc<Node>) {
     let mut metrics = node.raft.metrics();
-    let mut last = None;
+    let mut last_logged = None;
     loop {
         metrics.mark_unchanged();
         let report = node.report();
         let current = (report.role, report.term, report.leader);
-        if last != Some(current) {
+        if last_logged != Some(current) {
             tracing::info!(
                 role = report.role.name(),
                 term = report.term,
@@ -147,7 +147,7 @@ async fn log_role_changes(node: Arc<Node>) {
                 reason = report.reason,
                 "role"
             );
-            last = Some(current);
+            last_logged = Some(current);
         }
         tokio::select! {
             changed = metrics.changed() => if changed.is_err() { return },

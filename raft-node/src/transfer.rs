@@ -1,16 +1,16 @@
-//! Leadership transfer, for a planned stop or at an operator's request: takes a few round trips,
-//! without an election timeout.
+//! Leadership transfer, for a planned stop or at an operator's request. It takes a few round trips
+//! and does not wait for an election timeout.
 //!
 //! openraft 0.9 has no leadership transfer, so it is built from other functions (ADR 0020):
 //!
 //! 1. New writes are paused, pending writes complete, and the successor's log catches up with the
 //!    leader's.
 //! 2. *Release*: the other voters, then the leader itself, store a vote for the successor in the
-//!    next term. To do this, they install an empty snapshot with this vote, which is not committed.
-//!    openraft accepts it without a check of the leader's lease, and the lease only protects a
-//!    committed vote.
-//! 3. *Stand*: the successor starts an election in this term. Each voter checks the successor's log
-//!    as in any election.
+//!    next term. To do this, they install an empty snapshot that carries this vote, which openraft
+//!    accepts without checking the leader's lease. The new vote is not committed, and the lease
+//!    only protects a committed vote, so these nodes no longer reject the successor.
+//! 3. *Stand*: the successor stands for election in that next term. Each voter checks the
+//!    successor's log as in any election.
 //!
 //! A transfer therefore never elects a leader itself. If it fails halfway, a normal election
 //! follows.
@@ -45,7 +45,7 @@ pub enum TransferError {
     /// This node is not the leader.
     #[error("this node is not the leader")]
     NotLeader,
-    /// The requested successor has no vote.
+    /// The requested successor is not a voter.
     #[error("node {0} is not a voter")]
     NotVoter(NodeId),
     /// The transfer did not succeed in time.
@@ -53,8 +53,8 @@ pub enum TransferError {
     Failed(#[from] anyhow::Error),
 }
 
-/// Asks a voter to end the lease of the leader of `vote`, and to store a vote for `successor` in
-/// the next term.
+/// Asks a voter to end the current leader's lease, and to store a vote for `successor` in the next
+/// term.
 #[derive(Debug, Clone, Copy, Serialize, Deserialize)]
 pub struct ReleaseRequest {
     /// The current leader's vote.
@@ -86,9 +86,9 @@ pub async fn run(node: &Node, requested: Option<NodeId>) -> Result<NodeId, Trans
         return Ok(node.id());
     }
     let limit = node.settings.write_timeout;
-    // Held until the end: writes that arrive meanwhile are then rejected with the new leader's
-    // address.
-    let _quiet = tokio::time::timeout(limit, node.pause_writes())
+    // The guard is held until the transfer ends. Writes that arrive meanwhile wait, and are then
+    // rejected with the new leader's address.
+    let _pause_guard = tokio::time::timeout(limit, node.pause_writes())
         .await
         .with_context(|| format!("pending writes did not complete within {limit:?}"))?;
     let vote = leading_vote(node).ok_or(TransferError::NotLeader)?;
@@ -178,8 +178,8 @@ pub async fn handle_election_request(
     node: &Node,
     request: &ElectionRequest,
 ) -> anyhow::Result<bool> {
-    // With another vote, the election would be in a different term than the one in the voters'
-    // stored votes.
+    // If this node's vote has changed, its election would not be in the term for which the released
+    // voters have stored their votes.
     if node.raft.metrics().borrow().vote != request.vote
         || node.log.last_log_id() < request.last_log
     {
@@ -189,14 +189,15 @@ pub async fn handle_election_request(
     Ok(true)
 }
 
-/// Returns the vote by which this node leads, if it is the leader.
+/// Returns this node's vote if it is the leader.
 fn leading_vote(node: &Node) -> Option<Vote> {
     let metrics = node.raft.metrics();
     let metrics = metrics.borrow();
     (metrics.state == ServerState::Leader).then_some(metrics.vote)
 }
 
-/// Returns `requested`, or the voter with the longest log of those that answered recently.
+/// Returns `requested`, or else the voter with the longest log among the voters that answered
+/// recently.
 fn choose_successor(
     node: &Node,
     vote: Vote,
@@ -241,11 +242,11 @@ async fn catch_up(node: &Node, successor: NodeId) -> anyhow::Result<Option<LogId
     Ok(log_ids.and_then(|log_ids| log_ids.get(&successor).copied().flatten()))
 }
 
-/// Releases the other voters until the released nodes and the successor are a quorum, then this
-/// node.
+/// Releases the other voters until they are a quorum together with this node and the successor.
+/// Then releases this node.
 async fn release_voters(node: &Node, release: ReleaseRequest) -> anyhow::Result<()> {
     let released = BTreeSet::from([node.id(), release.successor]);
-    // This node is last, because that ends its leadership.
+    // This node is released last, because the release ends its leadership.
     ensure!(
         win_quorum(node, released, "release", &release).await
             && handle_release(node, &release).await.unwrap_or(false),

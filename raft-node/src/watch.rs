@@ -1,6 +1,6 @@
-//! `GET /watch`: streams the node's state, one JSON object per line. There is a line at once, one
-//! for each change of role, term, leader or members, and at least one per second, so that the
-//! client can detect a lost connection.
+//! `GET /watch`: streams the node's state, one JSON object per line. The first line is sent
+//! immediately, and another one for each change of role, term, leader or members. At least one line
+//! is sent per second, so that the client can detect a lost connection.
 //!
 //! Changes in Raft are reported immediately. A node also loses its role if no message has confirmed
 //! it for some time. This is reported within 20 ms.
@@ -29,8 +29,8 @@ const POLL_INTERVAL: Duration = Duration::from_millis(20);
 pub async fn lines(State(node): State<Arc<Node>>) -> Response {
     let watcher = Watcher {
         node,
-        last: None,
-        last_at: Instant::now(),
+        last_report: None,
+        last_sent_at: Instant::now(),
     };
     let lines = stream::unfold(watcher, |mut watcher| async move {
         let line = watcher.next_line().await?;
@@ -45,8 +45,8 @@ pub async fn lines(State(node): State<Arc<Node>>) -> Response {
 
 struct Watcher {
     node: Arc<Node>,
-    last: Option<Report>,
-    last_at: Instant,
+    last_report: Option<Report>,
+    last_sent_at: Instant,
 }
 
 impl Watcher {
@@ -62,14 +62,14 @@ impl Watcher {
             }
             let report = self.node.report();
             let is_new = self
-                .last
+                .last_report
                 .as_ref()
-                .is_none_or(|last| is_change(last, &report));
-            if is_new || self.last_at.elapsed() >= HEARTBEAT {
+                .is_none_or(|last_report| is_change(last_report, &report));
+            if is_new || self.last_sent_at.elapsed() >= HEARTBEAT {
                 let mut line = serde_json::to_vec(&report).ok()?;
                 line.push(b'\n');
-                self.last = Some(report);
-                self.last_at = Instant::now();
+                self.last_report = Some(report);
+                self.last_sent_at = Instant::now();
                 return Some(line.into());
             }
             tokio::select! {
@@ -81,7 +81,7 @@ impl Watcher {
     }
 }
 
-fn is_change(last: &Report, current: &Report) -> bool {
+fn is_change(last_report: &Report, current: &Report) -> bool {
     let compared_fields = |report: &Report| {
         (
             report.role,
@@ -90,5 +90,5 @@ fn is_change(last: &Report, current: &Report) -> bool {
             report.members_index,
         )
     };
-    compared_fields(last) != compared_fields(current)
+    compared_fields(last_report) != compared_fields(current)
 }

@@ -17,8 +17,8 @@ use crate::kv::{Batch, Command, Outcome};
 /// Number of entries that may wait for a quorum. While one is being replicated, the next one is
 /// written to the leader's disk.
 const ENTRIES_IN_FLIGHT_MAX: usize = 2;
-/// Limits for one entry. It must reach a follower's disk within one heartbeat, which is openraft's
-/// timeout for a message.
+/// Limits for one entry. The entry must reach a follower's disk within one heartbeat, which is
+/// openraft's timeout for a message.
 const COMMANDS_MAX: usize = 512;
 const BYTES_MAX: usize = 128 << 10;
 /// Maximum length of the queue. Further writes wait until there is space.
@@ -140,8 +140,8 @@ fn take_batch(
     let mut batch = Vec::new();
     let mut candidate = Some(first);
     while let Some(write) = candidate {
-        // Skip writes with an expired timeout. The client was told that the outcome is unknown, and
-        // it is best if they have no effect.
+        // Skip a write that has timed out. The client was told that the outcome is unknown, so it
+        // is best not to apply the write at all.
         if !write.reply.is_closed() {
             bytes += write.command.len_bytes();
             if !batch.is_empty() && (bytes > BYTES_MAX || batch.len() == COMMANDS_MAX) {

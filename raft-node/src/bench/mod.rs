@@ -1,8 +1,8 @@
 //! `raft-node client bench`: measures the throughput and latency of a cluster.
 //!
-//! It is a closed loop: each client has one pending request, and sends the next one after the
-//! answer. The same clients support this program's API and etcd's (`--api etcd`), so both can be
-//! compared.
+//! It is a closed loop: each client has one pending request, and sends the next one when the answer
+//! has arrived. The clients support both this program's API and etcd's (`--api etcd`), so that the
+//! two programs can be compared.
 
 mod request;
 mod wire;
@@ -24,13 +24,14 @@ use wire::{Connection, Connector};
 
 /// Number of keys that are read and written.
 const KEY_COUNT: u64 = 10_000;
-/// Time at the beginning that is not measured: connections are opened and caches are filled.
+/// Time at the start of a run that is not measured, because connections are still being opened and
+/// caches filled.
 const WARM_UP: Duration = Duration::from_millis(500);
 
 /// Time limit for asking the first endpoint for the leader.
 const LEADER_LOOKUP_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Statistics of one value over all runs, in the format of `cargo xtask bench`.
+/// Statistics of one metric over all runs, in the format of `cargo xtask bench`.
 #[derive(Debug, Clone, PartialEq, Serialize)]
 pub struct Row {
     bench: &'static str,
@@ -63,18 +64,18 @@ struct RunResult {
 /// # Errors
 /// If a request fails: a rate that includes errors is useless.
 pub async fn run(endpoints: &[Endpoint], args: &BenchArgs) -> anyhow::Result<String> {
-    let all = [Workload::Put, Workload::Linearizable, Workload::Eventual];
+    let default_workloads = [Workload::Put, Workload::Linearizable, Workload::Eventual];
     let workloads = match args.workloads.is_empty() {
-        true => &all[..],
+        true => &default_workloads[..],
         false => &args.workloads,
     };
-    let writable = write_endpoint(endpoints, args.api).await;
+    let writable_endpoint = write_endpoint(endpoints, args.api).await;
     let mut rows = Vec::new();
     for &workload in workloads {
         let endpoints = match workload {
-            Workload::Put => std::slice::from_ref(&writable),
+            Workload::Put => std::slice::from_ref(&writable_endpoint),
             Workload::Linearizable | Workload::Lease | Workload::Eventual => {
-                write_all_keys(&writable, args).await?;
+                write_all_keys(&writable_endpoint, args).await?;
                 endpoints
             }
         };
@@ -91,8 +92,8 @@ pub async fn run(endpoints: &[Endpoint], args: &BenchArgs) -> anyhow::Result<Str
     })
 }
 
-/// Returns the endpoint for writes: the leader, according to the first endpoint. For etcd, the
-/// first endpoint.
+/// Returns the endpoint for writes: the leader, according to the first endpoint. Returns the first
+/// endpoint itself for etcd, or if no leader is known.
 async fn write_endpoint(endpoints: &[Endpoint], api: Api) -> Endpoint {
     let first = &endpoints[0];
     if api == Api::Etcd {
@@ -119,8 +120,8 @@ async fn run_once(
     let requests = Requests::new(args.api, workload, KEY_COUNT, args.value_bytes);
     let start = Instant::now() + WARM_UP;
     let end = start + args.duration;
-    // Each client starts at another key. The step is coprime to the number of keys, so all keys are
-    // used.
+    // Each client starts at a different key. The stride, 7,919, is coprime to the number of keys,
+    // so each client cycles through all keys.
     let keys = |client: u64| {
         let steps = (1..).take_while(move |_| Instant::now() < end);
         steps.map(move |step| (client * 151 + step * 7_919) % KEY_COUNT)
@@ -153,8 +154,8 @@ async fn write_all_keys(endpoint: &Endpoint, args: &BenchArgs) -> anyhow::Result
     Ok(())
 }
 
-/// Runs all clients at the same time. Each client sends one request for each of its keys, which
-/// `keys` returns for the client's number.
+/// Runs all clients at the same time. `keys` maps the number of a client to its keys, and the
+/// client sends one request for each of them.
 async fn run_clients<K: Iterator<Item = u64> + Send + 'static>(
     endpoints: &[Endpoint],
     workload: &'static str,

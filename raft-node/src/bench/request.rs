@@ -12,15 +12,15 @@ use crate::config::raw::{Api, Workload};
 pub struct Requests {
     api: Api,
     method: Method,
-    /// (path, body)
+    /// The path and the body of each request.
     encoded: Vec<(String, Bytes)>,
 }
 
 impl Requests {
-    /// Encodes the requests of `workload` for `keys` keys.
-    pub fn new(api: Api, workload: Workload, keys: u64, value_bytes: usize) -> Self {
+    /// Encodes the requests of `workload` for `key_count` keys.
+    pub fn new(api: Api, workload: Workload, key_count: u64, value_bytes: usize) -> Self {
         let value = "v".repeat(value_bytes);
-        let encoded = (0..keys).map(|number| {
+        let encoded = (0..key_count).map(|number| {
             let key = format!("bench-{number:08}");
             match api {
                 Api::Kv => encode_kv(workload, &key, &value),

@@ -19,12 +19,13 @@ const CLIENTS_PER_CONNECTION: usize = 8;
 pub struct Connector {
     authority: String,
     api: Api,
+    /// The newest HTTP/2 connection, and how many more clients may use it.
     shared: Option<(http2::SendRequest<Full<Bytes>>, usize)>,
 }
 
 /// The connection of one client.
 pub enum Connection {
-    /// A connection of its own, and the `Host` header.
+    /// A connection that only this client uses, and the `Host` header.
     Http1(http1::SendRequest<Full<Bytes>>, HeaderValue),
     /// A shared connection, and the authority of the endpoint.
     Http2(http2::SendRequest<Full<Bytes>>, String),

@@ -66,13 +66,13 @@ impl Settings {
     /// Returns how long a node keeps reporting its role: the leader after a quorum last confirmed
     /// it, and a replica after the leader's last message.
     ///
-    /// Leader: `election_max`. A follower rejects other candidates for this time after a leader's
-    /// message, and starts an election half a heartbeat later at the earliest. The leader counts
-    /// from the moment it sends the message, so its role ends before another node can become
-    /// leader.
+    /// A leader keeps its role for `election_max`. A follower rejects other candidates for that
+    /// long after a leader's message, and starts an election half a heartbeat later at the
+    /// earliest. The leader measures the time from the moment it sends the message, so its role
+    /// ends before another node can become leader.
     ///
-    /// Replica: three times as long. This covers an ordinary election, so that reads which do not
-    /// need a leader continue.
+    /// A replica keeps its role three times as long. This covers an ordinary election, so that
+    /// reads which do not need a leader continue.
     pub fn role_timeouts(&self) -> RoleTimeouts {
         RoleTimeouts {
             quorum_age_max: self.leader_lease(),
@@ -145,7 +145,7 @@ fn check_raft(args: &ServeArgs) -> anyhow::Result<openraft::Config> {
         install_snapshot_timeout: 30_000,
         snapshot_policy: openraft::SnapshotPolicy::LogsSinceLast(args.snapshot_every),
         // The log keeps `snapshot_every` entries from before the snapshot, and up to as many newer
-        // ones. A follower that is less than twice that number behind gets entries instead of a
+        // ones. A follower that lags by less than twice `snapshot_every` gets entries instead of a
         // snapshot.
         max_in_snapshot_log_to_keep: args.snapshot_every,
         replication_lag_threshold: args.snapshot_every.saturating_mul(2),

@@ -35,7 +35,8 @@ pub(super) trait Disk: Send + Sync + 'static {
     /// Returns what [`Disk::save_end`] stored last; `None` if it was never called. After a power
     /// cut, the result can be older.
     fn load_end(&self) -> io::Result<Option<Vec<u8>>>;
-    /// Stores the end of the log, in a file of its own. The end of a longer earlier content stays.
+    /// Stores the record of where the log ends, in a separate file. The file is not truncated: if
+    /// its previous content was longer, the excess bytes remain.
     fn save_end(&self, content: &[u8]) -> io::Result<()>;
 }
 
@@ -43,7 +44,7 @@ pub(super) trait Disk: Send + Sync + 'static {
 pub(super) struct SegmentDirectory {
     path: PathBuf,
     open: Mutex<BTreeMap<u64, Arc<File>>>,
-    /// Set by the first [`Disk::save_end`].
+    /// The file that records where the log ends. Opened by the first [`Disk::save_end`].
     end: OnceLock<File>,
     /// Locks the data directory as long as this file is open.
     _lock: File,

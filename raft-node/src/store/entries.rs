@@ -1,5 +1,5 @@
 //! Index of the log: where each entry is on disk. The newest entries are also kept in memory,
-//! because followers, the state machine and the disk mostly need these.
+//! because followers, the state machine and the disk mostly need those entries.
 
 use std::collections::BTreeMap;
 use std::mem;
@@ -31,7 +31,7 @@ pub(super) struct LogSlot {
     pub bytes: usize,
     /// The entry, if it is in memory. Always set until the entry is on disk.
     pub entry: Option<Entry>,
-    /// The position on disk, if the entry is there.
+    /// The position on disk, if the entry has been written.
     pub location: Option<DiskLocation>,
 }
 

@@ -62,8 +62,8 @@ pub(super) struct Scan {
 /// `previous_number`; any number is valid if `previous_number` is `None`.
 ///
 /// # Errors
-/// Returns the offset of a damaged frame if a later frame follows. The damaged frame was durable
-/// once, so this is not the result of a power cut.
+/// Returns the offset of a damaged frame if a later frame follows. The later frame proves that the
+/// damaged frame had been durable, so a power cut cannot have caused the damage.
 pub(super) fn scan(file: &[u8], start: usize, previous_number: Option<u64>) -> Result<Scan, usize> {
     let mut bodies = Vec::new();
     let mut last = previous_number;
@@ -158,23 +158,23 @@ mod tests {
 
     proptest! {
         #[test]
-        fn a_truncated_file_keeps_the_complete_frames(cut in 0usize..80) {
+        fn a_truncated_file_keeps_the_complete_frames(length in 0usize..80) {
             let file = three_frames();
-            let cut = cut.min(file.len());
-            let found = scan(&file[..cut], 0, Some(6)).unwrap();
+            let length = length.min(file.len());
+            let found = scan(&file[..length], 0, Some(6)).unwrap();
             let frame_ends = [0, 27, 51, 80];
-            let complete_frames = frame_ends.iter().rposition(|&end| end <= cut).unwrap();
+            let complete_frames = frame_ends.iter().rposition(|&end| end <= length).unwrap();
             prop_assert_eq!((found.bodies.len(), found.end), (complete_frames, frame_ends[complete_frames]));
         }
 
         #[test]
-        fn a_flipped_bit_before_the_last_frame_is_an_error(place in 0usize..80, bit in 0u8..8) {
+        fn a_flipped_bit_before_the_last_frame_is_an_error(position in 0usize..80, bit in 0u8..8) {
             let mut file = three_frames();
-            file[place] ^= 1 << bit;
+            file[position] ^= 1 << bit;
             match scan(&file, 0, Some(6)) {
-                // The same result as after a power cut.
-                Ok(found) => prop_assert!(place >= 51 && found.bodies.len() == 2, "{:?}", found),
-                Err(at) => prop_assert!(place < 51 && at <= place),
+                // Damage in the last frame cannot be distinguished from a power cut.
+                Ok(found) => prop_assert!(position >= 51 && found.bodies.len() == 2, "{:?}", found),
+                Err(at) => prop_assert!(position < 51 && at <= position),
             }
         }
     }

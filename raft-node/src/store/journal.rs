@@ -3,20 +3,20 @@
 //!
 //! ```text
 //! raft-node log 2\n
-//! frame with the node id, the vote, the committed and the purged log id at that time
+//! frame with the node id, the vote, and the committed and purged log ids at the segment's start
 //! frames of changes
 //! zeros
 //! ```
 //!
 //! A segment is deleted when all its entries are purged. Its other records are not lost, because
-//! the next segment starts with a copy. Zeros are written in advance: an fsync takes about half as
-//! long if the file does not grow.
+//! the next segment starts with their current values. Zeros are written in advance: an fsync takes
+//! about half as long if the file does not grow.
 //!
-//! A truncated log can look like a complete one. So the end of the log is also stored in a file of
-//! its own, after each fsync of the log and before anything is acknowledged. That file has no fsync:
-//! it survives the end of the process, and after a power cut it may contain an earlier end, but
-//! never a later one than the log. It includes a copy of the last frame, to restore the end of the
-//! log if only that is damaged.
+//! A truncated log can look like a complete one. So the position at which the log ends is also
+//! stored in a separate file, after each fsync of the log and before anything is acknowledged. That
+//! file is not synced. It survives a crash of the process; after a power cut, it may contain an
+//! earlier position, but never one beyond the end of the log. The file also contains a copy of the
+//! last frame, which is used to restore the log if only that frame is damaged.
 
 use std::io;
 use std::ops::Range;
@@ -37,11 +37,13 @@ pub(super) const FORMAT: u64 = 2;
 const MAGIC: &[u8] = b"raft-node log 2\n";
 const MAGIC_OF_ANY_FORMAT: &[u8] = b"raft-node log ";
 
-/// If the next frame would exceed this length, a new segment is started. Frames are never split.
+/// If the next frame would make the segment longer than this, a new segment is started. Frames are
+/// never split.
 const SEGMENT_BYTES: u64 = 16 << 20;
 /// Zeros are written in advance up to the next multiple of this length.
 const PREALLOCATED_BYTES: u64 = 256 << 10;
-/// Length of [`LogEnd`] in its file, as JSON with spaces. The copy of the last frame follows.
+/// Length of [`LogEnd`] in its file, as JSON padded with spaces. The copy of the last frame
+/// follows.
 const LOG_END_BYTES: usize = 120;
 
 /// The data of a log besides its entries.
@@ -73,8 +75,8 @@ pub(super) enum Record {
 #[derive(Debug, Clone, Copy, Serialize, Deserialize)]
 struct LogEnd {
     segment: u64,
-    /// Position of the last frame; 0 if an older release has written this, without a copy of the
-    /// frame.
+    /// Position of the last frame. 0 if the file was written by an older release, which stored no
+    /// copy of the frame.
     #[serde(default)]
     last_frame: u64,
     offset: u64,
@@ -83,7 +85,7 @@ struct LogEnd {
 }
 
 impl LogEnd {
-    /// Returns true if `segment` has everything up to this end.
+    /// Returns true if `segment` is complete and undamaged up to this end.
     fn is_in(&self, segment: &[u8]) -> bool {
         let content = segment.get(..self.offset as usize);
         content.is_some_and(|content| crc32fast::hash(content) == self.checksum)
@@ -204,8 +206,9 @@ impl Journal {
         self.disk.save_end(&content)
     }
 
-    /// Returns the stored end of the log and the copy of the last frame, which can be longer than
-    /// the frame. Returns `None` if the log is new, or if an older release has written it.
+    /// Returns the stored end of the log and the copy of the last frame, which may be followed by
+    /// leftover bytes. Returns `None` if the log is new, or was written by an older release that
+    /// did not store the end.
     fn load_end(&self) -> anyhow::Result<Option<(LogEnd, Vec<u8>)>> {
         let Some(mut content) = self.disk.load_end()? else {
             return Ok(None);
@@ -248,8 +251,8 @@ impl Journal {
         self.segments.last().map_or(0, |segment| segment.number)
     }
 
-    /// Updates the data for the start of the next segment, and the highest index of the current
-    /// segment.
+    /// Updates the values that are copied to the start of the next segment, and the highest index
+    /// of the current segment.
     fn update_meta(&mut self, record: &Record) {
         match record {
             Record::Owner(_) | Record::Truncated(_) => {}
@@ -304,7 +307,7 @@ impl Journal {
     fn load_segment(
         &mut self,
         number: u64,
-        newest: bool,
+        is_newest: bool,
         log_end: Option<&(LogEnd, Vec<u8>)>,
         replay: &mut Replay,
     ) -> anyhow::Result<()> {
@@ -377,7 +380,7 @@ impl Journal {
         // After the last frame there are zeros, or the rest of a frame that a power cut
         // interrupted. Nothing in that frame was reported as durable.
         if content[scan.end..].iter().any(|&byte| byte != 0) {
-            if !newest {
+            if !is_newest {
                 return Err(damage_error(scan.end, "checksum mismatch"));
             }
             self.disk.truncate(number, self.end)?;
@@ -402,7 +405,7 @@ fn checksum(content: &[u8]) -> Hasher {
     checksum
 }
 
-/// A frame without its header.
+/// A frame with space for its header, which is not filled in yet.
 struct EncodedFrame {
     frame: Vec<u8>,
     /// Positions of the entries in the frame.
@@ -446,7 +449,7 @@ impl Replay {
         match record {
             Record::Owner(_) | Record::Vote(_) | Record::Committed(_) => {}
             Record::Purged(upto) => self.entries.purge(upto),
-            Record::Truncated(since) => self.entries.truncate(since),
+            Record::Truncated(first_removed) => self.entries.truncate(first_removed),
             Record::Entry(entry) => self.append(entry, location)?,
         }
         Ok(())
@@ -467,8 +470,8 @@ impl Replay {
 
     fn finish(self, meta: &Meta) -> Result<Entries, String> {
         match self.removed_upto {
-            Some(gone) if meta.purged.is_none_or(|purged| purged.index < gone) => {
-                Err(format!("the log entries up to {gone} are missing"))
+            Some(removed_upto) if meta.purged.is_none_or(|purged| purged.index < removed_upto) => {
+                Err(format!("the log entries up to {removed_upto} are missing"))
             }
             _ => Ok(self.entries),
         }

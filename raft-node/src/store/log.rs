@@ -1,16 +1,16 @@
 //! The log and the vote: openraft's log storage.
 //!
-//! A separate thread writes and syncs. All records that are queued meanwhile go into its next
+//! A separate thread writes and syncs. All records that are queued during a write go into its next
 //! frame.
 //!
 //! openraft 0.9 awaits each append before it does anything else. So an append reports success
-//! immediately, and the code that depends on the disk waits for it: a follower before it
-//! acknowledges entries ([`crate::rpc`]), and a leader before it counts a follower's
-//! acknowledgement together with its own copy ([`crate::network`]). So the leader and its followers
-//! write in parallel, and openraft's core task never waits for a disk.
+//! immediately, and only the code that needs durable entries waits for the disk. A follower waits
+//! before it acknowledges entries ([`crate::rpc`]), and a leader waits before it counts a
+//! follower's acknowledgement together with its own copy ([`crate::network`]). As a result, the
+//! leader and its followers write in parallel, and openraft's core task never waits for a disk.
 //!
-//! ADR 0025 explains why this is safe. It requires that a restarted node does not lead again in a
-//! term in which it was leader before.
+//! ADR 0025 explains why this is safe. The condition is that a leader which restarts does not
+//! resume leadership in the same term.
 
 use std::fmt::Debug;
 use std::io;
@@ -144,7 +144,7 @@ impl LogStore {
         });
         match write_done.await.as_deref() {
             Ok(Ok(_)) => Ok(()),
-            Ok(Err(broken)) => Err(broken.clone()),
+            Ok(Err(error)) => Err(error.clone()),
             // Cannot happen: the sender lives as long as `self`.
             Err(_closed) => Err(LogWriteError("the log is closed".into())),
         }
@@ -154,7 +154,7 @@ impl LogStore {
     pub async fn wait_for_write_error(&self) -> LogWriteError {
         match self.wait_durable(QueuePosition(u64::MAX)).await {
             Ok(()) => std::future::pending().await,
-            Err(broken) => broken,
+            Err(error) => error,
         }
     }
 
@@ -216,7 +216,7 @@ impl Drop for WriterThread {
         self.shared.state.lock().closed = true;
         self.shared.work_available.notify_one();
         if let Some(handle) = self.handle.take() {
-            // The thread has already reported a write error.
+            // The result is not needed: the thread reports write errors through `durable`.
             let _ = handle.join();
         }
     }
@@ -245,13 +245,13 @@ impl Shared {
                     }
                     state.entries.evict();
                     drop(state);
-                    let _before = self.durable.send_replace(Ok(queued));
+                    let _previous = self.durable.send_replace(Ok(queued));
                 }
                 // Do not retry: after a failed fsync, the data may be lost even if a second fsync
                 // succeeds.
                 Err(error) => {
                     let write_error = LogWriteError(error.to_string().into());
-                    let _before = self.durable.send_replace(Err(write_error));
+                    let _previous = self.durable.send_replace(Err(write_error));
                     return;
                 }
             }
@@ -278,7 +278,7 @@ impl Shared {
     fn load(&self, entry: Option<Entry>, location: Option<DiskLocation>) -> io::Result<Entry> {
         match (entry, location) {
             (Some(entry), _) => Ok(entry),
-            (None, Some(place)) => journal::read_entry(&*self.disk, place),
+            (None, Some(location)) => journal::read_entry(&*self.disk, location),
             (None, None) => Err(io::Error::other(
                 "an entry is neither in memory nor on disk",
             )),

@@ -61,8 +61,8 @@ struct Shared {
     voters: Voters,
     applied: RwLock<Applied>,
     position: watch::Sender<AppliedPosition>,
-    /// Metadata of the snapshot on disk. Locked while the file is replaced, so that a slow build
-    /// cannot overwrite a newer snapshot from the leader.
+    /// Metadata of the snapshot on disk. Locked while the file is replaced, so that a snapshot
+    /// which this node was slow to build cannot overwrite a newer one from the leader.
     stored: Mutex<Option<SnapshotMeta>>,
 }
 
@@ -87,7 +87,8 @@ impl StateMachine {
         })
     }
 
-    /// Calls `extract` with the current state. Keep it short: no entries are applied meanwhile.
+    /// Calls `extract` with the current state. `extract` must return quickly, because no entries
+    /// are applied while it runs.
     pub fn read<T>(&self, extract: impl FnOnce(&Applied) -> T) -> T {
         extract(&self.shared.applied.read())
     }
@@ -99,12 +100,12 @@ impl StateMachine {
 
     fn update<T>(&self, change: impl FnOnce(&mut Applied) -> T) -> T {
         let mut applied = self.shared.applied.write();
-        let changed = change(&mut applied);
+        let result = change(&mut applied);
         self.shared.position.send_replace(applied.last.into());
-        changed
+        result
     }
 
-    /// Replaces the snapshot on disk, unless that one is newer.
+    /// Replaces the snapshot on disk, unless it is newer than `snapshot`.
     pub(super) fn save_snapshot(&self, snapshot: &Snapshot) -> std::io::Result<()> {
         let mut stored = self.shared.stored.lock();
         if stored

@@ -50,8 +50,8 @@ pub struct Store {
 /// Opens the data directory of `node`. Creates it if it does not exist.
 ///
 /// # Errors
-/// If the directory is in use, belongs to another node, has another format or is damaged. Then
-/// existing data is not changed.
+/// If the directory is in use, belongs to another node, has another format or is damaged. In these
+/// cases, existing data is not changed.
 pub fn open(path: &Path, node: NodeId) -> anyhow::Result<Store> {
     fs::create_dir_all(path)?;
     if path.join(FORMAT_1_FILE).exists() {
@@ -72,7 +72,7 @@ pub(crate) fn damaged(cause: impl Display) -> anyhow::Error {
     anyhow!("it is damaged: {cause}; {REPLACE_NODE}")
 }
 
-/// Returns the error for files of another release.
+/// Returns the error for files in a format that this release cannot read.
 fn other_format(format: u64) -> anyhow::Error {
     anyhow!("it has format {format}, this program reads format {FORMAT}; {REPLACE_NODE}")
 }

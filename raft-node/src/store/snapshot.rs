@@ -37,7 +37,7 @@ pub(super) fn save(directory: &Path, snapshot: &Snapshot) -> io::Result<()> {
     )
 }
 
-/// Loads the snapshot, if there is one. Ignores an unfinished file of an earlier crash.
+/// Loads the snapshot, if there is one. Ignores an unfinished file that a crash has left behind.
 pub(super) fn load(directory: &Path) -> anyhow::Result<Option<Snapshot>> {
     let file = match fs::read(directory.join(FILE)) {
         Ok(file) => Bytes::from(file),

@@ -29,7 +29,7 @@ impl StoreBuilder<KvCluster, LogStore, StateMachine, TempDir> for Builder {
 }
 
 #[test]
-fn the_store_passes_the_suite_of_openraft() {
+fn the_store_passes_the_openraft_test_suite() {
     Suite::test_all(Builder).unwrap();
 }
 
@@ -45,14 +45,14 @@ struct DiskState {
     end: Option<Vec<u8>>,
     syncs: u64,
     /// If true, writes fail.
-    broken: bool,
+    writes_fail: bool,
     /// If set, the next write waits here before it fails.
     gate: Option<Arc<Barrier>>,
 }
 
 #[derive(Clone, Default)]
 struct Content {
-    now: Vec<u8>,
+    current: Vec<u8>,
     synced: Vec<u8>,
 }
 
@@ -62,7 +62,7 @@ impl TestDisk {
     }
 
     fn fail_writes(&self) {
-        self.state.lock().unwrap().broken = true;
+        self.state.lock().unwrap().writes_fail = true;
     }
 
     /// Like [`Self::fail_writes`], but the first write blocks until the test waits at the returned
@@ -70,21 +70,21 @@ impl TestDisk {
     fn block_then_fail_writes(&self) -> Arc<Barrier> {
         let gate = Arc::new(Barrier::new(2));
         let mut state = self.state.lock().unwrap();
-        (state.broken, state.gate) = (true, Some(Arc::clone(&gate)));
+        (state.writes_fail, state.gate) = (true, Some(Arc::clone(&gate)));
         gate
     }
 
-    /// Returns a copy of the disk after a power cut. Of the sectors that were not synced, it has
-    /// those for which `is_kept` returns true.
+    /// Returns a copy of the disk after a power cut. `is_kept` is called for each sector that was
+    /// not synced, and decides whether its new content survives.
     fn after_power_cut(&self, mut is_kept: impl FnMut() -> bool) -> Self {
         const SECTOR: usize = 512;
         let mut state = self.state.lock().unwrap().clone();
-        for Content { now, synced } in state.segments.values_mut() {
-            synced.resize(now.len(), 0);
-            for (now, synced) in now.chunks_mut(SECTOR).zip(synced.chunks_mut(SECTOR)) {
-                match now == synced || is_kept() {
-                    true => synced.copy_from_slice(now),
-                    false => now.copy_from_slice(synced),
+        for Content { current, synced } in state.segments.values_mut() {
+            synced.resize(current.len(), 0);
+            for (current, synced) in current.chunks_mut(SECTOR).zip(synced.chunks_mut(SECTOR)) {
+                match current == synced || is_kept() {
+                    true => synced.copy_from_slice(current),
+                    false => current.copy_from_slice(synced),
                 }
             }
         }
@@ -93,19 +93,19 @@ impl TestDisk {
         }
     }
 
-    /// Makes all writes since `before` not durable, as if the process had been killed before their
-    /// fsync. `before` is a copy of this disk.
+    /// Marks all writes since `before` as not synced, as if the process had been killed before
+    /// their fsync. `before` is an earlier copy of this disk.
     fn undo_syncs_since(&self, before: &Self) {
         let before = before.state.lock().unwrap();
         let mut state = self.state.lock().unwrap();
         state.end = before.end.clone();
         for (number, content) in &mut state.segments {
-            content.synced = before.segments[number].now.clone();
+            content.synced = before.segments[number].current.clone();
         }
     }
 
     fn open(&self) -> LogStore {
-        // Three voters: a single voter would wait for its disk at each append.
+        // Use three voters, because a single voter would wait for its disk at each append.
         let voters = Voters::default();
         let configuration = BTreeSet::from([1, 2, 3]);
         let members = configuration.iter().map(|&id| (id, Member::default()));
@@ -133,12 +133,14 @@ impl Disk for TestDisk {
     }
 
     fn read_all(&self, segment: u64) -> io::Result<Vec<u8>> {
-        Ok(self.state.lock().unwrap().segments[&segment].now.clone())
+        Ok(self.state.lock().unwrap().segments[&segment]
+            .current
+            .clone())
     }
 
     fn create(&self, segment: u64, content: &[u8]) -> io::Result<()> {
         let content = Content {
-            now: content.to_vec(),
+            current: content.to_vec(),
             synced: content.to_vec(),
         };
         self.state.lock().unwrap().segments.insert(segment, content);
@@ -151,36 +153,36 @@ impl Disk for TestDisk {
             gate.wait();
         }
         let mut state = self.state.lock().unwrap();
-        if state.broken {
+        if state.writes_fail {
             return Err(io::Error::other("no space left"));
         }
-        let now = &mut state.segments.get_mut(&segment).unwrap().now;
+        let current = &mut state.segments.get_mut(&segment).unwrap().current;
         let start = usize::try_from(offset).unwrap();
         let end = start + content.len();
-        let length = now.len().max(end);
-        now.resize(length, 0);
-        now[start..end].copy_from_slice(content);
+        let length = current.len().max(end);
+        current.resize(length, 0);
+        current[start..end].copy_from_slice(content);
         Ok(())
     }
 
     fn sync(&self, segment: u64) -> io::Result<()> {
         let mut state = self.state.lock().unwrap();
         let content = state.segments.get_mut(&segment).unwrap();
-        content.synced = content.now.clone();
+        content.synced = content.current.clone();
         state.syncs += 1;
         Ok(())
     }
 
     fn read(&self, segment: u64, offset: u64, length: usize) -> io::Result<Vec<u8>> {
         let start = usize::try_from(offset).unwrap();
-        Ok(self.state.lock().unwrap().segments[&segment].now[start..start + length].to_vec())
+        Ok(self.state.lock().unwrap().segments[&segment].current[start..start + length].to_vec())
     }
 
     fn truncate(&self, segment: u64, length: u64) -> io::Result<()> {
         let mut state = self.state.lock().unwrap();
         let content = state.segments.get_mut(&segment).unwrap();
-        content.now.truncate(usize::try_from(length).unwrap());
-        content.synced = content.now.clone();
+        content.current.truncate(usize::try_from(length).unwrap());
+        content.synced = content.current.clone();
         Ok(())
     }
 
@@ -232,13 +234,13 @@ async fn durable_data_survives_a_power_cut() {
     let mut log = disk.open();
     let vote = Vote::new_committed(3, 2);
     log.save_vote(&vote).await.unwrap();
-    let found = disk.after_power_cut(|| false).open();
-    assert_eq!(found.vote(), Some(vote), "the vote");
+    let reopened = disk.after_power_cut(|| false).open();
+    assert_eq!(reopened.vote(), Some(vote), "the vote");
 
     for index in 0..20 {
         append(&mut log, [entry(3, index)]).await;
-        let mut found = disk.after_power_cut(|| false).open();
-        let entries = entries_of(&mut found).await;
+        let mut reopened = disk.after_power_cut(|| false).open();
+        let entries = entries_of(&mut reopened).await;
         let last = entries.last();
         assert_eq!(last, Some(&entry(3, index)), "the last acknowledged entry");
         assert_eq!(entries.len() as u64, index + 1, "all earlier entries");
@@ -247,12 +249,12 @@ async fn durable_data_survives_a_power_cut() {
     log.truncate(log_id(3, 1, 15)).await.unwrap();
     log.purge(log_id(3, 1, 4)).await.unwrap();
     append(&mut log, [entry(4, 15)]).await;
-    let mut found = disk.after_power_cut(|| false).open();
-    let state = found.get_log_state().await.unwrap();
+    let mut reopened = disk.after_power_cut(|| false).open();
+    let state = reopened.get_log_state().await.unwrap();
     assert_eq!(state.last_purged_log_id, Some(log_id(3, 1, 4)));
     assert_eq!(state.last_log_id, Some(log_id(4, 1, 15)));
-    assert_eq!(entries_of(&mut found).await.len(), 11);
-    assert_eq!(found.vote(), Some(vote));
+    assert_eq!(entries_of(&mut reopened).await.len(), 11);
+    assert_eq!(reopened.vote(), Some(vote));
 }
 
 #[tokio::test]
@@ -265,8 +267,8 @@ async fn a_write_that_a_killed_process_did_not_sync_is_durable_after_a_restart()
     drop(log);
     disk.undo_syncs_since(&disk_before);
     assert_eq!(entries_of(&mut disk.open()).await.len(), 2);
-    let mut found = disk.after_power_cut(|| false).open();
-    assert_eq!(entries_of(&mut found).await.len(), 2);
+    let mut reopened = disk.after_power_cut(|| false).open();
+    assert_eq!(entries_of(&mut reopened).await.len(), 2);
 }
 
 #[tokio::test]
@@ -369,7 +371,7 @@ async fn a_log_of_many_segments_is_read_back_and_shrinks_when_it_is_purged() {
     let mut log = open();
     let vote = Vote::new(7, 2);
     log.save_vote(&vote).await.unwrap();
-    // More than the memory limit, and several segments.
+    // The entries exceed the memory limit and fill several segments.
     let large = |index| sized_entry(7, index, 1 << 20);
     for index in 0..50 {
         append(&mut log, [large(index)]).await;
@@ -448,7 +450,7 @@ async fn a_truncated_log_is_restored_or_rejected() {
 }
 
 #[tokio::test]
-async fn a_log_of_a_release_without_a_stored_end_is_opened_whole() {
+async fn a_log_without_a_stored_end_is_opened_with_all_entries() {
     let disk = TestDisk::default();
     append(&mut disk.open(), [entry(1, 0), entry(1, 1)]).await;
     disk.state.lock().unwrap().end = None;
@@ -463,7 +465,7 @@ proptest! {
     #[test]
     fn a_power_cut_during_a_write_keeps_all_earlier_entries(
         sizes in proptest::collection::vec(1usize..6_000, 1..8),
-        last in 1usize..6_000,
+        last_size in 1usize..6_000,
         kept in proptest::collection::vec(any::<bool>(), 64),
     ) {
         let runtime = tokio::runtime::Builder::new_current_thread().build().unwrap();
@@ -477,7 +479,7 @@ proptest! {
             let disk_before = disk.after_power_cut(|| false);
             let count = sizes.len() as u64;
             let mut log = disk.open();
-            append(&mut log, [sized_entry(1, count, last)]).await;
+            append(&mut log, [sized_entry(1, count, last_size)]).await;
             drop(log);
             disk.undo_syncs_since(&disk_before);
             let mut kept = kept.iter().cycle();
@@ -486,8 +488,8 @@ proptest! {
             let found = entries_of(&mut log).await;
             let index_max = found.last().unwrap().log_id.index;
             assert!(index_max == count - 1 || index_max == count);
-            // The log can continue.
-            append(&mut log, [sized_entry(2, index_max + 1, last)]).await;
+            // New entries can still be appended.
+            append(&mut log, [sized_entry(2, index_max + 1, last_size)]).await;
             drop(log);
             let found = entries_of(&mut disk_after_cut.after_power_cut(|| false).open()).await;
             assert_eq!(found.len() as u64, index_max + 2);

@@ -1,5 +1,5 @@
-//! Detects clusters in which one voter is a quorum. There, an append must wait for this node's
-//! disk, because no other node has the entries.
+//! Detects clusters in which one voter is a quorum. In such a cluster, an append must wait for this
+//! node's disk, because no other node has the entries.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -14,7 +14,7 @@ type Membership = openraft::Membership<NodeId, Member>;
 /// The memberships in the log and the snapshot. Clones share them.
 #[derive(Debug, Clone, Default)]
 pub(super) struct Voters {
-    /// Index of the log entry, and whether one voter is a quorum in its membership.
+    /// Maps the log index of each membership to whether one voter is a quorum in that membership.
     single_voter: Arc<Mutex<BTreeMap<u64, bool>>>,
 }
 
@@ -35,15 +35,18 @@ impl Voters {
 
     /// Removes the memberships before the one that is in effect at `upto`.
     pub(super) fn purge(&self, upto: u64) {
-        let mut known = self.single_voter.lock();
-        let current_index = known.range(..=upto).next_back().map(|(&index, _)| index);
-        *known = known.split_off(&current_index.unwrap_or(0));
+        let mut memberships = self.single_voter.lock();
+        let current_index = memberships
+            .range(..=upto)
+            .next_back()
+            .map(|(&index, _)| index);
+        *memberships = memberships.split_off(&current_index.unwrap_or(0));
     }
 
     /// Returns true if one voter can be a quorum now, or if the membership is not known.
     pub(super) fn may_be_single_voter(&self) -> bool {
-        let known = self.single_voter.lock();
-        let last = known.last_key_value();
+        let memberships = self.single_voter.lock();
+        let last = memberships.last_key_value();
         last.is_none_or(|(_, &is_single_voter)| is_single_voter)
     }
 }
@@ -54,7 +57,7 @@ mod tests {
 
     use super::*;
 
-    fn of(configs: &[&[NodeId]]) -> Membership {
+    fn membership(configs: &[&[NodeId]]) -> Membership {
         let configs: Vec<BTreeSet<NodeId>> = configs
             .iter()
             .map(|voters| voters.iter().copied().collect())
@@ -68,21 +71,21 @@ mod tests {
     }
 
     #[test]
-    fn the_newest_membership_counts() {
+    fn only_the_newest_membership_is_used() {
         let voters = Voters::default();
         assert!(voters.may_be_single_voter(), "no membership is known");
-        voters.record(0, &of(&[&[1]]));
+        voters.record(0, &membership(&[&[1]]));
         assert!(voters.may_be_single_voter());
-        voters.record(5, &of(&[&[1], &[1, 2, 3]]));
+        voters.record(5, &membership(&[&[1], &[1, 2, 3]]));
         assert!(
             voters.may_be_single_voter(),
             "a joint configuration with a single voter"
         );
-        voters.record(6, &of(&[&[1, 2, 3]]));
+        voters.record(6, &membership(&[&[1, 2, 3]]));
         assert!(!voters.may_be_single_voter());
         voters.truncate(6);
         assert!(voters.may_be_single_voter());
-        voters.record(6, &of(&[&[1, 2]]));
+        voters.record(6, &membership(&[&[1, 2]]));
         voters.purge(9);
         assert!(!voters.may_be_single_voter());
         voters.truncate(6);

@@ -13,8 +13,8 @@ async fn each_request_gets_the_documented_answer() {
     let leader = cluster.leader().await;
     let replica = cluster.others(leader)[0];
     let api = cluster.members[&leader].api;
-    let long = "k".repeat(2000);
-    let huge = "v".repeat(2 << 20);
+    let long_key = "k".repeat(2000);
+    let huge_value = "v".repeat(2 << 20);
     let table = [
         (
             Method::POST,
@@ -92,14 +92,14 @@ async fn each_request_gets_the_documented_answer() {
         (
             Method::POST,
             "/kv",
-            json!({"key": long, "value": "1"}).to_string(),
+            json!({"key": long_key, "value": "1"}).to_string(),
             400,
             "error",
         ),
         (
             Method::POST,
             "/kv",
-            json!({"key": "a", "value": huge}).to_string(),
+            json!({"key": "a", "value": huge_value}).to_string(),
             413,
             "",
         ),
@@ -109,33 +109,33 @@ async fn each_request_gets_the_documented_answer() {
     ];
     for (method, path, body, status, field) in table {
         let uri = format!("http://{api}{path}");
-        let sentence = format!("{method} {path} {:.60}", body);
+        let description = format!("{method} {path} {:.60}", body);
         let limit = std::time::Duration::from_secs(5);
         // Use a new connection each time, because a rejected body closes its connection.
         let answer = HttpClient::default()
             .send(method, &uri, body.into(), limit)
             .await
-            .expect(&sentence);
-        assert_eq!(answer.status, status, "{sentence}: {:?}", answer.body);
+            .expect(&description);
+        assert_eq!(answer.status, status, "{description}: {:?}", answer.body);
         assert_eq!(
             answer.headers["x-raft-node"],
             leader.to_string().as_str(),
-            "{sentence}"
+            "{description}"
         );
-        assert_eq!(answer.headers["x-raft-role"], "leader", "{sentence}");
-        assert!(answer.headers.contains_key("x-raft-term"), "{sentence}");
+        assert_eq!(answer.headers["x-raft-role"], "leader", "{description}");
+        assert!(answer.headers.contains_key("x-raft-term"), "{description}");
         if !field.is_empty() {
             assert!(
                 !body_of(&answer)[field].is_null(),
-                "{sentence}: no `{field}` in {:?}",
+                "{description}: no `{field}` in {:?}",
                 answer.body
             );
         }
     }
 
-    let elsewhere = cluster.members[&replica].api;
+    let replica_api = cluster.members[&replica].api;
     let misrouted = cluster
-        .post(elsewhere, "/kv", json!({"key": "a", "value": "1"}))
+        .post(replica_api, "/kv", json!({"key": "a", "value": "1"}))
         .await
         .unwrap();
     assert_eq!(misrouted.status, 503);
@@ -143,7 +143,7 @@ async fn each_request_gets_the_documented_answer() {
     assert_eq!(body_of(&misrouted), expected);
     assert_eq!(
         cluster
-            .get(elsewhere, "/kv/a?consistency=lease")
+            .get(replica_api, "/kv/a?consistency=lease")
             .await
             .unwrap()
             .status,
@@ -167,23 +167,27 @@ async fn probes_answer_with_status_body_and_headers() {
         ("/health/detailed", 200, 200),
         ("/metrics", 200, 200),
     ];
-    for (path, of_leader, of_replica) in table {
-        for (id, expected) in [(leader, of_leader), (replica, of_replica)] {
+    for (path, leader_status, replica_status) in table {
+        for (id, expected) in [(leader, leader_status), (replica, replica_status)] {
             let uri = format!("http://{}{path}", cluster.members[&id].health);
             for (method, expected) in [
                 (Method::GET, expected),
                 (Method::HEAD, expected),
                 (Method::OPTIONS, 200),
             ] {
-                let sentence = format!("{method} {path} of node {id}");
+                let description = format!("{method} {path} of node {id}");
                 let limit = std::time::Duration::from_secs(5);
                 let answer = cluster
                     .http
                     .send(method.clone(), &uri, Default::default(), limit)
                     .await
                     .unwrap();
-                assert_eq!(answer.status, expected, "{sentence}");
-                assert_eq!(answer.body.is_empty(), method != Method::GET, "{sentence}");
+                assert_eq!(answer.status, expected, "{description}");
+                assert_eq!(
+                    answer.body.is_empty(),
+                    method != Method::GET,
+                    "{description}"
+                );
             }
         }
     }
@@ -322,7 +326,8 @@ async fn the_client_finds_the_leader_and_skips_dead_nodes() {
     let (status, _, error) = run(vec!["get", "a key/with ?&"]).await;
     assert_eq!((status, error.as_str()), (1, "raft-node: no such key\n"));
 
-    // The replica reports the dead leader for a while. The client must try another endpoint then.
+    // For a while, the replica still names the dead leader. The client must keep trying until there
+    // is a new leader.
     cluster.kill(leader);
     let (status, printed, error) = run(vec!["put", "after", "the crash"]).await;
     assert_eq!(status, 0, "{printed}{error}");

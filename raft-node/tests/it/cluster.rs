@@ -29,17 +29,17 @@ pub struct Cluster {
     pub http: HttpClient,
     directory: TempDir,
     running: BTreeMap<NodeId, Child>,
-    initial: Vec<NodeId>,
+    initial_ids: Vec<NodeId>,
     options: Vec<&'static str>,
 }
 
-/// Returns addresses that no other test uses, also not in another process: one IP address per node,
-/// and free ports on it.
+/// Returns addresses that no other test uses, even in another process: one IP address per node, and
+/// free ports on it.
 pub fn free_member() -> Member {
-    static NEXT: AtomicU8 = AtomicU8::new(1);
+    static NEXT_HOST: AtomicU8 = AtomicU8::new(1);
     let pid = std::process::id();
     let [_, _, high, low] = (pid % 0xfffe + 1).to_be_bytes();
-    let host = NEXT.fetch_add(1, Ordering::Relaxed);
+    let host = NEXT_HOST.fetch_add(1, Ordering::Relaxed);
     let ip = IpAddr::V4(Ipv4Addr::new(127, high.max(2), low, host));
     // Bind all three at the same time, so that the ports differ.
     let listeners = [(); 3].map(|()| TcpListener::bind((ip, 0)).unwrap());
@@ -47,16 +47,16 @@ pub fn free_member() -> Member {
     Member { raft, api, health }
 }
 
-/// Calls `look` repeatedly until it returns a value. Fails at the deadline.
-pub async fn eventually<T>(what: &str, mut look: impl AsyncFnMut() -> Option<T>) -> T {
+/// Calls `poll` repeatedly until it returns a value. Fails at the deadline.
+pub async fn eventually<T>(description: &str, mut poll: impl AsyncFnMut() -> Option<T>) -> T {
     let started = Instant::now();
     loop {
-        if let Some(found) = look().await {
+        if let Some(found) = poll().await {
             return found;
         }
         assert!(
             started.elapsed() < DEADLINE,
-            "timeout after {DEADLINE:?}: {what}"
+            "timeout after {DEADLINE:?}: {description}"
         );
         tokio::time::sleep(Duration::from_millis(10)).await;
     }
@@ -67,7 +67,7 @@ impl Cluster {
     pub fn new(size: u64, options: &[&'static str]) -> Self {
         let members: BTreeMap<_, _> = (1..=size).map(|id| (id, free_member())).collect();
         Self {
-            initial: members.keys().copied().collect(),
+            initial_ids: members.keys().copied().collect(),
             members,
             http: HttpClient::default(),
             directory: TempDir::new().unwrap(),
@@ -104,9 +104,9 @@ impl Cluster {
             .arg(id.to_string())
             .arg("--data")
             .arg(self.data(id));
-        let joins = !self.initial.contains(&id);
+        let joins = !self.initial_ids.contains(&id);
         for (peer, Member { raft, api, health }) in &self.members {
-            if self.initial.contains(peer) || *peer == id {
+            if self.initial_ids.contains(peer) || *peer == id {
                 command
                     .arg("--peer")
                     .arg(format!("{peer}={raft},{api},{health}"));

@@ -9,7 +9,7 @@ const ROUNDS: usize = 5;
 
 #[tokio::test(flavor = "multi_thread")]
 async fn no_acknowledged_write_is_lost_when_leaders_are_killed() {
-    // Small, so that there are snapshots and purges during the test.
+    // The snapshot interval is small, so that there are snapshots and purges during the test.
     let mut cluster = Cluster::of_three(&["--snapshot-every", "200"]).await;
     let writers = Writers::start(&cluster, 4);
     let mut outages = Vec::new();
@@ -17,15 +17,15 @@ async fn no_acknowledged_write_is_lost_when_leaders_are_killed() {
         writers.wait_for_writes(100).await;
         let leader = cluster.leader().await;
         cluster.kill(leader);
-        let killed = Instant::now();
-        let next = cluster.leader_after(leader).await;
-        outages.push(killed.elapsed());
+        let killed_at = Instant::now();
+        let next_leader = cluster.leader_after(leader).await;
+        outages.push(killed_at.elapsed());
         writers.wait_for_writes(100).await;
         cluster.start(leader);
         cluster.replica_ready(leader).await;
         assert_eq!(
             cluster.leader().await,
-            next,
+            next_leader,
             "a node that comes back does not depose the leader"
         );
     }
@@ -54,8 +54,8 @@ async fn no_acknowledged_write_is_lost_when_the_whole_cluster_is_killed() {
 async fn a_node_far_behind_catches_up_from_a_snapshot() {
     let mut cluster = Cluster::of_three(&["--snapshot-every", "20"]).await;
     let leader = cluster.leader().await;
-    let absent = cluster.others(leader)[0];
-    cluster.kill(absent);
+    let lagging_node = cluster.others(leader)[0];
+    cluster.kill(lagging_node);
     let api = cluster.members[&leader].api;
     // Write sequentially, so that each write gets its own log entry.
     for number in 0..120 {
@@ -67,29 +67,32 @@ async fn a_node_far_behind_catches_up_from_a_snapshot() {
         detail["purged"].as_u64().filter(|purged| *purged > 40)
     })
     .await;
-    cluster.start(absent);
-    cluster.replica_ready(absent).await;
+    cluster.start(lagging_node);
+    cluster.replica_ready(lagging_node).await;
     let path = "/kv/k0?consistency=linearizable";
     assert_eq!(
         cluster
-            .get(cluster.members[&absent].api, path)
+            .get(cluster.members[&lagging_node].api, path)
             .await
             .unwrap()
             .status,
         200
     );
-    let (_, detail) = cluster.probe(absent, "/health/detailed").await.unwrap();
+    let (_, detail) = cluster
+        .probe(lagging_node, "/health/detailed")
+        .await
+        .unwrap();
     assert!(detail["snapshot"].as_u64().unwrap() >= purged, "{detail}");
 
     // Restart the node: now it loads the snapshot from disk.
-    cluster.kill(absent);
-    cluster.start(absent);
-    cluster.replica_ready(absent).await;
+    cluster.kill(lagging_node);
+    cluster.start(lagging_node);
+    cluster.replica_ready(lagging_node).await;
     for number in 0..120 {
         let path = format!("/kv/k{number}?consistency=eventual");
         assert_eq!(
             cluster
-                .get(cluster.members[&absent].api, &path)
+                .get(cluster.members[&lagging_node].api, &path)
                 .await
                 .unwrap()
                 .status,

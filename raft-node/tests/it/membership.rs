@@ -21,13 +21,14 @@ async fn listing(cluster: &Cluster, id: u64) -> Value {
     body_of(&cluster.get(api, "/members").await.unwrap())
 }
 
-/// Runs `raft-node client` with node `at` as endpoint. Returns its exit status and output.
+/// Runs `raft-node client` with the node `node_id` as its endpoint. Returns its exit status and
+/// output.
 fn client(
     cluster: &Cluster,
-    at: u64,
+    node_id: u64,
     arguments: &[&str],
 ) -> impl Future<Output = (i32, String)> + Send + 'static {
-    let endpoint = format!("http://{}", cluster.members[&at].api);
+    let endpoint = format!("http://{}", cluster.members[&node_id].api);
     let mut command = tokio::process::Command::new(BINARY);
     command.args(["client", "--timeout", "30s", "--endpoint", &endpoint]);
     command.args(arguments);
@@ -73,20 +74,28 @@ async fn a_cluster_grows_from_three_to_five_and_shrinks_to_three_under_load() {
     let leader = cluster.leader().await;
     assert_eq!(voters(&listing(&cluster, leader).await), [1, 2, 3, 4, 5]);
 
-    // Remove two of the first nodes. The second is the leader, which transfers leadership first.
+    // Remove a follower, and then the leader, which has to transfer leadership first.
     let follower = cluster.others(leader)[0];
-    for gone in [follower, leader] {
-        let (status, printed) = client(&cluster, gone, &["remove", &gone.to_string()]).await;
+    for removed_node in [follower, leader] {
+        let (status, printed) = client(
+            &cluster,
+            removed_node,
+            &["remove", &removed_node.to_string()],
+        )
+        .await;
         assert_eq!(status, 0, "{printed}");
-        assert!(!printed.contains(&format!("\n   {gone}  ")), "{printed}");
+        assert!(
+            !printed.contains(&format!("\n   {removed_node}  ")),
+            "{printed}"
+        );
         let reason = eventually("the node reports that it was removed", async || {
-            let (status, body) = cluster.probe(gone, "/replica").await?;
+            let (status, body) = cluster.probe(removed_node, "/replica").await?;
             let reason = body["reason"].as_str()?.to_owned();
             (status == 503 && reason.contains("removed")).then_some(reason)
         })
         .await;
         assert_eq!(reason, "removed from the cluster");
-        let api = cluster.members[&gone].api;
+        let api = cluster.members[&removed_node].api;
         for path in ["/kv/k", "/kv/k?consistency=eventual"] {
             let answer = cluster.get(api, path).await.unwrap();
             assert_eq!(
@@ -102,7 +111,7 @@ async fn a_cluster_grows_from_three_to_five_and_shrinks_to_three_under_load() {
         );
         writers.wait_for_writes(50).await;
     }
-    // The node also reports this after a restart.
+    // After a restart, the node still reports that it was removed.
     cluster.kill(leader);
     cluster.start(leader);
     eventually("the node reports that it was removed", async || {
@@ -112,11 +121,14 @@ async fn a_cluster_grows_from_three_to_five_and_shrinks_to_three_under_load() {
     .await;
     cluster.kill(leader);
     cluster.kill(follower);
-    let left: Vec<u64> = (1..=5)
+    let remaining_voters: Vec<u64> = (1..=5)
         .filter(|id| ![leader, follower].contains(id))
         .collect();
-    let now = cluster.leader().await;
-    assert_eq!(voters(&listing(&cluster, now).await), left);
+    let current_leader = cluster.leader().await;
+    assert_eq!(
+        voters(&listing(&cluster, current_leader).await),
+        remaining_voters
+    );
     writers.wait_for_writes(50).await;
     check(&cluster, &writers.stop().await).await;
 }
@@ -128,31 +140,35 @@ async fn the_member_list_includes_its_log_index() {
     let replica = cluster.others(leader)[0];
     cluster.replica_ready(replica).await;
     // A replica can be ready shortly before it learns that the first membership is committed.
-    let first = eventually("the replica knows the members", async || {
-        let known = listing(&cluster, replica).await;
-        known["index"].is_u64().then_some(known)
+    let first_list = eventually("the replica knows the members", async || {
+        let member_list = listing(&cluster, replica).await;
+        member_list["index"].is_u64().then_some(member_list)
     })
     .await;
     assert_eq!(
-        (&first["node"], &first["leader"], &first["changing"]),
+        (
+            &first_list["node"],
+            &first_list["leader"],
+            &first_list["changing"]
+        ),
         (&json!(replica), &json!(leader), &json!(false))
     );
-    let member = &first["members"][usize::try_from(leader).unwrap() - 1];
+    let member = &first_list["members"][usize::try_from(leader).unwrap() - 1];
     let addresses = &cluster.members[&leader];
     assert_eq!(
         *member,
         json!({"id": leader, "raft": addresses.raft, "api": addresses.api, "health": addresses.health, "voter": true, "leader": true})
     );
-    let (status, of_health_port) = cluster.probe(replica, "/members").await.unwrap();
+    let (status, health_port_list) = cluster.probe(replica, "/members").await.unwrap();
     assert_eq!(
-        (status, &of_health_port["members"]),
-        (200, &first["members"])
+        (status, &health_port_list["members"]),
+        (200, &first_list["members"])
     );
 
     join(&mut cluster, 4).await;
-    let alone = listing(&cluster, 4).await;
+    let new_node_list = listing(&cluster, 4).await;
     assert_eq!(
-        (&alone["index"], &alone["members"]),
+        (&new_node_list["index"], &new_node_list["members"]),
         (&Value::Null, &json!([]))
     );
     let (status, printed) = client(
@@ -167,17 +183,17 @@ async fn the_member_list_includes_its_log_index() {
     );
     cluster.replica_ready(4).await;
     let index = |listing: &Value| listing["index"].as_u64();
-    let newer = eventually("the replica has the new membership", async || {
-        let now = listing(&cluster, replica).await;
-        (index(&now) > index(&first)).then_some(now)
+    let newer_list = eventually("the replica has the new membership", async || {
+        let current_list = listing(&cluster, replica).await;
+        (index(&current_list) > index(&first_list)).then_some(current_list)
     })
     .await;
-    assert_eq!(voters(&newer), [1, 2, 3]);
-    assert_eq!(newer["members"][3]["voter"], false);
-    assert!(newer["commit_index"].as_u64() >= index(&newer));
+    assert_eq!(voters(&newer_list), [1, 2, 3]);
+    assert_eq!(newer_list["members"][3]["voter"], false);
+    assert!(newer_list["commit_index"].as_u64() >= index(&newer_list));
     let (_, report) = cluster.probe(replica, "/replica").await.unwrap();
-    assert_eq!(report["members_index"], newer["index"]);
-    // Add it again as a voter. Another repetition changes nothing.
+    assert_eq!(report["members_index"], newer_list["index"]);
+    // Add the learner again, now as a voter. Repeating this request changes nothing.
     for _ in 0..2 {
         let (status, printed) =
             client(&cluster, leader, &["add", &peer_argument(&cluster, 4)]).await;
@@ -205,14 +221,14 @@ async fn invalid_changes_and_changes_without_a_quorum_are_rejected() {
         (answer.status.as_u16(), voters(&body_of(&answer))),
         (200, vec![1, 2, 3])
     );
-    let elsewhere = cluster.members[&replica].api;
-    let answer = cluster.delete(elsewhere, "/members/77").await.unwrap();
+    let replica_api = cluster.members[&replica].api;
+    let answer = cluster.delete(replica_api, "/members/77").await.unwrap();
     assert_eq!(
         (answer.status.as_u16(), &body_of(&answer)["leader"]["id"]),
         (503, &json!(leader))
     );
-    let taken = &cluster.members[&leader];
-    let body = json!({"id": replica, "raft": taken.raft, "api": taken.api, "health": taken.health});
+    let addresses = &cluster.members[&leader];
+    let body = json!({"id": replica, "raft": addresses.raft, "api": addresses.api, "health": addresses.health});
     let answer = cluster.post(api, "/members", body).await.unwrap();
     assert_eq!(
         (answer.status.as_u16(), &body_of(&answer)["error"]),
@@ -220,10 +236,10 @@ async fn invalid_changes_and_changes_without_a_quorum_are_rejected() {
     );
 
     cluster.kill(replica);
-    let well = cluster.others(leader)[0];
+    let healthy_replica = cluster.others(leader)[0];
     tokio::time::sleep(Duration::from_millis(400)).await;
     let answer = cluster
-        .delete(api, &format!("/members/{well}"))
+        .delete(api, &format!("/members/{healthy_replica}"))
         .await
         .unwrap();
     assert_eq!(
@@ -246,26 +262,31 @@ async fn a_change_survives_a_kill_of_the_leader() {
     // An odd number of rounds, so that node 4 is a member at the end.
     for round in 0..9u64 {
         let leader = cluster.leader().await;
-        let first_node = cluster.others(leader);
-        let first_node = *first_node.iter().find(|id| **id != 4).unwrap();
-        let grows = round % 2 == 0;
-        let named = peer_argument(&cluster, 4);
-        let arguments: &[&str] = if grows {
-            &["add", &named]
+        let followers = cluster.others(leader);
+        let contacted_node = *followers.iter().find(|id| **id != 4).unwrap();
+        let is_addition = round % 2 == 0;
+        let new_peer = peer_argument(&cluster, 4);
+        let arguments: &[&str] = if is_addition {
+            &["add", &new_peer]
         } else {
             &["remove", "4"]
         };
-        let change = tokio::spawn(client(&cluster, first_node, arguments));
+        let change = tokio::spawn(client(&cluster, contacted_node, arguments));
         tokio::time::sleep(Duration::from_millis(4 + round * 4)).await;
         cluster.kill(leader);
         // The client sends the request again to the next leader.
         let (status, printed) = change.await.unwrap();
         assert_eq!(status, 0, "round {round}: {printed}");
         cluster.start(leader);
-        let wanted: &[u64] = if grows { &[1, 2, 3, 4] } else { &[1, 2, 3] };
+        let expected_voters: &[u64] = if is_addition {
+            &[1, 2, 3, 4]
+        } else {
+            &[1, 2, 3]
+        };
         eventually("the change is complete", async || {
-            let now = listing(&cluster, cluster.leader_now().await?).await;
-            (voters(&now) == wanted && now["changing"] == false).then_some(())
+            let current_list = listing(&cluster, cluster.leader_now().await?).await;
+            (voters(&current_list) == expected_voters && current_list["changing"] == false)
+                .then_some(())
         })
         .await;
         writers.wait_for_writes(30).await;

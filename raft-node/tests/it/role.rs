@@ -10,32 +10,32 @@ use crate::cluster::{Cluster, DEADLINE, eventually};
 async fn a_resumed_old_leader_does_not_report_the_leader_role() {
     let cluster = Cluster::of_three(&[]).await;
     for _ in 0..3 {
-        let old = cluster.leader().await;
-        cluster.signal(old, "STOP");
-        let new = cluster.leader_after(old).await;
-        let body = json!({"key": "k", "value": new.to_string()});
+        let old_leader = cluster.leader().await;
+        cluster.signal(old_leader, "STOP");
+        let new_leader = cluster.leader_after(old_leader).await;
+        let body = json!({"key": "k", "value": new_leader.to_string()});
         assert_eq!(
             cluster
-                .post(cluster.members[&new].api, "/kv", body)
+                .post(cluster.members[&new_leader].api, "/kv", body)
                 .await
                 .unwrap()
                 .status,
             200
         );
-        cluster.signal(old, "CONT");
-        let continued = Instant::now();
+        cluster.signal(old_leader, "CONT");
+        let resumed_at = Instant::now();
         let mut answers = 0;
-        while continued.elapsed() < Duration::from_millis(400) {
+        while resumed_at.elapsed() < Duration::from_millis(400) {
             let (status, body) = cluster
-                .probe(old, "/primary")
+                .probe(old_leader, "/primary")
                 .await
                 .expect("a continued node answers");
             assert_eq!(status, 503, "{answers} answers later: {body}");
             answers += 1;
         }
         assert!(answers > 20, "too slow: {answers} answers in 400 ms");
-        cluster.replica_ready(old).await;
-        assert_eq!(cluster.leader().await, new);
+        cluster.replica_ready(old_leader).await;
+        assert_eq!(cluster.leader().await, new_leader);
     }
 }
 
@@ -47,21 +47,21 @@ async fn a_leader_without_a_quorum_loses_its_role_and_acknowledges_no_write() {
     for &follower in &followers {
         cluster.signal(follower, "STOP");
     }
-    let stopped = Instant::now();
+    let stopped_at = Instant::now();
     let reason = eventually("the node loses the leader role", async || {
         let (status, body) = cluster.probe(leader, "/primary").await?;
         (status == 503).then(|| body["reason"].as_str().unwrap_or_default().to_owned())
     })
     .await;
     assert!(
-        stopped.elapsed() < Duration::from_millis(800),
+        stopped_at.elapsed() < Duration::from_millis(800),
         "it took {:?}",
-        stopped.elapsed()
+        stopped_at.elapsed()
     );
     assert!(reason.contains("quorum"), "{reason}");
 
     let api = cluster.members[&leader].api;
-    let asked = Instant::now();
+    let requested_at = Instant::now();
     let answer = cluster
         .post(api, "/kv", json!({"key": "k", "value": "v"}))
         .await
@@ -69,9 +69,9 @@ async fn a_leader_without_a_quorum_loses_its_role_and_acknowledges_no_write() {
     assert_eq!(answer.status, 504);
     assert_eq!(crate::cluster::json(&answer)["error"], "outcome_unknown");
     assert!(
-        asked.elapsed() < Duration::from_secs(2),
+        requested_at.elapsed() < Duration::from_secs(2),
         "it took {:?}",
-        asked.elapsed()
+        requested_at.elapsed()
     );
     for consistency in ["linearizable", "lease"] {
         let path = format!("/kv/k?consistency={consistency}");
@@ -119,8 +119,8 @@ async fn a_restarted_leader_without_peers_reports_no_role() {
     })
     .await;
     assert_eq!(first.0, 503, "{}", first.1);
-    let watched = Instant::now();
-    while watched.elapsed() < Duration::from_millis(700) {
+    let started = Instant::now();
+    while started.elapsed() < Duration::from_millis(700) {
         for path in ["/primary", "/replica", "/ready"] {
             let (status, body) = cluster.probe(leader, path).await.unwrap();
             assert_eq!(status, 503, "{path}: {body}");
@@ -154,9 +154,9 @@ async fn watch_reports_a_new_leader() {
 
     let mut cluster = Cluster::of_three(&[]).await;
     let leader = cluster.leader().await;
-    let watched = cluster.others(leader)[0];
-    cluster.replica_ready(watched).await;
-    let health = cluster.members[&watched].health;
+    let watched_node = cluster.others(leader)[0];
+    cluster.replica_ready(watched_node).await;
+    let health = cluster.members[&watched_node].health;
     let stream = tokio::net::TcpStream::connect(health).await.unwrap();
     let (mut sender, connection) = hyper::client::conn::http1::handshake(TokioIo::new(stream))
         .await
@@ -169,7 +169,7 @@ async fn watch_reports_a_new_leader() {
         .unwrap();
     assert_eq!(response.status(), 200);
     let mut body = response.into_body();
-    let mut line = async || {
+    let mut next_line = async || {
         let frame = tokio::time::timeout(Duration::from_secs(3), body.frame())
             .await
             .expect("a line at least every second");
@@ -177,32 +177,35 @@ async fn watch_reports_a_new_leader() {
         serde_json::from_slice::<serde_json::Value>(&data).expect("one whole JSON object per line")
     };
     // The first line is sent at once. Lines without a change are sent once per second.
-    let mut last = line().await;
+    let mut last_line = next_line().await;
     let started = Instant::now();
     loop {
-        let asked = Instant::now();
-        let now = line().await;
-        let news = ["role", "term", "leader", "members_index"]
+        let requested_at = Instant::now();
+        let current_line = next_line().await;
+        let has_changed = ["role", "term", "leader", "members_index"]
             .iter()
-            .any(|field| now[*field] != last[*field]);
-        if !news {
+            .any(|field| current_line[*field] != last_line[*field]);
+        if !has_changed {
             assert!(
-                asked.elapsed() > Duration::from_millis(500),
-                "unexpected line without a change: {now}"
+                requested_at.elapsed() > Duration::from_millis(500),
+                "unexpected line without a change: {current_line}"
             );
             break;
         }
         assert!(started.elapsed() < DEADLINE, "the cluster does not settle");
-        last = now;
+        last_line = current_line;
     }
-    assert_eq!(last["leader"], leader);
+    assert_eq!(last_line["leader"], leader);
     cluster.kill(leader);
-    let killed = Instant::now();
+    let killed_at = Instant::now();
     loop {
-        let now = line().await;
-        if now["leader"].as_u64().is_some_and(|now| now != leader) {
+        let current_line = next_line().await;
+        if current_line["leader"]
+            .as_u64()
+            .is_some_and(|id| id != leader)
+        {
             break;
         }
-        assert!(killed.elapsed() < DEADLINE);
+        assert!(killed_at.elapsed() < DEADLINE);
     }
 }

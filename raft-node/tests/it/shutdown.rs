@@ -13,7 +13,7 @@ async fn a_stopping_replica_is_not_ready_but_serves_while_it_drains() {
     let leader = cluster.leader().await;
     let replica = cluster.others(leader)[0];
     cluster.replica_ready(replica).await;
-    let told = Instant::now();
+    let signalled_at = Instant::now();
     cluster.signal(replica, "TERM");
     eventually("it is not ready", async || {
         (cluster.probe(replica, "/ready").await?.0 == 503).then_some(())
@@ -29,12 +29,12 @@ async fn a_stopping_replica_is_not_ready_but_serves_while_it_drains() {
     );
     assert_eq!(cluster.probe(replica, "/live").await.unwrap().0, 200);
     assert!(
-        told.elapsed() < Duration::from_millis(600),
+        signalled_at.elapsed() < Duration::from_millis(600),
         "the requests took longer than the drain time"
     );
     assert_eq!(cluster.exit_status(replica).await.code(), Some(0));
     assert!(
-        told.elapsed() >= Duration::from_millis(600),
+        signalled_at.elapsed() >= Duration::from_millis(600),
         "the node stopped before the end of the drain time"
     );
     assert_eq!(cluster.leader().await, leader);
@@ -48,12 +48,12 @@ async fn a_stopping_leader_loses_no_acknowledged_write() {
         writers.wait_for_writes(50).await;
         let leader = cluster.leader().await;
         cluster.signal(leader, "TERM");
-        let told = Instant::now();
-        let next = cluster.leader_after(leader).await;
-        eprintln!("time without a leader: {:?}", told.elapsed());
+        let signalled_at = Instant::now();
+        let next_leader = cluster.leader_after(leader).await;
+        eprintln!("time without a leader: {:?}", signalled_at.elapsed());
         assert!(
             cluster.probe(leader, "/live").await.is_some(),
-            "the old leader stopped before node {next} became leader"
+            "the old leader stopped before node {next_leader} became leader"
         );
         assert_eq!(cluster.exit_status(leader).await.code(), Some(0));
         cluster.start(leader);
@@ -69,8 +69,8 @@ async fn open_connections_do_not_delay_the_shutdown() {
     cluster.start_all();
     let leader = cluster.leader().await;
     let member = cluster.members[&leader].clone();
-    // One connection without any data, and one for `/watch`.
-    let _silent = tokio::net::TcpStream::connect(member.api).await.unwrap();
+    // Open one connection that sends no data, and one for `/watch`.
+    let _idle_connection = tokio::net::TcpStream::connect(member.api).await.unwrap();
     let uri = format!("http://{}/watch", member.health);
     let http_client = cluster.http.clone();
     let watch = tokio::spawn(async move {
@@ -91,13 +91,13 @@ async fn open_connections_do_not_delay_the_shutdown() {
             .status,
         200
     );
-    let told = Instant::now();
+    let signalled_at = Instant::now();
     cluster.signal(leader, "INT");
     assert_eq!(cluster.exit_status(leader).await.code(), Some(0));
     assert!(
-        told.elapsed() < Duration::from_secs(5),
+        signalled_at.elapsed() < Duration::from_secs(5),
         "it took {:?}",
-        told.elapsed()
+        signalled_at.elapsed()
     );
     watch
         .await

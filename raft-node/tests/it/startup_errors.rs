@@ -30,31 +30,34 @@ fn assert_one_line(command: &mut Command, expected: &str) {
 
 #[test]
 fn contradictory_settings_are_rejected() {
-    let one = "1=127.0.0.1:9081,127.0.0.1:8081,127.0.0.1:10001";
-    let two = "2=127.0.0.1:9082,127.0.0.1:8082,127.0.0.1:10002";
-    let clash = "2=127.0.0.1:9082,127.0.0.1:8081,127.0.0.1:10002";
-    let zero = "1=127.0.0.1:0,127.0.0.1:8081,127.0.0.1:10001";
+    let peer_1 = "1=127.0.0.1:9081,127.0.0.1:8081,127.0.0.1:10001";
+    let peer_2 = "2=127.0.0.1:9082,127.0.0.1:8082,127.0.0.1:10002";
+    let peer_with_duplicate_address = "2=127.0.0.1:9082,127.0.0.1:8081,127.0.0.1:10002";
+    let peer_with_port_0 = "1=127.0.0.1:0,127.0.0.1:8081,127.0.0.1:10001";
     let table: &[(&[&str], &str)] = &[
-        (&["--peer", two], "--id 1 is not among the --peer entries"),
         (
-            &["--peer", one, "--peer", clash],
+            &["--peer", peer_2],
+            "--id 1 is not among the --peer entries",
+        ),
+        (
+            &["--peer", peer_1, "--peer", peer_with_duplicate_address],
             "address 127.0.0.1:8081 is used twice",
         ),
-        (&["--peer", zero], "has port 0"),
+        (&["--peer", peer_with_port_0], "has port 0"),
         (
-            &["--peer", one, "--heartbeat", "100ms"],
+            &["--peer", peer_1, "--heartbeat", "100ms"],
             "--heartbeat 100ms must be",
         ),
         (
-            &["--peer", one, "--heartbeat", "0s"],
+            &["--peer", peer_1, "--heartbeat", "0s"],
             "--heartbeat 0ns must be",
         ),
         (
-            &["--peer", one, "--election-max", "150ms"],
+            &["--peer", peer_1, "--election-max", "150ms"],
             "--election-min 150ms must be less than",
         ),
         (
-            &["--peer", one, "--write-timeout", "0s"],
+            &["--peer", peer_1, "--write-timeout", "0s"],
             "--write-timeout must not be zero",
         ),
     ];
@@ -104,22 +107,22 @@ async fn a_port_or_directory_in_use_is_an_error() {
     let mut cluster = Cluster::new(1, &[]);
     let member = cluster.members[&1].clone();
     for address in [member.raft, member.api, member.health] {
-        let taken = TcpListener::bind(address).unwrap();
+        let listener = TcpListener::bind(address).unwrap();
         assert_one_line(
             &mut cluster.command(1),
             &format!("cannot listen on {address}"),
         );
-        drop(taken);
+        drop(listener);
     }
     cluster.start(1);
     cluster.leader().await;
-    // The same directory with other ports: the lock must reject it.
-    let other = Cluster::new(1, &[]);
-    let mut command = other.command(1);
+    // Start a second process with the same directory but other ports. The lock must reject it.
+    let other_cluster = Cluster::new(1, &[]);
+    let mut command = other_cluster.command(1);
     command.arg("--data").arg(cluster.data(1));
     let (status, error) = run_to_error(&mut command);
     assert_eq!(status, 2, "--data twice: {error}");
-    let member = &other.members[&1];
+    let member = &other_cluster.members[&1];
     let mut command = Command::new(BINARY);
     command
         .args(["serve", "--id", "1", "--data"])
@@ -172,12 +175,15 @@ async fn a_foreign_or_damaged_directory_is_rejected() {
     ));
     assert_one_line(&mut command, "belongs to node 1, not to node 2");
 
-    let whole = fs::read(&snapshot).unwrap();
-    let mut flipped = whole.clone();
+    let intact_snapshot = fs::read(&snapshot).unwrap();
+    let mut flipped = intact_snapshot.clone();
     *flipped.last_mut().unwrap() ^= 1;
     let table: &[(&[u8], &str)] = &[
         (&flipped, "snapshot: checksum mismatch"),
-        (&whole[..whole.len() - 1], "snapshot: checksum mismatch"),
+        (
+            &intact_snapshot[..intact_snapshot.len() - 1],
+            "snapshot: checksum mismatch",
+        ),
         (b"something else", "snapshot: unknown format"),
         (b"", "snapshot: unknown format"),
     ];
@@ -185,12 +191,12 @@ async fn a_foreign_or_damaged_directory_is_rejected() {
         fs::write(&snapshot, content).unwrap();
         assert_one_line(&mut cluster.command(1), expected);
     }
-    fs::write(&snapshot, &whole).unwrap();
+    fs::write(&snapshot, &intact_snapshot).unwrap();
 
     let log = cluster.data(1).join("log-0000000001");
-    let good = fs::read(&log).unwrap();
+    let intact_log = fs::read(&log).unwrap();
     // The last byte of the first frame is the node id. Other frames follow.
-    let mut flipped = good.clone();
+    let mut flipped = intact_log.clone();
     flipped[41] ^= 1;
     let table: &[(&[u8], &str)] = &[
         (b"this is no log", "is damaged"),
@@ -202,7 +208,7 @@ async fn a_foreign_or_damaged_directory_is_rejected() {
         fs::write(&log, content).unwrap();
         assert_one_line(&mut cluster.command(1), expected);
     }
-    fs::write(&log, &good).unwrap();
+    fs::write(&log, &intact_log).unwrap();
     let database = cluster.data(1).join("raft.redb");
     fs::write(&database, "what format 1 kept its log in").unwrap();
     assert_one_line(&mut cluster.command(1), "has format 1");
@@ -213,8 +219,8 @@ async fn a_foreign_or_damaged_directory_is_rejected() {
 
     let file = cluster.data(7);
     fs::write(&file, "a file, not a directory").unwrap();
-    let other = Cluster::new(1, &[]);
-    let member = &other.members[&1];
+    let other_cluster = Cluster::new(1, &[]);
+    let member = &other_cluster.members[&1];
     let mut command = Command::new(BINARY);
     command.args(["serve", "--id", "1", "--data"]).arg(&file);
     command.arg("--peer").arg(format!(

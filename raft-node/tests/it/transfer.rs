@@ -13,9 +13,8 @@ use tokio::task::JoinHandle;
 use crate::cluster::{BINARY, Cluster, json as body_of};
 use crate::writers::{Writers, check};
 
-/// Timeouts that are so long that an election which waits for them is clearly visible in the
-/// measured times.
-const SLOW: [&str; 6] = [
+/// Long timeouts: if a transfer waited for one of them, the measured outage would clearly show it.
+const LONG_TIMEOUTS: [&str; 6] = [
     "--heartbeat",
     "500ms",
     "--election-min",
@@ -45,8 +44,8 @@ impl OutageMeter {
         self.stop.store(true, Ordering::Relaxed);
         let acknowledged = self.acknowledged.await.unwrap();
         let gaps = acknowledged.windows(2).filter_map(|pair| {
-            let touches = pair[1] >= since && pair[0] <= until;
-            touches.then_some(pair[1] - pair[0])
+            let overlaps = pair[1] >= since && pair[0] <= until;
+            overlaps.then_some(pair[1] - pair[0])
         });
         gaps.max().expect("writes before and after")
     }
@@ -54,8 +53,8 @@ impl OutageMeter {
 
 async fn write(nodes: Vec<SocketAddr>, stop: Arc<AtomicBool>) -> Vec<Instant> {
     let http_client = HttpClient::default();
-    let mut turn = nodes.iter().copied().cycle();
-    let mut target = turn.next().unwrap();
+    let mut node_cycle = nodes.iter().copied().cycle();
+    let mut target = node_cycle.next().unwrap();
     let mut acknowledged = Vec::new();
     while !stop.load(Ordering::Relaxed) {
         let body = json!({"key": "meter", "value": "v"}).to_string();
@@ -71,12 +70,12 @@ async fn write(nodes: Vec<SocketAddr>, stop: Arc<AtomicBool>) -> Vec<Instant> {
                 match hint {
                     Some(hint) => target = hint.unwrap(),
                     None => {
-                        target = turn.next().unwrap();
+                        target = node_cycle.next().unwrap();
                         tokio::time::sleep(Duration::from_millis(1)).await;
                     }
                 }
             }
-            Err(_) => target = turn.next().unwrap(),
+            Err(_) => target = node_cycle.next().unwrap(),
         }
     }
     acknowledged
@@ -102,26 +101,26 @@ async fn transfer(cluster: &Cluster, from: u64, body: Value) -> (u16, Value) {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_transfer_takes_one_term_and_a_short_write_outage() {
     for size in [3, 5] {
-        let mut cluster = Cluster::new(size, &SLOW);
+        let mut cluster = Cluster::new(size, &LONG_TIMEOUTS);
         cluster.start_all();
         let writers = Writers::start(&cluster, 2);
         let mut outages = Vec::new();
         for _ in 0..7 {
             let leader = cluster.leader().await;
             writers.wait_for_writes(30).await;
-            let before = term(&cluster, leader).await;
+            let term_before = term(&cluster, leader).await;
             let meter = OutageMeter::start(&cluster);
             tokio::time::sleep(Duration::from_millis(300)).await;
-            let asked = Instant::now();
+            let requested_at = Instant::now();
             let (status, body) = transfer(&cluster, leader, json!({})).await;
-            let done = Instant::now();
+            let finished_at = Instant::now();
             assert_eq!(status, 200, "{body}");
             let next = body["leader"].as_u64().unwrap();
             assert_ne!(next, leader);
             assert_eq!(cluster.leader().await, next);
-            assert_eq!(term(&cluster, next).await, before + 1);
+            assert_eq!(term(&cluster, next).await, term_before + 1);
             writers.wait_for_writes(30).await;
-            outages.push(meter.outage(asked, done).await);
+            outages.push(meter.outage(requested_at, finished_at).await);
         }
         let outage = median(outages);
         assert!(outage < LEADER_LEASE / 4, "{size} nodes: {outage:?}");
@@ -135,20 +134,20 @@ async fn a_leader_transfers_leadership_before_it_stops() {
     let mut outages = Vec::new();
     for _ in 0..7 {
         let leader = cluster.leader().await;
-        let before = term(&cluster, leader).await;
+        let term_before = term(&cluster, leader).await;
         let meter = OutageMeter::start(&cluster);
         tokio::time::sleep(Duration::from_millis(300)).await;
-        let told = Instant::now();
+        let signalled_at = Instant::now();
         cluster.signal(leader, "TERM");
         let next = cluster.leader_after(leader).await;
-        assert_eq!(term(&cluster, next).await, before + 1);
+        assert_eq!(term(&cluster, next).await, term_before + 1);
         assert_eq!(cluster.exit_status(leader).await.code(), Some(0));
-        outages.push(meter.outage(told, Instant::now()).await);
+        outages.push(meter.outage(signalled_at, Instant::now()).await);
         cluster.start(leader);
         cluster.replica_ready(leader).await;
     }
-    // With the default timeouts, the lease ends after 300 ms, and a node with an election timeout
-    // starts an election 150 ms later at the earliest.
+    // With the default timeouts, the lease ends after 300 ms, and an election timeout would add at
+    // least 150 ms. A transfer must be faster than that.
     let outage = median(outages);
     assert!(outage < Duration::from_millis(450), "{outage:?}");
 }
@@ -171,7 +170,7 @@ async fn the_operator_can_choose_the_next_leader() {
         assert_eq!(cluster.leader().await, next);
     }
     let leader = cluster.leader().await;
-    let before = term(&cluster, leader).await;
+    let term_before = term(&cluster, leader).await;
     let (status, body) = transfer(&cluster, leader, json!({"to": leader})).await;
     assert_eq!((status, &body["leader"]), (200, &json!(leader)));
     let (status, body) = transfer(&cluster, leader, json!({"to": 9})).await;
@@ -181,22 +180,22 @@ async fn the_operator_can_choose_the_next_leader() {
     let replica = cluster.others(leader)[0];
     let (status, body) = transfer(&cluster, replica, json!({})).await;
     assert_eq!((status, &body["leader"]["id"]), (503, &json!(leader)));
-    assert_eq!(term(&cluster, leader).await, before);
+    assert_eq!(term(&cluster, leader).await, term_before);
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_hung_node_does_not_become_leader() {
     let cluster = Cluster::of_three(&[]).await;
     let leader = cluster.leader().await;
-    let others = cluster.others(leader);
-    let (hung, well) = (others[0], others[1]);
-    cluster.signal(hung, "STOP");
+    let followers = cluster.others(leader);
+    let (hung_node, healthy_node) = (followers[0], followers[1]);
+    cluster.signal(hung_node, "STOP");
     tokio::time::sleep(Duration::from_millis(400)).await;
     let api = cluster.members[&leader].api;
     let write = json!({"key": "k", "value": "v"});
     assert_eq!(cluster.post(api, "/kv", write).await.unwrap().status, 200);
     // The hung node does not have this write.
-    let (status, body) = transfer(&cluster, leader, json!({"to": hung})).await;
+    let (status, body) = transfer(&cluster, leader, json!({"to": hung_node})).await;
     assert_eq!(
         (status, body["error"].as_str()),
         (503, Some("not_handed_over")),
@@ -204,8 +203,12 @@ async fn a_hung_node_does_not_become_leader() {
     );
     assert_eq!(cluster.leader().await, leader);
     let (status, body) = transfer(&cluster, leader, json!({})).await;
-    assert_eq!((status, &body["leader"]), (200, &json!(well)), "{body}");
-    cluster.signal(hung, "CONT");
-    cluster.replica_ready(hung).await;
-    assert_eq!(cluster.leader().await, well);
+    assert_eq!(
+        (status, &body["leader"]),
+        (200, &json!(healthy_node)),
+        "{body}"
+    );
+    cluster.signal(hung_node, "CONT");
+    cluster.replica_ready(hung_node).await;
+    assert_eq!(cluster.leader().await, healthy_node);
 }

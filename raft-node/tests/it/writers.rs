@@ -19,12 +19,15 @@ pub struct Writers {
     tasks: JoinSet<Written>,
 }
 
-/// The writes of one client. Its counter only increases. All writes in `keys` were acknowledged.
+/// The writes of one client. The client alternates between creating a new key and increasing a
+/// counter, which is stored under a key of its own. `keys` lists the new keys that were
+/// acknowledged.
 pub struct Written {
     name: String,
     keys: Vec<String>,
-    /// The last acknowledged value of the counter. `tried` is the last value that was sent.
+    /// The last acknowledged value of the counter.
     acknowledged: u64,
+    /// The last value that was sent, whether or not it was acknowledged.
     tried: u64,
 }
 
@@ -46,11 +49,12 @@ impl Writers {
         }
     }
 
-    /// Waits until `more` further writes are acknowledged.
-    pub async fn wait_for_writes(&self, more: u64) {
-        let goal = self.acknowledged.load(Ordering::Relaxed) + more;
-        let enough = async || (self.acknowledged.load(Ordering::Relaxed) >= goal).then_some(());
-        eventually("writes are acknowledged", enough).await;
+    /// Waits until `count` more writes are acknowledged.
+    pub async fn wait_for_writes(&self, count: u64) {
+        let goal = self.acknowledged.load(Ordering::Relaxed) + count;
+        let is_goal_reached =
+            async || (self.acknowledged.load(Ordering::Relaxed) >= goal).then_some(());
+        eventually("writes are acknowledged", is_goal_reached).await;
     }
 
     pub async fn stop(self) -> Vec<Written> {
@@ -65,15 +69,15 @@ async fn write(
     stop: Arc<AtomicBool>,
     count: Arc<AtomicU64>,
 ) -> Written {
-    let outbound = HttpClient::default();
+    let http_client = HttpClient::default();
     let mut written = Written {
         name,
         keys: Vec::new(),
         acknowledged: 0,
         tried: 0,
     };
-    let mut turn = nodes.iter().copied().cycle();
-    let mut target = turn.next().unwrap();
+    let mut node_cycle = nodes.iter().copied().cycle();
+    let mut target = node_cycle.next().unwrap();
     while !stop.load(Ordering::Relaxed) {
         written.tried += 1;
         let number = written.tried;
@@ -84,7 +88,7 @@ async fn write(
         };
         let body = json!({"key": key, "value": value.to_string()}).to_string();
         let uri = format!("http://{target}/kv");
-        let answer = outbound
+        let answer = http_client
             .send(hyper::Method::POST, &uri, body.into(), ATTEMPT_TIMEOUT)
             .await;
         match answer {
@@ -99,11 +103,11 @@ async fn write(
                 let hint = body_of(&answer)["leader"]["api"]
                     .as_str()
                     .and_then(|api| api.parse().ok());
-                target = hint.unwrap_or_else(|| turn.next().unwrap());
+                target = hint.unwrap_or_else(|| node_cycle.next().unwrap());
                 tokio::time::sleep(Duration::from_millis(5)).await;
             }
             Err(_) => {
-                target = turn.next().unwrap();
+                target = node_cycle.next().unwrap();
                 tokio::time::sleep(Duration::from_millis(5)).await;
             }
         }
