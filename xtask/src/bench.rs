@@ -11,8 +11,8 @@ use crate::setup;
 use crate::step::exec;
 use crate::workspace::Workspace;
 
-/// The options of the benchmark program, from the same file. So xtask can reject invalid options
-/// before it builds anything.
+/// The options of the benchmark program. xtask includes that program's source file, so that it can
+/// reject invalid options before it builds anything.
 #[path = "../../tests/bench/src/options.rs"]
 mod options;
 
@@ -25,8 +25,8 @@ pub fn run(workspace: &Workspace, options: &Options) -> Result<()> {
     setup::require_root("load eBPF programs and create network namespaces")?;
     let is_comparison =
         |bench: &Bench| matches!(bench, Bench::E2e | Bench::Cluster | Bench::Failover);
-    let peers = options.benches().iter().any(is_comparison);
-    let purpose = match peers {
+    let needs_other_programs = options.benches().iter().any(is_comparison);
+    let purpose = match needs_other_programs {
         true => setup::Purpose::Benchmarks,
         false => setup::Purpose::Running,
     };
@@ -34,7 +34,7 @@ pub fn run(workspace: &Workspace, options: &Options) -> Result<()> {
     let packages = ["lb-userspace", "raft-node", "lb-bench"];
     Binaries::new(Profile::Release, &packages).build(workspace)?;
     let mut command = Command::new(workspace.binary(Profile::Release, "bench"));
-    // All arguments after `bench`, unchanged.
+    // Pass on all arguments after `bench` unchanged.
     command.args(env::args_os().skip(2));
     command
         .arg("--out")

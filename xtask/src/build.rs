@@ -100,8 +100,8 @@ impl<'a> Binaries<'a> {
     }
 }
 
-/// Runs `cargo` and returns its messages, one JSON object per line. `failure` is the error if it
-/// does not succeed.
+/// Runs `cargo` and returns its messages, one JSON object per line. `failure` is the error message
+/// if cargo fails.
 pub fn cargo_messages(cargo: &mut Command, failure: &'static str) -> Result<String> {
     cargo.arg("--message-format=json-render-diagnostics");
     let output = cargo.stderr(Stdio::inherit()).output();

@@ -17,7 +17,8 @@ use crate::step::{run as run_command, step};
 use crate::workspace::Workspace;
 use crate::{build, setup, test};
 
-/// Tests in `tests/it` that share the time: one for each combination of mode and address family.
+/// Filter for the tests in `tests/it` that make up the kernel fuzzer. There is one test for each
+/// combination of mode and address family, and the fuzzing time is divided among them.
 const TESTS: &str = "equivalence::kernel_and_host_agree";
 /// Number of these tests.
 const TESTS_COUNT: u32 = 6;
@@ -53,7 +54,7 @@ impl Options {
         let total = Duration::from_secs(60) * self.minutes;
         match self.target {
             None => Some(total / 2),
-            Some(one) => (one == target).then_some(total),
+            Some(selected) => (selected == target).then_some(total),
         }
     }
 }
@@ -115,11 +116,14 @@ fn compile(workspace: &Workspace) -> Result<PathBuf> {
     build_executable(&mut cargo, test::executable)
 }
 
-/// Builds with `cargo` and returns the executable. `named` extracts it from a line of cargo's
-/// messages.
-fn build_executable(cargo: &mut Command, named: fn(&str) -> Option<PathBuf>) -> Result<PathBuf> {
+/// Builds with `cargo` and returns the executable. `parse_executable` extracts its path from a line
+/// of cargo's messages.
+fn build_executable(
+    cargo: &mut Command,
+    parse_executable: fn(&str) -> Option<PathBuf>,
+) -> Result<PathBuf> {
     let text = build::cargo_messages(cargo, "the fuzzer does not compile")?;
-    let mut binaries = text.lines().filter_map(named);
+    let mut binaries = text.lines().filter_map(parse_executable);
     binaries.next().context("cargo built no fuzzer")
 }
 

@@ -1,8 +1,9 @@
 //! `cargo xtask test kernels`: tests `lb` on other kernels, which are booted in a virtual machine
 //! (QEMU).
 //!
-//! The tests start an agent with each way of attaching. They also run on this machine's kernel
-//! (`tests/it/life_cycle.rs`). The program `boot` of the lab runs them in the virtual machine.
+//! The tests (`tests/it/life_cycle.rs`) start an agent on each hook that `lb` can attach to. The
+//! lab's program `boot` runs them in the virtual machine. A normal test run executes the same tests
+//! on this machine's kernel.
 
 mod report;
 mod store;

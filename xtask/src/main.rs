@@ -77,9 +77,9 @@ fn main() -> ExitCode {
     }
 }
 
-fn dispatch(verb: Command) -> anyhow::Result<()> {
+fn dispatch(command: Command) -> anyhow::Result<()> {
     let workspace = Workspace::locate()?;
-    match verb {
+    match command {
         Command::Setup(options) => setup::run(&options),
         Command::Build(options) => {
             setup::install(setup::Purpose::Building)?;

@@ -59,7 +59,8 @@ fn table_cells(line: &str) -> Option<Vec<&str>> {
 fn table_row(headings: &[&str], cells: &[&str]) -> String {
     let mut cells = headings.iter().copied().zip(cells.iter().copied());
     let (name, value) = cells.next().unwrap_or_default();
-    // A table with the values of a key has the key as its heading.
+    // If a table lists the values of a configuration key, its first heading is that key, and the
+    // tag becomes `key = value`.
     let tag = match name.starts_with('`') {
         true => format!("{name} = {value}"),
         false => value.to_owned(),
@@ -108,7 +109,7 @@ fn escape(text: &str) -> String {
     text.replace('\\', "\\e").replace('-', "\\-")
 }
 
-/// Marks a line that starts like a macro as text.
+/// Escapes a line that roff would otherwise read as a macro call.
 fn text_line(line: String) -> String {
     match line.starts_with(['.', '\'']) {
         true => format!("\\&{line}"),

@@ -9,7 +9,8 @@ use crate::packages::{retry_with_new_package_lists, unpack_with_dependencies};
 use crate::step::step;
 use crate::workspace::Workspace;
 
-/// The Debian packages with the tools, and with what some of them only recommend.
+/// The Debian packages of the tools, and packages that the tools need but declare only as
+/// recommended.
 const PACKAGES: [&str; 8] = [
     "hatop",
     "libmonitoring-plugin-perl",

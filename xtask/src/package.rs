@@ -1,9 +1,9 @@
 //! `cargo xtask package`: builds the packages for installing `lb` on machines without a toolchain:
 //! a Debian package, and a tarball with the same files.
 //!
-//! Both contain one binary that needs the glibc version of Debian 11 or newer. zig links it,
-//! because it knows the symbols of every glibc version. All other code comes from the build of
-//! `cargo xtask build` and is not compiled again.
+//! Both contain one binary, which needs the glibc of Debian 11 or a newer one. The binary is linked
+//! with zig, because zig knows the symbols of every glibc version. Only `main.rs` is compiled for
+//! this; all other code is reused from a normal cargo build.
 
 use std::env::{self, consts::ARCH};
 use std::fs::{self, Permissions};
@@ -25,7 +25,7 @@ const GLIBC: &str = "2.31";
 const CARGO_DEB: &str = "3.8.0";
 /// Version of zig on PyPI: a compiler that needs no installer.
 const ZIG: &str = "0.17.1";
-/// The clean Debian for the tests: name of its directory, and release.
+/// The clean Debian installation for the tests: the name of its directory, and its release.
 const TEST_DEBIAN: (&str, &str) = ("debian-12", "bookworm");
 const VERSION: &str = env!("CARGO_PKG_VERSION");
 
@@ -55,7 +55,7 @@ pub fn prepare_for_tests(workspace: &Workspace, source: &Binaries<'_>) -> Result
     step(
         format!("installing a clean Debian {}", TEST_DEBIAN.1),
         || {
-            // Rename it last, so that an existing directory is always complete.
+            // Rename the directory last, so that an existing directory is always complete.
             let new_root = root.with_extension("new");
             if new_root.exists() {
                 fs::remove_dir_all(&new_root)?;
@@ -139,8 +139,8 @@ fn install_cargo_deb() -> Result<()> {
     step(format!("installing cargo-deb {CARGO_DEB}"), || {
         let mut cargo = Command::new("cargo");
         cargo.args(["install", "cargo-deb", "--version", CARGO_DEB, "--locked"]);
-        // Without optimization and default features it compiles in half the time. Compression,
-        // which takes longest, is done by xz.
+        // Without optimization and default features, cargo-deb compiles in half the time.
+        // Compression, which takes longest, is done by xz.
         cargo.args(["--debug", "--no-default-features"]);
         run_command(cargo.env_remove("CARGO_TARGET_DIR"))
     })
@@ -153,7 +153,7 @@ fn install_linker(directory: &Path) -> Result<PathBuf> {
     if !zig.exists() {
         python::install(&format!("ziglang=={ZIG}"), &tools)?;
     }
-    // rustc accepts a single path as linker, without arguments.
+    // rustc accepts a single path as linker, without arguments, so write a wrapper script.
     let linker = tools.join("cc");
     let (zig, target) = (zig.display(), format!("{ARCH}-linux-gnu.{GLIBC}"));
     let script = format!("#!/bin/sh\nexec '{zig}' cc -target {target} \"$@\"\n");
@@ -162,8 +162,8 @@ fn install_linker(directory: &Path) -> Result<PathBuf> {
     Ok(linker)
 }
 
-/// Creates a tarball with the files of the Debian package and a recipe for a container image. So
-/// there is only one list of files, that of the package.
+/// Creates a tarball with the files of the Debian package and a `Containerfile`. The files are
+/// extracted from the package, so that only one list of files has to be maintained.
 fn tarball(workspace: &Workspace, package: &Path) -> Result<PathBuf> {
     let directory = workspace.output_directory("package");
     let name = format!("lb-{VERSION}-{ARCH}-linux");

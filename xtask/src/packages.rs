@@ -43,12 +43,12 @@ pub fn unpack_with_dependencies(packages: &[&str], root: &Path) -> Result<()> {
     simulation.args(["install", "-s", "--no-install-recommends"]);
     let plan = output_of(simulation.args(packages));
     let plan = plan.with_context(|| format!("apt-get cannot install {}", packages.join(" ")))?;
-    let installed = plan.lines().filter_map(|line| line.strip_prefix("Inst "));
-    let installed: Vec<&str> = installed
+    let needed_packages = plan.lines().filter_map(|line| line.strip_prefix("Inst "));
+    let needed_packages: Vec<&str> = needed_packages
         .filter_map(|line| line.split(' ').next())
         .collect();
     let downloads = root.with_file_name("downloads");
-    for file in download(&installed, &downloads)? {
+    for file in download(&needed_packages, &downloads)? {
         run(Command::new("dpkg-deb").arg("-x").arg(file).arg(root))?;
     }
     fs::remove_dir_all(downloads)?;

@@ -10,14 +10,14 @@ use lb_toolchain::Build;
 use crate::step::{run, step};
 use crate::workspace::Workspace;
 
-/// Commits to upgrade from. The pinned maps of each have a different format. The list is repeated in
-/// `tests/it/released.rs`.
-const UPGRADED_COMMITS: [&str; 2] = ["e8e67a2", "4ad3d37"];
+/// Commits to upgrade from. Each of them has a different format of the pinned maps. The list is
+/// repeated in `tests/it/released.rs`.
+const COMMITS_TO_UPGRADE_FROM: [&str; 2] = ["e8e67a2", "4ad3d37"];
 
 /// Builds the missing versions. If a build fails, prints the reason; the test then reports that
 /// this version is missing.
 pub fn prepare(workspace: &Workspace) {
-    for commit in UPGRADED_COMMITS {
+    for commit in COMMITS_TO_UPGRADE_FROM {
         let program = workspace
             .output_directory("released")
             .join(format!("lb-{commit}"));
@@ -35,7 +35,7 @@ fn build(workspace: &Workspace, commit: &str, program: &Path) -> Result<()> {
     let source = workspace.output_directory("released").join(commit);
     fs::create_dir_all(&source)?;
     unpack(workspace, commit, &source)?;
-    // Later commits build the kernel program themselves.
+    // Commits that have `lb-ebpf/object` build the kernel program themselves.
     if !source.join("lb-ebpf/object").exists() {
         build_kernel_program(&source)?;
     }

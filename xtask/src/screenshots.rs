@@ -11,8 +11,9 @@ use crate::setup;
 use crate::step::{exec, run as run_command, step};
 use crate::workspace::Workspace;
 
-/// The browser and the web page's preferred font: a path to check, and the Debian package.
-const NEEDED: [(&str, &str); 2] = [
+/// The browser and the web page's preferred font: for each, a path that exists if it is installed,
+/// and its Debian package.
+const REQUIREMENTS: [(&str, &str); 2] = [
     ("/usr/bin/chromium", "chromium"),
     ("/usr/share/doc/fonts-inter", "fonts-inter"),
 ];
@@ -21,7 +22,9 @@ const NEEDED: [(&str, &str); 2] = [
 pub fn take(workspace: &Workspace) -> Result<()> {
     setup::require_root("load eBPF programs and create network namespaces")?;
     setup::install(setup::Purpose::Running)?;
-    let missing = NEEDED.iter().filter(|(path, _)| !Path::new(path).exists());
+    let missing = REQUIREMENTS
+        .iter()
+        .filter(|(path, _)| !Path::new(path).exists());
     let missing: Vec<&str> = missing.map(|(_, package)| *package).collect();
     if !missing.is_empty() {
         setup::update_package_lists()?;

@@ -17,9 +17,10 @@ use crate::setup::{
 use crate::step::{run as run_command, step};
 use crate::workspace::Workspace;
 
-/// What the examples and the tests require, and the Debian packages: programs, files (with their
-/// path) and users. A program can be installed without its user: `mariadbd` is also in
-/// `mariadb-server-core`. The tests also use [`BENCHMARK_PROGRAMS`].
+/// What the examples and the tests require, each with the Debian package that provides it. A
+/// requirement is a program, a file (an absolute path) or a user account (`user NAME`). A program
+/// can be installed without its user: `mariadbd` is also in `mariadb-server-core`. The tests also
+/// use [`BENCHMARK_PROGRAMS`].
 const REQUIREMENTS: [(&str, &str); 24] = [
     ("redis-server", "redis-server"),
     ("redis-sentinel", "redis-sentinel"),
@@ -46,7 +47,7 @@ const REQUIREMENTS: [(&str, &str); 24] = [
     ("xdpdump", "xdp-tools"),
     ("pip3", "python3-pip"),
 ];
-/// The program with the schemas of Kubernetes, on PyPI.
+/// The PyPI package that validates manifests against the Kubernetes schemas.
 const MANIFEST_VALIDATOR: &str = "kubernetes-validate==1.37.0";
 /// Debian's directory for PostgreSQL. The programs are in `VERSION/bin`, and not in `PATH`.
 const POSTGRESQL: &str = "/usr/lib/postgresql";
@@ -58,17 +59,18 @@ const SYSTEMD: &str = "/run/systemd/system";
 enum Permission {
     /// Install them.
     Install,
-    /// Print the command. Debian starts the new services at once and after each boot, so the
-    /// operator has to decide.
+    /// Only print the command that installs them. Debian starts the new services at once and after
+    /// each boot, so the operator has to decide.
     Ask,
     /// They cannot be installed.
     None,
 }
 
-/// Installs missing packages if this is possible and starts no services.
+/// Installs missing packages if it can, unless Debian would start them as services on a machine
+/// outside CI.
 ///
 /// # Errors
-/// `apt-get` fails.
+/// If `apt-get` fails.
 pub fn install() -> Result<()> {
     let missing = missing();
     if missing.is_empty() {
@@ -111,7 +113,7 @@ pub fn install_manifest_validator(workspace: &Workspace) {
     }
 }
 
-/// Returns the packages with missing requirements.
+/// Returns the packages that provide the missing requirements.
 fn missing() -> BTreeSet<&'static str> {
     let all = REQUIREMENTS.into_iter().chain(BENCHMARK_PROGRAMS);
     let missing = all.filter(|(requirement, _)| !is_installed(requirement));
@@ -130,7 +132,7 @@ fn permission() -> Permission {
     }
 }
 
-/// Checks a program, a file or a user: see [`REQUIREMENTS`].
+/// Returns true if a program, a file or a user exists; see [`REQUIREMENTS`].
 fn is_installed(requirement: &str) -> bool {
     if let Some(user) = requirement.strip_prefix("user ") {
         return output_of(Command::new("id").args(["-u", user])).is_some();

@@ -63,8 +63,8 @@ pub enum Purpose {
 
 /// Runs `cargo xtask setup`.
 pub fn run(options: &Options) -> Result<()> {
-    let dry = options.dry_run || options.root != Path::new("/");
-    install_missing(&options.root, Purpose::Running, dry)
+    let dry_run = options.dry_run || options.root != Path::new("/");
+    install_missing(&options.root, Purpose::Running, dry_run)
 }
 
 /// Installs the missing dependencies for `purpose` on this machine.
@@ -72,28 +72,29 @@ pub fn install(purpose: Purpose) -> Result<()> {
     install_missing(Path::new("/"), purpose, false)
 }
 
-/// Installs the dependencies that are missing below `root`, or only prints them if `dry` is set.
+/// Installs the dependencies that are missing below `root`, or only prints them if `dry_run` is
+/// set.
 ///
 /// # Errors
 /// If something has to be installed by the user, the error lists it.
-fn install_missing(root: &Path, purpose: Purpose, dry: bool) -> Result<()> {
+fn install_missing(root: &Path, purpose: Purpose, dry_run: bool) -> Result<()> {
     let mut machine = Machine::inspect(root, purpose);
     if machine.is_complete() {
         return Ok(());
     }
-    if machine.apt && machine.may_need_packages() && !dry {
+    if machine.apt && machine.may_need_packages() && !dry_run {
         require_root("install Debian packages")?;
         update_package_lists()?;
     }
     machine.debian_compiler_available = machine.apt && package_exists(COMPILER_PACKAGES[1]);
     for install in plan(&machine)? {
-        if dry {
+        if dry_run {
             eprintln!("xtask: dry run, skipped: {install}");
         } else {
             step(&install, || run_command(&mut install.command()))?;
         }
     }
-    if dry {
+    if dry_run {
         return Ok(());
     }
     let after = Machine::inspect(root, purpose);
@@ -207,8 +208,8 @@ impl Install {
                 command.args(["--features", &format!("llvm-{LLVM}")]);
                 command.env("LLVM_PREFIX", format!("/usr/lib/llvm-{LLVM}"));
                 command.env("PATH", search_path_variable());
-                // Without optimization, it compiles in half the time. It is not slower, because
-                // LLVM does most of the work.
+                // Without optimization, bpf-linker compiles in half the time. It does not run
+                // slower, because LLVM does most of the work.
                 command.env("CARGO_PROFILE_RELEASE_OPT_LEVEL", "0");
                 command.env("CARGO_PROFILE_RELEASE_DEBUG", "0");
                 // Do not use the target directory of xtask.
@@ -249,7 +250,7 @@ fn plan(machine: &Machine) -> Result<Vec<Install>> {
     let mut installs = Vec::new();
     let mut manual_steps = Vec::new();
 
-    let debian = match &machine.compiler {
+    let uses_debian_compiler = match &machine.compiler {
         Some(Compiler::Debian(_)) => true,
         Some(Compiler::Nightly) => false,
         None if machine.debian_compiler_available => {
@@ -267,7 +268,7 @@ fn plan(machine: &Machine) -> Result<Vec<Install>> {
         }
     };
     if !machine.linker {
-        if debian && machine.apt {
+        if uses_debian_compiler && machine.apt {
             if !machine.llvm {
                 packages.push("llvm-22-dev");
             }
@@ -310,7 +311,8 @@ pub fn require_root(reason: &str) -> Result<()> {
     Ok(())
 }
 
-/// Returns true if the effective user is root. This user owns the process's directory in `/proc`.
+/// Returns true if the effective user is root. The effective user is the owner of the process's
+/// directory in `/proc`.
 pub fn is_root() -> bool {
     std::fs::metadata("/proc/self").is_ok_and(|metadata| metadata.uid() == 0)
 }
@@ -334,7 +336,7 @@ pub fn update_package_lists() -> Result<()> {
 pub fn install_command(packages: &[&str]) -> Command {
     let mut command = apt();
     command.args(["install", "-y", "-qq", "--no-install-recommends"]);
-    // `rustc-web` conflicts with Debian's `rustc`. Only the user may decide to remove that.
+    // `rustc-web` conflicts with Debian's `rustc`. Only the user may decide to remove `rustc`.
     command.arg("--no-remove").args(packages);
     command
 }

@@ -44,8 +44,8 @@ enum Instead {
 }
 
 impl Options {
-    /// Returns how many tests of the lab may run at the same time. Most of them wait most of the
-    /// time.
+    /// Returns how many tests of the lab may run at the same time. The default exceeds the number
+    /// of CPUs, because these tests spend most of their time waiting.
     fn parallel(&self) -> usize {
         self.jobs.map_or_else(
             || 2 * thread::available_parallelism().map_or(1, NonZero::get),
@@ -90,7 +90,7 @@ pub fn run(workspace: &Workspace, options: &Options) -> Result<()> {
     if filter.is_none_or(|filter| filter.contains("released")) {
         released::prepare(workspace);
     }
-    let begun = Instant::now();
+    let started = Instant::now();
     let mut results = {
         let _guard = Guard::start(workspace)?;
         runner::run(&binaries, filter, options.parallel())?
@@ -98,7 +98,7 @@ pub fn run(workspace: &Workspace, options: &Options) -> Result<()> {
     if filter.is_none() {
         results.push(doc_tests(workspace)?);
     }
-    summarize(&results, begun.elapsed())
+    summarize(&results, started.elapsed())
 }
 
 /// Builds and runs the tests that need neither root nor the lab.
@@ -106,9 +106,9 @@ pub fn unprivileged(workspace: &Workspace) -> Result<()> {
     let binaries = step("building the unit tests", || {
         Binary::compile(workspace, Selection::Unit)
     })?;
-    let begun = Instant::now();
+    let started = Instant::now();
     let results = runner::run(&binaries, None, 1)?;
-    summarize(&results, begun.elapsed())
+    summarize(&results, started.elapsed())
 }
 
 /// Returns the path of the test binary that a line of cargo's output is about.
@@ -118,7 +118,7 @@ pub fn executable(line: &str) -> Option<PathBuf> {
 
 /// Runs the examples in doc comments.
 fn doc_tests(workspace: &Workspace) -> Result<Finished> {
-    let begun = Instant::now();
+    let started = Instant::now();
     let mut cargo = workspace.cargo("test");
     cargo.args(["--workspace", "--exclude", "lb-ebpf", "--doc", "--quiet"]);
     let output = cargo.output().context("cannot start cargo")?;
@@ -133,7 +133,7 @@ fn doc_tests(workspace: &Workspace) -> Result<Finished> {
         test: None,
         counts: Output::parse(&text, false).counts,
         skipped: Vec::new(),
-        took: begun.elapsed(),
+        took: started.elapsed(),
         succeeded,
     })
 }
@@ -143,7 +143,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn kernels_are_booted_by_that_word_alone() {
+    fn only_the_exact_word_kernels_selects_the_subcommand() {
         #[derive(clap::Parser)]
         struct Cli {
             #[command(flatten)]

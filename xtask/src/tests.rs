@@ -1,17 +1,18 @@
 //! Tests for rules about the source files that no compiler checks. A rule is a function that gets
-//! the path and text of a file and returns its problems. The last test checks that each rule finds
-//! them.
+//! the path and text of a file and returns its problems. The last test checks that each rule
+//! detects an example violation.
 
 mod language;
 
 use std::fs;
 use std::path::{Path, PathBuf};
 
-/// Longer files are split, because they usually do several things.
+/// Maximum number of lines in a Rust file. Longer files must be split, because they usually do
+/// several things.
 const LINES_MAX: usize = 800;
 
-/// Files that may contain the keyword: those that access packets, maps, kernel helpers and raw
-/// system calls.
+/// Files that may contain the keyword `unsafe`: those that access packets, maps, kernel helpers and
+/// raw system calls.
 const UNSAFE_ALLOWED: [&str; 11] = [
     "lb-ebpf/",
     "lb-common/src/base/atomic.rs",
@@ -27,7 +28,7 @@ const UNSAFE_ALLOWED: [&str; 11] = [
 ];
 
 /// File names that do not describe the content.
-const EMPTY_NAMES: [&str; 4] = ["utils.rs", "helpers.rs", "common.rs", "types.rs"];
+const VAGUE_FILE_NAMES: [&str; 4] = ["utils.rs", "helpers.rs", "common.rs", "types.rs"];
 
 /// A source file. Its path is relative to the workspace.
 struct Source {
@@ -57,38 +58,38 @@ fn every_file_says_what_it_is_for() {
 }
 
 #[test]
-fn the_unsafe_keyword_stands_only_where_it_may() {
+fn the_unsafe_keyword_appears_only_in_allowed_files() {
     check(unsafe_elsewhere);
 }
 
 #[test]
-fn every_file_name_says_something() {
-    check(empty_name);
+fn no_file_has_a_vague_name() {
+    check(vague_file_name);
 }
 
 #[test]
-fn no_layer_knows_one_above() {
-    check(reaches_up);
+fn no_module_imports_from_a_higher_layer() {
+    check(layer_violations);
 }
 
 #[test]
-fn no_link_leads_nowhere() {
+fn no_link_is_broken() {
     check(dead_link);
 }
 
 #[test]
-fn nothing_is_left_to_do() {
-    check(left_to_do);
+fn no_file_has_a_marker_for_unfinished_work() {
+    check(unfinished_work_markers);
 }
 
 #[test]
-fn no_line_ends_in_blanks() {
-    check(trailing_blanks);
+fn no_line_ends_with_whitespace() {
+    check(trailing_whitespace);
 }
 
 #[test]
-fn no_machine_and_no_registry_is_named() {
-    check(foreign_name);
+fn no_file_names_a_local_path_or_a_registry() {
+    check(local_paths_and_registries);
 }
 
 fn too_long(source: &Source) -> Vec<String> {
@@ -126,21 +127,21 @@ fn unsafe_elsewhere(source: &Source) -> Vec<String> {
         .collect()
 }
 
-fn empty_name(source: &Source) -> Vec<String> {
+fn vague_file_name(source: &Source) -> Vec<String> {
     let name = source.path.rsplit('/').next().unwrap_or_default();
-    if EMPTY_NAMES.contains(&name) {
+    if VAGUE_FILE_NAMES.contains(&name) {
         return vec!["has a name that does not describe the content".into()];
     }
     Vec::new()
 }
 
-fn left_to_do(source: &Source) -> Vec<String> {
-    // In pieces, so that this file does not break its own rule.
-    found(source, &[["to", "do!("], ["FIX", "ME"], ["XX", "X:"]])
+fn unfinished_work_markers(source: &Source) -> Vec<String> {
+    // The words are written in two pieces, so that this file does not break its own rule.
+    find_words(source, &[["to", "do!("], ["FIX", "ME"], ["XX", "X:"]])
 }
 
-fn foreign_name(source: &Source) -> Vec<String> {
-    found(
+fn local_paths_and_registries(source: &Source) -> Vec<String> {
+    find_words(
         source,
         &[
             ["crates.", "io"],
@@ -153,7 +154,7 @@ fn foreign_name(source: &Source) -> Vec<String> {
     )
 }
 
-fn trailing_blanks(source: &Source) -> Vec<String> {
+fn trailing_whitespace(source: &Source) -> Vec<String> {
     source
         .lines()
         .filter(|(_, line)| line.ends_with([' ', '\t']))
@@ -186,8 +187,8 @@ const LAYERS: [(&str, &[&str]); 4] = [
     ),
 ];
 
-/// Finds imports from a higher layer. Tests may have them.
-fn reaches_up(source: &Source) -> Vec<String> {
+/// Finds imports from a higher layer. Such imports are allowed in tests.
+fn layer_violations(source: &Source) -> Vec<String> {
     LAYERS
         .iter()
         .flat_map(|&(folder, layers)| imports_from_above(source, folder, layers))
@@ -229,11 +230,11 @@ fn dead_link(source: &Source) -> Vec<String> {
     }
     let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("..");
     let page = root.join(&source.path);
-    let mut fenced = false;
+    let mut is_in_code_block = false;
     let mut dead_links = Vec::new();
     for (number, line) in source.lines() {
-        fenced ^= line.trim_start().starts_with("```");
-        let links = line.split("](").skip(1).filter(|_| !fenced);
+        is_in_code_block ^= line.trim_start().starts_with("```");
+        let links = line.split("](").skip(1).filter(|_| !is_in_code_block);
         for link in links.filter_map(|rest| Some(rest.split_once(')')?.0)) {
             let (file, heading) = link.split_once('#').unwrap_or((link, ""));
             if file.contains("://") {
@@ -256,7 +257,7 @@ fn dead_link(source: &Source) -> Vec<String> {
     dead_links
 }
 
-/// Returns the link target of a heading, or an empty string if the line is no heading.
+/// Returns the link target of a heading, or an empty string if the line is not a heading.
 fn anchor(line: &str) -> String {
     let Some((_, heading)) = line.split_once("# ").filter(|_| line.starts_with('#')) else {
         return String::new();
@@ -267,7 +268,7 @@ fn anchor(line: &str) -> String {
 }
 
 /// Finds lines with one of the words. Each word is given in two pieces.
-fn found(source: &Source, words: &[[&str; 2]]) -> Vec<String> {
+fn find_words(source: &Source, words: &[[&str; 2]]) -> Vec<String> {
     let mut found = Vec::new();
     for word in words.iter().map(|parts| parts.concat()) {
         let lines = source.lines().filter(|(_, line)| line.contains(&word));
@@ -281,7 +282,11 @@ fn check(rule: fn(&Source) -> Vec<String>) {
     let mut problems = Vec::new();
     for source in sources() {
         let found = rule(&source);
-        problems.extend(found.iter().map(|what| format!("{} {what}", source.path)));
+        problems.extend(
+            found
+                .iter()
+                .map(|problem| format!("{} {problem}", source.path)),
+        );
     }
     assert!(problems.is_empty(), "\n{}", problems.join("\n"));
 }
@@ -311,10 +316,10 @@ fn collect(root: &Path, directory: &Path, sources: &mut Vec<Source>) {
             continue;
         }
         let relative = path.strip_prefix(root).unwrap().display().to_string();
-        let written = [".rs", ".toml", ".md", ".sh", ".yml"]
+        let is_handwritten = [".rs", ".toml", ".md", ".sh", ".yml"]
             .iter()
             .any(|end| name.ends_with(end));
-        if written || relative.starts_with(".ci/") {
+        if is_handwritten || relative.starts_with(".ci/") {
             sources.push(Source {
                 path: relative,
                 text: fs::read_to_string(&path).unwrap(),
@@ -324,7 +329,7 @@ fn collect(root: &Path, directory: &Path, sources: &mut Vec<Source>) {
 }
 
 #[test]
-fn each_rule_finds_what_it_is_for() {
+fn each_rule_detects_an_example_violation() {
     let source = |path: &str, text: &str| Source {
         path: path.into(),
         text: text.into(),
@@ -345,24 +350,33 @@ fn each_rule_finds_what_it_is_for() {
     );
     let mention = format!("//! {keyword} is a word; {keyword}_code = \"deny\"");
     assert_eq!(unsafe_elsewhere(&source("a.rs", &mention)).len(), 0);
-    assert_eq!(empty_name(&source("a/utils.rs", "")).len(), 1);
-    assert_eq!(empty_name(&source("lb-common/src/lib.rs", "")).len(), 0);
-    assert_eq!(left_to_do(&source("a.rs", &format!("// {fix}"))).len(), 1);
-    assert_eq!(foreign_name(&source("a.md", &host)).len(), 1);
-    assert_eq!(trailing_blanks(&source("a.md", "a \nb\n\t")).len(), 2);
+    assert_eq!(vague_file_name(&source("a/utils.rs", "")).len(), 1);
+    assert_eq!(
+        vague_file_name(&source("lb-common/src/lib.rs", "")).len(),
+        0
+    );
+    assert_eq!(
+        unfinished_work_markers(&source("a.rs", &format!("// {fix}"))).len(),
+        1
+    );
+    assert_eq!(local_paths_and_registries(&source("a.md", &host)).len(), 1);
+    assert_eq!(trailing_whitespace(&source("a.md", "a \nb\n\t")).len(), 2);
     let import = |path| source(path, "//! x\nuse crate::engine::Agent;\n");
     assert_eq!(
-        reaches_up(&import("lb-userspace/src/config/mod.rs")).len(),
+        layer_violations(&import("lb-userspace/src/config/mod.rs")).len(),
         1
     );
     assert_eq!(
-        reaches_up(&import("lb-userspace/src/shell/agent/run.rs")).len(),
+        layer_violations(&import("lb-userspace/src/shell/agent/run.rs")).len(),
         0
     );
     let import = |path| source(path, "//! x\nuse crate::tables::flow::Flow;\n");
-    assert_eq!(reaches_up(&import("lb-common/src/wire/tcp.rs")).len(), 1);
     assert_eq!(
-        reaches_up(&import("lb-common/src/policy/steer.rs")).len(),
+        layer_violations(&import("lb-common/src/wire/tcp.rs")).len(),
+        1
+    );
+    assert_eq!(
+        layer_violations(&import("lb-common/src/policy/steer.rs")).len(),
         0
     );
     let links = "[a](README.md) [b](docs/limits.md#source-ports) [c](none.md) [d](#none)";

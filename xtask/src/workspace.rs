@@ -26,7 +26,7 @@ impl Workspace {
             .context("the manifest of xtask has no parent directory")?
             .to_owned();
         let target = match env::var_os("CARGO_TARGET_DIR") {
-            // Cargo interprets a relative path from the working directory.
+            // Cargo resolves a relative path against the working directory.
             Some(directory) => env::current_dir()?.join(directory),
             None => root.join("target"),
         };
@@ -61,12 +61,13 @@ impl Workspace {
     }
 
     /// Returns a `cargo` command in the root of the workspace.
-    pub fn cargo(&self, verb: &str) -> Command {
+    pub fn cargo(&self, subcommand: &str) -> Command {
         let cargo = env::var_os("CARGO").unwrap_or_else(|| "cargo".into());
         let mut command = Command::new(cargo);
-        command.current_dir(&self.root).arg(verb);
+        command.current_dir(&self.root).arg(subcommand);
         command.env("CARGO_TARGET_DIR", &self.target);
-        // With the variables of `cargo run -p xtask`, build scripts would run again.
+        // Remove the environment variables that `cargo run -p xtask` has set. Otherwise, build
+        // scripts would run again.
         for (name, _) in env::vars_os() {
             let is_from_xtask = name.to_str().is_some_and(|name| {
                 name.starts_with("CARGO_PKG_") || name.starts_with("CARGO_MANIFEST_")

@@ -36,13 +36,13 @@ const INPUT_MAX: usize = 3523;
 pub fn fuzz(workspace: &Workspace, duration: Duration, seed: u64) -> Result<()> {
     let binary = build(workspace)?;
     let directory = workspace.fuzz_directory();
-    let [corpus, found] = ["corpus", "found"].map(|name| directory.join(name));
-    for directory in [&corpus, &found] {
+    let [corpus, artifacts] = ["corpus", "found"].map(|name| directory.join(name));
+    for directory in [&corpus, &artifacts] {
         fs::create_dir_all(directory)
             .with_context(|| format!("cannot create {}", directory.display()))?;
     }
     let seeds = directory.join("seeds");
-    let prefix = found.join(format!("{seed}-"));
+    let prefix = artifacts.join(format!("{seed}-"));
     // libFuzzer uses only 32 bits of the seed, and 0 means a random seed.
     let short_seed = (seed ^ (seed >> 32)) as u32 | 1;
     let mut fuzzer = Command::new(binary);
@@ -58,7 +58,7 @@ pub fn fuzz(workspace: &Workspace, duration: Duration, seed: u64) -> Result<()> 
     let Err(error) = step(description, || run_command(&mut fuzzer)) else {
         return Ok(());
     };
-    match find_artifact(&found, &format!("{seed}-")) {
+    match find_artifact(&artifacts, &format!("{seed}-")) {
         Some(file) => Err(error.context(format!(
             "the fuzzer found an error; to reproduce it: cargo xtask fuzz --replay {}",
             file.display()
@@ -80,7 +80,7 @@ fn build(workspace: &Workspace) -> Result<PathBuf> {
     let mut cargo = workspace.cargo("build");
     cargo
         .args(["--release", "-p", "lb-tests", "--features", "fuzz"])
-        // With a target, build scripts and macros are not instrumented.
+        // With an explicit `--target`, build scripts and macros are not instrumented.
         .args(["--bin", "wire-fuzzer", "--target", &host])
         .arg("--target-dir")
         .arg(workspace.fuzz_directory().join("build"))

@@ -4,17 +4,17 @@ use std::collections::BTreeMap;
 
 use anyhow::{Result, bail};
 
-/// The ways to attach. Each has a test with this name in `tests/it/life_cycle.rs`.
+/// The hooks that `lb` can attach to. Each has a test with this name in `tests/it/life_cycle.rs`.
 const HOOKS: [&str; 4] = ["xdp_native", "xdp_generic", "tc", "local"];
 
 /// Test results of one kernel.
 #[derive(Debug, Default)]
 pub struct Report {
-    /// By hook: whether its test passed.
+    /// For each hook, whether its test passed.
     passed: BTreeMap<String, bool>,
-    /// By hook: the last step that its test started.
+    /// For each hook, the last step that its test started.
     steps: BTreeMap<String, String>,
-    /// By eBPF program: number of instructions that the verifier processed.
+    /// For each eBPF program, the number of instructions that the verifier processed.
     verified: BTreeMap<String, String>,
     /// The test to which the current output belongs.
     current: Option<String>,

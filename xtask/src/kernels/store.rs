@@ -24,13 +24,13 @@ const TOOLS: [(&str, &str, &str); 2] = [
     ("qemu", "qemu-system-x86_64", "qemu-system-x86"),
     ("busybox", "busybox", "busybox-static"),
 ];
-/// Starts the unpacked QEMU. Works from any directory.
-const QEMU: &str = r#"#!/bin/sh
+/// A script that starts the unpacked QEMU. It works from any directory.
+const QEMU_SCRIPT: &str = r#"#!/bin/sh
 root=$(dirname "$(readlink -f "$0")")/root
 export LD_LIBRARY_PATH=$root/usr/lib/x86_64-linux-gnu:$root/lib/x86_64-linux-gnu
 exec "$root/usr/bin/qemu-system-x86_64" -L "$root/usr/share/qemu" -L "$root/usr/share/seabios" "$@"
 "#;
-/// Debian's smallest kernels. The package name contains the version.
+/// Matches the packages of Debian's smallest kernels. The package name contains the version.
 const PACKAGES: &str = r"^linux-image-[0-9]+\.[0-9]+\.[0-9].*-cloud-amd64$";
 const PREFIX: &str = "linux-image-";
 /// Modules that a lab needs, and that are not built into Debian's kernels.
@@ -53,7 +53,8 @@ impl KernelStore {
         let mut missing = Vec::new();
         for (name, program, package) in TOOLS {
             let tool = tools.join(name);
-            // False for a link to a program that was removed.
+            // `exists` follows links, so a link to a program that was uninstalled counts as
+            // missing.
             if tool.exists() {
                 continue;
             }
@@ -72,7 +73,7 @@ impl KernelStore {
         })?;
         if missing.contains(&TOOLS[0].2) {
             let qemu = tools.join(TOOLS[0].0);
-            fs::write(&qemu, QEMU)?;
+            fs::write(&qemu, QEMU_SCRIPT)?;
             fs::set_permissions(&qemu, fs::Permissions::from_mode(0o755))?;
         }
         if missing.contains(&TOOLS[1].2) {
@@ -114,7 +115,7 @@ impl KernelStore {
                 };
                 let new = downloads.join("kernel");
                 unpack_kernel(file, &new)?;
-                // Rename it last, so that a kernel in the store is always complete.
+                // Rename the directory last, so that a kernel in the store is always complete.
                 Ok(fs::rename(new, &kernel)?)
             })?;
             fs::remove_dir_all(downloads)?;
@@ -203,9 +204,9 @@ fn unpack_kernel(package: &Path, kernel: &Path) -> Result<()> {
 }
 
 /// Creates a symbolic link, and replaces an existing one.
-fn replace_link(target: &Path, at: &Path) -> Result<()> {
-    let _ = fs::remove_file(at);
-    symlink(target, at).with_context(|| format!("cannot create the link {}", at.display()))
+fn replace_link(target: &Path, link: &Path) -> Result<()> {
+    let _ = fs::remove_file(link);
+    symlink(target, link).with_context(|| format!("cannot create the link {}", link.display()))
 }
 
 #[cfg(test)]
@@ -235,10 +236,10 @@ mod tests {
     #[test]
     fn an_existing_link_is_replaced() {
         let directory = tempfile::tempdir().unwrap();
-        let at = directory.path().join("oldest");
+        let link = directory.path().join("oldest");
         for target in ["6.1.0-47", "6.1.0-48"] {
-            replace_link(Path::new(target), &at).unwrap();
-            assert_eq!(fs::read_link(&at).unwrap(), Path::new(target));
+            replace_link(Path::new(target), &link).unwrap();
+            assert_eq!(fs::read_link(&link).unwrap(), Path::new(target));
         }
     }
 }

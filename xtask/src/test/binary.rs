@@ -28,7 +28,7 @@ const LAB: &str = "tests/it";
 pub struct Binary {
     /// The package's directory and the target, for example `raft-node/it`.
     pub name: String,
-    /// Its tests use the lab. Each of them runs in its own process.
+    /// True if the tests in this binary use the lab. Then each test runs in its own process.
     pub uses_lab: bool,
     pub package: PathBuf,
     pub executable: PathBuf,
@@ -38,8 +38,8 @@ impl Binary {
     /// Compiles test binaries.
     pub fn compile(workspace: &Workspace, selection: Selection) -> Result<Vec<Self>> {
         let mut cargo = workspace.cargo("test");
-        // Always the same packages. With others, cargo would enable other features, and compile
-        // dependencies twice.
+        // Always select the same packages. With a different selection, cargo would enable other
+        // features, and compile dependencies twice.
         cargo.args(["--workspace", "--exclude", "lb-ebpf", "--no-run"]);
         match selection {
             Selection::All => {}

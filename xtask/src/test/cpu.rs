@@ -18,8 +18,8 @@ struct Times {
     cpus: usize,
 }
 
-/// Observes the CPUs for a moment. Returns true if one of them was idle for a large part of it, or
-/// if this is unknown.
+/// Observes the CPUs for a moment. Returns true if their total idle time was at least [`IDLE_MIN`]
+/// of one CPU, or if the idle time cannot be read.
 pub fn is_idle() -> bool {
     let Some(before) = Times::now() else {
         return true;
@@ -46,11 +46,13 @@ impl Times {
         let mut lines = stat.lines().take_while(|line| line.starts_with("cpu"));
         let fields = lines.next()?.split_whitespace().skip(1);
         let fields: Vec<u64> = fields.map(str::parse).collect::<Result<_, _>>().ok()?;
-        // Processes with a lower priority (nice) do not delay the tests.
+        // Processes with a lower priority (nice) do not delay the tests, so their time counts as
+        // idle.
         let idle = [1, 3, 4].map(|field| fields.get(field).copied().unwrap_or(0));
         Some(Self {
             idle: idle.iter().sum(),
-            // The time of guests, in the last two fields, is also in `user` and `nice`.
+            // The time of guests, in the last two fields, is left out, because `user` and `nice`
+            // already include it.
             total: fields.iter().take(8).sum(),
             cpus: lines.count(),
         })

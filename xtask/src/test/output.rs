@@ -34,24 +34,24 @@ pub struct Output {
 
 impl Output {
     /// Parses the output of one test, or of several tests.
-    pub fn parse(all: &str, is_one_test: bool) -> Self {
+    pub fn parse(text: &str, is_one_test: bool) -> Self {
         let mut output = Self {
             counts: Counts::default(),
             skipped: Vec::new(),
             text: String::new(),
         };
-        let mut is_list = false;
-        for line in all.lines() {
+        let mut is_in_name_list = false;
+        for line in text.lines() {
             if let Some(counts) = parse_result(line) {
                 output.counts += counts;
                 continue;
             }
-            // The harness prints the names of the tests below these headings, and their output,
-            // too.
-            is_list =
-                matches!(line, "successes:" | "failures:") || is_list && line.starts_with("    ");
-            let names_only_test = is_one_test && line.starts_with("---- ");
-            if is_list || names_only_test || is_of_harness(line) {
+            // Skip the headings `successes:` and `failures:`, and the indented test names that the
+            // harness lists below them.
+            is_in_name_list = matches!(line, "successes:" | "failures:")
+                || is_in_name_list && line.starts_with("    ");
+            let is_redundant_heading = is_one_test && line.starts_with("---- ");
+            if is_in_name_list || is_redundant_heading || is_harness_line(line) {
                 continue;
             }
             output
@@ -65,7 +65,7 @@ impl Output {
 }
 
 /// Returns true if the line is empty or was printed by the test harness.
-fn is_of_harness(line: &str) -> bool {
+fn is_harness_line(line: &str) -> bool {
     line.is_empty()
         || line.trim_start().starts_with("Doc-tests ")
         || line.starts_with("running ") && line.trim_end_matches('s').ends_with(" test")
@@ -77,10 +77,10 @@ fn parse_result(line: &str) -> Option<Counts> {
     let (_, numbers) = line.strip_prefix("test result: ")?.split_once(". ")?;
     let mut counts = Counts::default();
     for part in numbers.split(';') {
-        let Some((number, what)) = part.trim().split_once(' ') else {
+        let Some((number, label)) = part.trim().split_once(' ') else {
             continue;
         };
-        match what {
+        match label {
             "passed" => counts.passed = number.parse().ok()?,
             "failed" => counts.failed = number.parse().ok()?,
             "ignored" => counts.ignored = number.parse().ok()?,
@@ -108,7 +108,7 @@ mod tests {
 
     #[test]
     fn only_the_output_of_the_tests_is_kept() {
-        let all = "
+        let text = "
 running 1 test
 test a::b ... ok
 
@@ -124,14 +124,18 @@ successes:
 
 test result: ok. 1 passed; 0 failed; 0 ignored; 0 measured; 9 filtered out; finished in 0.00s
 ";
-        let output = Output::parse(all, true);
+        let output = Output::parse(text, true);
         assert_eq!(
             output.text,
             "\nSKIPPED: this test requires root\n    indented"
         );
         assert_eq!(output.skipped, ["this test requires root"]);
         assert_eq!(output.counts.passed, 1);
-        let several = Output::parse(all, false);
-        assert!(several.text.starts_with("\n---- a::b stdout ----\n"));
+        let output_of_several_tests = Output::parse(text, false);
+        assert!(
+            output_of_several_tests
+                .text
+                .starts_with("\n---- a::b stdout ----\n")
+        );
     }
 }

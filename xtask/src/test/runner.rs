@@ -1,9 +1,10 @@
 //! Runs tests, several at a time.
 //!
-//! Each test of the lab has its own process: its duration is known, and tests that mostly wait run
-//! side by side. They do not disturb each other, because each lab has its own network namespaces.
-//! A test that measures the machine, or changes it, has to run alone (`privileged!(alone)`): it is
-//! postponed until the others have finished. All tests of another binary run in one process.
+//! Each test that uses the lab has its own process, so that its duration can be measured and tests
+//! that mostly wait can run side by side. They do not disturb each other, because each lab has its
+//! own network namespaces. A test that measures the machine, or changes it, has to run alone
+//! (`privileged!(alone)`): it is postponed until the other tests have finished. A binary that does
+//! not use the lab runs all its tests in one process.
 
 use std::fs::{self, File};
 use std::io::{Read as _, Seek as _};
@@ -24,18 +25,19 @@ use crate::build::Profile;
 use crate::workspace::Workspace;
 
 /// Set while tests run side by side. Then a test that has to run alone exits with the code
-/// [`ALONE`] at once. Both are also in `tests/lab/src/privilege.rs`.
+/// [`MUST_RUN_ALONE`] at once. The variable and the exit code are also defined in
+/// `tests/lab/src/privilege.rs`.
 const SIDE_BY_SIDE_VARIABLE: &str = "LB_TESTS_SIDE_BY_SIDE";
-const ALONE: i32 = 75;
+const MUST_RUN_ALONE: i32 = 75;
 
-/// Set for all processes of a test run, for `lab guard`.
+/// Set for all processes of a test run, so that `lab guard` can find them.
 const RUN_VARIABLE: &str = "LB_TEST_RUN";
 
 /// A process that runs tests.
 #[derive(Debug, Clone)]
 struct Job<'a> {
     binary: &'a Binary,
-    /// The name of a test of the lab, or a filter for the tests of another binary.
+    /// The name of one test if the binary uses the lab; otherwise a filter for its tests.
     name: Option<String>,
 }
 
@@ -58,7 +60,8 @@ pub fn run(binaries: &[Binary], filter: Option<&str>, parallel: usize) -> Result
 fn run_jobs(jobs: Vec<Job<'_>>, parallel: usize) -> Result<(Vec<Finished>, Vec<Job<'_>>)> {
     let jobs = Mutex::new(jobs.into_iter());
     let running = AtomicUsize::new(0);
-    // Returns the next job when there is CPU time for it. The others wait for the lock meanwhile.
+    // Returns the next job when there is CPU time for it. The other workers wait for the lock
+    // meanwhile. The loop does not spin, because `cpu::is_idle` sleeps.
     let next = || {
         let mut jobs = jobs.lock().unwrap_or_else(PoisonError::into_inner);
         while jobs.len() > 0 && running.load(Ordering::Relaxed) > 0 && !cpu::is_idle() {}
@@ -106,11 +109,11 @@ impl Job<'_> {
         let mut log = anonymous_file()?;
         command.stdin(Stdio::null());
         command.stdout(log.try_clone()?).stderr(log.try_clone()?);
-        let begun = Instant::now();
+        let started = Instant::now();
         let status = command.status();
-        let took = begun.elapsed();
+        let took = started.elapsed();
         let status = status.with_context(|| format!("cannot start {}", binary.name))?;
-        if status.code() == Some(ALONE) {
+        if status.code() == Some(MUST_RUN_ALONE) {
             return Ok(None);
         }
         let mut text = Vec::new();
@@ -145,15 +148,15 @@ fn anonymous_file() -> Result<File> {
     Ok(file)
 }
 
-/// The process `lab guard`. It removes what the tests have left when this process ends, also if it
-/// is killed.
+/// The process `lab guard`. When xtask ends, even if it is killed, the guard removes what the tests
+/// have left behind.
 pub struct Guard(Child);
 
 impl Guard {
     pub fn start(workspace: &Workspace) -> Result<Self> {
         let mut command = Command::new(workspace.binary(Profile::Dev, "lab"));
         command.args(["guard", &process::id().to_string()]);
-        // Its own process group: Ctrl-C must not end it.
+        // The guard gets its own process group, so that Ctrl-C does not end it.
         command.process_group(0).stdin(Stdio::piped());
         Ok(Self(command.spawn().context("cannot start `lab guard`")?))
     }

@@ -51,7 +51,7 @@ impl fmt::Display for Finished {
 /// Prints how many tests have passed, which were slow, and which were skipped or have failed.
 ///
 /// # Errors
-/// A test has failed, or none has run.
+/// If a test has failed, or if no test has run.
 pub fn summarize(results: &[Finished], took: Duration) -> Result<()> {
     let mut binaries: BTreeMap<&str, Counts> = BTreeMap::new();
     let mut total = Counts::default();

@@ -1,5 +1,5 @@
-//! Checks that texts do not speak of packets, sockets and servers as if they were people. Where
-//! such words are frequent, readers usually stop at other sentences, too.
+//! Checks that texts do not speak of packets, sockets and servers as if they were people. A text
+//! that often uses the words in [`WORDS`] is usually hard to read in other ways, too.
 
 use std::str::FromStr as _;
 
@@ -82,7 +82,7 @@ fn text(source: &Source) -> String {
     if !source.is_rust() {
         return String::new();
     }
-    // Doc comments are string literals, too.
+    // The tokenizer turns doc comments into string literals, so they are included here.
     let mut text = String::new();
     if let Ok(tokens) = TokenStream::from_str(&source.text) {
         add_literals(tokens, &mut text);
