@@ -10,15 +10,15 @@ use ipnet::{IpNet, Ipv4Net, Ipv6Net};
 #[derive(Clone, Debug, Default)]
 pub(super) struct OrderedRules {
     /// The prefixes, and whether they are allowed. No prefix is inside an earlier one. So if two
-    /// overlap, the first one is longer.
+    /// prefixes overlap, the earlier prefix is the longer one.
     prefixes: Vec<(IpNet, bool)>,
-    /// Whether all other clients are allowed. `None`: there is no such rule.
+    /// Whether all other clients are allowed. `None` if no rule matches all clients.
     default: Option<bool>,
 }
 
 impl OrderedRules {
-    /// Adds a rule. `None` stands for all clients. Returns false if the earlier rules already match
-    /// all of its clients.
+    /// Adds a rule. A `prefix` of `None` matches all clients. Returns false if the rule has no
+    /// effect, because an earlier rule already matches all of its clients.
     pub(super) fn add(&mut self, prefix: Option<IpNet>, is_allowed: bool) -> bool {
         let earlier_rules = self.prefixes.iter();
         let has_effect = self.default.is_none()
@@ -58,20 +58,22 @@ impl OrderedRules {
         rules
     }
 
-    /// Returns the result of the first rule that matches all of `prefix`. `None`: all clients.
+    /// Returns true if the first rule that matches all of `prefix` allows it, or if no rule
+    /// matches. A `prefix` of `None` means all clients.
     fn allows(&self, prefix: Option<IpNet>) -> bool {
         let mut rules = self.prefixes.iter();
         let first = prefix.and_then(|prefix| rules.find(|(rule, _)| rule.contains(&prefix)));
         first.map_or(self.default != Some(false), |(_, is_allowed)| *is_allowed)
     }
 
-    /// Returns the lists `allow` and `deny` for a service with IPv4 or IPv6.
+    /// Returns the lists `allow` and `deny` for an IPv4 service, or for an IPv6 service if `ipv4`
+    /// is false.
     pub(super) fn to_allow_and_deny(&self, ipv4: bool) -> (Vec<IpNet>, Vec<IpNet>) {
         let prefixes_with = |allowed: bool| -> Vec<IpNet> {
-            let family = |prefix: &IpNet| prefix.network().is_ipv4() == ipv4;
+            let has_family = |prefix: &IpNet| prefix.network().is_ipv4() == ipv4;
             let prefixes = self.prefixes.iter();
-            let prefixes =
-                prefixes.filter(|(prefix, is_allowed)| family(prefix) && *is_allowed == allowed);
+            let prefixes = prefixes
+                .filter(|(prefix, is_allowed)| has_family(prefix) && *is_allowed == allowed);
             prefixes.map(|(prefix, _)| *prefix).collect()
         };
         let all_clients: IpNet = match ipv4 {
@@ -103,11 +105,11 @@ mod tests {
             rules.add(prefix.parse().ok(), action == "+");
         }
         let (allow, deny) = rules.to_allow_and_deny(true);
-        let shown = |list: Vec<IpNet>| {
+        let to_text = |list: Vec<IpNet>| {
             let words: Vec<String> = list.iter().map(IpNet::to_string).collect();
             words.join(" ")
         };
-        (shown(allow), shown(deny))
+        (to_text(allow), to_text(deny))
     }
 
     #[test]

@@ -1,4 +1,5 @@
-//! Parses addresses of other load balancers, and replaces "any address" by the given VIP.
+//! Parses addresses of other load balancers, and replaces the wildcard address with a VIP from
+//! `--address`.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
@@ -44,7 +45,7 @@ impl AddressSpec {
         }
     }
 
-    /// Returns the IP address, if the host is one.
+    /// Returns the IP address, or `None` if the host is not written as an IP address.
     pub(super) fn address(&self) -> Option<IpAddr> {
         self.host.parse().ok()
     }
@@ -70,7 +71,7 @@ impl AddressSpec {
     }
 }
 
-/// Returns true if a word names a socket without a network address, or one for QUIC.
+/// Returns true if a word names a socket without a network address, or a QUIC socket.
 pub(super) fn is_local_socket(word: &str) -> bool {
     let prefixes = [
         "/",
@@ -128,7 +129,8 @@ impl AddressSpec {
             line.warn(OTHER_FAMILY, notes);
         }
         let problem = format!("`{}` has no address", line.summary());
-        // Without a preference of the servers, `::` also stands for IPv4.
+        // If the address family of the servers is unknown and there is no IPv6 VIP, a listener on
+        // `::` gets the IPv4 VIP.
         let has_ipv6_vip = options.addresses.iter().any(IpAddr::is_ipv6);
         let ipv4 = servers_are_ipv4.unwrap_or(!self.is_ipv6() || !has_ipv6_vip);
         options.find_vip(ipv4, line.number, &problem).map(Some)
@@ -164,27 +166,29 @@ pub(super) fn parse_prefix(word: &str) -> Option<IpNet> {
     Some(word.parse::<IpNet>().ok().or(address)?.trunc())
 }
 
-/// Returns the reason if `lb` cannot have this server in a pool with the `others`.
+/// Returns the reason why `lb` cannot add a server with this address to a pool that contains
+/// `other_servers`, or `None` if it can.
 pub(super) fn find_server_problem<'a>(
     address: &ServerAddress,
-    mut others: impl Iterator<Item = &'a ServerAddress> + Clone,
+    mut other_servers: impl Iterator<Item = &'a ServerAddress> + Clone,
 ) -> Option<&'static str> {
-    let family = others.clone().find_map(ServerAddress::is_ipv4);
+    let family = other_servers.clone().find_map(ServerAddress::is_ipv4);
     if address.port == 0 && !address.host.has_srv_records() {
         return Some("the port is not valid");
     }
     if family
         .zip(address.is_ipv4())
-        .is_some_and(|(others, own_family)| others != own_family)
+        .is_some_and(|(pool_family, own_family)| pool_family != own_family)
     {
         return Some("the other servers of the pool have another address family");
     }
-    let is_duplicate = others.any(|other| other == address);
+    let is_duplicate = other_servers.any(|other| other == address);
     is_duplicate.then_some("another server has the same address: add up their weights")
 }
 
-/// Removes unused pools and services with duplicate listeners. Loopback listeners are kept if all
-/// services have one. Otherwise, they are replaced by a VIP.
+/// Removes unused pools, and services that repeat the address and port of an earlier service. If
+/// all services listen on loopback addresses, these addresses are kept. Otherwise, each loopback
+/// address is replaced with a VIP.
 pub(super) fn resolve_listeners(
     source: &mut SourceConfig,
     options: &ImportOptions,
@@ -193,7 +197,7 @@ pub(super) fn resolve_listeners(
     let notes = &mut source.notes;
     source.pools.retain(|pool| {
         let is_used = services.iter().any(|service| service.pool == pool.name);
-        // For a pool without servers, this was already reported.
+        // A pool without servers has already been reported as not imported.
         if !is_used && !pool.servers.is_empty() {
             let reason = "not imported, because no service uses it";
             notes.info(pool.line, &pool.name, reason);
@@ -217,14 +221,15 @@ pub(super) fn resolve_listeners(
             );
             let vip = options.find_vip(service.listen.is_ipv4(), service.line, &problem)?;
             service.listen.set_ip(vip);
-            // Programs on this host connect from the VIP. Other clients stay excluded.
+            // Programs on this host connect from the VIP. Only the VIP is allowed, so that remote
+            // clients still cannot connect.
             (service.allow, service.deny) = (vec![vip.into()], Vec::new());
             let reason = format!(
                 "programs on this host have to connect to {vip}, because other services are for \
                  remote clients"
             );
             source.notes.warn(service.line, &name, reason);
-            // The same section also has a listener for all clients.
+            // Skip this service if a service for remote clients already has this VIP and port.
             if remote_listeners.contains(&service.listen) {
                 continue;
             }

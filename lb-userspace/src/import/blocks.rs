@@ -52,21 +52,21 @@ pub(super) fn read(
     syntax: Syntax,
     notes: &mut Notes,
 ) -> Result<Vec<Directive>, ImportError> {
-    let named = 0..files.count();
+    let input_files = 0..files.count();
     let mut reader = Reader {
         files,
         syntax,
         notes,
         parameters: Parameters::default(),
-        open: Vec::new(),
+        include_stack: Vec::new(),
         included: BTreeSet::new(),
     };
-    let mut read = Vec::new();
-    for file in named {
-        read.push((file, reader.read_file(file)?));
+    let mut parsed_files = Vec::new();
+    for file in input_files {
+        parsed_files.push((file, reader.read_file(file)?));
     }
     // Skip included files: their directives are already in the files that include them.
-    let main_files = read
+    let main_files = parsed_files
         .into_iter()
         .filter(|(file, _)| !reader.included.contains(file));
     Ok(main_files.flat_map(|(_, directives)| directives).collect())
@@ -78,14 +78,14 @@ struct Reader<'a> {
     notes: &'a mut Notes,
     parameters: Parameters,
     /// The include stack. The current file is last.
-    open: Vec<usize>,
+    include_stack: Vec<usize>,
     /// All files that another file includes.
     included: BTreeSet<usize>,
 }
 
 impl Reader<'_> {
     fn read_file(&mut self, file: usize) -> Result<Vec<Directive>, ImportError> {
-        self.open.push(file);
+        self.include_stack.push(file);
         let (first_line, text) = self.files.text(file);
         let directives = match self.syntax {
             Syntax::Nginx => {
@@ -99,7 +99,7 @@ impl Reader<'_> {
             }
         };
         let directives = self.expand_includes(directives)?;
-        self.open.pop();
+        self.include_stack.pop();
         Ok(directives)
     }
 
@@ -116,7 +116,8 @@ impl Reader<'_> {
             let Some(files) = files else {
                 let has_server =
                     |block: &[Directive]| block.iter().any(|inner| inner.name() == "server");
-                // Of the block `http`, only the existence of a server matters.
+                // For the block `http`, it only matters whether it has a server. If it does, its
+                // includes are not read.
                 if directive.name() != "http" || !has_server(&directive.block) {
                     directive.block = self.expand_includes(directive.block)?;
                 }
@@ -124,7 +125,7 @@ impl Reader<'_> {
                 continue;
             };
             for file in files {
-                if self.open.contains(&file) {
+                if self.include_stack.contains(&file) {
                     let line = directive.line.number;
                     return Err(ImportError::IncludesItself { line });
                 }
@@ -136,10 +137,11 @@ impl Reader<'_> {
     }
 
     fn find_included_files(&mut self, line: &Line) -> Result<Option<Vec<usize>>, ImportError> {
-        // nginx uses the directory of its main file, keepalived that of the current file.
+        // Relative paths start in the directory of the main file for nginx, and in the directory of
+        // the current file for keepalived.
         let base = match self.syntax {
-            Syntax::Nginx => self.open.first(),
-            Syntax::Keepalived => self.open.last(),
+            Syntax::Nginx => self.include_stack.first(),
+            Syntax::Keepalived => self.include_stack.last(),
         };
         self.files.include(line, base.copied().unwrap_or_default())
     }
@@ -151,7 +153,7 @@ fn parse<'a>(
     syntax: Syntax,
     notes: &mut Notes,
 ) -> Vec<Directive> {
-    let mut open: Vec<Directive> = vec![Directive::default()];
+    let mut open_blocks: Vec<Directive> = vec![Directive::default()];
     let mut line = Line::default();
     let mut quote = None;
     for (number, text) in lines {
@@ -163,46 +165,46 @@ fn parse<'a>(
                     }
                     line.words.push(word);
                 }
-                Token::End => end_directive(&mut line, &mut open),
+                Token::End => end_directive(&mut line, &mut open_blocks),
                 Token::Open => {
                     // keepalived allows the opening brace on the next line.
                     let previous = match line.words.is_empty() {
-                        true => open.last_mut().and_then(|parent| parent.block.pop()),
+                        true => open_blocks.last_mut().and_then(|parent| parent.block.pop()),
                         false => None,
                     };
                     let directive = previous.unwrap_or_else(|| Directive {
                         line: std::mem::take(&mut line),
                         block: Vec::new(),
                     });
-                    open.push(directive);
+                    open_blocks.push(directive);
                 }
                 Token::Close => {
-                    end_directive(&mut line, &mut open);
-                    if open.len() == 1 {
+                    end_directive(&mut line, &mut open_blocks);
+                    if open_blocks.len() == 1 {
                         notes.warn(number, "}", "there is no opening brace");
                     } else {
-                        close_block(&mut open);
+                        close_block(&mut open_blocks);
                     }
                 }
             }
         }
         if syntax == Syntax::Keepalived {
             quote = None;
-            end_directive(&mut line, &mut open);
+            end_directive(&mut line, &mut open_blocks);
         }
     }
-    end_directive(&mut line, &mut open);
-    while open.len() > 1 {
-        if let Some(Directive { line, .. }) = open.last() {
+    end_directive(&mut line, &mut open_blocks);
+    while open_blocks.len() > 1 {
+        if let Some(Directive { line, .. }) = open_blocks.last() {
             line.warn("the closing brace is missing", notes);
         }
-        close_block(&mut open);
+        close_block(&mut open_blocks);
     }
-    open.pop().map(|file| file.block).unwrap_or_default()
+    open_blocks.pop().map(|file| file.block).unwrap_or_default()
 }
 
-fn end_directive(line: &mut Line, open: &mut [Directive]) {
-    if let (false, Some(outer)) = (line.words.is_empty(), open.last_mut()) {
+fn end_directive(line: &mut Line, open_blocks: &mut [Directive]) {
+    if let (false, Some(outer)) = (line.words.is_empty(), open_blocks.last_mut()) {
         let line = std::mem::take(line);
         outer.block.push(Directive {
             line,
@@ -211,9 +213,9 @@ fn end_directive(line: &mut Line, open: &mut [Directive]) {
     }
 }
 
-fn close_block(open: &mut Vec<Directive>) {
-    if let Some(inner) = open.pop()
-        && let Some(outer) = open.last_mut()
+fn close_block(open_blocks: &mut Vec<Directive>) {
+    if let Some(inner) = open_blocks.pop()
+        && let Some(outer) = open_blocks.last_mut()
     {
         outer.block.push(inner);
     }
@@ -227,7 +229,8 @@ enum Token {
     Close,
 }
 
-/// Splits a line. `quote` is the open quotation mark: a string of nginx can have several lines.
+/// Splits a line into tokens. `quote` holds the quotation mark of an unclosed string between calls,
+/// because a string in nginx can span several lines.
 fn split_tokens(line: &str, syntax: Syntax, quote: &mut Option<char>) -> Vec<Token> {
     let mut tokens = Vec::new();
     let mut word: Option<String> = None;
@@ -241,7 +244,8 @@ fn split_tokens(line: &str, syntax: Syntax, quote: &mut Option<char>) -> Vec<Tok
             '\\' => {
                 let word = word.get_or_insert_default();
                 let escaped = characters.next();
-                // nginx only unescapes these, so that `\.` in a regular expression stays.
+                // nginx only unescapes backslashes and quotation marks, so `\.` in a regular
+                // expression keeps its backslash.
                 if syntax == Syntax::Nginx && !escaped.is_none_or(|next| "\\\"'".contains(next)) {
                     word.push(character);
                 }
@@ -298,11 +302,11 @@ fn is_in_variable(word: &str, brace: char) -> bool {
 mod tests {
     use super::*;
 
-    fn numbered(text: &str) -> impl Iterator<Item = (usize, &str)> {
+    fn numbered_lines(text: &str) -> impl Iterator<Item = (usize, &str)> {
         (1..).zip(text.lines())
     }
 
-    fn shown(directives: &[Directive]) -> String {
+    fn to_text(directives: &[Directive]) -> String {
         let texts = directives
             .iter()
             .map(|directive| match directive.block.is_empty() {
@@ -314,7 +318,7 @@ mod tests {
                 false => format!(
                     "{}({})",
                     directive.line.words.join(" "),
-                    shown(&directive.block)
+                    to_text(&directive.block)
                 ),
             });
         texts.collect::<Vec<_>>().join(", ")
@@ -324,15 +328,16 @@ mod tests {
     fn directives_end_by_the_rules_of_their_program() {
         let mut notes = Notes::default();
         let nginx = "a b\n c; # d;\nserver { listen 'x y'; listen 2 }\n";
-        let read_nginx = parse(numbered(nginx), Syntax::Nginx, &mut notes);
+        let nginx_directives = parse(numbered_lines(nginx), Syntax::Nginx, &mut notes);
         assert_eq!(
-            shown(&read_nginx),
+            to_text(&nginx_directives),
             "a b c@1, server(listen x y@3, listen 2@3)"
         );
         let keepalived = "! a\nvs 1 2\n{\n rr x # y\n url {\n path /\n }\n}\nb\n";
-        let read_keepalived = parse(numbered(keepalived), Syntax::Keepalived, &mut notes);
+        let keepalived_directives =
+            parse(numbered_lines(keepalived), Syntax::Keepalived, &mut notes);
         assert_eq!(
-            shown(&read_keepalived),
+            to_text(&keepalived_directives),
             "vs 1 2(rr x@4, url(path /@6)), b@9"
         );
         assert_eq!(notes.all().count(), 0);
@@ -341,9 +346,9 @@ mod tests {
     #[test]
     fn unbalanced_braces_are_reported() {
         let mut notes = Notes::default();
-        let directives = parse(numbered("stream {\n a;\n"), Syntax::Nginx, &mut notes);
-        assert_eq!(shown(&directives), "stream(a@2)");
-        parse(numbered("}"), Syntax::Nginx, &mut notes);
+        let directives = parse(numbered_lines("stream {\n a;\n"), Syntax::Nginx, &mut notes);
+        assert_eq!(to_text(&directives), "stream(a@2)");
+        parse(numbered_lines("}"), Syntax::Nginx, &mut notes);
         assert_eq!(notes.warnings().count(), 2);
     }
 }

@@ -1,9 +1,10 @@
-//! Decodes a file.
+//! Decodes the bytes of a configuration file to text.
 
 use super::ImportError;
 
 /// Decodes UTF-8, or UTF-16 with a byte order mark. Invalid bytes are allowed in comments.
-/// `first_line` is the number of the first line in an error.
+/// `first_line` is the number of the file's first line, which is needed for the line number in an
+/// error.
 pub(super) fn decode(bytes: &[u8], first_line: usize) -> Result<String, ImportError> {
     let text = match bytes {
         [0xff, 0xfe, rest @ ..] => utf16(rest, u16::from_le_bytes),
@@ -48,17 +49,17 @@ mod tests {
     #[test]
     fn all_encodings_give_the_same_text() {
         let text = "# Bücher\nlisten\n";
-        let marked = [b"\xef\xbb\xbf", text.as_bytes()].concat();
+        let with_byte_order_mark = [b"\xef\xbb\xbf", text.as_bytes()].concat();
         let units = text.encode_utf16();
-        let little: Vec<u8> = units.flat_map(u16::to_le_bytes).collect();
+        let little_endian: Vec<u8> = units.flat_map(u16::to_le_bytes).collect();
         let units = text.encode_utf16();
-        let big: Vec<u8> = units.flat_map(u16::to_be_bytes).collect();
+        let big_endian: Vec<u8> = units.flat_map(u16::to_be_bytes).collect();
         for bytes in [
             text.as_bytes().to_vec(),
             text.replace('\n', "\r\n").into_bytes(),
-            marked,
-            [&b"\xff\xfe"[..], &little].concat(),
-            [&b"\xfe\xff"[..], &big].concat(),
+            with_byte_order_mark,
+            [&b"\xff\xfe"[..], &little_endian].concat(),
+            [&b"\xfe\xff"[..], &big_endian].concat(),
         ] {
             assert_eq!(decode(&bytes, 1).unwrap(), text, "{bytes:?}");
         }

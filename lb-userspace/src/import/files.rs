@@ -1,4 +1,5 @@
-//! The files of a configuration: those that the user names, and those that they include.
+//! The files of a configuration: the files on the command line, and the files that `include`
+//! directives refer to.
 //!
 //! The lines of all files are numbered consecutively, so that one number identifies a line and its
 //! file. [`Files::locate`] returns the position for messages.
@@ -18,7 +19,7 @@ use super::line::Line;
 /// A configuration file.
 #[derive(Clone, Debug)]
 pub struct InputFile {
-    /// The path, for messages and for the files that it includes.
+    /// The path. It is shown in messages, and relative includes start in its directory.
     pub path: PathBuf,
     /// The content.
     pub bytes: Vec<u8>,
@@ -91,7 +92,7 @@ impl fmt::Display for Location {
     }
 }
 
-/// The files that were read so far. A number identifies each one.
+/// The files that were read so far. The number of a file is its index in this list.
 #[derive(Debug, Default)]
 pub(super) struct Files(Vec<File>);
 
@@ -150,7 +151,8 @@ impl Files {
         self.0.iter().map(|file| file.first_line)
     }
 
-    /// Returns the position of a line, or of the first file.
+    /// Returns the file that contains `line`, and the line number within that file. If `line` is
+    /// `None`, returns the first file without a line number.
     pub(super) fn locate(&self, line: Option<usize>) -> Location {
         let next = self
             .0
@@ -187,8 +189,9 @@ impl Files {
     /// Returns their numbers in alphabetical order, or `None` if they are not on this host.
     ///
     /// Relative paths start in the directory of the file `main`. The configuration may be a copy
-    /// from another host, so `/etc/nginx/` and `/etc/keepalived/` also stand for this directory,
-    /// and files that the user named are found by their name alone.
+    /// from another host, so paths below `/etc/nginx/` and `/etc/keepalived/` are first looked up
+    /// in the directory of `main`. If no path matches, the files that were already read are matched
+    /// by their file name alone.
     pub(super) fn include(
         &mut self,
         line: &Line,
@@ -197,11 +200,11 @@ impl Files {
         let pattern = line.word(1);
         let directory = self.0[main].path.parent().unwrap_or(Path::new(""));
         let directory = PathBuf::from(Pattern::escape(&directory.to_string_lossy()));
-        let copied = ["/etc/nginx/", "/etc/keepalived/"]
+        let path_in_copy = ["/etc/nginx/", "/etc/keepalived/"]
             .iter()
             .find_map(|directory| pattern.strip_prefix(directory));
         // `join` returns an absolute pattern unchanged.
-        let patterns = [copied.unwrap_or(pattern), pattern].map(|path| directory.join(path));
+        let patterns = [path_in_copy.unwrap_or(pattern), pattern].map(|path| directory.join(path));
         for pattern in &patterns {
             let options = MatchOptions {
                 case_sensitive: true,
@@ -218,16 +221,19 @@ impl Files {
         }
         let name = Path::new(pattern).file_name().unwrap_or_default();
         let name = Pattern::new(&name.to_string_lossy()).unwrap_or_default();
-        let is_named = |file: &File| {
+        let name_matches = |file: &File| {
             let own_name = file.path.file_name().unwrap_or_default();
             name.matches(&own_name.to_string_lossy())
         };
-        let named = (0..self.0.len()).filter(|&file| file != main && is_named(&self.0[file]));
-        let named: Vec<usize> = named.collect();
-        // The directory exists beside the main file, but has no file that matches the pattern.
-        let is_empty = name.as_str().contains(['*', '?', '['])
+        let matching_files =
+            (0..self.0.len()).filter(|&file| file != main && name_matches(&self.0[file]));
+        let matching_files: Vec<usize> = matching_files.collect();
+        // A wildcard pattern may match no file. If its directory exists, the result is an empty
+        // list, and the files do not count as missing.
+        let is_empty_directory = name.as_str().contains(['*', '?', '['])
             && patterns[0].parent().is_some_and(Path::is_dir);
-        Ok(Some(named).filter(|named| !named.is_empty() || is_empty))
+        Ok(Some(matching_files)
+            .filter(|matching_files| !matching_files.is_empty() || is_empty_directory))
     }
 
     /// Returns the number of an included file, and reads it if it is new.

@@ -17,8 +17,8 @@ use super::names::Names;
 use super::server_protocols;
 use crate::config::{Algorithm, CheckKind, ConnectionAction, Mode, OnIdle, Tls};
 
-/// Returns keepalived's default of a directive.
-fn default(directive: &str) -> Duration {
+/// Returns keepalived's default duration for a directive.
+fn default_duration(directive: &str) -> Duration {
     default_time("keepalived", directive)
 }
 
@@ -30,8 +30,8 @@ pub(super) fn read(files: &mut Files) -> Result<SourceConfig, ImportError> {
         file.iter()
             .filter(move |directive| directive.name() == name)
     };
-    let blocks_and_files = file.iter().map(|directive| directive.line.number);
-    source.sections = blocks_and_files.chain(files.first_lines()).collect();
+    let block_lines = file.iter().map(|directive| directive.line.number);
+    source.sections = block_lines.chain(files.first_lines()).collect();
     // keepalived continues to manage the VIPs.
     source.has_external_vips = directives_named("vrrp_instance").next().is_some();
     let mut globals = directives_named("global_defs").flat_map(|directive| &directive.block);
@@ -40,7 +40,7 @@ pub(super) fn read(files: &mut Files) -> Result<SourceConfig, ImportError> {
         let at = directive.line.words.iter().position(|word| word == "tcp")?;
         parse_seconds(directive.line.word(at + 1))
     });
-    let idle = idle.unwrap_or_else(|| default("lvs_timeouts"));
+    let idle = idle.unwrap_or_else(|| default_duration("lvs_timeouts"));
     let (mut pools, mut services) = (Names::default(), Names::default());
     for block in &file {
         match block.name().as_str() {
@@ -78,8 +78,8 @@ fn virtual_server_name(line: &Line) -> String {
     }
 }
 
-/// Settings that a `virtual_server` has for all of its servers, a `real_server` for all of its
-/// checks, and a check for itself.
+/// Check settings that can appear at three levels: in a `virtual_server`, in a `real_server`, and
+/// in a check. An inner level overrides the outer ones.
 #[derive(Clone, Debug, Default)]
 struct CheckSettings {
     interval: Option<Duration>,
@@ -90,8 +90,8 @@ struct CheckSettings {
 }
 
 impl CheckSettings {
-    /// Reads a line. Returns false if it is another setting.
-    fn take(&mut self, line: &Line) -> bool {
+    /// Reads a line. Returns false if it is not one of these settings.
+    fn read_line(&mut self, line: &Line) -> bool {
         let time = parse_seconds(line.word(1));
         match line.lowercase_word(0).as_str() {
             "delay_loop" => self.interval = time.or(self.interval),
@@ -108,10 +108,12 @@ impl CheckSettings {
     fn to_check(&self, request: CheckRequest, tls: Option<Tls>) -> Check {
         let is_http = matches!(request, CheckRequest::Health(CheckKind::Http { .. }));
         let retry_interval = match is_http {
-            true => default("delay_before_retry of http_get"),
-            false => default("delay_before_retry"),
+            true => default_duration("delay_before_retry of http_get"),
+            false => default_duration("delay_before_retry"),
         };
-        let interval = self.interval.unwrap_or_else(|| default("delay_loop"));
+        let interval = self
+            .interval
+            .unwrap_or_else(|| default_duration("delay_loop"));
         let retry_interval = self.retry_interval.unwrap_or(retry_interval);
         let retries = self.retries;
         let retries = retries.unwrap_or_else(|| default_number("keepalived", "retry"));
@@ -126,7 +128,10 @@ impl CheckSettings {
             interval: Some(interval),
             // The fast interval cannot be longer than the interval.
             fast_interval: Some(retry_interval.min(interval)),
-            timeout: Some(self.timeout.unwrap_or_else(|| default("connect_timeout"))),
+            timeout: Some(
+                self.timeout
+                    .unwrap_or_else(|| default_duration("connect_timeout")),
+            ),
             rise: Some(1),
             fall: Some(retries.saturating_add(1)),
             ..Check::default()
@@ -143,7 +148,7 @@ struct VirtualServer {
     algorithm: Algorithm,
     /// False for the schedulers `rr` and `lc`.
     uses_weights: bool,
-    /// The weight of servers without their own.
+    /// The weight of servers that have no `weight` line.
     default_weight: Option<u32>,
     /// Whether the hash of `sh` or `mh` includes the client's port.
     hashes_port: bool,
@@ -173,13 +178,13 @@ impl VirtualServer {
         let mut settings = CheckSettings::default();
         let is_server = |directive: &&Directive| directive.name() == "real_server";
         for directive in block.block.iter().filter(|directive| !is_server(directive)) {
-            if !server.take(&directive.line, notes) && !settings.take(&directive.line) {
+            if !server.read_line(&directive.line, notes) && !settings.read_line(&directive.line) {
                 directive.line.report_omitted(&KEEPALIVED, notes);
             }
         }
         let mut names = Names::default();
         for directive in block.block.iter().filter(is_server) {
-            server.take_server(directive, &settings, &mut names, notes);
+            server.read_server(directive, &settings, &mut names, notes);
         }
         if server.algorithm == Algorithm::First {
             server.sort_by_weight();
@@ -204,7 +209,7 @@ impl VirtualServer {
     }
 
     /// Reads a line. Returns false if it is unknown.
-    fn take(&mut self, line: &Line, notes: &mut Notes) -> bool {
+    fn read_line(&mut self, line: &Line, notes: &mut Notes) -> bool {
         match (
             line.lowercase_word(0).as_str(),
             line.lowercase_word(1).as_str(),
@@ -228,12 +233,14 @@ impl VirtualServer {
                 }
             }
             ("lb_kind" | "lvs_method", word) => self.mode = parse_mode(word),
-            ("persistence_timeout", "") => self.affinity = Some(default("persistence_timeout")),
+            ("persistence_timeout", "") => {
+                self.affinity = Some(default_duration("persistence_timeout"))
+            }
             ("persistence_timeout", time) => self.affinity = parse_seconds(time),
             ("sh-port" | "mh-port", _) => self.hashes_port = true,
             ("weight", weight) => self.default_weight = weight.parse().ok(),
             ("protocol", word) => self.is_tcp = word == "tcp",
-            // The default, and no effect without a `sorry_server`.
+            // `quorum 1` is the default, and has no effect without a `sorry_server`.
             ("quorum", "1") => {}
             ("sorry_server", _) => {}
             _ => return false,
@@ -242,7 +249,7 @@ impl VirtualServer {
     }
 
     /// Adds a `real_server` and its health check.
-    fn take_server(
+    fn read_server(
         &mut self,
         block: &Directive,
         settings: &CheckSettings,
@@ -269,7 +276,7 @@ impl VirtualServer {
                 name if name.ends_with("_check") || name.ends_with("_get") => {
                     checks.push(directive);
                 }
-                _ if settings.take(line) => {}
+                _ if settings.read_line(line) => {}
                 _ => line.report_omitted(&KEEPALIVED, notes),
             }
         }
@@ -308,17 +315,17 @@ impl VirtualServer {
             host: address.map_or(Host::Name(line.word(1).to_owned()), Host::Address),
             port: self.server_port(line).unwrap_or_default(),
         };
-        let mut others = self.pool.servers.iter().map(|server| &server.address);
-        if others.any(|other| *other == address) {
+        let mut other_addresses = self.pool.servers.iter().map(|server| &server.address);
+        if other_addresses.any(|other| *other == address) {
             return match server.backup {
                 true => line.warn("`lb` does not use this server while its check fails", notes),
                 false => line.info("keepalived also ignores a duplicate address", notes),
             };
         }
-        let others = self.pool.servers.iter().map(|server| &server.address);
+        let other_addresses = self.pool.servers.iter().map(|server| &server.address);
         let reason = match &address.host {
             Host::Address(address) if address.is_loopback() => Some(LOOPBACK_SERVER),
-            _ => find_server_problem(&address, others),
+            _ => find_server_problem(&address, other_addresses),
         };
         if let Some(reason) = reason {
             return line.warn(reason, notes);
@@ -330,7 +337,7 @@ impl VirtualServer {
         });
     }
 
-    /// Sorts the servers for `fo` and `ovf`: the one with the highest weight comes first. Of
+    /// Sorts the servers for `fo` and `ovf`: the one with the highest weight comes first. Among
     /// servers with the same weight, IPVS prefers the one that was added last.
     fn sort_by_weight(&mut self) {
         let servers = &mut self.pool.servers;
@@ -407,18 +414,18 @@ fn read_checks(
     own_port: Option<u16>,
     notes: &mut Notes,
 ) -> Check {
-    let mut found: Option<Check> = None;
+    let mut selected_check: Option<Check> = None;
     // Whether a connection to the port for clients is one of the checks.
-    let mut connects = false;
+    let mut checks_service_port = false;
     for block in blocks {
         let Some(check) = read_check(block, settings, server, notes) else {
             continue;
         };
         let port = check.port.or(own_port);
         if check.request == CheckRequest::CONNECT && port == own_port {
-            connects = true;
-            found.get_or_insert(check);
-        } else if let Some(other) = found.replace(check)
+            checks_service_port = true;
+            selected_check.get_or_insert(check);
+        } else if let Some(other) = selected_check.replace(check)
             && (other.request != CheckRequest::CONNECT
                 || ![own_port, port].contains(&other.port.or(own_port)))
         {
@@ -427,15 +434,16 @@ fn read_checks(
                 .warn("`lb` only has the last of these health checks", notes);
         }
     }
-    let mut check = found.unwrap_or_else(|| settings.to_check(CheckRequest::CONNECT, None));
+    let mut check =
+        selected_check.unwrap_or_else(|| settings.to_check(CheckRequest::CONNECT, None));
     let uses_other_port = check.port.is_some_and(|port| Some(port) != own_port);
-    if uses_other_port && !connects {
+    if uses_other_port && !checks_service_port {
         check.service_port = Some(false);
     }
     check
 }
 
-/// Converts a health check. Returns `None` if `lb` does not have it.
+/// Converts a health check. Returns `None` if `lb` has no equivalent check.
 fn read_check(
     block: &Directive,
     settings: &CheckSettings,
@@ -459,8 +467,8 @@ fn read_check(
     };
     let mut settings = settings.clone();
     let mut port = None;
-    let mut sends_name = false;
-    let mut urls = 0;
+    let mut sends_sni = false;
+    let mut url_count = 0;
     // Older versions have the settings of `SMTP_CHECK` in a block `host`.
     let hosts = block.block.iter().filter(|inner| inner.name() == "host");
     for directive in block.block.iter().chain(hosts.flat_map(|host| &host.block)) {
@@ -469,20 +477,20 @@ fn read_check(
             "connect_port" => port = line.word(1).parse().ok(),
             "host" => {}
             "connect_ip" if line.word(1) == server.word(1) => {}
-            "enable_sni" => sends_name = true,
+            "enable_sni" => sends_sni = true,
             "url" => {
-                urls += 1;
-                if urls == 1 {
-                    take_url(&mut request, &directive.block, &mut settings, notes);
+                url_count += 1;
+                if url_count == 1 {
+                    read_url(&mut request, &directive.block, &mut settings, notes);
                 } else {
                     line.warn("`lb` only requests the first `url`", notes);
                 }
             }
-            _ if settings.take(line) => {}
+            _ if settings.read_line(line) => {}
             _ => line.report_omitted(&KEEPALIVED, notes),
         }
     }
-    if let Some(tls) = tls.as_mut().filter(|_| sends_name) {
+    if let Some(tls) = tls.as_mut().filter(|_| sends_sni) {
         tls.server_name.clone_from(&settings.virtual_host);
     }
     Some(Check {
@@ -491,7 +499,7 @@ fn read_check(
     })
 }
 
-fn take_url(
+fn read_url(
     request: &mut CheckRequest,
     block: &[Directive],
     settings: &mut CheckSettings,

@@ -3,9 +3,9 @@
 
 use std::collections::BTreeMap;
 
-/// Limits for parameters that use themselves: how deep parameters can use each other, and the
-/// length of all replaced lines.
+/// The maximum nesting depth of parameters. It stops a parameter that refers to itself.
 const DEPTH_MAX: usize = 16;
+/// The maximum total length of all replaced lines, which also stops such recursion.
 const LENGTH_MAX: usize = 1 << 20;
 
 /// The parameters that were defined so far.
@@ -58,7 +58,8 @@ impl Parameters {
         }
     }
 
-    /// Replaces all parameters that the line itself uses. Returns `None` if there are none.
+    /// Replaces the parameters in `line`, but not the parameters within their values. Returns
+    /// `None` if the line uses no defined parameter.
     fn replace_in(&self, line: &str) -> Option<String> {
         let mut result = String::new();
         let mut rest = line;

@@ -38,18 +38,18 @@ impl Line {
         words.next().map(String::as_str)
     }
 
-    /// Returns the words from `index`.
+    /// Returns the word at `index` and all words after it.
     pub(super) fn words_from(&self, index: usize) -> &[String] {
         self.words.get(index..).unwrap_or_default()
     }
 
     /// Returns the line for messages: shortened, without control characters.
     pub(super) fn summary(&self) -> String {
-        const SHOWN: usize = 60;
+        const LENGTH_MAX: usize = 60;
         let line = self.words.join(" ");
         let visible = line.chars().filter(|character| !character.is_control());
-        let shown: String = visible.clone().take(SHOWN).collect();
-        match visible.count() > SHOWN {
+        let shown: String = visible.clone().take(LENGTH_MAX).collect();
+        match visible.count() > LENGTH_MAX {
             true => format!("{shown}…"),
             false => shown,
         }
@@ -67,13 +67,18 @@ impl Line {
 
     /// Adds a note for a line that `lb` does not need or support, with the remark from `table`.
     pub(super) fn report_omitted(&self, table: &Table, notes: &mut Notes) {
-        let (reason, changes) = match table.find(&self.words) {
+        let (reason, changes_behavior) = match table.find(&self.words) {
             Some(row) if row.effect != Effect::Converted => {
                 (row.remark, row.effect == Effect::ChangesBehavior)
             }
             Some(_) => ("it has no effect here", false),
             None => ("`lb import` does not know this directive", true),
         };
-        notes.add(self.number, self.summary(), reason.to_owned(), changes);
+        notes.add(
+            self.number,
+            self.summary(),
+            reason.to_owned(),
+            changes_behavior,
+        );
     }
 }

@@ -1,13 +1,13 @@
 //! The directives of HAProxy, nginx and keepalived, with their replacement in `lb`.
 //!
-//! The tables are those of the manual, `docs/coming-from-haproxy.md`. `lb import` uses them for the
-//! comments in its output.
+//! The tables are read from the manual, `docs/coming-from-haproxy.md`. `lb import` uses them for
+//! the comments in its output.
 
 use std::collections::BTreeMap;
 use std::sync::LazyLock;
 use std::time::Duration;
 
-const PAGE: &str = include_str!("../../../docs/coming-from-haproxy.md");
+const MANUAL_PAGE: &str = include_str!("../../../docs/coming-from-haproxy.md");
 
 pub(super) static GENERAL: LazyLock<Table> = LazyLock::new(|| Table::read("HAProxy: sections"));
 pub(super) static BIND: LazyLock<Table> = LazyLock::new(|| Table::read("HAProxy: `bind`"));
@@ -17,7 +17,7 @@ pub(super) static NGINX: LazyLock<Table> = LazyLock::new(|| Table::read("nginx: 
 pub(super) static KEEPALIVED: LazyLock<Table> =
     LazyLock::new(|| Table::read("keepalived: `virtual_server`"));
 
-/// Remark for lines without a row of their own that configure the process.
+/// Remark for process settings that have no row in the tables.
 pub(super) const OLD_PROCESS_ONLY: &str = "applies only to the old load balancer's process";
 /// Remark for retries, if clients on the balancer's own host use the service.
 pub(super) const NO_LOCAL_RETRIES: &str = "no retries for clients on this host: they have to connect \
@@ -28,15 +28,15 @@ pub(super) const SHARED_LIMIT: &str =
 /// Remark for sticky sessions in a service with the algorithm `first`.
 pub(super) const NO_AFFINITY: &str =
     "`lb` uses one server at a time: clients move back when a preferred server is UP again";
-/// Remark for a name server that the host may not use.
+/// Remark for a configured name server, which may differ from the name servers of the host.
 pub(super) const OWN_NAME_SERVER: &str = "`lb` asks the name servers in the host's `resolv.conf`: \
     let one of them forward the servers' domain to this name server";
 /// The manual's remark for directives that only apply in `mode http`.
 pub(super) const NO_HTTP: &str = "needs HTTP: `lb` does not read or change requests";
 
-/// The defaults of the manual: program, directive, and value.
+/// The default values that the manual lists, by program and directive.
 static DEFAULTS: LazyLock<BTreeMap<(&str, &str), &str>> = LazyLock::new(|| {
-    let mut sections = PAGE.split("\n## ");
+    let mut sections = MANUAL_PAGE.split("\n## ");
     let section = sections.find(|section| section.starts_with("Defaults"));
     let rows = section.unwrap_or_default().lines().filter_map(|line| {
         let mut cells = line
@@ -96,7 +96,7 @@ pub(super) struct Table(Vec<Row>);
 impl Table {
     /// Reads the table below this heading.
     fn read(heading: &str) -> Self {
-        let mut sections = PAGE.split("\n## ");
+        let mut sections = MANUAL_PAGE.split("\n## ");
         let section = sections.find(|section| section.starts_with(heading));
         let lines = section.unwrap_or_default().lines();
         Self(lines.filter_map(Row::read).collect())
@@ -124,11 +124,11 @@ impl Row {
         let [directives, keys, remark] = cells[..] else {
             return None;
         };
-        let difference = remark.strip_prefix("**!** ");
+        let behavior_change = remark.strip_prefix("**!** ");
         Some(Self {
             directives: directives.trim_end_matches('`').split("`, `").collect(),
-            remark: difference.unwrap_or(remark),
-            effect: match (keys, difference) {
+            remark: behavior_change.unwrap_or(remark),
+            effect: match (keys, behavior_change) {
                 ("none", None) => Effect::Ignored,
                 ("none", Some(_)) => Effect::ChangesBehavior,
                 _ => Effect::Converted,
@@ -162,7 +162,7 @@ mod tests {
 
     #[test]
     fn all_rows_of_the_manual_are_read() {
-        let (_, tables) = PAGE.split_once("\n## ").unwrap();
+        let (_, tables) = MANUAL_PAGE.split_once("\n## ").unwrap();
         let lines = tables.lines().filter(|line| line.starts_with("| `"));
         let rows = TABLES.iter().map(|table| table.0.len());
         assert_eq!(rows.sum::<usize>(), lines.count());

@@ -61,7 +61,8 @@ pub(super) fn merge_ports(source: &mut SourceConfig) {
             _ => kept.push(service),
         }
     }
-    // The port was added to the name to distinguish the services of a section.
+    // The port was added to the name to distinguish the services of a section. Remove it again if
+    // the section now has a single service.
     let names: Vec<(usize, String)> = kept
         .iter()
         .map(|service| (service.line, service.name.clone()))
@@ -86,7 +87,8 @@ pub(super) fn merge_ports(source: &mut SourceConfig) {
     source.services = kept;
 }
 
-/// Returns true if `service` equals `previous`, except for the next port.
+/// Returns true if `service` has the same settings as `previous`, and listens on the port right
+/// after the last port of `previous`.
 fn continues_range(previous: &Service, service: &Service) -> bool {
     let next = Service {
         name: previous.name.clone(),
@@ -124,7 +126,8 @@ fn merge_checks(first: &Pool, second: &Pool) -> Option<CheckRequest> {
     }
 }
 
-/// Returns a query for the roles of both, or `None` if they contradict each other.
+/// Returns a query that detects the roles of both queries, or `None` if the queries contradict each
+/// other.
 pub(super) fn merge_role_queries(first: &RoleQuery, second: &RoleQuery) -> Option<RoleQuery> {
     match (first, second) {
         (

@@ -34,12 +34,12 @@ use files::Files;
 pub use files::{InputFile, Location};
 use model::SourceConfig;
 
-/// Settings that the other configuration does not contain.
+/// Settings that the imported configuration does not contain.
 #[derive(Clone, Debug, Default)]
 pub struct ImportOptions {
     /// The network interfaces to attach to.
     pub interfaces: Vec<String>,
-    /// The VIPs for listeners on any address.
+    /// The VIPs for listeners on the wildcard address.
     pub addresses: Vec<IpAddr>,
     /// The environment variables, which a `haproxy.cfg` can use.
     pub variables: BTreeMap<String, String>,
@@ -188,7 +188,7 @@ fn read(
     merge::merge_pools(&mut source);
     address::resolve_listeners(&mut source, options)?;
     merge::merge_ports(&mut source);
-    // Other warnings explain why there is no service.
+    // If there are warnings, they already explain why there is no service.
     if source.services.is_empty() && source.notes.warnings().next().is_none() {
         let reason = match program {
             Program::HaProxy => "there is no `listen` or `frontend` with servers",
@@ -204,7 +204,8 @@ fn read(
     Ok(source)
 }
 
-/// Reports servers that can get more connections than before, because each service counts its own.
+/// Reports servers that can get more connections than before, because `lb` applies a server's limit
+/// to each service separately.
 fn report_shared_server_limits(source: &mut SourceConfig) {
     for pool in &source.pools {
         let mut servers = pool.servers.iter();
@@ -219,7 +220,8 @@ fn report_shared_server_limits(source: &mut SourceConfig) {
     }
 }
 
-/// Returns the program that the files belong to. Some files may have no section that shows it.
+/// Returns the program that the files belong to. Files without a section that identifies a program
+/// are skipped.
 fn detect_program(files: &Files) -> Result<Program, ImportError> {
     let mut found: Option<Program> = None;
     for (line, text) in files.texts() {
@@ -249,7 +251,7 @@ fn write_result(files: &Files, source: &SourceConfig, options: &ImportOptions) -
         message: format!("{}: {}", note.directive, note.reason),
     });
     let mut warnings: Vec<Warning> = warnings.collect();
-    // Problems that the readers did not find are reported as by `lb check`.
+    // Validate the result as `lb check` does, to report problems that the readers did not find.
     if let (false, Err(problems)) = (source.services.is_empty(), Config::parse(&text)) {
         warnings.extend(problems.into_iter().map(|problem| Warning {
             location: files.locate(None),

@@ -24,7 +24,7 @@ pub(super) struct SourceConfig {
     pub(super) sections: BTreeSet<usize>,
     /// Whether some services are for clients on this host.
     pub(super) serves_local_clients: bool,
-    /// Whether some services are for other clients.
+    /// Whether some services are for clients on other hosts.
     pub(super) serves_remote_clients: bool,
     /// Whether another program manages the VIPs.
     pub(super) has_external_vips: bool,
@@ -69,7 +69,7 @@ pub(super) struct Pool {
     pub(super) slow_start: Option<Duration>,
 }
 
-/// A server. `None` stands for the default of `lb`.
+/// A server. If a field is `None`, the default of `lb` applies.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
 pub(super) struct Server {
     pub(super) name: String,
@@ -98,7 +98,7 @@ pub(super) enum Host {
 }
 
 impl Host {
-    /// Returns true for the name of SRV records, which contain the ports.
+    /// Returns true if the host is the name of SRV records. These records also contain the ports.
     pub(super) fn has_srv_records(&self) -> bool {
         matches!(self, Self::Name(name) if name.starts_with('_'))
     }
@@ -136,7 +136,7 @@ impl Serialize for ServerAddress {
     }
 }
 
-/// The health check of a pool. `None` stands for the default of `lb`.
+/// The health check of a pool. If a field is `None`, the default of `lb` applies.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
 pub(super) struct Check {
     #[serde(skip)]
@@ -171,7 +171,7 @@ pub(super) struct Check {
     pub(super) error_limit: Option<u32>,
     #[serde(serialize_with = "duration")]
     pub(super) error_window: Option<Duration>,
-    /// The minimum time without new connections after that.
+    /// The minimum time that a server gets no new connections after its circuit breaker has opened.
     #[serde(serialize_with = "duration")]
     pub(super) open_time: Option<Duration>,
 }
@@ -185,7 +185,8 @@ pub(super) enum CheckRequest {
     Role {
         kind: RoleQuery,
         role: Role,
-        /// The same request as a health check that only servers with this role pass.
+        /// The same request in the form of a plain health check, which only servers with this role
+        /// pass.
         health: CheckKind,
     },
 }
@@ -248,7 +249,7 @@ impl Pool {
     }
 }
 
-/// A service. `None` stands for the default of `lb`.
+/// A service. If a field is `None`, the default of `lb` applies.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 pub(super) struct Service {
     #[serde(skip)]
@@ -257,17 +258,19 @@ pub(super) struct Service {
     #[serde(skip)]
     pub(super) line: usize,
     pub(super) listen: SocketAddr,
-    /// The last port, if the service has a port range that begins with the one of `listen`.
+    /// The last port of the range that begins at the port of `listen`. Without a range, both ports
+    /// are equal.
     #[serde(skip)]
     pub(super) last_port: u16,
-    /// `"same"`: connections go to the server port that is equal to the client's port.
+    /// `"same"`: the servers use the same port that the client connected to.
     pub(super) server_port: Option<&'static str>,
     pub(super) pool: String,
     pub(super) route: Route,
     pub(super) algorithm: Option<Algorithm>,
     #[serde(serialize_with = "duration")]
     pub(super) affinity: Option<Duration>,
-    /// With one server at a time: whether a preferred server takes over again after recovery.
+    /// For a service that uses one server at a time: whether a preferred server is used again after
+    /// it has recovered.
     pub(super) failback: Option<bool>,
     pub(super) mode: Option<Mode>,
     pub(super) max_connections: Option<u32>,
@@ -325,7 +328,7 @@ pub(super) struct Note {
     pub(super) line: usize,
     /// The directive.
     pub(super) directive: String,
-    /// What happens to it.
+    /// What happens to the directive.
     pub(super) reason: String,
     /// Whether clients or servers can notice the difference.
     pub(super) is_warning: bool,
@@ -356,12 +359,12 @@ impl Notes {
         self.add(line, directive.into(), reason.into(), true);
     }
 
-    pub(super) fn add(&mut self, line: usize, what: String, why: String, changes: bool) {
+    pub(super) fn add(&mut self, line: usize, directive: String, reason: String, is_warning: bool) {
         self.0.insert(Note {
             line,
-            directive: what,
-            reason: why,
-            is_warning: changes,
+            directive,
+            reason,
+            is_warning,
         });
     }
 

@@ -1,10 +1,10 @@
-//! Creates valid and unique names from those of another load balancer.
+//! Creates valid and unique names from the names in another load balancer's configuration.
 
 use std::collections::BTreeSet;
 
 use crate::config::{NAME_LENGTH_MAX, is_valid_name};
 
-/// The used names of one table.
+/// The names that are already in use for one kind of item, such as pools or the servers of a pool.
 #[derive(Debug, Default)]
 pub(super) struct Names(BTreeSet<String>);
 

@@ -60,8 +60,8 @@ pub(super) fn read(
         .iter()
         .map(|directive: &Directive| directive.line.number);
     source.sections.extend(lines);
-    let (blocks, common): (Vec<_>, Vec<_>) = stream.into_iter().partition(is_block);
-    for include in common
+    let (blocks, common_directives): (Vec<_>, Vec<_>) = stream.into_iter().partition(is_block);
+    for include in common_directives
         .iter()
         .filter(|directive| directive.name() == "include")
     {
@@ -75,7 +75,8 @@ pub(super) fn read(
         upstreams.insert(block.line.word(1).to_owned(), upstream);
     }
     let servers = blocks.iter().filter(|block| block.name() == "server");
-    let servers = servers.map(|block| ServerBlock::read(block, &common, &mut source.notes));
+    let servers =
+        servers.map(|block| ServerBlock::read(block, &common_directives, &mut source.notes));
     let servers: Vec<ServerBlock> = servers.collect();
     source.snat_addresses = read_source_addresses(&servers, &mut source.notes);
     let mut services = Names::default();
@@ -123,7 +124,7 @@ impl Upstream {
         let mut upstream = Self::new(name, block.line.number);
         let mut names = Names::default();
         for Directive { line, .. } in &block.block {
-            let chosen = match (
+            let algorithm = match (
                 line.lowercase_word(0).as_str(),
                 line.lowercase_word(1).as_str(),
             ) {
@@ -145,7 +146,7 @@ impl Upstream {
                     continue;
                 }
             };
-            upstream.algorithm = chosen;
+            upstream.algorithm = algorithm;
         }
         upstream.set_passive_checks(notes);
         upstream
@@ -178,15 +179,15 @@ impl Upstream {
         // nginx never excludes the only server. A pool with a backup gets no `observe` either,
         // because a single lost SYN would move its clients to the backup.
         let can_exclude_servers = servers.len() > 1 && !servers.iter().any(|server| server.backup);
-        let used = first.filter(|(max_fails, timeout)| {
+        let failure_limits = first.filter(|(max_fails, timeout)| {
             *max_fails > 0 && !timeout.is_zero() && can_exclude_servers
         });
         self.pool.check = Check {
             rise: Some(1),
-            observe: used.map(|_| Observe::Layer4),
-            error_limit: used.map(|(max_fails, _)| max_fails),
-            error_window: used.map(|(_, timeout)| timeout),
-            open_time: used.map(|(_, timeout)| timeout),
+            observe: failure_limits.map(|_| Observe::Layer4),
+            error_limit: failure_limits.map(|(max_fails, _)| max_fails),
+            error_window: failure_limits.map(|(_, timeout)| timeout),
+            open_time: failure_limits.map(|(_, timeout)| timeout),
             ..Check::default()
         };
         if can_exclude_servers && self.failures.iter().any(|other| Some(*other) != first) {
@@ -228,17 +229,17 @@ impl Upstream {
                 "slow_start" => {
                     self.pool.slow_start = parse_time(value).filter(|time| !time.is_zero());
                 }
-                // `lb` always resolves names again.
+                // `lb` resolves host names periodically even without this option.
                 "resolve" => {}
                 _ => line.warn(format!("`lb` does not support `{word}`"), notes),
             }
         }
-        // nginx accepts an address several times.
+        // nginx allows several servers with the same address, but `lb` does not. So merge them.
         let mut servers = self.pool.servers.iter_mut();
-        if let Some(same) = servers.find(|other| other.address == server.address) {
-            if same.backup != server.backup {
-                if same.backup {
-                    (same.backup, same.weight) = (false, server.weight);
+        if let Some(existing_server) = servers.find(|other| other.address == server.address) {
+            if existing_server.backup != server.backup {
+                if existing_server.backup {
+                    (existing_server.backup, existing_server.weight) = (false, server.weight);
                 }
                 return line.warn(
                     "the same address with and without `backup`: it is no backup",
@@ -246,16 +247,16 @@ impl Upstream {
                 );
             }
             let weight = |server: &Server| server.weight.unwrap_or(1);
-            same.weight = Some(weight(same).saturating_add(weight(&server)));
+            existing_server.weight = Some(weight(existing_server).saturating_add(weight(&server)));
             return line.info("the same address again: its weight was added", notes);
         }
-        let others = self.pool.servers.iter().map(|server| &server.address);
+        let other_addresses = self.pool.servers.iter().map(|server| &server.address);
         let reason = if is_local_socket(line.word(1)) || spec.is_loopback() {
             Some(LOOPBACK_SERVER)
         } else if line.word(1).contains('$') {
             Some("`lb` does not support variables")
         } else {
-            find_server_problem(&server.address, others)
+            find_server_problem(&server.address, other_addresses)
         };
         match reason {
             Some(reason) => line.warn(reason, notes),
@@ -268,8 +269,8 @@ impl Upstream {
     }
 }
 
-/// Returns true if a hash key only depends on the client's address. The port and the address that
-/// the client connects to are the same for all clients of a service.
+/// Returns true if a hash key only depends on the client's address. The key may also contain the
+/// destination address, port and protocol, because they are the same for all clients of a service.
 fn is_client_address(key: &str) -> bool {
     let names = key.split('$').skip(1).map(|text| {
         let end = text.find(|character: char| character != '_' && !character.is_alphanumeric());
@@ -292,7 +293,7 @@ struct ServerBlock {
     /// How many other servers are tried if a connection is refused. `None`: the default of `lb`.
     retries: Option<u8>,
     rules: OrderedRules,
-    /// The maximum of open connections of a client address.
+    /// The maximum number of open connections per client address.
     client_connections: Option<u32>,
     /// The source address of connections to the servers.
     source_address: Option<IpAddr>,
@@ -301,17 +302,17 @@ struct ServerBlock {
 }
 
 impl ServerBlock {
-    fn read(block: &Directive, common: &[Directive], notes: &mut Notes) -> Self {
+    fn read(block: &Directive, common_directives: &[Directive], notes: &mut Notes) -> Self {
         let mut server = Self {
             line: block.line.clone(),
             ..Self::default()
         };
         // A directive of the block replaces those with the same name that it would inherit.
-        let inherited = common.iter().filter(|outer| {
+        let inherited = common_directives.iter().filter(|outer| {
             let mut own = block.block.iter();
             !own.any(|own| inheritance_group(own) == inheritance_group(outer))
         });
-        let client_zones = client_zones(common);
+        let client_zones = client_zones(common_directives);
         for Directive { line, .. } in inherited.chain(&block.block) {
             match line.lowercase_word(0).as_str() {
                 "listen" => server.listen.push(line.clone()),
@@ -388,9 +389,9 @@ impl ServerBlock {
             source.notes.warn(self.line.number, &pool.name, reason);
             return Ok(());
         }
-        let has_name = |server: &Server| matches!(server.address.host, Host::Name(_));
+        let has_host_name = |server: &Server| matches!(server.address.host, Host::Name(_));
         if let Some(line) = &self.resolver
-            && pool.servers.iter().any(has_name)
+            && pool.servers.iter().any(has_host_name)
         {
             line.warn(OWN_NAME_SERVER, &mut source.notes);
         }
@@ -446,11 +447,11 @@ impl ServerBlock {
 fn read_source_addresses(servers: &[ServerBlock], notes: &mut Notes) -> Vec<IpAddr> {
     let addresses = servers.iter().filter_map(|server| server.source_address);
     let addresses: BTreeSet<IpAddr> = addresses.collect();
-    let other = servers.iter().find(|server| {
-        let mut others = addresses.iter();
-        others.any(|address| server.source_address != Some(*address))
+    let differing_server = servers.iter().find(|server| {
+        let mut source_addresses = addresses.iter();
+        source_addresses.any(|address| server.source_address != Some(*address))
     });
-    if let Some(server) = other {
+    if let Some(server) = differing_server {
         let reason = "all services use the same source addresses: those of all `proxy_bind`";
         server.line.warn(reason, notes);
     }
@@ -466,8 +467,8 @@ fn inheritance_group(directive: &Directive) -> String {
 }
 
 /// Returns the zones of `limit_conn_zone` that count the connections of a client address.
-fn client_zones(common: &[Directive]) -> BTreeSet<&str> {
-    let zones = common.iter().filter(|directive| {
+fn client_zones(common_directives: &[Directive]) -> BTreeSet<&str> {
+    let zones = common_directives.iter().filter(|directive| {
         directive.name() == "limit_conn_zone" && is_client_address(directive.line.word(1))
     });
     let zones = zones.filter_map(|zone| {

@@ -42,13 +42,13 @@ struct PoolKeys<'a> {
     servers: &'a [Server],
 }
 
-/// Returns the text, with a comment for each note.
+/// Returns the text of the `lb.toml`, with a comment for each note.
 pub(super) fn write(files: &Files, source: &SourceConfig, options: &ImportOptions) -> String {
     let name = files.describe().replace(char::is_control, "");
     let heading = format!(
         "# Converted from {name} by `lb import`. `!` marks what clients or servers notice.\n"
     );
-    let mut remaining: Vec<&Note> = source.notes.all().collect();
+    let mut remaining_notes: Vec<&Note> = source.notes.all().collect();
     let pools = source.pools.iter().map(|pool| pool.line);
     let services = source.services.iter().map(|service| service.line);
     let sections: Vec<usize> = pools.chain(services).collect();
@@ -56,7 +56,7 @@ pub(super) fn write(files: &Files, source: &SourceConfig, options: &ImportOption
         let section = source.section_of(note.line);
         section.is_some_and(|line| sections.contains(&line))
     };
-    let general_notes = remaining.extract_if(.., |note| !has_section(note));
+    let general_notes = remaining_notes.extract_if(.., |note| !has_section(note));
     let mut text = vec![heading + &format_notes(files, general_notes)];
     // Local clients do not need a network interface.
     let needs_interface = source.serves_remote_clients || !source.serves_local_clients;
@@ -78,13 +78,13 @@ pub(super) fn write(files: &Files, source: &SourceConfig, options: &ImportOption
     };
     text.push(format_sections("", &to_table(&keys)));
 
-    let mut notes_of = |line: usize| {
+    let mut take_section_notes = |line: usize| {
         let is_in_section = |note: &mut &Note| source.section_of(note.line) == Some(line);
-        format_notes(files, remaining.extract_if(.., is_in_section))
+        format_notes(files, remaining_notes.extract_if(.., is_in_section))
     };
     for pool in &source.pools {
         let name = format!("pool.{}", quote_key(&pool.name));
-        text.push(notes_of(pool.line) + &format_sections(&name, &pool_keys(pool)));
+        text.push(take_section_notes(pool.line) + &format_sections(&name, &pool_keys(pool)));
     }
     for service in &source.services {
         let name = format!("service.{}", quote_key(&service.name));
@@ -92,7 +92,7 @@ pub(super) fn write(files: &Files, source: &SourceConfig, options: &ImportOption
         if service.last_port != service.listen.port() {
             keys["listen"] = format!("{}-{}", service.listen, service.last_port).into();
         }
-        text.push(notes_of(service.line) + &format_sections(&name, &keys));
+        text.push(take_section_notes(service.line) + &format_sections(&name, &keys));
     }
     text.retain(|part| !part.is_empty());
     text.join("\n")
@@ -153,7 +153,7 @@ fn role_check(kind: &RoleQuery, check: &Check) -> (CheckKind, Table) {
             let replica = replica
                 .clone()
                 .unwrap_or_else(|| server.pattern(Role::Replica));
-            let end = server_protocols::any_of(&[leader.clone(), replica.clone()]);
+            let either_role = server_protocols::any_of(&[leader.clone(), replica.clone()]);
             let conditions = [("leader", leader), ("replica", replica)];
             let conditions = conditions.map(|(role, pattern)| {
                 let condition = to_table(&Condition::Contains(pattern));
@@ -161,7 +161,10 @@ fn role_check(kind: &RoleQuery, check: &Check) -> (CheckKind, Table) {
             });
             let send = send.clone();
             (
-                CheckKind::Tcp { send, expect: end },
+                CheckKind::Tcp {
+                    send,
+                    expect: either_role,
+                },
                 conditions.into_iter().collect(),
             )
         }
@@ -181,8 +184,9 @@ fn role_check(kind: &RoleQuery, check: &Check) -> (CheckKind, Table) {
     }
 }
 
-/// Returns the role of Patroni's servers. During a promotion, `/primary` returns 200 before
-/// PostgreSQL accepts writes. Only the role in the answer shows that.
+/// Returns the table `role` for servers that Patroni manages. During a promotion, `/primary`
+/// returns 200 before PostgreSQL accepts writes. Only the field `role` in the response shows
+/// whether the promotion has finished.
 fn patroni_role(leader: &str, replica: &str) -> Table {
     let mut roles = vec!["primary", "master"];
     if leader.starts_with("/leader") {

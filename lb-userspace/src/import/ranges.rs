@@ -11,7 +11,7 @@ const COUNT: RangeInclusive<u32> = 1..=1000;
 const WEIGHT_MAX: u32 = 256;
 const DAY: Duration = Duration::from_hours(24);
 
-/// Limits all values, and reports those that change.
+/// Clamps all values to their ranges, and adds a warning for each value that changes.
 pub(super) fn limit_values(source: &mut SourceConfig) {
     for pool in &mut source.pools {
         limit_pool(pool, &mut source.notes);
@@ -34,9 +34,13 @@ fn limit_pool(pool: &mut Pool, notes: &mut Notes) {
     limits.time("timeout", &mut check.timeout, &intervals);
     limits.number("fall", &mut check.fall, &COUNT);
     limits.number("error_limit", &mut check.error_limit, &COUNT);
-    let breaker = Duration::from_millis(100)..=DAY;
-    limits.time("error_window", &mut check.error_window, &breaker);
-    limits.time("open_time", &mut check.open_time, &breaker);
+    let circuit_breaker_times = Duration::from_millis(100)..=DAY;
+    limits.time(
+        "error_window",
+        &mut check.error_window,
+        &circuit_breaker_times,
+    );
+    limits.time("open_time", &mut check.open_time, &circuit_breaker_times);
     let slow_start = Duration::from_secs(1)..=Duration::from_hours(1);
     limits.time("slow_start", &mut pool.slow_start, &slow_start);
     for server in &mut pool.servers {
@@ -66,7 +70,7 @@ fn limit_service(service: &mut Service, notes: &mut Notes) {
     }
 }
 
-/// Divides large weights, so that the shares of the servers stay the same.
+/// Scales all weights down if one exceeds `WEIGHT_MAX`, so that the servers keep their shares.
 fn scale_weights(pool: &mut Pool) {
     let weights = pool.servers.iter().map(|server| server.weight.unwrap_or(1));
     let largest = weights.max().unwrap_or_default();

@@ -3,7 +3,8 @@
 use super::model::{CheckRequest, KnownServer, Role, RoleQuery};
 use crate::config::{CheckKind, Pattern, Regex, StatusRange};
 
-/// The port of Patroni's REST API. There, `/` returns 200 if the server is the primary.
+/// The port of Patroni's REST API. On this port, the path `/` returns 200 if the server is the
+/// primary.
 pub(super) const PATRONI_PORT: u16 = 8008;
 
 impl KnownServer {
@@ -77,7 +78,8 @@ pub(super) fn detect_role_by_path(path: &str, port: Option<u16>) -> Option<(Role
 }
 
 /// Detects checks for a role by what they send and expect: `INFO replication` for Redis, or
-/// `pg_is_in_recovery()` for PostgreSQL. `condition` is the pattern for all of `expected`.
+/// `pg_is_in_recovery()` for PostgreSQL. `condition` is the single pattern that combines all
+/// patterns in `expected`.
 pub(super) fn detect_role_by_exchange(
     send: &[u8],
     expected: &[Pattern],
@@ -203,8 +205,8 @@ pub(super) fn mysql_check(login: Option<MySqlLogin<'_>>) -> CheckRequest {
     let packet = [&length.to_le_bytes()[..3], b"\x01", &login].concat();
     let quit = b"\x01\0\0\0\x01";
     // The server's second packet: OK, or a request for another authentication method.
-    let accepted = r"(?s-u)[^\x00]\x00\x00\x02[\x00\xfe]";
-    tcp_exchange(&[&packet[..], quit].concat(), regex(accepted))
+    let accepted_pattern = r"(?s-u)[^\x00]\x00\x00\x02[\x00\xfe]";
+    tcp_exchange(&[&packet[..], quit].concat(), regex(accepted_pattern))
 }
 
 /// Returns a check for SMTP: the server's greeting.
@@ -283,7 +285,7 @@ mod tests {
     }
 
     #[test]
-    fn all_patterns_count_in_any_order() {
+    fn all_of_matches_patterns_in_any_order() {
         let bytes = |text: &str| Pattern::Bytes(text.into());
         let patterns = [bytes("a.b"), regex("^c|d").unwrap(), bytes("\n")];
         let all = all_of(&patterns).unwrap();

@@ -27,14 +27,15 @@ pub(super) struct Access {
 pub(super) enum AclTest {
     /// Always true.
     Always,
-    /// The client's address is in one of these prefixes. If the flag is true: in none of them.
+    /// The client's address is in one of these prefixes. If the flag is true, the test is negated.
     Source(Vec<IpNet>, bool),
     /// The client connected to one of these ports.
     Ports(Vec<u16>),
-    /// Exactly one server is available (if the flag is true: not exactly one). The route `leader`
-    /// ensures this.
+    /// Exactly one server is available, which the route `leader` ensures without a rule. If the
+    /// flag is true, the test is negated.
     OneLeader(bool),
-    /// The section has an available server (if the flag is true: it has none).
+    /// The section with this name has an available server. If the flag is true, the test is
+    /// negated.
     HasServer(String, bool),
     /// The client has more than this number of open connections.
     ConnectionsAbove(u32),
@@ -86,23 +87,23 @@ fn parse_term(proxy: &Proxy, words: &[String], unless: bool) -> Option<AclTest> 
                 .collect()
         }
     };
-    let first = tests.first()?.first()?.to_ascii_lowercase();
+    let first_fetch = tests.first()?.first()?.to_ascii_lowercase();
     let values = || {
         let pairs = tests.iter().flat_map(|words| words.windows(2));
-        // `-m int` is the default for numbers.
+        // Skip flags and the argument of `-m`. For numbers, `-m int` is the default anyway.
         let is_value = |pair: &&[String]| pair[0] != "-m" && !pair[1].starts_with('-');
         pairs.filter(is_value).map(|pair| &pair[1])
     };
     let is_single_fetch = tests.iter().all(|words| {
         let word = words.first().map(|word| word.to_ascii_lowercase());
-        word.as_deref() == Some(first.as_str())
+        word.as_deref() == Some(first_fetch.as_str())
     });
-    match first.split('(').next().unwrap_or_default() {
+    match first_fetch.split('(').next().unwrap_or_default() {
         "src" if is_single_fetch => {
-            let files = tests.iter().flatten().any(|word| word == "-f");
+            let uses_pattern_file = tests.iter().flatten().any(|word| word == "-f");
             let prefixes: Option<Vec<IpNet>> = values().map(|word| parse_prefix(word)).collect();
             prefixes
-                .filter(|prefixes| !files && !prefixes.is_empty())
+                .filter(|prefixes| !uses_pattern_file && !prefixes.is_empty())
                 .map(|prefixes| AclTest::Source(prefixes, is_negated))
         }
         "dst_port" if !is_negated && is_single_fetch => {
@@ -174,9 +175,9 @@ pub(super) fn read_access(
         source: SourceLimits::default(),
         tracking: None,
     };
-    let backend_of_frontend = Some(backend).filter(|backend| backend.line != frontend.line);
+    let separate_backend = Some(backend).filter(|backend| backend.line != frontend.line);
     let mut rule_sets = Vec::new();
-    for proxy in [Some(frontend), backend_of_frontend].into_iter().flatten() {
+    for proxy in [Some(frontend), separate_backend].into_iter().flatten() {
         for set in RULE_SETS {
             let rules = proxy.connection_rules.iter();
             let rules: Vec<Rule<'_>> = rules.filter_map(|line| Rule::parse(line, set)).collect();
@@ -203,7 +204,7 @@ struct Rule<'a> {
     line: &'a Line,
     /// The name that `tcp-request` has for the action.
     action: String,
-    /// The words from `if` or `unless`.
+    /// The rest of the line, starting with `if` or `unless`. Empty if there is no condition.
     condition: &'a [String],
 }
 
@@ -237,11 +238,13 @@ struct RuleReader<'a> {
 }
 
 impl<'a> RuleReader<'a> {
-    /// Returns the rules of a set for the client's address, and stores its limits in `source`.
+    /// Reads a rule set. Returns its rules about the client's address, and stores its connection
+    /// and rate limits in `self.source`.
     fn read_set(&mut self, proxy: &Proxy, set: &[Rule<'a>], notes: &mut Notes) -> OrderedRules {
         let mut rules = OrderedRules::default();
-        // `reject if !{ src … }`: only these clients can connect, unless a later rule rejects them.
-        let mut required: Option<Vec<IpNet>> = None;
+        // The prefixes of `reject if !{ src … }`. Only clients in these prefixes can connect, and a
+        // later rule can still reject them.
+        let mut required_prefixes: Option<Vec<IpNet>> = None;
         for (index, rule) in set.iter().enumerate() {
             let line = rule.line;
             if rule.action.starts_with("track-sc") && line.lowercase_word(3) == "src" {
@@ -265,14 +268,16 @@ impl<'a> RuleReader<'a> {
                 ("reject", Some(AclTest::Always)) => {
                     rules.add(None, false);
                 }
-                ("accept", Some(AclTest::Source(prefixes, false))) if required.is_none() => {
+                ("accept", Some(AclTest::Source(prefixes, false)))
+                    if required_prefixes.is_none() =>
+                {
                     rules.add_all(prefixes, true);
                 }
                 ("reject", Some(AclTest::Source(prefixes, false))) => {
                     rules.add_all(prefixes, false)
                 }
                 ("reject", Some(AclTest::Source(prefixes, true))) => {
-                    required = Some(match required {
+                    required_prefixes = Some(match required_prefixes {
                         Some(earlier) => intersect(&earlier, &prefixes),
                         None => prefixes,
                     });
@@ -301,8 +306,8 @@ impl<'a> RuleReader<'a> {
                 }
             }
         }
-        if let Some(required) = required {
-            rules.add_all(required, true);
+        if let Some(required_prefixes) = required_prefixes {
+            rules.add_all(required_prefixes, true);
             rules.add(None, false);
         }
         rules
@@ -324,12 +329,12 @@ impl<'a> RuleReader<'a> {
     }
 }
 
-/// Returns the prefixes of clients that are in a prefix of both lists.
+/// Returns the prefixes that cover exactly the addresses that are in both lists.
 fn intersect(first: &[IpNet], second: &[IpNet]) -> Vec<IpNet> {
     let in_any = |prefix: &&IpNet, list: &[IpNet]| list.iter().any(|other| other.contains(*prefix));
-    let of_first = first.iter().filter(|prefix| in_any(prefix, second));
-    let of_second = second.iter().filter(|prefix| in_any(prefix, first));
-    of_first.chain(of_second).copied().collect()
+    let from_first = first.iter().filter(|prefix| in_any(prefix, second));
+    let from_second = second.iter().filter(|prefix| in_any(prefix, first));
+    from_first.chain(from_second).copied().collect()
 }
 
 /// Returns the rate limit for `count` connections in `period`, or `None` if it is less than one per

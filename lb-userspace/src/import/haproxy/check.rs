@@ -22,7 +22,8 @@ pub(super) struct CheckLines {
     steps: Vec<Line>,
 }
 
-/// The ports of the servers, if all of them have the same ones.
+/// The ports that all servers of a pool share. A port is `None` if it is not set or differs between
+/// the servers.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct ServerPorts {
     /// The port for health checks.
@@ -193,8 +194,9 @@ fn split_connections(steps: &[Line], notes: &mut Notes) -> Vec<Connection> {
 }
 
 impl CheckSettings {
-    /// Sets the ports of a check with several connections. Returns the steps of the connection that
-    /// sends or expects something.
+    /// Selects the connection that `lb` uses for the check: the first one that sends or expects
+    /// something, or else the very first one. Stores its port and TLS setting, and returns its
+    /// steps.
     fn select_connection(
         &mut self,
         connections: Vec<Connection>,
@@ -255,22 +257,22 @@ fn http_check(kind: &Line, steps: &[Line], ports: ServerPorts, notes: &mut Notes
     let mut settings = CheckSettings::default();
     let connections = split_connections(steps, notes);
     let steps = settings.select_connection(connections, ports, notes);
-    let sends = steps.iter().filter(|step| is_send(step)).count();
+    let send_count = steps.iter().filter(|step| is_send(step)).count();
     for step in &steps {
         if !is_send(step) {
-            request.take_expect(step, notes);
+            request.read_expect_step(step, notes);
             continue;
         }
-        if sends > 1 {
+        if send_count > 1 {
             step.warn("a check has a single request: the last one is used", notes);
         }
-        request.take_send(step, notes);
+        request.read_send_step(step, notes);
     }
     settings.headers = std::mem::take(&mut request.headers);
     let is_reserved = |name: &str| {
         RESERVED_HEADERS
             .iter()
-            .any(|is_reserved| name.eq_ignore_ascii_case(is_reserved))
+            .any(|reserved| name.eq_ignore_ascii_case(reserved))
     };
     settings.headers.retain(|name, _| !is_reserved(name));
     settings.request = request.into_request(kind, settings.port.or(ports.check), notes);
@@ -295,7 +297,7 @@ fn is_send(step: &Line) -> bool {
 }
 
 impl Request {
-    fn take_send(&mut self, step: &Line, notes: &mut Notes) {
+    fn read_send_step(&mut self, step: &Line, notes: &mut Notes) {
         let mut words = step.words_from(2).iter();
         while let Some(word) = words.next() {
             let mut value = || words.next().cloned().unwrap_or_default();
@@ -315,7 +317,7 @@ impl Request {
         }
     }
 
-    fn take_expect(&mut self, step: &Line, notes: &mut Notes) {
+    fn read_expect_step(&mut self, step: &Line, notes: &mut Notes) {
         let Some((is_negated, kind, pattern)) = parse_expect(step) else {
             return step.warn(UNKNOWN_EXPECTATION, notes);
         };
@@ -422,13 +424,13 @@ fn tcp_check(steps: &[Line], ports: ServerPorts, notes: &mut Notes) -> CheckSett
     let mut settings = CheckSettings::default();
     let connections = split_connections(steps, notes);
     let steps = settings.select_connection(connections, ports, notes);
-    let mut sent = Vec::new();
+    let mut sent_bytes = Vec::new();
     // The expectations for each answer.
     let mut answers: Vec<Vec<Pattern>> = Vec::new();
     let mut is_new_answer = true;
     for step in &steps {
         match step.lowercase_word(1).as_str() {
-            "send" | "send-lf" => sent.extend(decode_bytes(step.word(2))),
+            "send" | "send-lf" => sent_bytes.extend(decode_bytes(step.word(2))),
             "expect" => {
                 let expected = parse_expect(step).filter(|(is_negated, ..)| !is_negated);
                 match expected.and_then(|(_, kind, pattern)| parse_pattern(&kind, &pattern)) {
@@ -440,14 +442,14 @@ fn tcp_check(steps: &[Line], ports: ServerPorts, notes: &mut Notes) -> CheckSett
                 }
             }
             _ => match parse_hex(step.word(2)) {
-                Ok(bytes) => sent.extend(bytes),
+                Ok(bytes) => sent_bytes.extend(bytes),
                 Err(_) => step.warn("these are not hexadecimal digits", notes),
             },
         }
         is_new_answer = is_send(step);
     }
     let expected = answers.concat();
-    let answers: Option<Vec<Pattern>> = (0..).zip(&answers).map(whole_answer).collect();
+    let answers: Option<Vec<Pattern>> = (0..).zip(&answers).map(pattern_for_answer).collect();
     let Some(condition) = answers
         .as_ref()
         .and_then(|all| server_protocols::in_order(all))
@@ -456,15 +458,18 @@ fn tcp_check(steps: &[Line], ports: ServerPorts, notes: &mut Notes) -> CheckSett
         return settings;
     };
     let is_pipelined = answers.is_some_and(|answers| answers.len() > 1);
-    if let (true, Some(last)) = (is_pipelined && !accepts_pipelining(&sent), steps.last()) {
+    if let (true, Some(last)) = (
+        is_pipelined && !accepts_pipelining(&sent_bytes),
+        steps.last(),
+    ) {
         let reason = "all requests are sent at once, and the responses are tested together";
         notes.warn(last.number, "several requests of `tcp-check`", reason);
     }
     let port = settings.port.or(ports.check);
-    let role = server_protocols::detect_role_by_exchange(&sent, &expected, &condition)
-        .or_else(|| detect_role_by_http_text(&sent, &condition, port));
+    let role = server_protocols::detect_role_by_exchange(&sent_bytes, &expected, &condition)
+        .or_else(|| detect_role_by_http_text(&sent_bytes, &condition, port));
     let health = CheckKind::Tcp {
-        send: sent,
+        send: sent_bytes,
         expect: Some(condition),
     };
     settings.request = match role {
@@ -476,14 +481,14 @@ fn tcp_check(steps: &[Line], ports: ServerPorts, notes: &mut Notes) -> CheckSett
 
 /// Returns the pattern for answer number `index`. Removes `^` for all answers but the first,
 /// because `lb` matches the concatenated answers.
-fn whole_answer((index, expected): (usize, &Vec<Pattern>)) -> Option<Pattern> {
-    let without_start = |pattern: &Pattern| match pattern {
+fn pattern_for_answer((index, expected): (usize, &Vec<Pattern>)) -> Option<Pattern> {
+    let without_start_anchor = |pattern: &Pattern| match pattern {
         Pattern::Regex(regex) if index > 0 => {
             server_protocols::regex(regex.as_str().trim_start_matches('^'))
         }
         _ => Some(pattern.clone()),
     };
-    let expected: Option<Vec<Pattern>> = expected.iter().map(without_start).collect();
+    let expected: Option<Vec<Pattern>> = expected.iter().map(without_start_anchor).collect();
     server_protocols::all_of(&expected?)
 }
 
@@ -519,7 +524,8 @@ fn detect_role_by_http_text(
     server_protocols::detect_role_by_path(path, port)
 }
 
-/// Converts an external check script. A check for the primary of MongoDB needs no script.
+/// Converts an external check script. If the script's name suggests that it looks for the primary
+/// of MongoDB, returns the equivalent role check. Otherwise, returns a plain connection check.
 fn external_check(kind: &Line, steps: &[Line], notes: &mut Notes) -> CheckRequest {
     let command = steps
         .iter()

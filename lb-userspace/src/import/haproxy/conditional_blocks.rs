@@ -8,9 +8,9 @@ pub(super) struct ConditionalBlocks(Vec<Block>);
 enum Block {
     /// The current branch is active.
     Active,
-    /// No branch was active so far. A later one can be.
+    /// No branch was active so far. A later branch can still become active.
     NoMatchYet,
-    /// Another branch was active. All later ones are ignored.
+    /// An earlier branch was active. All remaining branches are ignored.
     Done,
 }
 
@@ -68,11 +68,11 @@ fn evaluate(condition: &str, variable: &dyn Fn(&str) -> Option<String>) -> Optio
     };
     let mut is_true = false;
     for part in condition.split("||") {
-        let mut all = true;
+        let mut all_terms_are_true = true;
         for part in part.split("&&") {
-            all &= term(part);
+            all_terms_are_true &= term(part);
         }
-        is_true |= all;
+        is_true |= all_terms_are_true;
     }
     (!has_unknown_term).then_some(is_true)
 }
@@ -94,14 +94,14 @@ fn evaluate_term(term: &str, variable: &dyn Fn(&str) -> Option<String>) -> Optio
             super::quoting::split_words(text, &|name| Some(variable(name).unwrap_or_default()));
         words.map(|words| words.concat()).unwrap_or_default()
     };
-    let pair = || {
+    let arguments_are_equal = || {
         let (first, second) = arguments.split_once(',')?;
         Some(text(first) == text(second))
     };
     match function.trim() {
         "defined" => Some(variable(arguments.trim()).is_some()),
-        "streq" => pair(),
-        "strneq" => pair().map(|is_equal| !is_equal),
+        "streq" => arguments_are_equal(),
+        "strneq" => arguments_are_equal().map(|is_equal| !is_equal),
         // The file is in use, so assume a current version with all features.
         "version_atleast" | "feature" | "openssl_version_atleast" => Some(true),
         "version_before" | "openssl_version_before" => Some(false),
@@ -133,16 +133,16 @@ mod tests {
     #[test]
     fn only_one_branch_is_active() {
         let mut blocks = ConditionalBlocks::default();
-        let none = |_: &str| None;
-        let mut counts = |line: &str| {
-            blocks.process_line(line, &none);
+        let no_variables = |_: &str| None;
+        let mut is_active_after = |line: &str| {
+            blocks.process_line(line, &no_variables);
             blocks.is_active()
         };
-        assert!(!counts(".if false"));
-        assert!(!counts(".if true"));
-        assert!(!counts(".endif"));
-        assert!(counts(".elif true"));
-        assert!(!counts(".else"));
-        assert!(counts(".endif"));
+        assert!(!is_active_after(".if false"));
+        assert!(!is_active_after(".if true"));
+        assert!(!is_active_after(".endif"));
+        assert!(is_active_after(".elif true"));
+        assert!(!is_active_after(".else"));
+        assert!(is_active_after(".endif"));
     }
 }

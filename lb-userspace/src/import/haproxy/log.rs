@@ -30,11 +30,11 @@ pub(super) fn read_log(global: &[Line], proxies: &[Proxy], notes: &mut Notes) ->
     let found = lines.find_map(|line| Some((line.number, parse_log_line(&line)?)));
     let used_line = found.as_ref().map(|(number, _)| *number);
     let proxy_lines = proxies.iter().flat_map(|proxy| &proxy.logs);
-    let others = global
+    let all_log_lines = global
         .iter()
         .chain(proxy_lines)
         .filter(|line| !is_global(line));
-    for line in others.filter(|line| Some(line.number) != used_line) {
+    for line in all_log_lines.filter(|line| Some(line.number) != used_line) {
         line.report_omitted(&GENERAL, notes);
     }
     if found.is_none() {
@@ -46,7 +46,7 @@ pub(super) fn read_log(global: &[Line], proxies: &[Proxy], notes: &mut Notes) ->
     found.map(|(_, log)| log)
 }
 
-/// Returns true for `log global`, which stands for the `log` lines of the section `global`.
+/// Returns true for `log global`, which refers to the `log` lines of the section `global`.
 fn is_global(line: &Line) -> bool {
     line.lowercase_word(1) == "global"
 }
@@ -74,7 +74,7 @@ fn parse_log_line(line: &Line) -> Option<Log> {
     let output = parse_log_target(line.word(1))?;
     includes_connections.then_some(Log {
         connections: LoggedConnections::All,
-        // Syslog servers get RFC 3164 from HAProxy by default.
+        // By default, HAProxy sends the format of RFC 3164 to syslog servers.
         header: match output {
             LogOutput::RemoteSyslog(_) if format != "rfc5424" => LineHeader::Rfc3164,
             _ => LineHeader::Default,
@@ -92,7 +92,7 @@ fn parse_log_target(target: &str) -> Option<LogOutput> {
         _ => {}
     }
     let spec = AddressSpec::parse(target.strip_prefix("udp@").unwrap_or(target));
-    // An IPv6 address may contain colons, but no port.
+    // If the whole target is an IP address, it has no port, even if it contains colons (IPv6).
     let ip_address = target.parse::<IpAddr>().ok();
     let address = match spec.host.as_str() {
         "localhost" => Some(Ipv4Addr::LOCALHOST.into()),
@@ -119,24 +119,36 @@ mod tests {
                 inherited: false,
             })
         };
-        let found = |text: &str| parse(text).map(|log| (log.output, log.facility));
-        let host = LogOutput::Syslog("/dev/log".into());
-        assert_eq!(found("log /dev/log local1"), Some((host, Facility::Local1)));
-        assert_eq!(found("log /dev/log local1 notice"), None);
+        let output_and_facility = |text: &str| parse(text).map(|log| (log.output, log.facility));
+        let local_syslog = LogOutput::Syslog("/dev/log".into());
+        assert_eq!(
+            output_and_facility("log /dev/log local1"),
+            Some((local_syslog, Facility::Local1))
+        );
+        assert_eq!(output_and_facility("log /dev/log local1 notice"), None);
         let remote_syslog = |address: &str| {
             let address = address.parse().unwrap();
             Some((LogOutput::RemoteSyslog(address), Facility::Local0))
         };
-        let long = "log 10.0.0.9 len 4096 format rfc5424 local0 info";
-        assert_eq!(found(long), remote_syslog("10.0.0.9:514"));
-        assert_eq!(parse(long).unwrap().header, LineHeader::Default);
-        let short = parse("log 10.0.0.9 local0").unwrap();
-        assert_eq!(short.header, LineHeader::Rfc3164);
+        let line_with_options = "log 10.0.0.9 len 4096 format rfc5424 local0 info";
         assert_eq!(
-            found("log 10.0.0.9:5514 local0"),
+            output_and_facility(line_with_options),
+            remote_syslog("10.0.0.9:514")
+        );
+        assert_eq!(
+            parse(line_with_options).unwrap().header,
+            LineHeader::Default
+        );
+        let default_log = parse("log 10.0.0.9 local0").unwrap();
+        assert_eq!(default_log.header, LineHeader::Rfc3164);
+        assert_eq!(
+            output_and_facility("log 10.0.0.9:5514 local0"),
             remote_syslog("10.0.0.9:5514")
         );
-        assert_eq!(found("log fd00::9 local0"), remote_syslog("[fd00::9]:514"));
-        assert_eq!(found("log ring@errors local0"), None);
+        assert_eq!(
+            output_and_facility("log fd00::9 local0"),
+            remote_syslog("[fd00::9]:514")
+        );
+        assert_eq!(output_and_facility("log ring@errors local0"), None);
     }
 }

@@ -31,7 +31,7 @@ pub(super) fn read(text: &str, options: &ImportOptions) -> Result<SourceConfig, 
     let mut source = SourceConfig::default();
     let sections = sections::read(text, &options.variables, &mut source.notes);
     source.sections = sections.iter().map(|section| section.line).collect();
-    let files = BaseDirectories::from_sections(&sections);
+    let base_directories = BaseDirectories::from_sections(&sections);
     let mut global = GlobalLines::default();
     let mut proxies = Vec::new();
     for section in &sections {
@@ -39,7 +39,7 @@ pub(super) fn read(text: &str, options: &ImportOptions) -> Result<SourceConfig, 
             Kind::Global => read_global(section, &mut global, &mut source),
             // These lines are reported in the sections that inherit them.
             Kind::Defaults => {}
-            // These sections are reported if servers use them.
+            // `report_name_servers` reports a `resolvers` section if a server uses it.
             Kind::Other if has_name_servers(section) => {}
             Kind::Other => {
                 let reason = "applies only to HAProxy itself";
@@ -53,7 +53,7 @@ pub(super) fn read(text: &str, options: &ImportOptions) -> Result<SourceConfig, 
                 source.notes.info(section.line, name, reason);
             }
             Kind::Frontend | Kind::Backend | Kind::Listen => {
-                proxies.push(Proxy::read(section, &files, &mut source.notes));
+                proxies.push(Proxy::read(section, &base_directories, &mut source.notes));
             }
         }
     }
@@ -115,17 +115,18 @@ fn has_name_servers(section: &Section) -> bool {
     lines.any(|line| line.lowercase_word(0) == "nameserver")
 }
 
-/// Reports name servers that the host may not use.
+/// Warns about `resolvers` sections that servers use. `lb` uses the name servers of the host, which
+/// may be different ones.
 fn report_name_servers(sections: &[Section], proxies: &[Proxy], source: &mut SourceConfig) {
     let servers = proxies.iter().flat_map(|proxy| &proxy.servers);
-    let named_servers = servers.filter(|server| matches!(server.host, Host::Name(_)));
-    let used: BTreeSet<&str> = named_servers
+    let servers_with_host_name = servers.filter(|server| matches!(server.host, Host::Name(_)));
+    let used_resolvers: BTreeSet<&str> = servers_with_host_name
         .filter_map(|server| server.options.resolvers.as_deref())
         .collect();
     for section in sections {
         if section.kind == Kind::Other
             && has_name_servers(section)
-            && used.contains(section.name.as_str())
+            && used_resolvers.contains(section.name.as_str())
         {
             let name = format!("resolvers {}", section.name);
             source.notes.warn(section.line, name, OWN_NAME_SERVER);

@@ -20,8 +20,8 @@ const INTERVALS: RangeInclusive<Duration> = Duration::from_millis(10)..=Duration
 /// The values for `rise`, `fall` and `error_limit` that `lb` accepts.
 const COUNTS: RangeInclusive<u32> = 1..=1000;
 
-/// Creates the pool `name` for clients that connect to port `listen`. Servers without a port get
-/// this port.
+/// Creates the pool `name` for clients that connect to port `listen`. Servers without their own
+/// port use the port `listen`.
 pub(super) fn build_pool(proxy: &Proxy, name: String, listen: u16, notes: &mut Notes) -> Pool {
     let mut pool = Pool {
         name,
@@ -47,7 +47,7 @@ pub(super) fn build_pool(proxy: &Proxy, name: String, listen: u16, notes: &mut N
     }
     set_check_times(proxy, &usable_servers, &mut pool, notes);
     let pool_interval = pool.check.interval.unwrap_or(CheckDefaults::INTERVAL);
-    // A server has a threshold of its own if it differs from that of the pool.
+    // A server only gets its own `rise` or `fall` if the value differs from the pool's value.
     let own_threshold = |server: Option<u32>, pool: Option<u32>, default| {
         (server != pool).then_some(server.unwrap_or(default))
     };
@@ -92,8 +92,8 @@ fn find_usable_servers<'a>(
             host: server.host.clone(),
             port: server.port.for_listener(listen).unwrap_or_default(),
         };
-        let others = usable_servers.iter().map(|(_, address)| address);
-        match find_server_problem(&address, others) {
+        let other_addresses = usable_servers.iter().map(|(_, address)| address);
+        match find_server_problem(&address, other_addresses) {
             None => usable_servers.push((server, address)),
             Some(why) => notes.warn(server.line, server.summary.clone(), why),
         }
@@ -108,7 +108,7 @@ pub(super) fn add_fallback(pool: &mut Pool, fallback: &Pool) -> bool {
         let servers = pool.servers.iter();
         servers.map(|server| server.address.to_string()).collect()
     };
-    let (own, others) = (addresses(pool), addresses(fallback));
+    let (own_addresses, fallback_addresses) = (addresses(pool), addresses(fallback));
     if let CheckRequest::Role { kind, role, .. } = &mut pool.check.request {
         // The route `replicas-first` uses the leader if there is no replica.
         if let CheckRequest::Role { kind: other, .. } = &fallback.check.request
@@ -116,14 +116,15 @@ pub(super) fn add_fallback(pool: &mut Pool, fallback: &Pool) -> bool {
         {
             *kind = merged;
         }
-        return *role == Role::Replica && own == others;
+        return *role == Role::Replica && own_addresses == fallback_addresses;
     }
     let backups = fallback.servers.iter().cloned();
     let backups = backups.map(|server| model::Server {
         backup: true,
         ..server
     });
-    let is_possible = pool.check == fallback.check && own.is_disjoint(&others);
+    let is_possible =
+        pool.check == fallback.check && own_addresses.is_disjoint(&fallback_addresses);
     if is_possible {
         let mut names = Names::default();
         pool.servers.extend(backups);
@@ -134,7 +135,7 @@ pub(super) fn add_fallback(pool: &mut Pool, fallback: &Pool) -> bool {
     is_possible
 }
 
-/// Returns the port of all servers, or `None` if they have different ones.
+/// Returns the port that all servers share, or `None` if their ports differ.
 fn common_port(
     servers: &[(&Server, ServerAddress)],
     port: impl Fn(&Server) -> Option<u16>,
@@ -177,7 +178,8 @@ fn set_check(
     settings.port
 }
 
-/// Sets the TLS settings of the check. `is_required`: the section enables TLS for all servers.
+/// Sets the TLS settings of the check. `is_required` is true if the section enables TLS for the
+/// checks of all servers.
 fn set_check_tls(
     is_required: bool,
     usable_servers: &[(&Server, ServerAddress)],
@@ -219,8 +221,9 @@ fn set_check_tls(
     }
 }
 
-/// Returns the value of `verifyhost` for all servers. `{name}` stands for the name of the server.
-/// Returns `None` if there is no such value.
+/// Returns one `tls.server_name` that yields the `verifyhost` of every server. It can contain
+/// `{name}` as a placeholder for the server's name. Returns `Some(None)` if no server has a
+/// `verifyhost`, and `None` if no single value fits all servers.
 fn common_name(names: &[String], certificate_names: &[Option<String>]) -> Option<Option<String>> {
     let first = certificate_names.first()?;
     if certificate_names.iter().all(|name| name == first) {
@@ -248,7 +251,8 @@ fn set_check_times(
         return;
     };
     let options = &first.options;
-    // A server can have a shorter interval than its pool, and then also a shorter `fast_interval`.
+    // The pool gets the longest interval of its servers. A server can override it with a shorter
+    // interval, which also shortens that server's `fast_interval`.
     let servers = usable_servers.iter();
     let interval = servers.map(|(server, _)| interval(server, notes)).max();
     let interval = interval.unwrap_or_default();
@@ -308,7 +312,8 @@ fn set_check_times(
     }
 }
 
-/// Converts `observe` if the server has `on-error mark-down`. Otherwise, the health checks decide.
+/// Converts `observe` if the server has `on-error mark-down`. Without this option, only health
+/// checks change the state of the server.
 fn set_circuit_breaker(server: &Server, check: &mut Check, notes: &mut Notes) {
     let options = &server.options;
     if !options.observe {
@@ -323,7 +328,8 @@ fn set_circuit_breaker(server: &Server, check: &mut Check, notes: &mut Notes) {
     let limit = options.error_limit.unwrap_or(default);
     check.observe = Some(Observe::Layer4);
     check.error_limit = Some(clamp_count(server, "error-limit", limit, notes));
-    // HAProxy uses the server again after `rise` checks.
+    // HAProxy uses the server again after `rise` checks, without a waiting time. So use the
+    // shortest `open_time` that `lb` accepts.
     check.open_time = Some(Duration::from_millis(100));
     let reason = "HAProxy counts consecutive errors, and `lb` those within 10 s, even if other \
                   connections succeed";
@@ -340,7 +346,8 @@ fn interval(server: &Server, notes: &mut Notes) -> Duration {
     )
 }
 
-/// Returns `rise` and `fall`. `None`: the default, which HAProxy and `lb` share.
+/// Returns `rise` and `fall`. A value is `None` if it equals the default, which is the same in
+/// HAProxy and `lb`.
 fn thresholds(server: &Server, notes: &mut Notes) -> (Option<u32>, Option<u32>) {
     let mut threshold = |key, count: Option<u32>, default| {
         let count = count.map(|count| clamp_count(server, key, count, notes));
@@ -352,7 +359,7 @@ fn thresholds(server: &Server, notes: &mut Notes) -> (Option<u32>, Option<u32>) 
     )
 }
 
-/// Returns the closest time that `lb` accepts. Reports a change.
+/// Returns the closest time that `lb` accepts, and adds a warning if it differs from `time`.
 fn clamp_time(server: &Server, key: &str, time: Duration, notes: &mut Notes) -> Duration {
     let used = time.clamp(*INTERVALS.start(), *INTERVALS.end());
     if used != time {
@@ -361,7 +368,7 @@ fn clamp_time(server: &Server, key: &str, time: Duration, notes: &mut Notes) -> 
     used
 }
 
-/// Returns the closest number that `lb` accepts. Reports a change.
+/// Returns the closest number that `lb` accepts, and adds a warning if it differs from `count`.
 fn clamp_count(server: &Server, key: &str, count: u32, notes: &mut Notes) -> u32 {
     let used = count.clamp(*COUNTS.start(), *COUNTS.end());
     if used != count {

@@ -56,8 +56,8 @@ pub(super) struct Proxy {
 /// Session persistence of `stick` lines.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum Stickiness {
-    /// A client address keeps its server. `table` is the section with the `stick-table`. `None`:
-    /// this section.
+    /// A client address keeps its server. `table` is the section with the `stick-table`. If it is
+    /// `None`, the table is in the section of the `stick` line.
     Source { table: Option<String> },
     /// All clients use the same server.
     AllClients,
@@ -155,8 +155,8 @@ impl Proxy {
             ("srvtimeout", _) => self.timeouts[1] = read_time(line, 1, notes),
             ("contimeout", _) => self.connect_timeout = read_time(line, 1, notes),
             ("stick-table", _) => self.stick_table = Some(StickTable::read(line, notes)),
-            ("source", _) => self.take_source(line, notes),
-            ("stick", _) => self.take_stick(line, notes),
+            ("source", _) => self.read_source(line, notes),
+            ("stick", _) => self.read_stick(line, notes),
             // `no …` reverts an earlier line, for example one of a `defaults` section.
             ("no", "option") if line.lowercase_word(2) == "allbackups" => self.all_backups = false,
             ("no", "log") => self.logs.clear(),
@@ -167,7 +167,7 @@ impl Proxy {
         }
     }
 
-    fn take_source(&mut self, line: &Line, notes: &mut Notes) {
+    fn read_source(&mut self, line: &Line, notes: &mut Notes) {
         let spec = AddressSpec::parse(line.word(1));
         let address = spec.address().or(line.word(1).parse().ok());
         self.source = address.filter(|_| !spec.is_any());
@@ -186,8 +186,8 @@ impl Proxy {
         }
     }
 
-    fn take_stick(&mut self, line: &Line, notes: &mut Notes) {
-        // `stick on src`, `stick match src` and `stick store-request src`.
+    fn read_stick(&mut self, line: &Line, notes: &mut Notes) {
+        // The line is `stick on src`, `stick match src` or `stick store-request src`.
         if line
             .word_after("if")
             .or(line.word_after("unless"))
@@ -208,8 +208,8 @@ impl Proxy {
     }
 
     /// Returns the idle timeout of connections: `timeout tunnel`, or else the shorter one of
-    /// `timeout client` and `timeout server`. If there is none, or it is 0, connections get the
-    /// longest timeout that `lb` supports.
+    /// `timeout client` and `timeout server`. If no timeout is set, or all are 0, connections get
+    /// the longest timeout that `lb` supports.
     pub(super) fn idle_timeout(&self, backend: &Self, notes: &mut Notes) -> Duration {
         const LONGEST: Duration = Duration::from_hours(168);
         let nonzero = |time: Option<Duration>| time.filter(|time| !time.is_zero());
@@ -250,7 +250,7 @@ impl StickTable {
     }
 }
 
-/// Returns the duration at `index`, and reports an invalid one.
+/// Parses the word at `index` as a duration. Adds a warning if it is invalid.
 fn read_time(line: &Line, index: usize, notes: &mut Notes) -> Option<Duration> {
     let time = parse_time(line.word(index));
     if time.is_none() {

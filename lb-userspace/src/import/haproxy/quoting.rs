@@ -3,8 +3,8 @@
 use std::iter::Peekable;
 use std::str::Chars;
 
-/// A word is a string, but `\xHH` can stand for any byte. The byte 0x80 + n is stored as the
-/// character `HIGH_BYTES` + n, which is in a private range of Unicode.
+/// A word is a string, but `\xHH` can encode any byte, even one that is not valid UTF-8. The byte
+/// 0x80 + n is stored as the character `HIGH_BYTES` + n, which is in a private range of Unicode.
 const HIGH_BYTES: u32 = 0xf780;
 
 /// Splits a line into words. `variable` returns the value of an environment variable. Variables are
@@ -65,7 +65,7 @@ pub(super) fn split_words(
     Ok(words)
 }
 
-/// Returns the text with the values of its variables.
+/// Returns the text with each variable replaced by its value.
 fn expand_variables(
     text: &str,
     variable: &dyn Fn(&str) -> Option<String>,
@@ -200,14 +200,14 @@ mod tests {
 
     #[test]
     fn invalid_lines_are_rejected_with_a_reason() {
-        let none = |_: &str| None;
+        let no_variables = |_: &str| None;
         for (line, reason) in [
             ("a \"b", "a quote \""),
             ("a 'b", "a quote '"),
             ("bind ${HOST}", "the environment variable HOST"),
             ("a \"${HOST", "a ${"),
         ] {
-            let error = split_words(line, &none).unwrap_err();
+            let error = split_words(line, &no_variables).unwrap_err();
             assert!(error.contains(reason), "{error}");
         }
     }

@@ -122,7 +122,7 @@ fn split_sections(
 
 fn apply_defaults(sections: Vec<Section>) -> Vec<Section> {
     let mut defaults: Vec<Section> = Vec::new();
-    let mut resolved = Vec::new();
+    let mut resolved_sections = Vec::new();
     for mut section in sections {
         let name_after_from = |words: &[String]| {
             let at = words.iter().position(|word| word == "from")?;
@@ -149,9 +149,9 @@ fn apply_defaults(sections: Vec<Section>) -> Vec<Section> {
         if section.kind == Kind::Defaults {
             defaults.push(section.clone());
         }
-        resolved.push(section);
+        resolved_sections.push(section);
     }
-    resolved
+    resolved_sections
 }
 
 #[cfg(test)]

@@ -47,7 +47,7 @@ pub(super) struct ServerOptions {
     pub(super) tls: Tls,
     /// `track SECTION/SERVER`: the server has no check of its own.
     pub(super) track: Option<String>,
-    /// The section with the name servers.
+    /// The name of the `resolvers` section that resolves the server's host name.
     pub(super) resolvers: Option<String>,
     pub(super) files: BaseDirectories,
 }
@@ -94,7 +94,7 @@ pub(super) struct Server {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Port {
     Fixed(u16),
-    /// The client's port plus this offset.
+    /// The port that the client connected to, plus this offset.
     Offset(i32),
 }
 
@@ -125,7 +125,8 @@ impl ServerOptions {
         }
     }
 
-    /// Reads the options of a line, beginning with word `from`. They replace earlier ones.
+    /// Reads the options of a line, beginning with word `from`. They override options that were set
+    /// before.
     pub(super) fn add_words(&mut self, line: &Line, from: usize, notes: &mut Notes) {
         let mut index = from;
         while index < line.words.len() {
@@ -135,17 +136,19 @@ impl ServerOptions {
                 index += 2;
                 continue;
             }
-            let known = self.set_flag(&key) || {
+            let is_known = self.set_flag(&key) || {
                 index += usize::from(!is_flag(&key));
                 self.set_value(&key, value)
             };
-            if !known {
+            if !is_known {
                 report_option(line, &key, notes);
             }
             index += 1;
         }
     }
 
+    /// Sets an option without a value. Returns false if `key` is not such an option, or has to be
+    /// reported.
     fn set_flag(&mut self, key: &str) -> bool {
         match key {
             "ssl" => {
@@ -218,7 +221,7 @@ fn file_reference(base: &Path, name: &str) -> FileReference {
     }
 }
 
-/// Returns true if an option without an equivalent has no value.
+/// Returns true if `key` is an option that `lb` does not convert and that takes no value.
 fn is_flag(key: &str) -> bool {
     let prefixes = ["no-", "force-", "send-proxy", "check-send-proxy"];
     let flags = [
@@ -241,8 +244,13 @@ fn report_option(line: &Line, key: &str, notes: &mut Notes) {
             notes.warn(line.number, directive, "its value is not valid");
         }
         Some(row) => {
-            let changes = row.effect == Effect::ChangesBehavior;
-            notes.add(line.number, directive, row.remark.to_owned(), changes);
+            let changes_behavior = row.effect == Effect::ChangesBehavior;
+            notes.add(
+                line.number,
+                directive,
+                row.remark.to_owned(),
+                changes_behavior,
+            );
         }
         None => notes.warn(
             line.number,
@@ -272,7 +280,7 @@ impl Server {
     pub(super) fn read(line: &Line, defaults: &ServerOptions, notes: &mut Notes) -> Option<Self> {
         let mut options = defaults.clone();
         options.add_words(line, 3, notes);
-        Self::at(line, line.word(1), line.word(2), options, notes)
+        Self::from_address(line, line.word(1), line.word(2), options, notes)
     }
 
     /// Reads `server-template PREFIX COUNT ADDRESS …`.
@@ -284,10 +292,10 @@ impl Server {
         let mut options = defaults.clone();
         options.add_words(line, 4, notes);
         let name = format!("{}1", line.word(1));
-        Self::at(line, &name, line.word(3), options, notes)
+        Self::from_address(line, &name, line.word(3), options, notes)
     }
 
-    fn at(
+    fn from_address(
         line: &Line,
         name: &str,
         address: &str,

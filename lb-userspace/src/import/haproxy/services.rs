@@ -32,8 +32,8 @@ pub(super) struct Builder<'a> {
     pub(super) source: &'a mut SourceConfig,
     pub(super) pool_names: Names,
     pub(super) service_names: Names,
-    /// The created pools, by section. If the server ports depend on the client's port, there is a
-    /// pool for each port.
+    /// The created pools, by section. If the servers' ports are offsets from the port that clients
+    /// connect to, or only some servers have a port, there is a pool for each listening port.
     pub(super) pools: BTreeMap<(Backend, Option<u16>), Pool>,
     /// `maxconn` of the section `global`.
     pub(super) global_limit: Option<Line>,
@@ -42,8 +42,9 @@ pub(super) struct Builder<'a> {
 /// The sections with the servers of a service.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct Backend {
+    /// The index of the preferred section in `Builder::proxies`.
     index: usize,
-    /// The section that is used if the first one has no available server.
+    /// The section that is used if the preferred section has no available server.
     fallback: Option<usize>,
 }
 
@@ -56,7 +57,7 @@ impl Backend {
     }
 }
 
-/// An address with its ports where clients connect.
+/// An address and the ports that clients connect to.
 struct Listener {
     address: AddressSpec,
     ports: RangeInclusive<u16>,
@@ -121,7 +122,9 @@ impl Builder<'_> {
         self.global_limit.as_ref()?.word(1).parse().ok()
     }
 
-    /// Reports a limit for all services that `lb` does not have.
+    /// Warns if the global `maxconn` exceeds the default size of the connection table, or if the
+    /// limits of all services add up to more than `maxconn`. `lb` only has a limit for each
+    /// service.
     fn report_global_limit(&mut self) {
         let (Some(line), Some(limit)) = (&self.global_limit, self.global_limit()) else {
             return;
@@ -235,12 +238,12 @@ impl Builder<'_> {
             }
             return found.map(Backend::new);
         };
-        let last = self.find_section(line, name);
+        let selected_index = self.find_section(line, name);
         match preferred.and_then(|(line, name)| self.find_section(line.number, &name)) {
-            None => last.map(Backend::new),
+            None => selected_index.map(Backend::new),
             Some(index) => Some(Backend {
                 index,
-                fallback: last,
+                fallback: selected_index,
             }),
         }
     }
@@ -257,11 +260,11 @@ impl Builder<'_> {
         None
     }
 
-    /// Returns the pool for a port, and whether connections go to the server port that is equal to
-    /// the client's port.
+    /// Returns the pool for a port, and whether the servers use the same port that the client
+    /// connected to.
     fn pool(&mut self, backend: Backend, port: u16) -> (Pool, bool) {
         let proxy = &self.proxies[backend.index];
-        let all_servers = |is: fn(&Server) -> bool| proxy.servers.iter().all(is);
+        let all_servers = |predicate: fn(&Server) -> bool| proxy.servers.iter().all(predicate);
         let uses_listen_port =
             all_servers(|server| server.port == Port::Offset(0) && !server.host.has_srv_records());
         let have_own_ports = all_servers(|server| {
@@ -365,8 +368,8 @@ impl Builder<'_> {
         Ok(())
     }
 
-    /// Sets the algorithm, and what happens to connections if a server fails.
-    /// `has_fallback`: the backups are the servers of another section.
+    /// Sets the algorithm, and what happens to connections if a server fails. `has_fallback` is
+    /// true if the backups are the servers of another section.
     fn set_balancing(
         &mut self,
         backend: &Proxy,
@@ -397,17 +400,19 @@ impl Builder<'_> {
         if service.route == Route::Leader {
             return;
         }
-        let backups = pool.servers.iter().filter(|server| server.backup).count();
-        // A template with a host name stands for several servers.
-        let others = pool.servers.len() - backups + usize::from(backend.has_template);
-        let uses_one_backup = backups > 1 && !backend.all_backups && !has_fallback;
+        let backup_count = pool.servers.iter().filter(|server| server.backup).count();
+        // A `server-template` is imported as one server, but its host name can have several
+        // addresses. So it counts as more than one server.
+        let regular_server_count =
+            pool.servers.len() - backup_count + usize::from(backend.has_template);
+        let uses_one_backup = backup_count > 1 && !backend.all_backups && !has_fallback;
         let has_limits = pool
             .servers
             .iter()
             .any(|server| server.max_connections.is_some());
         service.algorithm = Some(
             match backend.balance.as_ref().map(|line| line.lowercase_word(1)) {
-                _ if uses_one_backup && others < 2 => Algorithm::First,
+                _ if uses_one_backup && regular_server_count < 2 => Algorithm::First,
                 None => Algorithm::RoundRobin,
                 Some(word) => match word.split('(').next().unwrap_or_default() {
                     "first" if has_limits => {
@@ -476,6 +481,7 @@ fn set_queue(backend: &Proxy, pool: &Pool, service: &mut Service) {
         service.queue_timeout = Some(timeout.map_or(longest, |timeout| timeout.min(longest)));
         service.queue_when = Some(QueueWhen::Full);
     }
-    // The clients' systems repeat their SYNs until there is room, as for a full HAProxy.
+    // Drop SYNs at the limit. Clients then retransmit them until a connection is free, as they do
+    // if HAProxy is full.
     service.on_full = service.max_connections.map(|_| RejectAction::Drop);
 }

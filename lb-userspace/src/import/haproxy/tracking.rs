@@ -37,8 +37,8 @@ pub(super) fn copy_tracked_checks(proxies: &mut [Proxy], notes: &mut Notes) {
     }
 }
 
-/// Returns the section that all servers of `proxy` track, and these servers with its check options.
-/// Returns `None` if there is no such section.
+/// Returns the section that all servers of `proxy` track, and the servers of `proxy` with the check
+/// options of the tracked servers. Returns `None` if there is no such section.
 fn find_tracked<'a>(proxies: &'a [Proxy], proxy: &Proxy) -> Option<(&'a Proxy, Vec<Server>)> {
     let (name, _) = proxy
         .servers
@@ -63,8 +63,8 @@ fn find_tracked<'a>(proxies: &'a [Proxy], proxy: &Proxy) -> Option<(&'a Proxy, V
     Some((section, servers?))
 }
 
-/// Returns the options of a server with the check of `tracked`.
-fn copy_check_options(own: &ServerOptions, tracked: &Server) -> ServerOptions {
+/// Returns `own_options` with the check options of the server `tracked`.
+fn copy_check_options(own_options: &ServerOptions, tracked: &Server) -> ServerOptions {
     let check = &tracked.options;
     let service_port = match tracked.port {
         Port::Fixed(port) => Some(port),
@@ -80,6 +80,6 @@ fn copy_check_options(own: &ServerOptions, tracked: &Server) -> ServerOptions {
         fall: check.fall,
         check_ssl: check.check_ssl || (check.ssl && check.port.is_none()),
         tls: check.tls.clone(),
-        ..own.clone()
+        ..own_options.clone()
     }
 }
