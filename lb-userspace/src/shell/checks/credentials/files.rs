@@ -14,10 +14,10 @@ use tracing::{info, warn};
 use super::Credentials;
 use crate::config::{FileReference, Header, HeaderSource, PoolName, Tls};
 
-/// Interval in which the files are checked for changes.
+/// Minimum interval at which the files are checked for changes.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// The files are read again after this time even if they have not changed. This ends cached TLS
-/// sessions, so servers have to show their certificate again, and it reloads the host's trusted
+/// sessions, so servers have to present their certificates again, and it reloads the host's trusted
 /// CAs.
 const REREAD_INTERVAL: Duration = Duration::from_hours(1);
 const DAY: Duration = Duration::from_hours(24);
@@ -37,12 +37,13 @@ pub struct CredentialFiles {
     watch: Mutex<FileWatch>,
 }
 
-/// State of the search for changes.
+/// State for detecting changes of the files.
 #[derive(Debug, Default)]
 struct FileWatch {
     is_checking: bool,
-    /// Time of the last check for changes, and of the last read.
+    /// Time of the last check for changes.
     last_check: Option<Instant>,
+    /// Time at which the files were last read.
     last_read: Option<Instant>,
     /// Time of the last warning about an expiring certificate.
     last_warning: Option<Instant>,
@@ -69,18 +70,18 @@ impl CredentialFiles {
         }))
     }
 
-    /// Returns the credentials. They are at most one second old, unless reading takes longer. The
-    /// first call waits until they are read.
+    /// Returns the credentials. If the last check for changes is at least a second ago, this also
+    /// starts a new check in the background. Only the first call waits until the files are read.
     ///
     /// # Errors
-    /// The files could never be read.
+    /// No attempt to read the files has succeeded so far.
     pub async fn credentials(self: &Arc<Self>) -> ReadResult {
         self.check_if_due();
-        let mut read = self.latest.subscribe();
-        let known = read.wait_for(Option::is_some).await;
+        let mut receiver = self.latest.subscribe();
+        let result = receiver.wait_for(Option::is_some).await;
         // The sender lives as long as `self`, so this does not fail.
-        let known = known.ok().and_then(|known| known.clone());
-        known.unwrap_or_else(|| Err("the files of tls and headers were not read".into()))
+        let result = result.ok().and_then(|result| result.clone());
+        result.unwrap_or_else(|| Err("the files of tls and headers were not read".into()))
     }
 
     /// Returns the current credentials, if they could be read.
@@ -103,26 +104,26 @@ impl CredentialFiles {
 
     fn refresh(&self) {
         let stamps: Vec<Option<Stamp>> = self.file_names().map(|name| stamp(&name.path)).collect();
-        let is_same = self.watch.lock().stamps == stamps;
+        let is_unchanged = self.watch.lock().stamps == stamps;
         let is_fresh =
             (self.watch.lock().last_read).is_some_and(|read| read.elapsed() < REREAD_INTERVAL);
         // After an error, read again even if these files are unchanged. The cause may be somewhere
         // else, for example the host's trusted CAs.
-        let is_known = is_same && is_fresh && self.current().is_some();
-        if !is_known {
+        let is_up_to_date = is_unchanged && is_fresh && self.current().is_some();
+        if !is_up_to_date {
             let read = Credentials::read(self.tls.as_ref(), &self.headers);
-            self.store(read.map(Arc::new), is_same);
+            self.store(read.map(Arc::new), is_unchanged);
         }
         let mut file_state = self.watch.lock();
         let now = Instant::now();
-        if !is_known {
+        if !is_up_to_date {
             file_state.last_read = Some(now);
         }
         file_state.stamps = stamps;
-        let known = self.current();
-        if let Some(warning) = known
+        let credentials = self.current();
+        if let Some(warning) = credentials
             .as_ref()
-            .and_then(|known| known.expiry_warning.as_ref())
+            .and_then(|credentials| credentials.expiry_warning.as_ref())
             && is_due_daily(&mut file_state.last_warning)
         {
             warn!(pool = %self.pool, "{warning}: renew it, or servers will reject it");
@@ -131,14 +132,14 @@ impl CredentialFiles {
         file_state.is_checking = false;
     }
 
-    /// Stores the result. After an error, the old credentials stay in use. `is_same` is true if the
-    /// files have not changed, which is not worth a log message.
-    fn store(&self, read: Result<Arc<Credentials>, super::FileError>, is_same: bool) {
+    /// Stores the result. After an error, the old credentials stay in use. `is_unchanged` is true
+    /// if the files have not changed. In that case, the reload is not logged.
+    fn store(&self, read: Result<Arc<Credentials>, super::FileError>, is_unchanged: bool) {
         let had_credentials = matches!(&*self.latest.borrow(), Some(Ok(_)));
         let pool = &self.pool;
         match read {
             Ok(credentials) => {
-                if had_credentials && !is_same {
+                if had_credentials && !is_unchanged {
                     info!(%pool, "reloaded the certificates and headers of checks");
                 }
                 self.latest.send_replace(Some(Ok(credentials)));
@@ -167,7 +168,7 @@ impl CredentialFiles {
     }
 }
 
-/// Returns true once a day. `last` is the time of the last `true`.
+/// Returns true once a day. `last` stores when this function last returned true.
 pub fn is_due_daily(last: &mut Option<Instant>) -> bool {
     let is_due = last.is_none_or(|last| last.elapsed() >= DAY);
     if is_due {

@@ -1,8 +1,8 @@
 //! TLS certificates, keys and tokens for health checks and for the web server.
 //!
-//! While checks run, a separate thread looks for changed files every second and reads them again.
-//! If a file cannot be read, the old contents stay in use. So certificates can be renewed while the
-//! agent runs, even if certificate and key are not written at the same time.
+//! While checks run, a separate thread looks for changed files at most once per second and reads
+//! them again. If a file cannot be read, the old contents stay in use. So certificates can be
+//! renewed while the agent runs, even if certificate and key are not written at the same time.
 
 mod files;
 mod pem;
@@ -63,10 +63,11 @@ impl Credentials {
         })
     }
 
-    /// Removes secrets from a text for people. Some servers repeat the request in their answer.
+    /// Removes secrets from a message before it is shown or logged. Some servers repeat the request
+    /// in their answer.
     pub fn redact(&self, text: String) -> String {
-        let secret = self.headers.iter().filter(|(name, _)| *name != HOST);
-        let values = secret.filter_map(|(_, value)| value.to_str().ok());
+        let secret_headers = self.headers.iter().filter(|(name, _)| *name != HOST);
+        let values = secret_headers.filter_map(|(_, value)| value.to_str().ok());
         let words = values.flat_map(str::split_ascii_whitespace);
         words
             .filter(|word| word.len() >= MIN_SECRET_LENGTH && !word.eq_ignore_ascii_case("Bearer"))
@@ -88,8 +89,8 @@ fn redact(mut text: String, secret: &str) -> String {
     text
 }
 
-/// Checks the files that `config` names for checks. Returns the position in the configuration and
-/// the text of each error.
+/// Validates the certificate, key and header files that the health checks in `config` use. Returns
+/// the position in the configuration and the text of each error.
 pub fn check_files(config: &Config) -> Vec<(usize, String)> {
     let mut errors: Vec<FileError> = Vec::new();
     for pool in config.pools.values() {
@@ -128,7 +129,7 @@ pub fn crypto_provider() -> Arc<CryptoProvider> {
 }
 
 /// Returns the TLS settings of a server with this certificate. `key` is the file of the private
-/// key, if it is not in the same file.
+/// key, if the key is not in the certificate's file.
 ///
 /// # Errors
 /// A file cannot be used.
@@ -152,11 +153,11 @@ fn client_config(
 ) -> Result<ClientConfig, FileError> {
     let provider = crypto_provider();
     let offset = tls.ca_file.as_ref().map_or(0, |file| file.offset);
-    let failed = |error: rustls::Error| FileError::new(offset, error.to_string());
+    let to_file_error = |error: rustls::Error| FileError::new(offset, error.to_string());
     let verifier = Verifier::new(tls, &provider)?;
     let config = ClientConfig::builder_with_provider(provider)
         .with_safe_default_protocol_versions()
-        .map_err(failed)?
+        .map_err(to_file_error)?
         .dangerous()
         .with_custom_certificate_verifier(Arc::new(verifier));
     Ok(match client_certificate {

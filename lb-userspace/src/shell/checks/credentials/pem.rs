@@ -13,7 +13,8 @@ use tokio_rustls::rustls::{Error, InconsistentKeys};
 use super::verify::{Validity, format_date};
 use crate::config::{FileReference, Tls};
 
-/// Maximum file size in bytes. The list of all CAs that a host trusts has about a quarter of this.
+/// Maximum file size in bytes. The list of all CAs that a host trusts is about a quarter of this
+/// size.
 const LENGTH_MAX: u64 = 1 << 20;
 
 /// An error in a file, with the position at which the configuration names the file.

@@ -11,7 +11,7 @@ use super::verify::format_date;
 /// Maximum number of names in a certificate that are listed.
 const MAX_NAMES: usize = 3;
 
-/// Returns the explanation of a TLS error, or `None` if it is another error.
+/// Returns the explanation of a TLS error, or `None` if `error` is not a TLS error.
 pub fn explain_tls_error(error: &io::Error) -> Option<String> {
     let error = error.get_ref()?.downcast_ref::<Error>()?;
     Some(match error {

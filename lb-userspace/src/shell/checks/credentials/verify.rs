@@ -29,7 +29,7 @@ use crate::config::Tls;
 /// Verifies the certificates of servers.
 #[derive(Debug)]
 pub struct Verifier {
-    /// Verifies certificates of a CA. `None` if certificates are not verified at all.
+    /// Verifies certificates that a CA issued. `None` if certificates are not verified at all.
     ca_verifier: Option<Arc<WebPkiServerVerifier>>,
     /// Certificates that are accepted without a CA.
     trusted: Vec<CertificateDer<'static>>,
@@ -137,7 +137,7 @@ fn is_self_signed(certificate: &CertificateDer<'_>) -> bool {
     parsed.is_ok_and(|(_, parsed)| parsed.subject() == parsed.issuer())
 }
 
-/// How long before its end a warning about a certificate starts.
+/// How long before a certificate expires the warnings start.
 const WARNING_PERIOD: Duration = Duration::from_hours(14 * 24);
 
 /// Validity period of a certificate.
@@ -165,7 +165,7 @@ impl Validity {
     }
 
     /// Returns true if the certificate expires within two weeks, or within a fifth of its validity
-    /// period if that is shorter. Short-lived certificates are renewed close to their end.
+    /// period if that is shorter. Short-lived certificates are renewed shortly before they expire.
     pub fn expires_soon(self) -> bool {
         let lifetime = self
             .not_after

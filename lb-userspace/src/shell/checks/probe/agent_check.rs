@@ -1,10 +1,12 @@
-//! Agent checks, compatible with HAProxy's `agent-check`: connects to the agent, sends the
-//! configured text and reads one line.
+//! Agent checks, compatible with HAProxy's `agent-check`: a check connects to the agent, sends the
+//! configured text and reads one line. In this module, "agent" means the program on the server that
+//! answers this check.
 //!
 //! The line consists of the words in HAProxy's manual, in any order, separated by spaces, tabs or
 //! commas: `75%`, `weight:75%`, `weight:30`, `maxconn:30`, `ready`, `drain`, `maint`, `up`, and
 //! `down`, `stopped`, `fail`. After the last three, `#` can start a reason. If two words are about
-//! the same setting, the last one is used. Unknown words are reported, and the others still apply.
+//! the same setting, the last one is used. Unknown words are reported, and the known words still
+//! apply.
 
 use std::time::Duration;
 
@@ -138,7 +140,7 @@ fn parse_line(line: &str) -> Option<AgentReport> {
     Some(report)
 }
 
-/// Adds the setting of a word in lower case. Returns `None` if the word is unknown.
+/// Applies a lower-case `word` to `report`. Returns `None` if the word is unknown.
 fn parse_word(report: &mut AgentReport, word: &str, reason: &str) -> Option<()> {
     match word {
         "ready" => report.admin = Some(AdminState::Ready),
@@ -179,7 +181,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn agent_lines() {
+    fn agent_lines_are_parsed() {
         let empty_report = AgentReport::default;
         let down = |why: &str| AgentReport {
             operating: Some(OperationalState::Down(why.into())),

@@ -25,7 +25,8 @@ use crate::config::{
 };
 use crate::engine::{CheckReport, Outcome, Role, RoleReport};
 
-/// Maximum time between the timeout of a check and its end.
+/// Maximum delay between the deadline of a check and the moment at which the timeout is noticed.
+/// After a longer delay, the timeout is attributed to this host and not to the server.
 const MAX_TIMER_DELAY: Duration = Duration::from_millis(200);
 
 /// Settings that the checks of all servers in a pool share.
@@ -59,7 +60,7 @@ pub struct Check {
 pub type CheckResult = (Outcome, String);
 
 impl Check {
-    /// Creates the check of `server`, which is reached as `peer`.
+    /// Creates the check of `server`. `peer` describes how to connect to its check port.
     pub fn new(server: &Server, peer: Peer, settings: &Arc<CheckSettings>) -> Self {
         let has_check_address = server.check_address != server.address;
         Self {
@@ -92,18 +93,24 @@ impl Check {
             self.probe_port(service_address, deadline)
         );
         // If only the check port refuses, the server may still accept clients. Probe the service
-        // port before it counts as DOWN.
+        // port before the server counts as DOWN.
         if service.is_none() && result.0 == Outcome::Refused {
             service = self.probe_port(self.service_address, deadline).await;
         }
         let service_outcome = service.as_ref().map(|(outcome, _)| *outcome);
         let (outcome, detail) = match service {
-            Some((Outcome::Connected, accepts)) if result.0 == Outcome::Refused => {
+            Some((Outcome::Connected, service_detail)) if result.0 == Outcome::Refused => {
                 let port = self.server.address.port();
-                (result.0, format!("{} at port {port}, {accepts}", result.1))
+                (
+                    result.0,
+                    format!("{} at port {port}, {service_detail}", result.1),
+                )
             }
-            // If both ports fail, the check port's result is more useful.
-            Some(service) if !service.0.passed() && (result.0.passed() || is_missing(&result)) => {
+            // Report a failure of the service port only if the check port passed or was not
+            // checked. If both ports fail, the check port's result is more useful.
+            Some(service)
+                if !service.0.passed() && (result.0.passed() || is_not_checked(&result)) =>
+            {
                 service
             }
             _ => result,
@@ -165,7 +172,7 @@ impl Check {
     }
 
     /// Checks the server at its check port. `role` is set as soon as the server reported it, even
-    /// if a later step fails: a leader that has lost its role must be known at once.
+    /// if a later step fails: the engine must learn at once that a leader has lost its role.
     async fn check_server(&self, deadline: Instant, role: &mut Option<RoleReport>) -> CheckResult {
         let purpose = match &self.settings.check.kind {
             _ if self.settings.check.tls.is_some() => Purpose::Request,
@@ -188,8 +195,8 @@ impl Check {
                 return (Outcome::TlsTimeout, detail);
             }
         };
-        // Boxed, because this future is large and not every check needs it.
         let mut answer_start = Vec::new();
+        // Boxed, because this future is large and not every check needs it.
         let exchange = Box::pin(self.run_exchange(stream, deadline, role, &mut answer_start));
         let result = match timeout_at(deadline, exchange).await {
             Ok(Ok(result)) => result,
@@ -356,7 +363,7 @@ impl Check {
 }
 
 /// Returns true if the result says nothing about the server.
-fn is_missing((outcome, _): &CheckResult) -> bool {
+fn is_not_checked((outcome, _): &CheckResult) -> bool {
     *outcome == Outcome::NotChecked
 }
 
@@ -393,7 +400,7 @@ async fn check_page(
             format!("{status_text}, but {what}"),
         ))
     };
-    let size = match answer.truncated {
+    let truncation_note = match answer.truncated {
         true => format!(" in its first {BODY_MAX} bytes"),
         false => String::new(),
     };
@@ -402,14 +409,14 @@ async fn check_page(
     {
         let body = quote(&answer.body);
         return failed(format!(
-            "the body does not contain the expected text{size}: {body}"
+            "the body does not contain the expected text{truncation_note}: {body}"
         ));
     }
     if let Some(test) = expected_json {
         match serde_json::from_slice::<Json>(&answer.body) {
             Err(_) => {
                 let body = quote(&answer.body);
-                return failed(format!("the body is not JSON{size}: {body}"));
+                return failed(format!("the body is not JSON{truncation_note}: {body}"));
             }
             Ok(json) if !test.matches(&json) => {
                 let found = json.pointer(&test.pointer);
@@ -422,18 +429,19 @@ async fn check_page(
     Ok((Outcome::Answered, status_text))
 }
 
-/// Determines the role by two paths. The first one with status 200 decides.
+/// Determines the role by requesting the leader's path and then the replica's path. The server has
+/// the role of the first path that returns status 200 and meets its condition, if it has one.
 async fn find_role_by_path(
     session: &mut Session<'_>,
     check: &RoleCheck,
     (leader, replica): (&RolePage, &RolePage),
     role: &mut Option<RoleReport>,
 ) -> Result<CheckResult, RequestError> {
-    let mut denials = Vec::new();
+    let mut failure_details = Vec::new();
     for (page, page_role) in [(leader, Role::Leader), (replica, Role::Replica)] {
         let RolePage {
             path,
-            condition: required,
+            condition: required_condition,
         } = page;
         let request = Request {
             is_last: page_role == Role::Replica,
@@ -441,11 +449,12 @@ async fn find_role_by_path(
         };
         let answer = session.send(request).await?;
         let answer_content = ParsedResponse::parse(&answer.body);
-        let required = required
+        let required_condition = required_condition
             .as_ref()
             .filter(|_| answer.status == StatusCode::OK);
-        let unmet_conditions = required.filter(|condition| !condition.matches(&answer_content));
-        let has_role = answer.status == StatusCode::OK && unmet_conditions.is_none();
+        let unmet_condition =
+            required_condition.filter(|condition| !condition.matches(&answer_content));
+        let has_role = answer.status == StatusCode::OK && unmet_condition.is_none();
         let reported_role = if has_role { page_role } else { Role::Unknown };
         *role = Some(role_report::parse(
             check,
@@ -457,7 +466,7 @@ async fn find_role_by_path(
         if has_role {
             return Ok((Outcome::Answered, status_text));
         }
-        denials.push(match unmet_conditions {
+        failure_details.push(match unmet_condition {
             Some(condition) => format!(
                 "{status_text}, but {}",
                 role_report::describe_mismatch(condition, &answer_content)
@@ -465,7 +474,7 @@ async fn find_role_by_path(
             None => status_text,
         });
     }
-    Ok((Outcome::UnexpectedStatus, denials.join(", ")))
+    Ok((Outcome::UnexpectedStatus, failure_details.join(", ")))
 }
 
 /// Determines the role by conditions on one response.
@@ -491,7 +500,8 @@ async fn find_role_by_answer(
     Ok(result)
 }
 
-/// Determines the role by the answer. `name` is the answer's name in the description.
+/// Determines the role by the answer. `name` is how the result's description refers to the answer,
+/// such as `200 OK at /status`.
 fn evaluate_role(
     check: &RoleCheck,
     conditions: (&Condition, &Condition),

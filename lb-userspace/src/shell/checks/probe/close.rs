@@ -20,8 +20,9 @@ pub fn close(stream: Stream) {
     tokio::spawn(shut_down(stream));
 }
 
-/// Waits until the server closes the connection, and closes it after a timeout. If the server
-/// closes first, our reset does not disturb it and leaves no TIME_WAIT on either side.
+/// Waits until the server closes the connection. If the server does not do so in time, closes it
+/// from our side. If the server closes first, our reset does not disturb it and leaves no TIME_WAIT
+/// on either side.
 pub fn close_after_server(mut stream: Stream) {
     tokio::spawn(async move {
         if timeout(SERVER_CLOSE_TIMEOUT, wait_for_end(&mut stream))
@@ -42,11 +43,11 @@ async fn shut_down(mut stream: Stream) {
 
 /// Waits until the server has closed its side, or has sent too much.
 async fn wait_for_end(stream: &mut Stream) {
-    let mut read = 0;
-    let mut part = [0; 512];
-    while let Ok(length @ 1..) = stream.read(&mut part).await {
-        read += length;
-        if read > MAX_DISCARDED {
+    let mut discarded_bytes = 0;
+    let mut buffer = [0; 512];
+    while let Ok(length @ 1..) = stream.read(&mut buffer).await {
+        discarded_bytes += length;
+        if discarded_bytes > MAX_DISCARDED {
             return;
         }
     }

@@ -18,9 +18,9 @@ const IP_LOCAL_PORT_RANGE: libc::c_int = 51;
 
 /// Range of source ports for checks.
 ///
-/// It excludes the SNAT ports. Otherwise, the data path could take a server's answer to a check for
-/// a packet of a client's connection. The kernel uses the intersection with the host's ephemeral
-/// ports. If that is empty, it ignores this range.
+/// It excludes the SNAT ports. Otherwise, the data path could mistake a server's answer to a check
+/// for a packet of a client's connection. The kernel uses the intersection of this range and the
+/// host's ephemeral ports. If the intersection is empty, the kernel ignores this range.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct SourcePorts {
     lowest: u16,
@@ -42,8 +42,8 @@ impl SourcePorts {
         Self { lowest, highest }
     }
 
-    /// Sets the range for a socket. Kernels before 6.3 ignore it. The default SNAT range does not
-    /// overlap with the default ephemeral ports.
+    /// Sets the range for a socket. Kernels before 6.3 ignore it. That is harmless with the default
+    /// settings, because the default SNAT range does not overlap with the default ephemeral ports.
     fn apply_to(self, socket: &TcpSocket) {
         let range = u32::from(self.highest) << 16 | u32::from(self.lowest);
         set_option(socket, libc::IPPROTO_IP, IP_LOCAL_PORT_RANGE, range);
@@ -65,9 +65,9 @@ pub enum Purpose {
 /// would otherwise leave many connections in TIME_WAIT. The module `close` closes connections
 /// gracefully if a reset would disturb the server.
 ///
-/// If a request follows, the last ACK of the handshake is delayed and sent with it, which saves a
-/// packet. For a port probe, that ACK is never sent. The reset replaces it, and the server's
-/// program never sees the connection. HAProxy does the same.
+/// If a request follows, the last ACK of the handshake is delayed and sent with the request, which
+/// saves a packet. For a port probe, that ACK is never sent. The reset replaces it, and the
+/// server's program never sees the connection. HAProxy does the same.
 ///
 /// # Errors
 /// The connection failed. [`explain_error`] describes the error.
@@ -103,7 +103,7 @@ pub async fn connect(
 /// the answer returns the error if there is one.
 pub async fn send_request(stream: &mut Stream, request: &[u8]) {
     let _ = stream.write_all(request).await;
-    // TLS may have buffered a part of it.
+    // TLS may have buffered a part of the request.
     let _ = stream.flush().await;
     let _ = stream.tcp().set_quickack(true);
 }
@@ -140,7 +140,7 @@ pub fn explain_error(error: &io::Error) -> (Outcome, String) {
         Some(libc::ECONNRESET | libc::EHOSTUNREACH | libc::EHOSTDOWN | libc::ENETUNREACH) => {
             (Outcome::ConnectFailed, error.to_string())
         }
-        // The answer of an IPv6 firewall. For IPv4, it is EHOSTUNREACH.
+        // An IPv6 firewall rejected the connection. With IPv4, the error would be EHOSTUNREACH.
         Some(libc::EACCES) => {
             let detail = "a firewall rejects the connection".to_owned();
             (Outcome::ConnectFailed, detail)

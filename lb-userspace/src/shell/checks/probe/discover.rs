@@ -13,7 +13,7 @@ use super::member_hosts::MemberHosts;
 use super::peer::Peer;
 use crate::config::{Check, Discover, Member, Pool, Server};
 
-/// A request to one server.
+/// A request to one server for its list of cluster members.
 pub struct MemberListRequest {
     discover: Discover,
     check: Check,
@@ -37,17 +37,17 @@ impl MemberListRequest {
     ///
     /// # Errors
     /// The reason why there is no list, for the operator.
-    pub async fn run(&self, names: &MemberHosts) -> Result<Vec<Member>, String> {
+    pub async fn run(&self, member_hosts: &MemberHosts) -> Result<Vec<Member>, String> {
         let limit: Duration = self.check.timeout;
         let answer = match timeout(limit, self.fetch_list()).await {
             Ok(answer) => answer?,
             Err(_) => return Err(format!("no complete answer within {limit:?}")),
         };
         let hosts = self.discover.host_names(&answer);
-        let known = names.resolve_all(hosts, self.server).await;
+        let addresses = member_hosts.resolve_all(hosts, self.server).await;
         let members = self
             .discover
-            .parse_members(&self.check, self.server, &answer, &known);
+            .parse_members(&self.check, self.server, &answer, &addresses);
         members.map_err(|why| self.peer.redact(why))
     }
 

@@ -27,7 +27,7 @@ pub const BODY_MAX: usize = 64 * 1024;
 /// Reason why a request failed.
 #[derive(Debug, Error)]
 pub enum RequestError {
-    /// The server closed the connection, and the next one failed.
+    /// The server closed the connection, and opening a new connection failed.
     #[error("cannot connect again: {0}")]
     Connect(#[source] io::Error),
     /// The connection ended before the server sent anything.
@@ -189,7 +189,7 @@ impl<'a> Session<'a> {
             body,
             is_last,
         } = check_request;
-        let content = match body.len() {
+        let content_headers = match body.len() {
             0 => String::new(),
             length => format!("Content-Type: application/json\r\nContent-Length: {length}\r\n"),
         };
@@ -205,19 +205,19 @@ impl<'a> Session<'a> {
             (ACCEPT, "Accept", "application/json, */*;q=0.5"),
         ];
         let mut request = format!("{method} {path} HTTP/1.1\r\n").into_bytes();
-        for (name, written, value) in default_headers {
+        for (name, spelling, value) in default_headers {
             if !configured_headers
                 .iter()
                 .any(|(configured, _)| *configured == name)
             {
-                request.extend(format!("{written}: {value}\r\n").into_bytes());
+                request.extend(format!("{spelling}: {value}\r\n").into_bytes());
             }
         }
         for (name, value) in configured_headers {
             let line = [name.as_str().as_bytes(), b": ", value.as_bytes(), b"\r\n"];
             request.extend(line.concat());
         }
-        request.extend(format!("{connection}{content}\r\n{body}").into_bytes());
+        request.extend(format!("{connection}{content_headers}\r\n{body}").into_bytes());
         Ok(request)
     }
 }

@@ -5,17 +5,17 @@ use std::sync::Arc;
 
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, SemaphorePermit};
 
-/// The limits.
+/// The connection limits for health checks, watches and other requests.
 #[derive(Clone, Debug)]
 pub struct ConnectionLimits {
-    /// Connections of health checks.
+    /// Maximum number of connections for health checks.
     pub checks: usize,
     watches: Arc<Semaphore>,
     requests: Arc<Semaphore>,
 }
 
 impl ConnectionLimits {
-    /// Divides this number of connections. Each kind gets a few in any case.
+    /// Divides `connections` among the three kinds of connections. Each kind gets at least four.
     pub fn new(connections: usize) -> Self {
         // Six eighths are for health checks, one for watches, and one for other requests.
         let eighth = (connections / 8).clamp(4, Semaphore::MAX_PERMITS);

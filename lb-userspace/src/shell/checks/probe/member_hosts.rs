@@ -13,24 +13,25 @@ use parking_lot::Mutex;
 use crate::config::{Host, HostLookups};
 use crate::shell::network::resolver::SystemResolver;
 
-/// Limits for the time to live, because member lists are requested often.
+/// The time to live is clamped to this range. The minimum avoids a lookup for every member list,
+/// because member lists are requested often.
 const TTL_RANGE: RangeInclusive<Duration> = Duration::from_secs(2)..=Duration::from_secs(60);
 
-/// How long addresses are kept that no member list needs.
+/// How long an expired address stays in the cache if no member list needs it.
 const KEEP_UNUSED: Duration = Duration::from_hours(1);
 
 /// The cached addresses. Clones share them.
 #[derive(Clone, Debug, Default)]
 pub struct MemberHosts {
     resolver: SystemResolver,
-    /// By host name, and whether an IPv4 address is needed.
+    /// The key is the host name, and whether an IPv4 address is needed.
     cache: Arc<Mutex<BTreeMap<(Host, bool), CachedAddress>>>,
 }
 
 #[derive(Clone, Debug)]
 struct CachedAddress {
     address: Result<SocketAddr, String>,
-    until: Instant,
+    expires_at: Instant,
 }
 
 impl MemberHosts {
@@ -64,7 +65,7 @@ impl MemberHosts {
         let previous = self.cache.lock().get(&key).cloned();
         if let Some(previous) = previous
             .as_ref()
-            .filter(|cached| Instant::now() < cached.until)
+            .filter(|cached| Instant::now() < cached.expires_at)
         {
             return previous.address.clone();
         }
@@ -75,7 +76,8 @@ impl MemberHosts {
                     |address: &&SocketAddr| address.is_ipv4() == reporting_server.is_ipv4();
                 let usable = answer.addresses.iter().filter(usable);
                 let still_valid = previous.filter(|previous| answer.addresses.contains(previous));
-                // `/etc/hosts` may also have a loopback address for this host.
+                // Prefer other addresses to loopback addresses, which `/etc/hosts` may also list
+                // for this host.
                 let first = usable.min_by_key(|address| (address.ip().is_loopback(), **address));
                 let address = still_valid.or(first.copied());
                 let address =
@@ -87,10 +89,10 @@ impl MemberHosts {
         let now = Instant::now();
         let found = CachedAddress {
             address: address.clone(),
-            until: now + lifetime.clamp(*TTL_RANGE.start(), *TTL_RANGE.end()),
+            expires_at: now + lifetime.clamp(*TTL_RANGE.start(), *TTL_RANGE.end()),
         };
         let mut cache = self.cache.lock();
-        cache.retain(|_, cached| now < cached.until + KEEP_UNUSED);
+        cache.retain(|_, cached| now < cached.expires_at + KEEP_UNUSED);
         cache.insert(key, found);
         address
     }

@@ -1,21 +1,23 @@
 //! Health checks, and everything else that the agent asks the servers.
 //!
-//! - `check`: one health check of one server. Each one has its own connection, so a connection that
-//!   hangs does not affect the next check.
+//! - `check`: one health check of one server. Each check has its own connection, so a connection
+//!   that hangs does not affect the next check.
 //! - `scheduler` and `schedule`: when each server is checked. This is every `interval`, or every
 //!   `fast_interval` or `down_interval` if the engine asks for that. The engine can also request a
 //!   check at once. The checks of all servers are spread over the interval.
 //! - `agent_check`: HAProxy's `agent-check`.
 //! - `watch`: an endless HTTP response, in which the server reports changes of its role.
-//! - `sentinel`: the primary that the Sentinels of a Redis report.
+//! - `sentinel`: the primary that Redis Sentinels report.
 //! - `discover`: the member list of a cluster.
 //!
 //! The engine gets the results as events, and decides what they mean.
 //!
-//! After a change of the configuration, checks of servers with the same settings continue.
+//! After a change of the configuration, the checks of a server continue if its settings are
+//! unchanged.
 //!
 //! All tasks except requests for member lists run on a separate thread, which does nothing else. So
-//! a running task does not wake up another thread, and all checks of a tick need one wake-up only.
+//! a running task does not wake up another thread, and all checks that are due at the same time
+//! need only one wake-up.
 
 mod agent_check;
 mod check;
@@ -118,7 +120,7 @@ impl ProbeSettings {
 
 impl Probes {
     /// Starts the checks of all servers in `config`. Results of health checks are returned by
-    /// [`take_reports`](Self::take_reports), all others are sent to `events`.
+    /// [`take_reports`](Self::take_reports), and all other results are sent to `events`.
     ///
     /// # Errors
     /// The thread or its epoll instance cannot be created.
@@ -176,18 +178,19 @@ impl Probes {
         }
     }
 
-    /// Starts the checks of servers in `config` that have none, spread over their interval.
+    /// Starts checks for the servers in `config` that are not checked yet. The checks are spread
+    /// over the interval.
     pub fn start_missing(&mut self, config: &Config) {
-        let new = in_check_order(config).filter(|(pool, server)| {
+        let new_servers = in_check_order(config).filter(|(pool, server)| {
             let name = server_key(pool, server);
             !self.running.contains_key(&name)
         });
-        let new: Vec<(&Pool, &Server)> = new.collect();
-        let count = new.len() as f64;
+        let new_servers: Vec<(&Pool, &Server)> = new_servers.collect();
+        let count = new_servers.len() as f64;
         let epoch = Instant::now();
         let mut check_settings: BTreeMap<&PoolName, (PoolCredentials, Arc<CheckSettings>)> =
             BTreeMap::new();
-        for (index, (pool, server)) in new.into_iter().enumerate() {
+        for (index, (pool, server)) in new_servers.into_iter().enumerate() {
             let (credentials, check_settings) =
                 check_settings.entry(&pool.name).or_insert_with(|| {
                     (
@@ -218,7 +221,7 @@ impl Probes {
         }
     }
 
-    /// Starts what runs in addition to the health check.
+    /// Starts the agent check and the watches of a server, if they are configured.
     fn start_tasks(
         &self,
         pool: &Pool,
@@ -286,7 +289,7 @@ impl Probes {
     }
 
     /// Requests a check at once. If a check is running, the next one starts right after it. Several
-    /// requests before the check starts are one request.
+    /// requests before the check starts cause only one check.
     pub fn check_now(&self, pool: &PoolName, server: &ServerName) {
         if let Some(probed_server) = self.running(pool, server) {
             self.scheduler.check_now(probed_server.check_id);
@@ -345,21 +348,22 @@ fn servers(config: &Config) -> impl Iterator<Item = (&Pool, &Server)> {
     pools.flat_map(|pool| pool.servers.iter().map(move |server| (pool, server)))
 }
 
-/// Returns all servers in the order of their checks. It begins with one server of each pool, so that
-/// each service has a target soon. The others are ordered by pool: if several of them fail, the
-/// tables of their services only change once.
+/// Returns all servers in the order of their checks. It begins with one server of each pool, so
+/// that each service has a target soon. The remaining servers are ordered by pool. So if several
+/// servers of a pool fail, the failures are noticed together, and the tables of the pool's services
+/// only change once.
 fn in_check_order(config: &Config) -> impl Iterator<Item = (&Pool, &Server)> {
     let pools = config.pools.values();
-    let first = pools
+    let first_servers = pools
         .clone()
         .filter_map(|pool| Some((pool, pool.servers.first()?)));
-    let others = pools.flat_map(|pool| {
+    let remaining_servers = pools.flat_map(|pool| {
         pool.servers
             .iter()
             .skip(1)
             .map(move |server| (pool, server))
     });
-    first.chain(others)
+    first_servers.chain(remaining_servers)
 }
 
 fn server_key(pool: &Pool, server: &Server) -> ServerKey {

@@ -1,4 +1,4 @@
-//! A server as the checks reach it: its address, source ports and credentials.
+//! How checks connect to a server: its address, source ports and credentials.
 //!
 //! A full TLS handshake needs a signature on both sides. So TLS sessions with each server are
 //! cached, and later connections resume them.
@@ -212,7 +212,7 @@ impl Peer {
         let client_warning = security
             .files
             .current()
-            .and_then(|known| known.expiry_warning.clone());
+            .and_then(|credentials| credentials.expiry_warning.clone());
         let warnings: Vec<String> = server_warning.into_iter().chain(client_warning).collect();
         (!warnings.is_empty()).then(|| warnings.join("; "))
     }

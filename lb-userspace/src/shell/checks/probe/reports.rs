@@ -1,16 +1,17 @@
 //! Queue for the results of health checks.
 //!
-//! Most results repeat the previous ones. They do not wake up the main loop, which reads them when
-//! it runs anyway, at the latest at its next tick. New results wake it up. All results are in one
-//! queue, so their order is kept.
+//! Most results are the same as the previous result of their server. These results do not wake up
+//! the main loop: it reads them the next time it runs, at the latest at its next tick. Changed
+//! results and results of requested checks wake it up. All results are in one queue, so their order
+//! is kept.
 
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 
 use crate::engine::Event;
 
-/// Results that the main loop has not read yet. If it is stuck, there is one more per server and
-/// interval.
+/// Results that the main loop has not read yet. If the main loop is stuck, the queue grows by one
+/// result per server and interval.
 #[derive(Debug, Default)]
 pub struct Reports {
     queue: Mutex<Vec<Event>>,
@@ -18,7 +19,7 @@ pub struct Reports {
 }
 
 impl Reports {
-    /// Adds a result that can wait.
+    /// Adds a result without waking up the main loop.
     pub fn push(&self, report: Event) {
         self.queue.lock().push(report);
     }

@@ -65,19 +65,19 @@ pub fn describe_mismatch(condition: &Condition, answer: &ParsedResponse<'_>) -> 
 
 /// Describes an answer that reports neither leader nor replica. Returns the values that the
 /// conditions check. If a value is missing, also returns the start of the answer, which may explain
-/// it.
+/// why.
 pub fn describe_missing_role(
     (leader, replica): (&Condition, &Condition),
     answer: &ParsedResponse<'_>,
 ) -> String {
-    let begins = quote(answer.bytes);
+    let answer_start = quote(answer.bytes);
     let mut pointers = [leader, replica]
         .map(|condition| condition.deciding_pointer(answer))
         .to_vec();
     pointers.dedup();
     let pointers: Vec<&str> = pointers.into_iter().flatten().collect();
     if pointers.is_empty() || !answer.json.is_object() {
-        return begins;
+        return answer_start;
     }
     let values = pointers
         .iter()
@@ -88,7 +88,7 @@ pub fn describe_missing_role(
         .all(|pointer| answer.json.pointer(pointer).is_some())
     {
         true => values,
-        false => format!("{values} in {begins}"),
+        false => format!("{values} in {answer_start}"),
     }
 }
 
@@ -142,7 +142,7 @@ mod tests {
     type Field = (&'static str, &'static str);
 
     #[test]
-    fn role_reports() {
+    fn role_reports_are_read_from_json_and_headers() {
         let raft = [
             ("x-raft-node", "2"),
             ("x-raft-term", "7"),
@@ -203,9 +203,9 @@ mod tests {
                 role_report(None, None, None),
             ),
         ];
-        for (sentence, fields, body, expected) in table {
+        for (case_name, fields, body, expected) in table {
             let check = RoleCheck::from_paths("/primary", "/replica");
-            assert_eq!(parse_answer(&check, fields, body), *expected, "{sentence}");
+            assert_eq!(parse_answer(&check, fields, body), *expected, "{case_name}");
         }
     }
 

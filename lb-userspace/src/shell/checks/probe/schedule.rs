@@ -1,10 +1,11 @@
 //! Calculates when a server is checked.
 //!
-//! Each server has fixed check times, one interval apart. After a delay of the agent, a server that
-//! missed its time waits for the next one. So the checks stay spread over the interval.
+//! Each server has fixed check times, one interval apart. If the agent is delayed, a late check
+//! does not shift the following check times, and missed checks are not repeated. So the checks stay
+//! spread over the interval.
 //!
-//! All check times are multiples of a common tick, so that the thread wakes up less often for a
-//! thousand servers. A tick is a fiftieth of the interval, and [`MAX_TICK`] at most.
+//! All check times are multiples of a common tick, so that the thread wakes up less often if there
+//! are many servers. A tick is a fiftieth of the interval, and [`MAX_TICK`] at most.
 //!
 //! The very first checks start almost at once, because clients cannot use a server before its first
 //! check.
@@ -15,7 +16,7 @@ use tokio::time::Instant;
 
 use crate::engine::CheckInterval;
 
-/// Minimum time between the end of a check and the start of the next one, even if that one is
+/// Minimum time between the end of a check and the start of the next one, even if the next check is
 /// urgent.
 const MIN_PAUSE: Duration = Duration::from_millis(1);
 
@@ -64,8 +65,8 @@ impl Schedule {
     /// from 0 to 1. `epoch` is the first tick, and is the same for all servers that are added
     /// together. `servers_before` is the number of servers with an earlier first check.
     pub fn new(intervals: Intervals, epoch: Instant, offset: f64, servers_before: u32) -> Self {
-        let first_delay =
-            next_turn(None, intervals.normal, offset).min(FIRST_CHECK_SPACING * servers_before);
+        let first_delay = next_check_time(None, intervals.normal, offset)
+            .min(FIRST_CHECK_SPACING * servers_before);
         Self {
             intervals,
             epoch,
@@ -97,12 +98,12 @@ impl Schedule {
         match self.is_urgent {
             true => self.not_before,
             false => {
-                let turn = next_turn(
+                let check_time = next_check_time(
                     self.last_start,
                     self.intervals.get(self.interval),
                     self.offset,
                 );
-                self.not_before.max(self.epoch + turn)
+                self.not_before.max(self.epoch + check_time)
             }
         }
     }
@@ -121,7 +122,7 @@ impl Schedule {
 
 /// Returns the next check time after the start of the last check. Both are relative to the epoch.
 /// Without a last check, returns the first check time.
-fn next_turn(last_start: Option<Duration>, interval: Duration, offset: f64) -> Duration {
+fn next_check_time(last_start: Option<Duration>, interval: Duration, offset: f64) -> Duration {
     let tick = (interval / TICKS_PER_INTERVAL).min(MAX_TICK).as_nanos();
     let first = interval.mul_f64(offset);
     let excess = first.as_nanos().checked_rem(tick).unwrap_or(0);
@@ -131,8 +132,8 @@ fn next_turn(last_start: Option<Duration>, interval: Duration, offset: f64) -> D
         return first;
     };
     // The remainder is `None` only for an interval of 0.
-    let since_turn = elapsed.as_nanos().checked_rem(interval.as_nanos());
-    first + elapsed + interval - Duration::from_nanos(since_turn.unwrap_or(0) as u64)
+    let since_check_time = elapsed.as_nanos().checked_rem(interval.as_nanos());
+    first + elapsed + interval - Duration::from_nanos(since_check_time.unwrap_or(0) as u64)
 }
 
 #[cfg(test)]
@@ -142,7 +143,7 @@ mod tests {
     const MS: Duration = Duration::from_millis(1);
 
     #[test]
-    fn turns_are_on_ticks_and_one_interval_apart() {
+    fn check_times_are_on_ticks_and_one_interval_apart() {
         let table = [
             (1000 * MS, 0.013, Duration::ZERO),
             (1000 * MS, 0.5, 500 * MS),
@@ -150,27 +151,27 @@ mod tests {
             (100 * MS, 0.033, 2 * MS),
             (5 * MS, 0.5, 5 * MS / 2),
         ];
-        for (interval, share, first) in table {
+        for (interval, offset, first) in table {
             assert_eq!(
-                next_turn(None, interval, share),
+                next_check_time(None, interval, offset),
                 first,
-                "{interval:?} {share}"
+                "{interval:?} {offset}"
             );
             for number in 0..100 {
                 // Timers fire a little late.
                 let last_start = first + number * interval + MS / 3;
-                let next = next_turn(Some(last_start), interval, share);
+                let next = next_check_time(Some(last_start), interval, offset);
                 assert_eq!(next, first + (number + 1) * interval);
             }
         }
     }
 
     #[test]
-    fn a_late_or_extra_check_does_not_move_the_next_turn() {
+    fn a_late_or_extra_check_does_not_move_the_next_check_time() {
         let (interval, offset) = (1000 * MS, 0.5);
         for (began, next) in [(100, 500), (700, 1500), (4200, 4500), (4600, 5500)] {
             assert_eq!(
-                next_turn(Some(began * MS), interval, offset),
+                next_check_time(Some(began * MS), interval, offset),
                 next * MS,
                 "{began}"
             );

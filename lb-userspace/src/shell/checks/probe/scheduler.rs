@@ -1,12 +1,12 @@
 //! Schedules the health checks of all servers. Each check runs in its own task.
 //!
 //! If the limit for open connections is reached, the oldest running check is aborted. This is
-//! usually a check of a server that does not answer. So these servers do not delay the checks of
-//! others. An aborted check says nothing about the server, so the next check of this server is not
-//! aborted. Such checks have at most half of the connections.
+//! usually a check of a server that does not answer. So silent servers do not delay the checks of
+//! other servers. An aborted check says nothing about the server, so the next check of this server
+//! is protected: it is not aborted. Protected checks use at most half of the connections.
 //!
 //! A quarter of the connections is reserved for checks that the leader decision needs. These checks
-//! are not aborted for others.
+//! are only aborted to start another check of the same kind.
 //!
 //! A single task waits for the next check of all servers. With a timer and a task per server, the
 //! data for a check would no longer be in the CPU's caches when the task wakes up.
@@ -30,7 +30,7 @@ use crate::engine::{CheckInterval, CheckReport, Event, Outcome, RoleReport};
 use crate::shell::process::open_files;
 use crate::shell::process::panics::catch_panic;
 
-/// Minimum time for a check before it can be aborted for another one.
+/// Minimum time for a check before it can be aborted to start another check.
 const MIN_CHECK_TIME: Duration = Duration::from_millis(100);
 
 /// Time until the next attempt to start a check if no running one can be aborted.
@@ -50,8 +50,9 @@ pub struct CheckedServer {
     state: CheckState,
     /// True if the last check was aborted.
     was_aborted: bool,
-    /// The last result, and how often it was repeated since then.
+    /// The result of the last check.
     last_result: Option<(Outcome, Option<RoleReport>)>,
+    /// How often `last_result` was repeated in a row.
     repetitions: u32,
 }
 
@@ -68,12 +69,14 @@ enum CheckState {
     },
 }
 
-/// A running check. The first one in this order is aborted if the limit is reached.
+/// A running check. If the connection limit is reached, the check that sorts first is aborted, so
+/// the order of the fields matters.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 struct RunningCheck {
     /// True if the check must not be aborted.
     is_protected: bool,
-    /// True if the leader decision needs the check. Then it is only aborted for others of this kind.
+    /// True if the leader decision needs the check. Then it is only aborted to start another check
+    /// that finds a role.
     finds_role: bool,
     began: Instant,
     id: CheckId,
@@ -95,8 +98,8 @@ impl CheckedServer {
         }
     }
 
-    /// Stores the result. Returns true if it was already repeated `rise` times, so that the engine
-    /// cannot react to it.
+    /// Stores the result. Returns true if it was already repeated `rise` times, so that it can no
+    /// longer change the server's state in the engine.
     fn record_result(&mut self, report: &CheckReport) -> bool {
         let last_result = self.last_result.as_ref();
         if last_result.is_some_and(|(outcome, role)| report.repeats(*outcome, role.as_ref())) {
@@ -124,8 +127,8 @@ pub struct CheckScheduler {
 }
 
 impl CheckScheduler {
-    /// Starts the task without servers. It adds results to `reports`, and has at most `room` open
-    /// connections.
+    /// Starts the task without servers. It adds results to `reports`, and has at most
+    /// `max_connections` open connections.
     pub fn start(thread: &Handle, reports: Arc<Reports>, max_connections: usize) -> Self {
         let (commands, command_receiver) = mpsc::unbounded_channel();
         thread.spawn(Runner::new(reports, max_connections).run(command_receiver));
@@ -143,8 +146,8 @@ impl CheckScheduler {
         id
     }
 
-    /// Stops the checks of these servers, including running ones. After this, there are no more
-    /// results of them.
+    /// Stops the checks of these servers, including running ones. After this, no more results are
+    /// reported for them.
     pub async fn remove(&self, ids: Vec<CheckId>) {
         let (done, removed) = oneshot::channel();
         self.send(Command::Remove(ids, done));
@@ -162,9 +165,9 @@ impl CheckScheduler {
         self.send(Command::SetInterval(id, interval));
     }
 
-    fn send(&self, order: Command) {
+    fn send(&self, command: Command) {
         // The task only ends with its runtime.
-        let _ = self.commands.send(order);
+        let _ = self.commands.send(command);
     }
 }
 
@@ -176,11 +179,11 @@ struct Runner {
     waiting: BTreeMap<Instant, Vec<CheckId>>,
     tasks: JoinSet<(RunningCheck, CheckReport)>,
     running: BTreeSet<RunningCheck>,
-    /// Maximum number of open connections, and the current maximum that the running checks can
-    /// have.
+    /// The limit for open connections.
     max_connections: usize,
+    /// The number of connections that are reserved for the running checks.
     open_connections: usize,
-    /// The current maximum that the protected checks can have.
+    /// The part of `open_connections` that is reserved for protected checks.
     protected_connections: usize,
     /// True if the warning about the limit was logged.
     has_warned: bool,
@@ -197,7 +200,7 @@ impl Runner {
     }
 
     /// Runs the checks until the sender of the commands is dropped.
-    async fn run(mut self, mut orders: mpsc::UnboundedReceiver<Command>) {
+    async fn run(mut self, mut commands: mpsc::UnboundedReceiver<Command>) {
         let mut timer = Box::pin(sleep_until(Instant::now()));
         loop {
             if let Some((&due, _)) = self.waiting.first_key_value()
@@ -207,12 +210,12 @@ impl Runner {
             }
             tokio::select! {
                 () = &mut timer, if !self.waiting.is_empty() => self.start_due(Instant::now()),
-                // Aborted checks return an error here. They are handled already.
+                // Aborted checks return an error here. Their abort has already been handled.
                 Some(ended) = self.tasks.join_next() => if let Ok((check, report)) = ended {
                     self.finish_check(check, report);
                 },
-                order = orders.recv() => match order {
-                    Some(order) => self.execute(order),
+                command = commands.recv() => match command {
+                    Some(command) => self.execute(command),
                     None => return,
                 },
             }
@@ -230,8 +233,8 @@ impl Runner {
         }
     }
 
-    /// Starts a check. If the limit is reached, aborts the oldest check, or waits until it is old
-    /// enough for that.
+    /// Starts a check. If the limit is reached, aborts the oldest check, or postpones the new check
+    /// if the oldest one cannot be aborted yet.
     fn start_check(&mut self, id: CheckId, now: Instant) {
         let Some(checked_server) = self.servers.get(&id) else {
             return;
@@ -247,8 +250,8 @@ impl Runner {
             && let Some(&oldest) = self.running.first()
         {
             let due = oldest.began + MIN_CHECK_TIME;
-            let is_needed = oldest.is_protected || oldest.finds_role && !check.finds_role();
-            if is_needed || now < due {
+            let must_keep_running = oldest.is_protected || oldest.finds_role && !check.finds_role();
+            if must_keep_running || now < due {
                 return self.schedule_at(due.max(now + RETRY_DELAY), id);
             }
             self.abort_check(oldest);
@@ -351,8 +354,8 @@ impl Runner {
         }
     }
 
-    fn execute(&mut self, order: Command) {
-        match order {
+    fn execute(&mut self, command: Command) {
+        match command {
             Command::Add(id, checked_server) => {
                 self.servers.insert(id, *checked_server);
                 self.schedule_next(id);
@@ -425,7 +428,7 @@ impl Runner {
     }
 }
 
-/// Returns the result of a check that was aborted.
+/// Returns the result of a check that was aborted or has panicked.
 fn aborted_report(began: Instant, outcome: Outcome, why: String) -> CheckReport {
     CheckReport {
         outcome,

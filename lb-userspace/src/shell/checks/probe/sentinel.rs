@@ -1,9 +1,9 @@
 //! Receives the address of a Redis primary from the Sentinels.
 //!
-//! Each Sentinel publishes it on every Redis server that it monitors, every two seconds and after
-//! each change. So the addresses of the Sentinels do not have to be configured. A message is one
-//! line with these fields, separated by commas: address, port, ID and epoch of the Sentinel; name,
-//! address and port of the primary, and the epoch of its promotion.
+//! Each Sentinel publishes this address on every Redis server that it monitors, every two seconds
+//! and after each change. So the addresses of the Sentinels do not have to be configured. A message
+//! is one line with these fields, separated by commas: address, port, ID and epoch of the Sentinel;
+//! name, address and port of the primary, and the epoch of its promotion.
 
 use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
@@ -24,7 +24,7 @@ const SUBSCRIBE: &[u8] = b"SUBSCRIBE __sentinel__:hello\r\n";
 /// Maximum time without a message. The Sentinels' interval is less than half of this.
 const SILENCE_MAX: Duration = Duration::from_secs(5);
 /// Time between two attempts to connect.
-const RETRY: Duration = Duration::from_millis(500);
+const RETRY_DELAY: Duration = Duration::from_millis(500);
 
 /// Subscription to the messages on one server.
 pub struct SentinelWatch {
@@ -56,7 +56,7 @@ impl SentinelWatch {
             if !report_sender.send(WatchReport::Disconnected(why)).await {
                 return;
             }
-            sleep(RETRY).await;
+            sleep(RETRY_DELAY).await;
         }
     }
 
@@ -105,7 +105,8 @@ impl SentinelWatch {
         }
     }
 
-    /// Parses a line.
+    /// Parses a line. Returns an error if it is an error reply, or names the primary by a host
+    /// name.
     fn parse_line(&self, line: &[u8]) -> Result<ParsedLine, String> {
         let text = String::from_utf8_lossy(line);
         if text.starts_with('-') {

@@ -1,4 +1,5 @@
-//! Parses the term of a server. The server with the highest term is the current leader.
+//! Parses the term of a server. If several servers report the leader role, the one with the highest
+//! term is the current leader.
 
 /// Parses a term. It can be decimal, hexadecimal with the prefix `0x`, or a word with a decimal
 /// number at the end, such as `epoch-12`. Returns `None` for anything else.
@@ -28,7 +29,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn terms() {
+    fn terms_are_parsed_in_every_notation() {
         let table = [
             ("7", Some(7)),
             (" 010\r", Some(10)),

@@ -8,7 +8,7 @@ use crate::engine::Outcome;
 const TLS_ALERT: &[u8] = &[21, 3];
 
 /// Adds the setting that enables TLS to the description, if the server uses TLS or may use it.
-/// `answer_start` is the start of its answer.
+/// `answer_start` is the start of the server's answer.
 pub fn add_tls_hint(
     kind: &CheckKind,
     (outcome, detail): CheckResult,

@@ -5,7 +5,8 @@
 //! The server has to send a complete line at least every three seconds. Otherwise the connection is
 //! considered dead and opened again.
 //!
-//! Health checks continue in parallel. The engine decides how both are combined.
+//! Health checks continue in parallel. The engine decides how their results are combined with the
+//! reports of the watch.
 
 use std::time::Duration;
 
@@ -32,8 +33,8 @@ use crate::shell::process::panics::catch_panic;
 const LINE_MAX: usize = 16 * 1024;
 /// Maximum time without a line.
 const SILENCE_MAX: Duration = Duration::from_secs(3);
-/// Time between two attempts to connect: the first one, and the maximum. It is short, because a
-/// server that returns may soon become the leader.
+/// The initial and the maximum delay between two attempts to connect. Both are short, because a
+/// server that has recovered may soon become the leader.
 const RETRY_DELAYS: (Duration, Duration) = (Duration::from_millis(100), Duration::from_secs(1));
 
 /// The watch of one server.
@@ -212,7 +213,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn lines_come_in_any_pieces() {
+    fn lines_are_assembled_from_pieces_of_any_size() {
         let text = b"{\"a\":1}\n\n: comment\r\nevent: role\r\ndata: {\"b\":2}\r\n\r\n{\"c\"";
         for size in 1..text.len() {
             let mut lines = LineSplitter::default();
@@ -229,7 +230,7 @@ mod tests {
     }
 
     #[test]
-    fn a_line_without_end_is_not_kept() {
+    fn a_line_that_is_too_long_is_an_error() {
         let mut lines = LineSplitter::default();
         let endless = vec![b'x'; LINE_MAX + 1];
         assert!(lines.split(&endless).is_err());

@@ -124,8 +124,8 @@ impl<'a, S: AsyncRead + Unpin> ResponseReader<'a, S> {
                 if body.len() == BODY_MAX && !self.is_buffer_empty() {
                     return Ok((body, true));
                 }
-                // A script that has not read the request ends with a reset, so an error is the end,
-                // too.
+                // If a script exits without reading the request, the connection is reset. So a read
+                // error also marks the end of the body.
                 if !self.read_more().await.unwrap_or(false) {
                     return Ok((body, false));
                 }
@@ -188,7 +188,7 @@ impl<'a, S: AsyncRead + Unpin> ResponseReader<'a, S> {
         }
     }
 
-    /// Waits for more of an incomplete line.
+    /// Waits for the rest of an incomplete header, trailer or chunk size. Fails if it is too long.
     async fn require_more_header(&mut self) -> Result<(), RequestError> {
         if self.buffer.len() > HEADER_MAX {
             return Err(RequestError::TooLong);
@@ -359,10 +359,10 @@ mod tests {
             ),
             (&get, &chunks, (200, "abcde", true)),
         ];
-        for (method, text, (status, body, kept)) in table {
+        for (method, text, (status, body, is_reusable)) in table {
             for size in 1..=text.len() {
                 let found = read(method.clone(), text.as_bytes(), size).await;
-                let expected = Some((status, body.as_bytes().to_vec(), kept));
+                let expected = Some((status, body.as_bytes().to_vec(), is_reusable));
                 assert_eq!(found, expected, "{text:?} in pieces of {size}");
             }
         }
@@ -390,8 +390,8 @@ mod tests {
 
     #[tokio::test]
     async fn long_bodies_are_truncated_with_every_framing() {
-        let (full, more) = ("x".repeat(BODY_MAX), "x".repeat(BODY_MAX + 1));
-        for (body, whole) in [(full, true), (more, false)] {
+        let (longest_body, too_long_body) = ("x".repeat(BODY_MAX), "x".repeat(BODY_MAX + 1));
+        for (body, is_complete) in [(longest_body, true), (too_long_body, false)] {
             let length = body.len();
             let answers = [
                 format!("HTTP/1.1 200 OK\r\nContent-Length: {length}\r\n\r\n{body}"),
@@ -415,7 +415,11 @@ mod tests {
                     .unwrap();
                 let (_, framing) = reader.read_head(&Method::GET).await.unwrap();
                 let (body, truncated) = reader.read_body(framing).await.unwrap();
-                assert_eq!((body.len(), truncated), (BODY_MAX, !whole), "{framing:?}");
+                assert_eq!(
+                    (body.len(), truncated),
+                    (BODY_MAX, !is_complete),
+                    "{framing:?}"
+                );
             }
         }
     }

@@ -57,24 +57,27 @@ async fn the_configured_text_is_sent_to_the_agent() {
 }
 
 #[tokio::test]
-async fn agents_without_a_complete_line_are_errors_in_time() {
-    let (silent, _listener) = hanging_server().await;
-    let endless =
+async fn an_agent_check_without_a_complete_line_fails_within_the_timeout() {
+    let (silent_agent, _listener) = hanging_server().await;
+    let endless_agent =
         serve(|mut stream| async move { while stream.write_all(&[b'x'; 512]).await.is_ok() {} });
-    let dripping = serve(|mut stream| async move {
+    let slow_agent = serve(|mut stream| async move {
         while stream.write_all(b"u").await.is_ok() {
             tokio::time::sleep(Duration::from_millis(50)).await;
         }
     });
-    let cut_off = serve(|mut stream| async move {
+    let agent_with_incomplete_line = serve(|mut stream| async move {
         stream.write_all(b"maxconn:1").await.unwrap();
     });
     let table = [
-        (cut_off.await, "the agent's line is incomplete"),
+        (
+            agent_with_incomplete_line.await,
+            "the agent's line is incomplete",
+        ),
         (closed_port().await, "the agent: connection refused"),
-        (silent, "no line from the agent within 300ms"),
-        (endless.await, "longer than 1024 bytes"),
-        (dripping.await, "no line from the agent within 300ms"),
+        (silent_agent, "no line from the agent within 300ms"),
+        (endless_agent.await, "longer than 1024 bytes"),
+        (slow_agent.await, "no line from the agent within 300ms"),
     ];
     for (agent, why) in table {
         let error = run_agent_check(agent, b"").await.unwrap_err();
@@ -155,7 +158,7 @@ async fn a_closed_or_silent_watch_reconnects() {
         request(&mut stream).await;
         let text = format!("{HEAD}{}", chunk("{\"role\":\"replica\",\"term\":5}\n"));
         stream.write_all(text.as_bytes()).await.unwrap();
-        // Then nothing, like a host without power.
+        // Then the server sends nothing more, like a host that has lost power.
         std::future::pending::<()>().await;
     });
     let mut event_receiver = start_watch(server.await);
@@ -191,7 +194,7 @@ async fn a_closed_or_silent_watch_reconnects() {
 }
 
 #[tokio::test]
-async fn a_watch_without_complete_lines_is_silent() {
+async fn a_watch_without_complete_lines_times_out() {
     let server = serve(|mut stream| async move {
         request(&mut stream).await;
         stream.write_all(HEAD.as_bytes()).await.unwrap();
@@ -233,7 +236,7 @@ async fn an_endless_line_ends_the_watch() {
     );
 }
 
-/// The messages of Redis 7 after the request of a check and a subscription.
+/// The server sends what Redis 7 answers to the request of a check and to a subscription.
 #[tokio::test]
 async fn the_primary_named_by_sentinels_is_reported_once() {
     let server = serve(|mut stream| async move {

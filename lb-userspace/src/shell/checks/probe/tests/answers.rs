@@ -27,10 +27,10 @@ async fn a_host_that_does_not_answer_is_l4tout() {
     socket.bind("127.0.0.1:0".parse().unwrap()).unwrap();
     let listener = socket.listen(1).unwrap();
     let address = listener.local_addr().unwrap();
-    let mut fillers = Vec::new();
+    let mut queued_connections = Vec::new();
     for _ in 0..4 {
         let connect = tokio::time::timeout(Duration::from_millis(50), TcpStream::connect(address));
-        fillers.push(connect.await);
+        queued_connections.push(connect.await);
     }
     assert_is(
         &check_tcp(address).await,
@@ -149,8 +149,8 @@ async fn a_connection_that_is_closed_in_the_middle_is_l7rsp() {
             "before the end of its answer: \"HTTP/1.1 200 OK\"",
         ),
     ];
-    for (middle, outcome, detail) in cases {
-        let address = server_with_answer(middle, AfterAnswer::Close).await;
+    for (partial_answer, outcome, detail) in cases {
+        let address = server_with_answer(partial_answer, AfterAnswer::Close).await;
         assert_is(&check_path(address).await, outcome, "L7RSP", detail);
     }
 }
@@ -210,7 +210,7 @@ async fn an_endless_body_is_truncated_and_the_status_is_used() {
 }
 
 #[tokio::test]
-async fn the_status_decides_about_a_path() {
+async fn the_status_determines_the_result_of_a_path_check() {
     let table = [
         ("200 OK", Outcome::Answered, "L7OK"),
         ("204 No Content", Outcome::Answered, "L7OK"),
@@ -254,7 +254,7 @@ const REPLICA: &[Page] = &[
         "",
     ),
 ];
-const NEITHER: &[Page] = &[
+const NO_ROLE_PAGES: &[Page] = &[
     (
         "GET /primary ",
         "503 Service Unavailable",
@@ -275,7 +275,7 @@ const PATRONI: &[Page] = &[(
     r#"{"state":"running","role":"primary","timeline":3}"#,
 )];
 
-fn claim(
+fn role_report(
     role: Role,
     term: Option<u64>,
     leader: Option<&str>,
@@ -300,7 +300,7 @@ async fn the_first_path_with_status_200_decides_the_role() {
         assert_is(&report, Outcome::Answered, "L7OK", "200 OK at /primary");
         assert_eq!(
             report.role,
-            claim(Role::Leader, Some(7), Some("1"), Some("1"))
+            role_report(Role::Leader, Some(7), Some("1"), Some("1"))
         );
 
         let report = check_role(pages(REPLICA, after_answer).await).await;
@@ -312,26 +312,29 @@ async fn the_first_path_with_status_200_decides_the_role() {
         );
         assert_eq!(
             report.role,
-            claim(Role::Replica, Some(7), Some("1"), Some("2"))
+            role_report(Role::Replica, Some(7), Some("1"), Some("2"))
         );
 
-        let report = check_role(pages(NEITHER, after_answer).await).await;
+        let report = check_role(pages(NO_ROLE_PAGES, after_answer).await).await;
         assert_is(
             &report,
             Outcome::UnexpectedStatus,
             "L7STS",
             "503 Service Unavailable at /primary, 503",
         );
-        assert_eq!(report.role, claim(Role::Unknown, Some(8), None, Some("3")));
+        assert_eq!(
+            report.role,
+            role_report(Role::Unknown, Some(8), None, Some("3"))
+        );
 
         let report = check_role(pages(PATRONI, after_answer).await).await;
         assert_is(&report, Outcome::Answered, "L7OK", "");
-        assert_eq!(report.role, claim(Role::Leader, None, None, None));
+        assert_eq!(report.role, role_report(Role::Leader, None, None, None));
     }
 }
 
 #[tokio::test]
-async fn a_denied_leader_role_is_reported_even_after_a_timeout() {
+async fn the_loss_of_the_leader_role_is_reported_even_after_a_timeout() {
     let address = serve(|mut stream| async move {
         request(&mut stream).await;
         stream
@@ -343,24 +346,27 @@ async fn a_denied_leader_role_is_reported_even_after_a_timeout() {
     .await;
     let report = check_role(address).await;
     assert_is(&report, Outcome::AnswerTimeout, "L7TOUT", "");
-    assert_eq!(report.role, claim(Role::Unknown, None, None, None));
+    assert_eq!(report.role, role_report(Role::Unknown, None, None, None));
 }
 
 #[tokio::test]
 async fn the_check_path_has_to_pass_too() {
-    const SICK: &[Page] = &[
+    const UNHEALTHY_PAGES: &[Page] = &[
         ("GET /health ", "500 Oh", "", ""),
         ("GET /primary ", "200 OK", "", ""),
     ];
-    const WELL: &[Page] = &[
+    const HEALTHY_PAGES: &[Page] = &[
         ("GET /health ", "200 OK", "", ""),
         ("GET /primary ", "200 OK", "", ""),
     ];
-    for (pages_of, outcome) in [(SICK, Outcome::UnexpectedStatus), (WELL, Outcome::Answered)] {
-        let address = pages(pages_of, AfterAnswer::Hang).await;
+    for (server_pages, outcome) in [
+        (UNHEALTHY_PAGES, Outcome::UnexpectedStatus),
+        (HEALTHY_PAGES, Outcome::Answered),
+    ] {
+        let address = pages(server_pages, AfterAnswer::Hang).await;
         let kind = CheckKind::http_get(Some("/health".into()));
         let report = check(&pool(address, kind, Some(roles()))).await;
         assert_eq!(report.outcome, outcome);
-        assert_eq!(report.role, claim(Role::Leader, None, None, None));
+        assert_eq!(report.role, role_report(Role::Leader, None, None, None));
     }
 }

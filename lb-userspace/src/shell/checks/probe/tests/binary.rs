@@ -6,7 +6,7 @@ use super::*;
 enum Field {
     Int(i32),
     Text(&'static str),
-    Truth(bool),
+    Boolean(bool),
     Double(f64),
     /// The ID of an election.
     Election(u64),
@@ -18,7 +18,7 @@ fn document(fields: &[(&str, Field)]) -> Vec<u8> {
     for (name, field) in fields {
         let (kind, value) = match field {
             Field::Int(number) => (0x10, number.to_le_bytes().to_vec()),
-            Field::Truth(truth) => (0x08, vec![u8::from(*truth)]),
+            Field::Boolean(flag) => (0x08, vec![u8::from(*flag)]),
             Field::Double(number) => (0x01, number.to_le_bytes().to_vec()),
             Field::Election(number) => {
                 let id = [&[0x7f, 0xff, 0xff, 0xff], &number.to_be_bytes()[..]].concat();
@@ -59,8 +59,8 @@ async fn mongodb_is_asked_for_its_primary_in_its_own_protocol() {
         (false, false, (Role::Unknown, Outcome::UnexpectedContent)),
     ] {
         let answer = document(&[
-            ("isWritablePrimary", Field::Truth(primary)),
-            ("secondary", Field::Truth(secondary)),
+            ("isWritablePrimary", Field::Boolean(primary)),
+            ("secondary", Field::Boolean(secondary)),
             ("setName", Field::Text("rs0")),
             ("electionId", Field::Election(7)),
             ("maxWireVersion", Field::Int(21)),

@@ -5,8 +5,8 @@ use std::io;
 use super::*;
 use crate::config::Pattern;
 
-/// A script under xinetd: it does not read the request, writes line by line and exits, which resets
-/// the connection.
+/// Starts a server that behaves like a script under xinetd: it does not read the request, writes
+/// line by line and exits, which resets the connection.
 fn script(lines: &'static [&'static str]) -> impl Future<Output = SocketAddr> {
     serve(move |mut stream| async move {
         for line in lines {
@@ -82,8 +82,8 @@ async fn server_with_keep_alive(answer: fn(&str) -> &'static str) -> (SocketAddr
     (address.await, end_receiver)
 }
 
-const YES: &str = "HTTP/1.1 200 OK\r\nContent-Length: 2\r\n\r\n{}";
-const NO: &str = "HTTP/1.1 503 No\r\nContent-Length: 2\r\n\r\n{}";
+const OK_RESPONSE: &str = "HTTP/1.1 200 OK\r\nContent-Length: 2\r\n\r\n{}";
+const UNAVAILABLE_RESPONSE: &str = "HTTP/1.1 503 No\r\nContent-Length: 2\r\n\r\n{}";
 
 #[tokio::test]
 async fn no_server_is_reset_while_it_waits_for_the_next_request() {
@@ -92,30 +92,30 @@ async fn no_server_is_reset_while_it_waits_for_the_next_request() {
         send: b"PING\r\n".to_vec(),
         expect: Some(Pattern::Bytes("PONG".into())),
     };
-    type Answering = fn(&str) -> &'static str;
-    let table: [(&str, CheckKind, Option<RoleCheck>, Answering); 6] = [
+    type AnswerFunction = fn(&str) -> &'static str;
+    let table: [(&str, CheckKind, Option<RoleCheck>, AnswerFunction); 6] = [
         (
             "a page",
             CheckKind::http_get(Some("/".into())),
             None,
-            |_| YES,
+            |_| OK_RESPONSE,
         ),
-        ("a leader", get(), Some(roles()), |_| YES),
+        ("a leader", get(), Some(roles()), |_| OK_RESPONSE),
         ("a replica", get(), Some(roles()), |request| {
             match request.contains("/replica") {
-                true => YES,
-                false => NO,
+                true => OK_RESPONSE,
+                false => UNAVAILABLE_RESPONSE,
             }
         }),
-        ("neither", get(), Some(roles()), |_| NO),
+        ("neither", get(), Some(roles()), |_| UNAVAILABLE_RESPONSE),
         ("no HTTP", ping.clone(), None, |_| "+PONG\r\n"),
         ("another answer", ping, None, |_| "-NOAUTH\r\n"),
     ];
-    for (what, kind, role, answer) in table {
+    for (case_name, kind, role, answer) in table {
         let (address, mut end_receiver) = server_with_keep_alive(answer).await;
         check(&pool(address, kind, role)).await;
         let end = tokio::time::timeout(Duration::from_secs(10), end_receiver.recv()).await;
-        assert!(matches!(end, Ok(Some(Ok(())))), "{what}: {end:?}");
+        assert!(matches!(end, Ok(Some(Ok(())))), "{case_name}: {end:?}");
     }
 }
 
@@ -129,17 +129,26 @@ async fn the_last_request_has_connection_close() {
             while let Ok(length @ 1..) = stream.read(&mut request).await {
                 let text = String::from_utf8_lossy(&request[..length]).into_owned();
                 requests.send(text).await.unwrap();
-                stream.write_all(NO.as_bytes()).await.unwrap();
+                stream
+                    .write_all(UNAVAILABLE_RESPONSE.as_bytes())
+                    .await
+                    .unwrap();
             }
         }
     });
     check_role(address.await).await;
-    let mut closes = async || {
+    let mut next_request_has_close = async || {
         request_receiver
             .recv()
             .await
             .unwrap()
             .contains("\r\nConnection: close\r\n")
     };
-    assert_eq!((closes().await, closes().await), (false, true));
+    assert_eq!(
+        (
+            next_request_has_close().await,
+            next_request_has_close().await
+        ),
+        (false, true)
+    );
 }

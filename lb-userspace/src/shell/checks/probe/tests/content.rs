@@ -31,13 +31,12 @@ fn page(body: Option<Pattern>, json: Option<JsonTest>) -> CheckKind {
     }
 }
 
-const JSON: &[Page_] = &[(
+const JSON: &[Page] = &[(
     "GET /health ",
     "200 OK",
     "",
     r#"{"status":"passing","checks":{"disk":"ok"}}"#,
 )];
-type Page_ = super::Page;
 
 #[tokio::test]
 async fn a_body_has_to_match_the_expectation() {
@@ -166,7 +165,7 @@ fn redis_roles() -> RoleCheck {
     }
 }
 
-/// Answers like Redis 7, shortened, at once or in small pieces.
+/// Starts a server that sends a shortened answer of Redis 7, either at once or in small pieces.
 fn redis_server(role: &'static str, in_pieces: bool) -> impl Future<Output = SocketAddr> {
     serve(move |mut stream| async move {
         let mut request = [0; 18];
@@ -187,7 +186,7 @@ async fn redis_reports_its_role_and_lag() {
     let replica = "role:slave\r\nmaster_link_status:up\r\nmaster_last_io_seconds_ago:4\r\n";
     let disconnected_replica =
         "role:slave\r\nmaster_link_status:down\r\nmaster_last_io_seconds_ago:-1\r\n";
-    for slowly in [false, true] {
+    for in_pieces in [false, true] {
         let table = [
             ("role:master\r\n", Outcome::Answered, Role::Leader, None),
             (replica, Outcome::Answered, Role::Replica, Some(4)),
@@ -198,15 +197,19 @@ async fn redis_reports_its_role_and_lag() {
                 None,
             ),
         ];
-        for (says, outcome, role, lag) in table {
-            let address = redis_server(says, slowly).await;
+        for (role_lines, outcome, role, lag) in table {
+            let address = redis_server(role_lines, in_pieces).await;
             let mut pool = pool(address, redis(), Some(redis_roles()));
             // Small pieces take some time on a busy machine.
             pool.check.timeout = 10 * TIMEOUT;
             let report = check(&pool).await;
             assert_eq!(report.outcome, outcome, "{report:?}");
             let role_report = report.role.unwrap();
-            assert_eq!((role_report.role, role_report.lag), (role, lag), "{says}");
+            assert_eq!(
+                (role_report.role, role_report.lag),
+                (role, lag),
+                "{role_lines}"
+            );
         }
     }
 }
@@ -232,12 +235,12 @@ async fn unexpected_tcp_answers_are_described() {
         "not in the first 16384 bytes",
     );
 
-    let locked_server = serve(|mut stream| async move {
+    let server_with_password = serve(|mut stream| async move {
         let answer = b"-NOAUTH \x1b[1mAuthentication required.\r\n";
         stream.write_all(answer).await.unwrap();
         std::future::pending::<()>().await;
     });
-    let report = check(&pool(locked_server.await, redis(), None)).await;
+    let report = check(&pool(server_with_password.await, redis(), None)).await;
     let detail = "answered \"-NOAUTH \\u{1b}[1mAuthentication required.\"";
     assert_is(&report, Outcome::UnexpectedContent, "L7RSP", detail);
 
@@ -261,18 +264,19 @@ async fn unexpected_tcp_answers_are_described() {
     assert_is(&report, Outcome::Refused, "L4CON", "");
 }
 
-/// etcd is asked with POST. A member that reports itself as the leader is the leader.
+/// etcd is asked with POST. A member is the leader if the reported leader is its own ID.
 #[tokio::test]
 async fn a_post_request_finds_the_role_and_the_term() {
     const LEADER: &str =
         r#"{"header":{"member_id":"77","raft_term":"5"},"leader":"77","raftTerm":"5"}"#;
     const FOLLOWER: &str =
         r#"{"header":{"member_id":"78","raft_term":"5"},"leader":"77","raftTerm":"5"}"#;
-    const STRAY: &str = r#"{"header":{"member_id":"79"},"error":"no leader"}"#;
+    const WITHOUT_LEADER: &str = r#"{"header":{"member_id":"79"},"error":"no leader"}"#;
     const LEARNER: &str =
         r#"{"header":{"member_id":"80"},"leader":"77","raftTerm":"5","isLearner":true}"#;
     // The answer of etcd 3.6 and later if authentication is enabled.
-    const STRANGER: &str = r#"{"code":3,"message":"etcdserver: user name is empty","details":[]}"#;
+    const UNAUTHENTICATED: &str =
+        r#"{"code":3,"message":"etcdserver: user name is empty","details":[]}"#;
     let leader = |expected| {
         Condition::Json(JsonTest {
             pointer: "/leader".into(),
@@ -299,9 +303,19 @@ async fn a_post_request_finds_the_role_and_the_term() {
     let table = [
         (LEADER, Outcome::Answered, Role::Leader, Some(5)),
         (FOLLOWER, Outcome::Answered, Role::Replica, Some(5)),
-        (STRAY, Outcome::UnexpectedContent, Role::Unknown, None),
+        (
+            WITHOUT_LEADER,
+            Outcome::UnexpectedContent,
+            Role::Unknown,
+            None,
+        ),
         (LEARNER, Outcome::UnexpectedContent, Role::Unknown, Some(5)),
-        (STRANGER, Outcome::UnexpectedContent, Role::Unknown, None),
+        (
+            UNAUTHENTICATED,
+            Outcome::UnexpectedContent,
+            Role::Unknown,
+            None,
+        ),
     ];
     for (body, outcome, expected, term) in table {
         let address = server_for_post(body).await;
@@ -319,7 +333,7 @@ async fn a_post_request_finds_the_role_and_the_term() {
             "{body}"
         );
         let quotes_error = report.detail.contains("etcdserver: user name is empty");
-        assert_eq!(quotes_error, body == STRANGER, "{}", report.detail);
+        assert_eq!(quotes_error, body == UNAUTHENTICATED, "{}", report.detail);
     }
 }
 
@@ -327,7 +341,7 @@ async fn a_post_request_finds_the_role_and_the_term() {
 /// then.
 #[tokio::test]
 async fn a_role_page_can_require_a_condition() {
-    const PROMOTING: &[Page_] = &[
+    const PROMOTING: &[Page] = &[
         (
             "GET /primary ",
             "200 OK",
@@ -341,15 +355,15 @@ async fn a_role_page_can_require_a_condition() {
             r#"{"role":"replica","timeline":3}"#,
         ),
     ];
-    const LAGGING: &[Page_] = &[("GET /primary ", "200 OK", "", r#"{"role":"replica"}"#)];
-    const PRIMARY: &[Page_] = &[(
+    const LAGGING: &[Page] = &[("GET /primary ", "200 OK", "", r#"{"role":"replica"}"#)];
+    const PRIMARY: &[Page] = &[(
         "GET /primary ",
         "200 OK",
         "",
         r#"{"role":"master","timeline":4}"#,
     )];
-    const DEPOSED: &[Page_] = &[("GET /primary ", "503 No", "", r#"{"role":"master"}"#)];
-    let says = Condition::Json(JsonTest {
+    const DEMOTED: &[Page] = &[("GET /primary ", "503 No", "", r#"{"role":"master"}"#)];
+    let is_primary = Condition::Json(JsonTest {
         pointer: "/role".into(),
         expected: Expected::OneOf(vec!["primary".into(), "master".into()]),
     });
@@ -357,20 +371,20 @@ async fn a_role_page_can_require_a_condition() {
         source: RoleSource::Paths {
             leader: RolePage {
                 path: "/primary".into(),
-                condition: Some(says),
+                condition: Some(is_primary),
             },
             replica: RolePage::new("/replica"),
         },
         term: Some(Extractor::Pointer("/timeline".into())),
         ..RoleCheck::from_paths("/", "/")
     };
-    let denied = "200 OK at /primary, but /role is \"replica\", 404 Not Found at /replica";
+    let no_role_detail = "200 OK at /primary, but /role is \"replica\", 404 Not Found at /replica";
     let table = [
         (PROMOTING, Role::Replica, Some(3), "200 OK at /replica"),
-        (LAGGING, Role::Unknown, None, denied),
+        (LAGGING, Role::Unknown, None, no_role_detail),
         (PRIMARY, Role::Leader, Some(4), "200 OK at /primary"),
         (
-            DEPOSED,
+            DEMOTED,
             Role::Unknown,
             None,
             "503 Service Unavailable at /primary, 404",
@@ -397,7 +411,7 @@ async fn a_role_page_can_require_a_condition() {
 /// An answer that meets both conditions is ambiguous.
 #[tokio::test]
 async fn an_answer_for_both_roles_has_no_role() {
-    const BOTH: &[Page_] = &[("GET /s ", "200 OK", "", "leader, and replica")];
+    const BOTH: &[Page] = &[("GET /s ", "200 OK", "", "leader, and replica")];
     let contains = |word| Condition::Contains(text(word).unwrap());
     let role = RoleCheck {
         source: RoleSource::Answer {
@@ -437,32 +451,42 @@ fn server_for_post(body: &'static str) -> impl Future<Output = SocketAddr> {
 
 #[tokio::test]
 async fn the_service_port_has_to_accept_too() {
-    const WELL: &[Page_] = &[("GET /health ", "200 OK", "", "")];
-    let health = pages(WELL, AfterAnswer::Hang).await;
+    const HEALTHY_PAGES: &[Page] = &[("GET /health ", "200 OK", "", "")];
+    let health = pages(HEALTHY_PAGES, AfterAnswer::Hang).await;
     let (service, _listener) = hanging_server().await;
-    let checked = async |service: SocketAddr, asked: bool| {
+    let run_check = async |service: SocketAddr, probes_service_port: bool| {
         let mut pool = pool(health, page(None, None), None);
         pool.servers[0].address = service;
-        pool.check.service_port = asked;
+        pool.check.service_port = probes_service_port;
         check(&pool).await
     };
-    assert_is(&checked(service, true).await, Outcome::Answered, "L7OK", "");
-    let dead = closed_port().await;
-    let detail = format!("service port {}: connection refused", dead.port());
     assert_is(
-        &checked(dead, true).await,
+        &run_check(service, true).await,
+        Outcome::Answered,
+        "L7OK",
+        "",
+    );
+    let closed_address = closed_port().await;
+    let detail = format!("service port {}: connection refused", closed_address.port());
+    assert_is(
+        &run_check(closed_address, true).await,
         Outcome::Refused,
         "L4CON",
         &detail,
     );
-    assert_is(&checked(dead, false).await, Outcome::Answered, "L7OK", "");
+    assert_is(
+        &run_check(closed_address, false).await,
+        Outcome::Answered,
+        "L7OK",
+        "",
+    );
 }
 
 #[tokio::test]
 async fn the_role_is_reported_if_the_service_port_refuses() {
-    const LEADS: &[Page_] = &[("GET /primary ", "200 OK", "", r#"{"term":7}"#)];
+    const LEADER_PAGES: &[Page] = &[("GET /primary ", "200 OK", "", r#"{"term":7}"#)];
     let mut pool = pool(
-        pages(LEADS, AfterAnswer::Hang).await,
+        pages(LEADER_PAGES, AfterAnswer::Hang).await,
         CheckKind::http_get(None),
         Some(roles()),
     );
@@ -476,7 +500,7 @@ async fn the_role_is_reported_if_the_service_port_refuses() {
 #[tokio::test]
 async fn the_service_port_is_always_probed_if_the_check_port_refuses() {
     let (service, _listener) = hanging_server().await;
-    let service_address = closed_port().await;
+    let closed_service_address = closed_port().await;
     for probes_service_port in [true, false] {
         let check_address = closed_port().await;
         let mut pool = pool(check_address, CheckKind::http_get(None), Some(roles()));
@@ -490,7 +514,7 @@ async fn the_service_port_is_always_probed_if_the_check_port_refuses() {
         );
         assert_is(&report, Outcome::Refused, "L4CON", &detail);
         assert_eq!(report.service, Some(Outcome::Connected));
-        pool.servers[0].address = service_address;
+        pool.servers[0].address = closed_service_address;
         let report = check(&pool).await;
         assert_is(&report, Outcome::Refused, "L4CON", "connection refused");
         assert_eq!(report.service, Some(Outcome::Refused));

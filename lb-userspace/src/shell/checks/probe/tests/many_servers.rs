@@ -12,9 +12,10 @@ use crate::shell::checks::probe::scheduler::{CheckScheduler, CheckedServer};
 
 #[tokio::test]
 async fn silent_servers_do_not_delay_checks_of_others() {
-    const SILENT: usize = 60;
-    /// Fewer than the number of servers: each check can take a fifth of the interval.
-    const ROOM: usize = 12;
+    const SILENT_SERVERS: usize = 60;
+    /// There is one connection for five silent servers, so on average a check can only take a fifth
+    /// of the interval.
+    const MAX_CONNECTIONS: usize = 12;
     const INTERVAL: Duration = Duration::from_millis(1500);
     let silent = serve(|mut stream| async move {
         request(&mut stream).await;
@@ -22,7 +23,8 @@ async fn silent_servers_do_not_delay_checks_of_others() {
     });
     let silent = silent.await;
     let healthy = pages(&[("GET /health", "200 OK", "", "")], AfterAnswer::Close).await;
-    // Its checks take long, but they find the leader, so they are not aborted for others.
+    // The checks of this server take long, but they find the leader, so they are not aborted to
+    // start other checks.
     let leader = serve(|mut stream| async move {
         request(&mut stream).await;
         tokio::time::sleep(INTERVAL / 3).await;
@@ -31,9 +33,12 @@ async fn silent_servers_do_not_delay_checks_of_others() {
     });
     let leader = leader.await;
     let reports = Arc::<Reports>::default();
-    let mut scheduler = CheckScheduler::start(&Handle::current(), Arc::clone(&reports), ROOM);
+    let mut scheduler =
+        CheckScheduler::start(&Handle::current(), Arc::clone(&reports), MAX_CONNECTIONS);
     let epoch = tokio::time::Instant::now();
-    let servers = [silent; SILENT].into_iter().chain([healthy, leader]);
+    let servers = [silent; SILENT_SERVERS]
+        .into_iter()
+        .chain([healthy, leader]);
     for (number, address) in servers.enumerate() {
         let (kind, role) = match address == leader {
             true => (CheckKind::http_get(None), Some(roles())),
@@ -47,7 +52,7 @@ async fn silent_servers_do_not_delay_checks_of_others() {
             fast: INTERVAL,
             down: INTERVAL,
         };
-        let offset = number as f64 / (SILENT + 2) as f64;
+        let offset = number as f64 / (SILENT_SERVERS + 2) as f64;
         let name = match address {
             _ if address == healthy => "healthy".to_owned(),
             _ if address == leader => "leader".to_owned(),
@@ -63,8 +68,8 @@ async fn silent_servers_do_not_delay_checks_of_others() {
     tokio::time::sleep(4 * INTERVAL).await;
     let mut events = reports.take();
     let mut take_events = |name: &str| -> Vec<Event> {
-        let is_of = |event: &mut Event| matches!(event, Event::Checked { server, .. } if *server == name.into());
-        events.extract_if(.., is_of).collect()
+        let has_name = |event: &mut Event| matches!(event, Event::Checked { server, .. } if *server == name.into());
+        events.extract_if(.., has_name).collect()
     };
     let (healthy, leader) = (take_events("healthy"), take_events("leader"));
     let silent = events;
@@ -80,13 +85,14 @@ async fn silent_servers_do_not_delay_checks_of_others() {
     let is_healthy = |outcome: &Outcome| outcome.passed();
     assert!(outcomes(&healthy).iter().all(is_healthy), "{healthy:?}");
     assert!(outcomes(&leader).iter().all(is_healthy), "{leader:?}");
-    assert!(silent.len() >= 3 * SILENT, "{}", silent.len());
-    // A check that was aborted is no failure. The next one can take the whole time.
+    assert!(silent.len() >= 3 * SILENT_SERVERS, "{}", silent.len());
+    // An aborted check does not count as a failure. The next check of that server runs until its
+    // timeout.
     let mut counts = BTreeMap::new();
     for outcome in outcomes(&silent) {
         *counts.entry(outcome.code()).or_insert(0) += 1;
     }
     let codes: Vec<&str> = counts.keys().copied().collect();
     assert_eq!(codes, ["L7TOUT", NOT_CHECKED], "{counts:?}");
-    assert!(counts["L7TOUT"] >= ROOM, "{counts:?}");
+    assert!(counts["L7TOUT"] >= MAX_CONNECTIONS, "{counts:?}");
 }

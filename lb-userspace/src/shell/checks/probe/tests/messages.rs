@@ -1,9 +1,9 @@
 //! Messages about answers without a role.
 
-use super::{Page as Page_, *};
+use super::*;
 use crate::config::{Condition, Expected, JsonTest, RoleRequest, RoleSource};
 
-/// The start of such an answer is often not the part that explains the problem.
+/// The start of an answer without a role is often not the part that explains the problem.
 #[tokio::test]
 async fn an_answer_without_a_role_is_described_by_the_checked_values() {
     let json = |pointer: &str, expected| {
@@ -12,16 +12,16 @@ async fn an_answer_without_a_role_is_described_by_the_checked_values() {
     };
     let state = |word: &str| json("/raft/state", Expected::OneOf(vec![word.into()]));
     let learner = json("/learner", Expected::OneOf(vec!["true".into()]));
-    let other = json("/leader", Expected::DiffersFrom("/id".into()));
+    let has_other_leader = json("/leader", Expected::DiffersFrom("/id".into()));
     let consul = (state("Leader"), state("Follower"));
     let etcd = (
         json("/leader", Expected::SameAs("/id".into())),
         Condition::Unless {
-            condition: Box::new(other),
+            condition: Box::new(has_other_leader),
             unless: Box::new(learner),
         },
     );
-    let table: [(_, &[Page_], _); 4] = [
+    let table: [(_, &[Page], _); 4] = [
         (
             &consul,
             &[(

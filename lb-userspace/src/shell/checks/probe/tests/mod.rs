@@ -1,4 +1,4 @@
-//! Checks of servers on the loopback interface that behave in all kinds of wrong ways.
+//! Tests of health checks against servers on the loopback interface that misbehave in many ways.
 
 mod agents_and_watches;
 mod answers;
@@ -49,7 +49,7 @@ fn ports() -> SourcePorts {
     SourcePorts::outside(&(1024..=32_767))
 }
 
-/// Returns the check port of the pool's only server.
+/// Returns the peer for the check port of the pool's only server.
 fn peer(pool: &Pool) -> Peer {
     PoolCredentials::new(pool).to_server(&pool.servers[0], ports())
 }
@@ -138,7 +138,7 @@ enum AfterAnswer {
 /// Start of the request, status, headers and body.
 type Page = (&'static str, &'static str, &'static str, &'static str);
 
-/// Starts a correct HTTP server with these pages. All others are 404.
+/// Starts a correct HTTP server with these pages. All other paths return 404.
 async fn pages(pages: &'static [Page], after_answer: AfterAnswer) -> SocketAddr {
     serve(move |mut stream| async move {
         while let Some(request) = request(&mut stream).await {

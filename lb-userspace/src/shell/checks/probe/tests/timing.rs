@@ -1,4 +1,4 @@
-//! Check times.
+//! Tests of when checks run, and when their results are reported.
 
 use super::*;
 use crate::engine::tests::fixtures;
@@ -147,7 +147,7 @@ async fn a_removed_server_is_not_reported_even_during_a_check() {
         ..config::Check::with_defaults(CheckKind::http_get(Some("/health".into())))
     };
     let mut probes = Probes::start(&config, &mpsc::channel(1).0).unwrap();
-    // Its first check starts at once and runs until its timeout.
+    // The server's first check starts at once and runs until its timeout.
     assert_eq!(reports_within(&probes, Duration::from_millis(50)).await, 0);
     config.pools.clear();
     probes.stop_removed(&config).await;
@@ -178,7 +178,7 @@ async fn finished_member_list_requests_are_removed() {
 }
 
 #[tokio::test]
-async fn probes_end_with_their_owner() {
+async fn dropping_the_probes_ends_their_tasks() {
     let (events, mut event_receiver) = mpsc::channel(1000);
     drop(Probes::start(&config(&[closed_port().await], HOUR), &events).unwrap());
     drop(events);

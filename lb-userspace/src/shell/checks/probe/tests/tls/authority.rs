@@ -97,7 +97,8 @@ pub struct TlsServer {
     pub requests: Arc<Mutex<Vec<String>>>,
 }
 
-/// Starts a server with this `answer` to each request. `clients` is the CA for client certificates.
+/// Starts a server that sends `answer` for each request. `clients` is the CA for client
+/// certificates.
 pub async fn start_tls_server(
     identity: &Identity,
     clients: Option<&Authority>,

@@ -28,9 +28,9 @@ fn unusable_tls_files_are_configuration_errors() {
         write_file(path, &format!("{name}.key"), &key.serialize_pem());
     }
     authority.file(path);
-    let locked =
+    let encrypted_key =
         "-----BEGIN ENCRYPTED PRIVATE KEY-----\nMIIB\n-----END ENCRYPTED PRIVATE KEY-----\n";
-    write_file(path, "locked.key", locked);
+    write_file(path, "locked.key", encrypted_key);
     write_file(path, "empty", "\n");
     write_file(path, "lines", "one\ntwo\n");
     let table = [
@@ -108,23 +108,23 @@ async fn a_passed_check_warns_about_an_expiring_certificate() {
     let authority = Authority::new("ours");
     let mut tls = trust_ca_file(authority.file(path));
     let host_names = ["127.0.0.1"];
-    for (age, left, is_soon) in [
+    for (age, remaining, expires_soon) in [
         (87 * DAY, 3 * DAY, true),
         (60 * DAY, 30 * DAY, false),
         // A certificate that is renewed every day.
         (DAY / 2, DAY / 2, false),
     ] {
         let server = start_tls_server(
-            &authority.issue_with(&host_names, valid_for(age, left)),
+            &authority.issue_with(&host_names, valid_for(age, remaining)),
             None,
-            YES,
+            OK_RESPONSE,
         )
         .await;
         let report = check(&tls_pool(server.address, tls.clone())).await;
-        let warning = match is_soon {
+        let warning = match expires_soon {
             true => format!(
                 "; its certificate expires on {}",
-                format_date(SystemTime::now() + left)
+                format_date(SystemTime::now() + remaining)
             ),
             false => String::new(),
         };
@@ -142,7 +142,8 @@ async fn a_passed_check_warns_about_an_expiring_certificate() {
         "lb.key",
         &client_identity.key.serialize_pem(),
     ));
-    let server = start_tls_server(&authority.issue(&host_names), Some(&authority), YES).await;
+    let server =
+        start_tls_server(&authority.issue(&host_names), Some(&authority), OK_RESPONSE).await;
     let report = check(&tls_pool(server.address, tls)).await;
     let warning = "lb.pem expires on ";
     assert_outcome(&report, Outcome::Answered, "L7OK", warning);

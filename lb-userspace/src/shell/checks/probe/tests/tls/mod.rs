@@ -17,7 +17,7 @@ use authority::{Authority, Identity, start_tls_server, write_file};
 
 /// Long enough for a handshake on a busy machine.
 const TEST_TIMEOUT: Duration = Duration::from_secs(30);
-const YES: &str = "HTTP/1.1 200 OK\r\nContent-Length: 2\r\n\r\nup";
+const OK_RESPONSE: &str = "HTTP/1.1 200 OK\r\nContent-Length: 2\r\n\r\nup";
 
 fn tls_pool(address: SocketAddr, tls: Tls) -> Pool {
     let mut pool = pool(address, CheckKind::http_get(Some("/readyz".into())), None);
@@ -107,7 +107,7 @@ async fn server_certificates_are_verified() {
         ),
     ];
     for (identity, tls, (outcome, code), detail) in table {
-        let server = start_tls_server(&identity, None, YES).await;
+        let server = start_tls_server(&identity, None, OK_RESPONSE).await;
         let report = check(&tls_pool(server.address, tls)).await;
         assert_outcome(&report, outcome, code, detail);
     }
@@ -118,7 +118,12 @@ async fn a_configured_client_certificate_is_sent() {
     let directory = tempdir().unwrap();
     let path = directory.path();
     let authority = Authority::new("ours");
-    let server = start_tls_server(&authority.issue(&["127.0.0.1"]), Some(&authority), YES).await;
+    let server = start_tls_server(
+        &authority.issue(&["127.0.0.1"]),
+        Some(&authority),
+        OK_RESPONSE,
+    )
+    .await;
     let mut tls = trust_ca_file(authority.file(path));
     let report = check(&tls_pool(server.address, tls.clone())).await;
     let missing_message = "it requires a client certificate: set `certificate` and `key`";
@@ -150,7 +155,7 @@ async fn a_configured_client_certificate_is_sent() {
 async fn later_checks_resume_the_tls_session() {
     let directory = tempdir().unwrap();
     let authority = Authority::new("ours");
-    let server = start_tls_server(&authority.issue(&["127.0.0.1"]), None, YES).await;
+    let server = start_tls_server(&authority.issue(&["127.0.0.1"]), None, OK_RESPONSE).await;
     let mut pool = tls_pool(
         server.address,
         trust_ca_file(authority.file(directory.path())),
@@ -163,10 +168,11 @@ async fn later_checks_resume_the_tls_session() {
     let resumed = [HandshakeKind::Resumed; 4];
     assert_eq!((kinds[0], &kinds[1..]), (HandshakeKind::Full, &resumed[..]));
 
-    // Also if nothing is sent: the session ticket is read after the check.
+    // A check that sends nothing also resumes the session, because the session ticket is read while
+    // the connection is closed.
     pool.check.kind = CheckKind::CONNECT;
     let peer = self::peer(&pool);
-    let greeted = async {
+    let wait_for_resumption = async {
         loop {
             let report = check_at(&pool, peer.clone()).await;
             assert_outcome(&report, Outcome::TlsConnected, "L6OK", "");
@@ -181,7 +187,9 @@ async fn later_checks_resume_the_tls_session() {
             tokio::time::sleep(Duration::from_millis(20)).await;
         }
     };
-    tokio::time::timeout(TEST_TIMEOUT, greeted).await.unwrap();
+    tokio::time::timeout(TEST_TIMEOUT, wait_for_resumption)
+        .await
+        .unwrap();
 }
 
 #[tokio::test]
@@ -287,7 +295,7 @@ async fn headers_from_files_are_sent_and_not_shown() {
     assert!(!request.contains("Host: 127"), "{request}");
 
     token(directory.path(), "second-secret\n");
-    let renewed = async {
+    let wait_for_new_token = async {
         loop {
             check_at(&pool, peer.clone()).await;
             let request = server.requests.lock().unwrap().pop();
@@ -297,7 +305,9 @@ async fn headers_from_files_are_sent_and_not_shown() {
             tokio::time::sleep(Duration::from_millis(50)).await;
         }
     };
-    tokio::time::timeout(TEST_TIMEOUT, renewed).await.unwrap();
+    tokio::time::timeout(TEST_TIMEOUT, wait_for_new_token)
+        .await
+        .unwrap();
 }
 
 #[tokio::test]
@@ -314,12 +324,14 @@ async fn a_missing_file_is_an_error_of_this_host() {
     let expected = "token does not exist";
     assert_outcome(&report, Outcome::NotChecked, "SOCKERR", expected);
     token(path, "secret");
-    let found = async {
+    let wait_for_success = async {
         while !check_at(&pool, peer.clone()).await.outcome.passed() {
             tokio::time::sleep(Duration::from_millis(50)).await;
         }
     };
-    tokio::time::timeout(TEST_TIMEOUT, found).await.unwrap();
+    tokio::time::timeout(TEST_TIMEOUT, wait_for_success)
+        .await
+        .unwrap();
 }
 
 #[tokio::test]
@@ -327,8 +339,9 @@ async fn the_certificate_has_to_match_the_host_name() {
     let directory = tempdir().unwrap();
     let authority = Authority::new("ours");
     let tls = trust_ca_file(authority.file(directory.path()));
-    for (certified, code) in [("db1.example.com", "L7OK"), ("127.0.0.1", "L6RSP")] {
-        let server = start_tls_server(&authority.issue(&[certified]), None, YES).await;
+    for (certificate_name, code) in [("db1.example.com", "L7OK"), ("127.0.0.1", "L6RSP")] {
+        let server =
+            start_tls_server(&authority.issue(&[certificate_name]), None, OK_RESPONSE).await;
         let mut pool = tls_pool(server.address, tls.clone());
         let host = Host::parse("db1.example.com.:443").unwrap();
         pool.servers[0].host = Some(host);
