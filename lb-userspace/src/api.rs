@@ -228,7 +228,7 @@ pub struct QueueStatus {
     pub waiting: u64,
     /// Largest number of connections that waited at the same time.
     pub waiting_max: u64,
-    /// How long the first of them has been waiting.
+    /// How long the oldest connection in the queue has been waiting.
     pub longest_ms: u64,
     /// Connections that waited and were admitted.
     pub admitted: u64,

@@ -612,6 +612,6 @@ fn keepalived_differences_are_reported() {
 #[test]
 fn an_nginx_server_that_is_also_a_backup_stays_in_use() {
     let text = nginx("", "").replace("10.0.0.1:80", "10.0.0.1:80 backup;\n server 10.0.0.1:80");
-    expect_warning(&text, "it is no backup");
+    expect_warning(&text, "imported without `backup`");
     assert!(!import_text(&text).1.contains("backup = true"));
 }

@@ -88,7 +88,7 @@ fn format_members(listing: &MemberList) -> String {
         .map_or_else(|| "none".to_owned(), |index| index.to_string());
     let changing = if listing.changing { ", changing" } else { "" };
     let mut lines = format!(
-        "node {}: term {}, members as of entry {index} of {}{changing}",
+        "node {}: term {}, member list from log entry {index}, last applied entry {}{changing}",
         listing.node, listing.term, listing.commit_index
     );
     for entry in &listing.members {

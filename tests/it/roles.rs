@@ -109,7 +109,8 @@ fn the_leader_with_the_higher_term_gets_the_writes() {
     ]);
     stage.expect_writer(2);
     stage.wait_for("the reason", |status| {
-        problem(status).contains("n1 claims to lead in term 5, but term 6 was seen")
+        problem(status)
+            .contains("n1 claims to lead in term 5, but the cluster has already reached term 6")
     });
     stage.set_claim(1, ReportedRole::leader(7));
     stage.expect_writer(1);
@@ -151,7 +152,9 @@ fn a_leader_without_a_term_is_replaced_by_one_with_a_term() {
     stage.set_claim(3, ReportedRole::leader(1));
     stage.expect_writer(3);
     stage.set_claim(3, ReportedRole::none());
-    stage.expect_no_writer("n1 claims to lead without a term, but term 1 was seen");
+    stage.expect_no_writer(
+        "n1 claims to lead without a term, but the cluster has already reached term 1",
+    );
 }
 
 #[test]
@@ -164,15 +167,21 @@ fn a_term_that_goes_backwards_is_not_accepted() {
     ]);
     stage.expect_writer(1);
     stage.set_claim(1, ReportedRole::leader(5));
-    stage.expect_no_writer("n1 claims to lead in term 5, but term 6 was seen");
+    stage.expect_no_writer(
+        "n1 claims to lead in term 5, but the cluster has already reached term 6",
+    );
     stage.set_claim(1, ReportedRole::none());
     stage.set_claim(2, ReportedRole::leader(5));
-    stage.expect_no_writer("n2 claims to lead in term 5, but term 6 was seen");
+    stage.expect_no_writer(
+        "n2 claims to lead in term 5, but the cluster has already reached term 6",
+    );
     // The leader is also deposed if a replica reports a newer term.
     stage.set_claim(2, ReportedRole::leader(7));
     stage.expect_writer(2);
     stage.set_claim(3, ReportedRole::replica(8));
-    stage.expect_no_writer("n2 claims to lead in term 7, but term 8 was seen");
+    stage.expect_no_writer(
+        "n2 claims to lead in term 7, but the cluster has already reached term 8",
+    );
     let accept = ["accept", "kv/n2"];
     let refused = stage.balancer.lb(&accept).unwrap_err().to_string();
     assert!(refused.contains("n3 is in a newer term"), "{refused}");
@@ -184,7 +193,9 @@ fn a_term_that_goes_backwards_is_not_accepted() {
     assert_eq!(stage.balancer.lb(&accept).unwrap(), "kv/n2 leads, term 7\n");
     stage.expect_writer(2);
     stage.set_claim(2, ReportedRole::leader(6));
-    stage.expect_no_writer("n2 claims to lead in term 6, but term 7 was seen");
+    stage.expect_no_writer(
+        "n2 claims to lead in term 6, but the cluster has already reached term 7",
+    );
     // A restarted agent does not remember the terms that the previous agent has seen.
     stage.set_claim(3, ReportedRole::replica(6));
     assert!(stage.balancer.terminate().unwrap().success());

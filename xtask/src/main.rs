@@ -54,12 +54,12 @@ enum Command {
     Package,
     /// Measure throughput, latency and CPU cost, compared with other load balancers
     Bench(bench::Options),
-    /// Send random packets to the eBPF program and to the same code in userspace, and compare the
-    /// results
+    /// Fuzz the packet code: in userspace, guided by code coverage, and in the kernel, compared
+    /// with userspace
     Fuzz(fuzz::Options),
     /// Inject random failures of nodes, links and the agent, and check what clients observed
     Chaos(chaos::Options),
-    /// Take the screenshots of the web page for the manual, in a lab without and with failures
+    /// Take the manual's screenshots of the web page: with a healthy cluster, and with failures
     Screenshots,
     /// Check format, lints, unit tests, tidy tests and docs, without changing any source file
     Verify,

@@ -11,11 +11,10 @@ pub struct PeerStatus {
     pub address: IpAddr,
     /// True if both balancers report their connections to each other.
     pub connected: bool,
-    /// True if all connections of the other balancer were received since the two are connected, and
-    /// since this balancer has last reset connections.
+    /// True if this balancer has received all connections of the other balancer. They must be
+    /// received again after the balancers reconnect, and after this balancer resets connections.
     pub synced: bool,
-    /// Age of the newest state of which the other balancer has confirmed all connections. It has
-    /// confirmed every change that is older than this.
+    /// Replication lag: the other balancer has confirmed every change that is older than this.
     pub updated_ms: Option<u64>,
     /// Why the balancers are not connected.
     pub problem: Option<String>,
@@ -23,7 +22,7 @@ pub struct PeerStatus {
     pub connections: u64,
     /// How many of them would survive a failure of this host.
     pub replicated: u64,
-    /// Why the others would not.
+    /// Connections that would not survive a failure of this host, by cause.
     pub missing: Vec<MissingConnections>,
 }
 

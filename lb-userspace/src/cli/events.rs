@@ -21,7 +21,7 @@ pub(super) struct Arguments {
     /// Only events of this pool
     #[arg(long, value_name = "NAME", value_parser = parse_name, add = completion::pools())]
     pool: Option<String>,
-    /// Only events of this time, for example 10m or 2h
+    /// Only events not older than TIME, for example 10m or 2h
     #[arg(long, value_name = "TIME", value_parser = humantime::parse_duration)]
     since: Option<Duration>,
     /// Print new events until Ctrl-C

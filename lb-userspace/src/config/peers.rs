@@ -70,7 +70,8 @@ pub(super) fn read(mut fields: Fields<'_>, vips: Vips) -> Option<ParsedPeers> {
     }
     let distinct: BTreeSet<&IpAddr> = balancers.iter().map(Spanned::get_ref).collect();
     if distinct.len() != 2 || balancers.len() != 2 {
-        let reason = "balancers: write the own addresses of both balancers: two different ones";
+        let reason = "balancers: needs exactly two different addresses; write one address of each \
+                      balancer";
         if let Some(span) = balancers_span {
             fields.report(&span, reason);
         }
@@ -123,8 +124,9 @@ impl ParsedPeers {
         }
         let v4 = sources.iter().filter(|source| source.get_ref().is_ipv4());
         if sources.is_empty() || !sources.len().is_multiple_of(2) || !v4.count().is_multiple_of(2) {
-            let reason = "active: each balancer needs its own source addresses; write the one of the \
-                          first balancer, and then the one of the second, in addresses of [snat]";
+            let reason = "active: each balancer needs its own source address; in [snat], set \
+                          addresses = [\"FOR_BALANCER_1\", \"FOR_BALANCER_2\"], with such a pair \
+                          for each address family";
             problems.report(&self.active_span, reason);
         }
         for source in sources {

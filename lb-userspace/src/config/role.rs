@@ -107,8 +107,8 @@ fn tcp_source(
     };
     let [leader, replica] = <[Condition; 2]>::try_from(conditions).ok()?;
     if expect.is_none() {
-        let reason = "role: without expect, the tcp check does not wait for a response; add send \
-                      and expect to check, with expect for the end of the response";
+        let reason = "role: without expect, the tcp check does not wait for a response; in check, \
+                      set send to the request and expect to the end of the response";
         fields.report(fields.span(), reason);
     }
     Some(RoleSource::Answer {
@@ -129,8 +129,8 @@ fn http_source(
     let replica_span = replica.span();
     match (leader.into_inner(), replica.into_inner()) {
         (RoleTest::Page(leader), RoleTest::Page(replica)) => {
-            let reason = "leader and replica already have paths; remove it, or write conditions: \
-                          leader = { body = \"…\" }";
+            let reason = "not used if leader and replica are paths; remove this key, or make them \
+                          conditions: leader = { body = \"…\" }";
             fields.report_unsupported_keys(&["path", "post"], reason);
             if leader == replica {
                 let reason = "replica: the same as leader; write another path or condition";

@@ -69,7 +69,7 @@ fn explain_character(text: &str, span: Range<usize>) -> Option<String> {
         return Some("a comment begins with #".to_owned());
     }
     if rest.starts_with(';') {
-        return Some("a line has no ; at its end; remove it".to_owned());
+        return Some("TOML does not use semicolons; remove the \";\"".to_owned());
     }
     let error_text = rest.get(..span.len()).filter(|text| !text.is_empty());
     let mut found = error_text.unwrap_or(rest).chars();

@@ -253,7 +253,7 @@ impl fmt::Display for Notice {
                     write!(out, "pool {pool}: {problem}")
                 }
                 (ProblemSource::Leader(pool), None) => {
-                    write!(out, "pool {pool}: the problem is solved")
+                    write!(out, "pool {pool}: the problem with its leader is solved")
                 }
                 (ProblemSource::Checks(pool), Some(problem)) => {
                     write!(out, "pool {pool}: lb cannot check {problem}")
@@ -285,7 +285,12 @@ impl fmt::Display for Notice {
                 after_pause,
             } => {
                 let after = if *after_pause { " after its pause" } else { "" };
-                write!(out, "service {service} is {state}{after}")
+                match state {
+                    ServiceState::NoTarget => write!(out, "service {service} has no server{after}"),
+                    ServiceState::Serving | ServiceState::Paused => {
+                        write!(out, "service {service} is {state}{after}")
+                    }
+                }
             }
             Self::WaitEnded { service, wait } => {
                 let Wait {

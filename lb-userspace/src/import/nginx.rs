@@ -242,7 +242,7 @@ impl Upstream {
                     (existing_server.backup, existing_server.weight) = (false, server.weight);
                 }
                 return line.warn(
-                    "the same address with and without `backup`: it is no backup",
+                    "the same address with and without `backup`: imported without `backup`",
                     notes,
                 );
             }
@@ -251,7 +251,9 @@ impl Upstream {
             return line.info("the same address again: its weight was added", notes);
         }
         let other_addresses = self.pool.servers.iter().map(|server| &server.address);
-        let reason = if is_local_socket(line.word(1)) || spec.is_loopback() {
+        let reason = if is_local_socket(line.word(1)) {
+            Some("`lb` only supports TCP ports")
+        } else if spec.is_loopback() {
             Some(LOOPBACK_SERVER)
         } else if line.word(1).contains('$') {
             Some("`lb` does not support variables")

@@ -62,7 +62,9 @@ pub fn open(path: &Path, node: NodeId) -> anyhow::Result<Store> {
     let state_machine = StateMachine::open(path, voters.clone())?;
     let log = LogStore::open(disk, node, voters)?;
     if log.purged_log_id() > state_machine.read(|applied| applied.last) {
-        return Err(damaged("the snapshot with the first entries is missing"));
+        return Err(damaged(
+            "the log was compacted, but its snapshot is missing or too old",
+        ));
     }
     Ok(Store { log, state_machine })
 }

@@ -125,7 +125,9 @@ impl KernelStore {
 
     /// Adds a kernel from a file: a Debian package or a bzImage.
     pub fn unpack(&self, file: &Path) -> Result<PathBuf> {
-        let name = file.file_name().context("a file has a name")?;
+        let name = file.file_name().with_context(|| {
+            format!("{} is not a file; pass a .deb or a bzImage", file.display())
+        })?;
         let kernel = self.0.join("files").join(name);
         if file.extension().is_some_and(|end| end == "deb") {
             unpack_kernel(file, &kernel)?;
@@ -154,7 +156,10 @@ fn available_packages() -> Result<Vec<String>> {
     let names = found.lines().filter_map(|line| line.split(' ').next());
     let mut names: Vec<String> = names.map(str::to_owned).collect();
     names.sort_by_key(|name| version(name));
-    ensure!(!names.is_empty(), "apt-cache knows no {PACKAGES}");
+    ensure!(
+        !names.is_empty(),
+        "no package matches {PACKAGES}; run `apt-get update`"
+    );
     Ok(names)
 }
 

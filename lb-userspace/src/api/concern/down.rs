@@ -123,7 +123,8 @@ pub(super) fn down_servers(pool: &PoolStatus) -> Vec<Concern> {
             return important_concern(format!("{names} {answers_but_reports} no role."), fix);
         }
         let first_code = failure.first_code;
-        let first = first_code.map_or_else(String::new, |first| format!("; at first {first}"));
+        let first =
+            first_code.map_or_else(String::new, |first| format!("; first failure: {first}"));
         let summary = match &failure.servers[..] {
             [(_, check)] => format!("{names} is DOWN: {check}{first}."),
             [(_, check), ..] => format!("{names} are DOWN: {}{first}.", check.code),
@@ -177,9 +178,11 @@ fn fix_for_code(code: &str, first_code: Option<&str>, address: &str) -> String {
              blocks the port, and that the server does not hang. A server that hangs stops \
              accepting connections when its queue is full."
         ),
-        "L6RSP" => "Its last check shows the problem with the certificate, or the key of `tls` \
-                    that fixes it."
-            .to_owned(),
+        "L6RSP" => {
+            "Its last check shows why TLS fails: fix the certificate, or the `tls` settings of the \
+             check."
+                .to_owned()
+        }
         "L6TOUT" => format!(
             "It accepts connections but does not finish the TLS handshake: it hangs, or it does \
              not use TLS at {address}."

@@ -190,7 +190,7 @@ fn a_hanging_server_is_not_reported_as_a_network_problem() {
     );
     assert_eq!(
         messages[1],
-        "soon: n1 of kv is DOWN: L4TOUT, Connection refused; at first L7TOUT. At first, it \
+        "soon: n1 of kv is DOWN: L4TOUT, Connection refused; first failure: L7TOUT. At first, it \
          accepted connections but did not answer: it hangs, and its accept queue is full now."
     );
 }

@@ -47,10 +47,7 @@ const KEYS: [(&str, &str); 10] = [
     ("r", "ready: end a drain or maintenance"),
     ("Ctrl-L", "redraw the screen"),
     ("q, Ctrl-C", "quit"),
-    (
-        "leader?",
-        "reports to be the leader, but gets no writes: see Enter",
-    ),
+    ("leader?", "claims to lead, gets no writes; Enter shows why"),
 ];
 
 pub(super) fn draw(view: &mut View, frame: &mut Frame<'_>) {

@@ -65,8 +65,13 @@ fn explain_server(agent: &Agent, pool: &Pool, member: &Member, now: Instant) -> 
         reasons.push(format!("address: {host} is {address}, {answer}"));
         let missing = agent.lookups.missing_answers(host, address);
         if missing > 0 {
+            let answers = match missing {
+                1 => "DNS answer".to_owned(),
+                _ => format!("{missing} DNS answers"),
+            };
             reasons.push(format!(
-                "address: the last {missing} DNS answers lack it; the server is removed if this lasts"
+                "address: {address} was not in the last {answers}; the server is removed if the \
+                 address stays missing"
             ));
         }
     }
@@ -115,10 +120,10 @@ fn health(pool: &Pool, member: &Member) -> String {
         Phase::Unchecked => "checks: none has finished yet".to_owned(),
         Phase::Up { failures: 0 } => "checks: UP".to_owned(),
         Phase::Up { failures } => {
-            format!("checks: UP; {failures} failed in a row, {fall} make it DOWN")
+            format!("checks: UP; {failures} failed in a row, DOWN after {fall}")
         }
         Phase::Down { passes } => {
-            format!("checks: DOWN; {passes} passed in a row, {rise} make it UP")
+            format!("checks: DOWN; {passes} passed in a row, UP after {rise}")
         }
     }
 }
@@ -159,7 +164,7 @@ fn circuit(pool: &Pool, member: &Member, now: Instant) -> Option<String> {
     match &member.circuit {
         Circuit::Closed { failures } if failures.is_empty() => None,
         Circuit::Closed { failures } => Some(format!(
-            "circuit: closed; {} client connections failed recently, {} open it",
+            "circuit: closed; {} client connections failed recently, opens after {}",
             failures.len(),
             pool.error_limit()
         )),
@@ -171,7 +176,8 @@ fn circuit(pool: &Pool, member: &Member, now: Instant) -> Option<String> {
             ))
         }
         Circuit::HalfOpen { passes } => Some(format!(
-            "circuit: half-open; {passes} checks passed in a row, {} close it",
+            "circuit: half-open; {passes} {} passed in a row, closes after {}",
+            if *passes == 1 { "check" } else { "checks" },
             pool.thresholds(&member.server).rise
         )),
     }
@@ -212,7 +218,7 @@ fn explain_service(
             "the service uses one server at a time, and another one is in use"
         }
         (Usability::Up, _) if candidate.backup && has_servers => "it is a backup server",
-        (Usability::Up, _) => "its route is unknown",
+        (Usability::Up, _) => "no usable network route to it",
     };
     let unreachable = match agent.why_unreachable(candidate.server.ip()) {
         Some(why) => format!("; unreachable: {why}"),

@@ -202,7 +202,7 @@ impl Lookups {
     pub fn describe(&self, host: &Host, now: Instant) -> String {
         let lookup = self.0.get(host);
         if lookup.is_none() {
-            return "looked up for the cluster's member list".to_owned();
+            return "looked up when the cluster's member list was read".to_owned();
         }
         let answered = lookup.and_then(|lookup| lookup.last_answer).map(|at| {
             let ago = now.saturating_duration_since(at);

@@ -35,7 +35,7 @@ impl Pool {
                     && !self.leader_state.terms.is_current(report.term)
                     && !(report.term.is_none() && self.has_other_claim(index)) =>
             {
-                format!("term {highest_term} was seen")
+                format!("the cluster has already reached term {highest_term}")
             }
             (Some(report), _) if report.role != Role::Leader => {
                 let term = report.term.map(|term| format!(" in term {term}"));
@@ -123,7 +123,8 @@ impl Pool {
             Err(_) => String::new(),
         };
         Some(format!(
-            "{name} claims to lead {term}, but term {highest_term} was seen: ignored{fix}"
+            "{name} claims to lead {term}, but the cluster has already reached term \
+             {highest_term}: ignored{fix}"
         ))
     }
 

@@ -233,7 +233,7 @@ impl Member {
             (Some((report, _)), OperationalState::Up) => {
                 let first = self.first_failure().map(|(first, _)| {
                     let (code, detail) = (first.outcome.code(), &first.detail);
-                    format!("; at first {code} {detail}")
+                    format!("; first failure: {code} {detail}")
                 });
                 let detail = report.detail.clone() + &first.unwrap_or_default();
                 (report.outcome.code(), detail)

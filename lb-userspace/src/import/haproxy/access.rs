@@ -317,13 +317,18 @@ impl<'a> RuleReader<'a> {
     fn limit_rate(&mut self, proxy: &Proxy, line: &Line, count: u32, notes: &mut Notes) {
         let name = self.tracking.unwrap_or(line).word_after("table");
         let table = StickTable::find(self.proxies, name.unwrap_or(&proxy.name));
-        self.source.rate = table.and_then(|table| rate(count, table.rate_period?));
+        let period = table.and_then(|table| table.rate_period);
+        self.source.rate = period.and_then(|period| rate(count, period));
         let reason = match self.source.rate {
             Some(_) => {
-                "`source.rate` admits this rate. HAProxy rejects all connections of a client until \
-                 it is slower"
+                "`source.rate` rejects only the connections above this rate. HAProxy rejects all \
+                 connections of a client while its rate is too high"
             }
-            None => "less than one connection per second: `lb` cannot limit this",
+            None if period.is_none() => {
+                "not imported: no `stick-table` with `conn_rate(PERIOD)` was found. Set \
+                 `source.rate`"
+            }
+            None => "not imported: `source.rate` must be at least one connection per second",
         };
         line.warn(reason, notes);
     }

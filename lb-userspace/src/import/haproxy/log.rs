@@ -39,7 +39,8 @@ pub(super) fn read_log(global: &[Line], proxies: &[Proxy], notes: &mut Notes) ->
     }
     if found.is_none() {
         for line in proxies.iter().filter_map(|proxy| proxy.log_option.as_ref()) {
-            let reason = "no `log` line has the level for connections. To log them, add `[log]`";
+            let reason = "connections are not logged: no `log` line has level `info` and a target \
+                          that `lb` supports. To log them, add `[log]`";
             line.info(reason, notes);
         }
     }

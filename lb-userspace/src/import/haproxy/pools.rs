@@ -321,7 +321,8 @@ fn set_circuit_breaker(server: &Server, check: &mut Check, notes: &mut Notes) {
     }
     let directive = format!("observe of `{}`", server.summary);
     if !options.marks_down_on_error {
-        let reason = "a refused connection starts a check at once, which decides";
+        let reason = "if the server refuses a connection, `lb` checks it at once. Only failed \
+                      checks make it DOWN";
         return notes.info(server.line, directive, reason);
     }
     let default = default_number("HAProxy", "error-limit");

@@ -135,10 +135,12 @@ impl Builder<'_> {
         let table_size = Limits::default().connections;
         let notes = &mut self.source.notes;
         if limit > table_size {
-            let reason = format!("`lb` has room for {table_size}: set `limits.connections`");
+            let reason = format!(
+                "`lb` allows {table_size} connections by default: set `limits.connections`"
+            );
             line.warn(reason, notes);
         } else if total > u64::from(limit) {
-            let reason = "a limit for all services together. `lb` has one for each service";
+            let reason = "`lb` limits each service separately, so the total can exceed this limit";
             line.warn(reason, notes);
         }
     }

@@ -45,7 +45,7 @@ impl BlockedChanges {
             ("peers", old.peers != new.peers),
             ("snat", old.snat != new.snat),
             (
-                "too many services for the current size of SLOTS",
+                "more services than the slot table has room for",
                 too_many_slots,
             ),
         ];
@@ -432,7 +432,7 @@ mod tests {
             .replace("10.0.0.100:80", "[fd00::100]:80");
         let first = tables("the first IPv6 service");
         assert_eq!(BlockedChanges::find(&old, &config(&v6), slots, 1), first);
-        let full = restart("too many services for the current size of SLOTS");
+        let full = restart("more services than the slot table has room for");
         assert_eq!(BlockedChanges::find(&old, &old, slots - 1, 1), full);
         let second =
             "\n[service.second]\nlisten = \"10.0.0.100:81\"\npool = \"p\"\nroute = \"any\"\n";

@@ -90,12 +90,12 @@ impl Balancer {
         let run_dir = run_dir.display();
         match result {
             Ok(()) => {
-                warn!(%run_dir, file, "a file was removed, and is written again");
+                warn!(%run_dir, file, "a state file was removed, and is written again");
                 self.host_events.report_recovery(format!(
                     "{file} was removed from {run_dir}, and is written again"
                 ));
             }
-            Err(error) => error!(%run_dir, file, %error, "a file was removed"),
+            Err(error) => error!(%run_dir, file, %error, "cannot restore a removed state file"),
         }
     }
 }

@@ -204,8 +204,8 @@ fn firewall_concern(listener: SocketAddr) -> Concern {
     Concern {
         urgency: Urgency::Soon,
         what: format!(
-            "The host's firewall has rules for {listener}, but does not apply to connections \
-             through lb."
+            "The host's firewall has rules for {listener}, but connections through lb bypass the \
+             firewall."
         ),
         mend: "To restrict clients, set `allow` or `deny` of the service.".to_owned(),
     }

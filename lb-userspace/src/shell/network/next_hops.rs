@@ -458,8 +458,10 @@ impl NextHopWatcher {
         };
         let Some(snat) = route.source else {
             let name = &interface.name;
+            let family = if server.is_ipv4() { "IPv4" } else { "IPv6" };
             return Ok(RouteState::Unusable(format!(
-                "{name} has no address of its family except VIPs; add one, or set snat.address"
+                "{name} has no {family} address to use as source address (VIPs are not used); add \
+                 one, or set address in [snat]"
             )));
         };
         let neighbour_key = (interface.index, route.gateway.unwrap_or(server));

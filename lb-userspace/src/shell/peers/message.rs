@@ -126,7 +126,10 @@ pub(super) fn exchange_hello(stream: &mut (impl Read + Write), own: &Hello) -> i
     write_control(stream, &Control::Hello(own.clone()))?;
     stream.flush()?;
     let Message::Control(Control::Hello(peer)) = read(stream)? else {
-        return Err(io::Error::other("its first message is not its version"));
+        return Err(io::Error::other(
+            "it did not send its protocol version first; install the same release of lb on both \
+             balancers",
+        ));
     };
     if peer.version != own.version {
         return Err(io::Error::other(format!(

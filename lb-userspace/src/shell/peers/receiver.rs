@@ -272,7 +272,7 @@ impl Receiver {
         for (target, answer) in targets.into_iter().zip(answers) {
             let id = target.id;
             let version = answer.and_then(|accepted| match self.was_reset(&target, accepted) {
-                true => Err("the server lost the lead for a moment on the other balancer".into()),
+                true => Err("the other balancer saw the server lose the lead briefly".into()),
                 false => Ok(accepted.version),
             });
             match version {

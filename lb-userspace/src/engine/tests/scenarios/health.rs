@@ -310,7 +310,7 @@ fn the_first_failed_check_is_reported_with_the_last_one() {
     });
     assert_eq!(
         message.as_deref(),
-        Some("server kv/n2 is DOWN: L4TOUT no connection; at first L7TOUT no answer")
+        Some("server kv/n2 is DOWN: L4TOUT no connection; first failure: L7TOUT no answer")
     );
     test_agent.wait(INTERVAL);
     fail_check(&mut test_agent, Outcome::ConnectTimeout, "no connection");

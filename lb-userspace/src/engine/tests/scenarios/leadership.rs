@@ -239,7 +239,7 @@ fn an_older_term_is_never_accepted_again_and_is_reported() {
         test_agent
             .problem()
             .unwrap()
-            .contains("n1 claims to lead in term 5, but term 6 was seen")
+            .contains("n1 claims to lead in term 5, but the cluster has already reached term 6")
     );
     assert_eq!(problems(&actions).len(), 1);
     test_agent.check(2, Refused);
@@ -485,7 +485,10 @@ fn the_reason_for_a_lost_leader_is_reported() {
     let table: [(&[(u8, Response)], &str); 4] = [
         (&[(1, Replica(Some(6)))], "it reports replica in term 6"),
         (&[(1, NoRole(None))], "it reports no role"),
-        (&[(2, Replica(Some(6)))], "term 6 was seen"),
+        (
+            &[(2, Replica(Some(6)))],
+            "the cluster has already reached term 6",
+        ),
         (&refused, "it is DOWN"),
     ];
     for (responses, expected) in table {
@@ -528,7 +531,8 @@ fn an_unreadable_term_is_reported() {
     let mut test_agent = TestAgent::with_leader(write_and_read());
     let problem = claim_to_lead(&mut test_agent, 2);
     assert_eq!(test_agent.writer(), Some(1));
-    let expected = "n2 claims to lead in a term that cannot be read (\"1f\"), but term 5 was seen";
+    let expected = "n2 claims to lead in a term that cannot be read (\"1f\"), but the cluster has \
+                    already reached term 5";
     assert!(problem.contains(expected), "{problem}");
 }
 

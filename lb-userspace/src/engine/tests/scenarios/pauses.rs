@@ -95,7 +95,7 @@ fn a_service_without_a_leader_reports_this_after_its_pause() {
     let actions = test_agent.configure(write_and_read());
     assert_eq!(
         notices(&actions),
-        ["service write is no-target after its pause"]
+        ["service write has no server after its pause"]
     );
 }
 

@@ -92,7 +92,9 @@ fn a_replaced_primary_never_becomes_the_leader_again() {
     }
     let problem = test_agent.problem().unwrap();
     assert!(
-        problem.contains("n1 claims to lead without a term, but term 6 was seen: ignored"),
+        problem.contains(
+            "n1 claims to lead without a term, but the cluster has already reached term 6: ignored"
+        ),
         "{problem}"
     );
     test_agent.check(2, Refused);

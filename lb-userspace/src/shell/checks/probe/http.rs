@@ -17,7 +17,7 @@ use super::connect::{Purpose, send_request};
 use super::peer::Peer;
 use super::stream::Stream;
 use crate::shell::checks::credentials::explain_tls_error;
-use response::ResponseReader;
+use response::{HEADERS_MAX, ResponseReader};
 
 /// Maximum size of the response header in bytes.
 const HEADER_MAX: usize = 16 * 1024;
@@ -40,7 +40,7 @@ pub enum RequestError {
     #[error("the server closed the connection before the end of its answer")]
     Closed,
     /// The header has more than [`HEADER_MAX`] bytes or too many lines.
-    #[error("the answer's header is longer than {HEADER_MAX} bytes")]
+    #[error("the answer's header has more than {HEADER_MAX} bytes or {HEADERS_MAX} lines")]
     TooLong,
     /// The answer is not valid HTTP.
     #[error("the answer is not HTTP")]

@@ -86,7 +86,8 @@ impl SentinelWatch {
                     ParsedLine::Nothing => {}
                     ParsedLine::OtherPrimary(name) => {
                         timeout_error = format!(
-                            "the Sentinels do not monitor \"{}\", but \"{name}\"",
+                            "the Sentinels monitor \"{name}\", not \"{}\"; correct the name in \
+                             role.sentinel",
                             self.primary
                         );
                     }
@@ -121,8 +122,8 @@ impl SentinelWatch {
         }
         let Ok(address) = address.parse::<IpAddr>() else {
             return Err(format!(
-                "the Sentinels report the host name \"{}\" instead of an address; set sentinel \
-                 announce-hostnames no",
+                "the Sentinels report the host name \"{}\" instead of an address; set `sentinel \
+                 announce-hostnames no` in sentinel.conf",
                 excerpt(address)
             ));
         };
@@ -198,7 +199,7 @@ mod tests {
                 format!("10.0.0.12,26379,{id},6,cache,redis-1,6379,6"),
                 Err(
                     "the Sentinels report the host name \"redis-1\" instead of an address; set \
-                     sentinel announce-hostnames no"
+                     `sentinel announce-hostnames no` in sentinel.conf"
                         .into(),
                 ),
             ),

@@ -36,8 +36,8 @@ pub enum OpenError {
     },
     /// The programs cannot be attached to the cgroup.
     #[error(
-        "cannot attach the programs to the cgroup {path}; a program there may not allow others: \
-         `bpftool cgroup tree` lists them"
+        "cannot attach the programs to the cgroup {path}; another eBPF program may be attached \
+         exclusively: find it with `bpftool cgroup tree`"
     )]
     Cgroup {
         /// The cgroup as it is configured.
@@ -93,8 +93,8 @@ pub enum OpenError {
     #[error(
         "{path} has the maps of another version of lb, with layout {found}. This version needs \
          layout {supported}, and cannot take over the open connections. The old eBPF programs keep \
-         forwarding them. To replace the old version and lose its connections: start it and stop \
-         it with SIGTERM, or run `rm -r {path}`; then start this version"
+         forwarding them. To replace the old version and lose its connections: start the old \
+         version and stop it with SIGTERM, or run `rm -r {path}`; then start this version"
     )]
     OtherLayout {
         /// Its directory of pins.
@@ -108,8 +108,8 @@ pub enum OpenError {
     #[error(
         "{path} has maps that this version cannot use: {found}. It cannot take over the open \
          connections. The old eBPF programs keep forwarding them. To replace the old version and \
-         lose its connections: start it and stop it with SIGTERM, or run `rm -r {path}`; then \
-         start this version"
+         lose its connections: start the old version and stop it with SIGTERM, or run \
+         `rm -r {path}`; then start this version"
     )]
     IncompatibleMaps {
         /// The directory of pins.

@@ -144,7 +144,8 @@ impl Datapath {
                 "another program has detached lb from the interface"
             }
             NicState::Failed { since, .. } if since.elapsed() < PIN_RETRY_INTERVAL => return,
-            NicState::Missing | NicState::Failed { .. } => "the interface was recreated",
+            NicState::Failed { .. } => "a retry has succeeded",
+            NicState::Missing => "the interface has appeared",
         };
         self.nics[position] = match self.attach_to(&interface).await {
             Ok(()) => {

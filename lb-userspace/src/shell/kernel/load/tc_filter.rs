@@ -183,8 +183,8 @@ impl TcFilter {
                 interface,
                 side = %direction,
                 priority = other_priority,
-                "another TC filter has the first priority, so lb does not get packets that it \
-                 accepts or drops; give that filter a larger priority number"
+                "another TC filter runs before lb, and packets that this filter accepts or drops \
+                 never reach lb; give that filter a larger priority number"
             );
         }
         self.write_marker()?;

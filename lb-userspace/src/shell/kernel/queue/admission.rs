@@ -174,7 +174,7 @@ impl Admitter for AdmissionProgram<'_> {
         let attempt = self.try_to_admit(packet).unwrap_or_else(|error| {
             let Connection { client, service } = connection;
             let error = format!("{error:#}");
-            debug!(%client, %service, error, "cannot admit");
+            debug!(%client, %service, error, "cannot admit a queued connection");
             Attempt::ClientLimited
         });
         if self.logs && attempt == Attempt::Admitted {
@@ -201,7 +201,7 @@ impl Admitter for AdmissionProgram<'_> {
         if let Err(error) = self.run(packet, |_| true) {
             let Connection { client, service } = packet.connection;
             let error = format!("{error:#}");
-            debug!(%client, %service, error, "cannot reject");
+            debug!(%client, %service, error, "cannot reject a queued connection");
         }
     }
 }

@@ -233,7 +233,7 @@ impl ServiceView<'_> {
         match &result.drawn_targets[0] {
             Some(full) if slot >= service.slot_count => {
                 let full = self.describe_load(full);
-                format!("{method}: {full} is full, so the next free server")
+                format!("{method}: {full} is full, so the next free server is used")
             }
             _ if service.slot_count == 1 => "only one server is available".to_owned(),
             _ => format!("{method}: slot {slot} of {}", service.slot_count),
@@ -266,7 +266,8 @@ impl ServiceView<'_> {
         let servers = pool.servers.iter().map(|server| {
             if let (ServerState::Down, Some(check)) = (server.state, &server.check) {
                 let first = server.first_failure.as_ref();
-                let first = first.map_or_else(String::new, |first| format!("; at first {first}"));
+                let first =
+                    first.map_or_else(String::new, |first| format!("; first failure: {first}"));
                 let found = format!("{}: DOWN, last check: {check}{first}", server.name);
                 return step("server", found);
             }
@@ -464,7 +465,7 @@ mod tests {
         let client = "10.0.0.9".parse().unwrap();
         let answer = KernelAnswer::Failed("it is old".into());
         let trace = build_trace(client, status.services[0].listen, &answer, &status);
-        let expected = "n1: DOWN, last check: L7STS, 503; at first L7TOUT, no answer";
+        let expected = "n1: DOWN, last check: L7STS, 503; first failure: L7TOUT, no answer";
         assert_eq!(trace.steps[1], step("server", expected));
     }
 

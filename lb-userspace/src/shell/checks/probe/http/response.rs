@@ -9,7 +9,7 @@ use tokio::io::{AsyncRead, AsyncReadExt as _};
 use super::{BODY_MAX, HEADER_MAX, Head, RequestError, header_map};
 
 /// Maximum number of header lines.
-const HEADERS_MAX: usize = 100;
+pub(super) const HEADERS_MAX: usize = 100;
 /// Minimum buffer size for a read, in bytes.
 const READ_SIZE: usize = 2048;
 /// Number of bytes of the answer that are kept for messages.

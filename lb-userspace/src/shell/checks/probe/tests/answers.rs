@@ -130,7 +130,7 @@ async fn an_endless_header_is_l7rsp() {
         &report,
         Outcome::InvalidAnswer,
         "L7RSP",
-        "the answer's header is longer than 16384 bytes",
+        "the answer's header has more than 16384 bytes or 100 lines",
     );
 }
 

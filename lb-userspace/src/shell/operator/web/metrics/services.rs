@@ -41,7 +41,7 @@ pub(super) fn write_services(response: &mut Response, status: &Status, stats: &S
     );
     queues.gauge(
         "lb_service_queue_longest_seconds",
-        "How long the first of them has been waiting.",
+        "How long the oldest connection in the queue has been waiting.",
         |queue| seconds(queue.longest_ms),
     );
     queues.counter(
@@ -83,7 +83,7 @@ pub(super) fn write_services(response: &mut Response, status: &Status, stats: &S
     let refusals = refusals.chain(queues);
     response.group(&["service", "reason"], refusals).counter(
         "lb_service_refused_total",
-        "Rejected connections by verdict reason. queued: after they have waited.",
+        "Rejected connections by verdict reason. The reason is queued if the queue rejected them.",
         |&refused| integer(refused),
     );
 }

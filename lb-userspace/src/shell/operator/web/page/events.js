@@ -3,6 +3,7 @@
 import { SERVICE_STATES, time, write } from "./text.js";
 
 // An event does not say whether its service has a queue, so connections may wait or be refused.
+// Only events that an older release has saved contain "is no-target".
 const EVENT_STATES = { ...SERVICE_STATES, "no-target": "has no server" };
 
 const list = document.getElementById("events");
@@ -52,7 +53,7 @@ export function leaderChanges() {
   return changes;
 }
 
-// Replaces the state in "service web is no-target" with a description.
+// Replaces the state in "service web is serving" with a description.
 function describeState(text) {
   return text.replace(/ is ([\w-]+)( after its pause)?$/, (whole, state, after) =>
     state in EVENT_STATES ? ` ${EVENT_STATES[state]}${after ?? ""}` : whole,
