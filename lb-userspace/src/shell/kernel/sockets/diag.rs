@@ -316,8 +316,8 @@ impl SockDiag {
                     .get(HEADER_LENGTH..length)
                     .ok_or(io::ErrorKind::InvalidData)?;
                 match kind {
-                    NLMSG_DONE => return Ok(()),
-                    NLMSG_ERROR => {
+                    // A listing that has failed also ends with NLMSG_DONE, which has the error.
+                    NLMSG_DONE | NLMSG_ERROR => {
                         return match u32_at(body, 0).unwrap_or_default() as i32 {
                             0 => Ok(()),
                             error => Err(io::Error::from_raw_os_error(-error)),
@@ -444,5 +444,18 @@ mod tests {
         })
         .unwrap();
         assert_eq!(states, [ConnectionState::Established]);
+    }
+
+    #[test]
+    fn a_failed_listing_is_an_error_and_not_an_empty_list() {
+        const EXPERIMENTAL_PROTOCOL: u8 = 253;
+        let mut request = vec![AF_INET, EXPERIMENTAL_PROTOCOL, 0, 0];
+        request.extend(CONNECTED_STATES.to_ne_bytes());
+        request.extend([0; SOCKET_ID_LENGTH]);
+        let diag = SockDiag::open().unwrap();
+        diag.send_message(SOCK_DIAG_BY_FAMILY, NLM_F_DUMP, &request)
+            .unwrap();
+        let error = diag.read_responses(|_| ()).unwrap_err();
+        assert_eq!(error.raw_os_error(), Some(libc::ENOENT));
     }
 }
