@@ -60,22 +60,23 @@ pub(super) fn pause(arguments: &Pause, out: &mut dyn Write) -> Result<(), Failur
         }
         Ok(())
     };
-    connection.change(path::PAUSE, &request, out, print)?;
-    while *wait && is_draining(&connection.socket, service)? {
+    let response = client::post(&connection.socket, path::PAUSE, &request);
+    let paused = match &response {
+        Ok(body) => client::parse::<PauseResponse>(body)?.services,
+        Err(_) => Vec::new(),
+    };
+    connection.print_response(response, out, print)?;
+    while *wait && is_draining(&connection.socket, &paused)? {
         thread::sleep(POLL_INTERVAL);
     }
     Ok(())
 }
 
-/// Returns true if a listener of the service still has connections that will be reset.
-fn is_draining(socket: &Path, service: &ServiceName) -> Result<bool, Failure> {
+/// Returns true if one of the services still has connections that will be reset.
+fn is_draining(socket: &Path, services: &[ServiceName]) -> Result<bool, Failure> {
     let status: Status = client::fetch(socket, path::STATUS)?;
-    let is_listener = |name: &ServiceName| {
-        let suffix = name.as_str().strip_prefix(service.as_str());
-        suffix.is_some_and(|suffix| suffix.is_empty() || suffix.starts_with('.'))
-    };
     let mut draining = status.draining.iter();
-    Ok(draining.any(|target| is_listener(&target.service)))
+    Ok(draining.any(|target| services.contains(&target.service)))
 }
 
 pub(super) fn resume(arguments: &Resume, out: &mut dyn Write) -> Result<(), Failure> {

@@ -11,10 +11,11 @@ use std::io::{BufRead, BufReader, Read as _};
 use std::os::unix::net::UnixStream;
 use std::path::Path;
 use std::process::{Command, Output, Stdio};
+use std::sync::atomic::{AtomicUsize, Ordering};
 
 use agent::{Agent, RELOADED, answer, flows, lb, stats, status};
 use lb_userspace::api::{
-    FlowFilter, Flows, ReloadResponse, ServerState, ServerStatus, Stats, Status,
+    DrainingStatus, FlowFilter, Flows, ReloadResponse, ServerState, ServerStatus, Stats, Status,
 };
 use lb_userspace::shell::operator::admin::{Query, QueryError};
 use serde_json::{Value, json};
@@ -606,6 +607,38 @@ fn pause_and_resume_name_the_changed_services() {
     assert_eq!(refused.status.code(), Some(2));
     let why = "write a duration with its unit, for example 30s or 5m";
     assert!(text(&refused.stderr).contains(why), "{refused:?}");
+}
+
+#[test]
+fn pause_waits_for_the_paused_services_only() {
+    static REQUESTS: AtomicUsize = AtomicUsize::new(0);
+    fn draining(service: &str) -> DrainingStatus {
+        DrainingStatus {
+            id: 2,
+            service: service.into(),
+            server: "n2".into(),
+            pool: None,
+            address: "10.0.0.12:8081".parse().unwrap(),
+            connections: 1,
+            reset_in_ms: 1000,
+        }
+    }
+    let agent = Agent::start(|query| match query {
+        Query::Status(reply) => {
+            let mut status = status();
+            // `kv-write.9` is another service, although its name looks like that of a listener.
+            status.draining = match REQUESTS.fetch_add(1, Ordering::SeqCst) {
+                0 => vec![draining("kv-write")],
+                1 => vec![draining("kv-write.9")],
+                _ => Vec::new(),
+            };
+            drop(reply.send(Ok(status)));
+        }
+        other => answer(other),
+    });
+    let output = agent.lb(&["pause", "kv-write", "--drain", "--wait"]);
+    assert!(output.status.success(), "{output:?}");
+    assert_eq!(REQUESTS.load(Ordering::SeqCst), 2);
 }
 
 /// Runs a completion script in bash, as if Tab was pressed after `words`.
