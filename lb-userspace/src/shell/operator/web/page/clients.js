@@ -25,6 +25,8 @@ async function load() {
   } catch (error) {
     write(note, `The clients are not available: ${error.message}`);
   }
+  // If the list was closed and opened during the request, another request has set a timer, too.
+  clearTimeout(timer);
   if (details.open) timer = setTimeout(load, INTERVAL_MS);
 }
 
