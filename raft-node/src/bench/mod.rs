@@ -72,12 +72,13 @@ pub async fn run(endpoints: &[Endpoint], args: &BenchArgs) -> anyhow::Result<Str
     let writable_endpoint = write_endpoint(endpoints, args.api).await;
     let mut rows = Vec::new();
     for &workload in workloads {
+        if workload != Workload::Put {
+            write_all_keys(&writable_endpoint, args).await?;
+        }
         let endpoints = match workload {
-            Workload::Put => std::slice::from_ref(&writable_endpoint),
-            Workload::Linearizable | Workload::Lease | Workload::Eventual => {
-                write_all_keys(&writable_endpoint, args).await?;
-                endpoints
-            }
+            // Only the leader answers these requests.
+            Workload::Put | Workload::Lease => std::slice::from_ref(&writable_endpoint),
+            Workload::Linearizable | Workload::Eventual => endpoints,
         };
         let mut runs = Vec::new();
         for _ in 0..args.runs {

@@ -371,3 +371,16 @@ async fn a_client_can_request_a_snapshot() {
     })
     .await;
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_benchmark_sends_lease_reads_to_the_leader() {
+    let cluster = Cluster::of_three(&[]).await;
+    let replica = cluster.others(cluster.leader().await)[0];
+    cluster.replica_ready(replica).await;
+    let endpoint = format!("http://{}", cluster.members[&replica].api);
+    let mut command = tokio::process::Command::new(BINARY);
+    command.args(["client", "--endpoint", &endpoint, "bench"]);
+    command.args(["--workload", "lease", "--duration", "100ms", "--runs", "1"]);
+    let output = command.output().await.unwrap();
+    assert!(output.status.success(), "{output:?}");
+}
