@@ -32,21 +32,21 @@ pub(super) fn execute(arguments: &Arguments, out: &mut dyn Write) -> Result<(), 
     } = arguments;
     start_log(LogFormat::Text, LevelFilter::WARN)?;
     let runtime = tokio::runtime::Runtime::new().map_err(Failure::Runtime)?;
-    let Detached { free, served } = runtime.block_on(detach(bpffs, run_dir, interfaces))?;
-    for (interface, vips) in &free {
+    let Detached { removed, in_use } = runtime.block_on(detach(bpffs, run_dir, interfaces))?;
+    for (interface, vips) in &removed {
         write!(out, "{interface}: detached")?;
         for vip in vips {
             write!(out, ", {vip} removed")?;
         }
         writeln!(out)?;
     }
-    if free.is_empty() && served.is_empty() {
+    if removed.is_empty() && in_use.is_empty() {
         writeln!(out, "nothing is attached")?;
     }
     out.flush()?;
-    if served.is_empty() {
+    if in_use.is_empty() {
         return Ok(());
     }
-    let interfaces = served.into_iter().collect();
+    let interfaces = in_use.into_iter().collect();
     Err(Failure::InUse { interfaces })
 }

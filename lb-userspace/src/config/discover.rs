@@ -242,7 +242,7 @@ pub struct Member {
 
 impl Member {
     /// Returns the address for connections and the address for health checks.
-    pub fn resolve_address(&self) -> (SocketAddr, SocketAddr) {
+    pub fn addresses(&self) -> (SocketAddr, SocketAddr) {
         (self.address, self.check_address)
     }
 }

@@ -318,7 +318,7 @@ pub struct Server {
 
 /// The smallest valid configuration, for tests.
 #[cfg(test)]
-pub(crate) const SMALLEST: &str = include_str!("../../examples/smallest.toml");
+pub(crate) const SMALLEST_CONFIG: &str = include_str!("../../examples/smallest.toml");
 
 /// An operator's command to drain a server.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -5,10 +5,10 @@ use std::process::Command;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
 /// Environment variable that is set while `cargo xtask test` runs several tests at a time, each in
-/// its own process. A test that has to run alone then exits immediately with the code [`ALONE`],
-/// and is started again later. `xtask/src/test/runner.rs` defines the same two constants.
+/// its own process. A test that has to run alone then exits immediately with the code
+/// [`MUST_RUN_ALONE`], and is started again later. `xtask/src/test/runner.rs` defines the same two constants.
 const SIDE_BY_SIDE_VARIABLE: &str = "LB_TESTS_SIDE_BY_SIDE";
-const ALONE: i32 = 75;
+const MUST_RUN_ALONE: i32 = 75;
 
 /// The lock that makes the privileged tests of one process run one at a time.
 static TURN: Mutex<()> = Mutex::new(());
@@ -21,7 +21,7 @@ pub struct Turn(#[expect(dead_code, reason = "keeps the lock")] MutexGuard<'stat
 /// takes measurements, or uses a resource that the whole machine shares.
 pub fn wait_for_turn_alone() -> Option<Turn> {
     if std::env::var_os(SIDE_BY_SIDE_VARIABLE).is_some() {
-        std::process::exit(ALONE);
+        std::process::exit(MUST_RUN_ALONE);
     }
     wait_for_turn()
 }

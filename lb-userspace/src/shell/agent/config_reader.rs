@@ -74,7 +74,7 @@ mod tests {
     use nix::unistd::mkfifo;
 
     use super::*;
-    use crate::config::SMALLEST;
+    use crate::config::SMALLEST_CONFIG;
     use crate::shell::network::resolver::SystemResolver;
 
     fn options(file: &Path) -> RunOptions {
@@ -99,7 +99,7 @@ mod tests {
         reader.request(&options, None);
         reader.request(&options, None);
         reader.request(&options, None);
-        fs::write(&slow, SMALLEST).unwrap();
+        fs::write(&slow, SMALLEST_CONFIG).unwrap();
         let (read, waiters) = reader.finished().await;
         assert!(read.is_ok());
         assert_eq!(waiters.len(), 1);

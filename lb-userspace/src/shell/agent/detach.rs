@@ -20,9 +20,9 @@ use crate::shell::process::host_events::HostEvents;
 pub struct Detached {
     /// The data paths that were detached. The key is the name of a data path's first NIC, and the
     /// value has the VIPs that were removed from its NICs.
-    pub free: BTreeMap<String, Vec<IpAddr>>,
+    pub removed: BTreeMap<String, Vec<IpAddr>>,
     /// The first NIC of each data path with a running agent. These data paths were not changed.
-    pub served: BTreeSet<String>,
+    pub in_use: BTreeSet<String>,
 }
 
 /// Detaches the data paths that have no running agent. If `interface_names` is not empty, only
@@ -51,11 +51,11 @@ pub async fn detach(
         }
         match leftover.detach().await {
             Ok(()) => {
-                detached.free.entry(name.clone()).or_default();
+                detached.removed.entry(name.clone()).or_default();
                 nics.entry(name.clone()).or_default().extend(leftover.nics);
             }
             Err(OpenError::AlreadyServed { .. }) => {
-                detached.served.insert(name.clone());
+                detached.in_use.insert(name.clone());
                 served_nics.extend(leftover.nics);
             }
             Err(error) => return Err(error.into()),
@@ -76,11 +76,11 @@ pub async fn detach(
                     .remove_all()
                     .await;
                 if !removed.is_empty() {
-                    detached.free.insert(name, removed);
+                    detached.removed.insert(name, removed);
                 }
             }
             // The NICs are gone, and so are their addresses.
-            Err(_) if detached.free.contains_key(&name) => {}
+            Err(_) if detached.removed.contains_key(&name) => {}
             Err(error) => return Err(OpenError::from(error).into()),
         }
     }

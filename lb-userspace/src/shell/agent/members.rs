@@ -123,7 +123,7 @@ fn server_addresses(pool: &Pool) -> BTreeSet<SocketAddr> {
 }
 
 fn member_addresses(members: &[Member]) -> BTreeSet<(SocketAddr, SocketAddr)> {
-    members.iter().map(Member::resolve_address).collect()
+    members.iter().map(Member::addresses).collect()
 }
 
 #[cfg(test)]

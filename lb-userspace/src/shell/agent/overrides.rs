@@ -44,12 +44,12 @@ mod tests {
 
     use super::*;
     use crate::api::Change;
-    use crate::config::{Clock, Config, SMALLEST};
+    use crate::config::{Clock, Config, SMALLEST_CONFIG};
 
     #[test]
     fn the_next_agent_loads_saved_overrides() {
         let directory = tempfile::tempdir().unwrap();
-        let config = Config::parse(SMALLEST).unwrap();
+        let config = Config::parse(SMALLEST_CONFIG).unwrap();
         assert!(load(directory.path()).is_empty());
         let mut overrides = Overrides::default();
         let change = Change::Weight {

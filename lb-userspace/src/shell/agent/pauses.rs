@@ -118,7 +118,7 @@ mod tests {
     use std::fs;
 
     use super::*;
-    use crate::config::{Config, SMALLEST};
+    use crate::config::{Config, SMALLEST_CONFIG};
 
     /// The content of `pauses.json`, in the format of the first release that has `lb pause`.
     const STORED: &str = r#"{
@@ -139,7 +139,7 @@ mod tests {
         fs::remove_file(&path).unwrap();
         save(directory.path(), &pauses).unwrap();
         assert_eq!(fs::read_to_string(&path).unwrap(), STORED);
-        let mut config = Config::parse(SMALLEST).unwrap();
+        let mut config = Config::parse(SMALLEST_CONFIG).unwrap();
         pauses.apply_to(&mut config, current_time());
         let pause = config.services["s"].pause.unwrap();
         assert!(pause.reset_at.is_some());

@@ -386,7 +386,7 @@ impl Balancer {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::config::SMALLEST;
+    use crate::config::SMALLEST_CONFIG;
 
     fn config(text: &str) -> Config {
         Config::parse(text).unwrap()
@@ -394,7 +394,7 @@ mod tests {
 
     #[test]
     fn changes_that_need_a_restart_are_listed() {
-        let file = format!("interface = \"eth0\"\n{SMALLEST}");
+        let file = format!("interface = \"eth0\"\n{SMALLEST_CONFIG}");
         let old = config(&file);
         let slots = slot_count::slot_table_size_for(&old) as usize;
         let changes_after = |from: &str, to: &str| {

@@ -553,7 +553,7 @@ fn is_rejection(reason: Reason) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::config::SMALLEST;
+    use crate::config::SMALLEST_CONFIG;
 
     #[test]
     fn a_flow_has_the_server_name_from_the_pool_of_its_service() {
@@ -565,7 +565,7 @@ mod tests {
             pool = "q"
             route = "any"
         "#;
-        let config = Config::parse(&format!("{SMALLEST}{second}")).unwrap();
+        let config = Config::parse(&format!("{SMALLEST_CONFIG}{second}")).unwrap();
         let address = "10.0.0.11:80".parse().unwrap();
         let services = config.services.values();
         let servers = services.filter_map(|service| find_server(&config, service, address));

@@ -6,7 +6,7 @@ use std::os::unix::net::UnixStream;
 use tokio_rustls::rustls::{ClientConnection, ServerConnection, StreamOwned};
 
 use super::*;
-use crate::config::SMALLEST;
+use crate::config::SMALLEST_CONFIG;
 
 const LOCALHOST: IpAddr = IpAddr::V4(Ipv4Addr::LOCALHOST);
 
@@ -36,7 +36,7 @@ fn reporting_balancer() -> Shared {
 fn a_reload_changes_the_sync_interval_of_both_balancers() {
     let (mut reloaded, mut other) = (State::default(), State::default());
     for (timeout, seconds) in [("350s", 30), ("15s", 5), ("60s", 20)] {
-        let text = format!("{SMALLEST}idle_timeout = \"{timeout}\"");
+        let text = format!("{SMALLEST_CONFIG}idle_timeout = \"{timeout}\"");
         reloaded.configure(&Config::parse(&text).unwrap());
         other.status = Some(reloaded.own_status.clone());
         assert_eq!(reloaded.sync_interval().as_secs(), seconds);
