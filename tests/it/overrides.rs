@@ -17,7 +17,7 @@ use lb_tests::wait::wait_until;
 use crate::connections::{Site, WAIT_TIMEOUT, spec_for};
 
 #[test]
-fn a_drained_leader_gets_no_writes_until_it_is_cleared_and_its_connections_end_at_the_deadline() {
+fn a_drained_leader_gets_no_writes_until_lb_clear_and_its_connections_end_at_the_deadline() {
     privileged!();
     let mut site = Site::start(|_| {});
     let mut open = site.connect().unwrap();
@@ -187,7 +187,7 @@ fn a_reset_without_a_port_ends_all_connections_of_the_address() {
 }
 
 #[test]
-fn the_connections_of_a_drained_leader_count_for_its_service() {
+fn the_connection_count_of_a_service_includes_its_drained_leader() {
     privileged!();
     let site = Site::start(|_| {});
     let mut open = site.connect().unwrap();

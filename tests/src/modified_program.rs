@@ -1,5 +1,5 @@
-//! Creates another build of `lb` without a compiler: its kernel program has different instructions
-//! with the same behavior.
+//! Simulates another build of `lb` by patching a copy of the executable. The kernel program of the
+//! copy has different instructions, but the same behavior.
 
 use anyhow::{Context as _, Result, ensure};
 use object::{File, Object as _, ObjectSection as _, SectionKind};

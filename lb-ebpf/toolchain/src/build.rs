@@ -14,7 +14,7 @@ const FLAGS: [&str; 5] = [
     "-Clink-arg=--btf",
     "-Clinker=bpf-linker",
     // LLVM 22 can crash in "Post-RA pseudo instruction expansion" if there are large copies on the
-    // stack. Without this pass, it does not.
+    // stack. The next flag avoids the crash.
     "-Clink-arg=--disable-expand-memcpy-in-order",
     "-Ctarget-cpu=v3",
 ];
@@ -37,7 +37,7 @@ pub struct Build {
 pub enum BuildError {
     /// There is no compiler or no linker for kernel programs.
     Toolchain,
-    /// The build has failed.
+    /// Cargo could not be started, or the programs do not compile.
     Refused(String),
 }
 

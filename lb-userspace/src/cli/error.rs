@@ -124,8 +124,8 @@ impl Failure {
         }
     }
 
-    /// Returns the message: one line with all causes. Problems of a configuration have one line
-    /// each, which begins with the file name, so that editors can find the position.
+    /// Returns the message: one line with all causes. For an invalid configuration, there is one
+    /// line per problem. It begins with the file name, so that editors can find the position.
     pub(super) fn message(&self) -> String {
         if let Self::Config(_)
         | Self::Problems(_)

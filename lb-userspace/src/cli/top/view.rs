@@ -1,4 +1,4 @@
-//! The state of the view and its keys, without a terminal.
+//! The state of `lb top`, and how key presses change it. This module does not use the terminal.
 
 use std::cmp::Reverse;
 use std::collections::HashMap;
@@ -353,7 +353,8 @@ fn compute_rates<K: Eq + std::hash::Hash>(
 ) -> HashMap<K, (Totals, Load)> {
     let load = |(name, totals): (K, Totals)| {
         let previous = previous.get(&name).map(|(previous, _)| *previous);
-        // The first totals of a new server contain earlier traffic, so its rate is 0.
+        // A new server or service has no previous totals. Its rate is reported as 0, because its
+        // totals may include traffic from before this interval.
         let load = totals.load(previous.unwrap_or(totals), elapsed);
         (name, (totals, load))
     };

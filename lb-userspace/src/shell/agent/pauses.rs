@@ -36,7 +36,8 @@ impl Balancer {
     /// Pauses a service.
     ///
     /// # Errors
-    /// A BPF map cannot be read or written. The inner error is the response to a failed request.
+    /// `RunError`: a BPF map cannot be read or written. `QueryError`, which is sent to the
+    /// operator: the request is invalid, or the pauses cannot be saved.
     pub(crate) async fn pause(
         &mut self,
         request: PauseRequest,
@@ -60,7 +61,8 @@ impl Balancer {
     /// Ends the pause of a service.
     ///
     /// # Errors
-    /// A BPF map cannot be read or written. The inner error is the response to a failed request.
+    /// `RunError`: a BPF map cannot be read or written. `QueryError`, which is sent to the
+    /// operator: the request is invalid, or the pauses cannot be saved.
     pub(crate) async fn resume(
         &mut self,
         request: ResumeRequest,

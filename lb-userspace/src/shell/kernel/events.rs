@@ -24,20 +24,20 @@ pub fn is_subscribed(urgency: Urgency) -> bool {
     urgency != Urgency::Ordinary || enabled!(Level::DEBUG)
 }
 
-/// Starts a task that reads the events of `datapath`. It logs them, and reports failed connections
-/// to `events`. Returns the counter of all events.
+/// Starts a task that logs the kernel events of `datapath`, and reports failed connections to
+/// `engine`. Returns a counter of the kernel events that the task has read.
 ///
 /// # Errors
-/// The map does not exist.
+/// The map EVENTS does not exist.
 pub fn spawn(
     datapath: &mut Datapath,
-    events: mpsc::Sender<Event>,
+    engine: mpsc::Sender<Event>,
 ) -> Result<Arc<AtomicU64>, OpenError> {
     let ring: RingBuf<MapData> = datapath.take_typed_map("EVENTS")?;
     let events_received = Arc::new(AtomicU64::new(0));
     let count = Arc::clone(&events_received);
     tokio::spawn(async move {
-        if let Err(error) = read_events(ring, &events, &count).await {
+        if let Err(error) = read_events(ring, &engine, &count).await {
             warn!(%error, "cannot read the events of the kernel program any more");
         }
     });
@@ -68,7 +68,7 @@ pub fn print_kernel_log(datapath: &mut Datapath) -> Result<(), aya_log::Error> {
 
 async fn read_events(
     ring: RingBuf<MapData>,
-    events: &mpsc::Sender<Event>,
+    engine: &mpsc::Sender<Event>,
     events_received: &AtomicU64,
 ) -> io::Result<()> {
     // SAFETY: the ring buffer owns its file descriptor, always returns the same one, and lives as
@@ -91,7 +91,7 @@ async fn read_events(
                 _ => continue,
             };
             let id = event.target;
-            if events
+            if engine
                 .send(Event::ClientFailed { id, failure })
                 .await
                 .is_err()
