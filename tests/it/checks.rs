@@ -150,7 +150,8 @@ route = "any"
         .wait_for_status("lb is ready", WAIT_TIMEOUT, has_target)
         .unwrap();
     // The clients use up the server's limit, so the health checks fail. Clients that lose their
-    // connection reconnect, so the agent eventually counts them and logs its advice.
+    // connection reconnect, so a check eventually fails while the agent counts many open
+    // connections. The agent then logs the advice to set another SNAT address.
     let mut sessions = Vec::new();
     let is_advice_logged = || {
         sessions.retain(is_alive);

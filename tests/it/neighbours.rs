@@ -18,7 +18,7 @@ use crate::connections::WAIT_TIMEOUT;
 /// The first Linux version where the cgroup `connect` program can set the call's return value.
 const OLDEST_KERNEL: (u32, u32) = (5, 18);
 
-/// The host's end of the link to the server, and the server's end.
+/// Names of the veth pair between the host and the server: the host's end, then the server's end.
 const LINK: [&str; 2] = ["lb-host", "lb-server"];
 
 #[test]

@@ -14,8 +14,8 @@ pub struct ReplicaMark {
     pub origin: u32,
     /// When the other balancer last reported the connection.
     pub reported: Tick,
-    /// True if only the other balancer forwards packets now. Then connections that this balancer
-    /// has forwarded before get the mark, too.
+    /// True if the other balancer is active and this one is on standby. The mark is then also set
+    /// on reported connections that this balancer has forwarded before.
     pub by_active: bool,
 }
 
@@ -91,8 +91,7 @@ pub struct ReportedConnection<A> {
     pub reserved: u16,
 }
 
-/// Returns the marks of a connection that the other balancer needs: which end has sent a FIN or a
-/// RST.
+/// Returns the bits of `progress` that the other balancer needs: which end has sent a FIN or a RST.
 pub const fn reported_progress(progress: Progress) -> Progress {
     if progress.contains(Progress::REMOVED) {
         return Progress::RESET;
@@ -118,7 +117,8 @@ pub struct ReplicatedConnection<A> {
     pub reply: Flow<A>,
 }
 
-/// Largest number of connections in a list for the kernel program: it must fit into a page.
+/// Maximum number of connections that the agent passes to one run of the kernel program. They must
+/// fit into a memory page.
 pub const REPLICATED_MAX: usize = 24;
 
 /// What the kernel program has done with a replicated connection.
@@ -152,8 +152,9 @@ impl ReplicationResult {
     }
 }
 
-/// Index at which the ring buffer begins in CHANGES. The ring has the buckets of connections that
-/// have changed. The first word of CHANGES counts all changes, and has its own cache line.
+/// Index at which the ring buffer begins in the map CHANGES. Each element of the ring identifies
+/// the FLOWS bucket of a connection that has changed. The first word of CHANGES counts all changes,
+/// and has its own cache line.
 pub const CHANGES_START: u32 = 8;
 /// Number of changes in the ring buffer.
 pub const CHANGES_CAPACITY: u32 = 1 << 16;

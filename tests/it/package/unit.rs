@@ -15,7 +15,7 @@ use lb_tests::{binaries, privileged};
 use crate::connections::{Site, WAIT_TIMEOUT};
 
 const UNIT: &str = include_str!("../../../lb-userspace/package/lb.service");
-/// The user and group id used instead of `lb`, which may not exist on this machine.
+/// The UID and GID that replace the unit's user `lb`, which may not exist on this machine.
 const USER: u32 = 61_987;
 
 /// Returns the values of `key` in the unit file.
@@ -27,12 +27,13 @@ fn settings(key: &str) -> impl Iterator<Item = &'static str> {
 /// Starts and stops agents in the same way as systemd.
 struct Service {
     site: Site,
+    /// Receives the agent's `sd_notify` messages.
     notices: UnixDatagram,
 }
 
 impl Service {
-    /// Takes a site with a stopped agent that ran as root, and prepares it to start agents with the
-    /// unit's user and capabilities.
+    /// Prepares `site` to start agents with the unit's user and capabilities. The site's first
+    /// agent, which ran as root, must have stopped.
     fn new(mut site: Site) -> Self {
         let run = site.lab.run_directory().to_owned();
         chown(&run, Some(USER), Some(USER)).unwrap();

@@ -44,17 +44,17 @@ pub(super) fn rows() -> Vec<Row> {
     };
     vec![
         reuses_port(
-            "a SYN reuses the only port if both ends have closed its connection",
+            "a SYN reuses the only source port if both ends closed the connection that has it",
             TableState::new().with_port_taken_and_progress(CLOSED),
             TableState::new().opened(),
         ),
         reuses_port(
-            "a SYN reuses the only port if its connection was reset",
+            "a SYN reuses the only source port if the connection that has it was reset",
             TableState::new().with_port_taken_and_progress(Progress::RESET),
             TableState::new().opened(),
         ),
         reuses_port(
-            "a SYN reuses the only port if its handshake was not completed",
+            "a SYN reuses the only source port if only an unfinished handshake has it",
             TableState::new().with_port_reserved(),
             TableState::new().with_port_reserved().opened(),
         ),

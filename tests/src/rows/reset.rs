@@ -18,8 +18,8 @@ fn server(flags: u8) -> Tcp {
     segment(FROM_SERVER, flags).numbers(5001, 1001)
 }
 
-/// Returns the RST that answers a packet with ACK. The receiver accepts it, because it has the next
-/// expected sequence number.
+/// Returns the RST that answers a packet with ACK. The RST has the sequence number that its
+/// receiver expects next, so it is accepted.
 fn reset_with_sequence(leg: Leg, sequence: u32) -> Vec<u8> {
     let frame = segment(leg, RST).numbers(sequence, 0).generated().build();
     assert_eq!(frame.len(), HEADERS);
@@ -59,7 +59,7 @@ fn established() -> Vec<Row> {
             reset_with_sequence(TO_SERVER, 1001),
         ),
         answered(
-            "the RST has no data, options or padding of the segment",
+            "the RST does not copy the data, options or padding of the segment that it answers",
             client(ACK | PSH)
                 .options(&[1, 1, 8, 10, 0, 0, 0, 1, 0, 0, 0, 2])
                 .payload(&[7; 500])
@@ -77,7 +77,7 @@ fn established() -> Vec<Row> {
             reset_with_sequence(TO_CLIENT, 5001),
         ),
         answered(
-            "a FIN without ACK of a reset connection gets a RST that acknowledges it",
+            "on a reset connection, a FIN without the ACK flag gets a RST that acknowledges it",
             segment(FROM_CLIENT, FIN)
                 .numbers(u32::MAX - 2, 0)
                 .payload(b"data"),

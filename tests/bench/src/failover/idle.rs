@@ -21,8 +21,8 @@ pub struct IdleClient {
 }
 
 impl IdleClient {
-    /// Connects to `target` and checks that node `expected` answers. Then waits for the end of the
-    /// connection.
+    /// Connects to `target` and checks that node `expected` answers. Then starts a thread that
+    /// waits for the end of the connection.
     pub fn connect(client: &Namespace, target: SocketAddrV4, expected: usize) -> Result<Self> {
         let connected = client.enter(|| {
             let mut connection = Connection::open(target, READ_TIMEOUT)?;
@@ -52,7 +52,7 @@ impl IdleClient {
         Ok(Self { stop, thread })
     }
 
-    /// Returns when the connection was closed, or `None` if it is still open.
+    /// Returns the time at which the connection was closed, or `None` if it is still open.
     pub fn stop(self) -> Option<Instant> {
         self.stop.store(true, Ordering::Relaxed);
         join_result(self.thread.join())

@@ -15,7 +15,7 @@ fn one_at_a_time(failback: bool, on_change: ConnectionAction) -> Config {
 }
 
 #[test]
-fn a_server_waits_for_the_checks_of_those_before_it() {
+fn a_server_is_not_used_until_all_earlier_servers_have_been_checked() {
     let mut test_agent = TestAgent::new(one_at_a_time(true, ConnectionAction::Keep));
     test_agent.check(2, PASSED);
     assert_eq!(test_agent.targets(READ), [0; 0]);

@@ -12,7 +12,7 @@ use super::term;
 use crate::config::{Condition, Extractor, ParsedResponse, RoleCheck};
 use crate::engine::{Role, RoleReport};
 
-/// Returns the server's report, with this `role`.
+/// Reads term, node ID, leader and lag from the answer. Returns them in a report with `role`.
 pub fn parse(
     check: &RoleCheck,
     role: Role,
@@ -46,7 +46,7 @@ pub fn parse(
     }
 }
 
-/// Returns the role of an answer. An answer that meets both conditions has no role.
+/// Returns the role that an answer reports, or `Unknown` if it meets both conditions or neither.
 pub fn find_role((leader, replica): (&Condition, &Condition), answer: &ParsedResponse<'_>) -> Role {
     match (leader.matches(answer), replica.matches(answer)) {
         (true, false) => Role::Leader,
@@ -175,7 +175,7 @@ mod tests {
                 role_report(Some(7), None, Some("2")),
             ),
             (
-                "the body before the headers",
+                "the body takes precedence over the headers",
                 &raft,
                 r#"{"term":8}"#,
                 role_report(Some(8), Some("1"), Some("2")),
@@ -235,13 +235,13 @@ mod tests {
         let without_term = parse_answer(&check, &[("x-raft-term", "8")], r#"{"term":9}"#);
         assert_eq!(
             without_term.term, None,
-            "another term than the one that was asked for"
+            "the default locations must not be used if the configured one is missing"
         );
     }
 
-    /// ZooKeeper counts its elections in hexadecimal.
+    /// ZooKeeper's term is the upper half of its hexadecimal `Zxid`.
     #[test]
-    fn terms_increase_in_decimal_and_hexadecimal() {
+    fn hexadecimal_terms_are_read_with_and_without_the_0x_prefix() {
         for regex in [
             "Zxid: 0x([0-9a-f]+)[0-9a-f]{8}",
             "Zxid: (0x[0-9a-f]+)[0-9a-f]{8}",

@@ -1,4 +1,4 @@
-//! Finds the directory of pins for this network namespace.
+//! Finds the bpffs directory with the pinned maps and links for this network namespace.
 //!
 //! Containers may share a bpffs, and each of them may have a NIC called `eth0`. The first agent
 //! uses the directory `eth0-v5`. An agent in another network namespace uses a directory with the
@@ -30,8 +30,7 @@ pub(super) struct LockedPins {
 }
 
 impl LockedPins {
-    /// Returns the directory for the data path named after `interface`, and creates it if
-    /// necessary.
+    /// Returns the directory for the data path on `interface`. Creates the directory if necessary.
     ///
     /// # Errors
     /// [`OpenError::AlreadyServed`] if another agent in this network namespace uses it.
@@ -108,8 +107,8 @@ pub(super) fn parse_directory_name(name: &str) -> Option<(String, u32)> {
     Some((parse_pin_name(interface), layout.parse().ok()?))
 }
 
-/// Returns true if the programs with links in `pins` are attached in another network namespace.
-/// Returns false if they are not attached anywhere: then any agent may use the directory.
+/// Returns true if the links pinned in `pins` attach programs in another network namespace.
+/// Returns false if the programs are not attached anywhere: then any agent may use the directory.
 pub(super) async fn is_in_other_namespace(pins: &Path) -> bool {
     for pin in pinned_links(pins) {
         if let Some(filter) = TcFilter::from_marker(&pin) {

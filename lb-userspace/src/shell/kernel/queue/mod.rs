@@ -1,8 +1,9 @@
 //! Connections that wait for a server.
 //!
 //! A thread reads the packets that the kernel program reports in the map QUEUED, stores them in
-//! [`Queues`], and tries them again with `admission`. The thread has its own buffers, so a flood of
-//! SYNs does not delay the agent's decisions.
+//! [`Queues`], and periodically runs the program in `admission` on them, which forwards them if a
+//! server is available. The thread has its own buffers, so a flood of SYNs does not delay the
+//! agent's decisions.
 
 mod admission;
 mod packet_buffers;
@@ -40,8 +41,8 @@ pub struct ConnectionQueue {
     reader: QueueReader,
 }
 
-/// Shortest time that connections may still wait when the pause of a service has ended.
-const AFTER_PAUSE: Duration = Duration::from_secs(1);
+/// Minimum queue timeout of a paused service. The timeout starts when the pause ends.
+const MIN_TIMEOUT_AFTER_PAUSE: Duration = Duration::from_secs(1);
 
 /// Pause before the thread starts again after an error.
 const RESTART_PAUSE: Duration = Duration::from_secs(1);
@@ -72,7 +73,7 @@ struct QueueSettings {
     limits: BTreeMap<SocketAddr, QueueLimits>,
     timeouts: Timeouts,
     /// True if ended connections are logged.
-    logs: bool,
+    logs_connections: bool,
 }
 
 impl QueueSettings {
@@ -81,9 +82,11 @@ impl QueueSettings {
         let limits = services
             .filter(|service| !service.queue_timeout.is_zero() || service.pause.is_some())
             .map(|service| {
-                let after_pause = service.pause.map_or(Duration::ZERO, |_| AFTER_PAUSE);
+                let min_timeout = service
+                    .pause
+                    .map_or(Duration::ZERO, |_| MIN_TIMEOUT_AFTER_PAUSE);
                 let limits = QueueLimits {
-                    timeout: service.queue_timeout.max(after_pause),
+                    timeout: service.queue_timeout.max(min_timeout),
                     paused_until: service.pause.map(|pause| pause.until),
                     length: service.max_queue as usize,
                 };
@@ -96,7 +99,7 @@ impl QueueSettings {
                 .collect(),
             limits: limits.collect(),
             timeouts: kernel_timeouts(&config.timeouts),
-            logs: !config.log.log_filter().is_off(),
+            logs_connections: !config.log.log_filter().is_off(),
         }
     }
 }
@@ -200,7 +203,7 @@ impl QueueWorker {
                     }
                     let settings = settings.borrow_and_update();
                     self.queues.set_limits(&settings.limits);
-                    admission.configure(settings.timeouts, settings.logs)?;
+                    admission.configure(settings.timeouts, settings.logs_connections)?;
                 }
                 index = buffers.wait() => {
                     let now = Instant::now();
@@ -230,8 +233,8 @@ impl QueueWorker {
     }
 }
 
-/// Returns the cause of `error`. If no file descriptor is free, each attempt fails at a different
-/// map, so the text then only names the limit on open files.
+/// Returns the message for `error`. If no file descriptor is free, the message only names the limit
+/// on open files. Otherwise each restart would log a new message, because it fails at another map.
 fn explain_error(error: &anyhow::Error) -> String {
     let text = format!("{error:#}");
     // Compare texts, because the original error may be wrapped in an error of another type.
