@@ -48,9 +48,9 @@ fn manifests_fit_the_published_schemas() {
     }
 }
 
-/// Returns a program that starts `lb` as the container of the DaemonSet does: with its
-/// capabilities, in a cgroup namespace, and with the cgroups of the host at another path.
-fn container(lab: &Lab) -> PathBuf {
+/// Writes a script that starts `lb` as the container of the DaemonSet does: with its capabilities,
+/// in a cgroup namespace, and with the cgroups of the host at another path. Returns its path.
+fn write_container_script(lab: &Lab) -> PathBuf {
     let (_, list) = DAEMONSET.split_once("add: [").unwrap();
     let (list, _) = list.split_once(']').unwrap();
     let capabilities = list.to_lowercase().replace(", ", ",+");
@@ -73,7 +73,8 @@ fn container(lab: &Lab) -> PathBuf {
 #[test]
 fn pods_reach_the_leader_through_the_daemonset() {
     privileged!();
-    // Only processes of this test are clients, not all processes of this host.
+    // The manifest balances the root cgroup. Use a separate cgroup, so that `lb` does not affect
+    // other processes on this host.
     let cgroup = Cgroup::enter().unwrap();
     let lab = Lab::new(&Spec::for_test(2)).unwrap();
     let roles = [ReportedRole::leader(1), ReportedRole::replica(1)];
@@ -104,7 +105,7 @@ fn pods_reach_the_leader_through_the_daemonset() {
     fs::write(run_directory.join("hosts"), names.collect::<String>()).unwrap();
     fs::write(run_directory.join("resolv.conf"), "").unwrap();
     balancer.use_own_resolver_files();
-    balancer.set_program(container(&lab));
+    balancer.set_program(write_container_script(&lab));
     balancer.start_process().unwrap();
     let leads = |server: &'static str| move |status: &Status| status.targets("write") == [server];
     let serving = balancer.wait_for_status("db-0 leads", WAIT_TIMEOUT, leads("db-0"));

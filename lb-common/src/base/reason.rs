@@ -74,8 +74,8 @@ macro_rules! reasons {
     };
 }
 
-// Add new reasons at the end: an agent adopts the counters of an earlier release, which are only
-// identified by these numbers.
+// Add new reasons at the end: the position in this list is the index of a reason's counter, and
+// after an upgrade the agent keeps using the counters of the earlier release.
 reasons! {
     /// Too short for Ethernet, IP and TCP headers.
     Truncated = Pass, "truncated";

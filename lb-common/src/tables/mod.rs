@@ -48,10 +48,10 @@ pub trait FlowEntry<A> {
     fn get(&self) -> Flow<A>;
     /// Stores the time of a packet.
     fn touch(&self, now: Tick);
-    /// Changes the next hop to the client. In the worst case, another CPU sends one packet to a
-    /// mixture of the old and the new address.
+    /// Changes the next hop to the client. The write is not atomic: in the worst case, another CPU
+    /// sends one packet to a MAC address with bytes of both the old and the new address.
     fn set_client_hop(&self, hop: Hop);
-    /// Sets marks atomically. Returns the previous marks.
+    /// Atomically adds `flags` to the marks of the connection. Returns the previous marks.
     fn add_progress(&self, flags: Progress) -> Progress;
     /// Adds the connection of this forward flow to CHANGES, if
     /// [changes are recorded](Tables::records_changes).
@@ -63,7 +63,7 @@ pub trait FlowEntry<A> {
 pub trait SourceEntry {
     /// Returns a copy of the state.
     fn get(&self) -> SourceState;
-    /// Stores when the next connection is due.
+    /// Stores [`SourceState::next_due_us`], the state of the client's rate limit.
     fn set_next_due(&self, due: u64);
     /// Adds an open connection atomically. Returns the previous number.
     fn add_connection(&self) -> u32;
@@ -115,13 +115,14 @@ pub trait SharedTables {
     fn set_handshake_time(&self, id: TargetId, latency: u32);
     /// Returns the number of open connections of a service.
     fn service_connections(&self, id: ServiceId) -> u32;
-    /// Returns the number of connections that were admitted from the queue, but are not counted
-    /// yet. This is always 0, except in the copy of the program that admits connections from the
-    /// queue.
+    /// Returns the number of connections that were admitted from the queue, but are not counted as
+    /// open yet, because their handshake has not ended. Always 0 in the program that is attached to
+    /// NICs: only a second copy, which the agent runs on queued SYNs, reads this number.
     fn reserved(&self, _: ReservedIndex) -> u32 {
         0
     }
-    /// Returns until when new connections of a service wait behind those in its queue.
+    /// Returns the time until which new connections of a service must join its queue, so that they
+    /// do not overtake the connections that are already waiting.
     fn waiting_until(&self, id: ServiceId) -> WaitingUntil;
     /// Adds an open connection of a service. Returns the previous number.
     fn add_service_connection(&self, id: ServiceId) -> u32;
@@ -170,7 +171,7 @@ pub trait Tables<A: Address>: SharedTables {
     /// Returns true if `address` may belong to the balancer. There may be false positives, but no
     /// false negatives.
     fn may_own_address(&self, address: A) -> bool;
-    /// Returns true if the packet may be sent to an address and port of the balancer.
+    /// Returns true if the packet's destination address and port may belong to the balancer.
     fn may_own_destination(&self, headers: &Headers<A::Header>) -> bool;
 
     /// Looks up a flow in FLOWS.
@@ -188,8 +189,8 @@ pub trait Tables<A: Address>: SharedTables {
         self.flow(key).is_some()
     }
     /// Sets the marks for a FIN in FLOWS: see
-    /// [`mark_fin`](crate::policy::connection_count::mark_fin). The kernel program has a separate
-    /// function for this.
+    /// [`mark_fin`](crate::policy::connection_count::mark_fin). This is a method so that the kernel
+    /// program can call a BPF global function, which the verifier checks only once.
     fn mark_fin(&self, key: &FlowKey<A>) -> bool;
     /// Adds an entry to FLOWS.
     fn insert_flow(&self, key: &FlowKey<A>, flow: &Flow<A>) -> Inserted;
@@ -212,8 +213,8 @@ pub trait Tables<A: Address>: SharedTables {
     /// Returns true if `key` is neither in PENDING nor in FLOWS. May return false if the exact
     /// answer would take longer.
     ///
-    /// The buckets of `_pair_key` are read at the same time, so that its insertion does not have to
-    /// wait for the memory again.
+    /// `_pair_key` is the key of the connection's reply flow. Its buckets are prefetched, so that
+    /// inserting the reply flow does not cause another cache miss.
     #[inline(always)]
     fn is_new_key(&self, key: &FlowKey<A>, _pair_key: Option<&FlowKey<A>>) -> bool {
         self.half_open(key).is_none() && self.flow(key).is_none()
@@ -226,7 +227,7 @@ pub trait Tables<A: Address>: SharedTables {
     /// Looks up a SNAT address in SNATS.
     fn snat(&self, index: u32) -> Option<Snat<A>>;
     /// Returns the target in the slot `index`, if it accepts another connection and is not in
-    /// `tried`. The kernel program has a separate function for this.
+    /// `tried`. This is a method for the same reason as [`Self::mark_fin`].
     fn free_target(&self, index: u32, tried: &TriedServers) -> Option<TargetVersion>;
 
     /// Looks up the rule for a client address in PREFIXES. The longest prefix applies.

@@ -1,10 +1,11 @@
-//! Timeouts of closed connections. A closed connection stays in the table for late packets, and
-//! because a server in TIME_WAIT ignores a new connection from the same port.
+//! Timeouts of closed connections. A closed connection stays in the table for two reasons: late
+//! packets may still arrive, and its source port must not be reused while the server is in
+//! TIME_WAIT, because the server would ignore the new SYN.
 
 use crate::tables::flow::Progress;
 
-/// The value of TIMEOUTS: how long a connection must be idle before it has expired, in ticks. 0:
-/// the agent has not set the timeout yet, and nothing is reclaimed.
+/// The value of TIMEOUTS: how long a connection must be idle before it expires, in ticks. A timeout
+/// of 0 means that the agent has not set it yet. Then the kernel program reclaims no entries.
 #[repr(C)]
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct Timeouts {

@@ -218,8 +218,8 @@ impl fmt::Display for ResolvedAddresses {
 /// The last known addresses of all host names.
 pub type ResolvedHosts = BTreeMap<Host, ResolvedAddresses>;
 
-/// A server of the file with a host name as address. It stands for one server per resolved
-/// address.
+/// A server entry in the configuration file whose address is a host name. It expands to one server
+/// per resolved address.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct HostServers {
     /// The host name.
@@ -288,8 +288,8 @@ impl Config {
         config
     }
 
-    /// Returns the servers of `pool` in the order of the file. If a resolved address is also in
-    /// the file, the server of the file is kept.
+    /// Returns the servers of `pool` in the order of the file. A resolved address is skipped if
+    /// the file already lists a server with this IP address and port.
     fn expand_servers(&self, pool: &Pool) -> Vec<Server> {
         let mut static_servers = pool.servers.iter().cloned();
         let mut servers: Vec<Server> = Vec::new();
@@ -420,28 +420,28 @@ mod tests {
     }
 
     #[test]
-    fn an_address_keeps_its_number() {
+    fn an_address_keeps_its_index() {
         let addresses_of = |hosts: &[u8]| -> BTreeSet<SocketAddr> {
             let address = |&host: &u8| SocketAddr::from(([10, 0, 0, host], 80));
             hosts.iter().map(address).collect()
         };
-        let numbers = |addresses: &ResolvedAddresses| -> Vec<(usize, u8)> {
+        let indices = |addresses: &ResolvedAddresses| -> Vec<(usize, u8)> {
             let last = |address: SocketAddr| address.ip().to_string()[7..].parse().unwrap();
-            let numbers = addresses.iter();
-            numbers
-                .map(|(number, address)| (number, last(address)))
+            let indices = addresses.iter();
+            indices
+                .map(|(index, address)| (index, last(address)))
                 .collect()
         };
         let first = ResolvedAddresses::default().update(&addresses_of(&[3, 1, 2]));
-        assert_eq!(numbers(&first), [(0, 1), (1, 2), (2, 3)]);
+        assert_eq!(indices(&first), [(0, 1), (1, 2), (2, 3)]);
         let second = first.update(&addresses_of(&[3, 9]));
-        assert_eq!(numbers(&second), [(0, 9), (2, 3)]);
+        assert_eq!(indices(&second), [(0, 9), (2, 3)]);
         let third = second.update(&addresses_of(&[9]));
-        assert_eq!(numbers(&third), [(0, 9)]);
+        assert_eq!(indices(&third), [(0, 9)]);
         assert_eq!(third.update(&addresses_of(&[])), third);
         let many: Vec<u8> = (1..=200).collect();
         let all = third.update(&addresses_of(&many));
-        assert_eq!(numbers(&all).len(), MEMBERS_MAX);
+        assert_eq!(indices(&all).len(), MEMBERS_MAX);
 
         let v6: SocketAddr = "[fd00::1]:80".parse().unwrap();
         let both = first.update(&[v6].into());

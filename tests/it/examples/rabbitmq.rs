@@ -13,7 +13,8 @@ use super::servers::NodeFailure;
 const AMQP: u16 = 5672;
 const TIMEOUT: Duration = Duration::from_secs(3);
 
-/// Returns the ID of the node, which is in the properties that a server sends first.
+/// Connects to `target` and returns the ID of the node that answers. The ID is in the server
+/// properties of the first AMQP frame (`Connection.Start`).
 fn connected_node(target: SocketAddr) -> Result<usize> {
     const KEY: &[u8] = b"\x04nodeS\0\0\0\x02n";
     let mut stream = TcpStream::connect_timeout(&target, TIMEOUT)?;

@@ -120,7 +120,7 @@ mod tests {
     }
 
     #[test]
-    fn rates_and_maxima_are_those_of_each_target_and_of_the_whole_service() {
+    fn rates_and_maxima_are_measured_per_target_and_per_service() {
         let (one, two) = (target(1, "10.0.0.1:80"), target(2, "10.0.0.2:80"));
         let mut meter = LoadMeter::default();
         let start = Instant::now();

@@ -54,8 +54,8 @@ pub fn detach_link(pin: &Path) -> io::Result<()> {
     Ok(())
 }
 
-/// Runs a TC program on `frame`, as if a NIC had computed the sum over the whole packet
-/// (CHECKSUM_COMPLETE). Returns true if this sum is still correct afterwards.
+/// Runs a TC program on `frame`, as if a NIC had computed the checksum over the whole packet
+/// (CHECKSUM_COMPLETE). Returns true if this checksum is still correct afterwards.
 ///
 /// # Errors
 /// [`io::ErrorKind::InvalidInput`] before Linux 6.11, which cannot run this test.
