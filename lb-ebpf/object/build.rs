@@ -26,7 +26,7 @@ fn main() -> ExitCode {
     match error.downcast_ref() {
         // `cargo::error` fails the build in any case. But cargo only shows the compiler's output if
         // this script also exits with a failure.
-        Some(BuildError::Refused(_)) => ExitCode::FAILURE,
+        Some(BuildError::Failed(_)) => ExitCode::FAILURE,
         _ => ExitCode::SUCCESS,
     }
 }

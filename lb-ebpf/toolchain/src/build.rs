@@ -38,7 +38,7 @@ pub enum BuildError {
     /// There is no compiler or no linker for kernel programs.
     Toolchain,
     /// Cargo could not be started, or the programs do not compile.
-    Refused(String),
+    Failed(String),
 }
 
 impl fmt::Display for BuildError {
@@ -54,7 +54,7 @@ impl fmt::Display for BuildError {
                      cargo install bpf-linker --version {LINKER_VERSION} --locked --no-default-features --features llvm-{LLVM}`"
                 )
             }
-            Self::Refused(what) => f.write_str(what),
+            Self::Failed(what) => f.write_str(what),
         }
     }
 }
@@ -84,10 +84,10 @@ impl Build {
         cargo.env("CARGO_ENCODED_RUSTFLAGS", FLAGS.join("\x1f"));
         cargo.env("PATH", search_path_variable());
         let status = cargo.status();
-        let status = status.map_err(|error| BuildError::Refused(format!("no cargo: {error}")))?;
+        let status = status.map_err(|error| BuildError::Failed(format!("no cargo: {error}")))?;
         if !status.success() {
             let what = format!("the kernel programs do not compile ({status})");
-            return Err(BuildError::Refused(what));
+            return Err(BuildError::Failed(what));
         }
         let built = self.target.join(TARGET).join("bpf");
         Ok(self

@@ -6,7 +6,8 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 
 /// Environment variable that is set while `cargo xtask test` runs several tests at a time, each in
 /// its own process. A test that has to run alone then exits immediately with the code
-/// [`MUST_RUN_ALONE`], and is started again later. `xtask/src/test/runner.rs` defines the same two constants.
+/// [`MUST_RUN_ALONE`], and is started again later. `xtask/src/test/runner.rs` defines the same two
+/// constants.
 const SIDE_BY_SIDE_VARIABLE: &str = "LB_TESTS_SIDE_BY_SIDE";
 const MUST_RUN_ALONE: i32 = 75;
 
