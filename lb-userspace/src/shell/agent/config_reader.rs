@@ -2,7 +2,7 @@
 //! host names take time, and a hanging file system blocks forever.
 //!
 //! Only one read runs at a time. A request that arrives during a read gets the result of the next
-//! read, because the file may have changed after the current read started.
+//! read, because the configuration file may have changed after the current read started.
 
 use tokio::task::{JoinError, JoinHandle, spawn_blocking};
 
@@ -12,10 +12,11 @@ use crate::shell::agent::options::RunOptions;
 use crate::shell::checks::credentials;
 use crate::shell::operator::admin::Reply;
 
-/// Sender for the result of a reload. `None` for SIGHUP, which has no answer.
+/// Sender for the result of a reload. It is `None` if the reload was requested with SIGHUP, because
+/// a signal gets no answer.
 pub type ReloadWaiter = Option<Reply<ReloadResponse>>;
 
-/// Reads the file on request.
+/// Reads the configuration file on request.
 #[derive(Debug, Default)]
 pub struct ConfigReader {
     running: Option<JoinHandle<Result<Result<Config, LoadError>, JoinError>>>,

@@ -19,7 +19,7 @@ use crate::shell::process::host_events::HostEvents;
 #[derive(Debug, Default)]
 pub struct Detached {
     /// The data paths that were detached. The key is the name of a data path's first NIC, and the
-    /// value has the VIPs that were removed from its NICs.
+    /// value lists the VIPs that were removed from its NICs.
     pub removed: BTreeMap<String, Vec<IpAddr>>,
     /// The first NIC of each data path with a running agent. These data paths were not changed.
     pub in_use: BTreeSet<String>,
@@ -100,8 +100,8 @@ pub async fn detach(
 /// Removes the files of a dead agent that the next agent does not need. Overrides are kept.
 fn remove_agent_files(run_dir: &Path) {
     let socket = run_dir.join(SOCKET_NAME);
-    // Binding replaces a stale socket file, and dropping the socket deletes the file. Binding fails
-    // if an agent is running. Then its files stay.
+    // Binding replaces a stale socket file, and dropping the socket deletes the file. If an agent
+    // is running, binding fails, and that agent's files are kept.
     if socket.exists()
         && let Ok(bound_socket) = Socket::bind(&socket)
     {

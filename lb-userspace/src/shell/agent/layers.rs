@@ -1,5 +1,5 @@
-//! The layers of the effective configuration: the file, the addresses of its host names, the
-//! members that clusters report, the overrides of operators, and the paused services.
+//! The layers of the effective configuration: the configuration file, the addresses of its host
+//! names, the members that clusters report, the overrides of operators, and the paused services.
 
 use crate::config::{Clock, Config, Overrides, Pauses};
 use crate::shell::agent::host_cache::HostCache;
@@ -14,7 +14,7 @@ pub struct ConfigLayers {
     pub file: Config,
     /// Addresses of the host names.
     pub hosts: HostCache,
-    /// Members that clusters report. They replace the servers of the file.
+    /// Members that clusters report. They replace the servers in the configuration file.
     pub members: MemberCache,
     /// Changes by `lb set` and similar commands.
     pub overrides: Overrides,
@@ -45,8 +45,8 @@ impl ConfigLayers {
         layers
     }
 
-    /// Returns the file's configuration with the addresses of all host names, including those of
-    /// servers that an operator added.
+    /// Returns the content of the configuration file, with all host names resolved to their
+    /// addresses. This includes the host names of servers that an operator added.
     #[must_use]
     pub fn with_host_addresses(&self) -> Config {
         self.hosts

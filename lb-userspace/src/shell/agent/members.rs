@@ -46,11 +46,11 @@ impl MemberCache {
         }
     }
 
-    /// Returns the file's configuration with the reported members.
+    /// Returns the configuration `file` with its servers replaced by the reported members.
     ///
-    /// If the file's servers changed since the report, they are used in addition to the members
-    /// until the cluster reports again. Otherwise, a cluster in which all addresses have changed
-    /// would never be reached.
+    /// If the servers in the configuration file have changed since the report, they are used in
+    /// addition to the members until the cluster reports again. Otherwise, a cluster in which all
+    /// addresses have changed would never be reached.
     #[must_use]
     pub fn apply_to(&self, file: &Config) -> Config {
         let mut config = file.clone();

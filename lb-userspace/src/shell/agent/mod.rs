@@ -1,11 +1,11 @@
 //! The running agent.
 //!
 //! `run` is the main loop. `reload` applies a new configuration, which consists of several
-//! `layers`: the file (`config_reader`), the addresses of host names (`host_cache`), the `members`
-//! that clusters report, the operator's `overrides`, and the `pauses` of services. `queries`
-//! answers requests that need the main loop. `sweeps` reports how full the tables are, `unanswered`
-//! detects that no server answers, and `state_files` restores removed state files. `detach` removes
-//! a data path that has no running agent.
+//! `layers`: the configuration file (`config_reader`), the addresses of host names (`host_cache`),
+//! the `members` that clusters report, the operator's `overrides`, and the `pauses` of services.
+//! `queries` answers requests that need the main loop. `sweeps` reports how full the tables are,
+//! `unanswered` detects that no server answers, and `state_files` restores removed state files.
+//! `detach` removes a data path that has no running agent.
 
 pub mod config_reader;
 pub mod detach;

@@ -14,10 +14,10 @@ pub struct RunOptions {
     pub run_dir: PathBuf,
     /// Path of the configuration file.
     pub config_path: PathBuf,
-    /// Network interfaces that replace those of the file. If the list is empty, the file's
-    /// interfaces are used.
+    /// Network interfaces that replace those in the configuration file. If the list is empty, the
+    /// configured interfaces are used.
     pub interfaces: Vec<String>,
-    /// Replaces `on_stop` of the file.
+    /// Replaces `on_stop` in the configuration file.
     pub on_stop: Option<OnStop>,
     /// Resolves host names.
     pub resolver: SystemResolver,

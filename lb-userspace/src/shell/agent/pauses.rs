@@ -74,8 +74,8 @@ impl Balancer {
         self.apply_pauses(layers, service, resumed, text).await
     }
 
-    /// Deletes the stored pause of a service that has resumed. If that fails, the next agent pauses
-    /// the service until its first checks have finished.
+    /// Deletes the stored pause of a service that has resumed. If that fails, the next agent still
+    /// finds the pause, and keeps the service paused until its first checks have finished.
     pub(crate) fn delete_pause(&mut self, service: &ServiceName) {
         if self.layers.pauses.delete(service)
             && let Err(error) = save(&self.options.run_dir, &self.layers.pauses)
@@ -84,8 +84,8 @@ impl Balancer {
         }
     }
 
-    /// Saves and applies new pauses. `changed` has the services that were paused or resumed, or the
-    /// reason why the request is invalid. `text` is the message for the log and the event.
+    /// Saves and applies new pauses. `changed` contains the services that were paused or resumed,
+    /// or the reason why the request is invalid. `text` is the message for the log and the event.
     async fn apply_pauses(
         &mut self,
         layers: ConfigLayers,

@@ -67,7 +67,8 @@ impl Balancer {
             }
             Query::Events(filter, answer) => {
                 let history = self.history.clone();
-                // Copying up to 1000 events would delay the main loop.
+                // Answer in a separate task, because copying up to 1000 events would delay the main
+                // loop.
                 tokio::spawn(async move { answer.send(Ok(history.events(&filter))) });
             }
             Query::Trace(query, answer) => {
@@ -101,8 +102,8 @@ impl Balancer {
     /// rebuilt with lower terms.
     ///
     /// # Errors
-    /// A BPF map cannot be read or written. The inner error is for the operator: the server cannot
-    /// be the leader.
+    /// A BPF map cannot be read or written. If the server cannot be the leader, the inner result is
+    /// a `QueryError`, which is sent to the operator.
     async fn accept(
         &mut self,
         accept: AcceptRequest,

@@ -111,12 +111,12 @@ pub(super) fn current_time() -> Clock {
 }
 
 impl Balancer {
-    /// Applies the configuration that was read from the file, and answers the reload requests in
-    /// `waiters`.
+    /// Applies the configuration that was read from the configuration file, and answers the reload
+    /// requests in `waiters`.
     ///
     /// # Errors
-    /// A BPF map cannot be read or written. Errors in the file are logged and sent to the
-    /// `waiters`.
+    /// A BPF map cannot be read or written. Errors in the configuration file are logged and sent to
+    /// the `waiters`.
     pub(crate) async fn reload(
         &mut self,
         file: Result<Config, LoadError>,
@@ -180,8 +180,9 @@ impl Balancer {
         Ok(reloaded)
     }
 
-    /// Replaces the configuration's layers, such as the file and the overrides. Saves overrides and
-    /// host addresses if they changed. If saving fails, they are saved with their next change.
+    /// Replaces the configuration's layers, such as the configuration file and the overrides. Saves
+    /// overrides and host addresses if they changed. If saving fails, they are saved with their
+    /// next change.
     pub(crate) fn set_layers(&mut self, layers: ConfigLayers) {
         if layers.overrides != self.layers.overrides
             && let Err(error) = overrides::save(&self.options.run_dir, &layers.overrides)
@@ -209,7 +210,8 @@ impl Balancer {
         }
     }
 
-    /// Returns the layers with the new file, and the effective configuration.
+    /// Returns the layers with the configuration file replaced by `file`, and the effective
+    /// configuration.
     fn layers_with_file(&self, file: Config) -> Result<(ConfigLayers, Config), String> {
         let mut layers = ConfigLayers {
             file,
@@ -230,8 +232,8 @@ impl Balancer {
     /// Applies an operator's change to a server, which lasts until it is cleared.
     ///
     /// # Errors
-    /// A BPF map cannot be read or written. The inner error is for the operator: the change is
-    /// rejected.
+    /// A BPF map cannot be read or written. If the change is rejected, the inner result is an
+    /// error, which is sent to the operator.
     pub(crate) async fn apply_override(
         &mut self,
         change: api::Change,

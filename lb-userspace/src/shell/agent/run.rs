@@ -196,7 +196,8 @@ impl Balancer {
             ports: config.snat.ports.clone(),
         };
         let mut tables = Tables::open(&mut datapath, &sources)?;
-        // New tables are empty. Reading them would only take time.
+        // Only read adopted tables. Newly created tables are empty, so reading them would waste
+        // time.
         let installed = match datapath.adopted {
             true => tables.read_installed()?,
             false => tables.empty(),

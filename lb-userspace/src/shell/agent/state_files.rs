@@ -84,7 +84,7 @@ impl Balancer {
                 layers.hosts.save();
                 Ok(())
             }
-            // The remaining file is the history. The event below causes it to be saved.
+            // The only other state file is the history. It is saved when the event below is added.
             _ => Ok(()),
         };
         let run_dir = run_dir.display();

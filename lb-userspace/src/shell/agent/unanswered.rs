@@ -33,7 +33,8 @@ const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(10);
 pub(super) struct UnansweredMonitor {
     attempts: u64,
     answers: u64,
-    /// The time of the first and the last attempt since the last answer, and their number.
+    /// The attempts since the last answer: the time of the first, the time of the last, and how
+    /// many there were.
     silence: Option<(Instant, Instant, u64)>,
 }
 

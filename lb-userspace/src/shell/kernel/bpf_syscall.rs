@@ -21,7 +21,7 @@ pub struct MapWalk<'a, K, V> {
     /// Number of values for each key: one, or in a per-CPU map one for each CPU.
     values_per_key: usize,
     /// Where the last batch ended: the number of a hash bucket, or the last index of an array. The
-    /// kernel returns this value, and gets it back in the next call.
+    /// kernel returns this value, and the next call passes it back to the kernel.
     position: Option<u32>,
     done: bool,
 }
@@ -93,7 +93,8 @@ impl<'a, K: Pod, V: Pod> MapWalk<'a, K, V> {
             attr.batch.map_fd = self.map.as_raw_fd() as u32;
             match bpf(bpf_cmd::BPF_MAP_LOOKUP_BATCH, &mut attr) {
                 Err(error) if error.raw_os_error() == Some(libc::ENOSPC) => {
-                    // A single bucket has more entries than fit into a batch.
+                    // A single bucket contains more entries than fit into a batch, so use larger
+                    // batches.
                     self.batch_size *= 2;
                     continue;
                 }
@@ -155,8 +156,8 @@ pub fn run_program(program: &impl AsFd, input: &[u8]) -> io::Result<u32> {
     Ok(return_value)
 }
 
-/// Runs an XDP program on `frame`, as if the frame had arrived on the NIC `ifindex`. Returns its
-/// return value and the frame as the program has left it, which is stored in `output`.
+/// Runs an XDP program on `frame`, as if the frame had arrived on the NIC `ifindex`. Returns the
+/// program's return value and the resulting frame, which is stored in `output`.
 ///
 /// # Errors
 /// The system call fails, for example because the NIC does not exist.
@@ -194,8 +195,8 @@ pub(crate) const fn empty_attr() -> bpf_attr {
 
 /// Calls bpf(2), and returns its result.
 pub(crate) fn bpf(command: bpf_cmd, attr: &mut bpf_attr) -> io::Result<libc::c_long> {
-    // SAFETY: the pointers in the attributes are 0, or point to memory of the callers with the
-    // given size.
+    // SAFETY: the pointers in the attributes are 0, or point to caller-owned memory of the given
+    // size.
     let status = unsafe {
         libc::syscall(
             libc::SYS_bpf,

@@ -15,7 +15,7 @@ use crate::shell::kernel::bpf_syscall::run_program;
 /// The monotonic clock with a resolution of one jiffy.
 const COARSE: ClockId = ClockId::CLOCK_MONOTONIC_COARSE;
 
-/// Returns the current tick, as in the time stamps of connections.
+/// Returns the current time in ticks, the unit of the time stamps of connections.
 pub fn now() -> Tick {
     let now = clock_gettime(COARSE).map(Duration::from);
     // This clock exists on every Linux.

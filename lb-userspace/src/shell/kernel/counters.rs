@@ -19,8 +19,9 @@ use crate::shell::kernel::load::{Datapath, OpenError};
 
 /// Number of entries that one system call reads.
 const ENTRIES_PER_CALL: usize = 4096;
-/// Number of targets that one system call reads. The call is skipped if all of them are unused.
-/// Reading an entry takes 200 ns, and the call itself costs as much as four entries.
+/// Number of targets that one system call reads. The call is skipped if none of these targets has
+/// ever had a connection. Reading an entry takes 200 ns, and the call itself costs as much as four
+/// entries.
 const TARGETS_PER_CALL: usize = 64;
 
 /// The maps with the counters.
@@ -80,8 +81,8 @@ impl Counters {
         packets.sum()
     }
 
-    /// Reads the counters of all services for these `reasons`, and those of all targets. `service`
-    /// and `target` are the highest IDs to read.
+    /// Reads each service's counters for these `reasons`, and each target's counters. `service` and
+    /// `target` are the highest IDs to read.
     ///
     /// # Errors
     /// A map cannot be read.

@@ -2,9 +2,9 @@
 //!
 //! `load` loads and attaches the programs. `tables` writes the configuration into maps, and `slots`
 //! writes the targets of each service. `flows` and `sockets` manage open connections. `counters`
-//! and `events` read what the programs report. `queue` has the connections that wait for a server.
-//! `own_macs` stores the Ethernet addresses of this host. `worker` runs a thread that handles
-//! messages.
+//! and `events` read what the programs report. `queue` holds the connections that wait for a
+//! server. `own_macs` stores the Ethernet addresses of this host. `worker` runs a thread that
+//! handles messages.
 
 pub mod bpf_syscall;
 pub mod clock;

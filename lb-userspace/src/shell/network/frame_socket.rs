@@ -11,9 +11,9 @@ use nix::sys::socket::{
 };
 use nix::sys::time::TimeVal;
 
-/// How long the kernel waits if the socket has too many frames in the queue of the NIC: 50 ms.
+/// How long a send blocks if too many of this socket's frames are still in the NIC's queue: 50 ms.
 const SEND_TIMEOUT: TimeVal = TimeVal::new(0, 50_000);
-/// How long to wait in total if the queue is full and no frame leaves.
+/// How long to keep retrying while the NIC's queue is full and no frame can be sent.
 const QUEUE_TIMEOUT: Duration = Duration::from_millis(100);
 /// Pause before the next attempt if the frames of other programs have filled the queue.
 const QUEUE_PAUSE: Duration = Duration::from_millis(1);

@@ -12,7 +12,7 @@ use nix::sys::socket::{
 #[derive(Debug)]
 pub struct HostSocket {
     v4: OwnedFd,
-    /// `None`: the kernel does not support IPv6.
+    /// This is `None` if the kernel does not support IPv6.
     v6: Option<OwnedFd>,
 }
 

@@ -38,7 +38,7 @@ pub use moves::NeighbourMove;
 use neighbour_table::{Neighbour, NeighbourKey, read_neighbours, request_resolution};
 use route::Route;
 
-/// Time between refreshes without a notification.
+/// Time between two refreshes if no notification arrives.
 const REFRESH_INTERVAL: Duration = Duration::from_secs(1);
 
 /// If nothing changes, each route is read again once in this many refreshes, or less often if there
@@ -223,8 +223,8 @@ impl NextHopWatcher {
                         self.clear_routes();
                     }
                     for change in &changes {
-                        // Use each notification: if a neighbour moves twice, the neighbour table
-                        // only has the last MAC address.
+                        // Process every notification, because if a neighbour moves twice, the
+                        // neighbour table only shows the last MAC address.
                         if let Change::Neighbour(key, neighbour) = change {
                             self.record_neighbour(*key, *neighbour);
                         }
@@ -431,8 +431,8 @@ impl NextHopWatcher {
     }
 
     /// Finds the route to a server. Asks the kernel to resolve the next hop if its MAC address is
-    /// not confirmed. `requested_neighbours` has the neighbours that this refresh has already asked
-    /// the kernel to resolve.
+    /// not confirmed. `requested_neighbours` contains the neighbours that this refresh has already
+    /// asked the kernel to resolve.
     async fn find_route(
         &mut self,
         server: IpAddr,

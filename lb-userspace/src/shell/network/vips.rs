@@ -32,7 +32,7 @@ use crate::shell::network::next_hops::{
 };
 use crate::shell::process::host_events::HostEvents;
 
-/// Time between checks of the VIPs without a notification.
+/// Time between two checks of the VIPs if no notification arrives.
 const REFRESH_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Delay after a notification, so that other programs can finish their changes. Also limits how
@@ -121,7 +121,7 @@ impl VipManager {
         self.vips.lock().await.remove(|_| true).await
     }
 
-    /// Removes the VIPs that this agent has added. Those of earlier agents stay.
+    /// Removes the VIPs that this agent has added. VIPs that earlier agents have added are kept.
     pub async fn remove_added(mut self) {
         self.task.shutdown().await;
         let vips = self.vips.lock().await;

@@ -38,8 +38,8 @@ pub(super) enum Control {
     Targets(Vec<Target>),
     /// The full sync has ended.
     SyncEnd {
-        /// True if the sync contained all connections of an active balancer. Connections that it
-        /// did not contain have then ended.
+        /// True if the sync contained all connections of an active balancer. The recipient can then
+        /// assume that all other connections have ended.
         #[serde(rename = "is_complete")]
         has_all_connections: bool,
     },
@@ -49,8 +49,8 @@ pub(super) enum Control {
     Clock(Clock),
 }
 
-/// Information about the sending balancer. Fields may be missing, so that `version` can be read in
-/// every version of the protocol.
+/// Information about the sending balancer. All fields are optional, so that `version` can be read
+/// even if the sender uses another version of the protocol.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub(super) struct Hello {
@@ -67,7 +67,7 @@ pub(super) struct Hello {
 /// Describes the target that has a given ID on the sender.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub(super) struct Target {
-    /// ID on the balancer that sends this.
+    /// ID of the target on the sender.
     pub id: u16,
     /// Generation of the target on the sender. It increases when the target's connections are
     /// reset.
@@ -80,8 +80,7 @@ pub(super) struct Target {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub(super) struct Status {
-    /// Number of open connections in the table of the balancer that sends this, including the
-    /// replicated ones.
+    /// Number of open connections in the sender's table, including the replicated ones.
     pub open: u64,
     /// See [`State::is_active`](super::State::is_active).
     pub is_active: bool,

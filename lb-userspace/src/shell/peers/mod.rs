@@ -71,7 +71,7 @@ pub struct AcceptedTarget {
 
 /// The connection to the other balancer.
 pub struct PeerLink {
-    /// `Err`: the replication could not start, and this status says why.
+    /// If the replication could not start, this is an `Err` with a status that says why.
     shared: Result<Arc<Shared>, PeerStatus>,
     requests: mpsc::Receiver<TargetRequest>,
 }
@@ -113,7 +113,7 @@ enum Role {
 /// State of the replication in both directions.
 #[derive(Debug, Default)]
 struct State {
-    /// Since when the reporter has been connected.
+    /// The time at which the reporter's current connection was established.
     reporting_since: Option<Instant>,
     /// Why the reporter's last connection failed.
     error: Option<String>,
@@ -166,8 +166,8 @@ impl State {
         intervals.fold(SYNC_INTERVAL, Duration::min)
     }
 
-    /// Asks the other balancer for a new full sync. A sync in progress may already have passed the
-    /// missing connections.
+    /// Asks the other balancer for a new full sync. A sync that is already in progress is not
+    /// enough, because it may be past the part of the table that contains the missing connections.
     fn request_sync(&mut self) {
         self.update_own_status(|status| status.needs_sync = true);
         (self.is_synced, self.is_sync_current) = (false, false);
@@ -323,7 +323,7 @@ fn spawn(name: &str, run: impl FnOnce() + Send + 'static) -> io::Result<()> {
     Ok(())
 }
 
-/// Returns the address of this host, and then the one of the other balancer.
+/// Returns two addresses: first this host's, then the other balancer's.
 fn own_address_first(peers: &Peers) -> [IpAddr; 2] {
     let own = own_index(peers);
     // The configuration always has two addresses.
@@ -435,7 +435,7 @@ impl Shared {
         status.connected = true;
         let confirmed = state.confirmed_until;
         status.updated_ms = confirmed.map(|until| self.clock().saturating_sub(until));
-        // Both tables have the connections of both balancers.
+        // Each balancer's table should contain the connections of both balancers.
         let open = sweep.forwarded + sweep.replicated;
         let open_to_target = |id: u16| {
             let open = sweep.open_connections.get(&TargetId(u32::from(id)));

@@ -37,7 +37,7 @@ pub(super) struct Receiver {
     refused: BTreeMap<u16, (Target, String)>,
     /// When the refused targets were last checked.
     last_refusal_check: Instant,
-    /// Leaders without a term, by their ID on the other balancer. Each entry has the other
+    /// Leaders without a term, by their ID on the other balancer. Each entry stores the other
     /// balancer's description of the target, and the local generation when that description was
     /// first accepted. A newer local generation means that this balancer has seen the server lose
     /// the lead, and the other balancer has not.
@@ -295,7 +295,8 @@ impl Receiver {
     }
 
     /// Returns true if this balancer has reset the connections to a leader, and the other balancer
-    /// has not. Always false for a leader with a term: equal terms show that it has kept the lead.
+    /// has not. Always returns false for a leader that reports a term: if both balancers know the
+    /// same term, the server has been the leader all along.
     fn was_reset(&mut self, target: &Target, accepted: AcceptedTarget) -> bool {
         if !accepted.needs_leader || target.description.term.is_some() {
             return false;

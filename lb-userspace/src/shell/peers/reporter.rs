@@ -21,7 +21,8 @@ use super::{
 };
 use crate::shell::kernel::flows::{ConnectionReader, Excluded, Reports};
 
-/// Time between two polls for changes. A change is reported by the second poll after it.
+/// Time between two polls for changes. A change is not reported by the first poll after the change,
+/// but by the second.
 const CHANGE_INTERVAL: Duration = Duration::from_millis(4);
 /// Time between two messages that show how up to date the other balancer is.
 const CLOCK_INTERVAL: Duration = Duration::from_millis(100);

@@ -1,8 +1,8 @@
 //! The limit on open files, how it is divided among the kinds of connections, and explanations for
 //! errors that an exhausted resource causes.
 //!
-//! The number of connections of each kind is limited, so that health checks and the leader decision
-//! never lack a file descriptor.
+//! The number of connections of each kind is limited, so that file descriptors are always available
+//! for health checks and the leader decision.
 
 use std::{fs, io};
 

@@ -9,7 +9,8 @@ use serde::de::DeserializeOwned;
 use tracing::{error, warn};
 
 /// Reads the file at `path`. Returns the default value if it does not exist. An invalid or
-/// unreadable file is logged and kept under another name, because the next [`save`] replaces it.
+/// unreadable file is logged and kept under another name, because the next [`save`] would overwrite
+/// it.
 pub(crate) fn load<T: DeserializeOwned + Default>(path: &Path) -> T {
     let (shown, backup) = (path.display(), path.with_extension("json.bad"));
     let kept = backup.display();

@@ -13,8 +13,8 @@ use crate::engine::{Agent, Summary};
 
 /// How often the agent's status is checked.
 const STATUS_INTERVAL: Duration = Duration::from_secs(1);
-/// How often the status is checked before the agent is ready. It is shorter, because other systemd
-/// units may be waiting for the agent.
+/// How often the status is checked before the agent is ready. This interval is shorter, because
+/// other systemd units may be waiting for the agent.
 const STARTUP_INTERVAL: Duration = Duration::from_millis(100);
 /// The agent reports that it is ready after this time, even if some servers are not checked yet,
 /// so that a slow check does not delay the units that wait for the agent.

@@ -28,8 +28,8 @@ use crate::shell::kernel::clock;
 use crate::shell::kernel::tables::Family;
 use crate::shell::network::frame_socket::Frame;
 
-/// Distance between the sequence numbers of two attempts. If one number is in the receive window by
-/// chance, the number of the next attempt is not.
+/// Distance between the sequence numbers of two consecutive attempts. If one attempt's number
+/// happens to be inside the receive window, the next attempt's number is outside of it.
 const SEQUENCE_STRIDE: u32 = 0x5555_5555;
 
 /// Number of buckets that a pass reads in one step. A step is short, because a more urgent pass has
@@ -109,8 +109,8 @@ impl<'a, A: Family> FamilyPass<'a, A> {
         }
     }
 
-    /// Processes the next part of the half-open table. Returns the ACKs for clients without an
-    /// answer to their SYN, or `None` at the end.
+    /// Processes the next part of the half-open table. Returns the ACKs for clients that are still
+    /// waiting for an answer to their SYN, or `None` at the end.
     fn step_half_open(
         &mut self,
         tasks: &BTreeMap<TargetId, Task>,
@@ -180,7 +180,8 @@ pub(super) const fn is_reset(progress: Progress, mode: Mode) -> bool {
         && (!matches!(mode, Mode::Nat) || progress.contains(Progress::SERVER_GONE))
 }
 
-/// Returns the ACKs for connections that have expired. `keys` has the keys of their forward flows.
+/// Returns the ACKs for connections that have expired. `keys` contains the keys of their forward
+/// flows.
 pub(super) fn probes_for<A: Family>(
     flows: &FamilyFlows<A>,
     keys: &[FlowKey<A>],
@@ -201,8 +202,9 @@ pub(super) fn probes_for<A: Family>(
 
 /// Adds an ACK for each end that may still have the connection.
 ///
-/// Adds none for a connection without a reply flow (`dsr` and `ipip`). The next hop to its client
-/// is unknown, and the server answers the client directly, not through the balancer.
+/// Adds no ACKs if the connection has no reply flow, as in the modes `dsr` and `ipip`. In these
+/// modes, the next hop to the client is unknown, and the server answers the client directly, not
+/// through the balancer.
 pub(super) fn add_probes<A: Family>(
     flows: &FamilyFlows<A>,
     (key, flow): (&FlowKey<A>, &Flow<A>),

@@ -9,7 +9,8 @@ use nix::time::{ClockId, clock_gettime};
 pub struct Cost {
     /// The CPU time of the whole sweep.
     pub cpu: Duration,
-    /// The longest slice: one system call and the processing of its result.
+    /// The CPU time of the longest slice. A slice is one system call and the processing of its
+    /// result.
     pub longest_slice: Duration,
 }
 

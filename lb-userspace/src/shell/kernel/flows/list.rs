@@ -205,7 +205,8 @@ impl ConnectionList {
         }
         self.total += 1;
         self.clients.add(client.ip());
-        // Without address translation, only the target identifies the server.
+        // If addresses are not translated, the flow does not contain the server's address, so it is
+        // taken from the target.
         let server_key = flow.rewritten_key(key, target);
         self.connections.push(Connection {
             service: target.service,

@@ -62,7 +62,8 @@ pub struct Sweep {
     /// Number of entries in PENDING, two for each half-open connection.
     pub pending: u64,
     /// Percentage of the capacity for connections that is in use. This is the highest of three
-    /// percentages: of FLOWS for IPv4, of FLOWS for IPv6, and of the limit on open connections.
+    /// values: how full FLOWS is for IPv4, how full it is for IPv6, and how much of the limit on
+    /// open connections is used.
     pub used_percent: u64,
     /// Number of connections that this sweep removed. The other counts still include them.
     pub expired: u64,
@@ -140,7 +141,8 @@ impl FlowSweeper {
         self.worker.send(Command::SetTimeouts(timeouts));
     }
 
-    /// Resets all connections of `targets`. Their generations must have been incremented before.
+    /// Resets all connections of `targets`. The caller must first increment the generations of
+    /// these targets, which makes their connections stale.
     pub fn reset(&self, urgency: Urgency, targets: Vec<TargetId>) {
         self.resets.reset(urgency, targets);
     }

@@ -3,11 +3,11 @@
 //! A reply flow is orphaned if its removal fails because another CPU holds the lock of its part of
 //! the table for too long.
 //!
-//! To find the orphans themselves, the agent has to look up the forward flow of each reply flow. So
-//! it first compares the numbers of forward and reply flows. The table is not read atomically: if
-//! connections begin and end meanwhile, a single sweep may count more reply flows than forward
-//! flows. Only orphans cause such a surplus in many sweeps in a row. Targets that answer their
-//! clients directly have no reply flows.
+//! To find the orphans themselves, the agent has to look up the forward flow of each reply flow. To
+//! avoid these lookups, it first compares the numbers of forward and reply flows. The table is not
+//! read atomically: if connections begin and end meanwhile, a single sweep may count more reply
+//! flows than forward flows. Only orphans cause such a surplus in many sweeps in a row. Targets
+//! that answer their clients directly have no reply flows.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -23,8 +23,8 @@ const SWEEPS_IN_A_ROW: u32 = 10;
 pub(super) struct OrphanDetector(BTreeMap<TargetId, u32>);
 
 impl OrphanDetector {
-    /// Adds the counts of a sweep. Returns the targets to search for orphans. Their counters start
-    /// again from zero.
+    /// Adds the counts of a sweep. Returns the targets to search for orphans. For these targets,
+    /// the count of consecutive sweeps starts again from zero.
     pub(super) fn update(
         &mut self,
         forward: &BTreeMap<TargetId, u64>,

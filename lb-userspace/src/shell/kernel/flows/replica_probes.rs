@@ -1,9 +1,10 @@
-//! Finds replicated connections that have ended unnoticed, because their balancer failed at the
-//! same time. Both ends get an ACK with an invalid sequence number, which they have to answer.
+//! Finds replicated connections that ended while the other balancer was failing, so that it could
+//! not report their end. Both ends get an ACK with an invalid sequence number, which they have to
+//! answer.
 //!
-//! An end without the connection answers with a RST, so the connection is closed here, too. If the
-//! client still has the connection, its answer removes the `ReplicaMark` from the flow: from then
-//! on, this balancer forwards the connection.
+//! An end that no longer has the connection answers with a RST, so the connection is closed here,
+//! too. If the client still has the connection, its answer removes the `ReplicaMark` from the flow:
+//! from then on, this balancer forwards the connection.
 
 use std::io;
 

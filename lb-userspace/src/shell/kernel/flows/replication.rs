@@ -38,7 +38,7 @@ pub struct Reports {
     pub v4: Vec<ReportedConnection<Ipv4>>,
     /// Connections over IPv6.
     pub v6: Vec<ReportedConnection<Ipv6>>,
-    /// The target of each connection, with its generation.
+    /// The targets that these connections use, each with its generation.
     pub targets: BTreeMap<TargetId, u32>,
 }
 
@@ -132,9 +132,9 @@ impl ConnectionReader {
         Ok(has_more || !is_v6)
     }
 
-    /// Adds changed connections to `reports`. A change is reported by the second call after it: see
-    /// `ChangeReader::read`. Returns false if the ring buffer has overflowed; the caller must then
-    /// start a full sync.
+    /// Adds changed connections to `reports`. A change is not reported by the first call after the
+    /// change, but by the second: see `ChangeReader::read`. Returns false if the ring buffer has
+    /// overflowed; the caller must then start a full sync.
     ///
     /// # Errors
     /// A table cannot be read.
@@ -292,7 +292,7 @@ impl ChangeReader {
     }
 }
 
-/// Numbers of connections of the other balancer that were not added.
+/// Counts the other balancer's connections that were not added, by reason.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct RejectedConnections {
     /// This balancer does not use their source address, so it will not get the replies.
@@ -505,8 +505,8 @@ fn remove_unreported<A: Family>(
     generations: &mut Generations<'_>,
     start: Tick,
 ) -> io::Result<u64> {
-    /// Minimum idle time of a connection that was never reported. The other balancer may not know
-    /// more recent connections yet.
+    /// A connection that was never reported is only removed if it has been idle for this long. If
+    /// it was active more recently, the other balancer may not know about it yet.
     const AGE_MIN: Duration = Duration::from_secs(5);
     let recent_after = time_before(start, AGE_MIN);
     let mut ended = Vec::new();

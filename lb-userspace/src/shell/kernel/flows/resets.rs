@@ -4,8 +4,8 @@
 //!
 //! This work runs in its own thread, so that clients of a dead leader do not have to wait until a
 //! sweep or a list of a million connections is finished. They do not wait for the resets of other
-//! targets, either: the connections of a former leader come first, and a pass that has sent many
-//! ACKs waits for a pass that has sent fewer.
+//! targets, either: the connections of a former leader come first, and a pass through the
+//! connection table that has sent many ACKs yields to a pass that has sent fewer.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -34,7 +34,7 @@ const SCHEDULE: [Duration; 5] = [
 ];
 const REMOVAL_DELAY: Duration = Duration::from_millis(5000);
 
-/// Minimum number of attempts, if a pass takes longer than the whole schedule.
+/// At least this many attempts are made, even if a pass takes longer than the whole schedule.
 const ATTEMPTS_MIN: usize = 2;
 
 /// Minimum pause between two attempts. Linux answers invalid segments only every 500 ms
@@ -46,7 +46,7 @@ const UNSENT_PAUSE: Duration = Duration::from_secs(1);
 /// How long an attempt is repeated if some of its ACKs cannot be sent.
 const UNSENT_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// Number of ACKs after which a pass waits for a pass that has sent fewer.
+/// After sending this many ACKs, a pass yields to other passes that have sent fewer.
 const ACKS_PER_TURN: usize = 1 << 12;
 
 /// Number of expired connections that are reset in one step.
@@ -187,8 +187,8 @@ struct ResetWorker<'a> {
     socket: FrameSocket,
     /// Targets that wait for their next pass.
     waiting: BTreeMap<TargetId, TargetReset>,
-    /// The earliest due time in `waiting` for each urgency. A pass has thousands of steps, and none
-    /// of them should search all targets.
+    /// The earliest due time in `waiting` for each urgency. It is cached so that the thousands of
+    /// steps of a pass do not each have to search all targets.
     next_due: BTreeMap<Urgency, Instant>,
     passes: Vec<Pass<'a>>,
     expired: ExpiredConnections,
@@ -248,8 +248,9 @@ impl ResetWorker<'_> {
         }
     }
 
-    /// Starts a pass for the most urgent targets that are due, unless there is already a pass that
-    /// comes first. Targets that become due during that pass share the next one.
+    /// Starts a pass for the most urgent targets that are due, unless a running pass would take
+    /// precedence over it. Targets that become due in the meantime are handled together in the next
+    /// pass.
     fn start_due_pass(&mut self) {
         let now = Instant::now();
         let Some((&urgency, _)) = self.next_due.iter().find(|(_, due)| **due <= now) else {
@@ -276,7 +277,7 @@ impl ResetWorker<'_> {
         });
     }
 
-    /// Continues the pass that comes first. Without a pass, resets expired connections.
+    /// Continues the pass with the lowest rank. If no pass is running, resets expired connections.
     fn step(&mut self) -> io::Result<()> {
         let passes = self.passes.iter().enumerate();
         let Some((index, _)) = passes.min_by_key(|(_, pass)| pass.rank()) else {
@@ -321,8 +322,7 @@ impl ResetWorker<'_> {
     }
 }
 
-/// Sends `frames`. Returns false if some of them could not be sent, and another attempt may
-/// succeed.
+/// Sends `frames`. Returns false if some of them could not be sent and it is worth trying again.
 fn send(socket: &FrameSocket, frames: &[Frame]) -> bool {
     match socket.send(frames) {
         Ok(()) => true,

@@ -31,8 +31,8 @@ const MAX_REMOVED: usize = 1 << 17;
 /// the timeout of a stale handshake.
 const STALE_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// If clients have sent packets in this time, this balancer is forwarding. Longer than the time
-/// between two sweeps.
+/// This balancer counts as forwarding if a client has sent a packet within this time. The value is
+/// longer than the time between two sweeps.
 const FORWARDING_TIME: Duration = Duration::from_secs(2);
 
 /// How long connections may stay without a segment before they are removed.
@@ -40,7 +40,7 @@ const FORWARDING_TIME: Duration = Duration::from_secs(2);
 pub struct FlowTimeouts {
     /// Timeouts of closed, reset and half-open connections.
     pub closed: Timeouts,
-    /// Idle timeouts of open connections, and what happens then, by service.
+    /// For each service, the idle timeout of open connections and the action when it expires.
     pub idle: BTreeMap<ServiceId, (Duration, OnIdle)>,
 }
 
@@ -169,8 +169,8 @@ fn sweep_family<A: Family>(
     }
     // The kernel program also checks the reply flow before it removes a connection.
     counts.sweep.expired = flows.remove_idle(&expired, meter)?;
-    // If no candidate was removed or reset, all candidates had recent replies, so the next sweep
-    // can wait.
+    // If no candidate was removed or reset, all candidates had recent replies and have not really
+    // expired. In that case, there is no need to start the next sweep early.
     counts.sweep.has_more_expired &= counts.sweep.expired > 0 || to_reset.len() > still_to_reset;
     if !suspects.is_empty() {
         remove_orphans(
@@ -237,8 +237,9 @@ fn remove_orphans<A: Family>(
     Ok(())
 }
 
-/// Removes expired handshakes. Newer handshakes replace old ones only if the table is full, so an
-/// old one could otherwise keep its target in use forever.
+/// Removes expired handshakes. The kernel program replaces an old handshake with a new one only if
+/// the table is full. Without this sweep, an old handshake could therefore keep its target in use
+/// forever.
 fn sweep_half_open<A: Family>(
     flows: &FamilyFlows<A>,
     half_open: Duration,

@@ -74,7 +74,7 @@ impl FlowMaps {
             || self.v6.is_open(connection, &mut generations)
     }
 
-    /// Returns true if the handshake of this connection has not ended.
+    /// Returns true if the handshake of this connection is still in progress.
     pub fn has_handshake(&self, connection: Connection) -> bool {
         self.v4.has_handshake(connection) || self.v6.has_handshake(connection)
     }
@@ -254,7 +254,8 @@ impl<A: Family> FamilyFlows<A> {
     }
 }
 
-/// Returns the key of the client's packets. Returns `None` if the connection has another family.
+/// Returns the key of the client's packets. Returns `None` if the connection belongs to the other
+/// address family.
 fn forward_key<A: Family>(Connection { client, service }: Connection) -> Option<FlowKey<A>> {
     Some(FlowKey {
         source: A::from_ip(client.ip())?,

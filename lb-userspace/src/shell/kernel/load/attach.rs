@@ -227,7 +227,8 @@ impl Program<'_> {
             };
             match adopted {
                 Ok(()) => return Ok(()),
-                // The link is dead if its NIC is gone. A new NIC may have the same name.
+                // The pinned link cannot be used if its NIC was removed, even if a new NIC has the
+                // same name.
                 Err(error) => warn!(
                     error = format!("{error:#}"),
                     "the pinned link no longer works, attaching the program again"

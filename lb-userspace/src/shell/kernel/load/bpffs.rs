@@ -45,8 +45,8 @@ pub(super) async fn remove_pins(pins: &Path) -> io::Result<()> {
         }
     }
     outcome.and(fs::remove_dir(pins))?;
-    // Also remove the parent directory. This fails, as intended, if it has the pins of another
-    // interface.
+    // Also remove the parent directory. This fails, as intended, if it still contains the pins of
+    // another interface.
     if let Some(parent) = pins.parent() {
         let _ = fs::remove_dir(parent);
     }

@@ -90,7 +90,8 @@ async fn bring_up_with_hook(
         v4 + v6
     };
     let (flows_max, pending_max) = match context.interfaces.is_empty() {
-        // Without a NIC, the tables stay empty. Report the configured sizes.
+        // If no NIC is configured, the connection tables are not used. Report the configured sizes
+        // instead of their actual sizes.
         true => (2 * config.limits.connections, 2 * config.limits.half_open),
         false => (
             used_capacity(flows.0.capacity(), flows.1.capacity()),

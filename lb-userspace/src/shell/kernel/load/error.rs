@@ -89,7 +89,7 @@ pub enum OpenError {
         /// The directory that the other agent has locked.
         path: PathBuf,
     },
-    /// The NIC has the data path of another version.
+    /// A data path from another version of lb is attached to the NIC.
     #[error(
         "{path} has the maps of another version of lb, with layout {found}. This version needs \
          layout {supported}, and cannot take over the open connections. The old eBPF programs keep \

@@ -21,8 +21,8 @@ pub(super) struct HookChoice {
 }
 
 impl HookChoice {
-    /// Returns the first hook to try. A configured hook has no alternatives. `virtual_links` has
-    /// the link type of each interface without a device behind it.
+    /// Returns the first hook to try. A configured hook has no alternatives. `virtual_links`
+    /// contains the link type of each virtual interface.
     pub(super) fn first(hook: Hook, virtual_links: &BTreeMap<String, String>) -> Self {
         if hook != Hook::Auto {
             return Self {

@@ -6,8 +6,8 @@ use crate::config::Config;
 use crate::shell::kernel::sockets::Cgroup;
 use crate::shell::network::interface::Interface;
 
-/// Returns an error for each configured network interface that is missing or has no Ethernet
-/// frames, and for a missing cgroup.
+/// Returns an error for each configured network interface that is missing or does not carry
+/// Ethernet frames, and for a missing cgroup.
 pub async fn missing_on_host(config: &Config) -> Vec<OpenError> {
     let mut errors = Vec::new();
     for name in &config.interfaces {

@@ -10,7 +10,8 @@ use std::os::unix::net::{SocketAddr, UnixDatagram};
 
 use super::Interface;
 
-/// The sockets of this agent, one for each NIC, or an error if a name is taken.
+/// The sockets of this agent, one for each NIC, or an error if another agent has already bound one
+/// of the socket names.
 #[derive(Debug)]
 pub(super) struct InterfaceClaim(io::Result<Vec<UnixDatagram>>);
 

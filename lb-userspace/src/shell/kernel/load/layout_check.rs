@@ -1,4 +1,4 @@
-//! Detects the data path of another version, with another layout of the maps.
+//! Detects a data path from another version of lb that uses a different map layout.
 
 use std::fs;
 use std::path::Path;
@@ -8,8 +8,8 @@ use lb_common::tables::layout::MAPS_VERSION;
 use super::OpenError;
 use super::pin_directory;
 
-/// Returns an error if the NIC has the data path of another version. Its tables cannot be adopted,
-/// and two programs would process the same packets.
+/// Returns an error if a data path with a different map layout is attached to the NIC. Its tables
+/// cannot be adopted, and two programs would process the same packets.
 pub(super) async fn check_layout_version(pins: &Path, interface: &str) -> Result<(), OpenError> {
     let directories = pins.parent().map(fs::read_dir);
     for directory in directories.into_iter().flatten().flatten().flatten() {

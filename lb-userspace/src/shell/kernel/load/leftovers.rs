@@ -1,5 +1,5 @@
-//! Finds and removes data paths without an agent. They are found by their pins, whichever version
-//! of the map layout they have.
+//! Finds and removes data paths that have no running agent. They are found by their pins,
+//! regardless of the version of their map layout.
 
 use std::collections::BTreeSet;
 use std::fs;

@@ -1,8 +1,8 @@
 //! Compares pinned maps with the definitions in the kernel object, because aya adopts any map that
 //! is pinned under the right name.
 //!
-//! `MAPS_VERSION` has to change with the maps. This check finds maps that were changed although
-//! `MAPS_VERSION` was not.
+//! `MAPS_VERSION` has to be changed whenever the definition of a map changes. This check detects
+//! cases in which that was forgotten.
 
 use std::path::Path;
 

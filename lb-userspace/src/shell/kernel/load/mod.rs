@@ -268,8 +268,8 @@ impl Datapath {
         })
     }
 
-    /// Returns the NICs for the VIPs: the first one that exists gets them. Without a configured
-    /// NIC, returns the loopback interface, which gets no VIPs.
+    /// Returns the NICs that may hold the VIPs. The VIPs are added to the first of these NICs that
+    /// exists. If no NIC is configured, returns the loopback interface, which gets no VIPs.
     #[must_use]
     pub fn vip_interfaces(&self) -> Vec<Interface> {
         match self.interfaces.is_empty() {

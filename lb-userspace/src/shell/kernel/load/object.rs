@@ -38,8 +38,8 @@ const MIN_ENTRIES: u32 = 16;
 
 /// Creates the maps, or adopts the pinned ones. Does not load the programs yet.
 ///
-/// Also returns the maps that were replaced by larger ones. These are empty until
-/// [`MapResize::finish`].
+/// Also returns the maps that were replaced by larger ones. The larger maps are empty until the
+/// caller calls [`MapResize::finish`].
 pub(super) fn load(
     context: AttachContext<'_>,
     hook: Hook,
@@ -74,7 +74,8 @@ pub(super) fn load(
     let resizes = resize::start_resizes(pins, slots)?;
     let mut loader = EbpfLoader::new();
     loader
-        // The full log of a rejected program has many megabytes, and takes the verifier minutes.
+        // The full log of a rejected program is many megabytes long, and the verifier needs minutes
+        // to write it.
         .verifier_log_level(VerifierLogLevel::STATS)
         .map_max_entries("SLOTS", slots)
         .map_max_entries(Ipv4::SERVICES, services)

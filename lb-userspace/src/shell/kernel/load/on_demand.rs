@@ -73,8 +73,9 @@ impl PinnedMaps {
         let files = names.iter().map(|name| self.open_pin(name));
         let files = files.collect::<Result<Vec<_>, _>>()?;
         for (name, file) in names.iter().zip(&files) {
-            // Use the open pin instead of its path. If the pin were removed at this moment, aya
-            // would create an empty map in its place, which the next agent would adopt.
+            // Refer to the pin by its open file descriptor, not by its path. With the path, if the
+            // pin were removed at this moment, aya would create an empty map in its place, which
+            // the next agent would adopt.
             let file = PathBuf::from(format!("/proc/self/fd/{}", file.as_raw_fd()));
             loader.map_pin_path(name, file);
         }

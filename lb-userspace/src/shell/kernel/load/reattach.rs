@@ -195,8 +195,8 @@ impl Datapath {
         Ok(())
     }
 
-    /// Returns messages about NICs to which lb is not attached. Returns none if lb is not attached
-    /// to any NIC.
+    /// Returns messages about NICs to which lb is not attached. Returns an empty list unless lb is
+    /// attached to at least one NIC.
     #[must_use]
     pub fn concerns(&self) -> Vec<Concern> {
         let states = || self.interfaces.iter().zip(&self.nics);

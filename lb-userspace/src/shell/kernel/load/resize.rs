@@ -23,7 +23,7 @@ const VERDICTS: &str = "VERDICTS";
 pub(super) struct MapResize {
     name: &'static str,
     old_map: MapData,
-    /// Where the old map is pinned until the new one has its entries.
+    /// Where the old map is pinned until its entries are copied to the new map.
     old_pin: PathBuf,
 }
 

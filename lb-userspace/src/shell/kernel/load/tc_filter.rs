@@ -98,7 +98,7 @@ impl TcFilter {
         }
     }
 
-    /// Reads the marker at `path`. Returns `None` if there is a pinned link or nothing.
+    /// Reads the marker at `path`. Returns `None` if `path` is a pinned link or does not exist.
     pub(super) fn from_marker(path: &Path) -> Option<Self> {
         let text = fs::read_link(path).ok()?;
         let mut parts = text.to_str()?.split('/');
@@ -123,8 +123,8 @@ impl TcFilter {
         }
     }
 
-    /// Attaches `program` under `name`. Replaces the filter of a dead agent, with or without a
-    /// marker.
+    /// Attaches `program` under `name`. Replaces the filter of a dead agent, even if that filter
+    /// has no marker.
     pub(super) async fn attach(
         mut self,
         name: &str,

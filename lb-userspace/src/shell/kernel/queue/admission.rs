@@ -139,7 +139,8 @@ impl<'a> AdmissionProgram<'a> {
             target, service, ..
         } = self.target.get(&0, 0)?;
         if attempt == Attempt::Full {
-            // New connections wait behind those in the queue.
+            // Tell the attached program that connections are waiting, so that new connections are
+            // queued behind them.
             let until = WaitingUntil::after(clock::now());
             self.waiting.set(u32::from(service.0), until, 0)?;
         } else {

@@ -164,7 +164,7 @@ impl QueueWorker {
     /// Runs until the sender of the settings is dropped. After an error, starts again with new
     /// buffers and a new program, but keeps the waiting connections.
     async fn run(mut self, mut settings: watch::Receiver<QueueSettings>) {
-        // Without a queue, the buffers and the program would only use memory.
+        // As long as no service has a queue, the buffers and the program would only waste memory.
         let has_queue = |settings: &QueueSettings| !settings.limits.is_empty();
         let mut logged_error = String::new();
         // Connections may still wait in a queue that was removed.
@@ -192,7 +192,8 @@ impl QueueWorker {
             AdmissionProgram::load(&self.tables, &self.flows, waiting, &self.reader)?;
         self.reader.clear_error();
         settings.mark_changed();
-        // One timer for all rounds: a new one after each packet would never expire in a flood.
+        // Use one timer for all rounds. If a new timer were started after each packet, it would
+        // never expire during a flood.
         let mut next_round = pin!(sleep(ROUND));
         loop {
             let is_waiting = !self.queues.is_empty();
@@ -234,7 +235,8 @@ impl QueueWorker {
 }
 
 /// Returns the message for `error`. If no file descriptor is free, the message only names the limit
-/// on open files. Otherwise each restart would log a new message, because it fails at another map.
+/// on open files. The full error names the map that could not be opened, which can differ between
+/// restarts of the thread, so each restart would be logged as a new error.
 fn explain_error(error: &anyhow::Error) -> String {
     let text = format!("{error:#}");
     // Compare texts, because the original error may be wrapped in an error of another type.

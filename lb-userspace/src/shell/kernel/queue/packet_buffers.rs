@@ -121,8 +121,8 @@ pub(super) fn packet_for_host(frame: &[u8]) -> Option<(IpAddr, &[u8])> {
     Some((destination.ip(), packet))
 }
 
-/// Returns the answer to a SYN that makes a client repeat it at once: an ACK with an invalid
-/// number.
+/// Returns an ACK with an invalid number as the answer to a SYN. This ACK makes the client repeat
+/// its SYN at once.
 pub(super) fn challenge_for(frame: &[u8]) -> Option<Vec<u8>> {
     let (ether_type, packet) = ip_packet(frame)?;
     let mut answer = frame.get(..frame.len() - packet.len())?.to_vec();

@@ -1,4 +1,4 @@
-//! SOCKET_CELLS, mapped into memory. This array has the entries of most steered sockets. Entries
+//! SOCKET_CELLS, mapped into memory. This array stores the entries of most steered sockets. Entries
 //! that do not fit into their cell overflow into the hash map SOCKETS.
 
 use std::io;

@@ -28,14 +28,15 @@ const AF_INET: u8 = 2;
 const AF_INET6: u8 = 10;
 const IPPROTO_TCP: u8 = 6;
 const IPPROTO_MPTCP: u32 = 262;
-/// The attribute of a request that has the protocol, if its number does not fit into a byte.
+/// The request attribute that specifies the protocol if the protocol number does not fit into a
+/// byte.
 const INET_DIAG_REQ_PROTOCOL: u16 = 3;
 
 /// Size of `struct nlmsghdr`.
 const HEADER_LENGTH: usize = 16;
 /// Size of `struct inet_diag_sockid`.
 const SOCKET_ID_LENGTH: usize = 48;
-/// Size of the part of `struct inet_diag_sockid` that has the addresses and ports.
+/// Size of the part of `struct inet_diag_sockid` that contains the addresses and ports.
 const ADDRESSES_LENGTH: usize = 36;
 /// Size of `struct inet_diag_msg`.
 const MESSAGE_LENGTH: usize = 72;
@@ -48,8 +49,8 @@ const REQUEST_INFO: u8 = 1 << (INET_DIAG_INFO - 1);
 /// Offset of `tcpi_last_data_sent` in `struct tcp_info`.
 const LAST_DATA_SENT_OFFSET: usize = 44;
 
-/// All states with a connection, one bit each, as a filter for requests. [`parse_state`] has their
-/// names.
+/// All states with a connection, one bit each, as a filter for requests. [`parse_state`] lists
+/// their names.
 const CONNECTED_STATES: u32 = 1 << 1 | 1 << 2 | 1 << 4 | 1 << 5 | 1 << 8 | 1 << 9 | 1 << 11;
 
 /// Converts the kernel's number of a state. Returns `None` for a socket without a connection.
@@ -210,9 +211,9 @@ impl SockDiag {
         wanted: &mut BTreeSet<SocketCookie>,
         mut visit: impl FnMut(SocketCookie, SocketHandle) -> io::Result<()>,
     ) -> io::Result<()> {
-        // The kernel reads all connections of the host to list one family, while a client may be
-        // waiting. Usually all sockets are found in the first family, and the second family is
-        // skipped.
+        // Listing one address family is slow, because the kernel reads all connections of the host,
+        // and a client may be waiting for its reset. Usually all sockets are found in the first
+        // family, and the second family is skipped.
         for family in [AF_INET, AF_INET6] {
             let mut found = Vec::new();
             self.list(family, 0, |socket| {
@@ -316,7 +317,8 @@ impl SockDiag {
                     .get(HEADER_LENGTH..length)
                     .ok_or(io::ErrorKind::InvalidData)?;
                 match kind {
-                    // A listing that has failed also ends with NLMSG_DONE, which has the error.
+                    // A listing that has failed also ends with NLMSG_DONE, which then contains the
+                    // error code.
                     NLMSG_DONE | NLMSG_ERROR => {
                         return match u32_at(body, 0).unwrap_or_default() as i32 {
                             0 => Ok(()),
@@ -333,8 +335,9 @@ impl SockDiag {
 
 /// Returns true if this process can find the network namespaces of all processes of this host.
 ///
-/// Returns false in a container, where process 1 is not in the host's PID namespace, and without
-/// `CAP_SYS_PTRACE`, which is needed to read the namespaces of process 1.
+/// Returns false in a container, where process 1 is not in the host's PID namespace. Also returns
+/// false if this process lacks `CAP_SYS_PTRACE`, which is needed to read the namespaces of process
+/// 1.
 pub(super) fn can_find_all_namespaces() -> bool {
     /// Inode number of the host's PID namespace (`PROC_PID_INIT_INO`).
     const HOST_PID_NAMESPACE: u64 = 0xefff_fffc;

@@ -20,9 +20,9 @@ const MIN_AGE: Duration = Duration::from_millis(200);
 /// Maximum number of known sockets. They take about 10 MB.
 const MAX_SOCKETS: usize = 1 << 16;
 
-/// Number of netlink sockets above which all known sockets are looked up again. Each search opens a
-/// netlink socket for each network namespace. A netlink socket stays open as long as any TCP socket
-/// that it found is known.
+/// If more netlink sockets than this are open, all known sockets are looked up again in a single
+/// search, so that the old netlink sockets are closed. Each search opens a netlink socket for each
+/// network namespace. A netlink socket stays open as long as any TCP socket that it found is known.
 const MAX_NETLINK_SOCKETS: usize = 64;
 
 /// The known sockets. The value is `None` if the socket was not found, or was already closed.

@@ -162,8 +162,9 @@ fn pinned_links(pins: &Path) -> impl Iterator<Item = PathBuf> + use<> {
     pins_with_prefix(pins, PIN_PREFIX)
 }
 
-/// Prepares the pinned tables for adoption. Removes tables that no program uses, because they are
-/// tiny if they were created for a configuration without steering.
+/// Prepares the pinned tables for adoption. If no program uses them, they are removed, so that they
+/// are created again with the right size. They are tiny if they were created for a configuration
+/// that did not steer any processes.
 pub(crate) fn prepare_tables(pins: &Path) -> Result<(), OpenError> {
     if pinned_links(pins).next().is_some() {
         cells::create_for_existing_sockets::<Ipv4>(pins)?;

@@ -33,8 +33,8 @@ const PAUSE_MIN: Duration = Duration::from_millis(1);
 const PAUSE_MAX: Duration = Duration::from_secs(1);
 /// The shortest pause if there was nothing to reset.
 const PAUSE_IDLE: Duration = Duration::from_millis(500);
-/// If there was nothing to reset, the pause is also this many times as long as the search. So the
-/// searches use at most 1 % of a CPU core.
+/// If there was nothing to reset, the pause is also at least this many times as long as the search
+/// took. So the searches use at most 1 % of a CPU core.
 const IDLE_PAUSE_FACTOR: u32 = 100;
 /// Maximum number of searches for a socket. A socket that is never found has no connection any
 /// more, but its process has not closed it yet.
@@ -137,9 +137,9 @@ impl ResetWorker {
         }
     }
 
-    /// Resets stale connections. Returns true if some may be left, and `None` if a new request has
-    /// interrupted the work. If there are no stale connections, looks up the sockets that may have
-    /// to be closed later.
+    /// Resets stale connections. Returns `Some(true)` if stale connections may remain, and `None`
+    /// if a new request has interrupted the work. If there are no stale connections, looks up the
+    /// sockets that may have to be closed later.
     fn check(&mut self, receiver: &Receiver<Vec<TargetId>>) -> io::Result<Option<bool>> {
         let connections = self.table.sockets()?;
         let mut due = self.due_connections(&connections)?;

@@ -1,5 +1,5 @@
-//! Reads the steered sockets and their targets. Most sockets are in SOCKET_CELLS. SOCKETS has those
-//! that did not fit into it.
+//! Reads the steered sockets and their targets. Most sockets are in SOCKET_CELLS. SOCKETS stores
+//! the sockets that did not fit there.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -197,8 +197,8 @@ impl<A: Family> FamilySockets<A> {
         for (cookie, steered) in self.cells.entries() {
             visit(cookie, &steered);
         }
-        // Without overflow, SOCKETS is empty. Skip it, because reading an empty hash map takes
-        // milliseconds.
+        // If no cell has overflowed, SOCKETS is empty. Skip it, because reading an empty hash map
+        // takes milliseconds.
         if !self.cells.has_overflow() {
             return Ok(());
         }

@@ -47,7 +47,7 @@ pub(super) fn kernel_service(entry: &ServiceEntry) -> Service {
         affinity_timeout: affinity.map_or(0, ticks),
         id: entry.id,
         algorithm: match algorithm {
-            // With `first`, the service has only one target at a time.
+            // With the algorithm `first`, the service uses only one target at a time.
             Algorithm::Maglev | Algorithm::First => service::Algorithm::Maglev,
             Algorithm::SourceHash => service::Algorithm::SourceHash,
             Algorithm::RoundRobin => service::Algorithm::RoundRobin,

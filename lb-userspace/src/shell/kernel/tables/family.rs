@@ -44,7 +44,7 @@ pub trait Family: ReadEntries<Flow<Self>> + ReadEntries<HalfOpenFlow<Self>> {
     const SOURCES: &'static str;
     /// The map of steered sockets that do not fit into SOCKET_CELLS.
     const SOCKETS: &'static str;
-    /// The map that has most of the steered sockets.
+    /// The map that stores most of the steered sockets.
     const SOCKET_CELLS: &'static str;
     /// The program that removes connections from FLOWS.
     const REAPER: &'static str;
@@ -185,7 +185,8 @@ impl<A: Family> FamilyTables<A> {
             Mode::Nat if self.configured_count > 0 => None,
             Mode::Nat => {
                 let address = to_family(entry.next_hop.snat)?;
-                // Adding thousands of ports again for each of thousands of servers takes seconds.
+                // Skip known source addresses: adding their thousands of ports again for each of
+                // thousands of servers would take seconds.
                 let is_known = self.known_snats.iter().any(|snat| snat.address == address);
                 (!is_known).then(|| snat_entry(address, &self.ports))
             }

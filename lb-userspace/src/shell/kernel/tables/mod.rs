@@ -89,8 +89,8 @@ macro_rules! by_family {
 }
 
 impl Tables {
-    /// Opens the tables of `datapath`. `sources` has the source addresses and ports for connections
-    /// to servers.
+    /// Opens the tables of `datapath`. `sources` contains the source addresses and ports for
+    /// connections to servers.
     ///
     /// # Errors
     /// A map does not exist or has another type.
@@ -217,8 +217,9 @@ impl Tables {
             Op::ResetConnections { id } => self.increment_generation(*id),
             Op::ClearTarget { id } => {
                 // The other balancer of a pair may report connections to this target until it
-                // learns that the target is gone. The new generation keeps these connections away
-                // from the next target with this ID.
+                // learns that the target is gone. Incrementing the generation makes these
+                // connections stale, so that they are not assigned to the next target that gets
+                // this ID.
                 self.increment_generation(*id)?;
                 self.v4.clear_target(*id)?;
                 self.v6.clear_target(*id)
@@ -280,8 +281,8 @@ impl Tables {
             .map_err(map_error(&failed))
     }
 
-    /// Writes targets to slots. A single slot is replaced atomically. A longer range is only
-    /// written before packets use it.
+    /// Writes targets to slots. A single slot is replaced atomically. A range of several slots is
+    /// not, so it is only written while packets do not use it yet.
     fn set_slots(&mut self, first: u32, targets: &[TargetId]) -> Result<(), TableError> {
         let stored = self.slots.store(first, targets);
         stored.ok_or(TableError::Slots {

@@ -33,8 +33,8 @@ pub(super) fn find_rules(listeners: &BTreeSet<SocketAddr>) -> Option<SocketAddr>
     run_without_open_files(find).flatten()
 }
 
-/// Runs `task` in a thread that only has the standard streams, and none of the agent's other open
-/// files. Returns `None` if the thread cannot be started.
+/// Runs `task` in a thread in which only the standard streams are open, and none of the agent's
+/// other files. Returns `None` if the thread cannot be started.
 ///
 /// Until a child process has started its command, it has copies of its thread's open files. If the
 /// agent was killed at that moment, the admin socket and the lock of the pins would stay in use.

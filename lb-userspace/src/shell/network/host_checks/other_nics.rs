@@ -1,4 +1,4 @@
-//! Finds interfaces without lb that attract packets for the VIPs.
+//! Finds interfaces that receive packets for the VIPs although lb is not attached to them.
 //!
 //! Linux answers ARP requests for each of its addresses on every interface. If two interfaces are
 //! in the same network, clients may find the VIP at either of them.
@@ -27,8 +27,8 @@ struct Nic {
     networks: Vec<IpNet>,
 }
 
-/// Returns a message for each interface without lb that answers ARP requests in the same network as
-/// an interface with lb.
+/// Returns a message for each interface that lb is not attached to, but that answers ARP requests
+/// in the same network as one of lb's interfaces.
 pub(super) async fn check(
     handle: &Handle,
     settings: &Settings,

@@ -1,5 +1,6 @@
-//! Keeps the host's own connections away from the source ports of clients' connections. Otherwise,
-//! both could have the same address and port towards a server, and one of them would hang.
+//! Prevents the host's own connections from using the source ports that lb uses for clients'
+//! connections. Otherwise, two connections to a server could have the same source address and port,
+//! and one of them would hang.
 
 use std::fs;
 use std::io;
@@ -24,8 +25,8 @@ pub(super) struct ReservedPorts {
 }
 
 impl ReservedPorts {
-    /// Reserves the ports that are in `snat_ports` and in the range of the host. Returns a message
-    /// if this is not possible.
+    /// Reserves the ports that are in `snat_ports` and also in the host's local port range. Returns
+    /// a message if this is not possible.
     pub(super) fn check(&mut self, snat_ports: &RangeInclusive<u16>) -> Option<Concern> {
         let read = |path| fs::read_to_string(path).map(|text| text.trim().to_owned());
         let (local, reserved) = (read(LOCAL_PORTS).ok()?, read(RESERVED_PORTS).ok()?);
@@ -89,8 +90,8 @@ struct Overlap {
 }
 
 impl Overlap {
-    /// Returns the overlap, without ports that are reserved. `local` has the format `32768 60999`,
-    /// and `reserved` has the format `8080,9000-9100`.
+    /// Returns the overlap, not counting ports that are already reserved. `local` has the format
+    /// `32768 60999`, and `reserved` has the format `8080,9000-9100`.
     fn find(local: &str, reserved: &str, snat_ports: &RangeInclusive<u16>) -> Option<Self> {
         let mut bounds = local.split_whitespace().map(str::parse::<u16>);
         let local = bounds.next()?.ok()?..=bounds.next()?.ok()?;

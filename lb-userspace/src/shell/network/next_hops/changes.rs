@@ -80,8 +80,8 @@ impl NetlinkChanges {
         self.notifications.is_none()
     }
 
-    /// Waits for changes, and returns those of a short period together. After the connection is
-    /// lost, this returns once and then waits forever, so callers also need a timer.
+    /// Waits for changes. Changes that arrive within a short time are returned together. After the
+    /// connection is lost, this returns once and then waits forever, so callers also need a timer.
     pub(super) async fn next(&mut self) -> Vec<Change> {
         let Some(notifications) = &mut self.notifications else {
             return std::future::pending().await;

@@ -67,9 +67,10 @@ impl NextHopWatcher {
         Ok(route)
     }
 
-    /// Selects the source address towards a server, in this order: the configured one, the host's
-    /// own choice for `route`, and the first address of the NIC. Unless it is configured, a VIP is
-    /// only used if the NIC has no other address and lb did not add this VIP.
+    /// Selects the source address towards a server, in this order: the configured address, the
+    /// host's own choice for `route`, and the first address of the NIC. A VIP that is not
+    /// configured as a source address is only used if the NIC has no other address and lb did not
+    /// add this VIP.
     async fn select_source(
         &self,
         server: IpAddr,

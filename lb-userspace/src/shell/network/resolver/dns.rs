@@ -28,8 +28,8 @@ const NDOTS_MAX: u32 = 15;
 /// agent's first lookup would time out before the second server is asked.
 const SERVER_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// How long the second of the queries for A and AAAA records may take after the first one has
-/// returned addresses. Some DNS servers and firewalls drop one kind of query.
+/// A and AAAA records are queried in parallel. After one query has returned addresses, this is how
+/// long to wait for the other. Some DNS servers and firewalls drop one kind of query.
 const SECOND_FAMILY_TIMEOUT: Duration = Duration::from_millis(200);
 
 /// Why a lookup has returned nothing. If several queries fail, the reason that comes last in this

@@ -71,7 +71,7 @@ pub async fn addresses(
 
 /// Adds a VIP to the NIC with this index. Does nothing if the NIC already has it.
 pub(super) async fn add(handle: &Handle, index: u32, vip: IpAddr) -> Result<(), rtnetlink::Error> {
-    // The prefix only covers the address itself.
+    // Use a prefix that covers only the address itself (/32 or /128).
     let length = IpNet::from(vip).prefix_len();
     let mut request = handle.address().add(index, vip, length);
     let attributes = &mut request.message_mut().attributes;
