@@ -30,7 +30,7 @@ pub enum Change {
         #[serde(default)]
         deadline_ms: Option<u64>,
     },
-    /// Adds a server that is not in the file.
+    /// Adds a server that is not in the configuration file.
     Add {
         /// The pool.
         pool: PoolName,
@@ -57,10 +57,10 @@ pub enum Change {
     },
     /// Removes the overrides of one server, of a pool, or of all pools.
     Clear {
-        /// The pool. `None`: all pools.
+        /// The pool, or `None` for all pools.
         #[serde(default)]
         pool: Option<PoolName>,
-        /// The server. `None`: all servers of the pool.
+        /// The server, or `None` for all servers of the pool.
         #[serde(default)]
         server: Option<ServerName>,
     },

@@ -74,7 +74,8 @@ pub(super) fn read(mut fields: Fields<'_>, role_key: RoleTable) -> Check {
 fn read_times(fields: &mut Fields<'_>, check: &mut Check) {
     let interval = fields.read("interval", value::duration(INTERVAL_RANGE));
     let fast = fields.read_spanned("fast_interval", value::duration(INTERVAL_RANGE));
-    // An unreadable interval is already reported. Do not compare with its default.
+    // An invalid `interval` has already been reported. In that case, do not compare other settings
+    // with the default interval.
     let is_interval_known = interval.is_some() || fields.value("interval").is_none();
     let interval = interval.unwrap_or(Check::INTERVAL);
     if let Some(time) = &fast

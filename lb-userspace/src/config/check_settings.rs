@@ -1,4 +1,4 @@
-//! Types for health checks and roles. `check` and `role` read them from the file.
+//! Types for health checks and roles. `check` and `role` read them from the configuration file.
 
 use std::time::Duration;
 
@@ -21,7 +21,8 @@ pub struct Check {
     /// Headers of each HTTP request, for example with a token.
     #[serde(serialize_with = "print::headers")]
     pub headers: Vec<Header>,
-    /// The check port of servers without `check_port`. `None`: the port for clients' connections.
+    /// The check port of servers without `check_port`. If it is `None`, they are checked on the
+    /// port for clients' connections.
     pub port: Option<u16>,
     /// Whether the port for clients' connections must accept connections, too, if it differs from
     /// the check port. Default true.
@@ -123,7 +124,8 @@ impl Check {
     }
 }
 
-/// Settings of one server that differ from the pool's health check. `None`: as in the pool.
+/// Settings of one server that differ from the pool's health check. If a field is `None`, the
+/// pool's setting applies.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize)]
 pub struct ServerCheck {
     /// Time between the starts of two checks.
@@ -141,17 +143,18 @@ pub struct ServerCheck {
 pub enum CheckKind {
     /// The port accepts a connection and, if configured, sends the expected response.
     Tcp {
-        /// Bytes to send first. Empty: none.
+        /// Bytes to send first. May be empty.
         #[serde(serialize_with = "print::bytes")]
         send: Vec<u8>,
-        /// The expected response. `None`: the check does not wait for a response.
+        /// The expected response. If it is `None`, the check does not wait for a response.
         expect: Option<Pattern>,
     },
     /// The port answers an HTTP request.
     Http {
         /// The HTTP method.
         method: Method,
-        /// `None`: the only request is the one for the role. The server is UP if it has a role.
+        /// The path to request. If it is `None`, the check only asks for the role, and the server
+        /// is UP if it reports a role.
         path: Option<String>,
         /// The expected status codes. Default 200 to 299. A redirect does not show that the server
         /// is healthy.
@@ -227,16 +230,17 @@ words! {
 /// Settings for agent checks, as in HAProxy.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
 pub struct AgentCheck {
-    /// The agent port of servers without `agent_port`. `None`: these servers have no agent.
+    /// The agent port of servers without `agent_port`. If it is `None`, these servers get no agent
+    /// checks.
     #[serde(rename = "agent_port")]
     pub port: Option<u16>,
-    /// Bytes to send first. Empty: none.
+    /// Bytes to send first. May be empty.
     #[serde(rename = "agent_send", serialize_with = "print::bytes")]
     pub send: Vec<u8>,
     /// TLS settings for agent checks. `None`: no TLS.
     #[serde(rename = "agent_tls", serialize_with = "print::tls")]
     pub tls: Option<Tls>,
-    /// Time between the starts of two agent checks. `None`: the interval of the health check.
+    /// Time between the starts of two agent checks. Defaults to the interval of the health check.
     #[serde(rename = "agent_interval", serialize_with = "print::duration")]
     pub interval: Option<Duration>,
 }
@@ -292,20 +296,20 @@ pub struct RoleCheck {
     /// How to get the role.
     #[serde(flatten)]
     pub source: RoleSource,
-    /// Where to find the term. `None`: `/term` in JSON, or the header `X-Raft-Term`.
+    /// Where to find the term. Defaults to `/term` in JSON, or the header `X-Raft-Term`.
     pub term: Option<Extractor>,
-    /// Where to find the node ID of the leader. `None`: `/leader`, or `X-Raft-Leader`.
+    /// Where to find the node ID of the leader. Defaults to `/leader` or `X-Raft-Leader`.
     pub leader_node: Option<Extractor>,
-    /// Where to find the server's own node ID. `None`: `/id`, or `X-Raft-Node`.
+    /// Where to find the server's own node ID. Defaults to `/id` or `X-Raft-Node`.
     pub node: Option<Extractor>,
-    /// Where to find the replication lag. `None`: `/lag`, or `X-Raft-Lag`.
+    /// Where to find the replication lag. Defaults to `/lag` or `X-Raft-Lag`.
     pub lag: Option<Extractor>,
-    /// Replicas with a greater lag, or without a known one, get no reads. `None`: no limit.
+    /// The limit for the lag, if any. Replicas get no reads if their lag is greater or unknown.
     pub max_lag: Option<u64>,
     /// The path of a streaming response, in which the server sends a line of JSON for each change.
     pub watch: Option<String>,
-    /// The name of the primary at the Redis Sentinels, which report the primary and its term.
-    /// `None`: no Sentinels.
+    /// The name under which the Redis Sentinels monitor the primary, or `None` if the pool does not
+    /// use Sentinels. The Sentinels report the primary and its term.
     pub sentinel: Option<String>,
 }
 
@@ -333,7 +337,7 @@ impl RoleCheck {
 pub struct RolePage {
     /// The path on the check port.
     pub path: String,
-    /// A condition on the response. `None`: the status is sufficient.
+    /// A condition on the response. If it is `None`, the status is sufficient.
     #[serde(flatten)]
     pub condition: Option<Condition>,
 }
@@ -363,7 +367,7 @@ pub enum RoleSource {
     },
     /// A single response shows the role: the response to an HTTP request, or to the TCP check.
     Answer {
-        /// The HTTP request. `None`: the response to the TCP check is used.
+        /// The HTTP request. If it is `None`, the response to the TCP check is used.
         #[serde(flatten)]
         page: Option<RoleRequest>,
         /// The condition for the leader. It is evaluated first.
@@ -378,6 +382,6 @@ pub enum RoleSource {
 pub struct RoleRequest {
     /// The path on the check port.
     pub path: String,
-    /// The JSON body of a POST request. `None`: a GET request.
+    /// The JSON body of a POST request, or `None` for a GET request.
     pub post: Option<String>,
 }

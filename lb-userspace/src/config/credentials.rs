@@ -31,15 +31,16 @@ pub const RESERVED_HEADERS: [&str; 5] = [
 /// TLS settings for connections to a server.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 pub struct Tls {
-    /// The trusted CA certificates, as PEM. `None`: the CAs of the host.
+    /// The trusted CA certificates, as PEM. Defaults to the CAs that the host trusts.
     pub ca_file: Option<FileReference>,
-    /// The client certificate and its intermediate certificates, as PEM. `None`: no client
-    /// certificate.
+    /// The client certificate and its intermediate certificates, as PEM, or `None` if no client
+    /// certificate is used.
     pub certificate: Option<FileReference>,
-    /// The private key of the client certificate. `None`: the key is in the file `certificate`.
+    /// The private key of the client certificate. If it is `None`, the key is in the file
+    /// `certificate`.
     pub key: Option<FileReference>,
     /// The expected name in the server's certificate. `{name}` stands for the name of the server.
-    /// `None`: the server's address.
+    /// Defaults to the server's address.
     pub server_name: Option<String>,
     /// Whether the server's certificate is verified. Default true.
     pub verify: bool,
@@ -58,7 +59,8 @@ impl Default for Tls {
 }
 
 impl Tls {
-    /// Returns the expected name in the certificate of `server`. `None`: the server's address.
+    /// Returns the expected name in the certificate of `server`, or `None` if the server's address
+    /// is expected.
     pub fn server_name_for(&self, server: &str) -> Option<String> {
         let name = self.server_name.as_ref()?;
         Some(name.replace(NAME_PLACEHOLDER, server))
@@ -117,7 +119,7 @@ impl PartialEq for FileReference {
 
 impl Eq for FileReference {}
 
-/// Reads `key = true` or `key = { ca_file = "…" }`. Returns `None` without TLS.
+/// Reads `key = true` or `key = { ca_file = "…" }`. Returns `None` if TLS is not enabled.
 pub(super) fn read_tls(fields: &mut Fields<'_>, key: &'static str) -> Option<Tls> {
     let value = fields.value(key)?;
     if !value.get_ref().is_table() {

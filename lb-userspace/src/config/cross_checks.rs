@@ -21,8 +21,9 @@ use super::{PoolName, Route, Server, ServiceName};
 /// Maximum number of `allow` and `deny` prefixes of all services together.
 const RULES_MAX: usize = 1024;
 
-/// The parts of the file that the checks need, with their positions. `None` if a part could not
-/// be read. That is already reported, so checks that depend on it are skipped.
+/// The parts of the configuration file that the checks need, with their positions. A part is `None`
+/// if it could not be read. That problem has already been reported, so checks that depend on it are
+/// skipped.
 pub(super) struct ParsedFile<'a> {
     pub(super) text: &'a str,
     pub(super) web: ParsedWeb,
@@ -105,7 +106,7 @@ impl ParsedFile<'_> {
         self.pools.iter().flat_map(BTreeMap::values)
     }
 
-    /// Returns the services in the order of the file.
+    /// Returns the services in the order of the configuration file.
     fn services(&self) -> impl Iterator<Item = &ParsedService> {
         let mut services: Vec<_> = self.services.iter().flat_map(BTreeMap::values).collect();
         services.sort_by_key(|service| service.span.start);

@@ -40,7 +40,7 @@ pub struct Discover {
     pub name: Template,
     /// The destination of clients' connections.
     pub address: Template,
-    /// The destination of health checks. `None`: as configured for the pool.
+    /// The destination of health checks. If it is `None`, the pool's check settings apply.
     pub check_address: Option<Template>,
 }
 
@@ -269,7 +269,8 @@ impl Config {
         pool: &PoolName,
         address: SocketAddr,
     ) -> Result<(), String> {
-        // For processes on this host, other ports of a loopback address can belong to servers.
+        // If processes on this host are balanced, a server may use the same loopback address as a
+        // service, on another port.
         let is_local = address.ip().is_loopback() && self.cgroup.cgroup().is_some();
         for service in self.services.values() {
             let (name, listen) = (&service.name, service.listen);
@@ -297,8 +298,8 @@ impl Config {
 }
 
 impl Pool {
-    /// Returns the servers for these cluster members. Servers with an address that is in the file
-    /// keep their settings from the file.
+    /// Returns the servers for these cluster members. If the configuration file lists a server with
+    /// a member's address, that server keeps its configured settings.
     pub fn servers_for_members(&self, members: &[Member]) -> Vec<Server> {
         let server = |member: &Member| {
             let mut known = self.servers.iter();

@@ -29,7 +29,7 @@ pub(super) type NamedTable<'a> = (Spanned<&'a str>, Fields<'a>);
 /// Reads the keys of one table.
 pub(super) struct Fields<'a> {
     table: &'a DeTable<'a>,
-    /// The position of the table, for problems with missing keys.
+    /// The position of the table. Missing keys are reported at this position.
     span: Range<usize>,
     /// The name of the table in messages, for example `service "kv-read"`.
     name: String,
@@ -146,8 +146,8 @@ impl<'a> Fields<'a> {
         }
     }
 
-    /// Returns the values of `key`, each parsed by `parse`. The key may have an array or a single
-    /// value. Reports the errors of `parse`.
+    /// Returns the values of `key`, each parsed by `parse`. The value may be an array or a single
+    /// item. Reports the errors of `parse`.
     pub(super) fn read_list<T>(
         &mut self,
         key: &'static str,
@@ -169,7 +169,8 @@ impl<'a> Fields<'a> {
         parsed.collect()
     }
 
-    /// Like `read`, but the key must exist. `fix` is the text to add, for the message.
+    /// Like `read`, but the key must exist. If it is missing, the error message suggests adding
+    /// `fix`.
     pub(super) fn read_required<T>(
         &mut self,
         key: &'static str,
@@ -180,7 +181,8 @@ impl<'a> Fields<'a> {
         self.read_spanned(key, parse)
     }
 
-    /// Like `value`, but the key must exist. `fix` is the text to add, for the message.
+    /// Like `value`, but the key must exist. If it is missing, the error message suggests adding
+    /// `fix`.
     pub(super) fn required_value(&mut self, key: &'static str, fix: &str) -> Option<Value<'a>> {
         let value = self.value(key);
         if value.is_none() {

@@ -55,7 +55,8 @@ impl Host {
         &self.name
     }
 
-    /// Returns the port of all servers. `None`: the SRV records contain the ports.
+    /// Returns the port of all servers. Returns `None` for SRV records, which contain their own
+    /// ports.
     pub const fn port(&self) -> Option<u16> {
         self.port
     }
@@ -138,9 +139,9 @@ impl ResolvedAddresses {
         self.v4.is_empty() && self.v6.is_empty()
     }
 
-    /// Returns the addresses after a lookup. `found` has the addresses in the answer. If it has no
-    /// address of one family, the old addresses of that family are kept: IPv4 and IPv6 are separate
-    /// queries, and one query may have failed.
+    /// Returns the addresses after a lookup. `found` contains the addresses in the answer. If it
+    /// contains no address of one family, the old addresses of that family are kept: IPv4 and IPv6
+    /// are separate queries, and one query may have failed.
     #[must_use]
     pub fn update(&self, found: &BTreeSet<SocketAddr>) -> Self {
         let (v4, v6) = found.iter().partition(|address| address.is_ipv4());
@@ -224,15 +225,15 @@ pub type ResolvedHosts = BTreeMap<Host, ResolvedAddresses>;
 pub struct HostServers {
     /// The host name.
     pub host: Host,
-    /// How many servers with an IP address come before this entry in the file.
+    /// How many servers with an IP address come before this entry in the configuration file.
     pub position: usize,
-    /// A server with the settings from the file. Its addresses are placeholders.
+    /// A server with the settings from the configuration file. Its addresses are placeholders.
     pub template: Server,
     /// The port for health checks, if it differs from the port for clients' connections.
     pub check_port: Option<u16>,
     /// The port for agent checks.
     pub agent_port: Option<u16>,
-    /// The last known addresses. Empty after reading the file.
+    /// The last known addresses. Empty until the host name has been resolved.
     pub addresses: ResolvedAddresses,
 }
 
@@ -288,8 +289,8 @@ impl Config {
         config
     }
 
-    /// Returns the servers of `pool` in the order of the file. A resolved address is skipped if
-    /// the file already lists a server with this IP address and port.
+    /// Returns the servers of `pool` in the order of the configuration file. A resolved address is
+    /// skipped if the file already lists a server with this IP address and port.
     fn expand_servers(&self, pool: &Pool) -> Vec<Server> {
         let mut static_servers = pool.servers.iter().cloned();
         let mut servers: Vec<Server> = Vec::new();
@@ -342,7 +343,7 @@ impl Config {
         let pools: Vec<&Pool> = pools.collect();
         let mut usable = BTreeSet::new();
         let mut last_error = "it has no address".to_owned();
-        // `/etc/hosts` can have a loopback address for this host, in addition to its address in the
+        // `/etc/hosts` can list a loopback address for this host, in addition to its address in the
         // network. If all clients are on this host, only the loopback addresses are used.
         // Otherwise, only the network addresses are used.
         let is_loopback = |address: &SocketAddr| address.ip().is_loopback();

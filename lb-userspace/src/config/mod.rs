@@ -98,7 +98,7 @@ pub struct Config {
     pub timeouts: Timeouts,
     /// The source addresses and ports of connections to the servers.
     pub snat: Snat,
-    /// The pair of balancers that this one belongs to. `None`: connections are not replicated.
+    /// The pair of balancers that this one belongs to, or `None` if connections are not replicated.
     pub peers: Option<Peers>,
     /// The port for metrics, the web page and the API.
     pub web: Web,
@@ -123,8 +123,8 @@ impl Config {
 /// The processes on the balancer's own host that are balanced in `connect()`.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub enum LocalClients {
-    /// All processes in the balancer's network namespace, if it is the host's own one and the
-    /// kernel can balance and reset their connections.
+    /// All processes in the balancer's network namespace, provided that this is the host's own
+    /// namespace and that the kernel can balance and reset their connections.
     #[default]
     SameNetwork,
     /// None.
@@ -239,9 +239,9 @@ impl Default for Timeouts {
 /// The source addresses and ports of connections to the servers.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 pub struct Snat {
-    /// The IPv4 and IPv6 source addresses, in the order of the file. If there is none for an
-    /// address family, the balancer uses the address that the host itself would use to reach the
-    /// server.
+    /// The IPv4 and IPv6 source addresses, in the order of the configuration file. If there is none
+    /// for an address family, the balancer uses the address that the host itself would use to reach
+    /// the server.
     pub addresses: Vec<IpAddr>,
     /// Source ports. The default is below Linux's ephemeral range (32768 to 60999), which remains
     /// free for the host's own connections.
@@ -272,13 +272,14 @@ pub struct Pool {
     /// `None`: no slow start.
     #[serde(serialize_with = "print::duration")]
     pub slow_start: Option<Duration>,
-    /// How to get the member list from the cluster. `None`: the servers are those of the file.
+    /// How to get the member list from the cluster. If it is `None`, the pool uses the servers in
+    /// the configuration file.
     pub discover: Option<Discover>,
-    /// The servers, in the order of the file. Names and addresses are unique. The list is only
-    /// empty if none of the host names has been resolved yet.
+    /// The servers, in the order of the configuration file. Names and addresses are unique. The
+    /// list is only empty if none of the host names has been resolved yet.
     #[serde(skip)]
     pub servers: Vec<Server>,
-    /// The servers of the file with a host name as address.
+    /// The configured servers that have a host name as their address.
     #[serde(skip)]
     pub host_servers: Vec<HostServers>,
 }
@@ -290,7 +291,8 @@ pub struct Server {
     pub name: ServerName,
     /// The destination of clients' connections.
     pub address: SocketAddr,
-    /// The host name that was resolved to this address. `None`: the file has the address.
+    /// The host name that was resolved to this address, or `None` if the address was given as an IP
+    /// address.
     #[serde(skip)]
     pub host: Option<Host>,
     /// The destination of health checks.
@@ -325,7 +327,7 @@ pub(crate) const SMALLEST_CONFIG: &str = include_str!("../../examples/smallest.t
 pub struct Drain {
     /// When the command was given.
     pub since: Instant,
-    /// How long open connections may continue. `None`: `drain_timeout` of the service.
+    /// How long open connections may continue. Defaults to the service's `drain_timeout`.
     pub deadline: Option<Duration>,
 }
 
@@ -383,7 +385,7 @@ pub struct Service {
     pub name: ServiceName,
     /// The VIP and port. They are unique among all services, and never the address of a server.
     pub listen: SocketAddr,
-    /// The destination port of connections to the servers. `None`: the port in each server's
+    /// The destination port of connections to the servers. Defaults to the port in each server's
     /// address.
     pub server_port: Option<u16>,
     /// A key of [`Config::pools`].
@@ -409,8 +411,8 @@ pub struct Service {
     pub on_no_target: RejectAction,
     /// How new connections are rejected if a limit is reached or a table is full.
     pub on_full: RejectAction,
-    /// How long a new connection waits if no server is available or a limit is reached. Zero: it is
-    /// rejected immediately.
+    /// How long a new connection waits if no server is available or a limit is reached. If this is
+    /// zero, the connection is rejected immediately.
     #[serde(serialize_with = "print::duration")]
     pub queue_timeout: Duration,
     /// When new connections wait. Default `unavailable`.
@@ -440,7 +442,7 @@ pub struct Service {
     pub idle_timeout: Duration,
     /// What happens to an expired connection. Default `reset`.
     pub on_idle: OnIdle,
-    /// Set by an operator at run time. `None`: the service is not paused.
+    /// The pause that an operator has set at run time, or `None` if the service is not paused.
     #[serde(skip)]
     pub pause: Option<Pause>,
 }

@@ -1,7 +1,7 @@
 //! Recognizes keys and configuration files of other load balancers.
 
-/// Names in `lb`, with the keys and values that HAProxy, nginx, keepalived and databases have for
-/// them. A word with several meanings is in several rows.
+/// Each row pairs a name in `lb` with the keys and values that HAProxy, nginx, keepalived and
+/// databases use for the same thing. A word with several meanings is in several rows.
 const SYNONYMS: &[(&str, &[&str])] = &[
     ("address", &["host", "hostname", "ip"]),
     ("affinity", &["persistence_timeout", "stick"]),

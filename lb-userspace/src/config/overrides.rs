@@ -64,7 +64,7 @@ struct Entry {
     settings: Override,
 }
 
-/// The settings of one server that differ from the file.
+/// The settings of one server that differ from the configuration file.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Override {
@@ -357,8 +357,8 @@ impl Override {
                 address: Endpoint::Host(host),
                 ..
             }) => {
-                // The servers are in `pool.servers` already, unless the cluster's member list
-                // has replaced the servers of the file.
+                // The servers are in `pool.servers` already, unless the cluster's member list has
+                // replaced the configured servers.
                 let host_servers = pool
                     .host_servers
                     .iter()

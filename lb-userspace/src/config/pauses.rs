@@ -16,7 +16,7 @@ const TIMEOUT_RANGE: RangeInclusive<Duration> = Duration::from_secs(1)..=Duratio
 pub struct Pause {
     /// When the service resumes by itself.
     pub until: Instant,
-    /// When connections that are still open are reset. `None`: they continue.
+    /// When connections that are still open are reset, or `None` if they may continue.
     pub reset_at: Option<Instant>,
 }
 
@@ -88,7 +88,8 @@ impl Pauses {
             timeout_ms: u64::try_from(timeout.as_millis()).unwrap_or(u64::MAX),
             drain,
         };
-        // Delete the pauses of services that were removed from the file while they were paused.
+        // Delete the pauses of services that were removed from the configuration file while they
+        // were paused.
         self.0.retain(|name, _| config.services.contains_key(name));
         let paused = listeners.iter().map(|name| (name.clone(), pause));
         self.0.extend(paused);

@@ -110,9 +110,9 @@ impl ParsedPeers {
         }
     }
 
-    /// Reports missing source addresses of a pair with two active balancers. Each balancer needs
-    /// its own source addresses, because replies to a shared address could reach either balancer
-    /// during a handshake.
+    /// Reports a problem if both balancers of a pair are active and source addresses are missing.
+    /// Each balancer needs its own source addresses, because replies to a shared address could
+    /// reach either balancer during a handshake.
     pub(super) fn check_sources(
         &self,
         sources: &[Spanned<IpAddr>],

@@ -51,14 +51,15 @@ words! {
         LeastConnections = "least-connections",
         /// Of two random servers, the one with the lower product of handshake time and load.
         LeastLatency = "least-latency",
-        /// The first available server in the order of the file. Only one server is used at a time.
+        /// The first available server in the order of the configuration file. Only one server is
+        /// used at a time.
         First = "first",
     }
 }
 
 impl Algorithm {
-    /// Returns true for consistent hashing. The table of other algorithms is a sequence that
-    /// contains each server as often as its weight.
+    /// Returns true for consistent hashing. For other algorithms, the table is a sequence in which
+    /// each server appears in proportion to its weight.
     pub const fn is_consistent_hash(self) -> bool {
         match self {
             Self::Maglev | Self::SourceHash => true,

@@ -82,7 +82,7 @@ pub(super) fn read(name: PoolName, mut fields: Fields<'_>) -> ParsedPool {
     }
 }
 
-/// A server in the file, by the kind of its address.
+/// A server in the configuration file, by the kind of its address.
 #[derive(Debug)]
 enum ServerEntry {
     /// A server with an IP address, and the position of the address.

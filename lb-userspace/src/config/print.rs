@@ -68,9 +68,9 @@ fn hide_secrets(table: &mut Table) {
     }
 }
 
-/// Returns the servers in the order of the file.
+/// Returns the servers in the order of the configuration file.
 fn server_rows(pool: &Pool) -> Value {
-    // Servers that were resolved from host names are not in the file.
+    // Servers that were resolved from host names are not in the configuration file.
     let static_servers = pool.servers.iter().filter(|server| server.host.is_none());
     let mut rows: Vec<Table> = static_servers.map(to_table).collect();
     for (index, host_entry) in pool.host_servers.iter().enumerate() {
@@ -84,7 +84,7 @@ fn server_rows(pool: &Pool) -> Value {
     rows.into()
 }
 
-/// Removes keys that are not allowed with the values of other keys.
+/// Removes keys that the parser would reject because of the values of other keys.
 fn remove_unsupported_keys(table: &mut Table) {
     let has = |key: &str, text: &str| table.get(key).and_then(Value::as_str) == Some(text);
     let has_path = table.contains_key("path");
@@ -154,7 +154,7 @@ pub(super) fn regex<S: Serializer>(regex: &Regex, out: S) -> Result<S::Ok, S::Er
     out.serialize_str(regex.as_str())
 }
 
-/// Prints only the path of a page without a condition.
+/// Prints a page as a table if it has a condition, and as a plain path otherwise.
 pub(super) fn role_page<S: Serializer>(page: &RolePage, out: S) -> Result<S::Ok, S::Error> {
     match page.condition {
         Some(_) => page.serialize(out),

@@ -3,7 +3,8 @@
 //! The whole file is read even if it has problems, so that one run of `lb check` shows all of
 //! them. Each problem is one line: `FILE:LINE:COLUMN: reason; fix`.
 //!
-//! A file may have a problem in every line. The time to report them stays linear.
+//! A file may have a problem in every line. The time to report the problems still grows only
+//! linearly with the size of the file.
 
 use std::cell::RefCell;
 use std::fmt;
@@ -154,7 +155,8 @@ impl Position {
         column: 1,
     };
 
-    /// Returns the position of a later `offset`. Offsets after the end mean the end.
+    /// Returns the position of a later `offset`. An offset beyond the end of the text is treated as
+    /// the end.
     fn advance_to(self, offset: usize, text: &str) -> Self {
         let offset = offset.min(text.len());
         let skipped = text.get(self.offset..offset).unwrap_or_default();
@@ -173,8 +175,8 @@ impl Position {
     }
 }
 
-/// Returns line and column of a byte offset, both starting at 1. Offsets after the end mean the
-/// end.
+/// Returns line and column of a byte offset, both starting at 1. An offset beyond the end of the
+/// text is treated as the end.
 pub(super) fn line_and_column(text: &str, offset: usize) -> (usize, usize) {
     let Position { line, column, .. } = Position::START.advance_to(offset, text);
     (line, column)

@@ -27,7 +27,8 @@ const MAX_QUEUE_RANGE: RangeInclusive<u32> = 1..=1_000_000;
 const RATE_RANGE: RangeInclusive<u32> = 1..=1_000_000;
 
 /// A service and the positions of its values, for checks that also need the pools and report
-/// problems later (`cross_checks`). `None`: the value could not be read, which is already reported.
+/// problems later (`cross_checks`). A field is `None` if its value could not be read. That problem
+/// has already been reported.
 pub(super) struct ParsedService {
     pub(super) name: ServiceName,
     /// The position of the name.

@@ -20,7 +20,7 @@ pub const MAGLEV_SLOTS: u32 = 15_359;
 /// The maximum length of the weighted sequence for other algorithms.
 pub const SEQUENCE_SLOTS_MAX: u32 = 16_384;
 
-/// Returns how many slots one unit of weight has. With slow start or agent checks, a server can
+/// Returns the number of slots per unit of weight. With slow start or agent checks, a server can
 /// have a fraction of its weight, in steps of 1 %.
 pub fn weight_steps(pool: &Pool) -> u32 {
     let mut servers = pool.servers.iter();
@@ -63,15 +63,15 @@ pub fn slots_per_table(route: Route, algorithm: Algorithm, pool: &Pool) -> u32 {
             .map(|server| u64::from(server.weight) * u64::from(steps));
         let reserved = reserved as u64 * max_weight * u64::from(steps);
         let weighted_slots = weighted_slots.sum::<u64>().max(reserved);
-        // A shortened sequence still contains every server.
+        // Even if the sequence is shortened, it needs at least one slot for every server.
         let longest = SEQUENCE_SLOTS_MAX.max(members);
         u32::try_from(weighted_slots).map_or(longest, |weighted_slots| weighted_slots.min(longest))
     };
     table.saturating_add(members).next_power_of_two()
 }
 
-/// Length of the table halves of each service, by VIP and port. `None`: the service has a single
-/// slot.
+/// For each service, by VIP and port, the length of one half of its slot range. The length is
+/// `None` if the service has a single slot.
 pub type HalfLengths = BTreeMap<SocketAddr, Option<u32>>;
 
 /// Returns the length of the table halves of each service.
@@ -87,7 +87,7 @@ pub fn half_lengths(config: &Config) -> HalfLengths {
 }
 
 /// Returns the size of the slot table. It is a power of two, so that the order of the services does
-/// not matter. The maximum number of services and targets needs at most 2^29 slots.
+/// not matter. Even with the maximum number of services and targets, it is at most 2^29 slots.
 pub fn slot_table_size(half_lengths: &HalfLengths) -> u32 {
     let slots = half_lengths.values();
     let slots = slots.map(|length| length.map_or(1, |length| 2 * u64::from(length)));

@@ -16,15 +16,15 @@ use super::{ServiceName, print};
 /// Settings of the port for metrics, the web page and the API.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 pub struct Web {
-    /// The address to listen on. `None`: the port is disabled.
+    /// The address to listen on, or `None` if the port is disabled.
     #[serde(serialize_with = "print::listener")]
     pub listen: Option<SocketAddr>,
     /// Host names that are accepted in requests, besides `localhost`. In lower case.
     pub hosts: Vec<String>,
-    /// The file with the token. It is required for changes, and for reads from other hosts. `None`:
-    /// changes are disabled.
+    /// The file with the token. The token is required for changes, and for reads from other hosts.
+    /// If this is `None`, changes are disabled.
     pub token_file: Option<PathBuf>,
-    /// The certificate. `None`: plain HTTP.
+    /// The certificate, or `None` for plain HTTP.
     #[serde(flatten)]
     pub certificate: Option<Certificate>,
 }

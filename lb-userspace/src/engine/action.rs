@@ -89,7 +89,7 @@ pub enum UnconfiguredVips {
 /// Interval of a server's checks.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 pub enum CheckInterval {
-    /// `interval`.
+    /// The configured `interval`.
     #[default]
     Normal,
     /// `fast_interval`: the server is on its way from UP to DOWN or back, or its pool needs a
@@ -135,7 +135,7 @@ pub enum Notice {
     Problem {
         /// What has the problem.
         source: ProblemSource,
-        /// The problem, and how to fix it. `None`: it is solved.
+        /// The problem and how to fix it, or `None` if the problem is solved.
         problem: Option<String>,
     },
     /// The members of a cluster have changed.
@@ -172,7 +172,7 @@ pub enum Notice {
     TablesFull {
         /// The service.
         service: ServiceName,
-        /// The server. `None`: there is no space for the service itself.
+        /// The server, or `None` if there is no space for the service itself.
         server: Option<SocketAddr>,
     },
 }

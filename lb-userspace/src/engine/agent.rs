@@ -39,8 +39,8 @@ use crate::engine::tables::installed::Op;
 use crate::engine::tables::installed::{KernelTables, TargetEntry};
 use crate::engine::tables::plan::plan;
 
-/// Limits the work that one plan spends on services in which only the usable servers or their
-/// weights have changed. One unit is the work to copy a slot table.
+/// Maximum work that one plan spends on slot tables. It only counts services in which nothing but
+/// the usable servers or their weights has changed. Copying a slot table costs one unit.
 const TABLE_WORK_PER_PLAN: usize = 32;
 /// The work to compute a slot table, which takes about a millisecond. If the previous service in
 /// the plan needs an equal table, that table is copied instead, which costs one unit.
@@ -315,8 +315,8 @@ impl Agent {
         &self.config
     }
 
-    /// Returns the service and the server of a target. `None`: the target does not exist or is no
-    /// longer configured.
+    /// Returns the service and the server of a target. Returns `None` if the target does not exist
+    /// or is no longer configured.
     pub fn target_names(&self, id: TargetId) -> Option<(&ServiceName, &ServerName)> {
         let target = self.installed.targets.get(&id)?;
         let (service, pool) = self.service_of_target(target)?;
@@ -352,8 +352,9 @@ impl Agent {
             let Some(pool) = self.pools.get_mut(&service.pool).map(Arc::make_mut) else {
                 continue;
             };
-            // If `route` has changed since the tables were written, they do not show the servers'
-            // roles. Only a service that uses one server at a time has a single slot.
+            // If `route` has changed since the tables were written, the servers' roles cannot be
+            // derived from the tables. The number of slots can reveal such a change, because only a
+            // service that uses one server at a time has a single slot.
             let is_single = self.installed.single_target(service.listen).is_some();
             let matches_route =
                 is_single == slot_count::has_single_slot(service.route, service.algorithm);
@@ -478,7 +479,8 @@ impl Agent {
             all_serving.insert(spec.listen, change.desired.selectable(spec.listen));
             self.specs.insert(spec.listen, Arc::new(spec));
         }
-        // Without a stored spec, a service that lacked space is tried again by the next plan.
+        // Store no spec for a service that lacked space, so that the next plan treats the service
+        // as changed and tries again.
         for (listen, _) in &change.without_room {
             self.specs.remove(listen);
         }
@@ -486,10 +488,10 @@ impl Agent {
         change
     }
 
-    /// Returns the specs of the changed services. Defers services beyond [`TABLE_WORK_PER_PLAN`] to
-    /// later plans, so that a leader change does not wait for a thousand tables. Services with a
-    /// single slot are never deferred, because a deferred write service would still use the old
-    /// leader while other services use the new one.
+    /// Returns the specs of the changed services. Once the work reaches [`TABLE_WORK_PER_PLAN`],
+    /// the remaining services are deferred to later plans, so that a leader change does not wait
+    /// for a thousand tables. Services with a single slot are never deferred, because a deferred
+    /// write service would still use the old leader while other services use the new one.
     fn changed_specs(&mut self) -> Vec<ServiceSpec> {
         let config = Arc::clone(&self.config);
         let changed_pools = std::mem::take(&mut self.changed_pools);
@@ -531,8 +533,8 @@ impl Agent {
         specs
     }
 
-    /// Returns true if the last plan does not have all changes yet. Then [`Self::handle_all`] must
-    /// be called again soon, even without an event.
+    /// Returns true if the last plan has deferred some changes. Then [`Self::handle_all`] must be
+    /// called again soon, even without an event.
     pub fn has_deferred_changes(&self) -> bool {
         !self.deferred_services.is_empty()
     }
@@ -566,8 +568,8 @@ impl Agent {
         self.serving.values().flatten().copied().collect()
     }
 
-    /// Returns the service of a target and its pool. `None`: the service was removed, or now
-    /// reaches this server in another mode.
+    /// Returns the service of a target and its pool. Returns `None` if the service was removed, or
+    /// now reaches this server in another mode.
     pub(crate) fn service_of_target(&self, target: &TargetEntry) -> Option<(&Service, &Pool)> {
         let service_and_pool = self.service_by_id(target.service);
         service_and_pool.filter(|(service, _)| self.has_mode_of(service, target))

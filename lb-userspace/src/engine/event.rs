@@ -66,8 +66,8 @@ pub enum Event {
     },
     /// The `shell` has counted all connections in the connection tables.
     ConnectionsCounted {
-        /// Connections of each target, including half-open, closed and reset ones. Targets without
-        /// connections are missing.
+        /// Connections of each target, including half-open, closed and reset ones. Targets that
+        /// have no connections are omitted.
         open: BTreeMap<TargetId, u64>,
     },
     /// The leader of a pool was asked for the members of the cluster.
@@ -103,8 +103,9 @@ pub struct Answer {
     pub addresses: Vec<SocketAddr>,
     /// How long the answer is valid.
     pub ttl: Duration,
-    /// False if addresses may be missing. For a host name with a port, the query for one family has
-    /// failed. For SRV records, the lookup of one of the host names in them has failed.
+    /// False if addresses may be missing. For a host name with a port, this means that the query
+    /// for one address family has failed. For SRV records, it means that one of the host names in
+    /// the records could not be resolved.
     pub complete: bool,
 }
 
@@ -145,7 +146,7 @@ pub struct NextHop {
     /// MTU of the route, in bytes.
     pub mtu: u16,
     /// Source address of the route. The server sees it as the client's address if `snat.addresses`
-    /// has none of this family.
+    /// contains no address of this family.
     pub snat: IpAddr,
     /// True if the server runs on this host.
     pub local: bool,
@@ -166,14 +167,14 @@ pub struct CheckReport {
     pub outcome: Outcome,
     /// Human-readable details of the outcome.
     pub detail: String,
-    /// Role that the server reported. `None`: the server was not asked or did not answer.
+    /// Role that the server reported, or `None` if the server was not asked or did not answer.
     pub role: Option<RoleReport>,
     /// When the check began. Watch messages that arrived after that may be newer than the answer.
     pub began: Instant,
     /// Duration of the check.
     pub took: Duration,
-    /// Result of a connection to the service port, if checks use another port. `None`: it was not
-    /// tried.
+    /// Result of a connection to the service port, if checks use another port. It is `None` if no
+    /// such connection was attempted.
     pub service: Option<Outcome>,
 }
 
@@ -295,11 +296,11 @@ impl Outcome {
 /// Role of a server, as the server reports it.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct RoleReport {
-    /// `Unknown`: it reports neither of the two roles.
+    /// The role. It is `Unknown` if the server reports being neither the leader nor a replica.
     pub role: Role,
     /// Its term, if it reports one.
     pub term: Option<u64>,
-    /// Beginning of the text that should be its term, if this is not a number.
+    /// If the reported term is not a number, the beginning of the reported text.
     pub unreadable_term: Option<String>,
     /// The leader that it follows, usually a node ID.
     pub leader: Option<String>,

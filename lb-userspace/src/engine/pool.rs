@@ -38,8 +38,8 @@ pub struct Pool {
     pub members: Vec<Member>,
     /// Index of each server in `members`.
     index_by_name: HashMap<ServerName, usize>,
-    /// Until this time, no server can change its state by a timeout alone. `None`: the time is
-    /// unknown, so the next tick must look at all servers.
+    /// Until this time, no server can change its state by a timeout alone. If it is `None`, the
+    /// time is unknown, so the next tick must look at all servers.
     no_expiry_before: Option<Instant>,
     settings: PoolSettings,
     pub(crate) leader_state: LeaderState,
@@ -198,8 +198,8 @@ impl Pool {
 
     /// Marks servers as overdue if no check has had a result for too long. Every check has a
     /// timeout, so a missing result is the fault of this host, and the servers keep their state.
-    /// Servers without a finished check are marked as DOWN, so that the leader decision no longer
-    /// waits for them.
+    /// Overdue servers that have never had a check result are marked as DOWN, so that the leader
+    /// decision no longer waits for them.
     ///
     /// No check can finish during `stalls` of the agent, so that time is not counted.
     pub(crate) fn expire(&mut self, now: Instant, stalls: &Stalls) -> Vec<Action> {
@@ -245,9 +245,9 @@ impl Pool {
         self.no_expiry_before.is_some_and(|until| now < until)
     }
 
-    /// Returns true if a timeout or slow start changes a server now. Otherwise, stores the time
-    /// until which [`Self::can_skip_expiry`] returns true. This saves calls of this function, which
-    /// has to look at all servers.
+    /// Returns true if a timeout or slow start changes a server now. Otherwise, stores the earliest
+    /// time at which a server can become overdue. Until that time, [`Self::can_skip_expiry`]
+    /// returns true, which avoids calling this function and looking at all servers.
     pub(crate) fn needs_expiry(&mut self, now: Instant, stalls: &Stalls) -> bool {
         let is_affected = |member: &Member| {
             member.slow_start != SlowStart::Finished || self.overdue(member, now, stalls).is_some()

@@ -5,8 +5,8 @@
 //! long. The shell calls it every [`ROUND`] while connections wait.
 //!
 //! Several handshakes may be in progress when a connection limit only allows one more connection.
-//! The connections that exceed the limit then wait in the queue with the last packet of their
-//! handshake instead of a SYN.
+//! The connections that exceed the limit then wait in the queue, which stores the last packet of
+//! their handshake instead of a SYN.
 //!
 //! The queue of each service is bounded. If it is half full, new clients are challenged to repeat
 //! their SYN, so that forged SYNs cannot fill the queue. If the queue is full, the client address
@@ -33,8 +33,9 @@ const ADMISSIONS_PER_ROUND: usize = 20;
 /// address has reached a limit. The next round continues after them.
 const SKIPPED_PER_ROUND: usize = 16;
 
-/// Grace period before a silent client counts as gone, in addition to its exponential backoff. It
-/// covers the first retransmission (usually after 1 s) and lost SYNs.
+/// A silent client counts as gone when its next retransmission, assuming exponential backoff, is
+/// overdue by this time. This grace period covers the first retransmission (usually after 1 s) and
+/// lost SYNs.
 const SILENCE_MIN: Duration = Duration::from_millis(3500);
 
 /// Time that a challenged client has to repeat its SYN. Linux does so within 20 ms.
@@ -43,8 +44,8 @@ const CHALLENGE_TIMEOUT: Duration = Duration::from_millis(200);
 /// Interval between two sweeps, which remove the connections that are already open or abandoned.
 const SWEEP_INTERVAL: Duration = Duration::from_millis(500);
 
-/// Interval between two reports of a service that has no server. Without it, each rejected
-/// connection could have its own report.
+/// Minimum interval between two reports that a service has no server. Otherwise, each rejected
+/// connection could cause its own report.
 const REPORT_INTERVAL: Duration = Duration::from_secs(60);
 
 /// Limits of a service's queue.
@@ -113,8 +114,8 @@ pub trait Admitter {
 pub struct Wait {
     /// The address and port of the service.
     pub service: SocketAddr,
-    /// Time from the first waiting connection until a server was available. `None`: there is still
-    /// no server, and no connection waits any more.
+    /// Time from the first waiting connection until a server was available. It is `None` if the
+    /// queue became empty although there is still no server.
     pub resumed_after: Option<Duration>,
     /// How long the connection with the longest wait has waited.
     pub longest: Duration,
@@ -157,7 +158,8 @@ impl Queues {
     }
 
     /// Tries the waiting connections in the order of their arrival, and rejects those that have
-    /// waited for too long. Returns the waits for a server that have ended.
+    /// waited for too long. Returns a [`Wait`] for each service in which connections have just
+    /// stopped waiting for a server.
     pub fn run_round(&mut self, now: Instant, admitter: &mut impl Admitter) -> Vec<Wait> {
         let mut ended = Vec::new();
         for (&service, queue) in &mut self.0 {
@@ -216,8 +218,8 @@ struct Queue {
     last_paused: Option<Instant>,
     counts: Counts,
     wait: WaitSoFar,
-    /// When it was last reported that there is still no server. `None`: there has been no such
-    /// report since a server was last available.
+    /// When it was last reported that there is still no server. It is `None` if there has been no
+    /// such report since a server was last available.
     last_report: Option<Instant>,
 }
 
@@ -238,7 +240,7 @@ struct Counts {
 struct WaitSoFar {
     /// When the first connection arrived that found no server.
     begun: Option<Instant>,
-    /// Time from `begun` until a connection was admitted. `None`: there is still no server.
+    /// Time from `begun` until a connection was admitted, or `None` if there is still no server.
     resumed_after: Option<Duration>,
     /// When the queue became empty, if the wait was not reported.
     emptied: Option<Instant>,
@@ -307,9 +309,10 @@ impl Queue {
         is_over.then_some(*first)
     }
 
-    /// Returns the newest connection of the source with the most connections, if that source has at
-    /// least two more connections than `source` and occupies at least a tenth of the queue. So a
-    /// flood of forged sources does not displace clients that only have a few connections.
+    /// Selects a connection to evict in favor of `source`: the newest one from the source with the
+    /// most connections. That source must have at least two more connections than `source` and
+    /// occupy at least a tenth of the queue. So a flood of forged sources does not displace clients
+    /// that only have a few connections.
     fn number_to_displace(&self, source: IpAddr) -> Option<u64> {
         let own_count = self.sources.get(&source).map_or(0, BTreeSet::len);
         let (count, largest_source) = self.sources_by_count.last()?;
@@ -371,7 +374,8 @@ impl Queue {
         }
     }
 
-    /// Returns when the timeout of a connection has started.
+    /// Returns the time from which a connection's timeout is counted: its arrival, or the last
+    /// round in which the service was paused, whichever is later.
     fn timeout_start(&self, waiting: &Waiting) -> Instant {
         let since = waiting.since;
         self.last_paused.map_or(since, |paused| paused.max(since))

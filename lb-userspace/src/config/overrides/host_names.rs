@@ -1,4 +1,5 @@
-//! Servers that an operator added with a host name. They are resolved like those of the file.
+//! Servers that an operator added with a host name. They are resolved like the servers in the
+//! configuration file.
 
 use super::{Override, Overrides, Presence, ServerKey};
 use crate::config::{Config, Endpoint, HostServers, Pool, ResolvedAddresses, Server, ServerName};
@@ -11,7 +12,8 @@ impl Overrides {
         for ((pool, name), server_override) in &self.0 {
             if let Some(pool) = config.pools.get_mut(pool) {
                 let host_servers = server_override.host_servers(name, pool);
-                // The host name may have been added to the file since then.
+                // The host name may have been added to the configuration file since the override
+                // was made.
                 let is_known = |host| pool.host_servers.iter().any(|other| other.host == host);
                 let new = host_servers.filter(|host_servers| !is_known(host_servers.host.clone()));
                 pool.host_servers.extend(new);

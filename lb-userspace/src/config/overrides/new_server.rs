@@ -1,4 +1,5 @@
-//! Checks for servers that an operator adds. They follow the same rules as those of the file.
+//! Checks for servers that an operator adds. They follow the same rules as the servers in the
+//! configuration file.
 
 use std::net::SocketAddr;
 
@@ -7,8 +8,8 @@ use lb_common::tables::target::TargetId;
 use super::ServerKey;
 use crate::config::{Config, Host, PoolName, Server, value};
 
-/// Checks that the pool can have a new server with this name and host name. With `already_added`,
-/// the server may be in `config` already.
+/// Checks that the pool can have a new server with this name and host name. If `already_added` is
+/// true, the server may be in `config` already.
 pub(super) fn check_new_host(
     config: &Config,
     name: &ServerKey,

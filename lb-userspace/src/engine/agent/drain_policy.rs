@@ -73,8 +73,8 @@ impl Agent {
         let usable = route::select_servers(service.route, &candidates);
         let policy = match server {
             None => policy_for_removed_server(service, leader_status(pool)),
-            // The service may still use the server. So the target can only be without new
-            // connections for a temporary reason, such as a missing network route.
+            // The service is still allowed to use the server. So the reason why the target gets no
+            // new connections must be temporary, such as a missing network route.
             Some((_, route_candidate))
                 if !is_replaced && usable.contains(&route_candidate.server) =>
             {

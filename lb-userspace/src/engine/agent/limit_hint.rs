@@ -32,7 +32,7 @@ impl Agent {
     }
 
     /// Returns the number of client connections that come to the server from the same address as
-    /// its checks. `None`: clients and checks use different addresses or ports.
+    /// its checks. Returns `None` if clients and checks use different addresses or ports.
     fn clients_with_check_address(&self, pool: &PoolName, name: &ServerName) -> Option<u64> {
         let mut members = self.pools.get(pool)?.members.iter();
         let server = &members.find(|member| member.server.name == *name)?.server;

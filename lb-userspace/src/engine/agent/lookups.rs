@@ -4,9 +4,9 @@
 //! server has failed, because the server may have a new address. The last addresses stay in use
 //! until there is a new answer.
 //!
-//! An answer may have only some of the addresses: a DNS server may limit the number of addresses,
-//! or return a different address each time. So a server stays until several answers in a row lack
-//! its address.
+//! An answer may contain only some of the addresses: a DNS server may limit the number of
+//! addresses, or return a different address each time. So a server stays until several answers in a
+//! row lack its address.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
@@ -38,7 +38,7 @@ pub struct Lookups(BTreeMap<Host, Lookup>);
 
 #[derive(Clone, Debug, Default)]
 struct Lookup {
-    /// Time of the next lookup. `None`: a lookup is in progress.
+    /// Time of the next lookup, or `None` while a lookup is in progress.
     due: Option<Instant>,
     last_request: Option<Instant>,
     last_answer: Option<Instant>,
@@ -98,8 +98,8 @@ impl Lookups {
         }
     }
 
-    /// Stores the TTL of an answer, or why there is none. Returns true if this is the first failed
-    /// lookup, or the first successful lookup after a failure.
+    /// Stores the result of a lookup, which is the TTL of the answer or an error, and schedules the
+    /// next lookup. Returns true if lookups have just begun to fail or have just recovered.
     fn record_answer(
         &mut self,
         host: &Host,
@@ -288,8 +288,8 @@ impl Agent {
         actions
     }
 
-    /// Removes the addresses in `found`, which DNS returns for `host`, from other host names that
-    /// had them before and no longer resolve to them.
+    /// Handles addresses that have moved to `host`. `found` contains the addresses that DNS returns
+    /// for `host`. They are removed from other host names that no longer resolve to them.
     fn release_addresses(&self, host: &Host, found: &BTreeSet<SocketAddr>) -> Vec<Action> {
         let host_servers = self.config.host_servers();
         let others = host_servers.filter(|other| other.host != *host);

@@ -8,8 +8,9 @@ use crate::engine::agent::Agent;
 
 impl Agent {
     /// Resumes the services that have reached the timeout of their pause. After a restart of the
-    /// agent, a pause lasts until the first checks have finished. Until then, the leader is
-    /// unknown, so its connections would be treated like connections to a former leader.
+    /// agent, a pause lasts at least until the first checks have finished. Until then, the leader
+    /// is unknown, so resuming the service would treat connections to the leader like connections
+    /// to a former leader.
     pub(crate) fn end_pauses(&mut self, now: Instant) {
         let pools = &self.pools;
         let is_starting = |pool: &PoolName| pools.get(pool).is_some_and(|pool| pool.is_starting());

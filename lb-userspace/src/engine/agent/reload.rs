@@ -152,7 +152,8 @@ impl Agent {
         let mut targets = self.installed.targets.values();
         let vips = NicVips {
             wanted: match self.config.vips {
-                // Processes on this host reach the VIPs without a network interface that has them.
+                // All clients run on this host. They reach a VIP even if it is not assigned to any
+                // network interface.
                 Vips::Managed if self.config.interfaces.is_empty() => BTreeSet::new(),
                 Vips::Managed => {
                     let vips = self.listeners.keys().map(|listen| listen.ip());

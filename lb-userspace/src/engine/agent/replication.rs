@@ -16,8 +16,8 @@ use crate::engine::agent::draining::DrainPolicy;
 use crate::engine::pool::Pool;
 use crate::engine::tables::installed::TargetEntry;
 
-/// Identifies a target between the two balancers of a pair. A target ID cannot be used for this,
-/// because each balancer assigns its own IDs.
+/// Identifies a target in a way that both balancers of a pair understand. A target ID cannot be
+/// used for this, because each balancer assigns its own IDs.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct TargetDescription {
     /// VIP and port of the service.
@@ -53,8 +53,8 @@ impl Agent {
 
     /// Returns the local target ID for each target of the other balancer. From now on, the
     /// replicated connections to these targets are reset like connections that this balancer has
-    /// opened, even if a target was never in a slot. An error is the reason why this balancer would
-    /// reset the connections.
+    /// opened, even if a target was never in a slot. If this balancer would not keep the
+    /// connections to a target, the result for that target is an error with the reason.
     pub fn expect_connections(
         &mut self,
         descriptions: &[TargetDescription],

@@ -56,8 +56,9 @@ impl Agent {
                 algorithm: service.algorithm,
                 affinity: service.affinity,
                 max_connections: service.max_connections,
-                // Drop instead of reset: even if no agent serves the queue, clients retransmit
-                // their SYN until the service resumes.
+                // During a pause, drop SYNs instead of answering with a RST. Clients then
+                // retransmit their SYN until the service resumes, even if no agent serves the
+                // queue.
                 on_no_target: match service.pause {
                     Some(_) => RejectAction::Drop,
                     None => service.on_no_target,

@@ -37,7 +37,7 @@ impl Pool {
         Ok((term, actions))
     }
 
-    /// Returns the term in which the server would lead if no newer one had been seen.
+    /// Returns the term in which the server would lead if no newer term had been seen.
     pub(crate) fn term_to_accept(&self, index: usize) -> Result<Option<u64>, String> {
         let member = &self.members[index];
         let name = &member.server.name;

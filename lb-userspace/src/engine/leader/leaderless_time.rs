@@ -22,7 +22,8 @@ impl Pool {
     ) {
         let leader = self.leader_state.leader;
         let is_unchanged = match (previous, leader) {
-            // Only the term of an adopted leader has become known.
+            // If the server is the same, this is not a leader change: the agent has only learned
+            // the term of a leader that it adopted at its start.
             (Some((old, None)), Some((new, _))) => old == new,
             (old, new) => old == new,
         };

@@ -1,8 +1,8 @@
 //! The leader decision: at most one server of a pool is the leader.
 //!
-//! Each server has a [`Claim`], and [`Terms`] has the highest term that a leader or a replica has
-//! reported. [`LeaderState::decide`] compares the claims with this term. If two servers claim to
-//! lead and neither has a newer term, there is no leader: it is better to reject writes for a
+//! Each server has a [`Claim`], and [`Terms`] stores the highest term that a leader or a replica
+//! has reported. [`LeaderState::decide`] compares the claims with this term. If two servers claim
+//! to lead and neither has a newer term, there is no leader: it is better to reject writes for a
 //! moment than to send them to two servers.
 //!
 //! - `claim`: what a server claims, and how its reports change this
@@ -36,8 +36,8 @@ pub(crate) struct LeaderState {
     /// True when all first checks have finished since the pool was created. Servers that were added
     /// later do not matter.
     pub(crate) first_checks_done: bool,
-    /// Host names without an address so far. Their servers could claim to lead, so the first leader
-    /// decision waits for them.
+    /// Host names that have not been resolved yet. Their servers could claim to lead, so the first
+    /// leader decision waits for them.
     pub(crate) unresolved: BTreeSet<Host>,
     /// When the pool lost its leader, if known.
     pub(crate) leaderless_since: Option<Instant>,
@@ -65,7 +65,7 @@ pub(crate) enum LeaderDecision {
     Conflict {
         /// Two or more servers.
         servers: Vec<usize>,
-        /// Their common term. `None`: they report no term.
+        /// Their common term, or `None` if they report no term.
         term: Option<u64>,
     },
     /// No server has a valid claim.
@@ -126,11 +126,12 @@ impl LeaderState {
         if !members[server].phase.is_up() && term <= terms.last_led {
             return LeaderDecision::Waiting { server };
         }
-        // The term is no longer new, even if a step below rejects the server.
+        // From now on, this term no longer counts as new in the test above, even if a step below
+        // rejects the server.
         self.terms.last_led = terms.last_led.max(term);
 
         // A leader that omits its term keeps its previous term. If several servers omit their
-        // terms, the previous terms are outdated and cannot decide.
+        // terms, their previous terms are outdated and cannot show which server leads.
         if self.first_checks_done && members[server].claims_without_term() {
             let servers = servers_with(&|_, member| member.claims_without_term());
             if servers.len() > 1 {

@@ -38,15 +38,15 @@ pub struct Member {
     pub circuit: Circuit,
     /// Progress of slow start.
     pub slow_start: SlowStart,
-    /// Whether the watch connection works, or why it does not. `None`: there is none, or it has not
-    /// delivered anything yet.
+    /// Whether the watch connection works, or why it does not. It is `None` if there is no watch
+    /// connection, or if nothing has been reported about it yet.
     pub watch: Option<Result<(), String>>,
     /// Claim about its role that the leader decision uses.
     pub(crate) claim: Claim,
     /// Node ID of the server in its cluster.
     pub(crate) node_id: Option<String>,
-    /// When its last check with a result ended, or when the pool's configuration was last applied,
-    /// if that is later.
+    /// The later of two times: the end of the last check that had a result, and the last time that
+    /// the pool's configuration was applied.
     pub(crate) last_checked: Instant,
     /// Number of failed checks.
     pub failed_checks: u64,

@@ -16,8 +16,9 @@ use crate::engine::pool::member::Member;
 use crate::engine::server::agent_check::AgentReport;
 
 impl Pool {
-    /// Fast path for a check that repeats the previous result, which is the usual case.
-    /// Returns the report if it needs [`Self::record_check`].
+    /// Fast path for a check that repeats the previous result, which is the usual case. If the fast
+    /// path does not apply, returns the report, which the caller must pass to
+    /// [`Self::record_check`].
     pub fn record_unchanged_check(
         &mut self,
         now: Instant,
@@ -227,8 +228,8 @@ impl Pool {
         actions
     }
 
-    /// Records that a lookup has ended without a new server, so the leader decision no longer waits
-    /// for this host name.
+    /// Records that a DNS lookup has ended and has added no server, so the leader decision no
+    /// longer waits for this host name.
     pub fn stop_waiting_for_host(&mut self, now: Instant, host: &Host) -> Vec<Action> {
         let mut actions = Vec::new();
         if self.leader_state.unresolved.remove(host) {
@@ -252,9 +253,9 @@ impl Pool {
     /// Stores the server's claim and updates the highest term seen.
     fn store_claim(&mut self, index: usize, claim: Claim, reported: Claim) {
         self.members[index].claim = claim;
-        // If the current leader reports a newer term, a passed check has to confirm it first.
-        // Until then, `claim` has the old term. With the newer term as the highest one, the
-        // claim would be outdated, and the leader would demote itself.
+        // If the current leader reports a newer term, a passed check has to confirm it first. Until
+        // then, `claim` has the old term. If the newer term were stored as the highest term now,
+        // the claim would be outdated, and the leader would demote itself.
         let is_leader = self.leader_state.is_leader(index);
         let is_unconfirmed = matches!(reported, Claim::Leader { .. }) && reported != claim;
         if !(is_leader && is_unconfirmed) {

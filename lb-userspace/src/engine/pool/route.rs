@@ -19,8 +19,8 @@ pub struct RouteCandidate {
     /// True if its circuit is open. Such a server is only used if there is no other server. A
     /// leader with an open circuit still gets writes, because no other server accepts them.
     pub tripped: bool,
-    /// True for a backup server. It is only used if no regular server is available, but before
-    /// servers with an open circuit.
+    /// True for a backup server. It is only used if no regular server is available, but it is
+    /// preferred to servers with an open circuit.
     pub backup: bool,
 }
 
@@ -95,9 +95,9 @@ pub fn select_servers(route: Route, candidates: &[RouteCandidate]) -> Vec<Socket
 }
 
 /// Returns the server for a service that uses one server at a time: the first one that the route
-/// may use. `current` is the server in use. Without `failback`, it stays in use as long as it is
-/// usable. With `failback`, it stays in use while the server that would replace it has not finished
-/// its first check.
+/// may use. `current` is the server in use. If `failback` is off, `current` stays in use as long as
+/// it is usable. If `failback` is on, `current` stays in use until the server that would replace it
+/// has finished its first check.
 pub fn select_first_server(
     route: Route,
     candidates: &[RouteCandidate],

@@ -39,7 +39,7 @@ impl Reservations {
     }
 
     /// Releases the places of a connection, if it has any. This is needed when the server has
-    /// refused the connection, so that it waits again.
+    /// refused the connection and the connection returns to the queue.
     pub fn release(&mut self, connection: Connection) {
         if let Some(handshake) = self.handshakes.remove(&connection) {
             for index in handshake.places {

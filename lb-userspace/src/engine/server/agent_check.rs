@@ -8,12 +8,12 @@ use std::fmt;
 
 use crate::config::AdminState;
 
-/// Answer to one agent check. `None`: the answer does not contain this value.
+/// Answer to one agent check. A field is `None` if the answer does not contain its value.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct AgentReport {
     /// `75%`, `weight:75%` or `weight:30`.
     pub share: Option<Share>,
-    /// `maxconn:30`: limit of open connections. 0: no limit.
+    /// `maxconn:30`: limit of open connections. A value of 0 means no limit.
     pub max_connections: Option<u32>,
     /// `ready`, `drain` or `maint`.
     pub admin: Option<AdminState>,
@@ -79,7 +79,7 @@ pub enum OperationalState {
 pub struct AgentCheckState {
     /// Share of new connections.
     pub share: Share,
-    /// Replaces the configured limit of open connections. `Some(None)`: no limit.
+    /// Replaces the configured limit of open connections. `Some(None)` removes the limit.
     pub max_connections: Option<Option<u32>>,
     /// Administrative state.
     pub admin: AdminState,

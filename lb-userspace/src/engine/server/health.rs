@@ -48,8 +48,9 @@ impl Phase {
 
     /// Returns the state after one more check.
     ///
-    /// The first check decides at once, without `rise` and `fall`. After its start, the balancer
-    /// should neither reject clients for `rise` intervals nor use a server that has not answered.
+    /// The first check decides at once, regardless of `rise` and `fall`. After its start, the
+    /// balancer should neither reject clients for `rise` intervals nor use a server that has not
+    /// answered.
     #[must_use]
     pub const fn after(self, evidence: Evidence, Thresholds { rise, fall }: Thresholds) -> Self {
         match (self, evidence) {

@@ -47,8 +47,9 @@ impl ServiceSpec {
         slot_count::has_single_slot(self.route, self.settings.algorithm)
     }
 
-    /// Returns true if the only difference to the spec `previous` is the selection of servers, and
-    /// the service has a table that takes time to compute, not a single slot.
+    /// Returns true if this spec differs from `previous` only in the selection of servers, and the
+    /// service needs a whole table, which takes time to compute. Returns false for a service with a
+    /// single slot.
     pub fn only_needs_new_table(&self, previous: &Self) -> bool {
         let settings = |spec: &Self| (spec.route, spec.settings, spec.mode, spec.half_length);
         !self.is_single()
@@ -103,10 +104,10 @@ pub struct TableChange {
 
 /// Returns the change that makes the tables match `specs`.
 ///
-/// `half_lengths` has all configured services. Configured services without a spec stay the same.
+/// `half_lengths` lists all configured services. Configured services without a spec stay the same.
 /// Installed services that are not configured are removed. Targets of removed services and servers
-/// stay but get no new connections. Only the targets in `unused` are removed. `previous_ids` has
-/// the IDs of removed services: see [`IdAllocator::from_tables`].
+/// stay but get no new connections. Only the targets in `unused` are removed. `previous_ids`
+/// contains the IDs of removed services: see [`IdAllocator::from_tables`].
 pub fn build_tables(
     installed: &KernelTables,
     previous_ids: &BTreeMap<SocketAddr, ServiceId>,
@@ -169,8 +170,8 @@ pub fn build_tables(
     }
 }
 
-/// Returns the part of the tables that may change: the `unused` targets, and all entries that do
-/// not belong to a service for which `stays` returns true.
+/// Returns the part of the tables that may change: the `unused` targets, and all other entries
+/// except those of unchanged services. `stays` returns true for an unchanged service.
 fn changing_part(
     installed: &KernelTables,
     stays: impl Fn(&SocketAddr) -> bool,
@@ -372,7 +373,8 @@ impl ContentsCache {
     }
 }
 
-/// Returns the number of slots of each target in `ids`, or `None` if a slot has another target.
+/// Returns the number of slots of each target in `ids`, or `None` if a slot contains a target that
+/// is not in `ids`.
 fn count_slots(slots: &[TargetId], ids: &[TargetId]) -> Option<Vec<u32>> {
     let mut all_counts = vec![0; TargetId::CAPACITY as usize];
     for id in slots {

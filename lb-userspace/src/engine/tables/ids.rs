@@ -23,10 +23,10 @@ pub struct IdAllocator<'a> {
 }
 
 impl<'a> IdAllocator<'a> {
-    /// Reads the IDs in use from the tables. Targets and rules have the ID of their service and may
-    /// exist longer than the service. `previous_ids` has the IDs of removed services. A service
-    /// gets its old ID if it is added again with the same VIP and port. `targets` has the targets of
-    /// the services for which target IDs will be requested.
+    /// Reads the IDs in use from the tables. Targets and rules store the ID of their service and
+    /// may outlive the service. `previous_ids` contains the IDs of removed services. A service gets
+    /// its old ID if it is added again with the same VIP and port. `targets` contains the targets
+    /// of the services for which target IDs will be requested.
     pub fn from_tables(
         installed: &'a KernelTables,
         previous_ids: &BTreeMap<SocketAddr, ServiceId>,

@@ -103,8 +103,9 @@ pub struct TargetEntry {
 
 /// A service and the location of its table.
 ///
-/// Its range in SLOTS has two parts: the table with `slots` entries, then the `members` targets of
-/// the table without duplicates, ordered by server address.
+/// Its range in SLOTS has two parts: first the table, which has `slots` entries, and then a list
+/// with `members` entries. The list contains each target of the table once, ordered by server
+/// address.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ServiceEntry {
     /// ID of the service.
@@ -113,7 +114,7 @@ pub struct ServiceEntry {
     pub first_slot: u32,
     /// Length of its table.
     pub slots: u32,
-    /// Number of targets after the table. 0: the service has a single slot.
+    /// Number of targets listed after the table. It is 0 if the service has a single slot.
     pub members: u32,
     /// Algorithm and limits.
     pub settings: Settings,
@@ -128,7 +129,7 @@ pub struct Settings {
     pub affinity: Option<Duration>,
     /// Limit of open connections. `None`: no limit.
     pub max_connections: Option<u32>,
-    /// Answer to new connections without a target.
+    /// Answer to new connections if no target is available.
     pub on_no_target: RejectAction,
     /// Answer to new connections if a limit is reached.
     pub on_full: RejectAction,
@@ -138,7 +139,7 @@ pub struct Settings {
     pub retries: u8,
     /// Limits per client address.
     pub source: SourceLimits,
-    /// Whether clients without a matching rule may connect. `None`: there are no rules.
+    /// Whether clients that match no rule may connect, or `None` if there are no rules.
     pub rules: Option<Access>,
 }
 

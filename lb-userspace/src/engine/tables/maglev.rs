@@ -12,8 +12,8 @@
 
 use crate::config::slot_count::MAGLEV_SLOTS;
 
-/// Size of the table. It is a prime number, so that each permutation has every slot. It is 2 modulo
-/// 3, so that the cubes of different numbers are different.
+/// Size of the table. It is a prime number, so that each permutation visits every slot. It is 2
+/// modulo 3, so that the cubes of different numbers are different.
 pub const SLOTS: usize = MAGLEV_SLOTS as usize;
 
 const M: u64 = MAGLEV_SLOTS as u64;
@@ -72,8 +72,8 @@ pub fn shares(weights: &[u32]) -> Vec<u32> {
     shares
 }
 
-/// Returns the member of each slot as an index into `members`, which has keys and weights. Without
-/// members, the table is empty.
+/// Returns the member of each slot as an index into `members`, which contains keys and weights.
+/// Without members, the table is empty.
 ///
 /// The members take turns in their order, so this order must be the same on all balancers: sort
 /// them. Members with equal keys share one permutation.

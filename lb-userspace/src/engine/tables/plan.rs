@@ -3,7 +3,7 @@
 //!
 //! The order of the steps:
 //!
-//! 1. Targets, so that slots only have existing targets that accept connections.
+//! 1. Targets, so that slots only refer to existing targets that accept connections.
 //! 2. New rules, so that a service never accepts clients before its rules exist.
 //! 3. Slots and services. From here on, new connections use the new tables.
 //! 4. Targets that no longer accept connections, then resets of connections. A client that

@@ -45,8 +45,8 @@ impl SlotAllocator {
             let Some(half) = half_length(listen).filter(|&half| length <= half) else {
                 continue;
             };
-            // A range that is not aligned, or that has no free space for both halves, was allocated
-            // for a different configuration. It has no idle half.
+            // If a range is not aligned, or if there is no room for both halves, the range was
+            // allocated for a different configuration and has no idle half.
             let first = service.first_slot;
             let idle = first ^ half;
             if first % half == 0

@@ -70,8 +70,9 @@ impl CredentialFiles {
         }))
     }
 
-    /// Returns the credentials. If the last check for changes is at least a second ago, this also
-    /// starts a new check in the background. Only the first call waits until the files are read.
+    /// Returns the credentials. If the files were last checked for changes at least a second ago,
+    /// this also checks them again in the background. Only the first call waits until the files are
+    /// read.
     ///
     /// # Errors
     /// No attempt to read the files has succeeded so far.
@@ -89,7 +90,7 @@ impl CredentialFiles {
         self.latest.borrow().as_ref()?.as_ref().ok().cloned()
     }
 
-    /// Checks the files for changes if the last check is more than a second ago.
+    /// Checks the files for changes if they were last checked more than a second ago.
     fn check_if_due(self: &Arc<Self>) {
         let mut file_state = self.watch.lock();
         let is_due = file_state

@@ -99,7 +99,7 @@ pub fn client_certificate(
         .transpose()
 }
 
-/// Reads a certificate and its private key. Without `key`, both are in the same file.
+/// Reads a certificate and its private key. If `key` is `None`, both are in the same file.
 pub fn read_key_pair(
     file: &FileReference,
     key: Option<&FileReference>,

@@ -96,8 +96,8 @@ impl ServerCertVerifier for Verifier {
             now,
         );
         verified.map_err(|error| match error {
-            // For a self-signed certificate, the error would be about its type. What the operator
-            // needs to know is that its issuer is not trusted.
+            // For a self-signed certificate, the original error complains about the type of the
+            // certificate. What the operator needs to know is that its issuer is not trusted.
             Error::InvalidCertificate(CertificateError::Other(_)) if is_self_signed(end_entity) => {
                 CertificateError::UnknownIssuer.into()
             }

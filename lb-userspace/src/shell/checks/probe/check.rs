@@ -352,8 +352,8 @@ impl Check {
             } => find_role_by_answer(session, check, page, (leader, replica), role).await?,
             RoleSource::Answer { page: None, .. } => return Ok(result),
         };
-        // The role is requested even if the check path failed, because the loss of the leader role
-        // has to be known in any case.
+        // The role is requested even if the request to the check path failed, because the engine
+        // must always learn that a leader has lost its role.
         Ok(if result.0.passed() {
             (outcome, detail)
         } else {

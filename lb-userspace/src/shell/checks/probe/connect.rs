@@ -28,7 +28,8 @@ pub struct SourcePorts {
 }
 
 impl SourcePorts {
-    /// Returns the larger range below or above the ports in `snat`, without the privileged ports.
+    /// Returns the ports below `snat` or the ports above it, whichever range is larger. Privileged
+    /// ports are excluded.
     pub fn outside(snat: &RangeInclusive<u16>) -> Self {
         const UNPRIVILEGED: u16 = 1024;
         let (first, last) = (*snat.start(), *snat.end());

@@ -48,8 +48,8 @@ pub enum RequestError {
 }
 
 impl RequestError {
-    /// Returns the explanation of a TLS error, if this is one. With TLS 1.3, a server rejects the
-    /// client's certificate only when it would answer the first request.
+    /// Returns the explanation of a TLS error, if this is one. With TLS 1.3, the client only learns
+    /// that the server has rejected its certificate when it reads the answer to the first request.
     pub fn tls_error(&self) -> Option<String> {
         match self {
             Self::Connect(error) | Self::NoAnswer(error) => explain_tls_error(error),

@@ -26,14 +26,14 @@ impl ConnectionLimits {
         }
     }
 
-    /// Reserves a connection for a watch until the result is dropped. Returns `None` if all are in
-    /// use.
+    /// Reserves a connection for a watch until the returned permit is dropped. Returns `None` if
+    /// all are in use.
     pub fn acquire_watch(&self) -> Option<OwnedSemaphorePermit> {
         Arc::clone(&self.watches).try_acquire_owned().ok()
     }
 
-    /// Reserves a connection for an agent check or a member list until the result is dropped. Waits
-    /// until one is free.
+    /// Reserves a connection for an agent check or a member list until the returned permit is
+    /// dropped. Waits until a connection is free.
     pub async fn acquire_request(&self) -> Option<SemaphorePermit<'_>> {
         // This fails only if the semaphore is closed, which never happens.
         self.requests.acquire().await.ok()

@@ -156,8 +156,8 @@ impl Probes {
         self.member_hosts = MemberHosts::new(resolver);
     }
 
-    /// Stops the checks of servers that `config` does not contain or that have other settings now.
-    /// After this, there are no more events about them.
+    /// Stops the checks of servers that `config` does not contain or that now have different
+    /// settings. After this, there are no more events about them.
     pub async fn stop_removed(&mut self, config: &Config) {
         let new_settings: BTreeMap<ServerKey, ProbeSettings> = servers(config)
             .map(|(pool, server)| (server_key(pool, server), ProbeSettings::new(pool, server)))

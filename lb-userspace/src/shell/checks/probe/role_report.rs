@@ -1,7 +1,7 @@
 //! Reads what an answer says about the server's role: term, node ID, leader and lag.
 //!
-//! If the configuration does not say where to find them, two formats are recognized: the JSON
-//! fields `id`, `term`, `leader` and `lag`, and the headers `X-Raft-Node`, `X-Raft-Term`,
+//! If the configuration does not say where to find these values, two formats are recognized: the
+//! JSON fields `id`, `term`, `leader` and `lag`, and the headers `X-Raft-Node`, `X-Raft-Term`,
 //! `X-Raft-Leader` and `X-Raft-Lag`. All of them are optional.
 
 use hyper::HeaderMap;

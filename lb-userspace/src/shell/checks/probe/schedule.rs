@@ -61,9 +61,9 @@ pub struct Schedule {
 }
 
 impl Schedule {
-    /// Creates a schedule. Its check times have this `offset`, as a fraction of the interval
-    /// from 0 to 1. `epoch` is the first tick, and is the same for all servers that are added
-    /// together. `servers_before` is the number of servers with an earlier first check.
+    /// Creates a schedule. Its check times are shifted by `offset`, which is a fraction of the
+    /// interval between 0 and 1. `epoch` is the first tick, and is the same for all servers that
+    /// are added together. `servers_before` is the number of servers with an earlier first check.
     pub fn new(intervals: Intervals, epoch: Instant, offset: f64, servers_before: u32) -> Self {
         let first_delay = next_check_time(None, intervals.normal, offset)
             .min(FIRST_CHECK_SPACING * servers_before);
@@ -121,7 +121,7 @@ impl Schedule {
 }
 
 /// Returns the next check time after the start of the last check. Both are relative to the epoch.
-/// Without a last check, returns the first check time.
+/// If there has been no check yet, returns the first check time.
 fn next_check_time(last_start: Option<Duration>, interval: Duration, offset: f64) -> Duration {
     let tick = (interval / TICKS_PER_INTERVAL).min(MAX_TICK).as_nanos();
     let first = interval.mul_f64(offset);

@@ -8,8 +8,8 @@
 //! A quarter of the connections is reserved for checks that the leader decision needs. These checks
 //! are only aborted to start another check of the same kind.
 //!
-//! A single task waits for the next check of all servers. With a timer and a task per server, the
-//! data for a check would no longer be in the CPU's caches when the task wakes up.
+//! A single task waits for the next check of all servers. A timer and a task per server would be
+//! slower, because each task's data would have left the CPU's caches by the time the task wakes up.
 
 use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, BTreeSet};
@@ -98,8 +98,8 @@ impl CheckedServer {
         }
     }
 
-    /// Stores the result. Returns true if it was already repeated `rise` times, so that it can no
-    /// longer change the server's state in the engine.
+    /// Stores the result. Returns true if the same result has already been repeated `rise` times,
+    /// and therefore can no longer change the server's state in the engine.
     fn record_result(&mut self, report: &CheckReport) -> bool {
         let last_result = self.last_result.as_ref();
         if last_result.is_some_and(|(outcome, role)| report.repeats(*outcome, role.as_ref())) {

@@ -21,7 +21,7 @@ use crate::config::{CheckKind, Pool};
 use crate::engine::{Event, SentinelLeader, WatchReport};
 
 const SUBSCRIBE: &[u8] = b"SUBSCRIBE __sentinel__:hello\r\n";
-/// Maximum time without a message. The Sentinels' interval is less than half of this.
+/// Maximum time without a message. The Sentinels publish more than twice as often.
 const SILENCE_MAX: Duration = Duration::from_secs(5);
 /// Time between two attempts to connect.
 const RETRY_DELAY: Duration = Duration::from_millis(500);

@@ -7,8 +7,8 @@ use crate::engine::Outcome;
 /// First bytes of a TLS alert: its content type, and the first byte of the version.
 const TLS_ALERT: &[u8] = &[21, 3];
 
-/// Adds the setting that enables TLS to the description, if the server uses TLS or may use it.
-/// `answer_start` is the start of the server's answer.
+/// If the server uses TLS or may use it, extends the description with a hint that names the setting
+/// for TLS. `answer_start` is the start of the server's answer.
 pub fn add_tls_hint(
     kind: &CheckKind,
     (outcome, detail): CheckResult,

@@ -79,7 +79,7 @@ impl Watch {
     }
 
     /// Reports the lines of one connection. Returns `Ok` if the receiver of the events was dropped,
-    /// or the reason why the connection ended. Sets `had_role` to true if a line had a role.
+    /// or the reason why the connection ended. Sets `had_role` to true if a line contained a role.
     async fn listen(
         &self,
         had_role: &mut bool,
@@ -143,7 +143,7 @@ impl Watch {
         Ok(body)
     }
 
-    /// Parses a line. Returns `None` if it has no role.
+    /// Parses a line. Returns `None` if it contains no role.
     fn parse_line(&self, line: &[u8]) -> Option<RoleReport> {
         let json = serde_json::from_slice(line).ok()?;
         let answer = ParsedResponse { bytes: line, json };
