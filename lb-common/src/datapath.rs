@@ -1,7 +1,7 @@
 //! Processes a packet from start to end: parses it, decides what to do with it, and applies the
 //! verdict. All hooks share this code. They only differ in how they access packets and maps.
 //!
-//! A hook calls these functions one after the other, so that each can have its own stack:
+//! A hook calls these functions in turn, so that each can have its own stack frame:
 //! 1. [`fast_path`], the fast path for most packets
 //! 2. [`parse`], which parses the packet for the full policy
 //! 3. [`steer`](crate::policy::steer::steer), the full policy
@@ -53,7 +53,7 @@ impl PacketResult {
 pub enum FastPath {
     /// The packet belongs to an established connection, and was rewritten.
     Forwarded(PacketResult),
-    /// The packet has its verdict with this reason, and is not forwarded.
+    /// The packet is not forwarded, for this reason.
     NotForwarded(Reason),
     /// The packet needs the full policy.
     NeedsPolicy,

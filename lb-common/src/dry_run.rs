@@ -1,8 +1,8 @@
 //! The dry run for `lb trace`: the policy processes a SYN as usual, but the tables are only read.
 //!
-//! The keys of entries that the policy wants to remove are remembered, because the policy may look
-//! them up again. These entries belong to the client's previous connection from the same port, or
-//! to a closed connection that loses its source port to the new connection.
+//! If the policy wants to remove an entry, the dry run only remembers its key, so that later
+//! lookups treat the entry as removed. These entries belong to the client's previous connection
+//! from the same port, or to a closed connection that loses its source port to the new connection.
 
 use core::cell::Cell;
 
@@ -119,8 +119,8 @@ impl<'a, A: Address, T> DryTables<'a, A, T> {
     }
 }
 
-/// Keys that would have been removed from a table. A free element has a key of zeros, which no
-/// connection has.
+/// Keys that would have been removed from a table. An unused element is all zeros, which is never
+/// the key of a connection.
 #[derive(Debug)]
 struct RemovedKeys<'a, A: Copy>(&'a Cell<[FlowKey<A>; REMOVED_MAX]>);
 
@@ -219,9 +219,9 @@ impl<A: Address, T: Tables<A>> SharedTables for DryTables<'_, A, T> {
         }
         if id == TargetId::NONE {
             self.connections.set(load.connections);
-            // The total limit is checked once, before a server is selected. Slots that were read
-            // before that only show whether a retry is possible, so they are removed from the
-            // trace.
+            // The policy checks the total connection limit once, before it selects a server. If it
+            // has read slots before this point, it was only checking whether a retry is possible,
+            // so remove those slots from the trace.
             self.slots_read.set(0);
             self.drawn_targets.set([TargetId::NONE; 2]);
             self.slot.set(0);

@@ -75,7 +75,8 @@ fn without_debug_information(object: &Path) -> Result<Vec<u8>, Box<dyn Error>> {
         let name = name.strip_prefix(".rel").unwrap_or(&name);
         section.delete = name.starts_with(".debug_");
     }
-    // LLVM stores the names of sections together with those of symbols, but the builder does not.
+    // LLVM stores section names and symbol names in one table, but the builder needs a separate
+    // table for section names.
     let names = builder.sections.add();
     names.name = b".shstrtab".as_slice().into();
     names.sh_type = object::elf::SHT_STRTAB;

@@ -13,7 +13,7 @@ use lb_common::tables::verdict::{Reason, Verdict};
 use crate::kernel;
 use crate::maps::{ADMISSION, RESERVED};
 
-/// Not 0: this copy of the program admits connections from the queue.
+/// Nonzero if this copy of the program admits connections from the queue.
 #[unsafe(no_mangle)]
 static ADMITS: u8 = 0;
 
@@ -33,8 +33,8 @@ pub fn prepare<A>(context: &mut PacketContext<A>) {
     }
 }
 
-/// Called after the policy: if the connection would have to wait again, prepares its refusal, so
-/// that the agent can also end the wait.
+/// Called after the policy: if the connection would have to wait again, turns the verdict into a
+/// refusal. The agent can then send this refusal if it decides to end the wait.
 #[inline(always)]
 pub fn refuse_instead_of_waiting<A>(context: &mut PacketContext<A>) {
     if is_admission() && context.verdict.reason == Reason::Queued {

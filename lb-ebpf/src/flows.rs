@@ -204,8 +204,8 @@ fn find_oldest<T: Table>(key: Words<T>) -> u32 {
     })
 }
 
-/// Not 0: an older release has left connections in its hash maps. They stay there until they end.
-/// The agent sets this before it loads the program.
+/// Nonzero if an older release has left connections in its hash maps. They stay there until they
+/// end. The agent sets this before it loads the program.
 #[unsafe(no_mangle)]
 static FLOWS_BEFORE: u8 = 0;
 
@@ -364,7 +364,7 @@ impl<A: AddressFamily> FlowEntry<A> for FlowRef<A> {
     fn set_client_hop(&self, hop: Hop) {
         let direction = self.get().direction();
         // SAFETY: the entry was found in this run of the program, so its memory is not freed. The
-        // last word of a forward flow has its marks and does not change.
+        // last word of a forward flow holds its marks and does not change.
         unsafe {
             let stored = &raw mut (*self.flow).hop;
             (&raw mut (*stored).destination).write_volatile(hop.destination);

@@ -1,6 +1,7 @@
-//! Global functions, which are exported. The verifier checks a global function once, and any other
-//! function again for each state in which a caller may be. But in a global function, the verifier
-//! knows nothing about the caller's data. So global functions only take and return integers.
+//! Global functions, which are exported. The verifier checks a global function only once, whereas
+//! it checks any other function again for each possible state of its callers. But in a global
+//! function, the verifier knows nothing about the caller's data. So global functions only take and
+//! return integers.
 
 use lb_common::tables::layout::Pod;
 use lb_common::wire::addr::Address;

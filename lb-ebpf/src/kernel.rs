@@ -35,7 +35,8 @@ pub fn now() -> Tick {
     clock().tick_at(jiffies())
 }
 
-/// Sets the clock for packets to the monotonic time. A jiffy has `jiffy` nanoseconds.
+/// Sets the clock for packets to the monotonic time. `jiffy` is the length of a jiffy in
+/// nanoseconds.
 #[inline(always)]
 pub fn set_clock(jiffy: u64) {
     let clock = Clock {

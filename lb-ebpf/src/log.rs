@@ -11,9 +11,10 @@ use lb_common::tables::log::{ConnectionRecord, EndKind, EndedConnection, LogSamp
 
 use crate::maps::{ENDED, ENDED_BYTES, LINES};
 
-/// Which connections are logged. The agent changes it while the program runs, with the map `.data`,
-/// so this section must have no other static. The compiler sees no code that changes it, and could
-/// place it in a read-only section without `link_section`.
+/// Which connections are logged. The agent changes this static while the program runs by
+/// overwriting the map `.data`, so that section must contain no other static. The compiler sees no
+/// code that changes the static, so it could place it in a read-only section if `link_section` were
+/// missing.
 #[unsafe(no_mangle)]
 #[unsafe(link_section = ".data")]
 static mut LOGGED: LogSampling = LogSampling::OFF;

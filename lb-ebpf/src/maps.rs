@@ -28,8 +28,8 @@ use lb_common::tables::timeouts::Timeouts;
 use lb_common::tables::trace::Trace;
 use lb_common::wire::addr::{Ipv4, Ipv6};
 
-/// BPF_F_NO_PREALLOC: an LPM trie needs it, and with it, entries of SOCKETS and RECORDS only use
-/// memory while they exist.
+/// BPF_F_NO_PREALLOC. An LPM trie requires this flag. SOCKETS and RECORDS use it so that their
+/// entries only take memory while they exist.
 const NO_PREALLOC: u32 = aya_ebpf::bindings::BPF_F_NO_PREALLOC;
 
 /// Size of ENDED: room for about 15,000 entries.
@@ -72,7 +72,7 @@ family_maps! {
     /// Connections that have changed: see [`lb_common::tables::replication::change_index`]. The
     /// agent sets the size.
     changes, CHANGES: Array<u64> = Array::with_max_entries(1, MMAPABLE);
-    /// FLOWS of an older release, with its connections until they end.
+    /// FLOWS of an older release. The connections that it holds stay there until they end.
     older_flows, FLOWS: HashMap<FlowKey<A>, Flow<A>> = HashMap::with_max_entries(1, 0);
     /// The buckets of PENDING.
     half_open_buckets, PEND_LINES: Array<FlowBucket<A, HalfOpenFlow<A>>> =
@@ -109,9 +109,10 @@ family_maps! {
 /// Addresses and ports that may be ours.
 #[map]
 pub static ADDRESSES: Array<AddressFilter> = Array::with_max_entries(1, 0);
-/// Ethernet addresses of this host, as [`Mac::key`](lb_common::wire::addr::Mac::key). It has the
-/// key [`MACS_KNOWN`](lb_common::tables::layout::MACS_KNOWN) if it is complete. Not pinned, because
-/// the agent sets it at its start.
+/// Ethernet addresses of this host, as [`Mac::key`](lb_common::wire::addr::Mac::key). If the list
+/// is complete, the map also contains the key
+/// [`MACS_KNOWN`](lb_common::tables::layout::MACS_KNOWN). The map is not pinned, because the agent
+/// fills it at startup.
 #[map]
 pub static MACS: HashMap<u64, u32> = HashMap::with_max_entries(MACS_CAPACITY, 0);
 /// Keys of MACS, each at its [`mac_cache_index`](lb_common::tables::layout::mac_cache_index), so
@@ -153,7 +154,7 @@ pub static TARGET_TRAFFIC: PerCpuArray<Traffic> =
 #[map]
 pub static TARGET_COUNTERS: PerCpuArray<TargetCounters> =
     PerCpuArray::with_max_entries(TargetId::CAPACITY, 0);
-/// RST packets of each target for connections that it had accepted.
+/// Number of RST packets that each target has sent on connections that it had accepted.
 #[map]
 pub static TARGET_RESETS: PerCpuArray<u64> = PerCpuArray::with_max_entries(TargetId::CAPACITY, 0);
 /// Events for the agent: [`lb_common::tables::event::Event`].
@@ -162,8 +163,8 @@ pub static EVENTS: RingBuf = RingBuf::with_byte_size(1 << 18, 0);
 /// Packets of connections that wait for a server: [`lb_common::tables::queue::QueuedFrame`].
 #[map]
 pub static QUEUED: PerfEventByteArray = PerfEventByteArray::new(0);
-/// Until when new connections of a service wait behind those in its queue. Not pinned, because the
-/// values expire.
+/// A deadline for each service. Before the deadline, new connections must wait behind those in the
+/// service's queue. The map is not pinned, because the values expire.
 #[map]
 pub static WAITING: Array<WaitingUntil> = Array::with_max_entries(ServiceId::CAPACITY, 0);
 /// The server and the service in the verdict on the last packet from the queue.

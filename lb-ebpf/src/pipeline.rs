@@ -23,7 +23,7 @@ use crate::{admission, kernel, log, report};
 // Results of `fast_path_or_parse` that are not return codes.
 /// The packet is parsed into its context, and the full policy must decide.
 const NEEDS_POLICY: i32 = i32::MIN;
-/// The packet context has a verdict, which must still be applied.
+/// The packet context contains a verdict, which must still be applied.
 const HAS_VERDICT: i32 = NEEDS_POLICY + 1;
 
 /// Processes a packet that arrives. Returns the return code of the program.

@@ -1,7 +1,7 @@
 //! Removes expired connections from FLOWS for the agent. The kernel program does this, so that all
 //! changes of the connection counts are in one place and use atomic operations.
 //!
-//! The agent runs this program with a "packet" that has a list of connections
+//! The agent runs this program with a "packet" that contains a list of connections
 //! ([`lb_common::tables::reap_list`]).
 
 use aya_ebpf::programs::XdpContext;
@@ -14,9 +14,10 @@ use crate::tables::{AddressFamily, Maps};
 
 /// Removes the connections in the list that have been idle for long enough. Returns their number.
 ///
-/// The verifier checks the global function for one connection once, and not for each position in
-/// the list. Without this global function, Linux up to 6.1 rejects the program, because each
-/// possible number of removed connections is a separate case for its verifier.
+/// Each connection is removed by a global function, which the verifier checks only once, and not
+/// for each position in the list. Without this global function, Linux up to 6.1 rejects the
+/// program, because each possible number of removed connections is a separate case for its
+/// verifier.
 #[inline(always)]
 pub fn reap<A: AddressFamily>(list: &XdpContext) -> u32 {
     const { assert!(size_of::<A::KeyWords>() == size_of::<Candidate<A>>()) };

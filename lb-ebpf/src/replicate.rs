@@ -1,7 +1,7 @@
 //! Replication between two balancers: adds the connections of the other balancer to FLOWS for the
 //! agent, and records in CHANGES which connections of this balancer have changed.
 //!
-//! The agent runs the program with a "packet" that has a list of connections
+//! The agent runs the program with a "packet" that contains a list of connections
 //! ([`lb_common::tables::replication`]).
 
 use aya_ebpf::programs::XdpContext;
@@ -15,7 +15,7 @@ use crate::kernel;
 use crate::packet::Buffer as _;
 use crate::tables::AddressFamily;
 
-/// Not 0: there is another balancer. The agent sets this before it loads the program.
+/// Nonzero if there is another balancer. The agent sets this before it loads the program.
 #[unsafe(no_mangle)]
 static HAS_PEER: u8 = 0;
 
@@ -38,8 +38,8 @@ pub fn context<'a, A: AddressFamily>() -> Option<&'a mut PacketContext<A>> {
 /// Adds the connections in the list to FLOWS. Returns how many had each
 /// [`ReplicationResult`](lb_common::tables::replication::ReplicationResult).
 ///
-/// The verifier checks the global function for one connection once, and not for each position in
-/// the list.
+/// Each connection is added by a global function, which the verifier checks only once, and not for
+/// each position in the list.
 #[inline(always)]
 pub fn replicate<A: AddressFamily>(list: &XdpContext) -> u32 {
     let mut results: u32 = 0;

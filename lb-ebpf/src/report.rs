@@ -102,8 +102,9 @@ pub fn count_event(verdict: &Verdict) {
     }
 }
 
-/// Not 0: the agent logs every connection. Otherwise, such events would wake it up thousands of
-/// times per second for nothing. The agent sets this before it loads the program.
+/// Nonzero if the agent logs every connection. If it does not, events about ordinary connections
+/// are not sent, because they would wake the agent up thousands of times per second for nothing.
+/// The agent sets this before it loads the program.
 #[unsafe(no_mangle)]
 static REPORT_ORDINARY_EVENTS: u8 = 0;
 

@@ -1,7 +1,7 @@
 //! The policy's tables, implemented with BPF maps.
 //!
 //! A reference to an entry is valid until the program ends, because the kernel does not free map
-//! memory earlier (RCU). If another CPU removes the entry meanwhile, its memory may already have
+//! memory earlier (RCU). If another CPU removes the entry meanwhile, its memory may already hold
 //! the entry of another key. Then the program changes the time or the state of this other entry.
 //! That can only happen within a microsecond after the removal, and does little harm.
 
@@ -42,8 +42,8 @@ use crate::{admission, kernel, reap, replicate, report};
 #[unsafe(no_mangle)]
 static CONNECTIONS_MAX: u32 = u32::MAX;
 
-/// 0: SOURCES has no entries, so lookups are not needed. The agent sets this before it loads the
-/// program, and the kernel program changes it when it adds the first entry.
+/// If this is 0, SOURCES is empty and lookups in it are skipped. The agent sets this before it
+/// loads the program, and the kernel program changes it when it adds the first entry.
 #[unsafe(no_mangle)]
 #[unsafe(link_section = ".data.state")]
 static mut HAS_SOURCES: u32 = 1;
@@ -103,7 +103,7 @@ impl SourceEntry for SourceRef {
     #[inline(always)]
     fn remove_connection(&self) {
         // An entry that was evicted and created again begins at 0, although older connections are
-        // still open. When they end, the number stays 0.
+        // still open. When they end, the count must not drop below 0.
         // SAFETY: the entry was found in this run of the program, so its memory is not freed.
         unsafe {
             let count = &raw mut (*self.0).connections;
@@ -313,8 +313,8 @@ pub trait AddressFamily: Address {
 
     const MAPS: FamilyMaps<Self>;
 
-    /// See [`choose::free_target`]. Returns the target's ID, and its generation in the upper half.
-    /// Returns 0 if the target is not available.
+    /// See [`choose::free_target`]. Returns the target's ID in the lower 32 bits and its generation
+    /// in the upper 32 bits. Returns 0 if the target is not available.
     fn free_target(slot: u32, last_tried: u32, tried_earlier: u32) -> u64;
     /// Calls [`report::send_event`] with this CPU's packet context.
     fn send_event() -> bool;
@@ -471,7 +471,7 @@ impl<A: AddressFamily> Tables<A> for Maps {
 
     #[inline(always)]
     fn update_half_open(&self, key: &FlowKey<A>, pending: &HalfOpenFlow<A>) {
-        // If it does not exist, it was evicted, and the handshake is lost anyway.
+        // If the entry does not exist, it was evicted, and the handshake is lost anyway.
         if let Some(found) = flows::find::<A::HalfOpenFlows>(A::key_words(key)) {
             // Another CPU may read half of the change. That does no harm: the change only matters
             // to packets that cannot arrive before the current packet has been forwarded.

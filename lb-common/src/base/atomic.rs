@@ -4,8 +4,8 @@
 pub use operations::{compare_exchange_u32, compare_exchange_u64, fetch_add, fetch_or, increment};
 
 /// The operations for the kernel program. They are written in assembly, because Rust has no atomic
-/// operations for this target that return the previous value: BPF has them since version 3 of its
-/// instruction set.
+/// operations for this target that return the previous value. BPF itself has supported them since
+/// version 3 of its instruction set.
 #[cfg(target_arch = "bpf")]
 #[allow(
     missing_docs,

@@ -2,25 +2,25 @@
 //! made for many lookups and few changes. A bucket fills whole cache lines.
 //!
 //! Open addressing: an entry is in its home bucket or one of the next 11. The header of the home
-//! bucket has a 4-bit fingerprint for each of these 12 buckets, or 0 if that bucket has no entry
-//! with this home bucket. So a lookup usually reads one bucket if the key does not exist, and one
-//! or two if it does. The few entries that do not fit go to an overflow area at the end of the
-//! array, which works in the same way. The header of their home bucket in the main area counts
-//! these entries.
+//! bucket stores a 4-bit fingerprint for each of these 12 buckets. The fingerprint is 0 if that
+//! bucket holds no entry that belongs to this home bucket. So a lookup usually reads one bucket if
+//! the key does not exist, and one or two if it does. The few entries that do not fit go to an
+//! overflow area at the end of the array, which works in the same way. Each home bucket in the main
+//! area counts in its header how many of its entries are in the overflow area.
 //!
 //! Lookups take no lock. An insertion or removal locks the entry's home bucket, and then, if the
 //! entry is in the overflow area, also its home bucket there. So a key is never stored twice, and
 //! insertions with different home buckets only compete for free buckets. An entry exists as soon as
-//! the header of its home bucket has its fingerprint.
+//! the header of its home bucket contains its fingerprint.
 //!
-//! All of this needs loads and stores in program order, as on x86-64.
+//! The algorithm requires a CPU that keeps loads and stores in program order, as x86-64 does.
 
 /// A bucket. All methods are safe to call while other CPUs use the same bucket.
 pub trait Bucket: Copy {
     /// The key of an entry.
     type Key: Copy;
 
-    /// Returns the header, which describes the entries with this home bucket.
+    /// Returns the header, which describes the entries that have this bucket as their home.
     fn header(self) -> u64;
     /// Stores `new` in the header if it is `old`. Returns the previous header.
     fn compare_exchange_header(self, old: u64, new: u64) -> u64;
@@ -63,13 +63,14 @@ pub trait Buckets: Sized {
     fn hash(&self, key: KeyOf<Self>) -> u32;
     /// Adds to the number of entries atomically. Returns the previous number.
     fn add_to_count(&self, addend: u32) -> u32;
-    /// Calls [`find`], for an insertion or a removal. The kernel program has a separate function
-    /// for this, so that the verifier checks its loops only once.
+    /// Calls [`find`], for an insertion or a removal. The kernel program overrides this method to
+    /// call a BPF global function, so that the verifier checks the loops of `find` only once.
     fn find(&self, key: KeyOf<Self>) -> u32 {
         find(self, key)
     }
-    /// Calls [`claim`], for a table with an overflow area. The kernel program has a separate
-    /// function for this, so that the verifier checks its loop only once for both areas.
+    /// Calls [`claim`], for a table with an overflow area. The kernel program overrides this method
+    /// to call a BPF global function, so that the verifier checks the loop of `claim` only once for
+    /// both areas.
     fn claim(&self, home_index: u32) -> u32 {
         claim(self, home_index)
     }
@@ -146,15 +147,15 @@ impl TableLayout {
     }
 }
 
-/// Result of [`reserve`] in place of an index: the key already exists.
+/// Returned by [`reserve`] instead of an index if the key already exists.
 pub const EXISTS: u32 = u32::MAX;
-/// Result of [`reserve`] in place of an index: there is no free bucket.
+/// Returned by [`reserve`] instead of an index if there is no free bucket.
 pub const FULL: u32 = u32::MAX - 1;
 
 // State of a bucket.
 const FREE: u32 = 0;
 const CLAIMED: u32 = 1;
-/// The bucket has a complete entry.
+/// The bucket holds a complete entry.
 pub const OCCUPIED: u32 = 2;
 
 // A header consists of these fields, from the lowest bit: 4-bit fingerprints for 12 buckets, the
@@ -190,15 +191,15 @@ impl HomeBucket {
     fn overflow<L: Buckets>(table: &L, hash: u32) -> Self {
         let layout = table.layout();
         // Mix the hash again: entries that overflow together have neighboring home buckets in the
-        // main area, but should not have them here.
+        // main area, but should be spread out in the overflow area.
         let hash = (hash ^ 0x5bd1_e995).wrapping_mul(0x9e37_79b1);
         let start = layout.overflow_start(L::PROBE_LIMIT);
         Self::new(hash ^ hash >> 16, start, layout.overflow_buckets)
     }
 
-    /// Returns the buckets that have the key's fingerprint in `header`, as the highest bit of each
-    /// 4-bit field. The fields above a matching field may match falsely, so the caller must compare
-    /// the key.
+    /// Compares the key's fingerprint with each 4-bit field of `header`. Returns a mask in which
+    /// the highest bit of each matching field is set. The fields above a matching field may match
+    /// falsely, so the caller must compare the key.
     #[inline(always)]
     const fn matches(self, header: u64) -> u64 {
         /// A 1 in each 4-bit field.
@@ -297,13 +298,13 @@ impl<B: Bucket> Probe<B> {
     }
 }
 
-/// Like [`find`], but only searches near `home`, which has this `header`.
+/// Like [`find`], but only searches near `home`, the home bucket with this `header`.
 #[inline(always)]
 fn search_near<L: Buckets>(table: &L, home: HomeBucket, header: u64, key: KeyOf<L>) -> u32 {
     let mut matches = home.matches(header);
     let mut attempt = 0;
-    // Check the attempts first: otherwise, the verifier treats every value of `matches` that ends
-    // the loop as a separate case.
+    // Test `attempt` before `matches`. Otherwise, the verifier treats every value of `matches` that
+    // ends the loop as a separate case.
     while attempt < L::PROBE_LIMIT && matches != 0 {
         let index = home.index + first_match(matches);
         if let Some(bucket) = table.bucket(index)
@@ -364,9 +365,9 @@ pub fn claim<L: Buckets>(table: &L, home_index: u32) -> u32 {
     FULL
 }
 
-/// A reserved bucket. The lower half is its index. The upper half has its distance from the home
-/// bucket in the lowest 4 bits, and the fingerprint above them. For a bucket in the overflow area,
-/// the upper half is 0.
+/// A reserved bucket. The lower 32 bits are its index. The upper half stores its distance from the
+/// home bucket in the lowest 4 bits, and the fingerprint above them. For a bucket in the overflow
+/// area, the upper half is 0.
 pub type Reservation = u64;
 
 /// First half of an insertion: reserves a bucket for `key`. The caller writes the value, and then
@@ -398,7 +399,7 @@ pub fn reserve<L: Buckets>(table: &L, key: KeyOf<L>) -> Reservation {
     index as u64
 }
 
-/// Counts the entry and claims a bucket for it, if necessary in the overflow area.
+/// Increments the number of entries and claims a bucket for it, if necessary in the overflow area.
 #[inline(always)]
 fn claim_with_overflow<L: Buckets>(table: &L, hash: u32, home: HomeBucket) -> u32 {
     if table.add_to_count(1) < table.layout().entries {

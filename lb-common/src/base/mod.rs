@@ -1,4 +1,5 @@
-//! Hashing, atomic operations, and the list of verdict reasons: code without knowledge of packets.
+//! Hashing, atomic operations, and the list of verdict reasons. This code does not depend on packet
+//! formats.
 
 pub mod atomic;
 pub mod flow_hash;

@@ -7,13 +7,13 @@
 /// The type must have these properties. `assert_layout!` checks that there is no padding.
 pub unsafe trait Pod: Copy {}
 
-// SAFETY: an integer has no padding, and every bit pattern is one.
+// SAFETY: an integer has no padding, and every bit pattern is a valid integer.
 unsafe impl Pod for u32 {}
 
-// SAFETY: an integer has no padding, and every bit pattern is one.
+// SAFETY: an integer has no padding, and every bit pattern is a valid integer.
 unsafe impl Pod for u64 {}
 
-// SAFETY: an integer has no padding, and every bit pattern is one.
+// SAFETY: an integer has no padding, and every bit pattern is a valid integer.
 unsafe impl Pod for u16 {}
 
 // SAFETY: an array has no padding between its elements.

@@ -41,9 +41,9 @@ pub struct FakeTables<A: Copy = Ipv4> {
     pub flows: RefCell<Flows<A>>,
     /// PENDING.
     pub half_open: RefCell<BTreeMap<FlowKey<A>, HalfOpenFlow<A>>>,
-    /// ADDRESSES. `None`: any address may be ours.
+    /// ADDRESSES. If this is `None`, any address may be ours.
     pub addresses: Option<AddressFilter>,
-    /// MACS. Empty: frames to all addresses are for this host.
+    /// MACS. If the set is empty, every frame counts as addressed to this host.
     pub macs: BTreeSet<Mac>,
     /// SERVICES.
     pub services: BTreeMap<Listener<A>, Service>,

@@ -15,8 +15,8 @@ const TCP_LENGTH: u16 = size_of::<TcpHeader>() as u16;
 /// Turns the headers of a segment into those of the RST that answers it. The caller swaps the
 /// Ethernet addresses and truncates the frame after the headers.
 ///
-/// The RST has exactly the sequence number that the receiver expects next, so that TCP stacks
-/// with RFC 5961 accept it immediately.
+/// The RST has exactly the sequence number that the receiver expects next, so that TCP stacks that
+/// implement RFC 5961 accept it immediately.
 #[inline(always)]
 pub fn reset<A: Address>(headers: &mut Headers<A::Header>, form: ChecksumForm) {
     let tcp = &headers.tcp;
@@ -54,8 +54,8 @@ pub(crate) fn invalidate_ack<N>(headers: &mut Headers<N>) -> u16 {
     sum(tcp).subtract(before).fold()
 }
 
-/// Returns an ACK with a sequence number that is most likely outside of the receiver's window.
-/// The receiver must answer with a duplicate ACK (RFC 9293, 3.10.7.4), which has the sequence
+/// Returns an ACK with a sequence number that is most likely outside of the receiver's window. The
+/// receiver must answer with a duplicate ACK (RFC 9293, 3.10.7.4), which reveals the sequence
 /// number that a RST needs. So the balancer does not have to store sequence numbers.
 pub fn ack_probe<A: Address>(key: &FlowKey<A>, sequence: u32) -> Headers<A::Header> {
     segment::<A>(key, sequence, 0, Flags::ACK)

@@ -33,14 +33,14 @@ pub trait Packet {
     fn headers<A: Address>(&mut self) -> Option<(&mut EthernetHeader, &mut Headers<A::Header>)> {
         self.window()
     }
-    /// Returns the TCP options, which have `length` bytes. `None` if the frame is too short.
+    /// Returns the TCP options, which are `length` bytes long. `None` if the frame is too short.
     fn options<A: Address>(&mut self, length: usize) -> Option<&mut TcpOptions>;
-    /// Must be called if the sum over the whole packet has changed by `delta`. The kernel may have
-    /// stored this sum with the packet.
+    /// Must be called if the one's complement sum over the whole packet has changed by `delta`,
+    /// because the kernel may have stored this sum with the packet.
     #[inline(always)]
     fn update_packet_sum(&mut self, _delta: u16) {}
-    /// Returns the sum over `length` bytes from the TCP header on. `None` if the frame is shorter,
-    /// or if `length` is more than the hook can sum.
+    /// Returns the one's complement sum over `length` bytes from the TCP header on. `None` if the
+    /// frame is shorter, or if `length` is more than the hook can sum.
     fn transport_sum<A: Address>(&self, length: u16) -> Option<Sum>;
     /// Returns `length`, the length of this packet. If the kernel will split the packet into
     /// several segments (GSO), returns the length of the longest segment instead.
@@ -95,7 +95,8 @@ pub trait Packet {
         emit::reset::<A>(headers, headers.checksum_form(partial));
         self.truncate::<A>()
     }
-    /// Returns the sum over the headers, with the TCP checksum that they have on the wire.
+    /// Returns the one's complement sum over the headers, using the value that the TCP checksum has
+    /// on the wire.
     #[inline(always)]
     fn quoted_sum<A: Address>(&mut self, partial: PartialChecksum) -> Option<Sum> {
         let headers = self.headers::<A>()?.1;
@@ -103,8 +104,8 @@ pub trait Packet {
     }
     /// Removes everything after the TCP header without options.
     fn truncate<A: Address>(&mut self) -> Option<()>;
-    /// Inserts `header` before the network header. It must begin with a network header of the same
-    /// address family.
+    /// Inserts `header` before the network header. `header` must itself begin with a network header
+    /// of the same address family.
     fn prepend<T: Pod>(&mut self, header: &T) -> Option<()>;
     /// Encapsulates the packet in another one, with the header `outer`.
     #[inline(always)]

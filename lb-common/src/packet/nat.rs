@@ -20,8 +20,8 @@ pub struct Rewrite<A> {
     pub port_delta: u16,
     /// The next hop.
     pub hop: Hop,
-    /// Not 0: the packet goes to a server on this host, or comes from such a server. Its Ethernet
-    /// addresses and its TTL stay unchanged, and [`Self::hop`] is not used.
+    /// Nonzero if the packet goes to a server on this host, or comes from such a server. Its
+    /// Ethernet addresses and its TTL then stay unchanged, and [`Self::hop`] is not used.
     pub is_local: u32,
 }
 
@@ -48,8 +48,8 @@ impl<A: Address> Rewrite<A> {
 pub enum ChecksumStep {
     /// Nothing.
     None,
-    /// The field has the sum of the pseudo header. It must be replaced by the complement of the sum
-    /// over the TCP header and payload.
+    /// The checksum field contains the sum of the pseudo header. It must be replaced by the
+    /// complement of the sum over the TCP header and payload.
     ComputeSum,
 }
 
@@ -83,7 +83,7 @@ pub fn update_checksum<N: NetworkHeader>(
         headers.tcp.checksum = checksum::update(headers.tcp.checksum, delta);
         return ChecksumStep::None;
     }
-    // The field has the sum of the pseudo header, which has no ports.
+    // The checksum field contains the sum of the pseudo header, which does not include the ports.
     headers.tcp.checksum = checksum::plus(headers.tcp.checksum, addresses);
     match partial {
         PartialChecksum::Keep => ChecksumStep::None,

@@ -40,13 +40,13 @@ pub enum AdmitResult {
     Postponed,
 }
 
-/// Decides whether a packet without an entry in the connection table and the half-open table
-/// may open a connection, and selects the target.
+/// Decides whether a packet that is in neither the connection table nor the half-open table may
+/// open a connection, and selects the target.
 ///
 /// This function is called up to twice for a packet. The call with `attempt` 0 is only made for
 /// SYNs, before the tables are searched. The call with `attempt` 1 comes after the search, unless
-/// the search has led to a verdict. It is also skipped if the first call had a result other than
-/// [`AdmitResult::Postponed`] and [`is_new_connection`] has returned true.
+/// the search has led to a verdict. The second call is also skipped if the first call had a result
+/// other than [`AdmitResult::Postponed`] and [`is_new_connection`] has returned true.
 #[inline(always)]
 pub fn admit<A: Address, T: Tables<A>>(
     tables: &T,
@@ -106,7 +106,8 @@ fn set_admission<A: Address, T: Tables<A>>(
 /// returns false, the caller must search the tables: the connection may still be new.
 ///
 /// If `is_admitted` is not 0, the buckets for its reply flow are prefetched, too. Call this after
-/// [`admit`], because `admit` reads the clock, which waits for all earlier loads.
+/// [`admit`], because `admit` reads the clock, and reading the clock waits for all earlier loads,
+/// including prefetches.
 #[inline(always)]
 pub fn is_new_connection<A: Address, T: Tables<A>>(
     tables: &T,
@@ -138,8 +139,8 @@ fn admit_to(service: &Service, choice: Choice) -> Admission {
 
 /// Returns the selected target, or the verdict for a packet that opens no connection. Returns
 /// `None` if the tables have not been searched yet (`is_before_search`), and the service has limits
-/// per client or uses round-robin. The SYN may be a retransmission, which must not count against a
-/// limit or advance the round-robin counter.
+/// per client or uses round-robin. In that case, the decision must wait for the search: the SYN may
+/// be a retransmission, which must not count against a limit or advance the round-robin counter.
 #[inline(always)]
 fn check_packet<A: Address, T: Tables<A>>(
     tables: &T,
@@ -154,8 +155,9 @@ fn check_packet<A: Address, T: Tables<A>>(
         // The connection table was searched before the half-open table. Another CPU may have
         // moved the connection between the two lookups, so search the connection table again.
         //
-        // A packet from a server has no service here. Only a retransmitted SYN+ACK can arrive
-        // at that moment, so all other packets without a service skip this lookup.
+        // The destination of a server's packet matches no service. While the connection is being
+        // moved, the server can only send a retransmitted SYN+ACK, so all other packets that match
+        // no service skip this lookup.
         && (service.is_some() || flags.contains(Flags::SYN | Flags::ACK))
         && let Some(entry) = tables.flow(&segment.key)
     {
@@ -257,15 +259,15 @@ fn add_half_open<A: Address, T: Tables<A>>(
     let Some(target) = tables.target(id).filter(|target| target.is_installed()) else {
         return reject(Reason::NoTarget, TargetId::NONE);
     };
-    // Read the slot again, because the leader may have changed since the target was selected.
-    // The agent first writes the new leader to the slot, then increments the generation of the
-    // old leader, which resets its connections. A connection to the old leader with the new
-    // generation would not be reset. But if the new generation was read, the new leader is
-    // visible in the slot now.
+    // Read the slot again, because the leader may have changed since the target was selected. The
+    // agent first writes the new leader to the slot, then increments the generation of the old
+    // leader, which resets its connections. If this CPU has read the old leader and then its new
+    // generation, the connection would escape that reset. But in that case, the slot already
+    // contains the new leader, so reading it again detects the change.
     //
-    // This needs loads in program order, as on x86. It only protects services with a single
-    // slot, such as those with the route `leader`. For other services, the agent replaces the
-    // whole table, and the old slot does not change.
+    // This check requires loads in program order, as on x86. It only protects services with a
+    // single slot, such as those with the route `leader`. For other services, the agent replaces
+    // the whole table, and the old slot does not change.
     if slot != Choice::NO_SLOT && tables.slot(slot) != id {
         return reject(Reason::NoTarget, TargetId::NONE);
     }
@@ -332,7 +334,7 @@ pub(crate) fn check_limits<A: Address, T: Tables<A>>(
             return Err(Reason::Denied);
         }
     }
-    // The entry of `TargetId::NONE` has the total of all targets.
+    // The entry of `TargetId::NONE` holds the total of all targets.
     if tables.load(TargetId::NONE).connections >= tables.connections_max() {
         return Err(Reason::TableFull);
     }
@@ -386,7 +388,7 @@ pub(crate) fn reply_key<A: Address, T: Tables<A>>(
     })
 }
 
-/// Returns the source address and port that the server sees, for this `attempt`. Without NAT, the
+/// Returns the source address and port that the server sees in this `attempt`. Without NAT, the
 /// server sees the client's own address and port, so there is only one attempt.
 #[inline(always)]
 fn select_source<A: Address, T: Tables<A>>(
@@ -399,13 +401,13 @@ fn select_source<A: Address, T: Tables<A>>(
         return (attempt == 0).then_some((client.source, client.source_port));
     }
     let snat_count = target.snat_count as u32;
-    // The first attempt uses the client's own port. With a single SNAT address, which is the
-    // usual case, it needs no hash.
+    // The first attempt uses the client's own port. With a single SNAT address, which is the usual
+    // case, this attempt needs no hash.
     let (mut hash, mut snat_offset) = (0, 0);
     if attempt != 0 || snat_count != 1 {
         hash = select::hash(client);
-        // The address needs a different hash from the port. With the same hash, each address would
-        // only be combined with some of its ports.
+        // The address and the port must be selected with different hashes. With the same hash, each
+        // address would only be combined with some of its ports.
         snat_offset = below(finish(mix(hash, attempt)), snat_count);
     }
     let snat = tables.snat(target.first_snat as u32 + snat_offset)?;

@@ -227,8 +227,9 @@ pub(crate) fn first_free_target<A: Address, T: Tables<A>>(
 
 const _: () = assert!(TARGET_ATTEMPTS == 16);
 
-/// Returns the member of `service` at which the search for an available target starts. Members are
-/// the service's targets, each listed once after its slots.
+/// Returns the member of `service` at which the search for an available target starts. The members
+/// are the list of the service's targets, which follows the service's slots in SLOTS and contains
+/// each target once.
 #[inline(always)]
 pub(crate) fn search_start<A: Address>(key: &FlowKey<A>, service: &Service) -> u32 {
     below(finish(select::hash(key)), service.member_count)

@@ -1,5 +1,6 @@
-//! Connection counts. A connection is counted as open when its handshake ends, and as closed
-//! by the CPU that sets the closing mark in its forward flow, so both happen exactly once.
+//! Connection counts. A connection is counted as open when its handshake ends. Its forward flow
+//! stores its state as marks, the bits of [`Progress`]. Only the CPU that sets the mark that closes
+//! the connection counts it as closed, so each connection is added and subtracted exactly once.
 
 use crate::tables::flow::{Direction, Flow, FlowKey, Progress, Tick};
 use crate::tables::service::{ServiceId, SourceKey};
@@ -14,7 +15,7 @@ pub struct PreviousCounts {
     pub total: u32,
     /// Connections of the service.
     pub service: u32,
-    /// Connections of the client address to the service. 0 if SOURCES has no entry for it.
+    /// Connections from the client address to the service, or 0 if SOURCES has no entry for it.
     pub source: u32,
     /// Connections of the target.
     pub target: u32,
@@ -86,8 +87,8 @@ pub fn update_progress<A: Address, T: Tables<A>>(
                 return;
             };
             let forward_flow = forward.get();
-            // If a reply flow has the forward key, the key belongs to another connection by now. A
-            // reply flow has no marks.
+            // If the lookup of the forward key has found a reply flow, another connection has
+            // reused the key. A reply flow stores no marks.
             if forward_flow.direction() == Direction::Reply {
                 return;
             }

@@ -79,9 +79,9 @@ fn update_bytes<A: Address, T: Tables<A>>(
     }
 }
 
-/// This is the last step of the policy. It logs a connection that this packet has ended, or that
-/// was rejected, and records the data of a connection that was established. Returns true if the
-/// connection was never established.
+/// Logs the connection if this packet has ended it or if it was rejected, and updates the record of
+/// an established connection. This is the last step of the policy. Returns true if the connection
+/// has failed before it was established.
 #[inline(always)]
 pub fn log_verdict<A: Address, T: Tables<A>>(tables: &T, context: &PacketContext<A>) -> bool {
     let has_failed = match context.verdict.reason {
@@ -132,8 +132,8 @@ pub fn log_verdict<A: Address, T: Tables<A>>(tables: &T, context: &PacketContext
     has_failed
 }
 
-/// Updates the log's data about the packet's connection, and logs its end. Returns false if the
-/// connection is not in FLOWS.
+/// Updates the log's data about the packet's connection, and logs the connection if it has ended.
+/// Returns false if the connection is not in FLOWS.
 #[inline(always)]
 fn update_record<A: Address, T: Tables<A>>(tables: &T, context: &PacketContext<A>) -> bool {
     let segment = &context.segment;

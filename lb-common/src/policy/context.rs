@@ -27,9 +27,9 @@ pub struct PacketContext<A> {
     pub return_hop: Hop,
     /// The TCP options of a SYN.
     pub options: TcpOptions,
-    /// Length of [`Self::options`] in bytes. 0 for all other packets.
+    /// Length of [`Self::options`] in bytes, or 0 if the packet is not a SYN.
     pub options_length: u32,
-    /// Not 0: the options have changed and must be written to the packet.
+    /// Nonzero if the options have changed and must be written to the packet.
     pub has_new_options: u32,
     /// The verdict.
     pub verdict: Verdict,
@@ -44,15 +44,15 @@ pub struct PacketContext<A> {
     /// The packet's flow, as it was found or is being created. If it is from FLOWS, only the
     /// field `flow` is valid.
     pub half_open: HalfOpenFlow<A>,
-    /// Not 0: the half-open flow in the other direction was found, too, and is in
+    /// Nonzero if the half-open flow in the other direction was found, too, and is in
     /// [`Self::half_open_pair`].
     pub has_pair: u32,
     /// The half-open flow in the other direction.
     pub half_open_pair: HalfOpenFlow<A>,
     /// The key of the reply flow that is being created.
     pub reply_key: FlowKey<A>,
-    /// Not 0: the handshake of [`Self::half_open`] has ended, and its flows must be removed from
-    /// PENDING.
+    /// Nonzero if the handshake of [`Self::half_open`] has ended, and its flows must be removed
+    /// from PENDING.
     pub handshake_ended: u32,
 }
 
@@ -66,7 +66,7 @@ pub struct Admission {
     pub(crate) service: ServiceId,
     /// The service's options. They select between a RST and a silent drop.
     pub(crate) options: Options,
-    /// Not 0: the service sends later connections of the client to the same target.
+    /// Nonzero if the service sends later connections of the client to the same target.
     pub(crate) has_affinity: u8,
 }
 
@@ -128,9 +128,9 @@ impl<A: Address> PacketContext<A> {
     }
 }
 
-/// Returns the verdict for a packet of a connection that no longer exists. `reason` is a reason
-/// that answers the packet with a RST. If the packet is itself a RST, it is dropped instead,
-/// because a RST must never be answered.
+/// Returns the verdict for a packet of a connection that no longer exists. `reason` must be one of
+/// the reasons for which a packet is answered with a RST. If the packet is itself a RST, it is
+/// dropped instead, because a RST must never be answered.
 #[inline(always)]
 pub fn reset_verdict<A: Address>(
     segment: &Segment<A>,

@@ -12,17 +12,17 @@ use crate::wire::addr::Address;
 use crate::wire::frame::Segment;
 use crate::wire::tcp::Flags;
 
-/// How much a client's first acknowledgment may differ from the server's sequence number: the
-/// amount of data that a server may send with its SYN+ACK (TCP Fast Open). A forged number is
-/// accepted with a probability of `FIRST_ACK_WINDOW` / 2^32.
+/// How much a client's first acknowledgment number may differ from the server's sequence number.
+/// This allows for the amount of data that a server may send with its SYN+ACK (TCP Fast Open). A
+/// forged number is accepted with a probability of `FIRST_ACK_WINDOW` / 2^32.
 const FIRST_ACK_WINDOW: u32 = 1 << 16;
 
 /// Copies the flows of the packet's connection from PENDING to its context. All later steps use
 /// the copies, because another CPU may remove an entry, and its memory is reused immediately.
 ///
-/// The other flow may have been evicted, and its key may belong to another connection by now. If
-/// the server answers the client directly, there is no reply flow, and the packet's own flow
-/// takes its place.
+/// The flow in the other direction may have been evicted, and its key may belong to another
+/// connection by now. If the server answers the client directly, there is no reply flow, and the
+/// packet's own flow takes its place.
 ///
 /// Returns false if the packet's own flow is not in PENDING.
 #[inline(always)]
@@ -122,9 +122,9 @@ fn handshake_verdict<A: Address, T: Tables<A>>(
                 Direction::Forward => {
                     if target.mode().sees_replies() && half_open_pair.flow.hop != *return_hop {
                         half_open_pair.flow.hop = *return_hop;
-                        // This may overwrite the mark of a SYN+ACK that another CPU processes at
-                        // the same time. That does no harm, because the server answers this
-                        // retransmitted SYN with another SYN+ACK.
+                        // If another CPU is processing the server's SYN+ACK at the same time, this
+                        // may overwrite the mark `ANSWERED` that it sets. That does no harm,
+                        // because the server answers this retransmitted SYN with another SYN+ACK.
                         if segment.flags.is_initial_syn() {
                             let reply_key = flow.pair_key(&segment.key, target);
                             tables.update_half_open(&reply_key, half_open_pair);
@@ -247,8 +247,9 @@ fn establish<A: Address, T: Tables<A>>(
     {
         return Reason::Handshake;
     }
-    // The flows still have the time of the SYN, so the idle time is measured from the SYN. That
-    // does no harm, and changed copies of both flows would not fit on the kernel's stack.
+    // The flows still store the time of the SYN, so the idle time is measured from the SYN. That
+    // does no harm, and updating the time is not possible here: changed copies of both flows would
+    // not fit on the kernel's stack.
     let reason = insert_pair(
         tables,
         &segment.key,
@@ -273,8 +274,8 @@ fn establish<A: Address, T: Tables<A>>(
 /// same ACK, only the CPU that inserts the first flow continues. The other CPU forwards its packet
 /// and does not change the tables.
 ///
-/// `exceeded_limit` returns why the connection exceeds a limit of the service, from the counts
-/// before it was added.
+/// `exceeded_limit` gets the connection counts from before this connection was added, and returns
+/// the reason if the connection exceeds a limit.
 #[inline(always)]
 pub(crate) fn insert_pair<A: Address, T: Tables<A>>(
     tables: &T,
@@ -321,9 +322,9 @@ fn has_queue(service: Option<&Service>) -> bool {
     service.is_some_and(|service| service.options.contains(Options::QUEUE))
 }
 
-/// Returns the reason why a connection exceeds a limit. `previous` has the counts before it was
-/// added. The limits were checked at the SYN, but other connections may have been established
-/// since then. `service` is `None` if it was removed meanwhile.
+/// Returns the reason why a connection exceeds a limit. `previous` contains the counts from before
+/// the connection was added. The limits were checked at the SYN, but other connections may have
+/// been established since then. `service` is `None` if it was removed meanwhile.
 #[inline(always)]
 pub(crate) fn exceeded_limit<A: Address, T: Tables<A>>(
     tables: &T,
@@ -349,8 +350,8 @@ pub(crate) fn exceeded_limit<A: Address, T: Tables<A>>(
 /// Removes an ended handshake from PENDING. This comes after its connection was added to FLOWS:
 /// otherwise, another CPU could find a packet's flow in neither table, and send a RST.
 ///
-/// If the pair key belongs to another connection by now, the entry of that connection is not
-/// removed. Returns false if there is no ended handshake.
+/// If the key of the other flow belongs to another connection by now, the entry of that connection
+/// is not removed. Returns false if there is no ended handshake.
 #[inline(always)]
 pub fn remove_ended_handshake<A: Address, T: Tables<A>>(
     tables: &T,

@@ -1,5 +1,5 @@
-//! Translation of ICMP errors about our connections. Path MTU discovery needs it to work through
-//! the balancer.
+//! Translation of ICMP errors about our connections. Without this translation, path MTU discovery
+//! would not work through the balancer.
 //!
 //! An error quotes a packet that the balancer has sent. The reverse of its addresses and ports is
 //! the key of the connection's other flow. The error is rewritten like a packet of that flow, and

@@ -1,8 +1,8 @@
 //! Makes both ends of a connection use ordinary TCP instead of Multipath TCP (RFC 8684).
 //!
 //! A RST only ends one path of a Multipath TCP connection, so an idle client would not notice that
-//! its leader was deposed. If the server does not recognize the option for Multipath TCP in the
-//! SYN, both ends fall back to ordinary TCP (RFC 8684, 3.7).
+//! its server is no longer the leader. If the server does not recognize the option for Multipath
+//! TCP in the SYN, both ends fall back to ordinary TCP (RFC 8684, 3.7).
 
 use crate::policy::context::PacketContext;
 use crate::tables::Tables;

@@ -10,7 +10,7 @@ use crate::tables::{FlowEntry, Tables};
 use crate::wire::addr::Address;
 
 /// Called if a new connection has found no source port or no room. Removes the connection or
-/// handshake that has the source port for this `attempt`, if it has expired. Returns false if
+/// handshake that occupies the source port for this `attempt`, if it has expired. Returns false if
 /// nothing was removed.
 #[inline(always)]
 pub fn reclaim<A: Address, T: Tables<A>>(

@@ -13,9 +13,9 @@ use crate::tables::verdict::Reason;
 use crate::tables::{FlowEntry, Tables};
 use crate::wire::addr::Address;
 
-/// If the other balancer has seen a packet of the client more than this many ticks later than this
-/// balancer, the connection has moved to the other balancer. This time is longer than a report
-/// takes to arrive, because the delay of a report makes its last packet look more recent.
+/// A connection has moved to the other balancer if the client's last packet there is more than this
+/// many ticks newer than its last packet here. The margin must be longer than a report takes to
+/// arrive, because a delayed report makes the reported packet look more recent than it is.
 const MOVED_AFTER: u32 = Tick::from_nanoseconds(1_000_000_000).0;
 
 /// Runs the three steps below: updates the connection, or makes room for it and adds it.
@@ -78,8 +78,8 @@ pub fn update_replicated<A: Address, T: Tables<A>>(
 }
 
 /// Second step: removes connections with the same key or source port that have ended, or that are
-/// replicated themselves, so that the new report replaces an old one. Returns false if such a
-/// connection is open and forwarded by this balancer.
+/// replicated themselves, so that a new report replaces an old report. Returns false if a
+/// connection with this key or source port is open and forwarded by this balancer.
 #[inline(always)]
 pub fn make_room<A: Address, T: Tables<A>>(tables: &T, context: &PacketContext<A>) -> bool {
     let (key, flow) = (&context.segment.key, &context.half_open.flow);
@@ -118,8 +118,8 @@ fn remove_replaceable<A: Address, T: Tables<A>>(tables: &T, key: &FlowKey<A>) ->
     may_remove
 }
 
-/// Last step: adds both flows and counts the connection, without a check of the limits, because it
-/// is already open. Returns false if FLOWS is full.
+/// Last step: adds both flows and counts the connection, but does not check the limits, because the
+/// connection is already open. Returns false if FLOWS is full.
 #[inline(always)]
 pub fn add_replicated<A: Address, T: Tables<A>>(tables: &T, context: &PacketContext<A>) -> bool {
     let flow = &context.half_open.flow;

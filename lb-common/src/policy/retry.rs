@@ -25,9 +25,9 @@ const ANSWER_TIMEOUT: u32 = 858;
 /// is a SYN that opens the connection on another server. If the packet is a refusal and another
 /// server is available, keeps the handshake for the client's next SYN.
 ///
-/// The answer of the first server may race with this: another CPU forwards it, this CPU sends the
-/// SYN to the second server, and the client acknowledges the first answer. The second server does
-/// not know this sequence number and resets the connection.
+/// A late answer from the first server can race with the retry: another CPU forwards the answer,
+/// this CPU sends the SYN to the second server, and the client acknowledges the first answer. The
+/// second server does not know this sequence number and resets the connection.
 #[inline(always)]
 pub fn retry_other_server<A: Address, T: Tables<A>>(
     tables: &T,

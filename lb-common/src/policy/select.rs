@@ -21,11 +21,11 @@ pub fn source_hash<A: Address>(source: A) -> u32 {
 }
 
 /// Returns the source port for this `attempt`, which counts from 0. The target has `count` ports
-/// from `first` on. Returns `None` if it has none.
+/// from `first` on. Returns `None` if `count` is 0.
 ///
 /// The first attempt is the client's own port, mapped to this range. A client does not reuse a port
-/// for some time. So the server does not get a SYN from a port that it still has in TIME_WAIT. It
-/// would ignore such a SYN (PAWS, RFC 7323).
+/// for some time. So the server does not get a SYN from a port that it still has in TIME_WAIT. The
+/// server would ignore such a SYN (PAWS, RFC 7323).
 #[inline(always)]
 pub fn source_port(client: u16, hash: u32, attempt: u32, first: u16, count: u16) -> Option<u16> {
     let client_offset = client.wrapping_sub(first).checked_rem(count)?;

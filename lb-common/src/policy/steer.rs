@@ -126,7 +126,7 @@ policy_steps!(define_steps!());
 #[derive(Debug)]
 pub struct DirectSteps<'a, A, T>(pub &'a T, pub &'a mut PacketContext<A>);
 
-/// Runs the policy on a packet. After that, its context has a verdict.
+/// Runs the policy on a packet. After that, the packet context contains a verdict.
 #[inline(always)]
 pub fn steer(steps: &mut impl PolicySteps) {
     if opens_connection(steps) && !open_with_any_port(steps) && reclaim_any(steps) {
@@ -263,9 +263,9 @@ pub fn check_established<A: Address, T: Tables<A>>(
     context.set_verdict(verdict)
 }
 
-/// Returns the verdict on a packet with a connection in FLOWS. Returns `None` if there is no such
-/// connection, or if the packet opens a new connection in its place. In the latter case, the old
-/// connection is removed.
+/// Returns the verdict on a packet that belongs to a connection in FLOWS. Returns `None` if there
+/// is no such connection, or if the packet opens a new connection in its place. In the latter case,
+/// the old connection is removed.
 #[inline(always)]
 fn established_verdict<A: Address, T: Tables<A>>(
     tables: &T,
@@ -292,7 +292,7 @@ fn established_verdict<A: Address, T: Tables<A>>(
     if flags.intersects(Flags::RST) {
         let mark = match flow.direction() {
             _ if !is_stale => Progress::RESET,
-            // This end has no connection any more: the agent does not have to reset it again.
+            // This end has dropped the connection, so the agent need not reset it again.
             Direction::Forward => Progress::CLIENT_GONE,
             Direction::Reply => Progress::SERVER_GONE,
         };

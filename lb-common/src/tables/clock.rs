@@ -19,9 +19,9 @@ pub struct Clock {
 }
 
 impl Clock {
-    /// Largest deviation that is not corrected, in jiffies. It is larger than the difference
-    /// between two measurements at the same time. A clock that followed every measurement would
-    /// sometimes go backwards.
+    /// Largest deviation that is not corrected, in jiffies. It is larger than the error of a
+    /// measurement, by which two simultaneous measurements can differ. A clock that followed every
+    /// measurement would sometimes go backwards.
     const TOLERANCE: u64 = 4;
 
     /// Returns the tick at `jiffies`.

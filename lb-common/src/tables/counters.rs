@@ -32,8 +32,9 @@ pub struct TargetCounters {
 
 /// Returns the index of a target's [`Traffic`] for one direction in TARGET_TRAFFIC.
 ///
-/// Both directions are separate elements, because the map checks the index. With an array inside
-/// of a value, the verifier would have to know that a direction read from memory is 0 or 1.
+/// Each direction has its own element, because a map lookup checks the index at run time. If both
+/// directions were an array inside one value, the verifier would have to know that a direction read
+/// from memory is 0 or 1.
 #[inline(always)]
 pub const fn target_traffic_index(target: TargetId, direction: Direction) -> u32 {
     target.0.wrapping_mul(2).wrapping_add(direction as u32)

@@ -122,8 +122,8 @@ impl Reason {
 pub struct Event {
     /// Source and destination. IPv4 addresses are mapped into IPv6.
     pub key: FlowKey<Ipv6>,
-    /// The target, or none. For a SYN that goes to another server, it is the target that did not
-    /// answer.
+    /// The target, or [`TargetId::NONE`]. For a SYN that goes to another server, it is the target
+    /// that did not answer.
     pub target: TargetId,
     /// The service.
     pub service: ServiceId,

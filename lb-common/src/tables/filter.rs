@@ -5,9 +5,10 @@ use crate::tables::service::Listener;
 use crate::tables::target::Snat;
 use crate::wire::addr::{Address, Port};
 
-/// The value of ADDRESSES. It has bits for the VIP and port of each service, for the ports of
-/// SNAT addresses in blocks, and for each of these addresses without a port, because ICMP
-/// packets have none. Bits are never removed: an outdated bit only causes unnecessary lookups.
+/// The value of ADDRESSES. One bit is set for the VIP and port of each service, and one for each
+/// block of ports of a SNAT address. Another bit is set for each of these addresses alone, because
+/// ICMP packets have no port. Bits are never cleared: an outdated bit only causes unnecessary
+/// lookups.
 #[repr(transparent)]
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct AddressFilter(pub [u64; Self::WORDS]);

@@ -60,8 +60,9 @@ impl Tick {
     }
 }
 
-/// State of a connection, as a set of marks. Marks are only set and never removed, by atomic
-/// operations. So exactly one CPU sees that a mark was not set before.
+/// State of a connection, as a set of bits that are called marks. Marks are set with atomic
+/// operations and are never cleared. So if several CPUs set the same mark, exactly one of them sees
+/// that it was not set before.
 #[repr(transparent)]
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug, Default)]
 pub struct Progress(pub u32);
@@ -116,8 +117,9 @@ impl Progress {
 #[repr(C)]
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
 pub struct Flow<A> {
-    /// Rewritten packets have two addresses. One is stored in the target, and this is the other.
-    /// Forward flow: the client's address as the server sees it. Reply flow: the client's address.
+    /// Rewritten packets have two addresses. One is stored in the target, and this is the other. In
+    /// a forward flow, it is the client's address as the server sees it. In a reply flow, it is the
+    /// client's own address.
     peer: A,
     /// Checksum delta of the new addresses.
     pub address_delta: u16,
@@ -268,8 +270,8 @@ impl<A: Address> Flow<A> {
         }
     }
 
-    /// Returns true if `other`, the flow under the pair key of this one, belongs to the same
-    /// connection. The key may belong to another connection by now.
+    /// Returns true if `other`, the flow that was found under [`Self::pair_key`], belongs to the
+    /// same connection. Another connection may have reused that key.
     #[inline(always)]
     pub fn is_paired_with(&self, key: &FlowKey<A>, target: &Target<A>, other: &Self) -> bool {
         self.target_and_direction ^ other.target_and_direction == REPLY
@@ -321,12 +323,12 @@ pub struct TargetVersion {
 pub struct HalfOpenFlow<A> {
     /// The flow that is added to FLOWS when the handshake ends.
     pub flow: Flow<A>,
-    /// Reply flow: the sequence number of the server's SYN+ACK, in host order. The client must
-    /// acknowledge it. Forward flow: the servers that the connection has already tried, as
-    /// [`PackedServers`](crate::tables::tried::PackedServers).
+    /// In a reply flow, this is the sequence number of the server's SYN+ACK in host order, which
+    /// the client must acknowledge. In a forward flow, it stores the servers that the connection
+    /// has already tried, as [`PackedServers`](crate::tables::tried::PackedServers).
     pub server_sequence: u32,
     /// Arrival time of the SYN, in microseconds since the host started. Wraps after 71 minutes.
     pub syn_time_us: u32,
-    /// Reply flow: whether the server has answered or refused.
+    /// In a reply flow, this records whether the server has answered or refused.
     pub progress: Progress,
 }

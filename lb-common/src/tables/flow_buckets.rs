@@ -8,7 +8,7 @@ use crate::base::flow_hash::{Bucket, TableLayout};
 use crate::tables::flow::{Flow, FlowKey, HalfOpenFlow};
 use crate::wire::addr::{Address, Ipv4, Ipv6};
 
-/// A bucket of FLOWS or PENDING. In FLOWS, it has 64 bytes with IPv4 addresses and 96 bytes with
+/// A bucket of FLOWS or PENDING. In FLOWS, it takes 64 bytes with IPv4 addresses and 96 bytes with
 /// IPv6 addresses.
 #[repr(C)]
 #[derive(Clone, Copy, Debug)]
@@ -66,7 +66,7 @@ pub struct TableSettings {
 pub struct TableControl {
     /// What is needed to find the bucket of a key.
     pub settings: TableSettings,
-    /// Not 0: a program that uses the table has been attached.
+    /// Nonzero if a program that uses the table has been attached.
     pub in_use: u64,
     /// Padding, so that `entries` does not share a cache line with the fields above.
     pub reserved: [u64; 3],
@@ -225,8 +225,8 @@ impl<A: Address, V> Bucket for BucketPtr<A, V> {
     fn set_key(self, key: A::KeyWords) {
         let words = key.as_ref();
         let last = words.len() - 1;
-        // SAFETY: the bucket exists (see `BucketPtr::at`). A key is as long as its words without
-        // the upper half of the last one.
+        // SAFETY: the bucket exists (see `BucketPtr::at`). A key fills all of its words, except for
+        // the upper half of the last word.
         unsafe {
             let first_word = (&raw mut (*self.0).key).cast::<u64>();
             for (index, word) in words.iter().enumerate() {

@@ -31,8 +31,8 @@ pub fn buckets_for<V: TableValue>(entries: u32) -> u32 {
 }
 
 impl<A: Address, V: TableValue> FlowTable<A, V> {
-    /// Opens the table that consists of the maps `buckets` and `control`. If they are new, they are
-    /// initialized: this must happen before the kernel program runs.
+    /// Opens the table that consists of the maps `buckets` and `control`, and initializes them if
+    /// they are new. The initialization must happen before the kernel program runs.
     ///
     /// # Errors
     /// The maps cannot be mapped into memory, or do not belong together.

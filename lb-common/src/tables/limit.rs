@@ -28,8 +28,9 @@ pub struct Affinity {
     pub last_used: Tick,
 }
 
-/// Returns when the next connection is due after a connection that arrives at `now`, or `None` if
-/// the arriving connection exceeds the rate. All times are in microseconds.
+/// Checks a connection that arrives at `now` against the rate limit. Returns the time at which the
+/// next connection is due, or `None` if the arriving connection exceeds the rate. All times are in
+/// microseconds.
 ///
 /// This is the generic cell rate algorithm (ITU-T I.371). It works like a token bucket with
 /// `burst` tokens that gets one token per `interval`, but only needs to store one time.

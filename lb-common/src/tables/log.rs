@@ -5,8 +5,9 @@
 use crate::tables::target::TargetId;
 use crate::wire::addr::{Ipv6, Port};
 
-/// Which connections are logged. 0: none, 1: all, N: one of N. They are selected by a hash of their
-/// addresses and ports, so that several balancers select the same connections.
+/// Which connections are logged. A value of N logs one in N connections, so 1 logs all of them. A
+/// value of 0 logs none. Connections are selected by a hash of their addresses and ports, so that
+/// several balancers select the same connections.
 #[repr(C)]
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct LogSampling {
@@ -146,8 +147,8 @@ pub struct EndedConnection {
     pub server_port: Port,
     /// The target, or none.
     pub target: TargetId,
-    /// Duration of the handshake in microseconds. 0 if it was not finished, or if this is not
-    /// known.
+    /// Duration of the handshake in microseconds, or 0 if the handshake was not finished or its
+    /// duration is not known.
     pub handshake_us: u32,
     /// Connections that are still open, in total.
     pub connections: u32,

@@ -105,7 +105,8 @@ pub trait SharedTables {
     fn slot(&self, index: u32) -> TargetId;
     /// Returns the generation of a target, from GENERATIONS.
     fn generation(&self, id: TargetId) -> Generation;
-    /// Returns the load of a target, from LOAD. [`TargetId::NONE`] has the total of all targets.
+    /// Returns the load of a target, from LOAD. The entry for [`TargetId::NONE`] holds the total of
+    /// all targets.
     fn load(&self, id: TargetId) -> Load;
     /// Adds an open connection of a target to LOAD. Returns the previous number.
     fn add_connection(&self, id: TargetId) -> u32;
@@ -121,8 +122,9 @@ pub trait SharedTables {
     fn reserved(&self, _: ReservedIndex) -> u32 {
         0
     }
-    /// Returns the time until which new connections of a service must join its queue, so that they
-    /// do not overtake the connections that are already waiting.
+    /// Returns the deadline for a service from WAITING. Before this deadline, new connections must
+    /// join the service's queue, so that they do not overtake the connections that are already
+    /// waiting.
     fn waiting_until(&self, id: ServiceId) -> WaitingUntil;
     /// Adds an open connection of a service. Returns the previous number.
     fn add_service_connection(&self, id: ServiceId) -> u32;

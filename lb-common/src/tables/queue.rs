@@ -18,7 +18,8 @@ pub struct QueuedFrame {
     pub ifindex: u32,
     /// Length of the frame in bytes.
     pub length: u32,
-    /// Type of the VLAN tag that the kernel has removed from the frame, in network order. 0: none.
+    /// Type of the VLAN tag that the kernel has removed from the frame, in network order, or 0 if
+    /// no tag was removed.
     pub vlan_type: u16,
     /// Priority and VLAN ID of the removed tag, in network order.
     pub vlan_control: u16,
@@ -29,9 +30,10 @@ impl QueuedFrame {
     pub const LENGTH_MAX: usize = 256;
 }
 
-/// An element of WAITING: until when new connections of a service wait behind those in its queue.
-/// The agent sets this whenever a waiting connection finds the service full. The value expires by
-/// itself, so it has no lasting effect if the agent stops.
+/// An element of WAITING: a deadline for one service. Before the deadline, new connections must
+/// wait behind those that are already in the service's queue. The agent sets the deadline whenever
+/// a waiting connection finds the service full. The value expires by itself, so it has no lasting
+/// effect if the agent stops.
 #[repr(transparent)]
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct WaitingUntil(pub Tick);
@@ -61,8 +63,8 @@ pub struct Admission {
     /// The reason. If the connection is not admitted, the frame is the refusal for the client. The
     /// agent may send it later, or not at all.
     pub reason: Reason,
-    /// Index of the NIC that the frame is to be sent to. 0: this host's own network stack, or
-    /// nowhere.
+    /// Index of the NIC that the frame is to be sent to. It is 0 if the frame goes to this host's
+    /// own network stack, or is not sent at all.
     pub ifindex: u32,
 }
 

@@ -1,13 +1,14 @@
 //! Replicated connections: connections that the other balancer of a pair forwards. This balancer
-//! has them in FLOWS, too, so that they continue here if the other balancer fails.
+//! stores them in FLOWS, too, so that they continue here if the other balancer fails.
 
 use crate::tables::flow::{Direction, Flow, FlowKey, Progress, Tick};
 use crate::tables::target::Hop;
 use crate::wire::addr::{Address, Port};
 
-/// The mark of a replicated connection. Its forward flow has this mark in place of the Ethernet
-/// addresses of the client's packets. As soon as a packet of the client passes, the flow gets real
-/// addresses, and the connection belongs to this balancer.
+/// Identifies a connection as replicated. This mark is not one of the [`Progress`] bits: the
+/// forward flow stores it in place of the Ethernet addresses of the client's packets. As soon as a
+/// packet from the client passes through this balancer, real addresses overwrite the mark, and the
+/// connection belongs to this balancer.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct ReplicaMark {
     /// The ID of the other balancer's connection table.
@@ -132,7 +133,7 @@ pub enum ReplicationResult {
     /// The connection has ended, or the connections of its target were reset.
     #[default]
     Ended = 2,
-    /// Another open connection has its key or its source port, or FLOWS is full.
+    /// Another open connection uses its key or its source port, or FLOWS is full.
     Conflict = 3,
     /// Not a final result: the connection is not in FLOWS.
     Missing = 4,

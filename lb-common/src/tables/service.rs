@@ -130,9 +130,10 @@ impl Options {
 /// The value of SERVICES: where the service's targets are in SLOTS, and its limits. A limit of 0
 /// means no limit.
 ///
-/// The service selects one of [`Self::slot_count`] entries in SLOTS, from [`Self::first_slot`] on.
-/// After them, each target has one more entry: these are the [`Self::member_count`] members. A
-/// single update of this value replaces the whole table.
+/// The service's table consists of [`Self::slot_count`] entries in SLOTS, starting at
+/// [`Self::first_slot`]. Each new connection selects one of these slots. They are followed by the
+/// members: [`Self::member_count`] entries that list each target once. So a single update of this
+/// value switches the service to a different table.
 #[repr(C)]
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug, Default)]
 pub struct Service {
@@ -150,8 +151,8 @@ pub struct Service {
     pub source_interval_us: u32,
     /// Number of new connections that a client address may open at once.
     pub source_burst: u32,
-    /// How long a client stays with its target after its last new connection, in ticks. 0: no
-    /// affinity.
+    /// How long a client stays with its target after its last new connection, in ticks. A value of
+    /// 0 turns affinity off.
     pub affinity_timeout: u32,
     /// The ID of the service.
     pub id: ServiceId,

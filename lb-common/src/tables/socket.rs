@@ -1,4 +1,4 @@
-//! Sockets of processes on this host with a connection that was steered in `connect()`.
+//! Sockets on this host that were steered to a server in `connect()`.
 
 use crate::tables::flow::Tick;
 use crate::tables::target::{Generation, TargetId};

@@ -34,7 +34,7 @@ pub struct SocketCell<A> {
     overflow_count: u32,
 }
 
-/// The cell has no entry.
+/// The cell is empty.
 const FREE: u64 = 0;
 /// The entry is being written.
 const CLAIMED: u64 = u64::MAX;

@@ -4,7 +4,7 @@ use crate::tables::service::ServiceId;
 use crate::wire::addr::{Address, Port};
 pub use crate::wire::eth::Hop;
 
-/// The ID of a target. It is a small number, and is not reused while a flow has it.
+/// The ID of a target. It is a small number, and is not reused while a flow refers to it.
 #[repr(transparent)]
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Default)]
 pub struct TargetId(pub u32);
@@ -16,19 +16,19 @@ impl TargetId {
     pub const CAPACITY: u32 = 1 << 15;
 }
 
-/// Number of times that the connections of a target were reset. A flow has the generation in which
-/// it was opened. If the target's generation has changed, the flow is stale, and its packets are
-/// answered with a RST.
+/// Number of times that the connections of a target were reset. A flow stores the generation in
+/// which it was opened. If the target's generation has changed, the flow is stale, and its packets
+/// are answered with a RST.
 #[repr(transparent)]
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug, Default)]
 pub struct Generation(pub u32);
 
 impl Generation {
-    /// The generation of a flow of a connection that is reset, because it was idle for too long. No
-    /// target has this generation.
+    /// The generation that is stored in a flow to reset its connection after it was idle for too
+    /// long. No target has this generation.
     pub const EXPIRED: Self = Self(u32::MAX);
-    /// The generation of a flow of a connection that an operator has reset. No target has this
-    /// generation.
+    /// The generation that is stored in a flow when an operator resets its connection. No target
+    /// has this generation.
     pub const OPERATOR_RESET: Self = Self(u32::MAX - 1);
 
     /// Returns true if this generation marks a connection that was reset individually. Returns
@@ -89,9 +89,9 @@ pub struct Target<A> {
     pub vip: A,
     /// The next hop to the server. Not used if the server is on this host.
     pub hop: Hop,
-    /// Limit of open connections. 0: no limit.
+    /// Limit of open connections, or 0 if there is no limit.
     pub connections_max: u32,
-    /// The server's port. 0: the ID is not in use.
+    /// The server's port, or 0 if the ID is not in use.
     pub port: Port,
     /// The port of the VIP.
     pub vip_port: Port,
@@ -103,11 +103,11 @@ pub struct Target<A> {
     pub snat_count: u16,
     /// Weight of the server in relation to the other servers of the service.
     pub weight: u16,
-    /// Largest packet on the path to the server, in bytes. 0: not known.
+    /// Largest packet on the path to the server, in bytes, or 0 if the size is not known.
     pub mtu: u16,
     /// Number of the [`Mode`].
     pub mode: u8,
-    /// Not 0: the target gets new connections.
+    /// Nonzero if the target gets new connections.
     pub accepts_connections: u8,
 }
 
@@ -140,13 +140,14 @@ pub struct Snat<A> {
 /// Number of entries in SNATS for each address family.
 pub const SNATS_CAPACITY: u32 = 64;
 
-/// The value of LOAD: load of a target. [`TargetId::NONE`] has the total of all targets.
+/// The value of LOAD: the load of a target. The entry for [`TargetId::NONE`] holds the total of all
+/// targets.
 #[repr(C)]
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug, Default)]
 pub struct Load {
     /// Open connections, from the end of the handshake until they are closed.
     pub connections: u32,
-    /// Moving average of the handshake time in microseconds. 0: not measured yet.
+    /// Moving average of the handshake time in microseconds, or 0 if it has not been measured yet.
     pub handshake_time_us: u32,
 }
 

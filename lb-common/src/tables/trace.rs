@@ -19,7 +19,7 @@ pub struct Trace<A> {
     pub source: SourceState,
     /// Time at which this state was read, in microseconds since the host started.
     pub checked_at_us: u64,
-    /// The service. All zeros: there is none.
+    /// The service, or all zeros if the SYN matches no service.
     pub service: Service,
     /// Number of open connections in total.
     pub connections: u32,
@@ -30,7 +30,7 @@ pub struct Trace<A> {
     pub rule: u32,
     /// Targets in the first two slots that were read.
     pub drawn_targets: [TargetId; 2],
-    /// Number of slots that were read. 0 if the client's affinity selected the target.
+    /// Number of slots that were read, or 0 if the client's affinity selected the target.
     pub slots_read: u32,
     /// The last slot that was read.
     pub slot: u32,
@@ -44,7 +44,7 @@ pub struct Trace<A> {
     pub reason: u8,
     /// Number of the target's [`Mode`](crate::tables::target::Mode).
     pub mode: u8,
-    /// Not 0: a rejected SYN is dropped and not answered with a RST.
+    /// Nonzero if a rejected SYN is dropped and not answered with a RST.
     pub silent: u8,
     /// Always 0.
     pub reserved: u8,

@@ -3,8 +3,8 @@
 use crate::tables::target::TargetId;
 
 /// The servers that a connection has tried before its current server, and that refused it or did
-/// not answer. One word has their number and the IDs of the last two. It is stored in the forward
-/// flow in PENDING.
+/// not answer. A single word holds their count and the IDs of the last two servers. This word is
+/// stored in the forward flow in PENDING.
 #[repr(transparent)]
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct PackedServers(pub u32);
@@ -44,12 +44,12 @@ const _: () = assert!(TargetId::CAPACITY == 1 << PackedServers::BITS);
 #[repr(C)]
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct TriedServers {
-    /// The last server that was tried. [`TargetId::NONE`]: no server has been tried yet.
+    /// The last server that was tried, or [`TargetId::NONE`] if no server has been tried yet.
     pub last: TargetId,
     /// The servers that were tried before the last one.
     pub earlier: PackedServers,
-    /// Not 0: the last server did not answer. 0: it refused the connection, which was already
-    /// reported to the agent. If no server has been tried, a value other than 0 means
+    /// Nonzero if the last server did not answer, and 0 if it refused the connection. A refusal has
+    /// already been reported to the agent. If no server has been tried, a nonzero value means
     /// [`Self::QUEUED`].
     pub unanswered: u32,
 }
@@ -82,8 +82,8 @@ impl TriedServers {
         self.last.0 == id.0 || self.earlier.contains(id)
     }
 
-    /// Returns all tried servers in the form in which the half-open flow to the next server stores
-    /// them.
+    /// Returns all tried servers in packed form, to be stored in the half-open flow to the next
+    /// server.
     #[inline(always)]
     pub const fn pack(&self) -> PackedServers {
         if self.is_empty() {

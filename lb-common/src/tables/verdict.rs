@@ -43,7 +43,7 @@ impl Verdict {
         Self::for_service(reason, ServiceId(0))
     }
 
-    /// Returns the verdict on a packet for `service` without a connection.
+    /// Returns the verdict on a packet that is for `service` but belongs to no connection.
     #[inline(always)]
     pub const fn for_service(reason: Reason, service: ServiceId) -> Self {
         Self {

@@ -1,6 +1,6 @@
 //! Addresses and ports in network byte order.
 //!
-//! A value has the bytes in network order, in an integer of the CPU. So values can be compared,
+//! Each value is a native integer that holds the bytes in network order. So values can be compared,
 //! hashed, stored and summed without a conversion. Only this file converts them. Code that is
 //! generic over [`Address`] works for IPv4 and IPv6.
 

@@ -93,8 +93,8 @@ pub const fn was_partial(before: u16, delta: u16, after: u16) -> bool {
     after != before && after == plus(before, delta)
 }
 
-/// What to do with a partial checksum: the sender has left it to its NIC, and the field only has
-/// the sum of the pseudo header (CHECKSUM_PARTIAL in Linux).
+/// What to do with a partial checksum: the sender has left it to its NIC, and the field only
+/// contains the sum of the pseudo header (CHECKSUM_PARTIAL in Linux).
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum PartialChecksum {
     /// The balancer must complete it, because the kernel does not do this after native XDP.

@@ -93,7 +93,7 @@ impl<N: NetworkHeader> Headers<N> {
     }
 
     /// Returns true if the TCP checksum is partial: the sender has left it to its NIC, and the
-    /// field only has the sum of the pseudo header.
+    /// field only contains the sum of the pseudo header.
     ///
     /// One in 65536 complete checksums looks like this by chance.
     #[inline(always)]
@@ -124,8 +124,8 @@ impl<N: NetworkHeader> Headers<N> {
         }
     }
 
-    /// Returns the sum over these headers, for an ICMP error that quotes them. It includes the TCP
-    /// checksum that they will have on the wire.
+    /// Returns the one's complement sum over these headers, for an ICMP error that quotes them. It
+    /// includes the TCP checksum that they will have on the wire.
     #[inline(always)]
     #[must_use]
     pub fn quoted_sum(&self, form: ChecksumForm) -> Sum {

@@ -3,8 +3,8 @@
 use crate::wire::addr::{Address, Port};
 use crate::wire::checksum::Sum;
 
-/// Addresses and ports of a packet. The key of FLOWS and PENDING has the addresses and ports with
-/// which a packet arrives. The type is also used for those with which it leaves.
+/// Addresses and ports of a packet. The key of FLOWS and PENDING consists of the addresses and
+/// ports with which a packet arrives. The type is also used for those with which it leaves.
 #[repr(C)]
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Default)]
 pub struct FlowKey<A> {

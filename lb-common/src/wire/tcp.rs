@@ -188,8 +188,8 @@ impl TcpOptions {
         None
     }
 
-    /// Replaces the kind of the option at this offset. Returns the change of the sum over the
-    /// segment.
+    /// Replaces the kind of the option at this offset. Returns the change of the one's complement
+    /// sum over the segment.
     #[inline(always)]
     pub fn set_kind(&mut self, offset: usize, kind: u8) -> u16 {
         let Some(word) = self.words.get_mut(offset / 2) else {
@@ -205,8 +205,8 @@ impl TcpOptions {
     }
 }
 
-/// Returns the sum of TCP's pseudo header (RFC 9293, 3.1; RFC 8200, 8.1). `length` is that of the
-/// TCP header and the payload in bytes.
+/// Returns the sum of TCP's pseudo header (RFC 9293, 3.1; RFC 8200, 8.1). `length` is the length of
+/// the TCP header and the payload in bytes.
 #[inline(always)]
 pub fn pseudo_sum<A: Address>(source: A, destination: A, length: u16) -> Sum {
     source

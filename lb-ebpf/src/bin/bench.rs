@@ -74,14 +74,14 @@ pub struct Round {
     state: u64,
     /// Number of flows.
     flows: u64,
-    /// 0: a random flow each time. Otherwise: one flow after the other.
+    /// If this is 0, each round uses a random flow. Otherwise, the flows are used in order.
     in_order: u64,
-    /// 0: the source varies. Otherwise: the destination varies.
+    /// If this is 0, the source varies from flow to flow. Otherwise, the destination varies.
     destination: u64,
     /// Address of the first flow.
     address: u64,
-    /// 1: a round begins when the destination of the previous packet is known. 0: a CPU may work on
-    /// several rounds at the same time.
+    /// If this is 1, a round only begins when the destination of the previous packet is known. If
+    /// it is 0, a CPU may work on several rounds at the same time.
     waits: u64,
 }
 
@@ -96,7 +96,8 @@ pub struct Connection {
     cold_lines: u64,
     /// Index of the last packet.
     packet: u64,
-    /// When the measured program began with this packet, in nanoseconds. 0: there was no packet.
+    /// When the measured program began with this packet, in nanoseconds, or 0 before the first
+    /// packet.
     start: u64,
 }
 
@@ -236,7 +237,7 @@ connection_harness!(
     ABORTED
 );
 
-/// Stores the time of the last packet, and writes the headers of the next one.
+/// Records how long the previous packet took, and writes the headers of the next packet.
 #[inline(always)]
 fn next_packet<F: Family>(data: usize, end: usize) -> Option<()> {
     // SAFETY: the element exists as long as the map, and only one CPU at a time runs this program.

@@ -66,8 +66,9 @@ impl<C: Buffer> Frame<C> {
     /// See [`Packet::options`].
     #[inline(always)]
     fn options_at<A: Address>(&mut self, length: usize) -> Option<&mut TcpOptions> {
-        // Without `opaque`, the compiler would not derive the pointers to all words from the
-        // pointer that is compared with the end of the frame, and the verifier would reject that.
+        // The verifier only accepts pointers that are derived from the pointer that was compared
+        // with the end of the frame. `opaque` forces the compiler to derive the pointers to all
+        // words in this way.
         let offset = kernel::opaque((self.network + options_offset::<A>(length)) as u32) & 127;
         let options = self.context.at::<TcpOptions>(offset as usize)?;
         // SAFETY: `at` has checked the range, `&mut self` excludes other references, and for the

@@ -3,9 +3,9 @@
 //! A TCP checksum is either complete or partial. In addition, the kernel may have stored a sum that
 //! the NIC has computed over the whole packet, which must stay valid. A partial checksum equals the
 //! sum of the pseudo header. So a checksum with any other value is complete, and this module
-//! changes it directly. But a complete checksum can equal that sum by chance, and only the kernel
-//! knows the difference. So the kernel's helpers change checksums with that value, and the
-//! checksums of buffers with several segments (GSO).
+//! changes it directly. But a complete checksum can equal the sum of the pseudo header by chance,
+//! and only the kernel can tell the two cases apart. So this module calls the kernel's helpers if a
+//! checksum has that value, and also if the buffer contains several segments (GSO).
 
 use aya_ebpf::bindings::{
     BPF_F_ADJ_ROOM_ENCAP_L3_IPV4, BPF_F_ADJ_ROOM_ENCAP_L3_IPV6, BPF_F_PSEUDO_HDR, TC_ACT_SHOT,
@@ -42,10 +42,10 @@ const LINEAR_LENGTH: usize = 136;
 /// Length of an Ethernet header with two VLAN tags.
 const ETHERNET_LENGTH_MAX: usize = EthernetHeader::LENGTH + VlanTag::MAX * VlanTag::LENGTH;
 
-/// BPF_F_IPV6, since Linux 6.16: tells the helper that IPv6 addresses have changed, for which no
-/// header checksum compensates. An older kernel rejects the flag, and can only treat the change as
-/// if IPv4 addresses had changed. Then the sum that a NIC has computed over the whole packet is
-/// wrong, and the receiver has to compute it again.
+/// BPF_F_IPV6, since Linux 6.16: tells the helper that IPv6 addresses have changed. Unlike IPv4,
+/// IPv6 has no header checksum that compensates for such a change. An older kernel rejects the
+/// flag, and can only treat the change as if IPv4 addresses had changed. Then the sum that a NIC
+/// has computed over the whole packet is wrong, and the receiver has to compute it again.
 const IPV6: u64 = 1 << 7;
 
 /// The packet that the program was called for.
@@ -55,8 +55,8 @@ impl TcPacket {
     /// Makes the first `needed` bytes accessible.
     ///
     /// In a packet from this host, the payload is elsewhere in memory. Copying a part of it to the
-    /// headers takes half as long as all the rest of the processing, so this is only done if
-    /// headers are missing.
+    /// headers adds about half to the processing time, so this is only done if some headers are not
+    /// accessible yet.
     #[inline(always)]
     fn pull(&self, needed: usize) {
         if self.context.data() + needed > self.context.data_end() {
@@ -116,7 +116,8 @@ impl TcPacket {
         Some(())
     }
 
-    /// Returns the length of each segment's payload if the buffer has several segments, or 0.
+    /// Returns the length of each segment's payload if the buffer contains several segments, and 0
+    /// otherwise.
     #[inline(always)]
     fn gso_size(&self) -> u32 {
         // SAFETY: the context is the one that the kernel called us with.
@@ -193,7 +194,8 @@ impl Hook for TcPacket {
         // SAFETY: the context is the one that the kernel called us with.
         let (has_vlan, vlan_type, vlan_control) =
             unsafe { ((*skb).vlan_present, (*skb).vlan_proto, (*skb).vlan_tci) };
-        // The kernel has moved the outer VLAN tag from the frame to its own data.
+        // The kernel has moved the outer VLAN tag from the frame to the metadata of the socket
+        // buffer.
         let (vlan_type, vlan_control) = match has_vlan {
             0 => (0, 0),
             _ => (vlan_type as u16, (vlan_control as u16).to_be()),

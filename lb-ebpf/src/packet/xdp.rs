@@ -112,7 +112,7 @@ impl Bytes {
     }
 }
 
-/// Not 0: packets are still socket buffers (generic XDP), and the kernel completes partial
+/// Nonzero if packets are still socket buffers (generic XDP), so that the kernel completes partial
 /// checksums. The agent sets this before it loads the program.
 #[unsafe(no_mangle)]
 static KEEP_PARTIAL_CHECKSUMS: u8 = 0;

@@ -37,7 +37,7 @@ const ALLOW: i32 = 1;
 /// The system call fails.
 const REJECT: i32 = 0;
 
-/// 1: only processes in the host's own network namespace are steered.
+/// If this is nonzero, only processes in the host's own network namespace are steered.
 #[unsafe(no_mangle)]
 static HOST_NETWORK_ONLY: u8 = 0;
 

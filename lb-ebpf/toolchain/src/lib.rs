@@ -21,8 +21,7 @@ pub use build::{Build, BuildError};
 pub const TARGET: &str = "bpfel-unknown-none";
 /// The version of bpf-linker for the kernel programs.
 pub const LINKER_VERSION: &str = "0.13.0";
-/// The LLVM version in Debian with which `rustc-web` is built. The linker must not use an older
-/// one.
+/// The LLVM version that Debian builds `rustc-web` with. The linker must not use an older version.
 pub const LLVM: &str = "22";
 /// Debian packages with a compiler and a prebuilt `core` for kernel programs.
 pub const COMPILER_PACKAGES: [&str; 2] = ["rustc-web", "libstd-rust-web-dev-bpf"];
