@@ -43,7 +43,7 @@ struct Pair {
     nodes: [FakeNode; 2],
     lab: Lab,
     service: SocketAddr,
-    /// The next leader's term.
+    /// The current term. `depose` increments it, and the next leader reports the new value.
     term: u64,
 }
 
@@ -79,7 +79,7 @@ impl Pair {
         pair
     }
 
-    /// Takes the leader's role away, and waits until the service has no server.
+    /// Makes both nodes replicas in a new term, and waits until the write service has no server.
     fn depose(&mut self) {
         self.term += 1;
         for node in &self.nodes {
@@ -150,8 +150,8 @@ fn new_connections_wait_for_a_leader_with_every_hook() {
     for hook in Hook::ALL {
         for family in Family::BOTH {
             let mut pair = Pair::start(hook, family, QUEUE);
-            // The first failover may be slow: `lb` loads the program that admits waiting
-            // connections only after its start.
+            // The first failover may be slow: when `lb` begins to serve, it may still be loading
+            // the program that admits waiting connections.
             for (leader, is_ready) in [(2, false), (1, true)] {
                 if is_ready {
                     pair.wait_for_queue();

@@ -97,9 +97,9 @@ pub struct Target<A> {
     pub vip_port: Port,
     /// The service of the target.
     pub service: ServiceId,
-    /// Index of its first entry in SNATS.
+    /// Index of the target's first entry in SNATS.
     pub first_snat: u16,
-    /// Number of its entries in SNATS.
+    /// Number of the target's entries in SNATS.
     pub snat_count: u16,
     /// Weight of the server in relation to the other servers of the service.
     pub weight: u16,
@@ -125,7 +125,8 @@ impl<A: Address> Target<A> {
     }
 }
 
-/// The value of SNATS: an address that servers see as the client's, and its ports.
+/// The value of SNATS: a source address and a range of source ports for NAT. Servers see this
+/// address instead of the client's.
 #[repr(C)]
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug, Default)]
 pub struct Snat<A> {

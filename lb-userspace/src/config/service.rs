@@ -26,9 +26,9 @@ const MAX_QUEUE_RANGE: RangeInclusive<u32> = 1..=1_000_000;
 /// Allowed values of `source.rate` and `source.burst`.
 const RATE_RANGE: RangeInclusive<u32> = 1..=1_000_000;
 
-/// A service and the positions of its values, for checks that also need the pools and report
-/// problems later (`cross_checks`). A field is `None` if its value could not be read. That problem
-/// has already been reported.
+/// A service, and the positions of its values in the file. `cross_checks` later validates the
+/// service against the pools, and reports problems at these positions. A field is `None` if its
+/// value is missing or invalid. If that is an error, it has already been reported.
 pub(super) struct ParsedService {
     pub(super) name: ServiceName,
     /// The position of the name.
@@ -39,7 +39,7 @@ pub(super) struct ParsedService {
     pub(super) pool: Option<Spanned<PoolName>>,
     pub(super) route: Option<Spanned<Route>>,
     pub(super) mode: Mode,
-    /// In the order of the file.
+    /// The prefixes of `allow`, then those of `deny`, each in the order of the file.
     pub(super) rules: Vec<(Spanned<IpNet>, Access)>,
     /// One service per listener. Empty if a required key is missing.
     pub(super) services: Vec<Service>,

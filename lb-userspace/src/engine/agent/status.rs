@@ -102,7 +102,8 @@ impl Agent {
             };
             Some(DrainingStatus {
                 id: id.0,
-                // The listener is unknown if the service was removed before the agent started.
+                // A removed service is shown by its listen address. That address is unknown if the
+                // service was removed before the agent started.
                 service: service.unwrap_or_else(|| "-".into()),
                 server: server.unwrap_or_else(|| target.server.to_string().into()),
                 pool,

@@ -75,7 +75,7 @@ impl HostTest {
         actions
     }
 
-    /// Handles the check of a server by its name.
+    /// Gives the agent `response` as the result of a health check of the server `name`.
     fn check(&mut self, name: &str, response: Response) -> Vec<Action> {
         let mut event = checked(self.test_agent.now, 0, response);
         if let Event::Checked { server, .. } = &mut event {
@@ -125,7 +125,7 @@ fn a_server_that_is_up_stays_until_dns_has_lacked_it_for_five_minutes() {
     }
     let actions = host_test.answer_lookup("db.example:8081", Ok(&[3]));
     assert_eq!(reset_targets(&actions), [], "its connections stay open");
-    // The remaining server keeps its state, and gets the name from the file.
+    // `db.2` keeps its state, and is renamed to `db`, the name in the configuration file.
     assert_eq!(host_test.servers(), ["n1 10.0.0.11", "db 10.0.0.13"]);
     assert_eq!(host_test.test_agent.targets(READ), [3]);
     assert_eq!(host_test.test_agent.writer(), Some(1));
@@ -254,7 +254,8 @@ fn the_last_answer_stays_valid_while_dns_fails() {
     };
     let after_error = host_test.answer_lookup("db.example:8081", Err("away"));
     assert_eq!(unresolved(&after_error), [Some("away".to_owned())]);
-    // An answer without a usable address is another failure.
+    // An answer without a usable address (empty, or only a VIP) is a failure, too. Only the first
+    // of several failures in a row is reported.
     let after_empty_answer = host_test.answer_lookup("db.example:8081", Ok(&[]));
     assert_eq!(unresolved(&after_empty_answer), []);
     let vip = host_test.answer_lookup("db.example:8081", Ok(&[90]));

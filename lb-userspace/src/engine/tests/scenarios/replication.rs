@@ -1,4 +1,4 @@
-//! Connections of the other balancer of a pair.
+//! Connections that are replicated from the other balancer of a pair.
 
 use super::*;
 use crate::engine::agent::replication::TargetDescription;
@@ -9,7 +9,8 @@ fn describe(test_agent: &TestAgent, port: u16, number: u8) -> TargetDescription 
     targets.find(|(found, _)| *found == id).unwrap().1
 }
 
-/// Returns the target if this balancer accepts the other balancer's connections to this target.
+/// Announces replicated connections to the described target. Returns the target's local ID if the
+/// agent accepts these connections.
 fn expect(test_agent: &mut TestAgent, description: &TargetDescription) -> Option<TargetId> {
     let answers = test_agent
         .agent
@@ -41,7 +42,8 @@ fn replicated_connections_to_a_server_that_was_never_in_a_slot_are_reset() {
     assert_eq!(expect(&mut test_agent, &description), Some(id));
     let resets = resets_after_refusal(&mut test_agent);
     assert_eq!(resets.iter().filter(|&&reset| reset == id).count(), 1);
-    // The server is still DOWN, so new connections would have to be reset immediately.
+    // The server is still DOWN, so the agent rejects further replicated connections: it would have
+    // to reset them immediately.
     assert!(expect(&mut test_agent, &description).is_none());
 }
 
