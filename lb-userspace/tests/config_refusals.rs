@@ -239,7 +239,7 @@ fn problems(text: &str) -> Vec<String> {
     lines.collect()
 }
 
-/// Returns a file with this number of services, and a pool with this number of servers.
+/// Returns a configuration with `services` services and one pool of `servers` servers.
 fn config_with_many(services: u16, route: &str, servers: u16) -> String {
     let mut text = String::from(
         "[pool.p]\ncheck = { type = \"http\" }\n\
@@ -287,7 +287,8 @@ fn cases() -> Vec<Case> {
     cases
 }
 
-/// Returns a file with ten thousand servers. `server` returns the keys for a server's number.
+/// Returns a configuration with ten thousand servers. `server` gets the index of a server and
+/// returns the TOML keys and values of that server.
 fn large_config(server: impl Fn(usize) -> String) -> String {
     let mut text = String::new();
     for pool in 0..10 {

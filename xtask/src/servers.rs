@@ -18,9 +18,9 @@ use crate::step::{run as run_command, step};
 use crate::workspace::Workspace;
 
 /// What the examples and the tests require, each with the Debian package that provides it. A
-/// requirement is a program, a file (an absolute path) or a user account (`user NAME`). A program
-/// can be installed without its user: `mariadbd` is also in `mariadb-server-core`. The tests also
-/// use [`BENCHMARK_PROGRAMS`].
+/// requirement is a program, a file (an absolute path) or a user account (`user NAME`). Accounts
+/// are checked separately, because `mariadb-server-core` installs `mariadbd` without the account
+/// `mysql`. The tests also use [`BENCHMARK_PROGRAMS`].
 const REQUIREMENTS: [(&str, &str); 24] = [
     ("redis-server", "redis-server"),
     ("redis-sentinel", "redis-sentinel"),
@@ -66,8 +66,8 @@ enum Permission {
     None,
 }
 
-/// Installs missing packages if it can, unless Debian would start them as services on a machine
-/// outside CI.
+/// Installs missing packages, which requires root and `apt-get`. On a machine with systemd, Debian
+/// would start the servers as services, so this only prints the command, unless `CI` is set.
 ///
 /// # Errors
 /// If `apt-get` fails.

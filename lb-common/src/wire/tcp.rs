@@ -47,7 +47,7 @@ impl TcpHeader {
         u32::from_be(load_word::<0, _>(&self.acknowledgment))
     }
 
-    /// Sets both numbers, which are given in host order.
+    /// Sets the sequence number and the acknowledgment number, which are given in host order.
     #[inline(always)]
     pub fn set_numbers(&mut self, sequence: u32, acknowledgment: u32) {
         self.sequence = split(sequence.to_be());
@@ -180,8 +180,8 @@ impl TcpOptions {
             // kinds. A branch would multiply the paths that the kernel's verifier checks.
             let has_length = (usize::from(found) + 255 - usize::from(Self::NO_OPERATION)) >> 8;
             let option_length = has_length * usize::from(length_byte) + (1 - has_length);
-            // The mask only matters for invalid lengths. With it, the offset has the same range in
-            // every iteration for the kernel's verifier. Otherwise, the verifier would check the
+            // The mask only matters for invalid lengths. With the mask, the kernel's verifier sees
+            // the same range of offsets in every iteration. Otherwise, the verifier would check the
             // loop again for each possible offset.
             offset = (offset + option_length) & 63;
         }

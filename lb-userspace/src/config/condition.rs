@@ -35,8 +35,9 @@ pub(super) fn read_json_test(fields: &mut Fields<'_>, key: &'static str) -> Opti
     test
 }
 
-/// Reads a condition: a table with `body`, `hex`, `regex`, or `pointer` with its keys. The
-/// optional table `unless` has a second condition that must not match.
+/// Reads a condition: a table with `body`, `hex`, `regex`, or `pointer`. A `pointer` also needs
+/// `equals`, `same_as` or `differs_from`. The optional table `unless` has a second condition that
+/// must not match.
 pub(super) fn read_condition(mut table: Fields<'_>) -> Option<Condition> {
     let body = table.read("body", parse_nonempty_text);
     let hex = table.read("hex", value::hex);

@@ -1,7 +1,8 @@
 //! The last events, and how often each pool changed its leader.
 //!
-//! The history is saved in the run directory for the next agent. The file is written in the
-//! background, at most once per second, so adding an event never blocks on the disk.
+//! The history is saved in the run directory, so that it survives a restart of the agent. The file
+//! is written in the background, at most once per second, so adding an event never blocks on the
+//! disk.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::path::{Path, PathBuf};
@@ -43,7 +44,7 @@ pub struct History(Arc<Shared>);
 #[derive(Debug, Default)]
 struct Shared {
     record: Mutex<Record>,
-    /// ID of the last event, to wait for the next one.
+    /// ID of the last event. Subscribers watch this ID to wait for a new event.
     latest_id: watch::Sender<u64>,
     file: Mutex<HistoryFile>,
 }
@@ -163,8 +164,8 @@ impl History {
         events.drain(..events.len().saturating_sub(EVENTS_MAX));
     }
 
-    /// Returns a sender for changes of the host, which are added to the history. Must be called in
-    /// a tokio runtime.
+    /// Returns a sender for events about this host, and starts a task that adds these events to the
+    /// history. Must be called in a tokio runtime.
     #[must_use]
     pub fn record_host_events(&self) -> HostEvents {
         let (sender, mut events) = HostEvents::channel();

@@ -121,17 +121,19 @@ struct State {
     receive_error: Option<String>,
     /// The other balancer's last status, while it is connected.
     status: Option<Status>,
-    /// The other balancer has confirmed all changes up to this time of [`Shared::clock`].
+    /// The other balancer has confirmed all connection changes that this balancer reported up to
+    /// this time, measured by [`Shared::clock`].
     confirmed_until: Option<u64>,
-    /// All changes of the other balancer were received up to this time of the other balancer's
-    /// clock.
+    /// This balancer has received all connection changes that the other balancer reported up to
+    /// this time, measured by the other balancer's clock.
     received_until: Option<u64>,
     /// `limits.connections` of the other balancer.
     connections_max: Option<u32>,
-    /// True if all connections of the other balancer were received since this balancer last
-    /// requested a full sync, for example after a reset of connections.
+    /// True if a full sync from the other balancer is complete. Cleared on a disconnect, and when
+    /// this balancer requests a new full sync, for example because it has reset connections.
     is_synced: bool,
-    /// True if this balancer has not requested another full sync since the current sync started.
+    /// Set when a full sync from the other balancer starts. Cleared when this balancer requests a
+    /// new one, so that the end of the older sync does not set `is_synced`.
     is_sync_current: bool,
     /// Set when this balancer forwards packets. Cleared after a reconnect, and when only the other
     /// balancer is active.
@@ -236,8 +238,8 @@ impl PeerLink {
         }
     }
 
-    /// Makes both balancers report all connections again, because this balancer has reset some of
-    /// them.
+    /// Requests a full sync in both directions. Called when this balancer resets connections,
+    /// because the tables of the two balancers may differ afterwards.
     pub fn request_sync(&self) {
         if let Ok(shared) = &self.shared {
             shared.needs_sync.store(true, Ordering::Relaxed);
@@ -255,9 +257,9 @@ impl PeerLink {
     }
 }
 
-/// Returns the configured source addresses towards the servers: those of this balancer, and those
-/// of the other one if both are active. In that case, the addresses of each family are assigned to
-/// the two balancers alternately.
+/// Splits the configured SNAT addresses into this balancer's and the other balancer's. If both
+/// balancers are active, the addresses of each family are assigned to them alternately. Otherwise,
+/// this balancer gets all addresses.
 pub fn source_addresses(config: &Config) -> (Vec<IpAddr>, Vec<IpAddr>) {
     let addresses = &config.snat.addresses;
     let both_active = config.peers.as_ref();
@@ -335,9 +337,9 @@ fn own_index(peers: &Peers) -> usize {
     usize::from(is_own_address(peers.balancers[1]))
 }
 
-/// Returns true if this host has the address: the kernel then selects it as the source address for
-/// packets to it. A successful `bind` would prove nothing, because `net.ipv4.ip_nonlocal_bind`
-/// allows any address.
+/// Returns true if this host has the address. For a local destination, the kernel selects the same
+/// address as the source. A successful `bind` would prove nothing, because
+/// `net.ipv4.ip_nonlocal_bind` allows any address.
 fn is_own_address(address: IpAddr) -> bool {
     let unspecified: IpAddr = match address {
         IpAddr::V4(_) => Ipv4Addr::UNSPECIFIED.into(),
@@ -442,8 +444,8 @@ impl Shared {
             open.copied().unwrap_or_default()
         };
         let refused: u64 = peer.refused.iter().map(|(id, _)| open_to_target(*id)).sum();
-        // The other balancer counts once a second, so it may still count connections that it has
-        // just reset.
+        // The other balancer updates `peer.open` only once a second, so this number may still
+        // include connections that were just reset there.
         let mut missing = open.saturating_sub(peer.open).max(refused);
         missing = missing.min(status.connections);
         status.replicated = status.connections - missing;
