@@ -40,8 +40,8 @@ pub const fn target_traffic_index(target: TargetId, direction: Direction) -> u32
     target.0.wrapping_mul(2).wrapping_add(direction as u32)
 }
 
-/// Number of counters for reasons in VERDICTS, and for each service in SERVICE_VERDICTS. Up to this
-/// number, reasons can be added without a change of the map layout.
+/// Number of counters in VERDICTS, and per service in SERVICE_VERDICTS. Each reason uses one
+/// counter. The rest are spare, so that new reasons do not change the map layout.
 pub const REASONS_STRIDE: u32 = 64;
 const _: () = assert!(Reason::COUNT <= REASONS_STRIDE as usize);
 

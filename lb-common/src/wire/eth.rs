@@ -20,9 +20,9 @@ pub struct EthernetHeader {
 impl EthernetHeader {
     /// Length in bytes, without VLAN tags.
     pub const LENGTH: usize = size_of::<Self>();
-    /// `ether_type` of an IPv4 packet, as it is stored here.
+    /// `ether_type` of an IPv4 packet, in network order.
     pub const IPV4: u16 = EtherType::Ipv4 as u16;
-    /// `ether_type` of an IPv6 packet, as it is stored here.
+    /// `ether_type` of an IPv6 packet, in network order.
     pub const IPV6: u16 = EtherType::Ipv6 as u16;
 
     /// Creates the header of a frame to this next hop.
@@ -78,8 +78,8 @@ impl PartialEq for Hop {
 }
 
 impl Hop {
-    /// Returns both Ethernet addresses as three words, which need far fewer instructions than two
-    /// values of six bytes.
+    /// Returns both Ethernet addresses as three 32-bit words. Copying or comparing these words
+    /// needs far fewer instructions than for two values of six bytes.
     #[inline(always)]
     const fn address_words(self) -> [u32; 3] {
         let [a, b, c, _ifindex]: [u32; 4] = cast(self);

@@ -1,4 +1,4 @@
-//! Reads `[pool.NAME]` with its servers. `check` and `role` read its subtables.
+//! Reads `[pool.NAME]` with its servers. The modules `check` and `role` read its subtables.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::{Range, RangeInclusive};
@@ -23,14 +23,14 @@ const SLOW_START_RANGE: RangeInclusive<Duration> = Duration::from_secs(1)..=Dura
 pub(super) struct ParsedPool {
     pub(super) pool: Pool,
     pub(super) role_key: RoleTable,
-    /// The position of each server's address, in the order of `pool.servers`.
+    /// The position of each server's address in the file, in the order of `pool.servers`.
     pub(super) address_spans: Vec<Range<usize>>,
 }
 
 /// Whether the pool has the key `role`.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum RoleTable {
-    /// The key exists. It may be invalid or misspelled.
+    /// The pool has the key `role` or a misspelling of it. The value may be invalid.
     Given,
     /// The key does not exist.
     Absent,
@@ -85,7 +85,7 @@ pub(super) fn read(name: PoolName, mut fields: Fields<'_>) -> ParsedPool {
 /// A server in the configuration file, by the kind of its address.
 #[derive(Debug)]
 enum ServerEntry {
-    /// A server with an IP address, and the position of the address.
+    /// A server with an IP address, and the position of the address in the file.
     Address(Server, Range<usize>),
     /// A server with a host name.
     Host(HostServers),

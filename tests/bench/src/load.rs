@@ -11,7 +11,7 @@ use super::peers::{NginxHost, nginx};
 use lb_lab::lab::{Lab, Process};
 use lb_lab::wait::wait_for;
 
-/// Port of the HTTP server, on the server and on each balancer.
+/// Port for HTTP. The backend and each balancer listen on it.
 pub const HTTP: u16 = 8080;
 /// Port of the iperf3 server.
 pub const BULK: u16 = 5201;
@@ -19,7 +19,7 @@ pub const BULK: u16 = 5201;
 pub const CONNECTIONS: u32 = 64;
 /// Unit of the times in `/proc/stat` (USER_HZ). It is 100 on all current platforms.
 pub(super) const TICKS_PER_SECOND: f64 = 100.0;
-/// Additional time for a command, after its configured duration.
+/// How long a command may run beyond its configured duration. Also the timeout for a port to open.
 const EXTRA_TIME: Duration = Duration::from_secs(20);
 
 /// The server: nginx with a response of two bytes, and iperf3. There is one nginx process per CPU,
@@ -182,7 +182,7 @@ fn run_client(lab: &Lab, command: Command, name: &str, seconds: u64) -> Result<S
     Ok(process.output())
 }
 
-/// Returns the total CPU time of the machine since boot, in seconds.
+/// Returns the time that all CPUs of the machine have been busy since boot, in seconds.
 fn busy_seconds() -> Result<f64> {
     let stat = std::fs::read_to_string("/proc/stat").context("cannot read /proc/stat")?;
     let line = stat.lines().next().unwrap_or_default();

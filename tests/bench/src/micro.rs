@@ -1,7 +1,7 @@
 //! Measures the time per packet in the kernel program alone, without a driver.
 //!
-//! The harness is measured with the same packets directly before each measurement, and its time is
-//! subtracted.
+//! A harness program prepares each packet and then runs the measured program. Directly before each
+//! measurement, the harness alone is timed with the same packets, and its time is subtracted.
 
 use anyhow::Result;
 
@@ -20,10 +20,10 @@ use lb_lab::wait::interrupted;
 
 const BENCH: &str = "micro";
 
-/// Number of clients for SYNs. It is large enough that a handshake is evicted before its client is
-/// used again.
+/// Number of clients that send SYNs in turn. It is large enough that a client's handshake is
+/// evicted from the half-open table before the client sends its next SYN.
 const NEW_CLIENTS: u32 = 1 << 22;
-/// Number of handshakes that leave a quarter of the half-open table free. Each needs two entries.
+/// Number of handshakes that fill three quarters of the half-open table, with two entries each.
 const HANDSHAKES_PER_CALL: u32 = PENDING_MAX / 2 / 4 * 3;
 /// A call with [`HANDSHAKES_PER_CALL`] SYNs is short, so the number of calls is multiplied by this
 /// factor.
@@ -50,7 +50,8 @@ impl Plan {
     fn connections_per_call(&self, caches: Caches) -> u32 {
         let connections = match caches {
             Caches::Warm => 10_000,
-            // Filling the caches takes longer than a hundred packets.
+            // Fewer connections, because the CPU caches are overwritten before each packet. That
+            // takes longer than processing a hundred packets.
             Caches::Cold => 100,
         };
         connections.min(self.connections_max() / 2)
@@ -160,8 +161,8 @@ impl<A: BenchFamily> Bench<A> {
         Ok(())
     }
 
-    /// Measures minimal programs, and packets with a cost that does not depend on the connection
-    /// table.
+    /// Measures minimal programs as a baseline, and `lb` in the cases in which the number of
+    /// connections does not matter.
     fn measure_without_table(&mut self, hook: HookPoint) -> Result<()> {
         let repeat = self.plan.repeat;
         let single_flow = Order::Random(1);
@@ -273,7 +274,7 @@ impl<A: BenchFamily> Bench<A> {
         Ok(Row::new(BENCH, &name, hook.name(), "ns", &samples))
     }
 
-    /// Returns the time of `program` without the harness.
+    /// Returns the time of `program` after subtracting the time of the harness.
     fn measure_net(
         &mut self,
         name: &str,

@@ -27,7 +27,7 @@ impl Scenario {
         }
     }
 
-    /// Returns the name for file names and keys.
+    /// Returns the name without spaces, for use in file names.
     pub fn slug(self) -> String {
         self.name().replace(' ', "-")
     }

@@ -53,7 +53,7 @@ impl Way {
         }
     }
 
-    /// Returns the name for file names and keys.
+    /// Returns a short name without spaces, for use in file names.
     pub fn slug(self) -> &'static str {
         match self {
             Self::Push => "push",
@@ -129,8 +129,8 @@ route = "replicas-first"
 /// `Usual` has the timeouts and checks of Patroni's example, with different ports, and like the
 /// example it closes sessions when their server goes down. It also has the settings that HAProxy's
 /// users add to avoid refused connections: retries, `option redispatch` and `timeout queue`.
-/// `Tuned` does not retry a refused connection: by default, HAProxy waits for one second and tries
-/// the same server again.
+/// `Tuned` turns retries off, because by default HAProxy waits for one second after a refused
+/// connection and then tries the same server again.
 pub fn haproxy_cfg(lab: &Lab, way: Way, log: SocketAddrV4) -> String {
     let (timeout, retries, checks) = match way {
         Way::Usual => (

@@ -140,6 +140,7 @@ fn a_new_algorithm_gets_a_new_table_only_if_the_contents_differ() {
     assert_eq!(shares(&hashed, 1), [7680, 5119, 2560]);
 }
 
+/// A server is "not asked for" if no service spec lists it any more.
 #[test]
 fn servers_that_are_not_usable_or_not_asked_for_do_not_accept() {
     let accepting = |tables: &KernelTables| -> Vec<bool> {
@@ -309,7 +310,9 @@ fn service_specs() -> impl Strategy<Value = Vec<ServiceSpec>> {
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(48))]
 
-    /// `plan` relies on these properties of the desired tables.
+    /// A plan never overwrites a slot table that a service uses, unless it writes a single slot.
+    /// After each operation, a service's slots contain exactly its selectable targets, and these
+    /// accept connections. At the end, the desired tables are installed and need no further change.
     #[test]
     fn a_plan_results_in_the_desired_tables(steps in prop::collection::vec(service_specs(), 1..5)) {
         let mut installed = KernelTables::default();

@@ -205,6 +205,7 @@ async fn with_a_certificate_only_tls_is_accepted() {
 
     let mut roots = RootCertStore::empty();
     roots.add(cert.der().clone()).unwrap();
+    // The client uses the same crypto provider as the web server.
     #[expect(deprecated, reason = "as the port's own")]
     let provider = Arc::new(tokio_rustls::rustls::crypto::ring::default_provider());
     let config = ClientConfig::builder_with_provider(provider)
@@ -252,7 +253,7 @@ async fn a_port_that_is_taken_is_opened_once_it_is_free() {
             .unwrap()
             .ends_with("ok\n")
     );
-    // The port is closed if the configuration says so.
+    // A configuration without `listen` closes the port.
     web_server.configure(&Web {
         listen: None,
         ..web
