@@ -175,7 +175,7 @@ impl<A: Family> FamilyTables<A> {
 
     /// Returns the address and ports that `server` sends replies to, if they must be added to the
     /// Bloom filter ADDRESSES. Known source addresses are already in it, and replies of servers in
-    /// the modes `dsr` and `ipip` do not pass the balancer.
+    /// the modes `dsr` and `ipip` bypass the balancer.
     pub(super) fn reply_address(
         &self,
         server: A,
