@@ -112,7 +112,7 @@ impl Agent {
         let current: BTreeSet<_> = servers
             .map(|current_server| (current_server.address, current_server.check_address))
             .collect();
-        let listed: BTreeSet<_> = members.iter().map(Member::resolve_address).collect();
+        let listed: BTreeSet<_> = members.iter().map(Member::addresses).collect();
         if current != listed {
             let pool = pool_name.clone();
             actions.push(Action::SetMembers { pool, members });
