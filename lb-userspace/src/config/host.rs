@@ -219,7 +219,7 @@ impl fmt::Display for ResolvedAddresses {
 /// The last known addresses of all host names.
 pub type ResolvedHosts = BTreeMap<Host, ResolvedAddresses>;
 
-/// A server entry in the configuration file whose address is a host name. It expands to one server
+/// A server entry in the configuration file with a host name as address. It expands to one server
 /// per resolved address.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct HostServers {

@@ -60,7 +60,7 @@ impl Counters {
         })
     }
 
-    /// Returns the number of packets and bytes whose verdict had this `reason`.
+    /// Returns the number of packets and bytes that got a verdict with this `reason`.
     ///
     /// # Errors
     /// The map cannot be read.
@@ -153,7 +153,7 @@ impl Counts {
         &self.open
     }
 
-    /// Returns the number of packets of `service` whose verdict had this `reason`.
+    /// Returns the number of packets of `service` that got a verdict with this `reason`.
     pub fn service(&self, service: ServiceId, reason: Reason) -> u64 {
         count_at(&self.services, service_verdict_index(service, reason))
     }
