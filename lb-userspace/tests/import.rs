@@ -615,3 +615,16 @@ fn an_nginx_server_that_is_also_a_backup_stays_in_use() {
     expect_warning(&text, "imported without `backup`");
     assert!(!import_text(&text).1.contains("backup = true"));
 }
+
+#[test]
+fn an_nginx_server_on_a_unix_socket_is_reported() {
+    let text = nginx("", "").replace("10.0.0.1:80", "unix:/run/a.sock;\n server 10.0.0.1:80");
+    expect_warning(&text, "only supports TCP ports");
+}
+
+#[test]
+fn a_haproxy_rate_limit_without_a_stick_table_is_reported() {
+    let rules = "tcp-request connection track-sc0 src\n \
+                 tcp-request connection reject if { sc0_conn_rate gt 10 }";
+    expect_warning(&frontend_and_backend(rules, ""), "no `stick-table`");
+}
