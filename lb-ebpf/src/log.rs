@@ -93,9 +93,9 @@ impl LogEntry {
 /// See [`lb_common::tables::SharedTables::reserve_log_entry`].
 #[inline(always)]
 pub fn reserve_log_entry(end: EndKind) -> Option<LogEntry> {
-    // SAFETY: the element belongs to this CPU, and programs on one CPU do not interrupt each other.
     let counters = LINES
         .get_ptr_mut(0)
+        // SAFETY: the element belongs to this CPU, and its programs do not interrupt each other.
         .map(|counters| unsafe { &mut *counters })?;
     // Rejected connections may only use half of the buffer, so that a flood of them leaves room for
     // other entries.

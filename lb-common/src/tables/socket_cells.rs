@@ -150,9 +150,9 @@ impl<A: Copy + PartialEq> SocketCell<A> {
     /// Same as [`Self::find`].
     pub unsafe fn entry(cell: *const Self) -> Option<(SocketCookie, SteeredSocket<A>)> {
         loop {
-            // SAFETY: as the caller promises. The cell may be read while another CPU writes it. To
-            // detect this, the cell is read twice, and the entry is only returned if both reads
-            // agree.
+            // The cell may be read while another CPU writes it. To detect this, the cell is read
+            // twice, and the entry is only returned if both reads agree.
+            // SAFETY: as the caller promises.
             let first = unsafe { read_volatile(cell) };
             fence(Ordering::Acquire);
             // SAFETY: as the caller promises.

@@ -87,8 +87,7 @@ impl TcPacket {
     #[inline(always)]
     fn change_pseudo_header<A: Address>(&mut self, delta: u16) -> Option<()> {
         let flags = BPF_F_PSEUDO_HDR as u64;
-        // This constant is true for IPv6 and false for IPv4.
-        if A::Header::ICMP_COVERS_ADDRESSES {
+        if A::Header::ETHER_TYPE == EthernetHeader::IPV6 {
             let changed = self.change_checksum::<A>(delta, flags | IPV6);
             if changed.is_some() {
                 return changed;
@@ -311,7 +310,7 @@ impl Packet for TcPacket {
         // In a sum over the whole packet, the change of the field cancels the changes of the
         // addresses and ports. But with IPv4, the header checksum has already cancelled the change
         // of the addresses, so it is cancelled twice, and the stored sum must be corrected.
-        if !A::Header::ICMP_COVERS_ADDRESSES {
+        if A::Header::ETHER_TYPE == EthernetHeader::IPV4 {
             self.update_packet_sum(!rewrite.address_delta);
         }
         Some(())
