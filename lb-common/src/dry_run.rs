@@ -347,7 +347,7 @@ impl<A: Address, T: Tables<A>> Tables<A> for DryTables<'_, A, T> {
     }
 
     #[inline(always)]
-    fn insert_flow(&self, key: &FlowKey<A>, _: &Flow<A>) -> Inserted {
+    fn insert_flow(&self, key: &FlowKey<A>, _: &Flow<A>, _: u32) -> Inserted {
         match self.flow(key) {
             Some(_) => Inserted::Exists,
             None => Inserted::Yes,

@@ -13,6 +13,7 @@ use lb_common::base::flow_hash::{
 use lb_common::tables::flow::{Direction, Flow, FlowKey, HalfOpenFlow, Progress, Tick};
 use lb_common::tables::flow_buckets::{
     BucketPtr, FlowBucket, PROBE_LIMIT, TableControl, TableSettings, TableValue,
+    acknowledgment_in_bucket,
 };
 use lb_common::tables::target::Hop;
 use lb_common::tables::{FlowEntry, Inserted};
@@ -21,6 +22,7 @@ use lb_common::wire::frame::Headers;
 
 use crate::global::{global, global_with_key};
 use crate::kernel;
+use crate::maps::FLOW_ACKS_V6;
 use crate::replicate;
 use crate::tables::AddressFamily;
 
@@ -260,9 +262,14 @@ pub fn may_exist<A: AddressFamily>(
     Some(flow.may_exist() | half_open.may_exist())
 }
 
-/// Adds an entry. If PENDING has no room, evicts an old entry.
+/// Adds an entry. If PENDING has no room, evicts an old entry. Calls `before_publishing` with the new
+/// value and the index of its bucket, before other CPUs can find the entry.
 #[inline(always)]
-pub fn insert<T: Table>(key: &FlowKey<T::Address>, value: &T::Entry) -> Inserted {
+pub fn insert<T: Table>(
+    key: &FlowKey<T::Address>,
+    value: &T::Entry,
+    before_publishing: impl FnOnce(*mut T::Entry, u32),
+) -> Inserted {
     let mut reserved = T::reserve(T::Address::key_words(key));
     if T::Entry::IS_EVICTABLE && reserved as u32 == FULL {
         let index_plus_one = T::find_victim(T::Address::key_words(key));
@@ -280,10 +287,28 @@ pub fn insert<T: Table>(key: &FlowKey<T::Address>, value: &T::Entry) -> Inserted
     };
     // SAFETY: the bucket is reserved for this entry, and is not read until it is published.
     unsafe { bucket.value().write(*value) };
+    before_publishing(bucket.value(), index);
     flow_hash::publish(&buckets::<T>(), reserved, |index| {
         T::publish_overflow(index);
     });
     Inserted::Yes
+}
+
+/// Stores the acknowledgment number of `flow`, which is the value in the bucket `index` of FLOWS.
+///
+/// # Safety
+/// `flow` points to the value in a bucket.
+#[inline(always)]
+pub unsafe fn set_acknowledgment<A>(flow: *mut Flow<A>, index: u32, number: u32) {
+    // SAFETY: the bucket and the element exist as long as their maps. An aligned word is stored at
+    // once.
+    unsafe {
+        if let Some(word) = acknowledgment_in_bucket(flow) {
+            word.write_volatile(number);
+        } else if let Some(element) = FLOW_ACKS_V6.get_ptr_mut(index) {
+            element.write_volatile(number.into());
+        }
+    }
 }
 
 /// Removes an entry; no-op if it does not exist.
@@ -357,6 +382,15 @@ impl<A: AddressFamily> FlowEntry<A> for FlowRef<A> {
             if last_seen.read_volatile() != now {
                 last_seen.write_volatile(now);
             }
+        }
+    }
+
+    #[inline(always)]
+    fn set_acknowledgment(&self, number: u32) {
+        // The hash map of an older release has no room for the number.
+        if let Some(index) = self.index_plus_one.checked_sub(1) {
+            // SAFETY: an entry with an index is in a bucket.
+            unsafe { set_acknowledgment(self.flow, index, number) };
         }
     }
 

@@ -106,6 +106,11 @@ family_maps! {
     traces, TRACES: Array<Trace<A>> = Array::with_max_entries(1, 0);
 }
 
+/// The last acknowledgment number of the flow in each bucket of `FLOW_LINES_V6`: see
+/// [`lb_common::tables::flow_buckets::acknowledgment_in_bucket`]. An element of an array takes 8
+/// bytes in any case.
+#[map]
+pub static FLOW_ACKS_V6: Array<u64> = Array::with_max_entries(1 << 18, MMAPABLE);
 /// Addresses and ports that may be ours.
 #[map]
 pub static ADDRESSES: Array<AddressFilter> = Array::with_max_entries(1, 0);

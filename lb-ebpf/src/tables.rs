@@ -437,8 +437,11 @@ impl<A: AddressFamily> Tables<A> for Maps {
     }
 
     #[inline(always)]
-    fn insert_flow(&self, key: &FlowKey<A>, flow: &Flow<A>) -> Inserted {
-        flows::insert::<A::Flows>(key, flow)
+    fn insert_flow(&self, key: &FlowKey<A>, flow: &Flow<A>, acknowledgment: u32) -> Inserted {
+        flows::insert::<A::Flows>(key, flow, |flow, index| {
+            // SAFETY: `insert` passes the value in a bucket.
+            unsafe { flows::set_acknowledgment(flow, index, acknowledgment) }
+        })
     }
 
     #[inline(always)]
@@ -466,7 +469,7 @@ impl<A: AddressFamily> Tables<A> for Maps {
 
     #[inline(always)]
     fn insert_half_open(&self, key: &FlowKey<A>, pending: &HalfOpenFlow<A>) -> Inserted {
-        flows::insert::<A::HalfOpenFlows>(key, pending)
+        flows::insert::<A::HalfOpenFlows>(key, pending, |_, _| ())
     }
 
     #[inline(always)]

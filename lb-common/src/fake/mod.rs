@@ -363,7 +363,7 @@ impl<A: Address> Tables<A> for FakeTables<A> {
         connection_count::mark_fin(self, key)
     }
 
-    fn insert_flow(&self, key: &FlowKey<A>, flow: &Flow<A>) -> Inserted {
+    fn insert_flow(&self, key: &FlowKey<A>, flow: &Flow<A>, _: u32) -> Inserted {
         let mut flows = self.flows.borrow_mut();
         if flows.contains_key(key) {
             return Inserted::Exists;

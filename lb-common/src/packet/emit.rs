@@ -54,9 +54,7 @@ pub(crate) fn invalidate_ack<N>(headers: &mut Headers<N>) -> u16 {
     sum(tcp).subtract(before).fold()
 }
 
-/// Returns an ACK with a sequence number that is most likely outside of the receiver's window. The
-/// receiver must answer with a duplicate ACK (RFC 9293, 3.10.7.4), which reveals the sequence
-/// number that a RST needs. So the balancer does not have to store sequence numbers.
+/// Returns an ACK with this sequence number and the acknowledgment number 0.
 pub fn ack_probe<A: Address>(key: &FlowKey<A>, sequence: u32) -> Headers<A::Header> {
     segment::<A>(key, sequence, 0, Flags::ACK)
 }
@@ -68,7 +66,7 @@ pub fn syn<A: Address>(key: &FlowKey<A>) -> Headers<A::Header> {
 
 /// Returns a segment without payload and with complete checksums.
 #[inline(always)]
-fn segment<A: Address>(
+pub fn segment<A: Address>(
     key: &FlowKey<A>,
     sequence: u32,
     acknowledgment: u32,

@@ -256,6 +256,11 @@ fn establish<A: Address, T: Tables<A>>(
         flow,
         target,
         &reply.flow,
+        // The server has received the SYN, so it expects the first byte of this segment.
+        |direction| match direction {
+            Direction::Forward => segment.acknowledgment,
+            Direction::Reply => segment.sequence,
+        },
         |service, previous| exceeded_limit(tables, service, target, previous),
     );
     if reason == Reason::Established
@@ -274,8 +279,9 @@ fn establish<A: Address, T: Tables<A>>(
 /// same ACK, only the CPU that inserts the first flow continues. The other CPU forwards its packet
 /// and does not change the tables.
 ///
-/// `exceeded_limit` gets the connection counts from before this connection was added, and returns
-/// the reason if the connection exceeds a limit.
+/// `acknowledgment` returns the first acknowledgment number of a flow. `exceeded_limit` gets the
+/// connection counts from before this connection was added, and returns the reason if the
+/// connection exceeds a limit.
 #[inline(always)]
 pub(crate) fn insert_pair<A: Address, T: Tables<A>>(
     tables: &T,
@@ -283,12 +289,13 @@ pub(crate) fn insert_pair<A: Address, T: Tables<A>>(
     forward: &Flow<A>,
     target: &Target<A>,
     reply: &Flow<A>,
+    acknowledgment: impl Fn(Direction) -> u32,
     exceeded_limit: impl FnOnce(Option<&Service>, PreviousCounts) -> Option<Reason>,
 ) -> Reason {
     let reply_key = forward.pair_key(key, target);
     let sees_replies = target.mode().sees_replies();
     if sees_replies {
-        match tables.insert_flow(&reply_key, reply) {
+        match tables.insert_flow(&reply_key, reply, acknowledgment(Direction::Reply)) {
             Inserted::Yes => {}
             Inserted::Exists => return Reason::Handshake,
             Inserted::Full => return Reason::TableFull,
@@ -304,7 +311,7 @@ pub(crate) fn insert_pair<A: Address, T: Tables<A>>(
         // The ACK waits in the agent's queue until there is room.
         Some(reason) if reason.can_wait() && has_queue(service_entry.as_deref()) => Reason::Queued,
         Some(reason) => reason,
-        None => match tables.insert_flow(key, forward) {
+        None => match tables.insert_flow(key, forward, acknowledgment(Direction::Forward)) {
             Inserted::Yes => return Reason::Established,
             Inserted::Exists if !sees_replies => Reason::Handshake,
             Inserted::Exists | Inserted::Full => Reason::TableFull,

@@ -8,6 +8,7 @@ use crate::policy::connection_count;
 use crate::policy::context::PacketContext;
 use crate::policy::handshake;
 use crate::tables::flow::{Direction, Flow, FlowKey, Progress, Tick};
+use crate::tables::flow_buckets::UNKNOWN_ACKNOWLEDGMENT;
 use crate::tables::replication::{ReplicationResult, is_replicated, is_reported_by_active};
 use crate::tables::verdict::Reason;
 use crate::tables::{FlowEntry, Tables};
@@ -133,6 +134,8 @@ pub fn add_replicated<A: Address, T: Tables<A>>(tables: &T, context: &PacketCont
         flow,
         &target,
         reply,
+        // The numbers change with each packet, so the balancers do not report them.
+        |_| UNKNOWN_ACKNOWLEDGMENT,
         |_, _| None,
     );
     reason == Reason::Established

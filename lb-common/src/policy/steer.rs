@@ -47,6 +47,7 @@ pub fn find_established<A: Address, T: Tables<A>>(
     if target.mode() == Mode::Ipip {
         return None;
     }
+    entry.set_acknowledgment(headers.tcp.acknowledgment());
     entry.touch(clock());
     Some((entry, target))
 }
@@ -297,8 +298,15 @@ fn established_verdict<A: Address, T: Tables<A>>(
             Direction::Reply => Progress::SERVER_GONE,
         };
         connection_count::update_progress(tables, (key, flow), &target, &entry, |_| mark);
+    } else if flags.intersects(Flags::ACK) {
+        entry.set_acknowledgment(segment.acknowledgment);
     }
     if is_stale {
+        // If the server answers the client directly, only the client knows the sequence number that
+        // resets the server.
+        if flags.intersects(Flags::RST) && !target.mode().sees_replies() {
+            return Some(Verdict::for_flow(Reason::ResetRelayed, flow, &target));
+        }
         return Some(reset_verdict(segment, flow, &target, Reason::CutOff));
     }
     let hop = context.return_hop;

@@ -1,6 +1,7 @@
 //! FLOWS and PENDING as [hash tables](crate::base::flow_hash): their buckets, their control data,
 //! and the access of the kernel program and the agent to them.
 
+use core::mem::offset_of;
 use core::ptr::{read_volatile, write_volatile};
 
 use crate::base::atomic::{compare_exchange_u32, compare_exchange_u64};
@@ -22,6 +23,27 @@ pub struct FlowBucket<A, V = Flow<A>> {
     pub state: u32,
     /// The flow, or the half-open flow.
     pub value: V,
+}
+
+/// The stored acknowledgment number of a flow that has none: the flow was opened by an older release
+/// or by the other balancer, and has not had a packet since. A real number that is 0 counts as
+/// unknown, too.
+pub const UNKNOWN_ACKNOWLEDGMENT: u32 = 0;
+
+/// Returns a pointer to the last acknowledgment number of a flow, if its bucket in FLOWS has a spare
+/// word for the number. With IPv6 addresses, the bucket is full, and the number is in FLOW_ACKS_V6,
+/// at the index of the bucket. Larger buckets would not fit the pinned maps of older releases.
+///
+/// # Safety
+/// `flow` points to the value in a [`FlowBucket`].
+#[inline(always)]
+pub const unsafe fn acknowledgment_in_bucket<A>(flow: *mut Flow<A>) -> Option<*mut u32> {
+    let used = offset_of!(FlowBucket<A>, value) + size_of::<Flow<A>>();
+    match used + size_of::<u32>() <= size_of::<FlowBucket<A>>() {
+        // SAFETY: the word after the value is part of the bucket.
+        true => Some(unsafe { flow.add(1) }.cast()),
+        false => None,
+    }
 }
 
 /// The value in a [`FlowBucket`].

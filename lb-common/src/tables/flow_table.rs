@@ -14,6 +14,7 @@ use crate::tables::Inserted;
 use crate::tables::flow::{Flow, FlowKey, HalfOpenFlow, Tick};
 use crate::tables::flow_buckets::{
     BucketPtr, FlowBucket, PROBE_LIMIT, TableControl, TableSettings, TableValue,
+    UNKNOWN_ACKNOWLEDGMENT, acknowledgment_in_bucket,
 };
 use crate::tables::target::Generation;
 use crate::wire::addr::{Address, Ipv4, Ipv6, Mac};
@@ -178,6 +179,20 @@ impl<A: Address, V: TableValue> Buckets for FlowTable<A, V> {
 }
 
 impl<A: Address> FlowTable<A> {
+    /// Returns the last acknowledgment number of the flow under `key`, if it is known. `separate` is
+    /// FLOW_ACKS_V6: see [`acknowledgment_in_bucket`].
+    pub fn acknowledgment(&self, key: &FlowKey<A>, separate: &Mapped<u64>) -> Option<u32> {
+        let index = flow_hash::find(self, A::key_words(key)).checked_sub(1)?;
+        // SAFETY: the bucket and the element exist, and each aligned word is stored at once.
+        let number = unsafe {
+            match acknowledgment_in_bucket(self.bucket(index)?.value()) {
+                Some(word) => word.read_volatile(),
+                None => separate.get(index)?.read_volatile() as u32,
+            }
+        };
+        (number != UNKNOWN_ACKNOWLEDGMENT).then_some(number)
+    }
+
     /// Makes the flow under `key` stale, if it exists: from `now` on, its packets are answered with
     /// a RST. `cause` is [`Generation::EXPIRED`] or [`Generation::OPERATOR_RESET`].
     pub fn reset(&self, key: &FlowKey<A>, cause: Generation, now: Tick) {

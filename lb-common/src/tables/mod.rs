@@ -48,6 +48,10 @@ pub trait FlowEntry<A> {
     fn get(&self) -> Flow<A>;
     /// Stores the time of a packet.
     fn touch(&self, now: Tick);
+    /// Stores the acknowledgment number of a packet: the sequence number that its sender expects
+    /// next. The agent needs it to reset the connection. The policy never reads it.
+    #[inline(always)]
+    fn set_acknowledgment(&self, _: u32) {}
     /// Changes the next hop to the client. The write is not atomic: in the worst case, another CPU
     /// sends one packet to a MAC address with bytes of both the old and the new address.
     fn set_client_hop(&self, hop: Hop);
@@ -194,8 +198,8 @@ pub trait Tables<A: Address>: SharedTables {
     /// [`mark_fin`](crate::policy::connection_count::mark_fin). This is a method so that the kernel
     /// program can call a BPF global function, which the verifier checks only once.
     fn mark_fin(&self, key: &FlowKey<A>) -> bool;
-    /// Adds an entry to FLOWS.
-    fn insert_flow(&self, key: &FlowKey<A>, flow: &Flow<A>) -> Inserted;
+    /// Adds an entry to FLOWS, with its first [acknowledgment number](FlowEntry::set_acknowledgment).
+    fn insert_flow(&self, key: &FlowKey<A>, flow: &Flow<A>, acknowledgment: u32) -> Inserted;
     /// Removes an entry from FLOWS; no-op if it does not exist.
     fn remove_flow(&self, key: &FlowKey<A>);
     /// Returns true if there is another balancer to report connections to.

@@ -136,8 +136,8 @@ impl Tables<Ipv4> for Interrupted<'_> {
     fn mark_fin(&self, key: &FlowKey<Ipv4>) -> bool {
         connection_count::mark_fin(self, key)
     }
-    fn insert_flow(&self, key: &FlowKey<Ipv4>, flow: &Flow<Ipv4>) -> Inserted {
-        self.step().insert_flow(key, flow)
+    fn insert_flow(&self, key: &FlowKey<Ipv4>, flow: &Flow<Ipv4>, number: u32) -> Inserted {
+        self.step().insert_flow(key, flow, number)
     }
     fn remove_flow(&self, key: &FlowKey<Ipv4>) {
         self.step().remove_flow(key);

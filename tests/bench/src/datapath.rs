@@ -96,6 +96,7 @@ impl<A: BenchFamily> DataPath<A> {
         let map = |name: &str| format!("{name}_{}", A::SUFFIX.to_uppercase());
         let mut lb = EbpfLoader::new()
             .map_max_entries(&map("FLOW_LINES"), buckets_for::<Flow<A>>(flows_max))
+            .map_max_entries("FLOW_ACKS_V6", buckets_for::<Flow<A>>(flows_max))
             .map_max_entries(
                 &map("PEND_LINES"),
                 buckets_for::<HalfOpenFlow<A>>(PENDING_MAX),

@@ -298,6 +298,13 @@ fn modes_without_replies(mode: Mode, server: &str) -> Vec<Row> {
             Reason::ResetRelayed,
             direct(),
         ),
+        step(
+            "after a reset by lb, the client's RST also resets the server",
+            open(no_marks).connections_reset(),
+            client(RST),
+            Reason::ResetRelayed,
+            open(Progress::CLIENT_GONE).connections_reset(),
+        ),
         row(
             format!("after a reset of the connections of {server}, the client gets a RST with the right numbers"),
             open(no_marks).connections_reset(),

@@ -24,6 +24,7 @@ const RESIZABLE_MAPS: &[&str] = &[
     "TURNS",
     "FLOW_LINES_V4",
     "FLOW_LINES_V6",
+    "FLOW_ACKS_V6",
     "PEND_LINES_V4",
     "PEND_LINES_V6",
     "SOCKETS_V4",

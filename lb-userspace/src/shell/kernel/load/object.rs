@@ -106,6 +106,7 @@ pub(super) fn load(
     for (name, buckets) in [
         (Ipv4::FLOW_LINES, buckets_for::<Flow<Ipv4>>(flows[0])),
         (Ipv6::FLOW_LINES, buckets_for::<Flow<Ipv6>>(flows[1])),
+        ("FLOW_ACKS_V6", buckets_for::<Flow<Ipv6>>(flows[1])),
         (
             Ipv4::PEND_LINES,
             buckets_for::<HalfOpenFlow<Ipv4>>(pending[0]),
