@@ -443,6 +443,18 @@ pub struct Stats {
     /// Events from the kernel that the agent did not get, because there were too many.
     #[serde(default)]
     pub events_dropped: u64,
+    /// Resets by `lb` that an end did not confirm, since the start of the agent.
+    #[serde(default)]
+    pub unconfirmed_resets: UnconfirmedResets,
+}
+
+/// Ends of connections that `lb` has reset, and has removed without a confirmation.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct UnconfirmedResets {
+    /// Clients, which may still wait for an answer.
+    pub clients: u64,
+    /// Servers, which may still have the session.
+    pub servers: u64,
 }
 
 /// Packets with the same verdict reason.

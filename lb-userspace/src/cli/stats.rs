@@ -8,8 +8,8 @@ use super::table::{Table, per_second, quantity};
 use super::watch::Watch;
 use super::{Connection, Failure, client};
 use crate::api::{
-    ConnectionLogStats, ServiceStats, Stats, TableStats, TargetStats, VerdictStats, path,
-    printable, show_stat,
+    ConnectionLogStats, ServiceStats, Stats, TableStats, TargetStats, UnconfirmedResets,
+    VerdictStats, path, printable, show_stat,
 };
 
 /// The arguments of `lb stats`.
@@ -105,6 +105,7 @@ fn print(stats: &Stats, rates: Option<&Rates<'_>>, out: &mut dyn Write) -> io::R
         table,
         connection_log,
         events_dropped: _,
+        unconfirmed_resets,
     } = stats;
     print_services(services, rates, out)?;
     if !targets.is_empty() {
@@ -114,6 +115,13 @@ fn print(stats: &Stats, rates: Option<&Rates<'_>>, out: &mut dyn Write) -> io::R
     writeln!(out)?;
     print_verdicts(verdicts, rates, out)?;
     print_table_usage(table, out)?;
+    let UnconfirmedResets { clients, servers } = *unconfirmed_resets;
+    if clients > 0 || servers > 0 {
+        writeln!(
+            out,
+            "unconfirmed resets: {clients} of clients, {servers} of servers"
+        )?;
+    }
     print_connection_log(connection_log.as_ref(), out)
 }
 

@@ -360,6 +360,7 @@ pub fn stats() -> Stats {
         },
         connection_log: None,
         events_dropped: 0,
+        unconfirmed_resets: Default::default(),
     }
 }
 

@@ -53,5 +53,8 @@ fn check_resets(spec: &Spec, hook: Hook, family: Family, what: &str) {
     });
     let stats = site.balancer.stats().unwrap();
     assert_eq!(stats.packets("service_full"), 1, "{what}");
-    assert!(stats.packets("cut_off") >= 2, "{what}");
+    assert!(
+        stats.packets("cut_off") + stats.packets("stray_reset") >= 2,
+        "{what}"
+    );
 }

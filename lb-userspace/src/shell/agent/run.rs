@@ -239,7 +239,8 @@ impl Balancer {
             let usage = UsageMonitor::new(Counters::open(&datapath)?, history.clone());
             let sockets = SocketTable::open(&datapath)?;
             let on_sweep = report_sweeps(Arc::clone(&last_sweep), events.clone(), usage, sockets);
-            let resets = FlowResets::start(FlowMaps::open(&mut datapath)?, frame_socket);
+            let table = FlowMaps::open(&mut datapath)?;
+            let resets = FlowResets::start(table, frame_socket, config.peers.is_some());
             let resets = resets.map_err(io_error("start the thread that resets connections"))?;
             let table = FlowMaps::open(&mut datapath)?;
             FlowSweeper::start(table, resets, timeouts, adopted, on_sweep)

@@ -1,5 +1,5 @@
 //! Sends frames directly to a NIC, without the host's network stack: gratuitous ARP, neighbour
-//! advertisements, and the ACKs that connections get before a reset.
+//! advertisements, and the segments that reset connections.
 
 use std::io;
 use std::os::fd::{AsRawFd as _, OwnedFd};

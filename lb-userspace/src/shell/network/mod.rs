@@ -7,4 +7,5 @@ pub mod host_socket;
 pub mod interface;
 pub mod next_hops;
 pub mod resolver;
+pub mod routed_socket;
 pub mod vips;

@@ -259,6 +259,7 @@ impl AgentView {
             table: self.table(),
             connection_log: self.resources.connection_log.stats()?,
             events_dropped: self.events_dropped()?,
+            unconfirmed_resets: self.last_sweep.unconfirmed_resets,
         };
         Ok((stats, counts))
     }

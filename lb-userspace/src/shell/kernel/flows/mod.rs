@@ -6,18 +6,21 @@
 //! which connections have expired (`sweep`), and the kernel program removes them, so that open
 //! connections are counted in one place.
 
-mod ack_probes;
 mod cpu_meter;
 mod list;
 mod old_flows;
 mod orphan_detector;
+mod outbox;
+mod probes;
 mod redirect;
 mod replica_probes;
 mod replication;
+mod reset_pass;
 mod resets;
 mod sweep;
 mod table;
 mod top_clients;
+mod unconfirmed;
 
 use std::collections::BTreeMap;
 use std::io;
@@ -30,6 +33,7 @@ use lb_common::tables::target::TargetId;
 use tokio::sync::oneshot;
 use tracing::{debug, info, warn};
 
+use crate::api::UnconfirmedResets;
 use crate::engine::queue;
 use crate::shell::kernel::worker::Worker;
 use crate::shell::network::next_hops::NeighbourMove;
@@ -73,6 +77,8 @@ pub struct Sweep {
     pub rejects_new: bool,
     /// How long no server has answered a client, although clients try to connect.
     pub unanswered_for: Duration,
+    /// Resets that an end has not confirmed, since the start of the agent.
+    pub unconfirmed_resets: UnconfirmedResets,
     /// The CPU time of the sweep.
     pub cost: Cost,
 }
@@ -202,7 +208,7 @@ impl SweepWorker {
             }
             if Instant::now() >= next_sweep {
                 let mut pause = SWEEP_INTERVAL;
-                match sweep::sweep(&mut self.table, &self.timeouts) {
+                match sweep::sweep(&mut self.table, &self.timeouts, &self.resets.unconfirmed) {
                     Ok((sweep, expired)) => {
                         if !expired.is_empty() {
                             self.resets.reset_expired(expired);

@@ -1,30 +1,31 @@
 //! Finds replicated connections that ended while the other balancer was failing, so that it could
-//! not report their end. Both ends get an ACK with an invalid sequence number, which they have to
-//! answer.
+//! not report their end. Each client gets a challenge, which it has to answer.
 //!
-//! An end that no longer has the connection answers with a RST, so the connection is closed here,
-//! too. If the client still has the connection, its answer removes the `ReplicaMark` from the flow:
-//! from then on, this balancer forwards the connection.
+//! If the client no longer has the connection, it answers with a RST, so the connection is closed
+//! here, too. Otherwise, its answer removes the `ReplicaMark` from the flow: from then on, this
+//! balancer forwards the connection. This answer also reaches the server, which answers with a RST if
+//! it no longer has the connection.
 
 use std::io;
 
 use lb_common::tables::flow::Direction;
 use lb_common::tables::replication::ReplicaMark;
 
-use super::ack_probes::add_probes;
+use super::outbox::{Outbox, Sender};
+use super::probes::add_challenge;
 use super::replication::ConnectionWriter;
 use super::table::{FamilyFlows, Generations};
 use crate::shell::kernel::tables::Family;
-use crate::shell::network::frame_socket::{Frame, FrameSocket};
+use crate::shell::network::frame_socket::FrameSocket;
 
 /// Number of buckets that are read in one step.
 const BUCKETS_PER_STEP: u32 = 512;
-/// Number of ACKs for each end, because one may be lost.
+/// Number of challenges for each client, because one may be lost.
 const ATTEMPTS: usize = 2;
 
-/// Sends the ACKs step by step, and stores how far it has got in the connection tables.
+/// Sends the challenges step by step, and stores how far it has got in the connection tables.
 pub struct ReplicaProbes {
-    socket: FrameSocket,
+    sender: Sender,
     attempt: usize,
     next_bucket: u32,
     is_v6: bool,
@@ -37,14 +38,14 @@ impl ReplicaProbes {
     /// The socket cannot be opened.
     pub fn start() -> io::Result<Self> {
         Ok(Self {
-            socket: FrameSocket::open()?,
+            sender: Sender::new(FrameSocket::open()?)?,
             attempt: 0,
             next_bucket: 0,
             is_v6: false,
         })
     }
 
-    /// Sends ACKs to the ends of the next replicated connections. Returns the number of ACKs, or
+    /// Sends challenges to the clients of the next replicated connections. Returns the number of challenges, or
     /// `None` after the last connection.
     ///
     /// # Errors
@@ -52,10 +53,10 @@ impl ReplicaProbes {
     pub fn step(&mut self, writer: &ConnectionWriter) -> io::Result<Option<usize>> {
         let table = &writer.table;
         let mut generations = Generations::of(&table.generations);
-        let mut frames = Vec::new();
+        let mut outbox = Outbox::default();
         let has_more = match self.is_v6 {
-            false => self.add_next(&table.v4, &mut generations, &mut frames)?,
-            true => self.add_next(&table.v6, &mut generations, &mut frames)?,
+            false => self.add_next(&table.v4, &mut generations, &mut outbox)?,
+            true => self.add_next(&table.v6, &mut generations, &mut outbox)?,
         };
         if has_more {
             self.next_bucket += BUCKETS_PER_STEP;
@@ -67,18 +68,17 @@ impl ReplicaProbes {
         } else {
             return Ok(None);
         }
-        let count = frames.len();
-        // Ignore errors: an ACK that cannot be sent is treated like an ACK that is lost.
-        let _ = self.socket.send(&frames);
-        Ok(Some(count))
+        // Ignore errors: a challenge that cannot be sent is treated like a challenge that is lost.
+        self.sender.send(&outbox);
+        Ok(Some(outbox.len()))
     }
 
-    /// Adds the ACKs for the next buckets of a table. Returns false at the end of the table.
+    /// Adds the challenges for the next buckets of a table. Returns false at the end of the table.
     fn add_next<A: Family>(
         &self,
         flows: &FamilyFlows<A>,
         generations: &mut Generations<'_>,
-        frames: &mut Vec<Frame>,
+        outbox: &mut Outbox,
     ) -> io::Result<bool> {
         let mut entries = Vec::new();
         let has_more = flows.read(self.next_bucket, BUCKETS_PER_STEP, &mut entries);
@@ -86,10 +86,11 @@ impl ReplicaProbes {
         for (key, flow) in &entries {
             if flow.direction() == Direction::Forward
                 && ReplicaMark::of(flow).is_some()
+                && !flow.progress().is_closed()
                 && !generations.is_stale(flow)?
             {
                 let target = targets.get(flow.target())?;
-                add_probes(flows, (key, flow), target, self.attempt, frames)?;
+                add_challenge(flows, (key, flow), target, self.attempt, outbox)?;
             }
         }
         Ok(has_more)

@@ -1,14 +1,14 @@
 //! Resets the connections of a target, for example after a change of the leader, and connections
-//! that were idle for too long. `ack_probes` makes both ends of each connection send a segment, and
-//! the kernel program answers with a RST.
+//! that were idle for too long. This module schedules the attempts; `probes` has their segments.
 //!
 //! This work runs in its own thread, so that clients of a dead leader do not have to wait until a
 //! sweep or a list of a million connections is finished. They do not wait for the resets of other
 //! targets, either: the connections of a former leader come first, and a pass through the
-//! connection table that has sent many ACKs yields to a pass that has sent fewer.
+//! connection table that has sent many segments yields to a pass that has sent fewer.
 
 use std::collections::BTreeMap;
 use std::io;
+use std::sync::Arc;
 use std::sync::mpsc::{Receiver, RecvTimeoutError};
 use std::time::{Duration, Instant};
 
@@ -17,13 +17,15 @@ use lb_common::tables::target::TargetId;
 use lb_common::wire::addr::{Ipv4, Ipv6};
 use tracing::{debug, warn};
 
-use super::ack_probes::{ResetPass, Task, probes_for};
+use super::outbox::{Outbox, Sender};
+use super::reset_pass::{ResetPass, Task, add_single_resets};
 use super::table::FlowMaps;
+use super::unconfirmed::UnconfirmedCounter;
 use crate::shell::kernel::worker::Worker;
-use crate::shell::network::frame_socket::{Frame, FrameSocket, is_nic_missing};
+use crate::shell::network::frame_socket::FrameSocket;
 
 /// The times of the attempts to reset a connection, counted from the request. The last entry is the
-/// time when the connection is removed. Each reset is attempted several times, because an ACK may
+/// time when the connection is removed. Each reset is attempted several times, because a segment may
 /// be lost or not answered.
 const SCHEDULE: [Duration; 5] = [
     Duration::ZERO,
@@ -41,13 +43,13 @@ const ATTEMPTS_MIN: usize = 2;
 /// (tcp_invalid_ratelimit).
 const PAUSE_MIN: Duration = Duration::from_millis(700);
 
-/// Pause before an attempt is repeated because some ACKs could not be sent.
+/// Pause before an attempt is repeated because some segments could not be sent.
 const UNSENT_PAUSE: Duration = Duration::from_secs(1);
-/// How long an attempt is repeated if some of its ACKs cannot be sent.
+/// How long an attempt is repeated if some of its segments cannot be sent.
 const UNSENT_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// After sending this many ACKs, a pass yields to other passes that have sent fewer.
-const ACKS_PER_TURN: usize = 1 << 12;
+/// After sending this many segments, a pass yields to other passes that have sent fewer.
+const SEGMENTS_PER_TURN: usize = 1 << 12;
 
 /// Number of expired connections that are reset in one step.
 const EXPIRED_STEP: usize = 256;
@@ -84,38 +86,49 @@ enum Request {
 
 /// Controls the thread that resets connections. The thread ends when this is dropped.
 #[derive(Debug)]
-pub struct FlowResets(Worker<Request>);
+pub struct FlowResets {
+    worker: Worker<Request>,
+    pub(super) unconfirmed: Arc<UnconfirmedCounter>,
+}
 
 impl FlowResets {
-    /// Starts the thread, which reads `table` and sends frames through `socket`.
+    /// Starts the thread, which reads `table` and sends frames through `socket`. `has_peer` is true
+    /// if this balancer is part of a pair.
     ///
     /// # Errors
-    /// The thread cannot be started.
-    pub fn start(table: FlowMaps, socket: FrameSocket) -> io::Result<Self> {
-        Worker::start("resets", move |receiver| {
+    /// A socket cannot be opened, or the thread cannot be started.
+    pub fn start(table: FlowMaps, socket: FrameSocket, has_peer: bool) -> io::Result<Self> {
+        let sender = Sender::new(socket)?;
+        let unconfirmed = Arc::new(UnconfirmedCounter::default());
+        let counter = Arc::clone(&unconfirmed);
+        let worker = Worker::start("resets", move |receiver| {
             let worker = ResetWorker {
                 table: &table,
-                socket,
+                sender,
+                has_peer,
+                unconfirmed: &counter,
                 waiting: BTreeMap::new(),
                 next_due: BTreeMap::new(),
                 passes: Vec::new(),
                 expired: ExpiredConnections::default(),
-                expired_lists: 0,
             };
             worker.run(&receiver);
+        })?;
+        Ok(Self {
+            worker,
+            unconfirmed,
         })
-        .map(Self)
     }
 
     /// Resets all stale connections of `targets`, and then removes them.
     pub fn reset(&self, urgency: Urgency, targets: Vec<TargetId>) {
-        self.0.send(Request::Targets(urgency, targets));
+        self.worker.send(Request::Targets(urgency, targets));
     }
 
     /// Resets connections that have expired. The caller must pass the connections again after each
     /// sweep, until it has removed them.
     pub(super) fn reset_expired(&self, connections: ExpiredConnections) {
-        self.0.send(Request::Expired(connections));
+        self.worker.send(Request::Expired(connections));
     }
 }
 
@@ -178,13 +191,15 @@ struct Pass<'a> {
 impl Pass<'_> {
     /// Returns a sort key: the pass with the lowest key takes the next step.
     const fn rank(&self) -> (Urgency, usize) {
-        (self.urgency, self.sent / ACKS_PER_TURN)
+        (self.urgency, self.sent / SEGMENTS_PER_TURN)
     }
 }
 
 struct ResetWorker<'a> {
     table: &'a FlowMaps,
-    socket: FrameSocket,
+    sender: Sender,
+    has_peer: bool,
+    unconfirmed: &'a UnconfirmedCounter,
     /// Targets that wait for their next pass.
     waiting: BTreeMap<TargetId, TargetReset>,
     /// The earliest due time in `waiting` for each urgency. It is cached so that the thousands of
@@ -192,9 +207,6 @@ struct ResetWorker<'a> {
     next_due: BTreeMap<Urgency, Instant>,
     passes: Vec<Pass<'a>>,
     expired: ExpiredConnections,
-    /// Number of lists of expired connections that were received. It serves as the attempt number,
-    /// so that the ACKs for each list have a different sequence number.
-    expired_lists: usize,
 }
 
 impl ResetWorker<'_> {
@@ -202,10 +214,7 @@ impl ResetWorker<'_> {
         loop {
             match receiver.recv_timeout(self.time_to_next_step()) {
                 Ok(Request::Targets(urgency, targets)) => self.add(urgency, &targets),
-                Ok(Request::Expired(connections)) => {
-                    self.expired = connections;
-                    self.expired_lists += 1;
-                }
+                Ok(Request::Expired(connections)) => self.expired = connections,
                 Err(RecvTimeoutError::Disconnected) => return,
                 Err(RecvTimeoutError::Timeout) => {
                     self.start_due_pass();
@@ -271,7 +280,7 @@ impl ResetWorker<'_> {
             urgency,
             tasks: tasks.collect(),
             targets,
-            position: ResetPass::new(self.table),
+            position: ResetPass::new(self.table, self.has_peer, self.unconfirmed),
             sent: 0,
             all_sent: true,
         });
@@ -285,16 +294,16 @@ impl ResetWorker<'_> {
         };
         let pass = &mut self.passes[index];
         let result = pass.position.step(&pass.tasks);
-        if let Ok(Some(frames)) = &result {
-            pass.sent += frames.len();
-            pass.all_sent &= send(&self.socket, frames);
+        if let Ok(Some(outbox)) = &result {
+            pass.sent += outbox.len();
+            pass.all_sent &= self.sender.send(outbox);
             return Ok(());
         }
         let pass = self.passes.swap_remove(index);
         debug!(
             targets = pass.targets.len(),
             frames = pass.sent,
-            "sent ACKs to reset connections"
+            "sent segments to reset connections"
         );
         let (all_sent, now) = (pass.all_sent && result.is_ok(), Instant::now());
         let targets = pass.targets.into_iter();
@@ -309,29 +318,12 @@ impl ResetWorker<'_> {
         let ExpiredConnections { v4, v6 } = &mut self.expired;
         let v4 = v4.split_off(v4.len().saturating_sub(EXPIRED_STEP));
         let v6 = v6.split_off(v6.len().saturating_sub(EXPIRED_STEP));
-        // If an ACK cannot be sent, its connection is tried again with the next list.
-        send(
-            &self.socket,
-            &probes_for(&self.table.v4, &v4, self.expired_lists)?,
-        );
-        send(
-            &self.socket,
-            &probes_for(&self.table.v6, &v6, self.expired_lists)?,
-        );
+        let mut outbox = Outbox::default();
+        add_single_resets(&self.table.v4, &v4, self.has_peer, &mut outbox)?;
+        add_single_resets(&self.table.v6, &v6, self.has_peer, &mut outbox)?;
+        // If a segment cannot be sent, its connection is tried again with the next list.
+        self.sender.send(&outbox);
         Ok(())
-    }
-}
-
-/// Sends `frames`. Returns false if some of them could not be sent and it is worth trying again.
-fn send(socket: &FrameSocket, frames: &[Frame]) -> bool {
-    match socket.send(frames) {
-        Ok(()) => true,
-        Err((unsent, error)) => {
-            debug!(unsent, %error, "cannot send ACKs to reset connections");
-            // Another attempt cannot succeed if the NIC is missing: a recreated NIC has another
-            // index.
-            is_nic_missing(&error)
-        }
     }
 }
 

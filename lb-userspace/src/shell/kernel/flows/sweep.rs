@@ -14,10 +14,11 @@ use lb_common::tables::timeouts::CloseKind;
 use lb_common::wire::addr::Address;
 
 use super::Sweep;
-use super::ack_probes::is_reset;
 use super::cpu_meter::CpuMeter;
+use super::probes::is_confirmed;
 use super::resets::ExpiredConnections;
 use super::table::{FamilyFlows, FlowMaps, Generations, SLICE};
+use super::unconfirmed::UnconfirmedCounter;
 use crate::config::{OnIdle, Service, Timeouts};
 use crate::shell::kernel::clock;
 use crate::shell::kernel::tables::Family;
@@ -67,13 +68,26 @@ impl FlowTimeouts {
 pub(super) fn sweep(
     table: &mut FlowMaps,
     timeouts: &FlowTimeouts,
+    unconfirmed: &UnconfirmedCounter,
 ) -> io::Result<(Sweep, ExpiredConnections)> {
     clock::set_packet_clock(&table.clock.as_fd())?;
     let mut generations = Generations::of(&table.generations);
     let mut sweep = Sweep::default();
     let mut meter = CpuMeter::start();
-    let (v4, expired_v4) = sweep_family(&mut table.v4, timeouts, &mut generations, &mut meter)?;
-    let (v6, expired_v6) = sweep_family(&mut table.v6, timeouts, &mut generations, &mut meter)?;
+    let (v4, expired_v4) = sweep_family(
+        &mut table.v4,
+        timeouts,
+        unconfirmed,
+        &mut generations,
+        &mut meter,
+    )?;
+    let (v6, expired_v6) = sweep_family(
+        &mut table.v6,
+        timeouts,
+        unconfirmed,
+        &mut generations,
+        &mut meter,
+    )?;
     let v4_percent = percent(v4.sweep.flows, table.v4.capacity);
     let v6_percent = percent(v6.sweep.flows, table.v6.capacity);
     v4.add_to(&mut sweep);
@@ -85,6 +99,7 @@ pub(super) fn sweep(
     let open_max = table.v4.capacity.max(table.v6.capacity) / 2;
     let open_percent = percent(open, open_max);
     sweep.used_percent = v4_percent.max(v6_percent).max(open_percent);
+    sweep.unconfirmed_resets = unconfirmed.get();
     sweep.cost = meter.finish();
     let to_reset = ExpiredConnections {
         v4: expired_v4,
@@ -101,6 +116,7 @@ fn percent(used: u64, capacity: u64) -> u64 {
 fn sweep_family<A: Family>(
     flows: &mut FamilyFlows<A>,
     timeouts: &FlowTimeouts,
+    unconfirmed: &UnconfirmedCounter,
     generations: &mut Generations<'_>,
     meter: &mut CpuMeter,
 ) -> io::Result<(SweepCounts, Vec<FlowKey<A>>)> {
@@ -123,7 +139,7 @@ fn sweep_family<A: Family>(
             let target = targets.get(flow.target())?;
             let (timeout, on_idle) = if !is_expired {
                 timeouts.timeout(target.service, flow.progress())
-            } else if is_reset(flow.progress(), target.mode()) {
+            } else if is_confirmed(flow.progress(), target.mode()) {
                 (Duration::ZERO, OnIdle::Remove)
             } else {
                 (STALE_TIMEOUT, OnIdle::Remove)
@@ -143,8 +159,10 @@ fn sweep_family<A: Family>(
                 key: *key,
                 idle_since,
             };
-            // Without a reply flow, the ends cannot be reset.
-            if on_idle == OnIdle::Reset && target.mode().sees_replies() {
+            if is_expired {
+                unconfirmed.count(flow, target.mode());
+            }
+            if on_idle == OnIdle::Reset {
                 idle.push((candidate, flow.pair_key(key, target)));
             } else {
                 expired.push(candidate);

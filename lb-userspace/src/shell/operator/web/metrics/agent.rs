@@ -46,6 +46,13 @@ pub(super) fn write_agent(response: &mut Response, status: &Status, stats: &Stat
         "Events from the kernel that the agent did not get, because there were too many. Counters are not affected.",
         |()| integer(stats.events_dropped),
     );
+    let resets = stats.unconfirmed_resets;
+    let ends = [(["client"], resets.clients), (["server"], resets.servers)];
+    response.group(&["end"], ends).counter(
+        "lb_unconfirmed_resets_total",
+        "Connections that lb has reset, and has removed although this end did not confirm the reset.",
+        |&count| integer(count),
+    );
 }
 
 /// Writes the metrics of the replication to the other balancer, if there is one.
