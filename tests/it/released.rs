@@ -35,6 +35,12 @@ fn an_upgrade_from_4ad3d37_loses_no_connection_and_refuses_none() {
     upgrade_from("4ad3d37");
 }
 
+/// The flows of this release have no acknowledgment numbers.
+#[test]
+fn an_upgrade_from_27bc59c4_loses_no_connection_and_refuses_none() {
+    upgrade_from("27bc59c4");
+}
+
 fn upgrade_from(commit: &str) {
     privileged!();
     let Some(released) = program(commit) else {

@@ -12,7 +12,7 @@ use crate::workspace::Workspace;
 
 /// Commits to upgrade from. Each of them has a different format of the pinned maps. The list is
 /// repeated in `tests/it/released.rs`.
-const COMMITS_TO_UPGRADE_FROM: [&str; 2] = ["e8e67a2", "4ad3d37"];
+const COMMITS_TO_UPGRADE_FROM: [&str; 3] = ["e8e67a2", "4ad3d37", "27bc59c4"];
 
 /// Builds the missing versions. If a build fails, prints the reason; the test then reports that
 /// this version is missing.
