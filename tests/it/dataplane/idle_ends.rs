@@ -1,0 +1,144 @@
+//! Tests that a reset reaches both ends of an idle connection through their stateful firewalls, in
+//! all modes.
+
+use std::io::{self, Read as _, Write as _};
+use std::net::{SocketAddr, TcpStream};
+use std::sync::mpsc;
+
+use lb_tests::balancer::{Balancer, Configuration, Hook, ServerEntry};
+use lb_tests::cluster::API_PORT;
+use lb_tests::fake::{FakeNode, ReportedRole, Server, echo};
+use lb_tests::lab::address::Family;
+use lb_tests::lab::{Lab, Namespace, ip};
+use lb_tests::privileged;
+use lb_tests::wait::wait_until;
+use serde_json::{Value, json};
+
+use super::{WAIT_TIMEOUT, strict_lab};
+
+/// The command that resets all connections of the server.
+const MAINTENANCE: [&str; 4] = ["set", "kv/n1", "state", "maint"];
+
+#[test]
+fn both_idle_ends_are_reset_in_nat_mode() {
+    check_mode("nat");
+}
+
+#[test]
+fn both_idle_ends_are_reset_in_local_mode() {
+    check_mode("local");
+}
+
+#[test]
+fn both_idle_ends_are_reset_in_dsr_mode() {
+    check_mode("dsr");
+}
+
+#[test]
+fn both_idle_ends_are_reset_in_ipip_mode() {
+    check_mode("ipip");
+}
+
+fn check_mode(mode: &str) {
+    privileged!();
+    for family in Family::BOTH {
+        let lab = strict_lab(Hook::Tc);
+        let _program = (mode == "ipip").then(|| lab.attach_decapsulation(1).unwrap());
+        let service = EchoService::start(&lab, family, mode);
+        // The agent resets single connections and all connections of a server in different ways.
+        let address = family.client(1).to_string();
+        for command in [&["reset", &address][..], &MAINTENANCE] {
+            let what = format!("{family:?} {command:?}");
+            let mut client = connect(lab.client(), family);
+            service.balancer.lb(command).unwrap();
+            let error = client.read(&mut [0]).unwrap_err();
+            assert_eq!(error.kind(), io::ErrorKind::ConnectionReset, "{what}");
+            let error = service.errors.recv_timeout(WAIT_TIMEOUT);
+            assert_eq!(error, Ok(io::ErrorKind::ConnectionReset), "{what}");
+            service.wait_until_removed();
+        }
+        assert_eq!(service.unconfirmed(), json!({ "clients": 0, "servers": 0 }));
+    }
+}
+
+#[test]
+fn a_client_that_does_not_confirm_its_reset_is_counted() {
+    privileged!();
+    let lab = strict_lab(Hook::Tc);
+    let service = EchoService::start(&lab, Family::V4, "nat");
+    let _client = connect(lab.client(), Family::V4);
+    ip::batch(lab.client().name(), &["link set eth0 down".into()]).unwrap();
+    service.balancer.lb(&MAINTENANCE).unwrap();
+    service.wait_until_removed();
+    let expected = json!({ "clients": 1, "servers": 0 });
+    let is_counted = wait_until(WAIT_TIMEOUT, || service.unconfirmed() == expected);
+    assert!(is_counted, "{}", service.unconfirmed());
+}
+
+/// Opens a connection, and sends more data than fits into a window. So the numbers of the handshake
+/// are no longer valid.
+fn connect(client: &Namespace, family: Family) -> TcpStream {
+    let stream = client.enter(|| TcpStream::connect_timeout(&family.read(), WAIT_TIMEOUT));
+    let mut stream = stream.unwrap();
+    stream.set_read_timeout(Some(WAIT_TIMEOUT)).unwrap();
+    let mut data = [0; 1 << 14];
+    for _ in 0..64 {
+        stream.write_all(&data).unwrap();
+        stream.read_exact(&mut data).unwrap();
+    }
+    stream
+}
+
+/// `lb` with one echo server.
+struct EchoService {
+    balancer: Balancer,
+    /// The errors of the server's connections that have had data.
+    errors: mpsc::Receiver<io::ErrorKind>,
+    _servers: (FakeNode, Option<Server>),
+}
+
+impl EchoService {
+    fn start(lab: &Lab, family: Family, mode: &str) -> Self {
+        let (sender, errors) = mpsc::channel();
+        let serve = move |stream: TcpStream| {
+            // Health checks send no data.
+            if stream.peek(&mut [0])? > 0
+                && let Err(error) = echo(stream)
+            {
+                let _ = sender.send(error.kind());
+            }
+            Ok(())
+        };
+        let (host, address) = match mode {
+            "local" => (lab.balancer(), family.balancer()),
+            _ => (lab.node(1), lab.node_address(family, 1)),
+        };
+        let on_vip = matches!(mode, "dsr" | "ipip").then(|| {
+            lab.add_vips_to_loopback(1).unwrap();
+            Server::start(host, family.read(), serve.clone()).unwrap()
+        });
+        let node = FakeNode::start_with_api(host, 1, address, ReportedRole::leader(1), serve);
+        let mut configuration = Configuration::for_family(lab, family);
+        configuration.hook = Hook::Tc;
+        configuration.check = r#"interval = "250ms", timeout = "2s", rise = 1, fall = 10"#.into();
+        configuration.servers = vec![ServerEntry::new("n1", SocketAddr::new(address, API_PORT))];
+        configuration.read_route = "any";
+        configuration.read_service = format!("mode = \"{mode}\"");
+        let mut balancer = Balancer::start(lab, &configuration).unwrap();
+        balancer.wait_until_serving(WAIT_TIMEOUT).unwrap();
+        Self {
+            balancer,
+            errors,
+            _servers: (node.unwrap(), on_vip),
+        }
+    }
+
+    fn wait_until_removed(&self) {
+        let is_empty = || self.balancer.flows().unwrap().total == 0;
+        assert!(wait_until(WAIT_TIMEOUT, is_empty));
+    }
+
+    fn unconfirmed(&self) -> Value {
+        self.balancer.query::<Value>("stats").unwrap()["unconfirmed_resets"].take()
+    }
+}
