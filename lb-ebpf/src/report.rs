@@ -1,21 +1,20 @@
 //! Counts verdicts, and sends events to the agent.
 
-use aya_ebpf::EbpfContext;
+mod queue;
+
 use lb_common::policy::steer::PacketContext;
 use lb_common::tables::counters::{Traffic, service_verdict_index, target_traffic_index};
 use lb_common::tables::event::{Event, Urgency};
 use lb_common::tables::flow::{Direction, FlowKey};
-use lb_common::tables::layout::bytes_of;
-use lb_common::tables::queue::QueuedFrame;
 use lb_common::tables::verdict::{PacketAction, Reason, Verdict};
 use lb_common::wire::addr::{Address, Ipv6};
 use lb_common::wire::eth::EthernetHeader;
 
 use crate::maps::{
-    BUDGETS, EVENTS, QUEUED, SERVICE_VERDICTS, TARGET_COUNTERS, TARGET_RESETS, TARGET_TRAFFIC,
-    VERDICTS,
+    BUDGETS, EVENTS, SERVICE_VERDICTS, TARGET_COUNTERS, TARGET_RESETS, TARGET_TRAFFIC, VERDICTS,
 };
 use crate::{admission, kernel};
+pub use queue::send_queued_frame;
 
 /// Counts a verdict on a frame of `length` bytes. Only bytes from the IP header on are counted.
 #[inline(always)]
@@ -139,17 +138,6 @@ fn spend_budget(urgency: Urgency) -> Option<()> {
     let budget = unsafe { &mut *BUDGETS.get_ptr_mut(urgency as u32)? };
     *budget = budget.spend(urgency, kernel::now())?;
     Some(())
-}
-
-/// Sends the frame in `context` to the agent's queue. The frame is lost if it is too long, the
-/// buffer is full or the budget is used up. The agent then gets the client's next packet instead.
-#[inline(always)]
-pub fn send_queued_frame<C: EbpfContext>(context: &C, frame: &QueuedFrame) {
-    if frame.length > QueuedFrame::LENGTH_MAX as u32 || spend_budget(Urgency::Queued).is_none() {
-        return;
-    }
-    // The helper appends the first `length` bytes of the frame.
-    QUEUED.output(context, bytes_of(frame), frame.length);
 }
 
 /// Returns the addresses and ports with which the packet or its answer leaves, as IPv6.

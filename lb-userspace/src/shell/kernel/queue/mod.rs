@@ -16,7 +16,7 @@ use std::pin::pin;
 use std::thread;
 use std::time::{Duration, Instant};
 
-use aya::maps::{Array, MapData, PerfEventArray};
+use aya::maps::{Array, MapData, RingBuf};
 use lb_common::tables::queue::WaitingUntil;
 use lb_common::tables::timeouts::Timeouts;
 use tokio::sync::watch;
@@ -31,7 +31,7 @@ use crate::shell::kernel::load::{Datapath, OpenError, PinnedMaps};
 use crate::shell::kernel::tables::kernel_timeouts;
 use crate::shell::process::open_files::explain_exhaustion;
 use admission::AdmissionProgram;
-use packet_buffers::PacketBuffers;
+use packet_buffers::PacketBuffer;
 pub use reader::QueueReader;
 
 /// Controls the thread, which ends when this is dropped.
@@ -49,7 +49,7 @@ const RESTART_PAUSE: Duration = Duration::from_secs(1);
 
 /// The maps through which the kernel program and the queue thread communicate.
 pub struct QueueMaps {
-    queued: PerfEventArray<MapData>,
+    queued: RingBuf<MapData>,
     waiting: Array<MapData, WaitingUntil>,
 }
 
@@ -60,7 +60,7 @@ impl QueueMaps {
     /// A map does not exist or has another type.
     pub fn take(datapath: &mut Datapath) -> Result<Self, OpenError> {
         Ok(Self {
-            queued: datapath.take_typed_map("QUEUED")?,
+            queued: datapath.take_typed_map("QUEUED_FRAMES")?,
             waiting: datapath.take_typed_map("WAITING")?,
         })
     }
@@ -117,8 +117,16 @@ impl ConnectionQueue {
         config: &Config,
         report: impl Fn(&Notice) + Send + 'static,
     ) -> io::Result<Self> {
+        let runtime = tokio::runtime::Builder::new_current_thread()
+            .enable_all()
+            .build()?;
+        let buffer = {
+            let _runtime = runtime.enter();
+            PacketBuffer::open(maps.queued)?
+        };
         let worker = QueueWorker {
-            maps,
+            buffer,
+            waiting: maps.waiting,
             tables,
             flows,
             queues: Queues::default(),
@@ -127,9 +135,6 @@ impl ConnectionQueue {
         };
         let reader = worker.reader.clone();
         let (settings, settings_receiver) = watch::channel(QueueSettings::of(config));
-        let runtime = tokio::runtime::Builder::new_current_thread()
-            .enable_all()
-            .build()?;
         let thread = thread::Builder::new().name("queue".to_owned());
         thread.spawn(move || runtime.block_on(worker.run(settings_receiver)))?;
         Ok(Self { settings, reader })
@@ -152,7 +157,8 @@ impl ConnectionQueue {
 }
 
 struct QueueWorker {
-    maps: QueueMaps,
+    buffer: PacketBuffer,
+    waiting: Array<MapData, WaitingUntil>,
     tables: PinnedMaps,
     flows: FlowMaps,
     queues: Queues,
@@ -161,10 +167,10 @@ struct QueueWorker {
 }
 
 impl QueueWorker {
-    /// Runs until the sender of the settings is dropped. After an error, starts again with new
-    /// buffers and a new program, but keeps the waiting connections.
+    /// Runs until the sender of the settings is dropped. After an error, starts again with a new
+    /// program, but keeps the waiting connections.
     async fn run(mut self, mut settings: watch::Receiver<QueueSettings>) {
-        // As long as no service has a queue, the buffers and the program would only waste memory.
+        // As long as no service has a queue, the program would only waste memory.
         let has_queue = |settings: &QueueSettings| !settings.limits.is_empty();
         let mut logged_error = String::new();
         // Connections may still wait in a queue that was removed.
@@ -186,8 +192,7 @@ impl QueueWorker {
 
     /// Serves the queues until the sender of the settings is dropped.
     async fn serve(&mut self, settings: &mut watch::Receiver<QueueSettings>) -> anyhow::Result<()> {
-        let mut buffers = PacketBuffers::open(&mut self.maps.queued)?;
-        let waiting = &mut self.maps.waiting;
+        let waiting = &mut self.waiting;
         let mut admission =
             AdmissionProgram::load(&self.tables, &self.flows, waiting, &self.reader)?;
         self.reader.clear_error();
@@ -206,12 +211,12 @@ impl QueueWorker {
                     self.queues.set_limits(&settings.limits);
                     admission.configure(settings.timeouts, settings.logs_connections)?;
                 }
-                index = buffers.wait() => {
+                packets = self.buffer.read() => {
                     let now = Instant::now();
-                    buffers.read(index?, |packet| {
+                    for packet in packets? {
                         admission.release(packet.connection);
                         self.queues.add(now, packet, &mut admission);
-                    });
+                    }
                 }
                 () = &mut next_round, if is_waiting => {
                     let round_start = Instant::now();

@@ -3,11 +3,7 @@
 use std::io;
 use std::net::{IpAddr, SocketAddr};
 
-use anyhow::Context as _;
-use aya::maps::perf::{PerfEvent, PerfEventArrayBuffer};
-use aya::maps::{MapData, PerfEventArray};
-use aya::util::online_cpus;
-use futures_util::future::select_all;
+use aya::maps::{MapData, RingBuf};
 use lb_common::packet::emit::ack_probe;
 use lb_common::tables::layout::{bytes_of, read_from};
 use lb_common::tables::queue::QueuedFrame;
@@ -20,53 +16,36 @@ use tokio::io::unix::AsyncFd;
 use crate::engine::queue::{Connection, WaitingPacket};
 use crate::shell::kernel::tables::canonical_socket_address;
 
-/// Size of the buffer of a CPU in pages: room for about 2500 packets.
-const PAGES: usize = 64;
+/// Maximum number of packets that are read at once, so that a flood does not delay the rounds.
+const BATCH_MAX: usize = 256;
 
 /// Offset of a VLAN tag in a frame: it follows the two Ethernet addresses.
 const VLAN_OFFSET: usize = 12;
 
-/// One buffer for each CPU.
-pub(super) struct PacketBuffers(Vec<AsyncFd<PerfEventArrayBuffer<MapData>>>);
+/// The ring buffer with the packets.
+pub(super) struct PacketBuffer(AsyncFd<RingBuf<MapData>>);
 
-impl PacketBuffers {
-    /// Creates the buffers. From now on, the kernel program writes to them.
-    pub(super) fn open(map: &mut PerfEventArray<MapData>) -> anyhow::Result<Self> {
-        let cpus = online_cpus().map_err(|(path, error)| {
-            anyhow::Error::new(error).context(format!("cannot read {path}"))
-        })?;
-        let buffers = cpus.into_iter().map(|cpu| {
-            let buffer = map.open(cpu, Some(PAGES));
-            let buffer = buffer.context("cannot create a buffer for waiting connections")?;
-            // SAFETY: the buffer owns its file descriptor, always returns the same one, and lives
-            // as long as the `AsyncFd`.
-            let buffer = unsafe { AsyncFd::register_with_interest(buffer, Interest::READABLE) };
-            buffer.map_err(|error| anyhow::Error::new(error.into_parts().1))
-        });
-        Ok(Self(buffers.collect::<anyhow::Result<_>>()?))
+impl PacketBuffer {
+    /// Registers the ring buffer with the current runtime.
+    pub(super) fn open(ring: RingBuf<MapData>) -> io::Result<Self> {
+        // SAFETY: the ring buffer owns its file descriptor, always returns the same one, and lives
+        // as long as the `AsyncFd`.
+        let ring = unsafe { AsyncFd::register_with_interest(ring, Interest::READABLE) };
+        Ok(Self(ring.map_err(|error| error.into_parts().1)?))
     }
 
-    /// Waits until a buffer has packets. Returns its index.
-    pub(super) async fn wait(&self) -> io::Result<usize> {
-        let readable = self.0.iter().map(|buffer| Box::pin(buffer.readable()));
-        let (ready, index, _) = select_all(readable).await;
-        ready?.clear_ready();
-        Ok(index)
-    }
-
-    /// Reads all packets in the buffer with this index.
-    pub(super) fn read(&mut self, index: usize, mut add: impl FnMut(WaitingPacket)) {
-        let Some(buffer) = self.0.get_mut(index) else {
-            return;
-        };
-        buffer.get_mut().for_each(|event| {
-            // If packets were lost, their clients send them again.
-            if let PerfEvent::Sample { head, tail } = event
-                && let Some(packet) = parse(&[head, tail].concat())
-            {
-                add(packet);
-            }
-        });
+    /// Waits for packets, and returns them.
+    pub(super) async fn read(&mut self) -> io::Result<Vec<WaitingPacket>> {
+        let mut ready = self.0.readable_mut().await?;
+        let mut packets = Vec::new();
+        for _ in 0..BATCH_MAX {
+            let Some(entry) = ready.get_inner_mut().next().map(|entry| parse(&entry)) else {
+                ready.clear_ready();
+                break;
+            };
+            packets.extend(entry);
+        }
+        Ok(packets)
     }
 }
 
