@@ -18,15 +18,19 @@ use lb_toolchain::{
 use crate::step::{run as run_command, step};
 
 /// Programs that the lab uses, and their Debian packages.
-const TOOLS: [(&str, &str); 3] = [("ip", "iproute2"), ("ethtool", "ethtool"), ("curl", "curl")];
+const TOOLS: [(&str, &str); 4] = [
+    ("ip", "iproute2"),
+    ("ethtool", "ethtool"),
+    ("nft", "nftables"),
+    ("curl", "curl"),
+];
 /// libFuzzer is written in C++.
 const CPP_COMPILER: (&str, &str) = ("c++", "g++");
 /// Load generators and other load balancers for the benchmarks. nginx's stream module is not a
 /// program, see [`STREAM_MODULE`].
-pub const BENCHMARK_PROGRAMS: [(&str, &str); 7] = [
+pub const BENCHMARK_PROGRAMS: [(&str, &str); 6] = [
     ("haproxy", "haproxy"),
     ("nginx", "nginx"),
-    ("nft", "nftables"),
     ("wrk", "wrk"),
     ("iperf3", "iperf3"),
     ("etcd", "etcd-server"),

@@ -3,26 +3,18 @@
 
 use std::collections::BTreeMap;
 use std::fs;
-use std::os::unix::fs::{PermissionsExt as _, chown};
+use std::os::unix::fs::PermissionsExt as _;
 use std::os::unix::net::UnixDatagram;
 use std::path::PathBuf;
 use std::process::{Command, Output};
 
+use lb_tests::balancer::Hook;
+use lb_tests::balancer::unit::{USER, settings};
 use lb_tests::lab::address;
 use lb_tests::traffic::steady_load::SteadyLoad;
 use lb_tests::{binaries, privileged};
 
-use crate::connections::{Site, WAIT_TIMEOUT};
-
-const UNIT: &str = include_str!("../../../lb-userspace/package/lb.service");
-/// The UID and GID that replace the unit's user `lb`, which may not exist on this machine.
-const USER: u32 = 61_987;
-
-/// Returns the values of `key` in the unit file.
-fn settings(key: &str) -> impl Iterator<Item = &'static str> {
-    let values = UNIT.lines().filter_map(move |line| line.strip_prefix(key));
-    values.filter_map(|value| value.strip_prefix('='))
-}
+use crate::connections::{Site, WAIT_TIMEOUT, spec_for};
 
 /// Starts and stops agents in the same way as systemd.
 struct Service {
@@ -35,34 +27,20 @@ impl Service {
     /// Prepares `site` to start agents with the unit's user and capabilities. The site's first
     /// agent, which ran as root, must have stopped.
     fn new(mut site: Site) -> Self {
-        let run = site.lab.run_directory().to_owned();
-        chown(&run, Some(USER), Some(USER)).unwrap();
-        let socket = run.join("notify");
+        let socket = site.lab.run_directory().join("notify");
         let notices = UnixDatagram::bind(&socket).unwrap();
         notices.set_read_timeout(Some(WAIT_TIMEOUT)).unwrap();
         fs::set_permissions(&socket, fs::Permissions::from_mode(0o777)).unwrap();
-        // The user must be able to read the binary.
-        let program = run.join("lb");
-        fs::copy(binaries::find("lb").unwrap(), &program).unwrap();
 
-        let capabilities = settings("AmbientCapabilities").next().unwrap();
-        let additions = capabilities
-            .split(' ')
-            .map(|capability| capability.replace("CAP_", ",+"));
-        let capability_set = format!("-all{}", additions.collect::<String>().to_lowercase());
+        let balancer = &mut site.balancer;
+        balancer.run_restricted();
+        balancer.set_variable("NOTIFY_SOCKET", socket.to_str().unwrap());
+        balancer.set_variable("WATCHDOG_USEC", "1000000");
         let exec_start = settings("ExecStart").next().unwrap();
         let arguments = exec_start.strip_prefix("/usr/bin/lb run").unwrap();
-        let script = format!(
-            "#!/bin/sh\nexport NOTIFY_SOCKET='{}' WATCHDOG_USEC=1000000\n\
-             exec setpriv --reuid={USER} --regid={USER} --clear-groups --no-new-privs \
-             --inh-caps={capability_set} --ambient-caps={capability_set} --bounding-set={capability_set} '{}' \"$@\" {arguments}\n",
-            socket.display(),
-            program.display(),
-        );
-        let wrapper = run.join("as-the-unit");
-        fs::write(&wrapper, script).unwrap();
-        fs::set_permissions(&wrapper, fs::Permissions::from_mode(0o755)).unwrap();
-        site.balancer.set_program(wrapper);
+        for argument in arguments.split_whitespace() {
+            balancer.add_argument(argument);
+        }
         Self { site, notices }
     }
 
@@ -134,7 +112,8 @@ impl Service {
 
 /// Starts an agent as root that leaves the data path attached when it stops.
 fn site() -> Site {
-    Site::start(|configuration| {
+    let spec = spec_for(Hook::Native).agent_as_root("the service adopts the pins of a root agent");
+    Site::with(&spec, Hook::Native, |configuration| {
         configuration.top = r#"on_stop = "leave""#.to_owned();
     })
 }

@@ -24,7 +24,7 @@ use crate::wait::SLOWNESS_VARIABLE;
 /// Kernels and tools that `cargo xtask test` has unpacked.
 const DIRECTORY: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../target/kernels");
 /// Programs that the lab uses and that busybox does not replace.
-const PROGRAMS: [&str; 4] = ["ip", "tc", "ethtool", "xdpdump"];
+const PROGRAMS: [&str; 5] = ["ip", "tc", "ethtool", "nft", "xdpdump"];
 /// The BPF program of `xdpdump`.
 const XDPDUMP_OBJECT: &str = "/usr/lib/x86_64-linux-gnu/bpf/xdpdump_bpf.o";
 /// Maximum time that the virtual machine may run without printing anything.
@@ -129,7 +129,7 @@ impl Machine {
         image.add_text(COMMAND_FILE, &command.join("\n"));
         image.add_file("/busybox/busybox", &tool_path("busybox").canonicalize()?);
         for module in self.kernel.read_dir()?.flatten() {
-            if module.file_name() != "vmlinuz" {
+            if module.file_name().to_string_lossy().contains(".ko") {
                 let at = Path::new("/modules").join(module.file_name());
                 image.add_file(at, &module.path());
             }

@@ -34,7 +34,28 @@ exec "$root/usr/bin/qemu-system-x86_64" -L "$root/usr/share/qemu" -L "$root/usr/
 const PACKAGES: &str = r"^linux-image-[0-9]+\.[0-9]+\.[0-9].*-cloud-amd64$";
 const PREFIX: &str = "linux-image-";
 /// Modules that a lab needs, and that are not built into Debian's kernels.
-const MODULES: [&str; 6] = ["llc", "stp", "bridge", "veth", "sch_ingress", "cls_bpf"];
+const MODULES: [&str; 18] = [
+    "llc",
+    "stp",
+    "bridge",
+    "veth",
+    "sch_ingress",
+    "cls_bpf",
+    "crc32c_generic",
+    "libcrc32c",
+    "nfnetlink",
+    "nf_tables",
+    "nf_defrag_ipv4",
+    "nf_defrag_ipv6",
+    "nf_conntrack",
+    "nf_nat",
+    "nft_chain_nat",
+    "nft_counter",
+    "nft_ct",
+    "nft_masq",
+];
+/// The file in a kernel's directory that lists the [`MODULES`] at the time it was unpacked.
+const MODULE_LIST: &str = "modules.txt";
 
 /// The directory with kernels and tools.
 #[derive(Debug)]
@@ -104,10 +125,12 @@ impl KernelStore {
         })
     }
 
-    /// Downloads and unpacks the kernel in `package`, if it is not in the store yet.
+    /// Downloads and unpacks the kernel in `package`, if it is not in the store yet, or if a lab
+    /// now needs other modules.
     fn fetch(&self, package: &str) -> Result<PathBuf> {
         let kernel = self.0.join(directory_name(package));
-        if !kernel.join("vmlinuz").exists() {
+        let modules = fs::read_to_string(kernel.join(MODULE_LIST)).unwrap_or_default();
+        if !modules.lines().eq(MODULES) {
             let downloads = self.0.join("downloads");
             step(format!("fetching {package}"), || {
                 let [file] = &download(&[package], &downloads)?[..] else {
@@ -115,6 +138,7 @@ impl KernelStore {
                 };
                 let new = downloads.join("kernel");
                 unpack_kernel(file, &new)?;
+                recreate_directory(&kernel)?;
                 // Rename the directory last, so that a kernel in the store is always complete.
                 Ok(fs::rename(new, &kernel)?)
             })?;
@@ -205,7 +229,7 @@ fn unpack_kernel(package: &Path, kernel: &Path) -> Result<()> {
         "{} is not a kernel package",
         package.display()
     );
-    Ok(())
+    Ok(fs::write(kernel.join(MODULE_LIST), MODULES.join("\n"))?)
 }
 
 /// Creates a symbolic link, and replaces an existing one.

@@ -1,10 +1,13 @@
-//! Runs `lb` in a lab's balancer namespace, and reads its JSON output.
+//! Runs `lb` in a lab's balancer namespace, and reads its JSON output. The agent has the
+//! restrictions of `lb.service`: see [`unit`](mod@unit).
 
 mod configuration;
 pub mod leader_history;
 mod report;
+pub mod unit;
 
 use std::fs;
+use std::os::unix::fs::chown;
 use std::path::{Path, PathBuf};
 use std::process::{Command, ExitStatus};
 use std::thread;
@@ -44,6 +47,9 @@ pub struct Balancer {
     log_filter: Option<&'static str>,
     has_own_resolver_files: bool,
     program: Option<PathBuf>,
+    is_root: bool,
+    environment: Vec<(String, String)>,
+    arguments: Vec<String>,
     process: Option<Process>,
 }
 
@@ -59,7 +65,7 @@ impl Balancer {
     pub fn with_configuration(lab: &Lab, toml: &str) -> Result<Self> {
         let run = lab.run_directory().to_owned();
         let bpffs = lab.bpffs().to_owned();
-        Self::in_directories(lab.balancer(), run, bpffs, toml)
+        Self::in_directories(lab, lab.balancer(), run, bpffs, toml)
     }
 
     /// Same as [`with_configuration`](Self::with_configuration), but on another host of the lab.
@@ -70,7 +76,7 @@ impl Balancer {
             fs::create_dir_all(directory)
                 .with_context(|| format!("cannot create {}", directory.display()))?;
         }
-        Self::in_directories(host, run, bpffs, toml)
+        Self::in_directories(lab, host, run, bpffs, toml)
     }
 
     /// Creates a `Balancer` on each balancer host of the lab, all with the same `toml`. Does not
@@ -83,6 +89,7 @@ impl Balancer {
     }
 
     fn in_directories(
+        lab: &Lab,
         namespace: &Namespace,
         run: PathBuf,
         bpffs: PathBuf,
@@ -91,6 +98,10 @@ impl Balancer {
         let configuration = run.join("lb.toml");
         fs::write(&configuration, toml)
             .with_context(|| format!("cannot write {}", configuration.display()))?;
+        for directory in [&run, &bpffs] {
+            chown(directory, Some(unit::USER), Some(unit::USER))
+                .with_context(|| format!("cannot change the owner of {}", directory.display()))?;
+        }
         Ok(Self {
             namespace: namespace.clone(),
             configuration,
@@ -100,6 +111,9 @@ impl Balancer {
             log_filter: None,
             has_own_resolver_files: false,
             program: None,
+            is_root: lab.agent_is_root(),
+            environment: Vec::new(),
+            arguments: Vec::new(),
             process: None,
         })
     }
@@ -124,7 +138,33 @@ impl Balancer {
                 .arg(self.run_directory.join("resolv.conf"));
             command.arg("--hosts").arg(self.run_directory.join("hosts"));
         }
+        command.args(&self.arguments);
+        command.envs(self.environment.iter().cloned());
+        if !self.is_root {
+            unit::restrict(&mut command)?;
+        }
         Ok(command)
+    }
+
+    /// From the next start, the agent runs as root, without the restrictions of `lb.service`.
+    /// `_reason` tells the reader why the test needs root.
+    pub fn run_as_root(&mut self, _reason: &'static str) {
+        self.is_root = true;
+    }
+
+    /// From the next start, the agent runs with the restrictions of `lb.service` again.
+    pub fn run_restricted(&mut self) {
+        self.is_root = false;
+    }
+
+    /// Sets an environment variable for the next start.
+    pub fn set_variable(&mut self, name: &str, value: &str) {
+        self.environment.push((name.to_owned(), value.to_owned()));
+    }
+
+    /// Adds an argument of `lb run` for the next start.
+    pub fn add_argument(&mut self, argument: &str) {
+        self.arguments.push(argument.to_owned());
     }
 
     /// Sets the bpffs for the next start.

@@ -96,6 +96,12 @@ impl Family {
         Network::Remote.address(self, Host::Client(1))
     }
 
+    /// Returns the front network address of the NAT gateway. The balancer sees the client behind
+    /// the gateway with this address.
+    pub fn nat(self) -> IpAddr {
+        Network::Front.address(self, Host::Nat)
+    }
+
     /// Returns the unspecified address, `0.0.0.0` or `::`.
     pub fn unspecified(self) -> IpAddr {
         match self {
@@ -139,6 +145,8 @@ pub enum Network {
     Remote,
     /// The nodes' network behind a balancer with two NICs: 10.89.0.0/24 and fd89::/64.
     Back,
+    /// The network behind the NAT gateway: 10.86.0.0/24 and fd86::/64.
+    Private,
 }
 
 /// A host in a lab.
@@ -148,6 +156,8 @@ pub enum Host {
     Root,
     /// The router between the front network and the remote network.
     Router,
+    /// The NAT gateway between the front network and the private network.
+    Nat,
     /// A balancer. Numbers start at 1.
     Balancer(usize),
     /// A node. IDs start at 1.
@@ -195,6 +205,7 @@ impl Network {
 
     fn number(self) -> u8 {
         match self {
+            Self::Private => 86,
             Self::Front => 87,
             Self::Remote => 88,
             Self::Back => 89,
@@ -207,6 +218,7 @@ impl Host {
         match self {
             Self::Root => 1,
             Self::Router => 2,
+            Self::Nat => 3,
             // Balancers count down from 10, because nodes start at 11.
             Self::Balancer(number) => 11 - host_number(0, number, BALANCERS_MAX),
             Self::Node(id) => host_number(10, id, HOSTS_MAX),

@@ -2,10 +2,13 @@
 //! Ethernet.
 //!
 //! ```text
-//!  client ──┐             ┌── n1
-//!  client2 ─┤             ├── n2
-//!  balancer ┴── switch ───┴── n3      (root: an additional veth, if requested)
+//!             client ──┐             ┌── n1
+//!  nat-client ── nat ──┤             ├── n2
+//!             balancer ┴── switch ───┴── n3      (root: an additional veth, if requested)
 //! ```
+//!
+//! Clients and nodes have a [`firewall`] that drops invalid packets, and the gateway `nat` gives
+//! each connection a random port.
 //!
 //! Each host has an IPv4 and an IPv6 address. A [`Spec`] can add a host behind a router with a
 //! smaller MTU, a second NIC of the balancer with the nodes behind it, or more balancers.
@@ -23,6 +26,7 @@
 pub mod address;
 pub mod bpf;
 mod cgroup;
+pub mod firewall;
 pub mod ip;
 mod namespace;
 mod process;
@@ -66,7 +70,9 @@ pub struct Lab {
     balancers: Vec<Namespace>,
     nodes: Vec<Namespace>,
     clients: Vec<Namespace>,
-    remote: Option<Remote>,
+    remote: Option<RoutedHost>,
+    nat: Option<RoutedHost>,
+    agent_is_root: bool,
     nodes_network: Network,
     run: PathBuf,
     bpffs: PathBuf,
@@ -79,7 +85,7 @@ pub struct Lab {
 
 /// A host behind a router.
 #[derive(Debug)]
-struct Remote {
+struct RoutedHost {
     router: Namespace,
     host: Namespace,
 }
@@ -107,6 +113,8 @@ impl Lab {
             nodes: Vec::new(),
             clients: Vec::new(),
             remote: None,
+            nat: None,
+            agent_is_root: spec.agent_is_root,
             nodes_network: if spec.two_arms {
                 Network::Back
             } else {
@@ -128,12 +136,25 @@ impl Lab {
             lab.clients.push(namespace(&client_role(number))?);
         }
         if spec.remote_mtu.is_some() {
-            lab.remote = Some(Remote {
+            lab.remote = Some(RoutedHost {
                 router: namespace("router")?,
                 host: namespace("remote")?,
             });
         }
+        if spec.connection_tracking {
+            lab.nat = Some(RoutedHost {
+                router: namespace("nat")?,
+                host: namespace("nat-client")?,
+            });
+        }
         wiring::connect(&lab, spec)?;
+        if let Some(nat) = &lab.nat {
+            firewall::masquerade(&nat.router)?;
+            let remote = lab.remote.iter().map(|remote| &remote.host);
+            for host in lab.clients.iter().chain(&lab.nodes).chain(remote) {
+                firewall::protect(host)?;
+            }
+        }
         if spec.peer_program {
             let front = (1..=spec.balancers).map(balancer_role);
             let back = (1..=spec.balancers).filter(|_| spec.two_arms);
@@ -163,6 +184,33 @@ impl Lab {
     /// Returns the namespaces of all clients.
     pub fn clients(&self) -> &[Namespace] {
         &self.clients
+    }
+
+    /// Returns the namespace of the client behind the NAT. Other hosts see it with the address
+    /// [`Family::nat`], and with a random port for each connection.
+    ///
+    /// # Panics
+    /// The lab has no NAT: see [`Spec::without_connection_tracking`].
+    pub fn nat_client(&self) -> &Namespace {
+        &self.client_and_nat().host
+    }
+
+    /// Returns the namespace of the NAT gateway.
+    ///
+    /// # Panics
+    /// Same as [`nat_client`](Self::nat_client).
+    pub fn nat(&self) -> &Namespace {
+        &self.client_and_nat().router
+    }
+
+    fn client_and_nat(&self) -> &RoutedHost {
+        let nat = self.nat.as_ref();
+        nat.expect("a lab without connection tracking has no NAT")
+    }
+
+    /// Returns true if agents run without the restrictions of `lb.service`.
+    pub(crate) fn agent_is_root(&self) -> bool {
+        self.agent_is_root
     }
 
     /// Returns the namespace of node `id`. IDs start at 1.
@@ -212,7 +260,7 @@ impl Lab {
         &self.remote_and_router().router
     }
 
-    fn remote_and_router(&self) -> &Remote {
+    fn remote_and_router(&self) -> &RoutedHost {
         let remote = self.remote.as_ref();
         remote.expect("the lab has a remote host (`Spec::remote_host`)")
     }

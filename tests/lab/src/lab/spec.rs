@@ -11,6 +11,10 @@ const INTERACTIVE: &str = "lb";
 const DATA_DIRECTORY: &str = "/var/tmp";
 
 /// Describes the hosts of a lab.
+///
+/// By default, a lab is as strict as a production network: the agent has the restrictions of
+/// `lb.service`, clients and nodes have a stateful firewall, and one client is behind a NAT. The
+/// methods that make a lab less strict take the reason as an argument.
 #[derive(Debug, Clone)]
 pub struct Spec {
     pub(super) name: String,
@@ -22,6 +26,8 @@ pub struct Spec {
     pub(super) peer_program: bool,
     pub(super) remote_mtu: Option<u16>,
     pub(super) two_arms: bool,
+    pub(super) connection_tracking: bool,
+    pub(super) agent_is_root: bool,
 }
 
 impl Spec {
@@ -39,6 +45,8 @@ impl Spec {
             peer_program: true,
             remote_mtu: None,
             two_arms: false,
+            connection_tracking: true,
+            agent_is_root: false,
         }
     }
 
@@ -102,6 +110,20 @@ impl Spec {
         self
     }
 
+    /// Omits the firewalls and the client behind the NAT. `_reason` tells the reader why the test
+    /// cannot have them.
+    pub fn without_connection_tracking(mut self, _reason: &'static str) -> Self {
+        self.connection_tracking = false;
+        self
+    }
+
+    /// Runs all agents as root, without the restrictions of `lb.service`. `_reason` tells the
+    /// reader why the test needs root.
+    pub fn agent_as_root(mut self, _reason: &'static str) -> Self {
+        self.agent_is_root = true;
+        self
+    }
+
     pub(super) fn namespace(&self, role: &str) -> String {
         format!("{}-{role}", self.name)
     }
@@ -109,9 +131,10 @@ impl Spec {
     pub(super) fn record(&self) -> Record {
         let run = Path::new(record::DIRECTORY).join(&self.name);
         let remote = self.remote_mtu.map(|_| ["router", "remote"]);
+        let nat = self.connection_tracking.then_some(["nat", "nat-client"]);
         let roles = ["switch"]
             .into_iter()
-            .chain(remote.into_iter().flatten())
+            .chain(remote.into_iter().chain(nat).flatten())
             .map(str::to_owned)
             .chain((1..=self.balancers).map(balancer_role))
             .chain((1..=self.nodes).map(node_role))

@@ -7,9 +7,9 @@ use anyhow::Result;
 
 use super::address::{Family, Host, Network};
 use super::spec::{Spec, balancer_role, client_role, node_role};
-use super::{BACK_NIC, Lab, NIC, Namespace, back_port, ip};
+use super::{BACK_NIC, Lab, NIC, Namespace, RoutedHost, back_port, ip};
 
-/// The router's NIC to the remote host.
+/// A router's NIC to the host behind it.
 const REMOTE_NIC: &str = "remote";
 
 /// A host's NIC and its switch port.
@@ -40,8 +40,12 @@ pub(super) fn connect(lab: &Lab, spec: &Spec) -> Result<()> {
     for client in &lab.clients {
         widen_port_range(client)?;
     }
+    if let Some(nat) = &lab.nat {
+        connect_routed(spec, nat, Network::Private, Host::Nat)?;
+    }
     if let (Some(mtu), Some(remote)) = (spec.remote_mtu, &lab.remote) {
-        connect_remote(spec, &remote.router, &remote.host, mtu)?;
+        connect_routed(spec, remote, Network::Remote, Host::Router)?;
+        limit_path_mtu(&remote.router, mtu)?;
         for lab_link in lab_links
             .iter()
             .filter(|lab_link| is_next_to_router(lab_link))
@@ -81,6 +85,9 @@ fn links(lab: &Lab) -> Vec<Link<'_>> {
     if let Some(remote) = &lab.remote {
         let port = "router".to_owned();
         lab_links.push(new_link(&remote.router, port, front, Host::Router));
+    }
+    if let Some(nat) = &lab.nat {
+        lab_links.push(new_link(&nat.router, "nat".to_owned(), front, Host::Nat));
     }
     for (id, namespace) in (1..).zip(&lab.nodes) {
         let network = lab.nodes_network;
@@ -130,7 +137,7 @@ fn create_links(lab: &Lab, lab_links: &[Link<'_>]) -> Result<()> {
 
 fn bridge(network: Network) -> &'static str {
     match network {
-        Network::Front | Network::Remote => "br0",
+        Network::Front | Network::Remote | Network::Private => "br0",
         Network::Back => "br1",
     }
 }
@@ -183,39 +190,26 @@ fn connect_root(switch: &Namespace, link: &str) -> Result<()> {
     ip::ip(&["link", "set", link, "up"])
 }
 
-/// Connects a host behind a router, which forwards packets of up to `mtu` bytes. The limit is set
-/// on the routes, not on the links: a link would drop longer packets without an ICMP error, and the
-/// host on that link would announce an MSS that already fits, so path MTU discovery would never
-/// happen.
-fn connect_remote(spec: &Spec, router: &Namespace, host: &Namespace, mtu: u16) -> Result<()> {
+/// Connects a host to its router, as the only client of `network`. `gateway` is the router.
+fn connect_routed(spec: &Spec, routed: &RoutedHost, network: Network, gateway: Host) -> Result<()> {
+    let RoutedHost { router, host } = routed;
     disable_unsolicited_packets(host)?;
     widen_port_range(host)?;
     router.set_sysctl("ipv4/ip_forward", "1")?;
     router.set_sysctl("ipv6/conf/all/forwarding", "1")?;
-    let mut router_commands = vec![format!(
-        "link add {REMOTE_NIC} type veth peer name {NIC} netns {}",
-        host.name()
-    )];
-    let mut host_commands = Vec::new();
+    let mut router_commands = vec![
+        format!(
+            "link add {REMOTE_NIC} type veth peer name {NIC} netns {}",
+            host.name()
+        ),
+        format!("link set {REMOTE_NIC} up"),
+    ];
+    let mut host_commands = vec![format!("link set {NIC} up")];
     for family in Family::BOTH {
-        let gateway = Network::Remote.address(family, Host::Router);
+        let [gateway, client] =
+            [gateway, Host::Client(1)].map(|host| network.address(family, host));
         router_commands.push(add_address(gateway, family.prefix_length(), REMOTE_NIC));
-        host_commands.push(add_address(family.remote(), family.prefix_length(), NIC));
-    }
-    router_commands.push(format!("link set {REMOTE_NIC} up"));
-    host_commands.push(format!("link set {NIC} up"));
-    for family in Family::BOTH {
-        for (network, nic) in [(Network::Front, NIC), (Network::Remote, REMOTE_NIC)] {
-            let prefix = network.prefix(family);
-            // In IPv6, this route does not replace the link's own route, so it needs a lower
-            // metric.
-            let line = format!("route replace {prefix} dev {nic} mtu {mtu}");
-            router_commands.push(match family {
-                Family::V4 => line,
-                Family::V6 => format!("{line} metric 1"),
-            });
-        }
-        let gateway = Network::Remote.address(family, Host::Router);
+        host_commands.push(add_address(client, family.prefix_length(), NIC));
         host_commands.push(format!("route add default via {gateway}"));
     }
     ip::batch(router.name(), &router_commands)?;
@@ -225,6 +219,26 @@ fn connect_remote(spec: &Spec, router: &Namespace, host: &Namespace, mtu: u16) -
         ip::disable_checksum_offload(host.name(), NIC)?;
     }
     Ok(())
+}
+
+/// Makes the router forward packets of up to `mtu` bytes. The limit is set on the routes, not on
+/// the links: a link would drop longer packets without an ICMP error, and the host on that link
+/// would announce an MSS that already fits, so path MTU discovery would never happen.
+fn limit_path_mtu(router: &Namespace, mtu: u16) -> Result<()> {
+    let mut lines = Vec::new();
+    for family in Family::BOTH {
+        for (network, nic) in [(Network::Front, NIC), (Network::Remote, REMOTE_NIC)] {
+            let prefix = network.prefix(family);
+            // In IPv6, this route does not replace the link's own route, so it needs a lower
+            // metric.
+            let line = format!("route replace {prefix} dev {nic} mtu {mtu}");
+            lines.push(match family {
+                Family::V4 => line,
+                Family::V6 => format!("{line} metric 1"),
+            });
+        }
+    }
+    ip::batch(router.name(), &lines)
 }
 
 fn is_next_to_router(lab_link: &Link<'_>) -> bool {

@@ -1,0 +1,72 @@
+//! The nftables rules of the hosts in a lab.
+
+use std::io::Write as _;
+use std::process::{Command, Stdio};
+
+use anyhow::{Context as _, Result, ensure};
+
+use super::{NIC, Namespace};
+
+/// Makes `host` drop the packets that connection tracking finds invalid, as firewalld and ufw do:
+/// for example a RST with a sequence number outside of the window.
+pub(super) fn protect(host: &Namespace) -> Result<()> {
+    let rules = "table inet lab {
+        chain input {
+            type filter hook input priority filter
+            ct state invalid counter drop
+        }
+    }";
+    load(host, rules)
+}
+
+/// Makes `gateway` translate forwarded connections like a Kubernetes node: each connection gets a
+/// random port, and invalid packets are not forwarded. Invalid packets from outside are not
+/// translated, so the gateway's own TCP stack answers them with a RST.
+pub(super) fn masquerade(gateway: &Namespace) -> Result<()> {
+    let rules = format!(
+        "table inet lab {{
+            chain forward {{
+                type filter hook forward priority filter
+                ct state invalid counter drop
+            }}
+            chain postrouting {{
+                type nat hook postrouting priority srcnat
+                oifname {NIC} masquerade fully-random
+            }}
+        }}"
+    );
+    load(gateway, &rules)
+}
+
+/// Returns the number of invalid packets that the firewall of `host` has dropped.
+pub fn dropped_packets(host: &Namespace) -> Result<u64> {
+    let rules = nft(host, &["list", "table", "inet", "lab"], "")?;
+    let (_, counter) = rules.split_once("packets ").context("no counter")?;
+    Ok(counter.split(' ').next().unwrap_or_default().parse()?)
+}
+
+/// Adds `rules`, in the syntax of `nft --file`, to the rules of `host`.
+pub fn load(host: &Namespace, rules: &str) -> Result<()> {
+    nft(host, &["--file", "-"], rules).map(drop)
+}
+
+/// Runs `nft` in `host` with `input` as its standard input, and returns its output.
+fn nft(host: &Namespace, arguments: &[&str], input: &str) -> Result<String> {
+    let mut command = Command::new("nft");
+    command.args(arguments).stdin(Stdio::piped());
+    command.stdout(Stdio::piped()).stderr(Stdio::piped());
+    let child = host.enter(|| command.spawn());
+    let mut child = child.context("cannot start `nft` (package nftables)")?;
+    let mut stdin = child.stdin.take().context("`nft` has no stdin")?;
+    // If `nft` exits early, its exit status reports the error.
+    let _ = writeln!(stdin, "{input}");
+    drop(stdin);
+    let output = child.wait_with_output()?;
+    ensure!(
+        output.status.success(),
+        "`nft` failed in {}: {}",
+        host.name(),
+        String::from_utf8_lossy(&output.stderr).trim()
+    );
+    Ok(String::from_utf8(output.stdout)?)
+}
