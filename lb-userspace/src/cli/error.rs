@@ -7,6 +7,7 @@ use std::process::ExitCode;
 
 use super::client::RequestError;
 use crate::config::LoadError;
+use crate::config::text::printable_lines;
 use crate::shell::agent::run::RunError;
 use crate::shell::process::log;
 
@@ -153,7 +154,7 @@ impl Failure {
     pub(super) fn report(&self) -> ExitCode {
         let code = self.code();
         if code != 0 && !matches!(self, Self::NotServed) {
-            log::print_line(&self.message());
+            log::print_line(&printable_lines(&self.message()));
         }
         ExitCode::from(code)
     }

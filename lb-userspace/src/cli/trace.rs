@@ -5,7 +5,7 @@ use std::net::SocketAddr;
 
 use super::client::{self, RequestError};
 use super::{Connection, Failure, completion};
-use crate::api::{Trace, TraceClient, TraceOutcome, TraceShare, path};
+use crate::api::{Trace, TraceClient, TraceOutcome, TraceShare, path, printable};
 use crate::config::is_valid_name;
 
 #[derive(Debug, clap::Args)]
@@ -64,11 +64,11 @@ fn print(trace: &Trace, out: &mut dyn Write) -> io::Result<()> {
     let steps = trace.steps.iter().map(|step| (&step.step, &step.found));
     for (step, found) in steps {
         // The text may contain parts of the server's response.
-        let line = format!("{step:<9} {found}").replace(char::is_control, "?");
+        let line = printable(&format!("{step:<9} {found}"));
         writeln!(out, "{line}")?;
     }
     let (client, conclusion) = (trace.client, &trace.conclusion);
-    let conclusion = conclusion.replace(char::is_control, "?");
+    let conclusion = printable(&conclusion);
     match client.port() {
         0 => writeln!(out, "{}: {conclusion}", client.ip())?,
         _ => writeln!(out, "{client}: {conclusion}")?,

@@ -35,6 +35,7 @@ mod role;
 mod service;
 pub mod slot_count;
 mod syntax;
+pub(crate) mod text;
 pub(crate) mod toml_text;
 pub(crate) mod value;
 mod web;
