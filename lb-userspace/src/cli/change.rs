@@ -15,7 +15,7 @@ use crate::config::{Endpoint, ServerKey};
 /// How often `--wait` checks for open connections.
 pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// Maximum of `--deadline` and of the timeout of a pause.
-const TIME_MAX: Duration = Duration::from_hours(24);
+const TIME_MAX: Duration = Change::DEADLINE_MAX;
 
 /// The arguments of `lb set`.
 #[derive(Debug, clap::Args)]

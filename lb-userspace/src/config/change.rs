@@ -1,5 +1,7 @@
 //! Changes to a server at run time, made by an operator.
 
+use std::time::Duration;
+
 use serde::{Deserialize, Serialize};
 
 use super::{AdminState, Endpoint, PoolName, ServerName};
@@ -64,4 +66,39 @@ pub enum Change {
         #[serde(default)]
         server: Option<ServerName>,
     },
+}
+
+impl Change {
+    /// Maximum of the deadline of a drain.
+    pub const DEADLINE_MAX: Duration = Duration::from_hours(24);
+
+    /// Checks the values that the command line checks in its arguments.
+    ///
+    /// # Errors
+    /// The field that is out of range, and the allowed values.
+    pub fn check_ranges(&self) -> Result<(), String> {
+        let longest = Self::DEADLINE_MAX.as_millis();
+        let problem = match self {
+            Self::State {
+                deadline_ms: Some(deadline),
+                ..
+            } if u128::from(*deadline) > longest => {
+                &format!("deadline_ms: {deadline} is out of range; write at most {longest}")
+            }
+            Self::Add {
+                check_port: Some(0),
+                ..
+            } => "check_port: 0 is out of range; write 1 to 65535",
+            Self::Add {
+                max_connections: Some(0),
+                ..
+            } => "max_connections: 0 is out of range; write at least 1, or omit the field",
+            Self::Add {
+                address: Endpoint::Address(address),
+                ..
+            } if address.port() == 0 => "address: port 0 is out of range; write 1 to 65535",
+            _ => return Ok(()),
+        };
+        Err(problem.to_owned())
+    }
 }

@@ -4,6 +4,7 @@
 mod agent;
 mod events;
 mod handover;
+mod limits;
 mod output_formats;
 mod trace;
 

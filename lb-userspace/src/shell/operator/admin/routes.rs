@@ -1,7 +1,7 @@
 //! The paths of the API, with the query for each.
 
 use axum::extract::rejection::JsonRejection;
-use axum::extract::{self, Request, State};
+use axum::extract::{self, DefaultBodyLimit, Request, State};
 use axum::http::{Method, StatusCode, Uri};
 use axum::middleware::{self, Next};
 use axum::response::{IntoResponse, Response};
@@ -13,10 +13,14 @@ use tokio::sync::mpsc;
 use tokio::time::timeout;
 
 use super::{Query, QueryError, Reply};
-use crate::api::{ErrorResponse, path};
+use crate::api::{Change, ErrorResponse, path};
+use crate::config::text::printable_lines;
 
 /// The channel to the main loop.
 type Queries = mpsc::Sender<Query>;
+
+/// Maximum size of a request's body in bytes.
+pub(crate) const BODY_MAX: usize = 64 << 10;
 
 /// The parameters of `GET /v1/flows`, for error messages.
 const FLOW_FILTERS: &str = "service, server, source, sort, limit";
@@ -43,6 +47,7 @@ pub(super) fn router(queries: Queries) -> Router {
         .fallback(not_found)
         .method_not_allowed_fallback(method_not_allowed)
         .with_state(queries)
+        .layer(DefaultBodyLimit::max(BODY_MAX))
         .layer(middleware::from_fn(limit_time))
 }
 
@@ -61,7 +66,12 @@ pub(crate) async fn limit_time(request: Request, next: Next) -> Response {
 
 /// Returns the routes for changes that the web server offers, too.
 pub(crate) fn change_routes() -> Router<Queries> {
-    Router::new().route(path::OVERRIDES, with_body(Query::Change))
+    let change = post(|state, uri, body| async move {
+        let change: Change = parse_body(body)?;
+        change.check_ranges().map_err(QueryError::Invalid)?;
+        ask(state, uri, |reply| Query::Change(change, reply)).await
+    });
+    Router::new().route(path::OVERRIDES, change)
 }
 
 /// Returns a GET route that sends `query` with the parameters of the URL.
@@ -82,11 +92,15 @@ where
     B: DeserializeOwned + Send + 'static,
     T: Serialize + Send + 'static,
 {
-    let invalid = |error: JsonRejection| ApiError(StatusCode::BAD_REQUEST, error.body_text());
-    post(move |state, uri, body: Result<Json<B>, _>| async move {
-        let Json(body) = body.map_err(invalid)?;
+    post(move |state, uri, body| async move {
+        let body = parse_body(body)?;
         ask(state, uri, |reply| query(body, reply)).await
     })
+}
+
+fn parse_body<B>(body: Result<Json<B>, JsonRejection>) -> Result<B, ApiError> {
+    let Json(body) = body.map_err(|error| ApiError(StatusCode::BAD_REQUEST, error.body_text()))?;
+    Ok(body)
 }
 
 /// Sends a query to the main loop and returns the answer as JSON.
@@ -147,6 +161,8 @@ impl From<QueryError> for ApiError {
 impl IntoResponse for ApiError {
     fn into_response(self) -> Response {
         let Self(status, error) = self;
+        // The message may quote the request.
+        let error = printable_lines(&error);
         (status, Json(ErrorResponse { error })).into_response()
     }
 }

@@ -13,15 +13,12 @@ use super::access::{AccessControl, Denial, PUBLIC_PATHS};
 use super::live::to_json;
 use super::metrics::to_prometheus_text;
 use super::{AppState, clients, live, manual, page};
-use crate::api::{Events, path, show_stat};
+use crate::api::{Events, path, printable, show_stat};
 use crate::config::is_valid_name;
 use crate::shell::operator::admin::routes::{
-    ApiError, EVENT_FILTERS, change_routes, limit_time, parse_filter,
+    ApiError, BODY_MAX, EVENT_FILTERS, change_routes, limit_time, parse_filter,
 };
 use crate::shell::operator::snapshot::Snapshot;
-
-/// Maximum size of a request's body in bytes.
-const BODY_MAX: usize = 64 << 10;
 
 /// The known paths, for the error message of unknown ones.
 const KNOWN_PATHS: &str = "/, /metrics, /stats;csv, /healthz, /readyz, /v1/status, /v1/stats, \
@@ -78,8 +75,7 @@ async fn readyz(
     Ok(match snapshot.status.why_not_ready(&services) {
         None => (StatusCode::OK, "ready\n".to_owned()),
         Some(reason) => {
-            let reason = reason.replace(char::is_control, "?");
-            let reason = format!("not ready: {reason}\n");
+            let reason = format!("not ready: {}\n", printable(&reason));
             (StatusCode::SERVICE_UNAVAILABLE, reason)
         }
     })
