@@ -9,6 +9,7 @@ use lb_common::tables::replication::ReportedConnection;
 use lb_common::wire::addr::{Ipv4, Ipv6};
 use serde::{Deserialize, Serialize};
 
+use crate::config::text::{printable, shorten};
 use crate::engine::TargetDescription;
 use crate::shell::kernel::flows::Reports;
 
@@ -20,6 +21,9 @@ pub(super) const VERSION: u32 = 1;
 const LENGTH_MAX: usize = 1 << 22;
 /// Maximum number of connections in a message.
 const CONNECTIONS_MAX: usize = 4096;
+
+/// Maximum number of characters of a text that is shown to operators.
+const TEXT_MAX: usize = 200;
 
 /// Kinds of messages.
 const CONTROL: u8 = 0;
@@ -47,6 +51,27 @@ pub(super) enum Control {
     Status(Status),
     /// Sent several times a second.
     Clock(Clock),
+}
+
+impl Control {
+    /// Prepares the texts of a received message for the log and the status.
+    fn with_printable_texts(mut self) -> Self {
+        let texts = match &mut self {
+            Self::Hello(hello) => vec![&mut hello.release],
+            Self::Status(status) => {
+                let refused = status.refused.iter_mut().map(|(_, reason)| reason);
+                let rejected = status.rejected.iter_mut().map(|(reason, _)| reason);
+                refused.chain(rejected).collect()
+            }
+            Self::SyncStart | Self::Targets(_) | Self::SyncEnd { .. } | Self::Clock(_) => {
+                Vec::new()
+            }
+        };
+        for text in texts {
+            *text = printable(&shorten(text.chars(), TEXT_MAX));
+        }
+        self
+    }
 }
 
 /// Information about the sending balancer. All fields are optional, so that `version` can be read
@@ -181,7 +206,9 @@ pub(super) fn read(input: &mut impl Read) -> io::Result<Message> {
     let mut content = vec![0; length];
     input.read_exact(&mut content)?;
     Ok(match kind {
-        CONTROL => serde_json::from_slice(&content).map_or(Message::Unknown, Message::Control),
+        CONTROL => serde_json::from_slice(&content)
+            .map(Control::with_printable_texts)
+            .map_or(Message::Unknown, Message::Control),
         CONNECTIONS_V4 => Message::Connections(Reports {
             v4: read_all::<ReportedConnection<Ipv4>>(&content),
             ..Reports::default()

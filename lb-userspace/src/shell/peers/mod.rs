@@ -2,11 +2,12 @@
 //! balancers fails.
 //!
 //! On each balancer, the [`reporter`] sends the connections that this balancer forwards. The
-//! [`receiver`] on the other balancer adds them to its own table. The reporter and the receiver
-//! each have their own thread, and only these threads wait for the other balancer. So a slow or
-//! silent balancer never delays the data path or the main loop.
+//! [`receiver`] on the other balancer adds them to its own table. The reporter, the receiver and
+//! its [`listener`] have their own threads, and only these threads wait for the other balancer. So
+//! a slow or silent balancer never delays the data path or the main loop.
 
 mod channel;
+mod listener;
 mod message;
 mod receiver;
 mod reporter;
@@ -316,7 +317,12 @@ fn start_threads(
     let reporter = Reporter::new(Arc::clone(&shared), reader);
     let receiver = Receiver::new(Arc::clone(&shared), writer);
     spawn("peer-reports", move || reporter.run())?;
-    spawn("peer-receiver", move || receiver.run())?;
+    let (sender, greeted) = std::sync::mpsc::sync_channel(0);
+    spawn("peer-receiver", move || receiver.run(&greeted))?;
+    let for_listener = Arc::clone(&shared);
+    spawn("peer-listener", move || {
+        listener::run(&for_listener, &sender)
+    })?;
     Ok(shared)
 }
 

@@ -2,31 +2,24 @@
 
 use std::collections::BTreeMap;
 use std::io;
-use std::net::{SocketAddr, TcpListener, TcpStream};
-use std::sync::Arc;
 use std::sync::atomic::Ordering;
-use std::thread;
+use std::sync::{Arc, mpsc};
 use std::time::{Duration, Instant};
 
 use lb_common::tables::flow::{TargetVersion, Tick};
 use lb_common::tables::replication::ReplicaMark;
 use lb_common::tables::target::Generation;
-use tokio_rustls::rustls::{ServerConnection, StreamOwned};
 use tracing::{debug, info, warn};
 
+use super::listener::Stream;
 use super::message::{self, Control, Hello, Message, Target};
-use super::{
-    AcceptedTarget, CONNECT_TIMEOUT, RETRY_PAUSE, Role, Shared, TIMEOUT, TargetRequest, explain,
-};
-use crate::config::Peers;
+use super::{AcceptedTarget, Role, Shared, TargetRequest, explain};
 use crate::shell::kernel::clock;
 use crate::shell::kernel::flows::{ConnectionWriter, RejectedConnections, ReplicaProbes};
 
 /// Time from the loss of the other balancer until its connections are probed. Busy clients
 /// retransmit in this time, and their connections need no probe.
 const PROBE_DELAY: Duration = Duration::from_secs(5);
-
-type Stream = StreamOwned<ServerConnection, TcpStream>;
 
 pub(super) struct Receiver {
     shared: Arc<Shared>,
@@ -67,87 +60,59 @@ impl Receiver {
         }
     }
 
-    /// Receives connections until the agent stops. Only one balancer can connect, so this needs no
-    /// other threads.
-    pub(super) fn run(mut self) {
-        let address = SocketAddr::new(self.shared.own_address, Peers::PORT);
-        let mut has_warned = false;
-        while !self.shared.requests.is_closed() {
-            match listen(&self.shared, address) {
-                Ok(listener) => self.accept_connections(&listener),
-                Err(error) if !has_warned => {
-                    has_warned = true;
-                    warn!(%address, %error, "cannot receive connections of the other balancer");
-                }
-                Err(_) => {}
-            }
-            thread::sleep(RETRY_PAUSE);
-        }
-    }
-
-    fn accept_connections(&mut self, listener: &TcpListener) {
-        while let Ok((tcp, address)) = self.accept(listener) {
-            if address.ip().to_canonical() != self.shared.peer_address {
-                debug!(%address, "rejected a connection that is not from the other balancer");
-                continue;
-            }
-            let peer = self.shared.peer_address;
-            match greet(&self.shared, tcp) {
-                Ok((stream, hello)) => {
-                    let text = format!(
-                        "balancer {peer} is connected and replicates its connections (lb {})",
-                        hello.release
-                    );
-                    info!("{text}");
-                    self.shared.events.report_recovery(text);
-                    let Err(error) = self.receive(stream, &hello);
-                    let error = explain(&error);
-                    let text = format!(
-                        "balancer {peer} no longer replicates its connections ({error}); {} of \
-                         them can continue here",
-                        self.shared.sweep().replicated
-                    );
-                    let mut state = self.shared.state();
-                    (state.status, state.received_until) = (None, None);
-                    state.is_synced = false;
-                    state.receive_error = Some(error);
-                    drop(state);
-                    self.probes = PendingProbes::After(Instant::now() + PROBE_DELAY);
-                    warn!("{text}");
-                    self.shared.events.report_problem(text);
-                }
-                Err(error) => {
-                    let error = explain(&error);
-                    debug!(%peer, error, "the other balancer could not connect");
-                }
-            }
+    /// Receives connections until the agent stops. `greeted` yields the other balancer's
+    /// connections to the port of this balancer.
+    pub(super) fn run(mut self, greeted: &mpsc::Receiver<(Stream, Hello)>) {
+        let peer = self.shared.peer_address;
+        while let Some((stream, hello)) = self.wait_for_peer(greeted) {
+            let text = format!(
+                "balancer {peer} is connected and replicates its connections (lb {})",
+                hello.release
+            );
+            info!("{text}");
+            self.shared.events.report_recovery(text);
+            let Err(error) = self.receive(stream, &hello);
+            let error = explain(&error);
+            let text = format!(
+                "balancer {peer} no longer replicates its connections ({error}); {} of them can \
+                 continue here",
+                self.shared.sweep().replicated
+            );
+            let mut state = self.shared.state();
+            (state.status, state.received_until) = (None, None);
+            state.is_synced = false;
+            state.receive_error = Some(error);
+            drop(state);
+            self.probes = PendingProbes::After(Instant::now() + PROBE_DELAY);
+            warn!("{text}");
+            self.shared.events.report_problem(text);
         }
     }
 
     /// Waits for the next connection. If the other balancer has failed, probes the replicated
     /// connections while it waits, to find those that have ended.
-    fn accept(&mut self, listener: &TcpListener) -> io::Result<(TcpStream, SocketAddr)> {
-        listener.set_nonblocking(true)?;
+    fn wait_for_peer(
+        &mut self,
+        greeted: &mpsc::Receiver<(Stream, Hello)>,
+    ) -> Option<(Stream, Hello)> {
         while !matches!(self.probes, PendingProbes::None) {
-            match listener.accept() {
-                Err(error) if error.kind() == io::ErrorKind::WouldBlock => {}
-                accepted => return accepted,
-            }
             let pause = self.probe_connections().unwrap_or_else(|error| {
                 debug!(%error, "cannot find connections that have ended");
                 self.probes = PendingProbes::None;
                 Duration::ZERO
             });
-            thread::sleep(pause);
+            match greeted.recv_timeout(pause) {
+                Err(mpsc::RecvTimeoutError::Timeout) => {}
+                connection => return connection.ok(),
+            }
         }
-        listener.set_nonblocking(false)?;
-        listener.accept()
+        greeted.recv().ok()
     }
 
     /// Sends the next ACKs to the clients and servers of replicated connections, if this balancer
     /// has taken over. Returns the time until the next call.
     fn probe_connections(&mut self) -> io::Result<Duration> {
-        /// Time until the listener and the role of this balancer are checked again.
+        /// Time until the role of this balancer is checked again.
         const PAUSE: Duration = Duration::from_millis(100);
         /// Limits the ACKs to 100,000 per second.
         const PAUSE_PER_ACK: Duration = Duration::from_micros(10);
@@ -311,27 +276,4 @@ impl Receiver {
         self.leaders.insert(target.id, (target.clone(), generation));
         false
     }
-}
-
-/// Opens the port for the other balancer. An error is also stored for the status.
-pub(super) fn listen(shared: &Shared, address: SocketAddr) -> io::Result<TcpListener> {
-    let listener = TcpListener::bind(address);
-    let describe = |error| format!("this host cannot listen on {address}: {}", explain(error));
-    shared.state().receive_error = listener.as_ref().err().map(describe);
-    listener
-}
-
-/// Runs the TLS handshake and exchanges the `Hello` messages. An error is also stored for the
-/// status.
-pub(super) fn greet(shared: &Shared, tcp: TcpStream) -> io::Result<(Stream, Hello)> {
-    let exchange = || {
-        tcp.set_read_timeout(Some(CONNECT_TIMEOUT))?;
-        tcp.set_write_timeout(Some(TIMEOUT))?;
-        let tls = ServerConnection::new(Arc::clone(&shared.keys.server));
-        let mut stream = StreamOwned::new(tls.map_err(io::Error::other)?, tcp);
-        let peer = message::exchange_hello(&mut stream, &shared.hello)?;
-        stream.get_ref().set_read_timeout(Some(TIMEOUT))?;
-        Ok((stream, peer))
-    };
-    exchange().inspect_err(|error| shared.state().receive_error = Some(explain(error)))
 }

@@ -1,5 +1,6 @@
 //! Tests of the replication that need no connection table.
 
+use std::io::Write as _;
 use std::net::{Shutdown, TcpListener, TcpStream};
 use std::os::unix::net::UnixStream;
 
@@ -59,10 +60,10 @@ fn a_target_that_is_accepted_during_a_sync_needs_another_sync() {
 #[tokio::test]
 async fn the_status_says_why_a_greeting_failed() {
     let shared = reporting_balancer();
-    let listener = TcpListener::bind((LOCALHOST, 0)).unwrap();
-    let peer = TcpStream::connect(listener.local_addr().unwrap()).unwrap();
+    let port = TcpListener::bind((LOCALHOST, 0)).unwrap();
+    let peer = TcpStream::connect(port.local_addr().unwrap()).unwrap();
     peer.shutdown(Shutdown::Write).unwrap();
-    assert!(receiver::greet(&shared, listener.accept().unwrap().0).is_err());
+    assert!(listener::greet(&shared, port.accept().unwrap().0).is_err());
     let problem = shared.status().problem.unwrap();
     assert_eq!(problem, "it has closed the connection");
 }
@@ -71,9 +72,68 @@ async fn the_status_says_why_a_greeting_failed() {
 async fn the_status_says_that_the_port_is_in_use() {
     let shared = reporting_balancer();
     let other_program = TcpListener::bind((LOCALHOST, 0)).unwrap();
-    receiver::listen(&shared, other_program.local_addr().unwrap()).unwrap_err();
+    listener::listen(&shared, other_program.local_addr().unwrap()).unwrap_err();
     let problem = shared.status().problem.unwrap();
     assert!(problem.contains("cannot listen"), "{problem}");
+}
+
+#[tokio::test]
+async fn slow_handshakes_do_not_block_the_port() {
+    let shared = Arc::new(reporting_balancer());
+    let (keys, hello) = (shared.keys.clone(), shared.hello.clone());
+    let port = TcpListener::bind((LOCALHOST, 0)).unwrap();
+    let address = port.local_addr().unwrap();
+    let (sender, greeted) = std::sync::mpsc::sync_channel(0);
+    thread::spawn(move || listener::accept_connections(&shared, &port, &sender));
+    let start_long_record = |_| {
+        let mut tcp = TcpStream::connect(address).unwrap();
+        tcp.write_all(&[0x16, 3, 1, 0x3f, 0]).unwrap();
+        tcp
+    };
+    let mut slow: Vec<_> = (0..=listener::HANDSHAKES_MAX)
+        .map(start_long_record)
+        .collect();
+    thread::spawn(move || {
+        while !slow.is_empty() {
+            slow.retain_mut(|tcp| tcp.write_all(&[1]).is_ok());
+            thread::sleep(CONNECT_TIMEOUT / 10);
+        }
+    });
+    let tcp = TcpStream::connect(address).unwrap();
+    tcp.set_read_timeout(Some(10 * TIMEOUT)).unwrap();
+    let tls = ClientConnection::new(keys.client, LOCALHOST.into()).unwrap();
+    message::exchange_hello(&mut StreamOwned::new(tls, tcp), &hello).unwrap();
+    assert!(greeted.recv_timeout(10 * TIMEOUT).is_ok());
+}
+
+#[test]
+fn texts_of_the_other_balancer_are_printable() {
+    let messages = |text: &str| {
+        let hello = Hello {
+            release: text.to_owned(),
+            ..Hello::default()
+        };
+        let status = Status {
+            refused: vec![(1, text.to_owned())],
+            rejected: vec![(text.to_owned(), 1)],
+            ..Status::default()
+        };
+        [
+            message::Control::Hello(hello),
+            message::Control::Status(status),
+        ]
+    };
+    for (sent, expected) in messages("\u{1b}[2J\n\u{202e}")
+        .iter()
+        .zip(messages("?[2J??"))
+    {
+        let mut bytes = Vec::new();
+        message::write_control(&mut bytes, sent).unwrap();
+        let message::Message::Control(received) = message::read(&mut &bytes[..]).unwrap() else {
+            panic!("not a control message");
+        };
+        assert_eq!(received, expected);
+    }
 }
 
 #[test]
