@@ -37,7 +37,7 @@ pub use events::{AgentEvent, EventFilter, EventKind, Events};
 pub use flows::{
     ClientFlows, FlowFilter, FlowOrder, FlowStatus, Flows, ResetRequest, ResetResponse,
 };
-pub use haproxy::{COLUMNS, show_info, show_servers_state, show_stat};
+pub use haproxy::{COLUMNS, answer_haproxy_command, show_stat};
 pub use peer::{MissingConnections, PeerStatus};
 pub use text::{count, printable};
 pub use trace::{Trace, TraceClient, TraceOutcome, TraceQuery, TraceServer, TraceShare, TraceStep};

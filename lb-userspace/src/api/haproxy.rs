@@ -3,6 +3,7 @@
 //! Each service has a line for its frontend, for each server of its pool, and for its backend.
 
 mod commands;
+mod typed;
 
 use std::collections::HashMap;
 use std::fmt::Write as _;
@@ -13,7 +14,7 @@ use super::{
 };
 use crate::config::{PoolName, ServerName, ServiceName};
 
-pub use commands::{show_info, show_servers_state};
+pub use commands::answer_haproxy_command;
 
 /// Columns in HAProxy's order, with their content in `lb`. Empty: not available in `lb`.
 pub const COLUMNS: [(&str, &str); 80] = [
@@ -54,7 +55,7 @@ pub const COLUMNS: [(&str, &str); 80] = [
     ),
     (
         "wredis",
-        "for a backend: connections that were retried on another server",
+        "for a backend: connections that were retried on another server; for a server: 0",
     ),
     (
         "status",
@@ -157,15 +158,38 @@ pub const COLUMNS: [(&str, &str); 80] = [
 /// Cells of a line, in the order of [`COLUMNS`].
 type Cells = Vec<(&'static str, String)>;
 
+/// The kind of a line, with its number in the column `type`.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Kind {
+    Frontend = 0,
+    Backend = 1,
+    Server = 2,
+}
+
+/// A line of the statistics.
+struct Row {
+    kind: Kind,
+    /// The column `iid`.
+    service_id: usize,
+    /// The column `sid`.
+    server_id: usize,
+    cells: Cells,
+}
+
 /// Returns a header and the lines of all services, as HAProxy does at `/;csv`.
 #[must_use]
 pub fn show_stat(status: &Status, stats: &Stats) -> String {
-    let mut csv = String::from("# ");
-    for (name, _) in COLUMNS {
-        csv += name;
-        csv.push(',');
-    }
-    csv.push('\n');
+    let mut csv = csv_header();
+    for_each_row(status, stats, |row| write_line(&mut csv, row.cells));
+    csv
+}
+
+fn csv_header() -> String {
+    format!("# {},\n", COLUMNS.map(|(name, _)| name).join(","))
+}
+
+/// Calls `visit` with each line of each service.
+fn for_each_row(status: &Status, stats: &Stats, mut visit: impl FnMut(Row)) {
     let pools: HashMap<&PoolName, &PoolStatus> =
         status.pools.iter().map(|pool| (&pool.name, pool)).collect();
     let targets = stats.targets.iter();
@@ -194,13 +218,18 @@ pub fn show_stat(status: &Status, stats: &Stats) -> String {
                 .map(|server| targets.get(&(&service.name, &server.name)).copied())
                 .collect(),
         };
-        write_line(&mut csv, proxy.frontend());
-        for (position, server) in servers.iter().enumerate() {
-            write_line(&mut csv, proxy.server(position, server));
+        let row = |kind, server_id, cells| Row {
+            kind,
+            service_id: position,
+            server_id,
+            cells,
+        };
+        visit(row(Kind::Frontend, 0, proxy.frontend()));
+        for (index, server) in servers.iter().enumerate() {
+            visit(row(Kind::Server, index + 1, proxy.server(index, server)));
         }
-        write_line(&mut csv, proxy.backend());
+        visit(row(Kind::Backend, 0, proxy.backend()));
     }
-    csv
 }
 
 /// The data for the lines of one service: its frontend, its servers and its backend.
@@ -278,6 +307,7 @@ impl ServiceRows<'_> {
             ("econ", count(|target| target.refused)),
             ("eresp", count(|target| target.resets)),
             ("wretr", "0".to_owned()),
+            ("wredis", "0".to_owned()),
             ("status", status.to_owned()),
             ("weight", server.weight.to_string()),
             ("act", flag(!server.backup)),

@@ -7,7 +7,7 @@ use std::process::{Command, Stdio};
 use std::thread;
 use std::time::Duration;
 
-use lb_userspace::api::{COLUMNS, Status, show_stat};
+use lb_userspace::api::{COLUMNS, Status, answer_haproxy_command, show_stat};
 use lb_userspace::shell::operator::admin::Query;
 use nix::fcntl::{FcntlArg, FdFlag, fcntl};
 use nix::pty::openpty;
@@ -60,6 +60,7 @@ fn csv_has_the_columns_of_haproxy() {
     assert_eq!(column("bin"), ["9800000", "9800000", "0", "0", "9800000"]);
     assert_eq!(column("econ"), ["", "1", "0", "0", "5"]);
     assert_eq!(column("eresp"), ["", "3", "0", "0", "3"]);
+    assert_eq!(column("wredis")[..4], ["", "0", "0", "0"]);
     assert_eq!(column("type"), ["0", "2", "2", "2", "1"]);
     assert_eq!(column("act"), ["", "1", "1", "1", "1"]);
     assert_eq!(column("check_status"), ["", "L7OK", "L7STS", "", ""]);
@@ -68,6 +69,89 @@ fn csv_has_the_columns_of_haproxy() {
     for (name, meaning) in COLUMNS {
         let used = lines.iter().any(|line| !line[name].is_empty());
         assert!(!used || !meaning.is_empty(), "{name}");
+    }
+}
+
+fn haproxy_command(command: &str) -> String {
+    answer_haproxy_command(command, &status(), &stats())
+}
+
+#[test]
+fn show_stat_applies_its_filters() {
+    for (arguments, expected) in [
+        ("kv-write 4 -1", "kv-write/n1 kv-write/n2 kv-write/n3"),
+        (
+            "-1 3 -1",
+            "kv-read/FRONTEND kv-read/BACKEND kv-write/FRONTEND kv-write/BACKEND",
+        ),
+        ("1 6 2", "kv-read/n2 kv-read/BACKEND"),
+        ("domain proxy 2 4 -1 up", "kv-write/n1"),
+        ("9 -1 -1", ""),
+    ] {
+        let csv = haproxy_command(&format!("show stat {arguments}"));
+        let lines = parse_csv(&csv).into_iter();
+        let names = lines.map(|line| format!("{}/{}", line["pxname"], line["svname"]));
+        assert_eq!(names.collect::<Vec<_>>().join(" "), expected, "{arguments}");
+    }
+    let state = haproxy_command("show servers state kv-write");
+    assert!(state.contains("\n2 kv-write 1 n1 "), "{state}");
+    assert!(!state.contains("kv-read"), "{state}");
+}
+
+#[test]
+fn statistics_have_the_formats_typed_and_json() {
+    let typed = haproxy_command("show stat 2 4 1 typed");
+    assert!(
+        typed.starts_with("S.2.1.0.pxname.1:KNS:str:kv-write\n"),
+        "{typed}"
+    );
+    assert!(
+        typed.contains("\nS.2.1.7.stot.1:MCP:u64:20000\n"),
+        "{typed}"
+    );
+    assert!(haproxy_command("show info typed").starts_with("0.Name.1:POS:str:lb\n"));
+    let json =
+        |command| serde_json::from_str::<serde_json::Value>(&haproxy_command(command)).unwrap();
+    let expected = serde_json::json!({
+        "objType": "Frontend", "proxyId": 2, "id": 0, "processNum": 1,
+        "field": { "pos": 4, "name": "scur" },
+        "tags": { "origin": "Metric", "nature": "Gauge", "scope": "Process" },
+        "value": { "type": "u32", "value": 3 },
+    });
+    let lines = json("show stat json");
+    assert_eq!(lines[5][2], expected);
+    let lines = lines.as_array().unwrap().iter();
+    for field in lines.flat_map(|line| line.as_array().unwrap()) {
+        let value = &field["value"];
+        assert_eq!(
+            value["type"] == "str",
+            value["value"].is_string(),
+            "{field}"
+        );
+    }
+    assert_eq!(json("show info json")[0]["value"]["value"], "lb");
+}
+
+#[test]
+fn no_argument_of_a_haproxy_command_is_ignored() {
+    for (command, error) in [
+        ("show stat other 4 -1", "No such proxy."),
+        ("show stat kv-read", "Unsupported argument: 'kv-read'"),
+        ("show stat -1 four -1", "Unsupported argument: 'four'"),
+        ("show stat json typed", "Unsupported argument: 'typed'"),
+        ("show stat typed desc", "Unsupported argument: 'desc'"),
+        ("show stat domain dns", "Unsupported argument: 'domain'"),
+        ("show info float", "Unsupported argument: 'float'"),
+        ("show servers state other", "Can't find backend."),
+        (
+            "show servers state kv-read n1",
+            "Unsupported argument: 'n1'",
+        ),
+        ("help show", "Unknown command: 'help show'"),
+        ("\u{1b}[2J", "Unknown command: '?[2J'"),
+    ] {
+        let answer = haproxy_command(command);
+        assert!(answer.starts_with(error), "{command}: {answer}");
     }
 }
 

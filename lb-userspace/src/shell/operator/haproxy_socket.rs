@@ -11,7 +11,7 @@ use tokio::io::{AsyncBufReadExt as _, AsyncReadExt as _, AsyncWriteExt as _, Buf
 use tokio::net::UnixStream;
 use tokio::time::timeout;
 
-use crate::api::{show_info, show_servers_state, show_stat};
+use crate::api::answer_haproxy_command;
 use crate::shell::operator::admin::Socket;
 use crate::shell::operator::connections::{ClientConnection, accept_clients};
 use crate::shell::operator::snapshot::SnapshotCache;
@@ -27,14 +27,6 @@ const LINE_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Maximum number of bytes that a client can send.
 const REQUEST_MAX: u64 = 1 << 20;
-
-const HELP: &str = "The following commands are valid at this level:\n  \
-    help                    : this message\n  \
-    prompt                  : toggle interactive mode with prompt\n  \
-    quit                    : disconnect\n  \
-    show info               : report information about the running process\n  \
-    show servers state      : dump the state of all servers\n  \
-    show stat               : report counters for each proxy and server\n";
 
 /// Answers clients until the future is dropped, which deletes the socket.
 pub async fn serve(socket: Socket, snapshots: SnapshotCache) {
@@ -80,21 +72,11 @@ async fn answer(
     writer.shutdown().await
 }
 
-/// Returns the response to one command. Filters, as in `show stat -1 4 -1`, are ignored, so a
-/// client may get more lines than it asked for.
+/// Returns the response to one command.
 async fn respond(command: &str, snapshots: &SnapshotCache) -> String {
-    let snapshot = match snapshots.latest().await {
-        Ok(snapshot) => snapshot,
-        Err(error) => return format!("{error}\n"),
-    };
-    let (status, stats) = (&snapshot.status, &snapshot.stats);
-    let words: Vec<&str> = command.split_whitespace().collect();
-    match words[..] {
-        ["show", "stat", ..] => show_stat(status, stats),
-        ["show", "info", ..] => show_info(status, stats),
-        ["show", "servers", "state", ..] => show_servers_state(status),
-        ["help", ..] => HELP.to_owned(),
-        _ => format!("Unknown command: '{command}'.\n{HELP}"),
+    match snapshots.latest().await {
+        Ok(snapshot) => answer_haproxy_command(command, &snapshot.status, &snapshot.stats),
+        Err(error) => format!("{error}\n"),
     }
 }
 
