@@ -99,6 +99,20 @@ fn run_without_an_interface_explains_how_to_set_it() {
 }
 
 #[test]
+fn the_packaged_file_finds_the_leader_like_the_example_for_patroni() {
+    let role = |text: &str| {
+        let file: toml::Table = text.parse().unwrap();
+        let mut pools = file["pool"].as_table().unwrap().values();
+        let role = &pools.next().unwrap()["role"];
+        (role.get("leader").cloned(), role.get("term").cloned())
+    };
+    assert_eq!(
+        role(include_str!("../package/lb.toml")),
+        role(include_str!("../../examples/patroni/lb.toml"))
+    );
+}
+
+#[test]
 fn check_rejects_the_packaged_file_until_an_interface_is_set() {
     let directory = tempfile::tempdir().unwrap();
     let packaged = include_str!("../package/lb.toml");
