@@ -1,6 +1,7 @@
 //! Tests that need root. Each one creates a lab of network namespaces and runs the project's
 //! binaries in it.
 
+mod acceptance;
 mod bench;
 mod capture;
 mod chaos;

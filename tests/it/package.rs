@@ -1,5 +1,5 @@
 //! Tests of the systemd unit, the Debian package and the tarball.
 
-mod debian;
+pub mod debian;
 mod install;
 mod unit;

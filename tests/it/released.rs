@@ -16,6 +16,8 @@ use lb_tests::wait::wait_until;
 
 use crate::connections::WAIT_TIMEOUT;
 
+/// The commit of the last release.
+pub const LAST: &str = "27bc59c4";
 /// Number of copies of a real connection in the tables.
 const CONNECTIONS: u32 = 100_000;
 /// Number of real connections that are used before and after the upgrade.
@@ -37,13 +39,13 @@ fn an_upgrade_from_4ad3d37_loses_no_connection_and_refuses_none() {
 
 /// The flows of this release have no acknowledgment numbers.
 #[test]
-fn an_upgrade_from_27bc59c4_loses_no_connection_and_refuses_none() {
-    upgrade_from("27bc59c4");
+fn an_upgrade_from_the_last_release_loses_no_connection_and_refuses_none() {
+    upgrade_from(LAST);
 }
 
 fn upgrade_from(commit: &str) {
     privileged!();
-    let Some(released) = program(commit) else {
+    let Some(released) = built_file(commit, "") else {
         return;
     };
     let mut table =
@@ -110,13 +112,13 @@ fn upgrade_from(commit: &str) {
     assert!(have_expired, "{:?}", table.sweeps().last());
 }
 
-/// Returns the path of `lb` built from an earlier commit by `cargo xtask test`. Returns `None` if
-/// the binary is missing and the test must be skipped.
-fn program(commit: &str) -> Option<PathBuf> {
+/// Returns the path of `lb` from an earlier commit, or of its package if `suffix` is `.deb`. Returns
+/// `None` if xtask has not built the file and the test must be skipped.
+pub fn built_file(commit: &str, suffix: &str) -> Option<PathBuf> {
     let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("..");
-    let program = root.join(format!("target/released/lb-{commit}"));
-    if program.exists() {
-        return Some(program);
+    let file = root.join(format!("target/released/lb-{commit}{suffix}"));
+    if file.exists() {
+        return Some(file);
     }
     let has_commit = Command::new("git")
         .arg("-C")
@@ -127,10 +129,10 @@ fn program(commit: &str) -> Option<PathBuf> {
     // CI systems often use shallow clones, which do not contain the commit.
     assert!(
         !has_commit || env::var_os("CI").is_none(),
-        "lb of commit {commit} was not built; run: cargo xtask test"
+        "lb of commit {commit} was not built; start this test with: cargo xtask test NAME"
     );
     eprintln!(
-        "SKIPPED: there is no lb of commit {commit}; `cargo xtask test` builds it in a clone with history"
+        "SKIPPED: there is no lb of commit {commit}; `cargo xtask test NAME` builds it in a clone with history"
     );
     None
 }

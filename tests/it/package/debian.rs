@@ -11,7 +11,7 @@ use lb_tests::wait::wait_for;
 use crate::connections::WAIT_TIMEOUT;
 
 const BOOT: &str = include_str!("boot.sh");
-/// The directory with the packages, which is created by `cargo xtask test`.
+/// The directory with the packages, which is created by `cargo xtask test package`.
 const PACKAGES: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../target/package");
 const VERSION: &str = env!("CARGO_PKG_VERSION");
 

@@ -3,7 +3,10 @@
 //!
 //! QEMU emulates the processor, so neither root nor KVM is needed. Everything takes 10 to 30 times
 //! as long, so times cannot be compared.
+//!
+//! A [`VirtualHost`] runs a whole Debian system on such a kernel.
 
+mod host;
 mod image;
 
 use std::env;
@@ -17,6 +20,7 @@ use std::time::Duration;
 
 use anyhow::{Context as _, Result, bail, ensure};
 
+pub use self::host::VirtualHost;
 use self::image::Image;
 use crate::binaries;
 use crate::wait::SLOWNESS_VARIABLE;
@@ -63,7 +67,7 @@ impl Machine {
             let path = file.display();
             ensure!(
                 file.exists(),
-                "{path} does not exist; run: cargo xtask test"
+                "{path} does not exist; run: cargo xtask test oldest-kernel"
             );
         }
         Ok(Self { kernel })
@@ -114,6 +118,20 @@ impl Machine {
         }
     }
 
+    /// Returns an initramfs with busybox, the kernel's modules, and the script `init`.
+    fn base_image(&self, init: &str) -> Result<Image> {
+        let mut image = Image::default();
+        image.add_text("/init", init);
+        image.add_file("/busybox/busybox", &tool_path("busybox").canonicalize()?);
+        for module in self.kernel.read_dir()?.flatten() {
+            if module.file_name().to_string_lossy().contains(".ko") {
+                let at = Path::new("/modules").join(module.file_name());
+                image.add_file(at, &module.path());
+            }
+        }
+        Ok(image)
+    }
+
     fn image(&self, program: &Path, arguments: &[String]) -> Result<Image> {
         let path = env::var("PATH").unwrap_or_default();
         let mut command = vec![
@@ -124,16 +142,8 @@ impl Machine {
         ];
         command.extend_from_slice(arguments);
 
-        let mut image = Image::default();
-        image.add_text("/init", include_str!("init.sh"));
+        let mut image = self.base_image(include_str!("init.sh"))?;
         image.add_text(COMMAND_FILE, &command.join("\n"));
-        image.add_file("/busybox/busybox", &tool_path("busybox").canonicalize()?);
-        for module in self.kernel.read_dir()?.flatten() {
-            if module.file_name().to_string_lossy().contains(".ko") {
-                let at = Path::new("/modules").join(module.file_name());
-                image.add_file(at, &module.path());
-            }
-        }
         image.add_program(program)?;
         image.add_program(&binaries::find("lb")?)?;
         for name in PROGRAMS {

@@ -33,8 +33,8 @@ exec "$root/usr/bin/qemu-system-x86_64" -L "$root/usr/share/qemu" -L "$root/usr/
 /// Matches the packages of Debian's smallest kernels. The package name contains the version.
 const PACKAGES: &str = r"^linux-image-[0-9]+\.[0-9]+\.[0-9].*-cloud-amd64$";
 const PREFIX: &str = "linux-image-";
-/// Modules that a lab needs, and that are not built into Debian's kernels.
-const MODULES: [&str; 18] = [
+/// Modules for a lab and for a virtio disk and NIC. They are not built into Debian's kernels.
+const MODULES: [&str; 27] = [
     "llc",
     "stp",
     "bridge",
@@ -53,6 +53,15 @@ const MODULES: [&str; 18] = [
     "nft_counter",
     "nft_ct",
     "nft_masq",
+    "virtio",
+    "virtio_ring",
+    "virtio_pci_legacy_dev",
+    "virtio_pci_modern_dev",
+    "virtio_pci",
+    "virtio_blk",
+    "failover",
+    "net_failover",
+    "virtio_net",
 ];
 /// The file in a kernel's directory that lists the [`MODULES`] at the time it was unpacked.
 const MODULE_LIST: &str = "modules.txt";
