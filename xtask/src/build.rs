@@ -32,13 +32,19 @@ pub enum Profile {
 /// The packages with the binaries of the lab.
 pub const LAB_PACKAGES: [&str; 3] = ["lb-userspace", "raft-node", "lb-lab"];
 
-/// A run of `cargo build --bins`.
+/// Selects all packages that are built for the host. With another selection, dependencies would have
+/// other features, and be compiled again.
+pub const WHOLE_WORKSPACE: [&str; 3] = ["--workspace", "--exclude", "lb-ebpf"];
+
+/// A run of `cargo build`.
 #[derive(Clone, Copy, Debug)]
 pub struct Binaries<'a> {
     /// Build profile.
     pub profile: Profile,
     /// Packages that are built together. They determine the features of shared dependencies.
     pub packages: &'a [&'a str],
+    /// The only binary to build. `None` for all binaries of the packages.
+    pub only: Option<&'a str>,
     /// Additional arguments for cargo.
     pub extra_args: &'a [&'a str],
 }
@@ -58,16 +64,24 @@ impl<'a> Binaries<'a> {
         Self {
             profile,
             packages,
+            only: None,
             extra_args: &[],
+        }
+    }
+
+    /// Selects an unoptimized `lb` that shares most of its dependencies with the tests, but lacks the
+    /// features that only the tests enable.
+    pub fn lb_for_tests() -> Self {
+        Self {
+            only: Some("lb"),
+            extra_args: &WHOLE_WORKSPACE,
+            ..Self::new(Profile::Dev, &[])
         }
     }
 
     /// Builds the binaries.
     pub fn build(self, workspace: &Workspace) -> Result<()> {
-        let description = match self.packages {
-            [] => "all binaries".to_owned(),
-            packages => packages.join(", "),
-        };
+        let description = self.only.map_or(self.packages.join(", "), str::to_owned);
         step(format!("building {description}"), || {
             run(&mut self.command(workspace))
         })
@@ -91,7 +105,11 @@ impl<'a> Binaries<'a> {
 
     fn command(self, workspace: &Workspace) -> Command {
         let mut cargo = workspace.cargo("build");
-        cargo.arg("--bins").args(self.extra_args);
+        match self.only {
+            Some(name) => cargo.args(["--bin", name]),
+            None => cargo.arg("--bins"),
+        };
+        cargo.args(self.extra_args);
         cargo.args(self.packages.iter().flat_map(|package| ["-p", package]));
         if self.profile == Profile::Release {
             cargo.arg("--release");

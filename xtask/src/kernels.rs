@@ -27,10 +27,17 @@ const TESTS: [&str; 2] = ["life_cycle::", "datapath::load::every_program"];
 
 #[derive(Args)]
 pub struct Options {
-    /// Boot this kernel instead of Debian's: a linux-image package (.deb), or a bzImage with all
-    /// drivers built in; can be repeated
+    /// For the suite `kernels`: boot this kernel instead of Debian's: a linux-image package (.deb), or
+    /// a bzImage with all drivers built in; can be repeated
     #[arg(long = "kernel", value_name = "FILE", value_parser = existing_file)]
     kernels: Vec<PathBuf>,
+}
+
+impl Options {
+    /// Returns true if `--kernel` was given.
+    pub fn has_files(&self) -> bool {
+        !self.kernels.is_empty()
+    }
 }
 
 /// Checks that the file exists, so that a typo is reported before the build.
@@ -39,8 +46,8 @@ fn existing_file(path: &str) -> Result<PathBuf, &'static str> {
     path.is_file().then_some(path).ok_or("no such file")
 }
 
-/// Downloads the oldest kernel for the test that boots it. If this fails, prints the reason. Then
-/// the test is skipped, or fails if `CI` is set.
+/// Downloads the oldest kernel for the tests that boot it. If this fails, prints the reason. Then
+/// the tests fail or are skipped.
 pub fn prepare(workspace: &Workspace) {
     let store = KernelStore::new(workspace.output_directory("kernels"));
     if let Err(error) = store.fetch_tools().and_then(|()| store.fetch_oldest()) {

@@ -48,7 +48,7 @@ enum Command {
     Build(build::Options),
     /// Start the lab with a Raft cluster and the load balancer, or run `lb` on a real interface
     Run(run::Options),
-    /// Run all tests; some need root
+    /// Run the unit tests and the lab tests, or other suites; most need root
     Test(test::Options),
     /// Build the packages for installing `lb`: a Debian package and a tarball
     Package,
@@ -61,7 +61,7 @@ enum Command {
     Chaos(chaos::Options),
     /// Take the manual's screenshots of the web page: with a healthy cluster, and with failures
     Screenshots,
-    /// Check format, lints, unit tests, tidy tests and docs, without changing any source file
+    /// Check format, lints and docs, without changing any source file
     Verify,
     /// Format the source files and apply clippy's suggestions
     Fix,

@@ -32,15 +32,19 @@ const VERSION: &str = env!("CARGO_PKG_VERSION");
 /// Builds the optimized Debian package and tarball.
 pub fn run(workspace: &Workspace) -> Result<()> {
     setup::install(setup::Purpose::Building)?;
-    let source = Binaries::new(Profile::Release, &["lb-userspace"]);
-    source.build(workspace)?;
-    make_packages(workspace, &source)
+    make_packages(
+        workspace,
+        &Binaries::new(Profile::Release, &["lb-userspace"]),
+    )
 }
 
-/// Prepares the package tests: builds the packages from the test build, and installs a clean Debian
-/// to test them on.
-pub fn prepare_for_tests(workspace: &Workspace, source: &Binaries<'_>) -> Result<()> {
-    make_packages(workspace, source)?;
+/// Builds an unoptimized Debian package and tarball.
+pub fn build_for_tests(workspace: &Workspace) -> Result<()> {
+    make_packages(workspace, &Binaries::lb_for_tests())
+}
+
+/// Installs the clean Debian on which the tests install the package.
+pub fn install_clean_debian(workspace: &Workspace) -> Result<()> {
     let root = workspace.output_directory("package").join(TEST_DEBIAN.0);
     if root.exists() {
         return Ok(());
@@ -68,15 +72,32 @@ pub fn prepare_for_tests(workspace: &Workspace, source: &Binaries<'_>) -> Result
     )
 }
 
-/// Builds the packages from compiled libraries.
-pub fn make_packages(workspace: &Workspace, source: &Binaries<'_>) -> Result<()> {
+fn make_packages(workspace: &Workspace, source: &Binaries<'_>) -> Result<()> {
+    let linker = install_tools(workspace)?;
+    let package = make_debian_package(workspace, source, &linker)?;
+    let tarball = step("building the tarball", || tarball(workspace, &package))?;
+    println!("{}\n{}", package.display(), tarball.display());
+    Ok(())
+}
+
+/// Installs cargo-deb and the linker, and returns the path of the linker.
+pub fn install_tools(workspace: &Workspace) -> Result<PathBuf> {
+    install_cargo_deb()?;
+    install_linker(&workspace.output_directory("package"))
+}
+
+/// Builds `source` and its Debian package, and returns the path of the package.
+pub fn make_debian_package(
+    workspace: &Workspace,
+    source: &Binaries<'_>,
+    linker: &Path,
+) -> Result<PathBuf> {
+    source.build(workspace)?;
     let directory = workspace.output_directory("package");
     fs::create_dir_all(&directory)?;
-    install_cargo_deb()?;
-    let linker = install_linker(&directory)?;
     let binary = directory.join("lb");
     step(format!("linking lb for glibc {GLIBC}"), || {
-        link_binary(workspace, source, &linker, &binary)
+        link_binary(workspace, source, linker, &binary)
     })?;
     let pages = directory.join("share");
     run_command(Command::new(&binary).arg("pages").arg(&pages))?;
@@ -94,9 +115,7 @@ pub fn make_packages(workspace: &Workspace, source: &Binaries<'_>) -> Result<()>
         }
         run_command(cargo.env("PATH", search_path_variable()))
     })?;
-    let tarball = step("building the tarball", || tarball(workspace, &package))?;
-    println!("{}\n{}", package.display(), tarball.display());
-    Ok(())
+    Ok(package)
 }
 
 /// Links the compiled library of `lb` with its `main`. This calls rustc directly: with another

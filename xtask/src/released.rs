@@ -1,53 +1,89 @@
-//! Builds `lb` from earlier commits, for the upgrade test.
+//! Builds earlier releases of `lb` for the upgrade tests, in `target/released`.
 
 use std::fs;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
 use anyhow::{Context as _, Result, ensure};
 use lb_toolchain::Build;
 
+use crate::build::{Binaries, Profile};
+use crate::package;
+use crate::packages::recreate_directory;
 use crate::step::{run, step};
 use crate::workspace::Workspace;
 
-/// Commits to upgrade from. Each of them has a different format of the pinned maps. The list is
-/// repeated in `tests/it/released.rs`.
-const COMMITS_TO_UPGRADE_FROM: [&str; 3] = ["e8e67a2", "4ad3d37", "27bc59c4"];
+/// The commit of the last release. It is repeated in `tests/it/released.rs`.
+pub const LAST: &str = "27bc59c4";
+/// Older commits to upgrade from. Each of them has a different format of the pinned maps. The list
+/// is repeated in `tests/it/released.rs`.
+pub const OLDER: [&str; 2] = ["e8e67a2", "4ad3d37"];
 
-/// Builds the missing versions. If a build fails, prints the reason; the test then reports that
-/// this version is missing.
-pub fn prepare(workspace: &Workspace) {
-    for commit in COMMITS_TO_UPGRADE_FROM {
+/// Builds `lb-COMMIT` if it is missing.
+pub fn prepare_program(workspace: &Workspace, commit: &str) {
+    prepare(workspace, commit, &format!("lb-{commit}"), |release| {
+        Binaries::lb_for_tests().build(release)?;
+        Ok(release.binary(Profile::Dev, "lb"))
+    });
+}
+
+/// Builds `lb-COMMIT.deb` of the last release if it is missing, and `lb-COMMIT` with it.
+pub fn prepare_package(workspace: &Workspace) {
+    prepare(workspace, LAST, &format!("lb-{LAST}.deb"), |release| {
+        let linker = package::install_tools(workspace)?;
+        let package = package::make_debian_package(release, &Binaries::lb_for_tests(), &linker)?;
         let program = workspace
             .output_directory("released")
-            .join(format!("lb-{commit}"));
-        if program.exists() {
-            continue;
-        }
-        let build_step = || build(workspace, commit, &program);
-        if let Err(error) = step(format!("building lb of commit {commit}"), build_step) {
-            eprintln!("xtask: cannot test the upgrade from {commit}: {error:#}");
-        }
+            .join(format!("lb-{LAST}"));
+        fs::rename(release.binary(Profile::Dev, "lb"), program)?;
+        Ok(package)
+    });
+}
+
+/// Calls `build` in a temporary checkout of `commit`, and keeps the file that it returns as `name`.
+/// No-op if that file exists. If the build fails, prints the reason; the test then reports that the
+/// file is missing.
+fn prepare(
+    workspace: &Workspace,
+    commit: &str,
+    name: &str,
+    build: impl FnOnce(&Workspace) -> Result<PathBuf>,
+) {
+    let directory = workspace.output_directory("released");
+    let (file, source) = (directory.join(name), directory.join(commit));
+    if file.exists() {
+        return;
+    }
+    let result = step(format!("building {name}"), || {
+        let release = check_out(workspace, commit, &source)?;
+        fs::rename(build(&release)?, file)?;
+        Ok(fs::remove_dir_all(&source)?)
+    });
+    if let Err(error) = result {
+        eprintln!("xtask: cannot test the upgrade from {commit}: {error:#}");
     }
 }
 
-fn build(workspace: &Workspace, commit: &str, program: &Path) -> Result<()> {
-    let source = workspace.output_directory("released").join(commit);
-    fs::create_dir_all(&source)?;
-    unpack(workspace, commit, &source)?;
+/// Creates a checkout of `commit` in `source`, with the dependencies that `workspace` has compiled.
+///
+/// The checkout gets a copy of them. In a common target directory, cargo would take the crates of
+/// the release for the crates of `workspace`, because they have the same names and versions.
+fn check_out(workspace: &Workspace, commit: &str, source: &Path) -> Result<Workspace> {
+    recreate_directory(source)?;
+    unpack(workspace, commit, source)?;
+    let release = Workspace::at(source.to_owned());
+    let copy = release.build_directory(Profile::Dev);
+    fs::create_dir_all(&copy)?;
+    let mut cp = Command::new("cp");
+    cp.args(["-a", "--reflink=auto", ".fingerprint", "build", "deps"]);
+    run(cp
+        .arg(copy)
+        .current_dir(workspace.build_directory(Profile::Dev)))?;
     // Commits that have `lb-ebpf/object` build the kernel program themselves.
     if !source.join("lb-ebpf/object").exists() {
-        build_kernel_program(&source)?;
+        build_kernel_program(source)?;
     }
-    let mut cargo = workspace.cargo("build");
-    cargo.args(["--quiet", "--locked", "-p", "lb-userspace"]);
-    cargo.current_dir(&source);
-    cargo.env("CARGO_TARGET_DIR", source.join("target"));
-    cargo.env("CARGO_PROFILE_DEV_DEBUG", "false");
-    run(&mut cargo)?;
-    fs::rename(source.join("target/debug/lb"), program)?;
-    fs::remove_dir_all(&source)?;
-    Ok(())
+    Ok(release)
 }
 
 /// Builds the kernel program in the place where the build script of the commit expects it.
@@ -72,7 +108,11 @@ fn unpack(workspace: &Workspace, commit: &str, directory: &Path) -> Result<()> {
     let mut git = git.spawn().context("cannot start git")?;
     let files = git.stdout.take().context("git has no output")?;
     let mut tar = Command::new("tar");
-    tar.args(["-x", "-C"]).arg(directory).stdin(files);
+    // The files get the current time, so that cargo compiles them instead of using the copied crates
+    // of the workspace.
+    tar.args(["-x", "--touch", "-C"])
+        .arg(directory)
+        .stdin(files);
     let unpacked = tar.status().context("cannot start tar")?;
     let packed = git.wait()?;
     ensure!(

@@ -1,5 +1,5 @@
-//! Installs the servers that the tests of the examples and benchmarks use, as Debian packages. If
-//! this is not possible, these tests are skipped, or fail if `CI` is set.
+//! Installs the servers and tools that the suites of tests use, as Debian packages. If this is not
+//! possible, their tests are skipped, or fail if `CI` is set.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -15,13 +15,16 @@ use crate::setup::{
     update_package_lists,
 };
 use crate::step::{run as run_command, step};
+use crate::test::Suite;
 use crate::workspace::Workspace;
 
-/// What the examples and the tests require, each with the Debian package that provides it. A
-/// requirement is a program, a file (an absolute path) or a user account (`user NAME`). Accounts
-/// are checked separately, because `mariadb-server-core` installs `mariadbd` without the account
-/// `mysql`. The tests also use [`BENCHMARK_PROGRAMS`].
-const REQUIREMENTS: [(&str, &str); 24] = [
+/// A requirement, and the Debian package that provides it. A requirement is a program, a file (an
+/// absolute path) or a user account (`user NAME`). Accounts are checked separately, because
+/// `mariadb-server-core` installs `mariadbd` without the account `mysql`.
+type Requirement = (&'static str, &'static str);
+
+/// What the examples require, in addition to [`BENCHMARK_PROGRAMS`].
+const SERVERS: [Requirement; 17] = [
     ("redis-server", "redis-server"),
     ("redis-sentinel", "redis-sentinel"),
     ("patroni", "patroni"),
@@ -39,14 +42,10 @@ const REQUIREMENTS: [(&str, &str); 24] = [
     ("openssl", "openssl"),
     ("keepalived", "keepalived"),
     ("bird", "bird2"),
-    ("debootstrap", "debootstrap"),
-    ("lintian", "lintian"),
-    ("tmux", "tmux"),
-    ("prometheus", "prometheus"),
-    ("chromium", "chromium"),
-    ("xdpdump", "xdp-tools"),
-    ("pip3", "python3-pip"),
 ];
+const DEBOOTSTRAP: Requirement = ("debootstrap", "debootstrap");
+const PIP: Requirement = ("pip3", "python3-pip");
+const TMUX: Requirement = ("tmux", "tmux");
 /// The PyPI package that validates manifests against the Kubernetes schemas.
 const MANIFEST_VALIDATOR: &str = "kubernetes-validate==1.37.0";
 /// Debian's directory for PostgreSQL. The programs are in `VERSION/bin`, and not in `PATH`.
@@ -71,29 +70,30 @@ enum Permission {
 ///
 /// # Errors
 /// If `apt-get` fails.
-pub fn install() -> Result<()> {
-    let missing = missing();
+pub fn install(suites: &BTreeSet<Suite>) -> Result<()> {
+    let missing: BTreeSet<_> = suites.iter().flat_map(|&suite| missing(suite)).collect();
     if missing.is_empty() {
         return Ok(());
     }
     let packages: Vec<&str> = missing.into_iter().collect();
     let names = packages.join(" ");
-    match permission() {
+    let has_services = !suites.is_disjoint(&[Suite::Servers, Suite::Tools, Suite::Bench].into());
+    match permission(has_services) {
         Permission::Install => {
             update_package_lists()?;
-            let description = format!("installing the servers for the tests: {names}");
+            let description = format!("installing packages for the tests: {names}");
             step(description, || run_command(&mut install_command(&packages)))
         }
         Permission::Ask => {
             eprintln!(
-                "xtask: the tests of the examples and benchmarks require servers that Debian would start as services. \
+                "xtask: some tests require servers that Debian would start as services. \
                  To install them: apt-get install --no-install-recommends {names}"
             );
             Ok(())
         }
         Permission::None => {
             eprintln!(
-                "xtask: tests of the examples and benchmarks will be skipped, because these Debian packages are \
+                "xtask: some tests will be skipped, because these Debian packages are \
                  missing and cannot be installed without root and apt-get: {names}"
             );
             Ok(())
@@ -113,26 +113,46 @@ pub fn install_manifest_validator(workspace: &Workspace) {
     }
 }
 
-/// Returns the packages that provide the missing requirements.
-fn missing() -> BTreeSet<&'static str> {
-    let all = REQUIREMENTS.into_iter().chain(BENCHMARK_PROGRAMS);
-    let missing = all.filter(|(requirement, _)| !is_installed(requirement));
-    let stream_module = (!has_stream_module(Path::new("/"))).then_some(STREAM_MODULE);
-    let missing = missing.chain(stream_module);
-    missing.map(|(_, package)| package).collect()
+fn requirements(suite: Suite) -> Vec<Requirement> {
+    match suite {
+        Suite::Unit | Suite::Upgrade | Suite::OldUpgrades | Suite::Kernels => Vec::new(),
+        Suite::Lab => vec![TMUX],
+        Suite::Acceptance => vec![DEBOOTSTRAP, PIP, ("mke2fs", "e2fsprogs")],
+        Suite::Package => vec![DEBOOTSTRAP, PIP, ("lintian", "lintian")],
+        Suite::Servers => [&SERVERS[..], &BENCHMARK_PROGRAMS].concat(),
+        Suite::Tools => vec![
+            PIP,
+            TMUX,
+            ("chromium", "chromium"),
+            ("halog", "haproxy"),
+            ("prometheus", "prometheus"),
+        ],
+        Suite::Bench => BENCHMARK_PROGRAMS.to_vec(),
+        Suite::OldestKernel => vec![("xdpdump", "xdp-tools")],
+    }
 }
 
-fn permission() -> Permission {
+/// Returns the packages that provide the missing requirements of a suite.
+fn missing(suite: Suite) -> Vec<&'static str> {
+    let mut missing = requirements(suite);
+    missing.retain(|(requirement, _)| !is_installed(requirement));
+    if matches!(suite, Suite::Servers | Suite::Bench) && !has_stream_module(Path::new("/")) {
+        missing.push(STREAM_MODULE);
+    }
+    missing.into_iter().map(|(_, package)| package).collect()
+}
+
+fn permission(has_services: bool) -> Permission {
     if which("apt-get").is_none() || !is_root() {
         Permission::None
-    } else if Path::new(SYSTEMD).exists() && std::env::var_os("CI").is_none() {
+    } else if has_services && Path::new(SYSTEMD).exists() && std::env::var_os("CI").is_none() {
         Permission::Ask
     } else {
         Permission::Install
     }
 }
 
-/// Returns true if a program, a file or a user exists; see [`REQUIREMENTS`].
+/// Returns true if a program, a file or a user exists; see [`Requirement`].
 fn is_installed(requirement: &str) -> bool {
     if let Some(user) = requirement.strip_prefix("user ") {
         return output_of(Command::new("id").args(["-u", user])).is_some();

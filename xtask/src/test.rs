@@ -1,46 +1,46 @@
-//! `cargo xtask test`: builds and runs all tests of the workspace.
+//! `cargo xtask test`: builds and runs suites of tests.
 
 mod binary;
 mod cpu;
 mod output;
+mod preparation;
 mod runner;
+mod selection;
+mod suite;
 mod summary;
 
+use std::collections::BTreeSet;
 use std::num::NonZero;
+use std::panic::resume_unwind;
 use std::path::PathBuf;
 use std::thread;
 use std::time::Instant;
 
-use anyhow::{Context as _, Result};
-use clap::{Args, Subcommand};
+use anyhow::{Context as _, Result, bail, ensure};
+use clap::Args;
 
-use self::binary::{Binary, Selection};
+use self::binary::Binary;
 use self::output::Output;
-use self::runner::Guard;
+use self::runner::{Guard, Job};
+use self::selection::Selection;
+pub use self::suite::Suite;
 use self::summary::{Finished, summarize};
-use crate::build::{Binaries, Profile};
 use crate::step::step;
 use crate::workspace::Workspace;
-use crate::{kernels, monitoring, package, released, servers, setup};
+use crate::{kernels, setup};
 
 #[derive(Args)]
-#[command(args_conflicts_with_subcommands = true)]
+#[command(after_help = format!("Suites:\n{}", list_suites(Suite::all())))]
 pub struct Options {
-    /// Run only tests with this in their name
-    filter: Option<String>,
+    /// Suites to run, or `all`. Any other word selects the tests with that word in their name
+    /// [default: unit lab]
+    #[arg(value_name = "SUITE|NAME")]
+    words: Vec<String>,
     /// Run up to N tests of the lab at a time [default: 2 for each CPU]
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u16).range(1..))]
     jobs: Option<u16>,
-    #[command(subcommand)]
-    instead: Option<Instead>,
-}
-
-/// What to run instead of the tests on this machine.
-#[derive(Subcommand)]
-enum Instead {
-    /// Boot Debian's kernels in QEMU, and test each way of attaching there. Takes about four
-    /// minutes for each kernel.
-    Kernels(kernels::Options),
+    #[command(flatten)]
+    kernels: kernels::Options,
 }
 
 impl Options {
@@ -54,61 +54,97 @@ impl Options {
     }
 }
 
-/// Installs what is missing, builds everything, and runs the tests.
+/// Installs what is missing, builds everything, and runs the selected tests.
 pub fn run(workspace: &Workspace, options: &Options) -> Result<()> {
+    let selection = Selection::parse(&options.words)?;
+    let boots_kernels = selection.suites.contains(&Suite::Kernels);
+    ensure!(
+        boots_kernels || !options.kernels.has_files(),
+        "--kernel needs the suite `kernels`; run: cargo xtask test kernels --kernel FILE"
+    );
     setup::install(setup::Purpose::Running)?;
-    if options.instead.is_none() {
-        servers::install()?;
-        servers::install_manifest_validator(workspace);
-        kernels::prepare(workspace);
-        monitoring::prepare(workspace);
+    let binaries = compile_and_download(workspace, &selection)?;
+    let lab = binaries.iter().find(|binary| binary.uses_lab);
+    let lab = lab.context("cargo built no tests/it")?;
+
+    let mut result = Ok(());
+    if selection.suites != BTreeSet::from([Suite::Kernels]) {
+        let tests = prepare_lab_tests(workspace, lab, &selection)?;
+        let others = binaries.iter().filter(|binary| !binary.uses_lab);
+        let others = others.filter(|_| selection.suites.contains(&Suite::Unit));
+        let others = others.map(|binary| Job::new(binary, selection.filter.clone()));
+        let tests = tests.into_iter().map(|test| Job::new(lab, Some(test)));
+        let jobs = others.chain(tests).collect();
+        result = run_jobs(workspace, jobs, &selection, options.parallel());
     }
-    // Select the same packages as for the tests. With another selection, dependencies would have
-    // other features and be compiled twice.
-    let source = Binaries {
-        extra_args: &["--workspace", "--exclude", "lb-ebpf"],
-        ..Binaries::new(Profile::Dev, &[])
-    };
-    source.build(workspace)?;
-    let selection = match options.instead {
-        Some(Instead::Kernels(_)) => Selection::Lab,
-        None => Selection::All,
-    };
-    let binaries = step("building the tests", || {
-        Binary::compile(workspace, selection)
-    })?;
-    if let Some(Instead::Kernels(options)) = &options.instead {
-        let mut binaries = binaries.iter();
-        let tests = binaries.find(|binary| binary.uses_lab);
-        let tests = tests.context("cargo built no tests/it")?;
-        return kernels::run(workspace, options, &tests.executable);
+    if boots_kernels {
+        result = result.and(kernels::run(workspace, &options.kernels, &lab.executable));
     }
-    let filter = options.filter.as_deref();
-    if filter.is_none_or(|filter| filter.contains("package")) {
-        package::prepare_for_tests(workspace, &source)?;
+    let not_run = list_suites(selection.other_suites());
+    if selection.filter.is_none() && !not_run.is_empty() {
+        eprintln!("\nsuites that were not run (`cargo xtask test all` runs them too):\n{not_run}");
     }
-    if filter.is_none_or(|filter| filter.contains("released")) {
-        released::prepare(workspace);
+    result
+}
+
+/// Compiles the tests, and downloads the requirements of whole suites meanwhile. With a filter,
+/// only the compiled tests show which suites are needed.
+fn compile_and_download(workspace: &Workspace, selection: &Selection) -> Result<Vec<Binary>> {
+    thread::scope(|scope| {
+        let downloads = scope.spawn(|| match selection.filter {
+            None => preparation::download(workspace, &selection.suites),
+            Some(_) => Ok(()),
+        });
+        let binaries = step("building the programs and the tests", || {
+            Binary::compile(workspace)
+        });
+        let downloads = downloads
+            .join()
+            .unwrap_or_else(|panic| resume_unwind(panic));
+        downloads.and(binaries)
+    })
+}
+
+/// Prepares what the selected tests of `tests/it` need, and returns their names.
+fn prepare_lab_tests(
+    workspace: &Workspace,
+    lab: &Binary,
+    selection: &Selection,
+) -> Result<Vec<String>> {
+    let mut tests = lab.tests()?;
+    if let Some(prefix) = suite::unused_prefix(&tests) {
+        bail!("no test starts with `{prefix}`; correct the list in xtask/src/test/suite.rs");
     }
+    tests.retain(|test| selection.has_lab_test(test));
+    let suites = tests.iter().map(|test| Suite::of_lab_test(test)).collect();
+    if selection.filter.is_some() {
+        preparation::download(workspace, &suites)?;
+    }
+    preparation::build(workspace, &suites)?;
+    Ok(tests)
+}
+
+/// Runs the jobs, and the doc tests if they are selected, and prints the summary.
+fn run_jobs(
+    workspace: &Workspace,
+    jobs: Vec<Job<'_>>,
+    selection: &Selection,
+    parallel: usize,
+) -> Result<()> {
     let started = Instant::now();
     let mut results = {
         let _guard = Guard::start(workspace)?;
-        runner::run(&binaries, filter, options.parallel())?
+        runner::run(jobs, parallel)?
     };
-    if filter.is_none() {
+    if selection.suites.contains(&Suite::Unit) && selection.filter.is_none() {
         results.push(doc_tests(workspace)?);
     }
     summarize(&results, started.elapsed())
 }
 
-/// Builds and runs the tests that need neither root nor the lab.
-pub fn unprivileged(workspace: &Workspace) -> Result<()> {
-    let binaries = step("building the unit tests", || {
-        Binary::compile(workspace, Selection::Unit)
-    })?;
-    let started = Instant::now();
-    let results = runner::run(&binaries, None, 1)?;
-    summarize(&results, started.elapsed())
+/// Returns a line for each suite.
+fn list_suites(suites: impl Iterator<Item = Suite>) -> String {
+    suites.map(Suite::usage).collect::<Vec<_>>().join("\n")
 }
 
 /// Returns the path of the test binary that a line of cargo's output is about.
@@ -136,29 +172,4 @@ fn doc_tests(workspace: &Workspace) -> Result<Finished> {
         took: started.elapsed(),
         succeeded,
     })
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn only_the_exact_word_kernels_selects_the_subcommand() {
-        #[derive(clap::Parser)]
-        struct Cli {
-            #[command(flatten)]
-            options: Options,
-        }
-        let parse = |arguments: &[&str]| {
-            let arguments = [&["test"], arguments].concat();
-            let cli: Cli = clap::Parser::try_parse_from(arguments).unwrap();
-            (cli.options.filter, cli.options.instead.is_some())
-        };
-        assert_eq!(parse(&[]), (None, false));
-        assert_eq!(parse(&["kernels"]), (None, true));
-        assert_eq!(parse(&["kernels", "--kernel", "Cargo.toml"]), (None, true));
-        for filter in ["kernel", "kernels::", "kernels::an_agent", "life"] {
-            assert_eq!(parse(&[filter]), (Some(filter.to_owned()), false));
-        }
-    }
 }

@@ -4,11 +4,11 @@ use std::process::Command;
 
 use anyhow::Result;
 
+use crate::setup;
 use crate::step::{run, step};
 use crate::workspace::Workspace;
-use crate::{setup, test};
 
-/// Checks format, lints, unit tests, tidy tests and docs.
+/// Checks format, lints and docs.
 pub fn verify(workspace: &Workspace) -> Result<()> {
     setup::install(setup::Purpose::Building)?;
     step("checking the format", || {
@@ -31,8 +31,7 @@ pub fn verify(workspace: &Workspace) -> Result<()> {
         cargo.arg("--document-private-items");
         let flags = "-D warnings -A rustdoc::private-intra-doc-links";
         run(cargo.env("RUSTDOCFLAGS", flags))
-    })?;
-    test::unprivileged(workspace)
+    })
 }
 
 /// Returns the clippy command for `lb-ebpf`. The crate is checked for the host's target, because

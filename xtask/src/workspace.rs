@@ -33,8 +33,14 @@ impl Workspace {
         Ok(Self { root, target })
     }
 
+    /// Returns the workspace of another checkout.
+    pub fn at(root: PathBuf) -> Self {
+        let target = root.join("target");
+        Self { root, target }
+    }
+
     /// Returns a directory for generated files: `kernels` (with the tools to boot them),
-    /// `monitoring` (tools for HAProxy), `released` (binaries of earlier commits), `package`,
+    /// `monitoring` (tools for HAProxy), `released` (builds of earlier commits), `package`,
     /// `bench` or `chaos`.
     pub fn output_directory(&self, name: &str) -> PathBuf {
         self.root.join("target").join(name)
@@ -52,12 +58,17 @@ impl Workspace {
 
     /// Returns the path of a built binary.
     pub fn binary(&self, profile: Profile, name: &str) -> PathBuf {
+        self.build_directory(profile).join(name)
+    }
+
+    /// Returns cargo's output directory for a profile.
+    pub fn build_directory(&self, profile: Profile) -> PathBuf {
         let directory = match profile {
             // Cargo's directory for the `dev` profile.
             Profile::Dev => "debug",
             Profile::Release => "release",
         };
-        self.target.join(directory).join(name)
+        self.target.join(directory)
     }
 
     /// Returns a `cargo` command in the root of the workspace.

@@ -7,18 +7,8 @@ use anyhow::{Context as _, Result};
 use lb_toolchain::{output_of, search_path_variable};
 use serde_json::Value;
 
-use crate::build::cargo_messages;
+use crate::build::{WHOLE_WORKSPACE, cargo_messages};
 use crate::workspace::Workspace;
-
-/// Which test binaries to build.
-#[derive(Debug, Clone, Copy)]
-pub enum Selection {
-    All,
-    /// Only unit tests.
-    Unit,
-    /// Only `tests/it`, and test binaries with the same name in other packages.
-    Lab,
-}
 
 /// The test binary with the tests that need root and the lab.
 const LAB: &str = "tests/it";
@@ -35,17 +25,11 @@ pub struct Binary {
 }
 
 impl Binary {
-    /// Compiles test binaries.
-    pub fn compile(workspace: &Workspace, selection: Selection) -> Result<Vec<Self>> {
-        let mut cargo = workspace.cargo("test");
-        // Always select the same packages. With a different selection, cargo would enable other
-        // features, and compile dependencies twice.
-        cargo.args(["--workspace", "--exclude", "lb-ebpf", "--no-run"]);
-        match selection {
-            Selection::All => {}
-            Selection::Unit => _ = cargo.args(["--lib", "--bins"]),
-            Selection::Lab => _ = cargo.args(["--test", "it"]),
-        }
+    /// Compiles all programs and all test binaries. One run of cargo builds both: the tests enable
+    /// more features of some dependencies, so a second run would compile most crates again.
+    pub fn compile(workspace: &Workspace) -> Result<Vec<Self>> {
+        let mut cargo = workspace.cargo("build");
+        cargo.args(WHOLE_WORKSPACE).args(["--bins", "--tests"]);
         let text = cargo_messages(&mut cargo, "the tests do not compile")?;
         Ok(text.lines().filter_map(Self::from_message).collect())
     }
@@ -78,13 +62,12 @@ impl Binary {
         command
     }
 
-    /// Returns the names of the tests that contain `filter`.
-    pub fn tests(&self, filter: Option<&str>) -> Result<Vec<String>> {
+    /// Returns the names of the tests.
+    pub fn tests(&self) -> Result<Vec<String>> {
         let list = output_of(self.command().args(["--list", "--format=terse"]));
         let list = list.with_context(|| format!("{} does not list its tests", self.name))?;
         let names = list.lines().filter_map(|line| line.strip_suffix(": test"));
-        let selected = names.filter(|name| filter.is_none_or(|filter| name.contains(filter)));
-        Ok(selected.map(str::to_owned).collect())
+        Ok(names.map(str::to_owned).collect())
     }
 }
 

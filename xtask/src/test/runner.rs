@@ -35,22 +35,14 @@ const RUN_VARIABLE: &str = "LB_TEST_RUN";
 
 /// A process that runs tests.
 #[derive(Debug, Clone)]
-struct Job<'a> {
+pub struct Job<'a> {
     binary: &'a Binary,
     /// The name of one test if the binary uses the lab; otherwise a filter for its tests.
     name: Option<String>,
 }
 
-/// Runs the tests with `filter` in their name, up to `parallel` at a time.
-pub fn run(binaries: &[Binary], filter: Option<&str>, parallel: usize) -> Result<Vec<Finished>> {
-    let mut jobs = Vec::new();
-    for binary in binaries {
-        let job = |name| Job { binary, name };
-        match binary.uses_lab {
-            true => jobs.extend(binary.tests(filter)?.into_iter().map(Some).map(job)),
-            false => jobs.push(job(filter.map(str::to_owned))),
-        }
-    }
+/// Runs the jobs, up to `parallel` at a time.
+pub fn run(jobs: Vec<Job<'_>>, parallel: usize) -> Result<Vec<Finished>> {
     let (mut finished, postponed) = run_jobs(jobs, parallel)?;
     finished.extend(run_jobs(postponed, 1)?.0);
     Ok(finished)
@@ -91,7 +83,11 @@ fn run_jobs(jobs: Vec<Job<'_>>, parallel: usize) -> Result<(Vec<Finished>, Vec<J
     })
 }
 
-impl Job<'_> {
+impl<'a> Job<'a> {
+    pub fn new(binary: &'a Binary, name: Option<String>) -> Self {
+        Self { binary, name }
+    }
+
     /// Runs the tests and prints their output. Returns `None` if the test has to run alone.
     fn run(&self, side_by_side: bool) -> Result<Option<Finished>> {
         let Self { binary, name } = self;

@@ -1,0 +1,49 @@
+//! Downloads and builds what the suites need, apart from the test binaries.
+
+use std::collections::BTreeSet;
+
+use anyhow::Result;
+
+use super::suite::Suite;
+use crate::workspace::Workspace;
+use crate::{kernels, monitoring, package, released, servers};
+
+/// Installs and downloads programs. This needs little CPU time, so it can run during a build.
+pub fn download(workspace: &Workspace, suites: &BTreeSet<Suite>) -> Result<()> {
+    servers::install(suites)?;
+    if suites.contains(&Suite::Tools) {
+        servers::install_manifest_validator(workspace);
+        monitoring::prepare(workspace);
+    }
+    if suites.contains(&Suite::Acceptance) || suites.contains(&Suite::OldestKernel) {
+        kernels::prepare(workspace);
+    }
+    if needs_package(suites) {
+        package::install_clean_debian(workspace)?;
+    }
+    Ok(())
+}
+
+/// Builds packages and earlier releases.
+pub fn build(workspace: &Workspace, suites: &BTreeSet<Suite>) -> Result<()> {
+    if needs_package(suites) {
+        package::build_for_tests(workspace)?;
+    }
+    // The package comes before the program, because building the package also yields the program.
+    if suites.contains(&Suite::Acceptance) {
+        released::prepare_package(workspace);
+    }
+    if suites.contains(&Suite::Upgrade) {
+        released::prepare_program(workspace, released::LAST);
+    }
+    if suites.contains(&Suite::OldUpgrades) {
+        for commit in released::OLDER {
+            released::prepare_program(workspace, commit);
+        }
+    }
+    Ok(())
+}
+
+fn needs_package(suites: &BTreeSet<Suite>) -> bool {
+    suites.contains(&Suite::Package) || suites.contains(&Suite::Acceptance)
+}

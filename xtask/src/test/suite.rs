@@ -1,0 +1,111 @@
+//! The named suites. Each test belongs to exactly one suite, and a suite installs only what its own
+//! tests need.
+
+use clap::ValueEnum;
+
+/// A group of tests with the same requirements. The doc comments are shown to the user.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, ValueEnum)]
+pub enum Suite {
+    /// the tests that need neither root nor the lab
+    Unit,
+    /// the lab tests that need no third-party server
+    Lab,
+    /// the installed package in a virtual machine with Debian's kernel and systemd
+    Acceptance,
+    /// the upgrade from the last release
+    Upgrade,
+    /// the upgrades from the releases before the last one
+    OldUpgrades,
+    /// the Debian package, the tarball and the systemd units
+    Package,
+    /// the examples with real databases, keepalived and BIRD; comparisons with HAProxy and nginx
+    Servers,
+    /// the web page in Chromium, Prometheus, HAProxy's monitoring tools, the Kubernetes schemas
+    Tools,
+    /// a short run of each benchmark
+    Bench,
+    /// packet capture and the host's own clients, on Debian's oldest kernel
+    OldestKernel,
+    /// each hook on Debian's kernels; about four minutes for each kernel
+    Kernels,
+}
+
+/// The suites of `cargo xtask test` without arguments.
+pub const DEFAULT: [Suite; 2] = [Suite::Unit, Suite::Lab];
+
+/// Prefixes of the names of the tests in `tests/it`. The first match decides. A test without a match
+/// belongs to [`Suite::Lab`].
+const PREFIXES: [(&str, Suite); 20] = [
+    ("acceptance::", Suite::Acceptance),
+    ("bench::", Suite::Bench),
+    ("examples::one_host::", Suite::Lab),
+    ("examples::raft::", Suite::Lab),
+    ("examples::the_program_accepts_every_key", Suite::Package),
+    ("examples::", Suite::Servers),
+    ("imported::", Suite::Servers),
+    ("kernels::", Suite::OldestKernel),
+    ("kubernetes::manifests_", Suite::Tools),
+    ("metrics::", Suite::Tools),
+    ("monitoring_tools::", Suite::Tools),
+    ("package::unit::", Suite::Lab),
+    ("package::", Suite::Package),
+    ("page::", Suite::Tools),
+    ("pair::ecmp::", Suite::Servers),
+    ("pair::keepalived::", Suite::Servers),
+    ("pair::sessions::", Suite::Servers),
+    ("released::an_upgrade_from_the_last_", Suite::Upgrade),
+    ("released::", Suite::OldUpgrades),
+    ("show_stat::", Suite::Servers),
+];
+
+impl Suite {
+    /// Returns the suite of a test in `tests/it`.
+    pub fn of_lab_test(name: &str) -> Self {
+        let found = PREFIXES.iter().find(|(prefix, _)| name.starts_with(prefix));
+        found.map_or(Self::Lab, |&(_, suite)| suite)
+    }
+
+    /// Returns all suites.
+    pub fn all() -> impl Iterator<Item = Self> {
+        Self::value_variants().iter().copied()
+    }
+
+    /// Returns the command that runs the suite, and what the suite tests.
+    pub fn usage(self) -> String {
+        let value = self.to_possible_value().expect("no suite is hidden");
+        let help = value.get_help().expect("each suite has a doc comment");
+        format!("  cargo xtask test {:<14} {help}", value.get_name())
+    }
+}
+
+/// Returns a prefix that matches none of the tests in `tests/it`. Then tests were renamed, and have
+/// moved to a suite that does not install what they need.
+pub fn unused_prefix(tests: &[String]) -> Option<&'static str> {
+    let mut prefixes = PREFIXES.iter().map(|&(prefix, _)| prefix);
+    prefixes.find(|prefix| !tests.iter().any(|test| test.starts_with(prefix)))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn no_prefix_is_hidden_by_an_earlier_one() {
+        for (prefix, suite) in PREFIXES {
+            assert_eq!(Suite::of_lab_test(prefix), suite, "{prefix}");
+        }
+    }
+
+    #[test]
+    fn a_new_test_runs_by_default() {
+        assert!(DEFAULT.contains(&Suite::of_lab_test("new::test")));
+    }
+
+    #[test]
+    fn a_prefix_without_a_test_is_found() {
+        let mut tests = PREFIXES.map(|(prefix, _)| format!("{prefix}x")).to_vec();
+        assert_eq!(unused_prefix(&tests), None);
+        tests.remove(0);
+        assert_eq!(unused_prefix(&tests), Some(PREFIXES[0].0));
+    }
+}
