@@ -18,7 +18,7 @@ use lb_tests::{binaries, privileged};
 use crate::connections::WAIT_TIMEOUT;
 
 const MANIFESTS: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../deploy/kubernetes");
-/// Installed by `cargo xtask test`.
+/// Installed by `cargo xtask test tools`.
 const VALIDATOR: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../target/kubernetes-validate");
 const DAEMONSET: &str = include_str!("../../deploy/kubernetes/node/daemonset.yaml");
 const CONFIGURATION: &str = include_str!("../../deploy/kubernetes/node/lb.toml");

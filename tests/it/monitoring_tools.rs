@@ -1,5 +1,5 @@
-//! Tests that monitoring tools for HAProxy work with `lb`. `cargo xtask test` unpacks them from
-//! Debian's packages.
+//! Tests that monitoring tools for HAProxy work with `lb`. `cargo xtask test tools` unpacks them
+//! from Debian's packages.
 
 use std::fs::{self, File};
 use std::path::{Path, PathBuf};

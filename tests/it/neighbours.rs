@@ -1,6 +1,6 @@
 //! With `lb`'s cgroup programs, processes on the balancer's own host can reach the services without
 //! any configuration. The cgroup programs affect the whole host, so this test only runs in a
-//! virtual machine, which `cargo xtask test kernels` starts.
+//! virtual machine, which `cargo xtask test oldest-kernel` starts.
 
 use std::fs;
 use std::process::{Child, Command};

@@ -3,7 +3,7 @@
 //! [`Dialect`] implements the client protocol of each. Examples with a `haproxy.cfg` are compared
 //! with HAProxy ([`haproxy_comparison`]).
 //!
-//! The servers come from Debian packages, which `cargo xtask test` installs.
+//! The servers come from Debian packages, which `cargo xtask test servers` installs.
 
 mod certificates;
 mod clients;

@@ -62,10 +62,10 @@ pub fn has_requirements(requirements: &[&str]) -> bool {
     let missing = missing.join(", ");
     assert!(
         std::env::var_os("CI").is_none(),
-        "this test requires {missing}, and must not be skipped in CI; run: cargo xtask test"
+        "this test requires {missing}, and must not be skipped in CI; run: cargo xtask test NAME"
     );
     eprintln!(
-        "SKIPPED: this test requires {missing}; `cargo xtask test` explains how to install it"
+        "SKIPPED: this test requires {missing}; `cargo xtask test NAME` explains how to install it"
     );
     false
 }
