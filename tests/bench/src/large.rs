@@ -16,7 +16,7 @@ use super::report::Row;
 use super::scale::{WEB_PORT, cpu_seconds, resident_mebibytes};
 use lb_lab::balancer::Balancer;
 use lb_lab::fake::Server;
-use lb_lab::lab::{Lab, NIC, Spec, address, ip};
+use lb_lab::lab::{Lab, NIC, address, ip};
 use lb_lab::wait::{interrupted, pause};
 
 const BENCH: &str = "large";
@@ -38,7 +38,7 @@ pub fn run(effort: Effort) -> Result<Vec<Row>> {
         Effort::Quick => (1000, Duration::from_secs(10), 3),
         Effort::Smoke => (2, Duration::from_millis(500), 1),
     };
-    let lab = Lab::new(&Spec::for_test(1))?;
+    let lab = Lab::new(&crate::benchmark_spec(1))?;
     let local_route = format!("route add local {NETWORK}/16 dev lo");
     ip::batch(lab.node(1).name(), &[local_route])?;
     let route = format!("route add {NETWORK}/16 via {}", address::node(1));

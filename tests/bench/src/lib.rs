@@ -49,6 +49,14 @@ pub mod workload;
 use std::error::Error;
 use std::fmt;
 
+use lb_lab::lab::Spec;
+
+/// Describes a lab in which the cost of packets or connections is measured.
+pub(crate) fn benchmark_spec(nodes: usize) -> Spec {
+    Spec::for_test(nodes)
+        .without_connection_tracking("all hosts share the CPUs, so its cost would be measured, too")
+}
+
 /// The benchmark cannot run because the kernel lacks a feature.
 #[derive(Debug)]
 pub struct Unsupported(

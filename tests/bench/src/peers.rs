@@ -91,7 +91,7 @@ impl Way {
 
     /// Returns the description of the lab.
     pub fn spec(self) -> Spec {
-        let spec = Spec::for_test(1);
+        let spec = crate::benchmark_spec(1);
         match self {
             Self::Lb(Hook::Native) => spec,
             // With native XDP on veth, partial checksums are treated as complete, and nothing

@@ -13,7 +13,7 @@ use super::Effort;
 use super::datapath::DataPath;
 use super::report::Row;
 use super::workload::{BenchFamily, Order, Packets, Program};
-use lb_lab::lab::{Lab, NIC, Namespace, Spec};
+use lb_lab::lab::{Lab, NIC, Namespace};
 use lb_lab::wait::interrupted;
 
 /// Measures everything.
@@ -29,7 +29,7 @@ fn measure_family<A: BenchFamily>(effort: Effort) -> Result<Vec<Row>> {
         Effort::Quick => (3, 1_000_000, 100_000),
         Effort::Smoke => (1, 100_000, 1_000),
     };
-    let lab = Lab::new(&Spec::for_test(1).without_peer_program())?;
+    let lab = Lab::new(&crate::benchmark_spec(1).without_peer_program())?;
     let ingress = nic_index(lab.balancer())?;
     let mut data_path = DataPath::<A>::load_for(connections, ingress)?;
     lab.balancer().enter(|| data_path.attach_near(NIC))?;

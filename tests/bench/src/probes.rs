@@ -26,7 +26,7 @@ use super::scale::cpu_seconds;
 use lb_lab::balancer::Balancer;
 use lb_lab::cluster::{API_PORT, HEALTH_PORT};
 use lb_lab::fake::{FakeNode, ReportedRole};
-use lb_lab::lab::{Lab, NIC, Namespace, Spec, address};
+use lb_lab::lab::{Lab, NIC, Namespace, address};
 use lb_lab::wait::{interrupted, pause};
 use tls_server::{Sessions, TlsServer};
 
@@ -120,7 +120,7 @@ struct ProbeLab {
 impl ProbeLab {
     fn new() -> Result<Self> {
         let cpus = Cpus::of_this_process()?;
-        let lab = Lab::new(&Spec::for_test(1))?;
+        let lab = Lab::new(&crate::benchmark_spec(1))?;
         for namespace in [lab.balancer(), lab.switch(), lab.node(1)] {
             cpus.receive_on_last(namespace)?;
         }

@@ -18,7 +18,7 @@ use super::report::Row;
 use super::workload::{BenchFamily, HookPoint, Order, Packets, Program};
 use lb_lab::balancer::Balancer;
 use lb_lab::fake::Server;
-use lb_lab::lab::{Lab, NIC, Spec, address};
+use lb_lab::lab::{Lab, NIC, address};
 use lb_lab::wait::{interrupted, pause};
 
 const BENCH: &str = "scale";
@@ -162,7 +162,7 @@ fn measure_full_table(connections: u32) -> Result<Vec<Row>> {
 
 /// Measures `lb` with this number of services, each with the same 32 servers.
 fn measure_agent(services: u16, scrapes: usize) -> Result<Vec<Row>> {
-    let lab = Lab::new(&Spec::for_test(1))?;
+    let lab = Lab::new(&crate::benchmark_spec(1))?;
     let mut servers = (0..SERVERS)
         .map(|index| {
             let server_address = SocketAddrV4::new(address::node(1), FIRST_PORT + index);

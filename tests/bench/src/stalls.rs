@@ -12,7 +12,7 @@ use super::report::Row;
 use lb_lab::balancer::{Balancer, Configuration, Hook};
 use lb_lab::fake::{FakeNode, ReportedRole};
 use lb_lab::lab::address::Family;
-use lb_lab::lab::{Lab, Namespace, Spec, join_result};
+use lb_lab::lab::{Lab, Namespace, join_result};
 use lb_lab::traffic::connections::{Answers, count_answers};
 use lb_lab::wait::interrupted;
 
@@ -54,7 +54,7 @@ pub fn run(effort: Effort) -> Result<Vec<Row>> {
 
 /// Opens this number of connections through `hook`, each with one request.
 fn measure_hook(hook: Hook, count: usize) -> Result<Vec<Row>> {
-    let spec = Spec::for_test(NODES).clients(CLIENTS);
+    let spec = crate::benchmark_spec(NODES).clients(CLIENTS);
     let spec = match hook {
         Hook::Native => spec,
         Hook::Generic | Hook::Tc => spec.without_peer_program(),

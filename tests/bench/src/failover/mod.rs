@@ -41,7 +41,7 @@ use self::way::Way;
 use super::Effort;
 use super::report::Row;
 use lb_lab::cluster::{RaftCluster, api_address};
-use lb_lab::lab::{Lab, Spec, ThreadCgroup, join_result};
+use lb_lab::lab::{Lab, ThreadCgroup, join_result};
 use lb_lab::traffic::writes::Report;
 use lb_lab::wait::{interrupted, wait_for};
 
@@ -71,7 +71,9 @@ impl Testbed {
         let client_cgroup = ThreadCgroup::new()?;
         // The first balancer runs in the lab's balancer namespace. The remaining balancers run in
         // additional client namespaces.
-        let spec = Spec::for_test(3).clients(ways.len()).without_peer_program();
+        let spec = crate::benchmark_spec(3)
+            .clients(ways.len())
+            .without_peer_program();
         let lab = Lab::new(&spec)?;
         let cluster = RaftCluster::start(&lab)?;
         cluster.wait_until_settled(SETTLE_TIMEOUT)?;
