@@ -123,24 +123,23 @@ impl Pair {
         }
     }
 
-    /// Connects with many clients at the same time, and calls `meanwhile` soon after that. Returns
-    /// the answers, and how long the slowest client has waited.
-    fn connect_during(
-        &self,
-        meanwhile: impl FnOnce() + Send,
-    ) -> (Vec<Result<u64, Failure>>, Duration) {
+    /// Connects with many clients at the same time, and calls `meanwhile` soon after that. Half of
+    /// the clients are behind the NAT. Returns the answers, and how long the slowest client has
+    /// waited.
+    fn connect_during(&self, meanwhile: impl FnOnce()) -> (Vec<Result<u64, Failure>>, Duration) {
         let begun = Instant::now();
-        let answers = self.lab.client().enter(|| {
-            thread::scope(|scope| {
-                let clients = (0..CLIENTS).map(|_| scope.spawn(|| request_node_id(self.service)));
-                let clients: Vec<_> = clients.collect();
-                thread::sleep(Duration::from_millis(200));
-                meanwhile();
-                let answers = clients.into_iter().map(|client| client.join().unwrap());
-                answers.collect()
-            })
-        });
-        (answers, begun.elapsed())
+        let service = self.service;
+        let hosts = [self.lab.client(), self.lab.nat_client()]
+            .into_iter()
+            .cycle();
+        let clients = hosts
+            .take(CLIENTS)
+            .map(|host| host.background(move || request_node_id(service)));
+        let clients: Vec<_> = clients.collect();
+        thread::sleep(Duration::from_millis(200));
+        meanwhile();
+        let answers = clients.into_iter().map(|client| client.join().unwrap());
+        (answers.collect(), begun.elapsed())
     }
 }
 
@@ -462,7 +461,7 @@ fn no_connection_is_refused_when_the_leader_fails() {
     )
     .unwrap();
     let stream = WriteStream::start(
-        deployment.lab.client(),
+        deployment.lab.nat_client(),
         address::WRITE,
         &Plan::steady("queue"),
     );

@@ -46,7 +46,7 @@ struct Outage {
 }
 
 impl Trial {
-    /// Starts everything, including the clients.
+    /// Starts everything, including the clients. The client that writes is behind the NAT.
     pub fn start() -> Self {
         let deployment = Deployment::start(&Spec::for_test(3)).unwrap();
         let client = deployment.lab.client();
@@ -55,7 +55,7 @@ impl Trial {
             ..Plan::steady("trial")
         };
         Self {
-            stream: WriteStream::start(client, address::WRITE, &plan),
+            stream: WriteStream::start(deployment.lab.nat_client(), address::WRITE, &plan),
             leader_probe: LeaderProbe::start(client, address::WRITE),
             status: deployment.balancer.watch_status(STATUS_PAUSE),
             outages: Vec::new(),

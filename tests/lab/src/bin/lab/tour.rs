@@ -35,7 +35,8 @@ const STEP_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// Runs the tour and prints PASS or FAIL for each step.
 pub fn tour() -> Result<Outcome> {
-    println!("Tour of lb: three Raft nodes, one address for writes and one for reads.\n");
+    println!("Tour of lb: three Raft nodes, one address for writes and one for reads.");
+    println!("The client is behind a NAT, and lb has the restrictions of lb.service.\n");
     let started = Instant::now();
     let deployment =
         Deployment::start_with(&Spec::interactive(NODES), enable_write_queue, |step| {
@@ -109,7 +110,7 @@ impl Tour {
     }
 
     fn client(&self) -> &Namespace {
-        self.deployment.lab.client()
+        self.deployment.lab.nat_client()
     }
 
     /// Checks that the leader answers all writes. Uses a new connection for each write, because

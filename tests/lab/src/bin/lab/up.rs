@@ -92,7 +92,7 @@ The lab is running. Commands for another terminal on this machine, as root:
   kill the leader (n{leader})     kill -9 {pid}      (it is restarted after {RESTART_DELAY:?})
   pause and continue it    kill -STOP {pid};  kill -CONT {pid}      (the current leader and its pid are shown below)
   kill the agent of lb     kill -9 {agent_pid}      (connections continue to work; it is restarted after {RESTART_DELAY:?})
-  shell on the client      ip netns exec lb-client bash      (or lb-balancer, lb-n1 … lb-n{NODES}, lb-switch)
+  shell on the client      ip netns exec lb-client bash      (or lb-nat-client, lb-balancer, lb-n1 … lb-n{NODES}, lb-switch)
   configuration and logs   {logs}
 
 Press Ctrl-C to stop and remove the lab.
