@@ -105,6 +105,7 @@ fn pods_reach_the_leader_through_the_daemonset() {
     fs::write(run_directory.join("hosts"), names.collect::<String>()).unwrap();
     fs::write(run_directory.join("resolv.conf"), "").unwrap();
     balancer.use_own_resolver_files();
+    balancer.run_as_root("the DaemonSet has its own user and capabilities");
     balancer.set_program(write_container_script(&lab));
     balancer.start_process().unwrap();
     let leads = |server: &'static str| move |status: &Status| status.targets("write") == [server];

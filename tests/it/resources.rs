@@ -12,14 +12,13 @@ use std::process::Command;
 use std::thread;
 use std::time::Duration;
 
-use lb_tests::balancer::{Balancer, Configuration, Status, WRITE_SERVICE};
+use lb_tests::balancer::{Balancer, Configuration, Status, WRITE_SERVICE, unit};
 use lb_tests::fake::{FakeNode, ReportedRole};
 use lb_tests::lab::{Lab, Spec, address};
 use lb_tests::traffic::connections::request_node_id;
 use lb_tests::wait::wait_until;
 use lb_tests::{binaries, privileged};
 use rustix::fs::{Mode, OFlags};
-use rustix::process::{Pid, Resource, Rlimit, getrlimit, prlimit};
 
 use crate::failover::WAIT_TIMEOUT;
 
@@ -58,7 +57,10 @@ impl Host {
     /// Starts `lb` from a shell script that runs `shell_command` first. Redirects the log to
     /// `log_path`.
     fn start(&mut self, shell_command: &str, log_path: &Path) {
-        let (lb, log_path) = (binaries::find("lb").unwrap(), log_path.display());
+        // The script runs as the agent's user, which may have no access to the build directory.
+        let lb = self.lab.run_directory().join("lb");
+        fs::copy(binaries::find("lb").unwrap(), &lb).unwrap();
+        let log_path = log_path.display();
         let script = format!(
             "#!/bin/sh\n{shell_command}\nexec {} \"$@\" 2>{log_path}\n",
             lb.display()
@@ -96,6 +98,7 @@ impl Host {
         let pipe = self.lab.run_directory().join("pipe");
         let exit_status = Command::new("mkfifo").arg(&pipe).status().unwrap();
         assert!(exit_status.success());
+        unit::give_to_user(&pipe).unwrap();
         pipe
     }
 
@@ -161,11 +164,7 @@ fn an_agent_without_file_descriptors_continues_and_reports_the_limit() {
     host.balancer.start_process().unwrap();
     host.wait_for_writer(1);
     let pid = host.balancer.pid().unwrap();
-    let Rlimit { maximum, .. } = getrlimit(Resource::Nofile);
-    let limit = |current| {
-        let limit = Rlimit { current, maximum };
-        prlimit(Pid::from_raw(pid as i32), Resource::Nofile, limit).unwrap();
-    };
+    let limit = |files| host.balancer.limit_open_files(files).unwrap();
     // The agent already has more than 16 open files.
     limit(Some(16));
     let is_shown = || host.balancer.output().contains("reached its limit of");
@@ -184,7 +183,7 @@ fn an_agent_without_file_descriptors_continues_and_reports_the_limit() {
     limit(Some(3));
     let error = format!("{:#}", host.balancer.lb(&["status"]).unwrap_err());
     assert!(error.contains("its limit of 3 open files"), "{error}");
-    limit(maximum);
+    limit(None);
     host.wait_for_writer(1);
     host.change_leader(2);
     assert_eq!(host.balancer.pid(), Some(pid));
@@ -198,13 +197,7 @@ fn a_queue_without_file_descriptors_is_reported_until_the_limit_has_the_document
     host.balancer.start_process().unwrap();
     host.wait_for_writer(1);
     let pid = host.balancer.pid().unwrap();
-    let set_limit = |files: usize| {
-        let limit = Rlimit {
-            current: Some(files as u64),
-            ..getrlimit(Resource::Nofile)
-        };
-        prlimit(Pid::from_raw(pid as i32), Resource::Nofile, limit).unwrap();
-    };
+    let set_limit = |files: usize| host.balancer.limit_open_files(Some(files as u64)).unwrap();
     // This limit is enough for checks and commands, but not for the maps of the queue.
     set_limit(fs::read_dir(format!("/proc/{pid}/fd")).unwrap().count() + 30);
     let mut configuration = Configuration::for_nodes(&host.lab);

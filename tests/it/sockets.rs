@@ -35,8 +35,18 @@ struct Stage {
 
 impl Stage {
     fn start(family: Family, service_settings: &str) -> Self {
+        Self::in_lab(&Spec::for_test(2), family, service_settings)
+    }
+
+    /// Starts an agent that can reset the connections of containers.
+    fn start_as_root(family: Family) -> Self {
+        let spec = Spec::for_test(2).agent_as_root("resets in other namespaces need CAP_SYS_ADMIN");
+        Self::in_lab(&spec, family, "")
+    }
+
+    fn in_lab(spec: &Spec, family: Family, service_settings: &str) -> Self {
         let cgroup = Cgroup::enter().unwrap();
-        let lab = Lab::new(&Spec::for_test(2)).unwrap();
+        let lab = Lab::new(spec).unwrap();
         let claims = [ReportedRole::leader(1), ReportedRole::replica(1)];
         let nodes = (1..).zip(claims).map(|(id, claim)| {
             let address = lab.node_address(family, id);
@@ -174,7 +184,7 @@ fn an_ipv6_socket_can_connect_to_an_ipv4_service() {
 fn idle_clients_of_a_deposed_leader_are_reset_in_every_namespace() {
     privileged!();
     for family in Family::BOTH {
-        let mut stage = Stage::start(family, "");
+        let mut stage = Stage::start_as_root(family);
         let sessions = stage.sessions(family.write());
         let readers = stage.sessions(family.read());
         // There are two writers and two readers. Wait until `lb` has looked up all four sockets, so
@@ -197,9 +207,21 @@ fn idle_clients_of_a_deposed_leader_are_reset_in_every_namespace() {
 }
 
 #[test]
-fn an_operator_can_reset_a_single_connection() {
+fn the_service_resets_idle_clients_in_its_own_namespace() {
     privileged!();
     let stage = Stage::start(Family::V4, "");
+    let mut sessions = stage.sessions(WRITE.into());
+    // The agent cannot reach this socket, which must not keep it from resetting the host's socket.
+    let _in_container = sessions.pop();
+    stage.nodes[0].set_role(ReportedRole::replica(2));
+    stage.nodes[1].set_role(ReportedRole::leader(2));
+    expect_reset(sessions);
+}
+
+#[test]
+fn an_operator_can_reset_a_single_connection() {
+    privileged!();
+    let stage = Stage::start_as_root(Family::V4);
     let mut sessions = stage.sessions(WRITE.into());
     let reset_session = sessions.pop().unwrap();
     let client = reset_session.local_address().unwrap().to_string();
@@ -312,7 +334,7 @@ fn local_connections_are_in_the_connection_log() {
 #[test]
 fn the_next_agent_resets_connections_to_a_leader_that_was_deposed_without_an_agent() {
     privileged!();
-    let mut stage = Stage::start(Family::V4, "");
+    let mut stage = Stage::start_as_root(Family::V4);
     let sessions = stage.sessions(WRITE.into());
     stage.balancer.kill().unwrap();
     let answers = count_answers(stage.lab.client(), WRITE, 100, 4);
@@ -376,7 +398,7 @@ fn a_program_that_an_older_release_did_not_have_is_attached() {
 #[test]
 fn sockets_without_a_free_cell_work_like_other_sockets() {
     privileged!();
-    let stage = Stage::start(Family::V4, "");
+    let stage = Stage::start_as_root(Family::V4);
     tables::fill_all_cells(&stage.balancer.pins().unwrap());
     drop(stage.sessions(WRITE.into()));
     assert!(wait_until(WAIT_TIMEOUT, || stage.writer_connections() == 0));

@@ -7,6 +7,7 @@ use std::net::SocketAddrV4;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
+use lb_tests::balancer::unit;
 use lb_tests::balancer::{Hook, POOL, READ_SERVICE, Status, WRITE_SERVICE};
 use lb_tests::lab::{NIC, address};
 use lb_tests::privileged;
@@ -308,12 +309,14 @@ fn a_second_agent_is_rejected_and_changes_nothing() {
     let (bpffs, other_run_directory) = (site.lab.bpffs().to_owned(), run.join("elsewhere"));
     let mounted = Bpffs::mount(other_run_directory.join("bpf"));
     let other_bpffs = &mounted.0;
+    unit::give_to_user(&other_run_directory).unwrap();
     let run_second_agent = |run: &Path, bpffs: &Path| {
         let mut command = Command::new(lb_tests::binaries::find("lb").unwrap());
         command.arg("run").arg("--config");
         command.arg(site.balancer.configuration());
         command.arg("--run-dir").arg(run);
         command.arg("--bpffs").arg(bpffs);
+        unit::restrict(&mut command).unwrap();
         let output = site.lab.balancer().enter(move || command.output());
         let output = output.unwrap();
         assert_eq!(output.status.code(), Some(1));

@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 use anyhow::{Context as _, Result, ensure};
 use lb_common::tables::flow::FlowKey;
 use lb_common::wire::addr::{Ipv4, Port};
-use lb_lab::balancer::Balancer;
+use lb_lab::balancer::{Balancer, unit};
 use lb_lab::http::Connection;
 use lb_lab::lab::address::{self, Family};
 use lb_lab::lab::{Lab, NIC, Spec, ip};
@@ -52,6 +52,7 @@ fn measure(connections: u32, samples: usize) -> Result<Vec<Row>> {
     let key = lab.run_directory().join("peers.key");
     fs::write(&key, "0123456789abcdef".repeat(4))?;
     fs::set_permissions(&key, Permissions::from_mode(0o600))?;
+    unit::give_to_user(&key)?;
     let snat_addresses = (0..connections.div_ceil(PORTS))
         .map(|number| Ipv4Addr::from_bits(SNATS.to_bits() + number).to_string());
     let top = format!(

@@ -8,7 +8,7 @@ use std::os::unix::process::CommandExt as _;
 use std::path::PathBuf;
 use std::process::Command;
 
-use lb_tests::balancer::{Balancer, Configuration, Hook, ServerEntry};
+use lb_tests::balancer::{Balancer, Configuration, Hook, ServerEntry, unit};
 use lb_tests::binaries;
 use lb_tests::fake::{FakeNode, ReportedRole};
 use lb_tests::lab::{Lab, NIC, Namespace, Spec, address};
@@ -24,7 +24,8 @@ struct Start {
     interface: &'static str,
     run_dir: PathBuf,
     bpffs: PathBuf,
-    user: u32,
+    /// A user without capabilities, instead of the user of `lb.service`.
+    user: Option<u32>,
     /// Lines at the end of the configuration.
     extra_configuration: &'static str,
     /// Maximum number of open files.
@@ -43,7 +44,7 @@ impl Start {
             interface: NIC,
             run_dir: lab.run_directory().to_owned(),
             bpffs: lab.bpffs().to_owned(),
-            user: 0,
+            user: None,
             extra_configuration: "",
             open_files_max: 1024,
             lab,
@@ -62,8 +63,7 @@ impl Start {
             open_files_max,
         } = self;
         let toml = Configuration::for_nodes(&lab).to_toml() + extra_configuration;
-        let file = lab.run_directory().join("lb.toml");
-        fs::write(&file, toml).unwrap();
+        let balancer = Balancer::with_configuration(&lab, &toml).unwrap();
         // The user may have no access to the build directory.
         let program = lab.run_directory().join("lb");
         fs::copy(binaries::find("lb").unwrap(), &program).unwrap();
@@ -72,8 +72,16 @@ impl Start {
             .arg(format!("--nofile={open_files_max}"))
             .arg(program);
         command.args(["run", "--interface", interface, "--config"]);
-        command.arg(file).arg("--run-dir").arg(run_dir);
-        command.arg("--bpffs").arg(bpffs).uid(user).gid(user);
+        command
+            .arg(balancer.configuration())
+            .arg("--run-dir")
+            .arg(run_dir);
+        command.arg("--bpffs").arg(bpffs);
+        if let Some(user) = user {
+            command.uid(user).gid(user);
+        } else {
+            unit::restrict(&mut command).unwrap();
+        }
         let output = lab.balancer().enter(move || command.output()).unwrap();
         let output_text = String::from_utf8(output.stderr).unwrap();
         assert_eq!(output.status.code(), Some(1), "{output_text}");
@@ -157,12 +165,12 @@ fn the_error_without_root_names_the_missing_privileges() {
     privileged!();
     const UNPRIVILEGED_USER: u32 = 65534;
     let mut start = Start::new();
-    start.user = UNPRIVILEGED_USER;
+    start.user = Some(UNPRIVILEGED_USER);
     let failed_start = start.expect_failure();
     failed_start.expect_line(&["lb.sock", "run lb as root"]);
 
     let mut start = Start::new();
-    start.user = UNPRIVILEGED_USER;
+    start.user = Some(UNPRIVILEGED_USER);
     fs::set_permissions(&start.run_dir, Permissions::from_mode(0o777)).unwrap();
     start
         .expect_failure()

@@ -22,8 +22,8 @@ const RESET_MAX: Duration = Duration::from_secs(5);
 
 /// Connects to the leader with a Multipath TCP socket, and then makes the other node the leader.
 /// Returns the result of the client's next read. `top` is the beginning of the configuration.
-fn read_from_deposed_leader(top: String) -> io::Result<usize> {
-    let lab = Lab::new(&Spec::for_test(2)).unwrap();
+fn read_from_deposed_leader(spec: &Spec, top: String) -> io::Result<usize> {
+    let lab = Lab::new(spec).unwrap();
     let roles = [ReportedRole::leader(1), ReportedRole::replica(1)];
     let nodes = [1, 2].map(|id| {
         let address = lab.node_address(Family::V4, id);
@@ -56,7 +56,7 @@ fn read_from_deposed_leader(top: String) -> io::Result<usize> {
 #[test]
 fn idle_clients_with_multipath_tcp_are_reset() {
     privileged!();
-    let error = read_from_deposed_leader(String::new()).unwrap_err();
+    let error = read_from_deposed_leader(&Spec::for_test(2), String::new()).unwrap_err();
     assert_eq!(error.kind(), ErrorKind::ConnectionReset);
 }
 
@@ -64,7 +64,8 @@ fn idle_clients_with_multipath_tcp_are_reset() {
 fn idle_clients_with_multipath_tcp_on_this_host_are_disconnected() {
     privileged!();
     let cgroup = Cgroup::enter().unwrap();
-    let result = read_from_deposed_leader(format!("cgroup = \"{}\"", cgroup.path()));
+    let spec = Spec::for_test(2).agent_as_root("resets of Multipath TCP need CAP_SYS_PTRACE");
+    let result = read_from_deposed_leader(&spec, format!("cgroup = \"{}\"", cgroup.path()));
     match result {
         Ok(length) => assert_eq!(length, 0),
         // The error depends on the kernel. `WouldBlock` would mean that the read has timed out.

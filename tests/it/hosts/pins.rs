@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use std::fs;
 
 use lb_tests::balancer::Hook;
-use lb_tests::lab::address;
+use lb_tests::lab::{Spec, address};
 use lb_tests::privileged;
 use lb_tests::traffic::steady_load::SteadyLoad;
 use lb_tests::wait::wait_until;
@@ -17,7 +17,7 @@ use crate::connections::{Site, WAIT_TIMEOUT, spec_for};
 fn removed_pins_are_restored() {
     privileged!();
     for hook in [Hook::Native, Hook::Tc] {
-        check_restore(hook, |site| {
+        check_restore(&spec_for(hook), hook, |site| {
             fs::remove_dir_all(site.balancer.pins().unwrap()).unwrap();
         });
     }
@@ -26,13 +26,14 @@ fn removed_pins_are_restored() {
 #[test]
 fn an_unmounted_bpffs_is_restored() {
     privileged!();
-    check_restore(Hook::Native, |site| {
+    let spec = spec_for(Hook::Native).agent_as_root("a mount needs CAP_SYS_ADMIN");
+    check_restore(&spec, Hook::Native, |site| {
         unmount(site.lab.bpffs(), UnmountFlags::DETACH).unwrap();
     });
 }
 
-fn check_restore(hook: Hook, remove_pins: impl Fn(&Site)) {
-    let mut site = Site::with(&spec_for(hook), hook, |_| {});
+fn check_restore(spec: &Spec, hook: Hook, remove_pins: impl Fn(&Site)) {
+    let mut site = Site::with(spec, hook, |_| {});
     let mut idle = site.connect().unwrap();
     let pins = site.balancer.pins().unwrap();
     let names = || {

@@ -101,6 +101,7 @@ fn an_agent_with_another_bpffs_is_only_replaced_if_it_is_dead() {
 
         site.balancer.kill().unwrap();
         second.take_exit_status().unwrap();
+        second.run_as_root("detaching a link without its pin needs CAP_SYS_ADMIN");
         second.start_process().unwrap();
         second.wait_until_serving(WAIT_TIMEOUT).unwrap();
         let output = second.output();
@@ -132,6 +133,8 @@ fn an_xdp_program_that_takes_packets_is_reported() {
     let mut site = Site::with(&spec_for(Hook::Tc), Hook::Tc, |_| {});
     assert!(site.balancer.terminate().unwrap().success());
     let _foreign_program = site.lab.attach_foreign_xdp_program().unwrap();
+    site.balancer
+        .run_as_root("examining another program needs CAP_SYS_ADMIN");
     site.balancer.start_process().unwrap();
     let ended = wait_until(WAIT_TIMEOUT, || site.balancer.exit_status().is_some());
     let output = site.balancer.output();

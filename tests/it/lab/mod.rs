@@ -4,6 +4,7 @@ mod checksums;
 mod datagram;
 mod flood;
 mod networks;
+mod strictness;
 mod tunnel;
 
 use std::collections::BTreeMap;

@@ -11,6 +11,7 @@ use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::thread::{self, JoinHandle};
 use std::time::{Duration, Instant};
 
+use lb_tests::balancer::unit;
 use lb_tests::balancer::{Balancer, Configuration, Hook, READ_SERVICE, Status, WRITE_SERVICE};
 use lb_tests::fake::{FakeNode, ReportedRole};
 use lb_tests::lab::address::Family;
@@ -243,6 +244,7 @@ pub fn write_key(lab: &Lab, name: &str, text: &str) -> PathBuf {
     let path = lab.run_directory().join(name);
     fs::write(&path, text.repeat(4)).unwrap();
     fs::set_permissions(&path, fs::Permissions::from_mode(0o600)).unwrap();
+    unit::give_to_user(&path).unwrap();
     path
 }
 

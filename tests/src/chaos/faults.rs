@@ -7,11 +7,10 @@ use std::path::Path;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result, bail};
-use rustix::process::{Pid, Resource, Rlimit, Signal, getrlimit, prlimit};
+use rustix::process::Signal;
 
 use super::history::{Clock, Incident};
 use super::schedule::{Fault, FaultTarget, Step};
-use crate::balancer::Balancer;
 use crate::cluster;
 use crate::deployment::Deployment;
 use crate::http::Connection;
@@ -77,7 +76,7 @@ enum Undo {
     /// Restarts the agent with a log that can be written.
     EmptyLog,
     /// Restores the agent's limit of open files.
-    AllowFiles(Rlimit),
+    AllowFiles,
 }
 
 impl Undo {
@@ -87,7 +86,7 @@ impl Undo {
             Self::Start(id) | Self::Thaw(id) | Self::Rejoin(id) => vec![Part::Node(id)],
             Self::Mend(one, other) => vec![Part::Node(one), Part::Node(other)],
             Self::Plug(part) => vec![part],
-            Self::StartAgent | Self::ThawAgent | Self::EmptyLog | Self::AllowFiles(_) => {
+            Self::StartAgent | Self::ThawAgent | Self::EmptyLog | Self::AllowFiles => {
                 vec![Part::Balancer]
             }
         }
@@ -457,7 +456,7 @@ impl<'a> FaultInjector<'a> {
             Undo::StartAgent => balancer.start_process(),
             Undo::ThawAgent => balancer.signal(Signal::CONT),
             Undo::EmptyLog => balancer.kill().and_then(|()| balancer.start_process()),
-            Undo::AllowFiles(limit) => set_files_max(balancer, limit).map(drop),
+            Undo::AllowFiles => balancer.limit_open_files(None),
         }
         .with_context(|| format!("cannot undo {undo:?}"))?;
         self.affected.retain(|part| !parts.contains(part));
@@ -469,23 +468,8 @@ impl<'a> FaultInjector<'a> {
 fn exhaust_files(deployment: &mut Deployment) -> Result<Undo> {
     let pid = deployment.balancer.pid().context("lb is not running")?;
     let open = fs::read_dir(format!("/proc/{pid}/fd"))?.count() as u64;
-    let limit = Rlimit {
-        current: Some(open),
-        // Keep the hard limit, which the agent has inherited from this process. A lower one could
-        // not be raised again.
-        maximum: getrlimit(Resource::Nofile).maximum,
-    };
-    Ok(Undo::AllowFiles(set_files_max(
-        &deployment.balancer,
-        limit,
-    )?))
-}
-
-/// Sets the agent's maximum number of open files, and returns the previous limit.
-fn set_files_max(balancer: &Balancer, limit: Rlimit) -> Result<Rlimit> {
-    let pid = balancer.pid().and_then(|pid| i32::try_from(pid).ok());
-    let pid = pid.and_then(Pid::from_raw).context("lb is not running")?;
-    prlimit(Some(pid), Resource::Nofile, limit).context("cannot change the limit of open files")
+    deployment.balancer.limit_open_files(Some(open))?;
+    Ok(Undo::AllowFiles)
 }
 
 /// Sets the state of a switch port.

@@ -7,14 +7,13 @@ mod report;
 pub mod unit;
 
 use std::fs;
-use std::os::unix::fs::chown;
 use std::path::{Path, PathBuf};
 use std::process::{Command, ExitStatus};
 use std::thread;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, bail, ensure};
-use rustix::process::Signal;
+use rustix::process::{Pid, Signal};
 use serde::de::DeserializeOwned;
 
 pub use self::configuration::{
@@ -98,10 +97,8 @@ impl Balancer {
         let configuration = run.join("lb.toml");
         fs::write(&configuration, toml)
             .with_context(|| format!("cannot write {}", configuration.display()))?;
-        for directory in [&run, &bpffs] {
-            chown(directory, Some(unit::USER), Some(unit::USER))
-                .with_context(|| format!("cannot change the owner of {}", directory.display()))?;
-        }
+        unit::give_to_user(&run)?;
+        unit::give_to_user(&bpffs)?;
         Ok(Self {
             namespace: namespace.clone(),
             configuration,
@@ -236,6 +233,13 @@ impl Balancer {
     /// Returns the process ID, if `lb` is running.
     pub fn pid(&self) -> Option<u32> {
         self.process.as_ref().map(Process::pid)
+    }
+
+    /// Sets the maximum number of open files of the running agent, which must not run as root.
+    /// `None` restores the limit that the agent was started with.
+    pub fn limit_open_files(&self, files: Option<u64>) -> Result<()> {
+        let pid = self.pid().and_then(|pid| Pid::from_raw(pid as i32));
+        unit::limit_open_files(pid.context("lb is not running")?, files)
     }
 
     /// Returns the path of the admin socket.

@@ -7,15 +7,19 @@
 mod seccomp;
 
 use std::io;
+use std::os::unix::fs::chown;
 use std::os::unix::process::CommandExt as _;
+use std::path::Path;
 use std::process::Command;
 
 use anyhow::{Context as _, Result, ensure};
 use rustix::fs::Mode;
 use rustix::io::Errno;
-use rustix::process::{Gid, Resource, Rlimit, Uid, getrlimit, setrlimit, umask};
+use rustix::process::{Gid, Pid, Resource, Rlimit, Uid, getrlimit, prlimit, setrlimit, umask};
 use rustix::thread::{self, CapabilitySet, CapabilitySets};
 use seccompiler::BpfProgram;
+
+use crate::lab::join_result;
 
 const UNIT: &str = include_str!("../../../../../lb-userspace/package/lb.service");
 
@@ -34,9 +38,37 @@ fn setting(key: &str) -> Result<&'static str> {
     value.with_context(|| format!("lb.service has no {key}"))
 }
 
+/// Makes the agent's user the owner of a file or directory.
+pub fn give_to_user(path: &Path) -> Result<()> {
+    chown(path, Some(USER), Some(USER))
+        .with_context(|| format!("cannot change the owner of {}", path.display()))
+}
+
+/// Sets the soft limit of open files of a restricted process. `None` restores the unit's limit.
+pub(super) fn limit_open_files(pid: Pid, files: Option<u64>) -> Result<()> {
+    let maximum = Some(open_files_max()?);
+    let current = files.or(maximum);
+    // Root needs CAP_SYS_RESOURCE to change a limit of another user, and containers lack it. So a
+    // thread takes the IDs of that user.
+    let thread = std::thread::spawn(move || {
+        thread::set_thread_res_gid(Gid::from_raw(USER), None, None)?;
+        thread::set_thread_res_uid(Uid::from_raw(USER), None, None)?;
+        prlimit(Some(pid), Resource::Nofile, Rlimit { current, maximum })
+    });
+    join_result(thread.join()).context("cannot change the limit of open files")?;
+    Ok(())
+}
+
+/// Returns `LimitNOFILE`, or the hard limit of this process if that is lower: without
+/// CAP_SYS_RESOURCE, root cannot exceed its hard limit.
+fn open_files_max() -> Result<u64> {
+    let hard_limit = getrlimit(Resource::Nofile).maximum.unwrap_or(u64::MAX);
+    Ok(hard_limit.min(setting("LimitNOFILE")?.parse()?))
+}
+
 /// Makes `command` run with the restrictions of the unit. The program may be in a directory that
 /// only root can enter.
-pub(super) fn restrict(command: &mut Command) -> Result<()> {
+pub fn restrict(command: &mut Command) -> Result<()> {
     let restrictions = Restrictions::read()?;
     // SAFETY: `apply` only makes system calls. It neither allocates nor locks.
     unsafe { command.pre_exec(move || restrictions.apply()) };
@@ -54,12 +86,10 @@ struct Restrictions {
 impl Restrictions {
     fn read() -> Result<Self> {
         ensure!(setting("User")? != "root", "lb.service runs as root");
-        // Without CAP_SYS_RESOURCE, as in a container, root cannot exceed its own hard limit.
-        let hard_limit = getrlimit(Resource::Nofile).maximum.unwrap_or(u64::MAX);
         Ok(Self {
             ambient: capabilities("AmbientCapabilities")?,
             bounding: capabilities("CapabilityBoundingSet")?,
-            open_files: hard_limit.min(setting("LimitNOFILE")?.parse()?),
+            open_files: open_files_max()?,
             umask: Mode::from_raw_mode(u32::from_str_radix(setting("UMask")?, 8)?),
             filters: seccomp::compile_filters()?,
         })
