@@ -1,15 +1,18 @@
 //! Tests how the health checks of a server and its client connections affect each other: when the
-//! health endpoint restarts, and when the server limits connections per client address.
+//! health endpoint restarts, when the server accepts no clients for a while, and when it limits
+//! connections per client address.
 
 use std::collections::BTreeMap;
 use std::fs;
 use std::io::{self, Read as _, Write as _};
-use std::net::{IpAddr, SocketAddr, TcpStream};
+use std::net::{IpAddr, SocketAddr, TcpListener, TcpStream};
+use std::sync::atomic::{AtomicU16, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
+use std::thread;
 
 use lb_tests::balancer::{Balancer, Configuration, Status, WRITE_SERVICE};
 use lb_tests::cluster::{API_PORT, HEALTH_PORT};
-use lb_tests::fake::Server;
+use lb_tests::fake::{Server, echo};
 use lb_tests::lab::{Lab, NIC, Spec, address};
 use lb_tests::privileged;
 use lb_tests::wait::wait_until;
@@ -71,15 +74,65 @@ fn connections_survive_a_restart_of_the_health_endpoint() {
     assert!(wait_until(WAIT_TIMEOUT, is_healthy));
     assert!(is_alive(&session));
 
-    // Both ports refuse connections, so the server is DOWN without waiting for `fall` = 1000 failed
-    // checks.
+    // Both ports refuse connections, so writes stop. The session continues until `fall` is reached.
     drop(health_endpoint);
     drop(service);
-    let down = |status: &Status| status.pools[0].servers[0].state == "DOWN";
+    wait_for_target(&mut balancer, false);
+    assert!(is_alive(&session));
+    let _servers = (
+        serve_health(),
+        Server::echo(lab.node(1), (address::node(1), API_PORT)).unwrap(),
+    );
+    wait_for_target(&mut balancer, true);
+    assert!(is_alive(&session));
+}
+
+#[test]
+fn connections_survive_a_full_listen_queue_and_an_error_status_until_fall() {
+    privileged!();
+    let lab = Lab::new(&Spec::for_test(1)).unwrap();
+    let status = Arc::new(AtomicU16::new(200));
+    let served_status = Arc::clone(&status);
+    let respond = move |mut stream: TcpStream| {
+        let _ = stream.read(&mut [0; 4096])?;
+        let status = served_status.load(Ordering::Relaxed);
+        write!(stream, "HTTP/1.0 {status} X\r\nContent-Length: 0\r\n\r\n")
+    };
+    let _health = Server::start(lab.node(1), (address::node(1), HEALTH_PORT), respond).unwrap();
+    let listener = lab
+        .node(1)
+        .enter(|| TcpListener::bind((address::node(1), API_PORT)));
+    let listener = listener.unwrap();
+    let configuration = Configuration {
+        check: r#"interval = "100ms", fast_interval = "100ms", rise = 1, fall = 20"#.to_owned(),
+        ..Configuration::for_nodes(&lab)
+    };
+    let mut balancer = Balancer::start(&lab, &configuration).unwrap();
+    wait_for_target(&mut balancer, true);
+    let session = connect(&lab).unwrap();
+    // The connections of the checks are in the listen queue, too.
+    (&session).write_all(b"?").unwrap();
+    let mut accepted = listener.incoming().flatten();
+    let served = accepted.find(|mut stream| stream.read_exact(&mut [0]).is_ok());
+    thread::spawn(move || echo(served.unwrap()));
+
+    rustix::net::listen(&listener, 0).unwrap();
+    wait_for_target(&mut balancer, false);
+    assert!(is_alive(&session));
+    rustix::net::listen(&listener, 1000).unwrap();
+    wait_for_target(&mut balancer, true);
+
+    status.store(503, Ordering::Relaxed);
+    wait_for_target(&mut balancer, false);
+    assert!(is_alive(&session));
+    assert!(wait_until(WAIT_TIMEOUT, || !is_alive(&session)));
+}
+
+fn wait_for_target(balancer: &mut Balancer, expected: bool) {
+    let is_expected = |status: &Status| has_target(status) == expected;
     balancer
-        .wait_for_status("DOWN", WAIT_TIMEOUT, down)
+        .wait_for_status("the write target", WAIT_TIMEOUT, is_expected)
         .unwrap();
-    assert!(!is_alive(&session));
 }
 
 fn has_target(status: &Status) -> bool {

@@ -179,20 +179,13 @@ pub struct CheckReport {
 }
 
 impl CheckReport {
-    /// Returns what the check means for the server's health, or `None` if it means nothing because
-    /// this host could not check the server.
-    ///
-    /// If the port for checks refuses connections but the service port does not, this is an
-    /// ordinary failure and no proof that the server is down: perhaps only the process that answers
-    /// checks has stopped.
+    /// Returns true if the port for clients has refused the connection.
     #[must_use]
-    pub fn evidence(&self) -> Option<Evidence> {
-        match self.service {
-            Some(service) if service != Outcome::Refused && self.outcome == Outcome::Refused => {
-                Some(Evidence::Failed)
-            }
-            Some(_) | None => self.outcome.evidence(),
-        }
+    pub fn service_port_refuses(&self) -> bool {
+        self.outcome == Outcome::Refused
+            && self
+                .service
+                .is_none_or(|service| service == Outcome::Refused)
     }
 
     /// Returns true if the check passed and repeats the `outcome` and the role of the previous one.
@@ -224,6 +217,9 @@ pub enum Outcome {
     ConnectFailed,
     /// There was no connection before the timeout.
     ConnectTimeout,
+    /// The check passed at the check port, but there was no connection to the service port before
+    /// the timeout. Usually, the listen queue of the service port is full.
+    ServicePortTimeout,
     /// The TLS handshake succeeded. The check expected no more than that.
     TlsConnected,
     /// The TLS handshake failed.
@@ -252,7 +248,7 @@ impl Outcome {
             Self::Connected => "L4OK",
             Self::Answered => "L7OK",
             Self::Refused | Self::ConnectFailed => "L4CON",
-            Self::ConnectTimeout => "L4TOUT",
+            Self::ConnectTimeout | Self::ServicePortTimeout => "L4TOUT",
             Self::TlsConnected => "L6OK",
             Self::TlsFailed => "L6RSP",
             Self::TlsTimeout => "L6TOUT",
@@ -269,18 +265,28 @@ impl Outcome {
         matches!(self, Self::Connected | Self::TlsConnected | Self::Answered)
     }
 
-    /// Returns what the outcome alone means for the server's health, or `None` if it means nothing.
-    ///
-    /// Only a refused connection proves that the server is down, because the server's kernel sends
-    /// the RST when no process listens. A connection that is reset later may only mean that one
-    /// worker process has crashed.
+    /// Returns true if the check failed because its time was up.
+    #[must_use]
+    pub const fn is_timeout(self) -> bool {
+        matches!(
+            self,
+            Self::ConnectTimeout
+                | Self::ServicePortTimeout
+                | Self::TlsTimeout
+                | Self::AnswerTimeout
+        )
+    }
+
+    /// Returns what the outcome means for the server's health, or `None` if it means nothing
+    /// because this host could not check the server.
     #[must_use]
     pub const fn evidence(self) -> Option<Evidence> {
         match self {
             Self::Connected | Self::TlsConnected | Self::Answered => Some(Evidence::Passed),
-            Self::Refused => Some(Evidence::Conclusive),
-            Self::ConnectFailed
+            Self::Refused
+            | Self::ConnectFailed
             | Self::ConnectTimeout
+            | Self::ServicePortTimeout
             | Self::TlsFailed
             | Self::TlsTimeout
             | Self::UnexpectedStatus

@@ -55,6 +55,7 @@ pub struct Pool {
 #[derive(Clone, Debug)]
 struct PoolSettings {
     thresholds: Thresholds,
+    fast_interval: Duration,
     /// How servers are asked for their roles, if at all.
     role: Option<RoleCheck>,
     /// A server is overdue after this time without a check result.
@@ -76,6 +77,7 @@ impl PoolSettings {
                 rise: check.rise,
                 fall: check.fall,
             },
+            fast_interval: check.fast_interval,
             role: pool.role.clone(),
             report_lifetime: longest_interval + check.timeout + REPORT_DELAY_MAX,
             observe: check.observe,
@@ -162,6 +164,8 @@ impl Pool {
                 lagging: self.is_lagging(member),
                 tripped: member.circuit.is_tripped(),
                 backup: member.server.backup,
+                rejects_clients: member.suspicion.rejects_clients(),
+                suspect_leader: self.leader_state.is_suspect(member),
             })
             .collect()
     }
@@ -311,6 +315,8 @@ impl Pool {
             | LeaderDecision::Conflict { .. }
             | LeaderDecision::NoLeader => None,
         };
+        self.leader_state
+            .update_last_leader(&self.members, &decision);
         if let Some((server, _)) = self.leader_state.leader {
             // The first check with a newer term is enough: do not wait for `rise`.
             let phase = self.members[server].phase;

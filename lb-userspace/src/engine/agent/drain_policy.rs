@@ -57,11 +57,14 @@ impl Agent {
             let policy = DrainPolicy::Drain(Deadline::After(time));
             return (policy, ResetCause::Drained);
         };
-        // An open circuit breaker only stops new connections. Ignore it here, so that the server
-        // keeps its existing connections.
+        // An open circuit breaker and a doubt about the leader only stop new connections. Ignore
+        // them here, so that the server keeps its existing connections.
         let mut candidates = pool.route_candidates();
         for candidate in &mut candidates {
             candidate.tripped = false;
+            if candidate.suspect_leader {
+                candidate.role = Role::Leader;
+            }
         }
         let mut servers = pool.members.iter().zip(&candidates);
         let server = servers
@@ -217,6 +220,8 @@ mod tests {
             lagging: false,
             tripped: false,
             backup: false,
+            rejects_clients: false,
+            suspect_leader: false,
         }
     }
 

@@ -11,6 +11,7 @@ use crate::engine::pool::member::Member;
 use crate::engine::pool::route::{RouteCandidate, Usability};
 use crate::engine::server::circuit::Circuit;
 use crate::engine::server::health::{Phase, Thresholds};
+use crate::engine::server::suspicion::FULL_BACKLOG_GRACE;
 
 /// Data for the explanations of one pool's servers.
 pub struct Explainer<'a> {
@@ -118,6 +119,10 @@ fn health(pool: &Pool, member: &Member) -> String {
     let Thresholds { rise, fall } = pool.thresholds(&member.server);
     match member.phase {
         Phase::Unchecked => "checks: none has finished yet".to_owned(),
+        Phase::Up { failures: 0 } if member.suspicion.has_full_backlog() => format!(
+            "checks: only the service port does not answer, so its listen queue may be full; open \
+             connections continue for at least {FULL_BACKLOG_GRACE:?}"
+        ),
         Phase::Up { failures: 0 } => "checks: UP".to_owned(),
         Phase::Up { failures } => {
             format!("checks: UP; {failures} failed in a row, DOWN after {fall}")
@@ -202,6 +207,12 @@ fn explain_service(
         (Usability::Maint, _) => "MAINT",
         (Usability::Draining, _) => "draining",
         (Usability::NoWeight, _) => "its agent check reports weight 0",
+        (Usability::Up, _) if candidate.suspect_leader => {
+            "its role is in doubt; open connections continue"
+        }
+        (Usability::Up, _) if candidate.rejects_clients => {
+            "it accepts no connections; open connections continue"
+        }
         (Usability::Up, Route::Leader) if candidate.role != Role::Leader => "not the leader",
         (Usability::Up, Route::Replicas | Route::ReplicasFirst)
             if candidate.role == Role::Unknown =>

@@ -17,6 +17,7 @@ impl Agent {
             report.outcome,
             Outcome::ConnectFailed
                 | Outcome::ConnectTimeout
+                | Outcome::ServicePortTimeout
                 | Outcome::TlsTimeout
                 | Outcome::AnswerTimeout
         );

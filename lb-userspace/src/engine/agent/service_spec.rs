@@ -23,7 +23,7 @@ impl Agent {
                 .first_server(service, &candidates)
                 .into_iter()
                 .collect(),
-            _ => route::select_servers(service.route, &candidates)
+            _ => route::select_accepting_servers(service.route, &candidates)
                 .into_iter()
                 .collect(),
         };

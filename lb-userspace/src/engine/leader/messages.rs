@@ -30,6 +30,7 @@ impl Pool {
         let member = &self.members[index];
         match (&member.last_role, self.leader_state.terms.highest_seen()) {
             _ if !member.phase.is_up() => "it is DOWN".to_owned(),
+            _ if member.suspicion.rejects_clients() => "it accepts no connections".to_owned(),
             (Some(report), Some(highest_term))
                 if report.role == Role::Leader
                     && !self.leader_state.terms.is_current(report.term)

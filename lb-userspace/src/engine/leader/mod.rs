@@ -7,6 +7,7 @@
 //!
 //! - `claim`: what a server claims, and how its reports change this
 //! - `sentinels`: Redis Sentinels, which name the leader
+//! - `suspect`: a leader in doubt, which keeps its open connections
 //! - `accept`: `lb accept`, for a cluster that was created again
 //! - `leaderless_time`: reports of leader changes
 //! - `messages`: reasons and problems, for operators
@@ -16,6 +17,7 @@ pub(crate) mod claim;
 mod leaderless_time;
 mod messages;
 pub(crate) mod sentinels;
+mod suspect;
 
 use std::collections::BTreeSet;
 use std::time::Instant;
@@ -23,6 +25,7 @@ use std::time::Instant;
 use crate::config::{self, Host};
 use crate::engine::leader::claim::Claim;
 use crate::engine::leader::sentinels::Sentinels;
+use crate::engine::leader::suspect::LastLeader;
 use crate::engine::pool::member::Member;
 
 /// What is known about the leader of a pool.
@@ -30,6 +33,7 @@ use crate::engine::pool::member::Member;
 pub(crate) struct LeaderState {
     /// The leader's index in the pool's members, and its term.
     pub(crate) leader: Option<(usize, Option<u64>)>,
+    last_leader: Option<LastLeader>,
     pub(crate) terms: Terms,
     /// Messages from Redis Sentinels.
     pub(crate) sentinels: Sentinels,

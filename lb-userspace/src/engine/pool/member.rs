@@ -12,6 +12,7 @@ use crate::engine::server::agent_check::{AgentCheckState, OperationalState};
 use crate::engine::server::circuit::Circuit;
 use crate::engine::server::health::Phase;
 use crate::engine::server::slow_start::SlowStart;
+use crate::engine::server::suspicion::Suspicion;
 
 /// A server of a pool.
 #[derive(Clone, Debug)]
@@ -20,6 +21,8 @@ pub struct Member {
     pub server: Server,
     /// Health state, from its checks.
     pub phase: Phase,
+    /// What its failed checks have shown before it is DOWN.
+    pub(crate) suspicion: Suspicion,
     /// When [`Self::state`] last changed.
     pub state_since: Instant,
     /// How often [`Self::state`] has changed.
@@ -81,6 +84,7 @@ impl Member {
         Self {
             server: server.clone(),
             phase,
+            suspicion: Suspicion::default(),
             state_since: now,
             state_changes: 0,
             last_role: None,
@@ -189,7 +193,9 @@ impl Member {
             (_, Usability::Down | Usability::Unchecked) => ServerState::Down,
             (_, Usability::Maint) => ServerState::Maint,
             (_, Usability::Draining | Usability::NoWeight) => ServerState::Drain,
-            (_, Usability::Up) if self.circuit.is_tripped() => ServerState::Down,
+            (_, Usability::Up) if self.circuit.is_tripped() || self.suspicion.is_overloaded() => {
+                ServerState::Down
+            }
             (_, Usability::Up) => ServerState::Up,
         }
     }
@@ -215,6 +221,7 @@ impl Member {
             Phase::Up { .. } if self.last_check.as_ref().is_some_and(refuses_check_port) => {
                 CheckInterval::Normal
             }
+            Phase::Up { .. } if self.suspicion.has_full_backlog() => CheckInterval::Fast,
             Phase::Unchecked | Phase::Up { failures: 0 } => CheckInterval::Normal,
             Phase::Down { passes: 0 } => CheckInterval::Down,
             Phase::Up { .. } | Phase::Down { .. } => CheckInterval::Fast,

@@ -5,7 +5,7 @@
 //! only withdraw this claim.
 
 use std::net::SocketAddr;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use super::Pool;
 use crate::config::{Host, Observe, ServerName};
@@ -14,6 +14,7 @@ use crate::engine::event::{CheckReport, ClientFailure, RoleReport, WatchReport};
 use crate::engine::leader::claim::Claim;
 use crate::engine::pool::member::Member;
 use crate::engine::server::agent_check::AgentReport;
+use crate::engine::server::suspicion::Suspicion;
 
 impl Pool {
     /// Fast path for a check that repeats the previous result, which is the usual case. If the fast
@@ -53,13 +54,14 @@ impl Pool {
         };
         self.add_sentinel_term(index, &mut report);
         let passed = report.outcome.passed();
-        let evidence = report.evidence();
+        let evidence = report.outcome.evidence();
         let member = &mut self.members[index];
         // After a first check without a result, wait for the next regular check. Otherwise, servers
         // that this host cannot check would be checked in a busy loop.
         member.check_requested &= evidence.is_none() && member.is_unchecked();
         if passed {
             member.first_failed_check = None;
+            member.suspicion = Suspicion::default();
         } else if evidence.is_some() {
             member.failed_checks += 1;
             let first = || (report.clone(), now);
@@ -67,6 +69,7 @@ impl Pool {
         }
 
         let servers_to_check = self.record_checked_role(index, &report);
+        let counts = passed || evidence.is_some() && self.record_failure(index, &report);
         let thresholds = self.thresholds(&self.members[index].server);
         let missing = evidence.is_none().then(|| (index, report.detail.clone()));
         let member = &mut self.members[index];
@@ -83,7 +86,10 @@ impl Pool {
             let circuit = std::mem::take(&mut member.circuit);
             member.circuit =
                 circuit.after_check(now, passed, thresholds.rise, &self.settings.circuit_breaker);
-            let phase = member.phase.after(evidence, thresholds);
+            let phase = match counts {
+                true => member.phase.after(evidence, thresholds),
+                false => member.phase,
+            };
             self.set_phase(now, index, phase, &mut actions);
         }
         self.report_missing_checks(missing, &mut actions);
@@ -94,6 +100,20 @@ impl Pool {
             }
         }
         actions
+    }
+
+    /// Records a failed check. Returns true if it counts for the server's health.
+    fn record_failure(&mut self, index: usize, report: &CheckReport) -> bool {
+        let fall = self.thresholds(&self.members[index].server).fall;
+        let member = &mut self.members[index];
+        let interval = member.server.check.interval.unwrap_or(Duration::MAX);
+        let fast_interval = self.settings.fast_interval.min(interval);
+        let counts = member.suspicion.record_failure(report, fall, fast_interval);
+        if member.suspicion.rejects_clients() {
+            // The process may have ended, and may come back with another role.
+            member.claim = member.claim.withdraw_if_contradicted(Claim::Unknown);
+        }
+        counts || !member.phase.is_up()
     }
 
     /// Updates the server's role after a check. Returns the servers that need another check.
@@ -121,7 +141,7 @@ impl Pool {
                 servers_to_check.push(index);
             }
         }
-        if !is_outdated && (report.role.is_some() || report.evidence().is_some()) {
+        if !is_outdated && (report.role.is_some() || report.outcome.evidence().is_some()) {
             self.members[index].last_role.clone_from(&report.role);
         }
         servers_to_check
@@ -224,7 +244,10 @@ impl Pool {
                 self.report_state_change(now, index, &mut actions);
             }
         }
-        self.request_check(index, &mut actions);
+        // If the checks already show the failure, a check for each client would only add load.
+        if !self.members[index].suspicion.rejects_clients() {
+            self.request_check(index, &mut actions);
+        }
         actions
     }
 
@@ -253,6 +276,9 @@ impl Pool {
     /// Stores the server's claim and updates the highest term seen.
     fn store_claim(&mut self, index: usize, claim: Claim, reported: Claim) {
         self.members[index].claim = claim;
+        if matches!(reported, Claim::Replica { .. }) {
+            self.leader_state.record_replica(&self.members[index]);
+        }
         // If the current leader reports a newer term, a passed check has to confirm it first. Until
         // then, `claim` has the old term. If the newer term were stored as the highest term now,
         // the claim would be outdated, and the leader would demote itself.
@@ -295,8 +321,6 @@ impl Pool {
 
 #[cfg(test)]
 mod tests {
-    use std::time::Duration;
-
     use proptest::prelude::*;
 
     use super::*;

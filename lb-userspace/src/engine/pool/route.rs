@@ -22,6 +22,10 @@ pub struct RouteCandidate {
     /// True for a backup server. It is only used if no regular server is available, but it is
     /// preferred to servers with an open circuit.
     pub backup: bool,
+    /// True if it is not DOWN yet, but its service port accepts no connections.
+    pub rejects_clients: bool,
+    /// True if it was the leader, and there is no proof yet that it has lost this role.
+    pub suspect_leader: bool,
 }
 
 /// Priority of a server, independent of its role.
@@ -94,6 +98,20 @@ pub fn select_servers(route: Route, candidates: &[RouteCandidate]) -> Vec<Socket
     }
 }
 
+/// Returns the servers for new connections: those of [`select_servers`], but without servers that
+/// reject clients if there are others. With `route = "any"`, backup servers do not take over before
+/// a server is DOWN, because its open connections continue, and two servers could get writes.
+pub fn select_accepting_servers(route: Route, candidates: &[RouteCandidate]) -> Vec<SocketAddr> {
+    let selected = select_servers(route, candidates);
+    let mut accepting = candidates.to_vec();
+    accepting.retain(|candidate| {
+        let is_spare =
+            route == Route::Any && candidate.backup && !selected.contains(&candidate.server);
+        !candidate.rejects_clients && !is_spare
+    });
+    first_non_empty([select_servers(route, &accepting), selected])
+}
+
 /// Returns the server for a service that uses one server at a time: the first one that the route
 /// may use. `current` is the server in use. If `failback` is off, `current` stays in use as long as
 /// it is usable. If `failback` is on, `current` stays in use until the server that would replace it
@@ -156,6 +174,8 @@ mod tests {
             lagging: false,
             tripped: false,
             backup: false,
+            rejects_clients: false,
+            suspect_leader: false,
         }
     }
 

@@ -14,6 +14,7 @@ use crate::engine::event::{Event, Role};
 use crate::engine::leader::claim::Claim;
 use crate::engine::pool::member::Member;
 use crate::engine::server::stalls::Stalls;
+use crate::engine::server::suspicion::Suspicion;
 use crate::engine::tests::fixtures::{Response, checked, pool, server_address, watch_event};
 
 use Response::{
@@ -80,6 +81,10 @@ fn leader(pool: &Pool) -> Option<u8> {
 /// Returns the pool after an event.
 fn after(pool: &Pool, now: Instant, number: u8, response: Response, source: Source) -> Pool {
     let mut pool = pool.clone();
+    // Time does not pass here, so treat each failed check as the first one: it counts for `fall`.
+    for member in &mut pool.members {
+        member.suspicion = Suspicion::default();
+    }
     let event = match source {
         Source::Check => checked(now + Duration::from_secs(1), number, response),
         Source::OutdatedCheck => checked(now, number, response),

@@ -10,8 +10,6 @@ pub enum Evidence {
     Passed,
     /// The check failed, but the failure may be transient.
     Failed,
-    /// The check proves that the server is down: the port that clients use refuses connections.
-    Conclusive,
 }
 
 /// Health state of a server.
@@ -65,7 +63,6 @@ impl Phase {
             }
             (Self::Down { .. }, Evidence::Passed) => Self::UP,
             (Self::Down { .. }, Evidence::Failed) => Self::DOWN,
-            (_, Evidence::Conclusive) => Self::DOWN,
         }
     }
 
@@ -78,7 +75,7 @@ impl Phase {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use Evidence::{Conclusive, Failed, Passed};
+    use Evidence::{Failed, Passed};
     use Phase::{Down, Unchecked, Up};
 
     /// All phases with all kinds of evidence, for rise 2 and fall 3.
@@ -88,22 +85,16 @@ mod tests {
         let table = [
             (Unchecked, Passed, Phase::UP),
             (Unchecked, Failed, Phase::DOWN),
-            (Unchecked, Conclusive, Phase::DOWN),
             (Up { failures: 0 }, Passed, Phase::UP),
             (Up { failures: 0 }, Failed, Up { failures: 1 }),
-            (Up { failures: 0 }, Conclusive, Phase::DOWN),
             (Up { failures: 1 }, Passed, Phase::UP),
             (Up { failures: 1 }, Failed, Up { failures: 2 }),
-            (Up { failures: 1 }, Conclusive, Phase::DOWN),
             (Up { failures: 2 }, Passed, Phase::UP),
             (Up { failures: 2 }, Failed, Phase::DOWN),
-            (Up { failures: 2 }, Conclusive, Phase::DOWN),
             (Down { passes: 0 }, Passed, Down { passes: 1 }),
             (Down { passes: 0 }, Failed, Phase::DOWN),
-            (Down { passes: 0 }, Conclusive, Phase::DOWN),
             (Down { passes: 1 }, Passed, Phase::UP),
             (Down { passes: 1 }, Failed, Phase::DOWN),
-            (Down { passes: 1 }, Conclusive, Phase::DOWN),
         ];
         for (phase, evidence, expected) in table {
             assert_eq!(
@@ -120,7 +111,7 @@ mod tests {
             Down { passes: 0 },
             Down { passes: 1 },
         ];
-        assert_eq!(table.len(), phases.len() * 3, "a row is missing");
+        assert_eq!(table.len(), phases.len() * 2, "a row is missing");
     }
 
     #[test]

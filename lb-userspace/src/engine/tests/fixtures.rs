@@ -194,7 +194,7 @@ fn outcome_and_role(response: Response) -> (Outcome, Option<RoleReport>) {
             (Outcome::Refused, claim(Role::Leader, term))
         }
         Response::LeaderWithServicePortTimeout(term) => {
-            (Outcome::ConnectTimeout, claim(Role::Leader, term))
+            (Outcome::ServicePortTimeout, claim(Role::Leader, term))
         }
     }
 }

@@ -15,7 +15,9 @@
 //! - If write services use a server (the writer), its last report claims leadership with the
 //!   highest term since the start of the agent, and no other server claims it with that term.
 //! - Until all servers have been checked, the writer is the one adopted from the previous agent.
-//! - Write services have no open connections to other servers.
+//! - Write services have no open connections to other servers. Without a leader, the last leader may
+//!   keep its connections while its checks have not reached `fall` and it has not reported that it
+//!   is a replica.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
@@ -182,6 +184,8 @@ struct Simulation {
     agent: Agent,
     kernel: Kernel,
     expected: ExpectedWriter,
+    /// The last leader, until it is DOWN or reports that it is a replica.
+    last_leader: Option<SocketAddr>,
     now: Instant,
     crash_after: Option<usize>,
 }
@@ -196,6 +200,7 @@ impl Simulation {
             agent,
             kernel: Kernel::default(),
             expected: ExpectedWriter::default(),
+            last_leader: None,
             now,
             crash_after: None,
         };
@@ -244,6 +249,12 @@ impl Simulation {
             (self.agent, actions) = Agent::new(self.config.clone(), installed, self.now);
         }
         prop_assert_eq!(self.agent.installed(), &self.kernel.tables);
+        let members = &self.agent.pools["kv"].members;
+        let is_up = |address: &SocketAddr| {
+            let mut members = members.iter();
+            members.any(|member| member.server.address == *address && member.phase.is_up())
+        };
+        self.last_leader = self.agent_leader().or(self.last_leader.filter(is_up));
         self.check()
     }
 
@@ -266,7 +277,7 @@ impl Simulation {
                 let alive = flow.generation == self.kernel.generation(flow.id);
                 // Connections are reset if their server is no longer the leader, but not if only
                 // the route to the server is lost.
-                let is_leader = self.agent_leader() == Some(target.server);
+                let is_leader = self.last_leader == Some(target.server);
                 prop_assert!(
                     target.service != entry.id
                         || !alive
@@ -296,6 +307,12 @@ impl Simulation {
     }
 
     fn step(&mut self, step: &Step) -> TestCaseResult {
+        if let Step::Check(number, Response::Replica(_))
+        | Step::WatchMessage(number, Response::Replica(_)) = *step
+        {
+            self.last_leader
+                .take_if(|leader| *leader == server_address(number));
+        }
         match *step {
             Step::Check(number, response) => {
                 // Longer than a check takes, so the check began after all watch messages so far.

@@ -67,7 +67,7 @@ fn on_change_applies_to_a_backup_when_other_servers_are_back() {
         let mut config = config_with_pool(Route::Replicas, |pool| pool.servers[2].backup = true);
         config.services.get_mut("read").unwrap().on_change = on_change;
         let mut test_agent = TestAgent::with_leader(config);
-        test_agent.check(2, Refused);
+        test_agent.fail(2, Refused);
         let backup = test_agent.id(READ, 3);
         test_agent.check(2, Replica(Some(5)));
         let actions = test_agent.check(2, Replica(Some(5)));
@@ -94,7 +94,7 @@ fn slow_start_raises_the_weight_in_steps() {
         [100; 3],
         "no slow start when the agent starts"
     );
-    test_agent.check(2, Refused);
+    test_agent.fail(2, Refused);
     pass_checks_for(&mut test_agent, INTERVAL * 2);
     assert_eq!(weights(&test_agent), [100, 10, 100]);
     let actions = pass_checks_for(&mut test_agent, MINUTE / 2);
@@ -111,9 +111,9 @@ fn slow_start_raises_the_weight_in_steps() {
 #[test]
 fn a_server_that_fails_again_restarts_slow_start() {
     let mut test_agent = with_slow_start();
-    test_agent.check(2, Refused);
+    test_agent.fail(2, Refused);
     pass_checks_for(&mut test_agent, MINUTE / 2);
-    test_agent.check(2, Refused);
+    test_agent.fail(2, Refused);
     pass_checks_for(&mut test_agent, INTERVAL * 2);
     assert_eq!(weights(&test_agent), [100, 10, 100]);
 }

@@ -32,7 +32,7 @@ fn the_next_server_takes_over_until_the_first_one_is_back() {
     test_agent.check(3, PASSED);
     assert_eq!(test_agent.targets(READ), [1]);
     let first = test_agent.id(READ, 1);
-    assert_eq!(reset_targets(&test_agent.check(1, Refused)), [first]);
+    assert_eq!(reset_targets(&test_agent.fail(1, Refused)), [first]);
     assert_eq!(test_agent.targets(READ), [2]);
     let second = test_agent.id(READ, 2);
     test_agent.check(1, PASSED);
@@ -60,7 +60,7 @@ fn without_failback_the_current_server_stays_also_after_a_restart() {
         restarted.check(server, PASSED);
         assert_eq!(restarted.targets(READ), [2]);
     }
-    restarted.check(2, Refused);
+    restarted.fail(2, Refused);
     assert_eq!(restarted.targets(READ), [1]);
 }
 

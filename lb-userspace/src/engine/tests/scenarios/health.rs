@@ -481,6 +481,7 @@ fn the_check_interval_depends_on_the_state() {
 fn a_refusal_of_the_check_port_alone_is_an_ordinary_failure() {
     let mut test_agent = TestAgent::with_leader(write_and_read());
     for _ in 0..2 {
+        test_agent.now += INTERVAL;
         let actions = test_agent.check(1, CheckPortRefused);
         assert_eq!(
             (test_agent.writer(), reset_targets(&actions)),
@@ -495,6 +496,7 @@ fn a_refusal_of_the_check_port_alone_is_an_ordinary_failure() {
     test_agent.check(1, Leader(Some(5)));
     for _ in 0..2 {
         test_agent.check(1, CheckPortRefused);
+        test_agent.now += INTERVAL;
     }
     assert_eq!(
         test_agent.writer(),
@@ -510,13 +512,13 @@ fn a_refusal_of_the_check_port_alone_is_an_ordinary_failure() {
 }
 
 #[test]
-fn a_refusal_of_both_ports_is_down_at_once() {
+fn a_refusal_of_both_ports_stops_new_writes_at_once() {
     let mut test_agent = TestAgent::with_leader(write_and_read());
     test_agent.check(1, CheckPortRefused);
     test_agent.check(1, Refused);
     assert_eq!(
         (test_agent.writer(), states(&test_agent)[0]),
-        (None, ServerState::Down)
+        (None, ServerState::Up)
     );
 }
 

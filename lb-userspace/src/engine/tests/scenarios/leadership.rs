@@ -46,10 +46,8 @@ fn a_newer_term_is_accepted_at_the_first_passed_check() {
 #[test]
 fn a_leader_that_refuses_connections_is_removed_at_once() {
     let mut test_agent = TestAgent::with_leader(write_and_read());
-    let old = test_agent.id(WRITE, 1);
     let actions = test_agent.check(1, Refused);
     assert_eq!(test_agent.writer(), None);
-    assert_eq!(reset_targets(&actions), [old]);
     assert_eq!(requested_checks(&actions), ["n2", "n3"]);
     let intervals = actions.iter().filter_map(|action| match action {
         Action::SetCheckInterval {
@@ -75,11 +73,10 @@ fn a_leader_without_answers_is_removed_after_fall_failures() {
 fn a_leader_that_reports_no_role_is_removed_at_once_and_down_after_fall() {
     let mut test_agent = TestAgent::with_leader(write_and_read());
     let old = test_agent.id(WRITE, 1);
-    let actions = test_agent.check(1, NoRole(Some(9)));
-    assert_eq!(test_agent.writer(), None);
-    assert_eq!(reset_targets(&actions), [old]);
     test_agent.check(1, NoRole(Some(9)));
-    let actions = test_agent.check(1, NoRole(Some(9)));
+    assert_eq!(test_agent.writer(), None);
+    let actions = test_agent.fail(1, NoRole(Some(9)));
+    assert_eq!(reset_targets(&actions), [old]);
     let is_reported_down = actions.iter().any(|action| {
         matches!(
             action,
@@ -284,7 +281,7 @@ fn without_terms_a_switchover_has_a_time_without_a_writer() {
 #[test]
 fn the_same_leader_in_the_same_term_comes_back_after_rise() {
     let mut test_agent = TestAgent::with_leader(write_and_read());
-    test_agent.check(1, Refused);
+    test_agent.fail(1, Refused);
     test_agent.check(1, Leader(Some(5)));
     assert_eq!(test_agent.writer(), None);
     test_agent.check(1, Leader(Some(5)));
@@ -296,7 +293,7 @@ fn a_leader_that_returns_has_the_same_target_id() {
     let mut test_agent = TestAgent::with_leader(write_and_read());
     let id = test_agent.id(WRITE, 1);
     for term in [6, 7] {
-        assert_eq!(reset_targets(&test_agent.check(1, Refused)), [id]);
+        assert_eq!(reset_targets(&test_agent.fail(1, Refused)), [id]);
         test_agent.check(1, Leader(Some(term)));
         assert_eq!(
             (test_agent.writer(), test_agent.id(WRITE, 1)),
@@ -312,7 +309,7 @@ fn on_change_keep_keeps_connections_until_the_server_is_down() {
     let mut test_agent = TestAgent::with_leader(config(&[write]));
     let old = test_agent.id(WRITE, 1);
     assert_eq!(reset_targets(&test_agent.check(2, Leader(Some(6)))), []);
-    assert_eq!(reset_targets(&test_agent.check(1, Refused)), [old]);
+    assert_eq!(reset_targets(&test_agent.fail(1, Refused)), [old]);
 }
 
 #[test]
@@ -481,15 +478,16 @@ fn two_write_services_of_one_pool_never_have_two_writers_between_them() {
 /// The reason in the message about a lost leader, for different reports of the servers.
 #[test]
 fn the_reason_for_a_lost_leader_is_reported() {
-    let refused = [(1, Refused), (1, Refused), (1, Refused)];
-    let table: [(&[(u8, Response)], &str); 4] = [
+    let timeouts = [(1, Timeout); 3];
+    let table: [(&[(u8, Response)], &str); 5] = [
         (&[(1, Replica(Some(6)))], "it reports replica in term 6"),
         (&[(1, NoRole(None))], "it reports no role"),
         (
             &[(2, Replica(Some(6)))],
             "the cluster has already reached term 6",
         ),
-        (&refused, "it is DOWN"),
+        (&[(1, Refused)], "it accepts no connections"),
+        (&timeouts, "it is DOWN"),
     ];
     for (responses, expected) in table {
         let mut test_agent = TestAgent::with_leader(write_and_read());

@@ -14,6 +14,7 @@ mod restarts;
 mod sentinels;
 mod server_ports;
 mod services;
+mod suspicion;
 mod terms;
 mod watch;
 
@@ -75,6 +76,16 @@ impl TestAgent {
 
     fn check(&mut self, number: u8, response: Response) -> Vec<Action> {
         self.handle(checked(self.now, number, response))
+    }
+
+    /// Fails `fall` checks of a server, one interval apart. Returns the actions of all of them.
+    fn fail(&mut self, number: u8, response: Response) -> Vec<Action> {
+        let mut actions = self.check(number, response);
+        for _ in 1..pool().check.fall {
+            self.now += INTERVAL;
+            actions.extend(self.check(number, response));
+        }
+        actions
     }
 
     /// Advances the clock without check results.

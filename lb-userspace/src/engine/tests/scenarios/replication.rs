@@ -28,7 +28,7 @@ fn replicated_connections_to_a_server_that_was_never_in_a_slot_are_reset() {
     assert_eq!(test_agent.targets(READ), [2]);
     let id = test_agent.id(READ, 3);
     let resets_after_refusal = |test_agent: &mut TestAgent| {
-        let mut actions = test_agent.check(3, Refused);
+        let mut actions = test_agent.fail(3, Refused);
         actions.extend(test_agent.wait(TICK));
         reset_targets(&actions)
     };

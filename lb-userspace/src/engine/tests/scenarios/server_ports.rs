@@ -41,9 +41,7 @@ fn one_check_decides_for_both_ports() {
         );
     }
     let second = targets.iter().find(|(_, number)| *number == 2).unwrap().0;
-    let reset_ids: Vec<_> = (0..3)
-        .flat_map(|_| reset_targets(&test_agent.check(2, Refused)))
-        .collect();
+    let reset_ids = reset_targets(&test_agent.fail(2, Refused));
     let expected = BTreeSet::from([second, test_agent.id(READ, 2)]);
     assert_eq!(BTreeSet::from_iter(reset_ids), expected);
     assert_eq!(test_agent.targets(READ), [1, 3]);

@@ -95,8 +95,10 @@ fn a_lost_route_stops_new_connections_and_resets_none() {
 #[test]
 fn a_replica_without_a_leader_gets_reads_until_fall() {
     let mut test_agent = TestAgent::with_leader(write_and_read());
-    test_agent.check(2, NoRole(Some(6)));
-    test_agent.check(2, NoRole(Some(6)));
+    for _ in 0..2 {
+        test_agent.check(2, NoRole(Some(6)));
+        test_agent.now += INTERVAL;
+    }
     assert_eq!(test_agent.targets(READ), [2, 3]);
     test_agent.check(2, NoRole(Some(6)));
     assert_eq!(test_agent.targets(READ), [3]);
@@ -106,7 +108,7 @@ fn a_replica_without_a_leader_gets_reads_until_fall() {
 fn a_down_server_leaves_the_slots_before_its_connections_are_reset() {
     let mut test_agent = TestAgent::with_leader(write_and_read());
     let id = test_agent.id(READ, 2);
-    let actions = test_agent.check(2, Refused);
+    let actions = test_agent.fail(2, Timeout);
     assert_eq!(test_agent.targets(READ), [3]);
     let ops = ops(&actions);
     let flip_index = ops

@@ -70,7 +70,7 @@ fn lb_accept_restarts_the_terms() {
     let mut test_agent = TestAgent::with_leader(write_and_read());
     // All servers are stopped, upgraded and started again.
     for number in 1..=3 {
-        test_agent.check(number, Refused);
+        test_agent.fail(number, Refused);
     }
     for _ in 0..2 {
         test_agent.check(1, Leader(Some(1)));

@@ -17,9 +17,11 @@ fn a_watch_message_removes_a_leader_that_steps_down() {
     let actions = test_agent.handle(watch_event(1, NoRole(Some(5))));
     assert_eq!(
         (test_agent.writer(), reset_targets(&actions)),
-        (None, vec![old])
+        (None, vec![])
     );
     assert_eq!(requested_checks(&actions), ["n1", "n2", "n3"]);
+    let actions = test_agent.handle(watch_event(1, Replica(Some(5))));
+    assert_eq!(reset_targets(&actions), [old]);
 }
 
 #[test]
