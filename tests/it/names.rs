@@ -151,7 +151,7 @@ fn has_node_address(id: usize) -> impl Fn(&Status) -> bool {
 fn a_server_follows_its_dns_name_and_keeps_its_address_while_dns_is_unavailable() {
     privileged!();
     let lab = Lab::new(&Spec::for_test(3)).unwrap();
-    let mut servers: Vec<Server> = (1..=3).map(|id| serve(&lab, id)).collect();
+    let _servers: Vec<Server> = (1..=3).map(|id| serve(&lab, id)).collect();
     let dns = Dns::start(&lab, &[address::node(1)]);
     let run_directory = lab.run_directory();
     fs::write(run_directory.join("resolv.conf"), "nameserver 127.0.0.1\n").unwrap();
@@ -165,18 +165,13 @@ fn a_server_follows_its_dns_name_and_keeps_its_address_while_dns_is_unavailable(
     let session = connect(&lab).unwrap();
     assert_eq!(server_id(&session).unwrap(), 1);
 
-    let has_both_targets = |status: &Status| status.targets(READ_SERVICE) == ["db", "db.2"];
+    // The old server stays healthy, as the old writer of a hosted database does.
     dns.set(&[address::node(2)]);
-    balancer
-        .wait_for_status("both", WAIT_TIMEOUT, has_both_targets)
-        .unwrap();
-    assert_eq!(server_id(&session).unwrap(), 1);
-    // The old server fails, too, so only the new one is left.
-    drop(servers.remove(0));
     balancer
         .wait_for_status("n2", WAIT_TIMEOUT, has_node_address(2))
         .unwrap();
     assert_eq!(server_id(&connect(&lab).unwrap()).unwrap(), 2);
+    assert_eq!(server_id(&session).unwrap(), 1);
 
     drop(dns);
     let explained = || balancer.lb(&["explain", "db"]).unwrap();
@@ -199,6 +194,7 @@ fn a_server_follows_its_dns_name_and_keeps_its_address_while_dns_is_unavailable(
     assert_eq!(server_id(&connect(&lab).unwrap()).unwrap(), 2);
 
     let _dns = Dns::start(&lab, &[address::node(2), address::node(3)]);
+    let has_both_targets = |status: &Status| status.targets(READ_SERVICE) == ["db", "db.2"];
     balancer
         .wait_for_status("both", WAIT_TIMEOUT, has_both_targets)
         .unwrap();

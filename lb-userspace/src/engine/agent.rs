@@ -14,6 +14,7 @@ mod lookups;
 mod pauses;
 mod reload;
 pub mod replication;
+mod rotation;
 mod service_spec;
 pub(crate) mod status;
 
@@ -254,7 +255,10 @@ impl Agent {
         });
         match changed_report {
             Some(changed_report) => {
-                self.update_pool(pool, |pool| pool.record_check(now, server, changed_report))
+                let mut actions =
+                    self.update_pool(pool, |pool| pool.record_check(now, server, changed_report));
+                actions.extend(self.remove_missing_servers(pool, server));
+                actions
             }
             None => Vec::new(),
         }

@@ -84,7 +84,7 @@ pub enum Event {
         /// The host name.
         host: Host,
         /// The answer, or why there is none.
-        report: Result<Answer, String>,
+        report: Result<Answer, LookupFailure>,
     },
     /// The configuration has changed. The `shell` already checks the new servers and resolves the
     /// routes to them.
@@ -107,6 +107,22 @@ pub struct Answer {
     /// for one address family has failed. For SRV records, it means that one of the host names in
     /// the records could not be resolved.
     pub complete: bool,
+}
+
+/// Why a DNS lookup has returned no address.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct LookupFailure {
+    /// The reason, for operators.
+    pub reason: String,
+    /// True if DNS has answered that the name has no address.
+    pub is_answer: bool,
+}
+
+impl From<String> for LookupFailure {
+    fn from(reason: String) -> Self {
+        let is_answer = false;
+        Self { reason, is_answer }
+    }
 }
 
 /// How a client's connection to a server failed.

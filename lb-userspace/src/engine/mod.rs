@@ -35,8 +35,8 @@ pub use agent::drain_policy::ResetCause;
 pub use agent::replication::{Refusal, TargetDescription};
 pub use agent::status::Summary;
 pub use event::{
-    Answer, CheckReport, ClientFailure, Event, NextHop, Outcome, Role, RoleReport, SentinelLeader,
-    WatchReport,
+    Answer, CheckReport, ClientFailure, Event, LookupFailure, NextHop, Outcome, Role, RoleReport,
+    SentinelLeader, WatchReport,
 };
 pub use server::agent_check::{AgentReport, OperationalState, Share};
 pub use tables::installed::{KernelTables, Op, ServiceEntry, Settings, TargetEntry};

@@ -4,32 +4,33 @@
 //! server has failed, because the server may have a new address. The last addresses stay in use
 //! until there is a new answer.
 //!
-//! An answer may contain only some of the addresses: a DNS server may limit the number of
-//! addresses, or return a different address each time. So a server stays until several answers in a
-//! row lack its address.
+//! A server is removed when an answer lacks its address. If the answers for the name rotate, the
+//! server stays for some minutes, unless it is DOWN.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
-use std::ops::RangeInclusive;
 use std::time::{Duration, Instant};
 
-use crate::api::ServerState;
 use crate::config::{Config, Host, PoolName, ResolvedAddresses, ServerName};
 use crate::engine::action::{Action, Notice, ProblemSource};
 use crate::engine::agent::Agent;
-use crate::engine::event::Answer;
+use crate::engine::agent::rotation::Rotation;
+use crate::engine::event::{Answer, LookupFailure};
+use crate::engine::pool::member::Member;
+use crate::engine::server::health::Phase;
 
 /// Minimum time between two lookups, after a lookup or a check has failed.
 pub const RETRY: Duration = Duration::from_secs(2);
 
-/// The TTL of each answer is clamped to this range.
-const TTL_RANGE: RangeInclusive<Duration> = Duration::from_secs(1)..=Duration::from_secs(60);
+/// Minimum time between an answer and the next lookup.
+const INTERVAL_MIN: Duration = Duration::from_secs(1);
 
-/// A server is removed when this many answers in a row have lacked its address.
+/// Maximum time between an answer and the next lookup.
+const INTERVAL_MAX: Duration = Duration::from_secs(60);
+
+/// If the answers rotate, a server is removed when this many answers in a row have lacked its
+/// address, and when they have done so for [`MISSING_TIME`].
 const MISSING_ANSWERS: u32 = 5;
-
-/// A server that is not DOWN is only removed when the answers have also lacked its address for this
-/// long.
 const MISSING_TIME: Duration = Duration::from_mins(5);
 
 /// State of the lookups for each host name. The addresses are in the configuration.
@@ -52,6 +53,19 @@ struct Lookup {
     shared: BTreeSet<SocketAddr>,
     /// Addresses that are still used, but that the last answers lack.
     missing: BTreeMap<SocketAddr, Missing>,
+    rotation: Rotation,
+}
+
+impl Lookup {
+    /// Returns how long the address has been missing, including one more answer without it.
+    fn count_missing(&self, address: SocketAddr, now: Instant) -> Missing {
+        let previous = self.missing.get(&address);
+        Missing {
+            answers: previous.map_or(0, |missing| missing.answers) + 1,
+            since: previous.map_or(now, |missing| missing.since),
+            is_replaced: false,
+        }
+    }
 }
 
 /// How long answers have lacked an address.
@@ -59,6 +73,9 @@ struct Lookup {
 struct Missing {
     answers: u32,
     since: Instant,
+    /// True if the server only stays until the servers for the new addresses have been checked.
+    /// Otherwise, the pool could have no usable server for a moment.
+    is_replaced: bool,
 }
 
 impl Lookups {
@@ -110,10 +127,10 @@ impl Lookups {
             return false;
         };
         let (ttl, error) = match answer {
-            Ok(ttl) => (ttl.clamp(*TTL_RANGE.start(), *TTL_RANGE.end()), None),
+            Ok(ttl) => (ttl.max(INTERVAL_MIN), None),
             Err(error) => (RETRY, Some(error)),
         };
-        lookup.due = Some(now + ttl);
+        lookup.due = Some(now + ttl.min(INTERVAL_MAX));
         if error.is_none() {
             lookup.last_answer = Some(now);
         }
@@ -132,8 +149,9 @@ impl Lookups {
         host: &Host,
         now: Instant,
         found: &BTreeSet<SocketAddr>,
+        ttl: Duration,
         old: &ResolvedAddresses,
-        is_up: impl Fn(SocketAddr) -> bool,
+        down: &BTreeSet<SocketAddr>,
     ) -> BTreeSet<SocketAddr> {
         let has_other_host = |address: &SocketAddr| {
             let mut others = self.0.iter().filter(|(other, _)| *other != host);
@@ -152,7 +170,10 @@ impl Lookups {
             let mut found = found.iter();
             found.any(|other| other.is_ipv4() == address.is_ipv4())
         };
-        let lacking = old.iter().map(|(_, address)| address);
+        let used: BTreeSet<SocketAddr> = old.iter().map(|(_, address)| address).collect();
+        let unanswered = used.iter().filter(|address| !is_answered(address));
+        let answer = found.iter().chain(unanswered).copied().collect();
+        let lacking = used.iter().copied();
         let lacking = lacking.filter(|address| {
             is_answered(address) && !found.contains(address) && !is_moved(address)
         });
@@ -160,14 +181,23 @@ impl Lookups {
         let Some(lookup) = self.0.get_mut(host) else {
             return BTreeSet::new();
         };
-        let missing = lacking.into_iter().filter_map(|address| {
-            let previous = lookup.missing.get(&address);
-            let missing = Missing {
-                answers: previous.map_or(0, |missing| missing.answers) + 1,
-                since: previous.map_or(now, |missing| missing.since),
+        let is_changed = lookup.rotation.record(now, &answer, ttl, &used);
+        let rotates = lookup.rotation.rotates();
+        if is_changed && !rotates {
+            // If the name rotates, find that out before the drain of a removed server ends.
+            lookup.due = Some(now + INTERVAL_MIN);
+        }
+        let has_new_address = !found.is_subset(&used);
+        let lacking = lacking
+            .into_iter()
+            .filter(|address| !down.contains(address));
+        let missing = lacking.filter_map(|address| {
+            let mut missing = lookup.count_missing(address, now);
+            missing.is_replaced = !rotates;
+            let stays = match rotates {
+                true => missing.answers < MISSING_ANSWERS || now < missing.since + MISSING_TIME,
+                false => missing.answers == 1 && has_new_address,
             };
-            let stays = missing.answers < MISSING_ANSWERS
-                || is_up(address) && now.saturating_duration_since(missing.since) < MISSING_TIME;
             stays.then_some((address, missing))
         });
         lookup.missing = missing.collect();
@@ -178,6 +208,15 @@ impl Lookups {
         lookup.shared.extend(shared);
         lookup.found.clone_from(found);
         lookup.missing.keys().copied().collect()
+    }
+
+    /// Records that DNS has no address for the host name. The `old` addresses stay in use until
+    /// their servers are DOWN, because a mistake in DNS must not stop a working pool.
+    fn record_no_address(&mut self, host: &Host, now: Instant, old: &ResolvedAddresses) {
+        if let Some(lookup) = self.0.get_mut(host) {
+            let missing = |(_, address)| (address, lookup.count_missing(address, now));
+            lookup.missing = old.iter().map(missing).collect();
+        }
     }
 
     /// Returns true if the last lookup of the host name has not returned this address, and the
@@ -208,6 +247,10 @@ impl Lookups {
             let ago = now.saturating_duration_since(at);
             format!("looked up {ago:.0?} ago")
         });
+        let answered = match lookup.is_some_and(|lookup| lookup.rotation.rotates()) {
+            true => answered.map(|answered| answered + "; its answers rotate"),
+            false => answered,
+        };
         let error = lookup.and_then(|lookup| lookup.error.as_ref());
         match (answered, error) {
             (None, None) => "no answer since the start".to_owned(),
@@ -236,10 +279,16 @@ impl Agent {
         &mut self,
         now: Instant,
         host: &Host,
-        report: Result<Answer, String>,
+        report: Result<Answer, LookupFailure>,
     ) -> Vec<Action> {
         let old_addresses = self.host_addresses(host);
-        let result = report.and_then(|answer| {
+        let down = self.down_addresses(host);
+        let mut addresses = old_addresses.clone();
+        if report.as_ref().is_err_and(|failure| failure.is_answer) {
+            self.lookups.record_no_address(host, now, &old_addresses);
+            addresses = old_addresses.without(&down);
+        }
+        let result = report.map_err(|failure| failure.reason).and_then(|answer| {
             let found = self.config.usable_addresses(host, &answer.addresses)?;
             Ok((found, answer))
         });
@@ -251,22 +300,15 @@ impl Agent {
             let source = ProblemSource::HostName(host.clone());
             actions.push(Action::Notice(Notice::Problem { source, problem }));
         }
-        let mut addresses = old_addresses.clone();
         if let Ok((mut found, answer)) = result {
             actions.extend(self.release_addresses(host, &found));
             // For a host name with a port, an incomplete answer means that the query for one
             // address family has failed. Such an answer can be used, because `update` keeps the old
             // addresses of that family.
             if answer.complete || host.port().is_some() {
-                let pools = &self.pools;
-                let is_up = |address| {
-                    let mut members = pools.values().flat_map(|pool| &pool.members);
-                    members.any(|member| {
-                        member.server.address == address && member.state() != ServerState::Down
-                    })
-                };
                 let lookups = &mut self.lookups;
-                let kept = lookups.record_found(host, now, &found, &old_addresses, is_up);
+                let kept =
+                    lookups.record_found(host, now, &found, answer.ttl, &old_addresses, &down);
                 found.extend(kept);
             } else {
                 found.extend(old_addresses.iter().map(|(_, address)| address));
@@ -286,6 +328,59 @@ impl Agent {
             }
         }
         actions
+    }
+
+    /// Called after a check of `server`. Removes the servers of its host name that are missing from
+    /// DNS, if they are DOWN or if their successors have been checked. A DOWN server must not come
+    /// back, because its address may belong to another machine by then.
+    pub(crate) fn remove_missing_servers(
+        &self,
+        pool: &PoolName,
+        server: &ServerName,
+    ) -> Option<Action> {
+        let pool = self.pools.get(pool)?;
+        let host = pool.members[pool.index_of(server)?].server.host.as_ref()?;
+        let lookup = self.lookups.0.get(host)?;
+        if lookup.missing.is_empty() {
+            return None;
+        }
+        let old = self.host_addresses(host);
+        let mut kept: BTreeSet<SocketAddr> = old.iter().map(|(_, address)| address).collect();
+        let has_successors =
+            lookup.found.is_subset(&kept) && !self.members_of(host).any(Member::is_unchecked);
+        let down = self.down_addresses(host);
+        let is_removed = |address: &SocketAddr| {
+            let missing = lookup.missing.get(address);
+            missing.is_some_and(|missing| {
+                down.contains(address) || missing.is_replaced && has_successors
+            })
+        };
+        let removed: BTreeSet<SocketAddr> = kept.extract_if(.., is_removed).collect();
+        // The configuration may not contain the addresses of the last answer yet.
+        kept.extend(&lookup.found);
+        (!removed.is_empty()).then(|| Action::SetHostAddresses {
+            host: host.clone(),
+            addresses: old.without(&removed).update(&kept),
+        })
+    }
+
+    /// Returns the servers of a host name, in all pools.
+    fn members_of(&self, host: &Host) -> impl Iterator<Item = &Member> {
+        let members = self.pools.values().flat_map(|pool| &pool.members);
+        members.filter(move |member| member.server.host.as_ref() == Some(host))
+    }
+
+    /// Returns the addresses of a host name that checks have found DOWN in all pools.
+    fn down_addresses(&self, host: &Host) -> BTreeSet<SocketAddr> {
+        let is_down = |member: &&Member| {
+            matches!(member.phase, Phase::Down { .. }) && member.failed_checks > 0
+        };
+        let down = self.members_of(host).filter(is_down);
+        let mut down: BTreeSet<SocketAddr> = down.map(|member| member.server.address).collect();
+        for member in self.members_of(host).filter(|member| !is_down(member)) {
+            down.remove(&member.server.address);
+        }
+        down
     }
 
     /// Handles addresses that have moved to `host`. `found` contains the addresses that DNS returns

@@ -22,7 +22,7 @@ use tokio::time::{sleep, timeout};
 
 use self::dns::{DnsClient, LookupError};
 use crate::config::{Config, Host, MEMBERS_MAX, ResolvedAddresses, ResolvedHosts};
-use crate::engine::{Answer, Event};
+use crate::engine::{Answer, Event, LookupFailure};
 use crate::shell::process::panics::catch_panic;
 
 /// Timeout of a lookup, with all DNS servers and search domains.
@@ -256,7 +256,14 @@ impl BackgroundResolver {
         let events = self.events.clone();
         tokio::spawn(async move {
             let _permit = limit.acquire().await;
-            let report = catch_panic(resolver.look_up(&host)).await;
+            let lookup = async { Ok(resolver.look_up_addresses(&host).await) };
+            let report = match catch_panic(lookup).await {
+                Ok(result) => result.map_err(|error| LookupFailure {
+                    reason: error.to_string(),
+                    is_answer: error.is_answer(),
+                }),
+                Err(reason) => Err(reason.into()),
+            };
             // This fails only if the main loop has ended.
             let _ = events.send(Event::HostResolved { host, report }).await;
         });

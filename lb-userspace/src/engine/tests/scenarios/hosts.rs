@@ -2,9 +2,11 @@
 
 use super::*;
 use crate::config::{Host, ResolvedHosts};
-use crate::engine::Answer;
+use crate::engine::{Answer, LookupFailure};
 
 const TTL: Duration = Duration::from_secs(30);
+const DB: &str = "db.example:8081";
+const NO_NAME: &str = "DNS has no such name";
 
 /// A test agent, and the part of the shell that stores the addresses of host names.
 struct HostTest {
@@ -51,10 +53,37 @@ impl HostTest {
                 ttl: TTL,
                 complete: self.complete,
             }),
-            Err(error) => Err(error.to_owned()),
+            Err(error) => Err(LookupFailure {
+                reason: error.to_owned(),
+                is_answer: error == NO_NAME,
+            }),
         };
         let host = host(name);
-        let mut actions = self.test_agent.handle(Event::HostResolved { host, report });
+        self.handle(Event::HostResolved { host, report })
+    }
+
+    /// Answers one lookup of [`DB`] after the other, each when the TTL of the previous answer has
+    /// expired.
+    fn answer_lookups(&mut self, answers: &[&[u8]]) {
+        for answer in answers {
+            self.test_agent.now += TTL;
+            self.answer_lookup(DB, Ok(answer));
+        }
+    }
+
+    /// Creates a pool with the name [`DB`], whose answers rotate. Both of its servers are UP.
+    fn rotating() -> Self {
+        let mut host_test = Self::new(&[("db", DB)]);
+        host_test.answer_lookups(&[&[1], &[2], &[1], &[2]]);
+        host_test.check("db", Replica(Some(5)));
+        host_test.check("db.2", Replica(Some(5)));
+        assert_eq!(host_test.servers(), ["db 10.0.0.11", "db.2 10.0.0.12"]);
+        host_test
+    }
+
+    /// Handles an event, and applies new addresses as the shell does.
+    fn handle(&mut self, event: Event) -> Vec<Action> {
+        let mut actions = self.test_agent.handle(event);
         let found: ResolvedHosts = actions
             .iter()
             .filter_map(|action| match action {
@@ -81,7 +110,7 @@ impl HostTest {
         if let Event::Checked { server, .. } = &mut event {
             *server = name.into();
         }
-        self.test_agent.handle(event)
+        self.handle(event)
     }
 
     /// Returns the name and address of each server in the pool.
@@ -100,7 +129,7 @@ impl HostTest {
 }
 
 #[test]
-fn a_server_that_is_up_stays_until_dns_has_lacked_it_for_five_minutes() {
+fn a_new_address_replaces_the_old_one_after_its_first_check() {
     let mut host_test = HostTest::new(&[("n1", "10.0.0.11:8081"), ("db", "db.example:8081")]);
     host_test.answer_lookup("db.example:8081", Ok(&[2]));
     host_test.check("n1", Leader(Some(5)));
@@ -112,18 +141,9 @@ fn a_server_that_is_up_stays_until_dns_has_lacked_it_for_five_minutes() {
         .test_agent
         .handle(Event::ConnectionsCounted { open });
 
-    let all = ["n1 10.0.0.11", "db 10.0.0.12", "db.2 10.0.0.13"];
-    for _ in 0..5 {
-        host_test.answer_lookup("db.example:8081", Ok(&[3]));
-        assert_eq!(host_test.servers(), all);
-        host_test.check("db.2", Replica(Some(5)));
-        assert_eq!(host_test.test_agent.targets(READ), [2, 3]);
-        host_test.test_agent.now += Duration::from_mins(1);
-        host_test.check("db", Replica(Some(5)));
-        host_test.check("db.2", Replica(Some(5)));
-        host_test.check("n1", Leader(Some(5)));
-    }
-    let actions = host_test.answer_lookup("db.example:8081", Ok(&[3]));
+    host_test.answer_lookup(DB, Ok(&[3]));
+    assert_eq!(host_test.test_agent.targets(READ), [2]);
+    let actions = host_test.check("db.2", Replica(Some(5)));
     assert_eq!(reset_targets(&actions), [], "its connections stay open");
     // `db.2` keeps its state, and is renamed to `db`, the name in the configuration file.
     assert_eq!(host_test.servers(), ["n1 10.0.0.11", "db 10.0.0.13"]);
@@ -135,21 +155,80 @@ fn a_server_that_is_up_stays_until_dns_has_lacked_it_for_five_minutes() {
 }
 
 #[test]
-fn a_server_that_is_down_stays_for_five_answers_without_it() {
-    let mut host_test = HostTest::new(&[("db", "db.example:8081")]);
-    host_test.answer_lookup("db.example:8081", Ok(&[2]));
-    for _ in 0..4 {
-        host_test.answer_lookup("db.example:8081", Ok(&[3]));
-        assert_eq!(host_test.servers(), ["db 10.0.0.12", "db.2 10.0.0.13"]);
+fn switchovers_back_and_forth_are_not_a_rotation() {
+    let mut host_test = HostTest::new(&[("db", DB)]);
+    host_test.answer_lookups(&[&[1]]);
+    // The first switchover is undone at once.
+    for (writer, repeats) in [(2, 0), (1, 4), (2, 4), (1, 4), (2, 0)] {
+        host_test.answer_lookups(&[&[writer]]);
+        host_test.check("db.2", Leader(None));
+        assert_eq!(host_test.servers(), [format!("db 10.0.0.1{writer}")]);
+        host_test.answer_lookups(&vec![&[writer][..]; repeats]);
     }
-    // An answer with the address starts the count again.
-    host_test.answer_lookup("db.example:8081", Ok(&[2]));
-    host_test.answer_lookup("db.example:8081", Ok(&[3]));
-    assert_eq!(host_test.servers().len(), 2);
-    for _ in 0..4 {
-        host_test.answer_lookup("db.example:8081", Ok(&[3]));
-    }
+}
+
+#[test]
+fn if_answers_rotate_a_server_stays_until_dns_has_lacked_it_for_five_minutes() {
+    let mut host_test = HostTest::rotating();
+    host_test.answer_lookups(&[&[1]]);
+    host_test.answer_lookups(&[&[2][..]; 10]);
+    assert_eq!(host_test.test_agent.targets(READ), [1, 2]);
+    host_test.answer_lookups(&[&[2]]);
+    assert_eq!(host_test.servers(), ["db 10.0.0.12"]);
+    // The name becomes stable again.
+    host_test.answer_lookups(&[&[2][..]; 10]);
+    host_test.answer_lookups(&[&[3]]);
+    host_test.check("db.2", Replica(Some(5)));
     assert_eq!(host_test.servers(), ["db 10.0.0.13"]);
+}
+
+#[test]
+fn cached_answers_do_not_end_a_rotation() {
+    let mut host_test = HostTest::rotating();
+    for _ in 0..25 {
+        host_test.test_agent.now += TTL / 30;
+        host_test.answer_lookup(DB, Ok(&[2]));
+    }
+    assert_eq!(host_test.test_agent.targets(READ), [1, 2]);
+}
+
+#[test]
+fn saved_addresses_that_the_first_answer_lacks_stay_until_the_name_is_stable() {
+    // `hosts.json` of 27bc59c4.
+    let saved = r#"{"db.example:8081": {"v4": ["10.0.0.11:8081", "10.0.0.12:8081"], "v6": []}}"#;
+    let mut host_test = HostTest::new(&[("db", DB)]);
+    host_test.answers = serde_json::from_str(saved).unwrap();
+    host_test.test_agent = TestAgent::new(host_test.file.resolve_hosts(&host_test.answers));
+    host_test.answer_lookups(&[&[2][..]; 4]);
+    assert_eq!(host_test.servers(), ["db 10.0.0.11", "db.2 10.0.0.12"]);
+    host_test.answer_lookups(&[&[2]]);
+    assert_eq!(host_test.servers(), ["db 10.0.0.12"]);
+}
+
+#[test]
+fn a_server_that_is_down_and_missing_only_comes_back_by_dns() {
+    for answer in [Ok(&[2][..]), Err(NO_NAME)] {
+        for is_down_first in [false, true] {
+            let mut host_test = HostTest::rotating();
+            host_test.answer_lookup(DB, if is_down_first { Ok(&[1]) } else { answer });
+            for _ in 0..3 {
+                assert_eq!(host_test.servers().len(), 2);
+                host_test.check("db", Timeout);
+            }
+            if is_down_first {
+                host_test.answer_lookup(DB, Err("away"));
+                assert_eq!(host_test.servers().len(), 2, "DNS has not answered");
+                host_test.answer_lookup(DB, answer);
+            }
+            let servers = host_test.servers();
+            assert!(
+                servers.len() == 1 && servers[0].ends_with(".12"),
+                "{servers:?}"
+            );
+            host_test.answer_lookup(DB, Ok(&[1]));
+            assert_eq!(host_test.servers().len(), 2);
+        }
+    }
 }
 
 #[test]
@@ -157,10 +236,7 @@ fn an_old_address_is_removed_if_queries_for_ipv6_get_no_answer() {
     let mut host_test = HostTest::new(&[("db", "db.example:8081")]);
     host_test.answer_lookup("db.example:8081", Ok(&[1, 2]));
     host_test.complete = false;
-    for _ in 0..5 {
-        assert_eq!(host_test.servers(), ["db 10.0.0.11", "db.2 10.0.0.12"]);
-        host_test.answer_lookup("db.example:8081", Ok(&[2]));
-    }
+    host_test.answer_lookup(DB, Ok(&[2]));
     assert_eq!(host_test.servers(), ["db 10.0.0.12"]);
 }
 
@@ -198,7 +274,9 @@ fn an_address_that_dns_returns_for_another_host_is_removed_at_once() {
 fn an_address_of_two_hosts_stays_although_some_answers_lack_it() {
     let mut host_test = HostTest::new(&[("a", "a:8081"), ("all", "all:8081")]);
     host_test.answer_lookup("a:8081", Ok(&[1]));
-    host_test.answer_lookup("all:8081", Ok(&[1, 2]));
+    for answer in [&[1, 2][..], &[2], &[1, 2], &[2], &[1, 2]] {
+        host_test.answer_lookup("all:8081", Ok(answer));
+    }
     for _ in 0..3 {
         host_test.answer_lookup("all:8081", Ok(&[2]));
         host_test.answer_lookup("a:8081", Ok(&[1]));
