@@ -1,9 +1,10 @@
-//! Tests `lb pause` and `lb resume`.
+//! Tests `lb pause` and `lb resume`, also with a stepped clock and without space for their state.
 
+use std::fs;
 use std::thread;
 use std::time::{Duration, Instant};
 
-use lb_tests::balancer::WRITE_SERVICE;
+use lb_tests::balancer::{READ_SERVICE, WRITE_SERVICE};
 use lb_tests::privileged;
 use lb_tests::wait::wait_until;
 
@@ -72,4 +73,85 @@ fn a_pause_with_a_drain_ends_open_connections() {
     assert!(begun.elapsed() >= Duration::from_secs(1));
     assert!(wait_until(WAIT_TIMEOUT, || open.ping().is_err()));
     site.connect().unwrap().ping().unwrap();
+}
+
+fn restart(site: &mut Site) {
+    site.balancer.kill().unwrap();
+    site.balancer.start_process().unwrap();
+    assert!(wait_until(WAIT_TIMEOUT, || site.balancer.status().is_ok()));
+}
+
+fn is_paused(site: &Site, service: &str) -> bool {
+    let status = site.lb_output(&["status"]);
+    status.contains(&format!("{service} is paused for another "))
+}
+
+#[test]
+fn a_step_of_the_system_clock_ends_no_pause_and_no_drain() {
+    privileged!();
+    let mut site = Site::start(|_| {});
+    let mut open = site.connect().unwrap();
+    site.lb_output(&["pause", READ_SERVICE, "--timeout", "10m"]);
+    site.lb_output(&["drain", "kv/n1", "--deadline", "10m"]);
+    // For the next agent, an earlier saved time is the same as a step ahead.
+    for file in ["pauses.json", "overrides.json"] {
+        let path = site.lab.run_directory().join(file);
+        let saved = fs::read_to_string(&path).unwrap();
+        let (before, after) = saved.split_once(r#""since_unix_ms": "#).unwrap();
+        fs::write(
+            path,
+            format!(r#"{before}"since_unix_ms": 1{}"#, &after[2..]),
+        )
+        .unwrap();
+    }
+    restart(&mut site);
+    site.balancer
+        .wait_for_status("the first checks", WAIT_TIMEOUT, |status| {
+            status.pools[0].leader.is_some()
+        })
+        .unwrap();
+    site.balancer.reload().unwrap();
+    let status = site.lb_output(&["status"]);
+    assert!(status.contains("is paused for another 9m"), "{status}");
+    open.ping().unwrap();
+}
+
+#[test]
+fn pauses_and_overrides_can_be_undone_if_no_file_can_be_created() {
+    privileged!();
+    let mut site = Site::start(|_| {});
+    for service in [WRITE_SERVICE, READ_SERVICE] {
+        site.lb_output(&["pause", service, "--timeout", "10m"]);
+    }
+    for server in ["kv/n1", "kv/n2", "kv/n3"] {
+        site.lb_output(&["set", server, "state", "maint"]);
+    }
+    let run_directory = site.lab.run_directory().to_owned();
+    for file in ["pauses.json.new", "overrides.json.new"] {
+        fs::create_dir(run_directory.join(file)).unwrap();
+    }
+    site.lb_output(&["resume", WRITE_SERVICE]);
+    site.lb_output(&["clear", "kv/n1"]);
+    restart(&mut site);
+    assert!(wait_until(WAIT_TIMEOUT, || site.connect().is_ok()));
+    assert!(is_paused(&site, READ_SERVICE) && !is_paused(&site, WRITE_SERVICE));
+
+    // The old files cannot be overwritten either.
+    for file in ["pauses.json", "overrides.json"] {
+        fs::remove_file(run_directory.join(file)).unwrap();
+        fs::create_dir(run_directory.join(file)).unwrap();
+    }
+    assert!(site.balancer.lb(&["drain", "kv/n1"]).is_err());
+    assert!(site.balancer.lb(&["pause", WRITE_SERVICE]).is_err());
+    site.lb_output(&["resume", READ_SERVICE]);
+    site.lb_output(&["set", "kv/n2", "state", "ready"]);
+    site.balancer
+        .wait_for_status("n2 gets reads", WAIT_TIMEOUT, |status| {
+            status.targets(READ_SERVICE) == ["n2"]
+        })
+        .unwrap();
+    assert!(
+        site.lb_output(&["events"])
+            .contains("a restart would undo it")
+    );
 }

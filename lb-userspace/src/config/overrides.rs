@@ -4,12 +4,13 @@
 //! it is cleared, or until it conflicts with a new version of the file. In that case the agent
 //! removes the override and logs this.
 
+mod clock;
 mod host_names;
 mod new_server;
 
 use std::collections::BTreeMap;
 use std::fmt;
-use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
+use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
@@ -17,38 +18,12 @@ use super::{
     AdminState, Change, Config, Drain, Endpoint, HostServers, PoolName, Server, ServerName,
     pool::WEIGHT_RANGE, value,
 };
+pub use clock::Clock;
+pub(super) use clock::StartTime;
 use new_server::{check_new_host, check_new_server, find_server};
 
 /// Identifies a server by its pool and name.
 pub type ServerKey = (PoolName, ServerName);
-
-/// The current time of two clocks. The engine uses the monotonic clock. The file with the
-/// overrides uses the system clock, because it is also read after a reboot.
-#[derive(Clone, Copy, Debug)]
-pub struct Clock {
-    /// Monotonic time.
-    pub now: Instant,
-    /// System time.
-    pub system_time: SystemTime,
-}
-
-impl Clock {
-    /// Converts milliseconds since 1970 to monotonic time.
-    fn instant_at(self, unix_ms: u64) -> Instant {
-        let time = UNIX_EPOCH + Duration::from_millis(unix_ms);
-        let elapsed = self.system_time.duration_since(time).unwrap_or_default();
-        self.now.checked_sub(elapsed).unwrap_or(self.now)
-    }
-
-    /// Returns the system time in milliseconds since 1970.
-    pub(super) fn unix_ms(self) -> u64 {
-        let elapsed = self
-            .system_time
-            .duration_since(UNIX_EPOCH)
-            .unwrap_or_default();
-        u64::try_from(elapsed.as_millis()).unwrap_or(u64::MAX)
-    }
-}
 
 /// The overrides of all servers.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -81,7 +56,8 @@ pub struct Override {
 #[serde(rename_all = "lowercase")]
 enum StateOverride {
     Drain {
-        since_unix_ms: u64,
+        #[serde(flatten)]
+        start: StartTime,
         deadline_ms: Option<u64>,
     },
     Maint,
@@ -135,6 +111,28 @@ impl Overrides {
         self.0.iter()
     }
 
+    /// Makes the drains independent of the system clock. Must be called after loading.
+    pub fn anchor(&mut self, clock: Clock) {
+        for server_override in self.0.values_mut() {
+            if let Some(StateOverride::Drain { start, .. }) = &mut server_override.state {
+                start.anchor(clock);
+            }
+        }
+    }
+
+    /// Returns true if `old` contains all of these overrides, so the change from `old` has only
+    /// removed overrides.
+    #[must_use]
+    pub fn is_subset(&self, old: &Self) -> bool {
+        self.0.iter().all(|(name, new)| {
+            old.0.get(name).is_some_and(|old| {
+                (new.weight.is_none() || new.weight == old.weight)
+                    && (new.state.is_none() || new.state == old.state)
+                    && new.presence == old.presence
+            })
+        })
+    }
+
     /// Adds `change` to the overrides of `file`. Returns the changed servers.
     ///
     /// # Errors
@@ -166,7 +164,7 @@ impl Overrides {
                     AdminState::Ready => None,
                     AdminState::Maint => Some(StateOverride::Maint),
                     AdminState::Drain => Some(StateOverride::Drain {
-                        since_unix_ms: clock.unix_ms(),
+                        start: StartTime::now(clock),
                         deadline_ms,
                     }),
                 };
@@ -396,11 +394,9 @@ impl Override {
             if let (Some(state), Some(clock)) = (self.state, clock) {
                 (server.admin, server.drain) = match state {
                     StateOverride::Maint => (AdminState::Maint, None),
-                    StateOverride::Drain {
-                        since_unix_ms,
-                        deadline_ms,
-                    } => {
-                        let since = clock.instant_at(since_unix_ms);
+                    StateOverride::Drain { start, deadline_ms } => {
+                        let since = clock.now.checked_sub(start.elapsed(clock));
+                        let since = since.unwrap_or(clock.now);
                         let deadline = deadline_ms.map(Duration::from_millis);
                         (AdminState::Drain, Some(Drain { since, deadline }))
                     }

@@ -6,6 +6,7 @@ use std::time::{Duration, Instant};
 
 use serde::{Deserialize, Serialize};
 
+use super::overrides::StartTime;
 use super::{Clock, Config, Service, ServiceName};
 
 /// How long a pause can last.
@@ -25,10 +26,11 @@ pub struct Pause {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Pauses(BTreeMap<ServiceName, StoredPause>);
 
-/// One stored pause. It uses the system clock, because the next agent also reads it.
+/// One stored pause.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 struct StoredPause {
-    since_unix_ms: u64,
+    #[serde(flatten)]
+    start: StartTime,
     timeout_ms: u64,
     /// True if open connections are drained.
     #[serde(default)]
@@ -36,16 +38,9 @@ struct StoredPause {
 }
 
 impl StoredPause {
-    /// Returns the remaining time of the pause. If the system clock was set back, the pause does
-    /// not last longer than its timeout.
-    fn remaining(self, clock: Clock) -> Duration {
-        let end = self.since_unix_ms.saturating_add(self.timeout_ms);
-        Duration::from_millis(end.saturating_sub(clock.unix_ms()).min(self.timeout_ms))
-    }
-
     fn effective(self, service: &Service, clock: Clock) -> Pause {
-        let remaining = self.remaining(clock);
         let timeout = Duration::from_millis(self.timeout_ms);
+        let remaining = timeout.saturating_sub(self.start.elapsed(clock));
         // Draining takes at most half of the pause, so that the rest is left for the planned work.
         let after_drain = timeout - service.drain_timeout.min(timeout / 2);
         Pause {
@@ -61,6 +56,13 @@ impl Pauses {
     /// Returns true if no pause is stored.
     pub fn is_empty(&self) -> bool {
         self.0.is_empty()
+    }
+
+    /// Makes the pauses independent of the system clock. Must be called after loading.
+    pub fn anchor(&mut self, clock: Clock) {
+        for pause in self.0.values_mut() {
+            pause.start.anchor(clock);
+        }
     }
 
     /// Pauses all listeners of the service `name`. With `drain`, its open connections are drained.
@@ -84,7 +86,7 @@ impl Pauses {
             ));
         }
         let pause = StoredPause {
-            since_unix_ms: clock.unix_ms(),
+            start: StartTime::now(clock),
             timeout_ms: u64::try_from(timeout.as_millis()).unwrap_or(u64::MAX),
             drain,
         };
@@ -155,8 +157,6 @@ fn find_listeners(config: &Config, name: &ServiceName) -> Result<Vec<ServiceName
 
 #[cfg(test)]
 mod tests {
-    use std::time::SystemTime;
-
     use super::*;
 
     const TIMEOUT: Duration = Duration::from_secs(60);
@@ -176,20 +176,6 @@ mod tests {
         Config::parse(file).unwrap()
     }
 
-    fn clock() -> Clock {
-        Clock {
-            now: Instant::now(),
-            system_time: SystemTime::now(),
-        }
-    }
-
-    fn after(clock: Clock, time: Duration) -> Clock {
-        Clock {
-            now: clock.now + time,
-            system_time: clock.system_time + time,
-        }
-    }
-
     fn pause_of(pauses: &Pauses, service: &str, clock: Clock) -> Option<Pause> {
         let mut config = config();
         pauses.apply_to(&mut config, clock);
@@ -198,7 +184,7 @@ mod tests {
 
     #[test]
     fn all_listeners_of_a_service_are_paused_and_resumed() {
-        let (config, clock) = (config(), clock());
+        let (config, clock) = (config(), Clock::for_test());
         let mut pauses = Pauses::default();
         let paused = pauses.pause(&config, &"s".into(), TIMEOUT, false, clock);
         assert_eq!(paused.unwrap(), ["s".into(), "s.2".into()]);
@@ -212,14 +198,14 @@ mod tests {
 
     #[test]
     fn a_pause_ends_at_its_timeout_also_for_the_next_agent() {
-        let (config, clock) = (config(), clock());
+        let (config, clock) = (config(), Clock::for_test());
         let mut pauses = Pauses::default();
         pauses
             .pause(&config, &"s.9".into(), TIMEOUT, true, clock)
             .unwrap();
         let json = serde_json::to_string(&pauses).unwrap();
         let pauses: Pauses = serde_json::from_str(&json).unwrap();
-        let later = after(clock, TIMEOUT / 2);
+        let later = clock.after(TIMEOUT / 2);
         let pause = pause_of(&pauses, "s.9", later).unwrap();
         let is_about = |at: Instant, expected: Duration| {
             let after_start = at.saturating_duration_since(clock.now);
@@ -228,20 +214,17 @@ mod tests {
         assert!(is_about(pause.until, TIMEOUT), "{pause:?}");
         // The drain timeout of 10 s has expired before.
         assert!(pause.reset_at.unwrap() <= later.now, "{pause:?}");
-        let end = after(clock, TIMEOUT * 2);
+        let end = clock.after(TIMEOUT * 2);
         assert_eq!(pause_of(&pauses, "s.9", end).unwrap().until, end.now);
-        // A clock that was set back does not extend the pause.
-        let clock_set_back = Clock {
-            system_time: clock.system_time - TIMEOUT * 10,
-            ..clock
-        };
-        let pause = pause_of(&pauses, "s.9", clock_set_back).unwrap();
-        assert!(is_about(pause.until, TIMEOUT), "{pause:?}");
+        for hours in [-1, 1] {
+            let pause = pause_of(&pauses, "s.9", later.stepped(hours)).unwrap();
+            assert!(is_about(pause.until, TIMEOUT), "{pause:?}");
+        }
     }
 
     #[test]
     fn a_drain_ends_at_the_latest_after_half_of_the_pause() {
-        let (config, clock) = (config(), clock());
+        let (config, clock) = (config(), Clock::for_test());
         let reset_after = |service: &str, timeout: Duration| {
             let mut pauses = Pauses::default();
             let name = service.into();
@@ -254,7 +237,7 @@ mod tests {
 
     #[test]
     fn unknown_services_and_timeouts_are_rejected() {
-        let (config, clock) = (config(), clock());
+        let (config, clock) = (config(), Clock::for_test());
         let mut pauses = Pauses::default();
         let error = pauses.pause(&config, &"t".into(), TIMEOUT, false, clock);
         assert_eq!(

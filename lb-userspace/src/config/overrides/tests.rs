@@ -21,10 +21,7 @@ fn file() -> Config {
 }
 
 fn clock() -> Clock {
-    Clock {
-        now: Instant::now(),
-        system_time: SystemTime::now(),
-    }
+    Clock::for_test()
 }
 
 fn name(server: &str) -> ServerKey {
@@ -273,4 +270,25 @@ fn an_added_server_may_have_a_host_name() {
         .apply_change(&with_host_names, remove("db"), clock())
         .unwrap();
     assert!(overrides.is_empty());
+}
+
+#[test]
+fn a_step_of_the_system_clock_does_not_move_the_start_of_a_drain() {
+    let (start, time) = (clock(), Duration::from_secs(7));
+    let mut drained = Overrides::default();
+    let change = state("n1", AdminState::Drain);
+    drained.apply_change(&file(), change, start).unwrap();
+    let current = serde_json::to_string(&drained).unwrap();
+    // `overrides.json` of 27bc59c4.
+    let released = r#"[{"pool": "kv", "server": "n1",
+        "state": {"drain": {"since_unix_ms": 1800000000000, "deadline_ms": null}}}]"#;
+    for (json, step_before_load) in [(&current[..], 1), (&current, -1), (released, 0)] {
+        let mut overrides: Overrides = serde_json::from_str(json).unwrap();
+        overrides.anchor(start.after(time).stepped(step_before_load));
+        for hours in [-2, 2] {
+            let config = overrides.apply(&file(), start.after(time * 2).stepped(hours));
+            let drain = config.pools["kv"].servers[0].drain.unwrap();
+            assert_eq!(drain.since, start.now, "{json}");
+        }
+    }
 }

@@ -1,5 +1,4 @@
-//! Saves the overrides in the run directory. They are saved before they take effect, with an atomic
-//! replacement of the file.
+//! Saves the overrides in the run directory. They are saved before they take effect.
 
 use std::io;
 use std::path::Path;
@@ -7,6 +6,7 @@ use std::path::Path;
 use tracing::warn;
 
 use crate::config::{Overrides, ServerKey};
+use crate::shell::process::clock::current_time;
 use crate::shell::process::state_file;
 
 /// File name in the run directory.
@@ -15,10 +15,12 @@ pub(super) const FILE_NAME: &str = "overrides.json";
 /// Loads the overrides of a previous agent, without checking them against the current
 /// configuration. An invalid file is logged and renamed.
 pub fn load(run_dir: &Path) -> Overrides {
-    state_file::load(&run_dir.join(FILE_NAME))
+    let mut overrides: Overrides = state_file::load(&run_dir.join(FILE_NAME));
+    overrides.anchor(current_time());
+    overrides
 }
 
-/// Replaces the file atomically, or deletes it if there are no overrides.
+/// Replaces the file, or deletes it if there are no overrides.
 ///
 /// # Errors
 /// The file cannot be written.
@@ -26,7 +28,7 @@ pub fn save(run_dir: &Path, overrides: &Overrides) -> io::Result<()> {
     let path = run_dir.join(FILE_NAME);
     match overrides.is_empty() {
         true => state_file::remove(&path),
-        false => state_file::save(&path, overrides),
+        false => state_file::save_or_overwrite(&path, overrides),
     }
 }
 
@@ -40,11 +42,10 @@ pub fn log_dropped(dropped: Vec<(ServerKey, String)>) {
 #[cfg(test)]
 mod tests {
     use std::fs;
-    use std::time::{Instant, SystemTime};
 
     use super::*;
     use crate::api::Change;
-    use crate::config::{Clock, Config, SMALLEST_CONFIG};
+    use crate::config::{Config, SMALLEST_CONFIG};
 
     #[test]
     fn the_next_agent_loads_saved_overrides() {
@@ -57,10 +58,7 @@ mod tests {
             server: "n1".into(),
             weight: 7,
         };
-        let clock = Clock {
-            now: Instant::now(),
-            system_time: SystemTime::now(),
-        };
+        let clock = current_time();
         overrides.apply_change(&config, change, clock).unwrap();
         save(directory.path(), &overrides).unwrap();
         assert_eq!(load(directory.path()), overrides);

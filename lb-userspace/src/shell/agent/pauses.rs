@@ -10,9 +10,9 @@ use tracing::{info, warn};
 use crate::api::{AgentEvent, EventKind, PauseRequest, PauseResponse, ResumeRequest};
 use crate::config::{Pauses, ServiceName};
 use crate::shell::agent::layers::ConfigLayers;
-use crate::shell::agent::reload::current_time;
 use crate::shell::agent::run::{Balancer, RunError};
 use crate::shell::operator::admin::QueryError;
+use crate::shell::process::clock::current_time;
 use crate::shell::process::state_file;
 
 /// File name in the run directory.
@@ -20,15 +20,17 @@ pub(super) const FILE_NAME: &str = "pauses.json";
 
 /// Loads the pauses of a previous agent.
 pub fn load(run_dir: &Path) -> Pauses {
-    state_file::load(&run_dir.join(FILE_NAME))
+    let mut pauses: Pauses = state_file::load(&run_dir.join(FILE_NAME));
+    pauses.anchor(current_time());
+    pauses
 }
 
-/// Replaces the file atomically, or deletes it if there are no pauses.
+/// Replaces the file, or deletes it if there are no pauses.
 pub(super) fn save(run_dir: &Path, pauses: &Pauses) -> io::Result<()> {
     let path = run_dir.join(FILE_NAME);
     match pauses.is_empty() {
         true => state_file::remove(&path),
-        false => state_file::save(&path, pauses),
+        false => state_file::save_or_overwrite(&path, pauses),
     }
 }
 
@@ -52,6 +54,12 @@ impl Balancer {
         let paused = layers
             .pauses
             .pause(&layers.file, &service, timeout, drain, current_time());
+        if paused.is_ok()
+            && let Err(error) = save(&self.options.run_dir, &layers.pauses)
+        {
+            let why = format!("cannot save the pause, nothing has changed: {error}");
+            return Ok(Err(QueryError::Failed(why)));
+        }
         let timeout = humantime::format_duration(timeout);
         let drained = if drain { ", with a drain" } else { "" };
         let text = format!("an operator paused {service} for {timeout}{drained}");
@@ -62,7 +70,7 @@ impl Balancer {
     ///
     /// # Errors
     /// `RunError`: a BPF map cannot be read or written. `QueryError`, which is sent to the
-    /// operator: the request is invalid, or the pauses cannot be saved.
+    /// operator: the request is invalid.
     pub(crate) async fn resume(
         &mut self,
         request: ResumeRequest,
@@ -70,6 +78,11 @@ impl Balancer {
         let ResumeRequest { service } = request;
         let mut layers = self.layers.clone();
         let resumed = layers.pauses.resume(&layers.file, &service);
+        if resumed.is_ok()
+            && let Err(error) = save(&self.options.run_dir, &layers.pauses)
+        {
+            self.report_unsaved_undo(FILE_NAME, &error);
+        }
         let text = format!("an operator resumed {service}");
         self.apply_pauses(layers, service, resumed, text).await
     }
@@ -84,7 +97,7 @@ impl Balancer {
         }
     }
 
-    /// Saves and applies new pauses. `changed` contains the services that were paused or resumed,
+    /// Applies new pauses. `changed` contains the services that were paused or resumed,
     /// or the reason why the request is invalid. `text` is the message for the log and the event.
     async fn apply_pauses(
         &mut self,
@@ -97,10 +110,6 @@ impl Balancer {
             Ok(services) => services,
             Err(why) => return Ok(Err(QueryError::Invalid(format!("lb: {why}")))),
         };
-        if let Err(error) = save(&self.options.run_dir, &layers.pauses) {
-            let why = format!("cannot save the pause, nothing has changed: {error}");
-            return Ok(Err(QueryError::Failed(why)));
-        }
         self.layers = layers;
         if !services.is_empty() {
             info!("{text}");
@@ -140,7 +149,11 @@ mod tests {
         let mut pauses = load(directory.path());
         fs::remove_file(&path).unwrap();
         save(directory.path(), &pauses).unwrap();
-        assert_eq!(fs::read_to_string(&path).unwrap(), STORED);
+        assert_eq!(load(directory.path()), pauses);
+        // An older release still finds its fields.
+        let saved = fs::read_to_string(&path).unwrap();
+        let mut lines = STORED.lines();
+        assert!(lines.all(|line| saved.contains(line)), "{saved}");
         let mut config = Config::parse(SMALLEST_CONFIG).unwrap();
         pauses.apply_to(&mut config, current_time());
         let pause = config.services["s"].pause.unwrap();

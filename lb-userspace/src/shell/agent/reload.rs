@@ -5,13 +5,13 @@
 //! server would be used for a new server with the same name.
 
 use std::fmt;
-use std::time::{Instant, SystemTime};
+use std::time::Instant;
 
 use tracing::{error, info};
 
 use crate::api::{self, AgentEvent, EventKind, OverrideStatus};
 use crate::config::slot_count;
-use crate::config::{Clock, Config, LoadError, Member, PoolName, ResolvedHosts, ServerKey};
+use crate::config::{Config, LoadError, Member, PoolName, ResolvedHosts, ServerKey};
 use crate::engine::{Event, Notice};
 use crate::shell::agent::config_reader::ReloadWaiter;
 use crate::shell::agent::layers::ConfigLayers;
@@ -20,6 +20,7 @@ use crate::shell::agent::run::{Balancer, RunError, flow_timeouts};
 use crate::shell::kernel::load::Families;
 use crate::shell::network::next_hops::WatchedAddresses;
 use crate::shell::operator::admin::QueryError;
+use crate::shell::process::clock::current_time;
 
 /// Changes that cannot be applied while the agent runs.
 #[derive(Debug, PartialEq, Eq)]
@@ -99,14 +100,6 @@ fn summarize(message: &str) -> String {
     match lines.count() {
         0 => first.to_owned(),
         more => format!("{first}; and {more} more"),
-    }
-}
-
-/// Returns the current time of the monotonic clock and of the system clock.
-pub(super) fn current_time() -> Clock {
-    Clock {
-        now: Instant::now(),
-        system_time: SystemTime::now(),
     }
 }
 
@@ -269,11 +262,13 @@ impl Balancer {
         let config = self.effective_config(&layers).map_err(|blocked| {
             QueryError::Invalid(format!("lb: {blocked}; nothing has changed"))
         })?;
-        overrides::save(&self.options.run_dir, &layers.overrides).map_err(|error| {
-            QueryError::Failed(format!(
-                "cannot save the override, nothing has changed: {error}"
-            ))
-        })?;
+        if let Err(error) = overrides::save(&self.options.run_dir, &layers.overrides) {
+            if !layers.overrides.is_subset(&self.layers.overrides) {
+                let why = format!("cannot save the override, nothing has changed: {error}");
+                return Err(QueryError::Failed(why));
+            }
+            self.report_unsaved_undo(overrides::FILE_NAME, &error);
+        }
         self.layers = layers;
         let status = |(pool, server): ServerKey| {
             let mut all = self.layers.overrides.iter();

@@ -27,7 +27,6 @@ use crate::shell::agent::config_reader::ConfigReader;
 use crate::shell::agent::layers::ConfigLayers;
 use crate::shell::agent::options::RunOptions;
 use crate::shell::agent::peers::next_request;
-use crate::shell::agent::reload::current_time;
 use crate::shell::agent::state_files::StateFileWatcher;
 use crate::shell::agent::sweeps::{UsageMonitor, report_sweeps};
 use crate::shell::checks::probe::Probes;
@@ -57,6 +56,7 @@ use crate::shell::operator::snapshot::SnapshotCache;
 use crate::shell::operator::trace::Tracer;
 use crate::shell::operator::web::WebServer;
 use crate::shell::peers::{PeerLink, source_addresses};
+use crate::shell::process::clock::current_time;
 use crate::shell::process::host_events::HostEvents;
 use crate::shell::process::supervisor::Supervisor;
 

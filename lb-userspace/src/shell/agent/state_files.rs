@@ -1,7 +1,8 @@
-//! Notices when another program removes saved state from the run directory, for example
-//! `systemd-tmpfiles`, which cleans directories below `/tmp`.
+//! Handles problems with the saved state in the run directory: a file cannot be written, or another
+//! program has removed it, for example `systemd-tmpfiles`, which cleans directories below `/tmp`.
 
 use std::collections::BTreeSet;
+use std::io;
 use std::path::Path;
 use std::time::Duration;
 
@@ -10,6 +11,7 @@ use tokio::task::spawn_blocking;
 use tokio::time::sleep;
 use tracing::{error, warn};
 
+use crate::api::{AgentEvent, EventKind};
 use crate::shell::agent::run::Balancer;
 use crate::shell::agent::{host_cache, members, overrides, pauses};
 use crate::shell::operator::history;
@@ -67,6 +69,22 @@ impl StateFileWatcher {
 }
 
 impl Balancer {
+    /// Reports that a pause or an override has ended, but is still in `file`. The command succeeds
+    /// anyway, because a problem with the disk must not keep a service from its clients.
+    pub(crate) fn report_unsaved_undo(&self, file: &str, error: &io::Error) {
+        let path = self.options.run_dir.join(file);
+        let text = format!(
+            "cannot save {}: {error}; the change is active, but a restart would undo it: repeat the \
+             command when the file can be written",
+            path.display()
+        );
+        warn!("{text}");
+        self.history.add(AgentEvent {
+            bad: true,
+            ..AgentEvent::new(EventKind::Operator, text)
+        });
+    }
+
     /// Writes a removed file again. Does nothing if the agent itself has removed the file, because
     /// the last override or pause has ended.
     pub(crate) fn restore_state_file(&self, file: &'static str) {

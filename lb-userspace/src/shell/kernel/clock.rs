@@ -8,18 +8,17 @@ use std::time::Duration;
 use lb_common::tables::clock::Clock;
 use lb_common::tables::flow::Tick;
 use lb_common::tables::layout::bytes_of;
-use nix::time::{ClockId, clock_getres, clock_gettime};
+use nix::time::{ClockId, clock_getres};
 
 use crate::shell::kernel::bpf_syscall::run_program;
+use crate::shell::process::clock::kernel_time;
 
 /// The monotonic clock with a resolution of one jiffy.
 const COARSE: ClockId = ClockId::CLOCK_MONOTONIC_COARSE;
 
 /// Returns the current time in ticks, the unit of the time stamps of connections.
 pub fn now() -> Tick {
-    let now = clock_gettime(COARSE).map(Duration::from);
-    // This clock exists on every Linux.
-    Tick::from_nanoseconds(now.map_or(0, |now| now.as_nanos() as u64))
+    Tick::from_nanoseconds(kernel_time(COARSE).as_nanos() as u64)
 }
 
 /// Runs `program`, which must be `lb_clock`, to set the clock of the programs that were loaded with

@@ -1,6 +1,7 @@
 //! The process itself: its log, panics, open files, state files, and the connection to systemd.
 //! `host_events` reports changes of the host.
 
+pub(crate) mod clock;
 pub mod host_events;
 pub mod log;
 pub mod open_files;

@@ -44,14 +44,41 @@ pub(crate) fn save(path: &Path, value: &impl Serialize) -> io::Result<()> {
         fs::create_dir_all(directory)?;
     }
     let new = path.with_extension("json.new");
-    let mut file = File::create(&new)?;
-    file.write_all(&json)?;
-    file.sync_all()?;
-    fs::rename(&new, path)?;
+    let replace = || {
+        let mut file = File::create(&new)?;
+        file.write_all(&json)?;
+        file.sync_all()?;
+        fs::rename(&new, path)
+    };
+    // An incomplete file would use space that may be scarce.
+    replace().inspect_err(|_| drop(remove(&new)))?;
     match path.parent() {
         Some(directory) => File::open(directory)?.sync_all(),
         None => Ok(()),
     }
+}
+
+/// Like [`save`], but if that fails, for example on a full file system, overwrites the old file if
+/// the new content fits into it. This needs no free space, so an operator can always remove a pause
+/// or an override.
+///
+/// # Errors
+/// The file cannot be written in either way.
+pub(crate) fn save_or_overwrite(path: &Path, value: &impl Serialize) -> io::Result<()> {
+    save(path, value).or_else(|error| overwrite(path, value).map_err(|_| error))
+}
+
+fn overwrite(path: &Path, value: &impl Serialize) -> io::Result<()> {
+    let mut json = serde_json::to_vec(value).map_err(io::Error::other)?;
+    let mut file = File::options().write(true).open(path)?;
+    let length = file.metadata()?.len() as usize;
+    if json.len() > length {
+        return Err(io::ErrorKind::StorageFull.into());
+    }
+    // With spaces up to the old length, a single write leaves valid JSON.
+    json.resize(length, b' ');
+    file.write_all(&json)?;
+    file.sync_all()
 }
 
 /// Deletes the file if it exists.

@@ -24,7 +24,7 @@ use lb_common::tables::layout::read_from;
 use lb_common::tables::log::{ConnectionRecord, EndedConnection, LogCounters, LogSampling};
 use lb_common::tables::target::TargetId;
 use lb_common::wire::addr::{Ipv4, Ipv6};
-use nix::time::{ClockId, clock_gettime};
+use nix::time::ClockId;
 use parking_lot::Mutex;
 use tracing::warn;
 
@@ -38,6 +38,7 @@ use crate::shell::kernel::bpf_syscall::{MapWalk, delete_batch};
 use crate::shell::kernel::load::{Datapath, OpenError};
 use crate::shell::kernel::queue::QueueReader;
 use crate::shell::kernel::tables::{Family, canonical_socket_address};
+use crate::shell::process::clock::kernel_time;
 
 /// Time between two reads of the ring buffer. The kernel does not wake up the thread for each
 /// record. The buffer can hold the records of one interval at 100,000 connections per second.
@@ -367,7 +368,5 @@ impl LogWorker {
 /// Returns the time at which the monotonic clock was 0. The kernel program's timestamps count from
 /// that time.
 fn boot_time() -> SystemTime {
-    // This clock exists on every Linux.
-    let uptime = clock_gettime(ClockId::CLOCK_MONOTONIC).map_or(Duration::ZERO, Duration::from);
-    SystemTime::now() - uptime
+    SystemTime::now() - kernel_time(ClockId::CLOCK_MONOTONIC)
 }
