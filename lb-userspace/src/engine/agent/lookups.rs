@@ -346,8 +346,10 @@ impl Agent {
         }
         let old = self.host_addresses(host);
         let mut kept: BTreeSet<SocketAddr> = old.iter().map(|(_, address)| address).collect();
-        let has_successors =
-            lookup.found.is_subset(&kept) && !self.members_of(host).any(Member::is_unchecked);
+        let mut successors = self
+            .members_of(host)
+            .filter(|member| lookup.found.contains(&member.server.address));
+        let has_successors = lookup.found.is_subset(&kept) && !successors.any(Member::is_unchecked);
         let down = self.down_addresses(host);
         let is_removed = |address: &SocketAddr| {
             let missing = lookup.missing.get(address);

@@ -281,7 +281,7 @@ fn an_address_of_two_hosts_stays_although_some_answers_lack_it() {
         host_test.answer_lookup("all:8081", Ok(&[2]));
         host_test.answer_lookup("a:8081", Ok(&[1]));
         let addresses = host_test.answers[&host("all:8081")].to_string();
-        assert_eq!(addresses, "10.0.0.11, 10.0.0.12");
+        assert_eq!(addresses, "10.0.0.12, 10.0.0.11");
     }
 }
 
