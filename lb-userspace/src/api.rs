@@ -94,8 +94,8 @@ pub struct Status {
     /// sentence each.
     #[serde(default)]
     pub problems: Vec<String>,
-    /// Messages about this host that are not among `problems`, because clients are served. They are
-    /// also in `concerns`.
+    /// Messages about this host that are not among `problems`, because clients reach it. They are
+    /// also in `concerns`. An urgent one means that a feature of the configuration does not work.
     #[serde(default)]
     pub host_concerns: Vec<Concern>,
     /// True if new connections are rejected because the connection table is full.
@@ -230,12 +230,15 @@ pub struct QueueStatus {
     pub waiting_max: u64,
     /// How long the oldest connection in the queue has been waiting.
     pub longest_ms: u64,
-    /// Connections that waited and were admitted.
+    /// Connections that waited and were established.
     pub admitted: u64,
     /// How long admitted connections have waited on average.
     pub average_ms: u64,
     /// Connections that were rejected after the timeout, or because the queue was full.
     pub rejected: u64,
+    /// Connections that were sent to a server that did not answer within the timeout.
+    #[serde(default)]
+    pub unanswered: u64,
     /// Connections that the client gave up.
     pub abandoned: u64,
 }

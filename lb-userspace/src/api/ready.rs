@@ -4,7 +4,7 @@
 //! lose their target, so it would not help to use another balancer. Therefore a service is only
 //! checked if the caller names it.
 
-use super::{NOT_CHECKED, ServerState, ServerStatus, ServiceState, Status};
+use super::{NOT_CHECKED, ServerState, ServerStatus, ServiceState, Status, Urgency};
 
 impl Status {
     /// Returns why the balancer is not ready, or `None` if it is. Each of `services` must have a
@@ -14,6 +14,9 @@ impl Status {
     pub fn why_not_ready(&self, services: &[String]) -> Option<String> {
         if let Some(problem) = self.problems.first() {
             return Some(problem.clone());
+        }
+        if let Some(failure) = self.failed_feature() {
+            return Some(failure.to_owned());
         }
         let has_servers_since_ms = self.has_servers_since_ms();
         let peer = self.peer.as_ref();
@@ -49,6 +52,14 @@ impl Status {
                 },
             }
         })
+    }
+
+    /// Returns the message about a feature of the configuration that could not start, if any.
+    #[must_use]
+    pub fn failed_feature(&self) -> Option<&str> {
+        let mut concerns = self.host_concerns.iter();
+        let failure = concerns.find(|concern| concern.urgency == Urgency::Now)?;
+        Some(&failure.what)
     }
 
     /// Returns how long this balancer has had a server that is UP without interruption, in

@@ -55,7 +55,12 @@ pub(super) fn print(status: &Status, out: &mut dyn Write) -> io::Result<()> {
     } = status;
     let uptime = duration(*uptime_ms);
     let attachment = status.attachment();
-    writeln!(out, "lb {version} on {attachment}, pid {pid}, up {uptime}")?;
+    write!(out, "lb {version} on {attachment}, pid {pid}, up {uptime}")?;
+    if let Some(failure) = status.failed_feature() {
+        let text = format!("not ready: {}", printable(failure));
+        write!(out, ", {}", Severity::Bad.paint(&text))?;
+    }
+    writeln!(out)?;
     if let Some(error) = log_trouble {
         writeln!(out, "agent log: {error}")?;
     }

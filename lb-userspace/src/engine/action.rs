@@ -200,7 +200,7 @@ impl Notice {
             Self::Problem { problem, .. } => problem.is_some(),
             Self::Service { state, .. } => matches!(state, ServiceState::NoTarget),
             Self::TablesFull { .. } => true,
-            Self::WaitEnded { wait, .. } => wait.rejected > 0,
+            Self::WaitEnded { wait, .. } => wait.rejected > 0 || wait.unanswered > 0,
             Self::Members { .. } | Self::HostAddresses { .. } => false,
         }
     }
@@ -298,6 +298,8 @@ impl fmt::Display for Notice {
                     longest,
                     connections,
                     rejected,
+                    unanswered,
+                    abandoned,
                     ..
                 } = wait;
                 let time = |duration: &Duration| {
@@ -321,7 +323,14 @@ impl fmt::Display for Notice {
                     0 => write!(out, "none was refused"),
                     1 => write!(out, "1 was refused"),
                     rejected => write!(out, "{rejected} were refused"),
+                }?;
+                if *unanswered > 0 {
+                    write!(out, ", {unanswered} got no answer from the server")?;
                 }
+                if *abandoned > 0 {
+                    write!(out, ", {abandoned} gave up")?;
+                }
+                Ok(())
             }
             Self::TablesFull {
                 service,

@@ -8,19 +8,27 @@
 //! The connections that exceed the limit then wait in the queue, which stores the last packet of
 //! their handshake instead of a SYN.
 //!
-//! The queue of each service is bounded. If it is half full, new clients are challenged to repeat
-//! their SYN, so that forged SYNs cannot fill the queue. If the queue is full, the client address
-//! with the most waiting connections may lose its newest connection to make room for an address
-//! with fewer connections.
+//! The queue of each service is bounded. If it is full, a connection whose client is silent is
+//! evicted. Otherwise, the client address with the most waiting connections may lose its newest
+//! connection to make room for an address with fewer connections.
 
+mod handshakes;
+mod pace;
 mod reservations;
+mod waiting;
+mod waiting_list;
 
-use std::collections::{BTreeMap, BTreeSet, HashMap};
-use std::net::{IpAddr, Ipv6Addr, SocketAddr};
+use std::collections::{BTreeMap, HashMap};
+use std::net::SocketAddr;
 use std::time::{Duration, Instant};
 
 use crate::api::QueueStatus;
+use handshakes::{Handshakes, Outcome};
+use pace::Pace;
 pub use reservations::Reservations;
+pub use waiting::TimestampChange;
+use waiting::Waiting;
+use waiting_list::WaitingList;
 
 /// Interval between two rounds while connections wait.
 pub const ROUND: Duration = Duration::from_millis(2);
@@ -33,15 +41,7 @@ const ADMISSIONS_PER_ROUND: usize = 20;
 /// address has reached a limit. The next round continues after them.
 const SKIPPED_PER_ROUND: usize = 16;
 
-/// A silent client counts as gone when its next retransmission, assuming exponential backoff, is
-/// overdue by this time. This grace period covers the first retransmission (usually after 1 s) and
-/// lost SYNs.
-const SILENCE_MIN: Duration = Duration::from_millis(3500);
-
-/// Time that a challenged client has to repeat its SYN. Linux does so within 20 ms.
-const CHALLENGE_TIMEOUT: Duration = Duration::from_millis(200);
-
-/// Interval between two sweeps, which remove the connections that are already open or abandoned.
+/// Interval between two sweeps, which remove the connections that are already open.
 const SWEEP_INTERVAL: Duration = Duration::from_millis(500);
 
 /// Minimum interval between two reports that a service has no server. Otherwise, each rejected
@@ -77,6 +77,10 @@ pub struct WaitingPacket {
     pub ifindex: u32,
     /// The frame, as it was received.
     pub frame: Box<[u8]>,
+    /// The value of the TCP timestamp, if the packet is a SYN with this option.
+    pub timestamp: Option<u32>,
+    /// True if the service rejects this connection without a RST.
+    pub is_rejected_silently: bool,
 }
 
 /// Result of an attempt to admit a connection.
@@ -95,18 +99,41 @@ pub enum Attempt {
     Dropped,
 }
 
-/// Admits, rejects and challenges waiting connections on behalf of the queue.
+/// The state of a connection in the kernel's tables.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Stage {
+    /// It is in no table.
+    Unknown,
+    /// Its SYN was sent to a server, and no answer has passed the balancer.
+    Unanswered,
+    /// The server has refused its SYN, and the client does not know this.
+    Refused,
+    /// The server has accepted its SYN, and the client has not acknowledged this.
+    Answered,
+    /// It is established.
+    Open,
+    /// It was established, and has ended.
+    Closed,
+}
+
+/// Admits and rejects waiting connections on behalf of the queue.
 pub trait Admitter {
     /// Tries to send the packet to a server. `waited` is the time that the connection has spent in
     /// the queue.
-    fn admit(&mut self, packet: &WaitingPacket, waited: Duration) -> Attempt;
-    /// Returns true if the connection is open: the client has retransmitted its SYN at a time when
-    /// a server was available.
-    fn is_open(&self, connection: Connection) -> bool;
+    fn admit(
+        &mut self,
+        packet: &WaitingPacket,
+        waited: Duration,
+        timestamp: TimestampChange,
+    ) -> Attempt;
+    /// Returns the state of the connection. A waiting connection is open if the client has
+    /// retransmitted its SYN at a time when a server was available.
+    fn stage(&self, connection: Connection) -> Stage;
     /// Rejects the connection in the way that its service is configured to.
     fn reject(&mut self, packet: &WaitingPacket);
-    /// Makes the client repeat its SYN at once. A forged client does not.
-    fn challenge(&mut self, packet: &WaitingPacket);
+    /// Makes new and retransmitted SYNs for this service join its queue for a short time, although
+    /// a server is available.
+    fn hold_back(&mut self, service: SocketAddr);
 }
 
 /// A period in which connections of a service waited because there was no server.
@@ -123,6 +150,10 @@ pub struct Wait {
     pub connections: u64,
     /// How many connections were rejected.
     pub rejected: u64,
+    /// How many connections were sent to a server that did not answer.
+    pub unanswered: u64,
+    /// How many connections the clients gave up.
+    pub abandoned: u64,
 }
 
 /// The queues of all services.
@@ -145,7 +176,7 @@ impl Queues {
 
     /// Returns true if no connection waits.
     pub fn is_empty(&self) -> bool {
-        self.0.values().all(|queue| queue.waiting.is_empty())
+        self.0.values().all(Queue::is_empty)
     }
 
     /// Adds the connection of this packet, or notes that its client is still waiting. If the queue
@@ -157,13 +188,43 @@ impl Queues {
         }
     }
 
+    /// Looks for another server for a connection whose server has refused it or has failed. If there
+    /// is none, the connection waits or is rejected. `syn` returns the client's SYN, if it is still
+    /// stored. Otherwise, the client's own next SYN has the same effect.
+    pub fn retry(
+        &mut self,
+        now: Instant,
+        connection: Connection,
+        syn: impl FnOnce() -> Option<WaitingPacket>,
+        admitter: &mut impl Admitter,
+    ) {
+        if !matches!(
+            admitter.stage(connection),
+            Stage::Unanswered | Stage::Refused
+        ) {
+            return;
+        }
+        if let Some(queue) = self.0.get_mut(&connection.service)
+            && let Some(&number) = queue.numbers.get(&connection.client)
+        {
+            if let Some(waiting) = queue.handshakes.remove(number) {
+                queue.waiting.insert(number, waiting);
+            }
+        } else if let Some(packet) = syn() {
+            let attempt = admitter.admit(&packet, Duration::ZERO, TimestampChange::Keep);
+            if !matches!(attempt, Attempt::Admitted | Attempt::Dropped) {
+                self.add(now, packet, admitter);
+            }
+        }
+    }
+
     /// Tries the waiting connections in the order of their arrival, and rejects those that have
     /// waited for too long. Returns a [`Wait`] for each service in which connections have just
     /// stopped waiting for a server.
     pub fn run_round(&mut self, now: Instant, admitter: &mut impl Admitter) -> Vec<Wait> {
         let mut ended = Vec::new();
         for (&service, queue) in &mut self.0 {
-            if !queue.waiting.is_empty() {
+            if !queue.is_empty() {
                 queue.run_round(now, admitter);
                 ended.extend(queue.take_ended_wait(now, service));
             }
@@ -180,42 +241,26 @@ impl Queues {
     }
 }
 
-#[derive(Debug)]
-struct Waiting {
-    packet: WaitingPacket,
-    since: Instant,
-    last_packet: Instant,
-}
-
-impl Waiting {
-    /// Returns true if the client's next retransmission is overdue, assuming exponential backoff.
-    fn is_abandoned(&self, now: Instant) -> bool {
-        let repeated_after = self.last_packet - self.since;
-        now - self.last_packet > repeated_after * 2 + SILENCE_MIN
-    }
-}
-
 /// The queue of one service.
 #[derive(Debug, Default)]
 struct Queue {
     limits: QueueLimits,
-    /// The waiting connections by arrival number, which increases with each new connection.
-    waiting: BTreeMap<u64, Waiting>,
-    /// The arrival number of each connection, by client address and port.
+    /// The connections that need a server.
+    waiting: WaitingList,
+    handshakes: Handshakes,
+    /// The arrival number of each connection in `waiting` or `handshakes`, by client address and
+    /// port.
     numbers: HashMap<SocketAddr, u64>,
-    /// The arrival numbers of the connections from each source. See [`source_of`].
-    sources: HashMap<IpAddr, BTreeSet<u64>>,
-    /// The sources, ordered by how many of their connections wait.
-    sources_by_count: BTreeSet<(usize, IpAddr)>,
-    /// The arrival numbers of challenged connections. Their clients have not repeated the SYN.
-    challenged: BTreeSet<u64>,
     next_number: u64,
     /// The arrival number at which the next round begins.
     next_tried: u64,
-    /// When abandoned connections were last removed.
+    /// When open connections were last removed.
     last_sweep: Option<Instant>,
     /// The last round in which the service was paused.
     last_paused: Option<Instant>,
+    /// Since when the rounds have found no server.
+    no_server_since: Option<Instant>,
+    pace: Option<Pace>,
     counts: Counts,
     wait: WaitSoFar,
     /// When it was last reported that there is still no server. It is `None` if there has been no
@@ -229,6 +274,7 @@ struct Counts {
     waiting_max: usize,
     admitted: u64,
     rejected: u64,
+    unanswered: u64,
     abandoned: u64,
     /// Sum of the waiting times of all admitted connections.
     total_admitted_wait: Duration,
@@ -246,30 +292,33 @@ struct WaitSoFar {
     emptied: Option<Instant>,
     longest: Duration,
     connections: u64,
-    /// Value of [`Counts::rejected`] when these statistics were restarted.
-    rejected_before: u64,
+    /// The counters when these statistics were restarted.
+    counts_before: Counts,
 }
 
 impl Queue {
+    fn is_empty(&self) -> bool {
+        self.numbers.is_empty()
+    }
+
     fn add(&mut self, now: Instant, packet: WaitingPacket, admitter: &mut impl Admitter) {
         let client = packet.connection.client;
-        if let Some(number) = self.numbers.get(&client)
-            && let Some(waiting) = self.waiting.get_mut(number)
+        if let Some(&number) = self.numbers.get(&client)
+            && let Some(mut waiting) =
+                (self.waiting.remove(number)).or_else(|| self.handshakes.remove(number))
         {
-            waiting.last_packet = now;
-            waiting.packet = packet;
-            self.challenged.remove(number);
+            waiting.update(now, packet);
+            self.waiting.insert(number, waiting);
             return;
         }
-        if self.waiting.len() >= self.limits.length {
-            if let Some(number) = self.forged_number(now) {
-                // Evict the probably forged connection without a RST. If its client is real, it can
-                // still retransmit its SYN.
+        if self.waiting.by_number().len() >= self.limits.length {
+            if let Some(number) = self.waiting.select_silent(now) {
+                // There is no RST: if the client is real, it can still retransmit its SYN.
                 self.counts.abandoned += 1;
                 self.remove(number);
             } else {
                 self.counts.rejected += 1;
-                let displaced = self.number_to_displace(source_of(client));
+                let displaced = self.waiting.select_displaced(client);
                 let Some(displaced) = displaced.and_then(|number| self.remove(number)) else {
                     admitter.reject(&packet);
                     return;
@@ -284,75 +333,26 @@ impl Queue {
         let number = self.next_number;
         self.next_number += 1;
         self.numbers.insert(client, number);
-        self.update_source(source_of(client), |numbers| {
-            numbers.insert(number);
-        });
-        if self.waiting.len() >= self.limits.length / 2 {
-            self.challenged.insert(number);
-            admitter.challenge(&packet);
+        self.waiting.insert(number, Waiting::new(now, packet));
+        if let Some(pace) = &mut self.pace {
+            pace.count_arrival();
         }
-        let waiting = Waiting {
-            packet,
-            since: now,
-            last_packet: now,
-        };
-        self.waiting.insert(number, waiting);
         self.wait.connections += 1;
-        self.counts.waiting_max = self.counts.waiting_max.max(self.waiting.len());
-    }
-
-    /// Returns the arrival number of the oldest challenged connection, if its client has not
-    /// repeated its SYN in time.
-    fn forged_number(&self, now: Instant) -> Option<u64> {
-        let first = self.challenged.first()?;
-        let is_over = now - self.waiting.get(first)?.since >= CHALLENGE_TIMEOUT;
-        is_over.then_some(*first)
-    }
-
-    /// Selects a connection to evict in favor of `source`: the newest one from the source with the
-    /// most connections. That source must have at least two more connections than `source` and
-    /// occupy at least a tenth of the queue. So a flood of forged sources does not displace clients
-    /// that only have a few connections.
-    fn number_to_displace(&self, source: IpAddr) -> Option<u64> {
-        let own_count = self.sources.get(&source).map_or(0, BTreeSet::len);
-        let (count, largest_source) = self.sources_by_count.last()?;
-        if *count < own_count + 2 || *count < self.limits.length / 10 {
-            return None;
-        }
-        self.sources.get(largest_source)?.last().copied()
+        self.counts.waiting_max = self.counts.waiting_max.max(self.waiting.by_number().len());
     }
 
     fn remove(&mut self, number: u64) -> Option<Waiting> {
-        let waiting = self.waiting.remove(&number)?;
-        self.challenged.remove(&number);
-        let client = waiting.packet.connection.client;
-        self.numbers.remove(&client);
-        self.update_source(source_of(client), |numbers| {
-            numbers.remove(&number);
-        });
+        let waiting = self.waiting.remove(number)?;
+        self.numbers.remove(&waiting.packet.connection.client);
         Some(waiting)
     }
 
-    /// Removes a connection that has got a server, and counts how long it has waited.
-    fn remove_admitted(&mut self, now: Instant, number: u64) {
-        if let Some(waiting) = self.remove(number) {
-            let waited = now - waiting.since;
-            self.counts.admitted += 1;
-            self.counts.total_admitted_wait += waited;
-            self.wait.longest = self.wait.longest.max(waited);
-        }
-    }
-
-    /// Applies `change` to the arrival numbers of a source, and updates `sources_by_count`.
-    fn update_source(&mut self, source: IpAddr, change: impl FnOnce(&mut BTreeSet<u64>)) {
-        let numbers = self.sources.entry(source).or_default();
-        self.sources_by_count.remove(&(numbers.len(), source));
-        change(numbers);
-        if numbers.is_empty() {
-            self.sources.remove(&source);
-        } else {
-            self.sources_by_count.insert((numbers.len(), source));
-        }
+    /// Counts a connection that is established, and how long it has waited.
+    fn count_admitted(&mut self, now: Instant, waiting: &Waiting) {
+        let waited = now - waiting.since;
+        self.counts.admitted += 1;
+        self.counts.total_admitted_wait += waited;
+        self.wait.longest = self.wait.longest.max(waited);
     }
 
     fn run_round(&mut self, now: Instant, admitter: &mut impl Admitter) {
@@ -360,13 +360,36 @@ impl Queue {
             self.last_paused = Some(now);
         }
         self.admit_waiting(now, admitter);
-        self.remove_gone(now, admitter);
-        while let Some((&number, first)) = self.waiting.first_key_value()
-            && now - self.timeout_start(first) >= self.limits.timeout
+        self.remove_open(now, admitter);
+        self.end_expired(now, admitter);
+        self.follow_handshakes(now, admitter);
+        if self.waiting.by_number().is_empty() {
+            (self.no_server_since, self.pace) = (None, None);
+        }
+    }
+
+    /// Returns a function that tells whether a connection has waited for too long. The timeout is
+    /// counted from its arrival, or from the last round in which the service was paused, whichever
+    /// is later.
+    fn expiry_at(&self, now: Instant) -> impl Fn(&Waiting) -> bool + use<> {
+        let (last_paused, timeout) = (self.last_paused, self.limits.timeout);
+        move |&Waiting { since, .. }| {
+            now - last_paused.map_or(since, |paused| paused.max(since)) >= timeout
+        }
+    }
+
+    /// Ends the wait of the connections that have waited for too long. They are only rejected if
+    /// there is no server for them, and never because of the pace.
+    fn end_expired(&mut self, now: Instant, admitter: &mut impl Admitter) {
+        let is_expired = self.expiry_at(now);
+        while let Some((&number, first)) = self.waiting.by_number().first_key_value()
+            && is_expired(first)
         {
-            if admitter.is_open(first.packet.connection) {
-                self.remove_admitted(now, number);
-            } else if let Some(waiting) = self.remove(number) {
+            if !matches!(
+                self.admit(now, number, admitter),
+                Attempt::Admitted | Attempt::Dropped
+            ) && let Some(waiting) = self.remove(number)
+            {
                 self.counts.rejected += 1;
                 self.wait.longest = self.wait.longest.max(now - waiting.since);
                 admitter.reject(&waiting.packet);
@@ -374,16 +397,25 @@ impl Queue {
         }
     }
 
-    /// Returns the time from which a connection's timeout is counted: its arrival, or the last
-    /// round in which the service was paused, whichever is later.
-    fn timeout_start(&self, waiting: &Waiting) -> Instant {
-        let since = waiting.since;
-        self.last_paused.map_or(since, |paused| paused.max(since))
+    fn follow_handshakes(&mut self, now: Instant, admitter: &mut impl Admitter) {
+        let is_expired = self.expiry_at(now);
+        for (number, waiting, outcome) in self.handshakes.follow(now, is_expired, admitter) {
+            match outcome {
+                Outcome::Connected => self.count_admitted(now, &waiting),
+                Outcome::Abandoned => self.counts.abandoned += 1,
+                Outcome::Unanswered => self.counts.unanswered += 1,
+                Outcome::Returned => {
+                    self.waiting.insert(number, waiting);
+                    continue;
+                }
+            }
+            self.numbers.remove(&waiting.packet.connection.client);
+        }
     }
 
     /// Returns the wait that has just ended, if the connections waited because there was no server.
     fn take_ended_wait(&mut self, now: Instant, service: SocketAddr) -> Option<Wait> {
-        if !self.waiting.is_empty() {
+        if !self.is_empty() {
             return None;
         }
         let was_reported = self
@@ -393,7 +425,6 @@ impl Queue {
             self.wait.emptied = Some(now);
             return None;
         }
-        let rejected = self.counts.rejected - self.wait.rejected_before;
         let ended = self.begin_wait();
         ended.begun?;
         self.last_report = ended.resumed_after.is_none().then_some(now);
@@ -402,65 +433,97 @@ impl Queue {
             resumed_after: ended.resumed_after,
             longest: ended.longest,
             connections: ended.connections,
-            rejected,
+            rejected: self.counts.rejected - ended.counts_before.rejected,
+            unanswered: self.counts.unanswered - ended.counts_before.unanswered,
+            abandoned: self.counts.abandoned - ended.counts_before.abandoned,
         })
     }
 
     /// Starts a new wait, and returns the previous one.
     fn begin_wait(&mut self) -> WaitSoFar {
         let next = WaitSoFar {
-            rejected_before: self.counts.rejected,
+            counts_before: self.counts,
             ..WaitSoFar::default()
         };
         std::mem::replace(&mut self.wait, next)
     }
 
     fn admit_waiting(&mut self, now: Instant, admitter: &mut impl Admitter) {
-        let (mut admitted, mut dropped) = (Vec::new(), Vec::new());
+        self.pace.take_if(|pace| pace.is_over(now));
+        if let Some(pace) = &mut self.pace {
+            pace.make_room(now, |connection| {
+                matches!(admitter.stage(connection), Stage::Closed | Stage::Unknown)
+            });
+        }
+        let mut room = ADMISSIONS_PER_ROUND.min(self.handshakes.room(now));
         let mut skipped = 0;
-        let first = std::mem::take(&mut self.next_tried);
-        for (&number, waiting) in self.waiting.range(first..) {
-            let waited = now - waiting.since;
-            let attempt = match admitter.is_open(waiting.packet.connection) {
-                true => Attempt::Admitted,
-                false => admitter.admit(&waiting.packet, waited),
-            };
-            match attempt {
-                Attempt::Admitted => {
-                    if let Some(begun) = self.wait.begun {
-                        self.wait.resumed_after.get_or_insert(now - begun);
-                    }
-                    admitted.push(number);
-                }
-                Attempt::Dropped => dropped.push(number),
+        let mut next = std::mem::take(&mut self.next_tried);
+        while room > 0
+            && let Some((&number, waiting)) = self.waiting.by_number().range(next..).next()
+        {
+            let (connection, since) = (waiting.packet.connection, waiting.since);
+            if self.pace.as_ref().is_some_and(|pace| !pace.allows(now)) {
+                admitter.hold_back(connection.service);
+                break;
+            }
+            next = number + 1;
+            match self.admit(now, number, admitter) {
+                Attempt::Admitted => room -= 1,
+                Attempt::Dropped => {}
                 Attempt::ClientLimited => skipped += 1,
                 Attempt::NoServer => {
-                    self.wait.begun.get_or_insert(waiting.since);
+                    self.wait.begun.get_or_insert(since);
                     self.wait.resumed_after = None;
+                    self.no_server_since.get_or_insert(now);
+                    self.pace = None;
                     break;
                 }
-                Attempt::Full => break,
+                Attempt::Full => {
+                    admitter.hold_back(connection.service);
+                    break;
+                }
             }
             if skipped == SKIPPED_PER_ROUND {
-                self.next_tried = number + 1;
+                self.next_tried = next;
                 break;
             }
-            if admitted.len() == ADMISSIONS_PER_ROUND {
-                break;
-            }
-        }
-        for number in admitted {
-            self.remove_admitted(now, number);
-        }
-        self.counts.rejected += dropped.len() as u64;
-        for number in dropped {
-            self.remove(number);
         }
     }
 
-    /// Removes connections that are open, connections that the client has given up, and forged
-    /// connections, for which no SYN is ever retransmitted.
-    fn remove_gone(&mut self, now: Instant, admitter: &impl Admitter) {
+    /// Tries to admit a waiting connection. If the result is [`Attempt::Admitted`] or
+    /// [`Attempt::Dropped`], the connection is no longer in `waiting`.
+    fn admit(&mut self, now: Instant, number: u64, admitter: &mut impl Admitter) -> Attempt {
+        let Some(waiting) = self.waiting.by_number().get(&number) else {
+            return Attempt::Dropped;
+        };
+        let (connection, waited) = (waiting.packet.connection, now - waiting.since);
+        let attempt = match admitter.stage(connection) {
+            Stage::Open => Attempt::Admitted,
+            _ => try_to_admit(now, waiting, admitter),
+        };
+        if attempt == Attempt::Dropped {
+            self.counts.rejected += 1;
+            self.remove(number);
+        } else if attempt == Attempt::Admitted {
+            if let Some(begun) = self.wait.begun {
+                self.wait.resumed_after.get_or_insert(now - begun);
+            }
+            if let Some(since) = self.no_server_since.take() {
+                let connections = self.waiting.by_number().len();
+                self.pace = Pace::after(now, waited.min(now - since), connections);
+            }
+            if let Some(pace) = &mut self.pace {
+                pace.count_admission(now, connection);
+            }
+            if let Some(waiting) = self.waiting.remove(number) {
+                self.handshakes.insert(now, number, waiting);
+            }
+        }
+        attempt
+    }
+
+    /// Removes the connections that are open, because a retransmitted SYN has found a server.
+    fn remove_open(&mut self, now: Instant, admitter: &impl Admitter) {
         if self
             .last_sweep
             .is_some_and(|last| now - last < SWEEP_INTERVAL)
@@ -468,20 +531,13 @@ impl Queue {
             return;
         }
         self.last_sweep = Some(now);
-        let (mut open, mut abandoned) = (Vec::new(), Vec::new());
-        for (&number, waiting) in &self.waiting {
-            if admitter.is_open(waiting.packet.connection) {
-                open.push(number);
-            } else if waiting.is_abandoned(now) {
-                abandoned.push(number);
+        let all = self.waiting.by_number().iter();
+        let open =
+            all.filter(|(_, waiting)| admitter.stage(waiting.packet.connection) == Stage::Open);
+        for number in open.map(|(&number, _)| number).collect::<Vec<_>>() {
+            if let Some(waiting) = self.remove(number) {
+                self.count_admitted(now, &waiting);
             }
-        }
-        for number in open {
-            self.remove_admitted(now, number);
-        }
-        self.counts.abandoned += abandoned.len() as u64;
-        for number in abandoned {
-            self.remove(number);
         }
     }
 
@@ -490,31 +546,30 @@ impl Queue {
             waiting_max,
             admitted,
             rejected,
+            unanswered,
             abandoned,
             total_admitted_wait,
         } = self.counts;
-        let first = self.waiting.first_key_value();
-        let longest = first.map_or(Duration::ZERO, |(_, first)| now - first.since);
+        let waiting = self.waiting.by_number();
+        let firsts = [waiting.values().next(), self.handshakes.unanswered().next()];
+        let since = firsts.into_iter().flatten().map(|first| first.since).min();
+        let longest = since.map_or(Duration::ZERO, |since| now - since);
         QueueStatus {
-            waiting: self.waiting.len() as u64,
+            waiting: (waiting.len() + self.handshakes.unanswered().count()) as u64,
             waiting_max: waiting_max as u64,
             longest_ms: longest.as_millis() as u64,
             admitted,
             average_ms: total_admitted_wait.as_millis() as u64 / admitted.max(1),
             rejected,
+            unanswered,
             abandoned,
         }
     }
 }
 
-/// Returns the source of a client, which is the unit for sharing the queue fairly. It is the IPv4
-/// address, or the /64 network of an IPv6 address, because an IPv6 client can use all addresses of
-/// its network.
-fn source_of(client: SocketAddr) -> IpAddr {
-    match client.ip() {
-        IpAddr::V6(address) => Ipv6Addr::from_bits(address.to_bits() >> 64 << 64).into(),
-        address @ IpAddr::V4(_) => address,
-    }
+fn try_to_admit(now: Instant, waiting: &Waiting, admitter: &mut impl Admitter) -> Attempt {
+    let timestamp = waiting.timestamp_change(now);
+    admitter.admit(&waiting.packet, now - waiting.since, timestamp)
 }
 
 #[cfg(test)]

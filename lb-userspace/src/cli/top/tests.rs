@@ -147,6 +147,7 @@ fn the_longest_queues_are_shown() {
         waiting_max: 140,
         longest_ms: 341,
         admitted: 1200,
+        unanswered: 0,
         abandoned: 3,
         rejected: 2,
         average_ms: 300,

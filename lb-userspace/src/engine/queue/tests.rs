@@ -1,5 +1,7 @@
 //! Tests of the queue in virtual time.
 
+use std::net::IpAddr;
+
 use super::*;
 
 const SERVICE: SocketAddr = SocketAddr::new(IpAddr::V4(std::net::Ipv4Addr::new(10, 0, 0, 1)), 80);
@@ -13,11 +15,19 @@ struct Servers {
     admitted: Vec<SocketAddr>,
     rejected: Vec<SocketAddr>,
     open: Vec<SocketAddr>,
-    challenged: Vec<SocketAddr>,
+    /// The state of clients that differ from the default: an admitted connection is open at once.
+    stages: HashMap<SocketAddr, Stage>,
+    timestamps: Vec<TimestampChange>,
+    held_back: usize,
 }
 
 impl Admitter for Servers {
-    fn admit(&mut self, packet: &WaitingPacket, _: Duration) -> Attempt {
+    fn admit(
+        &mut self,
+        packet: &WaitingPacket,
+        _: Duration,
+        timestamp: TimestampChange,
+    ) -> Attempt {
         let client = packet.connection.client;
         if self.denied.contains(&client) {
             return Attempt::Dropped;
@@ -30,19 +40,33 @@ impl Admitter for Servers {
         }
         self.free -= 1;
         self.admitted.push(client);
+        self.timestamps.push(timestamp);
         Attempt::Admitted
     }
 
-    fn is_open(&self, connection: Connection) -> bool {
-        self.open.contains(&connection.client)
+    fn stage(&self, Connection { client, .. }: Connection) -> Stage {
+        let is_open = self.open.contains(&client) || self.admitted.contains(&client);
+        let default = if is_open { Stage::Open } else { Stage::Unknown };
+        self.stages.get(&client).copied().unwrap_or(default)
     }
 
     fn reject(&mut self, packet: &WaitingPacket) {
         self.rejected.push(packet.connection.client);
     }
 
-    fn challenge(&mut self, packet: &WaitingPacket) {
-        self.challenged.push(packet.connection.client);
+    fn hold_back(&mut self, _: SocketAddr) {
+        self.held_back += 1;
+    }
+}
+
+fn syn(client: SocketAddr) -> WaitingPacket {
+    let service = SERVICE;
+    WaitingPacket {
+        connection: Connection { client, service },
+        ifindex: 1,
+        frame: Box::default(),
+        timestamp: None,
+        is_rejected_silently: false,
     }
 }
 
@@ -77,15 +101,9 @@ impl Test {
 
     /// Adds a connection. Returns the client that loses its place.
     fn add(&mut self, ms: u64, client: SocketAddr) -> Option<SocketAddr> {
-        let service = SERVICE;
-        let packet = WaitingPacket {
-            connection: Connection { client, service },
-            ifindex: 1,
-            frame: Box::default(),
-        };
         let rejected = self.servers.rejected.len();
         let now = self.at(ms);
-        self.queues.add(now, packet, &mut self.servers);
+        self.queues.add(now, syn(client), &mut self.servers);
         self.servers.rejected.get(rejected).copied()
     }
 
@@ -93,6 +111,33 @@ impl Test {
     fn round(&mut self, ms: u64) -> Option<Wait> {
         let ended = self.queues.run_round(self.at(ms), &mut self.servers);
         ended.first().copied()
+    }
+
+    /// Lets `count` clients wait from the start, and makes a server available at `ms`.
+    fn with_crowd(count: u16, ms: u64) -> Self {
+        let mut test = Self::new(60_000, 10_000);
+        for port in 1..=count {
+            test.add(0, client(1, port));
+        }
+        test.round(0);
+        test.servers.free = usize::MAX;
+        test.round(ms);
+        test
+    }
+
+    /// Runs rounds from `ms` on until the queue is empty. Returns the time of the last round.
+    fn run_until_empty(&mut self, mut ms: u64) -> u64 {
+        while !self.queues.is_empty() {
+            ms += 2;
+            self.round(ms);
+        }
+        ms
+    }
+
+    fn retry(&mut self, ms: u64, client: SocketAddr) {
+        let (now, packet) = (self.at(ms), syn(client));
+        let (connection, syn) = (packet.connection, || Some(packet));
+        self.queues.retry(now, connection, syn, &mut self.servers);
     }
 
     fn status(&self, ms: u64) -> QueueStatus {
@@ -115,17 +160,17 @@ fn connections_are_admitted_in_the_order_of_their_arrival() {
     assert_eq!(test.servers.admitted, []);
     assert_eq!(test.status(100).longest_ms, 100);
     // The first client repeats its SYN and keeps its place.
-    test.add(1000, clients[0]);
+    test.add(100, clients[0]);
     test.servers.free = 2;
-    test.round(1200);
+    test.round(200);
     assert_eq!(test.servers.admitted, clients[..2]);
     test.servers.free = 2;
-    test.round(1205);
+    test.round(205);
     assert_eq!(test.servers.admitted, clients);
-    let status = test.status(1205);
+    let status = test.status(205);
     assert_eq!((status.waiting, status.waiting_max), (0, 3));
     assert_eq!((status.admitted, status.rejected), (3, 0));
-    assert_eq!(status.average_ms, 1201);
+    assert_eq!(status.average_ms, 201);
     assert!(test.queues.is_empty());
 }
 
@@ -158,6 +203,7 @@ fn a_client_that_is_connected_does_not_wait_any_more() {
     test.servers.open.push(clients[0]);
     test.servers.free = 10;
     test.round(1005);
+    test.round(1007);
     assert_eq!(test.servers.admitted, [clients[2]]);
     let status = test.status(1005);
     assert_eq!((status.waiting, status.admitted), (0, 3));
@@ -169,7 +215,7 @@ fn the_end_of_a_wait_for_a_server_is_reported() {
     test.servers.free = 1;
     test.add(0, client(1, 1));
     assert_eq!(test.round(5), None, "there was a server");
-    test.add(100, client(1, 1));
+    test.add(100, client(1, 2));
     assert_eq!(test.round(105), None);
     test.add(300, client(2, 1));
     assert_eq!(test.round(400), None);
@@ -180,6 +226,8 @@ fn the_end_of_a_wait_for_a_server_is_reported() {
         longest: Duration::from_millis(longest),
         connections,
         rejected,
+        unanswered: 0,
+        abandoned: 0,
     };
     assert_eq!(test.round(450), Some(wait(350, 300, 2, 1)));
     test.add(500, client(2, 2));
@@ -309,20 +357,18 @@ fn forged_clients_do_not_fill_the_queue() {
     for host in 1..=10 {
         assert_eq!(test.add(0, client(host, 1)), None);
     }
-    let challenged: Vec<_> = (6..=10).map(|host| client(host, 1)).collect();
-    assert_eq!(test.servers.challenged, challenged);
-    // This client is real: it repeats its SYN after the challenge.
-    test.add(10, client(6, 1));
-    assert_eq!(test.add(199, client(11, 1)), Some(client(11, 1)));
-    for host in 11..=14 {
-        assert_eq!(test.add(200, client(host, 1)), None);
+    // This client is real: it repeats its SYN.
+    test.add(1000, client(6, 1));
+    assert_eq!(test.add(1199, client(11, 1)), Some(client(11, 1)));
+    // The flood is so fast that it replaces its own connections before they count as silent.
+    for host in 11..=110 {
+        assert_eq!(test.add(1200, client(host, 1)), None);
     }
-    assert_eq!(test.add(200, client(15, 1)), Some(client(15, 1)));
-    let status = test.status(200);
-    assert_eq!((status.waiting, status.abandoned), (10, 4));
+    let status = test.status(1200);
+    assert_eq!((status.waiting, status.abandoned), (10, 100));
     test.servers.free = 10;
-    test.round(205);
-    assert!(test.servers.admitted.contains(&client(6, 1)));
+    test.round(1205);
+    assert_eq!(test.servers.admitted[0], client(6, 1));
 }
 
 #[test]
@@ -337,21 +383,23 @@ fn an_ipv6_network_is_one_source() {
 }
 
 #[test]
-fn clients_that_do_not_repeat_their_syn_are_removed() {
-    let mut test = Test::new(60_000, 100);
-    let [forged, waiting] = [client(1, 1), client(2, 1)];
-    test.add(0, forged);
-    // The real client retransmits its SYN at the same times as Linux before version 6.5.
-    for ms in [0, 1000, 3000, 7000, 15_000, 31_000] {
+fn a_silent_client_is_only_removed_if_the_queue_needs_room() {
+    let mut test = Test::new(60_000, 3);
+    let [silent, late, waiting] = [client(1, 1), client(2, 1), client(3, 1)];
+    test.add(0, silent);
+    // This is the client's fourth SYN, so its next one comes after 8 s.
+    test.add(1, late);
+    // This client retransmits its SYN at the same times as Linux before version 6.5.
+    for ms in [2, 1000, 3000, 7000] {
         test.round(ms);
         test.add(ms, waiting);
     }
-    test.round(55_000);
-    let status = test.status(55_000);
-    assert_eq!((status.waiting, status.abandoned), (1, 1));
+    assert_eq!(test.status(7000).waiting, 3);
+    assert_eq!(test.add(7500, client(4, 1)), None);
+    assert_eq!(test.status(7500).abandoned, 1);
     test.servers.free = 10;
-    test.round(55_005);
-    assert_eq!(test.servers.admitted, [waiting]);
+    test.run_until_empty(7500);
+    assert_eq!(test.servers.admitted, [late, waiting, client(4, 1)]);
 }
 
 #[test]
@@ -391,4 +439,155 @@ fn the_timeout_starts_when_a_service_without_a_queue_resumes() {
     assert_eq!(test.servers.rejected, []);
     test.round(3000);
     assert_eq!(test.servers.rejected, [client(1, 1)]);
+}
+
+#[test]
+fn a_syn_is_repeated_until_the_server_answers() {
+    let mut test = Test::new(5000, 100);
+    let client = client(1, 1);
+    test.add(0, client);
+    test.round(2);
+    test.servers.stages.insert(client, Stage::Unanswered);
+    test.servers.free = 100;
+    for ms in (100..=500).step_by(2) {
+        assert_eq!(test.round(ms), None);
+    }
+    assert_eq!(test.servers.admitted.len(), 4);
+    let status = test.status(500);
+    assert_eq!((status.waiting, status.admitted), (1, 0));
+    test.servers.stages.insert(client, Stage::Answered);
+    assert_eq!(test.round(1000), None);
+    assert_eq!(test.servers.admitted.len(), 4);
+    test.servers.stages.clear();
+    assert_eq!(test.round(1002).unwrap().longest.as_millis(), 1002);
+    assert_eq!(test.status(1002).admitted, 1);
+}
+
+#[test]
+fn unanswered_handshakes_are_limited() {
+    let mut test = Test::new(5000, 1000);
+    for port in 1..=200 {
+        test.add(0, client(1, port));
+        test.servers
+            .stages
+            .insert(client(1, port), Stage::Unanswered);
+    }
+    test.servers.free = 1000;
+    for round in 0..20 {
+        test.round(round * 2);
+    }
+    assert_eq!(test.servers.admitted.len(), 64);
+    test.servers.stages.remove(&client(1, 1));
+    test.round(40);
+    test.round(42);
+    assert_eq!(test.servers.admitted.len(), 65);
+}
+
+#[test]
+fn the_report_has_the_connections_that_were_not_established() {
+    let mut test = Test::new(2000, 100);
+    let stages = [
+        Stage::Closed,
+        Stage::Unanswered,
+        Stage::Answered,
+        Stage::Unknown,
+    ];
+    for (port, stage) in (1..).zip(stages) {
+        test.add(0, client(1, port));
+        test.servers.stages.insert(client(1, port), stage);
+    }
+    test.round(2);
+    test.servers.free = 100;
+    assert_eq!(test.round(100), None);
+    let wait = test.round(2000).unwrap();
+    assert_eq!((wait.rejected, wait.unanswered, wait.abandoned), (0, 1, 2));
+    assert_eq!(test.status(2000).admitted, 1);
+}
+
+#[test]
+fn a_refused_connection_gets_another_server_or_waits_or_is_rejected() {
+    let mut test = Test::new(300, 100);
+    let clients = [client(1, 1), client(2, 1), client(3, 1)];
+    test.servers.stages = clients.map(|client| (client, Stage::Refused)).into();
+    test.servers.free = 1;
+    test.retry(0, clients[0]);
+    assert_eq!(test.servers.admitted, [clients[0]]);
+    assert!(test.queues.is_empty());
+    // The server refuses this connection a second time, which does not restart its timeout.
+    test.retry(0, clients[1]);
+    test.servers.free = 1;
+    test.round(200);
+    test.retry(201, clients[1]);
+    assert_eq!(test.status(201).waiting, 1);
+    test.round(300);
+    assert_eq!(test.servers.rejected, [clients[1]]);
+    test.queues.set_limits(&BTreeMap::new());
+    test.retry(400, clients[2]);
+    assert_eq!(test.servers.rejected, clients[1..]);
+}
+
+#[test]
+fn after_an_election_there_is_no_pace() {
+    let mut test = Test::with_crowd(140, 350);
+    assert_eq!(test.run_until_empty(350), 362);
+}
+
+#[test]
+fn after_a_long_wait_only_some_clients_work_at_a_time() {
+    let mut test = Test::with_crowd(300, 30_000);
+    let (mut ms, mut admission_times) = (30_000, Vec::new());
+    while !test.queues.is_empty() {
+        admission_times.resize(test.servers.admitted.len(), ms);
+        ms += 2;
+        // Each client works for half a second.
+        let ended = admission_times.partition_point(|admitted| admitted + 500 <= ms);
+        let closed = test.servers.admitted[..ended].iter();
+        test.servers.stages = closed.map(|&client| (client, Stage::Closed)).collect();
+        test.round(ms);
+        assert!(test.servers.admitted.len() - ended <= 64, "at {ms}");
+    }
+    assert!(ms < 32_500, "{ms}");
+    assert!(test.servers.held_back > 0);
+}
+
+#[test]
+fn the_pace_ends_even_if_all_connections_stay_open() {
+    let ms = Test::with_crowd(400, 22_000).run_until_empty(22_000);
+    assert!((25_000..=26_000).contains(&ms), "{ms}");
+}
+
+#[test]
+fn the_pace_neither_lets_the_queue_grow_nor_rejects_a_connection() {
+    let mut test = Test::with_crowd(200, 59_900);
+    let waiting = test.status(59_900).waiting;
+    for port in 1..=10 {
+        test.add(59_900, client(2, port));
+    }
+    test.round(59_900);
+    assert_eq!(test.status(59_900).waiting, waiting);
+    test.round(60_000);
+    assert_eq!(test.servers.rejected, []);
+    assert_eq!(test.servers.admitted.len(), 200);
+}
+
+#[test]
+fn an_old_timestamp_is_advanced_if_the_clock_of_the_client_is_known() {
+    use TimestampChange::{Advance, Keep, Remove};
+    let change = |syns: &[(u64, u32)], admitted_ms| {
+        let mut test = Test::new(60_000, 100);
+        for &(ms, timestamp) in syns {
+            let packet = WaitingPacket {
+                timestamp: Some(timestamp),
+                ..syn(client(1, 1))
+            };
+            test.queues.add(test.at(ms), packet, &mut test.servers);
+        }
+        test.servers.free = 1;
+        test.round(admitted_ms);
+        test.servers.timestamps[0]
+    };
+    assert_eq!(change(&[(0, 7)], 350), Keep);
+    assert_eq!(change(&[(0, 7)], 5000), Remove);
+    assert_eq!(change(&[(0, u32::MAX), (1000, 1020)], 6120), Advance(5090));
+    assert_eq!(change(&[(0, 7), (1000, 107)], 6000), Remove);
 }

@@ -17,6 +17,7 @@ mod replica_probes;
 mod replication;
 mod reset_pass;
 mod resets;
+mod stage;
 mod sweep;
 mod table;
 mod top_clients;

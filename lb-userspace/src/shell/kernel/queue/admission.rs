@@ -1,6 +1,8 @@
 //! Admits waiting connections: runs the kernel program on a stored packet, and sends the resulting
 //! frame.
 
+use std::collections::HashMap;
+use std::net::SocketAddr;
 use std::os::fd::AsFd as _;
 use std::time::{Duration, Instant};
 
@@ -9,13 +11,16 @@ use aya::Ebpf;
 use aya::maps::{Array, MapData};
 use aya::programs::ProgramFd;
 use lb_common::tables::queue::{Admission, AdmissionTarget, ReservedIndex, WaitingUntil};
+use lb_common::tables::service::ServiceId;
 use lb_common::tables::timeouts::Timeouts;
 use lb_common::tables::verdict::Reason;
 use tracing::debug;
 
-use super::packet_buffers::{challenge_for, packet_for_host};
+use super::frames::{change_timestamp, packet_for_host};
 use super::reader::QueueReader;
-use crate::engine::queue::{Admitter, Attempt, Connection, Reservations, WaitingPacket};
+use crate::engine::queue::{
+    Admitter, Attempt, Connection, Reservations, Stage, TimestampChange, WaitingPacket,
+};
 use crate::shell::kernel::bpf_syscall::run_on_frame;
 use crate::shell::kernel::clock;
 use crate::shell::kernel::flows::FlowMaps;
@@ -38,8 +43,10 @@ pub(super) struct AdmissionProgram<'a> {
     reservations: Reservations,
     /// The map WAITING of the attached program, which processes the packets from the NIC.
     waiting: &'a mut Array<MapData, WaitingUntil>,
+    /// The ID of each service, as of its last verdict.
+    service_ids: HashMap<SocketAddr, ServiceId>,
     flows: &'a FlowMaps,
-    socket: FrameSocket,
+    socket: &'a FrameSocket,
     host_socket: HostSocket,
     buffer: [u8; FRAME_MAX],
     reader: &'a QueueReader,
@@ -55,6 +62,7 @@ impl<'a> AdmissionProgram<'a> {
         tables: &PinnedMaps,
         flows: &'a FlowMaps,
         waiting: &'a mut Array<MapData, WaitingUntil>,
+        socket: &'a FrameSocket,
         reader: &'a QueueReader,
     ) -> anyhow::Result<Self> {
         let mut ebpf = tables.load_admission()?;
@@ -67,7 +75,8 @@ impl<'a> AdmissionProgram<'a> {
             reservations: Reservations::default(),
             waiting,
             flows,
-            socket: FrameSocket::open().context("cannot open a packet socket")?,
+            service_ids: HashMap::new(),
+            socket,
             host_socket: HostSocket::open().context("cannot open a raw socket")?,
             buffer: [0; FRAME_MAX],
             reader,
@@ -92,7 +101,8 @@ impl<'a> AdmissionProgram<'a> {
     pub(super) fn prepare_round(&mut self) -> anyhow::Result<()> {
         clock::set_packet_clock(&self.clock.as_fd())?;
         let flows = self.flows;
-        let is_counted = |connection| !flows.has_handshake(connection);
+        let is_counted =
+            |connection| !matches!(flows.stage(connection), Stage::Unanswered | Stage::Answered);
         self.reservations.release_ended(Instant::now(), is_counted);
         Ok(())
     }
@@ -108,13 +118,16 @@ impl<'a> AdmissionProgram<'a> {
     fn run(
         &mut self,
         packet: &WaitingPacket,
+        timestamp: TimestampChange,
         is_wanted: impl Fn(Reason) -> bool,
     ) -> anyhow::Result<Reason> {
         for (index, count) in self.reservations.take_changes() {
             self.reserved.set(index.0, count, 0)?;
         }
         let ifindex = packet.ifindex;
-        let (code, frame) = run_on_frame(&self.program, &packet.frame, ifindex, &mut self.buffer)?;
+        let mut frame = packet.frame.clone();
+        change_timestamp(&mut frame, timestamp);
+        let (code, frame) = run_on_frame(&self.program, &frame, ifindex, &mut self.buffer)?;
         let admission = Admission::from_return_code(code);
         let Admission { reason, ifindex } = admission.context("the program returned no verdict")?;
         if ifindex != 0 && is_wanted(reason) {
@@ -129,26 +142,28 @@ impl<'a> AdmissionProgram<'a> {
     }
 
     /// Tries to admit the connection, like [`Admitter::admit`].
-    fn try_to_admit(&mut self, packet: &WaitingPacket) -> anyhow::Result<Attempt> {
+    fn try_to_admit(
+        &mut self,
+        packet: &WaitingPacket,
+        timestamp: TimestampChange,
+    ) -> anyhow::Result<Attempt> {
+        let connection = packet.connection;
+        // A repeated SYN must not compete with its own reservation.
+        self.reservations.release(connection);
         let is_final = |reason| matches!(attempt_for(reason), Attempt::Admitted | Attempt::Dropped);
-        let attempt = attempt_for(self.run(packet, is_final)?);
+        let attempt = attempt_for(self.run(packet, timestamp, is_final)?);
         if !matches!(attempt, Attempt::Admitted | Attempt::Full) {
             return Ok(attempt);
         }
         let AdmissionTarget {
             target, service, ..
         } = self.target.get(&0, 0)?;
-        if attempt == Attempt::Full {
-            // Tell the attached program that connections are waiting, so that new connections are
-            // queued behind them.
-            let until = WaitingUntil::after(clock::now());
-            self.waiting.set(u32::from(service.0), until, 0)?;
-        } else {
+        self.service_ids.insert(connection.service, service);
+        if attempt == Attempt::Admitted {
             let reserved_indexes = [
                 ReservedIndex::of_target(target),
                 ReservedIndex::of_service(service),
             ];
-            let connection = packet.connection;
             self.reservations
                 .add(Instant::now(), connection, reserved_indexes);
         }
@@ -170,36 +185,42 @@ fn attempt_for(reason: Reason) -> Attempt {
 }
 
 impl Admitter for AdmissionProgram<'_> {
-    fn admit(&mut self, packet: &WaitingPacket, waited: Duration) -> Attempt {
+    fn admit(
+        &mut self,
+        packet: &WaitingPacket,
+        waited: Duration,
+        timestamp: TimestampChange,
+    ) -> Attempt {
         let connection = packet.connection;
-        let attempt = self.try_to_admit(packet).unwrap_or_else(|error| {
-            let Connection { client, service } = connection;
-            let error = format!("{error:#}");
-            debug!(%client, %service, error, "cannot admit a queued connection");
-            Attempt::ClientLimited
-        });
-        if self.logs && attempt == Attempt::Admitted {
+        let attempt = self
+            .try_to_admit(packet, timestamp)
+            .unwrap_or_else(|error| {
+                let Connection { client, service } = connection;
+                let error = format!("{error:#}");
+                debug!(%client, %service, error, "cannot admit a queued connection");
+                Attempt::ClientLimited
+            });
+        if self.logs && attempt == Attempt::Admitted && !waited.is_zero() {
             self.reader.add_wait(connection, waited);
         }
         attempt
     }
 
-    fn is_open(&self, connection: Connection) -> bool {
-        self.flows.is_open(connection)
+    fn stage(&self, connection: Connection) -> Stage {
+        self.flows.stage(connection)
     }
 
-    fn challenge(&mut self, packet: &WaitingPacket) {
-        let ifindex = packet.ifindex;
-        let frame = challenge_for(&packet.frame).map(|bytes| Frame { ifindex, bytes });
-        // An error is harmless: without the challenge ACK, the client repeats its SYN after a
-        // second.
-        if let Err((_, error)) = self.socket.send(frame.as_slice()) {
-            debug!(%error, "cannot challenge a client");
+    fn hold_back(&mut self, service: SocketAddr) {
+        let until = WaitingUntil::after(clock::now());
+        if let Some(id) = self.service_ids.get(&service)
+            && let Err(error) = self.waiting.set(u32::from(id.0), until, 0)
+        {
+            debug!(%service, %error, "cannot make new connections wait");
         }
     }
 
     fn reject(&mut self, packet: &WaitingPacket) {
-        if let Err(error) = self.run(packet, |_| true) {
+        if let Err(error) = self.run(packet, TimestampChange::Keep, |_| true) {
             let Connection { client, service } = packet.connection;
             let error = format!("{error:#}");
             debug!(%client, %service, error, "cannot reject a queued connection");

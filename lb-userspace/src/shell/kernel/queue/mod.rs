@@ -6,10 +6,12 @@
 //! agent's decisions.
 
 mod admission;
-mod packet_buffers;
+mod frames;
+mod inbox;
 mod reader;
+mod rejecter;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::net::SocketAddr;
 use std::pin::pin;
@@ -25,14 +27,16 @@ use tracing::error;
 
 use crate::config::{Config, ServiceName};
 use crate::engine::Notice;
-use crate::engine::queue::{QueueLimits, Queues, ROUND};
+use crate::engine::queue::{Admitter, QueueLimits, Queues, ROUND, WaitingPacket};
 use crate::shell::kernel::flows::FlowMaps;
 use crate::shell::kernel::load::{Datapath, OpenError, PinnedMaps};
 use crate::shell::kernel::tables::kernel_timeouts;
+use crate::shell::network::frame_socket::FrameSocket;
 use crate::shell::process::open_files::explain_exhaustion;
 use admission::AdmissionProgram;
-use packet_buffers::PacketBuffer;
+use inbox::Inbox;
 pub use reader::QueueReader;
+use rejecter::Rejecter;
 
 /// Controls the thread, which ends when this is dropped.
 #[derive(Debug)]
@@ -102,6 +106,10 @@ impl QueueSettings {
             logs_connections: !config.log.log_filter().is_off(),
         }
     }
+
+    fn has_queue(&self) -> bool {
+        !self.limits.is_empty()
+    }
 }
 
 impl ConnectionQueue {
@@ -120,12 +128,14 @@ impl ConnectionQueue {
         let runtime = tokio::runtime::Builder::new_current_thread()
             .enable_all()
             .build()?;
-        let buffer = {
+        let inbox = {
             let _runtime = runtime.enter();
-            PacketBuffer::open(maps.queued)?
+            Inbox::open(maps.queued)?
         };
         let worker = QueueWorker {
-            buffer,
+            inbox,
+            // Opened now, because it is needed when no file descriptor is free.
+            socket: FrameSocket::open()?,
             waiting: maps.waiting,
             tables,
             flows,
@@ -157,7 +167,8 @@ impl ConnectionQueue {
 }
 
 struct QueueWorker {
-    buffer: PacketBuffer,
+    inbox: Inbox,
+    socket: FrameSocket,
     waiting: Array<MapData, WaitingUntil>,
     tables: PinnedMaps,
     flows: FlowMaps,
@@ -167,75 +178,126 @@ struct QueueWorker {
 }
 
 impl QueueWorker {
-    /// Runs until the sender of the settings is dropped. After an error, starts again with a new
-    /// program, but keeps the waiting connections.
+    /// Runs until the sender of the settings is dropped. After an error, rejects connections for a
+    /// while, and starts again with a new program.
     async fn run(mut self, mut settings: watch::Receiver<QueueSettings>) {
-        // As long as no service has a queue, the program would only waste memory.
-        let has_queue = |settings: &QueueSettings| !settings.limits.is_empty();
         let mut logged_error = String::new();
-        // Connections may still wait in a queue that was removed.
-        while !self.queues.is_empty() || settings.wait_for(has_queue).await.is_ok() {
-            let Err(error) = self.serve(&mut settings).await else {
+        loop {
+            // Until a connection may need the program, it would only waste memory.
+            let arrivals = tokio::select! {
+                needed = settings.wait_for(QueueSettings::has_queue) => match needed {
+                    Ok(_) => Vec::new(),
+                    Err(_) => return,
+                },
+                arrivals = self.inbox.read() => arrivals,
+            };
+            let Err(error) = self.serve(&mut settings, arrivals).await else {
                 return;
             };
             let error = explain_error(&error);
-            if self.reader.set_error(&error) && error != logged_error {
+            let has_queue = settings.borrow().has_queue();
+            if self.reader.set_error(&error, has_queue) && error != logged_error {
                 error!(error, "connections cannot wait for a server; trying again");
                 logged_error = error;
             }
-            sleep(RESTART_PAUSE).await;
-            if !has_queue(&settings.borrow()) {
+            let services = settings.borrow().limits.keys().copied().collect();
+            self.reject_until_restart(services).await;
+            if !settings.borrow().has_queue() {
                 self.reader.clear_error();
             }
         }
     }
 
+    /// Rejects the connections that wait for `services`, and those that arrive within
+    /// [`RESTART_PAUSE`].
+    async fn reject_until_restart(&mut self, services: BTreeSet<SocketAddr>) {
+        let (flows, socket) = (&self.flows, &self.socket);
+        let mut rejecter = Rejecter { flows, socket };
+        let no_room = services
+            .iter()
+            .map(|&service| (service, QueueLimits::default()));
+        self.queues.set_limits(&no_room.collect());
+        self.queues.run_round(Instant::now(), &mut rejecter);
+        let mut restart = pin!(sleep(RESTART_PAUSE));
+        loop {
+            let arrivals = tokio::select! {
+                () = &mut restart => return,
+                arrivals = self.inbox.read() => arrivals,
+            };
+            add_all(&mut self.queues, arrivals, &mut rejecter);
+        }
+    }
+
     /// Serves the queues until the sender of the settings is dropped.
-    async fn serve(&mut self, settings: &mut watch::Receiver<QueueSettings>) -> anyhow::Result<()> {
-        let waiting = &mut self.waiting;
+    async fn serve(
+        &mut self,
+        settings: &mut watch::Receiver<QueueSettings>,
+        first_arrivals: Vec<WaitingPacket>,
+    ) -> anyhow::Result<()> {
+        let (waiting, socket) = (&mut self.waiting, &self.socket);
         let mut admission =
-            AdmissionProgram::load(&self.tables, &self.flows, waiting, &self.reader)?;
+            AdmissionProgram::load(&self.tables, &self.flows, waiting, socket, &self.reader)?;
         self.reader.clear_error();
-        settings.mark_changed();
+        let configure = |settings: &QueueSettings,
+                         queues: &mut Queues,
+                         admission: &mut AdmissionProgram<'_>| {
+            queues.set_limits(&settings.limits);
+            admission.configure(settings.timeouts, settings.logs_connections)
+        };
+        configure(
+            &settings.borrow_and_update(),
+            &mut self.queues,
+            &mut admission,
+        )?;
+        admission.prepare_round()?;
+        add_all(&mut self.queues, first_arrivals, &mut admission);
         // Use one timer for all rounds. If a new timer were started after each packet, it would
         // never expire during a flood.
         let mut next_round = pin!(sleep(ROUND));
         loop {
+            self.reader.update(&self.queues);
             let is_waiting = !self.queues.is_empty();
             tokio::select! {
-                changed = settings.changed() => {
-                    if changed.is_err() {
-                        return Ok(());
-                    }
-                    let settings = settings.borrow_and_update();
-                    self.queues.set_limits(&settings.limits);
-                    admission.configure(settings.timeouts, settings.logs_connections)?;
-                }
-                packets = self.buffer.read() => {
-                    let now = Instant::now();
-                    for packet in packets? {
-                        admission.release(packet.connection);
-                        self.queues.add(now, packet, &mut admission);
-                    }
-                }
-                () = &mut next_round, if is_waiting => {
-                    let round_start = Instant::now();
-                    admission.prepare_round()?;
-                    let ended = self.queues.run_round(round_start, &mut admission);
-                    for wait in ended {
-                        let service = settings.borrow().names.get(&wait.service).cloned();
-                        if let Some(service) = service {
-                            (self.report)(&Notice::WaitEnded { service, wait });
-                        }
-                    }
-                    // With many services, a round takes longer. Pausing three times as long as the
-                    // round leaves most of the CPU time to other threads.
-                    let pause = ROUND.max(round_start.elapsed() * 3);
-                    next_round.as_mut().reset((Instant::now() + pause).into());
-                }
+                            changed = settings.changed() => {
+                                if changed.is_err() {
+                                    return Ok(());
+                                }
+                                configure(&settings.borrow_and_update(), &mut self.queues, &mut admission)?;
+                            }
+                            arrivals = self.inbox.read() => {
+                                if !is_waiting {
+                                    // There has been no round for some time.
+                                    admission.prepare_round()?;
+                                }
+                                for packet in &arrivals {
+             admission.release(packet.connection);
             }
-            self.reader.update(&self.queues);
+                                add_all(&mut self.queues, arrivals, &mut admission);
+                            }
+                            () = &mut next_round, if is_waiting => {
+                                let round_start = Instant::now();
+                                admission.prepare_round()?;
+                                let ended = self.queues.run_round(round_start, &mut admission);
+                                for wait in ended {
+                                    let service = settings.borrow().names.get(&wait.service).cloned();
+                                    if let Some(service) = service {
+                                        (self.report)(&Notice::WaitEnded { service, wait });
+                                    }
+                                }
+                                // With many services, a round takes longer. Pausing three times as long as the
+                                // round leaves most of the CPU time to other threads.
+                                let pause = ROUND.max(round_start.elapsed() * 3);
+                                next_round.as_mut().reset((Instant::now() + pause).into());
+                            }
+                        }
         }
+    }
+}
+
+fn add_all(queues: &mut Queues, arrivals: Vec<WaitingPacket>, admitter: &mut impl Admitter) {
+    let now = Instant::now();
+    for packet in arrivals {
+        queues.add(now, packet, admitter);
     }
 }
 

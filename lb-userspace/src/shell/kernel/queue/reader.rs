@@ -23,6 +23,8 @@ struct State {
     status: BTreeMap<SocketAddr, QueueStatus>,
     /// Why the queues do not work.
     error: Option<String>,
+    /// True if a service has a queue. Otherwise, an error only delays retries.
+    has_queue: bool,
     /// How long open connections have waited.
     waits: HashMap<Connection, Duration>,
 }
@@ -41,17 +43,27 @@ impl QueueReader {
 
     /// Returns a message for the operator if the queues do not work.
     pub fn concern(&self) -> Option<Concern> {
-        self.0.lock().error.as_ref().map(|error| Concern {
-            urgency: Urgency::Soon,
-            what: format!("The queue does not work: {error}."),
-            mend: "Connections cannot wait for a server. lb tries again every second.".to_owned(),
+        let state = self.0.lock();
+        let error = state.error.as_ref()?;
+        Some(match state.has_queue {
+            true => Concern {
+                urgency: Urgency::Now,
+                what: format!("The queue does not work: {error}."),
+                mend: "Connections that would wait are rejected. lb tries again every second."
+                    .to_owned(),
+            },
+            false => Concern {
+                urgency: Urgency::Soon,
+                what: format!("Retries on another server take a second: {error}."),
+                mend: "lb tries to load their program again every second.".to_owned(),
+            },
         })
     }
 
-    /// Stores why the queues do not work, and removes their status. Returns true if the error is
-    /// new.
-    pub(super) fn set_error(&self, error: &str) -> bool {
+    /// Stores why the queues do not work. Returns true if the error is new.
+    pub(super) fn set_error(&self, error: &str, has_queue: bool) -> bool {
         let mut state = self.0.lock();
+        state.has_queue = has_queue;
         state.status.clear();
         state.error.replace(error.to_owned()).as_deref() != Some(error)
     }

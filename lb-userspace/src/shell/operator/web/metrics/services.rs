@@ -55,6 +55,11 @@ pub(super) fn write_services(response: &mut Response, status: &Status, stats: &S
         |queue| integer(queue.rejected),
     );
     queues.counter(
+        "lb_service_queue_unanswered_total",
+        "Waiting connections that were sent to a server that did not answer within the timeout.",
+        |queue| integer(queue.unanswered),
+    );
+    queues.counter(
         "lb_service_queue_abandoned_total",
         "Waiting connections that the client gave up.",
         |queue| integer(queue.abandoned),
