@@ -7,14 +7,18 @@
 //! 3. [`steer`](crate::policy::steer::steer), the full policy
 //! 4. [`write_options`], if the policy has changed the TCP options
 //! 5. [`apply_verdict`], which applies the verdict, or
-//!    [`translate`](crate::policy::icmp::translate) for a packet that is not TCP
+//!    [`translate`](crate::policy::icmp::translate) for a packet that is not TCP, or
+//!    the functions in [`fragment`](crate::policy::fragment) for a fragment
 
 pub use crate::packet::Packet;
 use crate::packet::emit;
 use crate::packet::nat::{PartialChecksum, Rewrite};
 use crate::packet::rewrite_frame;
+use crate::packet::too_big::reply_too_big;
 use crate::packet::tunnel;
+use crate::policy::connection_count::fin_number;
 use crate::policy::context::PacketContext;
+use crate::policy::mtu::exceeded_mtu;
 use crate::policy::steer::{find_established, forwarding_reason};
 use crate::tables::flow::Tick;
 use crate::tables::target::{Hop, Mode};
@@ -71,8 +75,12 @@ pub fn fast_path<A: Address, P: Packet, T: Tables<A>>(
     clock: impl Fn() -> Tick,
 ) -> FastPath {
     let available = packet.available();
+    let length = packet.longest_segment::<A>(available as u32);
     let Some((eth, headers)) = packet.headers::<A>() else {
-        return FastPath::NotForwarded(Reason::Truncated);
+        return match short_frame_reason::<A, P>(packet) {
+            Reason::Fragment => FastPath::NeedsPolicy,
+            reason => FastPath::NotForwarded(reason),
+        };
     };
     let destination = || headers.network.destination();
     let established = match headers.check(available) {
@@ -84,6 +92,7 @@ pub fn fast_path<A: Address, P: Packet, T: Tables<A>>(
         {
             None
         }
+        Err(Reason::Fragment) => return FastPath::NeedsPolicy,
         Err(reason) => return FastPath::NotForwarded(reason),
     };
     let (entry, target) = match established {
@@ -93,8 +102,12 @@ pub fn fast_path<A: Address, P: Packet, T: Tables<A>>(
         // arrives if the switch floods it and the NIC is in promiscuous mode.
         _ => return FastPath::NotForwarded(Reason::NotOurs),
     };
+    if exceeded_mtu(tables, || entry.get(), &target, length).is_some() {
+        return FastPath::NeedsPolicy;
+    }
     if headers.tcp.flags.intersects(Flags::FIN) {
-        tables.mark_fin(&headers.key());
+        let fin = headers.segment();
+        tables.mark_fin(&fin.key, fin_number(&fin, entry.get().direction()));
     }
     // The flow is read again for each use, because there are not enough registers to keep it.
     let deltas = (entry.get().address_delta, entry.get().port_delta);
@@ -119,6 +132,16 @@ pub fn fast_path<A: Address, P: Packet, T: Tables<A>>(
     })
 }
 
+/// Returns the reason for a frame that is too short for a TCP header. The last fragment of a packet
+/// can be that short.
+#[inline(always)]
+fn short_frame_reason<A: Address, P: Packet>(packet: &mut P) -> Reason {
+    match packet.window::<A::Header>() {
+        Some((_, network)) if network.carries_tcp() == Err(Reason::Fragment) => Reason::Fragment,
+        _ => Reason::Truncated,
+    }
+}
+
 /// Parses the packet into its context. Returns false if the packet already has a verdict, and
 /// true if [`steer`](crate::policy::steer::steer) must decide.
 #[inline(always)]
@@ -128,9 +151,10 @@ pub fn parse<A: Address, P: Packet>(
     now: Tick,
 ) -> bool {
     (context.options_length, context.has_new_options) = (0, 0);
+    context.now = now;
     let (available, ifindex) = (packet.available(), packet.ifindex());
     let Some((eth, headers)) = packet.headers::<A>() else {
-        context.verdict = Verdict::without_service(Reason::Truncated);
+        context.verdict = Verdict::without_service(short_frame_reason::<A, P>(packet));
         return false;
     };
     if let Err(reason) = headers.check(available) {
@@ -138,23 +162,33 @@ pub fn parse<A: Address, P: Packet>(
         return false;
     }
     context.segment = headers.segment();
-    context.now = now;
     context.tried = TriedServers::default();
     context.return_hop = eth.return_hop(ifindex);
-    let options_length = (headers.tcp.length() as usize).saturating_sub(size_of::<TcpHeader>());
+    let header_length = headers.tcp.length();
+    parse_size_and_options(packet, context, header_length);
+    true
+}
+
+/// Completes the context of a segment with a TCP header of `header_length` bytes.
+#[inline(always)]
+fn parse_size_and_options<A: Address, P: Packet>(
+    packet: &mut P,
+    context: &mut PacketContext<A>,
+    header_length: u16,
+) {
+    let options_length = (header_length as usize).saturating_sub(size_of::<TcpHeader>());
     context.segment.length = packet.longest_segment::<A>(context.segment.length);
-    if context.segment.flags.is_initial_syn()
+    context.may_be_merged = packet.may_be_merged().into();
+    if context.segment.flags.intersects(Flags::SYN)
         && let Some(options) = packet.options::<A>(options_length)
     {
         context.options.copy_from(options);
         context.options_length = options_length as u32;
     }
-    true
 }
 
 /// Parses a packet that leaves this host. Returns false if it cannot be a reply of a server on this
-/// host, and true if [`steer_reply`](crate::policy::steer::steer_reply) must decide. Unlike
-/// [`parse`], does not set [`PacketContext::return_hop`].
+/// host, and true if [`steer_reply`](crate::policy::steer::steer_reply) must decide.
 #[inline(always)]
 pub fn parse_reply<A: Address, P: Packet, T: Tables<A>>(
     packet: &mut P,
@@ -162,8 +196,8 @@ pub fn parse_reply<A: Address, P: Packet, T: Tables<A>>(
     context: &mut PacketContext<A>,
     now: Tick,
 ) -> bool {
-    let available = packet.available();
-    let Some((_, headers)) = packet.headers::<A>() else {
+    let (available, ifindex) = (packet.available(), packet.ifindex());
+    let Some((eth, headers)) = packet.headers::<A>() else {
         return false;
     };
     if headers.check(available).is_err() || !tables.may_own_address(headers.network.source()) {
@@ -171,11 +205,30 @@ pub fn parse_reply<A: Address, P: Packet, T: Tables<A>>(
     }
     context.segment = headers.segment();
     context.now = now;
-    context.options_length = 0;
+    context.return_hop = eth.return_hop(ifindex);
+    (context.options_length, context.has_new_options) = (0, 0);
+    let header_length = headers.tcp.length();
+    parse_size_and_options(packet, context, header_length);
     true
 }
 
-/// Writes the TCP options of a SYN to the packet. Must be called before [`apply_verdict`] if the
+/// Directs the rewritten reply of a server on this host to the NIC on which the client's packets
+/// arrive. Returns the index of that NIC, or 0 if the reply continues on the host's route.
+#[inline(always)]
+pub fn redirect_reply<A: Address, P: Packet>(packet: &mut P, context: &PacketContext<A>) -> u32 {
+    let (hop, ifindex) = (context.rewrite.hop, packet.ifindex());
+    let Some((eth, _)) = packet.headers::<A>() else {
+        return 0;
+    };
+    // The ports of a bond share their Ethernet addresses, and only the bond knows which ports work.
+    if hop.ifindex == ifindex || (eth.destination, eth.source) == (hop.destination, hop.source) {
+        return 0;
+    }
+    eth.set_next_hop(hop);
+    hop.ifindex
+}
+
+/// Writes the TCP options of a SYN or SYN+ACK to the packet. Must be called before [`apply_verdict`] if the
 /// policy has changed them. Returns false if the frame is too short.
 #[inline(always)]
 pub fn write_options<A: Address, P: Packet>(packet: &mut P, context: &PacketContext<A>) -> bool {
@@ -200,11 +253,11 @@ pub fn apply_verdict<A: Address, P: Packet>(
             context.rewrite.hop.ifindex,
         ),
         PacketAction::Notify => (
-            tunnel::reply_too_big(
+            reply_too_big(
                 packet,
                 context.return_hop,
                 &context.segment.key,
-                &context.tunnel,
+                context.exceeded_mtu as u16,
                 partial,
             ),
             context.return_hop.ifindex,

@@ -342,7 +342,7 @@ impl<A: Address, T: Tables<A>> Tables<A> for DryTables<'_, A, T> {
     }
 
     #[inline(always)]
-    fn mark_fin(&self, _: &FlowKey<A>) -> bool {
+    fn mark_fin(&self, _: &FlowKey<A>, _: u32) -> bool {
         false
     }
 

@@ -25,9 +25,11 @@ mod socket;
 mod tables;
 mod trace;
 
-use aya_ebpf::bindings::{TC_ACT_SHOT, TC_ACT_UNSPEC};
+use aya_ebpf::bindings::{BPF_F_INGRESS, TC_ACT_SHOT, TC_ACT_UNSPEC};
+use aya_ebpf::helpers::generated::bpf_redirect;
 use aya_ebpf::macros::{cgroup_sock, cgroup_sock_addr, classifier, sock_ops, xdp};
 use aya_ebpf::programs::{SockAddrContext, SockContext, SockOpsContext, TcContext, XdpContext};
+use lb_common::datapath::PacketResult;
 use lb_common::tables::socket::SocketCookie;
 use lb_common::tables::verdict::PacketAction;
 use lb_common::wire::addr::{Ipv4, Ipv6};
@@ -35,7 +37,10 @@ use lb_common::wire::addr::{Ipv4, Ipv6};
 use crate::packet::{Buffer as _, Hook as _, TcPacket, XdpPacket};
 
 /// Processes packets that arrive on a NIC, at XDP.
+// Otherwise, the compiler may turn the function that the attribute wraps into a call, which costs a
+// stack frame and time.
 #[xdp]
+#[inline(always)]
 pub fn lb(context: XdpContext) -> u32 {
     pipeline::steer(&mut XdpPacket::new(context)) as u32
 }
@@ -92,6 +97,7 @@ pub fn lb_trace_v6(context: XdpContext) -> u32 {
 
 /// Processes packets that arrive on a NIC, at TC ingress.
 #[classifier]
+#[inline(always)]
 pub fn lb_tc(context: TcContext) -> i32 {
     pipeline::steer(&mut TcPacket::new(context))
 }
@@ -101,14 +107,19 @@ pub fn lb_tc(context: TcContext) -> i32 {
 pub fn lb_egress(context: TcContext) -> i32 {
     let mut packet = TcPacket::new(context);
     let length = packet.length();
-    let Some(verdict) = pipeline::steer_reply(&mut packet) else {
+    let Some(PacketResult { verdict, ifindex }) = pipeline::steer_reply(&mut packet) else {
         return TC_ACT_UNSPEC;
     };
     report::count(&verdict, length);
-    match verdict.action() {
-        PacketAction::Pass | PacketAction::Transmit | PacketAction::Deliver => TC_ACT_UNSPEC,
-        PacketAction::Reset | PacketAction::Notify | PacketAction::Drop => TC_ACT_SHOT,
-    }
+    let flags = match verdict.action() {
+        PacketAction::Reset | PacketAction::Drop => return TC_ACT_SHOT,
+        _ if ifindex == 0 => return TC_ACT_UNSPEC,
+        // The ICMP error is for this host.
+        PacketAction::Notify => BPF_F_INGRESS,
+        PacketAction::Pass | PacketAction::Transmit | PacketAction::Deliver => 0,
+    };
+    // SAFETY: the helper only stores where the packet goes after the program has returned.
+    unsafe { bpf_redirect(ifindex, flags.into()) as i32 }
 }
 
 /// Steers connections of IPv4 sockets in `connect()`.

@@ -16,6 +16,7 @@ use lb_common::tables::flow::{Flow, FlowKey, HalfOpenFlow};
 use lb_common::tables::flow_buckets::{FlowBucket, TableControl};
 use lb_common::tables::layout::{MAC_CACHE_CAPACITY, MACS_CAPACITY};
 use lb_common::tables::limit::SourceState;
+use lb_common::tables::link::LinkMtu;
 use lb_common::tables::log::{ConnectionRecord, LogCounters};
 use lb_common::tables::queue::{AdmissionTarget, WaitingUntil};
 use lb_common::tables::service::{
@@ -27,6 +28,7 @@ use lb_common::tables::target::{Generation, Load, SNATS_CAPACITY, Snat, Target, 
 use lb_common::tables::timeouts::Timeouts;
 use lb_common::tables::trace::Trace;
 use lb_common::wire::addr::{Ipv4, Ipv6};
+use lb_common::wire::fragment::FragmentKey;
 
 /// BPF_F_NO_PREALLOC. An LPM trie requires this flag. SOCKETS and RECORDS use it so that their
 /// entries only take memory while they exist.
@@ -97,6 +99,9 @@ family_maps! {
     sockets, SOCKETS: HashMap<SocketCookie, SteeredSocket<A>> =
         HashMap::with_max_entries(1 << 16, NO_PREALLOC);
     socket_cells, SOCKET_CELLS: Array<SocketCell<A>> = Array::with_max_entries(CELLS, MMAPABLE);
+    /// The ports of fragmented packets. An entry is only needed until the last fragment arrives.
+    fragments, FRAGMENTS: LruHashMap<FragmentKey<A>, [u16; 2]> =
+        LruHashMap::with_max_entries(1 << 10, 0);
     /// One packet context for each CPU, because it is too large for the stack.
     contexts, CONTEXTS: PerCpuArray<PacketContext<A>> = PerCpuArray::with_max_entries(1, 0);
     /// The context for replicated connections. It is separate, because packets can interrupt the
@@ -124,6 +129,9 @@ pub static MACS: HashMap<u64, u32> = HashMap::with_max_entries(MACS_CAPACITY, 0)
 /// that most packets need no lookup in that hash map. Not pinned.
 #[map]
 pub static MAC_CACHE: Array<u64> = Array::with_max_entries(MAC_CACHE_CAPACITY, 0);
+/// The MTUs of the NICs, each at its [`LinkMtu::index`].
+#[map]
+pub static LINK_MTUS: Array<LinkMtu> = Array::with_max_entries(LinkMtu::CAPACITY, 0);
 /// Targets in the slots of all services.
 #[map]
 pub static SLOTS: Array<TargetId> = Array::with_max_entries(SLOTS_MIN, MMAPABLE);

@@ -9,6 +9,7 @@ use core::marker::PhantomData;
 
 use lb_common::datapath::{self, FastPath, Packet, PacketResult};
 use lb_common::policy::connection_log;
+use lb_common::policy::fragment;
 use lb_common::policy::icmp;
 use lb_common::policy::steer::{self, PacketContext, PolicySteps};
 use lb_common::tables::verdict::{Reason, Verdict};
@@ -70,6 +71,13 @@ where
     let Some(context) = Maps::context::<A>() else {
         return pass(packet, Reason::Unfinished);
     };
+    if context.verdict.reason == Reason::Fragment {
+        let ifindex = process_fragment::<A, P>(packet);
+        // The steps have changed the context through references of their own.
+        let unfinished = Verdict::without_service(Reason::Unfinished);
+        let verdict = Maps::context::<A>().map_or(unfinished, |context| context.verdict);
+        return finish(packet, length, &PacketResult { verdict, ifindex });
+    }
     admission::refuse_instead_of_waiting(context);
     if context.has_new_options != 0 {
         write_options::<A, P>(packet, context);
@@ -148,10 +156,35 @@ fn translate<A: AddressFamily, P: Hook>(packet: &mut P, context: &mut PacketCont
     ifindex
 }
 
-/// Processes a packet that leaves this host. Returns `None` if it is not a reply of a server on
-/// this host.
 #[inline(always)]
-pub fn steer_reply<P: Hook>(packet: &mut P) -> Option<Verdict> {
+fn process_fragment<A: AddressFamily, P: Hook>(packet: &mut P) -> u32
+where
+    Policy<A>: PolicySteps,
+{
+    let Some(is_first) = parse_fragment::<A, P>(packet) else {
+        return 0;
+    };
+    steer::steer_fragment(&mut Policy::<A>(PhantomData));
+    forward_fragment::<A, P>(packet, is_first)
+}
+
+#[inline(never)]
+fn parse_fragment<A: AddressFamily, P: Hook>(packet: &mut P) -> Option<bool> {
+    packet.pull_headers();
+    fragment::parse_fragment(packet, &Maps, Maps::context::<A>()?)
+}
+
+#[inline(never)]
+fn forward_fragment<A: AddressFamily, P: Packet>(packet: &mut P, is_first: bool) -> u32 {
+    Maps::context::<A>().map_or(0, |context| {
+        fragment::forward_fragment(packet, context, is_first)
+    })
+}
+
+/// Processes a packet that leaves this host. Returns `None` if it is not a reply of a server on
+/// this host. The result has a NIC only if the packet does not continue on its way.
+#[inline(always)]
+pub fn steer_reply<P: Hook>(packet: &mut P) -> Option<PacketResult> {
     let ether_type = packet.ether_type()?;
     match ether_type {
         EthernetHeader::IPV4 => process_reply::<Ipv4, P>(packet),
@@ -161,7 +194,7 @@ pub fn steer_reply<P: Hook>(packet: &mut P) -> Option<Verdict> {
 }
 
 #[inline(always)]
-fn process_reply<A: AddressFamily, P: Hook>(packet: &mut P) -> Option<Verdict>
+fn process_reply<A: AddressFamily, P: Hook>(packet: &mut P) -> Option<PacketResult>
 where
     Policy<A>: PolicySteps,
 {
@@ -171,8 +204,20 @@ where
     let context = Maps::context::<A>()?;
     // This hook cannot send a RST back, so a packet that would be answered with a RST is dropped.
     context.verdict.silent = true;
-    apply_verdict::<A, P>(packet, context);
-    Some(context.verdict)
+    if context.has_new_options != 0 {
+        write_options::<A, P>(packet, context);
+    }
+    let mut ifindex = apply_verdict::<A, P>(packet, context);
+    if context.verdict.reason.is_forwarded() {
+        ifindex = redirect_reply::<A, P>(packet, context);
+    }
+    let verdict = context.verdict;
+    Some(PacketResult { verdict, ifindex })
+}
+
+#[inline(never)]
+fn redirect_reply<A: AddressFamily, P: Packet>(packet: &mut P, context: &PacketContext<A>) -> u32 {
+    datapath::redirect_reply(packet, context)
 }
 
 #[inline(never)]

@@ -17,6 +17,7 @@ use lb_common::tables::filter::{AddressFilter, FilterBit};
 use lb_common::tables::flow::{Flow, FlowKey, HalfOpenFlow, TargetVersion};
 use lb_common::tables::layout::{MACS_KNOWN, mac_cache_index};
 use lb_common::tables::limit::SourceState;
+use lb_common::tables::link::LinkMtu;
 use lb_common::tables::log::{ConnectionRecord, EndKind, LogSampling};
 use lb_common::tables::queue::{ReservedIndex, WaitingUntil};
 use lb_common::tables::replication::ReplicationResult;
@@ -26,6 +27,7 @@ use lb_common::tables::timeouts::Timeouts;
 use lb_common::tables::tried::{PackedServers, TriedServers};
 use lb_common::tables::{Affinity, Inserted, SharedTables, SourceEntry, Tables};
 use lb_common::wire::addr::{Address, Ipv4, Ipv6, Mac};
+use lb_common::wire::fragment::FragmentKey;
 use lb_common::wire::frame::Headers;
 use lb_common::wire::network::NetworkHeader as _;
 
@@ -33,8 +35,8 @@ use crate::flows::{self, FlowRef, Flows, HalfOpenFlows, Table};
 use crate::global::{from_words, global, global_with_key};
 use crate::log::{self, LogEntry, RecordRef};
 use crate::maps::{
-    ADDRESSES, FamilyMaps, GENERATIONS, IPV4, IPV6, LOAD, MAC_CACHE, MACS, SERVICE_LOAD, SLOTS,
-    TIMEOUTS, TURNS, WAITING,
+    ADDRESSES, FamilyMaps, GENERATIONS, IPV4, IPV6, LINK_MTUS, LOAD, MAC_CACHE, MACS, SERVICE_LOAD,
+    SLOTS, TIMEOUTS, TURNS, WAITING,
 };
 use crate::{admission, kernel, reap, replicate, report};
 
@@ -124,6 +126,11 @@ impl SharedTables for Maps {
         (key != 0 && copy(MAC_CACHE.get_ptr(mac_cache_index(key))) == Some(key))
             || MACS.get_ptr(key).is_some()
             || MACS.get_ptr(MACS_KNOWN).is_none()
+    }
+
+    #[inline(always)]
+    fn link_mtu(&self, ifindex: u32) -> LinkMtu {
+        copy(LINK_MTUS.get_ptr(LinkMtu::index(ifindex))).unwrap_or_default()
     }
 
     #[inline(always)]
@@ -318,8 +325,11 @@ pub trait AddressFamily: Address {
     fn free_target(slot: u32, last_tried: u32, tried_earlier: u32) -> u64;
     /// Calls [`report::send_event`] with this CPU's packet context.
     fn send_event() -> bool;
+    /// Returns the words of `key`, with `number` in the free upper half of the last word. With IPv6,
+    /// there is no register for another argument.
+    fn key_with_number(key: &FlowKey<Self>, number: u32) -> Self::KeyWords;
     /// See [`connection_count::mark_fin`].
-    fn mark_fin(key: Self::KeyWords) -> bool;
+    fn mark_fin(key_with_number: Self::KeyWords) -> bool;
     /// See [`connection_log::log_removed_connection`].
     fn log_removed_connection(key: Self::KeyWords) -> bool;
     /// Removes a [`Candidate`](lb_common::tables::reap_list::Candidate), which has as many words as
@@ -355,8 +365,17 @@ macro_rules! address_family {
             global!($suffix; fn send_event() -> bool {
                 Maps::context::<$address>().and_then(|context| report::send_event(context)).is_some()
             });
-            global_with_key!($suffix, $address, $key; fn mark_fin -> bool = |key| {
-                connection_count::mark_fin::<$address, _>(&Maps, &from_words::<$address, _>(key))
+            #[inline(always)]
+            fn key_with_number(key: &FlowKey<Self>, number: u32) -> Self::KeyWords {
+                let mut words = Self::key_words(key);
+                let [.., last] = &mut words;
+                *last |= u64::from(number) << 32;
+                words
+            }
+            global_with_key!($suffix, $address, $candidate; fn mark_fin -> bool = |words| {
+                let key = from_words::<$address, _>(words);
+                let [.., last]: <$address as Address>::KeyWords = words;
+                connection_count::mark_fin::<$address, _>(&Maps, &key, (last >> 32) as u32)
             });
             global_with_key!($suffix, $address, $key; fn log_removed_connection -> bool = |key| {
                 let key = from_words::<$address, _>(key);
@@ -432,8 +451,19 @@ impl<A: AddressFamily> Tables<A> for Maps {
     }
 
     #[inline(always)]
-    fn mark_fin(&self, key: &FlowKey<A>) -> bool {
-        A::mark_fin(A::key_words(key))
+    fn mark_fin(&self, key: &FlowKey<A>, number: u32) -> bool {
+        A::mark_fin(A::key_with_number(key, number))
+    }
+
+    #[inline(always)]
+    fn fragment_ports(&self, key: &FragmentKey<A>) -> Option<[u16; 2]> {
+        copy(A::MAPS.fragments.get_ptr(key))
+    }
+
+    #[inline(always)]
+    fn set_fragment_ports(&self, key: &FragmentKey<A>, ports: [u16; 2]) {
+        // If there is no room, the other fragments are lost, and TCP retransmits the segment.
+        let _ = A::MAPS.fragments.insert(key, ports, u64::from(BPF_ANY));
     }
 
     #[inline(always)]

@@ -83,7 +83,7 @@ reasons! {
     NotIp = Pass, "not_ip";
     /// IPv4 header with options, or IPv6 extension headers.
     Options = Pass, "options";
-    /// Fragment of an IP packet.
+    /// Fragment of an IP packet that belongs to no known connection.
     Fragment = Pass, "fragment";
     /// IP, but not TCP.
     NotTcp = Pass, "not_tcp";
@@ -131,7 +131,7 @@ reasons! {
     ServiceFull = Reset, "service_full";
     /// New connection, but the client address has reached its connection limit.
     SourceFull = Reset, "source_full";
-    /// Packet that is too big for the tunnel to its server.
+    /// Packet that is too big for the link, route or tunnel that it would leave by.
     TooBig = Notify, "too_big";
     /// New connection, but the client address has exceeded its rate limit.
     SourceRate = Drop, "source_rate";

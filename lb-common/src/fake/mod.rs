@@ -14,6 +14,7 @@ use crate::policy::connection_log;
 use crate::tables::filter::AddressFilter;
 use crate::tables::flow::{Direction, Flow, FlowKey, HalfOpenFlow, Progress, TargetVersion, Tick};
 use crate::tables::limit::SourceState;
+use crate::tables::link::LinkMtu;
 use crate::tables::log::{ConnectionRecord, EndKind, EndedConnection, LogSampling};
 use crate::tables::queue::WaitingUntil;
 use crate::tables::service::{Listener, Rule, Service, ServiceId, SourceKey};
@@ -25,6 +26,7 @@ use crate::tables::{
     Affinity, FlowEntry, Inserted, RecordEntry, SharedTables, Sockets, SourceEntry, Tables,
 };
 use crate::wire::addr::{Address, Ipv4, Mac};
+use crate::wire::fragment::FragmentKey;
 use crate::wire::frame::Headers;
 use crate::wire::network::NetworkHeader as _;
 
@@ -45,6 +47,10 @@ pub struct FakeTables<A: Copy = Ipv4> {
     pub addresses: Option<AddressFilter>,
     /// MACS. If the set is empty, every frame counts as addressed to this host.
     pub macs: BTreeSet<Mac>,
+    /// LINK_MTUS, by the index of the NIC.
+    pub link_mtus: BTreeMap<u32, LinkMtu>,
+    /// FRAGMENTS.
+    pub fragments: RefCell<BTreeMap<FragmentKey<A>, [u16; 2]>>,
     /// SERVICES.
     pub services: BTreeMap<Listener<A>, Service>,
     /// SLOTS.
@@ -96,6 +102,8 @@ impl<A: Address> Default for FakeTables<A> {
             half_open: RefCell::default(),
             addresses: None,
             macs: BTreeSet::new(),
+            link_mtus: BTreeMap::new(),
+            fragments: RefCell::default(),
             services: BTreeMap::new(),
             slots: BTreeMap::new(),
             targets: BTreeMap::new(),
@@ -223,6 +231,10 @@ impl<A: Address> SharedTables for FakeTables<A> {
 
     fn is_own_mac(&self, mac: Mac) -> bool {
         self.macs.is_empty() || self.macs.contains(&mac)
+    }
+
+    fn link_mtu(&self, ifindex: u32) -> LinkMtu {
+        self.link_mtus.get(&ifindex).copied().unwrap_or_default()
     }
 
     fn slot(&self, index: u32) -> TargetId {
@@ -359,8 +371,16 @@ impl<A: Address> Tables<A> for FakeTables<A> {
         self.flows.borrow().get(key).cloned()
     }
 
-    fn mark_fin(&self, key: &FlowKey<A>) -> bool {
-        connection_count::mark_fin(self, key)
+    fn mark_fin(&self, key: &FlowKey<A>, number: u32) -> bool {
+        connection_count::mark_fin(self, key, number)
+    }
+
+    fn fragment_ports(&self, key: &FragmentKey<A>) -> Option<[u16; 2]> {
+        self.fragments.borrow().get(key).copied()
+    }
+
+    fn set_fragment_ports(&self, key: &FragmentKey<A>, ports: [u16; 2]) {
+        self.fragments.borrow_mut().insert(*key, ports);
     }
 
     fn insert_flow(&self, key: &FlowKey<A>, flow: &Flow<A>, _: u32) -> Inserted {

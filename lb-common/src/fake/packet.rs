@@ -2,14 +2,16 @@
 
 use crate::base::pod::{Pod, bytes_of, read_from, view};
 use crate::datapath::{
-    FastPath, Packet, PacketResult, apply_verdict, fast_path, parse, parse_reply, write_options,
+    FastPath, Packet, PacketResult, apply_verdict, fast_path, parse, parse_reply, redirect_reply,
+    write_options,
 };
 use crate::dry_run::{DryTables, parse_syn, store_result};
 use crate::packet::nat::PartialChecksum;
 use crate::packet::options_offset;
 use crate::policy::connection_log;
+use crate::policy::fragment::{forward_fragment, parse_fragment};
 use crate::policy::icmp::translate;
-use crate::policy::steer::{DirectSteps, PacketContext, steer, steer_reply};
+use crate::policy::steer::{DirectSteps, PacketContext, steer, steer_fragment, steer_reply};
 use crate::tables::Tables;
 use crate::tables::flow::Tick;
 use crate::tables::trace::Trace;
@@ -52,6 +54,10 @@ pub fn process<A: Address, T: Tables<A>>(
     }
     let ifindex = match context.verdict.reason {
         Reason::NotTcp => translate(packet, tables, &mut context),
+        Reason::Fragment => parse_fragment(packet, tables, &mut context).map_or(0, |is_first| {
+            steer_fragment(&mut DirectSteps(tables, &mut context));
+            forward_fragment(packet, &mut context, is_first)
+        }),
         _ => apply_verdict(packet, &mut context, partial),
     };
     PacketResult {
@@ -90,7 +96,13 @@ pub fn process_reply<A: Address, T: Tables<A>>(
         // This hook cannot send a RST back, so a packet that would be answered with a RST is
         // dropped.
         context.verdict.silent = true;
+        if context.has_new_options != 0 {
+            write_options(packet, &context);
+        }
         apply_verdict(packet, &mut context, partial);
+        if context.verdict.reason.is_forwarded() {
+            redirect_reply(packet, &context);
+        }
         context.verdict
     })
 }

@@ -3,6 +3,7 @@
 
 pub mod emit;
 pub mod nat;
+pub mod too_big;
 pub mod tunnel;
 
 use crate::base::pod::Pod;
@@ -47,6 +48,12 @@ pub trait Packet {
     #[inline(always)]
     fn longest_segment<A: Address>(&mut self, length: u32) -> u32 {
         length
+    }
+    /// Returns true if a packet may consist of several segments although
+    /// [`Self::longest_segment`] returns its whole length.
+    #[inline(always)]
+    fn may_be_merged(&self) -> bool {
+        false
     }
     /// Rewrites the packet: addresses, ports, TTL and checksums.
     #[inline(always)]

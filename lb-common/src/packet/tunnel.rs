@@ -1,16 +1,10 @@
 //! Tunnels: IPv4 in IPv4 (RFC 2003), IPv6 in IPv6 (RFC 2473).
 //!
-//! Only the TTL of the inner packet changes. If a packet is too big for the tunnel, its sender gets
-//! the ICMP error for path MTU discovery, even if the packet may be fragmented: the balancer does
-//! not fragment packets.
+//! Only the TTL of the inner packet changes.
 
 use crate::packet::Packet;
 use crate::tables::target::Target;
 use crate::wire::addr::Address;
-use crate::wire::checksum::PartialChecksum;
-use crate::wire::eth::Hop;
-use crate::wire::icmp::IcmpErrorHeaders;
-use crate::wire::key::FlowKey;
 use crate::wire::network::NetworkHeader as _;
 
 /// A tunnel to a server.
@@ -64,21 +58,4 @@ pub fn encapsulate<A: Address, P: Packet>(packet: &mut P, tunnel: &Tunnel<A>) ->
         length,
     );
     packet.encapsulate(&outer)
-}
-
-/// Turns a packet into the ICMP error that tells its sender the MTU of the tunnel. `key` is the key
-/// of the packet, and `next_hop` the next hop to its sender. The error quotes the headers.
-#[inline(always)]
-pub fn reply_too_big<A: Address, P: Packet>(
-    packet: &mut P,
-    next_hop: Hop,
-    key: &FlowKey<A>,
-    tunnel: &Tunnel<A>,
-    partial: PartialChecksum,
-) -> Option<()> {
-    packet.truncate::<A>()?;
-    packet.headers::<A>()?.0.set_next_hop(next_hop);
-    let quoted = packet.quoted_sum::<A>(partial)?;
-    let mtu = tunnel.inner_mtu();
-    packet.prepend(&IcmpErrorHeaders::<A::Header>::too_big(key, mtu, quoted))
 }

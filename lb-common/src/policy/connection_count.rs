@@ -7,6 +7,7 @@ use crate::tables::service::{ServiceId, SourceKey};
 use crate::tables::target::{Target, TargetId};
 use crate::tables::{FlowEntry, SourceEntry, Tables};
 use crate::wire::addr::Address;
+use crate::wire::frame::Segment;
 
 /// The numbers of open connections before a new connection was counted.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -110,10 +111,20 @@ pub fn update_progress<A: Address, T: Tables<A>>(
     }
 }
 
-/// Sets the marks for a FIN in the connection's forward flow. `key` is the key of the flow that the
-/// FIN belongs to. Returns false if it is not in FLOWS.
+/// Returns the number that [`mark_fin`] needs. For a FIN of the client, this is the number that will
+/// acknowledge the FIN. For a FIN of the server, it is the number that the FIN acknowledges.
 #[inline(always)]
-pub fn mark_fin<A: Address, T: Tables<A>>(tables: &T, key: &FlowKey<A>) -> bool {
+pub fn fin_number<A>(fin: &Segment<A>, direction: Direction) -> u32 {
+    match direction {
+        Direction::Forward => fin.sequence.wrapping_add(u32::from(fin.payload) + 1),
+        Direction::Reply => fin.acknowledgment,
+    }
+}
+
+/// Sets the marks for a FIN in the connection's forward flow. `key` is the key of the flow that the
+/// FIN belongs to, and `number` its [`fin_number`]. Returns false if the flow is not in FLOWS.
+#[inline(always)]
+pub fn mark_fin<A: Address, T: Tables<A>>(tables: &T, key: &FlowKey<A>, number: u32) -> bool {
     let Some(entry) = tables.flow(key) else {
         return false;
     };
@@ -123,20 +134,27 @@ pub fn mark_fin<A: Address, T: Tables<A>>(tables: &T, key: &FlowKey<A>) -> bool 
     };
     let (direction, sees_replies) = (flow.direction(), target.mode().sees_replies());
     update_progress(tables, (key, &flow), &target, &entry, |progress| {
-        fin_progress(direction, sees_replies, progress)
+        fin_progress(direction, sees_replies, number, progress)
     });
     true
 }
 
-/// Returns the marks for a FIN. The end that sends its FIN first keeps TIME_WAIT. If the server
-/// answers the client directly, the balancer never sees the server's FIN, so the client's FIN sets
-/// the marks for both ends.
+/// Returns the marks for a FIN. If the server answers the client directly, the balancer never sees
+/// the server's FIN, so the client's FIN sets the marks for both ends.
+///
+/// The server keeps TIME_WAIT unless its FIN acknowledges the client's FIN. The order of the FINs at
+/// the balancer does not show this, because they can cross between balancer and server.
 #[inline(always)]
-const fn fin_progress(direction: Direction, sees_replies: bool, progress: Progress) -> Progress {
+const fn fin_progress(
+    direction: Direction,
+    sees_replies: bool,
+    number: u32,
+    progress: Progress,
+) -> Progress {
     match direction {
-        Direction::Forward if sees_replies => Progress::CLIENT_FIN,
+        Direction::Forward if sees_replies => Progress::client_fin(number),
         Direction::Forward => Progress::CLIENT_FIN.with(Progress::SERVER_FIN),
-        Direction::Reply if progress.contains(Progress::CLIENT_FIN) => Progress::SERVER_FIN,
+        Direction::Reply if progress.is_client_fin_acknowledged_by(number) => Progress::SERVER_FIN,
         Direction::Reply => Progress::SERVER_FIN.with(Progress::SERVER_CLOSED_FIRST),
     }
 }

@@ -4,6 +4,7 @@
 use crate::packet::nat::Rewrite;
 use crate::packet::tunnel::Tunnel;
 use crate::policy::choose::Choice;
+use crate::policy::mtu;
 use crate::tables::Tables;
 use crate::tables::flow::{Direction, Flow, FlowKey, HalfOpenFlow, Progress, TargetVersion, Tick};
 use crate::tables::service::{Options, ServiceId};
@@ -25,9 +26,11 @@ pub struct PacketContext<A> {
     pub now: Tick,
     /// The next hop to the sender of the packet.
     pub return_hop: Hop,
-    /// The TCP options of a SYN.
+    /// Nonzero if [`Packet::may_be_merged`](crate::packet::Packet::may_be_merged).
+    pub may_be_merged: u32,
+    /// The TCP options of a SYN or SYN+ACK.
     pub options: TcpOptions,
-    /// Length of [`Self::options`] in bytes, or 0 if the packet is not a SYN.
+    /// Length of [`Self::options`] in bytes, or 0 if the packet has no SYN flag.
     pub options_length: u32,
     /// Nonzero if the options have changed and must be written to the packet.
     pub has_new_options: u32,
@@ -37,6 +40,8 @@ pub struct PacketContext<A> {
     pub rewrite: Rewrite<A>,
     /// The tunnel to the server. Only valid if the target has one.
     pub tunnel: Tunnel<A>,
+    /// The MTU for the ICMP error. Only valid if the packet is too big.
+    pub exceeded_mtu: u32,
     /// The admission of a new connection.
     pub admission: Admission,
     /// Servers that this connection has already tried.
@@ -85,12 +90,14 @@ impl<A: Address> Default for PacketContext<A> {
             segment: Segment::default(),
             now,
             return_hop: hop,
+            may_be_merged: 0,
             options: TcpOptions::default(),
             options_length: 0,
             has_new_options: 0,
             verdict: Verdict::without_service(Reason::NotOurs),
             rewrite: Rewrite::default(),
             tunnel: Tunnel::default(),
+            exceeded_mtu: 0,
             admission: Admission::default(),
             tried: TriedServers::default(),
             half_open,
@@ -157,7 +164,14 @@ pub fn prepare_rewrite<A: Address, T: Tables<A>>(
         && let Some(target) = tables.target(context.half_open.flow.target())
     {
         context.verdict.reason = set_rewrite(context, &target, context.verdict.reason);
-        return context.options_length != 0 && context.verdict.reason.is_forwarded();
+        if !context.verdict.reason.is_forwarded() {
+            return false;
+        }
+        if mtu::is_too_big(tables, context, &target) {
+            context.verdict.reason = Reason::TooBig;
+            return false;
+        }
+        return context.options_length != 0;
     }
     false
 }
@@ -177,6 +191,7 @@ pub fn set_rewrite<A: Address>(
     if target.mode() == Mode::Ipip && flow.direction() == Direction::Forward {
         context.tunnel = Tunnel::to(target);
         if context.tunnel.is_too_small_for(segment.length) {
+            context.exceeded_mtu = context.tunnel.inner_mtu().into();
             return Reason::TooBig;
         }
     }

@@ -270,7 +270,8 @@ fn establish<A: Address, T: Tables<A>>(
         entry.record_change();
     }
     if reason == Reason::Established && segment.flags.intersects(Flags::FIN) {
-        tables.mark_fin(&segment.key);
+        let number = connection_count::fin_number(segment, Direction::Forward);
+        tables.mark_fin(&segment.key, number);
     }
     reason
 }

@@ -19,7 +19,7 @@ pub fn hide_multipath<A: Address, T: Tables<A>>(_: &T, context: &mut PacketConte
     let Some(offset) = options.find(length, TcpOptions::MULTIPATH) else {
         return false;
     };
-    let delta = options.set_kind(offset, TcpOptions::EXPERIMENT);
+    let delta = options.set_byte(offset, TcpOptions::EXPERIMENT);
     let rewrite = &mut context.rewrite;
     rewrite.port_delta = checksum::plus(rewrite.port_delta, delta);
     context.has_new_options = 1;

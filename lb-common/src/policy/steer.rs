@@ -81,6 +81,8 @@ macro_rules! policy_steps {
             admit::open(attempt) -> bool;
             reclaim::reclaim(attempt) -> bool;
             context::prepare_rewrite() -> bool;
+            fragment::check_fragment() -> bool;
+            mtu::clamp_mss() -> bool;
             multipath::hide_multipath() -> bool;
             connection_log::log_verdict() -> bool;
         }
@@ -176,6 +178,7 @@ fn opens_connection(steps: &mut impl PolicySteps) -> bool {
 #[inline(always)]
 fn finish(steps: &mut impl PolicySteps) {
     if steps.prepare_rewrite() {
+        steps.clamp_mss();
         steps.hide_multipath();
     }
     if steps.is_logging() {
@@ -206,6 +209,14 @@ pub fn steer_reply(steps: &mut impl PolicySteps) -> bool {
         finish(steps);
     }
     is_handled
+}
+
+/// Runs the policy on a fragment. Its verdict stays unchanged if it belongs to no connection.
+#[inline(always)]
+pub fn steer_fragment(steps: &mut impl PolicySteps) {
+    if steps.check_fragment() {
+        steps.prepare_rewrite();
+    }
 }
 
 /// Sets the verdict for a packet of an unfinished handshake. Returns false if there is no such
@@ -321,7 +332,7 @@ fn established_verdict<A: Address, T: Tables<A>>(
     let reason = if flags.intersects(Flags::RST) {
         Reason::ResetRelayed
     } else if flags.intersects(Flags::FIN) {
-        tables.mark_fin(key);
+        tables.mark_fin(key, connection_count::fin_number(segment, flow.direction()));
         Reason::Closing
     } else {
         forwarding_reason(flow.direction())

@@ -72,7 +72,8 @@ impl Progress {
     pub const CLIENT_FIN: Self = Self(1);
     /// The server has sent its FIN.
     pub const SERVER_FIN: Self = Self(2);
-    /// The server has sent its FIN before the client, so the server keeps TIME_WAIT.
+    /// The server has sent its FIN before it received the client's FIN, so the server keeps
+    /// TIME_WAIT.
     pub const SERVER_CLOSED_FIRST: Self = Self(4);
     /// The client or the server has sent a RST.
     pub const RESET: Self = Self(8);
@@ -88,6 +89,19 @@ impl Progress {
     pub const CLIENT_GONE: Self = Self(256);
     /// `lb` has reset the connection, and the server has confirmed this with a RST.
     pub const SERVER_GONE: Self = Self(512);
+
+    /// Returns [`Self::CLIENT_FIN`] for a FIN that the server will acknowledge with this number. The
+    /// upper half of the marks stores the lower half of the number.
+    #[inline(always)]
+    pub const fn client_fin(acknowledgment: u32) -> Self {
+        Self(Self::CLIENT_FIN.0 | acknowledgment << 16)
+    }
+
+    /// Returns true if the client has sent its FIN, and the server acknowledges it with this number.
+    #[inline(always)]
+    pub const fn is_client_fin_acknowledged_by(self, acknowledgment: u32) -> bool {
+        self.contains(Self::CLIENT_FIN) && self.0 >> 16 == acknowledgment & 0xffff
+    }
 
     /// Returns true if all of `flags` are set.
     #[inline(always)]

@@ -8,6 +8,7 @@ use crate::tables::event::{Budget, Event};
 use crate::tables::filter::AddressFilter;
 use crate::tables::flow::{Flow, FlowKey, HalfOpenFlow};
 use crate::tables::limit::{Affinity, SourceState};
+use crate::tables::link::LinkMtu;
 use crate::tables::log::{ConnectionRecord, EndedConnection, LogCounters, LogSampling};
 use crate::tables::queue::{AdmissionTarget, QueuedFrame, WaitingUntil};
 use crate::tables::reap_list::Candidate;
@@ -19,6 +20,7 @@ use crate::tables::timeouts::Timeouts;
 use crate::tables::trace::Trace;
 use crate::wire::addr::{Address, Ipv4, Ipv6, Port};
 use crate::wire::eth::{EthernetHeader, VlanTag};
+use crate::wire::fragment::{FragmentHeaders, FragmentKey};
 use crate::wire::frame::Headers;
 use crate::wire::icmp::{IcmpError, IcmpErrorHeaders, IcmpHeader, QuotedTcp};
 use crate::wire::ipv4::Ipv4Header;
@@ -90,6 +92,7 @@ assert_layouts!(
     u16,
     u16
 );
+assert_layouts!(FragmentKey, 12, 36, A, A, u32);
 assert_layouts!(Listener, 8, 20, A, u16, u16);
 assert_layouts!(
     Target, 48, 84, A, A, A, Hop, u32, u16, u16, u16, u16, u16, u16, u16, u8, u8
@@ -160,6 +163,7 @@ assert_layout!(
     u8,
     u8
 );
+assert_layout!(LinkMtu, 4, u16, u16);
 assert_layout!(Clock, 16, u64, u64);
 assert_layout!(Timeouts, 16, u32, u32, u32, u32);
 assert_layout!(Traffic, 16, u64, u64);
@@ -182,6 +186,12 @@ unsafe impl<N: NetworkHeader> Pod for IcmpError<N> {}
 
 // SAFETY: all parts are plain data with an even size and an alignment of 2, so there is no padding.
 unsafe impl<N: NetworkHeader> Pod for IcmpErrorHeaders<N> {}
+
+// SAFETY: all parts are plain data with an even size and an alignment of 2, so there is no padding.
+unsafe impl<N: NetworkHeader> Pod for FragmentHeaders<N> {}
+
+// SAFETY: all parts are plain data with an even size and an alignment of 2, so there is no padding.
+unsafe impl<N: NetworkHeader> Pod for FragmentHeaders<N, TcpHeader> {}
 
 /// Number of entries in MACS.
 pub const MACS_CAPACITY: u32 = 1024;

@@ -14,6 +14,7 @@ pub mod flow_buckets;
 pub mod flow_table;
 pub mod layout;
 pub mod limit;
+pub mod link;
 pub mod log;
 pub mod queue;
 pub mod reap_list;
@@ -32,6 +33,7 @@ use core::ops::{Deref, DerefMut};
 use crate::tables::flow::{Direction, Flow, FlowKey, HalfOpenFlow, Progress, TargetVersion, Tick};
 pub use crate::tables::limit::Affinity;
 use crate::tables::limit::SourceState;
+use crate::tables::link::LinkMtu;
 use crate::tables::log::{ConnectionRecord, EndKind, EndedConnection, LogSampling};
 use crate::tables::queue::{ReservedIndex, WaitingUntil};
 use crate::tables::service::{Listener, Rule, Service, ServiceId, SourceKey};
@@ -40,6 +42,7 @@ use crate::tables::target::{Generation, Hop, Load, Snat, Target, TargetId};
 use crate::tables::timeouts::Timeouts;
 use crate::tables::tried::TriedServers;
 use crate::wire::addr::{Address, Mac};
+use crate::wire::fragment::FragmentKey;
 use crate::wire::frame::Headers;
 
 /// An entry of FLOWS.
@@ -103,6 +106,11 @@ pub trait SharedTables {
     /// Returns true if frames to this Ethernet address are for this host.
     fn is_own_mac(&self, _mac: Mac) -> bool {
         true
+    }
+
+    /// Returns the MTUs of a NIC, from LINK_MTUS.
+    fn link_mtu(&self, _ifindex: u32) -> LinkMtu {
+        LinkMtu::default()
     }
 
     /// Returns the target in a slot, from SLOTS.
@@ -197,7 +205,7 @@ pub trait Tables<A: Address>: SharedTables {
     /// Sets the marks for a FIN in FLOWS: see
     /// [`mark_fin`](crate::policy::connection_count::mark_fin). This is a method so that the kernel
     /// program can call a BPF global function, which the verifier checks only once.
-    fn mark_fin(&self, key: &FlowKey<A>) -> bool;
+    fn mark_fin(&self, key: &FlowKey<A>, number: u32) -> bool;
     /// Adds an entry to FLOWS, with its first [acknowledgment number](FlowEntry::set_acknowledgment).
     fn insert_flow(&self, key: &FlowKey<A>, flow: &Flow<A>, acknowledgment: u32) -> Inserted;
     /// Removes an entry from FLOWS; no-op if it does not exist.
@@ -225,6 +233,14 @@ pub trait Tables<A: Address>: SharedTables {
     fn is_new_key(&self, key: &FlowKey<A>, _pair_key: Option<&FlowKey<A>>) -> bool {
         self.half_open(key).is_none() && self.flow(key).is_none()
     }
+
+    /// Looks up the source port and destination port of a fragmented packet in FRAGMENTS, in network
+    /// order.
+    fn fragment_ports(&self, _: &FragmentKey<A>) -> Option<[u16; 2]> {
+        None
+    }
+    /// Adds or changes an entry of FRAGMENTS.
+    fn set_fragment_ports(&self, _: &FragmentKey<A>, _ports: [u16; 2]) {}
 
     /// Looks up a service in SERVICES.
     fn service(&self, listener: &Listener<A>) -> Option<Self::ServiceEntry>;

@@ -11,10 +11,10 @@ use crate::tables::flow::Progress;
 pub struct Timeouts {
     /// For a connection that both ends have closed, the client first.
     pub fin: u32,
-    /// For a connection that both ends have closed, the server first. The server then stays in
-    /// TIME_WAIT, and ignores a SYN of another client from the same source port. So the source port
-    /// must "rest" for this time before it is reused. The name is that of the configuration key
-    /// `timeouts.rest`.
+    /// For a connection that both ends have closed, the server first or both at the same time. The
+    /// server then stays in TIME_WAIT, and ignores a SYN of another client from the same source
+    /// port. So the source port must "rest" for this time before it is reused. The name is that of
+    /// the configuration key `timeouts.rest`.
     pub rest: u32,
     /// For a connection that the client, the server or `lb` has reset.
     pub reset: u32,
@@ -27,7 +27,7 @@ pub struct Timeouts {
 pub enum CloseKind {
     /// By a RST of the client or the server.
     Reset,
-    /// Closed by both ends, the server first. The server keeps TIME_WAIT.
+    /// Closed by both ends, the server first or both at the same time. The server keeps TIME_WAIT.
     ServerFirst,
     /// Closed by both ends, the client first.
     ClientFirst,

@@ -9,6 +9,7 @@ use crate::base::reason::Reason;
 use crate::wire::addr::Ipv4;
 use crate::wire::checksum::{self, Sum};
 use crate::wire::eth::EthernetHeader;
+use crate::wire::fragment::{Fragment, FragmentKey};
 use crate::wire::network::{DEFAULT_TTL, NetworkHeader, TCP};
 
 /// The IPv4 header in a packet. 16-bit fields are in network order.
@@ -69,6 +70,7 @@ impl Ipv4Header {
 
 impl NetworkHeader for Ipv4Header {
     type Address = Ipv4;
+    type FragmentExtension = [u16; 0];
 
     const ETHER_TYPE: u16 = EthernetHeader::IPV4;
     const LENGTH: u16 = size_of::<Self>() as u16;
@@ -97,6 +99,19 @@ impl NetworkHeader for Ipv4Header {
             return Err(Reason::NotTcp);
         }
         Ok(())
+    }
+
+    #[inline(always)]
+    fn tcp_fragment(&self, _: &[u16; 0]) -> Option<Fragment<Ipv4>> {
+        const OFFSET: u16 = 0x1fff_u16.to_be();
+        (self.protocol == TCP).then(|| Fragment {
+            key: FragmentKey {
+                source: self.source(),
+                destination: self.destination(),
+                identification: self.identification.into(),
+            },
+            is_first: self.fragment & OFFSET == 0,
+        })
     }
 
     #[inline(always)]

@@ -2,10 +2,11 @@
 
 use network_types::ip::{IpProto, Ipv6Hdr};
 
-use crate::base::pod::{load_words, split, store_words};
+use crate::base::pod::{join, load_words, split, store_words};
 use crate::base::reason::Reason;
 use crate::wire::addr::Ipv6;
 use crate::wire::eth::EthernetHeader;
+use crate::wire::fragment::{Fragment, FragmentKey};
 use crate::wire::network::{DEFAULT_TTL, NetworkHeader, TCP};
 
 /// The IPv6 header in a packet. 16-bit fields are in network order.
@@ -44,6 +45,7 @@ const EXTENSIONS: [u8; 4] = [
 
 impl NetworkHeader for Ipv6Header {
     type Address = Ipv6;
+    type FragmentExtension = [u16; 4];
 
     const ETHER_TYPE: u16 = EthernetHeader::IPV6;
     const LENGTH: u16 = size_of::<Self>() as u16;
@@ -72,6 +74,20 @@ impl NetworkHeader for Ipv6Header {
             next if next == a || next == b || next == c || next == d => Err(Reason::Options),
             _ => Err(Reason::NotTcp),
         }
+    }
+
+    #[inline(always)]
+    fn tcp_fragment(&self, extension: &[u16; 4]) -> Option<Fragment<Ipv6>> {
+        const OFFSET: u16 = 0xfff8_u16.to_be();
+        let [next_header, offset, identification @ ..] = *extension;
+        (next_header.to_ne_bytes()[0] == TCP).then(|| Fragment {
+            key: FragmentKey {
+                source: self.source(),
+                destination: self.destination(),
+                identification: join(identification),
+            },
+            is_first: offset & OFFSET == 0,
+        })
     }
 
     #[inline(always)]

@@ -3,6 +3,7 @@
 pub mod addr;
 pub mod checksum;
 pub mod eth;
+pub mod fragment;
 pub mod frame;
 pub mod icmp;
 pub mod ipv4;

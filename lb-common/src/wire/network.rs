@@ -3,11 +3,15 @@
 use crate::base::pod::Pod;
 use crate::base::reason::Reason;
 use crate::wire::addr::Address;
+use crate::wire::fragment::Fragment;
 
 /// A network header without options in a packet.
 pub trait NetworkHeader: Pod + Default + 'static {
     /// The type of its addresses.
     type Address: Address<Header = Self>;
+
+    /// The header that follows this header in a fragment.
+    type FragmentExtension: Pod + core::fmt::Debug;
 
     /// Ethernet type of packets with this header, in network order.
     const ETHER_TYPE: u16;
@@ -39,6 +43,10 @@ pub trait NetworkHeader: Pod + Default + 'static {
     /// # Errors
     /// The reason why the packet is passed to the host.
     fn carries_tcp(&self) -> Result<(), Reason>;
+
+    /// Parses a header for which [`Self::carries_tcp`] returns [`Reason::Fragment`]. Returns `None`
+    /// if the fragmented packet is not TCP.
+    fn tcp_fragment(&self, extension: &Self::FragmentExtension) -> Option<Fragment<Self::Address>>;
 
     /// Returns the length of the packet in bytes, including this header. This is the value in the
     /// header, which may be wrong.

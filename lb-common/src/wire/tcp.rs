@@ -6,7 +6,7 @@ use network_types::tcp::TcpHdr;
 
 use crate::base::pod::{bytes_of, load_word, split, store_word};
 use crate::wire::addr::{Address, Port};
-use crate::wire::checksum::Sum;
+use crate::wire::checksum::{Sum, plus};
 use crate::wire::network::TCP;
 
 /// The TCP header in a packet. 16-bit fields are in network order.
@@ -145,6 +145,8 @@ impl TcpOptions {
 
     const END: u8 = 0;
     const NO_OPERATION: u8 = 1;
+    const MSS: u8 = 2;
+    const MSS_LENGTH: u8 = 4;
 
     /// Copies the options of a packet. An assignment would need three times as many instructions.
     #[inline(always)]
@@ -188,16 +190,31 @@ impl TcpOptions {
         None
     }
 
-    /// Replaces the kind of the option at this offset. Returns the change of the one's complement
-    /// sum over the segment.
+    /// Reduces the option for the maximum segment size to `limit`. There are `length` bytes of
+    /// options. Returns the change of the one's complement sum over the segment, or `None` if there
+    /// is no such option with a larger value.
     #[inline(always)]
-    pub fn set_kind(&mut self, offset: usize, kind: u8) -> u16 {
+    pub fn limit_mss(&mut self, length: usize, limit: u16) -> Option<u16> {
+        let offset = self.find(length, Self::MSS)?;
+        let byte = |index| bytes_of(self).get(offset + index).copied();
+        if byte(1)? != Self::MSS_LENGTH || u16::from_be_bytes([byte(2)?, byte(3)?]) <= limit {
+            return None;
+        }
+        let [high, low] = limit.to_be_bytes();
+        let delta = self.set_byte(offset + 2, high);
+        Some(plus(delta, self.set_byte(offset + 3, low)))
+    }
+
+    /// Replaces the byte at this offset. Returns the change of the one's complement sum over the
+    /// segment.
+    #[inline(always)]
+    pub fn set_byte(&mut self, offset: usize, value: u8) -> u16 {
         let Some(word) = self.words.get_mut(offset / 2) else {
             return 0;
         };
         let (other_byte, new_byte) = match offset % 2 {
-            0 => ([0, u8::MAX], [kind, 0]),
-            _ => ([u8::MAX, 0], [0, kind]),
+            0 => ([0, u8::MAX], [value, 0]),
+            _ => ([u8::MAX, 0], [0, value]),
         };
         let before = Sum::default().add_u16(*word);
         *word = *word & u16::from_ne_bytes(other_byte) | u16::from_ne_bytes(new_byte);

@@ -358,7 +358,8 @@ fn a_fin_with_the_last_handshake_ack_half_closes_the_connection() {
     let _ = send_from_client(&mut model, 0, Flags::SYN);
     model.apply(&SYN_ACK);
     let _ = send_from_client(&mut model, 0, Flags::FIN | Flags::ACK);
-    assert_eq!(model.progress(0), Some(Progress::CLIENT_FIN));
+    let progress = model.progress(0).expect("a connection");
+    assert!(progress.contains(Progress::CLIENT_FIN) && !progress.is_closed());
     assert_eq!(model.tables.connections_of(TargetId(1)), 1);
 }
 

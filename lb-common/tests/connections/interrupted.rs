@@ -133,8 +133,8 @@ impl Tables<Ipv4> for Interrupted<'_> {
     fn flow(&self, key: &FlowKey<Ipv4>) -> Option<Self::FlowEntry> {
         self.step().flow(key)
     }
-    fn mark_fin(&self, key: &FlowKey<Ipv4>) -> bool {
-        connection_count::mark_fin(self, key)
+    fn mark_fin(&self, key: &FlowKey<Ipv4>, number: u32) -> bool {
+        connection_count::mark_fin(self, key, number)
     }
     fn insert_flow(&self, key: &FlowKey<Ipv4>, flow: &Flow<Ipv4>, number: u32) -> Inserted {
         self.step().insert_flow(key, flow, number)

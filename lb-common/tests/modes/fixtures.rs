@@ -136,6 +136,21 @@ pub fn segment<A: Address>(
     frame(A::Header::ETHER_TYPE, &headers, &payload)
 }
 
+/// Returns a frame with these TCP options and a complete checksum.
+pub fn with_options<A: Address>(key: &FlowKey<A>, flags: Flags, options: &[u8]) -> Vec<u8> {
+    let frame = segment(key, flags, (100, 101), 0);
+    let mut headers = headers::<A>(&frame);
+    let length = 20 + options.len() as u16;
+    headers.network = A::Header::new(key.source, key.destination, 6, length);
+    headers.tcp.data_offset = ((length / 4) << 4) as u8;
+    headers.tcp.checksum = 0;
+    headers.tcp.checksum = pseudo_sum(key.source, key.destination, length)
+        .add(sum(bytes_of(&headers.tcp)))
+        .add(sum(options))
+        .checksum();
+    [&frame[..14], bytes_of(&headers), options].concat()
+}
+
 /// Processes a frame that arrives on NIC 1.
 pub fn receive<A: Address>(tables: &FakeTables<A>, frame: &[u8]) -> (PacketResult, Vec<u8>) {
     let mut packet = FakePacket::new(frame);

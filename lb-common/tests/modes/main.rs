@@ -10,10 +10,13 @@ macro_rules! on_both_families {
     };
 }
 
+mod closing;
 mod connect;
 mod fixtures;
+mod fragments;
 mod icmp;
 mod ipip;
 mod local;
+mod mtu;
 mod multipath;
 mod resets;

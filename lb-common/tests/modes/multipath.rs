@@ -1,6 +1,5 @@
 //! Clients with Multipath TCP get an ordinary TCP connection, so that a RST can end the connection.
 
-use lb_common::tables::layout::bytes_of;
 use lb_common::tables::target::Mode;
 use lb_common::wire::checksum::sum;
 use lb_common::wire::network::NetworkHeader as _;
@@ -17,26 +16,12 @@ const SHIFTED: [u8; 24] = [
     2, 4, 5, 0xb4, 4, 2, 8, 10, 1, 2, 3, 4, 0, 0, 0, 0, 1, 30, 4, 0x01, 0x81, 3, 3, 7,
 ];
 
-/// Returns a frame with these TCP options and a complete checksum.
-fn with_options<A: Family>(flags: Flags, options: &[u8]) -> Vec<u8> {
-    let frame = segment(&key::<A>(), flags, (100, 0), 0);
-    let mut headers = headers::<A>(&frame);
-    let length = 20 + options.len() as u16;
-    headers.network = A::Header::new(A::address(CLIENT), A::address(VIP), 6, length);
-    headers.tcp.data_offset = ((length / 4) << 4) as u8;
-    headers.tcp.checksum = 0;
-    headers.tcp.checksum = pseudo_sum(A::address(CLIENT), A::address(VIP), length)
-        .add(sum(bytes_of(&headers.tcp)))
-        .add(sum(options))
-        .checksum();
-    [&frame[..14], bytes_of(&headers), options].concat()
-}
-
 fn the_server_does_not_see_the_option<A: Family>() {
     for mode in [Mode::Nat, Mode::Local, Mode::Dsr, Mode::Ipip] {
         for (options, position) in [(OPTIONS, 20), (SHIFTED, 17)] {
             let tables = tables::<A>(mode);
-            let (result, forwarded) = receive(&tables, &with_options::<A>(Flags::SYN, &options));
+            let (result, forwarded) =
+                receive(&tables, &with_options(&key::<A>(), Flags::SYN, &options));
             assert!(result.verdict.reason.is_forwarded());
             let mut expected = options;
             expected[position] = 253;
@@ -57,7 +42,7 @@ fn other_options_are_unchanged<A: Family>() {
     // end of the list. The last two lists end early or have an invalid length.
     for options in [[2, 4, 30, 4], [1, 1, 0, 30], [3, 3, 7, 0], [8, 0, 0, 0]] {
         let tables = tables::<A>(Mode::Nat);
-        let (_, forwarded) = receive(&tables, &with_options::<A>(Flags::SYN, &options));
+        let (_, forwarded) = receive(&tables, &with_options(&key::<A>(), Flags::SYN, &options));
         assert_eq!(forwarded[forwarded.len() - 4..], options);
     }
 }

@@ -271,10 +271,10 @@ impl Packet for TcPacket {
         if segment == 0 {
             return length;
         }
-        // The IP header is not counted: when an outer IP header is added, the kernel shortens the
-        // payload of each segment by the length of that header.
         match self.headers::<A>() {
-            Some((_, headers)) => segment + headers.tcp.length() as u32,
+            Some((_, headers)) => {
+                length.min(segment + u32::from(A::Header::LENGTH + headers.tcp.length()))
+            }
             None => length,
         }
     }

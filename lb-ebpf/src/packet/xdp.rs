@@ -204,6 +204,12 @@ impl Packet for XdpPacket {
         self.options_at::<A>(length)
     }
 
+    /// Generic XDP gets socket buffers, but has no access to their segment size.
+    #[inline(always)]
+    fn may_be_merged(&self) -> bool {
+        kernel::setting(&KEEP_PARTIAL_CHECKSUMS) != 0
+    }
+
     #[inline(always)]
     fn transport_sum<A: Address>(&self, length: u16) -> Option<Sum> {
         self.sum(

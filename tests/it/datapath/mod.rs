@@ -3,6 +3,7 @@
 
 mod connection_log;
 mod counters;
+mod fragments;
 mod headroom;
 mod load;
 mod million;

@@ -14,7 +14,7 @@ use super::{Row, row};
 /// Nothing has happened since the handshake.
 const OPEN: Progress = Progress(0);
 /// The client has sent a FIN.
-const CLIENT_FIN: Progress = Progress::CLIENT_FIN;
+const CLIENT_FIN: Progress = Progress::client_fin(1002);
 /// The server has sent a FIN, before the client.
 const SERVER_FIN_FIRST: Progress = Progress::SERVER_FIN.with(Progress::SERVER_CLOSED_FIRST);
 /// Both have sent a FIN, the client first.
@@ -240,6 +240,12 @@ fn closing() -> Vec<Row> {
         fin(
             "a server's FIN after the client's closes the connection",
             [CLIENT_FIN, CLOSED],
+            server(FIN | ACK).numbers(5001, 1002),
+            TO_CLIENT,
+        ),
+        fin(
+            "a server's FIN that has crossed the client's is stored as the first one",
+            [CLIENT_FIN, CLOSED_BY_SERVER],
             server(FIN | ACK),
             TO_CLIENT,
         ),
@@ -263,7 +269,7 @@ fn closing() -> Vec<Row> {
         ),
         fin(
             "a FIN with data is forwarded",
-            [OPEN, CLIENT_FIN],
+            [OPEN, Progress::client_fin(1005)],
             client(FIN | ACK | PSH).payload(b"bye"),
             TO_SERVER,
         ),

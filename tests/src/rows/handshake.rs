@@ -287,7 +287,7 @@ fn establishing() -> Vec<Row> {
         .transmits(
             Reason::Established,
             fin.hop(TO_SERVER).build(),
-            TableState::new().progressed(Progress::CLIENT_FIN),
+            TableState::new().progressed(Progress::client_fin(1002)),
         ),
         row(
             "the correct ACK completes the handshake if the sequence number wraps around",

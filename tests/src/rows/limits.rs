@@ -245,9 +245,9 @@ fn sources() -> Vec<Row> {
         })
     };
     let ack = segment(FROM_CLIENT, ACK).numbers(1001, 5001);
-    let fin = segment(FROM_SERVER, FIN | ACK).numbers(5001, 1001);
-    let half_closed = || TableState::new().progressed(Progress::CLIENT_FIN);
-    let closed = Progress::CLIENT_FIN.with(Progress::SERVER_FIN);
+    let fin = segment(FROM_SERVER, FIN | ACK).numbers(5001, 1002);
+    let half_closed = || TableState::new().progressed(Progress::client_fin(1002));
+    let closed = Progress::client_fin(1002).with(Progress::SERVER_FIN);
     vec![
         opens(
             "the first connection of a limited source creates its entry",

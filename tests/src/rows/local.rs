@@ -87,7 +87,7 @@ fn arriving() -> Vec<Row> {
             open(),
             client(FIN | ACK),
             Reason::Closing,
-            progressed(Progress::CLIENT_FIN),
+            progressed(Progress::client_fin(1002)),
         ),
         delivered(
             "a client's RST reaches a local server",

@@ -167,27 +167,34 @@ fn options() -> Vec<Row> {
     ]
 }
 
+/// Changes the source port of a frame with its TCP header at the offset `tcp`.
+pub(super) fn of_unknown_connection(mut frame: Vec<u8>, tcp: usize) -> Vec<u8> {
+    frame[tcp] ^= 1;
+    frame
+}
+
 fn fragments() -> Vec<Row> {
     let fragment = |bits: u16| request_with_bytes::<Ipv4>(FRAGMENT, &bits.to_be_bytes());
+    let first = |bits| of_unknown_connection(fragment(bits), ETH + IP);
     vec![
         passes(
-            "the first fragment passes",
-            fragment(0x2000),
+            "the first fragment of an unknown connection passes",
+            first(0x2000),
             Reason::Fragment,
         ),
         passes(
-            "a fragment in the middle passes",
+            "a fragment in the middle passes without the first fragment",
             fragment(0x2001),
             Reason::Fragment,
         ),
         passes(
-            "the last fragment passes",
+            "the last fragment passes without the first fragment",
             fragment(0x1fff),
             Reason::Fragment,
         ),
         passes(
             "a fragment with the DF flag passes",
-            fragment(0x6000),
+            first(0x6000),
             Reason::Fragment,
         ),
     ]

@@ -6,7 +6,8 @@ use lb_common::wire::addr::Ipv6;
 use super::Row;
 use super::frame::{ETH, HEADERS6, IP6};
 use super::unsupported::{
-    passes, request, request_with_bytes, request_with_header_words, truncated,
+    of_unknown_connection, passes, request, request_with_bytes, request_with_header_words,
+    truncated,
 };
 
 const VERSION: usize = ETH;
@@ -29,12 +30,17 @@ fn headers() -> Vec<Row<Ipv6>> {
     // A fragment header, followed by the segment.
     let mut fragment = request_with_bytes::<Ipv6>(NEXT_HEADER, &[44]);
     fragment.splice(ETH + IP6..ETH + IP6, [6, 0, 0, 1, 0, 0, 0, 1]);
+    let fragment = of_unknown_connection(fragment, ETH + IP6 + 8);
     let mut options = request_with_bytes::<Ipv6>(NEXT_HEADER, &[60]);
     options.splice(ETH + IP6..ETH + IP6, [6, 0, 1, 4, 0, 0, 0, 0]);
     let mut arp = request_with_bytes::<Ipv6>(12, &[0x08, 0x06]);
     arp.truncate(60);
     vec![
-        passes("an IPv6 fragment passes", fragment, Reason::Fragment),
+        passes(
+            "an IPv6 fragment of an unknown connection passes",
+            fragment,
+            Reason::Fragment,
+        ),
         passes("destination options pass", options, Reason::Options),
         next("hop-by-hop options pass", 0, Reason::Options),
         next("a routing header passes", 43, Reason::Options),

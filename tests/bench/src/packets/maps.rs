@@ -20,6 +20,7 @@ use lb_common::tables::target::{Generation, Load, Snat, Target, TargetId};
 use lb_common::tables::timeouts::Timeouts;
 use lb_common::tables::{Affinity, Inserted};
 use lb_common::wire::addr::{Address, Ipv4, Ipv6};
+use lb_common::wire::fragment::FragmentKey;
 
 use super::connections::{Connections, Entry};
 use super::table_state::TableState;
@@ -92,6 +93,7 @@ macro_rules! family_maps {
             prefixes: LpmTrie<MapData, Prefix<$address>, Rule>,
             sources: HashMap<MapData, SourceKey<$address>, SourceState>,
             affinities: HashMap<MapData, SourceKey<$address>, Affinity>,
+            fragments: HashMap<MapData, FragmentKey<$address>, [u16; 2]>,
             records: HashMap<MapData, FlowKey<$address>, ConnectionRecord>,
         }
 
@@ -106,6 +108,7 @@ macro_rules! family_maps {
                     prefixes: take_map(ebpf, concat!("PREFIXES_", $suffix))?,
                     sources: take_map(ebpf, concat!("SOURCES_", $suffix))?,
                     affinities: take_map(ebpf, concat!("AFFINITIES_", $suffix))?,
+                    fragments: take_map(ebpf, concat!("FRAGMENTS_", $suffix))?,
                     records: take_map(ebpf, concat!("RECORDS_", $suffix))?,
                 })
             }
@@ -124,6 +127,7 @@ macro_rules! family_maps {
                 clear_map(&mut self.services)?;
                 clear_map(&mut self.sources)?;
                 clear_map(&mut self.affinities)?;
+                clear_map(&mut self.fragments)?;
                 clear_map(&mut self.records)
             }
 
