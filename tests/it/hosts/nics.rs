@@ -1,13 +1,16 @@
 //! NICs that are removed, or that another program uses: the other NICs continue to work, and
 //! `lb status` explains the problem.
 
+use std::net::SocketAddr;
+
 use lb_tests::balancer::{Hook, Status, WRITE_SERVICE};
 use lb_tests::fake::ReportedRole;
+use lb_tests::lab::address::Family;
 use lb_tests::lab::{NIC, address, bpf};
 use lb_tests::privileged;
 use lb_tests::wait::wait_until;
 
-use crate::connections::{Site, WAIT_TIMEOUT, ip, spec_for};
+use crate::connections::{Echo, Site, WAIT_TIMEOUT, ip, spec_for};
 
 /// A bridge for containers on the balancer's host.
 const BRIDGE: &str = "br-app";
@@ -114,10 +117,7 @@ fn frames_for_another_machine_are_ignored() {
         );
         ip(
             host,
-            &format!(
-                "address add {}/32 dev vrrp1",
-                address::Family::V4.balancer()
-            ),
+            &format!("address add {}/32 dev vrrp1", Family::V4.balancer()),
         );
         ip(host, "link set vrrp1 up");
         assert!(wait_until(WAIT_TIMEOUT, || site.connect().is_ok()));
@@ -154,4 +154,57 @@ fn a_second_nic_in_the_same_network_is_reported() {
         "{}",
         status_text(&site)
     );
+}
+
+#[test]
+fn clients_on_a_nic_without_the_hook_are_reported_with_the_fix() {
+    privileged!();
+    for (family, gateway, container) in [
+        (Family::V4, "172.19.0.1", "172.19.0.2"),
+        (Family::V6, "fd19::1", "fd19::2"),
+    ] {
+        let spec = spec_for(Hook::Tc).clients(2);
+        let mut site = Site::in_family(family, &spec, Hook::Tc, |_| {});
+        let (host, client) = (site.lab.balancer(), &site.lab.clients()[1]);
+        let length = family.prefix_length();
+        add_bridge(&site);
+        let veth = format!("link add port type veth peer eth7 netns {}", client.name());
+        ip(host, &veth);
+        ip(host, &format!("link set port master {BRIDGE} up"));
+        ip(host, &format!("address add fd19::1/64 dev {BRIDGE}"));
+        ip(client, "link set eth7 up");
+        ip(
+            client,
+            &format!("address add {container}/{length} dev eth7"),
+        );
+        ip(client, &format!("route add {} via {gateway}", family.vip()));
+        let from = SocketAddr::new(container.parse().unwrap(), 0);
+        let connect = || client.enter(|| Echo::connect(from, family.write()));
+
+        let trace = |site: &Site| site.balancer.trace(container, WRITE_SERVICE).unwrap();
+        assert!(wait_until(WAIT_TIMEOUT, || trace(&site).outcome == "passed"));
+        // The bridge alone is no reason for a warning.
+        site.connect().unwrap().ping().unwrap();
+        assert!(!status_text(&site).contains(BRIDGE));
+
+        let interfaces = format!("interface = {:?}", [NIC, BRIDGE]);
+        let is_reported = || connect().is_err() && status_text(&site).contains(&interfaces);
+        assert!(wait_until(WAIT_TIMEOUT, is_reported), "{family:?}");
+        let logged = format!("their packets arrive at {BRIDGE}");
+        assert!(wait_until(WAIT_TIMEOUT, || site
+            .balancer
+            .output()
+            .contains(&logged)));
+
+        let path = site.balancer.configuration().to_owned();
+        let old = std::fs::read_to_string(&path).unwrap();
+        let is_kept = |line: &&str| !line.starts_with("interface");
+        let lines: Vec<&str> = old.lines().filter(is_kept).collect();
+        std::fs::write(path, format!("{interfaces}\n{}", lines.join("\n"))).unwrap();
+        site.balancer.kill().unwrap();
+        site.balancer.start_process().unwrap();
+        site.balancer.wait_until_serving(WAIT_TIMEOUT).unwrap();
+        connect().unwrap().ping().unwrap();
+        assert_eq!(trace(&site).outcome, "served");
+    }
 }

@@ -35,16 +35,19 @@ use crate::shell::kernel::events;
 use crate::shell::kernel::flows::{
     FlowMaps, FlowResets, FlowSweeper, FlowTimeouts, Sweep, Urgency,
 };
+use crate::shell::kernel::link_mtus::LinkMtus;
 use crate::shell::kernel::load::{Datapath, OpenError};
 use crate::shell::kernel::own_macs::OwnMacs;
 use crate::shell::kernel::queue::{ConnectionQueue, QueueMaps};
 use crate::shell::kernel::sockets::{SocketResets, SocketTable};
 use crate::shell::kernel::tables::{SnatConfig, TableError, Tables};
 use crate::shell::network::frame_socket::FrameSocket;
-use crate::shell::network::host_checks::HostChecks;
+use crate::shell::network::host_checks::{HostChecks, MissedClients};
+use crate::shell::network::link_mtus::watch_link_mtus;
 use crate::shell::network::next_hops::{
     Callbacks, NextHopWatcher, WatchedAddresses, virtual_link_kinds,
 };
+use crate::shell::network::nics::{NicUpdates, Nics};
 use crate::shell::network::resolver::BackgroundResolver;
 use crate::shell::network::vips::VipManager;
 use crate::shell::operator::admin::{self, BindError, Query, Socket};
@@ -176,6 +179,7 @@ pub(crate) struct Balancer {
     pub(crate) history: History,
     pub(crate) host_events: HostEvents,
     pub(crate) host_checks: HostChecks,
+    nics: NicUpdates,
     state_files: StateFileWatcher,
     pub(crate) peer: Option<PeerLink>,
 }
@@ -254,6 +258,15 @@ impl Balancer {
             "start the thread that resets connections of this host",
         ))?;
         let (watched_addresses, address_updates) = watch::channel(WatchedAddresses::of(&config));
+        let nics = Nics::watch().await;
+        let nics = nics.map_err(io_error("read the interfaces from netlink"))?;
+        let mut link_mtus = LinkMtus::open(&datapath)?;
+        watch_link_mtus(config.interfaces.clone(), nics.clone(), move |mtus| {
+            link_mtus.update(mtus);
+        });
+        let missed_clients = MissedClients::default();
+        let tracer = Tracer::new(datapath.pinned_maps(), nics.clone(), missed_clients.clone());
+        let hook = datapath.hook;
         let mut own_macs = OwnMacs::open(&mut datapath)?;
         let callbacks = Callbacks {
             on_move: Box::new(move |neighbour_move| {
@@ -295,7 +308,7 @@ impl Balancer {
             queue,
             last_sweep,
             vip_manager,
-            tracer: Arc::new(Tracer::new(datapath.pinned_maps())),
+            tracer: Arc::new(tracer),
             datapath,
             supervisor: Supervisor::find(Instant::now()),
             watched_addresses,
@@ -303,8 +316,8 @@ impl Balancer {
             config_reader: ConfigReader::default(),
             reload_error: None,
             // This may change a sysctl, so it comes after all steps that can fail.
-            host_checks: HostChecks::start(&config)
-                .map_err(io_error("check the host by netlink"))?,
+            host_checks: HostChecks::start(&config, hook, nics.clone(), missed_clients),
+            nics,
             config,
             layers,
             pending_members: BTreeMap::new(),
@@ -406,6 +419,8 @@ impl Balancer {
                 due = tick.tick() => {
                     self.loop_delay = due.elapsed();
                     self.datapath.reattach_if_needed(&self.host_events).await?;
+                    let nics = Arc::clone(&self.nics.borrow());
+                    self.datapath.update_reply_hooks(&nics).await;
                     Some(Event::Tick)
                 }
             };

@@ -1,25 +1,26 @@
 //! Finds settings of this host that affect clients, although lb and the servers work.
 
 mod firewall;
+mod lro;
+mod missed_clients;
 mod other_nics;
 mod source_ports;
 
 use std::collections::BTreeSet;
-use std::io;
 use std::net::SocketAddr;
 use std::ops::RangeInclusive;
 use std::sync::Arc;
 use std::time::Duration;
 
-use rtnetlink::Handle;
 use tokio::sync::watch;
 use tokio::task::{JoinHandle, JoinSet, spawn_blocking};
 use tokio::time::{Instant, sleep, timeout};
 use tracing::{info, warn};
 
-use super::next_hops::connect;
+use super::nics::NicUpdates;
 use crate::api::{Concern, Urgency};
-use crate::config::Config;
+use crate::config::{Config, Hook};
+pub use missed_clients::{MissedClients, describe_fix};
 use parking_lot::Mutex;
 use source_ports::ReservedPorts;
 
@@ -72,34 +73,42 @@ pub struct HostChecks {
     settings: watch::Sender<Settings>,
     concerns: watch::Receiver<Vec<Concern>>,
     reserved_ports: Arc<Mutex<ReservedPorts>>,
-    /// The task that runs the checks. It is aborted when the set is dropped.
+    missed_clients: MissedClients,
+    /// The tasks that run the checks. They are aborted when the set is dropped.
     task: JoinSet<()>,
 }
 
 impl HostChecks {
-    /// Starts a task that checks the host regularly.
-    ///
-    /// # Errors
-    /// Netlink is not available.
-    pub fn start(config: &Config) -> io::Result<Self> {
+    /// Starts the tasks that check the host. `hook` is the hook in use. The clients that lb misses
+    /// are added to `missed_clients`.
+    #[must_use]
+    pub fn start(
+        config: &Config,
+        hook: Hook,
+        nics: NicUpdates,
+        missed_clients: MissedClients,
+    ) -> Self {
         let (settings, receiver) = watch::channel(Settings::of(config));
         let (sender, concerns) = watch::channel(Vec::new());
         let reserved_ports = Arc::new(Mutex::new(ReservedPorts::default()));
         let checker = Checker {
-            handle: connect()?,
+            nics: nics.clone(),
+            hook,
             reserved_ports: Arc::clone(&reserved_ports),
             firewall: None,
             firewall_due: Instant::now(),
             firewall_search: None,
         };
         let mut task = JoinSet::new();
+        task.spawn(missed_clients.clone().watch(receiver.clone(), nics));
         task.spawn(checker.run(receiver, sender));
-        Ok(Self {
+        Self {
             settings,
             concerns,
             reserved_ports,
+            missed_clients,
             task,
-        })
+        }
     }
 
     /// Checks the host again if the relevant part of the configuration has changed.
@@ -115,7 +124,9 @@ impl HostChecks {
     /// Returns the current messages for the operator.
     #[must_use]
     pub fn concerns(&self) -> Vec<Concern> {
-        self.concerns.borrow().clone()
+        let mut concerns = self.missed_clients.concerns();
+        concerns.extend_from_slice(&self.concerns.borrow());
+        concerns
     }
 
     /// Ends the checks, and releases the source ports that they have reserved on the host.
@@ -127,7 +138,8 @@ impl HostChecks {
 }
 
 struct Checker {
-    handle: Handle,
+    nics: NicUpdates,
+    hook: Hook,
     reserved_ports: Arc<Mutex<ReservedPorts>>,
     /// The last result for the firewall.
     firewall: Option<Concern>,
@@ -170,15 +182,15 @@ impl Checker {
         if settings.interfaces.is_empty() {
             return Vec::new();
         }
-        let other_nics = timeout(CHECK_TIMEOUT, other_nics::check(&self.handle, settings)).await;
+        let nics = Arc::clone(&self.nics.borrow());
+        let mut concerns = other_nics::check(&nics, settings);
+        if self.hook == Hook::Tc {
+            concerns.extend(lro::check(&nics, &settings.interfaces));
+        }
         let ports = settings.snat_ports.as_ref();
         let ports = ports.and_then(|ports| self.reserved_ports.lock().check(ports));
         self.check_firewall(settings).await;
-        let other_nics = match other_nics {
-            Ok(Ok(concerns)) => concerns,
-            Ok(Err(_)) | Err(_) => Vec::new(),
-        };
-        let concerns = other_nics.into_iter().chain(ports);
+        let concerns = concerns.into_iter().chain(ports);
         concerns.chain(self.firewall.clone()).collect()
     }
 

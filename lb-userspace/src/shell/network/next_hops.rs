@@ -37,6 +37,7 @@ pub use link::{LinkState, explain_down, read_link, virtual_link_kinds};
 pub use moves::NeighbourMove;
 use neighbour_table::{Neighbour, NeighbourKey, read_neighbours, request_resolution};
 use route::Route;
+pub use route::{ClientRoute, is_routable, route_to_client};
 
 /// Time between two refreshes if no notification arrives.
 const REFRESH_INTERVAL: Duration = Duration::from_secs(1);
@@ -486,7 +487,7 @@ impl NextHopWatcher {
                 "the interface has no Ethernet address".to_owned(),
             ));
         };
-        let mtu = route.mtu.unwrap_or(link.mtu);
+        let mtu = route.mtu.map_or(link.mtu, |mtu| mtu.min(link.mtu));
         Ok(RouteState::Known(NextHop {
             hop: Hop {
                 destination,

@@ -26,6 +26,8 @@ pub(super) enum AttachPoint {
     Ingress(Hook),
     /// Outgoing replies of servers on this host.
     Egress,
+    /// Like `Egress`, on a NIC that is not in the configuration.
+    OtherEgress,
 }
 
 impl AttachPoint {
@@ -34,7 +36,7 @@ impl AttachPoint {
         match self {
             Self::Ingress(Hook::Tc) => "lb_tc",
             Self::Ingress(_) => "lb",
-            Self::Egress => "lb_egress",
+            Self::Egress | Self::OtherEgress => "lb_egress",
         }
     }
 
@@ -44,7 +46,7 @@ impl AttachPoint {
         match self {
             Self::Ingress(Hook::XdpNative) => Some(Self::Ingress(Hook::XdpGeneric)),
             Self::Ingress(Hook::XdpGeneric) => Some(Self::Ingress(Hook::XdpNative)),
-            Self::Ingress(Hook::Tc | Hook::Auto) | Self::Egress => None,
+            Self::Ingress(Hook::Tc | Hook::Auto) | Self::Egress | Self::OtherEgress => None,
         }
     }
 
@@ -59,7 +61,15 @@ impl AttachPoint {
         match self {
             Self::Ingress(hook) => hook.to_string(),
             Self::Egress => "egress".to_owned(),
+            Self::OtherEgress => "replies".to_owned(),
         }
+    }
+
+    /// Returns true if `pin` is a pinned link or a marker for this hook.
+    pub(super) fn has_link(self, pin: &Path) -> bool {
+        let prefix = format!("{PIN_PREFIX}{}-", self.name());
+        let name = pin.file_name().and_then(|name| name.to_str());
+        name.is_some_and(|name| name.starts_with(&prefix))
     }
 
     /// Returns the path of the pinned link, or of the marker of a TC filter.
@@ -122,8 +132,13 @@ pub(super) async fn attach(
             return Err(error);
         }
     }
-    // Detach programs from hooks and NICs that are no longer configured.
-    for link in pinned_links(pins).filter(|link| !wanted.contains(link)) {
+    // Detach programs from hooks and NICs that are no longer configured. The links on other NICs
+    // stay until `update_reply_hooks` replaces their programs, so that no reply is lost.
+    let has_egress = attach_points.contains(&AttachPoint::Egress);
+    let is_kept = |link: &PathBuf| {
+        wanted.contains(link) || (has_egress && AttachPoint::OtherEgress.has_link(link))
+    };
+    for link in pinned_links(pins).filter(|link| !is_kept(link)) {
         detach_outdated(&link).await;
     }
     Ok(())
@@ -141,7 +156,9 @@ pub(super) async fn attach_at(
             Program::Xdp(program.try_into()?, hook)
         }
         AttachPoint::Ingress(_) => Program::Tc(program.try_into()?, TcDirection::Ingress),
-        AttachPoint::Egress => Program::Tc(program.try_into()?, TcDirection::Egress),
+        AttachPoint::Egress | AttachPoint::OtherEgress => {
+            Program::Tc(program.try_into()?, TcDirection::Egress)
+        }
     };
     for interface in context.interfaces {
         let pin = attach_point.pin(context.pins, interface);
@@ -193,7 +210,7 @@ async fn detach_outdated(link: &Path) {
 }
 
 /// Detaches a program. A link only exists as long as its pin.
-async fn remove_link(pin: &Path) -> io::Result<()> {
+pub(super) async fn remove_link(pin: &Path) -> io::Result<()> {
     match TcFilter::from_marker(pin) {
         Some(filter) => filter.remove().await,
         None => fs::remove_file(pin),

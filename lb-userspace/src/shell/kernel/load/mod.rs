@@ -22,6 +22,7 @@ mod on_demand;
 mod pin_directory;
 mod pinned_objects;
 mod reattach;
+mod reply_hooks;
 mod resize;
 mod sources;
 mod tc_filter;
@@ -61,6 +62,7 @@ use crate::shell::network::interface::Interface;
 /// Maps that stay pinned after the agent ends. `PINNED_BY_FAMILY` lists further maps.
 const PINNED: &[&str] = &[
     "ADDRESSES",
+    "LINK_MTUS",
     "SLOTS",
     "GENERATIONS",
     "LOAD",
@@ -161,6 +163,8 @@ pub struct Datapath {
     ebpf: Ebpf,
     /// Where the programs are attached on each NIC.
     attach_points: Vec<AttachPoint>,
+    /// The other NICs that have the egress program. `None` until they are set for the first time.
+    reply_hooks: Option<Vec<Interface>>,
     /// When the last attempt to restore missing pins failed.
     last_pin_failure: Option<Instant>,
     /// The time since which all NICs have been missing.
@@ -259,6 +263,7 @@ impl Datapath {
             connections_max: config.limits.connections,
             ebpf,
             attach_points,
+            reply_hooks: None,
             last_pin_failure: None,
             interface_gone_since: None,
             last_link_check: Instant::now(),

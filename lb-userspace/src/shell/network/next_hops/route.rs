@@ -1,4 +1,4 @@
-//! Looks up the host's route to a server.
+//! Looks up the host's route to a server or a client.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
@@ -8,7 +8,7 @@ use rtnetlink::packet_route::route::{
 };
 use rtnetlink::{Handle, RouteMessageBuilder};
 
-use super::NextHopWatcher;
+use super::{NextHopWatcher, connect, with_timeout};
 use crate::shell::network::vips::addresses;
 
 /// The relevant properties of a route.
@@ -104,8 +104,29 @@ impl NextHopWatcher {
     }
 }
 
+/// The host's route to a client.
+#[derive(Clone, Copy, Debug)]
+pub struct ClientRoute {
+    /// Index of the interface that packets leave through.
+    pub nic: u32,
+    /// True if the client is behind a router.
+    pub has_gateway: bool,
+}
+
+/// Returns the host's route to `client`, or `None` if there is none or the lookup fails.
+pub async fn route_to_client(client: IpAddr) -> Option<ClientRoute> {
+    let handle = connect().ok()?;
+    let route = with_timeout(query_route(&handle, client, None, None)).await;
+    let route = route.ok()?;
+    Some(ClientRoute {
+        nic: route.output?,
+        has_gateway: route.gateway.is_some(),
+    })
+}
+
 /// Returns true if an address can be used beyond the local link.
-pub(super) const fn is_routable(address: IpAddr) -> bool {
+#[must_use]
+pub const fn is_routable(address: IpAddr) -> bool {
     match address {
         IpAddr::V4(_) => true,
         IpAddr::V6(address) => !address.is_unicast_link_local(),

@@ -4,18 +4,23 @@
 //! result, with the names and states that the agent knows. This does not run in the agent's main
 //! loop.
 
+mod arrival;
 mod explain;
 mod kernel;
 
 use std::net::SocketAddr;
+use std::sync::Arc;
 
 use lb_common::tables::timeouts::Timeouts;
 use lb_common::wire::addr::{Ipv4, Ipv6};
-use nix::ifaddrs::getifaddrs;
+use tokio::runtime::Handle;
 
 use crate::api::{Status, Trace, TraceClient, TraceQuery};
 use crate::shell::kernel::load::{OpenError, PinnedMaps};
 use crate::shell::kernel::tables::{Family, kernel_timeouts};
+use crate::shell::network::host_checks::MissedClients;
+use crate::shell::network::next_hops::route_to_client;
+use crate::shell::network::nics::NicUpdates;
 use crate::shell::operator::admin::QueryError;
 use crate::shell::operator::agent_view::AgentView;
 use explain::KernelAnswer;
@@ -26,6 +31,8 @@ use parking_lot::Mutex;
 pub(crate) struct Tracer {
     tables: PinnedMaps,
     programs: Mutex<Programs>,
+    nics: NicUpdates,
+    missed_clients: MissedClients,
 }
 
 #[derive(Default)]
@@ -36,13 +43,19 @@ struct Programs {
 
 impl Tracer {
     /// Creates a tracer for these tables. Loads nothing yet.
-    pub(crate) fn new(tables: PinnedMaps) -> Self {
+    pub(crate) fn new(tables: PinnedMaps, nics: NicUpdates, missed_clients: MissedClients) -> Self {
         let programs = Mutex::default();
-        Self { tables, programs }
+        Self {
+            tables,
+            programs,
+            nics,
+            missed_clients,
+        }
     }
 
     /// Answers `query` with the kernel's decision and the agent's state in `view`. Can take a
-    /// second, because the first call loads the program.
+    /// second, because the first call loads the program. Must be called on a blocking thread of the
+    /// runtime.
     ///
     /// # Errors
     /// The service does not exist, or the client and the service have different address families.
@@ -50,7 +63,8 @@ impl Tracer {
         let (client, status) = (query.client, view.status());
         let listen = find_listener(query, &status)?;
         let has_loopback = status.interface.split(", ").any(|name| name == "lo");
-        let kernel_answer = if is_host_address(client) && !has_loopback {
+        let nics = Arc::clone(&self.nics.borrow());
+        let kernel_answer = if nics.has_address(client.address) && !has_loopback {
             KernelAnswer::HostAddress
         } else {
             let timeouts = kernel_timeouts(&view.agent.config().timeouts);
@@ -61,6 +75,16 @@ impl Tracer {
         };
         let mut trace = explain::build_trace(client, listen, &kernel_answer, &status);
         explain::apply_full_table(&mut trace, &view.table());
+        if let Some(route) = Handle::current().block_on(route_to_client(client.address)) {
+            let config = view.agent.config();
+            let host = arrival::Host {
+                nics: &nics,
+                interfaces: &config.interfaces,
+                cgroup: config.cgroup.cgroup(),
+                missed_clients: &self.missed_clients,
+            };
+            arrival::apply_arrival(&mut trace, route, &host);
+        }
         Ok(trace)
     }
 
@@ -124,15 +148,4 @@ fn find_listener(query: &TraceQuery, status: &Status) -> Result<SocketAddr, Quer
         )));
     }
     Ok(listen)
-}
-
-/// Returns true if the client's address belongs to this host.
-fn is_host_address(client: TraceClient) -> bool {
-    let addresses = getifaddrs().into_iter().flatten();
-    let mut addresses = addresses.filter_map(|address| address.address);
-    addresses.any(|address| {
-        let v4 = address.as_sockaddr_in().map(|address| address.ip().into());
-        let v6 = address.as_sockaddr_in6().map(|address| address.ip().into());
-        v4.or(v6) == Some(client.address)
-    })
 }
