@@ -12,8 +12,8 @@ use lb_common::base::flow_hash::{
 };
 use lb_common::tables::flow::{Direction, Flow, FlowKey, HalfOpenFlow, Progress, Tick};
 use lb_common::tables::flow_buckets::{
-    BucketPtr, FlowBucket, PROBE_LIMIT, TableControl, TableSettings, TableValue,
-    acknowledgment_in_bucket,
+    BucketPtr, FlowBucket, PROBE_LIMIT, TableControl, TableSettings, TableValue, acknowledgment_of,
+    size_with_acknowledgment,
 };
 use lb_common::tables::target::Hop;
 use lb_common::tables::{FlowEntry, Inserted};
@@ -22,7 +22,6 @@ use lb_common::wire::frame::Headers;
 
 use crate::global::{global, global_with_key};
 use crate::kernel;
-use crate::maps::FLOW_ACKS_V6;
 use crate::replicate;
 use crate::tables::AddressFamily;
 
@@ -31,9 +30,10 @@ pub trait Table {
     type Address: AddressFamily;
     type Entry: TableValue + 'static;
 
-    const BUCKETS: &'static Array<FlowBucket<Self::Address, Self::Entry>>;
     const CONTROL: &'static Array<TableControl>;
 
+    /// Returns the bucket with this index.
+    fn bucket(index: u32) -> Option<*mut FlowBucket<Self::Address, Self::Entry>>;
     /// Returns a static copy of the settings from [`Self::CONTROL`], which saves a map lookup. It
     /// is all zeros until [`copy_settings`] has run.
     fn settings() -> *mut TableSettings;
@@ -65,10 +65,14 @@ macro_rules! table {
             type Address = $address;
             type Entry = $entry;
 
-            const BUCKETS: &'static Array<FlowBucket<$address, $entry>> =
-                <$address as AddressFamily>::MAPS.$buckets;
             const CONTROL: &'static Array<TableControl> =
                 <$address as AddressFamily>::MAPS.$control;
+
+            #[inline(always)]
+            fn bucket(index: u32) -> Option<*mut FlowBucket<$address, $entry>> {
+                let element = <$address as AddressFamily>::MAPS.$buckets.get_ptr_mut(index)?;
+                Some(element.cast())
+            }
 
             #[inline(always)]
             fn settings() -> *mut TableSettings {
@@ -187,7 +191,7 @@ fn settings<T: Table>() -> &'static TableSettings {
 
 #[inline(always)]
 fn bucket<T: Table>(index: u32) -> Option<BucketPtr<T::Address, T::Entry>> {
-    let element = T::BUCKETS.get_ptr_mut(index)?;
+    let element = T::bucket(index)?;
     // SAFETY: the bucket exists as long as the map, and is only changed by this type.
     Some(unsafe { BucketPtr::at(element) })
 }
@@ -263,12 +267,12 @@ pub fn may_exist<A: AddressFamily>(
 }
 
 /// Adds an entry. If PENDING has no room, evicts an old entry. Calls `before_publishing` with the new
-/// value and the index of its bucket, before other CPUs can find the entry.
+/// value, before other CPUs can find the entry.
 #[inline(always)]
 pub fn insert<T: Table>(
     key: &FlowKey<T::Address>,
     value: &T::Entry,
-    before_publishing: impl FnOnce(*mut T::Entry, u32),
+    before_publishing: impl FnOnce(*mut T::Entry),
 ) -> Inserted {
     let mut reserved = T::reserve(T::Address::key_words(key));
     if T::Entry::IS_EVICTABLE && reserved as u32 == FULL {
@@ -287,27 +291,28 @@ pub fn insert<T: Table>(
     };
     // SAFETY: the bucket is reserved for this entry, and is not read until it is published.
     unsafe { bucket.value().write(*value) };
-    before_publishing(bucket.value(), index);
+    before_publishing(bucket.value());
     flow_hash::publish(&buckets::<T>(), reserved, |index| {
         T::publish_overflow(index);
     });
     Inserted::Yes
 }
 
-/// Stores the acknowledgment number of `flow`, which is the value in the bucket `index` of FLOWS.
+/// Nonzero if an older release has created FLOWS, so that its elements are only buckets. The agent
+/// sets this before it loads the program, and the verifier then ignores the stores after a bucket.
+#[unsafe(no_mangle)]
+static BARE_BUCKETS: u8 = 0;
+
+/// Stores the acknowledgment number of `flow`, if its element has room for the number.
 ///
 /// # Safety
-/// `flow` points to the value in a bucket.
+/// `flow` points to the value in a bucket of FLOWS.
 #[inline(always)]
-pub unsafe fn set_acknowledgment<A>(flow: *mut Flow<A>, index: u32, number: u32) {
-    // SAFETY: the bucket and the element exist as long as their maps. An aligned word is stored at
-    // once.
-    unsafe {
-        if let Some(word) = acknowledgment_in_bucket(flow) {
-            word.write_volatile(number);
-        } else if let Some(element) = FLOW_ACKS_V6.get_ptr_mut(index) {
-            element.write_volatile(number.into());
-        }
+pub unsafe fn set_acknowledgment<A>(flow: *mut Flow<A>, number: u32) {
+    let fits_into_bucket = size_with_acknowledgment::<A>() <= size_of::<FlowBucket<A>>();
+    if fits_into_bucket || kernel::setting(&BARE_BUCKETS) == 0 {
+        // SAFETY: the element exists as long as the map. An aligned word is stored at once.
+        unsafe { acknowledgment_of(flow).write_volatile(number) };
     }
 }
 
@@ -388,9 +393,9 @@ impl<A: AddressFamily> FlowEntry<A> for FlowRef<A> {
     #[inline(always)]
     fn set_acknowledgment(&self, number: u32) {
         // The hash map of an older release has no room for the number.
-        if let Some(index) = self.index_plus_one.checked_sub(1) {
+        if self.index_plus_one != 0 {
             // SAFETY: an entry with an index is in a bucket.
-            unsafe { set_acknowledgment(self.flow, index, number) };
+            unsafe { set_acknowledgment(self.flow, number) };
         }
     }
 

@@ -13,7 +13,7 @@ use lb_common::tables::counters::{REASONS_STRIDE, TargetCounters, Traffic};
 use lb_common::tables::event::{Budget, Urgency};
 use lb_common::tables::filter::AddressFilter;
 use lb_common::tables::flow::{Flow, FlowKey, HalfOpenFlow};
-use lb_common::tables::flow_buckets::{FlowBucket, TableControl};
+use lb_common::tables::flow_buckets::{FlowBucket, FlowElement, TableControl};
 use lb_common::tables::layout::{MAC_CACHE_CAPACITY, MACS_CAPACITY};
 use lb_common::tables::limit::SourceState;
 use lb_common::tables::link::LinkMtu;
@@ -69,7 +69,7 @@ macro_rules! family_maps {
 
 family_maps! {
     /// The buckets of FLOWS.
-    flow_buckets, FLOW_LINES: Array<FlowBucket<A>> = Array::with_max_entries(1 << 18, MMAPABLE);
+    flow_buckets, FLOW_LINES: Array<FlowElement<A>> = Array::with_max_entries(1 << 18, MMAPABLE);
     flow_control, FLOW_CONTROL: Array<TableControl> = Array::with_max_entries(1, MMAPABLE);
     /// Connections that have changed: see [`lb_common::tables::replication::change_index`]. The
     /// agent sets the size.
@@ -111,11 +111,6 @@ family_maps! {
     traces, TRACES: Array<Trace<A>> = Array::with_max_entries(1, 0);
 }
 
-/// The last acknowledgment number of the flow in each bucket of `FLOW_LINES_V6`: see
-/// [`lb_common::tables::flow_buckets::acknowledgment_in_bucket`]. An element of an array takes 8
-/// bytes in any case.
-#[map]
-pub static FLOW_ACKS_V6: Array<u64> = Array::with_max_entries(1 << 18, MMAPABLE);
 /// Addresses and ports that may be ours.
 #[map]
 pub static ADDRESSES: Array<AddressFilter> = Array::with_max_entries(1, 0);

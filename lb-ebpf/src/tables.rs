@@ -468,9 +468,9 @@ impl<A: AddressFamily> Tables<A> for Maps {
 
     #[inline(always)]
     fn insert_flow(&self, key: &FlowKey<A>, flow: &Flow<A>, acknowledgment: u32) -> Inserted {
-        flows::insert::<A::Flows>(key, flow, |flow, index| {
+        flows::insert::<A::Flows>(key, flow, |flow| {
             // SAFETY: `insert` passes the value in a bucket.
-            unsafe { flows::set_acknowledgment(flow, index, acknowledgment) }
+            unsafe { flows::set_acknowledgment(flow, acknowledgment) }
         })
     }
 
@@ -499,7 +499,7 @@ impl<A: AddressFamily> Tables<A> for Maps {
 
     #[inline(always)]
     fn insert_half_open(&self, key: &FlowKey<A>, pending: &HalfOpenFlow<A>) -> Inserted {
-        flows::insert::<A::HalfOpenFlows>(key, pending, |_, _| ())
+        flows::insert::<A::HalfOpenFlows>(key, pending, |_| ())
     }
 
     #[inline(always)]

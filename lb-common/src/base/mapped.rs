@@ -13,6 +13,7 @@ use aya::maps::MapData;
 pub struct Mapped<T> {
     first: NonNull<T>,
     count: u32,
+    element_size: usize,
 }
 
 // SAFETY: the mapping belongs to the process and not to a thread. This type only returns pointers.
@@ -29,8 +30,21 @@ impl<T> Mapped<T> {
     /// The system call failed, or the size of an element, rounded up to 8 bytes, differs from the
     /// size of `T`.
     pub fn of(map: &MapData) -> io::Result<Self> {
+        let mapped = Self::of_padded(map)?;
+        match mapped.element_size == size_of::<T>() {
+            true => Ok(mapped),
+            false => Err(io::ErrorKind::InvalidData.into()),
+        }
+    }
+
+    /// Like [`Self::of`], but an element may have more bytes after its `T`.
+    ///
+    /// # Errors
+    /// The system call failed, or an element is smaller than `T`.
+    pub fn of_padded(map: &MapData) -> io::Result<Self> {
         let info = map.info().map_err(io::Error::other)?;
-        if info.value_size().next_multiple_of(8) as usize != size_of::<T>() {
+        let element_size = info.value_size().next_multiple_of(8) as usize;
+        if element_size < size_of::<T>() {
             return Err(io::ErrorKind::InvalidData.into());
         }
         let count = info.max_entries();
@@ -39,7 +53,7 @@ impl<T> Mapped<T> {
         let first = unsafe {
             libc::mmap(
                 core::ptr::null_mut(),
-                count as usize * size_of::<T>(),
+                count as usize * element_size,
                 libc::PROT_READ | libc::PROT_WRITE,
                 libc::MAP_SHARED,
                 map.fd().as_fd().as_raw_fd(),
@@ -50,7 +64,11 @@ impl<T> Mapped<T> {
             return Err(io::Error::last_os_error());
         }
         let first = NonNull::new(first.cast()).ok_or(io::ErrorKind::InvalidData)?;
-        Ok(Self { first, count })
+        Ok(Self {
+            first,
+            count,
+            element_size,
+        })
     }
 
     /// Returns the number of elements.
@@ -58,16 +76,22 @@ impl<T> Mapped<T> {
         self.count
     }
 
+    /// Returns the size of an element in bytes.
+    pub const fn element_size(&self) -> usize {
+        self.element_size
+    }
+
     /// Returns a pointer to an element, or `None` if the index is too large.
     pub fn get(&self, index: u32) -> Option<NonNull<T>> {
         // SAFETY: the mapping has `count` elements.
-        (index < self.count).then(|| unsafe { self.first.add(index as usize) })
+        (index < self.count)
+            .then(|| unsafe { self.first.byte_add(index as usize * self.element_size) })
     }
 }
 
 impl<T> Drop for Mapped<T> {
     fn drop(&mut self) {
-        let bytes = self.count as usize * size_of::<T>();
+        let bytes = self.count as usize * self.element_size;
         // SAFETY: the mapping belongs to this value, and its pointers are not used any more.
         unsafe { libc::munmap(self.first.as_ptr().cast(), bytes) };
     }

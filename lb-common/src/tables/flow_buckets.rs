@@ -30,20 +30,27 @@ pub struct FlowBucket<A, V = Flow<A>> {
 /// unknown, too.
 pub const UNKNOWN_ACKNOWLEDGMENT: u32 = 0;
 
-/// Returns a pointer to the last acknowledgment number of a flow, if its bucket in FLOWS has a spare
-/// word for the number. With IPv6 addresses, the bucket is full, and the number is in FLOW_ACKS_V6,
-/// at the index of the bucket. Larger buckets would not fit the pinned maps of older releases.
-///
-/// # Safety
-/// `flow` points to the value in a [`FlowBucket`].
+/// An element of the array of FLOWS. It fills one cache line with IPv4 addresses, and two with IPv6
+/// addresses.
+#[repr(C, align(64))]
+#[derive(Clone, Copy, Debug)]
+pub struct FlowElement<A> {
+    /// The bucket. The word after its value is the last acknowledgment number of the flow: see
+    /// [`acknowledgment_of`].
+    pub bucket: FlowBucket<A>,
+}
+
+/// Returns the size that an element of FLOWS needs to have room for the acknowledgment number. Up to
+/// commit 27bc59c4, an element was only a bucket, which is too small with IPv6 addresses.
+pub const fn size_with_acknowledgment<A>() -> usize {
+    offset_of!(FlowBucket<A>, value) + size_of::<Flow<A>>() + size_of::<u32>()
+}
+
+/// Returns a pointer to the last acknowledgment number of a flow. The pointer is only valid if `flow`
+/// is in an element of FLOWS with at least [`size_with_acknowledgment`] bytes.
 #[inline(always)]
-pub const unsafe fn acknowledgment_in_bucket<A>(flow: *mut Flow<A>) -> Option<*mut u32> {
-    let used = offset_of!(FlowBucket<A>, value) + size_of::<Flow<A>>();
-    match used + size_of::<u32>() <= size_of::<FlowBucket<A>>() {
-        // SAFETY: the word after the value is part of the bucket.
-        true => Some(unsafe { flow.add(1) }.cast()),
-        false => None,
-    }
+pub const fn acknowledgment_of<A>(flow: *mut Flow<A>) -> *mut u32 {
+    flow.wrapping_add(1).cast()
 }
 
 /// The value in a [`FlowBucket`].
@@ -70,6 +77,8 @@ impl<A: Copy> TableValue for HalfOpenFlow<A> {
 
 const _: () = assert!(size_of::<FlowBucket<Ipv4>>() == 64);
 const _: () = assert!(size_of::<FlowBucket<Ipv6>>() == 96);
+const _: () = assert!(size_of::<FlowElement<Ipv4>>() >= size_with_acknowledgment::<Ipv4>());
+const _: () = assert!(size_of::<FlowElement<Ipv6>>() >= size_with_acknowledgment::<Ipv6>());
 
 /// The settings of a table. They never change, because the positions of all entries depend on them.
 #[repr(C)]

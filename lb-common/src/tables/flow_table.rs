@@ -14,7 +14,7 @@ use crate::tables::Inserted;
 use crate::tables::flow::{Flow, FlowKey, HalfOpenFlow, Tick};
 use crate::tables::flow_buckets::{
     BucketPtr, FlowBucket, PROBE_LIMIT, TableControl, TableSettings, TableValue,
-    UNKNOWN_ACKNOWLEDGMENT, acknowledgment_in_bucket,
+    UNKNOWN_ACKNOWLEDGMENT, acknowledgment_of, size_with_acknowledgment,
 };
 use crate::tables::target::Generation;
 use crate::wire::addr::{Address, Ipv4, Ipv6, Mac};
@@ -39,7 +39,7 @@ impl<A: Address, V: TableValue> FlowTable<A, V> {
     /// The maps cannot be mapped into memory, or do not belong together.
     pub fn open(buckets: &MapData, control: &MapData) -> io::Result<Self> {
         let table = Self {
-            buckets: Mapped::of(buckets)?,
+            buckets: Mapped::of_padded(buckets)?,
             control: Mapped::of(control)?,
         };
         let control = table.control.get(0).ok_or(io::ErrorKind::InvalidData)?;
@@ -179,17 +179,13 @@ impl<A: Address, V: TableValue> Buckets for FlowTable<A, V> {
 }
 
 impl<A: Address> FlowTable<A> {
-    /// Returns the last acknowledgment number of the flow under `key`, if it is known. `separate` is
-    /// FLOW_ACKS_V6: see [`acknowledgment_in_bucket`].
-    pub fn acknowledgment(&self, key: &FlowKey<A>, separate: &Mapped<u64>) -> Option<u32> {
-        let index = flow_hash::find(self, A::key_words(key)).checked_sub(1)?;
-        // SAFETY: the bucket and the element exist, and each aligned word is stored at once.
-        let number = unsafe {
-            match acknowledgment_in_bucket(self.bucket(index)?.value()) {
-                Some(word) => word.read_volatile(),
-                None => separate.get(index)?.read_volatile() as u32,
-            }
-        };
+    /// Returns the last acknowledgment number of the flow under `key`, if it is known.
+    pub fn acknowledgment(&self, key: &FlowKey<A>) -> Option<u32> {
+        if self.buckets.element_size() < size_with_acknowledgment::<A>() {
+            return None;
+        }
+        // SAFETY: the element exists and has room for the number, which is stored at once.
+        let number = unsafe { acknowledgment_of(self.find_bucket(key)?.value()).read_volatile() };
         (number != UNKNOWN_ACKNOWLEDGMENT).then_some(number)
     }
 

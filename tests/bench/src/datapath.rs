@@ -18,7 +18,7 @@ use aya::programs::{
 use aya::{Ebpf, EbpfLoader, VerifierLogLevel};
 use lb_common::tables::counters::Traffic;
 use lb_common::tables::flow::{Direction, Flow, FlowKey, HalfOpenFlow, TargetVersion, Tick};
-use lb_common::tables::flow_buckets::FlowBucket;
+use lb_common::tables::flow_buckets::FlowElement;
 use lb_common::tables::flow_table::buckets_for;
 use lb_common::tables::layout::mac_cache_index;
 use lb_common::tables::target::Hop;
@@ -96,7 +96,6 @@ impl<A: BenchFamily> DataPath<A> {
         let map = |name: &str| format!("{name}_{}", A::SUFFIX.to_uppercase());
         let mut lb = EbpfLoader::new()
             .map_max_entries(&map("FLOW_LINES"), buckets_for::<Flow<A>>(flows_max))
-            .map_max_entries("FLOW_ACKS_V6", buckets_for::<Flow<A>>(flows_max))
             .map_max_entries(
                 &map("PEND_LINES"),
                 buckets_for::<HalfOpenFlow<A>>(PENDING_MAX),
@@ -361,7 +360,7 @@ impl<A: BenchFamily> DataPath<A> {
                 let value = lines.find_map(|line| line.strip_prefix(name))?;
                 value.trim().parse::<u64>().ok()
             };
-            let found = field("value_size:") == Some(size_of::<FlowBucket<A>>() as u64)
+            let found = field("value_size:") == Some(size_of::<FlowElement<A>>() as u64)
                 && field("max_entries:") == Some(u64::from(buckets));
             if let (true, Some(bytes)) = (found, field("memlock:")) {
                 return Ok((bytes, self.connections_max));

@@ -145,7 +145,6 @@ impl Kernel {
             .override_global("REPORT_ORDINARY_EVENTS", &report_ordinary_events, true)
             .map_max_entries("FLOW_LINES_V4", buckets_for::<Flow<Ipv4>>(flows))
             .map_max_entries("FLOW_LINES_V6", buckets_for::<Flow<Ipv4>>(flows))
-            .map_max_entries("FLOW_ACKS_V6", buckets_for::<Flow<Ipv4>>(flows))
             .map_max_entries("PEND_LINES_V4", buckets_for::<HalfOpenFlow<Ipv4>>(lru))
             .map_max_entries("PEND_LINES_V6", buckets_for::<HalfOpenFlow<Ipv4>>(lru))
             .map_max_entries("SOURCES_V4", lru)

@@ -5,7 +5,6 @@ use std::os::fd::AsFd as _;
 
 use aya::maps::{Array, MapData};
 use aya::programs::ProgramFd;
-use lb_common::base::mapped::Mapped;
 use lb_common::tables::flow::{Flow, FlowKey, HalfOpenFlow, Tick};
 use lb_common::tables::flow_buckets::TableValue;
 use lb_common::tables::flow_table::{FlowTable as Table, ReadEntries};
@@ -38,8 +37,6 @@ pub struct FlowMaps {
 /// The maps of one family.
 pub(super) struct FamilyFlows<A: Family> {
     flows: Table<A>,
-    /// The acknowledgment numbers that do not fit into the buckets of `flows`.
-    acknowledgments: Mapped<u64>,
     /// Connections of an older release, which stay in the old table until they end.
     old_flows: Option<OldFlows<A>>,
     half_open: Table<A, HalfOpenFlow<A>>,
@@ -118,8 +115,6 @@ impl<A: Family> FamilyFlows<A> {
         Ok(Self {
             capacity: flows.capacity().into(),
             flows,
-            acknowledgments: Mapped::of(&datapath.reopen_map("FLOW_ACKS_V6")?)
-                .map_err(OpenError::Flows)?,
             old_flows: OldFlows::open(datapath)?,
             orphan_detector: OrphanDetector::default(),
             half_open: open(datapath, [A::PEND_LINES, A::PEND_CONTROL])?,
@@ -187,7 +182,7 @@ impl<A: Family> FamilyFlows<A> {
 
     /// Returns the last acknowledgment number of the flow with this `key`, if it is known.
     pub(super) fn acknowledgment(&self, key: &FlowKey<A>) -> Option<u32> {
-        self.flows.acknowledgment(key, &self.acknowledgments)
+        self.flows.acknowledgment(key)
     }
 
     /// Changes the MAC address that packets of this flow are sent to, if the flow still exists.

@@ -10,8 +10,10 @@ use aya::EbpfError;
 use aya::maps::{MapError, MapInfo, MapType};
 use aya_obj::generated::bpf_map_type;
 use aya_obj::{Map, Object};
+use lb_common::wire::addr::Ipv6;
 
-use super::{OpenError, is_permission_error, pinned_names};
+use super::{OpenError, is_permission_error, old_flows, pinned_names};
+use crate::shell::kernel::tables::Family as _;
 
 /// Maps that are adopted with any size, because the size depends on the configuration, or because
 /// the map can be replaced by a larger one (see `resize`).
@@ -24,7 +26,6 @@ const RESIZABLE_MAPS: &[&str] = &[
     "TURNS",
     "FLOW_LINES_V4",
     "FLOW_LINES_V6",
-    "FLOW_ACKS_V6",
     "PEND_LINES_V4",
     "PEND_LINES_V6",
     "SOCKETS_V4",
@@ -90,7 +91,10 @@ pub(super) fn check_pinned_maps(pins: &Path) -> Result<(), OpenError> {
         let Some(map) = object.maps.get(&name) else {
             continue;
         };
-        let wanted = MapDefinition::from_object(map).map_err(failed)?;
+        let mut wanted = MapDefinition::from_object(map).map_err(failed)?;
+        if name == Ipv6::FLOW_LINES && old_flows::has_bare_buckets(pins) {
+            wanted.value_size = old_flows::BARE_BUCKET_SIZE;
+        }
         let pinned = MapDefinition::from_pin(&pins.join(&name)).map_err(failed)?;
         found.extend(describe_difference(&name, wanted, pinned));
     }

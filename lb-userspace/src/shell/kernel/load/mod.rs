@@ -75,7 +75,6 @@ const PINNED: &[&str] = &[
     "TARGET_RESETS",
     "ENDED",
     "LINES",
-    "FLOW_ACKS_V6",
 ];
 
 /// Maps that stay pinned, and exist once for each address family, as `_V4` and `_V6`.

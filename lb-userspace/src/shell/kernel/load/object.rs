@@ -106,7 +106,6 @@ pub(super) fn load(
     for (name, buckets) in [
         (Ipv4::FLOW_LINES, buckets_for::<Flow<Ipv4>>(flows[0])),
         (Ipv6::FLOW_LINES, buckets_for::<Flow<Ipv6>>(flows[1])),
-        ("FLOW_ACKS_V6", buckets_for::<Flow<Ipv6>>(flows[1])),
         (
             Ipv4::PEND_LINES,
             buckets_for::<HalfOpenFlow<Ipv4>>(pending[0]),
@@ -121,6 +120,8 @@ pub(super) fn load(
     let old_maps = old_flows::needed_old_maps(pins)?;
     let has_old_maps = u8::from(!old_maps.is_empty());
     loader.override_global("FLOWS_BEFORE", &has_old_maps, true);
+    let has_bare_buckets = u8::from(old_flows::has_bare_buckets(pins));
+    loader.override_global("BARE_BUCKETS", &has_bare_buckets, true);
     let pinned = pinned_names().chain(old_maps.into_iter().map(str::to_owned));
     let pinned: Vec<String> = pinned.collect();
     for name in &pinned {

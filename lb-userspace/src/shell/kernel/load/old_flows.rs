@@ -3,13 +3,24 @@
 
 use std::path::Path;
 
-use aya::maps::{HashMap, Map, MapData};
+use aya::maps::{HashMap, Map, MapData, MapInfo};
 use lb_common::tables::flow::{Flow, FlowKey};
+use lb_common::tables::flow_buckets::FlowBucket;
 use lb_common::tables::flow_table::FlowTable;
 use lb_common::wire::addr::{Ipv4, Ipv6};
 
 use super::OpenError;
 use crate::shell::kernel::tables::Family;
+
+/// Size of an element of `FLOW_LINES_V6` up to commit 27bc59c4.
+pub(super) const BARE_BUCKET_SIZE: u32 = size_of::<FlowBucket<Ipv6>>() as u32;
+
+/// Returns true if the pinned table for IPv6 has no room for acknowledgment numbers. Such a table
+/// stays in use until the data path is removed, and its connections are reset without the numbers.
+pub(super) fn has_bare_buckets(pins: &Path) -> bool {
+    let map = MapInfo::from_pin(pins.join(Ipv6::FLOW_LINES));
+    map.is_ok_and(|map| map.value_size() == BARE_BUCKET_SIZE)
+}
 
 /// Returns the old maps that are pinned and still needed, and removes the pins of the other old
 /// maps.

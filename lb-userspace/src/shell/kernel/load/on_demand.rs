@@ -68,6 +68,8 @@ impl PinnedMaps {
         let old_maps: Vec<&str> = old_flows::pinned_old_maps(&self.pins).collect();
         let has_old_maps = u8::from(!old_maps.is_empty());
         loader.override_global("FLOWS_BEFORE", &has_old_maps, true);
+        let has_bare_buckets = u8::from(old_flows::has_bare_buckets(&self.pins));
+        loader.override_global("BARE_BUCKETS", &has_bare_buckets, true);
         let names = pinned_names().chain(old_maps.into_iter().map(str::to_owned));
         let names: Vec<String> = names.collect();
         let files = names.iter().map(|name| self.open_pin(name));
