@@ -15,6 +15,7 @@ use lb_tests::traffic::steady_load::SteadyLoad;
 use lb_tests::wait::wait_until;
 
 use crate::connections::WAIT_TIMEOUT;
+use crate::dataplane::idle_ends;
 
 /// The commit of the last release.
 pub const LAST: &str = "27bc59c4";
@@ -37,10 +38,18 @@ fn an_upgrade_from_4ad3d37_loses_no_connection_and_refuses_none() {
     upgrade_from("4ad3d37");
 }
 
-/// The flows of this release have no acknowledgment numbers.
 #[test]
 fn an_upgrade_from_the_last_release_loses_no_connection_and_refuses_none() {
     upgrade_from(LAST);
+}
+
+/// The flows of this release have no acknowledgment numbers, and its IPv6 table has no room for them.
+#[test]
+fn an_upgrade_from_the_last_release_can_reset_its_idle_connections() {
+    privileged!();
+    if let Some(released) = built_file(LAST, "") {
+        idle_ends::check_resets_after_upgrade(&released);
+    }
 }
 
 fn upgrade_from(commit: &str) {

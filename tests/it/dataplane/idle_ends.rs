@@ -1,8 +1,9 @@
-//! Tests that a reset reaches both ends of an idle connection through their stateful firewalls, in
+//! Tests that a reset reaches both ends of an idle connection through firewalls and a NAT, in
 //! all modes.
 
 use std::io::{self, Read as _, Write as _};
 use std::net::{SocketAddr, TcpStream};
+use std::path::{Path, PathBuf};
 use std::sync::mpsc;
 
 use lb_tests::balancer::{Balancer, Configuration, Hook, ServerEntry};
@@ -44,20 +45,30 @@ fn check_mode(mode: &str) {
     for family in Family::BOTH {
         let lab = strict_lab(Hook::Tc);
         let _program = (mode == "ipip").then(|| lab.attach_decapsulation(1).unwrap());
-        let service = EchoService::start(&lab, family, mode);
+        let service = EchoService::start(&lab, family, mode, None);
         // The agent resets single connections and all connections of a server in different ways.
-        let address = family.client(1).to_string();
+        let address = family.nat().to_string();
         for command in [&["reset", &address][..], &MAINTENANCE] {
-            let what = format!("{family:?} {command:?}");
-            let mut client = connect(lab.client(), family);
-            service.balancer.lb(command).unwrap();
-            let error = client.read(&mut [0]).unwrap_err();
-            assert_eq!(error.kind(), io::ErrorKind::ConnectionReset, "{what}");
-            let error = service.errors.recv_timeout(WAIT_TIMEOUT);
-            assert_eq!(error, Ok(io::ErrorKind::ConnectionReset), "{what}");
+            service.check_reset(connect(lab.nat_client(), family), command);
             service.wait_until_removed();
         }
         assert_eq!(service.unconfirmed(), json!({ "clients": 0, "servers": 0 }));
+    }
+}
+
+/// Checks that idle connections are reset if `released`, an older `lb`, has opened them.
+pub fn check_resets_after_upgrade(released: &Path) {
+    for family in Family::BOTH {
+        let lab = strict_lab(Hook::Tc);
+        let mut service = EchoService::start(&lab, family, "nat", Some(released.to_owned()));
+        let [mut used, idle] = [lab.client(), lab.nat_client()].map(|host| connect(host, family));
+        service.balancer.kill().unwrap();
+        service.balancer.set_program(None);
+        service.balancer.start_process().unwrap();
+        service.balancer.wait_until_serving(WAIT_TIMEOUT).unwrap();
+        exchange_data(&mut used);
+        service.check_reset(idle, &["reset", &family.nat().to_string()]);
+        service.check_reset(used, &MAINTENANCE);
     }
 }
 
@@ -65,7 +76,7 @@ fn check_mode(mode: &str) {
 fn a_client_that_does_not_confirm_its_reset_is_counted() {
     privileged!();
     let lab = strict_lab(Hook::Tc);
-    let service = EchoService::start(&lab, Family::V4, "nat");
+    let service = EchoService::start(&lab, Family::V4, "nat", None);
     let _client = connect(lab.client(), Family::V4);
     ip::batch(lab.client().name(), &["link set eth0 down".into()]).unwrap();
     service.balancer.lb(&MAINTENANCE).unwrap();
@@ -75,18 +86,21 @@ fn a_client_that_does_not_confirm_its_reset_is_counted() {
     assert!(is_counted, "{}", service.unconfirmed());
 }
 
-/// Opens a connection, and sends more data than fits into a window. So the numbers of the handshake
-/// are no longer valid.
 fn connect(client: &Namespace, family: Family) -> TcpStream {
     let stream = client.enter(|| TcpStream::connect_timeout(&family.read(), WAIT_TIMEOUT));
     let mut stream = stream.unwrap();
     stream.set_read_timeout(Some(WAIT_TIMEOUT)).unwrap();
+    exchange_data(&mut stream);
+    stream
+}
+
+/// Sends and receives so much data that earlier sequence numbers are no longer valid.
+fn exchange_data(stream: &mut TcpStream) {
     let mut data = [0; 1 << 14];
     for _ in 0..64 {
         stream.write_all(&data).unwrap();
         stream.read_exact(&mut data).unwrap();
     }
-    stream
 }
 
 /// `lb` with one echo server.
@@ -98,7 +112,7 @@ struct EchoService {
 }
 
 impl EchoService {
-    fn start(lab: &Lab, family: Family, mode: &str) -> Self {
+    fn start(lab: &Lab, family: Family, mode: &str, program: Option<PathBuf>) -> Self {
         let (sender, errors) = mpsc::channel();
         let serve = move |stream: TcpStream| {
             // Health checks send no data.
@@ -124,13 +138,25 @@ impl EchoService {
         configuration.servers = vec![ServerEntry::new("n1", SocketAddr::new(address, API_PORT))];
         configuration.read_route = "any";
         configuration.read_service = format!("mode = \"{mode}\"");
-        let mut balancer = Balancer::start(lab, &configuration).unwrap();
+        let mut balancer = Balancer::with_configuration(lab, &configuration.to_toml()).unwrap();
+        balancer.set_program(program);
+        balancer.start_process().unwrap();
         balancer.wait_until_serving(WAIT_TIMEOUT).unwrap();
         Self {
             balancer,
             errors,
             _servers: (node.unwrap(), on_vip),
         }
+    }
+
+    /// Runs `lb COMMAND`, and checks that this resets both ends of the idle connection `client`.
+    fn check_reset(&self, mut client: TcpStream, command: &[&str]) {
+        let what = format!("{:?} {command:?}", client.local_addr());
+        self.balancer.lb(command).unwrap();
+        let error = client.read(&mut [0]).unwrap_err();
+        assert_eq!(error.kind(), io::ErrorKind::ConnectionReset, "{what}");
+        let error = self.errors.recv_timeout(WAIT_TIMEOUT);
+        assert_eq!(error, Ok(io::ErrorKind::ConnectionReset), "{what}");
     }
 
     fn wait_until_removed(&self) {

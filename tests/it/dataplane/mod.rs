@@ -4,7 +4,7 @@ mod algorithms;
 mod dsr;
 mod flood;
 mod hooks;
-mod idle_ends;
+pub mod idle_ends;
 mod ipip;
 mod ipv6;
 mod limits;

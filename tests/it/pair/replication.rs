@@ -6,6 +6,7 @@ use std::io::{ErrorKind, Read as _, Write as _};
 use std::net::{SocketAddr, TcpListener, TcpStream};
 use std::os::unix::fs::PermissionsExt as _;
 use std::path::PathBuf;
+use std::slice;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::thread::{self, JoinHandle};
@@ -201,6 +202,12 @@ impl ReplicatingPair {
     fn move_vip(&self, index: usize) {
         move_vip(&self.lab, self.lab.clients(), self.family, index);
         move_vip(&self.lab, self.lab.nodes(), self.family, index);
+        move_vip(
+            &self.lab,
+            slice::from_ref(self.lab.nat()),
+            self.family,
+            index,
+        );
     }
 
     fn open(&self, count: usize) -> Connections {
@@ -409,6 +416,22 @@ fn connections_that_end_unnoticed_are_not_counted_after_a_failover() {
 }
 
 #[test]
+fn idle_connections_behind_a_nat_stay_open_when_they_are_probed_after_a_failover() {
+    privileged!();
+    const COUNT: usize = 20;
+    let mut pair = ReplicatingPair::start(Hook::Native, Family::V4, "nat");
+    let _idle = Connections::open(pair.lab.nat_client(), pair.family.read(), COUNT);
+    pair.wait_until_replicated(0, COUNT);
+    pair.fail(0);
+    let packets = |reason| pair.balancers[1].stats().unwrap().packets(reason);
+    let have_answered = || packets("forward") + packets("reset_relayed") >= COUNT as u64;
+    assert!(wait_until(WAIT_TIMEOUT, have_answered));
+    assert_eq!(packets("reset_relayed"), 0);
+    let status = pair.balancers[1].status().unwrap();
+    assert_eq!(open_connections(&status), COUNT as u64);
+}
+
+#[test]
 fn connections_that_the_other_balancer_resets_do_not_survive() {
     privileged!();
     const COUNT: usize = 100;
@@ -435,7 +458,7 @@ fn all_connections_to_a_former_leader_are_reset_if_its_balancer_fails_at_the_sam
     privileged!();
     const COUNT: usize = 200;
     let mut pair = ReplicatingPair::start(Hook::Native, Family::V4, "nat");
-    let mut idle = Connections::open(pair.lab.client(), pair.family.write(), COUNT);
+    let mut idle = Connections::open(pair.lab.nat_client(), pair.family.write(), COUNT);
     pair.wait_until_replicated(0, COUNT);
     pair.nodes[0].set_role(ReportedRole::replica(2));
     pair.nodes[1].set_role(ReportedRole::leader(2));
