@@ -156,6 +156,7 @@ fn missing_keys_get_the_documented_defaults() {
             rise: 2,
             fall: 3,
             init_state: InitState::Down,
+            variables: Default::default(),
             agent: AgentCheck::default(),
             observe: Observe::None,
             breaker: Breaker {

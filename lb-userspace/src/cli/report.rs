@@ -68,8 +68,8 @@ pub(super) fn execute(arguments: &Arguments, out: &mut dyn Write) -> Result<(), 
          headers and no data of health checks, no tokens and no keys."
     )?;
     writeln!(out, "\n## {}\n", config.path.display())?;
-    match Config::load(&config.path) {
-        Ok(config) => out.write_all(config.to_toml_without_secrets().as_bytes())?,
+    match Config::load_without_secrets(&config.path) {
+        Ok(text) => out.write_all(text.as_bytes())?,
         Err(error) => writeln!(out, "{error}")?,
     }
     for command in OWN_COMMANDS {

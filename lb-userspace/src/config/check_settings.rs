@@ -7,6 +7,7 @@ use serde::Serialize;
 use super::credentials::{Header, Tls};
 use super::print;
 use super::response_condition::{Condition, Extractor, JsonTest, Pattern};
+use super::secrets::Secrets;
 use super::word::words;
 
 /// A health check.
@@ -58,6 +59,9 @@ pub struct Check {
     /// The circuit breaker for failed client connections.
     #[serde(flatten)]
     pub breaker: Breaker,
+    /// The values of the environment variables in the pool's table.
+    #[serde(skip)]
+    pub variables: Secrets,
 }
 
 impl Check {
@@ -94,6 +98,7 @@ impl Check {
             agent: AgentCheck::default(),
             observe: Observe::None,
             breaker: Breaker::default(),
+            variables: Secrets::default(),
         }
     }
 

@@ -3,6 +3,7 @@
 //!
 //! The files that these keys name are read by `shell::checks::credentials`.
 
+use std::collections::HashSet;
 use std::fmt;
 use std::path::PathBuf;
 
@@ -167,10 +168,11 @@ pub(super) fn read_headers(fields: &mut Fields<'_>) -> Vec<Header> {
         return Vec::new();
     };
     let mut headers: Vec<Header> = Vec::new();
+    let mut names = HashSet::new();
     for (key, value) in table {
         let header_name: &str = key.get_ref();
         let name = match parse_header_name(header_name) {
-            Ok(name) if headers.iter().any(|header| header.name == name) => {
+            Ok(name) if !names.insert(name.clone()) => {
                 Err(format!("\"{header_name}\" is a duplicate; remove one"))
             }
             other => other,
@@ -189,6 +191,11 @@ pub(super) fn read_headers(fields: &mut Fields<'_>) -> Vec<Header> {
 fn parse_header_name(text: &str) -> Result<HeaderName, String> {
     let name = HeaderName::from_bytes(text.as_bytes());
     let name = name.map_err(|_| {
+        // In `Name: value`, the value may be a secret.
+        let text = match text.split_once(':') {
+            Some((name, value)) if !value.is_empty() => &format!("{name}: …"),
+            _ => text,
+        };
         format!("\"{text}\" is not a valid header name; write for example \"X-Vault-Token\"")
     })?;
     match RESERVED_HEADERS.contains(&name.as_str()) {

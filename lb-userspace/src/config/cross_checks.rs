@@ -19,7 +19,7 @@ use super::web::ParsedWeb;
 use super::{PoolName, Route, Server, ServiceName};
 
 /// Maximum number of `allow` and `deny` prefixes of all services together.
-const RULES_MAX: usize = 1024;
+pub(super) const RULES_MAX: usize = 1024;
 
 /// The parts of the configuration file that the checks need, with their positions. A part is `None`
 /// if it could not be read. That problem has already been reported, so checks that depend on it are
@@ -46,6 +46,11 @@ impl ParsedFile<'_> {
             let reason = "no service is defined; add [service.NAME] with listen, pool and route";
             problems.report(&(0..0), reason);
         }
+        // The other checks compare each listener with each server of its pool. Only the capacity
+        // limits the time for that.
+        if !self.check_capacity(problems) {
+            return;
+        }
         if let Some(pools) = &self.pools {
             for service in self.services() {
                 check_pool(service, pools, problems);
@@ -66,7 +71,6 @@ impl ParsedFile<'_> {
             peers.check(&listeners, problems);
             peers.check_sources(&self.snat_addresses, &listeners, problems);
         }
-        self.check_capacity(problems);
     }
 
     /// Checks that all services of a pool with host names have the same address family.
@@ -228,12 +232,13 @@ impl ParsedFile<'_> {
         }
     }
 
-    fn check_capacity(&self, problems: &Problems) {
+    /// Returns true if the services fit the kernel's tables.
+    fn check_capacity(&self, problems: &Problems) -> bool {
         let mut targets: u64 = 0;
         let mut rules = 0;
         let mut services: u64 = 0;
         for service in self.services() {
-            let listener_count = service.listen.len().max(1);
+            let listener_count = service.listener_count.max(1);
             services += listener_count as u64;
             let count =
                 |parsed: &ParsedPool| parsed.pool.servers.len() + parsed.pool.host_servers.len();
@@ -253,7 +258,7 @@ impl ParsedFile<'_> {
                      fewer services, or fewer servers in their pools"
                 );
                 problems.report(&service.span, reason);
-                return;
+                return false;
             }
             if rules > RULES_MAX {
                 let reason = format!(
@@ -261,9 +266,10 @@ impl ParsedFile<'_> {
                      use fewer prefixes in allow and deny"
                 );
                 problems.report(&service.span, reason);
-                return;
+                return false;
             }
         }
+        true
     }
 }
 

@@ -4,49 +4,89 @@
 //! This is the syntax of the OpenTelemetry Collector. Unlike `$NAME` in HAProxy and Vector, it does
 //! not change regular expressions and passwords that contain a `$`.
 
+use std::collections::BTreeMap;
+use std::net::{IpAddr, SocketAddr};
 use std::ops::Range;
 
 use toml::Spanned;
 use toml::de::{DeTable, DeValue};
 
 use super::problem::Problems;
+use super::secrets::Secrets;
+
+/// The values that have replaced variables, by the position of their string in the file.
+#[derive(Debug, Default)]
+pub(super) struct Values(BTreeMap<usize, Vec<String>>);
+
+impl Values {
+    /// Returns all values as secrets.
+    pub(super) fn secrets(&self) -> Secrets {
+        to_secrets(self.0.values().flatten())
+    }
+
+    /// Returns the values in `value` and in its tables and arrays as secrets.
+    pub(super) fn secrets_in(&self, value: &Spanned<DeValue<'_>>) -> Secrets {
+        let mut found = Vec::new();
+        let mut unvisited = vec![value];
+        while let Some(value) = unvisited.pop() {
+            match value.get_ref() {
+                DeValue::Table(table) => unvisited.extend(table.values()),
+                DeValue::Array(array) => unvisited.extend(array.iter()),
+                _ => found.extend(self.0.get(&value.span().start)),
+            }
+        }
+        to_secrets(found.into_iter().flatten())
+    }
+
+    /// Hides the values in the problems of their strings, because messages quote the string.
+    pub(super) fn hide_in(&self, problems: &Problems) {
+        problems.rewrite(|offset, message| Some(to_secrets(self.0.get(&offset)?).hide(message)));
+    }
+}
+
+/// Returns the values except for IP addresses, which every output shows.
+fn to_secrets<'a>(values: impl IntoIterator<Item = &'a String>) -> Secrets {
+    let mut secrets = Secrets::default();
+    for value in values {
+        if value.parse::<IpAddr>().is_err() && value.parse::<SocketAddr>().is_err() {
+            secrets.add(value.as_bytes());
+            secrets.add_words(value.as_bytes());
+        }
+    }
+    secrets
+}
 
 /// Replaces the variables in all strings of `table`. Reports those that are not set.
 pub(super) fn replace_variables(
     table: &mut DeTable<'_>,
     variable: &dyn Fn(&str) -> Option<String>,
     problems: &Problems,
-) {
-    for (_, value) in table.iter_mut() {
-        replace_in_value(value, variable, problems);
-    }
-}
-
-fn replace_in_value(
-    value: &mut Spanned<DeValue<'_>>,
-    variable: &dyn Fn(&str) -> Option<String>,
-    problems: &Problems,
-) {
-    let span = value.span();
-    match value.get_mut() {
-        DeValue::Table(table) => replace_variables(table, variable, problems),
-        DeValue::Array(array) => array
-            .iter_mut()
-            .for_each(|value| replace_in_value(value, variable, problems)),
-        DeValue::String(text) if text.contains(START) => {
-            *text = expand_variables(text, variable, &span, problems).into();
+) -> Values {
+    let mut values = Values::default();
+    let mut unvisited: Vec<_> = table.iter_mut().map(|(_, value)| value).collect();
+    while let Some(value) = unvisited.pop() {
+        let span = value.span();
+        match value.get_mut() {
+            DeValue::Table(table) => unvisited.extend(table.iter_mut().map(|(_, value)| value)),
+            DeValue::Array(array) => unvisited.extend(array.iter_mut()),
+            DeValue::String(text) if text.contains(START) => {
+                let used = values.0.entry(span.start).or_default();
+                *text = expand_variables(text, variable, &span, used, problems).into();
+            }
+            _ => {}
         }
-        _ => {}
     }
+    values
 }
 
 const START: &str = "${env:";
 
-/// Returns `text` with each variable replaced by its value.
+/// Returns `text` with each variable replaced by its value. Adds the values to `used`.
 fn expand_variables(
     text: &str,
     variable: &dyn Fn(&str) -> Option<String>,
     span: &Range<usize>,
+    used: &mut Vec<String>,
     problems: &Problems,
 ) -> String {
     let mut result = String::new();
@@ -67,7 +107,10 @@ fn expand_variables(
         };
         let value = variable(name).filter(|value| !value.is_empty() || default.is_none());
         match value.as_deref().or(default) {
-            Some(value) => result += value,
+            Some(value) => {
+                result += value;
+                used.push(value.to_owned());
+            }
             None => {
                 let reason = format!(
                     "the environment variable \"{name}\" is not set; set it, or write \
@@ -92,7 +135,7 @@ mod tests {
             _ => None,
         };
         let problems = Problems::default();
-        let result = expand_variables(text, &variable, &(0..0), &problems);
+        let result = expand_variables(text, &variable, &(0..0), &mut Vec::new(), &problems);
         match problems.into_sorted("").pop() {
             Some(problem) => Err(problem.message),
             None => Ok(result),

@@ -3,7 +3,6 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::env;
 use std::fmt::Display;
-use std::fs;
 use std::net::IpAddr;
 use std::ops::RangeInclusive;
 use std::path::Path;
@@ -14,16 +13,16 @@ use toml::de::DeTable;
 
 use super::byte_escapes;
 use super::cross_checks::ParsedFile;
-use super::environment;
+use super::environment::{self, Values};
 use super::fields::{Fields, NamedTable};
 use super::peers::{self, ActiveBalancers};
 use super::pool::{self, ParsedPool};
 use super::problem::{LoadError, Problem, Problems, line_and_column};
 use super::service::{self, ParsedService};
-use super::syntax;
 use super::{
     Config, Limits, Peers, PoolName, Program, ServiceName, Snat, Timeouts, log, value, web,
 };
+use super::{limits, listen, syntax};
 
 /// Allowed values of `limits.connections`. The maximum is limited by memory: a connection has two
 /// flows with more than 100 bytes each.
@@ -54,7 +53,23 @@ impl Config {
         path: &Path,
         inspect: impl FnOnce(&Self) -> Vec<(usize, String)>,
     ) -> Result<Self, LoadError> {
-        let bytes = fs::read(path).map_err(|source| LoadError::Unreadable {
+        Self::load_with_values(path, inspect).map(|(config, _)| config)
+    }
+
+    /// Reads the file at `path`, and formats it for a bug report: `…` replaces its secrets.
+    ///
+    /// # Errors
+    /// Same as for `load`.
+    pub fn load_without_secrets(path: &Path) -> Result<String, LoadError> {
+        let (config, values) = Self::load_with_values(path, |_| Vec::new())?;
+        Ok(config.to_toml_without_secrets(&values.secrets()))
+    }
+
+    fn load_with_values(
+        path: &Path,
+        inspect: impl FnOnce(&Self) -> Vec<(usize, String)>,
+    ) -> Result<(Self, Values), LoadError> {
+        let bytes = limits::read_file(path).map_err(|source| LoadError::Unreadable {
             path: path.to_owned(),
             source,
         })?;
@@ -63,13 +78,13 @@ impl Config {
             problems,
         };
         let text = String::from_utf8(bytes).map_err(|error| invalid(vec![utf8_problem(&error)]))?;
-        let config = Self::parse(&text).map_err(invalid)?;
+        let (config, values) = Self::parse_with_values(&text).map_err(invalid)?;
         let problems = Problems::default();
         for (position, reason) in inspect(&config) {
             problems.report(&(position..position), reason);
         }
         match problems.is_empty() {
-            true => Ok(config),
+            true => Ok((config, values)),
             false => Err(invalid(problems.into_sorted(&text))),
         }
     }
@@ -79,8 +94,12 @@ impl Config {
     /// # Errors
     /// All problems, in the order of the text.
     pub fn parse(text: &str) -> Result<Self, Vec<Problem>> {
+        Self::parse_with_values(text).map(|(config, _)| config)
+    }
+
+    fn parse_with_values(text: &str) -> Result<(Self, Values), Vec<Problem>> {
         let problems = Problems::default();
-        let (mut document, errors) = DeTable::parse_recoverable(text);
+        let (mut document, errors) = limits::parse_toml(text);
         if !errors.is_empty() {
             // After a syntax error, the parsed document is not reliable.
             match Program::detect(text) {
@@ -90,16 +109,25 @@ impl Config {
             return Err(problems.into_sorted(text));
         }
         let variable = |name: &str| env::var(name).ok();
-        environment::replace_variables(document.get_mut(), &variable, &problems);
+        let values = environment::replace_variables(document.get_mut(), &variable, &problems);
+        limits::report_long_keys(document.get_ref(), &problems);
         if !problems.is_empty() {
             return Err(problems.into_sorted(text));
         }
         byte_escapes::report_byte_escapes(document.get_ref(), text, &problems);
         let config = read(document.get_ref(), text, &problems);
-        match config {
-            Some(config) if problems.is_empty() => Ok(config),
-            Some(_) | None => Err(problems.into_sorted(text)),
+        let Some(mut config) = config.filter(|_| problems.is_empty()) else {
+            values.hide_in(&problems);
+            return Err(problems.into_sorted(text));
+        };
+        for (name, pool) in &mut config.pools {
+            let pools = document.get_ref().get("pool");
+            let table = pools.and_then(|pools| pools.get_ref().get(name.as_str()));
+            pool.check.variables = table
+                .map(|table| values.secrets_in(table))
+                .unwrap_or_default();
         }
+        Ok((config, values))
     }
 }
 
@@ -204,11 +232,15 @@ fn read_pools(tables: Vec<NamedTable<'_>>) -> BTreeMap<PoolName, ParsedPool> {
 }
 
 fn read_services(tables: Vec<NamedTable<'_>>) -> BTreeMap<ServiceName, ParsedService> {
+    let mut listeners_left = listen::PORTS_MAX;
     let services = tables.into_iter().map(|(name, fields)| {
         check_name(&fields, "service", &name);
         let span = name.span();
         let name = ServiceName::from(name.into_inner());
-        (name.clone(), service::read(name, span, fields))
+        (
+            name.clone(),
+            service::read(name, span, fields, &mut listeners_left),
+        )
     });
     services.collect()
 }
@@ -264,6 +296,7 @@ fn read_snat(mut fields: Fields<'_>) -> (Vec<Spanned<IpAddr>>, Option<RangeInclu
         let count = addresses.len();
         let reason = format!("addresses: {count} are too many; write at most {SNAT_ADDRESSES_MAX}");
         fields.report(&span, reason);
+        addresses.truncate(SNAT_ADDRESSES_MAX);
     }
     addresses.extend(address);
     (addresses, ports)

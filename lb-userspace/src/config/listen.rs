@@ -1,7 +1,8 @@
 //! Reads the listeners of a service (an address and port, a port range, or a list of them), and
 //! the destination port on the servers.
 
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
+use std::ops::RangeInclusive;
 
 use toml::Spanned;
 use toml::de::DeValue;
@@ -11,7 +12,7 @@ use super::{ServiceName, value};
 
 /// Maximum number of ports in a range. Each port becomes a service, so the limit is the size of the
 /// kernel's service table.
-const PORTS_MAX: usize = lb_common::tables::service::ServiceId::CAPACITY as usize;
+pub(super) const PORTS_MAX: usize = lb_common::tables::service::ServiceId::CAPACITY as usize;
 
 /// The destination port on the servers.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -32,25 +33,35 @@ impl ServerPort {
     }
 }
 
-/// Reads `listen`. If the result is empty, a problem was reported.
-pub(super) fn read(fields: &mut Fields<'_>) -> Vec<Spanned<SocketAddr>> {
+/// Reads `listen`. Returns the listeners and their number. If there is none, a problem was
+/// reported.
+///
+/// A short file can have millions of ports. So at most `listeners_left` listeners are returned,
+/// and subtracted from it. If their number is greater, `cross_checks` rejects the file.
+pub(super) fn read(
+    fields: &mut Fields<'_>,
+    listeners_left: &mut usize,
+) -> (Vec<Spanned<SocketAddr>>, usize) {
     if fields
         .required_value("listen", "listen = \"VIP:PORT\"")
         .is_none()
     {
-        return Vec::new();
+        return (Vec::new(), 0);
     }
-    let listeners = fields.read_list("listen", parse_listeners);
-    let listeners = listeners.into_iter().flat_map(|entry| {
-        let span = entry.span();
-        let addresses = entry.into_inner().into_iter();
-        addresses.map(move |address| Spanned::new(span.clone(), address))
+    let ranges = fields.read_list("listen", parse_listeners);
+    let count = ranges.iter().map(|range| range.get_ref().1.len()).sum();
+    let listeners = ranges.into_iter().flat_map(|range| {
+        let span = range.span();
+        let (address, ports) = range.into_inner();
+        ports.map(move |port| Spanned::new(span.clone(), SocketAddr::new(address, port)))
     });
-    listeners.collect()
+    let listeners: Vec<_> = listeners.take(*listeners_left).collect();
+    *listeners_left -= listeners.len();
+    (listeners, count)
 }
 
 /// Parses `"10.0.0.100:80"` or `"10.0.0.100:5000-5009"`.
-fn parse_listeners(value: &DeValue<'_>) -> Result<Vec<SocketAddr>, String> {
+fn parse_listeners(value: &DeValue<'_>) -> Result<(IpAddr, RangeInclusive<u16>), String> {
     let text = value::text(value)?;
     if let Some((host @ ("" | "*" | "0.0.0.0" | "[::]"), port)) = text.rsplit_once(':') {
         let problem = if host.is_empty() {
@@ -67,7 +78,8 @@ fn parse_listeners(value: &DeValue<'_>) -> Result<Vec<SocketAddr>, String> {
         Some((host, first.trim(), last.trim()))
     });
     let Some((host, first, last)) = range else {
-        return Ok(vec![value::socket_address(value)?]);
+        let address = value::socket_address(value)?;
+        return Ok((address.ip(), address.port()..=address.port()));
     };
     let first = value::parse_socket_address(&format!("{host}:{first}"))?;
     let last = value::parse_socket_address(&format!("{host}:{last}"))?.port();
@@ -84,9 +96,7 @@ fn parse_listeners(value: &DeValue<'_>) -> Result<Vec<SocketAddr>, String> {
             ports.len()
         ));
     }
-    Ok(ports
-        .map(|port| SocketAddr::new(first.ip(), port))
-        .collect())
+    Ok((first.ip(), ports))
 }
 
 /// Parses `server_port`.

@@ -18,6 +18,7 @@ mod environment;
 mod fields;
 mod file;
 mod host;
+mod limits;
 mod listen;
 mod log;
 mod misplaced_key;
@@ -32,6 +33,7 @@ pub(crate) mod print;
 mod problem;
 mod response_condition;
 mod role;
+pub(crate) mod secrets;
 mod service;
 pub mod slot_count;
 mod syntax;
@@ -60,6 +62,7 @@ pub use credentials::{
 pub use discover::{Discover, HostLookups, MEMBERS_MAX, Member, Template};
 pub use endpoint::Endpoint;
 pub use host::{Host, HostServers, ResolvedAddresses, ResolvedHosts};
+pub use limits::{FILE_MAX, read_file};
 pub use log::{Facility, LineFormat, LineHeader, Log, LogOutput, LoggedConnections};
 pub use name::{NAME_LENGTH_MAX, PoolName, ServerName, ServiceName, is_valid_name};
 pub use other_balancers::Program;
@@ -74,6 +77,7 @@ pub use problem::{LoadError, Problem, explain_io_error};
 pub use response_condition::{
     Condition, Expected, Extractor, JsonTest, ParsedResponse, Pattern, Regex,
 };
+pub use secrets::Secrets;
 pub use web::{Certificate, Web};
 use word::words;
 

@@ -16,6 +16,7 @@ use regex::bytes::Regex;
 use serde::{Serialize, Serializer};
 use toml::{Table, Value};
 
+use super::secrets::{HIDDEN, Secrets, hide_query};
 use super::toml_text::{format_sections, to_table};
 use super::value::NO_CGROUP;
 use super::{
@@ -25,8 +26,6 @@ use super::{
 
 /// Keys with data that checks send, which may contain a password.
 const SENT_DATA: [&str; 3] = ["send", "agent_send", "post"];
-/// Printed instead of a secret.
-const HIDDEN: &str = "…";
 
 impl fmt::Display for Config {
     fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -35,10 +34,11 @@ impl fmt::Display for Config {
 }
 
 impl Config {
-    /// Formats the configuration for a bug report: `…` replaces headers and data that checks send.
-    pub fn to_toml_without_secrets(&self) -> String {
+    /// Formats the configuration for a bug report: `…` replaces headers, data that checks send,
+    /// and the values of `variables`.
+    pub(super) fn to_toml_without_secrets(&self, variables: &Secrets) -> String {
         let mut file = self.to_toml_table();
-        hide_secrets(&mut file);
+        hide_secrets(&mut file, variables);
         format_sections("", &file)
     }
 
@@ -54,17 +54,34 @@ impl Config {
     }
 }
 
-fn hide_secrets(table: &mut Table) {
+fn hide_secrets(table: &mut Table, variables: &Secrets) {
     for (key, value) in table.iter_mut() {
         match value {
             value if SENT_DATA.contains(&key.as_str()) => *value = HIDDEN.into(),
             Value::Table(headers) if key == "headers" => {
-                let texts = headers.iter_mut().filter(|(_, value)| value.is_str());
-                texts.for_each(|(_, text)| *text = HIDDEN.into());
+                for (_, header) in headers.iter_mut() {
+                    match header {
+                        Value::String(text) => HIDDEN.clone_into(text),
+                        from_file => hide_in_value(from_file, variables),
+                    }
+                }
             }
-            Value::Table(inner) => hide_secrets(inner),
-            _ => {}
+            value => hide_in_value(value, variables),
         }
+    }
+}
+
+fn hide_in_value(value: &mut Value, variables: &Secrets) {
+    match value {
+        Value::String(path) if path.starts_with('/') => *path = variables.hide(&hide_query(path)),
+        Value::String(text) => *text = variables.hide(text),
+        Value::Array(values) => {
+            for value in values {
+                hide_in_value(value, variables);
+            }
+        }
+        Value::Table(table) => hide_secrets(table, variables),
+        _ => {}
     }
 }
 

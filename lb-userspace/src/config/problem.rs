@@ -13,12 +13,19 @@ use std::ops::Range;
 use std::path::{Path, PathBuf};
 
 use super::other_balancers::find_synonym;
+use super::text::printable;
+
+/// Maximum number of problems that are collected.
+const PROBLEMS_MAX: usize = 100_000;
 
 /// Maximum number of problems in a message, except for `lb check`.
 const PROBLEMS_SHOWN_MAX: usize = 20;
 
 /// Maximum number of known words in a message. Enough for the keys of any table.
 const WORDS_LISTED_MAX: usize = 50;
+
+/// Maximum length of a message in bytes. Only a message that quotes a long value is longer.
+const MESSAGE_MAX: usize = 4096;
 
 /// The reason why no configuration was loaded.
 #[derive(Debug, thiserror::Error)]
@@ -102,14 +109,24 @@ pub(super) struct Problems {
 }
 
 impl Problems {
-    /// Adds a problem at `span`. The message may quote the file: control characters are
-    /// replaced, so that it stays one line.
+    /// Adds a problem at `span`. The message may quote the file.
     pub(super) fn report(&self, span: &Range<usize>, message: impl Into<String>) {
-        let mut message = message.into();
-        if message.contains(char::is_control) {
-            message = message.replace(char::is_control, "?");
+        let mut found = self.found.borrow_mut();
+        if found.len() < PROBLEMS_MAX {
+            found.push((span.start, message.into()));
+        } else if found.len() == PROBLEMS_MAX {
+            let message = format!("more than {PROBLEMS_MAX} problems; the rest is not listed");
+            found.push((usize::MAX, message));
         }
-        self.found.borrow_mut().push((span.start, message));
+    }
+
+    /// Replaces each message for which `rewrite` returns a new one. `rewrite` also gets the offset.
+    pub(super) fn rewrite(&self, rewrite: impl Fn(usize, &str) -> Option<String>) {
+        for (offset, message) in self.found.borrow_mut().iter_mut() {
+            if let Some(new) = rewrite(*offset, message) {
+                *message = new;
+            }
+        }
     }
 
     /// Returns true if no problem was reported.
@@ -133,11 +150,21 @@ impl Problems {
             Problem {
                 line: position.line,
                 column: position.column,
-                message,
+                message: to_short_line(&message),
             }
         });
         problems.collect()
     }
+}
+
+/// Replaces control characters, and removes the middle of a long message: the fix is at its end.
+fn to_short_line(message: &str) -> String {
+    if message.len() <= MESSAGE_MAX {
+        return printable(message);
+    }
+    let start = &message[..message.floor_char_boundary(200)];
+    let end = &message[message.floor_char_boundary(message.len() - 200)..];
+    printable(&format!("{start}…{end}"))
 }
 
 /// A position in a text, as byte offset and as line and column.

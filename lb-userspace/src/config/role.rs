@@ -164,13 +164,14 @@ fn http_source(
     }
 }
 
-/// Parses the JSON body of a POST request.
+/// Parses the JSON body of a POST request. The error does not quote the body, which may contain a
+/// password.
 fn parse_json_text(value: &DeValue<'_>) -> Result<String, String> {
     let text = value::text(value)?;
     match serde_json::from_str::<serde_json::Value>(text) {
         Ok(_) => Ok(text.to_owned()),
         Err(error) => Err(format!(
-            "\"{text}\" is not valid JSON: {error}; write for example \"{{}}\""
+            "the text is not valid JSON: {error}; write for example \"{{}}\""
         )),
     }
 }

@@ -8,6 +8,7 @@ use std::time::Duration;
 use ipnet::IpNet;
 use toml::Spanned;
 
+use super::cross_checks::RULES_MAX;
 use super::fields::Fields;
 use super::file::MAX_CONNECTIONS_RANGE;
 use super::listen::{self, ServerPort};
@@ -35,6 +36,8 @@ pub(super) struct ParsedService {
     pub(super) span: Range<usize>,
     /// Empty if it could not be read.
     pub(super) listen: Vec<Spanned<SocketAddr>>,
+    /// The number of listeners. If the file has too many, `listen` does not contain all.
+    pub(super) listener_count: usize,
     pub(super) server_port: Option<Spanned<ServerPort>>,
     pub(super) pool: Option<Spanned<PoolName>>,
     pub(super) route: Option<Spanned<Route>>,
@@ -45,9 +48,14 @@ pub(super) struct ParsedService {
     pub(super) services: Vec<Service>,
 }
 
-/// Reads one service.
-pub(super) fn read(name: ServiceName, span: Range<usize>, mut fields: Fields<'_>) -> ParsedService {
-    let listen = listen::read(&mut fields);
+/// Reads one service. `listeners_left` is the room in the kernel's table of services.
+pub(super) fn read(
+    name: ServiceName,
+    span: Range<usize>,
+    mut fields: Fields<'_>,
+    listeners_left: &mut usize,
+) -> ParsedService {
+    let (listen, listener_count) = listen::read(&mut fields, listeners_left);
     let server_port = fields.read_spanned("server_port", listen::parse_server_port);
     let pool = fields.read_required("pool", "pool = \"NAME\"", |value| {
         value::text(value).map(PoolName::from)
@@ -77,7 +85,8 @@ pub(super) fn read(name: ServiceName, span: Range<usize>, mut fields: Fields<'_>
     let services = listen.iter().enumerate().filter_map(|(index, listen)| {
         let listen = *listen.get_ref();
         let route = *route.as_ref()?.get_ref();
-        let rules = rules.iter();
+        // Each listener gets a copy of the rules. If there are too many, the file is rejected.
+        let rules = rules.iter().take(RULES_MAX / listener_count);
         Some(Service {
             name: listen::listener_name(&name, index),
             listen,
@@ -114,6 +123,7 @@ pub(super) fn read(name: ServiceName, span: Range<usize>, mut fields: Fields<'_>
         name,
         span,
         listen,
+        listener_count,
         server_port,
         pool,
         route,

@@ -11,8 +11,12 @@ use toml::de::Error;
 
 use super::problem::{LineStarts, Problems};
 
-/// Maximum number of lines for which errors are reported. A missing bracket is always reported.
+/// Maximum number of lines for which errors are reported. Missing brackets do not count.
 const LINES_MAX: usize = 3;
+
+/// Maximum number of missing brackets, and of duplicate keys, that are reported. Each report may
+/// search the whole file.
+const REPEATS_MAX: usize = 100;
 
 /// Reports `errors`, which are in the order of `text`.
 pub(super) fn report_syntax_errors(errors: &[Error], text: &str, problems: &Problems) {
@@ -37,9 +41,12 @@ fn report_invalid_lines(syntax_errors: &[&Error], text: &str, problems: &Problem
     let line_starts = LineStarts::new(text);
     let mut lines = BTreeSet::new();
     let mut omitted = Vec::new();
+    let mut brackets = 0;
     for error in syntax_errors {
         let is_first_in_line = lines.insert(line_starts.line(span(error).start));
-        if (is_first_in_line && lines.len() <= LINES_MAX) || error.message().contains("unclosed") {
+        let is_bracket = brackets < REPEATS_MAX && error.message().contains("unclosed");
+        brackets += usize::from(is_bracket);
+        if (is_first_in_line && lines.len() <= LINES_MAX) || is_bracket {
             let explanation = explain_character(text, span(error));
             let reason = explanation.unwrap_or_else(|| error.message().to_owned());
             problems.report(&span(error), format!("syntax error: {reason}"));
@@ -101,8 +108,12 @@ fn report_duplicate_keys<'a>(
     problems: &Problems,
 ) {
     let mut duplicate_table: Range<usize> = 0..0;
+    let mut reported = 0;
     for error in duplicates {
         let at = span(error);
+        if reported == REPEATS_MAX {
+            return;
+        }
         if duplicate_table.contains(&at.start) {
             continue;
         }
@@ -117,6 +128,7 @@ fn report_duplicate_keys<'a>(
             duplicate_table = at.start..at.end + length;
         }
         problems.report(&at, format!("\"{found}\" is defined twice; remove one"));
+        reported += 1;
     }
 }
 

@@ -347,6 +347,7 @@ pub(super) fn port_range(value: &DeValue<'_>) -> Result<RangeInclusive<u16>, Str
 pub(super) fn path(value: &DeValue<'_>) -> Result<String, String> {
     let text = text(value)?;
     if !text.starts_with('/') {
+        let text = super::secrets::hide_query(text);
         return Err(format!(
             "\"{text}\" does not begin with \"/\"; write \"/{text}\""
         ));

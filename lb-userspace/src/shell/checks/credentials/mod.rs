@@ -16,16 +16,14 @@ use tokio_rustls::rustls::crypto::{CryptoProvider, ring};
 use tokio_rustls::rustls::sign::{CertifiedKey, SingleCertAndKey};
 use tokio_rustls::rustls::{self, ClientConfig, ServerConfig};
 
-use crate::config::{Config, FileReference, Header, HeaderSource, Tls, parse_header_value};
+use crate::config::{
+    Config, FileReference, Header, HeaderSource, Secrets, Tls, parse_header_value,
+};
 pub use files::{CredentialFiles, is_due_daily};
 pub use pem::FileError;
 pub use tls_error::explain_tls_error;
 use verify::Verifier;
 pub use verify::{Validity, format_date};
-
-/// Minimum length of a secret that is removed from messages, in bytes. Shorter strings would match
-/// other text.
-const MIN_SECRET_LENGTH: usize = 6;
 
 /// Credentials for the checks of a pool.
 #[derive(Debug)]
@@ -34,6 +32,8 @@ pub struct Credentials {
     pub tls: Option<Arc<ClientConfig>>,
     /// Additional headers of each request.
     pub headers: Vec<(HeaderName, HeaderValue)>,
+    /// The values of the headers, because some servers repeat the request in their answer.
+    pub secrets: Secrets,
     /// Warning if the client certificate expires soon.
     pub expiry_warning: Option<String>,
 }
@@ -44,7 +44,11 @@ impl Credentials {
             let value = read_header(header)?;
             Ok((header.name.clone(), value))
         });
-        let headers = headers.collect::<Result<_, FileError>>()?;
+        let headers = headers.collect::<Result<Vec<_>, FileError>>()?;
+        let mut secrets = Secrets::default();
+        for (_, value) in headers.iter().filter(|(name, _)| *name != HOST) {
+            secrets.add_words(value.as_bytes());
+        }
         let (client, expiry_warning) = match tls {
             Some(tls) => {
                 let client_certificate = pem::client_certificate(tls, &crypto_provider())?;
@@ -59,34 +63,10 @@ impl Credentials {
         Ok(Self {
             tls: client,
             headers,
+            secrets,
             expiry_warning,
         })
     }
-
-    /// Removes secrets from a message before it is shown or logged. Some servers repeat the request
-    /// in their answer.
-    pub fn redact(&self, text: String) -> String {
-        let secret_headers = self.headers.iter().filter(|(name, _)| *name != HOST);
-        let values = secret_headers.filter_map(|(_, value)| value.to_str().ok());
-        let words = values.flat_map(str::split_ascii_whitespace);
-        words
-            .filter(|word| word.len() >= MIN_SECRET_LENGTH && !word.eq_ignore_ascii_case("Bearer"))
-            .fold(text, redact)
-    }
-}
-
-/// Replaces the secret in a text, even if the text ends within the secret.
-fn redact(mut text: String, secret: &str) -> String {
-    let Some(start) = secret.get(..MIN_SECRET_LENGTH) else {
-        return text;
-    };
-    while let Some(at) = text.find(start) {
-        let common = text[at..].chars().zip(secret.chars());
-        let common = common.take_while(|(character, other)| character == other);
-        let length: usize = common.map(|(character, _)| character.len_utf8()).sum();
-        text.replace_range(at..at + length, "…");
-    }
-    text
 }
 
 /// Validates the certificate, key and header files that the health checks in `config` use. Returns
@@ -195,14 +175,15 @@ mod tests {
         let secret = "hvs.CAESIJ1";
         let value = parse_header_value(&format!("Bearer {secret}")).unwrap();
         let host = parse_header_value("kv.example.com").unwrap();
-        let credentials = Credentials {
-            tls: None,
-            expiry_warning: None,
-            headers: vec![
-                (HeaderName::from_static("authorization"), value),
-                (HOST, host),
-            ],
-        };
+        let headers = [
+            (HeaderName::from_static("authorization"), value),
+            (HOST, host),
+        ];
+        let headers = headers.map(|(name, value)| Header {
+            name,
+            value: HeaderSource::Literal(value),
+        });
+        let credentials = Credentials::read(None, &headers).unwrap();
         let table = [
             (
                 "403: no policy for hvs.CAESIJ1, sorry",
@@ -217,7 +198,7 @@ mod tests {
             ),
         ];
         for (answer, shown) in table {
-            assert_eq!(credentials.redact(answer.to_owned()), shown);
+            assert_eq!(credentials.secrets.hide(answer), shown);
         }
         let debug = format!("{credentials:?}");
         assert!(!debug.contains("hvs"), "{debug}");

@@ -19,7 +19,6 @@ use super::close;
 use super::connect::{Purpose, explain_error, send_request};
 use super::limits::ConnectionLimits;
 use super::peer::Peer;
-use super::quote::excerpt;
 use crate::config::Pool;
 use crate::engine::{AdminState, AgentReport, Event, OperationalState, Share};
 use crate::shell::checks::credentials::explain_tls_error;
@@ -82,7 +81,7 @@ impl AgentCheck {
         let line = line
             .await
             .map_err(|_| format!("no line from the agent within {:?}", self.timeout))??;
-        parse_line(&line).ok_or_else(|| "the agent sent an empty line".to_owned())
+        parse_line(&self.agent, &line).ok_or_else(|| "the agent sent an empty line".to_owned())
     }
 
     async fn read_line(&self) -> Result<String, String> {
@@ -123,18 +122,20 @@ impl AgentCheck {
 }
 
 /// Parses the line. Returns `None` if it has no words.
-fn parse_line(line: &str) -> Option<AgentReport> {
+fn parse_line(agent: &Peer, line: &str) -> Option<AgentReport> {
     let (words, reason) = match line.split_once('#') {
-        Some((words, reason)) => (words, reason.trim()),
-        None => (line, ""),
+        Some((words, reason)) => (words, agent.excerpt(reason.trim())),
+        None => (line, String::new()),
     };
     let mut report = AgentReport::default();
     let words = words.split([' ', '\t', ',']);
     let mut words = words.filter(|word| !word.is_empty()).peekable();
     words.peek()?;
     for word in words {
-        if parse_word(&mut report, &word.to_ascii_lowercase(), reason).is_none() {
-            report.unknown_word.get_or_insert_with(|| excerpt(word));
+        if parse_word(&mut report, &word.to_ascii_lowercase(), &reason).is_none() {
+            report
+                .unknown_word
+                .get_or_insert_with(|| agent.excerpt(word));
         }
     }
     Some(report)
@@ -150,7 +151,7 @@ fn parse_word(report: &mut AgentReport, word: &str, reason: &str) -> Option<()> 
         "down" | "stopped" | "fail" => {
             let why = match reason {
                 "" => word.to_owned(),
-                reason => format!("{word}: {}", excerpt(reason)),
+                reason => format!("{word}: {reason}"),
             };
             report.operating = Some(OperationalState::Down(why));
         }
@@ -179,6 +180,10 @@ fn parse_percent(text: &str) -> Option<Share> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    fn agent() -> Peer {
+        Peer::plain(([10, 0, 0, 11], 80).into())
+    }
 
     #[test]
     fn agent_lines_are_parsed() {
@@ -248,7 +253,7 @@ mod tests {
             ("fail#", down("fail")),
         ];
         for (line, expected) in table {
-            assert_eq!(parse_line(line), Some(expected), "{line}");
+            assert_eq!(parse_line(&agent(), line), Some(expected), "{line}");
         }
     }
 
@@ -274,11 +279,11 @@ mod tests {
                     unknown_word: Some(word.into()),
                     ..AgentReport::default()
                 };
-                assert_eq!(parse_line(&line), Some(expected), "{line}");
+                assert_eq!(parse_line(&agent(), &line), Some(expected), "{line}");
             }
         }
         for line in ["", " \t,", "# only a reason"] {
-            assert_eq!(parse_line(line), None, "{line}");
+            assert_eq!(parse_line(&agent(), line), None, "{line}");
         }
     }
 }

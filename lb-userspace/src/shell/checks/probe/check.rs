@@ -13,7 +13,6 @@ use super::close;
 use super::connect::{Purpose, connect, explain_error};
 use super::http::{BODY_MAX, Request, RequestError, Response, Session};
 use super::peer::Peer;
-use super::quote::{excerpt, quote, quote_line};
 use super::role_report;
 use super::stream::Stream;
 use super::tcp::{ANSWER_MAX, ExchangeResult, exchange};
@@ -115,8 +114,7 @@ impl Check {
             }
             _ => result,
         };
-        let (outcome, detail) = attribute_delay((outcome, detail), deadline);
-        let mut detail = self.server.redact(detail);
+        let (outcome, mut detail) = attribute_delay((outcome, detail), deadline);
         if outcome.passed()
             && let Some(warning) = self.server.expiry_warning()
         {
@@ -207,7 +205,7 @@ impl Check {
             },
             Ok(Err(error)) => (
                 Outcome::InvalidAnswer,
-                format!("{error}: {}", quote_line(&answer_start)),
+                format!("{error}: {}", self.server.quote_line(&answer_start)),
             ),
             Err(_) => self.answer_timeout(&answer_start),
         };
@@ -221,7 +219,7 @@ impl Check {
     fn answer_timeout(&self, answer_start: &[u8]) -> CheckResult {
         let partial_answer = match answer_start {
             [] => String::new(),
-            answer_start => format!(", only {}", quote_line(answer_start)),
+            answer_start => format!(", only {}", self.server.quote_line(answer_start)),
         };
         let detail = format!(
             "no complete answer within {:?}{partial_answer}",
@@ -272,7 +270,7 @@ impl Check {
         let exchange =
             timeout_at(deadline, exchange(&mut stream, send, expect, answer_start)).await;
         let failed = |why: &str| {
-            let detail = format!("answered {}, {why}", quote(answer_start));
+            let detail = format!("answered {}, {why}", self.server.quote(answer_start));
             Ok((Outcome::UnexpectedContent, detail))
         };
         match exchange {
@@ -305,8 +303,14 @@ impl Check {
             return Ok((Outcome::Answered, String::new()));
         };
         let (conditions, answer) = ((leader, replica), ParsedResponse::parse(answer_start));
-        let (report, result) =
-            evaluate_role(check, conditions, "the answer", &HeaderMap::new(), &answer);
+        let (report, result) = evaluate_role(
+            &self.server,
+            check,
+            conditions,
+            "the answer",
+            &HeaderMap::new(),
+            &answer,
+        );
         *role = Some(report);
         Ok(result)
     }
@@ -388,8 +392,9 @@ async fn check_page(
     expected_status: &[StatusRange],
     (expected_body, expected_json): (Option<&Pattern>, Option<&JsonTest>),
 ) -> Result<CheckResult, RequestError> {
+    let peer = session.peer();
     let answer = session.send(request).await?;
-    let status_text = describe_status(request.path, &answer);
+    let status_text = describe_status(peer, request.path, &answer);
     let status = answer.status.as_u16();
     if !expected_status.iter().any(|range| range.contains(status)) {
         return Ok((Outcome::UnexpectedStatus, status_text));
@@ -407,7 +412,7 @@ async fn check_page(
     if let Some(pattern) = expected_body
         && !pattern.matches(&answer.body)
     {
-        let body = quote(&answer.body);
+        let body = peer.quote(&answer.body);
         return failed(format!(
             "the body does not contain the expected text{truncation_note}: {body}"
         ));
@@ -415,13 +420,15 @@ async fn check_page(
     if let Some(test) = expected_json {
         match serde_json::from_slice::<Json>(&answer.body) {
             Err(_) => {
-                let body = quote(&answer.body);
+                let body = peer.quote(&answer.body);
                 return failed(format!("the body is not JSON{truncation_note}: {body}"));
             }
             Ok(json) if !test.matches(&json) => {
                 let found = json.pointer(&test.pointer);
-                let found = found.map_or("missing".to_owned(), |found| excerpt(&found.to_string()));
-                return failed(format!("{} is {found}", test.pointer));
+                let found = found.map_or("missing".to_owned(), |found| {
+                    peer.excerpt(&found.to_string())
+                });
+                return failed(format!("{} is {found}", peer.redact_setting(&test.pointer)));
             }
             Ok(_) => {}
         }
@@ -437,6 +444,7 @@ async fn find_role_by_path(
     (leader, replica): (&RolePage, &RolePage),
     role: &mut Option<RoleReport>,
 ) -> Result<CheckResult, RequestError> {
+    let peer = session.peer();
     let mut failure_details = Vec::new();
     for (page, page_role) in [(leader, Role::Leader), (replica, Role::Replica)] {
         let RolePage {
@@ -457,19 +465,20 @@ async fn find_role_by_path(
         let has_role = answer.status == StatusCode::OK && unmet_condition.is_none();
         let reported_role = if has_role { page_role } else { Role::Unknown };
         *role = Some(role_report::parse(
+            peer,
             check,
             reported_role,
             &answer.headers,
             &answer_content,
         ));
-        let status_text = describe_status(path, &answer);
+        let status_text = describe_status(peer, path, &answer);
         if has_role {
             return Ok((Outcome::Answered, status_text));
         }
         failure_details.push(match unmet_condition {
             Some(condition) => format!(
                 "{status_text}, but {}",
-                role_report::describe_mismatch(condition, &answer_content)
+                role_report::describe_mismatch(peer, condition, &answer_content)
             ),
             None => status_text,
         });
@@ -485,17 +494,24 @@ async fn find_role_by_answer(
     conditions: (&Condition, &Condition),
     role: &mut Option<RoleReport>,
 ) -> Result<CheckResult, RequestError> {
+    let peer = session.peer();
     let mut request = Request::get(&page.path);
     if let Some(body) = &page.post {
         (request.method, request.body) = (&hyper::Method::POST, body);
     }
     let answer = session.send(request).await?;
     let (name, answer_content) = (
-        describe_status(&page.path, &answer),
+        describe_status(peer, &page.path, &answer),
         ParsedResponse::parse(&answer.body),
     );
-    let (report, result) =
-        evaluate_role(check, conditions, &name, &answer.headers, &answer_content);
+    let (report, result) = evaluate_role(
+        peer,
+        check,
+        conditions,
+        &name,
+        &answer.headers,
+        &answer_content,
+    );
     *role = Some(report);
     Ok(result)
 }
@@ -503,6 +519,7 @@ async fn find_role_by_answer(
 /// Determines the role by the answer. `name` is how the result's description refers to the answer,
 /// such as `200 OK at /status`.
 fn evaluate_role(
+    peer: &Peer,
     check: &RoleCheck,
     conditions: (&Condition, &Condition),
     name: &str,
@@ -513,18 +530,18 @@ fn evaluate_role(
     let role_result = match role {
         Role::Leader | Role::Replica => (Outcome::Answered, format!("{role} by {name}")),
         Role::Unknown => {
-            let missing_role = role_report::describe_missing_role(conditions, answer);
+            let missing_role = role_report::describe_missing_role(peer, conditions, answer);
             let detail = format!("{name} {NO_ROLE}: {missing_role}");
             (Outcome::UnexpectedContent, detail)
         }
     };
     (
-        role_report::parse(check, role, headers, answer),
+        role_report::parse(peer, check, role, headers, answer),
         role_result,
     )
 }
 
 /// Returns for example `503 Service Unavailable at /primary`.
-fn describe_status(path: &str, answer: &Response) -> String {
-    format!("{} at {path}", answer.status)
+fn describe_status(peer: &Peer, path: &str, answer: &Response) -> String {
+    format!("{} at {}", answer.status, peer.redact_setting(path))
 }

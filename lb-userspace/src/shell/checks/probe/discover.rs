@@ -13,6 +13,9 @@ use super::member_hosts::MemberHosts;
 use super::peer::Peer;
 use crate::config::{Check, Discover, Member, Pool, Server};
 
+/// Maximum number of characters of a problem, which may quote the list.
+const PROBLEM_MAX: usize = 300;
+
 /// A request to one server for its list of cluster members.
 pub struct MemberListRequest {
     discover: Discover,
@@ -48,7 +51,7 @@ impl MemberListRequest {
         let members = self
             .discover
             .parse_members(&self.check, self.server, &answer, &addresses);
-        members.map_err(|why| self.peer.redact(why))
+        members.map_err(|why| self.peer.escape(why.as_bytes(), PROBLEM_MAX))
     }
 
     async fn fetch_list(&self) -> Result<Json, String> {

@@ -18,7 +18,7 @@ use tracing::warn;
 
 use super::connect::{Purpose, SourcePorts, connect};
 use super::stream::Stream;
-use crate::config::{self, Pool, Server};
+use crate::config::{self, Pool, Secrets, Server};
 use crate::shell::checks::credentials::{
     CredentialFiles, Credentials, Validity, explain_tls_error, format_date, is_due_daily,
 };
@@ -32,6 +32,7 @@ const MAX_SESSIONS: usize = 8;
 pub struct PoolCredentials {
     checks: Option<Arc<CredentialFiles>>,
     agents: Option<Arc<CredentialFiles>>,
+    secrets: Arc<Secrets>,
 }
 
 impl PoolCredentials {
@@ -41,18 +42,31 @@ impl PoolCredentials {
         Self {
             checks: CredentialFiles::new(&pool.name, check.tls.as_ref(), &check.headers),
             agents: CredentialFiles::new(&pool.name, check.agent.tls.as_ref(), &[]),
+            secrets: Arc::new(Secrets::of_pool(pool)),
         }
     }
 
     /// Returns how to reach the check port of `server`.
     pub fn to_server(&self, server: &Server, ports: SourcePorts) -> Peer {
-        Peer::new(server.check_address, ports, self.checks.as_ref(), server)
+        Peer::new(
+            server.check_address,
+            ports,
+            self.checks.as_ref(),
+            &self.secrets,
+            server,
+        )
     }
 
     /// Returns how to reach the port for the agent check of `server`, or `None` if it has none.
     pub fn to_agent(&self, server: &Server, ports: SourcePorts) -> Option<Peer> {
         let address = server.agent_address?;
-        Some(Peer::new(address, ports, self.agents.as_ref(), server))
+        Some(Peer::new(
+            address,
+            ports,
+            self.agents.as_ref(),
+            &self.secrets,
+            server,
+        ))
     }
 }
 
@@ -64,6 +78,7 @@ pub struct Peer {
     pub ports: SourcePorts,
     /// `None` if no TLS and no headers are configured.
     security: Option<Arc<PeerSecurity>>,
+    secrets: Arc<Secrets>,
 }
 
 /// Credentials for one server, and what its certificate has to match.
@@ -105,6 +120,7 @@ impl Peer {
         address: SocketAddr,
         ports: SourcePorts,
         files: Option<&Arc<CredentialFiles>>,
+        secrets: &Arc<Secrets>,
         server: &Server,
     ) -> Self {
         let security = files.map(|files| {
@@ -126,6 +142,7 @@ impl Peer {
             address,
             ports,
             security,
+            secrets: Arc::clone(secrets),
         }
     }
 
@@ -136,6 +153,7 @@ impl Peer {
             address,
             ports: SourcePorts::outside(&(1024..=32_767)),
             security: None,
+            secrets: Arc::default(),
         }
     }
 
@@ -191,15 +209,17 @@ impl Peer {
     }
 
     /// Removes secrets from a server's answer, because some servers echo the request.
-    pub fn redact(&self, text: String) -> String {
-        let current = self
-            .security
-            .as_ref()
-            .and_then(|security| security.files.current());
-        match current {
-            Some(credentials) => credentials.redact(text),
-            None => text,
+    pub fn redact(&self, answer: &[u8]) -> String {
+        let security = self.security.as_ref();
+        match security.and_then(|security| security.files.current()) {
+            Some(credentials) => Secrets::hide_all(&[&self.secrets, &credentials.secrets], answer),
+            None => Secrets::hide_all(&[&self.secrets], answer),
         }
+    }
+
+    /// Removes secrets from a text of the configuration, such as a path.
+    pub fn redact_setting(&self, text: &str) -> String {
+        self.secrets.hide(text)
     }
 
     /// Returns a warning if the server's certificate or the client's certificate expires soon.

@@ -7,13 +7,14 @@
 use hyper::HeaderMap;
 use serde_json::Value;
 
-use super::quote::{excerpt, quote};
+use super::peer::Peer;
 use super::term;
 use crate::config::{Condition, Extractor, ParsedResponse, RoleCheck};
 use crate::engine::{Role, RoleReport};
 
 /// Reads term, node ID, leader and lag from the answer. Returns them in a report with `role`.
 pub fn parse(
+    peer: &Peer,
     check: &RoleCheck,
     role: Role,
     headers: &HeaderMap,
@@ -39,7 +40,7 @@ pub fn parse(
         term,
         unreadable_term: term_text
             .filter(|_| term.is_none())
-            .map(|text| excerpt(&text)),
+            .map(|text| peer.excerpt(&text)),
         leader: read_field(&check.leader_node, "leader", "x-raft-leader"),
         node_id: read_field(&check.node, "id", "x-raft-node"),
         lag: number(read_field(&check.lag, "lag", "x-raft-lag")),
@@ -56,9 +57,13 @@ pub fn find_role((leader, replica): (&Condition, &Condition), answer: &ParsedRes
 }
 
 /// Describes for the operator why the answer does not meet `condition`.
-pub fn describe_mismatch(condition: &Condition, answer: &ParsedResponse<'_>) -> String {
+pub fn describe_mismatch(
+    peer: &Peer,
+    condition: &Condition,
+    answer: &ParsedResponse<'_>,
+) -> String {
     match condition.deciding_pointer(answer) {
-        Some(pointer) => value_at(pointer, &answer.json),
+        Some(pointer) => value_at(peer, pointer, &answer.json),
         None => "its answer does not match".to_owned(),
     }
 }
@@ -67,10 +72,11 @@ pub fn describe_mismatch(condition: &Condition, answer: &ParsedResponse<'_>) -> 
 /// conditions check. If a value is missing, also returns the start of the answer, which may explain
 /// why.
 pub fn describe_missing_role(
+    peer: &Peer,
     (leader, replica): (&Condition, &Condition),
     answer: &ParsedResponse<'_>,
 ) -> String {
-    let answer_start = quote(answer.bytes);
+    let answer_start = peer.quote(answer.bytes);
     let mut pointers = [leader, replica]
         .map(|condition| condition.deciding_pointer(answer))
         .to_vec();
@@ -81,7 +87,7 @@ pub fn describe_missing_role(
     }
     let values = pointers
         .iter()
-        .map(|pointer| value_at(pointer, &answer.json));
+        .map(|pointer| value_at(peer, pointer, &answer.json));
     let values = values.collect::<Vec<_>>().join(", ");
     match pointers
         .iter()
@@ -93,10 +99,11 @@ pub fn describe_missing_role(
 }
 
 /// Returns for example `/role is "replica"`.
-fn value_at(pointer: &str, json: &Value) -> String {
+fn value_at(peer: &Peer, pointer: &str, json: &Value) -> String {
     let found = json
         .pointer(pointer)
-        .map(|found| excerpt(&found.to_string()));
+        .map(|found| peer.excerpt(&found.to_string()));
+    let pointer = peer.redact_setting(pointer);
     format!("{pointer} is {}", found.as_deref().unwrap_or("missing"))
 }
 
@@ -211,7 +218,8 @@ mod tests {
 
     fn parse_answer(check: &RoleCheck, fields: &[Field], body: &str) -> RoleReport {
         let answer = ParsedResponse::parse(body.as_bytes());
-        parse(check, Role::Replica, &headers(fields), &answer)
+        let peer = Peer::plain(([10, 0, 0, 11], 80).into());
+        parse(&peer, check, Role::Replica, &headers(fields), &answer)
     }
 
     #[test]

@@ -15,7 +15,6 @@ use tokio::time::{Instant, sleep, timeout, timeout_at};
 use super::ServerKey;
 use super::connect::{Purpose, explain_error};
 use super::peer::Peer;
-use super::quote::{excerpt, quote};
 use super::watch::{LineSplitter, ReportSender};
 use crate::config::{CheckKind, Pool};
 use crate::engine::{Event, SentinelLeader, WatchReport};
@@ -88,7 +87,7 @@ impl SentinelWatch {
                         timeout_error = format!(
                             "the Sentinels monitor \"{name}\", not \"{}\"; correct the name in \
                              role.sentinel",
-                            self.primary
+                            self.peer.redact_setting(&self.primary)
                         );
                     }
                     ParsedLine::OurPrimary(leader) => {
@@ -111,20 +110,20 @@ impl SentinelWatch {
     fn parse_line(&self, line: &[u8]) -> Result<ParsedLine, String> {
         let text = String::from_utf8_lossy(line);
         if text.starts_with('-') {
-            return Err(format!("it answered {}", quote(line)));
+            return Err(format!("it answered {}", self.peer.quote(line)));
         }
         let fields: Vec<&str> = text.split(',').collect();
         let [_, _, _, _, name, address, port, epoch] = fields[..] else {
             return Ok(ParsedLine::Nothing);
         };
         if name != self.primary {
-            return Ok(ParsedLine::OtherPrimary(excerpt(name)));
+            return Ok(ParsedLine::OtherPrimary(self.peer.excerpt(name)));
         }
         let Ok(address) = address.parse::<IpAddr>() else {
             return Err(format!(
                 "the Sentinels report the host name \"{}\" instead of an address; set `sentinel \
                  announce-hostnames no` in sentinel.conf",
-                excerpt(address)
+                self.peer.excerpt(address)
             ));
         };
         match (port.parse(), epoch.parse()) {

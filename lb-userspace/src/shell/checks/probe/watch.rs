@@ -138,7 +138,11 @@ impl Watch {
         let answer = sender.send_request(request).await.map_err(to_message)?;
         let (parts, body) = answer.into_parts();
         if parts.status != StatusCode::OK {
-            return Err(format!("{} at {}", parts.status, self.path));
+            return Err(format!(
+                "{} at {}",
+                parts.status,
+                self.peer.redact_setting(&self.path)
+            ));
         }
         Ok(body)
     }
@@ -159,7 +163,13 @@ impl Watch {
         };
         // The response's headers are as old as the connection, so they are not used.
         let no_headers = HeaderMap::new();
-        Some(role_report::parse(&self.check, role, &no_headers, &answer))
+        Some(role_report::parse(
+            &self.peer,
+            &self.check,
+            role,
+            &no_headers,
+            &answer,
+        ))
     }
 }
 

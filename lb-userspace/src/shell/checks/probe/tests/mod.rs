@@ -7,6 +7,7 @@ mod connection_handling;
 mod content;
 mod many_servers;
 mod messages;
+mod secrets;
 mod timing;
 mod tls;
 
