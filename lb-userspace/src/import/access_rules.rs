@@ -2,6 +2,8 @@
 //! where the longest matching prefix decides.
 
 use std::cmp::Reverse;
+use std::collections::HashMap;
+use std::iter;
 use std::net::{Ipv4Addr, Ipv6Addr};
 
 use ipnet::{IpNet, Ipv4Net, Ipv6Net};
@@ -12,6 +14,8 @@ pub(super) struct OrderedRules {
     /// The prefixes, and whether they are allowed. No prefix is inside an earlier one. So if two
     /// prefixes overlap, the earlier prefix is the longer one.
     prefixes: Vec<(IpNet, bool)>,
+    /// The same prefixes, for lookups.
+    by_prefix: HashMap<IpNet, bool>,
     /// Whether all other clients are allowed. `None` if no rule matches all clients.
     default: Option<bool>,
 }
@@ -20,16 +24,14 @@ impl OrderedRules {
     /// Adds a rule. A `prefix` of `None` matches all clients. Returns false if the rule has no
     /// effect, because an earlier rule already matches all of its clients.
     pub(super) fn add(&mut self, prefix: Option<IpNet>, is_allowed: bool) -> bool {
-        let earlier_rules = self.prefixes.iter();
-        let has_effect = self.default.is_none()
-            && prefix.is_none_or(|prefix| {
-                !earlier_rules
-                    .clone()
-                    .any(|(earlier, _)| earlier.contains(&prefix))
-            });
+        let has_effect =
+            self.default.is_none() && prefix.is_none_or(|prefix| self.find(prefix).is_none());
         match prefix {
             _ if !has_effect => {}
-            Some(prefix) => self.prefixes.push((prefix, is_allowed)),
+            Some(prefix) => {
+                self.prefixes.push((prefix, is_allowed));
+                self.by_prefix.insert(prefix, is_allowed);
+            }
             None => self.default = Some(is_allowed),
         }
         has_effect
@@ -61,9 +63,18 @@ impl OrderedRules {
     /// Returns true if the first rule that matches all of `prefix` allows it, or if no rule
     /// matches. A `prefix` of `None` means all clients.
     fn allows(&self, prefix: Option<IpNet>) -> bool {
-        let mut rules = self.prefixes.iter();
-        let first = prefix.and_then(|prefix| rules.find(|(rule, _)| rule.contains(&prefix)));
-        first.map_or(self.default != Some(false), |(_, is_allowed)| *is_allowed)
+        let first = prefix.and_then(|prefix| self.find(prefix));
+        first.unwrap_or(self.default != Some(false))
+    }
+
+    /// Returns the result of the first rule with a prefix that matches all of `prefix`.
+    fn find(&self, prefix: IpNet) -> Option<bool> {
+        enclosing(prefix).find_map(|outer| self.by_prefix.get(&outer).copied())
+    }
+
+    /// Returns the number of prefixes.
+    pub(super) fn prefix_count(&self) -> usize {
+        self.prefixes.len()
     }
 
     /// Returns the lists `allow` and `deny` for an IPv4 service, or for an IPv6 service if `ipv4`
@@ -91,6 +102,11 @@ impl OrderedRules {
         }
         (allow, deny)
     }
+}
+
+/// Returns `prefix` and all prefixes that contain it, the longest first.
+pub(super) fn enclosing(prefix: IpNet) -> impl Iterator<Item = IpNet> {
+    iter::successors(Some(prefix), IpNet::supernet)
 }
 
 #[cfg(test)]

@@ -1,7 +1,7 @@
 //! Parses addresses of other load balancers, and replaces the wildcard address with a VIP from
 //! `--address`.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::ops::RangeInclusive;
 
@@ -166,24 +166,36 @@ pub(super) fn parse_prefix(word: &str) -> Option<IpNet> {
     Some(word.parse::<IpNet>().ok().or(address)?.trunc())
 }
 
-/// Returns the reason why `lb` cannot add a server with this address to a pool that contains
-/// `other_servers`, or `None` if it can.
-pub(super) fn find_server_problem<'a>(
-    address: &ServerAddress,
-    mut other_servers: impl Iterator<Item = &'a ServerAddress> + Clone,
-) -> Option<&'static str> {
-    let family = other_servers.clone().find_map(ServerAddress::is_ipv4);
-    if address.port == 0 && !address.host.has_srv_records() {
-        return Some("the port is not valid");
+/// The addresses of the servers of a pool.
+#[derive(Clone, Debug, Default)]
+pub(super) struct ServerAddresses {
+    /// The number of servers that were added before each address.
+    positions: HashMap<ServerAddress, usize>,
+    /// `None` if all servers have host names.
+    is_ipv4: Option<bool>,
+}
+
+impl ServerAddresses {
+    pub(super) fn position(&self, address: &ServerAddress) -> Option<usize> {
+        self.positions.get(address).copied()
     }
-    if family
-        .zip(address.is_ipv4())
-        .is_some_and(|(pool_family, own_family)| pool_family != own_family)
-    {
-        return Some("the other servers of the pool have another address family");
+
+    /// Adds an address, or returns the reason why the pool cannot have a server with it.
+    pub(super) fn add(&mut self, address: &ServerAddress) -> Result<(), &'static str> {
+        if address.port == 0 && !address.host.has_srv_records() {
+            return Err("the port is not valid");
+        }
+        let families = self.is_ipv4.zip(address.is_ipv4());
+        if families.is_some_and(|(pool_family, own_family)| pool_family != own_family) {
+            return Err("the other servers of the pool have another address family");
+        }
+        if self.positions.contains_key(address) {
+            return Err("another server has the same address: add up their weights");
+        }
+        self.is_ipv4 = self.is_ipv4.or(address.is_ipv4());
+        self.positions.insert(address.clone(), self.positions.len());
+        Ok(())
     }
-    let is_duplicate = other_servers.any(|other| other == address);
-    is_duplicate.then_some("another server has the same address: add up their weights")
 }
 
 /// Removes unused pools, and services that repeat the address and port of an earlier service. If
@@ -193,10 +205,11 @@ pub(super) fn resolve_listeners(
     source: &mut SourceConfig,
     options: &ImportOptions,
 ) -> Result<(), ImportError> {
-    let services = &source.services;
+    let services = source.services.iter();
+    let used_pools: BTreeSet<&String> = services.map(|service| &service.pool).collect();
     let notes = &mut source.notes;
     source.pools.retain(|pool| {
-        let is_used = services.iter().any(|service| service.pool == pool.name);
+        let is_used = used_pools.contains(&pool.name);
         // A pool without servers has already been reported as not imported.
         if !is_used && !pool.servers.is_empty() {
             let reason = "not imported, because no service uses it";

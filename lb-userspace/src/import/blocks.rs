@@ -5,9 +5,10 @@ use std::collections::BTreeSet;
 use super::ImportError;
 use super::files::Files;
 use super::keepalived_parameters::Parameters;
+use super::limits::{Budget, DEPTH_MAX, INCLUDES_MAX, Limit, Size, WORD_MAX};
 use super::line::Line;
 use super::mapping::{Effect, KEEPALIVED, NGINX};
-use super::model::Notes;
+use super::model::{Notes, SourceConfig};
 
 /// A directive and the directives in its block.
 #[derive(Clone, Debug, Default)]
@@ -50,13 +51,15 @@ impl Syntax {
 pub(super) fn read(
     files: &mut Files,
     syntax: Syntax,
-    notes: &mut Notes,
+    source: &mut SourceConfig,
 ) -> Result<Vec<Directive>, ImportError> {
     let input_files = 0..files.count();
     let mut reader = Reader {
         files,
         syntax,
-        notes,
+        notes: &mut source.notes,
+        budget: &mut source.budget,
+        include_count: 0,
         parameters: Parameters::default(),
         include_stack: Vec::new(),
         included: BTreeSet::new(),
@@ -76,6 +79,9 @@ struct Reader<'a> {
     files: &'a mut Files,
     syntax: Syntax,
     notes: &'a mut Notes,
+    budget: &'a mut Budget,
+    /// The number of includes so far. An `include` without a file counts, too.
+    include_count: usize,
     parameters: Parameters,
     /// The include stack. The current file is last.
     include_stack: Vec<usize>,
@@ -87,15 +93,16 @@ impl Reader<'_> {
     fn read_file(&mut self, file: usize) -> Result<Vec<Directive>, ImportError> {
         self.include_stack.push(file);
         let (first_line, text) = self.files.text(file);
+        self.budget.charge(Size::bytes(text.len()), first_line)?;
         let directives = match self.syntax {
             Syntax::Nginx => {
                 let lines = (first_line..).zip(text.lines());
-                parse(lines, self.syntax, self.notes)
+                parse(lines, self.syntax, self.notes, self.budget)?
             }
             Syntax::Keepalived => {
-                let lines = self.parameters.replace(text, first_line);
+                let lines = self.parameters.replace(text, first_line, self.budget)?;
                 let lines = lines.iter().map(|(number, line)| (*number, line.as_str()));
-                parse(lines, self.syntax, self.notes)
+                parse(lines, self.syntax, self.notes, self.budget)?
             }
         };
         let directives = self.expand_includes(directives)?;
@@ -125,10 +132,11 @@ impl Reader<'_> {
                 continue;
             };
             for file in files {
+                let line = directive.line.number;
                 if self.include_stack.contains(&file) {
-                    let line = directive.line.number;
                     return Err(ImportError::IncludesItself { line });
                 }
+                Limit::Depth("includes").check(self.include_stack.len() > DEPTH_MAX, line)?;
                 self.included.insert(file);
                 expanded.extend(self.read_file(file)?);
             }
@@ -143,7 +151,12 @@ impl Reader<'_> {
             Syntax::Nginx => self.include_stack.first(),
             Syntax::Keepalived => self.include_stack.last(),
         };
-        self.files.include(line, base.copied().unwrap_or_default())
+        let files = self
+            .files
+            .include(line, base.copied().unwrap_or_default())?;
+        self.include_count += files.as_ref().map_or(1, |files| files.len().max(1));
+        Limit::Includes.check(self.include_count > INCLUDES_MAX, line.number)?;
+        Ok(files)
     }
 }
 
@@ -152,7 +165,8 @@ fn parse<'a>(
     lines: impl IntoIterator<Item = (usize, &'a str)>,
     syntax: Syntax,
     notes: &mut Notes,
-) -> Vec<Directive> {
+    budget: &mut Budget,
+) -> Result<Vec<Directive>, ImportError> {
     let mut open_blocks: Vec<Directive> = vec![Directive::default()];
     let mut line = Line::default();
     let mut quote = None;
@@ -160,13 +174,17 @@ fn parse<'a>(
         for token in split_tokens(text, syntax, &mut quote) {
             match token {
                 Token::Word(word) => {
+                    Limit::Word.check(word.len() > WORD_MAX, number)?;
+                    budget.charge(Size::words(1), number)?;
                     if line.words.is_empty() {
+                        budget.charge(Size::LINE, number)?;
                         line.number = number;
                     }
                     line.words.push(word);
                 }
                 Token::End => end_directive(&mut line, &mut open_blocks),
                 Token::Open => {
+                    Limit::Depth("blocks").check(open_blocks.len() > DEPTH_MAX, number)?;
                     // keepalived allows the opening brace on the next line.
                     let previous = match line.words.is_empty() {
                         true => open_blocks.last_mut().and_then(|parent| parent.block.pop()),
@@ -181,6 +199,7 @@ fn parse<'a>(
                 Token::Close => {
                     end_directive(&mut line, &mut open_blocks);
                     if open_blocks.len() == 1 {
+                        budget.charge(Size::LINE, number)?;
                         notes.warn(number, "}", "there is no opening brace");
                     } else {
                         close_block(&mut open_blocks);
@@ -200,7 +219,7 @@ fn parse<'a>(
         }
         close_block(&mut open_blocks);
     }
-    open_blocks.pop().map(|file| file.block).unwrap_or_default()
+    Ok(open_blocks.pop().map(|file| file.block).unwrap_or_default())
 }
 
 fn end_directive(line: &mut Line, open_blocks: &mut [Directive]) {
@@ -302,8 +321,14 @@ fn is_in_variable(word: &str, brace: char) -> bool {
 mod tests {
     use super::*;
 
-    fn numbered_lines(text: &str) -> impl Iterator<Item = (usize, &str)> {
-        (1..).zip(text.lines())
+    fn parse_text(text: &str, syntax: Syntax, notes: &mut Notes) -> Vec<Directive> {
+        parse(
+            (1..).zip(text.lines()),
+            syntax,
+            notes,
+            &mut Budget::default(),
+        )
+        .unwrap()
     }
 
     fn to_text(directives: &[Directive]) -> String {
@@ -328,14 +353,13 @@ mod tests {
     fn directives_end_by_the_rules_of_their_program() {
         let mut notes = Notes::default();
         let nginx = "a b\n c; # d;\nserver { listen 'x y'; listen 2 }\n";
-        let nginx_directives = parse(numbered_lines(nginx), Syntax::Nginx, &mut notes);
+        let nginx_directives = parse_text(nginx, Syntax::Nginx, &mut notes);
         assert_eq!(
             to_text(&nginx_directives),
             "a b c@1, server(listen x y@3, listen 2@3)"
         );
         let keepalived = "! a\nvs 1 2\n{\n rr x # y\n url {\n path /\n }\n}\nb\n";
-        let keepalived_directives =
-            parse(numbered_lines(keepalived), Syntax::Keepalived, &mut notes);
+        let keepalived_directives = parse_text(keepalived, Syntax::Keepalived, &mut notes);
         assert_eq!(
             to_text(&keepalived_directives),
             "vs 1 2(rr x@4, url(path /@6)), b@9"
@@ -346,9 +370,9 @@ mod tests {
     #[test]
     fn unbalanced_braces_are_reported() {
         let mut notes = Notes::default();
-        let directives = parse(numbered_lines("stream {\n a;\n"), Syntax::Nginx, &mut notes);
+        let directives = parse_text("stream {\n a;\n", Syntax::Nginx, &mut notes);
         assert_eq!(to_text(&directives), "stream(a@2)");
-        parse(numbered_lines("}"), Syntax::Nginx, &mut notes);
+        parse_text("}", Syntax::Nginx, &mut notes);
         assert_eq!(notes.warnings().count(), 2);
     }
 }

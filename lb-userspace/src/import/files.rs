@@ -4,6 +4,7 @@
 //! The lines of all files are numbered consecutively, so that one number identifies a line and its
 //! file. [`Files::locate`] returns the position for messages.
 
+use std::collections::HashMap;
 use std::ffi::OsStr;
 use std::fmt;
 use std::fs;
@@ -14,7 +15,9 @@ use glob::{MatchOptions, Pattern};
 
 use super::ImportError;
 use super::encoding;
+use super::limits::{INCLUDES_MAX, Limit};
 use super::line::Line;
+use crate::config::{FILE_MAX, read_file};
 
 /// A configuration file.
 #[derive(Clone, Debug)]
@@ -35,7 +38,7 @@ impl InputFile {
             true => list_directory(path).map_err(|error| (path.to_owned(), error))?,
             false => vec![path.to_owned()],
         };
-        let files = paths.into_iter().map(|path| match fs::read(&path) {
+        let files = paths.into_iter().map(|path| match read_file(&path) {
             Ok(bytes) => Ok(Self { path, bytes }),
             Err(error) => Err((path, error)),
         });
@@ -94,13 +97,17 @@ impl fmt::Display for Location {
 
 /// The files that were read so far. The number of a file is its index in this list.
 #[derive(Debug, Default)]
-pub(super) struct Files(Vec<File>);
+pub(super) struct Files {
+    list: Vec<File>,
+    /// The numbers of the files, by their path without symbolic links.
+    numbers: HashMap<PathBuf, usize>,
+    /// The size of all files in bytes.
+    size: usize,
+}
 
 #[derive(Clone, Debug)]
 struct File {
     path: PathBuf,
-    /// The path without symbolic links.
-    real_path: PathBuf,
     first_line: usize,
     text: String,
 }
@@ -109,20 +116,24 @@ impl Files {
     /// Adds a file and returns its number.
     pub(super) fn add(&mut self, file: InputFile) -> Result<usize, ImportError> {
         let next_line = |last: &File| last.first_line + last.text.lines().count();
-        let first_line = self.0.last().map_or(1, next_line);
+        let first_line = self.list.last().map_or(1, next_line);
         let decoded = encoding::decode(&file.bytes, first_line);
         // An empty file has one line, so that no two files have the same first line.
         let mut text = decoded.as_ref().cloned().unwrap_or_default();
         if !text.ends_with('\n') {
             text.push('\n');
         }
-        self.0.push(File {
-            real_path: real_path(&file.path),
+        self.numbers
+            .entry(real_path(&file.path))
+            .or_insert(self.list.len());
+        self.size += file.bytes.len();
+        self.list.push(File {
             path: file.path,
             first_line,
             text,
         });
-        decoded.map(|_| self.0.len() - 1)
+        Limit::Files.check(self.size > FILE_MAX, first_line)?;
+        decoded.map(|_| self.list.len() - 1)
     }
 
     /// Returns the text of all files.
@@ -132,12 +143,12 @@ impl Files {
 
     /// Returns the number of files.
     pub(super) fn count(&self) -> usize {
-        self.0.len()
+        self.list.len()
     }
 
     /// Returns the number of the first line, and the text of a file.
     pub(super) fn text(&self, file: usize) -> (usize, &str) {
-        let file = &self.0[file];
+        let file = &self.list[file];
         (file.first_line, &file.text)
     }
 
@@ -148,16 +159,16 @@ impl Files {
 
     /// Returns the number of the first line of each file.
     pub(super) fn first_lines(&self) -> impl Iterator<Item = usize> {
-        self.0.iter().map(|file| file.first_line)
+        self.list.iter().map(|file| file.first_line)
     }
 
     /// Returns the file that contains `line`, and the line number within that file. If `line` is
     /// `None`, returns the first file without a line number.
     pub(super) fn locate(&self, line: Option<usize>) -> Location {
         let next = self
-            .0
+            .list
             .partition_point(|file| line.is_some_and(|line| file.first_line <= line));
-        let file = self.0.get(next.saturating_sub(1));
+        let file = self.list.get(next.saturating_sub(1));
         Location {
             path: file.map(|file| file.path.clone()).unwrap_or_default(),
             line: line
@@ -168,7 +179,7 @@ impl Files {
 
     /// Returns the position of a line for a comment: `line 5`, or `pg.cfg:5` with several files.
     pub(super) fn describe_line(&self, line: usize) -> String {
-        match self.0.len() {
+        match self.list.len() {
             1 => format!("line {line}"),
             _ => self.locate(Some(line)).to_string(),
         }
@@ -176,9 +187,9 @@ impl Files {
 
     /// Returns the names of the files for a comment.
     pub(super) fn describe(&self) -> String {
-        let name = self.0.first().and_then(|file| file.path.file_name());
+        let name = self.list.first().and_then(|file| file.path.file_name());
         let name = name.unwrap_or_default().to_string_lossy();
-        match self.0.len() - 1 {
+        match self.list.len() - 1 {
             0 => name.into_owned(),
             1 => format!("{name} and 1 more file"),
             more => format!("{name} and {more} more files"),
@@ -197,8 +208,9 @@ impl Files {
         line: &Line,
         main: usize,
     ) -> Result<Option<Vec<usize>>, ImportError> {
-        let pattern = line.word(1);
-        let directory = self.0[main].path.parent().unwrap_or(Path::new(""));
+        // In these programs, `**` is not recursive.
+        let pattern = &*line.word(1).replace("**", "*");
+        let directory = self.list[main].path.parent().unwrap_or(Path::new(""));
         let directory = PathBuf::from(Pattern::escape(&directory.to_string_lossy()));
         let path_in_copy = ["/etc/nginx/", "/etc/keepalived/"]
             .iter()
@@ -213,7 +225,9 @@ impl Files {
             };
             let paths = glob::glob_with(&pattern.to_string_lossy(), options);
             let paths = paths.into_iter().flatten().flatten();
-            let paths: Vec<PathBuf> = paths.filter(|path| path.is_file()).collect();
+            let paths = paths.filter(|path| path.is_file());
+            let paths: Vec<PathBuf> = paths.take(INCLUDES_MAX + 1).collect();
+            Limit::Includes.check(paths.len() > INCLUDES_MAX, line.number)?;
             if !paths.is_empty() {
                 let numbers = paths.into_iter().map(|path| self.read(path, line));
                 return numbers.collect::<Result<_, _>>().map(Some);
@@ -226,7 +240,7 @@ impl Files {
             name.matches(&own_name.to_string_lossy())
         };
         let matching_files =
-            (0..self.0.len()).filter(|&file| file != main && name_matches(&self.0[file]));
+            (0..self.list.len()).filter(|&file| file != main && name_matches(&self.list[file]));
         let matching_files: Vec<usize> = matching_files.collect();
         // A wildcard pattern may match no file. If its directory exists, the result is an empty
         // list, and the files do not count as missing.
@@ -238,12 +252,10 @@ impl Files {
 
     /// Returns the number of an included file, and reads it if it is new.
     fn read(&mut self, path: PathBuf, line: &Line) -> Result<usize, ImportError> {
-        let real_path = real_path(&path);
-        let known = self.0.iter().position(|file| file.real_path == real_path);
-        if let Some(file) = known {
+        if let Some(&file) = self.numbers.get(&real_path(&path)) {
             return Ok(file);
         }
-        let bytes = fs::read(&path).map_err(|error| ImportError::Unreadable {
+        let bytes = read_file(&path).map_err(|error| ImportError::Unreadable {
             line: line.number,
             file: path.clone(),
             reason: error.to_string(),

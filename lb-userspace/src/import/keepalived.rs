@@ -1,13 +1,15 @@
 //! Reads the `virtual_server` blocks of a `keepalived.conf`.
 
 use std::cmp::Reverse;
+use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
 use super::ImportError;
-use super::address::{LOOPBACK_SERVER, find_server_problem};
+use super::address::{LOOPBACK_SERVER, ServerAddresses};
 use super::blocks::{self, Directive, Syntax};
 use super::files::Files;
+use super::limits::Size;
 use super::line::Line;
 use super::mapping::{KEEPALIVED, NO_AFFINITY, default_number, default_time};
 use super::model::{
@@ -25,7 +27,7 @@ fn default_duration(directive: &str) -> Duration {
 /// Parses and converts a `keepalived.conf`.
 pub(super) fn read(files: &mut Files) -> Result<SourceConfig, ImportError> {
     let mut source = SourceConfig::default();
-    let file = blocks::read(files, Syntax::Keepalived, &mut source.notes)?;
+    let file = blocks::read(files, Syntax::Keepalived, &mut source)?;
     let directives_named = |name: &'static str| {
         file.iter()
             .filter(move |directive| directive.name() == name)
@@ -42,14 +44,15 @@ pub(super) fn read(files: &mut Files) -> Result<SourceConfig, ImportError> {
     });
     let idle = idle.unwrap_or_else(|| default_duration("lvs_timeouts"));
     let (mut pools, mut services) = (Names::default(), Names::default());
+    let mut groups = BTreeMap::new();
+    for group in directives_named("virtual_server_group") {
+        groups.entry(group.line.word(1)).or_insert(group);
+    }
     for block in &file {
         match block.name().as_str() {
             "virtual_server" => {
-                let groups = directives_named("virtual_server_group");
-                let group = groups.into_iter().find(|group| {
-                    block.line.lowercase_word(1) == "group"
-                        && group.line.word(1) == block.line.word(2)
-                });
+                let group = groups.get(block.line.word(2));
+                let group = group.filter(|_| block.line.lowercase_word(1) == "group");
                 let listeners = match group {
                     Some(group) => group
                         .block
@@ -58,6 +61,8 @@ pub(super) fn read(files: &mut Files) -> Result<SourceConfig, ImportError> {
                         .collect(),
                     None => vec![(&block.line, 1)],
                 };
+                let size = listeners.iter().map(|(line, _)| Size::of(line)).sum();
+                source.budget.charge(size, block.line.number)?;
                 let name = pools.reserve(&virtual_server_name(&block.line));
                 let port = listeners.first().map_or("", |(line, at)| line.word(at + 1));
                 let server = VirtualServer::read(block, name, port, &mut source.notes);
@@ -145,6 +150,7 @@ struct VirtualServer {
     /// The port of the first listener, as text.
     port: String,
     pool: Pool,
+    addresses: ServerAddresses,
     algorithm: Algorithm,
     /// False for the schedulers `rr` and `lc`.
     uses_weights: bool,
@@ -167,6 +173,7 @@ impl VirtualServer {
                 line: block.line.number,
                 ..Pool::default()
             },
+            addresses: ServerAddresses::default(),
             algorithm: Algorithm::LeastConnections,
             uses_weights: true,
             default_weight: None,
@@ -315,17 +322,15 @@ impl VirtualServer {
             host: address.map_or(Host::Name(line.word(1).to_owned()), Host::Address),
             port: self.server_port(line).unwrap_or_default(),
         };
-        let mut other_addresses = self.pool.servers.iter().map(|server| &server.address);
-        if other_addresses.any(|other| *other == address) {
+        if self.addresses.position(&address).is_some() {
             return match server.backup {
                 true => line.warn("`lb` does not use this server while its check fails", notes),
                 false => line.info("keepalived also ignores a duplicate address", notes),
             };
         }
-        let other_addresses = self.pool.servers.iter().map(|server| &server.address);
         let reason = match &address.host {
             Host::Address(address) if address.is_loopback() => Some(LOOPBACK_SERVER),
-            _ => find_server_problem(&address, other_addresses),
+            _ => self.addresses.add(&address).err(),
         };
         if let Some(reason) = reason {
             return line.warn(reason, notes);
@@ -364,6 +369,7 @@ impl VirtualServer {
                 _ if self.pool.servers.is_empty() => {
                     "not imported, because none of its servers can be used"
                 }
+                (Ok(_), Ok(1..)) if !source.has_room_for(1, line) => continue,
                 (Ok(address), Ok(port @ 1..)) => {
                     let listen = SocketAddr::new(address, port);
                     let name = names.reserve(&self.pool.name);

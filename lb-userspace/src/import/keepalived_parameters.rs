@@ -3,87 +3,89 @@
 
 use std::collections::BTreeMap;
 
-/// The maximum nesting depth of parameters. It stops a parameter that refers to itself.
-const DEPTH_MAX: usize = 16;
-/// The maximum total length of all replaced lines, which also stops such recursion.
-const LENGTH_MAX: usize = 1 << 20;
+use super::ImportError;
+use super::limits::{Budget, DEPTH_MAX, Limit, Size};
 
 /// The parameters that were defined so far.
 #[derive(Debug, Default)]
 pub(super) struct Parameters {
     values: BTreeMap<String, String>,
-    /// The length of all replaced lines.
-    length: usize,
 }
 
 impl Parameters {
     /// Returns the numbered lines of a file after the replacement. All lines of a value have the
     /// number of the line that uses it.
-    pub(super) fn replace(&mut self, text: &str, first_line: usize) -> Vec<(usize, String)> {
+    pub(super) fn replace(
+        &mut self,
+        text: &str,
+        first_line: usize,
+        budget: &mut Budget,
+    ) -> Result<Vec<(usize, String)>, ImportError> {
         let mut replaced = Vec::new();
         let mut lines = (first_line..).zip(text.lines());
         while let Some((number, line)) = lines.next() {
             let mut line = line.to_owned();
             // A definition continues after a backslash.
-            while definition(&line).is_some()
-                && let Some(start) = line.trim_end().strip_suffix('\\')
-            {
-                let next = lines.next().map_or("", |(_, next)| next);
-                line = format!("{start}\n{next}");
+            let is_definition = definition(&line).is_some();
+            while is_definition && let Some(start) = line.trim_end().strip_suffix('\\') {
+                line.truncate(start.len());
+                line.push('\n');
+                line += lines.next().map_or("", |(_, next)| next);
             }
-            self.replace_line(number, &line, 0, &mut replaced);
+            self.replace_line((number, &line), 0, budget, &mut replaced)?;
         }
-        replaced
+        Ok(replaced)
     }
 
     fn replace_line(
         &mut self,
-        number: usize,
-        line: &str,
+        (number, line): (usize, &str),
         depth: usize,
+        budget: &mut Budget,
         replaced: &mut Vec<(usize, String)>,
-    ) {
+    ) -> Result<(), ImportError> {
         if let Some((name, value)) = definition(line) {
             self.values.insert(name.to_owned(), value.to_owned());
-        } else if let Some(line) = self.replace_in(line)
-            && depth < DEPTH_MAX
-            && self.length < LENGTH_MAX
-        {
-            self.length += line.len();
+        } else if let Some(line) = self.replace_in((number, line), budget)? {
+            // This also stops a parameter that refers to itself.
+            Limit::Depth("parameters").check(depth == DEPTH_MAX, number)?;
             for line in line.lines() {
-                self.replace_line(number, line, depth + 1, replaced);
+                budget.charge(Size::LINE, number)?;
+                self.replace_line((number, line), depth + 1, budget, replaced)?;
             }
-        } else {
+        } else if !line.is_empty() {
             replaced.push((number, line.to_owned()));
         }
+        Ok(())
     }
 
     /// Replaces the parameters in `line`, but not the parameters within their values. Returns
     /// `None` if the line uses no defined parameter.
-    fn replace_in(&self, line: &str) -> Option<String> {
+    fn replace_in(
+        &self,
+        (number, line): (usize, &str),
+        budget: &mut Budget,
+    ) -> Result<Option<String>, ImportError> {
         let mut result = String::new();
         let mut rest = line;
         let mut is_changed = false;
         while let Some((before, after)) = rest.split_once('$') {
             result += before;
-            let (name, end) = match after.strip_prefix('{') {
-                Some(braced) => (braced.split('}').next()?, "}"),
-                None => (&after[..name_length(after)], ""),
-            };
-            let length = name.len() + 2 * end.len();
-            match self.values.get(name) {
-                Some(value) if length <= after.len() => {
-                    result += value;
-                    rest = &after[length..];
-                    is_changed = true;
-                }
-                _ => {
-                    result.push('$');
-                    rest = after;
-                }
+            let start = after.strip_prefix('{');
+            let (name, end) = start
+                .unwrap_or(after)
+                .split_at(name_length(start.unwrap_or(after)));
+            let end = start.map_or(Some(end), |_| end.strip_prefix('}'));
+            if let Some((value, end)) = self.values.get(name).zip(end) {
+                budget.charge(Size::bytes(value.len()), number)?;
+                result += value;
+                (rest, is_changed) = (end, true);
+            } else {
+                result.push('$');
+                rest = after;
             }
         }
-        is_changed.then(|| result + rest)
+        Ok(is_changed.then(|| result + rest))
     }
 }
 
@@ -104,7 +106,9 @@ mod tests {
     use super::*;
 
     fn replace(text: &str) -> String {
-        let lines = Parameters::default().replace(text, 1);
+        let lines = Parameters::default()
+            .replace(text, 1, &mut Budget::default())
+            .unwrap();
         let lines = lines
             .iter()
             .map(|(number, line)| format!("{number}:{line}"));
@@ -126,8 +130,9 @@ mod tests {
     }
 
     #[test]
-    fn a_parameter_that_uses_itself_does_not_hang() {
-        let text = replace(&format!("$A={}\n$A\n", "${A}\\\n".repeat(100)));
-        assert!(text.contains("${A}"));
+    fn a_parameter_that_uses_itself_is_an_error() {
+        let text = format!("$A={}\n$A\n", "${A}\\\n".repeat(100));
+        let result = Parameters::default().replace(&text, 1, &mut Budget::default());
+        assert!(result.unwrap_err().to_string().contains("nested"));
     }
 }

@@ -2,6 +2,25 @@
 
 use super::mapping::{Effect, Table};
 use super::model::Notes;
+use crate::config::secrets::{HIDDEN, hide_query};
+use crate::config::text::{is_unprintable, shorten};
+
+/// Keywords that are followed by a password or a token, and the number of words in between.
+const SECRET_KEYWORDS: [(&str, usize); 13] = [
+    ("add-header", 1),
+    ("agent-send", 0),
+    ("auth", 0),
+    ("auth_pass", 0),
+    ("body", 0),
+    ("body-lf", 0),
+    ("hdr", 1),
+    ("insecure-password", 0),
+    ("password", 0),
+    ("presetenv", 1),
+    ("proxy_set_header", 1),
+    ("set-header", 1),
+    ("setenv", 1),
+];
 
 /// The words of a directive, its line number, and whether it was inherited from `defaults`.
 #[derive(Clone, Debug, Default)]
@@ -43,16 +62,41 @@ impl Line {
         self.words.get(index..).unwrap_or_default()
     }
 
-    /// Returns the line for messages: shortened, without control characters.
+    /// Returns the line for messages: shortened, without secrets and control characters.
     pub(super) fn summary(&self) -> String {
         const LENGTH_MAX: usize = 60;
-        let line = self.words.join(" ");
-        let visible = line.chars().filter(|character| !character.is_control());
-        let shown: String = visible.clone().take(LENGTH_MAX).collect();
-        match visible.count() > LENGTH_MAX {
-            true => format!("{shown}…"),
-            false => shown,
+        let words = self.words.iter().take(LENGTH_MAX);
+        let mut words: Vec<String> = words.map(|word| hide_query(word)).collect();
+        if let Some(start) = self.first_secret_word(words.len()) {
+            words.splice(start.., [HIDDEN.to_owned()]);
         }
+        let line = words.join(" ");
+        // `option httpchk` can have headers after a line break.
+        let line = match line.trim_end().split_once("\r\n") {
+            Some((request, _)) => format!("{request} {HIDDEN}"),
+            None => line,
+        };
+        shorten(
+            line.chars().filter(|found| !is_unprintable(*found)),
+            LENGTH_MAX,
+        )
+    }
+
+    /// Returns the index of the first word that may be a secret, if it is less than `count`.
+    fn first_secret_word(&self, count: usize) -> Option<usize> {
+        let start = match (self.lowercase_word(0).as_str(), self.lowercase_word(1)) {
+            ("tcp-check", action) if action.starts_with("send") => 2,
+            (_, action) if action == "expect" => return None,
+            _ => (0..count).find_map(|index| {
+                let mut keywords = SECRET_KEYWORDS.iter();
+                let word = self.word(index);
+                let (_, between) = keywords.find(|(known, _)| known.eq_ignore_ascii_case(word))?;
+                // These headers are common, and never secret.
+                let is_public = self.lowercase_word(index + 1).starts_with("x-forwarded-");
+                (!is_public).then_some(index + 1 + between)
+            })?,
+        };
+        (start < count).then_some(start)
     }
 
     /// Adds a note about something that clients and servers do not notice.

@@ -104,14 +104,17 @@ impl Table {
 
     /// Returns the row with the longest match for a line that starts with `words`.
     pub(super) fn find(&self, words: &[String]) -> Option<&Row> {
-        let length = |row: &&Row| {
+        let first = words.first()?.bytes().next()?.to_ascii_lowercase();
+        let matches = self.0.iter().filter_map(|row| {
             let directives = row.directives.iter();
-            directives
-                .filter_map(|directive| match_length(directive, words))
-                .max()
-        };
-        let rows = self.0.iter().filter(|row| length(row).is_some());
-        rows.max_by_key(length)
+            // Most directives already differ in their first letter.
+            let candidates = directives.filter(|directive| matches!(directive.as_bytes(), [start, ..] if *start == first || *start == b'*'));
+            let length = candidates.filter_map(|directive| match_length(directive, words));
+            Some((length.max()?, row))
+        });
+        matches
+            .max_by_key(|(length, _)| *length)
+            .map(|(_, row)| row)
     }
 }
 

@@ -1,40 +1,63 @@
 //! Merges pools with the same servers, so that each server is checked once. If one pool checks for
 //! the leader and one for the replicas, the merged pool has both roles.
 
-use super::model::{Check, CheckRequest, Pool, RoleQuery, Service, SourceConfig};
+use std::collections::{BTreeMap, BTreeSet, HashMap};
+
+use super::model::{CheckRequest, Pool, RoleQuery, Service, SourceConfig};
 use crate::config::Route;
 
 /// Merges pools with the same servers and compatible health checks.
 pub(super) fn merge_pools(source: &mut SourceConfig) {
     let mut kept: Vec<Pool> = Vec::new();
+    let mut by_settings: HashMap<String, Vec<usize>> = HashMap::new();
+    let mut new_names = BTreeMap::new();
     for pool in std::mem::take(&mut source.pools) {
-        let merged = kept
-            .iter_mut()
-            .find_map(|first| Some((merge_checks(first, &pool)?, first)));
-        let Some((request, first)) = merged else {
+        let candidates = by_settings.entry(describe_settings(&pool)).or_default();
+        let merged = candidates.iter().find_map(|&index| {
+            let request = merge_requests(&kept[index].check.request, &pool.check.request)?;
+            Some((index, request))
+        });
+        if let Some((index, request)) = merged {
+            kept[index].check.request = request;
+            new_names.insert(pool.name, kept[index].name.clone());
+        } else {
+            candidates.push(kept.len());
             kept.push(pool);
-            continue;
-        };
-        first.check.request = request;
-        let services = source.services.iter_mut();
-        for service in services.filter(|service| service.pool == pool.name) {
-            service.pool.clone_from(&first.name);
+        }
+    }
+    for service in &mut source.services {
+        if let Some(name) = new_names.get(&service.pool) {
+            service.pool.clone_from(name);
         }
     }
     source.pools = kept;
     remove_unused_roles(source);
 }
 
+/// Returns a text that is equal for pools that differ only in their names and their role checks.
+/// A text is the key because regular expressions and TLS settings have no hash.
+fn describe_settings(pool: &Pool) -> String {
+    let mut check = pool.check.clone();
+    if matches!(check.request, CheckRequest::Role { .. }) {
+        check.request = CheckRequest::CONNECT;
+    }
+    format!("{:?}", (&pool.servers, pool.slow_start, check))
+}
+
 /// Turns the role check of a pool into a plain health check if all its services use the replicas.
 fn remove_unused_roles(source: &mut SourceConfig) {
+    let mut by_pool: BTreeMap<String, Vec<&mut Service>> = BTreeMap::new();
+    for service in &mut source.services {
+        by_pool
+            .entry(service.pool.clone())
+            .or_default()
+            .push(service);
+    }
     for pool in &mut source.pools {
         let CheckRequest::Role { health, .. } = &pool.check.request else {
             continue;
         };
-        let services = source.services.iter_mut();
-        let mut services: Vec<&mut Service> = services
-            .filter(|service| service.pool == pool.name)
-            .collect();
+        let services = by_pool.remove(&pool.name).unwrap_or_default();
         if services
             .iter()
             .any(|service| service.route != Route::Replicas)
@@ -43,7 +66,7 @@ fn remove_unused_roles(source: &mut SourceConfig) {
         }
         pool.check.request = CheckRequest::Health(health.clone());
         let has_backup = pool.servers.iter().any(|server| server.backup);
-        for service in &mut services {
+        for service in services {
             service.route = Route::Any;
             service.on_change = service.on_change.filter(|_| has_backup);
         }
@@ -63,24 +86,19 @@ pub(super) fn merge_ports(source: &mut SourceConfig) {
     }
     // The port was added to the name to distinguish the services of a section. Remove it again if
     // the section now has a single service.
-    let names: Vec<(usize, String)> = kept
-        .iter()
-        .map(|service| (service.line, service.name.clone()))
-        .collect();
+    let names: BTreeSet<String> = kept.iter().map(|service| service.name.clone()).collect();
+    let mut counts: BTreeMap<usize, usize> = BTreeMap::new();
+    for service in &kept {
+        *counts.entry(service.line).or_default() += 1;
+    }
     for service in kept
         .iter_mut()
         .filter(|service| service.last_port > service.listen.port())
     {
         let suffix = format!("-{}", service.listen.port());
-        let is_unique = names
-            .iter()
-            .filter(|(line, _)| *line == service.line)
-            .count()
-            == 1;
+        let is_unique = counts[&service.line] == 1;
         let base_name = service.name.strip_suffix(&suffix).filter(|_| is_unique);
-        if let Some(base_name) =
-            base_name.filter(|base_name| names.iter().all(|(_, name)| name != base_name))
-        {
+        if let Some(base_name) = base_name.filter(|base_name| !names.contains(*base_name)) {
             service.name = base_name.to_owned();
         }
     }
@@ -102,19 +120,9 @@ fn continues_range(previous: &Service, service: &Service) -> bool {
         && next == *previous
 }
 
-/// Returns the health check for both pools, or `None` if they cannot be merged.
-fn merge_checks(first: &Pool, second: &Pool) -> Option<CheckRequest> {
-    let settings = |pool: &Pool| Check {
-        request: CheckRequest::CONNECT,
-        ..pool.check.clone()
-    };
-    if settings(first) != settings(second)
-        || first.slow_start != second.slow_start
-        || first.servers != second.servers
-    {
-        return None;
-    }
-    match (&first.check.request, &second.check.request) {
+/// Returns the request for the health checks of two pools, or `None` if they cannot be merged.
+fn merge_requests(first: &CheckRequest, second: &CheckRequest) -> Option<CheckRequest> {
+    match (first, second) {
         (CheckRequest::Role { kind, role, health }, CheckRequest::Role { kind: other, .. }) => {
             Some(CheckRequest::Role {
                 kind: merge_role_queries(kind, other)?,

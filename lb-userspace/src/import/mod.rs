@@ -12,6 +12,7 @@ mod files;
 mod haproxy;
 mod keepalived;
 mod keepalived_parameters;
+mod limits;
 mod line;
 mod mapping;
 mod merge;
@@ -22,7 +23,7 @@ mod output;
 mod ranges;
 mod server_protocols;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::net::IpAddr;
 use std::path::PathBuf;
@@ -32,6 +33,7 @@ use toml::de::DeTable;
 use crate::config::{Config, Program};
 use files::Files;
 pub use files::{InputFile, Location};
+pub use limits::Limit;
 use model::SourceConfig;
 
 /// Settings that the imported configuration does not contain.
@@ -123,6 +125,14 @@ pub enum ImportError {
         /// The line number of the `include`.
         line: usize,
     },
+    /// The configuration is too large, or nested too deep.
+    #[error("{limit}")]
+    AboveLimit {
+        /// The line at which the limit is exceeded.
+        line: usize,
+        /// The limit.
+        limit: Limit,
+    },
     /// The files belong to several programs.
     #[error("the files belong to {first} and {second}; import them one at a time")]
     SeveralPrograms {
@@ -143,6 +153,7 @@ impl ImportError {
             | Self::NotUtf8 { line, .. }
             | Self::Unreadable { line, .. }
             | Self::IncludesItself { line }
+            | Self::AboveLimit { line, .. }
             | Self::SeveralPrograms { line, .. } => Some(*line),
             Self::UnknownFormat | Self::AlreadyToml => None,
         }
@@ -207,10 +218,19 @@ fn read(
 /// Reports servers that can get more connections than before, because `lb` applies a server's limit
 /// to each service separately.
 fn report_shared_server_limits(source: &mut SourceConfig) {
+    let mut listeners: BTreeMap<&str, BTreeSet<_>> = BTreeMap::new();
+    for service in &source.services {
+        listeners
+            .entry(&service.pool)
+            .or_default()
+            .insert(service.listen);
+    }
     for pool in &source.pools {
         let mut servers = pool.servers.iter();
         if servers.any(|server| server.max_connections.is_some())
-            && source.count_listeners(|service| service.pool == pool.name) > 1
+            && listeners
+                .get(&*pool.name)
+                .is_some_and(|listeners| listeners.len() > 1)
         {
             let directive = format!("connection limit of the servers of {}", pool.name);
             source

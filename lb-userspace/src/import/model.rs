@@ -7,8 +7,11 @@ use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
 use ipnet::IpNet;
+use lb_common::tables::service::ServiceId;
 use serde::{Serialize, Serializer};
 
+use super::limits::Budget;
+use super::line::Line;
 use crate::config::print::{bytes, duration, tls};
 use crate::config::{
     Algorithm, CheckKind, ConnectionAction, Log, Mode, Observe, OnIdle, Pattern, QueueWhen,
@@ -33,6 +36,7 @@ pub(super) struct SourceConfig {
     pub(super) pools: Vec<Pool>,
     pub(super) services: Vec<Service>,
     pub(super) notes: Notes,
+    pub(super) budget: Budget,
 }
 
 impl SourceConfig {
@@ -41,11 +45,16 @@ impl SourceConfig {
         self.sections.range(..=line).next_back().copied()
     }
 
-    /// Returns the number of different addresses and ports of the selected services.
-    pub(super) fn count_listeners(&self, is_selected: impl Fn(&&Service) -> bool) -> usize {
-        let services = self.services.iter().filter(is_selected);
-        let listeners: BTreeSet<SocketAddr> = services.map(|service| service.listen).collect();
-        listeners.len()
+    /// Returns true if the kernel's table has room for `count` more services. Otherwise, adds a
+    /// warning for `line`.
+    pub(super) fn has_room_for(&mut self, count: usize, line: &Line) -> bool {
+        let maximum = ServiceId::CAPACITY as usize;
+        let has_room = self.services.len() + count <= maximum;
+        if !has_room {
+            let reason = format!("too many ports: `lb` supports {maximum} services");
+            line.warn(reason, &mut self.notes);
+        }
+        has_room
     }
 }
 
@@ -85,13 +94,13 @@ pub(super) struct Server {
 }
 
 /// The address of a server.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 pub(super) struct ServerAddress {
     pub(super) host: Host,
     pub(super) port: u16,
 }
 
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub(super) enum Host {
     Address(IpAddr),
     Name(String),

@@ -1,26 +1,29 @@
 //! Creates valid and unique names from the names in another load balancer's configuration.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use crate::config::{NAME_LENGTH_MAX, is_valid_name};
 
 /// The names that are already in use for one kind of item, such as pools or the servers of a pool.
 #[derive(Debug, Default)]
-pub(super) struct Names(BTreeSet<String>);
+pub(super) struct Names {
+    used: BTreeSet<String>,
+    /// The last number that was added to each name.
+    numbers: BTreeMap<String, usize>,
+}
 
 impl Names {
     /// Returns `proposed` as a valid name. Adds a number if it is in use.
     pub(super) fn reserve(&mut self, proposed: &str) -> String {
         let base = sanitize(proposed);
-        let numbered = (2..).map(|number| {
+        let mut name = base.clone();
+        while !self.used.insert(name.clone()) {
+            let number = self.numbers.entry(base.clone()).or_insert(1);
+            *number += 1;
             let number = format!("-{number}");
             let length_max = NAME_LENGTH_MAX - number.len();
-            format!("{}{number}", &base[..base.len().min(length_max)])
-        });
-        let mut names = std::iter::once(base.clone()).chain(numbered);
-        let unused = names.find(|name| !self.0.contains(name));
-        let name = unused.unwrap_or(base);
-        self.0.insert(name.clone());
+            name = format!("{}{number}", &base[..base.len().min(length_max)]);
+        }
         name
     }
 }

@@ -6,10 +6,11 @@ use std::time::Duration;
 
 use super::access_rules::OrderedRules;
 use super::address::{
-    AddressSpec, LOOPBACK_SERVER, find_server_problem, is_local_socket, parse_ports, parse_prefix,
+    AddressSpec, LOOPBACK_SERVER, ServerAddresses, is_local_socket, parse_ports, parse_prefix,
 };
 use super::blocks::{self, Directive, Syntax};
 use super::files::Files;
+use super::limits::Size;
 use super::line::Line;
 use super::mapping::{
     Effect, NGINX, NO_LOCAL_RETRIES, OLD_PROCESS_ONLY, OWN_NAME_SERVER, default_number,
@@ -27,7 +28,7 @@ pub(super) fn read(
 ) -> Result<SourceConfig, ImportError> {
     let mut source = SourceConfig::default();
     let mut stream = Vec::new();
-    for directive in blocks::read(files, Syntax::Nginx, &mut source.notes)? {
+    for directive in blocks::read(files, Syntax::Nginx, &mut source)? {
         let line = &directive.line;
         source.sections.insert(line.number);
         match directive.name().as_str() {
@@ -74,10 +75,17 @@ pub(super) fn read(
         let upstream = Upstream::read(block, name, &mut source.notes);
         upstreams.insert(block.line.word(1).to_owned(), upstream);
     }
-    let servers = blocks.iter().filter(|block| block.name() == "server");
-    let servers =
-        servers.map(|block| ServerBlock::read(block, &common_directives, &mut source.notes));
-    let servers: Vec<ServerBlock> = servers.collect();
+    let inherited = common_directives.iter().map(|outer| Size::of(&outer.line));
+    let inherited: Size = inherited.sum();
+    let mut servers = Vec::new();
+    for block in blocks.iter().filter(|block| block.name() == "server") {
+        source.budget.charge(inherited, block.line.number)?;
+        servers.push(ServerBlock::read(
+            block,
+            &common_directives,
+            &mut source.notes,
+        ));
+    }
     source.snat_addresses = read_source_addresses(&servers, &mut source.notes);
     let mut services = Names::default();
     for server in servers {
@@ -114,6 +122,7 @@ fn can_have_servers(directive: &Directive) -> bool {
 #[derive(Clone, Debug)]
 struct Upstream {
     pool: Pool,
+    addresses: ServerAddresses,
     algorithm: Algorithm,
     /// `max_fails` and `fail_timeout` of each server.
     failures: Vec<(u32, Duration)>,
@@ -167,6 +176,7 @@ impl Upstream {
                 line,
                 ..Pool::default()
             },
+            addresses: ServerAddresses::default(),
             algorithm: Algorithm::RoundRobin,
             failures: Vec::new(),
         }
@@ -235,8 +245,8 @@ impl Upstream {
             }
         }
         // nginx allows several servers with the same address, but `lb` does not. So merge them.
-        let mut servers = self.pool.servers.iter_mut();
-        if let Some(existing_server) = servers.find(|other| other.address == server.address) {
+        if let Some(position) = self.addresses.position(&server.address) {
+            let existing_server = &mut self.pool.servers[position];
             if existing_server.backup != server.backup {
                 if existing_server.backup {
                     (existing_server.backup, existing_server.weight) = (false, server.weight);
@@ -250,7 +260,6 @@ impl Upstream {
             existing_server.weight = Some(weight(existing_server).saturating_add(weight(&server)));
             return line.info("the same address again: its weight was added", notes);
         }
-        let other_addresses = self.pool.servers.iter().map(|server| &server.address);
         let reason = if is_local_socket(line.word(1)) {
             Some("`lb` only supports TCP ports")
         } else if spec.is_loopback() {
@@ -258,7 +267,7 @@ impl Upstream {
         } else if line.word(1).contains('$') {
             Some("`lb` does not support variables")
         } else {
-            find_server_problem(&server.address, other_addresses)
+            self.addresses.add(&server.address).err()
         };
         match reason {
             Some(reason) => line.warn(reason, notes),
@@ -310,10 +319,9 @@ impl ServerBlock {
             ..Self::default()
         };
         // A directive of the block replaces those with the same name that it would inherit.
-        let inherited = common_directives.iter().filter(|outer| {
-            let mut own = block.block.iter();
-            !own.any(|own| inheritance_group(own) == inheritance_group(outer))
-        });
+        let own: BTreeSet<String> = block.block.iter().map(inheritance_group).collect();
+        let inherited = common_directives.iter();
+        let inherited = inherited.filter(|outer| !own.contains(&inheritance_group(outer)));
         let client_zones = client_zones(common_directives);
         for Directive { line, .. } in inherited.chain(&block.block) {
             match line.lowercase_word(0).as_str() {
@@ -391,6 +399,8 @@ impl ServerBlock {
             source.notes.warn(self.line.number, &pool.name, reason);
             return Ok(());
         }
+        let servers = Size::words(pool.servers.len() * self.listen.len().max(1));
+        source.budget.charge(servers, self.line.number)?;
         let has_host_name = |server: &Server| matches!(server.address.host, Host::Name(_));
         if let Some(line) = &self.resolver
             && pool.servers.iter().any(has_host_name)
@@ -409,6 +419,11 @@ impl ServerBlock {
                 line.warn("`lb` only supports TCP", &mut source.notes);
                 continue;
             };
+            if !source.has_room_for(ports.len(), line) {
+                continue;
+            }
+            let rules = Size::words(ports.len() * self.rules.prefix_count());
+            source.budget.charge(rules, line.number)?;
             for word in line.words_from(2) {
                 line.with_words(&["listen", word])
                     .report_omitted(&NGINX, &mut source.notes);

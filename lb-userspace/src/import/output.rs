@@ -1,6 +1,6 @@
 //! Writes an imported configuration as `lb.toml`.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::time::Duration;
 
@@ -12,6 +12,7 @@ use super::files::Files;
 use super::model::{Check, CheckRequest, Note, Pool, Role, RoleQuery, Server, SourceConfig};
 use super::server_protocols::{self, PATRONI_PORT};
 use crate::config::print::duration;
+use crate::config::text::is_unprintable;
 use crate::config::toml_text::{format_sections, quote_key, to_table};
 use crate::config::value::parse_hex;
 use crate::config::{CheckKind, Condition, Log, Pattern, Vips};
@@ -44,20 +45,23 @@ struct PoolKeys<'a> {
 
 /// Returns the text of the `lb.toml`, with a comment for each note.
 pub(super) fn write(files: &Files, source: &SourceConfig, options: &ImportOptions) -> String {
-    let name = files.describe().replace(char::is_control, "");
+    let name = files.describe().replace(is_unprintable, "");
     let heading = format!(
         "# Converted from {name} by `lb import`. `!` marks what clients or servers notice.\n"
     );
-    let mut remaining_notes: Vec<&Note> = source.notes.all().collect();
     let pools = source.pools.iter().map(|pool| pool.line);
     let services = source.services.iter().map(|service| service.line);
-    let sections: Vec<usize> = pools.chain(services).collect();
-    let has_section = |note: &mut &Note| {
+    let sections: BTreeSet<usize> = pools.chain(services).collect();
+    // Notes without a pool or service have the key `None`.
+    let mut notes: BTreeMap<Option<usize>, Vec<&Note>> = BTreeMap::new();
+    for note in source.notes.all() {
         let section = source.section_of(note.line);
-        section.is_some_and(|line| sections.contains(&line))
-    };
-    let general_notes = remaining_notes.extract_if(.., |note| !has_section(note));
-    let mut text = vec![heading + &format_notes(files, general_notes)];
+        let section = section.filter(|line| sections.contains(line));
+        notes.entry(section).or_default().push(note);
+    }
+    let mut take_notes =
+        |section| format_notes(files, notes.remove(&section).into_iter().flatten());
+    let mut text = vec![heading + &take_notes(None)];
     // Local clients do not need a network interface.
     let needs_interface = source.serves_remote_clients || !source.serves_local_clients;
     if needs_interface && options.interfaces.is_empty() {
@@ -78,13 +82,9 @@ pub(super) fn write(files: &Files, source: &SourceConfig, options: &ImportOption
     };
     text.push(format_sections("", &to_table(&keys)));
 
-    let mut take_section_notes = |line: usize| {
-        let is_in_section = |note: &mut &Note| source.section_of(note.line) == Some(line);
-        format_notes(files, remaining_notes.extract_if(.., is_in_section))
-    };
     for pool in &source.pools {
         let name = format!("pool.{}", quote_key(&pool.name));
-        text.push(take_section_notes(pool.line) + &format_sections(&name, &pool_keys(pool)));
+        text.push(take_notes(Some(pool.line)) + &format_sections(&name, &pool_keys(pool)));
     }
     for service in &source.services {
         let name = format!("service.{}", quote_key(&service.name));
@@ -92,7 +92,7 @@ pub(super) fn write(files: &Files, source: &SourceConfig, options: &ImportOption
         if service.last_port != service.listen.port() {
             keys["listen"] = format!("{}-{}", service.listen, service.last_port).into();
         }
-        text.push(take_section_notes(service.line) + &format_sections(&name, &keys));
+        text.push(take_notes(Some(service.line)) + &format_sections(&name, &keys));
     }
     text.retain(|part| !part.is_empty());
     text.join("\n")
@@ -103,7 +103,7 @@ fn format_notes<'a>(files: &Files, notes: impl Iterator<Item = &'a Note>) -> Str
         let marker = if note.is_warning { "! " } else { "" };
         let line = files.describe_line(note.line);
         let text = format!("{marker}{line}, {}: {}", note.directive, note.reason);
-        format!("# {}\n", text.replace(char::is_control, " ").trim_end())
+        format!("# {}\n", text.replace(is_unprintable, " ").trim_end())
     });
     lines.collect()
 }

@@ -1,12 +1,13 @@
 //! `acl`, `tcp-request` and `http-request`: which clients may connect.
 
+use std::collections::{BTreeSet, HashMap};
 use std::time::Duration;
 
 use ipnet::IpNet;
 
-use super::proxy::{Proxy, StickTable};
+use super::proxy::{Proxy, StickTables};
 use crate::config::{Rate, Route, SourceLimits};
-use crate::import::access_rules::OrderedRules;
+use crate::import::access_rules::{OrderedRules, enclosing};
 use crate::import::address::parse_prefix;
 use crate::import::line::Line;
 use crate::import::model::Notes;
@@ -162,14 +163,14 @@ fn parse_comparison<'a>(mut words: impl Iterator<Item = &'a String>) -> Option<C
 /// Converts the access rules of a frontend and its backend, for a service with this route.
 /// `is_ipv4` is the address family of its clients.
 pub(super) fn read_access(
-    proxies: &[Proxy],
+    stick_tables: &StickTables<'_>,
     (frontend, backend): (&Proxy, &Proxy),
     route: Route,
     is_ipv4: bool,
     notes: &mut Notes,
 ) -> Access {
     let mut reader = RuleReader {
-        proxies,
+        stick_tables,
         backend,
         route,
         source: SourceLimits::default(),
@@ -229,7 +230,7 @@ impl<'a> Rule<'a> {
 
 /// Reads the rule sets of a service.
 struct RuleReader<'a> {
-    proxies: &'a [Proxy],
+    stick_tables: &'a StickTables<'a>,
     backend: &'a Proxy,
     route: Route,
     source: SourceLimits,
@@ -244,7 +245,9 @@ impl<'a> RuleReader<'a> {
         let mut rules = OrderedRules::default();
         // The prefixes of `reject if !{ src … }`. Only clients in these prefixes can connect, and a
         // later rule can still reject them.
-        let mut required_prefixes: Option<Vec<IpNet>> = None;
+        let mut required_prefixes: Vec<Vec<IpNet>> = Vec::new();
+        let first_accept = set.iter().position(|rule| rule.action == "accept");
+        let last_reject = set.iter().rposition(|rule| rule.action == "reject");
         for (index, rule) in set.iter().enumerate() {
             let line = rule.line;
             if rule.action.starts_with("track-sc") && line.lowercase_word(3) == "src" {
@@ -258,18 +261,18 @@ impl<'a> RuleReader<'a> {
             if matches!(
                 test,
                 Some(AclTest::ConnectionsAbove(_) | AclTest::RateAbove(_))
-            ) && set[..index].iter().any(|rule| rule.action == "accept")
+            ) && first_accept.is_some_and(|first| first < index)
             {
                 line.warn(NO_EXEMPTIONS, notes);
             }
             match (rule.action.as_str(), test) {
-                ("accept", _) if set[index..].iter().all(|rule| rule.action != "reject") => {}
+                ("accept", _) if last_reject.is_none_or(|last| last < index) => {}
                 ("accept", Some(AclTest::Always)) => break,
                 ("reject", Some(AclTest::Always)) => {
                     rules.add(None, false);
                 }
                 ("accept", Some(AclTest::Source(prefixes, false)))
-                    if required_prefixes.is_none() =>
+                    if required_prefixes.is_empty() =>
                 {
                     rules.add_all(prefixes, true);
                 }
@@ -277,10 +280,7 @@ impl<'a> RuleReader<'a> {
                     rules.add_all(prefixes, false)
                 }
                 ("reject", Some(AclTest::Source(prefixes, true))) => {
-                    required_prefixes = Some(match required_prefixes {
-                        Some(earlier) => intersect(&earlier, &prefixes),
-                        None => prefixes,
-                    });
+                    required_prefixes.push(prefixes);
                 }
                 ("reject", Some(AclTest::OneLeader(true))) if self.route == Route::Leader => {
                     let reason = "not needed: `route = \"leader\"` rejects connections while there \
@@ -306,8 +306,8 @@ impl<'a> RuleReader<'a> {
                 }
             }
         }
-        if let Some(required_prefixes) = required_prefixes {
-            rules.add_all(required_prefixes, true);
+        if !required_prefixes.is_empty() {
+            rules.add_all(intersect(&required_prefixes), true);
             rules.add(None, false);
         }
         rules
@@ -316,7 +316,7 @@ impl<'a> RuleReader<'a> {
     /// Converts a rule that rejects clients with a `conn_rate` above `count`.
     fn limit_rate(&mut self, proxy: &Proxy, line: &Line, count: u32, notes: &mut Notes) {
         let name = self.tracking.unwrap_or(line).word_after("table");
-        let table = StickTable::find(self.proxies, name.unwrap_or(&proxy.name));
+        let table = self.stick_tables.get(name.unwrap_or(&proxy.name));
         let period = table.and_then(|table| table.rate_period);
         self.source.rate = period.and_then(|period| rate(count, period));
         let reason = match self.source.rate {
@@ -334,12 +334,22 @@ impl<'a> RuleReader<'a> {
     }
 }
 
-/// Returns the prefixes that cover exactly the addresses that are in both lists.
-fn intersect(first: &[IpNet], second: &[IpNet]) -> Vec<IpNet> {
-    let in_any = |prefix: &&IpNet, list: &[IpNet]| list.iter().any(|other| other.contains(*prefix));
-    let from_first = first.iter().filter(|prefix| in_any(prefix, second));
-    let from_second = second.iter().filter(|prefix| in_any(prefix, first));
-    from_first.chain(from_second).copied().collect()
+/// Returns the prefixes that cover exactly the addresses that are in all lists.
+fn intersect(lists: &[Vec<IpNet>]) -> Vec<IpNet> {
+    // Only the outermost prefixes of a list are counted, so each list counts an address once.
+    let mut counts: HashMap<IpNet, usize> = HashMap::new();
+    for list in lists {
+        let list: BTreeSet<IpNet> = list.iter().copied().collect();
+        for &prefix in &list {
+            let is_outermost = !enclosing(prefix).skip(1).any(|outer| list.contains(&outer));
+            *counts.entry(prefix).or_default() += usize::from(is_outermost);
+        }
+    }
+    let is_in_all = |prefix: &IpNet| {
+        let counts = enclosing(*prefix).filter_map(|outer| counts.get(&outer));
+        counts.sum::<usize>() == lists.len()
+    };
+    lists.iter().flatten().copied().filter(is_in_all).collect()
 }
 
 /// Returns the rate limit for `count` connections in `period`, or `None` if it is less than one per

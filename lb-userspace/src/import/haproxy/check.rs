@@ -8,6 +8,7 @@ use super::quoting::decode_bytes;
 use crate::config::value::parse_hex;
 use crate::config::{CheckKind, Method, Pattern, RESERVED_HEADERS};
 use crate::import::address;
+use crate::import::limits::Size;
 use crate::import::line::Line;
 use crate::import::mapping::CHECKS;
 use crate::import::model::{CheckRequest, Notes, Role, RoleQuery};
@@ -66,15 +67,21 @@ impl CheckLines {
             "option" if CHECK_OPTIONS.contains(&second.as_str()) => self.kind = Some(line.clone()),
             "http-check" | "tcp-check" | "external-check" => {
                 // A section's own steps replace those of `defaults`.
-                if !line.inherited {
-                    self.steps
-                        .retain(|step| !step.inherited || step.lowercase_word(0) != first);
+                let is_same_kind = |step: &Line| step.word(0).eq_ignore_ascii_case(&first);
+                let previous = self.steps.iter().rfind(|step| is_same_kind(step));
+                if !line.inherited && previous.is_some_and(|step| step.inherited) {
+                    self.steps.retain(|step| !is_same_kind(step));
                 }
                 self.steps.push(line.clone());
             }
             _ => return false,
         }
         true
+    }
+
+    /// Returns the size of all lines.
+    pub(super) fn size(&self) -> Size {
+        self.kind.iter().chain(&self.steps).map(Size::of).sum()
     }
 
     /// Converts the health check.

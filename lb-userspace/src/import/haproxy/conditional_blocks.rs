@@ -20,6 +20,11 @@ impl ConditionalBlocks {
         self.0.iter().all(|block| *block == Block::Active)
     }
 
+    /// Returns the number of open blocks.
+    pub(super) fn depth(&self) -> usize {
+        self.0.len()
+    }
+
     /// Processes a line that begins with a dot. Returns true if it has a condition with an unknown
     /// result, which is assumed to be true.
     pub(super) fn process_line(
@@ -78,9 +83,12 @@ fn evaluate(condition: &str, variable: &dyn Fn(&str) -> Option<String>) -> Optio
 }
 
 fn evaluate_term(term: &str, variable: &dyn Fn(&str) -> Option<String>) -> Option<bool> {
-    if let Some(rest) = term.strip_prefix('!') {
-        return evaluate_term(rest.trim(), variable).map(|result| !result);
-    }
+    let test = term.trim_start_matches(|found: char| found == '!' || found.is_whitespace());
+    let is_negated = term[..term.len() - test.len()].matches('!').count() % 2 == 1;
+    evaluate_test(test, variable).map(|result| result != is_negated)
+}
+
+fn evaluate_test(term: &str, variable: &dyn Fn(&str) -> Option<String>) -> Option<bool> {
     let Some((function, arguments)) = term.strip_suffix(')').and_then(|term| term.split_once('('))
     else {
         return match term {

@@ -16,18 +16,16 @@ const SYSLOG_PORT: u16 = 514;
 /// Returns the connection log of the first section that has one. Other `log` lines are reported
 /// as omitted.
 pub(super) fn read_log(global: &[Line], proxies: &[Proxy], notes: &mut Notes) -> Option<Log> {
-    let log_lines = |proxy: &Proxy| -> Vec<Line> {
-        let lines = proxy.logs.iter().flat_map(|line| match is_global(line) {
-            true => global.to_vec(),
-            false => vec![line.clone()],
-        });
-        lines.collect()
-    };
+    let parse = |line: &Line| Some((line.number, parse_log_line(line)?));
+    let global_log = global.iter().find_map(parse);
     let logging_proxies = proxies
         .iter()
         .filter(|proxy| proxy.kind != Kind::Backend && proxy.log_option.is_some());
-    let mut lines = logging_proxies.flat_map(log_lines);
-    let found = lines.find_map(|line| Some((line.number, parse_log_line(&line)?)));
+    let mut lines = logging_proxies.flat_map(|proxy| &proxy.logs);
+    let found = lines.find_map(|line| match is_global(line) {
+        true => global_log.clone(),
+        false => parse(line),
+    });
     let used_line = found.as_ref().map(|(number, _)| *number);
     let proxy_lines = proxies.iter().flat_map(|proxy| &proxy.logs);
     let all_log_lines = global

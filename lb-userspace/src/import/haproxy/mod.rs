@@ -21,7 +21,7 @@ use super::mapping::{GENERAL, OLD_PROCESS_ONLY, OWN_NAME_SERVER};
 use super::model::{Host, Notes, SourceConfig};
 use super::names::Names;
 use super::{ImportError, ImportOptions};
-use proxy::Proxy;
+use proxy::{Proxy, StickTable};
 use sections::{Kind, Section};
 use server::BaseDirectories;
 use services::Builder;
@@ -29,11 +29,17 @@ use services::Builder;
 /// Parses and converts a `haproxy.cfg`.
 pub(super) fn read(text: &str, options: &ImportOptions) -> Result<SourceConfig, ImportError> {
     let mut source = SourceConfig::default();
-    let sections = sections::read(text, &options.variables, &mut source.notes);
+    let sections = sections::read(
+        text,
+        &options.variables,
+        &mut source.notes,
+        &mut source.budget,
+    )?;
     source.sections = sections.iter().map(|section| section.line).collect();
     let base_directories = BaseDirectories::from_sections(&sections);
     let mut global = GlobalLines::default();
     let mut proxies = Vec::new();
+    let statistics_sections = proxy::find_statistics_sections(&sections);
     for section in &sections {
         match section.kind {
             Kind::Global => read_global(section, &mut global, &mut source),
@@ -46,28 +52,34 @@ pub(super) fn read(text: &str, options: &ImportOptions) -> Result<SourceConfig, 
                 source.notes.info(section.line, &section.name, reason);
             }
             Kind::Frontend | Kind::Backend | Kind::Listen
-                if proxy::is_statistics_section(section, &sections) =>
+                if statistics_sections.contains(&section.line) =>
             {
                 let reason = "use `lb status`, `lb stats` and the port of `[web]`";
                 let name = format!("section {}", section.name);
                 source.notes.info(section.line, name, reason);
             }
             Kind::Frontend | Kind::Backend | Kind::Listen => {
+                source
+                    .budget
+                    .charge(proxy::server_defaults_size(section), section.line)?;
                 proxies.push(Proxy::read(section, &base_directories, &mut source.notes));
             }
         }
     }
-    tracking::copy_tracked_checks(&mut proxies, &mut source.notes);
+    tracking::copy_tracked_checks(&mut proxies, &mut source.notes, &mut source.budget)?;
     source.log = log::read_log(&global.logs, &proxies, &mut source.notes);
     report_name_servers(&sections, &proxies, &mut source);
     source.snat_addresses = read_source_addresses(&proxies, &mut source.notes);
     let builder = Builder {
         proxies: &proxies,
+        backends: services::index_backends(&proxies),
+        stick_tables: &StickTable::by_section(&proxies),
         options,
         source: &mut source,
         pool_names: Names::default(),
         service_names: Names::default(),
         pools: BTreeMap::new(),
+        targets: 0,
         global_limit: global.max_connections,
     };
     builder.run()?;

@@ -9,7 +9,7 @@ use super::check::ServerPorts;
 use super::proxy::Proxy;
 use super::server::{Port, Server, ServerOptions};
 use crate::config::{Check as CheckDefaults, Observe, ServerCheck};
-use crate::import::address::find_server_problem;
+use crate::import::address::ServerAddresses;
 use crate::import::mapping::{default_number, default_time};
 use crate::import::merge::merge_role_queries;
 use crate::import::model::{self, Check, CheckRequest, Notes, Pool, Role, ServerAddress};
@@ -87,15 +87,15 @@ fn find_usable_servers<'a>(
     notes: &mut Notes,
 ) -> Vec<(&'a Server, ServerAddress)> {
     let mut usable_servers: Vec<(&Server, ServerAddress)> = Vec::new();
+    let mut addresses = ServerAddresses::default();
     for server in &proxy.servers {
         let address = ServerAddress {
             host: server.host.clone(),
             port: server.port.for_listener(listen).unwrap_or_default(),
         };
-        let other_addresses = usable_servers.iter().map(|(_, address)| address);
-        match find_server_problem(&address, other_addresses) {
-            None => usable_servers.push((server, address)),
-            Some(why) => notes.warn(server.line, server.summary.clone(), why),
+        match addresses.add(&address) {
+            Ok(()) => usable_servers.push((server, address)),
+            Err(why) => notes.warn(server.line, server.summary.clone(), why),
         }
     }
     usable_servers

@@ -1,6 +1,6 @@
 //! Reads a `frontend`, `backend` or `listen` section.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::time::Duration;
 
@@ -9,6 +9,7 @@ use super::sections::{Kind, Section};
 use super::server::{BaseDirectories, Server, ServerOptions};
 use super::time::parse_time;
 use crate::import::address::AddressSpec;
+use crate::import::limits::Size;
 use crate::import::line::Line;
 use crate::import::mapping::{GENERAL, NO_HTTP};
 use crate::import::model::Notes;
@@ -51,6 +52,8 @@ pub(super) struct Proxy {
     pub(super) stick_table: Option<StickTable>,
     /// Source address of connections to the servers.
     pub(super) source: Option<IpAddr>,
+    /// The size of the lines that are evaluated again for each port of a listener.
+    pub(super) size_per_port: Size,
 }
 
 /// Session persistence of `stick` lines.
@@ -62,6 +65,9 @@ pub(super) enum Stickiness {
     /// All clients use the same server.
     AllClients,
 }
+
+/// The stick tables by the name of their section.
+pub(super) type StickTables<'a> = BTreeMap<&'a str, StickTable>;
 
 /// A `stick-table` line.
 #[derive(Clone, Copy, Debug, Default)]
@@ -102,7 +108,19 @@ impl Proxy {
         for line in section.lines.iter().filter(|line| !is_ignored(line)) {
             proxy.add_line(line, &mut defaults, notes);
         }
+        proxy.size_per_port = proxy.measure_size_per_port();
         proxy
+    }
+
+    fn measure_size_per_port(&self) -> Size {
+        let acls = self.acls.iter();
+        let acls = acls.map(|(name, lines)| (name.as_str(), lines.iter().map(Size::of).sum()));
+        let acls: BTreeMap<&str, Size> = acls.collect();
+        let rules = self.use_backend_lines.iter().chain(&self.connection_rules);
+        let words = rules.clone().flat_map(|line| &line.words);
+        let used_acls = words.filter_map(|word| acls.get(word.trim_start_matches('!')).copied());
+        let rules: Size = rules.map(Size::of).chain(used_acls).sum();
+        rules + self.check.size() + Size::words(self.servers.len())
     }
 
     fn add_line(&mut self, line: &Line, defaults: &mut ServerOptions, notes: &mut Notes) {
@@ -228,10 +246,13 @@ impl Proxy {
 }
 
 impl StickTable {
-    /// Returns the table of the section `name`. A frontend and a backend can share a name.
-    pub(super) fn find(proxies: &[Proxy], name: &str) -> Option<Self> {
-        let mut sections = proxies.iter().filter(|proxy| proxy.name == name);
-        sections.find_map(|proxy| proxy.stick_table)
+    /// Returns the table of each section that has one.
+    pub(super) fn by_section(proxies: &[Proxy]) -> StickTables<'_> {
+        // In reverse order, so that the first section with a name wins.
+        let proxies = proxies.iter().rev();
+        proxies
+            .filter_map(|proxy| Some((&*proxy.name, proxy.stick_table?)))
+            .collect()
     }
 
     fn read(line: &Line, notes: &mut Notes) -> Self {
@@ -259,17 +280,38 @@ fn read_time(line: &Line, index: usize, notes: &mut Notes) -> Option<Duration> {
     time
 }
 
-/// Returns true if a section, or the backend of a frontend, only serves statistics.
-pub(super) fn is_statistics_section(section: &Section, sections: &[Section]) -> bool {
-    let mut own_lines = section.lines.iter().filter(|line| !line.inherited);
-    let backend = own_lines.find(|line| line.lowercase_word(0) == "default_backend");
-    let backend = backend.and_then(|line| {
-        let mut backends = sections
-            .iter()
-            .filter(|section| section.kind == Kind::Backend);
-        backends.find(|section| section.name == line.word(1))
+/// Returns the first lines of the sections that only serve statistics, themselves or with their
+/// backend.
+pub(super) fn find_statistics_sections(sections: &[Section]) -> BTreeSet<usize> {
+    let mut backends = BTreeMap::new();
+    for backend in sections
+        .iter()
+        .filter(|section| section.kind == Kind::Backend)
+    {
+        backends
+            .entry(&*backend.name)
+            .or_insert_with(|| only_serves_statistics(backend));
+    }
+    let found = sections.iter().filter(|section| {
+        let mut own_lines = section.lines.iter().filter(|line| !line.inherited);
+        let backend = own_lines.find(|line| line.lowercase_word(0) == "default_backend");
+        let backend = backend.and_then(|line| backends.get(line.word(1)).copied());
+        backend.unwrap_or_else(|| only_serves_statistics(section))
     });
-    section.kind.is_proxy() && only_serves_statistics(backend.unwrap_or(section))
+    found.map(|section| section.line).collect()
+}
+
+/// Returns the size of the copies of `default-server` lines, which each server of a section gets.
+pub(super) fn server_defaults_size(section: &Section) -> Size {
+    let (mut bytes, mut total) = (0, 0);
+    for line in &section.lines {
+        match line.lowercase_word(0).as_str() {
+            "default-server" => bytes += Size::of(line).bytes,
+            "server" | "server-template" => total += bytes,
+            _ => {}
+        }
+    }
+    Size::bytes(total)
 }
 
 fn only_serves_statistics(section: &Section) -> bool {

@@ -1,10 +1,12 @@
 //! Splits a `haproxy.cfg` into sections. Each section includes the lines of its `defaults`.
 
-use std::cell::RefCell;
+use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
 
 use super::conditional_blocks::ConditionalBlocks;
 use super::quoting;
+use crate::import::ImportError;
+use crate::import::limits::{Budget, DEPTH_MAX, EXPANDED_MAX, Limit, Size};
 use crate::import::line::Line;
 use crate::import::model::Notes;
 
@@ -57,17 +59,34 @@ pub(super) fn read(
     text: &str,
     environment: &BTreeMap<String, String>,
     notes: &mut Notes,
-) -> Vec<Section> {
-    apply_defaults(split_sections(text, environment, notes))
+    budget: &mut Budget,
+) -> Result<Vec<Section>, ImportError> {
+    apply_defaults(split_sections(text, environment, notes, budget)?, budget)
 }
 
 fn split_sections(
     text: &str,
     environment: &BTreeMap<String, String>,
     notes: &mut Notes,
-) -> Vec<Section> {
+    budget: &mut Budget,
+) -> Result<Vec<Section>, ImportError> {
     let variables = RefCell::new(environment.clone());
-    let variable = |name: &str| variables.borrow().get(name).cloned();
+    // A single line can use a long value many times. So values are counted when they are used, and
+    // are empty above the limit.
+    let replaced_bytes = Cell::new(0);
+    let variable = |name: &str| {
+        let variables = variables.borrow();
+        let value = variables.get(name)?;
+        replaced_bytes.set(replaced_bytes.get() + value.len());
+        let is_below_limit = replaced_bytes.get() <= EXPANDED_MAX.bytes;
+        Some(if is_below_limit {
+            value.clone()
+        } else {
+            String::new()
+        })
+    };
+    let check_replaced =
+        |line| Limit::Expanded.check(replaced_bytes.get() > EXPANDED_MAX.bytes, line);
     let mut sections: Vec<Section> = Vec::new();
     let mut blocks = ConditionalBlocks::default();
     for (number, line) in (1..).zip(text.lines()) {
@@ -76,36 +95,41 @@ fn split_sections(
             if blocks.process_line(trimmed, &variable) {
                 let assumption =
                     "`lb import` cannot evaluate this condition and assumes that it is true";
-                notes.warn(number, trimmed, assumption);
+                unparsed_line(number, line, budget)?.warn(assumption, notes);
             }
+            check_replaced(number)?;
+            Limit::Depth("conditions").check(blocks.depth() > DEPTH_MAX, number)?;
             continue;
         }
         if !blocks.is_active() {
             continue;
         }
-        let words = match quoting::split_words(line, &variable) {
+        let words = quoting::split_words(line, &variable);
+        check_replaced(number)?;
+        let words = match words {
             Ok(words) if words.is_empty() => continue,
             Ok(words) => words,
             Err(reason) => {
-                notes.warn(number, trimmed, reason);
+                unparsed_line(number, line, budget)?.warn(reason, notes);
                 continue;
             }
         };
-        if let Some(kind) = Kind::of(&words[0]) {
-            sections.push(Section {
-                kind,
-                name: words.get(1).cloned().unwrap_or_default(),
-                line: number,
-                rest: words.into_iter().skip(2).collect(),
-                lines: Vec::new(),
-            });
-            continue;
-        }
         let line = Line {
             number,
             words,
             inherited: false,
         };
+        budget.charge_line(&line)?;
+        if let Some(kind) = Kind::of(line.word(0)) {
+            sections.push(Section {
+                kind,
+                name: line.word(1).to_owned(),
+                line: number,
+                rest: line.words_from(2).to_vec(),
+                lines: Vec::new(),
+            });
+            continue;
+        }
         let sets_variable = matches!(line.lowercase_word(0).as_str(), "setenv" | "presetenv");
         if sets_variable && (line.lowercase_word(0) == "setenv" || variable(line.word(1)).is_none())
         {
@@ -117,12 +141,28 @@ fn split_sections(
             None => notes.warn(number, line.summary(), "it is not in a section"),
         }
     }
-    sections
+    Ok(sections)
 }
 
-fn apply_defaults(sections: Vec<Section>) -> Vec<Section> {
-    let mut defaults: Vec<Section> = Vec::new();
-    let mut resolved_sections = Vec::new();
+/// Returns a line for a message, split at its spaces without regard to quotes.
+fn unparsed_line(number: usize, text: &str, budget: &mut Budget) -> Result<Line, ImportError> {
+    let line = Line {
+        number,
+        words: text.split_whitespace().map(str::to_owned).collect(),
+        inherited: false,
+    };
+    budget.charge_line(&line)?;
+    Ok(line)
+}
+
+fn apply_defaults(
+    sections: Vec<Section>,
+    budget: &mut Budget,
+) -> Result<Vec<Section>, ImportError> {
+    // The positions of `defaults` sections in `resolved_sections`.
+    let mut defaults_by_name: BTreeMap<String, usize> = BTreeMap::new();
+    let mut last_defaults = None;
+    let mut resolved_sections: Vec<Section> = Vec::new();
     for mut section in sections {
         let name_after_from = |words: &[String]| {
             let at = words.iter().position(|word| word == "from")?;
@@ -135,11 +175,12 @@ fn apply_defaults(sections: Vec<Section>) -> Vec<Section> {
             section.name = String::new();
         }
         let parent = match &parent_name {
-            Some(name) => defaults.iter().rfind(|parent| parent.name == *name),
-            None if section.kind.is_proxy() => defaults.last(),
+            Some(name) => defaults_by_name.get(name).copied(),
+            None if section.kind.is_proxy() => last_defaults,
             None => None,
         };
-        if let Some(parent) = parent {
+        if let Some(parent) = parent.map(|index| &resolved_sections[index]) {
+            budget.charge(parent.lines.iter().map(Size::of).sum(), section.line)?;
             let inherited = parent.lines.iter().cloned().map(|line| Line {
                 inherited: true,
                 ..line
@@ -147,11 +188,12 @@ fn apply_defaults(sections: Vec<Section>) -> Vec<Section> {
             section.lines = inherited.chain(section.lines).collect();
         }
         if section.kind == Kind::Defaults {
-            defaults.push(section.clone());
+            defaults_by_name.insert(section.name.clone(), resolved_sections.len());
+            last_defaults = Some(resolved_sections.len());
         }
         resolved_sections.push(section);
     }
-    resolved_sections
+    Ok(resolved_sections)
 }
 
 #[cfg(test)]
@@ -159,7 +201,13 @@ mod tests {
     use super::*;
 
     fn lines(text: &str, name: &str) -> Vec<String> {
-        let sections = read(text, &BTreeMap::new(), &mut Notes::default());
+        let sections = read(
+            text,
+            &BTreeMap::new(),
+            &mut Notes::default(),
+            &mut Budget::default(),
+        )
+        .unwrap();
         let section = sections.into_iter().find(|section| section.name == name);
         let lines = section.unwrap().lines.into_iter();
         lines.map(|line| line.words.join(" ")).collect()

@@ -1,33 +1,41 @@
 //! Converts `frontend` and `listen` sections to services.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 use std::ops::RangeInclusive;
 use std::time::Duration;
 
-use lb_common::tables::service::ServiceId;
-
 use super::access::{self, AclTest};
 use super::pools;
-use super::proxy::{Proxy, StickTable, Stickiness};
+use super::proxy::{Proxy, StickTables, Stickiness};
 use super::sections::Kind;
 use super::server::{Port, Server};
 use crate::config::{
     self, Algorithm, ConnectionAction, Limits, QueueWhen, RejectAction, Route, SourceLimits,
 };
 use crate::import::address::{self, AddressSpec};
+use crate::import::limits::{Limit, Size, TARGETS_MAX};
 use crate::import::line::Line;
 use crate::import::mapping::{BIND, Effect, NO_AFFINITY, NO_LOCAL_RETRIES, SHARED_LIMIT};
 use crate::import::model::{Pool, Service, SourceConfig};
 use crate::import::names::Names;
 use crate::import::{ImportError, ImportOptions};
 
-/// Maximum number of services in the kernel's tables.
-const SERVICES_MAX: usize = ServiceId::CAPACITY as usize;
+/// Returns the position of the first section with each name, except for frontends.
+pub(super) fn index_backends(proxies: &[Proxy]) -> BTreeMap<&str, usize> {
+    let proxies = proxies.iter().enumerate().rev();
+    let backends = proxies.filter(|(_, proxy)| proxy.kind != Kind::Frontend);
+    backends
+        .map(|(index, proxy)| (&*proxy.name, index))
+        .collect()
+}
 
 /// Creates the services and their pools.
 pub(super) struct Builder<'a> {
     pub(super) proxies: &'a [Proxy],
+    /// The result of [`index_backends`].
+    pub(super) backends: BTreeMap<&'a str, usize>,
+    pub(super) stick_tables: &'a StickTables<'a>,
     pub(super) options: &'a ImportOptions,
     pub(super) source: &'a mut SourceConfig,
     pub(super) pool_names: Names,
@@ -35,6 +43,8 @@ pub(super) struct Builder<'a> {
     /// The created pools, by section. If the servers' ports are offsets from the port that clients
     /// connect to, or only some servers have a port, there is a pool for each listening port.
     pub(super) pools: BTreeMap<(Backend, Option<u16>), Pool>,
+    /// The number of servers of all services so far.
+    pub(super) targets: usize,
     /// `maxconn` of the section `global`.
     pub(super) global_limit: Option<Line>,
 }
@@ -58,10 +68,10 @@ impl Backend {
 }
 
 /// An address and the ports that clients connect to.
-struct Listener {
+struct Listener<'a> {
     address: AddressSpec,
     ports: RangeInclusive<u16>,
-    line: Line,
+    line: &'a Line,
     max_connections: Option<u32>,
 }
 
@@ -77,37 +87,34 @@ impl Builder<'_> {
                 self.source.notes.info(proxy.line, &proxy.name, reason);
                 continue;
             }
-            let listeners: Vec<Listener> = proxy
-                .binds
-                .iter()
-                .flat_map(|line| self.listeners(line))
-                .collect();
-            let has_single_port = listeners
-                .iter()
-                .map(|listener| listener.ports.len())
-                .sum::<usize>()
-                == 1;
+            let first_service = self.source.services.len();
+            let (mut listeners, mut ports) = (Vec::new(), 0);
+            for line in &proxy.binds {
+                for listener in self.listeners(line) {
+                    if self.source.has_room_for(ports + listener.ports.len(), line) {
+                        ports += listener.ports.len();
+                        listeners.push(listener);
+                    }
+                }
+            }
+            let has_single_port = ports == 1;
             for listener in &listeners {
                 for port in listener.ports.clone() {
                     self.add_service(proxy, listener, port, has_single_port)?;
                 }
             }
-            if proxy.max_connections.is_some_and(|limit| limit > 0)
-                && self
-                    .source
-                    .count_listeners(|service| service.line == proxy.line)
-                    > 1
-            {
+            let services = self.source.services[first_service..].iter();
+            let addresses: BTreeSet<SocketAddr> = services.map(|service| service.listen).collect();
+            if proxy.max_connections.is_some_and(|limit| limit > 0) && addresses.len() > 1 {
                 let directive = format!("maxconn of {}", proxy.name);
                 self.source.notes.warn(proxy.line, directive, SHARED_LIMIT);
             }
         }
+        let backends = self.pools.keys();
+        let used = backends.flat_map(|(backend, _)| [Some(backend.index), backend.fallback]);
+        let used: BTreeSet<usize> = used.flatten().collect();
         for (index, proxy) in proxies.iter().enumerate() {
-            let is_used = self
-                .pools
-                .keys()
-                .any(|(backend, _)| backend.index == index || backend.fallback == Some(index));
-            if proxy.kind == Kind::Backend && !proxy.disabled && !is_used {
+            if proxy.kind == Kind::Backend && !proxy.disabled && !used.contains(&index) {
                 let reason = "not imported, because no service uses it";
                 self.source.notes.info(proxy.line, &proxy.name, reason);
             }
@@ -146,7 +153,7 @@ impl Builder<'_> {
     }
 
     /// Returns the listeners of a `bind` line.
-    fn listeners(&mut self, line: &Line) -> Vec<Listener> {
+    fn listeners<'a>(&mut self, line: &'a Line) -> Vec<Listener<'a>> {
         let notes = &mut self.source.notes;
         let words = line.words_from(2);
         let max_connections = line
@@ -179,16 +186,13 @@ impl Builder<'_> {
             let reason = if address::is_local_socket(word) {
                 "`lb` only supports TCP ports"
             } else if let Some(ports) = address::parse_ports(&address.port) {
-                if ports.len() + self.source.services.len() <= SERVICES_MAX {
-                    listeners.push(Listener {
-                        address,
-                        ports,
-                        line: line.clone(),
-                        max_connections,
-                    });
-                    continue;
-                }
-                &format!("too many ports: `lb` supports {SERVICES_MAX} services")
+                listeners.push(Listener {
+                    address,
+                    ports,
+                    line,
+                    max_connections,
+                });
+                continue;
             } else {
                 "the port is not valid"
             };
@@ -229,9 +233,10 @@ impl Builder<'_> {
         let default = frontend.default_backend.as_deref();
         let selected = selected.or(default.map(|name| (frontend.line, name)));
         let Some((line, name)) = selected else {
-            let has_own_servers =
-                |proxy: &Proxy| proxy.line == frontend.line && !proxy.servers.is_empty();
-            let found = self.proxies.iter().position(has_own_servers);
+            let found = self
+                .proxies
+                .binary_search_by_key(&frontend.line, |proxy| proxy.line);
+            let found = found.ok().filter(|_| !frontend.servers.is_empty());
             if found.is_none() {
                 let reason = "not imported, because none of its servers can be used";
                 self.source
@@ -252,8 +257,7 @@ impl Builder<'_> {
 
     /// Returns the section with servers that has this name. Reports a missing or disabled section.
     fn find_section(&mut self, line: usize, name: &str) -> Option<usize> {
-        let has_name = |proxy: &Proxy| proxy.name == name && proxy.kind != Kind::Frontend;
-        let reason = match self.proxies.iter().position(has_name) {
+        let reason = match self.backends.get(name).copied() {
             Some(index) if !self.proxies[index].disabled => return Some(index),
             Some(_) => "the section is disabled and not imported",
             None => "there is no section with this name",
@@ -292,30 +296,45 @@ impl Builder<'_> {
             }
             pool
         });
-        (pool.clone(), uses_listen_port)
+        let pool = pool.clone();
+        if pool.servers.is_empty() {
+            self.pools.remove(&key);
+        }
+        (pool, uses_listen_port)
     }
 
     fn add_service(
         &mut self,
         frontend: &Proxy,
-        listener: &Listener,
+        listener: &Listener<'_>,
         port: u16,
         has_single_port: bool,
     ) -> Result<(), ImportError> {
+        let number = listener.line.number;
+        self.source
+            .budget
+            .charge(Size::LINE + frontend.size_per_port, number)?;
         let Some(sections) = self.find_backend(frontend, port) else {
             return Ok(());
         };
+        for index in sections.fallback.into_iter().chain([sections.index]) {
+            let section = &self.proxies[index];
+            if section.line != frontend.line {
+                self.source.budget.charge(section.size_per_port, number)?;
+            }
+        }
         let backend = &self.proxies[sections.index];
         let (pool, uses_listen_port) = self.pool(sections, port);
         if pool.servers.is_empty() {
             let reason = "not imported, because none of its servers can be used";
             let name = format!("section {}", backend.name);
             self.source.notes.warn(backend.line, name, reason);
-            self.pools.retain(|_, built| built.name != pool.name);
             return Ok(());
         }
+        self.targets += pool.servers.len();
+        Limit::Targets.check(self.targets > TARGETS_MAX, number)?;
         let global_limit = self.global_limit();
-        let (spec, line) = (&listener.address, &listener.line);
+        let (spec, line) = (&listener.address, listener.line);
         let notes = &mut self.source.notes;
         let Some(address) = spec.resolve_listener(line, pool.is_ipv4(), self.options, notes)?
         else {
@@ -362,7 +381,7 @@ impl Builder<'_> {
         set_queue(backend, &pool, &mut service);
         let is_ipv4 = address.is_ipv4();
         let rules = (frontend, backend);
-        let access = access::read_access(self.proxies, rules, service.route, is_ipv4, notes);
+        let access = access::read_access(self.stick_tables, rules, service.route, is_ipv4, notes);
         (service.allow, service.deny) = (access.allow, access.deny);
         service.source = Some(access.source).filter(|source| *source != SourceLimits::default());
         self.set_balancing(backend, sections.fallback.is_some(), &pool, &mut service);
@@ -451,7 +470,10 @@ impl Builder<'_> {
             Some(Stickiness::Source { table }) => {
                 service.algorithm = Some(Algorithm::SourceHash);
                 let table = table.as_ref().unwrap_or(&backend.name);
-                let expire = StickTable::find(self.proxies, table).and_then(|table| table.expire);
+                let expire = self
+                    .stick_tables
+                    .get(table.as_str())
+                    .and_then(|table| table.expire);
                 let day = Duration::from_hours(24);
                 let second = Duration::from_secs(1);
                 service.affinity = Some(expire.unwrap_or(day).clamp(second, day));
