@@ -92,7 +92,7 @@ impl Check {
             self.probe_port(service_address, deadline)
         );
         // If only the check port refuses, the server may still accept clients. Probe the service
-        // port before the server counts as DOWN.
+        // port before new connections are stopped.
         if service.is_none() && result.0 == Outcome::Refused {
             service = self.probe_port(self.service_address, deadline).await;
         }
@@ -104,6 +104,9 @@ impl Check {
                     result.0,
                     format!("{} at port {port}, {service_detail}", result.1),
                 )
+            }
+            Some((Outcome::ConnectTimeout, detail)) if result.0.passed() => {
+                (Outcome::ServicePortTimeout, detail)
             }
             // Report a failure of the service port only if the check port passed or was not
             // checked. If both ports fail, the check port's result is more useful.
@@ -374,12 +377,8 @@ fn is_not_checked((outcome, _): &CheckResult) -> bool {
 /// Changes a timeout to [`Outcome::NotChecked`] if it was noticed too late: this host had no CPU time
 /// for the check, and the answer may have arrived in time.
 fn attribute_delay((outcome, detail): CheckResult, deadline: Instant) -> CheckResult {
-    let is_timeout = matches!(
-        outcome,
-        Outcome::ConnectTimeout | Outcome::TlsTimeout | Outcome::AnswerTimeout
-    );
     let delay = Instant::now().saturating_duration_since(deadline);
-    if is_timeout && delay > MAX_TIMER_DELAY {
+    if outcome.is_timeout() && delay > MAX_TIMER_DELAY {
         let detail = format!("this host had no CPU time for the check for {delay:.1?}");
         return (Outcome::NotChecked, detail);
     }
