@@ -277,6 +277,9 @@ pub struct Pool {
     /// `None`: no slow start.
     #[serde(serialize_with = "print::duration")]
     pub slow_start: Option<Duration>,
+    /// Maximum time between two DNS lookups of a host name.
+    #[serde(serialize_with = "print::duration")]
+    pub dns_interval: Duration,
     /// How to get the member list from the cluster. If it is `None`, the pool uses the servers in
     /// the configuration file.
     pub discover: Option<Discover>,

@@ -18,6 +18,15 @@ pub(super) const WEIGHT_RANGE: RangeInclusive<u32> = 1..=256;
 /// Allowed values of `slow_start`.
 const SLOW_START_RANGE: RangeInclusive<Duration> = Duration::from_secs(1)..=Duration::from_hours(1);
 
+/// Allowed values of `dns_interval`.
+const DNS_INTERVAL_RANGE: RangeInclusive<Duration> =
+    Duration::from_secs(1)..=Duration::from_hours(1);
+
+impl Pool {
+    /// Default of `dns_interval`.
+    pub const DNS_INTERVAL: Duration = Duration::from_secs(60);
+}
+
 /// A pool as far as it could be read, with the positions that `cross_checks` needs for its error
 /// messages. Values that could not be read have their defaults.
 pub(super) struct ParsedPool {
@@ -50,6 +59,7 @@ pub(super) fn read(name: PoolName, mut fields: Fields<'_>) -> ParsedPool {
     let role = fields.table("role", format!("role of pool \"{name}\""));
     let role = role.and_then(|role| role::read(role, &check));
     let slow_start = fields.read("slow_start", value::duration(SLOW_START_RANGE));
+    let dns_interval = fields.read("dns_interval", value::duration(DNS_INTERVAL_RANGE));
     let discover = fields.table("discover", format!("discover of pool \"{name}\""));
     let discover = discover.and_then(discover::read);
     let entries = read_servers(&mut fields, &check);
@@ -73,6 +83,7 @@ pub(super) fn read(name: PoolName, mut fields: Fields<'_>) -> ParsedPool {
             check,
             role,
             slow_start,
+            dns_interval: dns_interval.unwrap_or(Pool::DNS_INTERVAL),
             discover,
             servers,
             host_servers,

@@ -25,9 +25,6 @@ pub const RETRY: Duration = Duration::from_secs(2);
 /// Minimum time between an answer and the next lookup.
 const INTERVAL_MIN: Duration = Duration::from_secs(1);
 
-/// Maximum time between an answer and the next lookup.
-const INTERVAL_MAX: Duration = Duration::from_secs(60);
-
 /// If the answers rotate, a server is removed when this many answers in a row have lacked its
 /// address, and when they have done so for [`MISSING_TIME`].
 const MISSING_ANSWERS: u32 = 5;
@@ -41,6 +38,8 @@ pub struct Lookups(BTreeMap<Host, Lookup>);
 struct Lookup {
     /// Time of the next lookup, or `None` while a lookup is in progress.
     due: Option<Instant>,
+    /// Maximum time between an answer and the next lookup.
+    interval: Duration,
     last_request: Option<Instant>,
     last_answer: Option<Instant>,
     /// Why the last lookup failed.
@@ -81,16 +80,21 @@ struct Missing {
 impl Lookups {
     /// Uses the host names of a new configuration. New ones are looked up at once.
     pub fn update_hosts(&mut self, config: &Config, now: Instant) {
-        let hosts: BTreeSet<&Host> = config.host_servers().map(|servers| &servers.host).collect();
-        self.0.retain(|host, _| hosts.contains(host));
-        for host in hosts {
-            if !self.0.contains_key(host) {
-                let lookup = Lookup {
-                    due: Some(now),
-                    ..Lookup::default()
-                };
-                self.0.insert(host.clone(), lookup);
+        let mut intervals: BTreeMap<&Host, Duration> = BTreeMap::new();
+        for pool in config.pools.values() {
+            for servers in &pool.host_servers {
+                let interval = intervals.entry(&servers.host).or_insert(Duration::MAX);
+                *interval = pool.dns_interval.min(*interval);
             }
+        }
+        self.0.retain(|host, _| intervals.contains_key(host));
+        for (host, interval) in intervals {
+            let lookup = self.0.entry(host.clone()).or_insert_with(|| Lookup {
+                due: Some(now),
+                ..Lookup::default()
+            });
+            lookup.interval = interval;
+            lookup.due = lookup.due.map(|due| due.min(now + interval));
         }
     }
 
@@ -130,7 +134,7 @@ impl Lookups {
             Ok(ttl) => (ttl.max(INTERVAL_MIN), None),
             Err(error) => (RETRY, Some(error)),
         };
-        lookup.due = Some(now + ttl.min(INTERVAL_MAX));
+        lookup.due = Some(now + ttl.min(lookup.interval));
         if error.is_none() {
             lookup.last_answer = Some(now);
         }

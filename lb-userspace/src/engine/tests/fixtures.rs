@@ -44,6 +44,7 @@ pub fn pool() -> Pool {
         },
         role: Some(RoleCheck::from_paths("/primary", "/replica")),
         slow_start: None,
+        dns_interval: Pool::DNS_INTERVAL,
         discover: None,
         servers: (1..=3).map(server).collect(),
         host_servers: Vec::new(),

@@ -232,6 +232,17 @@ fn a_server_that_is_down_and_missing_only_comes_back_by_dns() {
 }
 
 #[test]
+fn dns_interval_limits_the_time_between_lookups() {
+    let mut host_test = HostTest::new(&[("db", DB)]);
+    host_test.file.pools.get_mut("kv").unwrap().dns_interval = TTL / 10;
+    for _ in 0..2 {
+        host_test.answer_lookup(DB, Ok(&[1]));
+        assert_eq!(host_test.count_lookups_during(TTL / 10 - TICK), 0);
+        assert_eq!(host_test.count_lookups_during(TICK), 1);
+    }
+}
+
+#[test]
 fn an_old_address_is_removed_if_queries_for_ipv6_get_no_answer() {
     let mut host_test = HostTest::new(&[("db", "db.example:8081")]);
     host_test.answer_lookup("db.example:8081", Ok(&[1, 2]));

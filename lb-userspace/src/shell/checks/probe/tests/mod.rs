@@ -40,6 +40,7 @@ fn pool(address: SocketAddr, kind: CheckKind, role: Option<RoleCheck>) -> Pool {
         },
         role,
         slow_start: None,
+        dns_interval: Pool::DNS_INTERVAL,
         discover: None,
         servers: vec![Server::new("n1".into(), address, None, None)],
         host_servers: Vec::new(),
