@@ -2,7 +2,7 @@
 //! kernel, with a virtio NIC, and with clients behind a firewall and a NAT. The configuration and
 //! the commands are read from the README.
 
-use std::collections::BTreeMap;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 use std::{fs, thread};
 
@@ -13,7 +13,7 @@ use lb_tests::lab::{Lab, Namespace, Spec, address, ip, join_result};
 use lb_tests::machine::{Machine, VirtualHost};
 use lb_tests::privileged;
 use lb_tests::traffic::Failure;
-use lb_tests::traffic::steady_load::SteadyLoad;
+use lb_tests::traffic::connections::request_node_id;
 use lb_tests::wait::{pause, wait_for};
 use serde_json::Value;
 
@@ -29,13 +29,20 @@ const CHANGES: [(&str, &str); 4] = [
     ("timeout = \"100ms\"", "timeout = \"3s\""),
     ("queue_timeout = \"10s\"", "queue_timeout = \"100s\""),
 ];
-/// The answers of an operator who upgrades: yes, and keep the edited configuration.
-const APT_ANSWERS: &str = "APT::Get::Assume-Yes \"true\"; Dpkg::Options { \"--force-confold\"; };";
+/// Settings of apt: ask nothing, keep the edited configuration, and install a package even if the
+/// version number has not changed since the last release.
+const APT_SETTINGS: &str = r#"
+APT::Get::Assume-Yes "true";
+APT::Get::ReInstall "true";
+Dpkg::Options { "--force-confold"; };
+"#;
 /// Directories in the virtual machine, each with `lb.toml` and a package in `target/package`.
 const LAST_RELEASE: &str = "/srv/last-release";
 const THIS_VERSION: &str = "/srv/this-version";
 /// Number of connections of each client, both for open sessions and for the queue.
 const CONNECTIONS: usize = 20;
+/// Pause between the connections of the load. More load would starve an emulated processor.
+const LOAD_PAUSE: Duration = Duration::from_millis(100);
 const TIMEOUT: Duration = Duration::from_secs(60);
 
 #[test]
@@ -102,8 +109,8 @@ impl Site {
             path
         };
         let configuration = write("lb.toml", &configuration());
-        let answers = write("apt.conf", APT_ANSWERS);
-        let mut files = vec![("/etc/apt/apt.conf".to_owned(), answers)];
+        let apt_settings = write("apt.conf", APT_SETTINGS);
+        let mut files = vec![("/etc/apt/apt.conf".to_owned(), apt_settings)];
         let name = debian_package();
         for (directory, package) in [
             (LAST_RELEASE, old_package),
@@ -182,46 +189,82 @@ impl Site {
 
     /// Checks that open sessions survive `change`, and that no new connection fails meanwhile.
     fn expect_no_interruption(&self, sessions: &mut [Connection], change: impl FnOnce() + Send) {
-        let loads = self.start_loads();
-        thread::scope(|scope| {
-            let change = scope.spawn(change);
-            while !change.is_finished() {
-                self.expect_leader(sessions);
-                pause(Duration::from_secs(1));
-            }
+        let answers = self.under_load(|| {
+            thread::scope(|scope| {
+                let change = scope.spawn(change);
+                // The nodes close idle connections.
+                while !change.is_finished() {
+                    self.expect_leader(sessions);
+                    pause(Duration::from_secs(5));
+                }
+            });
         });
         self.expect_leader(sessions);
-        for load in loads {
-            assert!(load.wait_for_more(20, TIMEOUT));
-            assert_eq!(load.stop().failures, BTreeMap::new());
-        }
+        let failures: Vec<_> = answers.into_iter().filter_map(Result::err).collect();
+        assert_eq!(failures, []);
     }
 
-    /// Starts short connections to the write service from both clients.
-    fn start_loads(&self) -> [SteadyLoad; 2] {
-        self.clients().map(|client| {
-            let load = SteadyLoad::start(client, address::WRITE, 1);
-            assert!(load.wait_for_more(20, TIMEOUT));
-            load
+    /// Runs `work` while both clients open short connections to the write service. Returns the node
+    /// that has answered on each connection.
+    fn under_load(&self, work: impl FnOnce() + Send) -> Vec<Result<u64, Failure>> {
+        let is_done = AtomicBool::new(false);
+        let load = || {
+            let mut answers = Vec::new();
+            while !is_done.load(Ordering::Relaxed) {
+                answers.push(request_node_id(address::WRITE));
+                pause(LOAD_PAUSE);
+            }
+            answers.push(request_node_id(address::WRITE));
+            answers
+        };
+        thread::scope(|scope| {
+            let loads = self
+                .clients()
+                .map(|client| scope.spawn(|| client.enter(load)));
+            // In its own thread, a panic of `work` cannot leave the load running.
+            let result = scope.spawn(work).join();
+            is_done.store(true, Ordering::Relaxed);
+            join_result(result);
+            loads.map(|load| join_result(load.join())).concat()
         })
     }
 
     /// Kills the leader under load. Checks that its `sessions` are reset, that new connections wait
     /// for the next leader, and that no connection is refused.
     fn fail_over(&mut self, sessions: Vec<Connection>) {
-        let loads = self.start_loads();
-        // As after a power failure, the leader's kernel cannot close its connections.
-        let unplug = format!("link set n{} down", self.leader);
-        ip::batch(self.lab.switch().name(), &[unplug]).unwrap();
-        expect_resets(sessions);
+        let old_leader = self.leader;
+        self.leader += 1;
+        let answers = self.under_load(|| {
+            self.kill(old_leader, sessions);
+            self.elect_while_clients_wait();
+        });
+        assert_eq!(answers.last(), Some(&Ok(self.leader as u64)));
+        assert!(!answers.contains(&Err(Failure::Refused)), "{answers:?}");
+    }
 
+    /// Unplugs a node, and checks that each of its `sessions` is reset. The clients only read, so
+    /// their own packets cannot cause the reset.
+    fn kill(&self, node: usize, sessions: Vec<Connection>) {
+        // As after a power failure, the node's kernel cannot close its connections.
+        ip::batch(
+            self.lab.switch().name(),
+            &[format!("link set n{node} down")],
+        )
+        .unwrap();
+        for (number, mut session) in sessions.into_iter().enumerate() {
+            let failure = session.receive().err().map(Failure::from);
+            assert_eq!(failure, Some(Failure::Reset), "session {number}");
+        }
+    }
+
+    /// Checks that new connections wait until the next leader reports its role, and then reach it.
+    fn elect_while_clients_wait(&self) {
         let connect = || Connection::open(address::WRITE, TIMEOUT);
         let clients = self.clients().repeat(CONNECTIONS).into_iter();
         let waiting: Vec<_> = clients.map(|client| client.background(connect)).collect();
         self.wait_for_queue("waiting", waiting.len());
         assert!(!waiting.iter().any(thread::JoinHandle::is_finished));
 
-        self.leader += 1;
         let term = self.leader as u64;
         for replica in &self.nodes[self.leader..] {
             replica.set_role(ReportedRole::replica(term));
@@ -232,12 +275,6 @@ impl Site {
         self.expect_leader(&mut admitted);
         // Without a queue, the clients would also get through, by repeating their SYN.
         self.wait_for_queue("admitted", admitted.len());
-        for load in loads {
-            assert!(load.wait_for_more(20, TIMEOUT));
-            let answers = load.stop();
-            assert!(answers.by_node.contains_key(&term), "{answers:?}");
-            assert_eq!(answers.failures.get(&Failure::Refused), None);
-        }
     }
 
     /// Waits until a number of the write service's queue in `lb status` has reached `count`.
@@ -260,15 +297,6 @@ impl Drop for Site {
             let state = self.host.run(state).unwrap_or_else(|_| self.host.console());
             eprintln!("{state}");
         }
-    }
-}
-
-/// Checks that each client gets a reset. The clients only read, so their own packets cannot cause
-/// the reset.
-fn expect_resets(sessions: Vec<Connection>) {
-    for (number, mut session) in sessions.into_iter().enumerate() {
-        let failure = session.receive().err().map(Failure::from);
-        assert_eq!(failure, Some(Failure::Reset), "session {number}");
     }
 }
 

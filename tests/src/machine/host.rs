@@ -27,10 +27,12 @@ const SHELL_UNITS: [(&str, &str); 2] = [
         "[Service]\nExecStart=-/bin/sh\nStandardInput=socket\n",
     ),
 ];
-/// The kernel's command line. It disables watchdogs that would report a slow emulation as a hang,
-/// and the login on the console, which would wait for udev.
-const COMMAND_LINE: &str = "console=ttyS0 quiet mitigations=off nowatchdog \
-     rcupdate.rcu_cpu_stall_suppress=1 systemd.getty_auto=no systemd.wants=shell.socket";
+/// The kernel's command line. It disables watchdogs and timeouts that would take a slow emulation
+/// for a hang, and units that only cost time.
+const COMMAND_LINE: &str = "console=ttyS0 quiet mitigations=off init_on_alloc=0 nowatchdog \
+     rcupdate.rcu_cpu_stall_suppress=1 systemd.default_timeout_start_sec=300 \
+     systemd.getty_auto=no systemd.mask=getty.target systemd.mask=timers.target \
+     systemd.mask=e2scrub_reap.service systemd.wants=shell.socket";
 /// The first line that `host_init.sh` prints.
 const FIRST_LINE: &str = "the initramfs runs";
 /// How long the kernel may take to reach its initramfs with KVM.
@@ -76,7 +78,8 @@ impl VirtualHost {
             Some(qemu) => qemu,
             None => {
                 println!("KVM does not work here, so the processor is emulated");
-                let processor = ["-accel", "tcg,thread=multi", "-cpu", "max,la57=off"];
+                // The emulation of newer instructions, such as AVX, is slow.
+                let processor = ["-accel", "tcg,thread=multi", "-cpu", "qemu64,+rdrand"];
                 start("emulated", &processor)?
             }
         };

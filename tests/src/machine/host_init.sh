@@ -8,11 +8,11 @@ mount -t devtmpfs dev /dev
 exec </dev/null >/dev/console 2>&1
 echo "the initramfs runs"
 
-# A module fails to load until its dependencies are loaded.
-for round in 1 2 3 4; do
-	for module in /modules/*; do
-		[ -e "$module" ] && insmod "$module" 2>/dev/null && rm "$module"
-	done
+# The disk has neither udev nor modules. Each module comes after its dependencies. A module without
+# a file is built into the kernel.
+for module in virtio virtio_ring virtio_pci_legacy_dev virtio_pci_modern_dev virtio_pci virtio_blk \
+	failover net_failover virtio_net sch_ingress cls_bpf; do
+	insmod /modules/$module.ko* 2>/dev/null
 done
 
 set -e
@@ -20,4 +20,7 @@ ip address add "$ADDRESS" dev eth0
 ip link set eth0 up
 mount -t ext4 /dev/vda /disk
 cp -R /files/. /disk/
+chmod a-x /disk/etc/systemd/system/shell*
+# The machine cannot download packages, and reading their lists takes long in an emulation.
+rm -f /disk/etc/apt/sources.list
 exec switch_root /disk /lib/systemd/systemd
