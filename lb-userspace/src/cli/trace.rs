@@ -68,7 +68,7 @@ fn print(trace: &Trace, out: &mut dyn Write) -> io::Result<()> {
         writeln!(out, "{line}")?;
     }
     let (client, conclusion) = (trace.client, &trace.conclusion);
-    let conclusion = printable(&conclusion);
+    let conclusion = printable(conclusion);
     match client.port() {
         0 => writeln!(out, "{}: {conclusion}", client.ip())?,
         _ => writeln!(out, "{client}: {conclusion}")?,
