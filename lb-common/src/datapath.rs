@@ -11,7 +11,6 @@
 //!    the functions in [`fragment`](crate::policy::fragment) for a fragment
 
 pub use crate::packet::Packet;
-use crate::packet::emit;
 use crate::packet::nat::{PartialChecksum, Rewrite};
 use crate::packet::rewrite_frame;
 use crate::packet::too_big::reply_too_big;
@@ -26,7 +25,6 @@ use crate::tables::tried::TriedServers;
 use crate::tables::verdict::{PacketAction, Reason, Verdict};
 use crate::tables::{FlowEntry as _, Tables};
 use crate::wire::addr::Address;
-use crate::wire::checksum;
 use crate::wire::network::NetworkHeader;
 use crate::wire::tcp::{Flags, TcpHeader};
 
@@ -277,15 +275,10 @@ pub fn apply_verdict<A: Address, P: Packet>(
 #[inline(always)]
 fn forward<A: Address, P: Packet>(
     packet: &mut P,
-    context: &mut PacketContext<A>,
+    context: &PacketContext<A>,
     partial: PartialChecksum,
 ) -> Option<()> {
-    let rewrite = &mut context.rewrite;
-    if context.verdict.reason == Reason::RefusalWithheld {
-        let delta = emit::invalidate_ack(packet.headers::<A>()?.1);
-        rewrite.port_delta = checksum::plus(rewrite.port_delta, delta);
-    }
-    packet.rewrite(rewrite, partial)?;
+    packet.rewrite(&context.rewrite, partial)?;
     match context.verdict.mode {
         Mode::Ipip => tunnel::encapsulate(packet, &context.tunnel),
         _ => Some(()),

@@ -89,6 +89,31 @@ pub fn opaque(number: u32) -> u32 {
     number
 }
 
+/// Copies eight bytes with two instructions. The compiler would copy each byte by itself.
+///
+/// # Safety
+/// `from` must be readable and `to` writable. They need no alignment.
+#[inline(always)]
+pub unsafe fn copy_unaligned(from: *const u64, to: *mut u64) {
+    #[cfg(target_arch = "bpf")]
+    // SAFETY: the caller promises that both pointers are valid.
+    unsafe {
+        core::arch::asm!(
+            "{word} = *(u64 *)({from} + 0)",
+            "*(u64 *)({to} + 0) = {word}",
+            word = out(reg) _,
+            from = in(reg) from,
+            to = in(reg) to,
+            options(nostack),
+        );
+    }
+    #[cfg(not(target_arch = "bpf"))]
+    // SAFETY: the caller promises that both pointers are valid.
+    unsafe {
+        to.write_unaligned(from.read_unaligned());
+    }
+}
+
 /// Returns `number`, which is less than 32, but hides its value from the verifier. So the verifier
 /// checks the following code once, and not for each possible number. `unknown` is any word with a
 /// value that the verifier does not know.

@@ -65,7 +65,8 @@ where
         return result;
     }
     let length = packet.length();
-    if result == NEEDS_POLICY {
+    let is_refusal = result == HAS_VERDICT && parse_refusal::<A, P>(packet);
+    if result == NEEDS_POLICY || is_refusal {
         steer::steer(&mut Policy::<A>(PhantomData));
     }
     let Some(context) = Maps::context::<A>() else {
@@ -79,13 +80,14 @@ where
         return finish(packet, length, &PacketResult { verdict, ifindex });
     }
     admission::refuse_instead_of_waiting(context);
+    if !admission::is_admission() {
+        report_to_queue::<A, P>(packet, context);
+    }
     if context.has_new_options != 0 {
         write_options::<A, P>(packet, context);
     }
-    if context.verdict.reason == Reason::Queued {
-        queue(packet);
-    }
     let ifindex = match context.verdict.reason {
+        reason if is_refusal && reason.is_forwarded() => forward_refusal::<A, P>(packet, context),
         Reason::NotTcp => translate::<A, P>(packet, context),
         _ => apply_verdict::<A, P>(packet, context),
     };
@@ -141,11 +143,38 @@ fn apply_verdict<A: AddressFamily, P: Hook>(packet: &mut P, context: &mut Packet
     ifindex
 }
 
-/// Sends a copy of the packet to the agent's queue. Always returns true.
+/// Gives the agent's queue what it needs of the packet. Must be called before the packet is changed.
 #[inline(never)]
-fn queue<P: Hook>(packet: &P) -> bool {
-    packet.queue();
-    true
+fn report_to_queue<A: AddressFamily, P: Hook>(packet: &P, context: &PacketContext<A>) -> bool {
+    let reported = match context.verdict.reason {
+        Reason::Queued => report::queue::send_packet(packet, context),
+        Reason::Opened | Reason::Redispatched | Reason::SynUnanswered
+            if context.verdict.mode.sees_replies() =>
+        {
+            report::queue::store_syn(packet, context)
+        }
+        Reason::RefusalWithheld => report::queue::send_refusal(context),
+        _ => None,
+    };
+    reported.is_some()
+}
+
+#[inline(never)]
+fn parse_refusal<A: AddressFamily, P: Hook>(packet: &mut P) -> bool {
+    packet.pull_headers();
+    Maps::context::<A>().is_some_and(|context| icmp::parse_refusal(packet, &Maps, context))
+}
+
+#[inline(never)]
+fn forward_refusal<A: AddressFamily, P: Hook>(
+    packet: &mut P,
+    context: &mut PacketContext<A>,
+) -> u32 {
+    let ifindex = icmp::forward_error(packet, context);
+    if report::count_policy_verdict(&context.verdict) {
+        A::send_event();
+    }
+    ifindex
 }
 
 #[inline(never)]
@@ -204,6 +233,9 @@ where
     let context = Maps::context::<A>()?;
     // This hook cannot send a RST back, so a packet that would be answered with a RST is dropped.
     context.verdict.silent = true;
+    if context.verdict.reason == Reason::RefusalWithheld {
+        report_refusal(context);
+    }
     if context.has_new_options != 0 {
         write_options::<A, P>(packet, context);
     }
@@ -218,6 +250,11 @@ where
 #[inline(never)]
 fn redirect_reply<A: AddressFamily, P: Packet>(packet: &mut P, context: &PacketContext<A>) -> u32 {
     datapath::redirect_reply(packet, context)
+}
+
+#[inline(never)]
+fn report_refusal<A: AddressFamily>(context: &PacketContext<A>) -> bool {
+    report::queue::send_refusal(context).is_some()
 }
 
 #[inline(never)]

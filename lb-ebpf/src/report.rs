@@ -1,6 +1,6 @@
 //! Counts verdicts, and sends events to the agent.
 
-mod queue;
+pub mod queue;
 
 use lb_common::policy::steer::PacketContext;
 use lb_common::tables::counters::{Traffic, service_verdict_index, target_traffic_index};
@@ -14,7 +14,6 @@ use crate::maps::{
     BUDGETS, EVENTS, SERVICE_VERDICTS, TARGET_COUNTERS, TARGET_RESETS, TARGET_TRAFFIC, VERDICTS,
 };
 use crate::{admission, kernel};
-pub use queue::send_queued_frame;
 
 /// Counts a verdict on a frame of `length` bytes. Only bytes from the IP header on are counted.
 #[inline(always)]
@@ -148,6 +147,12 @@ fn key<A: Address>(context: &PacketContext<A>) -> FlowKey<Ipv6> {
         PacketAction::Reset | PacketAction::Notify => context.segment.key.reversed(),
         PacketAction::Pass | PacketAction::Drop => context.segment.key,
     };
+    mapped(&key)
+}
+
+/// Returns `key` with IPv6 addresses.
+#[inline(always)]
+fn mapped<A: Address>(key: &FlowKey<A>) -> FlowKey<Ipv6> {
     FlowKey {
         source: key.source.mapped(),
         destination: key.destination.mapped(),

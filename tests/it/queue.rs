@@ -1,5 +1,7 @@
 //! Tests the queue, in which new connections wait for a server instead of being refused.
 
+mod real_hosts;
+
 use std::net::{SocketAddr, TcpStream};
 use std::sync::Barrier;
 use std::sync::atomic::{AtomicBool, Ordering};

@@ -194,13 +194,16 @@ fn an_agent_without_file_descriptors_continues_and_reports_the_limit() {
 fn a_queue_without_file_descriptors_is_reported_until_the_limit_has_the_documented_value() {
     privileged!();
     let mut host = Host::new();
+    // With retries, the agent would load the program of the queue at its start.
+    let mut configuration = Configuration::for_nodes(&host.lab);
+    configuration.read_service += "\nretries = 0\n";
+    host.balancer.write(&configuration).unwrap();
     host.balancer.start_process().unwrap();
     host.wait_for_writer(1);
     let pid = host.balancer.pid().unwrap();
     let set_limit = |files: usize| host.balancer.limit_open_files(Some(files as u64)).unwrap();
     // This limit is enough for checks and commands, but not for the maps of the queue.
     set_limit(fs::read_dir(format!("/proc/{pid}/fd")).unwrap().count() + 30);
-    let mut configuration = Configuration::for_nodes(&host.lab);
     configuration.write_service += "\nqueue_timeout = \"5s\"\n";
     fs::write(host.balancer.configuration(), configuration.to_toml()).unwrap();
     host.balancer.reload().unwrap();

@@ -146,9 +146,8 @@ reasons! {
     /// Packet that could not be rewritten: its checksum covers too many bytes, or there is no room
     /// for a tunnel header or an ICMP error.
     Unfinished = Drop, "unfinished";
-    /// Refusal of a server, changed so that the client ignores it and sends its SYN again: another
-    /// server may accept the connection.
-    RefusalWithheld = Transmit, "refusal_withheld";
+    /// Refusal of a server that the client does not get: another server may accept the connection.
+    RefusalWithheld = Drop, "refusal_withheld";
     /// SYN that is sent to another server, because the previous one refused or did not answer.
     Redispatched = Transmit, "redispatched";
     /// New connection that waits, because no server is available or a limit is reached.

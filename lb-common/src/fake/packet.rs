@@ -10,7 +10,7 @@ use crate::packet::nat::PartialChecksum;
 use crate::packet::options_offset;
 use crate::policy::connection_log;
 use crate::policy::fragment::{forward_fragment, parse_fragment};
-use crate::policy::icmp::translate;
+use crate::policy::icmp::{forward_error, parse_refusal, translate};
 use crate::policy::steer::{DirectSteps, PacketContext, steer, steer_fragment, steer_reply};
 use crate::tables::Tables;
 use crate::tables::flow::Tick;
@@ -46,13 +46,16 @@ pub fn process<A: Address, T: Tables<A>>(
         FastPath::NeedsPolicy => {}
     }
     let mut context = PacketContext::default();
-    if parse(packet, &mut context, now) {
+    let needs_policy = parse(packet, &mut context, now);
+    let is_refusal = !needs_policy && parse_refusal(packet, tables, &mut context);
+    if needs_policy || is_refusal {
         steer(&mut DirectSteps(tables, &mut context));
     }
     if context.has_new_options != 0 {
         write_options(packet, &context);
     }
     let ifindex = match context.verdict.reason {
+        reason if is_refusal && reason.is_forwarded() => forward_error(packet, &mut context),
         Reason::NotTcp => translate(packet, tables, &mut context),
         Reason::Fragment => parse_fragment(packet, tables, &mut context).map_or(0, |is_first| {
             steer_fragment(&mut DirectSteps(tables, &mut context));

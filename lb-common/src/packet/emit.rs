@@ -34,26 +34,6 @@ pub fn reset<A: Address>(headers: &mut Headers<A::Header>, form: ChecksumForm) {
     }
 }
 
-/// Gives the RST with which a server refuses a SYN an invalid ACK number, so that the client
-/// ignores it. Returns the change of the sum over the TCP header.
-///
-/// The RST acknowledges data that was never sent, and such a segment is dropped (RFC 9293,
-/// 3.10.7.3). Linux 5.6 and later then retransmits the SYN within two jiffies instead of after one
-/// second. A NAT on the path still accepts the RST for the connection: conntrack accepts an ACK
-/// number that is up to 66000 below the valid one.
-#[inline(always)]
-pub(crate) fn invalidate_ack<N>(headers: &mut Headers<N>) -> u16 {
-    /// How far the new ACK number is below the valid one. A SYN carries less data than this, so the
-    /// new number is never within the SYN's data.
-    const ACK_OFFSET: u32 = 1 << 15;
-    let tcp = &mut headers.tcp;
-    let sum = |tcp: &TcpHeader| Sum::default().add_u32(tcp.acknowledgment().to_be());
-    let before = sum(tcp);
-    let (sequence, acknowledgment) = (tcp.sequence(), tcp.acknowledgment());
-    tcp.set_numbers(sequence, acknowledgment.wrapping_sub(ACK_OFFSET));
-    sum(tcp).subtract(before).fold()
-}
-
 /// Returns an ACK with this sequence number and the acknowledgment number 0.
 pub fn ack_probe<A: Address>(key: &FlowKey<A>, sequence: u32) -> Headers<A::Header> {
     segment::<A>(key, sequence, 0, Flags::ACK)

@@ -11,6 +11,7 @@ use crate::packet::Packet;
 use crate::packet::nat::Rewrite;
 use crate::packet::tunnel;
 use crate::policy::context::{PacketContext, set_rewrite};
+use crate::tables::flow::{Direction, Progress};
 use crate::tables::target::Mode;
 use crate::tables::verdict::{Reason, Verdict};
 use crate::tables::{FlowEntry, Tables};
@@ -20,6 +21,48 @@ use crate::wire::icmp::IcmpError;
 use crate::wire::key::address_delta;
 use crate::wire::network::NetworkHeader as _;
 use crate::wire::tcp::Flags;
+
+/// Returns true if the packet is an error "destination unreachable" that answers a SYN to a server.
+/// Firewalls and kube-proxy refuse connections in this way. If so, sets the context as if the server
+/// had sent a RST. The caller must then run the policy, and call [`forward_error`] if the verdict is
+/// to forward the packet.
+#[inline(always)]
+pub fn parse_refusal<A: Address, P: Packet, T: Tables<A>>(
+    packet: &mut P,
+    tables: &T,
+    context: &mut PacketContext<A>,
+) -> bool {
+    if context.verdict.reason != Reason::NotTcp {
+        return false;
+    }
+    let available = packet.available();
+    let Some((_, error)) = packet.window::<IcmpError<A::Header>>() else {
+        return false;
+    };
+    if error.check(available).is_err() || !error.is_unreachable() {
+        return false;
+    }
+    context.segment.key = error.key().reversed();
+    context.segment.length = size_of::<IcmpError<A::Header>>() as u32;
+    context.segment.hops = error.network.hops();
+    context.segment.flags = Flags::RST;
+    tables
+        .half_open(&context.segment.key)
+        .is_some_and(|pending| {
+            pending.flow.direction() == Direction::Reply
+                && !pending.progress.contains(Progress::ANSWERED)
+        })
+}
+
+/// Rewrites an error as its context says. Returns the index of the NIC that it leaves by, or 0.
+#[inline(always)]
+pub fn forward_error<A: Address, P: Packet>(packet: &mut P, context: &mut PacketContext<A>) -> u32 {
+    if apply_translation(packet, context).is_none() {
+        context.verdict.reason = Reason::Unfinished;
+        return 0;
+    }
+    context.rewrite.hop.ifindex
+}
 
 /// Sets the verdict for a packet that is IP but not TCP, and applies it. Returns the index of the
 /// NIC that the packet leaves by, or 0 if it does not leave.
@@ -37,11 +80,7 @@ pub fn translate<A: Address, P: Packet, T: Tables<A>>(
     if verdict.reason != Reason::IcmpTranslated {
         return 0;
     }
-    if apply_translation(packet, context).is_none() {
-        context.verdict.reason = Reason::Unfinished;
-        return 0;
-    }
-    context.rewrite.hop.ifindex
+    forward_error(packet, context)
 }
 
 /// Returns the verdict on an error about one of our connections, or `None` for other packets.

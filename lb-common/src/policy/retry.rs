@@ -1,9 +1,9 @@
 //! Retries: if a server refuses a connection or does not answer, the client's next SYN goes to
 //! another server.
 //!
-//! The RST of the refusal is forwarded with an invalid ACK number, so the client ignores it and
-//! retransmits its SYN. If no other server is left, the connection waits in the agent's queue, or
-//! the RST is forwarded unchanged. As soon as a server has answered, the connection stays with it.
+//! The refusal is dropped, and the agent repeats the client's SYN. If no other server is left, the
+//! connection waits in the agent's queue, or the refusal is forwarded. As soon as a server has
+//! answered, the connection stays with it.
 
 use crate::policy::admit::rejection;
 use crate::policy::choose::first_free_target;
@@ -123,8 +123,7 @@ pub fn wait_after_refusal<A: Address, T: Tables<A>>(
     is_retry_due
 }
 
-/// Keeps the handshake for the client's next SYN. The refusal is forwarded with an invalid ACK
-/// number, so that the client ignores it.
+/// Keeps the handshake for the client's next SYN. The refusal is dropped.
 #[inline(always)]
 fn withhold_refusal<A: Address, T: Tables<A>>(tables: &T, context: &mut PacketContext<A>) {
     let half_open = &mut context.half_open;

@@ -144,7 +144,7 @@ assert_layout!(SourceState, 16, u64, u32, u32);
 assert_layout!(Affinity, 12, u32, u32, u32);
 assert_layout!(Event, 44, FlowKey<Ipv6>, u32, u16, u8, u8);
 assert_layout!(Budget, 8, u32, u32);
-assert_layout!(QueuedFrame, 12, u32, u32, u16, u16);
+assert_layout!(QueuedFrame, 276, u32, u32, u16, u16, u32, u32, [u32; 64]);
 assert_layout!(AdmissionTarget, 8, u32, u16, u16);
 assert_layout!(WaitingUntil, 4, u32);
 assert_layout!(LogSampling, 8, u32, u32);

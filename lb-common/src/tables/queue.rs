@@ -9,8 +9,12 @@ use crate::tables::flow::Tick;
 use crate::tables::service::ServiceId;
 use crate::tables::target::TargetId;
 use crate::tables::verdict::{PacketAction, Reason, Verdict};
+use crate::wire::addr::Port;
 
-/// The start of an entry of QUEUED. After it comes the frame, as it was received.
+/// A copy of a frame, in QUEUED or RECENT_SYNS.
+///
+/// QUEUED also has shorter entries: the key of a connection that a server has refused, as a
+/// [`FlowKey`](crate::tables::flow::FlowKey) with IPv6 addresses.
 #[repr(C)]
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct QueuedFrame {
@@ -23,6 +27,12 @@ pub struct QueuedFrame {
     pub vlan_type: u16,
     /// Priority and VLAN ID of the removed tag, in network order.
     pub vlan_control: u16,
+    /// Arrival time of the frame.
+    pub time: Tick,
+    /// Nonzero if the service rejects this connection without a RST.
+    pub is_rejected_silently: u32,
+    /// The frame, as it was received.
+    pub words: [u32; Self::LENGTH_MAX / size_of::<u32>()],
 }
 
 impl QueuedFrame {
@@ -30,10 +40,19 @@ impl QueuedFrame {
     pub const LENGTH_MAX: usize = 256;
 }
 
+/// Size of RECENT_SYNS. It is odd, because `connect()` of Linux prefers even ports.
+pub const RECENT_SYNS_CAPACITY: u32 = 1021;
+
+/// Returns the element of RECENT_SYNS for the SYN from a client's `port`.
+#[inline(always)]
+pub const fn recent_syn_index(port: Port) -> u32 {
+    port.number() as u32 % RECENT_SYNS_CAPACITY
+}
+
 /// An element of WAITING: a deadline for one service. Before the deadline, new connections must
 /// wait behind those that are already in the service's queue. The agent sets the deadline whenever
-/// a waiting connection finds the service full. The value expires by itself, so it has no lasting
-/// effect if the agent stops.
+/// a waiting connection finds the service full, or has to wait for the pace of admissions. The value
+/// expires by itself, so it has no lasting effect if the agent stops.
 #[repr(transparent)]
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct WaitingUntil(pub Tick);

@@ -110,6 +110,13 @@ impl<N: NetworkHeader> IcmpError<N> {
         Ok(())
     }
 
+    /// Returns true if the error says that the destination is unreachable. With IPv4, a packet that
+    /// is too big has the same type, but is not meant here.
+    #[inline(always)]
+    pub fn is_unreachable(&self) -> bool {
+        self.icmp.kind == N::UNREACHABLE && (self.icmp.kind, self.icmp.code) != N::TOO_BIG
+    }
+
     /// Returns the addresses and ports of the quoted packet.
     #[inline(always)]
     pub fn key(&self) -> FlowKey<N::Address> {

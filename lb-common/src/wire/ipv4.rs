@@ -76,6 +76,7 @@ impl NetworkHeader for Ipv4Header {
     const LENGTH: u16 = size_of::<Self>() as u16;
     const ENCAPSULATION_PROTOCOL: u8 = IpProto::Ipv4 as u8;
     const TOO_BIG: (u8, u8) = (3, 4);
+    const UNREACHABLE: u8 = 3;
     const ICMP: u8 = IpProto::Icmp as u8;
     const ICMP_COVERS_ADDRESSES: bool = false;
     /// The header's own checksum compensates for the change of the TTL.

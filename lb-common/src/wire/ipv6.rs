@@ -51,6 +51,7 @@ impl NetworkHeader for Ipv6Header {
     const LENGTH: u16 = size_of::<Self>() as u16;
     const ENCAPSULATION_PROTOCOL: u8 = IpProto::Ipv6 as u8;
     const TOO_BIG: (u8, u8) = (2, 0);
+    const UNREACHABLE: u8 = 1;
     const ICMP: u8 = IpProto::Ipv6Icmp as u8;
     const ICMP_COVERS_ADDRESSES: bool = true;
     const HOP_DELTA: u16 = !u16::from_ne_bytes([0, 1]);

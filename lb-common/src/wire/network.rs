@@ -25,6 +25,9 @@ pub trait NetworkHeader: Pod + Default + 'static {
     /// Type and code of the ICMP error about a packet that is too big.
     const TOO_BIG: (u8, u8);
 
+    /// ICMP type of the error "destination unreachable".
+    const UNREACHABLE: u8;
+
     /// Protocol number of ICMP.
     const ICMP: u8;
 

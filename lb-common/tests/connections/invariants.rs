@@ -402,8 +402,7 @@ pub fn check_retry<A: Family>(
             });
             prop_assert_ne!(other_targets.count(), 0, "there is no other server");
             prop_assert_ne!(model.setup.retries, 0);
-            let is_accepted = trace.after.tcp.acknowledgment() == 1001;
-            prop_assert!(!is_accepted, "the client accepts the refusal");
+            prop_assert_eq!(verdict.action(), PacketAction::Drop);
         }
         Reason::BackendRefused => {
             prop_assert_eq!(trace.after.tcp.acknowledgment(), 1001);

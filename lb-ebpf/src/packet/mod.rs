@@ -8,6 +8,7 @@ use lb_common::datapath::{Packet, PacketResult};
 use lb_common::packet::nat::PartialChecksum;
 use lb_common::packet::options_offset;
 use lb_common::tables::layout::Pod;
+use lb_common::tables::queue::QueuedFrame;
 use lb_common::wire::addr::Address;
 use lb_common::wire::eth::{EthernetHeader, VlanTag};
 use lb_common::wire::tcp::TcpOptions;
@@ -27,8 +28,8 @@ pub trait Hook: Packet {
     /// packet are guaranteed to be accessible.
     #[inline(always)]
     fn pull_headers(&mut self) {}
-    /// Sends the frame to the agent's queue.
-    fn queue(&self);
+    /// Copies the frame and its VLAN tag. Returns `None` if the frame is too long.
+    fn copy_frame(&self, to: &mut QueuedFrame) -> Option<()>;
     /// Returns the return code of the program. It is never negative, except for -1.
     fn return_code(&self, result: &PacketResult) -> i32;
 }

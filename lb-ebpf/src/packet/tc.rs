@@ -13,7 +13,7 @@ use aya_ebpf::bindings::{
 };
 use aya_ebpf::helpers::generated::{
     bpf_csum_diff, bpf_csum_update, bpf_redirect, bpf_skb_adjust_room, bpf_skb_change_tail,
-    bpf_skb_pull_data,
+    bpf_skb_load_bytes, bpf_skb_pull_data,
 };
 use aya_ebpf::programs::TcContext;
 use lb_common::datapath::{Packet, PacketResult};
@@ -33,7 +33,7 @@ use lb_common::wire::tcp::{TcpHeader, TcpOptions};
 use lb_common::tables::verdict::PacketAction;
 
 use super::{Buffer as _, Frame, Hook};
-use crate::report;
+use crate::kernel;
 
 /// Largest number of bytes that are read: an ICMPv6 error about a TCP packet, after an Ethernet
 /// header and two VLAN tags.
@@ -188,24 +188,24 @@ impl Hook for TcPacket {
     }
 
     #[inline(always)]
-    fn queue(&self) {
+    fn copy_frame(&self, to: &mut QueuedFrame) -> Option<()> {
         let skb = self.context.skb.skb;
         // SAFETY: the context is the one that the kernel called us with.
         let (has_vlan, vlan_type, vlan_control) =
             unsafe { ((*skb).vlan_present, (*skb).vlan_proto, (*skb).vlan_tci) };
         // The kernel has moved the outer VLAN tag from the frame to the metadata of the socket
         // buffer.
-        let (vlan_type, vlan_control) = match has_vlan {
+        (to.vlan_type, to.vlan_control) = match has_vlan {
             0 => (0, 0),
             _ => (vlan_type as u16, (vlan_control as u16).to_be()),
         };
-        let frame = QueuedFrame {
-            ifindex: self.ifindex(),
-            length: self.length as u32,
-            vlan_type,
-            vlan_control,
-        };
-        report::send_queued_frame(&self.context, &frame);
+        // From this form, the verifier learns both limits of the length.
+        let last = kernel::opaque((self.length as u32).wrapping_sub(1));
+        let length = (last & (QueuedFrame::LENGTH_MAX as u32 - 1)) + 1;
+        let to = to.words.as_mut_ptr();
+        // SAFETY: the kernel called us with this context, and `to` has room for the bytes.
+        let status = unsafe { bpf_skb_load_bytes(skb.cast(), 0, to.cast(), length) };
+        (status == 0 && self.length <= QueuedFrame::LENGTH_MAX).then_some(())
     }
 
     #[inline(always)]

@@ -19,7 +19,7 @@ use lb_common::wire::network::NetworkHeader as _;
 use lb_common::wire::tcp::TcpOptions;
 
 use super::{Buffer as _, Frame, Hook};
-use crate::{admission, kernel, report};
+use crate::{admission, kernel};
 
 /// Largest number of bytes that are summed by one helper call.
 const CHUNK: usize = 512;
@@ -132,15 +132,31 @@ impl Hook for XdpPacket {
         self.length
     }
 
+    /// Linux 5.15 has no helper for this.
     #[inline(always)]
-    fn queue(&self) {
-        let frame = QueuedFrame {
-            ifindex: self.ifindex(),
-            length: self.length as u32,
-            vlan_type: 0,
-            vlan_control: 0,
+    fn copy_frame(&self, to: &mut QueuedFrame) -> Option<()> {
+        const WORD: usize = size_of::<u64>();
+        (to.vlan_type, to.vlan_control) = (0, 0);
+        let to = to.words.as_mut_ptr();
+        let copy_word = |offset: usize| {
+            // The verifier needs the limit on the very register that is added to the pointers.
+            let offset = kernel::opaque(offset as u32) as usize;
+            if offset > QueuedFrame::LENGTH_MAX - WORD {
+                return None;
+            }
+            let from = self.context.at::<u64>(offset)?;
+            // SAFETY: both ranges were checked.
+            unsafe { kernel::copy_unaligned(from, to.byte_add(offset).cast()) };
+            Some(())
         };
-        report::send_queued_frame(&self.context, &frame);
+        // The last word may overlap the word before it.
+        copy_word(self.length.wrapping_sub(WORD))?;
+        for offset in (0..QueuedFrame::LENGTH_MAX).step_by(WORD) {
+            if copy_word(offset).is_none() {
+                break;
+            }
+        }
+        Some(())
     }
 
     #[inline(always)]

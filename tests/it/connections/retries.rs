@@ -1,13 +1,15 @@
 //! Tests retries: if one server refuses a connection or does not answer, the connection is sent to
 //! another server during the same `connect()`.
 
-use std::net::{SocketAddr, TcpListener};
+use std::io::ErrorKind;
+use std::net::{SocketAddr, TcpListener, TcpStream};
 use std::thread;
 use std::time::{Duration, Instant};
 
 use lb_tests::balancer::Status;
 use lb_tests::cluster::HEALTH_PORT;
 use lb_tests::lab::address::Family;
+use lb_tests::lab::firewall;
 use lb_tests::privileged;
 use lb_tests::traffic::Failure;
 
@@ -129,4 +131,38 @@ fn a_connection_that_every_server_refuses_is_refused() {
     assert_eq!(stats.packets("refusal_withheld"), 2);
     assert_eq!(stats.packets("redispatched"), 2);
     assert_eq!(stats.packets("backend_refused"), 1);
+}
+
+#[test]
+fn a_client_behind_a_nat_gets_the_retry_and_the_last_refusal() {
+    privileged!();
+    let site = site(2);
+    let rules = format!(
+        "add rule inet lab input tcp dport {CLOSED_PORT} reject with icmpx admin-prohibited"
+    );
+    firewall::load(site.lab.node(1), &rules).unwrap();
+    site.lab
+        .node(1)
+        .set_sysctl("ipv4/icmp_ratelimit", "0")
+        .unwrap();
+    let connect = || {
+        let connect = || TcpStream::connect_timeout(&vip(), WAIT_TIMEOUT);
+        site.lab.nat_client().enter(connect)
+    };
+    let listener = listen(&site, 2);
+    for _ in 0..20 {
+        connect().unwrap();
+    }
+    assert!(site.balancer.stats().unwrap().packets("redispatched") > 0);
+    // Now one server refuses by ICMP and the other by RST. Either may be the last one.
+    drop(listener);
+    for _ in 0..10 {
+        let error = connect().unwrap_err().kind();
+        let refusals = [ErrorKind::ConnectionRefused, ErrorKind::HostUnreachable];
+        assert!(refusals.contains(&error), "{error}");
+    }
+    assert_eq!(
+        site.balancer.stats().unwrap().packets("backend_refused"),
+        10
+    );
 }

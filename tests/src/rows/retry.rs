@@ -17,9 +17,6 @@ use super::{Row, row};
 
 /// A server that no longer exists.
 const REMOVED_TARGET: TargetId = TargetId(9);
-/// To hide a refusal, the data path lowers the ACK number of the server's RST by this amount, so
-/// that the client ignores the RST.
-const ACK_OFFSET: u32 = 1 << 15;
 
 /// Returns tables with two servers and enough retries for a connection to try both.
 fn two_servers() -> TableState {
@@ -39,10 +36,6 @@ fn refusal(leg: Leg) -> Tcp {
     segment(leg, RST | ACK).numbers(0, 1001)
 }
 
-fn hidden_refusal(leg: Leg) -> Tcp {
-    segment(leg, RST | ACK).numbers(0, 1001_u32.wrapping_sub(ACK_OFFSET))
-}
-
 pub(super) fn rows() -> Vec<Row> {
     [refusals(), retransmissions()].concat()
 }
@@ -58,33 +51,24 @@ fn refusals() -> Vec<Row> {
     let local = || two_servers().mode(Mode::Local);
     vec![
         row(
-            "a RST in answer to a SYN is invalidated if there is another server",
+            "a RST in answer to a SYN is dropped if there is another server",
             two_servers().opened(),
             refusal(FROM_SERVER).build(),
         )
-        .transmits(
-            Reason::RefusalWithheld,
-            hidden_refusal(FROM_SERVER).hop(TO_CLIENT).build(),
-            refused(),
-        ),
+        .drops(Reason::RefusalWithheld, refused()),
         row(
-            "a second RST, for a SYN that was retransmitted before the first one, is invalidated, too",
+            "a second RST, for a SYN that was retransmitted before the first one, is dropped, too",
             refused(),
             refusal(FROM_SERVER).build(),
         )
-        .transmits(
-            Reason::RefusalWithheld,
-            hidden_refusal(FROM_SERVER).hop(TO_CLIENT).build(),
-            refused(),
-        ),
+        .drops(Reason::RefusalWithheld, refused()),
         row(
-            "a RST of a local server is invalidated if there is another server",
+            "a RST of a local server is dropped if there is another server",
             local().opened(),
             refusal(FROM_LOCAL_SERVER).build(),
         )
-        .delivers(
+        .drops(
             Reason::RefusalWithheld,
-            hidden_refusal(TO_CLIENT).build(),
             local().pending(Progress::REFUSED, 0),
         )
         .at_egress(),
@@ -105,7 +89,10 @@ fn refusals() -> Vec<Row> {
         ),
         relayed(
             "a RST reaches the client after the service's maximum number of retries",
-            TableState::new().with_retries(1).opened().tried(&[REMOVED_TARGET]),
+            TableState::new()
+                .with_retries(1)
+                .opened()
+                .tried(&[REMOVED_TARGET]),
             TableState::new(),
         ),
         relayed(

@@ -137,7 +137,16 @@ impl Balancer {
             history: self.history.clone(),
             vip_problems: self.vip_manager.problems(),
             reload_error: self.reload_error.clone(),
-            host_concerns: [self.datapath.concerns(), self.host_checks.concerns()].concat(),
+            host_concerns: [
+                self.datapath.concerns(),
+                self.host_checks.concerns(),
+                self.egress_failure
+                    .iter()
+                    .cloned()
+                    .chain(self.web_server.concern())
+                    .collect(),
+            ]
+            .concat(),
             loop_delay: self.loop_delay,
             peer,
             resources: Arc::clone(&self.resources),

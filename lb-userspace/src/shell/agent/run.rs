@@ -20,7 +20,7 @@ use tokio::task::{spawn_blocking, yield_now};
 use tokio::time::MissedTickBehavior;
 use tracing::{debug, error, info, warn};
 
-use crate::api::{AgentEvent, EventKind};
+use crate::api::{self, AgentEvent, Concern, EventKind};
 use crate::config::{Config, Member, OnStop, PoolName};
 use crate::engine::{Action, Agent, Event, Notice, Op, TICK};
 use crate::shell::agent::config_reader::ConfigReader;
@@ -158,6 +158,8 @@ pub(crate) struct Balancer {
     pub(crate) config_reader: ConfigReader,
     /// Why the last reload failed.
     pub(crate) reload_error: Option<String>,
+    /// Why the program for replies of servers on this host is not attached.
+    pub(crate) egress_failure: Option<Concern>,
     pub(crate) agent: Agent,
     pub(crate) tables: Tables,
     pub(crate) flow_sweeper: Arc<FlowSweeper>,
@@ -244,7 +246,8 @@ impl Balancer {
             let sockets = SocketTable::open(&datapath)?;
             let on_sweep = report_sweeps(Arc::clone(&last_sweep), events.clone(), usage, sockets);
             let table = FlowMaps::open(&mut datapath)?;
-            let resets = FlowResets::start(table, frame_socket, config.peers.is_some());
+            let resets =
+                FlowResets::start(table, frame_socket, config.peers.is_some(), queue.retries());
             let resets = resets.map_err(io_error("start the thread that resets connections"))?;
             let table = FlowMaps::open(&mut datapath)?;
             FlowSweeper::start(table, resets, timeouts, adopted, on_sweep)
@@ -315,6 +318,7 @@ impl Balancer {
             options,
             config_reader: ConfigReader::default(),
             reload_error: None,
+            egress_failure: None,
             // This may change a sysctl, so it comes after all steps that can fail.
             host_checks: HostChecks::start(&config, hook, nics.clone(), missed_clients),
             nics,
@@ -453,11 +457,8 @@ impl Balancer {
         for action in actions {
             match action {
                 Action::Apply(plan) => {
-                    if plan.iter().any(Op::reaches_this_host)
-                        && let Err(error) = self.datapath.attach_egress().await
-                    {
-                        let error = format!("{error:#}");
-                        error!(error, "servers on this host cannot reply to clients");
+                    if plan.iter().any(Op::reaches_this_host) {
+                        self.attach_egress().await;
                     }
                     self.apply(&plan)?;
                 }
@@ -492,6 +493,19 @@ impl Balancer {
             }
         }
         Ok(())
+    }
+
+    async fn attach_egress(&mut self) {
+        let error = self.datapath.attach_egress().await.err();
+        let error = error.map(|error| format!("{error:#}"));
+        if let Some(error) = &error {
+            error!(error, "servers on this host cannot reply to clients");
+        }
+        self.egress_failure = error.map(|error| Concern {
+            urgency: api::Urgency::Now,
+            what: format!("Servers on this host cannot reply to clients: {error}."),
+            mend: "Remove the cause, and restart lb.".to_owned(),
+        });
     }
 
     fn apply(&mut self, plan: &[Op]) -> Result<(), RunError> {

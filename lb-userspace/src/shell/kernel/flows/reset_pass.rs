@@ -1,14 +1,11 @@
 //! One pass through the connection tables, which finds the stale connections of some targets. It
 //! makes an attempt to reset each of them (`probes`), and removes those that need no further attempt.
 //!
-//! A client also gets one ACK with an invalid number if its SYN was not answered: Linux then
-//! repeats the SYN at once, instead of after a second, and the connection is opened on another
-//! server.
+//! If the SYN of a connection was not answered, the queue is asked to send it to another server.
 
 use std::collections::BTreeMap;
 use std::io;
 
-use lb_common::packet::emit::ack_probe;
 use lb_common::tables::flow::{Direction, Flow, FlowKey, HalfOpenFlow, Progress};
 use lb_common::tables::reap_list::Candidate;
 use lb_common::tables::target::{Target, TargetId};
@@ -21,6 +18,7 @@ use super::probes::{Attempt, add_resets, is_confirmed};
 use super::table::{FamilyFlows, FlowMaps, FlowWalk, Generations, TargetCache};
 use super::unconfirmed::UnconfirmedCounter;
 use crate::shell::kernel::clock;
+use crate::shell::kernel::queue::Retries;
 use crate::shell::kernel::tables::Family;
 
 /// Number of buckets that a pass reads in one step. A step is short, because a more urgent pass has
@@ -39,12 +37,13 @@ pub(super) enum Task {
     Remove,
 }
 
-/// The only attempt in which clients with an unanswered SYN get an ACK.
+/// The only attempt in which unanswered SYNs are retried.
 const FIRST_ATTEMPT: Task = Task::Probe { attempt: 0 };
 
 /// A pass through the connection table.
 pub(super) struct ResetPass<'a> {
     generations: Generations<'a>,
+    retries: &'a Retries,
     v4: FamilyPass<'a, Ipv4>,
     v6: FamilyPass<'a, Ipv6>,
 }
@@ -63,8 +62,10 @@ impl<'a> ResetPass<'a> {
         table: &'a FlowMaps,
         has_peer: bool,
         unconfirmed: &'a UnconfirmedCounter,
+        retries: &'a Retries,
     ) -> Self {
         Self {
+            retries,
             generations: Generations::of(&table.generations),
             v4: FamilyPass::new(&table.v4, has_peer, unconfirmed),
             v6: FamilyPass::new(&table.v6, has_peer, unconfirmed),
@@ -75,16 +76,15 @@ impl<'a> ResetPass<'a> {
     pub(super) fn step(&mut self, tasks: &BTreeMap<TargetId, Task>) -> io::Result<Option<Outbox>> {
         let Self {
             generations,
+            retries,
             v4,
             v6,
         } = self;
-        if tasks.values().any(|task| *task == FIRST_ATTEMPT) {
-            if let Some(outbox) = v4.step_half_open(tasks, generations)? {
-                return Ok(Some(outbox));
-            }
-            if let Some(outbox) = v6.step_half_open(tasks, generations)? {
-                return Ok(Some(outbox));
-            }
+        if tasks.values().any(|task| *task == FIRST_ATTEMPT)
+            && (v4.step_half_open(tasks, generations, retries)?
+                || v6.step_half_open(tasks, generations, retries)?)
+        {
+            return Ok(Some(Outbox::default()));
         }
         match v4.step(tasks, generations)? {
             Some(outbox) => Ok(Some(outbox)),
@@ -105,17 +105,16 @@ impl<'a, A: Family> FamilyPass<'a, A> {
         }
     }
 
-    /// Processes the next part of the half-open table. Returns the ACKs for clients that are still
-    /// waiting for an answer to their SYN, or `None` at the end.
+    /// Processes the next part of the half-open table. Returns false at the end.
     fn step_half_open(
         &mut self,
         tasks: &BTreeMap<TargetId, Task>,
         generations: &mut Generations<'_>,
-    ) -> io::Result<Option<Outbox>> {
+        retries: &Retries,
+    ) -> io::Result<bool> {
         let Some(entries) = self.half_open_walk.next_slice()? else {
-            return Ok(None);
+            return Ok(false);
         };
-        let mut outbox = Outbox::default();
         for (key, HalfOpenFlow { flow, .. }) in entries {
             if tasks.get(&flow.target()) != Some(&FIRST_ATTEMPT)
                 || flow.direction() == Direction::Reply
@@ -127,10 +126,10 @@ impl<'a, A: Family> FamilyPass<'a, A> {
             if let Some(reply) = self.flows.half_open(&flow.pair_key(key, target))
                 && !reply.progress.contains(Progress::ANSWERED)
             {
-                outbox.add::<A>(Some(reply.flow.hop), &ack_probe(&key.reversed(), 0));
+                retries.request(key);
             }
         }
-        Ok(Some(outbox))
+        Ok(true)
     }
 
     fn step(

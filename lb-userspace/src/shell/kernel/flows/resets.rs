@@ -21,6 +21,7 @@ use super::outbox::{Outbox, Sender};
 use super::reset_pass::{ResetPass, Task, add_single_resets};
 use super::table::FlowMaps;
 use super::unconfirmed::UnconfirmedCounter;
+use crate::shell::kernel::queue::Retries;
 use crate::shell::kernel::worker::Worker;
 use crate::shell::network::frame_socket::FrameSocket;
 
@@ -97,7 +98,12 @@ impl FlowResets {
     ///
     /// # Errors
     /// A socket cannot be opened, or the thread cannot be started.
-    pub fn start(table: FlowMaps, socket: FrameSocket, has_peer: bool) -> io::Result<Self> {
+    pub fn start(
+        table: FlowMaps,
+        socket: FrameSocket,
+        has_peer: bool,
+        retries: Retries,
+    ) -> io::Result<Self> {
         let sender = Sender::new(socket)?;
         let unconfirmed = Arc::new(UnconfirmedCounter::default());
         let counter = Arc::clone(&unconfirmed);
@@ -107,6 +113,7 @@ impl FlowResets {
                 sender,
                 has_peer,
                 unconfirmed: &counter,
+                retries: &retries,
                 waiting: BTreeMap::new(),
                 next_due: BTreeMap::new(),
                 passes: Vec::new(),
@@ -200,6 +207,7 @@ struct ResetWorker<'a> {
     sender: Sender,
     has_peer: bool,
     unconfirmed: &'a UnconfirmedCounter,
+    retries: &'a Retries,
     /// Targets that wait for their next pass.
     waiting: BTreeMap<TargetId, TargetReset>,
     /// The earliest due time in `waiting` for each urgency. It is cached so that the thousands of
@@ -280,7 +288,7 @@ impl ResetWorker<'_> {
             urgency,
             tasks: tasks.collect(),
             targets,
-            position: ResetPass::new(self.table, self.has_peer, self.unconfirmed),
+            position: ResetPass::new(self.table, self.has_peer, self.unconfirmed, self.retries),
             sent: 0,
             all_sent: true,
         });

@@ -41,12 +41,8 @@ macro_rules! with_family {
 }
 
 /// Returns the packet in a copy of a frame.
-pub(super) fn waiting_packet(entry: &[u8]) -> Option<WaitingPacket> {
-    let copy: QueuedFrame = read_from(entry)?;
-    let mut frame = entry
-        .get(size_of::<QueuedFrame>()..)?
-        .get(..copy.length as usize)?
-        .to_vec();
+pub(super) fn waiting_packet(copy: &QueuedFrame) -> Option<WaitingPacket> {
+    let mut frame = bytes_of(&copy.words).get(..copy.length as usize)?.to_vec();
     let connection = with_family!(frame, connection_at(&frame))?;
     if copy.vlan_type != 0 {
         let tag = [copy.vlan_type, copy.vlan_control].map(u16::to_ne_bytes);
@@ -58,7 +54,7 @@ pub(super) fn waiting_packet(entry: &[u8]) -> Option<WaitingPacket> {
         ifindex: copy.ifindex,
         timestamp: timestamp.map(|(_, value)| value),
         frame: frame.into(),
-        is_rejected_silently: false,
+        is_rejected_silently: copy.is_rejected_silently != 0,
     })
 }
 
@@ -202,22 +198,26 @@ mod tests {
         frame(&headers)
     }
 
-    fn copy_of(frame: &[u8], vlan_type: u16) -> Vec<u8> {
-        let header = QueuedFrame {
-            ifindex: 3,
+    fn copy_of(frame: &[u8]) -> QueuedFrame {
+        let mut bytes = frame.to_vec();
+        bytes.resize(QueuedFrame::LENGTH_MAX, 0);
+        QueuedFrame {
             length: frame.len() as u32,
-            vlan_type: vlan_type.to_be(),
-            vlan_control: 42_u16.to_be(),
-        };
-        [bytes_of(&header), frame].concat()
+            words: read_from(&bytes).unwrap(),
+            ..read_from(&[0; size_of::<QueuedFrame>()]).unwrap()
+        }
     }
 
     #[test]
     fn a_vlan_tag_is_put_back_into_the_frame() {
         let frame = syn(&[]);
-        let plain = waiting_packet(&copy_of(&frame, 0)).unwrap();
+        let plain = waiting_packet(&copy_of(&frame)).unwrap();
         assert_eq!(*plain.frame, frame);
-        let copy = copy_of(&frame, 0x8100);
+        let copy = QueuedFrame {
+            vlan_type: 0x8100_u16.to_be(),
+            vlan_control: 42_u16.to_be(),
+            ..copy_of(&frame)
+        };
         let tagged = waiting_packet(&copy).unwrap();
         assert_eq!(tagged.frame[VLAN_OFFSET..][..6], [0x81, 0, 0, 42, 8, 0]);
         assert_eq!(tagged.connection, plain.connection);
@@ -225,7 +225,7 @@ mod tests {
 
     #[test]
     fn a_timestamp_at_an_odd_offset_is_changed_with_the_checksum() {
-        let timestamp = |frame: &[u8]| waiting_packet(&copy_of(frame, 0)).unwrap().timestamp;
+        let timestamp = |frame: &[u8]| waiting_packet(&copy_of(frame)).unwrap().timestamp;
         let mut frame = syn(&[3, 3, 7, 8, 10, 0, 0, 0, 200, 0, 0, 0, 0, 1, 1, 1]);
         for (change, expected) in [
             (TimestampChange::Keep, Some(200)),

@@ -1,43 +1,117 @@
-//! Receives the connections that need the queue.
+//! Receives the connections that need the queue, and looks up the SYNs that the kernel program has
+//! stored.
 
 use std::io;
 
-use aya::maps::{MapData, RingBuf};
+use aya::maps::{MapData, PerCpuArray, RingBuf};
+use lb_common::tables::flow::FlowKey;
+use lb_common::tables::layout::read_from;
+use lb_common::tables::queue::{QueuedFrame, recent_syn_index};
+use lb_common::wire::addr::{Address, Ipv6, Port};
 use tokio::io::Interest;
 use tokio::io::unix::AsyncFd;
+use tokio::sync::mpsc;
 
-use super::frames::waiting_packet;
-use crate::engine::queue::WaitingPacket;
+use super::frames::{connection_of, waiting_packet};
+use crate::engine::queue::{Connection, WaitingPacket};
+use crate::shell::kernel::clock;
 
 /// Maximum number of arrivals that are read at once, so that a flood does not delay the rounds.
 const BATCH_MAX: usize = 256;
 
-pub(super) struct Inbox(AsyncFd<RingBuf<MapData>>);
+/// Maximum number of requests of [`Retries`] that wait for the thread.
+const RETRIES_MAX: usize = 10_000;
+
+/// A connection that needs the queue.
+pub(super) enum Arrival {
+    /// There is no server for the connection of this packet.
+    Packet(WaitingPacket),
+    /// The server has refused this connection, or has failed before it answered.
+    Retry(Connection),
+}
+
+/// Requests another server for connections.
+#[derive(Clone, Debug)]
+pub struct Retries(mpsc::Sender<Connection>);
+
+impl Retries {
+    /// Requests another server for an unanswered SYN with this `key`. If there are too many
+    /// requests, the client's own next SYN has the same effect.
+    pub fn request<A: Address>(&self, key: &FlowKey<A>) {
+        let _ = self.0.try_send(connection_of(key));
+    }
+}
+
+pub(super) struct Inbox {
+    ring: AsyncFd<RingBuf<MapData>>,
+    retries: mpsc::Receiver<Connection>,
+    recent_syns: PerCpuArray<MapData, QueuedFrame>,
+}
 
 impl Inbox {
     /// Registers the ring buffer with the current runtime.
-    pub(super) fn open(ring: RingBuf<MapData>) -> io::Result<Self> {
+    pub(super) fn open(
+        ring: RingBuf<MapData>,
+        recent_syns: PerCpuArray<MapData, QueuedFrame>,
+    ) -> io::Result<(Self, Retries)> {
         // SAFETY: the ring buffer owns its file descriptor, always returns the same one, and lives
         // as long as the `AsyncFd`.
         let ring = unsafe { AsyncFd::register_with_interest(ring, Interest::READABLE) };
-        Ok(Self(ring.map_err(|error| error.into_parts().1)?))
+        let (sender, retries) = mpsc::channel(RETRIES_MAX);
+        let inbox = Self {
+            ring: ring.map_err(|error| error.into_parts().1)?,
+            retries,
+            recent_syns,
+        };
+        Ok((inbox, Retries(sender)))
     }
 
-    /// Waits for packets, and returns them.
-    pub(super) async fn read(&mut self) -> Vec<WaitingPacket> {
-        // Waiting only fails when the runtime ends.
-        let Ok(mut ready) = self.0.readable_mut().await else {
-            return std::future::pending().await;
-        };
-        let mut packets = Vec::new();
-        for _ in 0..BATCH_MAX {
-            let entry = ready.get_inner_mut().next();
-            let Some(packet) = entry.map(|entry| waiting_packet(&entry)) else {
-                ready.clear_ready();
-                break;
-            };
-            packets.extend(packet);
+    /// Waits for arrivals, and returns them. Nothing is lost if the call is cancelled.
+    pub(super) async fn read(&mut self) -> Vec<Arrival> {
+        let mut retries = Vec::new();
+        tokio::select! {
+            // Waiting only fails when the runtime ends.
+            Ok(mut ready) = self.ring.readable_mut() => {
+                let mut arrivals = Vec::new();
+                for _ in 0..BATCH_MAX {
+                    let Some(arrival) = ready.get_inner_mut().next().map(|entry| parse(&entry)) else {
+                        ready.clear_ready();
+                        break;
+                    };
+                    arrivals.extend(arrival);
+                }
+                arrivals
+            }
+            1.. = self.retries.recv_many(&mut retries, BATCH_MAX) => {
+                retries.into_iter().map(Arrival::Retry).collect()
+            }
+            else => std::future::pending().await,
         }
-        packets
+    }
+
+    /// Returns the last SYN of a connection, unless other SYNs have replaced it.
+    pub(super) fn recent_syn(&self, connection: Connection) -> Option<WaitingPacket> {
+        let index = recent_syn_index(Port::new(connection.client.port()));
+        // A CPU may write its element while the element is read. It sets the length to 0 first, and
+        // to the new value last. So an element with a length is complete if it is read twice alike.
+        let [first, second] = [(); 2].map(|()| self.recent_syns.get(&index, 0).ok());
+        let (first, second, now) = (first?, second?, clock::now());
+        let copies = first.iter().zip(second.iter());
+        copies
+            .filter(|(first, second)| first == second)
+            .filter_map(|(copy, _)| {
+                Some((copy.time.milliseconds_before(now), waiting_packet(copy)?))
+            })
+            .filter(|(_, packet)| packet.connection == connection)
+            .min_by_key(|&(age, _)| age)
+            .map(|(_, packet)| packet)
+    }
+}
+
+/// Parses an entry of QUEUED, which is a frame or the shorter key of a refused connection.
+fn parse(entry: &[u8]) -> Option<Arrival> {
+    match read_from::<QueuedFrame>(entry) {
+        Some(copy) => waiting_packet(&copy).map(Arrival::Packet),
+        None => read_from::<FlowKey<Ipv6>>(entry).map(|key| Arrival::Retry(connection_of(&key))),
     }
 }

@@ -4,6 +4,9 @@
 //! [`Queues`], and periodically runs the program in `admission` on them, which forwards them if a
 //! server is available. The thread has its own buffers, so a flood of SYNs does not delay the
 //! agent's decisions.
+//!
+//! The thread also repeats the SYN of a connection that a server has refused, so that it goes to
+//! another server.
 
 mod admission;
 mod frames;
@@ -18,23 +21,24 @@ use std::pin::pin;
 use std::thread;
 use std::time::{Duration, Instant};
 
-use aya::maps::{Array, MapData, RingBuf};
-use lb_common::tables::queue::WaitingUntil;
+use aya::maps::{Array, MapData, PerCpuArray, RingBuf};
+use lb_common::tables::queue::{QueuedFrame, WaitingUntil};
 use lb_common::tables::timeouts::Timeouts;
 use tokio::sync::watch;
 use tokio::time::sleep;
 use tracing::error;
 
-use crate::config::{Config, ServiceName};
+use crate::config::{Config, Route, ServiceName};
 use crate::engine::Notice;
-use crate::engine::queue::{Admitter, QueueLimits, Queues, ROUND, WaitingPacket};
+use crate::engine::queue::{Admitter, QueueLimits, Queues, ROUND};
 use crate::shell::kernel::flows::FlowMaps;
 use crate::shell::kernel::load::{Datapath, OpenError, PinnedMaps};
 use crate::shell::kernel::tables::kernel_timeouts;
 use crate::shell::network::frame_socket::FrameSocket;
 use crate::shell::process::open_files::explain_exhaustion;
 use admission::AdmissionProgram;
-use inbox::Inbox;
+pub use inbox::Retries;
+use inbox::{Arrival, Inbox};
 pub use reader::QueueReader;
 use rejecter::Rejecter;
 
@@ -43,6 +47,7 @@ use rejecter::Rejecter;
 pub struct ConnectionQueue {
     settings: watch::Sender<QueueSettings>,
     reader: QueueReader,
+    retries: Retries,
 }
 
 /// Minimum queue timeout of a paused service. The timeout starts when the pause ends.
@@ -54,6 +59,7 @@ const RESTART_PAUSE: Duration = Duration::from_secs(1);
 /// The maps through which the kernel program and the queue thread communicate.
 pub struct QueueMaps {
     queued: RingBuf<MapData>,
+    recent_syns: PerCpuArray<MapData, QueuedFrame>,
     waiting: Array<MapData, WaitingUntil>,
 }
 
@@ -65,6 +71,7 @@ impl QueueMaps {
     pub fn take(datapath: &mut Datapath) -> Result<Self, OpenError> {
         Ok(Self {
             queued: datapath.take_typed_map("QUEUED_FRAMES")?,
+            recent_syns: datapath.take_typed_map("RECENT_SYNS")?,
             waiting: datapath.take_typed_map("WAITING")?,
         })
     }
@@ -78,6 +85,8 @@ struct QueueSettings {
     timeouts: Timeouts,
     /// True if ended connections are logged.
     logs_connections: bool,
+    /// True if a service can retry a connection on another server.
+    has_retries: bool,
 }
 
 impl QueueSettings {
@@ -104,11 +113,18 @@ impl QueueSettings {
             limits: limits.collect(),
             timeouts: kernel_timeouts(&config.timeouts),
             logs_connections: !config.log.log_filter().is_off(),
+            has_retries: !config.interfaces.is_empty()
+                && (config.services.values())
+                    .any(|service| service.retries > 0 && service.route != Route::Leader),
         }
     }
 
     fn has_queue(&self) -> bool {
         !self.limits.is_empty()
+    }
+
+    fn needs_program(&self) -> bool {
+        self.has_queue() || self.has_retries
     }
 }
 
@@ -128,9 +144,9 @@ impl ConnectionQueue {
         let runtime = tokio::runtime::Builder::new_current_thread()
             .enable_all()
             .build()?;
-        let inbox = {
+        let (inbox, retries) = {
             let _runtime = runtime.enter();
-            Inbox::open(maps.queued)?
+            Inbox::open(maps.queued, maps.recent_syns)?
         };
         let worker = QueueWorker {
             inbox,
@@ -147,7 +163,11 @@ impl ConnectionQueue {
         let (settings, settings_receiver) = watch::channel(QueueSettings::of(config));
         let thread = thread::Builder::new().name("queue".to_owned());
         thread.spawn(move || runtime.block_on(worker.run(settings_receiver)))?;
-        Ok(Self { settings, reader })
+        Ok(Self {
+            settings,
+            reader,
+            retries,
+        })
     }
 
     /// Applies a new configuration.
@@ -158,6 +178,11 @@ impl ConnectionQueue {
             *settings = new;
             is_new
         });
+    }
+
+    /// Returns a handle that requests another server for unanswered connections.
+    pub fn retries(&self) -> Retries {
+        self.retries.clone()
     }
 
     /// Returns a reader for the state of the queues.
@@ -185,7 +210,7 @@ impl QueueWorker {
         loop {
             // Until a connection may need the program, it would only waste memory.
             let arrivals = tokio::select! {
-                needed = settings.wait_for(QueueSettings::has_queue) => match needed {
+                needed = settings.wait_for(QueueSettings::needs_program) => match needed {
                     Ok(_) => Vec::new(),
                     Err(_) => return,
                 },
@@ -202,7 +227,7 @@ impl QueueWorker {
             }
             let services = settings.borrow().limits.keys().copied().collect();
             self.reject_until_restart(services).await;
-            if !settings.borrow().has_queue() {
+            if !settings.borrow().needs_program() {
                 self.reader.clear_error();
             }
         }
@@ -220,11 +245,16 @@ impl QueueWorker {
         self.queues.run_round(Instant::now(), &mut rejecter);
         let mut restart = pin!(sleep(RESTART_PAUSE));
         loop {
-            let arrivals = tokio::select! {
+            let mut arrivals = tokio::select! {
                 () = &mut restart => return,
                 arrivals = self.inbox.read() => arrivals,
             };
-            add_all(&mut self.queues, arrivals, &mut rejecter);
+            // Without a queue, the client's own next SYN gets another server or the refusal.
+            arrivals.retain(|arrival| match arrival {
+                Arrival::Packet(_) => true,
+                Arrival::Retry(connection) => services.contains(&connection.service),
+            });
+            add_all(&mut self.queues, arrivals, &self.inbox, &mut rejecter);
         }
     }
 
@@ -232,7 +262,7 @@ impl QueueWorker {
     async fn serve(
         &mut self,
         settings: &mut watch::Receiver<QueueSettings>,
-        first_arrivals: Vec<WaitingPacket>,
+        first_arrivals: Vec<Arrival>,
     ) -> anyhow::Result<()> {
         let (waiting, socket) = (&mut self.waiting, &self.socket);
         let mut admission =
@@ -250,7 +280,12 @@ impl QueueWorker {
             &mut admission,
         )?;
         admission.prepare_round()?;
-        add_all(&mut self.queues, first_arrivals, &mut admission);
+        add_all(
+            &mut self.queues,
+            first_arrivals,
+            &self.inbox,
+            &mut admission,
+        );
         // Use one timer for all rounds. If a new timer were started after each packet, it would
         // never expire during a flood.
         let mut next_round = pin!(sleep(ROUND));
@@ -258,46 +293,58 @@ impl QueueWorker {
             self.reader.update(&self.queues);
             let is_waiting = !self.queues.is_empty();
             tokio::select! {
-                            changed = settings.changed() => {
-                                if changed.is_err() {
-                                    return Ok(());
-                                }
-                                configure(&settings.borrow_and_update(), &mut self.queues, &mut admission)?;
-                            }
-                            arrivals = self.inbox.read() => {
-                                if !is_waiting {
-                                    // There has been no round for some time.
-                                    admission.prepare_round()?;
-                                }
-                                for packet in &arrivals {
-             admission.release(packet.connection);
-            }
-                                add_all(&mut self.queues, arrivals, &mut admission);
-                            }
-                            () = &mut next_round, if is_waiting => {
-                                let round_start = Instant::now();
-                                admission.prepare_round()?;
-                                let ended = self.queues.run_round(round_start, &mut admission);
-                                for wait in ended {
-                                    let service = settings.borrow().names.get(&wait.service).cloned();
-                                    if let Some(service) = service {
-                                        (self.report)(&Notice::WaitEnded { service, wait });
-                                    }
-                                }
-                                // With many services, a round takes longer. Pausing three times as long as the
-                                // round leaves most of the CPU time to other threads.
-                                let pause = ROUND.max(round_start.elapsed() * 3);
-                                next_round.as_mut().reset((Instant::now() + pause).into());
-                            }
+                changed = settings.changed() => {
+                    if changed.is_err() {
+                        return Ok(());
+                    }
+                    configure(&settings.borrow_and_update(), &mut self.queues, &mut admission)?;
+                }
+                arrivals = self.inbox.read() => {
+                    if !is_waiting {
+                        // There has been no round for some time.
+                        admission.prepare_round()?;
+                    }
+                    for arrival in &arrivals {
+                        if let Arrival::Packet(packet) = arrival {
+                            admission.release(packet.connection);
                         }
+                    }
+                    add_all(&mut self.queues, arrivals, &self.inbox, &mut admission);
+                }
+                () = &mut next_round, if is_waiting => {
+                    let round_start = Instant::now();
+                    admission.prepare_round()?;
+                    let ended = self.queues.run_round(round_start, &mut admission);
+                    for wait in ended {
+                        let service = settings.borrow().names.get(&wait.service).cloned();
+                        if let Some(service) = service {
+                            (self.report)(&Notice::WaitEnded { service, wait });
+                        }
+                    }
+                    // With many services, a round takes longer. Pausing three times as long as the
+                    // round leaves most of the CPU time to other threads.
+                    let pause = ROUND.max(round_start.elapsed() * 3);
+                    next_round.as_mut().reset((Instant::now() + pause).into());
+                }
+            }
         }
     }
 }
 
-fn add_all(queues: &mut Queues, arrivals: Vec<WaitingPacket>, admitter: &mut impl Admitter) {
+fn add_all(
+    queues: &mut Queues,
+    arrivals: Vec<Arrival>,
+    inbox: &Inbox,
+    admitter: &mut impl Admitter,
+) {
     let now = Instant::now();
-    for packet in arrivals {
-        queues.add(now, packet, admitter);
+    for arrival in arrivals {
+        match arrival {
+            Arrival::Packet(packet) => queues.add(now, packet, admitter),
+            Arrival::Retry(connection) => {
+                queues.retry(now, connection, || inbox.recent_syn(connection), admitter);
+            }
+        }
     }
 }
 

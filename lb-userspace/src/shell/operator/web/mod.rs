@@ -33,6 +33,7 @@ use tokio::sync::{mpsc, watch};
 use tokio::time::sleep;
 use tracing::{info, warn};
 
+use crate::api::{Concern, Urgency};
 use crate::config::Web;
 use crate::shell::operator::admin::Query;
 use crate::shell::operator::history::History;
@@ -50,6 +51,8 @@ const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 #[derive(Debug)]
 pub struct WebServer {
     settings: watch::Sender<Web>,
+    /// Why the port is not open.
+    error: watch::Receiver<Option<String>>,
 }
 
 /// Shared state of the routes.
@@ -84,13 +87,24 @@ impl WebServer {
             .enable_all()
             .build()?;
         let state = AppState::new(queries, history);
+        let (error_sender, error) = watch::channel(None);
         let thread = thread::Builder::new().name("web".to_owned());
         thread.spawn(move || {
             runtime.spawn(state.update_page_state(settings_receiver.clone()));
-            runtime.block_on(serve(settings_receiver, state));
+            runtime.block_on(serve(settings_receiver, state, error_sender));
             runtime.shutdown_background();
         })?;
-        Ok(Self { settings })
+        Ok(Self { settings, error })
+    }
+
+    /// Returns a message if the port cannot be opened. The message is not urgent: clients are
+    /// served, so the VIPs must not move to another balancer.
+    pub fn concern(&self) -> Option<Concern> {
+        self.error.borrow().as_ref().map(|error| Concern {
+            urgency: Urgency::Soon,
+            what: format!("The port for metrics and the web page is not open: {error}."),
+            mend: "lb tries again every second.".to_owned(),
+        })
     }
 
     /// Applies new settings, and reads the certificate and token files again. Closes all
@@ -123,11 +137,16 @@ impl AppState {
     }
 }
 
-async fn serve(mut settings: watch::Receiver<Web>, state: AppState) {
+async fn serve(
+    mut settings: watch::Receiver<Web>,
+    state: AppState,
+    error: watch::Sender<Option<String>>,
+) {
     loop {
+        error.send_replace(None);
         let web = settings.borrow_and_update().clone();
         tokio::select! {
-            () = open_and_serve(&web, &state) => {}
+            () = open_and_serve(&web, &state, &error) => {}
             changed = settings.changed() => if changed.is_err() {
                 return;
             }
@@ -137,23 +156,22 @@ async fn serve(mut settings: watch::Receiver<Web>, state: AppState) {
 
 /// Opens the port and serves clients. If the port is in use, retries until it is free: the agent
 /// has to keep working without the web server.
-async fn open_and_serve(web: &Web, state: &AppState) {
+async fn open_and_serve(web: &Web, state: &AppState, last_error: &watch::Sender<Option<String>>) {
     let Some(address) = web.listen else {
         return pending().await;
     };
-    let mut last_error = String::new();
     let listener = loop {
         match WebListener::open(web, address).await {
             Ok(listener) => break listener,
             Err(error) => {
-                if error != last_error {
+                if last_error.send_replace(Some(error.clone())).as_ref() != Some(&error) {
                     warn!(%address, "cannot open the port for metrics and the web page: {error}");
-                    last_error = error;
                 }
                 sleep(RETRY_INTERVAL).await;
             }
         }
     };
+    last_error.send_replace(None);
     let scheme = if web.certificate.is_some() {
         "https"
     } else {

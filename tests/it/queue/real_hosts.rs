@@ -1,0 +1,158 @@
+//! Tests the queue with what real hosts add: NAT, firewalls, lost SYNs and long waits.
+
+use std::fs;
+use std::process::Command;
+
+use lb_tests::lab::{Namespace, firewall};
+
+use super::*;
+
+/// Sets the only rule of a second firewall of `host`, at this hook of netfilter.
+fn filter(host: &Namespace, hook: &str, rule: &str) {
+    let rules = format!(
+        "add table inet test
+        delete table inet test
+        table inet test {{
+            chain test {{
+                type filter hook {hook} priority filter
+                {rule}
+            }}
+        }}"
+    );
+    firewall::load(host, &rules).unwrap();
+}
+
+impl Pair {
+    fn wait_for_packets(&self, reason: &str, count: u64) {
+        let packets = || self.balancer.stats().unwrap().packets(reason);
+        let is_reached = wait_until(WAIT_TIMEOUT, || packets() >= count);
+        assert!(is_reached, "{} packets `{reason}`", packets());
+    }
+
+    /// Makes the client's next SYNs come too late, as after a long wait.
+    fn stop_client_syns(&self) {
+        filter(self.lab.client(), "output", "tcp flags syn / syn,ack drop");
+    }
+}
+
+#[test]
+fn clients_behind_a_nat_wait_in_a_full_queue() {
+    privileged!();
+    let service = format!("max_queue = {CLIENTS}\n{QUEUE}");
+    let mut pair = Pair::start_with_queue(Hook::Tc, Family::V4, &service);
+    pair.depose();
+    let (answers, _) = pair.connect_during(|| {
+        pair.nodes[1].set_role(ReportedRole::leader(pair.term));
+    });
+    assert_eq!(answers, vec![Ok(2); CLIENTS]);
+    let stats = pair.balancer.stats().unwrap();
+    assert_eq!(stats.packets("stray_reset"), 0);
+    assert_eq!(stats.packets("opened"), CLIENTS as u64);
+}
+
+#[test]
+fn after_a_refusal_by_rst_or_icmp_a_connection_waits_for_the_next_leader() {
+    privileged!();
+    for (hook, family) in [(Hook::Native, Family::V4), (Hook::Tc, Family::V6)] {
+        let mut pair = Pair::start_with_queue(hook, family, QUEUE);
+        for (old, new, refusal) in [(1, 2, "tcp reset"), (2, 1, "icmpx admin-prohibited")] {
+            let old_leader = pair.lab.node(old);
+            old_leader.set_sysctl("ipv4/icmp_ratelimit", "0").unwrap();
+            old_leader.set_sysctl("ipv6/icmp/ratelimit", "0").unwrap();
+            // Health checks come from the same address, but from ports above those of the client.
+            let port = 20_000 + old as u16;
+            let rule = format!("tcp sport {port} reject with {refusal}");
+            filter(old_leader, "input", &rule);
+            let withheld = pair.balancer.stats().unwrap().packets("refusal_withheld");
+            pair.term += 1;
+            let (client, service) = (pair.lab.client(), pair.service);
+            let answer = thread::scope(|scope| {
+                let connect = || request_node_id_from_port(service, port);
+                let waiting = scope.spawn(move || client.enter(connect));
+                pair.wait_for_packets("refusal_withheld", withheld + 1);
+                // From now on, only `lb` can repeat the SYN.
+                pair.stop_client_syns();
+                pair.nodes[old - 1].set_role(ReportedRole::replica(pair.term));
+                pair.nodes[new - 1].set_role(ReportedRole::leader(pair.term));
+                waiting.join().unwrap()
+            });
+            assert_eq!(answer, Ok(new as u64), "{hook:?} {family:?} {refusal}");
+            filter(client, "output", "");
+            assert_eq!(firewall::dropped_packets(client).unwrap(), 0);
+        }
+    }
+}
+
+#[test]
+fn the_syn_is_repeated_until_the_server_answers() {
+    privileged!();
+    let mut pair = Pair::start_with_queue(Hook::Tc, Family::V4, QUEUE);
+    pair.depose();
+    // A full listen queue drops SYNs in the same way.
+    filter(pair.lab.node(2), "input", "tcp sport 20000 drop");
+    let (client, service) = (pair.lab.client(), pair.service);
+    let answer = thread::scope(|scope| {
+        let waiting = scope.spawn(|| client.enter(|| request_node_id_from_port(service, 20_000)));
+        pair.wait_for_packets("queued", 1);
+        pair.stop_client_syns();
+        pair.nodes[1].set_role(ReportedRole::leader(pair.term));
+        pair.wait_for_packets("syn_unanswered", 2);
+        filter(pair.lab.node(2), "input", "");
+        waiting.join().unwrap()
+    });
+    assert_eq!(answer, Ok(2));
+}
+
+#[test]
+fn the_wait_does_not_count_as_round_trip_time() {
+    privileged!();
+    const WAIT: Duration = Duration::from_secs(2);
+    let mut pair = Pair::start_with_queue(Hook::Native, Family::V4, QUEUE);
+    pair.depose();
+    let (client, service) = (pair.lab.client(), pair.service);
+    let _connection = thread::scope(|scope| {
+        let waiting = scope.spawn(|| client.enter(|| TcpStream::connect(service)));
+        pair.wait_for_packets("queued", 2);
+        pair.stop_client_syns();
+        thread::sleep(WAIT);
+        pair.nodes[1].set_role(ReportedRole::leader(pair.term));
+        waiting.join().unwrap().unwrap()
+    });
+    let sockets = client.enter(|| Command::new("ss").arg("-tin").output().unwrap());
+    let sockets = String::from_utf8(sockets.stdout).unwrap();
+    let mut words = sockets.split_whitespace();
+    let times = words.find_map(|word| word.strip_prefix("rtt:")?.split_once('/'));
+    let round_trip_ms: f64 = times.expect(&sockets).0.parse().unwrap();
+    assert!(round_trip_ms < WAIT.as_millis() as f64, "{sockets}");
+}
+
+#[test]
+fn if_the_queue_cannot_start_clients_are_rejected_and_lb_is_not_ready() {
+    privileged!();
+    let lab = Lab::new(&Spec::for_test(1)).unwrap();
+    let address = lab.node_address(Family::V4, 1);
+    let _node = FakeNode::start(lab.node(1), 1, address, ReportedRole::replica(1)).unwrap();
+    let mut configuration = Configuration::for_nodes(&lab);
+    // Without retries and without a queue, the agent does not load the program of the queue.
+    configuration.read_service = "retries = 0".to_owned();
+    let balancer = Balancer::start(&lab, &configuration).unwrap();
+    let is_ready = || balancer.lb(&["ready"]).is_ok();
+    assert!(wait_until(WAIT_TIMEOUT, is_ready));
+    let pin = balancer.pins().unwrap().join("TURNS");
+    let hidden = pin.with_file_name("hidden");
+    fs::rename(&pin, &hidden).unwrap();
+    configuration.write_service = "queue_timeout = \"10m\"".to_owned();
+    balancer.write(&configuration).unwrap();
+    balancer.reload().unwrap();
+    assert!(wait_until(WAIT_TIMEOUT, || !is_ready()));
+    let status = balancer.lb(&["status"]).unwrap();
+    let first_line = status.lines().next().unwrap();
+    assert!(
+        first_line.contains("not ready: The queue does not work"),
+        "{status}"
+    );
+    let answer = lab.nat_client().enter(|| request_node_id(address::WRITE));
+    assert_eq!(answer, Err(Failure::Refused));
+    fs::rename(&hidden, &pin).unwrap();
+    assert!(wait_until(WAIT_TIMEOUT, is_ready));
+}
