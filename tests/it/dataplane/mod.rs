@@ -3,6 +3,7 @@
 mod algorithms;
 mod dsr;
 mod flood;
+mod fragments;
 mod hooks;
 pub mod idle_ends;
 mod ipip;
@@ -10,6 +11,7 @@ mod ipv6;
 mod limits;
 mod local;
 mod mtu;
+mod narrow_links;
 mod ping;
 mod resets;
 mod shares;
