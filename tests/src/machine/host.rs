@@ -176,7 +176,10 @@ fn qemu(machine: &Machine, initramfs: &File, disk: &Path) -> Command {
     let address = format!("{}/{}", address::BALANCER, address::PREFIX_LENGTH);
     qemu.args(["-initrd", &initramfs]);
     qemu.args(["-append", &format!("{COMMAND_LINE} ADDRESS={address}")]);
-    let disk = format!("file={},format=raw,if=virtio,cache=unsafe", disk.display());
+    let disk = format!(
+        "file={},format=raw,if=virtio,cache.no-flush=on",
+        disk.display()
+    );
     let tap = format!("tap,id=lab,ifname={TAP},script=no,downscript=no");
     qemu.args(["-drive", &disk, "-netdev", &tap]);
     qemu.args(["-device", "virtio-net-pci,netdev=lab,romfile="]);
