@@ -110,13 +110,15 @@ fn connections_survive_a_full_listen_queue_and_an_error_status_until_fall() {
     let mut balancer = Balancer::start(&lab, &configuration).unwrap();
     wait_for_target(&mut balancer, true);
     let session = connect(&lab).unwrap();
-    // The connections of the checks are in the listen queue, too.
+    // Skip connections of checks, which send nothing.
     (&session).write_all(b"?").unwrap();
     let mut accepted = listener.incoming().flatten();
     let served = accepted.find(|mut stream| stream.read_exact(&mut [0]).is_ok());
     thread::spawn(move || echo(served.unwrap()));
 
+    // With a backlog of 0, one connection fills the listen queue.
     rustix::net::listen(&listener, 0).unwrap();
+    let _queued = connect(&lab);
     wait_for_target(&mut balancer, false);
     assert!(is_alive(&session));
     rustix::net::listen(&listener, 1000).unwrap();
