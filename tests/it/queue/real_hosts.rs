@@ -138,9 +138,10 @@ fn if_the_queue_cannot_start_clients_are_rejected_and_lb_is_not_ready() {
     let balancer = Balancer::start(&lab, &configuration).unwrap();
     let is_ready = || balancer.lb(&["ready"]).is_ok();
     assert!(wait_until(WAIT_TIMEOUT, is_ready));
-    let pin = balancer.pins().unwrap().join("TURNS");
-    let hidden = pin.with_file_name("hidden");
-    fs::rename(&pin, &hidden).unwrap();
+    // This limit is enough for checks and commands, but not for the maps of the queue.
+    let files = fs::read_dir(format!("/proc/{}/fd", balancer.pid().unwrap())).unwrap();
+    let limit = files.count() as u64 + 30;
+    balancer.limit_open_files(Some(limit)).unwrap();
     configuration.write_service = "queue_timeout = \"10m\"".to_owned();
     balancer.write(&configuration).unwrap();
     balancer.reload().unwrap();
@@ -153,6 +154,6 @@ fn if_the_queue_cannot_start_clients_are_rejected_and_lb_is_not_ready() {
     );
     let answer = lab.nat_client().enter(|| request_node_id(address::WRITE));
     assert_eq!(answer, Err(Failure::Refused));
-    fs::rename(&hidden, &pin).unwrap();
+    balancer.limit_open_files(None).unwrap();
     assert!(wait_until(WAIT_TIMEOUT, is_ready));
 }
