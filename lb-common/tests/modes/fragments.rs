@@ -75,7 +75,7 @@ fn fragments_are_rewritten_like_the_whole_packet<A: Family>() {
 
 fn other_fragments_go_to_the_host<A: Family>() {
     let (mut tables, _) = established::<A>(Mode::Nat);
-    let fragments = |key, id| split::<A>(&segment(&key, Flags::ACK, (101, 501), PAYLOAD), id);
+    let fragments = |key, id| split::<A>(&segment::<A>(&key, Flags::ACK, (101, 501), PAYLOAD), id);
     let assert_passed = |tables: &_, fragments: &[Vec<u8>]| {
         for fragment in fragments {
             let (result, after) = receive::<A>(tables, fragment);

@@ -76,6 +76,10 @@ pub fn check_result(
                 }
                 _ => frame.clone(),
             };
+            // The TCP checksum covers all fragments, so a single fragment cannot be checked.
+            if is_fragment(packet) {
+                return Ok(());
+            }
             if stays_partial {
                 ensure!(
                     checksum_partial(&frame),
@@ -92,6 +96,15 @@ pub fn check_result(
 /// Returns the protocol number of a frame's payload.
 fn protocol(frame: &[u8]) -> Option<u8> {
     Some(packet_parts(frame)?.protocol)
+}
+
+/// Returns true if a frame contains an IP fragment.
+fn is_fragment(frame: &[u8]) -> bool {
+    const IPV6_FRAGMENT: u8 = 44;
+    packet_parts(frame).is_some_and(|parts| match frame[parts.network..parts.transport] {
+        [0x45, _, _, _, _, _, high, low, ..] => u16::from_be_bytes([high, low]) & 0x3fff != 0,
+        _ => parts.protocol == IPV6_FRAGMENT,
+    })
 }
 
 /// Completes the partial checksum of the packet quoted in an ICMP error of the data path. The
