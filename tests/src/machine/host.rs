@@ -73,13 +73,14 @@ impl VirtualHost {
             let console = lab.run_directory().join(format!("console-{name}.log"));
             lab.switch().spawn(qemu, &console)
         };
-        let kvm = start("kvm", &["-accel", "kvm", "-cpu", "host"])?;
+        let kvm = start("kvm", &["-accel", "kvm", "-cpu", "host", "-smp", "2"])?;
         let qemu = match keep_if_booting(kvm) {
             Some(qemu) => qemu,
             None => {
                 println!("KVM does not work here, so the processor is emulated");
-                // The emulation of newer instructions, such as AVX, is slow.
-                let processor = ["-accel", "tcg,thread=multi", "-cpu", "qemu64,+rdrand"];
+                // The emulation of newer instructions, such as AVX, is slow. So are several
+                // processors on a busy host, because they wait for each other.
+                let processor = ["-accel", "tcg", "-cpu", "qemu64,+rdrand", "-smp", "1"];
                 start("emulated", &processor)?
             }
         };
@@ -169,7 +170,7 @@ fn initramfs(machine: &Machine, files: &[(String, PathBuf)]) -> Result<File> {
 /// Returns the command for QEMU, without the options for the processor.
 fn qemu(machine: &Machine, initramfs: &File, disk: &Path) -> Command {
     let mut qemu = Command::new(tool_path("qemu"));
-    qemu.args(["-smp", "2", "-m", "2048", "-nodefaults"]);
+    qemu.args(["-m", "2048", "-nodefaults"]);
     qemu.args(["-display", "none", "-serial", "stdio"]);
     qemu.arg("-kernel").arg(machine.kernel.join("vmlinuz"));
     let initramfs = format!("/proc/self/fd/{}", initramfs.as_raw_fd());
