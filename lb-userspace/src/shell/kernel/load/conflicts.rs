@@ -32,8 +32,8 @@ const LB_MAP_NAME: &[u8] = b"GENERATIONS";
 
 /// Detaches the programs of dead agents from the NICs. All other programs stay attached.
 ///
-/// Without `CAP_SYS_ADMIN`, the owner and the effect of a program cannot be determined. A conflict
-/// is then only detected when our own program is attached.
+/// Without `CAP_SYS_ADMIN`, the owner and the effect of a program cannot be determined. Only a
+/// conflict with a running agent is then detected here.
 ///
 /// # Errors
 /// [`OpenError::ServedElsewhere`] if a running agent attached a program.
@@ -54,7 +54,17 @@ pub(super) async fn resolve_conflicts(
             continue;
         }
         let found = loaded_programs().flatten();
-        for program in found.filter(|program| other_programs.contains(&program.id())) {
+        let found = found.filter(|program| other_programs.contains(&program.id()));
+        let found: Vec<ProgramInfo> = found.collect();
+        // A TC program can be attached next to any other program, so nothing else would stop a
+        // second agent that cannot examine programs.
+        if found.is_empty() && !context.interface_claim.is_exclusive() {
+            return Err(OpenError::ServedElsewhere {
+                interface: interface.name.clone(),
+                kind: "XDP or TC",
+            });
+        }
+        for program in found {
             if !is_lb(&program) {
                 check_other_balancer(config, &program, interface)?;
             } else if context.interface_claim.is_exclusive() {
