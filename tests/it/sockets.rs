@@ -38,10 +38,10 @@ impl Stage {
         Self::in_lab(&Spec::for_test(2), family, service_settings)
     }
 
-    /// Starts an agent that can reset the connections of containers.
-    fn start_as_root(family: Family) -> Self {
-        let spec = Spec::for_test(2).agent_as_root("resets in other namespaces need CAP_SYS_ADMIN");
-        Self::in_lab(&spec, family, "")
+    /// Starts an agent that can list and reset the connections of containers.
+    fn start_as_root(family: Family, service_settings: &str) -> Self {
+        let spec = Spec::for_test(2).agent_as_root("other namespaces need CAP_SYS_ADMIN");
+        Self::in_lab(&spec, family, service_settings)
     }
 
     fn in_lab(spec: &Spec, family: Family, service_settings: &str) -> Self {
@@ -184,7 +184,7 @@ fn an_ipv6_socket_can_connect_to_an_ipv4_service() {
 fn idle_clients_of_a_deposed_leader_are_reset_in_every_namespace() {
     privileged!();
     for family in Family::BOTH {
-        let mut stage = Stage::start_as_root(family);
+        let mut stage = Stage::start_as_root(family, "");
         let sessions = stage.sessions(family.write());
         let readers = stage.sessions(family.read());
         // There are two writers and two readers. Wait until `lb` has looked up all four sockets, so
@@ -210,6 +210,7 @@ fn idle_clients_of_a_deposed_leader_are_reset_in_every_namespace() {
 fn the_service_resets_idle_clients_in_its_own_namespace() {
     privileged!();
     let stage = Stage::start(Family::V4, "");
+    expect_log(&stage.balancer, "such as containers, stay connected");
     let mut sessions = stage.sessions(WRITE.into());
     // The agent cannot reach this socket, which must not keep it from resetting the host's socket.
     let _in_container = sessions.pop();
@@ -221,7 +222,7 @@ fn the_service_resets_idle_clients_in_its_own_namespace() {
 #[test]
 fn an_operator_can_reset_a_single_connection() {
     privileged!();
-    let stage = Stage::start_as_root(Family::V4);
+    let stage = Stage::start_as_root(Family::V4, "");
     let mut sessions = stage.sessions(WRITE.into());
     let reset_session = sessions.pop().unwrap();
     let client = reset_session.local_address().unwrap().to_string();
@@ -236,7 +237,7 @@ fn an_operator_can_reset_a_single_connection() {
 #[test]
 fn refused_connections_look_like_a_closed_port() {
     privileged!();
-    let mut stage = Stage::start(Family::V4, "max_connections = 2");
+    let mut stage = Stage::start_as_root(Family::V4, "max_connections = 2");
     let client = stage.lab.client().clone();
     let sessions = stage.sessions(WRITE.into());
     assert_eq!(
@@ -334,7 +335,7 @@ fn local_connections_are_in_the_connection_log() {
 #[test]
 fn the_next_agent_resets_connections_to_a_leader_that_was_deposed_without_an_agent() {
     privileged!();
-    let mut stage = Stage::start_as_root(Family::V4);
+    let mut stage = Stage::start_as_root(Family::V4, "");
     let sessions = stage.sessions(WRITE.into());
     stage.balancer.kill().unwrap();
     let answers = count_answers(stage.lab.client(), WRITE, 100, 4);
@@ -358,7 +359,7 @@ fn the_next_agent_resets_connections_to_a_leader_that_was_deposed_without_an_age
 #[test]
 fn sockets_that_are_closed_after_a_restart_are_removed_from_the_tables() {
     privileged!();
-    let mut stage = Stage::start(Family::V4, "");
+    let mut stage = Stage::start_as_root(Family::V4, "");
     for has_cells in [true, false] {
         let sessions = stage.sessions(WRITE.into());
         stage.balancer.kill().unwrap();
@@ -398,7 +399,7 @@ fn a_program_that_an_older_release_did_not_have_is_attached() {
 #[test]
 fn sockets_without_a_free_cell_work_like_other_sockets() {
     privileged!();
-    let stage = Stage::start_as_root(Family::V4);
+    let stage = Stage::start_as_root(Family::V4, "");
     tables::fill_all_cells(&stage.balancer.pins().unwrap());
     drop(stage.sessions(WRITE.into()));
     assert!(wait_until(WAIT_TIMEOUT, || stage.writer_connections() == 0));

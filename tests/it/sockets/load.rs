@@ -103,7 +103,7 @@ fn kills_and_reloads_of_the_agent_lose_no_connection_and_refuse_none() {
 #[test]
 fn no_connection_to_the_old_leader_survives_a_leader_change_under_load() {
     privileged!();
-    let mut stage = Stage::start(Family::V4, "");
+    let mut stage = Stage::start_as_root(Family::V4, "");
     let client = stage.lab.client().clone();
     let is_running = AtomicBool::new(true);
     let connect = || {

@@ -5,7 +5,8 @@ use std::fs;
 use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 
-use tracing::info;
+use rustix::thread::{CapabilitySet, capabilities};
+use tracing::{info, warn};
 
 use super::diag::SockDiag;
 use crate::config::LocalClients;
@@ -39,7 +40,11 @@ impl Cgroup {
         has_interfaces: bool,
     ) -> Result<Option<Self>, OpenError> {
         match clients {
-            LocalClients::Cgroup(path) => Self::find(path).map(Some),
+            LocalClients::Cgroup(path) => {
+                let cgroup = Self::find(path)?;
+                warn_if_containers_cannot_be_reset();
+                Ok(Some(cgroup))
+            }
             LocalClients::None => Ok(None),
             LocalClients::SameNetwork
                 if !has_interfaces || !Path::new(HOST_NETWORK_FILE).exists() =>
@@ -92,6 +97,19 @@ impl Cgroup {
     /// Returns the name of a data path that only serves this cgroup. No NIC can have this name.
     pub fn datapath_name(&self) -> String {
         format!("cgroup:{}", self.id)
+    }
+}
+
+/// Logs a warning if the agent cannot enter other network namespaces, as with `lb.service`. A
+/// configured cgroup can have processes in such namespaces.
+fn warn_if_containers_cannot_be_reset() {
+    let required = CapabilitySet::SYS_ADMIN | CapabilitySet::SYS_PTRACE;
+    if capabilities(None).is_ok_and(|own| !own.effective.contains(required)) {
+        warn!(
+            "after a failover, clients in other network namespaces, such as containers, stay \
+             connected to the old leader; if `cgroup` has such clients, give lb CAP_SYS_ADMIN and \
+             CAP_SYS_PTRACE"
+        );
     }
 }
 
