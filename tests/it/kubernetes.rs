@@ -76,7 +76,8 @@ fn pods_reach_the_leader_through_the_daemonset() {
     // The manifest balances the root cgroup. Use a separate cgroup, so that `lb` does not affect
     // other processes on this host.
     let cgroup = Cgroup::enter().unwrap();
-    let lab = Lab::new(&Spec::for_test(2)).unwrap();
+    let spec = Spec::for_test(2).agent_as_root("the DaemonSet has its own user and capabilities");
+    let lab = Lab::new(&spec).unwrap();
     let roles = [ReportedRole::leader(1), ReportedRole::replica(1)];
     let nodes = (1..).zip(roles);
     let nodes = nodes.map(|(id, role)| {
@@ -105,7 +106,6 @@ fn pods_reach_the_leader_through_the_daemonset() {
     fs::write(run_directory.join("hosts"), names.collect::<String>()).unwrap();
     fs::write(run_directory.join("resolv.conf"), "").unwrap();
     balancer.use_own_resolver_files();
-    balancer.run_as_root("the DaemonSet has its own user and capabilities");
     balancer.set_program(write_container_script(&lab));
     balancer.start_process().unwrap();
     let leads = |server: &'static str| move |status: &Status| status.targets("write") == [server];

@@ -12,6 +12,7 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use aya::programs::{SchedClassifier, TestRun as _, TestRunOptions, loaded_programs};
+use lb_tests::balancer::unit;
 use lb_tests::balancer::{Balancer, Configuration, Hook};
 use lb_tests::fake::ReportedRole;
 use lb_tests::lab::{Lab, NIC, address};
@@ -148,6 +149,7 @@ fn logging_fifty_thousand_connections_a_second_does_not_delay_a_leader_change() 
             .unwrap()
             .success()
     );
+    unit::give_to_user(&pipe).unwrap();
     let mut configuration = Configuration::for_nodes(&site.lab);
     configuration.hook = Hook::Tc;
     configuration.check = Site::CHECK.to_owned();

@@ -38,7 +38,10 @@ fn only_api_servers_that_are_ready_get_connections() {
     fs::remove_file(&readyz_file).unwrap();
     site.expect_nodes(API, &[2, 3]);
 
-    let authority = site.lab.run_directory().join(EXAMPLE).join("ca.crt");
+    // The agent's user cannot enter the copy of the example.
+    let run_directory = site.lab.run_directory();
+    let authority = run_directory.join("ca.crt");
+    fs::copy(run_directory.join(EXAMPLE).join("ca.crt"), &authority).unwrap();
     site.restart_with_example(|toml| {
         let example_path = "/etc/kubernetes/pki/ca.crt";
         assert_eq!(toml.matches(example_path).count(), 1);

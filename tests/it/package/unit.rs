@@ -33,7 +33,7 @@ impl Service {
         fs::set_permissions(&socket, fs::Permissions::from_mode(0o777)).unwrap();
 
         let balancer = &mut site.balancer;
-        balancer.run_restricted();
+        balancer.run_restricted().unwrap();
         balancer.set_variable("NOTIFY_SOCKET", socket.to_str().unwrap());
         balancer.set_variable("WATCHDOG_USEC", "1000000");
         let exec_start = settings("ExecStart").next().unwrap();

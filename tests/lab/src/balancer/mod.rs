@@ -97,8 +97,10 @@ impl Balancer {
         let configuration = run.join("lb.toml");
         fs::write(&configuration, toml)
             .with_context(|| format!("cannot write {}", configuration.display()))?;
-        unit::give_to_user(&run)?;
-        unit::give_to_user(&bpffs)?;
+        if !lab.agent_is_root() {
+            unit::give_to_user(&run)?;
+            unit::give_to_user(&bpffs)?;
+        }
         Ok(Self {
             namespace: namespace.clone(),
             configuration,
@@ -149,9 +151,10 @@ impl Balancer {
         self.is_root = true;
     }
 
-    /// From the next start, the agent runs with the restrictions of `lb.service` again.
-    pub fn run_restricted(&mut self) {
+    /// From the next start, the agent runs with the restrictions of `lb.service`.
+    pub fn run_restricted(&mut self) -> Result<()> {
         self.is_root = false;
+        unit::give_to_user(&self.run_directory)
     }
 
     /// Sets an environment variable for the next start.
