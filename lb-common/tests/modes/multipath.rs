@@ -1,5 +1,6 @@
 //! Clients with Multipath TCP get an ordinary TCP connection, so that a RST can end the connection.
 
+use lb_common::fake::FakeTables;
 use lb_common::tables::target::Mode;
 use lb_common::wire::checksum::sum;
 use lb_common::wire::network::NetworkHeader as _;
@@ -16,10 +17,17 @@ const SHIFTED: [u8; 24] = [
     2, 4, 5, 0xb4, 4, 2, 8, 10, 1, 2, 3, 4, 0, 0, 0, 0, 1, 30, 4, 0x01, 0x81, 3, 3, 7,
 ];
 
+/// Returns tables with an MTU that leaves the MSS unchanged.
+fn with_jumbo_frames<A: Family>(mode: Mode) -> FakeTables<A> {
+    let mut tables = tables(mode);
+    tables.targets.get_mut(&ID).expect("a target").mtu = 9000;
+    tables
+}
+
 fn the_server_does_not_see_the_option<A: Family>() {
     for mode in [Mode::Nat, Mode::Local, Mode::Dsr, Mode::Ipip] {
         for (options, position) in [(OPTIONS, 20), (SHIFTED, 17)] {
-            let tables = tables::<A>(mode);
+            let tables = with_jumbo_frames::<A>(mode);
             let (result, forwarded) =
                 receive(&tables, &with_options(&key::<A>(), Flags::SYN, &options));
             assert!(result.verdict.reason.is_forwarded());
@@ -41,7 +49,7 @@ fn other_options_are_unchanged<A: Family>() {
     // A byte that looks like the kind of MP_CAPABLE (30) is part of another option, or follows the
     // end of the list. The last two lists end early or have an invalid length.
     for options in [[2, 4, 30, 4], [1, 1, 0, 30], [3, 3, 7, 0], [8, 0, 0, 0]] {
-        let tables = tables::<A>(Mode::Nat);
+        let tables = with_jumbo_frames::<A>(Mode::Nat);
         let (_, forwarded) = receive(&tables, &with_options(&key::<A>(), Flags::SYN, &options));
         assert_eq!(forwarded[forwarded.len() - 4..], options);
     }
