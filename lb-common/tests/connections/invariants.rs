@@ -290,7 +290,8 @@ pub fn check_packet<A: Family>(
     }
     if let Some(old) = before.find(&key) {
         let stale = model.generation(old.target()) != old.generation;
-        let may_forward = !stale || verdict.reason == Reason::Opened;
+        let may_forward =
+            !stale || verdict.reason == Reason::Opened || resets_direct_server(model, trace, &old);
         let is_forwarded = verdict.action() == PacketAction::Transmit;
         prop_assert!(
             may_forward || !is_forwarded,
@@ -298,6 +299,16 @@ pub fn check_packet<A: Family>(
         );
     }
     Ok(())
+}
+
+/// Returns true for a RST to a server that answers clients directly. This is the only packet of a
+/// stale connection that is forwarded.
+fn resets_direct_server<A: Family>(
+    model: &Model<A>,
+    trace: &PacketTrace<A>,
+    flow: &Flow<A>,
+) -> bool {
+    trace.before.tcp.flags.intersects(Flags::RST) && !model.sees_replies(flow)
 }
 
 /// Checks that a forwarded packet goes to the address from which the other direction comes.
@@ -314,9 +325,9 @@ fn check_transmitted<A: Family>(
         return Ok(());
     };
     prop_assert_eq!(model.rewrite(&packet, &flow), frame);
-    prop_assert_eq!(
-        model.generation(flow.target()),
-        flow.generation,
+    prop_assert!(
+        model.generation(flow.target()) == flow.generation
+            || resets_direct_server(model, trace, &flow),
         "forwarded to a target after a reset"
     );
     prop_assert_eq!(trace.verdict.target, flow.target());
