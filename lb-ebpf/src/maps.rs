@@ -5,7 +5,6 @@
 
 use aya_ebpf::macros::map;
 use aya_ebpf::maps::lpm_trie::LpmTrie;
-use aya_ebpf::maps::perf::PerfEventByteArray;
 use aya_ebpf::maps::{Array, HashMap, LruHashMap, PerCpuArray, RingBuf};
 use lb_common::policy::steer::PacketContext;
 use lb_common::tables::Affinity;
@@ -18,7 +17,7 @@ use lb_common::tables::layout::{MAC_CACHE_CAPACITY, MACS_CAPACITY};
 use lb_common::tables::limit::SourceState;
 use lb_common::tables::link::LinkMtu;
 use lb_common::tables::log::{ConnectionRecord, LogCounters};
-use lb_common::tables::queue::{AdmissionTarget, WaitingUntil};
+use lb_common::tables::queue::{AdmissionTarget, QueuedFrame, RECENT_SYNS_CAPACITY, WaitingUntil};
 use lb_common::tables::service::{
     Listener, PREFIXES_CAPACITY, Prefix, Rule, SLOTS_MIN, Service, ServiceId, SourceKey,
 };
@@ -168,9 +167,16 @@ pub static TARGET_RESETS: PerCpuArray<u64> = PerCpuArray::with_max_entries(Targe
 /// Events for the agent: [`lb_common::tables::event::Event`].
 #[map]
 pub static EVENTS: RingBuf = RingBuf::with_byte_size(1 << 18, 0);
-/// Packets of connections that wait for a server: [`lb_common::tables::queue::QueuedFrame`].
+/// Packets of connections that wait for a server, and keys of refused connections: see
+/// [`QueuedFrame`]. There is room for about 3600 packets.
 #[map]
-pub static QUEUED: PerfEventByteArray = PerfEventByteArray::new(0);
+pub static QUEUED: RingBuf = RingBuf::with_byte_size(1 << 20, 0);
+/// The last SYNs that were sent to servers, each at its
+/// [`recent_syn_index`](lb_common::tables::queue::recent_syn_index). The agent repeats such a SYN if
+/// its server refuses it or fails.
+#[map]
+pub static RECENT_SYNS: PerCpuArray<QueuedFrame> =
+    PerCpuArray::with_max_entries(RECENT_SYNS_CAPACITY, 0);
 /// A deadline for each service. Before the deadline, new connections must wait behind those in the
 /// service's queue. The map is not pinned, because the values expire.
 #[map]

@@ -1,33 +1,24 @@
 //! What the agent's queue gets from the kernel program: packets of waiting connections, the SYNs
 //! that it may have to repeat, and refusals.
 
-use aya_ebpf::macros::map;
-use aya_ebpf::maps::{PerCpuArray, RingBuf};
 use lb_common::policy::context::PacketContext;
 use lb_common::tables::Tables;
 use lb_common::tables::event::Urgency;
 use lb_common::tables::flow::FlowKey;
-use lb_common::tables::queue::{QueuedFrame, RECENT_SYNS_CAPACITY, recent_syn_index};
+use lb_common::tables::queue::{QueuedFrame, recent_syn_index};
 use lb_common::wire::addr::Ipv6;
 
 use super::{mapped, spend_budget};
+use crate::maps::{QUEUED, RECENT_SYNS};
 use crate::packet::Hook;
 use crate::tables::{AddressFamily, Maps};
-
-/// Packets of connections that wait for a server, and keys of refused connections.
-#[map]
-static QUEUED_FRAMES: RingBuf = RingBuf::with_byte_size(1 << 20, 0);
-/// The last SYNs that were sent to servers.
-#[map]
-static RECENT_SYNS: PerCpuArray<QueuedFrame> =
-    PerCpuArray::with_max_entries(RECENT_SYNS_CAPACITY, 0);
 
 /// Sends a copy of the packet to the queue. The copy is lost if the frame is too long, the buffer is
 /// full or the budget is used up. The agent then gets the client's next packet instead.
 #[inline(always)]
 pub fn send_packet<A>(packet: &impl Hook, context: &PacketContext<A>) -> Option<()> {
     spend_budget(Urgency::Queued)?;
-    let mut entry = QUEUED_FRAMES.reserve::<QueuedFrame>(0)?;
+    let mut entry = QUEUED.reserve::<QueuedFrame>(0)?;
     // SAFETY: the kernel's buffer is initialized memory, and every bit pattern is a valid entry.
     let copied = copy(packet, context, unsafe { entry.assume_init_mut() });
     match copied {
@@ -53,7 +44,7 @@ pub fn send_refusal<A: AddressFamily>(context: &PacketContext<A>) -> Option<()> 
     let flow = &context.half_open.flow;
     let target = Tables::<A>::target(&Maps, flow.target())?;
     let key = mapped(&flow.pair_key(&context.segment.key, &target));
-    QUEUED_FRAMES.output::<FlowKey<Ipv6>>(key, 0).ok()
+    QUEUED.output::<FlowKey<Ipv6>>(key, 0).ok()
 }
 
 /// The length of the copy is 0 until the copy is complete, because the agent may read it meanwhile.

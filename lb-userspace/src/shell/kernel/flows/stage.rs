@@ -1,9 +1,8 @@
 //! Looks up how far a connection from the queue has got.
 
-use lb_common::tables::flow::{FlowKey, HalfOpenFlow, Progress};
-use lb_common::wire::addr::Port;
+use lb_common::tables::flow::{HalfOpenFlow, Progress};
 
-use super::table::{FamilyFlows, FlowMaps, Generations};
+use super::table::{FamilyFlows, FlowMaps, Generations, forward_key};
 use crate::engine::queue::{Connection, Stage};
 use crate::shell::kernel::tables::Family;
 
@@ -39,13 +38,4 @@ impl<A: Family> FamilyFlows<A> {
             Stage::Open
         })
     }
-}
-
-fn forward_key<A: Family>(Connection { client, service }: Connection) -> Option<FlowKey<A>> {
-    Some(FlowKey {
-        source: A::from_ip(client.ip())?,
-        destination: A::from_ip(service.ip())?,
-        source_port: Port::new(client.port()),
-        destination_port: Port::new(service.port()),
-    })
 }

@@ -64,22 +64,6 @@ impl FlowMaps {
     }
 }
 
-impl FlowMaps {
-    /// Returns true if the connection has finished its handshake, and was not closed or reset. A
-    /// closed connection does not count, because the client may reuse its port for a new
-    /// connection.
-    pub fn is_open(&self, connection: Connection) -> bool {
-        let mut generations = Generations::of(&self.generations);
-        self.v4.is_open(connection, &mut generations)
-            || self.v6.is_open(connection, &mut generations)
-    }
-
-    /// Returns true if the handshake of this connection is still in progress.
-    pub fn has_handshake(&self, connection: Connection) -> bool {
-        self.v4.has_handshake(connection) || self.v6.has_handshake(connection)
-    }
-}
-
 impl<A: Family> FamilyFlows<A> {
     /// Marks a connection as reset by an operator, which makes it stale. Does nothing if the
     /// connection is not in this table.
@@ -92,17 +76,6 @@ impl<A: Family> FamilyFlows<A> {
         };
         let reply_key = flow.pair_key(&key, self.targets().get(flow.target())?);
         self.reset([&key, &reply_key], Generation::OPERATOR_RESET, clock::now())
-    }
-
-    fn is_open(&self, connection: Connection, generations: &mut Generations<'_>) -> bool {
-        let flow = forward_key(connection).and_then(|key| self.flow(&key).ok().flatten());
-        flow.is_some_and(|flow| {
-            !flow.progress().is_closed() && generations.is_stale(&flow).is_ok_and(|stale| !stale)
-        })
-    }
-
-    fn has_handshake(&self, connection: Connection) -> bool {
-        forward_key(connection).is_some_and(|key| self.half_open(&key).is_some())
     }
 
     /// Returns the half-open flow with this `key`, if it exists.
@@ -261,7 +234,9 @@ impl<A: Family> FamilyFlows<A> {
 
 /// Returns the key of the client's packets. Returns `None` if the connection belongs to the other
 /// address family.
-fn forward_key<A: Family>(Connection { client, service }: Connection) -> Option<FlowKey<A>> {
+pub(super) fn forward_key<A: Family>(
+    Connection { client, service }: Connection,
+) -> Option<FlowKey<A>> {
     Some(FlowKey {
         source: A::from_ip(client.ip())?,
         destination: A::from_ip(service.ip())?,

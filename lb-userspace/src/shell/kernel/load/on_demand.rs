@@ -16,6 +16,9 @@ use super::{Datapath, OpenError, object, pinned_names};
 /// packets, loaded with the global variable `ADMITS` set.
 pub(crate) const ADMISSION: &str = "lb";
 
+/// The smallest size of a ring buffer.
+const PAGE_SIZE: u32 = 4096;
+
 /// The pinned maps of the data path, for loading another program.
 #[derive(Clone, Debug)]
 pub struct PinnedMaps {
@@ -61,7 +64,10 @@ impl PinnedMaps {
         loader
             .verifier_log_level(VerifierLogLevel::STATS)
             .override_global("CONNECTIONS_MAX", &self.connections_max, true)
-            .override_global("ADMITS", &admits, true);
+            .override_global("ADMITS", &admits, true)
+            // Only the attached program writes to these maps.
+            .map_max_entries("QUEUED", PAGE_SIZE)
+            .map_max_entries("RECENT_SYNS", 1);
         if admits != 0 {
             loader.map_max_entries("RESERVED", ReservedIndex::CAPACITY);
         }

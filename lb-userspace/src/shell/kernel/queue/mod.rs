@@ -70,7 +70,7 @@ impl QueueMaps {
     /// A map does not exist or has another type.
     pub fn take(datapath: &mut Datapath) -> Result<Self, OpenError> {
         Ok(Self {
-            queued: datapath.take_typed_map("QUEUED_FRAMES")?,
+            queued: datapath.take_typed_map("QUEUED")?,
             recent_syns: datapath.take_typed_map("RECENT_SYNS")?,
             waiting: datapath.take_typed_map("WAITING")?,
         })
