@@ -61,6 +61,7 @@ fn open_sockets(pid: u32) -> BTreeSet<String> {
                     found.insert(format!("unix /run/lb/{stem}.sock"));
                 }
                 "packet" | "netlink" => drop(found.insert(kind.to_owned())),
+                "raw" | "raw6" => drop(found.insert("raw".to_owned())),
                 _ => drop(found.insert(format!("{kind} {}", words[1]))),
             }
         }
