@@ -13,7 +13,7 @@ const LINES_MAX: usize = 800;
 
 /// Files that may contain the keyword `unsafe`: those that access packets, maps, kernel helpers and
 /// raw system calls.
-const UNSAFE_ALLOWED: [&str; 11] = [
+const UNSAFE_ALLOWED: [&str; 12] = [
     "lb-ebpf/",
     "lb-common/src/base/atomic.rs",
     "lb-common/src/tables/flow_buckets.rs",
@@ -23,6 +23,7 @@ const UNSAFE_ALLOWED: [&str; 11] = [
     "lb-common/src/base/pod.rs",
     "lb-common/src/tables/socket_cells.rs",
     "lb-userspace/src/shell/",
+    "tests/lab/src/balancer/unit/mod.rs",
     "tests/lab/src/lab/",
     "tests/src/traffic/frames.rs",
 ];

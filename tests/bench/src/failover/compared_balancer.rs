@@ -37,7 +37,7 @@ pub struct ComparedBalancer {
 #[derive(Debug)]
 enum Kind {
     Lb {
-        balancer: Balancer,
+        balancer: Box<Balancer>,
         /// Number of bytes of the log that were read.
         read: u64,
         reader: LogReader,
@@ -196,7 +196,7 @@ fn start_lb(lab: &Lab, host: &Namespace, way: Way, client_cgroup: &ThreadCgroup)
     balancer.start_process()?;
     balancer.wait_until_serving(START_TIMEOUT)?;
     Ok(Kind::Lb {
-        balancer,
+        balancer: Box::new(balancer),
         read: 0,
         reader: LogReader::default(),
     })
