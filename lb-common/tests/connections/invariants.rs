@@ -461,7 +461,7 @@ pub fn check_handshake_ack<A: Family>(event: &Event, trace: &PacketTrace<A>) -> 
     Ok(())
 }
 
-/// Checks that a packet restarts the idle time of its connection.
+/// Checks that a packet restarts the idle time of its connection, unless that is stale.
 pub fn check_last_seen<A: Family>(
     model: &Model<A>,
     after: &Snapshot<A>,
@@ -470,6 +470,7 @@ pub fn check_last_seen<A: Family>(
     if let Some(flow) = after.flows.get(&trace.before.key())
         && trace.verdict.action() == PacketAction::Transmit
         && trace.verdict.reason != Reason::Established
+        && model.generation(flow.target()) == flow.generation
     {
         prop_assert_eq!(flow.last_seen, model.now);
     }

@@ -302,7 +302,7 @@ fn log_enabled_late() -> Vec<LogScenario> {
         scenario(
             "the connection was open before logging was enabled",
             TableState::new().established(),
-            &[client(FIN | ACK), server(FIN | ACK)],
+            &[client(FIN | ACK), server(FIN | ACK).numbers(5001, 1002)],
             &[LogEntry::without_bytes(EndKind::ClientClosed)],
         ),
         LogScenario {
