@@ -3,7 +3,6 @@
 
 pub mod frame_socket;
 pub mod host_checks;
-pub mod host_socket;
 pub mod interface;
 pub mod link_mtus;
 pub mod next_hops;

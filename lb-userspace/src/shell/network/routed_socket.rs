@@ -10,15 +10,6 @@ use rustix::net::{
     AddressFamily, SendFlags, SocketFlags, SocketType, ipproto, sendto, socket_with,
 };
 
-/// A packet to send.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct RoutedPacket {
-    /// The destination address in the packet.
-    pub destination: IpAddr,
-    /// The packet, which begins with the IP header.
-    pub bytes: Vec<u8>,
-}
-
 /// Sockets that send packets and receive none.
 #[derive(Debug)]
 pub struct RoutedSocket {
@@ -43,19 +34,19 @@ impl RoutedSocket {
         Ok(Self { v4, v6 })
     }
 
-    /// Sends `packet`. Does not block: packets to neighbours that do not answer stay in the socket's
-    /// buffer for seconds.
+    /// Sends an IP packet, including its header, to `destination`. Does not block, because packets
+    /// to neighbours that do not answer stay in the socket's buffer for seconds.
     ///
     /// # Errors
     /// There is no route, the host's firewall rejects the packet, or the buffer is full
     /// ([`io::ErrorKind::WouldBlock`]).
-    pub fn send(&self, packet: &RoutedPacket) -> io::Result<()> {
-        let socket = match packet.destination {
+    pub fn send(&self, destination: IpAddr, packet: &[u8]) -> io::Result<()> {
+        let socket = match destination {
             IpAddr::V4(_) => &self.v4,
             IpAddr::V6(_) => self.v6.as_ref().ok_or(Errno::AFNOSUPPORT)?,
         };
-        let destination = SocketAddr::new(packet.destination, 0);
-        match sendto(socket, &packet.bytes, SendFlags::empty(), &destination) {
+        let destination = SocketAddr::new(destination, 0);
+        match sendto(socket, packet, SendFlags::empty(), &destination) {
             Ok(_) => Ok(()),
             Err(Errno::NOBUFS) => Err(io::ErrorKind::WouldBlock.into()),
             Err(error) => Err(error.into()),

@@ -1,6 +1,7 @@
 //! Collects the segments that the agent sends to the ends of connections, and sends them.
 
 use std::io;
+use std::net::IpAddr;
 
 use lb_common::tables::layout::bytes_of;
 use lb_common::tables::target::{Hop, Mode, Target};
@@ -11,13 +12,14 @@ use tracing::debug;
 
 use crate::shell::kernel::tables::Family;
 use crate::shell::network::frame_socket::{Frame, FrameSocket, is_nic_missing};
-use crate::shell::network::routed_socket::{RoutedPacket, RoutedSocket};
+use crate::shell::network::routed_socket::RoutedSocket;
 
 /// Segments to send.
 #[derive(Debug, Default)]
 pub(super) struct Outbox {
     frames: Vec<Frame>,
-    routed: Vec<RoutedPacket>,
+    /// IP packets without a next hop, each with its destination.
+    routed: Vec<(IpAddr, Vec<u8>)>,
 }
 
 impl Outbox {
@@ -29,10 +31,10 @@ impl Outbox {
     pub(super) fn add<A: Family>(&mut self, hop: Option<Hop>, segment: &Headers<A::Header>) {
         match hop {
             Some(hop) => self.add_frame::<A>(hop, bytes_of(segment)),
-            None => self.routed.push(RoutedPacket {
-                destination: segment.network.destination().into(),
-                bytes: bytes_of(segment).to_vec(),
-            }),
+            None => {
+                let destination = segment.network.destination().into();
+                self.routed.push((destination, bytes_of(segment).to_vec()));
+            }
         }
     }
 
@@ -82,9 +84,9 @@ impl Sender {
         let mut is_done = true;
         // Routed packets come first: in `dsr` and `ipip` mode, the client must have its RST before
         // the server answers its probe.
-        for packet in &outbox.routed {
-            if let Err(error) = self.routed.send(packet) {
-                debug!(to = %packet.destination, %error, "cannot send a segment");
+        for (destination, packet) in &outbox.routed {
+            if let Err(error) = self.routed.send(*destination, packet) {
+                debug!(%destination, %error, "cannot send a segment");
                 is_done &= error.kind() != io::ErrorKind::WouldBlock;
             }
         }

@@ -26,7 +26,7 @@ use crate::shell::kernel::clock;
 use crate::shell::kernel::flows::FlowMaps;
 use crate::shell::kernel::load::{ADMISSION, CLOCK, PinnedMaps, program_fd, take_map};
 use crate::shell::network::frame_socket::{Frame, FrameSocket};
-use crate::shell::network::host_socket::HostSocket;
+use crate::shell::network::routed_socket::RoutedSocket;
 
 /// Size of the buffer for the resulting frame. This frame is at most as long as the stored frame
 /// plus a tunnel header.
@@ -47,7 +47,7 @@ pub(super) struct AdmissionProgram<'a> {
     service_ids: HashMap<SocketAddr, ServiceId>,
     flows: &'a FlowMaps,
     socket: &'a FrameSocket,
-    host_socket: HostSocket,
+    host_socket: RoutedSocket,
     buffer: [u8; FRAME_MAX],
     reader: &'a QueueReader,
     /// True if the waiting times of admitted connections are stored for the connection log.
@@ -77,7 +77,7 @@ impl<'a> AdmissionProgram<'a> {
             flows,
             service_ids: HashMap::new(),
             socket,
-            host_socket: HostSocket::open().context("cannot open a raw socket")?,
+            host_socket: RoutedSocket::open().context("cannot open a raw socket")?,
             buffer: [0; FRAME_MAX],
             reader,
             logs: false,
