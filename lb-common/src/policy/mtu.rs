@@ -2,7 +2,7 @@
 //!
 //! Client and server only know their own links. A packet that is too big for a link of the balancer
 //! is lost without an error, so the MSS of each SYN and SYN+ACK is reduced. ICMP errors cover what
-//! the MSS cannot: MTUs that shrink later, and servers whose SYN+ACK does not pass the balancer.
+//! the MSS cannot: MTUs that shrink later, and servers that answer the client directly.
 
 use crate::packet::tunnel::Tunnel;
 use crate::policy::context::PacketContext;

@@ -8,6 +8,7 @@ pub(crate) mod member;
 mod membership;
 mod observed;
 pub(crate) mod route;
+pub(crate) mod suspicion;
 #[cfg(test)]
 mod tests;
 

@@ -1,4 +1,4 @@
-//! Tests connections whose packets a router fragments.
+//! Tests connections through a router that fragments their packets.
 
 use lb_tests::balancer::Hook;
 use lb_tests::lab::Spec;

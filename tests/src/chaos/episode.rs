@@ -113,7 +113,8 @@ pub fn run(plan: &Plan, log: &mut dyn FnMut(&str)) -> Result<Summary> {
 /// through `connect()` in the cgroup `cgroup`. With odd seeds, `lb` uses the nodes' `/watch` in
 /// addition to health checks.
 fn deploy(seed: u64, cgroup: &ThreadCgroup) -> Result<Deployment> {
-    let lab = Lab::new(&Spec::for_test(NODES))?;
+    let reason = "the clients that use connect() are in another network namespace";
+    let lab = Lab::new(&Spec::for_test(NODES).agent_as_root(reason))?;
     let mut cluster = RaftCluster::new(&lab).snapshot_every(SNAPSHOT_EVERY);
     for id in cluster.ids() {
         cluster.start_node(id)?;

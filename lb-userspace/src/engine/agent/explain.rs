@@ -9,9 +9,9 @@ use crate::engine::event::{CheckReport, Role, SentinelLeader};
 use crate::engine::pool::Pool;
 use crate::engine::pool::member::Member;
 use crate::engine::pool::route::{RouteCandidate, Usability};
+use crate::engine::pool::suspicion::FULL_BACKLOG_GRACE;
 use crate::engine::server::circuit::Circuit;
 use crate::engine::server::health::{Phase, Thresholds};
-use crate::engine::server::suspicion::FULL_BACKLOG_GRACE;
 
 /// Data for the explanations of one pool's servers.
 pub struct Explainer<'a> {

@@ -8,11 +8,11 @@ use crate::engine::action::{Action, CheckInterval};
 use crate::engine::event::{CheckReport, RoleReport};
 use crate::engine::leader::claim::Claim;
 use crate::engine::pool::route::Usability;
+use crate::engine::pool::suspicion::Suspicion;
 use crate::engine::server::agent_check::{AgentCheckState, OperationalState};
 use crate::engine::server::circuit::Circuit;
 use crate::engine::server::health::Phase;
 use crate::engine::server::slow_start::SlowStart;
-use crate::engine::server::suspicion::Suspicion;
 
 /// A server of a pool.
 #[derive(Clone, Debug)]

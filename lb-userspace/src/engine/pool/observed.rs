@@ -13,8 +13,8 @@ use crate::engine::action::Action;
 use crate::engine::event::{CheckReport, ClientFailure, RoleReport, WatchReport};
 use crate::engine::leader::claim::Claim;
 use crate::engine::pool::member::Member;
+use crate::engine::pool::suspicion::Suspicion;
 use crate::engine::server::agent_check::AgentReport;
-use crate::engine::server::suspicion::Suspicion;
 
 impl Pool {
     /// Fast path for a check that repeats the previous result, which is the usual case. If the fast

@@ -13,8 +13,8 @@ use super::Pool;
 use crate::engine::event::{Event, Role};
 use crate::engine::leader::claim::Claim;
 use crate::engine::pool::member::Member;
+use crate::engine::pool::suspicion::Suspicion;
 use crate::engine::server::stalls::Stalls;
-use crate::engine::server::suspicion::Suspicion;
 use crate::engine::tests::fixtures::{Response, checked, pool, server_address, watch_event};
 
 use Response::{

@@ -1,4 +1,4 @@
-//! Connections whose packet was sent to a server, until their handshake has ended.
+//! Connections that were sent to a server, until their handshake has ended.
 //!
 //! A server drops a SYN if its listen queue is full. After a long wait, the client's own next SYN
 //! may come after its timeout, so the queue repeats the SYN until the server answers.
@@ -53,7 +53,7 @@ struct Handshake {
 pub(super) struct Handshakes(BTreeMap<u64, Handshake>);
 
 impl Handshakes {
-    /// Adds a connection whose packet has just been sent.
+    /// Adds a connection after its packet has been sent.
     pub(super) fn insert(&mut self, now: Instant, number: u64, waiting: Waiting) {
         let handshake = Handshake {
             waiting,

@@ -2,7 +2,7 @@
 
 use super::*;
 use crate::engine::ClientFailure;
-use crate::engine::server::suspicion::FULL_BACKLOG_GRACE;
+use crate::engine::pool::suspicion::FULL_BACKLOG_GRACE;
 
 const LEADS: Response = Leader(Some(5));
 const FOLLOWS: Response = Replica(Some(5));

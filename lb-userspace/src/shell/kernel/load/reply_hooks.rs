@@ -71,7 +71,7 @@ impl Datapath {
     }
 }
 
-/// Returns the Ethernet NICs with an address whose frames pass none of `interfaces`.
+/// Returns the Ethernet NICs that have an address and send through none of `interfaces`.
 fn other_exits(nics: &Nics, interfaces: &[String]) -> Vec<Interface> {
     let exits = nics.0.iter().filter(|&(&index, nic)| {
         let mut addresses = nic.addresses.iter();

@@ -1,4 +1,4 @@
-//! Finds clients whose packets for a service arrive on a NIC that lb is not attached to, such as the
+//! Finds packets of clients for a service that arrive on a NIC that lb is not attached to, such as the
 //! bridge of containers. The host's network stack refuses these clients.
 //!
 //! Most hosts have such NICs, so only a SYN that really arrives there is a reason for a warning.

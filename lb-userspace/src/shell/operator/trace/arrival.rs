@@ -13,7 +13,7 @@ pub(super) struct Host<'a> {
     pub(super) nics: &'a Nics,
     /// The NICs that lb is attached to.
     pub(super) interfaces: &'a [String],
-    /// The configured cgroup, whose programs are served in `connect()`.
+    /// The configured cgroup. Its programs are served in `connect()`.
     pub(super) cgroup: Option<&'a str>,
     pub(super) missed_clients: &'a MissedClients,
 }
