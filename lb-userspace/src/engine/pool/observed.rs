@@ -8,6 +8,7 @@ use std::net::SocketAddr;
 use std::time::{Duration, Instant};
 
 use super::Pool;
+use crate::api::ServerState;
 use crate::config::{Host, Observe, ServerName};
 use crate::engine::action::Action;
 use crate::engine::event::{CheckReport, ClientFailure, RoleReport, WatchReport};
@@ -15,6 +16,7 @@ use crate::engine::leader::claim::Claim;
 use crate::engine::pool::member::Member;
 use crate::engine::pool::suspicion::Suspicion;
 use crate::engine::server::agent_check::AgentReport;
+use crate::engine::server::slow_start::SlowStart;
 
 impl Pool {
     /// Fast path for a check that repeats the previous result, which is the usual case. If the fast
@@ -61,6 +63,12 @@ impl Pool {
         member.check_requested &= evidence.is_none() && member.is_unchecked();
         if passed {
             member.first_failed_check = None;
+            // A server that has refused connections has most likely restarted, even if it was back
+            // before it became DOWN.
+            if member.suspicion.rejects_clients() && member.state() == ServerState::Up {
+                member.slow_start = SlowStart::begin(now, self.settings.slow_start);
+                self.no_expiry_before = None;
+            }
             member.suspicion = Suspicion::default();
         } else if evidence.is_some() {
             member.failed_checks += 1;

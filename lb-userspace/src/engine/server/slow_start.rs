@@ -38,16 +38,21 @@ impl SlowStart {
         now: Instant,
         slow_start: Option<Duration>,
     ) -> Self {
-        match (previous, state, slow_start) {
-            (Some(ServerState::Down | ServerState::Maint), ServerState::Up, Some(duration)) => {
-                Self::Running {
-                    since: now,
-                    duration,
-                    steps: 1,
-                }
+        match (previous, state) {
+            (Some(ServerState::Down | ServerState::Maint), ServerState::Up) => {
+                Self::begin(now, slow_start)
             }
             _ => Self::Finished,
         }
+    }
+
+    /// Returns the state of a server that has recovered `now`.
+    pub fn begin(now: Instant, slow_start: Option<Duration>) -> Self {
+        slow_start.map_or(Self::Finished, |duration| Self::Running {
+            since: now,
+            duration,
+            steps: 1,
+        })
     }
 
     /// Updates the progress.
