@@ -83,7 +83,12 @@ fn the_open_sockets_are_documented() {
     let _node = FakeNode::start(lab.node(1), 1, address::node(1), ReportedRole::leader(1)).unwrap();
     let mut balancer = Balancer::start(&lab, &Configuration::for_nodes(&lab)).unwrap();
     balancer.wait_until_serving(WAIT_TIMEOUT).unwrap();
-    let rows = SECURITY.lines().filter_map(|line| line.strip_prefix("| `"));
+    let mut sections = SECURITY.split("\n## ");
+    let section = sections.find(|section| section.starts_with("Open sockets"));
+    let rows = section
+        .unwrap()
+        .lines()
+        .filter_map(|line| line.strip_prefix("| `"));
     let documented = rows.filter_map(|row| {
         let (socket, rest) = row.split_once('`')?;
         // If text follows the socket's name, the socket is only open under a condition, which this

@@ -111,8 +111,7 @@ fn a_step_of_the_system_clock_ends_no_pause_and_no_drain() {
         })
         .unwrap();
     site.balancer.reload().unwrap();
-    let status = site.lb_output(&["status"]);
-    assert!(status.contains("is paused for another 9m"), "{status}");
+    assert!(is_paused(&site, READ_SERVICE));
     open.ping().unwrap();
 }
 

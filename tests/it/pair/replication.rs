@@ -423,12 +423,19 @@ fn idle_connections_behind_a_nat_stay_open_when_they_are_probed_after_a_failover
     let _idle = Connections::open(pair.lab.nat_client(), pair.family.read(), COUNT);
     pair.wait_until_replicated(0, COUNT);
     pair.fail(0);
-    let packets = |reason| pair.balancers[1].stats().unwrap().packets(reason);
-    let have_answered = || packets("forward") + packets("reset_relayed") >= COUNT as u64;
-    assert!(wait_until(WAIT_TIMEOUT, have_answered));
-    assert_eq!(packets("reset_relayed"), 0);
+    let mut busy = Connections::open(pair.lab.client(), pair.family.write(), 1);
+    let stats = || pair.balancers[1].stats().unwrap();
+    let have_answered = wait_until(WAIT_TIMEOUT, || {
+        // Only a balancer that forwards packets sends probes.
+        busy.send();
+        let targets = stats().targets.into_iter();
+        let targets = targets.filter(|target| target.service == READ_SERVICE);
+        targets.map(|target| target.packets_in).sum::<u64>() >= COUNT as u64
+    });
+    assert!(have_answered);
+    assert_eq!(stats().packets("reset_relayed"), 0);
     let status = pair.balancers[1].status().unwrap();
-    assert_eq!(open_connections(&status), COUNT as u64);
+    assert_eq!(open_connections(&status), COUNT as u64 + 1);
 }
 
 #[test]
