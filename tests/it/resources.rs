@@ -216,7 +216,7 @@ fn a_queue_without_file_descriptors_is_reported_until_the_limit_has_the_document
     );
 
     // The number of file descriptors that `lb` reserves according to `docs/cli.md`.
-    set_limit(448 + aya::util::nr_cpus().unwrap());
+    set_limit(448);
     assert!(
         wait_until(WAIT_TIMEOUT, || status().contains("WAITING")),
         "{}",
@@ -287,7 +287,10 @@ fn unresponsive_servers_do_not_use_up_the_file_descriptors() {
     privileged!();
     const UNRESPONSIVE_SERVERS: u16 = 300;
     let mut host = Host::new();
-    let valid = fs::read_to_string(host.balancer.configuration()).unwrap();
+    // The limit of this test is too low to load the program for retries.
+    let mut configuration = Configuration::for_nodes(&host.lab);
+    configuration.read_service += "\nretries = 0\n";
+    let valid = configuration.to_toml();
     let unresponsive_address = address::node(3);
     let server =
         |port| format!("{{ name = \"d{port}\", address = \"{unresponsive_address}:{port}\" }},\n");

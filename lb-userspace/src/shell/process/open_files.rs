@@ -6,7 +6,6 @@
 
 use std::{fs, io};
 
-use aya::util::nr_cpus;
 use nix::sys::resource::{Resource, getrlimit, setrlimit};
 use tracing::debug;
 
@@ -31,18 +30,16 @@ impl ConnectionBudget {
     /// Returns the budget for this process.
     pub fn get() -> Self {
         let limit = usize::try_from(limit()).unwrap_or(usize::MAX);
-        Self::for_limit(limit, nr_cpus().unwrap_or(1))
+        Self::for_limit(limit)
     }
 
     /// Returns the budget for a process that can have `limit` open files.
-    fn for_limit(limit: usize, cpus: usize) -> Self {
-        // The connection queue has a buffer for each CPU.
-        let internal = INTERNAL_FILES + cpus;
+    fn for_limit(limit: usize) -> Self {
         let (web_clients, admin_clients) = ((limit / 16).min(256), (limit / 32).min(64));
         Self {
             web_clients,
             admin_clients,
-            servers: limit.saturating_sub(internal + web_clients + admin_clients),
+            servers: limit.saturating_sub(INTERNAL_FILES + web_clients + admin_clients),
         }
     }
 }
@@ -99,25 +96,20 @@ mod tests {
 
     #[test]
     fn clients_cannot_use_the_file_descriptors_for_servers() {
-        // Columns: limit on open files, CPUs, and the expected budget (web clients, admin clients,
+        // Columns: limit on open files, and the expected budget (web clients, admin clients,
         // connections to servers).
         let table = [
-            (256, 2, (16, 8, 0)),
-            (1024, 2, (64, 32, 478)),
-            (1024, 256, (64, 32, 224)),
-            (65_536, 2, (256, 64, 64_766)),
+            (256, (16, 8, 0)),
+            (1024, (64, 32, 480)),
+            (65_536, (256, 64, 64_768)),
         ];
-        for (limit, cpus, (web_clients, admin_clients, servers)) in table {
+        for (limit, (web_clients, admin_clients, servers)) in table {
             let expected = ConnectionBudget {
                 web_clients,
                 admin_clients,
                 servers,
             };
-            assert_eq!(
-                ConnectionBudget::for_limit(limit, cpus),
-                expected,
-                "{limit}"
-            );
+            assert_eq!(ConnectionBudget::for_limit(limit), expected, "{limit}");
         }
     }
 }

@@ -26,7 +26,7 @@ use lb_common::tables::queue::{QueuedFrame, WaitingUntil};
 use lb_common::tables::timeouts::Timeouts;
 use tokio::sync::watch;
 use tokio::time::sleep;
-use tracing::error;
+use tracing::{error, warn};
 
 use crate::config::{Config, Route, ServiceName};
 use crate::engine::Notice;
@@ -222,7 +222,10 @@ impl QueueWorker {
             let error = explain_error(&error);
             let has_queue = settings.borrow().has_queue();
             if self.reader.set_error(&error, has_queue) && error != logged_error {
-                error!(error, "connections cannot wait for a server; trying again");
+                match has_queue {
+                    true => error!(error, "connections cannot wait for a server; trying again"),
+                    false => warn!(error, "a retry has to wait for the client's next SYN"),
+                }
                 logged_error = error;
             }
             let services = settings.borrow().limits.keys().copied().collect();
