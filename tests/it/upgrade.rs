@@ -332,7 +332,7 @@ fn a_second_agent_is_rejected_and_changes_nothing() {
         (
             &other_run_directory,
             other_bpffs,
-            "another XDP program is attached to eth0",
+            "another agent already serves eth0, with its pins on another bpffs",
         ),
     ] {
         let stderr = run_second_agent(run, bpffs);
