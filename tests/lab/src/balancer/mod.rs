@@ -238,11 +238,12 @@ impl Balancer {
         self.process.as_ref().map(Process::pid)
     }
 
-    /// Sets the maximum number of open files of the running agent, which must not run as root.
-    /// `None` restores the limit that the agent was started with.
+    /// Sets the maximum number of open files of the running agent.
+    /// `None` restores the limit of `lb.service`.
     pub fn limit_open_files(&self, files: Option<u64>) -> Result<()> {
         let pid = self.pid().and_then(|pid| Pid::from_raw(pid as i32));
-        unit::limit_open_files(pid.context("lb is not running")?, files)
+        let user = if self.is_root { 0 } else { unit::USER };
+        unit::limit_open_files(pid.context("lb is not running")?, user, files)
     }
 
     /// Returns the path of the admin socket.

@@ -44,15 +44,15 @@ pub fn give_to_user(path: &Path) -> Result<()> {
         .with_context(|| format!("cannot change the owner of {}", path.display()))
 }
 
-/// Sets the soft limit of open files of a restricted process. `None` restores the unit's limit.
-pub(super) fn limit_open_files(pid: Pid, files: Option<u64>) -> Result<()> {
+/// Sets the soft limit of open files of a process of `user`. `None` restores the unit's limit.
+pub(super) fn limit_open_files(pid: Pid, user: u32, files: Option<u64>) -> Result<()> {
     let maximum = Some(open_files_max()?);
     let current = files.or(maximum);
     // Root needs CAP_SYS_RESOURCE to change a limit of another user, and containers lack it. So a
     // thread takes the IDs of that user.
     let thread = std::thread::spawn(move || {
-        thread::set_thread_res_gid(Gid::from_raw(USER), None, None)?;
-        thread::set_thread_res_uid(Uid::from_raw(USER), None, None)?;
+        thread::set_thread_res_gid(Gid::from_raw(user), None, None)?;
+        thread::set_thread_res_uid(Uid::from_raw(user), None, None)?;
         prlimit(Some(pid), Resource::Nofile, Rlimit { current, maximum })
     });
     join_result(thread.join()).context("cannot change the limit of open files")?;
