@@ -2,9 +2,9 @@
 
 use std::collections::BTreeSet;
 
+use lb_api::path;
 use lb_common::tables::verdict::Reason;
-use lb_userspace::api::path;
-use lb_userspace::config::{
+use lb_config::{
     Algorithm, Config, ConnectionAction, Facility, Hook, InitState, Limits, LineFormat, Method,
     Mode, Observe, OnStop, RejectAction, Route, Timeouts, Vips, Web,
 };

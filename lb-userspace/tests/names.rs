@@ -6,7 +6,7 @@ use std::fmt::Write as _;
 use std::fs;
 use std::path::{Path, PathBuf};
 
-use lb_userspace::api::{COLUMNS, path};
+use lb_api::{COLUMNS, path};
 use lb_userspace::shell::operator::connection_log::line;
 use lb_userspace::shell::operator::web::metrics::list;
 use proc_macro2::{TokenStream, TokenTree};
@@ -96,8 +96,9 @@ fn type_names(ty: &Type) -> Vec<String> {
 
 fn write_api_fields(page: &mut String) {
     let mut api_structs = ApiStructs::default();
-    let mut files = vec![PathBuf::from("src/api.rs")];
-    collect_source_files(Path::new("src/api"), &mut files);
+    let mut files = Vec::new();
+    collect_source_files(Path::new("api/src"), &mut files);
+    files.sort_by_key(|file| !file.ends_with("lib.rs"));
     for file in &files {
         api_structs.visit_file(&parse_source_file(file));
     }

@@ -172,12 +172,9 @@ const LAYERS: [(&str, &[&str]); 4] = [
             "base", "wire", "tables", "packet", "policy", "datapath", "dry_run", "fake",
         ],
     ),
+    ("lb-userspace/src/", &["shell", "cli"]),
     (
-        "lb-userspace/src/",
-        &["config", "import", "api", "engine", "shell", "cli"],
-    ),
-    (
-        "lb-userspace/src/engine/",
+        "lb-userspace/engine/src/",
         &["server", "event", "tables", "action", "pool", "agent"],
     ),
     (
@@ -362,13 +359,13 @@ fn each_rule_detects_an_example_violation() {
     );
     assert_eq!(local_paths_and_registries(&source("a.md", &host)).len(), 1);
     assert_eq!(trailing_whitespace(&source("a.md", "a \nb\n\t")).len(), 2);
-    let import = |path| source(path, "//! x\nuse crate::engine::Agent;\n");
+    let import = |path| source(path, "//! x\nuse crate::cli::Failure;\n");
     assert_eq!(
-        layer_violations(&import("lb-userspace/src/config/mod.rs")).len(),
+        layer_violations(&import("lb-userspace/src/shell/mod.rs")).len(),
         1
     );
     assert_eq!(
-        layer_violations(&import("lb-userspace/src/shell/agent/run.rs")).len(),
+        layer_violations(&import("lb-userspace/src/cli/run.rs")).len(),
         0
     );
     let import = |path| source(path, "//! x\nuse crate::tables::flow::Flow;\n");

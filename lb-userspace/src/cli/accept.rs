@@ -2,9 +2,10 @@
 
 use std::io::{self, Write};
 
+use lb_api::{AcceptRequest, AcceptResponse, path};
+
 use super::server_argument::{ServerArgument, parse_server};
 use super::{Connection, Failure, completion};
-use crate::api::{AcceptRequest, AcceptResponse, path};
 
 /// The arguments of `lb accept`.
 #[derive(Debug, clap::Args)]

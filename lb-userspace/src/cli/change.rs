@@ -6,11 +6,11 @@ use std::time::Duration;
 
 use clap::ValueEnum;
 use clap::error::ErrorKind;
+use lb_api::{AdminState, Change, ChangeResponse, Status, path};
+use lb_config::{Endpoint, ServerKey};
 
 use super::server_argument::{Confirmation, ServerArgument, parse_server};
 use super::{Connection, Failure, client, completion};
-use crate::api::{AdminState, Change, ChangeResponse, Status, path};
-use crate::config::{Endpoint, ServerKey};
 
 /// How often `--wait` checks for open connections.
 pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(200);

@@ -3,13 +3,13 @@
 use std::io::Write;
 use std::path::Path;
 
+use lb_api::ReloadResponse;
+use lb_config::{Config, LoadError, Problem, explain_io_error};
 use serde::Serialize;
 
 use super::error::NO_INTERFACE;
 use super::run::interface;
 use super::{ConfigFile, Failure, print_json};
-use crate::api::ReloadResponse;
-use crate::config::{Config, LoadError, Problem, explain_io_error};
 use crate::shell::checks::credentials;
 use crate::shell::kernel::load::missing_on_host;
 use crate::shell::peers::ChannelKeys;

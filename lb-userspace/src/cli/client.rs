@@ -15,7 +15,6 @@ use serde::de::DeserializeOwned;
 use tokio::net::UnixStream;
 use tokio::time::timeout;
 
-use crate::api;
 use crate::shell::process::open_files;
 
 /// How much longer than the agent's own timeout the client waits, so that the agent's error message
@@ -160,7 +159,7 @@ fn send(
     request: Builder,
     body: Vec<u8>,
 ) -> Result<Vec<u8>, RequestError> {
-    let time_limit = api::path::response_timeout(path) + EXTRA_TIMEOUT;
+    let time_limit = lb_api::path::response_timeout(path) + EXTRA_TIMEOUT;
     let connection_error = |source| RequestError::Broken {
         socket: socket.to_owned(),
         source,
@@ -174,7 +173,7 @@ fn send(
         return Ok(body);
     }
     let reason = match serde_json::from_slice(&body) {
-        Ok(api::ErrorResponse { error }) => error,
+        Ok(lb_api::ErrorResponse { error }) => error,
         Err(_) => format!("status {status}"),
     };
     if status == StatusCode::UNPROCESSABLE_ENTITY {

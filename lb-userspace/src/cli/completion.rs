@@ -6,9 +6,9 @@ use std::collections::BTreeSet;
 use clap::CommandFactory as _;
 use clap_complete::CompleteEnv;
 use clap_complete::engine::{ArgValueCandidates, CompletionCandidate};
+use lb_api::{AdminState, Status, path};
 
 use super::{Arguments, client, default_socket};
-use crate::api::{AdminState, Status, path};
 
 /// The shell sets this variable when it runs `lb` to complete a command line.
 const VARIABLE: &str = "LB_COMPLETE";

@@ -5,9 +5,10 @@ use std::io;
 use std::path::PathBuf;
 use std::process::ExitCode;
 
+use lb_config::LoadError;
+use lb_config::text::printable_lines;
+
 use super::client::RequestError;
-use crate::config::LoadError;
-use crate::config::text::printable_lines;
 use crate::shell::agent::run::RunError;
 use crate::shell::process::log;
 

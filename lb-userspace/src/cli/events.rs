@@ -4,12 +4,13 @@ use std::io::{self, Write};
 use std::thread;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
+use lb_api::{AgentEvent, Events, path, printable};
+
 use super::client::{self, RequestError};
 use super::color::Severity;
 use super::flows::parse_name;
 use super::table::local_time;
 use super::{Connection, Failure, completion, print_json};
-use crate::api::{AgentEvent, Events, path, printable};
 use crate::shell::process::log;
 
 /// How often `--follow` requests new events.

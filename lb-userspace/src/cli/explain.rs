@@ -2,10 +2,11 @@
 
 use std::io::{self, Write};
 
+use lb_api::{PoolStatus, ServerStatus, Status, path, printable};
+
 use super::status::server_address;
 use super::table::duration;
 use super::{Connection, Failure, client, completion, print_json};
-use crate::api::{PoolStatus, ServerStatus, Status, path, printable};
 
 #[derive(Debug, clap::Args)]
 pub(super) struct Arguments {

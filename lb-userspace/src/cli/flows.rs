@@ -5,12 +5,12 @@ use std::net::IpAddr;
 
 use clap::ValueEnum as _;
 use ipnet::IpNet;
+use lb_api::{FlowFilter, Flows, count, path};
+use lb_config::is_valid_name;
 
 use super::table::{Table, duration};
 use super::watch::Watch;
 use super::{Connection, Failure, completion};
-use crate::api::{FlowFilter, FlowOrder, Flows, count, path};
-use crate::config::is_valid_name;
 
 /// The arguments of `lb flows`.
 #[derive(Debug, clap::Args)]
@@ -26,7 +26,7 @@ pub(super) struct Arguments {
     source: Option<IpNet>,
     /// The sort order
     #[arg(long, value_name = "ORDER", default_value = "client")]
-    sort: FlowOrder,
+    sort: Order,
     /// Maximum number of connections
     #[arg(long, value_name = "COUNT", default_value_t = FlowFilter::LIMIT)]
     limit: usize,
@@ -34,6 +34,15 @@ pub(super) struct Arguments {
     watch: Watch,
     #[command(flatten)]
     connection: Connection,
+}
+
+/// The values of [`lb_api::FlowOrder`]. That crate does not depend on clap.
+#[derive(Clone, Copy, Debug, clap::ValueEnum)]
+enum Order {
+    /// By client address.
+    Client,
+    /// The longest idle time first.
+    Idle,
 }
 
 /// Parses a name. Valid names need no escapes in a URL.

@@ -5,12 +5,12 @@ use std::path::Path;
 use std::thread;
 use std::time::{Duration, Instant};
 
+use lb_api::{PauseRequest, PauseResponse, PeerStatus, ResumeRequest, Status, path, printable};
+use lb_config::ServiceName;
 use serde_json::json;
 
 use super::change::parse_duration;
 use super::{Connection, Failure, client, print_json};
-use crate::api::{PauseRequest, PauseResponse, PeerStatus, ResumeRequest, Status, path, printable};
-use crate::config::ServiceName;
 
 /// How long to wait for handshakes that began before the pause to finish.
 const HANDSHAKE_TIME: Duration = Duration::from_millis(500);

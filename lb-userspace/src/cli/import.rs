@@ -5,9 +5,10 @@ use std::io::Write;
 use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 
+use lb_import::{ImportOptions, InputFile, Warning, import};
+
 use super::Failure;
 use super::run::interface;
-use crate::import::{ImportOptions, InputFile, Warning, import};
 
 /// The arguments of `lb import`.
 #[derive(Debug, clap::Args)]

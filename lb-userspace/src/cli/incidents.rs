@@ -1,10 +1,10 @@
 //! Typical incidents: the first line of `lb status` and `lb top` names the cause and the next step.
 //! The web page shows the same message.
 
+use lb_api::{NOT_CHECKED, Stats, Status};
 use serde_json::{Value, json};
 
 use super::{status, top};
-use crate::api::{NOT_CHECKED, Stats, Status};
 
 /// A test case: the name of the incident, the changes to a healthy status as JSON pointers with
 /// values, the expected beginning of the first line, and the next step that this line must contain.

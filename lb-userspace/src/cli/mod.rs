@@ -39,13 +39,12 @@ use std::path::PathBuf;
 use std::process::ExitCode;
 
 use clap::{Parser, Subcommand};
-use serde::de::DeserializeOwned;
-
 use client::RequestError;
 pub use error::Failure;
+use lb_api::{ErrorResponse, ReloadResponse, path};
 use serde::Serialize;
+use serde::de::DeserializeOwned;
 
-use crate::api::{ErrorResponse, ReloadResponse, path};
 use crate::shell::operator::admin;
 use crate::shell::process::log;
 

@@ -5,10 +5,11 @@ use std::path::Path;
 use std::thread;
 use std::time::Duration;
 
+use lb_api::{PauseRequest, PauseResponse, ResumeRequest, Status, path};
+use lb_config::ServiceName;
+
 use super::change::{POLL_INTERVAL, parse_duration};
 use super::{Connection, Failure, client, completion};
-use crate::api::{PauseRequest, PauseResponse, ResumeRequest, Status, path};
-use crate::config::ServiceName;
 
 /// The arguments of `lb pause`.
 #[derive(Debug, clap::Args)]

@@ -3,10 +3,10 @@
 
 use std::io::Write;
 
+use lb_api::{Status, path, printable};
 use serde_json::json;
 
 use super::{Connection, Failure, client, completion, print_json};
-use crate::api::{Status, path, printable};
 
 #[derive(Debug, clap::Args)]
 pub(super) struct Arguments {

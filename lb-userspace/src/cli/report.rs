@@ -7,8 +7,9 @@ use std::sync::mpsc;
 use std::thread;
 use std::time::{Duration, SystemTime};
 
+use lb_config::Config;
+
 use super::{ConfigFile, Failure, default_socket};
-use crate::config::Config;
 
 /// The arguments of `lb report`.
 #[derive(Debug, clap::Args)]

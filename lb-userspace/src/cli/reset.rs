@@ -3,8 +3,9 @@
 use std::io::{self, Write};
 use std::net::SocketAddr;
 
+use lb_api::{FlowStatus, ResetRequest, ResetResponse, path};
+
 use super::{Connection, Failure};
-use crate::api::{FlowStatus, ResetRequest, ResetResponse, path};
 
 /// The arguments of `lb reset`.
 #[derive(Debug, clap::Args)]

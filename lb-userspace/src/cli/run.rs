@@ -7,21 +7,19 @@ use std::time::Duration;
 
 use clap::ValueEnum;
 use clap::builder::{PossibleValuesParser, TypedValueParser};
+use lb_config::OnStop;
+use lb_config::value::check_interface_name;
 use tracing::level_filters::LevelFilter;
 use tracing::{error, warn};
 use tracing_subscriber::EnvFilter;
 use tracing_subscriber::filter::Directive;
 
 use super::{ConfigFile, Failure, RUN_DIR};
-use crate::config::OnStop;
-use crate::config::value::check_interface_name;
 use crate::shell::agent::options::RunOptions;
 use crate::shell::agent::run::run;
 use crate::shell::checks::credentials;
 use crate::shell::network::resolver::SystemResolver;
-use crate::shell::process::log;
-use crate::shell::process::open_files;
-use crate::shell::process::panics;
+use crate::shell::process::{log, open_files, panics};
 
 /// How long threads may delay the exit, for example if a file system does not respond.
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(1);

@@ -2,9 +2,10 @@
 
 use std::io::{self, BufRead as _, IsTerminal as _, Write as _};
 
+use lb_api::{ServiceState, Status, path};
+use lb_config::{PoolName, Route, ServerKey, ServerName, is_valid_name};
+
 use super::{Connection, Failure, client};
-use crate::api::{ServiceState, Status, path};
-use crate::config::{PoolName, Route, ServerKey, ServerName, is_valid_name};
 
 /// A server as the user writes it.
 #[derive(Clone, Debug)]

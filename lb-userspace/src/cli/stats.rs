@@ -4,13 +4,14 @@ use std::collections::HashMap;
 use std::io::{self, Write};
 use std::time::{Duration, Instant};
 
-use super::table::{Table, per_second, quantity};
-use super::watch::Watch;
-use super::{Connection, Failure, client};
-use crate::api::{
+use lb_api::{
     ConnectionLogStats, ServiceStats, Stats, TableStats, TargetStats, UnconfirmedResets,
     VerdictStats, path, printable, show_stat,
 };
+
+use super::table::{Table, per_second, quantity};
+use super::watch::Watch;
+use super::{Connection, Failure, client};
 
 /// The arguments of `lb stats`.
 #[derive(Debug, clap::Args)]

@@ -2,15 +2,16 @@
 
 use std::io::{self, Write};
 
+use lb_api::{
+    CheckStatus, Concern, DrainingStatus, MissingConnections, PeerStatus, PoolStatus, ServerState,
+    ServerStatus, ServiceStatus, Status, Urgency, path, printable,
+};
+
 use super::color::Severity;
 use super::stats::print_connection_log;
 use super::table::{Table, duration, or_dash};
 use super::watch::Watch;
 use super::{Connection, Failure};
-use crate::api::{
-    CheckStatus, Concern, DrainingStatus, MissingConnections, PeerStatus, PoolStatus, ServerState,
-    ServerStatus, ServiceStatus, Status, Urgency, path, printable,
-};
 
 /// The arguments of `lb status`.
 #[derive(Debug, clap::Args)]

@@ -8,9 +8,9 @@ use std::io::{self, Write};
 
 use chrono::{Local, TimeZone as _};
 use comfy_table::{Cell, CellAlignment, ContentArrangement, presets};
+use lb_api::printable;
 
 use super::color::{Severity, has_colors};
-use crate::api::printable;
 
 /// A table with a header and one row for each `T`. Columns are added one after the other.
 pub(super) struct Table<'a, T> {

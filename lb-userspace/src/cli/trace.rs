@@ -3,10 +3,11 @@
 use std::io::{self, Write};
 use std::net::SocketAddr;
 
+use lb_api::{Trace, TraceClient, TraceOutcome, TraceShare, path, printable};
+use lb_config::is_valid_name;
+
 use super::client::{self, RequestError};
 use super::{Connection, Failure, completion};
-use crate::api::{Trace, TraceClient, TraceOutcome, TraceShare, path, printable};
-use crate::config::is_valid_name;
 
 #[derive(Debug, clap::Args)]
 pub(super) struct Arguments {

@@ -1,4 +1,4 @@
-//! All IO of the agent. It makes no decisions: [`engine`](crate::engine) returns the actions.
+//! All IO of the agent. It sends events to [`lb_engine`], and executes the actions.
 //!
 //! A folder imports only from the folders above it in this list:
 //!
@@ -23,3 +23,6 @@ pub mod peers;
 pub mod operator;
 
 pub mod agent;
+
+#[cfg(test)]
+mod fixtures;

@@ -8,14 +8,14 @@ use std::process::{Command, Output};
 use std::sync::Arc;
 use std::time::Duration;
 
-use lb_userspace::api::{
+use lb_api::{
     AcceptRequest, AcceptResponse, AgentEvent, Change, ChangeResponse, CheckStats, CheckStatus,
     ClientFlows, EventFilter, EventKind, Events, FlowFilter, FlowStatus, Flows, LoadStats,
     OverrideStatus, PauseResponse, PoolStatus, ReloadResponse, ResetResponse, Role, ServerState,
     ServerStatus, ServiceState, ServiceStats, ServiceStatus, Stats, Status, TableStats,
     TargetStats, TargetStatus, VerdictStats,
 };
-use lb_userspace::config::{Algorithm, Hook, Mode, Route, ServiceName};
+use lb_config::{Algorithm, Hook, Mode, Route, ServiceName};
 use lb_userspace::shell::operator::admin::{self, Query, QueryError, Socket};
 use lb_userspace::shell::operator::snapshot::Snapshot;
 use tempfile::TempDir;

@@ -3,7 +3,7 @@
 use std::io::{BufRead as _, BufReader};
 use std::process::{Command, Stdio};
 
-use lb_userspace::api::{AgentEvent, EventKind, Events};
+use lb_api::{AgentEvent, EventKind, Events};
 use lb_userspace::shell::operator::admin::Query;
 
 use crate::agent::{self, Agent, answer};

@@ -1,6 +1,6 @@
 //! Tests `lb handover`.
 
-use lb_userspace::api::{PeerStatus, Status};
+use lb_api::{PeerStatus, Status};
 use lb_userspace::shell::operator::admin::Query;
 use serde_json::{Value, json};
 

@@ -15,7 +15,7 @@ use std::process::{Command, Output, Stdio};
 use std::sync::atomic::{AtomicUsize, Ordering};
 
 use agent::{Agent, RELOADED, answer, flows, lb, stats, status};
-use lb_userspace::api::{
+use lb_api::{
     DrainingStatus, FlowFilter, Flows, ReloadResponse, ServerState, ServerStatus, Stats, Status,
 };
 use lb_userspace::shell::operator::admin::{Query, QueryError};

@@ -2,9 +2,7 @@
 
 use std::net::SocketAddr;
 
-use lb_userspace::api::{
-    Trace, TraceOutcome, TraceQuery, TraceServer, TraceShare, TraceStep, path,
-};
+use lb_api::{Trace, TraceOutcome, TraceQuery, TraceServer, TraceShare, TraceStep, path};
 use lb_userspace::shell::operator::admin::QueryError;
 
 use crate::agent::{Agent, answer};

@@ -7,9 +7,10 @@ use std::sync::mpsc::{Receiver, RecvTimeoutError, Sender, channel};
 use std::thread::{self, JoinHandle};
 use std::time::{Duration, Instant};
 
-use crate::api::{
+use lb_api::{
     AgentEvent, Change, ChangeResponse, Concern, Events, Stats, Status, Urgency, VerdictStats, path,
 };
+
 use crate::cli::Failure;
 use crate::cli::client::{self, RequestError};
 

@@ -6,6 +6,8 @@
 use std::cmp::Reverse;
 use std::iter;
 
+use lb_api::{AgentEvent, ServerStatus, ServiceState, ServiceStatus, Urgency, printable};
+use lb_config::AdminState;
 use ratatui::Frame;
 use ratatui::layout::{Alignment, Constraint, Layout, Rect};
 use ratatui::style::{Color, Modifier, Style};
@@ -13,10 +15,8 @@ use ratatui::text::{Line, Span, Text};
 use ratatui::widgets::{Cell, HighlightSpacing, Paragraph, Row, Table, TableState, Wrap};
 
 use super::view::{Load, Mode, View, role};
-use crate::api::{AgentEvent, ServerStatus, ServiceState, ServiceStatus, Urgency, printable};
 use crate::cli::color::{Severity, has_colors, is_unicode};
 use crate::cli::table::{duration, local_time, per_second, quantity};
-use crate::config::AdminState;
 
 /// Maximum number of problems that are shown.
 const PROBLEMS_MAX: usize = 3;
@@ -316,7 +316,7 @@ fn draw_services(view: &View, frame: &mut Frame<'_>, area: Rect) {
 
 fn draw_servers(view: &mut View, frame: &mut Frame<'_>, area: Rect) {
     let rows = view.rows();
-    let name = |(pool, server): &(&crate::api::PoolStatus, &ServerStatus)| {
+    let name = |(pool, server): &(&lb_api::PoolStatus, &ServerStatus)| {
         format!("{}/{}", pool.name, server.name)
     };
     let longest = rows.iter().map(|row| name(row).len()).max().unwrap_or(0);

@@ -1,6 +1,8 @@
 //! Tests of the screen and the keys, without a terminal and an agent.
 
 use crossterm::event::{KeyCode, KeyEvent, KeyModifiers};
+use lb_api::{QueueStatus, Stats, Status};
+use lb_config::AdminState;
 use ratatui::Terminal;
 use ratatui::backend::TestBackend;
 use serde_json::{from_value, json};
@@ -8,8 +10,6 @@ use serde_json::{from_value, json};
 use super::poller::Update;
 use super::view::{Mode, Sort};
 use super::*;
-use crate::api::{QueueStatus, Stats, Status};
-use crate::config::AdminState;
 
 /// A pool in which n1 leads and has connections, n2 is a replica, and n3 is DOWN.
 fn snapshot(connections: u64) -> Snapshot {
@@ -199,7 +199,7 @@ fn a_change_needs_confirmation() {
         view.mode = Mode::List;
     }
     let expected = |state| {
-        Some(UserRequest::Change(crate::api::Change::State {
+        Some(UserRequest::Change(lb_api::Change::State {
             pool: "kv".into(),
             server: "n2".into(),
             state,

@@ -5,11 +5,10 @@ use std::collections::HashMap;
 use std::time::Duration;
 
 use crossterm::event::{KeyCode, KeyEvent, KeyModifiers};
+use lb_api::{Change, Concern, PoolStatus, Role, ServerState, ServerStatus};
+use lb_config::{AdminState, PoolName, ServerKey, ServerName, ServiceName, words};
 
 use super::poller::{Snapshot, Update};
-use crate::api::{Change, Concern, PoolStatus, Role, ServerState, ServerStatus};
-use crate::config::word::words;
-use crate::config::{AdminState, PoolName, ServerKey, ServerName, ServiceName};
 
 /// Number of rows for PgUp and PgDn.
 const PAGE_ROWS: usize = 10;

@@ -4,10 +4,10 @@
 //! Only one read runs at a time. A request that arrives during a read gets the result of the next
 //! read, because the configuration file may have changed after the current read started.
 
+use lb_api::ReloadResponse;
+use lb_config::{Config, LoadError, ResolvedHosts};
 use tokio::task::{JoinError, JoinHandle, spawn_blocking};
 
-use crate::api::ReloadResponse;
-use crate::config::{Config, LoadError, ResolvedHosts};
 use crate::shell::agent::options::RunOptions;
 use crate::shell::checks::credentials;
 use crate::shell::operator::admin::Reply;
@@ -75,7 +75,7 @@ mod tests {
     use nix::unistd::mkfifo;
 
     use super::*;
-    use crate::config::SMALLEST_CONFIG;
+    use crate::shell::fixtures::SMALLEST_CONFIG;
     use crate::shell::network::resolver::SystemResolver;
 
     fn options(file: &Path) -> RunOptions {

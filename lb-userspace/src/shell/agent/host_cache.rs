@@ -4,9 +4,9 @@
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 
+use lb_config::{Config, ResolvedHosts};
 use tracing::warn;
 
-use crate::config::{Config, ResolvedHosts};
 use crate::shell::process::state_file;
 
 pub(super) const FILE_NAME: &str = "hosts.json";

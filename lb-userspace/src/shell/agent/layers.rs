@@ -1,7 +1,8 @@
 //! The layers of the effective configuration: the configuration file, the addresses of its host
 //! names, the members that clusters report, the overrides of operators, and the paused services.
 
-use crate::config::{Clock, Config, Overrides, Pauses};
+use lb_config::{Clock, Config, Overrides, Pauses};
+
 use crate::shell::agent::host_cache::HostCache;
 use crate::shell::agent::members::MemberCache;
 use crate::shell::agent::options::RunOptions;

@@ -7,10 +7,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 
+use lb_config::{Config, Member, Pool, PoolName, Server};
 use serde::{Deserialize, Serialize};
 use tracing::warn;
 
-use crate::config::{Config, Member, Pool, PoolName, Server};
 use crate::shell::process::state_file;
 
 pub(super) const FILE_NAME: &str = "members.json";
@@ -131,7 +131,7 @@ mod tests {
     use std::fs;
 
     use super::*;
-    use crate::engine::tests::fixtures;
+    use crate::shell::fixtures;
 
     fn members() -> Vec<Member> {
         [1, 4]

@@ -2,7 +2,8 @@
 
 use std::path::PathBuf;
 
-use crate::config::{Config, LoadError, OnStop};
+use lb_config::{Config, LoadError, OnStop};
+
 use crate::shell::network::resolver::SystemResolver;
 
 /// Settings from the command line.

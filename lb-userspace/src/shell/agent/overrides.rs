@@ -3,9 +3,9 @@
 use std::io;
 use std::path::Path;
 
+use lb_config::{Overrides, ServerKey};
 use tracing::warn;
 
-use crate::config::{Overrides, ServerKey};
 use crate::shell::process::clock::current_time;
 use crate::shell::process::state_file;
 
@@ -43,9 +43,11 @@ pub fn log_dropped(dropped: Vec<(ServerKey, String)>) {
 mod tests {
     use std::fs;
 
+    use lb_api::Change;
+    use lb_config::Config;
+
     use super::*;
-    use crate::api::Change;
-    use crate::config::{Config, SMALLEST_CONFIG};
+    use crate::shell::fixtures::SMALLEST_CONFIG;
 
     #[test]
     fn the_next_agent_loads_saved_overrides() {

@@ -5,10 +5,10 @@ use std::io;
 use std::path::Path;
 use std::time::Duration;
 
+use lb_api::{AgentEvent, EventKind, PauseRequest, PauseResponse, ResumeRequest};
+use lb_config::{Pauses, ServiceName};
 use tracing::{info, warn};
 
-use crate::api::{AgentEvent, EventKind, PauseRequest, PauseResponse, ResumeRequest};
-use crate::config::{Pauses, ServiceName};
 use crate::shell::agent::layers::ConfigLayers;
 use crate::shell::agent::run::{Balancer, RunError};
 use crate::shell::operator::admin::QueryError;
@@ -128,8 +128,10 @@ impl Balancer {
 mod tests {
     use std::fs;
 
+    use lb_config::Config;
+
     use super::*;
-    use crate::config::{Config, SMALLEST_CONFIG};
+    use crate::shell::fixtures::SMALLEST_CONFIG;
 
     /// The content of `pauses.json`, in the format of the first release that has `lb pause`.
     const STORED: &str = r#"{

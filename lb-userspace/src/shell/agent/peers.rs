@@ -1,8 +1,8 @@
 //! Answers the requests of the replication threads about targets.
 
 use lb_common::tables::flow::TargetVersion;
+use lb_engine::{Refusal, TargetDescription};
 
-use crate::engine::{Refusal, TargetDescription};
 use crate::shell::agent::run::{Balancer, RunError};
 use crate::shell::peers::{AcceptedTarget, PeerLink, TargetRequest};
 

@@ -4,10 +4,10 @@ use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Instant;
 
+use lb_api::{AcceptRequest, AcceptResponse, AgentEvent, EventKind, FlowStatus, ResetResponse};
 use tokio::task::spawn_blocking;
 use tracing::warn;
 
-use crate::api::{AcceptRequest, AcceptResponse, AgentEvent, EventKind, FlowStatus, ResetResponse};
 use crate::shell::agent::run::{Balancer, RunError};
 use crate::shell::operator::admin::{Query, QueryError};
 use crate::shell::operator::agent_view::AgentView;

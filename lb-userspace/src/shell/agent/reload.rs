@@ -7,12 +7,11 @@
 use std::fmt;
 use std::time::Instant;
 
+use lb_api::{AgentEvent, EventKind, OverrideStatus};
+use lb_config::{Config, LoadError, Member, PoolName, ResolvedHosts, ServerKey, slot_count};
+use lb_engine::{Event, Notice};
 use tracing::{error, info};
 
-use crate::api::{self, AgentEvent, EventKind, OverrideStatus};
-use crate::config::slot_count;
-use crate::config::{Config, LoadError, Member, PoolName, ResolvedHosts, ServerKey};
-use crate::engine::{Event, Notice};
 use crate::shell::agent::config_reader::ReloadWaiter;
 use crate::shell::agent::layers::ConfigLayers;
 use crate::shell::agent::overrides;
@@ -147,8 +146,8 @@ impl Balancer {
         &mut self,
         layers: ConfigLayers,
         config: Config,
-    ) -> Result<api::ReloadResponse, RunError> {
-        let reloaded = api::ReloadResponse {
+    ) -> Result<lb_api::ReloadResponse, RunError> {
+        let reloaded = lb_api::ReloadResponse {
             services: config.services.len(),
             pools: config.pools.len(),
             servers: config.pools.values().map(|pool| pool.servers.len()).sum(),
@@ -229,8 +228,8 @@ impl Balancer {
     /// error, which is sent to the operator.
     pub(crate) async fn apply_override(
         &mut self,
-        change: api::Change,
-    ) -> Result<Result<api::ChangeResponse, QueryError>, RunError> {
+        change: lb_api::Change,
+    ) -> Result<Result<lb_api::ChangeResponse, QueryError>, RunError> {
         let (config, servers) = match self.save_override(change) {
             Ok(changed) => changed,
             Err(error) => return Ok(Err(error)),
@@ -246,14 +245,14 @@ impl Balancer {
             });
         }
         self.apply_config(config).await?;
-        Ok(Ok(api::ChangeResponse { servers }))
+        Ok(Ok(lb_api::ChangeResponse { servers }))
     }
 
     /// Saves an operator's change. Returns the new effective configuration, and the overrides of
     /// the changed servers.
     fn save_override(
         &mut self,
-        change: api::Change,
+        change: lb_api::Change,
     ) -> Result<(Config, Vec<OverrideStatus>), QueryError> {
         let mut layers = self.layers.clone();
         let base = layers.without_overrides();
@@ -383,7 +382,7 @@ impl Balancer {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::config::SMALLEST_CONFIG;
+    use crate::shell::fixtures::SMALLEST_CONFIG;
 
     fn config(text: &str) -> Config {
         Config::parse(text).unwrap()

@@ -12,7 +12,10 @@ use std::io;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use lb_api::{AgentEvent, Concern, EventKind};
 use lb_common::tables::target::TargetId;
+use lb_config::{Config, Member, OnStop, PoolName};
+use lb_engine::{Action, Agent, Event, Notice, Op, TICK};
 use parking_lot::Mutex;
 use tokio::signal::unix::{Signal, SignalKind, signal};
 use tokio::sync::{mpsc, watch};
@@ -20,9 +23,6 @@ use tokio::task::{spawn_blocking, yield_now};
 use tokio::time::MissedTickBehavior;
 use tracing::{debug, error, info, warn};
 
-use crate::api::{self, AgentEvent, Concern, EventKind};
-use crate::config::{Config, Member, OnStop, PoolName};
-use crate::engine::{Action, Agent, Event, Notice, Op, TICK};
 use crate::shell::agent::config_reader::ConfigReader;
 use crate::shell::agent::layers::ConfigLayers;
 use crate::shell::agent::options::RunOptions;
@@ -442,10 +442,7 @@ impl Balancer {
     /// Measures the connections in another thread, because the measurement reads the counters of
     /// each target.
     fn measure_load(&self) {
-        let (resources, installed) = (
-            Arc::clone(&self.resources),
-            Arc::clone(&self.agent.installed),
-        );
+        let (resources, installed) = (Arc::clone(&self.resources), self.agent.share_installed());
         spawn_blocking(move || {
             if let Err(error) = resources.measure_load(&installed) {
                 warn!(%error, "cannot measure the rate of connections");
@@ -502,7 +499,7 @@ impl Balancer {
             error!(error, "servers on this host cannot reply to clients");
         }
         self.egress_failure = error.map(|error| Concern {
-            urgency: api::Urgency::Now,
+            urgency: lb_api::Urgency::Now,
             what: format!("Servers on this host cannot reply to clients: {error}."),
             mend: "Remove the cause, and restart lb.".to_owned(),
         });

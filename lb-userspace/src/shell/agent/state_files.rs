@@ -6,12 +6,12 @@ use std::io;
 use std::path::Path;
 use std::time::Duration;
 
+use lb_api::{AgentEvent, EventKind};
 use tokio::sync::mpsc;
 use tokio::task::spawn_blocking;
 use tokio::time::sleep;
 use tracing::{error, warn};
 
-use crate::api::{AgentEvent, EventKind};
 use crate::shell::agent::run::Balancer;
 use crate::shell::agent::{host_cache, members, overrides, pauses};
 use crate::shell::operator::history;

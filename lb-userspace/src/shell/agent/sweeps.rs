@@ -4,13 +4,13 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use lb_api::{AgentEvent, EventKind};
 use lb_common::tables::verdict::Reason;
+use lb_engine::Event;
 use parking_lot::Mutex;
 use tokio::sync::mpsc;
 use tracing::{info, warn};
 
-use crate::api::{AgentEvent, EventKind};
-use crate::engine::Event;
 use crate::shell::agent::unanswered::UnansweredMonitor;
 use crate::shell::kernel::counters::Counters;
 use crate::shell::kernel::flows::Sweep;

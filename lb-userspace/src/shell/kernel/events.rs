@@ -9,12 +9,12 @@ use aya::maps::{MapData, RingBuf};
 use lb_common::tables::event::{Event as KernelEvent, Urgency};
 use lb_common::tables::layout::read_from;
 use lb_common::tables::verdict::Reason;
+use lb_engine::{ClientFailure, Event};
 use tokio::io::Interest;
 use tokio::io::unix::AsyncFd;
 use tokio::sync::mpsc;
 use tracing::{Level, debug, enabled, warn};
 
-use crate::engine::{ClientFailure, Event};
 use crate::shell::kernel::load::{Datapath, OpenError};
 use crate::shell::kernel::tables::canonical_socket_address;
 

@@ -12,17 +12,17 @@ use std::ops::RangeInclusive;
 use std::sync::Arc;
 use std::time::Duration;
 
+use lb_api::{Concern, Urgency};
+use lb_config::{Config, Hook};
+pub use missed_clients::{MissedClients, describe_fix};
+use parking_lot::Mutex;
+use source_ports::ReservedPorts;
 use tokio::sync::watch;
 use tokio::task::{JoinHandle, JoinSet, spawn_blocking};
 use tokio::time::{Instant, sleep, timeout};
 use tracing::{info, warn};
 
 use super::nics::NicUpdates;
-use crate::api::{Concern, Urgency};
-use crate::config::{Config, Hook};
-pub use missed_clients::{MissedClients, describe_fix};
-use parking_lot::Mutex;
-use source_ports::ReservedPorts;
 
 /// Time between two checks.
 const CHECK_INTERVAL: Duration = Duration::from_secs(10);

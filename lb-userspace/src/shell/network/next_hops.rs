@@ -21,23 +21,23 @@ use std::io;
 use std::net::IpAddr;
 use std::time::Duration;
 
-use lb_common::tables::target::Hop;
-use lb_common::wire::addr::Mac;
-use rtnetlink::{Handle, MulticastGroup, new_connection};
-use tokio::sync::{mpsc, watch};
-use tokio::time::{Instant, sleep_until, timeout};
-use tracing::warn;
-
-use crate::config::Config;
-use crate::engine::{Event, NextHop};
-use crate::shell::network::interface::Interface;
 use changes::Change;
 pub use changes::NetlinkChanges;
+use lb_common::tables::target::Hop;
+use lb_common::wire::addr::Mac;
+use lb_config::Config;
+use lb_engine::{Event, NextHop};
 pub use link::{LinkState, explain_down, read_link, virtual_link_kinds};
 pub use moves::NeighbourMove;
 use neighbour_table::{Neighbour, NeighbourKey, read_neighbours, request_resolution};
 use route::Route;
 pub use route::{ClientRoute, is_routable, route_to_client};
+use rtnetlink::{Handle, MulticastGroup, new_connection};
+use tokio::sync::{mpsc, watch};
+use tokio::time::{Instant, sleep_until, timeout};
+use tracing::warn;
+
+use crate::shell::network::interface::Interface;
 
 /// Time between two refreshes if no notification arrives.
 const REFRESH_INTERVAL: Duration = Duration::from_secs(1);

@@ -15,14 +15,14 @@ use std::time::Duration;
 use futures_util::future::join_all;
 use futures_util::{StreamExt, stream};
 use hickory_resolver::proto::rr::RData;
+use lb_config::{Config, Host, MEMBERS_MAX, ResolvedAddresses, ResolvedHosts};
+use lb_engine::{Answer, Event, LookupFailure};
 use tokio::fs;
 use tokio::net::UdpSocket;
 use tokio::sync::{Semaphore, mpsc};
 use tokio::time::{sleep, timeout};
 
 use self::dns::{DnsClient, LookupError};
-use crate::config::{Config, Host, MEMBERS_MAX, ResolvedAddresses, ResolvedHosts};
-use crate::engine::{Answer, Event, LookupFailure};
 use crate::shell::process::panics::catch_panic;
 
 /// Timeout of a lookup, with all DNS servers and search domains.

@@ -15,16 +15,15 @@ use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
+pub use address::addresses;
 use lb_common::wire::addr::Mac;
+use lb_engine::{NicVips, UnconfiguredVips};
 use rtnetlink::{Handle, MulticastGroup};
 use tokio::sync::{Mutex, watch};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep};
 use tracing::{info, warn};
 
-pub use address::addresses;
-
-use crate::engine::{NicVips, UnconfiguredVips};
 use crate::shell::network::frame_socket::{Frame, FrameSocket};
 use crate::shell::network::interface::Interface;
 use crate::shell::network::next_hops::{

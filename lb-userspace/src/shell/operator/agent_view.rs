@@ -10,20 +10,20 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
+use lb_api::{
+    ClientFlows, Concern, FlowFilter, FlowStatus, Flows, OverrideStatus, PeerStatus, ResetRequest,
+    ServiceStats, Stats, Status, TableStats, TargetStats, VerdictStats,
+};
 use lb_common::tables::flow::Direction;
 use lb_common::tables::service::ServiceId;
 use lb_common::tables::target::TargetId;
 use lb_common::tables::verdict::{PacketAction, Reason};
+use lb_config::{Config, Hook, Overrides, Server, Service};
+use lb_engine::Agent;
+use lb_engine::tables::installed::{KernelTables, TargetEntry};
 use parking_lot::Mutex;
 use tokio::task::spawn_blocking;
 
-use crate::api::{
-    ClientFlows, Concern, FlowFilter, FlowStatus, Flows, OverrideStatus, PeerStatus, ResetRequest,
-    ServiceStats, Stats, Status, TableStats, TargetStats, VerdictStats,
-};
-use crate::config::{Config, Hook, Overrides, Server, Service};
-use crate::engine::Agent;
-use crate::engine::tables::installed::{KernelTables, TargetEntry};
 use crate::shell::kernel::counters::{Counters, Counts};
 use crate::shell::kernel::flows::{Connection, ConnectionFilter, FlowSweeper, Sweep};
 use crate::shell::kernel::load::{Datapath, OpenError};
@@ -554,7 +554,7 @@ fn is_rejection(reason: Reason) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::config::SMALLEST_CONFIG;
+    use crate::shell::fixtures::SMALLEST_CONFIG;
 
     #[test]
     fn a_flow_has_the_server_name_from_the_pool_of_its_service() {

@@ -7,11 +7,11 @@
 use std::io;
 use std::time::Duration;
 
+use lb_api::answer_haproxy_command;
 use tokio::io::{AsyncBufReadExt as _, AsyncReadExt as _, AsyncWriteExt as _, BufReader};
 use tokio::net::UnixStream;
 use tokio::time::timeout;
 
-use crate::api::answer_haproxy_command;
 use crate::shell::operator::admin::Socket;
 use crate::shell::operator::connections::{ClientConnection, accept_clients};
 use crate::shell::operator::snapshot::SnapshotCache;

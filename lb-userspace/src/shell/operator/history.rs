@@ -9,6 +9,9 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
+use lb_api::{AgentEvent, EventFilter, EventKind, Events, PoolStatus};
+use lb_config::{Config, PoolName, ServerName};
+use lb_engine::{Notice, ProblemSource};
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
@@ -16,9 +19,6 @@ use tokio::task::spawn_blocking;
 use tokio::time::{sleep, timeout};
 use tracing::{info, warn};
 
-use crate::api::{AgentEvent, EventFilter, EventKind, Events, PoolStatus};
-use crate::config::{Config, PoolName, ServerName};
-use crate::engine::{Notice, ProblemSource};
 use crate::shell::process::host_events::HostEvents;
 use crate::shell::process::state_file;
 

@@ -4,9 +4,8 @@ use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::time::{Duration, Instant};
 
+use lb_api::LoadStats;
 use lb_common::tables::target::TargetId;
-
-use crate::api::LoadStats;
 
 /// Identifies a target. The ID is not enough, because IDs are reused: a new target would inherit
 /// the statistics of a removed one.
@@ -59,12 +58,12 @@ impl LoadMeter {
             let service = services.entry(target.listen).or_default();
             service.0 += load.open;
             service.1 += rate;
-            (target, (stats.next(load.open, rate), load.connections))
+            (target, (update(stats, load.open, rate), load.connections))
         });
         self.targets = targets.collect();
         let services = services.into_iter().map(|(listen, (open, rate))| {
             let stats = self.services.get(&listen).copied().unwrap_or_default();
-            (listen, stats.next(open, rate))
+            (listen, update(stats, open, rate))
         });
         self.services = services.collect();
     }
@@ -81,22 +80,20 @@ impl LoadMeter {
     }
 }
 
-impl LoadStats {
-    /// Returns the statistics, updated with a new measurement.
-    fn next(self, open: u64, rate: u64) -> Self {
-        // Connections can open and close between two measurements. If there were new connections,
-        // the maximum is at least 1.
-        let open = open.max(u64::from(rate > 0));
-        Self {
-            open_max: self.open_max.max(open),
-            rate,
-            rate_max: self.rate_max.max(rate),
-        }
-    }
-}
-
 fn per_second(count: u64, span: Duration) -> u64 {
     (count as f64 / span.as_secs_f64().max(0.001)).round() as u64
+}
+
+/// Returns the statistics, updated with a new measurement.
+fn update(stats: LoadStats, open: u64, rate: u64) -> LoadStats {
+    // Connections can open and close between two measurements. If there were new connections, the
+    // maximum is at least 1.
+    let open = open.max(u64::from(rate > 0));
+    LoadStats {
+        open_max: stats.open_max.max(open),
+        rate,
+        rate_max: stats.rate_max.max(rate),
+    }
 }
 
 #[cfg(test)]

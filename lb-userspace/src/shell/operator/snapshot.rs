@@ -6,9 +6,9 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use lb_api::{Stats, Status, path};
 use tokio::sync::{Mutex, mpsc};
 
-use crate::api::{Stats, Status, path};
 use crate::shell::operator::admin::{Query, QueryError, ask};
 
 /// Maximum age of a snapshot.

@@ -2,19 +2,18 @@
 //! program on the other host can connect, and can send its handshake byte by byte.
 
 use std::collections::VecDeque;
-use std::io;
 use std::net::{Shutdown, SocketAddr, TcpListener, TcpStream};
 use std::sync::Arc;
 use std::sync::mpsc::SyncSender;
-use std::thread;
+use std::{io, thread};
 
+use lb_config::Peers;
 use parking_lot::Mutex;
 use tokio_rustls::rustls::{ServerConnection, StreamOwned};
 use tracing::{debug, warn};
 
 use super::message::{self, Hello};
 use super::{CONNECT_TIMEOUT, RETRY_PAUSE, Shared, TIMEOUT, explain, spawn};
-use crate::config::Peers;
 
 /// Maximum number of unfinished handshakes. A further connection closes the oldest.
 pub(super) const HANDSHAKES_MAX: usize = 16;

@@ -7,10 +7,10 @@ use std::time::Duration;
 use lb_common::tables::layout::{Pod, bytes_of, read_from};
 use lb_common::tables::replication::ReportedConnection;
 use lb_common::wire::addr::{Ipv4, Ipv6};
+use lb_config::text::{printable, shorten};
+use lb_engine::TargetDescription;
 use serde::{Deserialize, Serialize};
 
-use crate::config::text::{printable, shorten};
-use crate::engine::TargetDescription;
 use crate::shell::kernel::flows::Reports;
 
 /// Version of the protocol. Both balancers need the same version. New kinds of messages and new

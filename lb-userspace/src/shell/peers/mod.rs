@@ -12,30 +12,29 @@ mod message;
 mod receiver;
 mod reporter;
 
-use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, UdpSocket};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::thread;
 use std::time::{Duration, Instant};
+use std::{io, thread};
 
+pub use channel::ChannelKeys;
+use lb_api::PeerStatus;
 use lb_common::tables::flow::TargetVersion;
 use lb_common::tables::target::{Generation, TargetId};
-use tokio::runtime::Handle;
-use tokio::sync::{mpsc, oneshot};
-
-use crate::api::PeerStatus;
-use crate::config::{ActiveBalancers, Config, Peers};
-use crate::engine::{Refusal, TargetDescription};
-use crate::shell::kernel::flows::{ConnectionReader, ConnectionWriter, Sweep};
-use crate::shell::kernel::load::{Datapath, OpenError};
-use crate::shell::process::host_events::HostEvents;
-pub use channel::ChannelKeys;
+use lb_config::{ActiveBalancers, Config, Peers};
+use lb_engine::{Refusal, TargetDescription};
 use message::{Hello, Status};
 use parking_lot::{Mutex, MutexGuard};
 use receiver::Receiver;
 use reporter::Reporter;
+use tokio::runtime::Handle;
+use tokio::sync::{mpsc, oneshot};
 use tracing::error;
+
+use crate::shell::kernel::flows::{ConnectionReader, ConnectionWriter, Sweep};
+use crate::shell::kernel::load::{Datapath, OpenError};
+use crate::shell::process::host_events::HostEvents;
 
 /// Timeout for an answer of the other balancer. It sends a message at least every second.
 const TIMEOUT: Duration = Duration::from_secs(3);

@@ -7,7 +7,7 @@ use std::os::unix::net::UnixStream;
 use tokio_rustls::rustls::{ClientConnection, ServerConnection, StreamOwned};
 
 use super::*;
-use crate::config::SMALLEST_CONFIG;
+use crate::shell::fixtures::SMALLEST_CONFIG;
 
 const LOCALHOST: IpAddr = IpAddr::V4(Ipv4Addr::LOCALHOST);
 

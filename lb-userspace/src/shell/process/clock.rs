@@ -7,9 +7,8 @@ use std::fs;
 use std::sync::LazyLock;
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
+use lb_config::Clock;
 use nix::time::{ClockId, clock_gettime};
-
-use crate::config::Clock;
 
 /// Offset of this process's monotonic clock, in nanoseconds.
 static OFFSET_NS: LazyLock<i64> = LazyLock::new(|| read_offset().unwrap_or(0));

@@ -1,9 +1,8 @@
 //! Reports changes of the host to `lb events`, from parts of the agent that have no access to the
 //! event history.
 
+use lb_api::{AgentEvent, EventKind};
 use tokio::sync::mpsc::{UnboundedReceiver, UnboundedSender, unbounded_channel};
-
-use crate::api::{AgentEvent, EventKind};
 
 /// Sends events to the history. All clones send to the same history.
 #[derive(Clone, Debug)]

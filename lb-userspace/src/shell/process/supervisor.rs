@@ -6,10 +6,9 @@
 
 use std::time::{Duration, Instant};
 
+use lb_engine::{Agent, Summary};
 use sd_notify::NotifyState;
 use tracing::warn;
-
-use crate::engine::{Agent, Summary};
 
 /// How often the agent's status is checked.
 const STATUS_INTERVAL: Duration = Duration::from_secs(1);
@@ -129,11 +128,45 @@ fn describe(summary: &Summary) -> String {
 
 #[cfg(test)]
 mod tests {
+    use lb_common::tables::target::Hop;
+    use lb_engine::{CheckReport, Event, KernelTables, NextHop, Outcome, Role, RoleReport};
+
     use super::*;
-    use crate::engine::KernelTables;
-    use crate::engine::tests::fixtures::{Response, checked, route_event, write_and_read};
+    use crate::shell::fixtures::{server_address, write_and_read};
 
     const TICK: Duration = Duration::from_millis(100);
+
+    fn route_event(number: u8) -> Event {
+        Event::RouteChanged {
+            server: server_address(number).ip(),
+            route: Ok(NextHop {
+                hop: Hop::default(),
+                mtu: 1500,
+                snat: [10, 0, 0, 100].into(),
+                local: false,
+            }),
+        }
+    }
+
+    /// Returns the result of a check. A server without a role has refused the connection.
+    fn checked(now: Instant, number: u8, role: Option<Role>) -> Event {
+        Event::Checked {
+            pool: "kv".into(),
+            server: format!("n{number}").into(),
+            report: CheckReport {
+                outcome: role.map_or(Outcome::Refused, |_| Outcome::Answered),
+                detail: String::new(),
+                role: role.map(|role| RoleReport {
+                    role,
+                    term: Some(1),
+                    ..RoleReport::default()
+                }),
+                began: now,
+                took: Duration::ZERO,
+                service: None,
+            },
+        }
+    }
 
     fn agent(now: Instant) -> Agent {
         let (mut agent, _) = Agent::new(write_and_read(), KernelTables::default(), now);
@@ -152,16 +185,16 @@ mod tests {
         let (mut agent, mut supervisor) = (agent(now), Supervisor::new(None, now));
         let none_up = "STATUS=0 of 2 services have a target, 0 of 3 servers are UP";
         assert_eq!(sent_messages(&mut supervisor, &agent, now), [none_up]);
-        let roles = [Response::Leader(Some(1)), Response::Replica(Some(1))];
+        let roles = [Role::Leader, Role::Replica];
         for (number, role) in (1..).zip(roles) {
             now += TICK;
-            let _ = agent.handle(now, checked(now, number, role));
+            let _ = agent.handle(now, checked(now, number, Some(role)));
         }
         let two_up = "STATUS=1 of 2 services have a target, 2 of 3 servers are UP";
         assert_eq!(sent_messages(&mut supervisor, &agent, now), [two_up]);
         now += TICK;
         // A server with a failed check also counts as checked.
-        let _ = agent.handle(now, checked(now, 3, Response::Refused));
+        let _ = agent.handle(now, checked(now, 3, None));
         assert_eq!(sent_messages(&mut supervisor, &agent, now)[0], "READY=1");
         now += STATUS_INTERVAL;
         assert_eq!(sent_messages(&mut supervisor, &agent, now), [""; 0]);

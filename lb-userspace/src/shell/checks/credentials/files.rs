@@ -6,13 +6,13 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use lb_config::{FileReference, Header, HeaderSource, PoolName, Tls};
 use parking_lot::Mutex;
 use tokio::sync::watch;
 use tokio::task::spawn_blocking;
 use tracing::{info, warn};
 
 use super::Credentials;
-use crate::config::{FileReference, Header, HeaderSource, PoolName, Tls};
 
 /// Minimum interval at which the files are checked for changes.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);

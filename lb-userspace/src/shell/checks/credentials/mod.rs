@@ -11,17 +11,14 @@ mod verify;
 
 use std::sync::Arc;
 
+pub use files::{CredentialFiles, is_due_daily};
 use hyper::header::{HOST, HeaderName, HeaderValue};
+use lb_config::{Config, FileReference, Header, HeaderSource, Secrets, Tls, parse_header_value};
+pub use pem::FileError;
+pub use tls_error::explain_tls_error;
 use tokio_rustls::rustls::crypto::{CryptoProvider, ring};
 use tokio_rustls::rustls::sign::{CertifiedKey, SingleCertAndKey};
 use tokio_rustls::rustls::{self, ClientConfig, ServerConfig};
-
-use crate::config::{
-    Config, FileReference, Header, HeaderSource, Secrets, Tls, parse_header_value,
-};
-pub use files::{CredentialFiles, is_due_daily};
-pub use pem::FileError;
-pub use tls_error::explain_tls_error;
 use verify::Verifier;
 pub use verify::{Validity, format_date};
 

@@ -4,6 +4,7 @@ use std::fs::{self, File};
 use std::io::{self, Read};
 use std::time::SystemTime;
 
+use lb_config::{FileReference, Tls};
 use tokio_rustls::rustls::crypto::CryptoProvider;
 use tokio_rustls::rustls::pki_types::pem::PemObject;
 use tokio_rustls::rustls::pki_types::{CertificateDer, PrivateKeyDer};
@@ -11,7 +12,6 @@ use tokio_rustls::rustls::sign::CertifiedKey;
 use tokio_rustls::rustls::{Error, InconsistentKeys};
 
 use super::verify::{Validity, format_date};
-use crate::config::{FileReference, Tls};
 
 /// Maximum file size in bytes. The list of all CAs that a host trusts is about a quarter of this
 /// size.

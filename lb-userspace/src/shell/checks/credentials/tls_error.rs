@@ -57,7 +57,7 @@ fn list_names(presented: &[String]) -> String {
         let inner = name
             .split_once('(')
             .and_then(|(_, rest)| rest.strip_suffix(')'));
-        crate::api::printable(inner.unwrap_or(name).trim_matches('"'))
+        lb_api::printable(inner.unwrap_or(name).trim_matches('"'))
     };
     let listed: Vec<String> = presented.iter().take(MAX_NAMES).map(plain_name).collect();
     match presented.len().saturating_sub(MAX_NAMES) {

@@ -10,17 +10,16 @@
 
 use std::time::Duration;
 
+use lb_config::Pool;
+use lb_engine::{AdminState, AgentReport, Event, OperationalState, Share};
 use tokio::io::AsyncReadExt as _;
 use tokio::sync::mpsc;
 use tokio::time::{Instant, sleep_until, timeout_at};
 
-use super::ServerKey;
-use super::close;
 use super::connect::{Purpose, explain_error, send_request};
 use super::limits::ConnectionLimits;
 use super::peer::Peer;
-use crate::config::Pool;
-use crate::engine::{AdminState, AgentReport, Event, OperationalState, Share};
+use super::{ServerKey, close};
 use crate::shell::checks::credentials::explain_tls_error;
 use crate::shell::process::panics::catch_panic;
 

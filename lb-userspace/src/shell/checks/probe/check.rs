@@ -5,24 +5,22 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use hyper::{HeaderMap, StatusCode};
+use lb_api::{NO_ROLE, ONLY_CHECK_PORT_REFUSES};
+use lb_config::{
+    CheckKind, Condition, JsonTest, Method, ParsedResponse, Pattern, Pool, RoleCheck, RolePage,
+    RoleRequest, RoleSource, Server, StatusRange,
+};
+use lb_engine::{CheckReport, Outcome, Role, RoleReport};
 use serde_json::Value as Json;
 use tokio::net::TcpStream;
 use tokio::time::{Instant, timeout_at};
 
-use super::close;
 use super::connect::{Purpose, connect, explain_error};
 use super::http::{BODY_MAX, Request, RequestError, Response, Session};
 use super::peer::Peer;
-use super::role_report;
 use super::stream::Stream;
 use super::tcp::{ANSWER_MAX, ExchangeResult, exchange};
-use super::tls_hint;
-use crate::api::{NO_ROLE, ONLY_CHECK_PORT_REFUSES};
-use crate::config::{
-    self, CheckKind, Condition, JsonTest, Method, ParsedResponse, Pattern, Pool, RoleCheck,
-    RolePage, RoleRequest, RoleSource, Server, StatusRange,
-};
-use crate::engine::{CheckReport, Outcome, Role, RoleReport};
+use super::{close, role_report, tls_hint};
 
 /// Maximum delay between the deadline of a check and the moment at which the timeout is noticed.
 /// After a longer delay, the timeout is attributed to this host and not to the server.
@@ -31,7 +29,7 @@ const MAX_TIMER_DELAY: Duration = Duration::from_millis(200);
 /// Settings that the checks of all servers in a pool share.
 #[derive(Debug)]
 pub struct CheckSettings {
-    check: config::Check,
+    check: lb_config::Check,
     role: Option<RoleCheck>,
 }
 

@@ -5,11 +5,11 @@ use std::net::SocketAddr;
 use std::ops::RangeInclusive;
 use std::os::fd::AsRawFd;
 
+use lb_engine::Outcome;
 use tokio::io::AsyncWriteExt as _;
 use tokio::net::{TcpSocket, TcpStream};
 
 use super::stream::Stream;
-use crate::engine::Outcome;
 use crate::shell::checks::credentials::explain_tls_error;
 use crate::shell::process::open_files;
 

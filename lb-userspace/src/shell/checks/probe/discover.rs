@@ -4,6 +4,7 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 use hyper::StatusCode;
+use lb_config::{Check, Discover, Member, Pool, Server};
 use serde_json::Value as Json;
 use tokio::time::timeout;
 
@@ -11,7 +12,6 @@ use super::connect::{Purpose, explain_error};
 use super::http::{Request, Session};
 use super::member_hosts::MemberHosts;
 use super::peer::Peer;
-use crate::config::{Check, Discover, Member, Pool, Server};
 
 /// Maximum number of characters of a problem, which may quote the list.
 const PROBLEM_MAX: usize = 300;

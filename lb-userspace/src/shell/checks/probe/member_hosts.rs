@@ -8,9 +8,9 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use futures_util::future::join_all;
+use lb_config::{Host, HostLookups};
 use parking_lot::Mutex;
 
-use crate::config::{Host, HostLookups};
 use crate::shell::network::resolver::SystemResolver;
 
 /// The time to live is clamped to this range. The minimum avoids a lookup for every member list,

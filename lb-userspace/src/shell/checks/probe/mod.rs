@@ -47,21 +47,12 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::{io, thread};
 
-use tokio::runtime::{self, Handle};
-use tokio::sync::{mpsc, oneshot};
-use tokio::task::JoinSet;
-use tokio::time::Instant;
-use tracing::warn;
-
-use crate::config::{self, Config, Pool, PoolName, RoleCheck, Server, ServerKey, ServerName};
-use crate::engine::{CheckInterval, Event, WatchReport};
-use crate::shell::network::resolver::SystemResolver;
-use crate::shell::process::open_files::ConnectionBudget;
-use crate::shell::process::panics::catch_panic;
 use agent_check::AgentCheck;
 use check::{Check, CheckSettings};
 use connect::SourcePorts;
 use discover::MemberListRequest;
+use lb_config::{Config, Pool, PoolName, RoleCheck, Server, ServerKey, ServerName};
+use lb_engine::{CheckInterval, Event, WatchReport};
 use limits::ConnectionLimits;
 use member_hosts::MemberHosts;
 use peer::{Peer, PoolCredentials};
@@ -69,7 +60,16 @@ use reports::Reports;
 use schedule::{Intervals, Schedule};
 use scheduler::{CheckId, CheckScheduler, CheckedServer};
 use sentinel::SentinelWatch;
+use tokio::runtime::{self, Handle};
+use tokio::sync::{mpsc, oneshot};
+use tokio::task::JoinSet;
+use tokio::time::Instant;
+use tracing::warn;
 use watch::{ReportSender, Watch};
+
+use crate::shell::network::resolver::SystemResolver;
+use crate::shell::process::open_files::ConnectionBudget;
+use crate::shell::process::panics::catch_panic;
 
 /// All checks. Dropping this ends them.
 #[derive(Debug)]
@@ -99,7 +99,7 @@ struct ProbedServer {
 /// The settings of a server's checks. If they change, the checks start again.
 #[derive(Clone, Debug, PartialEq)]
 struct ProbeSettings {
-    check: config::Check,
+    check: lb_config::Check,
     role: Option<RoleCheck>,
     address: SocketAddr,
     check_address: SocketAddr,

@@ -8,6 +8,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Instant;
 
+use lb_config::{Pool, Secrets, Server};
 use parking_lot::Mutex;
 use tokio::net::TcpStream;
 use tokio_rustls::TlsConnector;
@@ -18,7 +19,6 @@ use tracing::warn;
 
 use super::connect::{Purpose, SourcePorts, connect};
 use super::stream::Stream;
-use crate::config::{self, Pool, Secrets, Server};
 use crate::shell::checks::credentials::{
     CredentialFiles, Credentials, Validity, explain_tls_error, format_date, is_due_daily,
 };
@@ -84,7 +84,7 @@ pub struct Peer {
 /// Credentials for one server, and what its certificate has to match.
 #[derive(Debug)]
 struct PeerSecurity {
-    server: config::ServerName,
+    server: lb_config::ServerName,
     files: Arc<CredentialFiles>,
     /// Name that the server's certificate has to contain.
     name: Option<ServerName<'static>>,

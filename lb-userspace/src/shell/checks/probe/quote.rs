@@ -1,8 +1,9 @@
 //! Formats answers of servers for messages: only the start, on one line, without secrets, and with
 //! escaped control characters.
 
+use lb_config::text::{is_unprintable, shorten};
+
 use super::peer::Peer;
-use crate::config::text::{is_unprintable, shorten};
 
 /// Maximum number of characters.
 const MAX_LENGTH: usize = 80;

@@ -5,10 +5,9 @@
 //! results and results of requested checks wake it up. All results are in one queue, so their order
 //! is kept.
 
+use lb_engine::Event;
 use parking_lot::Mutex;
 use tokio::sync::Notify;
-
-use crate::engine::Event;
 
 /// Results that the main loop has not read yet. If the main loop is stuck, the queue grows by one
 /// result per server and interval.

@@ -5,12 +5,12 @@
 //! `X-Raft-Leader` and `X-Raft-Lag`. All of them are optional.
 
 use hyper::HeaderMap;
+use lb_config::{Condition, Extractor, ParsedResponse, RoleCheck};
+use lb_engine::{Role, RoleReport};
 use serde_json::Value;
 
 use super::peer::Peer;
 use super::term;
-use crate::config::{Condition, Extractor, ParsedResponse, RoleCheck};
-use crate::engine::{Role, RoleReport};
 
 /// Reads term, node ID, leader and lag from the answer. Returns them in a report with `role`.
 pub fn parse(
@@ -119,9 +119,9 @@ fn node_name(value: &Value) -> Option<String> {
 #[cfg(test)]
 mod tests {
     use hyper::header::{HeaderName, HeaderValue};
+    use lb_config::Regex;
 
     use super::*;
-    use crate::config::Regex;
 
     fn headers(headers: &[Field]) -> HeaderMap {
         let parse_header = |&(name, value)| {

@@ -12,9 +12,8 @@
 
 use std::time::Duration;
 
+use lb_engine::CheckInterval;
 use tokio::time::Instant;
-
-use crate::engine::CheckInterval;
 
 /// Minimum time between the end of a check and the start of the next one, even if the next check is
 /// urgent.

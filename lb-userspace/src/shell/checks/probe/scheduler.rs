@@ -16,6 +16,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
+use lb_engine::{CheckInterval, CheckReport, Event, Outcome, RoleReport};
 use tokio::runtime::Handle;
 use tokio::sync::{mpsc, oneshot};
 use tokio::task::{AbortHandle, JoinSet};
@@ -26,7 +27,6 @@ use super::ServerKey;
 use super::check::Check;
 use super::reports::Reports;
 use super::schedule::Schedule;
-use crate::engine::{CheckInterval, CheckReport, Event, Outcome, RoleReport};
 use crate::shell::process::open_files;
 use crate::shell::process::panics::catch_panic;
 

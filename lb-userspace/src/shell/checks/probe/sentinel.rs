@@ -8,6 +8,8 @@
 use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
+use lb_config::{CheckKind, Pool};
+use lb_engine::{Event, SentinelLeader, WatchReport};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::sync::mpsc;
 use tokio::time::{Instant, sleep, timeout, timeout_at};
@@ -16,8 +18,6 @@ use super::ServerKey;
 use super::connect::{Purpose, explain_error};
 use super::peer::Peer;
 use super::watch::{LineSplitter, ReportSender};
-use crate::config::{CheckKind, Pool};
-use crate::engine::{Event, SentinelLeader, WatchReport};
 
 const SUBSCRIBE: &[u8] = b"SUBSCRIBE __sentinel__:hello\r\n";
 /// Maximum time without a message. The Sentinels publish more than twice as often.

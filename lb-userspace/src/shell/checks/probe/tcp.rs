@@ -2,11 +2,11 @@
 
 use std::io;
 
+use lb_config::Pattern;
 use tokio::io::AsyncReadExt as _;
 
 use super::connect::send_request;
 use super::stream::Stream;
-use crate::config::Pattern;
 
 /// Maximum size of the answer in bytes.
 pub const ANSWER_MAX: usize = 16 * 1024;

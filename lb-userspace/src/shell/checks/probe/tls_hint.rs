@@ -1,8 +1,9 @@
 //! Adds a hint to the result of a plain check if the server seems to expect TLS.
 
+use lb_config::CheckKind;
+use lb_engine::Outcome;
+
 use super::check::CheckResult;
-use crate::config::CheckKind;
-use crate::engine::Outcome;
 
 /// First bytes of a TLS alert: its content type, and the first byte of the version.
 const TLS_ALERT: &[u8] = &[21, 3];

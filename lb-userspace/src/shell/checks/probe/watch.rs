@@ -16,17 +16,16 @@ use hyper::client::conn::http1;
 use hyper::header::{ACCEPT, HOST, USER_AGENT};
 use hyper::{HeaderMap, Request, StatusCode};
 use hyper_util::rt::TokioIo;
+use lb_config::{ParsedResponse, Pool, RoleCheck, RoleSource};
+use lb_engine::{Event, Role, RoleReport, WatchReport};
 use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 
-use super::ServerKey;
 use super::connect::{Purpose, explain_error};
 use super::http::USER_AGENT_VALUE;
 use super::peer::Peer;
-use super::role_report;
-use crate::config::{ParsedResponse, Pool, RoleCheck, RoleSource};
-use crate::engine::{Event, Role, RoleReport, WatchReport};
+use super::{ServerKey, role_report};
 use crate::shell::process::panics::catch_panic;
 
 /// Maximum length of a line in bytes.

@@ -6,15 +6,15 @@ use std::io;
 use std::net::SocketAddr;
 
 use ipnet::IpNet;
+use lb_api::FlowOrder;
 use lb_common::tables::flow::{Direction, Flow, FlowKey, Progress};
 use lb_common::tables::replication::ReplicaMark;
 use lb_common::tables::service::ServiceId;
 use lb_common::tables::target::{Target, TargetId};
+use lb_config::words;
 
 use super::table::{FamilyFlows, FlowMaps, Generations, SLICE};
 use super::top_clients::TopClients;
-use crate::api::FlowOrder;
-use crate::config::word::words;
 use crate::shell::kernel::clock;
 use crate::shell::kernel::tables::{Family, socket_address};
 

@@ -30,21 +30,21 @@ use std::sync::Arc;
 use std::sync::mpsc::{Receiver, RecvTimeoutError};
 use std::time::{Duration, Instant};
 
-use lb_common::tables::target::TargetId;
-use tokio::sync::oneshot;
-use tracing::{debug, info, warn};
-
-use crate::api::UnconfirmedResets;
-use crate::engine::queue;
-use crate::shell::kernel::worker::Worker;
-use crate::shell::network::next_hops::NeighbourMove;
 pub use cpu_meter::Cost;
+use lb_api::UnconfirmedResets;
+use lb_common::tables::target::TargetId;
+use lb_engine::queue;
 pub use list::{Connection, ConnectionFilter, ConnectionList, ConnectionState};
 pub use replica_probes::ReplicaProbes;
 pub use replication::{ConnectionReader, ConnectionWriter, Excluded, RejectedConnections, Reports};
 pub use resets::{FlowResets, Urgency};
 pub use sweep::FlowTimeouts;
 pub use table::FlowMaps;
+use tokio::sync::oneshot;
+use tracing::{debug, info, warn};
+
+use crate::shell::kernel::worker::Worker;
+use crate::shell::network::next_hops::NeighbourMove;
 
 /// Time between two sweeps.
 const SWEEP_INTERVAL: Duration = Duration::from_secs(1);

@@ -1,9 +1,9 @@
 //! Looks up how far a connection from the queue has got.
 
 use lb_common::tables::flow::{HalfOpenFlow, Progress};
+use lb_engine::queue::{Connection, Stage};
 
 use super::table::{FamilyFlows, FlowMaps, Generations, forward_key};
-use crate::engine::queue::{Connection, Stage};
 use crate::shell::kernel::tables::Family;
 
 impl FlowMaps {

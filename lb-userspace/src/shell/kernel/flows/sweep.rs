@@ -12,6 +12,7 @@ use lb_common::tables::service::ServiceId;
 use lb_common::tables::target::TargetId;
 use lb_common::tables::timeouts::CloseKind;
 use lb_common::wire::addr::Address;
+use lb_config::{OnIdle, Service, Timeouts};
 
 use super::Sweep;
 use super::cpu_meter::CpuMeter;
@@ -19,7 +20,6 @@ use super::probes::is_confirmed;
 use super::resets::ExpiredConnections;
 use super::table::{FamilyFlows, FlowMaps, Generations, SLICE};
 use super::unconfirmed::UnconfirmedCounter;
-use crate::config::{OnIdle, Service, Timeouts};
 use crate::shell::kernel::clock;
 use crate::shell::kernel::tables::Family;
 

@@ -12,11 +12,11 @@ use lb_common::tables::layout::{Pod, bytes_of};
 use lb_common::tables::reap_list::{self, Candidate};
 use lb_common::tables::target::{Generation, Target, TargetId};
 use lb_common::wire::addr::{Address, Ipv4, Ipv6, Mac, Port};
+use lb_engine::queue::Connection;
 
 use super::cpu_meter::CpuMeter;
 use super::old_flows::OldFlows;
 use super::orphan_detector::OrphanDetector;
-use crate::engine::queue::Connection;
 use crate::shell::kernel::bpf_syscall::{MapWalk, run_program};
 use crate::shell::kernel::clock;
 use crate::shell::kernel::load::{Datapath, OpenError};

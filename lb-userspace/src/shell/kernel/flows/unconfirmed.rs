@@ -2,12 +2,11 @@
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
+use lb_api::UnconfirmedResets;
 use lb_common::tables::flow::{Flow, Progress};
 use lb_common::tables::replication::ReplicaMark;
 use lb_common::tables::target::Mode;
 use lb_common::wire::addr::Address;
-
-use crate::api::UnconfirmedResets;
 
 /// The counts since the start of the agent.
 #[derive(Debug, Default)]

@@ -1,22 +1,21 @@
 //! Attaches programs to the NICs: replaces the programs in pinned links, or creates new links.
 
 use std::collections::BTreeSet;
-use std::fs;
-use std::io;
 use std::path::{Path, PathBuf};
+use std::{fs, io};
 
 use aya::Ebpf;
 use aya::programs::links::{FdLink, PinnedLink};
 use aya::programs::tc::{SchedClassifierLink, TcAttachOptions};
 use aya::programs::xdp::XdpLink;
 use aya::programs::{LinkOrder, ProgramError, SchedClassifier, TcAttachType, Xdp, XdpMode};
+use lb_config::Hook;
 use tracing::{info, warn};
 
 use super::bpf_link::{Link, pin_link, pins_with_prefix, tcx_programs};
 use super::interface_claim::InterfaceClaim;
 use super::tc_filter::{TcDirection, TcFilter};
 use super::{Interface, OpenError, parse_pin_name, pin_name};
-use crate::config::Hook;
 use crate::shell::kernel::sockets::Cgroup;
 
 /// A hook where one of the programs is attached.

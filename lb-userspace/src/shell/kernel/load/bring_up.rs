@@ -4,13 +4,12 @@ use std::collections::BTreeMap;
 
 use aya::Ebpf;
 use lb_common::wire::addr::{Ipv4, Ipv6};
+use lb_config::{Config, Hook, Mode};
 use tracing::{info, warn};
 
 use super::attach::{AttachContext, AttachPoint, attach};
 use super::hook_choice::{HookChoice, veth_without_replies};
-use super::object;
-use super::{Families, OpenError};
-use crate::config::{Config, Hook, Mode};
+use super::{Families, OpenError, object};
 use crate::shell::kernel::sockets;
 
 /// The loaded and attached data path.

@@ -19,12 +19,12 @@ use lb_common::tables::target::Hop;
 use lb_common::wire::addr::{Address, Ipv4, Ipv6, Port};
 use lb_common::wire::eth::EthernetHeader;
 use lb_common::wire::network::NetworkHeader as _;
+use lb_config::Config;
 use tracing::warn;
 
 use super::attach::{AttachContext, pinned_links};
 use super::bpf_link::{Link, attached_programs};
 use super::{Interface, OpenError};
-use crate::config::Config;
 use crate::shell::kernel::bpf_syscall;
 
 /// A map that all programs of lb use, and no other program has.

@@ -2,11 +2,11 @@
 
 use std::collections::BTreeMap;
 
+use lb_config::Hook;
 use tracing::info;
 
 use super::attach::AttachPoint;
 use super::{Interface, OpenError, TcDirection};
-use crate::config::Hook;
 use crate::shell::network::next_hops::{connect, read_link};
 
 /// A hook to try, and its alternatives.

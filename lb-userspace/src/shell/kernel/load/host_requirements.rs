@@ -1,8 +1,9 @@
 //! Finds what a host lacks to run a configuration, without changing anything.
 
+use lb_config::Config;
+
 use super::OpenError;
 use super::hook_choice::reject_tunnels;
-use crate::config::Config;
 use crate::shell::kernel::sockets::Cgroup;
 use crate::shell::network::interface::Interface;
 

@@ -33,18 +33,17 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::time::Instant;
 
+use attach::{AttachContext, AttachPoint};
 use aya::Ebpf;
 use aya::maps::{Map, MapData};
 use aya::programs::{ProgramFd, Xdp};
-use nix::fcntl::Flock;
-use tracing::warn;
-
-use attach::{AttachContext, AttachPoint};
 use bpffs::{mount_bpffs, remove_pins};
 use bring_up::{LoadedDatapath, bring_up};
 pub use error::OpenError;
 pub use host_requirements::missing_on_host;
 use interface_claim::InterfaceClaim;
+use lb_config::{Config, Hook};
+use nix::fcntl::Flock;
 use object::is_permission_error;
 pub(crate) use object::{CLOCK, program_fd, take_map};
 pub(crate) use on_demand::ADMISSION;
@@ -53,8 +52,8 @@ use pin_directory::LockedPins;
 use pinned_objects::PinnedObjects;
 use reattach::NicState;
 pub use tc_filter::TcDirection;
+use tracing::warn;
 
-use crate::config::{Config, Hook};
 use crate::shell::kernel::sockets::{Cgroup, RELEASE_PROGRAM};
 use crate::shell::kernel::tables::Family;
 use crate::shell::network::interface::Interface;

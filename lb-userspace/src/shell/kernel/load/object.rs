@@ -1,11 +1,9 @@
 //! Loads the kernel object: creates its maps with the configured sizes, and loads the programs that
 //! are needed.
 
-use std::fs;
-use std::io;
 use std::os::fd::AsFd as _;
 use std::panic::resume_unwind;
-use std::thread;
+use std::{fs, io, thread};
 
 use aya::maps::Map;
 use aya::programs::{Program, ProgramError, ProgramFd};
@@ -19,18 +17,14 @@ use lb_common::tables::replication::{CHANGES_CAPACITY, CHANGES_START};
 use lb_common::tables::service::ServiceId;
 use lb_common::tables::socket_cells::CELLS;
 use lb_common::wire::addr::{Ipv4, Ipv6};
+use lb_config::{Config, Hook, Limits, slot_count};
 use tracing::warn;
 
 use super::attach::AttachContext;
-use super::old_flows;
 use super::resize::{self, MapResize};
-use super::{Families, OpenError, pinned_names, sources};
-use crate::config::slot_count;
-use crate::config::{Config, Hook, Limits};
-use crate::shell::kernel::clock;
-use crate::shell::kernel::events;
-use crate::shell::kernel::sockets;
+use super::{Families, OpenError, old_flows, pinned_names, sources};
 use crate::shell::kernel::tables::Family;
+use crate::shell::kernel::{clock, events, sockets};
 use crate::shell::process::open_files::explain_exhaustion;
 
 /// Number of entries of a map that the configuration does not need.

@@ -3,6 +3,7 @@
 use std::path::Path;
 use std::time::{Duration, Instant};
 
+use lb_api::{Concern, Urgency};
 use tracing::warn;
 
 use super::attach::{AttachContext, attach_at};
@@ -10,7 +11,6 @@ use super::bpf_link::Link;
 use super::bpffs::{create_directory, is_locked, lock_pins, mount_bpffs};
 use super::pinned_objects::PinnedObjects;
 use super::{Datapath, Interface, OpenError};
-use crate::api::{Concern, Urgency};
 use crate::shell::process::host_events::HostEvents;
 
 /// The agent ends after all NICs have been missing for this time. A recreated NIC is back much

@@ -14,13 +14,13 @@ use lb_common::tables::queue::{Admission, AdmissionTarget, ReservedIndex, Waitin
 use lb_common::tables::service::ServiceId;
 use lb_common::tables::timeouts::Timeouts;
 use lb_common::tables::verdict::Reason;
+use lb_engine::queue::{
+    Admitter, Attempt, Connection, Reservations, Stage, TimestampChange, WaitingPacket,
+};
 use tracing::debug;
 
 use super::frames::{change_timestamp, packet_for_host};
 use super::reader::QueueReader;
-use crate::engine::queue::{
-    Admitter, Attempt, Connection, Reservations, Stage, TimestampChange, WaitingPacket,
-};
 use crate::shell::kernel::bpf_syscall::run_on_frame;
 use crate::shell::kernel::clock;
 use crate::shell::kernel::flows::FlowMaps;

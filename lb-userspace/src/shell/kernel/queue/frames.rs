@@ -12,8 +12,8 @@ use lb_common::wire::checksum;
 use lb_common::wire::eth::{EthernetHeader, VlanTag};
 use lb_common::wire::frame::Headers;
 use lb_common::wire::network::NetworkHeader as _;
+use lb_engine::queue::{Connection, TimestampChange, WaitingPacket};
 
-use crate::engine::queue::{Connection, TimestampChange, WaitingPacket};
 use crate::shell::kernel::tables::canonical_socket_address;
 
 /// Offset of a VLAN tag in a frame: it follows the two Ethernet addresses.

@@ -8,12 +8,12 @@ use lb_common::tables::flow::FlowKey;
 use lb_common::tables::layout::read_from;
 use lb_common::tables::queue::{QueuedFrame, recent_syn_index};
 use lb_common::wire::addr::{Address, Ipv6, Port};
+use lb_engine::queue::{Connection, WaitingPacket};
 use tokio::io::Interest;
 use tokio::io::unix::AsyncFd;
 use tokio::sync::mpsc;
 
 use super::frames::{connection_of, waiting_packet};
-use crate::engine::queue::{Connection, WaitingPacket};
 use crate::shell::kernel::clock;
 
 /// Maximum number of arrivals that are read at once, so that a flood does not delay the rounds.

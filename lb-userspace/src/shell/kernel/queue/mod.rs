@@ -15,32 +15,31 @@ mod reader;
 mod rejecter;
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::io;
 use std::net::SocketAddr;
 use std::pin::pin;
-use std::thread;
 use std::time::{Duration, Instant};
+use std::{io, thread};
 
+use admission::AdmissionProgram;
 use aya::maps::{Array, MapData, PerCpuArray, RingBuf};
+pub use inbox::Retries;
+use inbox::{Arrival, Inbox};
 use lb_common::tables::queue::{QueuedFrame, WaitingUntil};
 use lb_common::tables::timeouts::Timeouts;
+use lb_config::{Config, Route, ServiceName};
+use lb_engine::Notice;
+use lb_engine::queue::{Admitter, QueueLimits, Queues, ROUND};
+pub use reader::QueueReader;
+use rejecter::Rejecter;
 use tokio::sync::watch;
 use tokio::time::sleep;
 use tracing::{error, warn};
 
-use crate::config::{Config, Route, ServiceName};
-use crate::engine::Notice;
-use crate::engine::queue::{Admitter, QueueLimits, Queues, ROUND};
 use crate::shell::kernel::flows::FlowMaps;
 use crate::shell::kernel::load::{Datapath, OpenError, PinnedMaps};
 use crate::shell::kernel::tables::kernel_timeouts;
 use crate::shell::network::frame_socket::FrameSocket;
 use crate::shell::process::open_files::explain_exhaustion;
-use admission::AdmissionProgram;
-pub use inbox::Retries;
-use inbox::{Arrival, Inbox};
-pub use reader::QueueReader;
-use rejecter::Rejecter;
 
 /// Controls the thread, which ends when this is dropped.
 #[derive(Debug)]

@@ -5,10 +5,9 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use lb_api::{Concern, QueueStatus, Urgency};
+use lb_engine::queue::{Connection, Queues};
 use parking_lot::Mutex;
-
-use crate::api::{Concern, QueueStatus, Urgency};
-use crate::engine::queue::{Connection, Queues};
 
 /// Maximum number of stored waiting times. The waiting time of an admitted connection is stored
 /// until the connection is logged.

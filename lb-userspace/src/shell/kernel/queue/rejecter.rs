@@ -4,10 +4,10 @@
 use std::net::SocketAddr;
 use std::time::Duration;
 
+use lb_engine::queue::{Admitter, Attempt, Connection, Stage, TimestampChange, WaitingPacket};
 use tracing::debug;
 
 use super::frames::reset_for;
-use crate::engine::queue::{Admitter, Attempt, Connection, Stage, TimestampChange, WaitingPacket};
 use crate::shell::kernel::flows::FlowMaps;
 use crate::shell::network::frame_socket::{Frame, FrameSocket};
 

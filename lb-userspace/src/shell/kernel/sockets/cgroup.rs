@@ -5,11 +5,11 @@ use std::fs;
 use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 
+use lb_config::LocalClients;
 use rustix::thread::{CapabilitySet, capabilities};
 use tracing::{info, warn};
 
 use super::diag::SockDiag;
-use crate::config::LocalClients;
 use crate::shell::kernel::load::OpenError;
 
 /// A cgroup of version 2. BPF programs cannot be attached to cgroups of version 1.

@@ -8,10 +8,10 @@ use lb_common::tables::service::{self, Options, Prefix, Service, ServiceId};
 use lb_common::tables::target::{self, Target};
 use lb_common::tables::timeouts::Timeouts;
 use lb_common::wire::addr::{Address, Port};
+use lb_config::{Access, Algorithm, Mode, Rate, RejectAction, SourceLimits};
+use lb_engine::{NextHop, ServiceEntry, Settings, TargetEntry};
 
 use super::family::socket_address;
-use crate::config::{self, Access, Algorithm, Mode, Rate, RejectAction, SourceLimits};
-use crate::engine::{NextHop, ServiceEntry, Settings, TargetEntry};
 
 const MICROSECONDS_PER_SECOND: u32 = 1_000_000;
 
@@ -103,8 +103,8 @@ pub(super) fn service_settings(service: &Service) -> Settings {
     }
 }
 
-pub(crate) fn kernel_timeouts(timeouts: &config::Timeouts) -> Timeouts {
-    let config::Timeouts {
+pub(crate) fn kernel_timeouts(timeouts: &lb_config::Timeouts) -> Timeouts {
+    let lb_config::Timeouts {
         half_open,
         fin,
         reset,

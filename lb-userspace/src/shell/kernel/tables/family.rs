@@ -11,11 +11,10 @@ use lb_common::tables::flow_table::ReadEntries;
 use lb_common::tables::service::{Listener, Prefix, Rule, Service, ServiceId};
 use lb_common::tables::target::{SNATS_CAPACITY, Snat, Target, TargetId};
 use lb_common::wire::addr::{Address, Port};
+use lb_config::{Access, Mode};
+use lb_engine::{KernelTables, ServiceEntry, TargetEntry};
 
-use super::convert;
-use super::{TableError, map_error};
-use crate::config::{Access, Mode};
-use crate::engine::{KernelTables, ServiceEntry, TargetEntry};
+use super::{TableError, convert, map_error};
 use crate::shell::kernel::load::{Datapath, OpenError};
 
 /// An address family: its address type, and the names of its maps and programs.

@@ -7,6 +7,9 @@ mod family;
 use std::net::{IpAddr, SocketAddr};
 
 use aya::maps::{Array, MapData, MapError, PerCpuArray, PerCpuValues};
+pub(crate) use convert::{kernel_timeouts, rule_prefix};
+use family::FamilyTables;
+pub use family::{Family, SnatConfig, socket_address};
 use lb_common::tables::counters::{TargetCounters, Traffic, target_traffic_index};
 use lb_common::tables::filter::AddressFilter;
 use lb_common::tables::flow::Direction;
@@ -14,15 +17,11 @@ use lb_common::tables::service::Listener;
 use lb_common::tables::target::{Generation, Load, TargetId};
 use lb_common::tables::timeouts::Timeouts;
 use lb_common::wire::addr::{Ipv4, Ipv6, Port};
+use lb_engine::{KernelTables, Op, TargetEntry};
 use thiserror::Error;
 
-use crate::config;
-use crate::engine::{KernelTables, Op, TargetEntry};
 use crate::shell::kernel::load::{Datapath, OpenError};
 use crate::shell::kernel::slots::Slots;
-pub(crate) use convert::{kernel_timeouts, rule_prefix};
-use family::FamilyTables;
-pub use family::{Family, SnatConfig, socket_address};
 
 /// Why a step of a plan could not be applied.
 #[derive(Debug, Error)]
@@ -177,7 +176,7 @@ impl Tables {
     ///
     /// # Errors
     /// The map cannot be written.
-    pub fn set_timeouts(&mut self, timeouts: &config::Timeouts) -> Result<(), TableError> {
+    pub fn set_timeouts(&mut self, timeouts: &lb_config::Timeouts) -> Result<(), TableError> {
         let result = self.timeouts.set(0, convert::kernel_timeouts(timeouts), 0);
         result.map_err(map_error("set the timeouts"))
     }

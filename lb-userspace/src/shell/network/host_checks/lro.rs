@@ -8,7 +8,8 @@ use std::io;
 use std::os::fd::AsRawFd as _;
 use std::os::unix::net::UnixDatagram;
 
-use crate::api::{Concern, Urgency};
+use lb_api::{Concern, Urgency};
+
 use crate::shell::network::nics::{Nic, Nics};
 
 /// ETHTOOL_GFLAGS.

@@ -9,6 +9,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
+use lb_api::{Concern, Urgency};
 use lb_common::wire::addr::{Ipv4, Ipv6};
 use parking_lot::Mutex;
 use tokio::sync::watch;
@@ -16,7 +17,6 @@ use tokio::time::{Instant, sleep};
 use tracing::warn;
 
 use super::Settings;
-use crate::api::{Concern, Urgency};
 use crate::shell::network::nics::{Coverage, Nic, NicUpdates, Nics};
 use crate::shell::network::syn_socket::{Syn, SynSocket};
 

@@ -6,9 +6,9 @@
 use std::fs;
 
 use ipnet::IpNet;
+use lb_api::{Concern, Urgency};
 
 use super::Settings;
-use crate::api::{Concern, Urgency};
 use crate::shell::network::nics::{Nic, Nics};
 
 /// Returns a message for each interface that lb is not attached to, but that answers ARP requests

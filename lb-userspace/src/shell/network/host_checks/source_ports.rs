@@ -2,13 +2,11 @@
 //! connections. Otherwise, two connections to a server could have the same source address and port,
 //! and one of them would hang.
 
-use std::fs;
-use std::io;
 use std::ops::RangeInclusive;
+use std::{fs, io};
 
+use lb_api::{Concern, Urgency};
 use tracing::info;
-
-use crate::api::{Concern, Urgency};
 
 /// The ports that Linux selects for connections of this host.
 const LOCAL_PORTS: &str = "/proc/sys/net/ipv4/ip_local_port_range";

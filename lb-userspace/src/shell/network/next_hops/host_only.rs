@@ -4,10 +4,10 @@
 use std::net::IpAddr;
 
 use lb_common::tables::target::Hop;
+use lb_engine::{Event, NextHop};
 use tokio::sync::{mpsc, watch};
 
 use super::WatchedAddresses;
-use crate::engine::{Event, NextHop};
 
 /// Reports a route for each server in `address_updates` to `events`, until the receiver is dropped.
 pub(super) fn spawn(

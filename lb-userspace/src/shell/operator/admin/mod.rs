@@ -8,12 +8,10 @@ mod socket;
 
 use std::time::Duration;
 
+pub use socket::{BindError, Socket};
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::timeout;
 
-pub use socket::{BindError, Socket};
-
-use crate::api;
 use crate::shell::operator::connections::{ClientLimits, accept_clients, serve_http};
 use crate::shell::operator::snapshot::Snapshot;
 use crate::shell::process::open_files::ConnectionBudget;
@@ -26,29 +24,29 @@ pub const SOCKET_NAME: &str = "lb.sock";
 #[derive(Debug)]
 pub enum Query {
     /// The agent's status.
-    Status(Reply<api::Status>),
+    Status(Reply<lb_api::Status>),
     /// The kernel's counters.
-    Stats(Reply<api::Stats>),
+    Stats(Reply<lb_api::Stats>),
     /// Status and counters, taken at the same time.
     Snapshot(Reply<Snapshot>),
     /// Entries of the connection table that match the filter.
-    Flows(api::FlowFilter, Reply<api::Flows>),
+    Flows(lb_api::FlowFilter, Reply<lb_api::Flows>),
     /// The last events that match the filter.
-    Events(api::EventFilter, Reply<api::Events>),
+    Events(lb_api::EventFilter, Reply<lb_api::Events>),
     /// The kernel program's decision about a new connection.
-    Trace(api::TraceQuery, Reply<api::Trace>),
+    Trace(lb_api::TraceQuery, Reply<lb_api::Trace>),
     /// Reloads the configuration file.
-    Reload(Reply<api::ReloadResponse>),
+    Reload(Reply<lb_api::ReloadResponse>),
     /// Changes a server until the change is cleared.
-    Change(api::Change, Reply<api::ChangeResponse>),
+    Change(lb_api::Change, Reply<lb_api::ChangeResponse>),
     /// Pauses a service.
-    Pause(api::PauseRequest, Reply<api::PauseResponse>),
+    Pause(lb_api::PauseRequest, Reply<lb_api::PauseResponse>),
     /// Ends the pause of a service.
-    Resume(api::ResumeRequest, Reply<api::PauseResponse>),
+    Resume(lb_api::ResumeRequest, Reply<lb_api::PauseResponse>),
     /// Resets the connections of a client.
-    Reset(api::ResetRequest, Reply<api::ResetResponse>),
+    Reset(lb_api::ResetRequest, Reply<lb_api::ResetResponse>),
     /// Accepts a server as the leader of a rebuilt cluster.
-    Accept(api::AcceptRequest, Reply<api::AcceptResponse>),
+    Accept(lb_api::AcceptRequest, Reply<lb_api::AcceptResponse>),
 }
 
 /// Channel for an answer of the main loop.

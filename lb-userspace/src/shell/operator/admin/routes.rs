@@ -7,14 +7,14 @@ use axum::middleware::{self, Next};
 use axum::response::{IntoResponse, Response};
 use axum::routing::{MethodRouter, get, post};
 use axum::{Json, Router};
+use lb_api::{Change, ErrorResponse, path};
+use lb_config::text::printable_lines;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use tokio::sync::mpsc;
 use tokio::time::timeout;
 
 use super::{Query, QueryError, Reply};
-use crate::api::{Change, ErrorResponse, path};
-use crate::config::text::printable_lines;
 
 /// The channel to the main loop.
 type Queries = mpsc::Sender<Query>;

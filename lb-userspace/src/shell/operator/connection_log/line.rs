@@ -13,10 +13,10 @@ use chrono::{DateTime, Utc};
 use lb_common::tables::log::{EndKind, EndedConnection};
 use lb_common::tables::verdict::Reason;
 use lb_common::wire::addr::{Ipv6, Port};
+use lb_config::LineFormat;
+use lb_engine::ResetCause;
 
 use super::names::ConnectionNames;
-use crate::config::LineFormat;
-use crate::engine::ResetCause;
 use crate::shell::kernel::tables::canonical_socket_address;
 
 /// A field of the line.

@@ -10,8 +10,8 @@ use std::path::{Path, PathBuf};
 use std::time::SystemTime;
 
 use chrono::Local;
+use lb_config::{Facility, LineHeader, Log, LogOutput};
 
-use crate::config::{Facility, LineHeader, Log, LogOutput};
 use crate::shell::process::log;
 
 /// An output for whole lines.

@@ -3,7 +3,8 @@
 
 use std::net::IpAddr;
 
-use crate::api::{Trace, TraceOutcome, TraceStep};
+use lb_api::{Trace, TraceOutcome, TraceStep};
+
 use crate::shell::network::host_checks::{MissedClients, describe_fix};
 use crate::shell::network::next_hops::ClientRoute;
 use crate::shell::network::nics::{Coverage, Nics};

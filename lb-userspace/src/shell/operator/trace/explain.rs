@@ -2,16 +2,16 @@
 
 use std::net::SocketAddr;
 
-use lb_common::tables::service::{Algorithm, Options, Rule};
-use lb_common::tables::target::Mode;
-use lb_common::tables::verdict::{PacketAction, Reason};
-
-use super::kernel::{Distribution, TargetLoad, TraceResult};
-use crate::api::{
+use lb_api::{
     PoolStatus, ServerState, ServerStatus, ServiceState, ServiceStatus, Status, TableStats, Trace,
     TraceClient, TraceOutcome, TraceServer, TraceShare, TraceStep,
 };
-use crate::config::ServerName;
+use lb_common::tables::service::{Algorithm, Options, Rule};
+use lb_common::tables::target::Mode;
+use lb_common::tables::verdict::{PacketAction, Reason};
+use lb_config::ServerName;
+
+use super::kernel::{Distribution, TargetLoad, TraceResult};
 
 /// The kernel's answer to a trace.
 #[derive(Clone, Debug)]

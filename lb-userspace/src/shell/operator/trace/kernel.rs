@@ -6,6 +6,7 @@ use std::net::SocketAddr;
 use aya::maps::{Array, LpmTrie, MapData, MapError};
 use aya::programs::ProgramFd;
 use ipnet::IpNet;
+use lb_api::TraceClient;
 use lb_common::packet::emit::syn;
 use lb_common::tables::flow::FlowKey;
 use lb_common::tables::layout::bytes_of;
@@ -19,7 +20,6 @@ use lb_common::wire::addr::Port;
 use lb_common::wire::eth::EthernetHeader;
 use lb_common::wire::network::NetworkHeader as _;
 
-use crate::api::TraceClient;
 use crate::shell::kernel::bpf_syscall::run_program;
 use crate::shell::kernel::load::{OpenError, PinnedMaps, program_fd, take_map};
 use crate::shell::kernel::tables::{Family, rule_prefix, socket_address};

@@ -11,11 +11,14 @@ mod kernel;
 use std::net::SocketAddr;
 use std::sync::Arc;
 
+use explain::KernelAnswer;
+use kernel::{Distribution, Program, TraceResult};
+use lb_api::{Status, Trace, TraceClient, TraceQuery};
 use lb_common::tables::timeouts::Timeouts;
 use lb_common::wire::addr::{Ipv4, Ipv6};
+use parking_lot::Mutex;
 use tokio::runtime::Handle;
 
-use crate::api::{Status, Trace, TraceClient, TraceQuery};
 use crate::shell::kernel::load::{OpenError, PinnedMaps};
 use crate::shell::kernel::tables::{Family, kernel_timeouts};
 use crate::shell::network::host_checks::MissedClients;
@@ -23,9 +26,6 @@ use crate::shell::network::next_hops::route_to_client;
 use crate::shell::network::nics::NicUpdates;
 use crate::shell::operator::admin::QueryError;
 use crate::shell::operator::agent_view::AgentView;
-use explain::KernelAnswer;
-use kernel::{Distribution, Program, TraceResult};
-use parking_lot::Mutex;
 
 /// Runs the kernel's trace programs. They are loaded for the first request, and stay loaded.
 pub(crate) struct Tracer {

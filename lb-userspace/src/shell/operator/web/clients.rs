@@ -6,11 +6,11 @@ use std::time::{Duration, Instant};
 use axum::extract::State;
 use axum::routing::get;
 use axum::{Json, Router};
+use lb_api::{ClientFlows, FlowFilter, path};
 use serde::Serialize;
 use tokio::sync::Mutex;
 
 use super::AppState;
-use crate::api::{ClientFlows, FlowFilter, path};
 use crate::shell::operator::admin::routes::ApiError;
 use crate::shell::operator::admin::{Query, ask};
 

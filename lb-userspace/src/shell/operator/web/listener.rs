@@ -7,14 +7,15 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use axum::Router;
-use nix::sys::socket::{setsockopt, sockopt::TcpUserTimeout};
+use lb_config::{Certificate, FileReference, Web};
+use nix::sys::socket::setsockopt;
+use nix::sys::socket::sockopt::TcpUserTimeout;
 use tokio::net::{TcpListener, TcpSocket, TcpStream};
 use tokio::task::spawn_blocking;
 use tokio::time::timeout;
 use tokio_rustls::TlsAcceptor;
 
 use super::access::AccessControl;
-use crate::config::{Certificate, FileReference, Web};
 use crate::shell::checks::credentials;
 use crate::shell::operator::connections::{
     ClientConnection, ClientLimits, accept_clients, serve_http,

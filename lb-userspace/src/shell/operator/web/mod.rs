@@ -25,24 +25,23 @@ mod routes;
 mod tests;
 
 use std::future::pending;
-use std::io;
-use std::thread;
 use std::time::Duration;
+use std::{io, thread};
 
-use tokio::sync::{mpsc, watch};
-use tokio::time::sleep;
-use tracing::{info, warn};
-
-use crate::api::{Concern, Urgency};
-use crate::config::Web;
-use crate::shell::operator::admin::Query;
-use crate::shell::operator::history::History;
-use crate::shell::operator::snapshot::SnapshotCache;
 use clients::ClientCache;
+use lb_api::{Concern, Urgency};
+use lb_config::Web;
 use listener::WebListener;
 use live::LivePages;
 use metrics::Metrics;
 use response_cache::ResponseCache;
+use tokio::sync::{mpsc, watch};
+use tokio::time::sleep;
+use tracing::{info, warn};
+
+use crate::shell::operator::admin::Query;
+use crate::shell::operator::history::History;
+use crate::shell::operator::snapshot::SnapshotCache;
 
 /// Time between two attempts to open the port.
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);

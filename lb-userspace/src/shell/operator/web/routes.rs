@@ -8,13 +8,13 @@ use axum::middleware::{self, Next};
 use axum::response::{IntoResponse, Redirect, Response};
 use axum::routing::get;
 use axum::{Json, Router};
+use lb_api::{Events, path, printable, show_stat};
+use lb_config::is_valid_name;
 
 use super::access::{AccessControl, Denial, PUBLIC_PATHS};
 use super::live::to_json;
 use super::metrics::to_prometheus_text;
 use super::{AppState, clients, live, manual, page};
-use crate::api::{Events, path, printable, show_stat};
-use crate::config::is_valid_name;
 use crate::shell::operator::admin::routes::{
     ApiError, BODY_MAX, EVENT_FILTERS, change_routes, limit_time, parse_filter,
 };

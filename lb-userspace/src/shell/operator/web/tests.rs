@@ -3,6 +3,7 @@
 use std::fs;
 use std::sync::Arc;
 
+use lb_config::Certificate;
 use rcgen::{CertifiedKey, generate_simple_self_signed};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
@@ -13,7 +14,6 @@ use tokio_rustls::rustls::pki_types::ServerName;
 use tokio_rustls::rustls::{ClientConfig, RootCertStore};
 
 use super::*;
-use crate::config::Certificate;
 use crate::shell::operator::connections::ClientLimits;
 use crate::shell::operator::snapshot::tests::snapshot;
 

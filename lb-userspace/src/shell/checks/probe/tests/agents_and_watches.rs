@@ -1,10 +1,9 @@
 //! Agent checks, watches and Sentinels.
 
+use lb_config::Pattern;
+use lb_engine::{AdminState, AgentReport, OperationalState, SentinelLeader, Share, WatchReport};
+
 use super::*;
-use crate::config::Pattern;
-use crate::engine::{
-    AdminState, AgentReport, OperationalState, SentinelLeader, Share, WatchReport,
-};
 use crate::shell::checks::probe::agent_check::AgentCheck;
 use crate::shell::checks::probe::sentinel::SentinelWatch;
 use crate::shell::checks::probe::watch::Watch;

@@ -1,7 +1,8 @@
 //! Results of checks for each kind of server.
 
+use lb_config::Pattern;
+
 use super::*;
-use crate::config::Pattern;
 
 #[tokio::test]
 async fn a_port_that_accepts_is_l4ok() {

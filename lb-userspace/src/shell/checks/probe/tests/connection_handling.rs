@@ -2,8 +2,9 @@
 
 use std::io;
 
+use lb_config::Pattern;
+
 use super::*;
-use crate::config::Pattern;
 
 /// Starts a server that behaves like a script under xinetd: it does not read the request, writes
 /// line by line and exits, which resets the connection.

@@ -1,10 +1,11 @@
 //! Results for the content of answers: bodies, JSON, and protocols other than HTTP.
 
-use super::*;
-use crate::config::{
+use lb_config::{
     Condition, Expected, Extractor, JsonTest, Method, Pattern, Regex, RolePage, RoleRequest,
     RoleSource,
 };
+
+use super::*;
 
 fn text(text: &str) -> Option<Pattern> {
     Some(Pattern::Bytes(text.into()))

@@ -2,10 +2,10 @@
 
 use std::collections::BTreeMap;
 
+use lb_api::NOT_CHECKED;
 use tokio::runtime::Handle;
 
 use super::*;
-use crate::api::NOT_CHECKED;
 use crate::shell::checks::probe::reports::Reports;
 use crate::shell::checks::probe::schedule::{Intervals, Schedule};
 use crate::shell::checks::probe::scheduler::{CheckScheduler, CheckedServer};

@@ -1,7 +1,8 @@
 //! Messages about answers without a role.
 
+use lb_config::{Condition, Expected, JsonTest, RoleRequest, RoleSource};
+
 use super::*;
-use crate::config::{Condition, Expected, JsonTest, RoleRequest, RoleSource};
 
 /// The start of an answer without a role is often not the part that explains the problem.
 #[tokio::test]

@@ -16,6 +16,8 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use lb_config::{CheckKind, Config, Pool, RoleCheck, Server, StatusRange};
+use lb_engine::{CheckInterval, CheckReport, Event, Outcome, Role, RoleReport};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::mpsc;
@@ -24,19 +26,17 @@ use super::check::{Check, CheckSettings};
 use super::connect::SourcePorts;
 use super::peer::{Peer, PoolCredentials};
 use super::{Probes, in_check_order};
-use crate::config::{self, CheckKind, Config, Pool, RoleCheck, Server, StatusRange};
-use crate::engine::{CheckInterval, CheckReport, Event, Outcome, Role, RoleReport};
 
 const TIMEOUT: Duration = Duration::from_millis(300);
 
 fn pool(address: SocketAddr, kind: CheckKind, role: Option<RoleCheck>) -> Pool {
     Pool {
         name: "kv".into(),
-        check: config::Check {
+        check: lb_config::Check {
             interval: TIMEOUT,
             fast_interval: TIMEOUT / 6,
             timeout: TIMEOUT,
-            ..config::Check::with_defaults(kind)
+            ..lb_config::Check::with_defaults(kind)
         },
         role,
         slow_start: None,

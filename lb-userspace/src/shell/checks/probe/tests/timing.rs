@@ -1,7 +1,7 @@
 //! Tests of when checks run, and when their results are reported.
 
 use super::*;
-use crate::engine::tests::fixtures;
+use crate::shell::fixtures;
 
 fn config(addresses: &[SocketAddr], interval: Duration) -> Config {
     let mut pool = pool(addresses[0], CheckKind::CONNECT, None);
@@ -13,7 +13,8 @@ fn config(addresses: &[SocketAddr], interval: Duration) -> Config {
     pool.servers = addresses.iter().enumerate().map(server).collect();
     Config {
         pools: [(pool.name.clone(), pool)].into(),
-        ..fixtures::config(&[])
+        services: [].into(),
+        ..fixtures::write_and_read()
     }
 }
 
@@ -142,9 +143,9 @@ async fn a_removed_server_is_not_reported_even_during_a_check() {
     let silent = silent.await;
     let mut config = config(&[silent], HOUR);
     let pool = config.pools.values_mut().next().unwrap();
-    pool.check = config::Check {
+    pool.check = lb_config::Check {
         timeout: Duration::from_secs(1),
-        ..config::Check::with_defaults(CheckKind::http_get(Some("/health".into())))
+        ..lb_config::Check::with_defaults(CheckKind::http_get(Some("/health".into())))
     };
     let mut probes = Probes::start(&config, &mpsc::channel(1).0).unwrap();
     // The server's first check starts at once and runs until its timeout.

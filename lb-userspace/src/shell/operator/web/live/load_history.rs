@@ -5,10 +5,10 @@
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
 
+use lb_config::ServiceName;
 use serde::Serialize;
 
 use super::page_state::{Load, to_json};
-use crate::config::ServiceName;
 
 /// Time span of the total load.
 const SPAN: Duration = Duration::from_mins(5);

@@ -6,19 +6,18 @@
 use std::collections::{BTreeMap, HashMap, VecDeque};
 use std::fs;
 use std::ops::{AddAssign, Div};
-use std::sync::Arc;
-use std::sync::LazyLock;
+use std::sync::{Arc, LazyLock};
 use std::time::{Duration, Instant};
 
+use lb_api::{
+    AgentEvent, CheckStatus, EventFilter, PoolStatus, ServerState, ServerStatus, ServiceState,
+    Stats, Status, TargetStats, VerdictStats,
+};
+use lb_config::{PoolName, ServerName, ServiceName};
 use serde::Serialize;
 use serde_json::{Value, json};
 
 use super::load_history::{LoadHistory, MinuteHistory, ServiceTrends};
-use crate::api::{
-    AgentEvent, CheckStatus, EventFilter, PoolStatus, ServerState, ServerStatus, ServiceState,
-    Stats, Status, TargetStats, VerdictStats,
-};
-use crate::config::{PoolName, ServerName, ServiceName};
 use crate::shell::operator::history::{History, unix_time};
 use crate::shell::operator::snapshot::Snapshot;
 
@@ -396,10 +395,10 @@ fn rounded_duration(ms: u64) -> Option<u64> {
 
 #[cfg(test)]
 mod tests {
+    use lb_api::EventKind;
     use serde_json::json;
 
     use super::*;
-    use crate::api::EventKind;
 
     fn snapshot(state: &str, connections: u64, bytes: u64) -> Snapshot {
         let status = json!({

@@ -1,7 +1,8 @@
 //! Metrics of the agent, its connection tables and all packets.
 
+use lb_api::{PeerStatus, Stats, Status, TableStats};
+
 use super::text::{Response, Value, integer, seconds};
-use crate::api::{PeerStatus, Stats, Status, TableStats};
 
 /// Writes the metrics of the agent itself.
 pub(super) fn write_agent(response: &mut Response, status: &Status, stats: &Stats) {

@@ -1,8 +1,9 @@
 //! Metrics of pools, servers and health checks.
 
+use lb_api::{PoolStatus, Role, ServerState, ServerStatus, Status};
+
 use super::text::{Response, Value, integer, seconds, write_labels};
 use super::{Kind, MetricInfo};
-use crate::api::{PoolStatus, Role, ServerState, ServerStatus, Status};
 
 /// Writes the metrics of all pools and of their checks.
 pub(super) fn write_pools(response: &mut Response, status: &Status) {

@@ -2,10 +2,10 @@
 
 use std::collections::HashMap;
 
+use lb_api::{ServiceState, Stats, Status};
 use lb_common::base::reason::Reason;
 
 use super::text::{Response, integer, seconds};
-use crate::api::{ServiceState, Stats, Status};
 
 /// Writes the metrics of all services.
 pub(super) fn write_services(response: &mut Response, status: &Status, stats: &Stats) {

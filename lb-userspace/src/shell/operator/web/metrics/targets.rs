@@ -4,9 +4,10 @@
 //! route changes. The metrics add the counts of its earlier IDs, so they do not go back to 0 after
 //! such a change.
 
+use lb_api::TargetStats;
+use lb_config::{ServerName, ServiceName};
+
 use super::text::{Response, integer};
-use crate::api::TargetStats;
-use crate::config::{ServerName, ServiceName};
 
 /// A counter of the kernel: name and help text of its metric, and its value.
 type Counter = (&'static str, &'static str, fn(&TargetStats) -> u64);

@@ -3,9 +3,10 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
+use lb_api::{CheckStatus, LoadStats, PeerStatus, QueueStatus, TargetStats};
+
 use super::text::write_labels;
 use super::*;
-use crate::api::{CheckStatus, LoadStats, PeerStatus, QueueStatus, TargetStats};
 use crate::shell::operator::snapshot::tests::snapshot;
 
 /// Returns a snapshot with a value for each metric.

@@ -1,12 +1,13 @@
 //! Agent checks, watches and member lists over TLS.
 
+use lb_engine::{AgentReport, Share, WatchReport};
+
 use super::*;
-use crate::engine::tests::fixtures;
-use crate::engine::{AgentReport, Share, WatchReport};
 use crate::shell::checks::probe::agent_check::AgentCheck;
 use crate::shell::checks::probe::discover::MemberListRequest;
 use crate::shell::checks::probe::member_hosts::MemberHosts;
 use crate::shell::checks::probe::watch::Watch;
+use crate::shell::fixtures;
 
 /// Returns a response with this body.
 fn page(body: &str) -> &'static str {

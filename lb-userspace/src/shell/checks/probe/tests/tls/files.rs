@@ -3,8 +3,9 @@
 use std::fs;
 use std::time::SystemTime;
 
+use lb_config::Config;
+
 use super::*;
-use crate::config::Config;
 use crate::shell::checks::credentials::{check_files, format_date};
 
 const DAY: Duration = Duration::from_hours(24);

@@ -7,13 +7,13 @@ mod files;
 
 use std::path::Path;
 
+use authority::{Authority, Identity, start_tls_server, write_file};
+use lb_config::{FileReference, Header, HeaderSource, Host, Pattern, Tls, parse_header_value};
 use rcgen::date_time_ymd;
 use tempfile::tempdir;
 use tokio_rustls::rustls::HandshakeKind;
 
 use super::*;
-use crate::config::{FileReference, Header, HeaderSource, Host, Pattern, Tls, parse_header_value};
-use authority::{Authority, Identity, start_tls_server, write_file};
 
 /// Long enough for a handshake on a busy machine.
 const TEST_TIMEOUT: Duration = Duration::from_secs(30);

@@ -1,0 +1,71 @@
+//! Changes by operators at run time: bodies of POST requests and of their answers.
+
+pub use lb_config::Change;
+use lb_config::{PoolName, ServerName, ServiceName};
+use serde::{Deserialize, Serialize};
+
+use super::OverrideStatus;
+
+/// Answer to `POST /v1/overrides`: the changed servers.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+pub struct ChangeResponse {
+    /// The changed servers, ordered by pool and name.
+    pub servers: Vec<OverrideStatus>,
+}
+
+/// Body of `POST /v1/pause`: new connections of a service wait until it resumes.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct PauseRequest {
+    /// Name of the service. All its listeners are paused.
+    pub service: ServiceName,
+    /// The service resumes by itself after this time, 1 s to 24 h.
+    #[serde(default = "default_pause_ms")]
+    pub timeout_ms: u64,
+    /// True to drain open connections: they are reset after `drain_timeout` of the service, at the
+    /// latest after half of the pause.
+    #[serde(default)]
+    pub drain: bool,
+}
+
+const fn default_pause_ms() -> u64 {
+    30_000
+}
+
+/// Body of `POST /v1/resume`: ends the pause of a service.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct ResumeRequest {
+    /// Name of the service. All its listeners resume.
+    pub service: ServiceName,
+}
+
+/// Answer to `POST /v1/pause` and `POST /v1/resume`: the services that have changed.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct PauseResponse {
+    /// One service for each listener. After `POST /v1/resume`, the list is empty if the service was
+    /// not paused.
+    pub services: Vec<ServiceName>,
+}
+
+/// Body of `POST /v1/accept`: makes a server the leader of a cluster that was set up again,
+/// although a newer term was seen.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct AcceptRequest {
+    /// Pool of the server.
+    pub pool: PoolName,
+    /// Name of the server.
+    pub server: ServerName,
+}
+
+/// Answer to `POST /v1/accept`: the new leader.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct AcceptResponse {
+    /// Pool of the server.
+    pub pool: PoolName,
+    /// Name of the server.
+    pub server: ServerName,
+    /// Its term. Older terms are rejected from now on. `None`: it reports no term.
+    pub term: Option<u64>,
+}

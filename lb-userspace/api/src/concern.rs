@@ -1,0 +1,342 @@
+//! Messages for the operator: current problems and how to fix them. They are derived from the state
+//! of the agent and the kernel's counters.
+
+mod down;
+mod no_target;
+
+use std::time::Duration;
+
+use down::down_servers;
+pub use down::{NO_ROLE, ONLY_CHECK_PORT_REFUSES};
+use lb_common::tables::verdict::Reason;
+use lb_config::{Route, words};
+use serde::{Deserialize, Serialize};
+
+use super::{
+    NOT_CHECKED, PeerStatus, PoolStatus, ServerState, ServerStatus, ServiceState, ServiceStatus,
+    Status, TableStats, VerdictStats,
+};
+
+/// A warning is shown if at least this percentage of the connection table is used.
+const USAGE_WARNING_PERCENT: u64 = 90;
+
+/// Maximum number of names that a message lists. Further names are only counted.
+const NAMES_MAX: usize = 3;
+
+/// The verdict reasons that show a lack of capacity, each with a description and a fix.
+const REFUSALS: [(Reason, &str, &str); 3] = [
+    (
+        Reason::PortsExhausted,
+        "all source ports for a server are in use",
+        "Add addresses to `snat.addresses`.",
+    ),
+    (
+        Reason::ServersFull,
+        "all servers have reached their limit",
+        "Add servers, or increase their `max_connections`.",
+    ),
+    (
+        Reason::ServiceFull,
+        "a service has reached its limit",
+        "Increase its `max_connections`.",
+    ),
+];
+
+/// How to fix a connection table that is full or almost full.
+const FULL_TABLE_FIX: &str = "`lb flows` shows the clients with the most connections. \
+    `lb reset ADDRESS` ends those of one client, and frees room now. If the client reconnects, \
+    first set `source.connections` of the service (`source.rate` if most are `closed`), and run \
+    `lb reload`. A larger `limits.connections` needs a stop and a start of lb, which ends all \
+    connections.";
+
+/// A message for the operator.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Concern {
+    /// Urgency of the message.
+    pub urgency: Urgency,
+    /// The problem, as a sentence.
+    pub what: String,
+    /// How to fix it, or its effect.
+    pub mend: String,
+}
+
+words! {
+    /// Urgency of a message.
+    pub enum Urgency {
+        /// Clients are rejected or cannot reach the balancer.
+        Now = "now",
+        /// Clients are served, but there is a problem.
+        Soon = "soon",
+        /// There is no problem, but the running configuration differs from the file.
+        Note = "note",
+    }
+}
+
+impl Status {
+    /// Returns the current messages, the most urgent first. `earlier` has the same counters as
+    /// `verdicts`, read some seconds before. Rejections are only reported if their counter has
+    /// increased since then.
+    pub fn concerns(
+        &self,
+        table: &TableStats,
+        verdicts: &[VerdictStats],
+        earlier: &[VerdictStats],
+    ) -> Vec<Concern> {
+        let mut concerns: Vec<Concern> = Vec::new();
+        if !self.problems.is_empty() {
+            let why: Vec<String> = self.problems.iter().map(|why| sentence(why)).collect();
+            concerns.push(urgent_concern(
+                "Clients cannot reach this balancer.",
+                why.join(" "),
+            ));
+        }
+        concerns.extend(self.host_concerns.iter().cloned());
+        concerns.extend(self.services_without_targets());
+        concerns.extend(self.paused_services());
+        concerns.extend(new_rejections(verdicts, earlier));
+        let pools = || {
+            self.pools
+                .iter()
+                .filter(|pool| !self.is_behind_down_link(pool))
+        };
+        concerns.extend(pools().filter_map(|pool| self.leader_problem(pool)));
+        // The message about a service without a target may already have the same fix.
+        let mut down = pools().flat_map(down_servers).collect::<Vec<_>>();
+        down.retain(|server| concerns.iter().all(|known| known.mend != server.mend));
+        concerns.extend(down);
+        concerns.extend(pools().filter_map(unchecked_servers));
+        concerns.extend(pools().flat_map(impaired_servers));
+        concerns.extend(table_usage(table));
+        concerns.extend(self.peer.as_ref().and_then(PeerStatus::concern));
+        concerns.extend(self.reload_error.as_ref().map(|error| {
+            let summary = sentence(&format!("the last reload failed: {error}"));
+            let fix = "Correct the file, and run `lb reload`. Until then, the previous \
+                       configuration stays in use.";
+            important_concern(summary, fix)
+        }));
+        if let Some(error) = &self.log_trouble {
+            let fix = "Free space on the disk, or check the program that reads the log. The agent \
+                 continues to run.";
+            concerns.push(important_concern(
+                format!("The agent's log is {error}."),
+                fix,
+            ));
+        }
+        concerns.extend(self.overrides_in_force());
+        concerns.sort_by_key(|concern| concern.urgency);
+        concerns
+    }
+
+    /// Returns true if all checks of the pool fail because of an interface that `problems` reports.
+    /// More messages about the pool would only distract from this cause.
+    fn is_behind_down_link(&self, pool: &PoolStatus) -> bool {
+        let is_affected = |server: &ServerStatus| {
+            let check = server.check.as_ref();
+            check.is_some_and(|check| self.problems.contains(&check.detail))
+        };
+        !pool.servers.is_empty() && pool.servers.iter().all(is_affected)
+    }
+
+    /// Returns a message for each paused service, with the remaining time.
+    fn paused_services(&self) -> impl Iterator<Item = Concern> {
+        self.services.iter().filter_map(|service| {
+            let seconds = service.resumes_in_ms?.div_ceil(1000);
+            let remaining = humantime::format_duration(Duration::from_secs(seconds));
+            let name = &service.name;
+            Some(important_concern(
+                format!("{name} is paused for another {remaining}: new connections wait."),
+                format!("`lb resume {name}` ends the pause."),
+            ))
+        })
+    }
+
+    /// Returns a problem with the pool's leader, unless [`Self::services_without_targets`] reports
+    /// it for a service.
+    fn leader_problem(&self, pool: &PoolStatus) -> Option<Concern> {
+        let problem = pool.problem.as_ref()?;
+        if pool.leader.is_some() {
+            let summary = format!("There is a problem with the leader of {}.", pool.name);
+            return Some(important_concern(summary, sentence(problem)));
+        }
+        let needs_leader = |service: &ServiceStatus| {
+            service.route == Route::Leader
+                && service.pool == pool.name
+                && service.state != ServiceState::Paused
+        };
+        let is_reported = self.services.iter().any(needs_leader);
+        (!is_reported).then(|| {
+            important_concern(format!("{} has no leader.", pool.name), leader_advice(pool))
+        })
+    }
+
+    fn overrides_in_force(&self) -> Vec<Concern> {
+        let note = |summary, fix| Concern {
+            urgency: Urgency::Note,
+            what: summary,
+            mend: fix,
+        };
+        if self.overrides.len() > NAMES_MAX {
+            let summary = format!("{} servers have overrides.", self.overrides.len());
+            let fix = "`lb status` lists them, and `lb clear` removes them.";
+            return vec![note(summary, fix.to_owned())];
+        }
+        let notes = self.overrides.iter().map(|server_override| {
+            let server = format!("{}/{}", server_override.pool, server_override.server);
+            let summary = server_override.what.as_deref().unwrap_or("nothing");
+            note(
+                format!("{server} has an override: {summary}."),
+                format!("`lb clear {server}` removes it."),
+            )
+        });
+        notes.collect()
+    }
+}
+
+/// Returns why a pool has no leader, and how to fix it.
+fn leader_advice(pool: &PoolStatus) -> String {
+    let problem = pool.problem.as_deref().map(sentence).unwrap_or_default();
+    format!(
+        "{problem} lb uses a new leader as soon as the servers have elected one. Check that most \
+         of them run and can reach each other."
+    )
+}
+
+/// Returns a message about the servers that this host cannot check, for example because it has no
+/// free file descriptor.
+fn unchecked_servers(pool: &PoolStatus) -> Option<Concern> {
+    let last_checks = pool.servers.iter().filter_map(|server| {
+        let check = server.check.as_ref()?;
+        (check.code == NOT_CHECKED).then_some((server, check))
+    });
+    let (servers, checks): (Vec<_>, Vec<_>) = last_checks.unzip();
+    let reason = &checks.first()?.detail;
+    let summary = format!(
+        "lb cannot check {}: {reason}.",
+        names_in_pool(pool, &servers)
+    );
+    let effect = match servers
+        .iter()
+        .all(|server| server.state == ServerState::Down)
+    {
+        true => "The cause is on this host. Servers are DOWN until their checks pass.",
+        false => "The cause is on this host, so servers keep their state and their role.",
+    };
+    Some(important_concern(summary, effect))
+}
+
+/// Returns messages about servers that are UP, but get no connections or too few.
+fn impaired_servers(pool: &PoolStatus) -> Vec<Concern> {
+    let up = || {
+        pool.servers
+            .iter()
+            .filter(|server| server.state == ServerState::Up)
+    };
+    let mut concerns = Vec::new();
+    let unreachable: Vec<_> = up().filter(|server| server.unreachable.is_some()).collect();
+    if let Some(reason) = unreachable
+        .first()
+        .and_then(|first| first.unreachable.as_ref())
+    {
+        let summary = format!(
+            "There is no route to {}.",
+            names_in_pool(pool, &unreachable)
+        );
+        concerns.push(important_concern(summary, sentence(reason)));
+    }
+    let lagging: Vec<_> = up().filter(|server| server.lagging).collect();
+    if !lagging.is_empty() {
+        let summary = format!(
+            "The lag is too large for reads: {}.",
+            names_in_pool(pool, &lagging)
+        );
+        concerns.push(important_concern(summary, "Check their replication."));
+    }
+    concerns
+}
+
+/// Joins the names: `n1 of kv`, `n1 and n2 of kv` or `n1, n2, n3 and 12 more of kv`.
+fn names_in_pool(pool: &PoolStatus, servers: &[&ServerStatus]) -> String {
+    let servers: Vec<&str> = servers.iter().map(|server| server.name.as_str()).collect();
+    format!("{} of {}", join_names(&servers), pool.name)
+}
+
+fn join_names(names: &[&str]) -> String {
+    let (shown, omitted) = names.split_at(names.len().min(NAMES_MAX));
+    match (shown, omitted.len()) {
+        ([name], 0) => (*name).to_owned(),
+        ([first @ .., last], 0) => format!("{} and {last}", first.join(", ")),
+        (shown, omitted) => format!("{} and {omitted} more", shown.join(", ")),
+    }
+}
+
+/// Returns a message for each reason in [`REFUSALS`] with a higher counter in `verdicts` than in
+/// `earlier`.
+fn new_rejections(verdicts: &[VerdictStats], earlier: &[VerdictStats]) -> Vec<Concern> {
+    let packets = |stats: &[VerdictStats], reason: Reason| {
+        let mut stats = stats.iter();
+        let found = stats.find(|verdict| verdict.reason == reason.name());
+        found.map(|verdict| verdict.packets)
+    };
+    let increased = REFUSALS.into_iter().filter(|&(reason, ..)| {
+        let previous = packets(earlier, reason);
+        previous.is_some_and(|previous| packets(verdicts, reason) > Some(previous))
+    });
+    increased
+        .map(|(_, cause, fix)| {
+            urgent_concern(format!("New connections are rejected: {cause}."), fix)
+        })
+        .collect()
+}
+
+fn table_usage(table: &TableStats) -> Option<Concern> {
+    if table.refuses {
+        let summary = "New connections are rejected: the connection table is full.";
+        return Some(urgent_concern(summary, FULL_TABLE_FIX));
+    }
+    let percent = table.used_percent;
+    let summary = format!("The connection table is {percent} % full.");
+    (percent >= USAGE_WARNING_PERCENT).then(|| important_concern(summary, FULL_TABLE_FIX))
+}
+
+impl PeerStatus {
+    /// Returns a message if connections are not replicated.
+    fn concern(&self) -> Option<Concern> {
+        let (address, problem) = (self.address, self.problem.as_ref()?);
+        Some(important_concern(
+            format!("Connections are not replicated to the other balancer, {address}: {problem}."),
+            "Open connections would not survive a failure of this host.",
+        ))
+    }
+}
+
+fn urgent_concern(summary: impl Into<String>, fix: impl Into<String>) -> Concern {
+    Concern {
+        urgency: Urgency::Now,
+        what: summary.into(),
+        mend: fix.into(),
+    }
+}
+
+fn important_concern(summary: impl Into<String>, fix: impl Into<String>) -> Concern {
+    Concern {
+        urgency: Urgency::Soon,
+        ..urgent_concern(summary, fix)
+    }
+}
+
+/// Turns a log message into a sentence.
+fn sentence(line: &str) -> String {
+    let mut characters = line.chars();
+    let first = characters
+        .next()
+        .map(|character| character.to_uppercase().to_string());
+    let end = if line.ends_with('?') { "" } else { "." };
+    format!(
+        "{}{}{end}",
+        first.unwrap_or_default(),
+        characters.as_str().trim_end_matches('.')
+    )
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,200 @@
+//! Messages about servers that are DOWN.
+
+use std::cmp::Reverse;
+use std::collections::BTreeMap;
+
+use super::{Concern, important_concern, join_names, names_in_pool};
+use crate::{CheckStatus, NOT_CHECKED, PoolStatus, ServerState, ServerStatus};
+
+/// Part of a check's detail if the answer contains no role.
+pub const NO_ROLE: &str = "reports neither leader nor replica";
+
+/// End of a check's detail if only the port for checks refuses connections.
+pub const ONLY_CHECK_PORT_REFUSES: &str = "accepts connections";
+
+/// How to fix a check that lacks valid credentials.
+const CREDENTIALS_FIX: &str = "The server expects credentials: see `headers` of its check, and the \
+                         permissions of the token.";
+
+/// Servers that are DOWN for the same reason, each with its last check.
+struct Failure<'a> {
+    servers: Vec<(&'a ServerStatus, &'a CheckStatus)>,
+    /// Code of the first failed check, if it differs from the code of the last check.
+    first_code: Option<&'a str>,
+    lacks_credentials: bool,
+}
+
+/// Returns the servers that are DOWN, grouped by the result of their last check.
+fn failures(pool: &PoolStatus) -> Vec<Failure<'_>> {
+    let mut failures: BTreeMap<_, Failure<'_>> = BTreeMap::new();
+    let down = pool.servers.iter();
+    for server in down.filter(|server| server.state == ServerState::Down) {
+        let Some(check) = &server.check else { continue };
+        let first_code = server.first_failure.as_ref().map(|first| &first.code[..]);
+        let lacks_credentials = lacks_credentials(check);
+        let cause = (
+            &check.code[..],
+            first_code,
+            lacks_credentials,
+            host_error(check),
+        );
+        let failure = failures.entry(cause).or_insert_with(|| Failure {
+            servers: Vec::new(),
+            first_code,
+            lacks_credentials,
+        });
+        failure.servers.push((server, check));
+    }
+    failures.into_values().collect()
+}
+
+impl Failure<'_> {
+    /// Returns how to fix the servers.
+    fn fix(&self) -> String {
+        let [(server, check), other_servers @ ..] = &self.servers[..] else {
+            return String::new();
+        };
+        if let Some(problem) = host_error(check) {
+            return format!(
+                "lb cannot check the servers: {}.",
+                problem.trim_end_matches('.')
+            );
+        }
+        if self.lacks_credentials {
+            return CREDENTIALS_FIX.to_owned();
+        }
+        let addresses = self
+            .servers
+            .iter()
+            .map(|(server, _)| server.check_address.to_string());
+        let addresses: Vec<String> = addresses.collect();
+        let address = join_names(&addresses.iter().map(String::as_str).collect::<Vec<_>>());
+        if server.only_check_port_refuses() {
+            return format!(
+                "The server runs, but the program that answers its checks does not: start it at \
+                 {address}."
+            );
+        }
+        if check.code == "L4CON" && !check.detail.to_lowercase().contains("refused") {
+            return format!(
+                "Connections to {address} fail in the network: check the routes and the firewalls."
+            );
+        }
+        if check.code == "L4CON" && !other_servers.is_empty() {
+            return format!(
+                "No process listens at {address}: start the servers, or check their logs."
+            );
+        }
+        fix_for_code(&check.code, self.first_code, &address)
+    }
+}
+
+/// Returns the fix for the largest group of servers that are DOWN for the same reason.
+pub(super) fn main_fix(pool: &PoolStatus) -> String {
+    let failures = failures(pool).into_iter();
+    let main = failures.min_by_key(|failure| Reverse(failure.servers.len()));
+    main.map_or_else(
+        || "`lb explain SERVER` shows the reason for each server.".to_owned(),
+        |failure| failure.fix(),
+    )
+}
+
+/// Returns a message for each group of servers with the same result of their last check.
+pub(super) fn down_servers(pool: &PoolStatus) -> Vec<Concern> {
+    let mut failures = failures(pool);
+    // `unchecked_servers` reports the servers that this host cannot check.
+    failures.retain(|failure| {
+        let mut checks = failure.servers.iter().map(|(_, check)| check);
+        checks.all(|check| host_error(check).is_none())
+    });
+    let without_leader = pool.has_roles && pool.leader.is_none() && failures.len() > 1;
+    let concerns = failures.into_iter().map(|failure| {
+        let mut checks = failure.servers.iter().map(|(_, check)| *check);
+        let names: Vec<_> = failure.servers.iter().map(|(server, _)| *server).collect();
+        let names = names_in_pool(pool, &names);
+        let is_healthy = !failure.lacks_credentials && checks.all(reports_no_role);
+        if without_leader && is_healthy {
+            let answers_but_reports = match failure.servers.len() {
+                1 => "answers, but reports",
+                _ => "answer, but report",
+            };
+            let fix = "This is normal for a healthy server without a majority: fix the other \
+                       servers first.";
+            return important_concern(format!("{names} {answers_but_reports} no role."), fix);
+        }
+        let first_code = failure.first_code;
+        let first =
+            first_code.map_or_else(String::new, |first| format!("; first failure: {first}"));
+        let summary = match &failure.servers[..] {
+            [(_, check)] => format!("{names} is DOWN: {check}{first}."),
+            [(_, check), ..] => format!("{names} are DOWN: {}{first}.", check.code),
+            [] => String::new(),
+        };
+        important_concern(summary, failure.fix())
+    });
+    concerns.collect()
+}
+
+impl ServerStatus {
+    /// Returns true if the port for checks refuses connections, and the service port accepts them.
+    pub(super) fn only_check_port_refuses(&self) -> bool {
+        let check = self.check.as_ref();
+        check.is_some_and(|check| {
+            check.code == "L4CON" && check.detail.ends_with(ONLY_CHECK_PORT_REFUSES)
+        })
+    }
+}
+
+/// Returns the problem if the check failed because of a problem on this host.
+fn host_error(check: &CheckStatus) -> Option<&str> {
+    (check.code == NOT_CHECKED).then_some(&check.detail[..])
+}
+
+/// Returns true if the server rejects the check, because the token is missing or wrong.
+fn lacks_credentials(check: &CheckStatus) -> bool {
+    ["401 ", "403 "]
+        .iter()
+        .any(|status| check.detail.starts_with(status))
+}
+
+/// Returns true if the answer is normal for a server that knows no leader.
+fn reports_no_role(check: &CheckStatus) -> bool {
+    let is_error_status = check.detail.starts_with(['4', '5']);
+    check.code == "L7STS" || (check.detail.contains(NO_ROLE) && !is_error_status)
+}
+
+/// Returns how to fix a failed check with this code. `first_code` is the code of the first failed
+/// check, if it differs from `code`.
+fn fix_for_code(code: &str, first_code: Option<&str>, address: &str) -> String {
+    match code {
+        "L4TOUT" if matches!(first_code, Some("L6TOUT" | "L7TOUT")) => {
+            "At first, it accepted connections but did not answer: it hangs, and its accept \
+             queue is full now."
+                .to_owned()
+        }
+        "L4CON" => format!("No process listens at {address}: start the server, or check its log."),
+        "L4TOUT" => format!(
+            "There is no answer from {address}: check that the host is up, that no firewall \
+             blocks the port, and that the server does not hang. A server that hangs stops \
+             accepting connections when its queue is full."
+        ),
+        "L6RSP" => {
+            "Its last check shows why TLS fails: fix the certificate, or the `tls` settings of the \
+             check."
+                .to_owned()
+        }
+        "L6TOUT" => format!(
+            "It accepts connections but does not finish the TLS handshake: it hangs, or it does \
+             not use TLS at {address}."
+        ),
+        "L7TOUT" => {
+            "It accepts connections but does not answer: it hangs or is overloaded.".to_owned()
+        }
+        "L7STS" | "L7RSP" => {
+            "Its answer differs from what its check expects: send it the same request manually."
+                .to_owned()
+        }
+        // The server's checks pass, so it is DOWN for another reason.
+        _ => "`lb explain SERVER` shows the reason.".to_owned(),
+    }
+}

@@ -1,0 +1,125 @@
+//! Messages about services without a target: the cause, and how to fix it.
+
+use std::collections::BTreeMap;
+
+use lb_config::Route;
+
+use super::down::main_fix;
+use super::{Concern, join_names, leader_advice, urgent_concern};
+use crate::{PoolStatus, Role, ServerState, ServerStatus, ServiceState, ServiceStatus, Status};
+
+impl Status {
+    /// Returns a message for each group of services that have no target for the same reason.
+    pub(super) fn services_without_targets(&self) -> Vec<Concern> {
+        let mut causes: BTreeMap<(bool, (String, String)), Vec<&str>> = BTreeMap::new();
+        let has_no_target = |service: &&ServiceStatus| service.state == ServiceState::NoTarget;
+        for service in self.services.iter().filter(has_no_target) {
+            let pool = self.pool(&service.pool);
+            if pool.is_some_and(|pool| self.is_behind_down_link(pool)) {
+                continue;
+            }
+            let cause = pool.map(|pool| self.why_no_target(service, pool));
+            let cause = cause.unwrap_or_else(|| unknown_cause(service));
+            let has_queue = service.queue.is_some();
+            let services = causes.entry((has_queue, cause)).or_default();
+            services.push(service.name.as_str());
+        }
+        let concerns = causes.into_iter().map(|((has_queue, cause), services)| {
+            let (reason, fix) = cause;
+            let effect = match (has_queue, services.len()) {
+                (false, 1) => "rejects new connections",
+                (false, _) => "reject new connections",
+                (true, 1) => "has no server, so new connections wait",
+                (true, _) => "have no server, so new connections wait",
+            };
+            let services = join_names(&services);
+            urgent_concern(format!("{services} {effect}: {reason}."), fix)
+        });
+        concerns.collect()
+    }
+
+    /// Returns why a service has no target, and how to fix it.
+    fn why_no_target(&self, service: &ServiceStatus, pool: &PoolStatus) -> (String, String) {
+        let name = &pool.name;
+        if let Some(cause) = self.servers_out_of_service(service, pool) {
+            return cause;
+        }
+        let needs_leader = service.route == Route::Leader && pool.leader.is_none();
+        let mut servers = pool.servers.iter();
+        if needs_leader
+            && let Some(server) = servers.find(|server| server.only_check_port_refuses())
+        {
+            let (server, address) = (&server.name, server.check_address);
+            return (
+                format!("{server} of {name} runs, but its check port refuses connections"),
+                format!(
+                    "Start the program that answers at {address}: without it, lb does not know \
+                     whether {server} leads."
+                ),
+            );
+        }
+        let is_up = |server: &ServerStatus| server.state == ServerState::Up;
+        if !pool.servers.iter().any(is_up) {
+            return (format!("no server of {name} is UP"), main_fix(pool));
+        }
+        if needs_leader {
+            return (format!("{name} has no leader"), leader_advice(pool));
+        }
+        unknown_cause(service)
+    }
+
+    /// Returns the cause and the fix if the servers that the service needs are drained or in
+    /// maintenance: the leader for the route `leader`, and all servers for the other routes.
+    fn servers_out_of_service(
+        &self,
+        service: &ServiceStatus,
+        pool: &PoolStatus,
+    ) -> Option<(String, String)> {
+        let is_out_of_service = |server: &&ServerStatus| {
+            matches!(server.state, ServerState::Drain | ServerState::Maint)
+        };
+        let (server, reason) = match service.route {
+            Route::Leader => {
+                let leads = |server: &&ServerStatus| match &pool.leader {
+                    Some(leader) => server.name == *leader,
+                    None => server.role == Role::Leader,
+                };
+                let leader = pool.servers.iter().filter(is_out_of_service).find(leads)?;
+                let (name, state) = (&leader.name, leader.state);
+                (
+                    leader,
+                    format!("{name}, the leader of {}, is in state {state}", pool.name),
+                )
+            }
+            Route::Replicas | Route::ReplicasFirst | Route::Any => {
+                let all_out_of_service =
+                    pool.servers.iter().all(|server| is_out_of_service(&server));
+                let first = pool.servers.first().filter(|_| all_out_of_service)?;
+                (
+                    first,
+                    format!("every server of {} is in state DRAIN or MAINT", pool.name),
+                )
+            }
+        };
+        let key = format!("{}/{}", pool.name, server.name);
+        let mut overrides = self.overrides.iter();
+        let has_override =
+            overrides.any(|known| known.pool == pool.name && known.server == server.name);
+        let fix = match (has_override, service.route) {
+            (false, _) => format!("Its agent check has set this: `lb explain {key}` shows it."),
+            (true, Route::Leader) => format!(
+                "`lb set {key} state ready` ends this. For maintenance, let another server lead, \
+                 with the tools of the cluster."
+            ),
+            (true, _) => format!("`lb set {key} state ready` makes the server available again."),
+        };
+        Some((reason, fix))
+    }
+}
+
+fn unknown_cause(service: &ServiceStatus) -> (String, String) {
+    (
+        format!("no server of {} can be used", service.pool),
+        "`lb explain SERVER` shows the reason for each server.".to_owned(),
+    )
+}

@@ -1,0 +1,465 @@
+//! HAProxy's statistics, for scripts and monitoring agents that read `show stat` or `/;csv`.
+//!
+//! Each service has a line for its frontend, for each server of its pool, and for its backend.
+
+mod commands;
+mod typed;
+
+use std::collections::HashMap;
+use std::fmt::Write as _;
+
+pub use commands::answer_haproxy_command;
+use lb_config::{PoolName, ServerName, ServiceName};
+
+use super::{
+    PoolStatus, ServerState, ServerStatus, ServiceStats, ServiceStatus, Stats, Status, TargetStats,
+    printable,
+};
+
+/// Columns in HAProxy's order, with their content in `lb`. Empty: not available in `lb`.
+pub const COLUMNS: [(&str, &str); 80] = [
+    ("pxname", "the service"),
+    ("svname", "`FRONTEND`, the server, or `BACKEND`"),
+    (
+        "qcur",
+        "for a backend: connections that wait for a server; for a server: 0",
+    ),
+    ("qmax", "the largest value of `qcur`"),
+    ("scur", "open connections"),
+    ("smax", "the largest value of `scur`"),
+    (
+        "slim",
+        "the limit of open connections; for a service without one: the limit of `lb`",
+    ),
+    ("stot", "accepted connections"),
+    ("bin", "bytes from clients"),
+    ("bout", "bytes to clients"),
+    (
+        "dreq",
+        "connections that access rules or limits for the client reject",
+    ),
+    ("dresp", "0: answers of servers are never rejected"),
+    ("ereq", "0: `lb` does not read requests"),
+    (
+        "econ",
+        "connections that the server refused; for a backend: these, and rejected connections that \
+         are not in `dreq`",
+    ),
+    (
+        "eresp",
+        "RST packets of the server for connections that it had accepted",
+    ),
+    (
+        "wretr",
+        "0: a connection is never retried on the same server",
+    ),
+    (
+        "wredis",
+        "for a backend: connections that were retried on another server; for a server: 0",
+    ),
+    (
+        "status",
+        "`OPEN`; `UP`, `DOWN`, `DRAIN`, `MAINT`, or `NOLB`: UP, but with the wrong role for this \
+         service",
+    ),
+    (
+        "weight",
+        "the weight; for a backend: the sum of all servers in use",
+    ),
+    (
+        "act",
+        "1 for a regular server, 0 for a backup; for a backend: the number of regular servers in \
+         use",
+    ),
+    (
+        "bck",
+        "1 for a backup, 0 for a regular server; for a backend: the number of backup servers in use",
+    ),
+    ("chkfail", "failed checks"),
+    ("chkdown", ""),
+    (
+        "lastchg",
+        "seconds since the state changed, or since the start of the agent",
+    ),
+    ("downtime", ""),
+    ("qlimit", ""),
+    ("pid", "1"),
+    ("iid", "number of the service, from 1"),
+    (
+        "sid",
+        "number of the server in its pool, from 1; otherwise 0",
+    ),
+    (
+        "throttle",
+        "share of new connections in percent, during slow start",
+    ),
+    ("lbtot", "connections to the server"),
+    ("tracked", ""),
+    ("type", "0: frontend, 1: backend, 2: server"),
+    ("rate", "connections in the last second"),
+    ("rate_lim", ""),
+    ("rate_max", "the largest value of `rate`"),
+    ("check_status", "the last check: `L7OK`, `L4CON`, …"),
+    ("check_code", ""),
+    (
+        "check_duration",
+        "duration of the last check in milliseconds",
+    ),
+    ("hrsp_1xx", ""),
+    ("hrsp_2xx", ""),
+    ("hrsp_3xx", ""),
+    ("hrsp_4xx", ""),
+    ("hrsp_5xx", ""),
+    ("hrsp_other", ""),
+    ("hanafail", ""),
+    ("req_rate", ""),
+    ("req_rate_max", ""),
+    ("req_tot", ""),
+    ("cli_abrt", ""),
+    ("srv_abrt", ""),
+    ("comp_in", ""),
+    ("comp_out", ""),
+    ("comp_byp", ""),
+    ("comp_rsp", ""),
+    ("lastsess", ""),
+    (
+        "last_chk",
+        "result of the last check; after `at first`, the first failed check if it had another \
+         result",
+    ),
+    ("last_agt", "values from the agent check"),
+    (
+        "qtime",
+        "for a backend: average waiting time of the connections that waited, in milliseconds",
+    ),
+    ("ctime", ""),
+    ("rtime", ""),
+    ("ttime", ""),
+    ("agent_status", ""),
+    ("agent_code", ""),
+    ("agent_duration", ""),
+    ("check_desc", ""),
+    ("agent_desc", ""),
+    ("check_rise", ""),
+    ("check_fall", ""),
+    ("check_health", ""),
+    ("agent_rise", ""),
+    ("agent_fall", ""),
+    ("agent_health", ""),
+    ("addr", "the server's address"),
+    ("cookie", ""),
+    ("mode", "`tcp`"),
+    ("algo", "the algorithm, as in the configuration of `lb`"),
+    ("conn_rate", ""),
+    ("conn_rate_max", ""),
+    ("conn_tot", "connections, including rejected ones"),
+];
+
+/// Cells of a line, in the order of [`COLUMNS`].
+type Cells = Vec<(&'static str, String)>;
+
+/// The kind of a line, with its number in the column `type`.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Kind {
+    Frontend = 0,
+    Backend = 1,
+    Server = 2,
+}
+
+/// A line of the statistics.
+struct Row {
+    kind: Kind,
+    /// The column `iid`.
+    service_id: usize,
+    /// The column `sid`.
+    server_id: usize,
+    cells: Cells,
+}
+
+/// Returns a header and the lines of all services, as HAProxy does at `/;csv`.
+#[must_use]
+pub fn show_stat(status: &Status, stats: &Stats) -> String {
+    let mut csv = csv_header();
+    for_each_row(status, stats, |row| write_line(&mut csv, row.cells));
+    csv
+}
+
+fn csv_header() -> String {
+    format!("# {},\n", COLUMNS.map(|(name, _)| name).join(","))
+}
+
+/// Calls `visit` with each line of each service.
+fn for_each_row(status: &Status, stats: &Stats, mut visit: impl FnMut(Row)) {
+    let pools: HashMap<&PoolName, &PoolStatus> =
+        status.pools.iter().map(|pool| (&pool.name, pool)).collect();
+    let targets = stats.targets.iter();
+    let targets: HashMap<(&ServiceName, &ServerName), &TargetStats> = targets
+        .map(|target| ((&target.service, &target.server), target))
+        .collect();
+    let counts: HashMap<&ServiceName, &ServiceStats> = stats
+        .services
+        .iter()
+        .map(|service_stats| (&service_stats.service, service_stats))
+        .collect();
+    for (position, service) in (1..).zip(&status.services) {
+        let servers = pools
+            .get(&service.pool)
+            .map_or(&[][..], |pool| &pool.servers);
+        let proxy = ServiceRows {
+            position,
+            service,
+            servers,
+            counts: counts.get(&service.name).copied(),
+            max_connections: service
+                .max_connections
+                .map_or(stats.table.connections_max(), u64::from),
+            traffic: servers
+                .iter()
+                .map(|server| targets.get(&(&service.name, &server.name)).copied())
+                .collect(),
+        };
+        let row = |kind, server_id, cells| Row {
+            kind,
+            service_id: position,
+            server_id,
+            cells,
+        };
+        visit(row(Kind::Frontend, 0, proxy.frontend()));
+        for (index, server) in servers.iter().enumerate() {
+            visit(row(Kind::Server, index + 1, proxy.server(index, server)));
+        }
+        visit(row(Kind::Backend, 0, proxy.backend()));
+    }
+}
+
+/// The data for the lines of one service: its frontend, its servers and its backend.
+struct ServiceRows<'a> {
+    position: usize,
+    service: &'a ServiceStatus,
+    servers: &'a [ServerStatus],
+    /// The counters of the service. `None`: the agent has none for it yet.
+    counts: Option<&'a ServiceStats>,
+    /// Limit of open connections.
+    max_connections: u64,
+    /// Traffic of each server. `None`: it was never a target.
+    traffic: Vec<Option<&'a TargetStats>>,
+}
+
+impl ServiceRows<'_> {
+    fn frontend(&self) -> Cells {
+        let accepted = self.count(|service| service.connections);
+        let rejected = self.count(|service| service.refused);
+        vec![
+            ("pxname", self.service.name.to_string()),
+            ("svname", "FRONTEND".to_owned()),
+            ("scur", self.open().to_string()),
+            ("smax", self.open_max().to_string()),
+            ("slim", self.max_connections.to_string()),
+            ("stot", accepted.to_string()),
+            ("bin", self.sum(|target| target.bytes_in).to_string()),
+            ("bout", self.sum(|target| target.bytes_out).to_string()),
+            ("dreq", self.rejected_clients().to_string()),
+            ("dresp", "0".to_owned()),
+            ("ereq", "0".to_owned()),
+            ("status", "OPEN".to_owned()),
+            ("pid", "1".to_owned()),
+            ("iid", self.position.to_string()),
+            ("sid", "0".to_owned()),
+            ("type", "0".to_owned()),
+            ("rate", self.count(|service| service.load.rate).to_string()),
+            (
+                "rate_max",
+                self.count(|service| service.load.rate_max).to_string(),
+            ),
+            ("mode", "tcp".to_owned()),
+            ("conn_tot", (accepted + rejected).to_string()),
+        ]
+    }
+
+    fn server(&self, index: usize, server: &ServerStatus) -> Cells {
+        let count =
+            |counter: fn(&TargetStats) -> u64| self.traffic[index].map_or(0, counter).to_string();
+        let status = match server.state {
+            ServerState::Up if !self.uses(server) => "NOLB",
+            state => state.word(),
+        };
+        let flag = |condition: bool| u8::from(condition).to_string();
+        let mut cells = vec![
+            ("pxname", self.service.name.to_string()),
+            ("svname", server.name.to_string()),
+            ("qcur", "0".to_owned()),
+            ("qmax", "0".to_owned()),
+            ("scur", count(|target| target.open)),
+            (
+                "smax",
+                count(|target| target.load.open_max.max(target.open)),
+            ),
+            (
+                "slim",
+                server
+                    .max_connections
+                    .map_or_else(String::new, |limit| limit.to_string()),
+            ),
+            ("stot", count(|target| target.connections)),
+            ("bin", count(|target| target.bytes_in)),
+            ("bout", count(|target| target.bytes_out)),
+            ("dresp", "0".to_owned()),
+            ("econ", count(|target| target.refused)),
+            ("eresp", count(|target| target.resets)),
+            ("wretr", "0".to_owned()),
+            ("wredis", "0".to_owned()),
+            ("status", status.to_owned()),
+            ("weight", server.weight.to_string()),
+            ("act", flag(!server.backup)),
+            ("bck", flag(server.backup)),
+            ("chkfail", server.failed_checks.to_string()),
+            ("lastchg", (server.since_ms / 1000).to_string()),
+            ("pid", "1".to_owned()),
+            ("iid", self.position.to_string()),
+            ("sid", (index + 1).to_string()),
+        ];
+        if server.warmth < 100 {
+            cells.push(("throttle", server.warmth.to_string()));
+        }
+        cells.push(("lbtot", count(|target| target.connections)));
+        cells.push(("type", "2".to_owned()));
+        cells.push(("rate", count(|target| target.load.rate)));
+        cells.push(("rate_max", count(|target| target.load.rate_max)));
+        if let Some(check) = &server.check {
+            cells.push(("check_status", check.code.clone()));
+            cells.push(("check_duration", check.took_ms.to_string()));
+            let mut messages = vec![check.detail.clone()];
+            messages.retain(|detail| !detail.is_empty());
+            let first = server.first_failure.iter();
+            messages.extend(first.map(|first| format!("at first {first}")));
+            cells.push(("last_chk", messages.join("; ")));
+        }
+        cells.push(("last_agt", server.agent.clone().unwrap_or_default()));
+        cells.push(("addr", server.address.to_string()));
+        cells.push(("mode", "tcp".to_owned()));
+        cells
+    }
+
+    fn backend(&self) -> Cells {
+        let used_servers = |backup| {
+            let servers = self.servers.iter();
+            servers.filter(move |server| server.backup == backup && self.uses(server))
+        };
+        let weight: u32 = used_servers(false)
+            .chain(used_servers(true))
+            .map(|server| server.weight)
+            .sum();
+        let queue = self.service.queue.unwrap_or_default();
+        let rejected = self.count(|service| service.refused) - self.rejected_clients();
+        let status = if self.service.targets.is_empty() {
+            ServerState::Down
+        } else {
+            ServerState::Up
+        };
+        vec![
+            ("pxname", self.service.name.to_string()),
+            ("svname", "BACKEND".to_owned()),
+            ("qcur", queue.waiting.to_string()),
+            ("qmax", queue.waiting_max.to_string()),
+            ("scur", self.open().to_string()),
+            ("smax", self.open_max().to_string()),
+            ("slim", self.max_connections.to_string()),
+            (
+                "stot",
+                self.count(|service| service.connections).to_string(),
+            ),
+            ("bin", self.sum(|target| target.bytes_in).to_string()),
+            ("bout", self.sum(|target| target.bytes_out).to_string()),
+            ("dreq", self.rejected_clients().to_string()),
+            ("dresp", "0".to_owned()),
+            (
+                "econ",
+                (rejected + self.sum(|target| target.refused)).to_string(),
+            ),
+            ("eresp", self.sum(|target| target.resets).to_string()),
+            ("wretr", "0".to_owned()),
+            (
+                "wredis",
+                self.count(|service| service.redispatched).to_string(),
+            ),
+            ("status", status.to_string()),
+            ("weight", weight.to_string()),
+            ("act", used_servers(false).count().to_string()),
+            ("bck", used_servers(true).count().to_string()),
+            ("lastchg", (self.service.since_ms / 1000).to_string()),
+            ("pid", "1".to_owned()),
+            ("iid", self.position.to_string()),
+            ("sid", "0".to_owned()),
+            ("lbtot", self.sum(|target| target.connections).to_string()),
+            ("type", "1".to_owned()),
+            ("rate", self.count(|service| service.load.rate).to_string()),
+            (
+                "rate_max",
+                self.count(|service| service.load.rate_max).to_string(),
+            ),
+            ("qtime", queue.average_ms.to_string()),
+            ("mode", "tcp".to_owned()),
+            ("algo", self.service.algorithm.to_string()),
+        ]
+    }
+
+    /// Returns true if the server gets new connections.
+    fn uses(&self, server: &ServerStatus) -> bool {
+        let mut targets = self.service.targets.iter();
+        targets.any(|target| target.server == server.name)
+    }
+
+    /// Returns a counter of the service.
+    fn count(&self, counter: fn(&ServiceStats) -> u64) -> u64 {
+        self.counts.map_or(0, counter)
+    }
+
+    /// Returns the sum of a counter of all targets.
+    fn sum(&self, counter: fn(&TargetStats) -> u64) -> u64 {
+        let targets = self.traffic.iter().flatten();
+        targets.map(|target| counter(target)).sum()
+    }
+
+    fn open(&self) -> u64 {
+        self.sum(|target| target.open)
+    }
+
+    /// Returns the largest number of open connections. The maximum is only measured once per
+    /// second, so the current number can be higher.
+    fn open_max(&self) -> u64 {
+        self.count(|service| service.load.open_max).max(self.open())
+    }
+
+    /// Returns the number of connections that were rejected because of the client's address.
+    fn rejected_clients(&self) -> u64 {
+        self.count(|service| {
+            let reasons = ["denied", "source_rate", "source_full"].into_iter();
+            let counts = reasons.filter_map(|reason| service.refusals.get(reason));
+            counts.sum()
+        })
+    }
+}
+
+/// Writes a line, with each cell in its column.
+fn write_line(csv: &mut String, cells: Cells) {
+    let mut cells = cells.into_iter().peekable();
+    for (column, _) in COLUMNS {
+        if let Some((_, text)) = cells.next_if(|(name, _)| *name == column) {
+            write_field(csv, &text);
+        }
+        csv.push(',');
+    }
+    debug_assert_eq!(cells.next(), None, "unknown column, or wrong order");
+    csv.push('\n');
+}
+
+/// Writes a field with quotes if RFC 4180 requires them.
+fn write_field(csv: &mut String, text: &str) {
+    let text = printable(text);
+    if text.contains(['"', ',']) {
+        // Writing to a String cannot fail.
+        let _ = write!(csv, "\"{}\"", text.replace('"', "\"\""));
+    } else {
+        csv.push_str(&text);
+    }
+}

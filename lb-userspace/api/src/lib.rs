@@ -1,0 +1,599 @@
+//! JSON data of the admin API, version 1: messages between the agent and the command line.
+//!
+//! Fields that end in `_ms` are times in milliseconds. Counters start when the BPF maps are
+//! created, which may be before the start of the agent. A later release may add fields, but never
+//! renames or removes them, and clients must ignore unknown fields.
+
+mod change;
+mod checks;
+mod concern;
+mod events;
+mod flows;
+mod haproxy;
+pub mod path;
+mod peer;
+mod ready;
+mod text;
+mod trace;
+
+use std::collections::BTreeMap;
+use std::fmt;
+use std::net::SocketAddr;
+
+pub use change::{
+    AcceptRequest, AcceptResponse, Change, ChangeResponse, PauseRequest, PauseResponse,
+    ResumeRequest,
+};
+pub use checks::{CheckStats, NOT_CHECKED};
+pub use concern::{Concern, NO_ROLE, ONLY_CHECK_PORT_REFUSES, Urgency};
+pub use events::{AgentEvent, EventFilter, EventKind, Events};
+pub use flows::{
+    ClientFlows, FlowFilter, FlowOrder, FlowStatus, Flows, ResetRequest, ResetResponse,
+};
+pub use haproxy::{COLUMNS, answer_haproxy_command, show_stat};
+pub use lb_config::AdminState;
+use lb_config::{Algorithm, Hook, Mode, PoolName, Route, Server, ServerName, ServiceName, words};
+pub use peer::{MissingConnections, PeerStatus};
+use serde::{Deserialize, Serialize};
+pub use text::{count, printable};
+pub use trace::{Trace, TraceClient, TraceOutcome, TraceQuery, TraceServer, TraceShare, TraceStep};
+
+/// Default for agents that do not report a weight.
+const fn default_weight() -> u32 {
+    Server::WEIGHT
+}
+
+/// Default for agents that do not report slow start.
+const fn default_warmth() -> u32 {
+    100
+}
+
+/// `GET /v1/status`: the current state of the agent.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+pub struct Status {
+    /// Version of the running agent.
+    pub version: String,
+    /// Network interfaces with the XDP or TC program: `eth0, eth1`. Empty: none.
+    pub interface: String,
+    /// Cgroup for which connections of this host's own processes are balanced in `connect()`.
+    #[serde(default)]
+    pub cgroup: Option<String>,
+    /// Hook of the program on the network interfaces.
+    pub hook: Hook,
+    /// Process ID of the agent.
+    pub pid: u32,
+    /// Time since the start of the agent.
+    pub uptime_ms: u64,
+    /// The services, ordered by name.
+    pub services: Vec<ServiceStatus>,
+    /// The pools, ordered by name.
+    pub pools: Vec<PoolStatus>,
+    /// Targets that get no new connections, with connections that are reset at a deadline.
+    #[serde(default)]
+    pub draining: Vec<DrainingStatus>,
+    /// Changes by operators at run time, ordered by pool and server.
+    #[serde(default)]
+    pub overrides: Vec<OverrideStatus>,
+    /// Why the agent cannot write its log, and how many lines are lost.
+    #[serde(default)]
+    pub log_trouble: Option<String>,
+    /// Why the last reload failed. `None`: the configuration file is in use as it was last read.
+    #[serde(default)]
+    pub reload_error: Option<String>,
+    /// State of the connection log. `None`: it is not enabled.
+    #[serde(default)]
+    pub connection_log: Option<ConnectionLogStats>,
+    /// Delay of the agent's main loop in its last iteration.
+    #[serde(default)]
+    pub delay_ms: u64,
+    /// Reasons why clients cannot reach the VIPs of this host, independent of the servers. One
+    /// sentence each.
+    #[serde(default)]
+    pub problems: Vec<String>,
+    /// Messages about this host that are not among `problems`, because clients reach it. They are
+    /// also in `concerns`. An urgent one means that a feature of the configuration does not work.
+    #[serde(default)]
+    pub host_concerns: Vec<Concern>,
+    /// True if new connections are rejected because the connection table is full.
+    #[serde(default)]
+    pub table_full: bool,
+    /// Messages for the operator, the most urgent first.
+    #[serde(default)]
+    pub concerns: Vec<Concern>,
+    /// Replication of connections. `None`: no other balancer is configured.
+    #[serde(default)]
+    pub peer: Option<PeerStatus>,
+}
+
+impl Status {
+    /// Returns the pool with this name.
+    pub fn pool(&self, name: &PoolName) -> Option<&PoolStatus> {
+        self.pools.iter().find(|pool| pool.name == *name)
+    }
+
+    /// Returns the servers of all pools, each with its pool.
+    pub fn servers(&self) -> impl Iterator<Item = (&PoolStatus, &ServerStatus)> {
+        let pools = self.pools.iter();
+        pools.flat_map(|pool| pool.servers.iter().map(move |server| (pool, server)))
+    }
+
+    /// Returns where the program is attached: `eth0 (tc), cgroup /apps`.
+    pub fn attachment(&self) -> String {
+        let Self {
+            interface, hook, ..
+        } = self;
+        let nics = (!interface.is_empty()).then(|| format!("{interface} ({hook})"));
+        let cgroup = self.cgroup.iter().map(|cgroup| format!("cgroup {cgroup}"));
+        nics.into_iter()
+            .chain(cgroup)
+            .collect::<Vec<_>>()
+            .join(", ")
+    }
+}
+
+/// State of the connection log. Counters start when the BPF maps are created.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ConnectionLogStats {
+    /// Lines that were written or will be soon.
+    pub lines: u64,
+    /// Lines that were lost: there were too many, or they could not be written.
+    pub lost: u64,
+    /// Why lines cannot be written now. `None`: they can.
+    pub trouble: Option<String>,
+}
+
+/// Difference to the configuration file for one server.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+pub struct OverrideStatus {
+    /// Pool of the server.
+    pub pool: PoolName,
+    /// Name of the server.
+    pub server: ServerName,
+    /// The settings that differ: `weight 5, drain`. `None`: there are none.
+    pub what: Option<String>,
+}
+
+impl fmt::Display for OverrideStatus {
+    fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let what = self.what.as_deref().unwrap_or("no override");
+        write!(out, "{}/{}: {what}", self.pool, self.server)
+    }
+}
+
+/// A target that gets no new connections, and its remaining connections.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+pub struct DrainingStatus {
+    /// Target ID in the BPF maps.
+    pub id: u32,
+    /// Name of the service. If it is no longer configured: its VIP and port.
+    pub service: ServiceName,
+    /// Name of the server. If it is no longer configured: its address.
+    pub server: ServerName,
+    /// Pool of the server. `None`: the service is no longer configured.
+    #[serde(default)]
+    pub pool: Option<PoolName>,
+    /// Address of the server.
+    pub address: SocketAddr,
+    /// Open connections.
+    pub connections: u64,
+    /// Time until the remaining connections are reset.
+    pub reset_in_ms: u64,
+}
+
+/// A service and its targets.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+pub struct ServiceStatus {
+    /// Name of the service.
+    pub name: ServiceName,
+    /// VIP and port.
+    pub listen: SocketAddr,
+    /// The servers that it may use.
+    pub route: Route,
+    /// How a server is selected.
+    pub algorithm: Algorithm,
+    /// How packets reach its servers.
+    #[serde(default)]
+    pub mode: Mode,
+    /// Name of its pool.
+    pub pool: PoolName,
+    /// Whether it has a target.
+    pub state: ServiceState,
+    /// For a paused service: time until it resumes by itself.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub resumes_in_ms: Option<u64>,
+    /// Targets for new connections, ordered by server.
+    pub targets: Vec<TargetStatus>,
+    /// Open connections, including those to servers that get no new ones. `None`: not counted.
+    #[serde(default)]
+    pub connections: Option<u64>,
+    /// Its queue. `None`: the service has no queue.
+    #[serde(default)]
+    pub queue: Option<QueueStatus>,
+    /// Limit of open connections. `None`: it has no limit of its own.
+    #[serde(default)]
+    pub max_connections: Option<u32>,
+    /// Time since the last change of `state`, or since the start of the agent.
+    #[serde(default)]
+    pub since_ms: u64,
+}
+
+/// Connections that wait for a server. The counters are 0 when the agent starts.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct QueueStatus {
+    /// Connections that wait now.
+    pub waiting: u64,
+    /// Largest number of connections that waited at the same time.
+    pub waiting_max: u64,
+    /// How long the oldest connection in the queue has been waiting.
+    pub longest_ms: u64,
+    /// Connections that waited and were established.
+    pub admitted: u64,
+    /// How long admitted connections have waited on average.
+    pub average_ms: u64,
+    /// Connections that were rejected after the timeout, or because the queue was full.
+    pub rejected: u64,
+    /// Connections that were sent to a server that did not answer within the timeout.
+    #[serde(default)]
+    pub unanswered: u64,
+    /// Connections that the client gave up.
+    pub abandoned: u64,
+}
+
+words! {
+    /// State of a service.
+    pub enum ServiceState {
+        /// It has at least one target.
+        Serving = "serving",
+        /// It has no target. New connections are rejected, or wait in its queue.
+        NoTarget = "no-target",
+        /// An operator has paused it. New connections wait.
+        Paused = "paused",
+    }
+}
+
+impl ServiceState {
+    /// Returns the state for display. If the connection table is full, even a service with a target
+    /// rejects new connections, so it is shown as `table-full`.
+    pub fn label(self, table_is_full: bool) -> &'static str {
+        match self {
+            Self::Serving if table_is_full => "table-full",
+            state => state.word(),
+        }
+    }
+}
+
+/// One server of one service.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+pub struct TargetStatus {
+    /// Target ID in the BPF maps.
+    pub id: u32,
+    /// Name of the server.
+    pub server: ServerName,
+    /// Address for connections.
+    pub address: SocketAddr,
+    /// Open connections, from the agent's last count.
+    pub connections: u64,
+}
+
+/// A pool and its servers.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+pub struct PoolStatus {
+    /// Name of the pool.
+    pub name: PoolName,
+    /// The leader according to the leader decision, not just to its own claim.
+    pub leader: Option<ServerName>,
+    /// Term of the leader, if the servers report terms.
+    pub term: Option<u64>,
+    /// How long the current leader has led, or how long there has been none. A restart of the agent
+    /// does not reset this time.
+    #[serde(default)]
+    pub leader_since_ms: Option<u64>,
+    /// Number of leader changes.
+    #[serde(default)]
+    pub leader_changes: u64,
+    /// Total time without a leader.
+    #[serde(default)]
+    pub without_leader_ms: u64,
+    /// True if the servers are asked for their roles.
+    #[serde(default)]
+    pub has_roles: bool,
+    /// Statistics about the checks of its servers.
+    #[serde(default)]
+    pub checks: CheckStats,
+    /// Why there is no leader, or another problem with the leader decision.
+    pub problem: Option<String>,
+    /// Source and age of the cluster's member list, or why there is none. `None`: the servers are
+    /// from the configuration file.
+    #[serde(default)]
+    pub members: Option<String>,
+    /// The servers, in the order of the configuration file or of the member list.
+    pub servers: Vec<ServerStatus>,
+}
+
+/// A server and its last check.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+pub struct ServerStatus {
+    /// Name of the server.
+    pub name: ServerName,
+    /// Address for connections. `0.0.0.0` until `host` is resolved.
+    pub address: SocketAddr,
+    /// Host name of the server: `db.example:5432`. `None`: it is configured by address.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub host: Option<String>,
+    /// Address for checks.
+    pub check_address: SocketAddr,
+    /// Weight, relative to the other servers.
+    #[serde(default = "default_weight")]
+    pub weight: u32,
+    /// True for a backup server, which is only used if no other server is available.
+    #[serde(default)]
+    pub backup: bool,
+    /// Current share of new connections in percent. Less than 100 during slow start.
+    #[serde(default = "default_warmth")]
+    pub warmth: u32,
+    /// Limit of open connections. `None`: no limit.
+    #[serde(default)]
+    pub max_connections: Option<u32>,
+    /// State according to its checks, its agent check and the operator.
+    pub state: ServerState,
+    /// Role that the server reports.
+    pub role: Role,
+    /// Term that the server last reported.
+    pub term: Option<u64>,
+    /// Last check. `None`: none has finished yet.
+    pub check: Option<CheckStatus>,
+    /// First failed check, if the last check failed with another code. The first failure often
+    /// shows the cause better. For example, a server process that hangs still accepts connections,
+    /// but does not answer (`L7TOUT`). Later, its accept queue is full, and connections time out
+    /// (`L4TOUT`).
+    #[serde(default)]
+    pub first_failure: Option<CheckStatus>,
+    /// Time since the last change of `state`.
+    pub since_ms: u64,
+    /// Number of changes of `state` since the agent knows the server.
+    #[serde(default)]
+    pub changes: u64,
+    /// Number of failed checks since the agent knows the server.
+    #[serde(default)]
+    pub failed_checks: u64,
+    /// Lag behind the leader that the server last reported, in its own unit.
+    #[serde(default)]
+    pub lag: Option<u64>,
+    /// True if this lag exceeds `max_lag`.
+    #[serde(default)]
+    pub lagging: bool,
+    /// Values from its agent check, or the last error: `up 50%`. `None`: it has no agent check.
+    #[serde(default)]
+    pub agent: Option<String>,
+    /// Explanation of its state and of the connections that it gets. One sentence each.
+    #[serde(default)]
+    pub why: Vec<String>,
+    /// Why packets cannot reach the server, independent of its checks. `None`: they can.
+    #[serde(default)]
+    pub unreachable: Option<String>,
+}
+
+words! {
+    /// State of a server, in HAProxy's terms.
+    pub enum ServerState {
+        /// It can get connections.
+        Up = "UP",
+        /// Its checks fail, or none has finished yet.
+        Down = "DOWN",
+        /// It gets no new connections. Existing ones may finish.
+        Drain = "DRAIN",
+        /// An operator has taken it out of service.
+        Maint = "MAINT",
+    }
+}
+
+words! {
+    /// Role that a server reports.
+    #[derive(Default)]
+    pub enum Role {
+        /// The leader, which accepts writes.
+        Leader = "leader",
+        /// It follows a leader and may serve reads.
+        Replica = "replica",
+        /// It has reported neither role, or was not asked.
+        #[default]
+        Unknown = "unknown",
+    }
+}
+
+impl Role {
+    /// Returns the reported role as part of a sentence.
+    pub fn claim_text(self) -> String {
+        match self {
+            Self::Unknown => "it reports no role".to_owned(),
+            role => format!("it reports {role}"),
+        }
+    }
+}
+
+/// Result of a check.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+pub struct CheckStatus {
+    /// HAProxy's code: `L4OK`, `L4CON`, `L4TOUT`, `L6OK`, `L6TOUT`, `L6RSP`, `L7OK`, `L7STS`,
+    /// `L7TOUT`, `L7RSP` or `SOCKERR`.
+    pub code: String,
+    /// Details for people: `503 Service Unavailable`.
+    pub detail: String,
+    /// Duration of the check.
+    pub took_ms: u64,
+    /// Time since the check ended.
+    pub ago_ms: u64,
+}
+
+/// `GET /v1/stats`: counters of the kernel.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+pub struct Stats {
+    /// Packets by verdict reason, including reasons that never occurred.
+    pub verdicts: Vec<VerdictStats>,
+    /// Counters of the services, ordered by name.
+    pub services: Vec<ServiceStats>,
+    /// Counters of the targets, ordered by service and server.
+    pub targets: Vec<TargetStats>,
+    /// Usage of the connection tables.
+    pub table: TableStats,
+    /// State of the connection log. `None`: it is not enabled.
+    #[serde(default)]
+    pub connection_log: Option<ConnectionLogStats>,
+    /// Events from the kernel that the agent did not get, because there were too many.
+    #[serde(default)]
+    pub events_dropped: u64,
+    /// Resets by `lb` that an end did not confirm, since the start of the agent.
+    #[serde(default)]
+    pub unconfirmed_resets: UnconfirmedResets,
+}
+
+/// Ends of connections that `lb` has reset, and has removed without a confirmation.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct UnconfirmedResets {
+    /// Clients, which may still wait for an answer.
+    pub clients: u64,
+    /// Servers, which may still have the session.
+    pub servers: u64,
+}
+
+/// Packets with the same verdict reason.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+pub struct VerdictStats {
+    /// Verdict reason: `not_ours`, `no_target`, ….
+    pub reason: String,
+    /// `pass`, `transmit`, `deliver`, `reset`, `notify` or `drop`.
+    pub action: String,
+    /// Number of packets.
+    pub packets: u64,
+    /// Bytes on the wire, without the frame check sequence.
+    pub bytes: u64,
+}
+
+/// Connections of a service.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+pub struct ServiceStats {
+    /// Name of the service.
+    pub service: ServiceName,
+    /// VIP and port.
+    pub listen: SocketAddr,
+    /// Accepted connections.
+    pub connections: u64,
+    /// Rejected connections, for example without a target, a source port or space in a table.
+    pub refused: u64,
+    /// Rejected connections by verdict reason.
+    #[serde(default)]
+    pub refusals: BTreeMap<String, u64>,
+    /// Connections that were retried on another server, because a server refused them or did not
+    /// answer.
+    #[serde(default)]
+    pub redispatched: u64,
+    /// Rate and maxima.
+    #[serde(default)]
+    pub load: LoadStats,
+}
+
+/// Rate and maxima of connections, measured once per second since the start of the agent. Peaks
+/// that last less than a second can be missed.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct LoadStats {
+    /// Largest number of open connections.
+    pub open_max: u64,
+    /// Connections in the last second.
+    pub rate: u64,
+    /// Largest value of `rate`.
+    pub rate_max: u64,
+}
+
+/// Traffic of a target.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+pub struct TargetStats {
+    /// Name of the service.
+    pub service: ServiceName,
+    /// Name of the server.
+    pub server: ServerName,
+    /// Target ID in the BPF maps.
+    pub id: u32,
+    /// Open connections.
+    pub open: u64,
+    /// All connections so far.
+    pub connections: u64,
+    /// Packets from clients to the server.
+    pub packets_in: u64,
+    /// Bytes from clients to the server.
+    pub bytes_in: u64,
+    /// Packets from the server to clients.
+    pub packets_out: u64,
+    /// Bytes from the server to clients.
+    pub bytes_out: u64,
+    /// Connections that the server refused.
+    pub refused: u64,
+    /// Packets that were answered with a RST, because the connections of the target were reset
+    /// after a leader change or a failure.
+    #[serde(default)]
+    pub cut_off: u64,
+    /// RST packets of the server for connections that it had accepted. A connection can have
+    /// several.
+    #[serde(default)]
+    pub resets: u64,
+    /// Rate and maxima.
+    #[serde(default)]
+    pub load: LoadStats,
+}
+
+/// Usage of the connection tables. Each connection has two entries ("flows").
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+pub struct TableStats {
+    /// Entries of established connections.
+    pub flows: u64,
+    /// Maximum for `flows`.
+    pub flows_max: u64,
+    /// Entries of unfinished handshakes.
+    #[serde(default)]
+    pub pending: u64,
+    /// Maximum for `pending`.
+    pub pending_max: u64,
+    /// Used part of the connection table in percent: for IPv4 or IPv6, or for the limit on open
+    /// connections, whichever is highest.
+    #[serde(default)]
+    pub used_percent: u64,
+    /// CPU time of the last scan of the tables.
+    #[serde(default)]
+    pub sweep_us: u64,
+    /// True if new connections are rejected because there is no space.
+    #[serde(default)]
+    pub refuses: bool,
+}
+
+impl TableStats {
+    /// Returns the limit of open connections of all services.
+    pub const fn connections_max(&self) -> u64 {
+        self.flows_max / 2
+    }
+}
+
+/// Answer to `POST /v1/reload`: size of the new configuration.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+pub struct ReloadResponse {
+    /// Number of services.
+    pub services: usize,
+    /// Number of pools.
+    pub pools: usize,
+    /// Number of servers in all pools.
+    pub servers: usize,
+}
+
+impl fmt::Display for ReloadResponse {
+    fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let services = count(self.services as u64, "service");
+        let pools = count(self.pools as u64, "pool");
+        let servers = count(self.servers as u64, "server");
+        write!(out, "{services}, {pools}, {servers}")
+    }
+}
+
+/// Body of all answers with another status than 200.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+pub struct ErrorResponse {
+    /// The error in one line. With status 422, the text has one line for each error.
+    pub error: String,
+}

@@ -1,0 +1,636 @@
+//! The agent's decisions: events in, actions out.
+//!
+//! An [`Agent`] knows the state of all pools, the routes to the servers and the contents of the BPF
+//! maps. After each event, it computes the desired tables and returns a plan: the steps that turn
+//! the installed tables into the desired ones. The `shell` must apply each plan completely, because
+//! the agent assumes that it was applied.
+
+pub(crate) mod drain_policy;
+mod draining;
+mod explain;
+mod limit_hint;
+mod links;
+mod lookups;
+mod pauses;
+mod reload;
+pub mod replication;
+mod rotation;
+mod service_spec;
+pub(crate) mod status;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::{IpAddr, SocketAddr};
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use lb_api::ServiceState;
+use lb_common::tables::service::ServiceId;
+use lb_common::tables::target::TargetId;
+use lb_config::{Config, Mode, PoolName, Route, ServerName, Service, ServiceName, slot_count};
+
+use crate::action::{Action, NicVips, Notice};
+use crate::agent::draining::Draining;
+use crate::agent::lookups::Lookups;
+use crate::event::{CheckReport, ClientFailure, Event, NextHop, Role};
+use crate::pool::Pool;
+use crate::server::stalls::Stalls;
+use crate::tables::desired::{self, NoRoom, ServiceSpec, TableChange};
+use crate::tables::installed::{KernelTables, Op, TargetEntry};
+use crate::tables::plan::plan;
+
+/// Maximum work that one plan spends on slot tables. It only counts services in which nothing but
+/// the usable servers or their weights has changed. Copying a slot table costs one unit.
+const TABLE_WORK_PER_PLAN: usize = 32;
+/// The work to compute a slot table, which takes about a millisecond. If the previous service in
+/// the plan needs an equal table, that table is copied instead, which costs one unit.
+const NEW_TABLE_WORK: usize = 4;
+
+/// The configured services, by VIP and port.
+pub(crate) type Listeners = BTreeMap<SocketAddr, ServiceName>;
+
+/// What is known about a service in the tables. This is kept for removed services as long as they
+/// have targets.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct ServiceRecord {
+    pub(crate) listen: SocketAddr,
+    pub(crate) drain_timeout: Duration,
+}
+
+/// Decides what the balancer does.
+///
+/// Large fields are shared between clones and copied on the first change. So a clone is cheap, and
+/// other threads can read it while the agent continues.
+#[derive(Clone, Debug)]
+pub struct Agent {
+    pub(crate) config: Arc<Config>,
+    pub(crate) started: Instant,
+    pub(crate) pools: BTreeMap<PoolName, Arc<Pool>>,
+    pub(crate) installed: Arc<KernelTables>,
+    pub(crate) draining: Arc<Draining>,
+    /// Targets for new connections, by VIP and port of the service.
+    pub(crate) serving: Arc<BTreeMap<SocketAddr, BTreeSet<TargetId>>>,
+    /// Last known state of each service, and when the service entered it. Used to report changes.
+    pub(crate) service_states: BTreeMap<SocketAddr, (ServiceState, Instant)>,
+    /// Routes to the server addresses, or why there is none.
+    pub(crate) routes: Arc<BTreeMap<IpAddr, Result<NextHop, String>>>,
+    /// Network interfaces that cannot send packets, and why.
+    pub(crate) down_links: Arc<BTreeMap<u32, String>>,
+    pub(crate) listeners: Listeners,
+    /// For each IP address, the pools that have a server with this address.
+    pub(crate) pools_by_address: Arc<BTreeMap<IpAddr, Vec<PoolName>>>,
+    /// Services in the tables, and removed services that still have targets.
+    pub(crate) service_records: BTreeMap<ServiceId, ServiceRecord>,
+    /// True if the desired tables may have changed.
+    pub(crate) tables_outdated: bool,
+    /// What the installed tables of each service were computed from.
+    pub(crate) specs: BTreeMap<SocketAddr, Arc<ServiceSpec>>,
+    /// Pools that have changed since their services were compared with `specs`.
+    pub(crate) changed_pools: BTreeSet<PoolName>,
+    /// Services that get their new tables in a later plan.
+    pub(crate) deferred_services: BTreeSet<ServiceName>,
+    /// Index of the first deferred service in the configuration. The next plan starts with it.
+    next_service: usize,
+    /// Services and servers that were left out of the desired tables, because the BPF maps are
+    /// full.
+    pub(crate) without_room: Vec<NoRoom>,
+    pub(crate) lookups: Lookups,
+    /// The VIPs in the last [`Action::SetVips`].
+    pub(crate) last_vips: Option<NicVips>,
+    stalls: Stalls,
+}
+
+impl Agent {
+    /// Creates an agent that adopts the tables in `installed`.
+    ///
+    /// Until a server's first check has finished, the server counts as UP if these tables send new
+    /// connections to it, and as the leader if it is the target of a write service. So a restart of
+    /// the agent changes no connection.
+    pub fn new(config: Config, installed: KernelTables, now: Instant) -> (Self, Vec<Action>) {
+        let pools = config
+            .pools
+            .values()
+            .map(|pool| (pool.name.clone(), Arc::new(Pool::new(pool, now))));
+        let targets = installed.targets.values();
+        let routes = targets.map(|target| (target.server.ip(), Ok(target.next_hop)));
+        let mut agent = Self {
+            pools: pools.collect(),
+            listeners: reload::listeners(&config),
+            pools_by_address: Arc::new(reload::pools_by_address(&config)),
+            routes: Arc::new(routes.collect()),
+            down_links: Arc::default(),
+            draining: Arc::default(),
+            serving: Arc::default(),
+            service_states: BTreeMap::new(),
+            service_records: BTreeMap::new(),
+            tables_outdated: true,
+            specs: BTreeMap::new(),
+            changed_pools: BTreeSet::new(),
+            deferred_services: BTreeSet::new(),
+            next_service: 0,
+            without_room: Vec::new(),
+            lookups: Lookups::default(),
+            last_vips: None,
+            started: now,
+            stalls: Stalls::new(now),
+            config: Arc::new(config),
+            installed: Arc::new(installed),
+        };
+        agent.lookups.update_hosts(&agent.config, now);
+        agent.update_service_records();
+        agent.adopt();
+        agent.update_service_states(now);
+        let mut actions = Vec::new();
+        for pool in agent.pools.values_mut() {
+            Arc::make_mut(pool).update_leader(now, None, &mut actions);
+        }
+        let actions = agent.plan_changes(now, actions);
+        (agent, actions)
+    }
+
+    /// Handles one event and returns the actions for it.
+    #[must_use]
+    pub fn handle(&mut self, now: Instant, event: Event) -> Vec<Action> {
+        self.handle_all(now, [event])
+    }
+
+    /// Handles several events in order and returns the actions for all of them. If the tables
+    /// change, there is one plan for all events.
+    #[must_use]
+    pub fn handle_all(
+        &mut self,
+        now: Instant,
+        events: impl IntoIterator<Item = Event>,
+    ) -> Vec<Action> {
+        let events = events.into_iter();
+        let actions = events
+            .flat_map(|event| self.process_event(now, event))
+            .collect();
+        self.plan_changes(now, actions)
+    }
+
+    fn process_event(&mut self, now: Instant, event: Event) -> Vec<Action> {
+        match event {
+            Event::Checked {
+                pool,
+                server,
+                report,
+            } => self.record_check(now, &pool, &server, report),
+            Event::RouteChanged { server, route } => {
+                self.set_route(server, route);
+                Vec::new()
+            }
+            Event::LinksChanged { down } => {
+                self.down_links = Arc::new(down);
+                Vec::new()
+            }
+            Event::Watched {
+                pool,
+                server,
+                report,
+            } => self.update_pool(&pool, |pool| pool.record_watch_report(now, &server, report)),
+            Event::AgentChecked {
+                pool,
+                server,
+                report,
+            } => self.update_pool(&pool, |pool| pool.record_agent_report(now, &server, report)),
+            Event::ClientFailed { id, failure } => self.record_client_failure(now, id, failure),
+            Event::ConnectionsCounted { open } => {
+                self.tables_outdated |=
+                    Arc::make_mut(&mut self.draining).record_connection_counts(&open);
+                Vec::new()
+            }
+            Event::MembersListed {
+                pool,
+                server,
+                report,
+            } => self.record_member_list(now, &pool, &server, report),
+            Event::HostResolved { host, report } => self.record_lookup(now, &host, report),
+            Event::Configured { config } => self.apply_config(now, *config),
+            Event::Tick => self.expire(now),
+        }
+    }
+
+    /// Stores the route to a server address, or why there is none.
+    fn set_route(&mut self, server: IpAddr, route: Result<NextHop, String>) {
+        let Some(pools) = self.pools_by_address.get(&server) else {
+            return;
+        };
+        if self.next_hop(server) != route.as_ref().ok() {
+            self.changed_pools.extend(pools.iter().cloned());
+            self.tables_outdated = true;
+        }
+        if self.routes.get(&server) != Some(&route) {
+            Arc::make_mut(&mut self.routes).insert(server, route);
+        }
+    }
+
+    /// Returns the next hop to a server address, if there is a route to it.
+    pub(crate) fn next_hop(&self, server: IpAddr) -> Option<&NextHop> {
+        self.routes.get(&server)?.as_ref().ok()
+    }
+
+    /// Returns why there is no route to a server address.
+    pub(crate) fn why_unreachable(&self, server: IpAddr) -> Option<&String> {
+        self.routes.get(&server)?.as_ref().err()
+    }
+
+    fn record_check(
+        &mut self,
+        now: Instant,
+        pool: &PoolName,
+        server: &ServerName,
+        mut report: CheckReport,
+    ) -> Vec<Action> {
+        self.attribute_to_link(pool, server, &mut report);
+        if !report.outcome.passed() {
+            self.look_up_failed_server(now, pool, server);
+        }
+        self.add_limit_hint(pool, server, &mut report);
+        let known_pool = self.pools.get_mut(pool).map(Arc::make_mut);
+        let changed_report = known_pool.and_then(|pool| {
+            pool.checks.add(report.outcome.code(), report.took);
+            pool.record_unchanged_check(now, server, report)
+        });
+        match changed_report {
+            Some(changed_report) => {
+                let mut actions =
+                    self.update_pool(pool, |pool| pool.record_check(now, server, changed_report));
+                actions.extend(self.remove_missing_servers(pool, server));
+                actions
+            }
+            None => Vec::new(),
+        }
+    }
+
+    /// Makes a server the leader of its pool with the term that it reports, although a newer term
+    /// was seen. See `lb accept`. Returns the accepted term and the resulting actions.
+    ///
+    /// # Errors
+    /// The reason why the server cannot be the leader.
+    pub fn accept(
+        &mut self,
+        now: Instant,
+        pool: &PoolName,
+        server: &ServerName,
+    ) -> Result<(Option<u64>, Vec<Action>), String> {
+        let known_pool = self.pools.get_mut(pool).map(Arc::make_mut);
+        let known_pool = known_pool.ok_or_else(|| format!("there is no pool {pool}"))?;
+        let (term, actions) = known_pool.accept(now, server)?;
+        self.changed_pools.insert(pool.clone());
+        self.tables_outdated = true;
+        Ok((term, self.plan_changes(now, actions)))
+    }
+
+    /// Applies `change` to a pool and records whether this may change the tables.
+    pub(crate) fn update_pool(
+        &mut self,
+        name: &PoolName,
+        change: impl FnOnce(&mut Pool) -> Vec<Action>,
+    ) -> Vec<Action> {
+        let Some(pool) = self.pools.get_mut(name).map(Arc::make_mut) else {
+            return Vec::new();
+        };
+        let table_inputs = |pool: &Pool| {
+            (
+                pool.route_candidates(),
+                pool.weights_and_limits(),
+                pool.is_starting(),
+            )
+        };
+        let previous_inputs = table_inputs(pool);
+        let actions = change(pool);
+        if table_inputs(pool) != previous_inputs {
+            self.changed_pools.insert(name.clone());
+            self.tables_outdated = true;
+        }
+        actions
+    }
+
+    /// Returns the contents of the BPF maps after all plans that were returned so far.
+    pub fn installed(&self) -> &KernelTables {
+        &self.installed
+    }
+
+    /// Returns the same tables as [`Self::installed`] without copying them, for another thread.
+    pub fn share_installed(&self) -> Arc<KernelTables> {
+        Arc::clone(&self.installed)
+    }
+
+    /// Returns the current configuration.
+    #[must_use]
+    pub fn config(&self) -> &Config {
+        &self.config
+    }
+
+    /// Returns the service and the server of a target. Returns `None` if the target does not exist
+    /// or is no longer configured.
+    pub fn target_names(&self, id: TargetId) -> Option<(&ServiceName, &ServerName)> {
+        let target = self.installed.targets.get(&id)?;
+        let (service, pool) = self.service_of_target(target)?;
+        let member = pool.member_of_target(service, target.server)?;
+        Some((&service.name, &member.server.name))
+    }
+
+    /// Returns the ID of each target with its service and server, like [`Self::target_names`].
+    /// Targets of one service usually follow each other, so the service of the previous target is
+    /// reused.
+    pub fn all_target_names(&self) -> impl Iterator<Item = (TargetId, &ServiceName, &ServerName)> {
+        let mut last: Option<(ServiceId, Option<(&Service, &Pool)>)> = None;
+        self.installed
+            .targets
+            .iter()
+            .filter_map(move |(&id, target)| {
+                let known = last.filter(|&(service, _)| service == target.service);
+                let (_, found) =
+                    known.unwrap_or_else(|| (target.service, self.service_by_id(target.service)));
+                last = Some((target.service, found));
+                let (service, pool) =
+                    found.filter(|(service, _)| self.has_mode_of(service, target))?;
+                let member = pool.member_of_target(service, target.server)?;
+                Some((id, &service.name, &member.server.name))
+            })
+    }
+
+    /// Sets the initial state from the tables of the previous agent.
+    fn adopt(&mut self) {
+        Arc::make_mut(&mut self.draining).adopt(self.installed.targets.keys().copied());
+        let serving = Arc::make_mut(&mut self.serving);
+        for service in self.config.services.values() {
+            let Some(pool) = self.pools.get_mut(&service.pool).map(Arc::make_mut) else {
+                continue;
+            };
+            // If `route` has changed since the tables were written, the servers' roles cannot be
+            // derived from the tables. The number of slots can reveal such a change, because only a
+            // service that uses one server at a time has a single slot.
+            let is_single = self.installed.single_target(service.listen).is_some();
+            let matches_route =
+                is_single == slot_count::has_single_slot(service.route, service.algorithm);
+            let role = match service.route {
+                _ if !matches_route => Role::Unknown,
+                Route::Leader => Role::Leader,
+                Route::Replicas | Route::ReplicasFirst => Role::Replica,
+                Route::Any => Role::Unknown,
+            };
+            for id in self.installed.selectable(service.listen) {
+                let target = self.installed.targets.get(&id);
+                let member =
+                    target.and_then(|target| pool.member_of_target(service, target.server));
+                if let Some(server) = member.map(|member| member.server.address) {
+                    pool.adopt(server, role);
+                }
+            }
+            serving.insert(service.listen, self.installed.selectable(service.listen));
+        }
+    }
+
+    fn expire(&mut self, now: Instant) -> Vec<Action> {
+        self.stalls.record_tick(now);
+        let stalls = self.stalls.clone();
+        let mut names = Vec::new();
+        for (name, pool) in &mut self.pools {
+            if !pool.can_skip_expiry(now) && Arc::make_mut(pool).needs_expiry(now, &stalls) {
+                names.push(name.clone());
+            }
+        }
+        let pools = names.iter();
+        let actions =
+            pools.flat_map(|name| self.update_pool(name, |pool| pool.expire(now, &stalls)));
+        let mut actions: Vec<Action> = actions.collect();
+        self.end_pauses(now);
+        self.request_member_lists(now, &mut actions);
+        self.start_lookups(now, &mut actions);
+        actions
+    }
+
+    fn record_client_failure(
+        &mut self,
+        now: Instant,
+        id: TargetId,
+        failure: ClientFailure,
+    ) -> Vec<Action> {
+        let Some(target) = self.installed.targets.get(&id).copied() else {
+            return Vec::new();
+        };
+        let found = self.service_of_target(&target).and_then(|(service, pool)| {
+            let member = pool.member_of_target(service, target.server)?;
+            Some((pool.name.clone(), member.server.address))
+        });
+        found.map_or(Vec::new(), |(pool, server)| {
+            self.update_pool(&pool, |pool| {
+                pool.record_client_failure(now, server, failure)
+            })
+        })
+    }
+
+    /// If the tables must change, inserts the plan before all other `actions`, so that they do not
+    /// delay a change that affects client connections.
+    fn plan_changes(&mut self, now: Instant, mut actions: Vec<Action>) -> Vec<Action> {
+        if !self.tables_outdated && !self.draining.is_reset_due(now) {
+            return actions;
+        }
+        let change = self.table_change(&mut actions);
+        // If a service had no space in the tables, try again after the next event, because the
+        // removal of another service may have freed space.
+        self.tables_outdated = self.has_deferred_changes()
+            || self.without_room.iter().any(|(_, server)| server.is_none());
+        let resets = self.targets_to_reset(now);
+        let ops = plan(&change.installed, &change.desired, &resets);
+        if !ops.is_empty() {
+            let installed = Arc::make_mut(&mut self.installed);
+            let draining = Arc::make_mut(&mut self.draining);
+            for op in &ops {
+                match op {
+                    Op::SetTarget { id, .. } => draining.add(*id),
+                    Op::ClearTarget { id } => draining.remove(*id),
+                    _ => {}
+                }
+                installed.apply(op);
+            }
+            self.update_service_records();
+            actions.insert(0, Action::Apply(ops));
+        }
+        actions.extend(self.update_service_states(now));
+        self.update_vips(&mut actions);
+        actions
+    }
+
+    /// Returns how the tables must change. In the usual case, no input of the tables has changed,
+    /// and the result is empty.
+    fn table_change(&mut self, actions: &mut Vec<Action>) -> TableChange {
+        let specs = self.changed_specs();
+        let unused = self.unused_targets();
+        let mut installed_services = self.installed.services.keys();
+        let has_removed_service =
+            installed_services.any(|listen| !self.listeners.contains_key(listen));
+        if specs.is_empty() && unused.is_empty() && !has_removed_service {
+            return TableChange::default();
+        }
+        let records = self.service_records.iter();
+        let previous_ids = records.map(|(&id, record)| (record.listen, id)).collect();
+        let half_lengths = slot_count::half_lengths(&self.config);
+        let change = desired::build_tables(
+            &self.installed,
+            &previous_ids,
+            &half_lengths,
+            &specs,
+            &unused,
+        );
+        let without_room = change.without_room.iter();
+        for &(listen, server) in without_room.filter(|entry| !self.without_room.contains(entry)) {
+            if let Some(service) = self.listeners.get(&listen).cloned() {
+                actions.push(Action::Notice(Notice::TablesFull { service, server }));
+            }
+        }
+        let all_serving = Arc::make_mut(&mut self.serving);
+        for spec in specs {
+            all_serving.insert(spec.listen, change.desired.selectable(spec.listen));
+            self.specs.insert(spec.listen, Arc::new(spec));
+        }
+        // Store no spec for a service that lacked space, so that the next plan treats the service
+        // as changed and tries again.
+        for (listen, _) in &change.without_room {
+            self.specs.remove(listen);
+        }
+        self.without_room.clone_from(&change.without_room);
+        change
+    }
+
+    /// Returns the specs of the changed services. Once the work reaches [`TABLE_WORK_PER_PLAN`],
+    /// the remaining services are deferred to later plans, so that a leader change does not wait
+    /// for a thousand tables. Services with a single slot are never deferred, because a deferred
+    /// write service would still use the old leader while other services use the new one.
+    fn changed_specs(&mut self) -> Vec<ServiceSpec> {
+        let config = Arc::clone(&self.config);
+        let changed_pools = std::mem::take(&mut self.changed_pools);
+        let deferred = std::mem::take(&mut self.deferred_services);
+        // Start with the first service that the last plan deferred, so that no service starves.
+        let start = std::mem::take(&mut self.next_service);
+        let services = config.services.values().enumerate();
+        let services = services.clone().skip(start).chain(services.take(start));
+        let (mut specs, mut left_out, mut work) = (Vec::new(), Vec::new(), 0);
+        for (index, service) in services {
+            let was_deferred = deferred.contains(&service.name);
+            let previous = self.specs.get(&service.listen);
+            if !was_deferred && previous.is_some() && !changed_pools.contains(&service.pool) {
+                continue;
+            }
+            let is_full = work >= TABLE_WORK_PER_PLAN;
+            if was_deferred && is_full {
+                left_out.push((index, service.name.clone()));
+                continue;
+            }
+            let Some(spec) = self.service_spec(service) else {
+                continue;
+            };
+            if previous.is_some_and(|previous| **previous == spec) {
+                continue;
+            }
+            if previous.is_some_and(|previous| spec.only_needs_new_table(previous)) {
+                if is_full {
+                    left_out.push((index, service.name.clone()));
+                    continue;
+                }
+                let is_copy = specs.last().is_some_and(|last| spec.has_table_of(last));
+                work += if is_copy { 1 } else { NEW_TABLE_WORK };
+            }
+            specs.push(spec);
+        }
+        self.next_service = left_out.first().map_or(0, |(index, _)| *index);
+        self.deferred_services = left_out.into_iter().map(|(_, name)| name).collect();
+        specs
+    }
+
+    /// Returns true if the last plan has deferred some changes. Then [`Self::handle_all`] must be
+    /// called again soon, even without an event.
+    pub fn has_deferred_changes(&self) -> bool {
+        !self.deferred_services.is_empty()
+    }
+
+    /// Returns the targets that need a reset of their connections now.
+    fn targets_to_reset(&mut self, now: Instant) -> BTreeSet<TargetId> {
+        let serving = self.serving();
+        let mut draining = std::mem::take(&mut self.draining);
+        let policy = |id| self.drain_policy(id).0;
+        let resets = Arc::make_mut(&mut draining).update(now, &serving, policy);
+        self.draining = draining;
+        resets
+    }
+
+    /// Returns the targets that are no longer configured and have no connections, so their IDs are
+    /// free.
+    fn unused_targets(&self) -> BTreeSet<TargetId> {
+        let installed = |id: &TargetId| self.installed.targets.contains_key(id);
+        let free = self.draining.free_ids().filter(installed);
+        let mut unused: BTreeSet<TargetId> =
+            free.filter(|&id| self.target_names(id).is_none()).collect();
+        if !unused.is_empty() {
+            let serving = self.serving();
+            unused.retain(|id| !serving.contains(id));
+        }
+        unused
+    }
+
+    /// Returns the targets for new connections of all services.
+    fn serving(&self) -> BTreeSet<TargetId> {
+        self.serving.values().flatten().copied().collect()
+    }
+
+    /// Returns the service of a target and its pool. Returns `None` if the service was removed, or
+    /// now reaches this server in another mode.
+    pub(crate) fn service_of_target(&self, target: &TargetEntry) -> Option<(&Service, &Pool)> {
+        let service_and_pool = self.service_by_id(target.service);
+        service_and_pool.filter(|(service, _)| self.has_mode_of(service, target))
+    }
+
+    /// Returns the configured service with this ID and its pool.
+    fn service_by_id(&self, service: ServiceId) -> Option<(&Service, &Pool)> {
+        let record = self.service_records.get(&service)?;
+        let service = self.listeners.get(&record.listen)?;
+        let service = self.config.services.get(service)?;
+        Some((service, self.pools.get(&service.pool)?))
+    }
+
+    /// Returns true if the service currently reaches the server in the mode of this target.
+    pub(crate) fn has_mode_of(&self, service: &Service, target: &TargetEntry) -> bool {
+        let mode = match self.next_hop(target.server.ip()) {
+            Some(next_hop) => next_hop.mode(service.mode),
+            // Without a route, a server on this host stays in `local` mode.
+            None if target.mode == Mode::Local => Mode::Local,
+            None => service.mode,
+        };
+        mode == target.mode
+    }
+
+    /// Returns the state of a service.
+    pub(crate) fn service_state(&self, service: &Service) -> ServiceState {
+        let serving = self.serving.get(&service.listen);
+        if service.pause.is_some() {
+            ServiceState::Paused
+        } else if serving.is_some_and(|targets| !targets.is_empty()) {
+            ServiceState::Serving
+        } else {
+            ServiceState::NoTarget
+        }
+    }
+
+    /// Stores the current state of each service. Returns the notices about changes.
+    fn update_service_states(&mut self, now: Instant) -> Vec<Action> {
+        let config = Arc::clone(&self.config);
+        let changes = config.services.values().filter_map(|service| {
+            let state = self.service_state(service);
+            let known = self.service_states.get(&service.listen).copied();
+            if known.is_none_or(|(previous, _)| previous != state) {
+                self.service_states.insert(service.listen, (state, now));
+            }
+            let previous = known.map_or(ServiceState::NoTarget, |(previous, _)| previous);
+            (state != previous).then(|| {
+                Action::Notice(Notice::Service {
+                    service: service.name.clone(),
+                    state,
+                    after_pause: previous == ServiceState::Paused,
+                })
+            })
+        });
+        changes.collect()
+    }
+}

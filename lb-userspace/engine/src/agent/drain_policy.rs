@@ -1,0 +1,337 @@
+//! What happens to the connections of a target that gets no new connections. The policy depends on
+//! the state of its server and on the settings of its service.
+
+use lb_common::tables::target::TargetId;
+use lb_config::{Algorithm, ConnectionAction, Drain, Route, Service, words};
+
+use crate::agent::Agent;
+use crate::agent::draining::{Deadline, DrainPolicy};
+use crate::event::Role;
+use crate::pool::Pool;
+use crate::pool::route::{self, RouteCandidate, Usability};
+
+words! {
+    /// Why the connections of a target are reset.
+    #[derive(Default)]
+    pub enum ResetCause {
+        /// The server is no longer the leader.
+        LostLead = "lost_lead",
+        /// The server no longer has the role that the service needs.
+        LostRole = "lost_role",
+        /// The server is DOWN.
+        ServerDown = "server_down",
+        /// An operator has set the server to MAINT.
+        Maintenance = "maintenance",
+        /// The drain timeout has expired.
+        Drained = "drained",
+        /// A previous agent reset the connections, so the cause is unknown.
+        #[default]
+        Unknown = "cut_off",
+    }
+}
+
+impl Agent {
+    /// Returns why the connections of a target are reset now.
+    #[must_use]
+    pub fn reset_cause(&self, id: TargetId) -> ResetCause {
+        self.drain_policy(id).1
+    }
+
+    /// Returns true if the target belongs to a service that only uses the leader.
+    pub fn needs_leader(&self, id: TargetId) -> bool {
+        let target = self.installed.targets.get(&id);
+        let service = target.and_then(|target| self.service_of_target(target));
+        service.is_some_and(|(service, _)| service.route == Route::Leader)
+    }
+
+    /// Returns what happens to the connections of a target that gets no new ones, and the cause if
+    /// they are reset.
+    pub(crate) fn drain_policy(&self, id: TargetId) -> (DrainPolicy, ResetCause) {
+        let Some(target) = self.installed.targets.get(&id) else {
+            return (DrainPolicy::Keep, ResetCause::Drained);
+        };
+        let Some((service, pool)) = self.service_of_target(target) else {
+            let record = self.service_records.get(&target.service);
+            let time = record.map_or(Service::DRAIN_TIMEOUT, |record| record.drain_timeout);
+            let policy = DrainPolicy::Drain(Deadline::After(time));
+            return (policy, ResetCause::Drained);
+        };
+        // An open circuit breaker and a doubt about the leader only stop new connections. Ignore
+        // them here, so that the server keeps its existing connections.
+        let mut candidates = pool.route_candidates();
+        for candidate in &mut candidates {
+            candidate.tripped = false;
+            if candidate.suspect_leader {
+                candidate.role = Role::Leader;
+            }
+        }
+        let mut servers = pool.members.iter().zip(&candidates);
+        let server = servers
+            .find(|(member, _)| service.server_address(member.server.address) == target.server);
+        // With `algorithm = "first"`, another server may have replaced this one.
+        let serving = self.serving.get(&service.listen);
+        let is_replaced =
+            service.algorithm == Algorithm::First && serving.is_some_and(|ids| !ids.is_empty());
+        let usable = route::select_servers(service.route, &candidates);
+        let policy = match server {
+            None => policy_for_removed_server(service, leader_status(pool)),
+            // The service is still allowed to use the server. So the reason why the target gets no
+            // new connections must be temporary, such as a missing network route.
+            Some((_, route_candidate))
+                if !is_replaced && usable.contains(&route_candidate.server) =>
+            {
+                DrainPolicy::Keep
+            }
+            Some((member, route_candidate)) => policy_for_unusable_server(
+                service,
+                route_candidate,
+                member.server.drain,
+                leader_status(pool),
+            ),
+        };
+        let policy = match service.pause.and_then(|pause| pause.reset_at) {
+            Some(reset_at) if policy == DrainPolicy::Keep => {
+                DrainPolicy::Drain(Deadline::At(reset_at))
+            }
+            _ => policy,
+        };
+        let cause = match server.map(|(_, candidate)| candidate.usability) {
+            _ if matches!(policy, DrainPolicy::Drain(_)) => ResetCause::Drained,
+            Some(Usability::Down) => ResetCause::ServerDown,
+            Some(Usability::Maint) => ResetCause::Maintenance,
+            _ if service.route == Route::Leader => ResetCause::LostLead,
+            _ => ResetCause::LostRole,
+        };
+        (policy, cause)
+    }
+}
+
+/// What is known about a pool's leader.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum LeaderStatus {
+    /// The agent has just started, and the first checks have not finished.
+    Unknown,
+    /// There is no leader.
+    NoLeader,
+    /// There is a leader.
+    HasLeader,
+}
+
+fn leader_status(pool: &Pool) -> LeaderStatus {
+    match (pool.leader(), pool.is_starting()) {
+        (Some(_), _) => LeaderStatus::HasLeader,
+        (None, true) => LeaderStatus::Unknown,
+        (None, false) => LeaderStatus::NoLeader,
+    }
+}
+
+/// Returns the policy for a server that was removed from the pool. If the pool has a leader, the
+/// removed server cannot be the leader, so `on_change` also applies to a write service.
+fn policy_for_removed_server(service: &Service, leadership: LeaderStatus) -> DrainPolicy {
+    if service.route == Route::Leader && leadership == LeaderStatus::HasLeader {
+        drain_timeout_policy(service).max(action_policy(service, service.on_change))
+    } else {
+        drain_timeout_policy(service)
+    }
+}
+
+/// Returns the policy for a server of the pool that the service may not use.
+fn policy_for_unusable_server(
+    service: &Service,
+    candidate: &RouteCandidate,
+    drain: Option<Drain>,
+    leadership: LeaderStatus,
+) -> DrainPolicy {
+    // The previous agent may have drained the leader or paused the service. Then the kernel's
+    // tables do not show which server leads, and this agent only finds the leader with its first
+    // checks.
+    let may_lead =
+        leadership == LeaderStatus::Unknown && (drain.is_some() || service.pause.is_some());
+    let lost_leadership =
+        service.route == Route::Leader && candidate.role != Role::Leader && !may_lead;
+    let by_usability = match candidate.usability {
+        Usability::Down | Usability::Maint => action_policy(service, service.on_down),
+        Usability::Draining => policy_for_draining_server(service, drain),
+        Usability::Unchecked | Usability::NoWeight => DrainPolicy::Keep,
+        Usability::Up if may_lead => DrainPolicy::Keep,
+        Usability::Up => action_policy(service, service.on_change),
+    };
+    if lost_leadership {
+        // The stricter policy applies, because the server is no longer the leader.
+        by_usability.max(action_policy(service, service.on_change))
+    } else {
+        by_usability
+    }
+}
+
+/// Returns the policy for a draining server. The timeout of `lb drain` starts when the command is
+/// run, even if the agent was restarted since then.
+fn policy_for_draining_server(service: &Service, drain: Option<Drain>) -> DrainPolicy {
+    match drain {
+        Some(Drain { since, deadline }) => {
+            let time = deadline.unwrap_or(service.drain_timeout);
+            DrainPolicy::Drain(Deadline::At(since + time))
+        }
+        None => drain_timeout_policy(service),
+    }
+}
+
+fn drain_timeout_policy(service: &Service) -> DrainPolicy {
+    DrainPolicy::Drain(Deadline::After(service.drain_timeout))
+}
+
+/// Returns the policy for the `on_change` or `on_down` of `service`.
+fn action_policy(service: &Service, action: ConnectionAction) -> DrainPolicy {
+    match action {
+        ConnectionAction::Reset => DrainPolicy::Reset,
+        ConnectionAction::Drain => drain_timeout_policy(service),
+        ConnectionAction::Keep => DrainPolicy::Keep,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::time::Duration;
+
+    use super::*;
+    use crate::tests::fixtures::{self, server_address};
+
+    const TIME: Duration = Duration::from_secs(7);
+    const DRAIN: DrainPolicy = DrainPolicy::Drain(Deadline::After(TIME));
+
+    /// In the order of `ConnectionAction::ALL`: reset, drain, keep.
+    const POLICIES: [DrainPolicy; 3] = [DrainPolicy::Reset, DRAIN, DrainPolicy::Keep];
+
+    fn service(route: Route, change: usize, down: usize) -> Service {
+        Service {
+            on_change: ConnectionAction::ALL[change],
+            on_down: ConnectionAction::ALL[down],
+            drain_timeout: TIME,
+            ..fixtures::service("one", 80, route)
+        }
+    }
+
+    fn candidate(usability: Usability, role: Role) -> RouteCandidate {
+        RouteCandidate {
+            server: server_address(1),
+            usability,
+            role,
+            lagging: false,
+            tripped: false,
+            backup: false,
+            rejects_clients: false,
+            suspect_leader: false,
+        }
+    }
+
+    /// Returns services with all combinations of `on_change` and `on_down`, each with the policies
+    /// that these two settings stand for.
+    fn policy_combinations(route: Route) -> Vec<(Service, DrainPolicy, DrainPolicy)> {
+        let pairs = (0..3).flat_map(|change| (0..3).map(move |down| (change, down)));
+        pairs
+            .map(|(change, down)| {
+                (
+                    service(route, change, down),
+                    POLICIES[change],
+                    POLICIES[down],
+                )
+            })
+            .collect()
+    }
+
+    #[test]
+    fn policies_are_ordered_as_the_other_tests_expect() {
+        for (index, policy) in POLICIES.into_iter().enumerate() {
+            let service = service(Route::Any, index, index);
+            assert_eq!(
+                (
+                    action_policy(&service, service.on_change),
+                    action_policy(&service, service.on_down)
+                ),
+                (policy, policy)
+            );
+        }
+        assert!(DrainPolicy::Reset > DRAIN && DRAIN > DrainPolicy::Keep);
+    }
+
+    /// All policies with all states and roles.
+    #[test]
+    fn connections_of_a_write_service() {
+        for (service, change, down) in policy_combinations(Route::Leader) {
+            let policy_for = |usability, role| {
+                policy_for_unusable_server(
+                    &service,
+                    &candidate(usability, role),
+                    None,
+                    LeaderStatus::HasLeader,
+                )
+            };
+            for role in [Role::Replica, Role::Unknown] {
+                assert_eq!(policy_for(Usability::Down, role), change.max(down));
+                assert_eq!(policy_for(Usability::Maint, role), change.max(down));
+                assert_eq!(policy_for(Usability::Draining, role), change.max(DRAIN));
+                for usability in [Usability::Unchecked, Usability::NoWeight, Usability::Up] {
+                    assert_eq!(policy_for(usability, role), change, "{usability:?}");
+                }
+            }
+            // The leader itself gets no new connections in MAINT, while draining, or with weight 0.
+            assert_eq!(policy_for(Usability::Maint, Role::Leader), down);
+            assert_eq!(policy_for(Usability::Draining, Role::Leader), DRAIN);
+            assert_eq!(
+                policy_for(Usability::NoWeight, Role::Leader),
+                DrainPolicy::Keep
+            );
+            assert_eq!(
+                policy_for_removed_server(&service, LeaderStatus::NoLeader),
+                DRAIN
+            );
+            assert_eq!(
+                policy_for_removed_server(&service, LeaderStatus::HasLeader),
+                change.max(DRAIN)
+            );
+        }
+    }
+
+    #[test]
+    fn an_operators_deadline_counts_from_the_command() {
+        let service = service(Route::Any, 2, 2);
+        let draining = candidate(Usability::Draining, Role::Unknown);
+        let since = std::time::Instant::now();
+        let policy_for = |deadline| {
+            let drain = Some(Drain { since, deadline });
+            policy_for_unusable_server(&service, &draining, drain, LeaderStatus::HasLeader)
+        };
+        let drain_until = |time| DrainPolicy::Drain(Deadline::At(since + time));
+        assert_eq!(policy_for(None), drain_until(TIME));
+        assert_eq!(policy_for(Some(TIME / 2)), drain_until(TIME / 2));
+    }
+
+    /// All policies with all states and roles. The role does not matter.
+    #[test]
+    fn connections_of_a_read_service() {
+        for route in [Route::Replicas, Route::ReplicasFirst, Route::Any] {
+            for (service, change, down) in policy_combinations(route) {
+                for role in [Role::Leader, Role::Replica, Role::Unknown] {
+                    let policy_for = |usability| {
+                        policy_for_unusable_server(
+                            &service,
+                            &candidate(usability, role),
+                            None,
+                            LeaderStatus::HasLeader,
+                        )
+                    };
+                    assert_eq!(policy_for(Usability::Down), down);
+                    assert_eq!(policy_for(Usability::Maint), down);
+                    assert_eq!(policy_for(Usability::Draining), DRAIN);
+                    assert_eq!(policy_for(Usability::Unchecked), DrainPolicy::Keep);
+                    assert_eq!(policy_for(Usability::NoWeight), DrainPolicy::Keep);
+                    assert_eq!(policy_for(Usability::Up), change);
+                }
+                assert_eq!(
+                    policy_for_removed_server(&service, LeaderStatus::HasLeader),
+                    DRAIN
+                );
+            }
+        }
+    }
+}

@@ -1,0 +1,240 @@
+//! Explains the state of a server and which connections it gets, for `lb explain`.
+
+use std::net::SocketAddr;
+use std::time::Instant;
+
+use lb_config::{Algorithm, Route, Service};
+
+use crate::agent::Agent;
+use crate::event::{CheckReport, Role, SentinelLeader};
+use crate::pool::Pool;
+use crate::pool::member::Member;
+use crate::pool::route::{RouteCandidate, Usability};
+use crate::pool::suspicion::FULL_BACKLOG_GRACE;
+use crate::server::circuit::Circuit;
+use crate::server::health::{Phase, Thresholds};
+
+/// Data for the explanations of one pool's servers.
+pub struct Explainer<'a> {
+    agent: &'a Agent,
+    pool: &'a Pool,
+    now: Instant,
+    /// One candidate for each member of the pool, in the same order.
+    candidates: Vec<RouteCandidate>,
+    /// Services of the pool, each with the sorted addresses of the servers that get its new
+    /// connections.
+    services: Vec<(&'a Service, Vec<SocketAddr>)>,
+}
+
+impl<'a> Explainer<'a> {
+    /// Collects the data. `services` are the services of the pool.
+    pub fn new(agent: &'a Agent, pool: &'a Pool, services: &[&'a Service], now: Instant) -> Self {
+        let services = services.iter().map(|&service| {
+            let targets = agent.serving.get(&service.listen).into_iter().flatten();
+            let targets = agent.installed.targets_of(targets);
+            let mut servers: Vec<_> = targets.map(|(_, target)| target.server).collect();
+            servers.sort_unstable();
+            (service, servers)
+        });
+        Self {
+            agent,
+            pool,
+            now,
+            candidates: pool.route_candidates(),
+            services: services.collect(),
+        }
+    }
+
+    /// Returns the explanation for the server with this index, one sentence per item: first its own
+    /// state, then each service.
+    pub fn explain(&self, index: usize, member: &Member) -> Vec<String> {
+        let mut reasons = explain_server(self.agent, self.pool, member, self.now);
+        if let Some(candidate) = self.candidates.get(index) {
+            let services = self.services.iter();
+            let service_reasons = services
+                .map(|(service, serving)| explain_service(self.agent, service, serving, candidate));
+            reasons.extend(service_reasons);
+        }
+        reasons
+    }
+}
+
+/// Explains the state of the server itself.
+fn explain_server(agent: &Agent, pool: &Pool, member: &Member, now: Instant) -> Vec<String> {
+    let mut reasons = Vec::new();
+    if let Some(host) = &member.server.host {
+        let (address, answer) = (member.server.address, agent.lookups.describe(host, now));
+        reasons.push(format!("address: {host} is {address}, {answer}"));
+        let missing = agent.lookups.missing_answers(host, address);
+        if missing > 0 {
+            let answers = match missing {
+                1 => "DNS answer".to_owned(),
+                _ => format!("{missing} DNS answers"),
+            };
+            reasons.push(format!(
+                "address: {address} was not in the last {answers}; the server is removed if the \
+                 address stays missing"
+            ));
+        }
+    }
+    reasons.push(health(pool, member));
+    let describe_check = |which: &str, (report, at): &(CheckReport, Instant)| {
+        let detail = match &report.detail[..] {
+            "" => String::new(),
+            detail => format!(": {detail}"),
+        };
+        let (code, ago) = (report.outcome.code(), now.saturating_duration_since(*at));
+        format!("{which}: {code}{detail}, {ago:.1?} ago")
+    };
+    reasons.extend(
+        member
+            .last_check
+            .iter()
+            .map(|last| describe_check("last check", last)),
+    );
+    let first = member.first_failure();
+    reasons.extend(first.map(|first| describe_check("first failed check", first)));
+    reasons.extend(role(pool, member));
+    reasons.extend(pool.why_ignored(member));
+    if member.server.agent_address.is_some() {
+        reasons.push(match &member.agent_check_error {
+            Some(error) => format!(
+                "agent: {error}; its last answer still applies: {}",
+                member.agent_check
+            ),
+            None => format!("agent: {}", member.agent_check),
+        });
+    }
+    reasons.extend(circuit(pool, member, now));
+    if let Some(remaining) = member.slow_start.remaining(now) {
+        let percent = pool.slow_start_percent(member);
+        reasons.push(format!(
+            "slow start: gets {percent} % of its share, and the full share in {remaining:.0?}"
+        ));
+    }
+    reasons.extend(watch(pool, member));
+    reasons
+}
+
+fn health(pool: &Pool, member: &Member) -> String {
+    let Thresholds { rise, fall } = pool.thresholds(&member.server);
+    match member.phase {
+        Phase::Unchecked => "checks: none has finished yet".to_owned(),
+        Phase::Up { failures: 0 } if member.suspicion.has_full_backlog() => format!(
+            "checks: only the service port does not answer, so its listen queue may be full; open \
+             connections continue for at least {FULL_BACKLOG_GRACE:?}"
+        ),
+        Phase::Up { failures: 0 } => "checks: UP".to_owned(),
+        Phase::Up { failures } => {
+            format!("checks: UP; {failures} failed in a row, DOWN after {fall}")
+        }
+        Phase::Down { passes } => {
+            format!("checks: DOWN; {passes} passed in a row, UP after {rise}")
+        }
+    }
+}
+
+fn role(pool: &Pool, member: &Member) -> Option<String> {
+    let report = member.last_role.as_ref()?;
+    let unreadable = report.unreadable_term.as_ref();
+    let unreadable = unreadable.map(|text| format!(" in a term that cannot be read (\"{text}\")"));
+    let term = report.term.map(|term| format!(" in term {term}"));
+    let term = term.or(unreadable);
+    let leader_address = pool.leader().map(|(leader, _)| leader.server.address);
+    let rejection = match report.role {
+        Role::Leader if leader_address != Some(member.server.address) => ", which is not accepted",
+        Role::Leader | Role::Replica | Role::Unknown => "",
+    };
+    let lag = member.lag.map(|lag| match pool.is_lagging(member) {
+        true => format!(", lag {lag}, too large for reads"),
+        false => format!(", lag {lag}"),
+    });
+    let (term, lag) = (term.unwrap_or_default(), lag.unwrap_or_default());
+    let claim = report.role.claim_text();
+    Some(format!("role: {claim}{term}{rejection}{lag}"))
+}
+
+/// Explains the state of the watch connection, or the last message from the Sentinels.
+fn watch(pool: &Pool, member: &Member) -> Option<String> {
+    Some(match (member.watch.as_ref()?, pool.sentinel_leader()) {
+        (Ok(()), Some(sentinel_leader)) => {
+            let SentinelLeader { address, term } = sentinel_leader;
+            format!("Sentinels: {address} is the primary in epoch {term}")
+        }
+        (Ok(()), None) => "watch: connected".to_owned(),
+        (Err(error), _) => format!("watch: disconnected, retrying: {error}"),
+    })
+}
+
+fn circuit(pool: &Pool, member: &Member, now: Instant) -> Option<String> {
+    match &member.circuit {
+        Circuit::Closed { failures } if failures.is_empty() => None,
+        Circuit::Closed { failures } => Some(format!(
+            "circuit: closed; {} client connections failed recently, opens after {}",
+            failures.len(),
+            pool.error_limit()
+        )),
+        Circuit::Open { until } => {
+            let remaining = until.saturating_duration_since(now);
+            Some(format!(
+                "circuit: open, too many client connections failed; checks can close it in \
+                 {remaining:.0?}"
+            ))
+        }
+        Circuit::HalfOpen { passes } => Some(format!(
+            "circuit: half-open; {passes} {} passed in a row, closes after {}",
+            if *passes == 1 { "check" } else { "checks" },
+            pool.thresholds(&member.server).rise
+        )),
+    }
+}
+
+/// Explains why a service sends new connections to the server or not.
+fn explain_service(
+    agent: &Agent,
+    service: &Service,
+    serving: &[SocketAddr],
+    candidate: &RouteCandidate,
+) -> String {
+    let name = &service.name;
+    let has_servers = !serving.is_empty();
+    if serving.binary_search(&candidate.server).is_ok() {
+        return format!("service {name}: gets new connections");
+    }
+    let reason = match (candidate.usability, service.route) {
+        _ if service.pause.is_some() => "the service is paused",
+        (Usability::Unchecked, _) => "not checked yet",
+        (Usability::Down, _) => "DOWN",
+        (Usability::Maint, _) => "MAINT",
+        (Usability::Draining, _) => "draining",
+        (Usability::NoWeight, _) => "its agent check reports weight 0",
+        (Usability::Up, _) if candidate.suspect_leader => {
+            "its role is in doubt; open connections continue"
+        }
+        (Usability::Up, _) if candidate.rejects_clients => {
+            "it accepts no connections; open connections continue"
+        }
+        (Usability::Up, Route::Leader) if candidate.role != Role::Leader => "not the leader",
+        (Usability::Up, Route::Replicas | Route::ReplicasFirst)
+            if candidate.role == Role::Unknown =>
+        {
+            "not a replica"
+        }
+        (Usability::Up, Route::Replicas) if candidate.role == Role::Leader => "it is the leader",
+        (Usability::Up, Route::ReplicasFirst) if candidate.role == Role::Leader => {
+            "it is the leader, and a replica is available"
+        }
+        (Usability::Up, _) if candidate.lagging => "its lag is too large or unknown",
+        (Usability::Up, _) if candidate.tripped => "its circuit is open",
+        (Usability::Up, _) if service.algorithm == Algorithm::First && has_servers => {
+            "the service uses one server at a time, and another one is in use"
+        }
+        (Usability::Up, _) if candidate.backup && has_servers => "it is a backup server",
+        (Usability::Up, _) => "no usable network route to it",
+    };
+    let unreachable = match agent.why_unreachable(candidate.server.ip()) {
+        Some(why) => format!("; unreachable: {why}"),
+        None => String::new(),
+    };
+    format!("service {name}: gets no new connections: {reason}{unreachable}")
+}

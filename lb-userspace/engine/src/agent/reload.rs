@@ -1,0 +1,194 @@
+//! Applies a new configuration while the agent runs.
+//!
+//! Unchanged parts keep their state. Servers and services that were removed get no new connections,
+//! and their existing connections are drained. The VIP of a removed service stays on the network
+//! interface until its last connection has expired.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
+use std::sync::Arc;
+use std::time::Instant;
+
+use lb_common::tables::service::ServiceId;
+use lb_config::{Config, Member, PoolName, ServerName, Service, Vips};
+
+use crate::action::{Action, NicVips, Notice, ProblemSource, UnconfiguredVips};
+use crate::agent::{Agent, ServiceRecord};
+use crate::pool::{Pool, member};
+
+impl Agent {
+    /// Applies a new configuration.
+    pub(crate) fn apply_config(&mut self, now: Instant, config: Config) -> Vec<Action> {
+        let mut actions = Vec::new();
+        self.pools.retain(|name, _| config.pools.contains_key(name));
+        for pool in config.pools.values() {
+            if let Some(existing) = self.pools.get_mut(&pool.name) {
+                actions.extend(Arc::make_mut(existing).reconfigure(now, pool));
+            } else {
+                let mut new = Pool::new(pool, now);
+                new.update_leader(now, None, &mut actions);
+                self.pools.insert(pool.name.clone(), Arc::new(new));
+            }
+        }
+        self.config = Arc::new(config);
+        self.lookups.update_hosts(&self.config, now);
+        self.listeners = listeners(&self.config);
+        Arc::make_mut(&mut self.serving).retain(|listen, _| self.listeners.contains_key(listen));
+        self.service_states
+            .retain(|listen, _| self.listeners.contains_key(listen));
+        self.without_room.clear();
+        self.specs
+            .retain(|listen, _| self.listeners.contains_key(listen));
+        self.pools_by_address = Arc::new(pools_by_address(&self.config));
+        let servers = &self.pools_by_address;
+        Arc::make_mut(&mut self.routes).retain(|address, _| servers.contains_key(address));
+        self.update_service_records();
+        self.compare_all_services();
+        actions
+    }
+
+    /// Makes the next plan compare all services with their tables, because their settings may have
+    /// changed.
+    pub(crate) fn compare_all_services(&mut self) {
+        self.changed_pools = self.config.pools.keys().cloned().collect();
+        self.deferred_services.clear();
+        self.tables_outdated = true;
+    }
+
+    /// Asks the leaders of pools with `discover` for the members of their cluster, if
+    /// `discover.interval` has passed or the leader is new.
+    pub(crate) fn request_member_lists(&mut self, now: Instant, actions: &mut Vec<Action>) {
+        for (name, pool) in &mut self.pools {
+            let pool_config = self.config.pools.get(name);
+            let Some(discover) = pool_config.and_then(|pool| pool.discover.as_ref()) else {
+                continue;
+            };
+            let leader = pool.leader().map(|(leader, _)| leader.server.name.clone());
+            let Some(server) = leader else { continue };
+            if Arc::make_mut(pool)
+                .discovery
+                .start_if_due(now, &server, discover.interval)
+            {
+                let pool = name.clone();
+                actions.push(Action::ListMembers { pool, server });
+            }
+        }
+    }
+
+    /// Handles a list of members. Only the list of the current leader is used, because a server
+    /// that is isolated from its cluster has an outdated list.
+    pub(crate) fn record_member_list(
+        &mut self,
+        now: Instant,
+        pool_name: &PoolName,
+        server: &ServerName,
+        report: Result<Vec<Member>, String>,
+    ) -> Vec<Action> {
+        let mut actions = Vec::new();
+        let Some(pool) = self.pools.get_mut(pool_name).map(Arc::make_mut) else {
+            return actions;
+        };
+        let is_leader = |(leader, _): (&member::Member, _)| leader.server.name == *server;
+        if !pool.leader().is_some_and(is_leader) {
+            return actions;
+        }
+        let valid_members = report.and_then(|members| {
+            self.config.check_members(pool_name, &members)?;
+            Ok(members)
+        });
+        let problem = valid_members.as_ref().err().cloned();
+        if pool.discovery.record_answer(now, server, problem.clone()) {
+            let source = ProblemSource::MemberList(pool_name.clone());
+            actions.push(Action::Notice(Notice::Problem { source, problem }));
+        }
+        let Ok(members) = valid_members else {
+            return actions;
+        };
+        // The configuration file or an operator may override the settings of a listed server. Then
+        // every list differs from the pool and causes `SetMembers`. This is harmless, because the
+        // `shell` ignores a list that it already has.
+        let servers = pool.members.iter().map(|member| &member.server);
+        let current: BTreeSet<_> = servers
+            .map(|current_server| (current_server.address, current_server.check_address))
+            .collect();
+        let listed: BTreeSet<_> = members.iter().map(Member::addresses).collect();
+        if current != listed {
+            let pool = pool_name.clone();
+            actions.push(Action::SetMembers { pool, members });
+        }
+        actions
+    }
+
+    /// Updates what is known about the services in the tables. Removed services stay as long as
+    /// they have targets.
+    pub(crate) fn update_service_records(&mut self) {
+        let targets = self.installed.targets.values();
+        let used_ids: BTreeSet<ServiceId> = targets.map(|target| target.service).collect();
+        self.service_records.retain(|id, _| used_ids.contains(id));
+        for (&listen, entry) in &self.installed.services {
+            let name = self.listeners.get(&listen);
+            let service = name.and_then(|name| self.config.services.get(name));
+            let old_timeout = self
+                .service_records
+                .get(&entry.id)
+                .map(|record| record.drain_timeout);
+            let drain_timeout = service.map(|service| service.drain_timeout);
+            let drain_timeout = drain_timeout
+                .or(old_timeout)
+                .unwrap_or(Service::DRAIN_TIMEOUT);
+            let record = ServiceRecord {
+                listen,
+                drain_timeout,
+            };
+            self.service_records.insert(entry.id, record);
+        }
+    }
+
+    /// Requests a change of the VIPs on the network interface if necessary.
+    pub(crate) fn update_vips(&mut self, actions: &mut Vec<Action>) {
+        let installed = self.installed.services.values();
+        let installed_ids: BTreeSet<ServiceId> = installed.map(|entry| entry.id).collect();
+        let mut targets = self.installed.targets.values();
+        let vips = NicVips {
+            wanted: match self.config.vips {
+                // All clients run on this host. They reach a VIP even if it is not assigned to any
+                // network interface.
+                Vips::Managed if self.config.interfaces.is_empty() => BTreeSet::new(),
+                Vips::Managed => {
+                    let vips = self.listeners.keys().map(|listen| listen.ip());
+                    vips.filter(|vip| !vip.is_loopback()).collect()
+                }
+                Vips::External => BTreeSet::new(),
+            },
+            unconfigured: match targets.all(|target| installed_ids.contains(&target.service)) {
+                true => UnconfiguredVips::Remove,
+                false => UnconfiguredVips::Keep,
+            },
+        };
+        if self.last_vips.as_ref() != Some(&vips) {
+            self.last_vips = Some(vips.clone());
+            actions.push(Action::SetVips(vips));
+        }
+    }
+}
+
+/// Returns the services by VIP and port.
+pub(crate) fn listeners(config: &Config) -> crate::agent::Listeners {
+    let services = config.services.values();
+    services
+        .map(|service| (service.listen, service.name.clone()))
+        .collect()
+}
+
+/// Returns the pools of each server address.
+pub(super) fn pools_by_address(config: &Config) -> BTreeMap<IpAddr, Vec<PoolName>> {
+    let mut pools_by_address: BTreeMap<IpAddr, Vec<PoolName>> = BTreeMap::new();
+    for pool in config.pools.values() {
+        let addresses = pool.servers.iter().map(|server| server.address.ip());
+        for address in addresses.collect::<BTreeSet<IpAddr>>() {
+            let pools = pools_by_address.entry(address).or_default();
+            pools.push(pool.name.clone());
+        }
+    }
+    pools_by_address
+}

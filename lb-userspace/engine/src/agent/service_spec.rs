@@ -1,0 +1,90 @@
+//! What a service needs in the tables: its servers, their weights and its settings. `desired`
+//! computes the tables from this.
+
+use std::collections::BTreeSet;
+use std::net::SocketAddr;
+
+use lb_config::{Algorithm, QueueWhen, RejectAction, Service, slot_count};
+
+use crate::agent::Agent;
+use crate::pool::route::{self, RouteCandidate};
+use crate::tables::desired::{ServerSpec, ServiceSpec};
+use crate::tables::installed::Settings;
+
+impl Agent {
+    /// Returns what the service needs in the tables.
+    pub(crate) fn service_spec(&self, service: &Service) -> Option<ServiceSpec> {
+        let pool = self.pools.get(&service.pool)?;
+        let mut candidates = pool.route_candidates();
+        candidates.retain(|candidate| self.next_hop(candidate.server.ip()).is_some());
+        let usable: BTreeSet<SocketAddr> = match service.algorithm {
+            _ if service.pause.is_some() => BTreeSet::new(),
+            Algorithm::First => self
+                .first_server(service, &candidates)
+                .into_iter()
+                .collect(),
+            _ => route::select_accepting_servers(service.route, &candidates)
+                .into_iter()
+                .collect(),
+        };
+        let pool_config = self.config.pools.get(&service.pool)?;
+        let weight_steps = slot_count::weight_steps(pool_config);
+        let reachable = pool.members.iter().filter_map(|member| {
+            let (server, agent_check) = (&member.server, &member.agent_check);
+            let weight = agent_check.share.apply_to(server.weight, weight_steps)
+                * pool.slow_start_percent(member)
+                / 100;
+            Some(ServerSpec {
+                server: service.server_address(server.address),
+                next_hop: *self.next_hop(server.address.ip())?,
+                // A weight of 0 is only valid for unusable servers.
+                weight: weight.max(1),
+                max_connections: member.max_connections(),
+                usable: usable.contains(&server.address),
+            })
+        });
+        let has_queue = match service.queue_when {
+            QueueWhen::Unavailable => true,
+            // Without a server, connections are rejected and do not wait.
+            QueueWhen::Full => !usable.is_empty(),
+        };
+        let can_wait = has_queue && !service.queue_timeout.is_zero();
+        Some(ServiceSpec {
+            listen: service.listen,
+            route: service.route,
+            settings: Settings {
+                algorithm: service.algorithm,
+                affinity: service.affinity,
+                max_connections: service.max_connections,
+                // During a pause, drop SYNs instead of answering with a RST. Clients then
+                // retransmit their SYN until the service resumes, even if no agent serves the
+                // queue.
+                on_no_target: match service.pause {
+                    Some(_) => RejectAction::Drop,
+                    None => service.on_no_target,
+                },
+                on_full: service.on_full,
+                queue: can_wait || service.pause.is_some(),
+                retries: service.retries,
+                source: service.source,
+                rules: service.default_access(),
+            },
+            mode: service.mode,
+            rules: service.rules.clone(),
+            half_length: slot_count::slots_per_table(service.route, service.algorithm, pool_config),
+            servers: reachable.collect(),
+        })
+    }
+
+    /// Returns the server for a service with `algorithm = "first"`, which uses one server at a
+    /// time.
+    fn first_server(&self, service: &Service, candidates: &[RouteCandidate]) -> Option<SocketAddr> {
+        let serving = self.installed.single_target(service.listen);
+        let serving = serving.and_then(|id| self.installed.targets.get(&id));
+        let mut servers = candidates.iter().map(|candidate| candidate.server);
+        let serving = serving.and_then(|target| {
+            servers.find(|server| service.server_address(*server) == target.server)
+        });
+        route::select_first_server(service.route, candidates, serving, service.failback)
+    }
+}

@@ -1,0 +1,292 @@
+//! State of the agent for the admin API.
+
+use std::collections::BTreeMap;
+use std::time::{Duration, Instant};
+
+use lb_api::{
+    CheckStatus, DrainingStatus, PoolStatus, Role, ServerState, ServerStatus, ServiceState,
+    ServiceStatus, Status, TargetStatus,
+};
+use lb_config::{Host, HostServers, PoolName, Service};
+
+use crate::agent::Agent;
+use crate::agent::explain::Explainer;
+use crate::event::{CheckReport, Outcome};
+use crate::pool::Pool;
+use crate::pool::member::Member;
+use crate::server::slow_start::SlowStart;
+
+/// Numbers of services and servers.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Summary {
+    /// Configured services.
+    pub services: usize,
+    /// Services with a target.
+    pub serving: usize,
+    /// Configured servers.
+    pub servers: usize,
+    /// Servers that are UP.
+    pub up: usize,
+    /// Servers that were checked at least once.
+    pub checked: usize,
+}
+
+impl Agent {
+    /// Counts services and servers. This is much cheaper than [`Self::status`].
+    pub fn summary(&self, now: Instant) -> Summary {
+        let services = self.config.services.values();
+        let states = services.map(|service| self.service_state(service));
+        let serving = states.filter(|&state| state == ServiceState::Serving);
+        let mut summary = Summary {
+            services: self.config.services.len(),
+            serving: serving.count(),
+            ..Summary::default()
+        };
+        for pool in self.pools.values() {
+            for member in &pool.members {
+                summary.servers += 1;
+                summary.up += usize::from(member.state() == ServerState::Up);
+                summary.checked += usize::from(!member.is_unchecked());
+            }
+            for unresolved in self.unresolved_servers(pool, now) {
+                summary.servers += 1;
+                summary.checked += usize::from(unresolved.check.is_some());
+            }
+        }
+        summary
+    }
+
+    /// Returns the state at `now`.
+    pub fn status(&self, now: Instant) -> Status {
+        let mut services_by_pool: BTreeMap<&PoolName, Vec<&Service>> = BTreeMap::new();
+        for service in self.config.services.values() {
+            let services = services_by_pool.entry(&service.pool).or_default();
+            services.push(service);
+        }
+        Status {
+            version: env!("CARGO_PKG_VERSION").to_owned(),
+            interface: self.config.interfaces.join(", "),
+            cgroup: self.config.cgroup.cgroup().map(str::to_owned),
+            hook: self.config.hook,
+            pid: std::process::id(),
+            uptime_ms: milliseconds(now.saturating_duration_since(self.started)),
+            services: self
+                .config
+                .services
+                .values()
+                .map(|service| self.service_status(service, now))
+                .collect(),
+            pools: self
+                .pools
+                .values()
+                .map(|pool| {
+                    let services = services_by_pool.get(&pool.name);
+                    self.pool_status(pool, services.map_or(&[], Vec::as_slice), now)
+                })
+                .collect(),
+            draining: self.draining(now),
+            // The shell sets the other fields.
+            ..Status::default()
+        }
+    }
+
+    fn draining(&self, now: Instant) -> Vec<DrainingStatus> {
+        let draining = self.draining.deadlines().filter_map(|(id, at)| {
+            let target = self.installed.targets.get(&id)?;
+            let service_and_pool = self.service_of_target(target);
+            let pool = service_and_pool.map(|(_, pool)| pool.name.clone());
+            let record = self.service_records.get(&target.service);
+            let (service, server) = match (service_and_pool, self.target_names(id)) {
+                (_, Some((service, server))) => (Some(service.clone()), Some(server.clone())),
+                (Some((service, _)), None) => (Some(service.name.clone()), None),
+                (None, None) => (record.map(|record| record.listen.to_string().into()), None),
+            };
+            Some(DrainingStatus {
+                id: id.0,
+                // A removed service is shown by its listen address. That address is unknown if the
+                // service was removed before the agent started.
+                service: service.unwrap_or_else(|| "-".into()),
+                server: server.unwrap_or_else(|| target.server.to_string().into()),
+                pool,
+                address: target.server,
+                connections: self.draining.connections(id),
+                reset_in_ms: milliseconds(at.saturating_duration_since(now)),
+            })
+        });
+        draining.collect()
+    }
+
+    fn service_status(&self, service: &Service, now: Instant) -> ServiceStatus {
+        let serving = self.serving.get(&service.listen);
+        let state = self.service_states.get(&service.listen);
+        let since = state.map_or(self.started, |(_, since)| *since);
+        let pool = self.pools.get(&service.pool);
+        let installed = self.installed.targets_of(serving.into_iter().flatten());
+        let mut targets: Vec<TargetStatus> = installed
+            .filter_map(|(id, target)| {
+                let member = pool?.member_of_target(service, target.server)?;
+                self.has_mode_of(service, target).then(|| TargetStatus {
+                    id: id.0,
+                    server: member.server.name.clone(),
+                    address: target.server,
+                    connections: self.draining.connections(id),
+                })
+            })
+            .collect();
+        targets.sort_by(|a, b| a.server.cmp(&b.server));
+        ServiceStatus {
+            name: service.name.clone(),
+            listen: service.listen,
+            route: service.route,
+            algorithm: service.algorithm,
+            mode: service.mode,
+            pool: service.pool.clone(),
+            state: self.service_state(service),
+            resumes_in_ms: service
+                .pause
+                .map(|pause| milliseconds(pause.until.saturating_duration_since(now))),
+            targets,
+            connections: None,
+            queue: None,
+            max_connections: service.max_connections,
+            since_ms: milliseconds(now.saturating_duration_since(since)),
+        }
+    }
+
+    /// Returns the state of the cluster's member list, if the pool uses it.
+    fn member_list_status(&self, pool: &Pool, now: Instant) -> Option<String> {
+        let pool_config = self.config.pools.get(&pool.name)?;
+        pool_config.discover.as_ref()?;
+        Some(pool.discovery.describe(now))
+    }
+
+    /// Returns the configured servers with a host name that has no usable address.
+    fn unresolved_servers(&self, pool: &Pool, now: Instant) -> Vec<ServerStatus> {
+        let Some(pool_config) = self.config.pools.get(&pool.name) else {
+            return Vec::new();
+        };
+        let belongs_to_host = |host_servers: &HostServers, member: &Member| {
+            let host = member.server.host.as_ref();
+            host == Some(&host_servers.host)
+        };
+        let host_servers = pool_config.host_servers.iter();
+        let host_servers = host_servers.filter(|unresolved| {
+            !pool
+                .members
+                .iter()
+                .any(|member| belongs_to_host(unresolved, member))
+        });
+        let status = host_servers.map(|host_servers| {
+            let problem = self.why_unresolved(pool, host_servers, now);
+            let member = Member::new(&host_servers.template, &pool_config.check, self.started);
+            ServerStatus {
+                state: ServerState::Down,
+                // If DNS does not know the host name, the server counts as unreachable.
+                check: self
+                    .lookups
+                    .is_unknown(&host_servers.host)
+                    .then(|| CheckStatus {
+                        code: Outcome::ConnectFailed.code().to_owned(),
+                        detail: problem.clone(),
+                        took_ms: 0,
+                        ago_ms: 0,
+                    }),
+                why: vec![format!("address: {problem}")],
+                unreachable: Some(problem),
+                ..server_status(&member, now)
+            }
+        });
+        status.collect()
+    }
+
+    fn why_unresolved(&self, pool: &Pool, host_servers: &HostServers, now: Instant) -> String {
+        let host = &host_servers.host;
+        let has_host_address = |member: &&Member| {
+            let mut addresses = host_servers.addresses.iter();
+            addresses.any(|(_, address)| address == member.server.address)
+        };
+        match pool.members.iter().find(has_host_address) {
+            Some(duplicate) => {
+                let (name, address) = (&duplicate.server.name, duplicate.server.address);
+                format!("{host} is {address}, which is already the address of server {name}")
+            }
+            None => format!("{host}: {}", self.lookups.describe(host, now)),
+        }
+    }
+
+    fn pool_status(&self, pool: &Pool, services: &[&Service], now: Instant) -> PoolStatus {
+        let leader = pool.leader();
+        let explainer = Explainer::new(self, pool, services, now);
+        let members = pool.members.iter().enumerate().map(|(index, member)| {
+            let mut status = server_status(member, now);
+            status.lagging = pool.is_lagging(member);
+            status.warmth = pool.slow_start_percent(member);
+            let address = member.server.address.ip();
+            status.unreachable = self.why_unreachable(address).cloned();
+            status.why = explainer.explain(index, member);
+            status
+        });
+        let servers = members.chain(self.unresolved_servers(pool, now));
+        PoolStatus {
+            name: pool.name.clone(),
+            leader: leader.map(|(member, _)| member.server.name.clone()),
+            term: leader.and_then(|(_, term)| term),
+            leader_since_ms: None,
+            leader_changes: 0,
+            without_leader_ms: 0,
+            has_roles: pool.has_roles(),
+            checks: pool.checks.clone(),
+            problem: pool.problem(),
+            members: self.member_list_status(pool, now),
+            servers: servers.collect(),
+        }
+    }
+}
+
+fn server_status(member: &Member, now: Instant) -> ServerStatus {
+    let ago = |time: Instant| milliseconds(now.saturating_duration_since(time));
+    let check = |(report, at): &(CheckReport, Instant)| CheckStatus {
+        code: report.outcome.code().to_owned(),
+        detail: report.detail.clone(),
+        took_ms: milliseconds(report.took),
+        ago_ms: ago(*at),
+    };
+    ServerStatus {
+        name: member.server.name.clone(),
+        address: member.server.address,
+        host: member.server.host.as_ref().map(Host::to_string),
+        check_address: member.server.check_address,
+        weight: member.server.weight,
+        backup: member.server.backup,
+        warmth: SlowStart::FULL,
+        max_connections: member.max_connections(),
+        state: member.state(),
+        role: member
+            .last_role
+            .as_ref()
+            .map_or(Role::Unknown, |role_report| role_report.role),
+        term: member
+            .last_role
+            .as_ref()
+            .and_then(|role_report| role_report.term),
+        check: member.last_check.as_ref().map(check),
+        first_failure: member.first_failure().map(check),
+        since_ms: ago(member.state_since),
+        changes: member.state_changes,
+        failed_checks: member.failed_checks,
+        lag: member.lag,
+        lagging: false,
+        agent: member.server.agent_address.map(|_| {
+            member
+                .agent_check_error
+                .clone()
+                .unwrap_or(member.agent_check.to_string())
+        }),
+        why: Vec::new(),
+        unreachable: None,
+    }
+}
+
+fn milliseconds(duration: Duration) -> u64 {
+    u64::try_from(duration.as_millis()).unwrap_or(u64::MAX)
+}

@@ -1,0 +1,334 @@
+//! Input of the engine.
+//!
+//! Events are facts that the `shell` has observed, not commands.
+
+use std::collections::BTreeMap;
+use std::net::{IpAddr, SocketAddr};
+use std::time::{Duration, Instant};
+
+use lb_api::NOT_CHECKED;
+pub use lb_api::Role;
+use lb_common::tables::target::{Hop, TargetId};
+use lb_config::{Config, Host, Member, Mode, PoolName, ServerName};
+
+pub use crate::server::agent_check::AgentReport;
+use crate::server::health::Evidence;
+
+/// An event for [`Agent::handle`](crate::Agent::handle).
+#[derive(Clone, Debug, PartialEq)]
+pub enum Event {
+    /// A check of a server has ended.
+    Checked {
+        /// Pool of the server.
+        pool: PoolName,
+        /// The server.
+        server: ServerName,
+        /// Result of the check.
+        report: CheckReport,
+    },
+    /// The route to a server address was found, has changed, or does not exist. Until a route is
+    /// known, servers with this address get no connections.
+    RouteChanged {
+        /// Address of one or more servers.
+        server: IpAddr,
+        /// How packets reach the address, or why they cannot.
+        route: Result<NextHop, String>,
+    },
+    /// Network interfaces of this host went down or came up again.
+    LinksChanged {
+        /// Interfaces that cannot send packets: their index, and why.
+        down: BTreeMap<u32, String>,
+    },
+    /// A message arrived on the watch connection of a server, or this connection was lost.
+    Watched {
+        /// Pool of the server.
+        pool: PoolName,
+        /// The server.
+        server: ServerName,
+        /// The message.
+        report: WatchReport,
+    },
+    /// An agent check has ended.
+    AgentChecked {
+        /// Pool of the server.
+        pool: PoolName,
+        /// The server.
+        server: ServerName,
+        /// The answer to the agent check, or why there is none.
+        report: Result<AgentReport, String>,
+    },
+    /// The kernel reported that a client's connection to a server failed.
+    ClientFailed {
+        /// Target of the connection.
+        id: TargetId,
+        /// How the connection failed.
+        failure: ClientFailure,
+    },
+    /// The `shell` has counted all connections in the connection tables.
+    ConnectionsCounted {
+        /// Connections of each target, including half-open, closed and reset ones. Targets that
+        /// have no connections are omitted.
+        open: BTreeMap<TargetId, u64>,
+    },
+    /// The leader of a pool was asked for the members of the cluster.
+    MembersListed {
+        /// Pool of the server.
+        pool: PoolName,
+        /// The server that was asked.
+        server: ServerName,
+        /// Its answer, or why there is none.
+        report: Result<Vec<Member>, String>,
+    },
+    /// A DNS lookup for a host name in the configuration has ended.
+    HostResolved {
+        /// The host name.
+        host: Host,
+        /// The answer, or why there is none.
+        report: Result<Answer, LookupFailure>,
+    },
+    /// The configuration has changed. The `shell` already checks the new servers and resolves the
+    /// routes to them.
+    Configured {
+        /// The whole new configuration.
+        config: Box<Config>,
+    },
+    /// Sent every [`TICK`](crate::TICK), for timeouts.
+    Tick,
+}
+
+/// Answer to a DNS lookup.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Answer {
+    /// Addresses of both families.
+    pub addresses: Vec<SocketAddr>,
+    /// How long the answer is valid.
+    pub ttl: Duration,
+    /// False if addresses may be missing. For a host name with a port, this means that the query
+    /// for one address family has failed. For SRV records, it means that one of the host names in
+    /// the records could not be resolved.
+    pub complete: bool,
+}
+
+/// Why a DNS lookup has returned no address.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct LookupFailure {
+    /// The reason, for operators.
+    pub reason: String,
+    /// True if DNS has answered that the name has no address.
+    pub is_answer: bool,
+}
+
+impl From<String> for LookupFailure {
+    fn from(reason: String) -> Self {
+        let is_answer = false;
+        Self { reason, is_answer }
+    }
+}
+
+/// How a client's connection to a server failed.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum ClientFailure {
+    /// The server answered the SYN with a RST.
+    Refused,
+    /// The client retransmitted its SYN because the server had not answered.
+    Unanswered,
+}
+
+/// A message from the watch connection of a server.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum WatchReport {
+    /// The server's current role.
+    Role(RoleReport),
+    /// The leader according to a Sentinel.
+    SentinelLeader(SentinelLeader),
+    /// The connection was lost or could not be opened, with the reason.
+    Disconnected(String),
+}
+
+/// Leader of a pool according to a Redis Sentinel.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct SentinelLeader {
+    /// Address for clients.
+    pub address: SocketAddr,
+    /// Epoch of the failover in which it became the leader.
+    pub term: u64,
+}
+
+/// How packets reach a server.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct NextHop {
+    /// Destination and source MAC address, and the network interface.
+    pub hop: Hop,
+    /// MTU of the route, in bytes.
+    pub mtu: u16,
+    /// Source address of the route. The server sees it as the client's address if `snat.addresses`
+    /// contains no address of this family.
+    pub snat: IpAddr,
+    /// True if the server runs on this host.
+    pub local: bool,
+}
+
+impl NextHop {
+    /// Returns the mode for this server. A server on this host is always reached in `local` mode.
+    #[must_use]
+    pub const fn mode(&self, mode: Mode) -> Mode {
+        if self.local { Mode::Local } else { mode }
+    }
+}
+
+/// Result of a health check.
+#[derive(Clone, Debug, PartialEq)]
+pub struct CheckReport {
+    /// How the check ended.
+    pub outcome: Outcome,
+    /// Human-readable details of the outcome.
+    pub detail: String,
+    /// Role that the server reported, or `None` if the server was not asked or did not answer.
+    pub role: Option<RoleReport>,
+    /// When the check began. Watch messages that arrived after that may be newer than the answer.
+    pub began: Instant,
+    /// Duration of the check.
+    pub took: Duration,
+    /// Result of a connection to the service port, if checks use another port. It is `None` if no
+    /// such connection was attempted.
+    pub service: Option<Outcome>,
+}
+
+impl CheckReport {
+    /// Returns true if the port for clients has refused the connection.
+    #[must_use]
+    pub fn service_port_refuses(&self) -> bool {
+        self.outcome == Outcome::Refused
+            && self
+                .service
+                .is_none_or(|service| service == Outcome::Refused)
+    }
+
+    /// Returns true if the check passed and repeats the `outcome` and the role of the previous one.
+    #[must_use]
+    pub fn repeats(&self, previous_outcome: Outcome, previous_role: Option<&RoleReport>) -> bool {
+        self.outcome.passed()
+            && self.outcome == previous_outcome
+            && self.role.as_ref() == previous_role
+    }
+
+    /// Returns true if only the port for checks refuses connections, and the service port accepts
+    /// them.
+    #[must_use]
+    pub fn only_check_port_refuses(&self) -> bool {
+        self.outcome == Outcome::Refused && self.service == Some(Outcome::Connected)
+    }
+}
+
+/// How a check ended.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+pub enum Outcome {
+    /// The connection was accepted. The check expected no more than that.
+    Connected,
+    /// The server sent the expected answer.
+    Answered,
+    /// The connection was refused: no process listens on this port.
+    Refused,
+    /// The connection failed for another reason, such as a router without a route to the server.
+    ConnectFailed,
+    /// There was no connection before the timeout.
+    ConnectTimeout,
+    /// The check passed at the check port, but there was no connection to the service port before
+    /// the timeout. Usually, the listen queue of the service port is full.
+    ServicePortTimeout,
+    /// The TLS handshake succeeded. The check expected no more than that.
+    TlsConnected,
+    /// The TLS handshake failed.
+    TlsFailed,
+    /// The TLS handshake did not finish before the timeout.
+    TlsTimeout,
+    /// The answer has an unexpected status.
+    UnexpectedStatus,
+    /// The answer has an unexpected content.
+    UnexpectedContent,
+    /// There was no complete answer before the timeout.
+    AnswerTimeout,
+    /// The answer violates the protocol or is incomplete.
+    InvalidAnswer,
+    /// The server accepted the connection and closed it without an answer.
+    Closed,
+    /// This host could not check the server, for example because it has no free file descriptors.
+    NotChecked,
+}
+
+impl Outcome {
+    /// Returns HAProxy's code for the outcome.
+    #[must_use]
+    pub const fn code(self) -> &'static str {
+        match self {
+            Self::Connected => "L4OK",
+            Self::Answered => "L7OK",
+            Self::Refused | Self::ConnectFailed => "L4CON",
+            Self::ConnectTimeout | Self::ServicePortTimeout => "L4TOUT",
+            Self::TlsConnected => "L6OK",
+            Self::TlsFailed => "L6RSP",
+            Self::TlsTimeout => "L6TOUT",
+            Self::UnexpectedStatus => "L7STS",
+            Self::AnswerTimeout => "L7TOUT",
+            Self::UnexpectedContent | Self::InvalidAnswer | Self::Closed => "L7RSP",
+            Self::NotChecked => NOT_CHECKED,
+        }
+    }
+
+    /// Returns true if the check passed.
+    #[must_use]
+    pub const fn passed(self) -> bool {
+        matches!(self, Self::Connected | Self::TlsConnected | Self::Answered)
+    }
+
+    /// Returns true if the check failed because its time was up.
+    #[must_use]
+    pub const fn is_timeout(self) -> bool {
+        matches!(
+            self,
+            Self::ConnectTimeout
+                | Self::ServicePortTimeout
+                | Self::TlsTimeout
+                | Self::AnswerTimeout
+        )
+    }
+
+    /// Returns what the outcome means for the server's health, or `None` if it means nothing
+    /// because this host could not check the server.
+    #[must_use]
+    pub const fn evidence(self) -> Option<Evidence> {
+        match self {
+            Self::Connected | Self::TlsConnected | Self::Answered => Some(Evidence::Passed),
+            Self::Refused
+            | Self::ConnectFailed
+            | Self::ConnectTimeout
+            | Self::ServicePortTimeout
+            | Self::TlsFailed
+            | Self::TlsTimeout
+            | Self::UnexpectedStatus
+            | Self::UnexpectedContent
+            | Self::AnswerTimeout
+            | Self::InvalidAnswer
+            | Self::Closed => Some(Evidence::Failed),
+            Self::NotChecked => None,
+        }
+    }
+}
+
+/// Role of a server, as the server reports it.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct RoleReport {
+    /// The role. It is `Unknown` if the server reports being neither the leader nor a replica.
+    pub role: Role,
+    /// Its term, if it reports one.
+    pub term: Option<u64>,
+    /// If the reported term is not a number, the beginning of the reported text.
+    pub unreadable_term: Option<String>,
+    /// The leader that it follows, usually a node ID.
+    pub leader: Option<String>,
+    /// Its own node ID, if it reports one.
+    pub node_id: Option<String>,
+    /// Its lag behind the leader, if it reports one. The unit depends on the server: log entries,
+    /// bytes or seconds.
+    pub lag: Option<u64>,
+}

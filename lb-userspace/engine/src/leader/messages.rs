@@ -1,0 +1,177 @@
+//! Messages about the leader decision.
+
+use crate::event::{Role, RoleReport};
+use crate::leader::LeaderDecision;
+use crate::leader::claim::Claim;
+use crate::pool::Pool;
+use crate::pool::member::Member;
+
+impl Pool {
+    /// Returns why there is no leader, or another problem of the pool.
+    pub fn problem(&self) -> Option<String> {
+        let state = &self.leader_state;
+        if state.problem.is_some() || state.leader.is_some() || !self.has_roles() {
+            return state.problem.clone();
+        }
+        let reason = if !self.is_starting() {
+            "no server claims to lead"
+        } else if self.members.iter().any(Member::is_unchecked) {
+            "not every server has been checked yet"
+        } else if !state.unresolved.is_empty() {
+            "not every host name has been looked up yet"
+        } else {
+            "not every Sentinel connection has answered yet"
+        };
+        Some(reason.to_owned())
+    }
+
+    /// Returns why a server is no longer the leader.
+    pub(crate) fn why_leader_lost(&self, index: usize) -> String {
+        let member = &self.members[index];
+        match (&member.last_role, self.leader_state.terms.highest_seen()) {
+            _ if !member.phase.is_up() => "it is DOWN".to_owned(),
+            _ if member.suspicion.rejects_clients() => "it accepts no connections".to_owned(),
+            (Some(report), Some(highest_term))
+                if report.role == Role::Leader
+                    && !self.leader_state.terms.is_current(report.term)
+                    && !(report.term.is_none() && self.has_other_claim(index)) =>
+            {
+                format!("the cluster has already reached term {highest_term}")
+            }
+            (Some(report), _) if report.role != Role::Leader => {
+                let term = report.term.map(|term| format!(" in term {term}"));
+                format!("{}{}", report.role.claim_text(), term.unwrap_or_default())
+            }
+            (Some(_) | None, _) => "another server also claims to lead".to_owned(),
+        }
+    }
+
+    /// Returns problems with the leader decision that an operator should know.
+    pub(crate) fn describe_problem(&self, decision: &LeaderDecision) -> Option<String> {
+        let name = |server: usize| self.members[server].server.name.as_str();
+        let problem = match decision {
+            LeaderDecision::Conflict { servers, term } => {
+                let names: Vec<&str> = servers.iter().map(|&server| name(server)).collect();
+                let names = names.join(" and ");
+                let term = match term {
+                    Some(term) => format!("in term {term}"),
+                    None => "without a term".to_owned(),
+                };
+                Some(format!(
+                    "{names} claim to lead {term}: no writer until one of them steps down"
+                ))
+            }
+            LeaderDecision::Waiting { server } => {
+                let reason = self.why_waiting(&self.members[*server]);
+                Some(format!("{} claims to lead, but {reason}", name(*server)))
+            }
+            LeaderDecision::NoLeader => self.leader_with_failed_check(),
+            LeaderDecision::Leader { server, .. } => self.unreadable_term(*server),
+        };
+        let outdated = (0..self.members.len()).filter_map(|index| self.outdated_claim(index));
+        let problems = problem.into_iter().chain(outdated);
+        let problems: Vec<String> = problems.chain(self.unknown_sentinel_leader()).collect();
+        (!problems.is_empty()).then(|| problems.join("; "))
+    }
+
+    /// Returns a message if the leader's term cannot be read.
+    fn unreadable_term(&self, leader: usize) -> Option<String> {
+        let member = &self.members[leader];
+        let text = member.last_role.as_ref()?.unreadable_term.as_ref()?;
+        let name = member.server.name.as_str();
+        let consequence = match self.leader_state.terms.highest_seen() {
+            Some(term) => format!("is still the leader in term {term}"),
+            None => "counts as a leader without a term".to_owned(),
+        };
+        Some(format!(
+            "the term of {name} cannot be read (\"{text}\"): it {consequence}"
+        ))
+    }
+
+    /// Returns why a server's claim to lead is ignored, if its term is outdated, and how an
+    /// operator can accept the claim.
+    pub fn why_ignored(&self, member: &Member) -> Option<String> {
+        self.outdated_claim(self.index_of(&member.server.name)?)
+    }
+
+    fn outdated_claim(&self, index: usize) -> Option<String> {
+        let member = &self.members[index];
+        let (Claim::Leader { term }, Some(highest_term)) =
+            (member.claim, self.leader_state.terms.highest_seen())
+        else {
+            return None;
+        };
+        if self.leader_state.terms.is_current(term) {
+            return None;
+        }
+        let name = &member.server.name;
+        let report = member.last_role.as_ref();
+        let term = match (
+            term,
+            report.and_then(|report| report.unreadable_term.as_ref()),
+        ) {
+            (Some(term), _) => format!("in term {term}"),
+            (None, Some(text)) => format!("in a term that cannot be read (\"{text}\")"),
+            (None, None) => "without a term".to_owned(),
+        };
+        // Only suggest the command if it would work.
+        let fix = match self.term_to_accept(index) {
+            Ok(_) => format!(
+                "; only if the cluster was reinitialized, for example by pg_upgrade: lb accept \
+                 {}/{name}",
+                self.name
+            ),
+            Err(_) => String::new(),
+        };
+        Some(format!(
+            "{name} claims to lead {term}, but the cluster has already reached term \
+             {highest_term}: ignored{fix}"
+        ))
+    }
+
+    /// Returns why the only server that claims to lead is not the leader.
+    fn why_waiting(&self, member: &Member) -> String {
+        match &member.watch {
+            _ if !self.has_sentinels() || self.leader_state.terms.highest_seen().is_some() => {
+                "is not UP yet".to_owned()
+            }
+            Some(Err(reason)) => format!("no Sentinel has named it: {reason}"),
+            Some(Ok(())) | None => "no Sentinel has named it".to_owned(),
+        }
+    }
+
+    /// Returns a message if the Sentinels use an address that no server in the pool has.
+    fn unknown_sentinel_leader(&self) -> Option<String> {
+        let sentinel_leader = self
+            .sentinel_leader()
+            .filter(|&sentinel_leader| !self.has_server_named(sentinel_leader))?;
+        let leader = sentinel_leader.address;
+        Some(format!(
+            "the Sentinels name {leader}, but no server of the pool has this address"
+        ))
+    }
+
+    /// Returns true if another server also claims to lead.
+    fn has_other_claim(&self, index: usize) -> bool {
+        let mut others = self.members.iter().enumerate();
+        others.any(|(other, member)| other != index && matches!(member.claim, Claim::Leader { .. }))
+    }
+
+    /// Returns a message if a server claims to lead, but its check fails.
+    fn leader_with_failed_check(&self) -> Option<String> {
+        let terms = self.leader_state.terms;
+        let claims_to_lead =
+            |member: &Member| match member.last_role.as_ref().map(RoleReport::claim) {
+                Some(Claim::Leader { term }) => terms.is_current(term),
+                _ => false,
+            };
+        let has_failed = |member: &Member| {
+            let last = member.last_check.as_ref();
+            last.is_some_and(|(report, _)| !report.outcome.passed())
+        };
+        let mut members = self.members.iter();
+        let member = members.find(|member| claims_to_lead(member) && has_failed(member))?;
+        let name = &member.server.name;
+        Some(format!("{name} claims to lead, but its check fails"))
+    }
+}

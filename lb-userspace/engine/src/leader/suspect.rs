@@ -1,0 +1,63 @@
+//! A leader that is in doubt: it gets no new connections, but keeps its open ones.
+//!
+//! One refused check or one answer without a role withdraws the leader's claim, because it may be
+//! the start of a failover. It may also be a short overload. So the connections stay open until
+//! there is proof: the server is DOWN, it reports that it is a replica, the cluster has reached a
+//! newer term, or a check confirms the claim of another server.
+
+use std::net::SocketAddr;
+
+use crate::leader::claim::Claim;
+use crate::leader::{LeaderDecision, LeaderState};
+use crate::pool::member::Member;
+
+/// The most recent leader, as long as there is no proof that it has lost its role.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct LastLeader {
+    /// An index would become invalid in a reload.
+    address: SocketAddr,
+    /// The claim with which it led.
+    claim: Claim,
+}
+
+impl LeaderState {
+    /// Returns true if the server is a leader in doubt.
+    pub(crate) fn is_suspect(&self, member: &Member) -> bool {
+        self.leader.is_none() && self.was_last_leader(member)
+    }
+
+    fn was_last_leader(&self, member: &Member) -> bool {
+        self.last_leader
+            .is_some_and(|last| last.address == member.server.address)
+    }
+
+    /// Ends the doubt about a server that reports that it is a replica.
+    pub(crate) fn record_replica(&mut self, member: &Member) {
+        if self.was_last_leader(member) {
+            self.last_leader = None;
+        }
+    }
+
+    /// Updates the most recent leader after a decision.
+    pub(crate) fn update_last_leader(&mut self, members: &[Member], decision: &LeaderDecision) {
+        let is_outdated =
+            |claim| matches!(claim, Claim::Leader { term } if !self.terms.is_current(term));
+        let may_still_lead = |last: &LastLeader| {
+            let mut members = members.iter();
+            let member = members.find(|member| member.server.address == last.address);
+            // If the server claims a term and is not selected, this term is outdated.
+            let is_plausible = |member: &Member| {
+                member.phase.is_up() && !matches!(member.claim, Claim::Leader { term: Some(_) })
+            };
+            member.is_some_and(is_plausible) && !is_outdated(last.claim)
+        };
+        self.last_leader = match *decision {
+            LeaderDecision::Leader { server, .. } => Some(LastLeader {
+                address: members[server].server.address,
+                claim: members[server].claim,
+            }),
+            LeaderDecision::NoLeader => self.last_leader.filter(may_still_lead),
+            LeaderDecision::Waiting { .. } | LeaderDecision::Conflict { .. } => None,
+        };
+    }
+}

@@ -1,0 +1,44 @@
+//! Decisions of the agent, without any IO. The IO is in the `shell` of `lb-userspace`, which sends the
+//! events and executes the actions.
+//!
+//! [`Agent`] handles one [`Event`] at a time and returns [`Action`]s. It has no clock, sockets, BPF
+//! maps, log or random numbers: the time is an argument, and the same events always result in the
+//! same actions. The modules, in the order from input to output:
+//!
+//! - `event`: input, for example the result of a health check
+//! - `server`: the health of one server
+//! - `leader`: which server of a pool may get writes
+//! - `pool`: all servers of a pool, and which of them a service may use
+//! - `tables`: the desired contents of the kernel's tables, and the steps to get there
+//! - `queue`: connections that wait for a server
+//! - `agent`: connects all of these; also drains, reloads, DNS lookups and the status
+//! - `action`: output, for example a plan or a log message
+
+pub mod action;
+pub mod agent;
+pub mod event;
+mod leader;
+mod pool;
+pub mod queue;
+pub mod server;
+pub mod tables;
+#[cfg(test)]
+mod tests;
+
+use std::time::Duration;
+
+pub use action::{Action, CheckInterval, NicVips, Notice, ProblemSource, UnconfiguredVips};
+pub use agent::Agent;
+pub use agent::drain_policy::ResetCause;
+pub use agent::replication::{Refusal, TargetDescription};
+pub use agent::status::Summary;
+pub use event::{
+    Answer, CheckReport, ClientFailure, Event, LookupFailure, NextHop, Outcome, Role, RoleReport,
+    SentinelLeader, WatchReport,
+};
+pub use lb_config::AdminState;
+pub use server::agent_check::{AgentReport, OperationalState, Share};
+pub use tables::installed::{KernelTables, Op, ServiceEntry, Settings, TargetEntry};
+
+/// Interval in which the `shell` sends [`Event::Tick`].
+pub const TICK: Duration = Duration::from_millis(100);

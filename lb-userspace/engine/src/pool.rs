@@ -1,0 +1,511 @@
+//! A pool: the health of its servers and its leader.
+//!
+//! After each observation (`pool::observed`) and each timeout, the pool updates its leader, reports
+//! problems and requests immediate checks if it needs them. It does not know services or tables.
+
+pub(crate) mod discovery;
+pub(crate) mod member;
+mod membership;
+mod observed;
+pub(crate) mod route;
+pub(crate) mod suspicion;
+#[cfg(test)]
+mod tests;
+
+use std::collections::HashMap;
+use std::net::SocketAddr;
+use std::time::{Duration, Instant};
+
+use lb_api::CheckStats;
+use lb_config::{Breaker, Observe, PoolName, RoleCheck, Server, ServerName, Service};
+
+use crate::action::{Action, Notice, ProblemSource};
+use crate::event::{CheckReport, Outcome, Role};
+use crate::leader::claim::Claim;
+use crate::leader::{LeaderDecision, LeaderState};
+use crate::pool::discovery::Discovery;
+use crate::pool::member::Member;
+use crate::pool::route::RouteCandidate;
+use crate::server::agent_check::Share;
+use crate::server::health::{Phase, Thresholds};
+use crate::server::slow_start::SlowStart;
+use crate::server::stalls::{REPORT_DELAY_MAX, Stalls};
+
+/// Servers of one pool.
+#[derive(Clone, Debug)]
+pub struct Pool {
+    /// Name in the configuration.
+    pub name: PoolName,
+    /// The servers, in the order of the configuration.
+    pub members: Vec<Member>,
+    /// Index of each server in `members`.
+    index_by_name: HashMap<ServerName, usize>,
+    /// Until this time, no server can change its state by a timeout alone. If it is `None`, the
+    /// time is unknown, so the next tick must look at all servers.
+    no_expiry_before: Option<Instant>,
+    settings: PoolSettings,
+    pub(crate) leader_state: LeaderState,
+    /// State of the requests for the cluster's member list.
+    pub discovery: Discovery,
+    /// Statistics about the checks.
+    pub checks: CheckStats,
+    /// True if it was reported that this host cannot check a server.
+    has_missing_checks: bool,
+}
+
+/// Settings of a pool that apply to all servers.
+#[derive(Clone, Debug)]
+struct PoolSettings {
+    thresholds: Thresholds,
+    fast_interval: Duration,
+    /// How servers are asked for their roles, if at all.
+    role: Option<RoleCheck>,
+    /// A server is overdue after this time without a check result.
+    report_lifetime: Duration,
+    observe: Observe,
+    circuit_breaker: Breaker,
+    slow_start: Option<Duration>,
+}
+
+impl PoolSettings {
+    fn new(pool: &lb_config::Pool) -> Self {
+        let check = &pool.check;
+        let servers = pool.servers.iter();
+        let longest_interval =
+            servers.map(|server| check.for_server(server.check).longest_interval());
+        let longest_interval = longest_interval.max().unwrap_or(check.longest_interval());
+        Self {
+            thresholds: Thresholds {
+                rise: check.rise,
+                fall: check.fall,
+            },
+            fast_interval: check.fast_interval,
+            role: pool.role.clone(),
+            report_lifetime: longest_interval + check.timeout + REPORT_DELAY_MAX,
+            observe: check.observe,
+            circuit_breaker: check.breaker,
+            slow_start: pool.slow_start,
+        }
+    }
+}
+
+impl Pool {
+    /// Creates the pool, without any check results.
+    pub fn new(pool: &lb_config::Pool, now: Instant) -> Self {
+        let member = |server: &Server| Member::new(server, &pool.check, now);
+        Self {
+            name: pool.name.clone(),
+            members: pool.servers.iter().map(member).collect(),
+            index_by_name: index_by_name(&pool.servers),
+            no_expiry_before: None,
+            settings: PoolSettings::new(pool),
+            leader_state: LeaderState::new(pool),
+            discovery: Discovery::default(),
+            checks: CheckStats::default(),
+            has_missing_checks: false,
+        }
+    }
+
+    /// Returns the server that `service` reaches at `address`.
+    pub fn member_of_target(&self, service: &Service, address: SocketAddr) -> Option<&Member> {
+        let mut members = self.members.iter();
+        members.find(|member| service.server_address(member.server.address) == address)
+    }
+
+    /// Sets a server's initial state from the tables of the previous agent. This state applies
+    /// until the first check of the server. The function is called for each service that uses the
+    /// pool. If the server was the leader for any of these services, it stays the leader.
+    pub fn adopt(&mut self, server: SocketAddr, role: Role) {
+        let mut members = self.members.iter_mut();
+        let Some(member) = members.find(|member| member.server.address == server) else {
+            return;
+        };
+        member.phase = Phase::UP;
+        member.claim = match (role, member.claim) {
+            (Role::Leader, _) | (_, Claim::Adopted) => Claim::Adopted,
+            (Role::Replica, _) => Claim::Replica { term: None },
+            (Role::Unknown, claim) => claim,
+        };
+    }
+
+    /// Returns the leader, and its term if it reports one.
+    pub fn leader(&self) -> Option<(&Member, Option<u64>)> {
+        self.leader_state
+            .leader
+            .map(|(server, term)| (&self.members[server], term))
+    }
+
+    /// Returns the server's `rise` and `fall`.
+    pub fn thresholds(&self, server: &Server) -> Thresholds {
+        let (pool_thresholds, server_check) = (self.settings.thresholds, server.check);
+        Thresholds {
+            rise: server_check.rise.unwrap_or(pool_thresholds.rise),
+            fall: server_check.fall.unwrap_or(pool_thresholds.fall),
+        }
+    }
+
+    /// Returns the number of failed client connections after which a server's circuit breaker
+    /// opens.
+    pub const fn error_limit(&self) -> u32 {
+        self.settings.circuit_breaker.error_limit
+    }
+
+    /// Returns the servers as input for the route selection.
+    pub fn route_candidates(&self) -> Vec<RouteCandidate> {
+        let leader = self.leader_state.leader.map(|(server, _)| server);
+        let members = self.members.iter().enumerate();
+        members
+            .map(|(index, member)| RouteCandidate {
+                server: member.server.address,
+                usability: member.usability(),
+                role: match member.claim {
+                    _ if leader == Some(index) => Role::Leader,
+                    Claim::Replica { .. } => Role::Replica,
+                    Claim::Adopted | Claim::Leader { .. } | Claim::Unknown => Role::Unknown,
+                },
+                lagging: self.is_lagging(member),
+                tripped: member.circuit.is_tripped(),
+                backup: member.server.backup,
+                rejects_clients: member.suspicion.rejects_clients(),
+                suspect_leader: self.leader_state.is_suspect(member),
+            })
+            .collect()
+    }
+
+    /// Returns three values for each server: the share that its agent check reports, its slow start
+    /// percentage, and the connection limit that its agent check reports.
+    pub fn weights_and_limits(&self) -> Vec<(Share, u32, Option<Option<u32>>)> {
+        let settings = self.members.iter().map(|member| {
+            let agent_check = &member.agent_check;
+            let percent = member.slow_start.percent();
+            (agent_check.share, percent, agent_check.max_connections)
+        });
+        settings.collect()
+    }
+
+    /// Returns the server's share during slow start, in percent. The leader always has its full
+    /// share, because no other server can replace it.
+    pub fn slow_start_percent(&self, member: &Member) -> u32 {
+        let leader = self.leader().map(|(leader, _)| &leader.server.name);
+        match leader == Some(&member.server.name) {
+            true => SlowStart::FULL,
+            false => member.slow_start.percent(),
+        }
+    }
+
+    /// Returns true if a replica is too far behind the leader for reads. With `max_lag`, this is
+    /// also true if it does not report its lag.
+    pub fn is_lagging(&self, member: &Member) -> bool {
+        let max_lag = self.settings.role.as_ref().and_then(|role| role.max_lag);
+        let is_behind = max_lag.is_some_and(|max_lag| member.lag.is_none_or(|lag| lag > max_lag));
+        let leader = self.leader().map(|(leader, _)| &leader.server.name);
+        is_behind && leader != Some(&member.server.name)
+    }
+
+    /// Marks servers as overdue if no check has had a result for too long. Every check has a
+    /// timeout, so a missing result is the fault of this host, and the servers keep their state.
+    /// Overdue servers that have never had a check result are marked as DOWN, so that the leader
+    /// decision no longer waits for them.
+    ///
+    /// No check can finish during `stalls` of the agent, so that time is not counted.
+    pub(crate) fn expire(&mut self, now: Instant, stalls: &Stalls) -> Vec<Action> {
+        let mut actions = Vec::new();
+        let mut expired = false;
+        for index in 0..self.members.len() {
+            self.members[index].slow_start.advance(now);
+            let Some(elapsed) = self.overdue(&self.members[index], now, stalls) else {
+                continue;
+            };
+            let member = &mut self.members[index];
+            member.is_overdue = true;
+            let last_outcome = member.last_check.as_ref().map(|(report, _)| report.outcome);
+            if last_outcome != Some(Outcome::NotChecked) {
+                let cause = member.first_check_error.take();
+                let report = CheckReport {
+                    outcome: Outcome::NotChecked,
+                    detail: cause
+                        .unwrap_or_else(|| format!("no check has finished for {elapsed:.1?}")),
+                    role: None,
+                    began: member.last_checked,
+                    took: elapsed,
+                    service: None,
+                };
+                let reason = report.detail.clone();
+                member.last_check = Some((report, now));
+                self.report_missing_checks(Some((index, reason)), &mut actions);
+            }
+            let member = &mut self.members[index];
+            if member.phase == Phase::Unchecked {
+                self.set_phase(now, index, Phase::DOWN, &mut actions);
+            }
+            expired = true;
+        }
+        if expired {
+            self.update_leader(now, None, &mut actions);
+        }
+        actions
+    }
+
+    /// Returns true if no server can change its state by a timeout before `now`.
+    pub fn can_skip_expiry(&self, now: Instant) -> bool {
+        self.no_expiry_before.is_some_and(|until| now < until)
+    }
+
+    /// Returns true if a timeout or slow start changes a server now. Otherwise, stores the earliest
+    /// time at which a server can become overdue. Until that time, [`Self::can_skip_expiry`]
+    /// returns true, which avoids calling this function and looking at all servers.
+    pub(crate) fn needs_expiry(&mut self, now: Instant, stalls: &Stalls) -> bool {
+        let is_affected = |member: &Member| {
+            member.slow_start != SlowStart::Finished || self.overdue(member, now, stalls).is_some()
+        };
+        let any_affected = self.members.iter().any(is_affected);
+        let not_overdue = self.members.iter().filter(|member| !member.is_overdue);
+        let oldest = not_overdue.map(|member| member.last_checked).min();
+        self.no_expiry_before = oldest
+            .filter(|_| !any_affected)
+            .map(|oldest| oldest + self.settings.report_lifetime);
+        any_affected
+    }
+
+    /// Returns the time since the last check result if the server must be marked as overdue.
+    fn overdue(&self, member: &Member, now: Instant, stalls: &Stalls) -> Option<Duration> {
+        let elapsed = stalls.running_time(member.last_checked, now);
+        (elapsed > self.settings.report_lifetime && !member.is_overdue).then_some(elapsed)
+    }
+
+    /// Updates the leader after any change that may affect it. `checked_now` is the server that
+    /// has just been checked, so it needs no other check.
+    pub fn update_leader(
+        &mut self,
+        now: Instant,
+        checked_now: Option<usize>,
+        actions: &mut Vec<Action>,
+    ) {
+        self.leader_state.first_checks_done |= !self.lacks_first_reports();
+        if self.has_roles() {
+            self.decide_leader(now, checked_now, actions);
+        }
+        self.update_check_intervals(actions);
+    }
+
+    /// Returns true if the pool can have a leader, so its servers are asked for their roles.
+    pub const fn has_roles(&self) -> bool {
+        self.settings.role.is_some()
+    }
+
+    /// Returns true if Redis Sentinels name the leader.
+    pub(crate) fn has_sentinels(&self) -> bool {
+        let role = self.settings.role.as_ref();
+        role.is_some_and(|role| role.sentinel.is_some())
+    }
+
+    /// Decides which server leads. Reports changes and problems, and requests the checks that the
+    /// next decision needs.
+    fn decide_leader(
+        &mut self,
+        now: Instant,
+        checked_now: Option<usize>,
+        actions: &mut Vec<Action>,
+    ) {
+        let has_sentinels = self.has_sentinels();
+        self.withdraw_overdue_claims();
+        let previous = self.leader_state.leader;
+        let decision = self.leader_state.decide(&self.members, has_sentinels);
+        self.leader_state.leader = match decision {
+            LeaderDecision::Leader { server, term } => Some((server, term)),
+            LeaderDecision::Waiting { .. }
+            | LeaderDecision::Conflict { .. }
+            | LeaderDecision::NoLeader => None,
+        };
+        self.leader_state
+            .update_last_leader(&self.members, &decision);
+        if let Some((server, _)) = self.leader_state.leader {
+            // The first check with a newer term is enough: do not wait for `rise`.
+            let phase = self.members[server].phase;
+            let phase = if phase.is_up() { phase } else { Phase::UP };
+            self.set_phase(now, server, phase, actions);
+        }
+        self.withdraw_outdated_claim(previous);
+        self.report_leader_change(now, previous, actions);
+
+        let claims_to_lead = |member: &Member| matches!(member.claim, Claim::Leader { .. });
+        if self.members.iter().any(claims_to_lead) {
+            // There is no decision until all servers have been checked, so check the remaining
+            // servers now instead of at their next interval.
+            let mut unchecked: Vec<usize> = (0..self.members.len()).collect();
+            unchecked.retain(|&server| self.members[server].is_unchecked());
+            self.request_checks(unchecked, checked_now, actions);
+        }
+        let problem = self.describe_problem(&decision);
+        if self.leader_state.problem != problem {
+            self.leader_state.problem.clone_from(&problem);
+            actions.push(Action::Notice(Notice::Problem {
+                source: ProblemSource::Leader(self.name.clone()),
+                problem,
+            }));
+            if let LeaderDecision::Conflict { servers, .. } = decision {
+                self.request_checks(servers, checked_now, actions);
+            }
+        }
+        if previous.is_some() && self.leader_state.leader.is_none() {
+            self.request_checks(0..self.members.len(), checked_now, actions);
+        }
+    }
+
+    /// Returns true until every server has finished its first check. With Sentinels, each Sentinel
+    /// connection must also have delivered a message or failed.
+    pub(crate) fn is_starting(&self) -> bool {
+        !self.leader_state.first_checks_done && self.lacks_first_reports()
+    }
+
+    fn lacks_first_reports(&self) -> bool {
+        let has_sentinels = self.has_sentinels();
+        let lacks_report =
+            |member: &Member| member.is_unchecked() || (has_sentinels && member.watch.is_none());
+        !self.leader_state.unresolved.is_empty() || self.members.iter().any(lacks_report)
+    }
+
+    /// Reports a problem when a check first fails because of this host, and reports it as solved
+    /// when all servers can be checked again. `missing` is a server that could not be checked, and
+    /// the reason.
+    fn report_missing_checks(
+        &mut self,
+        missing: Option<(usize, String)>,
+        actions: &mut Vec<Action>,
+    ) {
+        let was_checked = |member: &Member| {
+            let last_check = member.last_check.as_ref();
+            last_check.is_some_and(|(report, _)| report.outcome != Outcome::NotChecked)
+        };
+        let problem = match missing {
+            Some((index, reason)) if !self.has_missing_checks => {
+                Some(format!("{}: {reason}", self.members[index].server.name))
+            }
+            None if self.has_missing_checks && self.members.iter().all(was_checked) => None,
+            Some(_) | None => return,
+        };
+        self.has_missing_checks = problem.is_some();
+        actions.push(Action::Notice(Notice::Problem {
+            source: ProblemSource::Checks(self.name.clone()),
+            problem,
+        }));
+    }
+
+    /// Withdraws the leadership claims of overdue servers if a server that is not overdue claims to
+    /// lead in the current term. So a leader that this host can no longer check does not block a
+    /// new leader.
+    fn withdraw_overdue_claims(&mut self) {
+        let LeaderState {
+            terms,
+            first_checks_done,
+            ..
+        } = self.leader_state;
+        let is_confirmed = |member: &Member| {
+            !member.is_overdue
+                && matches!(member.claim, Claim::Leader { term } if terms.is_current(term))
+        };
+        if first_checks_done && self.members.iter().any(is_confirmed) {
+            for member in self.members.iter_mut().filter(|member| member.is_overdue) {
+                if matches!(member.claim, Claim::Leader { .. } | Claim::Adopted) {
+                    member.claim = Claim::Unknown;
+                }
+            }
+        }
+    }
+
+    /// Removes the claim of a leader that was replaced. The next check shows if it still claims to
+    /// lead.
+    fn withdraw_outdated_claim(&mut self, previous: Option<(usize, Option<u64>)>) {
+        let Some((old_leader, _)) = previous else {
+            return;
+        };
+        let is_replaced = self
+            .leader_state
+            .leader
+            .is_some_and(|(server, _)| server != old_leader);
+        let is_outdated = match self.members[old_leader].claim {
+            Claim::Leader { term } => !self.leader_state.terms.is_current(term),
+            Claim::Adopted => is_replaced,
+            Claim::Replica { .. } | Claim::Unknown => false,
+        };
+        if is_outdated {
+            self.members[old_leader].claim = Claim::Unknown;
+        }
+    }
+
+    /// Sets a server's health state and reports a change.
+    fn set_phase(&mut self, now: Instant, index: usize, phase: Phase, actions: &mut Vec<Action>) {
+        let member = &mut self.members[index];
+        member.phase = phase;
+        if phase == Phase::DOWN {
+            member.claim = Claim::Unknown;
+        }
+        self.report_state_change(now, index, actions);
+    }
+
+    /// Reports a server's state if it has changed.
+    fn report_state_change(&mut self, now: Instant, index: usize, actions: &mut Vec<Action>) {
+        let member = &mut self.members[index];
+        let state = member.state();
+        if member.reported_state == Some(state) {
+            return;
+        }
+        let previous = member.reported_state.replace(state);
+        member.state_changes += u64::from(previous.is_some());
+        member.state_since = now;
+        member.slow_start =
+            SlowStart::after_state_change(previous, state, now, self.settings.slow_start);
+        self.no_expiry_before = None;
+        let (code, detail) = member.state_reason(state);
+        actions.push(Action::Notice(Notice::Server {
+            pool: self.name.clone(),
+            server: member.server.name.clone(),
+            state,
+            code,
+            detail,
+        }));
+    }
+
+    /// Updates the interval of each server's checks.
+    fn update_check_intervals(&mut self, actions: &mut Vec<Action>) {
+        let has_leader = !self.has_roles() || self.leader_state.leader.is_some();
+        for member in &mut self.members {
+            let interval = member.select_check_interval(has_leader);
+            if std::mem::replace(&mut member.check_interval, interval) != interval {
+                actions.push(member.set_check_interval(&self.name));
+            }
+        }
+    }
+
+    pub(crate) fn index_of(&self, name: &ServerName) -> Option<usize> {
+        self.index_by_name.get(name).copied()
+    }
+
+    /// Requests checks of these servers, except for the one that has just been checked.
+    pub(crate) fn request_checks(
+        &mut self,
+        servers: impl IntoIterator<Item = usize>,
+        checked_now: Option<usize>,
+        actions: &mut Vec<Action>,
+    ) {
+        for server in servers {
+            if checked_now != Some(server) {
+                self.request_check(server, actions);
+            }
+        }
+    }
+
+    pub(crate) fn request_check(&mut self, index: usize, actions: &mut Vec<Action>) {
+        let member = &mut self.members[index];
+        if !std::mem::replace(&mut member.check_requested, true) {
+            let (pool, server) = (self.name.clone(), member.server.name.clone());
+            actions.push(Action::CheckNow { pool, server });
+        }
+    }
+}
+
+/// Returns the index of each server.
+fn index_by_name(servers: &[Server]) -> HashMap<ServerName, usize> {
+    let names = servers.iter().map(|server| server.name.clone());
+    names.zip(0..).collect()
+}

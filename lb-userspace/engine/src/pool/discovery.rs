@@ -1,0 +1,81 @@
+//! Requests for a cluster's list of members, and their results.
+
+use std::time::{Duration, Instant};
+
+use lb_config::ServerName;
+
+/// State of the member list requests of one pool.
+#[derive(Clone, Debug, Default)]
+pub struct Discovery {
+    /// The server that was asked last, and when.
+    last_request: Option<(ServerName, Instant)>,
+    /// The server that last returned a valid list, and when.
+    last_list: Option<(ServerName, Instant)>,
+    /// Why the last answer is not used.
+    error: Option<String>,
+}
+
+impl Discovery {
+    /// Returns true if `leader` should be asked now, and then records the request. A new leader is
+    /// asked at once.
+    pub fn start_if_due(&mut self, now: Instant, leader: &ServerName, interval: Duration) -> bool {
+        let is_too_early = self.last_request.as_ref().is_some_and(|(last_server, at)| {
+            last_server == leader && now.saturating_duration_since(*at) < interval
+        });
+        if !is_too_early {
+            self.last_request = Some((leader.clone(), now));
+        }
+        !is_too_early
+    }
+
+    /// Stores the result of a request. Returns true if its error differs from the previous one.
+    pub fn record_answer(
+        &mut self,
+        now: Instant,
+        server: &ServerName,
+        error: Option<String>,
+    ) -> bool {
+        if error.is_none() {
+            self.last_list = Some((server.clone(), now));
+        }
+        let is_changed = self.error != error;
+        self.error = error;
+        is_changed
+    }
+
+    /// Describes the source and age of the list, or the error, for `lb status`.
+    pub fn describe(&self, now: Instant) -> String {
+        let listed = self.last_list.as_ref().map(|(server, at)| {
+            let ago = now.saturating_duration_since(*at);
+            format!("listed by {server} {ago:.1?} ago")
+        });
+        match (&self.error, listed) {
+            (None, None) => "not listed yet".to_owned(),
+            (None, Some(listed)) => listed,
+            (Some(error), None) => error.clone(),
+            (Some(error), Some(listed)) => format!("{listed}; the last request failed: {error}"),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_leader_is_asked_once_an_interval_and_a_new_one_at_once() {
+        let second = Duration::from_secs(1);
+        let start = Instant::now();
+        let mut discovery = Discovery::default();
+        let mut starts = |ms: u64, leader: &str| {
+            let now = start + Duration::from_millis(ms);
+            discovery.start_if_due(now, &leader.into(), second)
+        };
+        assert!(starts(0, "n1"));
+        assert!(!starts(900, "n1"));
+        assert!(starts(1000, "n1"));
+        assert!(starts(1100, "n2"));
+        assert!(!starts(2000, "n2"));
+        assert!(starts(2100, "n2"));
+    }
+}

@@ -1,0 +1,252 @@
+//! State of one server: health checks, role, agent check, circuit breaker and slow start.
+
+use std::time::Instant;
+
+use lb_api::ServerState;
+use lb_config::{AdminState, InitState, PoolName, Server};
+
+use crate::action::{Action, CheckInterval};
+use crate::event::{CheckReport, RoleReport};
+use crate::leader::claim::Claim;
+use crate::pool::route::Usability;
+use crate::pool::suspicion::Suspicion;
+use crate::server::agent_check::{AgentCheckState, OperationalState};
+use crate::server::circuit::Circuit;
+use crate::server::health::Phase;
+use crate::server::slow_start::SlowStart;
+
+/// A server of a pool.
+#[derive(Clone, Debug)]
+pub struct Member {
+    /// Configuration of the server.
+    pub server: Server,
+    /// Health state, from its checks.
+    pub phase: Phase,
+    /// What its failed checks have shown before it is DOWN.
+    pub(crate) suspicion: Suspicion,
+    /// When [`Self::state`] last changed.
+    pub state_since: Instant,
+    /// How often [`Self::state`] has changed.
+    pub state_changes: u64,
+    /// Role that the server last reported.
+    pub last_role: Option<RoleReport>,
+    /// Lag behind the leader that the server last reported.
+    pub lag: Option<u64>,
+    /// Last check, and when it ended.
+    pub last_check: Option<(CheckReport, Instant)>,
+    /// Values from its agent check.
+    pub agent_check: AgentCheckState,
+    /// Why the last agent check failed.
+    pub agent_check_error: Option<String>,
+    /// Circuit breaker for failed client connections.
+    pub circuit: Circuit,
+    /// Progress of slow start.
+    pub slow_start: SlowStart,
+    /// Whether the watch connection works, or why it does not. It is `None` if there is no watch
+    /// connection, or if nothing has been reported about it yet.
+    pub watch: Option<Result<(), String>>,
+    /// Claim about its role that the leader decision uses.
+    pub(crate) claim: Claim,
+    /// Node ID of the server in its cluster.
+    pub(crate) node_id: Option<String>,
+    /// The later of two times: the end of the last check that had a result, and the last time that
+    /// the pool's configuration was applied.
+    pub(crate) last_checked: Instant,
+    /// Number of failed checks.
+    pub failed_checks: u64,
+    /// Why this host could not run the first check. `last_check` stays empty in that case.
+    pub(crate) first_check_error: Option<String>,
+    /// True if `last_checked` is too long ago, because this host cannot check the server.
+    pub(crate) is_overdue: bool,
+    /// First failed check since the last passed one, and when it ended.
+    pub(crate) first_failed_check: Option<(CheckReport, Instant)>,
+    /// When the last watch message with a role arrived.
+    pub(crate) last_watch_message: Option<Instant>,
+    /// True if an immediate check was requested and has not ended yet. For the first check, the
+    /// flag stays true until the server has a result.
+    pub(crate) check_requested: bool,
+    /// Interval of its checks.
+    pub(crate) check_interval: CheckInterval,
+    /// State that was last reported.
+    pub(crate) reported_state: Option<ServerState>,
+}
+
+impl Member {
+    /// Returns the state of a new server.
+    pub(crate) fn new(server: &Server, check: &lb_config::Check, now: Instant) -> Self {
+        let phase = match check.init_state {
+            InitState::FullyUp => Phase::UP,
+            InitState::Up => Phase::Up {
+                failures: server.check.fall.unwrap_or(check.fall) - 1,
+            },
+            InitState::Down => Phase::Unchecked,
+            InitState::FullyDown => Phase::DOWN,
+        };
+        Self {
+            server: server.clone(),
+            phase,
+            suspicion: Suspicion::default(),
+            state_since: now,
+            state_changes: 0,
+            last_role: None,
+            lag: None,
+            last_check: None,
+            agent_check: AgentCheckState::default(),
+            agent_check_error: None,
+            circuit: Circuit::default(),
+            slow_start: SlowStart::default(),
+            watch: None,
+            claim: Claim::Unknown,
+            node_id: None,
+            last_checked: now,
+            failed_checks: 0,
+            first_check_error: None,
+            is_overdue: false,
+            first_failed_check: None,
+            last_watch_message: None,
+            check_requested: false,
+            check_interval: CheckInterval::Normal,
+            reported_state: None,
+        }
+    }
+
+    /// Returns the state of a server that is added to a running pool. It counts as DOWN until its
+    /// first check has passed, so that slow start applies.
+    pub(crate) fn joining(server: &Server, check: &lb_config::Check, now: Instant) -> Self {
+        Self {
+            reported_state: Some(ServerState::Down),
+            ..Self::new(server, check, now)
+        }
+    }
+
+    /// Returns the first failed check if the last check failed with another code. For example, if a
+    /// server process hangs, the first checks get no answer. Later, its accept queue is full, and
+    /// the checks cannot even connect.
+    pub fn first_failure(&self) -> Option<&(CheckReport, Instant)> {
+        let (last, _) = self.last_check.as_ref()?;
+        let first = self.first_failed_check.as_ref();
+        first.filter(|(first, _)| first.outcome.code() != last.outcome.code())
+    }
+
+    /// Returns the limit of open connections, which the agent check can change.
+    pub(crate) fn max_connections(&self) -> Option<u32> {
+        let reported = self.agent_check.max_connections;
+        reported.unwrap_or(self.server.max_connections)
+    }
+
+    /// Returns true until the first check has ended.
+    pub(crate) const fn is_unchecked(&self) -> bool {
+        self.last_check.is_none()
+    }
+
+    /// Returns true if a check repeats the previous result and changes nothing else: the server is
+    /// UP, and no watch message has arrived since the check began.
+    pub(crate) fn is_unchanged_by(&self, report: &CheckReport) -> bool {
+        let Some((last_report, _)) = &self.last_check else {
+            return false;
+        };
+        let is_known = |role: &RoleReport| role.claim() == self.claim && role.lag == self.lag;
+        report.repeats(last_report.outcome, self.last_role.as_ref())
+            && self.phase == Phase::UP
+            && !self.circuit.is_tripped()
+            && self
+                .last_watch_message
+                .is_none_or(|received| received <= report.began)
+            && report.role.as_ref().is_none_or(is_known)
+    }
+
+    /// Returns true if the server claims to lead, but its last report had no term.
+    pub(crate) fn claims_without_term(&self) -> bool {
+        let reported = self.last_role.as_ref().map(RoleReport::claim);
+        matches!(self.claim, Claim::Leader { .. }) && reported == Some(Claim::Leader { term: None })
+    }
+
+    /// Sets the term in which the server leads.
+    pub(crate) fn set_leader_term(&mut self, term: Option<u64>) {
+        self.claim = Claim::Leader { term };
+        if let Some(role) = &mut self.last_role {
+            role.term = term;
+        }
+    }
+
+    /// Returns what the server may be used for.
+    pub fn usability(&self) -> Usability {
+        match (self.phase, &self.agent_check.operating, self.admin()) {
+            (Phase::Down { .. }, ..) | (_, OperationalState::Down(_), _) => Usability::Down,
+            (_, _, AdminState::Maint) => Usability::Maint,
+            (_, _, AdminState::Drain) => Usability::Draining,
+            (Phase::Unchecked, ..) => Usability::Unchecked,
+            (Phase::Up { .. }, ..) if self.agent_check.share.is_zero() => Usability::NoWeight,
+            (Phase::Up { .. }, ..) => Usability::Up,
+        }
+    }
+
+    /// Returns the administrative state that the operator has set or that the agent check reports,
+    /// whichever is stricter.
+    pub fn admin(&self) -> AdminState {
+        self.server.admin.max(self.agent_check.admin)
+    }
+
+    /// Returns the state in HAProxy's terms.
+    pub fn state(&self) -> ServerState {
+        match (self.admin(), self.usability()) {
+            (AdminState::Maint, _) => ServerState::Maint,
+            (_, Usability::Down | Usability::Unchecked) => ServerState::Down,
+            (_, Usability::Maint) => ServerState::Maint,
+            (_, Usability::Draining | Usability::NoWeight) => ServerState::Drain,
+            (_, Usability::Up) if self.circuit.is_tripped() || self.suspicion.is_overloaded() => {
+                ServerState::Down
+            }
+            (_, Usability::Up) => ServerState::Up,
+        }
+    }
+
+    /// Returns the action that sets the interval of its checks.
+    pub(crate) fn set_check_interval(&self, pool: &PoolName) -> Action {
+        Action::SetCheckInterval {
+            pool: pool.clone(),
+            server: self.server.name.clone(),
+            interval: self.check_interval,
+        }
+    }
+
+    /// Selects the interval of its checks. `has_leader` is false if the pool needs a leader and has
+    /// none.
+    pub(crate) fn select_check_interval(&self, has_leader: bool) -> CheckInterval {
+        let refuses_check_port =
+            |(report, _): &(CheckReport, Instant)| report.only_check_port_refuses();
+        match self.phase {
+            _ if !has_leader => CheckInterval::Fast,
+            // Only the check port refuses connections, and the service port still accepts clients.
+            // Keep the normal interval, so that the server is not marked DOWN sooner.
+            Phase::Up { .. } if self.last_check.as_ref().is_some_and(refuses_check_port) => {
+                CheckInterval::Normal
+            }
+            Phase::Up { .. } if self.suspicion.has_full_backlog() => CheckInterval::Fast,
+            Phase::Unchecked | Phase::Up { failures: 0 } => CheckInterval::Normal,
+            Phase::Down { passes: 0 } => CheckInterval::Down,
+            Phase::Up { .. } | Phase::Down { .. } => CheckInterval::Fast,
+        }
+    }
+
+    /// Returns why a server has its new state: the code of the check, if a check was the cause, and
+    /// details.
+    pub(crate) fn state_reason(&self, state: ServerState) -> (&'static str, String) {
+        match (&self.last_check, &self.agent_check.operating) {
+            _ if self.server.admin != AdminState::Ready && state != ServerState::Down => {
+                ("", "set by an operator".to_owned())
+            }
+            (_, OperationalState::Down(why)) => ("", format!("its agent reports {why}")),
+            _ if self.circuit.is_tripped() => ("", "too many client connections failed".to_owned()),
+            (Some((report, _)), OperationalState::Up) => {
+                let first = self.first_failure().map(|(first, _)| {
+                    let (code, detail) = (first.outcome.code(), &first.detail);
+                    format!("; first failure: {code} {detail}")
+                });
+                let detail = report.detail.clone() + &first.unwrap_or_default();
+                (report.outcome.code(), detail)
+            }
+            (None, OperationalState::Up) => ("", String::new()),
+        }
+    }
+}

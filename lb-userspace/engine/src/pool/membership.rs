@@ -1,0 +1,155 @@
+//! Changes of a pool's configuration while the agent runs.
+//!
+//! A server that does not change keeps its state, and its checks continue. Terms are kept, too. A
+//! changed role check resets the terms, because the terms that it reads may have a different
+//! meaning. The leader then stays until the first checks have finished, as after a restart of the
+//! agent.
+
+use std::time::{Duration, Instant};
+
+use lb_config::{RoleCheck, Server};
+
+use super::{Pool, PoolSettings, index_by_name};
+use crate::action::{Action, Notice};
+use crate::leader::claim::Claim;
+use crate::leader::sentinels::Sentinels;
+use crate::leader::{Terms, unresolved_hosts};
+use crate::pool::member::Member;
+use crate::server::agent_check::AgentCheckState;
+
+impl Pool {
+    /// Applies a new configuration of the pool.
+    pub fn reconfigure(&mut self, now: Instant, pool: &lb_config::Pool) -> Vec<Action> {
+        let previous_leader = self.leader();
+        let previous_leader = previous_leader.map(|(member, term)| (member.server.clone(), term));
+        let members = self.keep_members(now, pool);
+        let mut actions = Vec::new();
+        if members.iter().all(Option::is_none) {
+            *self = Self::new(pool, now);
+        } else {
+            let role_check_changed =
+                is_role_check_changed(self.settings.role.as_ref(), pool.role.as_ref());
+            self.leader_state.leader = previous_leader.as_ref().and_then(|(leader, term)| {
+                let is_leader = |member: &Member| is_same_server(leader, &member.server);
+                let mut kept = members.iter();
+                let index = kept.position(|member| member.as_ref().is_some_and(is_leader))?;
+                Some((index, *term))
+            });
+            let servers = pool.servers.iter().zip(members);
+            let members = servers.map(|(server, kept)| {
+                kept.unwrap_or_else(|| Member::joining(server, &pool.check, now))
+            });
+            self.members = members.collect();
+            self.index_by_name = index_by_name(&pool.servers);
+            self.no_expiry_before = None;
+            self.settings = PoolSettings::new(pool);
+            self.leader_state
+                .unresolved
+                .retain(|host| unresolved_hosts(pool).contains(host));
+            if role_check_changed {
+                self.reset_roles();
+            }
+        }
+        if let (Some((leader, _)), None) = (previous_leader, self.leader_state.leader) {
+            self.leader_state.leaderless_since = Some(now);
+            actions.push(Action::Notice(Notice::Leader {
+                pool: self.name.clone(),
+                from: Some(leader.name),
+                to: None,
+                term: None,
+                reason: Some("it was removed from the pool".to_owned()),
+                leaderless_time: Some(Duration::ZERO),
+            }));
+            self.request_checks(0..self.members.len(), None, &mut actions);
+        }
+        for index in 0..self.members.len() {
+            // For a new server, the first check reports the state.
+            if self.members[index].reported_state.is_some() {
+                self.report_state_change(now, index, &mut actions);
+            }
+        }
+        // The servers that could not be checked may be gone.
+        self.report_missing_checks(None, &mut actions);
+        self.update_leader(now, None, &mut actions);
+        // The `shell` may have restarted checks, which then use the normal interval. So set the
+        // interval of each server again.
+        let intervals = self.members.iter();
+        actions.extend(intervals.map(|member| member.set_check_interval(&self.name)));
+        actions
+    }
+
+    /// Takes all members out of the pool. Returns one item for each server in the new
+    /// configuration: its existing member, or `None` if the server is new.
+    fn keep_members(&mut self, now: Instant, pool: &lb_config::Pool) -> Vec<Option<Member>> {
+        let mut old: Vec<Option<Member>> = self.members.drain(..).map(Some).collect();
+        let take_member = |server: &Server| {
+            let is_same = |old_member: &&mut Option<Member>| {
+                old_member
+                    .as_ref()
+                    .is_some_and(|member| is_same_server(&member.server, server))
+            };
+            let mut member = old.iter_mut().find(is_same)?.take()?;
+            if member.server.agent_address != server.agent_address {
+                member.agent_check = AgentCheckState::default();
+                member.agent_check_error = None;
+            }
+            member.server = server.clone();
+            // Its checks may be restarted, so its next result may take as long as for a new server.
+            member.last_checked = now;
+            member.check_requested = false;
+            Some(member)
+        };
+        pool.servers.iter().map(take_member).collect()
+    }
+
+    /// Resets what the servers have reported about their roles. The current leader stays.
+    fn reset_roles(&mut self) {
+        let leader = self.leader_state.leader.map(|(index, _)| index);
+        let has_roles = self.has_roles();
+        self.leader_state.terms = Terms::default();
+        self.leader_state.sentinels = Sentinels::default();
+        self.leader_state.first_checks_done = false;
+        self.leader_state.leader = leader.map(|index| (index, None));
+        for (index, member) in self.members.iter_mut().enumerate() {
+            member.last_check = None;
+            // The leader decision waits for this server's first check again. Clear the flag, so
+            // that `expire` can end that wait.
+            member.is_overdue = false;
+            member.last_role = None;
+            member.lag = None;
+            member.node_id = None;
+            member.last_watch_message = None;
+            member.watch = None;
+            member.claim = match member.claim {
+                _ if !has_roles => Claim::Unknown,
+                _ if leader == Some(index) => Claim::Adopted,
+                Claim::Replica { .. } => Claim::Replica { term: None },
+                Claim::Adopted | Claim::Leader { .. } | Claim::Unknown => Claim::Unknown,
+            };
+        }
+        if !has_roles {
+            (self.leader_state.leader, self.leader_state.problem) = (None, None);
+        }
+    }
+}
+
+/// Returns true if both are the same server, so its state can be kept. Servers that come from one
+/// host name may have different names and still be the same, because the number in such a name
+/// (`db.2`) can change.
+fn is_same_server(a: &Server, b: &Server) -> bool {
+    let has_same_name = a.name == b.name || a.host.is_some() && a.host == b.host;
+    has_same_name && a.address == b.address && a.check_address == b.check_address
+}
+
+/// Returns true if the servers' answers have another meaning with the new role check. `max_lag` and
+/// `watch` do not matter for this.
+fn is_role_check_changed(old: Option<&RoleCheck>, new: Option<&RoleCheck>) -> bool {
+    let without_limits = |role: Option<&RoleCheck>| {
+        role.cloned().map(|role| RoleCheck {
+            max_lag: None,
+            watch: None,
+            ..role
+        })
+    };
+    without_limits(old) != without_limits(new)
+}

@@ -1,0 +1,442 @@
+//! Updates a pool with observations about its servers: health checks, watch messages, agent
+//! checks and failed client connections.
+//!
+//! Only a passed check can confirm that a server leads. A failed check or a watch message can
+//! only withdraw this claim.
+
+use std::net::SocketAddr;
+use std::time::{Duration, Instant};
+
+use lb_api::ServerState;
+use lb_config::{Host, Observe, ServerName};
+
+use super::Pool;
+use crate::action::Action;
+use crate::event::{CheckReport, ClientFailure, RoleReport, WatchReport};
+use crate::leader::claim::Claim;
+use crate::pool::member::Member;
+use crate::pool::suspicion::Suspicion;
+use crate::server::agent_check::AgentReport;
+use crate::server::slow_start::SlowStart;
+
+impl Pool {
+    /// Fast path for a check that repeats the previous result, which is the usual case. If the fast
+    /// path does not apply, returns the report, which the caller must pass to
+    /// [`Self::record_check`].
+    pub fn record_unchanged_check(
+        &mut self,
+        now: Instant,
+        name: &ServerName,
+        mut report: CheckReport,
+    ) -> Option<CheckReport> {
+        let index = self.index_of(name)?;
+        self.add_sentinel_term(index, &mut report);
+        let member = &mut self.members[index];
+        if !member.is_unchanged_by(&report) {
+            return Some(report);
+        }
+        member.last_checked = now;
+        member.check_requested = false;
+        member.last_check = Some((report, now));
+        None
+    }
+
+    /// Updates the server's health and role after a check, and the pool's leader.
+    ///
+    /// If this host could not check the server, the server keeps its state. It also keeps its role,
+    /// unless the report contradicts the role. If this was its first check, it stays unchecked:
+    /// [`Pool::expire`] limits the time for which the leader decision waits for it.
+    pub fn record_check(
+        &mut self,
+        now: Instant,
+        name: &ServerName,
+        mut report: CheckReport,
+    ) -> Vec<Action> {
+        let Some(index) = self.index_of(name) else {
+            return Vec::new();
+        };
+        self.add_sentinel_term(index, &mut report);
+        let passed = report.outcome.passed();
+        let evidence = report.outcome.evidence();
+        let member = &mut self.members[index];
+        // After a first check without a result, wait for the next regular check. Otherwise, servers
+        // that this host cannot check would be checked in a busy loop.
+        member.check_requested &= evidence.is_none() && member.is_unchecked();
+        if passed {
+            member.first_failed_check = None;
+            // A server that has refused connections has most likely restarted, even if it was back
+            // before it became DOWN.
+            if member.suspicion.rejects_clients() && member.state() == ServerState::Up {
+                member.slow_start = SlowStart::begin(now, self.settings.slow_start);
+                self.no_expiry_before = None;
+            }
+            member.suspicion = Suspicion::default();
+        } else if evidence.is_some() {
+            member.failed_checks += 1;
+            let first = || (report.clone(), now);
+            member.first_failed_check.get_or_insert_with(first);
+        }
+
+        let servers_to_check = self.record_checked_role(index, &report);
+        let counts = passed || evidence.is_some() && self.record_failure(index, &report);
+        let thresholds = self.thresholds(&self.members[index].server);
+        let missing = evidence.is_none().then(|| (index, report.detail.clone()));
+        let member = &mut self.members[index];
+        if evidence.is_some() || !member.is_unchecked() {
+            member.last_check = Some((report, now));
+            member.first_check_error = None;
+        } else {
+            member.first_check_error = Some(report.detail);
+        }
+        let mut actions = Vec::new();
+        if let Some(evidence) = evidence {
+            member.last_checked = now;
+            member.is_overdue = false;
+            let circuit = std::mem::take(&mut member.circuit);
+            member.circuit =
+                circuit.after_check(now, passed, thresholds.rise, &self.settings.circuit_breaker);
+            let phase = match counts {
+                true => member.phase.after(evidence, thresholds),
+                false => member.phase,
+            };
+            self.set_phase(now, index, phase, &mut actions);
+        }
+        self.report_missing_checks(missing, &mut actions);
+        self.update_leader(now, Some(index), &mut actions);
+        for server in servers_to_check {
+            if !self.leader_state.is_leader(server) {
+                self.request_check(server, &mut actions);
+            }
+        }
+        actions
+    }
+
+    /// Records a failed check. Returns true if it counts for the server's health.
+    fn record_failure(&mut self, index: usize, report: &CheckReport) -> bool {
+        let fall = self.thresholds(&self.members[index].server).fall;
+        let member = &mut self.members[index];
+        let interval = member.server.check.interval.unwrap_or(Duration::MAX);
+        let fast_interval = self.settings.fast_interval.min(interval);
+        let counts = member.suspicion.record_failure(report, fall, fast_interval);
+        if member.suspicion.rejects_clients() {
+            // The process may have ended, and may come back with another role.
+            member.claim = member.claim.withdraw_if_contradicted(Claim::Unknown);
+        }
+        counts || !member.phase.is_up()
+    }
+
+    /// Updates the server's role after a check. Returns the servers that need another check.
+    fn record_checked_role(&mut self, index: usize, report: &CheckReport) -> Vec<usize> {
+        let mut servers_to_check = Vec::new();
+        let member = &self.members[index];
+        // A watch message that arrived after the check began may be newer than its answer.
+        let is_outdated = member
+            .last_watch_message
+            .is_some_and(|received| report.began < received);
+        if let Some(role) = &report.role {
+            let can_confirm = report.outcome.passed() && !is_outdated;
+            let claim = if can_confirm {
+                member.claim.after_passed_check(role.claim())
+            } else {
+                member.claim.withdraw_if_contradicted(role.claim())
+            };
+            servers_to_check = self.store_role(index, claim, role);
+            if can_confirm {
+                // Also clears the lag of a server that no longer reports it.
+                self.members[index].lag = role.lag;
+            }
+            // An outdated check cannot confirm a claim, so check again.
+            if is_outdated && role.claim() != claim {
+                servers_to_check.push(index);
+            }
+        }
+        if !is_outdated && (report.role.is_some() || report.outcome.evidence().is_some()) {
+            self.members[index].last_role.clone_from(&report.role);
+        }
+        servers_to_check
+    }
+
+    /// Records a message from the server's watch connection, or the loss of this connection.
+    pub fn record_watch_report(
+        &mut self,
+        now: Instant,
+        name: &ServerName,
+        report: WatchReport,
+    ) -> Vec<Action> {
+        let Some(index) = self.index_of(name) else {
+            return Vec::new();
+        };
+        match report {
+            WatchReport::Role(role) => self.record_watched_role(now, index, role),
+            WatchReport::SentinelLeader(leader) => self.record_sentinel_leader(now, index, leader),
+            WatchReport::Disconnected(reason) => self.record_lost_watch(now, index, reason),
+        }
+    }
+
+    fn record_watched_role(&mut self, now: Instant, index: usize, role: RoleReport) -> Vec<Action> {
+        let mut actions = Vec::new();
+        let member = &mut self.members[index];
+        member.watch = Some(Ok(()));
+        member.last_watch_message = Some(now);
+        if role.claim() == member.claim {
+            return actions;
+        }
+        let claim = member.claim.withdraw_if_contradicted(role.claim());
+        let mut servers_to_check = self.store_role(index, claim, &role);
+        servers_to_check.push(index);
+        self.members[index].last_role = Some(role);
+        self.update_leader(now, None, &mut actions);
+        for server in servers_to_check {
+            self.request_check(server, &mut actions);
+        }
+        actions
+    }
+
+    fn record_lost_watch(&mut self, now: Instant, index: usize, reason: String) -> Vec<Action> {
+        let mut actions = Vec::new();
+        match self.members[index].watch.replace(Err(reason)) {
+            // The connection was open. The server process may have ended.
+            Some(Ok(())) => self.request_check(index, &mut actions),
+            // The first attempt to connect failed. The leader decision may have waited for it.
+            None => self.update_leader(now, None, &mut actions),
+            // An attempt to reconnect failed.
+            Some(Err(_)) => {}
+        }
+        actions
+    }
+
+    /// Records the result of an agent check. If the agent program on the server does not respond,
+    /// its last answer stays valid.
+    pub fn record_agent_report(
+        &mut self,
+        now: Instant,
+        name: &ServerName,
+        report: Result<AgentReport, String>,
+    ) -> Vec<Action> {
+        let mut actions = Vec::new();
+        let Some(index) = self.index_of(name) else {
+            return actions;
+        };
+        let member = &mut self.members[index];
+        match report {
+            Ok(report) => {
+                member.agent_check.update(&report);
+                member.agent_check_error = None;
+            }
+            Err(reason) => member.agent_check_error = Some(reason),
+        }
+        self.report_state_change(now, index, &mut actions);
+        actions
+    }
+
+    /// Records that a client's connection to the server at `address` failed. With `observe`,
+    /// the failure counts for the circuit breaker.
+    pub fn record_client_failure(
+        &mut self,
+        now: Instant,
+        address: SocketAddr,
+        failure: ClientFailure,
+    ) -> Vec<Action> {
+        let mut actions = Vec::new();
+        let mut members = self.members.iter();
+        let Some(index) = members.position(|member| member.server.address == address) else {
+            return actions;
+        };
+        match (self.settings.observe, failure) {
+            // Clients can retransmit a SYN on purpose. That must not cause extra checks.
+            (Observe::None, ClientFailure::Unanswered) => return actions,
+            (Observe::None, ClientFailure::Refused) => {}
+            (Observe::Layer4, ClientFailure::Refused | ClientFailure::Unanswered) => {
+                let member = &mut self.members[index];
+                let circuit = std::mem::take(&mut member.circuit);
+                member.circuit = circuit.after_client_failure(now, &self.settings.circuit_breaker);
+                self.report_state_change(now, index, &mut actions);
+            }
+        }
+        // If the checks already show the failure, a check for each client would only add load.
+        if !self.members[index].suspicion.rejects_clients() {
+            self.request_check(index, &mut actions);
+        }
+        actions
+    }
+
+    /// Records that a DNS lookup has ended and has added no server, so the leader decision no
+    /// longer waits for this host name.
+    pub fn stop_waiting_for_host(&mut self, now: Instant, host: &Host) -> Vec<Action> {
+        let mut actions = Vec::new();
+        if self.leader_state.unresolved.remove(host) {
+            self.update_leader(now, None, &mut actions);
+        }
+        actions
+    }
+
+    /// Stores what the server reported about itself, and the `claim` that follows from it.
+    /// Returns the servers to check because the report may name them as the new leader.
+    fn store_role(&mut self, index: usize, claim: Claim, role: &RoleReport) -> Vec<usize> {
+        self.store_claim(index, claim, role.claim());
+        let member = &mut self.members[index];
+        if role.node_id.is_some() {
+            member.node_id.clone_from(&role.node_id);
+        }
+        member.lag = role.lag.or(member.lag);
+        self.possible_leaders(index, role)
+    }
+
+    /// Stores the server's claim and updates the highest term seen.
+    fn store_claim(&mut self, index: usize, claim: Claim, reported: Claim) {
+        self.members[index].claim = claim;
+        if matches!(reported, Claim::Replica { .. }) {
+            self.leader_state.record_replica(&self.members[index]);
+        }
+        // If the current leader reports a newer term, a passed check has to confirm it first. Until
+        // then, `claim` has the old term. If the newer term were stored as the highest term now,
+        // the claim would be outdated, and the leader would demote itself.
+        let is_leader = self.leader_state.is_leader(index);
+        let is_unconfirmed = matches!(reported, Claim::Leader { .. }) && reported != claim;
+        if !(is_leader && is_unconfirmed) {
+            self.leader_state.terms.observe(reported);
+        }
+    }
+
+    /// Returns the servers that may be the leader named in `role`, or none if the previous report
+    /// of `reporter` already named this leader.
+    ///
+    /// If no server is known by that name, the leader may be any server without a known node ID.
+    fn possible_leaders(&self, reporter: usize, role: &RoleReport) -> Vec<usize> {
+        let Some(leader) = role.leader.as_ref() else {
+            return Vec::new();
+        };
+        let previous = self.members[reporter].last_role.as_ref();
+        if previous.and_then(|role| role.leader.as_ref()) == Some(leader) {
+            return Vec::new();
+        }
+        let has_name = |member: &Member| match &member.node_id {
+            Some(node_id) => node_id == leader,
+            None => member.server.name.as_str() == leader,
+        };
+        let is_known = self.members.iter().any(has_name);
+        let may_lead = |member: &Member| {
+            if is_known {
+                has_name(member)
+            } else {
+                member.node_id.is_none()
+            }
+        };
+        (0..self.members.len())
+            .filter(|&index| index != reporter && may_lead(&self.members[index]))
+            .collect()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::prelude::*;
+
+    use super::*;
+    use crate::event::Event;
+    use crate::server::stalls::Stalls;
+    use crate::tests::fixtures::{self, Response, checked, server_address, watch_event, with_lag};
+
+    #[derive(Clone, Copy, Debug)]
+    enum Step {
+        Check {
+            server: u8,
+            response: Response,
+            delay: Duration,
+            lag: Option<u64>,
+        },
+        WatchMessage {
+            server: u8,
+            response: Response,
+            lag: Option<u64>,
+        },
+        ClientFailure {
+            server: u8,
+        },
+        Timeout,
+    }
+
+    fn step() -> impl Strategy<Value = Step> {
+        let term = || prop::option::of(5..7_u64);
+        let response = || {
+            prop_oneof![
+                2 => term().prop_map(Response::Leader),
+                4 => term().prop_map(Response::Replica),
+                1 => term().prop_map(Response::NoRole),
+                1 => Just(Response::Timeout),
+                1 => Just(Response::Refused),
+                1 => term().prop_map(Response::LeaderWithServicePortTimeout),
+            ]
+        };
+        let server = || 1..4_u8;
+        let lag = || prop_oneof![4 => Just(Some(0)), 1 => Just(None)];
+        let delay = (0..3_u64).prop_map(Duration::from_millis);
+        prop_oneof![
+            10 => (server(), response(), delay, lag()).prop_map(
+                |(server, response, delay, lag)| Step::Check { server, response, delay, lag }
+            ),
+            2 => (server(), response(), lag()).prop_map(
+                |(server, response, lag)| Step::WatchMessage { server, response, lag }
+            ),
+            1 => server().prop_map(|server| Step::ClientFailure { server }),
+            1 => Just(Step::Timeout),
+        ]
+    }
+
+    proptest! {
+        #[test]
+        fn the_fast_path_has_the_same_result_as_a_full_update(
+            // Most checks repeat the result of the previous one, so each step is repeated.
+            steps in prop::collection::vec((step(), 1..4_usize), 1..80),
+        ) {
+            let mut now = Instant::now();
+            let mut config = fixtures::pool();
+            config.check.observe = Observe::Layer4;
+            config.check.breaker.error_limit = 2;
+            config.check.breaker.open_time = Duration::from_millis(20);
+            let mut pool = Pool::new(&config, now);
+            let mut fast_path_count = 0;
+            for step in steps.iter().flat_map(|&(step, times)| std::iter::repeat_n(step, times)) {
+                now += Duration::from_millis(1);
+                let event = match step {
+                    Step::Check { server, response, delay, lag } => {
+                        with_lag(checked(now - delay, server, response), lag)
+                    }
+                    Step::WatchMessage { server, response, lag } => {
+                        with_lag(watch_event(server, response), lag)
+                    }
+                    Step::ClientFailure { server } => {
+                        let address = server_address(server);
+                        pool.record_client_failure(now, address, ClientFailure::Refused);
+                        continue;
+                    }
+                    Step::Timeout => {
+                        now += Duration::from_millis(300);
+                        pool.expire(now, &Stalls::new(now));
+                        continue;
+                    }
+                };
+                match event {
+                    Event::Checked { server, report, .. } => {
+                        let mut expected = pool.clone();
+                        let actions = expected.record_check(now, &server, report.clone());
+                        match pool.record_unchanged_check(now, &server, report) {
+                            None => {
+                                fast_path_count += 1;
+                                prop_assert_eq!(actions, []);
+                                prop_assert_eq!(format!("{pool:?}"), format!("{expected:?}"));
+                            }
+                            Some(_) => pool = expected,
+                        }
+                    }
+                    Event::Watched { server, report, .. } => {
+                        pool.record_watch_report(now, &server, report);
+                    }
+                    other => prop_assert!(false, "{:?}", other),
+                }
+            }
+            // A long sequence without any use of the fast path would test nothing.
+            prop_assert!(fast_path_count > 0 || steps.len() < 60);
+        }
+    }
+}

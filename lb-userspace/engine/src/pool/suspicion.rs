@@ -1,0 +1,78 @@
+//! Failed checks of a server that is still UP.
+//!
+//! Open connections are reset when a server is DOWN, so only some failed checks count towards
+//! `fall`. The first sign that the server accepts no clients only affects new connections.
+
+use std::time::{Duration, Instant};
+
+use crate::event::{CheckReport, Outcome};
+
+/// How long a full listen queue does not count towards `fall`. The queue fills up in a storm of
+/// logins, while the open connections work. If the service port stays silent for longer, it is more
+/// likely that a firewall blocks it.
+pub const FULL_BACKLOG_GRACE: Duration = Duration::from_secs(60);
+
+/// What the failed checks since the last passed one have shown.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct Suspicion {
+    /// True if the service port has refused a connection.
+    refused: bool,
+    full_backlog: Option<FullBacklog>,
+    /// A failed check that begins before this time does not count towards `fall`.
+    next_count: Option<Instant>,
+}
+
+/// Checks that failed only because the service port did not answer the SYN.
+#[derive(Clone, Copy, Debug)]
+struct FullBacklog {
+    since: Instant,
+    /// Number of further such checks until the server gets no new connections.
+    checks_left: u32,
+}
+
+impl Suspicion {
+    /// Records a failed check. Returns true if the check counts towards `fall`.
+    ///
+    /// Refused clients and watch messages cause extra checks, which could reach `fall` within
+    /// milliseconds. So only one failure per `fast_interval` counts. A timeout always counts,
+    /// because the server has had its time.
+    pub fn record_failure(
+        &mut self,
+        report: &CheckReport,
+        fall: u32,
+        fast_interval: Duration,
+    ) -> bool {
+        self.refused |= report.service_port_refuses();
+        if report.outcome == Outcome::ServicePortTimeout {
+            let backlog = self.full_backlog.get_or_insert(FullBacklog {
+                since: report.began,
+                checks_left: fall,
+            });
+            backlog.checks_left = backlog.checks_left.saturating_sub(1);
+            return report.began >= backlog.since + FULL_BACKLOG_GRACE;
+        }
+        // The tolerance is for regular checks, which do not start exactly on time.
+        let due = self.next_count.unwrap_or(report.began - fast_interval / 10);
+        let counts = report.began >= due || report.outcome.is_timeout();
+        if counts {
+            self.next_count = Some(due.min(report.began) + fast_interval);
+        }
+        counts
+    }
+
+    /// Returns true if the server accepts no new clients. Its open connections may still work.
+    pub fn rejects_clients(&self) -> bool {
+        self.refused || self.is_overloaded()
+    }
+
+    /// Returns true if `fall` checks have found the listen queue full.
+    pub fn is_overloaded(&self) -> bool {
+        self.full_backlog
+            .is_some_and(|backlog| backlog.checks_left == 0)
+    }
+
+    /// Returns true if a check has found the listen queue full.
+    pub const fn has_full_backlog(&self) -> bool {
+        self.full_backlog.is_some()
+    }
+}

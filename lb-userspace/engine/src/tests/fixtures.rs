@@ -1,0 +1,273 @@
+//! Configurations and events for the engine's tests.
+
+use std::collections::BTreeMap;
+use std::net::{IpAddr, SocketAddr};
+use std::time::{Duration, Instant};
+
+use lb_common::tables::target::Hop;
+use lb_config::{
+    Algorithm, Check, CheckKind, Config, ConnectionAction, Discover, Hook, Limits, LocalClients,
+    Mode, OnIdle, OnStop, Pool, QueueWhen, RejectAction, RoleCheck, Route, Server, Service, Snat,
+    SourceLimits, Template, Timeouts, Vips, Web,
+};
+
+use crate::{CheckReport, Event, NextHop, Outcome, Role, RoleReport, WatchReport};
+
+/// Interval of the checks in [`pool`].
+pub const INTERVAL: Duration = Duration::from_millis(100);
+
+/// Returns the address of server `n1`, `n2`, ….
+pub fn server_address(number: u8) -> SocketAddr {
+    SocketAddr::from(([10, 0, 0, 10 + number], 8081))
+}
+
+/// Returns the VIP with this port.
+pub fn vip(port: u16) -> SocketAddr {
+    SocketAddr::from(([10, 0, 0, 100], port))
+}
+
+/// Returns a pool `kv` with three servers that report their roles. `rise` is 2 and `fall` is 3.
+pub fn pool() -> Pool {
+    let name = |number| format!("n{number}").into();
+    let server = |number| Server::new(name(number), server_address(number), Some(10_001), None);
+    Pool {
+        name: "kv".into(),
+        check: Check {
+            port: Some(10_001),
+            interval: INTERVAL,
+            fast_interval: INTERVAL,
+            down_interval: INTERVAL,
+            timeout: INTERVAL,
+            rise: 2,
+            fall: 3,
+            ..Check::with_defaults(CheckKind::http_get(None))
+        },
+        role: Some(RoleCheck::from_paths("/primary", "/replica")),
+        slow_start: None,
+        dns_interval: Pool::DNS_INTERVAL,
+        discover: None,
+        servers: (1..=3).map(server).collect(),
+        host_servers: Vec::new(),
+    }
+}
+
+/// Returns the settings to list the members of the sample cluster.
+pub fn discover_config() -> Discover {
+    let template = |text| Template::parse(text).unwrap();
+    Discover {
+        path: "/members".into(),
+        interval: Discover::INTERVAL,
+        list: Discover::LIST.into(),
+        name: template("n{/id}"),
+        address: template("{/api}"),
+        check_address: Some(template("{/health}")),
+    }
+}
+
+/// Returns a service of this pool with default settings.
+pub fn service(name: &str, port: u16, route: Route) -> Service {
+    Service {
+        name: name.into(),
+        listen: vip(port),
+        server_port: None,
+        pool: "kv".into(),
+        route,
+        algorithm: Algorithm::Maglev,
+        affinity: None,
+        failback: true,
+        mode: Mode::Nat,
+        max_connections: None,
+        on_no_target: RejectAction::Reset,
+        queue_timeout: Duration::ZERO,
+        queue_when: QueueWhen::Unavailable,
+        max_queue: Service::MAX_QUEUE,
+        on_full: RejectAction::Reset,
+        retries: Service::RETRIES,
+        source: SourceLimits::default(),
+        rules: BTreeMap::new(),
+        on_change: if route == Route::Leader {
+            ConnectionAction::Reset
+        } else {
+            ConnectionAction::Keep
+        },
+        on_down: ConnectionAction::Reset,
+        drain_timeout: Service::DRAIN_TIMEOUT,
+        idle_timeout: Service::IDLE_TIMEOUT,
+        on_idle: OnIdle::Reset,
+        pause: None,
+    }
+}
+
+/// Returns a configuration with this pool and these services.
+pub fn config(services: &[Service]) -> Config {
+    let pool = pool();
+    Config {
+        interfaces: vec!["eth0".into()],
+        cgroup: LocalClients::default(),
+        hook: Hook::XdpNative,
+        vips: Vips::default(),
+        on_stop: OnStop::default(),
+        limits: Limits::default(),
+        timeouts: Timeouts::default(),
+        snat: Snat::default(),
+        peers: None,
+        web: Web::default(),
+        log: lb_config::Log::default(),
+        pools: [(pool.name.clone(), pool)].into(),
+        services: services
+            .iter()
+            .map(|service| (service.name.clone(), service.clone()))
+            .collect(),
+    }
+}
+
+/// Returns a configuration with a write service on port 8080 and a read service on port 8081.
+pub fn write_and_read() -> Config {
+    config(&[
+        service("write", 8080, Route::Leader),
+        service("read", 8081, Route::Replicas),
+    ])
+}
+
+/// Returns a route without real addresses.
+pub fn next_hop() -> NextHop {
+    NextHop {
+        hop: Hop::default(),
+        mtu: 1500,
+        snat: IpAddr::from([10, 0, 0, 100]),
+        local: false,
+    }
+}
+
+/// Returns the event that a route to server `number` exists.
+pub fn route_event(number: u8) -> Event {
+    let hop = Hop {
+        destination: [2, 0, 0, 0, 0, number].into(),
+        source: [2, 0, 0, 0, 0, 100].into(),
+        ifindex: 2,
+    };
+    Event::RouteChanged {
+        server: server_address(number).ip(),
+        route: Ok(NextHop { hop, ..next_hop() }),
+    }
+}
+
+/// Response of a server to a check.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Response {
+    /// 200 at `/primary`.
+    Leader(Option<u64>),
+    /// 200 at `/replica`.
+    Replica(Option<u64>),
+    /// 503 at both.
+    NoRole(Option<u64>),
+    /// No answer before the timeout.
+    Timeout,
+    /// Connection refused.
+    Refused,
+    /// The port for checks refuses connections, and the service port accepts them.
+    CheckPortRefused,
+    /// 200 at `/primary`, but the service port refuses connections.
+    LeaderWithServicePortRefused(Option<u64>),
+    /// 200 at `/primary`, but there is no connection to the service port before the timeout.
+    LeaderWithServicePortTimeout(Option<u64>),
+    /// This host could not check the server.
+    NotChecked,
+}
+
+/// Returns the result of the check and the reported role.
+fn outcome_and_role(response: Response) -> (Outcome, Option<RoleReport>) {
+    let claim = |role, term| {
+        Some(RoleReport {
+            role,
+            term,
+            ..RoleReport::default()
+        })
+    };
+    match response {
+        Response::Leader(term) => (Outcome::Answered, claim(Role::Leader, term)),
+        Response::Replica(term) => (Outcome::Answered, claim(Role::Replica, term)),
+        Response::NoRole(term) => (Outcome::UnexpectedStatus, claim(Role::Unknown, term)),
+        Response::Timeout => (Outcome::AnswerTimeout, None),
+        Response::NotChecked => (Outcome::NotChecked, None),
+        Response::Refused | Response::CheckPortRefused => (Outcome::Refused, None),
+        Response::LeaderWithServicePortRefused(term) => {
+            (Outcome::Refused, claim(Role::Leader, term))
+        }
+        Response::LeaderWithServicePortTimeout(term) => {
+            (Outcome::ServicePortTimeout, claim(Role::Leader, term))
+        }
+    }
+}
+
+/// Duration of a check without delays.
+pub const CHECK_DURATION: Duration = Duration::from_millis(1);
+
+/// Returns the event that a check of server `number` has ended at `now`.
+pub fn checked(now: Instant, number: u8, response: Response) -> Event {
+    let (outcome, role) = outcome_and_role(response);
+    Event::Checked {
+        pool: "kv".into(),
+        server: format!("n{number}").as_str().into(),
+        report: CheckReport {
+            outcome,
+            detail: String::new(),
+            role,
+            began: now - CHECK_DURATION,
+            took: CHECK_DURATION,
+            service: match response {
+                Response::CheckPortRefused => Some(Outcome::Connected),
+                Response::Refused | Response::LeaderWithServicePortRefused(_) => {
+                    Some(Outcome::Refused)
+                }
+                _ => None,
+            },
+        },
+    }
+}
+
+/// Returns a watch message from server `number`. If `response` has no role report, returns the loss
+/// of the watch connection instead.
+pub fn watch_event(number: u8, response: Response) -> Event {
+    let report = match outcome_and_role(response).1 {
+        Some(role) => WatchReport::Role(role),
+        None => WatchReport::Disconnected("silent".to_owned()),
+    };
+    Event::Watched {
+        pool: "kv".into(),
+        server: format!("n{number}").as_str().into(),
+        report,
+    }
+}
+
+/// Adds the server's lag to the event.
+pub fn with_lag(mut event: Event, lag: Option<u64>) -> Event {
+    if let Event::Checked { report, .. } = &mut event
+        && let Some(role) = &mut report.role
+    {
+        role.lag = lag;
+    }
+    if let Event::Watched { report, .. } = &mut event
+        && let WatchReport::Role(role) = report
+    {
+        role.lag = lag;
+    }
+    event
+}
+
+/// Like [`checked`], but the server also reports its own node ID and that of its leader.
+pub fn check_event_with_leader(
+    now: Instant,
+    number: u8,
+    response: Response,
+    leader: &str,
+) -> Event {
+    let mut event = checked(now, number, response);
+    if let Event::Checked { report, .. } = &mut event
+        && let Some(role) = &mut report.role
+    {
+        role.leader = Some(leader.to_owned());
+        role.node_id = Some(number.to_string());
+    }
+    event
+}

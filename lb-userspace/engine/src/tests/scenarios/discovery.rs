@@ -1,0 +1,147 @@
+//! Pools that use the member list of their cluster.
+
+use std::net::SocketAddr;
+
+use lb_config::Member;
+
+use super::*;
+
+fn config_with_discovery() -> Config {
+    let mut config = write_and_read();
+    for pool in config.pools.values_mut() {
+        pool.discover = Some(discover_config());
+        pool.slow_start = Some(Duration::from_secs(60));
+    }
+    config
+}
+
+fn members(numbers: &[u8]) -> Vec<Member> {
+    let member = |&number: &u8| Member {
+        name: format!("n{number}").into(),
+        address: server_address(number),
+        check_address: SocketAddr::new(server_address(number).ip(), 10_001),
+        host: None,
+    };
+    numbers.iter().map(member).collect()
+}
+
+fn member_list_event(number: u8, report: Result<Vec<Member>, String>) -> Event {
+    Event::MembersListed {
+        pool: "kv".into(),
+        server: format!("n{number}").as_str().into(),
+        report,
+    }
+}
+
+fn requested_lists(actions: &[Action]) -> Vec<String> {
+    let requests = actions.iter().filter_map(|action| match action {
+        Action::ListMembers { server, .. } => Some(server.to_string()),
+        _ => None,
+    });
+    requests.collect()
+}
+
+fn new_member_lists(actions: &[Action]) -> Vec<Vec<Member>> {
+    let new_member_lists = actions.iter().filter_map(|action| match action {
+        Action::SetMembers { members, .. } => Some(members.clone()),
+        _ => None,
+    });
+    new_member_lists.collect()
+}
+
+fn member_list_problems(actions: &[Action]) -> Vec<Option<String>> {
+    let member_list = |source: &ProblemSource| matches!(source, ProblemSource::MemberList(_));
+    problems_with(actions, member_list)
+}
+
+#[test]
+fn a_leader_is_queried_every_interval_and_a_new_leader_at_once() {
+    let mut test_agent = TestAgent::new(config_with_discovery());
+    assert_eq!(
+        requested_lists(&test_agent.wait(TICK * 3)),
+        [""; 0],
+        "there is no leader"
+    );
+    let mut test_agent = TestAgent::with_leader(config_with_discovery());
+    assert_eq!(requested_lists(&test_agent.wait(TICK)), ["n1"]);
+    assert_eq!(requested_lists(&test_agent.wait(TICK * 3)), [""; 0]);
+    test_agent.check(2, Leader(Some(6)));
+    assert_eq!(requested_lists(&test_agent.wait(TICK)), ["n2"]);
+    let mut without_discovery = TestAgent::with_leader(write_and_read());
+    assert_eq!(requested_lists(&without_discovery.wait(TICK * 3)), [""; 0]);
+}
+
+#[test]
+fn only_a_changed_list_from_the_leader_replaces_the_members() {
+    let mut test_agent = TestAgent::with_leader(config_with_discovery());
+    let same = test_agent.handle(member_list_event(1, Ok(members(&[3, 2, 1]))));
+    assert_eq!(new_member_lists(&same), Vec::<Vec<Member>>::new());
+    let other = test_agent.handle(member_list_event(1, Ok(members(&[1, 2, 4]))));
+    assert_eq!(new_member_lists(&other), [members(&[1, 2, 4])]);
+    let mut with_other_check_port = members(&[1, 2, 3]);
+    with_other_check_port[2].check_address.set_port(10_002);
+    let after_port_change =
+        test_agent.handle(member_list_event(1, Ok(with_other_check_port.clone())));
+    assert_eq!(
+        new_member_lists(&after_port_change),
+        [with_other_check_port]
+    );
+    let mut renamed = members(&[1, 2, 3]);
+    renamed[2].name = "other".into();
+    let renamed = test_agent.handle(member_list_event(1, Ok(renamed)));
+    assert_eq!(new_member_lists(&renamed), Vec::<Vec<Member>>::new());
+    let replica = test_agent.handle(member_list_event(2, Ok(members(&[2, 3]))));
+    assert_eq!(new_member_lists(&replica), Vec::<Vec<Member>>::new());
+}
+
+#[test]
+fn an_unusable_member_list_is_reported_once_and_changes_nothing() {
+    let mut test_agent = TestAgent::with_leader(config_with_discovery());
+    let error = "status 404".to_owned();
+    let first = test_agent.handle(member_list_event(1, Err(error.clone())));
+    assert_eq!(member_list_problems(&first), [Some(error.clone())]);
+    let again = test_agent.handle(member_list_event(1, Err(error)));
+    assert_eq!(member_list_problems(&again), []);
+
+    let mut on_a_vip = members(&[1, 2]);
+    on_a_vip[1].address = vip(9);
+    let vip = test_agent.handle(member_list_event(1, Ok(on_a_vip)));
+    assert_eq!(new_member_lists(&vip), Vec::<Vec<Member>>::new());
+    assert!(format!("{:?}", member_list_problems(&vip)).contains("is the VIP of service"));
+
+    let mut other_family = members(&[1, 2]);
+    other_family[1].address = "[fd00::1]:8081".parse().unwrap();
+    let family = test_agent.handle(member_list_event(1, Ok(other_family)));
+    assert!(format!("{:?}", member_list_problems(&family)).contains("has another address family"));
+
+    let good = test_agent.handle(member_list_event(1, Ok(members(&[1, 2, 3]))));
+    assert_eq!(member_list_problems(&good), [None]);
+    assert_eq!(test_agent.targets(READ), [2, 3]);
+}
+
+#[test]
+fn a_new_member_begins_with_slow_start() {
+    let mut test_agent = TestAgent::with_leader(config_with_discovery());
+    let mut config = config_with_discovery();
+    let pool = config.pools.get_mut("kv").unwrap();
+    pool.servers = pool.servers_for_members(&members(&[1, 2, 3, 4]));
+    let config = Box::new(config);
+    let actions = test_agent.handle(Event::Configured { config });
+    assert_eq!(
+        (reset_targets(&actions), test_agent.writer()),
+        (vec![], Some(1))
+    );
+    test_agent.handle(route_event(4));
+    test_agent.check(4, Replica(Some(5)));
+    let targets = test_agent.agent.installed().targets.values();
+    let weights: Vec<u32> = [2, 3, 4]
+        .map(|number| {
+            let mut read_targets = targets.clone().filter(|target| target.accepts);
+            read_targets
+                .find(|entry| entry.server == server_address(number))
+                .unwrap()
+                .weight
+        })
+        .into();
+    assert_eq!(weights, [100, 100, 10]);
+}

@@ -1,0 +1,158 @@
+//! Paused services.
+
+use lb_config::{Pause, RejectAction};
+
+use super::*;
+
+const PAUSE: Duration = Duration::from_secs(3);
+
+/// Returns the configuration with a paused write service.
+fn paused(now: Instant, reset_after: Option<Duration>) -> Config {
+    let mut config = write_and_read();
+    config.services.get_mut("write").unwrap().pause = Some(Pause {
+        until: now + PAUSE,
+        reset_at: reset_after.map(|time| now + time),
+    });
+    config
+}
+
+/// Advances the clock, while all servers answer their checks. Returns the actions.
+fn wait(test_agent: &mut TestAgent, time: Duration) -> Vec<Action> {
+    let end = test_agent.now + time;
+    let mut actions = Vec::new();
+    while test_agent.now < end {
+        actions.extend(test_agent.wait(INTERVAL.min(end - test_agent.now)));
+        actions.extend(test_agent.check(1, Leader(Some(5))));
+        actions.extend(test_agent.check(2, Replica(Some(5))));
+        actions.extend(test_agent.check(3, Replica(Some(5))));
+    }
+    actions
+}
+
+fn notices(actions: &[Action]) -> Vec<String> {
+    let notices = actions.iter().filter_map(|action| match action {
+        Action::Notice(notice) => Some(notice.to_string()),
+        _ => None,
+    });
+    notices.collect()
+}
+
+fn on_no_target(test_agent: &TestAgent) -> RejectAction {
+    let services = &test_agent.agent.installed().services;
+    services[&vip(WRITE)].settings.on_no_target
+}
+
+#[test]
+fn new_connections_wait_and_open_ones_continue_until_the_timeout() {
+    let mut test_agent = TestAgent::with_leader(write_and_read());
+    let config = paused(test_agent.now, None);
+    let actions = test_agent.configure(config);
+    assert_eq!(test_agent.writer(), None);
+    assert_eq!(on_no_target(&test_agent), RejectAction::Drop);
+    assert_eq!(test_agent.targets(READ), [2, 3]);
+    assert_eq!(notices(&actions), ["service write is paused"]);
+
+    let status = test_agent.agent.status(test_agent.now);
+    let write = &status.services[1];
+    assert_eq!(write.state, ServiceState::Paused);
+    assert_eq!(write.resumes_in_ms, Some(3000));
+    let why = &status.pools[0].servers[0].why;
+    let expected = "service write: gets no new connections: the service is paused";
+    assert!(why.iter().any(|why| why == expected), "{why:?}");
+
+    let actions = wait(&mut test_agent, PAUSE - TICK);
+    assert_eq!(
+        (reset_targets(&actions), test_agent.writer()),
+        (vec![], None)
+    );
+    let actions = wait(&mut test_agent, TICK);
+    assert_eq!(test_agent.writer(), Some(1));
+    assert_eq!(on_no_target(&test_agent), RejectAction::Reset);
+    assert_eq!(
+        notices(&actions),
+        ["service write is serving after its pause"]
+    );
+}
+
+#[test]
+fn a_new_leader_during_a_pause_gets_the_waiting_connections() {
+    let mut test_agent = TestAgent::with_leader(write_and_read());
+    let old = test_agent.id(WRITE, 1);
+    let config = paused(test_agent.now, None);
+    test_agent.configure(config);
+    let actions = test_agent.check(2, Leader(Some(6)));
+    assert_eq!(reset_targets(&actions), [old]);
+    assert_eq!(test_agent.writer(), None);
+    test_agent.configure(write_and_read());
+    assert_eq!(test_agent.writer(), Some(2));
+}
+
+#[test]
+fn a_service_without_a_leader_reports_this_after_its_pause() {
+    let mut test_agent = TestAgent::with_leader(write_and_read());
+    let config = paused(test_agent.now, None);
+    test_agent.configure(config);
+    test_agent.check(1, Refused);
+    let actions = test_agent.configure(write_and_read());
+    assert_eq!(
+        notices(&actions),
+        ["service write has no server after its pause"]
+    );
+}
+
+#[test]
+fn a_drain_resets_open_connections_at_its_deadline() {
+    let mut test_agent = TestAgent::with_leader(write_and_read());
+    let (id, time) = (test_agent.id(WRITE, 1), PAUSE / 3);
+    let config = paused(test_agent.now, Some(time));
+    assert_eq!(reset_targets(&test_agent.configure(config)), []);
+    assert_eq!(reset_targets(&wait(&mut test_agent, time - TICK)), []);
+    assert_eq!(reset_targets(&wait(&mut test_agent, TICK)), [id]);
+    wait(&mut test_agent, PAUSE - time);
+    assert_eq!(test_agent.writer(), Some(1));
+}
+
+#[test]
+fn a_restart_during_a_pause_does_not_reset_the_connections_to_the_leader() {
+    let mut test_agent = TestAgent::with_leader(write_and_read());
+    let config = paused(test_agent.now, None);
+    test_agent.configure(config.clone());
+    let installed = test_agent.agent.installed().clone();
+    let leader = test_agent.id(WRITE, 1);
+    let (_, first) = Agent::new(config.clone(), installed.clone(), Instant::now());
+    assert!(!reset_targets(&first).contains(&leader), "{first:?}");
+    assert_eq!(notices(&first), Vec::<String>::new());
+    let mut test_agent = TestAgent::adopting(config, installed);
+    for (number, response) in [
+        (1, Leader(Some(5))),
+        (2, Replica(Some(5))),
+        (3, Replica(Some(5))),
+    ] {
+        let actions = test_agent.check(number, response);
+        assert!(!reset_targets(&actions).contains(&leader), "n{number}");
+    }
+    assert_eq!(test_agent.writer(), None);
+    wait(&mut test_agent, PAUSE);
+    assert_eq!(test_agent.writer(), Some(1));
+}
+
+#[test]
+fn a_pause_that_has_ended_without_an_agent_lasts_until_the_leader_is_known() {
+    let mut test_agent = TestAgent::with_leader(write_and_read());
+    let config = paused(test_agent.now - PAUSE, None);
+    test_agent.configure(config.clone());
+    let installed = test_agent.agent.installed().clone();
+    let leader = test_agent.id(WRITE, 1);
+    let mut test_agent = TestAgent::adopting(config, installed);
+    let mut actions = test_agent.wait(TICK);
+    for (number, response) in [
+        (1, Leader(Some(5))),
+        (2, Replica(Some(5))),
+        (3, Replica(Some(5))),
+    ] {
+        actions.extend(test_agent.check(number, response));
+    }
+    actions.extend(test_agent.wait(TICK));
+    assert_eq!(test_agent.writer(), Some(1));
+    assert!(!reset_targets(&actions).contains(&leader), "{actions:?}");
+}

@@ -1,0 +1,206 @@
+//! Redis: servers without terms, and Sentinels that name the leader.
+
+use super::*;
+use crate::{SentinelLeader, WatchReport};
+
+fn watched(number: u8, report: WatchReport) -> Event {
+    Event::Watched {
+        pool: "kv".into(),
+        server: format!("n{number}").as_str().into(),
+        report,
+    }
+}
+
+/// Returns a message in which the Sentinel at server `number` names server `leader` as the primary.
+fn sentinel_event(number: u8, leader: u8, term: u64) -> Event {
+    let leader = server_address(leader);
+    watched(
+        number,
+        WatchReport::SentinelLeader(SentinelLeader {
+            address: leader,
+            term,
+        }),
+    )
+}
+
+fn disconnected_event(number: u8) -> Event {
+    let reason = "no message of a Sentinel for 5s";
+    watched(number, WatchReport::Disconnected(reason.into()))
+}
+
+fn redis() -> Config {
+    let mut config = write_and_read();
+    for pool in config.pools.values_mut() {
+        let role = pool.role.as_mut().unwrap();
+        role.sentinel = Some("cache".into());
+    }
+    config
+}
+
+/// Creates an agent with n1 as the leader in epoch 5, and n2 and n3 as its replicas.
+fn agent_with_named_leader() -> TestAgent {
+    let mut test_agent = TestAgent::new(redis());
+    test_agent.check(1, Leader(None));
+    test_agent.check(2, Replica(None));
+    test_agent.check(3, Replica(None));
+    assert_eq!(test_agent.writer(), None, "no message from a Sentinel");
+    for number in 1..=3 {
+        test_agent.handle(sentinel_event(number, 1, 5));
+    }
+    assert_eq!(
+        test_agent.writer(),
+        None,
+        "a new leader needs a passed check"
+    );
+    test_agent.check(1, Leader(None));
+    assert_eq!(test_agent.writer(), Some(1));
+    let pool = &test_agent.agent.status(test_agent.now).pools[0];
+    assert_eq!((pool.term, &pool.problem), (Some(5), &None));
+    test_agent
+}
+
+#[test]
+fn the_epoch_of_the_sentinels_is_the_leaders_term() {
+    let mut test_agent = agent_with_named_leader();
+    // n2 was promoted, but no Sentinel has reported this yet.
+    test_agent.check(1, Refused);
+    test_agent.check(2, Leader(None));
+    assert_eq!(test_agent.writer(), None);
+    let actions = test_agent.handle(sentinel_event(3, 2, 6));
+    assert!(
+        requested_checks(&actions).contains(&"n2".to_owned()),
+        "{actions:?}"
+    );
+    test_agent.check(2, Leader(None));
+    assert_eq!(test_agent.writer(), Some(2));
+}
+
+/// The old primary comes back with a replica that did not notice the failover. The new primary has
+/// no replica.
+#[test]
+fn a_replaced_primary_never_becomes_the_leader_again() {
+    let mut test_agent = agent_with_named_leader();
+    test_agent.check(1, Refused);
+    test_agent.handle(sentinel_event(2, 2, 6));
+    test_agent.check(2, Leader(None));
+    for _ in 0..3 {
+        test_agent.check(1, Leader(None));
+        test_agent.check(3, Replica(None));
+        // The Sentinel at n1 has not noticed the failover either.
+        test_agent.handle(sentinel_event(1, 1, 5));
+        assert_eq!(test_agent.writer(), Some(2));
+    }
+    let problem = test_agent.problem().unwrap();
+    assert!(
+        problem.contains(
+            "n1 claims to lead without a term, but the cluster has already reached term 6: ignored"
+        ),
+        "{problem}"
+    );
+    test_agent.check(2, Refused);
+    test_agent.check(1, Leader(None));
+    assert_eq!(test_agent.writer(), None, "also without the new leader");
+}
+
+#[test]
+fn a_newer_epoch_removes_the_old_leader() {
+    let mut test_agent = agent_with_named_leader();
+    let old = test_agent.id(WRITE, 1);
+    let actions = test_agent.handle(sentinel_event(2, 2, 6));
+    assert_eq!(
+        (test_agent.writer(), reset_targets(&actions)),
+        (None, vec![old])
+    );
+}
+
+#[test]
+fn without_sentinels_only_an_adopted_leader_gets_writes() {
+    let mut test_agent = agent_with_named_leader();
+    let tables = test_agent.agent.installed().clone();
+    let mut restarted = TestAgent::adopting(redis(), tables);
+    for number in 1..=3 {
+        restarted.check(
+            number,
+            if number == 1 {
+                Leader(None)
+            } else {
+                Replica(None)
+            },
+        );
+        restarted.handle(disconnected_event(number));
+    }
+    assert_eq!(restarted.writer(), Some(1));
+    assert_eq!(
+        reset_targets(&restarted.handle(sentinel_event(2, 1, 5))),
+        []
+    );
+    assert_eq!(restarted.writer(), Some(1));
+
+    test_agent = TestAgent::new(redis());
+    for number in 1..=3 {
+        test_agent.check(
+            number,
+            if number == 1 {
+                Leader(None)
+            } else {
+                Replica(None)
+            },
+        );
+        test_agent.handle(disconnected_event(number));
+    }
+    assert_eq!(test_agent.writer(), None);
+    assert_eq!(
+        test_agent.problem().unwrap(),
+        "n1 claims to lead, but no Sentinel has named it: no message of a Sentinel for 5s"
+    );
+}
+
+/// The Sentinels may know a server by another address, for example because of NAT between them and
+/// `lb`.
+#[test]
+fn an_unknown_address_from_the_sentinels_is_reported_and_changes_nothing() {
+    let mut restarted =
+        TestAgent::adopting(redis(), agent_with_named_leader().agent.installed().clone());
+    for number in 1..=3 {
+        restarted.check(
+            number,
+            if number == 1 {
+                Leader(None)
+            } else {
+                Replica(None)
+            },
+        );
+        restarted.handle(sentinel_event(number, 9, 5));
+    }
+    assert_eq!(restarted.writer(), Some(1));
+    let problem = restarted.problem().unwrap();
+    assert_eq!(
+        problem,
+        "the Sentinels name 10.0.0.19:8081, but no server of the pool has this address"
+    );
+}
+
+#[test]
+fn after_lb_accept_the_epochs_start_again() {
+    let mut test_agent = agent_with_named_leader();
+    test_agent.check(1, Refused);
+    test_agent.handle(sentinel_event(2, 2, 0));
+    test_agent.check(2, Leader(None));
+    assert_eq!(test_agent.writer(), None);
+    let problem = test_agent.problem().unwrap();
+    assert!(problem.contains("lb accept kv/n2"), "{problem}");
+    let accepted = test_agent
+        .agent
+        .accept(test_agent.now, &"kv".into(), &"n2".into());
+    assert_eq!(accepted.unwrap().0, Some(0));
+    assert_eq!(test_agent.writer(), Some(2));
+    // Without a change, the Sentinels send no more messages.
+    test_agent.check(2, Refused);
+    for _ in 0..2 {
+        test_agent.check(2, Leader(None));
+    }
+    assert_eq!(test_agent.writer(), Some(2));
+    test_agent.handle(sentinel_event(3, 1, 1));
+    test_agent.check(1, Leader(None));
+    assert_eq!(test_agent.writer(), Some(1));
+}

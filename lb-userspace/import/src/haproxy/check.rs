@@ -1,0 +1,560 @@
+//! HAProxy's health checks: `option …-check`, `http-check` and `tcp-check`.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use lb_config::value::parse_hex;
+use lb_config::{CheckKind, Method, Pattern, RESERVED_HEADERS};
+use regex::bytes::Regex;
+
+use super::quoting::decode_bytes;
+use crate::address;
+use crate::limits::Size;
+use crate::line::Line;
+use crate::mapping::CHECKS;
+use crate::model::{CheckRequest, Notes, Role, RoleQuery};
+use crate::server_protocols::{self, MySqlLogin};
+
+/// The lines of a section about health checks.
+#[derive(Clone, Debug, Default)]
+pub(super) struct CheckLines {
+    /// `option …-check`. The last one is used.
+    kind: Option<Line>,
+    /// `http-check`, `tcp-check` and `external-check`.
+    steps: Vec<Line>,
+}
+
+/// The ports that all servers of a pool share. A port is `None` if it is not set or differs between
+/// the servers.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct ServerPorts {
+    /// The port for health checks.
+    pub(super) check: Option<u16>,
+    /// The port for clients.
+    pub(super) service: Option<u16>,
+}
+
+/// The settings of a health check.
+#[derive(Debug, Default)]
+pub(super) struct CheckSettings {
+    pub(super) request: CheckRequest,
+    pub(super) port: Option<u16>,
+    /// Whether the check also connects to the port for clients.
+    pub(super) checks_service_port: bool,
+    /// Whether the check uses TLS, regardless of the options of the servers.
+    pub(super) tls: bool,
+    /// HTTP headers of each request.
+    pub(super) headers: BTreeMap<String, String>,
+}
+
+const CHECK_OPTIONS: [&str; 10] = [
+    "httpchk",
+    "tcp-check",
+    "redis-check",
+    "pgsql-check",
+    "mysql-check",
+    "ssl-hello-chk",
+    "smtpchk",
+    "ldap-check",
+    "spop-check",
+    "external-check",
+];
+
+impl CheckLines {
+    /// Adds a line. Returns false if it is not about health checks.
+    pub(super) fn add_line(&mut self, line: &Line) -> bool {
+        let (first, second) = (line.lowercase_word(0), line.lowercase_word(1));
+        match first.as_str() {
+            "option" if CHECK_OPTIONS.contains(&second.as_str()) => self.kind = Some(line.clone()),
+            "http-check" | "tcp-check" | "external-check" => {
+                // A section's own steps replace those of `defaults`.
+                let is_same_kind = |step: &Line| step.word(0).eq_ignore_ascii_case(&first);
+                let previous = self.steps.iter().rfind(|step| is_same_kind(step));
+                if !line.inherited && previous.is_some_and(|step| step.inherited) {
+                    self.steps.retain(|step| !is_same_kind(step));
+                }
+                self.steps.push(line.clone());
+            }
+            _ => return false,
+        }
+        true
+    }
+
+    /// Returns the size of all lines.
+    pub(super) fn size(&self) -> Size {
+        self.kind.iter().chain(&self.steps).map(Size::of).sum()
+    }
+
+    /// Converts the health check.
+    pub(super) fn to_settings(&self, ports: ServerPorts, notes: &mut Notes) -> CheckSettings {
+        let Some(kind) = &self.kind else {
+            for step in &self.steps {
+                step.info("not used without the matching `option`", notes);
+            }
+            return CheckSettings::default();
+        };
+        let name = kind.lowercase_word(1);
+        let steps = |keyword: &str| {
+            let steps = self
+                .steps
+                .iter()
+                .filter(|step| step.lowercase_word(0) == keyword);
+            steps.cloned().collect::<Vec<_>>()
+        };
+        let request = match name.as_str() {
+            "httpchk" => return http_check(kind, &steps("http-check"), ports, notes),
+            "tcp-check" => return tcp_check(&steps("tcp-check"), ports, notes),
+            "external-check" => external_check(kind, &steps("external-check"), notes),
+            "redis-check" => {
+                server_protocols::tcp_exchange(b"PING\r\n", Some(Pattern::Bytes(b"+PONG".to_vec())))
+            }
+            "pgsql-check" => {
+                let user = if kind.lowercase_word(2) == "user" {
+                    kind.word(3)
+                } else {
+                    "haproxy"
+                };
+                let startup = server_protocols::postgres_startup(user);
+                server_protocols::tcp_exchange(&startup, server_protocols::regex("^R"))
+            }
+            "mysql-check" => server_protocols::mysql_check(match kind.lowercase_word(2).as_str() {
+                "user" => Some(MySqlLogin {
+                    user: kind.word(3),
+                    has_plugin: kind.lowercase_word(4) == "post-80",
+                }),
+                _ => None,
+            }),
+            "ssl-hello-chk" => {
+                return CheckSettings {
+                    tls: true,
+                    ..CheckSettings::default()
+                };
+            }
+            "smtpchk" => server_protocols::smtp_check(),
+            "ldap-check" => server_protocols::ldap_check(),
+            _ => {
+                kind.info("`lb` only tests that the port accepts connections", notes);
+                CheckRequest::CONNECT
+            }
+        };
+        CheckSettings {
+            request,
+            ..CheckSettings::default()
+        }
+    }
+}
+
+/// A connection of a check: a `connect` step and the steps after it.
+#[derive(Default)]
+struct Connection {
+    /// `None`: the check begins without a `connect` step.
+    connect: Option<Line>,
+    port: Option<u16>,
+    tls: bool,
+    /// The steps that send or expect something.
+    exchange: Vec<Line>,
+}
+
+impl Connection {
+    /// Reads `connect port 8008 ssl`. Other options are ignored or reported.
+    fn read(step: &Line, notes: &mut Notes) -> Self {
+        let mut connection = Self {
+            connect: Some(step.clone()),
+            ..Self::default()
+        };
+        let mut words = (2..step.words.len()).map(|index| step.lowercase_word(index));
+        while let Some(word) = words.next() {
+            match word.as_str() {
+                "port" => connection.port = words.next().and_then(|port| port.parse().ok()),
+                "ssl" => connection.tls = true,
+                "comment" | "sni" | "alpn" | "proto" => drop(words.next()),
+                "default" | "linger" => {}
+                _ => {
+                    let reason = format!("`lb` does not support the option `{word}`");
+                    step.warn(reason, notes);
+                    break;
+                }
+            }
+        }
+        connection
+    }
+}
+
+/// Splits the steps of a check into connections.
+fn split_connections(steps: &[Line], notes: &mut Notes) -> Vec<Connection> {
+    let mut connections: Vec<Connection> = Vec::new();
+    for step in steps {
+        match step.lowercase_word(1).as_str() {
+            "connect" => connections.push(Connection::read(step, notes)),
+            "send" | "send-lf" | "send-binary" | "send-binary-lf" | "expect" => {
+                match connections.last_mut() {
+                    Some(connection) => connection.exchange.push(step.clone()),
+                    None => connections.push(Connection {
+                        exchange: vec![step.clone()],
+                        ..Connection::default()
+                    }),
+                }
+            }
+            _ => step.report_omitted(&CHECKS, notes),
+        }
+    }
+    connections
+}
+
+impl CheckSettings {
+    /// Selects the connection that `lb` uses for the check: the first one that sends or expects
+    /// something, or else the very first one. Stores its port and TLS setting, and returns its
+    /// steps.
+    fn select_connection(
+        &mut self,
+        connections: Vec<Connection>,
+        ports: ServerPorts,
+        notes: &mut Notes,
+    ) -> Vec<Line> {
+        let with_exchange = connections
+            .iter()
+            .position(|connection| !connection.exchange.is_empty());
+        let selected = with_exchange.unwrap_or(0);
+        let mut steps = Vec::new();
+        for (index, connection) in connections.into_iter().enumerate() {
+            let port = connection.port.or(ports.check).or(ports.service);
+            if index == selected {
+                self.port = connection.port;
+                self.tls = connection.tls;
+                steps = connection.exchange;
+            } else if connection.exchange.is_empty() && port.is_some() && port == ports.service {
+                self.checks_service_port = true;
+            } else if let Some(step) = &connection.connect {
+                let reason = "`lb` does not check this port: it sends requests to one port, and \
+                              tests that the port for clients accepts connections";
+                step.warn(reason, notes);
+            }
+        }
+        steps
+    }
+}
+
+/// The HTTP request of `option httpchk` and `http-check`.
+struct Request {
+    method: String,
+    path: String,
+    headers: BTreeMap<String, String>,
+    /// The accepted statuses. `None`: the file does not name any.
+    statuses: Option<BTreeSet<u16>>,
+    body: Vec<Pattern>,
+}
+
+fn http_check(kind: &Line, steps: &[Line], ports: ServerPorts, notes: &mut Notes) -> CheckSettings {
+    let (method, path) = match kind.words_from(2) {
+        [] => ("OPTIONS", "/"),
+        [path] => split_method(path),
+        [method, path, ..] => (method.as_str(), path.as_str()),
+    };
+    // `option httpchk GET / HTTP/1.1\r\nHost:\ example.com`, the syntax before HAProxy 2.2.
+    let version = kind.words_from(4).join(" ");
+    let headers = version.split("\r\n").skip(1);
+    let headers = headers.filter_map(|line| line.split_once(':'));
+    let headers = headers.map(|(name, value)| (name.to_owned(), value.trim().to_owned()));
+    let mut request = Request {
+        method: method.to_owned(),
+        path: path.to_owned(),
+        headers: headers.collect(),
+        statuses: None,
+        body: Vec::new(),
+    };
+    let mut settings = CheckSettings::default();
+    let connections = split_connections(steps, notes);
+    let steps = settings.select_connection(connections, ports, notes);
+    let send_count = steps.iter().filter(|step| is_send(step)).count();
+    for step in &steps {
+        if !is_send(step) {
+            request.read_expect_step(step, notes);
+            continue;
+        }
+        if send_count > 1 {
+            step.warn("a check has a single request: the last one is used", notes);
+        }
+        request.read_send_step(step, notes);
+    }
+    settings.headers = std::mem::take(&mut request.headers);
+    let is_reserved = |name: &str| {
+        RESERVED_HEADERS
+            .iter()
+            .any(|reserved| name.eq_ignore_ascii_case(reserved))
+    };
+    settings.headers.retain(|name, _| !is_reserved(name));
+    settings.request = request.into_request(kind, settings.port.or(ports.check), notes);
+    settings
+}
+
+/// Splits `OPTIONS/master`, a frequent typo in guides for Patroni, into method and path. The typo
+/// works in HAProxy, because Patroni looks for the role anywhere in the path.
+fn split_method(path: &str) -> (&str, &str) {
+    let method = ["OPTIONS", "GET", "HEAD"].into_iter().find(|method| {
+        let rest = path.strip_prefix(method);
+        rest.is_some_and(|rest| rest.starts_with('/'))
+    });
+    match method {
+        Some(method) => (method, &path[method.len()..]),
+        None => ("OPTIONS", path),
+    }
+}
+
+fn is_send(step: &Line) -> bool {
+    step.lowercase_word(1) != "expect"
+}
+
+impl Request {
+    fn read_send_step(&mut self, step: &Line, notes: &mut Notes) {
+        let mut words = step.words_from(2).iter();
+        while let Some(word) = words.next() {
+            let mut value = || words.next().cloned().unwrap_or_default();
+            match word.to_ascii_lowercase().as_str() {
+                "meth" => self.method = value(),
+                "uri" | "uri-lf" => self.path = value(),
+                "ver" => drop(value()),
+                "hdr" => {
+                    self.headers.insert(value(), value());
+                }
+                "body" | "body-lf" => {
+                    value();
+                    step.warn("`lb` sends no body", notes);
+                }
+                _ => {}
+            }
+        }
+    }
+
+    fn read_expect_step(&mut self, step: &Line, notes: &mut Notes) {
+        let Some((is_negated, kind, pattern)) = parse_expect(step) else {
+            return step.warn(UNKNOWN_EXPECTATION, notes);
+        };
+        let is_expected: Box<dyn Fn(u16) -> bool> = match kind.as_str() {
+            "status" => {
+                let ranges = pattern.split(',').filter_map(address::parse_ports);
+                let ranges: Vec<_> = ranges.collect();
+                Box::new(move |status| ranges.iter().any(|range| range.contains(&status)))
+            }
+            "rstatus" => match Regex::new(&pattern) {
+                Ok(regex) => Box::new(move |status| regex.is_match(status.to_string().as_bytes())),
+                Err(_) => return step.warn(UNKNOWN_EXPECTATION, notes),
+            },
+            _ => {
+                match parse_pattern(&kind, &pattern).filter(|_| !is_negated) {
+                    Some(pattern) => self.body.push(pattern),
+                    None => step.warn(UNKNOWN_EXPECTATION, notes),
+                }
+                return;
+            }
+        };
+        let statuses = self.statuses.take().unwrap_or((100..=599).collect());
+        let expected = statuses.into_iter();
+        self.statuses = Some(
+            expected
+                .filter(|status| is_expected(*status) != is_negated)
+                .collect(),
+        );
+    }
+
+    fn into_request(self, kind: &Line, port: Option<u16>, notes: &mut Notes) -> CheckRequest {
+        let path = server_protocols::normalize_path(&self.path);
+        let accepts_success = self.statuses.as_ref().is_none_or(|all| all.contains(&200));
+        let role = server_protocols::detect_role_by_path(&path, port)
+            .filter(|_| accepts_success && self.body.is_empty());
+        let statuses = self.statuses.unwrap_or_else(|| match self.body.is_empty() {
+            true => (200..=399).collect(),
+            false => (100..=599).collect(),
+        });
+        let method = match self.method.to_ascii_uppercase().as_str() {
+            "HEAD" if self.body.is_empty() => Method::Head,
+            "GET" | "HEAD" => Method::Get,
+            "OPTIONS" => Method::Options,
+            method => {
+                kind.warn(format!("`lb` sends GET instead of {method}"), notes);
+                Method::Get
+            }
+        };
+        let health = CheckKind::Http {
+            method,
+            path: Some(path),
+            expect_status: server_protocols::status_ranges(|status| statuses.contains(&status)),
+            expect_body: server_protocols::all_of(&self.body),
+            json: None,
+        };
+        match role {
+            Some((role, kind)) => CheckRequest::Role { kind, role, health },
+            None => CheckRequest::Health(health),
+        }
+    }
+}
+
+/// The remark for an `expect` step that cannot be converted.
+const UNKNOWN_EXPECTATION: &str =
+    "`lb` cannot test this, and considers a server UP if the rest of the check passes";
+
+/// Parses `expect [min-recv N] [comment C] [!] WHAT PATTERN`. Returns whether the test is
+/// negated, what is tested, and the pattern.
+fn parse_expect(step: &Line) -> Option<(bool, String, String)> {
+    let mut words = step.words_from(2).iter();
+    let mut is_negated = false;
+    while let Some(word) = words.next() {
+        match word.to_ascii_lowercase().as_str() {
+            "!" => is_negated = true,
+            "min-recv" | "comment" | "ok-status" | "error-status" | "tout-status"
+            | "on-success" | "on-error" | "status-code" => drop(words.next()),
+            kind => {
+                let (unnegated_kind, pattern) = (kind.strip_prefix('!'), words.next()?);
+                let kind = unnegated_kind.unwrap_or(kind).to_owned();
+                return Some((
+                    is_negated || unnegated_kind.is_some(),
+                    kind,
+                    pattern.clone(),
+                ));
+            }
+        }
+    }
+    None
+}
+
+fn parse_pattern(kind: &str, pattern: &str) -> Option<Pattern> {
+    if pattern.is_empty() {
+        return None;
+    }
+    match kind {
+        "string" => Some(Pattern::Bytes(decode_bytes(pattern))),
+        "binary" => parse_hex(pattern).ok().map(Pattern::Bytes),
+        "rstring" => server_protocols::regex(pattern),
+        _ => None,
+    }
+}
+
+fn tcp_check(steps: &[Line], ports: ServerPorts, notes: &mut Notes) -> CheckSettings {
+    let mut settings = CheckSettings::default();
+    let connections = split_connections(steps, notes);
+    let steps = settings.select_connection(connections, ports, notes);
+    let mut sent_bytes = Vec::new();
+    // The expectations for each answer.
+    let mut answers: Vec<Vec<Pattern>> = Vec::new();
+    let mut is_new_answer = true;
+    for step in &steps {
+        match step.lowercase_word(1).as_str() {
+            "send" | "send-lf" => sent_bytes.extend(decode_bytes(step.word(2))),
+            "expect" => {
+                let expected = parse_expect(step).filter(|(is_negated, ..)| !is_negated);
+                match expected.and_then(|(_, kind, pattern)| parse_pattern(&kind, &pattern)) {
+                    Some(pattern) => match answers.last_mut().filter(|_| !is_new_answer) {
+                        Some(answer) => answer.push(pattern),
+                        None => answers.push(vec![pattern]),
+                    },
+                    None => step.warn(UNKNOWN_EXPECTATION, notes),
+                }
+            }
+            _ => match parse_hex(step.word(2)) {
+                Ok(bytes) => sent_bytes.extend(bytes),
+                Err(_) => step.warn("these are not hexadecimal digits", notes),
+            },
+        }
+        is_new_answer = is_send(step);
+    }
+    let expected = answers.concat();
+    let answers: Option<Vec<Pattern>> = (0..).zip(&answers).map(pattern_for_answer).collect();
+    let Some(condition) = answers
+        .as_ref()
+        .and_then(|all| server_protocols::in_order(all))
+    else {
+        // Without an expected answer, HAProxy only needs the connection.
+        return settings;
+    };
+    let is_pipelined = answers.is_some_and(|answers| answers.len() > 1);
+    if let (true, Some(last)) = (
+        is_pipelined && !accepts_pipelining(&sent_bytes),
+        steps.last(),
+    ) {
+        let reason = "all requests are sent at once, and the responses are tested together";
+        notes.warn(last.number, "several requests of `tcp-check`", reason);
+    }
+    let port = settings.port.or(ports.check);
+    let role = server_protocols::detect_role_by_exchange(&sent_bytes, &expected, &condition)
+        .or_else(|| detect_role_by_http_text(&sent_bytes, &condition, port));
+    let health = CheckKind::Tcp {
+        send: sent_bytes,
+        expect: Some(condition),
+    };
+    settings.request = match role {
+        Some((role, kind)) => CheckRequest::Role { kind, role, health },
+        None => CheckRequest::Health(health),
+    };
+    settings
+}
+
+/// Returns the pattern for answer number `index`. Removes `^` for all answers but the first,
+/// because `lb` matches the concatenated answers.
+fn pattern_for_answer((index, expected): (usize, &Vec<Pattern>)) -> Option<Pattern> {
+    let without_start_anchor = |pattern: &Pattern| match pattern {
+        Pattern::Regex(regex) if index > 0 => {
+            server_protocols::regex(regex.as_str().trim_start_matches('^'))
+        }
+        _ => Some(pattern.clone()),
+    };
+    let expected: Option<Vec<Pattern>> = expected.iter().map(without_start_anchor).collect();
+    server_protocols::all_of(&expected?)
+}
+
+/// Returns true if `sent` looks like commands of Redis or PostgreSQL. Both accept a request before
+/// they have answered the previous one.
+fn accepts_pipelining(sent: &[u8]) -> bool {
+    let text = String::from_utf8_lossy(sent).to_ascii_lowercase();
+    let commands = ["ping", "auth", "info", "role", "select"];
+    commands.iter().any(|command| text.contains(command))
+}
+
+/// Detects a `tcp-check` that sends an HTTP request, such as `GET /primary HTTP/1.0`, and expects
+/// the status 200.
+fn detect_role_by_http_text(
+    sent: &[u8],
+    expected: &Pattern,
+    port: Option<u16>,
+) -> Option<(Role, RoleQuery)> {
+    let text = String::from_utf8_lossy(sent);
+    let mut words = text.split_whitespace();
+    words
+        .next()
+        .filter(|method| ["GET", "HEAD", "OPTIONS"].contains(method))?;
+    let path = words.next()?;
+    let is_expected = |status: &str| {
+        let versions = ["1.0", "1.1"].into_iter();
+        let mut answers = versions.map(|version| format!("HTTP/{version} {status}\r\n"));
+        answers.any(|answer| expected.matches(answer.as_bytes()))
+    };
+    if !is_expected("200 OK") || is_expected("503 Service Unavailable") {
+        return None;
+    }
+    server_protocols::detect_role_by_path(path, port)
+}
+
+/// Converts an external check script. If the script's name suggests that it looks for the primary
+/// of MongoDB, returns the equivalent role check. Otherwise, returns a plain connection check.
+fn external_check(kind: &Line, steps: &[Line], notes: &mut Notes) -> CheckRequest {
+    let command = steps
+        .iter()
+        .rfind(|step| step.lowercase_word(1) == "command");
+    let (number, script) = match command {
+        Some(step) => (step.number, step.word(2)),
+        None => (kind.number, "the script"),
+    };
+    let name = script.to_ascii_lowercase();
+    let name_contains = |words: &[&str]| words.iter().any(|word| name.contains(word));
+    if name_contains(&["mongo"]) && name_contains(&["primary", "master", "writ"]) {
+        let reason = "`lb` does not run scripts. Its name suggests that it looks for the primary of \
+                   MongoDB, which `lb` does itself. Check that it does nothing else";
+        notes.warn(number, script, reason);
+        return CheckRequest::Role {
+            kind: RoleQuery::Mongo,
+            role: Role::Leader,
+            health: CheckKind::CONNECT,
+        };
+    }
+    let reason = "`lb` only tests that the port accepts connections. To use a script, publish its \
+               result on the server as an HTTP page or agent check";
+    notes.warn(number, script, reason);
+    CheckRequest::CONNECT
+}

@@ -1,0 +1,386 @@
+//! Converts the servers of a section to a pool.
+
+use std::collections::BTreeSet;
+use std::fmt;
+use std::ops::RangeInclusive;
+use std::time::Duration;
+
+use lb_config::{Check as CheckDefaults, Observe, ServerCheck};
+
+use super::check::ServerPorts;
+use super::proxy::Proxy;
+use super::server::{Port, Server, ServerOptions};
+use crate::address::ServerAddresses;
+use crate::mapping::{default_number, default_time};
+use crate::merge::merge_role_queries;
+use crate::model::{self, Check, CheckRequest, Notes, Pool, Role, ServerAddress};
+use crate::names::Names;
+
+/// The intervals that `lb` accepts.
+const INTERVALS: RangeInclusive<Duration> = Duration::from_millis(10)..=Duration::from_hours(1);
+/// The values for `rise`, `fall` and `error_limit` that `lb` accepts.
+const COUNTS: RangeInclusive<u32> = 1..=1000;
+
+/// Creates the pool `name` for clients that connect to port `listen`. Servers without their own
+/// port use the port `listen`.
+pub(super) fn build_pool(proxy: &Proxy, name: String, listen: u16, notes: &mut Notes) -> Pool {
+    let mut pool = Pool {
+        name,
+        line: proxy.line,
+        ..Pool::default()
+    };
+    let usable_servers = find_usable_servers(proxy, listen, notes);
+    let has_checks = usable_servers
+        .iter()
+        .any(|(server, _)| server.options.check);
+    let mut names = Names::default();
+    let names: Vec<String> = usable_servers
+        .iter()
+        .map(|(server, _)| names.reserve(&server.name))
+        .collect();
+    let mut connect_port = None;
+    if has_checks {
+        connect_port = set_check(proxy, &usable_servers, &names, &mut pool, notes);
+    } else if let Some((server, _)) = usable_servers.first() {
+        let reason =
+            "HAProxy does not check its servers. `lb` tests that their ports accept connections";
+        notes.info(server.line, format!("section {}", proxy.name), reason);
+    }
+    set_check_times(proxy, &usable_servers, &mut pool, notes);
+    let pool_interval = pool.check.interval.unwrap_or(CheckDefaults::INTERVAL);
+    // A server only gets its own `rise` or `fall` if the value differs from the pool's value.
+    let own_threshold = |server: Option<u32>, pool: Option<u32>, default| {
+        (server != pool).then_some(server.unwrap_or(default))
+    };
+    for ((server, address), name) in usable_servers.into_iter().zip(names) {
+        let options = &server.options;
+        if has_checks && !options.check && pool.check.request != CheckRequest::CONNECT {
+            let reason =
+                "HAProxy does not check this server. `lb` checks it like the others of its pool";
+            notes.warn(server.line, server.summary.clone(), reason);
+        }
+        let interval = interval(server, notes);
+        let (rise, fall) = thresholds(server, notes);
+        pool.servers.push(model::Server {
+            name,
+            address,
+            check_port: connect_port
+                .or(options.port)
+                .filter(|port| Some(*port) != pool.check.port),
+            agent_port: options.agent_port.filter(|_| options.agent),
+            weight: options.weight.filter(|weight| *weight != 1),
+            max_connections: options.max_connections.filter(|count| *count > 0),
+            backup: options.backup,
+            check: ServerCheck {
+                interval: Some(interval).filter(|interval| *interval != pool_interval),
+                rise: own_threshold(rise, pool.check.rise, CheckDefaults::RISE),
+                fall: own_threshold(fall, pool.check.fall, CheckDefaults::FALL),
+            },
+        });
+    }
+    pool
+}
+
+/// Returns the servers that `lb` can use, with their addresses.
+fn find_usable_servers<'a>(
+    proxy: &'a Proxy,
+    listen: u16,
+    notes: &mut Notes,
+) -> Vec<(&'a Server, ServerAddress)> {
+    let mut usable_servers: Vec<(&Server, ServerAddress)> = Vec::new();
+    let mut addresses = ServerAddresses::default();
+    for server in &proxy.servers {
+        let address = ServerAddress {
+            host: server.host.clone(),
+            port: server.port.for_listener(listen).unwrap_or_default(),
+        };
+        match addresses.add(&address) {
+            Ok(()) => usable_servers.push((server, address)),
+            Err(why) => notes.warn(server.line, server.summary.clone(), why),
+        }
+    }
+    usable_servers
+}
+
+/// Lets `pool` use the servers of `fallback` if none of its own is available. Returns false if this
+/// is not possible.
+pub(super) fn add_fallback(pool: &mut Pool, fallback: &Pool) -> bool {
+    let addresses = |pool: &Pool| -> BTreeSet<String> {
+        let servers = pool.servers.iter();
+        servers.map(|server| server.address.to_string()).collect()
+    };
+    let (own_addresses, fallback_addresses) = (addresses(pool), addresses(fallback));
+    if let CheckRequest::Role { kind, role, .. } = &mut pool.check.request {
+        // The route `replicas-first` uses the leader if there is no replica.
+        if let CheckRequest::Role { kind: other, .. } = &fallback.check.request
+            && let Some(merged) = merge_role_queries(kind, other)
+        {
+            *kind = merged;
+        }
+        return *role == Role::Replica && own_addresses == fallback_addresses;
+    }
+    let backups = fallback.servers.iter().cloned();
+    let backups = backups.map(|server| model::Server {
+        backup: true,
+        ..server
+    });
+    let is_possible =
+        pool.check == fallback.check && own_addresses.is_disjoint(&fallback_addresses);
+    if is_possible {
+        let mut names = Names::default();
+        pool.servers.extend(backups);
+        for server in &mut pool.servers {
+            server.name = names.reserve(&server.name);
+        }
+    }
+    is_possible
+}
+
+/// Returns the port that all servers share, or `None` if their ports differ.
+fn common_port(
+    servers: &[(&Server, ServerAddress)],
+    port: impl Fn(&Server) -> Option<u16>,
+) -> Option<u16> {
+    let ports: BTreeSet<Option<u16>> = servers.iter().map(|(server, _)| port(server)).collect();
+    match ports.len() {
+        1 => ports.into_iter().next().flatten(),
+        _ => None,
+    }
+}
+
+/// Sets the request, the ports and the TLS settings of the check. Returns the port of its
+/// `connect` step, which replaces the option `port` of the servers.
+fn set_check(
+    proxy: &Proxy,
+    usable_servers: &[(&Server, ServerAddress)],
+    names: &[String],
+    pool: &mut Pool,
+    notes: &mut Notes,
+) -> Option<u16> {
+    let ports = ServerPorts {
+        check: common_port(usable_servers, |server| server.options.port),
+        service: common_port(usable_servers, |server| match server.port {
+            Port::Fixed(port) => Some(port),
+            Port::Offset(_) => None,
+        }),
+    };
+    let settings = proxy.check.to_settings(ports, notes);
+    pool.check.request = settings.request;
+    pool.check.port = settings.port.or(ports.check);
+    pool.check.headers = settings.headers;
+    let mut servers = usable_servers.iter().map(|(server, _)| server);
+    let has_check_port = servers.any(|server| server.options.port.or(settings.port).is_some());
+    // HAProxy does not connect to the port for clients, unless a step of the check does.
+    let checks_service_port = !has_check_port
+        || settings.checks_service_port
+        || (pool.check.port.is_some() && pool.check.port == ports.service);
+    pool.check.service_port = (!checks_service_port).then_some(false);
+    set_check_tls(settings.tls, usable_servers, names, pool, notes);
+    settings.port
+}
+
+/// Sets the TLS settings of the check. `is_required` is true if the section enables TLS for the
+/// checks of all servers.
+fn set_check_tls(
+    is_required: bool,
+    usable_servers: &[(&Server, ServerAddress)],
+    names: &[String],
+    pool: &mut Pool,
+    notes: &mut Notes,
+) {
+    let tls = |server: &Server| server.options.check_tls(is_required);
+    pool.check.tls = usable_servers.first().and_then(|(server, _)| tls(server));
+    let Some(pool_tls) = &mut pool.check.tls else {
+        return;
+    };
+    let mut certificate_names = Vec::new();
+    for (server, _) in usable_servers {
+        let mut server_tls = tls(server).unwrap_or_default();
+        certificate_names.push(std::mem::take(&mut server_tls.server_name));
+        server_tls.server_name.clone_from(&pool_tls.server_name);
+        if server_tls != *pool_tls {
+            let reason = "health checks use the TLS settings of the pool's first server";
+            notes.warn(server.line, server.summary.clone(), reason);
+        }
+    }
+    if !pool_tls.verify {
+        pool_tls.server_name = None;
+        return;
+    }
+    match common_name(names, &certificate_names) {
+        Some(Some(name)) => pool_tls.server_name = Some(name),
+        Some(None) => {
+            let reason = "the certificates must contain the servers' addresses. Otherwise, set \
+                          `tls.server_name`";
+            notes.warn(pool.line, "TLS of the checks", reason);
+        }
+        None => {
+            let reason = "the pool has one `tls.server_name`. If each certificate has another \
+                          name, rename the servers so that `\"{name}.example.com\"` fits";
+            notes.warn(pool.line, "verifyhost", reason);
+        }
+    }
+}
+
+/// Returns one `tls.server_name` that yields the `verifyhost` of every server. It can contain
+/// `{name}` as a placeholder for the server's name. Returns `Some(None)` if no server has a
+/// `verifyhost`, and `None` if no single value fits all servers.
+fn common_name(names: &[String], certificate_names: &[Option<String>]) -> Option<Option<String>> {
+    let first = certificate_names.first()?;
+    if certificate_names.iter().all(|name| name == first) {
+        return Some(first.clone());
+    }
+    let with_placeholder = |(name, certificate_name): (&String, &Option<String>)| {
+        let certificate_name = certificate_name.as_ref()?;
+        let starts_with_name = certificate_name.starts_with(name.as_str());
+        starts_with_name.then(|| certificate_name.replacen(name.as_str(), "{name}", 1))
+    };
+    let templates = names.iter().zip(certificate_names).map(with_placeholder);
+    let templates: BTreeSet<String> = templates.collect::<Option<_>>()?;
+    let template = templates.first().filter(|_| templates.len() == 1)?;
+    Some(Some(template.clone()))
+}
+
+/// Sets the intervals, timeouts and thresholds of the pool.
+fn set_check_times(
+    proxy: &Proxy,
+    usable_servers: &[(&Server, ServerAddress)],
+    pool: &mut Pool,
+    notes: &mut Notes,
+) {
+    let Some((first, _)) = usable_servers.first() else {
+        return;
+    };
+    let options = &first.options;
+    // The pool gets the longest interval of its servers. A server can override it with a shorter
+    // interval, which also shortens that server's `fast_interval`.
+    let servers = usable_servers.iter();
+    let interval = servers.map(|(server, _)| interval(server, notes)).max();
+    let interval = interval.unwrap_or_default();
+    let mut time = |key, time: Duration| clamp_time(first, key, time, notes);
+    pool.slow_start = options
+        .slow_start
+        .filter(|time| !time.is_zero())
+        .map(|time| time.clamp(Duration::from_secs(1), Duration::from_hours(1)));
+    let fast_interval = options.fast_interval.map(|fast| time("fastinter", fast));
+    let down_interval = options.down_interval.map(|down| time("downinter", down));
+    let connect_timeout = proxy.connect_timeout.map_or(interval, |timeout| {
+        timeout.clamp(*INTERVALS.start(), interval)
+    });
+    // `timeout check` begins when the connection is established.
+    let timeout = match proxy.check_timeout {
+        None => interval,
+        Some(_) if pool.check.request == CheckRequest::CONNECT && pool.check.tls.is_none() => {
+            connect_timeout
+        }
+        Some(timeout) => time("timeout check", timeout).max(connect_timeout),
+    };
+    let servers = usable_servers.iter().map(|(server, _)| &server.options);
+    let agent = servers.clone().find(|options| options.agent);
+    let agent_interval = agent.map(|agent| {
+        let default = default_time("HAProxy", "agent-inter");
+        time("agent-inter", agent.agent_interval.unwrap_or(default))
+    });
+    let (rise, fall) = thresholds(first, notes);
+    pool.check = Check {
+        interval: Some(interval).filter(|interval| *interval != CheckDefaults::INTERVAL),
+        fast_interval: Some(fast_interval.unwrap_or(interval).min(interval)),
+        down_interval: down_interval.filter(|down| *down != interval),
+        timeout: Some(timeout).filter(|timeout| *timeout != interval),
+        connect_timeout: Some(connect_timeout)
+            .filter(|connect| proxy.check_timeout.is_some() && *connect < timeout),
+        rise,
+        fall,
+        agent_interval: agent_interval.filter(|time| *time != interval),
+        agent_send: agent.map_or(Vec::new(), |agent| agent.agent_send.clone()),
+        ..std::mem::take(&mut pool.check)
+    };
+    set_circuit_breaker(first, &mut pool.check, notes);
+    let pool_options = |options: &ServerOptions| {
+        (
+            options.fast_interval,
+            options.down_interval,
+            options.slow_start,
+            options.observe,
+        )
+    };
+    for (server, _) in usable_servers {
+        if pool_options(&server.options) != pool_options(options) {
+            let reason =
+                "`fastinter`, `downinter`, `slowstart` and `observe` are those of the first server";
+            notes.warn(server.line, server.summary.clone(), reason);
+        }
+    }
+}
+
+/// Converts `observe` if the server has `on-error mark-down`. Without this option, only health
+/// checks change the state of the server.
+fn set_circuit_breaker(server: &Server, check: &mut Check, notes: &mut Notes) {
+    let options = &server.options;
+    if !options.observe {
+        return;
+    }
+    let directive = format!("observe of `{}`", server.summary);
+    if !options.marks_down_on_error {
+        let reason = "if the server refuses a connection, `lb` checks it at once. Only failed \
+                      checks make it DOWN";
+        return notes.info(server.line, directive, reason);
+    }
+    let default = default_number("HAProxy", "error-limit");
+    let limit = options.error_limit.unwrap_or(default);
+    check.observe = Some(Observe::Layer4);
+    check.error_limit = Some(clamp_count(server, "error-limit", limit, notes));
+    // HAProxy uses the server again after `rise` checks, without a waiting time. So use the
+    // shortest `open_time` that `lb` accepts.
+    check.open_time = Some(Duration::from_millis(100));
+    let reason = "HAProxy counts consecutive errors, and `lb` those within 10 s, even if other \
+                  connections succeed";
+    notes.warn(server.line, directive, reason);
+}
+
+fn interval(server: &Server, notes: &mut Notes) -> Duration {
+    let interval = server.options.interval;
+    clamp_time(
+        server,
+        "inter",
+        interval.unwrap_or(default_time("HAProxy", "inter")),
+        notes,
+    )
+}
+
+/// Returns `rise` and `fall`. A value is `None` if it equals the default, which is the same in
+/// HAProxy and `lb`.
+fn thresholds(server: &Server, notes: &mut Notes) -> (Option<u32>, Option<u32>) {
+    let mut threshold = |key, count: Option<u32>, default| {
+        let count = count.map(|count| clamp_count(server, key, count, notes));
+        count.filter(|count| *count != default)
+    };
+    (
+        threshold("rise", server.options.rise, CheckDefaults::RISE),
+        threshold("fall", server.options.fall, CheckDefaults::FALL),
+    )
+}
+
+/// Returns the closest time that `lb` accepts, and adds a warning if it differs from `time`.
+fn clamp_time(server: &Server, key: &str, time: Duration, notes: &mut Notes) -> Duration {
+    let used = time.clamp(*INTERVALS.start(), *INTERVALS.end());
+    if used != time {
+        report_clamped(server, key, humantime::format_duration(used), notes);
+    }
+    used
+}
+
+/// Returns the closest number that `lb` accepts, and adds a warning if it differs from `count`.
+fn clamp_count(server: &Server, key: &str, count: u32, notes: &mut Notes) -> u32 {
+    let used = count.clamp(*COUNTS.start(), *COUNTS.end());
+    if used != count {
+        report_clamped(server, key, used, notes);
+    }
+    used
+}
+
+fn report_clamped(server: &Server, key: &str, used: impl fmt::Display, notes: &mut Notes) {
+    let directive = format!("{key} of `{}`", server.summary);
+    let reason = format!("out of the range of `lb`: {used} is used");
+    notes.warn(server.line, directive, reason);
+}

@@ -1,0 +1,338 @@
+//! Reads `server` lines: the address and the options.
+
+use std::net::IpAddr;
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use lb_config::{FileReference, Tls};
+
+use super::sections::{Kind, Section};
+use super::time::parse_time;
+use crate::address::{AddressSpec, LOOPBACK_SERVER, is_local_socket};
+use crate::line::Line;
+use crate::mapping::{Effect, SERVER};
+use crate::model::{Host, Notes};
+
+/// The options of a server, including those of `default-server`.
+#[derive(Clone, Debug, Default)]
+pub(super) struct ServerOptions {
+    pub(super) check: bool,
+    pub(super) port: Option<u16>,
+    pub(super) interval: Option<Duration>,
+    pub(super) fast_interval: Option<Duration>,
+    pub(super) down_interval: Option<Duration>,
+    pub(super) rise: Option<u32>,
+    pub(super) fall: Option<u32>,
+    pub(super) weight: Option<u32>,
+    pub(super) backup: bool,
+    pub(super) max_connections: Option<u32>,
+    pub(super) slow_start: Option<Duration>,
+    pub(super) agent: bool,
+    pub(super) agent_port: Option<u16>,
+    pub(super) agent_interval: Option<Duration>,
+    pub(super) agent_send: Vec<u8>,
+    pub(super) observe: bool,
+    /// `on-error mark-down`: errors of clients' connections make the server DOWN.
+    pub(super) marks_down_on_error: bool,
+    pub(super) error_limit: Option<u32>,
+    /// `on-marked-down shutdown-sessions`: connections are reset if the server is DOWN.
+    pub(super) resets_on_down: bool,
+    /// `on-marked-up shutdown-backup-sessions`: connections to backups are reset if the server is
+    /// UP again.
+    pub(super) resets_backups_on_up: bool,
+    pub(super) disabled: bool,
+    /// Clients' connections use TLS.
+    pub(super) ssl: bool,
+    /// Health checks use TLS.
+    pub(super) check_ssl: bool,
+    pub(super) tls: Tls,
+    /// `track SECTION/SERVER`: the server has no check of its own.
+    pub(super) track: Option<String>,
+    /// The name of the `resolvers` section that resolves the server's host name.
+    pub(super) resolvers: Option<String>,
+    pub(super) files: BaseDirectories,
+}
+
+/// The directories for relative file names.
+#[derive(Clone, Debug, Default)]
+pub(super) struct BaseDirectories {
+    /// `ca-base`, for CA certificates.
+    authorities: PathBuf,
+    /// `crt-base`, for other certificates.
+    certificates: PathBuf,
+}
+
+impl BaseDirectories {
+    /// Returns the directories of the `global` sections. Default: `/etc/haproxy`.
+    pub(super) fn from_sections(sections: &[Section]) -> Self {
+        let global = sections
+            .iter()
+            .filter(|section| section.kind == Kind::Global);
+        let lines: Vec<&Line> = global.flat_map(|section| &section.lines).collect();
+        let base = |key: &str| {
+            let line = lines.iter().rfind(|line| line.lowercase_word(0) == key);
+            Path::new("/etc/haproxy").join(line.map_or("", |line| line.word(1)))
+        };
+        Self {
+            authorities: base("ca-base"),
+            certificates: base("crt-base"),
+        }
+    }
+}
+
+/// A `server` line.
+#[derive(Clone, Debug)]
+pub(super) struct Server {
+    pub(super) line: usize,
+    pub(super) summary: String,
+    pub(super) name: String,
+    pub(super) host: Host,
+    pub(super) port: Port,
+    pub(super) options: ServerOptions,
+}
+
+/// The port of a server.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Port {
+    Fixed(u16),
+    /// The port that the client connected to, plus this offset.
+    Offset(i32),
+}
+
+impl Port {
+    /// Returns the port for clients that connect to port `listen`.
+    pub(super) fn for_listener(self, listen: u16) -> Option<u16> {
+        match self {
+            Self::Fixed(port) => Some(port),
+            Self::Offset(offset) => u16::try_from(i32::from(listen) + offset).ok(),
+        }
+    }
+
+    fn parse(text: &str) -> Option<Self> {
+        match text {
+            "" => Some(Self::Offset(0)),
+            text if text.starts_with(['+', '-']) => text.parse().ok().map(Self::Offset),
+            text => text.parse().ok().map(Self::Fixed),
+        }
+    }
+}
+
+impl ServerOptions {
+    /// Returns options with default values.
+    pub(super) fn new(files: &BaseDirectories) -> Self {
+        Self {
+            files: files.clone(),
+            ..Self::default()
+        }
+    }
+
+    /// Reads the options of a line, beginning with word `from`. They override options that were set
+    /// before.
+    pub(super) fn add_words(&mut self, line: &Line, from: usize, notes: &mut Notes) {
+        let mut index = from;
+        while index < line.words.len() {
+            let (key, value) = (line.lowercase_word(index), line.word(index + 1));
+            let is_own_address = AddressSpec::parse(line.word(2)).host == value;
+            if matches!(key.as_str(), "addr" | "agent-addr") && is_own_address {
+                index += 2;
+                continue;
+            }
+            let is_known = self.set_flag(&key) || {
+                index += usize::from(!is_flag(&key));
+                self.set_value(&key, value)
+            };
+            if !is_known {
+                report_option(line, &key, notes);
+            }
+            index += 1;
+        }
+    }
+
+    /// Sets an option without a value. Returns false if `key` is not such an option, or has to be
+    /// reported.
+    fn set_flag(&mut self, key: &str) -> bool {
+        match key {
+            "ssl" => {
+                // Returns false, so that the option is also reported: `lb` does not encrypt
+                // clients' connections.
+                self.ssl = true;
+                return false;
+            }
+            "check" => self.check = true,
+            "no-check" => self.check = false,
+            "backup" => self.backup = true,
+            "no-backup" => self.backup = false,
+            "agent-check" => self.agent = true,
+            "no-agent-check" => self.agent = false,
+            "disabled" => self.disabled = true,
+            "enabled" => self.disabled = false,
+            "check-ssl" => self.check_ssl = true,
+            "no-check-ssl" => self.check_ssl = false,
+            _ => return false,
+        }
+        true
+    }
+
+    /// Sets an option with a value. Returns false if the option is unknown or the value is invalid.
+    fn set_value(&mut self, key: &str, value: &str) -> bool {
+        let set_duration = |field: &mut Option<Duration>| {
+            *field = parse_time(value).or(*field);
+            parse_time(value).is_some()
+        };
+        let number = value.parse::<u32>().ok();
+        let set_number = |field: &mut Option<u32>| {
+            *field = number.or(*field);
+            number.is_some()
+        };
+        let port = value.parse::<u16>().ok();
+        match key {
+            "port" => self.port = port,
+            "agent-port" => self.agent_port = port,
+            "inter" => return set_duration(&mut self.interval),
+            "fastinter" => return set_duration(&mut self.fast_interval),
+            "downinter" => return set_duration(&mut self.down_interval),
+            "slowstart" => return set_duration(&mut self.slow_start),
+            "agent-inter" => return set_duration(&mut self.agent_interval),
+            "agent-send" => self.agent_send = super::quoting::decode_bytes(value),
+            "rise" => return set_number(&mut self.rise),
+            "fall" => return set_number(&mut self.fall),
+            "weight" => return set_number(&mut self.weight),
+            "maxconn" => return set_number(&mut self.max_connections),
+            "error-limit" => return set_number(&mut self.error_limit),
+            "observe" => self.observe = value != "none",
+            "on-error" => self.marks_down_on_error = value == "mark-down",
+            "track" => self.track = Some(value.to_owned()),
+            "resolvers" => self.resolvers = Some(value.to_owned()),
+            "verify" => self.tls.verify = value != "none",
+            "ca-file" => self.tls.ca_file = Some(file_reference(&self.files.authorities, value)),
+            "crt" => self.tls.certificate = Some(file_reference(&self.files.certificates, value)),
+            "verifyhost" | "check-sni" => self.tls.server_name = Some(value.to_owned()),
+            "on-marked-down" => self.resets_on_down = value == "shutdown-sessions",
+            "on-marked-up" => self.resets_backups_on_up = value == "shutdown-backup-sessions",
+            _ => return false,
+        }
+        true
+    }
+}
+
+fn file_reference(base: &Path, name: &str) -> FileReference {
+    FileReference {
+        path: base.join(name),
+        offset: 0,
+    }
+}
+
+/// Returns true if `key` is an option that `lb` does not convert and that takes no value.
+fn is_flag(key: &str) -> bool {
+    let prefixes = ["no-", "force-", "send-proxy", "check-send-proxy"];
+    let flags = [
+        "ssl",
+        "tfo",
+        "allow-0rtt",
+        "non-stick",
+        "stick",
+        "check-via-socks4",
+        "strict-maxconn",
+        "check-reuse-pool",
+    ];
+    prefixes.iter().any(|start| key.starts_with(start)) || flags.contains(&key)
+}
+
+fn report_option(line: &Line, key: &str, notes: &mut Notes) {
+    let directive = format!("{} of `{}`", key, line.summary());
+    match SERVER.find(&[key.to_owned()]) {
+        Some(row) if row.effect == Effect::Converted => {
+            notes.warn(line.number, directive, "its value is not valid");
+        }
+        Some(row) => {
+            let changes_behavior = row.effect == Effect::ChangesBehavior;
+            notes.add(
+                line.number,
+                directive,
+                row.remark.to_owned(),
+                changes_behavior,
+            );
+        }
+        None => notes.warn(
+            line.number,
+            directive,
+            "`lb import` does not know this option",
+        ),
+    }
+}
+
+impl ServerOptions {
+    /// Returns the TLS settings for health checks. `is_required` is set if the section requires
+    /// TLS.
+    pub(super) fn check_tls(&self, is_required: bool) -> Option<Tls> {
+        let is_enabled = is_required || self.check_ssl || (self.ssl && self.port.is_none());
+        let mut tls = is_enabled.then(|| self.tls.clone())?;
+        // Without `ca-file`, HAProxy only starts if certificates are not verified.
+        tls.verify &= tls.ca_file.is_some();
+        let is_system_ca = |file: &FileReference| file.path.ends_with("@system-ca");
+        let ca_file = tls.ca_file.take().filter(|file| !is_system_ca(file));
+        tls.ca_file = ca_file.filter(|_| tls.verify);
+        Some(tls)
+    }
+}
+
+impl Server {
+    /// Reads `server NAME ADDRESS …`. Returns `None` and reports the reason if `lb` cannot use it.
+    pub(super) fn read(line: &Line, defaults: &ServerOptions, notes: &mut Notes) -> Option<Self> {
+        let mut options = defaults.clone();
+        options.add_words(line, 3, notes);
+        Self::from_address(line, line.word(1), line.word(2), options, notes)
+    }
+
+    /// Reads `server-template PREFIX COUNT ADDRESS …`.
+    pub(super) fn read_template(
+        line: &Line,
+        defaults: &ServerOptions,
+        notes: &mut Notes,
+    ) -> Option<Self> {
+        let mut options = defaults.clone();
+        options.add_words(line, 4, notes);
+        let name = format!("{}1", line.word(1));
+        Self::from_address(line, &name, line.word(3), options, notes)
+    }
+
+    fn from_address(
+        line: &Line,
+        name: &str,
+        address: &str,
+        options: ServerOptions,
+        notes: &mut Notes,
+    ) -> Option<Self> {
+        let summary = line.summary();
+        let spec = AddressSpec::parse(address);
+        let reason = if is_local_socket(address) {
+            "`lb` only supports TCP ports"
+        } else if spec.is_loopback() {
+            LOOPBACK_SERVER
+        } else if spec.is_any() {
+            "it is not the address of a host"
+        } else if options.disabled || options.weight == Some(0) {
+            let note = "the server is not imported. Use `lb add` to add it";
+            notes.info(line.number, summary, note);
+            return None;
+        } else if let Some(port) = Port::parse(&spec.port) {
+            let host = match spec.address() {
+                Some(IpAddr::V6(address)) => Host::Address(address.to_canonical()),
+                Some(address) => Host::Address(address),
+                None => Host::Name(spec.host),
+            };
+            return Some(Self {
+                line: line.number,
+                summary,
+                name: name.to_owned(),
+                host,
+                port,
+                options,
+            });
+        } else {
+            "the port is not valid"
+        };
+        notes.warn(line.number, summary, reason);
+        None
+    }
+}

@@ -1,0 +1,512 @@
+//! Converts `frontend` and `listen` sections to services.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::SocketAddr;
+use std::ops::RangeInclusive;
+use std::time::Duration;
+
+use lb_config::{
+    Algorithm, ConnectionAction, Limits, QueueWhen, RejectAction, Route, SourceLimits,
+};
+
+use super::access::{self, AclTest};
+use super::pools;
+use super::proxy::{Proxy, StickTables, Stickiness};
+use super::sections::Kind;
+use super::server::{Port, Server};
+use crate::address::{self, AddressSpec};
+use crate::limits::{Limit, Size, TARGETS_MAX};
+use crate::line::Line;
+use crate::mapping::{BIND, Effect, NO_AFFINITY, NO_LOCAL_RETRIES, SHARED_LIMIT};
+use crate::model::{Pool, Service, SourceConfig};
+use crate::names::Names;
+use crate::{ImportError, ImportOptions};
+
+/// Returns the position of the first section with each name, except for frontends.
+pub(super) fn index_backends(proxies: &[Proxy]) -> BTreeMap<&str, usize> {
+    let proxies = proxies.iter().enumerate().rev();
+    let backends = proxies.filter(|(_, proxy)| proxy.kind != Kind::Frontend);
+    backends
+        .map(|(index, proxy)| (&*proxy.name, index))
+        .collect()
+}
+
+/// Creates the services and their pools.
+pub(super) struct Builder<'a> {
+    pub(super) proxies: &'a [Proxy],
+    /// The result of [`index_backends`].
+    pub(super) backends: BTreeMap<&'a str, usize>,
+    pub(super) stick_tables: &'a StickTables<'a>,
+    pub(super) options: &'a ImportOptions,
+    pub(super) source: &'a mut SourceConfig,
+    pub(super) pool_names: Names,
+    pub(super) service_names: Names,
+    /// The created pools, by section. If the servers' ports are offsets from the port that clients
+    /// connect to, or only some servers have a port, there is a pool for each listening port.
+    pub(super) pools: BTreeMap<(Backend, Option<u16>), Pool>,
+    /// The number of servers of all services so far.
+    pub(super) targets: usize,
+    /// `maxconn` of the section `global`.
+    pub(super) global_limit: Option<Line>,
+}
+
+/// The sections with the servers of a service.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) struct Backend {
+    /// The index of the preferred section in `Builder::proxies`.
+    index: usize,
+    /// The section that is used if the preferred section has no available server.
+    fallback: Option<usize>,
+}
+
+impl Backend {
+    const fn new(index: usize) -> Self {
+        Self {
+            index,
+            fallback: None,
+        }
+    }
+}
+
+/// An address and the ports that clients connect to.
+struct Listener<'a> {
+    address: AddressSpec,
+    ports: RangeInclusive<u16>,
+    line: &'a Line,
+    max_connections: Option<u32>,
+}
+
+impl Builder<'_> {
+    pub(super) fn run(mut self) -> Result<(), ImportError> {
+        let proxies = self.proxies;
+        for proxy in proxies {
+            if proxy.kind == Kind::Backend {
+                continue;
+            }
+            if proxy.disabled {
+                let reason = "the section is disabled and not imported";
+                self.source.notes.info(proxy.line, &proxy.name, reason);
+                continue;
+            }
+            let first_service = self.source.services.len();
+            let (mut listeners, mut ports) = (Vec::new(), 0);
+            for line in &proxy.binds {
+                for listener in self.listeners(line) {
+                    if self.source.has_room_for(ports + listener.ports.len(), line) {
+                        ports += listener.ports.len();
+                        listeners.push(listener);
+                    }
+                }
+            }
+            let has_single_port = ports == 1;
+            for listener in &listeners {
+                for port in listener.ports.clone() {
+                    self.add_service(proxy, listener, port, has_single_port)?;
+                }
+            }
+            let services = self.source.services[first_service..].iter();
+            let addresses: BTreeSet<SocketAddr> = services.map(|service| service.listen).collect();
+            if proxy.max_connections.is_some_and(|limit| limit > 0) && addresses.len() > 1 {
+                let directive = format!("maxconn of {}", proxy.name);
+                self.source.notes.warn(proxy.line, directive, SHARED_LIMIT);
+            }
+        }
+        let backends = self.pools.keys();
+        let used = backends.flat_map(|(backend, _)| [Some(backend.index), backend.fallback]);
+        let used: BTreeSet<usize> = used.flatten().collect();
+        for (index, proxy) in proxies.iter().enumerate() {
+            if proxy.kind == Kind::Backend && !proxy.disabled && !used.contains(&index) {
+                let reason = "not imported, because no service uses it";
+                self.source.notes.info(proxy.line, &proxy.name, reason);
+            }
+        }
+        self.report_global_limit();
+        self.source.pools.extend(self.pools.into_values());
+        Ok(())
+    }
+
+    /// Returns `maxconn` of the section `global`.
+    fn global_limit(&self) -> Option<u32> {
+        self.global_limit.as_ref()?.word(1).parse().ok()
+    }
+
+    /// Warns if the global `maxconn` exceeds the default size of the connection table, or if the
+    /// limits of all services add up to more than `maxconn`. `lb` only has a limit for each
+    /// service.
+    fn report_global_limit(&mut self) {
+        let (Some(line), Some(limit)) = (&self.global_limit, self.global_limit()) else {
+            return;
+        };
+        let services = self.source.services.iter();
+        let limits = services.filter_map(|service| service.max_connections);
+        let total: u64 = limits.map(u64::from).sum();
+        let table_size = Limits::default().connections;
+        let notes = &mut self.source.notes;
+        if limit > table_size {
+            let reason = format!(
+                "`lb` allows {table_size} connections by default: set `limits.connections`"
+            );
+            line.warn(reason, notes);
+        } else if total > u64::from(limit) {
+            let reason = "`lb` limits each service separately, so the total can exceed this limit";
+            line.warn(reason, notes);
+        }
+    }
+
+    /// Returns the listeners of a `bind` line.
+    fn listeners<'a>(&mut self, line: &'a Line) -> Vec<Listener<'a>> {
+        let notes = &mut self.source.notes;
+        let words = line.words_from(2);
+        let max_connections = line
+            .word_after("maxconn")
+            .and_then(|word| word.parse().ok());
+        if line
+            .word_after("interface")
+            .is_some_and(|name| self.options.interfaces != [name])
+        {
+            line.warn("the service is available on all interfaces of `lb`", notes);
+        }
+        let mut has_ignored_options = false;
+        for word in words {
+            match BIND.find(std::slice::from_ref(word)) {
+                Some(row) if row.effect == Effect::ChangesBehavior => {
+                    let directive = format!("{word} of `{}`", line.summary());
+                    notes.warn(line.number, directive, row.remark);
+                }
+                Some(row) => has_ignored_options |= row.effect == Effect::Ignored,
+                None => {}
+            }
+        }
+        if has_ignored_options {
+            let note = "options that apply only to HAProxy's own sockets are omitted";
+            line.info(note, notes);
+        }
+        let mut listeners = Vec::new();
+        for word in line.word(1).split(',') {
+            let address = AddressSpec::parse(word);
+            let reason = if address::is_local_socket(word) {
+                "`lb` only supports TCP ports"
+            } else if let Some(ports) = address::parse_ports(&address.port) {
+                listeners.push(Listener {
+                    address,
+                    ports,
+                    line,
+                    max_connections,
+                });
+                continue;
+            } else {
+                "the port is not valid"
+            };
+            line.warn(reason, notes);
+        }
+        listeners
+    }
+
+    /// Returns the section with the servers for clients of this port.
+    fn find_backend(&mut self, frontend: &Proxy, port: u16) -> Option<Backend> {
+        // The section that an `nbsrv` rule prefers while it has an available server.
+        let mut preferred: Option<(&Line, String)> = None;
+        let mut selected: Option<(usize, &str)> = None;
+        for line in &frontend.use_backend_lines {
+            let target = (line.number, line.word(1));
+            match access::parse_condition(frontend, line.words_from(2)) {
+                _ if selected.is_some() => {}
+                Some(AclTest::Always) => selected = Some(target),
+                Some(AclTest::Ports(ports)) if ports.contains(&port) => selected = Some(target),
+                Some(AclTest::Ports(_)) => {}
+                Some(AclTest::HasServer(name, false))
+                    if name == line.word(1) && preferred.is_none() =>
+                {
+                    preferred = Some((line, name));
+                }
+                Some(AclTest::HasServer(name, true))
+                    if frontend.default_backend.as_ref() == Some(&name) && preferred.is_none() =>
+                {
+                    preferred = Some((line, name));
+                    selected = Some(target);
+                }
+                _ => {
+                    let reason = "`lb` selects the pool only by port, or by `nbsrv`";
+                    line.warn(reason, &mut self.source.notes);
+                }
+            }
+        }
+        let default = frontend.default_backend.as_deref();
+        let selected = selected.or(default.map(|name| (frontend.line, name)));
+        let Some((line, name)) = selected else {
+            let found = self
+                .proxies
+                .binary_search_by_key(&frontend.line, |proxy| proxy.line);
+            let found = found.ok().filter(|_| !frontend.servers.is_empty());
+            if found.is_none() {
+                let reason = "not imported, because none of its servers can be used";
+                self.source
+                    .notes
+                    .warn(frontend.line, format!("section {}", frontend.name), reason);
+            }
+            return found.map(Backend::new);
+        };
+        let selected_index = self.find_section(line, name);
+        match preferred.and_then(|(line, name)| self.find_section(line.number, &name)) {
+            None => selected_index.map(Backend::new),
+            Some(index) => Some(Backend {
+                index,
+                fallback: selected_index,
+            }),
+        }
+    }
+
+    /// Returns the section with servers that has this name. Reports a missing or disabled section.
+    fn find_section(&mut self, line: usize, name: &str) -> Option<usize> {
+        let reason = match self.backends.get(name).copied() {
+            Some(index) if !self.proxies[index].disabled => return Some(index),
+            Some(_) => "the section is disabled and not imported",
+            None => "there is no section with this name",
+        };
+        self.source.notes.warn(line, name, reason);
+        None
+    }
+
+    /// Returns the pool for a port, and whether the servers use the same port that the client
+    /// connected to.
+    fn pool(&mut self, backend: Backend, port: u16) -> (Pool, bool) {
+        let proxy = &self.proxies[backend.index];
+        let all_servers = |predicate: fn(&Server) -> bool| proxy.servers.iter().all(predicate);
+        let uses_listen_port =
+            all_servers(|server| server.port == Port::Offset(0) && !server.host.has_srv_records());
+        let have_own_ports = all_servers(|server| {
+            matches!(server.port, Port::Fixed(_)) || server.host.has_srv_records()
+        });
+        let key = (
+            backend,
+            (!uses_listen_port && !have_own_ports).then_some(port),
+        );
+        let (names, notes) = (&mut self.pool_names, &mut self.source.notes);
+        let fallback = backend.fallback.map(|index| &self.proxies[index]);
+        let pool = self.pools.entry(key).or_insert_with(|| {
+            let mut pool = pools::build_pool(proxy, names.reserve(&proxy.name), port, notes);
+            if let Some(fallback) = fallback {
+                let servers = pools::build_pool(fallback, fallback.name.clone(), port, notes);
+                if !pools::add_fallback(&mut pool, &servers) {
+                    let reason = format!(
+                        "not used if {} has no server, because its checks are different",
+                        proxy.name
+                    );
+                    notes.warn(fallback.line, format!("section {}", fallback.name), reason);
+                }
+            }
+            pool
+        });
+        let pool = pool.clone();
+        if pool.servers.is_empty() {
+            self.pools.remove(&key);
+        }
+        (pool, uses_listen_port)
+    }
+
+    fn add_service(
+        &mut self,
+        frontend: &Proxy,
+        listener: &Listener<'_>,
+        port: u16,
+        has_single_port: bool,
+    ) -> Result<(), ImportError> {
+        let number = listener.line.number;
+        self.source
+            .budget
+            .charge(Size::LINE + frontend.size_per_port, number)?;
+        let Some(sections) = self.find_backend(frontend, port) else {
+            return Ok(());
+        };
+        for index in sections.fallback.into_iter().chain([sections.index]) {
+            let section = &self.proxies[index];
+            if section.line != frontend.line {
+                self.source.budget.charge(section.size_per_port, number)?;
+            }
+        }
+        let backend = &self.proxies[sections.index];
+        let (pool, uses_listen_port) = self.pool(sections, port);
+        if pool.servers.is_empty() {
+            let reason = "not imported, because none of its servers can be used";
+            let name = format!("section {}", backend.name);
+            self.source.notes.warn(backend.line, name, reason);
+            return Ok(());
+        }
+        self.targets += pool.servers.len();
+        Limit::Targets.check(self.targets > TARGETS_MAX, number)?;
+        let global_limit = self.global_limit();
+        let (spec, line) = (&listener.address, listener.line);
+        let notes = &mut self.source.notes;
+        let Some(address) = spec.resolve_listener(line, pool.is_ipv4(), self.options, notes)?
+        else {
+            return Ok(());
+        };
+        if let Some(mode) = frontend.http_mode.as_ref().or(backend.http_mode.as_ref()) {
+            let reason = "`lb` forwards connections, not requests: all requests of a connection go \
+                          to one server, and without a server, clients get a RST instead of a page";
+            mode.warn(reason, notes);
+        }
+        let name = match has_single_port {
+            true => frontend.name.clone(),
+            false => format!("{}-{port}", frontend.name),
+        };
+        let name = self.service_names.reserve(&name);
+        let listen = SocketAddr::new(address, port);
+        let mut service = Service::new(&name, frontend.line, listen, &pool);
+        // With a single port, the servers' addresses already contain it.
+        let is_in_address = has_single_port && pool.servers[0].address.port == port;
+        service.server_port = (uses_listen_port && !is_in_address).then_some("same");
+        if sections.fallback.is_some() && service.route == Route::Replicas {
+            service.route = Route::ReplicasFirst;
+        }
+        service.idle_timeout = Some(frontend.idle_timeout(backend, notes));
+        let limits = [
+            listener.max_connections,
+            frontend.max_connections,
+            global_limit,
+        ];
+        service.max_connections = limits
+            .into_iter()
+            .flatten()
+            .filter(|limit| *limit > 0)
+            .min();
+        if service.route != Route::Leader && pool.servers.len() > 1 {
+            let retries = backend.retries;
+            service.retries = retries.filter(|retries| *retries < lb_config::Service::RETRIES);
+            if let Some(line) = &backend.redispatch
+                && address.is_loopback()
+            {
+                line.warn(NO_LOCAL_RETRIES, notes);
+            }
+        }
+        set_queue(backend, &pool, &mut service);
+        let is_ipv4 = address.is_ipv4();
+        let rules = (frontend, backend);
+        let access = access::read_access(self.stick_tables, rules, service.route, is_ipv4, notes);
+        (service.allow, service.deny) = (access.allow, access.deny);
+        service.source = Some(access.source).filter(|source| *source != SourceLimits::default());
+        self.set_balancing(backend, sections.fallback.is_some(), &pool, &mut service);
+        self.source.services.push(service);
+        Ok(())
+    }
+
+    /// Sets the algorithm, and what happens to connections if a server fails. `has_fallback` is
+    /// true if the backups are the servers of another section.
+    fn set_balancing(
+        &mut self,
+        backend: &Proxy,
+        has_fallback: bool,
+        pool: &Pool,
+        service: &mut Service,
+    ) {
+        let notes = &mut self.source.notes;
+        let resets_on_down = |server: &Server| server.options.resets_on_down;
+        let resets_connections = backend.servers.iter().any(resets_on_down);
+        if resets_connections && !backend.servers.iter().all(resets_on_down) {
+            let reason = "`lb` resets the connections of every server that is DOWN, also of \
+                          servers without this option";
+            notes.warn(backend.line, "on-marked-down", reason);
+        }
+        let resets_backups = backend
+            .servers
+            .iter()
+            .any(|server| server.options.resets_backups_on_up);
+        service.on_down = (!resets_connections).then_some(ConnectionAction::Keep);
+        service.on_change = match (service.route, resets_connections) {
+            (Route::Leader, true) => None,
+            (Route::Leader, false) => Some(ConnectionAction::Keep),
+            (Route::Any, _) => resets_backups.then_some(ConnectionAction::Reset),
+            (_, true) => Some(ConnectionAction::Reset),
+            (_, false) => None,
+        };
+        if service.route == Route::Leader {
+            return;
+        }
+        let backup_count = pool.servers.iter().filter(|server| server.backup).count();
+        // A `server-template` is imported as one server, but its host name can have several
+        // addresses. So it counts as more than one server.
+        let regular_server_count =
+            pool.servers.len() - backup_count + usize::from(backend.has_template);
+        let uses_one_backup = backup_count > 1 && !backend.all_backups && !has_fallback;
+        let has_limits = pool
+            .servers
+            .iter()
+            .any(|server| server.max_connections.is_some());
+        service.algorithm = Some(
+            match backend.balance.as_ref().map(|line| line.lowercase_word(1)) {
+                _ if uses_one_backup && regular_server_count < 2 => Algorithm::First,
+                None => Algorithm::RoundRobin,
+                Some(word) => match word.split('(').next().unwrap_or_default() {
+                    "first" if has_limits => {
+                        if let Some(line) = &backend.balance {
+                            let reason = "`lb` distributes connections to all servers. HAProxy \
+                                          uses the next server if the ones before it are full";
+                            line.warn(reason, notes);
+                        }
+                        Algorithm::RoundRobin
+                    }
+                    "first" => Algorithm::First,
+                    "leastconn" => Algorithm::LeastConnections,
+                    "source" => Algorithm::SourceHash,
+                    "hash" if hashes_source(backend) => Algorithm::SourceHash,
+                    "random" => Algorithm::Random,
+                    "" | "roundrobin" | "static-rr" => Algorithm::RoundRobin,
+                    _ => {
+                        if let Some(line) = &backend.balance {
+                            line.warn("`lb` does not read requests: `round-robin` is used", notes);
+                        }
+                        Algorithm::RoundRobin
+                    }
+                },
+            },
+        );
+        if uses_one_backup && service.algorithm != Some(Algorithm::First) {
+            let reason = "`lb` uses all backups, and HAProxy only one at a time";
+            notes.warn(backend.line, format!("backups of {}", backend.name), reason);
+        }
+        match &backend.stick {
+            Some(Stickiness::Source { .. }) if service.algorithm == Some(Algorithm::First) => {
+                notes.warn(backend.line, "stick on src", NO_AFFINITY);
+            }
+            Some(Stickiness::Source { table }) => {
+                service.algorithm = Some(Algorithm::SourceHash);
+                let table = table.as_ref().unwrap_or(&backend.name);
+                let expire = self
+                    .stick_tables
+                    .get(table.as_str())
+                    .and_then(|table| table.expire);
+                let day = Duration::from_hours(24);
+                let second = Duration::from_secs(1);
+                service.affinity = Some(expire.unwrap_or(day).clamp(second, day));
+            }
+            Some(Stickiness::AllClients) => {
+                service.algorithm = Some(Algorithm::First);
+                service.failback = Some(false);
+            }
+            None => {}
+        }
+    }
+}
+
+/// Returns true for `balance hash src`.
+fn hashes_source(backend: &Proxy) -> bool {
+    let line = backend.balance.as_ref();
+    line.is_some_and(|line| line.lowercase_word(2) == "src")
+}
+
+/// Sets what happens to connections if the service or its servers are full.
+fn set_queue(backend: &Proxy, pool: &Pool, service: &mut Service) {
+    let mut servers = pool.servers.iter();
+    // Without `maxconn`, HAProxy's servers have no queue.
+    if servers.any(|server| server.max_connections.is_some()) {
+        let timeouts = [backend.queue_timeout, backend.connect_timeout];
+        let mut timeouts = timeouts.into_iter().flatten();
+        let longest = lb_config::Service::QUEUE_TIMEOUT_MAX;
+        let timeout = timeouts.find(|timeout| !timeout.is_zero());
+        service.queue_timeout = Some(timeout.map_or(longest, |timeout| timeout.min(longest)));
+        service.queue_when = Some(QueueWhen::Full);
+    }
+    // Drop SYNs at the limit. Clients then retransmit them until a connection is free, as they do
+    // if HAProxy is full.
+    service.on_full = service.max_connections.map(|_| RejectAction::Drop);
+}

@@ -1,0 +1,284 @@
+//! `lb import`: converts the configuration of another load balancer.
+//!
+//! The readers for HAProxy, nginx and keepalived convert a file to a [`SourceConfig`] with
+//! services, pools and notes about omitted directives. [`output`] writes this as `lb.toml`. The
+//! tables in [`mapping`] list all directives.
+
+mod access_rules;
+mod address;
+mod blocks;
+mod encoding;
+mod files;
+mod haproxy;
+mod keepalived;
+mod keepalived_parameters;
+mod limits;
+mod line;
+mod mapping;
+mod merge;
+mod model;
+mod names;
+mod nginx;
+mod output;
+mod ranges;
+mod server_protocols;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::fmt;
+use std::net::IpAddr;
+use std::path::PathBuf;
+
+use files::Files;
+pub use files::{InputFile, Location};
+use lb_config::{Config, Program};
+pub use limits::Limit;
+use model::SourceConfig;
+use toml::de::DeTable;
+
+/// Settings that the imported configuration does not contain.
+#[derive(Clone, Debug, Default)]
+pub struct ImportOptions {
+    /// The network interfaces to attach to.
+    pub interfaces: Vec<String>,
+    /// The VIPs for listeners on the wildcard address.
+    pub addresses: Vec<IpAddr>,
+    /// The environment variables, which a `haproxy.cfg` can use.
+    pub variables: BTreeMap<String, String>,
+}
+
+/// The result of an import.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct ImportResult {
+    /// The text of an `lb.toml`.
+    pub text: String,
+    /// The differences that clients or servers can notice, in the order of the file.
+    pub warnings: Vec<Warning>,
+}
+
+/// A difference that clients or servers can notice.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Warning {
+    /// The position of the directive.
+    pub location: Location,
+    /// The directive, and what happens to it.
+    pub message: String,
+}
+
+impl fmt::Display for Warning {
+    fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(out, "{}: {}", self.location, self.message)
+    }
+}
+
+/// An error with its position.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("{location}: {error}")]
+pub struct ImportFailure {
+    /// The position of the cause.
+    pub location: Location,
+    /// The cause.
+    pub error: ImportError,
+}
+
+/// The reason why a file cannot be imported.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum ImportError {
+    /// The format is unknown.
+    #[error(
+        "unknown format; `lb import` reads configurations of HAProxy, nginx (with a block \
+         `stream`) and keepalived (with a block `virtual_server`)"
+    )]
+    UnknownFormat,
+    /// The file is TOML, probably a configuration of `lb`.
+    #[error("this is a TOML file, like the configuration of lb; check it with `lb check -f FILE`")]
+    AlreadyToml,
+    /// The file is not valid UTF-8.
+    #[error("byte {byte:#04x} is not UTF-8; save the file as UTF-8")]
+    NotUtf8 {
+        /// The line number.
+        line: usize,
+        /// The first invalid byte.
+        byte: u8,
+    },
+    /// A listener has no address, and no VIP was given.
+    #[error("{what}; add --address VIP, the address that clients connect to")]
+    NoAddress {
+        /// The line number.
+        line: usize,
+        /// The directive without an address.
+        what: String,
+    },
+    /// An included file cannot be read.
+    #[error("cannot read {}: {reason}", file.display())]
+    Unreadable {
+        /// The line number of the `include`.
+        line: usize,
+        /// The path of the file.
+        file: PathBuf,
+        /// The error of the operating system.
+        reason: String,
+    },
+    /// A file includes itself.
+    #[error("this file includes itself; remove the line")]
+    IncludesItself {
+        /// The line number of the `include`.
+        line: usize,
+    },
+    /// The configuration is too large, or nested too deep.
+    #[error("{limit}")]
+    AboveLimit {
+        /// The line at which the limit is exceeded.
+        line: usize,
+        /// The limit.
+        limit: Limit,
+    },
+    /// The files belong to several programs.
+    #[error("the files belong to {first} and {second}; import them one at a time")]
+    SeveralPrograms {
+        /// The program of an earlier file.
+        first: &'static str,
+        /// The program of this file.
+        second: &'static str,
+        /// The first line of this file.
+        line: usize,
+    },
+}
+
+impl ImportError {
+    /// Returns the line number of the cause.
+    pub const fn line(&self) -> Option<usize> {
+        match self {
+            Self::NoAddress { line, .. }
+            | Self::NotUtf8 { line, .. }
+            | Self::Unreadable { line, .. }
+            | Self::IncludesItself { line }
+            | Self::AboveLimit { line, .. }
+            | Self::SeveralPrograms { line, .. } => Some(*line),
+            Self::UnknownFormat | Self::AlreadyToml => None,
+        }
+    }
+}
+
+/// Converts the configuration in `inputs` to an `lb.toml`.
+///
+/// # Errors
+/// The files cannot be converted.
+pub fn import(
+    inputs: Vec<InputFile>,
+    options: &ImportOptions,
+) -> Result<ImportResult, ImportFailure> {
+    let mut files = Files::default();
+    let result = read(inputs, &mut files, options);
+    let source = result.map_err(|error| ImportFailure {
+        location: files.locate(error.line()),
+        error,
+    })?;
+    Ok(write_result(&files, &source, options))
+}
+
+fn read(
+    inputs: Vec<InputFile>,
+    files: &mut Files,
+    options: &ImportOptions,
+) -> Result<SourceConfig, ImportError> {
+    for input in inputs {
+        files.add(input)?;
+    }
+    let program = detect_program(files)?;
+    let mut source = match program {
+        Program::HaProxy => haproxy::read(&files.joined_text(), options)?,
+        Program::Nginx => nginx::read(files, options)?,
+        Program::Keepalived => keepalived::read(files)?,
+    };
+    ranges::limit_values(&mut source);
+    // IPVS counts connections for each address and port, like `lb`.
+    if program != Program::Keepalived {
+        report_shared_server_limits(&mut source);
+    }
+    merge::merge_pools(&mut source);
+    address::resolve_listeners(&mut source, options)?;
+    merge::merge_ports(&mut source);
+    // If there are warnings, they already explain why there is no service.
+    if source.services.is_empty() && source.notes.warnings().next().is_none() {
+        let reason = match program {
+            Program::HaProxy => "there is no `listen` or `frontend` with servers",
+            Program::Nginx => {
+                "there is no `server` in a block `stream`; `lb` does not replace nginx for HTTP"
+            }
+            Program::Keepalived => {
+                "there is no `virtual_server`; keep keepalived, and set vips = \"external\""
+            }
+        };
+        source.notes.warn(1, program.name(), reason);
+    }
+    Ok(source)
+}
+
+/// Reports servers that can get more connections than before, because `lb` applies a server's limit
+/// to each service separately.
+fn report_shared_server_limits(source: &mut SourceConfig) {
+    let mut listeners: BTreeMap<&str, BTreeSet<_>> = BTreeMap::new();
+    for service in &source.services {
+        listeners
+            .entry(&service.pool)
+            .or_default()
+            .insert(service.listen);
+    }
+    for pool in &source.pools {
+        let mut servers = pool.servers.iter();
+        if servers.any(|server| server.max_connections.is_some())
+            && listeners
+                .get(&*pool.name)
+                .is_some_and(|listeners| listeners.len() > 1)
+        {
+            let directive = format!("connection limit of the servers of {}", pool.name);
+            source
+                .notes
+                .warn(pool.line, directive, mapping::SHARED_LIMIT);
+        }
+    }
+}
+
+/// Returns the program that the files belong to. Files without a section that identifies a program
+/// are skipped.
+fn detect_program(files: &Files) -> Result<Program, ImportError> {
+    let mut found: Option<Program> = None;
+    for (line, text) in files.texts() {
+        let program = Program::detect(text);
+        match (found, program) {
+            (Some(first), Some(second)) if first != second => {
+                return Err(ImportError::SeveralPrograms {
+                    first: first.name(),
+                    second: second.name(),
+                    line,
+                });
+            }
+            _ => found = found.or(program),
+        }
+    }
+    let is_toml = |text: &str| DeTable::parse(text).is_ok_and(|table| !table.get_ref().is_empty());
+    found.ok_or_else(|| match files.texts().any(|(_, text)| is_toml(text)) {
+        true => ImportError::AlreadyToml,
+        false => ImportError::UnknownFormat,
+    })
+}
+
+fn write_result(files: &Files, source: &SourceConfig, options: &ImportOptions) -> ImportResult {
+    let text = output::write(files, source, options);
+    let warnings = source.notes.warnings().map(|note| Warning {
+        location: files.locate(Some(note.line)),
+        message: format!("{}: {}", note.directive, note.reason),
+    });
+    let mut warnings: Vec<Warning> = warnings.collect();
+    // Validate the result as `lb check` does, to report problems that the readers did not find.
+    if let (false, Err(problems)) = (source.services.is_empty(), Config::parse(&text)) {
+        warnings.extend(problems.into_iter().map(|problem| Warning {
+            location: files.locate(None),
+            message: format!(
+                "the result has an error in line {}: {}",
+                problem.line, problem.message
+            ),
+        }));
+    }
+    ImportResult { text, warnings }
+}

@@ -1,0 +1,184 @@
+//! Merges pools with the same servers, so that each server is checked once. If one pool checks for
+//! the leader and one for the replicas, the merged pool has both roles.
+
+use std::collections::{BTreeMap, BTreeSet, HashMap};
+
+use lb_config::Route;
+
+use super::model::{CheckRequest, Pool, RoleQuery, Service, SourceConfig};
+
+/// Merges pools with the same servers and compatible health checks.
+pub(super) fn merge_pools(source: &mut SourceConfig) {
+    let mut kept: Vec<Pool> = Vec::new();
+    let mut by_settings: HashMap<String, Vec<usize>> = HashMap::new();
+    let mut new_names = BTreeMap::new();
+    for pool in std::mem::take(&mut source.pools) {
+        let candidates = by_settings.entry(describe_settings(&pool)).or_default();
+        let merged = candidates.iter().find_map(|&index| {
+            let request = merge_requests(&kept[index].check.request, &pool.check.request)?;
+            Some((index, request))
+        });
+        if let Some((index, request)) = merged {
+            kept[index].check.request = request;
+            new_names.insert(pool.name, kept[index].name.clone());
+        } else {
+            candidates.push(kept.len());
+            kept.push(pool);
+        }
+    }
+    for service in &mut source.services {
+        if let Some(name) = new_names.get(&service.pool) {
+            service.pool.clone_from(name);
+        }
+    }
+    source.pools = kept;
+    remove_unused_roles(source);
+}
+
+/// Returns a text that is equal for pools that differ only in their names and their role checks.
+/// A text is the key because regular expressions and TLS settings have no hash.
+fn describe_settings(pool: &Pool) -> String {
+    let mut check = pool.check.clone();
+    if matches!(check.request, CheckRequest::Role { .. }) {
+        check.request = CheckRequest::CONNECT;
+    }
+    format!("{:?}", (&pool.servers, pool.slow_start, check))
+}
+
+/// Turns the role check of a pool into a plain health check if all its services use the replicas.
+fn remove_unused_roles(source: &mut SourceConfig) {
+    let mut by_pool: BTreeMap<String, Vec<&mut Service>> = BTreeMap::new();
+    for service in &mut source.services {
+        by_pool
+            .entry(service.pool.clone())
+            .or_default()
+            .push(service);
+    }
+    for pool in &mut source.pools {
+        let CheckRequest::Role { health, .. } = &pool.check.request else {
+            continue;
+        };
+        let services = by_pool.remove(&pool.name).unwrap_or_default();
+        if services
+            .iter()
+            .any(|service| service.route != Route::Replicas)
+        {
+            continue;
+        }
+        pool.check.request = CheckRequest::Health(health.clone());
+        let has_backup = pool.servers.iter().any(|server| server.backup);
+        for service in services {
+            service.route = Route::Any;
+            service.on_change = service.on_change.filter(|_| has_backup);
+        }
+    }
+}
+
+/// Merges services that only differ in consecutive ports.
+pub(super) fn merge_ports(source: &mut SourceConfig) {
+    let mut kept: Vec<Service> = Vec::new();
+    for service in std::mem::take(&mut source.services) {
+        match kept.last_mut() {
+            Some(previous) if continues_range(previous, &service) => {
+                previous.last_port = service.last_port
+            }
+            _ => kept.push(service),
+        }
+    }
+    // The port was added to the name to distinguish the services of a section. Remove it again if
+    // the section now has a single service.
+    let names: BTreeSet<String> = kept.iter().map(|service| service.name.clone()).collect();
+    let mut counts: BTreeMap<usize, usize> = BTreeMap::new();
+    for service in &kept {
+        *counts.entry(service.line).or_default() += 1;
+    }
+    for service in kept
+        .iter_mut()
+        .filter(|service| service.last_port > service.listen.port())
+    {
+        let suffix = format!("-{}", service.listen.port());
+        let is_unique = counts[&service.line] == 1;
+        let base_name = service.name.strip_suffix(&suffix).filter(|_| is_unique);
+        if let Some(base_name) = base_name.filter(|base_name| !names.contains(*base_name)) {
+            service.name = base_name.to_owned();
+        }
+    }
+    source.services = kept;
+}
+
+/// Returns true if `service` has the same settings as `previous`, and listens on the port right
+/// after the last port of `previous`.
+fn continues_range(previous: &Service, service: &Service) -> bool {
+    let next = Service {
+        name: previous.name.clone(),
+        listen: previous.listen,
+        last_port: previous.last_port,
+        ..service.clone()
+    };
+    let (previous_ip, ip) = (previous.listen.ip(), service.listen.ip());
+    previous_ip == ip
+        && previous.last_port.checked_add(1) == Some(service.listen.port())
+        && next == *previous
+}
+
+/// Returns the request for the health checks of two pools, or `None` if they cannot be merged.
+fn merge_requests(first: &CheckRequest, second: &CheckRequest) -> Option<CheckRequest> {
+    match (first, second) {
+        (CheckRequest::Role { kind, role, health }, CheckRequest::Role { kind: other, .. }) => {
+            Some(CheckRequest::Role {
+                kind: merge_role_queries(kind, other)?,
+                role: *role,
+                health: health.clone(),
+            })
+        }
+        (request, other) => (request == other).then(|| request.clone()),
+    }
+}
+
+/// Returns a query that detects the roles of both queries, or `None` if the queries contradict each
+/// other.
+pub(super) fn merge_role_queries(first: &RoleQuery, second: &RoleQuery) -> Option<RoleQuery> {
+    match (first, second) {
+        (
+            RoleQuery::Pages { leader, replica },
+            RoleQuery::Pages {
+                leader: second_leader,
+                replica: second_replica,
+            },
+        ) => Some(RoleQuery::Pages {
+            leader: merge_conditions(leader, second_leader)?,
+            replica: merge_conditions(replica, second_replica)?,
+        }),
+        (
+            RoleQuery::Answer {
+                server,
+                send,
+                leader,
+                replica,
+            },
+            RoleQuery::Answer {
+                server: second_server,
+                send: second_send,
+                leader: second_leader,
+                replica: second_replica,
+            },
+        ) if (server, send) == (second_server, second_send) => Some(RoleQuery::Answer {
+            server: *server,
+            send: send.clone(),
+            leader: merge_conditions(leader, second_leader)?,
+            replica: merge_conditions(replica, second_replica)?,
+        }),
+        _ => (first == second).then(|| first.clone()),
+    }
+}
+
+/// Returns the condition that is set, if any. Returns `None` if both are set and differ.
+fn merge_conditions<T: Clone + PartialEq>(
+    first: &Option<T>,
+    second: &Option<T>,
+) -> Option<Option<T>> {
+    match (first, second) {
+        (Some(first), Some(second)) if first != second => None,
+        _ => Some(first.clone().or_else(|| second.clone())),
+    }
+}

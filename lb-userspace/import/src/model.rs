@@ -1,0 +1,387 @@
+//! The common model of an imported configuration: services, pools, and notes about omitted
+//! directives. All readers create it.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::fmt;
+use std::net::{IpAddr, SocketAddr};
+use std::time::Duration;
+
+use ipnet::IpNet;
+use lb_common::tables::service::ServiceId;
+use lb_config::print::{bytes, duration, tls};
+use lb_config::{
+    Algorithm, CheckKind, ConnectionAction, Log, Mode, Observe, OnIdle, Pattern, QueueWhen,
+    RejectAction, Route, ServerCheck, SourceLimits, Tls,
+};
+use serde::{Serialize, Serializer};
+
+use super::limits::Budget;
+use super::line::Line;
+
+/// An imported configuration.
+#[derive(Debug, Default)]
+pub(super) struct SourceConfig {
+    /// The source addresses of connections to the servers.
+    pub(super) snat_addresses: Vec<IpAddr>,
+    /// The first lines of all sections. Notes are written next to the table of their section.
+    pub(super) sections: BTreeSet<usize>,
+    /// Whether some services are for clients on this host.
+    pub(super) serves_local_clients: bool,
+    /// Whether some services are for clients on other hosts.
+    pub(super) serves_remote_clients: bool,
+    /// Whether another program manages the VIPs.
+    pub(super) has_external_vips: bool,
+    /// The connection log.
+    pub(super) log: Option<Log>,
+    pub(super) pools: Vec<Pool>,
+    pub(super) services: Vec<Service>,
+    pub(super) notes: Notes,
+    pub(super) budget: Budget,
+}
+
+impl SourceConfig {
+    /// Returns the first line of the section that contains `line`.
+    pub(super) fn section_of(&self, line: usize) -> Option<usize> {
+        self.sections.range(..=line).next_back().copied()
+    }
+
+    /// Returns true if the kernel's table has room for `count` more services. Otherwise, adds a
+    /// warning for `line`.
+    pub(super) fn has_room_for(&mut self, count: usize, line: &Line) -> bool {
+        let maximum = ServiceId::CAPACITY as usize;
+        let has_room = self.services.len() + count <= maximum;
+        if !has_room {
+            let reason = format!("too many ports: `lb` supports {maximum} services");
+            line.warn(reason, &mut self.notes);
+        }
+        has_room
+    }
+}
+
+impl Pool {
+    /// Returns whether the servers have IPv4 addresses. `None`: they only have host names.
+    pub(super) fn is_ipv4(&self) -> Option<bool> {
+        self.servers
+            .iter()
+            .find_map(|server| server.address.is_ipv4())
+    }
+}
+
+/// Servers and their health check.
+#[derive(Clone, Debug, Default)]
+pub(super) struct Pool {
+    pub(super) name: String,
+    /// The first line of its section.
+    pub(super) line: usize,
+    pub(super) servers: Vec<Server>,
+    pub(super) check: Check,
+    pub(super) slow_start: Option<Duration>,
+}
+
+/// A server. If a field is `None`, the default of `lb` applies.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
+pub(super) struct Server {
+    pub(super) name: String,
+    pub(super) address: ServerAddress,
+    pub(super) check_port: Option<u16>,
+    pub(super) agent_port: Option<u16>,
+    pub(super) weight: Option<u32>,
+    pub(super) max_connections: Option<u32>,
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub(super) backup: bool,
+    #[serde(flatten)]
+    pub(super) check: ServerCheck,
+}
+
+/// The address of a server.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
+pub(super) struct ServerAddress {
+    pub(super) host: Host,
+    pub(super) port: u16,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+pub(super) enum Host {
+    Address(IpAddr),
+    Name(String),
+}
+
+impl Host {
+    /// Returns true if the host is the name of SRV records. These records also contain the ports.
+    pub(super) fn has_srv_records(&self) -> bool {
+        matches!(self, Self::Name(name) if name.starts_with('_'))
+    }
+}
+
+impl Default for Host {
+    fn default() -> Self {
+        Self::Name(String::new())
+    }
+}
+
+impl ServerAddress {
+    /// Returns whether this is an IPv4 address. `None`: it is a host name.
+    pub(super) fn is_ipv4(&self) -> Option<bool> {
+        match &self.host {
+            Host::Address(address) => Some(address.is_ipv4()),
+            Host::Name(_) => None,
+        }
+    }
+}
+
+impl fmt::Display for ServerAddress {
+    fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match &self.host {
+            Host::Address(address) => SocketAddr::new(*address, self.port).fmt(out),
+            Host::Name(name) if self.host.has_srv_records() => name.fmt(out),
+            Host::Name(name) => write!(out, "{name}:{}", self.port),
+        }
+    }
+}
+
+impl Serialize for ServerAddress {
+    fn serialize<S: Serializer>(&self, out: S) -> Result<S::Ok, S::Error> {
+        out.collect_str(self)
+    }
+}
+
+/// The health check of a pool. If a field is `None`, the default of `lb` applies.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
+pub(super) struct Check {
+    #[serde(skip)]
+    pub(super) request: CheckRequest,
+    /// `None`: no TLS.
+    #[serde(serialize_with = "tls")]
+    pub(super) tls: Option<Tls>,
+    /// Headers of each HTTP request.
+    pub(super) headers: BTreeMap<String, String>,
+    pub(super) port: Option<u16>,
+    /// Whether the port for clients is checked, too.
+    pub(super) service_port: Option<bool>,
+    #[serde(serialize_with = "duration")]
+    pub(super) interval: Option<Duration>,
+    #[serde(serialize_with = "duration")]
+    pub(super) fast_interval: Option<Duration>,
+    #[serde(serialize_with = "duration")]
+    pub(super) down_interval: Option<Duration>,
+    #[serde(serialize_with = "duration")]
+    pub(super) timeout: Option<Duration>,
+    #[serde(serialize_with = "duration")]
+    pub(super) connect_timeout: Option<Duration>,
+    pub(super) rise: Option<u32>,
+    pub(super) fall: Option<u32>,
+    #[serde(serialize_with = "bytes")]
+    pub(super) agent_send: Vec<u8>,
+    #[serde(serialize_with = "duration")]
+    pub(super) agent_interval: Option<Duration>,
+    /// Which failed client connections count as errors.
+    pub(super) observe: Option<Observe>,
+    /// The number of errors that open the circuit breaker.
+    pub(super) error_limit: Option<u32>,
+    #[serde(serialize_with = "duration")]
+    pub(super) error_window: Option<Duration>,
+    /// The minimum time that a server gets no new connections after its circuit breaker has opened.
+    #[serde(serialize_with = "duration")]
+    pub(super) open_time: Option<Duration>,
+}
+
+/// The request of a health check.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(super) enum CheckRequest {
+    /// A request that only shows whether the server is healthy.
+    Health(CheckKind),
+    /// A request for the server's role. The service only uses servers with the role `role`.
+    Role {
+        kind: RoleQuery,
+        role: Role,
+        /// The same request in the form of a plain health check, which only servers with this role
+        /// pass.
+        health: CheckKind,
+    },
+}
+
+impl CheckRequest {
+    /// Only checks that the port accepts a connection.
+    pub(super) const CONNECT: Self = Self::Health(CheckKind::CONNECT);
+}
+
+impl Default for CheckRequest {
+    fn default() -> Self {
+        Self::CONNECT
+    }
+}
+
+/// How a server reports its role.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(super) enum RoleQuery {
+    /// HTTP paths that return 200, as in Patroni. `None`: the file does not use this path.
+    Pages {
+        leader: Option<String>,
+        replica: Option<String>,
+    },
+    /// The answer to these bytes. `None`: the file does not look for this role.
+    Answer {
+        server: KnownServer,
+        send: Vec<u8>,
+        leader: Option<Pattern>,
+        replica: Option<Pattern>,
+    },
+    /// `hello` in MongoDB's protocol.
+    Mongo,
+}
+
+/// A server that reports its role in a single answer.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum KnownServer {
+    /// The answer to `INFO replication`.
+    Redis,
+    /// The answer to `SELECT pg_is_in_recovery()`.
+    Postgres,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Role {
+    Leader,
+    Replica,
+}
+
+impl Pool {
+    /// Returns which servers a service with this pool uses.
+    pub(super) fn route(&self) -> Route {
+        match &self.check.request {
+            CheckRequest::Role { role, .. } => match role {
+                Role::Leader => Route::Leader,
+                Role::Replica => Route::Replicas,
+            },
+            _ => Route::Any,
+        }
+    }
+}
+
+/// A service. If a field is `None`, the default of `lb` applies.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
+pub(super) struct Service {
+    #[serde(skip)]
+    pub(super) name: String,
+    /// The first line of its section.
+    #[serde(skip)]
+    pub(super) line: usize,
+    pub(super) listen: SocketAddr,
+    /// The last port of the range that begins at the port of `listen`. Without a range, both ports
+    /// are equal.
+    #[serde(skip)]
+    pub(super) last_port: u16,
+    /// `"same"`: the servers use the same port that the client connected to.
+    pub(super) server_port: Option<&'static str>,
+    pub(super) pool: String,
+    pub(super) route: Route,
+    pub(super) algorithm: Option<Algorithm>,
+    #[serde(serialize_with = "duration")]
+    pub(super) affinity: Option<Duration>,
+    /// For a service that uses one server at a time: whether a preferred server is used again after
+    /// it has recovered.
+    pub(super) failback: Option<bool>,
+    pub(super) mode: Option<Mode>,
+    pub(super) max_connections: Option<u32>,
+    /// How connections are rejected if a limit is reached.
+    pub(super) on_full: Option<RejectAction>,
+    #[serde(serialize_with = "duration")]
+    pub(super) queue_timeout: Option<Duration>,
+    pub(super) queue_when: Option<QueueWhen>,
+    /// How many other servers are tried if a server refuses a connection.
+    pub(super) retries: Option<u8>,
+    /// Limits for each client address.
+    pub(super) source: Option<SourceLimits>,
+    pub(super) allow: Vec<IpNet>,
+    pub(super) deny: Vec<IpNet>,
+    pub(super) on_change: Option<ConnectionAction>,
+    pub(super) on_down: Option<ConnectionAction>,
+    #[serde(serialize_with = "duration")]
+    pub(super) idle_timeout: Option<Duration>,
+    pub(super) on_idle: Option<OnIdle>,
+}
+
+impl Service {
+    pub(super) fn new(name: &str, line: usize, listen: SocketAddr, pool: &Pool) -> Self {
+        Self {
+            name: name.to_owned(),
+            line,
+            listen,
+            last_port: listen.port(),
+            server_port: None,
+            pool: pool.name.clone(),
+            route: pool.route(),
+            algorithm: None,
+            affinity: None,
+            failback: None,
+            mode: None,
+            max_connections: None,
+            on_full: None,
+            queue_timeout: None,
+            queue_when: None,
+            retries: None,
+            source: None,
+            on_change: None,
+            on_down: None,
+            idle_timeout: None,
+            on_idle: None,
+            allow: Vec::new(),
+            deny: Vec::new(),
+        }
+    }
+}
+
+/// A note about a line of the file.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) struct Note {
+    pub(super) line: usize,
+    /// The directive.
+    pub(super) directive: String,
+    /// What happens to the directive.
+    pub(super) reason: String,
+    /// Whether clients or servers can notice the difference.
+    pub(super) is_warning: bool,
+}
+
+/// The notes in the order of the file, without duplicates.
+#[derive(Debug, Default)]
+pub(super) struct Notes(BTreeSet<Note>);
+
+impl Notes {
+    /// Adds a note about something that clients and servers do not notice.
+    pub(super) fn info(
+        &mut self,
+        line: usize,
+        directive: impl Into<String>,
+        reason: impl Into<String>,
+    ) {
+        self.add(line, directive.into(), reason.into(), false);
+    }
+
+    /// Adds a note about a difference that clients or servers can notice.
+    pub(super) fn warn(
+        &mut self,
+        line: usize,
+        directive: impl Into<String>,
+        reason: impl Into<String>,
+    ) {
+        self.add(line, directive.into(), reason.into(), true);
+    }
+
+    pub(super) fn add(&mut self, line: usize, directive: String, reason: String, is_warning: bool) {
+        self.0.insert(Note {
+            line,
+            directive,
+            reason,
+            is_warning,
+        });
+    }
+
+    pub(super) fn all(&self) -> impl Iterator<Item = &Note> {
+        self.0.iter()
+    }
+
+    pub(super) fn warnings(&self) -> impl Iterator<Item = &Note> {
+        self.all().filter(|note| note.is_warning)
+    }
+}
