@@ -165,12 +165,16 @@ fn trailing_whitespace(source: &Source) -> Vec<String> {
 
 /// Modules by folder, from the lowest layer to the highest. A module imports only from its own
 /// layer and from the layers before it.
-const LAYERS: [(&str, &[&str]); 4] = [
+const LAYERS: [(&str, &[&str]); 5] = [
     (
         "lb-common/src/",
         &[
             "base", "wire", "tables", "packet", "policy", "datapath", "dry_run", "fake",
         ],
+    ),
+    (
+        "lb-userspace/config/src/",
+        &["base", "model", "parser", "read", "runtime"],
     ),
     ("lb-userspace/src/", &["shell", "cli"]),
     (

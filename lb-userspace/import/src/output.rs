@@ -5,9 +5,8 @@ use std::net::IpAddr;
 use std::time::Duration;
 
 use lb_config::print::duration;
-use lb_config::text::is_unprintable;
+use lb_config::text::{is_unprintable, parse_hex};
 use lb_config::toml_text::{format_sections, quote_key, to_table};
-use lb_config::value::parse_hex;
 use lb_config::{CheckKind, Condition, Log, Pattern, Vips};
 use serde::Serialize;
 use toml::{Table, toml};

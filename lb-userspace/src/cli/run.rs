@@ -7,8 +7,7 @@ use std::time::Duration;
 
 use clap::ValueEnum;
 use clap::builder::{PossibleValuesParser, TypedValueParser};
-use lb_config::OnStop;
-use lb_config::value::check_interface_name;
+use lb_config::{OnStop, check_interface_name};
 use tracing::level_filters::LevelFilter;
 use tracing::{error, warn};
 use tracing_subscriber::EnvFilter;

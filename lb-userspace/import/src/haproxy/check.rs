@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use lb_config::value::parse_hex;
+use lb_config::text::parse_hex;
 use lb_config::{CheckKind, Method, Pattern, RESERVED_HEADERS};
 use regex::bytes::Regex;
 

@@ -1,0 +1,7 @@
+//! Names, addresses and texts. Nothing here knows a setting.
+
+pub mod address;
+pub mod name;
+pub mod text;
+pub mod toml_text;
+pub mod word;

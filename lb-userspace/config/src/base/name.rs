@@ -1,0 +1,102 @@
+//! Names of pools, services and servers.
+//!
+//! Each kind has its own type, so they cannot be confused. Cloning a name is cheap, because the
+//! text is shared. The configuration parser accepts valid names only, but the types accept any
+//! text, because names also come from the API.
+
+use std::sync::Arc;
+
+/// Maximum length of a name in bytes, so that it fits a table column.
+pub const NAME_LENGTH_MAX: usize = 63;
+
+/// Returns true if `text` is a valid name: letters, digits, `-`, `_` and `.`, starting with a
+/// letter or a digit, at most [`NAME_LENGTH_MAX`] bytes.
+pub fn is_valid_name(text: &str) -> bool {
+    let allowed = |byte: u8| byte.is_ascii_alphanumeric() || matches!(byte, b'-' | b'_' | b'.');
+    text.len() <= NAME_LENGTH_MAX
+        && text.bytes().all(allowed)
+        && text
+            .as_bytes()
+            .first()
+            .is_some_and(u8::is_ascii_alphanumeric)
+}
+
+macro_rules! name {
+    ($(#[$meta:meta])* $name:ident) => {
+        $(#[$meta])*
+        #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, serde::Serialize, serde::Deserialize)]
+        #[serde(transparent)]
+        pub struct $name(Arc<str>);
+
+        impl $name {
+            /// Returns the name as text.
+            pub fn as_str(&self) -> &str {
+                &self.0
+            }
+        }
+
+        impl From<&str> for $name {
+            fn from(text: &str) -> Self {
+                Self(text.into())
+            }
+        }
+
+        impl From<String> for $name {
+            fn from(text: String) -> Self {
+                Self(text.into())
+            }
+        }
+
+        impl std::borrow::Borrow<str> for $name {
+            fn borrow(&self) -> &str {
+                &self.0
+            }
+        }
+
+        impl std::fmt::Display for $name {
+            fn fmt(&self, out: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+                out.pad(&self.0)
+            }
+        }
+    };
+}
+
+name!(
+    /// The name of a pool: `kv` in `[pool.kv]`.
+    PoolName
+);
+name!(
+    /// The name of a service: `kv-write` in `[service.kv-write]`.
+    ServiceName
+);
+name!(
+    /// The name of a server, unique within its pool.
+    ServerName
+);
+
+/// Checks the name of a pool, a service or a server.
+pub(crate) fn check_name(text: &str) -> Result<&str, String> {
+    if is_valid_name(text) {
+        return Ok(text);
+    }
+    Err(format!(
+        "\"{text}\" is not a valid name; use at most {NAME_LENGTH_MAX} letters, digits, \"-\", \
+         \"_\" and \".\", and begin with a letter or digit"
+    ))
+}
+
+/// Checks the name of a network interface, with the rules of the kernel (`dev_valid_name`).
+pub fn check_interface_name(text: &str) -> Result<&str, String> {
+    let is_invalid = |found: char| found == '/' || found == ':' || found.is_whitespace();
+    if text.is_empty()
+        || text.len() > 15
+        || text == "."
+        || text == ".."
+        || text.contains(is_invalid)
+    {
+        return Err(format!(
+            "\"{text}\" is not a valid interface name; `ip link` lists the interfaces"
+        ));
+    }
+    Ok(text)
+}

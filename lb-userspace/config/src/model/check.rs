@@ -1,0 +1,392 @@
+//! Types for health checks and roles.
+
+use std::time::Duration;
+
+use serde::Serialize;
+
+use super::condition::{Condition, Extractor, JsonTest, Pattern};
+use super::credentials::{Header, Tls};
+use super::print;
+use super::secrets::Secrets;
+use crate::words;
+
+/// A health check.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
+pub struct Check {
+    /// The request and the expected response.
+    #[serde(flatten)]
+    pub kind: CheckKind,
+    /// TLS settings for the check port. `None`: no TLS.
+    #[serde(serialize_with = "print::tls")]
+    pub tls: Option<Tls>,
+    /// Headers of each HTTP request, for example with a token.
+    #[serde(serialize_with = "print::headers")]
+    pub headers: Vec<Header>,
+    /// The check port of servers without `check_port`. If it is `None`, they are checked on the
+    /// port for clients' connections.
+    pub port: Option<u16>,
+    /// Whether the port for clients' connections must accept connections, too, if it differs from
+    /// the check port. Default true.
+    pub service_port: bool,
+    /// Time from the start of a check to the start of the next one. Default 1 s.
+    #[serde(serialize_with = "print::duration")]
+    pub interval: Duration,
+    /// The interval while a server changes between UP and DOWN, or its pool has no leader.
+    /// Default: a quarter of `interval`, but at least 20 ms and at most 100 ms.
+    #[serde(serialize_with = "print::duration")]
+    pub fast_interval: Duration,
+    /// The interval while a server is DOWN. Default: `interval`.
+    #[serde(serialize_with = "print::duration")]
+    pub down_interval: Duration,
+    /// A check fails if it takes longer. If the timeout is longer than the interval, the next check
+    /// waits for the end of this one. Default: `interval`.
+    #[serde(serialize_with = "print::duration")]
+    pub timeout: Duration,
+    /// Maximum duration of the TCP handshake. `None`: only `timeout` applies.
+    #[serde(serialize_with = "print::duration")]
+    pub connect_timeout: Option<Duration>,
+    /// Consecutive passed checks until a DOWN server is UP. Default 2.
+    pub rise: u32,
+    /// Consecutive failed checks until an UP server is DOWN. Default 3.
+    pub fall: u32,
+    /// The state of a server before its first check. Default `down`.
+    pub init_state: InitState,
+    /// Settings for agent checks.
+    #[serde(flatten)]
+    pub agent: AgentCheck,
+    /// Whether failed client connections count as errors of the server.
+    pub observe: Observe,
+    /// The circuit breaker for failed client connections.
+    #[serde(flatten)]
+    pub breaker: Breaker,
+    /// The values of the environment variables in the pool's table.
+    #[serde(skip)]
+    pub variables: Secrets,
+}
+
+impl Check {
+    /// Default of `interval`.
+    pub const INTERVAL: Duration = Duration::from_secs(1);
+    /// Default of `rise`.
+    pub const RISE: u32 = 2;
+    /// Default of `fall`.
+    pub const FALL: u32 = 3;
+
+    /// Returns the default of `fast_interval`.
+    pub fn default_fast_interval(interval: Duration) -> Duration {
+        let quarter = interval / 4;
+        let fast = quarter.clamp(Duration::from_millis(20), Duration::from_millis(100));
+        fast.min(interval)
+    }
+
+    /// Returns a check of this kind with default settings.
+    pub fn with_defaults(kind: CheckKind) -> Self {
+        Self {
+            kind,
+            tls: None,
+            headers: Vec::new(),
+            port: None,
+            service_port: true,
+            interval: Self::INTERVAL,
+            fast_interval: Self::default_fast_interval(Self::INTERVAL),
+            down_interval: Self::INTERVAL,
+            timeout: Self::INTERVAL,
+            connect_timeout: None,
+            rise: Self::RISE,
+            fall: Self::FALL,
+            init_state: InitState::Down,
+            agent: AgentCheck::default(),
+            observe: Observe::None,
+            breaker: Breaker::default(),
+            variables: Secrets::default(),
+        }
+    }
+
+    /// Returns the check for one server: the settings in `server_check` override those of the pool.
+    #[must_use]
+    pub fn for_server(&self, server_check: ServerCheck) -> Self {
+        let interval = server_check.interval.unwrap_or(self.interval);
+        // If the interval of DOWN servers is the default, it follows the server's own interval.
+        let down_interval = match self.down_interval == self.interval {
+            true => interval,
+            false => self.down_interval,
+        };
+        Self {
+            interval,
+            fast_interval: self.fast_interval.min(interval),
+            down_interval,
+            rise: server_check.rise.unwrap_or(self.rise),
+            fall: server_check.fall.unwrap_or(self.fall),
+            ..self.clone()
+        }
+    }
+
+    /// Returns the longest time between the starts of two checks.
+    pub fn longest_interval(&self) -> Duration {
+        self.interval
+            .max(self.fast_interval)
+            .max(self.down_interval)
+    }
+}
+
+/// Settings of one server that differ from the pool's health check. If a field is `None`, the
+/// pool's setting applies.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize)]
+pub struct ServerCheck {
+    /// Time between the starts of two checks.
+    #[serde(serialize_with = "print::duration")]
+    pub interval: Option<Duration>,
+    /// Consecutive passed checks until the server is UP.
+    pub rise: Option<u32>,
+    /// Consecutive failed checks until the server is DOWN.
+    pub fall: Option<u32>,
+}
+
+/// The request of a health check and the expected response.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
+#[serde(tag = "type", rename_all = "lowercase")]
+pub enum CheckKind {
+    /// The port accepts a connection and, if configured, sends the expected response.
+    Tcp {
+        /// Bytes to send first. May be empty.
+        #[serde(serialize_with = "print::bytes")]
+        send: Vec<u8>,
+        /// The expected response. If it is `None`, the check does not wait for a response.
+        expect: Option<Pattern>,
+    },
+    /// The port answers an HTTP request.
+    Http {
+        /// The HTTP method.
+        method: Method,
+        /// The path to request. If it is `None`, the check only asks for the role, and the server
+        /// is UP if it reports a role.
+        path: Option<String>,
+        /// The expected status codes. Default 200 to 299. A redirect does not show that the server
+        /// is healthy.
+        expect_status: Vec<StatusRange>,
+        /// A pattern that the body must contain.
+        expect_body: Option<Pattern>,
+        /// A condition on the JSON in the body.
+        json: Option<JsonTest>,
+    },
+}
+
+impl CheckKind {
+    /// Only checks that the port accepts a connection.
+    pub const CONNECT: Self = Self::Tcp {
+        send: Vec::new(),
+        expect: None,
+    };
+
+    /// Returns a check that expects a status of 200 to 299 for a GET of `path`.
+    pub fn http_get(path: Option<String>) -> Self {
+        Self::Http {
+            method: Method::Get,
+            path,
+            expect_status: vec![StatusRange::SUCCESS],
+            expect_body: None,
+            json: None,
+        }
+    }
+}
+
+words! {
+    /// The HTTP method of a check.
+    #[derive(Default)]
+    pub enum Method {
+        /// The response has a body.
+        #[default]
+        Get = "GET",
+        /// The response has no body.
+        Head = "HEAD",
+        /// The default of HAProxy's `option httpchk`.
+        Options = "OPTIONS",
+    }
+}
+
+words! {
+    /// The state of a server before its first check. The values are those of HAProxy.
+    #[derive(Default)]
+    pub enum InitState {
+        /// UP. `fall` failed checks make it DOWN.
+        FullyUp = "fully-up",
+        /// UP. The first check decides.
+        Up = "up",
+        /// Not available. The first check decides.
+        #[default]
+        Down = "down",
+        /// DOWN. `rise` passed checks make it UP.
+        FullyDown = "fully-down",
+    }
+}
+
+words! {
+    /// Which client connections count as errors. The values are those of HAProxy.
+    #[derive(Default)]
+    pub enum Observe {
+        /// None.
+        #[default]
+        None = "none",
+        /// Connections that the server refused or did not answer.
+        Layer4 = "layer4",
+    }
+}
+
+/// Settings for agent checks, as in HAProxy.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
+pub struct AgentCheck {
+    /// The agent port of servers without `agent_port`. If it is `None`, these servers get no agent
+    /// checks.
+    #[serde(rename = "agent_port")]
+    pub port: Option<u16>,
+    /// Bytes to send first. May be empty.
+    #[serde(rename = "agent_send", serialize_with = "print::bytes")]
+    pub send: Vec<u8>,
+    /// TLS settings for agent checks. `None`: no TLS.
+    #[serde(rename = "agent_tls", serialize_with = "print::tls")]
+    pub tls: Option<Tls>,
+    /// Time between the starts of two agent checks. Defaults to the interval of the health check.
+    #[serde(rename = "agent_interval", serialize_with = "print::duration")]
+    pub interval: Option<Duration>,
+}
+
+/// Circuit breaker: a server with too many failed client connections gets no new ones.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
+pub struct Breaker {
+    /// Number of errors within `error_window` that open the circuit.
+    pub error_limit: u32,
+    /// How long an error counts.
+    #[serde(serialize_with = "print::duration")]
+    pub error_window: Duration,
+    /// How long the circuit stays open before health checks can close it.
+    #[serde(serialize_with = "print::duration")]
+    pub open_time: Duration,
+}
+
+impl Default for Breaker {
+    fn default() -> Self {
+        Self {
+            error_limit: 5,
+            error_window: Duration::from_secs(10),
+            open_time: Duration::from_secs(60),
+        }
+    }
+}
+
+/// A range of HTTP status codes, `first` and `last` included.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct StatusRange {
+    /// At least 100.
+    pub first: u16,
+    /// At most 599, and not below `first`.
+    pub last: u16,
+}
+
+impl StatusRange {
+    /// 200 to 299.
+    pub const SUCCESS: Self = Self {
+        first: 200,
+        last: 299,
+    };
+
+    /// Returns true if `status` is in the range.
+    pub const fn contains(self, status: u16) -> bool {
+        self.first <= status && status <= self.last
+    }
+}
+
+/// How a server reports its role, term and lag.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
+pub struct RoleCheck {
+    /// How to get the role.
+    #[serde(flatten)]
+    pub source: RoleSource,
+    /// Where to find the term. Defaults to `/term` in JSON, or the header `X-Raft-Term`.
+    pub term: Option<Extractor>,
+    /// Where to find the node ID of the leader. Defaults to `/leader` or `X-Raft-Leader`.
+    pub leader_node: Option<Extractor>,
+    /// Where to find the server's own node ID. Defaults to `/id` or `X-Raft-Node`.
+    pub node: Option<Extractor>,
+    /// Where to find the replication lag. Defaults to `/lag` or `X-Raft-Lag`.
+    pub lag: Option<Extractor>,
+    /// The limit for the lag, if any. Replicas get no reads if their lag is greater or unknown.
+    pub max_lag: Option<u64>,
+    /// The path of a streaming response, in which the server sends a line of JSON for each change.
+    pub watch: Option<String>,
+    /// The name under which the Redis Sentinels monitor the primary, or `None` if the pool does not
+    /// use Sentinels. The Sentinels report the primary and its term.
+    pub sentinel: Option<String>,
+}
+
+impl RoleCheck {
+    /// Returns a role check with a path for each role. The leader's path is tried first.
+    pub fn from_paths(leader: &str, replica: &str) -> Self {
+        Self {
+            source: RoleSource::Paths {
+                leader: RolePage::new(leader),
+                replica: RolePage::new(replica),
+            },
+            term: None,
+            leader_node: None,
+            node: None,
+            lag: None,
+            max_lag: None,
+            watch: None,
+            sentinel: None,
+        }
+    }
+}
+
+/// A path that returns status 200 if the server has the role.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
+pub struct RolePage {
+    /// The path on the check port.
+    pub path: String,
+    /// A condition on the response. If it is `None`, the status is sufficient.
+    #[serde(flatten)]
+    pub condition: Option<Condition>,
+}
+
+impl RolePage {
+    /// Returns a page without a condition.
+    pub fn new(path: &str) -> Self {
+        Self {
+            path: path.to_owned(),
+            condition: None,
+        }
+    }
+}
+
+/// How to get the role of a server.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
+#[serde(untagged)]
+pub enum RoleSource {
+    /// One path for each role.
+    Paths {
+        /// Returns 200 if the server is the leader, for example `/primary`.
+        #[serde(serialize_with = "print::role_page")]
+        leader: RolePage,
+        /// Returns 200 if the server can serve reads, for example `/replica`.
+        #[serde(serialize_with = "print::role_page")]
+        replica: RolePage,
+    },
+    /// A single response shows the role: the response to an HTTP request, or to the TCP check.
+    Answer {
+        /// The HTTP request. If it is `None`, the response to the TCP check is used.
+        #[serde(flatten)]
+        page: Option<RoleRequest>,
+        /// The condition for the leader. It is evaluated first.
+        leader: Condition,
+        /// The condition for a replica.
+        replica: Condition,
+    },
+}
+
+/// The HTTP request for the role.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
+pub struct RoleRequest {
+    /// The path on the check port.
+    pub path: String,
+    /// The JSON body of a POST request, or `None` for a GET request.
+    pub post: Option<String>,
+}

@@ -1,0 +1,364 @@
+//! Conditions on the responses to health checks: texts, regular expressions and JSON values.
+//!
+//! Patterns match bytes, because a response may be invalid UTF-8.
+
+use std::ops::Deref;
+
+use regex::bytes;
+use serde::Serialize;
+use serde_json::Value as Json;
+
+use super::print;
+
+/// A regular expression that matches bytes. Two of them are equal if their texts are.
+#[derive(Clone, Debug, Serialize)]
+pub struct Regex {
+    #[serde(serialize_with = "print::regex")]
+    regex: bytes::Regex,
+}
+
+impl Regex {
+    /// The maximum size of a compiled regular expression, in bytes. Matching takes linear time for
+    /// any response.
+    const SIZE_MAX: usize = 1 << 20;
+
+    /// Compiles a regular expression.
+    ///
+    /// # Errors
+    /// The text is not a regular expression, or the result is too large.
+    pub fn new(text: &str) -> Result<Self, regex::Error> {
+        let mut builder = bytes::RegexBuilder::new(text);
+        let regex = builder.size_limit(Self::SIZE_MAX).build()?;
+        Ok(Self { regex })
+    }
+}
+
+impl Deref for Regex {
+    type Target = bytes::Regex;
+
+    fn deref(&self) -> &bytes::Regex {
+        &self.regex
+    }
+}
+
+impl PartialEq for Regex {
+    fn eq(&self, other: &Self) -> bool {
+        self.as_str() == other.as_str()
+    }
+}
+
+impl Eq for Regex {}
+
+/// A pattern to find in a response.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
+#[serde(untagged)]
+pub enum Pattern {
+    /// A sequence of bytes.
+    Bytes(#[serde(serialize_with = "print::bytes")] Vec<u8>),
+    /// A regular expression.
+    Regex(Regex),
+}
+
+impl Pattern {
+    /// Returns true if `answer` contains a match.
+    #[must_use]
+    pub fn matches(&self, answer: &[u8]) -> bool {
+        match self {
+            Self::Bytes(bytes) => answer.windows(bytes.len()).any(|window| window == bytes),
+            Self::Regex(regex) => regex.is_match(answer),
+        }
+    }
+}
+
+/// A condition on one value in a JSON response.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
+pub struct JsonTest {
+    /// JSON pointer (RFC 6901) to the value, such as `/role`.
+    pub pointer: String,
+    /// The expected value.
+    #[serde(flatten)]
+    pub expected: Expected,
+}
+
+/// The expected JSON value. Values are compared as text, because some servers write numbers as
+/// strings.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Expected {
+    /// One of these texts.
+    #[serde(rename = "equals")]
+    OneOf(Vec<String>),
+    /// The value at this pointer. For example, a node that names itself as the leader.
+    SameAs(String),
+    /// Any value except the one at this pointer, which must exist. For example, a node that names
+    /// another leader.
+    DiffersFrom(String),
+}
+
+impl JsonTest {
+    /// Returns true if `answer` meets the condition.
+    #[must_use]
+    pub fn matches(&self, answer: &Json) -> bool {
+        let Some(found) = text_at(answer, &self.pointer) else {
+            return false;
+        };
+        match &self.expected {
+            Expected::OneOf(texts) => texts.contains(&found),
+            Expected::SameAs(pointer) => text_at(answer, pointer) == Some(found),
+            Expected::DiffersFrom(pointer) => {
+                text_at(answer, pointer).is_some_and(|other| other != found)
+            }
+        }
+    }
+}
+
+/// A condition on a whole response.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
+#[serde(untagged)]
+pub enum Condition {
+    /// It contains the pattern.
+    Contains(#[serde(serialize_with = "print::pattern_condition")] Pattern),
+    /// It is JSON and has the expected value.
+    Json(JsonTest),
+    /// It meets the first condition and not the second.
+    Unless {
+        /// The first condition.
+        #[serde(flatten, serialize_with = "print::condition")]
+        condition: Box<Condition>,
+        /// The second condition.
+        unless: Box<Condition>,
+    },
+}
+
+/// How to find a number or a name in a response.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
+#[serde(untagged)]
+pub enum Extractor {
+    /// A JSON pointer (RFC 6901).
+    Pointer(String),
+    /// The first group of this regular expression.
+    Regex(Regex),
+    /// The number in the 8 bytes after these bytes, most significant byte first.
+    NumberAfter {
+        /// The bytes before the number.
+        #[serde(serialize_with = "print::hex")]
+        hex: Vec<u8>,
+    },
+}
+
+/// A response to a health check.
+#[derive(Debug)]
+pub struct ParsedResponse<'a> {
+    /// The received bytes.
+    pub bytes: &'a [u8],
+    /// The response as JSON. `Null` if it is not JSON.
+    pub json: Json,
+}
+
+impl<'a> ParsedResponse<'a> {
+    /// Parses the received bytes.
+    #[must_use]
+    pub fn parse(bytes: &'a [u8]) -> Self {
+        let json = serde_json::from_slice(bytes).unwrap_or_default();
+        Self { bytes, json }
+    }
+}
+
+impl Condition {
+    /// Returns true if `answer` meets the condition.
+    #[must_use]
+    pub fn matches(&self, answer: &ParsedResponse<'_>) -> bool {
+        match self {
+            Self::Contains(pattern) => pattern.matches(answer.bytes),
+            Self::Json(test) => test.matches(&answer.json),
+            Self::Unless { condition, unless } => {
+                condition.matches(answer) && !unless.matches(answer)
+            }
+        }
+    }
+
+    /// Returns the JSON pointer of the test that decided the result, or `None` if a pattern decided
+    /// it.
+    #[must_use]
+    pub fn deciding_pointer(&self, answer: &ParsedResponse<'_>) -> Option<&str> {
+        match self {
+            Self::Contains(_) => None,
+            Self::Json(test) => Some(&test.pointer),
+            Self::Unless { condition, unless } => match condition.matches(answer) {
+                true => unless.deciding_pointer(answer),
+                false => condition.deciding_pointer(answer),
+            },
+        }
+    }
+}
+
+impl Extractor {
+    /// Returns the value as text.
+    #[must_use]
+    pub fn extract(&self, answer: &ParsedResponse<'_>) -> Option<String> {
+        match self {
+            Self::Pointer(pointer) => text_at(&answer.json, pointer),
+            Self::Regex(regex) => {
+                let group = regex.captures(answer.bytes)?.get(1)?;
+                String::from_utf8(group.as_bytes().to_vec()).ok()
+            }
+            Self::NumberAfter { hex } => number_after(answer.bytes, hex),
+        }
+    }
+}
+
+impl Extractor {
+    /// Like [`Self::extract`], but for numbers. If `0x` comes directly before the group of a
+    /// regular expression, it is included in the result. Values that are not numbers are also
+    /// returned, so that they can be reported.
+    #[must_use]
+    pub fn extract_number(&self, answer: &ParsedResponse<'_>) -> Option<String> {
+        match self {
+            Self::Pointer(pointer) => {
+                let found = answer.json.pointer(pointer)?;
+                let is_container = found.is_array() || found.is_object();
+                text_at(&answer.json, pointer).or_else(|| is_container.then(|| found.to_string()))
+            }
+            Self::Regex(regex) => {
+                let group = regex.captures(answer.bytes)?.get(1)?;
+                let text = String::from_utf8_lossy(group.as_bytes());
+                let text_before = &answer.bytes[..group.start()];
+                let is_hexadecimal = text_before.ends_with(b"0x") || text_before.ends_with(b"0X");
+                let prefix = if is_hexadecimal { "0x" } else { "" };
+                Some(format!("{prefix}{text}"))
+            }
+            Self::NumberAfter { hex } => number_after(answer.bytes, hex),
+        }
+    }
+}
+
+/// Returns the number in the 8 bytes after `marker`, as text.
+fn number_after(bytes: &[u8], marker: &[u8]) -> Option<String> {
+    let mut windows = bytes.windows(marker.len() + size_of::<u64>());
+    let found = windows.find(|window| window.starts_with(marker))?;
+    let number = found[marker.len()..].try_into().ok()?;
+    Some(u64::from_be_bytes(number).to_string())
+}
+
+/// Returns the value at `pointer` as text, if it is a nonempty string, a number or a boolean.
+pub(crate) fn text_at(json: &Json, pointer: &str) -> Option<String> {
+    match json.pointer(pointer)? {
+        Json::String(text) if !text.is_empty() => Some(text.clone()),
+        Json::Number(number) => Some(number.to_string()),
+        Json::Bool(boolean) => Some(boolean.to_string()),
+        Json::Null | Json::String(_) | Json::Array(_) | Json::Object(_) => None,
+    }
+}
+
+/// Checks that `text` is a JSON pointer (RFC 6901) to a part of the document.
+pub(crate) fn check_json_pointer(text: &str) -> Result<String, String> {
+    if !text.starts_with('/') {
+        return Err(format!(
+            "\"{text}\" is not a JSON pointer; write \"/{}\"",
+            text.replace('.', "/")
+        ));
+    }
+    Ok(text.to_owned())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_pattern_matches_anywhere_and_does_not_need_utf8() {
+        let text = Pattern::Bytes("role:master".into());
+        assert!(text.matches(b"\xff\r\nrole:master\r\n"));
+        assert!(!text.matches(b"role:slave"));
+        assert!(!text.matches(b""));
+        let regex = Pattern::Regex(Regex::new("^\\+PONG\r\n$").unwrap());
+        assert!(regex.matches(b"+PONG\r\n"));
+        assert!(!regex.matches(b"-ERR +PONG\r\n"));
+    }
+
+    /// Shortened responses of etcd 3.4, Consul, Vault and Patroni.
+    #[test]
+    fn json_values_are_compared_by_their_text() {
+        let etcd: Json = serde_json::from_str(
+            r#"{"header":{"member_id":"10276657743932975437","raft_term":"2"},"leader":"10276657743932975437"}"#,
+        )
+        .unwrap();
+        let consul: Json =
+            serde_json::from_str(r#"{"Stats":{"raft":{"state":"Leader","term":"3"}}}"#).unwrap();
+        let vault: Json = serde_json::from_str(r#"{"is_self":true,"ha_enabled":true}"#).unwrap();
+        let patroni: Json =
+            serde_json::from_str(r#"{"role":"primary","timeline":3,"xlog":{}}"#).unwrap();
+        let test = |pointer: &str, expected| JsonTest {
+            pointer: pointer.into(),
+            expected,
+        };
+        let one_of =
+            |texts: &[&str]| Expected::OneOf(texts.iter().map(|text| (*text).into()).collect());
+        let table = [
+            (
+                &etcd,
+                test("/leader", Expected::SameAs("/header/member_id".into())),
+                true,
+            ),
+            (
+                &etcd,
+                test("/leader", Expected::SameAs("/nowhere".into())),
+                false,
+            ),
+            (
+                &etcd,
+                test("/leader", Expected::DiffersFrom("/header/member_id".into())),
+                false,
+            ),
+            (
+                &etcd,
+                test("/leader", Expected::DiffersFrom("/header/raft_term".into())),
+                true,
+            ),
+            (
+                &etcd,
+                test("/leader", Expected::DiffersFrom("/nowhere".into())),
+                false,
+            ),
+            (
+                &consul,
+                test("/Stats/raft/state", one_of(&["Leader"])),
+                true,
+            ),
+            (
+                &consul,
+                test("/Stats/raft/state", one_of(&["Follower"])),
+                false,
+            ),
+            (&vault, test("/is_self", one_of(&["true"])), true),
+            (
+                &patroni,
+                test("/role", one_of(&["master", "primary"])),
+                true,
+            ),
+            (&patroni, test("/timeline", one_of(&["3"])), true),
+            (&patroni, test("/xlog", one_of(&["{}"])), false),
+            (&Json::Null, test("/role", one_of(&["primary"])), false),
+        ];
+        for (answer, test, expected) in table {
+            assert_eq!(test.matches(answer), expected, "{test:?} of {answer}");
+        }
+    }
+
+    #[test]
+    fn an_extractor_returns_the_value_as_text() {
+        let answer = ParsedResponse::parse(br#"{"a":{"b":[7,"x"]},"e":""}"#);
+        let pointer = |text: &str| Extractor::Pointer(text.into()).extract(&answer);
+        assert_eq!(pointer("/a/b/0").as_deref(), Some("7"));
+        assert_eq!(pointer("/a/b/1").as_deref(), Some("x"));
+        assert_eq!(pointer("/a/b"), None);
+        assert_eq!(pointer("/e"), None);
+        let lag = Extractor::Regex(Regex::new("seconds_ago:(\\d+)").unwrap());
+        let redis = b"role:slave\r\nmaster_last_io_seconds_ago:4\r\n";
+        assert_eq!(
+            lag.extract(&ParsedResponse::parse(redis)).as_deref(),
+            Some("4")
+        );
+        assert_eq!(lag.extract(&ParsedResponse::parse(b"role:master")), None);
+    }
+}

@@ -1,0 +1,204 @@
+//! The whole configuration, and the settings that apply to all services.
+
+use std::collections::BTreeMap;
+use std::net::IpAddr;
+use std::ops::RangeInclusive;
+use std::time::Duration;
+
+use serde::Serialize;
+
+use super::{Log, Peers, Pool, Service, Web, print};
+use crate::base::name::{PoolName, ServiceName};
+use crate::words;
+
+/// The configuration of one agent.
+#[derive(Clone, Debug, PartialEq, Serialize)]
+pub struct Config {
+    /// The network interfaces to attach to. If empty, the command line has to name them, or
+    /// `cgroup` selects local clients.
+    #[serde(rename = "interface")]
+    pub interfaces: Vec<String>,
+    /// The processes on this host that are balanced in `connect()`.
+    #[serde(serialize_with = "print::cgroup")]
+    pub cgroup: LocalClients,
+    /// The hook in the kernel that the program is attached to.
+    pub hook: Hook,
+    /// Which program adds the VIPs to the host.
+    pub vips: Vips,
+    /// What happens to the data path when the agent is stopped.
+    pub on_stop: OnStop,
+    /// The sizes of the kernel's connection tables.
+    pub limits: Limits,
+    /// When the kernel's connection tables remove connections that are not open.
+    pub timeouts: Timeouts,
+    /// The source addresses and ports of connections to the servers.
+    pub snat: Snat,
+    /// The pair of balancers that this one belongs to, or `None` if connections are not replicated.
+    pub peers: Option<Peers>,
+    /// The port for metrics, the web page and the API.
+    pub web: Web,
+    /// The connection log.
+    pub log: Log,
+    /// The named sets of servers.
+    #[serde(rename = "pool")]
+    pub pools: BTreeMap<PoolName, Pool>,
+    /// The services that clients connect to. Never empty.
+    #[serde(rename = "service")]
+    pub services: BTreeMap<ServiceName, Service>,
+}
+
+impl Config {
+    /// Returns true if a network interface or a cgroup is configured. With neither, `lb` gets no
+    /// connections.
+    pub fn has_clients(&self) -> bool {
+        !self.interfaces.is_empty() || self.cgroup.cgroup().is_some()
+    }
+}
+
+/// The processes on the balancer's own host that are balanced in `connect()`.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub enum LocalClients {
+    /// All processes in the balancer's network namespace, provided that this is the host's own
+    /// namespace and that the kernel can balance and reset their connections.
+    #[default]
+    SameNetwork,
+    /// None.
+    None,
+    /// The processes in the cgroup with this path in `/proc/PID/cgroup`, in any network namespace.
+    Cgroup(String),
+}
+
+impl LocalClients {
+    /// Returns the path of the configured cgroup.
+    pub fn cgroup(&self) -> Option<&str> {
+        match self {
+            Self::Cgroup(path) => Some(path),
+            Self::SameNetwork | Self::None => None,
+        }
+    }
+}
+
+words! {
+    /// The hook in the kernel that the program is attached to. If the driver does not support the
+    /// configured hook, that is an error: there is no silent fallback.
+    #[derive(Default)]
+    pub enum Hook {
+        /// The agent selects the fastest hook that works, and logs which one and why.
+        #[default]
+        Auto = "auto",
+        /// In the driver, before a socket buffer is allocated. The fastest hook.
+        XdpNative = "xdp-native",
+        /// In the receive path of the network stack, for drivers without native XDP.
+        XdpGeneric = "xdp-generic",
+        /// At TC ingress. The fastest hook for virtual interfaces.
+        Tc = "tc",
+    }
+}
+
+words! {
+    /// Which program adds the VIPs to the host, announces them and removes them.
+    #[derive(Default)]
+    pub enum Vips {
+        /// The agent, while it runs.
+        #[default]
+        Managed = "managed",
+        /// Another program that decides which balancer has them, such as keepalived or a routing
+        /// daemon. Packets to the VIPs are balanced even if this host does not have the addresses.
+        External = "external",
+    }
+}
+
+words! {
+    /// What happens to the data path when the agent is stopped.
+    #[derive(Default)]
+    pub enum OnStop {
+        /// It is detached, and all connections are lost.
+        #[default]
+        Detach = "detach",
+        /// It continues to forward packets, and the next agent adopts it. Used for upgrades.
+        Leave = "leave",
+    }
+}
+
+/// The sizes of the kernel's connection tables. They cannot change while the maps exist.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
+pub struct Limits {
+    /// Open connections. If the table is full, new connections are rejected. No open connection is
+    /// evicted.
+    pub connections: u32,
+    /// Unfinished handshakes. If the table is full, the oldest are replaced.
+    pub half_open: u32,
+}
+
+impl Default for Limits {
+    fn default() -> Self {
+        Self {
+            connections: 131_072,
+            half_open: 16_384,
+        }
+    }
+}
+
+/// How long the kernel's connection tables keep connections that are not open. For open ones,
+/// see `idle_timeout` of the service.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
+pub struct Timeouts {
+    /// An unfinished handshake. Linux gives up on a SYN after 127 to 131 s, and retransmits it
+    /// for the last time after half of that time.
+    #[serde(serialize_with = "print::duration")]
+    pub half_open: Duration,
+    /// A connection that the client closed first. Packets may still arrive late.
+    #[serde(serialize_with = "print::duration")]
+    pub fin: Duration,
+    /// A connection that was reset. Packets restart the timeout, because the RST may be forged
+    /// and ignored by both ends.
+    #[serde(serialize_with = "print::duration")]
+    pub reset: Duration,
+    /// A connection that the server closed first. A Linux server keeps the connection in TIME_WAIT
+    /// for this time, and the source port cannot be reused until then.
+    #[serde(serialize_with = "print::duration")]
+    pub rest: Duration,
+}
+
+impl Default for Timeouts {
+    fn default() -> Self {
+        Self {
+            half_open: Duration::from_secs(130),
+            fin: Duration::from_secs(10),
+            reset: Duration::from_secs(10),
+            rest: Duration::from_secs(60),
+        }
+    }
+}
+
+/// The source addresses and ports of connections to the servers.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
+pub struct Snat {
+    /// The IPv4 and IPv6 source addresses, in the order of the configuration file. If there is none
+    /// for an address family, the balancer uses the address that the host itself would use to reach
+    /// the server.
+    pub addresses: Vec<IpAddr>,
+    /// Source ports. The default is below Linux's ephemeral range (32768 to 60999), which remains
+    /// free for the host's own connections.
+    #[serde(serialize_with = "print::port_range")]
+    pub ports: RangeInclusive<u16>,
+}
+
+impl Default for Snat {
+    fn default() -> Self {
+        Self {
+            addresses: Vec::new(),
+            ports: 1024..=32_767,
+        }
+    }
+}
+
+/// The value of the key `cgroup` that selects no cgroup.
+pub(crate) const NO_CGROUP: &str = "none";
+
+/// Allowed values of `limits.connections`. The maximum is limited by memory: a connection has two
+/// flows with more than 100 bytes each.
+pub(crate) const CONNECTIONS_RANGE: RangeInclusive<u32> = 16..=4_194_304;
+
+/// Allowed values of `max_connections`.
+pub(crate) const MAX_CONNECTIONS_RANGE: RangeInclusive<u32> = 1..=*CONNECTIONS_RANGE.end();

@@ -1,0 +1,130 @@
+//! `tls` and `headers`: the certificates and credentials of health checks.
+//!
+//! The files that these keys name are read by `shell::checks::credentials`.
+
+use std::fmt;
+use std::path::PathBuf;
+
+use http::header::{HeaderName, HeaderValue};
+use serde::Serialize;
+
+use super::print;
+
+/// Placeholder for the server's name in `server_name`.
+pub(crate) const NAME_PLACEHOLDER: &str = "{name}";
+
+/// Headers that cannot be configured, because `lb` sets them itself.
+pub const RESERVED_HEADERS: [&str; 5] = [
+    "connection",
+    "content-length",
+    "content-type",
+    "te",
+    "transfer-encoding",
+];
+
+/// TLS settings for connections to a server.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
+pub struct Tls {
+    /// The trusted CA certificates, as PEM. Defaults to the CAs that the host trusts.
+    pub ca_file: Option<FileReference>,
+    /// The client certificate and its intermediate certificates, as PEM, or `None` if no client
+    /// certificate is used.
+    pub certificate: Option<FileReference>,
+    /// The private key of the client certificate. If it is `None`, the key is in the file
+    /// `certificate`.
+    pub key: Option<FileReference>,
+    /// The expected name in the server's certificate. `{name}` stands for the name of the server.
+    /// Defaults to the server's address.
+    pub server_name: Option<String>,
+    /// Whether the server's certificate is verified. Default true.
+    pub verify: bool,
+}
+
+impl Default for Tls {
+    fn default() -> Self {
+        Self {
+            ca_file: None,
+            certificate: None,
+            key: None,
+            server_name: None,
+            verify: true,
+        }
+    }
+}
+
+impl Tls {
+    /// Returns the expected name in the certificate of `server`, or `None` if the server's address
+    /// is expected.
+    pub fn server_name_for(&self, server: &str) -> Option<String> {
+        let name = self.server_name.as_ref()?;
+        Some(name.replace(NAME_PLACEHOLDER, server))
+    }
+}
+
+/// A header of each HTTP check request.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Header {
+    /// Its name.
+    pub name: HeaderName,
+    /// Its value.
+    pub value: HeaderSource,
+}
+
+/// The value of a header. It may be a secret, so `Debug` does not show it.
+#[derive(Clone, PartialEq, Eq, Serialize)]
+#[serde(untagged)]
+pub enum HeaderSource {
+    /// The value is in the configuration.
+    Literal(#[serde(serialize_with = "print::header_value")] HeaderValue),
+    /// The value is in a file. A constant prefix such as `Bearer ` comes before it.
+    File {
+        /// The prefix.
+        prefix: String,
+        /// The file. A line feed at its end is ignored.
+        file: FileReference,
+    },
+}
+
+impl fmt::Debug for HeaderSource {
+    fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Literal(_) => write!(out, "…"),
+            Self::File { file, .. } => write!(out, "what is in {}", file.path.display()),
+        }
+    }
+}
+
+/// A file that is named in the configuration.
+#[derive(Clone, Debug, Serialize)]
+#[serde(transparent)]
+pub struct FileReference {
+    /// The absolute path.
+    pub path: PathBuf,
+    /// The byte offset of the path in the configuration, for error messages.
+    #[serde(skip)]
+    pub offset: usize,
+}
+
+impl PartialEq for FileReference {
+    fn eq(&self, other: &Self) -> bool {
+        self.path == other.path
+    }
+}
+
+impl Eq for FileReference {}
+
+/// Checks and converts the value of a header. Line breaks are rejected, because they would end
+/// the header. The error does not quote the text, which may be a secret.
+///
+/// # Errors
+/// The reason why `text` is not a valid value.
+pub fn parse_header_value(text: &str) -> Result<HeaderValue, String> {
+    if text.contains(['\r', '\n']) {
+        return Err("the value contains a line break; write one line".to_owned());
+    }
+    let value = HeaderValue::from_str(text);
+    let mut value =
+        value.map_err(|_| "the value contains a control character; remove it".to_owned())?;
+    value.set_sensitive(true);
+    Ok(value)
+}

@@ -1,0 +1,494 @@
+//! How to get the member list from the cluster, and how to convert it to servers.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::fmt;
+use std::net::SocketAddr;
+use std::time::Duration;
+
+use serde::{Deserialize, Serialize, Serializer};
+use serde_json::Value as Json;
+
+use super::condition::{check_json_pointer, text_at};
+use super::endpoint::parse_endpoint;
+use super::{Check, Config, Endpoint, Host, Pool, Server, print};
+use crate::base::address::check_unicast;
+use crate::base::name::{PoolName, ServerName, check_name};
+
+/// The maximum length of a member list.
+pub const MEMBERS_MAX: usize = 64;
+
+/// The resolved host names of a member list, or the errors.
+pub type HostLookups = BTreeMap<Host, Result<SocketAddr, String>>;
+
+/// How a pool gets the member list from its leader.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
+pub struct Discover {
+    /// The path of the member list on the leader's check port.
+    pub path: String,
+    /// Time between two requests. Default 1 s.
+    #[serde(serialize_with = "print::duration")]
+    pub interval: Duration,
+    /// JSON pointer to the array of members. Default `/members`.
+    pub list: String,
+    /// A member's name.
+    pub name: Template,
+    /// The destination of clients' connections.
+    pub address: Template,
+    /// The destination of health checks. If it is `None`, the pool's check settings apply.
+    pub check_address: Option<Template>,
+}
+
+/// A text with JSON pointers in braces, such as `{/host}:{/port}`.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Template(Vec<TemplatePart>);
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+enum TemplatePart {
+    Text(String),
+    Pointer(String),
+}
+
+impl Template {
+    /// Parses a text with JSON pointers in braces.
+    ///
+    /// # Errors
+    /// The braces do not match, or have no JSON pointer between them.
+    pub fn parse(text: &str) -> Result<Self, String> {
+        let mut parts = Vec::new();
+        let mut rest = text;
+        while let Some((before, after_brace)) = rest.split_once('{') {
+            let Some((inner, after)) = after_brace.split_once('}') else {
+                return Err(format!("\"{text}\" has a {{ without a }}"));
+            };
+            parts.push(TemplatePart::Text(before.to_owned()));
+            parts.push(TemplatePart::Pointer(check_json_pointer(inner)?));
+            rest = after;
+        }
+        if rest.contains('}') {
+            return Err(format!("\"{text}\" has a }} without a {{"));
+        }
+        parts.push(TemplatePart::Text(rest.to_owned()));
+        if !parts
+            .iter()
+            .any(|part| matches!(part, TemplatePart::Pointer(_)))
+        {
+            return Err(format!(
+                "\"{text}\" has no JSON pointer, so it is the same for every member; write for \
+                 example \"{{/id}}\""
+            ));
+        }
+        Ok(Self(parts))
+    }
+
+    /// Returns the text with the values of one member.
+    ///
+    /// # Errors
+    /// The member has no value for one of the pointers.
+    fn fill(&self, member: &Json) -> Result<String, String> {
+        let parts = self.0.iter().map(|part| match part {
+            TemplatePart::Text(text) => Ok(text.clone()),
+            TemplatePart::Pointer(pointer) => {
+                text_at(member, pointer).ok_or_else(|| format!("a member has no {pointer}"))
+            }
+        });
+        parts.collect()
+    }
+}
+
+impl fmt::Display for Template {
+    fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.0.iter().try_for_each(|part| match part {
+            TemplatePart::Text(text) => write!(out, "{text}"),
+            TemplatePart::Pointer(pointer) => write!(out, "{{{pointer}}}"),
+        })
+    }
+}
+
+impl Serialize for Template {
+    fn serialize<S: Serializer>(&self, out: S) -> Result<S::Ok, S::Error> {
+        out.collect_str(self)
+    }
+}
+
+impl Discover {
+    /// Default of `interval`.
+    pub const INTERVAL: Duration = Duration::from_secs(1);
+    /// Default of `list`.
+    pub const LIST: &'static str = "/members";
+
+    /// Returns the host names in a member list.
+    pub fn host_names(&self, answer: &Json) -> BTreeSet<Host> {
+        let list = answer.pointer(&self.list).and_then(Json::as_array);
+        let entries = list.into_iter().flatten().take(MEMBERS_MAX);
+        let texts = entries.flat_map(|entry| {
+            let templates = [Some(&self.address), self.check_address.as_ref()];
+            let texts = templates.into_iter().flatten();
+            texts.filter_map(|template| template.fill(entry).ok())
+        });
+        texts
+            .filter_map(|text| match parse_endpoint(&text) {
+                Ok(Endpoint::Host(host)) => Some(host),
+                _ => None,
+            })
+            .collect()
+    }
+
+    /// Parses the member list that the server `reporting_server` returned. All names and addresses
+    /// in it are different, and `reporting_server` is one of the members.
+    ///
+    /// # Errors
+    /// The reason why the list is invalid. None of its members may be used then.
+    pub fn parse_members(
+        &self,
+        check: &Check,
+        reporting_server: SocketAddr,
+        answer: &Json,
+        known: &HostLookups,
+    ) -> Result<Vec<Member>, String> {
+        let Some(list) = answer.pointer(&self.list).and_then(Json::as_array) else {
+            return Err(format!("the response has no array at {}", self.list));
+        };
+        if list.len() > MEMBERS_MAX {
+            let count = list.len();
+            return Err(format!(
+                "{count} members are too many; the maximum is {MEMBERS_MAX}"
+            ));
+        }
+        let mut members: Vec<Member> = Vec::new();
+        for entry in list {
+            let member = self.parse_member(check, entry, reporting_server, known)?;
+            let duplicate =
+                |other: &Member| other.name == member.name || other.address == member.address;
+            if let Some(duplicate) = members.iter().find(|other| duplicate(other)) {
+                return Err(format!(
+                    "members {} at {} and {} at {} have the same name or address",
+                    duplicate.name, duplicate.address, member.name, member.address
+                ));
+            }
+            members.push(member);
+        }
+        // If the server is not in its own list, it has left the cluster, or the response is not a
+        // member list.
+        if !members
+            .iter()
+            .any(|member| member.address == reporting_server)
+        {
+            return Err(format!(
+                "the server {reporting_server} is not in its own member list"
+            ));
+        }
+        Ok(members)
+    }
+
+    fn parse_member(
+        &self,
+        check: &Check,
+        entry: &Json,
+        reporting_server: SocketAddr,
+        known: &HostLookups,
+    ) -> Result<Member, String> {
+        let name = self.name.fill(entry)?;
+        let name = ServerName::from(check_name(&name)?);
+        let (address, host) = resolve_address(&self.address.fill(entry)?, known)?;
+        let check_address = match &self.check_address {
+            Some(template) => resolve_address(&template.fill(entry)?, known)?.0,
+            None => SocketAddr::new(address.ip(), check.port.unwrap_or(address.port())),
+        };
+        // Loopback addresses are only accepted in a list from a server on this host.
+        if !reporting_server.ip().is_loopback() {
+            check_unicast(address.ip())?;
+            check_unicast(check_address.ip())?;
+        }
+        Ok(Member {
+            name,
+            address,
+            check_address,
+            host,
+        })
+    }
+}
+
+/// Returns the address, and its host name if it has one.
+fn resolve_address(text: &str, known: &HostLookups) -> Result<(SocketAddr, Option<Host>), String> {
+    let host = match parse_endpoint(text)? {
+        Endpoint::Address(address) => return Ok((address, None)),
+        Endpoint::Host(host) => host,
+    };
+    match known.get(&host) {
+        Some(Ok(address)) => Ok((*address, Some(host))),
+        Some(Err(why)) => Err(format!("cannot resolve {host}: {why}")),
+        None => Err(format!("{host} is not resolved yet")),
+    }
+}
+
+/// A member of the cluster.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Member {
+    /// Its name.
+    pub name: ServerName,
+    /// The destination of clients' connections.
+    pub address: SocketAddr,
+    /// The destination of health checks.
+    pub check_address: SocketAddr,
+    /// The host name in the member list, if it was not an address.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub host: Option<Host>,
+}
+
+impl Member {
+    /// Returns the address for connections and the address for health checks.
+    pub fn addresses(&self) -> (SocketAddr, SocketAddr) {
+        (self.address, self.check_address)
+    }
+}
+
+impl Config {
+    /// Checks that all services of the pool can use these members.
+    ///
+    /// # Errors
+    /// The reason for the first member that cannot be used.
+    pub fn check_members(&self, pool: &PoolName, members: &[Member]) -> Result<(), String> {
+        let mut members = members.iter();
+        members.try_for_each(|member| {
+            let result = self.check_server_address(pool, member.address);
+            result.map_err(|reason| format!("{}: {reason}", member.address))
+        })
+    }
+
+    /// Checks that all services of the pool can use a server at this address.
+    ///
+    /// # Errors
+    /// The reason why it cannot be used.
+    pub(crate) fn check_server_address(
+        &self,
+        pool: &PoolName,
+        address: SocketAddr,
+    ) -> Result<(), String> {
+        // If processes on this host are balanced, a server may use the same loopback address as a
+        // service, on another port.
+        let is_local = address.ip().is_loopback() && self.cgroup.cgroup().is_some();
+        for service in self.services.values() {
+            let (name, listen) = (&service.name, service.listen);
+            if listen == address || listen.ip() == address.ip() && !is_local {
+                return Err(format!("{} is the VIP of service {name}", address.ip()));
+            }
+            if service.pool != *pool {
+                continue;
+            }
+            if listen.is_ipv4() != address.is_ipv4() {
+                return Err(format!(
+                    "service {name} listens on {}, which has another address family",
+                    listen.ip()
+                ));
+            }
+            if !service.mode.translates_ports() && listen.port() != address.port() {
+                let (mode, port) = (service.mode, listen.port());
+                return Err(format!(
+                    "service {name} has mode \"{mode}\", which needs port {port} on the server"
+                ));
+            }
+        }
+        Ok(())
+    }
+}
+
+impl Pool {
+    /// Returns the servers for these cluster members. If the configuration file lists a server with
+    /// a member's address, that server keeps its configured settings.
+    pub fn servers_for_members(&self, members: &[Member]) -> Vec<Server> {
+        let server = |member: &Member| {
+            let mut known = self.servers.iter();
+            if let Some(known) = known.find(|server| server.address == member.address) {
+                return known.clone();
+            }
+            let (name, agent_port) = (member.name.clone(), self.check.agent.port);
+            Server {
+                host: member.host.clone(),
+                check_address: member.check_address,
+                ..Server::new(name, member.address, None, agent_port)
+            }
+        };
+        members.iter().map(server).collect()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    fn server_address(number: u8) -> SocketAddr {
+        SocketAddr::from(([10, 0, 0, 10 + number], 8081))
+    }
+
+    fn pool() -> Pool {
+        let text = r#"
+            [pool.kv]
+            server = [{ name = "n1", address = "10.0.0.11:8081" }]
+            check = { type = "http", port = 10001 }
+            role = { leader = "/primary", replica = "/replica" }
+            discover = { path = "/members", name = "n{/id}", address = "{/api}", check_address = "{/health}" }
+            [service.write]
+            listen = "10.0.0.100:8080"
+            pool = "kv"
+            route = "leader"
+        "#;
+        Config::parse(text).unwrap().pools["kv"].clone()
+    }
+
+    fn template(text: &str) -> Template {
+        Template::parse(text).unwrap()
+    }
+
+    fn raft_discover() -> Discover {
+        pool().discover.unwrap()
+    }
+
+    fn member(id: u8) -> Json {
+        let ip = server_address(id).ip();
+        json!({ "id": id, "api": format!("{ip}:8081"), "health": format!("{ip}:10002") })
+    }
+
+    fn parse_list(list: &[Json]) -> Result<Vec<Member>, String> {
+        let answer = json!({ "members": list });
+        raft_discover().parse_members(
+            &pool().check,
+            server_address(1),
+            &answer,
+            &HostLookups::new(),
+        )
+    }
+
+    #[test]
+    fn configured_servers_keep_their_settings() {
+        let mut pool = pool();
+        pool.servers[0].weight = 3;
+        let servers = pool.servers_for_members(&parse_list(&[member(1), member(4)]).unwrap());
+        assert_eq!(servers[0], pool.servers[0]);
+        assert_eq!(servers[1].name, "n4".into());
+        assert_eq!(servers[1].address, server_address(4));
+        assert_eq!(servers[1].check_address.port(), 10_002);
+        assert_eq!(servers.len(), 2);
+    }
+
+    /// As in Patroni's `/cluster`.
+    #[test]
+    fn names_and_addresses_can_combine_several_fields() {
+        let discover = Discover {
+            name: template("{/name}"),
+            address: template("{/host}:{/port}"),
+            check_address: None,
+            ..raft_discover()
+        };
+        let answer = json!({ "members": [
+            { "name": "pg1", "host": "10.0.0.11", "port": 8081 },
+            { "name": "pg4", "host": "10.0.0.14", "port": 5432 },
+        ]});
+        let check = pool().check;
+        let members =
+            discover.parse_members(&check, server_address(1), &answer, &HostLookups::new());
+        let member = &members.unwrap()[1];
+        assert_eq!(member.name, "pg4".into());
+        assert_eq!(member.check_address, "10.0.0.14:10001".parse().unwrap());
+    }
+
+    /// As in Patroni's list, if `connect_address` is a host name.
+    #[test]
+    fn members_may_have_host_names() {
+        let answer = json!({ "members": [
+            { "id": 1, "api": "pg1.example:8081", "health": "pg1.example:10001" },
+            { "id": 4, "api": "10.0.0.14:8081", "health": "10.0.0.14:10001" },
+        ]});
+        let hosts = raft_discover().host_names(&answer);
+        let hosts: Vec<String> = hosts.iter().map(Host::to_string).collect();
+        assert_eq!(hosts, ["pg1.example:8081", "pg1.example:10001"]);
+        let check = pool().check;
+        let read = |known: &HostLookups| {
+            raft_discover().parse_members(&check, server_address(1), &answer, known)
+        };
+        let known =
+            |port: u16, result| (Host::parse(&format!("pg1.example:{port}")).unwrap(), result);
+        let at = |port| Ok(SocketAddr::new(server_address(1).ip(), port));
+        let members = read(&HostLookups::from([
+            known(8081, at(8081)),
+            known(10_001, at(10_001)),
+        ]));
+        let members = members.unwrap();
+        assert_eq!(members[0].address, server_address(1));
+        assert_eq!(members[1].host, None);
+        let servers = pool().servers_for_members(&[Member {
+            address: server_address(9),
+            ..members[0].clone()
+        }]);
+        // The certificate is checked for this name.
+        assert_eq!(servers[0].host, members[0].host);
+        let failed_lookup = Err("no DNS server answers".to_owned());
+        let error = read(&HostLookups::from([known(8081, failed_lookup)])).unwrap_err();
+        assert_eq!(
+            error,
+            "cannot resolve pg1.example:8081: no DNS server answers"
+        );
+    }
+
+    #[test]
+    fn one_invalid_member_makes_the_whole_list_invalid() {
+        let error_with = |key: &str, value: Json| {
+            let mut invalid_member = member(4);
+            invalid_member[key] = value;
+            parse_list(&[member(1), invalid_member]).unwrap_err()
+        };
+        let errors = [
+            (
+                parse_list(&[]).unwrap_err(),
+                "is not in its own member list",
+            ),
+            (
+                parse_list(&[member(2)]).unwrap_err(),
+                "is not in its own member list",
+            ),
+            (
+                parse_list(&[member(1), member(1)]).unwrap_err(),
+                "have the same name or address",
+            ),
+            (error_with("id", json!("a b")), "is not a valid name"),
+            (error_with("id", json!(null)), "a member has no /id"),
+            (error_with("api", json!("localhost")), "localhost"),
+            (error_with("api", json!("127.0.0.1:80")), "127.0.0.1"),
+            (error_with("health", json!("10.0.0.1")), "10.0.0.1"),
+        ];
+        for (reason, expected) in errors {
+            assert!(reason.contains(expected), "{reason}");
+        }
+        let check = pool().check;
+        let no_list = raft_discover().parse_members(
+            &check,
+            server_address(1),
+            &json!({}),
+            &HostLookups::new(),
+        );
+        assert_eq!(
+            no_list.unwrap_err(),
+            "the response has no array at /members"
+        );
+        let many: Vec<Json> = (1..=65).map(member).collect();
+        assert_eq!(
+            parse_list(&many).unwrap_err(),
+            "65 members are too many; the maximum is 64"
+        );
+    }
+
+    #[test]
+    fn a_template_needs_a_json_pointer() {
+        for (text, reason) in [
+            ("n1", "the same for every member"),
+            ("n{/id", "a { without a }"),
+            ("n/id}", "a } without a {"),
+            ("n{id}", "id"),
+        ] {
+            let error = Template::parse(text).unwrap_err();
+            assert!(error.contains(reason), "{text}: {error}");
+        }
+        assert_eq!(template("{/host}:{/port}").to_string(), "{/host}:{/port}");
+    }
+}

@@ -1,0 +1,41 @@
+//! The types of a valid configuration, their defaults, and how they are printed.
+
+pub(crate) mod check;
+pub(crate) mod condition;
+pub(crate) mod config;
+pub(crate) mod credentials;
+pub(crate) mod discover;
+pub(crate) mod endpoint;
+pub(crate) mod host;
+pub(crate) mod log;
+pub(crate) mod peers;
+pub(crate) mod policy;
+pub(crate) mod pool;
+pub mod print;
+pub mod secrets;
+pub(crate) mod service;
+pub mod slot_count;
+pub(crate) mod web;
+
+pub use check::{
+    AgentCheck, Breaker, Check, CheckKind, InitState, Method, Observe, RoleCheck, RolePage,
+    RoleRequest, RoleSource, ServerCheck, StatusRange,
+};
+pub use condition::{Condition, Expected, Extractor, JsonTest, ParsedResponse, Pattern, Regex};
+pub use config::{Config, Hook, Limits, LocalClients, OnStop, Snat, Timeouts, Vips};
+pub use credentials::{
+    FileReference, Header, HeaderSource, RESERVED_HEADERS, Tls, parse_header_value,
+};
+pub use discover::{Discover, HostLookups, MEMBERS_MAX, Member, Template};
+pub use endpoint::Endpoint;
+pub use host::{Host, HostServers, ResolvedAddresses, ResolvedHosts};
+pub use log::{Facility, LineFormat, LineHeader, Log, LogOutput, LoggedConnections};
+pub use peers::{ActiveBalancers, Peers};
+pub use policy::{
+    Access, AdminState, Algorithm, ConnectionAction, Mode, OnIdle, QueueWhen, Rate, RejectAction,
+    Route, SourceLimits,
+};
+pub use pool::{Drain, Pool, Server};
+pub use secrets::Secrets;
+pub use service::{Pause, Service};
+pub use web::{Certificate, Web};

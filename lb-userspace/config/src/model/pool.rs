@@ -1,0 +1,136 @@
+//! Pools and their servers.
+
+use std::net::SocketAddr;
+use std::ops::RangeInclusive;
+use std::time::{Duration, Instant};
+
+use serde::Serialize;
+
+use super::{AdminState, Check, Discover, Host, HostServers, RoleCheck, ServerCheck, print};
+use crate::base::name::{PoolName, ServerName};
+
+/// A named set of servers, with their health checks.
+#[derive(Clone, Debug, PartialEq, Serialize)]
+pub struct Pool {
+    /// The pool's name: `kv` in `[pool.kv]`.
+    #[serde(skip)]
+    pub name: PoolName,
+    /// The health check.
+    pub check: Check,
+    /// How the servers report their role.
+    pub role: Option<RoleCheck>,
+    /// Slow start: how long a recovered server takes to reach its full share of new connections.
+    /// `None`: no slow start.
+    #[serde(serialize_with = "print::duration")]
+    pub slow_start: Option<Duration>,
+    /// Maximum time between two DNS lookups of a host name.
+    #[serde(serialize_with = "print::duration")]
+    pub dns_interval: Duration,
+    /// How to get the member list from the cluster. If it is `None`, the pool uses the servers in
+    /// the configuration file.
+    pub discover: Option<Discover>,
+    /// The servers, in the order of the configuration file. Names and addresses are unique. The
+    /// list is only empty if none of the host names has been resolved yet.
+    #[serde(skip)]
+    pub servers: Vec<Server>,
+    /// The configured servers that have a host name as their address.
+    #[serde(skip)]
+    pub host_servers: Vec<HostServers>,
+}
+
+/// A server.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
+pub struct Server {
+    /// Unique within the pool.
+    pub name: ServerName,
+    /// The destination of clients' connections.
+    pub address: SocketAddr,
+    /// The host name that was resolved to this address, or `None` if the address was given as an IP
+    /// address.
+    #[serde(skip)]
+    pub host: Option<Host>,
+    /// The destination of health checks.
+    #[serde(rename = "check_port", serialize_with = "print::port")]
+    pub check_address: SocketAddr,
+    /// The address for agent checks. `None`: no agent checks.
+    #[serde(rename = "agent_port", serialize_with = "print::port")]
+    pub agent_address: Option<SocketAddr>,
+    /// Its share of new connections, relative to other servers. Default 1.
+    pub weight: u32,
+    /// Maximum number of open connections, for each service that uses the server. `None`: no limit.
+    pub max_connections: Option<u32>,
+    /// If true, the server is only used if no other server is available.
+    pub backup: bool,
+    /// Settings that differ from the health check of the pool.
+    #[serde(flatten)]
+    pub check: ServerCheck,
+    /// The administrative state, set by an operator at run time.
+    #[serde(skip)]
+    pub admin: AdminState,
+    /// With [`AdminState::Drain`]: when it began, and its deadline.
+    #[serde(skip)]
+    pub drain: Option<Drain>,
+}
+
+/// An operator's command to drain a server.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Drain {
+    /// When the command was given.
+    pub since: Instant,
+    /// How long open connections may continue. Defaults to the service's `drain_timeout`.
+    pub deadline: Option<Duration>,
+}
+
+impl Server {
+    /// Default of `weight`.
+    pub const WEIGHT: u32 = 1;
+
+    /// Returns a server with this name and address and the default settings.
+    pub fn new(
+        name: ServerName,
+        address: SocketAddr,
+        check_port: Option<u16>,
+        agent_port: Option<u16>,
+    ) -> Self {
+        Self {
+            name,
+            address,
+            host: None,
+            check_address: SocketAddr::new(address.ip(), check_port.unwrap_or(address.port())),
+            agent_address: agent_port.map(|port| SocketAddr::new(address.ip(), port)),
+            weight: Self::WEIGHT,
+            max_connections: None,
+            backup: false,
+            check: ServerCheck::default(),
+            admin: AdminState::Ready,
+            drain: None,
+        }
+    }
+
+    /// Returns the server with another name and address, and the same settings.
+    #[must_use]
+    pub fn with_address(
+        self,
+        name: ServerName,
+        address: SocketAddr,
+        check_port: Option<u16>,
+        agent_port: Option<u16>,
+    ) -> Self {
+        let resolved = Self::new(name, address, check_port, agent_port);
+        Self {
+            name: resolved.name,
+            address: resolved.address,
+            check_address: resolved.check_address,
+            agent_address: resolved.agent_address,
+            ..self
+        }
+    }
+}
+
+impl Pool {
+    /// Default of `dns_interval`.
+    pub const DNS_INTERVAL: Duration = Duration::from_secs(60);
+}
+
+/// Allowed values of `weight`, as in HAProxy except for 0.
+pub(crate) const WEIGHT_RANGE: RangeInclusive<u32> = 1..=256;

@@ -1,0 +1,291 @@
+//! Prints a configuration as TOML with all defaults, for `lb check --print`. Reading the output
+//! gives the same configuration.
+//!
+//! The types derive `Serialize`, which prints each field as a key. The functions here print fields
+//! that have another form in TOML.
+
+use std::collections::BTreeMap;
+use std::fmt;
+use std::net::SocketAddr;
+use std::ops::RangeInclusive;
+use std::time::Duration;
+
+use http::header::HeaderValue;
+use ipnet::IpNet;
+use regex::bytes::Regex;
+use serde::{Serialize, Serializer};
+use toml::{Table, Value};
+
+use super::config::NO_CGROUP;
+use super::secrets::{HIDDEN, Secrets, hide_query};
+use super::{
+    Access, Condition, Config, Header, LocalClients, LogOutput, LoggedConnections, Pattern, Pool,
+    RolePage, StatusRange, Tls,
+};
+use crate::base::toml_text::{format_sections, to_table};
+
+/// Keys with data that checks send, which may contain a password.
+const SENT_DATA: [&str; 3] = ["send", "agent_send", "post"];
+
+impl fmt::Display for Config {
+    fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
+        out.write_str(&format_sections("", &self.to_toml_table()))
+    }
+}
+
+impl Config {
+    /// Formats the configuration for a bug report: `…` replaces headers, data that checks send,
+    /// and the values of `variables`.
+    pub(crate) fn to_toml_without_secrets(&self, variables: &Secrets) -> String {
+        let mut file = self.to_toml_table();
+        hide_secrets(&mut file, variables);
+        format_sections("", &file)
+    }
+
+    fn to_toml_table(&self) -> Table {
+        let mut file = to_table(self);
+        for (name, pool) in &self.pools {
+            if let Some(keys) = file["pool"][name.as_str()].as_table_mut() {
+                keys.insert("server".to_owned(), server_rows(pool));
+            }
+        }
+        remove_unsupported_keys(&mut file);
+        file
+    }
+}
+
+fn hide_secrets(table: &mut Table, variables: &Secrets) {
+    for (key, value) in table.iter_mut() {
+        match value {
+            value if SENT_DATA.contains(&key.as_str()) => *value = HIDDEN.into(),
+            Value::Table(headers) if key == "headers" => {
+                for (_, header) in headers.iter_mut() {
+                    match header {
+                        Value::String(text) => HIDDEN.clone_into(text),
+                        from_file => hide_in_value(from_file, variables),
+                    }
+                }
+            }
+            value => hide_in_value(value, variables),
+        }
+    }
+}
+
+fn hide_in_value(value: &mut Value, variables: &Secrets) {
+    match value {
+        Value::String(path) if path.starts_with('/') => *path = variables.hide(&hide_query(path)),
+        Value::String(text) => *text = variables.hide(text),
+        Value::Array(values) => {
+            for value in values {
+                hide_in_value(value, variables);
+            }
+        }
+        Value::Table(table) => hide_secrets(table, variables),
+        _ => {}
+    }
+}
+
+/// Returns the servers in the order of the configuration file.
+fn server_rows(pool: &Pool) -> Value {
+    // Servers that were resolved from host names are not in the configuration file.
+    let static_servers = pool.servers.iter().filter(|server| server.host.is_none());
+    let mut rows: Vec<Table> = static_servers.map(to_table).collect();
+    for (index, host_entry) in pool.host_servers.iter().enumerate() {
+        let mut row = to_table(&host_entry.template);
+        row["address"] = host_entry.host.to_string().into();
+        if host_entry.check_port.is_none() {
+            row.remove("check_port");
+        }
+        rows.insert(host_entry.position + index, row);
+    }
+    rows.into()
+}
+
+/// Removes keys that the parser would reject because of the values of other keys.
+fn remove_unsupported_keys(table: &mut Table) {
+    let has = |key: &str, text: &str| table.get(key).and_then(Value::as_str) == Some(text);
+    let has_path = table.contains_key("path");
+    let counts_errors = has("observe", "layer4");
+    let uses_one_server = has("algorithm", "first");
+    table.retain(|key, value| match key {
+        // Pools and services can have the same names as these keys.
+        _ if value.is_table() => true,
+        "method" | "expect_status" => has_path,
+        "error_limit" | "error_window" | "open_time" => counts_errors,
+        "failback" => uses_one_server,
+        _ => true,
+    });
+    for (_, inner) in table.iter_mut() {
+        inner
+            .as_table_mut()
+            .into_iter()
+            .for_each(remove_unsupported_keys);
+    }
+}
+
+/// Prints a duration with its unit.
+pub fn duration<S: Serializer>(
+    time: &(impl Copy + Into<Option<Duration>>),
+    out: S,
+) -> Result<S::Ok, S::Error> {
+    let time: Option<Duration> = (*time).into();
+    let text = time.map(|time| humantime::format_duration(time).to_string());
+    text.serialize(out)
+}
+
+/// Prints bytes as a string if they are printable, else as hexadecimal digits.
+pub fn bytes<S: Serializer>(bytes: &[u8], out: S) -> Result<S::Ok, S::Error> {
+    match printable_text(bytes) {
+        Some("") => out.serialize_none(),
+        Some(text) => out.serialize_str(text),
+        None => out.collect_map([("hex", to_hex(bytes))]),
+    }
+}
+
+/// Prints bytes as hexadecimal digits.
+pub(super) fn hex<S: Serializer>(bytes: &[u8], out: S) -> Result<S::Ok, S::Error> {
+    out.serialize_str(&to_hex(bytes))
+}
+
+/// Prints a pattern as a condition, with `body`, `hex` or `regex`.
+pub(super) fn pattern_condition<S: Serializer>(
+    pattern: &Pattern,
+    out: S,
+) -> Result<S::Ok, S::Error> {
+    let text = match pattern {
+        Pattern::Bytes(bytes) => printable_text(bytes),
+        Pattern::Regex(_) => None,
+    };
+    match text {
+        Some(text) => out.collect_map([("body", text)]),
+        None => pattern.serialize(out),
+    }
+}
+
+/// Prints a condition that is nested in another condition. It is converted to a table first,
+/// because the compiler would otherwise instantiate the generic serializer types without end.
+pub(super) fn condition<S: Serializer>(condition: &Condition, out: S) -> Result<S::Ok, S::Error> {
+    to_table(condition).serialize(out)
+}
+
+pub(super) fn regex<S: Serializer>(regex: &Regex, out: S) -> Result<S::Ok, S::Error> {
+    out.serialize_str(regex.as_str())
+}
+
+/// Prints a page as a table if it has a condition, and as a plain path otherwise.
+pub(super) fn role_page<S: Serializer>(page: &RolePage, out: S) -> Result<S::Ok, S::Error> {
+    match page.condition {
+        Some(_) => page.serialize(out),
+        None => page.path.serialize(out),
+    }
+}
+
+/// Returns the bytes as text, if all characters are printable.
+fn printable_text(bytes: &[u8]) -> Option<&str> {
+    let text = std::str::from_utf8(bytes).ok()?;
+    let is_printable = |letter: char| !letter.is_control() || matches!(letter, '\n' | '\r' | '\t');
+    text.chars().all(is_printable).then_some(text)
+}
+
+/// Returns two hexadecimal digits for each byte.
+fn to_hex(bytes: &[u8]) -> String {
+    bytes.iter().map(|byte| format!("{byte:02x}")).collect()
+}
+
+pub(super) fn cgroup<S: Serializer>(clients: &LocalClients, out: S) -> Result<S::Ok, S::Error> {
+    let cgroup = match clients {
+        LocalClients::SameNetwork => None,
+        LocalClients::None => Some(NO_CGROUP),
+        LocalClients::Cgroup(path) => Some(path.as_str()),
+    };
+    cgroup.serialize(out)
+}
+
+pub(super) fn port_range<S: Serializer>(
+    ports: &RangeInclusive<u16>,
+    out: S,
+) -> Result<S::Ok, S::Error> {
+    out.collect_str(&format_args!("{}-{}", ports.start(), ports.end()))
+}
+
+/// Prints the port of an address.
+pub(super) fn port<S: Serializer>(
+    address: &(impl Copy + Into<Option<SocketAddr>>),
+    out: S,
+) -> Result<S::Ok, S::Error> {
+    let address: Option<SocketAddr> = (*address).into();
+    address.map(|address| address.port()).serialize(out)
+}
+
+pub(super) fn listener<S: Serializer>(
+    listen: &Option<SocketAddr>,
+    out: S,
+) -> Result<S::Ok, S::Error> {
+    match listen {
+        Some(listen) => listen.serialize(out),
+        None => out.serialize_str("none"),
+    }
+}
+
+pub(super) fn logged_connections<S: Serializer>(
+    connections: &LoggedConnections,
+    out: S,
+) -> Result<S::Ok, S::Error> {
+    match connections {
+        LoggedConnections::Off => out.serialize_str("off"),
+        LoggedConnections::Refused => out.serialize_str("refused"),
+        LoggedConnections::All => out.serialize_str("all"),
+        LoggedConnections::Sampled(share) => out.collect_str(&format_args!("sampled:{share}")),
+    }
+}
+
+pub(super) fn log_output<S: Serializer>(output: &LogOutput, out: S) -> Result<S::Ok, S::Error> {
+    match output {
+        LogOutput::Stderr => out.serialize_str("stderr"),
+        LogOutput::File(path) => path.serialize(out),
+        LogOutput::Syslog(path) => out.collect_str(&format_args!("syslog:{}", path.display())),
+        LogOutput::RemoteSyslog(address) => out.collect_str(&format_args!("syslog:{address}")),
+    }
+}
+
+/// Prints `true` for the default TLS settings.
+pub fn tls<S: Serializer>(tls: &Option<Tls>, out: S) -> Result<S::Ok, S::Error> {
+    match tls {
+        Some(tls) if *tls == Tls::default() => out.serialize_bool(true),
+        tls => tls.serialize(out),
+    }
+}
+
+pub(super) fn header_value<S: Serializer>(value: &HeaderValue, out: S) -> Result<S::Ok, S::Error> {
+    // The value was read from a string, so it is UTF-8.
+    out.serialize_str(&String::from_utf8_lossy(value.as_bytes()))
+}
+
+pub(super) fn headers<S: Serializer>(headers: &[Header], out: S) -> Result<S::Ok, S::Error> {
+    out.collect_map(
+        headers
+            .iter()
+            .map(|header| (header.name.as_str(), &header.value)),
+    )
+}
+
+/// Prints the lists `allow` and `deny`.
+pub(super) fn rules<S: Serializer>(
+    rules: &BTreeMap<IpNet, Access>,
+    out: S,
+) -> Result<S::Ok, S::Error> {
+    let prefixes_with = |wanted: Access| -> Vec<&IpNet> {
+        let rules = rules.iter().filter(|(_, access)| **access == wanted);
+        rules.map(|(prefix, _)| prefix).collect()
+    };
+    out.collect_map([Access::Allow, Access::Deny].map(|access| (access, prefixes_with(access))))
+}
+
+impl Serialize for StatusRange {
+    fn serialize<S: Serializer>(&self, out: S) -> Result<S::Ok, S::Error> {
+        match self.first == self.last {
+            true => out.serialize_u16(self.first),
+            false => out.collect_str(&format_args!("{}-{}", self.first, self.last)),
+        }
+    }
+}

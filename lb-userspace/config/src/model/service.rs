@@ -1,0 +1,131 @@
+//! Services: what clients connect to.
+
+use std::collections::BTreeMap;
+use std::net::SocketAddr;
+use std::time::{Duration, Instant};
+
+use ipnet::IpNet;
+use serde::Serialize;
+
+use super::{
+    Access, Algorithm, ConnectionAction, Mode, OnIdle, QueueWhen, RejectAction, Route,
+    SourceLimits, print,
+};
+use crate::base::name::{PoolName, ServiceName};
+
+/// An address and port that clients connect to.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
+pub struct Service {
+    /// The service's name: `kv-write` in `[service.kv-write]`.
+    #[serde(skip)]
+    pub name: ServiceName,
+    /// The VIP and port. They are unique among all services, and never the address of a server.
+    pub listen: SocketAddr,
+    /// The destination port of connections to the servers. Defaults to the port in each server's
+    /// address.
+    pub server_port: Option<u16>,
+    /// A key of [`Config::pools`].
+    pub pool: PoolName,
+    /// The servers of the pool that the service may use. All routes except `any` need a pool with
+    /// roles.
+    pub route: Route,
+    /// How a server is selected for a new connection. Not used with the route `leader`, which has
+    /// only one server.
+    pub algorithm: Algorithm,
+    /// How long a returning client is sent to the same server, even if the set of servers has
+    /// changed. Only with `source-hash`.
+    #[serde(serialize_with = "print::duration")]
+    pub affinity: Option<Duration>,
+    /// For services with one server at a time: whether a preferred server takes over again after it
+    /// has recovered. Default true.
+    pub failback: bool,
+    /// How packets are forwarded to the servers.
+    pub mode: Mode,
+    /// Maximum number of open connections. `None`: no limit.
+    pub max_connections: Option<u32>,
+    /// How new connections are rejected if no server is available. Default `reset`.
+    pub on_no_target: RejectAction,
+    /// How new connections are rejected if a limit is reached or a table is full.
+    pub on_full: RejectAction,
+    /// How long a new connection waits if no server is available or a limit is reached. If this is
+    /// zero, the connection is rejected immediately.
+    #[serde(serialize_with = "print::duration")]
+    pub queue_timeout: Duration,
+    /// When new connections wait. Default `unavailable`.
+    pub queue_when: QueueWhen,
+    /// How many connections may wait at the same time.
+    pub max_queue: u32,
+    /// How many other servers are tried if a server refuses a connection or does not respond:
+    /// 0 to 3.
+    pub retries: u8,
+    /// Limits for each client address.
+    pub source: SourceLimits,
+    /// Which clients may connect. The longest matching prefix decides. All prefixes have the
+    /// address family of the service.
+    #[serde(flatten, serialize_with = "print::rules")]
+    pub rules: BTreeMap<IpNet, Access>,
+    /// What happens to connections to a server that no longer has the role for the route. Default:
+    /// `reset` for `leader`, else `keep`.
+    pub on_change: ConnectionAction,
+    /// What happens to connections to a server that is DOWN. Default `reset`.
+    pub on_down: ConnectionAction,
+    /// How long connections to a draining server may continue before they are reset.
+    #[serde(serialize_with = "print::duration")]
+    pub drain_timeout: Duration,
+    /// A connection expires if it has no packets for this time. Default 350 s, as in other network
+    /// load balancers.
+    #[serde(serialize_with = "print::duration")]
+    pub idle_timeout: Duration,
+    /// What happens to an expired connection. Default `reset`.
+    pub on_idle: OnIdle,
+    /// The pause that an operator has set at run time, or `None` if the service is not paused.
+    #[serde(skip)]
+    pub pause: Option<Pause>,
+}
+
+impl Service {
+    /// Default of `idle_timeout`.
+    pub const IDLE_TIMEOUT: Duration = Duration::from_secs(350);
+
+    /// Default of `drain_timeout`.
+    pub const DRAIN_TIMEOUT: Duration = Duration::from_secs(30);
+
+    /// Maximum of `queue_timeout`. Clients give up earlier: Linux after about two minutes.
+    pub const QUEUE_TIMEOUT_MAX: Duration = Duration::from_mins(10);
+
+    /// Default of `max_queue`.
+    pub const MAX_QUEUE: u32 = 10_000;
+
+    /// Default and maximum of `retries`. HAProxy has the same default. The kernel program can only
+    /// remember this many servers that a connection has already tried.
+    pub const RETRIES: u8 = 3;
+
+    /// Returns the destination of the service's connections to the server with this address.
+    pub fn server_address(&self, address: SocketAddr) -> SocketAddr {
+        let port = self.server_port.unwrap_or(address.port());
+        SocketAddr::new(address.ip(), port)
+    }
+
+    /// Returns the access of clients that match no rule: denied if any rule allows a prefix, else
+    /// allowed. `None` if there are no rules.
+    pub fn default_access(&self) -> Option<Access> {
+        let mut rules = self.rules.values();
+        let default = match rules.any(|&access| access == Access::Allow) {
+            true => Access::Deny,
+            false => Access::Allow,
+        };
+        (!self.rules.is_empty()).then_some(default)
+    }
+}
+
+/// Maximum number of `allow` and `deny` prefixes of all services together.
+pub(crate) const RULES_MAX: usize = 1024;
+
+/// The pause of a service. New connections wait until it ends.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Pause {
+    /// When the service resumes by itself.
+    pub until: Instant,
+    /// When connections that are still open are reset, or `None` if they may continue.
+    pub reset_at: Option<Instant>,
+}

@@ -1,0 +1,413 @@
+//! Checks that need several tables: references to pools, unique listeners, loops, and the limits
+//! of the kernel's tables.
+
+use std::collections::BTreeMap;
+use std::net::{IpAddr, SocketAddr};
+use std::ops::{Range, RangeInclusive};
+
+use lb_common::tables::service::ServiceId;
+use lb_common::tables::target::TargetId;
+use toml::Spanned;
+
+use super::listen;
+use super::peers::ParsedPeers;
+use super::pool::{ParsedPool, RoleTable};
+use super::service::ParsedService;
+use super::web::ParsedWeb;
+use crate::base::address::{check_unicast, family};
+use crate::base::name::{PoolName, ServiceName};
+use crate::model::service::RULES_MAX;
+use crate::model::{Route, Server};
+use crate::parser::problem::{LineStarts, Problems, suggest_word};
+
+/// The parts of the configuration file that the checks need, with their positions. A part is `None`
+/// if it could not be read. That problem has already been reported, so checks that depend on it are
+/// skipped.
+pub(super) struct ParsedFile<'a> {
+    pub(super) text: &'a str,
+    pub(super) web: ParsedWeb,
+    /// True if connections of processes on this host are balanced. They can reach loopback
+    /// addresses.
+    pub(super) serves_local_clients: bool,
+    /// True if packets from the network are balanced.
+    pub(super) serves_remote_clients: bool,
+    pub(super) snat_addresses: Vec<Spanned<IpAddr>>,
+    pub(super) snat_ports: RangeInclusive<u16>,
+    pub(super) peers: Option<ParsedPeers>,
+    pub(super) pools: Option<BTreeMap<PoolName, ParsedPool>>,
+    pub(super) services: Option<BTreeMap<ServiceName, ParsedService>>,
+}
+
+impl ParsedFile<'_> {
+    /// Reports all problems.
+    pub(super) fn check(&self, problems: &Problems) {
+        if self.services().next().is_none() && problems.is_empty() {
+            let reason = "no service is defined; add [service.NAME] with listen, pool and route";
+            problems.report(&(0..0), reason);
+        }
+        // The other checks compare each listener with each server of its pool. Only the capacity
+        // limits the time for that.
+        if !self.check_capacity(problems) {
+            return;
+        }
+        if let Some(pools) = &self.pools {
+            for service in self.services() {
+                check_pool(service, pools, problems);
+            }
+        }
+        for service in self.services() {
+            check_rules(service, problems);
+        }
+        self.check_families(problems);
+        let listeners = self.check_listeners(problems);
+        self.check_servers(&listeners, problems);
+        self.check_server_ports(&listeners, problems);
+        self.web.check(&listeners, problems);
+        for address in &self.snat_addresses {
+            self.check_snat(address, &listeners, problems);
+        }
+        if let Some(peers) = &self.peers {
+            peers.check(&listeners, problems);
+            peers.check_sources(&self.snat_addresses, &listeners, problems);
+        }
+    }
+
+    /// Checks that all services of a pool with host names have the same address family.
+    fn check_families(&self, problems: &Problems) {
+        let mut families: BTreeMap<&PoolName, (bool, &ServiceName)> = BTreeMap::new();
+        for service in self.services() {
+            let (Some(listen), Some(pool)) = (service.listen.first(), &service.pool) else {
+                continue;
+            };
+            if self
+                .pool_of(service)
+                .is_none_or(|parsed| parsed.pool.host_servers.is_empty())
+            {
+                continue;
+            }
+            let (address, pool) = (listen.get_ref().ip(), pool.get_ref());
+            let first = (address.is_ipv4(), &service.name);
+            let (is_ipv4, other) = *families.entry(pool).or_insert(first);
+            if is_ipv4 != address.is_ipv4() {
+                let own_family = family(address);
+                let reason = format!(
+                    "listen: {address} is {own_family}, but service \"{other}\" with the same pool is \
+                     not; a pool with host names needs a single address family: write a pool for \
+                     each"
+                );
+                problems.report(&listen.span(), reason);
+            }
+        }
+    }
+
+    /// Returns the pool of a service, if both could be read.
+    fn pool_of(&self, service: &ParsedService) -> Option<&ParsedPool> {
+        self.pools.as_ref()?.get(service.pool.as_ref()?.get_ref())
+    }
+
+    fn pools(&self) -> impl Iterator<Item = &ParsedPool> {
+        self.pools.iter().flat_map(BTreeMap::values)
+    }
+
+    /// Returns the services in the order of the configuration file.
+    fn services(&self) -> impl Iterator<Item = &ParsedService> {
+        let mut services: Vec<_> = self.services.iter().flat_map(BTreeMap::values).collect();
+        services.sort_by_key(|service| service.span.start);
+        services.into_iter()
+    }
+
+    /// Checks that listeners are unique. Returns the first service of each listener.
+    fn check_listeners(&self, problems: &Problems) -> BTreeMap<SocketAddr, &ServiceName> {
+        let mut listeners = BTreeMap::new();
+        let mut offsets: BTreeMap<SocketAddr, usize> = BTreeMap::new();
+        let mut lines = None;
+        for service in self.services() {
+            for listen in &service.listen {
+                let address = *listen.get_ref();
+                if !self.serves_local_clients {
+                    check_loopback("listen", address, &listen.span(), problems);
+                }
+                let Some(first) = offsets.get(&address) else {
+                    offsets.insert(address, listen.span().start);
+                    listeners.insert(address, &service.name);
+                    continue;
+                };
+                let lines = lines.get_or_insert_with(|| LineStarts::new(self.text));
+                let line = lines.line(*first);
+                let other = listeners[&address];
+                let reason = format!(
+                    "listen: service \"{other}\" already listens on {address} (line {line}); \
+                     choose another address or port"
+                );
+                problems.report(&listen.span(), reason);
+            }
+        }
+        listeners
+    }
+
+    fn check_servers(&self, listeners: &BTreeMap<SocketAddr, &ServiceName>, problems: &Problems) {
+        for parsed in self.pools() {
+            for (server, address_span) in parsed.pool.servers.iter().zip(&parsed.address_spans) {
+                let address = server.address;
+                if !self.serves_local_clients || self.serves_remote_clients {
+                    check_loopback("address", address, address_span, problems);
+                }
+                if let Some(service) = listeners.get(&address) {
+                    let reason = format!(
+                        "address: service \"{service}\" listens on {address}, which would be a \
+                         loop; write the server's own address"
+                    );
+                    problems.report(address_span, reason);
+                }
+            }
+        }
+    }
+
+    /// Checks that `server_port` does not lead to another service, which would be a loop. Also
+    /// checks the names of services: a service with several listeners becomes several services with
+    /// generated names, which must be free.
+    fn check_server_ports(
+        &self,
+        listeners: &BTreeMap<SocketAddr, &ServiceName>,
+        problems: &Problems,
+    ) {
+        for service in self.services() {
+            for index in 1..service.listen.len() {
+                let name = listen::listener_name(&service.name, index);
+                if let Some(other) = self.services.as_ref().and_then(|all| all.get(&name)) {
+                    let reason = format!(
+                        "service \"{name}\" has the generated name of listener {} of service \
+                         \"{}\"; choose another name",
+                        index + 1,
+                        service.name
+                    );
+                    problems.report(&other.span, reason);
+                }
+            }
+            let (Some(port), Some(parsed)) = (&service.server_port, self.pool_of(service)) else {
+                continue;
+            };
+            let servers = parsed.pool.servers.iter();
+            let mut server_addresses = servers.flat_map(|server| {
+                let listen_addresses = service.listen.iter().map(|listen| *listen.get_ref());
+                listen_addresses.map(|listen| {
+                    let port = port.get_ref().for_listener(listen);
+                    SocketAddr::new(server.address.ip(), port)
+                })
+            });
+            if let Some(address) = server_addresses.find(|address| listeners.contains_key(address))
+            {
+                let other = listeners[&address];
+                let reason = format!(
+                    "server_port: service \"{other}\" listens on {address}, which would be a \
+                     loop; write the port of the servers"
+                );
+                problems.report(&port.span(), reason);
+            }
+        }
+    }
+
+    fn check_snat(
+        &self,
+        address: &Spanned<IpAddr>,
+        listeners: &BTreeMap<SocketAddr, &ServiceName>,
+        problems: &Problems,
+    ) {
+        let (span, address) = (&address.span(), *address.get_ref());
+        // A VIP can be the SNAT address. But then the ports of its listeners must be outside of the
+        // SNAT ports.
+        let ports = &self.snat_ports;
+        let shared = listeners
+            .iter()
+            .find(|(listen, _)| listen.ip() == address && ports.contains(&listen.port()));
+        if let Some((listen, service)) = shared {
+            let (first, last) = (ports.start(), ports.end());
+            let reason = format!(
+                "address: ports {first}-{last} of {address} contain {}, the port of service \
+                 \"{service}\"; choose other ports",
+                listen.port()
+            );
+            problems.report(span, reason);
+        }
+    }
+
+    /// Returns true if the services fit the kernel's tables.
+    fn check_capacity(&self, problems: &Problems) -> bool {
+        let mut targets: u64 = 0;
+        let mut rules = 0;
+        let mut services: u64 = 0;
+        for service in self.services() {
+            let listener_count = service.listener_count.max(1);
+            services += listener_count as u64;
+            let count =
+                |parsed: &ParsedPool| parsed.pool.servers.len() + parsed.pool.host_servers.len();
+            targets += (self.pool_of(service).map_or(0, count) * listener_count) as u64;
+            rules += service.rules.len() * listener_count;
+            // Target ID 0 is reserved.
+            let limits = [
+                ("services", services, ServiceId::CAPACITY),
+                ("targets", targets, TargetId::CAPACITY - 1),
+            ];
+            let exceeded_limit = limits
+                .into_iter()
+                .find(|(_, used, maximum)| *used > u64::from(*maximum));
+            if let Some((kind, used, maximum)) = exceeded_limit {
+                let reason = format!(
+                    "too many {kind}: {used} up to this service, but the maximum is {maximum}; use \
+                     fewer services, or fewer servers in their pools"
+                );
+                problems.report(&service.span, reason);
+                return false;
+            }
+            if rules > RULES_MAX {
+                let reason = format!(
+                    "too many rules: {rules} up to this service, but the maximum is {RULES_MAX}; \
+                     use fewer prefixes in allow and deny"
+                );
+                problems.report(&service.span, reason);
+                return false;
+            }
+        }
+        true
+    }
+}
+
+/// Reports a loopback address, or any other address that other hosts cannot reach.
+fn check_loopback(key: &str, address: SocketAddr, span: &Range<usize>, problems: &Problems) {
+    if let Err(reason) = check_unicast(address.ip()) {
+        problems.report(span, format!("{key}: {reason}"));
+    }
+}
+
+fn check_pool(
+    service: &ParsedService,
+    pools: &BTreeMap<PoolName, ParsedPool>,
+    problems: &Problems,
+) {
+    let Some(pool_name) = &service.pool else {
+        return;
+    };
+    let name = pool_name.get_ref();
+    if let Some(pool) = pools.get(name) {
+        check_route(service.route.as_ref(), pool, problems);
+        check_servers_for(service, pool, problems);
+        return;
+    }
+    let fix = if pools.is_empty() || problems.exceed_shown_max() {
+        format!("add [pool.{name}]")
+    } else {
+        let known: Vec<&str> = pools.keys().map(PoolName::as_str).collect();
+        suggest_word(name.as_str(), &known)
+    };
+    let reason = format!("pool: there is no pool \"{name}\"; {fix}");
+    problems.report(&pool_name.span(), reason);
+}
+
+fn check_route(route: Option<&Spanned<Route>>, pool: &ParsedPool, problems: &Problems) {
+    let Some(route) = route else { return };
+    match route.get_ref() {
+        Route::Any => {}
+        Route::Leader | Route::Replicas | Route::ReplicasFirst
+            if pool.role_key == RoleTable::Given => {}
+        route_word @ (Route::Leader | Route::Replicas | Route::ReplicasFirst) => {
+            let name = &pool.pool.name;
+            let reason = format!(
+                "route: \"{route_word}\" needs roles, but pool \"{name}\" has none; add role = {{ \
+                 leader = \"/primary\", replica = \"/replica\" }} to [pool.{name}]"
+            );
+            problems.report(&route.span(), reason);
+        }
+    }
+}
+
+/// Reports the first server of the pool that the service cannot use.
+fn check_servers_for(service: &ParsedService, pool: &ParsedPool, problems: &Problems) {
+    check_ports(service, pool, problems);
+    let mut listen_addresses = service.listen.iter();
+    let problem = listen_addresses.find_map(|listen| {
+        let reason = find_incompatible_server(service, *listen.get_ref(), pool)?;
+        Some((listen.span(), reason))
+    });
+    if let Some((span, reason)) = problem {
+        problems.report(&span, reason);
+    }
+}
+
+/// Reports servers that only differ in their port, if the service replaces the port.
+fn check_ports(service: &ParsedService, pool: &ParsedPool, problems: &Problems) {
+    let Some(port) = &service.server_port else {
+        return;
+    };
+    let mut seen: BTreeMap<IpAddr, &Server> = BTreeMap::new();
+    for server in &pool.pool.servers {
+        if let Some(other) = seen.insert(server.address.ip(), server) {
+            let reason = format!(
+                "server_port: servers \"{}\" and \"{}\" have the same address and only differ in \
+                 their port; remove server_port",
+                other.name, server.name
+            );
+            problems.report(&port.span(), reason);
+            return;
+        }
+    }
+}
+
+/// Returns the reason if connections to `listen` cannot be forwarded to a server of the pool.
+fn find_incompatible_server(
+    service: &ParsedService,
+    listen: SocketAddr,
+    pool: &ParsedPool,
+) -> Option<String> {
+    let pool_name = &pool.pool.name;
+    let servers = pool.pool.servers.iter();
+    let has_other_family = |server: &&Server| server.address.is_ipv4() != listen.is_ipv4();
+    if let Some(server) = servers.clone().find(has_other_family) {
+        let (listen_family, server_family) = (family(listen.ip()), family(server.address.ip()));
+        let reason = format!(
+            "listen: {} is {listen_family}, but server \"{}\" of pool \"{pool_name}\" is {server_family}; use a \
+             pool with {listen_family} servers",
+            listen.ip(),
+            server.name
+        );
+        return Some(reason);
+    }
+    if service.mode.translates_ports() {
+        return None;
+    }
+    let configured_port = service.server_port.as_ref();
+    let configured_port = configured_port.map(|port| port.get_ref().for_listener(listen));
+    let host_ports = pool.pool.host_servers.iter();
+    let host_ports =
+        host_ports.filter_map(|servers| Some((&servers.template.name, servers.host.port()?)));
+    let ports = servers.map(|server| (&server.name, server.address.port()));
+    let mut ports = ports.chain(host_ports);
+    let differs = |port: &u16| configured_port.unwrap_or(*port) != listen.port();
+    let (server, server_port) = ports.find(|(_, port)| differs(port))?;
+    let (mode, listen_port, server_port) = (
+        service.mode,
+        listen.port(),
+        configured_port.unwrap_or(server_port),
+    );
+    Some(format!(
+        "listen: mode \"{mode}\" does not change ports, but server \"{server}\" of pool \
+         \"{pool_name}\" has port {server_port}, not {listen_port}; write the same port for both"
+    ))
+}
+
+fn check_rules(service: &ParsedService, problems: &Problems) {
+    let Some(listen) = service.listen.first() else {
+        return;
+    };
+    let vip = listen.get_ref().ip();
+    for (prefix, access) in &service.rules {
+        let network = prefix.get_ref().network();
+        if network.is_ipv4() != vip.is_ipv4() {
+            let (rule_family, vip_family) = (family(network), family(vip));
+            let reason = format!(
+                "{access}: {} is {rule_family}, but the service listens on {vip_family}; remove it",
+                prefix.get_ref()
+            );
+            problems.report(&prefix.span(), reason);
+        }
+    }
+}

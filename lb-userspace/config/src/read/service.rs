@@ -1,0 +1,212 @@
+//! Reads `[service.NAME]`.
+
+use std::collections::BTreeMap;
+use std::net::SocketAddr;
+use std::ops::{Range, RangeInclusive};
+use std::time::Duration;
+
+use ipnet::IpNet;
+use toml::Spanned;
+
+use super::listen;
+use super::listen::ServerPort;
+use crate::base::name::{PoolName, ServiceName};
+use crate::model::config::MAX_CONNECTIONS_RANGE;
+use crate::model::service::RULES_MAX;
+use crate::model::{
+    Access, Algorithm, ConnectionAction, Mode, OnIdle, Rate, Route, Service, SourceLimits,
+};
+use crate::parser::fields::Fields;
+use crate::parser::value;
+
+const IDLE_TIMEOUT_RANGE: RangeInclusive<Duration> =
+    Duration::from_secs(1)..=Duration::from_hours(168);
+const DRAIN_TIMEOUT_RANGE: RangeInclusive<Duration> =
+    Duration::from_secs(1)..=Duration::from_hours(24);
+const AFFINITY_RANGE: RangeInclusive<Duration> = Duration::from_secs(1)..=Duration::from_hours(24);
+const QUEUE_TIMEOUT_RANGE: RangeInclusive<Duration> = Duration::ZERO..=Service::QUEUE_TIMEOUT_MAX;
+const MAX_QUEUE_RANGE: RangeInclusive<u32> = 1..=1_000_000;
+/// Allowed values of `source.rate` and `source.burst`.
+const RATE_RANGE: RangeInclusive<u32> = 1..=1_000_000;
+
+/// A service, and the positions of its values in the file. `cross_checks` later validates the
+/// service against the pools, and reports problems at these positions. A field is `None` if its
+/// value is missing or invalid. If that is an error, it has already been reported.
+pub(super) struct ParsedService {
+    pub(super) name: ServiceName,
+    /// The position of the name.
+    pub(super) span: Range<usize>,
+    /// Empty if it could not be read.
+    pub(super) listen: Vec<Spanned<SocketAddr>>,
+    /// The number of listeners. If the file has too many, `listen` does not contain all.
+    pub(super) listener_count: usize,
+    pub(super) server_port: Option<Spanned<ServerPort>>,
+    pub(super) pool: Option<Spanned<PoolName>>,
+    pub(super) route: Option<Spanned<Route>>,
+    pub(super) mode: Mode,
+    /// The prefixes of `allow`, then those of `deny`, each in the order of the file.
+    pub(super) rules: Vec<(Spanned<IpNet>, Access)>,
+    /// One service per listener. Empty if a required key is missing.
+    pub(super) services: Vec<Service>,
+}
+
+/// Reads one service. `listeners_left` is the room in the kernel's table of services.
+pub(super) fn read(
+    name: ServiceName,
+    span: Range<usize>,
+    mut fields: Fields<'_>,
+    listeners_left: &mut usize,
+) -> ParsedService {
+    let (listen, listener_count) = listen::read(&mut fields, listeners_left);
+    let server_port = fields.read_spanned("server_port", listen::parse_server_port);
+    let pool = fields.read_required("pool", "pool = \"NAME\"", |value| {
+        value::text(value).map(PoolName::from)
+    });
+    let routes = Route::ALL.iter().map(|route| format!("\"{route}\""));
+    let fix = format!("route = {}", routes.collect::<Vec<_>>().join(" or "));
+    let route = fields.read_required("route", &fix, value::word);
+    let (algorithm, affinity) = read_algorithm(&mut fields);
+    let failback = read_failback(&mut fields, algorithm);
+    let mode = fields.read("mode", value::word).unwrap_or_default();
+    let max_connections = fields.read("max_connections", value::number(MAX_CONNECTIONS_RANGE));
+    let on_no_target = fields.read("on_no_target", value::word).unwrap_or_default();
+    let on_full = fields.read("on_full", value::word).unwrap_or_default();
+    let queue_timeout = fields.read("queue_timeout", value::duration(QUEUE_TIMEOUT_RANGE));
+    let queue_when = fields.read("queue_when", value::word).unwrap_or_default();
+    let max_queue = fields.read("max_queue", value::number(MAX_QUEUE_RANGE));
+    let retries = fields.read("retries", value::number(0..=Service::RETRIES));
+    let source = fields.table("source", format!("source of service \"{name}\""));
+    let source = source.map(|source| read_source(source));
+    let rules = read_rules(&mut fields);
+    let on_change = fields.read("on_change", value::word);
+    let on_down = fields.read("on_down", value::word);
+    let drain_timeout = fields.read("drain_timeout", value::duration(DRAIN_TIMEOUT_RANGE));
+    let idle_timeout = fields.read("idle_timeout", value::duration(IDLE_TIMEOUT_RANGE));
+    let on_idle = fields.read("on_idle", value::word);
+    fields.report_unknown_keys();
+    let services = listen.iter().enumerate().filter_map(|(index, listen)| {
+        let listen = *listen.get_ref();
+        let route = *route.as_ref()?.get_ref();
+        // Each listener gets a copy of the rules. If there are too many, the file is rejected.
+        let rules = rules.iter().take(RULES_MAX / listener_count);
+        Some(Service {
+            name: listen::listener_name(&name, index),
+            listen,
+            server_port: server_port
+                .as_ref()
+                .map(|port| port.get_ref().for_listener(listen)),
+            pool: pool.as_ref()?.get_ref().clone(),
+            route,
+            algorithm,
+            affinity,
+            failback,
+            mode,
+            max_connections,
+            on_no_target,
+            on_full,
+            queue_timeout: queue_timeout.unwrap_or_default(),
+            queue_when,
+            max_queue: max_queue.unwrap_or(Service::MAX_QUEUE),
+            retries: retries.unwrap_or(Service::RETRIES),
+            source: source.unwrap_or_default(),
+            rules: rules
+                .map(|(prefix, access)| (*prefix.get_ref(), *access))
+                .collect(),
+            on_change: on_change.unwrap_or(ConnectionAction::default_on_change(route)),
+            on_down: on_down.unwrap_or(ConnectionAction::Reset),
+            drain_timeout: drain_timeout.unwrap_or(Service::DRAIN_TIMEOUT),
+            idle_timeout: idle_timeout.unwrap_or(Service::IDLE_TIMEOUT),
+            on_idle: on_idle.unwrap_or(OnIdle::Reset),
+            pause: None,
+        })
+    });
+    ParsedService {
+        services: services.collect(),
+        name,
+        span,
+        listen,
+        listener_count,
+        server_port,
+        pool,
+        route,
+        mode,
+        rules,
+    }
+}
+
+fn read_algorithm(fields: &mut Fields<'_>) -> (Algorithm, Option<Duration>) {
+    let algorithm = fields.read("algorithm", value::word);
+    let is_invalid = algorithm.is_none() && fields.value("algorithm").is_some();
+    let algorithm = algorithm.unwrap_or_default();
+    let affinity = fields.read_spanned("affinity", value::duration(AFFINITY_RANGE));
+    if let Some(affinity) = &affinity
+        && algorithm != Algorithm::SourceHash
+        && !is_invalid
+    {
+        let reason = format!(
+            "affinity: not available with \"{algorithm}\"; set algorithm = \"{}\", or remove it",
+            Algorithm::SourceHash
+        );
+        fields.report(&affinity.span(), reason);
+    }
+    (algorithm, affinity.map(Spanned::into_inner))
+}
+
+fn read_failback(fields: &mut Fields<'_>, algorithm: Algorithm) -> bool {
+    let failback = fields.read_spanned("failback", value::boolean);
+    if let Some(failback) = &failback
+        && algorithm != Algorithm::First
+    {
+        let reason = format!(
+            "failback: not available with \"{algorithm}\", which uses several servers at a time; \
+             set algorithm = \"{}\", or remove it",
+            Algorithm::First
+        );
+        fields.report(&failback.span(), reason);
+    }
+    failback.is_none_or(Spanned::into_inner)
+}
+
+fn read_source(mut fields: Fields<'_>) -> SourceLimits {
+    let rate = fields.read("rate", value::number(RATE_RANGE));
+    let burst = fields.read_spanned("burst", value::number(RATE_RANGE));
+    let connections = fields.read("connections", value::number(MAX_CONNECTIONS_RANGE));
+    let limits = fields.has_similar_key("rate") || fields.has_similar_key("connections");
+    if let (Some(burst), false) = (&burst, fields.has_similar_key("rate")) {
+        let reason = "burst: no effect without rate; add rate = 100";
+        fields.report(&burst.span(), reason);
+    } else if !limits {
+        let name = fields.name();
+        let reason = format!("{name} has no limit; add rate = 100 or connections = 50");
+        fields.report(fields.span(), reason);
+    }
+    fields.report_unknown_keys();
+    let burst = burst.map(Spanned::into_inner);
+    SourceLimits {
+        rate: rate.map(|per_second| Rate {
+            per_second,
+            burst: burst.unwrap_or(per_second),
+        }),
+        connections,
+    }
+}
+
+fn read_rules(fields: &mut Fields<'_>) -> Vec<(Spanned<IpNet>, Access)> {
+    let mut rules: Vec<(Spanned<IpNet>, Access)> = Vec::new();
+    let mut seen: BTreeMap<IpNet, Access> = BTreeMap::new();
+    for (key, access) in [("allow", Access::Allow), ("deny", Access::Deny)] {
+        for prefix in fields.read_list(key, value::prefix) {
+            if let Some(earlier_access) = seen.insert(*prefix.get_ref(), access) {
+                let conflict = if earlier_access == access {
+                    "a duplicate"
+                } else {
+                    "in allow, too"
+                };
+                let reason = format!("{key}: {} is {conflict}; remove one", prefix.get_ref());
+                fields.report(&prefix.span(), reason);
+            }
+            rules.push((prefix, access));
+        }
+    }
+    rules
+}

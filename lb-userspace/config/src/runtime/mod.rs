@@ -1,0 +1,6 @@
+//! What operators change while the agent runs. It is stored apart from the configuration file.
+
+pub mod change;
+pub mod clock;
+pub mod overrides;
+pub mod pauses;
