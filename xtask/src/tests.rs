@@ -179,7 +179,9 @@ const LAYERS: [(&str, &[&str]); 5] = [
     ("lb-userspace/src/", &["shell", "cli"]),
     (
         "lb-userspace/engine/src/",
-        &["server", "event", "tables", "action", "pool", "agent"],
+        &[
+            "server", "event", "leader", "tables", "queue", "action", "pool", "agent",
+        ],
     ),
     (
         "lb-userspace/src/shell/",

@@ -4,6 +4,7 @@
 //! problems and requests immediate checks if it needs them. It does not know services or tables.
 
 pub(crate) mod discovery;
+mod leadership;
 pub(crate) mod member;
 mod membership;
 mod observed;
@@ -167,7 +168,7 @@ impl Pool {
                 tripped: member.circuit.is_tripped(),
                 backup: member.server.backup,
                 rejects_clients: member.suspicion.rejects_clients(),
-                suspect_leader: self.leader_state.is_suspect(member),
+                suspect_leader: self.leader_state.is_suspect(member.server.address),
             })
             .collect()
     }
@@ -310,15 +311,15 @@ impl Pool {
         let has_sentinels = self.has_sentinels();
         self.withdraw_overdue_claims();
         let previous = self.leader_state.leader;
-        let decision = self.leader_state.decide(&self.members, has_sentinels);
+        let candidates: Vec<_> = self.members.iter().map(Member::candidate).collect();
+        let decision = self.leader_state.decide(&candidates, has_sentinels);
         self.leader_state.leader = match decision {
             LeaderDecision::Leader { server, term } => Some((server, term)),
             LeaderDecision::Waiting { .. }
             | LeaderDecision::Conflict { .. }
             | LeaderDecision::NoLeader => None,
         };
-        self.leader_state
-            .update_last_leader(&self.members, &decision);
+        self.leader_state.update_last_leader(&candidates, &decision);
         if let Some((server, _)) = self.leader_state.leader {
             // The first check with a newer term is enough: do not wait for `rise`.
             let phase = self.members[server].phase;

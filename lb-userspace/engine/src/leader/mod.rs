@@ -6,20 +6,15 @@
 //! moment than to send them to two servers.
 //!
 //! - `claim`: what a server claims, and how its reports change this
-//! - `sentinels`: Redis Sentinels, which name the leader
+//! - `sentinels`: what Redis Sentinels have announced
 //! - `suspect`: a leader in doubt, which keeps its open connections
-//! - `accept`: `lb accept`, for a cluster that was created again
-//! - `leaderless_time`: reports of leader changes
-//! - `messages`: reasons and problems, for operators
 
-mod accept;
 pub(crate) mod claim;
-mod leaderless_time;
-mod messages;
 pub(crate) mod sentinels;
 mod suspect;
 
 use std::collections::BTreeSet;
+use std::net::SocketAddr;
 use std::time::Instant;
 
 use lb_config::Host;
@@ -27,7 +22,16 @@ use lb_config::Host;
 use crate::leader::claim::Claim;
 use crate::leader::sentinels::Sentinels;
 use crate::leader::suspect::LastLeader;
-use crate::pool::member::Member;
+
+/// All that the decision knows about a server.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Candidate {
+    pub(crate) address: SocketAddr,
+    pub(crate) claim: Claim,
+    pub(crate) is_up: bool,
+    /// True if the server claims to lead, but its last report had no term.
+    pub(crate) claims_without_term: bool,
+}
 
 /// What is known about the leader of a pool.
 #[derive(Clone, Debug, Default)]
@@ -92,12 +96,16 @@ impl LeaderState {
     }
 
     /// Selects the leader. The caller must store the result in `self.leader`.
-    pub(crate) fn decide(&mut self, members: &[Member], has_sentinels: bool) -> LeaderDecision {
+    pub(crate) fn decide(
+        &mut self,
+        candidates: &[Candidate],
+        has_sentinels: bool,
+    ) -> LeaderDecision {
         let terms = self.terms;
         let current_leader = self.leader.map(|(server, _)| server);
-        let servers_with = |condition: &dyn Fn(usize, &Member) -> bool| -> Vec<usize> {
-            let servers = members.iter().enumerate();
-            let servers = servers.filter(|&(server, member)| condition(server, member));
+        let servers_with = |condition: &dyn Fn(usize, &Candidate) -> bool| -> Vec<usize> {
+            let servers = candidates.iter().enumerate();
+            let servers = servers.filter(|&(server, candidate)| condition(server, candidate));
             servers.map(|(server, _)| server).collect()
         };
 
@@ -107,16 +115,18 @@ impl LeaderState {
         let is_considered = |server| self.first_checks_done || current_leader == Some(server);
 
         // Claims with an outdated term are ignored.
-        let mut servers = servers_with(&|server, member| {
+        let mut servers = servers_with(&|server, candidate| {
             is_considered(server)
-                && matches!(member.claim, Claim::Leader { term } if terms.is_current(term))
+                && matches!(candidate.claim, Claim::Leader { term } if terms.is_current(term))
         });
 
         // The leader of the previous agent is replaced by a server that claims to lead with a term.
         // If the new claim has no term, the two servers are in conflict.
         let term = terms.highest_seen.filter(|_| !servers.is_empty());
         if term.is_none() {
-            servers.extend(servers_with(&|_, member| member.claim == Claim::Adopted));
+            servers.extend(servers_with(&|_, candidate| {
+                candidate.claim == Claim::Adopted
+            }));
         }
 
         // Several servers with the same term, or without terms: none of them may get writes.
@@ -128,7 +138,7 @@ impl LeaderState {
 
         // A server must be UP to become the leader, unless it is the first to claim a newer term.
         // In that case, the old leader has already been replaced, so do not wait for `rise`.
-        if !members[server].phase.is_up() && term <= terms.last_led {
+        if !candidates[server].is_up && term <= terms.last_led {
             return LeaderDecision::Waiting { server };
         }
         // From now on, this term no longer counts as new in the test above, even if a step below
@@ -137,8 +147,8 @@ impl LeaderState {
 
         // A leader that omits its term keeps its previous term. If several servers omit their
         // terms, their previous terms are outdated and cannot show which server leads.
-        if self.first_checks_done && members[server].claims_without_term() {
-            let servers = servers_with(&|_, member| member.claims_without_term());
+        if self.first_checks_done && candidates[server].claims_without_term {
+            let servers = servers_with(&|_, candidate| candidate.claims_without_term);
             if servers.len() > 1 {
                 let term = None;
                 return LeaderDecision::Conflict { servers, term };
@@ -147,7 +157,7 @@ impl LeaderState {
 
         // With Sentinels, a claim only gets a term when they name the server. A new leader must
         // wait for that.
-        let is_new = current_leader != Some(server) && members[server].claim != Claim::Adopted;
+        let is_new = current_leader != Some(server) && candidates[server].claim != Claim::Adopted;
         if has_sentinels && term.is_none() && is_new {
             return LeaderDecision::Waiting { server };
         }
@@ -211,27 +221,18 @@ impl Terms {
 
 #[cfg(test)]
 mod tests {
+    use std::net::{IpAddr, Ipv4Addr};
+
     use proptest::prelude::*;
 
     use super::*;
-    use crate::server::health::Phase;
-    use crate::tests::fixtures;
 
-    /// What the decision needs to know about a server.
-    #[derive(Clone, Copy, Debug)]
-    struct Candidate {
-        claim: Claim,
-        phase: Phase,
-    }
-
-    impl Candidate {
-        fn member(self) -> Member {
-            let pool = fixtures::pool();
-            Member {
-                claim: self.claim,
-                phase: self.phase,
-                ..Member::new(&pool.servers[0], &pool.check, Instant::now())
-            }
+    const fn candidate(claim: Claim) -> Candidate {
+        Candidate {
+            address: SocketAddr::new(IpAddr::V4(Ipv4Addr::LOCALHOST), 1),
+            claim,
+            is_up: true,
+            claims_without_term: false,
         }
     }
 
@@ -244,32 +245,20 @@ mod tests {
     }
 
     const fn leader_candidate(term: Option<u64>) -> Candidate {
-        Candidate {
-            claim: Claim::Leader { term },
-            phase: Phase::UP,
-        }
+        candidate(Claim::Leader { term })
     }
 
     const fn replica_candidate(term: Option<u64>) -> Candidate {
-        Candidate {
-            claim: Claim::Replica { term },
-            phase: Phase::UP,
-        }
+        candidate(Claim::Replica { term })
     }
 
-    const ADOPTED: Candidate = Candidate {
-        claim: Claim::Adopted,
-        phase: Phase::UP,
-    };
-    const UNKNOWN: Candidate = Candidate {
-        claim: Claim::Unknown,
-        phase: Phase::UP,
-    };
+    const ADOPTED: Candidate = candidate(Claim::Adopted);
+    const UNKNOWN: Candidate = candidate(Claim::Unknown);
 
     const fn down(candidate: Candidate) -> Candidate {
         Candidate {
-            claim: candidate.claim,
-            phase: Phase::DOWN,
+            is_up: false,
+            ..candidate
         }
     }
 
@@ -289,11 +278,7 @@ mod tests {
         for candidate in candidates {
             state.terms.observe(candidate.claim);
         }
-        let members: Vec<Member> = candidates
-            .iter()
-            .map(|candidate| candidate.member())
-            .collect();
-        state.decide(&members, false)
+        state.decide(candidates, false)
     }
 
     /// Each row has a description, the candidates and the expected decision.
@@ -457,7 +442,7 @@ mod tests {
         assert_eq!(terms.highest_seen(), None);
     }
 
-    fn candidate() -> impl Strategy<Value = Candidate> {
+    fn any_candidate() -> impl Strategy<Value = Candidate> {
         let term = prop::option::of(1..4_u64);
         let claim = prop_oneof![
             Just(Claim::Adopted),
@@ -465,14 +450,16 @@ mod tests {
             term.prop_map(|term| Claim::Replica { term }),
             Just(Claim::Unknown),
         ];
-        let phase = prop_oneof![Just(Phase::UP), Just(Phase::DOWN), Just(Phase::Unchecked)];
-        (claim, phase).prop_map(|(claim, phase)| Candidate { claim, phase })
+        (claim, any::<bool>()).prop_map(|(claim, is_up)| Candidate {
+            is_up,
+            ..candidate(claim)
+        })
     }
 
     proptest! {
         #[test]
         fn a_leader_has_the_highest_term_ever_seen_and_no_rival(
-            rounds in prop::collection::vec(prop::collection::vec(candidate(), 0..4), 1..6),
+            rounds in prop::collection::vec(prop::collection::vec(any_candidate(), 0..4), 1..6),
         ) {
             let mut state = checked_pool();
             let mut highest = None;

@@ -8,8 +8,7 @@
 use std::net::SocketAddr;
 
 use crate::leader::claim::Claim;
-use crate::leader::{LeaderDecision, LeaderState};
-use crate::pool::member::Member;
+use crate::leader::{Candidate, LeaderDecision, LeaderState};
 
 /// The most recent leader, as long as there is no proof that it has lost its role.
 #[derive(Clone, Copy, Debug)]
@@ -22,39 +21,42 @@ pub(crate) struct LastLeader {
 
 impl LeaderState {
     /// Returns true if the server is a leader in doubt.
-    pub(crate) fn is_suspect(&self, member: &Member) -> bool {
-        self.leader.is_none() && self.was_last_leader(member)
+    pub(crate) fn is_suspect(&self, server: SocketAddr) -> bool {
+        self.leader.is_none() && self.was_last_leader(server)
     }
 
-    fn was_last_leader(&self, member: &Member) -> bool {
-        self.last_leader
-            .is_some_and(|last| last.address == member.server.address)
+    fn was_last_leader(&self, server: SocketAddr) -> bool {
+        self.last_leader.is_some_and(|last| last.address == server)
     }
 
     /// Ends the doubt about a server that reports that it is a replica.
-    pub(crate) fn record_replica(&mut self, member: &Member) {
-        if self.was_last_leader(member) {
+    pub(crate) fn record_replica(&mut self, server: SocketAddr) {
+        if self.was_last_leader(server) {
             self.last_leader = None;
         }
     }
 
     /// Updates the most recent leader after a decision.
-    pub(crate) fn update_last_leader(&mut self, members: &[Member], decision: &LeaderDecision) {
+    pub(crate) fn update_last_leader(
+        &mut self,
+        candidates: &[Candidate],
+        decision: &LeaderDecision,
+    ) {
         let is_outdated =
             |claim| matches!(claim, Claim::Leader { term } if !self.terms.is_current(term));
         let may_still_lead = |last: &LastLeader| {
-            let mut members = members.iter();
-            let member = members.find(|member| member.server.address == last.address);
+            let mut candidates = candidates.iter();
+            let candidate = candidates.find(|candidate| candidate.address == last.address);
             // If the server claims a term and is not selected, this term is outdated.
-            let is_plausible = |member: &Member| {
-                member.phase.is_up() && !matches!(member.claim, Claim::Leader { term: Some(_) })
+            let is_plausible = |candidate: &Candidate| {
+                candidate.is_up && !matches!(candidate.claim, Claim::Leader { term: Some(_) })
             };
-            member.is_some_and(is_plausible) && !is_outdated(last.claim)
+            candidate.is_some_and(is_plausible) && !is_outdated(last.claim)
         };
         self.last_leader = match *decision {
             LeaderDecision::Leader { server, .. } => Some(LastLeader {
-                address: members[server].server.address,
-                claim: members[server].claim,
+                address: candidates[server].address,
+                claim: candidates[server].claim,
             }),
             LeaderDecision::NoLeader => self.last_leader.filter(may_still_lead),
             LeaderDecision::Waiting { .. } | LeaderDecision::Conflict { .. } => None,

@@ -7,6 +7,7 @@ use lb_config::{AdminState, InitState, PoolName, Server};
 
 use crate::action::{Action, CheckInterval};
 use crate::event::{CheckReport, RoleReport};
+use crate::leader::Candidate;
 use crate::leader::claim::Claim;
 use crate::pool::route::Usability;
 use crate::pool::suspicion::Suspicion;
@@ -155,10 +156,16 @@ impl Member {
             && report.role.as_ref().is_none_or(is_known)
     }
 
-    /// Returns true if the server claims to lead, but its last report had no term.
-    pub(crate) fn claims_without_term(&self) -> bool {
+    /// Returns what the leader decision needs to know about the server.
+    pub(crate) fn candidate(&self) -> Candidate {
         let reported = self.last_role.as_ref().map(RoleReport::claim);
-        matches!(self.claim, Claim::Leader { .. }) && reported == Some(Claim::Leader { term: None })
+        Candidate {
+            address: self.server.address,
+            claim: self.claim,
+            is_up: self.phase.is_up(),
+            claims_without_term: matches!(self.claim, Claim::Leader { .. })
+                && reported == Some(Claim::Leader { term: None }),
+        }
     }
 
     /// Sets the term in which the server leads.

@@ -286,7 +286,8 @@ impl Pool {
     fn store_claim(&mut self, index: usize, claim: Claim, reported: Claim) {
         self.members[index].claim = claim;
         if matches!(reported, Claim::Replica { .. }) {
-            self.leader_state.record_replica(&self.members[index]);
+            self.leader_state
+                .record_replica(self.members[index].server.address);
         }
         // If the current leader reports a newer term, a passed check has to confirm it first. Until
         // then, `claim` has the old term. If the newer term were stored as the highest term now,

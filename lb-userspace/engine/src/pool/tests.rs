@@ -57,7 +57,7 @@ fn state_key(pool: &Pool) -> String {
         .map(|member| {
             let (is_watched, is_checked) =
                 (member.last_watch_message.is_some(), !member.is_unchecked());
-            let lacks_term = member.claims_without_term();
+            let lacks_term = member.candidate().claims_without_term;
             (
                 member.phase,
                 member.claim,
@@ -216,7 +216,7 @@ fn check_step(
     if let (Source::Check, Leader(None), Some(leader)) = (source, response, old) {
         let rivals = before.members.iter().zip(SERVERS);
         let mut rivals = rivals.filter(|(_, other)| *other != number);
-        let has_rival = rivals.any(|(rival, _)| rival.claims_without_term());
+        let has_rival = rivals.any(|(rival, _)| rival.candidate().claims_without_term);
         let claims = matches!(claims(before), Claim::Leader { .. });
         ensure(
             leader != number || !claims || has_rival || new == old,
