@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 
 use lb_api::{
     ConnectionLogStats, ServiceStats, Stats, TableStats, TargetStats, UnconfirmedResets,
-    VerdictStats, path, printable, show_stat,
+    VerdictStats, path, printable, rate, show_stat,
 };
 
 use super::table::{Table, per_second, quantity};
@@ -75,9 +75,8 @@ impl<'a> Rates<'a> {
 
     /// Returns the rate of a counter that changed from `previous` to `current`.
     fn per_second(&self, previous: Option<u64>, current: u64) -> String {
-        // A new counter has started from 0. A counter that is lower than before has a rate of 0.
-        let increase = current.saturating_sub(previous.unwrap_or(0)) as f64;
-        per_second(increase / self.elapsed.as_secs_f64().max(0.001))
+        // A new counter has started from 0.
+        per_second(rate(previous.unwrap_or(0), current, self.elapsed))
     }
 
     fn service(&self, current: &ServiceStats, counter: fn(&ServiceStats) -> u64) -> String {

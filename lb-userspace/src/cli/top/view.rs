@@ -5,7 +5,7 @@ use std::collections::HashMap;
 use std::time::Duration;
 
 use crossterm::event::{KeyCode, KeyEvent, KeyModifiers};
-use lb_api::{Change, Concern, PoolStatus, Role, ServerState, ServerStatus};
+use lb_api::{Change, Concern, PoolStatus, Role, ServerState, ServerStatus, rate};
 use lb_config::{AdminState, PoolName, ServerKey, ServerName, ServiceName, words};
 
 use super::poller::{Snapshot, Update};
@@ -80,15 +80,11 @@ struct Totals {
 
 impl Totals {
     fn load(self, previous: Self, elapsed: Duration) -> Load {
-        // A counter that was reset has a rate of 0.
-        let rate = |current: u64, previous: u64| {
-            current.saturating_sub(previous) as f64 / elapsed.as_secs_f64().max(0.001)
-        };
         Load {
             open: self.open,
-            connections: rate(self.connections, previous.connections),
-            bytes_in: rate(self.bytes_in, previous.bytes_in),
-            bytes_out: rate(self.bytes_out, previous.bytes_out),
+            connections: rate(previous.connections, self.connections, elapsed),
+            bytes_in: rate(previous.bytes_in, self.bytes_in, elapsed),
+            bytes_out: rate(previous.bytes_out, self.bytes_out, elapsed),
         }
     }
 }

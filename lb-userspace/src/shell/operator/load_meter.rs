@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
 use lb_api::LoadStats;
 use lb_common::tables::target::TargetId;
@@ -53,8 +53,8 @@ impl LoadMeter {
             // The counters of a new target start at 0. The first measurement has no rate, because
             // the counters may include connections of a previous agent.
             let (stats, connections) = previous.unwrap_or_default();
-            let opened = load.connections.saturating_sub(connections);
-            let rate = span.map_or(0, |span| per_second(opened, span));
+            let rate = span.map(|span| lb_api::rate(connections, load.connections, span));
+            let rate = rate.map_or(0, |rate| rate.round() as u64);
             let service = services.entry(target.listen).or_default();
             service.0 += load.open;
             service.1 += rate;
@@ -80,10 +80,6 @@ impl LoadMeter {
     }
 }
 
-fn per_second(count: u64, span: Duration) -> u64 {
-    (count as f64 / span.as_secs_f64().max(0.001)).round() as u64
-}
-
 /// Returns the statistics, updated with a new measurement.
 fn update(stats: LoadStats, open: u64, rate: u64) -> LoadStats {
     // Connections can open and close between two measurements. If there were new connections, the
@@ -98,6 +94,8 @@ fn update(stats: LoadStats, open: u64, rate: u64) -> LoadStats {
 
 #[cfg(test)]
 mod tests {
+    use std::time::Duration;
+
     use super::*;
 
     fn target(id: u32, server: &str) -> MeasuredTarget {

@@ -253,10 +253,12 @@ impl PageStateBuilder {
             .last_stats
             .as_ref()
             .map(|(at, _)| now.saturating_duration_since(*at));
-        // Without previous counters, there are no rates yet. With an infinite span, they are 0.
-        let span = span.map_or(f64::INFINITY, |span| span.as_secs_f64().max(0.001));
-        let rate =
-            |now: u64, previous: u64| (now.saturating_sub(previous) as f64 / span).round() as u64;
+        // Without previous counters, there are no rates yet.
+        let rate = |current, previous| {
+            span.map_or(0, |span| {
+                lb_api::rate(previous, current, span).round() as u64
+            })
+        };
         let empty = Vec::new();
         let previous = self.last_stats.as_ref().map(|(_, stats)| stats);
         let services = previous.map_or(&empty, |stats| &stats.services);
@@ -290,8 +292,6 @@ impl PageStateBuilder {
             .map(|entry| (&entry.name, &entry.pool));
         let pools: HashMap<_, _> = pools.collect();
         for entry in &stats.targets {
-            // If a new target has the ID of an old one, its counters start at 0, and `rate` returns
-            // 0.
             let previous = targets.get(&entry.id);
             let previous =
                 |count: fn(&TargetStats) -> u64| previous.map_or(0, |previous| count(previous));
