@@ -7,7 +7,7 @@ use super::files::Files;
 use super::keepalived_parameters::Parameters;
 use super::limits::{Budget, DEPTH_MAX, INCLUDES_MAX, Limit, Size, WORD_MAX};
 use super::line::Line;
-use super::mapping::{Effect, KEEPALIVED, NGINX};
+use super::mapping::{DIRECTIVES, Effect};
 use super::model::{Notes, SourceConfig};
 
 /// A directive and the directives in its block.
@@ -34,12 +34,12 @@ pub(super) enum Syntax {
 }
 
 impl Syntax {
-    /// Returns true for an `include` that must be followed. The manual's table lists the
+    /// Returns true for an `include` that must be followed. `directives.toml` lists the
     /// exceptions, such as `mime.types`.
     fn includes_files(self, line: &Line) -> bool {
         let table = match self {
-            Self::Nginx => &NGINX,
-            Self::Keepalived => &KEEPALIVED,
+            Self::Nginx => &DIRECTIVES.nginx,
+            Self::Keepalived => &DIRECTIVES.keepalived,
         };
         let row = table.find(&line.words);
         line.lowercase_word(0).starts_with("include")

@@ -12,7 +12,7 @@ use super::blocks::{self, Directive, Syntax};
 use super::files::Files;
 use super::limits::Size;
 use super::line::Line;
-use super::mapping::{KEEPALIVED, NO_AFFINITY, default_number, default_time};
+use super::mapping::{DIRECTIVES, NO_AFFINITY, default_number, default_time};
 use super::model::{
     Check, CheckRequest, Host, Notes, Pool, Server, ServerAddress, Service, SourceConfig,
 };
@@ -69,7 +69,9 @@ pub(super) fn read(files: &mut Files) -> Result<SourceConfig, ImportError> {
                 server.add_services(&listeners, idle, &mut services, &mut source);
             }
             "virtual_server_group" => {}
-            _ => block.line.report_omitted(&KEEPALIVED, &mut source.notes),
+            _ => block
+                .line
+                .report_omitted(&DIRECTIVES.keepalived, &mut source.notes),
         }
     }
     Ok(source)
@@ -186,7 +188,7 @@ impl VirtualServer {
         let is_server = |directive: &&Directive| directive.name() == "real_server";
         for directive in block.block.iter().filter(|directive| !is_server(directive)) {
             if !server.read_line(&directive.line, notes) && !settings.read_line(&directive.line) {
-                directive.line.report_omitted(&KEEPALIVED, notes);
+                directive.line.report_omitted(&DIRECTIVES.keepalived, notes);
             }
         }
         let mut names = Names::default();
@@ -270,7 +272,7 @@ impl VirtualServer {
             let line = &directive.line;
             match line.lowercase_word(0).as_str() {
                 "weight" if line.word(1) == "0" => {
-                    return line.report_omitted(&KEEPALIVED, notes);
+                    return line.report_omitted(&DIRECTIVES.keepalived, notes);
                 }
                 "weight" => server.weight = line.word(1).parse().ok(),
                 "uthreshold" => {
@@ -284,7 +286,7 @@ impl VirtualServer {
                     checks.push(directive);
                 }
                 _ if settings.read_line(line) => {}
-                _ => line.report_omitted(&KEEPALIVED, notes),
+                _ => line.report_omitted(&DIRECTIVES.keepalived, notes),
             }
         }
         server.weight = server
@@ -397,7 +399,7 @@ impl VirtualServer {
         }
         if self.mode == Mode::Nat {
             let nat_line = self.line.with_words(&["lb_kind", "NAT"]);
-            nat_line.report_omitted(&KEEPALIVED, &mut source.notes);
+            nat_line.report_omitted(&DIRECTIVES.keepalived, &mut source.notes);
         }
         source.pools.push(self.pool);
     }
@@ -467,7 +469,7 @@ fn read_check(
         "ssl_get" => (page, Some(tls)),
         "smtp_check" => (server_protocols::smtp_check(), None),
         _ => {
-            block.line.report_omitted(&KEEPALIVED, notes);
+            block.line.report_omitted(&DIRECTIVES.keepalived, notes);
             return None;
         }
     };
@@ -493,7 +495,7 @@ fn read_check(
                 }
             }
             _ if settings.read_line(line) => {}
-            _ => line.report_omitted(&KEEPALIVED, notes),
+            _ => line.report_omitted(&DIRECTIVES.keepalived, notes),
         }
     }
     if let Some(tls) = tls.as_mut().filter(|_| sends_sni) {
@@ -538,7 +540,7 @@ fn read_url(
                 None => line.warn("the regular expression is not valid", notes),
             },
             "virtualhost" => settings.virtual_host = Some(line.word(1).to_owned()),
-            _ => line.report_omitted(&KEEPALIVED, notes),
+            _ => line.report_omitted(&DIRECTIVES.keepalived, notes),
         }
     }
 }

@@ -114,7 +114,7 @@ impl Line {
     pub(super) fn report_omitted(&self, table: &Table, notes: &mut Notes) {
         let (reason, changes_behavior) = match table.find(&self.words) {
             Some(row) if row.effect != Effect::Converted => {
-                (row.remark, row.effect == Effect::ChangesBehavior)
+                (row.remark.as_str(), row.effect == Effect::ChangesBehavior)
             }
             Some(_) => ("it has no effect here", false),
             None => ("`lb import` does not know this directive", true),

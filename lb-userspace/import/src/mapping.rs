@@ -1,21 +1,15 @@
-//! The directives of HAProxy, nginx and keepalived, with their replacement in `lb`.
-//!
-//! The tables are read from the manual, `docs/coming-from-haproxy.md`. `lb import` uses them for
-//! the comments in its output.
+//! The directives of HAProxy, nginx and keepalived, with their replacement in `lb`. They are read
+//! from `directives.toml`.
 
-use std::collections::BTreeMap;
 use std::sync::LazyLock;
 use std::time::Duration;
 
-const MANUAL_PAGE: &str = include_str!("../../../docs/coming-from-haproxy.md");
+use serde::Deserialize;
 
-pub(super) static GENERAL: LazyLock<Table> = LazyLock::new(|| Table::read("HAProxy: sections"));
-pub(super) static BIND: LazyLock<Table> = LazyLock::new(|| Table::read("HAProxy: `bind`"));
-pub(super) static SERVER: LazyLock<Table> = LazyLock::new(|| Table::read("HAProxy: `server`"));
-pub(super) static CHECKS: LazyLock<Table> = LazyLock::new(|| Table::read("HAProxy: checks"));
-pub(super) static NGINX: LazyLock<Table> = LazyLock::new(|| Table::read("nginx: `stream`"));
-pub(super) static KEEPALIVED: LazyLock<Table> =
-    LazyLock::new(|| Table::read("keepalived: `virtual_server`"));
+/// The contents of `directives.toml`.
+pub(super) static DIRECTIVES: LazyLock<Directives> = LazyLock::new(|| {
+    toml::from_str(include_str!("../directives.toml")).expect("directives.toml is valid")
+});
 
 /// Remark for process settings that have no row in the tables.
 pub(super) const OLD_PROCESS_ONLY: &str = "applies only to the old load balancer's process";
@@ -31,43 +25,62 @@ pub(super) const NO_AFFINITY: &str =
 /// Remark for a configured name server, which may differ from the name servers of the host.
 pub(super) const OWN_NAME_SERVER: &str = "`lb` asks the name servers in the host's `resolv.conf`: \
     let one of them forward the servers' domain to this name server";
-/// The manual's remark for directives that only apply in `mode http`.
-pub(super) const NO_HTTP: &str = "needs HTTP: `lb` does not read or change requests";
 
-/// The default values that the manual lists, by program and directive.
-static DEFAULTS: LazyLock<BTreeMap<(&str, &str), &str>> = LazyLock::new(|| {
-    let mut sections = MANUAL_PAGE.split("\n## ");
-    let section = sections.find(|section| section.starts_with("Defaults"));
-    let rows = section.unwrap_or_default().lines().filter_map(|line| {
-        let mut cells = line
-            .split('|')
-            .skip(1)
-            .map(|cell| cell.trim().trim_matches('`'));
-        Some(((cells.next()?, cells.next()?), cells.next()?))
-    });
-    rows.collect()
-});
-
-/// Returns the default of a directive, from the table of the manual.
-fn default_of(program: &str, directive: &str) -> &'static str {
-    DEFAULTS
-        .get(&(program, directive))
-        .copied()
-        .unwrap_or_default()
+/// A table for each place in which directives can appear.
+#[derive(Debug, Deserialize)]
+pub(super) struct Directives {
+    pub(super) haproxy_sections: Table,
+    pub(super) haproxy_bind: Table,
+    pub(super) haproxy_server: Table,
+    pub(super) haproxy_checks: Table,
+    pub(super) nginx: Table,
+    pub(super) keepalived: Table,
+    defaults: Vec<DefaultRow>,
 }
 
-/// Returns the default number of a directive, from the table of the manual.
+/// What applies if a directive is missing.
+#[derive(Debug, Deserialize)]
+struct DefaultRow {
+    program: String,
+    directive: String,
+    value: DefaultValue,
+}
+
+/// Has neither field if the default is only described for the manual.
+#[derive(Debug, Deserialize)]
+struct DefaultValue {
+    time: Option<String>,
+    number: Option<u32>,
+}
+
+fn default_of(program: &str, directive: &str) -> Option<&'static DefaultValue> {
+    let mut rows = DIRECTIVES.defaults.iter();
+    let row = rows.find(|row| row.program == program && row.directive == directive)?;
+    Some(&row.value)
+}
+
+/// Returns the default number of a directive.
+///
+/// # Panics
+/// `directives.toml` has no such number.
 pub(super) fn default_number(program: &str, directive: &str) -> u32 {
-    default_of(program, directive).parse().unwrap_or_default()
+    let number = default_of(program, directive).and_then(|value| value.number);
+    number.unwrap_or_else(|| panic!("directives.toml has no number for {directive}"))
 }
 
-/// Returns the default duration of a directive, from the table of the manual.
+/// Returns the default duration of a directive.
+///
+/// # Panics
+/// `directives.toml` has no such duration.
 pub(super) fn default_time(program: &str, directive: &str) -> Duration {
-    humantime::parse_duration(default_of(program, directive)).unwrap_or_default()
+    let text = default_of(program, directive).and_then(|value| value.time.as_ref());
+    let time = text.and_then(|text| humantime::parse_duration(text).ok());
+    time.unwrap_or_else(|| panic!("directives.toml has no time for {directive}"))
 }
 
 /// What happens to a directive.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Deserialize)]
+#[serde(rename_all = "kebab-case")]
 pub(super) enum Effect {
     /// It is converted.
     Converted,
@@ -78,30 +91,25 @@ pub(super) enum Effect {
 }
 
 /// One or more directives with the same replacement.
-#[derive(Debug)]
+#[derive(Debug, Deserialize)]
 pub(super) struct Row {
     /// The first words of the directives. A `*` at the end matches every directive that starts like
     /// this.
-    directives: Vec<&'static str>,
+    directives: Vec<String>,
     /// What is different in `lb`, or why the directive is not needed.
-    pub(super) remark: &'static str,
-    /// What happens to these directives.
+    #[serde(default)]
+    pub(super) remark: String,
     pub(super) effect: Effect,
+    /// True if the directives have no effect in HAProxy's `mode tcp`.
+    #[serde(default)]
+    pub(super) needs_http: bool,
 }
 
-/// A table of the manual.
-#[derive(Debug)]
+/// The directives that can appear in one place.
+#[derive(Debug, Deserialize)]
 pub(super) struct Table(Vec<Row>);
 
 impl Table {
-    /// Reads the table below this heading.
-    fn read(heading: &str) -> Self {
-        let mut sections = MANUAL_PAGE.split("\n## ");
-        let section = sections.find(|section| section.starts_with(heading));
-        let lines = section.unwrap_or_default().lines();
-        Self(lines.filter_map(Row::read).collect())
-    }
-
     /// Returns the row with the longest match for a line that starts with `words`.
     pub(super) fn find(&self, words: &[String]) -> Option<&Row> {
         let first = words.first()?.bytes().next()?.to_ascii_lowercase();
@@ -115,28 +123,6 @@ impl Table {
         matches
             .max_by_key(|(length, _)| *length)
             .map(|(_, row)| row)
-    }
-}
-
-impl Row {
-    /// Reads a line such as ``| `bind`, `listen` | none | **!** remark |``. Returns `None` for
-    /// other lines.
-    fn read(line: &'static str) -> Option<Self> {
-        let cells = line.strip_prefix("| `")?.strip_suffix('|')?.split(" | ");
-        let cells: Vec<&str> = cells.map(str::trim).collect();
-        let [directives, keys, remark] = cells[..] else {
-            return None;
-        };
-        let behavior_change = remark.strip_prefix("**!** ");
-        Some(Self {
-            directives: directives.trim_end_matches('`').split("`, `").collect(),
-            remark: behavior_change.unwrap_or(remark),
-            effect: match (keys, behavior_change) {
-                ("none", None) => Effect::Ignored,
-                ("none", Some(_)) => Effect::ChangesBehavior,
-                _ => Effect::Converted,
-            },
-        })
     }
 }
 
@@ -161,20 +147,8 @@ mod tests {
 
     use super::*;
 
-    static TABLES: [&LazyLock<Table>; 6] = [&GENERAL, &BIND, &SERVER, &CHECKS, &NGINX, &KEEPALIVED];
-
     #[test]
-    fn all_rows_of_the_manual_are_read() {
-        let (_, tables) = MANUAL_PAGE.split_once("\n## ").unwrap();
-        let lines = tables.lines().filter(|line| line.starts_with("| `"));
-        let rows = TABLES.iter().map(|table| table.0.len());
-        assert_eq!(rows.sum::<usize>(), lines.count());
-        assert!(TABLES.iter().all(|table| !table.0.is_empty()));
-        assert!(GENERAL.0.iter().any(|row| row.remark == NO_HTTP));
-    }
-
-    #[test]
-    fn the_manual_has_the_defaults() {
+    fn all_defaults_that_the_parsers_use_exist() {
         let times = [
             ("HAProxy", "inter", 2),
             ("HAProxy", "agent-inter", 2),
@@ -200,7 +174,10 @@ mod tests {
     fn the_most_specific_row_is_found() {
         let find = |line: &str| {
             let words: Vec<String> = line.split(' ').map(str::to_owned).collect();
-            GENERAL.find(&words).map(|row| row.effect)
+            DIRECTIVES
+                .haproxy_sections
+                .find(&words)
+                .map(|row| row.effect)
         };
         assert_eq!(find("option tcplog"), Some(Effect::Converted));
         assert_eq!(find("Option Redispatch"), Some(Effect::Converted));
@@ -212,7 +189,14 @@ mod tests {
 
     #[test]
     fn no_directive_has_two_rows() {
-        for table in TABLES {
+        for table in [
+            &DIRECTIVES.haproxy_sections,
+            &DIRECTIVES.haproxy_bind,
+            &DIRECTIVES.haproxy_server,
+            &DIRECTIVES.haproxy_checks,
+            &DIRECTIVES.nginx,
+            &DIRECTIVES.keepalived,
+        ] {
             let mut seen = BTreeSet::new();
             for directive in table.0.iter().flat_map(|row| &row.directives) {
                 assert!(seen.insert(directive), "{directive}");

@@ -15,7 +15,7 @@ use super::files::Files;
 use super::limits::Size;
 use super::line::Line;
 use super::mapping::{
-    Effect, NGINX, NO_LOCAL_RETRIES, OLD_PROCESS_ONLY, OWN_NAME_SERVER, default_number,
+    DIRECTIVES, Effect, NO_LOCAL_RETRIES, OLD_PROCESS_ONLY, OWN_NAME_SERVER, default_number,
     default_time,
 };
 use super::model::{Check, Host, Notes, Pool, Server, ServerAddress, Service, SourceConfig};
@@ -47,10 +47,10 @@ pub(super) fn read(
             "http" | "mail" if !directive.block.iter().any(can_have_servers) => {
                 line.info("it has no servers", &mut source.notes);
             }
-            _ => match NGINX.find(&line.words).map(|row| row.effect) {
+            _ => match DIRECTIVES.nginx.find(&line.words).map(|row| row.effect) {
                 // A file that `stream` includes has directives such as `deny` at its top level.
                 Some(Effect::Converted) => stream.push(directive),
-                Some(_) => line.report_omitted(&NGINX, &mut source.notes),
+                Some(_) => line.report_omitted(&DIRECTIVES.nginx, &mut source.notes),
                 None => line.info(OLD_PROCESS_ONLY, &mut source.notes),
             },
         }
@@ -67,7 +67,9 @@ pub(super) fn read(
         .iter()
         .filter(|directive| directive.name() == "include")
     {
-        include.line.report_omitted(&NGINX, &mut source.notes);
+        include
+            .line
+            .report_omitted(&DIRECTIVES.nginx, &mut source.notes);
     }
     let mut names = Names::default();
     let mut upstreams = BTreeMap::new();
@@ -152,7 +154,7 @@ impl Upstream {
                 ("random", _) => Algorithm::Random,
                 ("hash", key) if is_client_address(key) => Algorithm::SourceHash,
                 _ => {
-                    line.report_omitted(&NGINX, notes);
+                    line.report_omitted(&DIRECTIVES.nginx, notes);
                     continue;
                 }
             };
@@ -235,7 +237,7 @@ impl Upstream {
                 "down" => {
                     return line
                         .with_words(&["server", "down"])
-                        .report_omitted(&NGINX, notes);
+                        .report_omitted(&DIRECTIVES.nginx, notes);
                 }
                 "slow_start" => {
                     self.pool.slow_start = parse_time(value).filter(|time| !time.is_zero());
@@ -369,11 +371,11 @@ impl ServerBlock {
                 }
                 "proxy_bind" if line.lowercase_word(1) != "off" => match line.word(1).parse() {
                     Ok(address) => server.source_address = Some(address),
-                    Err(_) => line.report_omitted(&NGINX, notes),
+                    Err(_) => line.report_omitted(&DIRECTIVES.nginx, notes),
                 },
                 // Most directives are off by default.
                 _ if line.lowercase_word(1) == "off" => {}
-                _ => line.report_omitted(&NGINX, notes),
+                _ => line.report_omitted(&DIRECTIVES.nginx, notes),
             }
         }
         if let Some(target) = &mut server.proxy_pass {
@@ -427,7 +429,7 @@ impl ServerBlock {
             source.budget.charge(rules, line.number)?;
             for word in line.words_from(2) {
                 line.with_words(&["listen", word])
-                    .report_omitted(&NGINX, &mut source.notes);
+                    .report_omitted(&DIRECTIVES.nginx, &mut source.notes);
             }
             let address =
                 spec.resolve_listener(line, pool.is_ipv4(), options, &mut source.notes)?;

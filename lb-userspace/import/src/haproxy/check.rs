@@ -10,7 +10,7 @@ use super::quoting::decode_bytes;
 use crate::address;
 use crate::limits::Size;
 use crate::line::Line;
-use crate::mapping::CHECKS;
+use crate::mapping::DIRECTIVES;
 use crate::model::{CheckRequest, Notes, Role, RoleQuery};
 use crate::server_protocols::{self, MySqlLogin};
 
@@ -194,7 +194,7 @@ fn split_connections(steps: &[Line], notes: &mut Notes) -> Vec<Connection> {
                     }),
                 }
             }
-            _ => step.report_omitted(&CHECKS, notes),
+            _ => step.report_omitted(&DIRECTIVES.haproxy_checks, notes),
         }
     }
     connections

@@ -8,7 +8,7 @@ use super::proxy::Proxy;
 use super::sections::Kind;
 use crate::address::AddressSpec;
 use crate::line::Line;
-use crate::mapping::GENERAL;
+use crate::mapping::DIRECTIVES;
 use crate::model::Notes;
 
 /// The default port of syslog.
@@ -34,7 +34,7 @@ pub(super) fn read_log(global: &[Line], proxies: &[Proxy], notes: &mut Notes) ->
         .chain(proxy_lines)
         .filter(|line| !is_global(line));
     for line in all_log_lines.filter(|line| Some(line.number) != used_line) {
-        line.report_omitted(&GENERAL, notes);
+        line.report_omitted(&DIRECTIVES.haproxy_sections, notes);
     }
     if found.is_none() {
         for line in proxies.iter().filter_map(|proxy| proxy.log_option.as_ref()) {

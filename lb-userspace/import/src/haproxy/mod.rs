@@ -22,7 +22,7 @@ use server::BaseDirectories;
 use services::Builder;
 
 use super::line::Line;
-use super::mapping::{GENERAL, OLD_PROCESS_ONLY, OWN_NAME_SERVER};
+use super::mapping::{DIRECTIVES, OLD_PROCESS_ONLY, OWN_NAME_SERVER};
 use super::model::{Host, Notes, SourceConfig};
 use super::names::Names;
 use super::{ImportError, ImportOptions};
@@ -114,8 +114,8 @@ fn read_global(section: &Section, global: &mut GlobalLines, source: &mut SourceC
             "maxconn" => global.max_connections = Some(line.clone()),
             "log" => global.logs.push(line.clone()),
             "setenv" | "presetenv" | "ca-base" | "crt-base" => {}
-            _ if GENERAL.find(&line.words).is_some() => {
-                line.report_omitted(&GENERAL, &mut source.notes)
+            _ if DIRECTIVES.haproxy_sections.find(&line.words).is_some() => {
+                line.report_omitted(&DIRECTIVES.haproxy_sections, &mut source.notes)
             }
             _ => line.info(OLD_PROCESS_ONLY, &mut source.notes),
         }

@@ -11,7 +11,7 @@ use super::time::parse_time;
 use crate::address::AddressSpec;
 use crate::limits::Size;
 use crate::line::Line;
-use crate::mapping::{GENERAL, NO_HTTP};
+use crate::mapping::DIRECTIVES;
 use crate::model::Notes;
 
 /// A `frontend`, `backend` or `listen` section.
@@ -101,8 +101,8 @@ impl Proxy {
         let is_http = mode.is_some_and(|line| line.lowercase_word(1) == "http");
         proxy.http_mode = mode.filter(|_| is_http).cloned();
         let is_ignored = |line: &&Line| {
-            let row = GENERAL.find(&line.words);
-            !is_http && row.is_some_and(|row| row.remark == NO_HTTP)
+            let row = DIRECTIVES.haproxy_sections.find(&line.words);
+            !is_http && row.is_some_and(|row| row.needs_http)
         };
         let mut defaults = ServerOptions::new(files);
         for line in section.lines.iter().filter(|line| !is_ignored(line)) {
@@ -181,7 +181,7 @@ impl Proxy {
             ("no", "option") if line.lowercase_word(2).ends_with("log") => self.log_option = None,
             ("no", "option") if line.lowercase_word(2) == "redispatch" => self.redispatch = None,
             ("no", _) => line.info("there is nothing to disable", notes),
-            _ => line.report_omitted(&GENERAL, notes),
+            _ => line.report_omitted(&DIRECTIVES.haproxy_sections, notes),
         }
     }
 

@@ -10,7 +10,7 @@ use super::sections::{Kind, Section};
 use super::time::parse_time;
 use crate::address::{AddressSpec, LOOPBACK_SERVER, is_local_socket};
 use crate::line::Line;
-use crate::mapping::{Effect, SERVER};
+use crate::mapping::{DIRECTIVES, Effect};
 use crate::model::{Host, Notes};
 
 /// The options of a server, including those of `default-server`.
@@ -46,7 +46,7 @@ pub(super) struct ServerOptions {
     /// Health checks use TLS.
     pub(super) check_ssl: bool,
     pub(super) tls: Tls,
-    /// `track SECTION/SERVER`: the server has no check of its own.
+    /// `track SECTION/DIRECTIVES.haproxy_server`: the server has no check of its own.
     pub(super) track: Option<String>,
     /// The name of the `resolvers` section that resolves the server's host name.
     pub(super) resolvers: Option<String>,
@@ -240,18 +240,13 @@ fn is_flag(key: &str) -> bool {
 
 fn report_option(line: &Line, key: &str, notes: &mut Notes) {
     let directive = format!("{} of `{}`", key, line.summary());
-    match SERVER.find(&[key.to_owned()]) {
+    match DIRECTIVES.haproxy_server.find(&[key.to_owned()]) {
         Some(row) if row.effect == Effect::Converted => {
             notes.warn(line.number, directive, "its value is not valid");
         }
         Some(row) => {
             let changes_behavior = row.effect == Effect::ChangesBehavior;
-            notes.add(
-                line.number,
-                directive,
-                row.remark.to_owned(),
-                changes_behavior,
-            );
+            notes.add(line.number, directive, row.remark.clone(), changes_behavior);
         }
         None => notes.warn(
             line.number,

@@ -17,7 +17,7 @@ use super::server::{Port, Server};
 use crate::address::{self, AddressSpec};
 use crate::limits::{Limit, Size, TARGETS_MAX};
 use crate::line::Line;
-use crate::mapping::{BIND, Effect, NO_AFFINITY, NO_LOCAL_RETRIES, SHARED_LIMIT};
+use crate::mapping::{DIRECTIVES, Effect, NO_AFFINITY, NO_LOCAL_RETRIES, SHARED_LIMIT};
 use crate::model::{Pool, Service, SourceConfig};
 use crate::names::Names;
 use crate::{ImportError, ImportOptions};
@@ -168,10 +168,10 @@ impl Builder<'_> {
         }
         let mut has_ignored_options = false;
         for word in words {
-            match BIND.find(std::slice::from_ref(word)) {
+            match DIRECTIVES.haproxy_bind.find(std::slice::from_ref(word)) {
                 Some(row) if row.effect == Effect::ChangesBehavior => {
                     let directive = format!("{word} of `{}`", line.summary());
-                    notes.warn(line.number, directive, row.remark);
+                    notes.warn(line.number, directive, &row.remark);
                 }
                 Some(row) => has_ignored_options |= row.effect == Effect::Ignored,
                 None => {}
