@@ -6,6 +6,8 @@ use std::net::{IpAddr, SocketAddr};
 use std::process::{Command, Stdio};
 use std::thread;
 
+use nix::sys::signal::{SigSet, Signal};
+
 /// Commands that print all rules. Those that do not exist are skipped.
 const COMMANDS: [&[&str]; 3] = [
     &["nft", "--stateless", "list", "ruleset"],
@@ -42,6 +44,7 @@ fn run_without_open_files<T: Send>(task: impl FnOnce() -> T + Send) -> Option<T>
     thread::scope(|scope| {
         let thread = thread::Builder::new().name("firewall".to_owned());
         let thread = thread.spawn_scoped(scope, move || {
+            block_signals();
             // If this fails, the commands still work.
             // SAFETY: this thread gets its own table of open files, so the files stay open in all
             // other threads. It does not own any of them.
@@ -57,6 +60,13 @@ fn run_without_open_files<T: Send>(task: impl FnOnce() -> T + Send) -> Option<T>
         });
         thread.ok()?.join().ok()
     })
+}
+
+/// Keeps the agent's signals away from the calling thread. Their handler wakes the main loop through
+/// a pipe, so a signal would be lost in a thread that has closed this pipe.
+fn block_signals() {
+    let signals = SigSet::from_iter([Signal::SIGTERM, Signal::SIGINT, Signal::SIGHUP]);
+    signals.thread_block().expect("these signals exist");
 }
 
 /// Returns one of the `listeners` if its address or port is in `rules`, which are in the format of
@@ -127,6 +137,15 @@ mod tests {
     use std::os::fd::AsRawFd as _;
 
     use super::*;
+
+    #[test]
+    fn the_thread_without_open_files_handles_no_signal_of_the_agent() {
+        let blocked = run_without_open_files(|| SigSet::thread_get_mask().unwrap()).unwrap();
+        for signal in [Signal::SIGTERM, Signal::SIGINT, Signal::SIGHUP] {
+            assert!(blocked.contains(signal), "{signal}");
+            assert!(!SigSet::thread_get_mask().unwrap().contains(signal));
+        }
+    }
 
     #[test]
     fn commands_are_started_without_the_open_files_of_the_agent() {
