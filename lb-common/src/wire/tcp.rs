@@ -81,6 +81,9 @@ impl Flags {
     /// The acknowledgment number is valid.
     pub const ACK: Self = Self(0x10);
 
+    /// The flags that change the state of a connection.
+    const CONTROL: Self = Self(Self::FIN.0 | Self::SYN.0 | Self::RST.0 | Self::ACK.0);
+
     /// Returns true if all of `bits` are set.
     #[inline(always)]
     pub const fn contains(self, bits: Self) -> bool {
@@ -102,20 +105,20 @@ impl Flags {
     /// Returns true for a packet in the middle of a connection: an ACK without SYN, FIN and RST.
     #[inline(always)]
     pub const fn is_plain_ack(self) -> bool {
-        self.0 & 0x17 == Self::ACK.0
+        self.0 & Self::CONTROL.0 == Self::ACK.0
     }
 
     /// Returns true for a FIN with ACK, but without SYN and RST.
     #[inline(always)]
     pub const fn is_fin_with_ack(self) -> bool {
-        self.0 & 0x17 == Self::ACK.0 | Self::FIN.0
+        self.0 & Self::CONTROL.0 == Self::ACK.0 | Self::FIN.0
     }
 
     /// Returns true for the first packet of a connection: a SYN without ACK, FIN and RST. PSH and
     /// the flags for ECN (RFC 3168) do not matter.
     #[inline(always)]
     pub const fn is_initial_syn(self) -> bool {
-        self.0 & 0x17 == Self::SYN.0
+        self.0 & Self::CONTROL.0 == Self::SYN.0
     }
 }
 
@@ -129,6 +132,10 @@ impl BitOr for Flags {
 
 /// The TCP options of a segment: the last 40 bytes of its headers. If the options are shorter than
 /// that, the first bytes belong to the TCP and network headers before them.
+///
+/// The kernel's verifier needs a constant length for each access to a packet. 40 bytes from the
+/// start of the options could reach beyond the end of a short packet, but the 40 bytes before their
+/// end always exist.
 #[repr(C)]
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct TcpOptions {

@@ -1,4 +1,9 @@
 //! The entries of steered sockets: most are in SOCKET_CELLS, the others in SOCKETS.
+//!
+//! SOCKET_CELLS is an array, which is much cheaper than a hash map. Its elements are called cells.
+//! Many cookies select the same cell, and a cell has room for one entry, so the entries that find
+//! their cell in use overflow into the hash map SOCKETS. Each cell counts its entries in SOCKETS:
+//! while this count is 0, a socket that is not steered needs no lookup there.
 
 use aya_ebpf::bindings::BPF_ANY;
 use lb_common::tables::socket::{SocketCookie, SteeredSocket};
@@ -7,7 +12,8 @@ use lb_common::tables::{Inserted, Sockets};
 
 use crate::tables::{AddressFamily, Maps, copy, inserted};
 
-/// Returns the cell for this cookie, which always exists.
+/// Returns the cell for this cookie. The index is always in range, but the kernel's verifier demands
+/// a test of the result, so the callers treat `None` like a cell that is in use.
 #[inline(always)]
 fn cell<A: AddressFamily>(cookie: SocketCookie) -> Option<*mut SocketCell<A>> {
     A::MAPS.socket_cells.get_ptr_mut(index(cookie))

@@ -48,10 +48,12 @@ impl OrderedRules {
     pub(super) fn intersect(self, other: Self) -> Self {
         let allows = |prefix| self.allows(prefix) && other.allows(prefix);
         let mut prefixes = [&self.prefixes[..], &other.prefixes].concat();
+        // The first match decides, so a prefix must come before the prefixes that contain it.
         prefixes.sort_by_key(|(prefix, _)| Reverse(prefix.prefix_len()));
         let mut rules = Self::default();
         for (prefix, _) in prefixes {
-            // A prefix needs no rule if the enclosing prefix has the same result.
+            // Without a rule of its own, a prefix gets the result of the rules that contain it.
+            // These are the rules that match its `supernet`: the prefix that is one bit shorter.
             if allows(Some(prefix)) != allows(prefix.supernet()) {
                 rules.add(Some(prefix), allows(Some(prefix)));
             }
@@ -93,11 +95,14 @@ impl OrderedRules {
         };
         let (mut allow, mut deny) = (prefixes_with(true), prefixes_with(false));
         match self.default {
-            // An allow list denies all other clients.
+            // All clients are denied, but an empty `allow` would allow them.
             Some(false) if allow.is_empty() => deny = vec![all_clients],
+            // An allow list denies all other clients by itself.
             Some(false) => {}
+            // From here on, other clients are allowed. Without `deny`, all clients are.
             _ if deny.is_empty() => allow.clear(),
             _ if allow.is_empty() => {}
+            // `allow` has exceptions from `deny`, and must not deny the other clients.
             _ => allow.push(all_clients),
         }
         (allow, deny)

@@ -13,7 +13,10 @@ use crate::tables::installed::{KernelTables, TargetEntry};
 #[derive(Debug)]
 pub struct IdAllocator<'a> {
     installed: &'a KernelTables,
+    /// The ID for each VIP and port, including those of removed services.
     services: BTreeMap<SocketAddr, ServiceId>,
+    /// The IDs that no new service may get. Targets and rules can outlive their service, and a new
+    /// service with the same ID would inherit them.
     services_taken: BTreeSet<ServiceId>,
     targets: BTreeMap<(ServiceId, SocketAddr, Mode), TargetId>,
     /// All lower service IDs are in use.
@@ -23,10 +26,12 @@ pub struct IdAllocator<'a> {
 }
 
 impl<'a> IdAllocator<'a> {
-    /// Reads the IDs in use from the tables. Targets and rules store the ID of their service and
-    /// may outlive the service. `previous_ids` contains the IDs of removed services. A service gets
-    /// its old ID if it is added again with the same VIP and port. `targets` contains the targets
-    /// of the services for which target IDs will be requested.
+    /// Reads the IDs in use from the tables.
+    ///
+    /// - `previous_ids`: the IDs of removed services. A service that is added again with the same
+    ///   VIP and port gets its old ID, so that it finds its draining targets again.
+    /// - `targets`: only the targets of the services for which IDs will be requested. An index of
+    ///   all targets would make each small plan as slow as the largest one.
     pub fn from_tables(
         installed: &'a KernelTables,
         previous_ids: &BTreeMap<SocketAddr, ServiceId>,

@@ -39,8 +39,9 @@ pub(super) struct Proxy {
     pub(super) check: CheckLines,
     pub(super) check_timeout: Option<Duration>,
     pub(super) connect_timeout: Option<Duration>,
-    /// `timeout client`, `timeout server` and `timeout tunnel`.
-    pub(super) timeouts: [Option<Duration>; 3],
+    client_timeout: Option<Duration>,
+    server_timeout: Option<Duration>,
+    tunnel_timeout: Option<Duration>,
     pub(super) queue_timeout: Option<Duration>,
     pub(super) max_connections: Option<u32>,
     pub(super) retries: Option<u8>,
@@ -165,12 +166,12 @@ impl Proxy {
             ("timeout", "check") => self.check_timeout = read_time(line, 2, notes),
             ("timeout", "connect") => self.connect_timeout = read_time(line, 2, notes),
             ("timeout", "queue") => self.queue_timeout = read_time(line, 2, notes),
-            ("timeout", "client") => self.timeouts[0] = read_time(line, 2, notes),
-            ("timeout", "server") => self.timeouts[1] = read_time(line, 2, notes),
-            ("timeout", "tunnel") => self.timeouts[2] = read_time(line, 2, notes),
+            ("timeout", "client") => self.client_timeout = read_time(line, 2, notes),
+            ("timeout", "server") => self.server_timeout = read_time(line, 2, notes),
+            ("timeout", "tunnel") => self.tunnel_timeout = read_time(line, 2, notes),
             // The syntax before HAProxy 1.5.
-            ("clitimeout", _) => self.timeouts[0] = read_time(line, 1, notes),
-            ("srvtimeout", _) => self.timeouts[1] = read_time(line, 1, notes),
+            ("clitimeout", _) => self.client_timeout = read_time(line, 1, notes),
+            ("srvtimeout", _) => self.server_timeout = read_time(line, 1, notes),
             ("contimeout", _) => self.connect_timeout = read_time(line, 1, notes),
             ("stick-table", _) => self.stick_table = Some(StickTable::read(line, notes)),
             ("source", _) => self.read_source(line, notes),
@@ -231,8 +232,9 @@ impl Proxy {
     pub(super) fn idle_timeout(&self, backend: &Self, notes: &mut Notes) -> Duration {
         const LONGEST: Duration = Duration::from_hours(168);
         let nonzero = |time: Option<Duration>| time.filter(|time| !time.is_zero());
-        let [client, _, tunnel] = self.timeouts.map(nonzero);
-        let [_, server, backend_tunnel] = backend.timeouts.map(nonzero);
+        let [client, tunnel] = [self.client_timeout, self.tunnel_timeout].map(nonzero);
+        let [server, backend_tunnel] =
+            [backend.server_timeout, backend.tunnel_timeout].map(nonzero);
         let shorter_timeout = client.into_iter().chain(server).min();
         let idle = backend_tunnel.or(tunnel).or(shorter_timeout);
         let used = idle.map_or(LONGEST, |idle| idle.clamp(Duration::from_secs(1), LONGEST));
