@@ -43,8 +43,8 @@ pub struct Binaries<'a> {
     pub profile: Profile,
     /// Packages that are built together. They determine the features of shared dependencies.
     pub packages: &'a [&'a str],
-    /// The only binary to build. `None` for all binaries of the packages.
-    pub only: Option<&'a str>,
+    /// The binaries to build. Empty for all binaries of the packages.
+    pub only: &'a [&'a str],
     /// Additional arguments for cargo.
     pub extra_args: &'a [&'a str],
 }
@@ -64,24 +64,36 @@ impl<'a> Binaries<'a> {
         Self {
             profile,
             packages,
-            only: None,
+            only: &[],
             extra_args: &[],
         }
     }
 
-    /// Selects an unoptimized `lb` that shares most of its dependencies with the tests, but lacks the
-    /// features that only the tests enable.
+    /// Selects the unoptimized `lb` that the tests use.
     pub fn lb_for_tests() -> Self {
         Self {
-            only: Some("lb"),
+            only: &["lb"],
             extra_args: &WHOLE_WORKSPACE,
             ..Self::new(Profile::Dev, &[])
         }
     }
 
+    /// Selects the unoptimized binaries of the lab. The tests reuse this build.
+    pub fn lab() -> Self {
+        Self {
+            only: &["lb", "raft-node", "lab"],
+            ..Self::lb_for_tests()
+        }
+    }
+
     /// Builds the binaries.
     pub fn build(self, workspace: &Workspace) -> Result<()> {
-        let description = self.only.map_or(self.packages.join(", "), str::to_owned);
+        let names = if self.only.is_empty() {
+            self.packages
+        } else {
+            self.only
+        };
+        let description = names.join(", ");
         step(format!("building {description}"), || {
             run(&mut self.command(workspace))
         })
@@ -106,8 +118,8 @@ impl<'a> Binaries<'a> {
     fn command(self, workspace: &Workspace) -> Command {
         let mut cargo = workspace.cargo("build");
         match self.only {
-            Some(name) => cargo.args(["--bin", name]),
-            None => cargo.arg("--bins"),
+            [] => cargo.arg("--bins"),
+            names => cargo.args(names.iter().flat_map(|name| ["--bin", name])),
         };
         cargo.args(self.extra_args);
         cargo.args(self.packages.iter().flat_map(|package| ["-p", package]));
@@ -126,4 +138,32 @@ pub fn cargo_messages(cargo: &mut Command, failure: &'static str) -> Result<Stri
     let output = output.context("cannot start cargo")?;
     ensure!(output.status.success(), failure);
     Ok(String::from_utf8_lossy(&output.stdout).into_owned())
+}
+
+#[cfg(test)]
+mod tests {
+    use std::collections::BTreeSet;
+
+    use super::*;
+
+    /// Returns a line for each crate that is linked into a binary, with its features.
+    fn crates_with_features(edges: &str) -> BTreeSet<String> {
+        let mut cargo = Workspace::locate().unwrap().cargo("tree");
+        cargo.args(WHOLE_WORKSPACE).args(["--edges", edges]);
+        cargo.args(["--prefix", "none", "--format", "{p} {f}"]);
+        let text = output_of(&mut cargo).expect("cargo tree works");
+        let lines = text.lines().map(|line| line.trim_end_matches(" (*)"));
+        lines.map(str::to_owned).collect()
+    }
+
+    #[test]
+    fn the_tests_reuse_the_build_of_the_lab() {
+        let lab = crates_with_features("normal,no-proc-macro");
+        let tests = crates_with_features("normal,dev,no-proc-macro");
+        let compiled_twice: Vec<_> = lab.difference(&tests).collect();
+        assert!(
+            compiled_twice.is_empty(),
+            "dev-dependencies add features to {compiled_twice:#?}; enable them in [dependencies]"
+        );
+    }
 }

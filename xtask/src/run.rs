@@ -7,9 +7,9 @@ use anyhow::Result;
 use clap::Args;
 
 use crate::build::{Binaries, Profile};
+use crate::setup;
 use crate::step::exec;
 use crate::workspace::Workspace;
-use crate::{build, setup};
 
 #[derive(Args)]
 pub struct Options {
@@ -42,7 +42,7 @@ fn program(workspace: &Workspace, options: &Options) -> Result<Command> {
             .arg(config);
         return Ok(lb);
     }
-    Binaries::new(Profile::Dev, &build::LAB_PACKAGES).build(workspace)?;
+    Binaries::lab().build(workspace)?;
     let mut lab = Command::new(workspace.binary(Profile::Dev, "lab"));
     lab.arg(if options.tour { "tour" } else { "up" });
     Ok(lab)
