@@ -182,7 +182,7 @@ impl ReportedRole {
 }
 
 /// A server that imitates `raft-node`. It answers the checks and `/watch` on the health port, and
-/// `GET /whoami` on the API port.
+/// `GET /whoami` on the API port. If a client of the API port does not speak HTTP, it echoes.
 #[derive(Debug)]
 pub struct FakeNode {
     role: Arc<Mutex<ReportedRole>>,
@@ -201,6 +201,9 @@ impl FakeNode {
         let reported_role = Arc::new(Mutex::new(reported_role));
         let shared_role = Arc::clone(&reported_role);
         Self::with_api(namespace, id, address, reported_role, move |stream| {
+            if !starts_with_request(&stream)? {
+                return echo(stream);
+            }
             serve_requests(stream, |path| {
                 let reported_role = *shared_role.lock().unwrap_or_else(PoisonError::into_inner);
                 match path {
@@ -333,6 +336,16 @@ fn stream_changes(
             thread::sleep(POLL_INTERVAL);
         }
     }
+}
+
+/// Waits for the first bytes. The lab's clients send a request in one piece.
+fn starts_with_request(stream: &TcpStream) -> io::Result<bool> {
+    let mut first = [0; 6];
+    stream.peek(&mut first)?;
+    let starts = ["GET /", "HEAD /", "POST /"];
+    Ok(starts
+        .iter()
+        .any(|start| first.starts_with(start.as_bytes())))
 }
 
 /// Answers all requests on a connection until the client closes it.

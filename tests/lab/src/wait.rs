@@ -1,13 +1,15 @@
 //! Waits for conditions, with a timeout. Ctrl-C interrupts the wait.
 
-use std::env;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, LazyLock, OnceLock};
-use std::thread;
 use std::time::{Duration, Instant};
+use std::{env, thread};
 
-/// Time between two checks of a condition.
+/// Shortest time between two checks of a condition.
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
+/// The time between two checks grows to this. Many checks start a process, and on a busy machine
+/// they would take the CPU from the event that they wait for.
+const POLL_INTERVAL_MAX: Duration = Duration::from_millis(100);
 /// Environment variable with a factor for all timeouts, for emulated machines.
 pub const SLOWNESS_VARIABLE: &str = "LB_SLOWNESS";
 
@@ -48,6 +50,7 @@ fn poll_until<T>(
     pause: Duration,
     mut poll: impl FnMut() -> Option<T>,
 ) -> Option<T> {
+    let started = Instant::now();
     loop {
         if let Some(found) = poll() {
             return Some(found);
@@ -55,7 +58,9 @@ fn poll_until<T>(
         if Instant::now() >= deadline {
             return None;
         }
-        thread::sleep(pause);
+        let grown = (started.elapsed() / 10).min(POLL_INTERVAL_MAX);
+        let remaining = deadline.saturating_duration_since(Instant::now());
+        thread::sleep(grown.min(remaining).max(pause));
     }
 }
 

@@ -1,16 +1,16 @@
 //! Runs `lb` in a lab's balancer namespace, and reads its JSON output. The agent has the
 //! restrictions of `lb.service`: see [`unit`](mod@unit).
 
+mod admin_api;
 mod configuration;
 pub mod leader_history;
 mod report;
 pub mod unit;
 
-use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::{Command, ExitStatus};
-use std::thread;
 use std::time::Duration;
+use std::{fs, thread};
 
 use anyhow::{Context as _, Result, bail, ensure};
 use rustix::process::{Pid, Signal};
@@ -32,7 +32,7 @@ use crate::wait::wait_for;
 const LOG_DELAY: Duration = Duration::from_millis(50);
 
 /// How long `lb` may take to exit after SIGTERM.
-const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(10);
+const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// An `lb` process, running or not. Dropping it kills the process; the pinned maps and links stay
 /// in the lab's bpffs until the lab is removed.
@@ -277,14 +277,14 @@ impl Balancer {
         lines[lines.len().saturating_sub(count)..].join("\n")
     }
 
-    /// Runs `lb status --json`.
+    /// Returns what `lb status --json` prints.
     pub fn status(&self) -> Result<Status> {
-        self.query("status")
+        admin_api::get(&self.socket(), "status")
     }
 
-    /// Runs `lb stats --json`.
+    /// Returns what `lb stats --json` prints.
     pub fn stats(&self) -> Result<Stats> {
-        self.query("stats")
+        admin_api::get(&self.socket(), "stats")
     }
 
     /// Runs `lb flows --json`.
@@ -339,13 +339,18 @@ impl Balancer {
 
     /// Runs an `lb` command with `--json` and returns its parsed output.
     pub fn query<T: DeserializeOwned>(&self, subcommand: &str) -> Result<T> {
-        query(&self.socket(), subcommand)
+        let output = self.lb(&[subcommand, "--json"]);
+        let output = output.with_context(|| format!("`lb {subcommand}` failed"))?;
+        serde_json::from_str(&output)
+            .with_context(|| format!("unexpected output of `lb {subcommand} --json`"))
     }
 
-    /// Runs `lb status` repeatedly in the background, even while `lb` is not running.
+    /// Reads the status repeatedly in the background, even while `lb` is not running.
     pub fn watch_status(&self, pause: Duration) -> Sampler<Result<Status>> {
         let socket = self.socket();
-        Sampler::start(&self.namespace, pause, move || query(&socket, "status"))
+        Sampler::start(&self.namespace, pause, move || {
+            admin_api::get(&socket, "status")
+        })
     }
 
     /// Waits until `condition` returns true for the output of `lb status`.
@@ -389,17 +394,4 @@ impl Balancer {
     fn running(&mut self) -> Result<&mut Process> {
         self.process.as_mut().context("lb is not running")
     }
-}
-
-fn query<T: DeserializeOwned>(socket: &Path, subcommand: &str) -> Result<T> {
-    let output = Command::new(binaries::find("lb")?)
-        .args([subcommand, "--json", "--socket"])
-        .arg(socket)
-        .output()?;
-    if !output.status.success() {
-        let stderr = String::from_utf8_lossy(&output.stderr);
-        bail!("`lb {subcommand}` failed: {}", stderr.trim());
-    }
-    serde_json::from_slice(&output.stdout)
-        .with_context(|| format!("unexpected output of `lb {subcommand} --json`"))
 }

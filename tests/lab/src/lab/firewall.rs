@@ -38,6 +38,23 @@ pub(super) fn masquerade(gateway: &Namespace) -> Result<()> {
     load(gateway, &rules)
 }
 
+/// Makes `host` send each SYN only once. If a connection then succeeds, it has not waited for a
+/// retransmission, and a test needs no time limit to show this.
+pub fn drop_retransmitted_syns(host: &Namespace) -> Result<()> {
+    let rules = "table inet one_syn {
+        set seen {
+            typeof tcp sequence
+            flags dynamic
+        }
+        chain output {
+            type filter hook output priority filter
+            tcp flags syn / syn,ack tcp sequence @seen drop
+            tcp flags syn / syn,ack add @seen { tcp sequence }
+        }
+    }";
+    load(host, rules)
+}
+
 /// Returns the number of invalid packets that the firewall of `host` has dropped.
 pub fn dropped_packets(host: &Namespace) -> Result<u64> {
     let rules = nft(host, &["list", "table", "inet", "lab"], "")?;
