@@ -48,36 +48,38 @@ const TIMEOUT: Duration = Duration::from_secs(60);
 #[test]
 fn the_installed_package_keeps_the_promises_of_the_readme() {
     privileged!(alone);
-    let Some(mut site) = Site::start() else {
+    let Some(mut installation) = Installation::start() else {
         return;
     };
-    site.step("installing the last release");
-    site.install(LAST_RELEASE);
-    let mut sessions = site.open_sessions();
+    installation.step("installing the last release");
+    installation.install(LAST_RELEASE);
+    let mut sessions = installation.open_sessions();
 
-    site.step("upgrading");
-    let old_program = site.running_program();
-    site.expect_no_interruption(&mut sessions, || site.install(THIS_VERSION));
-    assert_ne!(site.running_program(), old_program);
+    installation.step("upgrading");
+    let old_program = installation.running_program();
+    installation.expect_no_interruption(&mut sessions, || installation.install(THIS_VERSION));
+    assert_ne!(installation.running_program(), old_program);
 
-    site.step("restarting");
-    site.expect_no_interruption(&mut sessions, || _ = site.run("systemctl restart lb"));
+    installation.step("restarting");
+    installation.expect_no_interruption(&mut sessions, || {
+        _ = installation.run("systemctl restart lb")
+    });
 
-    site.step("killing the leader");
-    site.fail_over(sessions);
+    installation.step("killing the leader");
+    installation.fail_over(sessions);
 
-    site.step("rebooting");
-    site.host.reboot().unwrap();
-    site.expect_service();
+    installation.step("rebooting");
+    installation.host.reboot().unwrap();
+    installation.expect_service();
 
-    site.step("killing the next leader");
-    site.fail_over(site.open_sessions());
-    site.run("! dmesg | grep -E 'WARNING:|BUG:|Oops'");
-    site.step("done");
+    installation.step("killing the next leader");
+    installation.fail_over(installation.open_sessions());
+    installation.run("! dmesg | grep -E 'WARNING:|BUG:|Oops'");
+    installation.step("done");
 }
 
 /// A lab with three nodes, and a virtual machine as its balancer.
-struct Site {
+struct Installation {
     /// Declared before the lab, so that it is dropped first.
     host: VirtualHost,
     nodes: Vec<FakeNode>,
@@ -87,7 +89,7 @@ struct Site {
     started: Instant,
 }
 
-impl Site {
+impl Installation {
     /// Boots the virtual machine. Returns `None` if the test must be skipped.
     fn start() -> Option<Self> {
         let started = Instant::now();
@@ -290,7 +292,7 @@ impl Site {
     }
 }
 
-impl Drop for Site {
+impl Drop for Installation {
     fn drop(&mut self) {
         if thread::panicking() {
             let state = "lb status || true; journalctl -n 60 -u lb -u lb-datapath";

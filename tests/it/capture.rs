@@ -8,14 +8,14 @@ use lb_tests::machine::Machine;
 use lb_tests::privileged;
 use lb_tests::wait::wait_until;
 
-use crate::connections::{Site, WAIT_TIMEOUT, spec_for};
+use crate::fixture::{Site, WAIT_TIMEOUT};
 
 #[test]
 #[ignore = "not every machine allows tracing programs: `kernels` runs this in a virtual machine"]
 fn xdpdump_shows_what_happens_to_packets() {
     privileged!();
     assert!(Machine::is_inside(), "only in a virtual machine");
-    let site = Site::with(&spec_for(Hook::Generic), Hook::Generic, |_| {});
+    let site = Site::builder().hook(Hook::Generic).start();
     let mut xdpdump = Command::new("xdpdump");
     xdpdump.args(["-i", NIC, "--rx-capture", "entry,exit"]);
     let log = site.lab.run_directory().join("xdpdump.log");

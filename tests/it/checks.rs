@@ -3,12 +3,11 @@
 //! connections per client address.
 
 use std::collections::BTreeMap;
-use std::fs;
 use std::io::{self, Read as _, Write as _};
 use std::net::{IpAddr, SocketAddr, TcpListener, TcpStream};
 use std::sync::atomic::{AtomicU16, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
-use std::thread;
+use std::{fs, thread};
 
 use lb_tests::balancer::{Balancer, Configuration, Status, WRITE_SERVICE};
 use lb_tests::cluster::{API_PORT, HEALTH_PORT};
@@ -17,7 +16,7 @@ use lb_tests::lab::{Lab, NIC, Spec, address};
 use lb_tests::privileged;
 use lb_tests::wait::wait_until;
 
-use crate::failover::WAIT_TIMEOUT;
+use crate::fixture::WAIT_TIMEOUT;
 
 /// Sends a command on an open connection and returns true if there is an answer.
 fn is_alive(mut session: &TcpStream) -> bool {

@@ -10,7 +10,7 @@ use lb_tests::traffic::connections::count_answers;
 use lb_tests::traffic::writes::{Plan, WriteStream};
 use lb_tests::wait::wait_until;
 
-const WAIT_TIMEOUT: Duration = Duration::from_secs(20);
+use crate::fixture::WAIT_TIMEOUT;
 
 fn start_cluster() -> (RaftCluster, Lab) {
     let lab = Lab::new(&Spec::for_test(3)).unwrap();

@@ -9,7 +9,7 @@ use std::io::{Read as _, Write as _};
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
-use lb_tests::balancer::{Configuration, READ_SERVICE, WRITE_SERVICE};
+use lb_tests::balancer::{READ_SERVICE, WRITE_SERVICE};
 use lb_tests::fake::ReportedRole;
 use lb_tests::lab::address;
 use lb_tests::privileged;
@@ -19,7 +19,7 @@ use lb_tests::wait::{wait_for, wait_until};
 use rustix::process::Signal;
 use serde_json::Value;
 
-use crate::connections::{Echo, Site, WAIT_TIMEOUT};
+use crate::fixture::{Echo, Site, WAIT_TIMEOUT};
 
 /// More connections than the kernel's buffer, a pipe and the agent can store.
 const MANY_CONNECTIONS: usize = 20_000;
@@ -45,8 +45,7 @@ pub fn site() -> (Site, PathBuf) {
 
 /// Changes the log settings with a reload.
 pub fn reload_with_log(site: &Site, log: String) {
-    let mut configuration = Configuration::for_nodes(&site.lab);
-    configuration.check = Site::CHECK.to_owned();
+    let mut configuration = site.configuration.clone();
     configuration.top = log;
     site.balancer.write(&configuration).unwrap();
     site.balancer.reload().unwrap();
@@ -124,8 +123,8 @@ fn each_connection_has_a_log_line_with_its_result() {
     site.wait_for_all_targets();
     long_lived.ping().unwrap();
     // The leader loses its role.
-    site.nodes[0].set_role(ReportedRole::replica(2));
-    site.nodes[1].set_role(ReportedRole::leader(2));
+    site.set_role(1, ReportedRole::replica(2));
+    site.set_role(2, ReportedRole::leader(2));
     assert!(wait_until(WAIT_TIMEOUT, || long_lived.ping().is_err()));
     let line = line_of(&path, 30_003);
     assert_eq!(line["end"], "lost_lead", "{line}");
@@ -133,7 +132,7 @@ fn each_connection_has_a_log_line_with_its_result() {
     assert!(line["Tt"].as_u64() > Some(0), "{line}");
 
     // There is no leader.
-    site.nodes[1].set_role(ReportedRole::replica(2));
+    site.set_role(2, ReportedRole::replica(2));
     let refused = wait_for(WAIT_TIMEOUT, || site.connect_from(30_004).err());
     assert!(refused.is_some());
     // An earlier attempt from this port may have succeeded and have its own line.

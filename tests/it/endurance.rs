@@ -10,16 +10,15 @@ use std::time::{Duration, Instant};
 use aya::programs::links::{FdLink, PinnedLink};
 use aya::programs::loaded_programs;
 use lb_tests::balancer::{Configuration, Hook, POOL, ServerEntry};
-use lb_tests::binaries;
 use lb_tests::lab::{NIC, address};
 use lb_tests::modified_program::with_modified_program;
-use lb_tests::privileged;
 use lb_tests::traffic::bulk::Transfer;
 use lb_tests::traffic::connections::request_node_id;
 use lb_tests::traffic::steady_load::SteadyLoad;
 use lb_tests::wait::wait_until;
+use lb_tests::{binaries, privileged};
 
-use crate::connections::{Echo, Site, WAIT_TIMEOUT, spec_for};
+use crate::fixture::{Echo, Site, WAIT_TIMEOUT};
 
 const RELOADS: usize = 100;
 const KILLS: usize = 100;
@@ -94,8 +93,7 @@ impl Load {
 /// Returns the configuration for a reload. Depending on `round`, it changes a weight, and has an
 /// additional service and an additional server that gets no connections.
 fn configuration(site: &Site, round: usize) -> Configuration {
-    let mut configuration = Configuration::for_nodes(&site.lab);
-    configuration.check = Site::CHECK.to_owned();
+    let mut configuration = site.configuration.clone();
     configuration.servers[1].keys = format!("weight = {}", 1 + round % 3);
     if !round.is_multiple_of(2) {
         // No host has this address, so this server is never UP.
@@ -194,7 +192,7 @@ fn ten_upgrades_at_tc_lose_no_connection_and_refuse_none() {
 }
 
 fn ten_upgrades(hook: Hook) {
-    let mut site = Site::with(&spec_for(hook), hook, |_| {});
+    let mut site = Site::builder().hook(hook).start();
     let mut load = Load::start(&site);
     let lb = fs::read(binaries::find("lb").unwrap()).unwrap();
     // Alternate between two kernel programs.

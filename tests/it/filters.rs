@@ -5,11 +5,10 @@
 //! seccomp filter returns the same error.
 
 use std::collections::BTreeMap;
-use std::fs;
 use std::process::Command;
-use std::thread;
+use std::{fs, thread};
 
-use lb_tests::balancer::{Balancer, Configuration, Hook, ServerEntry};
+use lb_tests::balancer::{Balancer, Hook, ServerEntry};
 use lb_tests::cluster::API_PORT;
 use lb_tests::fake::{FakeNode, ReportedRole, echo};
 use lb_tests::lab::address::{self, Family};
@@ -23,7 +22,7 @@ use seccompiler::{
     SeccompRule, apply_filter,
 };
 
-use crate::connections::{Site, WAIT_TIMEOUT, nic, spec_for};
+use crate::fixture::{Site, WAIT_TIMEOUT, nic, patient_configuration, spec_for};
 
 /// Runs `work` with a seccomp filter that prevents the creation of BPF links. The filter also
 /// applies to processes that `work` starts.
@@ -81,7 +80,7 @@ fn assert_cleaned_up(lab: &Lab) {
 #[test]
 fn connections_survive_a_killed_agent_and_its_filter_is_adopted() {
     privileged!();
-    let mut site = without_links(|| Site::with(&spec_for(Hook::Tc), Hook::Tc, |_| {}));
+    let mut site = without_links(|| Site::builder().hook(Hook::Tc).start());
     let output = site.balancer.output();
     assert!(output.contains("attaching a TC filter"), "{output}");
     let mut idle = site.connect().unwrap();
@@ -124,7 +123,7 @@ fn replies_of_local_servers_pass_the_egress_filter() {
     let (host, own_address) = (lab.balancer(), Family::V4.balancer());
     let _node =
         FakeNode::start_with_api(host, 1, own_address, ReportedRole::leader(1), echo).unwrap();
-    let mut configuration = Configuration::for_nodes(&lab);
+    let mut configuration = patient_configuration(&lab, Family::V4);
     configuration.hook = Hook::Tc;
     configuration.servers = vec![ServerEntry::new("n1", (own_address, API_PORT))];
     configuration.write_service = "mode = \"local\"".to_owned();
@@ -140,7 +139,7 @@ fn replies_of_local_servers_pass_the_egress_filter() {
 #[test]
 fn foreign_filters_and_their_qdisc_are_not_removed() {
     privileged!();
-    let mut site = without_links(|| Site::with(&spec_for(Hook::Tc), Hook::Tc, |_| {}));
+    let mut site = without_links(|| Site::builder().hook(Hook::Tc).start());
     // A filter that matches no packet.
     let filter = ["bpf", "bytecode", "1,6 0 0 0"];
     let position = ["dev", NIC, "ingress", "pref", "50000"];
@@ -170,7 +169,7 @@ fn foreign_filters_and_their_qdisc_are_not_removed() {
 #[test]
 fn lb_is_attached_before_a_filter_that_accepts_everything() {
     privileged!();
-    let mut site = without_links(|| Site::with(&spec_for(Hook::Tc), Hook::Tc, |_| {}));
+    let mut site = without_links(|| Site::builder().hook(Hook::Tc).start());
     // This filter accepts all packets.
     let filter = ["bpf", "da", "bytecode", "1,6 0 0 0"];
     let position = ["dev", NIC, "ingress", "pref", "10"];
@@ -198,7 +197,7 @@ fn lb_is_attached_before_a_filter_that_accepts_everything() {
 #[test]
 fn another_hook_can_replace_a_filter() {
     privileged!();
-    let mut site = without_links(|| Site::with(&spec_for(Hook::Tc), Hook::Tc, |_| {}));
+    let mut site = without_links(|| Site::builder().hook(Hook::Tc).start());
     let mut idle = site.connect().unwrap();
     site.balancer.kill().unwrap();
     let file = site.balancer.configuration().to_owned();
@@ -216,7 +215,7 @@ fn another_hook_can_replace_a_filter() {
 #[test]
 fn a_filter_without_pins_is_replaced_if_its_agent_is_dead() {
     privileged!();
-    let mut site = without_links(|| Site::with(&spec_for(Hook::Tc), Hook::Tc, |_| {}));
+    let mut site = without_links(|| Site::builder().hook(Hook::Tc).start());
     let toml = fs::read_to_string(site.balancer.configuration()).unwrap();
     let host = site.lab.balancer();
     // The second agent has its own bpffs, as it would in a container.

@@ -8,16 +8,15 @@ use std::process::Command;
 use std::sync::{Arc, Mutex, PoisonError};
 
 use lb_tests::balancer::{Balancer, Configuration, READ_SERVICE, Status, WRITE_SERVICE};
-use lb_tests::binaries;
 use lb_tests::cluster::API_PORT;
 use lb_tests::fake::{FakeNode, ReportedRole, Server};
 use lb_tests::lab::{Lab, NIC, Spec, address};
-use lb_tests::privileged;
 use lb_tests::traffic::Failure;
 use lb_tests::traffic::connections::{count_answers, request_node_id};
 use lb_tests::wait::wait_until;
+use lb_tests::{binaries, privileged};
 
-use crate::failover::WAIT_TIMEOUT;
+use crate::fixture::WAIT_TIMEOUT;
 
 const REDIS_PORT: u16 = 6379;
 const AGENT_PORT: u16 = 7777;

@@ -1,15 +1,14 @@
 //! The event history: events and outage times are available after a restart of the agent.
 
-use std::fs;
-use std::thread;
 use std::time::{Duration, Instant};
+use std::{fs, thread};
 
 use lb_tests::fake::ReportedRole;
 use lb_tests::privileged;
 use lb_tests::wait::wait_until;
 use serde_json::Value;
 
-use crate::connections::{Site, WAIT_TIMEOUT};
+use crate::fixture::{Site, WAIT_TIMEOUT};
 
 #[test]
 fn the_event_history_survives_the_agent() {
@@ -18,14 +17,14 @@ fn the_event_history_survives_the_agent() {
     let mut site = Site::start(|_| {});
     site.balancer.lb(&["set", "kv/n3", "weight", "2"]).unwrap();
     let start = Instant::now();
-    site.nodes[0].set_role(ReportedRole::replica(1));
+    site.set_role(1, ReportedRole::replica(1));
     let events = |site: &Site| site.lb_output(&["events"]);
     let leader_lost =
         "WARN pool kv: n1 no longer leads, no new leader: it reports replica in term 1";
     let is_lost = wait_until(WAIT_TIMEOUT, || events(&site).contains(leader_lost));
     assert!(is_lost, "{}", events(&site));
     thread::sleep(OUTAGE);
-    site.nodes[1].set_role(ReportedRole::leader(2));
+    site.set_role(2, ReportedRole::leader(2));
     let leader_found = "INFO pool kv: n2 leads, term 2, after ";
     let is_found = wait_until(WAIT_TIMEOUT, || events(&site).contains(leader_found));
     assert!(is_found, "{}", events(&site));

@@ -12,19 +12,19 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use lb_tests::balancer::{Balancer, Status};
-use lb_tests::binaries;
 use lb_tests::fake::Server;
 use lb_tests::lab::{Lab, NIC, Process, Spec, address};
 use lb_tests::privilege::has_requirements;
-use lb_tests::privileged;
 use lb_tests::wait::{pause, wait_until};
+use lb_tests::{binaries, privileged};
+
+use crate::fixture::WAIT_TIMEOUT;
 
 /// Number of servers.
 const NODES: usize = 3;
 /// Number of connections to find out which servers a service uses. The servers get connections in
 /// turn.
 const CONNECTIONS: usize = 2 * NODES;
-const WAIT_TIMEOUT: Duration = Duration::from_secs(20);
 /// The client's request for the ID of the server.
 const NODE_QUERY: &str = "whoami";
 

@@ -14,7 +14,7 @@ use lb_tests::wait::wait_until;
 use lb_tests::{binaries, http, privileged};
 use rustix::process::{Pid, Signal, kill_process};
 
-use crate::footprint::footprint;
+use crate::fixture::footprint::footprint;
 
 const WAIT_TIMEOUT: Duration = Duration::from_secs(60);
 /// Configuration file of the lab's `lb`.

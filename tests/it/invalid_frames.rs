@@ -14,7 +14,7 @@ use lb_tests::traffic::connections::count_answers;
 use lb_tests::traffic::frames::{FrameSender, mac_address};
 use lb_tests::wait::wait_until;
 
-use crate::connections::{Site, WAIT_TIMEOUT, spec_for};
+use crate::fixture::{Site, WAIT_TIMEOUT};
 
 /// Number of frames of each kind.
 const FRAMES_PER_KIND: u64 = 1000;
@@ -24,7 +24,7 @@ const RANDOM_FRAMES: u64 = 6000;
 #[test]
 fn invalid_frames_are_counted_and_cause_no_errors_with_native_xdp() {
     privileged!();
-    let site = Site::with(&spec_for(Hook::Native), Hook::Native, |_| {});
+    let site = Site::start(|_| {});
     send_every_kind(&site);
     send_random_bytes(&site);
     // The driver also counts aborted programs as drops, and `lb` does not. Equal counts therefore
@@ -40,7 +40,7 @@ fn invalid_frames_are_counted_and_cause_no_errors_with_native_xdp() {
 #[test]
 fn invalid_frames_are_counted_and_cause_no_errors_with_generic_xdp() {
     privileged!();
-    let site = Site::with(&spec_for(Hook::Generic), Hook::Generic, |_| {});
+    let site = Site::builder().hook(Hook::Generic).start();
     send_every_kind(&site);
     send_random_bytes(&site);
 }

@@ -15,7 +15,7 @@ use lb_tests::privilege::has_requirements;
 use lb_tests::traffic::connections::request_node_id;
 use lb_tests::{binaries, privileged};
 
-use crate::connections::WAIT_TIMEOUT;
+use crate::fixture::WAIT_TIMEOUT;
 
 const MANIFESTS: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../deploy/kubernetes");
 /// Installed by `cargo xtask test tools`.

@@ -16,7 +16,7 @@ use lb_tests::privileged;
 use lb_tests::traffic::Failure;
 use lb_tests::wait::wait_until;
 
-use crate::connections::{Echo, WAIT_TIMEOUT, nic};
+use crate::fixture::{Echo, WAIT_TIMEOUT, nic};
 
 #[test]
 fn xdp_native() {

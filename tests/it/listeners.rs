@@ -4,13 +4,14 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::net::{Ipv4Addr, SocketAddrV4};
 
-use lb_tests::balancer::{Balancer, Configuration};
+use lb_tests::balancer::Balancer;
 use lb_tests::fake::{FakeNode, ReportedRole};
+use lb_tests::lab::address::Family;
 use lb_tests::lab::{Lab, Spec, address};
 use lb_tests::privileged;
 use lb_tests::wait::wait_until;
 
-use crate::connections::WAIT_TIMEOUT;
+use crate::fixture::{WAIT_TIMEOUT, patient_configuration};
 
 const SECURITY: &str = include_str!("../../docs/security.md");
 
@@ -81,7 +82,7 @@ fn the_open_sockets_are_documented() {
     privileged!();
     let lab = Lab::new(&Spec::for_test(1)).unwrap();
     let _node = FakeNode::start(lab.node(1), 1, address::node(1), ReportedRole::leader(1)).unwrap();
-    let mut balancer = Balancer::start(&lab, &Configuration::for_nodes(&lab)).unwrap();
+    let mut balancer = Balancer::start(&lab, &patient_configuration(&lab, Family::V4)).unwrap();
     balancer.wait_until_serving(WAIT_TIMEOUT).unwrap();
     let mut sections = SECURITY.split("\n## ");
     let section = sections.find(|section| section.starts_with("Open sockets"));

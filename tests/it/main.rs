@@ -16,7 +16,7 @@ mod equivalence;
 mod examples;
 mod failover;
 mod filters;
-mod footprint;
+mod fixture;
 mod full_table;
 mod health;
 mod history;

@@ -11,7 +11,7 @@ use lb_tests::traffic::writes::{Plan, WriteStream};
 use lb_tests::wait::{pause, wait_until};
 use lb_tests::{binaries, privileged};
 
-use crate::connections::WAIT_TIMEOUT;
+use crate::fixture::WAIT_TIMEOUT;
 
 const DISCOVER: &str = r#"discover = { path = "/members", interval = "200ms", name = "n{/id}", address = "{/api}", check_address = "{/health}" }"#;
 

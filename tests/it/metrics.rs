@@ -16,7 +16,7 @@ use lb_tests::wait::{wait_for, wait_until};
 use lb_tests::{http, privileged};
 use serde_json::Value;
 
-use crate::connections::WAIT_TIMEOUT;
+use crate::fixture::{Site, WAIT_TIMEOUT};
 
 /// Prometheus's address in the balancer's namespace.
 const PROMETHEUS: ([u8; 4], u16) = ([127, 0, 0, 1], 9090);
@@ -73,28 +73,16 @@ fn the_inhibition_rules_only_name_existing_alerts() {
     }
 }
 
-/// Three servers, `lb`, and a Prometheus that scrapes it.
-struct Site {
-    balancer: Balancer,
-    nodes: Vec<FakeNode>,
+/// A site, and a Prometheus that scrapes its `lb`.
+struct Monitoring {
     _prometheus: Process,
-    lab: Lab,
+    site: Site,
 }
 
-impl Site {
+impl Monitoring {
     fn start() -> Self {
-        let lab = Lab::new(&Spec::for_test(3)).unwrap();
-        let node = |id: usize| {
-            let role = match id {
-                1 => ReportedRole::leader(1),
-                _ => ReportedRole::replica(1),
-            };
-            FakeNode::start(lab.node(id), id as u64, address::node(id), role).unwrap()
-        };
-        let nodes = (1..=3).map(node).collect();
-        let mut balancer = Balancer::start(&lab, &Configuration::for_nodes(&lab)).unwrap();
-        balancer.wait_until_serving(WAIT_TIMEOUT).unwrap();
-
+        let site = Site::start(|_| {});
+        let lab = &site.lab;
         let run_directory = lab.run_directory();
         let file = run_directory.join("prometheus.yml");
         let rules = deploy_file("prometheus/lb.rules.yml");
@@ -111,23 +99,21 @@ impl Site {
         command.args(["--web.listen-address=127.0.0.1:9090", "--log.level=warn"]);
         let log = run_directory.join("prometheus.log");
         let prometheus = lab.balancer().spawn(command, &log).unwrap();
-        let site = Self {
-            balancer,
-            nodes,
+        let monitoring = Self {
             _prometheus: prometheus,
-            lab,
+            site,
         };
-        let scraped = || !site.query("up{job=\"lb\"} == 1").is_empty();
+        let scraped = || !monitoring.query("up{job=\"lb\"} == 1").is_empty();
         let up = wait_until(WAIT_TIMEOUT, scraped);
         assert!(up, "{}", fs::read_to_string(log).unwrap());
-        site
+        monitoring
     }
 
     /// Returns the results of a query, one string each.
     fn query(&self, query: &str) -> Vec<String> {
         let query: String = query.bytes().map(|byte| format!("%{byte:02x}")).collect();
         let path = format!("/api/v1/query?query={query}");
-        let answer = self.lab.balancer();
+        let answer = self.site.lab.balancer();
         let answer = answer.enter(|| http::get(PROMETHEUS, &path, WAIT_TIMEOUT));
         let Ok(answer) = answer else {
             return Vec::new();
@@ -144,14 +130,14 @@ impl Site {
             let answer = self.query(query);
             (!answer.is_empty()).then_some(answer)
         });
-        let log = self.balancer.last_lines(10);
+        let log = self.site.balancer.last_lines(10);
         found.unwrap_or_else(|| panic!("no result for {query}; the log of lb ends with:\n{log}"))
     }
 
     /// Connects to both services.
     fn connect(&self) {
         for service in [address::WRITE, address::READ] {
-            count_answers(self.lab.client(), service, 20, 2);
+            count_answers(self.site.lab.client(), service, 20, 2);
         }
     }
 }
@@ -162,24 +148,24 @@ fn the_alerts_and_the_dashboard_work_with_real_metrics() {
     if !has_requirements(&["prometheus"]) {
         return;
     }
-    let mut site = Site::start();
-    site.connect();
+    let mut monitoring = Monitoring::start();
+    monitoring.connect();
     // A server fails, and then there is no leader.
-    drop(site.nodes.pop());
-    site.wait_for_result("lb_server_status{server=\"n3\",state=\"DOWN\"} == 1");
-    site.nodes[0].set_role(ReportedRole::replica(1));
-    let alert = site.wait_for_result("ALERTS{alertname=\"LbNoLeader\"}");
+    monitoring.site.stop_server(3);
+    monitoring.wait_for_result("lb_server_status{server=\"n3\",state=\"DOWN\"} == 1");
+    monitoring.site.set_role(1, ReportedRole::replica(1));
+    let alert = monitoring.wait_for_result("ALERTS{alertname=\"LbNoLeader\"}");
     assert!(alert[0].contains("\"pool\":\"kv\""), "{alert:?}");
-    site.wait_for_result("ALERTS{alertname=\"LbNoTarget\"}");
-    site.connect();
-    site.nodes[1].set_role(ReportedRole::leader(2));
+    monitoring.wait_for_result("ALERTS{alertname=\"LbNoTarget\"}");
+    monitoring.connect();
+    monitoring.site.set_role(2, ReportedRole::leader(2));
     let leads = |status: &lb_tests::balancer::Status| status.targets(WRITE_SERVICE) == ["n2"];
-    let balancer = &mut site.balancer;
+    let balancer = &mut monitoring.site.balancer;
     balancer
         .wait_for_status("n2 leads", WAIT_TIMEOUT, leads)
         .unwrap();
-    site.connect();
-    site.wait_for_result("lb_server_leader{server=\"n2\"} == 1");
+    monitoring.connect();
+    monitoring.wait_for_result("lb_server_leader{server=\"n2\"} == 1");
 
     let dashboard = fs::read(deploy_file("grafana/lb.json")).unwrap();
     let dashboard: Value = serde_json::from_slice(&dashboard).unwrap();
@@ -191,7 +177,7 @@ fn the_alerts_and_the_dashboard_work_with_real_metrics() {
             .replace("$instance", ".*")
             .replace("$__rate_interval", "5m")
             .replace("$__interval", "5m");
-        site.wait_for_result(&query);
+        monitoring.wait_for_result(&query);
     }
     // All metrics that the alerts use must exist, even if no alert is active. The `lb_peer_`
     // metrics are skipped, because they only exist in a pair of balancers.
@@ -204,7 +190,7 @@ fn the_alerts_and_the_dashboard_work_with_real_metrics() {
         .collect();
     assert!(names.len() >= 10, "{names:?}");
     for name in names {
-        site.wait_for_result(&format!("count({name})"));
+        monitoring.wait_for_result(&format!("count({name})"));
     }
 }
 

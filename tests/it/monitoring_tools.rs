@@ -12,7 +12,7 @@ use lb_tests::privileged;
 use lb_tests::wait::wait_until;
 
 use crate::connection_log;
-use crate::connections::{Site, WAIT_TIMEOUT};
+use crate::fixture::{Site, WAIT_TIMEOUT};
 use crate::top::Terminal;
 
 /// The directory with the unpacked packages.

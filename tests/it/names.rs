@@ -17,7 +17,7 @@ use lb_tests::lab::{Lab, NIC, Spec, address};
 use lb_tests::privileged;
 use lb_tests::wait::wait_until;
 
-use crate::failover::WAIT_TIMEOUT;
+use crate::fixture::WAIT_TIMEOUT;
 
 const NAME: &str = "db.example";
 

@@ -5,15 +5,15 @@
 use std::fs;
 use std::process::{Child, Command};
 
-use lb_tests::balancer::{Balancer, Configuration, Hook};
+use lb_tests::balancer::{Balancer, Hook};
 use lb_tests::fake::{FakeNode, ReportedRole};
-use lb_tests::lab::address::WRITE;
+use lb_tests::lab::address::{Family, WRITE};
 use lb_tests::lab::{Lab, Spec};
 use lb_tests::machine::Machine;
 use lb_tests::traffic::connections::request_node_id;
 use lb_tests::wait::wait_until;
 
-use crate::connections::WAIT_TIMEOUT;
+use crate::fixture::{WAIT_TIMEOUT, patient_configuration};
 
 /// The first Linux version where the cgroup `connect` program can set the call's return value.
 const OLDEST_KERNEL: (u32, u32) = (5, 18);
@@ -45,7 +45,7 @@ fn programs_of_the_host_reach_the_services_and_containers_are_not_affected() {
     ip(&format!("-n {} link set {server_end} up", server.name()));
     let node = FakeNode::start(server, 1, [10, 98, 0, 2], ReportedRole::leader(1)).unwrap();
 
-    let mut configuration = Configuration::for_nodes(&lab);
+    let mut configuration = patient_configuration(&lab, Family::V4);
     configuration.interfaces = vec![host_end];
     configuration.hook = Hook::Tc;
     configuration.servers[0]

@@ -14,7 +14,7 @@ use lb_tests::privileged;
 use lb_tests::traffic::connections::request_node_id;
 use lb_tests::wait::wait_until;
 
-use crate::connections::{Site, WAIT_TIMEOUT, spec_for};
+use crate::fixture::{Site, WAIT_TIMEOUT};
 
 #[test]
 fn a_drained_leader_gets_no_writes_until_lb_clear_and_its_connections_end_at_the_deadline() {
@@ -144,7 +144,7 @@ fn a_reset_ends_one_connection_at_both_ends() {
         })
     };
     let hook = Hook::Native;
-    let site = Site::with_leader(&spec_for(hook), hook, |_| {}, serve);
+    let site = Site::builder().hook(hook).leader_serves(serve).start();
     let [mut kept, mut ended] = [site.connect().unwrap(), site.connect().unwrap()];
     kept.ping().unwrap();
     ended.ping().unwrap();

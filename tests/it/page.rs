@@ -15,9 +15,8 @@ use lb_tests::lab::{Lab, NIC, Spec, address};
 use lb_tests::wait::wait_until;
 use lb_tests::{privilege, privileged};
 
-use crate::connections::Site;
+use crate::fixture::{Site, WAIT_TIMEOUT};
 
-const WAIT_TIMEOUT: Duration = Duration::from_secs(30);
 const PAGE_URL: &str = "http://127.0.0.1:8404/";
 const WEB_ADDRESS: (Ipv4Addr, u16) = (Ipv4Addr::LOCALHOST, 8404);
 /// Window sizes: a phone and a desktop screen.
@@ -399,12 +398,12 @@ fn the_chart_only_marks_a_change_to_another_leader_and_the_event_list_scrolls() 
     browser.resize(1280, 900).unwrap();
     browser.open(PAGE_URL).unwrap();
     let mut elect_and_count_marks = |node: usize, term| {
-        for node in &site.nodes {
-            node.set_role(ReportedRole::none());
+        for id in 1..=3 {
+            site.set_role(id, ReportedRole::none());
         }
         let leaderless = format!("{LEADER_TEXT} === 'no leader'");
         browser.wait_until(WAIT_TIMEOUT, &leaderless).unwrap();
-        site.nodes[node - 1].set_role(ReportedRole::leader(term));
+        site.set_role(node, ReportedRole::leader(term));
         let leads = format!("{LEADER_TEXT} === 'n{node} leads'");
         browser.wait_until(WAIT_TIMEOUT, &leads).unwrap();
         let marks = "document.querySelector('.marks').getAttribute('d').split('M').length - 1";

@@ -1,14 +1,13 @@
 //! Tests `lb pause` and `lb resume`, also with a stepped clock and without space for their state.
 
-use std::fs;
-use std::thread;
 use std::time::{Duration, Instant};
+use std::{fs, thread};
 
 use lb_tests::balancer::{READ_SERVICE, WRITE_SERVICE};
 use lb_tests::privileged;
 use lb_tests::wait::wait_until;
 
-use crate::connections::{Site, WAIT_TIMEOUT};
+use crate::fixture::{Site, WAIT_TIMEOUT};
 
 #[test]
 fn clients_of_a_paused_service_wait_until_it_resumes() {

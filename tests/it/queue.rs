@@ -8,7 +8,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread;
 use std::time::{Duration, Instant};
 
-use lb_tests::balancer::{Balancer, Configuration, Hook, READ_SERVICE, ServerEntry, WRITE_SERVICE};
+use lb_tests::balancer::{Balancer, Hook, READ_SERVICE, ServerEntry, WRITE_SERVICE};
 use lb_tests::cluster::API_PORT;
 use lb_tests::deployment::Deployment;
 use lb_tests::fake::{FakeNode, ReportedRole, Server, echo};
@@ -24,9 +24,7 @@ use lb_tests::traffic::writes::{Plan, WriteStream};
 use lb_tests::traffic::{Failure, bulk};
 use lb_tests::wait::wait_until;
 
-use crate::failover::ip;
-
-const WAIT_TIMEOUT: Duration = Duration::from_secs(30);
+use crate::fixture::{Site, WAIT_TIMEOUT, ip, patient_configuration};
 
 /// The configuration line that gives a service a queue.
 const QUEUE: &str = "queue_timeout = \"20s\"";
@@ -38,76 +36,39 @@ const BEFORE_RETRANSMISSION: Duration = Duration::from_millis(900);
 /// Clients that connect at the same time.
 const CLIENTS: usize = 20;
 
-/// Two nodes with `lb` in front of them. The first node is the leader.
-struct Pair {
-    /// Declared before the lab, so that it is dropped first.
-    balancer: Balancer,
-    nodes: [FakeNode; 2],
-    lab: Lab,
-    service: SocketAddr,
-    /// The current term. `depose` increments it, and the next leader reports the new value.
-    term: u64,
+/// Starts two nodes. The first one is the leader.
+fn site(hook: Hook, family: Family, write_service: &str) -> Site {
+    Site::builder()
+        .spec(Spec::for_test(2).checksums_verified())
+        .hook(hook)
+        .family(family)
+        .start_with(|configuration| configuration.write_service = write_service.to_owned())
 }
 
-impl Pair {
-    fn start(hook: Hook, family: Family, write_service: &str) -> Self {
-        let lab = Lab::new(&hook.adapt_spec(Spec::for_test(2).checksums_verified())).unwrap();
-        let node = |id: usize, role| {
-            let address = lab.node_address(family, id);
-            FakeNode::start(lab.node(id), id as u64, address, role).unwrap()
-        };
-        let nodes = [
-            node(1, ReportedRole::leader(1)),
-            node(2, ReportedRole::replica(1)),
-        ];
-        let mut configuration = Configuration::for_family(&lab, family);
-        configuration.hook = hook;
-        configuration.write_service = write_service.to_owned();
-        let mut balancer = Balancer::start(&lab, &configuration).unwrap();
-        balancer.wait_until_serving(WAIT_TIMEOUT).unwrap();
-        Self {
-            balancer,
-            nodes,
-            lab,
-            service: family.write(),
-            term: 1,
-        }
-    }
+/// Like [`site`], and waits until the queue can admit connections.
+fn site_with_queue(hook: Hook, family: Family, write_service: &str) -> Site {
+    let mut site = site(hook, family, write_service);
+    site.wait_for_queue();
+    site
+}
 
-    /// Like [`start`](Self::start), and waits until the queue can admit connections.
-    fn start_with_queue(hook: Hook, family: Family, write_service: &str) -> Self {
-        let mut pair = Self::start(hook, family, write_service);
-        pair.wait_for_queue();
-        pair
-    }
-
-    /// Makes both nodes replicas in a new term, and waits until the write service has no server.
-    fn depose(&mut self) {
-        self.term += 1;
-        for node in &self.nodes {
-            node.set_role(ReportedRole::replica(self.term));
+impl Site {
+    /// Makes both nodes replicas in `term`, and waits until the write service has no server.
+    fn depose(&mut self, term: u64) {
+        for id in [1, 2] {
+            self.set_role(id, ReportedRole::replica(term));
         }
-        let waiting = "waiting until there is no leader";
-        let status = self
-            .balancer
-            .wait_for_status(waiting, WAIT_TIMEOUT, |status| {
-                status.targets(WRITE_SERVICE).is_empty()
-            });
-        status.unwrap();
+        self.wait_for_writer(None);
     }
 
     /// Waits until the queue can admit connections. Only then does it appear in `lb status`.
     fn wait_for_queue(&mut self) {
-        let waiting = "waiting for the queue";
-        let status = self
-            .balancer
-            .wait_for_status(waiting, WAIT_TIMEOUT, |status| {
-                status
-                    .services
-                    .iter()
-                    .any(|service| service.queue.is_some())
-            });
-        status.unwrap();
+        self.wait_for_status("waiting for the queue", |status| {
+            status
+                .services
+                .iter()
+                .any(|service| service.queue.is_some())
+        });
     }
 
     fn expect_no_refusals(&self) {
@@ -121,7 +82,7 @@ impl Pair {
             from: mac_address(self.lab.client()).unwrap(),
             to: mac_address(self.lab.balancer()).unwrap(),
             source: (address::client(HOSTS_MAX).into(), 9000),
-            destination: (self.service.ip(), self.service.port()),
+            destination: (self.family().write().ip(), self.family().write().port()),
         }
     }
 
@@ -130,7 +91,7 @@ impl Pair {
     /// waited.
     fn connect_during(&self, meanwhile: impl FnOnce()) -> (Vec<Result<u64, Failure>>, Duration) {
         let begun = Instant::now();
-        let service = self.service;
+        let service = self.family().write();
         let hosts = [self.lab.client(), self.lab.nat_client()]
             .into_iter()
             .cycle();
@@ -150,23 +111,23 @@ fn new_connections_wait_for_a_leader_with_every_hook() {
     privileged!();
     for hook in Hook::ALL {
         for family in Family::BOTH {
-            let mut pair = Pair::start(hook, family, QUEUE);
+            let mut site = site(hook, family, QUEUE);
             // The first failover may be slow: when `lb` begins to serve, it may still be loading
             // the program that admits waiting connections.
-            for (leader, is_ready) in [(2, false), (1, true)] {
+            for (leader, term, is_ready) in [(2, 2, false), (1, 3, true)] {
                 if is_ready {
-                    pair.wait_for_queue();
+                    site.wait_for_queue();
                 }
-                pair.depose();
-                let (answers, slowest) = pair.connect_during(|| {
-                    pair.nodes[leader - 1].set_role(ReportedRole::leader(pair.term));
+                site.depose(term);
+                let (answers, slowest) = site.connect_during(|| {
+                    site.set_role(leader, ReportedRole::leader(term));
                 });
-                let log = pair.balancer.output();
+                let log = site.balancer.output();
                 let what = format!("{hook:?} {family:?}: {slowest:?}\n{log}");
                 assert_eq!(answers, vec![Ok(leader as u64); CLIENTS], "{what}");
                 assert!(slowest < BEFORE_RETRANSMISSION || !is_ready, "{what}");
             }
-            pair.expect_no_refusals();
+            site.expect_no_refusals();
         }
     }
 }
@@ -197,7 +158,7 @@ fn check_mode(mode: &str, (hook, family): (Hook, Family), is_local: bool) {
         Server::echo(host, SocketAddr::new(family.unspecified(), port)).unwrap()
     });
     let _tunnel = (mode == "ipip").then(|| lab.attach_decapsulation(1).unwrap());
-    let mut configuration = Configuration::for_family(&lab, family);
+    let mut configuration = patient_configuration(&lab, family);
     configuration.hook = hook;
     let port = if has_vip {
         family.write().port()
@@ -255,12 +216,12 @@ fn connections_wait_in_ipip_mode() {
 fn connections_to_an_unreachable_leader_are_opened_at_the_next_one() {
     privileged!();
     for family in Family::BOTH {
-        let pair = Pair::start_with_queue(Hook::Tc, family, QUEUE);
-        ip(pair.lab.switch(), "link set n1 down");
-        let (answers, slowest) = pair.connect_during(|| {
-            pair.nodes[1].set_role(ReportedRole::leader(pair.term + 1));
+        let site = site_with_queue(Hook::Tc, family, QUEUE);
+        ip(site.lab.switch(), "link set n1 down");
+        let (answers, slowest) = site.connect_during(|| {
+            site.set_role(2, ReportedRole::leader(2));
         });
-        let what = format!("{family:?}: {slowest:?}\n{}", pair.balancer.output());
+        let what = format!("{family:?}: {slowest:?}\n{}", site.balancer.output());
         assert_eq!(answers, vec![Ok(2); CLIENTS], "{what}");
         assert!(slowest < BEFORE_RETRANSMISSION, "{what}");
     }
@@ -269,9 +230,9 @@ fn connections_to_an_unreachable_leader_are_opened_at_the_next_one() {
 #[test]
 fn after_the_timeout_a_connection_is_refused() {
     privileged!();
-    let mut pair = Pair::start(Hook::Tc, Family::V4, "queue_timeout = \"500ms\"");
-    pair.depose();
-    let (answers, slowest) = pair.connect_during(|| ());
+    let mut site = site(Hook::Tc, Family::V4, "queue_timeout = \"500ms\"");
+    site.depose(2);
+    let (answers, slowest) = site.connect_during(|| ());
     assert_eq!(answers, vec![Err(Failure::Refused); CLIENTS]);
     assert!(slowest >= Duration::from_millis(500), "{slowest:?}");
 }
@@ -279,11 +240,11 @@ fn after_the_timeout_a_connection_is_refused() {
 #[test]
 fn the_timeout_applies_while_other_clients_keep_connecting() {
     privileged!();
-    let mut pair = Pair::start(Hook::Tc, Family::V4, "queue_timeout = \"500ms\"");
-    pair.depose();
-    let (service, is_answered) = (pair.service, AtomicBool::new(false));
+    let mut site = site(Hook::Tc, Family::V4, "queue_timeout = \"500ms\"");
+    site.depose(2);
+    let (service, is_answered) = (site.family().write(), AtomicBool::new(false));
     let begun = Instant::now();
-    let answer = pair.lab.client().enter(|| {
+    let answer = site.lab.client().enter(|| {
         thread::scope(|scope| {
             for _ in 0..5 {
                 // These clients give up after a millisecond and try again.
@@ -306,36 +267,36 @@ fn the_timeout_applies_while_other_clients_keep_connecting() {
 fn connections_wait_for_a_full_server() {
     privileged!();
     let service = format!("max_connections = 5\n{QUEUE}");
-    let pair = Pair::start_with_queue(Hook::Tc, Family::V4, &service);
+    let site = site_with_queue(Hook::Tc, Family::V4, &service);
     // Each client closes its connection when it has an answer, so that the next one is admitted.
-    let (answers, slowest) = pair.connect_during(|| ());
+    let (answers, slowest) = site.connect_during(|| ());
     assert_eq!(answers, vec![Ok(1); CLIENTS]);
     assert!(slowest < BEFORE_RETRANSMISSION, "{slowest:?}");
-    pair.expect_no_refusals();
+    site.expect_no_refusals();
 }
 
 #[test]
 fn all_free_capacity_of_a_server_is_used_at_once() {
     privileged!();
     let service = format!("max_connections = {}\n{QUEUE}", CLIENTS + 1);
-    let pair = Pair::start_with_queue(Hook::Tc, Family::V4, &service);
+    let site = site_with_queue(Hook::Tc, Family::V4, &service);
     let connect = || {
-        let mut connection = Connection::open(pair.service, WAIT_TIMEOUT).unwrap();
+        let mut connection = Connection::open(site.family().write(), WAIT_TIMEOUT).unwrap();
         connection.request("GET", "/whoami", None).unwrap();
         connection
     };
-    let open: Vec<_> = pair
+    let open: Vec<_> = site
         .lab
         .client()
         .enter(|| (0..=CLIENTS).map(|_| connect()).collect());
     let (start_barrier, connected_barrier) = (Barrier::new(CLIENTS + 1), Barrier::new(CLIENTS + 1));
     // The first SYN in the queue is from a client that does not exist, so its handshake never
     // finishes.
-    let sender = FrameSender::open(pair.lab.switch(), "balancer").unwrap();
+    let sender = FrameSender::open(site.lab.switch(), "balancer").unwrap();
     sender
-        .send(&segment(pair.forged_leg(), SYN).build())
+        .send(&segment(site.forged_leg(), SYN).build())
         .unwrap();
-    let slowest = pair.lab.client().enter(|| {
+    let slowest = site.lab.client().enter(|| {
         thread::scope(|scope| {
             let client = || {
                 start_barrier.wait();
@@ -357,26 +318,26 @@ fn all_free_capacity_of_a_server_is_used_at_once() {
                 .max()
         })
     });
-    let log = pair.balancer.output();
+    let log = site.balancer.output();
     assert!(slowest < Some(BEFORE_RETRANSMISSION), "{slowest:?}\n{log}");
-    pair.expect_no_refusals();
+    site.expect_no_refusals();
 }
 
 /// The connection table still has the previous connection from this port.
 #[test]
 fn a_connection_waits_even_if_it_reuses_the_port_of_a_closed_connection() {
     privileged!();
-    let mut pair = Pair::start_with_queue(Hook::Tc, Family::V4, QUEUE);
-    let client = pair.lab.client().clone();
-    let service = pair.service;
+    let mut site = site_with_queue(Hook::Tc, Family::V4, QUEUE);
+    let client = site.lab.client().clone();
+    let service = site.family().write();
     let connect = || client.enter(|| request_node_id_from_port(service, 20_000));
     assert_eq!(connect(), Ok(1));
-    pair.depose();
+    site.depose(2);
     let begun = Instant::now();
     let answer = thread::scope(|scope| {
         let waiting = scope.spawn(connect);
         thread::sleep(Duration::from_millis(200));
-        pair.nodes[1].set_role(ReportedRole::leader(pair.term));
+        site.set_role(2, ReportedRole::leader(2));
         waiting.join().unwrap()
     });
     assert_eq!(answer, Ok(2));
@@ -390,22 +351,22 @@ fn a_connection_waits_even_if_it_reuses_the_port_of_a_closed_connection() {
 #[test]
 fn a_waiting_connection_keeps_its_vlan_tag() {
     privileged!();
-    let mut pair = Pair::start_with_queue(Hook::Tc, Family::V4, QUEUE);
-    pair.depose();
-    let mut syn = segment(pair.forged_leg(), SYN).build();
+    let mut site = site_with_queue(Hook::Tc, Family::V4, QUEUE);
+    site.depose(2);
+    let mut syn = segment(site.forged_leg(), SYN).build();
     let tag = [0x81, 0, 0, 42];
     let tag_offset = 2 * size_of::<MacAddress>();
     syn.splice(tag_offset..tag_offset, tag);
-    let receiver = FrameReceiver::open(pair.lab.balancer(), NIC).unwrap();
-    let sender = FrameSender::open(pair.lab.switch(), "balancer").unwrap();
+    let receiver = FrameReceiver::open(site.lab.balancer(), NIC).unwrap();
+    let sender = FrameSender::open(site.lab.switch(), "balancer").unwrap();
     sender.send(&syn).unwrap();
-    let is_queued = || pair.balancer.stats().unwrap().packets("queued") > 0;
+    let is_queued = || site.balancer.stats().unwrap().packets("queued") > 0;
     assert!(
         wait_until(WAIT_TIMEOUT, is_queued),
         "the connection does not wait"
     );
-    pair.nodes[1].set_role(ReportedRole::leader(pair.term));
-    let node_mac = mac_address(pair.lab.node(2)).unwrap();
+    site.set_role(2, ReportedRole::leader(2));
+    let node_mac = mac_address(site.lab.node(2)).unwrap();
     let is_admitted_syn =
         |frame: &[u8]| frame.starts_with(&node_mac) && frame[tag_offset..].starts_with(&tag);
     let begun = Instant::now();
@@ -417,20 +378,20 @@ fn a_waiting_connection_keeps_its_vlan_tag() {
 #[test]
 fn clients_are_admitted_during_a_flood() {
     privileged!();
-    let mut pair = Pair::start_with_queue(Hook::Tc, Family::V4, QUEUE);
-    pair.depose();
+    let mut site = site_with_queue(Hook::Tc, Family::V4, QUEUE);
+    site.depose(2);
     let plan = flood::Plan {
-        target: pair.service,
+        target: site.family().write(),
         rate: 10_000,
         count_max: 100_000,
         duration_max: WAIT_TIMEOUT,
         seed: 1,
     };
-    let (client, balancer) = (pair.lab.client(), pair.lab.balancer());
+    let (client, balancer) = (site.lab.client(), site.lab.balancer());
     let flood = Flood::start(client, balancer, &plan).unwrap();
-    let (answers, _) = pair.connect_during(|| {
+    let (answers, _) = site.connect_during(|| {
         assert!(wait_until(WAIT_TIMEOUT, || flood.sent() > 15_000));
-        pair.nodes[1].set_role(ReportedRole::leader(pair.term));
+        site.set_role(2, ReportedRole::leader(2));
     });
     flood.stop().unwrap();
     assert_eq!(answers, vec![Ok(2); CLIENTS]);
@@ -439,15 +400,15 @@ fn clients_are_admitted_during_a_flood() {
 #[test]
 fn connections_survive_a_restart_of_the_agent_while_they_wait() {
     privileged!();
-    let mut pair = Pair::start(Hook::Tc, Family::V4, QUEUE);
-    pair.depose();
-    let (client, service) = (pair.lab.client(), pair.service);
+    let mut site = site(Hook::Tc, Family::V4, QUEUE);
+    site.depose(2);
+    let (client, service) = (site.lab.client().clone(), site.family().write());
     let answer = thread::scope(|scope| {
         let waiting = scope.spawn(|| client.enter(|| request_node_id(service)));
         thread::sleep(Duration::from_millis(100));
-        pair.balancer.kill().unwrap();
-        pair.nodes[1].set_role(ReportedRole::leader(pair.term));
-        pair.balancer.start_process().unwrap();
+        site.balancer.kill().unwrap();
+        site.set_role(2, ReportedRole::leader(2));
+        site.balancer.start_process().unwrap();
         waiting.join().unwrap()
     });
     assert_eq!(answer, Ok(2));

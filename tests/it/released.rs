@@ -1,11 +1,10 @@
 //! An upgrade from an earlier release must not interrupt connections.
 
 use std::collections::BTreeMap;
-use std::env;
-use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::Duration;
+use std::{env, fs};
 
 use lb_bench::full_table::FullTable;
 use lb_tests::http::Connection;
@@ -14,8 +13,8 @@ use lb_tests::privileged;
 use lb_tests::traffic::steady_load::SteadyLoad;
 use lb_tests::wait::wait_until;
 
-use crate::connections::WAIT_TIMEOUT;
 use crate::dataplane::idle_ends;
+use crate::fixture::WAIT_TIMEOUT;
 
 /// The commit of the last release.
 pub const LAST: &str = "27bc59c4";

@@ -5,21 +5,19 @@ use std::net::{Ipv4Addr, SocketAddr, SocketAddrV4};
 use std::process::Command;
 
 use lb_tests::balancer::{Configuration, POOL, READ_SERVICE};
-use lb_tests::binaries;
 use lb_tests::lab::address;
-use lb_tests::privileged;
 use lb_tests::traffic::connections::request_node_id;
 use lb_tests::wait::wait_until;
+use lb_tests::{binaries, privileged};
 use rustix::process::Signal;
 
-use crate::connections::{Echo, Site, WAIT_TIMEOUT};
+use crate::fixture::{Echo, Site, WAIT_TIMEOUT};
 
 const SECOND_VIP: Ipv4Addr = Ipv4Addr::new(10, 87, 0, 101);
 
 /// Returns the configuration of `site` with one change.
 fn configuration(site: &Site, change: impl FnOnce(&mut Configuration)) -> Configuration {
-    let mut configuration = Configuration::for_nodes(&site.lab);
-    configuration.check = Site::CHECK.to_owned();
+    let mut configuration = site.configuration.clone();
     change(&mut configuration);
     configuration
 }

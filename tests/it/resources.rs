@@ -20,7 +20,7 @@ use lb_tests::wait::wait_until;
 use lb_tests::{binaries, privileged};
 use rustix::fs::{Mode, OFlags};
 
-use crate::failover::WAIT_TIMEOUT;
+use crate::fixture::WAIT_TIMEOUT;
 
 /// Address of the web port.
 const WEB: &str = "127.0.0.1:8404";

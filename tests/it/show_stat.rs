@@ -9,7 +9,7 @@ use lb_tests::privilege::has_requirements;
 use lb_tests::privileged;
 use lb_tests::wait::wait_until;
 
-use crate::connections::{Site, WAIT_TIMEOUT};
+use crate::fixture::{Site, WAIT_TIMEOUT};
 
 /// A running HAProxy, killed when dropped.
 struct Haproxy(Child);

@@ -9,7 +9,7 @@ use std::fs;
 use std::io::ErrorKind;
 use std::net::{SocketAddr, TcpStream};
 use std::os::fd::OwnedFd;
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
 use lb_tests::balancer::{Balancer, Configuration, WRITE_SERVICE};
 use lb_tests::fake::{FakeNode, ReportedRole};
@@ -23,56 +23,29 @@ use lb_tests::wait::wait_until;
 use rustix::io::Errno;
 use rustix::net::{self, Protocol, SocketFlags, SocketType, ipproto};
 
-const WAIT_TIMEOUT: Duration = Duration::from_secs(20);
+use crate::fixture::{Site, WAIT_TIMEOUT, ip, patient_configuration};
 
-/// `lb` without a NIC, and two fake nodes. No host has the VIPs.
-struct Stage {
-    balancer: Balancer,
-    nodes: Vec<FakeNode>,
-    lab: Lab,
-    _cgroup: Cgroup,
+/// Starts `lb` without a NIC, and two fake nodes.
+fn site(family: Family, service_settings: &str) -> Site {
+    site_in_lab(Spec::for_test(2), family, service_settings)
 }
 
-impl Stage {
-    fn start(family: Family, service_settings: &str) -> Self {
-        Self::in_lab(&Spec::for_test(2), family, service_settings)
-    }
+/// Starts an agent that can list and reset the connections of containers.
+fn site_as_root(family: Family, service_settings: &str) -> Site {
+    let spec = Spec::for_test(2).agent_as_root("other namespaces need CAP_SYS_ADMIN");
+    site_in_lab(spec, family, service_settings)
+}
 
-    /// Starts an agent that can list and reset the connections of containers.
-    fn start_as_root(family: Family, service_settings: &str) -> Self {
-        let spec = Spec::for_test(2).agent_as_root("other namespaces need CAP_SYS_ADMIN");
-        Self::in_lab(&spec, family, service_settings)
-    }
+fn site_in_lab(spec: Spec, family: Family, service_settings: &str) -> Site {
+    Site::builder()
+        .spec(spec)
+        .family(family)
+        .local_clients_only()
+        .log_filter("info,lb_userspace::shell::kernel::sockets=debug")
+        .start_with(|configuration| configuration.write_service = service_settings.to_owned())
+}
 
-    fn in_lab(spec: &Spec, family: Family, service_settings: &str) -> Self {
-        let cgroup = Cgroup::enter().unwrap();
-        let lab = Lab::new(spec).unwrap();
-        let claims = [ReportedRole::leader(1), ReportedRole::replica(1)];
-        let nodes = (1..).zip(claims).map(|(id, claim)| {
-            let address = lab.node_address(family, id);
-            FakeNode::start(lab.node(id), id as u64, address, claim).unwrap()
-        });
-        let nodes = nodes.collect();
-        let configuration = Configuration {
-            write_service: service_settings.to_owned(),
-            ..Configuration::for_family(&lab, family)
-        };
-        let toml = configuration.to_toml();
-        let (interface, rest) = toml.split_once('\n').unwrap();
-        assert!(interface.starts_with("interface"), "{interface}");
-        let toml = format!("cgroup = \"{}\"\n{rest}", cgroup.path());
-        let mut balancer = Balancer::with_configuration(&lab, &toml).unwrap();
-        balancer.set_log_filter("info,lb_userspace::shell::kernel::sockets=debug");
-        balancer.start_process().unwrap();
-        balancer.wait_until_serving(WAIT_TIMEOUT).unwrap();
-        Self {
-            balancer,
-            nodes,
-            lab,
-            _cgroup: cgroup,
-        }
-    }
-
+impl Site {
     /// Returns the balancer's own network namespace, and a second namespace that represents a
     /// container.
     fn namespaces(&self) -> [&Namespace; 2] {
@@ -86,16 +59,6 @@ impl Stage {
         let service = services.find(|service| service.name == WRITE_SERVICE);
         let targets = service.unwrap().targets.iter();
         targets.map(|target| target.connections).sum()
-    }
-
-    fn wait_for_writer(&mut self, name: Option<&str>) {
-        let name: Vec<&str> = name.into_iter().collect();
-        let found =
-            self.balancer
-                .wait_for_status("the target for writes", WAIT_TIMEOUT, |status| {
-                    status.targets(WRITE_SERVICE) == name
-                });
-        found.unwrap();
     }
 
     /// Opens an idle connection to `target` in each namespace.
@@ -152,8 +115,8 @@ fn expect_log(balancer: &Balancer, text: &str) {
 fn processes_in_any_namespace_reach_the_leader_and_see_the_vip_as_peer() {
     privileged!();
     for family in Family::BOTH {
-        let stage = Stage::start(family, "");
-        for namespace in stage.namespaces() {
+        let site = site(family, "");
+        for namespace in site.namespaces() {
             assert_eq!(namespace.enter(|| request_node_id(family.write())), Ok(1));
             assert_eq!(namespace.enter(|| request_node_id(family.read())), Ok(2));
             let peer = namespace.enter(|| {
@@ -163,17 +126,17 @@ fn processes_in_any_namespace_reach_the_leader_and_see_the_vip_as_peer() {
             assert_eq!(peer, family.write());
         }
         // Connections to other addresses are not changed.
-        let node = SocketAddr::new(stage.lab.node_address(family, 2), 8081);
-        assert_eq!(stage.lab.client().enter(|| request_node_id(node)), Ok(2));
+        let node = SocketAddr::new(site.lab.node_address(family, 2), 8081);
+        assert_eq!(site.lab.client().enter(|| request_node_id(node)), Ok(2));
     }
 }
 
 #[test]
 fn an_ipv6_socket_can_connect_to_an_ipv4_service() {
     privileged!();
-    let stage = Stage::start(Family::V4, "");
+    let site = site(Family::V4, "");
     let mapped = SocketAddr::new(WRITE.ip().to_ipv6_mapped().into(), WRITE.port());
-    stage.lab.client().enter(|| {
+    site.lab.client().enter(|| {
         assert_eq!(request_node_id(mapped), Ok(1));
         let stream = std::net::TcpStream::connect(mapped).unwrap();
         assert_eq!(stream.peer_addr().unwrap(), mapped);
@@ -184,19 +147,19 @@ fn an_ipv6_socket_can_connect_to_an_ipv4_service() {
 fn idle_clients_of_a_deposed_leader_are_reset_in_every_namespace() {
     privileged!();
     for family in Family::BOTH {
-        let mut stage = Stage::start_as_root(family, "");
-        let sessions = stage.sessions(family.write());
-        let readers = stage.sessions(family.read());
+        let mut site = site_as_root(family, "");
+        let sessions = site.sessions(family.write());
+        let readers = site.sessions(family.read());
         // There are two writers and two readers. Wait until `lb` has looked up all four sockets, so
         // that it can reset connections without a search.
-        expect_log(&stage.balancer, " known=4");
-        stage.nodes[0].set_role(ReportedRole::replica(2));
-        stage.nodes[1].set_role(ReportedRole::leader(2));
+        expect_log(&site.balancer, " known=4");
+        site.set_role(1, ReportedRole::replica(2));
+        site.set_role(2, ReportedRole::leader(2));
         expect_reset(sessions);
-        expect_log(&stage.balancer, " at_once=2");
-        stage.wait_for_writer(Some("n2"));
+        expect_log(&site.balancer, " at_once=2");
+        site.wait_for_writer(Some(2));
         assert_eq!(
-            stage.lab.client().enter(|| request_node_id(family.write())),
+            site.lab.client().enter(|| request_node_id(family.write())),
             Ok(2)
         );
         // Readers keep their connections when their server becomes the leader.
@@ -209,24 +172,24 @@ fn idle_clients_of_a_deposed_leader_are_reset_in_every_namespace() {
 #[test]
 fn the_service_resets_idle_clients_in_its_own_namespace() {
     privileged!();
-    let stage = Stage::start(Family::V4, "");
-    expect_log(&stage.balancer, "such as containers, stay connected");
-    let mut sessions = stage.sessions(WRITE.into());
+    let site = site(Family::V4, "");
+    expect_log(&site.balancer, "such as containers, stay connected");
+    let mut sessions = site.sessions(WRITE.into());
     // The agent cannot reach this socket, which must not keep it from resetting the host's socket.
     let _in_container = sessions.pop();
-    stage.nodes[0].set_role(ReportedRole::replica(2));
-    stage.nodes[1].set_role(ReportedRole::leader(2));
+    site.set_role(1, ReportedRole::replica(2));
+    site.set_role(2, ReportedRole::leader(2));
     expect_reset(sessions);
 }
 
 #[test]
 fn an_operator_can_reset_a_single_connection() {
     privileged!();
-    let stage = Stage::start_as_root(Family::V4, "");
-    let mut sessions = stage.sessions(WRITE.into());
+    let site = site_as_root(Family::V4, "");
+    let mut sessions = site.sessions(WRITE.into());
     let reset_session = sessions.pop().unwrap();
     let client = reset_session.local_address().unwrap().to_string();
-    let output = stage.balancer.lb(&["reset", &client]).unwrap();
+    let output = site.balancer.lb(&["reset", &client]).unwrap();
     let expected = format!("{client}: reset, service {WRITE_SERVICE}, server n1\n");
     assert_eq!(output, expected);
     expect_reset(vec![reset_session]);
@@ -237,15 +200,15 @@ fn an_operator_can_reset_a_single_connection() {
 #[test]
 fn refused_connections_look_like_a_closed_port() {
     privileged!();
-    let mut stage = Stage::start_as_root(Family::V4, "max_connections = 2");
-    let client = stage.lab.client().clone();
-    let sessions = stage.sessions(WRITE.into());
+    let mut site = site_as_root(Family::V4, "max_connections = 2");
+    let client = site.lab.client().clone();
+    let sessions = site.sessions(WRITE.into());
     assert_eq!(
         client.enter(|| request_node_id(WRITE)),
         Err(Failure::Refused)
     );
-    assert_eq!(stage.writer_connections(), 2);
-    let flows = stage.balancer.flows().unwrap();
+    assert_eq!(site.writer_connections(), 2);
+    let flows = site.balancer.flows().unwrap();
     assert_eq!(flows.total, 2, "{flows:?}");
     let flow = &flows.flows[0];
     assert_eq!(
@@ -254,13 +217,13 @@ fn refused_connections_look_like_a_closed_port() {
     );
     drop(sessions);
     assert_eq!(client.enter(|| request_node_id(WRITE)), Ok(1));
-    stage.nodes[0].set_role(ReportedRole::none());
-    stage.wait_for_writer(None);
+    site.set_role(1, ReportedRole::none());
+    site.wait_for_writer(None);
     assert_eq!(
         client.enter(|| request_node_id(WRITE)),
         Err(Failure::Refused)
     );
-    let stats = stage.balancer.stats().unwrap();
+    let stats = site.balancer.stats().unwrap();
     assert_eq!(stats.packets("service_full"), 1);
     assert_eq!(stats.packets("no_target"), 1);
     let service = stats.service(WRITE_SERVICE);
@@ -272,18 +235,18 @@ fn a_refused_socket_can_connect_to_another_address() {
     privileged!();
     for family in Family::BOTH {
         // The leader does not listen on this port.
-        let stage = Stage::start(family, "server_port = 9");
-        let other_address = SocketAddr::new(stage.lab.node_address(family, 2), 8081);
-        let peer = stage.lab.client().enter(|| {
+        let site = site(family, "server_port = 9");
+        let other_address = SocketAddr::new(site.lab.node_address(family, 2), 8081);
+        let peer = site.lab.client().enter(|| {
             let socket = open_socket(family, None);
             let refused = net::connect(&socket, &family.write()).unwrap_err();
             assert_eq!(refused, Errno::CONNREFUSED);
-            assert_eq!(stage.writer_connections(), 0);
+            assert_eq!(site.writer_connections(), 0);
             net::connect(&socket, &other_address).unwrap();
             TcpStream::from(socket).peer_addr().unwrap()
         });
         assert_eq!(peer, other_address);
-        assert_eq!(stage.balancer.flows().unwrap().total, 0);
+        assert_eq!(site.balancer.flows().unwrap().total, 0);
     }
 }
 
@@ -291,11 +254,11 @@ fn a_refused_socket_can_connect_to_another_address() {
 fn connections_with_multipath_tcp_are_counted_until_they_end() {
     privileged!();
     for family in Family::BOTH {
-        let stage = Stage::start(family, "");
-        let socket = stage.connect_with_multipath(family);
-        assert_eq!(stage.writer_connections(), 1);
+        let site = site(family, "");
+        let socket = site.connect_with_multipath(family);
+        assert_eq!(site.writer_connections(), 1);
         drop(socket);
-        stage.wait_for_end_of_connections();
+        site.wait_for_end_of_connections();
     }
 }
 
@@ -313,17 +276,17 @@ fn open_socket(family: Family, protocol: Option<Protocol>) -> OwnedFd {
 #[test]
 fn local_connections_are_in_the_connection_log() {
     privileged!();
-    let stage = Stage::start(Family::V4, "");
-    let path = stage.lab.run_directory().join("connections.log");
-    let file = stage.balancer.configuration();
+    let site = site(Family::V4, "");
+    let path = site.lab.run_directory().join("connections.log");
+    let file = site.balancer.configuration();
     let before = fs::read_to_string(file).unwrap();
     let log = format!(
         "log = {{ connections = \"all\", output = \"{}\" }}",
         path.display()
     );
     fs::write(file, format!("{log}\n{before}")).unwrap();
-    stage.balancer.reload().unwrap();
-    assert_eq!(stage.lab.client().enter(|| request_node_id(WRITE)), Ok(1));
+    site.balancer.reload().unwrap();
+    assert_eq!(site.lab.client().enter(|| request_node_id(WRITE)), Ok(1));
     let has_line = wait_until(WAIT_TIMEOUT, || {
         let lines = fs::read_to_string(&path).unwrap_or_default();
         let mut lines = lines.lines();
@@ -335,21 +298,21 @@ fn local_connections_are_in_the_connection_log() {
 #[test]
 fn the_next_agent_resets_connections_to_a_leader_that_was_deposed_without_an_agent() {
     privileged!();
-    let mut stage = Stage::start_as_root(Family::V4, "");
-    let sessions = stage.sessions(WRITE.into());
-    stage.balancer.kill().unwrap();
-    let answers = count_answers(stage.lab.client(), WRITE, 100, 4);
+    let mut site = site_as_root(Family::V4, "");
+    let sessions = site.sessions(WRITE.into());
+    site.balancer.kill().unwrap();
+    let answers = count_answers(site.lab.client(), WRITE, 100, 4);
     assert_eq!(
         (answers.by_node.get(&1), answers.total()),
         (Some(&100), 100)
     );
-    stage.nodes[0].set_role(ReportedRole::replica(2));
-    stage.nodes[1].set_role(ReportedRole::leader(2));
-    stage.balancer.start_process().unwrap();
+    site.set_role(1, ReportedRole::replica(2));
+    site.set_role(2, ReportedRole::leader(2));
+    site.balancer.start_process().unwrap();
     expect_reset(sessions);
-    stage.wait_for_writer(Some("n2"));
-    assert!(stage.balancer.output().contains("adopted=true"));
-    let answers = count_answers(stage.lab.client(), WRITE, 100, 4);
+    site.wait_for_writer(Some(2));
+    assert!(site.balancer.output().contains("adopted=true"));
+    let answers = count_answers(site.lab.client(), WRITE, 100, 4);
     assert_eq!(
         (answers.by_node.get(&2), answers.total()),
         (Some(&100), 100)
@@ -359,19 +322,19 @@ fn the_next_agent_resets_connections_to_a_leader_that_was_deposed_without_an_age
 #[test]
 fn sockets_that_are_closed_after_a_restart_are_removed_from_the_tables() {
     privileged!();
-    let mut stage = Stage::start_as_root(Family::V4, "");
+    let mut site = site_as_root(Family::V4, "");
     for has_cells in [true, false] {
-        let sessions = stage.sessions(WRITE.into());
-        stage.balancer.kill().unwrap();
+        let sessions = site.sessions(WRITE.into());
+        site.balancer.kill().unwrap();
         if !has_cells {
-            tables::remove_cells(&stage.balancer.pins().unwrap());
+            tables::remove_cells(&site.balancer.pins().unwrap());
         }
-        stage.balancer.start_process().unwrap();
-        stage.wait_for_writer(Some("n1"));
-        assert_eq!(stage.writer_connections(), 2);
-        assert_eq!(stage.balancer.flows().unwrap().total, 2);
+        site.balancer.start_process().unwrap();
+        site.wait_for_writer(Some(1));
+        assert_eq!(site.writer_connections(), 2);
+        assert_eq!(site.balancer.flows().unwrap().total, 2);
         drop(sessions);
-        let have_ended = wait_until(WAIT_TIMEOUT, || stage.writer_connections() == 0);
+        let have_ended = wait_until(WAIT_TIMEOUT, || site.writer_connections() == 0);
         assert!(
             have_ended,
             "connections remain; release with cells: {has_cells}"
@@ -382,47 +345,47 @@ fn sockets_that_are_closed_after_a_restart_are_removed_from_the_tables() {
 #[test]
 fn a_program_that_an_older_release_did_not_have_is_attached() {
     privileged!();
-    let mut stage = Stage::start(Family::V4, "");
-    let sessions = stage.sessions(WRITE.into());
-    stage.balancer.kill().unwrap();
-    tables::detach_program(&stage.balancer.pins().unwrap(), "lb_ended");
-    stage.balancer.start_process().unwrap();
-    stage.wait_for_writer(Some("n1"));
-    assert_eq!(stage.writer_connections(), 2);
+    let mut site = site(Family::V4, "");
+    let sessions = site.sessions(WRITE.into());
+    site.balancer.kill().unwrap();
+    tables::detach_program(&site.balancer.pins().unwrap(), "lb_ended");
+    site.balancer.start_process().unwrap();
+    site.wait_for_writer(Some(1));
+    assert_eq!(site.writer_connections(), 2);
     // Only `lb_ended` notices the end of a Multipath TCP connection.
-    let socket = stage.connect_with_multipath(Family::V4);
-    assert_eq!(stage.writer_connections(), 3);
+    let socket = site.connect_with_multipath(Family::V4);
+    assert_eq!(site.writer_connections(), 3);
     drop((socket, sessions));
-    stage.wait_for_end_of_connections();
+    site.wait_for_end_of_connections();
 }
 
 #[test]
 fn sockets_without_a_free_cell_work_like_other_sockets() {
     privileged!();
-    let stage = Stage::start_as_root(Family::V4, "");
-    tables::fill_all_cells(&stage.balancer.pins().unwrap());
-    drop(stage.sessions(WRITE.into()));
-    assert!(wait_until(WAIT_TIMEOUT, || stage.writer_connections() == 0));
-    let sessions = stage.sessions(WRITE.into());
-    assert_eq!(stage.writer_connections(), 2);
-    let peer = stage.lab.client().enter(|| {
+    let site = site_as_root(Family::V4, "");
+    tables::fill_all_cells(&site.balancer.pins().unwrap());
+    drop(site.sessions(WRITE.into()));
+    assert!(wait_until(WAIT_TIMEOUT, || site.writer_connections() == 0));
+    let sessions = site.sessions(WRITE.into());
+    assert_eq!(site.writer_connections(), 2);
+    let peer = site.lab.client().enter(|| {
         let stream = std::net::TcpStream::connect(WRITE).unwrap();
         stream.peer_addr().unwrap()
     });
     assert_eq!(peer, WRITE.into());
-    stage.nodes[0].set_role(ReportedRole::replica(2));
-    stage.nodes[1].set_role(ReportedRole::leader(2));
+    site.set_role(1, ReportedRole::replica(2));
+    site.set_role(2, ReportedRole::leader(2));
     expect_reset(sessions);
 }
 
 #[test]
 fn sigterm_removes_the_cgroup_programs() {
     privileged!();
-    let mut stage = Stage::start(Family::V4, "");
-    let mut sessions = stage.sessions(READ.into());
-    assert!(stage.balancer.pins().is_ok());
-    stage.balancer.terminate().unwrap();
-    assert!(stage.balancer.pins().is_err());
+    let mut site = site(Family::V4, "");
+    let mut sessions = site.sessions(READ.into());
+    assert!(site.balancer.pins().is_ok());
+    site.balancer.terminate().unwrap();
+    assert!(site.balancer.pins().is_err());
     // `lb` only redirects `connect()` and does not handle the packets, so open connections
     // continue.
     for session in &mut sessions {
@@ -430,9 +393,9 @@ fn sigterm_removes_the_cgroup_programs() {
     }
     // No host has the VIP. With this route, a connection that is not redirected fails immediately.
     let route = format!("route add unreachable {}/32", WRITE.ip());
-    crate::failover::ip(stage.lab.client(), &route);
+    ip(site.lab.client(), &route);
     let is_unreachable = wait_until(WAIT_TIMEOUT, || {
-        let found = stage.lab.client().enter(|| request_node_id(WRITE));
+        let found = site.lab.client().enter(|| request_node_id(WRITE));
         matches!(found, Err(Failure::Other(_)))
     });
     assert!(is_unreachable);
@@ -449,7 +412,7 @@ fn a_balancer_on_a_nic_can_also_serve_its_own_host() {
     let _node = FakeNode::start(lab.node(1), 1, address, ReportedRole::leader(1)).unwrap();
     let configuration = Configuration {
         top: format!("cgroup = \"{}\"", cgroup.path()),
-        ..Configuration::for_nodes(&lab)
+        ..patient_configuration(&lab, Family::V4)
     };
     let mut balancer = Balancer::start(&lab, &configuration).unwrap();
     balancer.wait_until_serving(WAIT_TIMEOUT).unwrap();

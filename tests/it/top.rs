@@ -5,14 +5,13 @@ use std::path::PathBuf;
 use std::process::{Command, Output};
 use std::sync::atomic::{AtomicUsize, Ordering};
 
-use lb_tests::binaries;
 use lb_tests::fake::ReportedRole;
 use lb_tests::privilege::has_requirements;
-use lb_tests::privileged;
 use lb_tests::wait::wait_until;
+use lb_tests::{binaries, privileged};
 use rustix::process::{Pid, Signal, kill_process};
 
-use crate::connections::{Site, WAIT_TIMEOUT};
+use crate::fixture::{Site, WAIT_TIMEOUT};
 
 /// A terminal of 80 × 24 characters that runs one program. It is a tmux server that is stopped on
 /// drop.
@@ -111,12 +110,12 @@ fn top_shows_a_failover_and_can_drain_a_server() {
     ]);
 
     // The leader fails, and another leader is elected.
-    site.nodes[0].set_role(ReportedRole::none());
+    site.set_role(1, ReportedRole::none());
     top.expect_text(&[
         "! kv-write rejects new connections: kv has no leader.",
         "n1 no longer leads, no new leader",
     ]);
-    site.nodes[1].set_role(ReportedRole::leader(2));
+    site.set_role(2, ReportedRole::leader(2));
     top.expect_text(&["n2 leads, term 2, after"]);
 
     // The search matches one server, and Enter shows its details.

@@ -7,8 +7,7 @@ use std::net::SocketAddrV4;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-use lb_tests::balancer::unit;
-use lb_tests::balancer::{Hook, POOL, READ_SERVICE, Status, WRITE_SERVICE};
+use lb_tests::balancer::{Hook, POOL, READ_SERVICE, Status, WRITE_SERVICE, unit};
 use lb_tests::lab::{NIC, address};
 use lb_tests::privileged;
 use lb_tests::traffic::bulk::Transfer;
@@ -17,7 +16,7 @@ use lb_tests::traffic::steady_load::SteadyLoad;
 use lb_tests::wait::wait_until;
 use rustix::mount::{MountFlags, UnmountFlags, mount, unmount};
 
-use crate::connections::{Site, WAIT_TIMEOUT, spec_for};
+use crate::fixture::{Site, WAIT_TIMEOUT};
 
 #[test]
 fn connections_survive_kills_of_the_agent_under_load_with_native_xdp() {
@@ -32,7 +31,7 @@ fn connections_survive_kills_of_the_agent_under_load_with_generic_xdp() {
 }
 
 fn check_kills_under_load(hook: Hook) {
-    let mut site = Site::with(&spec_for(hook), hook, |_| {});
+    let mut site = Site::builder().hook(hook).start();
     let mut idle = site.connect().unwrap();
     idle.ping().unwrap();
     let steady = SteadyLoad::start(site.client(), address::READ, 3);
@@ -84,7 +83,7 @@ fn check_kills_under_load(hook: Hook) {
 #[test]
 fn changing_the_hook_interrupts_no_connection() {
     privileged!();
-    let mut site = Site::with(&spec_for(Hook::Generic), Hook::Generic, |_| {});
+    let mut site = Site::builder().hook(Hook::Generic).start();
     let mut idle = site.connect().unwrap();
     idle.ping().unwrap();
     let steady = SteadyLoad::start(site.client(), address::READ, 3);

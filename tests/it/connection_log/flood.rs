@@ -12,8 +12,7 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use aya::programs::{SchedClassifier, TestRun as _, TestRunOptions, loaded_programs};
-use lb_tests::balancer::unit;
-use lb_tests::balancer::{Balancer, Configuration, Hook};
+use lb_tests::balancer::{Balancer, Hook, unit};
 use lb_tests::fake::ReportedRole;
 use lb_tests::lab::{Lab, NIC, address};
 use lb_tests::privileged;
@@ -24,7 +23,7 @@ use rustix::fs::OFlags;
 use serde_json::Value;
 
 use super::log;
-use crate::connections::{Site, WAIT_TIMEOUT, spec_for};
+use crate::fixture::{Site, WAIT_TIMEOUT};
 use crate::life_cycle::programs_of;
 
 /// Name of the TC program.
@@ -103,8 +102,8 @@ fn change_leaders(site: &Site, first_term: u64) -> (Vec<u64>, u64) {
     let (mut leaderless_ms, mut delay) = (Vec::new(), 0);
     for term in first_term..first_term + LEADER_CHANGES {
         let new = 1 - (term % 2) as usize;
-        site.nodes[1 - new].set_role(ReportedRole::replica(term));
-        site.nodes[new].set_role(ReportedRole::leader(term));
+        site.set_role(2 - new, ReportedRole::replica(term));
+        site.set_role(new + 1, ReportedRole::leader(term));
         let followed = wait_until(WAIT_TIMEOUT, || {
             let status = site.balancer.query::<Value>("status").unwrap();
             delay = delay.max(status["delay_ms"].as_u64().unwrap());
@@ -137,7 +136,7 @@ fn read_slowly(path: &Path, stop: &AtomicBool) {
 #[test]
 fn logging_fifty_thousand_connections_a_second_does_not_delay_a_leader_change() {
     privileged!(alone);
-    let site = Site::with(&spec_for(Hook::Tc), Hook::Tc, |_| {});
+    let site = Site::builder().hook(Hook::Tc).start();
     let (leaderless_ms, delay) = change_leaders(&site, 2);
     println!("no log: {leaderless_ms:?} ms without a leader, main loop delay up to {delay} ms");
     let run = site.lab.run_directory();
@@ -150,9 +149,7 @@ fn logging_fifty_thousand_connections_a_second_does_not_delay_a_leader_change() 
             .success()
     );
     unit::give_to_user(&pipe).unwrap();
-    let mut configuration = Configuration::for_nodes(&site.lab);
-    configuration.hook = Hook::Tc;
-    configuration.check = Site::CHECK.to_owned();
+    let mut configuration = site.configuration.clone();
     let (node, vip) = (address::node(1), address::VIP);
     configuration.read_service = format!(
         "[pool.none]\nserver = [{{ name = \"none\", address = \"{node}:{PORT_WITHOUT_SERVER}\" }}]\n\

@@ -12,8 +12,7 @@ use lb_tests::privileged;
 use lb_tests::traffic::bulk;
 use lb_tests::traffic::connections::count_answers;
 
-use super::site::Echo;
-use super::{Site, WAIT_TIMEOUT};
+use crate::fixture::{Echo, Site, WAIT_TIMEOUT};
 
 #[test]
 fn stats_count_every_connection_for_its_service_and_its_target() {

@@ -8,17 +8,16 @@ use std::time::Duration;
 use lb_bench::flows::open_pinned_table;
 use lb_common::tables::flow::{Direction, Flow, FlowKey};
 use lb_common::wire::addr::{Address, Ipv4, Ipv6};
-use lb_tests::balancer::Hook;
 use lb_tests::lab::address::Family;
 use lb_tests::privileged;
 use lb_tests::traffic::Failure;
 use lb_tests::traffic::flood::{Flood, Plan};
 use lb_tests::wait::wait_until;
 
-use super::{Site, WAIT_TIMEOUT, spec_for};
+use crate::fixture::{Site, WAIT_TIMEOUT};
 
 fn site(family: Family, top: &str, write_service: &str) -> Site {
-    Site::in_family(family, &spec_for(Hook::Native), Hook::Native, |lb| {
+    Site::builder().family(family).start_with(|lb| {
         lb.top = top.to_owned();
         lb.write_service = write_service.to_owned();
     })
@@ -35,15 +34,14 @@ fn both_ends_of_an_idle_connection_are_reset() {
     privileged!();
     for family in Family::BOTH {
         let (sender, server_errors) = mpsc::channel();
-        let site = Site::in_family_with_leader(
-            family,
-            |lb| lb.write_service = "idle_timeout = \"1s\"".to_owned(),
-            move |mut stream| {
+        let site = Site::builder()
+            .family(family)
+            .leader_serves(move |mut stream| {
                 let result = io::copy(&mut stream.try_clone()?, &mut stream);
                 let _ = sender.send(result.map_err(|error| error.kind()));
                 Ok(())
-            },
-        );
+            })
+            .start_with(|lb| lb.write_service = "idle_timeout = \"1s\"".to_owned());
         let mut idle = site.connect().unwrap();
         idle.ping().unwrap();
         // Neither end sends anything.

@@ -2,18 +2,15 @@
 
 use std::io::{Read as _, Write as _};
 use std::net::{Shutdown, SocketAddr};
-use std::sync::Mutex;
-use std::sync::mpsc;
+use std::sync::{Mutex, mpsc};
 
 use lb_tests::balancer::{Hook, READ_SERVICE, WRITE_SERVICE};
 use lb_tests::lab::address::{self, Family};
 use lb_tests::privileged;
-use lb_tests::traffic::Failure;
-use lb_tests::traffic::bulk;
+use lb_tests::traffic::{Failure, bulk};
 use lb_tests::wait::wait_until;
 
-use super::site::Echo;
-use super::{Site, WAIT_TIMEOUT, spec_for};
+use crate::fixture::{Echo, Site, WAIT_TIMEOUT, spec_for};
 
 #[test]
 fn a_vip_port_without_a_service_is_refused_by_the_host() {
@@ -141,7 +138,10 @@ fn a_server_that_has_finished_sending_still_receives() {
         Ok(())
     };
     let spec = spec_for(Hook::Native);
-    let site = Site::with_leader(&spec, Hook::Native, |_| {}, greet_and_listen);
+    let site = Site::builder()
+        .spec(spec)
+        .leader_serves(greet_and_listen)
+        .start();
     let client = site.connect().unwrap();
     let mut stream = client.stream();
     let mut greeting = String::new();

@@ -19,8 +19,7 @@ use lb_tests::traffic::frames::{FrameSender, mac_address};
 use lb_tests::wait::{wait_for, wait_until};
 use rustix::net::{self, SocketType};
 
-use super::site::Echo;
-use super::{Site, WAIT_TIMEOUT};
+use crate::fixture::{Echo, Site, WAIT_TIMEOUT};
 
 /// Maximum delay of a report.
 const DELAY_MAX: Duration = Duration::from_millis(10);
@@ -40,25 +39,13 @@ pub(super) const CLOSED_PORT: u16 = 8999;
 /// Starts a site that forwards connections to `port` of the leader. Its agent logs every kernel
 /// event.
 fn site(port: u16, change: impl FnOnce(&mut Configuration)) -> Site {
-    let mut site = Site::start(|configuration| {
-        configuration.servers[0].address.set_port(port);
-        configuration.check.push_str(", service_port = false");
-        change(configuration);
-    });
-    site.balancer
-        .set_log_filter("info,lb_userspace::shell::kernel::events=debug");
-    site.balancer.kill().unwrap();
-    site.balancer.start_process().unwrap();
-    let up = wait_until(WAIT_TIMEOUT, || {
-        site.balancer
-            .output()
-            .matches("the data path is up")
-            .count()
-            == 2
-    });
-    assert!(up, "{}", site.balancer.output());
-    site.wait_for_all_targets();
-    site
+    Site::builder()
+        .log_filter("info,lb_userspace::shell::kernel::events=debug")
+        .start_with(|configuration| {
+            configuration.servers[0].address.set_port(port);
+            configuration.check.push_str(", service_port = false");
+            change(configuration);
+        })
 }
 
 /// Returns the time of day.

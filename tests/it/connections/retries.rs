@@ -14,8 +14,7 @@ use lb_tests::privileged;
 use lb_tests::traffic::Failure;
 
 use super::reports::{CLOSED_PORT, ignore_syns};
-use super::site::Echo;
-use super::{Site, WAIT_TIMEOUT};
+use crate::fixture::{Echo, Site, WAIT_TIMEOUT};
 
 /// Port of the service.
 const PORT: u16 = 8090;

@@ -9,14 +9,12 @@ use std::path::PathBuf;
 use std::process::Command;
 
 use lb_tests::balancer::{Balancer, Configuration, Hook, ServerEntry, unit};
-use lb_tests::binaries;
 use lb_tests::fake::{FakeNode, ReportedRole};
-use lb_tests::lab::{Lab, NIC, Namespace, Spec, address};
-use lb_tests::privileged;
+use lb_tests::lab::{Lab, NIC, Spec, address};
 use lb_tests::wait::wait_until;
+use lb_tests::{binaries, privileged};
 
-use super::site::nic;
-use super::{Site, WAIT_TIMEOUT, spec_for};
+use crate::fixture::{Site, WAIT_TIMEOUT, attach_new_nic, ip, nic, spec_for};
 
 /// The settings for a start of `lb` that must fail, and the lab in which it runs.
 struct Start {
@@ -281,7 +279,7 @@ fn unreachable_servers_and_unknown_source_addresses_are_logged() {
 #[test]
 fn the_agent_exits_when_its_interface_is_removed_and_the_next_one_adopts_the_connections() {
     privileged!();
-    let mut site = Site::with(&spec_for(Hook::Generic), Hook::Generic, |_| {});
+    let mut site = Site::builder().hook(Hook::Generic).start();
     drop(site.connect().unwrap());
     nic(&site.lab, "ip", &["link", "del"]);
     assert!(wait_until(WAIT_TIMEOUT, || site
@@ -301,23 +299,4 @@ fn the_agent_exits_when_its_interface_is_removed_and_the_next_one_adopts_the_con
     assert!(site.balancer.output().contains("adopted=true"));
     site.connect().unwrap().ping().unwrap();
     assert!(site.balancer.terminate().unwrap().success());
-}
-
-/// Creates a new NIC for the balancer with the same name as the removed one.
-pub fn attach_new_nic(lab: &Lab) {
-    let (own_address, length) = (address::BALANCER, address::PREFIX_LENGTH);
-    let name = lab.balancer().name();
-    let pair = format!("link add balancer type veth peer name {NIC} netns {name}");
-    ip(lab.switch(), &pair);
-    ip(lab.switch(), "link set balancer master br0 up");
-    let address = format!("address add {own_address}/{length} dev {NIC}");
-    ip(lab.balancer(), &address);
-    ip(lab.balancer(), &format!("link set {NIC} up"));
-}
-
-/// Runs `ip` in a namespace. `line` contains the arguments, separated by spaces.
-pub fn ip(namespace: &Namespace, line: &str) {
-    let mut ip = Command::new("ip");
-    ip.args(["-n", namespace.name()]).args(line.split(' '));
-    assert!(ip.status().unwrap().success(), "{line}");
 }

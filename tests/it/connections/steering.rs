@@ -11,7 +11,7 @@ use lb_tests::privileged;
 use lb_tests::traffic::connections::{Answers, request_node_id_from_port};
 use serde_json::json;
 
-use super::{Site, WAIT_TIMEOUT};
+use crate::fixture::{Site, WAIT_TIMEOUT};
 
 #[test]
 fn all_writes_reach_the_leader() {

@@ -9,7 +9,7 @@ use lb_tests::privileged;
 use lb_tests::traffic::connections::count_answers;
 use lb_tests::traffic::{Failure, bulk};
 
-use super::{Site, spec_for};
+use crate::fixture::{Site, spec_for};
 
 const MEGABYTE: usize = 1_000_000;
 const CONNECTIONS: usize = 20_000;
@@ -40,7 +40,7 @@ fn five_megabytes_arrive_both_ways_with_generic_xdp_at_endpoints_that_verify_che
 }
 
 fn check_transfer(spec: &Spec, hook: Hook) {
-    let site = Site::with(spec, hook, |_| {});
+    let site = Site::builder().spec(spec.clone()).hook(hook).start();
     let took = bulk::echo(site.client(), address::WRITE, 5 * MEGABYTE, 5).unwrap();
     let wrong_checksums = counter_sum(&site, "Tcp:InCsumErrors");
     println!("5 MB in both directions in {took:?}, {wrong_checksums} wrong checksums");
@@ -60,13 +60,13 @@ fn check_transfer(spec: &Spec, hook: Hook) {
 #[test]
 fn twenty_thousand_short_connections_succeed_with_native_xdp() {
     privileged!();
-    check_short_connections(&Site::with(&spec_for(Hook::Native), Hook::Native, |_| {}));
+    check_short_connections(&Site::start(|_| {}));
 }
 
 #[test]
 fn twenty_thousand_short_connections_succeed_with_generic_xdp() {
     privileged!();
-    check_short_connections(&Site::with(&spec_for(Hook::Generic), Hook::Generic, |_| {}));
+    check_short_connections(&Site::builder().hook(Hook::Generic).start());
 }
 
 fn check_short_connections(site: &Site) {

@@ -15,10 +15,12 @@ use lb_tests::traffic::congestion::Congestion;
 use lb_tests::traffic::steady_load::SteadyLoad;
 use lb_tests::wait::wait_until;
 
-use super::{ServerConnection, Stage, WAIT_TIMEOUT};
+use crate::fixture::{ServerConnection, Site, WAIT_TIMEOUT};
 
-fn stage(service: &str, weights: [u32; 3]) -> Stage {
-    Stage::start(|configuration| set_weights(configuration, service, weights))
+fn site(service: &str, weights: [u32; 3]) -> Site {
+    Site::builder()
+        .reads_from_all()
+        .start_with(|configuration| set_weights(configuration, service, weights))
 }
 
 fn set_weights(configuration: &mut Configuration, service: &str, weights: [u32; 3]) {
@@ -32,11 +34,11 @@ fn set_weights(configuration: &mut Configuration, service: &str, weights: [u32; 
 fn round_robin_follows_the_weights_exactly() {
     privileged!();
     for weights in [[3, 2, 1], [5, 3, 2]] {
-        let stage = stage(r#"algorithm = "round-robin""#, weights);
+        let site = site(r#"algorithm = "round-robin""#, weights);
         let cycle: u32 = weights.iter().sum();
         let cycles = 30;
         let exact_shares = (1..).zip(weights.map(|weight| weight as usize * cycles));
-        let shares = stage.connections_by_server(cycle as usize * cycles);
+        let shares = site.connections_by_server(cycle as usize * cycles);
         assert_eq!(shares, exact_shares.collect::<BTreeMap<_, _>>());
     }
 }
@@ -45,10 +47,10 @@ fn round_robin_follows_the_weights_exactly() {
 fn random_follows_the_weights_approximately() {
     privileged!();
     const CALLS: usize = 600;
-    let stage = stage(r#"algorithm = "random""#, [3, 2, 1]);
+    let site = site(r#"algorithm = "random""#, [3, 2, 1]);
     let mut order = Vec::new();
     for _ in 0..CALLS {
-        let connection = stage.connect().unwrap();
+        let connection = site.open_read().unwrap();
         order.push(connection.server);
         connection.abort();
     }
@@ -88,10 +90,10 @@ fn add_client_addresses(client: &Namespace) {
 }
 
 /// Returns the server for each source address. Each connection uses a new port.
-fn servers_by_source(stage: &Stage) -> BTreeMap<u8, u64> {
+fn servers_by_source(site: &Site) -> BTreeMap<u8, u64> {
     let server_of = |last_octet| {
-        let connection = stage
-            .connect_from(stage.client(), source(last_octet), 0)
+        let connection = site
+            .open_read_from(site.client(), source(last_octet), 0)
             .unwrap();
         let server = connection.server;
         connection.abort();
@@ -103,11 +105,11 @@ fn servers_by_source(stage: &Stage) -> BTreeMap<u8, u64> {
 #[test]
 fn source_hash_selects_the_same_server_for_all_ports_of_a_client() {
     privileged!();
-    let mut stage = stage(r#"algorithm = "source-hash""#, [1, 1, 1]);
-    add_client_addresses(stage.client());
-    let initial = servers_by_source(&stage);
+    let mut site = site(r#"algorithm = "source-hash""#, [1, 1, 1]);
+    add_client_addresses(site.client());
+    let initial = servers_by_source(&site);
     for _ in 0..5 {
-        assert_eq!(servers_by_source(&stage), initial);
+        assert_eq!(servers_by_source(&site), initial);
     }
     for server in [1, 2, 3] {
         let clients = initial
@@ -117,9 +119,9 @@ fn source_hash_selects_the_same_server_for_all_ports_of_a_client() {
         assert!(clients > 0, "n{server} gets no connections: {initial:?}");
     }
 
-    stage.stop_server(3);
-    stage.wait_for_targets(&[1, 2]);
-    let without_n3 = servers_by_source(&stage);
+    site.stop_server(3);
+    site.wait_for_readers(&[1, 2]);
+    let without_n3 = servers_by_source(&site);
     let needlessly_moved = initial
         .iter()
         .filter(|(client, server)| **server != 3 && without_n3[*client] != **server);
@@ -128,9 +130,9 @@ fn source_hash_selects_the_same_server_for_all_ports_of_a_client() {
         "before: {initial:?}, after: {without_n3:?}"
     );
 
-    stage.start_server(3);
-    stage.wait_for_targets(&[1, 2, 3]);
-    assert_eq!(servers_by_source(&stage), initial);
+    site.start_server(3);
+    site.wait_for_readers(&[1, 2, 3]);
+    assert_eq!(servers_by_source(&site), initial);
 }
 
 #[test]
@@ -138,26 +140,26 @@ fn affinity_keeps_clients_on_their_server_until_it_expires() {
     privileged!();
     const AFFINITY: Duration = Duration::from_secs(4);
     let service = "algorithm = \"source-hash\"\naffinity = \"4s\"";
-    let mut stage = stage(service, [1, 1, 1]);
-    add_client_addresses(stage.client());
-    let initial = servers_by_source(&stage);
+    let mut site = site(service, [1, 1, 1]);
+    add_client_addresses(site.client());
+    let initial = servers_by_source(&site);
     assert!(initial.values().any(|&server| server == 3), "{initial:?}");
 
     // Clients are moved if their server is down.
-    stage.stop_server(3);
-    stage.wait_for_targets(&[1, 2]);
-    let without_n3 = servers_by_source(&stage);
+    site.stop_server(3);
+    site.wait_for_readers(&[1, 2]);
+    let without_n3 = servers_by_source(&site);
     assert!(
         without_n3.values().all(|&server| server != 3),
         "{without_n3:?}"
     );
-    stage.start_server(3);
-    stage.wait_for_targets(&[1, 2, 3]);
-    assert_eq!(servers_by_source(&stage), without_n3);
+    site.start_server(3);
+    site.wait_for_readers(&[1, 2, 3]);
+    assert_eq!(servers_by_source(&site), without_n3);
 
     // After the timeout, the affinity is no longer used.
     thread::sleep(AFFINITY + Duration::from_millis(500));
-    assert_eq!(servers_by_source(&stage), initial);
+    assert_eq!(servers_by_source(&site), initial);
 }
 
 #[test]
@@ -165,43 +167,43 @@ fn least_connections_prefers_servers_with_fewer_connections() {
     privileged!();
     const HELD: usize = 40;
     const CALLS: usize = 180;
-    let stage = stage(r#"algorithm = "least-connections""#, [1, 1, 1]);
+    let site = site(r#"algorithm = "least-connections""#, [1, 1, 1]);
     let mut held: Vec<ServerConnection> = Vec::new();
     while held.len() < HELD {
-        let connection = stage.connect().unwrap();
+        let connection = site.open_read().unwrap();
         if connection.server == 1 {
             held.push(connection);
         } else {
             connection.abort();
         }
     }
-    assert_eq!(stage.target(1).open, HELD as u64);
-    let shares = stage.connections_by_server(CALLS);
+    assert_eq!(site.target(1).open, HELD as u64);
+    let shares = site.connections_by_server(CALLS);
     // The algorithm compares two random servers, so the busy server gets one in nine connections.
     // With a random selection, it would get one in three.
     let at_busy_server = shares.get(&1).copied().unwrap_or(0);
     assert!(at_busy_server < CALLS * 2 / 9, "{shares:?}");
     assert!(held.iter_mut().all(|connection| connection.ping().is_ok()));
     drop(held);
-    stage.wait_until_all_closed();
+    site.wait_until_all_closed();
 }
 
 #[test]
 fn connection_counts_return_to_zero_after_servers_go_down_and_up() {
     privileged!();
     const CONNECTIONS: usize = 1500;
-    let mut stage = stage(r#"algorithm = "least-connections""#, [3, 2, 1]);
-    let load = SteadyLoad::start(stage.client(), address::READ, 4);
+    let mut site = site(r#"algorithm = "least-connections""#, [3, 2, 1]);
+    let load = SteadyLoad::start(site.client(), address::READ, 4);
     let mut held: Vec<ServerConnection> = Vec::new();
     for server in [1, 2, 3, 1, 2, 3] {
         let other_servers: Vec<usize> = (1..=3).filter(|&id| id != server).collect();
-        held.extend((0..20).filter_map(|_| stage.connect().ok()));
+        held.extend((0..20).filter_map(|_| site.open_read().ok()));
         assert!(load.wait_for_more(CONNECTIONS / 6, WAIT_TIMEOUT));
-        stage.stop_server(server);
-        stage.wait_for_targets(&other_servers);
+        site.stop_server(server);
+        site.wait_for_readers(&other_servers);
         assert!(load.wait_for_more(CONNECTIONS / 6, WAIT_TIMEOUT));
-        stage.start_server(server);
-        stage.wait_for_targets(&[1, 2, 3]);
+        site.start_server(server);
+        site.wait_for_readers(&[1, 2, 3]);
     }
     let answers = load.stop();
     println!(
@@ -212,34 +214,34 @@ fn connection_counts_return_to_zero_after_servers_go_down_and_up() {
     // Connections that were not reset are still open and must be counted.
     held.retain_mut(|connection| connection.ping().is_ok());
     let alive = held.len() as u64;
-    stage.wait_for_stats(&format!("{alive} open connections"), |stats| {
+    site.wait_for_stats(&format!("{alive} open connections"), |stats| {
         stats.targets.iter().map(|target| target.open).sum::<u64>() == alive
     });
     drop(held);
-    stage.wait_until_all_closed();
-    let service = stage.balancer.stats().unwrap().service(READ_SERVICE);
+    site.wait_until_all_closed();
+    let service = site.balancer.stats().unwrap().service(READ_SERVICE);
     assert!(service.connections >= CONNECTIONS as u64, "{service:?}");
 }
 
 #[test]
 fn least_latency_uses_every_server() {
     privileged!();
-    let stage = stage(r#"algorithm = "least-latency""#, [1, 1, 1]);
-    let all_are_used = wait_until(WAIT_TIMEOUT, || stage.connections_by_server(30).len() == 3);
+    let site = site(r#"algorithm = "least-latency""#, [1, 1, 1]);
+    let all_are_used = wait_until(WAIT_TIMEOUT, || site.connections_by_server(30).len() == 3);
     assert!(all_are_used, "a server gets no connections");
-    stage.wait_until_all_closed();
+    site.wait_until_all_closed();
 }
 
 /// Returns the median time in which a server accepts a direct connection.
-fn median_connect_time(stage: &Stage, id: usize) -> Duration {
-    let at = stage.lab.node_address(Family::V4, id);
+fn median_connect_time(site: &Site, id: usize) -> Duration {
+    let at = site.lab.node_address(Family::V4, id);
     let time_connect = |_| {
         let begun = Instant::now();
         let accepted = TcpStream::connect((at, API_PORT));
         assert!(accepted.is_ok(), "{accepted:?}");
         begun.elapsed()
     };
-    let mut took: Vec<_> = stage.client().enter(|| (0..9).map(time_connect).collect());
+    let mut took: Vec<_> = site.client().enter(|| (0..9).map(time_connect).collect());
     took.sort();
     took[took.len() / 2]
 }
@@ -248,17 +250,20 @@ fn median_connect_time(stage: &Stage, id: usize) -> Duration {
 fn least_latency_prefers_faster_servers() {
     privileged!();
     const CALLS: usize = 180;
-    let stage = Stage::start(|configuration| {
-        configuration.read_service = r#"algorithm = "least-latency""#.to_owned();
-        // Allow for slow checks through a congested link.
-        configuration.check = r#"interval = "2s", timeout = "2s", rise = 1, fall = 10"#.to_owned();
-    });
+    let site = Site::builder()
+        .reads_from_all()
+        .start_with(|configuration| {
+            configuration.read_service = r#"algorithm = "least-latency""#.to_owned();
+            // Allow for slow checks through a congested link.
+            configuration.check =
+                r#"interval = "2s", timeout = "2s", rise = 1, fall = 10"#.to_owned();
+        });
     let client = Family::V4.client(1);
-    let congestion = Congestion::start(stage.lab.node(1), client).unwrap();
+    let congestion = Congestion::start(site.lab.node(1), client).unwrap();
     // Wait until the link's queue has filled. Compare n1 with n2 instead of a fixed time, because
     // all servers are slow to accept connections on a busy machine.
     let congested = wait_until(WAIT_TIMEOUT, || {
-        let [slow, quick] = [1, 2].map(|id| median_connect_time(&stage, id));
+        let [slow, quick] = [1, 2].map(|id| median_connect_time(&site, id));
         println!("n1 accepts after {slow:?}, n2 after {quick:?}");
         slow > quick * 4
     });
@@ -266,7 +271,7 @@ fn least_latency_prefers_faster_servers() {
     // `lb` uses the latency from before the congestion until a connection to n1 gives it a new
     // measurement.
     let is_used = wait_until(WAIT_TIMEOUT, || {
-        stage.connections_by_server(10).contains_key(&1)
+        site.connections_by_server(10).contains_key(&1)
     });
     assert!(is_used, "n1 gets no connections");
     // The algorithm compares two random servers, so the slow server gets one in nine connections.
@@ -274,7 +279,7 @@ fn least_latency_prefers_faster_servers() {
     // six. Repeat the measurement, because another server may have been slow for a moment on a busy
     // machine.
     let avoided = wait_until(WAIT_TIMEOUT, || {
-        let shares = stage.connections_by_server(CALLS);
+        let shares = site.connections_by_server(CALLS);
         println!("{shares:?}");
         shares.get(&1).copied().unwrap_or(0) < CALLS / 6
     });
@@ -286,7 +291,7 @@ fn least_latency_prefers_faster_servers() {
     // The server is used again when it is as fast as the others.
     drop(congestion);
     let is_used = wait_until(WAIT_TIMEOUT, || {
-        let shares = stage.connections_by_server(30);
+        let shares = site.connections_by_server(30);
         shares.get(&1).is_some_and(|&share| share >= 7)
     });
     assert!(

@@ -11,7 +11,7 @@ use lb_tests::lab::{Lab, Namespace, Spec};
 use lb_tests::privileged;
 use lb_tests::traffic::bulk;
 
-use super::{Stage, WAIT_TIMEOUT, for_each_hook_and_family};
+use crate::fixture::{Site, WAIT_TIMEOUT, for_each_hook_and_family};
 
 /// Starts a server on the VIP. The channel receives the address of each client.
 fn serve(node: &Namespace, vip: SocketAddr) -> (Server, mpsc::Receiver<SocketAddr>) {
@@ -37,12 +37,16 @@ fn check_connection(hook: Hook, family: Family, what: &str) {
         lab.add_vips_to_loopback(id).unwrap();
         servers.push(serve(lab.node(id), vip));
     }
-    let stage = Stage::in_lab(lab, family, |configuration| {
-        configuration.hook = hook;
-        configuration.read_service = "mode = \"dsr\"\nalgorithm = \"round-robin\"".to_owned();
-    });
+    let site = Site::builder()
+        .lab(lab)
+        .hook(hook)
+        .family(family)
+        .reads_from_all()
+        .start_with(|configuration| {
+            configuration.read_service = "mode = \"dsr\"\nalgorithm = \"round-robin\"".to_owned();
+        });
     for seed in 0..4 {
-        bulk::echo(stage.client(), vip, 500_000, seed).unwrap();
+        bulk::echo(site.client(), vip, 500_000, seed).unwrap();
     }
     for (_, client_addresses) in &servers {
         for _ in 0..2 {
@@ -51,11 +55,11 @@ fn check_connection(hook: Hook, family: Family, what: &str) {
         }
         assert!(client_addresses.recv_timeout(Duration::ZERO).is_err());
     }
-    let service_stats = stage.balancer.stats().unwrap().service(READ_SERVICE);
+    let service_stats = site.balancer.stats().unwrap().service(READ_SERVICE);
     assert_eq!(
         (service_stats.connections, service_stats.refused),
         (4, 0),
         "{what}"
     );
-    stage.wait_until_all_closed();
+    site.wait_until_all_closed();
 }

@@ -10,7 +10,7 @@ use lb_tests::traffic::connections::{Answers, count_answers};
 use lb_tests::traffic::flood::{Flood, Plan};
 use lb_tests::wait::wait_until;
 
-use super::{ServerConnection, Stage, WAIT_TIMEOUT};
+use crate::fixture::{ServerConnection, Site, WAIT_TIMEOUT};
 
 /// Size of the half-open table.
 const HALF_OPEN: u64 = 512;
@@ -31,11 +31,15 @@ fn a_syn_flood_does_not_affect_connections() {
 
 fn check_flood(family: Family) {
     let spec = Spec::for_test(3).clients(2);
-    let stage = Stage::with(&spec, family, |configuration| {
-        configuration.top = format!("limits = {{ half_open = {HALF_OPEN} }}");
-    });
+    let site = Site::builder()
+        .spec(spec)
+        .family(family)
+        .reads_from_all()
+        .start_with(|configuration| {
+            configuration.top = format!("limits = {{ half_open = {HALF_OPEN} }}");
+        });
     let mut established: Vec<ServerConnection> =
-        (0..50).map(|_| stage.connect().unwrap()).collect();
+        (0..50).map(|_| site.open_read().unwrap()).collect();
     let plan = Plan {
         target: family.read(),
         rate: 20_000,
@@ -44,13 +48,13 @@ fn check_flood(family: Family) {
         duration_max: 3 * WAIT_TIMEOUT,
         seed: 7,
     };
-    let flood = Flood::start(&stage.lab.clients()[1], stage.lab.balancer(), &plan).unwrap();
+    let flood = Flood::start(&site.lab.clients()[1], site.lab.balancer(), &plan).unwrap();
     // The flood must have filled the table before the first regular connection.
     assert!(wait_until(WAIT_TIMEOUT, || flood.sent() >= 2 * HALF_OPEN));
-    let opened = || stage.balancer.stats().unwrap().packets("opened");
+    let opened = || site.balancer.stats().unwrap().packets("opened");
     let (before, mut answers) = (opened(), Answers::default());
     let enough = wait_until(WAIT_TIMEOUT, || {
-        answers.merge(count_answers(stage.client(), family.read(), ROUND, 4));
+        answers.merge(count_answers(site.client(), family.read(), ROUND, 4));
         for connection in &mut established {
             connection.ping().unwrap();
         }
@@ -73,11 +77,11 @@ fn check_flood(family: Family) {
         answers.stalled
     );
     // After the flood, everything works as before.
-    let after = count_answers(stage.client(), family.read(), 100, 2);
+    let after = count_answers(site.client(), family.read(), 100, 2);
     assert_eq!(after.failures, BTreeMap::new());
     for connection in &mut established {
         connection.ping().unwrap();
     }
     drop(established);
-    stage.wait_until_all_closed();
+    site.wait_until_all_closed();
 }

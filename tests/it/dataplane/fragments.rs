@@ -6,14 +6,14 @@ use lb_tests::lab::address::Family;
 use lb_tests::privileged;
 use lb_tests::traffic::bulk;
 
-use crate::connections::Site;
+use crate::fixture::Site;
 
 #[test]
 fn a_client_without_path_mtu_discovery_can_send_large_requests() {
     privileged!();
     for hook in Hook::ALL {
         let spec = Spec::for_test(3).remote_host(1400).checksums_verified();
-        let site = Site::with(&hook.adapt_spec(spec), hook, |_| {});
+        let site = Site::builder().spec(spec).hook(hook).start();
         let client = site.lab.remote();
         // The client's packets then lack the flag "do not fragment".
         client.set_sysctl("ipv4/ip_no_pmtu_disc", "1").unwrap();

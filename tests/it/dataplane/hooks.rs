@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use lb_tests::balancer::{Balancer, Configuration, Hook, READ_SERVICE};
+use lb_tests::balancer::{Balancer, Hook, READ_SERVICE};
 use lb_tests::lab::Lab;
 use lb_tests::lab::address::Family;
 use lb_tests::privileged;
@@ -10,7 +10,7 @@ use lb_tests::traffic::bulk;
 use lb_tests::traffic::connections::count_answers;
 use lb_tests::wait::wait_until;
 
-use crate::connections::{Site, WAIT_TIMEOUT, spec_for};
+use crate::fixture::{Site, WAIT_TIMEOUT, patient_configuration, spec_for};
 
 const READS: usize = 300;
 
@@ -20,7 +20,7 @@ fn connections_and_transfers_work_with_every_hook() {
     for hook in Hook::ALL {
         for family in Family::BOTH {
             for spec in [spec_for(hook), spec_for(hook).checksums_verified()] {
-                let site = Site::in_family(family, &spec, hook, |_| {});
+                let site = Site::builder().spec(spec).hook(hook).family(family).start();
                 bulk::echo(site.client(), family.write(), 2_000_000, 3).unwrap();
                 let answers = count_answers(site.client(), family.read(), READS, 2);
                 let what = format!("{hook:?} {family:?}");
@@ -39,7 +39,7 @@ fn connections_and_transfers_work_with_every_hook() {
 fn auto_selects_tc_on_a_virtual_interface_and_logs_why() {
     privileged!();
     let lab = Lab::new(&spec_for(Hook::Tc)).unwrap();
-    let toml = Configuration::for_nodes(&lab).to_toml();
+    let toml = patient_configuration(&lab, Family::V4).to_toml();
     let toml = toml.replacen("\"xdp-native\"", "\"auto\"", 1);
     let mut balancer = Balancer::with_configuration(&lab, &toml).unwrap();
     balancer.start_process().unwrap();

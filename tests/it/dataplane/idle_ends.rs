@@ -6,7 +6,7 @@ use std::net::{SocketAddr, TcpStream};
 use std::path::{Path, PathBuf};
 use std::sync::mpsc;
 
-use lb_tests::balancer::{Balancer, Configuration, Hook, ServerEntry};
+use lb_tests::balancer::{Balancer, Hook, ServerEntry};
 use lb_tests::cluster::API_PORT;
 use lb_tests::fake::{FakeNode, ReportedRole, Server, echo};
 use lb_tests::lab::address::Family;
@@ -15,7 +15,7 @@ use lb_tests::privileged;
 use lb_tests::wait::wait_until;
 use serde_json::{Value, json};
 
-use super::{WAIT_TIMEOUT, strict_lab};
+use crate::fixture::{WAIT_TIMEOUT, patient_configuration, strict_lab};
 
 /// The command that resets all connections of the server.
 const MAINTENANCE: [&str; 4] = ["set", "kv/n1", "state", "maint"];
@@ -132,7 +132,7 @@ impl EchoService {
             Server::start(host, family.read(), serve.clone()).unwrap()
         });
         let node = FakeNode::start_with_api(host, 1, address, ReportedRole::leader(1), serve);
-        let mut configuration = Configuration::for_family(lab, family);
+        let mut configuration = patient_configuration(lab, family);
         configuration.hook = Hook::Tc;
         configuration.check = r#"interval = "250ms", timeout = "2s", rise = 1, fall = 10"#.into();
         configuration.servers = vec![ServerEntry::new("n1", SocketAddr::new(address, API_PORT))];

@@ -10,7 +10,7 @@ use lb_tests::privileged;
 use lb_tests::traffic::bulk;
 use lb_tests::wait::wait_until;
 
-use super::{Stage, WAIT_TIMEOUT, for_each_hook_and_family, strict_lab};
+use crate::fixture::{Site, WAIT_TIMEOUT, for_each_hook_and_family, strict_lab};
 use crate::lab::path_mtu;
 
 #[test]
@@ -29,11 +29,15 @@ fn check_connection(hook: Hook, family: Family, what: &str) {
         assert_eq!(stream.peer_addr()?.ip(), client);
         echo(stream)
     });
-    let stage = Stage::in_lab(lab, family, |configuration| {
-        configuration.hook = hook;
-        configuration.read_service = "mode = \"ipip\"".to_owned();
-    });
-    let outcome = bulk::echo(stage.client(), vip, 1_000_000, 1);
+    let site = Site::builder()
+        .lab(lab)
+        .hook(hook)
+        .family(family)
+        .reads_from_all()
+        .start_with(|configuration| {
+            configuration.read_service = "mode = \"ipip\"".to_owned();
+        });
+    let outcome = bulk::echo(site.client(), vip, 1_000_000, 1);
     assert!(outcome.is_ok(), "{what}: {outcome:?}");
     // A full-sized packet and the tunnel header exceed the MTU, so the client must learn a smaller
     // path MTU.
@@ -42,12 +46,12 @@ fn check_connection(hook: Hook, family: Family, what: &str) {
         Family::V6 => 40,
     };
     let learned = wait_until(WAIT_TIMEOUT, || {
-        path_mtu(stage.client(), family.vip()) == Some(1500 - header)
+        path_mtu(site.client(), family.vip()) == Some(1500 - header)
     });
-    let stats = stage.balancer.stats().unwrap();
+    let stats = site.balancer.stats().unwrap();
     assert!(learned, "{what}: {stats:?}");
     assert!(stats.packets("too_big") > 0, "{what}");
     let service = stats.service(READ_SERVICE);
     assert_eq!((service.connections, service.refused), (1, 0), "{what}");
-    stage.wait_until_all_closed();
+    site.wait_until_all_closed();
 }

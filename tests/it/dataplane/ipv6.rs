@@ -16,8 +16,7 @@ use lb_tests::traffic::connections::count_answers;
 use lb_tests::traffic::{Failure, bulk};
 use lb_tests::wait::wait_until;
 
-use super::WAIT_TIMEOUT;
-use crate::connections::{Echo, Site, nic, spec_for};
+use crate::fixture::{Echo, Site, WAIT_TIMEOUT, nic, spec_for};
 
 const MEGABYTE: usize = 1_000_000;
 const VIP: &str = "fd87::100/128";
@@ -27,7 +26,11 @@ fn site() -> Site {
 }
 
 fn site_with(spec: &Spec, hook: Hook) -> Site {
-    Site::in_family(Family::V6, spec, hook, |_| {})
+    Site::builder()
+        .spec(spec.clone())
+        .hook(hook)
+        .family(Family::V6)
+        .start()
 }
 
 #[test]
@@ -66,8 +69,8 @@ fn when_the_leader_changes_its_idle_clients_are_reset() {
     for echo in &mut idle {
         echo.ping().unwrap();
     }
-    site.nodes[0].set_role(ReportedRole::replica(2));
-    site.nodes[1].set_role(ReportedRole::leader(2));
+    site.set_role(1, ReportedRole::replica(2));
+    site.set_role(2, ReportedRole::leader(2));
     for echo in &idle {
         // The clients do not send anything, but the RST must arrive.
         let read_error = echo.stream().read(&mut [0]).unwrap_err();

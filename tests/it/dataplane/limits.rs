@@ -7,45 +7,42 @@ use std::time::{Duration, Instant};
 
 use lb_tests::balancer::READ_SERVICE;
 use lb_tests::http::Connection;
+use lb_tests::lab::Spec;
 use lb_tests::lab::address::Family;
-use lb_tests::lab::{Lab, Spec};
 use lb_tests::privileged;
 use lb_tests::traffic::Failure;
 use lb_tests::wait::wait_until;
 
-use super::{ServerConnection, Stage, WAIT_TIMEOUT};
+use crate::fixture::{ServerConnection, Site, WAIT_TIMEOUT};
 
-/// Starts a stage with these configuration lines for the read service and for each server.
-fn stage(service: &str, servers: &str) -> Stage {
-    Stage::start(|configuration| {
-        configuration.read_service = service.to_owned();
-        for server in &mut configuration.servers {
-            servers.clone_into(&mut server.keys);
-        }
-    })
+/// Starts a site with these configuration lines for the read service and for each server.
+fn site(service: &str, servers: &str) -> Site {
+    Site::builder()
+        .reads_from_all()
+        .start_with(|configuration| {
+            configuration.read_service = service.to_owned();
+            for server in &mut configuration.servers {
+                servers.clone_into(&mut server.keys);
+            }
+        })
 }
 
-fn open_connections(stage: &Stage, count: usize) -> Vec<ServerConnection> {
-    (0..count).map(|_| stage.connect().unwrap()).collect()
+fn open_connections(site: &Site, count: usize) -> Vec<ServerConnection> {
+    (0..count).map(|_| site.open_read().unwrap()).collect()
 }
 
 /// Waits until a connection is accepted.
-fn wait_for_connection(stage: &Stage) -> ServerConnection {
+fn wait_for_connection(site: &Site) -> ServerConnection {
     let mut connection = None;
     wait_until(WAIT_TIMEOUT, || {
-        connection = stage.connect().ok();
+        connection = site.open_read().ok();
         connection.is_some()
     });
     connection.expect("the service has room again, but clients cannot connect")
 }
 
-fn refused_count(stage: &Stage) -> u64 {
-    stage
-        .balancer
-        .stats()
-        .unwrap()
-        .service(READ_SERVICE)
-        .refused
+fn refused_count(site: &Site) -> u64 {
+    site.balancer.stats().unwrap().service(READ_SERVICE).refused
 }
 
 #[test]
@@ -54,8 +51,8 @@ fn full_servers_get_no_connections_and_clients_are_reset_if_all_are_full() {
     const LIMIT_PER_SERVER: usize = 4;
     for algorithm in ["maglev", "round-robin", "random", "least-connections"] {
         let service = format!("algorithm = \"{algorithm}\"");
-        let stage = stage(&service, &format!("max_connections = {LIMIT_PER_SERVER}"));
-        let mut held = open_connections(&stage, 3 * LIMIT_PER_SERVER);
+        let site = site(&service, &format!("max_connections = {LIMIT_PER_SERVER}"));
+        let mut held = open_connections(&site, 3 * LIMIT_PER_SERVER);
         for server in 1..=3 {
             let at_server = held
                 .iter()
@@ -65,25 +62,25 @@ fn full_servers_get_no_connections_and_clients_are_reset_if_all_are_full() {
         }
         for attempt in 1..=3 {
             assert_eq!(
-                stage.connect().unwrap_err(),
+                site.open_read().unwrap_err(),
                 Failure::Refused,
                 "{algorithm}"
             );
-            let stats = stage.balancer.stats().unwrap();
+            let stats = site.balancer.stats().unwrap();
             assert_eq!(stats.packets("servers_full"), attempt, "{algorithm}");
-            assert_eq!(refused_count(&stage), attempt, "{algorithm}");
+            assert_eq!(refused_count(&site), attempt, "{algorithm}");
         }
         // The closed connection only frees room on its own server.
         for end in [ServerConnection::abort, drop] {
             let closed = held.remove(0);
             let server = closed.server;
             end(closed);
-            let replacement = wait_for_connection(&stage);
+            let replacement = wait_for_connection(&site);
             assert_eq!(replacement.server, server, "{algorithm}");
             held.push(replacement);
         }
         assert_eq!(
-            stage.connect().unwrap_err(),
+            site.open_read().unwrap_err(),
             Failure::Refused,
             "{algorithm}"
         );
@@ -96,11 +93,11 @@ fn parallel_connections_never_exceed_a_servers_limit() {
     privileged!();
     const LIMIT_PER_SERVER: usize = 4;
     const CLIENTS: usize = 40;
-    let stage = stage("", &format!("max_connections = {LIMIT_PER_SERVER}"));
+    let site = site("", &format!("max_connections = {LIMIT_PER_SERVER}"));
     for _ in 0..3 {
         let held: Vec<ServerConnection> = thread::scope(|scope| {
             let connections: Vec<_> = (0..CLIENTS)
-                .map(|_| scope.spawn(|| stage.connect()))
+                .map(|_| scope.spawn(|| site.open_read()))
                 .collect();
             let connections = connections
                 .into_iter()
@@ -113,36 +110,36 @@ fn parallel_connections_never_exceed_a_servers_limit() {
                 .filter(|connection| connection.server == server)
                 .count();
             assert_eq!(at_server, LIMIT_PER_SERVER, "n{server}");
-            assert_eq!(stage.target(server as usize).open, LIMIT_PER_SERVER as u64);
+            assert_eq!(site.target(server as usize).open, LIMIT_PER_SERVER as u64);
         }
         drop(held);
-        stage.wait_until_all_closed();
+        site.wait_until_all_closed();
     }
 }
 
 #[test]
 fn a_full_service_accepts_connections_again_when_one_ends() {
     privileged!();
-    let stage = stage("max_connections = 5", "");
-    let mut held = open_connections(&stage, 5);
+    let site = site("max_connections = 5", "");
+    let mut held = open_connections(&site, 5);
     for attempt in 1..=3 {
-        assert_eq!(stage.connect().unwrap_err(), Failure::Refused);
-        let stats = stage.balancer.stats().unwrap();
+        assert_eq!(site.open_read().unwrap_err(), Failure::Refused);
+        let stats = site.balancer.stats().unwrap();
         assert_eq!(stats.packets("service_full"), attempt);
     }
     drop(held.pop());
-    held.push(wait_for_connection(&stage));
-    assert_eq!(stage.connect().unwrap_err(), Failure::Refused);
+    held.push(wait_for_connection(&site));
+    assert_eq!(site.open_read().unwrap_err(), Failure::Refused);
     assert!(held.iter_mut().all(|connection| connection.ping().is_ok()));
     drop(held);
-    stage.wait_until_all_closed();
-    assert_eq!(open_connections(&stage, 5).len(), 5);
+    site.wait_until_all_closed();
+    assert_eq!(open_connections(&site, 5).len(), 5);
 }
 
 /// Returns true if the SYN of a new connection is dropped.
-fn is_syn_dropped(stage: &Stage) -> bool {
+fn is_syn_dropped(site: &Site) -> bool {
     let target = Family::V4.read();
-    stage.client().enter(|| {
+    site.client().enter(|| {
         // Time out before the SYN is retransmitted after one second.
         let attempt = Connection::open(target, Duration::from_millis(500));
         attempt.is_err_and(|error| Failure::from(error) == Failure::TimedOut)
@@ -152,14 +149,14 @@ fn is_syn_dropped(stage: &Stage) -> bool {
 #[test]
 fn with_on_full_drop_a_client_connects_when_there_is_room() {
     privileged!();
-    let stage = stage("max_connections = 2\non_full = \"drop\"", "");
-    let mut held = open_connections(&stage, 2);
-    assert!(is_syn_dropped(&stage));
-    assert_eq!(refused_count(&stage), 1);
+    let site = site("max_connections = 2\non_full = \"drop\"", "");
+    let mut held = open_connections(&site, 2);
+    assert!(is_syn_dropped(&site));
+    assert_eq!(refused_count(&site), 1);
     // The client retransmits its SYN and is accepted.
     thread::scope(|scope| {
-        let waiting = scope.spawn(|| stage.connect());
-        stage.wait_for_stats("another SYN", |stats| stats.packets("service_full") >= 2);
+        let waiting = scope.spawn(|| site.open_read());
+        site.wait_for_stats("another SYN", |stats| stats.packets("service_full") >= 2);
         drop(held.pop());
         waiting.join().unwrap().unwrap();
     });
@@ -174,17 +171,17 @@ fn without_a_target_clients_are_reset_or_dropped() {
         } else {
             ""
         };
-        let mut stage = stage(keys, "");
+        let mut site = site(keys, "");
         for id in 1..=3 {
-            stage.stop_server(id);
+            site.stop_server(id);
         }
-        stage.wait_for_targets(&[]);
+        site.wait_for_readers(&[]);
         if drops_syns {
-            assert!(is_syn_dropped(&stage));
+            assert!(is_syn_dropped(&site));
         } else {
-            assert_eq!(stage.connect().unwrap_err(), Failure::Refused);
+            assert_eq!(site.open_read().unwrap_err(), Failure::Refused);
         }
-        let stats = stage.balancer.stats().unwrap();
+        let stats = site.balancer.stats().unwrap();
         assert!(stats.packets("no_target") >= 1);
     }
 }
@@ -194,15 +191,17 @@ fn a_source_can_open_a_burst_of_connections_and_is_then_limited_to_its_rate() {
     privileged!();
     const BURST: u64 = 10;
     const RATE: u64 = 5;
-    let lab = Lab::new(&Spec::for_test(1).clients(2)).unwrap();
-    let stage = Stage::in_lab(lab, Family::V4, |configuration| {
-        configuration.read_service = format!("source = {{ rate = {RATE}, burst = {BURST} }}");
-    });
+    let site = Site::builder()
+        .spec(Spec::for_test(1).clients(2))
+        .reads_from_all()
+        .start_with(|configuration| {
+            configuration.read_service = format!("source = {{ rate = {RATE}, burst = {BURST} }}");
+        });
     // The timeout is shorter than the time to the retransmission, so each attempt sends one SYN.
     let try_connections = |client: usize, count: usize| {
         let target = Family::V4.read();
         let begun = Instant::now();
-        let connects = stage.lab.clients()[client].enter(|| {
+        let connects = site.lab.clients()[client].enter(|| {
             let open = |_| Connection::open(target, Duration::from_millis(100)).is_ok();
             (0..count).map(open).filter(|&opened| opened).count()
         });
@@ -214,7 +213,7 @@ fn a_source_can_open_a_burst_of_connections_and_is_then_limited_to_its_rate() {
         (BURST..=opened_max).contains(&opened),
         "{opened} connections in {took:?}"
     );
-    assert!(stage.balancer.stats().unwrap().packets("source_rate") > 0);
+    assert!(site.balancer.stats().unwrap().packets("source_rate") > 0);
     // Other clients have their own limit.
     assert_eq!(try_connections(1, BURST as usize).0, BURST);
     // After a pause, a full burst is possible again.
@@ -225,36 +224,37 @@ fn a_source_can_open_a_burst_of_connections_and_is_then_limited_to_its_rate() {
 #[test]
 fn the_connection_limit_of_a_source_is_enforced() {
     privileged!();
-    let lab = Lab::new(&Spec::for_test(2).clients(2)).unwrap();
-    let mut stage = Stage::in_lab(lab, Family::V4, |configuration| {
-        configuration.read_service = "source = { connections = 3 }".to_owned();
-    });
+    let mut site = Site::builder()
+        .spec(Spec::for_test(2).clients(2))
+        .reads_from_all()
+        .start_with(|configuration| {
+            configuration.read_service = "source = { connections = 3 }".to_owned();
+        });
     let any_address = Family::V4.unspecified();
     for end in [ServerConnection::abort, drop] {
-        let mut held = open_connections(&stage, 3);
+        let mut held = open_connections(&site, 3);
         // A restarted agent must still count the open connections.
-        stage.balancer.kill().unwrap();
-        stage.balancer.start_process().unwrap();
-        stage.wait_for_targets(&[1, 2]);
-        assert_eq!(stage.connect().unwrap_err(), Failure::Refused);
-        let other_client = &stage.lab.clients()[1];
+        site.balancer.kill().unwrap();
+        site.balancer.start_process().unwrap();
+        site.wait_for_readers(&[1, 2]);
+        assert_eq!(site.open_read().unwrap_err(), Failure::Refused);
+        let other_client = &site.lab.clients()[1];
         for _ in 0..3 {
-            held.push(stage.connect_from(other_client, any_address, 0).unwrap());
+            held.push(site.open_read_from(other_client, any_address, 0).unwrap());
         }
         assert_eq!(
-            stage
-                .connect_from(other_client, any_address, 0)
+            site.open_read_from(other_client, any_address, 0)
                 .unwrap_err(),
             Failure::Refused
         );
         end(held.remove(0));
-        held.push(wait_for_connection(&stage));
-        assert_eq!(stage.connect().unwrap_err(), Failure::Refused);
+        held.push(wait_for_connection(&site));
+        assert_eq!(site.open_read().unwrap_err(), Failure::Refused);
         assert!(held.iter_mut().all(|connection| connection.ping().is_ok()));
         held.into_iter().for_each(end);
-        stage.wait_until_all_closed();
+        site.wait_until_all_closed();
     }
-    let rejected = stage.balancer.stats().unwrap().packets("source_full");
+    let rejected = site.balancer.stats().unwrap().packets("source_full");
     assert!(rejected >= 6, "{rejected}");
 }
 
@@ -281,17 +281,20 @@ fn the_longest_matching_prefix_decides() {
                 [true, false],
             ),
         ] {
-            let lab = Lab::new(&Spec::for_test(1).clients(2)).unwrap();
-            let stage = Stage::in_lab(lab, family, |configuration| {
-                configuration.read_service.clone_from(&keys);
-            });
-            for (client, is_allowed) in stage.lab.clients().iter().zip(allowed) {
+            let site = Site::builder()
+                .spec(Spec::for_test(1).clients(2))
+                .family(family)
+                .reads_from_all()
+                .start_with(|configuration| {
+                    configuration.read_service.clone_from(&keys);
+                });
+            for (client, is_allowed) in site.lab.clients().iter().zip(allowed) {
                 let target = family.read();
                 let connected =
                     client.enter(|| Connection::open(target, Duration::from_millis(500)).map(drop));
                 assert_eq!(connected.is_ok(), is_allowed, "{keys}: {connected:?}");
             }
-            let stats = stage.balancer.stats().unwrap();
+            let stats = site.balancer.stats().unwrap();
             assert_eq!(stats.packets("denied"), 1, "{keys}");
         }
     }

@@ -12,8 +12,9 @@ use lb_tests::traffic::bulk;
 use lb_tests::wait::wait_until;
 
 use super::narrow_links::Transfers;
-use super::{ServerConnection, WAIT_TIMEOUT, for_each_hook_and_family, strict_lab};
-use crate::connections::ip;
+use crate::fixture::{
+    ServerConnection, WAIT_TIMEOUT, for_each_hook_and_family, ip, patient_configuration, strict_lab,
+};
 
 #[test]
 fn a_local_server_sees_the_clients_address() {
@@ -31,7 +32,7 @@ fn check_connection(hook: Hook, family: Family, what: &str) {
     let (host, own_address) = (lab.balancer(), family.balancer());
     let _node =
         FakeNode::start_with_api(host, 1, own_address, ReportedRole::leader(1), serve).unwrap();
-    let mut configuration = Configuration::for_family(&lab, family);
+    let mut configuration = patient_configuration(&lab, family);
     configuration.hook = hook;
     configuration.servers = vec![ServerEntry::new("n1", (own_address, API_PORT))];
     configuration.write_service = "mode = \"local\"".to_owned();
@@ -63,7 +64,7 @@ fn replies_leave_by_the_nic_on_which_the_clients_packets_arrive() {
         let (host, own_address, client) = (lab.balancer(), family.balancer(), family.client(1));
         let role = ReportedRole::leader(1);
         let _node = FakeNode::start_with_api(host, 1, own_address, role, Transfers::serve).unwrap();
-        let mut configuration = Configuration::for_family(&lab, family);
+        let mut configuration = patient_configuration(&lab, family);
         (configuration.hook, configuration.interfaces) = (hook, interfaces);
         configuration.check = r#"interval = "250ms", timeout = "2s", rise = 1, fall = 10"#.into();
         configuration.servers = vec![ServerEntry::new("n1", (own_address, API_PORT))];
@@ -109,10 +110,8 @@ fn start_local_and_remote(lab: &Lab, hook: Hook, family: Family) -> ([FakeNode; 
         FakeNode::start(lab.balancer(), 1, own_address, ReportedRole::leader(1)).unwrap(),
         FakeNode::start(lab.node(1), 2, remote_address, ReportedRole::replica(1)).unwrap(),
     ];
-    let mut configuration = Configuration::for_family(lab, family);
+    let mut configuration = patient_configuration(lab, family);
     configuration.hook = hook;
-    configuration.check =
-        r#"interval = "250ms", timeout = "250ms", rise = 1, fall = 10"#.to_owned();
     configuration.servers = vec![
         ServerEntry::new("n1", (own_address, API_PORT)),
         ServerEntry::new("n2", (remote_address, API_PORT)),

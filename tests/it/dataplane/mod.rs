@@ -16,9 +16,5 @@ mod ping;
 mod resets;
 mod shares;
 mod snat;
-mod stage;
 mod traces;
 mod two_arms;
-
-pub use self::stage::{ServerConnection, Stage, for_each_hook_and_family, strict_lab};
-pub use crate::connections::WAIT_TIMEOUT;

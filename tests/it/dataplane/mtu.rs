@@ -1,8 +1,7 @@
 //! Tests path MTU discovery: the ICMP error of a router must reach the sender, both for clients and
 //! for servers.
 
-use lb_tests::balancer::Balancer;
-use lb_tests::balancer::{Configuration, Hook, ServerEntry, Status, WRITE_SERVICE};
+use lb_tests::balancer::{Balancer, Hook, ServerEntry, Status, WRITE_SERVICE};
 use lb_tests::cluster::API_PORT;
 use lb_tests::fake::{FakeNode, ReportedRole, echo};
 use lb_tests::lab::address::Family;
@@ -10,8 +9,7 @@ use lb_tests::lab::{Lab, Spec};
 use lb_tests::privileged;
 use lb_tests::traffic::bulk;
 
-use super::{WAIT_TIMEOUT, for_each_hook_and_family};
-use crate::connections::Site;
+use crate::fixture::{Site, WAIT_TIMEOUT, for_each_hook_and_family, patient_configuration};
 use crate::lab::path_mtu;
 
 const MTU: u16 = 1400;
@@ -25,7 +23,11 @@ fn spec(hook: Hook, nodes: usize) -> Spec {
 fn a_server_learns_the_path_mtu_to_a_client() {
     privileged!();
     for_each_hook_and_family(|hook, family, what| {
-        let site = Site::in_family(family, &spec(hook, 3), hook, |_| {});
+        let site = Site::builder()
+            .spec(spec(hook, 3))
+            .hook(hook)
+            .family(family)
+            .start();
         let client = site.lab.remote();
         let outcome = bulk::echo(client, family.write(), BYTES, 1);
         let stats = site.balancer.stats().unwrap();
@@ -48,7 +50,7 @@ fn check_remote_server(hook: Hook, family: Family, what: &str) {
     let server = family.remote();
     let _node =
         FakeNode::start_with_api(lab.remote(), 1, server, ReportedRole::leader(1), echo).unwrap();
-    let mut configuration = Configuration::for_family(&lab, family);
+    let mut configuration = patient_configuration(&lab, family);
     configuration.hook = hook;
     configuration.servers = vec![ServerEntry::new("n1", (server, API_PORT))];
     let mut balancer = Balancer::start(&lab, &configuration).unwrap();

@@ -4,7 +4,7 @@ use std::io::{self, Read as _, Write as _};
 use std::net::{SocketAddr, TcpStream};
 use std::process::Command;
 
-use lb_tests::balancer::{Balancer, Configuration, Hook, ServerEntry};
+use lb_tests::balancer::{Balancer, Hook, ServerEntry};
 use lb_tests::cluster::API_PORT;
 use lb_tests::fake::{FakeNode, ReportedRole};
 use lb_tests::lab::address::Family;
@@ -12,8 +12,7 @@ use lb_tests::lab::{BACK_NIC, Lab, NIC, Namespace, Spec};
 use lb_tests::privileged;
 use lb_tests::wait::wait_until;
 
-use super::{WAIT_TIMEOUT, for_each_hook_and_family};
-use crate::connections::ip;
+use crate::fixture::{WAIT_TIMEOUT, for_each_hook_and_family, ip, patient_configuration};
 use crate::lab::path_mtu;
 
 const BYTES: usize = 100_000;
@@ -85,7 +84,7 @@ fn check_mtus(hook: Hook, family: Family, what: &str) {
     let (client, host, server) = (lab.client(), lab.balancer(), lab.node_address(family, 1));
     let role = ReportedRole::leader(1);
     let _node = FakeNode::start_with_api(lab.node(1), 1, server, role, Transfers::serve).unwrap();
-    let mut configuration = Configuration::for_family(&lab, family);
+    let mut configuration = patient_configuration(&lab, family);
     configuration.hook = hook;
     configuration.interfaces = vec![NIC, BACK_NIC];
     configuration.check = r#"interval = "250ms", timeout = "2s", rise = 1, fall = 10"#.into();

@@ -5,16 +5,20 @@ use lb_tests::lab::address::Family;
 use lb_tests::privileged;
 use lb_tests::traffic::ping::ping;
 
-use super::Stage;
+use crate::fixture::Site;
 
 #[test]
 fn a_vip_answers_a_ping() {
     privileged!();
     for family in Family::BOTH {
-        let stage = Stage::with(&Spec::for_test(1), family, |_| {});
+        let site = Site::builder()
+            .spec(Spec::for_test(1))
+            .family(family)
+            .reads_from_all()
+            .start();
         for payload in [0, 56, 1400] {
-            ping(stage.client(), family.vip(), payload).unwrap();
-            ping(stage.client(), family.balancer(), payload).unwrap();
+            ping(site.client(), family.vip(), payload).unwrap();
+            ping(site.client(), family.balancer(), payload).unwrap();
         }
     }
 }

@@ -12,8 +12,7 @@ use lb_tests::lab::address::Family;
 use lb_tests::privileged;
 use lb_tests::traffic::Failure;
 
-use super::for_each_hook_and_family;
-use crate::connections::{Site, spec_for};
+use crate::fixture::{Site, for_each_hook_and_family, spec_for};
 
 #[test]
 fn clients_accept_the_balancers_resets_with_every_hook() {
@@ -26,9 +25,13 @@ fn clients_accept_the_balancers_resets_with_every_hook() {
 }
 
 fn check_resets(spec: &Spec, hook: Hook, family: Family, what: &str) {
-    let site = Site::in_family(family, spec, hook, |configuration| {
-        configuration.write_service = "max_connections = 2".to_owned();
-    });
+    let site = Site::builder()
+        .spec(spec.clone())
+        .hook(hook)
+        .family(family)
+        .start_with(|configuration| {
+            configuration.write_service = "max_connections = 2".to_owned();
+        });
     let (mut idle, mut busy) = (site.connect().unwrap(), site.connect().unwrap());
     for echo in [&mut idle, &mut busy] {
         echo.ping().unwrap();
@@ -45,8 +48,8 @@ fn check_resets(spec: &Spec, hook: Hook, family: Family, what: &str) {
                 }
             }
         });
-        site.nodes[0].set_role(ReportedRole::replica(2));
-        site.nodes[1].set_role(ReportedRole::leader(2));
+        site.set_role(1, ReportedRole::replica(2));
+        site.set_role(2, ReportedRole::leader(2));
         let read_error = idle.stream().read(&mut [0]).unwrap_err();
         assert_eq!(Failure::from(read_error), Failure::Reset, "{what}");
         assert_eq!(writer.join().unwrap(), Failure::Reset, "{what}");

@@ -5,48 +5,51 @@ use std::collections::BTreeMap;
 use lb_tests::privileged;
 use serde_json::Value;
 
-use super::Stage;
-use super::stage::BACKUP;
+use crate::fixture::{BACKUP, Site};
 
 #[test]
 fn a_backup_server_is_used_only_if_all_other_servers_are_down() {
     privileged!();
-    let mut stage = Stage::start(|configuration| {
-        configuration.servers[2].keys = BACKUP.to_owned();
-    });
-    assert!(!stage.connections_by_server(30).contains_key(&3));
-    stage.stop_server(1);
-    stage.wait_for_targets(&[2]);
-    stage.stop_server(2);
-    stage.wait_for_targets(&[3]);
-    let mut at_backup = stage.connect().unwrap();
+    let mut site = Site::builder()
+        .reads_from_all()
+        .start_with(|configuration| {
+            configuration.servers[2].keys = BACKUP.to_owned();
+        });
+    assert!(!site.connections_by_server(30).contains_key(&3));
+    site.stop_server(1);
+    site.wait_for_readers(&[2]);
+    site.stop_server(2);
+    site.wait_for_readers(&[3]);
+    let mut at_backup = site.open_read().unwrap();
     assert_eq!(at_backup.server, 3);
-    stage.start_server(2);
-    stage.wait_for_targets(&[2]);
-    assert_eq!(stage.connections_by_server(10), BTreeMap::from([(2, 10)]));
+    site.start_server(2);
+    site.wait_for_readers(&[2]);
+    assert_eq!(site.connections_by_server(10), BTreeMap::from([(2, 10)]));
     at_backup.ping().unwrap();
 }
 
 #[test]
 fn a_recovered_server_starts_with_a_tenth_of_its_share() {
     privileged!();
-    let mut stage = Stage::start(|configuration| {
-        configuration.pool = r#"slow_start = "1h""#.to_owned();
-        configuration.read_service = r#"algorithm = "round-robin""#.to_owned();
-    });
+    let mut site = Site::builder()
+        .reads_from_all()
+        .start_with(|configuration| {
+            configuration.pool = r#"slow_start = "1h""#.to_owned();
+            configuration.read_service = r#"algorithm = "round-robin""#.to_owned();
+        });
     assert_eq!(
-        stage.connections_by_server(30),
+        site.connections_by_server(30),
         [1, 2, 3].map(|id| (id, 10)).into()
     );
-    stage.stop_server(3);
-    stage.wait_for_targets(&[1, 2]);
-    stage.start_server(3);
-    stage.wait_for_targets(&[1, 2, 3]);
+    site.stop_server(3);
+    site.wait_for_readers(&[1, 2]);
+    site.start_server(3);
+    site.wait_for_readers(&[1, 2, 3]);
     assert_eq!(
-        stage.connections_by_server(105),
+        site.connections_by_server(105),
         [(1, 50), (2, 50), (3, 5)].into()
     );
-    let status: Value = stage.balancer.query("status").unwrap();
+    let status: Value = site.balancer.query("status").unwrap();
     let servers = status["pools"][0]["servers"].as_array().unwrap();
     let share_percentages: Vec<_> = servers
         .iter()

@@ -10,7 +10,7 @@ use lb_tests::privileged;
 use lb_tests::traffic::Failure;
 use lb_tests::wait::wait_until;
 
-use super::{ServerConnection, Stage, WAIT_TIMEOUT};
+use crate::fixture::{ServerConnection, Site, WAIT_TIMEOUT};
 
 /// Returns two additional addresses of the balancer.
 fn addresses(family: Family) -> [String; 2] {
@@ -41,12 +41,16 @@ fn every_source_address_is_used() {
     for family in Family::BOTH {
         let addresses = addresses(family);
         let lab = lab_with_addresses(family);
-        let stage = Stage::in_lab(lab, family, |configuration| {
-            configuration.top = format!("snat = {{ addresses = {addresses:?} }}");
-        });
-        let mut held: Vec<ServerConnection> = (0..40).map(|_| stage.connect().unwrap()).collect();
+        let site = Site::builder()
+            .lab(lab)
+            .family(family)
+            .reads_from_all()
+            .start_with(|configuration| {
+                configuration.top = format!("snat = {{ addresses = {addresses:?} }}");
+            });
+        let mut held: Vec<ServerConnection> = (0..40).map(|_| site.open_read().unwrap()).collect();
         assert!(held.iter_mut().all(|connection| connection.ping().is_ok()));
-        let flows = stage.balancer.flows().unwrap().flows;
+        let flows = site.balancer.flows().unwrap().flows;
         let seen: BTreeSet<String> = flows
             .iter()
             .map(|flow| {
@@ -62,16 +66,19 @@ fn every_source_address_is_used() {
 fn exhausted_ports_are_counted_and_available_again_after_the_timeout() {
     privileged!();
     const PORTS: usize = 8;
-    let stage = Stage::with(&Spec::for_test(1), Family::V4, |configuration| {
-        configuration.top = "snat = { ports = \"20000-20007\" }\n\
+    let site = Site::builder()
+        .spec(Spec::for_test(1))
+        .reads_from_all()
+        .start_with(|configuration| {
+            configuration.top = "snat = { ports = \"20000-20007\" }\n\
                              timeouts = { fin = \"1s\", reset = \"1s\", rest = \"1s\" }"
-            .to_owned();
-    });
+                .to_owned();
+        });
     let mut refusals = 0;
     for end in [ServerConnection::abort, drop] {
         // Each client port is mapped to a different source port at the first attempt.
         let call_from_port =
-            |port| stage.connect_from(stage.client(), Family::V4.unspecified(), port);
+            |port| site.open_read_from(site.client(), Family::V4.unspecified(), port);
         let mut held = Vec::new();
         for port in 0..PORTS as u16 {
             held.push(call_from_port(30_000 + port).unwrap());
@@ -79,16 +86,15 @@ fn exhausted_ports_are_counted_and_available_again_after_the_timeout() {
         for _ in 0..3 {
             assert_eq!(call_from_port(30_100).unwrap_err(), Failure::Refused);
             refusals += 1;
-            let stats = stage.balancer.stats().unwrap();
+            let stats = site.balancer.stats().unwrap();
             assert_eq!(stats.packets("ports_exhausted"), refusals);
             assert_eq!(stats.service(READ_SERVICE).refused, refusals);
         }
         assert!(held.iter_mut().all(|connection| connection.ping().is_ok()));
         held.into_iter().for_each(end);
-        stage.wait_until_all_closed();
+        site.wait_until_all_closed();
         // The table is empty after the timeouts, so no port has leaked.
-        let is_table_empty =
-            wait_until(WAIT_TIMEOUT, || stage.balancer.flows().unwrap().total == 0);
-        assert!(is_table_empty, "{:?}", stage.balancer.flows());
+        let is_table_empty = wait_until(WAIT_TIMEOUT, || site.balancer.flows().unwrap().total == 0);
+        assert!(is_table_empty, "{:?}", site.balancer.flows());
     }
 }

@@ -6,26 +6,28 @@ use std::time::Duration;
 
 use lb_tests::balancer::{Balancer, TraceResult};
 use lb_tests::http::Connection;
+use lb_tests::lab::Spec;
 use lb_tests::lab::address::Family;
-use lb_tests::lab::{Lab, Spec};
 use lb_tests::privileged;
 use lb_tests::traffic::Failure;
 
-use super::{ServerConnection, Stage};
+use crate::fixture::{ServerConnection, Site};
 
 const READ: &str = "kv-read";
 /// A client port that the kernel does not assign to other connections in these tests.
 const PORT: u16 = 20_000;
 
-/// Starts a stage with one server and additional configuration lines: `top` at the top level,
+/// Starts a site with one server and additional configuration lines: `top` at the top level,
 /// `service` for the read service, and `server` for the server.
-fn stage(top: &str, service: &str, server: &str) -> Stage {
-    let lab = Lab::new(&Spec::for_test(1)).unwrap();
-    Stage::in_lab(lab, Family::V4, |configuration| {
-        configuration.top = top.to_owned();
-        configuration.read_service = service.to_owned();
-        configuration.servers[0].keys = server.to_owned();
-    })
+fn site(top: &str, service: &str, server: &str) -> Site {
+    Site::builder()
+        .spec(Spec::for_test(1))
+        .reads_from_all()
+        .start_with(|configuration| {
+            configuration.top = top.to_owned();
+            configuration.read_service = service.to_owned();
+            configuration.servers[0].keys = server.to_owned();
+        })
 }
 
 fn client() -> IpAddr {
@@ -38,9 +40,9 @@ fn trace(balancer: &Balancer, port: u16) -> TraceResult {
 }
 
 /// Opens a real connection. The timeout is shorter than the time to the retransmission of the SYN.
-fn connect(stage: &Stage) -> Result<(), Failure> {
+fn connect(site: &Site) -> Result<(), Failure> {
     let open = || Connection::open(Family::V4.read(), Duration::from_millis(500));
-    stage.client().enter(open).map(drop).map_err(Failure::from)
+    site.client().enter(open).map(drop).map_err(Failure::from)
 }
 
 #[test]
@@ -96,10 +98,10 @@ fn each_refusal_is_predicted_without_side_effects() {
         ),
     ] {
         let what = format!("{top} {service} {server}");
-        let stage = stage(top, service, server);
-        let _held: Vec<ServerConnection> = (0..held).map(|_| stage.connect().unwrap()).collect();
+        let site = site(top, service, server);
+        let _held: Vec<ServerConnection> = (0..held).map(|_| site.open_read().unwrap()).collect();
         for _ in 0..2 {
-            let traced = trace(&stage.balancer, PORT);
+            let traced = trace(&site.balancer, PORT);
             assert_eq!(traced.reason.as_deref(), Some(reason), "{what}: {traced:?}");
             let expected_outcome = if *outcome == dropped {
                 "dropped"
@@ -112,9 +114,9 @@ fn each_refusal_is_predicted_without_side_effects() {
                 "{what}: {traced:?}"
             );
         }
-        let counted = || stage.balancer.stats().unwrap().packets(reason);
+        let counted = || site.balancer.stats().unwrap().packets(reason);
         assert_eq!(counted(), 0, "{what}: a trace changed the counters");
-        assert_eq!(connect(&stage).unwrap_err(), *outcome, "{what}");
+        assert_eq!(connect(&site).unwrap_err(), *outcome, "{what}");
         assert_eq!(counted(), 1, "{what}");
     }
 }
@@ -123,14 +125,16 @@ fn each_refusal_is_predicted_without_side_effects() {
 fn the_server_and_source_port_are_predicted() {
     privileged!();
     for algorithm in ["maglev", "source-hash", "round-robin"] {
-        let mut stage = Stage::start(|configuration| {
-            configuration.read_service = format!("algorithm = \"{algorithm}\"");
-        });
+        let mut site = Site::builder()
+            .reads_from_all()
+            .start_with(|configuration| {
+                configuration.read_service = format!("algorithm = \"{algorithm}\"");
+            });
         for port in PORT..PORT + 6 {
-            let traced = trace(&stage.balancer, port);
+            let traced = trace(&site.balancer, port);
             assert_eq!(traced.code, 0, "{traced:?}");
-            let connection = stage
-                .connect_from(&stage.client().clone(), client(), port)
+            let connection = site
+                .open_read_from(&site.client().clone(), client(), port)
                 .unwrap();
             let server = traced.server.as_ref().unwrap();
             assert_eq!(
@@ -138,14 +142,14 @@ fn the_server_and_source_port_are_predicted() {
                 format!("n{}", connection.server),
                 "{algorithm}: {traced:?}"
             );
-            let flows = stage.balancer.flows().unwrap().flows;
+            let flows = site.balancer.flows().unwrap().flows;
             let flow = flows
                 .iter()
                 .find(|flow| flow.client == connection.client())
                 .unwrap();
             assert_eq!(flow.snat, server.snat, "{algorithm}");
             // The same client and port now have a connection.
-            let second_trace = trace(&stage.balancer, port);
+            let second_trace = trace(&site.balancer, port);
             assert_eq!(
                 second_trace.reason.as_deref(),
                 Some("forward"),
@@ -153,7 +157,7 @@ fn the_server_and_source_port_are_predicted() {
             );
             assert_eq!(second_trace.server.unwrap().name, server.name);
         }
-        let without_port = stage.balancer.trace(&client().to_string(), READ).unwrap();
+        let without_port = site.balancer.trace(&client().to_string(), READ).unwrap();
         let servers = if algorithm == "maglev" { 3 } else { 0 };
         assert_eq!(
             without_port.shares.len(),
@@ -162,39 +166,37 @@ fn the_server_and_source_port_are_predicted() {
         );
 
         for id in 1..=3 {
-            stage.stop_server(id);
+            site.stop_server(id);
         }
-        stage.wait_for_targets(&[]);
-        let traced = trace(&stage.balancer, PORT + 6);
+        site.wait_for_readers(&[]);
+        let traced = trace(&site.balancer, PORT + 6);
         assert_eq!(traced.reason.as_deref(), Some("no_target"), "{traced:?}");
         let has_step = |name| traced.steps.iter().any(|step| step.found.starts_with(name));
         assert!(
             ["n1: DOWN", "n2: DOWN", "n3: DOWN"].iter().all(has_step),
             "{traced:?}"
         );
-        assert_eq!(connect(&stage).unwrap_err(), Failure::Refused);
+        assert_eq!(connect(&site).unwrap_err(), Failure::Refused);
     }
 }
 
 #[test]
 fn packets_for_the_host_are_predicted_as_passed() {
     privileged!();
-    let stage = stage("", "", "");
+    let site = site("", "", "");
     let host_port = SocketAddr::new(Family::V4.vip(), 22).to_string();
     for (client, service) in [
         (client().to_string(), host_port.as_str()),
         (Family::V4.balancer().to_string(), READ),
     ] {
-        let traced = stage.balancer.trace(&client, service).unwrap();
+        let traced = site.balancer.trace(&client, service).unwrap();
         assert_eq!(
             (&traced.outcome[..], traced.code),
             ("passed", 1),
             "{traced:?}"
         );
     }
-    let ipv6_trace = stage
-        .balancer
-        .trace(&Family::V6.client(1).to_string(), READ);
+    let ipv6_trace = site.balancer.trace(&Family::V6.client(1).to_string(), READ);
     let error = ipv6_trace.unwrap_err().to_string();
     assert!(error.contains("which is an IPv4 address"), "{error}");
 }

@@ -12,9 +12,8 @@ use anyhow::{Context as _, Result, ensure};
 use lb_tests::balancer::Balancer;
 use lb_tests::deployment::Deployment;
 use lb_tests::lab::{Lab, Process, Spec, address};
-use lb_tests::privilege;
-use lb_tests::privileged;
 use lb_tests::wait::wait_until;
+use lb_tests::{privilege, privileged};
 
 use super::commands::{commands_of, shell};
 use super::redis::{Client, TIMEOUT};

@@ -14,8 +14,8 @@ use serde_json::{Value, json};
 
 use super::Dialect;
 use super::dialect::{IdleSession, idle_http_session};
+use super::failover::{Example, READ};
 use super::servers::NodeFailure;
-use super::stage::{READ, Stage};
 
 const TIMEOUT: Duration = Duration::from_secs(3);
 const PORT: u16 = 2379;
@@ -98,14 +98,14 @@ fn ask(target: SocketAddr, path: &str, body: &Value) -> Result<Value> {
 #[test]
 fn writes_follow_the_leader_of_etcd_and_reads_its_followers() {
     privileged!();
-    let Some(mut stage) = Stage::start(Etcd::default(), |_| {}) else {
+    let Some(mut example) = Example::start(Etcd::default(), |_| {}) else {
         return;
     };
     for failure in [NodeFailure::Kill, NodeFailure::Power] {
-        let failed_node = stage.fail_primary(failure);
-        stage.restart_as_replica(failed_node);
+        let failed_node = example.fail_primary(failure);
+        example.restart_as_replica(failed_node);
     }
-    stage.finish();
+    example.finish();
 }
 
 /// In etcd 3.4, a member that is disconnected from the others starts elections without a pre-vote,
@@ -114,40 +114,40 @@ fn writes_follow_the_leader_of_etcd_and_reads_its_followers() {
 #[test]
 fn a_disconnected_etcd_follower_does_not_affect_writes() {
     privileged!();
-    let Some(mut stage) = Stage::start(Etcd::default(), |_| {}) else {
+    let Some(mut example) = Example::start(Etcd::default(), |_| {}) else {
         return;
     };
-    let leader = stage.write_until_success(Duration::ZERO);
+    let leader = example.write_until_success(Duration::ZERO);
     let isolated = leader % 3 + 1;
-    stage.lab.isolate(isolated).unwrap();
-    stage.wait_for("reads only from the other follower", |status| {
+    example.lab.isolate(isolated).unwrap();
+    example.wait_for("reads only from the other follower", |status| {
         status.targets(READ).len() == 1
     });
     for _ in 0..50 {
         assert_eq!(
-            stage.write_until_success(Duration::ZERO),
+            example.write_until_success(Duration::ZERO),
             leader,
             "{}",
-            stage.logs()
+            example.logs()
         );
         pause(Duration::from_millis(60));
     }
-    stage.lab.end_isolation(isolated).unwrap();
-    stage.write_until_success(Etcd::WAIT_TIMEOUT);
-    stage.wait_for("reads from both followers", |status| {
+    example.lab.end_isolation(isolated).unwrap();
+    example.write_until_success(Etcd::WAIT_TIMEOUT);
+    example.wait_for("reads from both followers", |status| {
         status.targets(READ).len() == 2
     });
-    stage.finish();
+    example.finish();
 }
 
 /// A learner follows the leader and rejects linearizable reads.
 #[test]
 fn an_etcd_learner_gets_no_reads_until_it_is_promoted() {
     privileged!();
-    let Some(mut stage) = Stage::start(Etcd::default(), |_| {}) else {
+    let Some(mut example) = Example::start(Etcd::default(), |_| {}) else {
         return;
     };
-    let leader = stage.write_until_success(Duration::ZERO);
+    let leader = example.write_until_success(Duration::ZERO);
     let (learner, follower) = (leader % 3 + 1, (leader + 1) % 3 + 1);
     let node = |id| SocketAddr::from((address::node(id), PORT));
     let member_id = |id| {
@@ -157,55 +157,55 @@ fn an_etcd_learner_gets_no_reads_until_it_is_promoted() {
     };
     // Remove the member and add it again as a learner. etcd rejects this until its members have
     // been connected for some seconds.
-    let member = stage.in_client(|_| member_id(learner)).unwrap();
+    let member = example.in_client(|_| member_id(learner)).unwrap();
     let member = json!({ "ID": member });
     let removed = wait_until(Etcd::WAIT_TIMEOUT, || {
-        let answer = stage.in_client(|_| ask(node(leader), "/v3/cluster/member/remove", &member));
+        let answer = example.in_client(|_| ask(node(leader), "/v3/cluster/member/remove", &member));
         answer.is_ok()
     });
-    assert!(removed, "{}", stage.logs());
-    stage
+    assert!(removed, "{}", example.logs());
+    example
         .servers
-        .fail_node(&stage.lab, learner, NodeFailure::Kill)
+        .fail_node(&example.lab, learner, NodeFailure::Kill)
         .unwrap();
-    let data = stage.lab.data_directory().join(format!("n{learner}"));
+    let data = example.lab.data_directory().join(format!("n{learner}"));
     fs::remove_dir_all(data).unwrap();
     let peer = format!("http://{}:2380", address::node(learner));
     let member = json!({ "peerURLs": [peer], "isLearner": true });
     let joined = wait_until(Etcd::WAIT_TIMEOUT, || {
-        let answer = stage.in_client(|_| ask(node(leader), "/v3/cluster/member/add", &member));
+        let answer = example.in_client(|_| ask(node(leader), "/v3/cluster/member/add", &member));
         answer.is_ok()
     });
-    assert!(joined, "{}", stage.logs());
+    assert!(joined, "{}", example.logs());
     let environment = [("ETCD_INITIAL_CLUSTER_STATE", "existing")];
-    let started = stage
+    let started = example
         .servers
-        .start_node_with(&stage.lab, learner, &environment);
+        .start_node_with(&example.lab, learner, &environment);
     started.unwrap();
     let is_learner = wait_until(Etcd::WAIT_TIMEOUT, || {
-        let status = stage.in_client(|_| status(node(learner)));
+        let status = example.in_client(|_| status(node(learner)));
         status.is_ok_and(|status| status["isLearner"] == true && status["leader"].is_string())
     });
-    assert!(is_learner, "{}", stage.logs());
+    assert!(is_learner, "{}", example.logs());
     // At the start, the member does not know that it is a learner.
-    stage.wait_for("reads only from the follower", |status| {
+    example.wait_for("reads only from the follower", |status| {
         status.targets(READ) == [format!("n{follower}")]
     });
     for _ in 0..20 {
-        let status = stage.balancer.status().unwrap();
+        let status = example.balancer.status().unwrap();
         assert_eq!(status.targets(READ), [format!("n{follower}")]);
         pause(Duration::from_millis(50));
     }
     let promoted = wait_until(Etcd::WAIT_TIMEOUT, || {
-        let answer = stage.in_client(|_| {
+        let answer = example.in_client(|_| {
             let member = json!({ "ID": member_id(learner)? });
             ask(node(leader), "/v3/cluster/member/promote", &member)
         });
         answer.is_ok()
     });
-    assert!(promoted, "{}", stage.logs());
-    stage.wait_for("reads from both followers", |status| {
+    assert!(promoted, "{}", example.logs());
+    example.wait_for("reads from both followers", |status| {
         status.targets(READ).len() == 2
     });
-    stage.finish();
+    example.finish();
 }

@@ -12,10 +12,9 @@ use std::time::Duration;
 
 use anyhow::{Result, ensure};
 use lb_tests::balancer::Balancer;
-use lb_tests::binaries;
 use lb_tests::lab::{Lab, NIC, Process, Spec, address};
-use lb_tests::privilege;
 use lb_tests::wait::{wait_for, wait_until};
+use lb_tests::{binaries, privilege};
 
 use super::servers::{Servers, directory_of};
 

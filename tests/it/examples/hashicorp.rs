@@ -6,7 +6,6 @@ use std::fs;
 use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::process::Command;
-use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
 use lb_tests::balancer::{Balancer, Status};
@@ -16,8 +15,8 @@ use lb_tests::{privilege, privileged};
 
 use super::certificates::Certificates;
 use super::servers::directory_of;
+use crate::fixture::WAIT_TIMEOUT;
 
-const WAIT_TIMEOUT: Duration = Duration::from_secs(30);
 const NODES: usize = 3;
 const TOKEN: &str = "9ffeb43e-031d-df89-6ffe-611468e8c3f5";
 
@@ -64,7 +63,7 @@ fn vault(is_active: bool) -> String {
 }
 
 /// The simulated servers on the lab's nodes, and `lb` with the example's `lb.toml`.
-struct Site {
+struct Imitation {
     // The order of the fields is the order in which they are dropped.
     balancer: Balancer,
     nodes: Vec<Process>,
@@ -72,7 +71,7 @@ struct Site {
     kind: Kind,
 }
 
-impl Site {
+impl Imitation {
     fn start(kind: Kind, answers: [Option<String>; NODES]) -> Option<Self> {
         if !privilege::has_requirements(&["nginx", "openssl", "curl"]) {
             return None;
@@ -92,19 +91,19 @@ impl Site {
         }
         assert!(!toml.contains("/etc/"), "{toml}");
         let balancer = Balancer::with_configuration(&lab, &toml).unwrap();
-        let mut site = Self {
+        let mut imitation = Self {
             balancer,
             nodes: Vec::new(),
             lab,
             kind,
         };
         for (id, answer) in (1..).zip(answers) {
-            let node = site.start_node(id, &certificates).unwrap();
-            site.nodes.push(node);
-            site.set_response(id, answer);
+            let node = imitation.start_node(id, &certificates).unwrap();
+            imitation.nodes.push(node);
+            imitation.set_response(id, answer);
         }
-        site.balancer.start_process().unwrap();
-        Some(site)
+        imitation.balancer.start_process().unwrap();
+        Some(imitation)
     }
 
     fn start_node(&self, id: usize, certificates: &Certificates) -> Result<Process> {
@@ -215,26 +214,31 @@ fn writes_follow_the_leader_of_consul() {
     privileged!();
     let answers = [("Leader", 1), ("Follower", 2), ("Follower", 3)];
     let answers = answers.map(|(state, id)| Some(consul(id, state, 2)));
-    let Some(mut site) = Site::start(CONSUL, answers) else {
+    let Some(mut imitation) = Imitation::start(CONSUL, answers) else {
         return;
     };
     let (write, read) = (CONSUL.port, 18501);
-    site.expect_nodes("write", write, &[1]);
-    site.expect_nodes("read", read, &[2, 3]);
+    imitation.expect_nodes("write", write, &[1]);
+    imitation.expect_nodes("read", read, &[2, 3]);
 
-    site.nodes[0].kill().unwrap();
-    site.set_response(2, Some(consul(2, "Candidate", 3)));
-    site.expect_status(r#"/Stats/raft/state is "Candidate""#);
-    site.set_response(2, Some(consul(2, "Leader", 4)));
-    site.set_response(3, Some(consul(3, "Follower", 4)));
-    site.expect_nodes("write", write, &[2]);
-    site.expect_nodes("read", read, &[3]);
+    imitation.nodes[0].kill().unwrap();
+    imitation.set_response(2, Some(consul(2, "Candidate", 3)));
+    imitation.expect_status(r#"/Stats/raft/state is "Candidate""#);
+    imitation.set_response(2, Some(consul(2, "Leader", 4)));
+    imitation.set_response(3, Some(consul(3, "Follower", 4)));
+    imitation.expect_nodes("write", write, &[2]);
+    imitation.expect_nodes("read", read, &[3]);
 
     let wrong_token = "9ffeb43e-031d-df89-6ffe-another";
-    fs::write(site.lab.run_directory().join("consul.token"), wrong_token).unwrap();
-    site.expect_status("403 Forbidden at /v1/agent/self");
-    site.expect_status("see `headers` of its check");
-    let output = site.balancer.output() + &site.balancer.lb(&["status", "--json"]).unwrap();
+    fs::write(
+        imitation.lab.run_directory().join("consul.token"),
+        wrong_token,
+    )
+    .unwrap();
+    imitation.expect_status("403 Forbidden at /v1/agent/self");
+    imitation.expect_status("see `headers` of its check");
+    let output =
+        imitation.balancer.output() + &imitation.balancer.lb(&["status", "--json"]).unwrap();
     assert!(
         output.contains("ACL not found") && !output.contains("9ffeb43e"),
         "{output}"
@@ -245,12 +249,12 @@ fn writes_follow_the_leader_of_consul() {
 fn clients_of_vault_follow_the_active_node() {
     privileged!();
     let answers = [Some(vault(true)), Some(vault(false)), None];
-    let Some(mut site) = Site::start(VAULT, answers) else {
+    let Some(mut imitation) = Imitation::start(VAULT, answers) else {
         return;
     };
-    site.expect_nodes("vault", VAULT.port, &[1]);
-    site.expect_status("Vault is sealed");
-    site.set_response(1, None);
-    site.set_response(3, Some(vault(true)));
-    site.expect_nodes("vault", VAULT.port, &[3]);
+    imitation.expect_nodes("vault", VAULT.port, &[1]);
+    imitation.expect_status("Vault is sealed");
+    imitation.set_response(1, None);
+    imitation.set_response(3, Some(vault(true)));
+    imitation.expect_nodes("vault", VAULT.port, &[3]);
 }

@@ -1,5 +1,5 @@
 //! Runs the examples in `examples/`: their scripts start the servers, and `lb` uses their
-//! `lb.toml`. Examples with a primary and replicas share one failover test ([`stage`]), and a
+//! `lb.toml`. Examples with a primary and replicas share one failover test ([`failover`]), and a
 //! [`Dialect`] implements the client protocol of each. Examples with a `haproxy.cfg` are compared
 //! with HAProxy ([`haproxy_comparison`]).
 //!
@@ -10,6 +10,7 @@ mod clients;
 mod commands;
 mod dialect;
 mod etcd;
+mod failover;
 mod galera;
 mod haproxy_comparison;
 mod hashicorp;
@@ -22,7 +23,6 @@ mod raft;
 mod redis;
 mod redis_password;
 pub mod servers;
-mod stage;
 
 use std::process::Command;
 

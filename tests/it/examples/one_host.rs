@@ -7,18 +7,17 @@ use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
 use lb_tests::balancer::{Balancer, Status};
-use lb_tests::binaries;
 use lb_tests::http::Connection;
 use lb_tests::lab::{Cgroup, Lab, Process, Spec};
-use lb_tests::privileged;
 use lb_tests::wait::wait_for;
+use lb_tests::{binaries, privileged};
 use serde_json::json;
 
 use super::servers::directory_of;
+use crate::fixture::WAIT_TIMEOUT;
 
 const EXAMPLE: &str = "one-host";
 const TIMEOUT: Duration = Duration::from_secs(3);
-const WAIT_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// The addresses for clients in the example's README.
 const WRITE: ([u8; 4], u16) = ([127, 0, 0, 1], 8080);

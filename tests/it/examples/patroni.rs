@@ -19,8 +19,8 @@ use serde_json::json;
 use super::Dialect;
 use super::certificates::Certificates;
 use super::dialect::{IdleSession, SessionEnd};
+use super::failover::Example;
 use super::servers::NodeFailure;
-use super::stage::Stage;
 
 /// Message of `psql` when the connection was closed. It is the same for a FIN and a RST.
 const CLOSED: &str = "server closed the connection unexpectedly";
@@ -187,16 +187,16 @@ fn session_end(stderr: &str) -> SessionEnd {
 #[test]
 fn writes_follow_the_primary_of_patroni_and_reads_its_replicas() {
     privileged!();
-    let Some(mut stage) = Stage::start(Patroni::default(), |_| {}) else {
+    let Some(mut example) = Example::start(Patroni::default(), |_| {}) else {
         return;
     };
-    check_query_cancellation_through_the_read_service(&stage);
-    check_writes_while_patroni_cannot_query_the_primary(&mut stage);
+    check_query_cancellation_through_the_read_service(&example);
+    check_writes_while_patroni_cannot_query_the_primary(&mut example);
     // With this setting, a promoted server holds the leader lock for three seconds before it
     // accepts writes.
-    let primary = stage.write_until_success(Duration::ZERO);
+    let primary = example.write_until_success(Duration::ZERO);
     let slow_promotion = json!({ "postgresql": { "pre_promote": "sleep 3" } });
-    let patched = stage.in_client(|_| {
+    let patched = example.in_client(|_| {
         let api = (address::node(primary), API_PORT);
         Connection::open(api, Duration::from_secs(3))?.request(
             "PATCH",
@@ -206,16 +206,16 @@ fn writes_follow_the_primary_of_patroni_and_reads_its_replicas() {
     });
     assert_eq!(patched.unwrap().status, 200);
     // One failure is enough, because each takes as long as Patroni's `ttl`.
-    let failed_node = stage.fail_primary(NodeFailure::Power);
+    let failed_node = example.fail_primary(NodeFailure::Power);
     let wrote_to_replica =
-        stage.in_client(|patroni| patroni.wrote_to_replica.load(Ordering::Relaxed));
+        example.in_client(|patroni| patroni.wrote_to_replica.load(Ordering::Relaxed));
     assert!(
         !wrote_to_replica,
         "a write went to a replica; {}",
-        stage.logs()
+        example.logs()
     );
-    stage.restart_as_replica(failed_node);
-    stage.finish();
+    example.restart_as_replica(failed_node);
+    example.finish();
 }
 
 #[test]
@@ -225,15 +225,15 @@ fn health_checks_can_use_a_client_certificate_for_patroni() {
         uses_tls: true,
         ..Patroni::default()
     };
-    let Some(mut stage) = Stage::start(patroni, |_| {}) else {
+    let Some(mut example) = Example::start(patroni, |_| {}) else {
         return;
     };
-    stage.write_until_success(Duration::ZERO);
-    stage.finish();
+    example.write_until_success(Duration::ZERO);
+    example.finish();
 }
 
 /// Cancels queries with Ctrl-C. `psql` sends the cancel request on a second connection.
-fn check_query_cancellation_through_the_read_service(stage: &Stage<Patroni>) {
+fn check_query_cancellation_through_the_read_service(example: &Example<Patroni>) {
     // Send SIGINT after two seconds, and SIGKILL five seconds later if the query was not cancelled.
     let with_timeout = ["timeout", "--signal=INT", "--kill-after=5", "2", "psql"];
     const KILLED: i32 = 128 + 9;
@@ -242,7 +242,7 @@ fn check_query_cancellation_through_the_read_service(stage: &Stage<Patroni>) {
     for _ in 0..5 {
         let mut query = command_of(&with_timeout, target);
         query.args(["-c", "select pg_sleep(60)"]);
-        let output = stage.in_client(|_| query.output()).unwrap();
+        let output = example.in_client(|_| query.output()).unwrap();
         assert_ne!(
             output.status.code(),
             Some(KILLED),
@@ -256,26 +256,26 @@ fn check_query_cancellation_through_the_read_service(stage: &Stage<Patroni>) {
 
 /// Ends Patroni's own database session repeatedly. Patroni then still returns 200 for /primary, but
 /// without a timeline.
-fn check_writes_while_patroni_cannot_query_the_primary(stage: &mut Stage<Patroni>) {
-    let primary = stage.write_until_success(Duration::ZERO);
+fn check_writes_while_patroni_cannot_query_the_primary(example: &mut Example<Patroni>) {
+    let primary = example.write_until_success(Duration::ZERO);
     let node = (address::node(primary), Patroni::PORT).into();
     let terminate_sessions = "select pg_terminate_backend(pid) from pg_stat_activity \
                where pid <> pg_backend_pid() and backend_type = 'client backend'";
-    let log_length = stage.balancer.output().len();
+    let log_length = example.balancer.output().len();
     let omits_timeline = wait_until(Patroni::WAIT_TIMEOUT, || {
-        stage
+        example
             .in_client(|_| psql(node, &[terminate_sessions]))
             .unwrap();
-        let status = stage.balancer.status().unwrap();
+        let status = example.balancer.status().unwrap();
         let server = &status.pools[0].servers[primary - 1];
         server.role == "leader" && server.term.is_none()
     });
     assert!(
         omits_timeline,
         "Patroni never omitted the timeline; {}",
-        stage.logs()
+        example.logs()
     );
-    assert_eq!(stage.write_until_success(Duration::ZERO), primary);
-    let new_log = &stage.balancer.output()[log_length..];
+    assert_eq!(example.write_until_success(Duration::ZERO), primary);
+    let new_log = &example.balancer.output()[log_length..];
     assert!(!new_log.contains("no longer leads"), "{new_log}");
 }

@@ -10,8 +10,8 @@ use serde_json::json;
 
 use super::Dialect;
 use super::dialect::{IdleSession, idle_http_session};
+use super::failover::Example;
 use super::servers::NodeFailure;
-use super::stage::Stage;
 
 const TIMEOUT: Duration = Duration::from_secs(3);
 
@@ -57,12 +57,12 @@ impl Dialect for Raft {
 #[test]
 fn writes_follow_the_leader_of_the_sample_cluster_and_reads_its_replicas() {
     privileged!();
-    let Some(mut stage) = Stage::start(Raft, |_| {}) else {
+    let Some(mut example) = Example::start(Raft, |_| {}) else {
         return;
     };
     for failure in [NodeFailure::Kill, NodeFailure::Power] {
-        let failed_node = stage.fail_primary(failure);
-        stage.restart_as_replica(failed_node);
+        let failed_node = example.fail_primary(failure);
+        example.restart_as_replica(failed_node);
     }
-    stage.finish();
+    example.finish();
 }

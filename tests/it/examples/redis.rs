@@ -11,8 +11,8 @@ use lb_tests::wait::{pause, wait_until};
 
 use super::Dialect;
 use super::dialect::{IdleSession, SessionEnd};
+use super::failover::{Example, READ, WRITE};
 use super::servers::NodeFailure;
-use super::stage::{READ, Stage, WRITE};
 
 pub const TIMEOUT: Duration = Duration::from_secs(3);
 /// Port of the Sentinel on each node.
@@ -139,32 +139,35 @@ impl Client {
 #[test]
 fn writes_follow_the_primary_of_redis_and_reads_its_replicas() {
     privileged!();
-    let Some(mut stage) = Stage::start(Redis, |_| {}) else {
+    let Some(mut example) = Example::start(Redis, |_| {}) else {
         return;
     };
     for failure in [NodeFailure::Kill, NodeFailure::Power] {
-        let failed_node = stage.fail_primary(failure);
+        let failed_node = example.fail_primary(failure);
         // The restarted server reports that it is the primary until Sentinel reconfigures it.
         // Writes must continue at the new primary.
-        stage.restart_as_replica(failed_node);
+        example.restart_as_replica(failed_node);
     }
-    stage.finish();
+    example.finish();
 }
 
 /// Shows why the example's `lb.toml` sets the key `sentinel`.
 #[test]
 fn without_sentinel_two_redis_primaries_get_no_writes() {
     privileged!();
-    let Some(mut stage) = Stage::start(Redis, |toml| {
+    let Some(mut example) = Example::start(Redis, |toml| {
         let sentinel = "sentinel = \"cache\"\n";
         assert!(toml.contains(sentinel));
         *toml = toml.replace(sentinel, "");
     }) else {
         return;
     };
-    let failed_node = stage.fail_primary(NodeFailure::Kill);
-    stage.servers.start_node(&stage.lab, failed_node).unwrap();
-    let status = stage.wait_for("two primaries, and no target for writes", |status| {
+    let failed_node = example.fail_primary(NodeFailure::Kill);
+    example
+        .servers
+        .start_node(&example.lab, failed_node)
+        .unwrap();
+    let status = example.wait_for("two primaries, and no target for writes", |status| {
         status.targets(WRITE).is_empty() && status.pools[0].problem.is_some()
     });
     let problem = status.pools[0].problem.as_deref().unwrap_or_default();
@@ -173,13 +176,13 @@ fn without_sentinel_two_redis_primaries_get_no_writes() {
         "{problem}"
     );
     let start = Instant::now();
-    assert!(stage.try_write().is_err());
-    stage.wait_for("a single primary", |status| {
+    assert!(example.try_write().is_err());
+    example.wait_for("a single primary", |status| {
         status.targets(WRITE).len() == 1 && status.targets(READ).len() == 2
     });
     println!("two primaries for {} ms", start.elapsed().as_millis());
-    assert_ne!(stage.write_until_success(Duration::ZERO), failed_node);
-    stage.finish();
+    assert_ne!(example.write_until_success(Duration::ZERO), failed_node);
+    example.finish();
 }
 
 /// A replica that was down during a failover still follows the old primary. When both are running
@@ -188,52 +191,55 @@ fn without_sentinel_two_redis_primaries_get_no_writes() {
 #[test]
 fn a_previous_redis_primary_gets_no_writes_even_if_it_has_a_replica() {
     privileged!();
-    let Some(mut stage) = Stage::start(Redis, |_| {}) else {
+    let Some(mut example) = Example::start(Redis, |_| {}) else {
         return;
     };
-    let old_primary = stage.check_cluster();
+    let old_primary = example.check_cluster();
     let (stale_replica, new_primary) = (old_primary % 3 + 1, (old_primary + 1) % 3 + 1);
     // Stop a replica and the primary. The Sentinels on their nodes continue to run.
     for id in [stale_replica, old_primary] {
-        let ended = stage.in_client(|_| ask(id, "SHUTDOWN NOSAVE"));
+        let ended = example.in_client(|_| ask(id, "SHUTDOWN NOSAVE"));
         assert!(ended.is_err(), "{ended:?}");
     }
     let new_primary_name = format!("n{new_primary}");
-    stage.wait_for("the new primary", |status| {
+    example.wait_for("the new primary", |status| {
         status.targets(WRITE) == [&new_primary_name]
     });
     for id in [old_primary, stale_replica] {
-        stage.servers.start_node(&stage.lab, id).unwrap();
+        example.servers.start_node(&example.lab, id).unwrap();
     }
-    let old_primary_has_replica = |stage: &Stage<Redis>| {
-        let info = stage.in_client(|_| ask(old_primary, "INFO replication"));
+    let old_primary_has_replica = |example: &Example<Redis>| {
+        let info = example.in_client(|_| ask(old_primary, "INFO replication"));
         info.is_ok_and(|info| info.contains("role:master\r\nconnected_slaves:1"))
     };
-    let has_replica = wait_until(Redis::WAIT_TIMEOUT, || old_primary_has_replica(&stage));
+    let has_replica = wait_until(Redis::WAIT_TIMEOUT, || old_primary_has_replica(&example));
     assert!(
         has_replica,
         "the old primary has no replica; {}",
-        stage.logs()
+        example.logs()
     );
     let start = Instant::now();
-    while old_primary_has_replica(&stage) {
-        let status = stage.balancer.status().unwrap();
+    while old_primary_has_replica(&example) {
+        let status = example.balancer.status().unwrap();
         assert_eq!(
             status.targets(WRITE),
             [&new_primary_name],
             "{}",
-            stage.logs()
+            example.logs()
         );
         // Without a replica, Redis rejects writes.
-        if let Ok(node) = stage.try_write() {
+        if let Ok(node) = example.try_write() {
             assert_eq!(node, new_primary);
         }
         pause(Duration::from_millis(50));
     }
     println!("two primaries for {} ms", start.elapsed().as_millis());
     // On a busy machine, the Sentinels may have selected another primary again.
-    assert_ne!(stage.write_until_success(Redis::WAIT_TIMEOUT), old_primary);
-    stage.finish();
+    assert_ne!(
+        example.write_until_success(Redis::WAIT_TIMEOUT),
+        old_primary
+    );
+    example.finish();
 }
 
 /// Sends a command to a node directly and returns the response.

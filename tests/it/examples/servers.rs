@@ -9,7 +9,7 @@ use anyhow::{Context as _, Result};
 use lb_tests::binaries;
 use lb_tests::lab::{Lab, Process};
 
-use crate::failover::ip;
+use crate::fixture::ip;
 
 /// How a node fails.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

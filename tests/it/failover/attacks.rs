@@ -2,10 +2,9 @@
 //! [`Trial::finish`].
 
 use std::collections::BTreeMap;
-use std::fs;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::thread;
 use std::time::Duration;
+use std::{fs, thread};
 
 use lb_tests::balancer::WRITE_SERVICE;
 use lb_tests::cluster::Role;
@@ -17,7 +16,7 @@ use lb_tests::wait::{pause, wait_until};
 use rustix::process::Signal;
 
 use super::trial::{Trial, name};
-use super::{WAIT_TIMEOUT, ip};
+use crate::fixture::{WAIT_TIMEOUT, ip};
 
 #[test]
 fn writes_continue_when_the_agent_is_killed_together_with_the_leader() {

@@ -16,7 +16,7 @@ use lb_tests::traffic::sampling::Sample;
 use serde_json::json;
 
 use super::trial::name;
-use super::{WAIT_TIMEOUT, ip};
+use crate::fixture::{WAIT_TIMEOUT, ip};
 
 /// Maximum time from the leader change until a waiting client is reset. The reset normally takes a
 /// few milliseconds, but longer on a busy machine.

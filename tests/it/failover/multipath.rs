@@ -11,7 +11,7 @@ use lb_tests::lab::{Cgroup, Lab, Spec};
 use lb_tests::privileged;
 use rustix::net;
 
-use super::WAIT_TIMEOUT;
+use crate::fixture::{WAIT_TIMEOUT, patient_configuration};
 
 /// Port of the servers.
 const PORT: u16 = 9000;
@@ -35,7 +35,7 @@ fn read_from_deposed_leader(spec: &Spec, top: String) -> io::Result<usize> {
     let configuration = Configuration {
         top,
         write_service: format!("server_port = {PORT}"),
-        ..Configuration::for_nodes(&lab)
+        ..patient_configuration(&lab, Family::V4)
     };
     let mut balancer = Balancer::start(&lab, &configuration).unwrap();
     balancer.wait_until_serving(WAIT_TIMEOUT).unwrap();

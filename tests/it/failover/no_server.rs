@@ -14,7 +14,7 @@ use lb_tests::traffic::connections::request_node_id;
 use lb_tests::traffic::writes::{Plan, WriteStream};
 
 use super::trial::name;
-use super::{WAIT_TIMEOUT, ip};
+use crate::fixture::{WAIT_TIMEOUT, ip};
 
 /// Linux retransmits a lost SYN after one second. If a connection fails within this time, its first
 /// SYN was answered.

@@ -9,8 +9,8 @@ use lb_tests::lab::{Spec, address};
 use lb_tests::privileged;
 use lb_tests::traffic::connections::{Answers, count_answers};
 
-use super::WAIT_TIMEOUT;
 use super::trial::name;
+use crate::fixture::WAIT_TIMEOUT;
 
 /// Number of connections to find out which nodes answer. The probability of missing a replica is
 /// 2^-100.

@@ -15,7 +15,7 @@ use lb_tests::traffic::sampling::{Sample, Sampler};
 use lb_tests::traffic::writes::{Plan, Report, WriteStream};
 use lb_tests::wait::wait_for;
 
-use super::WAIT_TIMEOUT;
+use crate::fixture::WAIT_TIMEOUT;
 
 /// Number of acknowledgements that show that writes work. It is higher than the number of writes
 /// that can be in progress.

@@ -7,7 +7,7 @@ use std::time::Duration;
 use lb_tests::privileged;
 use lb_tests::wait::wait_until;
 
-use crate::connections::{Site, WAIT_TIMEOUT};
+use crate::fixture::{Site, WAIT_TIMEOUT};
 
 #[test]
 fn with_a_clock_offset_only_idle_connections_expire() {

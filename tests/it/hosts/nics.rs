@@ -10,7 +10,7 @@ use lb_tests::lab::{NIC, address, bpf};
 use lb_tests::privileged;
 use lb_tests::wait::wait_until;
 
-use crate::connections::{Echo, Site, WAIT_TIMEOUT, ip, spec_for};
+use crate::fixture::{Echo, Site, WAIT_TIMEOUT, ip, spec_for};
 
 /// A bridge for containers on the balancer's host.
 const BRIDGE: &str = "br-app";
@@ -31,7 +31,7 @@ fn the_loss_of_one_nic_does_not_affect_the_others() {
     privileged!();
     for interfaces in [[NIC, BRIDGE], [BRIDGE, NIC]] {
         // The bridge does not exist yet.
-        let mut site = Site::with(&spec_for(Hook::Tc), Hook::Tc, |configuration| {
+        let mut site = Site::builder().hook(Hook::Tc).start_with(|configuration| {
             configuration.interfaces = interfaces.into();
         });
         let missing = format!("The network interface {BRIDGE} is missing");
@@ -53,8 +53,8 @@ fn the_loss_of_one_nic_does_not_affect_the_others() {
         assert!(wait_until(WAIT_TIMEOUT, || site.connect().is_ok()));
 
         // The agent still runs, and follows the leader.
-        site.nodes[0].set_role(ReportedRole::replica(2));
-        site.nodes[1].set_role(ReportedRole::leader(2));
+        site.set_role(1, ReportedRole::replica(2));
+        site.set_role(2, ReportedRole::leader(2));
         let follows = |status: &Status| status.targets(WRITE_SERVICE) == ["n2"];
         site.balancer
             .wait_for_status("waiting for the new leader", WAIT_TIMEOUT, follows)
@@ -68,7 +68,7 @@ fn the_loss_of_one_nic_does_not_affect_the_others() {
 #[test]
 fn a_detached_program_is_attached_again() {
     privileged!();
-    let site = Site::with(&spec_for(Hook::Generic), Hook::Generic, |_| {});
+    let site = Site::builder().hook(Hook::Generic).start();
     let pins = site.balancer.pins().unwrap();
     bpf::detach_link(&pins.join(format!("link-xdp-generic-{NIC}"))).unwrap();
     let is_reported = || {
@@ -84,7 +84,7 @@ fn a_detached_program_is_attached_again() {
 fn frames_for_another_machine_are_ignored() {
     privileged!();
     for hook in [Hook::Generic, Hook::Tc] {
-        let site = Site::with(&spec_for(hook), hook, |_| {});
+        let site = Site::builder().hook(hook).start();
         drop(site.connect().unwrap());
         // The switch does not know this MAC address, so it sends the frames to all ports, and a
         // veth accepts them.
@@ -134,7 +134,7 @@ fn frames_for_another_machine_are_ignored() {
 #[test]
 fn a_second_nic_in_the_same_network_is_reported() {
     privileged!();
-    let site = Site::with(&spec_for(Hook::Tc), Hook::Tc, |_| {});
+    let site = Site::builder().hook(Hook::Tc).start();
     let name = site.lab.balancer().name();
     ip(
         site.lab.switch(),
@@ -164,7 +164,11 @@ fn clients_on_a_nic_without_the_hook_are_reported_with_the_fix() {
         (Family::V6, "fd19::1", "fd19::2"),
     ] {
         let spec = spec_for(Hook::Tc).clients(2);
-        let mut site = Site::in_family(family, &spec, Hook::Tc, |_| {});
+        let mut site = Site::builder()
+            .spec(spec)
+            .hook(Hook::Tc)
+            .family(family)
+            .start();
         let (host, client) = (site.lab.balancer(), &site.lab.clients()[1]);
         let length = family.prefix_length();
         add_bridge(&site);

@@ -11,7 +11,7 @@ use lb_tests::traffic::steady_load::SteadyLoad;
 use lb_tests::wait::wait_until;
 use rustix::mount::{UnmountFlags, unmount};
 
-use crate::connections::{Site, WAIT_TIMEOUT, spec_for};
+use crate::fixture::{Site, WAIT_TIMEOUT, spec_for};
 
 #[test]
 fn removed_pins_are_restored() {
@@ -33,7 +33,7 @@ fn an_unmounted_bpffs_is_restored() {
 }
 
 fn check_restore(spec: &Spec, hook: Hook, remove_pins: impl Fn(&Site)) {
-    let mut site = Site::with(spec, hook, |_| {});
+    let mut site = Site::builder().spec(spec.clone()).hook(hook).start();
     let mut idle = site.connect().unwrap();
     let pins = site.balancer.pins().unwrap();
     let names = || {

@@ -2,14 +2,14 @@
 
 use std::net::{IpAddr, SocketAddr};
 
-use lb_tests::balancer::{Balancer, Configuration, Hook, ServerEntry, WRITE_SERVICE};
+use lb_tests::balancer::{Balancer, Hook, ServerEntry, WRITE_SERVICE};
 use lb_tests::cluster::API_PORT;
 use lb_tests::fake::{FakeNode, ReportedRole, echo};
 use lb_tests::lab::address::{self, Family};
 use lb_tests::lab::{Lab, NIC, Spec};
 use lb_tests::privileged;
 
-use crate::connections::{Echo, Site, WAIT_TIMEOUT, ip, spec_for};
+use crate::fixture::{Echo, Site, WAIT_TIMEOUT, ip, patient_configuration, spec_for};
 
 /// Address of a server that is only reachable through a route.
 const ROUTED_SERVER: &str = "10.99.0.1";
@@ -28,7 +28,7 @@ fn check_routes(routes: &[&str]) {
     let server_ip: IpAddr = ROUTED_SERVER.parse().unwrap();
     let _server =
         FakeNode::start_with_api(node, 1, server_ip, ReportedRole::leader(1), echo).unwrap();
-    let mut configuration = Configuration::for_nodes(&lab);
+    let mut configuration = patient_configuration(&lab, Family::V4);
     configuration.hook = Hook::Tc;
     configuration.servers = vec![ServerEntry::new("n1", SocketAddr::new(server_ip, API_PORT))];
     let mut balancer = Balancer::start(&lab, &configuration).unwrap();
@@ -74,7 +74,10 @@ fn multipath_routes_are_used() {
 fn replies_follow_a_gateway_that_fails_over() {
     privileged!();
     for hook in [Hook::Generic, Hook::Tc] {
-        let site = Site::with(&spec_for(hook).remote_host(1400), hook, |_| {});
+        let site = Site::builder()
+            .spec(Spec::for_test(3).remote_host(1400))
+            .hook(hook)
+            .start();
         let from = SocketAddr::new(Family::V4.unspecified(), 0);
         let connect = || Echo::connect(from, Family::V4.write()).unwrap();
         let mut connection = site.lab.remote().enter(connect);
@@ -109,7 +112,7 @@ fn an_unreachable_server_is_not_used_and_the_reason_is_reported() {
     let server_ip = lab.node_address(Family::V4, 1);
     let _server =
         FakeNode::start_with_api(lab.node(1), 1, server_ip, ReportedRole::leader(1), echo).unwrap();
-    let mut configuration = Configuration::for_nodes(&lab);
+    let mut configuration = patient_configuration(&lab, Family::V4);
     configuration.hook = Hook::Tc;
     let mut balancer = Balancer::start(&lab, &configuration).unwrap();
     let is_up = |state: &str| state == "UP";

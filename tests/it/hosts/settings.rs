@@ -1,9 +1,8 @@
 //! Settings and files of the host that other programs change or remove.
 
-use std::fs;
 use std::net::SocketAddr;
-use std::thread;
 use std::time::Duration;
+use std::{fs, thread};
 
 use lb_tests::balancer::{Balancer, Configuration, Hook};
 use lb_tests::fake::{FakeNode, ReportedRole};
@@ -12,7 +11,7 @@ use lb_tests::lab::address::Family;
 use lb_tests::privileged;
 use lb_tests::wait::wait_until;
 
-use crate::connections::{Echo, Site, WAIT_TIMEOUT, spec_for};
+use crate::fixture::{Echo, Site, WAIT_TIMEOUT, spec_for};
 
 const RESERVED: &str = "/proc/sys/net/ipv4/ip_local_reserved_ports";
 
@@ -38,7 +37,7 @@ fn source_ports_of_clients_are_reserved_if_the_host_would_use_them() {
 #[test]
 fn removed_files_of_the_run_directory_are_restored() {
     privileged!();
-    let mut site = Site::with(&spec_for(Hook::Tc), Hook::Tc, |_| {});
+    let mut site = Site::builder().hook(Hook::Tc).start();
     site.balancer.lb(&["set", "kv/n2", "weight", "5"]).unwrap();
     let run_directory = site.balancer.socket().parent().unwrap().to_owned();
     let files = ["lb.sock", "overrides.json", "events.json"];

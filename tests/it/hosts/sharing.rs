@@ -5,12 +5,13 @@ use std::fs;
 use std::net::SocketAddr;
 
 use lb_tests::balancer::{Balancer, Hook};
+use lb_tests::lab::Spec;
 use lb_tests::lab::address::{self, Family};
 use lb_tests::privileged;
 use lb_tests::wait::wait_until;
 
-use crate::connections::{Echo, Site, WAIT_TIMEOUT, nic, spec_for};
 use crate::filters::without_links;
+use crate::fixture::{Echo, Site, WAIT_TIMEOUT, nic};
 
 /// VIP of the second container.
 const OTHER_VIP: &str = "10.87.0.101";
@@ -24,7 +25,10 @@ fn connect_to_other(site: &Site) -> Result<Echo, lb_tests::traffic::Failure> {
 /// Two hosts have a NIC with the same name and share a bpffs. The second agent is started while the
 /// first agent is not running. Then both agents are restarted.
 fn check_two_containers(hook: Hook) {
-    let mut site = Site::with(&spec_for(hook).balancers(2), hook, |_| {});
+    let mut site = Site::builder()
+        .spec(Spec::for_test(3).balancers(2))
+        .hook(hook)
+        .start();
     let mut idle = site.connect().unwrap();
     idle.ping().unwrap();
     site.balancer.kill().unwrap();
@@ -86,7 +90,7 @@ fn an_agent_with_another_bpffs_is_only_replaced_if_it_is_dead() {
         (Hook::Tc, "tc"),
         (Hook::Tc, "xdp-generic"),
     ] {
-        let mut site = Site::with(&spec_for(first_hook), first_hook, |_| {});
+        let mut site = Site::builder().hook(first_hook).start();
         let toml = fs::read_to_string(site.balancer.configuration()).unwrap();
         let hook = format!("hook = \"{}\"", first_hook.name());
         let toml = toml.replace(&hook, &format!("hook = \"{second_hook}\""));
@@ -118,7 +122,7 @@ fn an_agent_with_another_bpffs_is_only_replaced_if_it_is_dead() {
 fn lb_is_attached_before_a_tc_program_that_accepts_everything() {
     privileged!();
     let hook = Hook::Tc;
-    let mut site = Site::with(&spec_for(hook), hook, |_| {});
+    let mut site = Site::builder().hook(hook).start();
     site.connect().unwrap().ping().unwrap();
     assert!(site.balancer.terminate().unwrap().success());
     let _foreign_program = site.lab.attach_foreign_tc_program().unwrap();
@@ -130,7 +134,7 @@ fn lb_is_attached_before_a_tc_program_that_accepts_everything() {
 #[test]
 fn an_xdp_program_that_takes_packets_is_reported() {
     privileged!();
-    let mut site = Site::with(&spec_for(Hook::Tc), Hook::Tc, |_| {});
+    let mut site = Site::builder().hook(Hook::Tc).start();
     assert!(site.balancer.terminate().unwrap().success());
     let _foreign_program = site.lab.attach_foreign_xdp_program().unwrap();
     site.balancer

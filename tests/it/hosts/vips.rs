@@ -9,7 +9,7 @@ use lb_tests::lab::{Lab, NIC};
 use lb_tests::privileged;
 use lb_tests::wait::wait_until;
 
-use crate::connections::{Site, WAIT_TIMEOUT, attach_new_nic, ip, nic, spec_for};
+use crate::fixture::{Site, WAIT_TIMEOUT, attach_new_nic, ip, nic};
 
 /// Returns true if the client can connect after its neighbor entries were flushed.
 fn is_reachable(site: &Site) -> bool {
@@ -33,7 +33,7 @@ fn addresses(lab: &Lab) -> String {
 #[test]
 fn a_removed_vip_is_added_again() {
     privileged!();
-    let mut site = Site::with(&spec_for(Hook::Tc), Hook::Tc, |_| {});
+    let mut site = Site::builder().hook(Hook::Tc).start();
     let vip = format!("{}/32", address::VIP);
     for _ in 0..2 {
         nic(&site.lab, "ip", &["address", "del", &vip, "dev"]);
@@ -59,7 +59,7 @@ fn a_removed_vip_is_added_again() {
 fn an_ipv6_vip_survives_a_link_that_was_down() {
     privileged!();
     let (family, hook) = (Family::V6, Hook::Tc);
-    let mut site = Site::in_family(family, &spec_for(hook), hook, |_| {});
+    let mut site = Site::builder().hook(hook).family(family).start();
     let host = site.lab.balancer();
     ip(host, &format!("link set {NIC} down"));
     let is_reported = wait_until(WAIT_TIMEOUT, || {
@@ -82,7 +82,7 @@ fn an_ipv6_vip_survives_a_link_that_was_down() {
 #[test]
 fn a_vip_is_announced_when_the_carrier_is_back() {
     privileged!();
-    let site = Site::with(&spec_for(Hook::Tc), Hook::Tc, |_| {});
+    let site = Site::builder().hook(Hook::Tc).start();
     let switch = site.lab.switch();
     ip(switch, "link set balancer down");
     let is_reported = wait_until(WAIT_TIMEOUT, || {
@@ -119,7 +119,7 @@ fn a_vip_is_announced_when_the_carrier_is_back() {
 fn a_recreated_nic_is_used_by_the_same_agent() {
     privileged!();
     for hook in [Hook::Generic, Hook::Tc] {
-        let mut site = Site::with(&spec_for(hook), hook, |_| {});
+        let mut site = Site::builder().hook(hook).start();
         let pid_before = site.balancer.pid();
         nic(&site.lab, "ip", &["link", "del"]);
         attach_new_nic(&site.lab);

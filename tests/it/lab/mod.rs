@@ -24,7 +24,7 @@ use lb_tests::wait::wait_until;
 use lb_tests::{cluster, http, privileged};
 
 pub use self::networks::path_mtu;
-use crate::footprint::footprint;
+use crate::fixture::footprint::footprint;
 
 const PORT: u16 = 7000;
 const SECOND: Duration = Duration::from_secs(1);

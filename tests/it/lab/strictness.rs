@@ -16,7 +16,7 @@ use lb_tests::wait::wait_until;
 use lb_tests::{binaries, privileged};
 
 use super::{PORT, at};
-use crate::connections::WAIT_TIMEOUT;
+use crate::fixture::WAIT_TIMEOUT;
 
 #[test]
 fn the_agent_is_restricted_even_if_only_root_can_reach_its_program() {

@@ -8,7 +8,7 @@ use std::process::{Command, Output};
 use lb_tests::lab::{Lab, Process};
 use lb_tests::wait::wait_for;
 
-use crate::connections::WAIT_TIMEOUT;
+use crate::fixture::WAIT_TIMEOUT;
 
 const BOOT: &str = include_str!("boot.sh");
 /// The directory with the packages, which is created by `cargo xtask test package`.

@@ -12,7 +12,7 @@ use lb_tests::traffic::steady_load::SteadyLoad;
 use lb_tests::wait::{wait_for, wait_until};
 
 use super::debian::{Debian, debian_package, package_file, tarball};
-use crate::connections::{Site, WAIT_TIMEOUT};
+use crate::fixture::{Site, WAIT_TIMEOUT};
 
 /// Debian 11 has glibc 2.31.
 const GLIBC_MINOR_MAX: u32 = 31;

@@ -14,7 +14,7 @@ use lb_tests::lab::address;
 use lb_tests::traffic::steady_load::SteadyLoad;
 use lb_tests::{binaries, privileged};
 
-use crate::connections::{Site, WAIT_TIMEOUT, spec_for};
+use crate::fixture::{Site, WAIT_TIMEOUT, spec_for};
 
 /// Starts and stops agents in the same way as systemd.
 struct Service {
@@ -113,7 +113,7 @@ impl Service {
 /// Starts an agent as root that leaves the data path attached when it stops.
 fn site() -> Site {
     let spec = spec_for(Hook::Native).agent_as_root("the service adopts the pins of a root agent");
-    Site::with(&spec, Hook::Native, |configuration| {
+    Site::builder().spec(spec).start_with(|configuration| {
         configuration.top = r#"on_stop = "leave""#.to_owned();
     })
 }

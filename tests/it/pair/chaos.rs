@@ -2,10 +2,9 @@
 //! must be linearizable.
 
 use std::collections::BTreeSet;
-use std::fs;
 use std::path::Path;
-use std::thread;
 use std::time::Duration;
+use std::{fs, thread};
 
 use lb_tests::chaos::check::check;
 use lb_tests::chaos::clients::{ClientThreads, read_all};
@@ -16,10 +15,9 @@ use lb_tests::privileged;
 use lb_tests::wait::wait_until;
 use rustix::process::Signal;
 
-use super::WAIT_TIMEOUT;
 use super::replication::move_vip;
-use super::stage::{Pair, replication_settings, wait};
-use crate::failover::ip;
+use super::setup::{Pair, replication_settings, wait};
+use crate::fixture::{WAIT_TIMEOUT, ip};
 
 const CLIENTS: usize = 6;
 /// Time between two faults.
@@ -54,7 +52,7 @@ const FAULTS: [Fault; 7] = [
     Fault::PowerLossAndLeaderChange,
 ];
 
-struct Site {
+struct Episode {
     pair: Pair,
     /// Index of the balancer with the VIP.
     active: usize,
@@ -62,7 +60,7 @@ struct Site {
     incidents: Vec<Incident>,
 }
 
-impl Site {
+impl Episode {
     fn record(&mut self, what: String) {
         println!("{what}");
         let at = self.clock.now();
@@ -136,27 +134,27 @@ fn client_operations_are_linearizable_while_balancers_fail() {
     let settings = |lab: &Lab| replication_settings(lab, "keepalived");
     let pair = Pair::start_with("keepalived", Spec::for_test(3), &[], settings).unwrap();
     let clock = Clock::start();
-    let mut site = Site {
+    let mut episode = Episode {
         pair,
         active: 0,
         clock,
         incidents: Vec::new(),
     };
-    site.move_vip();
-    let client = site.pair.lab.client().clone();
+    episode.move_vip();
+    let client = episode.pair.lab.client().clone();
     // `ClientThreads` needs a cgroup, but this test attaches no `connect()` hook to it.
     let cgroup = ThreadCgroup::new().unwrap();
     let clients = ClientThreads::start(&client, &cgroup, clock, 1, CLIENTS);
     for fault in FAULTS {
         thread::sleep(PAUSE);
-        site.inject(fault);
+        episode.inject(fault);
     }
     let is_stable = wait_until(WAIT_TIMEOUT, || {
         let before = clients.progress();
         thread::sleep(STABLE_TIME);
         clients.progress().without_failures_since(&before)
     });
-    assert!(is_stable, "requests still fail:\n{}", site.pair.logs());
+    assert!(is_stable, "requests still fail:\n{}", episode.pair.logs());
 
     let mut operations = clients.stop();
     let keys = operations.iter().map(|operation| operation.key.clone());
@@ -165,7 +163,7 @@ fn client_operations_are_linearizable_while_balancers_fail() {
     operations.extend(read_all(&client, clock, CLIENTS, &keys).unwrap());
     let history = History {
         operations,
-        incidents: site.incidents,
+        incidents: episode.incidents,
     };
     let violations = check(&history);
     if let Some(first) = violations.first() {
@@ -178,5 +176,5 @@ fn client_operations_are_linearizable_while_balancers_fail() {
         );
     }
     println!("{} operations are linearizable", history.operations.len());
-    site.pair.shut_down();
+    episode.pair.shut_down();
 }

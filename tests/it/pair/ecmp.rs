@@ -12,11 +12,9 @@ use lb_tests::lab::{Lab, NIC, Namespace, Process, Spec, address};
 use lb_tests::traffic::Failure;
 use lb_tests::{binaries, privileged};
 
-use super::WAIT_TIMEOUT;
 use super::replication::open_connections;
-use super::stage::{Clients, Pair, example, has_vip, replication_settings, wait};
-use crate::dataplane::ServerConnection;
-use crate::failover::ip;
+use super::setup::{Clients, Pair, example, has_vip, replication_settings, wait};
+use crate::fixture::{ServerConnection, WAIT_TIMEOUT, ip};
 
 const EXAMPLE: &str = "bird-ecmp";
 /// MTU of the path to the clients, which are behind the router.

@@ -1,11 +1,10 @@
 //! Tests `examples/keepalived`: one balancer has the VIP, and the other balancer takes over when
 //! the first one fails.
 
-use std::fs;
 use std::net::SocketAddr;
 use std::process::Command;
-use std::thread;
 use std::time::{Duration, Instant};
+use std::{fs, thread};
 
 use lb_tests::balancer::{Balancer, Status};
 use lb_tests::lab::address::Family;
@@ -14,9 +13,8 @@ use lb_tests::traffic::Failure;
 use lb_tests::traffic::writes::Report;
 use lb_tests::{binaries, privileged};
 
-use super::WAIT_TIMEOUT;
-use super::stage::{Clients, Pair, example, has_vip, replication_settings, wait};
-use crate::dataplane::ServerConnection;
+use super::setup::{Clients, Pair, example, has_vip, replication_settings, wait};
+use crate::fixture::{ServerConnection, WAIT_TIMEOUT};
 
 const EXAMPLE: &str = "keepalived";
 /// Lines of the example's `keepalived.conf` that the tests replace.

@@ -6,9 +6,4 @@ mod keepalived;
 mod replication;
 mod same_selection;
 mod sessions;
-mod stage;
-
-use std::time::Duration;
-
-/// Timeout for expected events.
-const WAIT_TIMEOUT: Duration = Duration::from_secs(20);
+mod setup;

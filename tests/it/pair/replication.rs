@@ -1,19 +1,17 @@
 //! Tests that connections survive the failure of their balancer, because they are replicated to the
 //! other balancer.
 
-use std::fs;
 use std::io::{ErrorKind, Read as _, Write as _};
 use std::net::{SocketAddr, TcpListener, TcpStream};
 use std::os::unix::fs::PermissionsExt as _;
 use std::path::PathBuf;
-use std::slice;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::thread::{self, JoinHandle};
 use std::time::{Duration, Instant};
+use std::{fs, slice};
 
-use lb_tests::balancer::unit;
-use lb_tests::balancer::{Balancer, Configuration, Hook, READ_SERVICE, Status, WRITE_SERVICE};
+use lb_tests::balancer::{Balancer, Hook, READ_SERVICE, Status, WRITE_SERVICE, unit};
 use lb_tests::fake::{FakeNode, ReportedRole};
 use lb_tests::lab::address::Family;
 use lb_tests::lab::{AttachedProgram, Lab, NIC, Namespace, Spec, join_result};
@@ -22,8 +20,7 @@ use lb_tests::traffic::frames::mac_address;
 use lb_tests::wait::wait_until;
 use rustix::process::{Resource, Rlimit, Signal, getrlimit, setrlimit};
 
-use super::WAIT_TIMEOUT;
-use crate::failover::ip;
+use crate::fixture::{WAIT_TIMEOUT, ip, patient_configuration};
 
 const SERVERS: usize = 2;
 /// Port of the echo servers.
@@ -165,15 +162,13 @@ impl ReplicatingPair {
             }
         }
         let key = write_key(&lab, "peers.key", "0123456789abcdef");
-        let mut configuration = Configuration::for_family(&lab, family);
+        let mut configuration = patient_configuration(&lab, family);
         configuration.hook = hook;
         configuration.top = format!(
             "vips = \"external\"\npeers = {{ balancers = [\"{}\", \"{}\"], key_file = {key:?} }}",
             family.nth_balancer(1),
             family.nth_balancer(2),
         );
-        configuration.check =
-            r#"interval = "250ms", timeout = "250ms", rise = 1, fall = 10"#.to_owned();
         configuration.read_route = "any";
         configuration.read_service = format!("mode = \"{mode}\"");
         if mode == "nat" {

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::process::Command;
 
-use lb_tests::balancer::{Balancer, Configuration};
+use lb_tests::balancer::Balancer;
 use lb_tests::fake::{FakeNode, ReportedRole};
 use lb_tests::lab::address::Family;
 use lb_tests::lab::{Lab, NIC, Spec};
@@ -12,8 +12,7 @@ use lb_tests::privileged;
 use lb_tests::traffic::Failure;
 use lb_tests::traffic::frames::mac_address;
 
-use super::WAIT_TIMEOUT;
-use crate::dataplane::ServerConnection;
+use crate::fixture::{ServerConnection, WAIT_TIMEOUT, patient_configuration};
 
 const SERVERS: usize = 5;
 /// The client ports that are compared.
@@ -40,7 +39,7 @@ impl BalancerPair {
                 servers.push(node.unwrap());
             }
         }
-        let mut configuration = Configuration::for_family(&lab, FAMILY);
+        let mut configuration = patient_configuration(&lab, FAMILY);
         configuration.top = "vips = \"external\"".to_owned();
         configuration.check = r#"interval = "250ms", fall = 10"#.to_owned();
         configuration.read_route = "any";

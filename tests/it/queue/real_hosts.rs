@@ -22,13 +22,7 @@ fn filter(host: &Namespace, hook: &str, rule: &str) {
     firewall::load(host, &rules).unwrap();
 }
 
-impl Pair {
-    fn wait_for_packets(&self, reason: &str, count: u64) {
-        let packets = || self.balancer.stats().unwrap().packets(reason);
-        let is_reached = wait_until(WAIT_TIMEOUT, || packets() >= count);
-        assert!(is_reached, "{} packets `{reason}`", packets());
-    }
-
+impl Site {
     /// Makes the client's next SYNs come too late, as after a long wait.
     fn stop_client_syns(&self) {
         filter(self.lab.client(), "output", "tcp flags syn / syn,ack drop");
@@ -39,13 +33,13 @@ impl Pair {
 fn clients_behind_a_nat_wait_in_a_full_queue() {
     privileged!();
     let service = format!("max_queue = {CLIENTS}\n{QUEUE}");
-    let mut pair = Pair::start_with_queue(Hook::Tc, Family::V4, &service);
-    pair.depose();
-    let (answers, _) = pair.connect_during(|| {
-        pair.nodes[1].set_role(ReportedRole::leader(pair.term));
+    let mut site = site_with_queue(Hook::Tc, Family::V4, &service);
+    site.depose(2);
+    let (answers, _) = site.connect_during(|| {
+        site.set_role(2, ReportedRole::leader(2));
     });
     assert_eq!(answers, vec![Ok(2); CLIENTS]);
-    let stats = pair.balancer.stats().unwrap();
+    let stats = site.balancer.stats().unwrap();
     assert_eq!(stats.packets("stray_reset"), 0);
     assert_eq!(stats.packets("opened"), CLIENTS as u64);
 }
@@ -54,26 +48,26 @@ fn clients_behind_a_nat_wait_in_a_full_queue() {
 fn after_a_refusal_by_rst_or_icmp_a_connection_waits_for_the_next_leader() {
     privileged!();
     for (hook, family) in [(Hook::Native, Family::V4), (Hook::Tc, Family::V6)] {
-        let mut pair = Pair::start_with_queue(hook, family, QUEUE);
+        let site = site_with_queue(hook, family, QUEUE);
         for (old, new, refusal) in [(1, 2, "tcp reset"), (2, 1, "icmpx admin-prohibited")] {
-            let old_leader = pair.lab.node(old);
+            let old_leader = site.lab.node(old);
             old_leader.set_sysctl("ipv4/icmp_ratelimit", "0").unwrap();
             old_leader.set_sysctl("ipv6/icmp/ratelimit", "0").unwrap();
             // Health checks come from the same address, but from ports above those of the client.
             let port = 20_000 + old as u16;
             let rule = format!("tcp sport {port} reject with {refusal}");
             filter(old_leader, "input", &rule);
-            let withheld = pair.balancer.stats().unwrap().packets("refusal_withheld");
-            pair.term += 1;
-            let (client, service) = (pair.lab.client(), pair.service);
+            let withheld = site.balancer.stats().unwrap().packets("refusal_withheld");
+            let term = 1 + old as u64;
+            let (client, service) = (site.lab.client(), site.family().write());
             let answer = thread::scope(|scope| {
                 let connect = || request_node_id_from_port(service, port);
                 let waiting = scope.spawn(move || client.enter(connect));
-                pair.wait_for_packets("refusal_withheld", withheld + 1);
+                site.wait_for_packets("refusal_withheld", withheld + 1);
                 // From now on, only `lb` can repeat the SYN.
-                pair.stop_client_syns();
-                pair.nodes[old - 1].set_role(ReportedRole::replica(pair.term));
-                pair.nodes[new - 1].set_role(ReportedRole::leader(pair.term));
+                site.stop_client_syns();
+                site.set_role(old, ReportedRole::replica(term));
+                site.set_role(new, ReportedRole::leader(term));
                 waiting.join().unwrap()
             });
             assert_eq!(answer, Ok(new as u64), "{hook:?} {family:?} {refusal}");
@@ -86,18 +80,18 @@ fn after_a_refusal_by_rst_or_icmp_a_connection_waits_for_the_next_leader() {
 #[test]
 fn the_syn_is_repeated_until_the_server_answers() {
     privileged!();
-    let mut pair = Pair::start_with_queue(Hook::Tc, Family::V4, QUEUE);
-    pair.depose();
+    let mut site = site_with_queue(Hook::Tc, Family::V4, QUEUE);
+    site.depose(2);
     // A full listen queue drops SYNs in the same way.
-    filter(pair.lab.node(2), "input", "tcp sport 20000 drop");
-    let (client, service) = (pair.lab.client(), pair.service);
+    filter(site.lab.node(2), "input", "tcp sport 20000 drop");
+    let (client, service) = (site.lab.client(), site.family().write());
     let answer = thread::scope(|scope| {
         let waiting = scope.spawn(|| client.enter(|| request_node_id_from_port(service, 20_000)));
-        pair.wait_for_packets("queued", 1);
-        pair.stop_client_syns();
-        pair.nodes[1].set_role(ReportedRole::leader(pair.term));
-        pair.wait_for_packets("syn_unanswered", 2);
-        filter(pair.lab.node(2), "input", "");
+        site.wait_for_packets("queued", 1);
+        site.stop_client_syns();
+        site.set_role(2, ReportedRole::leader(2));
+        site.wait_for_packets("syn_unanswered", 2);
+        filter(site.lab.node(2), "input", "");
         waiting.join().unwrap()
     });
     assert_eq!(answer, Ok(2));
@@ -107,15 +101,15 @@ fn the_syn_is_repeated_until_the_server_answers() {
 fn the_wait_does_not_count_as_round_trip_time() {
     privileged!();
     const WAIT: Duration = Duration::from_secs(2);
-    let mut pair = Pair::start_with_queue(Hook::Native, Family::V4, QUEUE);
-    pair.depose();
-    let (client, service) = (pair.lab.client(), pair.service);
+    let mut site = site_with_queue(Hook::Native, Family::V4, QUEUE);
+    site.depose(2);
+    let (client, service) = (site.lab.client(), site.family().write());
     let _connection = thread::scope(|scope| {
         let waiting = scope.spawn(|| client.enter(|| TcpStream::connect(service)));
-        pair.wait_for_packets("queued", 2);
-        pair.stop_client_syns();
+        site.wait_for_packets("queued", 2);
+        site.stop_client_syns();
         thread::sleep(WAIT);
-        pair.nodes[1].set_role(ReportedRole::leader(pair.term));
+        site.set_role(2, ReportedRole::leader(2));
         waiting.join().unwrap().unwrap()
     });
     let sockets = client.enter(|| Command::new("ss").arg("-tin").output().unwrap());
@@ -132,7 +126,7 @@ fn if_the_queue_cannot_start_clients_are_rejected_and_lb_is_not_ready() {
     let lab = Lab::new(&Spec::for_test(1)).unwrap();
     let address = lab.node_address(Family::V4, 1);
     let _node = FakeNode::start(lab.node(1), 1, address, ReportedRole::replica(1)).unwrap();
-    let mut configuration = Configuration::for_nodes(&lab);
+    let mut configuration = patient_configuration(&lab, Family::V4);
     // Without retries and without a queue, the agent does not load the program of the queue.
     configuration.read_service = "retries = 0".to_owned();
     let balancer = Balancer::start(&lab, &configuration).unwrap();

@@ -2,10 +2,9 @@
 //! configuration and changes the target for writes.
 
 use std::collections::{BTreeMap, VecDeque};
-use std::fs;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::thread;
 use std::time::{Duration, Instant};
+use std::{fs, thread};
 
 use lb_tests::fake::ReportedRole;
 use lb_tests::http::Connection;
@@ -15,7 +14,8 @@ use lb_tests::traffic::connections::request_node_id;
 use lb_tests::traffic::steady_load::SteadyLoad;
 use lb_tests::wait::wait_until;
 
-use super::{Stage, WAIT_TIMEOUT};
+use super::{site, site_as_root};
+use crate::fixture::WAIT_TIMEOUT;
 
 const KILLS: usize = 30;
 const RELOADS: usize = 30;
@@ -36,9 +36,9 @@ const RESET_TIME: Duration = Duration::from_secs(1);
 #[test]
 fn kills_and_reloads_of_the_agent_lose_no_connection_and_refuse_none() {
     privileged!();
-    let mut stage = Stage::start(Family::V4, "");
-    let mut sessions = stage.sessions(WRITE.into());
-    let steady = SteadyLoad::start(stage.lab.client(), READ, 1);
+    let mut site = site(Family::V4, "");
+    let mut sessions = site.sessions(WRITE.into());
+    let steady = SteadyLoad::start(site.lab.client(), READ, 1);
     let mut check = |when: &str| {
         assert!(
             steady.wait_for_more(3, WAIT_TIMEOUT),
@@ -50,20 +50,20 @@ fn kills_and_reloads_of_the_agent_lose_no_connection_and_refuse_none() {
         }
     };
     for kill_number in 1..=KILLS {
-        stage.balancer.kill().unwrap();
-        stage.balancer.start_process().unwrap();
+        site.balancer.kill().unwrap();
+        site.balancer.start_process().unwrap();
         // Sometimes the next kill happens during the start.
         if kill_number.is_multiple_of(4) {
             thread::sleep(Duration::from_millis(5 * (kill_number as u64 % 16)));
         } else {
-            let up = wait_until(WAIT_TIMEOUT, || stage.balancer.status().is_ok());
-            assert!(up, "{}", stage.balancer.output());
+            let up = wait_until(WAIT_TIMEOUT, || site.balancer.status().is_ok());
+            assert!(up, "{}", site.balancer.output());
         }
         check(&format!("kill {kill_number}"));
     }
-    stage.wait_for_writer(Some("n1"));
+    site.wait_for_writer(Some(1));
 
-    let file = stage.balancer.configuration().to_owned();
+    let file = site.balancer.configuration().to_owned();
     let original = fs::read_to_string(&file).unwrap();
     let with_extra_service = format!(
         "{original}\n[service.more]\nlisten = \"{VIP}:9000\"\npool = \"kv\"\nroute = \"leader\"\n"
@@ -79,8 +79,8 @@ fn kills_and_reloads_of_the_agent_lose_no_connection_and_refuse_none() {
             },
         )
         .unwrap();
-        stage.balancer.reload().unwrap();
-        let found = stage.lab.client().enter(|| request_node_id((VIP, 9000)));
+        site.balancer.reload().unwrap();
+        let found = site.lab.client().enter(|| request_node_id((VIP, 9000)));
         assert_eq!(
             found.is_ok(),
             has_extra_service,
@@ -93,7 +93,7 @@ fn kills_and_reloads_of_the_agent_lose_no_connection_and_refuse_none() {
         answers.failures,
         BTreeMap::new(),
         "{}",
-        stage.balancer.output()
+        site.balancer.output()
     );
     println!("{} connections", answers.total());
 }
@@ -103,8 +103,8 @@ fn kills_and_reloads_of_the_agent_lose_no_connection_and_refuse_none() {
 #[test]
 fn no_connection_to_the_old_leader_survives_a_leader_change_under_load() {
     privileged!();
-    let mut stage = Stage::start_as_root(Family::V4, "");
-    let client = stage.lab.client().clone();
+    let mut site = site_as_root(Family::V4, "");
+    let client = site.lab.client().clone();
     let is_running = AtomicBool::new(true);
     let connect = || {
         let begun = Instant::now();
@@ -121,9 +121,9 @@ fn no_connection_to_the_old_leader_survives_a_leader_change_under_load() {
     let held: Vec<_> = thread::scope(|scope| {
         let clients = [(); CLIENTS].map(|()| scope.spawn(|| client.enter(connect)));
         thread::sleep(LOAD_TIME);
-        stage.nodes[0].set_role(ReportedRole::replica(2));
-        stage.nodes[1].set_role(ReportedRole::leader(2));
-        stage.wait_for_writer(Some("n2"));
+        site.set_role(1, ReportedRole::replica(2));
+        site.set_role(2, ReportedRole::leader(2));
+        site.wait_for_writer(Some(2));
         thread::sleep(LOAD_TIME);
         is_running.store(false, Ordering::Relaxed);
         clients

@@ -50,7 +50,7 @@ impl Hook {
 /// for its replicas.
 #[derive(Debug, Clone)]
 pub struct Configuration {
-    /// The NICs to attach to.
+    /// The NICs to attach to. May be empty if `top` has a `cgroup`.
     pub interfaces: Vec<&'static str>,
     /// The hook on these NICs.
     pub hook: Hook,
@@ -135,6 +135,10 @@ impl Configuration {
             top,
         } = self;
         let hook = hook.name();
+        let interface_line = match interfaces.is_empty() {
+            true => String::new(),
+            false => format!("interface = {interfaces:?}"),
+        };
         let mut server_lines = String::new();
         for ServerEntry {
             name,
@@ -149,7 +153,7 @@ impl Configuration {
             );
         }
         format!(
-            r#"interface = {interfaces:?}
+            r#"{interface_line}
 hook = "{hook}"
 {top}
 [pool.{POOL}]

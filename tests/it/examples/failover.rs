@@ -4,19 +4,17 @@
 
 use std::collections::BTreeSet;
 use std::fmt::Write as _;
-use std::fs;
 use std::net::SocketAddr;
 use std::path::Path;
 use std::process::Command;
-use std::thread;
 use std::time::{Duration, Instant};
+use std::{fs, thread};
 
 use anyhow::Result;
 use lb_tests::balancer::{Balancer, Status};
-use lb_tests::binaries;
 use lb_tests::lab::{Lab, Spec, address};
-use lb_tests::privilege;
 use lb_tests::wait::{wait_for, wait_until};
+use lb_tests::{binaries, privilege};
 
 use super::Dialect;
 use super::commands::{commands_of, shell};
@@ -37,7 +35,7 @@ pub const WRITE: &str = "write";
 pub const READ: &str = "read";
 
 /// An example on the lab's nodes, with `lb` in front of them.
-pub struct Stage<D> {
+pub struct Example<D> {
     // The order of the fields is the order in which they are dropped.
     pub balancer: Balancer,
     pub servers: Servers,
@@ -47,7 +45,7 @@ pub struct Stage<D> {
     written: usize,
 }
 
-impl<D: Dialect> Stage<D> {
+impl<D: Dialect> Example<D> {
     /// Starts everything with the example's `lb.toml`, modified by `change`, and waits until writes
     /// and reads work. If the servers are not installed, prints what is missing and returns `None`.
     pub fn start(dialect: D, change: impl FnOnce(&mut String)) -> Option<Self> {
@@ -68,17 +66,17 @@ impl<D: Dialect> Stage<D> {
         let servers = Servers::start_after(&lab, D::EXAMPLE, prepare).unwrap();
         let mut balancer = Balancer::with_configuration(&lab, &toml).unwrap();
         balancer.start_process().unwrap();
-        let mut stage = Self {
+        let mut example = Self {
             balancer,
             servers,
             lab,
             dialect,
             written: 0,
         };
-        stage.wait_for("a primary and two replicas", |status| {
+        example.wait_for("a primary and two replicas", |status| {
             status.targets(WRITE).len() == 1 && status.targets(READ).len() == NODES - 1
         });
-        Some(stage)
+        Some(example)
     }
 
     /// Makes the primary fail and checks the failover. Returns the failed node.

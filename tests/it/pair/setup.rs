@@ -1,11 +1,10 @@
 //! The sample cluster, two balancers with an example's configuration, and clients that send writes.
 
 use std::collections::BTreeMap;
-use std::fmt;
-use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::{Duration, Instant};
+use std::{fmt, fs};
 
 use lb_tests::balancer::Balancer;
 use lb_tests::cluster::RaftCluster;
@@ -14,8 +13,8 @@ use lb_tests::privilege;
 use lb_tests::traffic::writes::{Plan, Report, WriteStream};
 use lb_tests::wait::wait_until;
 
-use super::WAIT_TIMEOUT;
 use super::replication::write_key;
+use crate::fixture::WAIT_TIMEOUT;
 
 /// Timeout until writes continue. On a busy machine, the cluster may have to elect a new leader
 /// first.
