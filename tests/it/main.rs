@@ -1,51 +1,24 @@
 //! Tests that need root. Each one creates a lab of network namespaces and runs the project's
 //! binaries in it.
+//!
+//! Each folder tests one feature. Modules named `endurance` contain its long runs, which are a
+//! suite of their own: see `xtask/src/test/suite.rs`.
 
-mod acceptance;
+mod balancing;
 mod bench;
-mod capture;
-mod chaos;
 mod checks;
-mod cluster;
-mod connection_log;
-mod connections;
-mod datapath;
-mod dataplane;
-mod endurance;
-mod equivalence;
 mod examples;
-mod failover;
-mod filters;
 mod fixture;
-mod full_table;
-mod health;
-mod history;
-mod hosts;
-mod imported;
-mod interactive;
-mod invalid_frames;
-mod kernels;
-mod kubernetes;
+mod forwarding;
+mod host;
+mod kernel;
 mod lab;
-mod life_cycle;
-mod listeners;
-mod members;
-mod metrics;
-mod monitoring_tools;
-mod names;
-mod neighbours;
-mod overrides;
-mod package;
-mod page;
+mod leader;
+mod limits;
+mod local_clients;
+mod monitoring;
+mod operations;
+mod other_kernels;
+mod packaging;
 mod pair;
-mod pauses;
-mod ports;
 mod queue;
-mod released;
-mod reload;
-mod resources;
-mod roles;
-mod show_stat;
-mod sockets;
-mod top;
-mod upgrade;

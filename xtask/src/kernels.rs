@@ -1,7 +1,7 @@
 //! `cargo xtask test kernels`: tests `lb` on other kernels, which are booted in a virtual machine
 //! (QEMU).
 //!
-//! The tests (`tests/it/life_cycle.rs`) start an agent on each hook that `lb` can attach to. The
+//! The tests (`tests/it/other_kernels/life_cycle.rs`) start an agent on each hook that `lb` can attach to. The
 //! lab's program `boot` runs them in the virtual machine. A normal test run executes the same tests
 //! on this machine's kernel.
 
@@ -23,7 +23,7 @@ use crate::step::step;
 use crate::workspace::Workspace;
 
 /// Prefixes of the names of the tests that run on each kernel.
-const TESTS: [&str; 2] = ["life_cycle::", "datapath::load::every_program"];
+const TESTS: [&str; 2] = ["other_kernels::life_cycle::", "kernel::load::every_program"];
 
 #[derive(Args)]
 pub struct Options {

@@ -13,10 +13,10 @@ use crate::packages::recreate_directory;
 use crate::step::{run, step};
 use crate::workspace::Workspace;
 
-/// The commit of the last release. It is repeated in `tests/it/released.rs`.
+/// The commit of the last release. It is repeated in `tests/it/packaging/released.rs`.
 pub const LAST: &str = "27bc59c4";
 /// Older commits to upgrade from. Each of them has a different format of the pinned maps. The list
-/// is repeated in `tests/it/released.rs`.
+/// is repeated in `tests/it/packaging/released.rs`.
 pub const OLDER: [&str; 2] = ["e8e67a2", "4ad3d37"];
 
 /// Builds `lb-COMMIT` if it is missing.

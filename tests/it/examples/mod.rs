@@ -14,6 +14,7 @@ mod failover;
 mod galera;
 mod haproxy_comparison;
 mod hashicorp;
+mod imported;
 mod kubernetes;
 mod one_host;
 pub mod patroni;

@@ -3,7 +3,9 @@
 mod checksums;
 mod datagram;
 mod flood;
+mod interactive;
 mod networks;
+mod sample_cluster;
 mod strictness;
 mod tunnel;
 

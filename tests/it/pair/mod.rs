@@ -1,7 +1,7 @@
 //! Tests two balancers: the failover between them, and their identical selection of servers.
 
-mod chaos;
 mod ecmp;
+mod endurance;
 mod keepalived;
 mod replication;
 mod same_selection;

@@ -30,18 +30,15 @@ mod unsupported;
 mod unsupported_ipv6;
 mod vlan;
 
-pub use lb_bench::packets::table_state;
-pub use lb_bench::packets::{connections, family, frame, maps};
-
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Debug;
 
+use connections::Connections;
+use family::{Family as _, map_to_ipv6};
+pub use lb_bench::packets::{connections, family, frame, maps, table_state};
 use lb_common::packet::nat::PartialChecksum;
 use lb_common::tables::verdict::{PacketAction, Reason};
 use lb_common::wire::addr::{Address, Ipv4, Ipv6};
-
-use connections::Connections;
-use family::{Family as _, map_to_ipv6};
 use table_state::TableState;
 
 /// A test case.
@@ -254,7 +251,7 @@ impl Row {
 
 /// Verdict reasons without a row. They cannot occur with packets in memory, which always have
 /// headroom, and never have a checksum that covers too many bytes. The kernel is tested for these
-/// reasons in `tests/it/datapath/headroom.rs`.
+/// reasons in `tests/it/kernel/headroom.rs`.
 pub const REASONS_WITHOUT_ROW: [Reason; 1] = [Reason::Unfinished];
 
 /// A row without its expected result.

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use anyhow::{Result, bail};
 
-/// The hooks that `lb` can attach to. Each has a test with this name in `tests/it/life_cycle.rs`.
+/// The hooks that `lb` can attach to. Each has a test with this name in `tests/it/other_kernels/life_cycle.rs`.
 const HOOKS: [&str; 4] = ["xdp_native", "xdp_generic", "tc", "local"];
 
 /// Test results of one kernel.
@@ -26,7 +26,7 @@ impl Report {
     /// Reads a line of the tests' output.
     pub fn read_line(&mut self, line: &str) {
         if let Some((name, result)) = line
-            .strip_prefix("test life_cycle::")
+            .strip_prefix("test other_kernels::life_cycle::")
             .and_then(|rest| rest.split_once(" ... "))
         {
             self.passed.insert(name.to_owned(), result == "ok");
@@ -34,7 +34,9 @@ impl Report {
             .strip_prefix("---- ")
             .and_then(|rest| rest.strip_suffix(" stdout ----"))
         {
-            self.current = name.strip_prefix("life_cycle::").map(str::to_owned);
+            self.current = name
+                .strip_prefix("other_kernels::life_cycle::")
+                .map(str::to_owned);
         } else if let (Some(step), Some(hook)) = (line.strip_prefix("step: "), &self.current) {
             self.steps.insert(hook.clone(), step.to_owned());
         } else if let Some((program, count)) = line
@@ -120,28 +122,28 @@ mod tests {
     use super::*;
 
     const OUTPUT: &str = "\
-test datapath::load::every_program_passes_the_verifier_far_below_its_limit ... ok
-test life_cycle::local ... ok
-test life_cycle::tc ... FAILED
-test life_cycle::xdp_generic ... ok
-test life_cycle::xdp_native ... ok
+test kernel::load::every_program_passes_the_verifier_far_below_its_limit ... ok
+test other_kernels::life_cycle::local ... ok
+test other_kernels::life_cycle::tc ... FAILED
+test other_kernels::life_cycle::xdp_generic ... ok
+test other_kernels::life_cycle::xdp_native ... ok
 
 successes:
 
----- datapath::load::every_program_passes_the_verifier_far_below_its_limit stdout ----
+---- kernel::load::every_program_passes_the_verifier_far_below_its_limit stdout ----
 lb: 324288 verified instructions
 
----- life_cycle::local stdout ----
+---- other_kernels::life_cycle::local stdout ----
 step: starts
 step: serves
 
 failures:
 
----- life_cycle::tc stdout ----
+---- other_kernels::life_cycle::tc stdout ----
 step: starts
 step: serves
 
-thread 'life_cycle::tc' panicked at tests/it/life_cycle.rs:88:9:
+thread 'other_kernels::life_cycle::tc' panicked at tests/it/other_kernels/life_cycle.rs:88:9:
 ";
 
     fn report(output: &str) -> Report {

@@ -72,9 +72,9 @@ mod tests {
 
     #[test]
     fn any_other_word_is_a_filter() {
-        for filter in ["kernel", "kernels::", "kernels::the_agent"] {
+        for filter in ["kernel", "oldest::", "oldest::the_agent"] {
             let selection = parse(filter).unwrap();
-            assert!(selection.has_lab_test("kernels::the_agent_works"));
+            assert!(selection.has_lab_test("other_kernels::oldest::the_agent_works"));
             assert!(!selection.has_lab_test("queue::clients_wait"));
             assert!(selection.other_suites().eq([Suite::Kernels]));
         }

@@ -35,27 +35,28 @@ pub const DEFAULT: [Suite; 2] = [Suite::Unit, Suite::Lab];
 
 /// Prefixes of the names of the tests in `tests/it`. The first match decides. A test without a match
 /// belongs to [`Suite::Lab`].
-const PREFIXES: [(&str, Suite); 20] = [
-    ("acceptance::", Suite::Acceptance),
+const PREFIXES: [(&str, Suite); 18] = [
+    ("packaging::acceptance::", Suite::Acceptance),
     ("bench::", Suite::Bench),
     ("examples::one_host::", Suite::Lab),
     ("examples::raft::", Suite::Lab),
     ("examples::the_program_accepts_every_key", Suite::Package),
     ("examples::", Suite::Servers),
-    ("imported::", Suite::Servers),
-    ("kernels::", Suite::OldestKernel),
-    ("kubernetes::manifests_", Suite::Tools),
-    ("metrics::", Suite::Tools),
-    ("monitoring_tools::", Suite::Tools),
-    ("package::unit::", Suite::Lab),
-    ("package::", Suite::Package),
-    ("page::", Suite::Tools),
+    ("other_kernels::oldest::", Suite::OldestKernel),
+    ("packaging::kubernetes::manifests_", Suite::Tools),
+    ("monitoring::prometheus::", Suite::Tools),
+    ("monitoring::haproxy_tools::", Suite::Tools),
+    ("packaging::install::", Suite::Package),
+    ("monitoring::page::", Suite::Tools),
     ("pair::ecmp::", Suite::Servers),
     ("pair::keepalived::", Suite::Servers),
     ("pair::sessions::", Suite::Servers),
-    ("released::an_upgrade_from_the_last_", Suite::Upgrade),
-    ("released::", Suite::OldUpgrades),
-    ("show_stat::", Suite::Servers),
+    (
+        "packaging::released::an_upgrade_from_the_last_",
+        Suite::Upgrade,
+    ),
+    ("packaging::released::", Suite::OldUpgrades),
+    ("monitoring::show_stat::", Suite::Servers),
 ];
 
 impl Suite {

@@ -1,0 +1,222 @@
+//! Tests how soon the kernel program reports refused and unanswered SYNs to the agent.
+//!
+//! The agent's debug log has the time at which the agent received an event. The test reads the same
+//! system clock.
+
+use std::net::SocketAddr;
+use std::thread;
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
+
+use lb_tests::balancer::Configuration;
+use lb_tests::http::Connection;
+use lb_tests::lab::address::{self, Family};
+use lb_tests::lab::{NIC, Namespace};
+use lb_tests::privileged;
+use lb_tests::rows::frame::{Leg, SYN, segment};
+use lb_tests::traffic::Failure;
+use lb_tests::traffic::flood::{Flood, Plan};
+use lb_tests::traffic::frames::{FrameSender, mac_address};
+use lb_tests::wait::{wait_for, wait_until};
+use rustix::net::{self, SocketType};
+
+use crate::fixture::{Echo, Site, WAIT_TIMEOUT};
+
+/// Maximum delay of a report.
+const DELAY_MAX: Duration = Duration::from_millis(10);
+/// The kernel program limits the number of events in each interval of this length.
+const BUDGET_WINDOW: Duration = Duration::from_millis(67);
+/// SYNs per round.
+const SYNS: u16 = 20;
+/// Number of rounds. On a busy machine, a thread may have to wait longer for a CPU, so it is
+/// sufficient if all reports of one round are in time. An agent that polled for events would be too
+/// slow in every round.
+const ROUNDS: u16 = 8;
+/// The first client port of the first round.
+const FIRST_PORT: u16 = 30_000;
+/// A port on which no node listens.
+pub const CLOSED_PORT: u16 = 8999;
+
+/// Starts a site that forwards connections to `port` of the leader. Its agent logs every kernel
+/// event.
+fn site(port: u16, change: impl FnOnce(&mut Configuration)) -> Site {
+    Site::builder()
+        .log_filter("info,lb_userspace::shell::kernel::events=debug")
+        .start_with(|configuration| {
+            configuration.servers[0].address.set_port(port);
+            configuration.check.push_str(", service_port = false");
+            change(configuration);
+        })
+}
+
+/// Returns the time of day.
+fn clock() -> Duration {
+    let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap();
+    Duration::from_micros((now.as_micros() % (24 * 3600 * 1_000_000)) as u64)
+}
+
+/// Returns the time of day of a log line such as `2026-11-21T15:04:05.678901Z …`.
+fn time_of(line: &str) -> Duration {
+    let (_, after) = line.split_once('T').unwrap();
+    let (time, _) = after.split_once('Z').unwrap();
+    let seconds = time
+        .split(':')
+        .fold(0.0, |sum, part| sum * 60.0 + part.parse::<f64>().unwrap());
+    Duration::from_secs_f64(seconds)
+}
+
+/// Waits until the agent has logged an event with `reason` in which `field` has the value
+/// `endpoint`. Returns the time of the log line.
+fn wait_for_report(site: &Site, reason: &str, field: &str, endpoint: SocketAddr) -> Duration {
+    let (reason, endpoint) = (
+        format!("reason=\"{reason}\""),
+        format!(" {field}={endpoint} "),
+    );
+    let found = wait_for(WAIT_TIMEOUT, || {
+        let log = site.balancer.output();
+        let mut lines = log.lines();
+        let line = lines.find(|line| line.contains(&reason) && line.contains(&endpoint))?;
+        Some(time_of(line))
+    });
+    found.unwrap_or_else(|| {
+        panic!(
+            "no event {reason} with {endpoint} in:\n{}",
+            site.balancer.output()
+        )
+    })
+}
+
+/// Checks that the agent receives events in time. `trigger` causes an event for a client port, and
+/// returns the time just before the event and the address that the event has in `field`.
+fn check_reported_in_time(
+    site: &Site,
+    reason: &str,
+    field: &str,
+    trigger: impl Fn(u16) -> (Duration, SocketAddr),
+) {
+    let mut slowest = Vec::new();
+    for round in 0..ROUNDS {
+        let first = FIRST_PORT + round * SYNS;
+        let triggered: Vec<_> = (first..first + SYNS).map(&trigger).collect();
+        let delays = triggered.into_iter().map(|(start, endpoint)| {
+            wait_for_report(site, reason, field, endpoint).saturating_sub(start)
+        });
+        let mut delays: Vec<_> = delays.collect();
+        delays.sort();
+        let (median, longest) = (delays[delays.len() / 2], delays[delays.len() - 1]);
+        println!("{reason}: reported after {median:?} (median), {longest:?} (maximum of {SYNS})");
+        if longest <= DELAY_MAX {
+            return;
+        }
+        slowest.push(longest);
+    }
+    panic!("{reason} is reported too late in every round: {slowest:?}");
+}
+
+#[test]
+fn a_refused_syn_is_reported_to_the_agent_within_ten_milliseconds() {
+    privileged!(alone);
+    // The server is UP because of its health port, but refuses connections to the service port.
+    let site = site(CLOSED_PORT, |_| {});
+    check_reported_in_time(&site, "backend_refused", "to", |port| {
+        let client = SocketAddr::new(Family::V4.client(1), port);
+        let from = SocketAddr::new(Family::V4.unspecified(), port);
+        let (start, outcome) = site.client().enter(|| {
+            let start = clock();
+            (start, Echo::connect(from, Family::V4.write()))
+        });
+        assert_eq!(outcome.unwrap_err(), Failure::Refused);
+        (start, client)
+    });
+}
+
+/// Port of a service with a single server, which is DOWN.
+const PORT_WITHOUT_TARGET: u16 = 8090;
+
+#[test]
+fn a_refused_syn_is_reported_while_a_service_without_a_server_is_flooded() {
+    privileged!();
+    let closed = SocketAddr::new(Family::V4.node(1), CLOSED_PORT);
+    let flooded = SocketAddr::new(Family::V4.vip(), PORT_WITHOUT_TARGET);
+    let site = site(CLOSED_PORT, |configuration| {
+        configuration.read_service = format!(
+            r#"
+[pool.deserted]
+check = {{ type = "tcp" }}
+server = [{{ name = "d1", address = "{closed}" }}]
+[service.deserted]
+listen = "{flooded}"
+pool = "deserted"
+route = "any"
+"#
+        );
+    });
+    // Start one flood for each CPU that may receive the RST, because each CPU has its own event
+    // budget.
+    let floods = (0..thread::available_parallelism().unwrap().get() as u64).map(|seed| {
+        let plan = Plan {
+            target: flooded,
+            rate: 10_000,
+            count_max: u64::MAX,
+            duration_max: WAIT_TIMEOUT,
+            seed,
+        };
+        Flood::start(site.client(), site.lab.balancer(), &plan).unwrap()
+    });
+    let floods: Vec<Flood> = floods.collect();
+    assert!(wait_until(WAIT_TIMEOUT, || {
+        site.balancer.stats().unwrap().packets("no_target") > 10_000
+    }));
+    let clients = (FIRST_PORT..FIRST_PORT + SYNS).map(|port| {
+        let from = SocketAddr::new(Family::V4.unspecified(), port);
+        let outcome = site
+            .client()
+            .enter(|| Echo::connect(from, Family::V4.write()));
+        assert_eq!(outcome.unwrap_err(), Failure::Refused);
+        thread::sleep(BUDGET_WINDOW / 8);
+        SocketAddr::new(Family::V4.client(1), port)
+    });
+    let clients: Vec<SocketAddr> = clients.collect();
+    let sent: u64 = floods.into_iter().map(|f| f.stop().unwrap().sent).sum();
+    println!("{sent} SYNs for services without a server");
+    for client in clients {
+        wait_for_report(&site, "backend_refused", "to", client);
+    }
+}
+
+/// Creates a listener on the node that ignores every SYN, because a connection that is never
+/// accepted fills its accept queue. The returned values must be kept alive.
+pub fn ignore_syns(node: &Namespace, at: SocketAddr) -> (rustix::fd::OwnedFd, Connection) {
+    node.enter(|| {
+        let listener = net::socket(Family::V4.address_family(), SocketType::STREAM, None).unwrap();
+        net::bind(&listener, &at).unwrap();
+        net::listen(&listener, 0).unwrap();
+        (listener, Connection::open(at, WAIT_TIMEOUT).unwrap())
+    })
+}
+
+#[test]
+fn an_unanswered_syn_is_reported_within_ten_milliseconds_of_its_retransmission() {
+    privileged!(alone);
+    let site = site(CLOSED_PORT, |_| {});
+    let at = SocketAddr::new(site.lab.node_address(Family::V4, 1), CLOSED_PORT);
+    let _ignored = ignore_syns(site.lab.node(1), at);
+    let sender = FrameSender::open(site.client(), NIC).unwrap();
+    let from = mac_address(site.client()).unwrap();
+    let to = mac_address(site.lab.balancer()).unwrap();
+    // The event has the address after SNAT. In this test, SNAT keeps the client's port.
+    check_reported_in_time(&site, "syn_unanswered", "from", |port| {
+        let leg = Leg {
+            from,
+            to,
+            source: (Family::V4.client(1), port),
+            destination: (Family::V4.vip(), address::WRITE.port()),
+        };
+        let syn = segment(leg, SYN).numbers(1000, 0).build();
+        sender.send(&syn).unwrap();
+        thread::sleep(Duration::from_millis(5));
+        let start = clock();
+        sender.send(&syn).unwrap();
+        let snat_address = format!("{}:{port}", Family::V4.balancer());
+        (start, snat_address.parse().unwrap())
+    });
+}

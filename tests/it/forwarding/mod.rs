@@ -1,0 +1,19 @@
+//! How packets are forwarded: hooks, modes, address families, MTUs, resets and expiry.
+
+mod dsr;
+mod expiry;
+mod fragments;
+mod hooks;
+pub mod idle_ends;
+mod invalid_frames;
+mod ipip;
+mod ipv6;
+mod local_servers;
+mod mtu;
+mod narrow_links;
+mod ping;
+mod ports;
+mod resets;
+mod snat;
+mod transfers;
+mod two_arms;

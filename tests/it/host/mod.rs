@@ -1,0 +1,14 @@
+//! `lb` on an unfriendly host: failed starts, scarce resources, other programs, unusual routes, and
+//! addresses, links and NICs that come and go.
+
+mod clocks;
+pub mod filters;
+mod listeners;
+mod nics;
+mod pins;
+mod resources;
+mod routes;
+mod settings;
+mod sharing;
+mod starts;
+mod vips;

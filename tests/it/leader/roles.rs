@@ -1,0 +1,313 @@
+//! Tests servers that report different roles and terms: which server gets the writes, and what
+//! `lb status` shows.
+
+use std::time::Duration;
+
+use lb_tests::balancer::{READ_SERVICE, Status, WRITE_SERVICE};
+use lb_tests::fake::ReportedRole;
+use lb_tests::lab::address;
+use lb_tests::privileged;
+use lb_tests::traffic::Failure;
+use lb_tests::traffic::connections::{count_answers, request_node_id};
+use lb_tests::traffic::leader_probe::LeaderProbe;
+use lb_tests::wait::{pause, wait_until};
+
+use super::trial::check_statuses;
+use crate::fixture::Site;
+
+fn site(roles: [ReportedRole; 3]) -> Site {
+    // The tests wait for many changes, so the checks are more frequent than in other tests.
+    let check = r#"interval = "100ms", timeout = "250ms", rise = 1, fall = 10"#;
+    Site::builder()
+        .roles(&roles)
+        .start_with(|configuration| configuration.check = check.to_owned())
+}
+
+impl Site {
+    /// Waits until `lb status` shows this node as the target for writes, and checks that clients
+    /// reach it.
+    fn expect_writer(&mut self, id: usize) {
+        self.wait_for_status(&format!("n{id} gets the writes"), |status| {
+            status.targets(WRITE_SERVICE) == [format!("n{id}")]
+        });
+        assert_eq!(self.node_at_write_vip(), Ok(id as u64));
+    }
+
+    /// Waits until there is no target for writes and `lb status` shows the reason.
+    fn expect_no_writer(&mut self, reason: &str) {
+        self.wait_for_status(
+            &format!("no target for writes, because {reason:?}"),
+            |status| status.targets(WRITE_SERVICE).is_empty() && problem(status).contains(reason),
+        );
+        assert_eq!(self.node_at_write_vip(), Err(Failure::Refused));
+    }
+
+    fn node_at_write_vip(&self) -> Result<u64, Failure> {
+        self.lab.client().enter(|| request_node_id(address::WRITE))
+    }
+
+    fn expect_read_nodes(&mut self, nodes: &[u64]) {
+        let names: Vec<String> = nodes.iter().map(|id| format!("n{id}")).collect();
+        self.wait_for_status(&format!("reads from {names:?}"), |status| {
+            let mut targets = status.targets(READ_SERVICE);
+            targets.sort_unstable();
+            targets == names
+        });
+        let answers = count_answers(self.lab.client(), address::READ, 100, 4);
+        assert!(answers.failures.is_empty(), "{answers:?}");
+        assert!(answers.by_node.keys().eq(nodes), "{answers:?}");
+    }
+}
+
+fn problem(status: &Status) -> &str {
+    status.pools[0].problem.as_deref().unwrap_or_default()
+}
+
+#[test]
+fn the_leader_with_the_higher_term_gets_the_writes() {
+    privileged!();
+    let mut site = site([
+        ReportedRole::leader(5),
+        ReportedRole::leader(6),
+        ReportedRole::replica(6),
+    ]);
+    site.expect_writer(2);
+    site.wait_for_status("the reason", |status| {
+        problem(status)
+            .contains("n1 claims to lead in term 5, but the cluster has already reached term 6")
+    });
+    site.set_role(1, ReportedRole::leader(7));
+    site.expect_writer(1);
+    site.set_role(2, ReportedRole::replica(7));
+    site.wait_for_status("no problem", |status| problem(status).is_empty());
+    site.expect_writer(1);
+}
+
+#[test]
+fn two_leaders_with_the_same_term_get_no_writes() {
+    privileged!();
+    let mut site = site([
+        ReportedRole::leader(5),
+        ReportedRole::leader(5),
+        ReportedRole::replica(5),
+    ]);
+    site.expect_no_writer("n1 and n2 claim to lead in term 5: no writer");
+    site.set_role(1, ReportedRole::replica(5));
+    site.expect_writer(2);
+    // A second leader can also appear during normal operation.
+    site.set_role(3, ReportedRole::leader(5));
+    site.expect_no_writer("n2 and n3 claim to lead in term 5: no writer");
+    site.set_role(3, ReportedRole::leader(6));
+    site.expect_writer(3);
+}
+
+#[test]
+fn a_leader_without_a_term_is_replaced_by_one_with_a_term() {
+    privileged!();
+    let leader_without_term = ReportedRole::leader_without_term();
+    let mut site = site([
+        leader_without_term,
+        ReportedRole::none(),
+        ReportedRole::none(),
+    ]);
+    site.expect_writer(1);
+    site.set_role(2, leader_without_term);
+    site.expect_no_writer("n1 and n2 claim to lead without a term: no writer");
+    site.set_role(3, ReportedRole::leader(1));
+    site.expect_writer(3);
+    site.set_role(3, ReportedRole::none());
+    site.expect_no_writer(
+        "n1 claims to lead without a term, but the cluster has already reached term 1",
+    );
+}
+
+#[test]
+fn a_term_that_goes_backwards_is_not_accepted() {
+    privileged!();
+    let mut site = site([
+        ReportedRole::leader(6),
+        ReportedRole::replica(6),
+        ReportedRole::replica(6),
+    ]);
+    site.expect_writer(1);
+    site.set_role(1, ReportedRole::leader(5));
+    site.expect_no_writer(
+        "n1 claims to lead in term 5, but the cluster has already reached term 6",
+    );
+    site.set_role(1, ReportedRole::none());
+    site.set_role(2, ReportedRole::leader(5));
+    site.expect_no_writer(
+        "n2 claims to lead in term 5, but the cluster has already reached term 6",
+    );
+    // The leader is also deposed if a replica reports a newer term.
+    site.set_role(2, ReportedRole::leader(7));
+    site.expect_writer(2);
+    site.set_role(3, ReportedRole::replica(8));
+    site.expect_no_writer(
+        "n2 claims to lead in term 7, but the cluster has already reached term 8",
+    );
+    let accept = ["accept", "kv/n2"];
+    let refused = site.balancer.lb(&accept).unwrap_err().to_string();
+    assert!(refused.contains("n3 is in a newer term"), "{refused}");
+    // The message suggests the command that is needed after a cluster was reinitialized.
+    site.set_role(3, ReportedRole::replica(7));
+    site.expect_no_writer(
+        "only if the cluster was reinitialized, for example by pg_upgrade: lb accept kv/n2",
+    );
+    assert_eq!(site.balancer.lb(&accept).unwrap(), "kv/n2 leads, term 7\n");
+    site.expect_writer(2);
+    site.set_role(2, ReportedRole::leader(6));
+    site.expect_no_writer(
+        "n2 claims to lead in term 6, but the cluster has already reached term 7",
+    );
+    // A restarted agent does not remember the terms that the previous agent has seen.
+    site.set_role(3, ReportedRole::replica(6));
+    assert!(site.balancer.terminate().unwrap().success());
+    site.balancer.start_process().unwrap();
+    site.expect_writer(2);
+}
+
+#[test]
+fn a_leader_that_omits_its_term_once_keeps_its_clients() {
+    privileged!();
+    let mut site = site([
+        ReportedRole::leader(5),
+        ReportedRole::replica(5),
+        ReportedRole::replica(5),
+    ]);
+    site.expect_writer(1);
+    let log_length = site.balancer.output().len();
+    site.set_role(1, ReportedRole::leader_without_term());
+    site.wait_for_status("a leader without a term", |status| {
+        let n1 = &status.pools[0].servers[0];
+        n1.role == "leader" && n1.term.is_none()
+    });
+    assert_eq!(site.node_at_write_vip(), Ok(1));
+    site.set_role(1, ReportedRole::leader(5));
+    site.wait_for_status("a leader with its term", |status| {
+        status.pools[0].servers[0].term == Some(5)
+    });
+    let new_log = &site.balancer.output()[log_length..];
+    assert!(!new_log.contains("leads"), "{new_log}");
+    site.set_role(2, ReportedRole::leader(6));
+    site.expect_writer(2);
+}
+
+#[test]
+fn a_restarted_agent_does_not_select_the_old_leader() {
+    privileged!();
+    // The old leader comes first in the configuration, so it is checked first.
+    let mut site = site([
+        ReportedRole::leader(5),
+        ReportedRole::leader(6),
+        ReportedRole::replica(6),
+    ]);
+    site.expect_writer(2);
+    let leader_probe = LeaderProbe::start(site.lab.client(), address::WRITE);
+    let statuses = site.balancer.watch_status(Duration::from_millis(10));
+    for _ in 0..3 {
+        site.balancer.kill().unwrap();
+        site.balancer.start_process().unwrap();
+        site.wait_for_status("all servers checked", |status| {
+            problem(status).contains("n1 claims to lead in term 5")
+        });
+    }
+    site.expect_writer(2);
+    let probe_results = leader_probe.stop();
+    let contradictions: Vec<String> = probe_results
+        .contradictions()
+        .iter()
+        .map(ToString::to_string)
+        .collect();
+    assert!(
+        contradictions.is_empty(),
+        "{} wrong responses: {:?}",
+        contradictions.len(),
+        contradictions.first()
+    );
+    check_statuses(&statuses.stop());
+}
+
+#[test]
+fn rapid_leader_changes_are_followed_in_order() {
+    privileged!();
+    let mut site = site([
+        ReportedRole::leader(1),
+        ReportedRole::replica(1),
+        ReportedRole::replica(1),
+    ]);
+    site.expect_writer(1);
+    let leader_probe = LeaderProbe::start(site.lab.client(), address::WRITE);
+    let statuses = site.balancer.watch_status(Duration::from_millis(10));
+    let (mut leader, mut term) = (1, 1);
+    for round in 0..30 {
+        // Change the leader twice. Depending on the round, the old leader stops claiming to lead
+        // immediately, or after a pause that is shorter or longer than the check interval.
+        for _ in 0..2 {
+            let next = leader % 3 + 1;
+            term += 1;
+            site.set_role(next, ReportedRole::leader(term));
+            pause(Duration::from_millis(round % 7 * 15));
+            site.set_role(leader, ReportedRole::replica(term));
+            leader = next;
+        }
+        // Wait until `lb` has seen the change. If a server lost the role and got it back before
+        // `lb` noticed, the probe would report a contradiction.
+        site.wait_for_status("the latest term", |status| {
+            status.pools[0].term == Some(term)
+        });
+    }
+    site.expect_writer(leader);
+    let probe_results = leader_probe.stop();
+    let contradictions: Vec<String> = probe_results
+        .contradictions()
+        .iter()
+        .map(ToString::to_string)
+        .collect();
+    assert!(
+        contradictions.is_empty(),
+        "{} wrong responses: {:?}",
+        contradictions.len(),
+        contradictions.first()
+    );
+    println!(
+        "nodes that answered, one after the other: {:?}",
+        probe_results.answering_nodes()
+    );
+    assert!(
+        probe_results.answering_nodes().len() > 3,
+        "too few leader changes were followed"
+    );
+    check_statuses(&statuses.stop());
+}
+
+#[test]
+fn reads_only_go_to_the_leader_if_no_replica_is_up() {
+    privileged!();
+    let mut site = site([
+        ReportedRole::leader(5),
+        ReportedRole::replica(5),
+        ReportedRole::replica(5),
+    ]);
+    site.expect_read_nodes(&[2, 3]);
+    site.stop_server(3);
+    site.expect_read_nodes(&[2]);
+    site.set_role(2, ReportedRole::none());
+    site.expect_read_nodes(&[1]);
+    site.expect_writer(1);
+    site.start_server(3);
+    site.expect_read_nodes(&[3]);
+    for id in 1..=3 {
+        if id != 2 {
+            site.stop_server(id);
+        }
+    }
+    site.wait_for_status("no targets", |status| {
+        [WRITE_SERVICE, READ_SERVICE]
+            .iter()
+            .all(|name| status.targets(name).is_empty())
+    });
+    let refused =
+        || site.lab.client().enter(|| request_node_id(address::READ)) == Err(Failure::Refused);
+    assert!(wait_until(Duration::ZERO, refused));
+}

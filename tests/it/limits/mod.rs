@@ -1,0 +1,6 @@
+//! Limits and access rules, full tables, and floods.
+
+mod endurance;
+mod exhaustion;
+mod rejections;
+mod syn_flood;

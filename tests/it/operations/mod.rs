@@ -1,0 +1,6 @@
+//! What operators do while clients are connected: restarts, upgrades, reloads and overrides.
+
+mod endurance;
+mod overrides;
+mod reload;
+mod restarts;

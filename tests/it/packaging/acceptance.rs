@@ -1,0 +1,321 @@
+//! Tests the promises of the README as users run `lb`: from the package, under systemd, on Debian's
+//! kernel, with a virtio NIC, and with clients behind a firewall and a NAT. The configuration and
+//! the commands are read from the README.
+
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::{Duration, Instant};
+use std::{fs, thread};
+
+use lb_tests::balancer::WRITE_SERVICE;
+use lb_tests::fake::{FakeNode, ReportedRole};
+use lb_tests::http::Connection;
+use lb_tests::lab::{Lab, Namespace, Spec, address, ip, join_result};
+use lb_tests::machine::{Machine, VirtualHost};
+use lb_tests::privileged;
+use lb_tests::traffic::Failure;
+use lb_tests::traffic::connections::request_node_id;
+use lb_tests::wait::{pause, wait_for};
+use serde_json::Value;
+
+use super::debian::{debian_package, package_file};
+use super::released;
+
+const README: &str = include_str!("../../../README.md");
+/// Changes to the README's configuration: the addresses of the lab, and times that an emulated
+/// processor can keep.
+const CHANGES: [(&str, &str); 4] = [
+    ("10.0.0.", "10.87.0."),
+    ("interval = \"100ms\"", "interval = \"1s\""),
+    ("timeout = \"100ms\"", "timeout = \"3s\""),
+    ("queue_timeout = \"10s\"", "queue_timeout = \"100s\""),
+];
+/// Settings of apt: ask nothing, keep the edited configuration, and install a package even if the
+/// version number has not changed since the last release.
+const APT_SETTINGS: &str = r#"
+APT::Get::Assume-Yes "true";
+APT::Get::ReInstall "true";
+Dpkg::Options { "--force-confold"; };
+"#;
+/// Directories in the virtual machine, each with `lb.toml` and a package in `target/package`.
+const LAST_RELEASE: &str = "/srv/last-release";
+const THIS_VERSION: &str = "/srv/this-version";
+/// Number of connections of each client, both for open sessions and for the queue.
+const CONNECTIONS: usize = 20;
+/// Pause between the connections of the load. More load would starve an emulated processor.
+const LOAD_PAUSE: Duration = Duration::from_millis(100);
+const TIMEOUT: Duration = Duration::from_secs(60);
+
+#[test]
+fn the_installed_package_keeps_the_promises_of_the_readme() {
+    privileged!(alone);
+    let Some(mut installation) = Installation::start() else {
+        return;
+    };
+    installation.step("installing the last release");
+    installation.install(LAST_RELEASE);
+    let mut sessions = installation.open_sessions();
+
+    installation.step("upgrading");
+    let old_program = installation.running_program();
+    installation.expect_no_interruption(&mut sessions, || installation.install(THIS_VERSION));
+    assert_ne!(installation.running_program(), old_program);
+
+    installation.step("restarting");
+    installation.expect_no_interruption(&mut sessions, || {
+        _ = installation.run("systemctl restart lb")
+    });
+
+    installation.step("killing the leader");
+    installation.fail_over(sessions);
+
+    installation.step("rebooting");
+    installation.host.reboot().unwrap();
+    installation.expect_service();
+
+    installation.step("killing the next leader");
+    installation.fail_over(installation.open_sessions());
+    installation.run("! dmesg | grep -E 'WARNING:|BUG:|Oops'");
+    installation.step("done");
+}
+
+/// A lab with three nodes, and a virtual machine as its balancer.
+struct Installation {
+    /// Declared before the lab, so that it is dropped first.
+    host: VirtualHost,
+    nodes: Vec<FakeNode>,
+    lab: Lab,
+    /// The ID of the leading node, which is also its term.
+    leader: usize,
+    started: Instant,
+}
+
+impl Installation {
+    /// Boots the virtual machine. Returns `None` if the test must be skipped.
+    fn start() -> Option<Self> {
+        let started = Instant::now();
+        let old_package = released::built_file(released::LAST, ".deb")?;
+        let machine = Machine::with_oldest_kernel().unwrap();
+        let lab = Lab::new(&Spec::for_test(3).without_peer_program()).unwrap();
+        let node = |id: usize| {
+            let role = match id {
+                1 => ReportedRole::leader(1),
+                _ => ReportedRole::replica(1),
+            };
+            FakeNode::start(lab.node(id), id as u64, address::node(id), role).unwrap()
+        };
+        let nodes = (1..=3).map(node).collect();
+
+        let write = |name: &str, text: &str| {
+            let path = lab.run_directory().join(name);
+            fs::write(&path, text).unwrap();
+            path
+        };
+        let configuration = write("lb.toml", &configuration());
+        let apt_settings = write("apt.conf", APT_SETTINGS);
+        let mut files = vec![("/etc/apt/apt.conf".to_owned(), apt_settings)];
+        let name = debian_package();
+        for (directory, package) in [
+            (LAST_RELEASE, old_package),
+            (THIS_VERSION, package_file(&name)),
+        ] {
+            files.push((format!("{directory}/target/package/{name}"), package));
+            files.push((format!("{directory}/lb.toml"), configuration.clone()));
+        }
+        let host = VirtualHost::boot(&lab, &machine, &package_file("debian-12"), &files).unwrap();
+        Some(Self {
+            host,
+            nodes,
+            lab,
+            leader: 1,
+            started,
+        })
+    }
+
+    fn step(&self, name: &str) {
+        println!("{:3} s: {name}", self.started.elapsed().as_secs());
+    }
+
+    fn run(&self, commands: &str) -> String {
+        let output = self.host.run(commands);
+        output.unwrap_or_else(|error| panic!("{error:#}"))
+    }
+
+    /// Returns the client with a firewall and the client behind the NAT.
+    fn clients(&self) -> [&Namespace; 2] {
+        [self.lab.client(), self.lab.nat_client()]
+    }
+
+    /// Runs the README's commands with the package in `directory`.
+    fn install(&self, directory: &str) {
+        // The virtual machine has no Rust, and the package is already built.
+        let commands = readme_block("cargo xtask package").lines().skip(1);
+        for command in commands {
+            self.run(&format!("cd {directory}\n{command}"));
+        }
+        self.expect_service();
+    }
+
+    /// Checks that `lb` is ready, and that it uses the driver's XDP hook.
+    fn expect_service(&self) {
+        let is_ready = || {
+            self.host
+                .run("lb ready --service kv-write --service kv-read")
+                .ok()
+        };
+        wait_for(TIMEOUT, is_ready).expect("lb is not ready");
+        let status = self.run("lb status");
+        assert!(status.contains("xdp-native"), "{status}");
+    }
+
+    /// Returns the inode of the running agent's executable.
+    fn running_program(&self) -> String {
+        self.run("stat -L -c %i /proc/$(systemctl show -P MainPID lb)/exe")
+    }
+
+    /// Opens connections to the leader from both clients.
+    fn open_sessions(&self) -> Vec<Connection> {
+        let open = |client: &Namespace| client.enter(|| Connection::open(address::WRITE, TIMEOUT));
+        let clients = self.clients().repeat(CONNECTIONS).into_iter();
+        let mut sessions: Vec<_> = clients.map(|client| open(client).unwrap()).collect();
+        self.expect_leader(&mut sessions);
+        sessions
+    }
+
+    /// Checks that the leader answers on each connection.
+    fn expect_leader(&self, sessions: &mut [Connection]) {
+        for session in sessions {
+            let answer = session.request("GET", "/whoami", None).unwrap();
+            assert_eq!(answer.json()["node"], self.leader);
+        }
+    }
+
+    /// Checks that open sessions survive `change`, and that no new connection fails meanwhile.
+    fn expect_no_interruption(&self, sessions: &mut [Connection], change: impl FnOnce() + Send) {
+        let answers = self.under_load(|| {
+            thread::scope(|scope| {
+                let change = scope.spawn(change);
+                // The nodes close idle connections.
+                while !change.is_finished() {
+                    self.expect_leader(sessions);
+                    pause(Duration::from_secs(5));
+                }
+            });
+        });
+        self.expect_leader(sessions);
+        let failures: Vec<_> = answers.into_iter().filter_map(Result::err).collect();
+        assert_eq!(failures, []);
+    }
+
+    /// Runs `work` while both clients open short connections to the write service. Returns the node
+    /// that has answered on each connection.
+    fn under_load(&self, work: impl FnOnce() + Send) -> Vec<Result<u64, Failure>> {
+        let is_done = AtomicBool::new(false);
+        let load = || {
+            let mut answers = Vec::new();
+            while !is_done.load(Ordering::Relaxed) {
+                answers.push(request_node_id(address::WRITE));
+                pause(LOAD_PAUSE);
+            }
+            answers.push(request_node_id(address::WRITE));
+            answers
+        };
+        thread::scope(|scope| {
+            let loads = self
+                .clients()
+                .map(|client| scope.spawn(|| client.enter(load)));
+            // In its own thread, a panic of `work` cannot leave the load running.
+            let result = scope.spawn(work).join();
+            is_done.store(true, Ordering::Relaxed);
+            join_result(result);
+            loads.map(|load| join_result(load.join())).concat()
+        })
+    }
+
+    /// Kills the leader under load. Checks that its `sessions` are reset, that new connections wait
+    /// for the next leader, and that no connection is refused.
+    fn fail_over(&mut self, sessions: Vec<Connection>) {
+        let old_leader = self.leader;
+        self.leader += 1;
+        let answers = self.under_load(|| {
+            self.kill(old_leader, sessions);
+            self.elect_while_clients_wait();
+        });
+        assert_eq!(answers.last(), Some(&Ok(self.leader as u64)));
+        assert!(!answers.contains(&Err(Failure::Refused)), "{answers:?}");
+    }
+
+    /// Unplugs a node, and checks that each of its `sessions` is reset. The clients only read, so
+    /// their own packets cannot cause the reset.
+    fn kill(&self, node: usize, sessions: Vec<Connection>) {
+        // As after a power failure, the node's kernel cannot close its connections.
+        ip::batch(
+            self.lab.switch().name(),
+            &[format!("link set n{node} down")],
+        )
+        .unwrap();
+        for (number, mut session) in sessions.into_iter().enumerate() {
+            let failure = session.receive().err().map(Failure::from);
+            assert_eq!(failure, Some(Failure::Reset), "session {number}");
+        }
+    }
+
+    /// Checks that new connections wait until the next leader reports its role, and then reach it.
+    fn elect_while_clients_wait(&self) {
+        let connect = || Connection::open(address::WRITE, TIMEOUT);
+        let clients = self.clients().repeat(CONNECTIONS).into_iter();
+        let waiting: Vec<_> = clients.map(|client| client.background(connect)).collect();
+        self.wait_for_queue("waiting", waiting.len());
+        assert!(!waiting.iter().any(thread::JoinHandle::is_finished));
+
+        let term = self.leader as u64;
+        for replica in &self.nodes[self.leader..] {
+            replica.set_role(ReportedRole::replica(term));
+        }
+        self.nodes[self.leader - 1].set_role(ReportedRole::leader(term));
+        let admitted = waiting.into_iter().map(|client| join_result(client.join()));
+        let mut admitted: Vec<_> = admitted.map(Result::unwrap).collect();
+        self.expect_leader(&mut admitted);
+        // Without a queue, the clients would also get through, by repeating their SYN.
+        self.wait_for_queue("admitted", admitted.len());
+    }
+
+    /// Waits until a number of the write service's queue in `lb status` has reached `count`.
+    fn wait_for_queue(&self, field: &str, count: usize) {
+        let reached = wait_for(TIMEOUT / 2, || {
+            pause(Duration::from_millis(200));
+            let status: Value = serde_json::from_str(&self.run("lb status --json")).unwrap();
+            let mut services = status["services"].as_array()?.iter();
+            let service = services.find(|service| service["name"] == WRITE_SERVICE)?;
+            (service["queue"][field].as_u64()? >= count as u64).then_some(())
+        });
+        assert!(reached.is_some(), "fewer than {count} clients are {field}");
+    }
+}
+
+impl Drop for Installation {
+    fn drop(&mut self) {
+        if thread::panicking() {
+            let state = "lb status || true; journalctl -n 60 -u lb -u lb-datapath";
+            let state = self.host.run(state).unwrap_or_else(|_| self.host.console());
+            eprintln!("{state}");
+        }
+    }
+}
+
+/// Returns the README's configuration with [`CHANGES`].
+fn configuration() -> String {
+    let mut text = readme_block("interface = ").to_owned();
+    for (old, new) in CHANGES {
+        assert!(text.contains(old), "the README's lb.toml has no {old}");
+        text = text.replace(old, new);
+    }
+    text
+}
+
+/// Returns the README's code block that begins with `start`.
+fn readme_block(start: &str) -> &'static str {
+    let blocks = README.split("```").skip(1).step_by(2);
+    let mut blocks = blocks.filter_map(|block| Some(block.split_once('\n')?.1));
+    let block = blocks.find(|block| block.starts_with(start));
+    block.unwrap_or_else(|| panic!("no code block of the README begins with {start}"))
+}

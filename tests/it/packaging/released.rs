@@ -1,0 +1,146 @@
+//! An upgrade from an earlier release must not interrupt connections.
+
+use std::collections::BTreeMap;
+use std::path::{Path, PathBuf};
+use std::process::Command;
+use std::time::Duration;
+use std::{env, fs};
+
+use lb_bench::full_table::FullTable;
+use lb_tests::http::Connection;
+use lb_tests::lab::address;
+use lb_tests::privileged;
+use lb_tests::traffic::steady_load::SteadyLoad;
+use lb_tests::wait::wait_until;
+
+use crate::fixture::WAIT_TIMEOUT;
+use crate::forwarding::idle_ends;
+
+/// The commit of the last release.
+pub const LAST: &str = "27bc59c4";
+/// Number of copies of a real connection in the tables.
+const CONNECTIONS: u32 = 100_000;
+/// Number of real connections that are used before and after the upgrade.
+const SESSIONS: usize = 50;
+/// The idle timeouts: a long one during the upgrade, and a short one to let the flows expire.
+const IDLE_TIMEOUTS: [&str; 2] = ["1h", "1s"];
+
+/// This release has pinned maps of layout 5, with counters for 34 verdict reasons.
+#[test]
+fn an_upgrade_from_e8e67a2_loses_no_connection_and_refuses_none() {
+    upgrade_from("e8e67a2");
+}
+
+/// This release stores flows and sockets in buckets in its pinned maps.
+#[test]
+fn an_upgrade_from_4ad3d37_loses_no_connection_and_refuses_none() {
+    upgrade_from("4ad3d37");
+}
+
+#[test]
+fn an_upgrade_from_the_last_release_loses_no_connection_and_refuses_none() {
+    upgrade_from(LAST);
+}
+
+/// The flows of this release have no acknowledgment numbers, and its IPv6 table has no room for them.
+#[test]
+fn an_upgrade_from_the_last_release_can_reset_its_idle_connections() {
+    privileged!();
+    if let Some(released) = built_file(LAST, "") {
+        idle_ends::check_resets_after_upgrade(&released);
+    }
+}
+
+fn upgrade_from(commit: &str) {
+    privileged!();
+    let Some(released) = built_file(commit, "") else {
+        return;
+    };
+    let mut table =
+        FullTable::start_program(Some(released), CONNECTIONS, IDLE_TIMEOUTS[0], "").unwrap();
+    table.fill(Duration::ZERO).unwrap();
+    let client = table.lab.client().clone();
+    let sessions = [address::WRITE, address::READ].into_iter().cycle();
+    let mut sessions: Vec<Connection> = sessions
+        .take(SESSIONS)
+        .map(|service| {
+            client
+                .enter(|| Connection::open(service, WAIT_TIMEOUT))
+                .unwrap()
+        })
+        .collect();
+    let mut use_all_sessions = || {
+        for session in &mut sessions {
+            let answer = session.request("GET", "/whoami", None).unwrap();
+            assert_eq!(answer.status, 200);
+        }
+    };
+    use_all_sessions();
+    let steady = SteadyLoad::start(&client, address::READ, 2);
+    assert!(steady.wait_for_more(100, WAIT_TIMEOUT));
+    let before = table.balancer.stats().unwrap();
+
+    table.balancer.kill().unwrap();
+    table.balancer.set_program(None);
+    assert!(steady.wait_for_more(50, WAIT_TIMEOUT));
+    table.balancer.start_process().unwrap();
+    table.balancer.wait_until_serving(WAIT_TIMEOUT).unwrap();
+    assert!(steady.wait_for_more(100, WAIT_TIMEOUT));
+    use_all_sessions();
+
+    let log = table.balancer.output();
+    assert!(log.contains("adopted=true"), "{log}");
+    let flows = table.balancer.flows().unwrap();
+    assert!(flows.total >= u64::from(CONNECTIONS) + SESSIONS as u64);
+    let after = table.balancer.stats().unwrap();
+    let failures = steady.stop().failures;
+    assert_eq!(failures, BTreeMap::new(), "{log}\n{:?}", after.verdicts);
+    // The counters keep their values and names.
+    for counted in &before.verdicts {
+        let now = after.packets(&counted.reason);
+        assert!(now >= counted.packets, "{counted:?}, but now {now}");
+    }
+    for reason in ["cut_off", "unknown_flow", "handshake_lost", "no_target"] {
+        assert_eq!(after.packets(reason), 0, "{reason}");
+    }
+
+    // The agent can interpret the timestamps of both the old and the new kernel program, so it does
+    // not remove active flows.
+    let sweeps = table.sweeps().len();
+    assert!(wait_until(WAIT_TIMEOUT, || table.sweeps().len() > sweeps + 1));
+    use_all_sessions();
+    let file = table.balancer.configuration();
+    let toml = fs::read_to_string(file).unwrap();
+    fs::write(file, toml.replace(IDLE_TIMEOUTS[0], IDLE_TIMEOUTS[1])).unwrap();
+    table.balancer.reload().unwrap();
+    let have_expired = wait_until(WAIT_TIMEOUT, || {
+        let flows = table.balancer.flows();
+        flows.is_ok_and(|flows| flows.total <= SESSIONS as u64 / 2)
+    });
+    assert!(have_expired, "{:?}", table.sweeps().last());
+}
+
+/// Returns the path of `lb` from an earlier commit, or of its package if `suffix` is `.deb`. Returns
+/// `None` if xtask has not built the file and the test must be skipped.
+pub fn built_file(commit: &str, suffix: &str) -> Option<PathBuf> {
+    let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("..");
+    let file = root.join(format!("target/released/lb-{commit}{suffix}"));
+    if file.exists() {
+        return Some(file);
+    }
+    let has_commit = Command::new("git")
+        .arg("-C")
+        .arg(&root)
+        .args(["cat-file", "-e", &format!("{commit}^{{commit}}")])
+        .status()
+        .is_ok_and(|status| status.success());
+    // CI systems often use shallow clones, which do not contain the commit.
+    assert!(
+        !has_commit || env::var_os("CI").is_none(),
+        "lb of commit {commit} was not built; start this test with: cargo xtask test NAME"
+    );
+    eprintln!(
+        "SKIPPED: there is no lb of commit {commit}; `cargo xtask test NAME` builds it in a clone with history"
+    );
+    None
+}

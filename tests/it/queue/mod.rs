@@ -1,0 +1,470 @@
+//! Tests the queue, in which new connections wait for a server instead of being refused.
+
+mod pauses;
+mod real_hosts;
+
+use std::net::{SocketAddr, TcpStream};
+use std::sync::Barrier;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::thread;
+use std::time::{Duration, Instant};
+
+use lb_tests::balancer::{Balancer, Hook, READ_SERVICE, ServerEntry, WRITE_SERVICE};
+use lb_tests::cluster::API_PORT;
+use lb_tests::deployment::Deployment;
+use lb_tests::fake::{FakeNode, ReportedRole, Server, echo};
+use lb_tests::http::Connection;
+use lb_tests::lab::address::{self, Family, HOSTS_MAX};
+use lb_tests::lab::{Lab, NIC, Spec};
+use lb_tests::privileged;
+use lb_tests::rows::frame::{Leg, MacAddress, SYN, segment};
+use lb_tests::traffic::connections::{request_node_id, request_node_id_from_port};
+use lb_tests::traffic::flood::{self, Flood};
+use lb_tests::traffic::frames::{FrameReceiver, FrameSender, mac_address};
+use lb_tests::traffic::writes::{Plan, WriteStream};
+use lb_tests::traffic::{Failure, bulk};
+use lb_tests::wait::wait_until;
+
+use crate::fixture::{Site, WAIT_TIMEOUT, ip, patient_configuration};
+
+/// The configuration line that gives a service a queue.
+const QUEUE: &str = "queue_timeout = \"20s\"";
+
+/// Linux retransmits a lost SYN after one second. A connection that takes less than this time
+/// needed no retransmission.
+const BEFORE_RETRANSMISSION: Duration = Duration::from_millis(900);
+
+/// Clients that connect at the same time.
+const CLIENTS: usize = 20;
+
+/// Starts two nodes. The first one is the leader.
+fn site(hook: Hook, family: Family, write_service: &str) -> Site {
+    Site::builder()
+        .spec(Spec::for_test(2).checksums_verified())
+        .hook(hook)
+        .family(family)
+        .start_with(|configuration| configuration.write_service = write_service.to_owned())
+}
+
+/// Like [`site`], and waits until the queue can admit connections.
+fn site_with_queue(hook: Hook, family: Family, write_service: &str) -> Site {
+    let mut site = site(hook, family, write_service);
+    site.wait_for_queue();
+    site
+}
+
+impl Site {
+    /// Makes both nodes replicas in `term`, and waits until the write service has no server.
+    fn depose(&mut self, term: u64) {
+        for id in [1, 2] {
+            self.set_role(id, ReportedRole::replica(term));
+        }
+        self.wait_for_writer(None);
+    }
+
+    /// Waits until the queue can admit connections. Only then does it appear in `lb status`.
+    fn wait_for_queue(&mut self) {
+        self.wait_for_status("waiting for the queue", |status| {
+            status
+                .services
+                .iter()
+                .any(|service| service.queue.is_some())
+        });
+    }
+
+    fn expect_no_refusals(&self) {
+        let stats = self.balancer.stats().unwrap();
+        assert_eq!(stats.service(WRITE_SERVICE).refused, 0);
+    }
+
+    /// Returns the addresses for packets from a forged client to the write service.
+    fn forged_leg(&self) -> Leg {
+        Leg {
+            from: mac_address(self.lab.client()).unwrap(),
+            to: mac_address(self.lab.balancer()).unwrap(),
+            source: (address::client(HOSTS_MAX).into(), 9000),
+            destination: (self.family().write().ip(), self.family().write().port()),
+        }
+    }
+
+    /// Connects with many clients at the same time, and calls `meanwhile` soon after that. Half of
+    /// the clients are behind the NAT. Returns the answers, and how long the slowest client has
+    /// waited.
+    fn connect_during(&self, meanwhile: impl FnOnce()) -> (Vec<Result<u64, Failure>>, Duration) {
+        let begun = Instant::now();
+        let service = self.family().write();
+        let hosts = [self.lab.client(), self.lab.nat_client()]
+            .into_iter()
+            .cycle();
+        let clients = hosts
+            .take(CLIENTS)
+            .map(|host| host.background(move || request_node_id(service)));
+        let clients: Vec<_> = clients.collect();
+        thread::sleep(Duration::from_millis(200));
+        meanwhile();
+        let answers = clients.into_iter().map(|client| client.join().unwrap());
+        (answers.collect(), begun.elapsed())
+    }
+}
+
+#[test]
+fn new_connections_wait_for_a_leader_with_every_hook() {
+    privileged!();
+    for hook in Hook::ALL {
+        for family in Family::BOTH {
+            let mut site = site(hook, family, QUEUE);
+            // The first failover may be slow: when `lb` begins to serve, it may still be loading
+            // the program that admits waiting connections.
+            for (leader, term, is_ready) in [(2, 2, false), (1, 3, true)] {
+                if is_ready {
+                    site.wait_for_queue();
+                }
+                site.depose(term);
+                let (answers, slowest) = site.connect_during(|| {
+                    site.set_role(leader, ReportedRole::leader(term));
+                });
+                let log = site.balancer.output();
+                let what = format!("{hook:?} {family:?}: {slowest:?}\n{log}");
+                assert_eq!(answers, vec![Ok(leader as u64); CLIENTS], "{what}");
+                assert!(slowest < BEFORE_RETRANSMISSION || !is_ready, "{what}");
+            }
+            site.expect_no_refusals();
+        }
+    }
+}
+
+/// A selection of combinations that covers every hook and both address families.
+const HOOKS: [(Hook, Family); 4] = [
+    (Hook::Native, Family::V4),
+    (Hook::Generic, Family::V6),
+    (Hook::Tc, Family::V4),
+    (Hook::Tc, Family::V6),
+];
+
+/// Starts `lb` in this mode with a single server, a replica. Checks that a connection waits until
+/// the server leads. If `is_local` is true, the server runs on the balancer's host.
+fn check_mode(mode: &str, (hook, family): (Hook, Family), is_local: bool) {
+    let what = format!("{mode} {hook:?} {family:?}");
+    let lab = Lab::new(&hook.adapt_spec(Spec::for_test(1).checksums_verified())).unwrap();
+    let (host, address) = match is_local {
+        true => (lab.balancer(), family.balancer()),
+        false => (lab.node(1), lab.node_address(family, 1)),
+    };
+    let node = FakeNode::start_with_api(host, 1, address, ReportedRole::replica(1), echo).unwrap();
+    // In the modes `dsr` and `ipip`, the server has the VIP.
+    let has_vip = !is_local && mode != "nat";
+    let _at_vip = has_vip.then(|| {
+        lab.add_vips_to_loopback(1).unwrap();
+        let port = family.write().port();
+        Server::echo(host, SocketAddr::new(family.unspecified(), port)).unwrap()
+    });
+    let _tunnel = (mode == "ipip").then(|| lab.attach_decapsulation(1).unwrap());
+    let mut configuration = patient_configuration(&lab, family);
+    configuration.hook = hook;
+    let port = if has_vip {
+        family.write().port()
+    } else {
+        API_PORT
+    };
+    configuration.servers = vec![ServerEntry::new("n1", (address, port))];
+    configuration.write_service = format!("mode = \"{mode}\"\n{QUEUE}");
+    let mut balancer = Balancer::start(&lab, &configuration).unwrap();
+    let status = balancer.wait_for_status("waiting for the replica", WAIT_TIMEOUT, |status| {
+        !status.targets(READ_SERVICE).is_empty()
+    });
+    status.unwrap();
+    let (outcome, took) = thread::scope(|scope| {
+        let begun = Instant::now();
+        let client = scope.spawn(|| bulk::echo(lab.client(), family.write(), 100_000, 1));
+        let queued = wait_until(WAIT_TIMEOUT, || {
+            balancer.stats().unwrap().packets("queued") > 0
+        });
+        assert!(queued, "{what}: the connection does not wait");
+        node.set_role(ReportedRole::leader(2));
+        (client.join().unwrap(), begun.elapsed())
+    });
+    let log = balancer.output();
+    assert!(outcome.is_ok(), "{what}: {outcome:?} after {took:?}\n{log}");
+    assert!(balancer.terminate().unwrap().success());
+}
+
+#[test]
+fn connections_wait_in_local_mode() {
+    privileged!();
+    for combination in HOOKS {
+        check_mode("local", combination, true);
+    }
+}
+
+#[test]
+fn connections_wait_in_dsr_mode() {
+    privileged!();
+    for combination in HOOKS {
+        check_mode("dsr", combination, false);
+    }
+}
+
+#[test]
+fn connections_wait_in_ipip_mode() {
+    privileged!();
+    for combination in HOOKS {
+        check_mode("ipip", combination, false);
+    }
+}
+
+/// The SYNs are first sent to the old leader, and are lost because its link is down.
+#[test]
+fn connections_to_an_unreachable_leader_are_opened_at_the_next_one() {
+    privileged!();
+    for family in Family::BOTH {
+        let site = site_with_queue(Hook::Tc, family, QUEUE);
+        ip(site.lab.switch(), "link set n1 down");
+        let (answers, slowest) = site.connect_during(|| {
+            site.set_role(2, ReportedRole::leader(2));
+        });
+        let what = format!("{family:?}: {slowest:?}\n{}", site.balancer.output());
+        assert_eq!(answers, vec![Ok(2); CLIENTS], "{what}");
+        assert!(slowest < BEFORE_RETRANSMISSION, "{what}");
+    }
+}
+
+#[test]
+fn after_the_timeout_a_connection_is_refused() {
+    privileged!();
+    let mut site = site(Hook::Tc, Family::V4, "queue_timeout = \"500ms\"");
+    site.depose(2);
+    let (answers, slowest) = site.connect_during(|| ());
+    assert_eq!(answers, vec![Err(Failure::Refused); CLIENTS]);
+    assert!(slowest >= Duration::from_millis(500), "{slowest:?}");
+}
+
+#[test]
+fn the_timeout_applies_while_other_clients_keep_connecting() {
+    privileged!();
+    let mut site = site(Hook::Tc, Family::V4, "queue_timeout = \"500ms\"");
+    site.depose(2);
+    let (service, is_answered) = (site.family().write(), AtomicBool::new(false));
+    let begun = Instant::now();
+    let answer = site.lab.client().enter(|| {
+        thread::scope(|scope| {
+            for _ in 0..5 {
+                // These clients give up after a millisecond and try again.
+                scope.spawn(|| {
+                    while !is_answered.load(Ordering::Relaxed) {
+                        let _ = TcpStream::connect_timeout(&service, Duration::from_millis(1));
+                    }
+                });
+            }
+            let answer = request_node_id(service);
+            is_answered.store(true, Ordering::Relaxed);
+            answer
+        })
+    });
+    assert_eq!(answer, Err(Failure::Refused));
+    assert!(begun.elapsed() >= Duration::from_millis(500));
+}
+
+#[test]
+fn connections_wait_for_a_full_server() {
+    privileged!();
+    let service = format!("max_connections = 5\n{QUEUE}");
+    let site = site_with_queue(Hook::Tc, Family::V4, &service);
+    // Each client closes its connection when it has an answer, so that the next one is admitted.
+    let (answers, slowest) = site.connect_during(|| ());
+    assert_eq!(answers, vec![Ok(1); CLIENTS]);
+    assert!(slowest < BEFORE_RETRANSMISSION, "{slowest:?}");
+    site.expect_no_refusals();
+}
+
+#[test]
+fn all_free_capacity_of_a_server_is_used_at_once() {
+    privileged!();
+    let service = format!("max_connections = {}\n{QUEUE}", CLIENTS + 1);
+    let site = site_with_queue(Hook::Tc, Family::V4, &service);
+    let connect = || {
+        let mut connection = Connection::open(site.family().write(), WAIT_TIMEOUT).unwrap();
+        connection.request("GET", "/whoami", None).unwrap();
+        connection
+    };
+    let open: Vec<_> = site
+        .lab
+        .client()
+        .enter(|| (0..=CLIENTS).map(|_| connect()).collect());
+    let (start_barrier, connected_barrier) = (Barrier::new(CLIENTS + 1), Barrier::new(CLIENTS + 1));
+    // The first SYN in the queue is from a client that does not exist, so its handshake never
+    // finishes.
+    let sender = FrameSender::open(site.lab.switch(), "balancer").unwrap();
+    sender
+        .send(&segment(site.forged_leg(), SYN).build())
+        .unwrap();
+    let slowest = site.lab.client().enter(|| {
+        thread::scope(|scope| {
+            let client = || {
+                start_barrier.wait();
+                let begun = Instant::now();
+                let connection = connect();
+                // No client closes its connection before all clients are connected.
+                connected_barrier.wait();
+                drop(connection);
+                begun.elapsed()
+            };
+            let clients: Vec<_> = (0..CLIENTS).map(|_| scope.spawn(client)).collect();
+            start_barrier.wait();
+            thread::sleep(Duration::from_millis(100));
+            drop(open);
+            connected_barrier.wait();
+            clients
+                .into_iter()
+                .map(|client| client.join().unwrap())
+                .max()
+        })
+    });
+    let log = site.balancer.output();
+    assert!(slowest < Some(BEFORE_RETRANSMISSION), "{slowest:?}\n{log}");
+    site.expect_no_refusals();
+}
+
+/// The connection table still has the previous connection from this port.
+#[test]
+fn a_connection_waits_even_if_it_reuses_the_port_of_a_closed_connection() {
+    privileged!();
+    let mut site = site_with_queue(Hook::Tc, Family::V4, QUEUE);
+    let client = site.lab.client().clone();
+    let service = site.family().write();
+    let connect = || client.enter(|| request_node_id_from_port(service, 20_000));
+    assert_eq!(connect(), Ok(1));
+    site.depose(2);
+    let begun = Instant::now();
+    let answer = thread::scope(|scope| {
+        let waiting = scope.spawn(connect);
+        thread::sleep(Duration::from_millis(200));
+        site.set_role(2, ReportedRole::leader(2));
+        waiting.join().unwrap()
+    });
+    assert_eq!(answer, Ok(2));
+    assert!(
+        begun.elapsed() < BEFORE_RETRANSMISSION,
+        "{:?}",
+        begun.elapsed()
+    );
+}
+
+#[test]
+fn a_waiting_connection_keeps_its_vlan_tag() {
+    privileged!();
+    let mut site = site_with_queue(Hook::Tc, Family::V4, QUEUE);
+    site.depose(2);
+    let mut syn = segment(site.forged_leg(), SYN).build();
+    let tag = [0x81, 0, 0, 42];
+    let tag_offset = 2 * size_of::<MacAddress>();
+    syn.splice(tag_offset..tag_offset, tag);
+    let receiver = FrameReceiver::open(site.lab.balancer(), NIC).unwrap();
+    let sender = FrameSender::open(site.lab.switch(), "balancer").unwrap();
+    sender.send(&syn).unwrap();
+    let is_queued = || site.balancer.stats().unwrap().packets("queued") > 0;
+    assert!(
+        wait_until(WAIT_TIMEOUT, is_queued),
+        "the connection does not wait"
+    );
+    site.set_role(2, ReportedRole::leader(2));
+    let node_mac = mac_address(site.lab.node(2)).unwrap();
+    let is_admitted_syn =
+        |frame: &[u8]| frame.starts_with(&node_mac) && frame[tag_offset..].starts_with(&tag);
+    let begun = Instant::now();
+    while !is_admitted_syn(&receiver.receive().unwrap()) {
+        assert!(begun.elapsed() < WAIT_TIMEOUT, "no SYN with a VLAN tag");
+    }
+}
+
+#[test]
+fn clients_are_admitted_during_a_flood() {
+    privileged!();
+    let mut site = site_with_queue(Hook::Tc, Family::V4, QUEUE);
+    site.depose(2);
+    let plan = flood::Plan {
+        target: site.family().write(),
+        rate: 10_000,
+        count_max: 100_000,
+        duration_max: WAIT_TIMEOUT,
+        seed: 1,
+    };
+    let (client, balancer) = (site.lab.client(), site.lab.balancer());
+    let flood = Flood::start(client, balancer, &plan).unwrap();
+    let (answers, _) = site.connect_during(|| {
+        assert!(wait_until(WAIT_TIMEOUT, || flood.sent() > 15_000));
+        site.set_role(2, ReportedRole::leader(2));
+    });
+    flood.stop().unwrap();
+    assert_eq!(answers, vec![Ok(2); CLIENTS]);
+}
+
+#[test]
+fn connections_survive_a_restart_of_the_agent_while_they_wait() {
+    privileged!();
+    let mut site = site(Hook::Tc, Family::V4, QUEUE);
+    site.depose(2);
+    let (client, service) = (site.lab.client().clone(), site.family().write());
+    let answer = thread::scope(|scope| {
+        let waiting = scope.spawn(|| client.enter(|| request_node_id(service)));
+        thread::sleep(Duration::from_millis(100));
+        site.balancer.kill().unwrap();
+        site.set_role(2, ReportedRole::leader(2));
+        site.balancer.start_process().unwrap();
+        waiting.join().unwrap()
+    });
+    assert_eq!(answer, Ok(2));
+}
+
+#[test]
+fn no_connection_is_refused_when_the_leader_fails() {
+    privileged!();
+    let mut deployment = Deployment::start_with(
+        &Spec::for_test(3),
+        |configuration| configuration.write_service = QUEUE.to_owned(),
+        |_| {},
+    )
+    .unwrap();
+    let stream = WriteStream::start(
+        deployment.lab.nat_client(),
+        address::WRITE,
+        &Plan::steady("queue"),
+    );
+    let expect_writes = |after: &str| {
+        assert!(
+            stream.wait_for_more(50, WAIT_TIMEOUT),
+            "no write after {after}"
+        );
+    };
+    expect_writes("the start");
+
+    let leader = deployment.cluster.wait_until_settled(WAIT_TIMEOUT).unwrap();
+    deployment.cluster.kill(leader).unwrap();
+    deployment.cluster.start_node(leader).unwrap();
+    // The restarted node may win the election again.
+    let next = deployment
+        .cluster
+        .wait_for_leader(None, WAIT_TIMEOUT)
+        .unwrap();
+    deployment.cluster.kill(next).unwrap();
+    deployment.cluster.start_node(next).unwrap();
+    expect_writes("two elections in a row");
+
+    let leader = deployment.cluster.wait_until_settled(WAIT_TIMEOUT).unwrap();
+    deployment.cluster.suspend(leader).unwrap();
+    expect_writes("the leader was frozen");
+    deployment.cluster.resume(leader).unwrap();
+
+    let leader = deployment.cluster.wait_until_settled(WAIT_TIMEOUT).unwrap();
+    deployment.lab.isolate(leader).unwrap();
+    expect_writes("the leader was isolated");
+    deployment.lab.end_isolation(leader).unwrap();
+    deployment.cluster.wait_until_settled(WAIT_TIMEOUT).unwrap();
+
+    let report = stream.stop();
+    let refused = report
+        .failures()
+        .filter(|(_, failure)| **failure == Failure::Refused);
+    let refused: Vec<_> = refused.collect();
+    assert!(refused.is_empty(), "{refused:?}");
+    deployment.shut_down().unwrap();
+}
