@@ -14,8 +14,7 @@ use lb_common::wire::checksum::sum;
 use lb_common::wire::eth::EthernetHeader;
 use lb_common::wire::frame::Headers;
 use lb_common::wire::network::NetworkHeader;
-use lb_common::wire::tcp::Flags;
-use lb_common::wire::tcp::pseudo_sum;
+use lb_common::wire::tcp::{Flags, pseudo_sum};
 
 /// An address family.
 pub trait Family: Address {
@@ -40,7 +39,6 @@ pub const VIP: u8 = 2;
 pub const SERVER: u8 = 3;
 pub const SNAT: u8 = 4;
 pub const TUNNEL: u8 = 5;
-pub const ROUTER: u8 = 6;
 pub const ID: TargetId = TargetId(7);
 
 /// The next hop to the server.

@@ -1,4 +1,4 @@
-//! Tests of cases other than plain TCP with NAT: ICMP errors, tunnels, servers on this host, and
+//! Tests of cases other than plain TCP with NAT: MTUs, fragments, servers on this host, and
 //! connections that are steered in `connect()`, before any packet is sent. Each test runs with IPv4
 //! and IPv6.
 
@@ -14,8 +14,6 @@ mod closing;
 mod connect;
 mod fixtures;
 mod fragments;
-mod icmp;
-mod ipip;
 mod local;
 mod mtu;
 mod multipath;

@@ -1,15 +1,44 @@
 //! Links of the balancer that are narrower than those of client and server.
 
 use lb_common::fake::FakeTables;
+use lb_common::tables::layout::{bytes_of, read_from};
 use lb_common::tables::link::LinkMtu;
 use lb_common::tables::target::Mode;
 use lb_common::tables::verdict::Reason;
+use lb_common::wire::addr::Address;
 use lb_common::wire::checksum::sum;
+use lb_common::wire::eth::EthernetHeader;
+use lb_common::wire::icmp::IcmpError;
 use lb_common::wire::network::NetworkHeader as _;
 use lb_common::wire::tcp::{Flags, pseudo_sum};
 
 use crate::fixtures::*;
-use crate::icmp::error;
+
+/// Returns the sum for the ICMP checksum.
+fn icmp_sum<A: Address>(network: &A::Header, message: &[u8]) -> u16 {
+    let sum = sum(message);
+    if A::Header::ETHER_TYPE == EthernetHeader::IPV4 {
+        return sum.fold();
+    }
+    sum.add(network.source().sum())
+        .add(network.destination().sum())
+        .add_u16((message.len() as u16).to_be())
+        .add_u16(58_u16.to_be())
+        .fold()
+}
+
+/// Parses the ICMP error in a frame, and asserts that its checksums are valid.
+fn error<A: Address>(frame: &[u8]) -> IcmpError<A::Header> {
+    let error: IcmpError<A::Header> = read_from(&frame[14..]).expect("long enough");
+    let length = usize::from(A::Header::LENGTH);
+    let (network, message) = frame[14..].split_at(length);
+    assert_eq!(icmp_sum::<A>(&error.network, message), 0xffff);
+    if A::Header::ETHER_TYPE == EthernetHeader::IPV4 {
+        assert_eq!(sum(network).fold(), 0xffff);
+        assert_eq!(sum(bytes_of(&error.quoted)).fold(), 0xffff);
+    }
+    error
+}
 
 fn set_mtus<A: Family>(tables: &mut FakeTables<A>, to_client: u16, to_server: u16) {
     let mtu = LinkMtu {

@@ -1,38 +1,121 @@
-//! Runs all kinds of traffic with each hook, with complete and with partial checksums.
+//! Runs all kinds of traffic with each hook and address family, with complete and with partial
+//! checksums. Each hook sends RSTs in another way, and ends that verify checksums must accept them.
 
 use std::collections::BTreeMap;
+use std::io::{Read as _, Write as _};
+use std::thread;
 
 use lb_tests::balancer::{Balancer, Hook, READ_SERVICE};
-use lb_tests::lab::Lab;
+use lb_tests::fake::ReportedRole;
 use lb_tests::lab::address::Family;
+use lb_tests::lab::{Lab, Spec};
 use lb_tests::privileged;
-use lb_tests::traffic::bulk;
 use lb_tests::traffic::connections::count_answers;
+use lb_tests::traffic::{Failure, bulk};
 use lb_tests::wait::wait_until;
 
-use crate::fixture::{Site, WAIT_TIMEOUT, patient_configuration, spec_for};
+use crate::fixture::{Site, WAIT_TIMEOUT, patient_configuration, spec_for, tcp_counter};
 
-const READS: usize = 300;
+const TRANSFER_BYTES: usize = 5_000_000;
+const READS: usize = 100;
 
 #[test]
-fn connections_and_transfers_work_with_every_hook() {
+fn transfers_reads_and_resets_work_with_native_xdp() {
     privileged!();
-    for hook in Hook::ALL {
-        for family in Family::BOTH {
-            for spec in [spec_for(hook), spec_for(hook).checksums_verified()] {
-                let site = Site::builder().spec(spec).hook(hook).family(family).start();
-                bulk::echo(site.client(), family.write(), 2_000_000, 3).unwrap();
-                let answers = count_answers(site.client(), family.read(), READS, 2);
-                let what = format!("{hook:?} {family:?}");
-                assert_eq!(answers.failures, BTreeMap::new(), "{what}");
-                let service = site.balancer.stats().unwrap().service(READ_SERVICE);
-                assert_eq!(service.connections, READS as u64, "{what}");
-                let mut open = site.connect().unwrap();
-                open.ping().unwrap();
-                open.abort();
-            }
+    check_hook(Hook::Native);
+}
+
+#[test]
+fn transfers_reads_and_resets_work_with_generic_xdp() {
+    privileged!();
+    check_hook(Hook::Generic);
+}
+
+#[test]
+fn transfers_reads_and_resets_work_with_tc() {
+    privileged!();
+    check_hook(Hook::Tc);
+}
+
+fn check_hook(hook: Hook) {
+    for family in Family::BOTH {
+        let spec = || Spec::for_test(3);
+        for (checksums, spec) in [
+            ("partial", spec()),
+            ("complete", spec().checksums_verified()),
+        ] {
+            println!("{family:?} with {checksums} checksums");
+            let site = Site::builder()
+                .spec(spec)
+                .hook(hook)
+                .family(family)
+                .start_with(|configuration| {
+                    configuration.write_service = "max_connections = 2".to_owned();
+                });
+            check_transfer(&site);
+            check_reads(&site);
+            site.wait_until_all_closed();
+            check_resets(&site);
         }
     }
+}
+
+fn check_transfer(site: &Site) {
+    bulk::echo(site.client(), site.family().write(), TRANSFER_BYTES, 5).unwrap();
+    let ends = [site.client(), site.lab.node(1)];
+    let wrong_checksums: u64 = ends
+        .map(|end| tcp_counter(end, "Tcp:InCsumErrors").unwrap())
+        .iter()
+        .sum();
+    // One in 65536 complete checksums looks like a partial checksum. Generic XDP cannot tell the
+    // two apart, so the packet gets a wrong checksum. It is dropped and retransmitted with another
+    // timestamp. A transfer has about 15000 packets for which this may happen.
+    let tolerated = match site.configuration.hook {
+        Hook::Native => 0,
+        Hook::Generic | Hook::Tc => 4,
+    };
+    assert!(
+        wrong_checksums <= tolerated,
+        "the hosts received {wrong_checksums} wrong checksums"
+    );
+}
+
+fn check_reads(site: &Site) {
+    let answers = count_answers(site.client(), site.family().read(), READS, 2);
+    assert_eq!(answers.failures, BTreeMap::new());
+    assert_eq!(answers.by_node.keys().collect::<Vec<_>>(), [&2, &3]);
+    let service = site.balancer.stats().unwrap().service(READ_SERVICE);
+    assert_eq!(service.connections, READS as u64);
+}
+
+/// Checks the RSTs for a rejected connection, and for an idle and a busy connection to a previous
+/// leader.
+fn check_resets(site: &Site) {
+    let (mut idle, mut busy) = (site.connect().unwrap(), site.connect().unwrap());
+    for echo in [&mut idle, &mut busy] {
+        echo.ping().unwrap();
+    }
+    assert_eq!(site.connect().unwrap_err(), Failure::Refused);
+
+    thread::scope(|scope| {
+        let writer = scope.spawn(|| {
+            // The data is not read back, so the server's window closes after some time.
+            let data = [b'x'; 1 << 16];
+            loop {
+                if let Err(error) = busy.stream().write_all(&data) {
+                    return Failure::from(error);
+                }
+            }
+        });
+        site.set_role(1, ReportedRole::replica(2));
+        site.set_role(2, ReportedRole::leader(2));
+        let read_error = idle.stream().read(&mut [0]).unwrap_err();
+        assert_eq!(Failure::from(read_error), Failure::Reset);
+        assert_eq!(writer.join().unwrap(), Failure::Reset);
+    });
+    let stats = site.balancer.stats().unwrap();
+    assert_eq!(stats.packets("service_full"), 1);
+    assert!(stats.packets("cut_off") + stats.packets("stray_reset") >= 2);
 }
 
 #[test]

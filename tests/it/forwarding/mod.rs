@@ -1,6 +1,7 @@
 //! How packets are forwarded: hooks, modes, address families, MTUs, resets and expiry.
 
 mod dsr;
+mod endurance;
 mod expiry;
 mod fragments;
 mod hooks;
@@ -13,7 +14,5 @@ mod mtu;
 mod narrow_links;
 mod ping;
 mod ports;
-mod resets;
 mod snat;
-mod transfers;
 mod two_arms;

@@ -1,16 +1,17 @@
 //! Tests servers that report different roles and terms: which server gets the writes, and what
-//! `lb status` shows.
+//! `lb status` shows. These tests show that the parts are connected. The cases of the decision are
+//! in the scenarios of `lb-engine`.
 
 use std::time::Duration;
 
-use lb_tests::balancer::{READ_SERVICE, Status, WRITE_SERVICE};
+use lb_tests::balancer::{Status, WRITE_SERVICE};
 use lb_tests::fake::ReportedRole;
 use lb_tests::lab::address;
 use lb_tests::privileged;
 use lb_tests::traffic::Failure;
-use lb_tests::traffic::connections::{count_answers, request_node_id};
+use lb_tests::traffic::connections::request_node_id;
 use lb_tests::traffic::leader_probe::LeaderProbe;
-use lb_tests::wait::{pause, wait_until};
+use lb_tests::wait::pause;
 
 use super::trial::check_statuses;
 use crate::fixture::Site;
@@ -45,80 +46,10 @@ impl Site {
     fn node_at_write_vip(&self) -> Result<u64, Failure> {
         self.lab.client().enter(|| request_node_id(address::WRITE))
     }
-
-    fn expect_read_nodes(&mut self, nodes: &[u64]) {
-        let names: Vec<String> = nodes.iter().map(|id| format!("n{id}")).collect();
-        self.wait_for_status(&format!("reads from {names:?}"), |status| {
-            let mut targets = status.targets(READ_SERVICE);
-            targets.sort_unstable();
-            targets == names
-        });
-        let answers = count_answers(self.lab.client(), address::READ, 100, 4);
-        assert!(answers.failures.is_empty(), "{answers:?}");
-        assert!(answers.by_node.keys().eq(nodes), "{answers:?}");
-    }
 }
 
 fn problem(status: &Status) -> &str {
     status.pools[0].problem.as_deref().unwrap_or_default()
-}
-
-#[test]
-fn the_leader_with_the_higher_term_gets_the_writes() {
-    privileged!();
-    let mut site = site([
-        ReportedRole::leader(5),
-        ReportedRole::leader(6),
-        ReportedRole::replica(6),
-    ]);
-    site.expect_writer(2);
-    site.wait_for_status("the reason", |status| {
-        problem(status)
-            .contains("n1 claims to lead in term 5, but the cluster has already reached term 6")
-    });
-    site.set_role(1, ReportedRole::leader(7));
-    site.expect_writer(1);
-    site.set_role(2, ReportedRole::replica(7));
-    site.wait_for_status("no problem", |status| problem(status).is_empty());
-    site.expect_writer(1);
-}
-
-#[test]
-fn two_leaders_with_the_same_term_get_no_writes() {
-    privileged!();
-    let mut site = site([
-        ReportedRole::leader(5),
-        ReportedRole::leader(5),
-        ReportedRole::replica(5),
-    ]);
-    site.expect_no_writer("n1 and n2 claim to lead in term 5: no writer");
-    site.set_role(1, ReportedRole::replica(5));
-    site.expect_writer(2);
-    // A second leader can also appear during normal operation.
-    site.set_role(3, ReportedRole::leader(5));
-    site.expect_no_writer("n2 and n3 claim to lead in term 5: no writer");
-    site.set_role(3, ReportedRole::leader(6));
-    site.expect_writer(3);
-}
-
-#[test]
-fn a_leader_without_a_term_is_replaced_by_one_with_a_term() {
-    privileged!();
-    let leader_without_term = ReportedRole::leader_without_term();
-    let mut site = site([
-        leader_without_term,
-        ReportedRole::none(),
-        ReportedRole::none(),
-    ]);
-    site.expect_writer(1);
-    site.set_role(2, leader_without_term);
-    site.expect_no_writer("n1 and n2 claim to lead without a term: no writer");
-    site.set_role(3, ReportedRole::leader(1));
-    site.expect_writer(3);
-    site.set_role(3, ReportedRole::none());
-    site.expect_no_writer(
-        "n1 claims to lead without a term, but the cluster has already reached term 1",
-    );
 }
 
 #[test]
@@ -164,32 +95,6 @@ fn a_term_that_goes_backwards_is_not_accepted() {
     site.set_role(3, ReportedRole::replica(6));
     assert!(site.balancer.terminate().unwrap().success());
     site.balancer.start_process().unwrap();
-    site.expect_writer(2);
-}
-
-#[test]
-fn a_leader_that_omits_its_term_once_keeps_its_clients() {
-    privileged!();
-    let mut site = site([
-        ReportedRole::leader(5),
-        ReportedRole::replica(5),
-        ReportedRole::replica(5),
-    ]);
-    site.expect_writer(1);
-    let log_length = site.balancer.output().len();
-    site.set_role(1, ReportedRole::leader_without_term());
-    site.wait_for_status("a leader without a term", |status| {
-        let n1 = &status.pools[0].servers[0];
-        n1.role == "leader" && n1.term.is_none()
-    });
-    assert_eq!(site.node_at_write_vip(), Ok(1));
-    site.set_role(1, ReportedRole::leader(5));
-    site.wait_for_status("a leader with its term", |status| {
-        status.pools[0].servers[0].term == Some(5)
-    });
-    let new_log = &site.balancer.output()[log_length..];
-    assert!(!new_log.contains("leads"), "{new_log}");
-    site.set_role(2, ReportedRole::leader(6));
     site.expect_writer(2);
 }
 
@@ -279,35 +184,4 @@ fn rapid_leader_changes_are_followed_in_order() {
         "too few leader changes were followed"
     );
     check_statuses(&statuses.stop());
-}
-
-#[test]
-fn reads_only_go_to_the_leader_if_no_replica_is_up() {
-    privileged!();
-    let mut site = site([
-        ReportedRole::leader(5),
-        ReportedRole::replica(5),
-        ReportedRole::replica(5),
-    ]);
-    site.expect_read_nodes(&[2, 3]);
-    site.stop_server(3);
-    site.expect_read_nodes(&[2]);
-    site.set_role(2, ReportedRole::none());
-    site.expect_read_nodes(&[1]);
-    site.expect_writer(1);
-    site.start_server(3);
-    site.expect_read_nodes(&[3]);
-    for id in 1..=3 {
-        if id != 2 {
-            site.stop_server(id);
-        }
-    }
-    site.wait_for_status("no targets", |status| {
-        [WRITE_SERVICE, READ_SERVICE]
-            .iter()
-            .all(|name| status.targets(name).is_empty())
-    });
-    let refused =
-        || site.lab.client().enter(|| request_node_id(address::READ)) == Err(Failure::Refused);
-    assert!(wait_until(Duration::ZERO, refused));
 }

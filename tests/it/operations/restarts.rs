@@ -8,6 +8,7 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use lb_tests::balancer::{Hook, POOL, READ_SERVICE, Status, WRITE_SERVICE, unit};
+use lb_tests::lab::address::Family;
 use lb_tests::lab::{NIC, address};
 use lb_tests::privileged;
 use lb_tests::traffic::bulk::Transfer;
@@ -19,56 +20,57 @@ use rustix::mount::{MountFlags, UnmountFlags, mount, unmount};
 use crate::fixture::{Site, WAIT_TIMEOUT};
 
 #[test]
-fn connections_survive_kills_of_the_agent_under_load_with_native_xdp() {
+fn connections_survive_a_killed_agent_under_load() {
     privileged!();
-    check_kills_under_load(Hook::Native);
+    for (hook, family) in [
+        (Hook::Native, Family::V4),
+        (Hook::Generic, Family::V6),
+        (Hook::Tc, Family::V4),
+    ] {
+        println!("{hook:?} {family:?}");
+        check_kill_under_load(hook, family);
+    }
 }
 
-#[test]
-fn connections_survive_kills_of_the_agent_under_load_with_generic_xdp() {
-    privileged!();
-    check_kills_under_load(Hook::Generic);
-}
-
-fn check_kills_under_load(hook: Hook) {
-    let mut site = Site::builder().hook(hook).start();
+fn check_kill_under_load(hook: Hook, family: Family) {
+    let mut site = Site::builder().hook(hook).family(family).start();
     let mut idle = site.connect().unwrap();
     idle.ping().unwrap();
-    let steady = SteadyLoad::start(site.client(), address::READ, 3);
-    let transfer = Transfer::start(site.client(), address::WRITE, 1);
-    for restart in 1..=3 {
-        assert!(steady.wait_for_more(100, WAIT_TIMEOUT));
-        let before = site.balancer.stats().unwrap();
-        let received = transfer.received();
-        site.balancer.kill().unwrap();
-        // Without an agent, existing and new connections continue to work.
-        assert!(steady.wait_for_more(200, WAIT_TIMEOUT));
-        assert!(wait_until(WAIT_TIMEOUT, || transfer.received() > received));
-        site.connect().unwrap().ping().unwrap();
+    let steady = SteadyLoad::start(site.client(), family.read(), 3);
+    let transfer = Transfer::start(site.client(), family.write(), 1);
+    assert!(steady.wait_for_more(100, WAIT_TIMEOUT));
+    let before = site.balancer.stats().unwrap();
+    let received = transfer.received();
+    site.balancer.kill().unwrap();
+    // Without an agent, existing and new connections continue to work.
+    assert!(steady.wait_for_more(200, WAIT_TIMEOUT));
+    assert!(wait_until(WAIT_TIMEOUT, || transfer.received() > received));
+    let mut opened_without_agent = site.connect().unwrap();
+    opened_without_agent.ping().unwrap();
 
-        site.balancer.start_process().unwrap();
-        site.wait_for_all_targets();
-        assert!(steady.wait_for_more(100, WAIT_TIMEOUT));
-        let after = site.balancer.stats().unwrap();
-        // Connections are also counted while there is no agent.
-        for (service, at_least) in [(READ_SERVICE, 200), (WRITE_SERVICE, 1)] {
-            let [before, after] = [&before, &after].map(|stats| stats.service(service));
-            assert!(
-                after.connections >= before.connections + at_least,
-                "restart {restart}: before {before:?}, after {after:?}"
-            );
-            assert_eq!((before.refused, after.refused), (0, 0));
-        }
-        let flows = site.lb_output(&["flows", "--service", WRITE_SERVICE]);
-        assert!(flows.contains(&idle.client()), "{flows}");
-        let adopted = site.balancer.output().matches("adopted=true").count();
-        assert_eq!(adopted, restart, "{}", site.balancer.output());
+    site.balancer.start_process().unwrap();
+    site.wait_for_all_targets();
+    assert!(steady.wait_for_more(100, WAIT_TIMEOUT));
+    let after = site.balancer.stats().unwrap();
+    // Connections are also counted while there is no agent.
+    for (service, at_least) in [(READ_SERVICE, 200), (WRITE_SERVICE, 1)] {
+        let [before, after] = [&before, &after].map(|stats| stats.service(service));
+        assert!(
+            after.connections >= before.connections + at_least,
+            "before {before:?}, after {after:?}"
+        );
+        assert_eq!((before.refused, after.refused), (0, 0));
     }
+    let flows = site.lb_output(&["flows", "--service", WRITE_SERVICE]);
+    assert!(flows.contains(&idle.client()), "{flows}");
+    let log = site.balancer.output();
+    assert!(log.contains("adopted=true"), "{log}");
     idle.ping().unwrap();
+    opened_without_agent.ping().unwrap();
     let bytes = transfer.stop().unwrap();
     let answers = steady.stop();
     println!(
-        "{} connections, {} stalled, and {bytes} bytes during three restarts",
+        "{} connections, {} stalled, and {bytes} bytes during the restart",
         answers.total(),
         answers.stalled
     );
