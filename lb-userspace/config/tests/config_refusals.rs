@@ -2,9 +2,10 @@
 
 use std::fs;
 use std::path::Path;
-use std::time::Instant;
+use std::time::Duration;
 
 use lb_config::{Config, LoadError};
+use nix::time::ClockId;
 use proptest::prelude::*;
 
 /// A valid configuration. Each case replaces one part of it.
@@ -305,12 +306,17 @@ fn numbered_server(number: usize) -> String {
     format!("name = \"n{number}\", address = \"10.1.{block}.{host}:80\"")
 }
 
+/// Returns the CPU time of this thread, which a busy machine hardly changes.
+fn cpu_time() -> Duration {
+    ClockId::CLOCK_THREAD_CPUTIME_ID.now().unwrap().into()
+}
+
 #[test]
 fn an_invalid_large_file_is_rejected_quickly() {
     let timed = |text: &str| {
-        let start = Instant::now();
+        let start = cpu_time();
         let problems = Config::parse(text).err().unwrap_or_default();
-        (start.elapsed(), problems.len())
+        (cpu_time() - start, problems.len())
     };
     let valid = large_config(numbered_server);
     let (valid_duration, problems) = timed(&valid);

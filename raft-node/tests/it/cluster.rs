@@ -21,6 +21,9 @@ use tempfile::TempDir;
 pub const DEADLINE: Duration = Duration::from_secs(20);
 const REQUEST_LIMIT: Duration = Duration::from_secs(4);
 
+/// Longer than [`DEADLINE`]: with these options, no election begins while a test waits.
+const NO_ELECTIONS: [&str; 4] = ["--election-min", "60s", "--election-max", "120s"];
+
 /// The binary under test.
 pub const BINARY: &str = env!("CARGO_BIN_EXE_raft-node");
 
@@ -81,6 +84,32 @@ impl Cluster {
         let mut cluster = Self::new(3, options);
         cluster.start_all();
         cluster.leader().await;
+        cluster
+    }
+
+    /// Starts a cluster in which only a transfer changes the leader, however slow the machine is.
+    pub async fn without_elections(size: u64, options: &[&'static str]) -> Self {
+        // Node 1 starts with the usual timeouts, because the first leader needs an election.
+        let mut cluster = Self::new(size, options);
+        cluster.start(1);
+        cluster.options.extend(NO_ELECTIONS);
+        for id in 2..=size {
+            cluster.start(id);
+        }
+        eventually("another node leads", async || {
+            if cluster.leader().await != 1 {
+                return Some(());
+            }
+            let api = cluster.members[&1].api;
+            let _ = cluster.post(api, "/transfer", serde_json::json!({})).await;
+            None
+        })
+        .await;
+        cluster.kill(1);
+        cluster.start(1);
+        for id in cluster.others(cluster.leader().await) {
+            cluster.replica_ready(id).await;
+        }
         cluster
     }
 

@@ -49,7 +49,7 @@ fn check_rows(bench: &str, rows: &[Row], may_be_zero: impl Fn(&Row) -> bool) -> 
 
 #[test]
 fn bench_micro_writes_rows_with_all_fields() {
-    privileged!(alone);
+    privileged!();
     let rows = micro::run(Effort::Smoke).expect("the benchmark runs");
     let directory = Path::new(env!("CARGO_TARGET_TMPDIR")).join("bench");
     let file = write(&directory, "micro", &rows).expect("the file can be written");
@@ -116,7 +116,7 @@ fn bench_micro_writes_rows_with_all_fields() {
 
 #[test]
 fn bench_failover_splits_an_outage_into_phases_and_loses_no_write() {
-    privileged!(alone);
+    privileged!();
     let figures = Path::new(env!("CARGO_TARGET_TMPDIR")).join("bench");
     let scenarios = [Scenario::Kill, Scenario::Handover, Scenario::StoppedReplica];
     let rows = failover::run(Effort::Smoke, &scenarios, &figures).expect("the benchmark runs");
@@ -151,7 +151,7 @@ fn bench_failover_splits_an_outage_into_phases_and_loses_no_write() {
 
 #[test]
 fn bench_e2e_measures_every_path() {
-    privileged!(alone);
+    privileged!();
     if !has_requirements(&["haproxy", "nginx", "nft", "wrk", "iperf3"]) {
         return;
     }
@@ -194,7 +194,7 @@ fn bench_e2e_measures_every_path() {
 
 #[test]
 fn bench_scale_measures_tables_and_the_agent() {
-    privileged!(alone);
+    privileged!();
     let rows = scale::run(Effort::Smoke).expect("the benchmark runs");
     // Some values may be 0: CPU times have a low resolution, and a lookup takes hardly longer than
     // the harness alone, which is subtracted from the result.
@@ -236,7 +236,7 @@ fn bench_scale_measures_tables_and_the_agent() {
 
 #[test]
 fn bench_large_measures_the_agent() {
-    privileged!(alone);
+    privileged!();
     let rows = large::run(Effort::Smoke).expect("the benchmark runs");
     let row_keys = check_rows("large", &rows, |row| row.name.starts_with("CPU of "));
     let expected = [
@@ -252,7 +252,7 @@ fn bench_large_measures_the_agent() {
 
 #[test]
 fn bench_pps_sends_through_a_driver() {
-    privileged!(alone);
+    privileged!();
     let rows = match pps::run(Effort::Smoke) {
         // The kernel does not support live frames. In this case, the test is skipped even in CI.
         Err(error) if error.is::<Unsupported>() => {
@@ -278,7 +278,7 @@ fn bench_pps_sends_through_a_driver() {
 
 #[test]
 fn bench_probes_measures_each_kind_of_check() {
-    privileged!(alone);
+    privileged!();
     let rows = probes::run(Effort::Smoke).expect("the benchmark runs");
     let mut expected = BTreeSet::new();
     for (path, what) in [
@@ -302,7 +302,7 @@ fn bench_probes_measures_each_kind_of_check() {
 
 #[test]
 fn bench_cluster_measures_both_clusters() {
-    privileged!(alone);
+    privileged!();
     if !has_requirements(&["etcd", "etcdctl"]) {
         return;
     }
@@ -321,7 +321,7 @@ fn bench_cluster_measures_both_clusters() {
 
 #[test]
 fn bench_replication_measures_the_full_sync_and_the_lag() {
-    privileged!(alone);
+    privileged!();
     let rows = replication::run(Effort::Smoke).expect("the benchmark runs");
     // The time of a full sync has a low resolution, so it may be 0.
     let row_keys = check_rows("replication", &rows, |row| {
@@ -334,7 +334,7 @@ fn bench_replication_measures_the_full_sync_and_the_lag() {
 
 #[test]
 fn bench_stalls_connects_through_every_hook() {
-    privileged!(alone);
+    privileged!();
     let rows = stalls::run(Effort::Smoke).expect("the benchmark runs");
     let is_never_zero =
         |row: &Row| row.name == "connections answered" || row.name == "ActiveOpens, clients";

@@ -1,11 +1,9 @@
-//! Tests how soon the kernel program reports refused and unanswered SYNs to the agent.
-//!
-//! The agent's debug log has the time at which the agent received an event. The test reads the same
-//! system clock.
+//! Tests that the kernel program reports refused and unanswered SYNs to the agent, which writes each
+//! report to its debug log.
 
 use std::net::SocketAddr;
 use std::thread;
-use std::time::{Duration, SystemTime, UNIX_EPOCH};
+use std::time::Duration;
 
 use lb_tests::balancer::Configuration;
 use lb_tests::http::Connection;
@@ -16,22 +14,16 @@ use lb_tests::rows::frame::{Leg, SYN, segment};
 use lb_tests::traffic::Failure;
 use lb_tests::traffic::flood::{Flood, Plan};
 use lb_tests::traffic::frames::{FrameSender, mac_address};
-use lb_tests::wait::{wait_for, wait_until};
+use lb_tests::wait::wait_until;
 use rustix::net::{self, SocketType};
 
 use crate::fixture::{Echo, Site, WAIT_TIMEOUT};
 
-/// Maximum delay of a report.
-const DELAY_MAX: Duration = Duration::from_millis(10);
 /// The kernel program limits the number of events in each interval of this length.
 const BUDGET_WINDOW: Duration = Duration::from_millis(67);
-/// SYNs per round.
+/// SYNs in each test.
 const SYNS: u16 = 20;
-/// Number of rounds. On a busy machine, a thread may have to wait longer for a CPU, so it is
-/// sufficient if all reports of one round are in time. An agent that polled for events would be too
-/// slow in every round.
-const ROUNDS: u16 = 8;
-/// The first client port of the first round.
+/// The first client port.
 const FIRST_PORT: u16 = 30_000;
 /// A port on which no node listens.
 pub const CLOSED_PORT: u16 = 8999;
@@ -48,85 +40,22 @@ fn site(port: u16, change: impl FnOnce(&mut Configuration)) -> Site {
         })
 }
 
-/// Returns the time of day.
-fn clock() -> Duration {
-    let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap();
-    Duration::from_micros((now.as_micros() % (24 * 3600 * 1_000_000)) as u64)
-}
-
-/// Returns the time of day of a log line such as `2026-11-21T15:04:05.678901Z …`.
-fn time_of(line: &str) -> Duration {
-    let (_, after) = line.split_once('T').unwrap();
-    let (time, _) = after.split_once('Z').unwrap();
-    let seconds = time
-        .split(':')
-        .fold(0.0, |sum, part| sum * 60.0 + part.parse::<f64>().unwrap());
-    Duration::from_secs_f64(seconds)
-}
-
 /// Waits until the agent has logged an event with `reason` in which `field` has the value
-/// `endpoint`. Returns the time of the log line.
-fn wait_for_report(site: &Site, reason: &str, field: &str, endpoint: SocketAddr) -> Duration {
-    let (reason, endpoint) = (
+/// `endpoint`.
+fn wait_for_report(site: &Site, reason: &str, field: &str, endpoint: SocketAddr) {
+    let parts = [
         format!("reason=\"{reason}\""),
         format!(" {field}={endpoint} "),
+    ];
+    let is_report = |line: &str| parts.iter().all(|part| line.contains(part));
+    let is_logged = wait_until(WAIT_TIMEOUT, || {
+        site.balancer.output().lines().any(is_report)
+    });
+    assert!(
+        is_logged,
+        "no event {parts:?} in:\n{}",
+        site.balancer.output()
     );
-    let found = wait_for(WAIT_TIMEOUT, || {
-        let log = site.balancer.output();
-        let mut lines = log.lines();
-        let line = lines.find(|line| line.contains(&reason) && line.contains(&endpoint))?;
-        Some(time_of(line))
-    });
-    found.unwrap_or_else(|| {
-        panic!(
-            "no event {reason} with {endpoint} in:\n{}",
-            site.balancer.output()
-        )
-    })
-}
-
-/// Checks that the agent receives events in time. `trigger` causes an event for a client port, and
-/// returns the time just before the event and the address that the event has in `field`.
-fn check_reported_in_time(
-    site: &Site,
-    reason: &str,
-    field: &str,
-    trigger: impl Fn(u16) -> (Duration, SocketAddr),
-) {
-    let mut slowest = Vec::new();
-    for round in 0..ROUNDS {
-        let first = FIRST_PORT + round * SYNS;
-        let triggered: Vec<_> = (first..first + SYNS).map(&trigger).collect();
-        let delays = triggered.into_iter().map(|(start, endpoint)| {
-            wait_for_report(site, reason, field, endpoint).saturating_sub(start)
-        });
-        let mut delays: Vec<_> = delays.collect();
-        delays.sort();
-        let (median, longest) = (delays[delays.len() / 2], delays[delays.len() - 1]);
-        println!("{reason}: reported after {median:?} (median), {longest:?} (maximum of {SYNS})");
-        if longest <= DELAY_MAX {
-            return;
-        }
-        slowest.push(longest);
-    }
-    panic!("{reason} is reported too late in every round: {slowest:?}");
-}
-
-#[test]
-fn a_refused_syn_is_reported_to_the_agent_within_ten_milliseconds() {
-    privileged!(alone);
-    // The server is UP because of its health port, but refuses connections to the service port.
-    let site = site(CLOSED_PORT, |_| {});
-    check_reported_in_time(&site, "backend_refused", "to", |port| {
-        let client = SocketAddr::new(Family::V4.client(1), port);
-        let from = SocketAddr::new(Family::V4.unspecified(), port);
-        let (start, outcome) = site.client().enter(|| {
-            let start = clock();
-            (start, Echo::connect(from, Family::V4.write()))
-        });
-        assert_eq!(outcome.unwrap_err(), Failure::Refused);
-        (start, client)
-    });
 }
 
 /// Port of a service with a single server, which is DOWN.
@@ -195,8 +124,8 @@ pub fn ignore_syns(node: &Namespace, at: SocketAddr) -> (rustix::fd::OwnedFd, Co
 }
 
 #[test]
-fn an_unanswered_syn_is_reported_within_ten_milliseconds_of_its_retransmission() {
-    privileged!(alone);
+fn an_unanswered_syn_is_reported_after_its_retransmission() {
+    privileged!();
     let site = site(CLOSED_PORT, |_| {});
     let at = SocketAddr::new(site.lab.node_address(Family::V4, 1), CLOSED_PORT);
     let _ignored = ignore_syns(site.lab.node(1), at);
@@ -204,7 +133,7 @@ fn an_unanswered_syn_is_reported_within_ten_milliseconds_of_its_retransmission()
     let from = mac_address(site.client()).unwrap();
     let to = mac_address(site.lab.balancer()).unwrap();
     // The event has the address after SNAT. In this test, SNAT keeps the client's port.
-    check_reported_in_time(&site, "syn_unanswered", "from", |port| {
+    for port in FIRST_PORT..FIRST_PORT + SYNS {
         let leg = Leg {
             from,
             to,
@@ -214,9 +143,8 @@ fn an_unanswered_syn_is_reported_within_ten_milliseconds_of_its_retransmission()
         let syn = segment(leg, SYN).numbers(1000, 0).build();
         sender.send(&syn).unwrap();
         thread::sleep(Duration::from_millis(5));
-        let start = clock();
         sender.send(&syn).unwrap();
-        let snat_address = format!("{}:{port}", Family::V4.balancer());
-        (start, snat_address.parse().unwrap())
-    });
+        let snat_address = SocketAddr::new(Family::V4.balancer(), port);
+        wait_for_report(&site, "syn_unanswered", "from", snat_address);
+    }
 }

@@ -88,7 +88,7 @@ fn unfinished_handshakes_expire_and_connections_do_not() {
     privileged!();
     const HANDSHAKES: u64 = 40;
     for family in Family::BOTH {
-        let site = site(family, "timeouts = { half_open = \"1s\" }", "");
+        let site = site(family, "", "");
         let mut open = site.connect().unwrap();
         open.ping().unwrap();
         let plan = Plan {
@@ -102,6 +102,10 @@ fn unfinished_handshakes_expire_and_connections_do_not() {
         assert_eq!(flood.wait().unwrap().sent, HANDSHAKES);
         let opening = count_in_state(&site, "opening");
         assert_eq!(opening as u64, HANDSHAKES, "{:?}", site.balancer.flows());
+        let mut configuration = site.configuration.clone();
+        configuration.top = "timeouts = { half_open = \"1s\" }".to_owned();
+        site.balancer.write(&configuration).unwrap();
+        site.balancer.reload().unwrap();
         let has_expired = wait_until(WAIT_TIMEOUT, || count_in_state(&site, "opening") == 0);
         assert!(has_expired, "{:?}", site.balancer.flows());
         assert_eq!(count_in_state(&site, "established"), 1);

@@ -74,6 +74,13 @@ impl Drop for RunningLab {
     }
 }
 
+/// Waits until no other test uses the interactive lab.
+fn lock_interactive_lab() -> File {
+    let program = File::open(binaries::find("lab").unwrap()).unwrap();
+    program.lock().unwrap();
+    program
+}
+
 /// Returns everything that remains of the interactive lab.
 fn remaining_parts() -> Vec<String> {
     footprint(|lab| lab == "lb")
@@ -81,7 +88,8 @@ fn remaining_parts() -> Vec<String> {
 
 #[test]
 fn the_tour_passes_and_leaves_nothing_behind() {
-    privileged!(alone);
+    privileged!();
+    let _lock = lock_interactive_lab();
     let mut tour = RunningLab::start("tour");
     let code = tour.wait();
     let output = tour.output();
@@ -94,7 +102,8 @@ fn the_tour_passes_and_leaves_nothing_behind() {
 
 #[test]
 fn the_lab_runs_until_sigint_and_leaves_nothing_behind() {
-    privileged!(alone);
+    privileged!();
+    let _lock = lock_interactive_lab();
     let mut lab = RunningLab::start("up");
     lab.wait_for_output("Press Ctrl-C");
     // Connect from the host's own network namespace, as the printed guide describes.
@@ -120,7 +129,8 @@ fn the_lab_runs_until_sigint_and_leaves_nothing_behind() {
 
 #[test]
 fn a_killed_lb_is_restarted() {
-    privileged!(alone);
+    privileged!();
+    let _lock = lock_interactive_lab();
     let mut lab = RunningLab::start("up");
     lab.wait_for_output("Press Ctrl-C");
     let lab_output = lab.output();
@@ -157,19 +167,23 @@ fn kill_printed_pid(output: &str, label: &str) {
 
 #[test]
 fn a_killed_lab_can_be_cleaned_up() {
-    privileged!(alone);
+    privileged!();
+    let _lock = lock_interactive_lab();
     let mut lab = RunningLab::start("up");
     lab.wait_for_output("starting the Raft nodes");
-    lab.end(Signal::KILL);
     assert!(!remaining_parts().is_empty());
+    lab.end(Signal::KILL);
     let mut clean = RunningLab::start("clean");
     assert_eq!(clean.wait(), Some(0), "{}", clean.output());
-    assert_eq!(remaining_parts(), Vec::<String>::new());
+    // Each new lab also removes killed labs, so another test may still be doing this.
+    let is_removed = wait_until(WAIT_TIMEOUT, || remaining_parts().is_empty());
+    assert!(is_removed, "{:?}", remaining_parts());
 }
 
 #[test]
 fn sigterm_during_the_start_leaves_nothing_behind() {
-    privileged!(alone);
+    privileged!();
+    let _lock = lock_interactive_lab();
     let mut lab = RunningLab::start("up");
     lab.wait_for_output("waiting for a leader");
     assert_ne!(lab.end(Signal::TERM), Some(0));

@@ -270,7 +270,9 @@ fn the_lab_of_a_killed_process_is_cleaned_up_by_the_next_one() {
     assert!(was_kept, "the lab of a running process was removed");
 
     clean_up().unwrap();
-    assert_eq!(leftovers_of(pid), Vec::<String>::new());
+    // The lab of another test may have begun to remove it.
+    let is_removed = wait_until(30 * SECOND, || leftovers_of(pid).is_empty());
+    assert!(is_removed, "{:?}", leftovers_of(pid));
 }
 
 /// Returns everything that remains of the labs of test process `pid`.

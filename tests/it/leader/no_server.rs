@@ -2,12 +2,11 @@
 //! a server is available.
 
 use std::net::SocketAddrV4;
-use std::time::{Duration, Instant};
 
 use lb_tests::balancer::{Balancer, Configuration, READ_SERVICE, WRITE_SERVICE};
 use lb_tests::cluster::RaftCluster;
 use lb_tests::deployment::Deployment;
-use lb_tests::lab::{Lab, Spec, address};
+use lb_tests::lab::{Lab, Spec, address, firewall};
 use lb_tests::privileged;
 use lb_tests::traffic::Failure;
 use lb_tests::traffic::connections::request_node_id;
@@ -16,14 +15,10 @@ use lb_tests::traffic::writes::{Plan, WriteStream};
 use super::trial::name;
 use crate::fixture::{WAIT_TIMEOUT, ip};
 
-/// Linux retransmits a lost SYN after one second. If a connection fails within this time, its first
-/// SYN was answered.
-const FIRST_SYN_TIMEOUT: Duration = Duration::from_millis(900);
-
 #[test]
 fn without_servers_connections_are_refused_immediately() {
     privileged!();
-    let lab = Lab::new(&Spec::for_test(3)).unwrap();
+    let lab = lab_without_retransmissions();
     let mut cluster = RaftCluster::new(&lab);
     let mut balancer = Balancer::start(&lab, &Configuration::for_nodes(&lab)).unwrap();
     balancer
@@ -71,7 +66,7 @@ fn without_servers_connections_are_refused_immediately() {
 #[test]
 fn without_hosts_connections_are_refused_immediately() {
     privileged!();
-    let lab = Lab::new(&Spec::for_test(3)).unwrap();
+    let lab = lab_without_retransmissions();
     let nodes = 1..=3;
     for id in nodes.clone() {
         ip(lab.switch(), &format!("link set {} down", name(id)));
@@ -121,6 +116,13 @@ fn without_hosts_connections_are_refused_immediately() {
     deployment.shut_down().unwrap();
 }
 
+/// In this lab, a client that is refused has got an answer to its first SYN.
+fn lab_without_retransmissions() -> Lab {
+    let lab = Lab::new(&Spec::for_test(3)).unwrap();
+    firewall::drop_retransmitted_syns(lab.client()).unwrap();
+    lab
+}
+
 fn expect_immediate_refusal(lab: &Lab) {
     lab.client().enter(|| {
         for _ in 0..10 {
@@ -131,7 +133,5 @@ fn expect_immediate_refusal(lab: &Lab) {
 }
 
 fn expect_refusal(target: SocketAddrV4) {
-    let start = Instant::now();
     assert_eq!(request_node_id(target), Err(Failure::Refused), "{target}");
-    assert!(start.elapsed() < FIRST_SYN_TIMEOUT, "{:?}", start.elapsed());
 }

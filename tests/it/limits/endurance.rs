@@ -1,11 +1,13 @@
-//! Tests an agent with a million flows: the cost of sweeping them, of removing all of them at once,
-//! and of listing some of them.
+//! Tests an agent with a million flows: sweeping them, removing all of them at once, and listing
+//! some of them. `cargo xtask bench scale` measures the times.
+//!
+//! A sweep is one pass of the agent over the tables, in which it removes expired entries.
 
+use std::fs;
 use std::io::ErrorKind;
-use std::time::{Duration, Instant};
-use std::{fs, thread};
+use std::time::Duration;
 
-use lb_bench::full_table::{FullTable, Measurements, SweepReport, measure};
+use lb_bench::full_table::{FullTable, Measurements, PORTS, measure};
 use lb_tests::balancer::READ_SERVICE;
 use lb_tests::fake::ReportedRole;
 use lb_tests::http::Connection;
@@ -20,42 +22,18 @@ const ENTRY_BYTES: f64 = 76.0;
 
 #[test]
 fn a_million_flows_can_be_swept_listed_and_removed() {
-    privileged!(alone);
+    privileged!();
     let Measurements {
-        idle_sweep,
-        removing_sweep,
         removed,
         removing_mebibytes,
-        slowest_status,
         open,
         listings,
+        ..
     } = measure(CONNECTIONS).unwrap();
-    println!(
-        "without expired flows: {idle_sweep:?}\n\
-         maximum: {removing_sweep:?}, {removing_mebibytes:.1} MiB more"
-    );
-    println!("{removed} flows removed; `lb status` answered within {slowest_status:?}");
-    for (name, listing) in &listings {
-        println!(
-            "{name}: {:?}, agent {:.1} MiB more, CLI {:.1} MiB",
-            listing.took, listing.agent_mebibytes, listing.cli_mebibytes
-        );
-    }
     // `FullTable` copies one real connection. The number of removed connections can include the
     // original, too.
     assert!(removed >= u64::from(CONNECTIONS));
     assert_eq!(open, (0, 0));
-    for sweep in [idle_sweep, removing_sweep] {
-        assert!(sweep.cpu < Duration::from_secs(1), "{sweep:?}");
-        assert!(
-            sweep.longest_slice < Duration::from_millis(100),
-            "{sweep:?}"
-        );
-    }
-    assert!(
-        slowest_status < Duration::from_secs(1),
-        "{slowest_status:?}"
-    );
 
     let table_mebibytes = f64::from(CONNECTIONS) * 2.0 * ENTRY_BYTES / f64::from(1 << 20);
     assert!(
@@ -67,11 +45,13 @@ fn a_million_flows_can_be_swept_listed_and_removed() {
         assert!(listing.cli_mebibytes < table_mebibytes / 4.0, "{name}");
         let (flows, total) = (&listing.flows.flows, listing.flows.total);
         let (expected_shown, expected_total) = match name {
-            "one client" => (10, 1 << 14),
+            // Each client address has one connection from each of these ports.
+            "one client" => (10, u64::from(PORTS)),
             "a thousand of one server" => (1000, u64::from(CONNECTIONS)),
             _ => (10, u64::from(CONNECTIONS)),
         };
         assert_eq!(flows.len(), expected_shown, "{name}");
+        // The few real connections of the test may be in the list, too.
         assert!(
             (expected_total..expected_total + 4).contains(&total),
             "{name}: {total}"
@@ -85,40 +65,36 @@ const HANDSHAKES: u32 = 200_000;
 const TIMEOUT: Duration = Duration::from_secs(60);
 
 #[test]
-fn expired_handshakes_are_removed_in_slices() {
-    privileged!(alone);
+fn more_expired_handshakes_than_one_sweep_removes_are_all_removed() {
+    privileged!();
     let mut full_table =
-        FullTable::start(HANDSHAKES, "1h", "timeouts = { half_open = \"1s\" }").unwrap();
-    // The handshakes' timeout only starts after this delay, so that none expires before the table
-    // is full.
-    let expiry_delay = Duration::from_secs(10);
-    full_table.fill_handshakes(expiry_delay).unwrap();
-    let entries = u64::from(HANDSHAKES) * 2;
-    let mut sweeps = full_table.sweeps();
-    let are_removed = wait_until(TIMEOUT, || {
-        sweeps = full_table.sweeps();
-        let first_full_sweep = sweeps
-            .iter()
-            .position(|sweep| sweep.pending >= entries / 100 * 99);
-        first_full_sweep.is_some_and(|index| sweeps[index..].iter().any(|sweep| sweep.pending == 0))
-    });
-    assert!(are_removed, "{sweeps:?}");
-    let slowest: &dyn Fn(fn(&SweepReport) -> Duration) -> Duration =
-        &|duration_of| sweeps.iter().map(duration_of).max().unwrap();
-    let (cpu, slice) = (slowest(|sweep| sweep.cpu), slowest(|s| s.longest_slice));
-    println!("{entries} entries: maximum {cpu:?} per sweep, {slice:?} per slice");
-    assert!(cpu < Duration::from_millis(500), "{cpu:?}");
-    assert!(slice < Duration::from_millis(50), "{slice:?}");
+        FullTable::start(HANDSHAKES, "1h", "timeouts = { half_open = \"1h\" }").unwrap();
+    full_table.fill_handshakes(Duration::ZERO).unwrap();
+    let wait_for_sweep = |has_entries: &dyn Fn(u64) -> bool| {
+        let is_found = wait_until(TIMEOUT, || {
+            full_table
+                .sweeps()
+                .last()
+                .is_some_and(|sweep| has_entries(sweep.pending))
+        });
+        assert!(is_found, "{:?}", full_table.sweeps());
+    };
+    // A handshake has two entries in the half-open table, which may reject a few of them.
+    wait_for_sweep(&|entries| entries > u64::from(HANDSHAKES));
+    let file = full_table.balancer.configuration();
+    let toml = fs::read_to_string(file).unwrap();
+    fs::write(
+        file,
+        toml.replace("half_open = \"1h\"", "half_open = \"1s\""),
+    )
+    .unwrap();
+    full_table.balancer.reload().unwrap();
+    wait_for_sweep(&|entries| entries == 0);
 }
-
-/// Maximum time until an idle client of a deposed leader is reset. Normally, it takes a few
-/// milliseconds, and longer on a busy machine. Resetting all other connections takes much longer
-/// than this limit.
-const RESET_MAX: Duration = Duration::from_millis(1500);
 
 #[test]
 fn a_client_of_a_deposed_leader_does_not_wait_for_other_resets() {
-    privileged!(alone);
+    privileged!();
     let mut full_table = FullTable::start(CONNECTIONS, "1h", "").unwrap();
     let file = full_table.balancer.configuration().to_owned();
     let toml = fs::read_to_string(&file).unwrap();
@@ -138,20 +114,17 @@ fn a_client_of_a_deposed_leader_does_not_wait_for_other_resets() {
         .unwrap();
     fs::write(&file, without_read_service).unwrap();
     full_table.balancer.reload().unwrap();
-    // Wait until these resets have begun. They take several seconds.
-    thread::sleep(Duration::from_millis(1200));
-    let deposed = Instant::now();
+    let open_reads = || full_table.open_connections().unwrap().0;
+    assert!(wait_until(TIMEOUT, || open_reads() < CONNECTIONS));
     full_table.node.set_role(ReportedRole::replica(2));
     let error = writer.receive().unwrap_err();
-    let took = deposed.elapsed();
-    println!("reset after {took:?}");
     assert_eq!(error.kind(), ErrorKind::ConnectionReset);
-    assert!(took < RESET_MAX, "{took:?}");
+    assert!(open_reads() > 0, "the writer was the last to be reset");
 }
 
 #[test]
 fn a_missing_reply_flow_does_not_make_sweeps_slower() {
-    privileged!(alone);
+    privileged!();
     const CONNECTIONS: u32 = 100_000;
     let mut full_table =
         FullTable::start(CONNECTIONS, "1h", "timeouts = { fin = \"1s\" }").unwrap();

@@ -6,6 +6,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 use std::{fs, thread};
 
+use lb_tests::balancer::WRITE_SERVICE;
 use lb_tests::fake::ReportedRole;
 use lb_tests::http::Connection;
 use lb_tests::lab::address::{Family, READ, VIP, WRITE};
@@ -28,11 +29,8 @@ const HELD_PER_CLIENT: usize = 500;
 /// Pause between two connections of a client. Without it, the server's accept queue would be full.
 const PAUSE: Duration = Duration::from_millis(1);
 
-/// Duration of the load before and after the change of the leader.
+/// Duration of the load after the change of the leader.
 const LOAD_TIME: Duration = Duration::from_millis(300);
-/// Time for connections to be reset.
-const RESET_TIME: Duration = Duration::from_secs(1);
-
 #[test]
 fn kills_and_reloads_of_the_agent_lose_no_connection_and_refuse_none() {
     privileged!();
@@ -111,7 +109,8 @@ fn no_connection_to_the_old_leader_survives_a_leader_change_under_load() {
         let mut held = VecDeque::with_capacity(HELD_PER_CLIENT);
         while is_running.load(Ordering::Relaxed) && begun.elapsed() < WAIT_TIMEOUT {
             if held.len() == HELD_PER_CLIENT {
-                held.pop_front();
+                // The first connections stay, because they are certainly to the old leader.
+                held.remove(HELD_PER_CLIENT / 10);
             }
             held.extend(Connection::open(WRITE, WAIT_TIMEOUT));
             thread::sleep(PAUSE);
@@ -120,7 +119,9 @@ fn no_connection_to_the_old_leader_survives_a_leader_change_under_load() {
     };
     let held: Vec<_> = thread::scope(|scope| {
         let clients = [(); CLIENTS].map(|()| scope.spawn(|| client.enter(connect)));
-        thread::sleep(LOAD_TIME);
+        site.wait_for_stats("the load", |stats| {
+            stats.service(WRITE_SERVICE).connections > 200
+        });
         site.set_role(1, ReportedRole::replica(2));
         site.set_role(2, ReportedRole::leader(2));
         site.wait_for_writer(Some(2));
@@ -131,7 +132,11 @@ fn no_connection_to_the_old_leader_survives_a_leader_change_under_load() {
             .flat_map(|client| client.join().unwrap())
             .collect()
     });
-    thread::sleep(RESET_TIME);
+    let to_old_leader = || site.lb_output(&["flows", "--server", "n1"]);
+    let are_reset = wait_until(WAIT_TIMEOUT, || {
+        to_old_leader().lines().last() == Some("0 connections")
+    });
+    assert!(are_reset, "{}", to_old_leader());
     let mut answers: BTreeMap<Option<u64>, usize> = BTreeMap::new();
     for mut connection in held {
         let answer = connection.request("GET", "/whoami", None);

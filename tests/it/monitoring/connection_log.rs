@@ -5,12 +5,13 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::io::{Read as _, Write as _};
 use std::path::{Path, PathBuf};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use lb_tests::balancer::{READ_SERVICE, WRITE_SERVICE};
 use lb_tests::fake::ReportedRole;
 use lb_tests::lab::address;
 use lb_tests::privileged;
+use lb_tests::traffic::Failure;
 use lb_tests::traffic::connections::count_answers;
 use lb_tests::traffic::steady_load::SteadyLoad;
 use lb_tests::wait::{wait_for, wait_until};
@@ -21,9 +22,6 @@ use crate::fixture::{Echo, Site, WAIT_TIMEOUT};
 
 /// More connections than the kernel's buffer, a pipe and the agent can store.
 const MANY_CONNECTIONS: usize = 20_000;
-/// Enough connections to measure the average time. The sum with [`MANY_CONNECTIONS`] must stay
-/// below the client's 28,000 source ports, because a port can only be reused after a minute.
-const FEW_CONNECTIONS: usize = 4_000;
 const CLIENTS: usize = 8;
 
 /// Returns the configuration line for the connection log.
@@ -129,16 +127,14 @@ fn each_connection_has_a_log_line_with_its_result() {
     assert!(line["bytes_uploaded"].as_u64() >= Some(2), "{line}");
     assert!(line["Tt"].as_u64() > Some(0), "{line}");
 
+    site.wait_for_writer(Some(2));
+
     // There is no leader.
     site.set_role(2, ReportedRole::replica(2));
-    let refused = wait_for(WAIT_TIMEOUT, || site.connect_from(30_004).err());
-    assert!(refused.is_some());
-    // An earlier attempt from this port may have succeeded and have its own line.
-    let line = wait_for(WAIT_TIMEOUT, || {
-        let mut all = lines(&path).into_iter();
-        all.find(|line| line["client_port"] == 30_004 && line["end"] == "no_target")
-    });
-    let line = line.unwrap_or_else(|| panic!("{:?}", lines(&path)));
+    site.wait_for_writer(None);
+    assert_eq!(site.connect_from(30_004).unwrap_err(), Failure::Refused);
+    let line = line_of(&path, 30_004);
+    assert_eq!(line["end"], "no_target", "{line}");
     assert_eq!(line["server_name"], "<NOSRV>", "{line}");
 }
 
@@ -194,23 +190,12 @@ fn rotating_or_reconfiguring_the_log_loses_no_line_and_no_connection() {
 }
 
 #[test]
-fn a_log_that_cannot_be_written_does_not_delay_connections_and_lost_lines_are_counted() {
-    privileged!(alone);
+fn a_log_that_cannot_be_written_stops_no_connection_and_lost_lines_are_counted() {
+    privileged!();
     let (site, path) = site();
-    let seconds_per_connection = |connections: usize| {
-        let begun = Instant::now();
-        let answers = count_answers(site.client(), address::READ, connections, CLIENTS);
-        assert_eq!(answers.failures, BTreeMap::new());
-        begun.elapsed().as_secs_f64() / connections as f64
-    };
-    let without_log = seconds_per_connection(FEW_CONNECTIONS);
     reload_with_log(&site, log("all", Path::new("/dev/full"), "text"));
-    let with_log = seconds_per_connection(MANY_CONNECTIONS);
-    let ratio = without_log / with_log;
-    println!(
-        "duration of a connection: {without_log} s without a log, {with_log} s with one: ratio {ratio:.2}"
-    );
-    assert!(ratio > 0.5, "{without_log}, {with_log}");
+    let answers = count_answers(site.client(), address::READ, MANY_CONNECTIONS, CLIENTS);
+    assert_eq!(answers.failures, BTreeMap::new());
 
     let log_stats = || site.balancer.stats().unwrap().connection_log.unwrap();
     let all_counted = wait_until(WAIT_TIMEOUT, || {

@@ -134,8 +134,8 @@ fn read_slowly(path: &Path, stop: &AtomicBool) {
 }
 
 #[test]
-fn logging_fifty_thousand_connections_a_second_does_not_delay_a_leader_change() {
-    privileged!(alone);
+fn logging_fifty_thousand_connections_a_second_stops_no_leader_change_and_counts_each_line() {
+    privileged!();
     let site = Site::builder().hook(Hook::Tc).start();
     let (leaderless_ms, delay) = change_leaders(&site, 2);
     println!("no log: {leaderless_ms:?} ms without a leader, main loop delay up to {delay} ms");

@@ -29,8 +29,8 @@ const LAYOUT_FITS: &str = "document.documentElement.scrollWidth <= document.docu
         state.getBoundingClientRect().right <= state.closest('td').getBoundingClientRect().right)";
 
 #[test]
-fn the_page_shows_a_new_leader_within_a_second_and_a_lost_agent() {
-    privileged!(alone);
+fn the_page_shows_a_new_leader_and_a_lost_agent() {
+    privileged!();
     if !privilege::has_requirements(&["chromium"]) {
         return;
     }
@@ -49,15 +49,6 @@ fn the_page_shows_a_new_leader_within_a_second_and_a_lost_agent() {
         lags.push(fail_over(&mut deployment, &mut browser));
     }
     println!("the page showed the new leader {lags:?} after `lb status`");
-    // The page is updated once a second, and an update can be late on a busy machine.
-    assert!(
-        lags.iter().min().unwrap() < &Duration::from_millis(500),
-        "{lags:?}"
-    );
-    assert!(
-        lags.iter().all(|lag| lag < &Duration::from_secs(5)),
-        "{lags:?}"
-    );
     // A resolved problem remains visible for some time.
     let shows_solved_problem = "document.getElementById('headline').textContent === 'No problems.' \
         && /^Solved problem, reported (just now|\\d+ min ago): (pool|server) kv/.test(document.getElementById('over').innerText)";

@@ -6,12 +6,13 @@ use std::time::Duration;
 
 use lb_tests::balancer::{Balancer, TraceResult};
 use lb_tests::http::Connection;
-use lb_tests::lab::Spec;
 use lb_tests::lab::address::Family;
+use lb_tests::lab::{Spec, firewall};
 use lb_tests::privileged;
 use lb_tests::traffic::Failure;
+use lb_tests::wait::wait_until;
 
-use crate::fixture::{ServerConnection, Site};
+use crate::fixture::{ServerConnection, Site, WAIT_TIMEOUT};
 
 const READ: &str = "kv-read";
 /// A client port that the kernel does not assign to other connections in these tests.
@@ -39,7 +40,7 @@ fn trace(balancer: &Balancer, port: u16) -> TraceResult {
     balancer.trace(&client.to_string(), READ).unwrap()
 }
 
-/// Opens a real connection. The timeout is shorter than the time to the retransmission of the SYN.
+/// Opens a real connection.
 fn connect(site: &Site) -> Result<(), Failure> {
     let open = || Connection::open(Family::V4.read(), Duration::from_millis(500));
     site.client().enter(open).map(drop).map_err(Failure::from)
@@ -69,14 +70,6 @@ fn each_refusal_is_predicted_without_side_effects() {
             "source_full",
             &refused,
         ),
-        (
-            "",
-            "source = { rate = 1, burst = 2 }",
-            "",
-            2,
-            "source_rate",
-            &dropped,
-        ),
         ("", "", "max_connections = 2", 2, "servers_full", &refused),
         ("", &deny, "", 0, "denied", &dropped),
         ("", allow_others, "", 0, "denied", &dropped),
@@ -99,6 +92,7 @@ fn each_refusal_is_predicted_without_side_effects() {
     ] {
         let what = format!("{top} {service} {server}");
         let site = site(top, service, server);
+        firewall::drop_retransmitted_syns(site.client()).unwrap();
         let _held: Vec<ServerConnection> = (0..held).map(|_| site.open_read().unwrap()).collect();
         for _ in 0..2 {
             let traced = trace(&site.balancer, PORT);
@@ -119,6 +113,19 @@ fn each_refusal_is_predicted_without_side_effects() {
         assert_eq!(connect(&site).unwrap_err(), *outcome, "{what}");
         assert_eq!(counted(), 1, "{what}");
     }
+}
+
+#[test]
+fn a_drop_by_the_rate_limit_is_predicted() {
+    privileged!();
+    let site = site("", "source = { rate = 1, burst = 1 }", "");
+    // The limit ends after a second, so each trace follows a connection that has just used it up.
+    let is_predicted = wait_until(WAIT_TIMEOUT, || {
+        let _ = connect(&site);
+        let traced = trace(&site.balancer, PORT);
+        (traced.reason.as_deref(), &traced.outcome[..]) == (Some("source_rate"), "dropped")
+    });
+    assert!(is_predicted);
 }
 
 #[test]

@@ -47,7 +47,7 @@ const TIMEOUT: Duration = Duration::from_secs(60);
 
 #[test]
 fn the_installed_package_keeps_the_promises_of_the_readme() {
-    privileged!(alone);
+    privileged!();
     let Some(mut installation) = Installation::start() else {
         return;
     };

@@ -313,7 +313,7 @@ fn stopping_the_announcement_before_lb_refuses_no_connection() {
 
 #[test]
 fn time_without_writes_after_a_balancer_with_ecmp_is_disconnected() {
-    privileged!(alone);
+    privileged!();
     let Some(ecmp) = EcmpPair::start() else {
         return;
     };

@@ -140,7 +140,7 @@ fn daemon(lab: &Lab, balancer: &Balancer, number: usize, interval: &str, fall: &
 
 #[test]
 fn the_vip_moves_to_the_working_balancer_and_stays_there() {
-    privileged!(alone);
+    privileged!();
     let Some(mut setup) = KeepalivedPair::start(PATIENT_FALL) else {
         return;
     };
@@ -195,7 +195,7 @@ fn the_vip_moves_to_the_working_balancer_and_stays_there() {
 
 #[test]
 fn open_connections_continue_when_the_vip_moves() {
-    privileged!(alone);
+    privileged!();
     const CONNECTIONS: usize = 40;
     let Some(mut setup) = KeepalivedPair::start_replicating() else {
         return;
@@ -310,7 +310,7 @@ fn the_vip_moves_when_lb_or_keepalived_is_stopped() {
 
 #[test]
 fn time_without_writes_after_the_active_balancer_is_disconnected() {
-    privileged!(alone);
+    privileged!();
     let Some(mut setup) = KeepalivedPair::start(FALL) else {
         return;
     };

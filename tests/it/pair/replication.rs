@@ -327,7 +327,7 @@ fn check_failover(hook: Hook, family: Family, mode: &str, count: usize) {
 
 #[test]
 fn all_connections_survive_when_the_active_balancer_loses_its_power() {
-    privileged!(alone);
+    privileged!();
     check_failover(Hook::Native, Family::V4, "nat", prepare_connections(10_000));
 }
 

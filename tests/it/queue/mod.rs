@@ -4,18 +4,17 @@ mod pauses;
 mod real_hosts;
 
 use std::net::{SocketAddr, TcpStream};
-use std::sync::Barrier;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::thread;
 use std::time::{Duration, Instant};
 
-use lb_tests::balancer::{Balancer, Hook, READ_SERVICE, ServerEntry, WRITE_SERVICE};
+use lb_tests::balancer::{Balancer, Hook, READ_SERVICE, ServerEntry, Stats, WRITE_SERVICE};
 use lb_tests::cluster::API_PORT;
 use lb_tests::deployment::Deployment;
 use lb_tests::fake::{FakeNode, ReportedRole, Server, echo};
 use lb_tests::http::Connection;
 use lb_tests::lab::address::{self, Family, HOSTS_MAX};
-use lb_tests::lab::{Lab, NIC, Spec};
+use lb_tests::lab::{Lab, NIC, Spec, firewall};
 use lb_tests::privileged;
 use lb_tests::rows::frame::{Leg, MacAddress, SYN, segment};
 use lb_tests::traffic::connections::{request_node_id, request_node_id_from_port};
@@ -29,10 +28,6 @@ use crate::fixture::{Site, WAIT_TIMEOUT, ip, patient_configuration};
 
 /// The configuration line that gives a service a queue.
 const QUEUE: &str = "queue_timeout = \"20s\"";
-
-/// Linux retransmits a lost SYN after one second. A connection that takes less than this time
-/// needed no retransmission.
-const BEFORE_RETRANSMISSION: Duration = Duration::from_millis(900);
 
 /// Clients that connect at the same time.
 const CLIENTS: usize = 20;
@@ -87,11 +82,18 @@ impl Site {
         }
     }
 
-    /// Connects with many clients at the same time, and calls `meanwhile` soon after that. Half of
-    /// the clients are behind the NAT. Returns the answers, and how long the slowest client has
-    /// waited.
-    fn connect_during(&self, meanwhile: impl FnOnce()) -> (Vec<Result<u64, Failure>>, Duration) {
-        let begun = Instant::now();
+    /// From now on, a client only gets a connection if `lb` keeps its first SYN and sends it again.
+    fn drop_retransmitted_syns(&self) {
+        for client in [self.lab.client(), self.lab.nat_client()] {
+            firewall::drop_retransmitted_syns(client).unwrap();
+        }
+    }
+
+    /// Connects with many clients at the same time, and calls `meanwhile` when `lb` has seen their
+    /// SYNs. Half of the clients are behind the NAT. Returns the answers.
+    fn connect_during(&self, meanwhile: impl FnOnce()) -> Vec<Result<u64, Failure>> {
+        let syns = |stats: &Stats| stats.packets("queued") + stats.packets("opened");
+        let before = syns(&self.balancer.stats().unwrap());
         let service = self.family().write();
         let hosts = [self.lab.client(), self.lab.nat_client()]
             .into_iter()
@@ -100,10 +102,12 @@ impl Site {
             .take(CLIENTS)
             .map(|host| host.background(move || request_node_id(service)));
         let clients: Vec<_> = clients.collect();
-        thread::sleep(Duration::from_millis(200));
+        self.wait_for_stats("the SYNs", |stats| syns(stats) >= before + CLIENTS as u64);
         meanwhile();
-        let answers = clients.into_iter().map(|client| client.join().unwrap());
-        (answers.collect(), begun.elapsed())
+        clients
+            .into_iter()
+            .map(|client| client.join().unwrap())
+            .collect()
     }
 }
 
@@ -118,15 +122,15 @@ fn new_connections_wait_for_a_leader_with_every_hook() {
             for (leader, term, is_ready) in [(2, 2, false), (1, 3, true)] {
                 if is_ready {
                     site.wait_for_queue();
+                    site.drop_retransmitted_syns();
                 }
                 site.depose(term);
-                let (answers, slowest) = site.connect_during(|| {
+                let answers = site.connect_during(|| {
                     site.set_role(leader, ReportedRole::leader(term));
                 });
                 let log = site.balancer.output();
-                let what = format!("{hook:?} {family:?}: {slowest:?}\n{log}");
+                let what = format!("{hook:?} {family:?}\n{log}");
                 assert_eq!(answers, vec![Ok(leader as u64); CLIENTS], "{what}");
-                assert!(slowest < BEFORE_RETRANSMISSION || !is_ready, "{what}");
             }
             site.expect_no_refusals();
         }
@@ -218,13 +222,13 @@ fn connections_to_an_unreachable_leader_are_opened_at_the_next_one() {
     privileged!();
     for family in Family::BOTH {
         let site = site_with_queue(Hook::Tc, family, QUEUE);
+        site.drop_retransmitted_syns();
         ip(site.lab.switch(), "link set n1 down");
-        let (answers, slowest) = site.connect_during(|| {
+        let answers = site.connect_during(|| {
             site.set_role(2, ReportedRole::leader(2));
         });
-        let what = format!("{family:?}: {slowest:?}\n{}", site.balancer.output());
+        let what = format!("{family:?}\n{}", site.balancer.output());
         assert_eq!(answers, vec![Ok(2); CLIENTS], "{what}");
-        assert!(slowest < BEFORE_RETRANSMISSION, "{what}");
     }
 }
 
@@ -233,9 +237,10 @@ fn after_the_timeout_a_connection_is_refused() {
     privileged!();
     let mut site = site(Hook::Tc, Family::V4, "queue_timeout = \"500ms\"");
     site.depose(2);
-    let (answers, slowest) = site.connect_during(|| ());
+    let begun = Instant::now();
+    let answers = site.connect_during(|| ());
     assert_eq!(answers, vec![Err(Failure::Refused); CLIENTS]);
-    assert!(slowest >= Duration::from_millis(500), "{slowest:?}");
+    assert!(begun.elapsed() >= Duration::from_millis(500));
 }
 
 #[test]
@@ -269,10 +274,10 @@ fn connections_wait_for_a_full_server() {
     privileged!();
     let service = format!("max_connections = 5\n{QUEUE}");
     let site = site_with_queue(Hook::Tc, Family::V4, &service);
+    site.drop_retransmitted_syns();
     // Each client closes its connection when it has an answer, so that the next one is admitted.
-    let (answers, slowest) = site.connect_during(|| ());
+    let answers = site.connect_during(|| ());
     assert_eq!(answers, vec![Ok(1); CLIENTS]);
-    assert!(slowest < BEFORE_RETRANSMISSION, "{slowest:?}");
     site.expect_no_refusals();
 }
 
@@ -290,37 +295,32 @@ fn all_free_capacity_of_a_server_is_used_at_once() {
         .lab
         .client()
         .enter(|| (0..=CLIENTS).map(|_| connect()).collect());
-    let (start_barrier, connected_barrier) = (Barrier::new(CLIENTS + 1), Barrier::new(CLIENTS + 1));
+    let connected = AtomicUsize::new(0);
     // The first SYN in the queue is from a client that does not exist, so its handshake never
     // finishes.
     let sender = FrameSender::open(site.lab.switch(), "balancer").unwrap();
     sender
         .send(&segment(site.forged_leg(), SYN).build())
         .unwrap();
-    let slowest = site.lab.client().enter(|| {
+    site.drop_retransmitted_syns();
+    site.lab.client().enter(|| {
         thread::scope(|scope| {
             let client = || {
-                start_barrier.wait();
-                let begun = Instant::now();
                 let connection = connect();
                 // No client closes its connection before all clients are connected.
-                connected_barrier.wait();
+                connected.fetch_add(1, Ordering::Relaxed);
+                assert!(wait_until(WAIT_TIMEOUT, || connected
+                    .load(Ordering::Relaxed)
+                    == CLIENTS));
                 drop(connection);
-                begun.elapsed()
             };
-            let clients: Vec<_> = (0..CLIENTS).map(|_| scope.spawn(client)).collect();
-            start_barrier.wait();
-            thread::sleep(Duration::from_millis(100));
+            for _ in 0..CLIENTS {
+                scope.spawn(client);
+            }
+            site.wait_for_packets("queued", CLIENTS as u64 + 1);
             drop(open);
-            connected_barrier.wait();
-            clients
-                .into_iter()
-                .map(|client| client.join().unwrap())
-                .max()
-        })
+        });
     });
-    let log = site.balancer.output();
-    assert!(slowest < Some(BEFORE_RETRANSMISSION), "{slowest:?}\n{log}");
     site.expect_no_refusals();
 }
 
@@ -334,19 +334,14 @@ fn a_connection_waits_even_if_it_reuses_the_port_of_a_closed_connection() {
     let connect = || client.enter(|| request_node_id_from_port(service, 20_000));
     assert_eq!(connect(), Ok(1));
     site.depose(2);
-    let begun = Instant::now();
+    site.drop_retransmitted_syns();
     let answer = thread::scope(|scope| {
         let waiting = scope.spawn(connect);
-        thread::sleep(Duration::from_millis(200));
+        site.wait_for_packets("queued", 1);
         site.set_role(2, ReportedRole::leader(2));
         waiting.join().unwrap()
     });
     assert_eq!(answer, Ok(2));
-    assert!(
-        begun.elapsed() < BEFORE_RETRANSMISSION,
-        "{:?}",
-        begun.elapsed()
-    );
 }
 
 #[test]
@@ -390,7 +385,7 @@ fn clients_are_admitted_during_a_flood() {
     };
     let (client, balancer) = (site.lab.client(), site.lab.balancer());
     let flood = Flood::start(client, balancer, &plan).unwrap();
-    let (answers, _) = site.connect_during(|| {
+    let answers = site.connect_during(|| {
         assert!(wait_until(WAIT_TIMEOUT, || flood.sent() > 15_000));
         site.set_role(2, ReportedRole::leader(2));
     });
@@ -406,7 +401,7 @@ fn connections_survive_a_restart_of_the_agent_while_they_wait() {
     let (client, service) = (site.lab.client().clone(), site.family().write());
     let answer = thread::scope(|scope| {
         let waiting = scope.spawn(|| client.enter(|| request_node_id(service)));
-        thread::sleep(Duration::from_millis(100));
+        site.wait_for_packets("queued", 1);
         site.balancer.kill().unwrap();
         site.set_role(2, ReportedRole::leader(2));
         site.balancer.start_process().unwrap();

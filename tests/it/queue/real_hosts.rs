@@ -3,7 +3,7 @@
 use std::fs;
 use std::process::Command;
 
-use lb_tests::lab::{Namespace, firewall};
+use lb_tests::lab::Namespace;
 
 use super::*;
 
@@ -35,7 +35,7 @@ fn clients_behind_a_nat_wait_in_a_full_queue() {
     let service = format!("max_queue = {CLIENTS}\n{QUEUE}");
     let mut site = site_with_queue(Hook::Tc, Family::V4, &service);
     site.depose(2);
-    let (answers, _) = site.connect_during(|| {
+    let answers = site.connect_during(|| {
         site.set_role(2, ReportedRole::leader(2));
     });
     assert_eq!(answers, vec![Ok(2); CLIENTS]);

@@ -4,28 +4,12 @@ use std::fs;
 use std::process::Command;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
-/// Environment variable that is set while `cargo xtask test` runs several tests at a time, each in
-/// its own process. A test that has to run alone then exits immediately with the code
-/// [`MUST_RUN_ALONE`], and is started again later. `xtask/src/test/runner.rs` defines the same two
-/// constants.
-const SIDE_BY_SIDE_VARIABLE: &str = "LB_TESTS_SIDE_BY_SIDE";
-const MUST_RUN_ALONE: i32 = 75;
-
 /// The lock that makes the privileged tests of one process run one at a time.
 static TURN: Mutex<()> = Mutex::new(());
 
 /// The lock of a privileged test. The next test starts when this is dropped.
 #[derive(Debug)]
 pub struct Turn(#[expect(dead_code, reason = "keeps the lock")] MutexGuard<'static, ()>);
-
-/// Same as [`wait_for_turn`], for a test that must not run at the same time as any other test: it
-/// takes measurements, or uses a resource that the whole machine shares.
-pub fn wait_for_turn_alone() -> Option<Turn> {
-    if std::env::var_os(SIDE_BY_SIDE_VARIABLE).is_some() {
-        std::process::exit(MUST_RUN_ALONE);
-    }
-    wait_for_turn()
-}
 
 /// Waits until the calling test may run. If it cannot run here, prints the reason and returns
 /// `None`.
@@ -89,18 +73,10 @@ fn is_installed(requirement: &str) -> bool {
 
 /// Must be the first statement of a test that needs root. Waits until the test may run. Without
 /// root, skips the test, or fails it if `CI` is set.
-///
-/// `privileged!(alone)` is for a test that must not run at the same time as any other test: see
-/// [`wait_for_turn_alone`].
 #[macro_export]
 macro_rules! privileged {
     () => {
         let Some(_turn) = $crate::privilege::wait_for_turn() else {
-            return;
-        };
-    };
-    (alone) => {
-        let Some(_turn) = $crate::privilege::wait_for_turn_alone() else {
             return;
         };
     };

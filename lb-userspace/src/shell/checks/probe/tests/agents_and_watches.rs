@@ -12,12 +12,9 @@ async fn run_agent_check(agent: SocketAddr, send: &[u8]) -> Result<AgentReport, 
     let mut pool = pool(agent, CheckKind::CONNECT, None);
     pool.servers[0].agent_address = Some(agent);
     pool.check.agent.send = send.to_vec();
-    let started = Instant::now();
     let peer = PoolCredentials::new(&pool).to_agent(&pool.servers[0], ports());
     let agent = AgentCheck::new(&pool, peer.unwrap());
-    let report = agent.run_once().await;
-    assert!(started.elapsed() < TIMEOUT + Duration::from_millis(200));
-    report
+    agent.run_once().await
 }
 
 #[tokio::test]

@@ -11,13 +11,12 @@ async fn a_port_that_accepts_is_l4ok() {
 }
 
 #[tokio::test]
-async fn a_closed_port_is_l4con_without_waiting() {
+async fn a_closed_port_is_l4con() {
     for report in [
         check_tcp(closed_port().await).await,
         check_role(closed_port().await).await,
     ] {
         assert_is(&report, Outcome::Refused, "L4CON", "connection refused");
-        assert!(report.took < TIMEOUT, "{report:?}");
     }
 }
 

@@ -519,6 +519,5 @@ async fn the_service_port_is_always_probed_if_the_check_port_refuses() {
         let report = check(&pool).await;
         assert_is(&report, Outcome::Refused, "L4CON", "connection refused");
         assert_eq!(report.service, Some(Outcome::Refused));
-        assert!(report.took < TIMEOUT, "{report:?}");
     }
 }

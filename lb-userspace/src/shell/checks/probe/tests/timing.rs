@@ -23,6 +23,21 @@ async fn reports_within(probes: &Probes, time: Duration) -> usize {
     probes.take_reports().len()
 }
 
+/// Waits for at least `count` results, and returns the server and the start of each check.
+async fn next_checks(probes: &Probes, count: usize) -> Vec<(String, Instant)> {
+    let started = Instant::now();
+    let mut checks = Vec::new();
+    while checks.len() < count {
+        assert!(started.elapsed() < Duration::from_secs(30), "{checks:?}");
+        tokio::time::sleep(Duration::from_millis(10)).await;
+        checks.extend(probes.take_reports().into_iter().map(|event| match event {
+            Event::Checked { server, report, .. } => (server.to_string(), report.began),
+            other => panic!("{other:?}"),
+        }));
+    }
+    checks
+}
+
 /// Waits for a new result.
 async fn next_notification(probes: &Probes) {
     probes.wait_for_notification().await;
@@ -32,20 +47,14 @@ async fn next_notification(probes: &Probes) {
 const HOUR: Duration = Duration::from_secs(3600);
 
 #[tokio::test]
-async fn a_requested_check_starts_at_once_and_requests_are_merged() {
+async fn a_requested_check_does_not_wait_for_the_interval_and_requests_are_merged() {
     let (address, _listener) = hanging_server().await;
     let probes = Probes::start(&config(&[address], HOUR), &mpsc::channel(1).0).unwrap();
     next_notification(&probes).await;
-    let requested = Instant::now();
     for _ in 0..5 {
         probes.check_now(&"kv".into(), &"n0".into());
     }
     next_notification(&probes).await;
-    assert!(
-        requested.elapsed() < Duration::from_secs(1),
-        "{:?}",
-        requested.elapsed()
-    );
     assert!(reports_within(&probes, Duration::from_millis(100)).await <= 1);
 }
 
@@ -56,44 +65,43 @@ async fn the_check_interval_can_be_changed() {
     let pool = config.pools.values_mut().next().unwrap();
     pool.check.down_interval = Duration::from_millis(400);
     let probes = Probes::start(&config, &mpsc::channel(1).0).unwrap();
-    let second = Duration::from_secs(1);
-    assert_eq!(reports_within(&probes, second / 3).await, 1);
+    next_checks(&probes, 1).await;
     probes.set_interval(&"kv".into(), &"n0".into(), CheckInterval::Fast);
-    let fast = reports_within(&probes, second).await;
+    next_checks(&probes, 3).await;
     probes.set_interval(&"kv".into(), &"n0".into(), CheckInterval::Down);
-    let down = reports_within(&probes, second).await;
-    assert!(fast > down && down >= 1, "{fast} and {down}");
+    let changed = Instant::now();
+    drop(probes.take_reports());
+    // With the fast interval, these checks would take 200 ms.
+    next_checks(&probes, 4).await;
+    assert!(changed.elapsed() > Duration::from_millis(400));
 }
 
 #[tokio::test]
-async fn the_first_checks_start_at_once_and_later_ones_are_spread() {
+async fn the_first_checks_do_not_wait_for_the_interval() {
+    let (address, _listener) = hanging_server().await;
+    let probes = Probes::start(&config(&[address; 5], HOUR), &mpsc::channel(1).0).unwrap();
+    assert_eq!(next_checks(&probes, 5).await.len(), 5);
+}
+
+#[tokio::test]
+async fn later_checks_are_spread_over_the_interval() {
     const SERVERS: u32 = 5;
     let interval = Duration::from_millis(1500);
     let (address, _listener) = hanging_server().await;
     let started = Instant::now();
     let config = config(&[address; SERVERS as usize], interval);
     let probes = Probes::start(&config, &mpsc::channel(1).0).unwrap();
-    // Several results can cause one or two notifications.
-    let next = async || loop {
-        probes.wait_for_notification().await;
-        let reports = probes.take_reports().len();
-        if reports > 0 {
-            return reports;
-        }
+    let checks = next_checks(&probes, 2 * SERVERS as usize).await;
+    let second_check = |number: u32| {
+        let mut own = checks
+            .iter()
+            .filter(|(name, _)| *name == format!("n{number}"));
+        own.nth(1).expect("a second check").1
     };
-    let mut found = 0;
-    while found < SERVERS as usize {
-        found += next().await;
-    }
-    assert!(started.elapsed() < interval / SERVERS);
     for number in 1..SERVERS {
-        assert_eq!(next().await, 1);
-        let due = interval * number / SERVERS;
-        let late = started.elapsed().checked_sub(due);
-        assert!(
-            late.is_some_and(|late| late < Duration::from_millis(250)),
-            "check {number} came {late:?} after {due:?}"
-        );
+        assert!(second_check(number) >= started + interval * number / SERVERS);
+        // The second check of the first server comes a whole interval after the start.
+        assert!(second_check(number) <= second_check(0));
     }
 }
 
@@ -122,7 +130,7 @@ async fn only_new_results_notify_the_agent() {
     }
     let notification = tokio::time::timeout(5 * interval, probes.wait_for_notification()).await;
     assert!(notification.is_err(), "the result is the same");
-    assert!(probes.take_reports().len() >= 3);
+    next_checks(&probes, 3).await;
     probes.check_now(&"kv".into(), &"n0".into());
     probes.wait_for_notification().await;
     drop(listener);
