@@ -115,7 +115,9 @@ pub fn install_manifest_validator(workspace: &Workspace) {
 
 fn requirements(suite: Suite) -> Vec<Requirement> {
     match suite {
-        Suite::Unit | Suite::Upgrade | Suite::OldUpgrades | Suite::Kernels => Vec::new(),
+        Suite::Unit | Suite::Endurance | Suite::Upgrade | Suite::OldUpgrades | Suite::Kernels => {
+            Vec::new()
+        }
         Suite::Lab => vec![TMUX],
         Suite::Acceptance => vec![DEBOOTSTRAP, PIP, ("mke2fs", "e2fsprogs")],
         Suite::Package => vec![DEBOOTSTRAP, PIP, ("lintian", "lintian")],

@@ -1,7 +1,6 @@
 //! `cargo xtask test`: builds and runs suites of tests.
 
 mod binary;
-mod cpu;
 mod output;
 mod preparation;
 mod runner;
@@ -20,11 +19,10 @@ use anyhow::{Context as _, Result, bail, ensure};
 use clap::Args;
 
 use self::binary::Binary;
-use self::output::Output;
 use self::runner::{Guard, Job};
 use self::selection::Selection;
 pub use self::suite::Suite;
-use self::summary::{Finished, summarize};
+use self::summary::{SuiteResult, summarize};
 use crate::step::step;
 use crate::workspace::Workspace;
 use crate::{kernels, setup};
@@ -36,22 +34,11 @@ pub struct Options {
     /// [default: unit lab]
     #[arg(value_name = "SUITE|NAME")]
     words: Vec<String>,
-    /// Run up to N tests of the lab at a time [default: 2 for each CPU]
+    /// Run up to N tests at a time [default: depends on the suite and the number of CPUs]
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u16).range(1..))]
     jobs: Option<u16>,
     #[command(flatten)]
     kernels: kernels::Options,
-}
-
-impl Options {
-    /// Returns how many tests of the lab may run at the same time. The default exceeds the number
-    /// of CPUs, because these tests spend most of their time waiting.
-    fn parallel(&self) -> usize {
-        self.jobs.map_or_else(
-            || 2 * thread::available_parallelism().map_or(1, NonZero::get),
-            usize::from,
-        )
-    }
 }
 
 /// Installs what is missing, builds everything, and runs the selected tests.
@@ -70,12 +57,7 @@ pub fn run(workspace: &Workspace, options: &Options) -> Result<()> {
     let mut result = Ok(());
     if selection.suites != BTreeSet::from([Suite::Kernels]) {
         let tests = prepare_lab_tests(workspace, lab, &selection)?;
-        let others = binaries.iter().filter(|binary| !binary.uses_lab);
-        let others = others.filter(|_| selection.suites.contains(&Suite::Unit));
-        let others = others.map(|binary| Job::new(binary, selection.filter.clone()));
-        let tests = tests.into_iter().map(|test| Job::new(lab, Some(test)));
-        let jobs = others.chain(tests).collect();
-        result = run_jobs(workspace, jobs, &selection, options.parallel());
+        result = run_suites(workspace, options, &selection, &binaries, &tests);
     }
     if boots_kernels {
         result = result.and(kernels::run(workspace, &options.kernels, &lab.executable));
@@ -124,22 +106,64 @@ fn prepare_lab_tests(
     Ok(tests)
 }
 
-/// Runs the jobs, and the doc tests if they are selected, and prints the summary.
-fn run_jobs(
+/// Runs one suite after the other, and prints the summary. `lab_tests` are the selected tests of
+/// `tests/it`.
+fn run_suites(
     workspace: &Workspace,
-    jobs: Vec<Job<'_>>,
+    options: &Options,
     selection: &Selection,
-    parallel: usize,
+    binaries: &[Binary],
+    lab_tests: &[String],
 ) -> Result<()> {
-    let started = Instant::now();
-    let mut results = {
-        let _guard = Guard::start(workspace)?;
-        runner::run(jobs, parallel)?
-    };
-    if selection.suites.contains(&Suite::Unit) && selection.filter.is_none() {
-        results.push(doc_tests(workspace)?);
+    let _guard = Guard::start(workspace)?;
+    let cpus = thread::available_parallelism().map_or(1, NonZero::get);
+    let mut results = Vec::new();
+    for &suite in &selection.suites {
+        let started = Instant::now();
+        let jobs = binaries
+            .iter()
+            .map(|binary| jobs_of(suite, binary, selection, lab_tests));
+        let jobs = jobs.collect::<Result<Vec<_>>>()?.concat();
+        let parallel = options.jobs.map_or(suite.jobs(cpus), usize::from);
+        let finished = runner::run(jobs, parallel)?;
+        results.push(SuiteResult {
+            suite,
+            finished,
+            took: started.elapsed(),
+        });
     }
-    summarize(&results, started.elapsed())
+    summarize(&results)
+}
+
+/// Returns the jobs for the selected tests of `suite` in `binary`.
+fn jobs_of<'a>(
+    suite: Suite,
+    binary: &'a Binary,
+    selection: &Selection,
+    lab_tests: &[String],
+) -> Result<Vec<Job<'a>>> {
+    Ok(match suite {
+        _ if binary.uses_lab => {
+            let mut tests = lab_tests.to_vec();
+            tests.retain(|test| Suite::of_lab_test(test) == suite);
+            // Mix the folders, because the tests of one folder compete for the same resource.
+            tests.sort_by_cached_key(|test| test.chars().rev().collect::<String>());
+            tests
+                .into_iter()
+                .map(|test| Job::new(binary, Some(test)))
+                .collect()
+        }
+        Suite::Unit => vec![Job::new(binary, selection.filter.clone())],
+        Suite::Endurance => {
+            let mut tests = binary.tests()?;
+            tests.retain(|test| test.contains(suite::ENDURANCE_MODULE) && selection.matches(test));
+            tests
+                .into_iter()
+                .map(|test| Job::ignored(binary, test))
+                .collect()
+        }
+        _ => Vec::new(),
+    })
 }
 
 /// Returns a line for each suite.
@@ -150,26 +174,4 @@ fn list_suites(suites: impl Iterator<Item = Suite>) -> String {
 /// Returns the path of the test binary that a line of cargo's output is about.
 pub fn executable(line: &str) -> Option<PathBuf> {
     Some(Binary::from_message(line)?.executable)
-}
-
-/// Runs the examples in doc comments.
-fn doc_tests(workspace: &Workspace) -> Result<Finished> {
-    let started = Instant::now();
-    let mut cargo = workspace.cargo("test");
-    cargo.args(["--workspace", "--exclude", "lb-ebpf", "--doc", "--quiet"]);
-    let output = cargo.output().context("cannot start cargo")?;
-    let [text, errors] =
-        [output.stdout, output.stderr].map(|text| String::from_utf8_lossy(&text).into_owned());
-    let succeeded = output.status.success();
-    if !succeeded {
-        print!("{text}{errors}");
-    }
-    Ok(Finished {
-        binary: "doc comments".into(),
-        test: None,
-        counts: Output::parse(&text, false).counts,
-        skipped: Vec::new(),
-        took: started.elapsed(),
-        succeeded,
-    })
 }

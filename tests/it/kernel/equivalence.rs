@@ -21,13 +21,15 @@ use lb_tests::rows::kernel::{Kernel, can_run_at_tc};
 use lb_tests::rows::random::{self, Random};
 use lb_tests::rows::{Hook, ObservedPacket, Outcome, REASONS_WITHOUT_ROW, host};
 
-/// Number of packets per XDP mode and address family in a normal test: a million in total. This is
+/// Number of packets per XDP mode and address family in the long tests: a million in total. This is
 /// enough to cause every verdict reason.
 const PACKETS: u64 = 250_000;
-/// Number of packets at TC.
+/// Number of packets at TC in the long tests.
 const PACKETS_AT_TC: u64 = 50_000;
-/// The timeout of a test, which is several times its duration on a busy machine.
-const WAIT_TIMEOUT: Duration = Duration::from_secs(300);
+/// Number of packets in the short tests.
+const FEW_PACKETS: u64 = 3_000;
+/// The short tests use other seeds than the long ones, which count up from 1.
+const SHORT_SEED: u64 = 1 << 20;
 /// Number of packets between two changes of the tables that the agent writes.
 const PACKETS_PER_TABLE_STATE: u64 = 20;
 /// Number of table changes before everything starts again with a new seed.
@@ -113,39 +115,53 @@ impl Mode {
 }
 
 #[test]
-fn kernel_and_host_agree_over_ipv4_at_tc() {
+fn a_few_random_packets_have_the_same_results_in_every_mode() {
     privileged!();
-    fuzz::<Ipv4>(Mode::Tc).expect("kernel and host agree");
+    for mode in [Mode::Native, Mode::Generic, Mode::Tc] {
+        let mut kernel = mode.load().unwrap();
+        run_seeds::<Ipv4>(&mut kernel, mode, SHORT_SEED, FEW_PACKETS, Duration::MAX).unwrap();
+        run_seeds::<Ipv6>(&mut kernel, mode, SHORT_SEED, FEW_PACKETS, Duration::MAX).unwrap();
+    }
 }
 
-#[test]
-fn kernel_and_host_agree_over_ipv6_at_tc() {
-    privileged!();
-    fuzz::<Ipv6>(Mode::Tc).expect("kernel and host agree");
-}
+mod endurance {
+    use super::*;
 
-#[test]
-fn kernel_and_host_agree_over_ipv4_in_native_mode() {
-    privileged!();
-    fuzz::<Ipv4>(Mode::Native).expect("kernel and host agree");
-}
+    #[test]
+    fn kernel_and_host_agree_over_ipv4_at_tc() {
+        privileged!();
+        fuzz::<Ipv4>(Mode::Tc).expect("kernel and host agree");
+    }
 
-#[test]
-fn kernel_and_host_agree_over_ipv4_in_generic_mode() {
-    privileged!();
-    fuzz::<Ipv4>(Mode::Generic).expect("kernel and host agree");
-}
+    #[test]
+    fn kernel_and_host_agree_over_ipv6_at_tc() {
+        privileged!();
+        fuzz::<Ipv6>(Mode::Tc).expect("kernel and host agree");
+    }
 
-#[test]
-fn kernel_and_host_agree_over_ipv6_in_native_mode() {
-    privileged!();
-    fuzz::<Ipv6>(Mode::Native).expect("kernel and host agree");
-}
+    #[test]
+    fn kernel_and_host_agree_over_ipv4_in_native_mode() {
+        privileged!();
+        fuzz::<Ipv4>(Mode::Native).expect("kernel and host agree");
+    }
 
-#[test]
-fn kernel_and_host_agree_over_ipv6_in_generic_mode() {
-    privileged!();
-    fuzz::<Ipv6>(Mode::Generic).expect("kernel and host agree");
+    #[test]
+    fn kernel_and_host_agree_over_ipv4_in_generic_mode() {
+        privileged!();
+        fuzz::<Ipv4>(Mode::Generic).expect("kernel and host agree");
+    }
+
+    #[test]
+    fn kernel_and_host_agree_over_ipv6_in_native_mode() {
+        privileged!();
+        fuzz::<Ipv6>(Mode::Native).expect("kernel and host agree");
+    }
+
+    #[test]
+    fn kernel_and_host_agree_over_ipv6_in_generic_mode() {
+        privileged!();
+        fuzz::<Ipv6>(Mode::Generic).expect("kernel and host agree");
+    }
 }
 
 fn fuzz<A: Family>(mode: Mode) -> Result<()> {
@@ -156,34 +172,37 @@ fn fuzz<A: Family>(mode: Mode) -> Result<()> {
     } else {
         mode.packets()
     });
-    let time_limit = match (requested_packets, seconds) {
-        (_, Some(seconds)) => Duration::from_secs(seconds),
-        (Some(_), None) => Duration::MAX,
-        (None, None) => WAIT_TIMEOUT,
-    };
+    let time_limit = seconds.map_or(Duration::MAX, Duration::from_secs);
     let first_seed = number_from_environment("LB_FUZZ_SEED")?.unwrap_or(1);
+    let counts = run_seeds::<A>(&mut mode.load()?, mode, first_seed, packets, time_limit)?;
+    if counts.packets() < PACKETS || mode == Mode::Tc {
+        return Ok(());
+    }
+    counts.check_all_reasons_occurred()
+}
+
+/// Runs one seed after the other, until `packets` or `time_limit` is reached.
+fn run_seeds<A: Family>(
+    kernel: &mut Kernel,
+    mode: Mode,
+    first_seed: u64,
+    packets: u64,
+    time_limit: Duration,
+) -> Result<ReasonCounts> {
     let family = A::NAME;
     println!("{family}, {mode:?}: starting with LB_FUZZ_SEED={first_seed}");
-    let mut kernel = mode.load()?;
     let mut counts = ReasonCounts::default();
     let start = Instant::now();
     let mut seed = first_seed;
     while counts.packets() < packets && start.elapsed() < time_limit {
-        run_seed::<A>(&mut kernel, mode, seed, &mut counts).with_context(|| {
+        run_seed::<A>(kernel, mode, seed, &mut counts).with_context(|| {
             format!("with LB_FUZZ_SEED={seed} LB_FUZZ_PACKETS=1 ({family}, {mode:?})")
         })?;
         seed = seed.wrapping_add(1);
     }
     let (total, took) = (counts.packets(), start.elapsed().as_secs_f32());
     println!("{family}, {mode:?}: {total} packets in {took:.1} s, no difference; {counts}");
-    ensure!(
-        seconds.is_some() || total >= packets,
-        "only {total} of {packets} packets in {took:.1} s"
-    );
-    if total < PACKETS || mode == Mode::Tc {
-        return Ok(());
-    }
-    counts.check_all_reasons_occurred()
+    Ok(counts)
 }
 
 fn number_from_environment(name: &str) -> Result<Option<u64>> {

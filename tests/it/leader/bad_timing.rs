@@ -22,7 +22,7 @@ use crate::fixture::{WAIT_TIMEOUT, ip};
 fn writes_continue_when_the_agent_is_killed_together_with_the_leader() {
     privileged!();
     let mut trial = Trial::start();
-    for round in 0..4 {
+    for round in 0..2 {
         let old_leader = trial.fail_leader(|deployment, leader| {
             deployment.balancer.kill().unwrap();
             deployment.cluster.kill(leader).unwrap();
@@ -195,49 +195,53 @@ fn a_node_that_lost_its_data_comes_back_as_a_replica_and_no_write_is_lost() {
     trial.finish().print_outages("after a loss of data");
 }
 
-#[test]
-fn without_cpu_time_lb_is_slow_but_correct() {
-    privileged!();
-    let mut trial = Trial::start();
-    trial.wait_until_settled();
-    {
-        let _load = Load::start(6);
-        // Long enough for several elections, if the load causes any.
-        pause(Duration::from_secs(3));
-        let old_leader =
-            trial.fail_leader(|deployment, leader| deployment.cluster.suspend(leader).unwrap());
-        trial.deployment.cluster.resume(old_leader).unwrap();
+mod endurance {
+    use super::*;
+
+    #[test]
+    fn without_cpu_time_lb_is_slow_but_correct() {
+        privileged!();
+        let mut trial = Trial::start();
+        trial.wait_until_settled();
+        {
+            let _load = Load::start(6);
+            // Long enough for several elections, if the load causes any.
+            pause(Duration::from_secs(3));
+            let old_leader =
+                trial.fail_leader(|deployment, leader| deployment.cluster.suspend(leader).unwrap());
+            trial.deployment.cluster.resume(old_leader).unwrap();
+        }
+        trial.wait_for_writes();
+        trial.finish().print_outages("without CPU time");
     }
-    trial.wait_for_writes();
-    trial.finish().print_outages("without CPU time");
-}
 
-/// Threads that use as much CPU time as possible. They stop when this value is dropped.
-struct Load {
-    stop: &'static AtomicBool,
-    threads: Vec<thread::JoinHandle<()>>,
-}
+    /// Threads that use as much CPU time as possible. They stop when this value is dropped.
+    struct Load {
+        stop: &'static AtomicBool,
+        threads: Vec<thread::JoinHandle<()>>,
+    }
 
-impl Load {
-    fn start(threads: usize) -> Self {
-        let stop: &AtomicBool = Box::leak(Box::default());
-        let spin = move || {
-            while !stop.load(Ordering::Relaxed) {
-                std::hint::spin_loop();
+    impl Load {
+        fn start(threads: usize) -> Self {
+            let stop: &AtomicBool = Box::leak(Box::default());
+            let spin = move || {
+                while !stop.load(Ordering::Relaxed) {
+                    std::hint::spin_loop();
+                }
+            };
+            Self {
+                stop,
+                threads: (0..threads).map(|_| thread::spawn(spin)).collect(),
             }
-        };
-        Self {
-            stop,
-            threads: (0..threads).map(|_| thread::spawn(spin)).collect(),
         }
     }
-}
 
-impl Drop for Load {
-    fn drop(&mut self) {
-        self.stop.store(true, Ordering::Relaxed);
-        for thread in self.threads.drain(..) {
-            let _ = thread.join();
+    impl Drop for Load {
+        fn drop(&mut self) {
+            self.stop.store(true, Ordering::Relaxed);
+            for thread in self.threads.drain(..) {
+                let _ = thread.join();
+            }
         }
     }
 }

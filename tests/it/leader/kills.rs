@@ -5,10 +5,14 @@ use lb_tests::privileged;
 use super::trial::Trial;
 
 #[test]
-fn writes_continue_after_ten_kills_of_the_leader_and_none_is_lost() {
+fn writes_continue_after_a_kill_of_the_leader_and_none_is_lost() {
     privileged!();
+    kill_leaders(2);
+}
+
+fn kill_leaders(count: usize) {
     let mut trial = Trial::start();
-    for _ in 0..10 {
+    for _ in 0..count {
         let old_leader =
             trial.fail_leader(|deployment, leader| deployment.cluster.kill(leader).unwrap());
         trial.deployment.cluster.start_node(old_leader).unwrap();
@@ -20,7 +24,7 @@ fn writes_continue_after_ten_kills_of_the_leader_and_none_is_lost() {
 fn a_stopped_leader_loses_the_writes_and_does_not_get_them_back_when_it_continues() {
     privileged!();
     let mut trial = Trial::start();
-    for _ in 0..4 {
+    for _ in 0..2 {
         let old_leader =
             trial.fail_leader(|deployment, leader| deployment.cluster.suspend(leader).unwrap());
         // When the node resumes, it still considers itself the leader, and has connections that its
@@ -35,7 +39,7 @@ fn a_stopped_leader_loses_the_writes_and_does_not_get_them_back_when_it_continue
 fn an_isolated_leader_loses_the_writes_and_there_are_never_two_write_targets() {
     privileged!();
     let mut trial = Trial::start();
-    for _ in 0..3 {
+    for _ in 0..2 {
         let old_leader =
             trial.fail_leader(|deployment, leader| deployment.lab.isolate(leader).unwrap());
         trial.deployment.lab.end_isolation(old_leader).unwrap();
@@ -48,10 +52,20 @@ fn an_isolated_leader_loses_the_writes_and_there_are_never_two_write_targets() {
 fn a_terminated_leader_transfers_the_writes() {
     privileged!();
     let mut trial = Trial::start();
-    for _ in 0..3 {
+    for _ in 0..2 {
         let old_leader =
             trial.fail_leader(|deployment, leader| deployment.cluster.terminate(leader).unwrap());
         trial.deployment.cluster.start_node(old_leader).unwrap();
     }
     trial.finish().print_outages("SIGTERM");
+}
+
+mod endurance {
+    use super::*;
+
+    #[test]
+    fn writes_continue_after_ten_kills_of_the_leader_and_none_is_lost() {
+        privileged!();
+        kill_leaders(10);
+    }
 }

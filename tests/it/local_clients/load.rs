@@ -18,9 +18,6 @@ use lb_tests::wait::wait_until;
 use super::{site, site_as_root};
 use crate::fixture::WAIT_TIMEOUT;
 
-const KILLS: usize = 30;
-const RELOADS: usize = 30;
-
 /// Number of clients that connect continuously.
 const CLIENTS: usize = 4;
 /// Number of connections that each client keeps open.
@@ -31,71 +28,6 @@ const PAUSE: Duration = Duration::from_millis(1);
 
 /// Duration of the load after the change of the leader.
 const LOAD_TIME: Duration = Duration::from_millis(300);
-#[test]
-fn kills_and_reloads_of_the_agent_lose_no_connection_and_refuse_none() {
-    privileged!();
-    let mut site = site(Family::V4, "");
-    let mut sessions = site.sessions(WRITE.into());
-    let steady = SteadyLoad::start(site.lab.client(), READ, 1);
-    let mut check = |when: &str| {
-        assert!(
-            steady.wait_for_more(3, WAIT_TIMEOUT),
-            "{when}: no new connections"
-        );
-        for session in &mut sessions {
-            let answer = session.request("GET", "/whoami", None);
-            assert_eq!(answer.expect(when).status, 200, "{when}");
-        }
-    };
-    for kill_number in 1..=KILLS {
-        site.balancer.kill().unwrap();
-        site.balancer.start_process().unwrap();
-        // Sometimes the next kill happens during the start.
-        if kill_number.is_multiple_of(4) {
-            thread::sleep(Duration::from_millis(5 * (kill_number as u64 % 16)));
-        } else {
-            let up = wait_until(WAIT_TIMEOUT, || site.balancer.status().is_ok());
-            assert!(up, "{}", site.balancer.output());
-        }
-        check(&format!("kill {kill_number}"));
-    }
-    site.wait_for_writer(Some(1));
-
-    let file = site.balancer.configuration().to_owned();
-    let original = fs::read_to_string(&file).unwrap();
-    let with_extra_service = format!(
-        "{original}\n[service.more]\nlisten = \"{VIP}:9000\"\npool = \"kv\"\nroute = \"leader\"\n"
-    );
-    for reload in 1..=RELOADS {
-        let has_extra_service = !reload.is_multiple_of(2);
-        fs::write(
-            &file,
-            if has_extra_service {
-                &with_extra_service
-            } else {
-                &original
-            },
-        )
-        .unwrap();
-        site.balancer.reload().unwrap();
-        let found = site.lab.client().enter(|| request_node_id((VIP, 9000)));
-        assert_eq!(
-            found.is_ok(),
-            has_extra_service,
-            "reload {reload}: {found:?}"
-        );
-        check(&format!("reload {reload}"));
-    }
-    let answers = steady.stop();
-    assert_eq!(
-        answers.failures,
-        BTreeMap::new(),
-        "{}",
-        site.balancer.output()
-    );
-    println!("{} connections", answers.total());
-}
-
 /// Each client keeps its last connections open without using them. All connections to the previous
 /// leader must be reset, including those that were opened during the change.
 #[test]
@@ -152,4 +84,77 @@ fn no_connection_to_the_old_leader_survives_a_leader_change_under_load() {
         were_reset,
         "no connection was open during the change: {answers:?}"
     );
+}
+
+mod endurance {
+    use super::*;
+
+    const KILLS: usize = 30;
+
+    const RELOADS: usize = 30;
+
+    #[test]
+    fn kills_and_reloads_of_the_agent_lose_no_connection_and_refuse_none() {
+        privileged!();
+        let mut site = site(Family::V4, "");
+        let mut sessions = site.sessions(WRITE.into());
+        let steady = SteadyLoad::start(site.lab.client(), READ, 1);
+        let mut check = |when: &str| {
+            assert!(
+                steady.wait_for_more(3, WAIT_TIMEOUT),
+                "{when}: no new connections"
+            );
+            for session in &mut sessions {
+                let answer = session.request("GET", "/whoami", None);
+                assert_eq!(answer.expect(when).status, 200, "{when}");
+            }
+        };
+        for kill_number in 1..=KILLS {
+            site.balancer.kill().unwrap();
+            site.balancer.start_process().unwrap();
+            // Sometimes the next kill happens during the start.
+            if kill_number.is_multiple_of(4) {
+                thread::sleep(Duration::from_millis(5 * (kill_number as u64 % 16)));
+            } else {
+                let up = wait_until(WAIT_TIMEOUT, || site.balancer.status().is_ok());
+                assert!(up, "{}", site.balancer.output());
+            }
+            check(&format!("kill {kill_number}"));
+        }
+        site.wait_for_writer(Some(1));
+
+        let file = site.balancer.configuration().to_owned();
+        let original = fs::read_to_string(&file).unwrap();
+        let with_extra_service = format!(
+            "{original}\n[service.more]\nlisten = \"{VIP}:9000\"\npool = \"kv\"\nroute = \"leader\"\n"
+        );
+        for reload in 1..=RELOADS {
+            let has_extra_service = !reload.is_multiple_of(2);
+            fs::write(
+                &file,
+                if has_extra_service {
+                    &with_extra_service
+                } else {
+                    &original
+                },
+            )
+            .unwrap();
+            site.balancer.reload().unwrap();
+            let found = site.lab.client().enter(|| request_node_id((VIP, 9000)));
+            assert_eq!(
+                found.is_ok(),
+                has_extra_service,
+                "reload {reload}: {found:?}"
+            );
+            check(&format!("reload {reload}"));
+        }
+        let answers = steady.stop();
+        assert_eq!(
+            answers.failures,
+            BTreeMap::new(),
+            "{}",
+            site.balancer.output()
+        );
+        println!("{} connections", answers.total());
+    }
 }

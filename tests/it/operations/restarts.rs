@@ -153,63 +153,6 @@ fn a_larger_slots_map_replaces_the_old_one_and_connections_survive() {
 }
 
 #[test]
-fn more_services_than_the_maps_have_room_for_need_a_stop() {
-    privileged!();
-    let mut site = Site::start(|_| {});
-    let mut idle = site.connect().unwrap();
-    idle.ping().unwrap();
-    // Two services already exist, and the maps have room for 1024.
-    let services = (0..1023).map(|index| {
-        let listen = SocketAddrV4::new(address::VIP, 20_000 + index);
-        format!(
-            "[service.more{index:04}]\nlisten = \"{listen}\"\npool = \"{POOL}\"\nroute = \"replicas\"\n"
-        )
-    });
-    let file = site.balancer.configuration().to_owned();
-    let toml = fs::read_to_string(&file).unwrap() + &services.collect::<String>();
-    fs::write(file, toml).unwrap();
-    let rejected = site.balancer.reload().unwrap_err().to_string();
-    let cause = "more services than the BPF maps have room for";
-    assert!(rejected.contains(cause), "{rejected}");
-
-    let without_targets = |status: &Status| {
-        let services = status.services.iter();
-        services
-            .filter(|service| service.targets.is_empty())
-            .count()
-    };
-    let request = |site: &Site, port| {
-        let listen = SocketAddrV4::new(address::VIP, port);
-        site.client().enter(|| request_node_id(listen))
-    };
-    site.balancer.kill().unwrap();
-    site.balancer.start_process().unwrap();
-    let what = "waiting for all services but one";
-    let all_but_one = |status: &Status| without_targets(status) == 1;
-    site.balancer
-        .wait_for_status(what, WAIT_TIMEOUT, all_but_one)
-        .unwrap();
-    idle.ping().unwrap();
-    request(&site, 20_000).unwrap();
-    let log = site.balancer.output();
-    assert!(log.contains("no room in the BPF maps"), "{log}");
-    // Changes that need no more room in the maps are still possible.
-    let server = format!("{POOL}/n3");
-    site.balancer.lb(&["drain", &server]).unwrap();
-
-    assert!(site.balancer.terminate().unwrap().success());
-    site.balancer.start_process().unwrap();
-    let what = "waiting for all services";
-    let all = |status: &Status| without_targets(status) == 0;
-    site.balancer
-        .wait_for_status(what, WAIT_TIMEOUT, all)
-        .unwrap();
-    for port in [20_000, 21_022] {
-        request(&site, port).unwrap();
-    }
-}
-
-#[test]
 fn pins_of_another_layout_are_reported_and_their_data_path_continues() {
     privileged!();
     let mut site = Site::start(|_| {});
@@ -453,5 +396,66 @@ impl Bpffs {
 impl Drop for Bpffs {
     fn drop(&mut self) {
         unmount(&self.0, UnmountFlags::DETACH).unwrap();
+    }
+}
+
+mod endurance {
+    use super::*;
+
+    #[test]
+    fn more_services_than_the_maps_have_room_for_need_a_stop() {
+        privileged!();
+        let mut site = Site::start(|_| {});
+        let mut idle = site.connect().unwrap();
+        idle.ping().unwrap();
+        // Two services already exist, and the maps have room for 1024.
+        let services = (0..1023).map(|index| {
+        let listen = SocketAddrV4::new(address::VIP, 20_000 + index);
+        format!(
+            "[service.more{index:04}]\nlisten = \"{listen}\"\npool = \"{POOL}\"\nroute = \"replicas\"\n"
+        )
+    });
+        let file = site.balancer.configuration().to_owned();
+        let toml = fs::read_to_string(&file).unwrap() + &services.collect::<String>();
+        fs::write(file, toml).unwrap();
+        let rejected = site.balancer.reload().unwrap_err().to_string();
+        let cause = "more services than the BPF maps have room for";
+        assert!(rejected.contains(cause), "{rejected}");
+
+        let without_targets = |status: &Status| {
+            let services = status.services.iter();
+            services
+                .filter(|service| service.targets.is_empty())
+                .count()
+        };
+        let request = |site: &Site, port| {
+            let listen = SocketAddrV4::new(address::VIP, port);
+            site.client().enter(|| request_node_id(listen))
+        };
+        site.balancer.kill().unwrap();
+        site.balancer.start_process().unwrap();
+        let what = "waiting for all services but one";
+        let all_but_one = |status: &Status| without_targets(status) == 1;
+        site.balancer
+            .wait_for_status(what, WAIT_TIMEOUT, all_but_one)
+            .unwrap();
+        idle.ping().unwrap();
+        request(&site, 20_000).unwrap();
+        let log = site.balancer.output();
+        assert!(log.contains("no room in the BPF maps"), "{log}");
+        // Changes that need no more room in the maps are still possible.
+        let server = format!("{POOL}/n3");
+        site.balancer.lb(&["drain", &server]).unwrap();
+
+        assert!(site.balancer.terminate().unwrap().success());
+        site.balancer.start_process().unwrap();
+        let what = "waiting for all services";
+        let all = |status: &Status| without_targets(status) == 0;
+        site.balancer
+            .wait_for_status(what, WAIT_TIMEOUT, all)
+            .unwrap();
+        for port in [20_000, 21_022] {
+            request(&site, port).unwrap();
+        }
     }
 }

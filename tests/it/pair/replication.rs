@@ -276,21 +276,6 @@ fn wait_for_problem(balancer: &mut Balancer, text: &str) {
     reported.unwrap();
 }
 
-/// Raises the limit of open files. Returns how many connections the limit allows, up to `count`.
-/// Each connection needs two files, because this process has both of its ends.
-fn prepare_connections(count: usize) -> usize {
-    /// Files that are reserved for everything except these connections.
-    const OTHER_FILES: usize = 500;
-    let maximum = getrlimit(Resource::Nofile).maximum;
-    let limit = Rlimit {
-        current: maximum,
-        maximum,
-    };
-    setrlimit(Resource::Nofile, limit).unwrap();
-    let files = maximum.map_or(usize::MAX, |maximum| maximum as usize);
-    count.min(files.saturating_sub(OTHER_FILES) / 2)
-}
-
 fn check_failover(hook: Hook, family: Family, mode: &str, count: usize) {
     let mut pair = ReplicatingPair::start(hook, family, mode);
     let mut connections = pair.open(count);
@@ -326,30 +311,11 @@ fn check_failover(hook: Hook, family: Family, mode: &str, count: usize) {
 }
 
 #[test]
-fn all_connections_survive_when_the_active_balancer_loses_its_power() {
+fn connections_survive_a_failed_balancer_in_each_mode() {
     privileged!();
-    check_failover(Hook::Native, Family::V4, "nat", prepare_connections(10_000));
-}
-
-fn check_every_mode_and_family(hook: Hook) {
-    let count = prepare_connections(1000);
-    for family in Family::BOTH {
-        for mode in ["nat", "dsr", "ipip"] {
-            check_failover(hook, family, mode, count);
-        }
-    }
-}
-
-#[test]
-fn connections_survive_in_every_mode_with_xdp() {
-    privileged!();
-    check_every_mode_and_family(Hook::Native);
-}
-
-#[test]
-fn connections_survive_in_every_mode_with_tc() {
-    privileged!();
-    check_every_mode_and_family(Hook::Tc);
+    check_failover(Hook::Tc, Family::V6, "nat", 100);
+    check_failover(Hook::Tc, Family::V4, "dsr", 100);
+    check_failover(Hook::Native, Family::V6, "ipip", 100);
 }
 
 #[test]
@@ -555,4 +521,50 @@ fn a_balancer_that_hangs_or_has_another_key_only_prevents_the_replication() {
         assert_eq!(connections.count_answers(), (COUNT, 0));
     }
     assert_eq!(pair.balancers[1].flows().unwrap().total, 0);
+}
+
+mod endurance {
+    use super::*;
+
+    /// Raises the limit of open files. Returns how many connections the limit allows, up to `count`.
+    /// Each connection needs two files, because this process has both of its ends.
+    fn prepare_connections(count: usize) -> usize {
+        /// Files that are reserved for everything except these connections.
+        const OTHER_FILES: usize = 500;
+        let maximum = getrlimit(Resource::Nofile).maximum;
+        let limit = Rlimit {
+            current: maximum,
+            maximum,
+        };
+        setrlimit(Resource::Nofile, limit).unwrap();
+        let files = maximum.map_or(usize::MAX, |maximum| maximum as usize);
+        count.min(files.saturating_sub(OTHER_FILES) / 2)
+    }
+
+    #[test]
+    fn all_connections_survive_when_the_active_balancer_loses_its_power() {
+        privileged!();
+        check_failover(Hook::Native, Family::V4, "nat", prepare_connections(10_000));
+    }
+
+    fn check_every_mode_and_family(hook: Hook) {
+        let count = prepare_connections(1000);
+        for family in Family::BOTH {
+            for mode in ["nat", "dsr", "ipip"] {
+                check_failover(hook, family, mode, count);
+            }
+        }
+    }
+
+    #[test]
+    fn connections_survive_in_every_mode_with_xdp() {
+        privileged!();
+        check_every_mode_and_family(Hook::Native);
+    }
+
+    #[test]
+    fn connections_survive_in_every_mode_with_tc() {
+        privileged!();
+        check_every_mode_and_family(Hook::Tc);
+    }
 }

@@ -67,7 +67,6 @@ impl Output {
 /// Returns true if the line is empty or was printed by the test harness.
 fn is_harness_line(line: &str) -> bool {
     line.is_empty()
-        || line.trim_start().starts_with("Doc-tests ")
         || line.starts_with("running ") && line.trim_end_matches('s').ends_with(" test")
         || line.starts_with("test ") && line.ends_with(" ... ok")
 }

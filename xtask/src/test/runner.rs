@@ -2,15 +2,13 @@
 //!
 //! Each test that uses the lab has its own process, so that its duration can be measured and tests
 //! that mostly wait can run side by side. They do not disturb each other, because each lab has its
-//! own network namespaces. A test that measures the machine, or changes it, has to run alone
-//! (`privileged!(alone)`): it is postponed until the other tests have finished. A binary that does
-//! not use the lab runs all its tests in one process.
+//! own network namespaces. A binary that does not use the lab runs all its tests in one process.
 
 use std::fs::{self, File};
 use std::io::{Read as _, Seek as _};
 use std::os::unix::process::CommandExt as _;
 use std::process::{self, Child, Command, Stdio};
-use std::sync::atomic::{AtomicU32, AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicU32, Ordering};
 use std::sync::{Mutex, PoisonError};
 use std::time::Instant;
 use std::{env, iter, thread};
@@ -18,17 +16,10 @@ use std::{env, iter, thread};
 use anyhow::{Context as _, Result};
 
 use super::binary::Binary;
-use super::cpu;
 use super::output::{Counts, Output};
 use super::summary::Finished;
 use crate::build::Profile;
 use crate::workspace::Workspace;
-
-/// Set while tests run side by side. Then a test that has to run alone exits with the code
-/// [`MUST_RUN_ALONE`] at once. The variable and the exit code are also defined in
-/// `tests/lab/src/privilege.rs`.
-const SIDE_BY_SIDE_VARIABLE: &str = "LB_TESTS_SIDE_BY_SIDE";
-const MUST_RUN_ALONE: i32 = 75;
 
 /// Set for all processes of a test run, so that `lab guard` can find them.
 const RUN_VARIABLE: &str = "LB_TEST_RUN";
@@ -39,58 +30,48 @@ pub struct Job<'a> {
     binary: &'a Binary,
     /// The name of one test if the binary uses the lab; otherwise a filter for its tests.
     name: Option<String>,
+    /// True for the tests with `#[ignore]`, instead of the other tests.
+    runs_ignored: bool,
 }
 
 /// Runs the jobs, up to `parallel` at a time.
 pub fn run(jobs: Vec<Job<'_>>, parallel: usize) -> Result<Vec<Finished>> {
-    let (mut finished, postponed) = run_jobs(jobs, parallel)?;
-    finished.extend(run_jobs(postponed, 1)?.0);
-    Ok(finished)
-}
-
-/// Runs up to `parallel` jobs at a time. Returns the results, and the jobs that have to run alone.
-fn run_jobs(jobs: Vec<Job<'_>>, parallel: usize) -> Result<(Vec<Finished>, Vec<Job<'_>>)> {
     let jobs = Mutex::new(jobs.into_iter());
-    let running = AtomicUsize::new(0);
-    // Returns the next job when there is CPU time for it. The other workers wait for the lock
-    // meanwhile. The loop does not spin, because `cpu::is_idle` sleeps.
-    let next = || {
-        let mut jobs = jobs.lock().unwrap_or_else(PoisonError::into_inner);
-        while jobs.len() > 0 && running.load(Ordering::Relaxed) > 0 && !cpu::is_idle() {}
-        let job = jobs.next()?;
-        running.fetch_add(1, Ordering::Relaxed);
-        Some(job)
-    };
-    let work = || -> Result<(Vec<Finished>, Vec<Job<'_>>)> {
-        let (mut finished, mut postponed) = (Vec::new(), Vec::new());
-        for job in iter::from_fn(next) {
-            let result = job.run(parallel > 1);
-            running.fetch_sub(1, Ordering::Relaxed);
-            match result? {
-                Some(result) => finished.push(result),
-                None => postponed.push(job),
-            }
-        }
-        Ok((finished, postponed))
-    };
+    let next = || jobs.lock().unwrap_or_else(PoisonError::into_inner).next();
+    let work = || -> Vec<_> { iter::from_fn(next).map(|job| job.run()).collect() };
     thread::scope(|scope| {
         let workers: Vec<_> = (0..parallel).map(|_| scope.spawn(work)).collect();
         let results = workers.into_iter().map(|worker| worker.join());
-        let results = results.map(|result| result.expect("a worker does not panic"));
-        let results: Vec<_> = results.collect::<Result<_>>()?;
-        let (finished, postponed): (Vec<_>, Vec<_>) = results.into_iter().unzip();
-        Ok((finished.concat(), postponed.concat()))
+        results
+            .flat_map(|results| results.expect("a worker does not panic"))
+            .collect()
     })
 }
 
 impl<'a> Job<'a> {
     pub fn new(binary: &'a Binary, name: Option<String>) -> Self {
-        Self { binary, name }
+        Self {
+            binary,
+            name,
+            runs_ignored: false,
+        }
     }
 
-    /// Runs the tests and prints their output. Returns `None` if the test has to run alone.
-    fn run(&self, side_by_side: bool) -> Result<Option<Finished>> {
-        let Self { binary, name } = self;
+    /// Selects the tests with `#[ignore]` that have `filter` in their name.
+    pub fn ignored(binary: &'a Binary, filter: String) -> Self {
+        Self {
+            runs_ignored: true,
+            ..Self::new(binary, Some(filter))
+        }
+    }
+
+    /// Runs the tests and prints their output.
+    fn run(&self) -> Result<Finished> {
+        let Self {
+            binary,
+            name,
+            runs_ignored,
+        } = self;
         let mut command = binary.command();
         command
             .args(name)
@@ -99,8 +80,8 @@ impl<'a> Job<'a> {
             // Also prints the measurements of successful tests.
             command.args(["--exact", "--test-threads=1", "--show-output"]);
         }
-        if side_by_side {
-            command.env(SIDE_BY_SIDE_VARIABLE, "1");
+        if *runs_ignored {
+            command.arg("--ignored");
         }
         let mut log = anonymous_file()?;
         command.stdin(Stdio::null());
@@ -109,9 +90,6 @@ impl<'a> Job<'a> {
         let status = command.status();
         let took = started.elapsed();
         let status = status.with_context(|| format!("cannot start {}", binary.name))?;
-        if status.code() == Some(MUST_RUN_ALONE) {
-            return Ok(None);
-        }
         let mut text = Vec::new();
         log.rewind()?;
         log.read_to_end(&mut text)?;
@@ -128,7 +106,7 @@ impl<'a> Job<'a> {
         if result.counts != Counts::default() || !result.succeeded {
             println!("{result}{}", output.text);
         }
-        Ok(Some(result))
+        Ok(result)
     }
 }
 

@@ -42,8 +42,12 @@ impl Selection {
 
     /// Returns true if the test `name` of `tests/it` is selected.
     pub fn has_lab_test(&self, name: &str) -> bool {
-        let filter = self.filter.as_deref().unwrap_or_default();
-        self.suites.contains(&Suite::of_lab_test(name)) && name.contains(filter)
+        self.suites.contains(&Suite::of_lab_test(name)) && self.matches(name)
+    }
+
+    /// Returns true if there is no filter, or if `name` contains it.
+    pub fn matches(&self, name: &str) -> bool {
+        name.contains(self.filter.as_deref().unwrap_or_default())
     }
 
     /// Returns the suites that are not selected.

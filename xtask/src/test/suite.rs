@@ -10,6 +10,8 @@ pub enum Suite {
     Unit,
     /// the lab tests that need no third-party server
     Lab,
+    /// long runs: chaos, a million connections, a hundred kills, random packets
+    Endurance,
     /// the installed package in a virtual machine with Debian's kernel and systemd
     Acceptance,
     /// the upgrade from the last release
@@ -32,6 +34,10 @@ pub enum Suite {
 
 /// The suites of `cargo xtask test` without arguments.
 pub const DEFAULT: [Suite; 2] = [Suite::Unit, Suite::Lab];
+
+/// The name of the modules with the tests of [`Suite::Endurance`]. Outside of `tests/it`, these
+/// tests also have `#[ignore]`, so that a plain `cargo test` is quick.
+pub const ENDURANCE_MODULE: &str = "endurance::";
 
 /// Prefixes of the names of the tests in `tests/it`. The first match decides. A test without a match
 /// belongs to [`Suite::Lab`].
@@ -62,6 +68,9 @@ const PREFIXES: [(&str, Suite); 18] = [
 impl Suite {
     /// Returns the suite of a test in `tests/it`.
     pub fn of_lab_test(name: &str) -> Self {
+        if name.contains(ENDURANCE_MODULE) {
+            return Self::Endurance;
+        }
         let found = PREFIXES.iter().find(|(prefix, _)| name.starts_with(prefix));
         found.map_or(Self::Lab, |&(_, suite)| suite)
     }
@@ -69,6 +78,29 @@ impl Suite {
     /// Returns all suites.
     pub fn all() -> impl Iterator<Item = Self> {
         Self::value_variants().iter().copied()
+    }
+
+    /// Returns how many processes with tests may run at the same time.
+    pub fn jobs(self, cpus: usize) -> usize {
+        match self {
+            // These tests wait most of the time.
+            Self::Lab => 3 * cpus,
+            Self::Unit | Self::Endurance => cpus + 1,
+            Self::Servers | Self::Tools | Self::Package => cpus,
+            // Each of these tests uses all CPUs.
+            Self::Acceptance
+            | Self::Upgrade
+            | Self::OldUpgrades
+            | Self::Bench
+            | Self::OldestKernel
+            | Self::Kernels => 1,
+        }
+    }
+
+    /// Returns the name on the command line.
+    pub fn name(self) -> String {
+        let value = self.to_possible_value().expect("no suite is hidden");
+        value.get_name().to_owned()
     }
 
     /// Returns the command that runs the suite, and what the suite tests.
@@ -100,6 +132,13 @@ mod tests {
     #[test]
     fn a_new_test_runs_by_default() {
         assert!(DEFAULT.contains(&Suite::of_lab_test("new::test")));
+    }
+
+    #[test]
+    fn the_module_endurance_can_be_at_any_depth() {
+        for name in ["leader::endurance::x", "pair::replication::endurance::x"] {
+            assert_eq!(Suite::of_lab_test(name), Suite::Endurance);
+        }
     }
 
     #[test]

@@ -1,12 +1,12 @@
 //! The results of a test run, and the table at its end.
 
-use std::collections::BTreeMap;
 use std::fmt;
 use std::time::Duration;
 
 use anyhow::{Result, bail};
 
 use super::output::Counts;
+use super::suite::Suite;
 
 /// How many of the slowest tests are listed.
 const SLOWEST: usize = 10;
@@ -48,38 +48,51 @@ impl fmt::Display for Finished {
     }
 }
 
+/// The results of a suite.
+#[derive(Debug)]
+pub struct SuiteResult {
+    pub suite: Suite,
+    pub finished: Vec<Finished>,
+    pub took: Duration,
+}
+
+/// Prints a row of the table of suites.
+fn print_row(name: &str, counts: Counts, took: Duration) {
+    let Counts { passed, failed, .. } = counts;
+    eprintln!("{name:<14} {passed:>7} {failed:>7} {:>7} s", took.as_secs());
+}
+
 /// Prints how many tests have passed, which were slow, and which were skipped or have failed.
 ///
 /// # Errors
 /// If a test has failed, or if no test has run.
-pub fn summarize(results: &[Finished], took: Duration) -> Result<()> {
-    let mut binaries: BTreeMap<&str, Counts> = BTreeMap::new();
-    let mut total = Counts::default();
-    for result in results {
-        *binaries.entry(&result.binary).or_default() += result.counts;
-        total += result.counts;
-    }
-    binaries.retain(|_, counts| *counts != Counts::default());
+pub fn summarize(suites: &[SuiteResult]) -> Result<()> {
+    let (mut total, mut took) = (Counts::default(), Duration::ZERO);
     eprintln!(
-        "\n{:<28} {:>7} {:>7} {:>8}",
-        "tests of", "passed", "failed", "ignored"
+        "
+{:<14} {:>7} {:>7} {:>9}",
+        "suite", "passed", "failed", "time"
     );
-    let all = [("all", total)];
-    for (name, counts) in binaries.into_iter().chain(all) {
-        let Counts {
-            passed,
-            failed,
-            ignored,
-        } = counts;
-        eprintln!("{name:<28} {passed:>7} {failed:>7} {ignored:>8}");
+    for suite in suites {
+        let mut counts = Counts::default();
+        for result in &suite.finished {
+            counts += result.counts;
+        }
+        if counts != Counts::default() {
+            print_row(&suite.suite.name(), counts, suite.took);
+        }
+        total += counts;
+        took += suite.took;
     }
+    print_row("all", total, took);
 
-    let mut slowest: Vec<&Finished> = results.iter().collect();
+    let results = || suites.iter().flat_map(|suite| &suite.finished);
+    let mut slowest: Vec<&Finished> = results().collect();
     slowest.sort_by_key(|result| std::cmp::Reverse(result.took));
     print_list("the slowest tests", slowest.into_iter().take(SLOWEST));
-    let skipped = || results.iter().filter(|result| !result.skipped.is_empty());
+    let skipped = || results().filter(|result| !result.skipped.is_empty());
     print_list("skipped", skipped());
-    let failed = || results.iter().filter(|result| !result.succeeded);
+    let failed = || results().filter(|result| !result.succeeded);
     print_list("failed", failed());
     let failures = failed().count();
     println!("\n{}", result_line(total, failures == 0, took));
@@ -133,8 +146,15 @@ mod tests {
             took: Duration::ZERO,
             succeeded,
         };
-        assert!(summarize(&[result(true)], Duration::ZERO).is_ok());
-        assert!(summarize(&[result(true), result(false)], Duration::ZERO).is_err());
-        assert!(summarize(&[], Duration::ZERO).is_err());
+        let run = |finished| {
+            summarize(&[SuiteResult {
+                suite: Suite::Unit,
+                finished,
+                took: Duration::ZERO,
+            }])
+        };
+        assert!(run(vec![result(true)]).is_ok());
+        assert!(run(vec![result(true), result(false)]).is_err());
+        assert!(run(Vec::new()).is_err());
     }
 }

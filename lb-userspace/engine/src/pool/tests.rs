@@ -243,7 +243,22 @@ fn has_watch_message(pool: &Pool, number: u8) -> bool {
 }
 
 #[test]
-fn every_event_in_every_state_of_two_servers() {
+fn every_sequence_of_three_events() {
+    explore(3);
+}
+
+mod endurance {
+    #[test]
+    #[ignore = "takes long: cargo xtask test endurance"]
+    fn every_event_in_every_state_of_two_servers() {
+        let states = super::explore(usize::MAX);
+        assert!(states > 2000, "{states} states");
+    }
+}
+
+/// Tries each event in each state that fewer than `depth` events can reach. Returns the number of
+/// states that it has found.
+fn explore(depth: usize) -> usize {
     let now = Instant::now();
     let mut config = pool();
     config.servers.truncate(SERVERS.len());
@@ -253,9 +268,9 @@ fn every_event_in_every_state_of_two_servers() {
     adopted.adopt(server_address(2), Role::Replica);
     adopted.update_leader(now, None, &mut Vec::new());
     let mut known_states = BTreeSet::from([state_key(&start), state_key(&adopted)]);
-    let mut queue = VecDeque::from([start, adopted]);
-    let (mut steps, mut leaders) = (0, BTreeSet::new());
-    while let Some(before) = queue.pop_front() {
+    let mut queue = VecDeque::from([(start, 1), (adopted, 1)]);
+    let mut leaders = BTreeSet::new();
+    while let Some((before, events)) = queue.pop_front() {
         for number in SERVERS {
             let pool = after_silence(&before, now, number);
             let message = || {
@@ -279,8 +294,8 @@ fn every_event_in_every_state_of_two_servers() {
                 "{}",
                 message()
             );
-            if known_states.insert(state_key(&pool)) {
-                queue.push_back(pool);
+            if known_states.insert(state_key(&pool)) && events < depth {
+                queue.push_back((pool, events + 1));
             }
         }
         for (number, response) in SERVERS
@@ -299,10 +314,9 @@ fn every_event_in_every_state_of_two_servers() {
                         state_key(&pool)
                     );
                 }
-                steps += 1;
                 leaders.insert((leader(&pool), pool.leader_state.terms.highest_seen()));
-                if known_states.insert(state_key(&pool)) {
-                    queue.push_back(pool);
+                if known_states.insert(state_key(&pool)) && events < depth {
+                    queue.push_back((pool, events + 1));
                 }
             }
         }
@@ -310,9 +324,5 @@ fn every_event_in_every_state_of_two_servers() {
     // All combinations have occurred: n1, n2 or no server as the leader, with term 5, term 6 or no
     // term.
     assert_eq!(leaders.len(), 3 * 3, "{leaders:?}");
-    assert!(
-        known_states.len() > 2000 && steps > 20_000,
-        "{} states, {steps} steps",
-        known_states.len()
-    );
+    known_states.len()
 }

@@ -16,7 +16,7 @@ use std::collections::{BTreeSet, VecDeque};
 use std::net::SocketAddr;
 use std::time::{Duration, Instant};
 
-use lb_config::Config;
+use lb_config::{Config, Route};
 use proptest::prelude::*;
 use proptest::test_runner::TestCaseResult;
 
@@ -120,7 +120,8 @@ struct Simulation {
 impl Simulation {
     fn new(with_terms: bool) -> Self {
         let now = Instant::now();
-        let config = write_and_read();
+        // A read service would spend most of the time on its Maglev table.
+        let config = config(&[service("write", 8080, Route::Leader)]);
         let (agent, _) = Agent::new(config.clone(), KernelTables::default(), now);
         let node = |_| Node {
             response: Response::NoRole(None),
