@@ -2,9 +2,11 @@
 //! `lb status` explains the problem.
 
 use std::net::SocketAddr;
+use std::time::Duration;
 
 use lb_tests::balancer::{Hook, Status, WRITE_SERVICE};
 use lb_tests::fake::ReportedRole;
+use lb_tests::http::Connection;
 use lb_tests::lab::address::Family;
 use lb_tests::lab::{NIC, address, bpf};
 use lb_tests::privileged;
@@ -102,8 +104,12 @@ fn frames_for_another_machine_are_ignored() {
                 .unwrap()
                 .packets
         };
+        let is_unanswered = || {
+            let open = || Connection::open(address::WRITE, Duration::from_millis(500));
+            site.client().enter(open).is_err()
+        };
         let before = opened();
-        assert!(site.connect().is_err());
+        assert!(is_unanswered());
         assert_eq!(opened(), before);
 
         // Now a VRRP interface on the balancer's host gets this MAC address, so `lb` must accept
@@ -120,13 +126,13 @@ fn frames_for_another_machine_are_ignored() {
             &format!("address add {}/32 dev vrrp1", Family::V4.balancer()),
         );
         ip(host, "link set vrrp1 up");
-        assert!(wait_until(WAIT_TIMEOUT, || site.connect().is_ok()));
+        assert!(wait_until(WAIT_TIMEOUT, || !is_unanswered()));
 
         // The VRRP interface is removed, as when another balancer takes over the MAC address.
         ip(host, "link delete vrrp1");
         assert!(wait_until(WAIT_TIMEOUT, || {
             let before = opened();
-            site.connect().is_err() && opened() == before
+            is_unanswered() && opened() == before
         }));
     }
 }

@@ -286,8 +286,8 @@ fn local_connections_are_in_the_connection_log() {
     );
     fs::write(file, format!("{log}\n{before}")).unwrap();
     site.balancer.reload().unwrap();
-    assert_eq!(site.lab.client().enter(|| request_node_id(WRITE)), Ok(1));
     let has_line = wait_until(WAIT_TIMEOUT, || {
+        assert_eq!(site.lab.client().enter(|| request_node_id(WRITE)), Ok(1));
         let lines = fs::read_to_string(&path).unwrap_or_default();
         let mut lines = lines.lines();
         lines.any(|line| line.contains(" kv-write kv/n1 ") && line.ends_with(" socket_closed"))

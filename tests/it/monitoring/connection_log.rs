@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use lb_tests::balancer::{READ_SERVICE, WRITE_SERVICE};
 use lb_tests::fake::ReportedRole;
-use lb_tests::lab::address;
+use lb_tests::lab::{Lab, Spec, address};
 use lb_tests::privileged;
 use lb_tests::traffic::Failure;
 use lb_tests::traffic::connections::count_answers;
@@ -32,15 +32,18 @@ pub fn log(connections: &str, output: &Path, format: &str) -> String {
     )
 }
 
-/// Starts a site with the connection log off. Also returns a path that tests can use for the log.
-pub fn site() -> (Site, PathBuf) {
-    let site = Site::start(|_| {});
-    let path = site.lab.run_directory().join("connections.log");
+/// Starts a site that logs these connections as JSON. Also returns the path of the log.
+fn site(connections: &str) -> (Site, PathBuf) {
+    let lab = Lab::new(&Spec::for_test(3)).unwrap();
+    let path = lab.run_directory().join("connections.log");
+    let site = Site::builder().lab(lab).start_with(|configuration| {
+        configuration.top = log(connections, &path, "json");
+    });
     (site, path)
 }
 
-/// Changes the log settings with a reload.
-pub fn reload_with_log(site: &Site, log: String) {
+/// Changes the log settings with a reload. The thread of the log applies them a moment later.
+fn reload_with_log(site: &Site, log: String) {
     let mut configuration = site.configuration.clone();
     configuration.top = log;
     site.balancer.write(&configuration).unwrap();
@@ -83,8 +86,7 @@ fn exchange(echo: &Echo, bytes: usize) {
 fn each_connection_has_a_log_line_with_its_result() {
     privileged!();
     const BYTES: usize = 3_000_001;
-    let (mut site, path) = site();
-    reload_with_log(&site, log("all", &path, "json"));
+    let (mut site, path) = site("all");
     let closed = site.connect_from(30_001).unwrap();
     exchange(&closed, BYTES);
     drop(closed);
@@ -141,13 +143,14 @@ fn each_connection_has_a_log_line_with_its_result() {
 #[test]
 fn rotating_or_reconfiguring_the_log_loses_no_line_and_no_connection() {
     privileged!();
-    let (mut site, path) = site();
+    let (mut site, path) = site("off");
     let mut open = site.connect_from(30_001).unwrap();
     open.ping().unwrap();
     let steady = SteadyLoad::start(site.client(), address::READ, 2);
     assert!(steady.wait_for_more(50, WAIT_TIMEOUT));
     assert!(!path.exists());
     reload_with_log(&site, log("all", &path, "json"));
+    assert!(wait_until(WAIT_TIMEOUT, || !lines(&path).is_empty()));
     open.ping().unwrap();
     drop(open);
     // A connection that was opened before the log was enabled gets a line, too. The values that
@@ -183,17 +186,21 @@ fn rotating_or_reconfiguring_the_log_loses_no_line_and_no_connection() {
     assert!(distinct_ports.len() > 100);
 
     reload_with_log(&site, log("off", &path, "json"));
-    let before = fs::metadata(&path).unwrap().len();
-    site.connect().unwrap().ping().unwrap();
-    std::thread::sleep(Duration::from_millis(300));
-    assert_eq!(fs::metadata(&path).unwrap().len(), before);
+    let has_stopped = wait_until(WAIT_TIMEOUT, || {
+        let before = fs::metadata(&path).unwrap().len();
+        site.connect().unwrap().ping().unwrap();
+        std::thread::sleep(Duration::from_millis(300));
+        fs::metadata(&path).unwrap().len() == before
+    });
+    assert!(has_stopped);
 }
 
 #[test]
 fn a_log_that_cannot_be_written_stops_no_connection_and_lost_lines_are_counted() {
     privileged!();
-    let (site, path) = site();
-    reload_with_log(&site, log("all", Path::new("/dev/full"), "text"));
+    let site =
+        Site::start(|configuration| configuration.top = log("all", Path::new("/dev/full"), "text"));
+    let path = site.lab.run_directory().join("connections.log");
     let answers = count_answers(site.client(), address::READ, MANY_CONNECTIONS, CLIENTS);
     assert_eq!(answers.failures, BTreeMap::new());
 
@@ -203,8 +210,11 @@ fn a_log_that_cannot_be_written_stops_no_connection_and_lost_lines_are_counted()
     });
     assert!(all_counted, "{:?}", log_stats());
     assert!(log_stats().lost > 0);
-    let status = site.lb_output(&["status"]);
-    assert!(status.contains("/dev/full: No space left"), "{status}");
+    let status = || site.lb_output(&["status"]);
+    let is_reported = wait_until(WAIT_TIMEOUT, || {
+        status().contains("/dev/full: No space left")
+    });
+    assert!(is_reported, "{}", status());
 
     // When the log is writable again, the buffered lines are written to it.
     reload_with_log(&site, log("all", &path, "text"));

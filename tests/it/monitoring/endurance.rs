@@ -18,6 +18,7 @@ use lb_tests::lab::{Lab, NIC, address};
 use lb_tests::privileged;
 use lb_tests::rows::frame::{Leg, SYN, segment};
 use lb_tests::rows::table_state::CLIENT_MAC;
+use lb_tests::traffic::connections::request_node_id;
 use lb_tests::wait::wait_until;
 use rustix::fs::OFlags;
 use serde_json::Value;
@@ -163,7 +164,6 @@ fn logging_fifty_thousand_connections_a_second_stops_no_leader_change_and_counts
         log_stats.map_or((0, 0), |log_stats| (log_stats.lines, log_stats.lost))
     };
     let mut term = 2 + LEADER_CHANGES;
-    let mut total_sent = 0;
     for (what, connections, output) in [
         ("log off", "off", &file),
         ("a file", "all", &file),
@@ -172,6 +172,14 @@ fn logging_fifty_thousand_connections_a_second_stops_no_leader_change_and_counts
         configuration.top = log(connections, output, "text");
         site.balancer.write(&configuration).unwrap();
         site.balancer.reload().unwrap();
+        // The thread of the log applies the new settings a moment later.
+        let is_applied = || {
+            let refused = site
+                .client()
+                .enter(|| request_node_id((vip, PORT_WITHOUT_SERVER)));
+            refused.is_err() && log_stats() != (0, 0)
+        };
+        assert!(connections == "off" || wait_until(WAIT_TIMEOUT, is_applied));
         let stop = AtomicBool::new(false);
         let (lines, lost) = log_stats();
         let (sent, cost, leaderless_ms, delay) = thread::scope(|scope| {
@@ -186,7 +194,7 @@ fn logging_fifty_thousand_connections_a_second_stops_no_leader_change_and_counts
         });
         term += LEADER_CHANGES;
         if connections != "off" {
-            total_sent += u64::from(sent);
+            let total_sent = lines + lost + u64::from(sent);
             let all_counted = wait_until(WAIT_TIMEOUT, || {
                 let (lines, lost) = log_stats();
                 lines + lost == total_sent

@@ -6,12 +6,11 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use lb_tests::balancer::{READ_SERVICE, WRITE_SERVICE};
-use lb_tests::lab::address;
+use lb_tests::lab::{Lab, Spec, address};
 use lb_tests::privilege::has_requirements;
 use lb_tests::privileged;
 use lb_tests::wait::wait_until;
 
-use super::connection_log;
 use super::top::Terminal;
 use crate::fixture::{Site, WAIT_TIMEOUT};
 
@@ -156,10 +155,12 @@ fn halog_and_lnav_read_the_connection_log() {
     if !has_requirements(&["halog", lnav.to_str().unwrap()]) {
         return;
     }
-    let (site, path) = connection_log::site();
-    let settings =
-        format!("log = {{ connections = \"all\", output = {path:?}, header = \"rfc3164\" }}");
-    connection_log::reload_with_log(&site, settings);
+    let lab = Lab::new(&Spec::for_test(3)).unwrap();
+    let path = lab.run_directory().join("connections.log");
+    let site = Site::builder().lab(lab).start_with(|configuration| {
+        configuration.top =
+            format!("log = {{ connections = \"all\", output = {path:?}, header = \"rfc3164\" }}");
+    });
     for _ in 0..3 {
         site.connect().unwrap().ping().unwrap();
     }

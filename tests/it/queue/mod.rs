@@ -224,9 +224,18 @@ fn connections_to_an_unreachable_leader_are_opened_at_the_next_one() {
         let site = site_with_queue(Hook::Tc, family, QUEUE);
         site.drop_retransmitted_syns();
         ip(site.lab.switch(), "link set n1 down");
-        let answers = site.connect_during(|| {
-            site.set_role(2, ReportedRole::leader(2));
+        // With random ports, the copy of one SYN could replace that of another: see ADR 37.
+        let clients = (20_000..).take(CLIENTS).map(|port| {
+            site.client()
+                .background(move || request_node_id_from_port(family.write(), port))
         });
+        let clients: Vec<_> = clients.collect();
+        site.wait_for_packets("opened", CLIENTS as u64);
+        site.set_role(2, ReportedRole::leader(2));
+        let answers: Vec<_> = clients
+            .into_iter()
+            .map(|client| client.join().unwrap())
+            .collect();
         let what = format!("{family:?}\n{}", site.balancer.output());
         assert_eq!(answers, vec![Ok(2); CLIENTS], "{what}");
     }

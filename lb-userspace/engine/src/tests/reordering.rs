@@ -354,24 +354,40 @@ impl Simulation {
     }
 }
 
-proptest! {
-    #![proptest_config(ProptestConfig::with_cases(1024))]
+fn steps() -> impl Strategy<Value = Vec<Step>> {
+    prop::collection::vec(step(), 1..120)
+}
 
+fn simulate(with_terms: bool, steps: Vec<Step>) -> TestCaseResult {
+    let mut simulation = Simulation::new(with_terms);
+    for step in steps {
+        simulation.step(step)?;
+    }
+    simulation.stabilize()
+}
+
+proptest! {
     #[test]
-    fn reordered_messages_with_terms(steps in prop::collection::vec(step(), 1..120)) {
-        let mut simulation = Simulation::new(true);
-        for step in steps {
-            simulation.step(step)?;
-        }
-        simulation.stabilize()?;
+    fn reordered_messages_with_terms(steps in steps()) {
+        simulate(true, steps)?;
     }
 
     #[test]
-    fn reordered_messages_without_terms(steps in prop::collection::vec(step(), 1..120)) {
-        let mut simulation = Simulation::new(false);
-        for step in steps {
-            simulation.step(step)?;
+    fn reordered_messages_without_terms(steps in steps()) {
+        simulate(false, steps)?;
+    }
+}
+
+mod endurance {
+    use super::*;
+
+    proptest! {
+        #![proptest_config(ProptestConfig::with_cases(2048))]
+
+        #[test]
+        #[ignore = "takes long: cargo xtask test endurance"]
+        fn many_reordered_messages(with_terms: bool, steps in steps()) {
+            simulate(with_terms, steps)?;
         }
-        simulation.stabilize()?;
     }
 }

@@ -66,7 +66,11 @@ impl Transfer {
         let received = Arc::new(AtomicUsize::new(0));
         let (thread_lease, counter) = (lease.clone(), Arc::clone(&received));
         let work = namespace.background(move || {
-            let next_length = || if thread_lease.is_active() { CHUNK } else { 0 };
+            let next_length = || {
+                // At full speed, the transfer would take the CPU from what the test does meanwhile.
+                thread::sleep(Duration::from_millis(5));
+                if thread_lease.is_active() { CHUNK } else { 0 }
+            };
             exchange(&connect(target)?, seed, next_length, &counter)
         });
         Self {

@@ -71,9 +71,9 @@ async fn an_agent_check_without_a_complete_line_fails_within_the_timeout() {
             "the agent's line is incomplete",
         ),
         (closed_port().await, "the agent: connection refused"),
-        (silent_agent, "no line from the agent within 300ms"),
+        (silent_agent, "no line from the agent within 1s"),
         (endless_agent.await, "longer than 1024 bytes"),
-        (slow_agent.await, "no line from the agent within 300ms"),
+        (slow_agent.await, "no line from the agent within 1s"),
     ];
     for (agent, why) in table {
         let error = run_agent_check(agent, b"").await.unwrap_err();

@@ -36,14 +36,14 @@ async fn a_host_that_does_not_answer_is_l4tout() {
         &check_tcp(address).await,
         Outcome::ConnectTimeout,
         "L4TOUT",
-        "no connection within 300ms",
+        "no connection within 1s",
     );
     // A long timeout for the answer does not delay this result.
     let mut pool = pool(address, CheckKind::http_get(Some("/".into())), None);
     pool.check.timeout = 100 * TIMEOUT;
     pool.check.connect_timeout = Some(TIMEOUT);
     let report = check(&pool).await;
-    assert_is(&report, Outcome::ConnectTimeout, "L4TOUT", "within 300ms");
+    assert_is(&report, Outcome::ConnectTimeout, "L4TOUT", "within 1s");
 }
 
 #[tokio::test]
@@ -54,7 +54,7 @@ async fn a_server_that_accepts_and_says_nothing_is_l7tout() {
             &report,
             Outcome::AnswerTimeout,
             "L7TOUT",
-            "no complete answer within 300ms",
+            "no complete answer within 1s",
         );
         assert_eq!(report.role, None);
     }

@@ -211,7 +211,7 @@ async fn servers_without_tls_and_silent_servers_are_distinguished() {
     let mut pool = tls_pool(silent, unverified());
     pool.check.timeout = TIMEOUT;
     let report = check(&pool).await;
-    let expected = "no TLS handshake within 300ms";
+    let expected = "no TLS handshake within 1s";
     assert_outcome(&report, Outcome::TlsTimeout, "L6TOUT", expected);
 }
 
