@@ -7,13 +7,15 @@ use std::time::{Duration, Instant};
 
 use lb_tests::balancer::WRITE_SERVICE;
 use lb_tests::deployment::Deployment;
+use lb_tests::fake::ReportedRole;
 use lb_tests::http::Connection;
-use lb_tests::lab::{Spec, address};
+use lb_tests::lab::{Spec, address, firewall};
 use lb_tests::privileged;
-use serde_json::json;
+use lb_tests::wait::wait_until;
+use serde_json::{Value, json};
 
 use super::trial::name;
-use crate::fixture::{WAIT_TIMEOUT, ip};
+use crate::fixture::{Site, WAIT_TIMEOUT, ip};
 
 /// Pause after a refused connection.
 const RETRY_PAUSE: Duration = Duration::from_millis(50);
@@ -38,7 +40,7 @@ fn a_retransmitted_syn_reaches_the_new_leader() {
     privileged!();
     let deployment = Deployment::start(&Spec::for_test(3)).unwrap();
     let old_leader = deployment.cluster.wait_until_settled(WAIT_TIMEOUT).unwrap();
-    let refusals_before = refusals(&deployment);
+    let [all_before, leaderless_before] = refusals(&deployment);
     ip(
         deployment.lab.switch(),
         &format!("link set {} down", name(old_leader)),
@@ -74,10 +76,13 @@ fn a_retransmitted_syn_reaches_the_new_leader() {
     println!("{outcome:?} after {took:?} and {refused} refused connections");
     assert_eq!(outcome.unwrap(), new_leader);
     // No connection may be refused for any reason other than a missing leader.
-    let [all, leaderless] = refusals(&deployment);
-    let [all_before, leaderless_before] = refusals_before;
-    assert_eq!(leaderless - leaderless_before, refused);
-    assert_eq!(all - all_before, refused);
+    let expected = [all_before + refused, leaderless_before + refused];
+    let are_counted = wait_until(WAIT_TIMEOUT, || refusals(&deployment) == expected);
+    assert!(
+        are_counted,
+        "{:?} instead of {expected:?}",
+        refusals(&deployment)
+    );
     ip(
         deployment.lab.switch(),
         &format!("link set {} up", name(old_leader)),
@@ -86,12 +91,33 @@ fn a_retransmitted_syn_reaches_the_new_leader() {
     deployment.shut_down().unwrap();
 }
 
-/// Returns the number of refused connections to the write service, and the number of connections
-/// to any service that were refused because it had no target.
+/// Returns the number of refused connections to the write service, and how many of them were
+/// refused because it had no target.
 fn refusals(deployment: &Deployment) -> [u64; 2] {
-    let stats = deployment.balancer.stats().unwrap();
-    let all = stats.service(WRITE_SERVICE).refused;
-    [all, stats.packets("no_target")]
+    let stats: Value = deployment.balancer.query("stats").unwrap();
+    let mut services = stats["services"].as_array().unwrap().iter();
+    let service = services
+        .find(|service| service["service"] == WRITE_SERVICE)
+        .unwrap();
+    [&service["refused"], &service["refusals"]["no_target"]].map(|count| count.as_u64().unwrap())
+}
+
+#[test]
+fn a_connection_that_loses_its_server_during_the_handshake_is_counted_as_refused() {
+    privileged!();
+    let site = Site::start(|_| {});
+    firewall::drop_retransmitted_syns(site.client()).unwrap();
+    ip(site.lab.switch(), "link set n1 down");
+    let client = site
+        .client()
+        .background(|| Connection::open(address::WRITE, WAIT_TIMEOUT).map(drop));
+    site.wait_for_packets("opened", 1);
+    site.set_role(2, ReportedRole::replica(2));
+    let error = client.join().unwrap().unwrap_err();
+    assert_eq!(error.kind(), ErrorKind::ConnectionRefused);
+    site.wait_for_stats("the refusal", |stats| {
+        stats.service(WRITE_SERVICE).refused == 1
+    });
 }
 
 #[test]

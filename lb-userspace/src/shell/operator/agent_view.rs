@@ -324,7 +324,8 @@ impl AgentView {
                 stats.connections = counts.service(entry.id, Reason::Established);
                 stats.redispatched = counts.service(entry.id, Reason::Redispatched);
                 for &reason in Reason::ALL.iter().filter(|reason| is_rejection(**reason)) {
-                    let refused = counts.service(entry.id, reason);
+                    let refused = counts.service(entry.id, reason)
+                        + self.resources.queues.failed_retries(*listen, reason);
                     stats.refused += refused;
                     stats.refusals.insert(reason.name().to_owned(), refused);
                 }

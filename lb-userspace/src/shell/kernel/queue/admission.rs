@@ -220,10 +220,13 @@ impl Admitter for AdmissionProgram<'_> {
     }
 
     fn reject(&mut self, packet: &WaitingPacket) {
-        if let Err(error) = self.run(packet, TimestampChange::Keep, |_| true) {
-            let Connection { client, service } = packet.connection;
-            let error = format!("{error:#}");
-            debug!(%client, %service, error, "cannot reject a queued connection");
+        let Connection { client, service } = packet.connection;
+        match self.run(packet, TimestampChange::Keep, |_| true) {
+            Ok(reason) => self.reader.count_rejection(service, reason),
+            Err(error) => {
+                let error = format!("{error:#}");
+                debug!(%client, %service, error, "cannot reject a queued connection");
+            }
         }
     }
 }

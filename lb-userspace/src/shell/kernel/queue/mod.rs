@@ -282,6 +282,7 @@ impl QueueWorker {
             &mut admission,
         )?;
         admission.prepare_round()?;
+        self.reader.update(&self.queues);
         add_all(
             &mut self.queues,
             first_arrivals,

@@ -6,6 +6,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use lb_api::{Concern, QueueStatus, Urgency};
+use lb_common::tables::verdict::Reason;
 use lb_engine::queue::{Connection, Queues};
 use parking_lot::Mutex;
 
@@ -24,6 +25,9 @@ struct State {
     error: Option<String>,
     /// True if a service has a queue. Otherwise, an error only delays retries.
     has_queue: bool,
+    /// Connections to services without a queue that were rejected because a retry found no server.
+    /// The kernel program does not count what it rejects on behalf of the agent.
+    failed_retries: BTreeMap<SocketAddr, [u64; Reason::COUNT]>,
     /// How long open connections have waited.
     waits: HashMap<Connection, Duration>,
 }
@@ -32,6 +36,23 @@ impl QueueReader {
     /// Returns the state of each queue, by address and port of its service.
     pub fn status(&self) -> BTreeMap<SocketAddr, QueueStatus> {
         self.0.lock().status.clone()
+    }
+
+    /// Returns how many connections to a service without a queue were rejected for `reason` when
+    /// they were retried.
+    pub fn failed_retries(&self, service: SocketAddr, reason: Reason) -> u64 {
+        let state = self.0.lock();
+        let counts = state.failed_retries.get(&service);
+        counts.map_or(0, |counts| counts[reason as usize])
+    }
+
+    /// Counts a connection that the agent has rejected, unless the queue of its service counts it.
+    pub(super) fn count_rejection(&self, service: SocketAddr, reason: Reason) {
+        let mut state = self.0.lock();
+        if !state.status.contains_key(&service) {
+            let counts = state.failed_retries.entry(service);
+            counts.or_insert([0; Reason::COUNT])[reason as usize] += 1;
+        }
     }
 
     /// Returns how long a connection has waited before it was admitted, and removes this entry.
