@@ -2,10 +2,12 @@
 //! the path and text of a file and returns its problems. The last test checks that each rule
 //! detects an example violation.
 
-mod language;
-
 use std::fs;
 use std::path::{Path, PathBuf};
+
+use lb_toolchain::output_of;
+
+use crate::workspace::Workspace;
 
 /// Maximum number of lines in a Rust file. Longer files must be split, because they usually do
 /// several things.
@@ -71,6 +73,16 @@ fn no_file_has_a_vague_name() {
 #[test]
 fn no_module_imports_from_a_higher_layer() {
     check(layer_violations);
+}
+
+#[test]
+fn the_engine_and_the_crates_below_it_need_no_io_crate_and_no_ebpf_toolchain() {
+    let mut cargo = Workspace::locate().unwrap().cargo("tree");
+    cargo.args(["-p", "lb-engine", "-p", "lb-import", "--prefix", "none"]);
+    let crates = output_of(&mut cargo).expect("cargo tree works");
+    for name in ["aya ", "lb-object ", "mio ", "tokio ", "tracing "] {
+        assert!(!crates.lines().any(|line| line.starts_with(name)), "{name}");
+    }
 }
 
 #[test]
@@ -163,8 +175,9 @@ fn trailing_whitespace(source: &Source) -> Vec<String> {
         .collect()
 }
 
-/// Modules by folder, from the lowest layer to the highest. A module imports only from its own
-/// layer and from the layers before it.
+/// The modules of a crate or a folder, from the lowest layer to the highest. A module imports only
+/// from its own layer and from the layers before it. The compiler checks this between crates, but
+/// not inside one.
 const LAYERS: [(&str, &[&str]); 5] = [
     (
         "lb-common/src/",
@@ -213,7 +226,7 @@ fn imports_from_above(source: &Source, folder: &str, layers: &[&str]) -> Vec<Str
     let (_, folder_path) = folder.split_once("/src/").unwrap_or_default();
     let prefix = format!("crate::{}", folder_path.replace('/', "::"));
     let code = source.lines().filter(|_| !is_tests);
-    let code = code.take_while(|(_, line)| !line.contains("#[cfg(test)]"));
+    let code = code.take_while(|(_, line)| *line != "mod tests {");
     code.filter(|(_, line)| !line.trim_start().starts_with("//"))
         .flat_map(|(number, line)| {
             let imported = line.split(prefix.as_str()).skip(1).map(|rest| {
@@ -374,6 +387,9 @@ fn each_rule_detects_an_example_violation() {
         layer_violations(&import("lb-userspace/src/cli/run.rs")).len(),
         0
     );
+    let after_test_module = "#[cfg(test)]\nmod tests;\nuse crate::pool::Pool;\n";
+    let leader = source("lb-userspace/engine/src/leader/mod.rs", after_test_module);
+    assert_eq!(layer_violations(&leader).len(), 1);
     let import = |path| source(path, "//! x\nuse crate::tables::flow::Flow;\n");
     assert_eq!(
         layer_violations(&import("lb-common/src/wire/tcp.rs")).len(),
