@@ -92,6 +92,11 @@ impl Cluster {
         // Node 1 starts with the usual timeouts, because the first leader needs an election.
         let mut cluster = Self::new(size, options);
         cluster.start(1);
+        eventually("node 1 has created the cluster", async || {
+            let (_, body) = cluster.probe(1, "/primary").await?;
+            (body["term"].as_u64()? > 0).then_some(())
+        })
+        .await;
         cluster.options.extend(NO_ELECTIONS);
         for id in 2..=size {
             cluster.start(id);

@@ -79,6 +79,8 @@ async fn write(
     let mut node_cycle = nodes.iter().copied().cycle();
     let mut target = node_cycle.next().unwrap();
     while !stop.load(Ordering::Relaxed) {
+        // Without a pause, the writers would take the CPU from the heartbeats of all clusters.
+        tokio::time::sleep(Duration::from_millis(5)).await;
         written.tried += 1;
         let number = written.tried;
         // Alternate between a new key and the client's counter.
@@ -104,11 +106,9 @@ async fn write(
                     .as_str()
                     .and_then(|api| api.parse().ok());
                 target = hint.unwrap_or_else(|| node_cycle.next().unwrap());
-                tokio::time::sleep(Duration::from_millis(5)).await;
             }
             Err(_) => {
                 target = node_cycle.next().unwrap();
-                tokio::time::sleep(Duration::from_millis(5)).await;
             }
         }
     }

@@ -8,10 +8,9 @@ use lb_tests::balancer::{Hook, READ_SERVICE};
 use lb_tests::fake::{Server, echo};
 use lb_tests::lab::address::Family;
 use lb_tests::lab::{Lab, Namespace, Spec};
-use lb_tests::privileged;
 use lb_tests::traffic::bulk;
 
-use crate::fixture::{Site, WAIT_TIMEOUT, for_each_hook_and_family};
+use crate::fixture::{Site, WAIT_TIMEOUT, test_each_hook_and_family};
 
 /// Starts a server on the VIP. The channel receives the address of each client.
 fn serve(node: &Namespace, vip: SocketAddr) -> (Server, mpsc::Receiver<SocketAddr>) {
@@ -23,11 +22,10 @@ fn serve(node: &Namespace, vip: SocketAddr) -> (Server, mpsc::Receiver<SocketAdd
     (server.unwrap(), client_addresses)
 }
 
-#[test]
-fn with_dsr_the_server_sees_the_client_and_answers_directly() {
-    privileged!();
-    for_each_hook_and_family(check_connection);
-}
+test_each_hook_and_family!(
+    with_dsr_the_server_sees_the_client_and_answers_directly,
+    check_connection
+);
 
 fn check_connection(hook: Hook, family: Family, what: &str) {
     let lab = Lab::new(&Spec::for_test(2)).unwrap();

@@ -6,18 +6,16 @@ use std::net::SocketAddr;
 use lb_tests::balancer::{Hook, READ_SERVICE};
 use lb_tests::fake::{Server, echo};
 use lb_tests::lab::address::Family;
-use lb_tests::privileged;
 use lb_tests::traffic::bulk;
 use lb_tests::wait::wait_until;
 
-use crate::fixture::{Site, WAIT_TIMEOUT, for_each_hook_and_family, strict_lab};
+use crate::fixture::{Site, WAIT_TIMEOUT, strict_lab, test_each_hook_and_family};
 use crate::lab::path_mtu;
 
-#[test]
-fn ipip_servers_are_reached_and_clients_learn_the_smaller_mtu() {
-    privileged!();
-    for_each_hook_and_family(check_connection);
-}
+test_each_hook_and_family!(
+    ipip_servers_are_reached_and_clients_learn_the_smaller_mtu,
+    check_connection
+);
 
 fn check_connection(hook: Hook, family: Family, what: &str) {
     let lab = strict_lab(hook);

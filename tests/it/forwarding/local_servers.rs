@@ -13,14 +13,11 @@ use lb_tests::wait::wait_until;
 
 use super::narrow_links::Transfers;
 use crate::fixture::{
-    ServerConnection, WAIT_TIMEOUT, for_each_hook_and_family, ip, patient_configuration, strict_lab,
+    ServerConnection, WAIT_TIMEOUT, ip, patient_configuration, strict_lab,
+    test_each_hook_and_family,
 };
 
-#[test]
-fn a_local_server_sees_the_clients_address() {
-    privileged!();
-    for_each_hook_and_family(check_connection);
-}
+test_each_hook_and_family!(a_local_server_sees_the_clients_address, check_connection);
 
 fn check_connection(hook: Hook, family: Family, what: &str) {
     let lab = strict_lab(hook);
@@ -119,11 +116,10 @@ fn start_local_and_remote(lab: &Lab, hook: Hook, family: Family) -> ([FakeNode; 
     (nodes, configuration)
 }
 
-#[test]
-fn a_service_can_have_local_and_remote_servers() {
-    privileged!();
-    for_each_hook_and_family(check_local_and_remote);
-}
+test_each_hook_and_family!(
+    a_service_can_have_local_and_remote_servers,
+    check_local_and_remote
+);
 
 /// Uses the default mode `nat`, with several leader changes.
 fn check_local_and_remote(hook: Hook, family: Family, what: &str) {
@@ -174,11 +170,10 @@ fn check_local_and_remote(hook: Hook, family: Family, what: &str) {
     assert!(balancer.terminate().unwrap().success());
 }
 
-#[test]
-fn a_service_and_a_local_server_can_share_one_address() {
-    privileged!();
-    for_each_hook_and_family(check_shared_address);
-}
+test_each_hook_and_family!(
+    a_service_and_a_local_server_can_share_one_address,
+    check_shared_address
+);
 
 /// Lets the services listen on the host's own address instead of a VIP, as on a database server
 /// that clients only know by this address.

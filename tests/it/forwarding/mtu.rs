@@ -6,10 +6,9 @@ use lb_tests::cluster::API_PORT;
 use lb_tests::fake::{FakeNode, ReportedRole, echo};
 use lb_tests::lab::address::Family;
 use lb_tests::lab::{Lab, Spec};
-use lb_tests::privileged;
 use lb_tests::traffic::bulk;
 
-use crate::fixture::{Site, WAIT_TIMEOUT, for_each_hook_and_family, patient_configuration};
+use crate::fixture::{Site, WAIT_TIMEOUT, patient_configuration, test_each_hook_and_family};
 use crate::lab::path_mtu;
 
 const MTU: u16 = 1400;
@@ -19,31 +18,31 @@ fn spec(hook: Hook, nodes: usize) -> Spec {
     hook.adapt_spec(Spec::for_test(nodes).remote_host(MTU).checksums_verified())
 }
 
-#[test]
-fn a_server_learns_the_path_mtu_to_a_client() {
-    privileged!();
-    for_each_hook_and_family(|hook, family, what| {
-        let site = Site::builder()
-            .spec(spec(hook, 3))
-            .hook(hook)
-            .family(family)
-            .start();
-        let client = site.lab.remote();
-        let outcome = bulk::echo(client, family.write(), BYTES, 1);
-        let stats = site.balancer.stats().unwrap();
-        assert!(outcome.is_ok(), "{what}: {outcome:?}\n{stats:?}");
-        assert!(stats.packets("icmp_translated") > 0, "{what}: {stats:?}");
-        // Because of SNAT, the server learns the MTU for the balancer's address.
-        let learned = path_mtu(site.lab.node(1), family.balancer());
-        assert_eq!(learned, Some(MTU), "{what}");
-    });
+test_each_hook_and_family!(
+    a_server_learns_the_path_mtu_to_a_client,
+    check_remote_client
+);
+
+fn check_remote_client(hook: Hook, family: Family, what: &str) {
+    let site = Site::builder()
+        .spec(spec(hook, 3))
+        .hook(hook)
+        .family(family)
+        .start();
+    let client = site.lab.remote();
+    let outcome = bulk::echo(client, family.write(), BYTES, 1);
+    let stats = site.balancer.stats().unwrap();
+    assert!(outcome.is_ok(), "{what}: {outcome:?}\n{stats:?}");
+    assert!(stats.packets("icmp_translated") > 0, "{what}: {stats:?}");
+    // Because of SNAT, the server learns the MTU for the balancer's address.
+    let learned = path_mtu(site.lab.node(1), family.balancer());
+    assert_eq!(learned, Some(MTU), "{what}");
 }
 
-#[test]
-fn a_client_learns_the_path_mtu_to_a_server() {
-    privileged!();
-    for_each_hook_and_family(check_remote_server);
-}
+test_each_hook_and_family!(
+    a_client_learns_the_path_mtu_to_a_server,
+    check_remote_server
+);
 
 fn check_remote_server(hook: Hook, family: Family, what: &str) {
     let lab = Lab::new(&spec(hook, 1)).unwrap();

@@ -9,10 +9,9 @@ use lb_tests::cluster::API_PORT;
 use lb_tests::fake::{FakeNode, ReportedRole};
 use lb_tests::lab::address::Family;
 use lb_tests::lab::{BACK_NIC, Lab, NIC, Namespace, Spec};
-use lb_tests::privileged;
 use lb_tests::wait::wait_until;
 
-use crate::fixture::{WAIT_TIMEOUT, for_each_hook_and_family, ip, patient_configuration};
+use crate::fixture::{WAIT_TIMEOUT, ip, patient_configuration, test_each_hook_and_family};
 use crate::lab::path_mtu;
 
 const BYTES: usize = 100_000;
@@ -67,11 +66,7 @@ impl Transfers {
     }
 }
 
-#[test]
-fn transfers_follow_the_mtus_of_the_balancer() {
-    privileged!();
-    for_each_hook_and_family(check_mtus);
-}
+test_each_hook_and_family!(transfers_follow_the_mtus_of_the_balancer, check_mtus);
 
 fn check_mtus(hook: Hook, family: Family, what: &str) {
     let spec = hook.adapt_spec(Spec::for_test(1).two_arms());

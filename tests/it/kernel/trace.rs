@@ -19,12 +19,6 @@ fn the_kernel_trace_predicts_the_verdict_over_ipv4() {
     compare_traces::<Ipv4>().unwrap();
 }
 
-#[test]
-fn the_kernel_trace_predicts_the_verdict_over_ipv6() {
-    privileged!();
-    compare_traces::<Ipv6>().unwrap();
-}
-
 fn compare_traces<A: Family>() -> Result<()> {
     let mut kernel = Kernel::load(PartialChecksum::Finish)?;
     let mut seen_reasons = BTreeSet::new();
@@ -54,4 +48,14 @@ fn compare_traces<A: Family>() -> Result<()> {
         }
     }
     trace::check_all_reasons(&seen_reasons)
+}
+
+mod endurance {
+    use super::*;
+
+    #[test]
+    fn the_kernel_trace_predicts_the_verdict_over_ipv6() {
+        privileged!();
+        compare_traces::<Ipv6>().unwrap();
+    }
 }

@@ -111,29 +111,6 @@ fn if_only_the_balancer_cannot_reach_the_leader_there_is_no_target_for_writes() 
 }
 
 #[test]
-fn leader_changes_are_correct_while_the_leaders_link_flaps() {
-    privileged!();
-    let mut trial = Trial::start();
-    let leader = trial.wait_until_settled();
-    let deployment = &mut trial.deployment;
-    // Some outages are shorter than a check or an election, and some are longer than both.
-    for down_ms in [20, 50, 100, 200, 300, 400, 600, 800] {
-        ip(
-            deployment.lab.switch(),
-            &format!("link set {} down", name(leader)),
-        );
-        pause(Duration::from_millis(down_ms));
-        ip(
-            deployment.lab.switch(),
-            &format!("link set {} up", name(leader)),
-        );
-        pause(Duration::from_millis(100));
-    }
-    trial.wait_for_writes();
-    trial.finish();
-}
-
-#[test]
 fn writes_continue_after_the_balancers_link_was_down() {
     privileged!();
     let mut trial = Trial::start();
@@ -243,5 +220,28 @@ mod endurance {
                 let _ = thread.join();
             }
         }
+    }
+
+    #[test]
+    fn leader_changes_are_correct_while_the_leaders_link_flaps() {
+        privileged!();
+        let mut trial = Trial::start();
+        let leader = trial.wait_until_settled();
+        let deployment = &mut trial.deployment;
+        // Some outages are shorter than a check or an election, and some are longer than both.
+        for down_ms in [20, 50, 100, 200, 300, 400, 600, 800] {
+            ip(
+                deployment.lab.switch(),
+                &format!("link set {} down", name(leader)),
+            );
+            pause(Duration::from_millis(down_ms));
+            ip(
+                deployment.lab.switch(),
+                &format!("link set {} up", name(leader)),
+            );
+            pause(Duration::from_millis(100));
+        }
+        trial.wait_for_writes();
+        trial.finish();
     }
 }

@@ -7,8 +7,8 @@ use std::time::{Duration, Instant};
 
 use lb_tests::balancer::READ_SERVICE;
 use lb_tests::http::Connection;
-use lb_tests::lab::Spec;
 use lb_tests::lab::address::Family;
+use lb_tests::lab::{Spec, firewall};
 use lb_tests::privileged;
 use lb_tests::traffic::Failure;
 use lb_tests::wait::wait_until;
@@ -269,6 +269,13 @@ fn the_longest_matching_prefix_decides() {
             Family::V6 => "fd87::/64",
         };
         let (first_prefix, second_prefix) = (host(first), host(second));
+        let site = Site::builder()
+            .spec(Spec::for_test(1).clients(2))
+            .family(family)
+            .start();
+        for client in site.lab.clients() {
+            firewall::drop_retransmitted_syns(client).unwrap();
+        }
         for (keys, allowed) in [
             (format!("allow = [\"{first_prefix}\"]"), [true, false]),
             (format!("deny = [\"{first_prefix}\"]"), [false, true]),
@@ -281,21 +288,19 @@ fn the_longest_matching_prefix_decides() {
                 [true, false],
             ),
         ] {
-            let site = Site::builder()
-                .spec(Spec::for_test(1).clients(2))
-                .family(family)
-                .reads_from_all()
-                .start_with(|configuration| {
-                    configuration.read_service.clone_from(&keys);
-                });
+            let mut configuration = site.configuration.clone();
+            configuration.read_service.clone_from(&keys);
+            site.balancer.write(&configuration).unwrap();
+            site.balancer.reload().unwrap();
+            let denied = || site.balancer.stats().unwrap().packets("denied");
+            let before = denied();
             for (client, is_allowed) in site.lab.clients().iter().zip(allowed) {
                 let target = family.read();
                 let connected =
                     client.enter(|| Connection::open(target, Duration::from_millis(500)).map(drop));
                 assert_eq!(connected.is_ok(), is_allowed, "{keys}: {connected:?}");
             }
-            let stats = site.balancer.stats().unwrap();
-            assert_eq!(stats.packets("denied"), 1, "{keys}");
+            assert_eq!(denied(), before + 1, "{keys}");
         }
     }
 }

@@ -24,7 +24,7 @@ use lb_tests::traffic::writes::{Plan, WriteStream};
 use lb_tests::traffic::{Failure, bulk};
 use lb_tests::wait::wait_until;
 
-use crate::fixture::{Site, WAIT_TIMEOUT, ip, patient_configuration};
+use crate::fixture::{Site, WAIT_TIMEOUT, ip, patient_configuration, test_each_hook_and_family};
 
 /// The configuration line that gives a service a queue.
 const QUEUE: &str = "queue_timeout = \"20s\"";
@@ -111,44 +111,31 @@ impl Site {
     }
 }
 
-#[test]
-fn new_connections_wait_for_a_leader_with_every_hook() {
-    privileged!();
-    for hook in Hook::ALL {
-        for family in Family::BOTH {
-            let mut site = site(hook, family, QUEUE);
-            // The first failover may be slow: when `lb` begins to serve, it may still be loading
-            // the program that admits waiting connections.
-            for (leader, term, is_ready) in [(2, 2, false), (1, 3, true)] {
-                if is_ready {
-                    site.wait_for_queue();
-                    site.drop_retransmitted_syns();
-                }
-                site.depose(term);
-                let answers = site.connect_during(|| {
-                    site.set_role(leader, ReportedRole::leader(term));
-                });
-                let log = site.balancer.output();
-                let what = format!("{hook:?} {family:?}\n{log}");
-                assert_eq!(answers, vec![Ok(leader as u64); CLIENTS], "{what}");
-            }
-            site.expect_no_refusals();
+test_each_hook_and_family!(new_connections_wait_for_a_leader, check_leader_changes);
+
+fn check_leader_changes(hook: Hook, family: Family, what: &str) {
+    let mut site = site(hook, family, QUEUE);
+    // The first failover may be slow: when `lb` begins to serve, it may still be loading
+    // the program that admits waiting connections.
+    for (leader, term, is_ready) in [(2, 2, false), (1, 3, true)] {
+        if is_ready {
+            site.wait_for_queue();
+            site.drop_retransmitted_syns();
         }
+        site.depose(term);
+        let answers = site.connect_during(|| {
+            site.set_role(leader, ReportedRole::leader(term));
+        });
+        let log = site.balancer.output();
+        assert_eq!(answers, vec![Ok(leader as u64); CLIENTS], "{what}\n{log}");
     }
+    site.expect_no_refusals();
 }
 
-/// A selection of combinations that covers every hook and both address families.
-const HOOKS: [(Hook, Family); 4] = [
-    (Hook::Native, Family::V4),
-    (Hook::Generic, Family::V6),
-    (Hook::Tc, Family::V4),
-    (Hook::Tc, Family::V6),
-];
-
 /// Starts `lb` in this mode with a single server, a replica. Checks that a connection waits until
-/// the server leads. If `is_local` is true, the server runs on the balancer's host.
-fn check_mode(mode: &str, (hook, family): (Hook, Family), is_local: bool) {
-    let what = format!("{mode} {hook:?} {family:?}");
+/// the server leads.
+fn check_mode(mode: &str, hook: Hook, family: Family, what: &str) {
+    let is_local = mode == "local";
     let lab = Lab::new(&hook.adapt_spec(Spec::for_test(1).checksums_verified())).unwrap();
     let (host, address) = match is_local {
         true => (lab.balancer(), family.balancer()),
@@ -192,29 +179,17 @@ fn check_mode(mode: &str, (hook, family): (Hook, Family), is_local: bool) {
     assert!(balancer.terminate().unwrap().success());
 }
 
-#[test]
-fn connections_wait_in_local_mode() {
-    privileged!();
-    for combination in HOOKS {
-        check_mode("local", combination, true);
-    }
-}
+test_each_hook_and_family!(connections_wait_in_local_mode, |hook, family, what| {
+    check_mode("local", hook, family, what)
+});
 
-#[test]
-fn connections_wait_in_dsr_mode() {
-    privileged!();
-    for combination in HOOKS {
-        check_mode("dsr", combination, false);
-    }
-}
+test_each_hook_and_family!(connections_wait_in_dsr_mode, |hook, family, what| {
+    check_mode("dsr", hook, family, what)
+});
 
-#[test]
-fn connections_wait_in_ipip_mode() {
-    privileged!();
-    for combination in HOOKS {
-        check_mode("ipip", combination, false);
-    }
-}
+test_each_hook_and_family!(connections_wait_in_ipip_mode, |hook, family, what| {
+    check_mode("ipip", hook, family, what)
+});
 
 /// The SYNs are first sent to the old leader, and are lost because its link is down.
 #[test]
