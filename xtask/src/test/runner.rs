@@ -94,7 +94,7 @@ impl<'a> Job<'a> {
         log.rewind()?;
         log.read_to_end(&mut text)?;
         let output = Output::parse(&String::from_utf8_lossy(&text), binary.uses_lab);
-        let test = name.clone().filter(|_| binary.uses_lab);
+        let test = name.clone().filter(|_| binary.uses_lab || *runs_ignored);
         let result = Finished {
             binary: binary.name.clone(),
             test,
