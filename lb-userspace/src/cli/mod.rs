@@ -1,6 +1,6 @@
 //! The command line, with one file per command.
 //!
-//! Commands use `config`, `shell` or the agent's admin API. Results go to standard output,
+//! Commands use `lb_config`, `shell` or the agent's admin API. Results go to standard output,
 //! errors and logs to standard error.
 
 mod accept;

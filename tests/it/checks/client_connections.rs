@@ -189,7 +189,7 @@ fn checks_work_when_clients_reach_the_servers_limit_per_address() {
 {snat}
 [pool.keeper]
 server = [{{ name = "n1", address = "{at}" }}]
-check = {{ type = "tcp", send = "ruok", expect = "imok", interval = "100ms", rise = 1 }}
+check = {{ type = "tcp", send = "ruok", expect = "imok", interval = "100ms", timeout = "2s", rise = 1 }}
 [service.{WRITE_SERVICE}]
 listen = "{}"
 pool = "keeper"

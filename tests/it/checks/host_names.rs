@@ -115,7 +115,7 @@ fn toml(address: &str) -> String {
         r#"interface = "{NIC}"
 [pool.kv]
 server = [{{ name = "db", address = "{address}" }}]
-check = {{ type = "tcp", interval = "100ms", rise = 1 }}
+check = {{ type = "tcp", interval = "100ms", timeout = "2s", rise = 1 }}
 [service.{READ_SERVICE}]
 listen = "{}"
 pool = "kv"

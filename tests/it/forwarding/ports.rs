@@ -51,7 +51,7 @@ fn one_pool_can_be_used_for_a_range_of_ports() {
         r#"interface = "{NIC}"
 [pool.p]
 server = [{{ name = "n1", address = "{server}" }}]
-check = {{ type = "tcp", interval = "100ms", rise = 1, fall = 1 }}
+check = {{ type = "tcp", interval = "100ms", timeout = "2s", rise = 1, fall = 1 }}
 [service.same]
 listen = "{vip}:{FIRST_PORT}-{LAST_PORT}"
 server_port = "same"

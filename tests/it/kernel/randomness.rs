@@ -103,7 +103,7 @@ fn least_latency_uses_connection_counts_without_measurements() {
 #[test]
 fn the_rate_limit_of_a_source_is_enforced() {
     privileged!();
-    let interval = Duration::from_millis(200);
+    let interval = Duration::from_secs(3);
     let tables = TableState::new().service(|service| {
         service.source_interval_us = interval.as_micros() as u32;
         service.source_burst = 3;

@@ -9,6 +9,7 @@ use lb_tests::traffic::flood::{Flood, Plan};
 use lb_tests::wait::wait_until;
 
 use super::{PORT, SECOND, received_by};
+use crate::fixture::WAIT_TIMEOUT;
 
 /// Number of SYNs in a short flood.
 const COUNT: u64 = 20_000;
@@ -22,7 +23,7 @@ fn a_flood_has_the_planned_length_and_rate_and_gets_no_replies() {
             target: SocketAddr::new(family.vip(), PORT),
             rate: 40_000,
             count_max: COUNT,
-            duration_max: 30 * SECOND,
+            duration_max: WAIT_TIMEOUT,
             seed: 1,
         };
         let balancer_frames_before = received_by(lab.balancer(), NIC);
@@ -33,7 +34,7 @@ fn a_flood_has_the_planned_length_and_rate_and_gets_no_replies() {
         assert!(report.rate() < 42_000.0, "{report:?}");
         let arrived = || received_by(lab.balancer(), NIC) - balancer_frames_before;
         assert!(
-            wait_until(30 * SECOND, || arrived() >= COUNT),
+            wait_until(WAIT_TIMEOUT, || arrived() >= COUNT),
             "{}",
             arrived()
         );

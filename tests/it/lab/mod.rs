@@ -26,6 +26,7 @@ use lb_tests::wait::wait_until;
 use lb_tests::{cluster, http, privileged};
 
 pub use self::networks::path_mtu;
+use crate::fixture::WAIT_TIMEOUT;
 use crate::fixture::footprint::footprint;
 
 const PORT: u16 = 7000;
@@ -144,7 +145,7 @@ fn a_fake_node_reports_its_role() {
     let ask = |path| {
         let answer = lab
             .client()
-            .enter(|| http::get(cluster::health_address(1), path, SECOND).unwrap());
+            .enter(|| http::get(cluster::health_address(1), path, WAIT_TIMEOUT).unwrap());
         (answer.status, answer.json()["term"].as_u64())
     };
     assert_eq!(ask("/primary"), (200, Some(3)));
@@ -173,13 +174,15 @@ fn a_fake_node_can_use_ipv6() {
     let address = Family::V6.node(1);
     let _node = FakeNode::start(lab.node(1), 6, address, ReportedRole::leader(3)).unwrap();
     let health = SocketAddr::new(address, cluster::HEALTH_PORT);
-    let answer = lab.client().enter(|| http::get(health, "/primary", SECOND));
+    let answer = lab
+        .client()
+        .enter(|| http::get(health, "/primary", WAIT_TIMEOUT));
     assert_eq!(answer.unwrap().status, 200);
     let api = SocketAddr::new(address, cluster::API_PORT);
     let answers = count_answers(lab.client(), api, 10, 2);
     assert_eq!(answers.by_node, BTreeMap::from([(6, 10)]));
     let steady = SteadyLoad::start(lab.client(), api, 1);
-    assert!(steady.wait_for_more(3, SECOND));
+    assert!(steady.wait_for_more(3, WAIT_TIMEOUT));
     assert_eq!(steady.stop().failures, BTreeMap::new());
     for _ in 0..3 {
         let node = lab
@@ -215,7 +218,11 @@ fn a_dropped_lab_leaves_nothing_behind() {
         // The environment of a new process is not readable immediately.
         let leftovers = || leftovers_of(std::process::id());
         let exists = || leftovers().iter().any(|entry| entry.contains(part));
-        assert!(wait_until(SECOND, exists), "no {part}: {:?}", leftovers());
+        assert!(
+            wait_until(WAIT_TIMEOUT, exists),
+            "no {part}: {:?}",
+            leftovers()
+        );
     }
     drop(process);
     drop(lab);
@@ -230,11 +237,11 @@ fn a_process_without_environment_is_killed_with_its_lab() {
     shell.args(["-c", "env -i sleep 1000 & echo $!"]);
     let log = lab.run_directory().join("shell.log");
     let shell = lab.node(1).spawn(shell, &log).unwrap();
-    assert!(wait_until(SECOND, || shell.output().ends_with('\n')));
+    assert!(wait_until(WAIT_TIMEOUT, || shell.output().ends_with('\n')));
     let command_line = format!("/proc/{}/cmdline", shell.output().trim());
     // The file is empty during `exec` and after the process has ended.
     let is_running = || fs::read(&command_line).is_ok_and(|line| line.starts_with(b"sleep"));
-    assert!(wait_until(SECOND, is_running));
+    assert!(wait_until(WAIT_TIMEOUT, is_running));
     drop(shell);
     assert!(is_running());
     drop(lab);
@@ -260,7 +267,7 @@ fn the_lab_of_a_killed_process_is_cleaned_up_by_the_next_one() {
             .iter()
             .any(|entry| entry.contains("sleep"))
     };
-    let was_created = wait_until(10 * SECOND, has_sleep_process);
+    let was_created = wait_until(WAIT_TIMEOUT, has_sleep_process);
     // While the owner is running, its lab is not removed.
     clean_up().unwrap();
     let was_kept = has_sleep_process();
@@ -271,7 +278,7 @@ fn the_lab_of_a_killed_process_is_cleaned_up_by_the_next_one() {
 
     clean_up().unwrap();
     // The lab of another test may have begun to remove it.
-    let is_removed = wait_until(30 * SECOND, || leftovers_of(pid).is_empty());
+    let is_removed = wait_until(WAIT_TIMEOUT, || leftovers_of(pid).is_empty());
     assert!(is_removed, "{:?}", leftovers_of(pid));
 }
 

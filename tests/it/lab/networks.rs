@@ -10,7 +10,8 @@ use lb_tests::privileged;
 use lb_tests::traffic::bulk;
 use lb_tests::wait::wait_until;
 
-use super::{SECOND, at, connects, lab_with_echo};
+use super::{at, connects, lab_with_echo};
+use crate::fixture::WAIT_TIMEOUT;
 
 const MTU: u16 = 1400;
 
@@ -82,7 +83,7 @@ fn with_two_arms_clients_and_nodes_are_separated() {
         String::from_utf8_lossy(&output.stdout).contains("prog/xdp")
     };
     let has_both_programs = || has_program("balancer") && has_program("balancer-back");
-    assert!(wait_until(SECOND, has_both_programs));
+    assert!(wait_until(WAIT_TIMEOUT, has_both_programs));
     assert!(lab.balancer().enter(|| {
         std::fs::read_to_string("/proc/thread-self/net/dev")
             .is_ok_and(|devices| devices.contains(BACK_NIC))

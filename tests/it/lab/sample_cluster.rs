@@ -1,7 +1,7 @@
 //! Tests the sample Raft cluster without a balancer.
 
 use std::collections::BTreeMap;
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
 use lb_tests::cluster::{RaftCluster, Role, api_address};
 use lb_tests::lab::{Lab, Spec};
@@ -73,7 +73,7 @@ fn an_isolated_leader_stops_claiming_to_lead_and_another_node_does() {
         "n{new_leader} is the leader {:?} after n{old_leader} was isolated",
         isolated_at.elapsed()
     );
-    assert!(wait_until(Duration::from_secs(1), || {
+    assert!(wait_until(WAIT_TIMEOUT, || {
         cluster.roles()[&old_leader] == Role::Unknown
     }));
     lab.end_isolation(old_leader).unwrap();

@@ -29,7 +29,7 @@ fn clients_of_a_paused_service_wait_until_it_resumes() {
 
     thread::scope(|scope| {
         let waiting = scope.spawn(|| site.connect());
-        thread::sleep(Duration::from_millis(300));
+        site.wait_for_packets("queued", 1);
         assert!(!waiting.is_finished(), "the connection must wait");
         open.ping().unwrap();
         site.balancer.lb(&["resume", WRITE_SERVICE]).unwrap();
@@ -38,14 +38,13 @@ fn clients_of_a_paused_service_wait_until_it_resumes() {
     open.ping().unwrap();
 
     // A restarted agent continues the pause, and resets no connection.
-    site.balancer
-        .lb(&["pause", WRITE_SERVICE, "--timeout", "4s"])
-        .unwrap();
+    site.lb_output(&["pause", WRITE_SERVICE, "--timeout", "10m"]);
+    restart(&mut site);
+    assert!(is_paused(&site, WRITE_SERVICE));
+    // It also ends a pause by itself.
     let paused = Instant::now();
-    site.balancer.kill().unwrap();
-    site.balancer.start_process().unwrap();
-    assert!(wait_until(WAIT_TIMEOUT, || site.balancer.status().is_ok()));
-    assert!(site.lb_output(&["status"]).contains(&warning));
+    site.lb_output(&["pause", WRITE_SERVICE, "--timeout", "4s"]);
+    restart(&mut site);
     site.connect().unwrap().ping().unwrap();
     assert!(paused.elapsed() >= Duration::from_secs(4));
     open.ping().unwrap();

@@ -13,7 +13,7 @@ use super::{Algorithm, Config, MEMBERS_MAX, Pool, Route, Server};
 
 /// The table size for consistent hashing. It must be a prime that is 2 modulo 3 (ADR 0014). This is
 /// the largest such prime for which the table and the IDs of 1024 servers fit into 16384 slots.
-/// Half the size would be too small for the guarantee of `engine::tables::maglev`: if one of ten
+/// Half the size would be too small for the guarantee of `lb_engine::tables::maglev`: if one of ten
 /// servers is removed, at most 1 % of the slots of other servers change.
 pub const MAGLEV_SLOTS: u32 = 15_359;
 

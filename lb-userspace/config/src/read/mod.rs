@@ -1,5 +1,5 @@
-//! Converts the tables of the file to the types of `model`. Each table has a reader in a file of
-//! the same name as its type.
+//! Converts the tables of the file to the types of `model`. `file` reads the top level, and calls
+//! the reader of each table.
 
 mod check;
 mod condition;

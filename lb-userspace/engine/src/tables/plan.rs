@@ -10,7 +10,7 @@
 //!    reconnects at once already uses the new tables.
 //! 5. Removal of unused rules and targets.
 //!
-//! `desired` computes the tables, and `engine::agent::draining` selects the connections to reset.
+//! `desired` computes the tables, and `agent::draining` selects the connections to reset.
 
 use std::cmp::Reverse;
 use std::collections::BTreeSet;

@@ -3,7 +3,7 @@
 //! A service that uses one server at a time, such as a write service, has a single slot. Every
 //! other service has a range with two halves: the kernel reads one half, and the agent writes the
 //! next table to the other, idle half. The length of a half is a power of two that only depends on
-//! the configuration (`config::slot_count`). Halves are aligned to their length, so the location of
+//! the configuration (`lb_config::slot_count`). Halves are aligned to their length, so the location of
 //! one half determines the other, also after a restart of the agent. An idle half is not used for
 //! other services, because a BPF program that read the service's entry just before the switch may
 //! still read that half.
@@ -205,7 +205,7 @@ mod tests {
     }
 
     proptest! {
-        /// `config::slot_count` relies on this: it only adds up the lengths.
+        /// `lb_config::slot_count` relies on this: it only adds up the lengths.
         #[test]
         fn ranges_fit_in_any_order_if_their_sum_does(exponents in prop::collection::vec(0..17_u32, 1..400)) {
             let mut allocator = empty();

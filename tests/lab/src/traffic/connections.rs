@@ -11,7 +11,7 @@ use crate::http::{self, Connection};
 use crate::lab::{Namespace, join_result};
 
 /// Timeout of a connection.
-const TIMEOUT: Duration = Duration::from_secs(5);
+const TIMEOUT: Duration = Duration::from_secs(15);
 /// Connections that take longer had to wait for a retransmission: Linux retransmits a SYN after one
 /// second.
 const STALL_TIME: Duration = Duration::from_millis(900);

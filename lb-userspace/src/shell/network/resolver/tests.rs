@@ -245,8 +245,13 @@ async fn a_truncated_answer_is_requested_again_by_tcp() {
 async fn an_unanswered_query_for_ipv6_addresses_does_not_delay_the_ipv4_address() {
     let test_host = TestHost::new().await;
     let host = Host::parse("v4-only.example:80").unwrap();
-    let lookup = timeout(Duration::from_millis(900), test_host.files.look_up(&host));
-    let answer = lookup.await.expect("a DNS server may take 1 s").unwrap();
+    let patient = "nameserver 127.0.0.1\noptions timeout:30\n";
+    fs::write(&test_host.files.resolv_conf, patient).unwrap();
+    let lookup = timeout(Duration::from_secs(20), test_host.files.look_up(&host));
+    let answer = lookup
+        .await
+        .expect("the lookup waits for the timeout")
+        .unwrap();
     assert_eq!(answer.addresses, ["10.0.0.14:80".parse().unwrap()]);
     assert!(!answer.complete);
     let text = "nameserver 127.0.0.1\noptions no-aaaa\n";

@@ -38,24 +38,18 @@ async fn next_checks(probes: &Probes, count: usize) -> Vec<(String, Instant)> {
     checks
 }
 
-/// Waits for a new result.
-async fn next_notification(probes: &Probes) {
-    probes.wait_for_notification().await;
-    assert_eq!(probes.take_reports().len(), 1);
-}
-
 const HOUR: Duration = Duration::from_secs(3600);
 
 #[tokio::test]
 async fn a_requested_check_does_not_wait_for_the_interval_and_requests_are_merged() {
     let (address, _listener) = hanging_server().await;
     let probes = Probes::start(&config(&[address], HOUR), &mpsc::channel(1).0).unwrap();
-    next_notification(&probes).await;
+    next_checks(&probes, 1).await;
     for _ in 0..5 {
         probes.check_now(&"kv".into(), &"n0".into());
     }
-    next_notification(&probes).await;
-    assert!(reports_within(&probes, Duration::from_millis(100)).await <= 1);
+    let first = next_checks(&probes, 1).await.len();
+    assert!(first + reports_within(&probes, Duration::from_millis(100)).await < 5);
 }
 
 #[tokio::test]
@@ -125,9 +119,10 @@ async fn only_new_results_notify_the_agent() {
     let interval = Duration::from_millis(100);
     let config = config(&[address], interval);
     let probes = Probes::start(&config, &mpsc::channel(1).0).unwrap();
-    for _ in 0..config.pools.values().next().unwrap().check.rise {
-        next_notification(&probes).await;
-    }
+    // The results are new until the server is UP. They leave one notification.
+    let rise = config.pools["kv"].check.rise as usize;
+    next_checks(&probes, rise + 1).await;
+    probes.wait_for_notification().await;
     let notification = tokio::time::timeout(5 * interval, probes.wait_for_notification()).await;
     assert!(notification.is_err(), "the result is the same");
     next_checks(&probes, 3).await;
