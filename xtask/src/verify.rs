@@ -8,6 +8,9 @@ use crate::setup;
 use crate::step::{run, step};
 use crate::workspace::Workspace;
 
+/// Includes the fuzzer's source. With other features, the docs would check dependencies again.
+const FEATURES: [&str; 2] = ["--features", "lb-tests/fuzz-source"];
+
 /// Checks format, lints and docs.
 pub fn verify(workspace: &Workspace) -> Result<()> {
     setup::install(setup::Purpose::Building)?;
@@ -18,7 +21,7 @@ pub fn verify(workspace: &Workspace) -> Result<()> {
     step("checking the lints", || {
         let mut cargo = workspace.cargo("clippy");
         cargo.args(["--workspace", "--exclude", "lb-ebpf", "--all-targets"]);
-        cargo.args(["--features", "lb-tests/fuzz-source"]);
+        cargo.args(FEATURES);
         run(cargo.args(["--", "-D", "warnings"]))
     })?;
     step("checking the lints of lb-ebpf", || {
@@ -27,6 +30,7 @@ pub fn verify(workspace: &Workspace) -> Result<()> {
     step("checking the docs", || {
         let mut cargo = workspace.cargo("doc");
         cargo.args(["--workspace", "--exclude", "lb-ebpf", "--no-deps"]);
+        cargo.args(FEATURES);
         // These docs are internal, so links to private items are allowed.
         cargo.arg("--document-private-items");
         let flags = "-D warnings -A rustdoc::private-intra-doc-links";
