@@ -36,7 +36,7 @@ pub(super) struct Arguments {
     connection: Connection,
 }
 
-/// The values of [`lb_api::FlowOrder`]. That crate does not depend on clap.
+/// The values of [`lb_api::FlowOrder`]. `lb-api` does not depend on clap.
 #[derive(Clone, Copy, Debug, clap::ValueEnum)]
 enum Order {
     /// By client address.

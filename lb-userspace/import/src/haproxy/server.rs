@@ -46,7 +46,7 @@ pub(super) struct ServerOptions {
     /// Health checks use TLS.
     pub(super) check_ssl: bool,
     pub(super) tls: Tls,
-    /// `track SECTION/DIRECTIVES.haproxy_server`: the server has no check of its own.
+    /// `track SECTION/SERVER`: the server has no check of its own.
     pub(super) track: Option<String>,
     /// The name of the `resolvers` section that resolves the server's host name.
     pub(super) resolvers: Option<String>,

@@ -64,6 +64,8 @@ fn run_without_open_files<T: Send>(task: impl FnOnce() -> T + Send) -> Option<T>
 
 /// Keeps the agent's signals away from the calling thread. Their handler wakes the main loop through
 /// a pipe, so a signal would be lost in a thread that has closed this pipe.
+///
+/// The commands inherit the blocked signals. They end by themselves, and SIGKILL still works.
 fn block_signals() {
     let signals = SigSet::from_iter([Signal::SIGTERM, Signal::SIGINT, Signal::SIGHUP]);
     signals.thread_block().expect("these signals exist");

@@ -1,8 +1,9 @@
 //! The web server for operators and monitoring: the API, metrics, health and readiness over HTTP,
 //! and a web page.
 //!
-//! It runs on its own thread. All data comes from [snapshots](crate::shell::operator::snapshot), so
-//! the main loop gets at most two queries per second, regardless of the number of clients.
+//! It runs on its own thread. Status and metrics come from
+//! [snapshots](crate::shell::operator::snapshot), of which the main loop takes at most two per
+//! second, regardless of the number of clients.
 //!
 //! - `listener`: opens the port
 //! - `access`: access control
