@@ -19,10 +19,13 @@ use tempfile::TempDir;
 
 /// Much longer than any operation in these tests takes on a busy machine.
 pub const DEADLINE: Duration = Duration::from_secs(20);
-const REQUEST_LIMIT: Duration = Duration::from_secs(4);
+const REQUEST_LIMIT: Duration = Duration::from_secs(10);
 
 /// Longer than [`DEADLINE`]: with these options, no election begins while a test waits.
 const NO_ELECTIONS: [&str; 4] = ["--election-min", "60s", "--election-max", "120s"];
+
+/// Options with which a short stall of the machine causes no election.
+pub const SLOW_ELECTIONS: [&str; 4] = ["--election-min", "1s", "--election-max", "1500ms"];
 
 /// The binary under test.
 pub const BINARY: &str = env!("CARGO_BIN_EXE_raft-node");

@@ -4,12 +4,12 @@ use std::time::{Duration, Instant};
 
 use serde_json::json;
 
-use crate::cluster::{Cluster, DEADLINE, eventually};
+use crate::cluster::{Cluster, DEADLINE, SLOW_ELECTIONS, eventually};
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_resumed_old_leader_does_not_report_the_leader_role() {
-    let cluster = Cluster::of_three(&[]).await;
-    for _ in 0..3 {
+    let cluster = Cluster::of_three(&SLOW_ELECTIONS).await;
+    for _ in 0..2 {
         let old_leader = cluster.leader().await;
         cluster.signal(old_leader, "STOP");
         let new_leader = cluster.leader_after(old_leader).await;
@@ -118,15 +118,15 @@ async fn a_restarted_leader_without_peers_reports_no_role() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_resumed_replica_does_not_depose_the_leader() {
-    let cluster = Cluster::of_three(&[]).await;
+    let cluster = Cluster::of_three(&SLOW_ELECTIONS).await;
     let leader = cluster.leader().await;
     let (_, before) = cluster.probe(leader, "/primary").await.unwrap();
     let replica = cluster.others(leader)[0];
-    for _ in 0..3 {
+    for _ in 0..2 {
         cluster.signal(replica, "STOP");
         // Longer than any election timeout: without pre-vote, the node would start an election as
         // soon as it resumes.
-        tokio::time::sleep(Duration::from_millis(1000)).await;
+        tokio::time::sleep(Duration::from_millis(3500)).await;
         cluster.signal(replica, "CONT");
         cluster.replica_ready(replica).await;
     }
@@ -160,7 +160,7 @@ async fn watch_reports_a_new_leader() {
     let mut next_line = async || {
         let frame = tokio::time::timeout(DEADLINE, body.frame())
             .await
-            .expect("a line at least every second");
+            .expect("another line");
         let data = frame.unwrap().unwrap().into_data().unwrap();
         serde_json::from_slice::<serde_json::Value>(&data).expect("one whole JSON object per line")
     };

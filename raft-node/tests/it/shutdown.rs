@@ -9,7 +9,7 @@ use crate::writers::{Writers, check};
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_stopping_replica_is_not_ready_but_serves_while_it_drains() {
-    let mut cluster = Cluster::without_elections(3, &["--drain", "3s"]).await;
+    let mut cluster = Cluster::without_elections(3, &["--drain", "5s"]).await;
     let leader = cluster.leader().await;
     let replica = cluster.others(leader)[0];
     cluster.replica_ready(replica).await;
@@ -30,7 +30,7 @@ async fn a_stopping_replica_is_not_ready_but_serves_while_it_drains() {
     assert_eq!(cluster.probe(replica, "/live").await.unwrap().0, 200);
     assert_eq!(cluster.exit_status(replica).await.code(), Some(0));
     assert!(
-        signalled_at.elapsed() >= Duration::from_secs(3),
+        signalled_at.elapsed() >= Duration::from_secs(5),
         "the node stopped before the end of the drain time"
     );
     assert_eq!(cluster.leader().await, leader);
@@ -38,7 +38,7 @@ async fn a_stopping_replica_is_not_ready_but_serves_while_it_drains() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_stopping_leader_loses_no_acknowledged_write() {
-    let mut cluster = Cluster::without_elections(3, &["--drain", "3s"]).await;
+    let mut cluster = Cluster::without_elections(3, &["--drain", "5s"]).await;
     let writers = Writers::start(&cluster, 3);
     writers.wait_for_writes(50).await;
     let leader = cluster.leader().await;

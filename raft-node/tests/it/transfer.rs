@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use serde_json::{Value, json};
 
-use crate::cluster::{BINARY, Cluster, json as body_of};
+use crate::cluster::{BINARY, Cluster, SLOW_ELECTIONS, json as body_of};
 use crate::writers::{Writers, check};
 
 async fn term(cluster: &Cluster, id: u64) -> u64 {
@@ -87,7 +87,7 @@ async fn the_operator_can_choose_the_next_leader() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_hung_node_does_not_become_leader() {
-    let cluster = Cluster::of_three(&[]).await;
+    let cluster = Cluster::of_three(&SLOW_ELECTIONS).await;
     let leader = cluster.leader().await;
     let followers = cluster.others(leader);
     let (hung_node, healthy_node) = (followers[0], followers[1]);

@@ -138,8 +138,8 @@ fn source_hash_selects_the_same_server_for_all_ports_of_a_client() {
 #[test]
 fn affinity_keeps_clients_on_their_server_until_it_expires() {
     privileged!();
-    const AFFINITY: Duration = Duration::from_secs(4);
-    let service = "algorithm = \"source-hash\"\naffinity = \"4s\"";
+    const AFFINITY: Duration = Duration::from_secs(10);
+    let service = "algorithm = \"source-hash\"\naffinity = \"10s\"";
     let mut site = site(service, [1, 1, 1]);
     add_client_addresses(site.client());
     let initial = servers_by_source(&site);

@@ -41,7 +41,7 @@ fn both_ends_of_an_idle_connection_are_reset() {
                 let _ = sender.send(result.map_err(|error| error.kind()));
                 Ok(())
             })
-            .start_with(|lb| lb.write_service = "idle_timeout = \"1s\"".to_owned());
+            .start_with(|lb| lb.write_service = "idle_timeout = \"4s\"".to_owned());
         let mut idle = site.connect().unwrap();
         idle.ping().unwrap();
         // Neither end sends anything.
@@ -58,7 +58,7 @@ fn both_ends_of_an_idle_connection_are_reset() {
 fn an_idle_connection_can_be_removed_without_a_reset() {
     privileged!();
     for family in Family::BOTH {
-        let write_service = "idle_timeout = \"1s\"\non_idle = \"remove\"";
+        let write_service = "idle_timeout = \"4s\"\non_idle = \"remove\"";
         let mut site = site(family, "", write_service);
         let mut idle = site.connect().unwrap();
         let mut busy = site.connect().unwrap();

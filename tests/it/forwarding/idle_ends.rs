@@ -134,7 +134,6 @@ impl EchoService {
         let node = FakeNode::start_with_api(host, 1, address, ReportedRole::leader(1), serve);
         let mut configuration = patient_configuration(lab, family);
         configuration.hook = Hook::Tc;
-        configuration.check = r#"interval = "250ms", timeout = "2s", rise = 1, fall = 10"#.into();
         configuration.servers = vec![ServerEntry::new("n1", SocketAddr::new(address, API_PORT))];
         configuration.read_route = "any";
         configuration.read_service = format!("mode = \"{mode}\"");

@@ -63,7 +63,6 @@ fn replies_leave_by_the_nic_on_which_the_clients_packets_arrive() {
         let _node = FakeNode::start_with_api(host, 1, own_address, role, Transfers::serve).unwrap();
         let mut configuration = patient_configuration(&lab, family);
         (configuration.hook, configuration.interfaces) = (hook, interfaces);
-        configuration.check = r#"interval = "250ms", timeout = "2s", rise = 1, fall = 10"#.into();
         configuration.servers = vec![ServerEntry::new("n1", (own_address, API_PORT))];
         let mut balancer = Balancer::start(&lab, &configuration).unwrap();
         balancer.wait_until_serving(WAIT_TIMEOUT).unwrap();

@@ -82,7 +82,6 @@ fn check_mtus(hook: Hook, family: Family, what: &str) {
     let mut configuration = patient_configuration(&lab, family);
     configuration.hook = hook;
     configuration.interfaces = vec![NIC, BACK_NIC];
-    configuration.check = r#"interval = "250ms", timeout = "2s", rise = 1, fall = 10"#.into();
     configuration.servers = vec![ServerEntry::new("n1", (server, API_PORT))];
     let mut balancer = Balancer::start(&lab, &configuration).unwrap();
     balancer.wait_until_serving(WAIT_TIMEOUT).unwrap();

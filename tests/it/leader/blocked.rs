@@ -2,7 +2,7 @@
 //! could answer with a RST, so the balancer must send the RST on its own initiative.
 
 use std::io::ErrorKind;
-use std::thread::{self};
+use std::thread;
 use std::time::{Duration, Instant};
 
 use lb_tests::balancer::WRITE_SERVICE;

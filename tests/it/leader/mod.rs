@@ -1,5 +1,4 @@
-//! Leaders are killed, stopped or disconnected while clients write and read. At the end, the results
-//! of all clients must be consistent.
+//! Which server gets the writes, and what happens when it is killed, stopped or disconnected.
 
 mod bad_timing;
 mod blocked;

@@ -18,7 +18,7 @@ use crate::fixture::Site;
 
 fn site(roles: [ReportedRole; 3]) -> Site {
     // The tests wait for many changes, so the checks are more frequent than in other tests.
-    let check = r#"interval = "100ms", timeout = "250ms", rise = 1, fall = 10"#;
+    let check = r#"interval = "100ms", timeout = "2s", rise = 1, fall = 10"#;
     Site::builder()
         .roles(&roles)
         .start_with(|configuration| configuration.check = check.to_owned())

@@ -34,7 +34,7 @@ fn connections_are_refused_while_all_source_ports_are_in_use() {
     let mut site = Site::start(|configuration| {
         configuration.top = "snat = { ports = \"20000-20003\" }".to_owned();
         // This timeout also limits how long the port of a reset connection is kept.
-        configuration.write_service = "idle_timeout = \"2s\"".to_owned();
+        configuration.write_service = "idle_timeout = \"5s\"".to_owned();
     });
     // Each client port is mapped to a different source port.
     let mut connections: Vec<Echo> = (30_000..30_004)

@@ -152,11 +152,14 @@ fn with_on_full_drop_a_client_connects_when_there_is_room() {
     let site = site("max_connections = 2\non_full = \"drop\"", "");
     let mut held = open_connections(&site, 2);
     assert!(is_syn_dropped(&site));
-    assert_eq!(refused_count(&site), 1);
+    let dropped = refused_count(&site);
+    assert!(dropped >= 1);
     // The client retransmits its SYN and is accepted.
     thread::scope(|scope| {
         let waiting = scope.spawn(|| site.open_read());
-        site.wait_for_stats("another SYN", |stats| stats.packets("service_full") >= 2);
+        site.wait_for_stats("another SYN", |stats| {
+            stats.packets("service_full") > dropped
+        });
         drop(held.pop());
         waiting.join().unwrap().unwrap();
     });

@@ -28,6 +28,7 @@ const PAUSE: Duration = Duration::from_millis(1);
 
 /// Duration of the load after the change of the leader.
 const LOAD_TIME: Duration = Duration::from_millis(300);
+
 /// Each client keeps its last connections open without using them. All connections to the previous
 /// leader must be reset, including those that were opened during the change.
 #[test]

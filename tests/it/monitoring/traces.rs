@@ -126,6 +126,9 @@ fn a_drop_by_the_rate_limit_is_predicted() {
         (traced.reason.as_deref(), &traced.outcome[..]) == (Some("source_rate"), "dropped")
     });
     assert!(is_predicted);
+    let is_dropped = wait_until(WAIT_TIMEOUT, || connect(&site) == Err(Failure::TimedOut));
+    assert!(is_dropped);
+    assert!(site.balancer.stats().unwrap().packets("source_rate") > 0);
 }
 
 #[test]

@@ -26,7 +26,7 @@ fn configuration(site: &Site, change: impl FnOnce(&mut Configuration)) -> Config
 fn extra_service() -> String {
     let listen = SocketAddrV4::new(SECOND_VIP, 9000);
     format!(
-        "[service.more]\nlisten = \"{listen}\"\npool = \"{POOL}\"\nroute = \"leader\"\ndrain_timeout = \"2s\"\n"
+        "[service.more]\nlisten = \"{listen}\"\npool = \"{POOL}\"\nroute = \"leader\"\ndrain_timeout = \"6s\"\n"
     )
 }
 
@@ -124,7 +124,7 @@ fn only_the_connections_of_removed_servers_are_reset() {
     let mut site = Site::start(|_| {});
     let mut to_leader = site.connect().unwrap();
     let change = |configuration: &mut Configuration| {
-        let drain = "drain_timeout = \"2s\"\n";
+        let drain = "drain_timeout = \"6s\"\n";
         configuration.read_service = drain.to_owned();
         configuration.write_service = drain.to_owned();
     };
@@ -145,7 +145,7 @@ fn only_the_connections_of_removed_servers_are_reset() {
         .unwrap();
 
     // The leader is removed: there is no target for writes, and existing connections are drained
-    // for 2 s.
+    // for 6 s.
     let without_leader = configuration(&site, |configuration| {
         change(configuration);
         configuration.servers.remove(0);

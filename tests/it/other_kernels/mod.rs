@@ -1,4 +1,4 @@
-//! Tests that run on other kernels, in a virtual machine.
+//! Tests that run on other kernels, in a virtual machine. `life_cycle` also runs on this kernel.
 
 mod capture;
 pub mod life_cycle;

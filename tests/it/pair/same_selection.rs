@@ -41,7 +41,6 @@ impl BalancerPair {
         }
         let mut configuration = patient_configuration(&lab, FAMILY);
         configuration.top = "vips = \"external\"".to_owned();
-        configuration.check = r#"interval = "250ms", fall = 10"#.to_owned();
         configuration.read_route = "any";
         configuration.read_service = read_service.to_owned();
         let mut balancers = Balancer::on_each(&lab, &configuration.to_toml()).unwrap();

@@ -266,7 +266,7 @@ fn connections_wait_for_a_full_server() {
 }
 
 #[test]
-fn all_free_capacity_of_a_server_is_used_at_once() {
+fn all_free_capacity_of_a_server_is_used_despite_an_unfinished_handshake() {
     privileged!();
     let service = format!("max_connections = {}\n{QUEUE}", CLIENTS + 1);
     let site = site_with_queue(Hook::Tc, Family::V4, &service);

@@ -44,6 +44,7 @@ async fn a_host_that_does_not_answer_is_l4tout() {
     pool.check.connect_timeout = Some(TIMEOUT);
     let report = check(&pool).await;
     assert_is(&report, Outcome::ConnectTimeout, "L4TOUT", "within 1s");
+    assert!(report.took < pool.check.timeout, "{report:?}");
 }
 
 #[tokio::test]

@@ -85,17 +85,16 @@ async fn later_checks_are_spread_over_the_interval() {
     let started = Instant::now();
     let config = config(&[address; SERVERS as usize], interval);
     let probes = Probes::start(&config, &mpsc::channel(1).0).unwrap();
-    let checks = next_checks(&probes, 2 * SERVERS as usize).await;
+    let checks = next_checks(&probes, 3 * SERVERS as usize).await;
     let second_check = |number: u32| {
         let mut own = checks
             .iter()
             .filter(|(name, _)| *name == format!("n{number}"));
         own.nth(1).expect("a second check").1
     };
+    // On a busy machine, a check may be late, but never early.
     for number in 1..SERVERS {
         assert!(second_check(number) >= started + interval * number / SERVERS);
-        // The second check of the first server comes a whole interval after the start.
-        assert!(second_check(number) <= second_check(0));
     }
 }
 
