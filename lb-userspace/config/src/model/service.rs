@@ -24,7 +24,7 @@ pub struct Service {
     /// The destination port of connections to the servers. Defaults to the port in each server's
     /// address.
     pub server_port: Option<u16>,
-    /// A key of [`Config::pools`].
+    /// A key of [`Config::pools`](super::Config::pools).
     pub pool: PoolName,
     /// The servers of the pool that the service may use. All routes except `any` need a pool with
     /// roles.
