@@ -111,7 +111,9 @@ fn upgrade_from(commit: &str) {
     use_all_sessions();
     let file = table.balancer.configuration();
     let toml = fs::read_to_string(file).unwrap();
-    fs::write(file, toml.replace(IDLE_TIMEOUTS[0], IDLE_TIMEOUTS[1])).unwrap();
+    let toml = toml.replace(IDLE_TIMEOUTS[0], IDLE_TIMEOUTS[1]);
+    // By default, a connection of the load stays for a minute if both ends closed it at the same time.
+    fs::write(file, format!("timeouts = {{ rest = \"1s\" }}\n{toml}")).unwrap();
     table.balancer.reload().unwrap();
     let have_expired = wait_until(WAIT_TIMEOUT, || {
         let flows = table.balancer.flows();
