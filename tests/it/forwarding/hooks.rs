@@ -113,9 +113,13 @@ fn check_resets(site: &Site) {
         assert_eq!(Failure::from(read_error), Failure::Reset);
         assert_eq!(writer.join().unwrap(), Failure::Reset);
     });
-    let stats = site.balancer.stats().unwrap();
-    assert_eq!(stats.packets("service_full"), 1);
-    assert!(stats.packets("cut_off") + stats.packets("stray_reset") >= 2);
+    assert_eq!(site.balancer.stats().unwrap().packets("service_full"), 1);
+    // The ends answer the agent's probes after the RSTs that the clients have just seen.
+    let are_answers_counted = wait_until(WAIT_TIMEOUT, || {
+        let stats = site.balancer.stats().unwrap();
+        stats.packets("cut_off") + stats.packets("stray_reset") >= 2
+    });
+    assert!(are_answers_counted, "{:?}", site.balancer.stats());
 }
 
 #[test]
