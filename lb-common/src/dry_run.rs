@@ -302,6 +302,11 @@ impl<A: Address, T: Tables<A>> SharedTables for DryTables<'_, A, T> {
     }
 
     #[inline(always)]
+    fn total_limit_reason(&self) -> Reason {
+        self.tables.total_limit_reason()
+    }
+
+    #[inline(always)]
     fn log_sampling(&self) -> LogSampling {
         LogSampling::OFF
     }
@@ -316,6 +321,8 @@ impl<A: Address, T: Tables<A>> SharedTables for DryTables<'_, A, T> {
 }
 
 impl<A: Address, T: Tables<A>> Tables<A> for DryTables<'_, A, T> {
+    const IS_DRY_RUN: bool = true;
+
     type FlowEntry = DryFlow<T::FlowEntry>;
     type HalfOpenEntry = T::HalfOpenEntry;
     type ServiceEntry = T::ServiceEntry;

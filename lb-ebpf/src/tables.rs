@@ -25,6 +25,7 @@ use lb_common::tables::service::{Listener, Prefix, Rule, Service, ServiceId, Sou
 use lb_common::tables::target::{Generation, Load, Snat, Target, TargetId};
 use lb_common::tables::timeouts::Timeouts;
 use lb_common::tables::tried::{PackedServers, TriedServers};
+use lb_common::tables::verdict::Reason;
 use lb_common::tables::{Affinity, Inserted, SharedTables, SourceEntry, Tables};
 use lb_common::wire::addr::{Address, Ipv4, Ipv6, Mac};
 use lb_common::wire::fragment::FragmentKey;
@@ -43,6 +44,10 @@ use crate::{admission, kernel, reap, replicate, report};
 /// Limit of open connections in total. The agent sets it before it loads the program.
 #[unsafe(no_mangle)]
 static CONNECTIONS_MAX: u32 = u32::MAX;
+
+/// Nonzero if `CONNECTIONS_MAX` is `limits.max_connections`, and not the size of the tables.
+#[unsafe(no_mangle)]
+static HAS_TOTAL_LIMIT: u8 = 0;
 
 /// If this is 0, SOURCES is empty and lookups in it are skipped. The agent sets this before it
 /// loads the program, and the kernel program changes it when it adds the first entry.
@@ -231,6 +236,14 @@ impl SharedTables for Maps {
     #[inline(always)]
     fn connections_max(&self) -> u32 {
         kernel::setting(&CONNECTIONS_MAX)
+    }
+
+    #[inline(always)]
+    fn total_limit_reason(&self) -> Reason {
+        match kernel::setting(&HAS_TOTAL_LIMIT) {
+            0 => Reason::TableFull,
+            _ => Reason::ServiceFull,
+        }
     }
 
     #[inline(always)]

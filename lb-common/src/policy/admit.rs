@@ -168,7 +168,10 @@ fn check_packet<A: Address, T: Tables<A>>(
         context.half_open.flow = flow;
         return Err(Verdict::for_flow(Reason::Handshake, &flow, &target));
     }
-    let Some(service) = service else {
+    // A loopback address is only for programs on this host, which do not send packets to the hook.
+    // The host itself drops such a packet, but only after the hook.
+    let is_reachable = T::IS_DRY_RUN || !segment.key.destination.is_loopback();
+    let Some(service) = service.filter(|_| is_reachable) else {
         return Err(Verdict::without_service(Reason::NotOurs));
     };
     if !flags.is_initial_syn() {
@@ -335,8 +338,10 @@ pub(crate) fn check_limits<A: Address, T: Tables<A>>(
         }
     }
     // The entry of `TargetId::NONE` holds the total of all targets.
-    if tables.load(TargetId::NONE).connections >= tables.connections_max() {
-        return Err(Reason::TableFull);
+    if tables.load(TargetId::NONE).connections + tables.reserved(ReservedIndex::TOTAL)
+        >= tables.connections_max()
+    {
+        return Err(tables.total_limit_reason());
     }
     if service.limits_sources()
         && let Some(entry) = tables.source_or_insert(&SourceKey::new(source, service.id))

@@ -342,7 +342,7 @@ pub(crate) fn exceeded_limit<A: Address, T: Tables<A>>(
 ) -> Option<Reason> {
     let is_reached = |limit, previous| limit != 0 && previous >= limit;
     if previous.total >= tables.connections_max() {
-        return Some(Reason::TableFull);
+        return Some(tables.total_limit_reason());
     }
     if let Some(service) = service {
         if is_reached(service.connections_max, previous.service) {

@@ -30,6 +30,7 @@ pub mod verdict;
 
 use core::ops::{Deref, DerefMut};
 
+use crate::base::reason::Reason;
 use crate::tables::flow::{Direction, Flow, FlowKey, HalfOpenFlow, Progress, TargetVersion, Tick};
 pub use crate::tables::limit::Affinity;
 use crate::tables::limit::SourceState;
@@ -154,6 +155,12 @@ pub trait SharedTables {
     fn timeouts(&self) -> Timeouts;
     /// Returns the limit of open connections in total.
     fn connections_max(&self) -> u32;
+    /// Returns the reason for a connection beyond [`Self::connections_max`]. If the limit is the size
+    /// of the tables, the connection cannot wait.
+    #[inline(always)]
+    fn total_limit_reason(&self) -> Reason {
+        Reason::TableFull
+    }
     /// Returns which connections are logged.
     fn log_sampling(&self) -> LogSampling;
     /// Returns true if the agent wants to know about each connection that closes.
@@ -169,6 +176,9 @@ pub trait SharedTables {
 
 /// The tables for one address family.
 pub trait Tables<A: Address>: SharedTables {
+    /// True for `lb trace`, which also predicts the connections of programs on this host.
+    const IS_DRY_RUN: bool = false;
+
     /// Result of [`Tables::flow`].
     type FlowEntry: FlowEntry<A>;
     /// Result of [`Tables::half_open`].

@@ -129,6 +129,9 @@ impl ReservedIndex {
     /// Size of RESERVED.
     pub const CAPACITY: u32 = TargetId::CAPACITY + ServiceId::CAPACITY;
 
+    /// The index of all servers together.
+    pub const TOTAL: Self = Self::of_target(TargetId::NONE);
+
     /// Returns the index of a server.
     #[inline(always)]
     pub const fn of_target(id: TargetId) -> Self {

@@ -36,6 +36,9 @@ pub trait Address:
 
     /// Returns the address as IPv6. An IPv4 address is mapped (RFC 4291, 2.5.5.2).
     fn mapped(self) -> Ipv6;
+
+    /// Returns true for 127.0.0.0/8 and ::1.
+    fn is_loopback(self) -> bool;
 }
 
 #[inline(always)]
@@ -70,6 +73,11 @@ impl Address for Ipv4 {
     #[inline(always)]
     fn hash_into(self, hash: u32) -> u32 {
         mix(hash, self.0)
+    }
+
+    #[inline(always)]
+    fn is_loopback(self) -> bool {
+        self.0.to_ne_bytes()[0] == 127
     }
 
     #[inline(always)]
@@ -133,6 +141,13 @@ impl Address for Ipv6 {
     fn hash_into(self, hash: u32) -> u32 {
         let [a, b, c, d] = self.0;
         mix(mix(mix(mix(hash, a), b), c), d)
+    }
+
+    #[inline(always)]
+    fn is_loopback(self) -> bool {
+        let [a, b, c, d] = self.0;
+        // One comparison, because each branch costs the verifier a path.
+        a | b | c | (d ^ 1_u32.to_be()) == 0
     }
 
     #[inline(always)]
