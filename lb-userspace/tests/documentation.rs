@@ -6,7 +6,7 @@ use lb_api::path;
 use lb_common::tables::verdict::Reason;
 use lb_config::{
     Algorithm, Config, ConnectionAction, Facility, Hook, InitState, Limits, LineFormat, Method,
-    Mode, Observe, OnStop, RejectAction, Route, Timeouts, Vips, Web,
+    Mode, Observe, OnStop, Protocol, RejectAction, Route, Timeouts, Vips, Web,
 };
 use lb_userspace::shell::operator::connection_log::line;
 
@@ -36,6 +36,7 @@ fn known_keys() -> BTreeSet<String> {
         {UNKNOWN_KEY} = 0
         check = {{ {UNKNOWN_KEY} = 0, json = {{ {UNKNOWN_KEY} = 0 }}, expect = {{ {UNKNOWN_KEY} = 0 }},
             tls = {{ {UNKNOWN_KEY} = 0 }}, headers = {{ Host = {{ {UNKNOWN_KEY} = 0 }} }} }}
+        login = {{ {UNKNOWN_KEY} = 0 }}
         discover = {{ {UNKNOWN_KEY} = 0 }}
         role = {{ {UNKNOWN_KEY} = 0, leader = {{ {UNKNOWN_KEY} = 0 }} }}
         server = [{{ {UNKNOWN_KEY} = 0 }}]
@@ -49,7 +50,7 @@ fn known_keys() -> BTreeSet<String> {
         .filter_map(|problem| problem.message.split_once("; known: "))
         .map(|(_, list)| list)
         .collect();
-    assert_eq!(lists.len(), 19, "{problems:?}");
+    assert_eq!(lists.len(), 20, "{problems:?}");
     let keys = lists.iter().flat_map(|list| list.split(", "));
     keys.map(|key| key.trim_matches('"').to_owned()).collect()
 }
@@ -86,6 +87,7 @@ fn every_configuration_value_is_documented() {
         .chain(OnStop::ALL.iter().map(|word| word.word()))
         .chain(Method::ALL.iter().map(|word| word.word()))
         .chain(InitState::ALL.iter().map(|word| word.word()))
+        .chain(Protocol::ALL.iter().map(|word| word.word()))
         .chain(Observe::ALL.iter().map(|word| word.word()))
         .chain(LineFormat::ALL.iter().map(|word| word.word()))
         .chain(Facility::ALL.iter().map(|word| word.word()))
@@ -144,6 +146,7 @@ fn documented_defaults_are_correct() {
     let Limits {
         connections,
         half_open,
+        ..
     } = Limits::default();
     assert!(CONFIGURATION.contains(&format!("| `connections` | {connections} |")));
     assert!(CONFIGURATION.contains(&format!("| `half_open` | {half_open} |")));

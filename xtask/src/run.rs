@@ -20,8 +20,8 @@ pub struct Options {
     /// Run `lb` on this interface of the host, with the configuration in --config
     #[arg(long, requires = "config", value_name = "IF")]
     interface: Option<String>,
-    /// Configuration file of `lb`, for --interface
-    #[arg(long, requires = "interface", value_name = "FILE")]
+    /// Configuration file of `lb`, to run it on this host instead of the demo
+    #[arg(long, value_name = "FILE")]
     config: Option<PathBuf>,
 }
 
@@ -34,12 +34,13 @@ pub fn run(workspace: &Workspace, options: &Options) -> Result<()> {
 
 /// Builds only the selected program, and returns the command to start it.
 fn program(workspace: &Workspace, options: &Options) -> Result<Command> {
-    if let (Some(interface), Some(config)) = (&options.interface, &options.config) {
+    if let Some(config) = &options.config {
         Binaries::new(Profile::Release, &["lb-userspace"]).build(workspace)?;
         let mut lb = Command::new(workspace.binary(Profile::Release, "lb"));
-        lb.args(["run", "--interface", interface])
-            .arg("--config")
-            .arg(config);
+        lb.args(["run", "--config"]).arg(config);
+        if let Some(interface) = &options.interface {
+            lb.args(["--interface", interface]);
+        }
         return Ok(lb);
     }
     Binaries::lab().build(workspace)?;

@@ -11,6 +11,21 @@ use super::CheckStatus;
 /// HAProxy's code for a check that failed because of this host. It says nothing about the server.
 pub const NOT_CHECKED: &str = "SOCKERR";
 
+/// The code for a check whose login the server rejects. The server may be healthy.
+pub const LOGIN_REJECTED: &str = "L7AUTH";
+
+/// The code for a check that the server rejects because of its connection limit. Its open
+/// connections may work.
+pub const TOO_MANY_CONNECTIONS: &str = "L7FULL";
+
+impl CheckStatus {
+    /// Returns true if the check could not find out whether the server is healthy. The detail then
+    /// names the cause.
+    pub fn is_inconclusive(&self) -> bool {
+        [NOT_CHECKED, LOGIN_REJECTED, TOO_MANY_CONNECTIONS].contains(&self.code.as_str())
+    }
+}
+
 /// Formats the result: `L7STS, 503 Service Unavailable`.
 impl fmt::Display for CheckStatus {
     fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {

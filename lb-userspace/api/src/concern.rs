@@ -38,7 +38,7 @@ const REFUSALS: [(Reason, &str, &str); 3] = [
     (
         Reason::ServiceFull,
         "a service has reached its limit",
-        "Increase its `max_connections`.",
+        "Increase its `max_connections`, or that in `[limits]`.",
     ),
 ];
 
@@ -137,9 +137,17 @@ impl Status {
         !pool.servers.is_empty() && pool.servers.iter().all(is_affected)
     }
 
+    /// Returns the services without the further listeners of wildcards, which would only repeat each
+    /// message.
+    fn configured_services(&self) -> impl Iterator<Item = &ServiceStatus> {
+        self.services
+            .iter()
+            .filter(|service| !service.name.has_address())
+    }
+
     /// Returns a message for each paused service, with the remaining time.
     fn paused_services(&self) -> impl Iterator<Item = Concern> {
-        self.services.iter().filter_map(|service| {
+        self.configured_services().filter_map(|service| {
             let seconds = service.resumes_in_ms?.div_ceil(1000);
             let remaining = humantime::format_duration(Duration::from_secs(seconds));
             let name = &service.name;
@@ -201,25 +209,28 @@ fn leader_advice(pool: &PoolStatus) -> String {
     )
 }
 
-/// Returns a message about the servers that this host cannot check, for example because it has no
-/// free file descriptor.
+/// Returns a message about the servers that cannot be checked, for example because this host has no
+/// free file descriptor, or because they reject the password.
 fn unchecked_servers(pool: &PoolStatus) -> Option<Concern> {
     let last_checks = pool.servers.iter().filter_map(|server| {
         let check = server.check.as_ref()?;
-        (check.code == NOT_CHECKED).then_some((server, check))
+        check.is_inconclusive().then_some((server, check))
     });
     let (servers, checks): (Vec<_>, Vec<_>) = last_checks.unzip();
-    let reason = &checks.first()?.detail;
+    let first = checks.first()?;
     let summary = format!(
-        "lb cannot check {}: {reason}.",
-        names_in_pool(pool, &servers)
+        "lb cannot check {}: {}.",
+        names_in_pool(pool, &servers),
+        first.detail
     );
-    let effect = match servers
+    let are_all_down = servers
         .iter()
-        .all(|server| server.state == ServerState::Down)
-    {
-        true => "The cause is on this host. Servers are DOWN until their checks pass.",
-        false => "The cause is on this host, so servers keep their state and their role.",
+        .all(|server| server.state == ServerState::Down);
+    let effect = match (first.code == NOT_CHECKED, are_all_down) {
+        (true, true) => "The cause is on this host. Servers are DOWN until their checks pass.",
+        (true, false) => "The cause is on this host, so servers keep their state and their role.",
+        (false, true) => "Servers are DOWN until their checks pass.",
+        (false, false) => "Servers keep their state and their role, and no connection is reset.",
     };
     Some(important_concern(summary, effect))
 }

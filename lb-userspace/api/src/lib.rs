@@ -25,7 +25,7 @@ pub use change::{
     AcceptRequest, AcceptResponse, Change, ChangeResponse, PauseRequest, PauseResponse,
     ResumeRequest,
 };
-pub use checks::{CheckStats, NOT_CHECKED};
+pub use checks::{CheckStats, LOGIN_REJECTED, NOT_CHECKED, TOO_MANY_CONNECTIONS};
 pub use concern::{Concern, NO_ROLE, ONLY_CHECK_PORT_REFUSES, Urgency};
 pub use events::{AgentEvent, EventFilter, EventKind, Events};
 pub use flows::{

@@ -4,7 +4,9 @@
 //! lose their target, so it would not help to use another balancer. Therefore a service is only
 //! checked if the caller names it.
 
-use super::{NOT_CHECKED, ServerState, ServerStatus, ServiceState, Status, Urgency};
+use super::{
+    LOGIN_REJECTED, NOT_CHECKED, ServerState, ServerStatus, ServiceState, Status, Urgency,
+};
 
 impl Status {
     /// Returns why the balancer is not ready, or `None` if it is. Each of `services` must have a
@@ -75,5 +77,7 @@ impl Status {
 /// Returns true if the server was reached. An unexpected answer is enough.
 fn is_reachable(server: &ServerStatus) -> bool {
     let check = server.check.as_ref();
-    check.is_some_and(|check| !["L4CON", "L4TOUT", NOT_CHECKED].contains(&check.code.as_str()))
+    // With a wrong password, this balancer does not find the leader. Another one may.
+    let unreachable = ["L4CON", "L4TOUT", NOT_CHECKED, LOGIN_REJECTED];
+    check.is_some_and(|check| !unreachable.contains(&check.code.as_str()))
 }

@@ -3,7 +3,7 @@
 //! A [`Config`] that was read from a file follows all rules of `docs/configuration.md`: all
 //! references between tables exist, addresses are usable, listeners are unique, durations are in
 //! range, and everything fits the kernel's tables. This crate only reads the configuration file
-//! itself. `cli` applies the options of the command line.
+//! itself, and the files of its systems. `cli` applies the options of the command line.
 //!
 //! A folder imports only from the folders above it in this list:
 //!
@@ -11,7 +11,7 @@
 //! - `model`: the types and their defaults
 //! - `parser`: TOML values, and problems with their positions
 //! - `read`: the reader of each table, and checks across tables
-//! - `runtime`: overrides and pauses
+//! - `runtime`: overrides, pauses and wildcards
 
 mod base;
 mod model;
@@ -31,3 +31,4 @@ pub use runtime::change::Change;
 pub use runtime::clock::Clock;
 pub use runtime::overrides::{Override, Overrides, ServerKey};
 pub use runtime::pauses::Pauses;
+pub use runtime::wildcards::WILDCARD_ADDRESSES_MAX;

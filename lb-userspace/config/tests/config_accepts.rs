@@ -69,6 +69,7 @@ fn the_raft_example_has_two_services_and_three_servers() {
             interval: Duration::from_millis(100),
             fast_interval: Duration::from_millis(25),
             down_interval: Duration::from_millis(100),
+            queue_interval: Duration::from_millis(25),
             timeout: Duration::from_millis(100),
             rise: 1,
             fall: 2,
@@ -118,7 +119,8 @@ fn missing_keys_get_the_documented_defaults() {
         config.limits,
         Limits {
             connections: 131_072,
-            half_open: 16_384
+            half_open: 16_384,
+            max_connections: None,
         }
     );
     assert_eq!(
@@ -146,6 +148,8 @@ fn missing_keys_get_the_documented_defaults() {
             },
             tls: None,
             headers: vec![],
+            login: None,
+            queue_interval: Duration::from_millis(100),
             port: None,
             service_port: true,
             interval: Duration::from_secs(1),
@@ -202,7 +206,10 @@ fn a_role_can_be_a_path_with_a_condition() {
     };
     assert!(matches!(replica, Condition::Unless { .. }));
     let role = config.pools["cache"].role.as_ref().unwrap();
-    assert_eq!(role.sentinel.as_deref(), Some("mymaster"));
+    assert_eq!(
+        role.sentinel,
+        Some(lb_config::Sentinel::Named("mymaster".into()))
+    );
 }
 
 #[test]
@@ -576,4 +583,13 @@ fn loopback_addresses_need_a_cgroup() {
     // reach.
     let problems = Config::parse(&format!("interface = \"eth0\"\n{text}")).unwrap_err();
     assert_eq!(problems.len(), 3, "{problems:?}");
+}
+
+#[test]
+fn a_service_can_have_a_loopback_address_unless_no_program_can_use_it() {
+    let text = "pool.p.server = \"10.0.0.1:80\"
+                service.s = { listen = \"127.0.0.1:80\", pool = \"p\", route = \"any\" }";
+    assert!(Config::parse(text).unwrap().needs_default_interfaces());
+    let problems = Config::parse(&format!("cgroup = \"none\"\n{text}")).unwrap_err();
+    assert!(problems[0].message.contains("is a loopback address"));
 }

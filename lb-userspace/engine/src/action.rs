@@ -96,6 +96,8 @@ pub enum CheckInterval {
     /// `fast_interval`: the server is on its way from UP to DOWN or back, or its pool needs a
     /// leader and has none.
     Fast,
+    /// `queue_interval`: connections wait, and the server may be the next leader.
+    Queue,
     /// `down_interval`: the server is DOWN.
     Down,
 }

@@ -11,6 +11,7 @@ mod explain;
 mod limit_hint;
 mod links;
 mod lookups;
+mod member_lists;
 mod pauses;
 mod reload;
 pub mod replication;
@@ -199,6 +200,7 @@ impl Agent {
                     Arc::make_mut(&mut self.draining).record_connection_counts(&open);
                 Vec::new()
             }
+            Event::Waiting { services } => self.record_waiting(&services),
             Event::MembersListed {
                 pool,
                 server,
@@ -208,6 +210,27 @@ impl Agent {
             Event::Configured { config } => self.apply_config(now, *config),
             Event::Tick => self.expire(now),
         }
+    }
+
+    /// Records the services in which connections wait for a server, so that their pools find the
+    /// next leader sooner.
+    fn record_waiting(&mut self, services: &BTreeSet<SocketAddr>) -> Vec<Action> {
+        let names = services
+            .iter()
+            .filter_map(|listen| self.listeners.get(listen));
+        let services = names.filter_map(|name| self.config.services.get(name));
+        // During a pause, a new leader would not end the wait.
+        let services = services.filter(|service| service.pause.is_none());
+        let waiting: BTreeSet<&PoolName> = services.map(|service| &service.pool).collect();
+        let mut actions = Vec::new();
+        for (name, pool) in &mut self.pools {
+            if pool.has_waiting_clients != waiting.contains(name) {
+                let pool = Arc::make_mut(pool);
+                pool.has_waiting_clients = !pool.has_waiting_clients;
+                pool.update_check_intervals(&mut actions);
+            }
+        }
+        actions
     }
 
     /// Stores the route to a server address, or why there is none.
@@ -295,6 +318,9 @@ impl Agent {
                 pool.route_candidates(),
                 pool.weights_and_limits(),
                 pool.is_starting(),
+                (pool.members.iter())
+                    .map(|member| (member.passed_tests.clone(), member.failing_tests.len()))
+                    .collect::<Vec<_>>(),
             )
         };
         let previous_inputs = table_inputs(pool);
@@ -376,7 +402,7 @@ impl Agent {
                 let member =
                     target.and_then(|target| pool.member_of_target(service, target.server));
                 if let Some(server) = member.map(|member| member.server.address) {
-                    pool.adopt(server, role);
+                    pool.adopt(server, role, service.replica.as_ref());
                 }
             }
             serving.insert(service.listen, self.installed.selectable(service.listen));
@@ -623,7 +649,8 @@ impl Agent {
                 self.service_states.insert(service.listen, (state, now));
             }
             let previous = known.map_or(ServiceState::NoTarget, |(previous, _)| previous);
-            (state != previous).then(|| {
+            // The further listeners of a wildcard change together with the first one.
+            (state != previous && !service.name.has_address()).then(|| {
                 Action::Notice(Notice::Service {
                     service: service.name.clone(),
                     state,

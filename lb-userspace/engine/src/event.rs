@@ -2,14 +2,15 @@
 //!
 //! Events are facts that the `shell` has observed, not commands.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use lb_api::NOT_CHECKED;
 pub use lb_api::Role;
+use lb_api::{LOGIN_REJECTED, NOT_CHECKED, TOO_MANY_CONNECTIONS};
 use lb_common::tables::target::{Hop, TargetId};
-use lb_config::{Config, Host, Member, Mode, PoolName, ServerName};
+use lb_config::{Config, Host, Member, Mode, PoolName, ReplicaTest, ServerName};
 
 pub use crate::server::agent_check::AgentReport;
 use crate::server::health::Evidence;
@@ -70,7 +71,12 @@ pub enum Event {
         /// have no connections are omitted.
         open: BTreeMap<TargetId, u64>,
     },
-    /// The leader of a pool was asked for the members of the cluster.
+    /// The services in which connections wait for a server have changed.
+    Waiting {
+        /// The addresses and ports of all such services.
+        services: BTreeSet<SocketAddr>,
+    },
+    /// A server was asked for the members of the cluster.
     MembersListed {
         /// Pool of the server.
         pool: PoolName,
@@ -141,6 +147,8 @@ pub enum WatchReport {
     Role(RoleReport),
     /// The leader according to a Sentinel.
     SentinelLeader(SentinelLeader),
+    /// The connection works, but no Sentinel publishes on it. The pool does not require Sentinels.
+    NoSentinel,
     /// The connection was lost or could not be opened, with the reason.
     Disconnected(String),
 }
@@ -254,6 +262,10 @@ pub enum Outcome {
     Closed,
     /// This host could not check the server, for example because it has no free file descriptors.
     NotChecked,
+    /// The server has rejected the login, or the user lacks a privilege.
+    LoginRejected,
+    /// The server has rejected the check, because it has reached its connection limit.
+    TooManyConnections,
 }
 
 impl Outcome {
@@ -272,6 +284,8 @@ impl Outcome {
             Self::AnswerTimeout => "L7TOUT",
             Self::UnexpectedContent | Self::InvalidAnswer | Self::Closed => "L7RSP",
             Self::NotChecked => NOT_CHECKED,
+            Self::LoginRejected => LOGIN_REJECTED,
+            Self::TooManyConnections => TOO_MANY_CONNECTIONS,
         }
     }
 
@@ -279,6 +293,12 @@ impl Outcome {
     #[must_use]
     pub const fn passed(self) -> bool {
         matches!(self, Self::Connected | Self::TlsConnected | Self::Answered)
+    }
+
+    /// Returns true if the server runs, but does not admit the check.
+    #[must_use]
+    pub const fn is_rejection(self) -> bool {
+        matches!(self, Self::LoginRejected | Self::TooManyConnections)
     }
 
     /// Returns true if the check failed because its time was up.
@@ -294,7 +314,7 @@ impl Outcome {
     }
 
     /// Returns what the outcome means for the server's health, or `None` if it means nothing
-    /// because this host could not check the server.
+    /// because the server could not be checked.
     #[must_use]
     pub const fn evidence(self) -> Option<Evidence> {
         match self {
@@ -310,7 +330,7 @@ impl Outcome {
             | Self::AnswerTimeout
             | Self::InvalidAnswer
             | Self::Closed => Some(Evidence::Failed),
-            Self::NotChecked => None,
+            Self::NotChecked | Self::LoginRejected | Self::TooManyConnections => None,
         }
     }
 }
@@ -331,4 +351,8 @@ pub struct RoleReport {
     /// Its lag behind the leader, if it reports one. The unit depends on the server: log entries,
     /// bytes or seconds.
     pub lag: Option<u64>,
+    /// Its position in the replication log, if it reports one.
+    pub position: Option<u64>,
+    /// The tests of the pool's services that it passes, if it is a replica.
+    pub passed_tests: Vec<Arc<ReplicaTest>>,
 }

@@ -15,10 +15,13 @@ mod tests;
 
 use std::collections::HashMap;
 use std::net::SocketAddr;
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use lb_api::CheckStats;
-use lb_config::{Breaker, Observe, PoolName, RoleCheck, Server, ServerName, Service};
+use lb_config::{
+    Breaker, Observe, PoolName, ReplicaTest, RoleCheck, Sentinel, Server, ServerName, Service,
+};
 
 use crate::action::{Action, Notice, ProblemSource};
 use crate::event::{CheckReport, Outcome, Role};
@@ -52,6 +55,10 @@ pub struct Pool {
     pub checks: CheckStats,
     /// True if it was reported that this host cannot check a server.
     has_missing_checks: bool,
+    /// True while connections wait for a server of this pool.
+    pub(crate) has_waiting_clients: bool,
+    /// The position in the replication log that a leader has reported last.
+    leader_position: Option<u64>,
 }
 
 /// Settings of a pool that apply to all servers.
@@ -104,6 +111,8 @@ impl Pool {
             discovery: Discovery::default(),
             checks: CheckStats::default(),
             has_missing_checks: false,
+            has_waiting_clients: false,
+            leader_position: None,
         }
     }
 
@@ -116,12 +125,15 @@ impl Pool {
     /// Sets a server's initial state from the tables of the previous agent. This state applies
     /// until the first check of the server. The function is called for each service that uses the
     /// pool. If the server was the leader for any of these services, it stays the leader.
-    pub fn adopt(&mut self, server: SocketAddr, role: Role) {
+    /// `test` is the service's test for replicas.
+    pub fn adopt(&mut self, server: SocketAddr, role: Role, test: Option<&Arc<ReplicaTest>>) {
         let mut members = self.members.iter_mut();
         let Some(member) = members.find(|member| member.server.address == server) else {
             return;
         };
         member.phase = Phase::UP;
+        let new_test = test.filter(|test| !member.passed_tests.contains(test));
+        member.passed_tests.extend(new_test.cloned());
         member.claim = match (role, member.claim) {
             (Role::Leader, _) | (_, Claim::Adopted) => Claim::Adopted,
             (Role::Replica, _) => Claim::Replica { term: None },
@@ -149,6 +161,18 @@ impl Pool {
     /// opens.
     pub const fn error_limit(&self) -> u32 {
         self.settings.circuit_breaker.error_limit
+    }
+
+    /// Returns the servers as input for the route selection of a service. A replica has no role for
+    /// this service unless it `passes` the service's test.
+    pub fn candidates_with(&self, passes: impl Fn(&Member) -> bool) -> Vec<RouteCandidate> {
+        let mut candidates = self.route_candidates();
+        for (candidate, member) in candidates.iter_mut().zip(&self.members) {
+            if candidate.role == Role::Replica && !passes(member) {
+                candidate.role = Role::Unknown;
+            }
+        }
+        candidates
     }
 
     /// Returns the servers as input for the route selection.
@@ -220,7 +244,7 @@ impl Pool {
             let member = &mut self.members[index];
             member.is_overdue = true;
             let last_outcome = member.last_check.as_ref().map(|(report, _)| report.outcome);
-            if last_outcome != Some(Outcome::NotChecked) {
+            if last_outcome.is_none_or(|outcome| outcome.evidence().is_some()) {
                 let cause = member.first_check_error.take();
                 let report = CheckReport {
                     outcome: Outcome::NotChecked,
@@ -296,8 +320,15 @@ impl Pool {
 
     /// Returns true if Redis Sentinels name the leader.
     pub(crate) fn has_sentinels(&self) -> bool {
-        let role = self.settings.role.as_ref();
-        role.is_some_and(|role| role.sentinel.is_some())
+        match self.sentinel() {
+            Some(Sentinel::Named(_)) => true,
+            Some(Sentinel::IfPresent) => self.leader_state.sentinels.newest_term.is_some(),
+            None => false,
+        }
+    }
+
+    fn sentinel(&self) -> Option<&Sentinel> {
+        self.settings.role.as_ref()?.sentinel.as_ref()
     }
 
     /// Decides which server leads. Reports changes and problems, and requests the checks that the
@@ -360,7 +391,7 @@ impl Pool {
     }
 
     fn lacks_first_reports(&self) -> bool {
-        let has_sentinels = self.has_sentinels();
+        let has_sentinels = self.sentinel().is_some();
         let lacks_report =
             |member: &Member| member.is_unchecked() || (has_sentinels && member.watch.is_none());
         !self.leader_state.unresolved.is_empty() || self.members.iter().any(lacks_report)
@@ -376,7 +407,7 @@ impl Pool {
     ) {
         let was_checked = |member: &Member| {
             let last_check = member.last_check.as_ref();
-            last_check.is_some_and(|(report, _)| report.outcome != Outcome::NotChecked)
+            last_check.is_some_and(|(report, _)| report.outcome.evidence().is_some())
         };
         let problem = match missing {
             Some((index, reason)) if !self.has_missing_checks => {
@@ -468,10 +499,14 @@ impl Pool {
     }
 
     /// Updates the interval of each server's checks.
-    fn update_check_intervals(&mut self, actions: &mut Vec<Action>) {
+    pub(crate) fn update_check_intervals(&mut self, actions: &mut Vec<Action>) {
         let has_leader = !self.has_roles() || self.leader_state.leader.is_some();
-        for member in &mut self.members {
-            let interval = member.select_check_interval(has_leader);
+        let do_clients_wait = self.has_waiting_clients && self.has_roles();
+        for (index, member) in self.members.iter_mut().enumerate() {
+            // Clients also wait if the leader refuses them while its check hangs, as when Patroni
+            // stops. Then any other server may be the next leader.
+            let is_awaited = do_clients_wait && !self.leader_state.is_leader(index);
+            let interval = member.select_check_interval(has_leader, is_awaited);
             if std::mem::replace(&mut member.check_interval, interval) != interval {
                 actions.push(member.set_check_interval(&self.name));
             }

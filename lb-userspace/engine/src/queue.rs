@@ -18,7 +18,7 @@ mod reservations;
 mod waiting;
 mod waiting_list;
 
-use std::collections::{BTreeMap, HashMap};
+use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::net::SocketAddr;
 use std::time::{Duration, Instant};
 
@@ -177,6 +177,14 @@ impl Queues {
     /// Returns true if no connection waits.
     pub fn is_empty(&self) -> bool {
         self.0.values().all(Queue::is_empty)
+    }
+
+    /// Returns the services in which connections wait because there is no server.
+    pub fn without_server(&self) -> BTreeSet<SocketAddr> {
+        let queues = self.0.iter();
+        let waiting =
+            queues.filter(|(_, queue)| queue.no_server_since.is_some() && !queue.is_empty());
+        waiting.map(|(&service, _)| service).collect()
     }
 
     /// Adds the connection of this packet, or notes that its client is still waiting. If the queue

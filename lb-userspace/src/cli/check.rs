@@ -7,7 +7,6 @@ use lb_api::ReloadResponse;
 use lb_config::{Config, LoadError, Problem, explain_io_error};
 use serde::Serialize;
 
-use super::error::NO_INTERFACE;
 use super::run::interface;
 use super::{ConfigFile, Failure, print_json};
 use crate::shell::checks::credentials;
@@ -123,16 +122,13 @@ pub(super) fn execute(arguments: &Arguments, out: &mut dyn Write) -> Result<(), 
     }
 }
 
-/// Checks a configuration that was parsed without errors for further problems: no interface or
-/// cgroup, missing files, and with `--host` anything else that this host lacks.
+/// Checks a configuration that was parsed without errors for further problems: missing files,
+/// and with `--host` anything else that this host lacks.
 fn check(mut config: Config, arguments: &Arguments) -> Result<CheckResult, Failure> {
     if !arguments.interface.is_empty() {
         config.interfaces.clone_from(&arguments.interface);
     }
     let mut errors = Vec::new();
-    if !config.has_clients() {
-        errors.push(Finding::without_position(NO_INTERFACE));
-    }
     let key_file = config.peers.as_ref().map(|peers| &peers.key_file.path);
     let files = credentials::check_files(&config).into_iter();
     let files = files

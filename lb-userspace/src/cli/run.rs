@@ -14,7 +14,7 @@ use tracing_subscriber::EnvFilter;
 use tracing_subscriber::filter::Directive;
 
 use super::{ConfigFile, Failure, RUN_DIR};
-use crate::shell::agent::options::RunOptions;
+use crate::shell::agent::options::{ConfigSource, RunOptions};
 use crate::shell::agent::run::run;
 use crate::shell::checks::credentials;
 use crate::shell::network::resolver::SystemResolver;
@@ -79,7 +79,7 @@ pub(super) fn execute(arguments: Arguments) -> Result<(), Failure> {
     let options = RunOptions {
         bpffs: arguments.bpffs,
         run_dir: arguments.run_dir,
-        config_path: arguments.config.path,
+        source: ConfigSource::File(arguments.config.path),
         interfaces: arguments.interface,
         on_stop: arguments.on_stop,
         resolver: SystemResolver {
@@ -88,19 +88,15 @@ pub(super) fn execute(arguments: Arguments) -> Result<(), Failure> {
             ..SystemResolver::default()
         },
     };
+    start_log(arguments.log_format, LevelFilter::INFO)?;
+    open_files::raise_limit();
+    let runtime = tokio::runtime::Runtime::new().map_err(Failure::Runtime)?;
     // Missing files for health checks are reported below. The agent starts without them.
     let config = options.load(|_| Vec::new())?;
-    if !config.has_clients() {
-        let config = options.config_path;
-        return Err(Failure::NoInterface { config });
-    }
-    start_log(arguments.log_format, LevelFilter::INFO)?;
     for (_, fault) in credentials::check_files(&config) {
         error!("servers cannot be checked because of a missing or invalid file: {fault}");
     }
     panics::exit_on_panic();
-    open_files::raise_limit();
-    let runtime = tokio::runtime::Runtime::new().map_err(Failure::Runtime)?;
     let outcome = runtime.block_on(run(config, options));
     runtime.shutdown_timeout(SHUTDOWN_TIMEOUT);
     Ok(outcome?)

@@ -2,7 +2,7 @@
 
 use std::net::SocketAddr;
 
-use lb_config::{Config, Discover, Template};
+use lb_config::{Config, Discover, ListRequest, RoleRequest, Template};
 
 /// One server and one service.
 pub const SMALLEST_CONFIG: &str = include_str!("../../examples/smallest.toml");
@@ -37,10 +37,13 @@ pub fn write_and_read() -> Config {
 pub fn discover_config() -> Discover {
     let template = |text| Template::parse(text).unwrap();
     Discover {
-        path: "/members".into(),
+        request: ListRequest::Http(RoleRequest {
+            path: "/members".into(),
+            post: None,
+        }),
         interval: Discover::INTERVAL,
-        list: Discover::LIST.into(),
-        name: template("n{/id}"),
+        list: vec![Discover::LIST.into()],
+        name: Some(template("n{/id}")),
         address: template("{/api}"),
         check_address: Some(template("{/health}")),
     }

@@ -4,7 +4,7 @@ use std::cmp::Reverse;
 use std::collections::BTreeMap;
 
 use super::{Concern, important_concern, join_names, names_in_pool};
-use crate::{CheckStatus, NOT_CHECKED, PoolStatus, ServerState, ServerStatus};
+use crate::{CheckStatus, PoolStatus, ServerState, ServerStatus};
 
 /// Part of a check's detail if the answer contains no role.
 pub const NO_ROLE: &str = "reports neither leader nor replica";
@@ -13,8 +13,8 @@ pub const NO_ROLE: &str = "reports neither leader nor replica";
 pub const ONLY_CHECK_PORT_REFUSES: &str = "accepts connections";
 
 /// How to fix a check that lacks valid credentials.
-const CREDENTIALS_FIX: &str = "The server expects credentials: see `headers` of its check, and the \
-                         permissions of the token.";
+const CREDENTIALS_FIX: &str = "The server expects credentials: see `login` of its pool or `headers` \
+    of its check, and the permissions of the token.";
 
 /// Servers that are DOWN for the same reason, each with its last check.
 struct Failure<'a> {
@@ -36,7 +36,7 @@ fn failures(pool: &PoolStatus) -> Vec<Failure<'_>> {
             &check.code[..],
             first_code,
             lacks_credentials,
-            host_error(check),
+            obstacle(check),
         );
         let failure = failures.entry(cause).or_insert_with(|| Failure {
             servers: Vec::new(),
@@ -54,7 +54,7 @@ impl Failure<'_> {
         let [(server, check), other_servers @ ..] = &self.servers[..] else {
             return String::new();
         };
-        if let Some(problem) = host_error(check) {
+        if let Some(problem) = obstacle(check) {
             return format!(
                 "lb cannot check the servers: {}.",
                 problem.trim_end_matches('.')
@@ -102,10 +102,10 @@ pub(super) fn main_fix(pool: &PoolStatus) -> String {
 /// Returns a message for each group of servers with the same result of their last check.
 pub(super) fn down_servers(pool: &PoolStatus) -> Vec<Concern> {
     let mut failures = failures(pool);
-    // `unchecked_servers` reports the servers that this host cannot check.
+    // `unchecked_servers` reports the servers that cannot be checked.
     failures.retain(|failure| {
         let mut checks = failure.servers.iter().map(|(_, check)| check);
-        checks.all(|check| host_error(check).is_none())
+        checks.all(|check| obstacle(check).is_none())
     });
     let without_leader = pool.has_roles && pool.leader.is_none() && failures.len() > 1;
     let concerns = failures.into_iter().map(|failure| {
@@ -145,9 +145,9 @@ impl ServerStatus {
     }
 }
 
-/// Returns the problem if the check failed because of a problem on this host.
-fn host_error(check: &CheckStatus) -> Option<&str> {
-    (check.code == NOT_CHECKED).then_some(&check.detail[..])
+/// Returns the problem if the server could not be checked.
+fn obstacle(check: &CheckStatus) -> Option<&str> {
+    check.is_inconclusive().then_some(&check.detail[..])
 }
 
 /// Returns true if the server rejects the check, because the token is missing or wrong.

@@ -13,7 +13,7 @@ impl Status {
     pub(super) fn services_without_targets(&self) -> Vec<Concern> {
         let mut causes: BTreeMap<(bool, (String, String)), Vec<&str>> = BTreeMap::new();
         let has_no_target = |service: &&ServiceStatus| service.state == ServiceState::NoTarget;
-        for service in self.services.iter().filter(has_no_target) {
+        for service in self.configured_services().filter(has_no_target) {
             let pool = self.pool(&service.pool);
             if pool.is_some_and(|pool| self.is_behind_down_link(pool)) {
                 continue;

@@ -155,8 +155,8 @@ fn every_check_code_has_its_own_fix() {
             "the answer is not HTTP",
             "send it the same request",
         ),
-        ("L7RSP", "403 Forbidden at /self", "see `headers`"),
-        ("L7STS", "401 Unauthorized at /self", "see `headers`"),
+        ("L7RSP", "403 Forbidden at /self", "or `headers`"),
+        ("L7STS", "401 Unauthorized at /self", "or `headers`"),
     ];
     for (code, detail, fix) in fixes {
         let check = json!({ "code": code, "detail": detail, "took_ms": 1, "ago_ms": 1 });

@@ -4,6 +4,7 @@
 //! text is shared. The configuration parser accepts valid names only, but the types accept any
 //! text, because names also come from the API.
 
+use std::net::IpAddr;
 use std::sync::Arc;
 
 /// Maximum length of a name in bytes, so that it fits a table column.
@@ -99,4 +100,25 @@ pub fn check_interface_name(text: &str) -> Result<&str, String> {
         ));
     }
     Ok(text)
+}
+
+impl ServiceName {
+    /// Returns the name of a further listener of a service on all addresses. No configured service
+    /// can have such a name.
+    #[must_use]
+    pub fn at_address(&self, address: IpAddr) -> Self {
+        format!("{self}@{address}").into()
+    }
+
+    /// Returns true for a name from [`Self::at_address`].
+    pub fn has_address(&self) -> bool {
+        self.0.contains('@')
+    }
+
+    /// Returns the name of the service in the configuration file.
+    #[must_use]
+    pub fn without_address(&self) -> Self {
+        let name = self.0.split_once('@').map(|(name, _)| name.into());
+        name.unwrap_or_else(|| self.clone())
+    }
 }

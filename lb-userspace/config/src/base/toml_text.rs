@@ -63,7 +63,7 @@ fn format_key(key: &str, value: &Value) -> String {
 }
 
 /// Returns a value in one line. Lists of tables have a line for each table.
-fn format_value(value: &Value) -> String {
+pub fn format_value(value: &Value) -> String {
     match value {
         Value::String(text) => {
             let mut out = String::new();

@@ -1,11 +1,11 @@
-//! Types for health checks and roles.
+//! Types for health checks.
 
 use std::time::Duration;
 
 use serde::Serialize;
 
-use super::condition::{Condition, Extractor, JsonTest, Pattern};
-use super::credentials::{Header, Tls};
+use super::condition::{Condition, JsonTest, Pattern};
+use super::credentials::{Header, Login, Tls};
 use super::print;
 use super::secrets::Secrets;
 use crate::words;
@@ -22,6 +22,9 @@ pub struct Check {
     /// Headers of each HTTP request, for example with a token.
     #[serde(serialize_with = "print::headers")]
     pub headers: Vec<Header>,
+    /// The pool's `login`.
+    #[serde(skip)]
+    pub login: Option<Login>,
     /// The check port of servers without `check_port`. If it is `None`, they are checked on the
     /// port for clients' connections.
     pub port: Option<u16>,
@@ -35,6 +38,9 @@ pub struct Check {
     /// Default: a quarter of `interval`, but at least 20 ms and at most 100 ms.
     #[serde(serialize_with = "print::duration")]
     pub fast_interval: Duration,
+    /// The interval while connections wait in the queue for a server. Default: `fast_interval`.
+    #[serde(serialize_with = "print::duration")]
+    pub queue_interval: Duration,
     /// The interval while a server is DOWN. Default: `interval`.
     #[serde(serialize_with = "print::duration")]
     pub down_interval: Duration,
@@ -85,10 +91,12 @@ impl Check {
             kind,
             tls: None,
             headers: Vec::new(),
+            login: None,
             port: None,
             service_port: true,
             interval: Self::INTERVAL,
             fast_interval: Self::default_fast_interval(Self::INTERVAL),
+            queue_interval: Self::default_fast_interval(Self::INTERVAL),
             down_interval: Self::INTERVAL,
             timeout: Self::INTERVAL,
             connect_timeout: None,
@@ -114,6 +122,7 @@ impl Check {
         Self {
             interval,
             fast_interval: self.fast_interval.min(interval),
+            queue_interval: self.queue_interval.min(interval),
             down_interval,
             rise: server_check.rise.unwrap_or(self.rise),
             fall: server_check.fall.unwrap_or(self.fall),
@@ -169,6 +178,47 @@ pub enum CheckKind {
         /// A condition on the JSON in the body.
         json: Option<JsonTest>,
     },
+    /// The server answers queries in its own protocol, after a login if it needs one.
+    #[serde(untagged)]
+    Query {
+        /// The protocol.
+        #[serde(rename = "type")]
+        protocol: Protocol,
+        /// The queries. Their results together are the response, as a JSON object.
+        query: Vec<String>,
+        /// A condition on the response.
+        expect: Option<Condition>,
+    },
+}
+
+words! {
+    /// The protocol of a database.
+    pub enum Protocol {
+        /// PostgreSQL.
+        Postgresql = "postgresql",
+        /// MySQL and MariaDB.
+        Mysql = "mysql",
+        /// Redis and Valkey.
+        Redis = "redis",
+        /// MongoDB.
+        Mongodb = "mongodb",
+    }
+}
+
+impl Protocol {
+    /// Returns the default of `query`.
+    pub const fn default_query(self) -> &'static str {
+        match self {
+            Self::Postgresql | Self::Mysql => "SELECT 1",
+            Self::Redis => "PING",
+            Self::Mongodb => "ping",
+        }
+    }
+
+    /// Returns true if TLS starts inside the protocol, so the server can decline it.
+    pub const fn negotiates_tls(self) -> bool {
+        matches!(self, Self::Postgresql | Self::Mysql)
+    }
 }
 
 impl CheckKind {
@@ -177,6 +227,14 @@ impl CheckKind {
         send: Vec::new(),
         expect: None,
     };
+
+    /// Returns the protocol of a check that sends queries.
+    pub const fn protocol(&self) -> Option<Protocol> {
+        match self {
+            Self::Query { protocol, .. } => Some(*protocol),
+            Self::Tcp { .. } | Self::Http { .. } => None,
+        }
+    }
 
     /// Returns a check that expects a status of 200 to 299 for a GET of `path`.
     pub fn http_get(path: Option<String>) -> Self {
@@ -293,100 +351,4 @@ impl StatusRange {
     pub const fn contains(self, status: u16) -> bool {
         self.first <= status && status <= self.last
     }
-}
-
-/// How a server reports its role, term and lag.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
-pub struct RoleCheck {
-    /// How to get the role.
-    #[serde(flatten)]
-    pub source: RoleSource,
-    /// Where to find the term. Defaults to `/term` in JSON, or the header `X-Raft-Term`.
-    pub term: Option<Extractor>,
-    /// Where to find the node ID of the leader. Defaults to `/leader` or `X-Raft-Leader`.
-    pub leader_node: Option<Extractor>,
-    /// Where to find the server's own node ID. Defaults to `/id` or `X-Raft-Node`.
-    pub node: Option<Extractor>,
-    /// Where to find the replication lag. Defaults to `/lag` or `X-Raft-Lag`.
-    pub lag: Option<Extractor>,
-    /// The limit for the lag, if any. Replicas get no reads if their lag is greater or unknown.
-    pub max_lag: Option<u64>,
-    /// The path of a streaming response, in which the server sends a line of JSON for each change.
-    pub watch: Option<String>,
-    /// The name under which the Redis Sentinels monitor the primary, or `None` if the pool does not
-    /// use Sentinels. The Sentinels report the primary and its term.
-    pub sentinel: Option<String>,
-}
-
-impl RoleCheck {
-    /// Returns a role check with a path for each role. The leader's path is tried first.
-    pub fn from_paths(leader: &str, replica: &str) -> Self {
-        Self {
-            source: RoleSource::Paths {
-                leader: RolePage::new(leader),
-                replica: RolePage::new(replica),
-            },
-            term: None,
-            leader_node: None,
-            node: None,
-            lag: None,
-            max_lag: None,
-            watch: None,
-            sentinel: None,
-        }
-    }
-}
-
-/// A path that returns status 200 if the server has the role.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
-pub struct RolePage {
-    /// The path on the check port.
-    pub path: String,
-    /// A condition on the response. If it is `None`, the status is sufficient.
-    #[serde(flatten)]
-    pub condition: Option<Condition>,
-}
-
-impl RolePage {
-    /// Returns a page without a condition.
-    pub fn new(path: &str) -> Self {
-        Self {
-            path: path.to_owned(),
-            condition: None,
-        }
-    }
-}
-
-/// How to get the role of a server.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
-#[serde(untagged)]
-pub enum RoleSource {
-    /// One path for each role.
-    Paths {
-        /// Returns 200 if the server is the leader, for example `/primary`.
-        #[serde(serialize_with = "print::role_page")]
-        leader: RolePage,
-        /// Returns 200 if the server can serve reads, for example `/replica`.
-        #[serde(serialize_with = "print::role_page")]
-        replica: RolePage,
-    },
-    /// A single response shows the role: the response to an HTTP request, or to the TCP check.
-    Answer {
-        /// The HTTP request. If it is `None`, the response to the TCP check is used.
-        #[serde(flatten)]
-        page: Option<RoleRequest>,
-        /// The condition for the leader. It is evaluated first.
-        leader: Condition,
-        /// The condition for a replica.
-        replica: Condition,
-    },
-}
-
-/// The HTTP request for the role.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
-pub struct RoleRequest {
-    /// The path on the check port.
-    pub path: String,
-    /// The JSON body of a POST request, or `None` for a GET request.
-    pub post: Option<String>,
 }

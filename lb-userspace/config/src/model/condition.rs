@@ -177,6 +177,27 @@ impl Condition {
         }
     }
 
+    /// Returns the part of `answer` that makes a regular expression in `unless` match, if that is why
+    /// the condition is not met.
+    #[must_use]
+    pub fn excluding_text<'a>(&self, answer: &ParsedResponse<'a>) -> Option<&'a [u8]> {
+        let Self::Unless { condition, unless } = self else {
+            return None;
+        };
+        let mut exclusion = &**unless;
+        while let Self::Unless { condition, .. } = exclusion {
+            exclusion = condition;
+        }
+        match exclusion {
+            Self::Contains(Pattern::Regex(regex))
+                if condition.matches(answer) && unless.matches(answer) =>
+            {
+                Some(regex.find(answer.bytes)?.as_bytes())
+            }
+            _ => None,
+        }
+    }
+
     /// Returns the JSON pointer of the test that decided the result, or `None` if a pattern decided
     /// it.
     #[must_use]

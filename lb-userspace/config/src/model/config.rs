@@ -14,8 +14,8 @@ use crate::words;
 /// The configuration of one agent.
 #[derive(Clone, Debug, PartialEq, Serialize)]
 pub struct Config {
-    /// The network interfaces to attach to. If empty, the command line has to name them, or
-    /// `cgroup` selects local clients.
+    /// The network interfaces to attach to. If the file names none, see
+    /// [`Config::needs_default_interfaces`].
     #[serde(rename = "interface")]
     pub interfaces: Vec<String>,
     /// The processes on this host that are balanced in `connect()`.
@@ -48,10 +48,12 @@ pub struct Config {
 }
 
 impl Config {
-    /// Returns true if a network interface or a cgroup is configured. With neither, `lb` gets no
-    /// connections.
-    pub fn has_clients(&self) -> bool {
-        !self.interfaces.is_empty() || self.cgroup.cgroup().is_some()
+    /// Returns true if the agent must select the network interfaces. A cgroup without an interface
+    /// means that all clients are on this host, unless a service listens on all addresses.
+    pub fn needs_default_interfaces(&self) -> bool {
+        let mut services = self.services.values();
+        let has_wildcard = services.any(|service| service.vip().is_none());
+        self.interfaces.is_empty() && (self.cgroup.cgroup().is_none() || has_wildcard)
     }
 }
 
@@ -128,6 +130,16 @@ pub struct Limits {
     pub connections: u32,
     /// Unfinished handshakes. If the table is full, the oldest are replaced.
     pub half_open: u32,
+    /// Open connections of all services together. If the limit is reached, new connections are
+    /// treated as if their service were full. `None`: only `connections` applies.
+    pub max_connections: Option<u32>,
+}
+
+impl Limits {
+    /// Returns how many connections may be open.
+    pub fn open_connections(self) -> u32 {
+        self.max_connections.unwrap_or(self.connections)
+    }
 }
 
 impl Default for Limits {
@@ -135,6 +147,7 @@ impl Default for Limits {
         Self {
             connections: 131_072,
             half_open: 16_384,
+            max_connections: None,
         }
     }
 }

@@ -1,4 +1,4 @@
-//! `tls` and `headers`: the certificates and credentials of health checks.
+//! `tls`, `headers` and `login`: the certificates and credentials of health checks.
 //!
 //! The files that these keys name are read by `shell::checks::credentials`.
 
@@ -38,6 +38,9 @@ pub struct Tls {
     pub server_name: Option<String>,
     /// Whether the server's certificate is verified. Default true.
     pub verify: bool,
+    /// If false, a server that declines TLS is checked without it. Default true.
+    #[serde(skip_serializing_if = "Clone::clone")]
+    pub required: bool,
 }
 
 impl Default for Tls {
@@ -48,6 +51,7 @@ impl Default for Tls {
             key: None,
             server_name: None,
             verify: true,
+            required: true,
         }
     }
 }
@@ -58,6 +62,36 @@ impl Tls {
     pub fn server_name_for(&self, server: &str) -> Option<String> {
         let name = self.server_name.as_ref()?;
         Some(name.replace(NAME_PLACEHOLDER, server))
+    }
+}
+
+/// The account that checks use.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
+pub struct Login {
+    /// The name of the user.
+    pub user: Option<String>,
+    /// The password.
+    pub password: Option<Password>,
+    /// A file with the password, instead of `password`.
+    pub password_file: Option<FileReference>,
+    /// A file with a bearer token for HTTP, instead of a user and a password.
+    pub token_file: Option<FileReference>,
+    /// The database to connect to.
+    pub database: Option<String>,
+}
+
+impl Login {
+    /// Default of `user` for PostgreSQL and MySQL.
+    pub const USER: &str = "lb";
+}
+
+/// A password. `Debug` does not show it.
+#[derive(Clone, PartialEq, Eq, Serialize)]
+pub struct Password(pub String);
+
+impl fmt::Debug for Password {
+    fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
+        out.write_str("…")
     }
 }
 

@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
-use std::net::SocketAddr;
+use std::net::{Ipv6Addr, SocketAddr};
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize, Serializer};
@@ -10,7 +10,7 @@ use serde_json::Value as Json;
 
 use super::condition::{check_json_pointer, text_at};
 use super::endpoint::parse_endpoint;
-use super::{Check, Config, Endpoint, Host, Pool, Server, print};
+use super::{Check, Config, Endpoint, Host, Pool, RoleRequest, Server, print};
 use crate::base::address::check_unicast;
 use crate::base::name::{PoolName, ServerName, check_name};
 
@@ -23,19 +23,41 @@ pub type HostLookups = BTreeMap<Host, Result<SocketAddr, String>>;
 /// How a pool gets the member list from its leader.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 pub struct Discover {
-    /// The path of the member list on the leader's check port.
-    pub path: String,
+    /// The request to the leader's check port.
+    #[serde(flatten)]
+    pub request: ListRequest,
     /// Time between two requests. Default 1 s.
     #[serde(serialize_with = "print::duration")]
     pub interval: Duration,
-    /// JSON pointer to the array of members. Default `/members`.
-    pub list: String,
-    /// A member's name.
-    pub name: Template,
+    /// JSON pointers to the arrays of members. The first one must exist. Default `/members`.
+    pub list: Vec<String>,
+    /// A member's name. Defaults to the host in its address.
+    pub name: Option<Template>,
     /// The destination of clients' connections.
     pub address: Template,
     /// The destination of health checks. If it is `None`, the pool's check settings apply.
     pub check_address: Option<Template>,
+}
+
+/// The request for a member list.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
+#[serde(untagged)]
+pub enum ListRequest {
+    /// An HTTP request.
+    Http(RoleRequest),
+    /// Queries in the protocol of the check. The rows of SQL queries are the array `/members`.
+    Query {
+        /// The queries.
+        query: Vec<String>,
+    },
+}
+
+/// Checks a JSON pointer. An empty one selects the whole value, such as a member that is a string.
+pub(crate) fn check_pointer(text: &str) -> Result<String, String> {
+    match text {
+        "" => Ok(String::new()),
+        text => check_json_pointer(text),
+    }
 }
 
 /// A text with JSON pointers in braces, such as `{/host}:{/port}`.
@@ -61,7 +83,7 @@ impl Template {
                 return Err(format!("\"{text}\" has a {{ without a }}"));
             };
             parts.push(TemplatePart::Text(before.to_owned()));
-            parts.push(TemplatePart::Pointer(check_json_pointer(inner)?));
+            parts.push(TemplatePart::Pointer(check_pointer(inner)?));
             rest = after;
         }
         if rest.contains('}') {
@@ -93,6 +115,28 @@ impl Template {
         });
         parts.collect()
     }
+
+    /// Returns the address of one member. The text may be a URL.
+    fn fill_address(&self, member: &Json) -> Result<Endpoint, String> {
+        let text = self.fill(member)?;
+        if let Some((scheme, rest)) = text.split_once("://") {
+            let authority = rest.split('/').next().unwrap_or_default();
+            let port = if scheme == "https" { 443 } else { 80 };
+            return Endpoint::parse(authority, Some(port));
+        }
+        // `{/host}:{/port}` gives an IPv6 address without brackets.
+        match text.rsplit_once(':') {
+            Some((host, port)) if host.parse::<Ipv6Addr>().is_ok() && self.ends_with_port() => {
+                parse_endpoint(&format!("[{host}]:{port}"))
+            }
+            _ => parse_endpoint(&text),
+        }
+    }
+
+    fn ends_with_port(&self) -> bool {
+        let mut parts = self.0.iter();
+        parts.any(|part| matches!(part, TemplatePart::Text(text) if text.starts_with(':')))
+    }
 }
 
 impl fmt::Display for Template {
@@ -116,25 +160,63 @@ impl Discover {
     /// Default of `list`.
     pub const LIST: &'static str = "/members";
 
+    /// Returns the entries of a member list.
+    fn entries<'a>(&self, answer: &'a Json) -> Result<Vec<&'a Json>, String> {
+        let list_at = |pointer: &String| answer.pointer(pointer).and_then(Json::as_array);
+        if let Some(first) = self.list.first().filter(|first| list_at(first).is_none()) {
+            return Err(format!("the response has no array at {first}"));
+        }
+        let entries: Vec<&Json> = self.list.iter().filter_map(list_at).flatten().collect();
+        match entries.len() {
+            count if count > MEMBERS_MAX => Err(format!(
+                "{count} members are too many; the maximum is {MEMBERS_MAX}"
+            )),
+            _ => Ok(entries),
+        }
+    }
+
+    /// Returns the address and the check address of each member, as the list has them.
+    ///
+    /// # Errors
+    /// The reason why the list is invalid.
+    pub fn endpoints(&self, answer: &Json) -> Result<Vec<(Endpoint, Option<Endpoint>)>, String> {
+        let endpoints = self.entries(answer)?.into_iter().map(|entry| {
+            let check_address = self.check_address.as_ref();
+            let check_address = check_address.map(|template| template.fill_address(entry));
+            Ok((
+                self.address.fill_address(entry)?,
+                check_address.transpose()?,
+            ))
+        });
+        endpoints.collect()
+    }
+
+    /// Returns the names of the members, or nothing if the list has no names.
+    ///
+    /// # Errors
+    /// The reason why the list is invalid.
+    pub fn names(&self, answer: &Json) -> Result<Vec<ServerName>, String> {
+        let Some(template) = &self.name else {
+            return Ok(Vec::new());
+        };
+        let name = |entry| Ok(check_name(&template.fill(entry)?)?.into());
+        self.entries(answer)?.into_iter().map(name).collect()
+    }
+
     /// Returns the host names in a member list.
     pub fn host_names(&self, answer: &Json) -> BTreeSet<Host> {
-        let list = answer.pointer(&self.list).and_then(Json::as_array);
-        let entries = list.into_iter().flatten().take(MEMBERS_MAX);
-        let texts = entries.flat_map(|entry| {
-            let templates = [Some(&self.address), self.check_address.as_ref()];
-            let texts = templates.into_iter().flatten();
-            texts.filter_map(|template| template.fill(entry).ok())
+        let members = self.endpoints(answer).unwrap_or_default().into_iter();
+        let endpoints = members.flat_map(|(address, check)| [Some(address), check]);
+        let hosts = endpoints.filter_map(|endpoint| match endpoint? {
+            Endpoint::Host(host) => Some(host),
+            Endpoint::Address(_) => None,
         });
-        texts
-            .filter_map(|text| match parse_endpoint(&text) {
-                Ok(Endpoint::Host(host)) => Some(host),
-                _ => None,
-            })
-            .collect()
+        hosts.collect()
     }
 
     /// Parses the member list that the server `reporting_server` returned. All names and addresses
-    /// in it are different, and `reporting_server` is one of the members.
+    /// in it are different, and `reporting_server` is one of the members. The result is only empty
+    /// if a query has no rows: then the cluster has no member list.
     ///
     /// # Errors
     /// The reason why the list is invalid. None of its members may be used then.
@@ -145,77 +227,82 @@ impl Discover {
         answer: &Json,
         known: &HostLookups,
     ) -> Result<Vec<Member>, String> {
-        let Some(list) = answer.pointer(&self.list).and_then(Json::as_array) else {
-            return Err(format!("the response has no array at {}", self.list));
-        };
-        if list.len() > MEMBERS_MAX {
-            let count = list.len();
-            return Err(format!(
-                "{count} members are too many; the maximum is {MEMBERS_MAX}"
-            ));
+        let endpoints = self.endpoints(answer)?;
+        if endpoints.is_empty() && matches!(self.request, ListRequest::Query { .. }) {
+            return Ok(Vec::new());
         }
+        let names = match &self.name {
+            None => Endpoint::default_names(endpoints.iter().map(|(address, _)| address)),
+            Some(_) => self.names(answer)?,
+        };
+        let addresses = endpoints.iter().map(|(address, _)| resolve(address, known));
+        let mut addresses = addresses.collect::<Result<Vec<_>, _>>()?;
+        use_port_of(reporting_server, &mut addresses)?;
         let mut members: Vec<Member> = Vec::new();
-        for entry in list {
-            let member = self.parse_member(check, entry, reporting_server, known)?;
-            let duplicate =
-                |other: &Member| other.name == member.name || other.address == member.address;
-            if let Some(duplicate) = members.iter().find(|other| duplicate(other)) {
+        for ((name, address), (endpoint, check_endpoint)) in
+            names.into_iter().zip(addresses).zip(endpoints)
+        {
+            let check_address = match &check_endpoint {
+                Some(endpoint) => resolve(endpoint, known)?,
+                None => SocketAddr::new(address.ip(), check.port.unwrap_or(address.port())),
+            };
+            // Loopback addresses are only accepted in a list from a server on this host.
+            if !reporting_server.ip().is_loopback() {
+                check_unicast(address.ip())?;
+                check_unicast(check_address.ip())?;
+            }
+            let is_duplicate = |other: &&Member| other.name == name || other.address == address;
+            if let Some(duplicate) = members.iter().find(is_duplicate) {
                 return Err(format!(
-                    "members {} at {} and {} at {} have the same name or address",
-                    duplicate.name, duplicate.address, member.name, member.address
+                    "members {} at {} and {name} at {address} have the same name or address",
+                    duplicate.name, duplicate.address
                 ));
             }
-            members.push(member);
-        }
-        // If the server is not in its own list, it has left the cluster, or the response is not a
-        // member list.
-        if !members
-            .iter()
-            .any(|member| member.address == reporting_server)
-        {
-            return Err(format!(
-                "the server {reporting_server} is not in its own member list"
-            ));
+            let host = match endpoint {
+                Endpoint::Host(host) => Some(host),
+                Endpoint::Address(_) => None,
+            };
+            members.push(Member {
+                name,
+                address,
+                check_address,
+                host,
+            });
         }
         Ok(members)
     }
-
-    fn parse_member(
-        &self,
-        check: &Check,
-        entry: &Json,
-        reporting_server: SocketAddr,
-        known: &HostLookups,
-    ) -> Result<Member, String> {
-        let name = self.name.fill(entry)?;
-        let name = ServerName::from(check_name(&name)?);
-        let (address, host) = resolve_address(&self.address.fill(entry)?, known)?;
-        let check_address = match &self.check_address {
-            Some(template) => resolve_address(&template.fill(entry)?, known)?.0,
-            None => SocketAddr::new(address.ip(), check.port.unwrap_or(address.port())),
-        };
-        // Loopback addresses are only accepted in a list from a server on this host.
-        if !reporting_server.ip().is_loopback() {
-            check_unicast(address.ip())?;
-            check_unicast(check_address.ip())?;
-        }
-        Ok(Member {
-            name,
-            address,
-            check_address,
-            host,
-        })
-    }
 }
 
-/// Returns the address, and its host name if it has one.
-fn resolve_address(text: &str, known: &HostLookups) -> Result<(SocketAddr, Option<Host>), String> {
-    let host = match parse_endpoint(text)? {
-        Endpoint::Address(address) => return Ok((address, None)),
+/// Finds the server that has sent a list among the listed `addresses`. If it lists itself with
+/// another port, all members with that port get the port that `lb` uses: Consul lists its Raft
+/// ports, and Patroni lists PostgreSQL although clients use PgBouncer.
+///
+/// # Errors
+/// The server is not in the list: it has left the cluster, or the response is not a member list.
+fn use_port_of(server: SocketAddr, addresses: &mut [SocketAddr]) -> Result<(), String> {
+    if addresses.contains(&server) {
+        return Ok(());
+    }
+    let on_its_host = addresses.iter().filter(|listed| listed.ip() == server.ip());
+    let [listed_port] = on_its_host.map(SocketAddr::port).collect::<Vec<_>>()[..] else {
+        return Err(format!("the server {server} is not in its own member list"));
+    };
+    for address in addresses
+        .iter_mut()
+        .filter(|listed| listed.port() == listed_port)
+    {
+        address.set_port(server.port());
+    }
+    Ok(())
+}
+
+fn resolve(endpoint: &Endpoint, known: &HostLookups) -> Result<SocketAddr, String> {
+    let host = match endpoint {
+        Endpoint::Address(address) => return Ok(*address),
         Endpoint::Host(host) => host,
     };
-    match known.get(&host) {
-        Some(Ok(address)) => Ok((*address, Some(host))),
+    match known.get(host) {
+        Some(Ok(address)) => Ok(*address),
         Some(Err(why)) => Err(format!("cannot resolve {host}: {why}")),
         None => Err(format!("{host} is not resolved yet")),
     }
@@ -269,7 +356,7 @@ impl Config {
         let is_local = address.ip().is_loopback() && self.cgroup.cgroup().is_some();
         for service in self.services.values() {
             let (name, listen) = (&service.name, service.listen);
-            if listen == address || listen.ip() == address.ip() && !is_local {
+            if listen == address || service.vip() == Some(address.ip()) && !is_local {
                 return Err(format!("{} is the VIP of service {name}", address.ip()));
             }
             if service.pool != *pool {
@@ -376,7 +463,7 @@ mod tests {
     #[test]
     fn names_and_addresses_can_combine_several_fields() {
         let discover = Discover {
-            name: template("{/name}"),
+            name: Some(template("{/name}")),
             address: template("{/host}:{/port}"),
             check_address: None,
             ..raft_discover()

@@ -1,13 +1,15 @@
-//! The address of a server that an operator adds: an IP address or a host name.
+//! The address of a server: an IP address or a host name.
 
+use std::collections::BTreeMap;
 use std::fmt;
-use std::net::{Ipv4Addr, SocketAddr};
+use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::str::FromStr;
 
 use serde::{Deserialize, Serialize};
 
 use super::Host;
 use crate::base::address::parse_socket_address;
+use crate::base::name::{NAME_LENGTH_MAX, ServerName};
 
 /// An address and port, a host name and port, or the name of SRV records.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -17,6 +19,66 @@ pub enum Endpoint {
     Address(SocketAddr),
     /// `db.example:8080`
     Host(Host),
+}
+
+impl Endpoint {
+    /// Parses an address or a host name. If it has no port, it gets `port`.
+    ///
+    /// # Errors
+    /// The reason why `text` is invalid, and how to fix it.
+    pub fn parse(text: &str, port: Option<u16>) -> Result<Self, String> {
+        let bare = text
+            .strip_prefix('[')
+            .and_then(|text| text.strip_suffix(']'));
+        match (bare.unwrap_or(text).parse::<IpAddr>(), port) {
+            (Ok(address), Some(port)) => {
+                parse_endpoint(&SocketAddr::new(address, port).to_string())
+            }
+            // SRV records contain their ports.
+            (Err(_), Some(port)) if !text.contains(':') && !text.starts_with('_') => {
+                parse_endpoint(&format!("{text}:{port}"))
+            }
+            _ => parse_endpoint(text),
+        }
+    }
+
+    /// Returns the IP address or the host name.
+    pub fn host(&self) -> String {
+        match self {
+            Self::Address(address) => address.ip().to_string(),
+            Self::Host(host) => host.name().to_owned(),
+        }
+    }
+
+    /// Returns the port. SRV records have none.
+    pub const fn port(&self) -> Option<u16> {
+        match self {
+            Self::Address(address) => Some(address.port()),
+            Self::Host(host) => host.port(),
+        }
+    }
+
+    /// Returns a name for each server of a pool: its host, and also its port if several servers
+    /// have this host.
+    pub(crate) fn default_names<'a>(
+        endpoints: impl Iterator<Item = &'a Self> + Clone,
+    ) -> Vec<ServerName> {
+        let mut counts: BTreeMap<String, usize> = BTreeMap::new();
+        for endpoint in endpoints.clone() {
+            *counts.entry(endpoint.host()).or_default() += 1;
+        }
+        let name = |endpoint: &Self| {
+            let host = endpoint.host();
+            let port = endpoint.port().filter(|_| counts[&host] > 1);
+            let suffix = port.map(|port| format!("-{port}")).unwrap_or_default();
+            let host = host.replace(':', "-");
+            let host = host.trim_matches(|letter: char| !letter.is_ascii_alphanumeric());
+            // The labels at the start differ, as in the names of Kubernetes pods.
+            let host = &host[..host.len().min(NAME_LENGTH_MAX - suffix.len())];
+            ServerName::from(format!("{host}{suffix}"))
+        };
+        endpoints.map(name).collect()
+    }
 }
 
 impl FromStr for Endpoint {

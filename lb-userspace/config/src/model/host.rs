@@ -323,7 +323,7 @@ impl Config {
     /// Returns true if only processes on this host are balanced. These can reach loopback
     /// addresses.
     pub(crate) fn serves_only_local_clients(&self) -> bool {
-        self.cgroup.cgroup().is_some() && self.interfaces.is_empty()
+        self.interfaces.is_empty() && !self.needs_default_interfaces()
     }
 
     /// Returns the addresses in `found` that at least one pool with this host name can use.

@@ -12,21 +12,23 @@ pub(crate) mod peers;
 pub(crate) mod policy;
 pub(crate) mod pool;
 pub mod print;
+pub(crate) mod role;
 pub mod secrets;
 pub(crate) mod service;
 pub mod slot_count;
+pub(crate) mod system;
 pub(crate) mod web;
 
 pub use check::{
-    AgentCheck, Breaker, Check, CheckKind, InitState, Method, Observe, RoleCheck, RolePage,
-    RoleRequest, RoleSource, ServerCheck, StatusRange,
+    AgentCheck, Breaker, Check, CheckKind, InitState, Method, Observe, Protocol, ServerCheck,
+    StatusRange,
 };
 pub use condition::{Condition, Expected, Extractor, JsonTest, ParsedResponse, Pattern, Regex};
 pub use config::{Config, Hook, Limits, LocalClients, OnStop, Snat, Timeouts, Vips};
 pub use credentials::{
-    FileReference, Header, HeaderSource, RESERVED_HEADERS, Tls, parse_header_value,
+    FileReference, Header, HeaderSource, Login, Password, RESERVED_HEADERS, Tls, parse_header_value,
 };
-pub use discover::{Discover, HostLookups, MEMBERS_MAX, Member, Template};
+pub use discover::{Discover, HostLookups, ListRequest, MEMBERS_MAX, Member, Template};
 pub use endpoint::Endpoint;
 pub use host::{Host, HostServers, ResolvedAddresses, ResolvedHosts};
 pub use log::{Facility, LineFormat, LineHeader, Log, LogOutput, LoggedConnections};
@@ -36,6 +38,8 @@ pub use policy::{
     Route, SourceLimits,
 };
 pub use pool::{Drain, Pool, Server};
+pub use role::{ReplicaTest, RoleCheck, RolePage, RoleRequest, RoleSource, Sentinel};
 pub use secrets::Secrets;
 pub use service::{Pause, Service};
+pub use system::{InitHints, MemberSearch, System};
 pub use web::{Certificate, Web};

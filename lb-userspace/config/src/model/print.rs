@@ -25,7 +25,7 @@ use super::{
 use crate::base::toml_text::{format_sections, to_table};
 
 /// Keys with data that checks send, which may contain a password.
-const SENT_DATA: [&str; 3] = ["send", "agent_send", "post"];
+const SENT_DATA: [&str; 4] = ["send", "agent_send", "post", "password"];
 
 impl fmt::Display for Config {
     fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -47,6 +47,9 @@ impl Config {
         for (name, pool) in &self.pools {
             if let Some(keys) = file["pool"][name.as_str()].as_table_mut() {
                 keys.insert("server".to_owned(), server_rows(pool));
+                if let Some(login) = &pool.check.login {
+                    keys.insert("login".to_owned(), to_table(login).into());
+                }
             }
         }
         remove_unsupported_keys(&mut file);
@@ -57,7 +60,9 @@ impl Config {
 fn hide_secrets(table: &mut Table, variables: &Secrets) {
     for (key, value) in table.iter_mut() {
         match value {
-            value if SENT_DATA.contains(&key.as_str()) => *value = HIDDEN.into(),
+            value if SENT_DATA.contains(&key.as_str()) && !is_named_table(value) => {
+                *value = HIDDEN.into()
+            }
             Value::Table(headers) if key == "headers" => {
                 for (_, header) in headers.iter_mut() {
                     match header {
@@ -69,6 +74,11 @@ fn hide_secrets(table: &mut Table, variables: &Secrets) {
             value => hide_in_value(value, variables),
         }
     }
+}
+
+/// Returns true for a pool or a service, which can have the same name as a key.
+fn is_named_table(value: &Value) -> bool {
+    value.get("server").or(value.get("listen")).is_some()
 }
 
 fn hide_in_value(value: &mut Value, variables: &Secrets) {

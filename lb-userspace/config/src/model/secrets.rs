@@ -9,7 +9,7 @@ use std::fmt;
 use base64::prelude::{BASE64_STANDARD, Engine as _};
 use serde_json::Value as Json;
 
-use super::{CheckKind, Pool, RoleSource};
+use super::{CheckKind, ListRequest, Pool, ReplicaTest, RoleRequest, RoleSource};
 
 /// Printed instead of a secret.
 pub const HIDDEN: &str = "…";
@@ -45,8 +45,8 @@ impl fmt::Debug for Secrets {
 }
 
 impl Secrets {
-    /// Returns the secrets that the checks of a pool send, except for headers, which may be in
-    /// files.
+    /// Returns the secrets that the checks of a pool send, except for headers and the login, which
+    /// may be in files.
     pub fn of_pool(pool: &Pool) -> Self {
         let mut secrets = pool.check.variables.clone();
         secrets.add_words(&pool.check.agent.send);
@@ -54,8 +54,18 @@ impl Secrets {
         match &pool.check.kind {
             CheckKind::Tcp { send, .. } => secrets.add_words(send),
             CheckKind::Http { path, .. } => paths.extend(path),
+            CheckKind::Query { .. } => {}
         }
-        paths.extend(pool.discover.iter().map(|discover| &discover.path));
+        let request = pool.discover.as_ref().map(|discover| &discover.request);
+        if let Some(ListRequest::Http(page)) = request {
+            paths.push(&page.path);
+            secrets.add_body(page);
+        }
+        let replica_tests = pool.role.iter().flat_map(|role| &role.replica_tests);
+        paths.extend(replica_tests.filter_map(|test| match &**test {
+            ReplicaTest::Page(page) => Some(&page.path),
+            ReplicaTest::Condition(_) => None,
+        }));
         paths.extend(pool.role.iter().flat_map(|role| &role.watch));
         match pool.role.as_ref().map(|role| &role.source) {
             Some(RoleSource::Paths { leader, replica }) => {
@@ -65,8 +75,7 @@ impl Secrets {
                 page: Some(page), ..
             }) => {
                 paths.push(&page.path);
-                let body = page.post.as_deref().unwrap_or_default();
-                secrets.add_json(&serde_json::from_str(body).unwrap_or_default());
+                secrets.add_body(page);
             }
             Some(RoleSource::Answer { page: None, .. }) | None => {}
         }
@@ -132,6 +141,11 @@ impl Secrets {
             }
             previous = word;
         }
+    }
+
+    fn add_body(&mut self, request: &RoleRequest) {
+        let body = request.post.as_deref().unwrap_or_default();
+        self.add_json(&serde_json::from_str(body).unwrap_or_default());
     }
 
     fn add_json(&mut self, json: &Json) {
@@ -203,6 +217,7 @@ fn parameters(path: &str) -> impl Iterator<Item = &str> {
 fn secret_value(parameter: &str) -> Option<&str> {
     let (name, value) = parameter.split_once('=')?;
     let is_public = PUBLIC_PARAMETERS.contains(&name)
+        || name.starts_with("tag_")
         || matches!(value, "" | "true" | "false")
         || value.parse::<u16>().is_ok_and(|number| number < 600);
     (!is_public).then_some(value)

@@ -1,14 +1,15 @@
 //! Services: what clients connect to.
 
 use std::collections::BTreeMap;
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use ipnet::IpNet;
 use serde::Serialize;
 
 use super::{
-    Access, Algorithm, ConnectionAction, Mode, OnIdle, QueueWhen, RejectAction, Route,
+    Access, Algorithm, ConnectionAction, Mode, OnIdle, QueueWhen, RejectAction, ReplicaTest, Route,
     SourceLimits, print,
 };
 use crate::base::name::{PoolName, ServiceName};
@@ -20,7 +21,11 @@ pub struct Service {
     #[serde(skip)]
     pub name: ServiceName,
     /// The VIP and port. They are unique among all services, and never the address of a server.
+    /// An unspecified address is a wildcard: see [`Config::expand_wildcards`](super::Config::expand_wildcards).
     pub listen: SocketAddr,
+    /// True if `listen` is an address of the host that has replaced a wildcard, and not a VIP.
+    #[serde(skip)]
+    pub is_wildcard: bool,
     /// The destination port of connections to the servers. Defaults to the port in each server's
     /// address.
     pub server_port: Option<u16>,
@@ -29,6 +34,8 @@ pub struct Service {
     /// The servers of the pool that the service may use. All routes except `any` need a pool with
     /// roles.
     pub route: Route,
+    /// A further test for the replicas that the service may use.
+    pub replica: Option<Arc<ReplicaTest>>,
     /// How a server is selected for a new connection. Not used with the route `leader`, which has
     /// only one server.
     pub algorithm: Algorithm,
@@ -99,6 +106,11 @@ impl Service {
     /// Default and maximum of `retries`. HAProxy has the same default. The kernel program can only
     /// remember this many servers that a connection has already tried.
     pub const RETRIES: u8 = 3;
+
+    /// Returns the VIP, unless the service listens on all addresses of the host.
+    pub fn vip(&self) -> Option<IpAddr> {
+        Some(self.listen.ip()).filter(|ip| !self.is_wildcard && !ip.is_unspecified())
+    }
 
     /// Returns the destination of the service's connections to the server with this address.
     pub fn server_address(&self, address: SocketAddr) -> SocketAddr {

@@ -14,7 +14,8 @@ use super::problem::{Problems, is_similar, suggest_word};
 
 /// Keys that need a table, each with an example. The error message shows the example if the value
 /// is not a table.
-const TABLE_EXAMPLES: [(&str, &str); 3] = [
+const TABLE_EXAMPLES: [(&str, &str); 4] = [
+    ("login", "{ user = \"lb\", password_file = \"FILE\" }"),
     ("check", "{ type = \"http\", path = \"/health\" }"),
     ("role", "{ leader = \"/primary\", replica = \"/replica\" }"),
     ("source", "{ connections = 50 }"),
@@ -100,6 +101,11 @@ impl<'a> Fields<'a> {
         self.table.get(key)
     }
 
+    /// Returns the value of a key that is read later.
+    pub(crate) fn peek(&self, key: &str) -> Option<Value<'a>> {
+        self.table.get(key)
+    }
+
     /// Returns the value of `key`, parsed by `parse`. Reports the error of `parse`.
     pub(crate) fn read<T>(
         &mut self,
@@ -131,7 +137,8 @@ impl<'a> Fields<'a> {
         self.parse_value(key, value, parse)
     }
 
-    fn parse_value<T>(
+    /// Returns a value of `key`, parsed by `parse`. Reports the error of `parse`.
+    pub(crate) fn parse_value<T>(
         &self,
         key: &'static str,
         value: Value<'a>,
@@ -254,7 +261,13 @@ impl<'a> Fields<'a> {
                 continue;
             }
             let name = &self.name;
-            let place = misplaced_key::find_place(text, name).map(str::to_owned);
+            let has_plural = self
+                .known
+                .iter()
+                .any(|known| known.strip_suffix('s') == Some(text));
+            let place = misplaced_key::find_place(text, name)
+                .filter(|_| !has_plural)
+                .map(str::to_owned);
             let fix = place.unwrap_or_else(|| suggest_word(text, &self.known));
             self.report(
                 &key.span(),

@@ -8,4 +8,5 @@ pub mod misplaced_key;
 pub mod other_balancers;
 pub mod problem;
 pub mod syntax;
+pub mod systems;
 pub mod value;

@@ -12,12 +12,11 @@ use toml::de::DeValue;
 
 use super::fields::type_name;
 use super::problem::suggest_word;
-use crate::base::address::{check_unicast, parse_socket_address};
+use crate::base::address::check_unicast;
 use crate::base::name::check_interface_name;
 use crate::base::text::parse_hex;
 use crate::base::word::Word;
 use crate::model::config::NO_CGROUP;
-use crate::model::endpoint::parse_endpoint;
 use crate::model::{Endpoint, LocalClients, StatusRange};
 
 /// Parses a string.
@@ -138,14 +137,30 @@ pub(crate) fn address(value: &DeValue<'_>) -> Result<IpAddr, String> {
     Ok(address)
 }
 
-/// Parses an IP address with a port.
-pub(crate) fn socket_address(value: &DeValue<'_>) -> Result<SocketAddr, String> {
-    parse_socket_address(text(value)?)
+/// Returns a parser for an IP address or a host name. `port` is for those without a port.
+pub(crate) fn endpoint(port: Option<u16>) -> impl Fn(&DeValue<'_>) -> Result<Endpoint, String> {
+    move |value| Endpoint::parse(text(value)?, port)
 }
 
-/// Parses an IP address with a port, or a host name.
-pub(crate) fn endpoint(value: &DeValue<'_>) -> Result<Endpoint, String> {
-    parse_endpoint(text(value)?)
+/// Parses a query for a database.
+pub(crate) fn query(value: &DeValue<'_>) -> Result<String, String> {
+    match text(value)?.trim() {
+        "" => Err("the query is empty; write a query, or remove the key".to_owned()),
+        text if text.contains('\0') => Err("a query cannot contain a zero byte".to_owned()),
+        text => Ok(text.to_owned()),
+    }
+}
+
+/// Parses the JSON body of a POST request. The error does not quote the body, which may contain a
+/// password.
+pub(crate) fn json_text(value: &DeValue<'_>) -> Result<String, String> {
+    let text = text(value)?;
+    match serde_json::from_str::<serde_json::Value>(text) {
+        Ok(_) => Ok(text.to_owned()),
+        Err(error) => Err(format!(
+            "the text is not valid JSON: {error}; write for example \"{{}}\""
+        )),
+    }
 }
 
 /// Parses a prefix. All bits after its length must be zero.

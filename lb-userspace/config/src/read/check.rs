@@ -6,10 +6,12 @@ use std::time::Duration;
 use toml::Spanned;
 use toml::de::DeValue;
 
-use super::condition::{read_json_test, read_pattern};
+use super::condition::{read_condition, read_json_test, read_pattern};
 use super::credentials::{read_headers, read_tls};
 use super::pool::RoleTable;
-use crate::model::{AgentCheck, Breaker, Check, CheckKind, Method, Observe, StatusRange, Tls};
+use crate::model::{
+    AgentCheck, Breaker, Check, CheckKind, Condition, Method, Observe, Protocol, StatusRange, Tls,
+};
 use crate::parser::fields::Fields;
 use crate::parser::value;
 use crate::words;
@@ -32,6 +34,26 @@ words! {
         Http = "http",
         /// The port answers an HTTPS request.
         Https = "https",
+        /// PostgreSQL answers a query.
+        Postgresql = "postgresql",
+        /// MySQL or MariaDB answers a query.
+        Mysql = "mysql",
+        /// Redis or Valkey answers a command.
+        Redis = "redis",
+        /// MongoDB answers a command.
+        Mongodb = "mongodb",
+    }
+}
+
+impl CheckType {
+    const fn protocol(self) -> Option<Protocol> {
+        match self {
+            Self::Tcp | Self::Http | Self::Https => None,
+            Self::Postgresql => Some(Protocol::Postgresql),
+            Self::Mysql => Some(Protocol::Mysql),
+            Self::Redis => Some(Protocol::Redis),
+            Self::Mongodb => Some(Protocol::Mongodb),
+        }
     }
 }
 
@@ -51,8 +73,16 @@ pub(super) fn read(mut fields: Fields<'_>, role_key: RoleTable) -> Check {
     let check_type = fields.read_required("type", "type = \"tcp\" or type = \"http\"", value::word);
     // Without a valid type, it is unknown which keys belong to it.
     let check_type = check_type.map(Spanned::into_inner);
-    let kind = read_kind(&mut fields, check_type, role_key);
+    let protocol = check_type.and_then(CheckType::protocol);
+    let kind = match protocol {
+        Some(protocol) => read_query_kind(&mut fields, protocol),
+        None => read_kind(&mut fields, check_type, role_key),
+    };
     let tls = read_check_tls(&mut fields, check_type);
+    if !protocol.is_some_and(Protocol::negotiates_tls) {
+        report_optional_tls(&mut fields, "tls");
+    }
+    report_optional_tls(&mut fields, "agent_tls");
     let mut check = Check {
         tls,
         headers: read_headers(&mut fields),
@@ -91,6 +121,11 @@ fn read_times(fields: &mut Fields<'_>, check: &mut Check) {
     check.fast_interval = fast.map_or(Check::default_fast_interval(interval), Spanned::into_inner);
     (check.down_interval, check.timeout) = (interval, interval);
     let time = value::duration(INTERVAL_RANGE);
+    // A system sets this key, and must not conflict with a shorter interval in the file.
+    let queue_interval = fields.read("queue_interval", &time);
+    check.queue_interval = queue_interval
+        .unwrap_or(Duration::MAX)
+        .min(check.fast_interval);
     fields.set("down_interval", &time, &mut check.down_interval);
     fields.set("timeout", &time, &mut check.timeout);
     check.connect_timeout = fields.read("connect_timeout", &time);
@@ -111,6 +146,53 @@ fn read_check_tls(fields: &mut Fields<'_>, check_type: Option<CheckType>) -> Opt
     tls.or_else(|| Some(Tls::default()))
 }
 
+/// Reports `required = false` for a protocol in which the server cannot decline TLS.
+fn report_optional_tls(fields: &mut Fields<'_>, key: &'static str) {
+    let required = fields
+        .value(key)
+        .and_then(|tls| tls.get_ref().get("required"));
+    if let Some(required) = required.filter(|value| value.get_ref().as_bool() == Some(false)) {
+        let reason = "required: only PostgreSQL and MySQL can decline TLS; remove it";
+        fields.report(&required.span(), reason);
+    }
+}
+
+fn read_query_kind(fields: &mut Fields<'_>, protocol: Protocol) -> CheckKind {
+    let reason = format!("not allowed in a {protocol} check; remove it, or write query and expect");
+    fields.report_unsupported_keys(&HTTP_KEYS, &reason);
+    fields.report_unsupported_keys(&["send"], &reason);
+    let mut query = read_queries(fields, protocol);
+    if query.is_empty() {
+        query.push(protocol.default_query().to_owned());
+    }
+    let expect = match fields.value("expect") {
+        Some(table) if table.get_ref().is_table() => {
+            fields.subtable(table, "expect").and_then(read_condition)
+        }
+        _ => read_pattern(fields, "expect").map(Condition::Contains),
+    };
+    CheckKind::Query {
+        protocol,
+        query,
+        expect,
+    }
+}
+
+/// Reads `query`: one query, or a list.
+pub(super) fn read_queries(fields: &mut Fields<'_>, protocol: Protocol) -> Vec<String> {
+    let queries = fields.read_list("query", |value| match value::query(value)? {
+        query if protocol == Protocol::Mongodb && query.contains(char::is_whitespace) => {
+            Err("expected the name of a command without arguments, such as \"hello\"".to_owned())
+        }
+        query => Ok(query),
+    });
+    queries.into_iter().map(Spanned::into_inner).collect()
+}
+
+/// The problem of `query` in a check of another type.
+pub(super) const NEEDS_DATABASE: &str =
+    "only for checks of type \"postgresql\", \"mysql\", \"redis\" or \"mongodb\"; remove it";
+
 fn read_kind(
     fields: &mut Fields<'_>,
     check_type: Option<CheckType>,
@@ -124,12 +206,16 @@ fn read_kind(
     let send = fields.read("send", parse_send).unwrap_or_default();
     let expect = read_pattern(fields, "expect");
     match check_type {
+        Some(_) => fields.report_unsupported_keys(&["query"], NEEDS_DATABASE),
+        None => _ = fields.value("query"),
+    }
+    match check_type {
         Some(CheckType::Tcp) => {
             let reason = "not allowed in a tcp check; remove it, or set type = \"http\"";
             fields.report_unsupported_keys(&HTTP_KEYS, reason);
             return CheckKind::Tcp { send, expect };
         }
-        Some(CheckType::Http | CheckType::Https) => {
+        Some(_) => {
             let reason = "not allowed in an http check; remove it, or set type = \"tcp\"";
             fields.report_unsupported_keys(&TCP_KEYS, reason);
         }

@@ -32,6 +32,7 @@ pub(super) fn read_tls(fields: &mut Fields<'_>, key: &'static str) -> Option<Tls
     let private_key = table.read_spanned("key", parse_path);
     let server_name = table.read("server_name", server_name);
     let verify = table.read("verify", value::boolean).unwrap_or(true);
+    let required = table.read("required", value::boolean).unwrap_or(true);
     if let (Some(private_key), false) = (&private_key, table.has_similar_key("certificate")) {
         let reason = "key: the certificate is missing; add certificate = \"FILE\"";
         fields.report(&private_key.span(), reason);
@@ -47,6 +48,7 @@ pub(super) fn read_tls(fields: &mut Fields<'_>, key: &'static str) -> Option<Tls
         key: private_key.map(file_reference),
         server_name,
         verify,
+        required,
     })
 }
 

@@ -17,7 +17,7 @@ use super::web::ParsedWeb;
 use crate::base::address::{check_unicast, family};
 use crate::base::name::{PoolName, ServiceName};
 use crate::model::service::RULES_MAX;
-use crate::model::{Route, Server};
+use crate::model::{CheckKind, LocalClients, ReplicaTest, Route, Server};
 use crate::parser::problem::{LineStarts, Problems, suggest_word};
 
 /// The parts of the configuration file that the checks need, with their positions. A part is `None`
@@ -26,11 +26,8 @@ use crate::parser::problem::{LineStarts, Problems, suggest_word};
 pub(super) struct ParsedFile<'a> {
     pub(super) text: &'a str,
     pub(super) web: ParsedWeb,
-    /// True if connections of processes on this host are balanced. They can reach loopback
-    /// addresses.
-    pub(super) serves_local_clients: bool,
-    /// True if packets from the network are balanced.
-    pub(super) serves_remote_clients: bool,
+    pub(super) cgroup: &'a LocalClients,
+    pub(super) has_interfaces: bool,
     pub(super) snat_addresses: Vec<Spanned<IpAddr>>,
     pub(super) snat_ports: RangeInclusive<u16>,
     pub(super) peers: Option<ParsedPeers>,
@@ -42,7 +39,7 @@ impl ParsedFile<'_> {
     /// Reports all problems.
     pub(super) fn check(&self, problems: &Problems) {
         if self.services().next().is_none() && problems.is_empty() {
-            let reason = "no service is defined; add [service.NAME] with listen, pool and route";
+            let reason = "no service is defined; add [service.NAME] with listen, pool and route, or let `lb init HOST` write the file";
             problems.report(&(0..0), reason);
         }
         // The other checks compare each listener with each server of its pool. Only the capacity
@@ -124,7 +121,9 @@ impl ParsedFile<'_> {
         for service in self.services() {
             for listen in &service.listen {
                 let address = *listen.get_ref();
-                if !self.serves_local_clients {
+                if address.ip().is_unspecified() {
+                    self.check_wildcard(service, listen, problems);
+                } else if *self.cgroup == LocalClients::None {
                     check_loopback("listen", address, &listen.span(), problems);
                 }
                 let Some(first) = offsets.get(&address) else {
@@ -145,11 +144,32 @@ impl ParsedFile<'_> {
         listeners
     }
 
+    /// Reports a wildcard if other hosts must have the service's address, too.
+    fn check_wildcard(
+        &self,
+        service: &ParsedService,
+        listen: &Spanned<SocketAddr>,
+        problems: &Problems,
+    ) {
+        let user = match service.mode {
+            _ if self.peers.is_some() => "a pair of balancers".to_owned(),
+            mode if !mode.translates_ports() => format!("mode \"{mode}\""),
+            _ => return,
+        };
+        let port = listen.get_ref().port();
+        let reason = format!("listen: {user} needs a specific address; write \"VIP:{port}\"");
+        problems.report(&listen.span(), reason);
+    }
+
     fn check_servers(&self, listeners: &BTreeMap<SocketAddr, &ServiceName>, problems: &Problems) {
+        let has_wildcard = listeners.keys().any(|listen| listen.ip().is_unspecified());
+        // Only processes on this host can reach a loopback address.
+        let are_clients_local =
+            self.cgroup.cgroup().is_some() && !self.has_interfaces && !has_wildcard;
         for parsed in self.pools() {
             for (server, address_span) in parsed.pool.servers.iter().zip(&parsed.address_spans) {
                 let address = server.address;
-                if !self.serves_local_clients || self.serves_remote_clients {
+                if !are_clients_local {
                     check_loopback("address", address, address_span, problems);
                 }
                 if let Some(service) = listeners.get(&address) {
@@ -290,6 +310,7 @@ fn check_pool(
     let name = pool_name.get_ref();
     if let Some(pool) = pools.get(name) {
         check_route(service.route.as_ref(), pool, problems);
+        check_replica_test(service, pool, problems);
         check_servers_for(service, pool, problems);
         return;
     }
@@ -312,12 +333,30 @@ fn check_route(route: Option<&Spanned<Route>>, pool: &ParsedPool, problems: &Pro
         route_word @ (Route::Leader | Route::Replicas | Route::ReplicasFirst) => {
             let name = &pool.pool.name;
             let reason = format!(
-                "route: \"{route_word}\" needs roles, but pool \"{name}\" has none; add role = {{ \
-                 leader = \"/primary\", replica = \"/replica\" }} to [pool.{name}]"
+                "route: \"{route_word}\" needs roles, but pool \"{name}\" has none; add system = \
+                 \"NAME\", or role = {{ leader = \"/primary\", replica = \"/replica\" }} to \
+                 [pool.{name}]"
             );
             problems.report(&route.span(), reason);
         }
     }
+}
+
+fn check_replica_test(service: &ParsedService, pool: &ParsedPool, problems: &Problems) {
+    let (Some(test), Some(route)) = (&service.replica, &service.route) else {
+        return;
+    };
+    let is_http = matches!(pool.pool.check.kind, CheckKind::Http { .. });
+    let reason = match (route.get_ref(), &**test.get_ref()) {
+        (Route::Leader | Route::Any, _) => {
+            "no effect with this route; set route = \"replicas\" or \"replicas-first\""
+        }
+        (_, ReplicaTest::Page(_)) if !is_http => {
+            "a path needs an http check; write a condition: replica = { body = \"…\" }"
+        }
+        _ => return,
+    };
+    problems.report(&test.span(), format!("replica: {reason}"));
 }
 
 /// Reports the first server of the pool that the service cannot use.

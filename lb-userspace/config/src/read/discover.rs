@@ -3,10 +3,12 @@
 use std::ops::RangeInclusive;
 use std::time::Duration;
 
+use toml::Spanned;
 use toml::de::DeValue;
 
-use crate::model::condition::check_json_pointer;
-use crate::model::{Discover, Template};
+use super::check::{NEEDS_DATABASE, read_queries};
+use crate::model::discover::check_pointer;
+use crate::model::{Check, Discover, ListRequest, RoleRequest, Template};
 use crate::parser::fields::Fields;
 use crate::parser::value;
 
@@ -14,24 +16,40 @@ use crate::parser::value;
 const INTERVAL_RANGE: RangeInclusive<Duration> =
     Duration::from_millis(100)..=Duration::from_hours(1);
 
-pub(super) fn read(mut fields: Fields<'_>) -> Option<Discover> {
-    let path = fields.read_required("path", "path = \"/members\"", value::path);
+pub(super) fn read(mut fields: Fields<'_>, check: &Check) -> Option<Discover> {
+    let request = read_request(&mut fields, check);
     let interval = fields.read("interval", value::duration(INTERVAL_RANGE));
-    let list = fields.read("list", |value| {
-        value::text(value).and_then(check_json_pointer)
-    });
-    let name = fields.read_required("name", "name = \"n{/id}\"", template);
+    let list = fields.read_list("list", |value| value::text(value).and_then(check_pointer));
+    let name = fields.read("name", template);
     let address = fields.read_required("address", "address = \"{/api}\"", template);
     let check_address = fields.read("check_address", template);
     fields.report_unknown_keys();
     Some(Discover {
-        path: path?.into_inner(),
+        request: request?,
         interval: interval.unwrap_or(Discover::INTERVAL),
-        list: list.unwrap_or(Discover::LIST.to_owned()),
-        name: name?.into_inner(),
+        list: match list.is_empty() {
+            true => vec![Discover::LIST.to_owned()],
+            false => list.into_iter().map(Spanned::into_inner).collect(),
+        },
+        name,
         address: address?.into_inner(),
         check_address,
     })
+}
+
+fn read_request(fields: &mut Fields<'_>, check: &Check) -> Option<ListRequest> {
+    if let Some(protocol) = check.kind.protocol() {
+        let reason = format!("not allowed with a {protocol} check; write query");
+        fields.report_unsupported_keys(&["path", "post"], &reason);
+        fields.required_value("query", "query = \"…\"")?;
+        let query = read_queries(fields, protocol);
+        return Some(ListRequest::Query { query });
+    }
+    let path = fields.read_required("path", "path = \"/members\"", value::path);
+    let post = fields.read("post", value::json_text);
+    fields.report_unsupported_keys(&["query"], NEEDS_DATABASE);
+    let path = path?.into_inner();
+    Some(ListRequest::Http(RoleRequest { path, post }))
 }
 
 fn template(value: &DeValue<'_>) -> Result<Template, String> {

@@ -6,6 +6,7 @@ use std::fmt::Display;
 use std::net::IpAddr;
 use std::ops::RangeInclusive;
 use std::path::Path;
+use std::sync::Arc;
 use std::time::Duration;
 
 use toml::Spanned;
@@ -16,12 +17,13 @@ use super::pool::ParsedPool;
 use super::service::ParsedService;
 use super::{listen, log, peers, pool, service, web};
 use crate::base::name::{PoolName, ServiceName, check_name};
-use crate::model::config::CONNECTIONS_RANGE;
+use crate::model::config::{CONNECTIONS_RANGE, MAX_CONNECTIONS_RANGE};
 use crate::model::{ActiveBalancers, Config, Limits, Peers, Snat, Timeouts};
 use crate::parser::environment::Values;
 use crate::parser::fields::{Fields, NamedTable};
 use crate::parser::other_balancers::Program;
 use crate::parser::problem::{LoadError, Problem, Problems, line_and_column};
+use crate::parser::systems::Systems;
 use crate::parser::{byte_escapes, environment, limits, syntax, value};
 
 const HALF_OPEN_RANGE: RangeInclusive<u32> = 16..=1_048_576;
@@ -94,6 +96,8 @@ impl Config {
 
     fn parse_with_values(text: &str) -> Result<(Self, Values), Vec<Problem>> {
         let problems = Problems::default();
+        // Declared before the document, which borrows from it.
+        let systems;
         let (mut document, errors) = limits::parse_toml(text);
         if !errors.is_empty() {
             // After a syntax error, the parsed document is not reliable.
@@ -109,10 +113,18 @@ impl Config {
         if !problems.is_empty() {
             return Err(problems.into_sorted(text));
         }
+        systems = Systems::load(document.get_ref(), &problems);
+        if !problems.is_empty() {
+            // The keys that a system would have set are missing, too.
+            values.hide_in(&problems);
+            return Err(problems.into_sorted(text));
+        }
         byte_escapes::report_byte_escapes(document.get_ref(), text, &problems);
+        systems.expand(document.get_mut());
         let config = read(document.get_ref(), text, &problems);
         let Some(mut config) = config.filter(|_| problems.is_empty()) else {
             values.hide_in(&problems);
+            systems.explain_in(&problems);
             return Err(problems.into_sorted(text));
         };
         for (name, pool) in &mut config.pools {
@@ -164,7 +176,8 @@ fn read<'a>(document: &'a DeTable<'a>, text: &str, problems: &'a Problems) -> Op
     let web = fields.table("web", "[web]");
     let web = web.map(web::read);
     let pools = fields.named_tables("pool").map(read_pools);
-    let services = fields.named_tables("service").map(read_services);
+    let services = fields.named_tables("service");
+    let services = services.map(|tables| read_services(tables, pools.as_ref()));
     // A pair with one active balancer uses the VIPs as SNAT addresses by default. When the VIPs
     // move to the other balancer, the replies of the servers then move with them.
     let is_one_active = peers
@@ -181,8 +194,8 @@ fn read<'a>(document: &'a DeTable<'a>, text: &str, problems: &'a Problems) -> Op
     let parsed = ParsedFile {
         text,
         web: web.unwrap_or_default(),
-        serves_local_clients: cgroup.cgroup().is_some(),
-        serves_remote_clients: !interfaces.is_empty(),
+        cgroup: &cgroup,
+        has_interfaces: !interfaces.is_empty(),
         snat_addresses,
         snat_ports: snat_ports.unwrap_or(Snat::default().ports),
         peers,
@@ -192,11 +205,12 @@ fn read<'a>(document: &'a DeTable<'a>, text: &str, problems: &'a Problems) -> Op
     fields.report_unknown_keys();
     parsed.check(problems);
 
-    let pools = parsed.pools?.into_iter();
-    let services = parsed.services?.into_values();
+    let (mut pools, services) = (parsed.pools?, parsed.services?);
+    collect_replica_tests(&mut pools, &services);
+    let (pools, services) = (pools.into_iter(), services.into_values());
     Some(Config {
         interfaces,
-        cgroup,
+        cgroup: parsed.cgroup.clone(),
         hook: hook.unwrap_or_default(),
         vips,
         on_stop,
@@ -217,6 +231,25 @@ fn read<'a>(document: &'a DeTable<'a>, text: &str, problems: &'a Problems) -> Op
     })
 }
 
+/// Adds the `replica` of each service to the role check of its pool, unless it is there already.
+fn collect_replica_tests(
+    pools: &mut BTreeMap<PoolName, ParsedPool>,
+    services: &BTreeMap<ServiceName, ParsedService>,
+) {
+    for service in services
+        .values()
+        .filter_map(|parsed| parsed.services.first())
+    {
+        let pool = pools.get_mut(&service.pool);
+        if let Some(role) = pool.and_then(|parsed| parsed.pool.role.as_mut())
+            && let Some(test) = &service.replica
+            && !role.replica_tests.contains(test)
+        {
+            role.replica_tests.push(Arc::clone(test));
+        }
+    }
+}
+
 fn read_pools(tables: Vec<NamedTable<'_>>) -> BTreeMap<PoolName, ParsedPool> {
     let pools = tables.into_iter().map(|(name, fields)| {
         check_table_name(&fields, "pool", &name);
@@ -226,7 +259,10 @@ fn read_pools(tables: Vec<NamedTable<'_>>) -> BTreeMap<PoolName, ParsedPool> {
     pools.collect()
 }
 
-fn read_services(tables: Vec<NamedTable<'_>>) -> BTreeMap<ServiceName, ParsedService> {
+fn read_services(
+    tables: Vec<NamedTable<'_>>,
+    pools: Option<&BTreeMap<PoolName, ParsedPool>>,
+) -> BTreeMap<ServiceName, ParsedService> {
     let mut listeners_left = listen::PORTS_MAX;
     let services = tables.into_iter().map(|(name, fields)| {
         check_table_name(&fields, "service", &name);
@@ -234,7 +270,7 @@ fn read_services(tables: Vec<NamedTable<'_>>) -> BTreeMap<ServiceName, ParsedSer
         let name = ServiceName::from(name.into_inner());
         (
             name.clone(),
-            service::read(name, span, fields, &mut listeners_left),
+            service::read(name, span, fields, pools, &mut listeners_left),
         )
     });
     services.collect()
@@ -252,6 +288,19 @@ fn read_limits(mut fields: Fields<'_>) -> Limits {
     fields.set("connections", connections, &mut limits.connections);
     let half_open = value::number(HALF_OPEN_RANGE);
     fields.set("half_open", half_open, &mut limits.half_open);
+    let total = fields.read_spanned("max_connections", value::number(MAX_CONNECTIONS_RANGE));
+    if let Some(total) = total
+        .as_ref()
+        .filter(|total| *total.get_ref() > limits.connections)
+    {
+        let reason = format!(
+            "max_connections: the table only has room for {}; also set connections = {}",
+            limits.connections,
+            total.get_ref()
+        );
+        fields.report(&total.span(), reason);
+    }
+    limits.max_connections = total.map(Spanned::into_inner);
     fields.report_unknown_keys();
     limits
 }

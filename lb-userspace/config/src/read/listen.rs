@@ -1,7 +1,7 @@
 //! Reads the listeners of a service (an address and port, a port range, or a list of them), and
 //! the destination port on the servers.
 
-use std::net::{IpAddr, SocketAddr};
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::ops::RangeInclusive;
 
 use toml::Spanned;
@@ -42,6 +42,7 @@ impl ServerPort {
 /// and subtracted from it. If their number is greater, `cross_checks` rejects the file.
 pub(super) fn read(
     fields: &mut Fields<'_>,
+    any_address: IpAddr,
     listeners_left: &mut usize,
 ) -> (Vec<Spanned<SocketAddr>>, usize) {
     if fields
@@ -50,7 +51,9 @@ pub(super) fn read(
     {
         return (Vec::new(), 0);
     }
-    let ranges = fields.read_list("listen", parse_listeners);
+    let ranges = fields.read_list("listen", |value| {
+        parse_listeners(value::text(value)?, any_address)
+    });
     let count = ranges.iter().map(|range| range.get_ref().1.len()).sum();
     let listeners = ranges.into_iter().flat_map(|range| {
         let span = range.span();
@@ -62,25 +65,34 @@ pub(super) fn read(
     (listeners, count)
 }
 
-/// Parses `"10.0.0.100:80"` or `"10.0.0.100:5000-5009"`.
-fn parse_listeners(value: &DeValue<'_>) -> Result<(IpAddr, RangeInclusive<u16>), String> {
-    let text = value::text(value)?;
-    if let Some((host @ ("" | "*" | "0.0.0.0" | "[::]"), port)) = text.rsplit_once(':') {
-        let problem = if host.is_empty() {
-            "no address"
-        } else {
-            "no specific address"
-        };
-        return Err(format!(
-            "\"{text}\" has {problem}; write the VIP, to which clients connect: \"VIP:{port}\""
-        ));
+/// Parses `"10.0.0.100:80"`, `"10.0.0.100:5000-5009"` or `"*:80"`. `any_address` is the meaning of
+/// `*`.
+fn parse_listeners(
+    text: &str,
+    any_address: IpAddr,
+) -> Result<(IpAddr, RangeInclusive<u16>), String> {
+    let (host, ports) = text.rsplit_once(':').unwrap_or((text, ""));
+    let wildcard = match host {
+        "" | "*" => any_address,
+        "0.0.0.0" => Ipv4Addr::UNSPECIFIED.into(),
+        "[::]" | "::" => Ipv6Addr::UNSPECIFIED.into(),
+        _ => return parse_specific_listeners(text),
+    };
+    // The rules for the ports are those of any other address.
+    const PLACEHOLDER: &str = "192.0.2.1";
+    match parse_specific_listeners(&format!("{PLACEHOLDER}:{ports}")) {
+        Ok((_, ports)) => Ok((wildcard, ports)),
+        Err(reason) => Err(reason.replace(PLACEHOLDER, host)),
     }
+}
+
+fn parse_specific_listeners(text: &str) -> Result<(IpAddr, RangeInclusive<u16>), String> {
     let range = text.rsplit_once(':').and_then(|(host, ports)| {
         let (first, last) = ports.split_once('-')?;
         Some((host, first.trim(), last.trim()))
     });
     let Some((host, first, last)) = range else {
-        let address = value::socket_address(value)?;
+        let address = parse_socket_address(text)?;
         return Ok((address.ip(), address.port()..=address.port()));
     };
     let first = parse_socket_address(&format!("{host}:{first}"))?;

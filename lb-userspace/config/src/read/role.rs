@@ -7,37 +7,33 @@ use toml::de::DeValue;
 
 use super::condition::{read_condition, read_extractor};
 use crate::base::name::check_name;
-use crate::model::{Check, CheckKind, Condition, RoleCheck, RolePage, RoleRequest, RoleSource};
+use crate::model::{
+    Check, CheckKind, Condition, Protocol, ReplicaTest, RoleCheck, RolePage, RoleRequest,
+    RoleSource, Sentinel,
+};
 use crate::parser::fields::Fields;
 use crate::parser::value;
 
 /// Allowed values of `max_lag`. The unit depends on the servers: entries, bytes or seconds.
 const LAG_RANGE: RangeInclusive<u64> = 0..=1 << 53;
 
-/// The value of `leader` or `replica`.
-enum RoleTest {
-    /// A path that returns status 200.
-    Page(RolePage),
-    /// A condition on the single response that is used for both roles.
-    Condition(Condition),
-}
+const ONLY_FOR_REDIS: &str = "only for Redis; set type = \"redis\" in check";
 
 pub(super) fn read(mut fields: Fields<'_>, check: &Check) -> Option<RoleCheck> {
     let leader = read_role_test(&mut fields, "leader", "leader = \"/primary\"");
     let replica = read_role_test(&mut fields, "replica", "replica = \"/replica\"");
     let path = fields.read("path", value::path);
-    let post = fields.read("post", parse_json_text);
+    let post = fields.read("post", value::json_text);
     let term = read_extractor(&mut fields, "term");
     let leader_node = read_extractor(&mut fields, "leader_node");
     let node = read_extractor(&mut fields, "node");
     let lag = read_extractor(&mut fields, "lag");
+    let position = read_extractor(&mut fields, "position");
     let max_lag = fields.read("max_lag", value::number(LAG_RANGE));
     let watch = fields.read("watch", value::path);
-    let sentinel = fields.read("sentinel", |value| {
-        value::text(value).and_then(check_name).map(str::to_owned)
-    });
+    let sentinel = fields.read("sentinel", parse_sentinel).flatten();
     let source = leader.zip(replica).and_then(|tests| match check.kind {
-        CheckKind::Tcp { .. } => tcp_source(&mut fields, check, tests),
+        CheckKind::Tcp { .. } | CheckKind::Query { .. } => answer_source(&mut fields, check, tests),
         CheckKind::Http { .. } => http_source(&mut fields, tests, path, post),
     });
     fields.report_unknown_keys();
@@ -47,9 +43,11 @@ pub(super) fn read(mut fields: Fields<'_>, check: &Check) -> Option<RoleCheck> {
         leader_node,
         node,
         lag,
+        position,
         max_lag,
         watch,
         sentinel,
+        replica_tests: Vec::new(),
     })
 }
 
@@ -57,8 +55,17 @@ fn read_role_test(
     fields: &mut Fields<'_>,
     key: &'static str,
     fix: &str,
-) -> Option<Spanned<RoleTest>> {
-    let value = fields.required_value(key, fix)?;
+) -> Option<Spanned<ReplicaTest>> {
+    fields.required_value(key, fix)?;
+    read_test(fields, key)
+}
+
+/// Reads a path, a condition, or a path with a condition.
+pub(super) fn read_test(
+    fields: &mut Fields<'_>,
+    key: &'static str,
+) -> Option<Spanned<ReplicaTest>> {
+    let value = fields.value(key)?;
     let test = match value.get_ref() {
         DeValue::Table(_) => {
             let mut table = fields.subtable(value, key)?;
@@ -66,23 +73,24 @@ fn read_role_test(
             let path = table.read("path", value::path);
             let condition = read_condition(table)?;
             match path {
-                Some(path) => RoleTest::Page(RolePage {
+                Some(path) => ReplicaTest::Page(RolePage {
                     path,
                     condition: Some(condition),
                 }),
                 None if has_path => return None,
-                None => RoleTest::Condition(condition),
+                None => ReplicaTest::Condition(condition),
             }
         }
-        _ => RoleTest::Page(RolePage::new(&fields.read(key, value::path)?)),
+        _ => ReplicaTest::Page(RolePage::new(&fields.read(key, value::path)?)),
     };
     Some(Spanned::new(value.span(), test))
 }
 
-fn tcp_source(
+/// Returns the source for a check in which the response to the check itself shows the role.
+fn answer_source(
     fields: &mut Fields<'_>,
     check: &Check,
-    (leader, replica): (Spanned<RoleTest>, Spanned<RoleTest>),
+    (leader, replica): (Spanned<ReplicaTest>, Spanned<ReplicaTest>),
 ) -> Option<RoleSource> {
     let reason = "only allowed with an http check; set type = \"http\" in check";
     fields.report_unsupported_keys(&["path", "post", "watch"], reason);
@@ -90,8 +98,8 @@ fn tcp_source(
     for (key, test) in [("leader", leader), ("replica", replica)] {
         let span = test.span();
         match test.into_inner() {
-            RoleTest::Condition(condition) => conditions.push(condition),
-            RoleTest::Page(_) => {
+            ReplicaTest::Condition(condition) => conditions.push(condition),
+            ReplicaTest::Page(_) => {
                 let reason = format!(
                     "{key}: a path needs an http check; set type = \"http\" in check, or write \
                      {key} = {{ body = \"…\" }}"
@@ -100,11 +108,15 @@ fn tcp_source(
             }
         }
     }
-    let CheckKind::Tcp { expect, .. } = &check.kind else {
-        return None;
-    };
+    if check
+        .kind
+        .protocol()
+        .is_some_and(|protocol| protocol != Protocol::Redis)
+    {
+        fields.report_unsupported_keys(&["sentinel"], ONLY_FOR_REDIS);
+    }
     let [leader, replica] = <[Condition; 2]>::try_from(conditions).ok()?;
-    if expect.is_none() {
+    if matches!(check.kind, CheckKind::Tcp { expect: None, .. }) {
         let reason = "role: without expect, the tcp check does not wait for a response; in check, \
                       set send to the request and expect to the end of the response";
         fields.report(fields.span(), reason);
@@ -118,15 +130,14 @@ fn tcp_source(
 
 fn http_source(
     fields: &mut Fields<'_>,
-    (leader, replica): (Spanned<RoleTest>, Spanned<RoleTest>),
+    (leader, replica): (Spanned<ReplicaTest>, Spanned<ReplicaTest>),
     page: Option<String>,
     post: Option<String>,
 ) -> Option<RoleSource> {
-    let reason = "only for Redis, which needs a tcp check; set type = \"tcp\" in check";
-    fields.report_unsupported_keys(&["sentinel"], reason);
+    fields.report_unsupported_keys(&["sentinel"], ONLY_FOR_REDIS);
     let replica_span = replica.span();
     match (leader.into_inner(), replica.into_inner()) {
-        (RoleTest::Page(leader), RoleTest::Page(replica)) => {
+        (ReplicaTest::Page(leader), ReplicaTest::Page(replica)) => {
             let reason = "not used if leader and replica are paths; remove this key, or make them \
                           conditions: leader = { body = \"…\" }";
             fields.report_unsupported_keys(&["path", "post"], reason);
@@ -136,7 +147,7 @@ fn http_source(
             }
             Some(RoleSource::Paths { leader, replica })
         }
-        (RoleTest::Condition(leader), RoleTest::Condition(replica)) => {
+        (ReplicaTest::Condition(leader), ReplicaTest::Condition(replica)) => {
             if fields.value("path").is_none() {
                 let reason = "role: leader and replica are conditions, but no path is requested; \
                               add path = \"/status\"";
@@ -152,8 +163,8 @@ fn http_source(
                 replica,
             })
         }
-        (RoleTest::Page(_), RoleTest::Condition(_))
-        | (RoleTest::Condition(_), RoleTest::Page(_)) => {
+        (ReplicaTest::Page(_), ReplicaTest::Condition(_))
+        | (ReplicaTest::Condition(_), ReplicaTest::Page(_)) => {
             let reason = "replica: not the same kind as leader; write a path for both, or a \
                           condition for both";
             fields.report(&replica_span, reason);
@@ -162,14 +173,10 @@ fn http_source(
     }
 }
 
-/// Parses the JSON body of a POST request. The error does not quote the body, which may contain a
-/// password.
-fn parse_json_text(value: &DeValue<'_>) -> Result<String, String> {
-    let text = value::text(value)?;
-    match serde_json::from_str::<serde_json::Value>(text) {
-        Ok(_) => Ok(text.to_owned()),
-        Err(error) => Err(format!(
-            "the text is not valid JSON: {error}; write for example \"{{}}\""
-        )),
+fn parse_sentinel(value: &DeValue<'_>) -> Result<Option<Sentinel>, String> {
+    if let DeValue::Boolean(is_used) = value {
+        return Ok(is_used.then_some(Sentinel::IfPresent));
     }
+    let name = check_name(value::text(value)?)?;
+    Ok(Some(Sentinel::Named(name.to_owned())))
 }

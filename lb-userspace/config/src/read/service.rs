@@ -1,20 +1,23 @@
 //! Reads `[service.NAME]`.
 
 use std::collections::BTreeMap;
-use std::net::SocketAddr;
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::ops::{Range, RangeInclusive};
+use std::sync::Arc;
 use std::time::Duration;
 
 use ipnet::IpNet;
 use toml::Spanned;
 
-use super::listen;
 use super::listen::ServerPort;
+use super::pool::ParsedPool;
+use super::{listen, role};
 use crate::base::name::{PoolName, ServiceName};
 use crate::model::config::MAX_CONNECTIONS_RANGE;
 use crate::model::service::RULES_MAX;
 use crate::model::{
-    Access, Algorithm, ConnectionAction, Mode, OnIdle, Rate, Route, Service, SourceLimits,
+    Access, Algorithm, ConnectionAction, Mode, OnIdle, Rate, ReplicaTest, Route, Service,
+    SourceLimits,
 };
 use crate::parser::fields::Fields;
 use crate::parser::value;
@@ -43,6 +46,7 @@ pub(super) struct ParsedService {
     pub(super) server_port: Option<Spanned<ServerPort>>,
     pub(super) pool: Option<Spanned<PoolName>>,
     pub(super) route: Option<Spanned<Route>>,
+    pub(super) replica: Option<Spanned<Arc<ReplicaTest>>>,
     pub(super) mode: Mode,
     /// The prefixes of `allow`, then those of `deny`, each in the order of the file.
     pub(super) rules: Vec<(Spanned<IpNet>, Access)>,
@@ -55,9 +59,11 @@ pub(super) fn read(
     name: ServiceName,
     span: Range<usize>,
     mut fields: Fields<'_>,
+    pools: Option<&BTreeMap<PoolName, ParsedPool>>,
     listeners_left: &mut usize,
 ) -> ParsedService {
-    let (listen, listener_count) = listen::read(&mut fields, listeners_left);
+    let any_address = any_address(&fields, pools);
+    let (listen, listener_count) = listen::read(&mut fields, any_address, listeners_left);
     let server_port = fields.read_spanned("server_port", listen::parse_server_port);
     let pool = fields.read_required("pool", "pool = \"NAME\"", |value| {
         value::text(value).map(PoolName::from)
@@ -65,6 +71,8 @@ pub(super) fn read(
     let routes = Route::ALL.iter().map(|route| format!("\"{route}\""));
     let fix = format!("route = {}", routes.collect::<Vec<_>>().join(" or "));
     let route = fields.read_required("route", &fix, value::word);
+    let replica = role::read_test(&mut fields, "replica");
+    let replica = replica.map(|test| Spanned::new(test.span(), Arc::new(test.into_inner())));
     let (algorithm, affinity) = read_algorithm(&mut fields);
     let failback = read_failback(&mut fields, algorithm);
     let mode = fields.read("mode", value::word).unwrap_or_default();
@@ -92,11 +100,13 @@ pub(super) fn read(
         Some(Service {
             name: listen::listener_name(&name, index),
             listen,
+            is_wildcard: false,
             server_port: server_port
                 .as_ref()
                 .map(|port| port.get_ref().for_listener(listen)),
             pool: pool.as_ref()?.get_ref().clone(),
             route,
+            replica: replica.as_ref().map(|test| Arc::clone(test.get_ref())),
             algorithm,
             affinity,
             failback,
@@ -129,8 +139,20 @@ pub(super) fn read(
         server_port,
         pool,
         route,
+        replica,
         mode,
         rules,
+    }
+}
+
+/// Returns the meaning of `*` in `listen`: all addresses with the family of the service's servers.
+/// For host names, that is IPv4.
+fn any_address(fields: &Fields<'_>, pools: Option<&BTreeMap<PoolName, ParsedPool>>) -> IpAddr {
+    let name = fields.peek("pool").and_then(|name| name.get_ref().as_str());
+    let pool = pools.zip(name).and_then(|(pools, name)| pools.get(name));
+    match pool.and_then(|parsed| parsed.pool.servers.first()) {
+        Some(server) if server.address.is_ipv6() => Ipv6Addr::UNSPECIFIED.into(),
+        _ => Ipv4Addr::UNSPECIFIED.into(),
     }
 }
 

@@ -57,7 +57,12 @@ impl ParsedWeb {
         let Some(address) = listen.get_ref() else {
             return;
         };
-        if let Some(service) = listeners.get(address) {
+        let is_wildcard =
+            |listen: &SocketAddr| listen.ip().is_unspecified() && listen.port() == address.port();
+        let mut listeners = listeners.iter();
+        if let Some((_, service)) =
+            listeners.find(|(listen, _)| *listen == address || is_wildcard(listen))
+        {
             let reason = format!(
                 "listen: service \"{service}\" already listens on {address}; choose another \
                  address or port"

@@ -4,3 +4,4 @@ pub mod change;
 pub mod clock;
 pub mod overrides;
 pub mod pauses;
+pub(crate) mod wildcards;

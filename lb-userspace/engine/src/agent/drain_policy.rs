@@ -56,9 +56,9 @@ impl Agent {
             let policy = DrainPolicy::Drain(Deadline::After(time));
             return (policy, ResetCause::Drained);
         };
-        // An open circuit breaker and a doubt about the leader only stop new connections. Ignore
+        // An open circuit breaker and a doubt about the role only stop new connections. Ignore
         // them here, so that the server keeps its existing connections.
-        let mut candidates = pool.route_candidates();
+        let mut candidates = pool.candidates_with(|member| member.may_pass_test_of(service));
         for candidate in &mut candidates {
             candidate.tripped = false;
             if candidate.suspect_leader {

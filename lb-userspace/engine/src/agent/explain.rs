@@ -29,7 +29,10 @@ pub struct Explainer<'a> {
 impl<'a> Explainer<'a> {
     /// Collects the data. `services` are the services of the pool.
     pub fn new(agent: &'a Agent, pool: &'a Pool, services: &[&'a Service], now: Instant) -> Self {
-        let services = services.iter().map(|&service| {
+        let services = services
+            .iter()
+            .filter(|service| !service.name.has_address());
+        let services = services.map(|&service| {
             let targets = agent.serving.get(&service.listen).into_iter().flatten();
             let targets = agent.installed.targets_of(targets);
             let mut servers: Vec<_> = targets.map(|(_, target)| target.server).collect();
@@ -51,8 +54,9 @@ impl<'a> Explainer<'a> {
         let mut reasons = explain_server(self.agent, self.pool, member, self.now);
         if let Some(candidate) = self.candidates.get(index) {
             let services = self.services.iter();
-            let service_reasons = services
-                .map(|(service, serving)| explain_service(self.agent, service, serving, candidate));
+            let service_reasons = services.map(|(service, serving)| {
+                explain_service(self.agent, service, serving, (member, candidate))
+            });
             reasons.extend(service_reasons);
         }
         reasons
@@ -194,7 +198,7 @@ fn explain_service(
     agent: &Agent,
     service: &Service,
     serving: &[SocketAddr],
-    candidate: &RouteCandidate,
+    (member, candidate): (&Member, &RouteCandidate),
 ) -> String {
     let name = &service.name;
     let has_servers = !serving.is_empty();
@@ -223,6 +227,9 @@ fn explain_service(
         (Usability::Up, Route::Replicas) if candidate.role == Role::Leader => "it is the leader",
         (Usability::Up, Route::ReplicasFirst) if candidate.role == Role::Leader => {
             "it is the leader, and a replica is available"
+        }
+        (Usability::Up, _) if !member.passes_test_of(service) => {
+            "it does not pass the service's test in `replica`"
         }
         (Usability::Up, _) if candidate.lagging => "its lag is too large or unknown",
         (Usability::Up, _) if candidate.tripped => "its circuit is open",

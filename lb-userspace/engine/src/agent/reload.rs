@@ -10,11 +10,11 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use lb_common::tables::service::ServiceId;
-use lb_config::{Config, Member, PoolName, ServerName, Service, Vips};
+use lb_config::{Config, PoolName, Service, Vips};
 
-use crate::action::{Action, NicVips, Notice, ProblemSource, UnconfiguredVips};
+use crate::action::{Action, NicVips, UnconfiguredVips};
 use crate::agent::{Agent, ServiceRecord};
-use crate::pool::{Pool, member};
+use crate::pool::Pool;
 
 impl Agent {
     /// Applies a new configuration.
@@ -55,70 +55,6 @@ impl Agent {
         self.tables_outdated = true;
     }
 
-    /// Asks the leaders of pools with `discover` for the members of their cluster, if
-    /// `discover.interval` has passed or the leader is new.
-    pub(crate) fn request_member_lists(&mut self, now: Instant, actions: &mut Vec<Action>) {
-        for (name, pool) in &mut self.pools {
-            let pool_config = self.config.pools.get(name);
-            let Some(discover) = pool_config.and_then(|pool| pool.discover.as_ref()) else {
-                continue;
-            };
-            let leader = pool.leader().map(|(leader, _)| leader.server.name.clone());
-            let Some(server) = leader else { continue };
-            if Arc::make_mut(pool)
-                .discovery
-                .start_if_due(now, &server, discover.interval)
-            {
-                let pool = name.clone();
-                actions.push(Action::ListMembers { pool, server });
-            }
-        }
-    }
-
-    /// Handles a list of members. Only the list of the current leader is used, because a server
-    /// that is isolated from its cluster has an outdated list.
-    pub(crate) fn record_member_list(
-        &mut self,
-        now: Instant,
-        pool_name: &PoolName,
-        server: &ServerName,
-        report: Result<Vec<Member>, String>,
-    ) -> Vec<Action> {
-        let mut actions = Vec::new();
-        let Some(pool) = self.pools.get_mut(pool_name).map(Arc::make_mut) else {
-            return actions;
-        };
-        let is_leader = |(leader, _): (&member::Member, _)| leader.server.name == *server;
-        if !pool.leader().is_some_and(is_leader) {
-            return actions;
-        }
-        let valid_members = report.and_then(|members| {
-            self.config.check_members(pool_name, &members)?;
-            Ok(members)
-        });
-        let problem = valid_members.as_ref().err().cloned();
-        if pool.discovery.record_answer(now, server, problem.clone()) {
-            let source = ProblemSource::MemberList(pool_name.clone());
-            actions.push(Action::Notice(Notice::Problem { source, problem }));
-        }
-        let Ok(members) = valid_members else {
-            return actions;
-        };
-        // The configuration file or an operator may override the settings of a listed server. Then
-        // every list differs from the pool and causes `SetMembers`. This is harmless, because the
-        // `shell` ignores a list that it already has.
-        let servers = pool.members.iter().map(|member| &member.server);
-        let current: BTreeSet<_> = servers
-            .map(|current_server| (current_server.address, current_server.check_address))
-            .collect();
-        let listed: BTreeSet<_> = members.iter().map(Member::addresses).collect();
-        if current != listed {
-            let pool = pool_name.clone();
-            actions.push(Action::SetMembers { pool, members });
-        }
-        actions
-    }
-
     /// Updates what is known about the services in the tables. Removed services stay as long as
     /// they have targets.
     pub(crate) fn update_service_records(&mut self) {
@@ -155,7 +91,7 @@ impl Agent {
                 // network interface.
                 Vips::Managed if self.config.interfaces.is_empty() => BTreeSet::new(),
                 Vips::Managed => {
-                    let vips = self.listeners.keys().map(|listen| listen.ip());
+                    let vips = self.config.services.values().filter_map(Service::vip);
                     vips.filter(|vip| !vip.is_loopback()).collect()
                 }
                 Vips::External => BTreeSet::new(),

@@ -15,7 +15,7 @@ impl Agent {
     /// Returns what the service needs in the tables.
     pub(crate) fn service_spec(&self, service: &Service) -> Option<ServiceSpec> {
         let pool = self.pools.get(&service.pool)?;
-        let mut candidates = pool.route_candidates();
+        let mut candidates = pool.candidates_with(|member| member.passes_test_of(service));
         candidates.retain(|candidate| self.next_hop(candidate.server.ip()).is_some());
         let usable: BTreeSet<SocketAddr> = match service.algorithm {
             _ if service.pause.is_some() => BTreeSet::new(),

@@ -28,6 +28,30 @@ impl Discovery {
         !is_too_early
     }
 
+    /// Returns the one of `servers` that follows the last one that was asked, if `interval` has
+    /// passed.
+    pub fn next_in_turn(
+        &self,
+        now: Instant,
+        servers: &[&ServerName],
+        interval: Duration,
+    ) -> Option<ServerName> {
+        let start = match &self.last_request {
+            Some((_, at)) if now.saturating_duration_since(*at) < interval => return None,
+            Some((last, _)) => servers
+                .iter()
+                .position(|server| *server == last)
+                .map_or(0, |index| index + 1),
+            None => 0,
+        };
+        servers.get(start).or(servers.first()).copied().cloned()
+    }
+
+    /// Returns true if a server has returned a valid list.
+    pub const fn has_list(&self) -> bool {
+        self.last_list.is_some()
+    }
+
     /// Stores the result of a request. Returns true if its error differs from the previous one.
     pub fn record_answer(
         &mut self,

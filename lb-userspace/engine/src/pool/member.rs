@@ -1,9 +1,10 @@
 //! State of one server: health checks, role, agent check, circuit breaker and slow start.
 
+use std::sync::Arc;
 use std::time::Instant;
 
 use lb_api::ServerState;
-use lb_config::{AdminState, InitState, PoolName, Server};
+use lb_config::{AdminState, InitState, PoolName, ReplicaTest, Server, Service};
 
 use crate::action::{Action, CheckInterval};
 use crate::event::{CheckReport, RoleReport};
@@ -33,6 +34,11 @@ pub struct Member {
     pub last_role: Option<RoleReport>,
     /// Lag behind the leader that the server last reported.
     pub lag: Option<u64>,
+    /// The tests of the pool's services that it passed in its last successful check.
+    pub(crate) passed_tests: Vec<Arc<ReplicaTest>>,
+    /// Tests that it has passed before, each with the number of further failures until its open
+    /// connections are affected.
+    pub(crate) failing_tests: Vec<(Arc<ReplicaTest>, u32)>,
     /// Last check, and when it ended.
     pub last_check: Option<(CheckReport, Instant)>,
     /// Values from its agent check.
@@ -91,6 +97,8 @@ impl Member {
             state_changes: 0,
             last_role: None,
             lag: None,
+            passed_tests: Vec::new(),
+            failing_tests: Vec::new(),
             last_check: None,
             agent_check: AgentCheckState::default(),
             agent_check_error: None,
@@ -135,6 +143,30 @@ impl Member {
         reported.unwrap_or(self.server.max_connections)
     }
 
+    /// Returns true unless `service` has a test for its replicas that this server fails.
+    pub(crate) fn passes_test_of(&self, service: &Service) -> bool {
+        let test = service.replica.as_ref();
+        test.is_none_or(|test| self.passed_tests.contains(test))
+    }
+
+    /// Returns true unless the test of `service` has failed in `fall` checks, or has never passed.
+    pub(crate) fn may_pass_test_of(&self, service: &Service) -> bool {
+        let mut failing = self.failing_tests.iter();
+        self.passes_test_of(service)
+            || failing.any(|(test, _)| service.replica.as_ref() == Some(test))
+    }
+
+    /// Stores the tests that the server has passed in a check, and counts the failures of the others.
+    pub(crate) fn record_tests(&mut self, passed: &[Arc<ReplicaTest>], fall: u32) {
+        let passed_before = std::mem::replace(&mut self.passed_tests, passed.to_vec());
+        self.failing_tests
+            .extend(passed_before.into_iter().map(|test| (test, fall)));
+        self.failing_tests.retain_mut(|(test, failures_left)| {
+            *failures_left -= 1;
+            *failures_left > 0 && !passed.contains(test)
+        });
+    }
+
     /// Returns true until the first check has ended.
     pub(crate) const fn is_unchecked(&self) -> bool {
         self.last_check.is_none()
@@ -146,9 +178,14 @@ impl Member {
         let Some((last_report, _)) = &self.last_check else {
             return false;
         };
-        let is_known = |role: &RoleReport| role.claim() == self.claim && role.lag == self.lag;
+        let is_known = |role: &RoleReport| {
+            role.claim() == self.claim
+                && role.lag == self.lag
+                && role.passed_tests == self.passed_tests
+        };
         report.repeats(last_report.outcome, self.last_role.as_ref())
             && self.phase == Phase::UP
+            && self.failing_tests.is_empty()
             && !self.circuit.is_tripped()
             && self
                 .last_watch_message
@@ -218,11 +255,19 @@ impl Member {
     }
 
     /// Selects the interval of its checks. `has_leader` is false if the pool needs a leader and has
-    /// none.
-    pub(crate) fn select_check_interval(&self, has_leader: bool) -> CheckInterval {
+    /// none. `is_awaited` is true if connections wait, and this server may be the next leader.
+    pub(crate) fn select_check_interval(
+        &self,
+        has_leader: bool,
+        is_awaited: bool,
+    ) -> CheckInterval {
         let refuses_check_port =
             |(report, _): &(CheckReport, Instant)| report.only_check_port_refuses();
+        let is_rejected = |(report, _): &(CheckReport, Instant)| report.outcome.is_rejection();
         match self.phase {
+            // More checks would only add lines to the server's log.
+            _ if self.last_check.as_ref().is_some_and(is_rejected) => CheckInterval::Normal,
+            _ if is_awaited => CheckInterval::Queue,
             _ if !has_leader => CheckInterval::Fast,
             // Only the check port refuses connections, and the service port still accepts clients.
             // Keep the normal interval, so that the server is not marked DOWN sooner.

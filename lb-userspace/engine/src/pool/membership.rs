@@ -109,6 +109,7 @@ impl Pool {
         self.leader_state.terms = Terms::default();
         self.leader_state.sentinels = Sentinels::default();
         self.leader_state.first_checks_done = false;
+        self.leader_position = None;
         self.leader_state.leader = leader.map(|index| (index, None));
         for (index, member) in self.members.iter_mut().enumerate() {
             member.last_check = None;
@@ -141,13 +142,14 @@ fn is_same_server(a: &Server, b: &Server) -> bool {
     has_same_name && a.address == b.address && a.check_address == b.check_address
 }
 
-/// Returns true if the servers' answers have another meaning with the new role check. `max_lag` and
-/// `watch` do not matter for this.
+/// Returns true if the servers' answers have another meaning with the new role check. `max_lag`,
+/// `watch` and the tests of services do not matter for this.
 fn is_role_check_changed(old: Option<&RoleCheck>, new: Option<&RoleCheck>) -> bool {
     let without_limits = |role: Option<&RoleCheck>| {
         role.cloned().map(|role| RoleCheck {
             max_lag: None,
             watch: None,
+            replica_tests: Vec::new(),
             ..role
         })
     };

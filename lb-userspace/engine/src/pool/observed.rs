@@ -12,11 +12,12 @@ use lb_config::{Host, Observe, ServerName};
 
 use super::Pool;
 use crate::action::Action;
-use crate::event::{CheckReport, ClientFailure, RoleReport, WatchReport};
+use crate::event::{CheckReport, ClientFailure, Role, RoleReport, WatchReport};
 use crate::leader::claim::Claim;
 use crate::pool::member::Member;
 use crate::pool::suspicion::Suspicion;
 use crate::server::agent_check::AgentReport;
+use crate::server::health::Phase;
 use crate::server::slow_start::SlowStart;
 
 impl Pool {
@@ -31,6 +32,7 @@ impl Pool {
     ) -> Option<CheckReport> {
         let index = self.index_of(name)?;
         self.add_sentinel_term(index, &mut report);
+        self.add_lag(index, &mut report);
         let member = &mut self.members[index];
         if !member.is_unchanged_by(&report) {
             return Some(report);
@@ -46,6 +48,7 @@ impl Pool {
     /// If this host could not check the server, the server keeps its state. It also keeps its role,
     /// unless the report contradicts the role. If this was its first check, it stays unchecked:
     /// [`Pool::expire`] limits the time for which the leader decision waits for it.
+    /// A server that rejects the check keeps its state, too, but is DOWN if it never had one.
     pub fn record_check(
         &mut self,
         now: Instant,
@@ -56,12 +59,14 @@ impl Pool {
             return Vec::new();
         };
         self.add_sentinel_term(index, &mut report);
+        self.add_lag(index, &mut report);
         let passed = report.outcome.passed();
         let evidence = report.outcome.evidence();
         let member = &mut self.members[index];
         // After a first check without a result, wait for the next regular check. Otherwise, servers
         // that this host cannot check would be checked in a busy loop.
-        member.check_requested &= evidence.is_none() && member.is_unchecked();
+        let has_answer = evidence.is_some() || report.outcome.is_rejection();
+        member.check_requested &= !has_answer && member.is_unchecked();
         if passed {
             member.first_failed_check = None;
             // A server that has refused connections has most likely restarted, even if it was back
@@ -82,7 +87,7 @@ impl Pool {
         let thresholds = self.thresholds(&self.members[index].server);
         let missing = evidence.is_none().then(|| (index, report.detail.clone()));
         let member = &mut self.members[index];
-        if evidence.is_some() || !member.is_unchecked() {
+        if has_answer || !member.is_unchecked() {
             member.last_check = Some((report, now));
             member.first_check_error = None;
         } else {
@@ -100,6 +105,8 @@ impl Pool {
                 false => member.phase,
             };
             self.set_phase(now, index, phase, &mut actions);
+        } else if has_answer && member.phase == Phase::Unchecked {
+            self.set_phase(now, index, Phase::DOWN, &mut actions);
         }
         self.report_missing_checks(missing, &mut actions);
         self.update_leader(now, Some(index), &mut actions);
@@ -109,6 +116,21 @@ impl Pool {
             }
         }
         actions
+    }
+
+    /// Computes the lag of a replica that only reports its position. The leader's position is from an
+    /// earlier check, so the time between the two checks never counts as lag.
+    fn add_lag(&mut self, index: usize, report: &mut CheckReport) {
+        let Some(role) = &mut report.role else { return };
+        match (role.role, role.position) {
+            (Role::Leader, Some(_)) if self.leader_state.is_leader(index) => {
+                self.leader_position = role.position;
+            }
+            (Role::Replica, Some(position)) if role.lag.is_none() => {
+                role.lag = Some(self.leader_position.unwrap_or(0).saturating_sub(position));
+            }
+            _ => {}
+        }
     }
 
     /// Records a failed check. Returns true if it counts for the server's health.
@@ -144,6 +166,8 @@ impl Pool {
             if can_confirm {
                 // Also clears the lag of a server that no longer reports it.
                 self.members[index].lag = role.lag;
+                let fall = self.thresholds(&self.members[index].server).fall;
+                self.members[index].record_tests(&role.passed_tests, fall);
             }
             // An outdated check cannot confirm a claim, so check again.
             if is_outdated && role.claim() != claim {
@@ -169,6 +193,12 @@ impl Pool {
         match report {
             WatchReport::Role(role) => self.record_watched_role(now, index, role),
             WatchReport::SentinelLeader(leader) => self.record_sentinel_leader(now, index, leader),
+            WatchReport::NoSentinel => {
+                let mut actions = Vec::new();
+                self.members[index].watch = Some(Ok(()));
+                self.update_leader(now, None, &mut actions);
+                actions
+            }
             WatchReport::Disconnected(reason) => self.record_lost_watch(now, index, reason),
         }
     }

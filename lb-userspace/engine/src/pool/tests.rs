@@ -264,8 +264,8 @@ fn explore(depth: usize) -> usize {
     config.servers.truncate(SERVERS.len());
     let start = Pool::new(&config, now);
     let mut adopted = start.clone();
-    adopted.adopt(server_address(1), Role::Leader);
-    adopted.adopt(server_address(2), Role::Replica);
+    adopted.adopt(server_address(1), Role::Leader, None);
+    adopted.adopt(server_address(2), Role::Replica, None);
     adopted.update_leader(now, None, &mut Vec::new());
     let mut known_states = BTreeSet::from([state_key(&start), state_key(&adopted)]);
     let mut queue = VecDeque::from([(start, 1), (adopted, 1)]);

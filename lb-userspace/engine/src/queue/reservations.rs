@@ -18,7 +18,7 @@ struct Handshake {
     places: [ReservedIndex; 2],
 }
 
-/// The number of reserved places by server and by service.
+/// The number of reserved places by server, by service and in total.
 #[derive(Debug, Default)]
 pub struct Reservations {
     handshakes: HashMap<Connection, Handshake>,
@@ -30,7 +30,7 @@ impl Reservations {
     /// Reserves a place at the server and the service of an admitted connection.
     pub fn add(&mut self, now: Instant, connection: Connection, places: [ReservedIndex; 2]) {
         self.release(connection);
-        for index in places {
+        for index in places.into_iter().chain([ReservedIndex::TOTAL]) {
             self.change(index, |count| count + 1);
         }
         let begun = now;
@@ -42,7 +42,7 @@ impl Reservations {
     /// refused the connection and the connection returns to the queue.
     pub fn release(&mut self, connection: Connection) {
         if let Some(handshake) = self.handshakes.remove(&connection) {
-            for index in handshake.places {
+            for index in handshake.places.into_iter().chain([ReservedIndex::TOTAL]) {
                 self.change(index, |count| count - 1);
             }
         }
@@ -93,21 +93,21 @@ mod tests {
         }
         assert_eq!(
             reservations.take_changes(),
-            [(server, 4), (service, 4)].into()
+            [(server, 4), (service, 4), (ReservedIndex::TOTAL, 4)].into()
         );
         reservations.release_ended(start, |ended| ended == connection(1));
         reservations.release(connection(2));
         reservations.release(connection(2));
         assert_eq!(
             reservations.take_changes(),
-            [(server, 2), (service, 2)].into()
+            [(server, 2), (service, 2), (ReservedIndex::TOTAL, 2)].into()
         );
         let later = start + HANDSHAKE_MAX;
         reservations.add(later, connection(3), [server, service]);
         reservations.release_ended(later, |_| false);
         assert_eq!(
             reservations.take_changes(),
-            [(server, 1), (service, 1)].into()
+            [(server, 1), (service, 1), (ReservedIndex::TOTAL, 1)].into()
         );
     }
 }

@@ -6,9 +6,9 @@ use std::time::{Duration, Instant};
 
 use lb_common::tables::target::Hop;
 use lb_config::{
-    Algorithm, Check, CheckKind, Config, ConnectionAction, Discover, Hook, Limits, LocalClients,
-    Mode, OnIdle, OnStop, Pool, QueueWhen, RejectAction, RoleCheck, Route, Server, Service, Snat,
-    SourceLimits, Template, Timeouts, Vips, Web,
+    Algorithm, Check, CheckKind, Config, ConnectionAction, Discover, Hook, Limits, ListRequest,
+    LocalClients, Mode, OnIdle, OnStop, Pool, QueueWhen, RejectAction, RoleCheck, RoleRequest,
+    Route, Server, Service, Snat, SourceLimits, Template, Timeouts, Vips, Web,
 };
 
 use crate::{CheckReport, Event, NextHop, Outcome, Role, RoleReport, WatchReport};
@@ -55,10 +55,13 @@ pub fn pool() -> Pool {
 pub fn discover_config() -> Discover {
     let template = |text| Template::parse(text).unwrap();
     Discover {
-        path: "/members".into(),
+        request: ListRequest::Http(RoleRequest {
+            path: "/members".into(),
+            post: None,
+        }),
         interval: Discover::INTERVAL,
-        list: Discover::LIST.into(),
-        name: template("n{/id}"),
+        list: vec![Discover::LIST.into()],
+        name: Some(template("n{/id}")),
         address: template("{/api}"),
         check_address: Some(template("{/health}")),
     }
@@ -69,6 +72,8 @@ pub fn service(name: &str, port: u16, route: Route) -> Service {
     Service {
         name: name.into(),
         listen: vip(port),
+        is_wildcard: false,
+        replica: None,
         server_port: None,
         pool: "kv".into(),
         route,

@@ -82,7 +82,7 @@ mod tests {
         RunOptions {
             bpffs: "bpf".into(),
             run_dir: "run".into(),
-            config_path: file.to_owned(),
+            source: crate::shell::agent::options::ConfigSource::File(file.to_owned()),
             interfaces: Vec::new(),
             on_stop: None,
             resolver: SystemResolver::default(),

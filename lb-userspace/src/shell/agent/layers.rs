@@ -1,9 +1,11 @@
 //! The layers of the effective configuration: the configuration file, the addresses of its host
-//! names, the members that clusters report, the overrides of operators, and the paused services.
+//! names, the members that clusters report, the overrides of operators, the paused services,
+//! and the host's network.
 
 use lb_config::{Clock, Config, Overrides, Pauses};
 
 use crate::shell::agent::host_cache::HostCache;
+use crate::shell::agent::host_network::HostNetwork;
 use crate::shell::agent::members::MemberCache;
 use crate::shell::agent::options::RunOptions;
 use crate::shell::agent::{overrides, pauses};
@@ -21,6 +23,8 @@ pub struct ConfigLayers {
     pub overrides: Overrides,
     /// Paused services.
     pub pauses: Pauses,
+    /// The NICs and addresses of this host.
+    pub network: HostNetwork,
 }
 
 impl ConfigLayers {
@@ -32,6 +36,7 @@ impl ConfigLayers {
             members: MemberCache::load(&options.run_dir),
             overrides: overrides::load(&options.run_dir),
             pauses: pauses::load(&options.run_dir),
+            network: HostNetwork::default(),
         };
         let mut config = layers.overrides.add_host_names(&layers.file);
         // The start does not wait for DNS if a host name has a saved address.
@@ -65,6 +70,6 @@ impl ConfigLayers {
     pub fn effective(&self, clock: Clock) -> Config {
         let mut config = self.overrides.apply(&self.without_overrides(), clock);
         self.pauses.apply_to(&mut config, clock);
-        config
+        self.network.apply_to(config)
     }
 }

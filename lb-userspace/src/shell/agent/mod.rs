@@ -10,6 +10,7 @@
 pub mod config_reader;
 pub mod detach;
 pub mod host_cache;
+mod host_network;
 pub mod layers;
 pub mod members;
 pub mod options;

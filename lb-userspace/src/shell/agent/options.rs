@@ -1,10 +1,35 @@
 //! Settings of `lb run` that are not part of the configuration file.
 
+use std::fmt;
 use std::path::PathBuf;
 
 use lb_config::{Config, LoadError, OnStop};
 
 use crate::shell::network::resolver::SystemResolver;
+
+/// Where the configuration comes from. `Debug` does not show a text, which may have a password.
+#[derive(Clone)]
+pub enum ConfigSource {
+    /// A file.
+    File(PathBuf),
+    /// The text that `lb run URL` has written.
+    Text(String),
+}
+
+impl fmt::Display for ConfigSource {
+    fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::File(path) => path.display().fmt(out),
+            Self::Text(_) => out.write_str("the configuration for the URL"),
+        }
+    }
+}
+
+impl fmt::Debug for ConfigSource {
+    fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
+        fmt::Display::fmt(self, out)
+    }
+}
 
 /// Settings from the command line.
 #[derive(Clone, Debug)]
@@ -13,8 +38,8 @@ pub struct RunOptions {
     pub bpffs: PathBuf,
     /// Directory of the admin socket and of saved state.
     pub run_dir: PathBuf,
-    /// Path of the configuration file.
-    pub config_path: PathBuf,
+    /// The configuration.
+    pub source: ConfigSource,
     /// Network interfaces that replace those in the configuration file. If the list is empty, the
     /// configured interfaces are used.
     pub interfaces: Vec<String>,
@@ -34,7 +59,13 @@ impl RunOptions {
         &self,
         inspect: impl FnOnce(&Config) -> Vec<(usize, String)>,
     ) -> Result<Config, LoadError> {
-        let mut config = Config::load_with(&self.config_path, inspect)?;
+        let mut config = match &self.source {
+            ConfigSource::File(path) => Config::load_with(path, inspect)?,
+            ConfigSource::Text(text) => Config::parse(text).map_err(|problems| {
+                let path = self.source.to_string().into();
+                LoadError::Invalid { path, problems }
+            })?,
+        };
         if !self.interfaces.is_empty() {
             config.interfaces.clone_from(&self.interfaces);
         }

@@ -42,6 +42,10 @@ impl BlockedChanges {
             ("interface", old.interfaces != new.interfaces),
             ("cgroup", old.cgroup != new.cgroup),
             ("hook", old.hook != new.hook),
+            (
+                "limits.max_connections",
+                old.limits.max_connections != new.limits.max_connections,
+            ),
             ("peers", old.peers != new.peers),
             ("snat", old.snat != new.snat),
             (
@@ -49,8 +53,9 @@ impl BlockedChanges {
                 too_many_slots,
             ),
         ];
+        let table_sizes = |config: &Config| (config.limits.connections, config.limits.half_open);
         let new_tables = [
-            ("limits", old.limits != new.limits),
+            ("limits", table_sizes(old) != table_sizes(new)),
             (
                 "the first IPv4 service",
                 new_families.v4 && !old_families.v4,
@@ -187,9 +192,10 @@ impl Balancer {
         self.layers = layers;
     }
 
-    /// Returns the effective configuration of new layers, or the changes in it that need a restart.
-    fn effective_config(&self, layers: &ConfigLayers) -> Result<Config, BlockedChanges> {
+    /// Returns the effective configuration of new layers, or why it cannot be applied.
+    fn effective_config(&self, layers: &ConfigLayers) -> Result<Config, String> {
         let config = layers.effective(current_time());
+        config.check_wildcard_loops()?;
         let blocked = BlockedChanges::find(
             &self.config,
             &config,
@@ -198,7 +204,7 @@ impl Balancer {
         );
         match blocked.restart.is_empty() && blocked.new_tables.is_empty() {
             true => Ok(config),
-            false => Err(blocked),
+            false => Err(blocked.to_string()),
         }
     }
 
@@ -214,8 +220,7 @@ impl Balancer {
             .update(&layers.overrides.add_host_names(&layers.file));
         let dropped = layers.overrides.remove_invalid(&layers.without_overrides());
         let config = self.effective_config(&layers).map_err(|blocked| {
-            let path = self.options.config_path.display();
-            format!("{path}: {blocked}; nothing has changed")
+            format!("{}: {blocked}; nothing has changed", self.options.source)
         })?;
         overrides::log_dropped(dropped);
         Ok((layers, config))
@@ -294,6 +299,38 @@ impl Balancer {
             }
         }
         Ok(())
+    }
+
+    /// Applies the current addresses of this host to the services that listen on all of them.
+    ///
+    /// # Errors
+    /// A BPF map cannot be read or written.
+    pub(crate) async fn apply_own_addresses(&mut self) -> Result<(), RunError> {
+        let network = self.layers.network.with_addresses_of(&self.nics.borrow());
+        let has_wildcard = self
+            .config
+            .services
+            .values()
+            .any(|service| service.is_wildcard);
+        if network == self.layers.network || !has_wildcard {
+            self.layers.network = network;
+            return Ok(());
+        }
+        let layers = ConfigLayers {
+            network,
+            ..self.layers.clone()
+        };
+        match self.effective_config(&layers) {
+            Ok(config) => {
+                layers.network.warn_about_omitted_addresses(&config);
+                self.layers = layers;
+                self.apply_config(config).await
+            }
+            Err(blocked) => {
+                error!("cannot listen on the new addresses of this host: {blocked}");
+                Ok(())
+            }
+        }
     }
 
     async fn apply_host_addresses(&mut self, found: ResolvedHosts) -> Result<(), RunError> {

@@ -24,6 +24,7 @@ use tokio::time::MissedTickBehavior;
 use tracing::{debug, error, info, warn};
 
 use crate::shell::agent::config_reader::ConfigReader;
+use crate::shell::agent::host_network::HostNetwork;
 use crate::shell::agent::layers::ConfigLayers;
 use crate::shell::agent::options::RunOptions;
 use crate::shell::agent::peers::next_request;
@@ -79,6 +80,9 @@ pub enum RunError {
     /// restarted agent adopts them.
     #[error("cannot access the BPF maps")]
     Tables(#[from] TableError),
+    /// A service on all addresses would get the connections for a server on this host.
+    #[error("{0}")]
+    Loop(String),
     /// A system call failed.
     #[error("cannot {action}")]
     Io {
@@ -106,9 +110,12 @@ pub async fn run(file: Config, options: RunOptions) -> Result<(), RunError> {
     let mut interrupt = signal(SignalKind::interrupt()).map_err(io_error("handle SIGINT"))?;
     let socket = Socket::bind(&options.run_dir.join(admin::SOCKET_NAME))?;
     let haproxy_socket = Socket::bind(&options.run_dir.join(haproxy_socket::SOCKET_NAME))?;
-    let layers = ConfigLayers::load(file, &options).await;
-    let virtual_links = virtual_link_kinds(&layers.file.interfaces).await;
+    let mut layers = ConfigLayers::load(file, &options).await;
+    layers.network = HostNetwork::read(&layers.without_overrides(), &options.bpffs).await?;
     let config = layers.effective(current_time());
+    config.check_wildcard_loops().map_err(RunError::Loop)?;
+    layers.network.warn_about_omitted_addresses(&config);
+    let virtual_links = virtual_link_kinds(&config.interfaces).await;
     let datapath = Datapath::open(&config, &virtual_links, &options.bpffs).await?;
     let (queries, query_receiver) = admin::query_channel();
     tokio::spawn(admin::serve(socket, queries.clone()));
@@ -181,7 +188,7 @@ pub(crate) struct Balancer {
     pub(crate) history: History,
     pub(crate) host_events: HostEvents,
     pub(crate) host_checks: HostChecks,
-    nics: NicUpdates,
+    pub(crate) nics: NicUpdates,
     state_files: StateFileWatcher,
     pub(crate) peer: Option<PeerLink>,
 }
@@ -380,6 +387,8 @@ impl Balancer {
         let mut tick = tokio::time::interval(TICK);
         let mut load_tick = tokio::time::interval(LOAD_INTERVAL);
         load_tick.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        // The addresses may have changed during the start.
+        self.nics.mark_changed();
         loop {
             // Answer the waiting queries first. Applying a plan can take long, and operators and
             // the web page must not have to wait for a second plan.
@@ -410,6 +419,11 @@ impl Balancer {
                 }
                 file = self.state_files.wait_for_removal() => {
                     self.restore_state_file(file);
+                    continue;
+                }
+                Some(services) = self.queue.wait_for_change() => Some(Event::Waiting { services }),
+                Ok(()) = self.nics.changed() => {
+                    self.apply_own_addresses().await?;
                     continue;
                 }
                 _ = load_tick.tick() => {

@@ -51,7 +51,7 @@ struct Settings {
 impl Settings {
     fn of(config: &Config) -> Self {
         let services = || config.services.values();
-        let is_vip = |address| services().any(|service| service.listen.ip() == address);
+        let is_vip = |address| services().any(|service| service.vip() == Some(address));
         let snat = &config.snat;
         let uses_only_vips =
             !snat.addresses.is_empty() && snat.addresses.iter().copied().all(is_vip);

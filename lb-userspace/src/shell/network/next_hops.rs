@@ -25,7 +25,7 @@ use changes::Change;
 pub use changes::NetlinkChanges;
 use lb_common::tables::target::Hop;
 use lb_common::wire::addr::Mac;
-use lb_config::Config;
+use lb_config::{Config, Service};
 use lb_engine::{Event, NextHop};
 pub use link::{LinkState, explain_down, read_link, virtual_link_kinds};
 pub use moves::NeighbourMove;
@@ -84,7 +84,7 @@ impl WatchedAddresses {
         let services = config.services.values();
         Self {
             servers: servers.map(|server| server.address.ip()).collect(),
-            vips: services.map(|service| service.listen.ip()).collect(),
+            vips: services.filter_map(Service::vip).collect(),
         }
     }
 }

@@ -91,7 +91,11 @@ impl Nics {
         Ok(receiver)
     }
 
-    async fn read() -> io::Result<Self> {
+    /// Reads the NICs once.
+    ///
+    /// # Errors
+    /// Netlink is not available.
+    pub async fn read() -> io::Result<Self> {
         let nics = timeout(REFRESH_INTERVAL, Self::request(&connect()?)).await?;
         nics.map_err(io::Error::other)
     }

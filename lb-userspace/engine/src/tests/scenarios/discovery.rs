@@ -145,3 +145,36 @@ fn a_new_member_begins_with_slow_start() {
         .into();
     assert_eq!(weights, [100, 100, 10]);
 }
+
+#[test]
+fn without_a_leader_the_replicas_are_asked_in_turn_and_only_add_servers() {
+    let mut test_agent = TestAgent::with_leader(config_with_discovery());
+    test_agent.handle(member_list_event(1, Ok(members(&[1, 2, 3]))));
+    test_agent.check(1, NoRole(None));
+    assert_eq!(requested_lists(&test_agent.wait(TICK)), ["n2"]);
+    assert_eq!(
+        requested_lists(&test_agent.wait(lb_config::Discover::INTERVAL)),
+        ["n3"]
+    );
+    let added = test_agent.handle(member_list_event(2, Ok(members(&[2, 4]))));
+    assert_eq!(new_member_lists(&added), [members(&[1, 2, 3, 4])]);
+    let without_role = test_agent.handle(member_list_event(1, Ok(members(&[1, 5]))));
+    assert_eq!(new_member_lists(&without_role), Vec::<Vec<Member>>::new());
+    let during_election = test_agent.handle(member_list_event(3, Err("status 500".to_owned())));
+    assert_eq!(member_list_problems(&during_election), []);
+}
+
+#[test]
+fn the_first_list_can_come_from_a_server_without_a_role() {
+    let mut test_agent = TestAgent::new(config_with_discovery());
+    test_agent.check(1, NoRole(None));
+    assert_eq!(requested_lists(&test_agent.wait(TICK)), ["n1"]);
+    let added = test_agent.handle(member_list_event(1, Ok(members(&[1, 4]))));
+    assert_eq!(new_member_lists(&added), [members(&[1, 2, 3, 4])]);
+}
+
+#[test]
+fn a_cluster_without_a_list_keeps_its_servers() {
+    let mut test_agent = TestAgent::with_leader(config_with_discovery());
+    assert_eq!(test_agent.handle(member_list_event(1, Ok(Vec::new()))), []);
+}

@@ -32,7 +32,7 @@ fn redis() -> Config {
     let mut config = write_and_read();
     for pool in config.pools.values_mut() {
         let role = pool.role.as_mut().unwrap();
-        role.sentinel = Some("cache".into());
+        role.sentinel = Some(lb_config::Sentinel::Named("cache".into()));
     }
     config
 }
@@ -203,4 +203,37 @@ fn after_lb_accept_the_epochs_start_again() {
     test_agent.handle(sentinel_event(3, 1, 1));
     test_agent.check(1, Leader(None));
     assert_eq!(test_agent.writer(), Some(1));
+}
+
+fn agent_with_optional_sentinels() -> TestAgent {
+    let mut config = redis();
+    let role = config.pools.get_mut("kv").unwrap().role.as_mut().unwrap();
+    role.sentinel = Some(lb_config::Sentinel::IfPresent);
+    let mut test_agent = TestAgent::new(config);
+    test_agent.check(1, Leader(None));
+    test_agent.check(2, Replica(None));
+    test_agent.check(3, Replica(None));
+    assert_eq!(test_agent.writer(), None, "there may be Sentinels");
+    test_agent
+}
+
+#[test]
+fn without_optional_sentinels_the_claim_of_the_server_decides() {
+    let mut test_agent = agent_with_optional_sentinels();
+    for number in 1..=3 {
+        test_agent.handle(watched(number, WatchReport::NoSentinel));
+    }
+    assert_eq!((test_agent.writer(), test_agent.problem()), (Some(1), None));
+}
+
+#[test]
+fn optional_sentinels_overrule_a_restarted_primary() {
+    let mut test_agent = agent_with_optional_sentinels();
+    for number in 1..=3 {
+        test_agent.handle(sentinel_event(number, 2, 6));
+    }
+    test_agent.check(1, Leader(None));
+    assert_eq!(test_agent.writer(), None);
+    test_agent.check(2, Leader(None));
+    assert_eq!(test_agent.writer(), Some(2));
 }

@@ -6,13 +6,13 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use lb_config::{FileReference, Header, HeaderSource, PoolName, Tls};
+use lb_config::{FileReference, HeaderSource, PoolName};
 use parking_lot::Mutex;
 use tokio::sync::watch;
 use tokio::task::spawn_blocking;
 use tracing::{info, warn};
 
-use super::Credentials;
+use super::{CredentialSettings, Credentials};
 
 /// Minimum interval at which the files are checked for changes.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
@@ -29,9 +29,8 @@ type ReadResult = Result<Arc<Credentials>, Arc<str>>;
 pub struct CredentialFiles {
     /// Name of the pool.
     pub pool: PoolName,
-    /// TLS settings of the pool.
-    pub tls: Option<Tls>,
-    headers: Vec<Header>,
+    /// The settings that name the files.
+    pub settings: CredentialSettings,
     /// Result of the last read. `None` before the first one.
     latest: watch::Sender<Option<ReadResult>>,
     watch: Mutex<FileWatch>,
@@ -56,15 +55,14 @@ struct FileWatch {
 type Stamp = (u64, u64, i64, i64);
 
 impl CredentialFiles {
-    /// Returns the files for `tls` and `headers`, or `None` if no credentials are configured.
-    pub fn new(pool: &PoolName, tls: Option<&Tls>, headers: &[Header]) -> Option<Arc<Self>> {
-        if tls.is_none() && headers.is_empty() {
+    /// Returns the files of `settings`, or `None` if no credentials are configured.
+    pub fn new(pool: &PoolName, settings: CredentialSettings) -> Option<Arc<Self>> {
+        if settings.tls.is_none() && settings.headers.is_empty() && settings.login.is_none() {
             return None;
         }
         Some(Arc::new(Self {
             pool: pool.clone(),
-            tls: tls.cloned(),
-            headers: headers.to_vec(),
+            settings,
             latest: watch::Sender::new(None),
             watch: Mutex::default(),
         }))
@@ -112,7 +110,7 @@ impl CredentialFiles {
         // else, for example the host's trusted CAs.
         let is_up_to_date = is_unchanged && is_fresh && self.current().is_some();
         if !is_up_to_date {
-            let read = Credentials::read(self.tls.as_ref(), &self.headers);
+            let read = Credentials::read(&self.settings);
             self.store(read.map(Arc::new), is_unchanged);
         }
         let mut file_state = self.watch.lock();
@@ -156,16 +154,19 @@ impl CredentialFiles {
     }
 
     fn file_names(&self) -> impl Iterator<Item = &FileReference> {
-        let tls = self.tls.iter();
+        let tls = self.settings.tls.iter();
         let tls = tls.flat_map(|tls| [&tls.ca_file, &tls.certificate, &tls.key]);
         let headers = self
+            .settings
             .headers
             .iter()
             .filter_map(|header| match &header.value {
                 HeaderSource::Literal(_) => None,
                 HeaderSource::File { file, .. } => Some(file),
             });
-        tls.flatten().chain(headers)
+        let login = self.settings.login.iter();
+        let login = login.flat_map(|login| [&login.password_file, &login.token_file]);
+        tls.chain(login).flatten().chain(headers)
     }
 }
 

@@ -1,10 +1,11 @@
-//! TLS certificates, keys and tokens for health checks and for the web server.
+//! TLS certificates, keys, tokens and passwords for health checks and for the web server.
 //!
 //! While checks run, a separate thread looks for changed files at most once per second and reads
 //! them again. If a file cannot be read, the old contents stay in use. So certificates can be
 //! renewed while the agent runs, even if certificate and key are not written at the same time.
 
 mod files;
+mod login;
 mod pem;
 mod tls_error;
 mod verify;
@@ -12,8 +13,11 @@ mod verify;
 use std::sync::Arc;
 
 pub use files::{CredentialFiles, is_due_daily};
-use hyper::header::{HOST, HeaderName, HeaderValue};
-use lb_config::{Config, FileReference, Header, HeaderSource, Secrets, Tls, parse_header_value};
+use hyper::header::{AUTHORIZATION, HOST, HeaderName, HeaderValue};
+use lb_config::{
+    Check, Config, FileReference, Header, HeaderSource, Login, Password, Protocol, Secrets, Tls,
+    parse_header_value,
+};
 pub use pem::FileError;
 pub use tls_error::explain_tls_error;
 use tokio_rustls::rustls::crypto::{CryptoProvider, ring};
@@ -22,51 +26,100 @@ use tokio_rustls::rustls::{self, ClientConfig, ServerConfig};
 use verify::Verifier;
 pub use verify::{Validity, format_date};
 
+/// The settings from which [`Credentials`] are read.
+#[derive(Clone, Debug, Default)]
+pub struct CredentialSettings {
+    /// `None` for plain connections.
+    pub tls: Option<Tls>,
+    /// Additional headers of each request.
+    pub headers: Vec<Header>,
+    /// The account of the checks.
+    pub login: Option<Login>,
+    /// The protocol of a database. `None` for HTTP and plain TCP.
+    pub protocol: Option<Protocol>,
+}
+
+impl CredentialSettings {
+    /// Returns the settings of a health check.
+    pub fn of(check: &Check) -> Self {
+        Self {
+            tls: check.tls.clone(),
+            headers: check.headers.clone(),
+            login: check.login.clone(),
+            protocol: check.kind.protocol(),
+        }
+    }
+}
+
 /// Credentials for the checks of a pool.
 #[derive(Debug)]
 pub struct Credentials {
     /// TLS settings. `None` for plain connections.
     pub tls: Option<Arc<ClientConfig>>,
+    /// If this is set, `tls` accepts any certificate, and the caller must verify it after the
+    /// handshake. MySQL blocks an address after too many aborted handshakes.
+    pub late_verifier: Option<Verifier>,
     /// Additional headers of each request.
     pub headers: Vec<(HeaderName, HeaderValue)>,
-    /// The values of the headers, because some servers repeat the request in their answer.
+    /// The password of the login.
+    pub password: Option<Password>,
+    /// The password and the values of the headers, because some servers repeat the request in their
+    /// answer.
     pub secrets: Secrets,
     /// Warning if the client certificate expires soon.
     pub expiry_warning: Option<String>,
 }
 
 impl Credentials {
-    fn read(tls: Option<&Tls>, headers: &[Header]) -> Result<Self, FileError> {
-        let headers = headers.iter().map(|header| {
+    fn read(settings: &CredentialSettings) -> Result<Self, FileError> {
+        let headers = settings.headers.iter().map(|header| {
             let value = read_header(header)?;
             Ok((header.name.clone(), value))
         });
-        let headers = headers.collect::<Result<Vec<_>, FileError>>()?;
+        let mut headers = headers.collect::<Result<Vec<_>, FileError>>()?;
+        let mut password = None;
+        if let Some(login) = &settings.login {
+            password = login::read_password(login)?;
+            if settings.protocol.is_none() {
+                headers.push((
+                    AUTHORIZATION,
+                    login::authorization(login, password.as_ref())?,
+                ));
+            }
+        }
         let mut secrets = Secrets::default();
         for (_, value) in headers.iter().filter(|(name, _)| *name != HOST) {
             secrets.add_words(value.as_bytes());
         }
-        let (client, expiry_warning) = match tls {
-            Some(tls) => {
-                let client_certificate = pem::client_certificate(tls, &crypto_provider())?;
-                let expiry_warning = pem::expiry_warning(tls, client_certificate.as_ref());
-                (
-                    Some(Arc::new(client_config(tls, client_certificate)?)),
-                    expiry_warning,
-                )
-            }
-            None => (None, None),
-        };
-        Ok(Self {
-            tls: client,
+        if let Some(Password(password)) = &password {
+            secrets.add(password.as_bytes());
+        }
+        let mut credentials = Self {
+            tls: None,
+            late_verifier: None,
             headers,
+            password,
             secrets,
-            expiry_warning,
-        })
+            expiry_warning: None,
+        };
+        if let Some(tls) = &settings.tls {
+            let client_certificate = pem::client_certificate(tls, &crypto_provider())?;
+            credentials.expiry_warning = pem::expiry_warning(tls, client_certificate.as_ref());
+            let mut during_handshake = tls.clone();
+            if settings.protocol == Some(Protocol::Mysql) {
+                credentials.late_verifier = Some(Verifier::new(tls, &crypto_provider())?);
+                during_handshake.verify = false;
+            }
+            credentials.tls = Some(Arc::new(client_config(
+                &during_handshake,
+                client_certificate,
+            )?));
+        }
+        Ok(credentials)
     }
 }
 
-/// Validates the certificate, key and header files that the health checks in `config` use. Returns
+/// Validates the certificate, key, password and header files that the health checks in `config` use. Returns
 /// the position in the configuration and the text of each error.
 pub fn check_files(config: &Config) -> Vec<(usize, String)> {
     let mut errors: Vec<FileError> = Vec::new();
@@ -84,6 +137,10 @@ pub fn check_files(config: &Config) -> Vec<(usize, String)> {
         }
         let headers = check.headers.iter();
         errors.extend(headers.filter_map(|header| read_header(header).err()));
+        if let Some(login) = &check.login {
+            errors.extend(login::read_password(login).err());
+            errors.extend(login::authorization(login, None).err());
+        }
     }
     let errors = errors.iter();
     let mut errors: Vec<(usize, String)> = errors
@@ -180,7 +237,11 @@ mod tests {
             name,
             value: HeaderSource::Literal(value),
         });
-        let credentials = Credentials::read(None, &headers).unwrap();
+        let credentials = Credentials::read(&CredentialSettings {
+            headers: headers.into(),
+            ..CredentialSettings::default()
+        })
+        .unwrap();
         let table = [
             (
                 "403: no policy for hvs.CAESIJ1, sorry",

@@ -42,7 +42,8 @@ fn explain_certificate_error(error: &CertificateError) -> String {
             list_names(presented),
             expected.to_str()
         ),
-        CertificateError::UnknownIssuer => {
+        // The signature is wrong if another CA has the same name, as those that MySQL generates do.
+        CertificateError::UnknownIssuer | CertificateError::BadSignature => {
             "the issuer of its certificate is not trusted: set `ca_file` in tls to the CA's \
              certificate, or to the server's own if it is self-signed"
                 .to_owned()

@@ -68,6 +68,18 @@ impl Verifier {
             provider: Arc::clone(provider),
         })
     }
+
+    /// Verifies the certificates that a server has sent in a finished handshake.
+    pub fn verify_chain(
+        &self,
+        chain: Option<&[CertificateDer<'_>]>,
+        name: &ServerName<'_>,
+    ) -> Result<(), Error> {
+        let chain = chain.and_then(<[_]>::split_first);
+        let (own, intermediates) = chain.ok_or(Error::NoCertificatesPresented)?;
+        let verified = self.verify_server_cert(own, intermediates, name, &[], UnixTime::now());
+        verified.map(|_| ())
+    }
 }
 
 impl ServerCertVerifier for Verifier {

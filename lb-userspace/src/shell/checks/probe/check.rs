@@ -4,23 +4,22 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use hyper::{HeaderMap, StatusCode};
-use lb_api::{NO_ROLE, ONLY_CHECK_PORT_REFUSES};
+use hyper::HeaderMap;
+use lb_api::ONLY_CHECK_PORT_REFUSES;
 use lb_config::{
-    CheckKind, Condition, JsonTest, Method, ParsedResponse, Pattern, Pool, RoleCheck, RolePage,
-    RoleRequest, RoleSource, Server, StatusRange,
+    CheckKind, Condition, ParsedResponse, Pattern, Pool, RoleCheck, RoleSource, Server,
 };
-use lb_engine::{CheckReport, Outcome, Role, RoleReport};
-use serde_json::Value as Json;
+use lb_engine::{CheckReport, Outcome, RoleReport};
 use tokio::net::TcpStream;
 use tokio::time::{Instant, timeout_at};
 
-use super::connect::{Purpose, connect, explain_error};
-use super::http::{BODY_MAX, Request, RequestError, Response, Session};
+use super::connect::{Purpose, connect_in_time, explain_error};
+use super::database::Database;
+use super::http::{RequestError, Session};
 use super::peer::Peer;
 use super::stream::Stream;
 use super::tcp::{ANSWER_MAX, ExchangeResult, exchange};
-use super::{close, role_report, tls_hint};
+use super::{close, http_check, role_report, tls_hint};
 
 /// Maximum delay between the deadline of a check and the moment at which the timeout is noticed.
 /// After a longer delay, the timeout is attributed to this host and not to the server.
@@ -50,6 +49,8 @@ pub struct Check {
     server: Peer,
     /// Address for clients, if it differs from the check address.
     service_address: Option<SocketAddr>,
+    /// The connection to a database, which stays open between checks.
+    database: Option<Arc<Database>>,
     settings: Arc<CheckSettings>,
 }
 
@@ -61,10 +62,16 @@ impl Check {
     pub fn new(server: &Server, peer: Peer, settings: &Arc<CheckSettings>) -> Self {
         let has_check_address = server.check_address != server.address;
         Self {
+            database: Database::new(&settings.check, &peer).map(Arc::new),
             server: peer,
             service_address: has_check_address.then_some(server.address),
             settings: Arc::clone(settings),
         }
+    }
+
+    /// Returns the connection to the server, if it is a database.
+    pub fn database(&self) -> Option<Arc<Database>> {
+        self.database.clone()
     }
 
     /// Returns true if the check asks for the server's role, so the leader decision needs it.
@@ -158,22 +165,24 @@ impl Check {
         deadline: Instant,
     ) -> Result<TcpStream, CheckResult> {
         let check = &self.settings.check;
-        let limit = check.connect_timeout.unwrap_or(check.timeout);
+        let limit = check
+            .connect_timeout
+            .unwrap_or(check.timeout)
+            .min(check.timeout);
         let deadline = deadline.min(Instant::now() + limit);
-        match timeout_at(deadline, connect(server, self.server.ports, purpose)).await {
-            Ok(Ok(stream)) => Ok(stream),
-            Ok(Err(error)) => Err(explain_error(&error)),
-            Err(_) => {
-                let detail = format!("no connection within {:?}", limit.min(check.timeout));
-                Err(attribute_delay((Outcome::ConnectTimeout, detail), deadline))
-            }
-        }
+        let stream = connect_in_time(server, self.server.ports, purpose, (deadline, limit)).await;
+        stream.map_err(|result| attribute_delay(result, deadline))
     }
 
     /// Checks the server at its check port. `role` is set as soon as the server reported it, even
     /// if a later step fails: the engine must learn at once that a leader has lost its role.
     async fn check_server(&self, deadline: Instant, role: &mut Option<RoleReport>) -> CheckResult {
         let purpose = match &self.settings.check.kind {
+            CheckKind::Query { query, expect, .. } => {
+                // Boxed, because this future is large and not every check needs it.
+                return Box::pin(self.check_database(deadline, (query, expect.as_ref()), role))
+                    .await;
+            }
             _ if self.settings.check.tls.is_some() => Purpose::Request,
             CheckKind::Tcp { expect: None, .. } => Purpose::ProbePort,
             CheckKind::Tcp { send, .. } if send.is_empty() => Purpose::Listen,
@@ -204,6 +213,9 @@ impl Check {
                 Some(why) => (Outcome::TlsFailed, why),
                 None => (Outcome::Closed, error.to_string()),
             },
+            Ok(Err(error @ RequestError::LoginRejected(_))) => {
+                (Outcome::LoginRejected, error.to_string())
+            }
             Ok(Err(error)) => (
                 Outcome::InvalidAnswer,
                 format!("{error}: {}", self.server.quote_line(&answer_start)),
@@ -246,13 +258,14 @@ impl Check {
                 self.check_tcp(stream, deadline, (send, expect), role, answer_start)
                     .await
             }
-            CheckKind::Tcp { expect: None, .. } => {
+            CheckKind::Tcp { expect: None, .. } | CheckKind::Query { .. } => {
                 close::close(stream);
                 Ok((Outcome::TlsConnected, String::new()))
             }
-            CheckKind::Http { .. } => {
+            kind @ CheckKind::Http { .. } => {
                 let mut session = Session::new(&self.server, stream, answer_start);
-                let result = self.check_http(&mut session, role).await;
+                let settings = (kind, self.settings.role.as_ref());
+                let result = http_check::run(settings, &mut session, role).await;
                 session.end();
                 result
             }
@@ -294,76 +307,69 @@ impl Check {
                 return failed(&why);
             }
         }
-        let Some(check) = &self.settings.role else {
-            return Ok((Outcome::Answered, String::new()));
+        Ok(self.find_role(&ParsedResponse::parse(answer_start), role))
+    }
+
+    /// Runs the queries and checks their result.
+    async fn check_database(
+        &self,
+        deadline: Instant,
+        (queries, expect): (&[String], Option<&Condition>),
+        role: &mut Option<RoleReport>,
+    ) -> CheckResult {
+        let Some(database) = &self.database else {
+            return (Outcome::NotChecked, String::new());
         };
-        let RoleSource::Answer {
-            leader, replica, ..
-        } = &check.source
+        let response = match database.check(queries, deadline).await {
+            Ok(response) => response,
+            Err(result) if self.settings.check.tls.is_some() => return result,
+            Err(result) => return tls_hint::add_tls_hint(&self.settings.check.kind, result, &[]),
+        };
+        let json = response.to_object();
+        let text = json.to_string();
+        let answer = ParsedResponse {
+            bytes: text.as_bytes(),
+            json,
+        };
+        let mut result = self.find_role(&answer, role);
+        if let Some(expect) = expect.filter(|expect| !expect.matches(&answer)) {
+            let found = role_report::describe_missing_role(&self.server, (expect, expect), &answer);
+            result = (
+                Outcome::UnexpectedContent,
+                format!("unexpected result: {found}"),
+            );
+        }
+        let (outcome, detail) = result;
+        let parts = [detail].into_iter().chain(response.warnings);
+        let parts: Vec<String> = parts.filter(|part| !part.is_empty()).collect();
+        (outcome, parts.join("; "))
+    }
+
+    /// Determines the role by the answer to the check, if the pool has roles.
+    fn find_role(&self, answer: &ParsedResponse<'_>, role: &mut Option<RoleReport>) -> CheckResult {
+        let Some(
+            check @ RoleCheck {
+                source:
+                    RoleSource::Answer {
+                        leader, replica, ..
+                    },
+                ..
+            },
+        ) = &self.settings.role
         else {
-            return Ok((Outcome::Answered, String::new()));
+            return (Outcome::Answered, String::new());
         };
-        let (conditions, answer) = ((leader, replica), ParsedResponse::parse(answer_start));
-        let (report, result) = evaluate_role(
+        let (conditions, headers) = ((leader, replica), HeaderMap::new());
+        let (report, result) = role_report::evaluate(
             &self.server,
             check,
             conditions,
             "the answer",
-            &HeaderMap::new(),
-            &answer,
+            &headers,
+            answer,
         );
         *role = Some(report);
-        Ok(result)
-    }
-
-    /// Sends the HTTP requests of a check and evaluates the responses.
-    async fn check_http(
-        &self,
-        session: &mut Session<'_>,
-        role: &mut Option<RoleReport>,
-    ) -> Result<CheckResult, RequestError> {
-        let mut result = (Outcome::Answered, String::new());
-        if let CheckKind::Http {
-            method,
-            path: Some(path),
-            expect_status,
-            expect_body,
-            json,
-        } = &self.settings.check.kind
-        {
-            let request = Request {
-                method: match method {
-                    Method::Get => &hyper::Method::GET,
-                    Method::Head => &hyper::Method::HEAD,
-                    Method::Options => &hyper::Method::OPTIONS,
-                },
-                is_last: self.settings.role.is_none(),
-                ..Request::get(path)
-            };
-            let expected = (expect_body.as_ref(), json.as_ref());
-            result = check_page(session, request, expect_status, expected).await?;
-        }
-        let Some(check) = &self.settings.role else {
-            return Ok(result);
-        };
-        let (outcome, detail) = match &check.source {
-            RoleSource::Paths { leader, replica } => {
-                find_role_by_path(session, check, (leader, replica), role).await?
-            }
-            RoleSource::Answer {
-                page: Some(page),
-                leader,
-                replica,
-            } => find_role_by_answer(session, check, page, (leader, replica), role).await?,
-            RoleSource::Answer { page: None, .. } => return Ok(result),
-        };
-        // The role is requested even if the request to the check path failed, because the engine
-        // must always learn that a leader has lost its role.
-        Ok(if result.0.passed() {
-            (outcome, detail)
-        } else {
-            result
-        })
+        result
     }
 }
 
@@ -381,164 +387,4 @@ fn attribute_delay((outcome, detail): CheckResult, deadline: Instant) -> CheckRe
         return (Outcome::NotChecked, detail);
     }
     (outcome, detail)
-}
-
-async fn check_page(
-    session: &mut Session<'_>,
-    request: Request<'_>,
-    expected_status: &[StatusRange],
-    (expected_body, expected_json): (Option<&Pattern>, Option<&JsonTest>),
-) -> Result<CheckResult, RequestError> {
-    let peer = session.peer();
-    let answer = session.send(request).await?;
-    let status_text = describe_status(peer, request.path, &answer);
-    let status = answer.status.as_u16();
-    if !expected_status.iter().any(|range| range.contains(status)) {
-        return Ok((Outcome::UnexpectedStatus, status_text));
-    }
-    let failed = |what: String| {
-        Ok((
-            Outcome::UnexpectedContent,
-            format!("{status_text}, but {what}"),
-        ))
-    };
-    let truncation_note = match answer.truncated {
-        true => format!(" in its first {BODY_MAX} bytes"),
-        false => String::new(),
-    };
-    if let Some(pattern) = expected_body
-        && !pattern.matches(&answer.body)
-    {
-        let body = peer.quote(&answer.body);
-        return failed(format!(
-            "the body does not contain the expected text{truncation_note}: {body}"
-        ));
-    }
-    if let Some(test) = expected_json {
-        match serde_json::from_slice::<Json>(&answer.body) {
-            Err(_) => {
-                let body = peer.quote(&answer.body);
-                return failed(format!("the body is not JSON{truncation_note}: {body}"));
-            }
-            Ok(json) if !test.matches(&json) => {
-                let found = json.pointer(&test.pointer);
-                let found = found.map_or("missing".to_owned(), |found| {
-                    peer.excerpt(&found.to_string())
-                });
-                return failed(format!("{} is {found}", peer.redact_setting(&test.pointer)));
-            }
-            Ok(_) => {}
-        }
-    }
-    Ok((Outcome::Answered, status_text))
-}
-
-/// Determines the role by requesting the leader's path and then the replica's path. The server has
-/// the role of the first path that returns status 200 and meets its condition, if it has one.
-async fn find_role_by_path(
-    session: &mut Session<'_>,
-    check: &RoleCheck,
-    (leader, replica): (&RolePage, &RolePage),
-    role: &mut Option<RoleReport>,
-) -> Result<CheckResult, RequestError> {
-    let peer = session.peer();
-    let mut failure_details = Vec::new();
-    for (page, page_role) in [(leader, Role::Leader), (replica, Role::Replica)] {
-        let RolePage {
-            path,
-            condition: required_condition,
-        } = page;
-        let request = Request {
-            is_last: page_role == Role::Replica,
-            ..Request::get(path)
-        };
-        let answer = session.send(request).await?;
-        let answer_content = ParsedResponse::parse(&answer.body);
-        let required_condition = required_condition
-            .as_ref()
-            .filter(|_| answer.status == StatusCode::OK);
-        let unmet_condition =
-            required_condition.filter(|condition| !condition.matches(&answer_content));
-        let has_role = answer.status == StatusCode::OK && unmet_condition.is_none();
-        let reported_role = if has_role { page_role } else { Role::Unknown };
-        *role = Some(role_report::parse(
-            peer,
-            check,
-            reported_role,
-            &answer.headers,
-            &answer_content,
-        ));
-        let status_text = describe_status(peer, path, &answer);
-        if has_role {
-            return Ok((Outcome::Answered, status_text));
-        }
-        failure_details.push(match unmet_condition {
-            Some(condition) => format!(
-                "{status_text}, but {}",
-                role_report::describe_mismatch(peer, condition, &answer_content)
-            ),
-            None => status_text,
-        });
-    }
-    Ok((Outcome::UnexpectedStatus, failure_details.join(", ")))
-}
-
-/// Determines the role by conditions on one response.
-async fn find_role_by_answer(
-    session: &mut Session<'_>,
-    check: &RoleCheck,
-    page: &RoleRequest,
-    conditions: (&Condition, &Condition),
-    role: &mut Option<RoleReport>,
-) -> Result<CheckResult, RequestError> {
-    let peer = session.peer();
-    let mut request = Request::get(&page.path);
-    if let Some(body) = &page.post {
-        (request.method, request.body) = (&hyper::Method::POST, body);
-    }
-    let answer = session.send(request).await?;
-    let (name, answer_content) = (
-        describe_status(peer, &page.path, &answer),
-        ParsedResponse::parse(&answer.body),
-    );
-    let (report, result) = evaluate_role(
-        peer,
-        check,
-        conditions,
-        &name,
-        &answer.headers,
-        &answer_content,
-    );
-    *role = Some(report);
-    Ok(result)
-}
-
-/// Determines the role by the answer. `name` is how the result's description refers to the answer,
-/// such as `200 OK at /status`.
-fn evaluate_role(
-    peer: &Peer,
-    check: &RoleCheck,
-    conditions: (&Condition, &Condition),
-    name: &str,
-    headers: &HeaderMap,
-    answer: &ParsedResponse<'_>,
-) -> (RoleReport, CheckResult) {
-    let role = role_report::find_role(conditions, answer);
-    let role_result = match role {
-        Role::Leader | Role::Replica => (Outcome::Answered, format!("{role} by {name}")),
-        Role::Unknown => {
-            let missing_role = role_report::describe_missing_role(peer, conditions, answer);
-            let detail = format!("{name} {NO_ROLE}: {missing_role}");
-            (Outcome::UnexpectedContent, detail)
-        }
-    };
-    (
-        role_report::parse(peer, check, role, headers, answer),
-        role_result,
-    )
-}
-
-/// Returns for example `503 Service Unavailable at /primary`.
-fn describe_status(peer: &Peer, path: &str, answer: &Response) -> String {
-    format!("{} at {}", answer.status, peer.redact_setting(path))
 }

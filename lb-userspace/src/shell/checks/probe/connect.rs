@@ -4,10 +4,12 @@ use std::io;
 use std::net::SocketAddr;
 use std::ops::RangeInclusive;
 use std::os::fd::AsRawFd;
+use std::time::Duration;
 
 use lb_engine::Outcome;
 use tokio::io::AsyncWriteExt as _;
 use tokio::net::{TcpSocket, TcpStream};
+use tokio::time::{Instant, timeout_at};
 
 use super::stream::Stream;
 use crate::shell::checks::credentials::explain_tls_error;
@@ -92,6 +94,25 @@ pub async fn connect(
         Purpose::Listen => {}
     }
     socket.connect(server).await
+}
+
+/// Like [`connect`], with a deadline. `limit` is the allowed time, for the message.
+///
+/// # Errors
+/// The result of the check.
+pub async fn connect_in_time(
+    server: SocketAddr,
+    ports: SourcePorts,
+    purpose: Purpose,
+    (deadline, limit): (Instant, Duration),
+) -> Result<TcpStream, (Outcome, String)> {
+    match timeout_at(deadline, connect(server, ports, purpose)).await {
+        Ok(stream) => stream.map_err(|error| explain_error(&error)),
+        Err(_) => Err((
+            Outcome::ConnectTimeout,
+            format!("no connection within {limit:?}"),
+        )),
+    }
 }
 
 /// Sends a request, and disables delayed ACKs for the answer.

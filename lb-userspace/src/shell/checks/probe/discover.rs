@@ -1,14 +1,15 @@
 //! Requests the list of cluster members from a server.
 
 use std::net::SocketAddr;
-use std::time::Duration;
+use std::sync::Arc;
 
 use hyper::StatusCode;
-use lb_config::{Check, Discover, Member, Pool, Server};
+use lb_config::{Check, Discover, ListRequest, Member, Pool, RoleRequest, Server};
 use serde_json::Value as Json;
-use tokio::time::timeout;
+use tokio::time::{Instant, timeout};
 
 use super::connect::{Purpose, explain_error};
+use super::database::Database;
 use super::http::{Request, Session};
 use super::member_hosts::MemberHosts;
 use super::peer::Peer;
@@ -22,16 +23,23 @@ pub struct MemberListRequest {
     check: Check,
     server: SocketAddr,
     peer: Peer,
+    database: Option<Arc<Database>>,
 }
 
 impl MemberListRequest {
     /// Creates a request to `server`. Returns `None` if `pool` does not use `discover`.
-    pub fn new(pool: &Pool, server: &Server, peer: &Peer) -> Option<Self> {
+    pub fn new(
+        pool: &Pool,
+        server: &Server,
+        peer: &Peer,
+        database: Option<Arc<Database>>,
+    ) -> Option<Self> {
         Some(Self {
             discover: pool.discover.clone()?,
             check: pool.check.clone(),
             server: server.address,
             peer: peer.clone(),
+            database,
         })
     }
 
@@ -41,11 +49,7 @@ impl MemberListRequest {
     /// # Errors
     /// The reason why there is no list, for the operator.
     pub async fn run(&self, member_hosts: &MemberHosts) -> Result<Vec<Member>, String> {
-        let limit: Duration = self.check.timeout;
-        let answer = match timeout(limit, self.fetch_list()).await {
-            Ok(answer) => answer?,
-            Err(_) => return Err(format!("no complete answer within {limit:?}")),
-        };
+        let answer = self.fetch().await?;
         let hosts = self.discover.host_names(&answer);
         let addresses = member_hosts.resolve_all(hosts, self.server).await;
         let members = self
@@ -54,12 +58,31 @@ impl MemberListRequest {
         members.map_err(|why| self.peer.escape(why.as_bytes(), PROBLEM_MAX))
     }
 
-    async fn fetch_list(&self) -> Result<Json, String> {
+    /// Returns the server's response.
+    ///
+    /// # Errors
+    /// The reason why there is none.
+    pub async fn fetch(&self) -> Result<Json, String> {
+        let limit = self.check.timeout;
+        match (&self.discover.request, &self.database) {
+            (ListRequest::Http(page), _) => {
+                let answer = timeout(limit, self.fetch_page(page)).await;
+                answer.map_err(|_| format!("no complete answer within {limit:?}"))?
+            }
+            (ListRequest::Query { query }, Some(database)) => {
+                let response = database.list(query, Instant::now() + limit).await;
+                Ok(response.map_err(|(_, why)| why)?.to_list())
+            }
+            (ListRequest::Query { .. }, None) => Err("the check sends no queries".to_owned()),
+        }
+    }
+
+    async fn fetch_page(&self, page: &RoleRequest) -> Result<Json, String> {
         let stream = self.peer.connect(Purpose::Request).await;
         let stream = stream.map_err(|error| explain_error(&error).1)?;
         let mut answer_start = Vec::new();
         let mut session = Session::new(&self.peer, stream, &mut answer_start);
-        let answer = session.send(Request::get(&self.discover.path)).await;
+        let answer = session.send(Request::configured(page)).await;
         let answer =
             answer.map_err(|error| error.tls_error().unwrap_or_else(|| error.to_string()))?;
         if answer.status != StatusCode::OK {

@@ -10,6 +10,8 @@ use std::io;
 
 use hyper::header::{ACCEPT, HOST, HeaderName, HeaderValue, USER_AGENT};
 use hyper::{HeaderMap, Method, StatusCode};
+use lb_config::RoleRequest;
+use response::{HEADERS_MAX, ResponseReader};
 use thiserror::Error;
 
 use super::close;
@@ -17,7 +19,6 @@ use super::connect::{Purpose, send_request};
 use super::peer::Peer;
 use super::stream::Stream;
 use crate::shell::checks::credentials::explain_tls_error;
-use response::{HEADERS_MAX, ResponseReader};
 
 /// Maximum size of the response header in bytes.
 const HEADER_MAX: usize = 16 * 1024;
@@ -45,6 +46,9 @@ pub enum RequestError {
     /// The answer is not valid HTTP.
     #[error("the answer is not HTTP")]
     NotHttp,
+    /// The server does not accept the pool's `login`.
+    #[error("login rejected ({0}); correct `login`, or the permissions of its user or token")]
+    LoginRejected(String),
 }
 
 impl RequestError {
@@ -82,6 +86,15 @@ impl<'a> Request<'a> {
             body: "",
             is_last: true,
         }
+    }
+
+    /// Returns a configured GET or POST request that is the last one.
+    pub fn configured(page: &'a RoleRequest) -> Self {
+        let mut request = Self::get(&page.path);
+        if let Some(body) = &page.post {
+            (request.method, request.body) = (&Method::POST, body);
+        }
+        request
     }
 }
 
@@ -177,6 +190,19 @@ impl<'a> Session<'a> {
             true => close::close_after_server(stream),
             // The rest of the body may be long. Reset the connection.
             false => drop(stream),
+        }
+        let is_denied = matches!(
+            head.status,
+            StatusCode::UNAUTHORIZED | StatusCode::FORBIDDEN
+        );
+        if is_denied && self.peer.has_login() {
+            // The body tells a wrong token from a missing permission.
+            let path = self.peer.excerpt(check_request.path);
+            let mut answer = format!("{} at {path}", head.status);
+            if !body.trim_ascii().is_empty() {
+                answer = format!("{answer}: {}", self.peer.quote_line(&body));
+            }
+            return Err(RequestError::LoginRejected(answer));
         }
         Ok(Response {
             status: head.status,

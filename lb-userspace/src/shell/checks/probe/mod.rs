@@ -1,7 +1,9 @@
 //! Health checks, and everything else that the agent asks the servers.
 //!
-//! - `check`: one health check of one server. Each check has its own connection, so a connection
-//!   that hangs does not affect the next check.
+//! - `check`: one health check of one server. A connection that hangs does not affect the next
+//!   check.
+//! - `database`: checks that log in to a database.
+//! - `inspect`: a single check outside of the agent, for `lb init`.
 //! - `scheduler` and `schedule`: when each server is checked. This is every `interval`, or every
 //!   `fast_interval` or `down_interval` if the engine asks for that. The engine can also request a
 //!   check at once. The checks of all servers are spread over the interval.
@@ -23,8 +25,11 @@ mod agent_check;
 mod check;
 mod close;
 mod connect;
+mod database;
 mod discover;
 mod http;
+mod http_check;
+pub mod inspect;
 mod limits;
 mod member_hosts;
 mod peer;
@@ -50,6 +55,7 @@ use std::{io, thread};
 use agent_check::AgentCheck;
 use check::{Check, CheckSettings};
 use connect::SourcePorts;
+use database::Database;
 use discover::MemberListRequest;
 use lb_config::{Config, Pool, PoolName, RoleCheck, Server, ServerKey, ServerName};
 use lb_engine::{CheckInterval, Event, WatchReport};
@@ -91,6 +97,8 @@ pub struct Probes {
 struct ProbedServer {
     settings: ProbeSettings,
     check_id: CheckId,
+    /// The connection of the health check, which requests for the member list share.
+    database: Option<Arc<Database>>,
     peer: Peer,
     /// Agent check, watch and requests for the member list.
     tasks: JoinSet<()>,
@@ -205,16 +213,19 @@ impl Probes {
             let intervals = Intervals {
                 normal: settings.check.interval,
                 fast: settings.check.fast_interval,
+                queue: settings.check.queue_interval,
                 down: settings.check.down_interval,
             };
             let offset = index as f64 / count;
             let schedule = Schedule::new(intervals, epoch, offset, index as u32);
             let check = Check::new(server, peer.clone(), check_settings);
+            let database = check.database();
             let checked = CheckedServer::new(name.clone(), check, schedule, settings.check.rise);
             let probed_server = ProbedServer {
                 check_id: self.scheduler.add(checked),
                 tasks: self.start_tasks(pool, &name, &peer, agent, offset),
                 settings,
+                database,
                 peer,
             };
             self.running.insert(name, probed_server);
@@ -315,9 +326,12 @@ impl Probes {
         else {
             return;
         };
-        let Some(request) =
-            MemberListRequest::new(configured_pool, reporting_server, &probed_server.peer)
-        else {
+        let Some(request) = MemberListRequest::new(
+            configured_pool,
+            reporting_server,
+            &probed_server.peer,
+            probed_server.database.clone(),
+        ) else {
             return;
         };
         // A `JoinSet` keeps finished tasks until they are joined.

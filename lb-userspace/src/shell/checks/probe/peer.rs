@@ -20,7 +20,8 @@ use tracing::warn;
 use super::connect::{Purpose, SourcePorts, connect};
 use super::stream::Stream;
 use crate::shell::checks::credentials::{
-    CredentialFiles, Credentials, Validity, explain_tls_error, format_date, is_due_daily,
+    CredentialFiles, CredentialSettings, Credentials, Validity, explain_tls_error, format_date,
+    is_due_daily,
 };
 
 /// Maximum number of cached sessions per server. A server may send several at once, and each one is
@@ -40,8 +41,14 @@ impl PoolCredentials {
     pub fn new(pool: &Pool) -> Self {
         let check = &pool.check;
         Self {
-            checks: CredentialFiles::new(&pool.name, check.tls.as_ref(), &check.headers),
-            agents: CredentialFiles::new(&pool.name, check.agent.tls.as_ref(), &[]),
+            checks: CredentialFiles::new(&pool.name, CredentialSettings::of(check)),
+            agents: CredentialFiles::new(
+                &pool.name,
+                CredentialSettings {
+                    tls: check.agent.tls.clone(),
+                    ..CredentialSettings::default()
+                },
+            ),
             secrets: Arc::new(Secrets::of_pool(pool)),
         }
     }
@@ -76,7 +83,7 @@ pub struct Peer {
     /// IP address and port.
     pub address: SocketAddr,
     pub ports: SourcePorts,
-    /// `None` if no TLS and no headers are configured.
+    /// `None` if no TLS, no headers and no login are configured.
     security: Option<Arc<PeerSecurity>>,
     secrets: Arc<Secrets>,
 }
@@ -124,7 +131,7 @@ impl Peer {
         server: &Server,
     ) -> Self {
         let security = files.map(|files| {
-            let tls = files.tls.as_ref();
+            let tls = files.settings.tls.as_ref();
             let configured_name = tls.and_then(|tls| tls.server_name_for(server.name.as_str()));
             let name = match configured_name.or_else(|| host_name(server)) {
                 Some(name) => ServerName::try_from(name).ok(),
@@ -172,19 +179,39 @@ impl Peer {
     /// # Errors
     /// See `connect`.
     pub async fn start_tls(&self, stream: TcpStream) -> io::Result<Stream> {
+        let (stream, verified) = self.handshake(stream).await?;
+        verified.map(|()| stream)
+    }
+
+    /// Like [`Self::start_tls`], but also returns the connection if the certificate is rejected after
+    /// the handshake. Such a connection must not get a password.
+    ///
+    /// # Errors
+    /// See `connect`.
+    pub async fn handshake(&self, stream: TcpStream) -> io::Result<(Stream, io::Result<()>)> {
         let (Some(security), Some(credentials)) = (&self.security, self.credentials().await?)
         else {
-            return Ok(Box::new(stream));
+            return Ok((Box::new(stream), Ok(())));
         };
         let Some(config) = security.client_config(&credentials) else {
-            return Ok(Box::new(stream));
+            return Ok((Box::new(stream), Ok(())));
         };
         let name = security.name.clone();
         let name = name.ok_or_else(|| io::Error::other("server_name is not a host name"))?;
-        match TlsConnector::from(config).connect(name, stream).await {
+        match TlsConnector::from(config)
+            .connect(name.clone(), stream)
+            .await
+        {
             Ok(stream) => {
-                security.check_expiry(stream.get_ref().1);
-                Ok(Box::new(stream))
+                let connection = stream.get_ref().1;
+                let verified = match &credentials.late_verifier {
+                    Some(verifier) => verifier.verify_chain(connection.peer_certificates(), &name),
+                    None => Ok(()),
+                };
+                if verified.is_ok() {
+                    security.check_expiry(connection);
+                }
+                Ok((Box::new(stream), verified.map_err(io::Error::other)))
             }
             Err(error) if explain_tls_error(&error).is_some() => Err(error),
             Err(error) => {
@@ -206,6 +233,12 @@ impl Peer {
         credentials
             .map(Some)
             .map_err(|why| io::Error::other(why.to_string()))
+    }
+
+    /// Returns true if the pool has a `login`.
+    pub fn has_login(&self) -> bool {
+        let security = self.security.as_ref();
+        security.is_some_and(|security| security.files.settings.login.is_some())
     }
 
     /// Removes secrets from a server's answer, because some servers echo the request.
@@ -241,7 +274,12 @@ impl Peer {
 impl PeerSecurity {
     /// Checks the validity period of the server's certificate after a full handshake.
     fn check_expiry(&self, connection: &ClientConnection) {
-        let is_verified = self.files.tls.as_ref().is_some_and(|tls| tls.verify);
+        let is_verified = self
+            .files
+            .settings
+            .tls
+            .as_ref()
+            .is_some_and(|tls| tls.verify);
         if !is_verified || connection.handshake_kind() == Some(HandshakeKind::Resumed) {
             return;
         }

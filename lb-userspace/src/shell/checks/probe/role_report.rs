@@ -5,10 +5,12 @@
 //! `X-Raft-Leader` and `X-Raft-Lag`. All of them are optional.
 
 use hyper::HeaderMap;
-use lb_config::{Condition, Extractor, ParsedResponse, RoleCheck};
-use lb_engine::{Role, RoleReport};
+use lb_api::NO_ROLE;
+use lb_config::{Condition, Extractor, ParsedResponse, ReplicaTest, RoleCheck};
+use lb_engine::{Outcome, Role, RoleReport};
 use serde_json::Value;
 
+use super::check::CheckResult;
 use super::peer::Peer;
 use super::term;
 
@@ -44,6 +46,15 @@ pub fn parse(
         leader: read_field(&check.leader_node, "leader", "x-raft-leader"),
         node_id: read_field(&check.node, "id", "x-raft-node"),
         lag: number(read_field(&check.lag, "lag", "x-raft-lag")),
+        position: (check.position.as_ref())
+            .and_then(|extractor| term::parse(&extractor.extract_number(answer)?)),
+        passed_tests: (check.replica_tests.iter())
+            .filter(|test| match &***test {
+                ReplicaTest::Condition(test) => role == Role::Replica && test.matches(answer),
+                ReplicaTest::Page(_) => false,
+            })
+            .cloned()
+            .collect(),
     }
 }
 
@@ -76,6 +87,12 @@ pub fn describe_missing_role(
     (leader, replica): (&Condition, &Condition),
     answer: &ParsedResponse<'_>,
 ) -> String {
+    if let Some(text) = leader
+        .excluding_text(answer)
+        .or(replica.excluding_text(answer))
+    {
+        return format!("it has {}", peer.excerpt(&String::from_utf8_lossy(text)));
+    }
     let answer_start = peer.quote(answer.bytes);
     let mut pointers = [leader, replica]
         .map(|condition| condition.deciding_pointer(answer))
@@ -114,6 +131,28 @@ fn node_name(value: &Value) -> Option<String> {
         Value::String(text) if !text.is_empty() => Some(text.clone()),
         _ => None,
     }
+}
+
+/// Determines the role by the answer. `name` is how the result's description refers to the answer,
+/// such as `200 OK at /status`.
+pub fn evaluate(
+    peer: &Peer,
+    check: &RoleCheck,
+    conditions: (&Condition, &Condition),
+    name: &str,
+    headers: &HeaderMap,
+    answer: &ParsedResponse<'_>,
+) -> (RoleReport, CheckResult) {
+    let role = find_role(conditions, answer);
+    let role_result = match role {
+        Role::Leader | Role::Replica => (Outcome::Answered, format!("{role} by {name}")),
+        Role::Unknown => {
+            let missing_role = describe_missing_role(peer, conditions, answer);
+            let detail = format!("{name} {NO_ROLE}: {missing_role}");
+            (Outcome::UnexpectedContent, detail)
+        }
+    };
+    (parse(peer, check, role, headers, answer), role_result)
 }
 
 #[cfg(test)]

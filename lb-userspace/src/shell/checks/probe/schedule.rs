@@ -32,6 +32,7 @@ const TICKS_PER_INTERVAL: u32 = 50;
 pub struct Intervals {
     pub normal: Duration,
     pub fast: Duration,
+    pub queue: Duration,
     pub down: Duration,
 }
 
@@ -40,6 +41,7 @@ impl Intervals {
         match interval {
             CheckInterval::Normal => self.normal,
             CheckInterval::Fast => self.fast,
+            CheckInterval::Queue => self.queue,
             CheckInterval::Down => self.down,
         }
     }

@@ -5,10 +5,11 @@
 //! is one line with these fields, separated by commas: address, port, ID and epoch of the Sentinel;
 //! name, address and port of the primary, and the epoch of its promotion.
 
+use std::mem::{replace, take};
 use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
-use lb_config::{CheckKind, Pool};
+use lb_config::{CheckKind, Pool, Sentinel};
 use lb_engine::{Event, SentinelLeader, WatchReport};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::sync::mpsc;
@@ -16,12 +17,16 @@ use tokio::time::{Instant, sleep, timeout, timeout_at};
 
 use super::ServerKey;
 use super::connect::{Purpose, explain_error};
+use super::database::redis;
 use super::peer::Peer;
 use super::watch::{LineSplitter, ReportSender};
 
 const SUBSCRIBE: &[u8] = b"SUBSCRIBE __sentinel__:hello\r\n";
 /// Maximum time without a message. The Sentinels publish more than twice as often.
 const SILENCE_MAX: Duration = Duration::from_secs(5);
+/// Time after which a pool that does not require Sentinels goes on without them. The first leader
+/// decision waits for this time.
+const FIRST_MESSAGE_MAX: Duration = Duration::from_secs(3);
 /// Time between two attempts to connect.
 const RETRY_DELAY: Duration = Duration::from_millis(500);
 
@@ -29,22 +34,30 @@ const RETRY_DELAY: Duration = Duration::from_millis(500);
 pub struct SentinelWatch {
     peer: Peer,
     timeout: Duration,
-    /// The bytes that a check sends, which may contain a password, and then the subscription.
+    /// The bytes that a TCP check sends, which may contain a password.
     send: Vec<u8>,
-    primary: String,
+    /// The user of the pool's `login`.
+    user: Option<String>,
+    sentinel: Sentinel,
 }
 
 impl SentinelWatch {
     /// Returns `None` if the pool does not use Sentinels.
     pub fn new(pool: &Pool, peer: &Peer) -> Option<Self> {
-        let CheckKind::Tcp { send, .. } = &pool.check.kind else {
-            return None;
+        let send = match &pool.check.kind {
+            CheckKind::Tcp { send, .. } => send.clone(),
+            CheckKind::Http { .. } | CheckKind::Query { .. } => Vec::new(),
         };
         Some(Self {
             peer: peer.clone(),
             timeout: pool.check.timeout,
-            send: [send, SUBSCRIBE].concat(),
-            primary: pool.role.as_ref()?.sentinel.clone()?,
+            send,
+            user: pool
+                .check
+                .login
+                .as_ref()
+                .and_then(|login| login.user.clone()),
+            sentinel: pool.role.as_ref()?.sentinel.clone()?,
         })
     }
 
@@ -67,13 +80,39 @@ impl SentinelWatch {
         let connection = connection.map_err(|_| "no connection in time".to_owned())?;
         let mut stream = connection.map_err(|error| explain_error(&error).1)?;
         let to_message = |error: std::io::Error| error.to_string();
-        stream.write_all(&self.send).await.map_err(to_message)?;
+        let credentials = self.peer.credentials().await.map_err(to_message)?;
+        let password = credentials
+            .as_ref()
+            .and_then(|found| found.password.as_ref());
+        let login = redis::login_command(self.user.as_deref(), password).unwrap_or_default();
+        let request = [&login, &self.send, SUBSCRIBE].concat();
+        stream.write_all(&request).await.map_err(to_message)?;
         stream.flush().await.map_err(to_message)?;
         let (mut lines, mut buffer) = (LineSplitter::default(), [0; 2048]);
         let (mut last_message, mut last_reported) = (Instant::now(), None);
         let mut timeout_error = format!("no message of a Sentinel for {SILENCE_MAX:?}");
+        let (mut has_answered, mut has_reported_absence) = (false, false);
         loop {
-            let read = timeout_at(last_message + SILENCE_MAX, stream.read(&mut buffer)).await;
+            let may_be_absent = self.sentinel == Sentinel::IfPresent && last_reported.is_none();
+            let silence = if may_be_absent {
+                FIRST_MESSAGE_MAX
+            } else {
+                SILENCE_MAX
+            };
+            let read = timeout_at(last_message + silence, stream.read(&mut buffer)).await;
+            if read.is_err() && may_be_absent && take(&mut has_answered) {
+                if !replace(&mut has_reported_absence, true)
+                    && !report_sender.send(WatchReport::NoSentinel).await
+                {
+                    return Ok(());
+                }
+                // The server confirms this again, which shows that the connection still works.
+                stream.write_all(SUBSCRIBE).await.map_err(to_message)?;
+                stream.flush().await.map_err(to_message)?;
+                last_message = Instant::now();
+                continue;
+            }
+            has_answered = true;
             let length = read
                 .map_err(|_| timeout_error.clone())?
                 .map_err(to_message)?;
@@ -87,7 +126,7 @@ impl SentinelWatch {
                         timeout_error = format!(
                             "the Sentinels monitor \"{name}\", not \"{}\"; correct the name in \
                              role.sentinel",
-                            self.peer.redact_setting(&self.primary)
+                            self.peer.redact_setting(self.primary().unwrap_or_default())
                         );
                     }
                     ParsedLine::OurPrimary(leader) => {
@@ -105,6 +144,14 @@ impl SentinelWatch {
         }
     }
 
+    /// Returns the configured name of the primary.
+    fn primary(&self) -> Option<&str> {
+        match &self.sentinel {
+            Sentinel::Named(name) => Some(name),
+            Sentinel::IfPresent => None,
+        }
+    }
+
     /// Parses a line. Returns an error if it is an error reply, or names the primary by a host
     /// name.
     fn parse_line(&self, line: &[u8]) -> Result<ParsedLine, String> {
@@ -116,7 +163,7 @@ impl SentinelWatch {
         let [_, _, _, _, name, address, port, epoch] = fields[..] else {
             return Ok(ParsedLine::Nothing);
         };
-        if name != self.primary {
+        if self.primary().is_some_and(|primary| primary != name) {
             return Ok(ParsedLine::OtherPrimary(self.peer.excerpt(name)));
         }
         let Ok(address) = address.parse::<IpAddr>() else {
@@ -157,7 +204,8 @@ mod tests {
             peer: Peer::plain(SocketAddr::from(([10, 0, 0, 11], 6379))),
             timeout: Duration::ZERO,
             send: Vec::new(),
-            primary: "cache".to_owned(),
+            user: None,
+            sentinel: Sentinel::Named("cache".to_owned()),
         };
         let our_primary = |leader: &str, term| {
             let leader = leader.parse().unwrap();

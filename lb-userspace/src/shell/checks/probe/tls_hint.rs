@@ -18,6 +18,7 @@ pub fn add_tls_hint(
     let (key, sends_request) = match kind {
         CheckKind::Http { .. } => ("`type = \"https\"`", true),
         CheckKind::Tcp { send, .. } => ("`tls = true`", !send.is_empty()),
+        CheckKind::Query { protocol, .. } => ("`tls = true`", !protocol.negotiates_tls()),
     };
     let detail = match outcome {
         _ if answer_start.starts_with(TLS_ALERT) => format!("it uses TLS: set {key}"),

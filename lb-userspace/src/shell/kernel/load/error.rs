@@ -9,16 +9,18 @@ use aya::programs::ProgramError;
 use aya::programs::links::LinkError;
 use thiserror::Error;
 
-use crate::shell::network::interface::InterfaceError;
-
 use super::bpffs::is_locked;
 use super::tc_filter::TcDirection;
+use crate::shell::network::interface::InterfaceError;
 
 /// Why the data path could not be loaded or attached.
 #[derive(Debug, Error)]
 pub enum OpenError {
-    /// Neither a NIC nor a cgroup is configured.
-    #[error("no interface is configured; set interface = \"…\", or use --interface")]
+    /// Neither a NIC nor a cgroup is configured, and no NIC was found.
+    #[error(
+        "no Ethernet interface has the addresses of the services or leads to the servers; set \
+         interface = \"…\", or use --interface. If all clients are on this host, set cgroup = \"/\""
+    )]
     NoInterface,
     /// No cgroup2 file system is mounted.
     #[error(

@@ -42,7 +42,7 @@ use bring_up::{LoadedDatapath, bring_up};
 pub use error::OpenError;
 pub use host_requirements::missing_on_host;
 use interface_claim::InterfaceClaim;
-use lb_config::{Config, Hook};
+use lb_config::{Config, Hook, Limits};
 use nix::fcntl::Flock;
 use object::is_permission_error;
 pub(crate) use object::{CLOCK, program_fd, take_map};
@@ -155,7 +155,7 @@ pub struct Datapath {
     /// The capacity of PENDING, counted like `flows_max`.
     pub pending_max: u32,
     /// How many connections may be open.
-    connections_max: u32,
+    limits: Limits,
     /// The NIC or cgroup that the directory of pins is named after.
     name: String,
     ebpf: Ebpf,
@@ -258,7 +258,7 @@ impl Datapath {
             adopted,
             flows_max,
             pending_max,
-            connections_max: config.limits.connections,
+            limits: config.limits,
             ebpf,
             attach_points,
             reply_hooks: None,

@@ -43,7 +43,12 @@ pub(super) fn load(
     let Limits {
         connections,
         half_open,
+        max_connections,
     } = config.limits;
+    let (open_max, has_total_limit) = (
+        config.limits.open_connections(),
+        u8::from(max_connections.is_some()),
+    );
     let keep_partial = u8::from(hook != Hook::XdpNative);
     let Families { v4, v6 } = Families::of(config);
     let has_nic = !config.interfaces.is_empty();
@@ -63,7 +68,9 @@ pub(super) fn load(
     let reports_ordinary = u8::from(events::is_subscribed(Urgency::Ordinary));
     let log_filter = config.log.log_filter();
     let has_peer = u8::from(config.peers.is_some());
-    let slots = slot_count::slot_table_size_for(config);
+    // A wildcard needs more slots with each address that the host gets later.
+    let has_wildcard = config.services.values().any(|service| service.is_wildcard);
+    let slots = slot_count::slot_table_size_for(config) << u32::from(has_wildcard);
     let services = service_room(config);
     let resizes = resize::start_resizes(pins, slots)?;
     let mut loader = EbpfLoader::new();
@@ -78,7 +85,8 @@ pub(super) fn load(
         .map_max_entries("TURNS", services)
         .map_max_entries("SERVICE_VERDICTS", services * REASONS_STRIDE)
         .override_global("KEEP_PARTIAL_CHECKSUMS", &keep_partial, true)
-        .override_global("CONNECTIONS_MAX", &connections, true)
+        .override_global("CONNECTIONS_MAX", &open_max, true)
+        .override_global("HAS_TOTAL_LIMIT", &has_total_limit, true)
         .override_global("HOST_NETWORK_ONLY", &host_network_only, true)
         .override_global("HAS_SOURCES", &has_sources, true)
         .override_global("REPORT_ORDINARY_EVENTS", &reports_ordinary, true)

@@ -9,8 +9,7 @@ use std::path::PathBuf;
 use aya::{Ebpf, EbpfLoader, VerifierLogLevel};
 use lb_common::tables::queue::ReservedIndex;
 
-use super::old_flows;
-use super::{Datapath, OpenError, object, pinned_names};
+use super::{Datapath, OpenError, object, old_flows, pinned_names};
 
 /// The program that admits connections from the queue. It is the program that also processes
 /// packets, loaded with the global variable `ADMITS` set.
@@ -25,6 +24,8 @@ pub struct PinnedMaps {
     pins: PathBuf,
     /// The limit on open connections.
     pub connections_max: u32,
+    /// Nonzero if this limit is `limits.max_connections`.
+    has_total_limit: u8,
 }
 
 impl Datapath {
@@ -32,7 +33,8 @@ impl Datapath {
     pub fn pinned_maps(&self) -> PinnedMaps {
         PinnedMaps {
             pins: self.pins.clone(),
-            connections_max: self.connections_max,
+            connections_max: self.limits.open_connections(),
+            has_total_limit: self.limits.max_connections.is_some().into(),
         }
     }
 }
@@ -64,6 +66,7 @@ impl PinnedMaps {
         loader
             .verifier_log_level(VerifierLogLevel::STATS)
             .override_global("CONNECTIONS_MAX", &self.connections_max, true)
+            .override_global("HAS_TOTAL_LIMIT", &self.has_total_limit, true)
             .override_global("ADMITS", &admits, true)
             // Only the attached program writes to these maps.
             .map_max_entries("QUEUED", PAGE_SIZE)

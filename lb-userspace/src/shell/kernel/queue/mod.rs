@@ -47,6 +47,7 @@ pub struct ConnectionQueue {
     settings: watch::Sender<QueueSettings>,
     reader: QueueReader,
     retries: Retries,
+    without_server: watch::Receiver<BTreeSet<SocketAddr>>,
 }
 
 /// Minimum queue timeout of a paused service. The timeout starts when the pause ends.
@@ -147,7 +148,9 @@ impl ConnectionQueue {
             let _runtime = runtime.enter();
             Inbox::open(maps.queued, maps.recent_syns)?
         };
+        let (without_server_sender, without_server) = watch::channel(BTreeSet::new());
         let worker = QueueWorker {
+            without_server: without_server_sender,
             inbox,
             // Opened now, because it is needed when no file descriptor is free.
             socket: FrameSocket::open()?,
@@ -166,6 +169,7 @@ impl ConnectionQueue {
             settings,
             reader,
             retries,
+            without_server,
         })
     }
 
@@ -184,6 +188,12 @@ impl ConnectionQueue {
         self.retries.clone()
     }
 
+    /// Waits until the services change in which connections wait for a server, and returns them.
+    pub async fn wait_for_change(&mut self) -> Option<BTreeSet<SocketAddr>> {
+        self.without_server.changed().await.ok()?;
+        Some(self.without_server.borrow_and_update().clone())
+    }
+
     /// Returns a reader for the state of the queues.
     pub fn reader(&self) -> QueueReader {
         self.reader.clone()
@@ -198,6 +208,7 @@ struct QueueWorker {
     flows: FlowMaps,
     queues: Queues,
     reader: QueueReader,
+    without_server: watch::Sender<BTreeSet<SocketAddr>>,
     report: Box<dyn Fn(&Notice) + Send>,
 }
 
@@ -245,6 +256,7 @@ impl QueueWorker {
             .map(|&service| (service, QueueLimits::default()));
         self.queues.set_limits(&no_room.collect());
         self.queues.run_round(Instant::now(), &mut rejecter);
+        self.without_server.send_replace(BTreeSet::new());
         let mut restart = pin!(sleep(RESTART_PAUSE));
         loop {
             let mut arrivals = tokio::select! {
@@ -318,6 +330,10 @@ impl QueueWorker {
                     let round_start = Instant::now();
                     admission.prepare_round()?;
                     let ended = self.queues.run_round(round_start, &mut admission);
+                    let services = self.queues.without_server();
+                    if *self.without_server.borrow() != services {
+                        self.without_server.send_replace(services);
+                    }
                     for wait in ended {
                         let service = settings.borrow().names.get(&wait.service).cloned();
                         if let Some(service) = service {

@@ -292,6 +292,9 @@ impl ServiceView<'_> {
         let state = self.service.map(|service| service.state);
         let why = match (reason, state) {
             (Reason::NoTarget, Some(ServiceState::Paused)) => "the service is paused",
+            (Reason::ServiceFull, _) if result.open >= result.connections_max => {
+                "limits.max_connections is reached"
+            }
             _ => describe_rejection(reason),
         };
         match result.action {
@@ -403,9 +406,12 @@ fn describe_limits(result: &TraceResult) -> impl Iterator<Item = String> {
             Reason::ServiceFull,
         ),
     ];
-    let last = limits
-        .iter()
-        .position(|(.., reached)| *reached == result.reason);
+    let last = match result.open >= result.connections_max {
+        true => Some(0),
+        false => limits
+            .iter()
+            .position(|(.., reached)| *reached == result.reason),
+    };
     let checked = limits
         .into_iter()
         .take(last.map_or(usize::MAX, |last| last + 1));

@@ -22,11 +22,11 @@ macro_rules! pages {
     };
 }
 
-static PAGES: [(&str, &str); 27] = pages![
+static PAGES: [(&str, &str); 29] = pages![
     "README" "admin-api" "balancing" "benchmarks" "changes" "checks" "cli" "cluster"
-    "coming-from-haproxy" "configuration" "connection-log" "glossary" "high-availability"
-    "host-names" "install" "kubernetes" "limits" "metrics" "modes" "names" "network" "page" "queue"
-    "scope" "security" "sizing" "troubleshooting"
+    "coming-from-haproxy" "configuration" "connection-log" "database-checks" "glossary"
+    "high-availability" "host-names" "install" "kubernetes" "limits" "metrics" "modes" "names"
+    "network" "page" "queue" "scope" "security" "sizing" "systems" "troubleshooting"
 ];
 
 /// Returns the routes of the manual.

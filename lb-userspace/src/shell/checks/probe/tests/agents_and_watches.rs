@@ -261,7 +261,7 @@ async fn the_primary_named_by_sentinels_is_reported_once() {
         }
     });
     let mut role = roles();
-    role.sentinel = Some("cache".into());
+    role.sentinel = Some(lb_config::Sentinel::Named("cache".into()));
     let kind = CheckKind::Tcp {
         send: b"INFO replication\r\n".to_vec(),
         expect: Some(Pattern::Bytes("role".into())),

@@ -1,6 +1,39 @@
-//! Servers with a binary protocol: MongoDB, with `examples/mongodb.toml`.
+//! Servers with a binary protocol: MongoDB, with a `tcp` check.
 
 use super::*;
+
+/// The check sends `{ hello: 1, $db: "admin" }` as an `OP_MSG`.
+const MONGODB: &str = r#"
+[pool.mongo]
+server = [
+  { name = "mongo1", address = "10.0.0.11:27017" },
+  { name = "mongo2", address = "10.0.0.12:27017" },
+  { name = "mongo3", address = "10.0.0.13:27017" },
+]
+
+[pool.mongo.check]
+type = "tcp"
+interval = "500ms"
+send = { hex = """
+  34000000 01000000 00000000 dd070000  00000000 00
+  1f000000  10 68656c6c6f 00 01000000  02 246462 00 06000000 61646d696e 00  00
+""" }
+# ok: 1.0, which comes after the fields for the role
+expect = { hex = "01 6f6b 00 000000000000f03f" }
+
+[pool.mongo.role]
+# isWritablePrimary: true
+leader = { hex = "08 69735772697461626c655072696d617279 00 01" }
+# secondary: true
+replica = { hex = "08 7365636f6e64617279 00 01" }
+# electionId: the number after 7fffffff
+term = { hex = "07 656c656374696f6e4964 00 7fffffff" }
+
+[service.mongo-write]
+listen = "10.0.0.100:27017"
+pool = "mongo"
+route = "leader"
+"#;
 
 /// Value of a field in a BSON document.
 enum Field {
@@ -48,8 +81,7 @@ fn message(number: i32, response_to: i32, document: &[u8]) -> Vec<u8> {
 
 #[tokio::test]
 async fn mongodb_is_asked_for_its_primary_in_its_own_protocol() {
-    let path = concat!(env!("CARGO_MANIFEST_DIR"), "/examples/mongodb.toml");
-    let config = Config::load(path.as_ref()).unwrap();
+    let config = Config::parse(MONGODB).unwrap();
     let hello = document(&[("hello", Field::Int(1)), ("$db", Field::Text("admin"))]);
     let hello = message(1, 0, &hello);
     for (primary, secondary, expected) in [

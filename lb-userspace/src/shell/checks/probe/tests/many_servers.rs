@@ -50,6 +50,7 @@ async fn silent_servers_do_not_delay_checks_of_others() {
         let intervals = Intervals {
             normal: INTERVAL,
             fast: INTERVAL,
+            queue: INTERVAL,
             down: INTERVAL,
         };
         let offset = number as f64 / (SILENT_SERVERS + 2) as f64;

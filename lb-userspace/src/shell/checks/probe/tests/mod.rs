@@ -5,6 +5,7 @@ mod answers;
 mod binary;
 mod connection_handling;
 mod content;
+mod databases;
 mod many_servers;
 mod messages;
 mod secrets;

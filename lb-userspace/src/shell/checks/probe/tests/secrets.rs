@@ -25,7 +25,7 @@ async fn messages(keys: &str, answer: &str) -> String {
         let report = AgentCheck::new(&pool, peer.clone()).run_once().await;
         messages += &format!("{report:?}");
     }
-    if let Some(request) = MemberListRequest::new(&pool, &pool.servers[0], &peer) {
+    if let Some(request) = MemberListRequest::new(&pool, &pool.servers[0], &peer, None) {
         messages += &request.run(&MemberHosts::default()).await.unwrap_err();
     }
     let (events, mut received) = mpsc::channel(1);

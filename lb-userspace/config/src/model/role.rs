@@ -1,0 +1,139 @@
+//! Types for the roles of servers.
+
+use std::sync::Arc;
+
+use serde::{Serialize, Serializer};
+
+use super::condition::{Condition, Extractor};
+use super::print;
+
+/// How a server reports its role, term and lag.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
+pub struct RoleCheck {
+    /// How to get the role.
+    #[serde(flatten)]
+    pub source: RoleSource,
+    /// Where to find the term. Defaults to `/term` in JSON, or the header `X-Raft-Term`.
+    pub term: Option<Extractor>,
+    /// Where to find the node ID of the leader. Defaults to `/leader` or `X-Raft-Leader`.
+    pub leader_node: Option<Extractor>,
+    /// Where to find the server's own node ID. Defaults to `/id` or `X-Raft-Node`.
+    pub node: Option<Extractor>,
+    /// Where to find the replication lag. Defaults to `/lag` or `X-Raft-Lag`.
+    pub lag: Option<Extractor>,
+    /// Where to find the position in the replication log. The lag of a replica that reports none is
+    /// its distance to the leader's position.
+    pub position: Option<Extractor>,
+    /// The limit for the lag, if any. Replicas get no reads if their lag is greater or unknown.
+    pub max_lag: Option<u64>,
+    /// The path of a streaming response, in which the server sends a line of JSON for each change.
+    pub watch: Option<String>,
+    /// `None` if the pool does not use Redis Sentinels.
+    pub sentinel: Option<Sentinel>,
+    /// The different values of `replica` in the pool's services.
+    #[serde(skip)]
+    pub replica_tests: Vec<Arc<ReplicaTest>>,
+}
+
+impl RoleCheck {
+    /// Returns a role check with a path for each role. The leader's path is tried first.
+    pub fn from_paths(leader: &str, replica: &str) -> Self {
+        Self {
+            source: RoleSource::Paths {
+                leader: RolePage::new(leader),
+                replica: RolePage::new(replica),
+            },
+            term: None,
+            leader_node: None,
+            node: None,
+            lag: None,
+            position: None,
+            max_lag: None,
+            watch: None,
+            sentinel: None,
+            replica_tests: Vec::new(),
+        }
+    }
+}
+
+/// A path that returns status 200 if the server has the role.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
+pub struct RolePage {
+    /// The path on the check port.
+    pub path: String,
+    /// A condition on the response. If it is `None`, the status is sufficient.
+    #[serde(flatten)]
+    pub condition: Option<Condition>,
+}
+
+impl RolePage {
+    /// Returns a page without a condition.
+    pub fn new(path: &str) -> Self {
+        Self {
+            path: path.to_owned(),
+            condition: None,
+        }
+    }
+}
+
+/// How to get the role of a server.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
+#[serde(untagged)]
+pub enum RoleSource {
+    /// One path for each role.
+    Paths {
+        /// Returns 200 if the server is the leader, for example `/primary`.
+        #[serde(serialize_with = "print::role_page")]
+        leader: RolePage,
+        /// Returns 200 if the server can serve reads, for example `/replica`.
+        #[serde(serialize_with = "print::role_page")]
+        replica: RolePage,
+    },
+    /// A single response shows the role: the response to an HTTP request, or to the check.
+    Answer {
+        /// The HTTP request. If it is `None`, the response to the check is used.
+        #[serde(flatten)]
+        page: Option<RoleRequest>,
+        /// The condition for the leader. It is evaluated first.
+        leader: Condition,
+        /// The condition for a replica.
+        replica: Condition,
+    },
+}
+
+/// The HTTP request for the role.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
+pub struct RoleRequest {
+    /// The path on the check port.
+    pub path: String,
+    /// The JSON body of a POST request, or `None` for a GET request.
+    pub post: Option<String>,
+}
+
+/// Which Redis Sentinels report the primary and its term.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Sentinel {
+    /// Those that monitor the primary under this name. There is no leader without them.
+    Named(String),
+    /// Any that monitor the servers. Without Sentinels, the servers' own reports decide.
+    IfPresent,
+}
+
+impl Serialize for Sentinel {
+    fn serialize<S: Serializer>(&self, out: S) -> Result<S::Ok, S::Error> {
+        match self {
+            Self::Named(name) => out.serialize_str(name),
+            Self::IfPresent => out.serialize_bool(true),
+        }
+    }
+}
+
+/// A further test that the replicas of a service must pass, such as Patroni's `/sync`.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
+#[serde(untagged)]
+pub enum ReplicaTest {
+    /// A path that must return status 200.
+    Page(#[serde(serialize_with = "print::role_page")] RolePage),
+    /// A condition on the response that has shown the role.
+    Condition(Condition),
+}

@@ -1,0 +1,134 @@
+//! The systems that `lb` knows, such as Patroni or Redis. Each one is a file in the folder `systems`
+//! with defaults for the keys of a pool and of its services.
+
+use std::borrow::Cow;
+use std::collections::BTreeMap;
+use std::sync::LazyLock;
+
+use serde::Deserialize;
+use toml::{Table, Value};
+
+/// The name and the text of each file in `systems`.
+const FILES: &[(&str, &str)] = include!(concat!(env!("OUT_DIR"), "/systems.rs"));
+
+static BUILT_IN: LazyLock<Vec<System>> = LazyLock::new(|| {
+    let parse = |&(name, text): &(&str, &'static str)| {
+        System::parse(name, text.into()).expect("a test parses all systems")
+    };
+    FILES.iter().map(parse).collect()
+});
+
+/// A system.
+#[derive(Clone, Debug, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct System {
+    /// The value of the key `system`.
+    #[serde(skip)]
+    pub name: String,
+    /// The text of its file.
+    #[serde(skip)]
+    pub text: Cow<'static, str>,
+    /// Its name in messages.
+    #[serde(default)]
+    pub title: String,
+    /// Other values of the key `system`.
+    #[serde(default)]
+    pub aliases: Vec<String>,
+    /// Defaults for the keys of the pool.
+    pub pool: Table,
+    /// Defaults for the keys of the pool's services.
+    #[serde(default)]
+    pub service: Table,
+    /// Further defaults for the services with a route. The key `route` replaces that route.
+    #[serde(default)]
+    pub route: BTreeMap<String, Table>,
+    /// What `lb init` needs to know.
+    #[serde(default)]
+    pub init: InitHints,
+}
+
+/// How `lb init` recognizes a system, and what it tells the operator. In the texts, `{user}` is the
+/// user of the checks, `{source}` the address that the servers see, and `{source_prefix}` this
+/// address as a network.
+#[derive(Clone, Debug, Default, Deserialize)]
+#[serde(default, deny_unknown_fields)]
+pub struct InitHints {
+    /// If a host runs several systems, the one with the lowest rank is selected: a database comes
+    /// before the store that its cluster manager uses.
+    pub rank: u32,
+    /// A port that distinguishes the system from another one with the same protocol.
+    pub open_port: Option<u16>,
+    /// The usual port with TLS, if it is not the system's `port`.
+    pub tls_port: Option<u16>,
+    /// True if the checks always log in.
+    pub needs_login: bool,
+    /// True if a login is a token, and not a user with a password.
+    pub uses_token: bool,
+    /// How to prepare the servers for the login.
+    pub setup: Option<String>,
+    /// What else the operator must know.
+    pub note: Option<String>,
+    /// How to find members that `discover` cannot follow.
+    pub members: Option<MemberSearch>,
+}
+
+/// A request for other members of the cluster.
+#[derive(Clone, Debug, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct MemberSearch {
+    /// As in `discover`.
+    pub query: Option<Value>,
+    /// As in `discover`.
+    pub path: Option<String>,
+    /// The HTTP port for `path`, if the system's check uses another protocol.
+    pub port: Option<u16>,
+    /// Matches a member in the JSON of the answer. The first group that takes part in the match is
+    /// the host, and the second one, if there is one, the port.
+    pub regex: String,
+}
+
+impl System {
+    /// Returns the built-in systems, sorted by name.
+    pub fn all() -> &'static [Self] {
+        &BUILT_IN
+    }
+
+    /// Returns the built-in system with this name or alias.
+    pub fn find(name: &str) -> Option<&'static Self> {
+        let has_name = |system: &&Self| {
+            system.name == name || system.aliases.iter().any(|alias| alias == name)
+        };
+        Self::all().iter().find(has_name)
+    }
+
+    /// Parses the file of a system. Its defaults are validated in the pools that use them.
+    ///
+    /// # Errors
+    /// The text is not TOML, or has unknown keys.
+    pub fn parse(name: &str, text: Cow<'static, str>) -> Result<Self, toml::de::Error> {
+        let system = toml::from_str(&text)?;
+        Ok(Self {
+            name: name.to_owned(),
+            text,
+            ..system
+        })
+    }
+
+    /// Returns the default of a key of the pool, such as `["check", "port"]`.
+    pub fn pool_default(&self, keys: &[&str]) -> Option<&Value> {
+        let (first, rest) = keys.split_first()?;
+        let mut rest = rest.iter();
+        rest.try_fold(self.pool.get(*first)?, |table, key| table.get(key))
+    }
+
+    /// Returns the default port for clients.
+    pub fn port(&self) -> Option<u16> {
+        self.pool_default(&["port"])?.as_integer()?.try_into().ok()
+    }
+
+    /// Returns the default port for health checks, if it differs from the port for clients.
+    pub fn check_port(&self) -> Option<u16> {
+        let port = self.pool_default(&["check", "port"])?;
+        port.as_integer()?.try_into().ok()
+    }
+}

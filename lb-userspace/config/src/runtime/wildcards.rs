@@ -1,0 +1,152 @@
+//! Services that listen on all addresses of the host, such as `*:5000`. The kernel's tables only
+//! have specific addresses, so such a service gets a listener for each address.
+
+use std::collections::BTreeSet;
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
+
+use crate::model::{Config, LocalClients, Service};
+
+/// Maximum number of addresses of each family. A node of Kubernetes can have thousands.
+pub const WILDCARD_ADDRESSES_MAX: usize = 64;
+
+impl Config {
+    /// Returns the configuration with a listener for each of the host's `addresses`, in place of
+    /// each wildcard. The first listener keeps the name of the service. The others are named like
+    /// `write@10.0.0.5`, so that their names do not change if addresses come and go.
+    ///
+    /// A service with a specific address has priority.
+    #[must_use]
+    pub fn expand_wildcards(mut self, addresses: &[IpAddr]) -> Self {
+        let is_wildcard = |_: &_, service: &mut Service| service.listen.ip().is_unspecified();
+        let wildcards: Vec<_> = self.services.extract_if(.., is_wildcard).collect();
+        if wildcards.is_empty() {
+            return self;
+        }
+        let services = self.services.values();
+        let taken: BTreeSet<SocketAddr> = services.map(|service| service.listen).collect();
+        for (name, service) in wildcards {
+            let addresses = self
+                .addresses_for(service.listen.ip(), addresses)
+                .into_iter();
+            let listeners = addresses.map(|ip| SocketAddr::new(ip, service.listen.port()));
+            for (index, listen) in listeners.filter(|free| !taken.contains(free)).enumerate() {
+                let name = match index {
+                    0 => name.clone(),
+                    _ => name.at_address(listen.ip()),
+                };
+                let listener = Service {
+                    name: name.clone(),
+                    listen,
+                    is_wildcard: true,
+                    ..service.clone()
+                };
+                self.services.insert(name, listener);
+            }
+        }
+        self
+    }
+
+    /// Returns the addresses with the family of `wildcard`. The loopback address is only left out if
+    /// no program can use it, and there is another address.
+    fn addresses_for(&self, wildcard: IpAddr, addresses: &[IpAddr]) -> Vec<IpAddr> {
+        let mut seen = BTreeSet::new();
+        let addresses = addresses.iter().copied().filter(|address| {
+            address.is_ipv4() == wildcard.is_ipv4()
+                && !address.is_loopback()
+                && seen.insert(*address)
+        });
+        let mut addresses: Vec<IpAddr> = addresses.take(WILDCARD_ADDRESSES_MAX).collect();
+        if addresses.is_empty() || self.cgroup != LocalClients::None {
+            addresses.push(match wildcard {
+                IpAddr::V4(_) => Ipv4Addr::LOCALHOST.into(),
+                IpAddr::V6(_) => Ipv6Addr::LOCALHOST.into(),
+            });
+        }
+        addresses
+    }
+
+    /// Checks that no expanded wildcard has the address of a server on this host. The service would
+    /// get the connections for that server, including its health checks.
+    ///
+    /// # Errors
+    /// The description of the first such service, with the fix.
+    pub fn check_wildcard_loops(&self) -> Result<(), String> {
+        let mut wildcards = self.services.values().filter(|service| service.is_wildcard);
+        if wildcards.clone().next().is_none() {
+            return Ok(());
+        }
+        let servers = self.pools.values().flat_map(|pool| &pool.servers);
+        let direct = servers.flat_map(|server| [server.address, server.check_address]);
+        let services = self.services.values();
+        let with_other_port = services.filter(|service| service.server_port.is_some());
+        let with_other_port = with_other_port.flat_map(|service| {
+            let pool = self.pools.get(&service.pool).into_iter();
+            let servers = pool.flat_map(|pool| &pool.servers);
+            servers.map(|server| service.server_address(server.address))
+        });
+        let used: BTreeSet<SocketAddr> = direct.chain(with_other_port).collect();
+        match wildcards.find(|service| used.contains(&service.listen)) {
+            None => Ok(()),
+            Some(Service { name, listen, .. }) => Err(format!(
+                "service {} listens on all addresses, but {listen} is a server on this host; \
+                 choose another port, or a VIP",
+                name.without_address()
+            )),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn expand(top: &str, services: &str, addresses: &[&str]) -> Config {
+        let text = format!("{top}\n[pool.p]\nserver = \"10.0.0.1:80\"\n{services}");
+        let addresses: Vec<IpAddr> = addresses.iter().map(|ip| ip.parse().unwrap()).collect();
+        Config::parse(&text).unwrap().expand_wildcards(&addresses)
+    }
+
+    fn service(name: &str, listen: &str) -> String {
+        format!("[service.{name}]\nlisten = \"{listen}\"\npool = \"p\"\nroute = \"any\"\n")
+    }
+
+    fn listeners(config: &Config) -> Vec<String> {
+        let services = config.services.values();
+        let listeners = services.map(|service| format!("{} {}", service.name, service.listen));
+        listeners.collect()
+    }
+
+    #[test]
+    fn each_address_of_the_family_gets_a_listener() {
+        let addresses = ["10.0.0.9", "fd00::9", "10.0.0.5", "10.0.0.9"];
+        let config = expand("", &service("s", "*:81"), &addresses);
+        let expected = [
+            "s 10.0.0.9:81",
+            "s@10.0.0.5 10.0.0.5:81",
+            "s@127.0.0.1 127.0.0.1:81",
+        ];
+        assert_eq!(listeners(&config), expected);
+        assert_eq!(config.check_wildcard_loops(), Ok(()));
+    }
+
+    #[test]
+    fn a_specific_address_has_priority() {
+        let services = service("s", ":81") + &service("t", "10.0.0.9:81");
+        let config = expand("cgroup = \"none\"", &services, &["10.0.0.9", "10.0.0.5"]);
+        assert_eq!(listeners(&config), ["s 10.0.0.5:81", "t 10.0.0.9:81"]);
+    }
+
+    #[test]
+    fn the_service_exists_on_a_host_without_addresses() {
+        let config = expand("cgroup = \"none\"", &service("s", "*:81"), &[]);
+        assert_eq!(listeners(&config), ["s 127.0.0.1:81"]);
+    }
+
+    #[test]
+    fn a_server_on_this_host_needs_another_port() {
+        let on_own_host = |listen| expand("", &service("s", listen), &["10.0.0.9", "10.0.0.1"]);
+        assert_eq!(on_own_host("*:81").check_wildcard_loops(), Ok(()));
+        let error = on_own_host("*:80").check_wildcard_loops().unwrap_err();
+        assert!(error.starts_with("service s listens on all addresses, but 10.0.0.1:80"));
+    }
+}

@@ -1,0 +1,298 @@
+//! Tests `system`, and the short forms of servers and listeners.
+
+use std::fs;
+use std::time::Duration;
+
+use lb_config::{Algorithm, Config, HostLookups, Regex, Route, System};
+use serde_json::json;
+
+fn text(pool: &str, service: &str) -> String {
+    format!(
+        "[pool.db]\n{pool}\n\
+         [service.write]\nlisten = \"*:5000\"\npool = \"db\"\nroute = \"leader\"\n{service}"
+    )
+}
+
+fn parse(system: &str, pool: &str, service: &str) -> Config {
+    let pool = format!("system = {system:?}\nserver = [\"10.0.0.1\", \"db2\"]\n{pool}");
+    Config::parse(&text(&pool, service)).unwrap_or_else(|problems| panic!("{system}: {problems:?}"))
+}
+
+#[test]
+fn each_system_expands_to_a_file_with_the_same_meaning() {
+    for system in System::all() {
+        let route = match system.pool.contains_key("role") || !system.route.is_empty() {
+            true => "leader",
+            false => "any",
+        };
+        let pool = format!(
+            "system = {:?}\nserver = [\"10.0.0.1\", \"db2\"]",
+            system.name
+        );
+        let config = Config::parse(&text(&pool, "").replace("leader", route));
+        let config = config.unwrap_or_else(|problems| panic!("{}: {problems:?}", system.name));
+        let printed = config.to_string();
+        assert!(!printed.contains("\nsystem ="), "{printed}");
+        assert_eq!(Config::parse(&printed), Ok(config), "{printed}");
+        assert!(!system.title.is_empty() && system.port().is_some());
+        if let Some(search) = &system.init.members {
+            Regex::new(&search.regex).unwrap();
+        }
+        for alias in &system.aliases {
+            assert_eq!(System::find(alias).unwrap().name, system.name);
+        }
+    }
+}
+
+#[test]
+fn the_manual_lists_each_system() {
+    let manual = include_str!("../../../docs/systems.md");
+    for system in System::all() {
+        let row = format!("| `{}` | {} |", system.name, system.port().unwrap());
+        assert!(manual.contains(&row), "{row}");
+    }
+}
+
+#[test]
+fn single_keys_replace_or_remove_those_of_the_system() {
+    let default = parse("patroni", "", "");
+    assert_eq!(
+        default.services["write"].queue_timeout,
+        Duration::from_secs(60)
+    );
+    assert!(default.pools["db"].discover.is_some());
+    let pool = "port = 6432\ndiscover = false\ncheck.interval = \"10ms\"\n\
+                role = { term = false, leader = \"/master\" }";
+    let config = parse("patroni", pool, "queue_timeout = \"1s\"");
+    let (pool, service) = (&config.pools["db"], &config.services["write"]);
+    let server = &pool.servers[0];
+    assert_eq!(
+        (server.address.port(), server.check_address.port()),
+        (6432, 8008)
+    );
+    assert_eq!(
+        (&pool.discover, &pool.role.as_ref().unwrap().term),
+        (&None, &None)
+    );
+    assert_eq!(pool.check.queue_interval, Duration::from_millis(10));
+    assert!(
+        config
+            .to_string()
+            .contains("leader = \"/master\"\nreplica = \"/replica?lag=16MB\"")
+    );
+    assert_eq!(service.queue_timeout, Duration::from_secs(1));
+    assert_eq!(service.idle_timeout, default.services["write"].idle_timeout);
+}
+
+#[test]
+fn tls_settings_make_tls_required_and_verified() {
+    let tls = |keys| {
+        parse("postgresql", keys, "").pools["db"]
+            .check
+            .tls
+            .clone()
+            .map(|tls| (tls.required, tls.verify))
+    };
+    assert_eq!(tls(""), Some((false, false)));
+    assert_eq!(tls("check.tls.ca_file = \"/ca.pem\""), Some((true, true)));
+    assert_eq!(tls("check.tls = false"), None);
+}
+
+#[test]
+fn the_leader_of_galera_is_one_node_at_a_time() {
+    let config = parse("galera", "discover = false", "");
+    let write = &config.services["write"];
+    assert_eq!(
+        (write.route, write.algorithm, write.failback),
+        (Route::Any, Algorithm::First, false)
+    );
+}
+
+#[test]
+fn a_system_can_be_a_file_of_the_operator() {
+    let file = tempfile::NamedTempFile::new().unwrap();
+    let path = file.path().to_str().unwrap();
+    let system =
+        "[pool]\nport = 99\ncheck.type = \"http\"\nrole = { leader = \"/a\", replica = \"/b\" }\n";
+    fs::write(path, system).unwrap();
+    assert_eq!(
+        parse(path, "", "").pools["db"].servers[0].address.port(),
+        99
+    );
+    fs::write(path, format!("{system}[services]\n")).unwrap();
+    let problems = Config::parse(&text(&format!("system = {path:?}"), "")).unwrap_err();
+    assert!(
+        problems[0]
+            .message
+            .contains("line 5: unknown field `services`"),
+        "{problems:?}"
+    );
+}
+
+#[test]
+fn servers_are_named_after_their_hosts() {
+    let long = format!("{}.example", "a".repeat(60));
+    let pool = format!(
+        "port = 80\nserver = [\"fd00::1\", \"[fd00::2]\", \"[fd00::2]:81\", \"DB.example.\", \
+         \"_pg._tcp.example\", \"{long}\", {{ address = \"db3\", weight = 2 }}]"
+    );
+    let config = Config::parse(&text(&pool, "").replace("leader", "any")).unwrap();
+    let pool = &config.pools["db"];
+    let hosts = pool.host_servers.iter().map(|servers| &servers.template);
+    let names: Vec<&str> = pool
+        .servers
+        .iter()
+        .chain(hosts)
+        .map(|server| server.name.as_str())
+        .collect();
+    let expected = [
+        "fd00--1",
+        "fd00--2-80",
+        "fd00--2-81",
+        "db.example",
+        "pg._tcp.example",
+        &long[..63],
+        "db3",
+    ];
+    assert_eq!(names, expected);
+    assert_eq!(config.services["write"].listen.to_string(), "[::]:5000");
+}
+
+#[test]
+fn members_get_the_port_of_the_configured_server_if_the_list_has_another() {
+    let addresses = |system, pool, answer: serde_json::Value| {
+        let pool = &parse(system, pool, "").pools["db"];
+        let (discover, server) = (pool.discover.as_ref().unwrap(), pool.servers[0].address);
+        let members = discover.parse_members(&pool.check, server, &answer, &HostLookups::new());
+        let members = members.unwrap().into_iter();
+        members
+            .map(|member| {
+                format!(
+                    "{} {} {}",
+                    member.name,
+                    member.address,
+                    member.check_address.port()
+                )
+            })
+            .collect::<Vec<_>>()
+    };
+    let consul = addresses("consul", "", json!(["10.0.0.1:8300", "10.0.0.2:8300"]));
+    assert_eq!(
+        consul,
+        ["10.0.0.1 10.0.0.1:8500 8500", "10.0.0.2 10.0.0.2:8500 8500"]
+    );
+    let member = |n| json!({ "name": format!("pg{n}"), "host": format!("10.0.0.{n}"), "port": 5432, "api_url": format!("https://10.0.0.{n}:800{n}/patroni") });
+    let pgbouncer = addresses(
+        "patroni",
+        "port = 6432",
+        json!({ "members": [member(1), member(2)] }),
+    );
+    assert_eq!(
+        pgbouncer,
+        ["pg1 10.0.0.1:6432 8001", "pg2 10.0.0.2:6432 8002"]
+    );
+    let mongodb = addresses(
+        "mongodb",
+        "",
+        json!({ "hosts": ["10.0.0.1:27017"], "passives": ["10.0.0.2:1"] }),
+    );
+    assert_eq!(
+        mongodb,
+        ["10.0.0.1 10.0.0.1:27017 27017", "10.0.0.2 10.0.0.2:1 1"]
+    );
+}
+
+#[test]
+fn a_report_has_no_password() {
+    let file = tempfile::NamedTempFile::new().unwrap();
+    let pool = "system = \"redis\"\nserver = \"db1\"\nlogin.password = \"hunter22\"";
+    fs::write(&file, text(pool, "")).unwrap();
+    let report = Config::load_without_secrets(file.path()).unwrap();
+    assert!(report.contains("password = \"…\""), "{report}");
+    assert!(!format!("{:?}", Config::load(file.path())).contains("hunter22"));
+}
+
+#[test]
+fn errors_name_the_fix() {
+    for (pool, service, expected) in [
+        (
+            "system = \"patrony\"",
+            "",
+            "system: unknown value \"patrony\"; did you mean \"patroni\"?",
+        ),
+        (
+            "system = \"patroni\"\ncheck.type = \"tcp\"",
+            "",
+            "(the system sets this key; `KEY = false` removes a default)",
+        ),
+        (
+            "system = \"mongodb\"\nlogin.user = \"lb\"",
+            "",
+            "MongoDB reports its role without a login",
+        ),
+        (
+            "system = \"zookeeper\"\nlogin.user = \"lb\"",
+            "",
+            "a tcp check cannot log in",
+        ),
+        (
+            "system = \"consul\"\nlogin.password_file = \"/a\"",
+            "",
+            "needs user and password_file, or token_file",
+        ),
+        (
+            "system = \"mysql\"\nlogin.token_file = \"/a\"",
+            "",
+            "token_file: only for http checks",
+        ),
+        (
+            "system = \"mysql\"\nlogin = { password = \"a\", password_file = \"/a\" }",
+            "",
+            "password: not allowed together",
+        ),
+        (
+            "system = \"mysql\"\ncheck.query = \" \"",
+            "",
+            "the query is empty",
+        ),
+        (
+            "system = \"mysql\"\ncheck.path = \"/\"",
+            "",
+            "path: not allowed in a mysql check",
+        ),
+        (
+            "system = \"redis\"\ncheck.tls.required = false",
+            "",
+            "only PostgreSQL and MySQL can decline TLS",
+        ),
+        (
+            "system = \"patroni\"",
+            "replica = \"/sync\"",
+            "replica: no effect with this route",
+        ),
+        (
+            "system = \"patroni\"",
+            "mode = \"dsr\"",
+            "mode \"dsr\" needs a specific address",
+        ),
+        (
+            "system = \"patroni\"",
+            "[web]\nlisten = \"127.0.0.1:5000\"",
+            "already listens on 127.0.0.1:5000",
+        ),
+        (
+            "system = \"patroni\"",
+            "[limits]\nmax_connections = 200000",
+            "also set connections = 200000",
+        ),
+    ] {
+        let problems =
+            Config::parse(&text(&format!("server = \"db1\"\n{pool}"), service)).unwrap_err();
+        assert!(
+            problems
+                .iter()
+                .any(|problem| problem.message.contains(expected)),
+            "{expected}: {problems:?}"
+        );
+    }
+}

@@ -1,0 +1,96 @@
+//! Which replicas a service uses: by their position in the log, and by the service's own test.
+
+use std::sync::Arc;
+
+use lb_config::{ReplicaTest, RolePage};
+
+use super::*;
+use crate::RoleReport;
+
+impl TestAgent {
+    fn report(&mut self, number: u8, response: Response, change: impl FnOnce(&mut RoleReport)) {
+        let mut event = checked(self.now, number, response);
+        if let Event::Checked { report, .. } = &mut event {
+            change(report.role.as_mut().unwrap());
+        }
+        self.handle(event);
+    }
+}
+
+#[test]
+fn the_lag_is_the_distance_to_the_position_of_the_last_leader() {
+    let mut config = write_and_read();
+    config
+        .pools
+        .get_mut("kv")
+        .unwrap()
+        .role
+        .as_mut()
+        .unwrap()
+        .max_lag = Some(100);
+    let mut test_agent = TestAgent::with_leader(config);
+    let at = |position| move |role: &mut RoleReport| role.position = Some(position);
+    test_agent.report(1, Leader(Some(5)), at(1000));
+    test_agent.report(2, Replica(Some(5)), at(1005));
+    test_agent.report(3, Replica(Some(5)), at(899));
+    let servers = &test_agent.agent.status(test_agent.now).pools[0].servers;
+    assert_eq!([servers[1].lag, servers[2].lag], [Some(0), Some(101)]);
+    assert_eq!(test_agent.targets(READ), [2]);
+    test_agent.fail(1, Refused);
+    test_agent.report(3, Replica(Some(5)), at(899));
+    assert_eq!(test_agent.targets(READ), [2]);
+    test_agent.report(3, Replica(Some(5)), at(900));
+    assert_eq!(test_agent.targets(READ), [2, 3]);
+}
+
+#[test]
+fn a_service_only_uses_the_replicas_that_pass_its_test() {
+    const SYNC: u16 = 8082;
+    let test = Arc::new(ReplicaTest::Page(RolePage::new("/sync")));
+    let sync = Service {
+        replica: Some(Arc::clone(&test)),
+        ..service("sync", SYNC, Route::ReplicasFirst)
+    };
+    let services = [
+        service("write", WRITE, Route::Leader),
+        service("read", READ, Route::Replicas),
+        sync,
+    ];
+    let mut test_agent = TestAgent::with_leader(config(&services));
+    assert_eq!(test_agent.targets(SYNC), [1]);
+    test_agent.report(3, Replica(Some(5)), |role| role.passed_tests.push(test));
+    assert_eq!(
+        (test_agent.targets(SYNC), test_agent.targets(READ)),
+        (vec![3], vec![2, 3])
+    );
+    let why = test_agent.agent.status(test_agent.now).pools[0].servers[1]
+        .why
+        .join("\n");
+    assert!(
+        why.contains("sync: gets no new connections: it does not pass"),
+        "{why}"
+    );
+    test_agent.check(3, Replica(Some(5)));
+    assert_eq!(test_agent.targets(SYNC), [1]);
+}
+
+#[test]
+fn connections_to_a_replica_survive_a_restart_and_fewer_failed_tests_than_fall() {
+    let test = Arc::new(ReplicaTest::Page(RolePage::new("/sync")));
+    let sync = Service {
+        replica: Some(Arc::clone(&test)),
+        on_change: ConnectionAction::Reset,
+        ..service("read", READ, Route::Replicas)
+    };
+    let config = config(&[service("write", WRITE, Route::Leader), sync]);
+    let mut first_agent = TestAgent::with_leader(config.clone());
+    first_agent.report(3, Replica(Some(5)), |role| role.passed_tests.push(test));
+    let mut test_agent = TestAgent::adopting(config, first_agent.agent.installed().clone());
+    assert_eq!(test_agent.targets(READ), [3]);
+    for _ in 1..pool().check.fall {
+        assert_eq!(reset_targets(&test_agent.check(3, Replica(Some(5)))), []);
+        assert_eq!(test_agent.targets(READ), [0; 0]);
+    }
+    let resets = reset_targets(&test_agent.check(3, Replica(Some(5))));
+    assert_eq!(resets, [test_agent.id(READ, 3)]);
+}

@@ -1,0 +1,224 @@
+//! The requests of an HTTP health check: its own path, the role, and the tests for replicas.
+
+use std::sync::Arc;
+
+use hyper::StatusCode;
+use lb_config::{
+    CheckKind, Condition, JsonTest, Method, ParsedResponse, Pattern, ReplicaTest, RoleCheck,
+    RolePage, RoleRequest, RoleSource, StatusRange,
+};
+use lb_engine::{Outcome, Role, RoleReport};
+use serde_json::Value as Json;
+
+use super::check::CheckResult;
+use super::http::{BODY_MAX, Request, RequestError, Response, Session};
+use super::peer::Peer;
+use super::role_report;
+
+/// Sends the HTTP requests of a check and evaluates the responses.
+pub async fn run(
+    (kind, role_check): (&CheckKind, Option<&RoleCheck>),
+    session: &mut Session<'_>,
+    role: &mut Option<RoleReport>,
+) -> Result<CheckResult, RequestError> {
+    let mut result = (Outcome::Answered, String::new());
+    if let CheckKind::Http {
+        method,
+        path: Some(path),
+        expect_status,
+        expect_body,
+        json,
+    } = kind
+    {
+        let request = Request {
+            method: match method {
+                Method::Get => &hyper::Method::GET,
+                Method::Head => &hyper::Method::HEAD,
+                Method::Options => &hyper::Method::OPTIONS,
+            },
+            is_last: role_check.is_none(),
+            ..Request::get(path)
+        };
+        let expected = (expect_body.as_ref(), json.as_ref());
+        result = check_page(session, request, expect_status, expected).await?;
+    }
+    let Some(check) = role_check else {
+        return Ok(result);
+    };
+    let (outcome, detail) = match &check.source {
+        RoleSource::Paths { leader, replica } => {
+            find_role_by_path(session, check, (leader, replica), role).await?
+        }
+        RoleSource::Answer {
+            page: Some(page),
+            leader,
+            replica,
+        } => find_role_by_answer(session, check, page, (leader, replica), role).await?,
+        RoleSource::Answer { page: None, .. } => return Ok(result),
+    };
+    if let Some(report) = role.as_mut().filter(|report| report.role == Role::Replica) {
+        add_passed_pages(session, check, report).await?;
+    }
+    // The role is requested even if the request to the check path failed, because the engine
+    // must always learn that a leader has lost its role.
+    Ok(if result.0.passed() {
+        (outcome, detail)
+    } else {
+        result
+    })
+}
+
+async fn check_page(
+    session: &mut Session<'_>,
+    request: Request<'_>,
+    expected_status: &[StatusRange],
+    (expected_body, expected_json): (Option<&Pattern>, Option<&JsonTest>),
+) -> Result<CheckResult, RequestError> {
+    let peer = session.peer();
+    let answer = session.send(request).await?;
+    let status_text = describe_status(peer, request.path, &answer);
+    let status = answer.status.as_u16();
+    if !expected_status.iter().any(|range| range.contains(status)) {
+        return Ok((Outcome::UnexpectedStatus, status_text));
+    }
+    let failed = |what: String| {
+        Ok((
+            Outcome::UnexpectedContent,
+            format!("{status_text}, but {what}"),
+        ))
+    };
+    let truncation_note = match answer.truncated {
+        true => format!(" in its first {BODY_MAX} bytes"),
+        false => String::new(),
+    };
+    if let Some(pattern) = expected_body
+        && !pattern.matches(&answer.body)
+    {
+        let body = peer.quote(&answer.body);
+        return failed(format!(
+            "the body does not contain the expected text{truncation_note}: {body}"
+        ));
+    }
+    if let Some(test) = expected_json {
+        match serde_json::from_slice::<Json>(&answer.body) {
+            Err(_) => {
+                let body = peer.quote(&answer.body);
+                return failed(format!("the body is not JSON{truncation_note}: {body}"));
+            }
+            Ok(json) if !test.matches(&json) => {
+                let found = json.pointer(&test.pointer);
+                let found = found.map_or("missing".to_owned(), |found| {
+                    peer.excerpt(&found.to_string())
+                });
+                return failed(format!("{} is {found}", peer.redact_setting(&test.pointer)));
+            }
+            Ok(_) => {}
+        }
+    }
+    Ok((Outcome::Answered, status_text))
+}
+
+/// Determines the role by requesting the leader's path and then the replica's path. The server has
+/// the role of the first path that returns status 200 and meets its condition, if it has one.
+async fn find_role_by_path(
+    session: &mut Session<'_>,
+    check: &RoleCheck,
+    (leader, replica): (&RolePage, &RolePage),
+    role: &mut Option<RoleReport>,
+) -> Result<CheckResult, RequestError> {
+    let peer = session.peer();
+    let mut failure_details = Vec::new();
+    for (page, page_role) in [(leader, Role::Leader), (replica, Role::Replica)] {
+        let RolePage {
+            path,
+            condition: required_condition,
+        } = page;
+        let request = Request {
+            is_last: page_role == Role::Replica && check.replica_tests.is_empty(),
+            ..Request::get(path)
+        };
+        let answer = session.send(request).await?;
+        let answer_content = ParsedResponse::parse(&answer.body);
+        let required_condition = required_condition
+            .as_ref()
+            .filter(|_| answer.status == StatusCode::OK);
+        let unmet_condition =
+            required_condition.filter(|condition| !condition.matches(&answer_content));
+        let has_role = answer.status == StatusCode::OK && unmet_condition.is_none();
+        let reported_role = if has_role { page_role } else { Role::Unknown };
+        *role = Some(role_report::parse(
+            peer,
+            check,
+            reported_role,
+            &answer.headers,
+            &answer_content,
+        ));
+        let status_text = describe_status(peer, path, &answer);
+        if has_role {
+            return Ok((Outcome::Answered, status_text));
+        }
+        failure_details.push(match unmet_condition {
+            Some(condition) => format!(
+                "{status_text}, but {}",
+                role_report::describe_mismatch(peer, condition, &answer_content)
+            ),
+            None => status_text,
+        });
+    }
+    Ok((Outcome::UnexpectedStatus, failure_details.join(", ")))
+}
+
+/// Determines the role by conditions on one response.
+async fn find_role_by_answer(
+    session: &mut Session<'_>,
+    check: &RoleCheck,
+    page: &RoleRequest,
+    conditions: (&Condition, &Condition),
+    role: &mut Option<RoleReport>,
+) -> Result<CheckResult, RequestError> {
+    let peer = session.peer();
+    let answer = session.send(Request::configured(page)).await?;
+    let (name, answer_content) = (
+        describe_status(peer, &page.path, &answer),
+        ParsedResponse::parse(&answer.body),
+    );
+    let (report, result) = role_report::evaluate(
+        peer,
+        check,
+        conditions,
+        &name,
+        &answer.headers,
+        &answer_content,
+    );
+    *role = Some(report);
+    Ok(result)
+}
+
+/// Returns for example `503 Service Unavailable at /primary`.
+fn describe_status(peer: &Peer, path: &str, answer: &Response) -> String {
+    format!("{} at {}", answer.status, peer.redact_setting(path))
+}
+
+/// Requests the paths that services have in `replica`, and adds the passed tests to `report`.
+async fn add_passed_pages(
+    session: &mut Session<'_>,
+    check: &RoleCheck,
+    report: &mut RoleReport,
+) -> Result<(), RequestError> {
+    for test in &check.replica_tests {
+        let ReplicaTest::Page(RolePage { path, condition }) = &**test else {
+            continue;
+        };
+        let request = Request {
+            is_last: false,
+            ..Request::get(path)
+        };
+        let answer = session.send(request).await?;
+        let matches =
+            |condition: &Condition| condition.matches(&ParsedResponse::parse(&answer.body));
+        if answer.status == StatusCode::OK && condition.as_ref().is_none_or(matches) {
+            report.passed_tests.push(Arc::clone(test));
+        }
+    }
+    Ok(())
+}

@@ -1,0 +1,258 @@
+//! Checks that log in: what they do to the server. `tests/it/examples` has the real servers.
+
+use std::fs;
+use std::sync::atomic::{AtomicUsize, Ordering};
+
+use parking_lot::Mutex;
+
+use super::*;
+
+/// A Redis server that requires the password `right`.
+#[derive(Default)]
+struct FakeRedis {
+    logins: AtomicUsize,
+    /// The answer to the next `AUTH` with the right password, instead of `+OK`.
+    refusal: Mutex<Option<&'static str>>,
+    /// While this is locked, logins wait.
+    gate: tokio::sync::Mutex<()>,
+    /// If set, the next command ends its connection.
+    closes: Mutex<bool>,
+}
+
+impl FakeRedis {
+    async fn start() -> (Arc<Self>, SocketAddr) {
+        let server = Arc::new(Self::default());
+        let shared = Arc::clone(&server);
+        (
+            server,
+            serve(move |stream| Arc::clone(&shared).session(stream)).await,
+        )
+    }
+
+    async fn session(self: Arc<Self>, mut stream: TcpStream) {
+        let mut buffer = [0; 256];
+        while let Ok(length @ 1..) = stream.read(&mut buffer).await {
+            let command = String::from_utf8_lossy(&buffer[..length]);
+            if std::mem::take(&mut *self.closes.lock()) {
+                return;
+            }
+            let answer = if command.contains("AUTH") {
+                self.logins.fetch_add(1, Ordering::Relaxed);
+                drop(self.gate.lock().await);
+                match command.contains("right") {
+                    true => self.refusal.lock().take().unwrap_or("+OK").to_owned(),
+                    false => format!("-WRONGPASS {}", command.replace("\r\n", " ")),
+                }
+            } else if command.contains("replication") {
+                "$35\r\nrole:master\r\nmaster_repl_offset:7\r\n".to_owned()
+            } else {
+                "-NOPERM no permissions".to_owned()
+            };
+            let _ = stream.write_all(format!("{answer}\r\n").as_bytes()).await;
+        }
+    }
+
+    fn logins(&self) -> usize {
+        self.logins.load(Ordering::Relaxed)
+    }
+}
+
+fn check_of(address: SocketAddr, keys: &str) -> Check {
+    let text = format!(
+        "cgroup = \"/\"
+        service.s = {{ listen = \"127.0.0.1:1\", pool = \"p\", route = \"any\" }}
+        [pool.p]
+        server = \"{address}\"
+        {keys}"
+    );
+    let pool = Config::parse(&text).unwrap().pools.pop_first().unwrap().1;
+    Check::new(
+        &pool.servers[0],
+        peer(&pool),
+        &Arc::new(CheckSettings::new(&pool)),
+    )
+}
+
+const REDIS: &str = "system = \"redis\"\ncheck.timeout = \"30s\"\n";
+const LOGIN: &str = "login.password = \"right\"";
+
+#[tokio::test]
+async fn the_connection_is_kept_and_replaced_without_a_failed_check() {
+    let (server, address) = FakeRedis::start().await;
+    let check = check_of(address, &format!("{REDIS}{LOGIN}"));
+    for _ in 0..3 {
+        let report = check.run().await;
+        assert_is(
+            &report,
+            Outcome::Answered,
+            "L7OK",
+            "query 2 is skipped: privilege missing",
+        );
+        let role = report.role.unwrap();
+        assert_eq!((role.role, role.position), (Role::Leader, Some(7)));
+    }
+    assert_eq!(server.logins(), 1);
+    *server.closes.lock() = true;
+    assert_is(&check.run().await, Outcome::Answered, "L7OK", "");
+    assert_eq!(server.logins(), 2);
+}
+
+#[tokio::test]
+async fn a_wrong_password_is_rarely_tried_again_until_its_file_changes() {
+    let (server, address) = FakeRedis::start().await;
+    let file = tempfile::NamedTempFile::new().unwrap();
+    fs::write(&file, "hunter22\n").unwrap();
+    let check = check_of(
+        address,
+        &format!("{REDIS}login.password_file = {:?}", file.path()),
+    );
+    let start = Instant::now();
+    for _ in 0..50 {
+        let report = check.run().await;
+        assert_is(
+            &report,
+            Outcome::LoginRejected,
+            "L7AUTH",
+            "password rejected",
+        );
+        assert!(!report.detail.contains("hunter22"), "{report:?}");
+    }
+    assert!(server.logins() as u64 <= 1 + start.elapsed().as_secs());
+    fs::write(&file, "right\n").unwrap();
+    while !check.run().await.outcome.passed() {
+        assert!(start.elapsed() < Duration::from_secs(60));
+        tokio::time::sleep(Duration::from_millis(50)).await;
+    }
+}
+
+#[tokio::test]
+async fn a_full_server_has_a_result_of_its_own() {
+    let (server, address) = FakeRedis::start().await;
+    *server.refusal.lock() = Some("-ERR max number of clients reached");
+    let report = check_of(address, &format!("{REDIS}{LOGIN}")).run().await;
+    assert_is(
+        &report,
+        Outcome::TooManyConnections,
+        "L7FULL",
+        "increase maxclients",
+    );
+}
+
+#[tokio::test]
+async fn a_slow_login_continues_after_the_timeout_of_its_check() {
+    let (server, address) = FakeRedis::start().await;
+    let check = check_of(address, &format!("system = \"redis\"\n{LOGIN}"));
+    let gate = server.gate.lock().await;
+    while server.logins() == 0 {
+        assert!(!check.run().await.outcome.passed());
+    }
+    assert!(!check.run().await.outcome.passed());
+    drop(gate);
+    let start = Instant::now();
+    while !check.run().await.outcome.passed() {
+        assert!(start.elapsed() < Duration::from_secs(60));
+    }
+    assert_eq!(server.logins(), 1);
+}
+
+#[tokio::test]
+async fn expect_tests_the_result_of_the_query() {
+    let (_server, address) = FakeRedis::start().await;
+    let keys = "check = { type = \"redis\", query = \"INFO replication\", timeout = \"30s\", \
+                expect = { pointer = \"/role\", equals = \"slave\" } }";
+    let report = check_of(address, keys).run().await;
+    assert_is(
+        &report,
+        Outcome::UnexpectedContent,
+        "L7RSP",
+        "/role is \"master\"",
+    );
+}
+
+#[tokio::test]
+async fn the_text_that_excludes_a_server_is_shown() {
+    let (_server, address) = FakeRedis::start().await;
+    let keys =
+        format!("{REDIS}role.leader = {{ body = \"master\", unless.regex = 'offset\":\"7' }}");
+    let report = check_of(address, &keys).run().await;
+    assert_is(
+        &report,
+        Outcome::UnexpectedContent,
+        "L7RSP",
+        "it has offset\":\"7",
+    );
+}
+
+#[tokio::test]
+async fn answers_of_other_protocols_are_invalid() {
+    let deep = "*1\r\n".repeat(10_000);
+    for answer in ["HTTP/1.1 400 Bad Request\r\n\r\n".to_owned(), deep] {
+        let address = serve(move |mut stream| {
+            let answer = answer.clone();
+            async move {
+                let _ = stream.write_all(answer.as_bytes()).await;
+                std::future::pending::<()>().await;
+            }
+        })
+        .await;
+        for protocol in lb_config::Protocol::ALL {
+            let keys = format!("check = {{ type = \"{protocol}\", timeout = \"30s\" }}");
+            assert_is(
+                &check_of(address, &keys).run().await,
+                Outcome::InvalidAnswer,
+                "L7RSP",
+                "the answer",
+            );
+        }
+    }
+}
+
+#[tokio::test]
+async fn an_http_server_that_rejects_the_login_is_not_down() {
+    let address = pages(
+        &[("GET /status", "401 Unauthorized", "", "")],
+        AfterAnswer::Close,
+    )
+    .await;
+    let keys =
+        "system = \"rqlite\"\nlogin = { user = \"lb\", password = \"x\" }\ncheck.timeout = \"30s\"";
+    let report = check_of(address, keys).run().await;
+    assert_is(&report, Outcome::LoginRejected, "L7AUTH", "correct `login`");
+    assert_eq!(report.role, None);
+}
+
+#[tokio::test]
+async fn a_replica_is_asked_for_the_tests_of_the_services() {
+    const PAGES: &[Page] = &[
+        ("GET /replica", "200 OK", "", r#"{"tags": {"zone": "a"}}"#),
+        ("GET /sync", "200 OK", "", ""),
+    ];
+    let address = pages(PAGES, AfterAnswer::Hang).await;
+    let mut keys = format!(
+        "system = \"patroni\"\ncheck = {{ port = {}, timeout = \"30s\" }}",
+        address.port()
+    );
+    let zone = |zone| format!("{{ pointer = \"/tags/zone\", equals = \"{zone}\" }}");
+    let tests = [
+        "\"/sync\"".to_owned(),
+        "\"/async\"".to_owned(),
+        zone("a"),
+        zone("b"),
+    ];
+    for (port, test) in (2..).zip(tests) {
+        keys += &format!(
+            "\n[service.s{port}]\nlisten = \"127.0.0.1:{port}\"\npool = \"p\"\nroute = \"replicas\"\nreplica = {test}"
+        );
+    }
+    let passed = check_of(address, &keys)
+        .run()
+        .await
+        .role
+        .unwrap()
+        .passed_tests;
+    let passed = serde_json::to_string(&passed).unwrap();
+    assert_eq!(
+        passed,
+        r#"[{"pointer":"/tags/zone","equals":["a"]},"/sync"]"#
+    );
+}
