@@ -75,45 +75,13 @@ fn run_rejects_an_invalid_file() {
     let output = lb(directory.path(), &["run", "-f", "lb.toml"]);
     assert_eq!(
         text(&output.stderr),
-        "lb.toml:1:1: no service is defined; add [service.NAME] with listen, pool and route\n"
+        "lb.toml:1:1: no service is defined; add [service.NAME] with listen, pool and route, or let `lb init HOST` write the file\n"
     );
     assert_eq!(output.status.code(), Some(1));
 }
 
 #[test]
-fn run_without_an_interface_explains_how_to_set_it() {
-    let directory = tempfile::tempdir().unwrap();
-    let valid = fs::read_to_string(examples().join("raft-kv.toml")).unwrap();
-    let without_interface = valid.replace("interface = \"eth0\"", "");
-    fs::write(directory.path().join("lb.toml"), without_interface).unwrap();
-    let why = "no network interface; add interface = \"eth0\" to the file, or use `lb run --interface \
-               eth0`. If all clients are on this host, add cgroup = \"/\" instead\n";
-    for command in ["check", "run"] {
-        let output = lb(directory.path(), &[command, "-f", "lb.toml"]);
-        assert_eq!(text(&output.stderr), format!("lb.toml: {why}"));
-        assert_eq!(output.status.code(), Some(1));
-    }
-    let with_option = ["check", "-f", "lb.toml", "--interface", "eth0"];
-    let output = lb(directory.path(), &with_option);
-    assert_eq!((text(&output.stderr), output.status.code()), ("", Some(0)));
-}
-
-#[test]
-fn the_packaged_file_finds_the_leader_like_the_example_for_patroni() {
-    let role = |text: &str| {
-        let file: toml::Table = text.parse().unwrap();
-        let mut pools = file["pool"].as_table().unwrap().values();
-        let role = &pools.next().unwrap()["role"];
-        (role.get("leader").cloned(), role.get("term").cloned())
-    };
-    assert_eq!(
-        role(include_str!("../package/lb.toml")),
-        role(include_str!("../../examples/patroni/lb.toml"))
-    );
-}
-
-#[test]
-fn check_rejects_the_packaged_file_until_an_interface_is_set() {
+fn check_rejects_the_packaged_file_until_its_example_is_uncommented() {
     let directory = tempfile::tempdir().unwrap();
     let packaged = include_str!("../package/lb.toml");
     let check = |toml: &str| {
@@ -121,10 +89,14 @@ fn check_rejects_the_packaged_file_until_an_interface_is_set() {
         lb(directory.path(), &["check", "-f", "lb.toml"])
     };
     let output = check(packaged);
-    let why = "lb.toml: no network interface; add interface = \"eth0\" to the file";
-    assert!(text(&output.stderr).starts_with(why), "{output:?}");
+    assert!(
+        text(&output.stderr).contains("`lb init HOST`"),
+        "{output:?}"
+    );
     assert_eq!(output.status.code(), Some(1));
-    let output = check(&packaged.replace("#interface", "interface"));
+    let lines = packaged.lines().filter(|line| !line.starts_with("# "));
+    let lines: Vec<&str> = lines.map(|line| line.trim_start_matches('#')).collect();
+    let output = check(&lines.join("\n"));
     assert_eq!((text(&output.stderr), output.status.code()), ("", Some(0)));
 }
 
@@ -180,7 +152,12 @@ fn a_missing_file_is_named_in_the_error() {
 
 #[test]
 fn an_invalid_command_line_exits_with_2() {
-    let wrong: [&[&str]; 6] = [
+    let wrong: [&[&str]; 11] = [
+        &["init"],
+        &["run", "lb.toml"],
+        &["run", "patrony://db1"],
+        &["run", "patroni://db1", "-f", "absent.toml"],
+        &["run", "--user", "lb", "-f", "absent.toml"],
         &[],
         &["chek"],
         &["check", "--file", "lb.toml"],

@@ -18,6 +18,7 @@ mod handover;
 mod import;
 #[cfg(test)]
 mod incidents;
+mod init;
 mod pages;
 mod pause;
 mod ready;
@@ -72,7 +73,16 @@ Exit codes:
 #[derive(Debug, Subcommand)]
 enum Command {
     /// Run the agent in the foreground until SIGTERM or SIGINT
+    ///
+    /// With a URL such as patroni://db1, no configuration file is needed: lb finds the members of the
+    /// cluster, and serves writes on port 5000 and reads on port 5001 of all addresses of this host.
     Run(run::Arguments),
+    /// Detect the system on a host, and print a configuration for its cluster
+    ///
+    /// Writes the configuration to standard output. Standard error shows what was found, and what
+    /// the servers need, such as the user for health checks. Only the given hosts and the members
+    /// that they name are contacted.
+    Init(init::Arguments),
     /// Detach the eBPF programs that a stopped agent has left
     Detach(detach::Arguments),
     /// Check a configuration and list all its errors
@@ -190,6 +200,7 @@ impl Arguments {
     pub fn execute(self, out: &mut dyn Write) -> Result<(), Failure> {
         match self.command {
             Command::Run(arguments) => run::execute(arguments),
+            Command::Init(arguments) => init::execute(arguments, out),
             Command::Detach(arguments) => detach::execute(&arguments, out),
             Command::Check(arguments) => check::execute(&arguments, out),
             Command::Import(arguments) => import::execute(arguments, out),

@@ -13,7 +13,7 @@ use tracing::{error, warn};
 use tracing_subscriber::EnvFilter;
 use tracing_subscriber::filter::Directive;
 
-use super::{ConfigFile, Failure, RUN_DIR};
+use super::{ConfigFile, Failure, RUN_DIR, init};
 use crate::shell::agent::options::{ConfigSource, RunOptions};
 use crate::shell::agent::run::run;
 use crate::shell::checks::credentials;
@@ -25,7 +25,11 @@ const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The arguments of `lb run`.
 #[derive(Debug, clap::Args)]
+#[command(after_help = init::systems_help(), mut_group("access", |group| group.requires("url").conflicts_with("config")))]
 pub(super) struct Arguments {
+    /// The cluster, instead of a configuration file: SYSTEM://[USER@]HOST[:PORT][,HOST…]
+    #[arg(conflicts_with = "config")]
+    url: Option<String>,
     #[command(flatten)]
     config: ConfigFile,
     /// The network interface to attach to, instead of those in the configuration. Repeat the option
@@ -50,6 +54,8 @@ pub(super) struct Arguments {
     /// The format of log lines. RUST_LOG sets the log level
     #[arg(long, value_name = "FORMAT", value_enum, default_value_t = LogFormat::Text)]
     log_format: LogFormat,
+    #[command(flatten, next_help_heading = "Options for a URL")]
+    access: init::AccessOptions,
 }
 
 #[derive(Clone, Copy, Debug, ValueEnum)]
@@ -76,7 +82,7 @@ fn on_stop() -> impl TypedValueParser<Value = OnStop> {
 }
 
 pub(super) fn execute(arguments: Arguments) -> Result<(), Failure> {
-    let options = RunOptions {
+    let mut options = RunOptions {
         bpffs: arguments.bpffs,
         run_dir: arguments.run_dir,
         source: ConfigSource::File(arguments.config.path),
@@ -91,6 +97,10 @@ pub(super) fn execute(arguments: Arguments) -> Result<(), Failure> {
     start_log(arguments.log_format, LevelFilter::INFO)?;
     open_files::raise_limit();
     let runtime = tokio::runtime::Runtime::new().map_err(Failure::Runtime)?;
+    if let Some(url) = &arguments.url {
+        let text = init::configuration_for(url, arguments.access, (&runtime, &options.resolver))?;
+        options.source = ConfigSource::Text(text);
+    }
     // Missing files for health checks are reported below. The agent starts without them.
     let config = options.load(|_| Vec::new())?;
     for (_, fault) in credentials::check_files(&config) {

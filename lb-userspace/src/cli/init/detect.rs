@@ -1,0 +1,424 @@
+//! Finds out which system runs on a host, by running the health check of each system.
+//!
+//! Only the given hosts and the members that they name are contacted. A password is only sent to a
+//! server whose system is known.
+
+use std::net::SocketAddr;
+use std::time::Duration;
+
+use futures_util::future::join_all;
+use lb_config::toml_text::format_sections;
+use lb_config::{Config, Endpoint, Pool, System};
+use lb_engine::{CheckReport, Outcome};
+use toml::{Table, Value, toml};
+
+use super::file::{ServerLine, check_keys, check_type, login_keys};
+use super::members;
+use super::target::{AccessOptions, GivenHost, Target};
+use crate::shell::checks::probe::inspect::{Inspector, probe_port};
+use crate::shell::network::resolver::SystemResolver;
+
+/// Time for each connection and each check.
+const TIMEOUT: Duration = Duration::from_secs(3);
+
+/// What is known about a cluster.
+#[derive(Debug)]
+pub(super) struct Cluster<'a> {
+    pub system: &'static System,
+    pub access: &'a AccessOptions,
+    /// Whether the check port uses TLS. `None` if the protocol negotiates that.
+    pub tls: Option<bool>,
+    /// The address of the server that has answered.
+    pub examined: SocketAddr,
+    pub servers: Vec<ServerLine>,
+    /// True if the server rejects the checks with the given login.
+    pub needs_login: bool,
+    /// True if the server's certificate cannot be verified.
+    pub needs_ca: bool,
+    /// Sentences for the operator.
+    pub findings: Vec<String>,
+}
+
+/// A server with its address.
+#[derive(Clone, Debug)]
+pub(super) struct Resolved {
+    pub line: ServerLine,
+    pub address: SocketAddr,
+}
+
+impl Resolved {
+    /// Looks up the server's address. As for `listen = "*"`, IPv4 is preferred.
+    pub async fn look_up(line: ServerLine, resolver: &SystemResolver) -> Result<Self, String> {
+        let address = match &line.address {
+            Endpoint::Address(address) => *address,
+            Endpoint::Host(host) => {
+                let answer = resolver.look_up(host).await;
+                let answer =
+                    answer.map_err(|why| format!("cannot resolve {}: {why}", host.name()))?;
+                let addresses = answer.addresses.into_iter();
+                let best = addresses.min_by_key(|address| (address.ip().is_loopback(), *address));
+                best.ok_or_else(|| format!("{} has no address", host.name()))?
+            }
+        };
+        Ok(Self { line, address })
+    }
+}
+
+/// How the servers of a cluster are asked.
+#[derive(Clone, Debug)]
+pub(super) struct Approach {
+    pub system: &'static System,
+    /// The keys that replace those of the system.
+    pub keys: Table,
+}
+
+impl Approach {
+    /// Returns an approach without credentials, which accepts any certificate.
+    fn anonymous(system: &'static System, tls: Option<bool>) -> Self {
+        let mut check = check_keys(system, tls, &AccessOptions::default());
+        if tls == Some(true) {
+            check.insert("tls".to_owned(), toml! { verify = false }.into());
+        }
+        let keys = Table::from_iter([("check".to_owned(), check.into())]);
+        Self { system, keys }
+    }
+
+    /// Returns the approach of the agent.
+    fn with_access(system: &'static System, tls: Option<bool>, access: &AccessOptions) -> Self {
+        let check = check_keys(system, tls, access);
+        let keys = [("check", check), ("login", login_keys(access))].into_iter();
+        let keys = keys.filter(|(_, table)| !table.is_empty());
+        let keys = keys
+            .map(|(key, table)| (key.to_owned(), table.into()))
+            .collect();
+        Self { system, keys }
+    }
+
+    /// Returns a pool that only has `server`.
+    pub fn pool(&self, server: &Resolved) -> Result<Pool, String> {
+        let mut keys = self.keys.clone();
+        if self.keys.get("system").is_none() {
+            keys.insert("system".to_owned(), self.system.name.as_str().into());
+        }
+        keys.retain(|key, value| key != "system" || value.is_str());
+        keys.insert("server".to_owned(), server.address.to_string().into());
+        let check = keys.entry("check").or_insert(Table::new().into());
+        if let Value::Table(check) = check {
+            let timeout = humantime::format_duration(TIMEOUT).to_string();
+            check.extend(toml! { service_port = false timeout = timeout });
+            check.extend(
+                server
+                    .line
+                    .check_port
+                    .map(|port| ("port".to_owned(), i64::from(port).into())),
+            );
+        }
+        // This file is never applied. The cgroup allows loopback addresses.
+        let listen = if server.address.is_ipv4() {
+            "192.0.2.1:1"
+        } else {
+            "[2001:db8::1]:1"
+        };
+        let file = toml! {
+            cgroup = "/"
+            pool.db = keys
+            service.any = { listen = listen, pool = "db", route = "any" }
+        };
+        let mut config = Config::parse(&format_sections("", &file)).map_err(|problems| {
+            let messages: Vec<String> = problems
+                .into_iter()
+                .map(|problem| problem.message)
+                .collect();
+            messages.join("; ")
+        })?;
+        let mut pool = config.pools.remove("db").ok_or("no pool")?;
+        if let Endpoint::Host(host) = &server.line.address {
+            // The certificate must have this name.
+            pool.servers[0].host = Some(host.clone());
+        }
+        Ok(pool)
+    }
+
+    /// Returns an inspector for `server`.
+    pub fn inspector(&self, server: &Resolved) -> Result<Inspector, String> {
+        let pool = self.pool(server)?;
+        Ok(Inspector::new(&pool, &pool.servers[0]))
+    }
+}
+
+/// A system that answers on a host.
+struct Found {
+    system: &'static System,
+    tls: Option<bool>,
+    server: Resolved,
+    /// The result of a check without credentials.
+    report: CheckReport,
+}
+
+/// Examines the first host that runs a known system.
+///
+/// # Errors
+/// Lines that say what was tried.
+pub(super) async fn examine<'a>(
+    target: &'a Target,
+    resolver: &SystemResolver,
+) -> Result<Cluster<'a>, Vec<String>> {
+    let mut tried = Vec::new();
+    for host in &target.hosts {
+        let (found, failures) = detect(target.system, host, resolver).await;
+        let mut found = found.into_iter();
+        let Some(best) = found.next() else {
+            tried.push(match target.system {
+                Some(system) => format!("lb: {} does not answer on {}:", system.name, host.name),
+                None => format!("lb: found no known system on {}; tried:", host.name),
+            });
+            tried.extend(failures.iter().map(|failure| format!("  {failure}")));
+            continue;
+        };
+        let mut cluster = describe(best, target, resolver)
+            .await
+            .map_err(|why| vec![format!("lb: {why}")])?;
+        cluster.findings.extend(found.map(|Found { system, .. }| {
+            format!(
+                "{} also answers: `lb init {}://{}` selects it.",
+                system.title, system.name, host.name
+            )
+        }));
+        return Ok(cluster);
+    }
+    if target.system.is_none() {
+        tried.push(
+            "For another port, write HOST:PORT. If you know the system, write SYSTEM://HOST."
+                .to_owned(),
+        );
+    }
+    Err(tried)
+}
+
+/// Returns the systems that answer on `host`, the most likely one first, and the failures of the
+/// others.
+async fn detect(
+    wanted: Option<&'static System>,
+    host: &GivenHost,
+    resolver: &SystemResolver,
+) -> (Vec<Found>, Vec<String>) {
+    let any_port = host.with_port(host.port.unwrap_or(1)).map(ServerLine::at);
+    let ip = match async { Resolved::look_up(any_port?, resolver).await }.await {
+        Ok(resolved) => resolved.address.ip(),
+        Err(why) => return (Vec::new(), vec![why]),
+    };
+    let attempts = attempts(wanted, host.port).into_iter();
+    let attempts = attempts.map(|(system, port, check_port)| async move {
+        let address = SocketAddr::new(ip, port);
+        let ports = [
+            check_port.or(Some(port)),
+            system.init.open_port.filter(|_| wanted.is_none()),
+        ];
+        for port in ports.into_iter().flatten() {
+            let probed = probe_port(SocketAddr::new(ip, port), TIMEOUT).await;
+            probed.map_err(|why| format!("{} at port {port}: {why}", system.name))?;
+        }
+        let line = ServerLine {
+            check_port,
+            ..ServerLine::at(host.with_port(port)?)
+        };
+        Ok::<_, String>((system, Resolved { line, address }))
+    });
+    let (mut found, mut failures) = (Vec::<Found>::new(), Vec::new());
+    for attempt in join_all(attempts).await {
+        let (system, server) = match attempt {
+            Ok(open) => open,
+            Err(why) => {
+                failures.push(why);
+                continue;
+            }
+        };
+        // A server would log the requests of other protocols as errors.
+        let port = server.line.check_port.unwrap_or(server.address.port());
+        let has_port = |found: &Found| {
+            found
+                .server
+                .line
+                .check_port
+                .unwrap_or(found.server.address.port())
+                == port
+        };
+        let is_known = |found: &Found| has_port(found) || found.system.name == system.name;
+        if found.iter().any(is_known) || host.port.is_some() && !found.is_empty() {
+            continue;
+        }
+        match identify(system, server, wanted.is_some()).await {
+            Ok(answer) => found.push(answer),
+            Err(why) => failures.push(format!("{} at port {port}: {why}", system.name)),
+        }
+    }
+    (found, failures)
+}
+
+/// Returns the systems to try, each with the port for clients and a different check port.
+fn attempts(
+    wanted: Option<&'static System>,
+    port: Option<u16>,
+) -> Vec<(&'static System, u16, Option<u16>)> {
+    let mut systems: Vec<&System> =
+        wanted.map_or_else(|| System::all().iter().collect(), |system| vec![system]);
+    let is_default = |system: &&System| {
+        port.is_some() && [system.port(), system.check_port(), system.init.tls_port].contains(&port)
+    };
+    if systems.iter().any(is_default) {
+        systems.retain(is_default);
+    }
+    systems.sort_by_key(|system| system.init.rank);
+    let attempts = systems.into_iter().flat_map(|system| {
+        let (default, check_port) = (system.port(), system.check_port());
+        let for_clients = port.filter(|_| port != check_port).or(default);
+        // The given port may also be the check port.
+        let for_checks =
+            default.filter(|_| port.is_some() && check_port.is_some() && !is_default(&system));
+        let with_tls = system.init.tls_port.filter(|_| port.is_none());
+        let attempts = [
+            (for_clients, check_port),
+            (for_checks, port),
+            (with_tls, None),
+        ]
+        .into_iter();
+        attempts.filter_map(move |(port, check_port)| Some((system, port?, check_port)))
+    });
+    attempts.collect()
+}
+
+/// Runs the check of `system`, with and without TLS. If the operator has named the system, any
+/// answer is enough.
+async fn identify(
+    system: &'static System,
+    server: Resolved,
+    is_named: bool,
+) -> Result<Found, String> {
+    let variants: &[_] = match check_type(system) {
+        "postgresql" | "mysql" => &[None],
+        "https" => &[Some(true), Some(false)],
+        _ => &[Some(false), Some(true)],
+    };
+    let is_http = check_type(system).starts_with("http");
+    let is_default_port = [system.port(), system.check_port(), system.init.tls_port]
+        .contains(&server.line.check_port.or(Some(server.address.port())));
+    let mut failures = Vec::new();
+    for &tls in variants {
+        let inspector = Approach::anonymous(system, tls).inspector(&server)?;
+        let report = inspector.check().await;
+        let is_system = match report.outcome {
+            // Some web servers return status 200 for any path.
+            outcome if outcome.passed() => {
+                is_named
+                    || !is_http
+                    || !system.pool.contains_key("discover")
+                    || inspector.member_list().await.is_ok()
+            }
+            _ if is_http => needs_login(&report) && (is_named || is_default_port),
+            Outcome::UnexpectedStatus | Outcome::UnexpectedContent => check_type(system) != "tcp",
+            outcome => outcome.is_rejection(),
+        };
+        let server = server.clone();
+        let found = Found {
+            system,
+            tls,
+            server,
+            report,
+        };
+        if is_system {
+            return Ok(found);
+        }
+        failures.push(found);
+    }
+    // Servers answer a request without TLS with status 400.
+    let has_answered =
+        |found: &Found| found.report.role.is_some() && !found.report.detail.starts_with("400 ");
+    match failures.iter().position(has_answered) {
+        Some(index) if is_named => Ok(failures.swap_remove(index)),
+        index => Err(failures.swap_remove(index.unwrap_or(0)).report.detail),
+    }
+}
+
+/// Returns true if the server wants another login.
+pub(super) fn needs_login(report: &CheckReport) -> bool {
+    report.outcome == Outcome::LoginRejected
+        || ["401 ", "403 "]
+            .iter()
+            .any(|status| report.detail.starts_with(status))
+}
+
+/// Checks the server as the agent would, and finds the other members.
+async fn describe<'a>(
+    found: Found,
+    target: &'a Target,
+    resolver: &SystemResolver,
+) -> Result<Cluster<'a>, String> {
+    let Found {
+        system,
+        tls,
+        server,
+        mut report,
+    } = found;
+    let mut approach = Approach::with_access(system, tls, &target.access);
+    if tls == Some(true) || !approach.keys.is_empty() {
+        report = approach.inspector(&server)?.check().await;
+    }
+    let needs_ca = report.outcome == Outcome::TlsFailed;
+    if needs_ca {
+        approach = Approach::anonymous(system, tls);
+    }
+    let mut cluster = Cluster {
+        system,
+        access: &target.access,
+        tls,
+        examined: server.address,
+        servers: Vec::new(),
+        needs_login: needs_login(&report) || system.init.needs_login && needs_ca,
+        needs_ca,
+        findings: vec![format!(
+            "Found {} on {}: {}.",
+            system.title,
+            server.line.address.host(),
+            members::summarize(&report)
+        )],
+    };
+    if needs_ca && target.access.has_secret() {
+        cluster.findings.push(
+            "The login is not sent to a server whose certificate cannot be verified: correct \
+             --ca-file or --server-name."
+                .to_owned(),
+        );
+    }
+    members::find(&mut cluster, &approach, server, (&target.hosts, resolver)).await?;
+    Ok(cluster)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn ports(system: Option<&str>, port: Option<u16>) -> Vec<(&'static str, u16, Option<u16>)> {
+        let attempts = attempts(system.and_then(System::find), port).into_iter();
+        attempts
+            .map(|(system, port, check_port)| (&*system.name, port, check_port))
+            .collect()
+    }
+
+    #[test]
+    fn a_default_port_selects_its_systems() {
+        assert_eq!(ports(None, None).len(), System::all().len());
+        let patroni = ("patroni", 5432, Some(8008));
+        assert_eq!(
+            ports(None, Some(5432)),
+            [patroni, ("postgresql", 5432, None)]
+        );
+        assert_eq!(ports(None, Some(8008)), [patroni]);
+    }
+
+    #[test]
+    fn another_port_is_for_clients_or_for_checks() {
+        let expected = [("patroni", 6432, Some(8008)), ("patroni", 5432, Some(6432))];
+        assert_eq!(ports(Some("patroni"), Some(6432)), expected);
+        assert_eq!(ports(Some("redis"), Some(7000)), [("redis", 7000, None)]);
+    }
+}

@@ -1,0 +1,211 @@
+//! Writes the configuration for a cluster.
+
+use std::fmt;
+use std::path::Path;
+
+use lb_config::toml_text::format_value;
+use lb_config::{Endpoint, Login, ServerName, System};
+use toml::{Table, Value};
+
+use super::detect::Cluster;
+use super::target::{AccessOptions, Target};
+
+pub(super) const DEFAULT_CA_FILE: &str = "/etc/lb/db-ca.pem";
+const DEFAULT_PASSWORD_FILE: &str = "/etc/lb/db.password";
+const DEFAULT_TOKEN_FILE: &str = "/etc/lb/db.token";
+
+/// A server of the configuration.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(super) struct ServerLine {
+    /// Its name in the cluster.
+    pub name: Option<ServerName>,
+    pub address: Endpoint,
+    pub check_port: Option<u16>,
+}
+
+impl ServerLine {
+    /// Returns a server with the default name and check port.
+    pub const fn at(address: Endpoint) -> Self {
+        Self {
+            name: None,
+            address,
+            check_port: None,
+        }
+    }
+
+    /// Returns the shortest value for the key `server`.
+    fn to_value(&self, system: &System) -> Value {
+        let host = self.address.host();
+        let address = match self.address.port() == system.port() {
+            true => host.clone(),
+            false => self.address.to_string(),
+        };
+        let default_check_port = system.check_port().or(self.address.port());
+        let mut table = Table::new();
+        let name = self.name.as_ref().filter(|name| name.as_str() != host);
+        table.extend(name.map(|name| ("name".to_owned(), name.as_str().into())));
+        table.insert("address".to_owned(), address.clone().into());
+        let check_port = self
+            .check_port
+            .filter(|port| Some(*port) != default_check_port);
+        table.extend(check_port.map(|port| ("check_port".to_owned(), i64::from(port).into())));
+        if table.len() == 1 {
+            address.into()
+        } else {
+            table.into()
+        }
+    }
+}
+
+/// Returns the system's default of `check.type`.
+pub(super) fn check_type(system: &System) -> &str {
+    let check_type = system.pool_default(&["check", "type"]);
+    check_type.and_then(Value::as_str).unwrap_or("tcp")
+}
+
+/// Returns the keys of `check` that differ from those of the system. `tls` is `None` if the system
+/// decides about TLS.
+pub(super) fn check_keys(system: &System, tls: Option<bool>, access: &AccessOptions) -> Table {
+    let ca_file = access.ca_file.as_deref();
+    let mut check = Table::new();
+    let mut set = |key: &str, value: Value| check.insert(key.to_owned(), value);
+    match (check_type(system), tls.or(ca_file.map(|_| true))) {
+        ("http", Some(true)) => set("type", "https".into()),
+        ("https", Some(false)) => set("type", "http".into()),
+        ("http" | "https", _) | (_, None | Some(false)) => None,
+        (_, Some(true)) => set("tls", true.into()),
+    };
+    if let Some(file) = ca_file.filter(|_| tls != Some(false)) {
+        let mut keys = Table::from_iter([("ca_file".to_owned(), path_value(file))]);
+        let name = access.server_name.as_deref();
+        keys.extend(name.map(|name| ("server_name".to_owned(), name.into())));
+        set("tls", keys.into());
+    }
+    check
+}
+
+/// Returns the keys of `login`.
+pub(super) fn login_keys(access: &AccessOptions) -> Table {
+    let keys = [
+        ("user", access.user.as_deref().map(Value::from)),
+        (
+            "password",
+            access
+                .password
+                .as_ref()
+                .map(|password| password.0.as_str().into()),
+        ),
+        (
+            "password_file",
+            access.password_file.as_deref().map(path_value),
+        ),
+        ("token_file", access.token_file.as_deref().map(path_value)),
+        ("database", access.database.as_deref().map(Value::from)),
+    ];
+    let keys = keys.into_iter();
+    keys.filter_map(|(key, value)| Some((key.to_owned(), value?)))
+        .collect()
+}
+
+fn path_value(path: &Path) -> Value {
+    path.to_string_lossy().into_owned().into()
+}
+
+/// A configuration with one pool, a write service and a read service.
+#[derive(Debug)]
+pub(super) struct ConfigText {
+    system: &'static System,
+    servers: Vec<ServerLine>,
+    tls: Option<bool>,
+    access: AccessOptions,
+    is_ipv6: bool,
+}
+
+impl ConfigText {
+    /// Returns the configuration for an examined cluster.
+    pub fn of(cluster: &Cluster<'_>) -> Self {
+        Self {
+            system: cluster.system,
+            servers: cluster.servers.clone(),
+            tls: cluster.tls,
+            access: cluster.access.clone(),
+            is_ipv6: cluster.examined.is_ipv6(),
+        }
+    }
+
+    /// Returns the configuration with the hosts of the command line.
+    pub fn unexamined(system: &'static System, target: &Target) -> Self {
+        let servers = target.hosts.iter().filter_map(|host| {
+            let port = host.port.filter(|port| Some(*port) != system.check_port());
+            host.with_port(port.or(system.port())?).ok()
+        });
+        Self {
+            system,
+            servers: servers.map(ServerLine::at).collect(),
+            tls: None,
+            access: target.access.clone(),
+            is_ipv6: false,
+        }
+    }
+
+    /// Adds a login, unless there is a password or a token. Returns the file for the secret.
+    pub fn add_missing_login(&mut self) -> Option<&'static str> {
+        if self.access.has_secret() {
+            return None;
+        }
+        if self.system.init.uses_token {
+            self.access.user = None;
+            self.access.token_file = Some(DEFAULT_TOKEN_FILE.into());
+            return Some(DEFAULT_TOKEN_FILE);
+        }
+        self.access
+            .user
+            .get_or_insert_with(|| Login::USER.to_owned());
+        self.access.password_file = Some(DEFAULT_PASSWORD_FILE.into());
+        Some(DEFAULT_PASSWORD_FILE)
+    }
+
+    /// Adds a file with CA certificates. Returns false if there is one already.
+    pub fn add_missing_ca_file(&mut self) -> bool {
+        let is_missing = self.access.ca_file.is_none();
+        self.access
+            .ca_file
+            .get_or_insert_with(|| DEFAULT_CA_FILE.into());
+        is_missing
+    }
+}
+
+impl fmt::Display for ConfigText {
+    fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let System { name, title, .. } = self.system;
+        let servers = self
+            .servers
+            .iter()
+            .map(|server| server.to_value(self.system));
+        let servers = format_value(&Value::Array(servers.collect()));
+        writeln!(out, "# {title}. `lb check --print` shows all settings.\n")?;
+        writeln!(out, "[pool.db]\nsystem = \"{name}\"\nserver = {servers}")?;
+        let check = check_keys(self.system, self.tls, &self.access);
+        for (key, table) in [("login", login_keys(&self.access)), ("check", check)] {
+            if !table.is_empty() {
+                writeln!(out, "{key} = {}", format_value(&table.into()))?;
+            }
+        }
+        let any = if self.is_ipv6 { "[::]" } else { "*" };
+        write!(
+            out,
+            "\n# {any} stands for all addresses of this host. The host's firewall does not apply to them:\n\
+             # to restrict the clients of a service, add allow = [\"NETWORK/LENGTH\"].\n\
+             [service.write]\n\
+             listen = \"{any}:5000\"\n\
+             pool = \"db\"\n\
+             route = \"leader\"\n\
+             \n\
+             # The replicas, or the leader if no replica is UP.\n\
+             [service.read]\n\
+             listen = \"{any}:5001\"\n\
+             pool = \"db\"\n\
+             route = \"replicas-first\"\n"
+        )
+    }
+}

@@ -1,0 +1,300 @@
+//! Finds the other servers of a cluster, and checks them.
+
+use std::net::SocketAddr;
+
+use futures_util::future::join_all;
+use lb_config::{Endpoint, MEMBERS_MAX, MemberSearch, Regex};
+use lb_engine::{CheckReport, Role};
+use toml::{Table, toml};
+
+use super::detect::{Approach, Cluster, Resolved, needs_login};
+use super::file::ServerLine;
+use super::target::GivenHost;
+use crate::shell::network::resolver::SystemResolver;
+
+/// Sets the servers of `cluster`, and adds a finding for each one. `first` is the server that has
+/// answered.
+pub(super) async fn find(
+    cluster: &mut Cluster<'_>,
+    approach: &Approach,
+    first: Resolved,
+    (given, resolver): (&[GivenHost], &SystemResolver),
+) -> Result<(), String> {
+    let mut search = Search {
+        approach,
+        resolver,
+        servers: Vec::new(),
+        findings: Vec::new(),
+    };
+    let port = first.address.port();
+    let is_port_given = given.iter().any(|host| host.port == Some(port));
+    let listed = match cluster.needs_login {
+        true => Ok(Vec::new()),
+        false => complete_list(approach, &first, is_port_given).await,
+    };
+    match listed {
+        Ok(listed) => search.add_listed(listed).await,
+        Err(why) => search
+            .findings
+            .push(format!("Its members cannot be listed: {why}.")),
+    }
+    if search.servers.is_empty() {
+        let others = given
+            .iter()
+            .filter_map(|host| host.with_port(host.port.unwrap_or(port)).ok());
+        let others = others.filter(|address| *address != first.line.address);
+        let others: Vec<ServerLine> = others.map(ServerLine::at).collect();
+        search
+            .servers
+            .push((first.line.clone(), Some(first.address)));
+        search.add_unchecked(others, "given").await;
+        if let Some(request) = &cluster.system.init.members
+            && !cluster.needs_login
+        {
+            search.add_neighbours(request, &first).await;
+        }
+    }
+    // Other hosts cannot reach a server at such an address.
+    let is_loopback =
+        |address: &Option<SocketAddr>| address.is_some_and(|address| address.ip().is_loopback());
+    search.servers.retain(|(_, address)| !is_loopback(address));
+    match &search.servers[..] {
+        [] => return Err("the servers only have loopback addresses; write the address of this host in the network".to_owned()),
+        [_] => search.findings.push("No other server was found. If there are more, name all of them.".to_owned()),
+        _ => {}
+    }
+    cluster.examined = search
+        .servers
+        .iter()
+        .find_map(|(_, address)| *address)
+        .unwrap_or(first.address);
+    cluster.servers = search.servers.into_iter().map(|(line, _)| line).collect();
+    // The order of a member list can change from one call to the next.
+    cluster
+        .servers
+        .sort_by_cached_key(|line| line.address.to_string());
+    cluster.findings.extend(search.findings);
+    Ok(())
+}
+
+/// Returns the result of a check in a few words.
+pub(super) fn summarize(report: &CheckReport) -> String {
+    match report.role.as_ref().map(|role| role.role) {
+        Some(role @ (Role::Leader | Role::Replica)) => role.to_string(),
+        _ if report.outcome.passed() => "healthy".to_owned(),
+        _ if needs_login(report) && !report.detail.contains("rejected") => {
+            "it needs a login".to_owned()
+        }
+        _ => report.detail.clone(),
+    }
+}
+
+/// Returns the members in the list of `discover`, or nothing if the system has none.
+async fn complete_list(
+    approach: &Approach,
+    server: &Resolved,
+    is_port_given: bool,
+) -> Result<Vec<ServerLine>, String> {
+    let Some(discover) = approach.pool(server)?.discover else {
+        return Ok(Vec::new());
+    };
+    let answer = approach.inspector(server)?.member_list().await?;
+    let (endpoints, names) = (discover.endpoints(&answer)?, discover.names(&answer)?);
+    // Consul lists its Raft ports, and Patroni lists PostgreSQL although clients use PgBouncer.
+    let port = server.address.port();
+    let has_client_ports = endpoints
+        .iter()
+        .any(|(address, _)| address.port() == Some(port))
+        || discover.check_address.is_some() && !is_port_given;
+    let lines = endpoints
+        .into_iter()
+        .enumerate()
+        .map(|(index, (address, check_address))| {
+            Ok(ServerLine {
+                name: names.get(index).cloned(),
+                check_port: check_address.and_then(|address| address.port()),
+                address: match has_client_ports {
+                    true => address,
+                    false => Endpoint::parse(&address.host(), Some(port))?,
+                },
+            })
+        });
+    lines.collect()
+}
+
+struct Search<'a> {
+    approach: &'a Approach,
+    resolver: &'a SystemResolver,
+    /// The servers for the configuration, with their addresses if they are known.
+    servers: Vec<(ServerLine, Option<SocketAddr>)>,
+    findings: Vec<String>,
+}
+
+impl Search<'_> {
+    /// Adds all members of a complete list, unless this host reaches none of them.
+    async fn add_listed(&mut self, listed: Vec<ServerLine>) {
+        let checked = self.check_all(listed).await;
+        if checked.iter().any(|member| member.has_answered) {
+            self.servers.extend(
+                checked
+                    .into_iter()
+                    .map(|member| (member.line, member.address)),
+            );
+        } else if !checked.is_empty() {
+            self.findings.push(
+                "No member answers at its listed address, so the list is not used.".to_owned(),
+            );
+        }
+    }
+
+    /// Adds the servers that `first` names if they answer, and the servers that these name. A replica
+    /// usually only knows its primary, which knows the other replicas.
+    async fn add_neighbours(&mut self, request: &MemberSearch, first: &Resolved) {
+        let named = self.named_by(request, first).await;
+        let mut neighbours = Vec::new();
+        for member in self.check_all(named).await {
+            if let Some(address) = member.address.filter(|_| member.has_answered)
+                && self.add(member.line.clone(), Some(address))
+            {
+                neighbours.push(Resolved {
+                    line: member.line,
+                    address,
+                });
+            }
+        }
+        for neighbour in neighbours {
+            let named = self.named_by(request, &neighbour).await;
+            self.add_unchecked(
+                named,
+                &format!("named by {}", neighbour.line.address.host()),
+            )
+            .await;
+        }
+    }
+
+    /// Adds servers without contacting them.
+    async fn add_unchecked(&mut self, lines: Vec<ServerLine>, source: &str) {
+        for line in lines {
+            let resolved = Resolved::look_up(line.clone(), self.resolver).await;
+            let finding = match &resolved {
+                Ok(_) => format!("  {}: {source}, not checked", line.address),
+                Err(why) => format!("  {}: {why}", line.address),
+            };
+            if self.add(line, resolved.ok().map(|server| server.address)) {
+                self.findings.push(finding);
+            }
+        }
+    }
+
+    /// Adds a server. Returns false if it is known already.
+    fn add(&mut self, line: ServerLine, address: Option<SocketAddr>) -> bool {
+        let mut known = self.servers.iter();
+        let is_new = !known.any(|other| {
+            other.0.address == line.address || address.is_some() && other.1 == address
+        });
+        if is_new {
+            self.servers.push((line, address));
+        }
+        is_new
+    }
+
+    /// Checks the servers, and adds a finding for each one.
+    async fn check_all(&mut self, lines: Vec<ServerLine>) -> Vec<Checked> {
+        let (approach, resolver) = (self.approach, self.resolver);
+        let checks = lines.into_iter().map(|line| async move {
+            let resolved = Resolved::look_up(line.clone(), resolver).await;
+            let address = resolved.as_ref().ok().map(|server| server.address);
+            let report =
+                async { Ok::<_, String>(approach.inspector(&resolved?)?.check().await) }.await;
+            let has_answered = report.as_ref().is_ok_and(|report| {
+                report.outcome.passed()
+                    || report.outcome.is_rejection()
+                    || report.role.is_some()
+                    || report.outcome == lb_engine::Outcome::UnexpectedContent
+            });
+            let name = line
+                .name
+                .as_ref()
+                .map(|name| format!("{name} at "))
+                .unwrap_or_default();
+            let result = report.map_or_else(|why| why, |report| summarize(&report));
+            let finding = format!("  {name}{}: {result}", line.address);
+            (
+                Checked {
+                    line,
+                    address,
+                    has_answered,
+                },
+                finding,
+            )
+        });
+        let (checked, findings): (Vec<_>, Vec<_>) = join_all(checks).await.into_iter().unzip();
+        self.findings.extend(findings);
+        checked
+    }
+
+    /// Returns the servers that `server` names. Errors are ignored: the user of the checks need not
+    /// have the privileges for this request.
+    async fn named_by(&self, request: &MemberSearch, server: &Resolved) -> Vec<ServerLine> {
+        let mut approach = self.approach.clone();
+        let mut discover = toml! { address = "{}" list = "" };
+        discover.extend(
+            request
+                .query
+                .clone()
+                .map(|query| ("query".to_owned(), query)),
+        );
+        discover.extend(
+            request
+                .path
+                .clone()
+                .map(|path| ("path".to_owned(), path.into())),
+        );
+        if let (Some(port), Some(path)) = (request.port, request.path.clone()) {
+            let port = i64::from(port);
+            approach.keys =
+                toml! { system = false check = { type = "http", port = port, path = path } };
+        }
+        approach
+            .keys
+            .insert("discover".to_owned(), Table::into(discover));
+        let answer = async { approach.inspector(server)?.member_list().await }.await;
+        let text = answer.map(|answer| answer.to_string()).unwrap_or_default();
+        parse_names(&request.regex, &text, server.address.port())
+    }
+}
+
+/// A member after its check.
+struct Checked {
+    line: ServerLine,
+    address: Option<SocketAddr>,
+    has_answered: bool,
+}
+
+/// Returns the different servers that `regex` finds in `text`. `port` is for those without a port.
+fn parse_names(regex: &str, text: &str, port: u16) -> Vec<ServerLine> {
+    let Ok(regex) = Regex::new(regex) else {
+        return Vec::new();
+    };
+    let mut lines = Vec::new();
+    for groups in regex.captures_iter(text.as_bytes()) {
+        let mut groups = groups
+            .iter()
+            .skip(1)
+            .flatten()
+            .map(|group| String::from_utf8_lossy(group.as_bytes()));
+        let host = groups.next().unwrap_or_default();
+        let port = groups
+            .next()
+            .and_then(|port| port.parse().ok())
+            .unwrap_or(port);
+        let line = Endpoint::parse(&host, Some(port)).map(ServerLine::at);
+        if let Some(line) = line
+            .ok()
+            .filter(|line| !lines.contains(line) && lines.len() < MEMBERS_MAX)
+        {
+            lines.push(line);
+        }
+    }
+    lines
+}

@@ -1,0 +1,160 @@
+//! `lb init`, and `lb run URL`: examines a cluster and writes a configuration for it.
+
+mod detect;
+mod file;
+mod members;
+mod target;
+
+use std::io::Write;
+use std::net::{IpAddr, SocketAddr, UdpSocket};
+
+use detect::Cluster;
+use file::{ConfigText, DEFAULT_CA_FILE};
+use lb_config::text::printable_lines;
+use lb_config::{Login, System};
+pub(super) use target::AccessOptions;
+use target::Target;
+use tokio::runtime::Runtime;
+use tracing::{info, warn};
+
+use super::Failure;
+use crate::shell::network::resolver::SystemResolver;
+use crate::shell::process::log;
+
+/// The arguments of `lb init`.
+#[derive(Debug, clap::Args)]
+#[command(after_help = systems_help())]
+pub(super) struct Arguments {
+    /// Servers of the cluster, as HOST or HOST:PORT; one is usually enough. SYSTEM://HOST skips the
+    /// detection
+    #[arg(value_name = "HOST", required = true)]
+    hosts: Vec<String>,
+    #[command(flatten)]
+    access: AccessOptions,
+}
+
+/// Returns the list of systems for `--help`.
+pub(super) fn systems_help() -> String {
+    let systems = System::all().iter();
+    let lines = systems.map(|system| format!("\n  {:<11} {}", system.name, system.title));
+    format!("Systems:{}", lines.collect::<String>())
+}
+
+pub(super) fn execute(arguments: Arguments, out: &mut dyn Write) -> Result<(), Failure> {
+    let target = Target::parse(&arguments.hosts.join(","), arguments.access).map_err(invalid)?;
+    let runtime = Runtime::new().map_err(Failure::Runtime)?;
+    let cluster = runtime.block_on(detect::examine(&target, &SystemResolver::default()));
+    let cluster = cluster.map_err(Failure::Problems)?;
+    let mut text = ConfigText::of(&cluster);
+    let mut report = cluster.findings.clone();
+    if cluster.needs_login {
+        let secret_file = text.add_missing_login();
+        report.extend(setup_steps(&cluster));
+        report.extend(secret_file.map(|file| {
+            format!(
+                "\nOn this host, write the secret into its file:\n\n    \
+                 install -m 0640 -g lb /dev/stdin {file}"
+            )
+        }));
+    }
+    if cluster.needs_ca && text.add_missing_ca_file() {
+        report.push(format!(
+            "\nCopy the certificate of the servers' CA to {DEFAULT_CA_FILE}."
+        ));
+    }
+    let note = cluster.system.init.note.as_ref();
+    report.extend(note.map(|note| format!("\n{}", fill_in(note, &cluster))));
+    write!(out, "{text}")?;
+    out.flush()?;
+    log::print_line(&printable_lines(&report.join("\n")));
+    Ok(())
+}
+
+/// Returns the configuration for `lb run URL`. If no server answers, the agent starts with the
+/// servers in the URL, because they may only be starting.
+pub(super) fn configuration_for(
+    url: &str,
+    access: AccessOptions,
+    (runtime, resolver): (&Runtime, &SystemResolver),
+) -> Result<String, Failure> {
+    let target = Target::parse(url, access).map_err(invalid)?;
+    let Some(system) = target.system else {
+        return Err(invalid(
+            "expected a URL such as patroni://db1; for a file, write --config FILE".to_owned(),
+        ));
+    };
+    let cluster = match runtime.block_on(detect::examine(&target, resolver)) {
+        Ok(cluster) => cluster,
+        Err(problems) => {
+            for problem in problems {
+                warn!("{}", problem.trim_start_matches("lb: ").trim());
+            }
+            return Ok(ConfigText::unexamined(system, &target).to_string());
+        }
+    };
+    if cluster.needs_login && !target.access.has_secret() {
+        let option = match system.init.uses_token {
+            true => "--token-file",
+            false => "--password-file",
+        };
+        let problem = format!("lb: the checks must log in; add {option} FILE");
+        let lines = cluster
+            .findings
+            .iter()
+            .cloned()
+            .chain(setup_steps(&cluster));
+        return Err(Failure::Problems(
+            lines.chain([format!("\n{problem}")]).collect(),
+        ));
+    }
+    for finding in &cluster.findings {
+        info!("{}", finding.trim());
+    }
+    if cluster.needs_ca {
+        warn!(
+            "the checks fail until the servers' certificates can be verified; add --ca-file FILE"
+        );
+    }
+    Ok(ConfigText::of(&cluster).to_string())
+}
+
+fn invalid(problem: String) -> Failure {
+    let problems = format!("lb: {problem}");
+    Failure::InvalidRequest { problems }
+}
+
+/// Returns what the servers need for the login.
+fn setup_steps(cluster: &Cluster<'_>) -> Option<String> {
+    let setup = cluster.system.init.setup.as_ref()?;
+    Some(format!("\n{}", fill_in(setup, cluster)))
+}
+
+/// Replaces the placeholders in a text of the system's file.
+fn fill_in(text: &str, cluster: &Cluster<'_>) -> String {
+    let user = cluster.access.user.as_deref().unwrap_or(Login::USER);
+    // The commands quote the name, and cannot contain further quotes.
+    let is_plain = |letter: char| letter.is_alphanumeric() || "_-.@".contains(letter);
+    let user = if user.chars().all(is_plain) {
+        user
+    } else {
+        "USER"
+    };
+    let source = source_address(cluster.examined);
+    let prefix = source.map(|source| ipnet::IpNet::from(source).to_string());
+    let source = source.map(|source| source.to_string());
+    text.replace("{source_prefix}", prefix.as_deref().unwrap_or("ADDRESS/32"))
+        .replace("{source}", source.as_deref().unwrap_or("ADDRESS"))
+        .replace("{user}", user)
+}
+
+/// Returns the address from which this host reaches `server`. Connecting a UDP socket sends nothing.
+fn source_address(server: SocketAddr) -> Option<IpAddr> {
+    let any = if server.is_ipv4() {
+        "0.0.0.0:0"
+    } else {
+        "[::]:0"
+    };
+    let socket = UdpSocket::bind(any).ok()?;
+    socket.connect(server).ok()?;
+    Some(socket.local_addr().ok()?.ip()).filter(|source| !source.is_loopback())
+}

@@ -1,0 +1,189 @@
+//! What the command line says about a cluster: `SYSTEM://USER:PASSWORD@HOST:PORT,HOST/DATABASE`, and
+//! the options for the login.
+
+use std::path::{self, PathBuf};
+
+use clap::builder::{PathBufValueParser, TypedValueParser};
+use lb_config::{Endpoint, Password, System};
+use percent_encoding::percent_decode_str;
+
+/// How checks get access to the servers.
+#[derive(Clone, Debug, Default, clap::Args)]
+#[group(id = "access")]
+pub(in crate::cli) struct AccessOptions {
+    /// The user for health checks [default for PostgreSQL and MySQL: lb]
+    #[arg(long, value_name = "NAME")]
+    pub user: Option<String>,
+    /// The file with the password for health checks
+    #[arg(long, value_name = "FILE", value_parser = absolute_path())]
+    pub password_file: Option<PathBuf>,
+    /// The file with the token for health checks, for Consul and Nomad
+    #[arg(long, value_name = "FILE", value_parser = absolute_path(), conflicts_with_all = ["user", "password_file"])]
+    pub token_file: Option<PathBuf>,
+    /// The CA certificates of the servers, for health checks with TLS
+    #[arg(long, value_name = "FILE", value_parser = absolute_path())]
+    pub ca_file: Option<PathBuf>,
+    /// The name in the servers' certificates, if it is not their host name or address
+    #[arg(long, value_name = "NAME", requires = "ca_file")]
+    pub server_name: Option<String>,
+    /// From the URL.
+    #[arg(skip)]
+    pub password: Option<Password>,
+    /// From the URL.
+    #[arg(skip)]
+    pub database: Option<String>,
+}
+
+fn absolute_path() -> impl TypedValueParser<Value = PathBuf> {
+    PathBufValueParser::new().try_map(path::absolute)
+}
+
+impl AccessOptions {
+    /// Returns true if there is a password or a token.
+    pub fn has_secret(&self) -> bool {
+        self.password.is_some() || self.password_file.is_some() || self.token_file.is_some()
+    }
+}
+
+/// A host on the command line.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(super) struct GivenHost {
+    /// An IP address without brackets, or a host name.
+    pub name: String,
+    pub port: Option<u16>,
+}
+
+impl GivenHost {
+    fn parse(text: &str) -> Result<Self, String> {
+        // Host names in a configuration cannot have loopback addresses.
+        let text = match text.strip_prefix("localhost") {
+            Some(port) if port.is_empty() || port.starts_with(':') => &format!("127.0.0.1{port}"),
+            _ => text,
+        };
+        let endpoint = Endpoint::parse(text, Some(u16::MAX))?;
+        Ok(Self {
+            name: endpoint.host(),
+            port: Endpoint::parse(text, None)
+                .ok()
+                .and_then(|with_port| with_port.port()),
+        })
+    }
+
+    /// Returns the host with this port.
+    pub fn with_port(&self, port: u16) -> Result<Endpoint, String> {
+        Endpoint::parse(&self.name, Some(port))
+    }
+}
+
+/// A cluster on the command line.
+#[derive(Debug)]
+pub(super) struct Target {
+    /// `None` if it must be detected.
+    pub system: Option<&'static System>,
+    pub hosts: Vec<GivenHost>,
+    pub access: AccessOptions,
+}
+
+impl Target {
+    /// Parses a URL, or hosts that are separated by commas. No error quotes the password.
+    pub fn parse(text: &str, mut access: AccessOptions) -> Result<Self, String> {
+        let (system, rest) = match text.split_once("://") {
+            Some((scheme, rest)) => (Some(find_system(scheme)?), rest),
+            None => (None, text),
+        };
+        let (login, rest) = rest.rsplit_once('@').unwrap_or(("", rest));
+        let (user, password) = login.split_once(':').unwrap_or((login, ""));
+        if rest.contains(['?', '#']) {
+            return Err(
+                "the URL cannot have parameters; `lb init` writes a file for further settings"
+                    .to_owned(),
+            );
+        }
+        let (hosts, database) = rest.split_once('/').unwrap_or((rest, ""));
+        access.user = access.user.or(decode(user)?);
+        if access.password_file.is_none() {
+            access.password = decode(password)?.map(Password);
+        }
+        // For Redis, the path is the number of a database, which does not matter for the role.
+        let is_redis = system.is_some_and(|system| system.name == "redis");
+        access.database = decode(database)?.filter(|_| !is_redis);
+        if hosts.split(',').any(str::is_empty) {
+            return Err("a host is missing; write for example patroni://db1".to_owned());
+        }
+        Ok(Self {
+            system,
+            hosts: hosts
+                .split(',')
+                .map(GivenHost::parse)
+                .collect::<Result<_, _>>()?,
+            access,
+        })
+    }
+}
+
+fn find_system(name: &str) -> Result<&'static System, String> {
+    System::find(&name.to_ascii_lowercase()).ok_or_else(|| {
+        let known: Vec<&str> = System::all().iter().map(|system| &*system.name).collect();
+        format!("unknown system \"{name}\"; known: {}", known.join(", "))
+    })
+}
+
+/// Decodes a part of a URL. Returns `None` if it is empty.
+fn decode(part: &str) -> Result<Option<String>, String> {
+    let text = percent_decode_str(part).decode_utf8();
+    let text = text.map_err(|_| "the URL is not UTF-8 after decoding; write % as %25")?;
+    Ok(Some(text.into_owned()).filter(|text| !text.is_empty()))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn parse(text: &str) -> Result<Target, String> {
+        Target::parse(text, AccessOptions::default())
+    }
+
+    #[test]
+    fn a_url_has_a_system_a_login_and_hosts() {
+        let target =
+            parse("postgres://lb:a%2Fb@c:d@db1,[fd00::1]:5433,fd00::2,localhost:1/app").unwrap();
+        assert_eq!(target.system.unwrap().name, "postgresql");
+        assert_eq!(target.access.user.as_deref(), Some("lb"));
+        assert_eq!(target.access.password, Some(Password("a/b@c:d".to_owned())));
+        assert_eq!(target.access.database.as_deref(), Some("app"));
+        let hosts: Vec<_> = target
+            .hosts
+            .iter()
+            .map(|host| (&*host.name, host.port))
+            .collect();
+        let expected = [
+            ("db1", None),
+            ("fd00::1", Some(5433)),
+            ("fd00::2", None),
+            ("127.0.0.1", Some(1)),
+        ];
+        assert_eq!(hosts, expected);
+    }
+
+    #[test]
+    fn errors_name_the_fix_and_not_the_password() {
+        for (url, expected) in [
+            (
+                "patrony://u:secret@db1",
+                "unknown system \"patrony\"; known: consul, ",
+            ),
+            ("redis://:secret@", "a host is missing"),
+            ("redis://:secret@db1:x", "\"x\" is not a port"),
+            (
+                "mysql://u:secret@db1?ssl=1",
+                "the URL cannot have parameters",
+            ),
+        ] {
+            let error = parse(url).unwrap_err();
+            assert!(
+                error.starts_with(expected) && !error.contains("secret"),
+                "{error}"
+            );
+        }
+    }
+}
