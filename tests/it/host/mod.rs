@@ -12,3 +12,4 @@ mod settings;
 mod sharing;
 mod starts;
 mod vips;
+mod wildcards;

@@ -38,13 +38,14 @@ fn the_package_installs_everything_and_is_removed_completely() {
     debian.install();
     assert!(debian.run(&["lb", "--version"]).starts_with("lb "));
     let incomplete = debian.try_run(&["lb", "check"]);
-    let reason = "/etc/lb/lb.toml: no network interface; add interface = \"eth0\" to the file";
+    let reason = "/etc/lb/lb.toml:1:1: no service is defined";
     assert!(
         incomplete.stderr.starts_with(reason.as_bytes()),
         "{incomplete:?}"
     );
-    let valid = debian.run(&["lb", "check", "--interface", "eth0"]);
-    assert!(valid.starts_with("/etc/lb/lb.toml: valid: "), "{valid}");
+    let example = "/usr/share/doc/lb/examples/patroni/lb.toml";
+    let valid = debian.run(&["lb", "check", "-f", example]);
+    assert!(valid.contains(": valid: "), "{valid}");
     for file in [
         "/etc/logrotate.d/lb",
         "/usr/share/doc/lb/page/calm-wide.webp",

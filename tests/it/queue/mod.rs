@@ -2,6 +2,7 @@
 
 mod pauses;
 mod real_hosts;
+mod total_limit;
 
 use std::net::{SocketAddr, TcpStream};
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
