@@ -1,5 +1,4 @@
-//! Parses addresses of other load balancers, and replaces the wildcard address with a VIP from
-//! `--address`.
+//! Parses addresses of other load balancers, and selects the addresses of the listeners.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
@@ -8,7 +7,8 @@ use std::ops::RangeInclusive;
 use ipnet::IpNet;
 
 use super::line::Line;
-use super::model::{Notes, ServerAddress, Service, SourceConfig};
+use super::mapping::SHARED_LIMIT;
+use super::model::{Notes, ServerAddress, SourceConfig};
 use super::{ImportError, ImportOptions};
 
 /// Remark for a server with a loopback address.
@@ -38,6 +38,11 @@ impl AddressSpec {
             None => without_family
                 .rsplit_once(':')
                 .unwrap_or((without_family, "")),
+        };
+        let is_ipv6 = word.starts_with("ipv6@") || word.starts_with("tcp6@");
+        let host = match host {
+            "" | "*" if is_ipv6 => "::",
+            host => host,
         };
         Self {
             host: host.to_owned(),
@@ -96,27 +101,50 @@ pub(super) fn parse_ports(text: &str) -> Option<RangeInclusive<u16>> {
     (first > 0 && first <= last).then_some(first..=last)
 }
 
+/// Returns the name of an address family.
+pub(super) const fn family_name(is_ipv4: bool) -> &'static str {
+    if is_ipv4 { "IPv4" } else { "IPv6" }
+}
+
+/// Returns the remark for a listener whose clients have this family, and the servers the other one.
+pub(super) fn other_family(clients_are_ipv4: bool) -> String {
+    format!(
+        "{} clients cannot connect: the servers have {} addresses, and `lb` does not translate \
+         between the address families",
+        family_name(clients_are_ipv4),
+        family_name(!clients_are_ipv4)
+    )
+}
+
+/// Returns the remark for a listener with two families, if the servers only have host names.
+fn one_family_per_pool(dropped_is_ipv4: bool) -> String {
+    format!(
+        "{0} clients cannot connect: a pool with host names has one address family. If the names \
+         have {0} addresses, add a second pool and service for {0}",
+        family_name(dropped_is_ipv4)
+    )
+}
+
 impl AddressSpec {
-    /// Returns the VIP for a listener. `servers_are_ipv4` is `None` if the address family of the
-    /// servers is not known. Returns `None` and reports the reason if the listener cannot be used.
+    /// Returns the address for a listener, which can be a wildcard. `is_dual_stack` is true if `::`
+    /// also accepts IPv4 clients. `servers_are_ipv4` is `None` if the address family of the servers
+    /// is not known. Returns `None` and reports the reason if the listener cannot be used.
     pub(super) fn resolve_listener(
         &self,
         line: &Line,
+        is_dual_stack: bool,
         servers_are_ipv4: Option<bool>,
         options: &ImportOptions,
         notes: &mut Notes,
     ) -> Result<Option<IpAddr>, ImportError> {
-        const OTHER_FAMILY: &str = "the servers have the other address family, and `lb` does not \
-                             translate between IPv4 and IPv6";
         let own_address = match self.host.eq_ignore_ascii_case("localhost") {
             true => Some(IpAddr::V4(Ipv4Addr::LOCALHOST)),
             false => self.address().filter(|_| !self.is_any()),
         };
-        if let Some(address) = own_address {
-            let has_other_family =
-                servers_are_ipv4.is_some_and(|are_ipv4| are_ipv4 != address.is_ipv4());
+        if let Some(address) = own_address.map(|address| address.to_canonical()) {
+            let has_other_family = servers_are_ipv4 == Some(address.is_ipv6());
             if has_other_family {
-                line.warn(OTHER_FAMILY, notes);
+                line.warn(other_family(address.is_ipv4()), notes);
             }
             return Ok(Some(address).filter(|_| !has_other_family));
         }
@@ -125,15 +153,45 @@ impl AddressSpec {
             line.warn(reason, notes);
             return Ok(None);
         }
-        if self.is_ipv6() && servers_are_ipv4 == Some(true) {
-            line.warn(OTHER_FAMILY, notes);
+        let accepts = |ipv4: bool| match ipv4 {
+            true => !self.is_ipv6() || is_dual_stack,
+            false => self.is_ipv6(),
+        };
+        let ipv4 = servers_are_ipv4.unwrap_or(match &options.addresses[..] {
+            [] => accepts(true),
+            vips => !self.is_ipv6() || !vips.iter().any(IpAddr::is_ipv6),
+        });
+        if accepts(!ipv4) {
+            let reason = match servers_are_ipv4 {
+                Some(_) => other_family(!ipv4),
+                None => one_family_per_pool(!ipv4),
+            };
+            line.warn(reason, notes);
+        }
+        if options.addresses.is_empty() {
+            return Ok(Some(match ipv4 {
+                true => Ipv4Addr::UNSPECIFIED.into(),
+                false => Ipv6Addr::UNSPECIFIED.into(),
+            }));
         }
         let problem = format!("`{}` has no address", line.summary());
-        // If the address family of the servers is unknown and there is no IPv6 VIP, a listener on
-        // `::` gets the IPv4 VIP.
-        let has_ipv6_vip = options.addresses.iter().any(IpAddr::is_ipv6);
-        let ipv4 = servers_are_ipv4.unwrap_or(!self.is_ipv6() || !has_ipv6_vip);
         options.find_vip(ipv4, line.number, &problem).map(Some)
+    }
+}
+
+/// Reports a connection limit that the other program applies to all of these listeners together.
+pub(super) fn report_shared_limit(
+    listeners: impl IntoIterator<Item = SocketAddr>,
+    (line, directive): (usize, String),
+    notes: &mut Notes,
+) {
+    let listeners: BTreeSet<SocketAddr> = listeners.into_iter().collect();
+    if listeners.len() > 1 {
+        notes.warn(line, directive, SHARED_LIMIT);
+    } else if listeners.iter().any(|listen| listen.ip().is_unspecified()) {
+        let reason = "if clients connect to several addresses of this host, each address has this \
+                      limit";
+        notes.info(line, directive, reason);
     }
 }
 
@@ -144,7 +202,7 @@ impl ImportOptions {
         found.copied().ok_or_else(|| ImportError::NoAddress {
             line,
             what: match ipv4 {
-                true => problem.to_owned(),
+                true => format!("{problem} for IPv4"),
                 false => format!("{problem} for IPv6"),
             },
         })
@@ -198,16 +256,32 @@ impl ServerAddresses {
     }
 }
 
-/// Removes unused pools, and services that repeat the address and port of an earlier service. If
-/// all services listen on loopback addresses, these addresses are kept. Otherwise, each loopback
-/// address is replaced with a VIP.
-pub(super) fn resolve_listeners(
-    source: &mut SourceConfig,
-    options: &ImportOptions,
-) -> Result<(), ImportError> {
-    let services = source.services.iter();
-    let used_pools: BTreeSet<&String> = services.map(|service| &service.pool).collect();
+/// Removes the services that `lb` would reject because of their listener, and then unused pools.
+pub(super) fn remove_unusable_listeners(source: &mut SourceConfig) {
     let notes = &mut source.notes;
+    let ipv4_services = source.services.iter();
+    let ipv4_services = ipv4_services.filter(|service| service.listen.is_ipv4());
+    let ipv4_pools: BTreeSet<String> = ipv4_services.map(|service| service.pool.clone()).collect();
+    let mut used_listeners = BTreeMap::new();
+    source.services.retain(|service| {
+        let reason = match used_listeners.get(&service.listen) {
+            _ if service.listen.is_ipv6() && ipv4_pools.contains(&service.pool) => {
+                one_family_per_pool(false)
+            }
+            Some(pool) if *pool == service.pool => return false,
+            Some(pool) => format!(
+                "{} is already used by a service with the pool {pool}",
+                service.listen
+            ),
+            None => {
+                used_listeners.insert(service.listen, service.pool.clone());
+                return true;
+            }
+        };
+        notes.warn(service.line, format!("service {}", service.name), reason);
+        false
+    });
+    let used_pools: BTreeSet<&String> = used_listeners.values().collect();
     source.pools.retain(|pool| {
         let is_used = used_pools.contains(&pool.name);
         // A pool without servers has already been reported as not imported.
@@ -217,51 +291,6 @@ pub(super) fn resolve_listeners(
         }
         is_used
     });
-    let is_local = |service: &Service| service.listen.ip().is_loopback();
-    source.serves_local_clients = source.services.iter().any(is_local);
-    source.serves_remote_clients = !source.services.iter().all(is_local);
-    let remote_services = source.services.iter().filter(|service| !is_local(service));
-    let remote_listeners: BTreeSet<SocketAddr> =
-        remote_services.map(|service| service.listen).collect();
-    let mut used_listeners = BTreeMap::new();
-    let mut kept = Vec::new();
-    for mut service in std::mem::take(&mut source.services) {
-        let name = format!("service {}", service.name);
-        if is_local(&service) && source.serves_remote_clients {
-            let problem = format!(
-                "{} is a loopback address, but other services are for remote clients",
-                service.listen
-            );
-            let vip = options.find_vip(service.listen.is_ipv4(), service.line, &problem)?;
-            service.listen.set_ip(vip);
-            // Programs on this host connect from the VIP. Only the VIP is allowed, so that remote
-            // clients still cannot connect.
-            (service.allow, service.deny) = (vec![vip.into()], Vec::new());
-            let reason = format!(
-                "programs on this host have to connect to {vip}, because other services are for \
-                 remote clients"
-            );
-            source.notes.warn(service.line, &name, reason);
-            // Skip this service if a service for remote clients already has this VIP and port.
-            if remote_listeners.contains(&service.listen) {
-                continue;
-            }
-        }
-        match used_listeners.insert(service.listen, service.pool.clone()) {
-            None => kept.push(service),
-            Some(pool) if pool == service.pool => {}
-            Some(pool) => {
-                let reason = format!(
-                    "{} is already used by a service with the pool {pool}",
-                    service.listen
-                );
-                used_listeners.insert(service.listen, pool);
-                source.notes.warn(service.line, &name, reason);
-            }
-        }
-    }
-    source.services = kept;
-    Ok(())
 }
 
 #[cfg(test)]
@@ -274,6 +303,7 @@ mod tests {
             ("*:80", "*", "80"),
             (":80", "", "80"),
             ("ipv6@:::80", "::", "80"),
+            ("ipv6@:80", "::", "80"),
             ("[fd00::1]:80", "fd00::1", "80"),
             ("fd00::1:80", "fd00::1", "80"),
             ("db.example.com", "db.example.com", ""),

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use lb_config::{Algorithm, CheckKind, ConnectionAction, Mode, OnIdle, Tls};
 
-use super::address::{LOOPBACK_SERVER, ServerAddresses};
+use super::address::{LOOPBACK_SERVER, ServerAddresses, other_family};
 use super::blocks::{self, Directive, Syntax};
 use super::files::Files;
 use super::limits::Size;
@@ -17,6 +17,7 @@ use super::model::{
     Check, CheckRequest, Host, Notes, Pool, Server, ServerAddress, Service, SourceConfig,
 };
 use super::names::Names;
+use super::values::VALUES;
 use super::{ImportError, server_protocols};
 
 /// Returns keepalived's default duration for a directive.
@@ -38,6 +39,9 @@ pub(super) fn read(files: &mut Files) -> Result<SourceConfig, ImportError> {
     source.has_external_vips = directives_named("vrrp_instance").next().is_some();
     let mut globals = directives_named("global_defs").flat_map(|directive| &directive.block);
     let timeouts = globals.find(|directive| directive.name() == "lvs_timeouts");
+    for directive in directives_named("virtual_server").chain(timeouts) {
+        check_values(directive, &mut source.notes);
+    }
     let idle = timeouts.and_then(|directive| {
         let at = directive.line.words.iter().position(|word| word == "tcp")?;
         parse_seconds(directive.line.word(at + 1))
@@ -77,6 +81,16 @@ pub(super) fn read(files: &mut Files) -> Result<SourceConfig, ImportError> {
     Ok(source)
 }
 
+/// Warns about the mistyped values of a directive and of its blocks.
+fn check_values(directive: &Directive, notes: &mut Notes) {
+    VALUES
+        .keepalived
+        .check_line(&directive.line, parse_time, notes);
+    for inner in &directive.block {
+        check_values(inner, notes);
+    }
+}
+
 /// Returns the name for a virtual server: its group, or its address and port.
 fn virtual_server_name(line: &Line) -> String {
     match line.lowercase_word(1).as_str() {
@@ -103,7 +117,9 @@ impl CheckSettings {
         match line.lowercase_word(0).as_str() {
             "delay_loop" => self.interval = time.or(self.interval),
             "connect_timeout" => self.timeout = time.or(self.timeout),
-            "delay_before_retry" => self.retry_interval = time.or(self.retry_interval),
+            "delay_before_retry" => {
+                self.retry_interval = parse_time(line.word(1)).or(self.retry_interval)
+            }
             "retry" | "nb_get_retry" => self.retries = line.word(1).parse().ok().or(self.retries),
             "virtualhost" => self.virtual_host = Some(line.word(1).to_owned()),
             _ => return false,
@@ -235,10 +251,11 @@ impl VirtualServer {
                         Algorithm::First
                     }
                     "lc" | "wlc" | "sed" | "nq" | "twos" => Algorithm::LeastConnections,
-                    _ => {
+                    "lblc" | "lblcr" | "dh" => {
                         line.warn("`least-connections` is used", notes);
                         Algorithm::LeastConnections
                     }
+                    _ => Algorithm::LeastConnections,
                 }
             }
             ("lb_kind" | "lvs_method", word) => self.mode = parse_mode(word),
@@ -248,7 +265,7 @@ impl VirtualServer {
             ("persistence_timeout", time) => self.affinity = parse_seconds(time),
             ("sh-port" | "mh-port", _) => self.hashes_port = true,
             ("weight", weight) => self.default_weight = weight.parse().ok(),
-            ("protocol", word) => self.is_tcp = word == "tcp",
+            ("protocol", word) => self.is_tcp = !matches!(word, "udp" | "sctp"),
             // `quorum 1` is the default, and has no effect without a `sorry_server`.
             ("quorum", "1") => {}
             ("sorry_server", _) => {}
@@ -370,6 +387,10 @@ impl VirtualServer {
                 _ if !self.is_tcp => "`lb` only supports TCP",
                 _ if self.pool.servers.is_empty() => {
                     "not imported, because none of its servers can be used"
+                }
+                (Ok(address), _) if address.is_unspecified() => "it is not the address of a host",
+                (Ok(address), _) if self.pool.is_ipv4() == Some(address.is_ipv6()) => {
+                    &other_family(address.is_ipv4())
                 }
                 (Ok(_), Ok(1..)) if !source.has_room_for(1, line) => continue,
                 (Ok(address), Ok(port @ 1..)) => {
@@ -545,8 +566,12 @@ fn read_url(
     }
 }
 
+/// Parses a number of seconds.
+fn parse_time(word: &str) -> Option<Duration> {
+    Duration::try_from_secs_f64(word.parse().ok()?).ok()
+}
+
+/// Parses a number of seconds. Returns `None` for 0, which selects the default.
 fn parse_seconds(word: &str) -> Option<Duration> {
-    let seconds: f64 = word.parse().ok()?;
-    let time = Duration::try_from_secs_f64(seconds).ok()?;
-    (!time.is_zero()).then_some(time)
+    parse_time(word).filter(|time| !time.is_zero())
 }

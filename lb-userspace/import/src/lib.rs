@@ -6,6 +6,7 @@
 
 mod access_rules;
 mod address;
+mod assumptions;
 mod blocks;
 mod encoding;
 mod files;
@@ -20,8 +21,11 @@ mod model;
 mod names;
 mod nginx;
 mod output;
+mod pool_keys;
 mod ranges;
 mod server_protocols;
+mod systems;
+mod values;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -32,7 +36,7 @@ use files::Files;
 pub use files::{InputFile, Location};
 use lb_config::{Config, Program};
 pub use limits::Limit;
-use model::SourceConfig;
+use model::{Host, Server, SourceConfig};
 use toml::de::DeTable;
 
 /// Settings that the imported configuration does not contain.
@@ -40,7 +44,7 @@ use toml::de::DeTable;
 pub struct ImportOptions {
     /// The network interfaces to attach to.
     pub interfaces: Vec<String>,
-    /// The VIPs for listeners on the wildcard address.
+    /// The VIPs for listeners on the wildcard address. If there is none, the wildcard is kept.
     pub addresses: Vec<IpAddr>,
     /// The environment variables, which a `haproxy.cfg` can use.
     pub variables: BTreeMap<String, String>,
@@ -100,7 +104,7 @@ pub enum ImportError {
         /// The first invalid byte.
         byte: u8,
     },
-    /// A listener has no address, and no VIP was given.
+    /// A listener has no address, and all given VIPs have the other address family.
     #[error("{what}; add --address VIP, the address that clients connect to")]
     NoAddress {
         /// The line number.
@@ -191,12 +195,13 @@ fn read(
         Program::Keepalived => keepalived::read(files)?,
     };
     ranges::limit_values(&mut source);
+    address::remove_unusable_listeners(&mut source);
     // IPVS counts connections for each address and port, like `lb`.
     if program != Program::Keepalived {
         report_shared_server_limits(&mut source);
     }
     merge::merge_pools(&mut source);
-    address::resolve_listeners(&mut source, options)?;
+    extend_drain_timeouts(&mut source);
     merge::merge_ports(&mut source);
     // If there are warnings, they already explain why there is no service.
     if source.services.is_empty() && source.notes.warnings().next().is_none() {
@@ -224,17 +229,37 @@ fn report_shared_server_limits(source: &mut SourceConfig) {
             .or_default()
             .insert(service.listen);
     }
+    let total = source.max_connections;
     for pool in &source.pools {
-        let mut servers = pool.servers.iter();
-        if servers.any(|server| server.max_connections.is_some())
-            && listeners
-                .get(&*pool.name)
-                .is_some_and(|listeners| listeners.len() > 1)
-        {
-            let directive = format!("connection limit of the servers of {}", pool.name);
-            source
-                .notes
-                .warn(pool.line, directive, mapping::SHARED_LIMIT);
+        let limits = pool.servers.iter();
+        let mut limits = limits.filter_map(|server| server.max_connections);
+        let Some(listeners) = listeners.get(&*pool.name) else {
+            continue;
+        };
+        if !limits.any(|limit| total.is_none_or(|total| limit < total)) {
+            continue;
+        }
+        let directive = format!("connection limit of the servers of {}", pool.name);
+        let listeners = listeners.iter().copied();
+        address::report_shared_limit(listeners, (pool.line, directive), &mut source.notes);
+    }
+}
+
+/// Lets connections finish if their server leaves the pool without an operator's command. The other
+/// programs have no timeout for this case.
+fn extend_drain_timeouts(source: &mut SourceConfig) {
+    let can_drain = |server: &Server| {
+        server.agent_port.is_some() || matches!(server.address.host, Host::Name(_))
+    };
+    let pools = source.pools.iter();
+    let pools = pools.filter(|pool| pool.servers.iter().any(can_drain));
+    let pools: BTreeSet<&String> = pools.map(|pool| &pool.name).collect();
+    for service in &mut source.services {
+        if pools.contains(&service.pool) {
+            service.drain_timeout = Some(ranges::DRAIN_TIMEOUT_MAX);
+            let reason = "if an agent check drains a server, or its address is removed from DNS, \
+                          its connections are reset after this time";
+            source.notes.info(service.line, "drain_timeout", reason);
         }
     }
 }

@@ -1,21 +1,32 @@
 //! Merges pools with the same servers, so that each server is checked once. If one pool checks for
-//! the leader and one for the replicas, the merged pool has both roles.
+//! the leader and one for the replicas, the merged pool has both roles. If pools check for different
+//! kinds of Patroni's replicas, each service selects its kind.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 
 use lb_config::Route;
 
-use super::model::{CheckRequest, Pool, RoleQuery, Service, SourceConfig};
+use super::model::{CheckRequest, Pool, Role, RoleQuery, Service, SourceConfig};
+use super::systems;
 
 /// Merges pools with the same servers and compatible health checks.
 pub(super) fn merge_pools(source: &mut SourceConfig) {
     let mut kept: Vec<Pool> = Vec::new();
     let mut by_settings: HashMap<String, Vec<usize>> = HashMap::new();
     let mut new_names = BTreeMap::new();
+    // A pool with host names gets the address family of its services.
+    let services = source.services.iter();
+    let ipv6_services = services.filter(|service| service.listen.is_ipv6());
+    let ipv6_pools: BTreeSet<&String> = ipv6_services.map(|service| &service.pool).collect();
     for pool in std::mem::take(&mut source.pools) {
-        let candidates = by_settings.entry(describe_settings(&pool)).or_default();
+        let settings = describe_settings(&pool, ipv6_pools.contains(&pool.name));
+        let candidates = by_settings.entry(settings).or_default();
         let merged = candidates.iter().find_map(|&index| {
-            let request = merge_requests(&kept[index].check.request, &pool.check.request)?;
+            let (first, second) = (&kept[index].check.request, &pool.check.request);
+            let request = merge_requests(first, second).or_else(|| {
+                let is_patroni = kept[index].check.assumes_patroni();
+                is_patroni.then(|| merge_requests(&any_replica(first), &any_replica(second)))?
+            })?;
             Some((index, request))
         });
         if let Some((index, request)) = merged {
@@ -37,15 +48,29 @@ pub(super) fn merge_pools(source: &mut SourceConfig) {
 
 /// Returns a text that is equal for pools that differ only in their names and their role checks.
 /// A text is the key because regular expressions and TLS settings have no hash.
-fn describe_settings(pool: &Pool) -> String {
+fn describe_settings(pool: &Pool, is_ipv6: bool) -> String {
     let mut check = pool.check.clone();
     if matches!(check.request, CheckRequest::Role { .. }) {
         check.request = CheckRequest::CONNECT;
     }
-    format!("{:?}", (&pool.servers, pool.slow_start, check))
+    format!("{:?}", (&pool.servers, pool.slow_start, check, is_ipv6))
 }
 
-/// Turns the role check of a pool into a plain health check if all its services use the replicas.
+/// Returns a request for Patroni that accepts all kinds of replicas.
+fn any_replica(request: &CheckRequest) -> CheckRequest {
+    let mut request = request.clone();
+    if let CheckRequest::Role {
+        kind: RoleQuery::Pages { replica, .. },
+        ..
+    } = &mut request
+    {
+        *replica = Some(systems::patroni_path(Role::Replica).to_owned());
+    }
+    request
+}
+
+/// Removes `replica` from services whose pool tests the same path. Turns the role check of a pool
+/// into a plain health check if all its services use the same replicas.
 fn remove_unused_roles(source: &mut SourceConfig) {
     let mut by_pool: BTreeMap<String, Vec<&mut Service>> = BTreeMap::new();
     for service in &mut source.services {
@@ -55,21 +80,26 @@ fn remove_unused_roles(source: &mut SourceConfig) {
             .push(service);
     }
     for pool in &mut source.pools {
-        let CheckRequest::Role { health, .. } = &pool.check.request else {
+        let CheckRequest::Role { kind, health, .. } = &pool.check.request else {
             continue;
         };
-        let services = by_pool.remove(&pool.name).unwrap_or_default();
-        if services
-            .iter()
-            .any(|service| service.route != Route::Replicas)
-        {
+        let mut services = by_pool.remove(&pool.name).unwrap_or_default();
+        if let RoleQuery::Pages { replica, .. } = kind {
+            for service in &mut services {
+                service
+                    .replica
+                    .take_if(|path| Some(&*path) == replica.as_ref());
+            }
+        }
+        let needs_roles =
+            |service: &&mut Service| service.route != Route::Replicas || service.replica.is_some();
+        if services.iter().any(needs_roles) {
             continue;
         }
         pool.check.request = CheckRequest::Health(health.clone());
-        let has_backup = pool.servers.iter().any(|server| server.backup);
         for service in services {
-            service.route = Route::Any;
-            service.on_change = service.on_change.filter(|_| has_backup);
+            // A server that is no longer a replica fails this check, so `on_down` applies.
+            (service.route, service.on_change) = (Route::Any, None);
         }
     }
 }
@@ -165,6 +195,25 @@ pub(super) fn merge_role_queries(first: &RoleQuery, second: &RoleQuery) -> Optio
         ) if (server, send) == (second_server, second_send) => Some(RoleQuery::Answer {
             server: *server,
             send: send.clone(),
+            leader: merge_conditions(leader, second_leader)?,
+            replica: merge_conditions(replica, second_replica)?,
+        }),
+        (
+            RoleQuery::Database {
+                system,
+                request,
+                leader,
+                replica,
+            },
+            RoleQuery::Database {
+                request: second_request,
+                leader: second_leader,
+                replica: second_replica,
+                ..
+            },
+        ) if request == second_request => Some(RoleQuery::Database {
+            system,
+            request: request.clone(),
             leader: merge_conditions(leader, second_leader)?,
             replica: merge_conditions(replica, second_replica)?,
         }),

@@ -10,13 +10,14 @@ use ipnet::IpNet;
 use lb_common::tables::service::ServiceId;
 use lb_config::print::{bytes, duration, tls};
 use lb_config::{
-    Algorithm, CheckKind, ConnectionAction, Log, Mode, Observe, OnIdle, Pattern, QueueWhen,
-    RejectAction, Route, ServerCheck, SourceLimits, Tls,
+    Algorithm, CheckKind, Condition, ConnectionAction, Log, Mode, Observe, OnIdle, Pattern,
+    QueueWhen, RejectAction, Route, ServerCheck, SourceLimits, Tls,
 };
 use serde::{Serialize, Serializer};
 
 use super::limits::Budget;
 use super::line::Line;
+use super::systems;
 
 /// An imported configuration.
 #[derive(Debug, Default)]
@@ -25,10 +26,8 @@ pub(super) struct SourceConfig {
     pub(super) snat_addresses: Vec<IpAddr>,
     /// The first lines of all sections. Notes are written next to the table of their section.
     pub(super) sections: BTreeSet<usize>,
-    /// Whether some services are for clients on this host.
-    pub(super) serves_local_clients: bool,
-    /// Whether some services are for clients on other hosts.
-    pub(super) serves_remote_clients: bool,
+    /// The limit for the connections of all services together.
+    pub(super) max_connections: Option<u32>,
     /// Whether another program manages the VIPs.
     pub(super) has_external_vips: bool,
     /// The connection log.
@@ -76,6 +75,9 @@ pub(super) struct Pool {
     pub(super) servers: Vec<Server>,
     pub(super) check: Check,
     pub(super) slow_start: Option<Duration>,
+    /// Whether the pool includes the servers of a second section, for the case that the first
+    /// section has no available server.
+    pub(super) has_fallback: bool,
 }
 
 /// A server. If a field is `None`, the default of `lb` applies.
@@ -150,6 +152,8 @@ impl Serialize for ServerAddress {
 pub(super) struct Check {
     #[serde(skip)]
     pub(super) request: CheckRequest,
+    #[serde(skip)]
+    pub(super) login: Option<Login>,
     /// `None`: no TLS.
     #[serde(serialize_with = "tls")]
     pub(super) tls: Option<Tls>,
@@ -183,6 +187,36 @@ pub(super) struct Check {
     /// The minimum time that a server gets no new connections after its circuit breaker has opened.
     #[serde(serialize_with = "duration")]
     pub(super) open_time: Option<Duration>,
+}
+
+impl Check {
+    /// Returns true if the check requests the paths for roles on the port of Patroni.
+    pub(super) fn assumes_patroni(&self) -> bool {
+        let CheckRequest::Role { kind, .. } = &self.request else {
+            return false;
+        };
+        matches!(kind, RoleQuery::Pages { .. }) && systems::is_patroni_port(self.port)
+    }
+
+    /// Returns the name of the system that has this kind of check.
+    pub(super) fn system(&self) -> Option<&'static str> {
+        match &self.request {
+            CheckRequest::Role { kind, .. } => match kind {
+                RoleQuery::Database { system, .. } => Some(system),
+                RoleQuery::Mongo => Some(systems::MONGODB),
+                _ => self.assumes_patroni().then_some(systems::PATRONI),
+            },
+            CheckRequest::Health(_) => None,
+        }
+    }
+}
+
+/// The login of a health check.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
+pub(super) struct Login {
+    pub(super) user: Option<String>,
+    pub(super) password: Option<String>,
+    pub(super) database: Option<String>,
 }
 
 /// The request of a health check.
@@ -226,6 +260,13 @@ pub(super) enum RoleQuery {
         leader: Option<Pattern>,
         replica: Option<Pattern>,
     },
+    /// A query in the protocol of a database. `None`: the condition of the system applies.
+    Database {
+        system: &'static str,
+        request: CheckKind,
+        leader: Option<Condition>,
+        replica: Option<Condition>,
+    },
     /// `hello` in MongoDB's protocol.
     Mongo,
 }
@@ -245,12 +286,35 @@ pub(super) enum Role {
     Replica,
 }
 
+impl Role {
+    /// Returns the key of this role in the table `role`.
+    pub(super) const fn key(self) -> &'static str {
+        match self {
+            Self::Leader => "leader",
+            Self::Replica => "replica",
+        }
+    }
+}
+
 impl Pool {
+    /// Returns the path that the replicas of a service with this pool must pass.
+    pub(super) fn replica_path(&self) -> Option<&str> {
+        match &self.check.request {
+            CheckRequest::Role {
+                kind: RoleQuery::Pages { replica, .. },
+                role: Role::Replica,
+                ..
+            } => replica.as_deref(),
+            _ => None,
+        }
+    }
+
     /// Returns which servers a service with this pool uses.
     pub(super) fn route(&self) -> Route {
         match &self.check.request {
             CheckRequest::Role { role, .. } => match role {
                 Role::Leader => Route::Leader,
+                Role::Replica if self.has_fallback => Route::ReplicasFirst,
                 Role::Replica => Route::Replicas,
             },
             _ => Route::Any,
@@ -275,6 +339,8 @@ pub(super) struct Service {
     pub(super) server_port: Option<&'static str>,
     pub(super) pool: String,
     pub(super) route: Route,
+    /// The path that selects the replicas. It is removed if the pool tests the same path.
+    pub(super) replica: Option<String>,
     pub(super) algorithm: Option<Algorithm>,
     #[serde(serialize_with = "duration")]
     pub(super) affinity: Option<Duration>,
@@ -297,6 +363,8 @@ pub(super) struct Service {
     pub(super) on_change: Option<ConnectionAction>,
     pub(super) on_down: Option<ConnectionAction>,
     #[serde(serialize_with = "duration")]
+    pub(super) drain_timeout: Option<Duration>,
+    #[serde(serialize_with = "duration")]
     pub(super) idle_timeout: Option<Duration>,
     pub(super) on_idle: Option<OnIdle>,
 }
@@ -311,6 +379,7 @@ impl Service {
             server_port: None,
             pool: pool.name.clone(),
             route: pool.route(),
+            replica: pool.replica_path().map(str::to_owned),
             algorithm: None,
             affinity: None,
             failback: None,
@@ -323,6 +392,7 @@ impl Service {
             source: None,
             on_change: None,
             on_down: None,
+            drain_timeout: None,
             idle_timeout: None,
             on_idle: None,
             allow: Vec::new(),

@@ -20,6 +20,7 @@ use super::mapping::{
 };
 use super::model::{Check, Host, Notes, Pool, Server, ServerAddress, Service, SourceConfig};
 use super::names::Names;
+use super::values::{VALUES, find_mistyped, invalid_value};
 use super::{ImportError, ImportOptions};
 
 /// Parses and converts an `nginx.conf`, or files that its `stream` block includes.
@@ -51,9 +52,23 @@ pub(super) fn read(
                 // A file that `stream` includes has directives such as `deny` at its top level.
                 Some(Effect::Converted) => stream.push(directive),
                 Some(_) => line.report_omitted(&DIRECTIVES.nginx, &mut source.notes),
-                None => line.info(OLD_PROCESS_ONLY, &mut source.notes),
+                None => match find_mistyped(&directive.name(), &["stream", "upstream", "server"]) {
+                    Some(name) => {
+                        line.warn(
+                            format!("write `{name}`, and import again"),
+                            &mut source.notes,
+                        );
+                    }
+                    None => line.info(OLD_PROCESS_ONLY, &mut source.notes),
+                },
             },
         }
+    }
+    let inner = stream
+        .iter()
+        .filter(|outer| matches!(&*outer.name(), "upstream" | "server"));
+    for Directive { line, .. } in inner.flat_map(|outer| &outer.block).chain(&stream) {
+        VALUES.nginx.check_line(line, parse_time, &mut source.notes);
     }
     let is_block =
         |directive: &Directive| matches!(directive.name().as_str(), "upstream" | "server");
@@ -225,7 +240,9 @@ impl Upstream {
         );
         for word in line.words_from(2) {
             let (key, value) = word.split_once('=').unwrap_or((word, ""));
-            match key.to_ascii_lowercase().as_str() {
+            let key = key.to_ascii_lowercase();
+            match key.as_str() {
+                _ if !is_valid_option(line, (&key, value), notes) => {}
                 "weight" => server.weight = value.parse().ok(),
                 "max_conns" => server.max_connections = value.parse().ok().filter(|n| *n > 0),
                 "max_fails" => max_fails = value.parse().unwrap_or(max_fails),
@@ -281,6 +298,13 @@ impl Upstream {
             }
         }
     }
+}
+
+/// Returns false and adds a warning if the value of `KEY=VALUE` is not valid.
+fn is_valid_option(line: &Line, option: (&str, &str), notes: &mut Notes) -> bool {
+    VALUES
+        .nginx_options
+        .check_option(line, option, parse_time, notes)
 }
 
 /// Returns true if a hash key only depends on the client's address. The key may also contain the
@@ -346,6 +370,17 @@ impl ServerBlock {
                     );
                 }
                 "limit_conn_zone" => {}
+                "health_check" => {
+                    // The options decide whether clients notice that the check is omitted.
+                    let mut options = line.words_from(1).iter();
+                    let is_test =
+                        |word: &&String| word.starts_with("match=") || word.starts_with("port=");
+                    let line = match options.find(is_test) {
+                        Some(option) => &line.with_words(&["health_check", option]),
+                        None => line,
+                    };
+                    line.report_omitted(&DIRECTIVES.nginx, notes);
+                }
                 "proxy_timeout" => server.idle = parse_time(line.word(1)).or(server.idle),
                 "proxy_next_upstream" if line.lowercase_word(1) == "off" => {
                     server.retries = Some(0)
@@ -371,10 +406,14 @@ impl ServerBlock {
                 }
                 "proxy_bind" if line.lowercase_word(1) != "off" => match line.word(1).parse() {
                     Ok(address) => server.source_address = Some(address),
-                    Err(_) => line.report_omitted(&DIRECTIVES.nginx, notes),
+                    Err(_) if line.word(1).starts_with('$') => {
+                        line.report_omitted(&DIRECTIVES.nginx, notes);
+                    }
+                    Err(_) => line.warn(invalid_value("write an IP address"), notes),
                 },
                 // Most directives are off by default.
-                _ if line.lowercase_word(1) == "off" => {}
+                _ if line.lowercase_word(1) == "off"
+                    && DIRECTIVES.nginx.find(&line.words).is_some() => {}
                 _ => line.report_omitted(&DIRECTIVES.nginx, notes),
             }
         }
@@ -419,7 +458,11 @@ impl ServerBlock {
             let ports =
                 parse_ports(&spec.port).filter(|_| !line.words_from(2).contains(&"udp".to_owned()));
             let Some(ports) = ports else {
-                line.warn("`lb` only supports TCP", &mut source.notes);
+                let reason = match parse_ports(&spec.port).is_some() || is_local_socket(word) {
+                    true => "`lb` only supports TCP".to_owned(),
+                    false => invalid_value("write a port"),
+                };
+                line.warn(reason, &mut source.notes);
                 continue;
             };
             if !source.has_room_for(ports.len(), line) {
@@ -428,11 +471,16 @@ impl ServerBlock {
             let rules = Size::words(ports.len() * self.rules.prefix_count());
             source.budget.charge(rules, line.number)?;
             for word in line.words_from(2) {
-                line.with_words(&["listen", word])
-                    .report_omitted(&DIRECTIVES.nginx, &mut source.notes);
+                let option = word.split_once('=').unwrap_or((word, ""));
+                if is_valid_option(line, option, &mut source.notes) && option.0 != "ipv6only" {
+                    line.with_words(&["listen", word])
+                        .report_omitted(&DIRECTIVES.nginx, &mut source.notes);
+                }
             }
+            let is_dual_stack = line.words.iter().any(|word| word == "ipv6only=off");
+            let notes = &mut source.notes;
             let address =
-                spec.resolve_listener(line, pool.is_ipv4(), options, &mut source.notes)?;
+                spec.resolve_listener(line, is_dual_stack, pool.is_ipv4(), options, notes)?;
             for (address, port) in address
                 .into_iter()
                 .flat_map(|address| ports.clone().map(move |port| (address, port)))
@@ -500,8 +548,9 @@ fn client_zones(common_directives: &[Directive]) -> BTreeSet<&str> {
 
 /// Parses a duration such as `10m` or `1h 30m`. Without a unit, it is in seconds.
 fn parse_time(word: &str) -> Option<Duration> {
-    let seconds = word.parse().map(Duration::from_secs);
-    seconds
-        .ok()
-        .or_else(|| humantime::parse_duration(word).ok())
+    const UNITS: [&str; 9] = ["", "ms", "s", "m", "h", "d", "w", "M", "y"];
+    let mut units = word.split(|found: char| found.is_ascii_digit() || found == ' ');
+    let seconds = word.parse().map(Duration::from_secs).ok();
+    let time = seconds.or_else(|| humantime::parse_duration(word).ok());
+    time.filter(|_| units.all(|unit| UNITS.contains(&unit)))
 }

@@ -6,10 +6,12 @@ use std::time::Duration;
 
 use super::model::{Notes, Pool, Service, SourceConfig};
 
-const CONNECTIONS: RangeInclusive<u32> = 1..=4_194_304;
+pub(super) const CONNECTIONS: RangeInclusive<u32> = 1..=4_194_304;
 const COUNT: RangeInclusive<u32> = 1..=1000;
 const WEIGHT_MAX: u32 = 256;
 const DAY: Duration = Duration::from_hours(24);
+/// The longest `drain_timeout`.
+pub(super) const DRAIN_TIMEOUT_MAX: Duration = DAY;
 
 /// Clamps all values to their ranges, and adds a warning for each value that changes.
 pub(super) fn limit_values(source: &mut SourceConfig) {

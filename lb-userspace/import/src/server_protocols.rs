@@ -1,24 +1,25 @@
 //! Requests of other load balancers' health checks, in the protocols of the servers.
 
-use lb_config::{CheckKind, Pattern, Regex, StatusRange};
+use lb_config::{CheckKind, Pattern, Protocol, Regex, StatusRange};
 
 use super::model::{CheckRequest, KnownServer, Role, RoleQuery};
-
-/// The port of Patroni's REST API. On this port, the path `/` returns 200 if the server is the
-/// primary.
-pub(super) const PATRONI_PORT: u16 = 8008;
+use super::systems;
 
 impl KnownServer {
     /// Returns the part of the answer that shows this role.
-    pub(super) fn pattern(self, role: Role) -> Pattern {
-        let answer: &[u8] = match (self, role) {
+    pub(super) const fn answer(self, role: Role) -> &'static [u8] {
+        match (self, role) {
             (Self::Redis, Role::Leader) => b"role:master",
             (Self::Redis, Role::Replica) => b"role:slave",
             // A data row with one column of one byte: `f` or `t`.
             (Self::Postgres, Role::Leader) => b"D\0\0\0\x0b\0\x01\0\0\0\x01f",
             (Self::Postgres, Role::Replica) => b"D\0\0\0\x0b\0\x01\0\0\0\x01t",
-        };
-        Pattern::Bytes(answer.to_vec())
+        }
+    }
+
+    /// Returns a pattern for the answers of servers with this role.
+    pub(super) fn pattern(self, role: Role) -> Pattern {
+        Pattern::Bytes(self.answer(role).to_vec())
     }
 
     /// Returns the role that `expected` matches, or `None` if it matches both roles or neither.
@@ -49,6 +50,15 @@ pub(super) fn tcp_exchange(send: &[u8], expect: Option<Pattern>) -> CheckRequest
     })
 }
 
+/// Returns a check that logs in and sends the default query of the protocol.
+pub(super) fn default_query(protocol: Protocol) -> CheckKind {
+    CheckKind::Query {
+        protocol,
+        query: vec![protocol.default_query().to_owned()],
+        expect: None,
+    }
+}
+
 /// Returns a regular expression for a response, or `None` if it is not valid.
 pub(super) fn regex(text: &str) -> Option<Pattern> {
     Regex::new(text).ok().map(Pattern::Regex)
@@ -59,7 +69,8 @@ pub(super) fn detect_role_by_path(path: &str, port: Option<u16>) -> Option<(Role
     let name = path.split('?').next().unwrap_or_default();
     let role = match name.trim_end_matches('/').to_ascii_lowercase().as_str() {
         "/primary" | "/master" | "/leader" | "/read-write" => Role::Leader,
-        "" if port == Some(PATRONI_PORT) => Role::Leader,
+        // Patroni returns 200 for `/` if the server is the primary.
+        "" if systems::is_patroni_port(port) => Role::Leader,
         "/replica" | "/secondary" | "/sync" | "/synchronous" | "/quorum" | "/async"
         | "/asynchronous" => Role::Replica,
         _ => return None,

@@ -79,9 +79,9 @@ fn encoding_line_endings_and_case_do_not_matter() {
 fn import_errors_explain_the_fix() {
     let refusal = |text: &str| {
         let inputs = vec![input(Path::new("a"), text.as_bytes())];
-        import(inputs, &ImportOptions::default()).unwrap_err().error
+        import(inputs, &options()).unwrap_err().error
     };
-    let without_address = refusal("listen a\n bind *:80\n server s 10.0.0.1:80\n");
+    let without_address = refusal("listen a\n bind *:80\n server s [fd00::1]:80\n");
     assert_eq!(without_address.line(), Some(2));
     assert!(
         without_address

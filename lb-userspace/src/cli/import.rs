@@ -17,10 +17,11 @@ pub(super) struct Arguments {
     /// - for standard input
     #[arg(value_name = "FILE", required = true)]
     files: Vec<PathBuf>,
-    /// The network interface to attach to. Repeat the option for several
+    /// The network interface to attach to, if `lb` should not select it. Repeat the option for
+    /// several
     #[arg(long, value_name = "NAME", value_parser = interface)]
     interface: Vec<String>,
-    /// The VIP for listeners without an address, as in `bind *:5432`. Repeat the option for IPv6
+    /// A VIP that replaces wildcards, as in `bind *:5432`. Repeat the option for IPv6
     #[arg(long, value_name = "ADDRESS")]
     address: Vec<IpAddr>,
 }

@@ -3,16 +3,19 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use lb_config::text::parse_hex;
-use lb_config::{CheckKind, Method, Pattern, RESERVED_HEADERS};
+use lb_config::{CheckKind, Method, Pattern, Protocol, RESERVED_HEADERS};
 use regex::bytes::Regex;
 
+use super::databases::{self, Exchange};
 use super::quoting::decode_bytes;
 use crate::address;
 use crate::limits::Size;
 use crate::line::Line;
 use crate::mapping::DIRECTIVES;
-use crate::model::{CheckRequest, Notes, Role, RoleQuery};
+use crate::model::{CheckRequest, Login, Notes, Role, RoleQuery};
 use crate::server_protocols::{self, MySqlLogin};
+use crate::systems;
+use crate::values::{are_statuses, invalid_value};
 
 /// The lines of a section about health checks.
 #[derive(Clone, Debug, Default)]
@@ -31,12 +34,15 @@ pub(super) struct ServerPorts {
     pub(super) check: Option<u16>,
     /// The port for clients.
     pub(super) service: Option<u16>,
+    /// Whether the options of a server enable TLS on the port for health checks.
+    pub(super) uses_tls: bool,
 }
 
 /// The settings of a health check.
 #[derive(Debug, Default)]
 pub(super) struct CheckSettings {
     pub(super) request: CheckRequest,
+    pub(super) login: Option<Login>,
     pub(super) port: Option<u16>,
     /// Whether the check also connects to the port for clients.
     pub(super) checks_service_port: bool,
@@ -84,6 +90,25 @@ impl CheckLines {
         self.kind.iter().chain(&self.steps).map(Size::of).sum()
     }
 
+    /// Returns the step with this action.
+    pub(super) fn find_step(&self, action: &str) -> Option<&Line> {
+        let mut steps = self.steps.iter();
+        steps.find(|step| step.lowercase_word(1) == action)
+    }
+
+    /// Returns the name of the primary, if the check asks a Redis Sentinel for it.
+    pub(super) fn sentinel_primary(&self) -> Option<String> {
+        self.steps.iter().find_map(|step| {
+            let sent = decode_bytes(step.word(2));
+            let sent = String::from_utf8_lossy(&sent);
+            let mut words = sent.split_whitespace();
+            words
+                .next()
+                .filter(|it| it.eq_ignore_ascii_case("sentinel"))?;
+            words.nth(1).map(str::to_owned)
+        })
+    }
+
     /// Converts the health check.
     pub(super) fn to_settings(&self, ports: ServerPorts, notes: &mut Notes) -> CheckSettings {
         let Some(kind) = &self.kind else {
@@ -103,26 +128,22 @@ impl CheckLines {
         let request = match name.as_str() {
             "httpchk" => return http_check(kind, &steps("http-check"), ports, notes),
             "tcp-check" => return tcp_check(&steps("tcp-check"), ports, notes),
-            "external-check" => external_check(kind, &steps("external-check"), notes),
-            "redis-check" => {
-                server_protocols::tcp_exchange(b"PING\r\n", Some(Pattern::Bytes(b"+PONG".to_vec())))
-            }
+            "external-check" => external_check(kind, &steps("external-check"), ports, notes),
+            "redis-check" => CheckRequest::Health(server_protocols::default_query(Protocol::Redis)),
             "pgsql-check" => {
                 let user = if kind.lowercase_word(2) == "user" {
                     kind.word(3)
                 } else {
                     "haproxy"
                 };
+                let reason = "as in HAProxy, a server passes without a login. To test a login, \
+                              write `type = \"postgresql\"` instead of `send` and `expect`, and add \
+                              `login`";
+                kind.info(reason, notes);
                 let startup = server_protocols::postgres_startup(user);
                 server_protocols::tcp_exchange(&startup, server_protocols::regex("^R"))
             }
-            "mysql-check" => server_protocols::mysql_check(match kind.lowercase_word(2).as_str() {
-                "user" => Some(MySqlLogin {
-                    user: kind.word(3),
-                    has_plugin: kind.lowercase_word(4) == "post-80",
-                }),
-                _ => None,
-            }),
+            "mysql-check" => return mysql_check(kind, ports, notes),
             "ssl-hello-chk" => {
                 return CheckSettings {
                     tls: true,
@@ -140,6 +161,34 @@ impl CheckLines {
             request,
             ..CheckSettings::default()
         }
+    }
+}
+
+/// Remark for a check that logs in.
+const LOGIN_REMARK: &str = "the check logs in and keeps its connection. A server that later rejects \
+    the login or has too many connections keeps its state";
+
+fn mysql_check(kind: &Line, ports: ServerPorts, notes: &mut Notes) -> CheckSettings {
+    let login = (kind.lowercase_word(2) == "user").then(|| MySqlLogin {
+        user: kind.word(3),
+        has_plugin: kind.lowercase_word(4) == "post-80",
+    });
+    // With `post-80`, HAProxy's check also passes if the user has a password. And HAProxy starts
+    // TLS before the first byte, but MySQL's check starts it in the protocol.
+    let Some(MySqlLogin { user, .. }) = login.filter(|it| !it.has_plugin && !ports.uses_tls) else {
+        return CheckSettings {
+            request: server_protocols::mysql_check(login),
+            ..CheckSettings::default()
+        };
+    };
+    kind.info(LOGIN_REMARK, notes);
+    CheckSettings {
+        request: CheckRequest::Health(server_protocols::default_query(Protocol::Mysql)),
+        login: Some(Login {
+            user: Some(user.to_owned()),
+            ..Login::default()
+        }),
+        ..CheckSettings::default()
     }
 }
 
@@ -164,7 +213,12 @@ impl Connection {
         let mut words = (2..step.words.len()).map(|index| step.lowercase_word(index));
         while let Some(word) = words.next() {
             match word.as_str() {
-                "port" => connection.port = words.next().and_then(|port| port.parse().ok()),
+                "port" => {
+                    connection.port = words.next().and_then(|port| port.parse().ok());
+                    if connection.port.is_none() {
+                        step.warn(invalid_value("write a port"), notes);
+                    }
+                }
                 "ssl" => connection.tls = true,
                 "comment" | "sni" | "alpn" | "proto" => drop(words.next()),
                 "default" | "linger" => {}
@@ -311,7 +365,7 @@ impl Request {
             match word.to_ascii_lowercase().as_str() {
                 "meth" => self.method = value(),
                 "uri" | "uri-lf" => self.path = value(),
-                "ver" => drop(value()),
+                "ver" | "comment" => drop(value()),
                 "hdr" => {
                     self.headers.insert(value(), value());
                 }
@@ -319,7 +373,7 @@ impl Request {
                     value();
                     step.warn("`lb` sends no body", notes);
                 }
-                _ => {}
+                _ => step.warn(invalid_value("write `meth`, `uri`, `ver` or `hdr`"), notes),
             }
         }
     }
@@ -329,6 +383,9 @@ impl Request {
             return step.warn(UNKNOWN_EXPECTATION, notes);
         };
         let is_expected: Box<dyn Fn(u16) -> bool> = match kind.as_str() {
+            "status" if !pattern.split(',').all(are_statuses) => {
+                return step.warn(invalid_value("write a status such as `200`"), notes);
+            }
             "status" => {
                 let ranges = pattern.split(',').filter_map(address::parse_ports);
                 let ranges: Vec<_> = ranges.collect();
@@ -431,30 +488,20 @@ fn tcp_check(steps: &[Line], ports: ServerPorts, notes: &mut Notes) -> CheckSett
     let mut settings = CheckSettings::default();
     let connections = split_connections(steps, notes);
     let steps = settings.select_connection(connections, ports, notes);
-    let mut sent_bytes = Vec::new();
-    // The expectations for each answer.
-    let mut answers: Vec<Vec<Pattern>> = Vec::new();
-    let mut is_new_answer = true;
-    for step in &steps {
-        match step.lowercase_word(1).as_str() {
-            "send" | "send-lf" => sent_bytes.extend(decode_bytes(step.word(2))),
-            "expect" => {
-                let expected = parse_expect(step).filter(|(is_negated, ..)| !is_negated);
-                match expected.and_then(|(_, kind, pattern)| parse_pattern(&kind, &pattern)) {
-                    Some(pattern) => match answers.last_mut().filter(|_| !is_new_answer) {
-                        Some(answer) => answer.push(pattern),
-                        None => answers.push(vec![pattern]),
-                    },
-                    None => step.warn(UNKNOWN_EXPECTATION, notes),
-                }
-            }
-            _ => match parse_hex(step.word(2)) {
-                Ok(bytes) => sent_bytes.extend(bytes),
-                Err(_) => step.warn("these are not hexadecimal digits", notes),
-            },
+    let (exchanges, is_complete) = read_exchanges(&steps, notes);
+    let query = databases::convert(&exchanges, settings.tls || ports.uses_tls);
+    if let Some((request, login)) = query.filter(|_| is_complete) {
+        if let Some(step) = steps.first().filter(|_| login.is_some()) {
+            notes.info(step.number, "tcp-check", LOGIN_REMARK);
         }
-        is_new_answer = is_send(step);
+        (settings.request, settings.login) = (request, login);
+        return settings;
     }
+    let sent_bytes = exchanges.iter().flat_map(|exchange| &exchange.sent);
+    let sent_bytes: Vec<u8> = sent_bytes.copied().collect();
+    // The expectations for each answer.
+    let answers = exchanges.into_iter().map(|exchange| exchange.expected);
+    let answers: Vec<Vec<Pattern>> = answers.filter(|answer| !answer.is_empty()).collect();
     let expected = answers.concat();
     let answers: Option<Vec<Pattern>> = (0..).zip(&answers).map(pattern_for_answer).collect();
     let Some(condition) = answers
@@ -484,6 +531,41 @@ fn tcp_check(steps: &[Line], ports: ServerPorts, notes: &mut Notes) -> CheckSett
         None => CheckRequest::Health(health),
     };
     settings
+}
+
+/// Reads the `send` and `expect` steps of a `tcp-check`. Also returns false if a step is omitted.
+fn read_exchanges(steps: &[Line], notes: &mut Notes) -> (Vec<Exchange>, bool) {
+    let (mut exchanges, mut is_complete) = (Vec::new(), true);
+    let mut exchange = Exchange::default();
+    for step in steps {
+        if is_send(step) && !exchange.expected.is_empty() {
+            exchanges.push(std::mem::take(&mut exchange));
+        }
+        let result = match step.lowercase_word(1).as_str() {
+            "expect" => {
+                let expected = parse_expect(step).filter(|(is_negated, ..)| !is_negated);
+                let pattern = expected.and_then(|(_, kind, text)| parse_pattern(&kind, &text));
+                let added = pattern.map(|pattern| exchange.expected.push(pattern));
+                added.ok_or(UNKNOWN_EXPECTATION)
+            }
+            action => {
+                let bytes = match action {
+                    "send" | "send-lf" => Ok(decode_bytes(step.word(2))),
+                    _ => parse_hex(step.word(2)).or(Err("these are not hexadecimal digits")),
+                };
+                if !matches!(&*step.lowercase_word(3), "" | "comment") {
+                    step.warn(invalid_value("put the text in quotes"), notes);
+                }
+                bytes.map(|bytes| exchange.sent.extend(bytes))
+            }
+        };
+        if let Err(reason) = result {
+            step.warn(reason, notes);
+            is_complete = false;
+        }
+    }
+    exchanges.push(exchange);
+    (exchanges, is_complete)
 }
 
 /// Returns the pattern for answer number `index`. Removes `^` for all answers but the first,
@@ -533,7 +615,12 @@ fn detect_role_by_http_text(
 
 /// Converts an external check script. If the script's name suggests that it looks for the primary
 /// of MongoDB, returns the equivalent role check. Otherwise, returns a plain connection check.
-fn external_check(kind: &Line, steps: &[Line], notes: &mut Notes) -> CheckRequest {
+fn external_check(
+    kind: &Line,
+    steps: &[Line],
+    ports: ServerPorts,
+    notes: &mut Notes,
+) -> CheckRequest {
     let command = steps
         .iter()
         .rfind(|step| step.lowercase_word(1) == "command");
@@ -545,7 +632,8 @@ fn external_check(kind: &Line, steps: &[Line], notes: &mut Notes) -> CheckReques
     let name_contains = |words: &[&str]| words.iter().any(|word| name.contains(word));
     if name_contains(&["mongo"]) && name_contains(&["primary", "master", "writ"]) {
         let reason = "`lb` does not run scripts. Its name suggests that it looks for the primary of \
-                   MongoDB, which `lb` does itself. Check that it does nothing else";
+                   MongoDB, so all clients go to the primary. If the script tests more, clients \
+                   also reach a primary that it rejects";
         notes.warn(number, script, reason);
         return CheckRequest::Role {
             kind: RoleQuery::Mongo,
@@ -553,8 +641,17 @@ fn external_check(kind: &Line, steps: &[Line], notes: &mut Notes) -> CheckReques
             health: CheckKind::CONNECT,
         };
     }
-    let reason = "`lb` only tests that the port accepts connections. To use a script, publish its \
-               result on the server as an HTTP page or agent check";
+    let mut reason = "the script is not run, and `lb` only tests that the port accepts \
+        connections. So clients also reach servers that the script rejects, such as read-only \
+        replicas. Publish its result on each server as an HTTP page or agent check"
+        .to_owned();
+    let known = ports.service.map(systems::with_port).unwrap_or_default();
+    if !known.is_empty() {
+        reason += &format!(
+            ", or replace `check` by `system = \"{}\"`, and set `route`",
+            known.join("\"` or `\"")
+        );
+    }
     notes.warn(number, script, reason);
     CheckRequest::CONNECT
 }

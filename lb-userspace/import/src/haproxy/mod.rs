@@ -3,10 +3,13 @@
 mod access;
 mod check;
 mod conditional_blocks;
+mod databases;
 mod log;
 mod pools;
+mod probes;
 mod proxy;
 mod quoting;
+mod resets;
 mod sections;
 mod server;
 mod services;
@@ -22,10 +25,11 @@ use server::BaseDirectories;
 use services::Builder;
 
 use super::line::Line;
-use super::mapping::{DIRECTIVES, OLD_PROCESS_ONLY, OWN_NAME_SERVER};
+use super::mapping::{DIRECTIVES, Effect, OLD_PROCESS_ONLY, OWN_NAME_SERVER};
 use super::model::{Host, Notes, SourceConfig};
 use super::names::Names;
-use super::{ImportError, ImportOptions};
+use super::values::{VALUES, find_mistyped};
+use super::{ImportError, ImportOptions, ranges};
 
 /// Parses and converts a `haproxy.cfg`.
 pub(super) fn read(text: &str, options: &ImportOptions) -> Result<SourceConfig, ImportError> {
@@ -38,12 +42,17 @@ pub(super) fn read(text: &str, options: &ImportOptions) -> Result<SourceConfig, 
     )?;
     source.sections = sections.iter().map(|section| section.line).collect();
     let base_directories = BaseDirectories::from_sections(&sections);
-    let mut global = GlobalLines::default();
+    let mut global_logs = Vec::new();
     let mut proxies = Vec::new();
     let statistics_sections = proxy::find_statistics_sections(&sections);
     for section in &sections {
+        let own_lines = section.lines.iter().filter(|line| !line.inherited);
+        for line in own_lines.filter(|_| section.kind != Kind::Other) {
+            let values = &VALUES.haproxy_sections;
+            values.check_line(line, time::parse_time, &mut source.notes);
+        }
         match section.kind {
-            Kind::Global => read_global(section, &mut global, &mut source),
+            Kind::Global => read_global(section, &mut global_logs, &mut source),
             // These lines are reported in the sections that inherit them.
             Kind::Defaults => {}
             // `report_name_servers` reports a `resolvers` section if a server uses it.
@@ -55,9 +64,11 @@ pub(super) fn read(text: &str, options: &ImportOptions) -> Result<SourceConfig, 
             Kind::Frontend | Kind::Backend | Kind::Listen
                 if statistics_sections.contains(&section.line) =>
             {
-                let reason = "use `lb status`, `lb stats` and the port of `[web]`";
-                let name = format!("section {}", section.name);
-                source.notes.info(section.line, name, reason);
+                if !probes::report_probe_port(section, &mut source.notes) {
+                    let reason = "use `lb status`, `lb stats` and the port of `[web]`";
+                    let name = format!("section {}", section.name);
+                    source.notes.info(section.line, name, reason);
+                }
             }
             Kind::Frontend | Kind::Backend | Kind::Listen => {
                 source
@@ -68,7 +79,7 @@ pub(super) fn read(text: &str, options: &ImportOptions) -> Result<SourceConfig, 
         }
     }
     tracking::copy_tracked_checks(&mut proxies, &mut source.notes, &mut source.budget)?;
-    source.log = log::read_log(&global.logs, &proxies, &mut source.notes);
+    source.log = log::read_log(&global_logs, &proxies, &mut source.notes);
     report_name_servers(&sections, &proxies, &mut source);
     source.snat_addresses = read_source_addresses(&proxies, &mut source.notes);
     let builder = Builder {
@@ -81,7 +92,6 @@ pub(super) fn read(text: &str, options: &ImportOptions) -> Result<SourceConfig, 
         service_names: Names::default(),
         pools: BTreeMap::new(),
         targets: 0,
-        global_limit: global.max_connections,
     };
     builder.run()?;
     Ok(source)
@@ -101,23 +111,37 @@ fn read_source_addresses(proxies: &[Proxy], notes: &mut Notes) -> Vec<IpAddr> {
     addresses.into_iter().collect()
 }
 
-/// The lines of `global` that other sections need.
-#[derive(Default)]
-struct GlobalLines {
-    logs: Vec<Line>,
-    max_connections: Option<Line>,
-}
-
-fn read_global(section: &Section, global: &mut GlobalLines, source: &mut SourceConfig) {
+/// Reads the section `global`. Adds its `log` lines to `logs`.
+fn read_global(section: &Section, logs: &mut Vec<Line>, source: &mut SourceConfig) {
+    let notes = &mut source.notes;
     for line in &section.lines {
-        match line.lowercase_word(0).as_str() {
-            "maxconn" => global.max_connections = Some(line.clone()),
-            "log" => global.logs.push(line.clone()),
-            "setenv" | "presetenv" | "ca-base" | "crt-base" => {}
-            _ if DIRECTIVES.haproxy_sections.find(&line.words).is_some() => {
-                line.report_omitted(&DIRECTIVES.haproxy_sections, &mut source.notes)
+        let keyword = line.lowercase_word(0);
+        let row = DIRECTIVES.haproxy_sections.find(&line.words);
+        match (keyword.as_str(), row.map(|row| row.effect)) {
+            ("maxconn", _) => {
+                let limit = line.word(1).parse().ok().filter(|limit| *limit > 0);
+                let maximum = *ranges::CONNECTIONS.end();
+                if limit > Some(maximum) {
+                    line.warn(
+                        format!("out of the range of `lb`: {maximum} is used"),
+                        notes,
+                    );
+                }
+                source.max_connections = limit.min(Some(maximum));
             }
-            _ => line.info(OLD_PROCESS_ONLY, &mut source.notes),
+            ("log", _) => logs.push(line.clone()),
+            ("setenv" | "presetenv" | "ca-base" | "crt-base", _) => {}
+            (_, Some(Effect::Converted)) => {
+                let reason = "not valid in `global`: move it to a `defaults` or `listen` section, \
+                              and import again";
+                line.warn(reason, notes);
+            }
+            (_, Some(_)) => line.report_omitted(&DIRECTIVES.haproxy_sections, notes),
+            // HAProxy has hundreds of keywords for its process, so others are not unknown.
+            (_, None) => match find_mistyped(&keyword, &["maxconn", "defaults"]) {
+                Some(keyword) => line.warn(format!("write `{keyword}`, and import again"), notes),
+                None => line.info(OLD_PROCESS_ONLY, notes),
+            },
         }
     }
 }

@@ -5,7 +5,7 @@ use std::fmt;
 use std::ops::RangeInclusive;
 use std::time::Duration;
 
-use lb_config::{Check as CheckDefaults, Observe, ServerCheck};
+use lb_config::{Check as CheckDefaults, Observe, Route, ServerCheck};
 
 use super::check::ServerPorts;
 use super::proxy::Proxy;
@@ -15,6 +15,7 @@ use crate::mapping::{default_number, default_time};
 use crate::merge::merge_role_queries;
 use crate::model::{self, Check, CheckRequest, Notes, Pool, Role, ServerAddress};
 use crate::names::Names;
+use crate::systems;
 
 /// The intervals that `lb` accepts.
 const INTERVALS: RangeInclusive<Duration> = Duration::from_millis(10)..=Duration::from_hours(1);
@@ -44,7 +45,17 @@ pub(super) fn build_pool(proxy: &Proxy, name: String, listen: u16, notes: &mut N
     } else if let Some((server, _)) = usable_servers.first() {
         let reason =
             "HAProxy does not check its servers. `lb` tests that their ports accept connections";
-        notes.info(server.line, format!("section {}", proxy.name), reason);
+        let name = format!("section {}", proxy.name);
+        match usable_servers
+            .iter()
+            .any(|(server, _)| server.options.backup)
+        {
+            true => {
+                let effect = "Clients then move to a backup, which HAProxy does not use";
+                notes.warn(server.line, name, format!("{reason}. {effect}"));
+            }
+            false => notes.info(server.line, name, reason),
+        }
     }
     set_check_times(proxy, &usable_servers, &mut pool, notes);
     let pool_interval = pool.check.interval.unwrap_or(CheckDefaults::INTERVAL);
@@ -102,9 +113,23 @@ fn find_usable_servers<'a>(
     usable_servers
 }
 
-/// Lets `pool` use the servers of `fallback` if none of its own is available. Returns false if this
-/// is not possible.
-pub(super) fn add_fallback(pool: &mut Pool, fallback: &Pool) -> bool {
+/// Lets `pool` use the servers of `fallback` if none of its own is available, and warns if this is
+/// not possible.
+pub(super) fn add_fallback(pool: &mut Pool, fallback: &Pool, notes: &mut Notes) {
+    let path = pool.replica_path();
+    let has_all_replicas = path.is_none_or(|path| path == systems::patroni_path(Role::Replica));
+    pool.has_fallback = merge_fallback(pool, fallback);
+    let effect = match (pool.has_fallback, fallback.route()) {
+        (false, _) => "clients are refused, because the checks of this section are different",
+        (true, Route::Any) if !has_all_replicas => "clients only reach the leader",
+        (true, _) => return,
+    };
+    let reason = format!("if {} has no server, {effect}", pool.name);
+    notes.warn(fallback.line, format!("section {}", fallback.name), reason);
+}
+
+/// Adds the servers or the leader's check of `fallback`. Returns false if this is not possible.
+fn merge_fallback(pool: &mut Pool, fallback: &Pool) -> bool {
     let addresses = |pool: &Pool| -> BTreeSet<String> {
         let servers = pool.servers.iter();
         servers.map(|server| server.address.to_string()).collect()
@@ -117,7 +142,9 @@ pub(super) fn add_fallback(pool: &mut Pool, fallback: &Pool) -> bool {
         {
             *kind = merged;
         }
-        return *role == Role::Replica && own_addresses == fallback_addresses;
+        return *role == Role::Replica
+            && fallback.route() != Route::Replicas
+            && own_addresses == fallback_addresses;
     }
     let backups = fallback.servers.iter().cloned();
     let backups = backups.map(|server| model::Server {
@@ -163,11 +190,14 @@ fn set_check(
             Port::Fixed(port) => Some(port),
             Port::Offset(_) => None,
         }),
+        uses_tls: (usable_servers.iter())
+            .any(|(server, _)| server.options.check_tls(false).is_some()),
     };
     let settings = proxy.check.to_settings(ports, notes);
     pool.check.request = settings.request;
     pool.check.port = settings.port.or(ports.check);
     pool.check.headers = settings.headers;
+    pool.check.login = settings.login;
     let mut servers = usable_servers.iter().map(|(server, _)| server);
     let has_check_port = servers.any(|server| server.options.port.or(settings.port).is_some());
     // HAProxy does not connect to the port for clients, unless a step of the check does.

@@ -5,6 +5,7 @@ use std::net::IpAddr;
 use std::time::Duration;
 
 use super::check::CheckLines;
+use super::probes::answers_probes;
 use super::sections::{Kind, Section};
 use super::server::{BaseDirectories, Server, ServerOptions};
 use super::time::parse_time;
@@ -13,6 +14,7 @@ use crate::limits::Size;
 use crate::line::Line;
 use crate::mapping::DIRECTIVES;
 use crate::model::Notes;
+use crate::values::{VALUES, invalid_value};
 
 /// A `frontend`, `backend` or `listen` section.
 #[derive(Debug, Default)]
@@ -155,24 +157,19 @@ impl Proxy {
             ("option", "tcplog" | "httplog" | "httpslog") => self.log_option = Some(line.clone()),
             ("disabled", _) => self.disabled = true,
             ("enabled", _) => self.disabled = false,
-            ("maxconn", _) => {
-                self.max_connections = line.word(1).parse().ok();
-                if self.max_connections.is_none() {
-                    line.warn("this is not a number", notes);
-                }
-            }
+            ("maxconn", _) => self.max_connections = line.word(1).parse().ok(),
             ("retries", _) => self.retries = line.word(1).parse().ok(),
             ("option", "redispatch") | ("redispatch", _) => self.redispatch = Some(line.clone()),
-            ("timeout", "check") => self.check_timeout = read_time(line, 2, notes),
-            ("timeout", "connect") => self.connect_timeout = read_time(line, 2, notes),
-            ("timeout", "queue") => self.queue_timeout = read_time(line, 2, notes),
-            ("timeout", "client") => self.client_timeout = read_time(line, 2, notes),
-            ("timeout", "server") => self.server_timeout = read_time(line, 2, notes),
-            ("timeout", "tunnel") => self.tunnel_timeout = read_time(line, 2, notes),
+            ("timeout", "check") => self.check_timeout = parse_time(line.word(2)),
+            ("timeout", "connect") => self.connect_timeout = parse_time(line.word(2)),
+            ("timeout", "queue") => self.queue_timeout = parse_time(line.word(2)),
+            ("timeout", "client") => self.client_timeout = parse_time(line.word(2)),
+            ("timeout", "server") => self.server_timeout = parse_time(line.word(2)),
+            ("timeout", "tunnel") => self.tunnel_timeout = parse_time(line.word(2)),
             // The syntax before HAProxy 1.5.
-            ("clitimeout", _) => self.client_timeout = read_time(line, 1, notes),
-            ("srvtimeout", _) => self.server_timeout = read_time(line, 1, notes),
-            ("contimeout", _) => self.connect_timeout = read_time(line, 1, notes),
+            ("clitimeout", _) => self.client_timeout = parse_time(line.word(1)),
+            ("srvtimeout", _) => self.server_timeout = parse_time(line.word(1)),
+            ("contimeout", _) => self.connect_timeout = parse_time(line.word(1)),
             ("stick-table", _) => self.stick_table = Some(StickTable::read(line, notes)),
             ("source", _) => self.read_source(line, notes),
             ("stick", _) => self.read_stick(line, notes),
@@ -181,6 +178,14 @@ impl Proxy {
             ("no", "log") => self.logs.clear(),
             ("no", "option") if line.lowercase_word(2).ends_with("log") => self.log_option = None,
             ("no", "option") if line.lowercase_word(2) == "redispatch" => self.redispatch = None,
+            ("no", _)
+                if DIRECTIVES
+                    .haproxy_sections
+                    .find(line.words_from(1))
+                    .is_none() =>
+            {
+                line.report_omitted(&DIRECTIVES.haproxy_sections, notes);
+            }
             ("no", _) => line.info("there is nothing to disable", notes),
             _ => line.report_omitted(&DIRECTIVES.haproxy_sections, notes),
         }
@@ -190,6 +195,9 @@ impl Proxy {
         let spec = AddressSpec::parse(line.word(1));
         let address = spec.address().or(line.word(1).parse().ok());
         self.source = address.filter(|_| !spec.is_any());
+        if address.is_none() && !spec.is_any() {
+            line.warn(invalid_value("write an IP address"), notes);
+        }
         for word in line.words_from(2) {
             let reason = match word.to_ascii_lowercase().as_str() {
                 "usesrc" => {
@@ -266,6 +274,10 @@ impl StickTable {
             let period = word.strip_prefix("conn_rate(")?.strip_suffix(')')?;
             parse_time(period)
         });
+        if let Some(expire) = line.word_after("expire") {
+            let values = &VALUES.haproxy_stick_table;
+            values.check_option(line, ("expire", expire), parse_time, notes);
+        }
         Self {
             expire: line.word_after("expire").and_then(parse_time),
             rate_period: periods.next(),
@@ -273,17 +285,8 @@ impl StickTable {
     }
 }
 
-/// Parses the word at `index` as a duration. Adds a warning if it is invalid.
-fn read_time(line: &Line, index: usize, notes: &mut Notes) -> Option<Duration> {
-    let time = parse_time(line.word(index));
-    if time.is_none() {
-        line.warn("the duration is not valid", notes);
-    }
-    time
-}
-
-/// Returns the first lines of the sections that only serve statistics, themselves or with their
-/// backend.
+/// Returns the first lines of the sections that only serve statistics or answer probes, themselves
+/// or with their backend.
 pub(super) fn find_statistics_sections(sections: &[Section]) -> BTreeSet<usize> {
     let mut backends = BTreeMap::new();
     for backend in sections
@@ -328,9 +331,7 @@ fn only_serves_statistics(section: &Section) -> bool {
         "use_backend",
     ];
     !has_any(&server_keywords)
-        && (has_any(&["stats", "monitor-uri"])
-            || section
-                .lines
-                .iter()
-                .any(|line| line.lowercase_word(1) == "use-service"))
+        && (has_any(&["stats"])
+            || (section.lines.iter())
+                .any(|line| answers_probes(line) || line.lowercase_word(1) == "use-service"))
 }

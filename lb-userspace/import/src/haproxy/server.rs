@@ -12,6 +12,7 @@ use crate::address::{AddressSpec, LOOPBACK_SERVER, is_local_socket};
 use crate::line::Line;
 use crate::mapping::{DIRECTIVES, Effect};
 use crate::model::{Host, Notes};
+use crate::values::{VALUES, invalid_value};
 
 /// The options of a server, including those of `default-server`.
 #[derive(Clone, Debug, Default)]
@@ -139,7 +140,9 @@ impl ServerOptions {
             }
             let is_known = self.set_flag(&key) || {
                 index += usize::from(!is_flag(&key));
-                self.set_value(&key, value)
+                let values = &VALUES.haproxy_server;
+                !values.check_option(line, (&key, value), parse_time, notes)
+                    || self.set_value(&key, value)
             };
             if !is_known {
                 report_option(line, &key, notes);
@@ -173,42 +176,34 @@ impl ServerOptions {
         true
     }
 
-    /// Sets an option with a value. Returns false if the option is unknown or the value is invalid.
+    /// Sets an option with a valid value. Returns false if the option is not converted.
     fn set_value(&mut self, key: &str, value: &str) -> bool {
-        let set_duration = |field: &mut Option<Duration>| {
-            *field = parse_time(value).or(*field);
-            parse_time(value).is_some()
-        };
-        let number = value.parse::<u32>().ok();
-        let set_number = |field: &mut Option<u32>| {
-            *field = number.or(*field);
-            number.is_some()
-        };
-        let port = value.parse::<u16>().ok();
+        let (time, number) = (parse_time(value), value.parse::<u32>().ok());
+        let is = |word: &str| value.eq_ignore_ascii_case(word);
         match key {
-            "port" => self.port = port,
-            "agent-port" => self.agent_port = port,
-            "inter" => return set_duration(&mut self.interval),
-            "fastinter" => return set_duration(&mut self.fast_interval),
-            "downinter" => return set_duration(&mut self.down_interval),
-            "slowstart" => return set_duration(&mut self.slow_start),
-            "agent-inter" => return set_duration(&mut self.agent_interval),
+            "port" => self.port = value.parse().ok(),
+            "agent-port" => self.agent_port = value.parse().ok(),
+            "inter" => self.interval = time,
+            "fastinter" => self.fast_interval = time,
+            "downinter" => self.down_interval = time,
+            "slowstart" => self.slow_start = time,
+            "agent-inter" => self.agent_interval = time,
             "agent-send" => self.agent_send = super::quoting::decode_bytes(value),
-            "rise" => return set_number(&mut self.rise),
-            "fall" => return set_number(&mut self.fall),
-            "weight" => return set_number(&mut self.weight),
-            "maxconn" => return set_number(&mut self.max_connections),
-            "error-limit" => return set_number(&mut self.error_limit),
-            "observe" => self.observe = value != "none",
-            "on-error" => self.marks_down_on_error = value == "mark-down",
+            "rise" => self.rise = number,
+            "fall" => self.fall = number,
+            "weight" => self.weight = number,
+            "maxconn" => self.max_connections = number,
+            "error-limit" => self.error_limit = number,
+            "observe" => self.observe = !is("none"),
+            "on-error" => self.marks_down_on_error = is("mark-down"),
             "track" => self.track = Some(value.to_owned()),
             "resolvers" => self.resolvers = Some(value.to_owned()),
-            "verify" => self.tls.verify = value != "none",
+            "verify" => self.tls.verify = !is("none"),
             "ca-file" => self.tls.ca_file = Some(file_reference(&self.files.authorities, value)),
             "crt" => self.tls.certificate = Some(file_reference(&self.files.certificates, value)),
             "verifyhost" | "check-sni" => self.tls.server_name = Some(value.to_owned()),
-            "on-marked-down" => self.resets_on_down = value == "shutdown-sessions",
-            "on-marked-up" => self.resets_backups_on_up = value == "shutdown-backup-sessions",
+            "on-marked-down" => self.resets_on_down = true,
+            "on-marked-up" => self.resets_backups_on_up = true,
             _ => return false,
         }
         true
@@ -287,6 +282,9 @@ impl Server {
     ) -> Option<Self> {
         let mut options = defaults.clone();
         options.add_words(line, 4, notes);
+        if crate::address::parse_ports(line.word(2)).is_none() {
+            line.warn(invalid_value("write the number of servers"), notes);
+        }
         let name = format!("{}1", line.word(1));
         Self::from_address(line, &name, line.word(3), options, notes)
     }
@@ -300,6 +298,10 @@ impl Server {
     ) -> Option<Self> {
         let summary = line.summary();
         let spec = AddressSpec::parse(address);
+        if options.agent && options.agent_port.is_none() {
+            let directive = format!("agent-check of `{summary}`");
+            notes.warn(line.number, directive, "add `agent-port`, and import again");
+        }
         let reason = if is_local_socket(address) {
             "`lb` only supports TCP ports"
         } else if spec.is_loopback() {

@@ -5,21 +5,21 @@ use std::net::SocketAddr;
 use std::ops::RangeInclusive;
 use std::time::Duration;
 
-use lb_config::{
-    Algorithm, ConnectionAction, Limits, QueueWhen, RejectAction, Route, SourceLimits,
-};
+use lb_config::{Algorithm, QueueWhen, RejectAction, Route, SourceLimits};
 
 use super::access::{self, AclTest};
-use super::pools;
 use super::proxy::{Proxy, StickTables, Stickiness};
 use super::sections::Kind;
 use super::server::{Port, Server};
+use super::time::parse_time;
+use super::{pools, probes, resets};
 use crate::address::{self, AddressSpec};
 use crate::limits::{Limit, Size, TARGETS_MAX};
 use crate::line::Line;
-use crate::mapping::{DIRECTIVES, Effect, NO_AFFINITY, NO_LOCAL_RETRIES, SHARED_LIMIT};
-use crate::model::{Pool, Service, SourceConfig};
+use crate::mapping::{DIRECTIVES, Effect, NO_AFFINITY, NO_LOCAL_RETRIES};
+use crate::model::{Notes, Pool, Service, SourceConfig};
 use crate::names::Names;
+use crate::values::{VALUES, invalid_value};
 use crate::{ImportError, ImportOptions};
 
 /// Returns the position of the first section with each name, except for frontends.
@@ -46,8 +46,6 @@ pub(super) struct Builder<'a> {
     pub(super) pools: BTreeMap<(Backend, Option<u16>), Pool>,
     /// The number of servers of all services so far.
     pub(super) targets: usize,
-    /// `maxconn` of the section `global`.
-    pub(super) global_limit: Option<Line>,
 }
 
 /// The sections with the servers of a service.
@@ -73,6 +71,8 @@ struct Listener<'a> {
     address: AddressSpec,
     ports: RangeInclusive<u16>,
     line: &'a Line,
+    /// Whether the address `::` also accepts IPv4 clients.
+    is_dual_stack: bool,
     max_connections: Option<u32>,
 }
 
@@ -104,59 +104,37 @@ impl Builder<'_> {
                     self.add_service(proxy, listener, port, has_single_port)?;
                 }
             }
-            let services = self.source.services[first_service..].iter();
-            let addresses: BTreeSet<SocketAddr> = services.map(|service| service.listen).collect();
-            if proxy.max_connections.is_some_and(|limit| limit > 0) && addresses.len() > 1 {
-                let directive = format!("maxconn of {}", proxy.name);
-                self.source.notes.warn(proxy.line, directive, SHARED_LIMIT);
+            if self.own_limit(proxy.max_connections).is_some() {
+                let services = self.source.services[first_service..].iter();
+                let directive = (proxy.line, format!("maxconn of {}", proxy.name));
+                let listeners = services.map(|service| service.listen);
+                address::report_shared_limit(listeners, directive, &mut self.source.notes);
             }
         }
         let backends = self.pools.keys();
         let used = backends.flat_map(|(backend, _)| [Some(backend.index), backend.fallback]);
         let used: BTreeSet<usize> = used.flatten().collect();
+        let mut primaries = BTreeSet::new();
         for (index, proxy) in proxies.iter().enumerate() {
             if proxy.kind == Kind::Backend && !proxy.disabled && !used.contains(&index) {
                 let reason = "not imported, because no service uses it";
                 self.source.notes.info(proxy.line, &proxy.name, reason);
+                probes::report_votes(proxy, &mut primaries, &mut self.source.notes);
             }
         }
-        self.report_global_limit();
         self.source.pools.extend(self.pools.into_values());
         Ok(())
     }
 
-    /// Returns `maxconn` of the section `global`.
-    fn global_limit(&self) -> Option<u32> {
-        self.global_limit.as_ref()?.word(1).parse().ok()
-    }
-
-    /// Warns if the global `maxconn` exceeds the default size of the connection table, or if the
-    /// limits of all services add up to more than `maxconn`. `lb` only has a limit for each
-    /// service.
-    fn report_global_limit(&mut self) {
-        let (Some(line), Some(limit)) = (&self.global_limit, self.global_limit()) else {
-            return;
-        };
-        let services = self.source.services.iter();
-        let limits = services.filter_map(|service| service.max_connections);
-        let total: u64 = limits.map(u64::from).sum();
-        let table_size = Limits::default().connections;
-        let notes = &mut self.source.notes;
-        if limit > table_size {
-            let reason = format!(
-                "`lb` allows {table_size} connections by default: set `limits.connections`"
-            );
-            line.warn(reason, notes);
-        } else if total > u64::from(limit) {
-            let reason = "`lb` limits each service separately, so the total can exceed this limit";
-            line.warn(reason, notes);
-        }
+    /// Returns a `maxconn`, unless the limit for all services is reached first.
+    fn own_limit(&self, limit: Option<u32>) -> Option<u32> {
+        let total = self.source.max_connections;
+        limit.filter(|limit| *limit > 0 && total.is_none_or(|total| *limit < total))
     }
 
     /// Returns the listeners of a `bind` line.
     fn listeners<'a>(&mut self, line: &'a Line) -> Vec<Listener<'a>> {
         let notes = &mut self.source.notes;
-        let words = line.words_from(2);
         let max_connections = line
             .word_after("maxconn")
             .and_then(|word| word.parse().ok());
@@ -166,21 +144,9 @@ impl Builder<'_> {
         {
             line.warn("the service is available on all interfaces of `lb`", notes);
         }
-        let mut has_ignored_options = false;
-        for word in words {
-            match DIRECTIVES.haproxy_bind.find(std::slice::from_ref(word)) {
-                Some(row) if row.effect == Effect::ChangesBehavior => {
-                    let directive = format!("{word} of `{}`", line.summary());
-                    notes.warn(line.number, directive, &row.remark);
-                }
-                Some(row) => has_ignored_options |= row.effect == Effect::Ignored,
-                None => {}
-            }
-        }
-        if has_ignored_options {
-            let note = "options that apply only to HAProxy's own sockets are omitted";
-            line.info(note, notes);
-        }
+        report_bind_options(line, notes);
+        // By default, Linux lets a socket on `::` accept IPv4 clients.
+        let is_dual_stack = !(line.words.iter()).any(|word| word.eq_ignore_ascii_case("v6only"));
         let mut listeners = Vec::new();
         for word in line.word(1).split(',') {
             let address = AddressSpec::parse(word);
@@ -191,6 +157,7 @@ impl Builder<'_> {
                     address,
                     ports,
                     line,
+                    is_dual_stack,
                     max_connections,
                 });
                 continue;
@@ -226,7 +193,9 @@ impl Builder<'_> {
                     selected = Some(target);
                 }
                 _ => {
-                    let reason = "`lb` selects the pool only by port, or by `nbsrv`";
+                    let reason = "the rule is ignored, and its clients go to the servers of a later \
+                                  rule or of `default_backend`: `lb` selects the pool only by port, \
+                                  or by whether a section has a server";
                     line.warn(reason, &mut self.source.notes);
                 }
             }
@@ -285,15 +254,12 @@ impl Builder<'_> {
         let fallback = backend.fallback.map(|index| &self.proxies[index]);
         let pool = self.pools.entry(key).or_insert_with(|| {
             let mut pool = pools::build_pool(proxy, names.reserve(&proxy.name), port, notes);
-            if let Some(fallback) = fallback {
-                let servers = pools::build_pool(fallback, fallback.name.clone(), port, notes);
-                if !pools::add_fallback(&mut pool, &servers) {
-                    let reason = format!(
-                        "not used if {} has no server, because its checks are different",
-                        proxy.name
-                    );
-                    notes.warn(fallback.line, format!("section {}", fallback.name), reason);
+            match fallback {
+                Some(fallback) => {
+                    let servers = pools::build_pool(fallback, fallback.name.clone(), port, notes);
+                    pools::add_fallback(&mut pool, &servers, notes);
                 }
+                None => resets::separate_reset_causes(proxy, &mut pool),
             }
             pool
         });
@@ -334,10 +300,18 @@ impl Builder<'_> {
         }
         self.targets += pool.servers.len();
         Limit::Targets.check(self.targets > TARGETS_MAX, number)?;
-        let global_limit = self.global_limit();
+        let limits = [listener.max_connections, frontend.max_connections].into_iter();
+        let max_connections = limits.filter_map(|limit| self.own_limit(limit)).min();
+        let has_limit = max_connections.or(self.source.max_connections).is_some();
         let (spec, line) = (&listener.address, listener.line);
         let notes = &mut self.source.notes;
-        let Some(address) = spec.resolve_listener(line, pool.is_ipv4(), self.options, notes)?
+        let Some(address) = spec.resolve_listener(
+            line,
+            listener.is_dual_stack,
+            pool.is_ipv4(),
+            self.options,
+            notes,
+        )?
         else {
             return Ok(());
         };
@@ -356,20 +330,11 @@ impl Builder<'_> {
         // With a single port, the servers' addresses already contain it.
         let is_in_address = has_single_port && pool.servers[0].address.port == port;
         service.server_port = (uses_listen_port && !is_in_address).then_some("same");
-        if sections.fallback.is_some() && service.route == Route::Replicas {
-            service.route = Route::ReplicasFirst;
-        }
         service.idle_timeout = Some(frontend.idle_timeout(backend, notes));
-        let limits = [
-            listener.max_connections,
-            frontend.max_connections,
-            global_limit,
-        ];
-        service.max_connections = limits
-            .into_iter()
-            .flatten()
-            .filter(|limit| *limit > 0)
-            .min();
+        service.max_connections = max_connections;
+        // Drop SYNs at the limit. Clients then retransmit them until a connection is free, as they
+        // do if HAProxy is full.
+        service.on_full = has_limit.then_some(RejectAction::Drop);
         if service.route != Route::Leader && pool.servers.len() > 1 {
             let retries = backend.retries;
             service.retries = retries.filter(|retries| *retries < lb_config::Service::RETRIES);
@@ -385,40 +350,17 @@ impl Builder<'_> {
         let access = access::read_access(self.stick_tables, rules, service.route, is_ipv4, notes);
         (service.allow, service.deny) = (access.allow, access.deny);
         service.source = Some(access.source).filter(|source| *source != SourceLimits::default());
-        self.set_balancing(backend, sections.fallback.is_some(), &pool, &mut service);
+        self.set_balancing(backend, &pool, &mut service);
+        let fallback = sections.fallback.filter(|_| pool.has_fallback);
+        let sections = (backend, fallback.map(|index| &self.proxies[index]));
+        resets::set_resets(sections, &pool, &mut service, &mut self.source.notes);
         self.source.services.push(service);
         Ok(())
     }
 
-    /// Sets the algorithm, and what happens to connections if a server fails. `has_fallback` is
-    /// true if the backups are the servers of another section.
-    fn set_balancing(
-        &mut self,
-        backend: &Proxy,
-        has_fallback: bool,
-        pool: &Pool,
-        service: &mut Service,
-    ) {
+    /// Sets the algorithm.
+    fn set_balancing(&mut self, backend: &Proxy, pool: &Pool, service: &mut Service) {
         let notes = &mut self.source.notes;
-        let resets_on_down = |server: &Server| server.options.resets_on_down;
-        let resets_connections = backend.servers.iter().any(resets_on_down);
-        if resets_connections && !backend.servers.iter().all(resets_on_down) {
-            let reason = "`lb` resets the connections of every server that is DOWN, also of \
-                          servers without this option";
-            notes.warn(backend.line, "on-marked-down", reason);
-        }
-        let resets_backups = backend
-            .servers
-            .iter()
-            .any(|server| server.options.resets_backups_on_up);
-        service.on_down = (!resets_connections).then_some(ConnectionAction::Keep);
-        service.on_change = match (service.route, resets_connections) {
-            (Route::Leader, true) => None,
-            (Route::Leader, false) => Some(ConnectionAction::Keep),
-            (Route::Any, _) => resets_backups.then_some(ConnectionAction::Reset),
-            (_, true) => Some(ConnectionAction::Reset),
-            (_, false) => None,
-        };
         if service.route == Route::Leader {
             return;
         }
@@ -427,7 +369,7 @@ impl Builder<'_> {
         // addresses. So it counts as more than one server.
         let regular_server_count =
             pool.servers.len() - backup_count + usize::from(backend.has_template);
-        let uses_one_backup = backup_count > 1 && !backend.all_backups && !has_fallback;
+        let uses_one_backup = backup_count > 1 && !backend.all_backups && !pool.has_fallback;
         let has_limits = pool
             .servers
             .iter()
@@ -451,9 +393,16 @@ impl Builder<'_> {
                     "hash" if hashes_source(backend) => Algorithm::SourceHash,
                     "random" => Algorithm::Random,
                     "" | "roundrobin" | "static-rr" => Algorithm::RoundRobin,
-                    _ => {
+                    other => {
+                        let reason = match other {
+                            "uri" | "url_param" | "hdr" | "rdp-cookie" | "hash" | "sticky"
+                            | "log-hash" => {
+                                "`lb` does not read requests: `round-robin` is used".to_owned()
+                            }
+                            _ => invalid_value("write an algorithm such as `roundrobin`"),
+                        };
                         if let Some(line) = &backend.balance {
-                            line.warn("`lb` does not read requests: `round-robin` is used", notes);
+                            line.warn(reason, notes);
                         }
                         Algorithm::RoundRobin
                     }
@@ -488,13 +437,55 @@ impl Builder<'_> {
     }
 }
 
+/// Reports the options of a `bind` line that are omitted or mistyped.
+fn report_bind_options(line: &Line, notes: &mut Notes) {
+    let mut has_ignored_options = false;
+    let mut words = line.words_from(2).iter().peekable();
+    while let Some(word) = words.next() {
+        let option = word.to_ascii_lowercase();
+        let directive = format!("{word} of `{}`", line.summary());
+        match VALUES.haproxy_bind.has_value(&option) {
+            Some(true) => {
+                let value = words.next().map_or("", String::as_str);
+                let values = &VALUES.haproxy_bind;
+                values.check_option(line, (&option, value), parse_time, notes);
+            }
+            Some(false) => {}
+            None if option.starts_with("quic-") => break,
+            None if option.starts_with("no-") || option.starts_with("force-") => {}
+            None => {
+                notes.warn(
+                    line.number,
+                    directive,
+                    "`lb import` does not know this option",
+                );
+                // The next word may be the value of this option.
+                let is_known = |word: &String| VALUES.haproxy_bind.has_value(word).is_some();
+                words.next_if(|word| !is_known(word));
+                continue;
+            }
+        }
+        match DIRECTIVES.haproxy_bind.find(&[option]) {
+            Some(row) if row.effect == Effect::ChangesBehavior => {
+                notes.warn(line.number, directive, &row.remark);
+            }
+            Some(row) => has_ignored_options |= row.effect == Effect::Ignored,
+            None => {}
+        }
+    }
+    if has_ignored_options {
+        let note = "options that apply only to HAProxy's own sockets are omitted";
+        line.info(note, notes);
+    }
+}
+
 /// Returns true for `balance hash src`.
 fn hashes_source(backend: &Proxy) -> bool {
     let line = backend.balance.as_ref();
     line.is_some_and(|line| line.lowercase_word(2) == "src")
 }
 
-/// Sets what happens to connections if the service or its servers are full.
+/// Sets what happens to connections if the servers are full.
 fn set_queue(backend: &Proxy, pool: &Pool, service: &mut Service) {
     let mut servers = pool.servers.iter();
     // Without `maxconn`, HAProxy's servers have no queue.
@@ -506,7 +497,4 @@ fn set_queue(backend: &Proxy, pool: &Pool, service: &mut Service) {
         service.queue_timeout = Some(timeout.map_or(longest, |timeout| timeout.min(longest)));
         service.queue_when = Some(QueueWhen::Full);
     }
-    // Drop SYNs at the limit. Clients then retransmit them until a connection is free, as they do
-    // if HAProxy is full.
-    service.on_full = service.max_connections.map(|_| RejectAction::Drop);
 }

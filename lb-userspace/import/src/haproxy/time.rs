@@ -7,7 +7,7 @@ pub(super) fn parse_time(word: &str) -> Option<Duration> {
     let end = word.find(|character: char| !character.is_ascii_digit());
     let (number, unit) = word.split_at(end.unwrap_or(word.len()));
     let number: u64 = number.parse().ok()?;
-    let micros = match unit.to_ascii_lowercase().as_str() {
+    let micros = match unit {
         "us" => 1,
         "" | "ms" => 1_000,
         "s" => 1_000_000,
@@ -28,7 +28,8 @@ mod tests {
         let table = [
             ("3000", Some(3000)),
             ("5s", Some(5000)),
-            ("1H", Some(3_600_000)),
+            ("1h", Some(3_600_000)),
+            ("1H", None),
             ("1x", None),
             ("", None),
         ];

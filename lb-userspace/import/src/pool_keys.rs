@@ -1,0 +1,148 @@
+//! Creates the keys of a pool: its check, its roles and its servers.
+
+use std::time::Duration;
+
+use lb_config::print::duration;
+use lb_config::toml_text::to_table;
+use lb_config::{CheckKind, Condition};
+use serde::Serialize;
+use toml::{Table, Value, toml};
+
+use super::model::{Check, CheckRequest, Login, Pool, Role, RoleQuery, Server};
+use super::server_protocols;
+use super::systems::{self, MONGODB, PATRONI};
+
+#[derive(Serialize)]
+struct PoolKeys<'a> {
+    #[serde(serialize_with = "duration")]
+    slow_start: Option<Duration>,
+    login: Option<&'a Login>,
+    check: Table,
+    role: Table,
+    #[serde(rename = "server")]
+    servers: &'a [Server],
+}
+
+/// Returns all keys of a pool, without `system`.
+pub(super) fn pool_keys(pool: &Pool) -> Table {
+    let (mut check, role) = match &pool.check.request {
+        CheckRequest::Health(kind) => (request_keys(kind), Table::new()),
+        CheckRequest::Role { kind, .. } => role_check(kind, &pool.check),
+    };
+    check.extend(to_table(&pool.check));
+    to_table(&PoolKeys {
+        slow_start: pool.slow_start,
+        login: pool.check.login.as_ref(),
+        check,
+        role,
+        servers: &pool.servers,
+    })
+}
+
+/// Returns the keys for the request of a check, without those that have their default.
+fn request_keys(kind: &CheckKind) -> Table {
+    let defaults = to_table(&match kind.protocol() {
+        Some(protocol) => server_protocols::default_query(protocol),
+        None => CheckKind::http_get(None),
+    });
+    let mut keys = to_table(kind);
+    keys.retain(|key, value| key == "type" || defaults.get(key) != Some(value));
+    if let Some(query) = keys.get_mut("query") {
+        unwrap_single(query);
+    }
+    if let Some(equals) = keys.get_mut("expect").and_then(|it| it.get_mut("equals")) {
+        unwrap_single(equals);
+    }
+    keys
+}
+
+fn condition_keys(condition: &Condition) -> Value {
+    let mut keys = to_table(condition);
+    if let Some(equals) = keys.get_mut("equals") {
+        unwrap_single(equals);
+    }
+    keys.into()
+}
+
+/// Replaces a list with one element by this element.
+fn unwrap_single(value: &mut Value) {
+    if let Some([single]) = value.as_array().map(Vec::as_slice) {
+        *value = single.clone();
+    }
+}
+
+/// Returns the keys for the request of the health check, and the table `role`.
+fn role_check(kind: &RoleQuery, check: &Check) -> (Table, Table) {
+    match kind {
+        RoleQuery::Pages { leader, replica } => {
+            let leader = leader.as_deref();
+            let leader = leader.unwrap_or(systems::patroni_path(Role::Leader));
+            let role = if check.assumes_patroni() {
+                patroni_role(leader, replica.as_deref())
+            } else {
+                let replica = replica.as_deref();
+                let replica = replica.unwrap_or(systems::patroni_path(Role::Replica));
+                toml! {
+                    leader = leader
+                    replica = replica
+                }
+            };
+            (request_keys(&CheckKind::http_get(None)), role)
+        }
+        RoleQuery::Answer {
+            server,
+            send,
+            leader,
+            replica,
+        } => {
+            let patterns = [(Role::Leader, leader), (Role::Replica, replica)];
+            let patterns = patterns
+                .map(|(role, found)| (role, found.clone().unwrap_or_else(|| server.pattern(role))));
+            let kind = CheckKind::Tcp {
+                send: send.clone(),
+                expect: server_protocols::any_of(&patterns.clone().map(|(_, pattern)| pattern)),
+            };
+            let conditions = patterns.map(|(role, pattern)| {
+                let condition = condition_keys(&Condition::Contains(pattern));
+                (role.key().to_owned(), condition)
+            });
+            (request_keys(&kind), conditions.into_iter().collect())
+        }
+        RoleQuery::Database {
+            system,
+            request,
+            leader,
+            replica,
+        } => {
+            let mut role = systems::defaults(system, "role", &["leader", "replica"]);
+            for (key, condition) in [("leader", leader), ("replica", replica)] {
+                let condition = condition.as_ref().map(condition_keys);
+                role.extend(condition.map(|condition| (key.to_owned(), condition)));
+            }
+            (request_keys(request), role)
+        }
+        RoleQuery::Mongo => {
+            let keys = ["leader", "replica", "term", "node", "leader_node"];
+            (
+                systems::defaults(MONGODB, "check", &["type", "query"]),
+                systems::defaults(MONGODB, "role", &keys),
+            )
+        }
+    }
+}
+
+/// Returns the table `role` of the system Patroni, with the paths of the imported file.
+fn patroni_role(leader: &str, replica: Option<&str>) -> Table {
+    let mut role = systems::defaults(PATRONI, "role", &["leader", "replica", "term"]);
+    role.extend(replica.map(|path| ("replica".to_owned(), path.into())));
+    if let Some(Value::Table(test)) = role.get_mut("leader") {
+        test.insert("path".to_owned(), leader.into());
+        // The leader of a standby cluster also returns 200 for this path.
+        if leader.starts_with("/leader")
+            && let Some(Value::Array(roles)) = test.get_mut("equals")
+        {
+            roles.push("standby_leader".into());
+        }
+    }
+    role
+}
