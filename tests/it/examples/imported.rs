@@ -25,6 +25,8 @@ const NODES: usize = 3;
 /// Number of connections to find out which servers a service uses. The servers get connections in
 /// turn.
 const CONNECTIONS: usize = 2 * NODES;
+/// The replica that Patroni reports as synchronous.
+const SYNCHRONOUS_NODE: usize = 3;
 /// The client's request for the ID of the server.
 const NODE_QUERY: &str = "whoami";
 
@@ -83,7 +85,38 @@ struct File {
     ends_sessions: bool,
 }
 
-const HAPROXY_FILES: [File; 6] = [
+const HAPROXY_FILES: [File; 7] = [
+    File {
+        name: "kinds-of-replicas",
+        text: "
+defaults
+    mode tcp
+    timeout connect 4s
+    default-server check port 8008 inter 200ms on-marked-down shutdown-sessions
+listen primary
+    bind *:5000
+    option httpchk OPTIONS /primary
+    server pg1 10.87.0.11:5432
+    server pg2 10.87.0.12:5432
+    server pg3 10.87.0.13:5432
+listen sync
+    bind *:5001
+    option httpchk OPTIONS /sync
+    server pg1 10.87.0.11:5432
+    server pg2 10.87.0.12:5432
+    server pg3 10.87.0.13:5432
+listen replicas
+    bind *:5002
+    option httpchk OPTIONS /replica
+    server pg1 10.87.0.11:5432
+    server pg2 10.87.0.12:5432
+    server pg3 10.87.0.13:5432
+",
+        ports: &[5432, 8008],
+        services: &[(5000, &[1], &[2]), (5001, &[3], &[3]), (5002, &[2, 3], &[3])],
+        closes_ports: false,
+        ends_sessions: true,
+    },
     File {
         name: "patroni",
         text: "
@@ -205,6 +238,70 @@ listen etcd
     },
 ];
 
+/// Files in which node 1 fails for fewer than `fall` checks. `fall` is not reached within
+/// [`WAIT_TIMEOUT`].
+const SHORT_FAILURES: [File; 4] = [
+    File {
+        name: "two-spare-writers",
+        text: "
+listen write
+    bind *:3306
+    default-server check inter 500ms fall 1000
+    server db1 10.87.0.11:3306
+    server db2 10.87.0.12:3306 backup
+    server db3 10.87.0.13:3306 backup
+",
+        ports: &[3306],
+        services: &[(3306, &[1], &[])],
+        closes_ports: true,
+        ends_sessions: false,
+    },
+    File {
+        name: "one-spare-writer",
+        text: "
+listen write
+    bind *:3306
+    default-server check inter 500ms fall 1000
+    server db1 10.87.0.11:3306
+    server db2 10.87.0.12:3306 backup
+",
+        ports: &[3306],
+        services: &[(3306, &[1], &[])],
+        closes_ports: true,
+        ends_sessions: false,
+    },
+    File {
+        name: "closed-listener",
+        text: "
+listen broker
+    bind *:5672
+    option redispatch
+    default-server check inter 500ms fall 1000 on-marked-down shutdown-sessions
+    server mq1 10.87.0.11:5672
+    server mq2 10.87.0.12:5672
+",
+        ports: &[5672],
+        services: &[(5672, &[1, 2], &[2])],
+        closes_ports: true,
+        ends_sessions: false,
+    },
+    File {
+        name: "leader-without-role",
+        text: "
+listen write
+    bind *:5000
+    option httpchk OPTIONS /primary
+    default-server check port 8008 inter 500ms fall 1000 on-marked-down shutdown-sessions
+    server pg1 10.87.0.11:5432
+    server pg2 10.87.0.12:5432
+",
+        ports: &[5432, 8008],
+        services: &[(5000, &[1], &[])],
+        closes_ports: false,
+        ends_sessions: false,
+    },
+];
+
 /// The settings that all HAProxy files share.
 const HAPROXY_DEFAULTS: &str = "
 global
@@ -288,6 +385,12 @@ fn serve(stream: TcpStream, id: usize, cluster: &SharedCluster) -> io::Result<()
     let mut reader = BufReader::new(stream);
     let mut line = String::new();
     while reader.read_line(&mut line)? > 0 {
+        // `lb` sends Redis's commands as arrays: a line with a length, and a line with a word.
+        if let Some(count) = line.strip_prefix('*') {
+            let count: usize = count.trim().parse().map_err(io::Error::other)?;
+            let words = reader.by_ref().lines().skip(1).step_by(2).take(count);
+            line = words.collect::<io::Result<Vec<_>>>()?.join(" ");
+        }
         let (is_leader, is_healthy) = {
             let cluster = lock(cluster);
             (cluster.leader == id, cluster.failed != Some(id))
@@ -296,15 +399,17 @@ fn serve(stream: TcpStream, id: usize, cluster: &SharedCluster) -> io::Result<()
         let answer = match words[..] {
             [NODE_QUERY] => format!("{id}\n"),
             ["PING"] => "+PONG\r\n".to_owned(),
-            ["info", "replication"] => {
+            ["info" | "INFO", "replication"] => {
                 let role = if is_leader { "master" } else { "slave" };
-                format!("$50\r\n# Replication\r\nrole:{role}\r\nconnected_slaves:0\r\n\r\n")
+                let text = format!("# Replication\r\nrole:{role}\r\nconnected_slaves:0\r\n");
+                format!("${}\r\n{text}\r\n", text.len())
             }
             ["QUIT"] => "+OK\r\n".to_owned(),
             [_, path, _] if path.starts_with('/') => {
                 let has_role = match path {
                     "/primary" => is_leader,
                     "/replica" => !is_leader,
+                    "/sync" => !is_leader && id == SYNCHRONOUS_NODE,
                     _ => true,
                 };
                 let (status, role) = (
@@ -442,6 +547,66 @@ fn imported_files_have_the_same_traffic_as_nginx() {
     compare(Program::Nginx, &NGINX_FILES);
 }
 
+#[test]
+fn a_failure_below_fall_ends_no_session_and_selects_no_backup() {
+    privileged!();
+    if !has_requirements(&[Program::HaProxy.name()]) {
+        return;
+    }
+    let lab = Lab::new(&Spec::for_test(NODES)).unwrap();
+    for file in &SHORT_FAILURES {
+        let cluster = Arc::new(Mutex::new(Cluster {
+            leader: 1,
+            failed: None,
+        }));
+        let start = |id| start_node(&lab, file, id, &cluster);
+        let mut nodes: Vec<Vec<Server>> = (1..=NODES).map(start).collect();
+        let comparison = Comparison::start(&lab, Program::HaProxy, file);
+        let (port, before, during) = file.services[0];
+        comparison.expect_servers(|_| before);
+        let sessions = comparison.open_sessions();
+
+        lock(&cluster).failed = Some(1);
+        if file.closes_ports {
+            nodes[0].clear();
+        }
+        let has_failed_check = || {
+            let status = comparison.balancer.lb(&["status"]);
+            status.is_ok_and(|status| status.contains("L4CON") || status.contains("L7STS"))
+        };
+        assert!(wait_until(WAIT_TIMEOUT, has_failed_check), "{}", file.name);
+        let target = (address::VIP, port).into();
+        let reached: BTreeSet<usize> = lab.client().enter(|| {
+            let answers = (0..CONNECTIONS).map(|_| ask(&connect(target)?));
+            answers.filter_map(io::Result::ok).collect()
+        });
+        let output = || format!("{}\n{}", file.name, comparison.balancer.output());
+        assert!(
+            reached.iter().all(|id| during.contains(id)),
+            "{reached:?}: {}",
+            output()
+        );
+
+        lock(&cluster).failed = None;
+        if file.closes_ports {
+            nodes[0] = start(1);
+        }
+        comparison.expect_servers(|_| before);
+        // HAProxy's session is not tested: it ends if the server fails before its first check.
+        assert_eq!(ask(&sessions[1]).ok(), Some(1), "{}", output());
+    }
+}
+
+/// Starts the servers of node `id`, one for each port.
+fn start_node(lab: &Lab, file: &File, id: usize, cluster: &SharedCluster) -> Vec<Server> {
+    let servers = file.ports.iter().map(|port| {
+        let cluster = Arc::clone(cluster);
+        let serve = move |stream| serve(stream, id, &cluster);
+        Server::start(lab.node(id), (address::node(id), *port), serve).unwrap()
+    });
+    servers.collect()
+}
+
 /// Compares the traffic through `program` and `lb`, before and after node 1 fails.
 fn compare(program: Program, files: &[File]) {
     if !has_requirements(&[program.name()]) {
@@ -453,16 +618,8 @@ fn compare(program: Program, files: &[File]) {
             leader: 1,
             failed: None,
         }));
-        let start_node = |id: usize| -> Vec<Server> {
-            let ports = file.ports.iter().map(|port| {
-                let cluster = Arc::clone(&cluster);
-                let address = (address::node(id), *port);
-                let serve = move |stream| serve(stream, id, &cluster);
-                Server::start(lab.node(id), address, serve).unwrap()
-            });
-            ports.collect()
-        };
-        let mut nodes: Vec<Vec<Server>> = (1..=NODES).map(start_node).collect();
+        let start = |id| start_node(&lab, file, id, &cluster);
+        let mut nodes: Vec<Vec<Server>> = (1..=NODES).map(start).collect();
         let comparison = Comparison::start(&lab, program, file);
         comparison.expect_servers(|service| file.services[service].1);
         let sessions = comparison.open_sessions();
