@@ -24,7 +24,7 @@ pub(super) struct Values {
     pub(super) haproxy_sections: Arguments,
     pub(super) haproxy_server: Arguments,
     pub(super) haproxy_bind: Arguments,
-    pub(super) haproxy_stick_table: Arguments,
+    pub(super) haproxy_other: Arguments,
     pub(super) nginx: Arguments,
     pub(super) nginx_options: Arguments,
     pub(super) keepalived: Arguments,
@@ -105,7 +105,10 @@ fn check(arguments: &str, words: &[String], time: ParseTime) -> Result<(), Strin
         };
         if !given.iter().all(is_valid) || (given.is_empty() && !argument.ends_with('?')) {
             let choices: Vec<String> = choices.split('|').map(describe).collect();
-            return Err(format!("write {}", choices.join(" or ")));
+            return Err(match choices.len() {
+                ..=3 => format!("write {}", choices.join(" or ")),
+                _ => format!("write one of {}", choices.join(", ")),
+            });
         }
     }
     match words.next() {

@@ -538,7 +538,11 @@ fn haproxy_differences_are_reported() {
         ("", resets, "every server that is DOWN"),
         ("", source, "the same source addresses"),
         ("", "balance first\n stick on src", "one server at a time"),
-        ("", "stick on src if LOCALHOST", "ignores the condition"),
+        (
+            "",
+            "stick-table type ip size 1k\n stick on src if LOCALHOST",
+            "ignores the condition",
+        ),
         ("", "global\n maxconnrate 10", "the rate of each client"),
         ("bind :90 interface eth1", "", "all interfaces"),
         ("bind :90\n maxconn 10", "", "each address and port"),

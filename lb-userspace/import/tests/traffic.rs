@@ -276,8 +276,11 @@ fn guesses_have_a_comment_with_a_valid_alternative() {
     let script = convert(&haproxy("option httpchk GET /master"));
     script.expect_text(&["looks for one leader", "remove `role`"]);
     assert!(!script.text.contains("Patroni") && !script.text.contains("term"));
-    let health = convert(&patroni("db", 5000, "/health", ["", ""]));
-    assert!(!health.text.contains("Assumed"), "{}", health.text);
+    let any_status =
+        patroni("db", 5000, "/primary", ["", ""]) + " http-check expect status 200,503";
+    for text in [any_status, patroni("db", 5000, "/health", ["", ""])] {
+        assert_eq!(convert(&text).config.services["db"].route, Route::Any);
+    }
 }
 
 #[test]
@@ -463,9 +466,14 @@ fn mistyped_values_are_reported() {
         "on-marked-down shutdown-session",
         "on-marked-up shutdown-sessions",
         "agent-check",
+        "no-chek",
     ];
     let lines = [
         "mode tpc",
+        "log /dev/log local9",
+        "log /dev/log local0 information",
+        "stick on src table other",
+        "option tcp-check\n tcp-check expect string role: master",
         "retries three",
         "maxconn 10k",
         "maxconn 10 000",

@@ -379,7 +379,7 @@ impl Request {
     }
 
     fn read_expect_step(&mut self, step: &Line, notes: &mut Notes) {
-        let Some((is_negated, kind, pattern)) = parse_expect(step) else {
+        let Some((is_negated, kind, pattern)) = parse_expect(step, notes) else {
             return step.warn(UNKNOWN_EXPECTATION, notes);
         };
         let is_expected: Box<dyn Fn(u16) -> bool> = match kind.as_str() {
@@ -414,9 +414,10 @@ impl Request {
 
     fn into_request(self, kind: &Line, port: Option<u16>, notes: &mut Notes) -> CheckRequest {
         let path = server_protocols::normalize_path(&self.path);
-        let accepts_success = self.statuses.as_ref().is_none_or(|all| all.contains(&200));
+        // Servers with another role answer 503.
+        let selects_role = |all: &BTreeSet<u16>| all.contains(&200) && !all.contains(&503);
         let role = server_protocols::detect_role_by_path(&path, port)
-            .filter(|_| accepts_success && self.body.is_empty());
+            .filter(|_| self.statuses.as_ref().is_none_or(selects_role) && self.body.is_empty());
         let statuses = self.statuses.unwrap_or_else(|| match self.body.is_empty() {
             true => (200..=399).collect(),
             false => (100..=599).collect(),
@@ -448,19 +449,40 @@ impl Request {
 const UNKNOWN_EXPECTATION: &str =
     "`lb` cannot test this, and considers a server UP if the rest of the check passes";
 
+/// The options of an `expect` step. Each option has a value.
+const EXPECT_OPTIONS: [&str; 8] = [
+    "min-recv",
+    "comment",
+    "ok-status",
+    "error-status",
+    "tout-status",
+    "on-success",
+    "on-error",
+    "status-code",
+];
+
 /// Parses `expect [min-recv N] [comment C] [!] WHAT PATTERN`. Returns whether the test is
 /// negated, what is tested, and the pattern.
-fn parse_expect(step: &Line) -> Option<(bool, String, String)> {
+fn parse_expect(step: &Line, notes: &mut Notes) -> Option<(bool, String, String)> {
     let mut words = step.words_from(2).iter();
     let mut is_negated = false;
     while let Some(word) = words.next() {
         match word.to_ascii_lowercase().as_str() {
             "!" => is_negated = true,
-            "min-recv" | "comment" | "ok-status" | "error-status" | "tout-status"
-            | "on-success" | "on-error" | "status-code" => drop(words.next()),
+            option if EXPECT_OPTIONS.contains(&option) => drop(words.next()),
             kind => {
                 let (unnegated_kind, pattern) = (kind.strip_prefix('!'), words.next()?);
                 let kind = unnegated_kind.unwrap_or(kind).to_owned();
+                if words
+                    .next()
+                    .is_some_and(|word| !EXPECT_OPTIONS.contains(&&**word))
+                    && matches!(
+                        &*kind,
+                        "string" | "rstring" | "status" | "rstatus" | "binary"
+                    )
+                {
+                    step.warn(invalid_value("put the text in quotes"), notes);
+                }
                 return Some((
                     is_negated || unnegated_kind.is_some(),
                     kind,
@@ -543,7 +565,7 @@ fn read_exchanges(steps: &[Line], notes: &mut Notes) -> (Vec<Exchange>, bool) {
         }
         let result = match step.lowercase_word(1).as_str() {
             "expect" => {
-                let expected = parse_expect(step).filter(|(is_negated, ..)| !is_negated);
+                let expected = parse_expect(step, notes).filter(|(is_negated, ..)| !is_negated);
                 let pattern = expected.and_then(|(_, kind, text)| parse_pattern(&kind, &text));
                 let added = pattern.map(|pattern| exchange.expected.push(pattern));
                 added.ok_or(UNKNOWN_EXPECTATION)

@@ -6,10 +6,12 @@ use lb_config::{Facility, LineHeader, Log, LogOutput, LoggedConnections};
 
 use super::proxy::Proxy;
 use super::sections::Kind;
+use super::time::parse_time;
 use crate::address::AddressSpec;
 use crate::line::Line;
 use crate::mapping::DIRECTIVES;
 use crate::model::Notes;
+use crate::values::VALUES;
 
 /// The default port of syslog.
 const SYSLOG_PORT: u16 = 514;
@@ -33,8 +35,17 @@ pub(super) fn read_log(global: &[Line], proxies: &[Proxy], notes: &mut Notes) ->
         .iter()
         .chain(proxy_lines)
         .filter(|line| !is_global(line));
-    for line in all_log_lines.filter(|line| Some(line.number) != used_line) {
-        line.report_omitted(&DIRECTIVES.haproxy_sections, notes);
+    for line in all_log_lines {
+        let (_, words) = split_options(line);
+        let facility = words.first().map_or("", String::as_str);
+        let values = &VALUES.haproxy_other;
+        values.check_option(line, ("facility", facility), parse_time, notes);
+        for level in words.iter().skip(1) {
+            values.check_option(line, ("level", level), parse_time, notes);
+        }
+        if Some(line.number) != used_line {
+            line.report_omitted(&DIRECTIVES.haproxy_sections, notes);
+        }
     }
     if found.is_none() {
         for line in proxies.iter().filter_map(|proxy| proxy.log_option.as_ref()) {
@@ -51,9 +62,8 @@ fn is_global(line: &Line) -> bool {
     line.lowercase_word(1) == "global"
 }
 
-/// Parses `log TARGET [len N] [format F] [sample S] FACILITY [LEVEL …]`. Returns `None` if its
-/// level excludes connections, or `lb` cannot write to the target.
-fn parse_log_line(line: &Line) -> Option<Log> {
+/// Returns the format of a `log` line, and the words after its options.
+fn split_options(line: &Line) -> (String, &[String]) {
     let mut words = line.words_from(2);
     let mut format = String::new();
     while let [key, value, rest @ ..] = words
@@ -64,6 +74,13 @@ fn parse_log_line(line: &Line) -> Option<Log> {
         }
         words = rest;
     }
+    (format, words)
+}
+
+/// Parses `log TARGET [len N] [format F] [sample S] FACILITY [LEVEL …]`. Returns `None` if its
+/// level excludes connections, or `lb` cannot write to the target.
+fn parse_log_line(line: &Line) -> Option<Log> {
+    let (format, words) = split_options(line);
     let level = words.get(1).map(|level| level.to_ascii_lowercase());
     // Connections are logged with level `info`.
     let includes_connections =

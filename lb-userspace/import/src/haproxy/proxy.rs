@@ -275,7 +275,7 @@ impl StickTable {
             parse_time(period)
         });
         if let Some(expire) = line.word_after("expire") {
-            let values = &VALUES.haproxy_stick_table;
+            let values = &VALUES.haproxy_other;
             values.check_option(line, ("expire", expire), parse_time, notes);
         }
         Self {

@@ -12,7 +12,7 @@ use crate::address::{AddressSpec, LOOPBACK_SERVER, is_local_socket};
 use crate::line::Line;
 use crate::mapping::{DIRECTIVES, Effect};
 use crate::model::{Host, Notes};
-use crate::values::{VALUES, invalid_value};
+use crate::values::{VALUES, find_mistyped, invalid_value};
 
 /// The options of a server, including those of `default-server`.
 #[derive(Clone, Debug, Default)]
@@ -235,6 +235,14 @@ fn is_flag(key: &str) -> bool {
 
 fn report_option(line: &Line, key: &str, notes: &mut Notes) {
     let directive = format!("{} of `{}`", key, line.summary());
+    // The table ignores all other options that start with `no-`.
+    if let Some(option) = find_mistyped(key, &["no-check", "no-backup", "no-check-ssl"]) {
+        return notes.warn(
+            line.number,
+            directive,
+            format!("write `{option}`, and import again"),
+        );
+    }
     match DIRECTIVES.haproxy_server.find(&[key.to_owned()]) {
         Some(row) if row.effect == Effect::Converted => {
             notes.warn(line.number, directive, "its value is not valid");

@@ -420,10 +420,13 @@ impl Builder<'_> {
             Some(Stickiness::Source { table }) => {
                 service.algorithm = Some(Algorithm::SourceHash);
                 let table = table.as_ref().unwrap_or(&backend.name);
-                let expire = self
-                    .stick_tables
-                    .get(table.as_str())
-                    .and_then(|table| table.expire);
+                let found = self.stick_tables.get(table.as_str());
+                if found.is_none() {
+                    let reason = "its `stick-table` was not found, so clients keep their server \
+                                  for a day. Add the table, and import again";
+                    notes.warn(backend.line, "stick on src", reason);
+                }
+                let expire = found.and_then(|table| table.expire);
                 let day = Duration::from_hours(24);
                 let second = Duration::from_secs(1);
                 service.affinity = Some(expire.unwrap_or(day).clamp(second, day));
