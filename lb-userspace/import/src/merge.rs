@@ -1,6 +1,6 @@
 //! Merges pools with the same servers, so that each server is checked once. If one pool checks for
-//! the leader and one for the replicas, the merged pool has both roles. If pools check for different
-//! kinds of Patroni's replicas, each service selects its kind.
+//! the leader and one for the replicas, the merged pool has both roles. If pools check for
+//! different kinds of Patroni's replicas, each service selects its kind.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 

@@ -263,7 +263,7 @@ pub(super) enum RoleQuery {
     /// A query in the protocol of a database. `None`: the condition of the system applies.
     Database {
         system: &'static str,
-        request: CheckKind,
+        request: Box<CheckKind>,
         leader: Option<Condition>,
         replica: Option<Condition>,
     },

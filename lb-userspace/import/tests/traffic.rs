@@ -75,7 +75,7 @@ fn haproxy(lines: &str) -> String {
     listen("db", "*:5000", lines, ["", ""])
 }
 
-/// Returns a section that requests this path from Patroni, and resets the sessions of failed servers.
+/// Returns a section that requests this path from Patroni, and has `shutdown-sessions`.
 fn patroni(name: &str, port: u16, path: &str, options: [&str; 2]) -> String {
     let lines = format!(
         "option httpchk OPTIONS {path}\n default-server port 8008 on-marked-down shutdown-sessions"

@@ -85,7 +85,7 @@ fn convert_redis(exchanges: &[Exchange]) -> Option<(CheckRequest, Option<Login>)
     };
     let kind = RoleQuery::Database {
         system: REDIS,
-        request: check(None),
+        request: Box::new(check(None)),
         leader: None,
         replica: condition.filter(|_| role == Role::Replica),
     };
@@ -134,7 +134,7 @@ fn convert_postgres(exchanges: &[Exchange]) -> Option<(CheckRequest, Option<Logi
     };
     let kind = RoleQuery::Database {
         system: POSTGRESQL,
-        request: check(None),
+        request: Box::new(check(None)),
         leader: condition(Role::Leader),
         replica: condition(Role::Replica),
     };

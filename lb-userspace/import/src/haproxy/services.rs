@@ -193,9 +193,9 @@ impl Builder<'_> {
                     selected = Some(target);
                 }
                 _ => {
-                    let reason = "the rule is ignored, and its clients go to the servers of a later \
-                                  rule or of `default_backend`: `lb` selects the pool only by port, \
-                                  or by whether a section has a server";
+                    let reason = "the rule is ignored, so its clients go to the servers of a later \
+                        rule or of `default_backend`. `lb` selects the pool only by port, or by \
+                        whether a section has a server";
                     line.warn(reason, &mut self.source.notes);
                 }
             }
