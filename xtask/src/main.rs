@@ -7,6 +7,7 @@
 mod bench;
 mod build;
 mod chaos;
+mod conda;
 mod fuzz;
 mod kernels;
 mod man_page;

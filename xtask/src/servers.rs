@@ -24,7 +24,7 @@ use crate::workspace::Workspace;
 type Requirement = (&'static str, &'static str);
 
 /// What the examples require, in addition to [`BENCHMARK_PROGRAMS`].
-const SERVERS: [Requirement; 17] = [
+const SERVERS: [Requirement; 19] = [
     ("redis-server", "redis-server"),
     ("redis-sentinel", "redis-sentinel"),
     ("patroni", "patroni"),
@@ -42,6 +42,16 @@ const SERVERS: [Requirement; 17] = [
     ("openssl", "openssl"),
     ("keepalived", "keepalived"),
     ("bird", "bird2"),
+    ("/usr/share/zookeeper/bin/zkServer.sh", "zookeeper"),
+    ("pgbouncer", "pgbouncer"),
+];
+/// What the failover benchmark with Patroni requires, in addition to [`BENCHMARK_PROGRAMS`].
+const PATRONI_BENCHMARK: [Requirement; 5] = [
+    ("patroni", "patroni"),
+    ("postgres", "postgresql"),
+    ("user postgres", "postgresql"),
+    ("psql", "postgresql-client"),
+    ("vip-manager", "vip-manager"),
 ];
 const DEBOOTSTRAP: Requirement = ("debootstrap", "debootstrap");
 const PIP: Requirement = ("pip3", "python3-pip");
@@ -129,7 +139,7 @@ fn requirements(suite: Suite) -> Vec<Requirement> {
             ("halog", "haproxy"),
             ("prometheus", "prometheus"),
         ],
-        Suite::Bench => BENCHMARK_PROGRAMS.to_vec(),
+        Suite::Bench => [&PATRONI_BENCHMARK[..], &BENCHMARK_PROGRAMS].concat(),
         Suite::OldestKernel => vec![("xdpdump", "xdp-tools")],
     }
 }

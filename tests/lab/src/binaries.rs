@@ -1,10 +1,14 @@
-//! Finds the binaries of this project: `lb`, `raft-node` and `lab`.
+//! Finds the binaries of this project: `lb`, `raft-node` and `lab`, and the servers from
+//! conda-forge.
 
 use std::env;
 use std::ffi::OsString;
 use std::path::PathBuf;
 
 use anyhow::{Context as _, Result, bail};
+
+/// The directory in which `cargo xtask test servers` links the servers from conda-forge.
+pub const CONDA_PROGRAMS: &str = "/opt/lb-test-servers/bin";
 
 /// Returns the path of a binary of this workspace. Searches in `LB_BIN_DIR` if it is set, otherwise
 /// in the directory of the running executable and in its parent, because test binaries are in
@@ -31,12 +35,13 @@ pub fn find(name: &str) -> Result<PathBuf> {
     bail!("binary `{name}` not found in {directories:?}; run: cargo xtask build")
 }
 
-/// Returns the `PATH` of this process, with the directory of the project's binaries first.
+/// Returns the `PATH` of this process, with the directory of the project's binaries first, and
+/// then [`CONDA_PROGRAMS`]. This order matters, because Debian's MariaDB also has a `mysqld`.
 pub fn search_path() -> Result<OsString> {
     let lb_path = find("lb")?;
     let lb_directory = lb_path.parent().context("a binary has a directory")?;
     let old_path = env::var_os("PATH").unwrap_or_default();
-    let directories = [lb_directory.to_owned()]
+    let directories = [lb_directory.to_owned(), CONDA_PROGRAMS.into()]
         .into_iter()
         .chain(env::split_paths(&old_path));
     Ok(env::join_paths(directories)?)

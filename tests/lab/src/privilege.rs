@@ -4,6 +4,8 @@ use std::fs;
 use std::process::Command;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
+use crate::binaries::CONDA_PROGRAMS;
+
 /// The lock that makes the privileged tests of one process run one at a time.
 static TURN: Mutex<()> = Mutex::new(());
 
@@ -54,8 +56,8 @@ pub fn has_requirements(requirements: &[&str]) -> bool {
     false
 }
 
-/// Returns true if the user, file or program exists. Looks for programs in `PATH` and in Debian's
-/// PostgreSQL directories.
+/// Returns true if the user, file or program exists. Looks for programs in `PATH`, in Debian's
+/// PostgreSQL directories and in [`CONDA_PROGRAMS`].
 fn is_installed(requirement: &str) -> bool {
     if let Some(user) = requirement.strip_prefix("user ") {
         let id = Command::new("id").args(["-u", user]).output();
@@ -66,6 +68,7 @@ fn is_installed(requirement: &str) -> bool {
     let versions = versions.flatten().map(|version| version.path().join("bin"));
     std::env::split_paths(&path)
         .chain(versions)
+        .chain([CONDA_PROGRAMS.into()])
         // This also works for the path of a file, because `join` returns an absolute path
         // unchanged.
         .any(|directory| directory.join(requirement).is_file())

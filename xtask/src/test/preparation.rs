@@ -6,11 +6,14 @@ use anyhow::Result;
 
 use super::suite::Suite;
 use crate::workspace::Workspace;
-use crate::{kernels, monitoring, package, released, servers};
+use crate::{conda, kernels, monitoring, package, released, servers};
 
 /// Installs and downloads programs. This needs little CPU time, so it can run during a build.
 pub fn download(workspace: &Workspace, suites: &BTreeSet<Suite>) -> Result<()> {
     servers::install(suites)?;
+    if suites.contains(&Suite::Servers) {
+        conda::install();
+    }
     if suites.contains(&Suite::Tools) {
         servers::install_manifest_validator(workspace);
         monitoring::prepare(workspace);

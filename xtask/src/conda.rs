@@ -1,0 +1,167 @@
+//! Installs the servers that Debian does not package, from conda-forge. If this is not possible,
+//! their tests are skipped, or fail if `CI` is set.
+
+use std::fs::{self, File};
+use std::os::unix::fs::symlink;
+use std::path::{Path, PathBuf};
+use std::process::Command;
+
+use anyhow::{Context as _, Result, ensure};
+use lb_toolchain::which;
+
+use crate::setup::is_root;
+use crate::step::{run as run_command, step};
+
+/// The directory for all servers. It is not below `target`, because a server that does not run as
+/// root cannot read a clone in root's home directory. The lab adds `bin` to the search path: see
+/// `tests/lab/src/binaries.rs`.
+const ROOT: &str = "/opt/lb-test-servers";
+
+/// A server. Each server has its own environment, because they need different versions of the same
+/// libraries.
+struct Server {
+    /// Packages of the same version.
+    packages: &'static [&'static str],
+    version: &'static str,
+    /// The programs that get a link in `bin`. An environment also has programs such as `openssl`
+    /// and `redis-server`, which must not replace those of the system.
+    programs: &'static [&'static str],
+}
+
+const SERVERS: [Server; 6] = [
+    Server {
+        packages: &["mysql-server", "mysql-client"],
+        version: "9.6.0",
+        programs: &["mysqld", "mysql"],
+    },
+    Server {
+        packages: &["mongodb"],
+        version: "8.3.7",
+        programs: &["mongod"],
+    },
+    Server {
+        packages: &["consul"],
+        version: "1.7.3",
+        programs: &["consul"],
+    },
+    Server {
+        packages: &["nomad"],
+        version: "1.11.3",
+        programs: &["nomad"],
+    },
+    Server {
+        packages: &["vault"],
+        version: "2.0.1",
+        programs: &["vault"],
+    },
+    Server {
+        packages: &["valkey-server"],
+        version: "9.1.0",
+        programs: &["valkey-server", "valkey-sentinel", "valkey-cli"],
+    },
+];
+
+/// Installs the missing servers, which requires root and `micromamba`. Prints what cannot be
+/// installed.
+pub fn install() {
+    let root = Path::new(ROOT);
+    for server in SERVERS.iter().filter(|server| !server.is_installed(root)) {
+        if let Err(error) = server.install(root) {
+            let name = server.name();
+            eprintln!("xtask: the tests with {name} will be skipped: {error:#}");
+        }
+    }
+}
+
+impl Server {
+    fn name(&self) -> String {
+        format!("{}-{}", self.packages[0], self.version)
+    }
+
+    /// Returns the path of each link, and of the program that it points to.
+    fn links(&self, root: &Path) -> impl Iterator<Item = (PathBuf, PathBuf)> {
+        let (links, programs) = (root.join("bin"), root.join(self.name()).join("bin"));
+        let paths = move |name| (links.join(name), programs.join(name));
+        self.programs.iter().map(paths)
+    }
+
+    /// Returns true if all links point to this version. The links are created last, so an
+    /// interrupted installation does not count.
+    fn is_installed(&self, root: &Path) -> bool {
+        self.links(root).all(|(link, program)| {
+            program.is_file() && fs::read_link(link).is_ok_and(|target| target == program)
+        })
+    }
+
+    fn install(&self, root: &Path) -> Result<()> {
+        let micromamba = which("micromamba").context("install micromamba to get it")?;
+        ensure!(is_root(), "only root can install it in {ROOT}");
+        fs::create_dir_all(root)?;
+        // All clones on a machine share the directory.
+        let lock = File::create(root.join("lock"))?;
+        lock.lock()?;
+        if self.is_installed(root) {
+            return Ok(());
+        }
+        let environment = root.join(self.name());
+        if environment.exists() {
+            fs::remove_dir_all(&environment)?;
+        }
+        step(format!("installing {} in {ROOT}", self.name()), || {
+            let mut create = Command::new(micromamba);
+            create.args(["create", "--yes", "--quiet", "--override-channels"]);
+            create.args(["--channel", "conda-forge", "--prefix"]);
+            create.arg(&environment);
+            let pinned = |package| format!("{package}=={}", self.version);
+            run_command(create.args(self.packages.iter().map(pinned)))?;
+            self.create_links(root)
+        })
+    }
+
+    fn create_links(&self, root: &Path) -> Result<()> {
+        fs::create_dir_all(root.join("bin"))?;
+        for (link, program) in self.links(root) {
+            ensure!(program.is_file(), "{} is missing", program.display());
+            if link.is_symlink() {
+                fs::remove_file(&link)?;
+            }
+            symlink(program, link)?;
+        }
+        Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_the_listed_programs_of_the_pinned_version_are_linked() {
+        let root = tempfile::tempdir().unwrap();
+        let root = root.path();
+        let [old, new] = ["1", "2"].map(|version| Server {
+            packages: &["db"],
+            version,
+            programs: &["dbd"],
+        });
+        assert!(old.create_links(root).is_err());
+        for server in [&old, &new] {
+            let programs = root.join(server.name()).join("bin");
+            fs::create_dir_all(&programs).unwrap();
+            for name in ["dbd", "openssl"] {
+                fs::write(programs.join(name), "").unwrap();
+            }
+            assert!(!server.is_installed(root));
+            server.create_links(root).unwrap();
+            assert!(server.is_installed(root));
+        }
+        assert!(!old.is_installed(root));
+        assert!(!root.join("bin/openssl").exists());
+    }
+
+    #[test]
+    fn the_lab_searches_this_directory() {
+        let lab = include_str!("../../tests/lab/src/binaries.rs");
+        assert!(lab.contains(&format!("\"{ROOT}/bin\"")));
+    }
+}
