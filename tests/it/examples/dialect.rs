@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use anyhow::Result;
 use lb_tests::http::Connection;
+use lb_tests::lab::Lab;
 
 /// A function that waits until an idle session ends.
 pub type IdleSession = Box<dyn FnOnce() -> SessionEnd + Send>;
@@ -44,6 +45,14 @@ pub trait Dialect: Send + Sync {
     /// # Errors
     /// The example cannot be changed.
     fn prepare(&self, _directory: &Path, _toml: &mut String) -> Result<()> {
+        Ok(())
+    }
+
+    /// Sets up the running servers before `lb` starts. `directory` is the copy of the example.
+    ///
+    /// # Errors
+    /// The servers cannot be set up.
+    fn set_up(&self, _lab: &Lab, _directory: &Path, _toml: &mut String) -> Result<()> {
         Ok(())
     }
 

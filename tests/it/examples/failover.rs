@@ -19,7 +19,7 @@ use lb_tests::{binaries, privilege};
 use super::Dialect;
 use super::commands::{commands_of, shell};
 use super::dialect::SessionEnd;
-use super::servers::{NodeFailure, Servers, directory_of};
+use super::servers::{NodeFailure, Servers, directory_of, target_nodes, without_default_cgroup};
 
 /// Number of nodes in each example.
 const NODES: usize = 3;
@@ -64,6 +64,10 @@ impl<D: Dialect> Example<D> {
         change(&mut toml);
         let prepare = |directory: &Path| dialect.prepare(directory, &mut toml);
         let servers = Servers::start_after(&lab, D::EXAMPLE, prepare).unwrap();
+        if let Err(error) = dialect.set_up(&lab, servers.directory(), &mut toml) {
+            panic!("{error:#}\n{}", servers.logs());
+        }
+        let toml = without_default_cgroup(&toml);
         let mut balancer = Balancer::with_configuration(&lab, &toml).unwrap();
         balancer.start_process().unwrap();
         let mut example = Self {
@@ -208,11 +212,8 @@ impl<D: Dialect> Example<D> {
 
     /// Checks that reads through the balancer reach exactly these nodes.
     fn expect_read_nodes(&mut self, nodes: &[usize]) {
-        let names: Vec<String> = nodes.iter().map(|id| format!("n{id}")).collect();
-        self.wait_for(&format!("reads from {names:?}"), |status| {
-            let mut targets = status.targets(READ);
-            targets.sort_unstable();
-            targets == names
+        self.wait_for(&format!("reads from the nodes {nodes:?}"), |status| {
+            target_nodes(status, READ) == nodes
         });
         let key = self.last_key();
         let read = |_| {

@@ -6,8 +6,9 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use anyhow::{Context as _, Result};
+use lb_tests::balancer::Status;
 use lb_tests::binaries;
-use lb_tests::lab::{Lab, Process};
+use lb_tests::lab::{Lab, Process, address};
 
 use crate::fixture::ip;
 
@@ -56,6 +57,11 @@ impl Servers {
         Ok(servers)
     }
 
+    /// Returns the copy of the example.
+    pub fn directory(&self) -> &Path {
+        &self.directory
+    }
+
     /// Starts all servers of node `id`, with the data from the previous run.
     pub fn start_node(&mut self, lab: &Lab, id: usize) -> Result<()> {
         self.start_node_with(lab, id, &[])
@@ -68,12 +74,30 @@ impl Servers {
         id: usize,
         environment: &[(&str, &str)],
     ) -> Result<()> {
+        self.spawn(lab, id, environment, None)
+    }
+
+    /// Deletes the data of node `id`, and starts it as a replica of node `primary`. This is for the
+    /// examples with a manual failover.
+    pub fn start_new_replica(&mut self, lab: &Lab, id: usize, primary: usize) -> Result<()> {
+        fs::remove_dir_all(lab.data_directory().join(format!("n{id}/data")))?;
+        self.spawn(lab, id, &[], Some(primary))
+    }
+
+    fn spawn(
+        &mut self,
+        lab: &Lab,
+        id: usize,
+        environment: &[(&str, &str)],
+        primary: Option<usize>,
+    ) -> Result<()> {
         let node = lab.node(id);
         ip(lab.switch(), &format!("link set n{id} up"));
         let mut command = Command::new("sh");
         command.current_dir(&self.directory);
         command.arg("node.sh").arg(id.to_string());
         command.arg(lab.data_directory().join(format!("n{id}")));
+        command.args(primary.map(|primary| address::node(primary).to_string()));
         command.env("PATH", binaries::search_path()?);
         command.envs(environment.iter().copied());
         let log = lab.run_directory().join(format!("n{id}.log"));
@@ -91,6 +115,12 @@ impl Servers {
         Ok(())
     }
 
+    /// Returns the log of a running node.
+    pub fn log(&self, id: usize) -> String {
+        let process = self.running[id - 1].as_ref();
+        process.expect("the node is running").output()
+    }
+
     /// Returns the last log lines of all nodes, for error messages.
     pub fn logs(&self) -> String {
         let running = (1..).zip(&self.running);
@@ -105,6 +135,27 @@ impl Servers {
 /// Returns the directory of an example.
 pub fn directory_of(example: &str) -> PathBuf {
     Path::new(concat!(env!("CARGO_MANIFEST_DIR"), "/../examples")).join(example)
+}
+
+/// Returns the nodes that get the connections of a service, sorted by ID.
+pub fn target_nodes(status: &Status, service: &str) -> Vec<usize> {
+    let targets = status.targets(service);
+    let servers = status.pools.iter().flat_map(|pool| &pool.servers);
+    let mut nodes: Vec<usize> = servers
+        .filter(|server| targets.contains(&server.name.as_str()))
+        .filter_map(|server| (1..=3).find(|&id| server.address.ip() == address::node(id)))
+        .collect();
+    nodes.sort_unstable();
+    nodes
+}
+
+/// Returns a configuration that attaches no programs to this machine's root cgroup. The clients of
+/// the examples are on another host.
+pub fn without_default_cgroup(toml: &str) -> String {
+    if toml.lines().any(|line| line.starts_with("cgroup")) {
+        return toml.to_owned();
+    }
+    format!("cgroup = \"none\"\n{toml}")
 }
 
 fn copy(from: &Path, to: &Path) -> Result<()> {
