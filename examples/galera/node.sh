@@ -23,13 +23,14 @@ if [ ! -e "$data" ]; then
         begins=--wsrep-new-cluster
         mariadb-install-db --no-defaults --datadir="$data" --skip-test-db \
             --auth-root-authentication-method=socket >/dev/null
-        # A user for clients, and one without any rights for the health checks.
+        # Users for clients and for the health checks. Only haproxy.cfg needs the last one.
         mariadbd --no-defaults --datadir="$data" --bootstrap <<'SQL'
 flush privileges;
-create user app@'10.87.0.%' identified by 'change-me';
+create user app@'10.87.0.%' identified by 'change-me-1';
 create database app;
 grant all on app.* to app@'10.87.0.%';
-create user lb@'10.87.0.10';
+create user lb@'10.87.0.10' identified by 'change-me-3';
+create user haproxy@'10.87.0.10';
 SQL
     fi
 fi

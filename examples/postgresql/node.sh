@@ -24,13 +24,14 @@ if [ ! -e "$data" ]; then
         echo change-me-1 >"$directory/password"
         initdb -D "$data" -U postgres --pwfile "$directory/password" -A scram-sha-256 >/dev/null
         rm "$directory/password"
-        # Users for the standby and for the health checks.
+        # Users for the standby and for the health checks. Only haproxy.cfg needs the last one.
         postgres --single -D "$data" postgres >/dev/null <<'SQL'
 create role replicator login replication password 'change-me-2'
-create role lb login
+create role lb login password 'change-me-3'
+create role haproxy login
 SQL
         cat >>"$data/pg_hba.conf" <<'HBA'
-host postgres lb 10.87.0.10/32 trust
+host postgres haproxy 10.87.0.10/32 trust
 host replication replicator 10.87.0.0/24 scram-sha-256
 host all all 10.87.0.0/24 scram-sha-256
 HBA

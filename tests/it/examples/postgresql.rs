@@ -1,30 +1,36 @@
 //! The example `examples/postgresql`: a primary and a standby without a cluster manager.
 
+use std::fs;
 use std::net::SocketAddr;
 
 use anyhow::Result;
 use lb_tests::lab::address;
 use lb_tests::privileged;
+use lb_tests::wait::wait_until;
 
+use super::dialect::SessionEnd;
 use super::haproxy_comparison::Comparison;
-use super::patroni::{node_of, psql};
+use super::servers::NodeFailure;
+use super::sql::Database::Postgresql;
+use super::sql::{WAIT_TIMEOUT, retry, sleeping_session};
+use super::sql_init::Cluster;
 
 const WRITE: u16 = 5432;
 const READ: u16 = 5433;
 
 fn connected_node(target: SocketAddr) -> Result<usize> {
-    // A standby rejects this statement.
-    let write = "create table if not exists t (x int)";
-    let statements = ["select inet_server_addr()", write];
-    let count = if target.port() == WRITE { 2 } else { 1 };
-    node_of(&psql(target, &statements[..count])?)
+    if target.port() == WRITE {
+        Postgresql.write(target, "any")
+    } else {
+        Postgresql.node_at(target)
+    }
 }
 
 #[test]
 fn the_newer_of_two_postgresql_primaries_gets_the_writes() {
     privileged!();
-    let requirements = ["postgres", "psql", "user postgres"];
-    let Some(mut site) = Comparison::start("postgresql", &requirements, 2, connected_node) else {
+    let requirements = Postgresql.requirements();
+    let Some(mut site) = Comparison::start("postgresql", requirements, 2, connected_node) else {
         return;
     };
     site.expect_nodes(WRITE, &[1]);
@@ -35,12 +41,54 @@ fn the_newer_of_two_postgresql_primaries_gets_the_writes() {
 
     // Promote the standby while the old primary is still running. The old primary continues to
     // accept writes, which would be lost.
-    let standby = (address::node(2), WRITE).into();
-    let client = site.lab.client();
-    client
-        .enter(|| psql(standby, &["select pg_promote()"]))
-        .unwrap();
+    let session = sleeping_session(&site.lab, Postgresql, (address::VIP, WRITE).into());
+    promote(&site, 2);
     site.expect_nodes_through(address::VIP, WRITE, &[2]);
+    assert_eq!(session.wait_for_end(WAIT_TIMEOUT), SessionEnd::Closed);
     site.expect_nodes_through(address::BALANCER, WRITE, &[1, 2]);
     site.expect_nodes_through(address::VIP, WRITE, &[2]);
+
+    let Comparison { lab, servers, .. } = &mut site;
+    servers.fail_node(lab, 1, NodeFailure::Kill).unwrap();
+    fs::remove_dir_all(lab.data_directory().join("n1/data")).unwrap();
+    servers.start_replica(lab, 1, 2).unwrap();
+    site.expect_nodes_through(address::VIP, READ, &[1]);
+    check_power_failure(&mut site);
+
+    let Comparison { lab, servers, .. } = &mut site;
+    fs::remove_dir_all(lab.data_directory().join("n2/data")).unwrap();
+    servers.start_replica(lab, 2, 1).unwrap();
+    site.expect_nodes_through(address::VIP, READ, &[2]);
+    let cluster = Cluster {
+        lab: &site.lab,
+        database: Postgresql,
+        system: "postgresql",
+        primary: 1,
+        readers: &[2],
+    };
+    cluster.check_init(&mut site.balancer);
+}
+
+/// Turns off the primary, node 2, and promotes node 1.
+fn check_power_failure(site: &mut Comparison) {
+    let [write, read] = [WRITE, READ].map(|port| SocketAddr::from((address::VIP, port)));
+    let session = sleeping_session(&site.lab, Postgresql, write);
+    site.lab.client().enter(|| {
+        assert_eq!(Postgresql.write(write, "before").unwrap(), 2);
+        let is_copied = || matches!(Postgresql.read(read, "before"), Ok((1, true)));
+        assert!(wait_until(WAIT_TIMEOUT, is_copied));
+    });
+    let failed = site.servers.fail_node(&site.lab, 2, NodeFailure::Power);
+    failed.unwrap();
+    promote(site, 1);
+    site.lab.client().enter(|| {
+        assert_eq!(retry(|| Postgresql.write(write, "after")).unwrap(), 1);
+        assert_eq!(Postgresql.read(write, "before").unwrap(), (1, true));
+    });
+    assert_eq!(session.wait_for_end(WAIT_TIMEOUT), SessionEnd::Closed);
+}
+
+fn promote(site: &Comparison, id: usize) {
+    let promoted = Postgresql.administer(&site.lab, id, "SELECT pg_promote();");
+    assert_eq!(promoted.unwrap(), "t");
 }

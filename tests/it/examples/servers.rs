@@ -77,10 +77,8 @@ impl Servers {
         self.spawn(lab, id, environment, None)
     }
 
-    /// Deletes the data of node `id`, and starts it as a replica of node `primary`. This is for the
-    /// examples with a manual failover.
-    pub fn start_new_replica(&mut self, lab: &Lab, id: usize, primary: usize) -> Result<()> {
-        fs::remove_dir_all(lab.data_directory().join(format!("n{id}/data")))?;
+    /// Starts node `id` as a replica of node `primary`, in an example with a manual failover.
+    pub fn start_replica(&mut self, lab: &Lab, id: usize, primary: usize) -> Result<()> {
         self.spawn(lab, id, &[], Some(primary))
     }
 
