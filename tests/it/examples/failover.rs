@@ -19,7 +19,7 @@ use lb_tests::{binaries, privilege};
 use super::Dialect;
 use super::commands::{commands_of, shell};
 use super::dialect::SessionEnd;
-use super::servers::{NodeFailure, Servers, directory_of, target_nodes, without_default_cgroup};
+use super::servers::{NodeFailure, Servers, directory_of, target_nodes};
 
 /// Number of nodes in each example.
 const NODES: usize = 3;
@@ -67,7 +67,6 @@ impl<D: Dialect> Example<D> {
         if let Err(error) = dialect.set_up(&lab, servers.directory(), &mut toml) {
             panic!("{error:#}\n{}", servers.logs());
         }
-        let toml = without_default_cgroup(&toml);
         let mut balancer = Balancer::with_configuration(&lab, &toml).unwrap();
         balancer.start_process().unwrap();
         let mut example = Self {

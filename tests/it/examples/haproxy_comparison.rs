@@ -16,7 +16,7 @@ use lb_tests::lab::{Lab, NIC, Process, Spec, address};
 use lb_tests::wait::{wait_for, wait_until};
 use lb_tests::{binaries, privilege};
 
-use super::servers::{Servers, directory_of, without_default_cgroup};
+use super::servers::{Servers, directory_of};
 
 /// Timeout for the start of the servers and for a failover. A RabbitMQ cluster needs several
 /// minutes on a busy machine.
@@ -61,7 +61,7 @@ impl Comparison {
         let mut import = Command::new(binaries::find("lb").unwrap());
         import.arg("import").arg(&haproxy_file);
         import.args(["--interface", NIC, "--address", &vip]);
-        let toml = without_default_cgroup(&output_of(import).unwrap());
+        let toml = output_of(import).unwrap();
         let mut balancer = Balancer::with_configuration(&lab, &toml).unwrap();
         assert_valid_configuration(&balancer);
         balancer.start_process().unwrap();
@@ -80,7 +80,7 @@ impl Comparison {
         let mut toml = fs::read_to_string(directory_of(self.example).join("lb.toml")).unwrap();
         change(&mut toml);
         assert!(self.balancer.terminate().unwrap().success());
-        fs::write(self.balancer.configuration(), without_default_cgroup(&toml)).unwrap();
+        fs::write(self.balancer.configuration()(&toml)).unwrap();
         assert_valid_configuration(&self.balancer);
         self.balancer.start_process().unwrap();
     }

@@ -147,15 +147,6 @@ pub fn target_nodes(status: &Status, service: &str) -> Vec<usize> {
     nodes
 }
 
-/// Returns a configuration that attaches no programs to this machine's root cgroup. The clients of
-/// the examples are on another host.
-pub fn without_default_cgroup(toml: &str) -> String {
-    if toml.lines().any(|line| line.starts_with("cgroup")) {
-        return toml.to_owned();
-    }
-    format!("cgroup = \"none\"\n{toml}")
-}
-
 fn copy(from: &Path, to: &Path) -> Result<()> {
     fs::create_dir_all(to)?;
     let entries =

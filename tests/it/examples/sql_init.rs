@@ -10,7 +10,7 @@ use lb_tests::binaries;
 use lb_tests::lab::{Lab, address};
 use lb_tests::wait::wait_until;
 
-use super::servers::{target_nodes, without_default_cgroup};
+use super::servers::target_nodes;
 use super::sql::{Database, WAIT_TIMEOUT, retry};
 
 /// A user that the examples do not have.
@@ -45,7 +45,7 @@ impl Cluster<'_> {
         println!("{findings}\n{toml}");
         assert!(toml.contains(&system), "{toml}\n{findings}");
         assert!(balancer.terminate().unwrap().success());
-        fs::write(balancer.configuration(), without_default_cgroup(&toml)).unwrap();
+        fs::write(balancer.configuration()(&toml)).unwrap();
         balancer.start_process().unwrap();
         let serving = balancer.wait_for_status("the file of lb init", WAIT_TIMEOUT, |status| {
             target_nodes(status, "read") == self.readers && !status.targets("write").is_empty()

@@ -8,7 +8,7 @@ use lb_tests::balancer::{Balancer, Status};
 use lb_tests::lab::{Lab, Spec, address};
 use lb_tests::privilege;
 
-use super::servers::{Servers, without_default_cgroup};
+use super::servers::Servers;
 use super::sql::{Database, WAIT_TIMEOUT, retry};
 
 /// A lab with the example of a database.
@@ -53,7 +53,7 @@ impl Site {
     /// Starts `lb` with this configuration. Stops a running `lb` first.
     pub fn restart_lb(&mut self, toml: &str) {
         self.stop_lb();
-        fs::write(self.balancer.configuration(), without_default_cgroup(toml)).unwrap();
+        fs::write(self.balancer.configuration()(toml)).unwrap();
         self.balancer.start_process().unwrap();
     }
 
