@@ -15,7 +15,7 @@ use serde_json::{Value, json};
 use super::Dialect;
 use super::dialect::{IdleSession, idle_http_session};
 use super::failover::{Example, READ};
-use super::servers::NodeFailure;
+use super::servers::{NodeFailure, target_nodes};
 
 const TIMEOUT: Duration = Duration::from_secs(3);
 const PORT: u16 = 2379;
@@ -101,8 +101,13 @@ fn writes_follow_the_leader_of_etcd_and_reads_its_followers() {
     let Some(mut example) = Example::start(Etcd::default(), |_| {}) else {
         return;
     };
+    example.expect_no_lag();
+    example.expect_discovery();
+    example.expect_detection("etcd", &[], 3);
     for failure in [NodeFailure::Kill, NodeFailure::Power] {
+        let term = example.expect_term();
         let failed_node = example.fail_primary(failure);
+        assert!(example.expect_term() > term);
         example.restart_as_replica(failed_node);
     }
     example.finish();
@@ -189,11 +194,11 @@ fn an_etcd_learner_gets_no_reads_until_it_is_promoted() {
     assert!(is_learner, "{}", example.logs());
     // At the start, the member does not know that it is a learner.
     example.wait_for("reads only from the follower", |status| {
-        status.targets(READ) == [format!("n{follower}")]
+        target_nodes(status, READ) == [follower]
     });
     for _ in 0..20 {
         let status = example.balancer.status().unwrap();
-        assert_eq!(status.targets(READ), [format!("n{follower}")]);
+        assert_eq!(target_nodes(&status, READ), [follower]);
         pause(Duration::from_millis(50));
     }
     let promoted = wait_until(Etcd::WAIT_TIMEOUT, || {

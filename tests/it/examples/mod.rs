@@ -3,19 +3,23 @@
 //! [`Dialect`] implements the client protocol of each. Examples with a `haproxy.cfg` are compared
 //! with HAProxy ([`haproxy_comparison`]).
 //!
-//! The servers come from Debian packages, which `cargo xtask test servers` installs.
+//! The servers are packages of Debian and conda-forge, which `cargo xtask test servers` installs.
 
 mod certificates;
 mod clients;
 mod commands;
+mod consul;
 mod dialect;
 mod etcd;
 mod failover;
 mod galera;
 mod haproxy_comparison;
-mod hashicorp;
 mod imported;
 mod kubernetes;
+mod mysql;
+mod mysql_group;
+mod mongodb;
+mod nomad;
 mod one_host;
 pub mod patroni;
 mod postgresql;
@@ -23,7 +27,16 @@ mod rabbitmq;
 mod raft;
 mod redis;
 mod redis_password;
+mod redis_without_sentinel;
+mod rest;
 pub mod servers;
+mod sql;
+mod sql_init;
+mod sql_logins;
+mod sql_site;
+mod systems;
+mod vault;
+mod zookeeper;
 
 use std::process::Command;
 

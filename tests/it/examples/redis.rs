@@ -5,18 +5,54 @@ use std::net::{SocketAddr, TcpStream};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result, bail};
+use lb_tests::balancer::Status;
 use lb_tests::lab::address;
 use lb_tests::privileged;
 use lb_tests::wait::{pause, wait_until};
 
 use super::Dialect;
-use super::dialect::{IdleSession, SessionEnd};
+use super::dialect::IdleSession;
 use super::failover::{Example, READ, WRITE};
-use super::servers::NodeFailure;
+use super::servers::{NodeFailure, target_nodes};
+use super::systems::idle_session;
 
 pub const TIMEOUT: Duration = Duration::from_secs(3);
+/// The password for clients, in the examples that have one.
+pub const PASSWORD: &str = "change-me-1";
+/// The file in `/etc/lb` with the password for the checks.
+pub const PASSWORD_FILE: &str = "redis.password";
 /// Port of the Sentinel on each node.
 const SENTINEL: u16 = 26379;
+
+/// The same servers with a `tcp` check instead of `system`, as in the files of earlier releases.
+const TCP_CHECK: &str = r#"
+[pool.tcp-check]
+server = [
+    { name = "n1", address = "10.87.0.11:6379" },
+    { name = "n2", address = "10.87.0.12:6379" },
+    { name = "n3", address = "10.87.0.13:6379" },
+]
+[pool.tcp-check.check]
+type = "tcp"
+send = "INFO replication\r\n"
+expect = "repl_backlog_histlen:"
+interval = "250ms"
+timeout = "1s"
+rise = 1
+[pool.tcp-check.role]
+leader = { body = "role:master" }
+replica = { regex = "role:slave[^$]*master_link_status:up" }
+sentinel = "cache"
+[service.tcp-check]
+listen = "10.87.0.100:6381"
+pool = "tcp-check"
+route = "leader"
+"#;
+
+/// Returns true if only this node gets writes, with `system` and with [`TCP_CHECK`].
+fn is_only_writer(status: &Status, node: usize) -> bool {
+    target_nodes(status, WRITE) == [node] && target_nodes(status, "tcp-check") == [node]
+}
 
 struct Redis;
 
@@ -33,28 +69,15 @@ impl Dialect for Redis {
     }
 
     fn write(&self, target: SocketAddr, key: &str, value: &str) -> Result<usize> {
-        let mut client = Client::open(target, TIMEOUT)?;
-        client.ask(&format!("SET {key} {value}"))?;
-        client.node()
+        Client::open(target, TIMEOUT)?.set(key, value)
     }
 
     fn read(&self, target: SocketAddr, key: &str) -> Result<(usize, Option<String>)> {
-        let mut client = Client::open(target, TIMEOUT)?;
-        let value = client.ask(&format!("GET {key}"))?.pop();
-        Ok((client.node()?, value))
+        Client::open(target, TIMEOUT)?.get(key)
     }
 
     fn session(&self, target: SocketAddr, limit: Duration) -> Result<IdleSession> {
-        let mut client = Client::open(target, limit)?;
-        client.ask("PING")?;
-        Ok(Box::new(move || match client.line() {
-            Ok(line) => SessionEnd::Other(format!("unexpected response: {line}")),
-            Err(error) => match error.kind() {
-                ErrorKind::ConnectionReset => SessionEnd::Reset,
-                ErrorKind::UnexpectedEof => SessionEnd::Closed,
-                _ => SessionEnd::Other(error.to_string()),
-            },
-        }))
+        Client::open(target, limit)?.into_session()
     }
 }
 
@@ -82,6 +105,31 @@ impl Client {
         Ok(Self(BufReader::new(stream)))
     }
 
+    /// Connects with the password that the examples have for clients.
+    pub fn log_in(target: SocketAddr, timeout: Duration) -> Result<Self> {
+        let mut client = Self::open(target, timeout)?;
+        client.ask(&format!("AUTH {PASSWORD}"))?;
+        Ok(client)
+    }
+
+    /// Writes a value and returns the node.
+    pub fn set(&mut self, key: &str, value: &str) -> Result<usize> {
+        self.ask(&format!("SET {key} {value}"))?;
+        self.node()
+    }
+
+    /// Returns the node and its value of `key`.
+    pub fn get(&mut self, key: &str) -> Result<(usize, Option<String>)> {
+        let value = self.ask(&format!("GET {key}"))?.pop();
+        Ok((self.node()?, value))
+    }
+
+    /// Checks that the connection works, and leaves it idle.
+    pub fn into_session(mut self) -> Result<IdleSession> {
+        self.ask("PING")?;
+        Ok(idle_session(self.0))
+    }
+
     /// Sends an inline command and returns the strings of the response.
     pub fn ask(&mut self, command: &str) -> Result<Vec<String>> {
         self.0
@@ -89,7 +137,7 @@ impl Client {
             .write_all(format!("{command}\r\n").as_bytes())?;
         let first = self.line()?;
         match first.split_at_checked(1) {
-            Some(("+", text)) => Ok(vec![text.to_owned()]),
+            Some(("+" | ":", text)) => Ok(vec![text.to_owned()]),
             Some(("$", length)) => Ok(self.string(length)?.into_iter().collect()),
             Some(("*", count)) => {
                 let mut strings = Vec::new();
@@ -142,8 +190,12 @@ fn writes_follow_the_primary_of_redis_and_reads_its_replicas() {
     let Some(mut example) = Example::start(Redis, |_| {}) else {
         return;
     };
+    example.expect_no_lag();
+    example.expect_detection("redis", &[], 3);
     for failure in [NodeFailure::Kill, NodeFailure::Power] {
+        let epoch = example.expect_term();
         let failed_node = example.fail_primary(failure);
+        assert!(example.expect_term() > epoch);
         // The restarted server reports that it is the primary until Sentinel reconfigures it.
         // Writes must continue at the new primary.
         example.restart_as_replica(failed_node);
@@ -151,14 +203,14 @@ fn writes_follow_the_primary_of_redis_and_reads_its_replicas() {
     example.finish();
 }
 
-/// Shows why the example's `lb.toml` sets the key `sentinel`.
+/// Shows why the system `redis` sets the key `sentinel`.
 #[test]
 fn without_sentinel_two_redis_primaries_get_no_writes() {
     privileged!();
     let Some(mut example) = Example::start(Redis, |toml| {
-        let sentinel = "sentinel = \"cache\"\n";
-        assert!(toml.contains(sentinel));
-        *toml = toml.replace(sentinel, "");
+        let system = "system = \"redis\"\n";
+        assert!(toml.contains(system));
+        *toml = toml.replace(system, &format!("{system}role = {{ sentinel = false }}\n"));
     }) else {
         return;
     };
@@ -191,19 +243,19 @@ fn without_sentinel_two_redis_primaries_get_no_writes() {
 #[test]
 fn a_previous_redis_primary_gets_no_writes_even_if_it_has_a_replica() {
     privileged!();
-    let Some(mut example) = Example::start(Redis, |_| {}) else {
+    let Some(mut example) = Example::start(Redis, |toml| *toml += TCP_CHECK) else {
         return;
     };
     let old_primary = example.check_cluster();
+    example.wait_for("the primary", |status| is_only_writer(status, old_primary));
     let (stale_replica, new_primary) = (old_primary % 3 + 1, (old_primary + 1) % 3 + 1);
     // Stop a replica and the primary. The Sentinels on their nodes continue to run.
     for id in [stale_replica, old_primary] {
         let ended = example.in_client(|_| ask(id, "SHUTDOWN NOSAVE"));
         assert!(ended.is_err(), "{ended:?}");
     }
-    let new_primary_name = format!("n{new_primary}");
     example.wait_for("the new primary", |status| {
-        status.targets(WRITE) == [&new_primary_name]
+        is_only_writer(status, new_primary)
     });
     for id in [old_primary, stale_replica] {
         example.servers.start_node(&example.lab, id).unwrap();
@@ -221,12 +273,7 @@ fn a_previous_redis_primary_gets_no_writes_even_if_it_has_a_replica() {
     let start = Instant::now();
     while old_primary_has_replica(&example) {
         let status = example.balancer.status().unwrap();
-        assert_eq!(
-            status.targets(WRITE),
-            [&new_primary_name],
-            "{}",
-            example.logs()
-        );
+        assert!(is_only_writer(&status, new_primary), "{}", example.logs());
         // Without a replica, Redis rejects writes.
         if let Ok(node) = example.try_write() {
             assert_eq!(node, new_primary);
