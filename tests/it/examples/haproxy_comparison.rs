@@ -80,7 +80,7 @@ impl Comparison {
         let mut toml = fs::read_to_string(directory_of(self.example).join("lb.toml")).unwrap();
         change(&mut toml);
         assert!(self.balancer.terminate().unwrap().success());
-        fs::write(self.balancer.configuration()(&toml)).unwrap();
+        fs::write(self.balancer.configuration(), toml).unwrap();
         assert_valid_configuration(&self.balancer);
         self.balancer.start_process().unwrap();
     }

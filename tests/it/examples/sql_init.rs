@@ -45,7 +45,7 @@ impl Cluster<'_> {
         println!("{findings}\n{toml}");
         assert!(toml.contains(&system), "{toml}\n{findings}");
         assert!(balancer.terminate().unwrap().success());
-        fs::write(balancer.configuration()(&toml)).unwrap();
+        fs::write(balancer.configuration(), toml).unwrap();
         balancer.start_process().unwrap();
         let serving = balancer.wait_for_status("the file of lb init", WAIT_TIMEOUT, |status| {
             target_nodes(status, "read") == self.readers && !status.targets("write").is_empty()

@@ -53,7 +53,7 @@ impl Site {
     /// Starts `lb` with this configuration. Stops a running `lb` first.
     pub fn restart_lb(&mut self, toml: &str) {
         self.stop_lb();
-        fs::write(self.balancer.configuration()(toml)).unwrap();
+        fs::write(self.balancer.configuration(), toml).unwrap();
         self.balancer.start_process().unwrap();
     }
 
