@@ -5,11 +5,10 @@ use std::net::SocketAddr;
 use lb_tests::lab::address;
 use lb_tests::privileged;
 
-use super::dialect::SessionEnd;
 use super::haproxy_comparison::Comparison;
 use super::servers::NodeFailure;
 use super::sql::Database::Mariadb;
-use super::sql::{WAIT_TIMEOUT, retry, sleeping_session};
+use super::sql::{retry, sleeping_session};
 use super::sql_init::Cluster;
 
 const WRITE: u16 = 3306;
@@ -41,7 +40,7 @@ fn writes_stay_on_one_galera_node() {
     let session = sleeping_session(&site.lab, Mariadb, service);
     let failed = site.servers.fail_node(&site.lab, 1, NodeFailure::Power);
     failed.unwrap();
-    assert_eq!(session.wait_for_end(WAIT_TIMEOUT), SessionEnd::Closed);
+    session.expect_disconnect();
     assert_eq!(write(&site, "after"), 2);
     let read = site.lab.client().enter(|| Mariadb.read(service, "before"));
     assert_eq!(read.unwrap(), (2, true));

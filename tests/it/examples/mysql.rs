@@ -3,17 +3,19 @@
 use std::fs;
 use std::net::SocketAddr;
 
+use lb_tests::balancer::Balancer;
 use lb_tests::lab::address;
 use lb_tests::privileged;
 use lb_tests::wait::wait_until;
+use serde_json::Value;
 
-use super::dialect::SessionEnd;
 use super::failover::{READ, WRITE};
 use super::servers::{NodeFailure, directory_of, target_nodes};
 use super::sql::{Database, WAIT_TIMEOUT, retry, sleeping_session};
 use super::sql_init::Cluster;
 use super::sql_site::Site;
 
+const USER: &str = "lb@'10.87.0.10'";
 /// The statements from the example's README.
 const PROMOTE: &str = "STOP REPLICA; RESET REPLICA ALL; SET GLOBAL read_only = OFF";
 
@@ -36,9 +38,11 @@ fn check_failover(database: Database) {
     let Some(mut site) = Site::start(database, 2, |_| Ok(())) else {
         return;
     };
-    site.restart_lb(&fs::read_to_string(example.join("lb.toml")).unwrap());
+    let toml = fs::read_to_string(example.join("lb.toml")).unwrap();
+    site.restart_lb(&toml);
     let [write, read] = [3306, 3307].map(|port| SocketAddr::from((address::VIP, port)));
     expect_targets(&mut site, &[1], &[2]);
+    expect_lag(&site.balancer);
 
     for thread in ["SQL_THREAD", "IO_THREAD"] {
         site.administer(2, &format!("STOP REPLICA {thread}"));
@@ -46,6 +50,25 @@ fn check_failover(database: Database) {
         site.administer(2, "START REPLICA");
         expect_targets(&mut site, &[1], &[2]);
     }
+    let privilege = match database {
+        Database::Mariadb => "REPLICA MONITOR ON *.*",
+        Database::Mysql | Database::Postgresql => "REPLICATION CLIENT ON *.*",
+    };
+    // A global privilege only changes for new sessions.
+    site.administer(
+        2,
+        &format!("SET sql_log_bin = 0; REVOKE {privilege} FROM {USER}"),
+    );
+    site.restart_lb(&toml);
+    expect_in_status(&site, "privilege");
+    expect_targets(&mut site, &[1], &[1]);
+    site.administer(
+        2,
+        &format!("SET sql_log_bin = 0; GRANT {privilege} TO {USER}"),
+    );
+    site.restart_lb(&toml);
+    expect_targets(&mut site, &[1], &[2]);
+
     // Without a term, nothing shows which of two writable servers is the primary.
     site.administer(2, "SET GLOBAL read_only = OFF");
     site.wait_for("no writes", |status| status.targets(WRITE).is_empty());
@@ -65,7 +88,7 @@ fn check_failover(database: Database) {
     let session = sleeping_session(&site.lab, database, write);
     let failed = site.servers.fail_node(&site.lab, 1, NodeFailure::Power);
     failed.unwrap();
-    assert_eq!(session.wait_for_end(WAIT_TIMEOUT), SessionEnd::Closed);
+    session.expect_disconnect();
     expect_targets(&mut site, &[], &[2]);
     site.administer(2, PROMOTE);
     let writer = site.in_client(|| retry(|| database.write(write, "after")));
@@ -73,10 +96,8 @@ fn check_failover(database: Database) {
 
     // The old primary is read-only, but does not replicate.
     site.servers.start_node(&site.lab, 1).unwrap();
-    let status = site.wait_for("the old primary", |status| {
-        let mut servers = status.pools[0].servers.iter();
-        servers.all(|server| server.state == "UP")
-    });
+    expect_in_status(&site, "neither leader nor replica");
+    let status = site.balancer.status().unwrap();
     assert_eq!(target_nodes(&status, WRITE), [2]);
     assert_eq!(target_nodes(&status, READ), [2]);
     let failed = site.servers.fail_node(&site.lab, 1, NodeFailure::Kill);
@@ -100,4 +121,28 @@ fn expect_targets(site: &mut Site, writers: &[usize], readers: &[usize]) {
         &format!("writes to {writers:?}, reads from {readers:?}"),
         |status| target_nodes(status, WRITE) == writers && target_nodes(status, READ) == readers,
     );
+}
+
+fn expect_in_status(site: &Site, text: &str) {
+    let has_text = || {
+        site.balancer
+            .lb(&["status"])
+            .is_ok_and(|status| status.contains(text))
+    };
+    assert!(
+        wait_until(WAIT_TIMEOUT, has_text),
+        "no {text:?}\n{}",
+        site.logs()
+    );
+}
+
+/// Waits until `lb` knows the lag of a replica, which it needs for `max_lag`.
+pub fn expect_lag(balancer: &Balancer) {
+    let mut status = Value::Null;
+    let is_known = wait_until(WAIT_TIMEOUT, || {
+        status = balancer.query("status").unwrap();
+        let mut servers = status["pools"][0]["servers"].as_array().unwrap().iter();
+        servers.any(|server| server["role"] == "replica" && server["lag"].is_u64())
+    });
+    assert!(is_known, "{status}");
 }

@@ -8,11 +8,12 @@ use lb_tests::lab::address;
 use lb_tests::privileged;
 
 use super::Dialect;
-use super::dialect::{IdleSession, SessionEnd};
+use super::dialect::IdleSession;
 use super::failover::{Example, READ, WRITE};
+use super::mysql::expect_lag;
 use super::servers::{NodeFailure, target_nodes};
 use super::sql::Database::Mysql;
-use super::sql::{Session, WAIT_TIMEOUT, sleeping_session};
+use super::sql::{Session, sleeping_session};
 use super::sql_init::Cluster;
 
 struct Group;
@@ -46,6 +47,7 @@ fn writes_follow_the_primary_of_the_majority_of_a_mysql_group() {
     let Some(mut example) = Example::start(Group, |_| {}) else {
         return;
     };
+    expect_lag(&example.balancer);
     let failed_node = example.fail_primary(NodeFailure::Power);
     example.restart_as_replica(failed_node);
 
@@ -55,11 +57,11 @@ fn writes_follow_the_primary_of_the_majority_of_a_mysql_group() {
     let session = sleeping_session(&example.lab, Mysql, service);
     example.lab.isolate(isolated).unwrap();
     let status = example.wait_for("the majority", |status| {
-        let nodes = [WRITE, READ].map(|service| target_nodes(status, service));
-        matches!(nodes.concat()[..], [writer, reader]
+        let [writers, readers] = [WRITE, READ].map(|service| target_nodes(status, service));
+        matches!((&writers[..], &readers[..]), (&[writer], &[reader])
             if writer != reader && writer != isolated && reader != isolated)
     });
-    assert_eq!(session.wait_for_end(WAIT_TIMEOUT), SessionEnd::Closed);
+    session.expect_disconnect();
     let own_view = "SELECT @@read_only, MEMBER_STATE, MEMBER_ROLE
         FROM performance_schema.replication_group_members WHERE MEMBER_ID = @@server_uuid";
     let own_view = Mysql.administer(&example.lab, isolated, own_view);

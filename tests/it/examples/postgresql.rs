@@ -8,7 +8,6 @@ use lb_tests::lab::address;
 use lb_tests::privileged;
 use lb_tests::wait::wait_until;
 
-use super::dialect::SessionEnd;
 use super::haproxy_comparison::Comparison;
 use super::servers::NodeFailure;
 use super::sql::Database::Postgresql;
@@ -38,13 +37,14 @@ fn the_newer_of_two_postgresql_primaries_gets_the_writes() {
     site.restart_with_example(|_| {});
     site.expect_nodes(WRITE, &[1]);
     site.expect_nodes(READ, &[2]);
+    check_lag(&site);
 
     // Promote the standby while the old primary is still running. The old primary continues to
     // accept writes, which would be lost.
     let session = sleeping_session(&site.lab, Postgresql, (address::VIP, WRITE).into());
     promote(&site, 2);
     site.expect_nodes_through(address::VIP, WRITE, &[2]);
-    assert_eq!(session.wait_for_end(WAIT_TIMEOUT), SessionEnd::Closed);
+    session.expect_disconnect();
     site.expect_nodes_through(address::BALANCER, WRITE, &[1, 2]);
     site.expect_nodes_through(address::VIP, WRITE, &[2]);
 
@@ -69,6 +69,19 @@ fn the_newer_of_two_postgresql_primaries_gets_the_writes() {
     cluster.check_init(&mut site.balancer);
 }
 
+/// Lets the standby, node 2, fall behind by more than one WAL file, and catch up again.
+fn check_lag(site: &Comparison) {
+    let run = |id, statements: &str| Postgresql.administer(&site.lab, id, statements).unwrap();
+    run(2, "SELECT pg_wal_replay_pause();");
+    run(
+        1,
+        &"DELETE FROM kv; INSERT INTO kv VALUES ('lag'); SELECT pg_switch_wal();".repeat(3),
+    );
+    site.expect_nodes_through(address::VIP, READ, &[1]);
+    run(2, "SELECT pg_wal_replay_resume();");
+    site.expect_nodes_through(address::VIP, READ, &[2]);
+}
+
 /// Turns off the primary, node 2, and promotes node 1.
 fn check_power_failure(site: &mut Comparison) {
     let [write, read] = [WRITE, READ].map(|port| SocketAddr::from((address::VIP, port)));
@@ -85,7 +98,7 @@ fn check_power_failure(site: &mut Comparison) {
         assert_eq!(retry(|| Postgresql.write(write, "after")).unwrap(), 1);
         assert_eq!(Postgresql.read(write, "before").unwrap(), (1, true));
     });
-    assert_eq!(session.wait_for_end(WAIT_TIMEOUT), SessionEnd::Closed);
+    session.expect_disconnect();
 }
 
 fn promote(site: &Comparison, id: usize) {

@@ -190,23 +190,34 @@ impl Session {
         })
     }
 
-    /// Waits for the end of a session that sleeps. The clients report a RST like a FIN.
+    /// Waits for the end of a session that sleeps. Without TLS, the clients report a RST like a FIN.
     pub fn wait_for_end(mut self, limit: Duration) -> SessionEnd {
         let has_ended = || self.client.try_wait().ok().flatten();
         if wait_uninterrupted(limit, has_ended).is_none() {
             return SessionEnd::Other(format!("still open after {limit:?}"));
         }
         let errors = self.errors();
-        let messages = [
+        let closed = [
             "server closed the connection",
             "Lost connection",
             "has gone away",
         ];
-        if messages.iter().any(|message| errors.contains(message)) {
+        if errors.contains("Connection reset by peer") {
+            SessionEnd::Reset
+        } else if closed.iter().any(|message| errors.contains(message)) {
             SessionEnd::Closed
         } else {
             SessionEnd::Other(errors)
         }
+    }
+
+    /// Waits for the end of a session that sleeps, and panics if it was not disconnected.
+    pub fn expect_disconnect(self) {
+        let end = self.wait_for_end(WAIT_TIMEOUT);
+        assert!(
+            matches!(end, SessionEnd::Reset | SessionEnd::Closed),
+            "{end:?}"
+        );
     }
 
     fn send(&mut self, statement: &str) -> Result<()> {

@@ -38,7 +38,13 @@ impl Cluster<'_> {
         let (toml, findings) = self.init(self.primary, &password_file);
         let system = format!("system = \"{}\"", self.system);
         assert!(toml.contains(&system), "{toml}\n{findings}");
+        println!("{findings}");
         self.follow(&findings);
+        if self.database == Database::Postgresql {
+            let (toml, findings) = self.init(self.primary, &password_file);
+            let is_listed = |&id| toml.contains(&address::node(id).to_string());
+            assert!(self.readers.iter().all(is_listed), "{toml}\n{findings}");
+        }
 
         let replica = *self.readers.last().unwrap();
         let (toml, findings) = self.init(replica, &password_file);

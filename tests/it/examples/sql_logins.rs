@@ -25,6 +25,8 @@ use super::sql_site::{Site, replace};
 
 /// The password of the user `lb` in the examples.
 const PASSWORD: &str = "change-me-3";
+/// Longer than the 20 bytes with which MySQL scrambles a password.
+const SECOND_PASSWORD: &str = "a second password with spaces, a # and \"quotes\"";
 /// MySQL blocks an address after this number of unfinished handshakes in a row.
 const MAX_CONNECT_ERRORS: usize = 2;
 /// More sessions than a full server allows. MariaDB's lowest limit is 10.
@@ -122,10 +124,11 @@ impl Logins {
         let mut session = self.open_session();
         let (started, log_before) = (Instant::now(), self.server_log().lines().count());
         let failed_before = self.failed_logins();
-        self.administer(match self.database {
-            Postgresql => "ALTER ROLE lb PASSWORD 'second';",
-            Mysql | Mariadb => "ALTER USER lb@'10.87.0.10' IDENTIFIED BY 'second';",
-        });
+        let change = match self.database {
+            Postgresql => "ALTER ROLE lb PASSWORD",
+            Mysql | Mariadb => "ALTER USER lb@'10.87.0.10' IDENTIFIED BY",
+        };
+        self.administer(&format!("{change} '{SECOND_PASSWORD}';"));
         self.administer(self.disconnect_statement());
         self.expect("L7AUTH");
         self.expect_in_status("password");
@@ -138,7 +141,7 @@ impl Logins {
         session.check().unwrap();
         self.write();
 
-        self.set_password_file("second");
+        self.set_password_file(SECOND_PASSWORD);
         self.expect("L7OK");
         session.check().unwrap();
     }
@@ -178,7 +181,6 @@ impl Logins {
         self.site
             .wait_for("a leader", |status| !status.targets(WRITE).is_empty());
         self.administer(&format!("INSERT INTO {table} VALUES ('stop');"));
-        let is_down = |status: &Status| status.pools[0].servers[0].state == "DOWN";
         self.site.wait_for("a failed check", is_down);
         self.administer(&format!("DELETE FROM {table} WHERE k = 'stop';"));
         self.expect("L7OK");
@@ -194,22 +196,25 @@ impl Logins {
             format!("tls = {{ ca_file = {:?} }}", certificates.authority)
         };
         self.require_tls(&right);
+        self.check_failure_without_login();
+        self.restart_server();
         // The restart has also emptied MySQL's cache of passwords.
         self.start_lb(&trusting(&right));
         self.expect("L7OK");
         self.start_lb("tls = false");
         self.expect("L7AUTH");
-        self.expect_in_status(if self.database == Postgresql {
-            "pg_hba.conf"
-        } else {
-            "tls"
+        self.expect_in_status(match self.database {
+            Postgresql => "no encryption",
+            Mysql => "require_secure_transport",
+            // MariaDB 10.11 gives no reason.
+            Mariadb => "Access denied",
         });
 
         self.site.stop_lb();
         let failed_before = self.failed_logins();
         self.start_lb(&trusting(&wrong));
         self.expect("L6RSP");
-        self.expect_in_status("ca_file");
+        self.expect_in_status("its certificate");
         assert!(
             self.site
                 .balancer
@@ -245,8 +250,8 @@ impl Logins {
         self.expect_in_status("blocked");
     }
 
-    /// Restarts the server with a certificate, and lets it reject logins without TLS.
-    fn require_tls(&mut self, certificates: &Certificates) {
+    /// From its next start, the server has a certificate, and rejects logins without TLS.
+    fn require_tls(&self, certificates: &Certificates) {
         let owner = fs::metadata(self.data()).unwrap().uid();
         chown(&certificates.key, Some(owner), None).unwrap();
         fs::set_permissions(&certificates.key, Permissions::from_mode(0o600)).unwrap();
@@ -266,7 +271,20 @@ impl Logins {
             let file = self.site.servers.directory().join("my.cnf");
             replace(&file, "[mysqld]", &settings).unwrap();
         }
-        self.restart_server();
+    }
+
+    /// Kills the server while the password is wrong. `lb` must notice that without a login.
+    fn check_failure_without_login(&mut self) {
+        self.set_password_file("wrong");
+        // The open connection stays in use.
+        let status = || self.site.balancer.lb(&["status"]).unwrap();
+        assert!(wait_until(WAIT_TIMEOUT, || status().contains("a new login fails")));
+        self.administer(self.disconnect_statement());
+        self.expect("L7AUTH");
+        let Site { servers, lab, .. } = &mut self.site;
+        servers.fail_node(lab, 1, NodeFailure::Kill).unwrap();
+        self.site.wait_for("the failure", is_down);
+        self.set_password_file(SECOND_PASSWORD);
     }
 
     fn restart_server(&mut self) {
@@ -394,6 +412,10 @@ impl Logins {
     fn data(&self) -> PathBuf {
         self.site.lab.data_directory().join("n1/data")
     }
+}
+
+fn is_down(status: &Status) -> bool {
+    status.pools[0].servers[0].state == "DOWN"
 }
 
 /// Gives the server its low limits.
