@@ -115,17 +115,19 @@ fn writes_follow_the_leader_of_consul() {
         "--token-file",
         token_file.to_str().unwrap(),
     ];
-    example.expect_detection("consul", &options, 3);
+    let url = format!("consul://{}:{}", example.follower(), Consul::PORT);
+    example.expect_detection_at(&url, "consul", &options, 3);
     example.fail_primary(NodeFailure::Power);
-    assert!(example.expect_term() > term);
+    example.expect_term_after(term);
 
     let token = fs::read_to_string(&token_file).unwrap();
     let wrong_token = "9ffeb43e-031d-df89-6ffe-611468e8c3f5";
     fs::write(token_file, wrong_token).unwrap();
-    example.expect_in_status("403 Forbidden at /v1/agent/self");
+    example.expect_in_status("L7AUTH");
     let output = example.balancer.output() + &example.balancer.lb(&["status", "--json"]).unwrap();
-    assert!(output.contains("ACL not found"), "{output}");
     let shows_token = output.contains(&token) || output.contains(wrong_token);
     assert!(!shows_token, "{output}");
+    // A rejected token does not show that the leader has failed.
+    example.write_until_success(Duration::ZERO);
     example.finish();
 }

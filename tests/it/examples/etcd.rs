@@ -107,7 +107,7 @@ fn writes_follow_the_leader_of_etcd_and_reads_its_followers() {
     for failure in [NodeFailure::Kill, NodeFailure::Power] {
         let term = example.expect_term();
         let failed_node = example.fail_primary(failure);
-        assert!(example.expect_term() > term);
+        example.expect_term_after(term);
         example.restart_as_replica(failed_node);
     }
     example.finish();

@@ -43,7 +43,12 @@ impl Dialect for MongoDb {
         let initiate = doc! { "replSetInitiate": {
             "_id": "rs0",
             "members": members.collect::<Vec<_>>(),
-            "settings": { "electionTimeoutMillis": 5000, "heartbeatIntervalMillis": 500 },
+            "settings": {
+                "electionTimeoutMillis": 5000,
+                "heartbeatIntervalMillis": 500,
+                // By default, a new primary waits one more election timeout for the failed primary.
+                "catchUpTimeoutMillis": 1000,
+            },
         } };
         retry(Self::WAIT_TIMEOUT, || run_on_node(1, &initiate))?;
         let create = doc! { "createUser": USER, "pwd": PASSWORD, "roles": ["root"] };
@@ -183,6 +188,6 @@ fn writes_follow_the_primary_of_mongodb() {
     example.expect_discovery();
     example.expect_detection("mongodb", &[], 3);
     example.fail_primary(NodeFailure::Power);
-    assert!(example.expect_term() > term);
+    example.expect_term_after(term);
     example.finish();
 }

@@ -97,6 +97,6 @@ fn writes_follow_the_leader_of_nomad() {
     let options = ["--token-file", token_file.to_str().unwrap()];
     example.expect_detection("nomad", &options, 3);
     example.fail_primary(NodeFailure::Power);
-    assert!(example.expect_term() > term);
+    example.expect_term_after(term);
     example.finish();
 }

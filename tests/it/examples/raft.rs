@@ -66,7 +66,7 @@ fn writes_follow_the_leader_of_the_sample_cluster_and_reads_its_replicas() {
     for failure in [NodeFailure::Kill, NodeFailure::Power] {
         let term = example.expect_term();
         let failed_node = example.fail_primary(failure);
-        assert!(example.expect_term() > term);
+        example.expect_term_after(term);
         example.restart_as_replica(failed_node);
     }
     example.finish();

@@ -195,7 +195,7 @@ fn writes_follow_the_primary_of_redis_and_reads_its_replicas() {
     for failure in [NodeFailure::Kill, NodeFailure::Power] {
         let epoch = example.expect_term();
         let failed_node = example.fail_primary(failure);
-        assert!(example.expect_term() > epoch);
+        example.expect_term_after(epoch);
         // The restarted server reports that it is the primary until Sentinel reconfigures it.
         // Writes must continue at the new primary.
         example.restart_as_replica(failed_node);

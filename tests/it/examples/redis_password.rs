@@ -99,7 +99,7 @@ fn change_password_and_fail_over(name: &'static str) {
     assert!(is_accepted, "{}", example.logs());
 
     example.fail_primary(NodeFailure::Power);
-    assert!(example.expect_term() > epoch);
+    example.expect_term_after(epoch);
     example.finish();
 }
 

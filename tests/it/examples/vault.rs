@@ -133,7 +133,7 @@ fn writes_follow_the_active_node_of_vault() {
     // A restarted node is sealed.
     let restarted = example.servers.start_node(&example.lab, failed_node);
     restarted.unwrap();
-    example.expect_in_status("503");
+    example.expect_in_status("503 Service Unavailable");
     let status = example.balancer.status().unwrap();
     assert_eq!(status.targets(READ).len(), 1, "{status:?}");
     example.finish();

@@ -131,6 +131,6 @@ fn writes_follow_the_leader_of_zookeeper() {
     let term = example.expect_term();
     example.expect_detection("zookeeper", &[], 3);
     example.fail_primary(NodeFailure::Power);
-    assert!(example.expect_term() > term);
+    example.expect_term_after(term);
     example.finish();
 }
