@@ -28,7 +28,7 @@ const PASSWORD: &str = "change-me-3";
 /// Longer than the 20 bytes with which MySQL scrambles a password.
 const SECOND_PASSWORD: &str = "a second password with spaces, a # and \"quotes\"";
 /// MySQL blocks an address after this number of unfinished handshakes in a row.
-const MAX_CONNECT_ERRORS: usize = 2;
+const MAX_CONNECT_ERRORS: usize = 3;
 /// More sessions than a full server allows. MariaDB's lowest limit is 10.
 const SESSIONS: usize = 11;
 
@@ -133,10 +133,10 @@ impl Logins {
         self.expect("L7AUTH");
         self.expect_in_status("password");
         self.wait_for_failed_logins(failed_before);
-        // Without a pause between the logins, there would be twenty in each second.
+        // Without a pause between the logins, there would be five in each second.
         let logins = self.failed_logins() - failed_before;
         let lines = self.server_log().lines().count() - log_before;
-        let limit = 5 + usize::try_from(started.elapsed().as_secs()).unwrap();
+        let limit = 1 + usize::try_from(started.elapsed().as_secs()).unwrap();
         assert!(logins <= limit && lines <= 5 * limit, "{logins}, {lines}");
         session.check().unwrap();
         self.write();
@@ -206,15 +206,14 @@ impl Logins {
         self.expect_in_status(match self.database {
             Postgresql => "no encryption",
             Mysql => "require_secure_transport",
-            // MariaDB 10.11 gives no reason.
-            Mariadb => "Access denied",
+            Mariadb => "requires TLS",
         });
 
         self.site.stop_lb();
         let failed_before = self.failed_logins();
         self.start_lb(&trusting(&wrong));
         self.expect("L6RSP");
-        self.expect_in_status("its certificate");
+        self.expect_in_status("ca_file");
         assert!(
             self.site
                 .balancer
@@ -318,7 +317,7 @@ impl Logins {
             login = {{ user = "lb", password_file = {:?} }}
 
             [pool.db.check]
-            interval = "50ms"
+            interval = "200ms"
             # On a busy machine, a slow answer must not reset the sessions.
             timeout = "60s"
             connect_timeout = "60s"
