@@ -44,6 +44,24 @@ fn examples_are_valid_and_printing_them_changes_nothing() {
 }
 
 #[test]
+fn the_examples_for_clusters_are_short_and_have_no_hex() {
+    let examples = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../examples");
+    let mut count = 0;
+    for entry in fs::read_dir(examples).unwrap() {
+        let path = entry.unwrap().path().join("lb.toml");
+        let Ok(text) = fs::read_to_string(&path) else {
+            continue;
+        };
+        let lines = text.lines();
+        let lines = lines.filter(|line| !line.is_empty() && !line.starts_with('#'));
+        assert!(lines.count() <= 15, "{}", path.display());
+        assert!(!text.contains("hex"), "{}", path.display());
+        count += 1;
+    }
+    assert!(count >= 15);
+}
+
+#[test]
 fn pools_and_services_with_the_names_of_keys_are_printed() {
     let text = r#"
         [pool.method]

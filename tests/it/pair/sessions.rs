@@ -67,14 +67,7 @@ fn psql_sessions_continue_when_the_active_balancer_fails() {
         return;
     }
     let lab = Lab::new(&Spec::for_test(2).balancers(2)).unwrap();
-    let servers = Servers::start_after(&lab, "postgresql", |directory| {
-        let script = directory.join("node.sh");
-        let text = fs::read_to_string(&script)?;
-        // Let PostgreSQL accept health checks from both balancers.
-        fs::write(&script, text.replace("lb 10.87.0.10/32", "lb 10.87.0.8/30"))?;
-        Ok(())
-    });
-    let servers = servers.unwrap();
+    let servers = Servers::start(&lab, "postgresql").unwrap();
     let toml = fs::read_to_string(example("postgresql", "lb.toml")).unwrap();
     let peers = replication_settings(&lab, "keepalived");
     let toml = format!("vips = \"external\"\n{toml}\n{peers}");
