@@ -5,8 +5,8 @@ use std::io;
 use std::path::PathBuf;
 use std::process::ExitCode;
 
-use lb_config::LoadError;
 use lb_config::text::printable_lines;
+use lb_config::{LoadError, ServiceName};
 
 use super::client::RequestError;
 use crate::shell::agent::run::RunError;
@@ -64,6 +64,23 @@ pub enum Failure {
         /// The reason.
         reason: String,
     },
+    /// `lb pause` with a command: the service has resumed, but the command has failed, or the
+    /// service has no server.
+    #[error("{}", problems.join("; "))]
+    DuringPause {
+        /// What has failed, in the order of time.
+        problems: Vec<String>,
+    },
+    /// `lb pause` with a command: the service is still paused.
+    #[error("cannot resume {service}, so its pause ends by itself within {timeout}")]
+    NotResumed {
+        /// The service.
+        service: ServiceName,
+        /// The timeout of the pause.
+        timeout: humantime::Duration,
+        /// Why the request failed.
+        source: RequestError,
+    },
     /// `lb trace`: the connection would be rejected. The reason is already printed.
     #[error("the connection would not be served")]
     NotServed,
@@ -110,15 +127,22 @@ const INVALID_ARGUMENTS: u8 = 2;
 /// No agent responds on the socket.
 const UNREACHABLE: u8 = 3;
 
+fn is_unanswered(error: &RequestError) -> bool {
+    matches!(
+        error,
+        RequestError::Unreachable { .. }
+            | RequestError::Timeout { .. }
+            | RequestError::OutOfFiles { .. }
+    )
+}
+
 impl Failure {
     /// Returns the exit code of the process.
     pub fn code(&self) -> u8 {
         match self {
-            Self::Request(
-                RequestError::Unreachable { .. }
-                | RequestError::Timeout { .. }
-                | RequestError::OutOfFiles { .. },
-            ) => UNREACHABLE,
+            Self::Request(source) | Self::NotResumed { source, .. } if is_unanswered(source) => {
+                UNREACHABLE
+            }
             // The reader closed the pipe, as in `lb stats | head`.
             Self::Output(error) if error.kind() == io::ErrorKind::BrokenPipe => 0,
             Self::InvalidRequest { .. } => INVALID_ARGUMENTS,

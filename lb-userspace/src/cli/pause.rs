@@ -1,5 +1,8 @@
 //! `lb pause` and `lb resume`.
 
+mod command;
+
+use std::ffi::OsString;
 use std::io::Write;
 use std::path::Path;
 use std::thread;
@@ -11,8 +14,17 @@ use lb_config::ServiceName;
 use super::change::{POLL_INTERVAL, parse_duration};
 use super::{Connection, Failure, client, completion};
 
+const WITH_COMMAND: &str = "\
+With a command, as in `lb pause write -- patronictl switchover --force`:
+  1. The service is paused. With --drain, lb waits until no connection is left.
+  2. The command runs. lb renews the pause, which ends within --timeout if lb is killed.
+  3. The service resumes when a new check has confirmed its leader (other routes: a server), at the
+     latest after --timeout. It also resumes if the command fails or is interrupted.
+  The exit code is 0 if the command has succeeded, and the service has resumed with a server.";
+
 /// The arguments of `lb pause`.
 #[derive(Debug, clap::Args)]
+#[command(after_help = WITH_COMMAND)]
 pub(super) struct Pause {
     /// The service
     #[arg(value_name = "SERVICE", add = completion::services())]
@@ -29,6 +41,19 @@ pub(super) struct Pause {
     wait: bool,
     #[command(flatten)]
     connection: Connection,
+    /// Run this command during the pause, and resume afterwards
+    #[arg(last = true, value_name = "COMMAND", conflicts_with = "json")]
+    command: Vec<OsString>,
+}
+
+impl Pause {
+    fn request(&self) -> PauseRequest {
+        PauseRequest {
+            service: self.service.clone(),
+            timeout_ms: u64::try_from(self.timeout.as_millis()).unwrap_or(u64::MAX),
+            drain: self.drain,
+        }
+    }
 }
 
 /// The arguments of `lb resume`.
@@ -43,17 +68,15 @@ pub(super) struct Resume {
 
 pub(super) fn pause(arguments: &Pause, out: &mut dyn Write) -> Result<(), Failure> {
     let Pause {
-        service,
         timeout,
-        drain,
         wait,
         connection,
+        command,
+        ..
     } = arguments;
-    let request = PauseRequest {
-        service: service.clone(),
-        timeout_ms: u64::try_from(timeout.as_millis()).unwrap_or(u64::MAX),
-        drain: *drain,
-    };
+    if let Some((program, program_arguments)) = command.split_first() {
+        return command::run_during_pause(arguments, program, program_arguments, out);
+    }
     let print = |response: &PauseResponse, out: &mut dyn Write| {
         let timeout = humantime::format_duration(*timeout);
         for service in &response.services {
@@ -61,7 +84,7 @@ pub(super) fn pause(arguments: &Pause, out: &mut dyn Write) -> Result<(), Failur
         }
         Ok(())
     };
-    let response = client::post(&connection.socket, path::PAUSE, &request);
+    let response = client::post(&connection.socket, path::PAUSE, &arguments.request());
     let paused = match &response {
         Ok(body) => client::parse::<PauseResponse>(body)?.services,
         Err(_) => Vec::new(),

@@ -6,6 +6,7 @@ mod events;
 mod handover;
 mod limits;
 mod output_formats;
+mod pause_command;
 mod trace;
 
 use std::io::{BufRead, BufReader, Read as _};

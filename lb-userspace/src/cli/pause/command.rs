@@ -1,0 +1,306 @@
+//! `lb pause SERVICE -- COMMAND`: keeps a service paused while a command runs, and until a check has
+//! confirmed its server.
+
+use std::ffi::{OsStr, OsString};
+use std::io::{self, Write};
+use std::os::fd::AsFd as _;
+use std::os::unix::process::{CommandExt as _, ExitStatusExt as _};
+use std::path::Path;
+use std::process::Command;
+use std::time::{Duration, Instant};
+
+use lb_api::{PauseResponse, ResumeRequest, Role, ServerState, ServerStatus, Status, path};
+use lb_config::text::printable_lines;
+use lb_config::{Route, ServiceName};
+use nix::poll::{PollFd, PollFlags, poll};
+use nix::sys::signal::{SigSet, Signal, kill};
+use nix::sys::signalfd::{SfdFlags, SignalFd};
+use nix::unistd::Pid;
+
+use super::{Pause, is_draining};
+use crate::cli::{Failure, client};
+use crate::shell::process::log;
+
+/// Time between two looks at the command or the status. Clients wait up to this much longer.
+const POLL_INTERVAL_MS: u16 = 20;
+/// A pause is renewed this many times within its timeout.
+const RENEWALS: u32 = 3;
+
+/// Pauses the service, runs the program, and resumes the service.
+pub(super) fn run_during_pause(
+    arguments: &Pause,
+    program: &OsStr,
+    program_arguments: &[OsString],
+    out: &mut dyn Write,
+) -> Result<(), Failure> {
+    let interrupts = Interrupts::block().map_err(Failure::Runtime)?;
+    let mut pause = RenewedPause::start(arguments, interrupts)?;
+    for service in &pause.services {
+        print(out, &format!("{service}: paused, new connections wait"));
+    }
+    let mut problems = Vec::new();
+    let mut server = None;
+    match pause.wait_for_drain() {
+        Ok(()) => {
+            problems.extend(pause.run(program, program_arguments).err());
+            // A command that has failed can still have moved the leader.
+            match pause.wait_for_server() {
+                Ok(confirmed) => server = Some(confirmed),
+                Err(problem) => problems.push(problem),
+            }
+        }
+        Err(problem) => problems.push(format!("{problem}; the command was not started")),
+    }
+
+    let service = arguments.service.clone();
+    let request = ResumeRequest {
+        service: service.clone(),
+    };
+    if let Err(source) = client::post(pause.socket(), path::RESUME, &request) {
+        for problem in problems {
+            warn(&problem);
+        }
+        return Err(Failure::NotResumed {
+            service,
+            timeout: arguments.timeout.into(),
+            source,
+        });
+    }
+    let server = server.map_or_else(String::new, |server| format!(", {server}"));
+    for service in &pause.services {
+        print(out, &format!("{service}: resumed{server}"));
+    }
+    match problems.is_empty() {
+        true => Ok(()),
+        false => Err(Failure::DuringPause { problems }),
+    }
+}
+
+/// Prints a line at once. Ignores errors, because a closed output must not leave the service paused.
+fn print(out: &mut dyn Write, line: &str) {
+    let _ = writeln!(out, "{}", printable_lines(line)).and_then(|()| out.flush());
+}
+
+fn warn(problem: &str) {
+    log::print_line(&printable_lines(&format!("lb: {problem}")));
+}
+
+/// A pause that is renewed while this process waits. The errors of its methods are messages for the
+/// operator.
+struct RenewedPause<'a> {
+    arguments: &'a Pause,
+    /// The listeners of the service.
+    services: Vec<ServiceName>,
+    interrupts: Interrupts,
+    renewed_at: Instant,
+    /// True if the last renewal has failed.
+    is_overdue: bool,
+}
+
+impl<'a> RenewedPause<'a> {
+    fn start(arguments: &'a Pause, interrupts: Interrupts) -> Result<Self, Failure> {
+        let renewed_at = Instant::now();
+        let socket = &arguments.connection.socket;
+        let response = client::post(socket, path::PAUSE, &arguments.request())?;
+        Ok(Self {
+            arguments,
+            services: client::parse::<PauseResponse>(&response)?.services,
+            interrupts,
+            renewed_at,
+            is_overdue: false,
+        })
+    }
+
+    fn socket(&self) -> &'a Path {
+        &self.arguments.connection.socket
+    }
+
+    /// Renews the pause if that is due. After a failure, for example while the agent restarts, the
+    /// next call tries again.
+    fn renew(&mut self) {
+        let now = Instant::now();
+        if now - self.renewed_at < self.arguments.timeout / RENEWALS {
+            return;
+        }
+        let response = client::post(self.socket(), path::PAUSE, &self.arguments.request());
+        match &response {
+            Ok(_) => self.renewed_at = now,
+            Err(_) if self.is_overdue => {}
+            Err(error) => warn(&format!("cannot renew the pause, trying again: {error}")),
+        }
+        self.is_overdue = response.is_err();
+    }
+
+    /// Waits until no connection is left, if the pause has a drain. Does not renew the pause,
+    /// because that would postpone the end of the drain. A drain takes at most half of the pause.
+    fn wait_for_drain(&self) -> Result<(), String> {
+        let failed = |error: Failure| format!("cannot wait for the drain: {error}");
+        let mut timeout_ms = 0;
+        loop {
+            if let Some(Interrupt { signal, .. }) = self.interrupts.wait(timeout_ms) {
+                return Err(format!("interrupted by {signal}"));
+            }
+            if !self.arguments.drain
+                || !is_draining(self.socket(), &self.services).map_err(failed)?
+            {
+                return Ok(());
+            }
+            timeout_ms = POLL_INTERVAL_MS;
+        }
+    }
+
+    /// Runs the program until it exits, and forwards interrupts to it.
+    fn run(&mut self, program: &OsStr, arguments: &[OsString]) -> Result<(), String> {
+        let name = program.display();
+        self.renew();
+        let mut command = Command::new(program);
+        Interrupts::unblock_in(command.args(arguments));
+        let child = command.spawn();
+        let mut child = child.map_err(|error| format!("cannot start {name}: {error}"))?;
+        let status = loop {
+            let status = child.try_wait();
+            let status = status.map_err(|error| format!("cannot wait for {name}: {error}"))?;
+            if let Some(status) = status {
+                break status;
+            }
+            self.renew();
+            let interrupt = self.interrupts.wait(POLL_INTERVAL_MS);
+            if let Some(interrupt) = interrupt.filter(|interrupt| !interrupt.is_from_terminal) {
+                // The process ID is valid until `try_wait` has returned a status. The call fails
+                // for a program of another user, such as sudo, which then runs to its end.
+                let _ = kill(Pid::from_raw(child.id().cast_signed()), interrupt.signal);
+            }
+        };
+        // An interrupt that has ended the program must not also end the wait for a server.
+        while self.interrupts.wait(0).is_some() {}
+        let signal = status.signal().map(Signal::try_from);
+        match (status.code(), signal) {
+            (Some(0), _) => Ok(()),
+            (Some(code), _) => Err(format!("{name} failed with exit code {code}")),
+            (None, Some(Ok(signal))) => Err(format!("{name} was ended by {signal}")),
+            (None, _) => Err(format!("{name} was ended by {status}")),
+        }
+    }
+
+    /// Waits until a check that begins after this call confirms a server for the service. Returns a
+    /// description of the server.
+    fn wait_for_server(&mut self) -> Result<String, String> {
+        let started = Instant::now();
+        loop {
+            // Read the clock before the request. The agent computes the age of a check later, so
+            // an older check cannot look recent.
+            let waited = started.elapsed();
+            let missing = match client::fetch(self.socket(), path::STATUS) {
+                Ok(status) => match find_server(&status, &self.services, waited) {
+                    Ok(server) => return Ok(server),
+                    Err(missing) => missing,
+                },
+                Err(error) => error.to_string(),
+            };
+            let Pause {
+                service, timeout, ..
+            } = self.arguments;
+            if waited >= *timeout {
+                let timeout = humantime::format_duration(*timeout);
+                return Err(format!(
+                    "{service} has no confirmed server {timeout} after the command: {missing}"
+                ));
+            }
+            self.renew();
+            if let Some(Interrupt { signal, .. }) = self.interrupts.wait(POLL_INTERVAL_MS) {
+                return Err(format!(
+                    "interrupted by {signal} before {service} had a confirmed server: {missing}"
+                ));
+            }
+        }
+    }
+}
+
+/// Returns a description of a server that can get the connections of `listeners`, and has passed a
+/// check that began within the last `max_age`. The error says what is missing.
+fn find_server(
+    status: &Status,
+    listeners: &[ServiceName],
+    max_age: Duration,
+) -> Result<String, String> {
+    let mut services = status.services.iter();
+    let service = services.find(|service| listeners.contains(&service.name));
+    let (route, pool) = service
+        .and_then(|service| Some((service.route, status.pool(&service.pool)?)))
+        .ok_or("the service was removed")?;
+    let is_confirmed = |server: &&ServerStatus| {
+        // A server without a result is only UP if its pool has no checks.
+        let has_passed = server.check.as_ref().is_none_or(|check| {
+            // Both times are rounded down.
+            let age = Duration::from_millis(check.ago_ms + check.took_ms + 2);
+            check.code.ends_with("OK") && age <= max_age
+        });
+        server.state == ServerState::Up && has_passed
+    };
+    let mut confirmed = pool.servers.iter().filter(is_confirmed);
+    let (server, kind) = match route {
+        Route::Leader => {
+            let Some(leader) = &pool.leader else {
+                let problem = pool.problem.as_ref();
+                let problem = problem.map_or_else(String::new, |problem| format!(" ({problem})"));
+                return Err(format!("pool {} has no leader{problem}", pool.name));
+            };
+            return match confirmed.any(|server| server.name == *leader) {
+                true => Ok(format!("{leader} leads")),
+                false => Err(format!("the leader {leader} has not passed a new check")),
+            };
+        }
+        Route::Replicas => {
+            let is_usable =
+                |server: &&ServerStatus| server.role == Role::Replica && !server.lagging;
+            (confirmed.find(is_usable), "replica")
+        }
+        Route::ReplicasFirst | Route::Any => (confirmed.next(), "server"),
+    };
+    let missing = || format!("no {kind} of pool {} has passed a new check", pool.name);
+    Ok(format!("{} is UP", server.ok_or_else(missing)?.name))
+}
+
+/// A signal that asks this process to end.
+struct Interrupt {
+    signal: Signal,
+    /// True for Ctrl-C, which the terminal has also sent to the command.
+    is_from_terminal: bool,
+}
+
+/// Receives the signals that would otherwise end this process during the pause.
+struct Interrupts(SignalFd);
+
+impl Interrupts {
+    const SIGNALS: [Signal; 3] = [Signal::SIGINT, Signal::SIGTERM, Signal::SIGHUP];
+
+    /// Blocks the signals. The process must have no other thread.
+    fn block() -> io::Result<Self> {
+        let signals = SigSet::from_iter(Self::SIGNALS);
+        signals.thread_block()?;
+        let flags = SfdFlags::SFD_NONBLOCK | SfdFlags::SFD_CLOEXEC;
+        Ok(Self(SignalFd::with_flags(&signals, flags)?))
+    }
+
+    /// Unblocks the signals for the process of `command`, which inherits the signal mask.
+    fn unblock_in(command: &mut Command) {
+        let signals = SigSet::from_iter(Self::SIGNALS);
+        // SAFETY: `pthread_sigmask` is async-signal-safe, and the closure does not allocate.
+        unsafe { command.pre_exec(move || Ok(signals.thread_unblock()?)) };
+    }
+
+    /// Returns the next signal, or `None` after the timeout.
+    fn wait(&self, timeout_ms: u16) -> Option<Interrupt> {
+        // After an error, the read finds no signal, and the caller tries again.
+        let _ = poll(
+            &mut [PollFd::new(self.0.as_fd(), PollFlags::POLLIN)],
+            timeout_ms,
+        );
+        let received = self.0.read_signal().ok()??;
+        let signal = Signal::try_from(received.ssi_signo.cast_signed()).ok()?;
+        Some(Interrupt {
+            signal,
+            is_from_terminal: signal == Signal::SIGINT && received.ssi_code == libc::SI_KERNEL,
+        })
+    }
+}

@@ -1,0 +1,276 @@
+//! Tests `lb pause SERVICE -- COMMAND`.
+
+use std::io::{BufRead as _, BufReader, Write as _};
+use std::process::{Child, ChildStdout, Command, Stdio};
+use std::sync::{Arc, Mutex};
+use std::thread;
+use std::time::{Duration, Instant};
+
+use lb_api::{CheckStatus, DrainingStatus, ServerState, Status};
+use lb_config::Route;
+use lb_userspace::shell::operator::admin::Query;
+use nix::sys::signal::{Signal, kill};
+use nix::unistd::Pid;
+
+use crate::agent::{Agent, answer, status};
+use crate::text;
+
+const WAIT_TIMEOUT: Duration = Duration::from_secs(60);
+const PAUSED: &str = "kv-write: paused, new connections wait\n";
+const RESUMED: &str = "kv-write: resumed, n1 leads\n";
+/// A command that prints a line, and ends when it reads a line.
+const PROMPT: [&str; 3] = ["sh", "-c", "echo started; read line"];
+
+/// An agent with a status that the test changes. It records the kinds of its requests.
+struct RecordingAgent {
+    agent: Agent,
+    state: Arc<Mutex<(Status, Vec<&'static str>)>>,
+}
+
+impl RecordingAgent {
+    fn start() -> Self {
+        let state = Arc::new(Mutex::new((status(), Vec::new())));
+        let shared = Arc::clone(&state);
+        let agent = Agent::start_loop(|mut queries| async move {
+            while let Some(query) = queries.recv().await {
+                let (status, requests) = &mut *shared.lock().unwrap();
+                requests.push(match &query {
+                    Query::Pause(..) => "pause",
+                    Query::Resume(..) => "resume",
+                    _ => "status",
+                });
+                match query {
+                    Query::Status(reply) => drop(reply.send(Ok(status.clone()))),
+                    other => answer(other),
+                }
+            }
+        });
+        Self { agent, state }
+    }
+
+    fn change(&self, change: impl FnOnce(&mut Status)) {
+        change(&mut self.state.lock().unwrap().0);
+    }
+
+    fn count(&self, kind: &str) -> usize {
+        let requests = &self.state.lock().unwrap().1;
+        requests.iter().filter(|request| **request == kind).count()
+    }
+
+    /// Waits for three more requests of this kind, and checks that the service has not resumed.
+    fn expect_more(&self, kind: &str) {
+        let (expected, started) = (self.count(kind) + 3, Instant::now());
+        while self.count(kind) < expected {
+            assert_eq!(self.count("resume"), 0, "resumed too early");
+            assert!(started.elapsed() < WAIT_TIMEOUT, "no request: {kind}");
+            thread::sleep(Duration::from_millis(10));
+        }
+    }
+
+    fn pause(&self, options: &[&str], command: &[&str]) -> Running {
+        Running::start(&self.agent, options, command)
+    }
+}
+
+/// A running `lb pause`.
+struct Running {
+    process: Child,
+    output: BufReader<ChildStdout>,
+}
+
+impl Running {
+    /// Returns when the service is paused.
+    fn start(agent: &Agent, options: &[&str], command: &[&str]) -> Self {
+        // A test runner in the background of a shell ignores SIGINT, and its children inherit that.
+        let mut process = Command::new("env")
+            .args(["--default-signal", env!("CARGO_BIN_EXE_lb")])
+            .args([&["pause", "kv-write"], options, &["--"], command].concat())
+            .env("LB_SOCKET", agent.socket())
+            .stdin(Stdio::piped())
+            .stdout(Stdio::piped())
+            .stderr(Stdio::piped())
+            .spawn()
+            .unwrap();
+        let output = BufReader::new(process.stdout.take().unwrap());
+        let mut running = Self { process, output };
+        running.expect(PAUSED);
+        running
+    }
+
+    #[track_caller]
+    fn expect(&mut self, expected: &str) {
+        let mut line = String::new();
+        self.output.read_line(&mut line).unwrap();
+        assert_eq!(line, expected);
+    }
+
+    fn end_prompt(&mut self) {
+        writeln!(self.process.stdin.as_mut().unwrap()).unwrap();
+    }
+
+    fn signal(&self, signal: Signal) {
+        kill(Pid::from_raw(self.process.id().cast_signed()), signal).unwrap();
+    }
+
+    /// Checks the last line of the output, the exit code and standard error.
+    #[track_caller]
+    fn finish(mut self, last_line: &str, code: i32, error: &str) {
+        self.expect(last_line);
+        let output = self.process.wait_with_output().unwrap();
+        let result = (output.status.code(), text(&output.stderr).trim_end());
+        assert_eq!(result, (Some(code), error));
+    }
+}
+
+fn check_of_leader(status: &mut Status) -> &mut CheckStatus {
+    status.pools[0].servers[0].check.as_mut().unwrap()
+}
+
+#[test]
+fn the_pause_is_renewed_while_the_command_runs() {
+    let agent = RecordingAgent::start();
+    let mut lb = agent.pause(&["--timeout", "1s"], &PROMPT);
+    lb.expect("started\n");
+    agent.expect_more("pause");
+    lb.end_prompt();
+    lb.finish(RESUMED, 0, "");
+    assert_eq!(agent.state.lock().unwrap().1.last(), Some(&"resume"));
+}
+
+#[test]
+fn only_a_successful_check_that_began_after_the_command_ends_the_pause() {
+    const HOUR_MS: u64 = 3_600_000;
+    let unconfirmed: [fn(&mut Status); 5] = [
+        |status| check_of_leader(status).ago_ms = HOUR_MS,
+        |status| check_of_leader(status).took_ms = HOUR_MS,
+        |status| check_of_leader(status).code = "L4CON".into(),
+        |status| status.pools[0].servers[0].state = ServerState::Drain,
+        |status| status.pools[0].leader = None,
+    ];
+    let agent = RecordingAgent::start();
+    agent.change(unconfirmed[0]);
+    let lb = agent.pause(&["--timeout", "10m"], &["true"]);
+    for change in unconfirmed {
+        agent.change(|current| {
+            *current = status();
+            change(current);
+        });
+        agent.expect_more("status");
+    }
+    agent.change(|current| *current = status());
+    lb.finish(RESUMED, 0, "");
+}
+
+#[test]
+fn other_routes_wait_for_a_server_instead_of_the_leader() {
+    let agent = RecordingAgent::start();
+    agent.change(|status| status.services[1].route = Route::Replicas);
+    let lb = agent.pause(&["--timeout", "10m"], &["true"]);
+    agent.expect_more("status");
+    agent.expect_more("status");
+    agent.change(|status| {
+        status.services[1].route = Route::Any;
+        status.pools[0].leader = None;
+    });
+    lb.finish("kv-write: resumed, n1 is UP\n", 0, "");
+}
+
+#[test]
+fn without_a_leader_the_service_resumes_after_the_timeout() {
+    let agent = RecordingAgent::start();
+    agent.change(|status| {
+        status.pools[0].leader = None;
+        status.pools[0].problem = Some("no server is UP".into());
+    });
+    let error = "lb: false failed with exit code 1; kv-write has no confirmed server 1s after the \
+                 command: pool kv has no leader (no server is UP)";
+    let lb = agent.pause(&["--timeout", "1s"], &["false"]);
+    lb.finish("kv-write: resumed\n", 1, error);
+    assert_eq!(agent.count("resume"), 1);
+}
+
+#[test]
+fn the_service_resumes_if_the_command_fails_or_cannot_be_started() {
+    let agent = RecordingAgent::start();
+    let lb = agent.pause(&[], &["sh", "-c", "echo why >&2; exit 3"]);
+    lb.finish(RESUMED, 1, "why\nlb: sh failed with exit code 3");
+    let error = "lb: cannot start /no/program: No such file or directory (os error 2)";
+    agent.pause(&[], &["/no/program"]).finish(RESUMED, 1, error);
+    assert_eq!(agent.count("resume"), 2);
+}
+
+#[test]
+fn a_signal_ends_the_command_and_the_service_resumes() {
+    for signal in [Signal::SIGINT, Signal::SIGTERM, Signal::SIGHUP] {
+        let agent = RecordingAgent::start();
+        let mut lb = agent.pause(&[], &["cat"]);
+        lb.end_prompt();
+        lb.expect("\n");
+        lb.signal(signal);
+        lb.finish(RESUMED, 1, &format!("lb: cat was ended by {signal}"));
+        assert_eq!(agent.count("resume"), 1);
+    }
+}
+
+#[test]
+fn a_signal_ends_the_wait_for_a_leader() {
+    let agent = RecordingAgent::start();
+    agent.change(|status| check_of_leader(status).code = "L4CON".into());
+    let lb = agent.pause(&["--timeout", "10m"], &["true"]);
+    agent.expect_more("status");
+    lb.signal(Signal::SIGINT);
+    let error = "lb: interrupted by SIGINT before kv-write had a confirmed server: the leader n1 \
+                 has not passed a new check";
+    lb.finish("kv-write: resumed\n", 1, error);
+}
+
+#[test]
+fn the_command_starts_after_the_drain() {
+    let start = || {
+        let agent = RecordingAgent::start();
+        agent.change(|status| {
+            status.draining.push(DrainingStatus {
+                id: 1,
+                service: "kv-write".into(),
+                server: "n1".into(),
+                pool: None,
+                address: "10.0.0.11:8081".parse().unwrap(),
+                connections: 1,
+                reset_in_ms: 500,
+            });
+        });
+        let lb = agent.pause(&["--drain"], &["echo", "started"]);
+        agent.expect_more("status");
+        (agent, lb)
+    };
+    let (agent, mut lb) = start();
+    agent.change(|status| status.draining.clear());
+    lb.expect("started\n");
+    lb.finish(RESUMED, 0, "");
+
+    let (_agent, lb) = start();
+    lb.signal(Signal::SIGTERM);
+    let error = "lb: interrupted by SIGTERM; the command was not started";
+    lb.finish("kv-write: resumed\n", 1, error);
+}
+
+#[test]
+fn the_command_does_not_run_without_a_pause() {
+    let directory = Agent::start(answer).stop();
+    let arguments = ["pause", "kv-write", "--", "echo", "started"];
+    let output = crate::lb(&directory.path().join("lb.sock"), &arguments);
+    assert_eq!((output.status.code(), text(&output.stdout)), (Some(3), ""));
+}
+
+#[test]
+fn an_agent_that_cannot_resume_the_service_is_reported() {
+    let agent = Agent::start(answer);
+    let mut lb = Running::start(&agent, &["--timeout", "1s"], &PROMPT);
+    lb.expect("started\n");
+    let _directory = agent.stop();
+    lb.end_prompt();
+    let output = lb.process.wait_with_output().unwrap();
+    assert_eq!(output.status.code(), Some(3), "{output:?}");
+    let error = "lb: cannot resume kv-write, so its pause ends by itself within 1s: no agent";
+    assert!(text(&output.stderr).contains(error), "{output:?}");
+}
