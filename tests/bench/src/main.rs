@@ -26,7 +26,10 @@ struct Cli {
     out: PathBuf,
 }
 
-fn name(bench: Bench) -> String {
+fn name(bench: Bench, options: &Options) -> String {
+    if bench == Bench::Failover && options.patroni.is_some() {
+        return failover::patroni::NAME.to_owned();
+    }
     let value = bench.to_possible_value().expect("no variant is hidden");
     value.get_name().to_owned()
 }
@@ -42,7 +45,10 @@ fn measure(bench: Bench, effort: Effort, cli: &Cli) -> Result<Vec<Row>> {
         Bench::Cluster => cluster::run(effort),
         Bench::Stalls => stalls::run(effort),
         Bench::Replication => replication::run(effort),
-        Bench::Failover => failover::run(effort, &cli.options.scenarios, &cli.out),
+        Bench::Failover => match &cli.options.patroni {
+            Some(faults) => failover::patroni::run(effort, faults),
+            None => failover::run(effort, &cli.options.scenarios, &cli.out),
+        },
     }
 }
 
@@ -80,7 +86,8 @@ fn run(cli: &Cli) -> Result<()> {
         Effort::Full
     };
     for &bench in cli.options.benches() {
-        println!("{} ({})", name(bench), describe_machine());
+        let bench_name = name(bench, &cli.options);
+        println!("{bench_name} ({})", describe_machine());
         let mut rows = match measure(bench, effort, cli) {
             Err(error) if error.is::<Unsupported>() => {
                 println!("  not measured: {error}\n");
@@ -96,9 +103,9 @@ fn run(cli: &Cli) -> Result<()> {
             bail!("interrupted: the other benchmarks did not run, and everything was removed");
         }
         report::print(&rows);
-        let json = report::write(&cli.out, &name(bench), &rows)?;
+        let json = report::write(&cli.out, &bench_name, &rows)?;
         println!("\n{}", json.display());
-        figures(&cli.out, bench, &rows)?;
+        figures(&cli.out, bench, &bench_name, &rows)?;
         // A slow result is not an error, but a lost acknowledged write is.
         let lost_writes = |row: &&Row| row.name.ends_with(": lost") && row.max > 0.0;
         if let Some(Row {
@@ -112,7 +119,7 @@ fn run(cli: &Cli) -> Result<()> {
 }
 
 /// Draws one figure for each group of comparable rows.
-fn figures(directory: &Path, bench: Bench, rows: &[Row]) -> Result<()> {
+fn figures(directory: &Path, bench: Bench, bench_name: &str, rows: &[Row]) -> Result<()> {
     let mut figures: Vec<(Figure, Vec<&Row>)> = Vec::new();
     for row in rows {
         let Some(figure) = Figure::of(bench, row) else {
@@ -127,7 +134,7 @@ fn figures(directory: &Path, bench: Bench, rows: &[Row]) -> Result<()> {
         }
     }
     for (figure, rows) in figures {
-        let file = format!("{}-{}.svg", name(bench), figure.subject.replace(' ', "-"));
+        let file = format!("{bench_name}-{}.svg", figure.subject.replace(' ', "-"));
         let path = directory.join(file);
         plot::bars(&path, &figure.title, figure.label, &rows)?;
         println!("{}", path.display());

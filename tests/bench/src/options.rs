@@ -18,15 +18,19 @@ pub struct Options {
     /// Only for failover: run only this scenario.
     #[arg(long = "scenario", value_name = "SCENARIO")]
     pub scenarios: Vec<Scenario>,
+    /// Only for failover: measure PostgreSQL with Patroni instead of raft-node, and compare lb with
+    /// libpq, vip-manager and HAProxy. Default: all faults.
+    #[arg(long, value_name = "FAULT", num_args = 0.., require_equals = true, value_delimiter = ',', conflicts_with = "scenarios")]
+    pub patroni: Option<Vec<Fault>>,
 }
 
 impl Options {
     /// Returns the selected benchmarks.
     pub fn benches(&self) -> &[Bench] {
-        if self.benches.is_empty() {
-            Bench::value_variants()
-        } else {
-            &self.benches
+        match self.benches[..] {
+            [] if self.patroni.is_some() => &[Bench::Failover],
+            [] => Bench::value_variants(),
+            _ => &self.benches,
         }
     }
 }
@@ -54,6 +58,19 @@ pub enum Bench {
     Replication,
     /// Duration of a write outage when the leader is lost, compared with HAProxy.
     Failover,
+}
+
+/// A fault of Patroni's primary.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
+pub enum Fault {
+    /// A planned switchover.
+    Switchover,
+    /// Stop Patroni (SIGTERM), which shuts PostgreSQL down.
+    Stop,
+    /// Kill Patroni and PostgreSQL (SIGKILL).
+    Kill,
+    /// Take the link down, and kill all processes of the host.
+    PowerLoss,
 }
 
 /// A fault of a node.

@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use std::fs;
 use std::path::Path;
 
-use lb_bench::options::Scenario;
+use lb_bench::options::{Fault, Scenario};
 use lb_bench::report::{Row, read, write};
 use lb_bench::{
     Effort, Unsupported, cluster, e2e, failover, large, micro, pps, probes, replication, scale,
@@ -111,6 +111,41 @@ fn bench_micro_writes_rows_with_all_fields() {
             rows.iter()
                 .any(|row| row.name == name && row.median > 100.0)
         );
+    }
+}
+
+#[test]
+fn bench_failover_compares_all_ways_to_the_primary_of_patroni() {
+    privileged!();
+    let programs = [
+        "patroni",
+        "postgres",
+        "user postgres",
+        "etcd",
+        "haproxy",
+        "vip-manager",
+    ];
+    if !has_requirements(&programs) {
+        return;
+    }
+    // The switchover comes last, so that it needs the node that has lost power.
+    let faults = [Fault::PowerLoss, Fault::Switchover];
+    let rows = failover::patroni::run(Effort::Smoke, &faults).expect("the benchmark runs");
+    let may_be_zero = |row: &Row| !row.name.ends_with("time without writes");
+    let keys = check_rows(failover::patroni::NAME, &rows, may_be_zero);
+    for fault in faults.map(Fault::name) {
+        for way in ["lb", "libpq", "libpq, control", "vip-manager", "HAProxy"] {
+            for name in ["time without writes", "later than the best rival"] {
+                assert!(keys.contains(&row_key(format!("{fault}: {name}"), way, "ms")));
+            }
+        }
+        let median = |name: &str, way: &str| {
+            let (name, mut rows) = (format!("{fault}: {name}"), rows.iter());
+            let row = rows.find(|row| row.name == name && row.path == way);
+            row.expect("the row exists").median
+        };
+        assert_eq!(median("refused connections", "lb"), 0.0, "{fault}");
+        assert!(median("failed writes", "libpq") > 0.0, "{fault}");
     }
 }
 

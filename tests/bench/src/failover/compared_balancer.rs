@@ -236,7 +236,7 @@ fn start_haproxy(lab: &Lab, host: &Namespace, way: Way) -> Result<Kind> {
 
 /// Returns the complete lines of a file after the first `read` bytes, and adds their length to
 /// `read`.
-fn new_lines(path: &Path, read: &mut u64) -> Result<Vec<String>> {
+pub(super) fn new_lines(path: &Path, read: &mut u64) -> Result<Vec<String>> {
     let mut text = Vec::new();
     let mut file = File::open(path).with_context(|| format!("cannot read {}", path.display()))?;
     file.seek(SeekFrom::Start(*read))?;

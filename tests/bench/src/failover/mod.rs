@@ -8,6 +8,7 @@
 //! - [`node_watcher`], [`decision`], [`idle`]: record when a node became leader, when a balancer
 //!   changed its decision, and when an idle connection was closed. [`event_log`] stores the events.
 //! - [`breakdown`], [`table`], [`timeline`]: create the results, rows and figures.
+//! - [`patroni`]: the failover of PostgreSQL, with its own cluster and rivals.
 
 pub mod breakdown;
 pub mod compared_balancer;
@@ -15,6 +16,7 @@ pub mod decision;
 pub mod event_log;
 pub mod idle;
 pub mod node_watcher;
+pub mod patroni;
 pub mod reads;
 pub mod round;
 pub mod scenario;
