@@ -1,5 +1,8 @@
 //! The example `examples/patroni`: PostgreSQL with Patroni.
 
+mod pgbouncer;
+mod without_file;
+
 use std::fs::{self, Permissions};
 use std::io::{BufRead as _, BufReader};
 use std::net::{Ipv4Addr, SocketAddr};
@@ -59,13 +62,11 @@ impl Dialect for Patroni {
         let certificates = Certificates::make(&readable_directory, "localhost")?;
         fs::set_permissions(&certificates.key, Permissions::from_mode(0o644))?;
         let readme = fs::read_to_string(directory.join("README.md"))?;
+        let (_, readme) = readme.split_once("## Over TLS").context("no section")?;
         // Returns the README's code block in the language `kind`, with the paths under /etc
         // replaced by those of the test's certificates.
         let block = |kind: &str| {
-            let (_, block) = readme
-                .split_once(&format!("```{kind}\n"))
-                .context("no such section")?;
-            let (mut block, _) = block.split_once("```").context("the section has no end")?;
+            let mut block = code_block(readme, kind)?;
             let mut replaced = String::new();
             while let Some((before, after)) = block.split_once("/etc/") {
                 let end = after.find(['"', '\n']).context("the path has no end")?;
@@ -82,7 +83,8 @@ impl Dialect for Patroni {
         let yaml = directory.join("patroni.yml");
         let original = fs::read_to_string(&yaml)?;
         fs::write(&yaml, original.replace("restapi:\n", &block("yaml")?))?;
-        *toml = toml.replace("type = \"http\"\n", &block("toml")?);
+        let system = "system = \"patroni\"\n";
+        *toml = toml.replace(system, &format!("{system}{}", block("toml")?));
         Ok(())
     }
 
@@ -135,6 +137,14 @@ impl Dialect for Patroni {
             }
         }))
     }
+}
+
+/// Returns the first code block of `page` in the language `kind`.
+fn code_block<'a>(page: &'a str, kind: &str) -> Result<&'a str> {
+    let block = page.split_once(&format!("```{kind}\n"));
+    let (_, block) = block.with_context(|| format!("no code block with {kind}"))?;
+    let (block, _) = block.split_once("```").context("the block has no end")?;
+    Ok(block)
 }
 
 fn command(target: SocketAddr) -> Command {
@@ -267,8 +277,8 @@ fn check_writes_while_patroni_cannot_query_the_primary(example: &mut Example<Pat
             .in_client(|_| psql(node, &[terminate_sessions]))
             .unwrap();
         let status = example.balancer.status().unwrap();
-        let server = &status.pools[0].servers[primary - 1];
-        server.role == "leader" && server.term.is_none()
+        let mut servers = status.pools[0].servers.iter();
+        servers.any(|server| server.role == "leader" && server.term.is_none())
     });
     assert!(
         omits_timeline,
