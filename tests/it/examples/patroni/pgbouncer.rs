@@ -11,7 +11,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Result, ensure};
 use lb_bench::failover::patroni::api::settled_primary;
-use lb_tests::lab::Namespace;
+use lb_tests::lab::{Namespace, address};
 use lb_tests::wait::{wait_for, wait_until};
 use lb_tests::{binaries, privilege, privileged};
 
@@ -138,7 +138,10 @@ fn check_switchover(
     let output = output.unwrap_or_else(|error| panic!("{error:#}\n{}", logs()));
     let primary = node_of(&ask("select inet_server_addr()").unwrap()).unwrap();
     assert_ne!(primary, old_primary, "{output}\n{}", logs());
-    let resumed = format!("write: resumed, n{primary} leads\n");
+    let status = example.balancer.status().unwrap();
+    let mut servers = status.pools[0].servers.iter();
+    let server = servers.find(|server| server.address.ip() == address::node(primary));
+    let resumed = format!("write: resumed, {} leads\n", server.unwrap().name);
     assert!(output.ends_with(&resumed), "{output}");
     let rows = ask("select count(*) from t").unwrap();
     assert_eq!(rows.trim(), load.counts().iter().sum::<usize>().to_string());

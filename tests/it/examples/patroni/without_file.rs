@@ -1,8 +1,9 @@
 //! `lb run patroni://HOST` and `lb init HOST` with a replica as the host, and services for several
 //! kinds of replicas. They share one cluster, because its start takes most of the time.
 
+use std::collections::BTreeSet;
 use std::fs;
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::path::Path;
 use std::process::Command;
 use std::time::Duration;
@@ -151,15 +152,14 @@ fn check_writes_and_reads(lab: &Lab, balancer: &mut Balancer, roles: Roles, tabl
     assert!(replicas.contains(&reader), "n{reader} is no replica");
 }
 
-/// Waits until exactly these nodes get the connections of a service. They must have their names from
-/// Patroni's member list.
+/// Waits until exactly these nodes get the connections of a service.
 fn wait_for_targets(balancer: &mut Balancer, service: &str, nodes: &[usize]) {
-    let mut expected: Vec<String> = nodes.iter().map(|id| format!("n{id}")).collect();
-    expected.sort_unstable();
+    let expected: BTreeSet<IpAddr> = nodes.iter().map(|&id| address::node(id).into()).collect();
     let has_targets = |status: &Status| {
-        let mut targets = status.targets(service);
-        targets.sort_unstable();
-        targets == expected
+        let targets = status.targets(service);
+        let servers = status.pools[0].servers.iter();
+        let servers = servers.filter(|server| targets.contains(&server.name.as_str()));
+        expected == servers.map(|server| server.address.ip()).collect()
     };
     let description = format!("{service} with {expected:?}");
     let status = balancer.wait_for_status(&description, Patroni::WAIT_TIMEOUT, has_targets);
