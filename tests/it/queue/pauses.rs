@@ -1,11 +1,15 @@
 //! Tests `lb pause` and `lb resume`, also with a stepped clock and without space for their state.
 
+use std::io::{BufRead as _, BufReader};
+use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
 use std::{fs, thread};
 
 use lb_tests::balancer::{READ_SERVICE, WRITE_SERVICE};
-use lb_tests::privileged;
+use lb_tests::fake::ReportedRole;
+use lb_tests::traffic::connections::request_node_id;
 use lb_tests::wait::wait_until;
+use lb_tests::{binaries, privileged};
 
 use crate::fixture::{Site, WAIT_TIMEOUT};
 
@@ -71,6 +75,49 @@ fn a_pause_with_a_drain_ends_open_connections() {
     assert!(begun.elapsed() >= Duration::from_secs(1));
     assert!(wait_until(WAIT_TIMEOUT, || open.ping().is_err()));
     site.connect().unwrap().ping().unwrap();
+}
+
+#[test]
+fn a_pause_with_a_command_ends_with_the_new_leader_or_after_lb_pause_is_killed() {
+    privileged!();
+    let site = Site::start(|configuration| {
+        // So the agent most likely still knows the old leader when the command ends.
+        configuration.check = r#"interval = "2s", timeout = "2s", rise = 1, fall = 10"#.to_owned();
+    });
+    let mut lb = pause_until_end_of_input(&site, "1m");
+    let service = site.family().write();
+    let waiting = site.client().background(move || request_node_id(service));
+    site.wait_for_packets("queued", 1);
+    site.set_role(1, ReportedRole::replica(2));
+    site.set_role(2, ReportedRole::leader(2));
+    // `wait` closes the input.
+    assert!(lb.wait().unwrap().success());
+    assert_eq!(waiting.join().unwrap(), Ok(2));
+    assert!(!is_paused(&site, WRITE_SERVICE));
+
+    let mut lb = pause_until_end_of_input(&site, "1s");
+    let was_renewed = || site.lb_output(&["events"]).matches(" for 1s").count() > 4;
+    assert!(wait_until(WAIT_TIMEOUT, was_renewed));
+    lb.kill().unwrap();
+    lb.wait().unwrap();
+    assert!(wait_until(WAIT_TIMEOUT, || !is_paused(
+        &site,
+        WRITE_SERVICE
+    )));
+}
+
+/// Starts `lb pause` with a command that ends when its input is closed. Returns when the service is
+/// paused.
+fn pause_until_end_of_input(site: &Site, timeout: &str) -> Child {
+    let mut command = Command::new(binaries::find("lb").unwrap());
+    command.args(["pause", WRITE_SERVICE, "--timeout", timeout, "--", "cat"]);
+    command.env("LB_SOCKET", site.balancer.socket());
+    command.stdin(Stdio::piped()).stdout(Stdio::piped());
+    let mut lb = command.spawn().unwrap();
+    // The output is closed after this line, which must not prevent the resume.
+    let line = BufReader::new(lb.stdout.take().unwrap()).lines().next();
+    assert!(line.unwrap().unwrap().contains(": paused"));
+    lb
 }
 
 fn restart(site: &mut Site) {
