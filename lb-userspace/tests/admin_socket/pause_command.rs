@@ -1,5 +1,6 @@
 //! Tests `lb pause SERVICE -- COMMAND`.
 
+use std::fs::File;
 use std::io::{BufRead as _, BufReader, Write as _};
 use std::process::{Child, ChildStdout, Command, Stdio};
 use std::sync::{Arc, Mutex};
@@ -9,6 +10,7 @@ use std::time::{Duration, Instant};
 use lb_api::{CheckStatus, DrainingStatus, ServerState, Status};
 use lb_config::Route;
 use lb_userspace::shell::operator::admin::Query;
+use nix::pty::openpty;
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 
@@ -81,12 +83,17 @@ struct Running {
 impl Running {
     /// Returns when the service is paused.
     fn start(agent: &Agent, options: &[&str], command: &[&str]) -> Self {
+        let mut env = Command::new("env");
+        Self::start_with(env.stdin(Stdio::piped()), agent, options, command)
+    }
+
+    /// Like [`start`](Self::start), with a command line that ends with `env`.
+    fn start_with(env: &mut Command, agent: &Agent, options: &[&str], command: &[&str]) -> Self {
         // A test runner in the background of a shell ignores SIGINT, and its children inherit that.
-        let mut process = Command::new("env")
+        let mut process = env
             .args(["--default-signal", env!("CARGO_BIN_EXE_lb")])
             .args([&["pause", "kv-write"], options, &["--"], command].concat())
             .env("LB_SOCKET", agent.socket())
-            .stdin(Stdio::piped())
             .stdout(Stdio::piped())
             .stderr(Stdio::piped())
             .spawn()
@@ -210,6 +217,20 @@ fn a_signal_ends_the_command_and_the_service_resumes() {
         lb.finish(RESUMED, 1, &format!("lb: cat was ended by {signal}"));
         assert_eq!(agent.count("resume"), 1);
     }
+}
+
+#[test]
+fn ctrl_c_on_a_terminal_ends_the_command_and_the_service_resumes() {
+    let agent = Agent::start(answer);
+    let terminal = openpty(None, None).unwrap();
+    let mut keyboard = File::from(terminal.master);
+    let mut session = Command::new("setsid");
+    session.args(["--ctty", "env"]).stdin(terminal.slave);
+    let mut lb = Running::start_with(&mut session, &agent, &[], &["cat"]);
+    keyboard.write_all(b"started\n").unwrap();
+    lb.expect("started\n");
+    keyboard.write_all(b"\x03").unwrap();
+    lb.finish(RESUMED, 1, "lb: cat was ended by SIGINT");
 }
 
 #[test]

@@ -169,7 +169,17 @@ pub fn command_of(program: &[&str], target: SocketAddr) -> Command {
 
 /// Runs statements on one connection and returns their output.
 pub fn psql(target: SocketAddr, statements: &[&str]) -> Result<String> {
+    run_statements(command(target), statements)
+}
+
+/// Same as [`psql`], for a connection that must succeed even if the machine stalls.
+fn patient_psql(target: SocketAddr, statements: &[&str]) -> Result<String> {
     let mut command = command(target);
+    command.env("PGCONNECT_TIMEOUT", "60");
+    run_statements(command, statements)
+}
+
+fn run_statements(mut command: Command, statements: &[&str]) -> Result<String> {
     for statement in statements {
         command.args(["-c", statement]);
     }

@@ -15,7 +15,7 @@ use lb_tests::lab::{Namespace, address};
 use lb_tests::wait::{wait_for, wait_until};
 use lb_tests::{binaries, privilege, privileged};
 
-use super::{Patroni, code_block, command_of, node_of, psql};
+use super::{Patroni, code_block, command_of, node_of, patient_psql};
 use crate::examples::Dialect as _;
 use crate::examples::commands::{commands_of, shell};
 use crate::examples::failover::Example;
@@ -58,7 +58,7 @@ fn clients_of_pgbouncer_see_no_error_during_a_switchover() {
     let pgbouncer = client.spawn(start, &log).unwrap();
     let create_table = ["create table if not exists t (x int)"];
     let is_ready = wait_until(Patroni::WAIT_TIMEOUT, || {
-        let created = client.enter(|| psql(PGBOUNCER.into(), &create_table));
+        let created = client.enter(|| patient_psql(PGBOUNCER.into(), &create_table));
         created.is_ok()
     });
     assert!(is_ready, "{}", pgbouncer.output());
@@ -118,7 +118,7 @@ fn check_switchover(
     let old_primary = wait_for(2 * Patroni::WAIT_TIMEOUT, || settled_primary(&example.lab));
     let old_primary = old_primary.unwrap_or_else(|| panic!("no replicas; {}", example.logs()));
     let client = example.lab.client();
-    let ask = |statement: &str| client.enter(|| psql(PGBOUNCER.into(), &[statement]));
+    let ask = |statement: &str| client.enter(|| patient_psql(PGBOUNCER.into(), &[statement]));
     ask("truncate t").unwrap();
     let load = Load::default();
     let (output, errors) = thread::scope(|scope| {

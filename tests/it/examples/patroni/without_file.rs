@@ -14,7 +14,7 @@ use lb_tests::lab::{Lab, Spec, address};
 use lb_tests::wait::wait_for;
 use lb_tests::{binaries, http, privilege, privileged};
 
-use super::{API_PORT, Patroni, code_block, node_of, psql};
+use super::{API_PORT, Patroni, code_block, node_of, patient_psql};
 use crate::examples::Dialect as _;
 use crate::examples::servers::{Servers, directory_of};
 
@@ -146,7 +146,10 @@ fn check_writes_and_reads(lab: &Lab, balancer: &mut Balancer, roles: Roles, tabl
         "select inet_server_addr()",
     ];
     let write = (address::BALANCER, 5000).into();
-    let answer = lab.client().enter(|| psql(write, &statements)).unwrap();
+    let answer = lab
+        .client()
+        .enter(|| patient_psql(write, &statements))
+        .unwrap();
     assert_eq!(node_of(&answer).unwrap(), roles.primary);
     let reader = answering_node(lab, (address::BALANCER, 5001).into());
     assert!(replicas.contains(&reader), "n{reader} is no replica");
@@ -167,6 +170,6 @@ fn wait_for_targets(balancer: &mut Balancer, service: &str, nodes: &[usize]) {
 }
 
 fn answering_node(lab: &Lab, target: SocketAddr) -> usize {
-    let ask = || psql(target, &["select inet_server_addr()"]);
+    let ask = || patient_psql(target, &["select inet_server_addr()"]);
     node_of(&lab.client().enter(ask).unwrap()).unwrap()
 }
