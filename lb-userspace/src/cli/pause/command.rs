@@ -1,20 +1,22 @@
 //! `lb pause SERVICE -- COMMAND`: keeps a service paused while a command runs, and until a check has
 //! confirmed its server.
 
-use std::ffi::{OsStr, OsString};
+use std::env;
+use std::ffi::{CString, OsStr, OsString};
 use std::io::{self, Write};
 use std::os::fd::AsFd as _;
-use std::os::unix::process::{CommandExt as _, ExitStatusExt as _};
+use std::os::unix::ffi::OsStrExt as _;
 use std::path::Path;
-use std::process::Command;
 use std::time::{Duration, Instant};
 
 use lb_api::{PauseResponse, ResumeRequest, Role, ServerState, ServerStatus, Status, path};
 use lb_config::text::printable_lines;
 use lb_config::{Route, ServiceName};
 use nix::poll::{PollFd, PollFlags, poll};
+use nix::spawn::{PosixSpawnAttr, PosixSpawnFileActions, PosixSpawnFlags, posix_spawnp};
 use nix::sys::signal::{SigSet, Signal, kill};
 use nix::sys::signalfd::{SfdFlags, SignalFd};
+use nix::sys::wait::{WaitPidFlag, WaitStatus, waitpid};
 use nix::unistd::Pid;
 
 use super::{Pause, is_draining};
@@ -153,33 +155,29 @@ impl<'a> RenewedPause<'a> {
     fn run(&mut self, program: &OsStr, arguments: &[OsString]) -> Result<(), String> {
         let name = program.display();
         self.renew();
-        let mut command = Command::new(program);
-        Interrupts::unblock_in(command.args(arguments));
-        let child = command.spawn();
-        let mut child = child.map_err(|error| format!("cannot start {name}: {error}"))?;
-        let status = loop {
-            let status = child.try_wait();
-            let status = status.map_err(|error| format!("cannot wait for {name}: {error}"))?;
-            if let Some(status) = status {
-                break status;
+        let child = spawn(program, arguments);
+        let child = child.map_err(|error| format!("cannot start {name}: {error}"))?;
+        let result = loop {
+            match waitpid(child, Some(WaitPidFlag::WNOHANG)) {
+                Ok(WaitStatus::Exited(_, 0)) => break Ok(()),
+                Ok(WaitStatus::Exited(_, code)) => {
+                    break Err(format!("{name} failed with exit code {code}"));
+                }
+                Ok(WaitStatus::Signaled(_, signal, _)) => {
+                    break Err(format!("{name} was ended by {signal}"));
+                }
+                Ok(_) => self.renew(),
+                Err(error) => break Err(format!("cannot get the exit code of {name}: {error}")),
             }
-            self.renew();
             let interrupt = self.interrupts.wait(POLL_INTERVAL_MS);
             if let Some(interrupt) = interrupt.filter(|interrupt| !interrupt.is_from_terminal) {
-                // The process ID is valid until `try_wait` has returned a status. The call fails
-                // for a program of another user, such as sudo, which then runs to its end.
-                let _ = kill(Pid::from_raw(child.id().cast_signed()), interrupt.signal);
+                // This fails for a program of another user, which then runs to its end.
+                let _ = kill(child, interrupt.signal);
             }
         };
         // An interrupt that has ended the program must not also end the wait for a server.
         while self.interrupts.wait(0).is_some() {}
-        let signal = status.signal().map(Signal::try_from);
-        match (status.code(), signal) {
-            (Some(0), _) => Ok(()),
-            (Some(code), _) => Err(format!("{name} failed with exit code {code}")),
-            (None, Some(Ok(signal))) => Err(format!("{name} was ended by {signal}")),
-            (None, _) => Err(format!("{name} was ended by {status}")),
-        }
+        result
     }
 
     /// Waits until a check that begins after this call confirms a server for the service. Returns a
@@ -214,6 +212,34 @@ impl<'a> RenewedPause<'a> {
             }
         }
     }
+}
+
+/// Starts a program with the standard streams and the environment of this process. A process from
+/// `std::process::Command` would inherit the blocked signals, so Ctrl-C could not end it.
+fn spawn(program: &OsStr, arguments: &[OsString]) -> io::Result<Pid> {
+    let words = [program]
+        .into_iter()
+        .chain(arguments.iter().map(|word| &**word));
+    let words = words.map(|word| CString::new(word.as_bytes()));
+    let words = words.collect::<Result<Vec<_>, _>>()?;
+    let variables = env::vars_os()
+        .map(|(name, value)| CString::new([name.as_bytes(), b"=", value.as_bytes()].concat()));
+    let variables = variables.collect::<Result<Vec<_>, _>>()?;
+    let mut attributes = PosixSpawnAttr::init()?;
+    attributes.set_sigmask(&SigSet::empty())?;
+    // Rust programs ignore SIGPIPE, and other programs do not expect that.
+    attributes.set_sigdefault(&Signal::SIGPIPE.into())?;
+    attributes.set_flags(
+        PosixSpawnFlags::POSIX_SPAWN_SETSIGMASK | PosixSpawnFlags::POSIX_SPAWN_SETSIGDEF,
+    )?;
+    let files = PosixSpawnFileActions::init()?;
+    Ok(posix_spawnp(
+        &words[0],
+        &files,
+        &attributes,
+        &words,
+        &variables,
+    )?)
 }
 
 /// Returns a description of a server that can get the connections of `listeners`, and has passed a
@@ -280,13 +306,6 @@ impl Interrupts {
         signals.thread_block()?;
         let flags = SfdFlags::SFD_NONBLOCK | SfdFlags::SFD_CLOEXEC;
         Ok(Self(SignalFd::with_flags(&signals, flags)?))
-    }
-
-    /// Unblocks the signals for the process of `command`, which inherits the signal mask.
-    fn unblock_in(command: &mut Command) {
-        let signals = SigSet::from_iter(Self::SIGNALS);
-        // SAFETY: `pthread_sigmask` is async-signal-safe, and the closure does not allocate.
-        unsafe { command.pre_exec(move || Ok(signals.thread_unblock()?)) };
     }
 
     /// Returns the next signal, or `None` after the timeout.
