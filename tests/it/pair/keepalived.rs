@@ -1,12 +1,14 @@
 //! Tests `examples/keepalived`: one balancer has the VIP, and the other balancer takes over when
 //! the first one fails.
 
+use std::io::ErrorKind;
 use std::net::SocketAddr;
 use std::process::Command;
 use std::time::{Duration, Instant};
 use std::{fs, thread};
 
 use lb_tests::balancer::{Balancer, Status};
+use lb_tests::http::Connection;
 use lb_tests::lab::address::Family;
 use lb_tests::lab::{Lab, Process, Spec, address};
 use lb_tests::traffic::Failure;
@@ -159,10 +161,18 @@ fn the_vip_moves_to_the_working_balancer_and_stays_there() {
 
     // The active balancer loses its link.
     let log_before = setup.pair.balancer(active).output();
+    let mut idle = client.enter(|| Connection::open(address::WRITE, WAIT_TIMEOUT).unwrap());
     let unplugged_at = Instant::now();
     setup.pair.lab.unplug_balancer(active).unwrap();
     setup.pair.wait_for_writes(&clients);
     assert!(has_vip(setup.pair.namespace(standby)));
+    // The standby balancer does not know the connections of the failed balancer, and resets them.
+    // The writers cannot show this: a writer that waits for a response sends no packets.
+    let error = idle.request("GET", "/whoami", None).unwrap_err();
+    assert_eq!(error.kind(), ErrorKind::ConnectionReset);
+    // Let such a writer time out. Otherwise, it would get its response when the link is back, and
+    // its next write would be reset.
+    thread::sleep(QUIET_TIME);
 
     // When the link is back, the other balancer keeps the VIP.
     setup.pair.lab.plug_balancer(active).unwrap();
@@ -185,9 +195,6 @@ fn the_vip_moves_to_the_working_balancer_and_stays_there() {
     for report in [&reports.frequent_writes, &reports.patient_writes] {
         assert_eq!(report.lost(&client, address::WRITE).unwrap(), [""; 0]);
     }
-    // The standby balancer does not know the connections of the failed balancer, and resets them.
-    let mut failures = reports.patient_writes.failures();
-    assert!(failures.any(|(_, failure)| *failure == Failure::Reset));
     let stats = setup.pair.balancer(standby).stats().unwrap();
     assert!(stats.packets("unknown_flow") > 0);
     setup.shut_down();
