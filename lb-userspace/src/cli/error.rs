@@ -12,10 +12,6 @@ use super::client::RequestError;
 use crate::shell::agent::run::RunError;
 use crate::shell::process::log;
 
-/// Message if the configuration has no network interface.
-pub(super) const NO_INTERFACE: &str = "no network interface; add interface = \"eth0\" to the file, or \
-    use `lb run --interface eth0`. If all clients are on this host, add cgroup = \"/\" instead";
-
 /// The reason why a command failed.
 #[derive(Debug, thiserror::Error)]
 pub enum Failure {
@@ -25,12 +21,6 @@ pub enum Failure {
     /// The problems that `lb check` or `lb import` has found, each with its position.
     #[error("{}", .0.join("\n"))]
     Problems(Vec<String>),
-    /// There is no network interface to attach to.
-    #[error("{}: {}", config.display(), NO_INTERFACE)]
-    NoInterface {
-        /// The configuration file.
-        config: PathBuf,
-    },
     /// The asynchronous runtime could not be started.
     #[error("cannot start the runtime")]
     Runtime(#[source] io::Error),
@@ -155,7 +145,6 @@ impl Failure {
     pub(super) fn message(&self) -> String {
         if let Self::Config(_)
         | Self::Problems(_)
-        | Self::NoInterface { .. }
         | Self::InvalidRequest { .. }
         | Self::Request(RequestError::Invalid { .. }) = self
         {
