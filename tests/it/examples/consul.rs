@@ -114,9 +114,10 @@ fn writes_follow_the_leader_of_consul() {
         ca_file.to_str().unwrap(),
         "--token-file",
         token_file.to_str().unwrap(),
+        "--server-name",
+        "server.dc1.consul",
     ];
-    let url = format!("consul://{}:{}", example.follower(), Consul::PORT);
-    example.expect_detection_at(&url, "consul", &options, 3);
+    example.expect_detection("consul", &options, 3);
     example.fail_primary(NodeFailure::Power);
     example.expect_term_after(term);
 
@@ -124,6 +125,7 @@ fn writes_follow_the_leader_of_consul() {
     let wrong_token = "9ffeb43e-031d-df89-6ffe-611468e8c3f5";
     fs::write(token_file, wrong_token).unwrap();
     example.expect_in_status("L7AUTH");
+    example.expect_in_status("ACL not found");
     let output = example.balancer.output() + &example.balancer.lb(&["status", "--json"]).unwrap();
     let shows_token = output.contains(&token) || output.contains(wrong_token);
     assert!(!shows_token, "{output}");

@@ -83,20 +83,8 @@ impl<D: Dialect> Example<D> {
     /// Checks that `lb init FOLLOWER OPTIONS` writes a valid file for `system`, with at least
     /// `servers` of the nodes.
     pub fn expect_detection(&mut self, system: &str, options: &[&str], servers: usize) {
-        let follower = self.follower();
-        self.expect_detection_at(&follower, system, options, servers);
-    }
-
-    /// Same as [`expect_detection`](Self::expect_detection), for `lb init TARGET OPTIONS`.
-    pub fn expect_detection_at(
-        &self,
-        target: &str,
-        system: &str,
-        options: &[&str],
-        servers: usize,
-    ) {
         let mut init = Command::new(binaries::find("lb").unwrap());
-        init.arg("init").arg(target).args(options);
+        init.arg("init").arg(self.follower()).args(options);
         let is_complete = |toml: &str| {
             let nodes = (1..=3).filter(|&id| toml.contains(&format!("\"{}", address::node(id))));
             toml.contains(&format!("system = \"{system}\"")) && nodes.count() >= servers
@@ -124,7 +112,7 @@ impl<D: Dialect> Example<D> {
     }
 
     /// Returns the address of a node that is not the leader.
-    pub fn follower(&mut self) -> String {
+    fn follower(&mut self) -> String {
         let leader = self.write_until_success(D::WAIT_TIMEOUT);
         address::node(leader % 3 + 1).to_string()
     }
