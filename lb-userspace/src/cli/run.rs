@@ -27,8 +27,10 @@ const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(1);
 #[derive(Debug, clap::Args)]
 #[command(after_help = init::systems_help(), mut_group("access", |group| group.requires("url").conflicts_with("config")))]
 pub(super) struct Arguments {
-    /// The cluster, instead of a configuration file: SYSTEM://[USER@]HOST[:PORT][,HOST…]
-    #[arg(conflicts_with = "config")]
+    #[arg(
+        conflicts_with = "config",
+        help = "The cluster, instead of a configuration file: SYSTEM://[USER@]HOST[:PORT][,HOST…]"
+    )]
     url: Option<String>,
     #[command(flatten)]
     config: ConfigFile,
