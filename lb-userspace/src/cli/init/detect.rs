@@ -406,7 +406,10 @@ mod tests {
 
     #[test]
     fn a_default_port_selects_its_systems() {
-        assert_eq!(ports(None, None).len(), System::all().len());
+        for system in System::all() {
+            assert!(ports(None, None).iter().any(|port| port.0 == system.name));
+        }
+        assert_eq!(ports(None, Some(8501)), [("consul", 8501, None)]);
         let patroni = ("patroni", 5432, Some(8008));
         assert_eq!(
             ports(None, Some(5432)),
