@@ -9,7 +9,7 @@ use crate::cluster::{BINARY, Cluster, eventually, json as body_of};
 
 #[tokio::test(flavor = "multi_thread")]
 async fn each_request_gets_the_documented_answer() {
-    let cluster = Cluster::of_three(&[]).await;
+    let cluster = Cluster::without_elections(3, &[]).await;
     let leader = cluster.leader().await;
     let replica = cluster.others(leader)[0];
     let api = cluster.members[&leader].api;
@@ -153,7 +153,7 @@ async fn each_request_gets_the_documented_answer() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn probes_answer_with_status_body_and_headers() {
-    let cluster = Cluster::of_three(&[]).await;
+    let cluster = Cluster::without_elections(3, &[]).await;
     let leader = cluster.leader().await;
     let replica = cluster.others(leader)[0];
     cluster.replica_ready(replica).await;
@@ -231,7 +231,7 @@ async fn probes_answer_with_status_body_and_headers() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_replica_returns_the_latest_acknowledged_write() {
-    let cluster = Cluster::of_three(&[]).await;
+    let cluster = Cluster::without_elections(3, &[]).await;
     let leader = cluster.leader().await;
     let replicas = cluster.others(leader);
     for number in 0..100u64 {
@@ -259,7 +259,7 @@ async fn a_replica_returns_the_latest_acknowledged_write() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn concurrent_writes_share_log_entries() {
-    let cluster = Cluster::of_three(&[]).await;
+    let cluster = Cluster::without_elections(3, &[]).await;
     let leader = cluster.leader().await;
     let api = cluster.members[&leader].api;
     let mut writes = JoinSet::new();
@@ -346,7 +346,7 @@ async fn the_client_finds_the_leader_and_skips_dead_nodes() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_client_can_request_a_snapshot() {
-    let cluster = Cluster::of_three(&[]).await;
+    let cluster = Cluster::without_elections(3, &[]).await;
     let leader = cluster.leader().await;
     let api = cluster.members[&leader].api;
     assert_eq!(
@@ -374,7 +374,7 @@ async fn a_client_can_request_a_snapshot() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn the_benchmark_sends_lease_reads_to_the_leader() {
-    let cluster = Cluster::of_three(&[]).await;
+    let cluster = Cluster::without_elections(3, &[]).await;
     let replica = cluster.others(cluster.leader().await)[0];
     cluster.replica_ready(replica).await;
     let endpoint = format!("http://{}", cluster.members[&replica].api);
