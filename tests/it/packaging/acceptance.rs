@@ -74,6 +74,9 @@ fn the_installed_package_keeps_the_promises_of_the_readme() {
 
     installation.step("killing the next leader");
     installation.fail_over(installation.open_sessions());
+
+    installation.step("starting with lb init");
+    installation.start_with_init();
     installation.run("! dmesg | grep -E 'WARNING:|BUG:|Oops'");
     installation.step("done");
 }
@@ -165,6 +168,24 @@ impl Installation {
         wait_for(TIMEOUT, is_ready).expect("lb is not ready");
         let status = self.run("lb status");
         assert!(status.contains("xdp-native"), "{status}");
+    }
+
+    /// Replaces the configuration with that of `lb init`, which has a wildcard and no interface.
+    /// Checks that the clients and a program on the host reach the leader.
+    fn start_with_init(&self) {
+        let leader = address::node(self.leader);
+        self.run(&format!(
+            "lb init raft-node://{leader} > /etc/lb/lb.toml
+             sed -i '/^system/a check = {{ interval = \"1s\", timeout = \"3s\" }}' /etc/lb/lb.toml
+             systemctl restart lb"
+        ));
+        let is_ready = || self.host.run("lb ready --service write").ok();
+        wait_for(TIMEOUT, is_ready).expect("lb is not ready");
+        for client in self.clients() {
+            let node = client.enter(|| request_node_id((address::BALANCER, 5000)));
+            assert_eq!(node, Ok(self.leader as u64));
+        }
+        self.run("bash -c 'exec 3<>/dev/tcp/127.0.0.1/5000'");
     }
 
     /// Returns the inode of the running agent's executable.
