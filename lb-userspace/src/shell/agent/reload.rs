@@ -371,7 +371,18 @@ impl Balancer {
         overrides::log_dropped(dropped);
         layers.members.save();
         self.set_layers(layers);
-        let members = members.into_iter().map(|member| member.name).collect();
+        // A server of the file keeps its name, whatever the cluster calls it.
+        let servers = config
+            .pools
+            .get(&pool)
+            .map_or(&[][..], |pool| &pool.servers);
+        let name_in_status = |member: Member| {
+            let server = servers
+                .iter()
+                .find(|server| server.address == member.address);
+            server.map_or(member.name, |server| server.name.clone())
+        };
+        let members = members.into_iter().map(name_in_status).collect();
         self.history
             .record_notice(&Notice::Members { pool, members });
         self.apply_config(config).await
