@@ -1,15 +1,21 @@
 //! Tests that all programs pass the verifier, and limits the number of verified instructions.
 
 use aya::programs::Xdp;
+use aya::util::KernelVersion;
 use lb_bench::datapath::verified_instructions;
 use lb_common::packet::nat::PartialChecksum;
 use lb_tests::privileged;
 use lb_tests::rows::kernel::Kernel;
 
-/// The verifier's limit is one million instructions. This limit is much lower, because older
-/// kernels verify up to twice as many instructions, and because verification delays the agent's
-/// start.
-const VERIFIED_MAX: u32 = 100_000;
+/// Returns the limit for verified instructions. It is much lower than the verifier's one million,
+/// because verification delays the agent's start. Older kernels verify up to twice as many
+/// instructions of the same program.
+fn verified_max() -> u32 {
+    match KernelVersion::current().unwrap() >= KernelVersion::new(6, 18, 0) {
+        true => 100_000,
+        false => 200_000,
+    }
+}
 
 /// Prints the size of the program and returns its number of verified instructions.
 fn describe(program: &Xdp, partial: PartialChecksum) -> u32 {
@@ -31,7 +37,7 @@ fn the_program_passes_the_verifier_in_both_modes() {
     for partial in [PartialChecksum::Finish, PartialChecksum::Keep] {
         let kernel = Kernel::load(partial).expect("the program loads");
         let program = kernel.program().expect("the program exists");
-        assert!(describe(program, partial) < VERIFIED_MAX);
+        assert!(describe(program, partial) < verified_max());
     }
 }
 
@@ -64,6 +70,6 @@ fn every_program_passes_the_verifier_far_below_its_limit() {
         println!("{name}: {instructions} verified instructions");
     }
     for (name, instructions) in programs {
-        assert!(instructions < VERIFIED_MAX, "{name}: {instructions}");
+        assert!(instructions < verified_max(), "{name}: {instructions}");
     }
 }
