@@ -82,11 +82,18 @@ impl Cluster {
         }
     }
 
-    /// Starts three nodes and waits for a leader.
+    /// Starts three nodes, and waits until each one knows the leader and the members.
     pub async fn of_three(options: &[&'static str]) -> Self {
         let mut cluster = Self::new(3, options);
         cluster.start_all();
         cluster.leader().await;
+        for id in 1..=3 {
+            eventually("the node knows the leader and the members", async || {
+                let (_, list) = cluster.probe(id, "/members").await?;
+                (list["index"].is_u64() && list["leader"].is_u64()).then_some(())
+            })
+            .await;
+        }
         cluster
     }
 

@@ -139,12 +139,7 @@ async fn the_member_list_includes_its_log_index() {
     let leader = cluster.leader().await;
     let replica = cluster.others(leader)[0];
     cluster.replica_ready(replica).await;
-    // A replica can be ready shortly before it learns that the first membership is committed.
-    let first_list = eventually("the replica knows the members", async || {
-        let member_list = listing(&cluster, replica).await;
-        member_list["index"].is_u64().then_some(member_list)
-    })
-    .await;
+    let first_list = listing(&cluster, replica).await;
     assert_eq!(
         (
             &first_list["node"],
