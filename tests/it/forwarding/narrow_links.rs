@@ -15,6 +15,10 @@ use crate::fixture::{WAIT_TIMEOUT, ip, patient_configuration, test_each_hook_and
 use crate::lab::path_mtu;
 
 const BYTES: usize = 100_000;
+/// Payloads that fit into one segment, but not through the narrow link of their direction. A large
+/// transfer may consist only of merged packets, which pass TC and a veth without an ICMP error.
+const SEGMENT_UP: usize = 1410;
+const SEGMENT_DOWN: usize = 1300;
 
 /// A connection that sends large packets in one direction at a time.
 pub(super) struct Transfers(TcpStream);
@@ -28,6 +32,8 @@ impl Transfers {
             match &request {
                 b"u" => stream.read_exact(&mut data)?,
                 b"d" => stream.write_all(&data)?,
+                b"U" => stream.read_exact(&mut data[..SEGMENT_UP])?,
+                b"D" => stream.write_all(&data[..SEGMENT_DOWN])?,
                 _ => {}
             }
             stream.write_all(&request)?;
@@ -50,6 +56,16 @@ impl Transfers {
     pub(super) fn download(&mut self) -> io::Result<()> {
         self.0.write_all(b"d")?;
         self.0.read_exact(&mut vec![0; BYTES + 1])
+    }
+
+    fn upload_segment(&mut self) -> io::Result<()> {
+        self.0.write_all(&[b'U'; 1 + SEGMENT_UP])?;
+        self.0.read_exact(&mut [0])
+    }
+
+    fn download_segment(&mut self) -> io::Result<()> {
+        self.0.write_all(b"D")?;
+        self.0.read_exact(&mut [0; SEGMENT_DOWN + 1])
     }
 
     /// Returns the length of the largest packet that the client sends.
@@ -113,11 +129,13 @@ fn check_mtus(hook: Hook, family: Family, what: &str) {
     wait_for_mss(1430);
 
     // The ends of an open connection learn the MTU from ICMP errors.
+    open.upload_segment().expect(what);
     open.upload().expect(what);
     assert_eq!(path_mtu(client, family.vip()), Some(1440), "{what}");
     ip(host, &format!("link set {NIC} mtu 1300"));
     wait_for_mss(1300);
     let before = too_big();
+    new.download_segment().expect(what);
     new.download().expect(what);
     assert!(too_big() > before, "{what}");
 }
