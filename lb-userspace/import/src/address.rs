@@ -106,7 +106,7 @@ pub(super) const fn family_name(is_ipv4: bool) -> &'static str {
     if is_ipv4 { "IPv4" } else { "IPv6" }
 }
 
-/// Returns the remark for a listener whose clients have this family, and the servers the other one.
+/// Returns the remark for a listener whose address family differs from that of the servers.
 pub(super) fn other_family(clients_are_ipv4: bool) -> String {
     format!(
         "{} clients cannot connect: the servers have {} addresses, and `lb` does not translate \
