@@ -10,4 +10,5 @@ pub mod ipv4;
 pub mod ipv6;
 pub mod key;
 pub mod network;
+pub mod proxy_header;
 pub mod tcp;
