@@ -37,7 +37,7 @@ pub use policy::{
     Access, AdminState, Algorithm, ConnectionAction, Mode, OnIdle, QueueWhen, Rate, RejectAction,
     Route, SourceLimits,
 };
-pub use pool::{Drain, Pool, Server};
+pub use pool::{Drain, Pool, ProxyVersion, Server};
 pub use role::{ReplicaTest, RoleCheck, RolePage, RoleRequest, RoleSource, Sentinel};
 pub use secrets::Secrets;
 pub use service::{Pause, Service};

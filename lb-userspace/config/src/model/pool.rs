@@ -4,10 +4,12 @@ use std::net::SocketAddr;
 use std::ops::RangeInclusive;
 use std::time::{Duration, Instant};
 
+use lb_common::wire::proxy_header::Version;
 use serde::Serialize;
 
 use super::{AdminState, Check, Discover, Host, HostServers, RoleCheck, ServerCheck, print};
 use crate::base::name::{PoolName, ServerName};
+use crate::words;
 
 /// A named set of servers, with their health checks.
 #[derive(Clone, Debug, PartialEq, Serialize)]
@@ -19,6 +21,9 @@ pub struct Pool {
     pub check: Check,
     /// How the servers report their role.
     pub role: Option<RoleCheck>,
+    /// The header of the PROXY protocol with which each connection to a server begins. `None`: no
+    /// header.
+    pub send_proxy: Option<ProxyVersion>,
     /// Slow start: how long a recovered server takes to reach its full share of new connections.
     /// `None`: no slow start.
     #[serde(serialize_with = "print::duration")]
@@ -36,6 +41,25 @@ pub struct Pool {
     /// The configured servers that have a host name as their address.
     #[serde(skip)]
     pub host_servers: Vec<HostServers>,
+}
+
+words! {
+    /// A version of the PROXY protocol.
+    pub enum ProxyVersion {
+        /// A line of text.
+        V1 = "v1",
+        /// The binary format.
+        V2 = "v2",
+    }
+}
+
+impl From<ProxyVersion> for Version {
+    fn from(version: ProxyVersion) -> Self {
+        match version {
+            ProxyVersion::V1 => Self::V1,
+            ProxyVersion::V2 => Self::V2,
+        }
+    }
 }
 
 /// A server.

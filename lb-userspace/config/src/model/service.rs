@@ -71,6 +71,10 @@ pub struct Service {
     /// address family of the service.
     #[serde(flatten, serialize_with = "print::rules")]
     pub rules: BTreeMap<IpNet, Access>,
+    /// Connections from these networks must begin with a header of the PROXY protocol, which names
+    /// the client. All other connections are from ordinary clients.
+    #[serde(skip_serializing_if = "<[IpNet]>::is_empty")]
+    pub accept_proxy: Vec<IpNet>,
     /// What happens to connections to a server that no longer has the role for the route. Default:
     /// `reset` for `leader`, else `keep`.
     pub on_change: ConnectionAction,
@@ -110,6 +114,14 @@ impl Service {
     /// Returns the VIP, unless the service listens on all addresses of the host.
     pub fn vip(&self) -> Option<IpAddr> {
         Some(self.listen.ip()).filter(|ip| !self.is_wildcard && !ip.is_unspecified())
+    }
+
+    /// Returns true if connections from `peer` must begin with a header of the PROXY protocol.
+    pub fn expects_proxy_header(&self, peer: IpAddr) -> bool {
+        let peer = peer.to_canonical();
+        self.accept_proxy
+            .iter()
+            .any(|network| network.contains(&peer))
     }
 
     /// Returns the destination of the service's connections to the server with this address.

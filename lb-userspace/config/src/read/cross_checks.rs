@@ -17,7 +17,7 @@ use super::web::ParsedWeb;
 use crate::base::address::{check_unicast, family};
 use crate::base::name::{PoolName, ServiceName};
 use crate::model::service::RULES_MAX;
-use crate::model::{CheckKind, LocalClients, ReplicaTest, Route, Server};
+use crate::model::{CheckKind, LocalClients, Mode, ReplicaTest, Route, Server};
 use crate::parser::problem::{LineStarts, Problems, suggest_word};
 
 /// The parts of the configuration file that the checks need, with their positions. A part is `None`
@@ -262,7 +262,7 @@ impl ParsedFile<'_> {
             let count =
                 |parsed: &ParsedPool| parsed.pool.servers.len() + parsed.pool.host_servers.len();
             targets += (self.pool_of(service).map_or(0, count) * listener_count) as u64;
-            rules += service.rules.len() * listener_count;
+            rules += (service.rules.len() + service.accept_proxy.len()) * listener_count;
             // Target ID 0 is reserved.
             let limits = [
                 ("services", services, ServiceId::CAPACITY),
@@ -312,6 +312,7 @@ fn check_pool(
         check_route(service.route.as_ref(), pool, problems);
         check_replica_test(service, pool, problems);
         check_servers_for(service, pool, problems);
+        check_send_proxy(service, pool, &pool_name.span(), problems);
         return;
     }
     let fix = if pools.is_empty() || problems.exceed_shown_max() {
@@ -322,6 +323,23 @@ fn check_pool(
     };
     let reason = format!("pool: there is no pool \"{name}\"; {fix}");
     problems.report(&pool_name.span(), reason);
+}
+
+/// Reports `send_proxy` in a mode in which the kernel program cannot insert the header.
+fn check_send_proxy(
+    service: &ParsedService,
+    pool: &ParsedPool,
+    span: &Range<usize>,
+    problems: &Problems,
+) {
+    let (name, mode) = (&pool.pool.name, service.mode);
+    if pool.pool.send_proxy.is_some() && matches!(mode, Mode::Dsr | Mode::Ipip) {
+        let reason = format!(
+            "pool: \"{name}\" has send_proxy, but mode \"{mode}\" cannot send the header; set mode = \
+             \"nat\" or mode = \"proxy\", or remove send_proxy: this mode keeps the client's address"
+        );
+        problems.report(span, reason);
+    }
 }
 
 fn check_route(route: Option<&Spanned<Route>>, pool: &ParsedPool, problems: &Problems) {
@@ -438,12 +456,20 @@ fn check_rules(service: &ParsedService, problems: &Problems) {
         return;
     };
     let vip = listen.get_ref().ip();
-    for (prefix, access) in &service.rules {
+    let rules = service
+        .rules
+        .iter()
+        .map(|(prefix, access)| (prefix, access.word()));
+    let proxies = service
+        .accept_proxy
+        .iter()
+        .map(|prefix| (prefix, "accept_proxy"));
+    for (prefix, key) in rules.chain(proxies) {
         let network = prefix.get_ref().network();
         if network.is_ipv4() != vip.is_ipv4() {
             let (rule_family, vip_family) = (family(network), family(vip));
             let reason = format!(
-                "{access}: {} is {rule_family}, but the service listens on {vip_family}; remove it",
+                "{key}: {} is {rule_family}, but the service listens on {vip_family}; remove it",
                 prefix.get_ref()
             );
             problems.report(&prefix.span(), reason);

@@ -52,6 +52,7 @@ pub(super) fn read(name: PoolName, mut fields: Fields<'_>) -> ParsedPool {
     check.login = login.map(|login| login::read(login, &check));
     let role = fields.table("role", format!("role of pool \"{name}\""));
     let role = role.and_then(|role| role::read(role, &check));
+    let send_proxy = fields.read("send_proxy", value::word);
     let slow_start = fields.read("slow_start", value::duration(SLOW_START_RANGE));
     let dns_interval = fields.read("dns_interval", value::duration(DNS_INTERVAL_RANGE));
     let discover = fields.table("discover", format!("discover of pool \"{name}\""));
@@ -77,6 +78,7 @@ pub(super) fn read(name: PoolName, mut fields: Fields<'_>) -> ParsedPool {
             name,
             check,
             role,
+            send_proxy,
             slow_start,
             dns_interval: dns_interval.unwrap_or(Pool::DNS_INTERVAL),
             discover,

@@ -50,6 +50,7 @@ pub(super) struct ParsedService {
     pub(super) mode: Mode,
     /// The prefixes of `allow`, then those of `deny`, each in the order of the file.
     pub(super) rules: Vec<(Spanned<IpNet>, Access)>,
+    pub(super) accept_proxy: Vec<Spanned<IpNet>>,
     /// One service per listener. Empty if a required key is missing.
     pub(super) services: Vec<Service>,
 }
@@ -86,6 +87,7 @@ pub(super) fn read(
     let source = fields.table("source", format!("source of service \"{name}\""));
     let source = source.map(|source| read_source(source));
     let rules = read_rules(&mut fields);
+    let accept_proxy = fields.read_list("accept_proxy", value::prefix);
     let on_change = fields.read("on_change", value::word);
     let on_down = fields.read("on_down", value::word);
     let drain_timeout = fields.read("drain_timeout", value::duration(DRAIN_TIMEOUT_RANGE));
@@ -122,6 +124,11 @@ pub(super) fn read(
             rules: rules
                 .map(|(prefix, access)| (*prefix.get_ref(), *access))
                 .collect(),
+            accept_proxy: accept_proxy
+                .iter()
+                .take(RULES_MAX / listener_count)
+                .map(|prefix| *prefix.get_ref())
+                .collect(),
             on_change: on_change.unwrap_or(ConnectionAction::default_on_change(route)),
             on_down: on_down.unwrap_or(ConnectionAction::Reset),
             drain_timeout: drain_timeout.unwrap_or(Service::DRAIN_TIMEOUT),
@@ -142,6 +149,7 @@ pub(super) fn read(
         replica,
         mode,
         rules,
+        accept_proxy,
     }
 }
 

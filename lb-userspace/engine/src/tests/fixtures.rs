@@ -44,6 +44,7 @@ pub fn pool() -> Pool {
         },
         role: Some(RoleCheck::from_paths("/primary", "/replica")),
         slow_start: None,
+        send_proxy: None,
         dns_interval: Pool::DNS_INTERVAL,
         discover: None,
         servers: (1..=3).map(server).collect(),
@@ -98,6 +99,7 @@ pub fn service(name: &str, port: u16, route: Route) -> Service {
         on_down: ConnectionAction::Reset,
         drain_timeout: Service::DRAIN_TIMEOUT,
         idle_timeout: Service::IDLE_TIMEOUT,
+        accept_proxy: Vec::new(),
         on_idle: OnIdle::Reset,
         pause: None,
     }

@@ -42,6 +42,7 @@ fn pool(address: SocketAddr, kind: CheckKind, role: Option<RoleCheck>) -> Pool {
         },
         role,
         slow_start: None,
+        send_proxy: None,
         dns_interval: Pool::DNS_INTERVAL,
         discover: None,
         servers: vec![Server::new("n1".into(), address, None, None)],
