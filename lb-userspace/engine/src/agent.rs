@@ -112,6 +112,7 @@ impl Agent {
             .values()
             .map(|pool| (pool.name.clone(), Arc::new(Pool::new(pool, now))));
         let targets = installed.targets.values();
+        let targets = targets.filter(|target| target.mode != Mode::Proxy);
         let routes = targets.map(|target| (target.server.ip(), Ok(target.next_hop)));
         let mut agent = Self {
             pools: pools.collect(),
@@ -250,6 +251,14 @@ impl Agent {
     /// Returns the next hop to a server address, if there is a route to it.
     pub(crate) fn next_hop(&self, server: IpAddr) -> Option<&NextHop> {
         self.routes.get(&server)?.as_ref().ok()
+    }
+
+    /// Returns the next hop from a service to a server address, if there is a route to it.
+    pub(crate) fn next_hop_of(&self, service: &Service, server: IpAddr) -> Option<&NextHop> {
+        match service.mode {
+            Mode::Proxy => Some(&NextHop::PROXY),
+            _ => self.next_hop(server),
+        }
     }
 
     /// Returns why there is no route to a server address.
@@ -618,7 +627,7 @@ impl Agent {
 
     /// Returns true if the service currently reaches the server in the mode of this target.
     pub(crate) fn has_mode_of(&self, service: &Service, target: &TargetEntry) -> bool {
-        let mode = match self.next_hop(target.server.ip()) {
+        let mode = match self.next_hop_of(service, target.server.ip()) {
             Some(next_hop) => next_hop.mode(service.mode),
             // Without a route, a server on this host stays in `local` mode.
             None if target.mode == Mode::Local => Mode::Local,

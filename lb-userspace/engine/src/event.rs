@@ -3,13 +3,14 @@
 //! Events are facts that the `shell` has observed, not commands.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::net::{IpAddr, SocketAddr};
+use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 pub use lb_api::Role;
 use lb_api::{LOGIN_REJECTED, NOT_CHECKED, TOO_MANY_CONNECTIONS};
 use lb_common::tables::target::{Hop, TargetId};
+use lb_common::wire::addr::Mac;
 use lb_config::{Config, Host, Member, Mode, PoolName, ReplicaTest, ServerName};
 
 pub use crate::server::agent_check::AgentReport;
@@ -177,10 +178,26 @@ pub struct NextHop {
 }
 
 impl NextHop {
-    /// Returns the mode for this server. A server on this host is always reached in `local` mode.
+    /// The next hop of all servers of the proxy, whose packets are routed by the host.
+    pub const PROXY: Self = Self {
+        hop: Hop {
+            destination: Mac([0; 3]),
+            source: Mac([0; 3]),
+            ifindex: 0,
+        },
+        mtu: 0,
+        snat: IpAddr::V4(Ipv4Addr::UNSPECIFIED),
+        local: false,
+    };
+
+    /// Returns the mode for this server. Packets always reach a server on this host in `local` mode.
     #[must_use]
     pub const fn mode(&self, mode: Mode) -> Mode {
-        if self.local { Mode::Local } else { mode }
+        match mode {
+            Mode::Proxy => mode,
+            _ if self.local => Mode::Local,
+            _ => mode,
+        }
     }
 }
 

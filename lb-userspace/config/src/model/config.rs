@@ -94,6 +94,8 @@ words! {
         XdpGeneric = "xdp-generic",
         /// At TC ingress. The fastest hook for virtual interfaces.
         Tc = "tc",
+        /// No program in the kernel: all services have the mode `proxy`. Needs no privileges.
+        None = "none",
     }
 }
 

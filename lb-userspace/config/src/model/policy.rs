@@ -86,6 +86,9 @@ words! {
         Dsr = "dsr",
         /// IP-in-IP tunnel. The server has the VIP and answers the client directly.
         Ipip = "ipip",
+        /// The agent accepts the connection, and opens another one to the server. Works on any
+        /// network path.
+        Proxy = "proxy",
     }
 }
 
@@ -93,7 +96,7 @@ impl Mode {
     /// Returns true if the port of the server may differ from that of the service.
     pub const fn translates_ports(self) -> bool {
         match self {
-            Self::Nat | Self::Local => true,
+            Self::Nat | Self::Local | Self::Proxy => true,
             Self::Dsr | Self::Ipip => false,
         }
     }

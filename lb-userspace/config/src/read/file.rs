@@ -18,7 +18,7 @@ use super::service::ParsedService;
 use super::{listen, log, peers, pool, service, web};
 use crate::base::name::{PoolName, ServiceName, check_name};
 use crate::model::config::{CONNECTIONS_RANGE, MAX_CONNECTIONS_RANGE};
-use crate::model::{ActiveBalancers, Config, Limits, Peers, Snat, Timeouts};
+use crate::model::{ActiveBalancers, Config, Hook, Limits, Mode, Peers, Snat, Timeouts};
 use crate::parser::environment::Values;
 use crate::parser::fields::{Fields, NamedTable};
 use crate::parser::other_balancers::Program;
@@ -177,7 +177,15 @@ fn read<'a>(document: &'a DeTable<'a>, text: &str, problems: &'a Problems) -> Op
     let web = web.map(web::read);
     let pools = fields.named_tables("pool").map(read_pools);
     let services = fields.named_tables("service");
-    let services = services.map(|tables| read_services(tables, pools.as_ref()));
+    let mut services = services.map(|tables| read_services(tables, pools.as_ref()));
+    if hook == Some(Hook::None) {
+        for parsed in services.iter_mut().flat_map(BTreeMap::values_mut) {
+            parsed.mode = Mode::Proxy;
+            for service in &mut parsed.services {
+                service.mode = Mode::Proxy;
+            }
+        }
+    }
     // A pair with one active balancer uses the VIPs as SNAT addresses by default. When the VIPs
     // move to the other balancer, the replies of the servers then move with them.
     let is_one_active = peers

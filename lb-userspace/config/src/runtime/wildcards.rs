@@ -4,7 +4,7 @@
 use std::collections::BTreeSet;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 
-use crate::model::{Config, LocalClients, Service};
+use crate::model::{Config, LocalClients, Mode, Service};
 
 /// Maximum number of addresses of each family. A node of Kubernetes can have thousands.
 pub const WILDCARD_ADDRESSES_MAX: usize = 64;
@@ -25,9 +25,7 @@ impl Config {
         let services = self.services.values();
         let taken: BTreeSet<SocketAddr> = services.map(|service| service.listen).collect();
         for (name, service) in wildcards {
-            let addresses = self
-                .addresses_for(service.listen.ip(), addresses)
-                .into_iter();
+            let addresses = self.addresses_for(&service, addresses).into_iter();
             let listeners = addresses.map(|ip| SocketAddr::new(ip, service.listen.port()));
             for (index, listen) in listeners.filter(|free| !taken.contains(free)).enumerate() {
                 let name = match index {
@@ -46,9 +44,10 @@ impl Config {
         self
     }
 
-    /// Returns the addresses with the family of `wildcard`. The loopback address is only left out if
-    /// no program can use it, and there is another address.
-    fn addresses_for(&self, wildcard: IpAddr, addresses: &[IpAddr]) -> Vec<IpAddr> {
+    /// Returns the addresses with the family of the service's wildcard. The loopback address is only
+    /// left out if no program can use it, and there is another address.
+    fn addresses_for(&self, service: &Service, addresses: &[IpAddr]) -> Vec<IpAddr> {
+        let wildcard = service.listen.ip();
         let mut seen = BTreeSet::new();
         let addresses = addresses.iter().copied().filter(|address| {
             address.is_ipv4() == wildcard.is_ipv4()
@@ -56,7 +55,8 @@ impl Config {
                 && seen.insert(*address)
         });
         let mut addresses: Vec<IpAddr> = addresses.take(WILDCARD_ADDRESSES_MAX).collect();
-        if addresses.is_empty() || self.cgroup != LocalClients::None {
+        if addresses.is_empty() || self.cgroup != LocalClients::None || service.mode == Mode::Proxy
+        {
             addresses.push(match wildcard {
                 IpAddr::V4(_) => Ipv4Addr::LOCALHOST.into(),
                 IpAddr::V6(_) => Ipv6Addr::LOCALHOST.into(),

@@ -38,6 +38,8 @@ impl Agent {
     /// Returns the installed targets, for the other balancer.
     pub fn describe_targets(&self) -> impl Iterator<Item = (TargetId, TargetDescription)> {
         let targets = self.installed.targets.iter();
+        // The proxy's connections end with this host.
+        let targets = targets.filter(|(_, target)| target.mode != Mode::Proxy);
         targets.map(|(&id, target)| (id, self.describe(target)))
     }
 

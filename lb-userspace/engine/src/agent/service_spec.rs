@@ -4,7 +4,7 @@
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
 
-use lb_config::{Algorithm, QueueWhen, RejectAction, Service, slot_count};
+use lb_config::{Algorithm, Mode, QueueWhen, RejectAction, Service, slot_count};
 
 use crate::agent::Agent;
 use crate::pool::route::{self, RouteCandidate};
@@ -16,7 +16,7 @@ impl Agent {
     pub(crate) fn service_spec(&self, service: &Service) -> Option<ServiceSpec> {
         let pool = self.pools.get(&service.pool)?;
         let mut candidates = pool.candidates_with(|member| member.passes_test_of(service));
-        candidates.retain(|candidate| self.next_hop(candidate.server.ip()).is_some());
+        candidates.retain(|candidate| self.next_hop_of(service, candidate.server.ip()).is_some());
         let usable: BTreeSet<SocketAddr> = match service.algorithm {
             _ if service.pause.is_some() => BTreeSet::new(),
             Algorithm::First => self
@@ -36,7 +36,7 @@ impl Agent {
                 / 100;
             Some(ServerSpec {
                 server: service.server_address(server.address),
-                next_hop: *self.next_hop(server.address.ip())?,
+                next_hop: *self.next_hop_of(service, server.address.ip())?,
                 // A weight of 0 is only valid for unusable servers.
                 weight: weight.max(1),
                 max_connections: member.max_connections(),
@@ -68,6 +68,7 @@ impl Agent {
                 retries: service.retries,
                 source: service.source,
                 rules: service.default_access(),
+                is_proxied: service.mode == Mode::Proxy,
             },
             mode: service.mode,
             rules: service.rules.clone(),

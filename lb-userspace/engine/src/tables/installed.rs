@@ -141,6 +141,8 @@ pub struct Settings {
     pub source: SourceLimits,
     /// Whether clients that match no rule may connect, or `None` if there are no rules.
     pub rules: Option<Access>,
+    /// True if the proxy accepts the connections. The service is not in the BPF maps then.
+    pub is_proxied: bool,
 }
 
 /// The installed or the desired contents of the BPF maps. When the agent starts, the installed

@@ -25,7 +25,7 @@ use changes::Change;
 pub use changes::NetlinkChanges;
 use lb_common::tables::target::Hop;
 use lb_common::wire::addr::Mac;
-use lb_config::{Config, Service};
+use lb_config::{Config, Mode, PoolName, Service};
 use lb_engine::{Event, NextHop};
 pub use link::{LinkState, explain_down, read_link, virtual_link_kinds};
 pub use moves::NeighbourMove;
@@ -80,8 +80,17 @@ pub struct WatchedAddresses {
 impl WatchedAddresses {
     /// Returns the addresses in `config`.
     pub fn of(config: &Config) -> Self {
-        let servers = config.pools.values().flat_map(|pool| &pool.servers);
         let services = config.services.values();
+        let pools_with = |is_proxied: bool| -> BTreeSet<&PoolName> {
+            let services = services.clone();
+            let services = services.filter(|service| (service.mode == Mode::Proxy) == is_proxied);
+            services.map(|service| &service.pool).collect()
+        };
+        // The proxy needs no next hops, and also reaches servers behind tunnels.
+        let only_proxied = &pools_with(true) - &pools_with(false);
+        let pools = config.pools.values();
+        let pools = pools.filter(|pool| !only_proxied.contains(&pool.name));
+        let servers = pools.flat_map(|pool| &pool.servers);
         Self {
             servers: servers.map(|server| server.address.ip()).collect(),
             vips: services.filter_map(Service::vip).collect(),

@@ -45,7 +45,9 @@ impl AttachPoint {
         match self {
             Self::Ingress(Hook::XdpNative) => Some(Self::Ingress(Hook::XdpGeneric)),
             Self::Ingress(Hook::XdpGeneric) => Some(Self::Ingress(Hook::XdpNative)),
-            Self::Ingress(Hook::Tc | Hook::Auto) | Self::Egress | Self::OtherEgress => None,
+            Self::Ingress(Hook::Tc | Hook::Auto | Hook::None)
+            | Self::Egress
+            | Self::OtherEgress => None,
         }
     }
 

@@ -26,6 +26,7 @@ pub(super) fn kernel_service(entry: &ServiceEntry) -> Service {
         retries,
         source,
         rules,
+        is_proxied: _,
     } = entry.settings;
     let options = Options::default()
         .with(Options::DROP_NO_TARGET, on_no_target == RejectAction::Drop)
@@ -100,6 +101,7 @@ pub(super) fn service_settings(service: &Service) -> Settings {
                 Access::Allow
             }
         }),
+        is_proxied: false,
     }
 }
 
@@ -146,7 +148,7 @@ pub(super) fn kernel_target<A: Address>(
         weight: u16::try_from(entry.weight).unwrap_or(u16::MAX),
         mtu: entry.next_hop.mtu,
         mode: match entry.mode {
-            Mode::Nat => target::Mode::Nat,
+            Mode::Nat | Mode::Proxy => target::Mode::Nat,
             Mode::Local => target::Mode::Local,
             Mode::Dsr => target::Mode::Dsr,
             Mode::Ipip => target::Mode::Ipip,
@@ -227,6 +229,7 @@ mod tests {
                 connections: Some(9),
             },
             rules: Some(Access::Deny),
+            is_proxied: false,
         };
         assert_eq!(round_trip(settings), settings);
         assert_eq!(round_trip(Settings::default()), Settings::default());

@@ -195,7 +195,7 @@ impl<A: Family> FamilyTables<A> {
                 address: server,
                 ..Snat::default()
             }),
-            Mode::Dsr | Mode::Ipip => None,
+            Mode::Dsr | Mode::Ipip | Mode::Proxy => None,
         })
     }
 
@@ -284,7 +284,7 @@ impl<A: Family> FamilyTables<A> {
         let (first_snat, snats) = match entry.mode {
             Mode::Nat if self.configured_count > 0 => (0, self.configured_count),
             Mode::Nat => (self.snat_index(snat)?, 1),
-            Mode::Local | Mode::Dsr | Mode::Ipip => (0, 0),
+            Mode::Local | Mode::Dsr | Mode::Ipip | Mode::Proxy => (0, 0),
         };
         let target = convert::kernel_target(entry, address, vip, snat, first_snat, snats);
         let stored = self.targets.set(id.0, target, 0);
