@@ -89,6 +89,19 @@ pub(crate) fn check_unicast(address: IpAddr) -> Result<(), String> {
     Err(format!("{address} {reason}; write another address"))
 }
 
+/// The fix for a server that only the proxy can reach.
+pub(crate) const PROXY_FIX: &str = "set mode = \"proxy\" in each service of the pool";
+
+/// Like [`check_unicast`] for the address of a server, which may be a loopback address if
+/// `allows_loopback` is true.
+pub(crate) fn check_server_ip(address: IpAddr, allows_loopback: bool) -> Result<(), String> {
+    match (address.is_loopback(), allows_loopback) {
+        (true, true) => Ok(()),
+        (true, false) => check_unicast(address).map_err(|why| format!("{why}, or {PROXY_FIX}")),
+        (false, _) => check_unicast(address),
+    }
+}
+
 /// Returns `IPv4` or `IPv6`.
 pub(crate) const fn family(address: IpAddr) -> &'static str {
     match address {

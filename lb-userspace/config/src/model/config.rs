@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use serde::Serialize;
 
-use super::{Log, Peers, Pool, Service, Web, print};
+use super::{Log, Mode, Peers, Pool, Service, Web, print};
 use crate::base::name::{PoolName, ServiceName};
 use crate::words;
 
@@ -54,6 +54,20 @@ impl Config {
         let mut services = self.services.values();
         let has_wildcard = services.any(|service| service.vip().is_none());
         self.interfaces.is_empty() && (self.cgroup.cgroup().is_none() || has_wildcard)
+    }
+
+    /// Returns true if only the proxy connects to the servers of the pool. The proxy reaches any
+    /// address that this host reaches.
+    pub fn is_proxied(&self, pool: &PoolName) -> bool {
+        let is_proxy = |service: &Service| service.mode == Mode::Proxy;
+        let mut users = self
+            .services
+            .values()
+            .filter(|service| service.pool == *pool);
+        match users.next() {
+            Some(first) => is_proxy(first) && users.all(is_proxy),
+            None => self.services.values().all(is_proxy),
+        }
     }
 }
 

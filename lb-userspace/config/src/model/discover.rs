@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
-use std::net::{Ipv6Addr, SocketAddr};
+use std::net::{IpAddr, Ipv6Addr, SocketAddr};
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize, Serializer};
@@ -10,8 +10,8 @@ use serde_json::Value as Json;
 
 use super::condition::{check_json_pointer, text_at};
 use super::endpoint::parse_endpoint;
-use super::{Check, Config, Endpoint, Host, Pool, RoleRequest, Server, print};
-use crate::base::address::check_unicast;
+use super::{Check, Config, Endpoint, Host, Mode, Pool, RoleRequest, Server, print};
+use crate::base::address::{check_server_ip, check_unicast};
 use crate::base::name::{PoolName, ServerName, check_name};
 
 /// The maximum length of a member list.
@@ -338,8 +338,15 @@ impl Config {
         let mut members = members.iter();
         members.try_for_each(|member| {
             let result = self.check_server_address(pool, member.address);
+            let result = result.and_then(|()| self.check_server_ip(pool, member.address.ip()));
             result.map_err(|reason| format!("{}: {reason}", member.address))
         })
+    }
+
+    /// Checks that `address` is a unicast address that the clients of the pool can reach.
+    pub(crate) fn check_server_ip(&self, pool: &PoolName, address: IpAddr) -> Result<(), String> {
+        let allows_loopback = self.serves_only_local_clients() || self.is_proxied(pool);
+        check_server_ip(address, allows_loopback)
     }
 
     /// Checks that all services of the pool can use a server at this address.
@@ -352,19 +359,21 @@ impl Config {
         address: SocketAddr,
     ) -> Result<(), String> {
         // If processes on this host are balanced, a server may use the same loopback address as a
-        // service, on another port.
-        let is_local = address.ip().is_loopback() && self.cgroup.cgroup().is_some();
+        // service, on another port. For the proxy, this applies to any address.
+        let is_local =
+            address.ip().is_loopback() && self.cgroup.cgroup().is_some() || self.is_proxied(pool);
         for service in self.services.values() {
             let (name, listen) = (&service.name, service.listen);
             if listen == address || service.vip() == Some(address.ip()) && !is_local {
                 return Err(format!("{} is the VIP of service {name}", address.ip()));
             }
-            if service.pool != *pool {
+            if service.pool != *pool || service.mode == Mode::Proxy {
                 continue;
             }
             if listen.is_ipv4() != address.is_ipv4() {
                 return Err(format!(
-                    "service {name} listens on {}, which has another address family",
+                    "service {name} listens on {}, which has another address family; set mode = \
+                     \"proxy\"",
                     listen.ip()
                 ));
             }
@@ -540,7 +549,7 @@ mod tests {
             ),
             (error_with("id", json!("a b")), "is not a valid name"),
             (error_with("id", json!(null)), "a member has no /id"),
-            (error_with("api", json!("localhost")), "localhost"),
+            (error_with("api", json!("localhost:80")), "loopback"),
             (error_with("api", json!("127.0.0.1:80")), "127.0.0.1"),
             (error_with("health", json!("10.0.0.1")), "10.0.0.1"),
         ];

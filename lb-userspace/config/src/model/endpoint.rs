@@ -8,6 +8,7 @@ use std::str::FromStr;
 use serde::{Deserialize, Serialize};
 
 use super::Host;
+use super::host::is_localhost;
 use crate::base::address::parse_socket_address;
 use crate::base::name::{NAME_LENGTH_MAX, ServerName};
 
@@ -116,10 +117,14 @@ impl fmt::Display for Endpoint {
     }
 }
 
-/// Parses an IP address with a port, or a host name.
+/// Parses an IP address with a port, or a host name. `localhost` is 127.0.0.1.
 pub(crate) fn parse_endpoint(text: &str) -> Result<Endpoint, String> {
     // A text that looks like an incomplete IP address is not parsed as host name.
     let host_part = text.rsplit_once(':').map_or(text, |(host, _)| host);
+    if is_localhost(host_part) {
+        let port = &text[host_part.len()..];
+        return parse_endpoint(&format!("{}{port}", Ipv4Addr::LOCALHOST));
+    }
     match host_part.contains([':', '[', ']', '%'])
         || host_part.is_empty()
         || host_part.parse::<Ipv4Addr>().is_ok()

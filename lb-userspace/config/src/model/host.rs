@@ -8,11 +8,16 @@ use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use serde::{Deserialize, Serialize};
 
 use super::{Config, MEMBERS_MAX, Pool, Server};
-use crate::base::address::check_unicast;
+use crate::base::address::check_server_ip;
+use crate::base::name::PoolName;
 
 /// Maximum length of a DNS name, and of a label in it, in bytes.
 const LENGTH_MAX: usize = 253;
 const LABEL_MAX: usize = 63;
+
+/// The address that Debian writes into `/etc/hosts` for the host's own name. Few servers listen on
+/// it.
+const OWN_NAME_ADDRESS: IpAddr = IpAddr::V4(Ipv4Addr::new(127, 0, 1, 1));
 
 /// A DNS name for servers: a host name with a port, such as `db.example:5432`, or the name of SRV
 /// records, which contain the ports, such as `_postgresql._tcp.db.example`.
@@ -86,6 +91,12 @@ impl From<Host> for String {
     }
 }
 
+/// Returns true for the name of the loopback address, which RFC 6761 keeps away from DNS.
+pub(super) fn is_localhost(name: &str) -> bool {
+    let bare_name = name.strip_suffix('.').unwrap_or(name);
+    bare_name.eq_ignore_ascii_case("localhost")
+}
+
 /// Checks that `name` is a valid host name and not an IP address.
 fn check_host_name(name: &str) -> Result<(), String> {
     let bare_name = name.strip_suffix('.').unwrap_or(name);
@@ -102,11 +113,8 @@ fn check_host_name(name: &str) -> Result<(), String> {
              begins with \"xn--\""
         ));
     }
-    if bare_name.eq_ignore_ascii_case("localhost") {
-        return Err(format!(
-            "\"{name}\" is a loopback address, which other hosts cannot reach; write another \
-             address, or \"127.0.0.1\" if all clients are on this host"
-        ));
+    if is_localhost(name) {
+        return Err(format!("\"{name}\" is not looked up; write \"127.0.0.1\""));
     }
     let allowed = |byte: u8| byte.is_ascii_alphanumeric() || matches!(byte, b'-' | b'_');
     let is_label = |label: &str| {
@@ -303,7 +311,9 @@ impl Config {
                     .take(host_servers.position - position),
             );
             position = host_servers.position;
-            for server in host_servers.servers() {
+            let family = self.family_for_proxy(&pool.name, &host_servers.addresses);
+            let is_used = |server: &Server| family.is_none_or(|v4| v4 == server.address.is_ipv4());
+            for server in host_servers.servers().filter(is_used) {
                 let mut known_servers = pool.servers.iter().chain(&servers);
                 let is_duplicate =
                     |other: &Server| other.address == server.address || other.name == server.name;
@@ -318,6 +328,17 @@ impl Config {
         }
         servers.extend(static_servers);
         servers
+    }
+
+    /// Returns the family of `addresses` that the proxy uses, true for IPv4, or `None` if there is
+    /// no choice. With both families, a server would be in the pool twice, and a leader would
+    /// conflict with itself.
+    fn family_for_proxy(&self, pool: &PoolName, addresses: &ResolvedAddresses) -> Option<bool> {
+        if addresses.v4.is_empty() || addresses.v6.is_empty() || !self.is_proxied(pool) {
+            return None;
+        }
+        let mut services = self.services.values();
+        Some(services.any(|service| service.pool == *pool && service.listen.is_ipv4()))
     }
 
     /// Returns true if only processes on this host are balanced. These can reach loopback
@@ -346,20 +367,22 @@ impl Config {
         let mut last_error = "it has no address".to_owned();
         // `/etc/hosts` can list a loopback address for this host, in addition to its address in the
         // network. If all clients are on this host, only the loopback addresses are used.
-        // Otherwise, only the network addresses are used.
+        // Otherwise, only the network addresses are used. The proxy can use both, and follows
+        // `/etc/hosts`, unless the name is that of this host in a cluster.
         let is_loopback = |address: &SocketAddr| address.ip().is_loopback();
-        let use_loopback = self.serves_only_local_clients() && found.iter().any(is_loopback);
+        let is_alias = pools.iter().all(|pool| pool.discover.is_none())
+            && found.iter().all(|address| address.ip() != OWN_NAME_ADDRESS);
+        let proxy_uses_loopback = pools.iter().all(|pool| self.is_proxied(&pool.name))
+            && (is_alias || found.iter().all(is_loopback));
+        let use_loopback = (self.serves_only_local_clients() || proxy_uses_loopback)
+            && found.iter().any(is_loopback);
         let found = found
             .iter()
             .filter(|address| !use_loopback || is_loopback(address));
         for &address in found {
             let pool_check = |pool: &&Pool| self.check_server_address(&pool.name, address);
             let pool_check = pools.iter().map(pool_check).reduce(Result::or);
-            let unicast_check = match use_loopback {
-                true => Ok(()),
-                false => check_unicast(address.ip()),
-            };
-            match unicast_check.and(pool_check.unwrap_or(Ok(()))) {
+            match check_server_ip(address.ip(), use_loopback).and(pool_check.unwrap_or(Ok(()))) {
                 Ok(()) => drop(usable.insert(address)),
                 Err(reason) => last_error = reason,
             }

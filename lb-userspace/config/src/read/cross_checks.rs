@@ -1,7 +1,7 @@
 //! Checks that need several tables: references to pools, unique listeners, loops, and the limits
 //! of the kernel's tables.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
 use std::ops::{Range, RangeInclusive};
 
@@ -14,7 +14,7 @@ use super::peers::ParsedPeers;
 use super::pool::{ParsedPool, RoleTable};
 use super::service::ParsedService;
 use super::web::ParsedWeb;
-use crate::base::address::{check_unicast, family};
+use crate::base::address::{check_server_ip, check_unicast, family};
 use crate::base::name::{PoolName, ServiceName};
 use crate::model::service::RULES_MAX;
 use crate::model::{CheckKind, LocalClients, Mode, ReplicaTest, Route, Server};
@@ -54,6 +54,7 @@ impl ParsedFile<'_> {
         }
         for service in self.services() {
             check_rules(service, problems);
+            check_accept_proxy(service, problems);
         }
         self.check_families(problems);
         let listeners = self.check_listeners(problems);
@@ -69,10 +70,14 @@ impl ParsedFile<'_> {
         }
     }
 
-    /// Checks that all services of a pool with host names have the same address family.
+    /// Checks that all services of a pool with host names have the same address family, except for
+    /// those of the proxy.
     fn check_families(&self, problems: &Problems) {
         let mut families: BTreeMap<&PoolName, (bool, &ServiceName)> = BTreeMap::new();
-        for service in self.services() {
+        for service in self
+            .services()
+            .filter(|service| service.mode != Mode::Proxy)
+        {
             let (Some(listen), Some(pool)) = (service.listen.first(), &service.pool) else {
                 continue;
             };
@@ -90,7 +95,7 @@ impl ParsedFile<'_> {
                 let reason = format!(
                     "listen: {address} is {own_family}, but service \"{other}\" with the same pool is \
                      not; a pool with host names needs a single address family: write a pool for \
-                     each"
+                     each, or set mode = \"proxy\""
                 );
                 problems.report(&listen.span(), reason);
             }
@@ -123,8 +128,12 @@ impl ParsedFile<'_> {
                 let address = *listen.get_ref();
                 if address.ip().is_unspecified() {
                     self.check_wildcard(service, listen, problems);
-                } else if *self.cgroup == LocalClients::None {
-                    check_loopback("listen", address, &listen.span(), problems);
+                } else if *self.cgroup == LocalClients::None
+                    && service.mode != Mode::Proxy
+                    && let Err(reason) = check_unicast(address.ip())
+                {
+                    let reason = format!("listen: {reason}, or set mode = \"proxy\"");
+                    problems.report(&listen.span(), reason);
                 }
                 let Some(first) = offsets.get(&address) else {
                     offsets.insert(address, listen.span().start);
@@ -166,11 +175,22 @@ impl ParsedFile<'_> {
         // Only processes on this host can reach a loopback address.
         let are_clients_local =
             self.cgroup.cgroup().is_some() && !self.has_interfaces && !has_wildcard;
+        let pools_with = |is_proxied: bool| -> BTreeSet<&PoolName> {
+            let services = self.services();
+            let services = services.filter(|service| (service.mode == Mode::Proxy) == is_proxied);
+            let pools = services.filter_map(|service| service.pool.as_ref());
+            pools.map(Spanned::get_ref).collect()
+        };
+        let (proxied, in_kernel) = (pools_with(true), pools_with(false));
         for parsed in self.pools() {
+            let name = &parsed.pool.name;
+            let is_proxied =
+                in_kernel.is_empty() || proxied.contains(name) && !in_kernel.contains(name);
             for (server, address_span) in parsed.pool.servers.iter().zip(&parsed.address_spans) {
                 let address = server.address;
-                if !are_clients_local {
-                    check_loopback("address", address, address_span, problems);
+                if let Err(reason) = check_server_ip(address.ip(), are_clients_local || is_proxied)
+                {
+                    problems.report(address_span, format!("address: {reason}"));
                 }
                 if let Some(service) = listeners.get(&address) {
                     let reason = format!(
@@ -292,10 +312,14 @@ impl ParsedFile<'_> {
     }
 }
 
-/// Reports a loopback address, or any other address that other hosts cannot reach.
-fn check_loopback(key: &str, address: SocketAddr, span: &Range<usize>, problems: &Problems) {
-    if let Err(reason) = check_unicast(address.ip()) {
-        problems.report(span, format!("{key}: {reason}"));
+/// Reports `accept_proxy` without the proxy. The kernel selects the server for the first packet,
+/// before the header arrives.
+fn check_accept_proxy(service: &ParsedService, problems: &Problems) {
+    if let Some(first) = service.accept_proxy.first()
+        && service.mode != Mode::Proxy
+    {
+        let reason = "accept_proxy: only the proxy can read the header; set mode = \"proxy\"";
+        problems.report(&first.span(), reason);
     }
 }
 
@@ -415,6 +439,9 @@ fn find_incompatible_server(
     listen: SocketAddr,
     pool: &ParsedPool,
 ) -> Option<String> {
+    if service.mode == Mode::Proxy {
+        return None;
+    }
     let pool_name = &pool.pool.name;
     let servers = pool.pool.servers.iter();
     let has_other_family = |server: &&Server| server.address.is_ipv4() != listen.is_ipv4();
@@ -422,7 +449,7 @@ fn find_incompatible_server(
         let (listen_family, server_family) = (family(listen.ip()), family(server.address.ip()));
         let reason = format!(
             "listen: {} is {listen_family}, but server \"{}\" of pool \"{pool_name}\" is {server_family}; use a \
-             pool with {listen_family} servers",
+             pool with {listen_family} servers, or set mode = \"proxy\"",
             listen.ip(),
             server.name
         );

@@ -18,7 +18,9 @@ use super::service::ParsedService;
 use super::{listen, log, peers, pool, service, web};
 use crate::base::name::{PoolName, ServiceName, check_name};
 use crate::model::config::{CONNECTIONS_RANGE, MAX_CONNECTIONS_RANGE};
-use crate::model::{ActiveBalancers, Config, Hook, Limits, Mode, Peers, Snat, Timeouts};
+use crate::model::{
+    ActiveBalancers, Config, Hook, Limits, LocalClients, Mode, Peers, Snat, Timeouts,
+};
 use crate::parser::environment::Values;
 use crate::parser::fields::{Fields, NamedTable};
 use crate::parser::other_balancers::Program;
@@ -179,6 +181,7 @@ fn read<'a>(document: &'a DeTable<'a>, text: &str, problems: &'a Problems) -> Op
     let services = fields.named_tables("service");
     let mut services = services.map(|tables| read_services(tables, pools.as_ref()));
     if hook == Some(Hook::None) {
+        report_kernel_features(&mut fields, &cgroup);
         for parsed in services.iter_mut().flat_map(BTreeMap::values_mut) {
             parsed.mode = Mode::Proxy;
             for service in &mut parsed.services {
@@ -237,6 +240,20 @@ fn read<'a>(document: &'a DeTable<'a>, text: &str, problems: &'a Problems) -> Op
             .map(|service| (service.name.clone(), service))
             .collect(),
     })
+}
+
+/// Reports the keys that have no meaning without a program in the kernel.
+fn report_kernel_features(fields: &mut Fields<'_>, cgroup: &LocalClients) {
+    if let Some(span) = fields.value("peers").map(Spanned::span) {
+        let reason = "peers: connections of the proxy cannot be replicated; remove [peers], or \
+                      hook = \"none\"";
+        fields.report(&span, reason);
+    }
+    if let (Some(_), Some(span)) = (cgroup.cgroup(), fields.value("cgroup").map(Spanned::span)) {
+        let reason = "cgroup: no effect with hook = \"none\", because all programs connect to the \
+                      proxy; remove cgroup";
+        fields.report(&span, reason);
+    }
 }
 
 /// Adds the `replica` of each service to the role check of its pool, unless it is there already.

@@ -6,7 +6,6 @@ use std::net::SocketAddr;
 use lb_common::tables::target::TargetId;
 
 use super::ServerKey;
-use crate::base::address::check_unicast;
 use crate::base::name::PoolName;
 use crate::model::{Config, Host, Server};
 
@@ -53,9 +52,7 @@ pub(super) fn check_new_server(
     let Some(pool_config) = config.pools.get(pool) else {
         return find_server(config, name).map(drop);
     };
-    if !address.ip().is_loopback() || !config.serves_only_local_clients() {
-        check_unicast(address.ip())?;
-    }
+    config.check_server_ip(pool, address.ip())?;
     if pool_config
         .servers
         .iter()
