@@ -37,6 +37,13 @@ fn run() -> Result<(), Box<dyn Error>> {
     }
     let crate_directory = PathBuf::from(env::var("CARGO_MANIFEST_DIR")?);
     let out = PathBuf::from(env::var("OUT_DIR")?);
+    if env::var_os("CARGO_FEATURE_EMPTY").is_some() {
+        println!("cargo::rerun-if-changed=build.rs");
+        for program in PROGRAMS {
+            fs::write(out.join(program), [])?;
+        }
+        return Ok(());
+    }
     let workspace = crate_directory.join("../..").canonicalize()?;
     for source in [
         "Cargo.toml",

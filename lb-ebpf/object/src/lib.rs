@@ -1,5 +1,6 @@
 //! The compiled kernel programs, as bytes. `build.rs` compiles them from `lb-ebpf`, so a plain
-//! `cargo build` is enough for the crates that embed them.
+//! `cargo build` is enough for the crates that embed them. With the feature `empty`, the programs
+//! have no bytes, and no eBPF toolchain is needed.
 
 /// Bytes with the alignment that an ELF file needs in memory.
 #[repr(C, align(32))]

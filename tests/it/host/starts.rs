@@ -145,6 +145,7 @@ fn a_tunnel_interface_is_rejected() {
     failed_start.expect_line(&[
         "tun0 is a tunnel without Ethernet frames",
         "Set an Ethernet interface",
+        "mode = \"proxy\"",
     ]);
 }
 
@@ -172,7 +173,7 @@ fn the_error_without_root_names_the_missing_privileges() {
     fs::set_permissions(&start.run_dir, Permissions::from_mode(0o777)).unwrap();
     start
         .expect_failure()
-        .expect_line(&["needs root", "CAP_BPF"]);
+        .expect_line(&["needs root", "CAP_BPF", "hook = \"none\""]);
 }
 
 #[test]

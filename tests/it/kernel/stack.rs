@@ -7,6 +7,9 @@ const STACK_MAX: usize = 512;
 
 #[test]
 fn the_programs_stay_within_the_stack_limit() {
+    if lb_object::LB.is_empty() {
+        return eprintln!("SKIPPED: this test requires the eBPF toolchain");
+    }
     let chains = chains(lb_object::LB).expect("the object file can be read");
     assert!(
         chains

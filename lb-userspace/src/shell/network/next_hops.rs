@@ -539,7 +539,7 @@ impl NextHopWatcher {
         {
             return format!(
                 "the host's route to it does not use {names}, but a tunnel without Ethernet \
-                 frames; set an address that is reachable over Ethernet"
+                 frames; set mode = \"proxy\" in each service of its pool"
             );
         }
         format!(

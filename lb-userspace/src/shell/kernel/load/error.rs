@@ -19,7 +19,9 @@ pub enum OpenError {
     /// Neither a NIC nor a cgroup is configured, and no NIC was found.
     #[error(
         "no Ethernet interface has the addresses of the services or leads to the servers; set \
-         interface = \"…\", or use --interface. If all clients are on this host, set cgroup = \"/\""
+         interface = \"…\", or use --interface. If all clients are on this host, set cgroup = \"/\". \
+         For other interfaces, such as WireGuard, set hook = \"none\", which gives all services mode \
+         = \"proxy\""
     )]
     NoInterface,
     /// No cgroup2 file system is mounted.
@@ -56,7 +58,7 @@ pub enum OpenError {
     /// A BPF file system cannot be mounted.
     #[error(
         "{path} is not a BPF file system, and lb cannot mount one there; try `mount -t bpf bpf \
-         {path}` as root"
+         {path}` as root, or set hook = \"none\""
     )]
     Bpffs {
         /// The mount point.
@@ -131,8 +133,8 @@ pub enum OpenError {
     /// The NIC is a tunnel without Ethernet frames.
     #[error(
         "{interface} is a tunnel without Ethernet frames, such as tun, WireGuard or PPP, and lb \
-         only supports Ethernet. Set an Ethernet interface. Clients behind the tunnel need a load \
-         balancer that they reach over Ethernet, or a proxy"
+         only supports Ethernet. Set an Ethernet interface. For clients or servers behind the \
+         tunnel, set mode = \"proxy\" in their services, or hook = \"none\" for all services"
     )]
     NoEthernet {
         /// The interface.
@@ -203,7 +205,7 @@ pub enum OpenError {
     /// The verifier rejected a program.
     #[error(
         "the kernel ({kernel}) rejected the program {program}: {reason}. lb is tested with Linux \
-         5.15, 6.1, 6.12, 6.18 and 7.3"
+         5.15, 6.1, 6.12, 6.18 and 7.3; hook = \"none\" needs no kernel program"
     )]
     VerifierRejected {
         /// The name in the kernel object.
@@ -222,8 +224,17 @@ pub enum OpenError {
         source: io::Error,
     },
     /// The agent lacks capabilities.
-    #[error("loading the kernel program needs root, or CAP_BPF, CAP_NET_ADMIN and CAP_NET_RAW")]
+    #[error(
+        "loading the kernel program needs root, or CAP_BPF, CAP_NET_ADMIN and CAP_NET_RAW; without \
+         privileges, set hook = \"none\" at the top of the configuration"
+    )]
     MissingPrivilege,
+    /// The binary has no kernel program.
+    #[error(
+        "this lb was built without the kernel program, and only supports hook = \"none\"; set it at \
+         the top of the configuration, or build lb without the feature proxy-only"
+    )]
+    ProxyOnly,
     /// The kernel object cannot be loaded.
     #[error("the kernel rejected the maps or the program")]
     Load(#[from] aya::EbpfError),

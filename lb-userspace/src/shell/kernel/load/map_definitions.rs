@@ -219,6 +219,7 @@ mod tests {
     }
 
     #[test]
+    #[cfg_attr(feature = "proxy-only", ignore = "needs the kernel program")]
     fn the_object_has_every_map_that_is_pinned() {
         let object = Object::parse(lb_object::LB).unwrap();
         for name in pinned_names() {

@@ -40,7 +40,7 @@ use aya::programs::{ProgramFd, Xdp};
 use bpffs::{mount_bpffs, remove_pins};
 use bring_up::{LoadedDatapath, bring_up};
 pub use error::OpenError;
-pub use host_requirements::missing_on_host;
+pub use host_requirements::{check_privileges, missing_on_host};
 use interface_claim::InterfaceClaim;
 use lb_config::{Config, Hook, Limits};
 use nix::fcntl::Flock;
@@ -187,6 +187,8 @@ impl Datapath {
         virtual_links: &BTreeMap<String, String>,
         bpffs: &Path,
     ) -> Result<Self, OpenError> {
+        // Without privileges, the fix of any other error would not help.
+        check_privileges()?;
         let interfaces = Interface::all_named(&config.interfaces)?;
         let (present, missing): (Vec<Interface>, Vec<Interface>) = interfaces
             .iter()

@@ -135,8 +135,8 @@ pub fn describe_fix(nic: &Nic, interfaces: &[String]) -> String {
     let name = &nic.name;
     if !nic.is_ethernet {
         return format!(
-            "lb cannot run on {name}, which has no Ethernet frames: end this tunnel on another \
-             host."
+            "The kernel program cannot run on {name}, which has no Ethernet frames: set `mode = \
+             \"proxy\"` in the service."
         );
     }
     let interfaces = [interfaces, std::slice::from_ref(name)].concat();

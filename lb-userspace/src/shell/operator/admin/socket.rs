@@ -37,7 +37,8 @@ pub enum BindError {
     },
     /// The operating system returned an error.
     #[error(
-        "cannot open the admin socket {}; run lb as root, or set another --run-dir",
+        "cannot open the admin socket {}; run lb as root, or set another --run-dir (hook = \"none\" \
+         needs no other privileges)",
         path.display()
     )]
     Io {
