@@ -15,6 +15,7 @@ use serde::de::DeserializeOwned;
 use tokio::net::UnixStream;
 use tokio::time::timeout;
 
+use super::run_dir;
 use crate::shell::process::open_files;
 
 /// How much longer than the agent's own timeout the client waits, so that the agent's error message
@@ -27,7 +28,7 @@ const BODY_MAX: usize = 256 << 20;
 #[derive(Debug, thiserror::Error)]
 pub enum RequestError {
     /// No agent listens on the socket.
-    #[error("no agent answers on {}: {}", socket.display(), explain_connect_error(cause))]
+    #[error("no agent answers on {}: {}", socket.display(), explain_connect_error(socket, cause))]
     Unreachable {
         /// The socket.
         socket: PathBuf,
@@ -87,10 +88,13 @@ pub enum RequestError {
     InvalidResponse(#[source] serde_json::Error),
 }
 
-fn explain_connect_error(cause: &io::Error) -> String {
+fn explain_connect_error(socket: &Path, cause: &io::Error) -> String {
     let fix = "`systemctl status lb` shows why. If the agent has another socket, use --socket";
     match cause.kind() {
         io::ErrorKind::NotFound => format!("it does not run; {fix}"),
+        io::ErrorKind::ConnectionRefused if run_dir::is_private_socket(socket) => {
+            "it has died; start it again with `lb run`".to_owned()
+        }
         // The socket file exists, but no process listens. A regular stop would have removed the
         // socket and the eBPF programs, so the agent has died.
         io::ErrorKind::ConnectionRefused => {

@@ -6,7 +6,7 @@ use std::path::PathBuf;
 use tracing::level_filters::LevelFilter;
 
 use super::run::{LogFormat, interface, start_log};
-use super::{Failure, RUN_DIR};
+use super::{Failure, run_dir};
 use crate::shell::agent::detach::{Detached, detach};
 
 /// The arguments of `lb detach`.
@@ -20,7 +20,7 @@ pub(super) struct Arguments {
     #[arg(long, value_name = "DIRECTORY", default_value = "/sys/fs/bpf")]
     bpffs: PathBuf,
     /// The directory of the agent's admin socket
-    #[arg(long, value_name = "DIRECTORY", default_value = RUN_DIR)]
+    #[arg(long, value_name = "DIRECTORY", default_value = run_dir::SYSTEM)]
     run_dir: PathBuf,
 }
 

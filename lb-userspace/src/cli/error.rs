@@ -27,6 +27,14 @@ pub enum Failure {
     /// The thread for the log could not be started.
     #[error("cannot start the thread that writes the log")]
     Log(#[source] io::Error),
+    /// The private run directory of a user cannot be used.
+    #[error("cannot use the run directory {}; set another one with --run-dir", directory.display())]
+    RunDirectory {
+        /// The directory.
+        directory: PathBuf,
+        /// The cause.
+        source: io::Error,
+    },
     /// The agent failed.
     #[error(transparent)]
     Run(#[from] RunError),

@@ -25,6 +25,7 @@ mod ready;
 mod report;
 mod reset;
 mod run;
+mod run_dir;
 mod server_argument;
 mod stats;
 mod status;
@@ -43,14 +44,11 @@ use clap::{Parser, Subcommand};
 use client::RequestError;
 pub use error::Failure;
 use lb_api::{ErrorResponse, ReloadResponse, path};
+use run_dir::default_socket;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
-use crate::shell::operator::admin;
 use crate::shell::process::log;
-
-/// The default of `--run-dir`.
-const RUN_DIR: &str = "/run/lb";
 
 /// A leader-aware layer-4 load balancer on eBPF
 #[derive(Debug, Parser)]
@@ -76,6 +74,8 @@ enum Command {
     ///
     /// With a URL such as patroni://db1, no configuration file is needed: lb finds the members of the
     /// cluster, and serves writes on port 5000 and reads on port 5001 of all addresses of this host.
+    /// Without privileges for eBPF, a URL gets hook = "none": the agent itself forwards the
+    /// connections, as a proxy. A configuration file must set this key.
     Run(run::Arguments),
     /// Detect the system on a host, and print a configuration for its cluster
     ///
@@ -180,10 +180,6 @@ struct ConfigFile {
         default_value = "/etc/lb/lb.toml"
     )]
     path: PathBuf,
-}
-
-fn default_socket() -> PathBuf {
-    PathBuf::from(RUN_DIR).join(admin::SOCKET_NAME)
 }
 
 /// Prints `value` as one line of JSON.

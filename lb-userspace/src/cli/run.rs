@@ -13,7 +13,7 @@ use tracing::{error, warn};
 use tracing_subscriber::EnvFilter;
 use tracing_subscriber::filter::Directive;
 
-use super::{ConfigFile, Failure, RUN_DIR, init};
+use super::{ConfigFile, Failure, init, run_dir};
 use crate::shell::agent::options::{ConfigSource, RunOptions};
 use crate::shell::agent::run::run;
 use crate::shell::checks::credentials;
@@ -41,9 +41,13 @@ pub(super) struct Arguments {
     /// The bpffs for pinned maps and links. Mounted if necessary
     #[arg(long, value_name = "DIRECTORY", default_value = "/sys/fs/bpf")]
     bpffs: PathBuf,
-    /// The directory for the admin socket
-    #[arg(long, value_name = "DIRECTORY", default_value = RUN_DIR)]
-    run_dir: PathBuf,
+    #[arg(
+        long,
+        value_name = "DIRECTORY",
+        help = "The directory for the admin socket [default: /run/lb; for a user without access to \
+                it, $XDG_RUNTIME_DIR/lb or /tmp/lb-UID]"
+    )]
+    run_dir: Option<PathBuf>,
     /// What happens to the data path on SIGTERM and SIGINT, instead of on_stop in the configuration
     #[arg(long, value_name = "WORD", value_parser = on_stop())]
     on_stop: Option<OnStop>,
@@ -86,7 +90,7 @@ fn on_stop() -> impl TypedValueParser<Value = OnStop> {
 pub(super) fn execute(arguments: Arguments) -> Result<(), Failure> {
     let mut options = RunOptions {
         bpffs: arguments.bpffs,
-        run_dir: arguments.run_dir,
+        run_dir: arguments.run_dir.map_or_else(run_dir::for_agent, Ok)?,
         source: ConfigSource::File(arguments.config.path),
         interfaces: arguments.interface,
         on_stop: arguments.on_stop,

@@ -14,6 +14,7 @@ use toml::{Table, Value, toml};
 
 use super::file::{ServerLine, check_keys, check_type, login_keys};
 use super::members;
+use super::reach::Reach;
 use super::target::{AccessOptions, GivenHost, Target};
 use crate::shell::checks::probe::inspect::{Inspector, probe_port};
 use crate::shell::network::resolver::SystemResolver;
@@ -31,6 +32,7 @@ pub(super) struct Cluster<'a> {
     /// The address of the server that has answered.
     pub examined: SocketAddr,
     pub servers: Vec<ServerLine>,
+    pub reach: Reach,
     /// True if the server rejects the checks with the given login.
     pub needs_login: bool,
     /// True if the server's certificate cannot be verified.
@@ -373,6 +375,7 @@ async fn describe<'a>(
         tls,
         examined: server.address,
         servers: Vec::new(),
+        reach: Reach::default(),
         needs_login: needs_login(&report) || system.init.needs_login && needs_ca,
         needs_ca,
         findings: vec![format!(

@@ -8,6 +8,7 @@ use lb_config::{Endpoint, Login, ServerName, System};
 use toml::{Table, Value};
 
 use super::detect::Cluster;
+use super::reach::Reach;
 use super::target::{AccessOptions, Target};
 
 pub(super) const DEFAULT_CA_FILE: &str = "/etc/lb/db-ca.pem";
@@ -119,6 +120,8 @@ pub(super) struct ConfigText {
     tls: Option<bool>,
     access: AccessOptions,
     is_ipv6: bool,
+    reach: Reach,
+    has_hook: bool,
 }
 
 impl ConfigText {
@@ -130,22 +133,41 @@ impl ConfigText {
             tls: cluster.tls,
             access: cluster.access.clone(),
             is_ipv6: cluster.examined.is_ipv6(),
+            reach: cluster.reach,
+            has_hook: cluster.reach == Reach::Ethernet,
         }
     }
 
     /// Returns the configuration with the hosts of the command line.
-    pub fn unexamined(system: &'static System, target: &Target) -> Self {
+    pub async fn unexamined(system: &'static System, target: &Target) -> Self {
         let servers = target.hosts.iter().filter_map(|host| {
             let port = host.port.filter(|port| Some(*port) != system.check_port());
             host.with_port(port.or(system.port())?).ok()
         });
+        let addresses = target
+            .hosts
+            .iter()
+            .filter_map(|host| host.name.parse().ok());
+        let reach = Reach::of(&addresses.collect::<Vec<_>>()).await;
         Self {
             system,
             servers: servers.map(ServerLine::at).collect(),
             tls: None,
             access: target.access.clone(),
             is_ipv6: false,
+            reach,
+            has_hook: reach == Reach::Ethernet,
         }
+    }
+
+    /// Returns true if the configuration needs the kernel program.
+    pub const fn has_hook(&self) -> bool {
+        self.has_hook
+    }
+
+    /// Sets `hook = "none"`.
+    pub const fn remove_hook(&mut self) {
+        self.has_hook = false;
     }
 
     /// Adds a login, unless there is a password or a token. Returns the file for the secret.
@@ -184,6 +206,13 @@ impl fmt::Display for ConfigText {
             .map(|server| server.to_value(self.system));
         let servers = format_value(&Value::Array(servers.collect()));
         writeln!(out, "# {title}. `lb check --print` shows all settings.\n")?;
+        if !self.has_hook {
+            writeln!(
+                out,
+                "# lb runs as a proxy, without eBPF and without privileges."
+            )?;
+            writeln!(out, "hook = \"none\"\n")?;
+        }
         writeln!(out, "[pool.db]\nsystem = \"{name}\"\nserver = {servers}")?;
         let check = check_keys(self.system, self.tls, &self.access);
         for (key, table) in [("login", login_keys(&self.access)), ("check", check)] {
@@ -192,20 +221,41 @@ impl fmt::Display for ConfigText {
             }
         }
         let any = if self.is_ipv6 { "[::]" } else { "*" };
+        let (host, comment) = match (self.reach, self.has_hook) {
+            // Such servers often trust their clients, and the proxy would be one of them.
+            (Reach::Loopback, _) => (
+                "127.0.0.1",
+                "# Only programs on this host can connect, as to the servers. * in place of 127.0.0.1\n\
+                 # admits other hosts, too: the servers then treat them as local clients."
+                    .to_owned(),
+            ),
+            (_, true) => (
+                any,
+                format!(
+                    "# {any} stands for all addresses of this host. The host's firewall does not apply to them:\n\
+                     # to restrict the clients of a service, add allow = [\"NETWORK/LENGTH\"]."
+                ),
+            ),
+            (_, false) => (any, format!("# {any} stands for all addresses of this host.")),
+        };
+        let mode = match self.reach {
+            Reach::Ethernet => "",
+            Reach::Proxy | Reach::Loopback => "mode = \"proxy\"\n",
+        };
         write!(
             out,
-            "\n# {any} stands for all addresses of this host. The host's firewall does not apply to them:\n\
-             # to restrict the clients of a service, add allow = [\"NETWORK/LENGTH\"].\n\
+            "\n{comment}\n\
              [service.write]\n\
-             listen = \"{any}:5000\"\n\
+             listen = \"{host}:5000\"\n\
              pool = \"db\"\n\
              route = \"leader\"\n\
-             \n\
+             {mode}\n\
              # The replicas, or the leader if no replica is UP.\n\
              [service.read]\n\
-             listen = \"{any}:5001\"\n\
+             listen = \"{host}:5001\"\n\
              pool = \"db\"\n\
-             route = \"replicas-first\"\n"
+             route = \"replicas-first\"\n\
+             {mode}"
         )
     }
 }

@@ -1,6 +1,6 @@
 //! Finds the other servers of a cluster, and checks them.
 
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 
 use futures_util::future::join_all;
 use lb_config::{Endpoint, MEMBERS_MAX, MemberSearch, Regex};
@@ -9,6 +9,7 @@ use toml::{Table, toml};
 
 use super::detect::{Approach, Cluster, Resolved, needs_login};
 use super::file::ServerLine;
+use super::reach::Reach;
 use super::target::GivenHost;
 use crate::shell::network::resolver::SystemResolver;
 
@@ -54,10 +55,22 @@ pub(super) async fn find(
             search.add_neighbours(request, &first).await;
         }
     }
-    // Other hosts cannot reach a server at such an address.
+    // In a cluster of several hosts, a loopback address is a second address of a member. In the list
+    // of another host, it is not even an address of the cluster.
     let is_loopback =
         |address: &Option<SocketAddr>| address.is_some_and(|address| address.ip().is_loopback());
-    search.servers.retain(|(_, address)| !is_loopback(address));
+    let mut servers = search.servers.iter();
+    if !first.address.ip().is_loopback() || !servers.all(|(_, address)| is_loopback(address)) {
+        let left_out = search
+            .servers
+            .extract_if(.., |(_, address)| is_loopback(address));
+        search.findings.extend(left_out.map(|(line, _)| {
+            format!(
+                "{} is left out: other members need its address in the network.",
+                line.address
+            )
+        }));
+    }
     match &search.servers[..] {
         [] => return Err("the servers only have loopback addresses; write the address of this host in the network".to_owned()),
         [_] => search.findings.push("No other server was found. If there are more, name all of them.".to_owned()),
@@ -68,6 +81,9 @@ pub(super) async fn find(
         .iter()
         .find_map(|(_, address)| *address)
         .unwrap_or(first.address);
+    let addresses = search.servers.iter().filter_map(|(_, address)| *address);
+    let addresses: Vec<IpAddr> = addresses.map(|address| address.ip()).collect();
+    cluster.reach = Reach::of(&addresses).await;
     cluster.servers = search.servers.into_iter().map(|(line, _)| line).collect();
     // The order of a member list can change from one call to the next.
     cluster

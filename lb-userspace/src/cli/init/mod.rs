@@ -3,6 +3,7 @@
 mod detect;
 mod file;
 mod members;
+mod reach;
 mod target;
 
 use std::io::Write;
@@ -18,6 +19,7 @@ use tokio::runtime::Runtime;
 use tracing::{info, warn};
 
 use super::Failure;
+use crate::shell::kernel::load::{OpenError, check_privileges};
 use crate::shell::network::resolver::SystemResolver;
 use crate::shell::process::log;
 
@@ -62,6 +64,11 @@ pub(super) fn execute(arguments: Arguments, out: &mut dyn Write) -> Result<(), F
             "\nCopy the certificate of the servers' CA to {DEFAULT_CA_FILE}."
         ));
     }
+    // The file may be for `lb.service`, which has the privileges that this user lacks.
+    if text.has_hook() && check_privileges().is_err() {
+        let step = "\nTo run lb without eBPF and without root, add hook = \"none\" at the top.";
+        report.push(step.to_owned());
+    }
     let note = cluster.system.init.note.as_ref();
     report.extend(note.map(|note| format!("\n{}", fill_in(note, &cluster))));
     write!(out, "{text}")?;
@@ -89,7 +96,8 @@ pub(super) fn configuration_for(
             for problem in problems {
                 warn!("{}", problem.trim_start_matches("lb: ").trim());
             }
-            return Ok(ConfigText::unexamined(system, &target).to_string());
+            let text = runtime.block_on(ConfigText::unexamined(system, &target));
+            return Ok(with_possible_hook(text));
         }
     };
     if cluster.needs_login && !target.access.has_secret() {
@@ -115,7 +123,21 @@ pub(super) fn configuration_for(
             "the checks fail until the servers' certificates can be verified; add --ca-file FILE"
         );
     }
-    Ok(ConfigText::of(&cluster).to_string())
+    Ok(with_possible_hook(ConfigText::of(&cluster)))
+}
+
+/// Returns the text, with `hook = "none"` if this process cannot load the kernel program. Logs why
+/// the proxy is used.
+fn with_possible_hook(mut text: ConfigText) -> String {
+    let reason = match text.has_hook().then(check_privileges) {
+        Some(Ok(())) => return text.to_string(),
+        Some(Err(OpenError::ProxyOnly)) => "this lb was built without the kernel program",
+        Some(Err(_)) => "this process has no privileges for eBPF",
+        None => "the kernel program cannot reach these servers",
+    };
+    info!("using hook = \"none\", because {reason}: lb forwards the connections as a proxy");
+    text.remove_hook();
+    text.to_string()
 }
 
 fn invalid(problem: String) -> Failure {

@@ -55,11 +55,6 @@ pub(super) struct GivenHost {
 
 impl GivenHost {
     fn parse(text: &str) -> Result<Self, String> {
-        // Host names in a configuration cannot have loopback addresses.
-        let text = match text.strip_prefix("localhost") {
-            Some(port) if port.is_empty() || port.starts_with(':') => &format!("127.0.0.1{port}"),
-            _ => text,
-        };
         let endpoint = Endpoint::parse(text, Some(u16::MAX))?;
         Ok(Self {
             name: endpoint.host(),
