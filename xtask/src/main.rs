@@ -47,7 +47,8 @@ enum Command {
     Setup(setup::Options),
     /// Build `lb` (including the eBPF program), `raft-node` and the lab, optimized
     Build(build::Options),
-    /// Start the lab with a Raft cluster and the load balancer, or run `lb` on a real interface
+    /// Start the lab with a Raft cluster and the load balancer, or run `lb` on a real interface.
+    /// Without root, the cluster and `lb` run on loopback
     Run(run::Options),
     /// Run the unit tests and the lab tests, or other suites; most need root
     Test(test::Options),

@@ -1,4 +1,5 @@
-//! `cargo xtask run`: starts the lab, the tour, or `lb` on a real interface.
+//! `cargo xtask run`: starts the lab, the tour, or `lb` on a real interface. Without root, the
+//! lab and the tour run on loopback.
 
 use std::path::PathBuf;
 use std::process::Command;
@@ -27,9 +28,8 @@ pub struct Options {
 
 /// Installs and builds what is needed, and replaces this process with the selected program.
 pub fn run(workspace: &Workspace, options: &Options) -> Result<()> {
-    setup::require_root("create network namespaces and attach XDP programs")?;
-    setup::install(setup::Purpose::Running)?;
-    exec(&mut program(workspace, options)?)
+    let workspace = setup::prepare_running(workspace)?;
+    exec(&mut program(&workspace, options)?)
 }
 
 /// Builds only the selected program, and returns the command to start it.

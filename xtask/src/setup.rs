@@ -16,6 +16,7 @@ use lb_toolchain::{
 };
 
 use crate::step::{run as run_command, step};
+use crate::workspace::Workspace;
 
 /// Programs that the lab uses, and their Debian packages.
 const TOOLS: [(&str, &str); 4] = [
@@ -74,6 +75,19 @@ pub fn run(options: &Options) -> Result<()> {
 /// Installs the missing dependencies for `purpose` on this machine.
 pub fn install(purpose: Purpose) -> Result<()> {
     install_missing(Path::new("/"), purpose, false)
+}
+
+/// Prepares `run` and `test`, and returns the workspace to build in. Only root can load kernel
+/// programs or create a lab, so nothing is installed for other users. If they have no eBPF
+/// toolchain, `lb` is built without the kernel program.
+pub fn prepare_running(workspace: &Workspace) -> Result<Workspace> {
+    if is_root() {
+        install(Purpose::Running)?;
+    } else if !Machine::inspect(Path::new("/"), Purpose::Building).is_complete() {
+        eprintln!("xtask: no eBPF toolchain: lb is built for hook = \"none\" only");
+        return Ok(workspace.proxy_only());
+    }
+    Ok(workspace.clone())
 }
 
 /// Installs the dependencies that are missing below `root`, or only prints them if `dry_run` is

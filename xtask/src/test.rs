@@ -12,8 +12,8 @@ use std::collections::BTreeSet;
 use std::num::NonZero;
 use std::panic::resume_unwind;
 use std::path::PathBuf;
-use std::thread;
 use std::time::Instant;
+use std::{env, thread};
 
 use anyhow::{Context as _, Result, bail, ensure};
 use clap::Args;
@@ -31,7 +31,7 @@ use crate::{kernels, setup};
 #[command(after_help = format!("Suites:\n{}", list_suites(Suite::all())))]
 pub struct Options {
     /// Suites to run, or `all`. Any other word selects the tests with that word in their name
-    /// [default: unit lab]
+    /// [default: unit lab; without root: unit]
     #[arg(value_name = "SUITE|NAME")]
     words: Vec<String>,
     /// Run up to N tests at a time [default: depends on the suite and the number of CPUs]
@@ -43,13 +43,21 @@ pub struct Options {
 
 /// Installs what is missing, builds everything, and runs the selected tests.
 pub fn run(workspace: &Workspace, options: &Options) -> Result<()> {
-    let selection = Selection::parse(&options.words)?;
+    let mut selection = Selection::parse(&options.words)?;
     let boots_kernels = selection.suites.contains(&Suite::Kernels);
     ensure!(
         boots_kernels || !options.kernels.has_files(),
         "--kernel needs the suite `kernels`; run: cargo xtask test kernels --kernel FILE"
     );
-    setup::install(setup::Purpose::Running)?;
+    if options.words.is_empty() && !setup::is_root() && env::var_os("CI").is_none() {
+        // Each test of the lab would only be skipped. In CI, these tests must fail instead.
+        selection.suites.remove(&Suite::Lab);
+        eprintln!(
+            "xtask: without root, only the suite `unit` runs, with real connections through the \
+             proxy; for the lab: sudo -E env PATH=$PATH cargo xtask test"
+        );
+    }
+    let workspace = &setup::prepare_running(workspace)?;
     let binaries = compile_and_download(workspace, &selection)?;
     let lab = binaries.iter().find(|binary| binary.uses_lab);
     let lab = lab.context("cargo built no tests/it")?;

@@ -13,6 +13,7 @@ use crate::build::Profile;
 pub struct Workspace {
     root: PathBuf,
     target: PathBuf,
+    is_proxy_only: bool,
 }
 
 impl Workspace {
@@ -30,13 +31,28 @@ impl Workspace {
             Some(directory) => env::current_dir()?.join(directory),
             None => root.join("target"),
         };
-        Ok(Self { root, target })
+        Ok(Self {
+            target,
+            ..Self::at(root)
+        })
     }
 
     /// Returns the workspace of another checkout.
     pub fn at(root: PathBuf) -> Self {
         let target = root.join("target");
-        Self { root, target }
+        Self {
+            root,
+            target,
+            is_proxy_only: false,
+        }
+    }
+
+    /// Returns the workspace for builds without the kernel program.
+    pub fn proxy_only(&self) -> Self {
+        Self {
+            is_proxy_only: true,
+            ..self.clone()
+        }
     }
 
     /// Returns a directory for generated files: `kernels` (with the tools to boot them),
@@ -77,6 +93,10 @@ impl Workspace {
         let mut command = Command::new(cargo);
         command.current_dir(&self.root).arg(subcommand);
         command.env("CARGO_TARGET_DIR", &self.target);
+        if self.is_proxy_only {
+            // With a feature, cargo keeps both builds, and they share all dependencies.
+            command.args(["--features", "lb-userspace/proxy-only"]);
+        }
         // Remove the environment variables that `cargo run -p xtask` has set. Otherwise, build
         // scripts would run again.
         for (name, _) in env::vars_os() {

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::fs;
-use std::net::{Ipv4Addr, SocketAddrV4};
+use std::net::SocketAddrV4;
 use std::path::PathBuf;
 use std::process::Command;
 use std::time::Duration;
@@ -10,7 +10,7 @@ use std::time::Duration;
 use anyhow::{Context as _, Result, bail, ensure};
 use rustix::process::Signal;
 
-use crate::lab::{Lab, Namespace, Process, address};
+use crate::lab::{Lab, Loopback, Namespace, Process, address};
 use crate::wait::wait_for;
 use crate::{binaries, http};
 
@@ -50,10 +50,35 @@ pub struct RaftCluster {
 #[derive(Debug)]
 struct Node {
     id: usize,
+    addresses: NodeAddresses,
     namespace: Namespace,
     data: PathBuf,
     log: PathBuf,
     process: Option<Process>,
+}
+
+/// The addresses of a node.
+#[derive(Debug, Clone, Copy)]
+pub struct NodeAddresses {
+    raft: SocketAddrV4,
+    /// The key-value API.
+    pub api: SocketAddrV4,
+    /// Health and role checks.
+    pub health: SocketAddrV4,
+}
+
+impl NodeAddresses {
+    fn in_lab(id: usize) -> Self {
+        Self {
+            raft: SocketAddrV4::new(address::node(id), RAFT_PORT),
+            api: api_address(id),
+            health: health_address(id),
+        }
+    }
+
+    fn peer_argument(self, id: usize) -> String {
+        format!("{id}={},{},{}", self.raft, self.api, self.health)
+    }
 }
 
 impl RaftCluster {
@@ -70,6 +95,7 @@ impl RaftCluster {
     pub fn new(lab: &Lab) -> Self {
         let nodes = (1..).zip(lab.nodes()).map(|(id, namespace)| Node {
             id,
+            addresses: NodeAddresses::in_lab(id),
             namespace: namespace.clone(),
             data: lab.data_directory().join(format!("n{id}")),
             log: lab.run_directory().join(format!("n{id}.log")),
@@ -81,6 +107,34 @@ impl RaftCluster {
             initial_members: lab.nodes().len(),
             snapshot_every: None,
         }
+    }
+
+    /// Starts `count` nodes on loopback. Does not wait for a leader.
+    pub fn start_on_loopback(loopback: &Loopback, count: usize) -> Result<Self> {
+        let nodes = (1..=count).map(|id| {
+            let [raft, api, health] = loopback.node(id);
+            Node {
+                id,
+                addresses: NodeAddresses { raft, api, health },
+                namespace: loopback.host().clone(),
+                data: loopback.directory().join(format!("n{id}")),
+                log: loopback.directory().join(format!("n{id}.log")),
+                process: None,
+            }
+        });
+        let mut cluster = Self {
+            nodes: nodes.collect(),
+            client: loopback.host().clone(),
+            initial_members: count,
+            snapshot_every: None,
+        };
+        cluster.ids().try_for_each(|id| cluster.start_node(id))?;
+        Ok(cluster)
+    }
+
+    /// Returns the addresses of a node.
+    pub fn addresses(&self, id: usize) -> NodeAddresses {
+        self.nodes[id - 1].addresses
     }
 
     /// Limits the initial cluster to the first `count` nodes. The remaining nodes start with
@@ -106,6 +160,7 @@ impl RaftCluster {
     pub fn start_node(&mut self, id: usize) -> Result<()> {
         let mut command = Command::new(binaries::find("raft-node")?);
         command.arg("serve").args(["--id", &id.to_string()]);
+        let peer_argument = |peer| self.addresses(peer).peer_argument(peer);
         if id <= self.initial_members {
             for peer in 1..=self.initial_members {
                 command.arg("--peer").arg(peer_argument(peer));
@@ -193,8 +248,8 @@ impl RaftCluster {
 
     /// Returns the role that each node reports. The requests are sent from the client's namespace.
     pub fn roles(&self) -> BTreeMap<usize, Role> {
-        self.client
-            .enter(|| self.ids().map(|id| (id, role_of(id))).collect())
+        let role = |id| (id, role_of(self.addresses(id).health));
+        self.client.enter(|| self.ids().map(role).collect())
     }
 
     /// Returns the leader, or `None` if no node or more than one node reports this role.
@@ -263,19 +318,12 @@ pub fn health_address(id: usize) -> SocketAddrV4 {
 
 /// Returns a node with its addresses, in the format of `raft-node --peer`.
 pub fn peer_argument(id: usize) -> String {
-    let ip: Ipv4Addr = address::node(id);
-    format!(
-        "{id}={ip}:{RAFT_PORT},{},{}",
-        api_address(id),
-        health_address(id)
-    )
+    NodeAddresses::in_lab(id).peer_argument(id)
 }
 
 /// Returns the role of a node. The request is sent from the calling thread's namespace.
-fn role_of(id: usize) -> Role {
-    let is_ok = |path| {
-        http::get(health_address(id), path, HEALTH_TIMEOUT).map(|answer| answer.status == 200)
-    };
+fn role_of(health: SocketAddrV4) -> Role {
+    let is_ok = |path| http::get(health, path, HEALTH_TIMEOUT).map(|answer| answer.status == 200);
     match is_ok("/primary") {
         Err(_) => Role::NoAnswer,
         Ok(true) => Role::Leader,

@@ -6,7 +6,7 @@ use clap::ValueEnum;
 /// A group of tests with the same requirements. The doc comments are shown to the user.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, ValueEnum)]
 pub enum Suite {
-    /// the tests that need neither root nor the lab
+    /// the tests that need neither root nor the lab, including those of the proxy
     Unit,
     /// the lab tests that need no third-party server
     Lab,

@@ -24,7 +24,7 @@ pub use self::report::{
     Stats, Status, Target, TargetCount, TraceResult, VerdictCount,
 };
 use crate::binaries;
-use crate::lab::{Lab, Namespace, Process};
+use crate::lab::{Lab, Loopback, Namespace, Process};
 use crate::traffic::sampling::Sampler;
 use crate::wait::wait_for;
 
@@ -87,8 +87,28 @@ impl Balancer {
             .collect()
     }
 
+    /// Writes `toml` to `lb.toml` for an agent of the current user. Does not start `lb`.
+    pub fn on_loopback(loopback: &Loopback, toml: &str) -> Result<Self> {
+        let run = loopback.directory().to_owned();
+        Self::unrestricted(loopback.host(), run.clone(), run, toml)
+    }
+
     fn in_directories(
         lab: &Lab,
+        namespace: &Namespace,
+        run: PathBuf,
+        bpffs: PathBuf,
+        toml: &str,
+    ) -> Result<Self> {
+        let mut balancer = Self::unrestricted(namespace, run, bpffs, toml)?;
+        if !lab.agent_is_root() {
+            balancer.run_restricted()?;
+            unit::give_to_user(&balancer.bpffs)?;
+        }
+        Ok(balancer)
+    }
+
+    fn unrestricted(
         namespace: &Namespace,
         run: PathBuf,
         bpffs: PathBuf,
@@ -97,10 +117,6 @@ impl Balancer {
         let configuration = run.join("lb.toml");
         fs::write(&configuration, toml)
             .with_context(|| format!("cannot write {}", configuration.display()))?;
-        if !lab.agent_is_root() {
-            unit::give_to_user(&run)?;
-            unit::give_to_user(&bpffs)?;
-        }
         Ok(Self {
             namespace: namespace.clone(),
             configuration,
@@ -110,7 +126,7 @@ impl Balancer {
             log_filter: None,
             has_own_resolver_files: false,
             program: None,
-            is_root: lab.agent_is_root(),
+            is_root: true,
             environment: Vec::new(),
             arguments: Vec::new(),
             process: None,

@@ -28,6 +28,7 @@ pub mod bpf;
 mod cgroup;
 pub mod firewall;
 pub mod ip;
+mod loopback;
 mod namespace;
 mod process;
 mod program;
@@ -46,6 +47,7 @@ use rustix::process::umask;
 
 use self::address::{Family, Host, Network};
 pub use self::cgroup::{Cgroup, ThreadCgroup};
+pub use self::loopback::Loopback;
 pub use self::namespace::{Namespace, in_new_namespace, join_result};
 pub use self::process::{Process, kill_all_with};
 pub use self::program::AttachedProgram;

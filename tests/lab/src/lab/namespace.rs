@@ -34,6 +34,8 @@ pub struct Namespace {
     name: String,
     /// Name of the lab. It is set in the environment of all processes.
     lab: String,
+    /// True for the namespace of this process, which needs no root and has no file.
+    is_own: bool,
 }
 
 impl Namespace {
@@ -42,6 +44,7 @@ impl Namespace {
         let namespace = Self {
             name,
             lab: lab.to_owned(),
+            is_own: false,
         };
         let path = namespace.path();
         make_file(&path).with_context(|| format!("cannot create {}", path.display()))?;
@@ -49,6 +52,15 @@ impl Namespace {
             .with_context(|| format!("cannot create the network namespace {}", namespace.name))?;
         super::ip::ip(&["-n", &namespace.name, "link", "set", "lo", "up"])?;
         Ok(namespace)
+    }
+
+    /// Returns the namespace of this process, for the processes of the lab with this name.
+    pub(super) fn of_this_process(lab: String) -> Self {
+        Self {
+            name: lab.clone(),
+            lab,
+            is_own: true,
+        }
     }
 
     /// Returns the name, as in `ip netns list`.
@@ -126,6 +138,9 @@ impl Namespace {
 
     /// Moves the calling thread into the namespace permanently.
     fn move_thread_in(&self) {
+        if self.is_own {
+            return;
+        }
         let result = File::open(self.path()).and_then(|file| {
             let network = Some(LinkNameSpaceType::Network);
             Ok(move_into_link_name_space(file.as_fd(), network)?)

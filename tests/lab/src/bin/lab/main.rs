@@ -4,6 +4,7 @@
 //! `cargo xtask run` starts this program. Ctrl-C and SIGTERM remove the lab. If the program is
 //! killed, its next start removes the leftover lab.
 
+mod demo;
 mod guard;
 mod restarts;
 mod tour;
@@ -18,7 +19,7 @@ use clap::{Parser, Subcommand};
 use lb_lab::wait::{interrupted, interruption};
 use signal_hook::consts::{SIGHUP, SIGINT, SIGTERM};
 
-/// A Raft cluster behind lb, in network namespaces of this machine.
+/// A Raft cluster behind lb, in network namespaces of this machine; without root, on loopback.
 #[derive(Parser)]
 #[command(name = "lab", version)]
 struct Cli {
@@ -65,11 +66,8 @@ enum Outcome {
 }
 
 fn run(command: Command) -> Result<Outcome> {
-    let needs_root = !matches!(command, Command::Guard { .. });
-    if needs_root && !rustix::process::geteuid().is_root() {
-        anyhow::bail!(
-            "root is required to create network namespaces; try: sudo -E env PATH=$PATH cargo xtask run"
-        );
+    if matches!(command, Command::Clean) && !demo::has_root() {
+        anyhow::bail!("root is required to remove network namespaces");
     }
     for signal in [SIGINT, SIGTERM, SIGHUP] {
         // A second signal ends the program immediately, in case the cleanup takes too long.

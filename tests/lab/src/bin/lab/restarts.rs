@@ -1,15 +1,15 @@
 //! Restarts nodes and `lb` when they exit.
 
 use std::fs;
-use std::path::Path;
 use std::process::ExitStatus;
 use std::time::{Duration, Instant};
 
 use anyhow::{Result, bail};
 use lb_lab::balancer::Balancer;
 use lb_lab::cluster::RaftCluster;
-use lb_lab::deployment::Deployment;
+use lb_lab::lab::Lab;
 
+use crate::demo::Demo;
 use crate::view::View;
 
 /// Time from the exit of a process to its restart.
@@ -46,21 +46,21 @@ impl Restarts {
     ///
     /// # Errors
     /// A process cannot be restarted, or `lb` exited again before it answered.
-    pub fn restart_ended(&mut self, deployment: &mut Deployment, view: &mut View) -> Result<()> {
-        self.restart_nodes(&mut deployment.cluster, view)?;
-        if let Some(status) = deployment.balancer.take_exit_status() {
+    pub fn restart_ended(&mut self, demo: &mut Demo, view: &mut View) -> Result<()> {
+        self.restart_nodes(&mut demo.cluster, view)?;
+        if let Some(status) = demo.balancer.take_exit_status() {
             if let AgentState::Starting(_) = self.agent {
-                bail!(restart_error(&deployment.balancer, status));
+                bail!(restart_error(&demo.balancer, status));
             }
-            let forwarding = forwarding_state(deployment.lab.bpffs());
+            let forwarding = forwarding_state(demo.lab());
             view.log(&format!(
                 "lb exited ({status}); {forwarding}; it will be restarted in {RESTART_DELAY:?}"
             ));
             self.agent = AgentState::Stopped(Instant::now() + RESTART_DELAY);
         }
         if matches!(self.agent, AgentState::Stopped(restart_at) if Instant::now() >= restart_at) {
-            let log_length = deployment.balancer.output().len();
-            deployment.balancer.start_process()?;
+            let log_length = demo.balancer.output().len();
+            demo.balancer.start_process()?;
             self.agent = AgentState::Starting(log_length);
         }
         Ok(())
@@ -102,10 +102,11 @@ impl Restarts {
 
 /// Describes what happens to connections while `lb` is not running. That depends on its pins: `lb`
 /// removes them on SIGTERM, but they remain if it is killed.
-fn forwarding_state(bpffs: &Path) -> &'static str {
-    match bpffs.join("lb").exists() {
-        true => "the data path in the kernel continues to work",
-        false => "it removed its data path, so the services are unavailable",
+fn forwarding_state(lab: Option<&Lab>) -> &'static str {
+    match lab.map(|lab| lab.bpffs().join("lb").exists()) {
+        Some(true) => "the data path in the kernel continues to work",
+        Some(false) => "it removed its data path, so the services are unavailable",
+        None => "the proxy ended with it, so the services are unavailable",
     }
 }
 

@@ -6,11 +6,10 @@ use std::process::Command;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result, bail, ensure};
-use lb_lab::balancer::{Configuration, READ_SERVICE, WRITE_SERVICE};
-use lb_lab::cluster::{self, Role};
-use lb_lab::deployment::Deployment;
-use lb_lab::http::Connection;
-use lb_lab::lab::{Namespace, Spec, address};
+use lb_lab::balancer::{READ_SERVICE, WRITE_SERVICE};
+use lb_lab::cluster::Role;
+use lb_lab::http::{self, Connection};
+use lb_lab::lab::Namespace;
 use lb_lab::traffic::sampling::{Sample, Sampler};
 use lb_lab::traffic::writes::{Plan, Report, WriteStream};
 use lb_lab::wait::{interrupted, pause};
@@ -18,7 +17,7 @@ use lb_lab::{binaries, traffic};
 use serde_json::json;
 
 use crate::Outcome;
-use crate::up::NODES;
+use crate::demo::{self, Demo, WITH_ROOT};
 
 /// Number of requests in the steps that count them.
 const REQUESTS: usize = 100;
@@ -36,24 +35,30 @@ const STEP_TIMEOUT: Duration = Duration::from_secs(20);
 /// Runs the tour and prints PASS or FAIL for each step.
 pub fn tour() -> Result<Outcome> {
     println!("Tour of lb: three Raft nodes, one address for writes and one for reads.");
-    println!("The client is behind a NAT, and lb has the restrictions of lb.service.\n");
+    match demo::has_root() {
+        true => {
+            println!("The client is behind a NAT, and lb has the restrictions of lb.service.\n")
+        }
+        false => println!("{WITH_ROOT}\n"),
+    }
     let started = Instant::now();
-    let deployment =
-        Deployment::start_with(&Spec::interactive(NODES), enable_write_queue, |step| {
-            println!("      {step} …")
-        })?;
+    let demo = Demo::start(|step| println!("      {step} …"))?;
     println!(
         "PASS  the lab is running ({:.1} s)",
         started.elapsed().as_secs_f64()
     );
     let mut tour = Tour {
-        deployment,
+        demo,
         killed_node: None,
         failed_steps: 0,
     };
     tour.step("writes reach the leader", Tour::write)?;
     tour.step("reads reach the replicas", Tour::read)?;
-    tour.step("this machine reaches the VIP", Tour::read_from_host)?;
+    let title = match tour.demo.lab() {
+        Some(_) => "this machine reaches the VIP",
+        None => "a replica names itself",
+    };
+    tour.step(title, Tour::read_from_host)?;
     tour.step(
         "writes continue after the leader is killed",
         Tour::kill_leader,
@@ -64,7 +69,7 @@ pub fn tour() -> Result<Outcome> {
 }
 
 struct Tour {
-    deployment: Deployment,
+    demo: Demo,
     /// The node that was killed, until it is restarted.
     killed_node: Option<usize>,
     failed_steps: usize,
@@ -92,11 +97,9 @@ impl Tour {
 
     fn finish(self) -> Result<Outcome> {
         let Self {
-            deployment,
-            failed_steps,
-            ..
+            demo, failed_steps, ..
         } = self;
-        let shutdown = deployment.shut_down();
+        let shutdown = demo.shut_down();
         match &shutdown {
             Ok(()) => println!("PASS  all processes exited normally, and the lab was removed"),
             Err(error) => println!("FAIL  shutdown of the lab: {error:#}"),
@@ -110,20 +113,18 @@ impl Tour {
     }
 
     fn client(&self) -> &Namespace {
-        self.deployment.lab.nat_client()
+        self.demo.client()
     }
 
     /// Checks that the leader answers all writes. Uses a new connection for each write, because
     /// `lb` selects the server for each connection.
     fn write(&mut self) -> Result<String> {
-        let leader = self
-            .deployment
-            .cluster
-            .wait_for_leader(None, STEP_TIMEOUT)?;
+        let leader = self.demo.cluster.wait_for_leader(None, STEP_TIMEOUT)?;
+        let write = self.demo.write;
         let counts_by_node = self.client().enter(|| {
             count_answers(|number| {
                 let body = json!({ "key": tour_key(number), "value": tour_value(number) });
-                let mut connection = Connection::open(address::WRITE, REQUEST_TIMEOUT)?;
+                let mut connection = Connection::open(write, REQUEST_TIMEOUT)?;
                 let answer = connection.request("POST", "/kv", Some(&body))?;
                 ensure!(answer.status == 200, "status {}", answer.status);
                 node_of(&answer)
@@ -140,9 +141,10 @@ impl Tour {
     }
 
     fn read(&mut self) -> Result<String> {
+        let read = self.demo.read;
         let counts_by_node = self.client().enter(|| {
             count_answers(|number| {
-                let mut connection = Connection::open(address::READ, REQUEST_TIMEOUT)?;
+                let mut connection = Connection::open(read, REQUEST_TIMEOUT)?;
                 let answer =
                     connection.request("GET", &format!("/kv/{}", tour_key(number)), None)?;
                 ensure!(answer.status == 200, "status {}", answer.status);
@@ -151,7 +153,7 @@ impl Tour {
                 node_of(&answer)
             })
         })?;
-        let roles = self.deployment.cluster.roles();
+        let roles = self.demo.cluster.roles();
         let replicas = roles.iter().filter(|(_, role)| **role == Role::Replica);
         ensure!(
             counts_by_node.keys().eq(replicas.map(|(id, _)| id)),
@@ -165,35 +167,40 @@ impl Tour {
     }
 
     fn read_from_host(&mut self) -> Result<String> {
-        let node = traffic::connections::request_node_id(address::READ);
-        let node =
-            node.map_err(|failure| anyhow::anyhow!("request to {}: {failure}", address::READ))?;
-        Ok(format!("n{node} answered a request to {}", address::READ))
+        let read = self.demo.read;
+        let node = traffic::connections::request_node_id(read);
+        let node = node.map_err(|failure| anyhow::anyhow!("request to {read}: {failure}"))?;
+        Ok(format!("n{node} answered a request to {read}"))
     }
 
     fn kill_leader(&mut self) -> Result<String> {
-        let old_leader = self
-            .deployment
-            .cluster
-            .wait_for_leader(None, STEP_TIMEOUT)?;
-        let stream =
-            WriteStream::start(self.client(), address::WRITE, &Plan::steady("tour-stream"));
-        let connections = Sampler::start(self.client(), CONNECT_PAUSE, || {
-            let connected = TcpStream::connect(address::WRITE);
-            connected.map(drop).map_err(|error| error.to_string())
+        let old_leader = self.demo.cluster.wait_for_leader(None, STEP_TIMEOUT)?;
+        let (write, is_proxied) = (self.demo.write, self.demo.lab().is_none());
+        let stream = WriteStream::start(self.client(), write, &Plan::steady("tour-stream"));
+        let connections = Sampler::start(self.client(), CONNECT_PAUSE, move || {
+            let connected = match is_proxied {
+                // The proxy accepts each connection, so only an answer proves that it has a server.
+                true => http::get(write, "/whoami", STEP_TIMEOUT).map(drop),
+                false => TcpStream::connect(write).map(drop),
+            };
+            connected.map_err(|error| error.to_string())
         });
         pause(STREAM_TIME);
-        self.deployment.cluster.kill(old_leader)?;
+        self.demo.cluster.kill(old_leader)?;
         self.killed_node = Some(old_leader);
         let killed_at = Instant::now();
         println!("      the leader, n{old_leader}, was killed (SIGKILL)");
         let new_leader = self
-            .deployment
+            .demo
             .cluster
             .wait_for_leader(Some(old_leader), STEP_TIMEOUT)?;
         pause(STREAM_TIME);
         let report = stream.stop();
-        let slowest = slowest_connection(&connections.stop())?;
+        let mut connections = connections.stop();
+        // A request that has reached the old leader is lost with it.
+        connections
+            .retain(|sample| !is_proxied || sample.value.is_ok() || sample.started > killed_at);
+        let slowest = slowest_connection(&connections)?;
 
         let outage = report
             .outage(killed_at)
@@ -208,7 +215,7 @@ impl Tour {
             "no successful write for {:?}",
             outage.until_acknowledged
         );
-        let status = self.deployment.balancer.status()?;
+        let status = self.demo.balancer.status()?;
         let target = status.targets(WRITE_SERVICE);
         ensure!(
             target == [format!("n{new_leader}")],
@@ -226,7 +233,7 @@ impl Tour {
     }
 
     fn check_nothing_lost(&self, report: &Report, leader: usize) -> Result<()> {
-        let lost = report.lost(self.client(), cluster::api_address(leader))?;
+        let lost = report.lost(self.client(), self.demo.cluster.addresses(leader).api)?;
         ensure!(
             lost.is_empty(),
             "{} acknowledged writes are lost, for example {:?}",
@@ -238,10 +245,10 @@ impl Tour {
 
     fn restart(&mut self) -> Result<String> {
         let id = self.killed_node.take().context("no node was killed")?;
-        self.deployment.cluster.start_node(id)?;
+        self.demo.cluster.start_node(id)?;
         let started = Instant::now();
         let name = format!("n{id}");
-        self.deployment.balancer.wait_for_status(
+        self.demo.balancer.wait_for_status(
             "waiting until the node gets reads",
             STEP_TIMEOUT,
             |status| status.targets(READ_SERVICE).contains(&name.as_str()),
@@ -255,7 +262,7 @@ impl Tour {
     fn stats(&mut self) -> Result<String> {
         let output = Command::new(binaries::find("lb")?)
             .args(["stats", "--socket"])
-            .arg(self.deployment.balancer.socket())
+            .arg(self.demo.balancer.socket())
             .output()?;
         ensure!(
             output.status.success(),
@@ -265,7 +272,7 @@ impl Tour {
         for line in String::from_utf8_lossy(&output.stdout).lines() {
             println!("      {line}");
         }
-        let stats = self.deployment.balancer.stats()?;
+        let stats = self.demo.balancer.stats()?;
         let connections = |service: &str| {
             let targets = stats
                 .targets
@@ -284,12 +291,6 @@ impl Tour {
             "{writes} connections for writes, {reads} for reads"
         ))
     }
-}
-
-/// Enables the queue of the write service, so that new connections wait for a leader instead of
-/// being refused.
-pub fn enable_write_queue(configuration: &mut Configuration) {
-    configuration.write_service = "queue_timeout = \"10s\"".to_owned();
 }
 
 /// Returns how long the slowest connection took, or an error if one was refused.

@@ -1,0 +1,161 @@
+//! The cluster and `lb` for `lab up` and `lab tour`: as root in a lab, else on loopback.
+
+use std::net::SocketAddrV4;
+use std::path::Path;
+use std::time::Duration;
+
+use anyhow::{Result, ensure};
+use lb_lab::balancer::{Balancer, Configuration, POOL, READ_SERVICE, WRITE_SERVICE};
+use lb_lab::cluster::RaftCluster;
+use lb_lab::deployment::Deployment;
+use lb_lab::lab::{Lab, Loopback, Namespace, Spec, address};
+
+/// Number of nodes.
+pub const NODES: usize = 3;
+/// What a user without root is told.
+pub const WITH_ROOT: &str = "Without root, lb runs as a proxy on loopback; root adds the eBPF data \
+    path, in network namespaces with firewalls and a NAT: sudo -E env PATH=$PATH cargo xtask run";
+/// The address of the web page in a lab. Browsers on this machine can reach it.
+const WEB_PAGE: SocketAddrV4 = SocketAddrV4::new(address::BALANCER, 8404);
+/// New connections wait for a leader instead of being refused.
+const WRITE_QUEUE: &str = "queue_timeout = \"10s\"";
+/// Timeout for the first election, and for `lb` to find the leader.
+const START_TIMEOUT: Duration = Duration::from_secs(20);
+
+/// A running demonstration. Dropping it ends all processes.
+pub struct Demo {
+    /// Declared before the network, so that the processes end first.
+    pub balancer: Balancer,
+    pub cluster: RaftCluster,
+    pub write: SocketAddrV4,
+    pub read: SocketAddrV4,
+    pub web: SocketAddrV4,
+    network: Network,
+}
+
+enum Network {
+    Lab(Box<Lab>),
+    Loopback(Loopback),
+}
+
+/// Returns true if the demonstration runs in a lab.
+pub fn has_root() -> bool {
+    rustix::process::geteuid().is_root()
+}
+
+impl Demo {
+    /// Starts all processes, and returns when both services have a target. Calls `progress` with a
+    /// description of each step.
+    pub fn start(progress: impl FnMut(&str)) -> Result<Self> {
+        match has_root() {
+            true => Self::in_lab(progress),
+            false => Self::on_loopback(progress),
+        }
+    }
+
+    fn in_lab(progress: impl FnMut(&str)) -> Result<Self> {
+        let change = |configuration: &mut Configuration| {
+            configuration.write_service = WRITE_QUEUE.to_owned();
+            configuration.top = format!("web = {{ listen = \"{WEB_PAGE}\" }}");
+        };
+        let deployment = Deployment::start_with(&Spec::interactive(NODES), change, progress)?;
+        Ok(Self {
+            balancer: deployment.balancer,
+            cluster: deployment.cluster,
+            write: address::WRITE,
+            read: address::READ,
+            web: WEB_PAGE,
+            network: Network::Lab(Box::new(deployment.lab)),
+        })
+    }
+
+    fn on_loopback(mut progress: impl FnMut(&str)) -> Result<Self> {
+        let loopback = Loopback::new()?;
+        progress("starting the Raft nodes");
+        let cluster = RaftCluster::start_on_loopback(&loopback, NODES)?;
+        progress("waiting for a leader");
+        cluster.wait_until_settled(START_TIMEOUT)?;
+        progress("starting lb");
+        let mut balancer = Balancer::on_loopback(&loopback, &proxy_toml(&loopback, &cluster))?;
+        balancer.start_process()?;
+        progress("waiting until both services have targets");
+        balancer.wait_until_serving(START_TIMEOUT)?;
+        Ok(Self {
+            balancer,
+            cluster,
+            write: loopback.write(),
+            read: loopback.read(),
+            web: loopback.web(),
+            network: Network::Loopback(loopback),
+        })
+    }
+
+    /// Returns the lab, or `None` on loopback.
+    pub fn lab(&self) -> Option<&Lab> {
+        match &self.network {
+            Network::Lab(lab) => Some(lab),
+            Network::Loopback(_) => None,
+        }
+    }
+
+    /// Returns the namespace of the client.
+    pub fn client(&self) -> &Namespace {
+        match &self.network {
+            Network::Lab(lab) => lab.nat_client(),
+            Network::Loopback(loopback) => loopback.host(),
+        }
+    }
+
+    /// Returns the directory with the configuration and the logs.
+    pub fn directory(&self) -> &Path {
+        match &self.network {
+            Network::Lab(lab) => lab.run_directory(),
+            Network::Loopback(loopback) => loopback.directory(),
+        }
+    }
+
+    /// Ends all processes with SIGTERM, `lb` first, and removes everything else.
+    ///
+    /// # Errors
+    /// A process does not exit, or not with status 0.
+    pub fn shut_down(mut self) -> Result<()> {
+        if self.balancer.pid().is_some() {
+            let status = self.balancer.terminate()?;
+            ensure!(status.success(), "lb exited with {status}");
+        }
+        self.cluster.terminate_all()
+    }
+}
+
+/// Returns the configuration of `lb` on loopback.
+fn proxy_toml(loopback: &Loopback, cluster: &RaftCluster) -> String {
+    let server = |id| {
+        let node = cluster.addresses(id);
+        let (api, port) = (node.api, node.health.port());
+        format!("  {{ name = \"n{id}\", address = \"{api}\", check_port = {port} }},\n")
+    };
+    let servers: String = cluster.ids().map(server).collect();
+    let (write, read, web) = (loopback.write(), loopback.read(), loopback.web());
+    format!(
+        r#"hook = "none"
+web = {{ listen = "{web}" }}
+
+[pool.{POOL}]
+check = {{ type = "http", interval = "100ms", timeout = "100ms", rise = 1, fall = 2 }}
+role = {{ leader = "/primary", replica = "/replica" }}
+server = [
+{servers}]
+
+[service.{WRITE_SERVICE}]
+listen = "{write}"
+pool = "{POOL}"
+route = "leader"
+{WRITE_QUEUE}
+
+[service.{READ_SERVICE}]
+listen = "{read}"
+pool = "{POOL}"
+route = "replicas-first"
+"#
+    )
+}
