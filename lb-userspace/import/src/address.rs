@@ -11,7 +11,7 @@ use super::mapping::SHARED_LIMIT;
 use super::model::{Notes, ServerAddress, SourceConfig};
 use super::{ImportError, ImportOptions};
 
-/// Remark for a server with a loopback address.
+/// Remark for a server of keepalived with a loopback address.
 pub(super) const LOOPBACK_SERVER: &str =
     "a loopback address: write the address that this host has on the network";
 
@@ -50,9 +50,12 @@ impl AddressSpec {
         }
     }
 
-    /// Returns the IP address, or `None` if the host is not written as an IP address.
+    /// Returns the IP address, or `None` if the host is a name other than `localhost`.
     pub(super) fn address(&self) -> Option<IpAddr> {
-        self.host.parse().ok()
+        match self.host.eq_ignore_ascii_case("localhost") {
+            true => Some(Ipv4Addr::LOCALHOST.into()),
+            false => self.host.parse().ok(),
+        }
     }
 
     /// Returns true for the wildcard address: empty, `*`, `0.0.0.0` or `::`.
@@ -62,12 +65,6 @@ impl AddressSpec {
             || self
                 .address()
                 .is_some_and(|address| address.is_unspecified())
-    }
-
-    /// Returns true for a loopback address.
-    pub(super) fn is_loopback(&self) -> bool {
-        self.host.eq_ignore_ascii_case("localhost")
-            || self.address().is_some_and(|address| address.is_loopback())
     }
 
     /// Returns true for an IPv6 address.
@@ -109,8 +106,8 @@ pub(super) const fn family_name(is_ipv4: bool) -> &'static str {
 /// Returns the remark for a listener whose address family differs from that of the servers.
 pub(super) fn other_family(clients_are_ipv4: bool) -> String {
     format!(
-        "{} clients cannot connect: the servers have {} addresses, and `lb` does not translate \
-         between the address families",
+        "{} clients cannot connect: the servers have {} addresses, so they need a service with mode = \
+         \"proxy\"",
         family_name(clients_are_ipv4),
         family_name(!clients_are_ipv4)
     )
@@ -137,16 +134,9 @@ impl AddressSpec {
         options: &ImportOptions,
         notes: &mut Notes,
     ) -> Result<Option<IpAddr>, ImportError> {
-        let own_address = match self.host.eq_ignore_ascii_case("localhost") {
-            true => Some(IpAddr::V4(Ipv4Addr::LOCALHOST)),
-            false => self.address().filter(|_| !self.is_any()),
-        };
+        let own_address = self.address().filter(|_| !self.is_any());
         if let Some(address) = own_address.map(|address| address.to_canonical()) {
-            let has_other_family = servers_are_ipv4 == Some(address.is_ipv6());
-            if has_other_family {
-                line.warn(other_family(address.is_ipv4()), notes);
-            }
-            return Ok(Some(address).filter(|_| !has_other_family));
+            return Ok(Some(address));
         }
         if !self.is_any() {
             let reason = "a host name is not supported here: write its address, and import again";
@@ -261,7 +251,12 @@ pub(super) fn remove_unusable_listeners(source: &mut SourceConfig) {
     let notes = &mut source.notes;
     let ipv4_services = source.services.iter();
     let ipv4_services = ipv4_services.filter(|service| service.listen.is_ipv4());
-    let ipv4_pools: BTreeSet<String> = ipv4_services.map(|service| service.pool.clone()).collect();
+    let mut ipv4_pools: BTreeSet<String> =
+        ipv4_services.map(|service| service.pool.clone()).collect();
+    // If the family of the servers is known, the proxy serves the other family.
+    for pool in source.pools.iter().filter(|pool| pool.is_ipv4().is_some()) {
+        ipv4_pools.remove(&pool.name);
+    }
     let mut used_listeners = BTreeMap::new();
     source.services.retain(|service| {
         let reason = match used_listeners.get(&service.listen) {

@@ -22,6 +22,7 @@ mod names;
 mod nginx;
 mod output;
 mod pool_keys;
+mod proxy_mode;
 mod ranges;
 mod server_protocols;
 mod systems;
@@ -195,7 +196,9 @@ fn read(
         Program::Keepalived => keepalived::read(files)?,
     };
     ranges::limit_values(&mut source);
+    proxy_mode::remove_chains(&mut source);
     address::remove_unusable_listeners(&mut source);
+    proxy_mode::select(&mut source);
     // IPVS counts connections for each address and port, like `lb`.
     if program != Program::Keepalived {
         report_shared_server_limits(&mut source);

@@ -7,9 +7,7 @@ use std::time::Duration;
 use lb_config::{Algorithm, ConnectionAction, Observe, SourceLimits};
 
 use super::access_rules::OrderedRules;
-use super::address::{
-    AddressSpec, LOOPBACK_SERVER, ServerAddresses, is_local_socket, parse_ports, parse_prefix,
-};
+use super::address::{AddressSpec, ServerAddresses, is_local_socket, parse_ports, parse_prefix};
 use super::blocks::{self, Directive, Syntax};
 use super::files::Files;
 use super::limits::Size;
@@ -20,6 +18,7 @@ use super::mapping::{
 };
 use super::model::{Check, Host, Notes, Pool, Server, ServerAddress, Service, SourceConfig};
 use super::names::Names;
+use super::proxy_mode::is_balanced_in_connect;
 use super::values::{VALUES, find_mistyped, invalid_value};
 use super::{ImportError, ImportOptions};
 
@@ -282,8 +281,6 @@ impl Upstream {
         }
         let reason = if is_local_socket(line.word(1)) {
             Some("`lb` only supports TCP ports")
-        } else if spec.is_loopback() {
-            Some(LOOPBACK_SERVER)
         } else if line.word(1).contains('$') {
             Some("`lb` does not support variables")
         } else {
@@ -487,7 +484,10 @@ impl ServerBlock {
             {
                 let name = names.reserve(&pool.name);
                 let listen = SocketAddr::new(address, port);
-                if address.is_loopback() && self.retries != Some(0) && pool.servers.len() > 1 {
+                if is_balanced_in_connect(address, pool)
+                    && self.retries != Some(0)
+                    && pool.servers.len() > 1
+                {
                     let number = self.line.number;
                     let directive = "`proxy_next_upstream`, on by default";
                     source.notes.warn(number, directive, NO_LOCAL_RETRIES);

@@ -1,6 +1,6 @@
 //! Tests that an imported file has the traffic of the original, or says what is different.
 
-use lb_config::{CheckKind, Config, ConnectionAction, LocalClients, Protocol, Route};
+use lb_config::{CheckKind, Config, ConnectionAction, LocalClients, Mode, Protocol, Route};
 use lb_import::{ImportOptions, InputFile, import};
 
 /// The result of an import without options.
@@ -153,6 +153,32 @@ fn dropped_address_families_are_reported() {
         convert(&two_pools).expect_warnings(&[]).listeners(),
         [ipv4, ipv6]
     );
+}
+
+#[test]
+fn the_proxy_serves_loopback_servers_and_listeners_of_the_other_family() {
+    let haproxy = |bind, server| format!("listen a\n bind {bind}\n server a {server}:81\n");
+    let nginx =
+        |listen, server| format!("stream {{ server {{ {listen} proxy_pass {server}:81; }} }}");
+    let (nat, proxy) = (Mode::Nat, Mode::Proxy);
+    let both = "10.0.0.9:80\n bind [fd00::9]:80";
+    for (text, expected) in [
+        (haproxy(":80", "127.0.0.1"), vec![proxy]),
+        (haproxy(":80", "localhost"), vec![proxy]),
+        (haproxy("10.0.0.9:80", "[fd00::1]"), vec![proxy]),
+        (haproxy(both, "10.0.0.1"), vec![nat, proxy]),
+        (nginx("listen 80;", "localhost"), vec![proxy]),
+        (nginx("listen [fd00::9]:80;", "10.0.0.1"), vec![proxy]),
+    ] {
+        let imported = convert(&text);
+        let services = imported.expect_warnings(&[]).config.services.values();
+        let modes: Vec<Mode> = services.map(|service| service.mode).collect();
+        assert_eq!(modes, expected, "{text}");
+    }
+    let chain = haproxy(":80", "127.0.0.1") + "listen b\n bind :81\n server b 10.0.0.1:82\n";
+    let imported = convert(&chain);
+    imported.expect_warnings(&["is a listener of this file"]);
+    assert_eq!(imported.listeners(), ["0.0.0.0:81"]);
 }
 
 #[test]

@@ -8,7 +8,7 @@ use lb_config::{FileReference, Tls};
 
 use super::sections::{Kind, Section};
 use super::time::parse_time;
-use crate::address::{AddressSpec, LOOPBACK_SERVER, is_local_socket};
+use crate::address::{AddressSpec, is_local_socket};
 use crate::line::Line;
 use crate::mapping::{DIRECTIVES, Effect};
 use crate::model::{Host, Notes};
@@ -312,8 +312,6 @@ impl Server {
         }
         let reason = if is_local_socket(address) {
             "`lb` only supports TCP ports"
-        } else if spec.is_loopback() {
-            LOOPBACK_SERVER
         } else if spec.is_any() {
             "it is not the address of a host"
         } else if options.disabled || options.weight == Some(0) {

@@ -19,6 +19,7 @@ use crate::line::Line;
 use crate::mapping::{DIRECTIVES, Effect, NO_AFFINITY, NO_LOCAL_RETRIES};
 use crate::model::{Notes, Pool, Service, SourceConfig};
 use crate::names::Names;
+use crate::proxy_mode::is_balanced_in_connect;
 use crate::values::{VALUES, invalid_value};
 use crate::{ImportError, ImportOptions};
 
@@ -339,7 +340,7 @@ impl Builder<'_> {
             let retries = backend.retries;
             service.retries = retries.filter(|retries| *retries < lb_config::Service::RETRIES);
             if let Some(line) = &backend.redispatch
-                && address.is_loopback()
+                && is_balanced_in_connect(address, &pool)
             {
                 line.warn(NO_LOCAL_RETRIES, notes);
             }
