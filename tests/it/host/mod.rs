@@ -5,6 +5,7 @@ mod clocks;
 pub mod filters;
 mod listeners;
 mod nics;
+mod ordinary_user;
 mod pins;
 mod resources;
 mod routes;

@@ -4,11 +4,13 @@
 
 use std::fs::{self, File};
 use std::net::SocketAddr;
+use std::os::unix::fs::chown;
+use std::os::unix::process::CommandExt as _;
 use std::path::PathBuf;
 use std::process::{Child, Command};
 use std::time::Duration;
 
-use lb_tests::lab::address;
+use lb_tests::lab::{Lab, Spec, address};
 use lb_tests::traffic::connections::request_node_id;
 use lb_tests::wait::wait_until;
 use lb_tests::{binaries, http, privileged};
@@ -30,9 +32,13 @@ struct RunningLab {
 
 impl RunningLab {
     fn start(subcommand: &str) -> Self {
+        Self::start_program(Command::new(binaries::find("lab").unwrap()), subcommand)
+    }
+
+    fn start_program(mut program: Command, subcommand: &str) -> Self {
         let output = PathBuf::from(format!("/tmp/lb-it-{}-{subcommand}", std::process::id()));
         let file = File::create(&output).unwrap();
-        let child = Command::new(binaries::find("lab").unwrap())
+        let child = program
             .arg(subcommand)
             .stdout(file.try_clone().unwrap())
             .stderr(file)
@@ -98,6 +104,34 @@ fn the_tour_passes_and_leaves_nothing_behind() {
     assert!(!output.contains("FAIL"));
     assert_eq!(output.matches("PASS").count(), 8);
     assert_eq!(remaining_parts(), Vec::<String>::new());
+}
+
+#[test]
+fn the_tour_passes_without_root_and_leaves_nothing_behind() {
+    const NOBODY: u32 = 65_534;
+    privileged!();
+    // The lab provides a network namespace, and a directory that any user can access.
+    let lab = Lab::new(&Spec::for_test(1)).unwrap();
+    let (programs, temporary) = (lab.run_directory(), lab.run_directory().join("tmp"));
+    for name in ["lab", "lb", "raft-node"] {
+        fs::copy(binaries::find(name).unwrap(), programs.join(name)).unwrap();
+    }
+    fs::create_dir(&temporary).unwrap();
+    chown(&temporary, Some(NOBODY), Some(NOBODY)).unwrap();
+    let mut program = Command::new(programs.join("lab"));
+    program
+        .env("TMPDIR", &temporary)
+        .env("LB_BIN_DIR", programs);
+    program.current_dir(programs).uid(NOBODY).gid(NOBODY);
+    let mut tour = lab
+        .client()
+        .enter(|| RunningLab::start_program(program, "tour"));
+    let code = tour.wait();
+    let output = tour.output();
+    assert_eq!(code, Some(0), "{output}");
+    assert_eq!(output.matches("PASS").count(), 8);
+    assert!(output.contains("root adds the eBPF data path"), "{output}");
+    assert_eq!(fs::read_dir(temporary).unwrap().count(), 0);
 }
 
 #[test]

@@ -1,0 +1,163 @@
+//! The bytes of a connection, and its end.
+
+use std::io::{ErrorKind, Read as _, Write as _};
+use std::net::{Ipv6Addr, Shutdown, TcpStream};
+use std::thread;
+use std::time::Duration;
+
+use crate::agent::{Agent, TO_LEADER, leader_and_agent};
+use crate::server::{LEADER, Port, Server};
+use crate::{connect, exchange, expect_end, expect_reset, expect_text, reset, transfer};
+
+/// Returns a block whose length is a prime, so that a lost or repeated buffer shifts the pattern.
+fn block(seed: u32) -> Vec<u8> {
+    let byte = |index: u32| ((index ^ seed).wrapping_mul(2_654_435_761) >> 24) as u8;
+    (0..100_003).map(byte).collect()
+}
+
+/// Checks that `stream` has `length` bytes of repeated blocks, and then ends.
+fn expect_blocks(mut stream: &TcpStream, block: &[u8], length: usize) {
+    let mut received = vec![0; block.len()];
+    for offset in (0..length).step_by(block.len()) {
+        let size = block.len().min(length - offset);
+        stream.read_exact(&mut received[..size]).unwrap();
+        assert!(received[..size] == block[..size], "wrong bytes at {offset}");
+    }
+    expect_end(stream);
+}
+
+#[test]
+fn the_server_can_speak_first() {
+    let (server, agent) = leader_and_agent();
+    let (client, accepted) = agent.connect(&server);
+    transfer(&accepted, &client, "greeting");
+    for _ in 0..100 {
+        exchange(&client, &accepted);
+    }
+}
+
+#[test]
+fn many_megabytes_arrive_intact_in_both_directions_at_once() {
+    const BLOCKS: usize = 300;
+    let (server, agent) = leader_and_agent();
+    let (a, b) = (agent.connect(&server), agent.connect(&server));
+    let directions = [(&a.0, &a.1), (&a.1, &a.0), (&b.0, &b.1), (&b.1, &b.0)];
+    thread::scope(|scope| {
+        for ((mut from, to), seed) in directions.into_iter().zip(1..) {
+            let (sent, expected) = (block(seed), block(seed));
+            scope.spawn(move || {
+                (0..BLOCKS).for_each(|_| from.write_all(&sent).unwrap());
+                from.shutdown(Shutdown::Write).unwrap();
+            });
+            scope.spawn(move || expect_blocks(to, &expected, BLOCKS * expected.len()));
+        }
+    });
+    agent.wait_for_connections(0);
+}
+
+#[test]
+fn each_end_can_still_receive_after_it_has_closed_its_half() {
+    let (server, agent) = leader_and_agent();
+    for client_is_first in [true, false] {
+        let (client, accepted) = agent.connect(&server);
+        let (mut first, second) = match client_is_first {
+            true => (&client, &accepted),
+            false => (&accepted, &client),
+        };
+        first.write_all(b"last words").unwrap();
+        first.shutdown(Shutdown::Write).unwrap();
+        expect_text(second, "last words");
+        expect_end(second);
+        transfer(second, first, "answer");
+        second.shutdown(Shutdown::Write).unwrap();
+        expect_end(first);
+        let end = if client_is_first {
+            "client_closed"
+        } else {
+            "server_closed"
+        };
+        assert_eq!(agent.log_line(client.local_addr().unwrap())["end"], end);
+    }
+    agent.wait_for_connections(0);
+}
+
+#[test]
+fn a_reset_of_one_end_reaches_the_other_as_a_reset() {
+    let (server, agent) = leader_and_agent();
+    for (client_resets, end) in [(true, "client_reset"), (false, "server_reset")] {
+        let (client, accepted) = agent.connect(&server);
+        exchange(&client, &accepted);
+        let address = client.local_addr().unwrap();
+        let (first, second) = match client_resets {
+            true => (client, accepted),
+            false => (accepted, client),
+        };
+        reset(first);
+        expect_reset(&second);
+        assert_eq!(agent.log_line(address)["end"], end);
+    }
+    agent.wait_for_connections(0);
+}
+
+/// Writes blocks until the receiver accepts no more. Returns the number of bytes.
+fn fill(mut stream: &TcpStream, block: &[u8]) -> usize {
+    // Far more than the buffers of four sockets and a pipe.
+    const LENGTH_MAX: usize = 256 << 20;
+    stream
+        .set_write_timeout(Some(Duration::from_millis(200)))
+        .unwrap();
+    let mut length = 0;
+    while length < LENGTH_MAX {
+        match stream.write(&block[length % block.len()..]) {
+            Ok(written) => length += written,
+            Err(error) if error.kind() == ErrorKind::WouldBlock => return length,
+            Err(error) => panic!("{error}"),
+        }
+    }
+    panic!("the proxy stores the bytes for a slow reader without a limit");
+}
+
+#[test]
+fn a_slow_reader_only_stops_its_own_sender_and_loses_nothing() {
+    let (server, agent) = leader_and_agent();
+    let (client, accepted) = agent.connect(&server);
+    let block = block(0);
+    let length = fill(&accepted, &block);
+    transfer(&client, &accepted, "the other direction");
+    let other = agent.connect(&server);
+    exchange(&other.0, &other.1);
+    drop(accepted);
+    expect_blocks(&client, &block, length);
+}
+
+#[test]
+fn a_connection_with_full_buffers_ends_if_its_reader_resets_it() {
+    let (server, agent) = leader_and_agent();
+    let (client, accepted) = agent.connect(&server);
+    fill(&accepted, &block(0));
+    reset(client);
+    expect_reset(&accepted);
+    // No byte of the old connection may remain in a pipe that is used again.
+    let (client, accepted) = agent.connect(&server);
+    exchange(&client, &accepted);
+}
+
+#[test]
+fn clients_and_servers_can_have_different_address_families() {
+    let ipv6_port = || Port::on(Ipv6Addr::LOCALHOST.into());
+    let (Some(server_port), Some(listen)) = (ipv6_port(), ipv6_port()) else {
+        return eprintln!("SKIPPED: this test requires the address ::1");
+    };
+    let server = Server::on(server_port, LEADER);
+    let agent = Agent::start(&[&server], TO_LEADER);
+    agent.wait_for_targets(&["n1"]);
+    let (client, accepted) = agent.connect(&server);
+    exchange(&client, &accepted);
+    assert!(client.peer_addr().unwrap().is_ipv4() && accepted.peer_addr().unwrap().is_ipv6());
+
+    let server = Server::new(LEADER);
+    let second = format!("[service.t]\nlisten = \"{}\"\npool = \"p\"", listen.address);
+    let agent = Agent::start(&[&server], &format!("{TO_LEADER}\n{second}\n{TO_LEADER}"));
+    agent.wait_for_targets(&["n1"]);
+    exchange(&connect(listen.address), &server.accept());
+}

@@ -1,0 +1,128 @@
+//! Servers on loopback. The test itself accepts their connections, and sets their roles.
+
+use std::io::{BufRead as _, BufReader, ErrorKind, Write as _};
+use std::net::{IpAddr, Ipv4Addr, SocketAddr, TcpListener, TcpStream};
+use std::os::fd::OwnedFd;
+use std::sync::Arc;
+use std::thread;
+
+use parking_lot::Mutex;
+use rustix::net::{self, AddressFamily, SocketFlags, SocketType};
+
+use crate::{wait_for, with_timeouts};
+
+/// The path that a leader answers with 200.
+pub const LEADER: &str = "/primary";
+/// The path that a replica answers with 200.
+pub const REPLICA: &str = "/replica";
+
+/// A port that refuses connections. The kernel gives it to no other test, but `lb` can listen on it.
+pub struct Port {
+    pub address: SocketAddr,
+    socket: OwnedFd,
+}
+
+impl Port {
+    pub fn new() -> Self {
+        Self::on(Ipv4Addr::LOCALHOST.into()).unwrap()
+    }
+
+    /// Returns `None` if this host does not have the address.
+    pub fn on(ip: IpAddr) -> Option<Self> {
+        let family = match ip {
+            IpAddr::V4(_) => AddressFamily::INET,
+            IpAddr::V6(_) => AddressFamily::INET6,
+        };
+        let flags = SocketFlags::CLOEXEC | SocketFlags::NONBLOCK;
+        let socket = net::socket_with(family, SocketType::STREAM, flags, None).ok()?;
+        net::sockopt::set_socket_reuseaddr(&socket, true).unwrap();
+        net::bind(&socket, &SocketAddr::new(ip, 0)).ok()?;
+        let address = net::getsockname(&socket).unwrap().try_into().unwrap();
+        Some(Self { address, socket })
+    }
+
+    /// Starts to listen, without blocking.
+    pub fn listen(&self) -> TcpListener {
+        net::listen(&self.socket, 1024).unwrap();
+        self.socket.try_clone().unwrap().into()
+    }
+}
+
+pub struct Server {
+    port: Port,
+    listener: Option<TcpListener>,
+    pub check_port: u16,
+    role: Arc<Mutex<&'static str>>,
+}
+
+impl Server {
+    pub fn new(role: &'static str) -> Self {
+        Self::on(Port::new(), role)
+    }
+
+    pub fn on(port: Port, role: &'static str) -> Self {
+        let mut server = Self::refusing_on(port, role);
+        server.listen();
+        server
+    }
+
+    /// Returns a server that passes its checks, but refuses clients until it listens.
+    pub fn refusing_on(port: Port, role: &'static str) -> Self {
+        let checks = TcpListener::bind((port.address.ip(), 0)).unwrap();
+        let server = Self {
+            port,
+            listener: None,
+            check_port: checks.local_addr().unwrap().port(),
+            role: Arc::new(Mutex::new(role)),
+        };
+        let role = Arc::clone(&server.role);
+        thread::spawn(move || {
+            for check in checks.incoming().flatten() {
+                let role = Arc::clone(&role);
+                thread::spawn(move || answer_checks(&check, &role));
+            }
+        });
+        server
+    }
+
+    pub fn listen(&mut self) {
+        self.listener = Some(self.port.listen());
+    }
+
+    pub fn set_role(&self, role: &'static str) {
+        *self.role.lock() = role;
+    }
+
+    pub fn address(&self) -> SocketAddr {
+        self.port.address
+    }
+
+    /// Returns the next connection, if there is one.
+    pub fn try_accept(&self) -> Option<TcpStream> {
+        match self.listener.as_ref().unwrap().accept() {
+            Ok((stream, _)) => Some(with_timeouts(stream)),
+            Err(error) if error.kind() == ErrorKind::WouldBlock => None,
+            Err(error) => panic!("{error}"),
+        }
+    }
+
+    #[track_caller]
+    pub fn accept(&self) -> TcpStream {
+        wait_for("a connection at the server", || self.try_accept())
+    }
+}
+
+fn answer_checks(mut stream: &TcpStream, role: &Mutex<&str>) {
+    let mut path = String::new();
+    for line in BufReader::new(stream).lines().map_while(Result::ok) {
+        if let Some(request) = line.strip_prefix("GET ") {
+            path = request.split(' ').next().unwrap().to_owned();
+        } else if line.is_empty() {
+            let is_other_role = [LEADER, REPLICA].contains(&&*path) && path != *role.lock();
+            let status = if is_other_role { 503 } else { 200 };
+            let response = format!("HTTP/1.1 {status} -\r\nContent-Length: 0\r\n\r\n");
+            // The agent may have stopped.
+            let _ = stream.write_all(response.as_bytes());
+        }
+    }
+}
