@@ -30,6 +30,7 @@ use aya_ebpf::helpers::generated::bpf_redirect;
 use aya_ebpf::macros::{cgroup_sock, cgroup_sock_addr, classifier, sock_ops, xdp};
 use aya_ebpf::programs::{SockAddrContext, SockContext, SockOpsContext, TcContext, XdpContext};
 use lb_common::datapath::PacketResult;
+use lb_common::tables::proxy::ProxyRequest;
 use lb_common::tables::socket::SocketCookie;
 use lb_common::tables::verdict::PacketAction;
 use lb_common::wire::addr::{Ipv4, Ipv6};
@@ -170,6 +171,17 @@ pub fn lb_release(context: XdpContext) -> u32 {
     // address.
     socket::release_any_family(SocketCookie(unsafe { cookie.read_unaligned() }));
     1
+}
+
+/// Selects a server for a client that waits in the proxy, for the agent.
+#[xdp]
+pub fn lb_proxy(context: XdpContext) -> u32 {
+    let Some(request) = context.at::<ProxyRequest>(0) else {
+        return u32::MAX;
+    };
+    // SAFETY: `at` has checked the range; the packet is only guaranteed to begin at an even
+    // address.
+    socket::admit_proxied(&unsafe { request.read_unaligned() })
 }
 
 /// The kernel only allows some helpers in programs with such a license.

@@ -17,6 +17,7 @@ use lb_common::tables::layout::{MAC_CACHE_CAPACITY, MACS_CAPACITY};
 use lb_common::tables::limit::SourceState;
 use lb_common::tables::link::LinkMtu;
 use lb_common::tables::log::{ConnectionRecord, LogCounters};
+use lb_common::tables::proxy::{Host, Origin};
 use lb_common::tables::queue::{AdmissionTarget, QueuedFrame, RECENT_SYNS_CAPACITY, WaitingUntil};
 use lb_common::tables::service::{
     Listener, PREFIXES_CAPACITY, Prefix, Rule, SLOTS_MIN, Service, ServiceId, SourceKey,
@@ -108,6 +109,8 @@ family_maps! {
     replicated, REPLICATED: PerCpuArray<PacketContext<A>> = PerCpuArray::with_max_entries(1, 0);
     /// The result of a dry run.
     traces, TRACES: Array<Trace<A>> = Array::with_max_entries(1, 0);
+    /// This host and its proxy.
+    host, HOST: Array<Host<A>> = Array::with_max_entries(1, 0);
 }
 
 /// Addresses and ports that may be ours.
@@ -181,6 +184,12 @@ pub static RECENT_SYNS: PerCpuArray<QueuedFrame> =
 /// service's queue. The map is not pinned, because the values expire.
 #[map]
 pub static WAITING: Array<WaitingUntil> = Array::with_max_entries(ServiceId::CAPACITY, 0);
+/// The sockets that were sent to the proxy. The agent sets the size.
+#[map]
+pub static DIVERTED: LruHashMap<SocketCookie, Origin> = LruHashMap::with_max_entries(1, 0);
+/// The same by the address and port that the proxy sees. The agent sets the size.
+#[map]
+pub static ORIGINS: LruHashMap<FlowKey<Ipv6>, Origin> = LruHashMap::with_max_entries(1, 0);
 /// The server and the service in the verdict on the last packet from the queue.
 #[map]
 pub static ADMISSION: Array<AdmissionTarget> = Array::with_max_entries(1, 0);

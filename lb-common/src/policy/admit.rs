@@ -8,7 +8,7 @@ use crate::base::hash::{below, finish, mix};
 use crate::policy::choose::{Choice, next_free_target, search_start, select_target};
 use crate::policy::context::{Admission, PacketContext};
 use crate::policy::select;
-use crate::tables::flow::{Direction, Flow, FlowKey, Progress, TargetVersion};
+use crate::tables::flow::{Direction, Flow, FlowKey, Progress, TargetVersion, Tick};
 use crate::tables::limit::next_due;
 use crate::tables::queue::ReservedIndex;
 use crate::tables::service::{Algorithm, Listener, Options, Rule, Service, ServiceId, SourceKey};
@@ -187,15 +187,7 @@ fn check_packet<A: Address, T: Tables<A>>(
         return Ok(None);
     }
     let choice = match check_limits(tables, segment, &service, tried) {
-        // Other connections wait in the queue of this full service. A new connection must not
-        // overtake them.
-        Ok(())
-            if service.options.contains(Options::QUEUE)
-                && tried.counts_for_rate()
-                && tables.waiting_until(service.id).includes(context.now) =>
-        {
-            Err(Reason::ServiceFull)
-        }
+        Ok(()) if must_join_queue(tables, &service, tried, context.now) => Err(Reason::ServiceFull),
         Ok(()) => select_target(tables, segment, &service, tried, context.now),
         Err(reason) => Err(reason),
     };
@@ -208,6 +200,20 @@ fn check_packet<A: Address, T: Tables<A>>(
             TargetId::NONE,
         )),
     }
+}
+
+/// Returns true if other connections wait in the queue of this full service. A new connection must
+/// not overtake them.
+#[inline(always)]
+pub(crate) fn must_join_queue<A: Address, T: Tables<A>>(
+    tables: &T,
+    service: &Service,
+    tried: &TriedServers,
+    now: Tick,
+) -> bool {
+    service.options.contains(Options::QUEUE)
+        && tried.counts_for_rate()
+        && tables.waiting_until(service.id).includes(now)
 }
 
 /// Returns the verdict for a rejected connection. `on_no_target` and `on_full` of the service

@@ -4,20 +4,23 @@
 //! Access rules, limits, target selection and connection counts are the same as for packets.
 //! One thing differs: these packets do not pass through the balancer, so a connection counts as
 //! open from `connect()` until its socket is no longer connected, or the process closes it.
+//!
+//! The agent's proxy runs the same policy for the connections that it has accepted: see [`admit`].
 
 use core::hint::cold_path;
 
-use crate::policy::admit::check_limits;
+use crate::policy::admit::{check_limits, must_join_queue, rejection};
 use crate::policy::choose::{Choice, select_free_target};
 use crate::policy::connection_count;
 use crate::policy::connection_log::{log_closed_socket, log_refused_connect};
 use crate::policy::handshake::exceeded_limit;
 use crate::tables::flow::{FlowKey, Tick};
-use crate::tables::service::{Service, SourceKey};
+use crate::tables::service::{Algorithm, Service, SourceKey};
 use crate::tables::socket::{SocketCookie, SteeredSocket};
+use crate::tables::target::TargetId;
 use crate::tables::tried::TriedServers;
 use crate::tables::verdict::{Reason, Verdict};
-use crate::tables::{Affinity, Inserted, Sockets};
+use crate::tables::{Affinity, Inserted, Sockets, Tables};
 use crate::wire::addr::{Address, Port};
 use crate::wire::frame::Segment;
 
@@ -58,8 +61,10 @@ const fn connection_key<A>(source: A, cookie: SocketCookie, vip: A, port: Port) 
 }
 
 /// Steers a connection to `service`. An earlier connection of the socket must have been released.
-/// Returns [`Reason::Opened`] with the selected target, or the
-/// reason for the rejection.
+/// Returns [`Reason::Opened`] with the selected target, or the reason for the rejection.
+///
+/// [`Reason::Queued`] means that the connection should wait in the proxy. If it cannot, the caller
+/// must call [`refuse`].
 #[inline(always)]
 pub fn connect<A: Address, T: Sockets<A>>(
     tables: &T,
@@ -68,23 +73,54 @@ pub fn connect<A: Address, T: Sockets<A>>(
     service: &Service,
     now: Tick,
 ) -> Verdict {
-    let reject = |reason| {
-        cold_path();
-        let verdict = Verdict::for_service(reason, service.id);
-        log_refused_connect(tables, &syn.key, &verdict);
-        verdict
-    };
-    let tried = TriedServers::default();
-    if let Err(reason) = check_limits(tables, syn, service, &tried) {
-        return reject(reason);
+    match admit(tables, cookie, syn, service, &TriedServers::default(), now) {
+        Ok(target) => Verdict {
+            target,
+            ..Verdict::for_service(Reason::Opened, service.id)
+        },
+        Err(reason) => {
+            cold_path();
+            let verdict = rejection(reason, service.id, service.options, TargetId::NONE);
+            match verdict.reason {
+                Reason::Queued => verdict,
+                _ => refuse(tables, syn, &verdict),
+            }
+        }
     }
-    let choice = match select_free_target(tables, syn, service, &tried, now) {
-        Ok(choice) => choice,
-        Err(reason) => return reject(reason),
-    };
-    let reason = open(tables, cookie, syn, service, &choice, now);
-    if reason != Reason::Opened {
-        return reject(reason);
+}
+
+/// Logs a connection that got no server with `verdict`, and returns its final verdict.
+#[inline(always)]
+pub fn refuse<A: Address, T: Sockets<A>>(
+    tables: &T,
+    syn: &Segment<A>,
+    verdict: &Verdict,
+) -> Verdict {
+    let verdict = Verdict::for_service(verdict.refusal, verdict.service);
+    log_refused_connect(tables, &syn.key, &verdict);
+    verdict
+}
+
+/// Selects a target that is not in `tried`, and counts the connection as open until [`release`].
+///
+/// # Errors
+/// The reason why the connection gets no target.
+#[inline(always)]
+pub fn admit<A: Address, T: Sockets<A>>(
+    tables: &T,
+    cookie: SocketCookie,
+    syn: &Segment<A>,
+    service: &Service,
+    tried: &TriedServers,
+    now: Tick,
+) -> Result<TargetId, Reason> {
+    check_turn(tables, syn, service, tried, now)?;
+    let mut selecting = *syn;
+    selecting.key.source = identity(&syn.key, service, || tables.host_address());
+    let choice = select_free_target(tables, &selecting, service, tried, now)?;
+    match open(tables, cookie, syn, service, &choice, now) {
+        Reason::Opened => {}
+        reason => return Err(reason),
     }
     if service.affinity_timeout != 0 {
         cold_path();
@@ -93,13 +129,61 @@ pub fn connect<A: Address, T: Sockets<A>>(
             generation: choice.version.generation,
             last_used: now,
         };
-        let client = SourceKey::new(syn.key.source, service.id);
+        let client = SourceKey::new(selecting.key.source, service.id);
         tables.set_affinity(&client, &affinity);
     }
-    Verdict {
-        target: choice.version.target,
-        ..Verdict::for_service(Reason::Opened, service.id)
+    Ok(choice.version.target)
+}
+
+/// Returns the target that [`admit`] would select for a new connection, for `lb trace`.
+///
+/// # Errors
+/// The reason why the connection would get no target.
+pub fn predict<A: Address, T: Tables<A>>(
+    tables: &T,
+    syn: &Segment<A>,
+    service: &Service,
+    host_address: Option<A>,
+    now: Tick,
+) -> Result<TargetId, Reason> {
+    let (tried, mut selecting) = (TriedServers::default(), *syn);
+    check_turn(tables, syn, service, &tried, now)?;
+    selecting.key.source = identity(&syn.key, service, || host_address);
+    let choice = select_free_target(tables, &selecting, service, &tried, now)?;
+    Ok(choice.version.target)
+}
+
+/// Checks the rules and limits, and that a new connection does not overtake those in the queue.
+#[inline(always)]
+fn check_turn<A: Address, T: Tables<A>>(
+    tables: &T,
+    syn: &Segment<A>,
+    service: &Service,
+    tried: &TriedServers,
+    now: Tick,
+) -> Result<(), Reason> {
+    check_limits(tables, syn, service, tried)?;
+    match must_join_queue(tables, service, tried, now) {
+        true => Err(Reason::ServiceFull),
+        false => Ok(()),
     }
+}
+
+/// Returns the client address by which a target is selected. The VIP and the loopback address are
+/// the same on every host, so with `source-hash`, the clients of all hosts would get one server.
+#[inline(always)]
+fn identity<A: Address>(
+    key: &FlowKey<A>,
+    service: &Service,
+    host_address: impl FnOnce() -> Option<A>,
+) -> A {
+    if service.algorithm() == Algorithm::SourceHash
+        && (key.source == key.destination || key.source.is_loopback())
+        && let Some(address) = host_address()
+    {
+        return address;
+    }
+    key.source
 }
 
 /// Counts the connection and adds the socket to SOCKETS. Returns [`Reason::Opened`], or the
@@ -171,8 +255,11 @@ pub fn release<A: Address, T: Sockets<A>>(tables: &T, cookie: SocketCookie) {
     let SteeredSocket { client, target, .. } = steered;
     if let Some(entry) = tables.target(target) {
         connection_count::count_closed(tables, entry.service, target, client);
-        let key = connection_key(client, cookie, entry.vip, entry.vip_port);
-        log_closed_socket(tables, &key, &steered, &entry);
+        // The proxy knows more about its connections, and logs them itself.
+        if !cookie.is_of_proxy() {
+            let key = connection_key(client, cookie, entry.vip, entry.vip_port);
+            log_closed_socket(tables, &key, &steered, &entry);
+        }
     }
 }
 

@@ -16,6 +16,7 @@ pub mod layout;
 pub mod limit;
 pub mod link;
 pub mod log;
+pub mod proxy;
 pub mod queue;
 pub mod reap_list;
 pub mod replication;
@@ -287,6 +288,11 @@ pub trait Tables<A: Address>: SharedTables {
 
 /// The tables for sockets that are steered in `connect()`.
 pub trait Sockets<A: Address>: Tables<A> {
+    /// Returns the address of this host that leads to the servers, if it is known.
+    #[inline(always)]
+    fn host_address(&self) -> Option<A> {
+        None
+    }
     /// Looks up a steered socket.
     fn socket(&self, cookie: SocketCookie) -> Option<SteeredSocket<A>>;
     /// Adds or changes the entry of a steered socket.

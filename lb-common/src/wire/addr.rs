@@ -115,6 +115,17 @@ impl fmt::Debug for Ipv4 {
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
 pub struct Ipv6(pub [u32; 4]);
 
+impl Ipv6 {
+    /// Returns the IPv4 address that is mapped into this address, if there is one.
+    #[inline(always)]
+    pub const fn to_mapped_ipv4(self) -> Option<Ipv4> {
+        match self.0 {
+            [0, 0, marker, address] if marker == 0xffff_u32.to_be() => Some(Ipv4(address)),
+            _ => None,
+        }
+    }
+}
+
 impl Address for Ipv6 {
     type Header = Ipv6Header;
     type KeyWords = [u64; 5];

@@ -1,7 +1,7 @@
 //! The address in a system call. The kernel allows a program to read and change it field by field,
 //! and only whole fields.
 
-use aya_ebpf::bindings::{bpf_sock, bpf_sock_addr};
+use aya_ebpf::bindings::{bpf_sock, bpf_sock_addr, bpf_sock_ops};
 use lb_common::wire::addr::{Ipv4, Ipv6, Port};
 
 use super::MappedIpv4;
@@ -14,6 +14,10 @@ const MAPPED: u32 = 0xffff_u32.to_be();
 pub trait SocketAddress {
     /// The type of the address.
     type Address: AddressFamily;
+    /// The loopback address.
+    const LOOPBACK: Self::Address;
+    /// Returns the address that [`mapped`](lb_common::wire::addr::Address::mapped) was called on.
+    fn from_mapped(address: Ipv6) -> Self::Address;
     /// Returns the address that the process connects to.
     fn address(call: *mut bpf_sock_addr) -> Self::Address;
     /// Returns the local address of the socket, or the unspecified address if it is not bound.
@@ -60,6 +64,25 @@ pub fn is_mapped(call: *mut bpf_sock_addr) -> bool {
         && read!(call.user_ip6[2]) == MAPPED
 }
 
+/// Returns the port that a socket is connected to.
+#[inline(always)]
+pub fn remote_port(event: *mut bpf_sock_ops) -> Port {
+    Port::new(u32::from_be(read!(event.remote_port)) as u16)
+}
+
+/// Returns a socket's own IPv4 address, IPv6 address and port. Only one of the addresses is valid.
+#[inline(always)]
+pub fn local_address(event: *mut bpf_sock_ops) -> (Ipv4, Ipv6, Port) {
+    let v6 = Ipv6([
+        read!(event.local_ip6[0]),
+        read!(event.local_ip6[1]),
+        read!(event.local_ip6[2]),
+        read!(event.local_ip6[3]),
+    ]);
+    let port = Port::new(read!(event.local_port) as u16);
+    (Ipv4(read!(event.local_ip4)), v6, port)
+}
+
 #[inline(always)]
 fn socket(call: *mut bpf_sock_addr) -> *mut bpf_sock {
     // SAFETY: the kernel called us with this context, which has a socket.
@@ -73,6 +96,12 @@ fn set_port(call: *mut bpf_sock_addr, port: Port) {
 
 impl SocketAddress for Ipv4 {
     type Address = Self;
+    const LOOPBACK: Self = Self(0x7f00_0001_u32.to_be());
+
+    #[inline(always)]
+    fn from_mapped(address: Ipv6) -> Self {
+        Self(address.0[3])
+    }
 
     #[inline(always)]
     fn address(call: *mut bpf_sock_addr) -> Self {
@@ -97,6 +126,12 @@ impl SocketAddress for Ipv4 {
 
 impl SocketAddress for MappedIpv4 {
     type Address = Ipv4;
+    const LOOPBACK: Ipv4 = Ipv4::LOOPBACK;
+
+    #[inline(always)]
+    fn from_mapped(address: Ipv6) -> Ipv4 {
+        Ipv4::from_mapped(address)
+    }
 
     #[inline(always)]
     fn address(call: *mut bpf_sock_addr) -> Ipv4 {
@@ -117,6 +152,12 @@ impl SocketAddress for MappedIpv4 {
 
 impl SocketAddress for Ipv6 {
     type Address = Self;
+    const LOOPBACK: Self = Self([0, 0, 0, 1_u32.to_be()]);
+
+    #[inline(always)]
+    fn from_mapped(address: Self) -> Self {
+        address
+    }
 
     #[inline(always)]
     fn address(call: *mut bpf_sock_addr) -> Self {

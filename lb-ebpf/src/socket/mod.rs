@@ -7,10 +7,12 @@
 //! no per-CPU memory except counters, which they change with a single instruction.
 
 mod address;
+mod proxy;
 mod table;
 
 use core::hint::cold_path;
 
+use address::SocketAddress;
 use aya_ebpf::EbpfContext as _;
 use aya_ebpf::bindings::{
     BPF_SOCK_OPS_STATE_CB, BPF_SOCK_OPS_STATE_CB_FLAG, BPF_SOCK_OPS_TCP_CONNECT_CB, BPF_TCP_CLOSE,
@@ -19,8 +21,9 @@ use aya_ebpf::bindings::{
 use aya_ebpf::helpers::generated::{bpf_get_netns_cookie, bpf_get_socket_cookie, bpf_set_retval};
 use aya_ebpf::programs::{SockAddrContext, SockContext, SockOpsContext};
 use lb_common::base::atomic::increment;
-use lb_common::policy::connect::{connect, peer_address, release, synthetic_syn};
+use lb_common::policy::connect::{connect, peer_address, refuse, release, synthetic_syn};
 use lb_common::tables::counters::service_verdict_index;
+use lb_common::tables::proxy::ProxyRequest;
 use lb_common::tables::service::{Listener, ServiceId};
 use lb_common::tables::socket::SocketCookie;
 use lb_common::tables::verdict::{Reason, Verdict};
@@ -30,7 +33,6 @@ use lb_common::wire::addr::{Ipv4, Ipv6};
 use crate::kernel;
 use crate::maps::{SERVICE_VERDICTS, TARGET_COUNTERS, VERDICTS};
 use crate::tables::Maps;
-use address::SocketAddress;
 
 /// The system call continues.
 const ALLOW: i32 = 1;
@@ -88,7 +90,14 @@ fn steer_connect<F: SocketAddress>(context: &SockAddrContext) -> i32 {
     }
     let cookie = cookie(context);
     let syn = synthetic_syn(F::bound_address(sock_addr), vip, port, cookie);
-    let verdict = connect(&Maps, cookie, &syn, &service, kernel::now());
+    let mut verdict = connect(&Maps, cookie, &syn, &service, kernel::now());
+    if verdict.reason == Reason::Queued {
+        cold_path();
+        if proxy::divert::<F>(context, cookie, &syn.key, true) {
+            return ALLOW;
+        }
+        verdict = refuse(&Maps, &syn, &verdict);
+    }
     count(&verdict);
     if verdict.reason != Reason::Opened {
         // SAFETY: the helper takes a number, and changes the result of the system call.
@@ -99,6 +108,16 @@ fn steer_connect<F: SocketAddress>(context: &SockAddrContext) -> i32 {
         F::set_address(sock_addr, target.server, target.port);
     }
     ALLOW
+}
+
+/// Answers a request of the proxy. The proxy counts the connections that get no server.
+#[inline(always)]
+pub fn admit_proxied(request: &ProxyRequest) -> u32 {
+    let verdict = proxy::admit_client(request);
+    if verdict.reason == Reason::Opened {
+        count(&verdict);
+    }
+    ProxyRequest::return_code(&verdict)
 }
 
 /// Returns true if connections of the process are steered.
@@ -123,9 +142,13 @@ pub fn getpeername6(context: &SockAddrContext) -> i32 {
 /// steered.
 #[inline(always)]
 pub fn set_peer_name<F: SocketAddress>(context: &SockAddrContext) -> i32 {
-    if address::protocol(context.sock_addr) == TCP
-        && let Some((vip, port)) = peer_address::<F::Address, _>(&Maps, cookie(context))
-    {
+    if address::protocol(context.sock_addr) != TCP {
+        return ALLOW;
+    }
+    let (cookie, port) = (cookie(context), address::port(context.sock_addr));
+    if let Some((vip, port)) = peer_address::<F::Address, _>(&Maps, cookie) {
+        F::set_address(context.sock_addr, vip, port);
+    } else if let Some((vip, port)) = proxy::requested_address::<F>(cookie, port) {
         F::set_address(context.sock_addr, vip, port);
     }
     ALLOW
@@ -163,6 +186,8 @@ pub fn connection_event(context: &SockOpsContext) -> u32 {
                 // Without this flag, there are no events for changes of the state.
                 let flags = context.cb_flags() | BPF_SOCK_OPS_STATE_CB_FLAG;
                 let _ = context.set_cb_flags(flags as i32);
+            } else {
+                proxy::announce(context, cookie);
             }
         }
         BPF_SOCK_OPS_STATE_CB if context.arg(1) == BPF_TCP_CLOSE => {

@@ -21,6 +21,12 @@ fn cell<A: AddressFamily>(cookie: SocketCookie) -> Option<*mut SocketCell<A>> {
 
 impl<A: AddressFamily> Sockets<A> for Maps {
     #[inline(always)]
+    fn host_address(&self) -> Option<A> {
+        let address = super::proxy::host::<A>()?.address;
+        (address != A::default()).then_some(address)
+    }
+
+    #[inline(always)]
     fn socket(&self, cookie: SocketCookie) -> Option<SteeredSocket<A>> {
         // SAFETY: the element exists as long as the map.
         match cell::<A>(cookie).map(|cell| unsafe { SocketCell::find(cell, cookie) }) {

@@ -56,6 +56,7 @@ fn every_program_passes_the_verifier_far_below_its_limit() {
         "lb_ended",
         "lb_peer4",
         "lb_peer6",
+        "lb_proxy",
         "lb_reap_v4",
         "lb_reap_v6",
         "lb_release",
