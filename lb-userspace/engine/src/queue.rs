@@ -8,6 +8,8 @@
 //! The connections that exceed the limit then wait in the queue, which stores the last packet of
 //! their handshake instead of a SYN.
 //!
+//! Connections that the proxy has accepted wait in the same order, but have no packet.
+//!
 //! The queue of each service is bounded. If it is full, a connection whose client is silent is
 //! evicted. Otherwise, the client address with the most waiting connections may lose its newest
 //! connection to make room for an address with fewer connections.
@@ -24,6 +26,7 @@ use std::time::{Duration, Instant};
 
 use handshakes::{Handshakes, Outcome};
 use lb_api::QueueStatus;
+use lb_common::tables::verdict::Reason;
 use pace::Pace;
 pub use reservations::Reservations;
 pub use waiting::TimestampChange;
@@ -75,12 +78,30 @@ pub struct WaitingPacket {
     pub connection: Connection,
     /// Index of the NIC that the frame arrived on.
     pub ifindex: u32,
-    /// The frame, as it was received.
+    /// The frame, as it was received. Empty for a connection of the proxy.
     pub frame: Box<[u8]>,
     /// The value of the TCP timestamp, if the packet is a SYN with this option.
     pub timestamp: Option<u32>,
     /// True if the service rejects this connection without a RST.
     pub is_rejected_silently: bool,
+}
+
+impl WaitingPacket {
+    /// Returns the entry for a connection that the proxy has accepted.
+    pub fn proxied(connection: Connection) -> Self {
+        Self {
+            connection,
+            ifindex: 0,
+            frame: Box::default(),
+            timestamp: None,
+            is_rejected_silently: false,
+        }
+    }
+
+    /// Returns true for a connection that the proxy has accepted.
+    pub fn is_proxied(&self) -> bool {
+        self.frame.is_empty()
+    }
 }
 
 /// Result of an attempt to admit a connection.
@@ -99,7 +120,23 @@ pub enum Attempt {
     Dropped,
 }
 
-/// The state of a connection in the kernel's tables.
+impl Attempt {
+    /// Returns what a verdict with this `reason` means for a waiting connection.
+    pub const fn after(reason: Reason) -> Self {
+        match reason {
+            reason if reason.is_forwarded() => Self::Admitted,
+            Reason::SourceFull | Reason::SynLost => Self::ClientLimited,
+            Reason::NoTarget => Self::NoServer,
+            Reason::ServersFull
+            | Reason::ServiceFull
+            | Reason::TableFull
+            | Reason::PortsExhausted => Self::Full,
+            _ => Self::Dropped,
+        }
+    }
+}
+
+/// The state of a connection in the kernel's tables, or in the proxy.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Stage {
     /// It is in no table.
@@ -193,6 +230,17 @@ impl Queues {
         match self.0.get_mut(&packet.connection.service) {
             Some(queue) => queue.add(now, packet, admitter),
             None => admitter.reject(&packet),
+        }
+    }
+
+    /// Removes a waiting connection whose client has given up.
+    pub fn abandon(&mut self, connection: Connection) {
+        if let Some(queue) = self.0.get_mut(&connection.service)
+            && let Some(&number) = queue.numbers.get(&connection.client)
+            && let Some(waiting) = queue.waiting.remove(number)
+        {
+            // The next round finds that the connection is gone, and ends the wait if it was the last.
+            queue.handshakes.insert(waiting.since, number, waiting);
         }
     }
 

@@ -64,7 +64,7 @@ fn syn(client: SocketAddr) -> WaitingPacket {
     WaitingPacket {
         connection: Connection { client, service },
         ifindex: 1,
-        frame: Box::default(),
+        frame: Box::new([0; 54]),
         timestamp: None,
         is_rejected_silently: false,
     }

@@ -53,15 +53,18 @@ impl Waiting {
         (self.packet, self.last_packet) = (packet, now);
     }
 
-    /// Returns true if the client has sent more than one packet, which a forged client does not.
+    /// Returns true if the client has sent more than one packet, which a forged client does not. A
+    /// client of the proxy has finished its handshake.
     pub(super) fn is_confirmed(&self) -> bool {
-        self.last_packet > self.since
+        self.last_packet > self.since || self.packet.is_proxied()
     }
 
     /// Returns the time from which the client counts as silent. This is only a guess: if the first
-    /// SYN in the queue was the client's third or fourth, the next one comes later.
-    pub(super) fn silent_from(&self) -> Instant {
-        self.last_packet + (self.last_packet - self.since) * 2 + SILENCE_MIN
+    /// SYN in the queue was the client's third or fourth, the next one comes later. A client of the
+    /// proxy never counts as silent, because the proxy reports when it gives up.
+    pub(super) fn silent_from(&self) -> Option<Instant> {
+        let overdue = self.last_packet + (self.last_packet - self.since) * 2 + SILENCE_MIN;
+        (!self.packet.is_proxied()).then_some(overdue)
     }
 
     pub(super) fn timestamp_change(&self, now: Instant) -> TimestampChange {

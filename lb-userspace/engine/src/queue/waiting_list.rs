@@ -35,7 +35,9 @@ impl WaitingList {
         self.update_source(waiting.packet.connection.client, |numbers| {
             numbers.insert(number);
         });
-        self.by_silence.insert((waiting.silent_from(), number));
+        if let Some(silent_from) = waiting.silent_from() {
+            self.by_silence.insert((silent_from, number));
+        }
         if !waiting.is_confirmed() {
             self.unconfirmed.insert(number);
         }
@@ -44,7 +46,9 @@ impl WaitingList {
 
     pub(super) fn remove(&mut self, number: u64) -> Option<Waiting> {
         let waiting = self.by_number.remove(&number)?;
-        self.by_silence.remove(&(waiting.silent_from(), number));
+        if let Some(silent_from) = waiting.silent_from() {
+            self.by_silence.remove(&(silent_from, number));
+        }
         self.unconfirmed.remove(&number);
         self.update_source(waiting.packet.connection.client, |numbers| {
             numbers.remove(&number);

@@ -1,7 +1,7 @@
 //! Contents of the BPF maps as plain data.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -237,6 +237,16 @@ impl KernelTables {
             (&[id], []) if id != TargetId::NONE => Some(id),
             _ => None,
         }
+    }
+
+    /// Returns the access rule of a service for a client: the one with the longest prefix.
+    pub fn rule_for(&self, service: ServiceId, client: IpAddr) -> Option<(IpNet, Access)> {
+        // The default network, 0.0.0.0/0, comes before all others.
+        let rules = self.rules.range((service, IpNet::default())..);
+        let rules = rules.take_while(|((id, _), _)| *id == service);
+        let rules = rules.map(|(&(_, network), &access)| (network, access));
+        let matching = rules.filter(|(network, _)| network.contains(&client));
+        matching.max_by_key(|(network, _)| network.prefix_len())
     }
 
     /// Applies one step of a plan.
