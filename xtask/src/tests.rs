@@ -199,7 +199,8 @@ const LAYERS: [(&str, &[&str]); 5] = [
     (
         "lb-userspace/src/shell/",
         &[
-            "process", "network", "kernel", "checks", "peers", "operator", "agent",
+            "process", "network", "kernel", "proxy", "paths", "checks", "peers", "operator",
+            "agent",
         ],
     ),
 ];

@@ -99,6 +99,9 @@ pub struct Status {
     /// True if new connections are rejected because the connection table is full.
     #[serde(default)]
     pub table_full: bool,
+    /// Connections in the proxy, including those that wait. They end if this host or the agent fails.
+    #[serde(default)]
+    pub proxied: u64,
     /// Messages for the operator, the most urgent first.
     #[serde(default)]
     pub concerns: Vec<Concern>,
@@ -124,6 +127,9 @@ impl Status {
         let Self {
             interface, hook, ..
         } = self;
+        if *hook == Hook::None {
+            return "the proxy (hook none)".to_owned();
+        }
         let nics = (!interface.is_empty()).then(|| format!("{interface} ({hook})"));
         let cgroup = self.cgroup.iter().map(|cgroup| format!("cgroup {cgroup}"));
         nics.into_iter()

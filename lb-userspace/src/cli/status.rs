@@ -51,6 +51,7 @@ pub(super) fn print(status: &Status, out: &mut dyn Write) -> io::Result<()> {
         problems,
         host_concerns: _,
         table_full,
+        proxied,
         concerns,
         peer,
     } = status;
@@ -66,6 +67,14 @@ pub(super) fn print(status: &Status, out: &mut dyn Write) -> io::Result<()> {
         writeln!(out, "agent log: {error}")?;
     }
     print_connection_log(connection_log.as_ref(), out)?;
+    match proxied {
+        0 => {}
+        1 => writeln!(out, "1 connection is proxied: it ends if this host fails")?,
+        _ => writeln!(
+            out,
+            "{proxied} connections are proxied: they end if this host fails"
+        )?,
+    }
     if let Some(peer) = peer.as_ref().filter(|peer| peer.connected) {
         print_peer(peer, out)?;
     }

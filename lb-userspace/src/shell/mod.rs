@@ -5,6 +5,8 @@
 //! - [`process`]: the process itself: log, panics, open files, state files, systemd
 //! - [`network`]: interfaces, VIPs, next hops and DNS
 //! - [`kernel`]: the kernel program and its maps
+//! - [`proxy`]: the data path in the agent
+//! - [`paths`]: what spans both data paths: the queue, and their counters and connections
 //! - [`checks`]: health checks and their credentials
 //! - [`peers`]: replication of connections to the other balancer of a pair
 //! - [`operator`]: admin socket, web port, connection log, history, `lb trace`
@@ -15,6 +17,10 @@ pub mod process;
 pub mod network;
 
 pub mod kernel;
+
+pub mod proxy;
+
+pub mod paths;
 
 pub mod checks;
 

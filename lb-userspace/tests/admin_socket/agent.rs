@@ -237,6 +237,7 @@ pub fn status() -> Status {
         connection_log: None,
         delay_ms: 0,
         problems: vec![],
+        proxied: 0,
         table_full: false,
         host_concerns: vec![],
         peer: None,

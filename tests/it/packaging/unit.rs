@@ -48,7 +48,7 @@ impl Service {
     fn start(&mut self) {
         let bpffs = self.site.lab.bpffs().display().to_string();
         for exec_start_pre in settings("ExecStartPre") {
-            let command = exec_start_pre.strip_prefix('+').unwrap();
+            let command = exec_start_pre.strip_prefix("-+").unwrap();
             let command = command.replace("/sys/fs/bpf", &bpffs);
             let command = command.replace("lb:lb", &format!("{USER}:{USER}"));
             let done = Command::new("sh").args(["-c", &command]).status().unwrap();

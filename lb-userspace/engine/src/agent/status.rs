@@ -68,6 +68,7 @@ impl Agent {
             interface: self.config.interfaces.join(", "),
             cgroup: self.config.cgroup.cgroup().map(str::to_owned),
             hook: self.config.hook,
+            proxied: 0,
             pid: std::process::id(),
             uptime_ms: milliseconds(now.saturating_duration_since(self.started)),
             services: self

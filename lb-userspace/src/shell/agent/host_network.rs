@@ -4,7 +4,7 @@
 use std::net::IpAddr;
 use std::path::Path;
 
-use lb_config::{Config, WILDCARD_ADDRESSES_MAX};
+use lb_config::{Config, Hook, WILDCARD_ADDRESSES_MAX};
 use tracing::{info, warn};
 
 use crate::shell::agent::run::{RunError, io_error};
@@ -12,6 +12,7 @@ use crate::shell::kernel::load::leftovers::Leftover;
 use crate::shell::network::default_interfaces;
 use crate::shell::network::next_hops::is_routable;
 use crate::shell::network::nics::Nics;
+use crate::shell::network::vips::may_add_vips;
 
 /// The NICs that the agent uses, and the addresses of the host.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -30,7 +31,8 @@ impl HostNetwork {
         let nics = Nics::read().await;
         let nics = nics.map_err(io_error("read the interfaces from netlink"))?;
         let mut interfaces = config.interfaces.clone();
-        if config.needs_default_interfaces() {
+        // Without a kernel program, the NICs are only needed for the VIPs.
+        if config.needs_default_interfaces() && (config.hook != Hook::None || may_add_vips()) {
             interfaces = default_interfaces::select(config, &nics).await;
             // The pinned maps are named after the first NIC, and must be found again even if the
             // routes have changed.

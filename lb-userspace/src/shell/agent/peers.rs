@@ -1,18 +1,11 @@
 //! Answers the requests of the replication threads about targets.
 
 use lb_common::tables::flow::TargetVersion;
+use lb_common::tables::target::{Generation, TargetId};
 use lb_engine::{Refusal, TargetDescription};
 
 use crate::shell::agent::run::{Balancer, RunError};
-use crate::shell::peers::{AcceptedTarget, PeerLink, TargetRequest};
-
-/// Returns the next request. Never returns if no pair is configured.
-pub(super) async fn next_request(peer: &mut Option<PeerLink>) -> Option<TargetRequest> {
-    match peer {
-        Some(peer) => peer.next_request().await,
-        None => std::future::pending().await,
-    }
-}
+use crate::shell::peers::{AcceptedTarget, TargetRequest};
 
 impl Balancer {
     /// Answers a request of a replication thread.
@@ -24,8 +17,8 @@ impl Balancer {
         match request {
             TargetRequest::Describe(reply) => {
                 let targets = self.agent.describe_targets();
-                let described = targets
-                    .map(|(id, description)| Ok((id, self.tables.generation(id)?, description)));
+                let described =
+                    targets.map(|(id, description)| Ok((id, self.generation(id)?, description)));
                 let described: Result<Vec<_>, RunError> = described.collect();
                 drop(reply.send(described?));
             }
@@ -34,6 +27,16 @@ impl Balancer {
             }
         }
         Ok(())
+    }
+
+    /// Returns the kernel's generation of a target. A pair always has a kernel program.
+    fn generation(&self, id: TargetId) -> Result<Generation, RunError> {
+        let generation = self
+            .paths
+            .kernel
+            .as_ref()
+            .map(|kernel| kernel.tables.generation(id));
+        Ok(generation.transpose()?.unwrap_or_default())
     }
 
     fn accept_targets(
@@ -48,7 +51,7 @@ impl Balancer {
             Ok(target) => Ok(Ok(AcceptedTarget {
                 version: TargetVersion {
                     target,
-                    generation: self.tables.generation(target)?,
+                    generation: self.generation(target)?,
                 },
                 needs_leader: self.agent.needs_leader(target),
             })),

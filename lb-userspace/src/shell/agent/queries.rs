@@ -11,7 +11,6 @@ use tracing::warn;
 use crate::shell::agent::run::{Balancer, RunError};
 use crate::shell::operator::admin::{Query, QueryError};
 use crate::shell::operator::agent_view::AgentView;
-use crate::shell::peers::PeerLink;
 
 /// Returns one event for the connections of `client` that an operator has reset. An event for each
 /// connection could evict all other events from the history.
@@ -61,8 +60,8 @@ impl Balancer {
                 spawn_blocking(move || drop(reply.send(view.snapshot())));
             }
             Query::Flows(filter, answer) => {
-                let (view, flow_sweeper) = (self.agent_view(), Arc::clone(&self.flow_sweeper));
-                let flows = async move { view.flows(&flow_sweeper, filter).await };
+                let view = self.agent_view();
+                let flows = async move { view.flows(filter).await };
                 tokio::spawn(async move { drop(answer.send(flows.await)) });
             }
             Query::Events(filter, answer) => {
@@ -72,7 +71,7 @@ impl Balancer {
                 tokio::spawn(async move { answer.send(Ok(history.events(&filter))) });
             }
             Query::Trace(query, answer) => {
-                let (view, tracer) = (self.agent_view(), Arc::clone(&self.tracer));
+                let (view, tracer) = (self.agent_view(), Arc::clone(&self.paths.tracer));
                 spawn_blocking(move || drop(answer.send(tracer.answer(&query, &view))));
             }
             Query::Reload(reply) => self.config_reader.request(&self.options, Some(reply)),
@@ -83,10 +82,10 @@ impl Balancer {
             Query::Pause(request, answer) => drop(answer.send(self.pause(request).await?)),
             Query::Resume(request, answer) => drop(answer.send(self.resume(request).await?)),
             Query::Reset(request, answer) => {
-                let (view, flow_sweeper) = (self.agent_view(), Arc::clone(&self.flow_sweeper));
+                let view = self.agent_view();
                 let history = self.history.clone();
                 tokio::spawn(async move {
-                    let reset = view.reset_client(&flow_sweeper, request.client).await;
+                    let reset = view.reset_client(request.client).await;
                     if let Ok(connections) = &reset {
                         history.add(reset_event(request.client.ip(), connections));
                     }
@@ -127,28 +126,17 @@ impl Balancer {
 
     /// Returns a copy of the agent's state, which other threads can read.
     fn agent_view(&self) -> AgentView {
-        // `PeerLink::status` also locks `last_sweep`, so it must be called before that lock is
-        // taken below.
-        let peer = self.peer.as_ref().map(PeerLink::status);
+        let mut host_concerns = self.paths.concerns();
+        host_concerns.extend(self.web_server.concern());
         AgentView {
             agent: self.agent.clone(),
             overrides: self.layers.overrides.clone(),
-            last_sweep: Arc::clone(&self.last_sweep.lock()),
             history: self.history.clone(),
-            vip_problems: self.vip_manager.problems(),
+            vip_problems: self.paths.problems(&self.config),
             reload_error: self.reload_error.clone(),
-            host_concerns: [
-                self.datapath.concerns(),
-                self.host_checks.concerns(),
-                self.egress_failure
-                    .iter()
-                    .cloned()
-                    .chain(self.web_server.concern())
-                    .collect(),
-            ]
-            .concat(),
+            host_concerns,
             loop_delay: self.loop_delay,
-            peer,
+            peer: self.paths.peer_status(),
             resources: Arc::clone(&self.resources),
         }
     }

@@ -15,9 +15,8 @@ use tracing::{error, info};
 use crate::shell::agent::config_reader::ReloadWaiter;
 use crate::shell::agent::layers::ConfigLayers;
 use crate::shell::agent::overrides;
-use crate::shell::agent::run::{Balancer, RunError, flow_timeouts};
+use crate::shell::agent::run::{Balancer, RunError};
 use crate::shell::kernel::load::Families;
-use crate::shell::network::next_hops::WatchedAddresses;
 use crate::shell::operator::admin::QueryError;
 use crate::shell::process::clock::current_time;
 
@@ -196,12 +195,11 @@ impl Balancer {
     fn effective_config(&self, layers: &ConfigLayers) -> Result<Config, String> {
         let config = layers.effective(current_time());
         config.check_wildcard_loops()?;
-        let blocked = BlockedChanges::find(
-            &self.config,
-            &config,
-            self.tables.slots(),
-            self.tables.service_room(),
-        );
+        let room = self.paths.kernel_room();
+        let (slots, services) = room.unwrap_or((usize::MAX, u32::MAX));
+        let mut blocked = BlockedChanges::find(&self.config, &config, slots, services);
+        // The proxy's tables grow as needed.
+        blocked.new_tables.retain(|_| room.is_some());
         match blocked.restart.is_empty() && blocked.new_tables.is_empty() {
             true => Ok(config),
             false => Err(blocked.to_string()),
@@ -210,7 +208,7 @@ impl Balancer {
 
     /// Returns the layers with the configuration file replaced by `file`, and the effective
     /// configuration.
-    fn layers_with_file(&self, file: Config) -> Result<(ConfigLayers, Config), String> {
+    fn layers_with_file(&mut self, file: Config) -> Result<(ConfigLayers, Config), String> {
         let mut layers = ConfigLayers {
             file,
             ..self.layers.clone()
@@ -219,7 +217,9 @@ impl Balancer {
             .hosts
             .update(&layers.overrides.add_host_names(&layers.file));
         let dropped = layers.overrides.remove_invalid(&layers.without_overrides());
-        let config = self.effective_config(&layers).map_err(|blocked| {
+        let config = self.effective_config(&layers);
+        let config = config.and_then(|config| self.paths.prepare(&config).map(|()| config));
+        let config = config.map_err(|blocked| {
             format!("{}: {blocked}; nothing has changed", self.options.source)
         })?;
         overrides::log_dropped(dropped);
@@ -409,21 +409,11 @@ impl Balancer {
         };
         let actions = self.agent.handle(Instant::now(), event);
         self.probes.start_missing(&config);
-        self.watched_addresses
-            .send_replace(WatchedAddresses::of(&config));
-        self.connection_log.configure(&config);
-        self.queue.configure(&config);
-        self.host_checks.configure(&config);
-        if let Some(peer) = &self.peer {
-            peer.configure(&config);
-        }
+        self.paths.configure(&config);
         self.config = config;
         self.execute(actions).await?;
         self.history.retain_pools(&self.config);
-        self.flow_sweeper
-            .set_timeouts(flow_timeouts(&self.config, &self.agent));
-        self.tables.set_timeouts(&self.config.timeouts)?;
-        Ok(())
+        self.paths.finish_configuration(&self.agent)
     }
 }
 

@@ -109,7 +109,7 @@ impl Balancer {
         match result {
             Ok(()) => {
                 warn!(%run_dir, file, "a state file was removed, and is written again");
-                self.host_events.report_recovery(format!(
+                self.paths.host_events.report_recovery(format!(
                     "{file} was removed from {run_dir}, and is written again"
                 ));
             }

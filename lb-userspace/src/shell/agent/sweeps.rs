@@ -16,6 +16,7 @@ use crate::shell::kernel::counters::Counters;
 use crate::shell::kernel::flows::Sweep;
 use crate::shell::kernel::sockets::SocketTable;
 use crate::shell::operator::history::History;
+use crate::shell::proxy::ProxyReader;
 
 /// The table counts as nearly full from this percentage on.
 const NEARLY_FULL: u64 = 90;
@@ -30,7 +31,7 @@ pub(crate) fn report_sweeps(
     last_sweep: Arc<Mutex<Arc<Sweep>>>,
     events: mpsc::Sender<Event>,
     mut usage: UsageMonitor,
-    sockets: SocketTable,
+    (sockets, proxy): (SocketTable, ProxyReader),
 ) -> impl FnMut(Sweep) + Send {
     move |mut sweep: Sweep| {
         match sockets.connection_counts() {
@@ -41,7 +42,9 @@ pub(crate) fn report_sweeps(
         }
         sweep.rejects_new = usage.update(&sweep);
         sweep.unanswered_for = usage.unanswered_time();
-        let open = sweep.connections.clone();
+        let mut open = sweep.connections.clone();
+        // A target belongs to only one of the data paths.
+        open.extend(proxy.policy().open_connections());
         *last_sweep.lock() = Arc::new(sweep);
         // If the channel is full, the event is dropped. The next sweep sends new counts.
         let _ = events.try_send(Event::ConnectionsCounted { open });

@@ -37,11 +37,11 @@ pub struct Counters {
 /// The counters of all services and targets at one time.
 #[derive(Clone, Debug, Default)]
 pub struct Counts {
-    services: Vec<u64>,
-    traffic: Vec<Traffic>,
-    targets: Vec<TargetCounters>,
-    resets: Vec<u64>,
-    open: Vec<u64>,
+    pub(crate) services: Vec<u64>,
+    pub(crate) traffic: Vec<Traffic>,
+    pub(crate) targets: Vec<TargetCounters>,
+    pub(crate) resets: Vec<u64>,
+    pub(crate) open: Vec<u64>,
 }
 
 impl Counters {
@@ -173,6 +173,13 @@ impl Counts {
     pub fn target(&self, target: TargetId) -> TargetCounters {
         count_at(&self.targets, target.0)
     }
+}
+
+/// Returns the element at `index`. Adds zeros to `counts` if it is too short.
+pub(crate) fn at_index<T: Clone + Default>(counts: &mut Vec<T>, index: u32) -> &mut T {
+    let index = index as usize;
+    counts.resize(counts.len().max(index + 1), T::default());
+    &mut counts[index]
 }
 
 fn count_at<T: Copy + Default>(counts: &[T], index: u32) -> T {

@@ -13,7 +13,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use lb_api::{Concern, Urgency};
-use lb_config::{Config, Hook};
+use lb_config::{Config, Hook, Mode};
 pub use missed_clients::{MissedClients, describe_fix};
 use parking_lot::Mutex;
 use source_ports::ReservedPorts;
@@ -50,7 +50,8 @@ struct Settings {
 
 impl Settings {
     fn of(config: &Config) -> Self {
-        let services = || config.services.values();
+        // The proxy's connections pass the host's firewall, and arrive through any interface.
+        let services = || (config.services.values()).filter(|service| service.mode != Mode::Proxy);
         let is_vip = |address| services().any(|service| service.vip() == Some(address));
         let snat = &config.snat;
         let uses_only_vips =

@@ -19,6 +19,7 @@ pub use address::addresses;
 use lb_common::wire::addr::Mac;
 use lb_engine::{NicVips, UnconfiguredVips};
 use rtnetlink::{Handle, MulticastGroup};
+use rustix::thread::{CapabilitySet, capabilities};
 use tokio::sync::{Mutex, watch};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep};
@@ -355,6 +356,12 @@ impl AnnouncementSchedule {
         self.next = (pause <= Self::LONGEST_PAUSE).then(|| (due + pause, pause * 2));
         true
     }
+}
+
+/// Returns true if this process may add and announce VIPs.
+pub fn may_add_vips() -> bool {
+    let required = CapabilitySet::NET_ADMIN | CapabilitySet::NET_RAW;
+    capabilities(None).is_ok_and(|own| own.effective.contains(required))
 }
 
 #[cfg(test)]

@@ -1,4 +1,4 @@
-//! Creates the answers of the API from the engine's state and the kernel's counters.
+//! Creates the answers of the API from the engine's state and the counters of the data paths.
 //!
 //! The main loop only copies its state, which is cheap. The answers are created from this copy in
 //! other threads.
@@ -7,7 +7,6 @@ use std::collections::BTreeMap;
 use std::io;
 use std::net::SocketAddr;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use lb_api::{
@@ -18,82 +17,36 @@ use lb_common::tables::flow::Direction;
 use lb_common::tables::service::ServiceId;
 use lb_common::tables::target::TargetId;
 use lb_common::tables::verdict::{PacketAction, Reason};
-use lb_config::{Config, Hook, Overrides, Server, Service};
+use lb_config::{Config, Overrides, Server, Service};
 use lb_engine::Agent;
 use lb_engine::tables::installed::{KernelTables, TargetEntry};
 use parking_lot::Mutex;
-use tokio::task::spawn_blocking;
 
-use crate::shell::kernel::counters::{Counters, Counts};
-use crate::shell::kernel::flows::{Connection, ConnectionFilter, FlowSweeper, Sweep};
-use crate::shell::kernel::load::{Datapath, OpenError};
-use crate::shell::kernel::queue::QueueReader;
-use crate::shell::kernel::sockets::SocketTable;
+use crate::shell::kernel::counters::Counts;
+use crate::shell::kernel::flows::{Connection, ConnectionFilter};
 use crate::shell::operator::admin::QueryError;
 use crate::shell::operator::connection_log;
 use crate::shell::operator::history::History;
 use crate::shell::operator::load_meter::{LoadMeter, MeasuredTarget, TargetLoad};
 use crate::shell::operator::snapshot::Snapshot;
+use crate::shell::paths::PathReader;
 use crate::shell::process::log;
 
-/// If no server answers any client for this time, a network problem is reported. A failed server is
-/// usually DOWN sooner.
-const SILENCE_MAX: Duration = Duration::from_secs(20);
-
-/// Replaces [`SILENCE_MAX`] for an interface that is known to lose packets.
-const LOSSY_SILENCE_MAX: Duration = Duration::from_secs(2);
-
-/// Data that does not change while the agent runs, and handles to counters.
+/// Handles to counters.
 pub struct AgentResources {
-    interface: String,
-    cgroup: Option<String>,
-    hook: Hook,
-    lossy_interface: Option<String>,
-    flows_max: u64,
-    pending_max: u64,
-    counters: Counters,
+    paths: Arc<PathReader>,
     connection_log: Arc<connection_log::LogStatus>,
-    /// Number of events that the kernel program reported before this agent started.
-    events_before_start: u64,
-    /// Number of events that this agent has received from the kernel program.
-    events_received: Arc<AtomicU64>,
-    /// The highest number of dropped events that was reported so far.
-    max_events_dropped: AtomicU64,
-    sockets: SocketTable,
-    queues: QueueReader,
     load_meter: Mutex<LoadMeter>,
 }
 
 impl AgentResources {
-    /// Opens the counters of this data path. `events_received` counts the events that the agent
-    /// receives from the kernel program, and `queues` has the waiting connections.
-    ///
-    /// # Errors
-    /// A BPF map with counters is missing.
-    pub fn open(
-        datapath: &Datapath,
-        connection_log: Arc<connection_log::LogStatus>,
-        events_received: Arc<AtomicU64>,
-        queues: QueueReader,
-    ) -> Result<Self, OpenError> {
-        let counters = Counters::open(datapath)?;
-        let names = datapath.interfaces.iter().map(|i| i.name.as_str());
-        Ok(Self {
-            interface: names.collect::<Vec<_>>().join(", "),
-            cgroup: datapath.cgroup.as_ref().map(|cgroup| cgroup.path.clone()),
-            hook: datapath.hook,
-            lossy_interface: datapath.lossy_interface.clone(),
-            flows_max: datapath.flows_max.into(),
-            pending_max: datapath.pending_max.into(),
+    /// Combines the counters of the data paths and of the connection log.
+    pub fn new(paths: Arc<PathReader>, connection_log: Arc<connection_log::LogStatus>) -> Self {
+        Self {
+            paths,
             connection_log,
-            events_before_start: counters.event_count().unwrap_or_default(),
-            counters,
-            events_received,
-            max_events_dropped: AtomicU64::new(0),
-            sockets: SocketTable::open(datapath)?,
-            queues,
             load_meter: Mutex::default(),
-        })
+        }
     }
 
     /// Measures the connections of all targets in these tables, for rates and maxima.
@@ -102,8 +55,8 @@ impl AgentResources {
     /// The counters cannot be read.
     pub fn measure_load(&self, installed: &KernelTables) -> io::Result<()> {
         let last = last_target(installed);
-        let open = self.counters.open_connections(last)?;
-        let connections = self.counters.connections(last)?;
+        let open = self.paths.open_connections(last)?;
+        let connections = self.paths.established_connections(last)?;
         let at = |counts: &[u64], id: TargetId| counts.get(id.0 as usize).copied();
         let loads = installed.targets.iter().map(|(&id, entry)| {
             let load = TargetLoad {
@@ -123,8 +76,6 @@ pub struct AgentView {
     pub agent: Agent,
     /// Overrides of operators.
     pub overrides: Overrides,
-    /// Result of the last sweep over the connection tables.
-    pub last_sweep: Arc<Sweep>,
     /// The history of events.
     pub history: History,
     /// Problems with the VIPs on this host.
@@ -137,7 +88,7 @@ pub struct AgentView {
     pub loop_delay: Duration,
     /// State of the replication to the other balancer, if there is one.
     pub peer: Option<PeerStatus>,
-    /// Data that does not change.
+    /// The counters.
     pub resources: Arc<AgentResources>,
 }
 
@@ -145,29 +96,29 @@ impl AgentView {
     /// Returns the answer to `GET /v1/status`.
     #[must_use]
     pub fn status(&self) -> Status {
-        self.status_with(&self.open_connections().unwrap_or_default())
+        let last = last_target(self.agent.installed());
+        self.status_with(
+            &self
+                .resources
+                .paths
+                .open_connections(last)
+                .unwrap_or_default(),
+        )
     }
 
     /// Returns the status with these numbers of open connections, indexed by target ID.
     fn status_with(&self, open: &[u64]) -> Status {
         let mut status = self.agent.status(Instant::now());
-        status.interface.clone_from(&self.resources.interface);
-        status.cgroup.clone_from(&self.resources.cgroup);
-        status.hook = self.resources.hook;
         self.history.add_leader_history(&mut status.pools);
         status.log_trouble = log::problem();
         status.connection_log = self.resources.connection_log.stats().unwrap_or_default();
         status.delay_ms = u64::try_from(self.loop_delay.as_millis()).unwrap_or(u64::MAX);
         status.problems.clone_from(&self.vip_problems);
         status.reload_error.clone_from(&self.reload_error);
-        let queues = self.resources.queues.status();
-        for service in &mut status.services {
-            service.queue = queues.get(&service.listen).copied();
-        }
-        status.problems.extend(self.missing_answers());
         status.host_concerns.clone_from(&self.host_concerns);
-        status.host_concerns.extend(self.resources.queues.concern());
-        status.table_full = self.last_sweep.rejects_new;
+        self.resources
+            .paths
+            .describe(&mut status, &self.agent.config().limits);
         status.peer.clone_from(&self.peer);
         let open = |id: u32| open.get(id as usize).copied().unwrap_or_default();
         let mut open_by_service: BTreeMap<SocketAddr, u64> = BTreeMap::new();
@@ -197,23 +148,6 @@ impl AgentView {
             }
         }
         status
-    }
-
-    /// Returns a problem if clients' packets are forwarded, but no server answers them.
-    fn missing_answers(&self) -> Option<String> {
-        let silence = self.last_sweep.unanswered_for;
-        match &self.resources.lossy_interface {
-            Some(name) if silence >= LOSSY_SILENCE_MAX => Some(format!(
-                "packets arrive, but {name} loses those that lb sends with hook = \"xdp-native\"; \
-                 set hook = \"auto\", and restart lb"
-            )),
-            None if silence >= SILENCE_MAX => Some(
-                "packets of clients are forwarded, but no server answers them; check that the \
-                 servers accept connections from the source address of lb, or set hook = \"tc\""
-                    .to_owned(),
-            ),
-            _ => None,
-        }
     }
 
     /// Returns the status and the counters, taken at the same time.
@@ -250,16 +184,16 @@ impl AgentView {
         let reasons: Vec<Reason> = reasons.map(|(&reason, _)| reason).collect();
         let counts =
             self.resources
-                .counters
-                .read(last, &reasons, last_target(self.agent.installed()))?;
+                .paths
+                .counts(last, &reasons, last_target(self.agent.installed()))?;
         let stats = Stats {
             verdicts,
             services: self.services(&counts),
             targets: self.targets(&counts),
             table: self.table(),
             connection_log: self.resources.connection_log.stats()?,
-            events_dropped: self.events_dropped()?,
-            unconfirmed_resets: self.last_sweep.unconfirmed_resets,
+            events_dropped: self.resources.paths.events_dropped()?,
+            unconfirmed_resets: self.resources.paths.unconfirmed_resets(),
         };
         Ok((stats, counts))
     }
@@ -267,35 +201,12 @@ impl AgentView {
     /// Returns the usage of the connection tables.
     #[must_use]
     pub fn table(&self) -> TableStats {
-        TableStats {
-            flows: self.last_sweep.flows,
-            flows_max: self.resources.flows_max,
-            pending: self.last_sweep.pending,
-            pending_max: self.resources.pending_max,
-            used_percent: self.last_sweep.used_percent,
-            sweep_us: u64::try_from(self.last_sweep.cost.cpu.as_micros()).unwrap_or(u64::MAX),
-            refuses: self.last_sweep.rejects_new,
-        }
-    }
-
-    /// Returns the number of events that the kernel reported but this agent did not receive.
-    fn events_dropped(&self) -> io::Result<u64> {
-        let resources = &self.resources;
-        // Read the kernel's counter before `events_received`. In the opposite order, an event that
-        // arrives in between would be counted as dropped.
-        let sent = resources.counters.event_count().map_err(io::Error::other)?;
-        let received = resources.events_received.load(Ordering::Relaxed);
-        let dropped = sent.saturating_sub(resources.events_before_start + received);
-        // Events that arrive between the two reads make the difference too small. The result is a
-        // counter, so never return less than before.
-        let before = &resources.max_events_dropped;
-        Ok(dropped.max(before.fetch_max(dropped, Ordering::Relaxed)))
+        self.resources.paths.table(&self.agent.config().limits)
     }
 
     fn verdicts(&self) -> io::Result<Vec<VerdictStats>> {
         let verdict = |&reason: &Reason| {
-            let traffic = self.resources.counters.verdict(reason);
-            let traffic = traffic.map_err(io::Error::other)?;
+            let traffic = self.resources.paths.verdict(reason)?;
             Ok(VerdictStats {
                 reason: reason.name().to_owned(),
                 action: reason.action().name().to_owned(),
@@ -325,7 +236,7 @@ impl AgentView {
                 stats.redispatched = counts.service(entry.id, Reason::Redispatched);
                 for &reason in Reason::ALL.iter().filter(|reason| is_rejection(**reason)) {
                     let refused = counts.service(entry.id, reason)
-                        + self.resources.queues.failed_retries(*listen, reason);
+                        + self.resources.paths.queues.failed_retries(*listen, reason);
                     stats.refused += refused;
                     stats.refusals.insert(reason.name().to_owned(), refused);
                 }
@@ -376,31 +287,18 @@ impl AgentView {
         targets
     }
 
-    /// Returns the number of open connections of each target, indexed by target ID.
-    fn open_connections(&self) -> io::Result<Vec<u64>> {
-        let last = last_target(self.agent.installed());
-        self.resources.counters.open_connections(last)
-    }
-
     /// Returns the answer to `GET /v1/flows`. Reading the connection table can take a while.
     ///
     /// # Errors
     /// The service or server of the filter does not exist, or the table cannot be read.
-    pub async fn flows(
-        &self,
-        flow_sweeper: &FlowSweeper,
-        filter: FlowFilter,
-    ) -> Result<Flows, QueryError> {
+    pub async fn flows(&self, filter: FlowFilter) -> Result<Flows, QueryError> {
         let failed =
             |error| QueryError::Failed(format!("cannot read the connection table: {error}"));
         let filter = self.parse_filter(&filter)?;
-        let mut listed = flow_sweeper.list(filter.clone()).await.map_err(failed)?;
-        let resources = Arc::clone(&self.resources);
-        let local_connections = spawn_blocking(move || resources.sockets.connections()).await;
-        let local_connections = local_connections
-            .map_err(io::Error::other)
-            .and_then(|local_connections| local_connections);
-        listed.add_local(local_connections.map_err(failed)?, &filter);
+        let listed = Arc::clone(&self.resources.paths)
+            .list(filter)
+            .await
+            .map_err(failed)?;
         let connections = listed.connections.iter();
         let flows: Vec<_> = connections
             .map(|connection| self.flow_status(connection))
@@ -422,18 +320,10 @@ impl AgentView {
     ///
     /// # Errors
     /// The client has no open connection, or a table cannot be read.
-    pub async fn reset_client(
-        &self,
-        flow_sweeper: &FlowSweeper,
-        client: SocketAddr,
-    ) -> Result<Vec<FlowStatus>, QueryError> {
+    pub async fn reset_client(&self, client: SocketAddr) -> Result<Vec<FlowStatus>, QueryError> {
         let failed = |error| QueryError::Failed(format!("cannot reset the connection: {error}"));
-        let mut connections = flow_sweeper.reset_client(client).await.map_err(failed)?;
-        let resources = Arc::clone(&self.resources);
-        let local_connections =
-            spawn_blocking(move || resources.sockets.reset_client(client)).await;
-        let local_connections = local_connections.map_err(io::Error::other).flatten();
-        connections.extend(local_connections.map_err(failed)?);
+        let connections = Arc::clone(&self.resources.paths).reset_client(client).await;
+        let connections = connections.map_err(failed)?;
         if connections.is_empty() {
             let ip = client.ip();
             return Err(QueryError::Invalid(match client.port() {

@@ -2,6 +2,7 @@
 //! `host_events` reports changes of the host.
 
 pub(crate) mod clock;
+pub mod descriptor_store;
 pub mod host_events;
 pub mod log;
 pub mod open_files;

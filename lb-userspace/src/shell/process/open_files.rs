@@ -24,6 +24,11 @@ pub struct ConnectionBudget {
     pub admin_clients: usize,
     /// Connections to servers, for health checks and everything else.
     pub servers: usize,
+    /// Connections in the proxy, with two descriptors each. They are part of `servers`, but leave a
+    /// quarter of it to the checks.
+    pub proxied: usize,
+    /// Pipes of the proxy, with two descriptors each. They are also part of `servers`.
+    pub pipes: usize,
 }
 
 impl ConnectionBudget {
@@ -36,10 +41,16 @@ impl ConnectionBudget {
     /// Returns the budget for a process that can have `limit` open files.
     fn for_limit(limit: usize) -> Self {
         let (web_clients, admin_clients) = ((limit / 16).min(256), (limit / 32).min(64));
+        let servers = limit.saturating_sub(INTERNAL_FILES + web_clients + admin_clients);
+        // Without BPF maps, most of the internal files are not needed, so a few pairs always fit.
+        let pairs = (servers / 8 * 3).clamp(16, 1 << 24);
+        let pipes = (pairs / 16).min(128);
         Self {
             web_clients,
             admin_clients,
-            servers: limit.saturating_sub(INTERNAL_FILES + web_clients + admin_clients),
+            servers,
+            proxied: pairs - pipes,
+            pipes,
         }
     }
 }
@@ -104,12 +115,19 @@ mod tests {
             (65_536, (256, 64, 64_768)),
         ];
         for (limit, (web_clients, admin_clients, servers)) in table {
+            let budget = ConnectionBudget::for_limit(limit);
             let expected = ConnectionBudget {
                 web_clients,
                 admin_clients,
                 servers,
+                ..budget
             };
-            assert_eq!(ConnectionBudget::for_limit(limit), expected, "{limit}");
+            assert_eq!(budget, expected, "{limit}");
+            let proxy_files = 2 * (budget.proxied + budget.pipes);
+            assert!(
+                budget.proxied > 0 && proxy_files <= (servers / 4 * 3).max(32),
+                "{limit}"
+            );
         }
     }
 }

@@ -13,6 +13,7 @@ use lb_common::tables::event::Urgency;
 use lb_common::tables::flow::{Flow, HalfOpenFlow};
 use lb_common::tables::flow_buckets::TableValue;
 use lb_common::tables::flow_table::{FlowTable, buckets_for};
+use lb_common::tables::proxy::Origin;
 use lb_common::tables::replication::{CHANGES_CAPACITY, CHANGES_START};
 use lb_common::tables::service::ServiceId;
 use lb_common::tables::socket_cells::CELLS;
@@ -97,6 +98,9 @@ pub(super) fn load(
     }
     for name in [Ipv4::SOCKET_CELLS, Ipv6::SOCKET_CELLS] {
         loader.map_max_entries(name, size(has_socket_programs, CELLS));
+    }
+    for name in ["DIVERTED", "ORIGINS"] {
+        loader.map_max_entries(name, size(cgroup.is_some(), Origin::CAPACITY));
     }
     for (name, is_used) in [(Ipv4::CHANGES, v4), (Ipv6::CHANGES, v6)] {
         let is_used = is_used && config.peers.is_some();

@@ -23,7 +23,7 @@ const BATCH_MAX: usize = 256;
 const RETRIES_MAX: usize = 10_000;
 
 /// A connection that needs the queue.
-pub(super) enum Arrival {
+pub enum Arrival {
     /// There is no server for the connection of this packet.
     Packet(WaitingPacket),
     /// The server has refused this connection, or has failed before it answered.
@@ -35,6 +35,11 @@ pub(super) enum Arrival {
 pub struct Retries(mpsc::Sender<Connection>);
 
 impl Retries {
+    pub(super) fn channel() -> (Self, mpsc::Receiver<Connection>) {
+        let (sender, receiver) = mpsc::channel(RETRIES_MAX);
+        (Self(sender), receiver)
+    }
+
     /// Requests another server for an unanswered SYN with this `key`. If there are too many
     /// requests, the client's own next SYN has the same effect.
     pub fn request<A: Address>(&self, key: &FlowKey<A>) {
@@ -42,7 +47,8 @@ impl Retries {
     }
 }
 
-pub(super) struct Inbox {
+/// The source of [`Arrival`]s.
+pub struct Inbox {
     ring: AsyncFd<RingBuf<MapData>>,
     retries: mpsc::Receiver<Connection>,
     recent_syns: PerCpuArray<MapData, QueuedFrame>,
@@ -53,21 +59,20 @@ impl Inbox {
     pub(super) fn open(
         ring: RingBuf<MapData>,
         recent_syns: PerCpuArray<MapData, QueuedFrame>,
-    ) -> io::Result<(Self, Retries)> {
+        retries: mpsc::Receiver<Connection>,
+    ) -> io::Result<Self> {
         // SAFETY: the ring buffer owns its file descriptor, always returns the same one, and lives
         // as long as the `AsyncFd`.
         let ring = unsafe { AsyncFd::register_with_interest(ring, Interest::READABLE) };
-        let (sender, retries) = mpsc::channel(RETRIES_MAX);
-        let inbox = Self {
+        Ok(Self {
             ring: ring.map_err(|error| error.into_parts().1)?,
             retries,
             recent_syns,
-        };
-        Ok((inbox, Retries(sender)))
+        })
     }
 
     /// Waits for arrivals, and returns them. Nothing is lost if the call is cancelled.
-    pub(super) async fn read(&mut self) -> Vec<Arrival> {
+    pub async fn read(&mut self) -> Vec<Arrival> {
         let mut retries = Vec::new();
         tokio::select! {
             // Waiting only fails when the runtime ends.
@@ -90,7 +95,7 @@ impl Inbox {
     }
 
     /// Returns the last SYN of a connection, unless other SYNs have replaced it.
-    pub(super) fn recent_syn(&self, connection: Connection) -> Option<WaitingPacket> {
+    pub fn recent_syn(&self, connection: Connection) -> Option<WaitingPacket> {
         let index = recent_syn_index(Port::new(connection.client.port()));
         // A CPU may write its element while the element is read. It sets the length to 0 first, and
         // to the new value last. So an element with a length is complete if it is read twice alike.

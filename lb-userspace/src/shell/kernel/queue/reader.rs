@@ -92,12 +92,15 @@ impl QueueReader {
         self.0.lock().error = None;
     }
 
-    pub(super) fn update(&self, queues: &Queues) {
-        self.0.lock().status = queues.status(Instant::now());
+    pub(crate) fn update(&self, queues: &Queues) {
+        let mut state = self.0.lock();
+        if state.error.is_none() {
+            state.status = queues.status(Instant::now());
+        }
     }
 
     /// Stores how long an admitted connection has waited.
-    pub(super) fn add_wait(&self, connection: Connection, waited: Duration) {
+    pub(crate) fn add_wait(&self, connection: Connection, waited: Duration) {
         let waits = &mut self.0.lock().waits;
         if waits.len() < WAITS_MAX {
             waits.insert(connection, waited);
@@ -105,7 +108,7 @@ impl QueueReader {
     }
 
     /// Removes all waiting times, because connections are not logged any more.
-    pub(super) fn clear_waits(&self) {
+    pub(crate) fn clear_waits(&self) {
         self.0.lock().waits = HashMap::new();
     }
 }

@@ -2,7 +2,8 @@
 //! a cgroup steer `connect()` to a server.
 //!
 //! `table` and `cells` read the steered sockets. `resets` closes their connections, in any network
-//! namespace of the host, with the help of `known_sockets`, `diag` and `multipath`.
+//! namespace of the host, with the help of `known_sockets`, `diag` and `multipath`. `proxy_hook` is for
+//! the clients that wait in the proxy.
 //!
 //! The programs use the tables of the data path, and their links are pinned next to its other
 //! links, so new connections are steered while no agent runs. If the programs are detached, open
@@ -13,6 +14,7 @@ mod cgroup;
 mod diag;
 mod known_sockets;
 mod multipath;
+mod proxy_hook;
 mod resets;
 mod table;
 
@@ -24,16 +26,17 @@ use std::path::{Path, PathBuf};
 use aya::Ebpf;
 use aya::programs::links::FdLink;
 use aya::programs::{CgroupAttachMode, Program, ProgramError};
+pub use cgroup::Cgroup;
+pub(crate) use cgroup::log_host_not_steered;
 use lb_common::wire::addr::{Ipv4, Ipv6};
+pub use proxy_hook::ProxyHook;
+pub use resets::SocketResets;
+pub use table::SocketTable;
 use tracing::{info, warn};
 
 use crate::shell::kernel::load::bpf_link::{Link, pin_link, pins_with_prefix};
 use crate::shell::kernel::load::{OpenError, program_fd};
 use crate::shell::kernel::tables::Family as _;
-pub use cgroup::Cgroup;
-pub(crate) use cgroup::log_host_not_steered;
-pub use resets::SocketResets;
-pub use table::SocketTable;
 
 /// Programs that count open connections and return the VIP as the peer's address. They stay
 /// attached while there are steered sockets, even if no new ones are steered. They are listed in
@@ -46,6 +49,9 @@ const CONNECT_PROGRAMS: [&str; 2] = ["lb_connect4", "lb_connect6"];
 
 /// The program that removes the entry of a socket for the agent.
 pub(crate) const RELEASE_PROGRAM: &str = "lb_release";
+
+/// The program that selects a server for a client that waits in the proxy.
+const PROXY_PROGRAM: &str = "lb_proxy";
 
 /// Prefix for the names of pinned links.
 const PIN_PREFIX: &str = "socket-";
@@ -62,7 +68,7 @@ const SOCKET_MAPS: [&str; 4] = [
 /// the programs of a previous agent, which must be replaced.
 pub(crate) fn required_programs(cgroup: Option<&Cgroup>, pins: &Path) -> Vec<&'static str> {
     let programs = TRACKING_PROGRAMS.into_iter().chain(CONNECT_PROGRAMS);
-    let programs = programs.chain([RELEASE_PROGRAM]);
+    let programs = programs.chain([RELEASE_PROGRAM, PROXY_PROGRAM]);
     match cgroup.is_some() || pinned_links(pins).next().is_some() {
         true => programs.collect(),
         false => Vec::new(),

@@ -80,7 +80,7 @@ impl SocketTable {
     /// A table cannot be read.
     pub fn connection_counts(&self) -> io::Result<BTreeMap<TargetId, u64>> {
         let mut counts = BTreeMap::new();
-        for connection in self.sockets()? {
+        for connection in self.entries()? {
             *counts.entry(connection.target).or_default() += 1;
         }
         Ok(counts)
@@ -106,6 +106,13 @@ impl SocketTable {
 
     /// Returns all steered sockets.
     pub(super) fn sockets(&self) -> io::Result<Vec<SocketConnection>> {
+        let mut entries = self.entries()?;
+        entries.retain(|entry| !entry.cookie.is_of_proxy());
+        Ok(entries)
+    }
+
+    /// Returns all steered sockets, and the connections of the proxy that the kernel counts.
+    pub(super) fn entries(&self) -> io::Result<Vec<SocketConnection>> {
         let mut connections = Vec::new();
         self.v4
             .for_each(|connection| connections.push(connection))?;
@@ -140,6 +147,7 @@ impl SocketTable {
         let mut steered = BTreeMap::new();
         self.v4.add_to(&mut steered)?;
         self.v6.add_to(&mut steered)?;
+        steered.retain(|cookie, _| !cookie.is_of_proxy());
         let mut connections = BTreeMap::new();
         if steered.is_empty() {
             return Ok(connections);

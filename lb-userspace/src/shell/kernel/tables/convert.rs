@@ -15,7 +15,7 @@ use super::family::socket_address;
 
 const MICROSECONDS_PER_SECOND: u32 = 1_000_000;
 
-pub(super) fn kernel_service(entry: &ServiceEntry) -> Service {
+pub(crate) fn kernel_service(entry: &ServiceEntry) -> Service {
     let Settings {
         algorithm,
         affinity,
@@ -126,7 +126,7 @@ fn ticks(duration: Duration) -> u32 {
     u32::try_from(ticks).unwrap_or(u32::MAX).max(1)
 }
 
-pub(super) fn kernel_target<A: Address>(
+pub(crate) fn kernel_target<A: Address>(
     entry: &TargetEntry,
     server: A,
     vip: A,

@@ -4,7 +4,7 @@ use std::net::{IpAddr, SocketAddr};
 use std::ops::RangeInclusive;
 
 use aya::maps::lpm_trie::Key;
-use aya::maps::{Array, HashMap, LpmTrie, MapData};
+use aya::maps::{Array, HashMap, LpmTrie, MapData, MapError};
 use ipnet::IpNet;
 use lb_common::tables::flow::{Flow, HalfOpenFlow};
 use lb_common::tables::flow_table::ReadEntries;
@@ -258,8 +258,13 @@ impl<A: Family> FamilyTables<A> {
         listen: SocketAddr,
         address: A,
     ) -> Result<(), TableError> {
+        let listener = Listener::new(address, Port::new(listen.port()));
+        // A service of the proxy is not in the map.
+        if matches!(self.services.get(&listener, 0), Err(MapError::KeyNotFound)) {
+            return Ok(());
+        }
         self.services
-            .remove(&Listener::new(address, Port::new(listen.port())))
+            .remove(&listener)
             .map_err(map_error(&format!("remove service {listen}")))
     }
 

@@ -7,7 +7,7 @@ mod family;
 use std::net::{IpAddr, SocketAddr};
 
 use aya::maps::{Array, MapData, MapError, PerCpuArray, PerCpuValues};
-pub(crate) use convert::{kernel_timeouts, rule_prefix};
+pub(crate) use convert::{kernel_service, kernel_target, kernel_timeouts, rule_prefix};
 use family::FamilyTables;
 pub use family::{Family, SnatConfig, socket_address};
 use lb_common::tables::counters::{TargetCounters, Traffic, target_traffic_index};
@@ -16,7 +16,8 @@ use lb_common::tables::flow::Direction;
 use lb_common::tables::service::Listener;
 use lb_common::tables::target::{Generation, Load, TargetId};
 use lb_common::tables::timeouts::Timeouts;
-use lb_common::wire::addr::{Ipv4, Ipv6, Port};
+use lb_common::wire::addr::{Address as _, Ipv4, Ipv6, Port};
+use lb_config::Mode;
 use lb_engine::{KernelTables, Op, TargetEntry};
 use thiserror::Error;
 
@@ -181,12 +182,18 @@ impl Tables {
         result.map_err(map_error("set the timeouts"))
     }
 
-    /// Applies one step of a plan.
+    /// Applies one step of a plan. The proxy's services and targets are left out, so that the kernel
+    /// program passes their packets to the host.
     ///
     /// # Errors
     /// A map cannot be written. The step has no effect then.
     pub fn apply(&mut self, op: &Op) -> Result<(), TableError> {
         match op {
+            // The counters of both data paths are added up, and the ID may have been in use here.
+            Op::SetTarget { id, target } if target.mode == Mode::Proxy => self.reset_counters(*id),
+            Op::SetService { listen, service } if service.settings.is_proxied => {
+                self.apply(&Op::RemoveService { listen: *listen })
+            }
             Op::SetTarget { id, target } => self.set_target(*id, target),
             Op::SetSlots { first, targets } => self.set_slots(*first, targets),
             Op::SetService { listen, service } => {
@@ -317,4 +324,12 @@ fn map_error(action: &str) -> impl FnOnce(MapError) -> TableError {
 pub fn canonical_socket_address(address: Ipv6, port: Port) -> SocketAddr {
     let address = std::net::Ipv6Addr::from(address).to_canonical();
     (address, port.number()).into()
+}
+
+/// Returns an address as IPv6. An IPv4 address is mapped.
+pub fn mapped_address(address: IpAddr) -> Ipv6 {
+    match address {
+        IpAddr::V4(address) => Ipv4::from(address).mapped(),
+        IpAddr::V6(address) => address.into(),
+    }
 }

@@ -1,8 +1,8 @@
-//! The connection log. A thread reads the records of closed connections from the kernel and writes
-//! a line for each.
+//! The connection log. A thread reads the records of closed connections from the kernel and the
+//! proxy, and writes a line for each.
 //!
-//! Nothing waits for this thread. If the lines cannot be written fast enough, the kernel's ring
-//! buffer fills up. Records that do not fit into the buffer are lost and counted. Lines cannot be
+//! Nothing waits for this thread. If the lines cannot be written fast enough, the buffers of the
+//! records fill up. Records that do not fit are lost and counted. Lines cannot be
 //! lost anywhere else.
 
 pub mod line;
@@ -37,7 +37,9 @@ use crate::shell::kernel::bpf_syscall::{MapWalk, delete_batch};
 use crate::shell::kernel::load::{Datapath, OpenError};
 use crate::shell::kernel::queue::QueueReader;
 use crate::shell::kernel::tables::{Family, canonical_socket_address};
+use crate::shell::paths::PathReader;
 use crate::shell::process::clock::kernel_time;
+use crate::shell::proxy::LogBuffer;
 
 /// Time between two reads of the ring buffer. The kernel does not wake up the thread for each
 /// record. The buffer can hold the records of one interval at 100,000 connections per second.
@@ -76,7 +78,8 @@ pub struct LogStatus {
     is_on: AtomicBool,
     /// Reason why lines cannot be written, if there is a problem.
     problem: Mutex<Option<String>>,
-    line_counters: PerCpuArray<MapData, LogCounters>,
+    line_counters: Option<PerCpuArray<MapData, LogCounters>>,
+    proxied: Arc<LogBuffer>,
 }
 
 impl LogStatus {
@@ -92,8 +95,13 @@ impl LogStatus {
             trouble: self.problem.lock().clone(),
             ..ConnectionLogStats::default()
         };
-        let counters = self.line_counters.get(&0, 0);
-        for cpu in counters.map_err(io::Error::other)?.iter() {
+        let in_kernel = self
+            .line_counters
+            .as_ref()
+            .map(|counters| counters.get(&0, 0));
+        let in_kernel = in_kernel.transpose().map_err(io::Error::other)?;
+        let cpus = in_kernel.iter().flat_map(|cpus| cpus.iter().copied());
+        for cpu in cpus.chain([self.proxied.counters()]) {
             stats.lines += cpu.submitted;
             stats.lost += cpu.lost;
         }
@@ -103,24 +111,34 @@ impl LogStatus {
 
 impl ConnectionLog {
     /// Starts the thread. It continues with the records that a previous agent left in the buffer.
-    /// `queues` has the waiting times of connections.
+    /// There are no `log_maps` without a kernel program.
     ///
     /// # Errors
     /// The thread cannot be started.
-    pub fn start(log_maps: LogMaps, queues: QueueReader, config: &Config) -> io::Result<Self> {
+    pub fn start(
+        log_maps: Option<LogMaps>,
+        paths: &PathReader,
+        config: &Config,
+    ) -> io::Result<Self> {
+        let (line_counters, records) = log_maps
+            .map(|maps| (maps.line_counters, maps.records))
+            .unzip();
+        // The proxy may accept connections before the thread has the configuration.
+        paths.proxy.log().set_sampling(config.log.log_filter());
         let (commands, command_receiver) = channel();
         let (end_sender, thread_ended) = channel();
         let state = Arc::new(LogStatus {
             is_on: AtomicBool::new(true),
             problem: Mutex::default(),
-            line_counters: log_maps.line_counters,
+            line_counters,
+            proxied: paths.proxy.log(),
         });
         let worker = LogWorker {
-            records: log_maps.records,
+            records,
             log: config.log.clone(),
             names: NameTable::new(config),
             reset_causes: BTreeMap::new(),
-            queues,
+            queues: paths.queues.clone(),
             output: Output::new(&config.log),
             chunk: Vec::new(),
             is_busy: false,
@@ -211,8 +229,10 @@ impl LogMaps {
 }
 
 impl RecordMaps {
-    /// Removes the records of connections that are not logged with the new `sampling`.
-    fn remove_unwanted(&self, sampling: LogSampling) -> io::Result<()> {
+    /// Sets which connections are logged, and removes the records of the others.
+    fn set_sampling(&mut self, sampling: LogSampling) -> io::Result<()> {
+        // In the opposite order, the kernel program could add unwanted records after the removal.
+        self.filter.set(0, sampling, 0).map_err(io::Error::other)?;
         remove_unwanted_records::<Ipv4>(&self.records_v4, sampling)?;
         remove_unwanted_records::<Ipv6>(&self.records_v6, sampling)
     }
@@ -230,7 +250,7 @@ fn remove_unwanted_records<A: Family>(records: &MapData, sampling: LogSampling) 
 }
 
 struct LogWorker {
-    records: RecordMaps,
+    records: Option<RecordMaps>,
     log: Log,
     names: NameTable,
     /// Reasons of the last resets, by target.
@@ -267,14 +287,12 @@ impl LogWorker {
         // Connections that have already ended are logged with the old settings.
         self.write(POLL_INTERVAL);
         let sampling = config.log.log_filter();
-        // First change the settings, then remove the records. In the opposite order, the kernel
-        // program could add unwanted records after the removal.
-        let result = self
+        self.state.proxied.set_sampling(sampling);
+        if let Some(Err(error)) = self
             .records
-            .filter
-            .set(0, sampling, 0)
-            .map_err(io::Error::other);
-        if let Err(error) = result.and_then(|()| self.records.remove_unwanted(sampling)) {
+            .as_mut()
+            .map(|maps| maps.set_sampling(sampling))
+        {
             warn!(%error, "cannot set which connections the kernel logs");
         }
         self.log = config.log.clone();
@@ -282,7 +300,7 @@ impl LogWorker {
         self.names = NameTable::new(config);
         if sampling.is_off() {
             // The log is off now. Discard the lines that could not be written.
-            while self.records.ended.next().is_some() {}
+            while self.next_record().is_some() {}
             self.chunk.clear();
             self.record_result(Ok(()));
         }
@@ -313,7 +331,13 @@ impl LogWorker {
         }
     }
 
-    /// Formats records of the kernel, up to one chunk.
+    /// Removes a record from the buffer of the proxy or of the kernel.
+    fn next_record(&mut self) -> Option<EndedConnection> {
+        let in_kernel = || read_from(&self.records.as_mut()?.ended.next()?);
+        self.state.proxied.next().or_else(in_kernel)
+    }
+
+    /// Formats records, up to one chunk.
     fn format_lines(&mut self) {
         let boot_time = boot_time();
         // A syslog server gets the header with each message.
@@ -322,11 +346,8 @@ impl LogWorker {
             _ => String::new(),
         };
         while self.chunk.len() < CHUNK_SIZE
-            && let Some(entry) = self.records.ended.next()
+            && let Some(ended) = self.next_record()
         {
-            let Some(ended) = read_from::<EndedConnection>(&entry) else {
-                continue;
-            };
             let reset_cause = self.reset_causes.get(&ended.target).copied();
             let line = LogLine {
                 ended: &ended,

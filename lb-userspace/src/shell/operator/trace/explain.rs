@@ -11,7 +11,7 @@ use lb_common::tables::target::Mode;
 use lb_common::tables::verdict::{PacketAction, Reason};
 use lb_config::ServerName;
 
-use super::kernel::{Distribution, TargetLoad, TraceResult};
+use super::dry_run::{Distribution, TargetLoad, TraceResult};
 
 /// The kernel's answer to a trace.
 #[derive(Clone, Debug)]
@@ -149,6 +149,7 @@ impl ServiceView<'_> {
         trace.reason = Some(result.reason.name().to_owned());
         trace.outcome = match result.action {
             _ if would_wait(result) => TraceOutcome::Queued,
+            PacketAction::Drop if result.mode.is_none() => TraceOutcome::Refused,
             PacketAction::Transmit | PacketAction::Deliver => TraceOutcome::Served,
             PacketAction::Reset | PacketAction::Notify => TraceOutcome::Refused,
             PacketAction::Drop => TraceOutcome::Dropped,
@@ -315,6 +316,9 @@ impl ServiceView<'_> {
                     "forwarded to {target_name}: this client and port are already connected"
                 ),
             },
+            PacketAction::Reset | PacketAction::Drop if result.mode.is_none() => {
+                format!("accepted by the proxy, and then reset: {why}")
+            }
             PacketAction::Reset => format!("refused with a RST: {why}"),
             PacketAction::Notify => format!("answered with an ICMP error: {why}"),
             PacketAction::Drop => format!("dropped without an answer: {why}"),
@@ -435,8 +439,11 @@ fn describe_rate(result: &TraceResult) -> String {
 
 fn describe_route(result: &TraceResult) -> String {
     let TraceResult { snat, hop, .. } = result;
+    let Some(mode) = result.mode else {
+        return "proxy: the server sees an address of this host".to_owned();
+    };
     let next_hop = format!("via {} to {}", interface_name(hop.ifindex), hop.destination);
-    match result.mode {
+    match mode {
         Mode::Nat => format!("nat {next_hop}; the server sees {snat}"),
         Mode::Local => format!("local: to this host's network stack; the server sees {snat}"),
         Mode::Dsr => format!("dsr {next_hop}; the server sees {snat}, and answers it directly"),

@@ -1,35 +1,40 @@
 //! Finds out what would happen to a new connection: `GET /v1/trace`.
 //!
-//! `kernel` runs the kernel program's policy for a SYN that is not sent. `explain` describes the
+//! `dry_run` runs the policy for a SYN that is not sent, in the `kernel` or in the proxy. `explain` describes the
 //! result, with the names and states that the agent knows. This does not run in the agent's main
 //! loop.
 
 mod arrival;
+mod dry_run;
 mod explain;
 mod kernel;
 
 use std::net::SocketAddr;
 use std::sync::Arc;
 
+use dry_run::{Distribution, DryRun, TraceResult};
 use explain::KernelAnswer;
-use kernel::{Distribution, Program, TraceResult};
+use kernel::Program;
 use lb_api::{Status, Trace, TraceClient, TraceQuery};
 use lb_common::tables::timeouts::Timeouts;
 use lb_common::wire::addr::{Ipv4, Ipv6};
 use parking_lot::Mutex;
 use tokio::runtime::Handle;
 
-use crate::shell::kernel::load::{OpenError, PinnedMaps};
+use crate::shell::kernel::load::PinnedMaps;
 use crate::shell::kernel::tables::{Family, kernel_timeouts};
 use crate::shell::network::host_checks::MissedClients;
 use crate::shell::network::next_hops::route_to_client;
 use crate::shell::network::nics::NicUpdates;
 use crate::shell::operator::admin::QueryError;
 use crate::shell::operator::agent_view::AgentView;
+use crate::shell::proxy::ProxyReader;
 
 /// Runs the kernel's trace programs. They are loaded for the first request, and stay loaded.
 pub(crate) struct Tracer {
-    tables: PinnedMaps,
+    /// `None` without a kernel program.
+    tables: Option<PinnedMaps>,
+    proxy: ProxyReader,
     programs: Mutex<Programs>,
     nics: NicUpdates,
     missed_clients: MissedClients,
@@ -43,10 +48,16 @@ struct Programs {
 
 impl Tracer {
     /// Creates a tracer for these tables. Loads nothing yet.
-    pub(crate) fn new(tables: PinnedMaps, nics: NicUpdates, missed_clients: MissedClients) -> Self {
+    pub(crate) fn new(
+        tables: Option<PinnedMaps>,
+        proxy: ProxyReader,
+        nics: NicUpdates,
+        missed_clients: MissedClients,
+    ) -> Self {
         let programs = Mutex::default();
         Self {
             tables,
+            proxy,
             programs,
             nics,
             missed_clients,
@@ -62,16 +73,26 @@ impl Tracer {
     pub(crate) fn answer(&self, query: &TraceQuery, view: &AgentView) -> Result<Trace, QueryError> {
         let (client, status) = (query.client, view.status());
         let listen = find_listener(query, &status)?;
+        let policy = self.proxy.policy();
+        let Some(tables) = self.tables.as_ref().filter(|_| !policy.is_proxied(listen)) else {
+            let answer = match listen {
+                SocketAddr::V4(_) => DryRun::<Ipv4>::trace(policy, client, listen),
+                SocketAddr::V6(_) => DryRun::<Ipv6>::trace(policy, client, listen),
+            };
+            return Ok(explain::build_trace(
+                client,
+                listen,
+                &answer_for(answer),
+                &status,
+            ));
+        };
         let has_loopback = status.interface.split(", ").any(|name| name == "lo");
         let nics = Arc::clone(&self.nics.borrow());
         let kernel_answer = if nics.has_address(client.address) && !has_loopback {
             KernelAnswer::HostAddress
         } else {
             let timeouts = kernel_timeouts(&view.agent.config().timeouts);
-            match self.run(client, listen, timeouts) {
-                Ok((result, shares)) => KernelAnswer::Traced(Box::new(result), shares),
-                Err(error) => KernelAnswer::Failed(format!("{error:#}")),
-            }
+            answer_for(self.run(tables, client, listen, timeouts))
         };
         let mut trace = explain::build_trace(client, listen, &kernel_answer, &status);
         explain::apply_full_table(&mut trace, &view.table());
@@ -91,6 +112,7 @@ impl Tracer {
     /// Runs the trace program of the address family. Only one trace runs at a time.
     fn run(
         &self,
+        tables: &PinnedMaps,
         client: TraceClient,
         listen: SocketAddr,
         timeouts: Timeouts,
@@ -98,20 +120,30 @@ impl Tracer {
         let mut programs = self.programs.lock();
         let Programs { v4, v6 } = &mut *programs;
         match listen {
-            SocketAddr::V4(_) => load_once(v4, &self.tables)?.trace(client, listen, timeouts),
-            SocketAddr::V6(_) => load_once(v6, &self.tables)?.trace(client, listen, timeouts),
+            SocketAddr::V4(_) => load_once(v4, tables, timeouts)?.trace(client, listen),
+            SocketAddr::V6(_) => load_once(v6, tables, timeouts)?.trace(client, listen),
         }
+    }
+}
+
+fn answer_for(result: anyhow::Result<(TraceResult, Distribution)>) -> KernelAnswer {
+    match result {
+        Ok((result, shares)) => KernelAnswer::Traced(Box::new(result), shares),
+        Err(error) => KernelAnswer::Failed(format!("{error:#}")),
     }
 }
 
 fn load_once<'a, A: Family>(
     program: &'a mut Option<Program<A>>,
     tables: &PinnedMaps,
-) -> Result<&'a mut Program<A>, OpenError> {
-    Ok(match program {
+    timeouts: Timeouts,
+) -> anyhow::Result<&'a Program<A>> {
+    let program = match program {
         Some(program) => program,
         None => program.insert(Program::load(tables)?),
-    })
+    };
+    program.set_timeouts(timeouts)?;
+    Ok(program)
 }
 
 /// Returns the address and port of the service in a query.

@@ -30,6 +30,11 @@ pub(super) fn write_agent(response: &mut Response, status: &Status, stats: &Stat
         |()| integer(status.overrides.len() as u64),
     );
     agent.gauge(
+        "lb_proxied_connections",
+        "Connections in the proxy, including those that wait. They end if this host or the agent fails.",
+        |()| integer(status.proxied),
+    );
+    agent.gauge(
         "lb_loop_delay_seconds",
         "Delay of the agent's main loop in its last iteration.",
         |()| seconds(status.delay_ms),

@@ -1,0 +1,364 @@
+//! The one place where the main loop meets its data paths: the kernel program, unless the hook is
+//! `none`, and the proxy. Both get each plan, and each uses its own part of it.
+
+use std::collections::BTreeSet;
+use std::future::pending;
+use std::net::SocketAddr;
+use std::path::Path;
+use std::sync::Arc;
+
+use lb_api::{Concern, PeerStatus};
+use lb_common::tables::service::ServiceId;
+use lb_config::{Config, Hook, OnStop, Service, Vips};
+use lb_engine::{Action, Agent, Event, KernelTables, NicVips, Op};
+use tokio::sync::mpsc;
+use tracing::{info, warn};
+
+use crate::shell::agent::kernel_path::{KernelPath, open_tables};
+use crate::shell::agent::run::{RunError, io_error};
+use crate::shell::kernel::load::Datapath;
+use crate::shell::kernel::load::leftovers::Leftover;
+use crate::shell::kernel::sockets::ProxyHook;
+use crate::shell::network::host_checks::MissedClients;
+use crate::shell::network::interface::Interface;
+use crate::shell::network::next_hops::virtual_link_kinds;
+use crate::shell::network::nics::NicUpdates;
+use crate::shell::network::vips::{VipManager, may_add_vips};
+use crate::shell::operator::connection_log::ConnectionLog;
+use crate::shell::operator::history::History;
+use crate::shell::operator::trace::Tracer;
+use crate::shell::paths::{ConnectionQueue, PathReader};
+use crate::shell::peers::{PeerLink, TargetRequest};
+use crate::shell::process::host_events::HostEvents;
+use crate::shell::proxy::{Inheritance, Proxy};
+
+/// What the data paths need from the rest of the agent.
+pub(super) struct Surroundings<'a> {
+    pub(super) config: &'a Config,
+    pub(super) events: &'a mpsc::Sender<Event>,
+    pub(super) history: &'a History,
+    pub(super) host_events: &'a HostEvents,
+    pub(super) nics: &'a NicUpdates,
+}
+
+/// Something that a data path needs the main loop for.
+pub(super) enum PathRequest {
+    /// Connections wait for a server in exactly these services.
+    Waiting(BTreeSet<SocketAddr>),
+    /// A question of the replication to the other balancer.
+    Peer(TargetRequest),
+}
+
+/// The data paths, with their VIPs, queue and connection log.
+pub(crate) struct DataPaths {
+    pub(super) kernel: Option<KernelPath>,
+    proxy: Proxy,
+    /// `None` if the agent may not add addresses.
+    vips: Option<VipManager>,
+    queue: ConnectionQueue,
+    pub(super) connection_log: ConnectionLog,
+    pub(super) reader: Arc<PathReader>,
+    pub(super) tracer: Arc<Tracer>,
+    missed_clients: MissedClients,
+    nics: NicUpdates,
+    pub(super) host_events: HostEvents,
+}
+
+/// Loads and attaches the kernel program, unless the hook is `none`.
+pub(super) async fn attach(config: &Config, bpffs: &Path) -> Result<Option<Datapath>, RunError> {
+    if config.hook != Hook::None {
+        let virtual_links = virtual_link_kinds(&config.interfaces).await;
+        return Ok(Some(Datapath::open(config, &virtual_links, bpffs).await?));
+    }
+    // The program of a previous agent would take the packets away from the proxy.
+    for leftover in Leftover::find_all(bpffs).unwrap_or_default() {
+        let is_on_our_nic = config
+            .interfaces
+            .iter()
+            .any(|name| leftover.nics.contains(name));
+        if is_on_our_nic && !leftover.is_in_other_namespace().await {
+            let interface = &leftover.interface;
+            match leftover.detach().await {
+                Ok(()) => info!(
+                    interface,
+                    "detached the kernel program of the previous agent"
+                ),
+                Err(error) => warn!(interface, %error, "a kernel program of lb stays attached"),
+            }
+        }
+    }
+    Ok(None)
+}
+
+impl DataPaths {
+    /// Starts the data paths without changing the host. Also returns what they have adopted from a
+    /// previous agent.
+    pub(super) fn start(
+        mut datapath: Option<Datapath>,
+        surroundings: &Surroundings<'_>,
+    ) -> Result<(Self, KernelTables), RunError> {
+        let &Surroundings {
+            config,
+            events,
+            history,
+            host_events,
+            nics,
+        } = surroundings;
+        let opened = datapath
+            .as_mut()
+            .map(|datapath| open_tables(datapath, config));
+        let (tables, in_kernel) = opened.transpose()?.unzip();
+        let in_kernel = in_kernel.unwrap_or_else(|| KernelTables {
+            service_room: ServiceId::CAPACITY,
+            ..KernelTables::default()
+        });
+        let (inheritance, mut installed) = (Inheritance::take(), in_kernel.clone());
+        inheritance.add_to(&mut installed);
+        let hook = datapath
+            .as_mut()
+            .map(ProxyHook::open)
+            .transpose()?
+            .flatten();
+        let proxy = Proxy::start(installed.clone(), inheritance, hook, events.clone());
+        let (mut proxy, clients) = proxy.map_err(io_error("start the proxy"))?;
+        proxy.prepare(config).map_err(RunError::Listen)?;
+        proxy.configure(config);
+
+        let vip_interfaces = match &datapath {
+            Some(datapath) => Some(datapath.vip_interfaces()),
+            None => Interface::all_named(&config.interfaces).ok(),
+        };
+        let vips =
+            vip_interfaces.filter(|nics| datapath.is_some() || !nics.is_empty() && may_add_vips());
+        let vips = vips.map(|nics| VipManager::start(nics, host_events.clone()));
+        let vips = vips.transpose().map_err(io_error("announce the VIPs"))?;
+        let missed_clients = MissedClients::default();
+        let pinned_maps = datapath.as_ref().map(Datapath::pinned_maps);
+        let tracer = Tracer::new(
+            pinned_maps,
+            proxy.reader(),
+            nics.clone(),
+            missed_clients.clone(),
+        );
+
+        let start = |parts| KernelPath::start(parts, &in_kernel, proxy.reader(), surroundings);
+        let (kernel, handles) = datapath.zip(tables).map(start).transpose()?.unzip();
+        let (queue_maps, log_maps, kernel_reader) = match handles {
+            Some(handles) => (Some(handles.queue), Some(handles.log), Some(handles.reader)),
+            None => (None, None, None),
+        };
+        let history = history.clone();
+        let report = move |notice: &_| history.record_notice(notice);
+        let queue = ConnectionQueue::start(queue_maps, clients, config, report);
+        let queue = queue.map_err(io_error("start the thread for waiting connections"))?;
+        let reader = Arc::new(PathReader {
+            kernel: kernel_reader,
+            proxy: proxy.reader(),
+            queues: queue.reader(),
+        });
+        let connection_log = ConnectionLog::start(log_maps, &reader, config);
+        let paths = Self {
+            kernel,
+            proxy,
+            vips,
+            queue,
+            connection_log: connection_log.map_err(io_error("start the connection log"))?,
+            reader,
+            tracer: Arc::new(tracer),
+            missed_clients,
+            nics: nics.clone(),
+            host_events: host_events.clone(),
+        };
+        Ok((paths, installed))
+    }
+
+    /// Makes the changes on the host that the engine's `first_actions` need.
+    pub(super) async fn activate(
+        &mut self,
+        config: &Config,
+        first_actions: &[Action],
+    ) -> Result<(), RunError> {
+        if let Some(kernel) = &mut self.kernel {
+            kernel.check_host(config, self.nics.clone(), self.missed_clients.clone());
+        }
+        for action in first_actions {
+            if let (Action::SetVips(vips), Some(manager)) = (action, &self.vips) {
+                let added = manager.add_missing(&vips.wanted).await;
+                added.map_err(io_error("add the VIPs to the interface"))?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Undoes [`Self::activate`] after a failed start.
+    pub(super) async fn deactivate(mut self) {
+        if let Some(kernel) = &mut self.kernel {
+            kernel.stop_host_checks().await;
+        }
+        if let Some(vips) = self.vips {
+            vips.remove_added().await;
+        }
+    }
+
+    /// Describes the start for the history, after the words "lb VERSION".
+    pub(super) fn describe_start(&self) -> String {
+        let Some(KernelPath { datapath, .. }) = &self.kernel else {
+            return "runs all services in the proxy".to_owned();
+        };
+        let interfaces = datapath.describe_interfaces();
+        match datapath.adopted {
+            true => format!("on {interfaces} adopted the existing data path"),
+            false => format!("on {interfaces} attached a new data path"),
+        }
+    }
+
+    /// Logs that clients are served.
+    pub(super) fn log_start(&self) {
+        match &self.kernel {
+            Some(KernelPath { datapath, .. }) => info!(
+                interface = datapath.describe_interfaces(),
+                hook = (!datapath.interfaces.is_empty()).then(|| display(datapath.hook)),
+                adopted = datapath.adopted,
+                "the data path is up"
+            ),
+            None => info!(hook = %Hook::None, "the data path is up"),
+        }
+    }
+
+    /// Returns the number of slots and of services that the kernel's maps have room for.
+    pub(super) fn kernel_room(&self) -> Option<(usize, u32)> {
+        let tables = &self.kernel.as_ref()?.tables;
+        Some((tables.slots(), tables.service_room()))
+    }
+
+    /// Checks that the proxy can listen for `config`.
+    pub(super) fn prepare(&mut self, config: &Config) -> Result<(), String> {
+        self.proxy.prepare(config)
+    }
+
+    /// Applies a new configuration, before its plan.
+    pub(super) fn configure(&self, config: &Config) {
+        self.connection_log.configure(config);
+        self.queue.configure(config);
+        self.proxy.configure(config);
+        if let Some(kernel) = &self.kernel {
+            kernel.configure(config);
+        }
+    }
+
+    /// Applies the rest of the configuration of `agent`, after its plan.
+    pub(super) fn finish_configuration(&mut self, agent: &Agent) -> Result<(), RunError> {
+        self.proxy.listen(agent.config());
+        self.kernel
+            .as_mut()
+            .map_or(Ok(()), |kernel| kernel.set_timeouts(agent))
+    }
+
+    /// Applies a plan of `agent`.
+    pub(super) async fn apply(&mut self, plan: &[Op], agent: &Agent) -> Result<(), RunError> {
+        let reset_targets = plan.iter().filter_map(|op| match op {
+            Op::ResetConnections { id } => Some(*id),
+            _ => None,
+        });
+        let causes = reset_targets.clone().map(|id| (id, agent.reset_cause(id)));
+        self.connection_log.record_reset_causes(causes);
+        if let Some(kernel) = &mut self.kernel {
+            kernel.apply(plan, reset_targets.collect(), agent).await?;
+        }
+        self.proxy.apply(plan);
+        Ok(())
+    }
+
+    pub(super) async fn set_vips(&self, vips: &NicVips) {
+        if let Some(manager) = &self.vips {
+            manager.update(vips).await;
+        }
+    }
+
+    /// Waits for the next request. Nothing is lost if the call is cancelled.
+    pub(super) async fn next_request(&mut self) -> PathRequest {
+        let peer = self.kernel.as_mut().and_then(|kernel| kernel.peer.as_mut());
+        tokio::select! {
+            Some(services) = self.queue.wait_for_change() => PathRequest::Waiting(services),
+            Some(request) = async { peer?.next_request().await } => PathRequest::Peer(request),
+            else => pending().await,
+        }
+    }
+
+    /// Must be called on each tick of the engine.
+    pub(super) async fn tick(&mut self) -> Result<(), RunError> {
+        match &mut self.kernel {
+            Some(kernel) => kernel.reattach(&self.nics, &self.host_events).await,
+            None => Ok(()),
+        }
+    }
+
+    /// Must be called once a second. Returns the connection counts for the engine, unless the sweeps
+    /// of the kernel's tables report them.
+    pub(super) fn refresh(&mut self, config: &Config) -> Option<Event> {
+        self.proxy.refresh(config);
+        self.kernel.is_none().then(|| {
+            let open = self.reader.proxy.policy().open_connections();
+            Event::ConnectionsCounted {
+                open: open.into_iter().collect(),
+            }
+        })
+    }
+
+    /// Returns the reasons why clients cannot reach this host, one sentence each.
+    pub(super) fn problems(&self, config: &Config) -> Vec<String> {
+        let mut problems = match &self.vips {
+            Some(vips) => vips.problems(),
+            None => self.missing_vips(config),
+        };
+        problems.extend(self.proxy.problems());
+        problems
+    }
+
+    /// Returns a problem for each VIP that the host lacks and the agent may not add.
+    fn missing_vips(&self, config: &Config) -> Vec<String> {
+        let services = config
+            .services
+            .values()
+            .filter(|_| config.vips == Vips::Managed);
+        let vips: BTreeSet<_> = services.filter_map(Service::vip).collect();
+        let nics = self.nics.borrow();
+        let missing = vips
+            .into_iter()
+            .filter(|&vip| !vip.is_loopback() && !nics.has_address(vip));
+        let describe = |vip| {
+            format!(
+                "this host does not have the address {vip}, and lb cannot add it; listen on an \
+                 address of this host, or give lb an interface, CAP_NET_ADMIN and CAP_NET_RAW"
+            )
+        };
+        missing.map(describe).collect()
+    }
+
+    /// Returns other messages about this host.
+    pub(super) fn concerns(&self) -> Vec<Concern> {
+        self.kernel.iter().flat_map(KernelPath::concerns).collect()
+    }
+
+    /// Returns the state of the replication to the other balancer, if there is one.
+    pub(super) fn peer_status(&self) -> Option<PeerStatus> {
+        self.kernel.as_ref()?.peer.as_ref().map(PeerLink::status)
+    }
+
+    /// Detaches the data paths and removes the VIPs, or leaves both for the next agent.
+    pub(super) async fn stop(self, on_stop: OnStop) {
+        self.proxy.stop(on_stop == OnStop::Leave);
+        match (self.kernel, on_stop) {
+            (Some(_), OnStop::Leave) => return,
+            // Detach the program before the VIPs are removed. In between, the host's own TCP stack
+            // answers packets of open connections with a RST.
+            (Some(kernel), OnStop::Detach) => kernel.detach().await,
+            // `lb detach` only finds the VIPs of pinned maps. Sockets survive without their address
+            // until the next agent adds it again.
+            (None, _) => {}
+        }
+        if let Some(vips) = self.vips {
+            vips.remove_all().await;
+        }
+    }
+}

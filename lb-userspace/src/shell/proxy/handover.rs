@@ -1,0 +1,403 @@
+//! Hands the proxy's listeners and connections to the next agent, through the service manager.
+//!
+//! [`State`] is stored data: the agent of a later release reads it after an upgrade. It also has the
+//! proxied services with their targets, because no pinned map has them.
+
+use std::io;
+use std::net::SocketAddr;
+use std::os::fd::OwnedFd;
+use std::sync::Arc;
+
+use base64::Engine as _;
+use base64::prelude::BASE64_STANDARD;
+use lb_common::tables::service::ServiceId;
+use lb_common::tables::socket::SocketCookie;
+use lb_common::tables::target::TargetId;
+use lb_config::Mode;
+use lb_engine::{KernelTables, NextHop, ServiceEntry, Settings, TargetEntry};
+use serde::{Deserialize, Serialize};
+use tokio::net::TcpStream;
+use tracing::{info, warn};
+
+use super::Listeners;
+use super::connection::{Connection, Server};
+use super::policy::{Lease, Policy, Request};
+use super::relay::Stream;
+use super::sockets::reset_on_close;
+use crate::shell::process::descriptor_store;
+
+/// The description of the descriptors. They follow in this order: the listeners, and for each
+/// connection the client's socket and, if it has one, the server's.
+#[derive(Debug, Default, PartialEq, Serialize, Deserialize)]
+struct State {
+    services: Vec<SavedService>,
+    targets: Vec<SavedTarget>,
+    listeners: Vec<SocketAddr>,
+    connections: Vec<SavedConnection>,
+}
+
+#[derive(Debug, PartialEq, Serialize, Deserialize)]
+struct SavedService {
+    listen: SocketAddr,
+    id: u16,
+    first_slot: u32,
+    is_single: bool,
+    /// The targets that get new connections.
+    serving: Vec<u32>,
+}
+
+#[derive(Debug, PartialEq, Serialize, Deserialize)]
+struct SavedTarget {
+    id: u32,
+    service: u16,
+    listen: SocketAddr,
+    server: SocketAddr,
+    accepts: bool,
+}
+
+#[derive(Debug, PartialEq, Serialize, Deserialize)]
+struct SavedConnection {
+    request: Request,
+    needs_header: bool,
+    is_counted: bool,
+    accepted_us: u64,
+    server: Option<SavedServer>,
+    /// Bytes from the client, and from the server.
+    bytes: [u64; 2],
+    /// The part of them that was not forwarded yet, in Base64.
+    pending: [String; 2],
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Serialize, Deserialize)]
+struct SavedServer {
+    cookie: u64,
+    target: u32,
+    address: SocketAddr,
+    source: SocketAddr,
+    handshake_us: u32,
+}
+
+/// A connection between two agents. If it is dropped, both ends get a RST: a FIN would look like the
+/// regular end of the data.
+pub(super) struct KeptConnection {
+    saved: SavedConnection,
+    client: OwnedFd,
+    server: Option<OwnedFd>,
+    lease: Option<Lease>,
+}
+
+impl KeptConnection {
+    pub(super) fn keep(mut connection: Connection) -> io::Result<Self> {
+        let leave = |socket: TcpStream| {
+            reset_on_close(&socket, true);
+            socket.into_std().map(OwnedFd::from)
+        };
+        let client = leave(connection.client)?;
+        let (mut saved_server, mut server) = (None, None);
+        if let Some(Server {
+            socket,
+            lease,
+            source,
+            handshake_us,
+        }) = connection.server
+        {
+            server = Some(leave(socket)?);
+            if lease.assignment.is_stale() {
+                return Err(io::Error::other("its server's connections were reset"));
+            }
+            saved_server = Some(SavedServer {
+                cookie: lease.cookie.0,
+                target: lease.assignment.target.0,
+                address: lease.assignment.server,
+                source,
+                handshake_us,
+            });
+            // The kernel's tables must go on counting the connection.
+            std::mem::forget(lease);
+        }
+        let pending = [
+            connection.to_server.take_pending()?,
+            connection.to_client.take_pending()?,
+        ];
+        let saved = SavedConnection {
+            request: connection.request,
+            needs_header: connection.needs_header,
+            is_counted: connection.is_counted,
+            accepted_us: connection.accepted_us,
+            server: saved_server,
+            bytes: [connection.to_server.bytes, connection.to_client.bytes],
+            pending: pending.map(|bytes| BASE64_STANDARD.encode(bytes)),
+        };
+        Ok(Self {
+            saved,
+            client,
+            server,
+            lease: None,
+        })
+    }
+
+    /// Registers the sockets with the runtime of this thread.
+    pub(super) fn resume(self) -> io::Result<Connection> {
+        let saved = self.saved;
+        let stream = |index: usize| {
+            let pending = BASE64_STANDARD.decode(&saved.pending[index]);
+            io::Result::Ok(Stream::resume(
+                pending.map_err(io::Error::other)?,
+                saved.bytes[index],
+            ))
+        };
+        let (to_server, to_client) = (stream(0)?, stream(1)?);
+        let register = |socket: OwnedFd| {
+            let socket = TcpStream::from_std(socket.into());
+            socket.inspect(|socket| reset_on_close(socket, false))
+        };
+        let server = match (saved.server, self.server, self.lease) {
+            (Some(saved), Some(socket), Some(lease)) => Some(Server {
+                socket: register(socket)?,
+                lease,
+                source: saved.source,
+                handshake_us: saved.handshake_us,
+            }),
+            _ => None,
+        };
+        Ok(Connection {
+            client: register(self.client)?,
+            request: saved.request,
+            needs_header: saved.needs_header,
+            is_counted: saved.is_counted,
+            accepted_us: saved.accepted_us,
+            server,
+            to_server,
+            to_client,
+        })
+    }
+
+    /// Returns the ID under which the connection is counted, if it has a server.
+    pub(super) fn cookie(&self) -> Option<SocketCookie> {
+        self.lease.as_ref().map(|lease| lease.cookie)
+    }
+}
+
+/// Gives everything to the service manager.
+pub(super) fn save(
+    installed: &KernelTables,
+    listeners: &Listeners,
+    mut connections: Vec<KeptConnection>,
+) -> io::Result<()> {
+    let mut state = State::of(installed);
+    state.listeners = listeners.keys().copied().collect();
+    let listeners = listeners
+        .values()
+        .map(|listener| listener.try_clone().map(OwnedFd::from));
+    let mut descriptors = listeners.collect::<io::Result<Vec<_>>>()?;
+    // Waiting clients join the next queue in the same order.
+    connections.sort_by_key(|connection| connection.saved.accepted_us);
+    for connection in connections {
+        state.connections.push(connection.saved);
+        descriptors.push(connection.client);
+        descriptors.extend(connection.server);
+    }
+    descriptor_store::store(&serde_json::to_vec(&state)?, &descriptors)
+}
+
+/// What the previous agent has left.
+#[derive(Default)]
+pub struct Inheritance {
+    state: State,
+    pub(super) listeners: Listeners,
+    connections: Vec<KeptConnection>,
+}
+
+impl Inheritance {
+    /// Takes the descriptors from the service manager. If that fails, the connections are reset.
+    pub fn take() -> Self {
+        let inheritance = descriptor_store::take().and_then(|stored| match stored {
+            Some((state, descriptors)) => Self::new(serde_json::from_slice(&state)?, descriptors),
+            None => Ok(Self::default()),
+        });
+        inheritance.unwrap_or_else(|error| {
+            warn!(%error, "cannot take over the proxy's connections from the previous agent");
+            Self::default()
+        })
+    }
+
+    fn new(mut state: State, descriptors: Vec<OwnedFd>) -> io::Result<Self> {
+        let mut descriptors = descriptors.into_iter();
+        let mut next = || descriptors.next().ok_or(io::ErrorKind::UnexpectedEof);
+        let mut listeners = Listeners::new();
+        for &listen in &state.listeners {
+            listeners.insert(listen, Arc::new(next()?.into()));
+        }
+        let mut connections = Vec::new();
+        for saved in state.connections.drain(..) {
+            connections.push(KeptConnection {
+                client: next()?,
+                server: saved.server.map(|_| next()).transpose()?,
+                saved,
+                lease: None,
+            });
+        }
+        Ok(Self {
+            state,
+            listeners,
+            connections,
+        })
+    }
+
+    /// Adds the proxied services and their targets to the tables that the engine adopts.
+    pub fn add_to(&self, installed: &mut KernelTables) {
+        self.state.add_to(installed);
+    }
+
+    /// Counts the connections in the tables, and returns those whose target still exists.
+    pub(super) fn adopt(self, policy: &Arc<Policy>) -> Vec<KeptConnection> {
+        let mut connections = self.connections;
+        let total = connections.len();
+        connections.retain_mut(|connection| {
+            let Some(server) = connection.saved.server else {
+                return true;
+            };
+            let (cookie, target) = (SocketCookie(server.cookie), TargetId(server.target));
+            let request = &connection.saved.request;
+            connection.lease = policy.adopt(request, cookie, (target, server.address));
+            connection.lease.is_some()
+        });
+        if total > 0 {
+            let (kept, reset) = (connections.len(), total - connections.len());
+            info!(
+                kept,
+                reset, "took over the proxy's connections from the previous agent"
+            );
+        }
+        connections
+    }
+}
+
+impl State {
+    fn of(installed: &KernelTables) -> Self {
+        let services = installed.services.iter();
+        let services = services.filter(|(_, service)| service.settings.is_proxied);
+        let services = services.map(|(&listen, service)| SavedService {
+            listen,
+            id: service.id.0,
+            first_slot: service.first_slot,
+            is_single: service.members == 0,
+            serving: installed.selectable(listen).iter().map(|id| id.0).collect(),
+        });
+        let targets = installed.targets.iter();
+        let targets = targets.filter(|(_, target)| target.mode == Mode::Proxy);
+        let targets = targets.map(|(id, target)| SavedTarget {
+            id: id.0,
+            service: target.service.0,
+            listen: target.listen,
+            server: target.server,
+            accepts: target.accepts,
+        });
+        Self {
+            services: services.collect(),
+            targets: targets.collect(),
+            ..Self::default()
+        }
+    }
+
+    /// The engine only learns from these entries which servers are in use. Its first plan writes the
+    /// settings, the weights and the real tables, before the proxy accepts a connection.
+    fn add_to(&self, installed: &mut KernelTables) {
+        let is_taken = |target: &SavedTarget| installed.targets.contains_key(&TargetId(target.id));
+        let conflicts = |service: &SavedService| {
+            let mut others = installed.services.iter();
+            u32::from(service.id) >= installed.service_room
+                || installed.slots.contains_key(&service.first_slot)
+                || others
+                    .any(|(&listen, other)| listen == service.listen || other.id.0 == service.id)
+        };
+        // Another agent has changed the kernel's tables in between.
+        if self.targets.iter().any(is_taken) || self.services.iter().any(conflicts) {
+            return;
+        }
+        for target in &self.targets {
+            let entry = TargetEntry {
+                service: ServiceId(target.service),
+                listen: target.listen,
+                server: target.server,
+                mode: Mode::Proxy,
+                weight: 1,
+                max_connections: None,
+                accepts: target.accepts,
+                next_hop: NextHop::PROXY,
+            };
+            installed.targets.insert(TargetId(target.id), entry);
+        }
+        for service in &self.services {
+            let serving: Vec<TargetId> = service.serving.iter().copied().map(TargetId).collect();
+            let (table, members) = match service.is_single {
+                true => (
+                    vec![serving.first().copied().unwrap_or_default()],
+                    Vec::new(),
+                ),
+                false => (serving.clone(), serving),
+            };
+            let entry = ServiceEntry {
+                id: ServiceId(service.id),
+                first_slot: service.first_slot,
+                slots: table.len() as u32,
+                members: members.len() as u32,
+                settings: Settings {
+                    is_proxied: true,
+                    ..Settings::default()
+                },
+            };
+            installed.services.insert(service.listen, entry);
+            let range = Arc::new([table, members].concat());
+            installed.slots.insert(service.first_slot, range);
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// The first format, as a release has written it.
+    const STORED: &str = r#"{
+        "services": [{"listen": "127.0.0.1:5000", "id": 1, "first_slot": 7, "is_single": true, "serving": [3]}],
+        "targets": [{"id": 3, "service": 1, "listen": "127.0.0.1:5000", "server": "[::1]:5432", "accepts": true}],
+        "listeners": [],
+        "connections": [{
+            "request": {"client": "127.0.0.1:40000", "source": "127.0.0.1", "listen": "127.0.0.1:5000", "destination": "127.0.0.1:5000"},
+            "needs_header": false, "is_counted": true, "accepted_us": 5,
+            "server": {"cookie": 9223372036854775809, "target": 3, "address": "[::1]:5432", "source": "[::1]:40002", "handshake_us": 80},
+            "bytes": [4, 0], "pending": ["cGluZw==", ""]
+        }]
+    }"#;
+
+    fn inherit() -> Inheritance {
+        let (client, server) = std::os::unix::net::UnixStream::pair().unwrap();
+        let state = serde_json::from_str(STORED).unwrap();
+        Inheritance::new(state, vec![client.into(), server.into()]).unwrap()
+    }
+
+    #[test]
+    fn the_stored_format_gives_back_the_leader_and_counts_its_connection() {
+        let (inheritance, mut installed) = (inherit(), KernelTables::default());
+        inheritance.add_to(&mut installed);
+        let listen = "127.0.0.1:5000".parse().unwrap();
+        assert_eq!(installed.single_target(listen), Some(TargetId(3)));
+        assert_eq!(State::of(&installed), inheritance.state);
+        let policy = Arc::new(Policy::new(installed, None));
+        let connections = inheritance.adopt(&policy);
+        assert_eq!(policy.open_connections(), [(TargetId(3), 1)]);
+        drop(connections);
+        assert_eq!(policy.open_connections(), []);
+    }
+
+    #[test]
+    fn a_connection_is_not_given_to_another_server_with_the_same_id() {
+        let (inheritance, mut installed) = (inherit(), KernelTables::default());
+        inheritance.add_to(&mut installed);
+        let target = installed.targets.get_mut(&TargetId(3)).unwrap();
+        target.server.set_port(5433);
+        let policy = Arc::new(Policy::new(installed, None));
+        assert!(inheritance.adopt(&policy).is_empty());
+    }
+}

@@ -1,0 +1,129 @@
+//! The proxy's records for the connection log. They have the format of the kernel's records.
+
+use std::collections::VecDeque;
+use std::net::SocketAddr;
+
+use lb_common::policy::connection_log::is_sampled;
+use lb_common::tables::SharedTables as _;
+use lb_common::tables::log::{EndKind, EndedConnection, LogCounters, LogSampling};
+use lb_common::tables::target::TargetId;
+use lb_common::tables::verdict::Reason;
+use lb_common::wire::addr::{Ipv4, Ipv6, Port};
+use parking_lot::Mutex;
+
+use super::policy::{Assignment, Policy, Request};
+use super::tables::now_us;
+use crate::shell::kernel::tables::mapped_address;
+
+/// Maximum number of records that wait for the log's thread. Further records are lost, and counted.
+const RECORDS_MAX: usize = 15_000;
+
+/// A connection that has ended.
+pub(super) struct Record {
+    pub(super) request: Request,
+    pub(super) end: EndKind,
+    /// Why the connection was not established, or [`Reason::Truncated`], which has the number 0.
+    pub(super) reason: Reason,
+    pub(super) accepted_us: u64,
+    /// Bytes from the client, and from the server.
+    pub(super) bytes: [u64; 2],
+    pub(super) assignment: Option<Assignment>,
+    /// The address that the server saw, and the time that it took to accept, in microseconds.
+    pub(super) handshake: Option<(SocketAddr, u32)>,
+}
+
+/// The records that are not written yet.
+#[derive(Default)]
+pub struct LogBuffer(Mutex<State>);
+
+#[derive(Default)]
+struct State {
+    sampling: LogSampling,
+    records: VecDeque<EndedConnection>,
+    counters: LogCounters,
+}
+
+impl LogBuffer {
+    /// Sets which connections are logged. If none are, discards the waiting records.
+    pub fn set_sampling(&self, sampling: LogSampling) {
+        let mut state = self.0.lock();
+        state.sampling = sampling;
+        if sampling.is_off() {
+            state.records = VecDeque::new();
+        }
+    }
+
+    /// Removes the oldest record, and returns it.
+    pub fn next(&self) -> Option<EndedConnection> {
+        self.0.lock().records.pop_front()
+    }
+
+    /// Returns the numbers of submitted and lost records.
+    pub fn counters(&self) -> LogCounters {
+        self.0.lock().counters
+    }
+
+    pub(super) fn add(&self, record: &Record, policy: &Policy) {
+        let sampling = self.0.lock().sampling;
+        let one_in = match record.end {
+            EndKind::Failed => sampling.refused,
+            _ => sampling.ended,
+        };
+        let is_logged = match record.request.source.is_ipv4() {
+            true => is_sampled(one_in, &record.request.key::<Ipv4>()),
+            false => is_sampled(one_in, &record.request.key::<Ipv6>()),
+        };
+        if !is_logged {
+            return;
+        }
+        let ended = record.to_entry(policy);
+        let mut state = self.0.lock();
+        if state.records.len() < RECORDS_MAX {
+            state.counters.submitted += 1;
+            state.records.push_back(ended);
+        } else {
+            state.counters.lost += 1;
+        }
+    }
+}
+
+impl Record {
+    fn to_entry(&self, policy: &Policy) -> EndedConnection {
+        let parts = |address: Option<SocketAddr>| {
+            let parts =
+                address.map(|address| (mapped_address(address.ip()), Port::new(address.port())));
+            parts.unwrap_or_default()
+        };
+        let assignment = self.assignment.as_ref();
+        let (client, client_port) = parts(Some(self.request.client));
+        let (vip, vip_port) = parts(Some(self.request.listen));
+        let (source, source_port) = parts(self.handshake.map(|(source, _)| source));
+        let (server, server_port) = parts(assignment.map(|to| to.server));
+        let target = assignment.map_or(TargetId::NONE, |to| to.target);
+        let tables = policy.tables();
+        let service = tables.service_at(self.request.listen);
+        EndedConnection {
+            ended_us: now_us(),
+            opened_us: self.accepted_us,
+            bytes_sent: self.bytes[0],
+            bytes_received: self.bytes[1],
+            client,
+            vip,
+            source,
+            server,
+            client_port,
+            vip_port,
+            source_port,
+            server_port,
+            target,
+            handshake_us: self.handshake.map_or(0, |(_, took)| took),
+            connections: tables.load(TargetId::NONE).connections,
+            service_connections: service
+                .map_or(0, |(found, _)| tables.service_connections(found.id)),
+            target_connections: assignment.map_or(0, |to| tables.load(to.target).connections),
+            reserved: 0,
+            end: self.end as u8,
+            reason: self.reason as u8,
+        }
+    }
+}

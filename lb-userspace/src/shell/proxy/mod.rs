@@ -1,0 +1,396 @@
+//! The proxy: a data path in the agent. It accepts a connection, opens another one to a server, and
+//! moves the bytes.
+//!
+//! It serves the services in the mode `proxy`, and the clients on this host that the hook in
+//! `connect()` cannot send to a server. It has no policy of its own: `policy` runs that of the hook.
+//!
+//! `worker` is a thread, `connection` the life of one connection, and `relay` moves its bytes.
+//! `waiting` is the link to the queue, and `handover` the link to the next agent.
+
+mod connection;
+mod handover;
+mod log;
+mod policy;
+mod registry;
+mod relay;
+mod settings;
+mod sockets;
+mod tables;
+mod waiting;
+mod worker;
+
+use std::collections::BTreeMap;
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, TcpListener};
+use std::num::NonZero;
+use std::sync::Arc;
+use std::{io, thread};
+
+pub use handover::Inheritance;
+use lb_api::{Concern, Urgency};
+use lb_config::{Config, Mode};
+use lb_engine::{Event, KernelTables, Op};
+pub use log::LogBuffer;
+use parking_lot::Mutex;
+pub use policy::Policy;
+use registry::Registry;
+use rustix::net::Shutdown;
+use settings::{ServiceSettings, Settings};
+use tokio::sync::{Semaphore, mpsc};
+use tracing::{debug, error, info, warn};
+pub use waiting::{Change, WaitingClients};
+use worker::{Command, Worker};
+
+use crate::shell::kernel::flows::{Connection, ConnectionFilter};
+use crate::shell::kernel::sockets::ProxyHook;
+use crate::shell::process::descriptor_store;
+use crate::shell::process::open_files::{self, ConnectionBudget};
+
+/// Maximum number of threads. All of them wake up for a new connection.
+const THREADS_MAX: usize = 8;
+
+/// Listeners by their address and port.
+type Listeners = BTreeMap<SocketAddr, Arc<TcpListener>>;
+
+/// What a listener is for.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+enum Listening {
+    /// The service at this address.
+    Service(SocketAddr),
+    /// The clients that the hook in `connect()` sends to the proxy.
+    LocalClients { is_ipv4: bool },
+}
+
+/// What all threads share.
+struct Shared {
+    policy: Arc<Policy>,
+    settings: Mutex<Arc<Settings>>,
+    /// One permit for each connection that the proxy has file descriptors for.
+    permits: Arc<Semaphore>,
+    queue: mpsc::UnboundedSender<waiting::Message>,
+    events: mpsc::Sender<Event>,
+    log: Arc<LogBuffer>,
+    registries: Vec<Arc<Registry>>,
+}
+
+impl Shared {
+    fn settings(&self) -> Arc<Settings> {
+        Arc::clone(&self.settings.lock())
+    }
+
+    fn service(&self, listen: SocketAddr) -> ServiceSettings {
+        self.settings.lock().of(listen)
+    }
+}
+
+/// Controls the proxy.
+pub struct Proxy {
+    shared: Arc<Shared>,
+    workers: Vec<Worker>,
+    /// The listeners of the services. Some of them may not be in use yet.
+    listeners: Listeners,
+    local_listeners: Listeners,
+    /// The services that have no listener, and why.
+    missing: BTreeMap<SocketAddr, String>,
+    /// The connections of the previous agent, until the first plan is applied.
+    inherited: Vec<handover::KeptConnection>,
+}
+
+impl Proxy {
+    /// Starts the threads, which accept nothing until [`Self::listen`]. `installed` is what the
+    /// engine adopts. Also returns the side of the proxy that belongs to the queue's thread.
+    ///
+    /// # Errors
+    /// A thread cannot be started.
+    pub fn start(
+        installed: KernelTables,
+        mut inheritance: Inheritance,
+        hook: Option<ProxyHook>,
+        events: mpsc::Sender<Event>,
+    ) -> io::Result<(Self, WaitingClients)> {
+        let local_listeners = hook.as_ref().map(listen_for_local_clients);
+        let policy = Arc::new(Policy::new(installed, hook));
+        let listeners = std::mem::take(&mut inheritance.listeners);
+        let inherited = inheritance.adopt(&policy);
+        if let Some(hook) = &policy.hook {
+            hook.release_all_except(
+                inherited
+                    .iter()
+                    .filter_map(handover::KeptConnection::cookie),
+            )?;
+        }
+        let threads = thread::available_parallelism()
+            .map_or(1, NonZero::get)
+            .min(THREADS_MAX);
+        let budget = ConnectionBudget::get();
+        let (queue, messages) = mpsc::unbounded_channel();
+        let shared = Arc::new(Shared {
+            policy: Arc::clone(&policy),
+            settings: Mutex::default(),
+            permits: Arc::new(Semaphore::new(budget.proxied)),
+            queue,
+            events,
+            log: Arc::default(),
+            registries: (0..threads).map(|_| Arc::default()).collect(),
+        });
+        let pipes = (budget.pipes / threads).min(relay::PIPES_MAX);
+        let registries = shared.registries.iter().cloned();
+        let workers =
+            registries.map(|registry| Worker::start(Arc::clone(&shared), registry, pipes));
+        let proxy = Self {
+            workers: workers.collect::<io::Result<_>>()?,
+            shared,
+            listeners,
+            local_listeners: local_listeners.unwrap_or_default(),
+            missing: BTreeMap::new(),
+            inherited,
+        };
+        Ok((proxy, WaitingClients::new(policy, messages)))
+    }
+
+    /// Returns a reader for the state of the proxy.
+    pub fn reader(&self) -> ProxyReader {
+        ProxyReader(Arc::clone(&self.shared))
+    }
+
+    /// Opens the listeners that `config` needs, so that a port in use is found before anything
+    /// changes.
+    ///
+    /// # Errors
+    /// Why a service cannot listen. No listener is opened then.
+    pub fn prepare(&mut self, config: &Config) -> Result<(), String> {
+        let (opened, mut missing) = self.open_listeners(config);
+        // A service that already lacks its listener must not block other changes.
+        missing.retain(|listen, _| !self.missing.contains_key(listen));
+        if let Some((_, why)) = missing.pop_first() {
+            return Err(why);
+        }
+        self.listeners.extend(opened);
+        Ok(())
+    }
+
+    fn open_listeners(&self, config: &Config) -> (Listeners, BTreeMap<SocketAddr, String>) {
+        let (mut opened, mut missing) = (Listeners::new(), BTreeMap::new());
+        for service in config.services.values() {
+            let listen = service.listen;
+            if service.mode != Mode::Proxy || self.listeners.contains_key(&listen) {
+                continue;
+            }
+            match sockets::listen(listen) {
+                Ok(listener) => drop(opened.insert(listen, Arc::new(listener))),
+                Err(error) => {
+                    let why = sockets::explain_listen_error(listen, &error);
+                    missing.insert(
+                        listen,
+                        format!("service {} {why}", service.name.without_address()),
+                    );
+                }
+            }
+        }
+        (opened, missing)
+    }
+
+    /// Applies the settings of a new configuration. Must be called before its plan is applied.
+    pub fn configure(&self, config: &Config) {
+        *self.shared.settings.lock() = Arc::new(Settings::new(config));
+        self.shared.policy.tables().limits = config.limits;
+        self.update_host(config);
+    }
+
+    /// Accepts the connections of exactly the proxied services in `config`. Must be called after its
+    /// plan is applied. Open connections are not affected.
+    pub fn listen(&mut self, config: &Config) {
+        let (opened, missing) = self.open_listeners(config);
+        for why in missing
+            .values()
+            .filter(|why| !self.missing.values().any(|old| old == *why))
+        {
+            error!("{why}");
+        }
+        self.missing = missing;
+        self.listeners.extend(opened);
+        let settings = self.shared.settings();
+        for (_, removed) in self
+            .listeners
+            .extract_if(.., |&listen, _| !settings.of(listen).is_proxied)
+        {
+            // This frees the port at once. The threads close the socket a moment later.
+            let _ = rustix::net::shutdown(&*removed, Shutdown::Read);
+        }
+        let services = self.listeners.iter();
+        let services = services.map(|(&listen, listener)| (Listening::Service(listen), listener));
+        let local = self.local_listeners.iter().map(|(address, listener)| {
+            let is_ipv4 = address.is_ipv4();
+            (Listening::LocalClients { is_ipv4 }, listener)
+        });
+        let all = services
+            .chain(local)
+            .map(|(key, listener)| (key, Arc::clone(listener)));
+        let all: BTreeMap<_, _> = all.collect();
+        let mut workers = self.workers.iter().cycle();
+        for connection in self.inherited.drain(..) {
+            // One thread gets all waiting clients, so that they keep their order.
+            let worker = connection
+                .cookie()
+                .map_or(self.workers.first(), |_| workers.next());
+            if let Some(worker) = worker {
+                worker.send(Command::Resume(Box::new(connection)));
+            }
+        }
+        for worker in &self.workers {
+            worker.send(Command::Listen(all.clone()));
+        }
+    }
+
+    /// Must be called about once a second. Opens missing listeners, and tells the hook in `connect()`
+    /// that the proxy still runs.
+    pub fn refresh(&mut self, config: &Config) {
+        if !self.missing.is_empty() {
+            self.listen(config);
+        }
+        self.update_host(config);
+    }
+
+    fn update_host(&self, config: &Config) {
+        let found = sockets::host_addresses(config);
+        let mut tables = self.shared.policy.tables();
+        // While there is no route, the host keeps its identity.
+        let is_replaced = |old: &IpAddr| found.iter().any(|new| new.is_ipv4() == old.is_ipv4());
+        tables.host_addresses.retain(|old| !is_replaced(old));
+        tables.host_addresses.extend(found);
+        let addresses = tables.host_addresses.clone();
+        drop(tables);
+        let listeners = self.local_listeners.keys().copied();
+        self.announce(&addresses, &listeners.collect::<Vec<_>>());
+    }
+
+    fn announce(&self, addresses: &[IpAddr], listeners: &[SocketAddr]) {
+        if let Some(hook) = &self.shared.policy.hook
+            && let Err(error) = hook.announce(addresses, listeners)
+        {
+            warn!(%error, "cannot tell the kernel program where clients on this host can wait");
+        }
+    }
+
+    /// Applies a plan. The kernel's tables must already have it.
+    pub fn apply(&self, plan: &[Op]) {
+        let mut tables = self.shared.policy.tables();
+        plan.iter().for_each(|op| tables.apply(op));
+        drop(tables);
+        if plan
+            .iter()
+            .any(|op| matches!(op, Op::ResetConnections { .. }))
+        {
+            for worker in &self.workers {
+                worker.send(Command::ResetStale);
+            }
+        }
+    }
+
+    /// Returns the reasons why clients cannot reach services.
+    pub fn problems(&self) -> impl Iterator<Item = String> {
+        self.missing.values().cloned()
+    }
+
+    /// Ends the threads. With `keep`, the next agent gets the listeners and connections, if there is a
+    /// service manager. Otherwise, the connections are reset.
+    pub fn stop(self, keep: bool) {
+        let policy = &self.shared.policy;
+        let addresses = policy.tables().host_addresses.clone();
+        self.announce(&addresses, &[]);
+        let keep = keep && descriptor_store::is_available();
+        for worker in &self.workers {
+            worker.send(Command::Stop { keep });
+        }
+        let connections: Vec<_> = self.workers.into_iter().flat_map(Worker::join).collect();
+        let count = connections.len();
+        if !keep || count == 0 && self.listeners.is_empty() {
+            return;
+        }
+        match handover::save(&policy.tables().installed, &self.listeners, connections) {
+            Ok(()) => info!(
+                connections = count,
+                "left the proxy's connections for the next agent"
+            ),
+            Err(error) => error!(%error, "cannot keep the proxy's connections for the next agent"),
+        }
+    }
+}
+
+/// Opens a port of each address family for the clients that the hook in `connect()` sends.
+fn listen_for_local_clients(hook: &ProxyHook) -> Listeners {
+    let addresses: [IpAddr; 2] = match hook.steers_containers() {
+        true => [Ipv4Addr::UNSPECIFIED.into(), Ipv6Addr::UNSPECIFIED.into()],
+        false => [Ipv4Addr::LOCALHOST.into(), Ipv6Addr::LOCALHOST.into()],
+    };
+    let open = |address| {
+        let listener = sockets::listen(SocketAddr::new(address, 0))?;
+        io::Result::Ok((listener.local_addr()?, Arc::new(listener)))
+    };
+    let listeners = addresses.into_iter().filter_map(|address| {
+        // A host may have no IPv6.
+        let log = |error: &io::Error| debug!(%address, %error, "no port for clients on this host");
+        open(address).inspect_err(log).ok()
+    });
+    listeners.collect()
+}
+
+/// Reads the state of the proxy from any thread.
+#[derive(Clone)]
+pub struct ProxyReader(Arc<Shared>);
+
+impl ProxyReader {
+    /// Returns the tables and counters.
+    pub fn policy(&self) -> &Policy {
+        &self.0.policy
+    }
+
+    /// Returns the records for the connection log.
+    pub fn log(&self) -> Arc<LogBuffer> {
+        Arc::clone(&self.0.log)
+    }
+
+    /// Returns the number of connections, including those that wait for a server.
+    pub fn connection_count(&self) -> u64 {
+        self.0
+            .registries
+            .iter()
+            .map(|registry| registry.count() as u64)
+            .sum()
+    }
+
+    /// Returns the connections that have a server.
+    pub fn connections(&self) -> Vec<Connection> {
+        self.0
+            .registries
+            .iter()
+            .flat_map(|registry| registry.list())
+            .collect()
+    }
+
+    /// Resets the open connections of a client, and returns them.
+    pub fn reset_client(&self, client: SocketAddr) -> Vec<Connection> {
+        let (filter, registries) = (
+            ConnectionFilter::for_client(client),
+            self.0.registries.iter(),
+        );
+        registries
+            .flat_map(|registry| registry.reset_matching(&filter))
+            .collect()
+    }
+
+    /// Returns a message for the operator if the proxy is short of file descriptors.
+    pub fn concern(&self) -> Option<Concern> {
+        let (left, open) = (self.0.permits.available_permits(), self.connection_count());
+        (left as u64 * 9 < open).then(|| Concern {
+            urgency: Urgency::Soon,
+            what: format!(
+                "The proxy has {open} connections, and file descriptors for {left} more; further \
+                 connections are reset."
+            ),
+            mend: format!(
+                "Raise the limit of {} open files (LimitNOFILE=, ulimit -n), and restart lb.",
+                open_files::limit()
+            ),
+        })
+    }
+}

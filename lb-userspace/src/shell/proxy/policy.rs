@@ -1,0 +1,407 @@
+//! Runs `lb_common::policy::connect` for the proxy's connections: on the tables in memory for a
+//! service in the mode `proxy`, and in the kernel for all other services. So a local client that has
+//! waited counts against the same limits as the other clients of its service.
+
+use std::collections::HashMap;
+use std::net::{IpAddr, SocketAddr};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+
+use lb_common::dry_run::DryTables;
+use lb_common::policy::{connect, connection_count};
+use lb_common::tables::counters::{
+    TargetCounters, Traffic, service_verdict_index, target_traffic_index,
+};
+use lb_common::tables::flow::{Direction, FlowKey};
+use lb_common::tables::proxy::ProxyRequest;
+use lb_common::tables::queue::WaitingUntil;
+use lb_common::tables::service::{Listener, Options, Service, ServiceId, SourceKey};
+use lb_common::tables::socket::{SocketCookie, SteeredSocket};
+use lb_common::tables::target::TargetId;
+use lb_common::tables::trace::Trace;
+use lb_common::tables::tried::TriedServers;
+use lb_common::tables::verdict::Reason;
+use lb_common::tables::{SharedTables as _, Sockets, Tables};
+use lb_common::wire::addr::{Ipv4, Ipv6, Port};
+use lb_common::wire::frame::Segment;
+use lb_config::Mode;
+use lb_engine::KernelTables;
+use parking_lot::{Mutex, MutexGuard};
+use serde::{Deserialize, Serialize};
+use tracing::debug;
+
+use super::tables::{MemoryTables, TargetState, now_us};
+use crate::shell::kernel::clock;
+use crate::shell::kernel::counters::{Counts, at_index};
+use crate::shell::kernel::sockets::ProxyHook;
+use crate::shell::kernel::tables::{Family, mapped_address};
+
+/// Who has connected to which service.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct Request {
+    /// The client.
+    pub(super) client: SocketAddr,
+    /// The address to which rules and limits apply. It differs from that of `client` for a client
+    /// that the hook in `connect()` has sent to the proxy.
+    pub(super) source: IpAddr,
+    /// The address and port of the service.
+    pub(super) listen: SocketAddr,
+    /// The address that the client has connected to. It differs from `listen` behind another
+    /// balancer.
+    pub(super) destination: SocketAddr,
+}
+
+impl Request {
+    /// Returns the key that the policy hashes. An address of another family than `A` is all zeros.
+    pub(super) fn key<A: Family>(&self) -> FlowKey<A> {
+        FlowKey {
+            source: A::from_ip(self.source).unwrap_or_default(),
+            destination: A::from_ip(self.listen.ip()).unwrap_or_default(),
+            source_port: Port::new(self.client.port()),
+            destination_port: Port::new(self.listen.port()),
+        }
+    }
+
+    fn syn<A: Family>(&self) -> Segment<A> {
+        Segment {
+            key: self.key(),
+            ..Segment::default()
+        }
+    }
+}
+
+/// Why a connection gets no server.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Refusal {
+    pub(super) reason: Reason,
+    /// True if the connection should join the queue of its service.
+    pub(super) can_wait: bool,
+}
+
+/// The target of a connection.
+#[derive(Clone, Debug)]
+pub(super) struct Assignment {
+    pub(super) service: ServiceId,
+    pub(super) target: TargetId,
+    pub(super) server: SocketAddr,
+    pub(super) state: Arc<TargetState>,
+    generation: u32,
+}
+
+impl Assignment {
+    /// Returns true if the connections of the target were reset after this assignment.
+    pub(super) fn is_stale(&self) -> bool {
+        self.state.generation.load(Ordering::Relaxed) != self.generation
+    }
+}
+
+/// A connection counts as open until its lease is dropped.
+pub(super) struct Lease {
+    policy: Arc<Policy>,
+    pub(super) cookie: SocketCookie,
+    /// True if the kernel's tables count the connection.
+    pub(super) is_in_kernel: bool,
+    pub(super) assignment: Assignment,
+    /// How many other servers the connection may try.
+    pub(super) retries: u32,
+    pub(super) has_queue: bool,
+}
+
+impl Drop for Lease {
+    fn drop(&mut self) {
+        match self.policy.hook.as_ref().filter(|_| self.is_in_kernel) {
+            Some(hook) => hook.release(self.cookie),
+            None => {
+                let tables = self.policy.tables();
+                connect::release::<Ipv4, _>(&*tables, self.cookie);
+                connect::release::<Ipv6, _>(&*tables, self.cookie);
+            }
+        }
+    }
+}
+
+/// The tables and counters that all threads of the proxy share.
+pub struct Policy {
+    /// Held for one decision or one plan, and never during IO on a socket.
+    tables: Mutex<MemoryTables>,
+    pub(super) hook: Option<ProxyHook>,
+    verdicts: Mutex<HashMap<(ServiceId, Reason), u64>>,
+    next_cookie: AtomicU64,
+}
+
+impl Policy {
+    pub(super) fn new(installed: KernelTables, hook: Option<ProxyHook>) -> Self {
+        Self {
+            tables: Mutex::new(MemoryTables::new(installed)),
+            hook,
+            verdicts: Mutex::default(),
+            // Higher than the IDs of a previous agent, whose connections may still be open.
+            next_cookie: AtomicU64::new(now_us() * 1000),
+        }
+    }
+
+    pub(super) fn tables(&self) -> MutexGuard<'_, MemoryTables> {
+        self.tables.lock()
+    }
+
+    /// Selects a server that is not in `tried`.
+    pub(super) fn admit(
+        self: &Arc<Self>,
+        request: &Request,
+        tried: &TriedServers,
+    ) -> Result<Lease, Refusal> {
+        let cookie = SocketCookie::of_proxy(self.next_cookie.fetch_add(1, Ordering::Relaxed));
+        // A plan reaches the kernel first. Because the lock is held while the kernel selects, a reset
+        // that the kernel did not know of reaches these tables later, and makes the lease stale.
+        let tables = self.tables();
+        let Some((service, is_proxied)) = tables.service_at(request.listen) else {
+            let (reason, can_wait) = (Reason::NoTarget, false);
+            return Err(Refusal { reason, can_wait });
+        };
+        let has_queue = service.options.contains(Options::QUEUE);
+        let refusal = |reason: Reason| Refusal {
+            reason,
+            can_wait: has_queue && reason.can_wait(),
+        };
+        let (hook, now) = (self.hook.as_ref().filter(|_| !is_proxied), clock::now());
+        let selected = match (hook, request.source) {
+            (Some(hook), _) => admit_in_kernel(hook, cookie, request, tried),
+            _ if !is_proxied => Err(Reason::NoTarget),
+            (None, IpAddr::V4(_)) => connect::admit(
+                &*tables,
+                cookie,
+                &request.syn::<Ipv4>(),
+                &service,
+                tried,
+                now,
+            ),
+            (None, IpAddr::V6(_)) => connect::admit(
+                &*tables,
+                cookie,
+                &request.syn::<Ipv6>(),
+                &service,
+                tried,
+                now,
+            ),
+        };
+        let Some(assignment) = assignment(&tables, selected.map_err(refusal)?) else {
+            // The kernel has a target from a plan that is still being applied.
+            hook.inspect(|hook| hook.release(cookie));
+            return Err(refusal(Reason::NoTarget));
+        };
+        Ok(Lease {
+            policy: Arc::clone(self),
+            cookie,
+            is_in_kernel: hook.is_some(),
+            assignment,
+            retries: service.options.retries(),
+            has_queue,
+        })
+    }
+
+    /// Returns the lease for a connection of the previous agent, unless its target is gone.
+    pub(super) fn adopt(
+        self: &Arc<Self>,
+        request: &Request,
+        cookie: SocketCookie,
+        (target, server): (TargetId, SocketAddr),
+    ) -> Option<Lease> {
+        let tables = self.tables();
+        let entry = tables.installed.targets.get(&target)?;
+        let is_in_kernel = entry.mode != Mode::Proxy;
+        let is_same = (entry.listen, entry.server) == (request.listen, server);
+        if !is_same || is_in_kernel && self.hook.is_none() {
+            return None;
+        }
+        let assignment = assignment(&tables, target)?;
+        match request.source {
+            _ if is_in_kernel => {}
+            IpAddr::V4(source) => count_open(&tables, cookie, Ipv4::from(source), &assignment),
+            IpAddr::V6(source) => count_open(&tables, cookie, Ipv6::from(source), &assignment),
+        }
+        Some(Lease {
+            policy: Arc::clone(self),
+            cookie,
+            is_in_kernel,
+            assignment,
+            retries: 0,
+            has_queue: false,
+        })
+    }
+
+    /// Counts a connection that the server has accepted after `handshake_us`.
+    pub(super) fn count_established(&self, lease: &Lease, handshake_us: u32) {
+        // The kernel has counted it when it selected the server.
+        if lease.is_in_kernel {
+            return;
+        }
+        let Assignment {
+            service, target, ..
+        } = lease.assignment;
+        let state = &lease.assignment.state;
+        state.established.fetch_add(1, Ordering::Relaxed);
+        self.count(service, Reason::Established);
+        let tables = self.tables();
+        tables.set_handshake_time(target, tables.load(target).with_sample(handshake_us));
+    }
+
+    /// Counts a verdict for a service.
+    pub(super) fn count(&self, service: ServiceId, reason: Reason) {
+        *self.verdicts.lock().entry((service, reason)).or_default() += 1;
+    }
+
+    /// Counts a verdict for the service at `listen`.
+    pub(super) fn count_at(&self, listen: SocketAddr, reason: Reason) {
+        let service = self.tables().service_at(listen);
+        if let Some((service, _)) = service {
+            self.count(service.id, reason);
+        }
+    }
+
+    /// Makes new connections join the queue of a service for a short time. Returns the service's ID.
+    pub fn hold_back(&self, listen: SocketAddr) -> Option<ServiceId> {
+        let mut tables = self.tables();
+        let id = tables.installed.services.get(&listen)?.id;
+        let until = WaitingUntil::after(clock::now());
+        tables.waiting_until.insert(id, until);
+        Some(id)
+    }
+
+    /// Returns true if connections to the service at `listen` can wait.
+    pub(super) fn has_queue(&self, listen: SocketAddr) -> bool {
+        let service = self.tables().service_at(listen);
+        service.is_some_and(|(service, _)| service.options.contains(Options::QUEUE))
+    }
+
+    /// Returns true if the service at `listen` is in the mode `proxy`.
+    pub fn is_proxied(&self, listen: SocketAddr) -> bool {
+        let service = self.tables().service_at(listen);
+        service.is_some_and(|(_, is_proxied)| is_proxied)
+    }
+
+    /// Returns what would happen to a new connection, without changing anything.
+    pub fn predict<A: Family>(&self, key: FlowKey<A>) -> Trace<A> {
+        let (tables, mut trace) = (self.tables(), Trace::default());
+        let dry = DryTables::new(&*tables, &mut trace);
+        let syn = Segment {
+            key,
+            ..Segment::default()
+        };
+        let service = dry.service(&Listener::new(key.destination, key.destination_port));
+        let predict = |service: Box<Service>| {
+            connect::predict(&dry, &syn, &service, tables.host_address(), clock::now())
+        };
+        match service.map_or(Err(Reason::NotOurs), predict) {
+            Ok(target) => (trace.reason, trace.target) = (Reason::Opened as u8, target),
+            Err(reason) => trace.reason = reason as u8,
+        }
+        // The host selects the port, and for a server on this host also another address.
+        trace.rewrite.source = tables.host_address().unwrap_or_default();
+        trace
+    }
+
+    /// Returns the limit of open connections in total.
+    pub fn total_limit(&self) -> u32 {
+        self.tables().connections_max()
+    }
+
+    /// Returns the open connections that the kernel does not count, by target.
+    pub fn open_connections(&self) -> Vec<(TargetId, u64)> {
+        let tables = self.tables();
+        let loads = tables.loads.borrow();
+        let loads = loads
+            .iter()
+            .map(|(&id, load)| (id, load.connections.into()));
+        let loads = loads.filter(|&(id, open)| id != TargetId::NONE && open > 0);
+        loads.collect()
+    }
+
+    /// Returns how often the proxy had a verdict with this reason.
+    pub fn verdicts(&self, reason: Reason) -> u64 {
+        let verdicts = self.verdicts.lock();
+        let counts = verdicts.iter().filter(|((_, found), _)| *found == reason);
+        counts.map(|(_, count)| count).sum()
+    }
+
+    /// Adds the proxy's counters to those of the kernel.
+    pub fn add_counts(&self, counts: &mut Counts) {
+        for (&(service, reason), count) in self.verdicts.lock().iter() {
+            *at_index(&mut counts.services, service_verdict_index(service, reason)) += count;
+        }
+        for (id, open) in self.open_connections() {
+            *at_index(&mut counts.open, id.0) += open;
+        }
+        let used = self.tables().used_states();
+        let read = |counter: &AtomicU64| counter.load(Ordering::Relaxed);
+        for (id, state) in used {
+            for direction in [Direction::Forward, Direction::Reply] {
+                let index = target_traffic_index(id, direction);
+                let Traffic { bytes, .. } = at_index(&mut counts.traffic, index);
+                *bytes += read(&state.bytes[direction as usize]);
+            }
+            *at_index(&mut counts.resets, id.0) += read(&state.resets);
+            let counters: &mut TargetCounters = at_index(&mut counts.targets, id.0);
+            counters.opened += read(&state.opened);
+            counters.established += read(&state.established);
+            counters.refused += read(&state.refused);
+            counters.cut_off += read(&state.cut_off);
+        }
+    }
+
+    /// Calls `read` with the installed tables.
+    pub fn with_installed<T>(&self, read: impl FnOnce(&KernelTables) -> T) -> T {
+        read(&self.tables().installed)
+    }
+
+    /// Returns the number of open connections of a target that the kernel does not count.
+    pub fn load(&self, id: TargetId) -> u32 {
+        self.tables().load(id).connections
+    }
+}
+
+fn assignment(tables: &MemoryTables, target: TargetId) -> Option<Assignment> {
+    let entry = tables.installed.targets.get(&target)?;
+    Some(Assignment {
+        service: entry.service,
+        target,
+        server: entry.server,
+        state: tables.use_state(target),
+        generation: tables.generation(target).0,
+    })
+}
+
+fn admit_in_kernel(
+    hook: &ProxyHook,
+    cookie: SocketCookie,
+    request: &Request,
+    tried: &TriedServers,
+) -> Result<TargetId, Reason> {
+    let key = FlowKey {
+        source: mapped_address(request.source),
+        destination: mapped_address(request.listen.ip()),
+        ..request.key()
+    };
+    let tried = *tried;
+    match hook.admit(&ProxyRequest { cookie, key, tried }) {
+        Ok((Reason::Opened, target)) => Ok(target),
+        Ok((reason, _)) => Err(reason),
+        Err(error) => {
+            debug!(%error, "cannot select a server for a client on this host");
+            Err(Reason::NoTarget)
+        }
+    }
+}
+
+/// Counts a connection that is already open, whatever the limits are.
+fn count_open<A: Family>(tables: &MemoryTables, cookie: SocketCookie, client: A, to: &Assignment) {
+    // The limits of the service are not known yet, so every client gets an entry.
+    tables.source_or_insert(&SourceKey::new(client, to.service));
+    connection_count::count_opened(tables, to.service, to.target, client);
+    let steered = SteeredSocket {
+        client,
+        target: to.target,
+        generation: tables.generation(to.target),
+        opened: clock::now(),
+    };
+    let _ = tables.insert_socket(cookie, &steered);
+}

@@ -1,0 +1,337 @@
+//! Moves the bytes between two sockets.
+//!
+//! A short message is copied, because that is cheaper than the same two system calls with a pipe.
+//! A longer stream is moved with `splice`. Buffers and pipes belong to the thread: a connection only
+//! holds one while its reader is slower than its writer.
+
+use std::cell::{Cell, RefCell};
+use std::future::poll_fn;
+use std::io::{self, ErrorKind};
+use std::os::fd::OwnedFd;
+use std::pin::pin;
+use std::sync::atomic::{AtomicU32, Ordering};
+use std::time::Duration;
+
+use lb_common::tables::flow::Direction;
+use lb_common::tables::log::EndKind;
+use rustix::net::{RecvFlags, SendFlags, Shutdown, recv, send, shutdown};
+use rustix::pipe::{PipeFlags, SpliceFlags, fcntl_setpipe_size, pipe_with, splice};
+use tokio::io::Interest;
+use tokio::net::TcpStream;
+use tokio::task::yield_now;
+use tokio::time::timeout;
+
+use super::policy::Assignment;
+use crate::shell::kernel::clock;
+
+/// Size of one read that is copied. A read that fills it starts `splice`.
+pub(super) const BUFFER_SIZE: usize = 16 << 10;
+
+/// Capacity of a pipe.
+const PIPE_SIZE: usize = 256 << 10;
+
+/// Maximum number of pipes of a thread. If all are in use, streams are copied.
+pub(super) const PIPES_MAX: usize = 16;
+
+/// After this many bytes in one direction, the other connections of the thread get their turn.
+const BYTES_PER_TURN: usize = 1 << 20;
+
+/// How long the last bytes of an end that has reset the connection may take to be forwarded.
+const LAST_WORDS_TIMEOUT: Duration = Duration::from_secs(1);
+
+thread_local! {
+    static BUFFER: RefCell<Box<[u8]>> = RefCell::new(vec![0; BUFFER_SIZE].into());
+    static EMPTY_PIPES: RefCell<Vec<Pipe>> = const { RefCell::new(Vec::new()) };
+    static PIPES_LEFT: Cell<usize> = const { Cell::new(0) };
+}
+
+/// Sets how many pipes this thread may open.
+pub(super) fn allow_pipes(count: usize) {
+    PIPES_LEFT.set(count);
+}
+
+struct Pipe {
+    reader: OwnedFd,
+    writer: OwnedFd,
+    /// Number of bytes in the pipe.
+    length: usize,
+}
+
+impl Pipe {
+    /// Returns an empty pipe, if this thread has one or may open one.
+    fn take() -> Option<Self> {
+        EMPTY_PIPES.with_borrow_mut(Vec::pop).or_else(|| {
+            let left = PIPES_LEFT.get().checked_sub(1)?;
+            let (reader, writer) = pipe_with(PipeFlags::NONBLOCK | PipeFlags::CLOEXEC).ok()?;
+            PIPES_LEFT.set(left);
+            // If the user has reached fs.pipe-user-pages-soft, the pipe stays small.
+            let _ = fcntl_setpipe_size(&writer, PIPE_SIZE);
+            Some(Self {
+                reader,
+                writer,
+                length: 0,
+            })
+        })
+    }
+
+    fn give_back(self) {
+        EMPTY_PIPES.with_borrow_mut(|pipes| pipes.push(self));
+    }
+}
+
+impl Drop for Pipe {
+    fn drop(&mut self) {
+        PIPES_LEFT.set(PIPES_LEFT.get() + 1);
+    }
+}
+
+/// Why a direction has ended before the end of its stream.
+enum Broken {
+    Source,
+    Destination,
+    /// The connections of the target were reset.
+    Stale,
+}
+
+/// One direction of a connection. All its state is here and not in a future, so that it can be
+/// interrupted at any time, and handed to the next agent.
+#[derive(Default)]
+pub(super) struct Stream {
+    /// Bytes that the destination has not taken yet. Those in `pipe` follow them.
+    pub(super) pending: Vec<u8>,
+    pipe: Option<Pipe>,
+    is_bulk: bool,
+    /// Number of bytes that were read from the source.
+    pub(super) bytes: u64,
+}
+
+/// What a connection shares with other threads while it moves bytes.
+#[derive(Clone, Copy)]
+pub(super) struct Meter<'a> {
+    pub(super) assignment: &'a Assignment,
+    /// The tick of the last read.
+    pub(super) last_active: &'a AtomicU32,
+}
+
+/// Reads from a socket that is ready. A short read has emptied the socket, so the next read waits for
+/// new data. This saves the system call that would only return `EAGAIN`.
+fn read(from: &TcpStream, buffer: &mut [u8]) -> io::Result<usize> {
+    let mut length = None;
+    let result = from.try_io(Interest::READABLE, || {
+        let (read, _) = recv(from, &mut *buffer, RecvFlags::empty())?;
+        length = Some(read);
+        match read < buffer.len() {
+            true => Err(ErrorKind::WouldBlock.into()),
+            false => Ok(read),
+        }
+    });
+    length.map_or(result, Ok)
+}
+
+/// Returns `None` in place of the error `WouldBlock`.
+fn unless_blocked(result: io::Result<usize>) -> io::Result<Option<usize>> {
+    match result {
+        Err(error) if error.kind() == ErrorKind::WouldBlock => Ok(None),
+        result => result.map(Some),
+    }
+}
+
+impl Stream {
+    /// Returns a direction that has these bytes to forward first.
+    pub(super) fn resume(pending: Vec<u8>, bytes: u64) -> Self {
+        Self {
+            pending,
+            bytes,
+            ..Self::default()
+        }
+    }
+
+    /// Appends the next bytes of `from` to the pending ones. Returns false at the end of the stream.
+    pub(super) async fn read_ahead(&mut self, from: &TcpStream) -> io::Result<bool> {
+        loop {
+            from.readable().await?;
+            let length = BUFFER.with_borrow_mut(|buffer| {
+                let length = unless_blocked(read(from, buffer))?;
+                self.pending.extend(&buffer[..length.unwrap_or(0)]);
+                io::Result::Ok(length)
+            })?;
+            if let Some(length) = length {
+                self.bytes += length as u64;
+                return Ok(length > 0);
+            }
+        }
+    }
+
+    /// Returns all bytes that the destination has not taken yet.
+    pub(super) fn take_pending(&mut self) -> io::Result<Vec<u8>> {
+        let mut pending = std::mem::take(&mut self.pending);
+        if let Some(pipe) = self.pipe.take() {
+            let start = pending.len();
+            pending.resize(start + pipe.length, 0);
+            io::Read::read_exact(
+                &mut std::fs::File::from(pipe.reader.try_clone()?),
+                &mut pending[start..],
+            )?;
+        }
+        Ok(pending)
+    }
+
+    /// Writes the pending bytes. Returns false if `to` does not take all of them.
+    fn flush(&mut self, to: &TcpStream) -> io::Result<bool> {
+        let write = |write: &dyn Fn() -> rustix::io::Result<usize>| {
+            unless_blocked(to.try_io(Interest::WRITABLE, || Ok(write()?)))
+        };
+        while !self.pending.is_empty() {
+            let Some(written) = write(&|| send(to, &self.pending, SendFlags::NOSIGNAL))? else {
+                return Ok(false);
+            };
+            self.pending.drain(..written);
+        }
+        self.pending.shrink_to_fit();
+        while let Some(pipe) = self.pipe.as_mut().filter(|pipe| pipe.length > 0) {
+            let flags = SpliceFlags::NONBLOCK;
+            match write(&|| splice(&pipe.reader, None, to, None, pipe.length, flags))? {
+                Some(written) => pipe.length -= written,
+                None => return Ok(false),
+            }
+        }
+        if let Some(pipe) = self.pipe.take() {
+            pipe.give_back();
+        }
+        Ok(true)
+    }
+
+    /// Reads from `from` into a pipe. Returns `None` if the bytes have to be copied.
+    fn splice_from(&mut self, from: &TcpStream) -> Option<io::Result<usize>> {
+        let mut pipe = self.is_bulk.then(Pipe::take)??;
+        let flags = SpliceFlags::NONBLOCK;
+        let fill = || Ok(splice(from, None, &pipe.writer, None, PIPE_SIZE, flags)?);
+        let result = from.try_io(Interest::READABLE, fill);
+        match result {
+            Ok(length @ 1..) => {
+                (pipe.length, self.is_bulk) = (length, length >= BUFFER_SIZE);
+                self.pipe = Some(pipe);
+            }
+            _ => pipe.give_back(),
+        }
+        // At urgent data, `splice` can return 0 although the stream has not ended.
+        Some(result).filter(|result| !matches!(result, Ok(0)))
+    }
+
+    /// Reads from `from`, and writes as much as `to` takes at once. Returns the number of bytes
+    /// read, or `None` if there were none.
+    fn transfer(&mut self, from: &TcpStream, to: &TcpStream) -> Result<Option<usize>, Broken> {
+        if let Some(result) = self.splice_from(from) {
+            return unless_blocked(result).map_err(|_| Broken::Source);
+        }
+        BUFFER.with_borrow_mut(|buffer| {
+            let length = unless_blocked(read(from, buffer)).map_err(|_| Broken::Source)?;
+            let bytes = &buffer[..length.unwrap_or(0)];
+            if !bytes.is_empty() {
+                self.is_bulk = bytes.len() == BUFFER_SIZE;
+                let sent = send(to, bytes, SendFlags::NOSIGNAL).map_err(io::Error::from);
+                let sent = unless_blocked(sent).map_err(|_| Broken::Destination)?;
+                self.pending.extend(&bytes[sent.unwrap_or(0)..]);
+            }
+            Ok(length)
+        })
+    }
+
+    /// Forwards all bytes until the end of the stream.
+    async fn pump(
+        &mut self,
+        (from, to): (&TcpStream, &TcpStream),
+        direction: Direction,
+        meter: Meter<'_>,
+    ) -> Result<(), Broken> {
+        let check = || match meter.assignment.is_stale() {
+            true => Err(Broken::Stale),
+            false => Ok(()),
+        };
+        let mut turn = 0;
+        loop {
+            while !self.flush(to).map_err(|_| Broken::Destination)? {
+                tokio::select! {
+                    biased;
+                    _ = poll_fn(|context| to.poll_write_ready(context)) => check()?,
+                    _ = from.ready(Interest::ERROR) => return Err(Broken::Source),
+                }
+            }
+            if turn >= BYTES_PER_TURN {
+                turn = 0;
+                yield_now().await;
+            }
+            let ready = poll_fn(|context| from.poll_read_ready(context)).await;
+            ready.map_err(|_| Broken::Source)?;
+            // The thread may not have seen the reset yet, but no byte may reach a former leader.
+            check()?;
+            match self.transfer(from, to)? {
+                Some(0) => return Ok(()),
+                Some(length) => {
+                    turn += length;
+                    self.bytes += length as u64;
+                    let total = &meter.assignment.state.bytes[direction as usize];
+                    total.fetch_add(length as u64, Ordering::Relaxed);
+                    meter.last_active.store(clock::now().0, Ordering::Relaxed);
+                }
+                None => {}
+            }
+        }
+    }
+}
+
+/// Forwards both directions until both have ended, or one end resets the connection. Calls
+/// `on_half_close` when the first direction has ended.
+pub(super) async fn relay(
+    (client, server): (&TcpStream, &TcpStream),
+    (to_server, to_client): (&mut Stream, &mut Stream),
+    meter: Meter<'_>,
+    on_half_close: impl FnOnce(),
+) -> EndKind {
+    use EndKind::{ClientClosed, ClientReset, ResetByBalancer, ServerClosed, ServerReset};
+    let mut forward = pin!(to_server.pump((client, server), Direction::Forward, meter));
+    let mut reply = pin!(to_client.pump((server, client), Direction::Reply, meter));
+    let (is_client_first, first) = tokio::select! {
+        biased;
+        result = &mut forward => (true, result),
+        result = &mut reply => (false, result),
+    };
+    let (source, destination, other, [closed, source_reset, destination_reset]) =
+        match is_client_first {
+            true => (
+                client,
+                server,
+                reply,
+                [ClientClosed, ClientReset, ServerReset],
+            ),
+            false => (
+                server,
+                client,
+                forward,
+                [ServerClosed, ServerReset, ClientReset],
+            ),
+        };
+    match first {
+        Ok(()) => {}
+        Err(Broken::Stale) => return ResetByBalancer,
+        Err(Broken::Source) => return source_reset,
+        Err(Broken::Destination) => {
+            // A server often says why before it resets the connection.
+            let _ = timeout(LAST_WORDS_TIMEOUT, other).await;
+            return destination_reset;
+        }
+    }
+    on_half_close();
+    // If this fails, the destination has reset the connection, and the other direction notices.
+    let _ = shutdown(destination, Shutdown::Write);
+    tokio::select! {
+        biased;
+        result = other => match result {
+            Ok(()) => closed,
+            Err(Broken::Stale) => ResetByBalancer,
+            Err(Broken::Source) => destination_reset,
+            Err(Broken::Destination) => source_reset,
+        },
+        _ = source.ready(Interest::ERROR) => source_reset,
+    }
+}

@@ -1,0 +1,66 @@
+//! The part of the configuration that the proxy needs and that is not in the policy's tables.
+
+use std::collections::HashMap;
+use std::net::{IpAddr, SocketAddr};
+use std::time::Duration;
+
+use lb_common::wire::proxy_header::Version;
+use lb_config::{Config, Mode, Service};
+
+/// The services, by their address and port.
+#[derive(Debug, Default)]
+pub(super) struct Settings {
+    services: HashMap<SocketAddr, ServiceSettings>,
+    /// The services that accept the PROXY protocol.
+    behind_balancers: HashMap<SocketAddr, Service>,
+}
+
+#[derive(Clone, Copy, Debug)]
+pub(super) struct ServiceSettings {
+    pub(super) is_proxied: bool,
+    pub(super) idle_timeout: Duration,
+    pub(super) queue_timeout: Duration,
+    pub(super) send_proxy: Option<Version>,
+}
+
+impl Settings {
+    pub(super) fn new(config: &Config) -> Self {
+        let services = config.services.values().map(|service| {
+            let pool = config.pools.get(&service.pool);
+            let settings = ServiceSettings {
+                is_proxied: service.mode == Mode::Proxy,
+                idle_timeout: service.idle_timeout,
+                queue_timeout: service.queue_timeout,
+                send_proxy: pool.and_then(|pool| pool.send_proxy).map(Into::into),
+            };
+            (service.listen, settings)
+        });
+        let behind_balancers = config.services.values();
+        let behind_balancers = behind_balancers.filter(|service| !service.accept_proxy.is_empty());
+        Self {
+            services: services.collect(),
+            behind_balancers: behind_balancers
+                .map(|service| (service.listen, service.clone()))
+                .collect(),
+        }
+    }
+
+    /// Returns the settings of a service. One that was removed has the defaults.
+    pub(super) fn of(&self, listen: SocketAddr) -> ServiceSettings {
+        self.services
+            .get(&listen)
+            .copied()
+            .unwrap_or(ServiceSettings {
+                is_proxied: false,
+                idle_timeout: Service::IDLE_TIMEOUT,
+                queue_timeout: Duration::ZERO,
+                send_proxy: None,
+            })
+    }
+
+    /// Returns true if a connection from `client` must begin with a header of the PROXY protocol.
+    pub(super) fn expects_header(&self, listen: SocketAddr, client: IpAddr) -> bool {
+        let service = self.behind_balancers.get(&listen);
+        service.is_some_and(|service| service.expects_proxy_header(client))
+    }
+}

@@ -1,0 +1,439 @@
+//! The policy's tables in the agent's memory, in place of BPF maps.
+//!
+//! They have the services and targets of both data paths, because the engine writes one plan for
+//! all. They only count the connections of services in the mode `proxy`.
+
+use std::cell::RefCell;
+use std::collections::HashMap;
+use std::net::{IpAddr, SocketAddr};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU32, AtomicU64, Ordering};
+
+use lb_common::policy::choose::free_target;
+use lb_common::tables::flow::{
+    Direction, Flow, FlowKey, HalfOpenFlow, Progress, TargetVersion, Tick,
+};
+use lb_common::tables::limit::SourceState;
+use lb_common::tables::log::{ConnectionRecord, EndKind, EndedConnection, LogSampling};
+use lb_common::tables::queue::WaitingUntil;
+use lb_common::tables::service::{Listener, Rule, Service, ServiceId, SourceKey};
+use lb_common::tables::socket::{SocketCookie, SteeredSocket};
+use lb_common::tables::target::{Generation, Hop, Load, Snat, Target, TargetId};
+use lb_common::tables::timeouts::Timeouts;
+use lb_common::tables::tried::TriedServers;
+use lb_common::tables::verdict::Reason;
+use lb_common::tables::{
+    Affinity, FlowEntry, Inserted, RecordEntry, SharedTables, Sockets, SourceEntry, Tables,
+};
+use lb_common::wire::frame::Headers;
+use lb_config::{Access, Limits};
+use lb_engine::{KernelTables, Op};
+use nix::time::ClockId;
+use parking_lot::Mutex;
+
+use crate::shell::kernel::clock;
+use crate::shell::kernel::tables::{Family, kernel_service, kernel_target, socket_address};
+use crate::shell::process::clock::kernel_time;
+
+/// Maximum number of client addresses with limits, and of those with affinity.
+const CLIENTS_MAX: usize = 1 << 16;
+
+/// Minimum time between two searches for unused entries in a full table, in microseconds.
+const PRUNE_INTERVAL_US: u64 = 1_000_000;
+
+/// Returns the time since the host started, in microseconds.
+pub(super) fn now_us() -> u64 {
+    kernel_time(ClockId::CLOCK_MONOTONIC).as_micros() as u64
+}
+
+/// What the connections of a target read and count without a lock.
+#[derive(Debug, Default)]
+pub(super) struct TargetState {
+    pub(super) generation: AtomicU32,
+    /// Bytes to the server and from it, indexed by direction.
+    pub(super) bytes: [AtomicU64; 2],
+    pub(super) opened: AtomicU64,
+    pub(super) established: AtomicU64,
+    pub(super) refused: AtomicU64,
+    pub(super) cut_off: AtomicU64,
+    pub(super) resets: AtomicU64,
+}
+
+/// A client address at a service.
+type ClientKey = (IpAddr, ServiceId);
+
+/// The tables.
+#[derive(Debug, Default)]
+pub(super) struct MemoryTables {
+    pub(super) installed: KernelTables,
+    /// Only the targets that the proxy has used.
+    states: RefCell<HashMap<TargetId, Arc<TargetState>>>,
+    pub(super) waiting_until: HashMap<ServiceId, WaitingUntil>,
+    pub(super) limits: Limits,
+    /// The addresses of this host that lead to the servers, at most one of each family.
+    pub(super) host_addresses: Vec<IpAddr>,
+    pub(super) loads: RefCell<HashMap<TargetId, Load>>,
+    service_loads: RefCell<HashMap<ServiceId, u32>>,
+    turns: RefCell<HashMap<ServiceId, u32>>,
+    sockets: RefCell<HashMap<SocketCookie, (IpAddr, SteeredSocket<()>)>>,
+    sources: RefCell<HashMap<ClientKey, Source>>,
+    sources_pruned_us: RefCell<u64>,
+    affinities: RefCell<HashMap<ClientKey, Affinity>>,
+}
+
+impl MemoryTables {
+    pub(super) fn new(installed: KernelTables) -> Self {
+        Self {
+            installed,
+            ..Self::default()
+        }
+    }
+
+    /// Applies one step of a plan.
+    pub(super) fn apply(&mut self, op: &Op) {
+        self.installed.apply(op);
+        match op {
+            Op::ResetConnections { id } => {
+                if let Some(state) = self.states.get_mut().get(id) {
+                    state.generation.fetch_add(1, Ordering::Relaxed);
+                }
+            }
+            Op::ClearTarget { id } if self.states.get_mut().remove(id).is_some() => {
+                self.loads.get_mut().remove(id);
+                // The next target with this ID begins with the first generation again.
+                let affinities = self.affinities.get_mut();
+                affinities.retain(|_, affinity| affinity.target != *id);
+            }
+            _ => {}
+        }
+    }
+
+    /// Returns the service at `listen`, and whether it is in the mode `proxy`.
+    pub(super) fn service_at(&self, listen: SocketAddr) -> Option<(Service, bool)> {
+        let entry = self.installed.services.get(&listen)?;
+        Some((kernel_service(entry), entry.settings.is_proxied))
+    }
+
+    /// Returns the state of a target that gets a connection.
+    pub(super) fn use_state(&self, id: TargetId) -> Arc<TargetState> {
+        Arc::clone(self.states.borrow_mut().entry(id).or_default())
+    }
+
+    /// Returns the states of all targets that have had a connection.
+    pub(super) fn used_states(&self) -> HashMap<TargetId, Arc<TargetState>> {
+        self.states.borrow().clone()
+    }
+
+    fn change_load<T>(&self, id: TargetId, change: impl FnOnce(&mut Load) -> T) -> T {
+        change(self.loads.borrow_mut().entry(id).or_default())
+    }
+}
+
+/// Adds `amount` to `count`, and returns the previous value.
+fn add(count: &mut u32, amount: i32) -> u32 {
+    std::mem::replace(count, count.saturating_add_signed(amount))
+}
+
+impl SharedTables for MemoryTables {
+    type LogEntry = Box<EndedConnection>;
+
+    fn slot(&self, index: u32) -> TargetId {
+        let range = self.installed.slots.range(..=index).next_back();
+        let target = range.and_then(|(first, targets)| targets.get((index - first) as usize));
+        target.copied().unwrap_or_default()
+    }
+
+    fn generation(&self, id: TargetId) -> Generation {
+        let states = self.states.borrow();
+        let state = states.get(&id);
+        Generation(state.map_or(0, |state| state.generation.load(Ordering::Relaxed)))
+    }
+
+    fn load(&self, id: TargetId) -> Load {
+        self.loads.borrow().get(&id).copied().unwrap_or_default()
+    }
+
+    fn add_connection(&self, id: TargetId) -> u32 {
+        self.change_load(id, |load| add(&mut load.connections, 1))
+    }
+
+    fn remove_connection(&self, id: TargetId) {
+        self.change_load(id, |load| add(&mut load.connections, -1));
+    }
+
+    fn set_handshake_time(&self, id: TargetId, latency: u32) {
+        self.change_load(id, |load| load.handshake_time_us = latency);
+    }
+
+    fn service_connections(&self, id: ServiceId) -> u32 {
+        let loads = self.service_loads.borrow();
+        loads.get(&id).copied().unwrap_or_default()
+    }
+
+    fn waiting_until(&self, id: ServiceId) -> WaitingUntil {
+        self.waiting_until.get(&id).copied().unwrap_or_default()
+    }
+
+    fn add_service_connection(&self, id: ServiceId) -> u32 {
+        add(self.service_loads.borrow_mut().entry(id).or_default(), 1)
+    }
+
+    fn remove_service_connection(&self, id: ServiceId) {
+        add(self.service_loads.borrow_mut().entry(id).or_default(), -1);
+    }
+
+    fn take_turn(&self, id: ServiceId) -> u32 {
+        let turn = self.peek_turn(id);
+        self.turns.borrow_mut().insert(id, turn.wrapping_add(1));
+        turn
+    }
+
+    fn peek_turn(&self, id: ServiceId) -> u32 {
+        self.turns.borrow().get(&id).copied().unwrap_or_default()
+    }
+
+    fn random(&self) -> u32 {
+        fastrand::u32(..)
+    }
+
+    fn now_us(&self) -> u64 {
+        now_us()
+    }
+
+    fn timeouts(&self) -> Timeouts {
+        Timeouts::default()
+    }
+
+    fn connections_max(&self) -> u32 {
+        self.limits.open_connections()
+    }
+
+    fn total_limit_reason(&self) -> Reason {
+        match self.limits.max_connections {
+            Some(_) => Reason::ServiceFull,
+            None => Reason::TableFull,
+        }
+    }
+
+    /// The proxy writes the records for the connection log itself.
+    fn log_sampling(&self) -> LogSampling {
+        LogSampling::OFF
+    }
+
+    fn reserve_log_entry(&self, _: EndKind) -> Option<Self::LogEntry> {
+        None
+    }
+
+    fn log(&self, _: Self::LogEntry) {}
+}
+
+/// The state of a client address.
+#[derive(Clone, Debug, Default)]
+pub(super) struct Source(Arc<Mutex<SourceState>>);
+
+impl SourceEntry for Source {
+    fn get(&self) -> SourceState {
+        *self.0.lock()
+    }
+
+    fn set_next_due(&self, due: u64) {
+        self.0.lock().next_due_us = due;
+    }
+
+    fn add_connection(&self) -> u32 {
+        add(&mut self.0.lock().connections, 1)
+    }
+
+    fn remove_connection(&self) {
+        add(&mut self.0.lock().connections, -1);
+    }
+}
+
+/// An entry of a table that only packets need. These tables are always empty.
+pub(super) enum NoEntry {}
+
+impl<A> FlowEntry<A> for NoEntry {
+    fn get(&self) -> Flow<A> {
+        match *self {}
+    }
+
+    fn touch(&self, _: Tick) {}
+
+    fn set_client_hop(&self, _: Hop) {}
+
+    fn add_progress(&self, _: Progress) -> Progress {
+        match *self {}
+    }
+}
+
+impl RecordEntry for NoEntry {
+    fn get(&self) -> ConnectionRecord {
+        match *self {}
+    }
+
+    fn set_bytes(&self, _: Direction, _: u64) {}
+}
+
+fn client_key<A: Family>(key: &SourceKey<A>) -> ClientKey {
+    (key.address.into(), key.service)
+}
+
+/// `A` is the family of the client. The addresses in a target are all zeros if they have another
+/// family: the policy for sockets does not need them.
+impl<A: Family> Tables<A> for MemoryTables {
+    type FlowEntry = NoEntry;
+    type HalfOpenEntry = Box<HalfOpenFlow<A>>;
+    type ServiceEntry = Box<Service>;
+    type TargetEntry = Box<Target<A>>;
+    type SourceEntry = Source;
+    type RecordEntry = NoEntry;
+
+    fn service(&self, listener: &Listener<A>) -> Option<Box<Service>> {
+        let (service, _) = self.service_at(socket_address(listener.address, listener.port))?;
+        Some(Box::new(service))
+    }
+
+    fn target(&self, id: TargetId) -> Option<Box<Target<A>>> {
+        let entry = self.installed.targets.get(&id)?;
+        let [server, vip] = [entry.server, entry.listen]
+            .map(|address| A::from_ip(address.ip()).unwrap_or_default());
+        Some(Box::new(kernel_target(
+            entry,
+            server,
+            vip,
+            A::default(),
+            0,
+            0,
+        )))
+    }
+
+    fn free_target(&self, index: u32, tried: &TriedServers) -> Option<TargetVersion> {
+        free_target::<A, _>(self, index, tried)
+    }
+
+    fn rule(&self, service: ServiceId, address: A) -> Option<Rule> {
+        let (_, access) = self.installed.rule_for(service, address.into())?;
+        Some(match access {
+            Access::Allow => Rule::ALLOW,
+            Access::Deny => Rule::DENY,
+        })
+    }
+
+    fn source_or_insert(&self, key: &SourceKey<A>) -> Option<Source> {
+        let (mut sources, key) = (self.sources.borrow_mut(), client_key(key));
+        if sources.len() >= CLIENTS_MAX && !sources.contains_key(&key) {
+            let now = now_us();
+            if now - *self.sources_pruned_us.borrow() >= PRUNE_INTERVAL_US {
+                self.sources_pruned_us.replace(now);
+                let is_used = |state: SourceState| state.connections > 0 || state.next_due_us > now;
+                sources.retain(|_, source| is_used(source.get()));
+            }
+            if sources.len() >= CLIENTS_MAX {
+                return None;
+            }
+        }
+        Some(sources.entry(key).or_default().clone())
+    }
+
+    fn find_source(&self, key: &SourceKey<A>) -> Option<Source> {
+        self.sources.borrow().get(&client_key(key)).cloned()
+    }
+
+    fn affinity(&self, key: &SourceKey<A>) -> Option<Affinity> {
+        self.affinities.borrow().get(&client_key(key)).copied()
+    }
+
+    fn set_affinity(&self, key: &SourceKey<A>, affinity: &Affinity) {
+        let mut affinities = self.affinities.borrow_mut();
+        if affinities.len() >= CLIENTS_MAX {
+            // Remove the older half at once, so that this is rare.
+            let now = clock::now();
+            let age = |affinity: &Affinity| affinity.last_used.milliseconds_before(now);
+            let mut ages: Vec<u64> = affinities.values().map(age).collect();
+            let median = *ages.select_nth_unstable(CLIENTS_MAX / 2).1;
+            affinities.retain(|_, affinity| age(affinity) < median);
+        }
+        affinities.insert(client_key(key), *affinity);
+    }
+
+    // The remaining tables are only for packets.
+
+    fn may_own_address(&self, _: A) -> bool {
+        true
+    }
+
+    fn may_own_destination(&self, _: &Headers<A::Header>) -> bool {
+        true
+    }
+
+    fn flow(&self, _: &FlowKey<A>) -> Option<NoEntry> {
+        None
+    }
+
+    fn mark_fin(&self, _: &FlowKey<A>, _: u32) -> bool {
+        false
+    }
+
+    fn insert_flow(&self, _: &FlowKey<A>, _: &Flow<A>, _: u32) -> Inserted {
+        Inserted::Full
+    }
+
+    fn remove_flow(&self, _: &FlowKey<A>) {}
+
+    fn half_open(&self, _: &FlowKey<A>) -> Option<Self::HalfOpenEntry> {
+        None
+    }
+
+    fn insert_half_open(&self, _: &FlowKey<A>, _: &HalfOpenFlow<A>) -> Inserted {
+        Inserted::Full
+    }
+
+    fn update_half_open(&self, _: &FlowKey<A>, _: &HalfOpenFlow<A>) {}
+
+    fn remove_half_open(&self, _: &FlowKey<A>) {}
+
+    fn snat(&self, _: u32) -> Option<Snat<A>> {
+        None
+    }
+
+    fn record(&self, _: &FlowKey<A>) -> Option<NoEntry> {
+        None
+    }
+
+    fn set_record(&self, _: &FlowKey<A>, _: &ConnectionRecord) {}
+
+    fn remove_record(&self, _: &FlowKey<A>) {}
+
+    fn log_removed_connection(&self, _: &FlowKey<A>) {}
+}
+
+/// Returns `socket` with another type of client.
+const fn with_client<A: Copy, B>(socket: &SteeredSocket<A>, client: B) -> SteeredSocket<B> {
+    SteeredSocket {
+        client,
+        target: socket.target,
+        generation: socket.generation,
+        opened: socket.opened,
+    }
+}
+
+impl<A: Family> Sockets<A> for MemoryTables {
+    fn host_address(&self) -> Option<A> {
+        self.host_addresses.iter().copied().find_map(A::from_ip)
+    }
+
+    fn socket(&self, cookie: SocketCookie) -> Option<SteeredSocket<A>> {
+        let (client, socket) = *self.sockets.borrow().get(&cookie)?;
+        Some(with_client(&socket, A::from_ip(client)?))
+    }
+
+    fn insert_socket(&self, cookie: SocketCookie, steered: &SteeredSocket<A>) -> Inserted {
+        let entry = (steered.client.into(), with_client(steered, ()));
+        self.sockets.borrow_mut().insert(cookie, entry);
+        Inserted::Yes
+    }
+
+    fn remove_socket(&self, cookie: SocketCookie) -> bool {
+        self.sockets.borrow_mut().remove(&cookie).is_some()
+    }
+}

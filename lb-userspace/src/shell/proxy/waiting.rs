@@ -1,0 +1,241 @@
+//! The proxy's connections in the queue. A connection sends a message to the queue's thread, which
+//! selects a server when it is the connection's turn.
+
+use std::collections::HashMap;
+use std::net::{SocketAddr, SocketAddrV6};
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use lb_common::tables::tried::TriedServers;
+use lb_common::tables::verdict::Reason;
+use lb_engine::queue::{Attempt, Connection, Stage};
+use parking_lot::Mutex;
+use tokio::sync::{mpsc, oneshot};
+
+use super::policy::{Lease, Policy, Refusal, Request};
+use crate::shell::kernel::queue::QueueReader;
+use crate::shell::kernel::tables::mapped_address;
+
+/// A server that has refused a connection is tried again after this time.
+const RETRY_INTERVAL: Duration = Duration::from_millis(900);
+
+/// How long the queue can ask about a connection after its admission. This is longer than the pace
+/// after a failover.
+const MEMORY: Duration = Duration::from_secs(5);
+
+/// The place of a connection in the queue. The connection keeps it if a server refuses.
+pub(super) struct Ticket {
+    stage: Arc<Mutex<Stage>>,
+    queue: mpsc::UnboundedSender<Message>,
+    connection: Connection,
+}
+
+/// A message to the queue's thread. Their number is limited by the number of connections.
+pub(super) enum Message {
+    Wait(Connection, Box<Waiter>),
+    GaveUp(Connection),
+}
+
+pub(super) struct Waiter {
+    request: Request,
+    tried: TriedServers,
+    /// The time of the last message or admission.
+    since: Instant,
+    /// Why the connection has no server.
+    reason: Reason,
+    stage: Arc<Mutex<Stage>>,
+    /// `None` after the admission or rejection.
+    reply: Option<oneshot::Sender<Result<Lease, Reason>>>,
+}
+
+impl Ticket {
+    pub(super) fn new(queue: &mpsc::UnboundedSender<Message>, request: &Request) -> Self {
+        Self {
+            stage: Arc::new(Mutex::new(Stage::Unanswered)),
+            queue: queue.clone(),
+            connection: Connection {
+                client: request.client,
+                service: request.listen,
+            },
+        }
+    }
+
+    /// Waits for a server. `reason` is why there is none now.
+    pub(super) async fn wait(
+        &self,
+        request: Request,
+        tried: TriedServers,
+        reason: Reason,
+    ) -> Result<Lease, Reason> {
+        let (reply, answer) = oneshot::channel();
+        let waiter = Waiter {
+            request,
+            tried,
+            since: Instant::now(),
+            reason,
+            stage: Arc::clone(&self.stage),
+            reply: Some(reply),
+        };
+        // Without the thread, the answer is an error.
+        let _ = (self.queue).send(Message::Wait(self.connection, Box::new(waiter)));
+        answer.await.unwrap_or(Err(reason))
+    }
+
+    /// Tells the queue that the server has accepted the connection.
+    pub(super) fn set_open(&self) {
+        *self.stage.lock() = Stage::Open;
+    }
+}
+
+impl Drop for Ticket {
+    fn drop(&mut self) {
+        let mut stage = self.stage.lock();
+        if *stage == Stage::Open {
+            *stage = Stage::Closed;
+        } else {
+            *stage = Stage::Unknown;
+            let _ = self.queue.send(Message::GaveUp(self.connection));
+        }
+    }
+}
+
+/// What the queue has to do for a connection of the proxy.
+pub enum Change {
+    /// It needs a server.
+    Waits(Connection),
+    /// It no longer needs one.
+    GaveUp(Connection),
+}
+
+/// The waiting connections, as the queue's thread sees them.
+pub struct WaitingClients {
+    policy: Arc<Policy>,
+    messages: mpsc::UnboundedReceiver<Message>,
+    waiters: HashMap<Connection, Waiter>,
+    last_cleanup: Instant,
+}
+
+/// Returns the key for the `index`th connection from one address and port. Several clients can have
+/// the same ones, behind different balancers or in different containers.
+fn alias(connection: Connection, index: u32) -> Connection {
+    let Connection { client, service } = connection;
+    let address = mapped_address(client.ip()).into();
+    let client = match index {
+        0 => client,
+        _ => SocketAddr::V6(SocketAddrV6::new(address, client.port(), 0, index)),
+    };
+    Connection { client, service }
+}
+
+impl WaitingClients {
+    pub(super) fn new(policy: Arc<Policy>, messages: mpsc::UnboundedReceiver<Message>) -> Self {
+        Self {
+            policy,
+            messages,
+            waiters: HashMap::new(),
+            last_cleanup: Instant::now(),
+        }
+    }
+
+    /// Waits for the next change. Nothing is lost if the call is cancelled.
+    pub async fn next_change(&mut self) -> Change {
+        loop {
+            match self.messages.recv().await {
+                Some(Message::Wait(connection, waiter)) => {
+                    return Change::Waits(self.add(connection, *waiter));
+                }
+                Some(Message::GaveUp(connection)) => {
+                    let keys = (0..).map(|index| alias(connection, index));
+                    let mut known = keys.map_while(|key| self.waiters.get_key_value(&key));
+                    let is_gone = |waiter: &Waiter| {
+                        (waiter.reply.as_ref()).is_some_and(oneshot::Sender::is_closed)
+                    };
+                    let key = known.find_map(|(&key, waiter)| is_gone(waiter).then_some(key));
+                    if let Some(key) = key {
+                        self.waiters.entry(key).and_modify(|gone| gone.reply = None);
+                        return Change::GaveUp(key);
+                    }
+                }
+                None => return std::future::pending().await,
+            }
+        }
+    }
+
+    fn add(&mut self, connection: Connection, waiter: Waiter) -> Connection {
+        if self.last_cleanup.elapsed() >= MEMORY {
+            self.last_cleanup = Instant::now();
+            self.waiters.retain(|_, waiter| {
+                *waiter.stage.lock() == Stage::Unanswered || waiter.since.elapsed() < MEMORY
+            });
+        }
+        let is_other = |other: &Waiter| {
+            !Arc::ptr_eq(&other.stage, &waiter.stage) && *other.stage.lock() == Stage::Unanswered
+        };
+        let mut keys = (0..).map(|index| alias(connection, index));
+        let key = keys.find(|key| !self.waiters.get(key).is_some_and(is_other));
+        let key = key.unwrap_or(connection);
+        self.waiters.insert(key, waiter);
+        key
+    }
+
+    /// Tries to give a server to a connection that has `waited`.
+    pub fn admit(
+        &mut self,
+        connection: Connection,
+        waited: Duration,
+        log: Option<&QueueReader>,
+    ) -> Attempt {
+        let Some(waiter) = self.waiters.get_mut(&connection) else {
+            return Attempt::Dropped;
+        };
+        // The queue repeats an admission until the server answers. The host repeats our SYNs.
+        if waiter.reply.is_none() {
+            return Attempt::Admitted;
+        }
+        if waiter.tried.is_empty() || waiter.since.elapsed() >= RETRY_INTERVAL {
+            waiter.tried = TriedServers::QUEUED;
+        }
+        let (result, attempt) = match self.policy.admit(&waiter.request, &waiter.tried) {
+            Ok(lease) => (Ok(lease), Attempt::Admitted),
+            // The only servers that are left have refused it.
+            Err(Refusal {
+                reason: Reason::ServersFull,
+                ..
+            }) if !waiter.tried.is_empty() => {
+                return Attempt::NoServer;
+            }
+            Err(Refusal { reason, .. }) => match Attempt::after(reason) {
+                Attempt::Dropped => (Err(reason), Attempt::Dropped),
+                attempt => {
+                    waiter.reason = reason;
+                    return attempt;
+                }
+            },
+        };
+        if let Some(reader) = log.filter(|_| result.is_ok()) {
+            let (client, service) = (waiter.request.client, connection.service);
+            reader.add_wait(Connection { client, service }, waited);
+        }
+        waiter.since = Instant::now();
+        drop(waiter.reply.take().map(|reply| reply.send(result)));
+        attempt
+    }
+
+    /// Rejects a connection.
+    pub fn reject(&mut self, connection: Connection) {
+        if let Some(waiter) = self.waiters.get_mut(&connection) {
+            drop((waiter.reply.take()).map(|reply| reply.send(Err(waiter.reason))));
+        }
+    }
+
+    /// Returns the state of a connection, or `None` if the proxy does not know it.
+    pub fn stage(&self, connection: Connection) -> Option<Stage> {
+        let stage = *self.waiters.get(&connection)?.stage.lock();
+        Some(stage).filter(|&stage| stage != Stage::Unknown)
+    }
+
+    /// Returns the proxy's tables.
+    pub fn policy(&self) -> &Policy {
+        &self.policy
+    }
+}
