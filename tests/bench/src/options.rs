@@ -12,7 +12,7 @@ pub struct Options {
     #[arg(long)]
     pub quick: bool,
     /// Only for e2e: measure `direct` and the forwarding paths with NAME in their name. With fewer
-    /// paths, each gets more rounds. Default: the six most important paths.
+    /// paths, each gets more rounds. Default: the seven most important paths.
     #[arg(long = "way", value_name = "NAME")]
     pub ways: Vec<String>,
     /// Only for failover: run only this scenario.

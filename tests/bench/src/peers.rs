@@ -9,7 +9,8 @@
 //!   logs or statistics.
 //! - **nginx stream**: one process per CPU with `reuseport`, a long backlog, and no logs.
 //!
-//! Both proxies get a larger range of source ports, as their manuals recommend.
+//! All proxies, including that of `lb`, get a larger range of source ports, as the manuals of
+//! HAProxy and nginx recommend.
 
 use std::fs;
 use std::net::{Ipv4Addr, SocketAddrV4};
@@ -38,6 +39,8 @@ pub enum Way {
     Lb(Hook),
     /// `lb` on the client's host, where it balances in `connect()`.
     LbConnect,
+    /// The proxy of `lb`, with `hook = "none"`.
+    LbProxy,
     /// DNAT and SNAT in the kernel.
     Nftables,
     /// HAProxy with mode tcp.
@@ -48,7 +51,7 @@ pub enum Way {
 
 impl Way {
     /// All ways. The direct connection comes first, because all other ways are compared with it.
-    pub const ALL: [Self; 11] = [
+    pub const ALL: [Self; 12] = [
         Self::Direct,
         Self::Relay(Hook::Native),
         Self::Relay(Hook::Generic),
@@ -57,17 +60,19 @@ impl Way {
         Self::Lb(Hook::Generic),
         Self::Lb(Hook::Tc),
         Self::LbConnect,
+        Self::LbProxy,
         Self::Nftables,
         Self::Haproxy,
         Self::NginxStream,
     ];
 
     /// The ways that are measured if none are selected.
-    pub const DEFAULT: [Self; 6] = [
+    pub const DEFAULT: [Self; 7] = [
         Self::Direct,
         Self::Relay(Hook::Tc),
         Self::Lb(Hook::Tc),
         Self::LbConnect,
+        Self::LbProxy,
         Self::Nftables,
         Self::Haproxy,
     ];
@@ -83,6 +88,7 @@ impl Way {
             Self::Lb(Hook::Generic) => "lb xdp-generic",
             Self::Lb(Hook::Tc) => "lb tc",
             Self::LbConnect => "lb, in connect()",
+            Self::LbProxy => "lb proxy",
             Self::Nftables => "nftables DNAT+SNAT",
             Self::Haproxy => "HAProxy TCP",
             Self::NginxStream => "nginx stream",
@@ -132,6 +138,10 @@ impl Way {
                     cgroup: Some(cgroup),
                     ..lb(lab, self, top)?
                 }
+            }
+            Self::LbProxy => {
+                prepare_host_of_proxy(lab)?;
+                lb(lab, self, "hook = \"none\"\n".to_owned())?
             }
             Self::Nftables => nftables(lab)?,
             Self::Haproxy => haproxy(lab)?,
@@ -219,10 +229,7 @@ fn nftables(lab: &Lab) -> Result<Running> {
 
 fn haproxy(lab: &Lab) -> Result<Running> {
     let (node, vip) = (address::node(1), address::VIP);
-    add_vip(lab, vip)?;
-    let balancer = lab.balancer();
-    balancer.set_sysctl("ipv4/ip_local_port_range", "1024 65535")?;
-    balancer.set_sysctl("core/somaxconn", "4096")?;
+    prepare_host_of_proxy(lab)?;
     let mut text = "global
   maxconn 4000
   fd-hard-limit 20000
@@ -243,17 +250,14 @@ defaults
     command.arg("-db").arg("-f").arg(&file);
     let log = lab.run_directory().join("haproxy.log");
     Ok(Running {
-        _processes: vec![balancer.spawn(command, &log)?],
+        _processes: vec![lab.balancer().spawn(command, &log)?],
         ..Running::default()
     })
 }
 
 fn nginx_stream(lab: &Lab) -> Result<Running> {
     let (node, vip) = (address::node(1), address::VIP);
-    add_vip(lab, vip)?;
-    let balancer = lab.balancer();
-    balancer.set_sysctl("ipv4/ip_local_port_range", "1024 65535")?;
-    balancer.set_sysctl("core/somaxconn", "4096")?;
+    prepare_host_of_proxy(lab)?;
     let mut text = String::new();
     for port in [HTTP, BULK] {
         text += &format!(
@@ -319,6 +323,14 @@ events {{ worker_connections 8192; }}
     command.arg("-c").arg(&file);
     command.arg("-e").arg(run.join(format!("{name}.err")));
     namespace.spawn(command, &run.join(format!("{name}.log")))
+}
+
+/// Gives the balancer's host the VIP, more source ports and a long backlog.
+fn prepare_host_of_proxy(lab: &Lab) -> Result<()> {
+    add_vip(lab, address::VIP)?;
+    let balancer = lab.balancer();
+    balancer.set_sysctl("ipv4/ip_local_port_range", "1024 65535")?;
+    balancer.set_sysctl("core/somaxconn", "4096")
 }
 
 /// Adds the VIP to the balancer's host. There is no check for duplicate addresses in a lab.

@@ -168,6 +168,11 @@ fn bench_failover_splits_an_outage_into_phases_and_loses_no_write() {
             let median = |name: &str| find(&format!("{scenario}: {name}"), path).median;
             assert!(median("acknowledged") > 0.0, "no write succeeded");
             assert_eq!(median("lost"), 0.0, "{scenario}, {path}");
+            assert_eq!(
+                median("refused after the detection"),
+                0.0,
+                "{scenario}, {path}"
+            );
             // The parts must add up to the whole outage.
             let election = find(&format!("{scenario}: election"), "raft-node").median;
             let parts = election + median("added by the balancer") + median("first write");
@@ -202,6 +207,7 @@ fn bench_e2e_measures_every_path() {
         "lb xdp-generic",
         "lb tc",
         "lb, in connect()",
+        "lb proxy",
         "nftables DNAT+SNAT",
         "HAProxy TCP",
         "nginx stream",

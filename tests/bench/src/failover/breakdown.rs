@@ -36,6 +36,8 @@ pub struct Breakdown {
     pub flaps: usize,
     /// New connections since the fault that were refused or closed without a response.
     pub refused: usize,
+    /// The part of `refused` that was opened after the balancer had removed the old leader.
+    pub refused_after_detection: usize,
     /// The longest time from the start of a new connection to its response.
     pub slowest_connection: f64,
 }
@@ -82,6 +84,8 @@ pub fn break_down(result: &RoundResult) -> Result<Breakdown, String> {
     let resumed = resumed.ok_or_else(|| format!("no write succeeded through {}", way.name()))?;
     let failed = || attempts.iter().filter(|attempt| attempt.outcome.is_err());
     let last_failure = failed().rfind(|attempt| attempt.ended >= *fault_time);
+    let refused = || since_fault().filter(|connection| connection.value.is_err());
+    let detected = old_leader_removed.unwrap_or(new_leader_added).applied;
     Ok(Breakdown {
         outage: millis(*fault_time, resumed.ended),
         last_failure: last_failure.map_or(0.0, |attempt| millis(*fault_time, attempt.ended)),
@@ -99,8 +103,9 @@ pub fn break_down(result: &RoundResult) -> Result<Breakdown, String> {
         flaps: failed()
             .filter(|attempt| attempt.started >= resumed.ended)
             .count(),
-        refused: since_fault()
-            .filter(|connection| connection.value.is_err())
+        refused: refused().count(),
+        refused_after_detection: refused()
+            .filter(|connection| connection.started >= detected)
             .count(),
         slowest_connection: response_times.fold(0.0, f64::max),
     })
@@ -192,6 +197,7 @@ mod tests {
                 idle_closed: Some(self.at(1024)),
                 connections: vec![
                     self.connection(100, 900, Err(Failure::Refused)),
+                    self.connection(1010, 1030, Err(Failure::Reset)),
                     self.connection(995, 1410, Ok(2)),
                     self.connection(1412, 1415, Err(Failure::Refused)),
                 ],
@@ -213,7 +219,8 @@ mod tests {
             idle_closed: Some(24.0),
             idle_closed_after_change: Some(3.0),
             flaps: 0,
-            refused: 1,
+            refused: 2,
+            refused_after_detection: 1,
             slowest_connection: 415.0,
         };
         assert_eq!(breakdown, expected);

@@ -27,6 +27,14 @@ pub fn outages(scenario: Scenario, breakdowns: &BTreeMap<Way, Vec<Breakdown>>) -
     add_rows("refused connections", "connections", &|breakdown| {
         Some(breakdown.refused as f64)
     });
+    add_rows(
+        "refused before the detection",
+        "connections",
+        &|breakdown| Some((breakdown.refused - breakdown.refused_after_detection) as f64),
+    );
+    add_rows("refused after the detection", "connections", &|breakdown| {
+        Some(breakdown.refused_after_detection as f64)
+    });
     add_rows("slowest new connection", "ms", &|breakdown| {
         Some(breakdown.slowest_connection)
     });
@@ -135,6 +143,7 @@ mod tests {
             idle_closed_after_change: None,
             flaps: 0,
             refused: 0,
+            refused_after_detection: 0,
             slowest_connection: 410.0,
         }
     }
