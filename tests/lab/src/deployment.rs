@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use anyhow::{Result, ensure};
 
-use crate::balancer::{Balancer, Configuration};
+use crate::balancer::{Balancer, Configuration, DataPath};
 use crate::cluster::RaftCluster;
 use crate::lab::{Lab, Spec};
 
@@ -27,6 +27,11 @@ impl Deployment {
     /// are replicas, and both services have a target.
     pub fn start(spec: &Spec) -> Result<Self> {
         Self::start_with(spec, |_| {}, |_| {})
+    }
+
+    /// Same as [`start`](Self::start), with this data path.
+    pub fn start_on(path: DataPath, spec: &Spec) -> Result<Self> {
+        Self::start_with(spec, |configuration| configuration.data_path = path, |_| {})
     }
 
     /// Same as [`start`](Self::start), with changes to the configuration of `lb`. Calls `progress`

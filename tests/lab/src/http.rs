@@ -50,8 +50,10 @@ impl Connection {
     /// Connects from the calling thread's namespace. `timeout` applies to the connect, and to each
     /// read and write.
     pub fn open(address: impl Into<SocketAddr>, timeout: Duration) -> io::Result<Self> {
+        let address = address.into();
         Self::from_stream(
-            TcpStream::connect_timeout(&address.into(), timeout)?,
+            TcpStream::connect_timeout(&address, timeout)?,
+            address,
             timeout,
         )
     }
@@ -83,15 +85,17 @@ impl Connection {
         sockopt::set_socket_timeout(&socket, Timeout::Send, Some(timeout))?;
         net::bind(&socket, &local_address)?;
         net::connect(&socket, &address)?;
-        Self::from_stream(TcpStream::from(socket), timeout)
+        Self::from_stream(TcpStream::from(socket), address, timeout)
     }
 
-    fn from_stream(stream: TcpStream, timeout: Duration) -> io::Result<Self> {
+    /// Takes the address of the server as an argument, because a socket that was already reset has
+    /// no peer address.
+    fn from_stream(stream: TcpStream, server: SocketAddr, timeout: Duration) -> io::Result<Self> {
         stream.set_read_timeout(Some(timeout))?;
         stream.set_write_timeout(Some(timeout))?;
         stream.set_nodelay(true)?;
         Ok(Self {
-            server: stream.peer_addr()?,
+            server,
             stream: BufReader::new(stream),
         })
     }
@@ -99,6 +103,11 @@ impl Connection {
     /// Returns the client's address and port.
     pub fn local_address(&self) -> io::Result<SocketAddr> {
         self.stream.get_ref().local_addr()
+    }
+
+    /// Returns the result of `getpeername()`.
+    pub fn peer_address(&self) -> io::Result<SocketAddr> {
+        self.stream.get_ref().peer_addr()
     }
 
     /// Sends a request and waits for the response.

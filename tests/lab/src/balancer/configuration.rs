@@ -6,6 +6,7 @@ use std::net::SocketAddr;
 use crate::cluster;
 use crate::lab::address::Family;
 use crate::lab::{Lab, NIC, Spec};
+use crate::traffic::Failure;
 
 /// Name of the pool in every lab's configuration.
 pub const POOL: &str = "kv";
@@ -46,13 +47,35 @@ impl Hook {
     }
 }
 
+/// The part of `lb` that forwards the connections of all services.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum DataPath {
+    /// The kernel program.
+    Kernel,
+    /// The agent's proxy, with `hook = "none"`.
+    Proxy,
+}
+
+impl DataPath {
+    /// Returns how a request fails if `lb` rejects its connection. The proxy can only reject a
+    /// connection that the host has already accepted.
+    pub fn rejection(self) -> Failure {
+        match self {
+            Self::Kernel => Failure::Refused,
+            Self::Proxy => Failure::Reset,
+        }
+    }
+}
+
 /// The configuration of a lab's `lb`: one pool, a write service for its leader and a read service
 /// for its replicas.
 #[derive(Debug, Clone)]
 pub struct Configuration {
     /// The NICs to attach to. May be empty if `top` has a `cgroup`.
     pub interfaces: Vec<&'static str>,
-    /// The hook on these NICs.
+    /// The data path of all services.
+    pub data_path: DataPath,
+    /// The hook on these NICs, if the data path is the kernel.
     pub hook: Hook,
     /// Address family of the VIP.
     pub family: Family,
@@ -108,6 +131,7 @@ impl Configuration {
         };
         Self {
             interfaces: vec![NIC],
+            data_path: DataPath::Kernel,
             hook: Hook::Native,
             family,
             servers: (1..=lab.nodes().len()).map(server).collect(),
@@ -124,6 +148,7 @@ impl Configuration {
     pub fn to_toml(&self) -> String {
         let Self {
             interfaces,
+            data_path,
             hook,
             family,
             servers,
@@ -134,7 +159,10 @@ impl Configuration {
             read_service,
             top,
         } = self;
-        let hook = hook.name();
+        let hook = match data_path {
+            DataPath::Kernel => hook.name(),
+            DataPath::Proxy => "none",
+        };
         let interface_line = match interfaces.is_empty() {
             true => String::new(),
             false => format!("interface = {interfaces:?}"),

@@ -17,12 +17,13 @@ use rustix::process::{Pid, Signal};
 use serde::de::DeserializeOwned;
 
 pub use self::configuration::{
-    Configuration, Hook, POOL, READ_SERVICE, ServerEntry, WRITE_SERVICE,
+    Configuration, DataPath, Hook, POOL, READ_SERVICE, ServerEntry, WRITE_SERVICE,
 };
 pub use self::report::{
     ConnectionLogCount, Flow, Flows, MissingConnections, Peer, Pool, Server, Service, ServiceCount,
     Stats, Status, Target, TargetCount, TraceResult, VerdictCount,
 };
+use self::unit::DescriptorStore;
 use crate::binaries;
 use crate::lab::{Lab, Loopback, Namespace, Process};
 use crate::traffic::sampling::Sampler;
@@ -49,6 +50,7 @@ pub struct Balancer {
     is_root: bool,
     environment: Vec<(String, String)>,
     arguments: Vec<String>,
+    descriptor_store: Option<DescriptorStore>,
     process: Option<Process>,
 }
 
@@ -129,6 +131,7 @@ impl Balancer {
             is_root: true,
             environment: Vec::new(),
             arguments: Vec::new(),
+            descriptor_store: None,
             process: None,
         })
     }
@@ -136,9 +139,13 @@ impl Balancer {
     /// Returns the command that starts `lb` in this lab. Tests also use the command to check that a
     /// second `lb` refuses to start.
     pub fn command(&self) -> Result<Command> {
-        let mut command = match &self.program {
-            Some(program) => Command::new(program),
-            None => Command::new(binaries::find("lb")?),
+        let program = match &self.program {
+            Some(program) => program.clone(),
+            None => binaries::find("lb")?,
+        };
+        let mut command = match &self.descriptor_store {
+            Some(store) => store.command(&program)?,
+            None => Command::new(program),
         };
         command.arg("run");
         command.arg("--config").arg(&self.configuration);
@@ -171,6 +178,22 @@ impl Balancer {
     pub fn run_restricted(&mut self) -> Result<()> {
         self.is_root = false;
         unit::give_to_user(&self.run_directory)
+    }
+
+    /// From the next start, the agent has a descriptor store and `--on-stop leave`, as in
+    /// `lb.service`.
+    pub fn use_descriptor_store(&mut self) -> Result<()> {
+        let socket = self.run_directory.join("notify.sock");
+        self.descriptor_store = Some(DescriptorStore::start(&socket)?);
+        self.add_argument("--on-stop=leave");
+        Ok(())
+    }
+
+    /// Returns the number of descriptors in the descriptor store.
+    pub fn stored_descriptors(&self) -> usize {
+        self.descriptor_store
+            .as_ref()
+            .map_or(0, DescriptorStore::count)
     }
 
     /// Sets an environment variable for the next start.

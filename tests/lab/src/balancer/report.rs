@@ -22,6 +22,9 @@ pub struct Status {
     /// Replication of connections, if another balancer is configured.
     #[serde(default)]
     pub peer: Option<Peer>,
+    /// Number of open connections that pass through the proxy.
+    #[serde(default)]
+    pub proxied: u64,
 }
 
 /// Replication of connections in [`Status`].
@@ -49,6 +52,12 @@ pub struct MissingConnections {
 }
 
 impl Status {
+    /// Returns the number of connections in the queues of all services.
+    pub fn waiting(&self) -> u64 {
+        let queues = self.services.iter().flat_map(|service| &service.queue);
+        queues.map(|queue| queue.waiting).sum()
+    }
+
     /// Returns the names of the servers that get new connections of a service.
     pub fn targets(&self, service: &str) -> Vec<&str> {
         self.services

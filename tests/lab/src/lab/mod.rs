@@ -34,6 +34,7 @@ mod process;
 mod program;
 mod record;
 mod spec;
+mod tunnel;
 mod wiring;
 
 use std::fs;
@@ -56,6 +57,7 @@ use self::record::OwnedRecord;
 pub use self::record::clean_up;
 pub use self::spec::Spec;
 use self::spec::{balancer_role, client_role, node_role};
+pub use self::tunnel::Tunnel;
 
 /// Name of every host's NIC inside its namespace.
 pub const NIC: &str = "eth0";

@@ -4,9 +4,11 @@
 //! from the unit. The settings that create a mount namespace, such as `ProtectSystem`, are not
 //! applied.
 
+mod descriptor_store;
 mod seccomp;
 
 use std::io;
+use std::os::fd::{AsRawFd as _, BorrowedFd, OwnedFd, RawFd};
 use std::os::unix::fs::chown;
 use std::os::unix::process::CommandExt as _;
 use std::path::Path;
@@ -14,11 +16,12 @@ use std::process::Command;
 
 use anyhow::{Context as _, Result, ensure};
 use rustix::fs::Mode;
-use rustix::io::Errno;
+use rustix::io::{Errno, fcntl_dupfd_cloexec};
 use rustix::process::{Gid, Pid, Resource, Rlimit, Uid, getrlimit, prlimit, setrlimit, umask};
 use rustix::thread::{self, CapabilitySet, CapabilitySets};
 use seccompiler::BpfProgram;
 
+pub(super) use self::descriptor_store::DescriptorStore;
 use crate::lab::join_result;
 
 const UNIT: &str = include_str!("../../../../../lb-userspace/package/lb.service");
@@ -72,6 +75,30 @@ pub fn restrict(command: &mut Command) -> Result<()> {
     let restrictions = Restrictions::read()?;
     // SAFETY: `apply` only makes system calls. It neither allocates nor locks.
     unsafe { command.pre_exec(move || restrictions.apply()) };
+    Ok(())
+}
+
+/// The number of the first descriptor that a service gets from its service manager.
+const FIRST_PASSED: RawFd = 3;
+
+/// Gives `descriptors` to the process of `command`, with the numbers from [`FIRST_PASSED`].
+fn pass_descriptors(command: &mut Command, descriptors: &[BorrowedFd<'_>]) -> Result<()> {
+    // The copies have higher numbers, so that no `dup2` closes the source of a later one.
+    let end = FIRST_PASSED + RawFd::try_from(descriptors.len())?;
+    let copies = descriptors.iter().map(|fd| fcntl_dupfd_cloexec(fd, end));
+    let copies: Vec<OwnedFd> = copies.collect::<Result<_, _>>()?;
+    let renumber = move || {
+        for (copy, number) in copies.iter().zip(FIRST_PASSED..) {
+            // SAFETY: the child process calls `exec` next, and needs none of the replaced
+            // descriptors for it.
+            if unsafe { libc::dup2(copy.as_raw_fd(), number) } < 0 {
+                return Err(io::Error::last_os_error());
+            }
+        }
+        Ok(())
+    };
+    // SAFETY: `renumber` only makes system calls. It neither allocates nor locks.
+    unsafe { command.pre_exec(renumber) };
     Ok(())
 }
 
