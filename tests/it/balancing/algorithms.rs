@@ -6,19 +6,18 @@ use std::process::Command;
 use std::thread;
 use std::time::{Duration, Instant};
 
-use lb_tests::balancer::{Configuration, READ_SERVICE};
+use lb_tests::balancer::{Configuration, DataPath, READ_SERVICE};
 use lb_tests::cluster::API_PORT;
 use lb_tests::lab::address::Family;
 use lb_tests::lab::{NIC, Namespace, address};
-use lb_tests::privileged;
 use lb_tests::traffic::congestion::Congestion;
 use lb_tests::traffic::steady_load::SteadyLoad;
 use lb_tests::wait::wait_until;
 
-use crate::fixture::{ServerConnection, Site, WAIT_TIMEOUT};
+use crate::fixture::{ServerConnection, Site, WAIT_TIMEOUT, test_each_data_path};
 
-fn site(service: &str, weights: [u32; 3]) -> Site {
-    Site::builder()
+fn site(path: DataPath, service: &str, weights: [u32; 3]) -> Site {
+    Site::on(path)
         .reads_from_all()
         .start_with(|configuration| set_weights(configuration, service, weights))
 }
@@ -30,11 +29,20 @@ fn set_weights(configuration: &mut Configuration, service: &str, weights: [u32; 
     }
 }
 
-#[test]
-fn round_robin_follows_the_weights_exactly() {
-    privileged!();
+test_each_data_path!(
+    round_robin_follows_the_weights_exactly,
+    random_follows_the_weights_approximately,
+    source_hash_selects_the_same_server_for_all_ports_of_a_client,
+    affinity_keeps_clients_on_their_server_until_it_expires,
+    least_connections_prefers_servers_with_fewer_connections,
+    connection_counts_return_to_zero_after_servers_go_down_and_up,
+    least_latency_uses_every_server,
+    least_latency_prefers_faster_servers,
+);
+
+fn round_robin_follows_the_weights_exactly(path: DataPath) {
     for weights in [[3, 2, 1], [5, 3, 2]] {
-        let site = site(r#"algorithm = "round-robin""#, weights);
+        let site = site(path, r#"algorithm = "round-robin""#, weights);
         let cycle: u32 = weights.iter().sum();
         let cycles = 30;
         let exact_shares = (1..).zip(weights.map(|weight| weight as usize * cycles));
@@ -43,11 +51,9 @@ fn round_robin_follows_the_weights_exactly() {
     }
 }
 
-#[test]
-fn random_follows_the_weights_approximately() {
-    privileged!();
+fn random_follows_the_weights_approximately(path: DataPath) {
     const CALLS: usize = 600;
-    let site = site(r#"algorithm = "random""#, [3, 2, 1]);
+    let site = site(path, r#"algorithm = "random""#, [3, 2, 1]);
     let mut order = Vec::new();
     for _ in 0..CALLS {
         let connection = site.open_read().unwrap();
@@ -102,10 +108,8 @@ fn servers_by_source(site: &Site) -> BTreeMap<u8, u64> {
     SOURCES.into_iter().map(server_of).collect()
 }
 
-#[test]
-fn source_hash_selects_the_same_server_for_all_ports_of_a_client() {
-    privileged!();
-    let mut site = site(r#"algorithm = "source-hash""#, [1, 1, 1]);
+fn source_hash_selects_the_same_server_for_all_ports_of_a_client(path: DataPath) {
+    let mut site = site(path, r#"algorithm = "source-hash""#, [1, 1, 1]);
     add_client_addresses(site.client());
     let initial = servers_by_source(&site);
     for _ in 0..5 {
@@ -135,12 +139,10 @@ fn source_hash_selects_the_same_server_for_all_ports_of_a_client() {
     assert_eq!(servers_by_source(&site), initial);
 }
 
-#[test]
-fn affinity_keeps_clients_on_their_server_until_it_expires() {
-    privileged!();
+fn affinity_keeps_clients_on_their_server_until_it_expires(path: DataPath) {
     const AFFINITY: Duration = Duration::from_secs(10);
     let service = "algorithm = \"source-hash\"\naffinity = \"10s\"";
-    let mut site = site(service, [1, 1, 1]);
+    let mut site = site(path, service, [1, 1, 1]);
     add_client_addresses(site.client());
     let initial = servers_by_source(&site);
     assert!(initial.values().any(|&server| server == 3), "{initial:?}");
@@ -162,12 +164,10 @@ fn affinity_keeps_clients_on_their_server_until_it_expires() {
     assert_eq!(servers_by_source(&site), initial);
 }
 
-#[test]
-fn least_connections_prefers_servers_with_fewer_connections() {
-    privileged!();
+fn least_connections_prefers_servers_with_fewer_connections(path: DataPath) {
     const HELD: usize = 40;
     const CALLS: usize = 180;
-    let site = site(r#"algorithm = "least-connections""#, [1, 1, 1]);
+    let site = site(path, r#"algorithm = "least-connections""#, [1, 1, 1]);
     let mut held: Vec<ServerConnection> = Vec::new();
     while held.len() < HELD {
         let connection = site.open_read().unwrap();
@@ -177,6 +177,9 @@ fn least_connections_prefers_servers_with_fewer_connections() {
             connection.abort();
         }
     }
+    site.wait_for_stats("only the held connections are open", |stats| {
+        stats.targets.iter().map(|target| target.open).sum::<u64>() == HELD as u64
+    });
     assert_eq!(site.target(1).open, HELD as u64);
     let shares = site.connections_by_server(CALLS);
     // The algorithm compares two random servers, so the busy server gets one in nine connections.
@@ -188,11 +191,9 @@ fn least_connections_prefers_servers_with_fewer_connections() {
     site.wait_until_all_closed();
 }
 
-#[test]
-fn connection_counts_return_to_zero_after_servers_go_down_and_up() {
-    privileged!();
+fn connection_counts_return_to_zero_after_servers_go_down_and_up(path: DataPath) {
     const CONNECTIONS: usize = 1500;
-    let mut site = site(r#"algorithm = "least-connections""#, [3, 2, 1]);
+    let mut site = site(path, r#"algorithm = "least-connections""#, [3, 2, 1]);
     let load = SteadyLoad::start(site.client(), address::READ, 4);
     let mut held: Vec<ServerConnection> = Vec::new();
     for server in [1, 2, 3, 1, 2, 3] {
@@ -223,10 +224,8 @@ fn connection_counts_return_to_zero_after_servers_go_down_and_up() {
     assert!(service.connections >= CONNECTIONS as u64, "{service:?}");
 }
 
-#[test]
-fn least_latency_uses_every_server() {
-    privileged!();
-    let site = site(r#"algorithm = "least-latency""#, [1, 1, 1]);
+fn least_latency_uses_every_server(path: DataPath) {
+    let site = site(path, r#"algorithm = "least-latency""#, [1, 1, 1]);
     let all_are_used = wait_until(WAIT_TIMEOUT, || site.connections_by_server(30).len() == 3);
     assert!(all_are_used, "a server gets no connections");
     site.wait_until_all_closed();
@@ -246,18 +245,13 @@ fn median_connect_time(site: &Site, id: usize) -> Duration {
     took[took.len() / 2]
 }
 
-#[test]
-fn least_latency_prefers_faster_servers() {
-    privileged!();
+fn least_latency_prefers_faster_servers(path: DataPath) {
     const CALLS: usize = 180;
-    let site = Site::builder()
-        .reads_from_all()
-        .start_with(|configuration| {
-            configuration.read_service = r#"algorithm = "least-latency""#.to_owned();
-            // Allow for slow checks through a congested link.
-            configuration.check =
-                r#"interval = "2s", timeout = "2s", rise = 1, fall = 10"#.to_owned();
-        });
+    let site = Site::on(path).reads_from_all().start_with(|configuration| {
+        configuration.read_service = r#"algorithm = "least-latency""#.to_owned();
+        // Allow for slow checks through a congested link.
+        configuration.check = r#"interval = "2s", timeout = "2s", rise = 1, fall = 10"#.to_owned();
+    });
     let client = Family::V4.client(1);
     let congestion = Congestion::start(site.lab.node(1), client).unwrap();
     // Wait until the link's queue has filled. Compare n1 with n2 instead of a fixed time, because

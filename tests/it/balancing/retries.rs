@@ -2,29 +2,30 @@
 //! another server during the same `connect()`.
 
 use std::io::ErrorKind;
-use std::net::{SocketAddr, TcpListener, TcpStream};
+use std::net::{SocketAddr, TcpStream};
 use std::thread;
 use std::time::{Duration, Instant};
 
-use lb_tests::balancer::Status;
+use lb_tests::balancer::{DataPath, Status};
 use lb_tests::cluster::HEALTH_PORT;
+use lb_tests::fake::Server;
 use lb_tests::lab::address::Family;
 use lb_tests::lab::firewall;
 use lb_tests::privileged;
 use lb_tests::traffic::Failure;
 
 use crate::checks::kernel_reports::{CLOSED_PORT, ignore_syns};
-use crate::fixture::{Echo, Site, WAIT_TIMEOUT};
+use crate::fixture::{Echo, Site, WAIT_TIMEOUT, test_each_data_path};
 
 /// Port of the service.
 const PORT: u16 = 8090;
 
 /// Starts a site with a service that has `servers` servers. The servers are UP even if their
 /// service port is closed.
-fn site(servers: usize) -> Site {
+fn site(path: DataPath, servers: usize) -> Site {
     let name = |id| format!("p{id}");
     let names: Vec<String> = (1..=servers).map(name).collect();
-    let mut site = Site::start(|configuration| {
+    let mut site = Site::on(path).start_with(|configuration| {
         let server = |id| {
             let address = SocketAddr::new(Family::V4.node(id), CLOSED_PORT);
             format!(r#"{{ name = "{}", address = "{address}" }}"#, name(id))
@@ -59,20 +60,25 @@ fn server_address(site: &Site, id: usize) -> SocketAddr {
     SocketAddr::new(site.lab.node_address(Family::V4, id), CLOSED_PORT)
 }
 
-fn listen(site: &Site, id: usize) -> TcpListener {
-    let at = server_address(site, id);
-    site.lab.node(id).enter(|| TcpListener::bind(at)).unwrap()
+fn listen(site: &Site, id: usize) -> Server {
+    Server::echo(site.lab.node(id), server_address(site, id)).unwrap()
 }
 
 fn connect(site: &Site) -> Result<Echo, Failure> {
     let any_address = SocketAddr::new(Family::V4.unspecified(), 0);
-    site.client().enter(|| Echo::connect(any_address, vip()))
+    let mut echo = site.client().enter(|| Echo::connect(any_address, vip()))?;
+    echo.ping()?;
+    Ok(echo)
 }
 
-#[test]
-fn no_connection_fails_when_one_of_two_servers_dies() {
-    privileged!();
-    let site = site(2);
+test_each_data_path!(
+    no_connection_fails_when_one_of_two_servers_dies,
+    an_unanswered_connection_is_retried_on_the_other_server,
+    a_connection_that_every_server_refuses_is_refused,
+);
+
+fn no_connection_fails_when_one_of_two_servers_dies(path: DataPath) {
+    let site = site(path, 2);
     let mut first_listener = Some(listen(&site, 1));
     let _second_listener = listen(&site, 2);
     let mut open = Vec::new();
@@ -97,10 +103,8 @@ fn no_connection_fails_when_one_of_two_servers_dies() {
     assert_eq!(stats.service("some").connections, 40);
 }
 
-#[test]
-fn an_unanswered_connection_is_retried_on_the_other_server() {
-    privileged!();
-    let site = site(2);
+fn an_unanswered_connection_is_retried_on_the_other_server(path: DataPath) {
+    let site = site(path, 2);
     let _ignored = ignore_syns(site.lab.node(1), server_address(&site, 1));
     let _second_listener = listen(&site, 2);
     let site = &site;
@@ -119,12 +123,10 @@ fn an_unanswered_connection_is_retried_on_the_other_server() {
     );
 }
 
-#[test]
-fn a_connection_that_every_server_refuses_is_refused() {
-    privileged!();
-    let site = site(3);
+fn a_connection_that_every_server_refuses_is_refused(path: DataPath) {
+    let site = site(path, 3);
     let start = Instant::now();
-    assert_eq!(connect(&site).unwrap_err(), Failure::Refused);
+    assert_eq!(connect(&site).unwrap_err(), path.rejection());
     println!("refused by all three servers within {:?}", start.elapsed());
     let stats = site.balancer.stats().unwrap();
     assert_eq!(stats.packets("refusal_withheld"), 2);
@@ -135,7 +137,7 @@ fn a_connection_that_every_server_refuses_is_refused() {
 #[test]
 fn a_client_behind_a_nat_gets_the_retry_and_the_last_refusal() {
     privileged!();
-    let site = site(2);
+    let site = site(DataPath::Kernel, 2);
     let rules = format!(
         "add rule inet lab input tcp dport {CLOSED_PORT} reject with icmpx admin-prohibited"
     );

@@ -2,19 +2,20 @@
 
 use std::collections::BTreeMap;
 
-use lb_tests::privileged;
+use lb_tests::balancer::DataPath;
 use serde_json::Value;
 
-use crate::fixture::{BACKUP, Site};
+use crate::fixture::{BACKUP, Site, test_each_data_path};
 
-#[test]
-fn a_backup_server_is_used_only_if_all_other_servers_are_down() {
-    privileged!();
-    let mut site = Site::builder()
-        .reads_from_all()
-        .start_with(|configuration| {
-            configuration.servers[2].keys = BACKUP.to_owned();
-        });
+test_each_data_path!(
+    a_backup_server_is_used_only_if_all_other_servers_are_down,
+    a_recovered_server_starts_with_a_tenth_of_its_share,
+);
+
+fn a_backup_server_is_used_only_if_all_other_servers_are_down(path: DataPath) {
+    let mut site = Site::on(path).reads_from_all().start_with(|configuration| {
+        configuration.servers[2].keys = BACKUP.to_owned();
+    });
     assert!(!site.connections_by_server(30).contains_key(&3));
     site.stop_server(1);
     site.wait_for_readers(&[2]);
@@ -28,15 +29,11 @@ fn a_backup_server_is_used_only_if_all_other_servers_are_down() {
     at_backup.ping().unwrap();
 }
 
-#[test]
-fn a_recovered_server_starts_with_a_tenth_of_its_share() {
-    privileged!();
-    let mut site = Site::builder()
-        .reads_from_all()
-        .start_with(|configuration| {
-            configuration.pool = r#"slow_start = "1h""#.to_owned();
-            configuration.read_service = r#"algorithm = "round-robin""#.to_owned();
-        });
+fn a_recovered_server_starts_with_a_tenth_of_its_share(path: DataPath) {
+    let mut site = Site::on(path).reads_from_all().start_with(|configuration| {
+        configuration.pool = r#"slow_start = "1h""#.to_owned();
+        configuration.read_service = r#"algorithm = "round-robin""#.to_owned();
+    });
     assert_eq!(
         site.connections_by_server(30),
         [1, 2, 3].map(|id| (id, 10)).into()

@@ -4,19 +4,23 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 
+use lb_tests::balancer::DataPath;
 use lb_tests::deployment::Deployment;
 use lb_tests::http::Connection;
 use lb_tests::lab::{Spec, address};
-use lb_tests::privileged;
 use lb_tests::traffic::connections::{Answers, request_node_id_from_port};
 use serde_json::json;
 
-use crate::fixture::{Site, WAIT_TIMEOUT};
+use crate::fixture::{Site, WAIT_TIMEOUT, test_each_data_path};
 
-#[test]
-fn all_writes_reach_the_leader() {
-    privileged!();
-    let deployment = Deployment::start(&Spec::for_test(3)).unwrap();
+test_each_data_path!(
+    all_writes_reach_the_leader,
+    three_thousand_reads_spread_over_both_replicas_within_ten_percent,
+    a_client_port_always_reaches_the_same_server_even_after_restarts,
+);
+
+fn all_writes_reach_the_leader(path: DataPath) {
+    let deployment = Deployment::start_on(path, &Spec::for_test(3)).unwrap();
     let leader = deployment.cluster.wait_until_settled(WAIT_TIMEOUT).unwrap();
     let leader = leader.to_string();
     deployment.lab.client().enter(|| {
@@ -31,10 +35,8 @@ fn all_writes_reach_the_leader() {
     deployment.shut_down().unwrap();
 }
 
-#[test]
-fn three_thousand_reads_spread_over_both_replicas_within_ten_percent() {
-    privileged!();
-    let site = Site::start(|_| {});
+fn three_thousand_reads_spread_over_both_replicas_within_ten_percent(path: DataPath) {
+    let site = Site::on(path).start();
     // Use consecutive ports, as a client's kernel does. The result is reproducible, and a weak hash
     // would distribute them badly.
     let answers = read_from_ports(&site, 20_000..23_000);
@@ -44,10 +46,8 @@ fn three_thousand_reads_spread_over_both_replicas_within_ten_percent() {
     assert!(answers.imbalance() < 0.1);
 }
 
-#[test]
-fn a_client_port_always_reaches_the_same_server_even_after_restarts() {
-    privileged!();
-    let mut site = Site::start(|_| {});
+fn a_client_port_always_reaches_the_same_server_even_after_restarts(path: DataPath) {
+    let mut site = Site::on(path).start();
     let initial_servers = servers_by_port(&site);
     let nodes: BTreeSet<_> = initial_servers.values().collect();
     assert_eq!(

@@ -6,22 +6,27 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 use std::{fs, thread};
 
-use lb_tests::balancer::WRITE_SERVICE;
+use lb_tests::balancer::{DataPath, WRITE_SERVICE};
 use lb_tests::cluster::Role;
 use lb_tests::lab::{NIC, address};
 use lb_tests::privileged;
-use lb_tests::traffic::Failure;
 use lb_tests::traffic::connections::{count_answers, request_node_id};
 use lb_tests::wait::{pause, wait_until};
 use rustix::process::Signal;
 
 use super::trial::{Trial, name};
-use crate::fixture::{WAIT_TIMEOUT, ip};
+use crate::fixture::{WAIT_TIMEOUT, ip, test_each_data_path};
 
-#[test]
-fn writes_continue_when_the_agent_is_killed_together_with_the_leader() {
-    privileged!();
-    let mut trial = Trial::start();
+test_each_data_path!(
+    writes_continue_when_the_agent_is_killed_together_with_the_leader,
+    a_stopped_agent_follows_a_leader_change_when_it_continues,
+    if_only_the_balancer_cannot_reach_the_leader_there_is_no_target_for_writes,
+    writes_continue_after_the_balancers_link_was_down,
+    a_node_that_lost_its_data_comes_back_as_a_replica_and_no_write_is_lost,
+);
+
+fn writes_continue_when_the_agent_is_killed_together_with_the_leader(path: DataPath) {
+    let mut trial = Trial::start(path);
     for round in 0..2 {
         let old_leader = trial.fail_leader(|deployment, leader| {
             deployment.balancer.kill().unwrap();
@@ -41,10 +46,8 @@ fn writes_continue_when_the_agent_is_killed_together_with_the_leader() {
     trial.finish().print_outages("SIGKILL of leader and lb");
 }
 
-#[test]
-fn a_stopped_agent_follows_a_leader_change_when_it_continues() {
-    privileged!();
-    let mut trial = Trial::start();
+fn a_stopped_agent_follows_a_leader_change_when_it_continues(path: DataPath) {
+    let mut trial = Trial::start(path);
     let old_leader = trial.fail_leader(|deployment, leader| {
         deployment.balancer.signal(Signal::STOP).unwrap();
         deployment.cluster.kill(leader).unwrap();
@@ -70,10 +73,8 @@ fn a_stopped_agent_follows_a_leader_change_when_it_continues() {
     results.print_outages("lb paused");
 }
 
-#[test]
-fn if_only_the_balancer_cannot_reach_the_leader_there_is_no_target_for_writes() {
-    privileged!();
-    let mut trial = Trial::start();
+fn if_only_the_balancer_cannot_reach_the_leader_there_is_no_target_for_writes(path: DataPath) {
+    let mut trial = Trial::start(path);
     let leader = trial.wait_until_settled();
     let deployment = &mut trial.deployment;
     let node = deployment.lab.node(leader).clone();
@@ -95,7 +96,7 @@ fn if_only_the_balancer_cannot_reach_the_leader_there_is_no_target_for_writes() 
         .lab
         .client()
         .enter(|| request_node_id(address::WRITE));
-    assert_eq!(refused, Err(Failure::Refused));
+    assert_eq!(refused, Err(path.rejection()));
     ip(&node, &format!("route del {blackhole}"));
     deployment
         .balancer
@@ -110,10 +111,8 @@ fn if_only_the_balancer_cannot_reach_the_leader_there_is_no_target_for_writes() 
     assert_eq!(results.probe_results.answering_nodes(), [leader as u64]);
 }
 
-#[test]
-fn writes_continue_after_the_balancers_link_was_down() {
-    privileged!();
-    let mut trial = Trial::start();
+fn writes_continue_after_the_balancers_link_was_down(path: DataPath) {
+    let mut trial = Trial::start(path);
     trial.wait_until_settled();
     let deployment = &mut trial.deployment;
     ip(deployment.lab.switch(), "link set balancer down");
@@ -131,7 +130,7 @@ fn writes_continue_after_the_balancers_link_was_down() {
 #[test]
 fn a_node_that_comes_back_with_another_mac_address_is_found() {
     privileged!();
-    let mut trial = Trial::start();
+    let mut trial = Trial::start(DataPath::Kernel);
     let old_leader = trial.fail_leader(|deployment, leader| {
         deployment.cluster.kill(leader).unwrap();
         let node = deployment.lab.node(leader);
@@ -153,10 +152,8 @@ fn a_node_that_comes_back_with_another_mac_address_is_found() {
     trial.finish();
 }
 
-#[test]
-fn a_node_that_lost_its_data_comes_back_as_a_replica_and_no_write_is_lost() {
-    privileged!();
-    let mut trial = Trial::start();
+fn a_node_that_lost_its_data_comes_back_as_a_replica_and_no_write_is_lost(path: DataPath) {
+    let mut trial = Trial::start(path);
     let leader = trial.wait_until_settled();
     let deployment = &mut trial.deployment;
     let wiped_node = deployment.cluster.ids().find(|&id| id != leader).unwrap();
@@ -175,10 +172,13 @@ fn a_node_that_lost_its_data_comes_back_as_a_replica_and_no_write_is_lost() {
 mod endurance {
     use super::*;
 
-    #[test]
-    fn without_cpu_time_lb_is_slow_but_correct() {
-        privileged!();
-        let mut trial = Trial::start();
+    test_each_data_path!(
+        without_cpu_time_lb_is_slow_but_correct,
+        leader_changes_are_correct_while_the_leaders_link_flaps,
+    );
+
+    fn without_cpu_time_lb_is_slow_but_correct(path: DataPath) {
+        let mut trial = Trial::start(path);
         trial.wait_until_settled();
         {
             let _load = Load::start(6);
@@ -222,10 +222,8 @@ mod endurance {
         }
     }
 
-    #[test]
-    fn leader_changes_are_correct_while_the_leaders_link_flaps() {
-        privileged!();
-        let mut trial = Trial::start();
+    fn leader_changes_are_correct_while_the_leaders_link_flaps(path: DataPath) {
+        let mut trial = Trial::start(path);
         let leader = trial.wait_until_settled();
         let deployment = &mut trial.deployment;
         // Some outages are shorter than a check or an election, and some are longer than both.

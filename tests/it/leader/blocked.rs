@@ -5,25 +5,31 @@ use std::io::ErrorKind;
 use std::thread;
 use std::time::{Duration, Instant};
 
-use lb_tests::balancer::WRITE_SERVICE;
+use lb_tests::balancer::{DataPath, WRITE_SERVICE};
 use lb_tests::deployment::Deployment;
 use lb_tests::fake::ReportedRole;
 use lb_tests::http::Connection;
 use lb_tests::lab::{Spec, address, firewall};
-use lb_tests::privileged;
+use lb_tests::traffic::Failure;
+use lb_tests::traffic::connections::request_node_id;
 use lb_tests::wait::wait_until;
 use serde_json::{Value, json};
 
 use super::trial::name;
-use crate::fixture::{Site, WAIT_TIMEOUT, ip};
+use crate::fixture::{Site, WAIT_TIMEOUT, ip, test_each_data_path};
 
 /// Pause after a refused connection.
 const RETRY_PAUSE: Duration = Duration::from_millis(50);
 
-#[test]
-fn idle_clients_of_a_stopped_leader_are_reset() {
-    privileged!();
-    let mut deployment = Deployment::start(&Spec::for_test(3)).unwrap();
+test_each_data_path!(
+    idle_clients_of_a_stopped_leader_are_reset,
+    a_retransmitted_syn_reaches_the_new_leader,
+    a_connection_that_loses_its_server_during_the_handshake_is_counted_as_refused,
+    idle_clients_of_an_unreachable_leader_are_reset,
+);
+
+fn idle_clients_of_a_stopped_leader_are_reset(path: DataPath) {
+    let mut deployment = Deployment::start_on(path, &Spec::for_test(3)).unwrap();
     let blocked = Blocked::connect(&deployment);
     let old_leader = blocked.leader;
     // From now on, the node's kernel acknowledges packets, but there is no response.
@@ -35,17 +41,15 @@ fn idle_clients_of_a_stopped_leader_are_reset() {
     deployment.shut_down().unwrap();
 }
 
-#[test]
-fn a_retransmitted_syn_reaches_the_new_leader() {
-    privileged!();
-    let deployment = Deployment::start(&Spec::for_test(3)).unwrap();
+fn a_retransmitted_syn_reaches_the_new_leader(path: DataPath) {
+    let deployment = Deployment::start_on(path, &Spec::for_test(3)).unwrap();
     let old_leader = deployment.cluster.wait_until_settled(WAIT_TIMEOUT).unwrap();
     let [all_before, leaderless_before] = refusals(&deployment);
     ip(
         deployment.lab.switch(),
         &format!("link set {} down", name(old_leader)),
     );
-    let connecting = deployment.lab.client().background(|| {
+    let connecting = deployment.lab.client().background(move || {
         let start = Instant::now();
         let mut refused = 0;
         // The kernel retransmits the SYN after one second, and again after two more. If the
@@ -54,11 +58,8 @@ fn a_retransmitted_syn_reaches_the_new_leader() {
         let outcome = loop {
             let outcome = Connection::open(address::WRITE, WAIT_TIMEOUT)
                 .and_then(|mut connection| connection.request("GET", "/whoami", None));
-            match outcome {
-                Err(error)
-                    if error.kind() == ErrorKind::ConnectionRefused
-                        && start.elapsed() < WAIT_TIMEOUT =>
-                {
+            match outcome.map_err(Failure::from) {
+                Err(failure) if failure == path.rejection() && start.elapsed() < WAIT_TIMEOUT => {
                     refused += 1;
                     thread::sleep(RETRY_PAUSE);
                 }
@@ -102,28 +103,21 @@ fn refusals(deployment: &Deployment) -> [u64; 2] {
     [&service["refused"], &service["refusals"]["no_target"]].map(|count| count.as_u64().unwrap())
 }
 
-#[test]
-fn a_connection_that_loses_its_server_during_the_handshake_is_counted_as_refused() {
-    privileged!();
-    let site = Site::start(|_| {});
+fn a_connection_that_loses_its_server_during_the_handshake_is_counted_as_refused(path: DataPath) {
+    let site = Site::on(path).start();
     firewall::drop_retransmitted_syns(site.client()).unwrap();
     ip(site.lab.switch(), "link set n1 down");
-    let client = site
-        .client()
-        .background(|| Connection::open(address::WRITE, WAIT_TIMEOUT).map(drop));
+    let client = site.client().background(|| request_node_id(address::WRITE));
     site.wait_for_packets("opened", 1);
     site.set_role(2, ReportedRole::replica(2));
-    let error = client.join().unwrap().unwrap_err();
-    assert_eq!(error.kind(), ErrorKind::ConnectionRefused);
+    assert_eq!(client.join().unwrap(), Err(path.rejection()));
     site.wait_for_stats("the refusal", |stats| {
         stats.service(WRITE_SERVICE).refused == 1
     });
 }
 
-#[test]
-fn idle_clients_of_an_unreachable_leader_are_reset() {
-    privileged!();
-    let mut deployment = Deployment::start(&Spec::for_test(3)).unwrap();
+fn idle_clients_of_an_unreachable_leader_are_reset(path: DataPath) {
+    let mut deployment = Deployment::start_on(path, &Spec::for_test(3)).unwrap();
     let blocked = Blocked::connect(&deployment);
     let port = name(blocked.leader);
     // Not even the node's kernel answers.

@@ -6,19 +6,22 @@ use std::env;
 use std::path::Path;
 use std::time::Duration;
 
-use lb_tests::chaos::episode::{Plan, run};
-use lb_tests::privileged;
+use lb_tests::balancer::DataPath;
+use lb_tests::chaos::episode::{Plan, data_path, run};
+
+use crate::fixture::test_each_data_path;
 
 /// With an odd seed, `lb` uses the `/watch` endpoint of the nodes. With an even seed, it only uses
-/// health checks.
-const SEEDS: [u64; 2] = [1, 2];
+/// health checks. The seed also selects the data path.
+const SEEDS: [u64; 3] = [1, 2, 3];
 
-#[test]
-fn client_operations_are_linearizable_during_random_faults() {
-    privileged!();
+test_each_data_path!(client_operations_are_linearizable_during_random_faults);
+
+fn client_operations_are_linearizable_during_random_faults(path: DataPath) {
     let seed = env::var("LB_CHAOS_SEED").ok();
     let seed = seed.map(|seed| seed.parse().expect("LB_CHAOS_SEED must be a number"));
-    for seed in seed.map_or(SEEDS.to_vec(), |seed| vec![seed]) {
+    let seeds = seed.map_or(SEEDS.to_vec(), |seed| vec![seed]);
+    for seed in seeds.into_iter().filter(|&seed| data_path(seed) == path) {
         println!("LB_CHAOS_SEED={seed}");
         let plan = Plan {
             seed,

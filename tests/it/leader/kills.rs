@@ -1,17 +1,23 @@
 //! Failures of the leader while clients write.
 
-use lb_tests::privileged;
+use lb_tests::balancer::DataPath;
 
 use super::trial::Trial;
+use crate::fixture::test_each_data_path;
 
-#[test]
-fn writes_continue_after_a_kill_of_the_leader_and_none_is_lost() {
-    privileged!();
-    kill_leaders(2);
+test_each_data_path!(
+    writes_continue_after_a_kill_of_the_leader_and_none_is_lost,
+    a_stopped_leader_loses_the_writes_and_does_not_get_them_back_when_it_continues,
+    an_isolated_leader_loses_the_writes_and_there_are_never_two_write_targets,
+    a_terminated_leader_transfers_the_writes,
+);
+
+fn writes_continue_after_a_kill_of_the_leader_and_none_is_lost(path: DataPath) {
+    kill_leaders(path, 2);
 }
 
-fn kill_leaders(count: usize) {
-    let mut trial = Trial::start();
+fn kill_leaders(path: DataPath, count: usize) {
+    let mut trial = Trial::start(path);
     for _ in 0..count {
         let old_leader =
             trial.fail_leader(|deployment, leader| deployment.cluster.kill(leader).unwrap());
@@ -20,10 +26,8 @@ fn kill_leaders(count: usize) {
     trial.finish().print_outages("SIGKILL");
 }
 
-#[test]
-fn a_stopped_leader_loses_the_writes_and_does_not_get_them_back_when_it_continues() {
-    privileged!();
-    let mut trial = Trial::start();
+fn a_stopped_leader_loses_the_writes_and_does_not_get_them_back_when_it_continues(path: DataPath) {
+    let mut trial = Trial::start(path);
     for _ in 0..2 {
         let old_leader =
             trial.fail_leader(|deployment, leader| deployment.cluster.suspend(leader).unwrap());
@@ -35,10 +39,8 @@ fn a_stopped_leader_loses_the_writes_and_does_not_get_them_back_when_it_continue
     trial.finish().print_outages("SIGSTOP");
 }
 
-#[test]
-fn an_isolated_leader_loses_the_writes_and_there_are_never_two_write_targets() {
-    privileged!();
-    let mut trial = Trial::start();
+fn an_isolated_leader_loses_the_writes_and_there_are_never_two_write_targets(path: DataPath) {
+    let mut trial = Trial::start(path);
     for _ in 0..2 {
         let old_leader =
             trial.fail_leader(|deployment, leader| deployment.lab.isolate(leader).unwrap());
@@ -48,10 +50,8 @@ fn an_isolated_leader_loses_the_writes_and_there_are_never_two_write_targets() {
     trial.finish().print_outages("isolation");
 }
 
-#[test]
-fn a_terminated_leader_transfers_the_writes() {
-    privileged!();
-    let mut trial = Trial::start();
+fn a_terminated_leader_transfers_the_writes(path: DataPath) {
+    let mut trial = Trial::start(path);
     for _ in 0..2 {
         let old_leader =
             trial.fail_leader(|deployment, leader| deployment.cluster.terminate(leader).unwrap());
@@ -63,9 +63,9 @@ fn a_terminated_leader_transfers_the_writes() {
 mod endurance {
     use super::*;
 
-    #[test]
-    fn writes_continue_after_ten_kills_of_the_leader_and_none_is_lost() {
-        privileged!();
-        kill_leaders(10);
+    test_each_data_path!(writes_continue_after_ten_kills_of_the_leader_and_none_is_lost);
+
+    fn writes_continue_after_ten_kills_of_the_leader_and_none_is_lost(path: DataPath) {
+        kill_leaders(path, 10);
     }
 }

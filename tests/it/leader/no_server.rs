@@ -3,31 +3,32 @@
 
 use std::net::SocketAddrV4;
 
-use lb_tests::balancer::{Balancer, Configuration, READ_SERVICE, WRITE_SERVICE};
+use lb_tests::balancer::{Balancer, Configuration, DataPath, READ_SERVICE, WRITE_SERVICE};
 use lb_tests::cluster::RaftCluster;
 use lb_tests::deployment::Deployment;
 use lb_tests::lab::{Lab, Spec, address, firewall};
-use lb_tests::privileged;
-use lb_tests::traffic::Failure;
 use lb_tests::traffic::connections::request_node_id;
 use lb_tests::traffic::writes::{Plan, WriteStream};
 
 use super::trial::name;
-use crate::fixture::{WAIT_TIMEOUT, ip};
+use crate::fixture::{WAIT_TIMEOUT, ip, test_each_data_path};
 
-#[test]
-fn without_servers_connections_are_refused_immediately() {
-    privileged!();
+test_each_data_path!(
+    without_servers_connections_are_refused_immediately,
+    without_hosts_connections_are_refused_immediately,
+);
+
+fn without_servers_connections_are_refused_immediately(path: DataPath) {
     let lab = lab_without_retransmissions();
     let mut cluster = RaftCluster::new(&lab);
-    let mut balancer = Balancer::start(&lab, &Configuration::for_nodes(&lab)).unwrap();
+    let mut balancer = start_balancer(path, &lab);
     balancer
         .wait_for_status("waiting for the first checks", WAIT_TIMEOUT, |status| {
             let servers = &status.pools[0].servers;
             servers.iter().all(|server| server.state == "DOWN")
         })
         .unwrap();
-    expect_immediate_refusal(&lab);
+    expect_immediate_refusal(path, &lab);
 
     for id in cluster.ids() {
         cluster.start_node(id).unwrap();
@@ -50,7 +51,7 @@ fn without_servers_connections_are_refused_immediately() {
             },
         )
         .unwrap();
-    expect_immediate_refusal(&lab);
+    expect_immediate_refusal(path, &lab);
 
     for id in cluster.ids() {
         cluster.start_node(id).unwrap();
@@ -63,22 +64,20 @@ fn without_servers_connections_are_refused_immediately() {
     cluster.terminate_all().unwrap();
 }
 
-#[test]
-fn without_hosts_connections_are_refused_immediately() {
-    privileged!();
+fn without_hosts_connections_are_refused_immediately(path: DataPath) {
     let lab = lab_without_retransmissions();
     let nodes = 1..=3;
     for id in nodes.clone() {
         ip(lab.switch(), &format!("link set {} down", name(id)));
     }
-    let mut balancer = Balancer::start(&lab, &Configuration::for_nodes(&lab)).unwrap();
+    let mut balancer = start_balancer(path, &lab);
     balancer
         .wait_for_status("waiting for the first checks", WAIT_TIMEOUT, |status| {
             let servers = &status.pools[0].servers;
             servers.iter().all(|server| server.state == "DOWN")
         })
         .unwrap();
-    expect_immediate_refusal(&lab);
+    expect_immediate_refusal(path, &lab);
 
     for id in nodes {
         ip(lab.switch(), &format!("link set {} up", name(id)));
@@ -107,7 +106,7 @@ fn without_hosts_connections_are_refused_immediately() {
     deployment
         .lab
         .client()
-        .enter(|| expect_refusal(address::WRITE));
+        .enter(|| expect_refusal(path, address::WRITE));
     deployment.cluster.start_node(1).unwrap();
     deployment
         .balancer
@@ -123,15 +122,23 @@ fn lab_without_retransmissions() -> Lab {
     lab
 }
 
-fn expect_immediate_refusal(lab: &Lab) {
+fn start_balancer(data_path: DataPath, lab: &Lab) -> Balancer {
+    let configuration = Configuration {
+        data_path,
+        ..Configuration::for_nodes(lab)
+    };
+    Balancer::start(lab, &configuration).unwrap()
+}
+
+fn expect_immediate_refusal(path: DataPath, lab: &Lab) {
     lab.client().enter(|| {
         for _ in 0..10 {
-            expect_refusal(address::WRITE);
-            expect_refusal(address::READ);
+            expect_refusal(path, address::WRITE);
+            expect_refusal(path, address::READ);
         }
     });
 }
 
-fn expect_refusal(target: SocketAddrV4) {
-    assert_eq!(request_node_id(target), Err(Failure::Refused), "{target}");
+fn expect_refusal(path: DataPath, target: SocketAddrV4) {
+    assert_eq!(request_node_id(target), Err(path.rejection()), "{target}");
 }

@@ -3,23 +3,25 @@
 use std::collections::BTreeMap;
 use std::net::SocketAddrV4;
 
-use lb_tests::balancer::READ_SERVICE;
+use lb_tests::balancer::{DataPath, READ_SERVICE};
 use lb_tests::deployment::Deployment;
 use lb_tests::lab::{Spec, address};
-use lb_tests::privileged;
 use lb_tests::traffic::connections::{Answers, count_answers};
 
 use super::trial::name;
-use crate::fixture::WAIT_TIMEOUT;
+use crate::fixture::{WAIT_TIMEOUT, test_each_data_path};
 
 /// Number of connections to find out which nodes answer. The probability of missing a replica is
 /// 2^-100.
 const CONNECTIONS: usize = 100;
 
-#[test]
-fn a_failed_replica_gets_no_reads_until_it_recovers() {
-    privileged!();
-    let mut deployment = Deployment::start(&Spec::for_test(3)).unwrap();
+test_each_data_path!(
+    a_failed_replica_gets_no_reads_until_it_recovers,
+    without_a_replica_reads_go_to_the_leader,
+);
+
+fn a_failed_replica_gets_no_reads_until_it_recovers(path: DataPath) {
+    let mut deployment = Deployment::start_on(path, &Spec::for_test(3)).unwrap();
     let leader = deployment.cluster.wait_until_settled(WAIT_TIMEOUT).unwrap();
     let replicas: Vec<usize> = deployment
         .cluster
@@ -50,10 +52,8 @@ fn a_failed_replica_gets_no_reads_until_it_recovers() {
     deployment.shut_down().unwrap();
 }
 
-#[test]
-fn without_a_replica_reads_go_to_the_leader() {
-    privileged!();
-    let mut deployment = Deployment::start(&Spec::for_test(1)).unwrap();
+fn without_a_replica_reads_go_to_the_leader(path: DataPath) {
+    let mut deployment = Deployment::start_on(path, &Spec::for_test(1)).unwrap();
     expect_read_nodes(&mut deployment, &[1]);
     let answers = count_answers(deployment.lab.client(), address::WRITE, 10, 2);
     assert_eq!(answers.by_node, BTreeMap::from([(1, 10)]));

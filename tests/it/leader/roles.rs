@@ -4,22 +4,21 @@
 
 use std::time::Duration;
 
-use lb_tests::balancer::{Status, WRITE_SERVICE};
+use lb_tests::balancer::{DataPath, Status, WRITE_SERVICE};
 use lb_tests::fake::ReportedRole;
 use lb_tests::lab::address;
-use lb_tests::privileged;
 use lb_tests::traffic::Failure;
 use lb_tests::traffic::connections::request_node_id;
 use lb_tests::traffic::leader_probe::LeaderProbe;
 use lb_tests::wait::pause;
 
 use super::trial::check_statuses;
-use crate::fixture::Site;
+use crate::fixture::{Site, test_each_data_path};
 
-fn site(roles: [ReportedRole; 3]) -> Site {
+fn site(path: DataPath, roles: [ReportedRole; 3]) -> Site {
     // The tests wait for many changes, so the checks are more frequent than in other tests.
     let check = r#"interval = "100ms", timeout = "2s", rise = 1, fall = 10"#;
-    Site::builder()
+    Site::on(path)
         .roles(&roles)
         .start_with(|configuration| configuration.check = check.to_owned())
 }
@@ -40,7 +39,8 @@ impl Site {
             &format!("no target for writes, because {reason:?}"),
             |status| status.targets(WRITE_SERVICE).is_empty() && problem(status).contains(reason),
         );
-        assert_eq!(self.node_at_write_vip(), Err(Failure::Refused));
+        let rejection = self.configuration.data_path.rejection();
+        assert_eq!(self.node_at_write_vip(), Err(rejection));
     }
 
     fn node_at_write_vip(&self) -> Result<u64, Failure> {
@@ -52,14 +52,21 @@ fn problem(status: &Status) -> &str {
     status.pools[0].problem.as_deref().unwrap_or_default()
 }
 
-#[test]
-fn a_term_that_goes_backwards_is_not_accepted() {
-    privileged!();
-    let mut site = site([
-        ReportedRole::leader(6),
-        ReportedRole::replica(6),
-        ReportedRole::replica(6),
-    ]);
+test_each_data_path!(
+    a_term_that_goes_backwards_is_not_accepted,
+    a_restarted_agent_does_not_select_the_old_leader,
+    rapid_leader_changes_are_followed_in_order,
+);
+
+fn a_term_that_goes_backwards_is_not_accepted(path: DataPath) {
+    let mut site = site(
+        path,
+        [
+            ReportedRole::leader(6),
+            ReportedRole::replica(6),
+            ReportedRole::replica(6),
+        ],
+    );
     site.expect_writer(1);
     site.set_role(1, ReportedRole::leader(5));
     site.expect_no_writer(
@@ -98,15 +105,16 @@ fn a_term_that_goes_backwards_is_not_accepted() {
     site.expect_writer(2);
 }
 
-#[test]
-fn a_restarted_agent_does_not_select_the_old_leader() {
-    privileged!();
+fn a_restarted_agent_does_not_select_the_old_leader(path: DataPath) {
     // The old leader comes first in the configuration, so it is checked first.
-    let mut site = site([
-        ReportedRole::leader(5),
-        ReportedRole::leader(6),
-        ReportedRole::replica(6),
-    ]);
+    let mut site = site(
+        path,
+        [
+            ReportedRole::leader(5),
+            ReportedRole::leader(6),
+            ReportedRole::replica(6),
+        ],
+    );
     site.expect_writer(2);
     let leader_probe = LeaderProbe::start(site.lab.client(), address::WRITE);
     let statuses = site.balancer.watch_status(Duration::from_millis(10));
@@ -133,14 +141,15 @@ fn a_restarted_agent_does_not_select_the_old_leader() {
     check_statuses(&statuses.stop());
 }
 
-#[test]
-fn rapid_leader_changes_are_followed_in_order() {
-    privileged!();
-    let mut site = site([
-        ReportedRole::leader(1),
-        ReportedRole::replica(1),
-        ReportedRole::replica(1),
-    ]);
+fn rapid_leader_changes_are_followed_in_order(path: DataPath) {
+    let mut site = site(
+        path,
+        [
+            ReportedRole::leader(1),
+            ReportedRole::replica(1),
+            ReportedRole::replica(1),
+        ],
+    );
     site.expect_writer(1);
     let leader_probe = LeaderProbe::start(site.lab.client(), address::WRITE);
     let statuses = site.balancer.watch_status(Duration::from_millis(10));

@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::Result;
 use lb_tests::balancer::leader_history::contradictions;
-use lb_tests::balancer::{READ_SERVICE, Status, WRITE_SERVICE};
+use lb_tests::balancer::{DataPath, READ_SERVICE, Status, WRITE_SERVICE};
 use lb_tests::cluster;
 use lb_tests::deployment::Deployment;
 use lb_tests::http::Connection;
@@ -47,8 +47,8 @@ struct Outage {
 
 impl Trial {
     /// Starts everything, including the clients. The client that writes is behind the NAT.
-    pub fn start() -> Self {
-        let deployment = Deployment::start(&Spec::for_test(3)).unwrap();
+    pub fn start(path: DataPath) -> Self {
+        let deployment = Deployment::start_on(path, &Spec::for_test(3)).unwrap();
         let client = deployment.lab.client();
         let plan = Plan {
             duration_max: Duration::from_secs(180),

@@ -4,13 +4,13 @@ use std::io::{Read as _, Write as _};
 use std::net::{Shutdown, SocketAddr};
 use std::sync::{Mutex, mpsc};
 
-use lb_tests::balancer::{Hook, READ_SERVICE, WRITE_SERVICE};
+use lb_tests::balancer::{DataPath, Hook, READ_SERVICE, WRITE_SERVICE};
 use lb_tests::lab::address::{self, Family};
 use lb_tests::privileged;
 use lb_tests::traffic::{Failure, bulk};
 use lb_tests::wait::wait_until;
 
-use crate::fixture::{Echo, Site, WAIT_TIMEOUT, spec_for};
+use crate::fixture::{Echo, Site, WAIT_TIMEOUT, spec_for, test_each_data_path};
 
 #[test]
 fn a_vip_port_without_a_service_is_refused_by_the_host() {
@@ -110,10 +110,13 @@ fn a_full_table_refuses_new_connections_and_keeps_established_ones() {
     assert_eq!(count_in_log("connection table is nearly full"), 1);
 }
 
-#[test]
-fn a_client_that_has_finished_sending_still_receives() {
-    privileged!();
-    let site = Site::start(|_| {});
+test_each_data_path!(
+    a_client_that_has_finished_sending_still_receives,
+    a_server_that_has_finished_sending_still_receives,
+);
+
+fn a_client_that_has_finished_sending_still_receives(path: DataPath) {
+    let site = Site::on(path).start();
     let echo = site.connect().unwrap();
     let mut stream = echo.stream();
     stream.write_all(b"all that I have").unwrap();
@@ -124,9 +127,7 @@ fn a_client_that_has_finished_sending_still_receives() {
     bulk::echo(site.client(), address::WRITE, 1 << 20, 1).unwrap();
 }
 
-#[test]
-fn a_server_that_has_finished_sending_still_receives() {
-    privileged!();
+fn a_server_that_has_finished_sending_still_receives(path: DataPath) {
     let (sender, received) = mpsc::channel();
     let sender = Mutex::new(sender);
     let greet_and_listen = move |mut stream: std::net::TcpStream| {
@@ -138,11 +139,15 @@ fn a_server_that_has_finished_sending_still_receives() {
         Ok(())
     };
     let spec = spec_for(Hook::Native);
-    let site = Site::builder()
+    let site = Site::on(path)
         .spec(spec)
         .leader_serves(greet_and_listen)
         .start();
-    let client = site.connect().unwrap();
+    let any_address = SocketAddr::new(Family::V4.unspecified(), 0);
+    let client = site
+        .client()
+        .enter(|| Echo::connect(any_address, Family::V4.write()))
+        .unwrap();
     let mut stream = client.stream();
     let mut greeting = String::new();
     stream.read_to_string(&mut greeting).unwrap();

@@ -1,30 +1,29 @@
 //! Tests why connections are rejected: limits of servers, services and client addresses, and access
 //! rules.
 
-use std::net::IpAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::thread;
 use std::time::{Duration, Instant};
 
-use lb_tests::balancer::READ_SERVICE;
+use lb_tests::balancer::{DataPath, READ_SERVICE};
 use lb_tests::http::Connection;
 use lb_tests::lab::address::Family;
 use lb_tests::lab::{Spec, firewall};
 use lb_tests::privileged;
 use lb_tests::traffic::Failure;
+use lb_tests::traffic::connections::request_node_id;
 use lb_tests::wait::wait_until;
 
-use crate::fixture::{ServerConnection, Site, WAIT_TIMEOUT};
+use crate::fixture::{ServerConnection, Site, WAIT_TIMEOUT, test_each_data_path};
 
 /// Starts a site with these configuration lines for the read service and for each server.
-fn site(service: &str, servers: &str) -> Site {
-    Site::builder()
-        .reads_from_all()
-        .start_with(|configuration| {
-            configuration.read_service = service.to_owned();
-            for server in &mut configuration.servers {
-                servers.clone_into(&mut server.keys);
-            }
-        })
+fn site(path: DataPath, service: &str, servers: &str) -> Site {
+    Site::on(path).reads_from_all().start_with(|configuration| {
+        configuration.read_service = service.to_owned();
+        for server in &mut configuration.servers {
+            servers.clone_into(&mut server.keys);
+        }
+    })
 }
 
 fn open_connections(site: &Site, count: usize) -> Vec<ServerConnection> {
@@ -45,13 +44,25 @@ fn refused_count(site: &Site) -> u64 {
     site.balancer.stats().unwrap().service(READ_SERVICE).refused
 }
 
-#[test]
-fn full_servers_get_no_connections_and_clients_are_reset_if_all_are_full() {
-    privileged!();
+test_each_data_path!(
+    full_servers_get_no_connections_and_clients_are_reset_if_all_are_full,
+    parallel_connections_never_exceed_a_servers_limit,
+    a_full_service_accepts_connections_again_when_one_ends,
+    without_a_target_clients_are_reset_or_dropped,
+    a_source_can_open_a_burst_of_connections_and_is_then_limited_to_its_rate,
+    the_connection_limit_of_a_source_is_enforced,
+    the_longest_matching_prefix_decides,
+);
+
+fn full_servers_get_no_connections_and_clients_are_reset_if_all_are_full(path: DataPath) {
     const LIMIT_PER_SERVER: usize = 4;
     for algorithm in ["maglev", "round-robin", "random", "least-connections"] {
         let service = format!("algorithm = \"{algorithm}\"");
-        let site = site(&service, &format!("max_connections = {LIMIT_PER_SERVER}"));
+        let site = site(
+            path,
+            &service,
+            &format!("max_connections = {LIMIT_PER_SERVER}"),
+        );
         let mut held = open_connections(&site, 3 * LIMIT_PER_SERVER);
         for server in 1..=3 {
             let at_server = held
@@ -63,7 +74,7 @@ fn full_servers_get_no_connections_and_clients_are_reset_if_all_are_full() {
         for attempt in 1..=3 {
             assert_eq!(
                 site.open_read().unwrap_err(),
-                Failure::Refused,
+                path.rejection(),
                 "{algorithm}"
             );
             let stats = site.balancer.stats().unwrap();
@@ -81,19 +92,17 @@ fn full_servers_get_no_connections_and_clients_are_reset_if_all_are_full() {
         }
         assert_eq!(
             site.open_read().unwrap_err(),
-            Failure::Refused,
+            path.rejection(),
             "{algorithm}"
         );
         assert!(held.iter_mut().all(|connection| connection.ping().is_ok()));
     }
 }
 
-#[test]
-fn parallel_connections_never_exceed_a_servers_limit() {
-    privileged!();
+fn parallel_connections_never_exceed_a_servers_limit(path: DataPath) {
     const LIMIT_PER_SERVER: usize = 4;
     const CLIENTS: usize = 40;
-    let site = site("", &format!("max_connections = {LIMIT_PER_SERVER}"));
+    let site = site(path, "", &format!("max_connections = {LIMIT_PER_SERVER}"));
     for _ in 0..3 {
         let held: Vec<ServerConnection> = thread::scope(|scope| {
             let connections: Vec<_> = (0..CLIENTS)
@@ -117,19 +126,17 @@ fn parallel_connections_never_exceed_a_servers_limit() {
     }
 }
 
-#[test]
-fn a_full_service_accepts_connections_again_when_one_ends() {
-    privileged!();
-    let site = site("max_connections = 5", "");
+fn a_full_service_accepts_connections_again_when_one_ends(path: DataPath) {
+    let site = site(path, "max_connections = 5", "");
     let mut held = open_connections(&site, 5);
     for attempt in 1..=3 {
-        assert_eq!(site.open_read().unwrap_err(), Failure::Refused);
+        assert_eq!(site.open_read().unwrap_err(), path.rejection());
         let stats = site.balancer.stats().unwrap();
         assert_eq!(stats.packets("service_full"), attempt);
     }
     drop(held.pop());
     held.push(wait_for_connection(&site));
-    assert_eq!(site.open_read().unwrap_err(), Failure::Refused);
+    assert_eq!(site.open_read().unwrap_err(), path.rejection());
     assert!(held.iter_mut().all(|connection| connection.ping().is_ok()));
     drop(held);
     site.wait_until_all_closed();
@@ -149,7 +156,11 @@ fn is_syn_dropped(site: &Site) -> bool {
 #[test]
 fn with_on_full_drop_a_client_connects_when_there_is_room() {
     privileged!();
-    let site = site("max_connections = 2\non_full = \"drop\"", "");
+    let site = site(
+        DataPath::Kernel,
+        "max_connections = 2\non_full = \"drop\"",
+        "",
+    );
     let mut held = open_connections(&site, 2);
     assert!(is_syn_dropped(&site));
     let dropped = refused_count(&site);
@@ -165,47 +176,52 @@ fn with_on_full_drop_a_client_connects_when_there_is_room() {
     });
 }
 
-#[test]
-fn without_a_target_clients_are_reset_or_dropped() {
-    privileged!();
+fn without_a_target_clients_are_reset_or_dropped(path: DataPath) {
     for drops_syns in [false, true] {
         let keys = if drops_syns {
             "on_no_target = \"drop\""
         } else {
             ""
         };
-        let mut site = site(keys, "");
+        let mut site = site(path, keys, "");
         for id in 1..=3 {
             site.stop_server(id);
         }
         site.wait_for_readers(&[]);
-        if drops_syns {
+        // The proxy gets a connection after the handshake, so it cannot drop the SYN.
+        if drops_syns && path == DataPath::Kernel {
             assert!(is_syn_dropped(&site));
         } else {
-            assert_eq!(site.open_read().unwrap_err(), Failure::Refused);
+            assert_eq!(site.open_read().unwrap_err(), path.rejection());
         }
         let stats = site.balancer.stats().unwrap();
         assert!(stats.packets("no_target") >= 1);
     }
 }
 
-#[test]
-fn a_source_can_open_a_burst_of_connections_and_is_then_limited_to_its_rate() {
-    privileged!();
+/// Returns true if `lb` admits a connection from the calling thread's namespace. `syn_timeout` must
+/// be shorter than the time to the retransmission, so that each attempt sends one SYN.
+fn is_admitted(path: DataPath, target: SocketAddr, syn_timeout: Duration) -> bool {
+    match path {
+        DataPath::Kernel => Connection::open(target, syn_timeout).is_ok(),
+        DataPath::Proxy => request_node_id(target).is_ok(),
+    }
+}
+
+fn a_source_can_open_a_burst_of_connections_and_is_then_limited_to_its_rate(path: DataPath) {
     const BURST: u64 = 10;
     const RATE: u64 = 5;
-    let site = Site::builder()
+    let site = Site::on(path)
         .spec(Spec::for_test(1).clients(2))
         .reads_from_all()
         .start_with(|configuration| {
             configuration.read_service = format!("source = {{ rate = {RATE}, burst = {BURST} }}");
         });
-    // The timeout is shorter than the time to the retransmission, so each attempt sends one SYN.
     let try_connections = |client: usize, count: usize| {
         let target = Family::V4.read();
         let begun = Instant::now();
         let connects = site.lab.clients()[client].enter(|| {
-            let open = |_| Connection::open(target, Duration::from_millis(100)).is_ok();
+            let open = |_| is_admitted(path, target, Duration::from_millis(100));
             (0..count).map(open).filter(|&opened| opened).count()
         });
         (connects as u64, begun.elapsed())
@@ -224,10 +240,8 @@ fn a_source_can_open_a_burst_of_connections_and_is_then_limited_to_its_rate() {
     assert_eq!(try_connections(0, BURST as usize).0, BURST);
 }
 
-#[test]
-fn the_connection_limit_of_a_source_is_enforced() {
-    privileged!();
-    let mut site = Site::builder()
+fn the_connection_limit_of_a_source_is_enforced(path: DataPath) {
+    let mut site = Site::on(path)
         .spec(Spec::for_test(2).clients(2))
         .reads_from_all()
         .start_with(|configuration| {
@@ -236,11 +250,13 @@ fn the_connection_limit_of_a_source_is_enforced() {
     let any_address = Family::V4.unspecified();
     for end in [ServerConnection::abort, drop] {
         let mut held = open_connections(&site, 3);
-        // A restarted agent must still count the open connections.
-        site.balancer.kill().unwrap();
-        site.balancer.start_process().unwrap();
-        site.wait_for_readers(&[1, 2]);
-        assert_eq!(site.open_read().unwrap_err(), Failure::Refused);
+        // A restarted agent must still count the open connections, which only the kernel keeps.
+        if path == DataPath::Kernel {
+            site.balancer.kill().unwrap();
+            site.balancer.start_process().unwrap();
+            site.wait_for_readers(&[1, 2]);
+        }
+        assert_eq!(site.open_read().unwrap_err(), path.rejection());
         let other_client = &site.lab.clients()[1];
         for _ in 0..3 {
             held.push(site.open_read_from(other_client, any_address, 0).unwrap());
@@ -248,11 +264,11 @@ fn the_connection_limit_of_a_source_is_enforced() {
         assert_eq!(
             site.open_read_from(other_client, any_address, 0)
                 .unwrap_err(),
-            Failure::Refused
+            path.rejection()
         );
         end(held.remove(0));
         held.push(wait_for_connection(&site));
-        assert_eq!(site.open_read().unwrap_err(), Failure::Refused);
+        assert_eq!(site.open_read().unwrap_err(), path.rejection());
         assert!(held.iter_mut().all(|connection| connection.ping().is_ok()));
         held.into_iter().for_each(end);
         site.wait_until_all_closed();
@@ -261,9 +277,7 @@ fn the_connection_limit_of_a_source_is_enforced() {
     assert!(rejected >= 6, "{rejected}");
 }
 
-#[test]
-fn the_longest_matching_prefix_decides() {
-    privileged!();
+fn the_longest_matching_prefix_decides(path: DataPath) {
     for family in Family::BOTH {
         let (first, second) = (family.client(1), family.client(2));
         let host = |ip: IpAddr| format!("{ip}/{}", family.host_prefix_length());
@@ -272,7 +286,7 @@ fn the_longest_matching_prefix_decides() {
             Family::V6 => "fd87::/64",
         };
         let (first_prefix, second_prefix) = (host(first), host(second));
-        let site = Site::builder()
+        let site = Site::on(path)
             .spec(Spec::for_test(1).clients(2))
             .family(family)
             .start();
@@ -300,8 +314,8 @@ fn the_longest_matching_prefix_decides() {
             for (client, is_allowed) in site.lab.clients().iter().zip(allowed) {
                 let target = family.read();
                 let connected =
-                    client.enter(|| Connection::open(target, Duration::from_millis(500)).map(drop));
-                assert_eq!(connected.is_ok(), is_allowed, "{keys}: {connected:?}");
+                    client.enter(|| is_admitted(path, target, Duration::from_millis(500)));
+                assert_eq!(connected, is_allowed, "{keys}");
             }
             assert_eq!(denied(), before + 1, "{keys}");
         }

@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 
 use aya::programs::links::{FdLink, PinnedLink};
 use aya::programs::loaded_programs;
-use lb_tests::balancer::{Configuration, Hook, POOL, ServerEntry};
+use lb_tests::balancer::{Configuration, DataPath, Hook, POOL, ServerEntry};
 use lb_tests::lab::{NIC, address};
 use lb_tests::modified_program::with_modified_program;
 use lb_tests::traffic::bulk::Transfer;
@@ -18,7 +18,7 @@ use lb_tests::traffic::steady_load::SteadyLoad;
 use lb_tests::wait::wait_until;
 use lb_tests::{binaries, privileged};
 
-use crate::fixture::{Echo, Site, WAIT_TIMEOUT};
+use crate::fixture::{Echo, Site, WAIT_TIMEOUT, test_each_data_path};
 
 const RELOADS: usize = 100;
 const KILLS: usize = 100;
@@ -111,10 +111,10 @@ fn configuration(site: &Site, round: usize) -> Configuration {
     configuration
 }
 
-#[test]
-fn a_hundred_reloads_lose_no_connection_and_refuse_none() {
-    privileged!();
-    let site = Site::start(|_| {});
+test_each_data_path!(a_hundred_reloads_lose_no_connection_and_refuse_none);
+
+fn a_hundred_reloads_lose_no_connection_and_refuse_none(path: DataPath) {
+    let site = Site::on(path).start();
     let mut load = Load::start(&site);
     for round in 1..=RELOADS {
         let next = configuration(&site, round);

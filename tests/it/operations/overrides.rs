@@ -7,19 +7,26 @@ use std::net::TcpStream;
 use std::sync::mpsc;
 use std::time::{Duration, Instant};
 
-use lb_tests::balancer::{Hook, READ_SERVICE, Status, WRITE_SERVICE};
+use lb_tests::balancer::{DataPath, READ_SERVICE, Status, WRITE_SERVICE};
 use lb_tests::fake::echo;
 use lb_tests::lab::address;
-use lb_tests::privileged;
 use lb_tests::traffic::connections::request_node_id;
 use lb_tests::wait::wait_until;
 
-use crate::fixture::{Site, WAIT_TIMEOUT};
+use crate::fixture::{Site, WAIT_TIMEOUT, test_each_data_path};
 
-#[test]
-fn a_drained_leader_gets_no_writes_until_lb_clear_and_its_connections_end_at_the_deadline() {
-    privileged!();
-    let mut site = Site::start(|_| {});
+test_each_data_path!(
+    a_drained_leader_gets_no_writes_until_lb_clear_and_its_connections_end_at_the_deadline,
+    servers_can_be_removed_added_and_drained,
+    a_reset_ends_one_connection_at_both_ends,
+    a_reset_without_a_port_ends_all_connections_of_the_address,
+    the_connection_count_of_a_service_includes_its_drained_leader,
+);
+
+fn a_drained_leader_gets_no_writes_until_lb_clear_and_its_connections_end_at_the_deadline(
+    path: DataPath,
+) {
+    let mut site = Site::on(path).restartable().start();
     let mut open = site.connect().unwrap();
     let output = site
         .balancer
@@ -45,9 +52,7 @@ fn a_drained_leader_gets_no_writes_until_lb_clear_and_its_connections_end_at_the
     // The next agent knows the override, and its deadline does not start again.
     let start = Instant::now();
     site.lb_output(&["drain", "kv/n1", "--deadline", "3s"]);
-    site.balancer.kill().unwrap();
-    site.balancer.start_process().unwrap();
-    assert!(wait_until(WAIT_TIMEOUT, || site.balancer.status().is_ok()));
+    site.restart();
     assert!(site.connect().is_err());
     let reset = wait_until(WAIT_TIMEOUT, || open.ping().is_err());
     assert!(reset, "{}", site.lb_output(&["status"]));
@@ -77,10 +82,8 @@ fn a_drained_leader_gets_no_writes_until_lb_clear_and_its_connections_end_at_the
     site.connect().unwrap().ping().unwrap();
 }
 
-#[test]
-fn servers_can_be_removed_added_and_drained() {
-    privileged!();
-    let mut site = Site::start(|_| {});
+fn servers_can_be_removed_added_and_drained(path: DataPath) {
+    let mut site = Site::on(path).start();
     let mut open = site.connect().unwrap();
     let targets = |status: &Status, names: &[&str]| status.targets(READ_SERVICE) == names;
     let address = site.lab.node_address(lb_tests::lab::address::Family::V4, 3);
@@ -131,9 +134,7 @@ fn servers_can_be_removed_added_and_drained() {
     );
 }
 
-#[test]
-fn a_reset_ends_one_connection_at_both_ends() {
-    privileged!();
+fn a_reset_ends_one_connection_at_both_ends(path: DataPath) {
     let (sender, server_errors) = mpsc::channel();
     let serve = move |mut stream: TcpStream| {
         // Health checks send nothing.
@@ -144,8 +145,7 @@ fn a_reset_ends_one_connection_at_both_ends() {
             let _ = sender.send(error.kind());
         })
     };
-    let hook = Hook::Native;
-    let site = Site::builder().hook(hook).leader_serves(serve).start();
+    let site = Site::on(path).leader_serves(serve).start();
     let [mut kept, mut ended] = [site.connect().unwrap(), site.connect().unwrap()];
     kept.ping().unwrap();
     ended.ping().unwrap();
@@ -168,10 +168,8 @@ fn a_reset_ends_one_connection_at_both_ends() {
     assert!(events.contains(&event), "{events}");
 }
 
-#[test]
-fn a_reset_without_a_port_ends_all_connections_of_the_address() {
-    privileged!();
-    let site = Site::start(|_| {});
+fn a_reset_without_a_port_ends_all_connections_of_the_address(path: DataPath) {
+    let site = Site::on(path).start();
     let mut open = [site.connect().unwrap(), site.connect().unwrap()];
     for connection in &mut open {
         connection.ping().unwrap();
@@ -187,10 +185,8 @@ fn a_reset_without_a_port_ends_all_connections_of_the_address() {
     assert!(events.contains("reset 2 connections from"), "{events}");
 }
 
-#[test]
-fn the_connection_count_of_a_service_includes_its_drained_leader() {
-    privileged!();
-    let site = Site::start(|_| {});
+fn the_connection_count_of_a_service_includes_its_drained_leader(path: DataPath) {
+    let site = Site::on(path).start();
     let mut open = site.connect().unwrap();
     open.ping().unwrap();
     site.balancer

@@ -4,14 +4,14 @@ use std::fs;
 use std::net::{Ipv4Addr, SocketAddr, SocketAddrV4};
 use std::process::Command;
 
-use lb_tests::balancer::{Configuration, POOL, READ_SERVICE};
+use lb_tests::balancer::{Configuration, DataPath, POOL, READ_SERVICE};
+use lb_tests::binaries;
 use lb_tests::lab::address;
 use lb_tests::traffic::connections::request_node_id;
 use lb_tests::wait::wait_until;
-use lb_tests::{binaries, privileged};
 use rustix::process::Signal;
 
-use crate::fixture::{Echo, Site, WAIT_TIMEOUT};
+use crate::fixture::{Echo, Site, WAIT_TIMEOUT, test_each_data_path};
 
 const SECOND_VIP: Ipv4Addr = Ipv4Addr::new(10, 87, 0, 101);
 
@@ -30,10 +30,14 @@ fn extra_service() -> String {
     )
 }
 
-#[test]
-fn an_invalid_file_is_rejected_with_the_errors_of_lb_check() {
-    privileged!();
-    let mut site = Site::start(|_| {});
+test_each_data_path!(
+    an_invalid_file_is_rejected_with_the_errors_of_lb_check,
+    services_can_be_added_and_removed_and_their_connections_are_drained,
+    only_the_connections_of_removed_servers_are_reset,
+);
+
+fn an_invalid_file_is_rejected_with_the_errors_of_lb_check(path: DataPath) {
+    let mut site = Site::on(path).start();
     let mut open = site.connect().unwrap();
     let file = site.balancer.configuration().to_owned();
     let valid = fs::read_to_string(&file).unwrap();
@@ -60,7 +64,11 @@ fn an_invalid_file_is_rejected_with_the_errors_of_lb_check() {
     }
 
     let limits = "hook = \"tc\"\nlimits = { connections = 1000 }";
-    fs::write(&file, valid.replace("hook = \"xdp-native\"", limits)).unwrap();
+    let hook = valid
+        .lines()
+        .find(|line| line.starts_with("hook = "))
+        .unwrap();
+    fs::write(&file, valid.replace(hook, limits)).unwrap();
     let refused = site.balancer.reload().unwrap_err().to_string();
     let expected = "needs a restart of the agent: hook; needs a stop with SIGTERM and a new start, \
                     which ends all connections: limits; nothing has changed";
@@ -80,10 +88,8 @@ fn an_invalid_file_is_rejected_with_the_errors_of_lb_check() {
     open.ping().unwrap();
 }
 
-#[test]
-fn services_can_be_added_and_removed_and_their_connections_are_drained() {
-    privileged!();
-    let site = Site::start(|_| {});
+fn services_can_be_added_and_removed_and_their_connections_are_drained(path: DataPath) {
+    let site = Site::on(path).start();
     let mut unaffected = site.connect().unwrap();
     let with_extra_service = configuration(&site, |configuration| {
         configuration.read_service = extra_service();
@@ -118,10 +124,8 @@ fn services_can_be_added_and_removed_and_their_connections_are_drained() {
     unaffected.ping().unwrap();
 }
 
-#[test]
-fn only_the_connections_of_removed_servers_are_reset() {
-    privileged!();
-    let mut site = Site::start(|_| {});
+fn only_the_connections_of_removed_servers_are_reset(path: DataPath) {
+    let mut site = Site::on(path).start();
     let mut to_leader = site.connect().unwrap();
     let change = |configuration: &mut Configuration| {
         let drain = "drain_timeout = \"6s\"\n";

@@ -7,7 +7,7 @@ use std::net::SocketAddrV4;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-use lb_tests::balancer::{Hook, POOL, READ_SERVICE, Status, WRITE_SERVICE, unit};
+use lb_tests::balancer::{DataPath, Hook, POOL, READ_SERVICE, Status, WRITE_SERVICE, unit};
 use lb_tests::lab::address::Family;
 use lb_tests::lab::{NIC, address};
 use lb_tests::privileged;
@@ -17,7 +17,7 @@ use lb_tests::traffic::steady_load::SteadyLoad;
 use lb_tests::wait::wait_until;
 use rustix::mount::{MountFlags, UnmountFlags, mount, unmount};
 
-use crate::fixture::{Site, WAIT_TIMEOUT};
+use crate::fixture::{Site, WAIT_TIMEOUT, test_each_data_path};
 
 #[test]
 fn connections_survive_a_killed_agent_under_load() {
@@ -294,15 +294,19 @@ fn a_second_agent_is_rejected_and_changes_nothing() {
     assert_eq!(pins(other_bpffs), Vec::<PathBuf>::new());
 }
 
-#[test]
-fn a_terminated_agent_leaves_nothing_behind() {
-    privileged!();
-    let mut site = Site::start(|_| {});
+test_each_data_path!(
+    a_terminated_agent_leaves_nothing_behind,
+    a_vip_that_was_on_the_nic_before_the_start_is_not_removed,
+);
+
+fn a_terminated_agent_leaves_nothing_behind(path: DataPath) {
+    let mut site = Site::on(path).start();
     let mut open = site.connect().unwrap();
     open.ping().unwrap();
     let socket = site.balancer.socket();
     assert!(socket.exists());
-    assert!(site.nic("ip", &["link", "show"]).contains("prog/xdp"));
+    let has_program = site.nic("ip", &["link", "show"]).contains("prog/xdp");
+    assert_eq!(has_program, path == DataPath::Kernel);
     assert!(addresses(&site).contains("10.87.0.100/32"));
 
     assert!(site.balancer.terminate().unwrap().success());
@@ -352,10 +356,8 @@ fn a_terminated_agent_also_removes_what_a_killed_one_left_behind() {
     assert_eq!(pins(site.lab.bpffs()), Vec::<PathBuf>::new());
 }
 
-#[test]
-fn a_vip_that_was_on_the_nic_before_the_start_is_not_removed() {
-    privileged!();
-    let mut site = Site::start(|_| {});
+fn a_vip_that_was_on_the_nic_before_the_start_is_not_removed(path: DataPath) {
+    let mut site = Site::on(path).start();
     assert!(site.balancer.terminate().unwrap().success());
     site.nic("ip", &["address", "add", "10.87.0.100/24", "dev"]);
     assert!(addresses(&site).contains("10.87.0.100/24"));

@@ -9,7 +9,9 @@ use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::thread;
 use std::time::{Duration, Instant};
 
-use lb_tests::balancer::{Balancer, Hook, READ_SERVICE, ServerEntry, Stats, WRITE_SERVICE};
+use lb_tests::balancer::{
+    Balancer, DataPath, Hook, READ_SERVICE, ServerEntry, Stats, WRITE_SERVICE,
+};
 use lb_tests::cluster::API_PORT;
 use lb_tests::deployment::Deployment;
 use lb_tests::fake::{FakeNode, ReportedRole, Server, echo};
@@ -25,17 +27,20 @@ use lb_tests::traffic::writes::{Plan, WriteStream};
 use lb_tests::traffic::{Failure, bulk};
 use lb_tests::wait::wait_until;
 
-use crate::fixture::{Site, WAIT_TIMEOUT, ip, patient_configuration, test_each_hook_and_family};
+use crate::fixture::{
+    Site, WAIT_TIMEOUT, ip, patient_configuration, test_each_data_path, test_each_hook_and_family,
+};
 
 /// The configuration line that gives a service a queue.
-const QUEUE: &str = "queue_timeout = \"20s\"";
+pub const QUEUE: &str = "queue_timeout = \"20s\"";
 
 /// Clients that connect at the same time.
 const CLIENTS: usize = 20;
 
 /// Starts two nodes. The first one is the leader.
-fn site(hook: Hook, family: Family, write_service: &str) -> Site {
-    Site::builder()
+fn site(path: DataPath, hook: Hook, family: Family, write_service: &str) -> Site {
+    Site::on(path)
+        .restartable()
         .spec(Spec::for_test(2).checksums_verified())
         .hook(hook)
         .family(family)
@@ -43,15 +48,15 @@ fn site(hook: Hook, family: Family, write_service: &str) -> Site {
 }
 
 /// Like [`site`], and waits until the queue can admit connections.
-fn site_with_queue(hook: Hook, family: Family, write_service: &str) -> Site {
-    let mut site = site(hook, family, write_service);
+fn site_with_queue(path: DataPath, hook: Hook, family: Family, write_service: &str) -> Site {
+    let mut site = site(path, hook, family, write_service);
     site.wait_for_queue();
     site
 }
 
 impl Site {
     /// Makes both nodes replicas in `term`, and waits until the write service has no server.
-    fn depose(&mut self, term: u64) {
+    pub fn depose(&mut self, term: u64) {
         for id in [1, 2] {
             self.set_role(id, ReportedRole::replica(term));
         }
@@ -59,7 +64,7 @@ impl Site {
     }
 
     /// Waits until the queue can admit connections. Only then does it appear in `lb status`.
-    fn wait_for_queue(&mut self) {
+    pub fn wait_for_queue(&mut self) {
         self.wait_for_status("waiting for the queue", |status| {
             status
                 .services
@@ -68,7 +73,7 @@ impl Site {
         });
     }
 
-    fn expect_no_refusals(&self) {
+    pub fn expect_no_refusals(&self) {
         let stats = self.balancer.stats().unwrap();
         assert_eq!(stats.service(WRITE_SERVICE).refused, 0);
     }
@@ -112,10 +117,20 @@ impl Site {
     }
 }
 
-test_each_hook_and_family!(new_connections_wait_for_a_leader, check_leader_changes);
+test_each_hook_and_family!(new_connections_wait_for_a_leader, |hook, family, what| {
+    check_leader_changes(DataPath::Kernel, hook, family, what)
+});
 
-fn check_leader_changes(hook: Hook, family: Family, what: &str) {
-    let mut site = site(hook, family, QUEUE);
+#[test]
+fn new_connections_wait_for_a_leader_in_the_proxy() {
+    privileged!();
+    for family in Family::BOTH {
+        check_leader_changes(DataPath::Proxy, Hook::Tc, family, &format!("{family:?}"));
+    }
+}
+
+fn check_leader_changes(path: DataPath, hook: Hook, family: Family, what: &str) {
+    let mut site = site(path, hook, family, QUEUE);
     // The first failover may be slow: when `lb` begins to serve, it may still be loading
     // the program that admits waiting connections.
     for (leader, term, is_ready) in [(2, 2, false), (1, 3, true)] {
@@ -192,12 +207,19 @@ test_each_hook_and_family!(connections_wait_in_ipip_mode, |hook, family, what| {
     check_mode("ipip", hook, family, what)
 });
 
+test_each_data_path!(
+    connections_to_an_unreachable_leader_are_opened_at_the_next_one,
+    after_the_timeout_a_connection_is_refused,
+    the_timeout_applies_while_other_clients_keep_connecting,
+    connections_wait_for_a_full_server,
+    connections_survive_a_restart_of_the_agent_while_they_wait,
+    no_connection_is_refused_when_the_leader_fails,
+);
+
 /// The SYNs are first sent to the old leader, and are lost because its link is down.
-#[test]
-fn connections_to_an_unreachable_leader_are_opened_at_the_next_one() {
-    privileged!();
+fn connections_to_an_unreachable_leader_are_opened_at_the_next_one(path: DataPath) {
     for family in Family::BOTH {
-        let site = site_with_queue(Hook::Tc, family, QUEUE);
+        let site = site_with_queue(path, Hook::Tc, family, QUEUE);
         site.drop_retransmitted_syns();
         ip(site.lab.switch(), "link set n1 down");
         // With random ports, the copy of one SYN could replace that of another: see ADR 37.
@@ -217,21 +239,17 @@ fn connections_to_an_unreachable_leader_are_opened_at_the_next_one() {
     }
 }
 
-#[test]
-fn after_the_timeout_a_connection_is_refused() {
-    privileged!();
-    let mut site = site(Hook::Tc, Family::V4, "queue_timeout = \"500ms\"");
+fn after_the_timeout_a_connection_is_refused(path: DataPath) {
+    let mut site = site(path, Hook::Tc, Family::V4, "queue_timeout = \"500ms\"");
     site.depose(2);
     let begun = Instant::now();
     let answers = site.connect_during(|| ());
-    assert_eq!(answers, vec![Err(Failure::Refused); CLIENTS]);
+    assert_eq!(answers, vec![Err(path.rejection()); CLIENTS]);
     assert!(begun.elapsed() >= Duration::from_millis(500));
 }
 
-#[test]
-fn the_timeout_applies_while_other_clients_keep_connecting() {
-    privileged!();
-    let mut site = site(Hook::Tc, Family::V4, "queue_timeout = \"500ms\"");
+fn the_timeout_applies_while_other_clients_keep_connecting(path: DataPath) {
+    let mut site = site(path, Hook::Tc, Family::V4, "queue_timeout = \"500ms\"");
     site.depose(2);
     let (service, is_answered) = (site.family().write(), AtomicBool::new(false));
     let begun = Instant::now();
@@ -250,15 +268,13 @@ fn the_timeout_applies_while_other_clients_keep_connecting() {
             answer
         })
     });
-    assert_eq!(answer, Err(Failure::Refused));
+    assert_eq!(answer, Err(path.rejection()));
     assert!(begun.elapsed() >= Duration::from_millis(500));
 }
 
-#[test]
-fn connections_wait_for_a_full_server() {
-    privileged!();
+fn connections_wait_for_a_full_server(path: DataPath) {
     let service = format!("max_connections = 5\n{QUEUE}");
-    let site = site_with_queue(Hook::Tc, Family::V4, &service);
+    let site = site_with_queue(path, Hook::Tc, Family::V4, &service);
     site.drop_retransmitted_syns();
     // Each client closes its connection when it has an answer, so that the next one is admitted.
     let answers = site.connect_during(|| ());
@@ -270,7 +286,7 @@ fn connections_wait_for_a_full_server() {
 fn all_free_capacity_of_a_server_is_used_despite_an_unfinished_handshake() {
     privileged!();
     let service = format!("max_connections = {}\n{QUEUE}", CLIENTS + 1);
-    let site = site_with_queue(Hook::Tc, Family::V4, &service);
+    let site = site_with_queue(DataPath::Kernel, Hook::Tc, Family::V4, &service);
     let connect = || {
         let mut connection = Connection::open(site.family().write(), WAIT_TIMEOUT).unwrap();
         connection.request("GET", "/whoami", None).unwrap();
@@ -313,7 +329,7 @@ fn all_free_capacity_of_a_server_is_used_despite_an_unfinished_handshake() {
 #[test]
 fn a_connection_waits_even_if_it_reuses_the_port_of_a_closed_connection() {
     privileged!();
-    let mut site = site_with_queue(Hook::Tc, Family::V4, QUEUE);
+    let mut site = site_with_queue(DataPath::Kernel, Hook::Tc, Family::V4, QUEUE);
     let client = site.lab.client().clone();
     let service = site.family().write();
     let connect = || client.enter(|| request_node_id_from_port(service, 20_000));
@@ -332,7 +348,7 @@ fn a_connection_waits_even_if_it_reuses_the_port_of_a_closed_connection() {
 #[test]
 fn a_waiting_connection_keeps_its_vlan_tag() {
     privileged!();
-    let mut site = site_with_queue(Hook::Tc, Family::V4, QUEUE);
+    let mut site = site_with_queue(DataPath::Kernel, Hook::Tc, Family::V4, QUEUE);
     site.depose(2);
     let mut syn = segment(site.forged_leg(), SYN).build();
     let tag = [0x81, 0, 0, 42];
@@ -359,7 +375,7 @@ fn a_waiting_connection_keeps_its_vlan_tag() {
 #[test]
 fn clients_are_admitted_during_a_flood() {
     privileged!();
-    let mut site = site_with_queue(Hook::Tc, Family::V4, QUEUE);
+    let mut site = site_with_queue(DataPath::Kernel, Hook::Tc, Family::V4, QUEUE);
     site.depose(2);
     let plan = flood::Plan {
         target: site.family().write(),
@@ -378,16 +394,14 @@ fn clients_are_admitted_during_a_flood() {
     assert_eq!(answers, vec![Ok(2); CLIENTS]);
 }
 
-#[test]
-fn connections_survive_a_restart_of_the_agent_while_they_wait() {
-    privileged!();
-    let mut site = site(Hook::Tc, Family::V4, QUEUE);
+fn connections_survive_a_restart_of_the_agent_while_they_wait(path: DataPath) {
+    let mut site = site(path, Hook::Tc, Family::V4, QUEUE);
     site.depose(2);
     let (client, service) = (site.lab.client().clone(), site.family().write());
     let answer = thread::scope(|scope| {
         let waiting = scope.spawn(|| client.enter(|| request_node_id(service)));
         site.wait_for_packets("queued", 1);
-        site.balancer.kill().unwrap();
+        site.stop_for_restart();
         site.set_role(2, ReportedRole::leader(2));
         site.balancer.start_process().unwrap();
         waiting.join().unwrap()
@@ -395,12 +409,13 @@ fn connections_survive_a_restart_of_the_agent_while_they_wait() {
     assert_eq!(answer, Ok(2));
 }
 
-#[test]
-fn no_connection_is_refused_when_the_leader_fails() {
-    privileged!();
+fn no_connection_is_refused_when_the_leader_fails(path: DataPath) {
     let mut deployment = Deployment::start_with(
         &Spec::for_test(3),
-        |configuration| configuration.write_service = QUEUE.to_owned(),
+        |configuration| {
+            configuration.data_path = path;
+            configuration.write_service = QUEUE.to_owned();
+        },
         |_| {},
     )
     .unwrap();
@@ -446,5 +461,10 @@ fn no_connection_is_refused_when_the_leader_fails() {
         .filter(|(_, failure)| **failure == Failure::Refused);
     let refused: Vec<_> = refused.collect();
     assert!(refused.is_empty(), "{refused:?}");
+    // A client cannot distinguish a rejection by the proxy from the reset of an open connection.
+    if path == DataPath::Proxy {
+        let stats = deployment.balancer.stats().unwrap();
+        assert_eq!(stats.service(WRITE_SERVICE).refused, 0, "{stats:?}");
+    }
     deployment.shut_down().unwrap();
 }

@@ -5,18 +5,24 @@ use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
 use std::{fs, thread};
 
-use lb_tests::balancer::{READ_SERVICE, WRITE_SERVICE};
+use lb_tests::balancer::{DataPath, READ_SERVICE, WRITE_SERVICE};
+use lb_tests::binaries;
 use lb_tests::fake::ReportedRole;
 use lb_tests::traffic::connections::request_node_id;
 use lb_tests::wait::wait_until;
-use lb_tests::{binaries, privileged};
 
-use crate::fixture::{Site, WAIT_TIMEOUT};
+use crate::fixture::{Site, WAIT_TIMEOUT, test_each_data_path};
 
-#[test]
-fn clients_of_a_paused_service_wait_until_it_resumes() {
-    privileged!();
-    let mut site = Site::start(|_| {});
+test_each_data_path!(
+    clients_of_a_paused_service_wait_until_it_resumes,
+    a_pause_with_a_drain_ends_open_connections,
+    a_pause_with_a_command_ends_with_the_new_leader_or_after_lb_pause_is_killed,
+    a_step_of_the_system_clock_ends_no_pause_and_no_drain,
+    pauses_and_overrides_can_be_undone_if_no_file_can_be_created,
+);
+
+fn clients_of_a_paused_service_wait_until_it_resumes(path: DataPath) {
+    let mut site = Site::on(path).restartable().start();
     let mut open = site.connect().unwrap();
     site.balancer
         .lb(&["pause", WRITE_SERVICE, "--timeout", "1m"])
@@ -43,12 +49,12 @@ fn clients_of_a_paused_service_wait_until_it_resumes() {
 
     // A restarted agent continues the pause, and resets no connection.
     site.lb_output(&["pause", WRITE_SERVICE, "--timeout", "10m"]);
-    restart(&mut site);
+    site.restart();
     assert!(is_paused(&site, WRITE_SERVICE));
     // It also ends a pause by itself.
     let paused = Instant::now();
     site.lb_output(&["pause", WRITE_SERVICE, "--timeout", "4s"]);
-    restart(&mut site);
+    site.restart();
     site.connect().unwrap().ping().unwrap();
     assert!(paused.elapsed() >= Duration::from_secs(4));
     open.ping().unwrap();
@@ -56,10 +62,8 @@ fn clients_of_a_paused_service_wait_until_it_resumes() {
     assert!(wait_until(WAIT_TIMEOUT, || !pauses_file.exists()));
 }
 
-#[test]
-fn a_pause_with_a_drain_ends_open_connections() {
-    privileged!();
-    let site = Site::start(|_| {});
+fn a_pause_with_a_drain_ends_open_connections(path: DataPath) {
+    let site = Site::on(path).start();
     let mut open = site.connect().unwrap();
     let begun = Instant::now();
     site.balancer
@@ -77,10 +81,8 @@ fn a_pause_with_a_drain_ends_open_connections() {
     site.connect().unwrap().ping().unwrap();
 }
 
-#[test]
-fn a_pause_with_a_command_ends_with_the_new_leader_or_after_lb_pause_is_killed() {
-    privileged!();
-    let site = Site::start(|configuration| {
+fn a_pause_with_a_command_ends_with_the_new_leader_or_after_lb_pause_is_killed(path: DataPath) {
+    let site = Site::on(path).start_with(|configuration| {
         // So the agent most likely still knows the old leader when the command ends.
         configuration.check = r#"interval = "2s", timeout = "2s", rise = 1, fall = 10"#.to_owned();
     });
@@ -120,21 +122,13 @@ fn pause_until_end_of_input(site: &Site, timeout: &str) -> Child {
     lb
 }
 
-fn restart(site: &mut Site) {
-    site.balancer.kill().unwrap();
-    site.balancer.start_process().unwrap();
-    assert!(wait_until(WAIT_TIMEOUT, || site.balancer.status().is_ok()));
-}
-
 fn is_paused(site: &Site, service: &str) -> bool {
     let status = site.lb_output(&["status"]);
     status.contains(&format!("{service} is paused for another "))
 }
 
-#[test]
-fn a_step_of_the_system_clock_ends_no_pause_and_no_drain() {
-    privileged!();
-    let mut site = Site::start(|_| {});
+fn a_step_of_the_system_clock_ends_no_pause_and_no_drain(path: DataPath) {
+    let mut site = Site::on(path).restartable().start();
     let mut open = site.connect().unwrap();
     site.lb_output(&["pause", READ_SERVICE, "--timeout", "10m"]);
     site.lb_output(&["drain", "kv/n1", "--deadline", "10m"]);
@@ -149,7 +143,7 @@ fn a_step_of_the_system_clock_ends_no_pause_and_no_drain() {
         )
         .unwrap();
     }
-    restart(&mut site);
+    site.restart();
     site.balancer
         .wait_for_status("the first checks", WAIT_TIMEOUT, |status| {
             status.pools[0].leader.is_some()
@@ -160,10 +154,8 @@ fn a_step_of_the_system_clock_ends_no_pause_and_no_drain() {
     open.ping().unwrap();
 }
 
-#[test]
-fn pauses_and_overrides_can_be_undone_if_no_file_can_be_created() {
-    privileged!();
-    let mut site = Site::start(|_| {});
+fn pauses_and_overrides_can_be_undone_if_no_file_can_be_created(path: DataPath) {
+    let mut site = Site::on(path).restartable().start();
     for service in [WRITE_SERVICE, READ_SERVICE] {
         site.lb_output(&["pause", service, "--timeout", "10m"]);
     }
@@ -176,7 +168,7 @@ fn pauses_and_overrides_can_be_undone_if_no_file_can_be_created() {
     }
     site.lb_output(&["resume", WRITE_SERVICE]);
     site.lb_output(&["clear", "kv/n1"]);
-    restart(&mut site);
+    site.restart();
     assert!(wait_until(WAIT_TIMEOUT, || site.connect().is_ok()));
     assert!(is_paused(&site, READ_SERVICE) && !is_paused(&site, WRITE_SERVICE));
 

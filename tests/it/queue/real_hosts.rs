@@ -29,11 +29,11 @@ impl Site {
     }
 }
 
-#[test]
-fn clients_behind_a_nat_wait_in_a_full_queue() {
-    privileged!();
+test_each_data_path!(clients_behind_a_nat_wait_in_a_full_queue);
+
+fn clients_behind_a_nat_wait_in_a_full_queue(path: DataPath) {
     let service = format!("max_queue = {CLIENTS}\n{QUEUE}");
-    let mut site = site_with_queue(Hook::Tc, Family::V4, &service);
+    let mut site = site_with_queue(path, Hook::Tc, Family::V4, &service);
     site.depose(2);
     let answers = site.connect_during(|| {
         site.set_role(2, ReportedRole::leader(2));
@@ -48,7 +48,7 @@ fn clients_behind_a_nat_wait_in_a_full_queue() {
 fn after_a_refusal_by_rst_or_icmp_a_connection_waits_for_the_next_leader() {
     privileged!();
     for (hook, family) in [(Hook::Native, Family::V4), (Hook::Tc, Family::V6)] {
-        let site = site_with_queue(hook, family, QUEUE);
+        let site = site_with_queue(DataPath::Kernel, hook, family, QUEUE);
         for (old, new, refusal) in [(1, 2, "tcp reset"), (2, 1, "icmpx admin-prohibited")] {
             let old_leader = site.lab.node(old);
             old_leader.set_sysctl("ipv4/icmp_ratelimit", "0").unwrap();
@@ -80,7 +80,7 @@ fn after_a_refusal_by_rst_or_icmp_a_connection_waits_for_the_next_leader() {
 #[test]
 fn the_syn_is_repeated_until_the_server_answers() {
     privileged!();
-    let mut site = site_with_queue(Hook::Tc, Family::V4, QUEUE);
+    let mut site = site_with_queue(DataPath::Kernel, Hook::Tc, Family::V4, QUEUE);
     site.depose(2);
     // A full listen queue drops SYNs in the same way.
     filter(site.lab.node(2), "input", "tcp sport 20000 drop");
@@ -101,7 +101,7 @@ fn the_syn_is_repeated_until_the_server_answers() {
 fn the_wait_does_not_count_as_round_trip_time() {
     privileged!();
     const WAIT: Duration = Duration::from_secs(2);
-    let mut site = site_with_queue(Hook::Native, Family::V4, QUEUE);
+    let mut site = site_with_queue(DataPath::Kernel, Hook::Native, Family::V4, QUEUE);
     site.depose(2);
     let (client, service) = (site.lab.client(), site.family().write());
     let _connection = thread::scope(|scope| {

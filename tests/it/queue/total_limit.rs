@@ -2,17 +2,17 @@
 
 use super::*;
 
-#[test]
-fn at_the_limit_for_all_services_connections_wait_or_are_refused() {
-    privileged!();
-    let mut site = Site::start(|configuration| {
+test_each_data_path!(at_the_limit_for_all_services_connections_wait_or_are_refused);
+
+fn at_the_limit_for_all_services_connections_wait_or_are_refused(path: DataPath) {
+    let mut site = Site::on(path).start_with(|configuration| {
         configuration.top = "limits.max_connections = 2".to_owned();
         configuration.write_service = QUEUE.to_owned();
     });
     site.wait_for_queue();
     site.drop_retransmitted_syns();
     let (first, _second) = (site.open_read().unwrap(), site.open_read().unwrap());
-    assert_eq!(site.open_read().err(), Some(Failure::Refused));
+    assert_eq!(site.open_read().err(), Some(path.rejection()));
     site.wait_for_packets("service_full", 1);
     let trace = site.balancer.trace("10.87.0.50", READ_SERVICE).unwrap();
     assert!(

@@ -12,9 +12,11 @@ use super::check::check;
 use super::clients::{ClientThreads, read_all};
 use super::faults::FaultInjector;
 use super::history::{Clock, History, Operation, Outcome};
-use super::schedule::schedule;
+use super::schedule::{Fault, schedule};
 use crate::balancer::leader_history::contradictions;
-use crate::balancer::{Balancer, Configuration, Flows, READ_SERVICE, Status, WRITE_SERVICE};
+use crate::balancer::{
+    Balancer, Configuration, DataPath, Flows, READ_SERVICE, Status, WRITE_SERVICE,
+};
 use crate::cluster::{self, RaftCluster};
 use crate::deployment::Deployment;
 use crate::http;
@@ -74,6 +76,14 @@ pub struct Summary {
     answers: usize,
 }
 
+/// Returns the data path of an episode: every third seed uses the proxy.
+pub fn data_path(seed: u64) -> DataPath {
+    match seed % 3 {
+        0 => DataPath::Proxy,
+        _ => DataPath::Kernel,
+    }
+}
+
 /// Runs an episode and checks the result. Calls `log` with a description of each event.
 ///
 /// # Errors
@@ -110,18 +120,27 @@ pub fn run(plan: &Plan, log: &mut dyn FnMut(&str)) -> Result<Summary> {
 }
 
 /// Starts three nodes with frequent snapshots, and an `lb` that receives connections on its NIC and
-/// through `connect()` in the cgroup `cgroup`. With odd seeds, `lb` uses the nodes' `/watch` in
-/// addition to health checks.
+/// through `connect()` in the cgroup `cgroup`, or with its proxy. With odd seeds, `lb` uses the
+/// nodes' `/watch` in addition to health checks.
 fn deploy(seed: u64, cgroup: &ThreadCgroup) -> Result<Deployment> {
     let reason = "the clients that use connect() are in another network namespace";
-    let lab = Lab::new(&Spec::for_test(NODES).agent_as_root(reason))?;
+    let data_path = data_path(seed);
+    let (spec, top) = match data_path {
+        DataPath::Kernel => (
+            Spec::for_test(NODES).agent_as_root(reason),
+            format!("cgroup = \"{}\"", cgroup.path()),
+        ),
+        DataPath::Proxy => (Spec::for_test(NODES), String::new()),
+    };
+    let lab = Lab::new(&spec)?;
     let mut cluster = RaftCluster::new(&lab).snapshot_every(SNAPSHOT_EVERY);
     for id in cluster.ids() {
         cluster.start_node(id)?;
     }
     cluster.wait_until_settled(TIMEOUT)?;
     let configuration = Configuration {
-        top: format!("cgroup = \"{}\"", cgroup.path()),
+        data_path,
+        top,
         write_service: QUEUE.to_owned(),
         read_service: format!("{QUEUE}\n"),
         ..Configuration::for_nodes(&lab)
@@ -161,12 +180,21 @@ fn observe(
     let statuses = deployment.balancer.watch_status(STATUS_PAUSE);
     let start_probe = || LeaderProbe::start(&client, address::WRITE);
     let leader_probe = start_probe().merge(cgroup.enter(start_probe));
-    let steps = schedule(plan.seed, NODES, plan.faults);
+    let mut steps = schedule(plan.seed, NODES, plan.faults);
+    if data_path(plan.seed) == DataPath::Proxy {
+        // The proxy has no pins.
+        steps.retain(|step| step.fault != Fault::RemovePins);
+    }
     let mut injector = FaultInjector::new(deployment, &steps, clock, log);
     let fault_result = injector.run();
     let incidents = std::mem::take(&mut injector.incidents);
     drop(injector);
-    let stable = fault_result.and_then(|()| wait_until_stable(deployment, &clients, log));
+    let stable = fault_result
+        .and_then(|()| wait_until_stable(deployment, &clients, log))
+        .and_then(|()| match data_path(plan.seed) {
+            DataPath::Kernel => check_connect_and_packet_steering(&deployment.balancer),
+            DataPath::Proxy => check_proxy_is_used(&deployment.balancer),
+        });
 
     let mut operations = clients.stop();
     let probe_results = leader_probe.stop();
@@ -228,7 +256,6 @@ fn wait_until_stable(
             deployment.balancer.status()
         );
     }
-    check_connect_and_packet_steering(&deployment.balancer)?;
     log(&format!(
         "stable {:.1} s after the last fault",
         (started.elapsed() - STABLE_TIME).as_secs_f64()
@@ -247,6 +274,12 @@ fn check_connect_and_packet_steering(balancer: &Balancer) -> Result<()> {
         "{steered} of {} connections used connect()",
         flows.len()
     );
+    Ok(())
+}
+
+/// Checks that the connections of the running clients pass through the proxy.
+fn check_proxy_is_used(balancer: &Balancer) -> Result<()> {
+    ensure!(balancer.status()?.proxied > 0, "no connection is proxied");
     Ok(())
 }
 
