@@ -21,4 +21,5 @@ mod operations;
 mod other_kernels;
 mod packaging;
 mod pair;
+mod proxy;
 mod queue;

@@ -4,6 +4,7 @@
 
 mod load;
 mod tables;
+mod waiting;
 
 use std::fs;
 use std::io::ErrorKind;
@@ -11,7 +12,7 @@ use std::net::{SocketAddr, TcpStream};
 use std::os::fd::OwnedFd;
 use std::time::Instant;
 
-use lb_tests::balancer::{Balancer, Configuration, WRITE_SERVICE};
+use lb_tests::balancer::{Balancer, Configuration, READ_SERVICE, Status, WRITE_SERVICE};
 use lb_tests::fake::{FakeNode, ReportedRole};
 use lb_tests::http::Connection;
 use lb_tests::lab::address::{Family, READ, WRITE};
@@ -129,6 +130,42 @@ fn processes_in_any_namespace_reach_the_leader_and_see_the_vip_as_peer() {
         let node = SocketAddr::new(site.lab.node_address(family, 2), 8081);
         assert_eq!(site.lab.client().enter(|| request_node_id(node)), Ok(2));
     }
+}
+
+#[test]
+fn source_hash_selects_the_server_by_the_address_of_the_host() {
+    privileged!();
+    let cgroup = Cgroup::enter().unwrap();
+    let lab = Lab::new(&Spec::for_test(3).balancers(4).without_peer_program()).unwrap();
+    let _nodes = [1, 2, 3].map(|id| {
+        let address = lab.node_address(Family::V4, id);
+        FakeNode::start(lab.node(id), id as u64, address, ReportedRole::replica(1)).unwrap()
+    });
+    let configuration = Configuration {
+        interfaces: Vec::new(),
+        top: format!("cgroup = \"{}\"", cgroup.path()),
+        read_service: "algorithm = \"source-hash\"".to_owned(),
+        ..patient_configuration(&lab, Family::V4)
+    };
+    let balancers = Balancer::on_each(&lab, &configuration.to_toml()).unwrap();
+    // The agents run one after the other, because they share the cgroup.
+    let hosts = balancers.into_iter().zip(lab.balancers());
+    let mut servers = hosts.map(|(mut balancer, host)| {
+        balancer.start_process().unwrap();
+        let has_all_servers = |status: &Status| status.targets(READ_SERVICE).len() == 3;
+        balancer
+            .wait_for_status("waiting for all servers", WAIT_TIMEOUT, has_all_servers)
+            .unwrap();
+        let answers = count_answers(host, READ, 20, 1);
+        assert!(answers.by_node.values().eq(&[20]), "{answers:?}");
+        assert!(balancer.terminate().unwrap().success());
+        answers.by_node
+    });
+    let first = servers.next().unwrap();
+    assert!(
+        servers.any(|other| other != first),
+        "all hosts use {first:?}"
+    );
 }
 
 #[test]

@@ -6,7 +6,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 use std::{fs, thread};
 
-use lb_tests::balancer::WRITE_SERVICE;
+use lb_tests::balancer::{Status, WRITE_SERVICE};
 use lb_tests::fake::{FakeNode, ReportedRole};
 use lb_tests::http::Connection;
 use lb_tests::lab::{Lab, Namespace, Spec, address, ip, join_result};
@@ -77,6 +77,9 @@ fn the_installed_package_keeps_the_promises_of_the_readme() {
 
     installation.step("starting with lb init");
     installation.start_with_init();
+
+    installation.step("restarting the proxy");
+    installation.restart_proxy();
     installation.run("! dmesg | grep -E 'WARNING:|BUG:|Oops'");
     installation.step("done");
 }
@@ -186,6 +189,21 @@ impl Installation {
             assert_eq!(node, Ok(self.leader as u64));
         }
         self.run("bash -c 'exec 3<>/dev/tcp/127.0.0.1/5000'");
+    }
+
+    /// Lets the proxy serve the README's configuration. Checks that systemd keeps its connections
+    /// and its listeners during a restart.
+    fn restart_proxy(&self) {
+        self.run(&format!(
+            "sed '1i hook = \"none\"' {THIS_VERSION}/lb.toml > /etc/lb/lb.toml
+             systemctl restart lb"
+        ));
+        let is_ready = || self.host.run("lb ready --service kv-write").ok();
+        wait_for(TIMEOUT, is_ready).expect("lb is not ready");
+        let mut sessions = self.open_sessions();
+        self.expect_no_interruption(&mut sessions, || _ = self.run("systemctl restart lb"));
+        let status: Status = serde_json::from_str(&self.run("lb status --json")).unwrap();
+        assert!(status.proxied >= sessions.len() as u64, "{status:?}");
     }
 
     /// Returns the inode of the running agent's executable.
