@@ -278,6 +278,7 @@ impl Connection {
             };
             if !lease.is_in_kernel {
                 assignment.state.opened.fetch_add(1, Ordering::Relaxed);
+                shared.policy.count(assignment.service, Reason::Opened);
             }
             let started = Instant::now();
             let mut connecting = std::pin::pin!(connect(assignment.server));
