@@ -591,3 +591,33 @@ fn an_old_timestamp_is_advanced_if_the_clock_of_the_client_is_known() {
     assert_eq!(change(&[(0, u32::MAX), (1000, 1020)], 6120), Advance(5090));
     assert_eq!(change(&[(0, 7), (1000, 107)], 6000), Remove);
 }
+
+impl Test {
+    fn add_proxied(&mut self, ms: u64, client: SocketAddr) {
+        let entry = WaitingPacket::proxied(syn(client).connection);
+        self.queues.add(self.at(ms), entry, &mut self.servers);
+    }
+}
+
+#[test]
+fn a_full_queue_evicts_a_silent_syn_but_no_client_of_the_proxy() {
+    let mut test = Test::new(60_000, 2);
+    test.add_proxied(0, client(1, 1));
+    test.add(1, client(2, 1));
+    assert_eq!(test.add(10_000, client(3, 1)), None);
+    test.servers.free = 3;
+    test.round(10_000);
+    test.run_until_empty(10_000);
+    assert_eq!(test.servers.admitted, [client(1, 1), client(3, 1)]);
+}
+
+#[test]
+fn a_client_of_the_proxy_that_gives_up_leaves_the_queue_without_a_server() {
+    let mut test = Test::new(60_000, 10);
+    test.add_proxied(0, client(1, 1));
+    test.round(2);
+    test.queues.abandon(syn(client(1, 1)).connection);
+    let wait = test.round(4).expect("the last client has left");
+    assert_eq!((wait.abandoned, wait.rejected), (1, 0));
+    assert!(test.queues.is_empty());
+}
