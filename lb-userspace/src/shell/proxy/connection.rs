@@ -16,7 +16,7 @@ use tokio::net::TcpStream;
 use tokio::time::{Instant, sleep, timeout};
 use tracing::debug;
 
-use super::policy::{Lease, Request};
+use super::policy::{Assignment, Lease, Request};
 use super::registry::{Order, Registration};
 use super::relay::{BUFFER_SIZE, Meter, Stream, relay};
 use super::sockets::{connect, reset_on_close};
@@ -68,13 +68,13 @@ pub(super) struct Server {
 struct Failure {
     reason: Reason,
     /// The last server that was tried.
-    lease: Option<Lease>,
+    server: Option<Assignment>,
 }
 
 impl From<Reason> for Failure {
     fn from(reason: Reason) -> Self {
-        let lease = None;
-        Self { reason, lease }
+        let server = None;
+        Self { reason, server }
     }
 }
 
@@ -230,25 +230,27 @@ impl Connection {
                 _ => (false, false),
             };
             // Release the target first, so that the connection does not count twice against limits.
-            let service = lease.assignment.service;
-            let lease = Some(lease).filter(|_| !may_retry && !can_wait);
-            next = match may_retry.then(|| policy.admit(&request, &tried)) {
+            let last = lease.assignment.clone();
+            drop(lease);
+            let result = may_retry.then(|| policy.admit(&request, &tried));
+            let reason = match (reason, &result) {
+                // It has not failed at a server, but has lost its server.
+                (Reason::CutOff, Some(Err(refusal))) => refusal.reason,
+                // The connection log has no entry for a timeout of the server.
+                (Reason::SynUnanswered, _) => Reason::BackendRefused,
+                _ => reason,
+            };
+            next = match result {
                 Some(Ok(lease)) => {
-                    policy.count(service, Reason::Redispatched);
+                    policy.count(last.service, Reason::Redispatched);
                     Ok(lease)
                 }
                 Some(Err(refusal)) if refusal.can_wait => Err(reason),
                 None if can_wait => Err(reason),
                 _ => {
-                    // The connection log has no entry for a timeout of the server.
-                    let is_timeout = reason == Reason::SynUnanswered;
-                    let reason = if is_timeout {
-                        Reason::BackendRefused
-                    } else {
-                        reason
-                    };
-                    policy.count(service, reason);
-                    return Err(Failure { reason, lease });
+                    policy.count(last.service, reason);
+                    let server = Some(last);
+                    return Err(Failure { reason, server });
                 }
             };
         }
@@ -353,10 +355,10 @@ impl Connection {
                 reset_on_close(&server.socket, true);
             }
         }
-        let (end, reason, lease) = match (result, &self.server) {
+        let (end, reason, assignment) = match (result, &self.server) {
             (Ok(end), Some(_)) => (end, Reason::Truncated, None),
             (Ok(_), None) => (EndKind::Failed, Reason::CutOff, None),
-            (Err(Failure { reason, lease }), _) => (EndKind::Failed, reason, lease),
+            (Err(Failure { reason, server }), _) => (EndKind::Failed, reason, server),
         };
         if self.needs_header {
             debug!(client = %self.request.client, "no valid header of the PROXY protocol");
@@ -368,7 +370,7 @@ impl Connection {
             reason,
             accepted_us: self.accepted_us,
             bytes: [self.to_server.bytes, self.to_client.bytes],
-            assignment: lease.map(|lease| lease.assignment.clone()),
+            assignment,
             handshake: None,
         };
         if let Some(Server {
