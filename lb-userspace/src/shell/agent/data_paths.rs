@@ -4,7 +4,7 @@
 use std::collections::BTreeSet;
 use std::future::pending;
 use std::net::SocketAddr;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use lb_api::{Concern, PeerStatus};
@@ -14,6 +14,7 @@ use lb_engine::{Action, Agent, Event, KernelTables, NicVips, Op};
 use tokio::sync::mpsc;
 use tracing::{info, warn};
 
+use crate::shell::agent::detach::VIP_NICS_FILE;
 use crate::shell::agent::kernel_path::{KernelPath, open_tables};
 use crate::shell::agent::run::{RunError, io_error};
 use crate::shell::kernel::load::Datapath;
@@ -30,6 +31,7 @@ use crate::shell::operator::trace::Tracer;
 use crate::shell::paths::{ConnectionQueue, PathReader};
 use crate::shell::peers::{PeerLink, TargetRequest};
 use crate::shell::process::host_events::HostEvents;
+use crate::shell::process::state_file;
 use crate::shell::proxy::{Inheritance, Proxy};
 
 /// What the data paths need from the rest of the agent.
@@ -55,6 +57,7 @@ pub(crate) struct DataPaths {
     proxy: Proxy,
     /// `None` if the agent may not add addresses.
     vips: Option<VipManager>,
+    vip_nics_file: PathBuf,
     queue: ConnectionQueue,
     pub(super) connection_log: ConnectionLog,
     pub(super) reader: Arc<PathReader>,
@@ -95,6 +98,7 @@ impl DataPaths {
     /// previous agent.
     pub(super) fn start(
         mut datapath: Option<Datapath>,
+        run_dir: &Path,
         surroundings: &Surroundings<'_>,
     ) -> Result<(Self, KernelTables), RunError> {
         let &Surroundings {
@@ -161,6 +165,7 @@ impl DataPaths {
             kernel,
             proxy,
             vips,
+            vip_nics_file: run_dir.join(VIP_NICS_FILE),
             queue,
             connection_log: connection_log.map_err(io_error("start the connection log"))?,
             reader,
@@ -180,6 +185,12 @@ impl DataPaths {
     ) -> Result<(), RunError> {
         if let Some(kernel) = &mut self.kernel {
             kernel.check_host(config, self.nics.clone(), self.missed_clients.clone());
+        }
+        if self.kernel.is_none()
+            && self.vips.is_some()
+            && let Err(error) = state_file::save(&self.vip_nics_file, &config.interfaces)
+        {
+            warn!(%error, "cannot save the interfaces; `lb detach` needs --interface to remove the VIPs");
         }
         for action in first_actions {
             if let (Action::SetVips(vips), Some(manager)) = (action, &self.vips) {
@@ -348,17 +359,18 @@ impl DataPaths {
     /// Detaches the data paths and removes the VIPs, or leaves both for the next agent.
     pub(super) async fn stop(self, on_stop: OnStop) {
         self.proxy.stop(on_stop == OnStop::Leave);
-        match (self.kernel, on_stop) {
-            (Some(_), OnStop::Leave) => return,
-            // Detach the program before the VIPs are removed. In between, the host's own TCP stack
-            // answers packets of open connections with a RST.
-            (Some(kernel), OnStop::Detach) => kernel.detach().await,
-            // `lb detach` only finds the VIPs of pinned maps. Sockets survive without their address
-            // until the next agent adds it again.
-            (None, _) => {}
+        if on_stop == OnStop::Leave {
+            return;
+        }
+        // Detach the program before the VIPs are removed. In between, the host's own TCP stack
+        // answers packets of open connections with a RST.
+        if let Some(kernel) = self.kernel {
+            kernel.detach().await;
         }
         if let Some(vips) = self.vips {
             vips.remove_all().await;
         }
+        // If the file stays, `lb detach` finds no VIPs on its NICs.
+        let _ = state_file::remove(&self.vip_nics_file);
     }
 }

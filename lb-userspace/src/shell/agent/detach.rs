@@ -14,6 +14,11 @@ use crate::shell::network::interface::Interface;
 use crate::shell::network::vips::VipManager;
 use crate::shell::operator::admin::{SOCKET_NAME, Socket};
 use crate::shell::process::host_events::HostEvents;
+use crate::shell::process::state_file;
+
+/// The file in the run directory that names the NICs with the VIPs of an agent without a kernel
+/// program. The NICs of other agents are found by their pins.
+pub(super) const VIP_NICS_FILE: &str = "vip-interfaces.json";
 
 /// The result of [`detach`].
 #[derive(Debug, Default)]
@@ -61,6 +66,18 @@ pub async fn detach(
             Err(error) => return Err(error.into()),
         }
     }
+    let vip_nics_file = run_dir.join(VIP_NICS_FILE);
+    // Binding fails if an agent is running.
+    let is_abandoned = interface_names.is_empty()
+        && vip_nics_file.exists()
+        && Socket::bind(&run_dir.join(SOCKET_NAME)).is_ok();
+    if is_abandoned {
+        let mut names: Vec<String> = state_file::load(&vip_nics_file);
+        names.retain(|name| Interface::by_name(name).is_ok());
+        if let Some(first) = names.first() {
+            nics.entry(first.clone()).or_default().extend(names);
+        }
+    }
     // The VIPs are removed after the programs. In between, the host answers packets of open
     // connections with a RST, so that clients notice at once.
     for (name, nics) in nics {
@@ -83,6 +100,9 @@ pub async fn detach(
             Err(_) if detached.removed.contains_key(&name) => {}
             Err(error) => return Err(OpenError::from(error).into()),
         }
+    }
+    if is_abandoned {
+        state_file::remove(&vip_nics_file).map_err(io_error("remove the list of interfaces"))?;
     }
     let mut is_all_detached = true;
     for leftover in Leftover::find_all(bpffs)? {

@@ -183,7 +183,7 @@ impl Balancer {
             host_events: &host_events,
             nics: &nics,
         };
-        let (paths, installed) = DataPaths::start(datapath, &surroundings)?;
+        let (paths, installed) = DataPaths::start(datapath, &options.run_dir, &surroundings)?;
         let (agent, first_actions) = Agent::new(config.clone(), installed, Instant::now());
         let mut probes =
             Probes::start(&config, &events).map_err(io_error("start the health checks"))?;
