@@ -8,7 +8,7 @@ use rustix::process::Signal;
 
 use crate::agent::{Agent, TO_LEADER, leader_and_agent};
 use crate::server::{LEADER, Port, REPLICA, Server};
-use crate::{connect, exchange, expect_end, expect_reset, wait_for};
+use crate::{connect, exchange, expect_end, expect_reset, wait_for, with_timeouts};
 
 /// Returns the keys of the service `s`, and a second service.
 fn with_second_service(port: &Port) -> String {
@@ -45,7 +45,7 @@ fn a_port_in_use_stops_the_start() {
     let log = Agent::new(&[&Server::new(LEADER)], &with_second_service(&port)).run_and_fail();
     let error = log.lines().last().unwrap();
     assert!(
-        error.contains(&port.address.to_string()) && error.contains("in use"),
+        error.contains(&port.address.to_string()) && error.contains("another program"),
         "{log}"
     );
 }
@@ -59,7 +59,7 @@ fn a_reload_with_a_port_in_use_is_rejected_and_changes_nothing() {
     agent.configure(&[&Server::new(LEADER)], &with_second_service(&port));
     let error = agent.error(&["reload"]);
     assert!(
-        error.contains(&port.address.to_string()) && error.contains("in use"),
+        error.contains(&port.address.to_string()) && error.contains("another program"),
         "{error}"
     );
     exchange(&client, &accepted);
@@ -78,28 +78,23 @@ fn without_descriptors_for_clients_checks_and_commands_work_and_the_proxy_recove
     let (client, accepted) = agent.connect(&old);
     // Each connection needs two descriptors, so these are too many.
     let flood = (0..FILES_MAX / 2).filter_map(|_| TcpStream::connect(agent.address()).ok());
-    let flood: Vec<TcpStream> = flood.collect();
-    wait_for("a message about the limit", || {
-        agent.log().contains("open files").then_some(())
-    });
+    let flood: Vec<TcpStream> = flood.map(with_timeouts).collect();
+    let advice = format!("limit of {FILES_MAX} open files");
+    let has_advice = || {
+        let status = agent.lb(&["status"]);
+        let words: Vec<&str> = status.split_whitespace().collect();
+        words.join(" ").contains(&advice)
+    };
+    wait_for("the advice about the limit", || has_advice().then_some(()));
     exchange(&client, &accepted);
     old.set_role(REPLICA);
     expect_reset(&client);
-    agent.wait_for_targets(&[]);
-    drop(flood);
-    agent.wait_for_connections(0);
+    flood.iter().for_each(expect_reset);
+    wait_for("the end of the advice", || (!has_advice()).then_some(()));
 
     new.set_role(LEADER);
     agent.wait_for_targets(&["n2"]);
-    let client = connect(agent.address());
-    let address = client.local_addr().unwrap();
-    let source = wait_for("the new connection", || {
-        let flows = agent.query::<Flows>("flows").flows;
-        Some(flows.iter().find(|flow| flow.client == address)?.snat)
-    });
-    // Connections of the flood may have waited in the listener's backlog.
-    let is_new = |stream: &TcpStream| stream.peer_addr().is_ok_and(|peer| peer == source);
-    let accepted = wait_for("its other end", || new.try_accept().filter(is_new));
+    let (client, accepted) = agent.connect(&new);
     exchange(&client, &accepted);
 }
 
