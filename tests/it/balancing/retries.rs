@@ -6,7 +6,7 @@ use std::net::{SocketAddr, TcpStream};
 use std::thread;
 use std::time::{Duration, Instant};
 
-use lb_tests::balancer::{DataPath, Status};
+use lb_tests::balancer::{DataPath, Stats, Status};
 use lb_tests::cluster::HEALTH_PORT;
 use lb_tests::fake::Server;
 use lb_tests::lab::address::Family;
@@ -71,6 +71,14 @@ fn connect(site: &Site) -> Result<Echo, Failure> {
     Ok(echo)
 }
 
+/// Checks how many RSTs of servers the kernel has kept from clients. The proxy's clients never get
+/// a packet of a server.
+fn expect_withheld_refusals(path: DataPath, stats: &Stats, count: u64) {
+    if path == DataPath::Kernel {
+        assert_eq!(stats.packets("refusal_withheld"), count);
+    }
+}
+
 test_each_data_path!(
     no_connection_fails_when_one_of_two_servers_dies,
     an_unanswered_connection_is_retried_on_the_other_server,
@@ -98,7 +106,7 @@ fn no_connection_fails_when_one_of_two_servers_dies(path: DataPath) {
         "{retried} of 40 connections were retried on the second server; the slowest took {slowest:?}"
     );
     assert!(retried > 0, "no connection was retried");
-    assert_eq!(stats.packets("refusal_withheld"), retried);
+    expect_withheld_refusals(path, &stats, retried);
     assert_eq!(stats.packets("backend_refused"), 0);
     assert_eq!(stats.service("some").connections, 40);
 }
@@ -129,7 +137,7 @@ fn a_connection_that_every_server_refuses_is_refused(path: DataPath) {
     assert_eq!(connect(&site).unwrap_err(), path.rejection());
     println!("refused by all three servers within {:?}", start.elapsed());
     let stats = site.balancer.stats().unwrap();
-    assert_eq!(stats.packets("refusal_withheld"), 2);
+    expect_withheld_refusals(path, &stats, 2);
     assert_eq!(stats.packets("redispatched"), 2);
     assert_eq!(stats.packets("backend_refused"), 1);
 }

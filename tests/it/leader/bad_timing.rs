@@ -116,10 +116,14 @@ fn writes_continue_after_the_balancers_link_was_down(path: DataPath) {
     trial.wait_until_settled();
     let deployment = &mut trial.deployment;
     ip(deployment.lab.switch(), "link set balancer down");
-    // The servers stay UP, because the checks fail with an error of the balancer's own host.
     let is_reported = || {
         let status = deployment.balancer.lb(&["status"]).unwrap();
-        status.contains("SOCKERR")
+        status.contains(match path {
+            // The servers stay UP, because the checks fail with an error of the balancer's own host.
+            DataPath::Kernel => "SOCKERR",
+            // The proxy does not know which interface leads to a server.
+            DataPath::Proxy => "DOWN",
+        })
     };
     assert!(wait_until(WAIT_TIMEOUT, is_reported));
     ip(deployment.lab.switch(), "link set balancer up");

@@ -166,5 +166,7 @@ fn a_server_that_has_finished_sending_still_receives(path: DataPath) {
     let (length, text) = received.recv_timeout(WAIT_TIMEOUT).unwrap();
     assert_eq!(length, message.len());
     assert!(text == message);
-    assert!(wait_until(WAIT_TIMEOUT, || state(&site).as_deref() == Some("closed")));
+    // Only the kernel keeps an entry for late packets.
+    let last_state = (path == DataPath::Kernel).then_some("closed");
+    assert!(wait_until(WAIT_TIMEOUT, || state(&site).as_deref() == last_state));
 }

@@ -11,6 +11,9 @@ use lb_tests::lab::ThreadCgroup;
 use super::*;
 use crate::queue::QUEUE;
 
+/// The default port of the agent's web page.
+const WEB_PORT: u16 = 8404;
+
 /// Starts a site whose write service has a queue, and no server.
 fn site_without_leader(family: Family, service_settings: &str) -> Site {
     let mut site = site(family, service_settings);
@@ -259,7 +262,7 @@ fn a_client_that_connects_directly_to_the_port_for_waiting_clients_reaches_no_se
     };
     let ports: Vec<u16> = listeners.lines().filter_map(port_of).collect();
     let mut accepted = 0;
-    for port in ports {
+    for port in ports.into_iter().filter(|&port| port != WEB_PORT) {
         for (namespace, ip) in [
             (site.lab.balancer(), [127, 0, 0, 1].into()),
             (site.lab.balancer(), Family::V4.balancer()),

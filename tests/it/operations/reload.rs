@@ -70,8 +70,14 @@ fn an_invalid_file_is_rejected_with_the_errors_of_lb_check(path: DataPath) {
         .unwrap();
     fs::write(&file, valid.replace(hook, limits)).unwrap();
     let refused = site.balancer.reload().unwrap_err().to_string();
-    let expected = "needs a restart of the agent: hook; needs a stop with SIGTERM and a new start, \
-                    which ends all connections: limits; nothing has changed";
+    let expected = match path {
+        DataPath::Kernel => {
+            "needs a restart of the agent: hook; needs a stop with SIGTERM and a new start, \
+             which ends all connections: limits; nothing has changed"
+        }
+        // The limit is the size of a BPF map.
+        DataPath::Proxy => "needs a restart of the agent: hook; nothing has changed",
+    };
     assert!(refused.ends_with(expected), "{refused}");
     open.ping().unwrap();
     site.wait_for_all_targets();

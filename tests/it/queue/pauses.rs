@@ -29,10 +29,8 @@ fn clients_of_a_paused_service_wait_until_it_resumes(path: DataPath) {
         .unwrap();
     let status = site.lb_output(&["status"]);
     let warning = format!("warning: {WRITE_SERVICE} is paused for another ");
-    assert!(
-        status.lines().nth(1).unwrap().starts_with(&warning),
-        "{status}"
-    );
+    let mut head = status.lines().take_while(|line| !line.is_empty());
+    assert!(head.any(|line| line.starts_with(&warning)), "{status}");
     let events = site.lb_output(&["events"]);
     assert!(events.contains(&format!("an operator paused {WRITE_SERVICE} for 1m")));
     assert!(site.balancer.trace("10.0.0.50", WRITE_SERVICE).is_ok());
