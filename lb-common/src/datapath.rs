@@ -5,12 +5,14 @@
 //! 1. [`fast_path`], the fast path for most packets
 //! 2. [`parse`], which parses the packet for the full policy
 //! 3. [`steer`](crate::policy::steer::steer), the full policy
-//! 4. [`write_options`], if the policy has changed the TCP options
+//! 4. [`write_options`], if the policy has changed the TCP options, and then [`apply_edit`], if it
+//!    has changed the segment for the PROXY protocol
 //! 5. [`apply_verdict`], which applies the verdict, or
 //!    [`translate`](crate::policy::icmp::translate) for a packet that is not TCP, or
 //!    the functions in [`fragment`](crate::policy::fragment) for a fragment
 
 pub use crate::packet::Packet;
+use crate::packet::header_segment::{self, Edit};
 use crate::packet::nat::{PartialChecksum, Rewrite};
 use crate::packet::rewrite_frame;
 use crate::packet::too_big::reply_too_big;
@@ -94,7 +96,7 @@ pub fn fast_path<A: Address, P: Packet, T: Tables<A>>(
         Err(reason) => return FastPath::NotForwarded(reason),
     };
     let (entry, target) = match established {
-        Some((entry, target)) if !entry.get().is_from_new_hop(eth.return_hop(0)) => (entry, target),
+        Some((entry, target)) if !entry.get().needs_policy(eth.return_hop(0)) => (entry, target),
         _ if tables.is_own_mac(eth.destination) => return FastPath::NeedsPolicy,
         // The frame is for another machine, and the kernel will ignore it. Such a frame only
         // arrives if the switch floods it and the NIC is in promiscuous mode.
@@ -148,7 +150,7 @@ pub fn parse<A: Address, P: Packet>(
     context: &mut PacketContext<A>,
     now: Tick,
 ) -> bool {
-    (context.options_length, context.has_new_options) = (0, 0);
+    context.clear_changes();
     context.now = now;
     let (available, ifindex) = (packet.available(), packet.ifindex());
     let Some((eth, headers)) = packet.headers::<A>() else {
@@ -204,7 +206,7 @@ pub fn parse_reply<A: Address, P: Packet, T: Tables<A>>(
     context.segment = headers.segment();
     context.now = now;
     context.return_hop = eth.return_hop(ifindex);
-    (context.options_length, context.has_new_options) = (0, 0);
+    context.clear_changes();
     let header_length = headers.tcp.length();
     parse_size_and_options(packet, context, header_length);
     true
@@ -234,6 +236,28 @@ pub fn write_options<A: Address, P: Packet>(packet: &mut P, context: &PacketCont
     options
         .map(|options| options.copy_from(&context.options))
         .is_some()
+}
+
+/// Changes the segment for the PROXY protocol. Must be called after [`write_options`] and before
+/// [`apply_verdict`], if the context has an edit. Returns false if that fails, and the packet then
+/// has the reason `Unfinished`.
+#[inline(always)]
+pub fn apply_edit<A: Address, P: Packet>(
+    packet: &mut P,
+    context: &mut PacketContext<A>,
+    partial: PartialChecksum,
+) -> bool {
+    let edit = &context.edit;
+    let applied = if edit.kind == Edit::Numbers {
+        let headers = packet.headers::<A>();
+        headers.map(|(_, headers)| headers.tcp.set_numbers(edit.sequence, edit.acknowledgment))
+    } else {
+        header_segment::rebuild(packet, edit, &context.rewrite, partial)
+    };
+    if applied.is_none() {
+        context.verdict.reason = Reason::Unfinished;
+    }
+    applied.is_some()
 }
 
 /// Applies the verdict to the packet. Returns the index of the NIC that the packet leaves by, or
@@ -278,6 +302,9 @@ fn forward<A: Address, P: Packet>(
     context: &PacketContext<A>,
     partial: PartialChecksum,
 ) -> Option<()> {
+    if context.edit.rebuilds() {
+        return Some(());
+    }
     packet.rewrite(&context.rewrite, partial)?;
     match context.verdict.mode {
         Mode::Ipip => tunnel::encapsulate(packet, &context.tunnel),

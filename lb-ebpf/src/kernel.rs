@@ -3,6 +3,7 @@
 use aya_ebpf::helpers::generated::{
     bpf_get_prandom_u32, bpf_jiffies64, bpf_ktime_get_coarse_ns, bpf_ktime_get_ns,
 };
+pub use lb_common::base::pod::opaque;
 use lb_common::tables::clock::Clock;
 use lb_common::tables::flow::Tick;
 
@@ -70,23 +71,6 @@ pub fn setting<T: Copy>(value: &'static T) -> T {
 pub fn random() -> u32 {
     // SAFETY: the helper takes nothing and changes nothing of ours.
     unsafe { bpf_get_prandom_u32() }
-}
-
-/// Returns `number` unchanged. The compiler knows nothing about the result, so it leaves the code
-/// before and after this call as it is.
-#[inline(always)]
-pub fn opaque(number: u32) -> u32 {
-    #[cfg(target_arch = "bpf")]
-    {
-        let mut number = number;
-        // SAFETY: changes nothing, not even the register.
-        unsafe {
-            core::arch::asm!("{0} = {0}", inout(wreg) number, options(nomem, nostack));
-        }
-        number
-    }
-    #[cfg(not(target_arch = "bpf"))]
-    number
 }
 
 /// Copies eight bytes with two instructions. The compiler would copy each byte by itself.

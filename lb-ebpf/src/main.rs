@@ -32,7 +32,7 @@ use aya_ebpf::programs::{SockAddrContext, SockContext, SockOpsContext, TcContext
 use lb_common::datapath::PacketResult;
 use lb_common::tables::proxy::ProxyRequest;
 use lb_common::tables::socket::SocketCookie;
-use lb_common::tables::verdict::PacketAction;
+use lb_common::tables::verdict::{PacketAction, Reason};
 use lb_common::wire::addr::{Ipv4, Ipv6};
 
 use crate::packet::{Buffer as _, Hook as _, TcPacket, XdpPacket};
@@ -115,8 +115,9 @@ pub fn lb_egress(context: TcContext) -> i32 {
     let flags = match verdict.action() {
         PacketAction::Reset | PacketAction::Drop => return TC_ACT_SHOT,
         _ if ifindex == 0 => return TC_ACT_UNSPEC,
-        // The ICMP error is for this host.
+        // The ICMP error and the header are for this host.
         PacketAction::Notify => BPF_F_INGRESS,
+        _ if verdict.reason == Reason::HeaderRepeated => BPF_F_INGRESS,
         PacketAction::Pass | PacketAction::Transmit | PacketAction::Deliver => 0,
     };
     // SAFETY: the helper only stores where the packet goes after the program has returned.

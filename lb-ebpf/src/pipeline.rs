@@ -8,6 +8,7 @@
 use core::marker::PhantomData;
 
 use lb_common::datapath::{self, FastPath, Packet, PacketResult};
+use lb_common::packet::header_segment::Edit;
 use lb_common::policy::connection_log;
 use lb_common::policy::fragment;
 use lb_common::policy::icmp;
@@ -86,6 +87,9 @@ where
     if context.has_new_options != 0 {
         write_options::<A, P>(packet, context);
     }
+    if context.edit.kind != Edit::None {
+        apply_edit::<A, P>(packet, context);
+    }
     let ifindex = match context.verdict.reason {
         reason if is_refusal && reason.is_forwarded() => forward_refusal::<A, P>(packet, context),
         Reason::NotTcp => translate::<A, P>(packet, context),
@@ -131,6 +135,12 @@ fn parse<A: AddressFamily, P: Packet>(packet: &mut P) -> bool {
 #[inline(never)]
 fn write_options<A: AddressFamily, P: Packet>(packet: &mut P, context: &PacketContext<A>) -> bool {
     datapath::write_options(packet, context)
+}
+
+#[inline(never)]
+fn apply_edit<A: AddressFamily, P: Hook>(packet: &mut P, context: &mut PacketContext<A>) -> bool {
+    let partial = packet.partial_checksum();
+    datapath::apply_edit(packet, context, partial)
 }
 
 #[inline(never)]
@@ -239,8 +249,11 @@ where
     if context.has_new_options != 0 {
         write_options::<A, P>(packet, context);
     }
+    if context.edit.kind != Edit::None {
+        apply_edit::<A, P>(packet, context);
+    }
     let mut ifindex = apply_verdict::<A, P>(packet, context);
-    if context.verdict.reason.is_forwarded() {
+    if context.verdict.reason.is_forwarded() && context.verdict.reason != Reason::HeaderRepeated {
         ifindex = redirect_reply::<A, P>(packet, context);
     }
     let verdict = context.verdict;

@@ -26,6 +26,31 @@ pub fn bytes_of<T: Pod>(value: &T) -> &[u8] {
     unsafe { core::slice::from_raw_parts(core::ptr::from_ref(value).cast(), size_of::<T>()) }
 }
 
+/// Returns the bytes of a value, to change them.
+#[inline(always)]
+pub(crate) fn bytes_of_mut<T: Pod>(value: &mut T) -> &mut [u8] {
+    // SAFETY: plain data has no padding, and every bit pattern is a valid value; the borrow excludes
+    // other references.
+    unsafe { core::slice::from_raw_parts_mut(core::ptr::from_mut(value).cast(), size_of::<T>()) }
+}
+
+/// Returns `number` unchanged. In the kernel program, the compiler knows nothing about the result,
+/// so it leaves the code before and after this call as it is.
+#[inline(always)]
+pub fn opaque(number: u32) -> u32 {
+    #[cfg(target_arch = "bpf")]
+    {
+        let mut number = number;
+        // SAFETY: changes nothing, not even the register.
+        unsafe {
+            core::arch::asm!("{0} = {0}", inout(wreg) number, options(nomem, nostack));
+        }
+        number
+    }
+    #[cfg(not(target_arch = "bpf"))]
+    number
+}
+
 /// Reads a value from the first bytes of `bytes`. Returns `None` if there are too few.
 pub fn read_from<T: Pod>(bytes: &[u8]) -> Option<T> {
     if bytes.len() < size_of::<T>() {

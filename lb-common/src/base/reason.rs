@@ -152,6 +152,10 @@ reasons! {
     Redispatched = Transmit, "redispatched";
     /// New connection that waits, because no server is available or a limit is reached.
     Queued = Drop, "queued";
+    /// Header of the PROXY protocol that is sent again, because the server has not received it.
+    HeaderRepeated = Transmit, "header_repeated";
+    /// Packet of a client that must not reach the server before the header of the PROXY protocol.
+    HeaderPending = Drop, "header_pending";
 }
 
 impl Reason {

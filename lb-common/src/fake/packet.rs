@@ -2,10 +2,11 @@
 
 use crate::base::pod::{Pod, bytes_of, read_from, view};
 use crate::datapath::{
-    FastPath, Packet, PacketResult, apply_verdict, fast_path, parse, parse_reply, redirect_reply,
-    write_options,
+    FastPath, Packet, PacketResult, apply_edit, apply_verdict, fast_path, parse, parse_reply,
+    redirect_reply, write_options,
 };
 use crate::dry_run::{DryTables, parse_syn, store_result};
+use crate::packet::header_segment::Edit;
 use crate::packet::nat::PartialChecksum;
 use crate::packet::options_offset;
 use crate::policy::connection_log;
@@ -17,9 +18,8 @@ use crate::tables::flow::Tick;
 use crate::tables::trace::Trace;
 use crate::tables::verdict::{Reason, Verdict};
 use crate::wire::addr::Address;
-use crate::wire::checksum::{self, Sum};
+use crate::wire::checksum::{self, ChecksumForm, Sum};
 use crate::wire::eth::{EthernetHeader, VlanTag};
-use crate::wire::frame::Headers;
 use crate::wire::network::NetworkHeader;
 use crate::wire::tcp::TcpOptions;
 
@@ -53,6 +53,9 @@ pub fn process<A: Address, T: Tables<A>>(
     }
     if context.has_new_options != 0 {
         write_options(packet, &context);
+    }
+    if context.edit.kind != Edit::None {
+        apply_edit(packet, &mut context, partial);
     }
     let ifindex = match context.verdict.reason {
         reason if is_refusal && reason.is_forwarded() => forward_error(packet, &mut context),
@@ -102,8 +105,12 @@ pub fn process_reply<A: Address, T: Tables<A>>(
         if context.has_new_options != 0 {
             write_options(packet, &context);
         }
+        if context.edit.kind != Edit::None {
+            apply_edit(packet, &mut context, partial);
+        }
         apply_verdict(packet, &mut context, partial);
-        if context.verdict.reason.is_forwarded() {
+        let reason = context.verdict.reason;
+        if reason.is_forwarded() && reason != Reason::HeaderRepeated {
             redirect_reply(packet, &context);
         }
         context.verdict
@@ -193,9 +200,15 @@ impl Packet for FakePacket {
         ))
     }
 
-    fn truncate<A: Address>(&mut self) -> Option<()> {
-        self.length = self.network + Headers::<A::Header>::LENGTH;
+    fn shorten(&mut self, length: usize) -> Option<()> {
+        self.length = self.network + length;
         self.words.truncate(self.length.div_ceil(2));
+        Some(())
+    }
+
+    fn reserve<A: Address>(&mut self, length: usize, _: ChecksumForm) -> Option<()> {
+        self.length = self.network + length;
+        self.words.resize(self.length.div_ceil(2), 0);
         Some(())
     }
 

@@ -60,7 +60,7 @@ pub fn segment<A: Address>(
         ..TcpHeader::default()
     };
     tcp.set_numbers(sequence, acknowledgment);
-    tcp.checksum = pseudo_sum(key).add(transport_sum(&tcp)).checksum();
+    tcp.checksum = pseudo_sum(key).add(tcp.sum()).checksum();
     Headers {
         network: A::Header::new(key.source, key.destination, TCP, TCP_LENGTH),
         tcp,
@@ -70,17 +70,4 @@ pub fn segment<A: Address>(
 #[inline(always)]
 fn pseudo_sum<A: Address>(key: &FlowKey<A>) -> Sum {
     tcp::pseudo_sum(key.source, key.destination, TCP_LENGTH)
-}
-
-/// Returns the sum over a TCP header without options and without its checksum field.
-#[inline(always)]
-fn transport_sum(tcp: &TcpHeader) -> Sum {
-    Sum::default()
-        .add_u16(tcp.source.0)
-        .add_u16(tcp.destination.0)
-        .add_u32(tcp.sequence().to_be())
-        .add_u32(tcp.acknowledgment().to_be())
-        .add_u16(u16::from_ne_bytes([tcp.data_offset, tcp.flags.0]))
-        .add_u16(tcp.window)
-        .add_u16(tcp.urgent)
 }

@@ -2,6 +2,7 @@
 //! and socket buffers, and tests use a vector.
 
 pub mod emit;
+pub mod header_segment;
 pub mod nat;
 pub mod too_big;
 pub mod tunnel;
@@ -9,7 +10,7 @@ pub mod tunnel;
 use crate::base::pod::Pod;
 use crate::packet::nat::{ChecksumStep, Rewrite};
 use crate::wire::addr::Address;
-use crate::wire::checksum::{PartialChecksum, Sum};
+use crate::wire::checksum::{ChecksumForm, PartialChecksum, Sum};
 use crate::wire::eth::EthernetHeader;
 use crate::wire::frame::Headers;
 use crate::wire::network::NetworkHeader;
@@ -110,7 +111,21 @@ pub trait Packet {
         Some(headers.quoted_sum(headers.checksum_form(partial)))
     }
     /// Removes everything after the TCP header without options.
-    fn truncate<A: Address>(&mut self) -> Option<()>;
+    #[inline(always)]
+    fn truncate<A: Address>(&mut self) -> Option<()> {
+        self.shorten(Headers::<A::Header>::LENGTH)
+    }
+    /// Removes everything after `length` bytes from the network header on.
+    fn shorten(&mut self, length: usize) -> Option<()>;
+    /// Makes the packet `length` bytes long, from the network header on. The caller must write all
+    /// of these bytes. `form` is the form of the TCP checksum.
+    fn reserve<A: Address>(&mut self, length: usize, form: ChecksumForm) -> Option<()>;
+    /// Returns the form of the TCP checksum. The caller must restore or overwrite the checksum field
+    /// afterwards.
+    #[inline(always)]
+    fn checksum_form<A: Address>(&mut self, partial: PartialChecksum) -> Option<ChecksumForm> {
+        Some(self.headers::<A>()?.1.checksum_form(partial))
+    }
     /// Inserts `header` before the network header. `header` must itself begin with a network header
     /// of the same address family.
     fn prepend<T: Pod>(&mut self, header: &T) -> Option<()>;

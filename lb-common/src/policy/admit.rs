@@ -281,7 +281,11 @@ fn add_half_open<A: Address, T: Tables<A>>(
         return reject(Reason::NoTarget, TargetId::NONE);
     }
     context.half_open.server_sequence = 0;
-    context.half_open.progress = Progress(0);
+    // The version is stored with the connection, because a reload can change it during the handshake.
+    let proxy_version = target.proxy_version;
+    context.pending_header.version = proxy_version;
+    context.pending_header.client_first = context.segment.sequence.wrapping_add(1);
+    context.half_open.progress = Progress::for_header(proxy_version, 0);
     if !reserve_source_port(tables, context, &target, version, attempt) {
         return reject(Reason::PortsExhausted, id);
     }
@@ -297,6 +301,9 @@ fn add_half_open<A: Address, T: Tables<A>>(
     // The forward flow needs no server sequence number, so this field stores the servers that were
     // tried.
     context.half_open.server_sequence = context.tried.pack().0;
+    if context.pending_header.version != 0 {
+        context.half_open.progress = Progress(context.pending_header.client_first);
+    }
     let (rewrite, hop) = (context.reply_key.reversed(), context.return_hop);
     context.half_open.flow =
         Flow::new(key, &rewrite, Direction::Forward, version, hop, context.now);

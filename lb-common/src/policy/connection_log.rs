@@ -124,6 +124,8 @@ pub fn log_verdict<A: Address, T: Tables<A>>(tables: &T, context: &PacketContext
         | Reason::Unfinished
         | Reason::RefusalWithheld
         | Reason::Redispatched
+        | Reason::HeaderRepeated
+        | Reason::HeaderPending
         | Reason::Queued => false,
     };
     if has_failed {

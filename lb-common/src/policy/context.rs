@@ -1,12 +1,14 @@
 //! The packet context: what is known about one packet while it is processed, and what was
 //! decided.
 
+use crate::packet::header_segment::{Edit, SegmentEdit};
 use crate::packet::nat::Rewrite;
 use crate::packet::tunnel::Tunnel;
 use crate::policy::choose::Choice;
 use crate::policy::mtu;
 use crate::tables::Tables;
 use crate::tables::flow::{Direction, Flow, FlowKey, HalfOpenFlow, Progress, TargetVersion, Tick};
+use crate::tables::pending_header::PendingHeader;
 use crate::tables::service::{Options, ServiceId};
 use crate::tables::target::{Hop, Mode, Target, TargetId};
 use crate::tables::tried::TriedServers;
@@ -59,6 +61,12 @@ pub struct PacketContext<A> {
     /// Nonzero if the handshake of [`Self::half_open`] has ended, and its flows must be removed
     /// from PENDING.
     pub handshake_ended: u32,
+    /// The connection's header of the PROXY protocol, if the server has not acknowledged it yet.
+    pub pending_header: PendingHeader,
+    /// The key of the client's packets, which that header names.
+    pub client_key: FlowKey<A>,
+    /// How the segment changes for that header.
+    pub edit: SegmentEdit,
 }
 
 /// Admission of a new connection.
@@ -105,6 +113,9 @@ impl<A: Address> Default for PacketContext<A> {
             half_open_pair: half_open,
             reply_key: key,
             handshake_ended: 0,
+            pending_header: PendingHeader::default(),
+            client_key: key,
+            edit: SegmentEdit::NONE,
         }
     }
 }
@@ -120,6 +131,14 @@ impl<A: Address> PacketContext<A> {
             Reason::Redispatched => Some(self.tried.last),
             _ => Some(self.verdict.target),
         }
+    }
+
+    /// Clears the changes that were decided for the previous packet.
+    #[inline(always)]
+    pub(crate) const fn clear_changes(&mut self) {
+        (self.options_length, self.has_new_options) = (0, 0);
+        (self.edit.kind, self.edit.quoted_shift) = (Edit::None, 0);
+        self.pending_header.version = 0;
     }
 
     /// Stores the verdict and returns true. Returns false if `verdict` is `None`.
@@ -196,5 +215,6 @@ pub fn set_rewrite<A: Address>(
         }
     }
     context.rewrite = Rewrite::for_flow(|| segment.key, flow, target);
+    context.rewrite.hop.set_header_mark(false);
     reason
 }

@@ -13,6 +13,8 @@ use crate::packet::{Packet, tunnel};
 use crate::policy::connection_count::fin_number;
 use crate::policy::context::PacketContext;
 use crate::policy::steer::forwarding_reason;
+use crate::tables::flow::Direction;
+use crate::tables::pending_header::PendingHeader;
 use crate::tables::target::Mode;
 use crate::tables::verdict::{Reason, Verdict};
 use crate::tables::{FlowEntry as _, Tables};
@@ -104,6 +106,12 @@ fn fragment_verdict<A: Address, T: Tables<A>>(
     if tables.generation(flow.target()) != flow.generation {
         return None;
     }
+    // A fragment could take the place of a header of the PROXY protocol. TCP retransmits it.
+    let target = tables.target(flow.target())?;
+    let is_handshake = entry.is_none() && flow.direction() == Direction::Forward;
+    if PendingHeader::of_flow(flow).is_some() || (is_handshake && target.proxy_version != 0) {
+        return Some(Verdict::for_flow(Reason::HeaderPending, flow, &target));
+    }
     if let Some(entry) = entry {
         entry.touch(context.now);
         if segment.flags.intersects(Flags::ACK) {
@@ -113,7 +121,6 @@ fn fragment_verdict<A: Address, T: Tables<A>>(
     if segment.flags.intersects(Flags::FIN) {
         tables.mark_fin(&segment.key, fin_number(segment, flow.direction()));
     }
-    let target = tables.target(flow.target())?;
     Some(Verdict::for_flow(
         forwarding_reason(flow.direction()),
         flow,

@@ -4,6 +4,7 @@
 use crate::policy::connection_count::{self, PreviousCounts};
 use crate::policy::context::{PacketContext, reset_verdict};
 use crate::tables::flow::{Direction, Flow, FlowKey, HalfOpenFlow, Progress};
+use crate::tables::pending_header::PendingHeader;
 use crate::tables::service::{Listener, Options, Service};
 use crate::tables::target::Target;
 use crate::tables::verdict::{Reason, Verdict};
@@ -36,6 +37,13 @@ pub fn find_half_open<A: Address, T: Tables<A>>(
     };
     context.half_open = *pending;
     context.has_pair = u32::from(find_pair(tables, context));
+    if context.has_pair != 0 {
+        let (own, other) = (&context.half_open, &context.half_open_pair);
+        context.pending_header = match own.flow.direction() {
+            Direction::Forward => PendingHeader::of_handshake(own, other),
+            Direction::Reply => PendingHeader::of_handshake(other, own),
+        };
+    }
     true
 }
 
@@ -108,38 +116,55 @@ fn handshake_verdict<A: Address, T: Tables<A>>(
         half_open_pair,
         handshake_ended,
         return_hop,
+        pending_header,
         ..
     } = context;
     let is_paired = *has_pair != 0;
+    let is_from_client = half_open.flow.direction() == Direction::Forward;
+    let has_header = pending_header.version != 0;
+    // This packet may move the copies of the flows to FLOWS.
+    let needs_marks = has_header && is_from_client && !segment.flags.is_initial_syn();
+    if needs_marks {
+        half_open.flow.hop = pending_header.to_hop();
+    }
+    // The gap for the header is before the sequence number of the first SYN.
+    let is_other_syn = has_header
+        && segment.flags.is_initial_syn()
+        && segment.sequence.wrapping_add(1) != pending_header.client_first;
     let flow = &half_open.flow;
     let target = &*tables.target(flow.target())?;
     let is_stale = tables.generation(flow.target()) != flow.generation;
-    let reason =
-        if is_stale || (is_paired && needs_new_target(segment, flow, target, half_open_pair)) {
-            Reason::CutOff
-        } else if is_paired {
-            match flow.direction() {
-                Direction::Forward => {
-                    if target.mode().sees_replies() && half_open_pair.flow.hop != *return_hop {
-                        half_open_pair.flow.hop = *return_hop;
-                        // If another CPU is processing the server's SYN+ACK at the same time, this
-                        // may overwrite the mark `ANSWERED` that it sets. That does no harm,
-                        // because the server answers this retransmitted SYN with another SYN+ACK.
-                        if segment.flags.is_initial_syn() {
-                            let reply_key = flow.pair_key(&segment.key, target);
-                            tables.update_half_open(&reply_key, half_open_pair);
-                        }
+    let reason = if is_stale
+        || (is_other_syn && is_from_client)
+        || (is_paired && needs_new_target(segment, flow, target, half_open_pair))
+    {
+        Reason::CutOff
+    } else if is_paired {
+        match flow.direction() {
+            Direction::Forward => {
+                if target.mode().sees_replies() && half_open_pair.flow.hop != *return_hop {
+                    half_open_pair.flow.hop = *return_hop;
+                    // If another CPU is processing the server's SYN+ACK at the same time, this
+                    // may overwrite the mark `ANSWERED` that it sets. That does no harm,
+                    // because the server answers this retransmitted SYN with another SYN+ACK.
+                    if segment.flags.is_initial_syn() {
+                        let reply_key = flow.pair_key(&segment.key, target);
+                        tables.update_half_open(&reply_key, half_open_pair);
                     }
-                    check_client_segment(tables, segment, flow, target, half_open_pair)
                 }
-                Direction::Reply => check_server_segment(tables, segment, half_open),
+                if needs_marks {
+                    half_open_pair.flow.hop.set_header_mark(true);
+                }
+                check_client_segment(tables, segment, flow, target, half_open_pair)
             }
-        } else if tables.flow(&segment.key).is_some() {
-            // Another CPU has just finished the handshake.
-            Reason::Handshake
-        } else {
-            Reason::HandshakeLost
-        };
+            Direction::Reply => check_server_segment(tables, segment, half_open, pending_header),
+        }
+    } else if tables.flow(&segment.key).is_some() {
+        // Another CPU has just finished the handshake.
+        Reason::Handshake
+    } else {
+        Reason::HandshakeLost
+    };
     *handshake_ended = u32::from(ends_handshake(reason));
     if matches!(reason, Reason::CutOff | Reason::HandshakeLost) {
         return (!segment.flags.is_initial_syn())
@@ -163,6 +188,7 @@ const fn ends_handshake(reason: Reason) -> bool {
             | Reason::SynUnanswered
             | Reason::BackendRefused
             | Reason::Queued
+            | Reason::HeaderPending
     )
 }
 
@@ -197,6 +223,9 @@ fn check_client_segment<A: Address, T: Tables<A>>(
         }
     } else if segment.flags.intersects(Flags::RST) {
         Reason::ResetRelayed
+    } else if reply.progress.header_version() != 0 && !reply.progress.contains(Progress::ANSWERED) {
+        // The server may still wait for the ACK of an earlier SYN, which has left another gap.
+        Reason::HeaderPending
     } else if segment.flags.intersects(Flags::ACK) {
         establish(tables, segment, flow, target, reply)
     } else {
@@ -209,13 +238,17 @@ fn check_server_segment<A: Address, T: Tables<A>>(
     tables: &T,
     segment: &Segment<A>,
     pending: &HalfOpenFlow<A>,
+    header: &PendingHeader,
 ) -> Reason {
     if segment.flags.intersects(Flags::RST) {
         return Reason::BackendRefused;
     }
-    if segment.flags.contains(Flags::SYN | Flags::ACK) {
+    let length = pending.progress.header_length();
+    let answers_other_syn =
+        header.version != 0 && segment.acknowledgment.wrapping_add(length) != header.client_first;
+    if segment.flags.contains(Flags::SYN | Flags::ACK) && !answers_other_syn {
         let mut updated = *pending;
-        updated.progress = Progress::ANSWERED;
+        updated.progress = Progress::for_header(header.version, length).with(Progress::ANSWERED);
         updated.server_sequence = segment.sequence;
         if (pending.progress, pending.server_sequence) != (updated.progress, segment.sequence) {
             tables.update_half_open(&segment.key, &updated);

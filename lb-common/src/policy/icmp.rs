@@ -7,6 +7,7 @@
 //! packet, which recognizes that packet. As with Linux' connection tracking, the source of the
 //! error is then the address of that sender's peer, and not the router that sent it.
 
+use crate::base::pod::{join, split};
 use crate::packet::Packet;
 use crate::packet::nat::Rewrite;
 use crate::packet::tunnel;
@@ -100,7 +101,11 @@ fn translation_verdict<A: Address, P: Packet, T: Tables<A>>(
     let key = &context.segment.key;
     match tables.flow(key) {
         Some(entry) => context.half_open.flow = entry.get(),
-        None => context.half_open.flow = tables.half_open(key)?.flow,
+        None => {
+            let pending = tables.half_open(key)?;
+            context.half_open.flow = pending.flow;
+            context.edit.quoted_shift = pending.progress.header_length();
+        }
     }
     let flow = &context.half_open.flow;
     let target = tables.target(flow.target())?;
@@ -121,6 +126,9 @@ fn apply_translation<A: Address, P: Packet>(
     let rewrite = &context.rewrite;
     let (eth, error) = packet.window::<IcmpError<A::Header>>()?;
     rewrite_error::<A>(error, rewrite, context.verdict.mode);
+    if context.verdict.direction == Direction::Reply && context.edit.quoted_shift != 0 {
+        raise_quoted_sequence(error, context.edit.quoted_shift);
+    }
     if rewrite.is_local == 0 {
         eth.set_next_hop(rewrite.hop);
         packet.update_packet_sum(A::Header::HOP_DELTA);
@@ -129,6 +137,19 @@ fn apply_translation<A: Address, P: Packet>(
         return tunnel::encapsulate(packet, &context.tunnel);
     }
     Some(())
+}
+
+/// Restores the sequence number of a quoted SYN, which was lowered for the header of the PROXY
+/// protocol. A client ignores an error with any other number.
+#[inline(always)]
+fn raise_quoted_sequence<N>(error: &mut IcmpError<N>, shift: u32) {
+    let before = join(error.tcp.sequence);
+    let after = u32::from_be(before).wrapping_add(shift).to_be();
+    error.tcp.sequence = split(after);
+    let delta = Sum::default()
+        .add_u32(after)
+        .subtract(Sum::default().add_u32(before));
+    error.icmp.checksum = checksum::update(error.icmp.checksum, delta.fold());
 }
 
 /// Rewrites an error, and the headers that it quotes, for the flow with this `rewrite`.

@@ -21,4 +21,5 @@ pub mod reclaim;
 pub mod replicate;
 pub mod retry;
 pub mod select;
+pub mod send_proxy;
 pub mod steer;

@@ -15,6 +15,7 @@ pub use crate::policy::context::PacketContext;
 use crate::policy::context::reset_verdict;
 use crate::policy::handshake::HandshakeResult;
 use crate::tables::flow::{Direction, Flow, Progress, Tick};
+use crate::tables::pending_header::PendingHeader;
 use crate::tables::target::Mode;
 use crate::tables::verdict::{Reason, Verdict};
 use crate::tables::{FlowEntry, Tables};
@@ -84,6 +85,9 @@ macro_rules! policy_steps {
             fragment::check_fragment() -> bool;
             mtu::clamp_mss() -> bool;
             multipath::hide_multipath() -> bool;
+            send_proxy::find_pending_header() -> bool;
+            send_proxy::write_header() -> bool;
+            send_proxy::insert_header() -> bool;
             connection_log::log_verdict() -> bool;
         }
     };
@@ -180,6 +184,9 @@ fn finish(steps: &mut impl PolicySteps) {
     if steps.prepare_rewrite() {
         steps.clamp_mss();
         steps.hide_multipath();
+    }
+    if steps.find_pending_header() && steps.write_header() {
+        steps.insert_header();
     }
     if steps.is_logging() {
         steps.log_verdict();
@@ -321,7 +328,7 @@ fn established_verdict<A: Address, T: Tables<A>>(
         return Some(reset_verdict(segment, flow, &target, Reason::CutOff));
     }
     let hop = context.return_hop;
-    if flow.is_from_new_hop(hop) {
+    if flow.is_from_new_hop(hop) && PendingHeader::of_flow(flow).is_none() {
         if target.mode().sees_replies()
             && let Some(reply) = tables.flow(&flow.pair_key(key, &target))
         {

@@ -109,6 +109,8 @@ impl Reason {
             | Self::SourceRate
             | Self::Denied
             | Self::Queued
+            | Self::HeaderRepeated
+            | Self::HeaderPending
             | Self::SynLost
             | Self::StrayReset => None,
         }

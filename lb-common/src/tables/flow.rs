@@ -146,7 +146,8 @@ pub struct Flow<A> {
     /// The next hop to the client, from which its last packet came. Only a reply flow uses it to
     /// send packets. A forward flow only uses the Ethernet addresses, to notice packets from
     /// another next hop. Its field `ifindex` stores the [`Progress`] instead of a NIC. The next hop
-    /// to the server may change, so it is in the target.
+    /// to the server may change, so it is in the target. The Ethernet addresses can also hold a
+    /// [pending header](crate::tables::pending_header).
     pub hop: Hop,
     /// The port that belongs to [`Self::peer`].
     peer_port: Port,
@@ -217,6 +218,16 @@ impl<A: Address> Flow<A> {
     #[inline(always)]
     pub fn is_from_new_hop(&self, return_hop: Hop) -> bool {
         self.direction() == Direction::Forward && !self.hop.has_addresses_of(return_hop)
+    }
+
+    /// Returns true if a packet with this `return_hop` needs the full policy: it is from a new hop,
+    /// or the connection has a [pending header](crate::tables::pending_header).
+    #[inline(always)]
+    pub fn needs_policy(&self, return_hop: Hop) -> bool {
+        match self.direction() {
+            Direction::Forward => !self.hop.has_addresses_of(return_hop),
+            Direction::Reply => self.hop.has_header_mark(),
+        }
     }
 
     /// Returns the state of the connection. For a reply flow, no marks are set, because it does
@@ -343,6 +354,7 @@ pub struct HalfOpenFlow<A> {
     pub server_sequence: u32,
     /// Arrival time of the SYN, in microseconds since the host started. Wraps after 71 minutes.
     pub syn_time_us: u32,
-    /// In a reply flow, this records whether the server has answered or refused.
+    /// In a reply flow, this records whether the server has answered or refused. Both flows also
+    /// store the [pending header](crate::tables::pending_header) here.
     pub progress: Progress,
 }

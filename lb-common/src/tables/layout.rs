@@ -28,6 +28,7 @@ use crate::wire::icmp::{IcmpError, IcmpErrorHeaders, IcmpHeader, QuotedTcp};
 use crate::wire::ipv4::Ipv4Header;
 use crate::wire::ipv6::Ipv6Header;
 use crate::wire::network::NetworkHeader;
+use crate::wire::proxy_header::HeaderSegment;
 use crate::wire::tcp::{TcpHeader, TcpOptions};
 
 macro_rules! assert_layout {
@@ -97,7 +98,7 @@ assert_layouts!(
 assert_layouts!(FragmentKey, 12, 36, A, A, u32);
 assert_layouts!(Listener, 8, 20, A, u16, u16);
 assert_layouts!(
-    Target, 48, 84, A, A, A, Hop, u32, u16, u16, u16, u16, u16, u16, u16, u8, u8
+    Target, 48, 84, A, A, A, Hop, u32, u16, u16, u16, u16, u8, u8, u16, u16, u8, u8
 );
 assert_layouts!(Snat, 8, 20, A, u16, u16);
 assert_layouts!(SourceKey, 8, 20, A, u16, u16);
@@ -197,6 +198,9 @@ unsafe impl<N: NetworkHeader> Pod for FragmentHeaders<N> {}
 
 // SAFETY: all parts are plain data with an even size and an alignment of 2, so there is no padding.
 unsafe impl<N: NetworkHeader> Pod for FragmentHeaders<N, TcpHeader> {}
+
+// SAFETY: all parts are plain data with an even size and an alignment of 2, so there is no padding.
+unsafe impl<N: NetworkHeader> Pod for HeaderSegment<N> {}
 
 /// Number of entries in MACS.
 pub const MACS_CAPACITY: u32 = 1024;

@@ -16,6 +16,7 @@ pub mod layout;
 pub mod limit;
 pub mod link;
 pub mod log;
+pub mod pending_header;
 pub mod proxy;
 pub mod queue;
 pub mod reap_list;

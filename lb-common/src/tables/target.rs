@@ -3,6 +3,7 @@
 use crate::tables::service::ServiceId;
 use crate::wire::addr::{Address, Port};
 pub use crate::wire::eth::Hop;
+use crate::wire::proxy_header::Version;
 
 /// The ID of a target. It is a small number, and is not reused while a flow refers to it.
 #[repr(transparent)]
@@ -100,7 +101,10 @@ pub struct Target<A> {
     /// Index of the target's first entry in SNATS.
     pub first_snat: u16,
     /// Number of the target's entries in SNATS.
-    pub snat_count: u16,
+    pub snat_count: u8,
+    /// Number of the [`Version`] of the PROXY protocol for new connections, or 0 if they get no
+    /// header. In earlier releases, this was the upper byte of [`Self::snat_count`].
+    pub proxy_version: u8,
     /// Weight of the server in relation to the other servers of the service.
     pub weight: u16,
     /// Largest packet on the path to the server, in bytes, or 0 if the size is not known.
@@ -116,6 +120,12 @@ impl<A: Address> Target<A> {
     #[inline(always)]
     pub fn is_installed(&self) -> bool {
         self.port != Port(0)
+    }
+
+    /// Returns the version of the PROXY protocol, or `None` if new connections get no header.
+    #[inline(always)]
+    pub const fn proxy_version(&self) -> Option<Version> {
+        Version::from_number(self.proxy_version)
     }
 
     /// Returns how packets reach the server.

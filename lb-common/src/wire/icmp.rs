@@ -32,7 +32,7 @@ pub struct QuotedTcp {
     pub source: Port,
     /// Destination port.
     pub destination: Port,
-    sequence: [u16; 2],
+    pub(crate) sequence: [u16; 2],
 }
 
 /// An ICMP error with its network header, and the headers of the packet that it quotes.

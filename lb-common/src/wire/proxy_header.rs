@@ -1,13 +1,20 @@
 //! Headers of the PROXY protocol, which give a server the address of its client.
 //!
-//! The specification is `doc/proxy-protocol.txt` of HAProxy.
+//! The specification is `doc/proxy-protocol.txt` of HAProxy. The kernel program and the agent write
+//! headers with the same code.
 
 mod received;
+mod text;
 
-use core::fmt::{self, Write as _};
 use core::net::{IpAddr, Ipv6Addr, SocketAddr};
 
 pub use received::{ParseError, Received, parse};
+
+use crate::base::pod::{bytes_of, bytes_of_mut, load_word, store_word};
+use crate::wire::addr::{Address, Ipv4, Ipv6, Port};
+use crate::wire::checksum::Sum;
+use crate::wire::frame::Headers;
+use crate::wire::key::FlowKey;
 
 /// The first bytes of a header of version 1.
 const SIGNATURE_V1: &[u8] = b"PROXY ";
@@ -32,46 +39,57 @@ pub enum Version {
     V2 = 2,
 }
 
+impl Version {
+    /// Returns the version with this number, or `None` for any other number.
+    #[inline(always)]
+    pub const fn from_number(number: u8) -> Option<Self> {
+        match number {
+            1 => Some(Self::V1),
+            2 => Some(Self::V2),
+            _ => None,
+        }
+    }
+}
+
 /// A header to send.
+#[repr(C, align(8))]
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Header {
-    bytes: [u8; 128],
-    length: usize,
+    /// The header, and zeros after it.
+    words: [u16; Self::CAPACITY / 2],
+    length: u32,
 }
 
 impl Header {
-    const EMPTY: Self = Self {
-        bytes: [0; 128],
+    /// Length of the longest header in bytes: version 1 with IPv6 addresses.
+    pub const LENGTH_MAX: usize = 104;
+    /// A power of two, so that a mask shows the verifier that an offset is valid.
+    const CAPACITY: usize = Self::LENGTH_MAX.next_power_of_two();
+
+    /// No bytes.
+    pub const EMPTY: Self = Self {
+        words: [0; Self::CAPACITY / 2],
         length: 0,
     };
 
     /// Returns the header for a connection from `client` to `destination`. It names IPv4 addresses
     /// if both are IPv4 or IPv4-mapped, and IPv6 addresses otherwise.
     pub fn new(version: Version, client: SocketAddr, destination: SocketAddr) -> Self {
+        fn key<A>([source, destination]: [A; 2], [from, to]: [u16; 2]) -> FlowKey<A> {
+            FlowKey {
+                source,
+                destination,
+                source_port: Port::new(from),
+                destination_port: Port::new(to),
+            }
+        }
         let mut header = Self::EMPTY;
         let ports = [client.port(), destination.port()];
-        match (client.ip().to_canonical(), destination.ip().to_canonical()) {
-            (IpAddr::V4(from), IpAddr::V4(to)) if version == Version::V1 => {
-                _ = write!(
-                    header,
-                    "PROXY TCP4 {from} {to} {} {}\r\n",
-                    ports[0], ports[1]
-                );
+        match [client, destination].map(|address| address.ip().to_canonical()) {
+            [IpAddr::V4(from), IpAddr::V4(to)] => {
+                header.write(version, &key([from, to].map(Ipv4::from), ports));
             }
-            (from, to) if version == Version::V1 => {
-                let (from, to) = (to_ipv6(from), to_ipv6(to));
-                _ = write!(
-                    header,
-                    "PROXY TCP6 {from} {to} {} {}\r\n",
-                    ports[0], ports[1]
-                );
-            }
-            (IpAddr::V4(from), IpAddr::V4(to)) => {
-                header.push_v2(TCP4, &from.octets(), &to.octets(), ports)
-            }
-            (from, to) => {
-                header.push_v2(TCP6, &to_ipv6(from).octets(), &to_ipv6(to).octets(), ports)
-            }
+            both => header.write(version, &key(both.map(to_ipv6).map(Ipv6::from), ports)),
         }
         header
     }
@@ -90,28 +108,92 @@ impl Header {
 
     /// Returns the bytes to send.
     pub fn as_bytes(&self) -> &[u8] {
-        &self.bytes[..self.length]
+        &bytes_of(&self.words)[..self.length as usize]
     }
 
-    fn push(&mut self, bytes: &[u8]) {
-        self.bytes[self.length..][..bytes.len()].copy_from_slice(bytes);
-        self.length += bytes.len();
+    /// Returns the length in bytes.
+    #[inline(always)]
+    pub const fn length(&self) -> u32 {
+        self.length
     }
 
-    fn push_v2(&mut self, family: u8, from: &[u8], to: &[u8], ports: [u16; 2]) {
+    /// Returns the one's complement sum over the header.
+    #[inline(always)]
+    pub fn sum(&self) -> Sum {
+        let words = self.words.iter().take(Self::LENGTH_MAX / 2);
+        words.fold(Sum::default(), |sum, &word| sum.add_u16(word))
+    }
+
+    /// Copies the header to a packet, with zeros after it.
+    #[inline(always)]
+    pub fn copy_to(&self, to: &mut [u16; Self::LENGTH_MAX / 2]) {
+        macro_rules! copy_words {
+            ($($offset:literal)+) => {
+                $(store_word::<$offset, _>(to, load_word::<$offset, _>(&self.words));)+
+            };
+        }
+        copy_words!(0 4 8 12 16 20 24 28 32 36 40 44 48 52 56 60 64 68 72 76 80 84 88 92 96 100);
+    }
+
+    /// Replaces this header by the one for a client whose packets have this `key`. This works in
+    /// place, because the kernel's stack has no room for a header.
+    #[inline(always)]
+    pub fn write<A: Address>(&mut self, version: Version, key: &FlowKey<A>) {
+        *self = Self::EMPTY;
+        match version {
+            Version::V1 => self.push_line(key),
+            Version::V2 => self.push_block(key),
+        }
+    }
+
+    #[inline(always)]
+    fn push_block<A: Address>(&mut self, key: &FlowKey<A>) {
+        let family = if size_of::<A>() == size_of::<Ipv4>() {
+            TCP4
+        } else {
+            TCP6
+        };
         self.push(SIGNATURE_V2);
-        self.push(&[PROXY, family, 0, 2 * from.len() as u8 + 4]);
-        self.push(from);
-        self.push(to);
-        self.push(ports.map(u16::to_be_bytes).as_flattened());
+        self.push(&[PROXY, family, 0, size_of::<FlowKey<A>>() as u8]);
+        for address in [key.source, key.destination] {
+            let Ipv6([a, b, c, d]) = address.mapped();
+            if family == TCP6 {
+                self.push(&a.to_ne_bytes());
+                self.push(&b.to_ne_bytes());
+                self.push(&c.to_ne_bytes());
+            }
+            self.push(&d.to_ne_bytes());
+        }
+        self.push(&key.source_port.0.to_ne_bytes());
+        self.push(&key.destination_port.0.to_ne_bytes());
+    }
+
+    #[inline(always)]
+    fn push(&mut self, bytes: &[u8]) {
+        for &byte in bytes {
+            self.push_times(byte, 1);
+        }
+    }
+
+    /// Appends `byte` 0 or 1 `times`. With 0, the next byte overwrites it.
+    #[inline(always)]
+    fn push_times(&mut self, byte: u8, times: u32) {
+        let offset = self.length as usize % Self::CAPACITY;
+        if let Some(place) = bytes_of_mut(&mut self.words).get_mut(offset) {
+            *place = byte;
+        }
+        self.length = self.length.wrapping_add(times);
     }
 }
 
-impl fmt::Write for Header {
-    fn write_str(&mut self, text: &str) -> fmt::Result {
-        self.push(text.as_bytes());
-        Ok(())
-    }
+/// A segment with room for the longest header. The kernel's verifier needs a constant length for
+/// each access to a packet, so a packet first grows to this size, and is truncated afterwards.
+#[repr(C)]
+#[derive(Clone, Copy, Debug)]
+pub struct HeaderSegment<N> {
+    headers: Headers<N>,
+    pub(crate) options: [[u16; 2]; 3],
+    pub(crate) payload: [u16; Header::LENGTH_MAX / 2],
 }
 
 const fn to_ipv6(address: IpAddr) -> Ipv6Addr {

@@ -4,7 +4,7 @@ use core::ops::BitOr;
 
 use network_types::tcp::TcpHdr;
 
-use crate::base::pod::{bytes_of, load_word, split, store_word};
+use crate::base::pod::{bytes_of, load_word, opaque, split, store_word};
 use crate::wire::addr::{Address, Port};
 use crate::wire::checksum::{Sum, plus};
 use crate::wire::network::TCP;
@@ -52,6 +52,19 @@ impl TcpHeader {
     pub fn set_numbers(&mut self, sequence: u32, acknowledgment: u32) {
         self.sequence = split(sequence.to_be());
         self.acknowledgment = split(acknowledgment.to_be());
+    }
+
+    /// Returns the sum over this header without its checksum field.
+    #[inline(always)]
+    pub fn sum(&self) -> Sum {
+        Sum::default()
+            .add_u16(self.source.0)
+            .add_u16(self.destination.0)
+            .add_u32(self.sequence().to_be())
+            .add_u32(self.acknowledgment().to_be())
+            .add_u16(u16::from_ne_bytes([self.data_offset, self.flags.0]))
+            .add_u16(self.window)
+            .add_u16(self.urgent)
     }
 
     /// Returns the length of the header in bytes, including options. This is the value in the
@@ -164,6 +177,31 @@ impl TcpOptions {
             };
         }
         copy_words!(0 4 8 12 16 20 24 28 32 36);
+    }
+
+    /// Returns the last 12 bytes of the options as three words.
+    #[inline(always)]
+    pub fn last_words(&self) -> [u32; 3] {
+        [
+            load_word::<28, _>(self),
+            load_word::<32, _>(self),
+            load_word::<36, _>(self),
+        ]
+    }
+
+    /// Returns the sum over the options, which are `length` bytes long.
+    #[inline(always)]
+    pub fn sum(&self, length: u32) -> Sum {
+        let mut sum = Sum::default();
+        macro_rules! add_words {
+            ($($offset:literal)+) => {$(
+                // 1 if the word is an option, and else 0. The kernel's verifier would follow a branch.
+                let is_option = opaque(opaque(length + $offset + (64 - Self::LENGTH_MAX as u32)) >> 6 & 1);
+                sum = sum.add_u32(load_word::<$offset, _>(self).wrapping_mul(is_option));
+            )+};
+        }
+        add_words!(0 4 8 12 16 20 24 28 32 36);
+        sum
     }
 
     /// Returns the offset of the first option of this `kind`. There are `length` bytes of options.

@@ -49,7 +49,7 @@ pub const TO_CLIENT: Hop = hop(8, 1);
 const fn hop(neighbour: u16, ifindex: u32) -> Hop {
     Hop {
         destination: Mac([neighbour; 3]),
-        source: Mac([1; 3]),
+        source: Mac([2; 3]),
         ifindex,
     }
 }

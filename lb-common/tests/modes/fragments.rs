@@ -9,7 +9,7 @@ use lb_common::wire::tcp::Flags;
 use crate::fixtures::*;
 
 /// Splits a frame into fragments with up to 48 bytes of data.
-fn split<A: Family>(frame: &[u8], identification: u8) -> Vec<Vec<u8>> {
+pub fn split<A: Family>(frame: &[u8], identification: u8) -> Vec<Vec<u8>> {
     let (headers, data) = frame.split_at(14 + usize::from(A::Header::LENGTH));
     let fragment = |(offset, part): (usize, &[u8])| {
         let mut frame = headers.to_vec();

@@ -18,3 +18,4 @@ mod local;
 mod mtu;
 mod multipath;
 mod resets;
+mod send_proxy;

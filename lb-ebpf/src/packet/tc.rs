@@ -123,21 +123,6 @@ impl TcPacket {
         unsafe { (*self.context.skb.skb).gso_size }
     }
 
-    /// Returns whether the TCP checksum is partial or complete, which only the kernel knows. The
-    /// test asks the kernel for a change outside of the pseudo header, which it applies only to a
-    /// complete checksum. So the caller must restore or overwrite the checksum field afterwards.
-    #[inline(always)]
-    fn checksum_form<A: Address>(&mut self) -> Option<ChecksumForm> {
-        let before = self.headers::<A>()?.1.tcp.checksum;
-        self.change_checksum::<A>(1, 0)?;
-        let after = self.headers::<A>()?.1.tcp.checksum;
-        Some(if before == after {
-            ChecksumForm::Partial
-        } else {
-            ChecksumForm::Complete
-        })
-    }
-
     /// Returns the sum over the network and TCP header.
     #[inline(always)]
     fn headers_sum<A: Address>(&mut self) -> Option<Sum> {
@@ -317,10 +302,10 @@ impl Packet for TcPacket {
     }
 
     #[inline(always)]
-    fn reset<A: Address>(&mut self, _: PartialChecksum) -> Option<()> {
+    fn reset<A: Address>(&mut self, partial: PartialChecksum) -> Option<()> {
         self.truncate::<A>()?;
         let before = self.headers_sum::<A>()?;
-        let form = self.checksum_form::<A>()?;
+        let form = self.checksum_form::<A>(partial)?;
         emit::reset::<A>(self.headers::<A>()?.1, form);
         let after = self.headers_sum::<A>()?;
         self.update_packet_sum(after.subtract(before).fold());
@@ -328,17 +313,38 @@ impl Packet for TcPacket {
     }
 
     #[inline(always)]
-    fn quoted_sum<A: Address>(&mut self, _: PartialChecksum) -> Option<Sum> {
+    fn quoted_sum<A: Address>(&mut self, partial: PartialChecksum) -> Option<Sum> {
         let checksum = self.headers::<A>()?.1.tcp.checksum;
-        let form = self.checksum_form::<A>()?;
+        let form = self.checksum_form::<A>(partial)?;
         let headers = self.headers::<A>()?.1;
         headers.tcp.checksum = checksum;
         Some(headers.quoted_sum(form))
     }
 
+    /// Returns whether the TCP checksum is partial or complete, which only the kernel knows. The
+    /// test asks the kernel for a change outside of the pseudo header, which it applies only to a
+    /// complete checksum.
     #[inline(always)]
-    fn truncate<A: Address>(&mut self) -> Option<()> {
-        let new_length = self.network + Headers::<A::Header>::LENGTH;
+    fn checksum_form<A: Address>(&mut self, _: PartialChecksum) -> Option<ChecksumForm> {
+        let before = self.headers::<A>()?.1.tcp.checksum;
+        self.change_checksum::<A>(1, 0)?;
+        let after = self.headers::<A>()?.1.tcp.checksum;
+        Some(if before == after {
+            ChecksumForm::Partial
+        } else {
+            ChecksumForm::Complete
+        })
+    }
+
+    /// The helper can also extend a packet. It discards the sum that a NIC has computed.
+    #[inline(always)]
+    fn reserve<A: Address>(&mut self, length: usize, _: ChecksumForm) -> Option<()> {
+        self.shorten(length)
+    }
+
+    #[inline(always)]
+    fn shorten(&mut self, length: usize) -> Option<()> {
+        let new_length = self.network + length;
         // SAFETY: the context is the one that the kernel called us with. `&mut self` excludes any
         // reference to the packet.
         let status = unsafe { bpf_skb_change_tail(self.context.skb.skb, new_length as u32, 0) };

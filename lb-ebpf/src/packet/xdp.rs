@@ -12,7 +12,7 @@ use lb_common::tables::layout::Pod;
 use lb_common::tables::queue::QueuedFrame;
 use lb_common::tables::verdict::PacketAction;
 use lb_common::wire::addr::Address;
-use lb_common::wire::checksum::Sum;
+use lb_common::wire::checksum::{ChecksumForm, Sum};
 use lb_common::wire::eth::{EthernetHeader, VlanTag};
 use lb_common::wire::frame::Headers;
 use lb_common::wire::network::NetworkHeader as _;
@@ -38,6 +38,29 @@ impl XdpPacket {
         let (from, to) = (self.context.at::<T>(from)?, self.context.at::<T>(to)?);
         // SAFETY: `at` has checked both ranges, and the whole value is read before it is written.
         unsafe { to.write(from.read()) };
+        Some(())
+    }
+
+    /// Inserts `length` bytes before the network header.
+    #[inline(always)]
+    fn extend_front(&mut self, length: usize) -> Option<()> {
+        // SAFETY: the context is the one that the kernel called us with. `&mut self` excludes any
+        // reference to the packet.
+        let status = unsafe {
+            bpf_xdp_adjust_head(self.context.as_ptr().cast(), (length as i32).wrapping_neg())
+        };
+        if status != 0 {
+            return None;
+        }
+        self.length += length;
+        self.copy::<EthernetHeader>(length, 0)?;
+        for tag in 0..VlanTag::MAX {
+            let offset = EthernetHeader::LENGTH + tag * VlanTag::LENGTH;
+            if offset >= self.network {
+                break;
+            }
+            self.copy::<VlanTag>(length + offset, offset)?;
+        }
         Some(())
     }
 
@@ -235,8 +258,22 @@ impl Packet for XdpPacket {
     }
 
     #[inline(always)]
-    fn truncate<A: Address>(&mut self) -> Option<()> {
-        let new_length = self.network + Headers::<A::Header>::LENGTH;
+    fn reserve<A: Address>(&mut self, length: usize, form: ChecksumForm) -> Option<()> {
+        // The helper can also extend a packet, but some buffers have no room at their end.
+        if self.shorten(length).is_some() {
+            return Some(());
+        }
+        // The kernel has stored the position of a partial checksum, so its header must not move.
+        if form == ChecksumForm::Partial {
+            return None;
+        }
+        self.truncate::<A>()?;
+        self.extend_front(length - Headers::<A::Header>::LENGTH)
+    }
+
+    #[inline(always)]
+    fn shorten(&mut self, length: usize) -> Option<()> {
+        let new_length = self.network + length;
         let excess = self.length as i32 - new_length as i32;
         // SAFETY: the kernel called us with this context, and `&mut self` excludes references.
         let status =
@@ -250,27 +287,7 @@ impl Packet for XdpPacket {
 
     #[inline(always)]
     fn prepend<T: Pod>(&mut self, header: &T) -> Option<()> {
-        let header_length = size_of::<T>();
-        // SAFETY: the context is the one that the kernel called us with. `&mut self` excludes any
-        // reference to the packet.
-        let status = unsafe {
-            bpf_xdp_adjust_head(
-                self.context.as_ptr().cast(),
-                (header_length as i32).wrapping_neg(),
-            )
-        };
-        if status != 0 {
-            return None;
-        }
-        self.length += header_length;
-        self.copy::<EthernetHeader>(header_length, 0)?;
-        for tag in 0..VlanTag::MAX {
-            let offset = EthernetHeader::LENGTH + tag * VlanTag::LENGTH;
-            if offset >= self.network {
-                break;
-            }
-            self.copy::<VlanTag>(header_length + offset, offset)?;
-        }
+        self.extend_front(size_of::<T>())?;
         let header_start = self.context.at::<T>(self.network)?;
         // SAFETY: `at` has checked the range, and for the alignment see `Buffer::windows`.
         unsafe { header_start.write(*header) };

@@ -37,11 +37,13 @@ fn run_rows<A: Family>(kernel: &mut Kernel, rows: Vec<Row<A>>) -> Result<String>
 fn at_tc<A: Address>(mut rows: Vec<Row<A>>) -> Vec<Row<A>> {
     rows.retain(|row| can_run_at_tc(&row.packet));
     for row in &mut rows {
+        let grows_in_front = !row.has_proxy_header();
         let observed = &mut row.expected.observed;
         *observed = observed.clone().at_tc();
         // The kernel cannot add headroom behind a VLAN tag in the packet data.
         let frame = observed.frame.as_ref();
-        if has_vlan_tag(&row.packet) && frame.is_some_and(|frame| frame.len() > row.packet.len()) {
+        let grows = frame.is_some_and(|frame| frame.len() > row.packet.len());
+        if has_vlan_tag(&row.packet) && grows && grows_in_front {
             *observed = ObservedPacket {
                 reason: Reason::Unfinished,
                 action: PacketAction::Drop,

@@ -40,6 +40,12 @@ fn forwarding_rows<A: Family>(mut rows: Vec<Row<A>>) -> Vec<Row<A>> {
 fn the_sum_that_a_nic_has_computed_stays_correct() {
     fn check<A: Family>(kernel: &mut Kernel, rows: Vec<Row<A>>) {
         for row in forwarding_rows(rows) {
+            // The kernel discards the sum if the length changes, but its test still compares it.
+            let frame = row.expected.observed.frame.as_ref();
+            if frame.is_some_and(|frame| frame.len() != row.packet.len()) && row.has_proxy_header()
+            {
+                continue;
+            }
             kernel.install(&row.given).unwrap();
             let program = kernel.tc_program().unwrap().fd().unwrap();
             match keeps_packet_sum(program.as_fd(), &row.packet) {

@@ -65,7 +65,16 @@ pub fn run_egress<A: Family>(tables: &FakeTables<A>, packet: &[u8]) -> ObservedP
     let mut frame = FakePacket::arriving(packet, NIC);
     let verdict = process_reply(&mut frame, tables, PartialChecksum::Keep, NOW);
     let verdict = verdict.unwrap_or(Verdict::without_service(Reason::NotOurs));
-    observed(PacketResult::not_sent(verdict), &frame)
+    let observed = observed(PacketResult::not_sent(verdict), &frame);
+    match verdict.reason {
+        // The hook redirects the header to the ingress of its NIC.
+        Reason::HeaderRepeated => ObservedPacket {
+            action: PacketAction::Transmit,
+            exit: ExitNic::Unknown,
+            ..observed
+        },
+        _ => observed,
+    }
 }
 
 fn observed(result: PacketResult, frame: &FakePacket) -> ObservedPacket {

@@ -12,7 +12,7 @@ use super::table_state::{
 use super::{Row, row};
 
 /// The leg to the server. The frame is still addressed to this host.
-const TO_LOCAL_SERVER: Leg = Leg {
+pub(super) const TO_LOCAL_SERVER: Leg = Leg {
     destination: SERVER,
     ..FROM_CLIENT
 };

@@ -25,6 +25,7 @@ mod rejected;
 mod reset;
 mod retry;
 pub mod scapy;
+mod send_proxy;
 pub mod trace;
 mod unsupported;
 mod unsupported_ipv6;
@@ -199,6 +200,7 @@ pub fn ipv4(partial: PartialChecksum) -> Vec<Row> {
     [
         common_rows(partial),
         icmp::rows(),
+        send_proxy::rows(partial),
         unsupported::rows(),
         scapy::rows(),
     ]
@@ -212,6 +214,7 @@ pub fn ipv6(partial: PartialChecksum) -> Vec<Row<Ipv6>> {
     let common = common.iter().map(Row::over_ipv6);
     common
         .chain(icmp::rows())
+        .chain(send_proxy::rows(partial))
         .chain(unsupported_ipv6::rows())
         .collect()
 }
@@ -362,6 +365,15 @@ impl<A: Address> RowBuilder<A> {
 }
 
 impl<A: Address> Row<A> {
+    /// Returns true if a target of the row has the PROXY protocol, so the end of a packet may change.
+    #[must_use]
+    pub fn has_proxy_header(&self) -> bool {
+        self.given
+            .targets
+            .values()
+            .any(|target| target.proxy_version != 0)
+    }
+
     /// Changes the row to an outgoing packet of this host.
     fn at_egress(self) -> Self {
         Self {

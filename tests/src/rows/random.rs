@@ -5,6 +5,7 @@ use std::net::{IpAddr, Ipv4Addr};
 use lb_common::tables::flow::{Direction, FlowKey, Progress};
 use lb_common::tables::service::{Algorithm, Options, Rule};
 use lb_common::tables::target::{Mode, TargetId};
+use lb_common::wire::proxy_header::Version;
 
 use super::connections::Connections;
 use super::family::Family;
@@ -17,6 +18,7 @@ use super::icmp_message::{
     UNREACHABLE, message, quote, set_icmp_checksum,
 };
 use super::kernel::FRAME_MAX;
+use super::send_proxy::with_pending_header;
 use super::table_state::{
     CLIENT, CLIENT_MAC, FLOWS_MAX, FROM_CLIENT, FROM_SERVER, NIC, OTHER_CLIENT, SECOND_TARGET,
     SERVER, SERVICE, SLOT, TARGET, TableState, VIP,
@@ -86,7 +88,12 @@ pub fn random_tables(random: &mut Random) -> TableState {
             Progress::RESET,
         ])),
     };
-    let tables = tables.with_retries(random.one_of(&[0, 1, 3]));
+    let mut tables = tables.with_retries(random.one_of(&[0, 1, 3]));
+    if random.once_in(4) && tables.targets[&TARGET].mode().sees_replies() {
+        let version = random.one_of(&[Version::V1, Version::V2]);
+        tables = tables.target(|target| target.proxy_version = version as u8);
+        tables = with_pending_header(tables, version, 28, random.one_of(&[0, 0, 99]));
+    }
     let free_entries = random.below(5);
     if random.once_in(3) && tables.connections.flows.len() + free_entries <= FLOWS_MAX {
         return change_tables(random, tables.with_room_for(free_entries));

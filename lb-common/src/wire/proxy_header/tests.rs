@@ -98,7 +98,27 @@ fn invalid_headers_are_not_incomplete() {
     }
 }
 
+#[test]
+fn every_pattern_of_zero_groups_has_the_short_form() {
+    for zeros in 0..=u8::MAX {
+        let groups: [u16; 8] = core::array::from_fn(|at| u16::from(zeros >> at & 1 == 0) * 0xabcd);
+        let client = SocketAddr::new(groups.into(), 65_535);
+        let header = Header::new(Version::V1, client, client);
+        let expected = format!("PROXY TCP6 {0} {0} 65535 65535\r\n", client.ip());
+        assert_eq!(header.as_bytes(), expected.as_bytes());
+    }
+}
+
 proptest! {
+    #[test]
+    fn numbers_have_no_leading_zeros(client in any_address(), port in any::<u16>()) {
+        let (ip, family) = (client.ip(), if client.is_ipv4() { 4 } else { 6 });
+        let header = Header::new(Version::V1, client, SocketAddr::new(ip, port));
+        let expected = format!("PROXY TCP{family} {ip} {ip} {} {port}\r\n", client.port());
+        prop_assert_eq!(header.as_bytes(), expected.as_bytes());
+        prop_assert_eq!(header.sum(), crate::wire::checksum::sum(expected.as_bytes()));
+    }
+
     #[test]
     fn a_header_is_incomplete_until_its_last_byte(client in any_address(), vip in any_address()) {
         for version in [Version::V1, Version::V2] {

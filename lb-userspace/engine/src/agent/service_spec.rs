@@ -71,6 +71,7 @@ impl Agent {
                 is_proxied: service.mode == Mode::Proxy,
             },
             mode: service.mode,
+            send_proxy: pool_config.send_proxy,
             rules: service.rules.clone(),
             half_length: slot_count::slots_per_table(service.route, service.algorithm, pool_config),
             servers: reachable.collect(),

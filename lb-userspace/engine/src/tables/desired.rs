@@ -12,7 +12,7 @@ use ipnet::IpNet;
 use lb_common::tables::service::ServiceId;
 use lb_common::tables::target::TargetId;
 use lb_config::slot_count::{self, HalfLengths};
-use lb_config::{Access, Mode, Route};
+use lb_config::{Access, Mode, ProxyVersion, Route};
 
 use crate::event::NextHop;
 use crate::tables::ids::IdAllocator;
@@ -31,6 +31,8 @@ pub struct ServiceSpec {
     pub settings: Settings,
     /// How packets reach its servers.
     pub mode: Mode,
+    /// The header of the PROXY protocol for new connections. `None`: no header.
+    pub send_proxy: Option<ProxyVersion>,
     /// Access rules by client address.
     pub rules: BTreeMap<IpNet, Access>,
     /// Length of each of the service's two halves in SLOTS: see `slot_allocator`. The length only
@@ -53,6 +55,7 @@ impl ServiceSpec {
         let settings = |spec: &Self| (spec.route, spec.settings, spec.mode, spec.half_length);
         !self.is_single()
             && settings(self) == settings(previous)
+            && self.send_proxy == previous.send_proxy
             && self.rules == previous.rules
             && self.usable_servers().ne(previous.usable_servers())
     }
@@ -237,6 +240,7 @@ fn add_targets(
             listen: spec.listen,
             server: server_spec.server,
             mode,
+            send_proxy: spec.send_proxy,
             weight: server_spec.weight,
             max_connections: server_spec.max_connections,
             accepts: server_spec.usable,

@@ -8,7 +8,7 @@ use std::time::Duration;
 use ipnet::IpNet;
 use lb_common::tables::service::ServiceId;
 use lb_common::tables::target::TargetId;
-use lb_config::{Access, Algorithm, Mode, RejectAction, SourceLimits};
+use lb_config::{Access, Algorithm, Mode, ProxyVersion, RejectAction, SourceLimits};
 
 use crate::event::NextHop;
 
@@ -90,6 +90,8 @@ pub struct TargetEntry {
     pub server: SocketAddr,
     /// How packets reach the server.
     pub mode: Mode,
+    /// The header of the PROXY protocol for new connections. `None`: no header.
+    pub send_proxy: Option<ProxyVersion>,
     /// Weight, relative to the other servers.
     pub weight: u32,
     /// Limit of open connections. `None`: no limit.

@@ -321,6 +321,7 @@ impl State {
                 listen: target.listen,
                 server: target.server,
                 mode: Mode::Proxy,
+                send_proxy: None,
                 weight: 1,
                 max_connections: None,
                 accepts: target.accepts,

@@ -211,6 +211,7 @@ fn translate_target<A: Address, B: Family>(target: &Target<A>) -> Target<B> {
         service: target.service,
         first_snat: target.first_snat,
         snat_count: target.snat_count,
+        proxy_version: target.proxy_version,
         weight: target.weight,
         mtu: target.mtu,
         mode: target.mode,

@@ -168,6 +168,21 @@ impl Tcp {
         self
     }
 
+    /// Sets the fields as in a segment that the kernel program has built from another one: no
+    /// identification, and a new time to live.
+    #[must_use]
+    pub fn rebuilt(mut self) -> Self {
+        (self.identification, self.ttl) = (0, 64);
+        self
+    }
+
+    /// Sets the receive window.
+    #[must_use]
+    pub fn window(mut self, window: u16) -> Self {
+        self.window = window;
+        self
+    }
+
     /// Sets the VLAN tags (802.1Q, 802.1ad), the outermost first.
     #[must_use]
     pub fn tags(mut self, tags: &[[u8; 4]]) -> Self {

@@ -486,6 +486,7 @@ pub fn target(server: (IpAddr, u16), mac: MacAddress) -> Target<Ipv4> {
         vip: Ipv4::map_address(VIP.0),
         vip_port: Port::new(VIP.1),
         snat_count: 1,
+        proxy_version: 0,
         service: SERVICE,
         hop: hop(mac),
         weight: 1,

@@ -15,8 +15,9 @@ use crate::rows::{ExitNic, ObservedPacket};
 /// minus headroom and tailroom.
 pub const FRAME_MAX: usize = 3520;
 
-/// Maximum number of bytes that a program adds to a frame: an IPv6 and an ICMP header.
-const GROWTH: usize = 48;
+/// Maximum number of bytes that a program adds to a frame: the longest header of the PROXY protocol,
+/// and timestamps.
+const GROWTH: usize = 116;
 
 const XDP_ABORTED: u32 = 0;
 const XDP_DROP: u32 = 1;

@@ -31,6 +31,7 @@ fn service_spec(port: u16, route: Route, reachable: &[u8], usable: &[u8]) -> Ser
         route,
         settings: Settings::default(),
         mode: Mode::Nat,
+        send_proxy: None,
         rules: BTreeMap::new(),
         half_length: 16_384,
         servers: reachable.collect(),

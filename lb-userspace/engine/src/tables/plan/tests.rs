@@ -75,6 +75,7 @@ fn target(id: TargetId, accepts: bool) -> TargetEntry {
         listen: listen(0),
         server: SocketAddr::from(([10, 0, 0, id.0 as u8], 80)),
         mode: Mode::Nat,
+        send_proxy: None,
         weight: 1,
         max_connections: None,
         accepts,

@@ -170,7 +170,10 @@ fn client_hop<A: Family>(
     flows: &FamilyFlows<A>,
     reply_key: &FlowKey<A>,
 ) -> io::Result<Option<Hop>> {
-    Ok(flows.flow(reply_key)?.map(|reply| reply.hop))
+    Ok(flows.flow(reply_key)?.map(|mut reply| {
+        reply.hop.set_header_mark(false);
+        reply.hop
+    }))
 }
 
 #[cfg(test)]

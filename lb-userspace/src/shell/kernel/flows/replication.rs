@@ -13,6 +13,7 @@ use aya::programs::ProgramFd;
 use lb_common::base::mapped::Mapped;
 use lb_common::tables::flow::{Direction, Flow, FlowKey, Progress, TargetVersion, Tick};
 use lb_common::tables::layout::bytes_of;
+use lb_common::tables::pending_header::PendingHeader;
 use lb_common::tables::reap_list::Candidate;
 use lb_common::tables::replication::{
     CHANGES_CAPACITY, REPLICATED_MAX, ReplicaMark, ReplicatedConnection, ReplicationResult,
@@ -207,7 +208,10 @@ impl<'a> Reporter<'a> {
     ) -> io::Result<()> {
         let mut targets = flows.targets();
         for (key, flow) in entries {
+            // The other balancer could not repeat a lost header. The kernel program records a change
+            // when the server has acknowledged the header.
             if flow.direction() == Direction::Reply
+                || PendingHeader::of_flow(flow).is_some()
                 || self.excluded.contains(flow)
                 || self.generations.is_stale(flow)?
             {

@@ -8,7 +8,8 @@ use lb_common::tables::service::{self, Options, Prefix, Service, ServiceId};
 use lb_common::tables::target::{self, Target};
 use lb_common::tables::timeouts::Timeouts;
 use lb_common::wire::addr::{Address, Port};
-use lb_config::{Access, Algorithm, Mode, Rate, RejectAction, SourceLimits};
+use lb_common::wire::proxy_header::Version;
+use lb_config::{Access, Algorithm, Mode, ProxyVersion, Rate, RejectAction, SourceLimits};
 use lb_engine::{NextHop, ServiceEntry, Settings, TargetEntry};
 
 use super::family::socket_address;
@@ -144,7 +145,10 @@ pub(crate) fn kernel_target<A: Address>(
         vip_port: Port::new(entry.listen.port()),
         service: entry.service,
         first_snat,
-        snat_count: snats,
+        snat_count: snats as u8,
+        proxy_version: entry
+            .send_proxy
+            .map_or(0, |version| Version::from(version) as u8),
         weight: u16::try_from(entry.weight).unwrap_or(u16::MAX),
         mtu: entry.next_hop.mtu,
         mode: match entry.mode {
@@ -174,6 +178,10 @@ pub(super) fn target_entry<A: Address>(target: &Target<A>, snat: A) -> TargetEnt
         listen: socket_address(target.vip, target.vip_port),
         server: socket_address(target.server, target.port),
         mode,
+        send_proxy: target.proxy_version().map(|version| match version {
+            Version::V1 => ProxyVersion::V1,
+            Version::V2 => ProxyVersion::V2,
+        }),
         weight: target.weight.into(),
         max_connections: (target.connections_max != 0).then_some(target.connections_max),
         accepts: target.accepts_connections != 0,

@@ -181,6 +181,8 @@ pub const fn failure_state(reason: Reason) -> Option<&'static str> {
         | Reason::Unfinished
         | Reason::RefusalWithheld
         | Reason::Redispatched
+        | Reason::HeaderRepeated
+        | Reason::HeaderPending
         | Reason::Queued => None,
     }
 }
