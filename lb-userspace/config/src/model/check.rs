@@ -31,6 +31,9 @@ pub struct Check {
     /// Whether the port for clients' connections must accept connections, too, if it differs from
     /// the check port. Default true.
     pub service_port: bool,
+    /// Whether checks begin with a header of the PROXY protocol. For the default, see
+    /// [`Pool::check_proxy_version`](super::Pool::check_proxy_version).
+    pub send_proxy: Option<bool>,
     /// Time from the start of a check to the start of the next one. Default 1 s.
     #[serde(serialize_with = "print::duration")]
     pub interval: Duration,
@@ -94,6 +97,7 @@ impl Check {
             login: None,
             port: None,
             service_port: true,
+            send_proxy: None,
             interval: Self::INTERVAL,
             fast_interval: Self::default_fast_interval(Self::INTERVAL),
             queue_interval: Self::default_fast_interval(Self::INTERVAL),

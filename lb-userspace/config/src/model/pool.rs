@@ -154,6 +154,20 @@ impl Server {
 impl Pool {
     /// Default of `dns_interval`.
     pub const DNS_INTERVAL: Duration = Duration::from_secs(60);
+
+    /// Returns the header of the PROXY protocol for connections to the check port of `server`.
+    ///
+    /// As in HAProxy, a separate check port only gets a header if the check asks for it. That header
+    /// has version 1 if the pool has no `send_proxy`.
+    pub fn check_proxy_version(&self, server: &Server) -> Option<ProxyVersion> {
+        match self.check.send_proxy {
+            Some(true) => self.send_proxy.or(Some(ProxyVersion::V1)),
+            Some(false) => None,
+            None => self
+                .send_proxy
+                .filter(|_| server.check_address == server.address),
+        }
+    }
 }
 
 /// Allowed values of `weight`, as in HAProxy except for 0.

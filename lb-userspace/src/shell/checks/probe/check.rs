@@ -170,7 +170,10 @@ impl Check {
             .unwrap_or(check.timeout)
             .min(check.timeout);
         let deadline = deadline.min(Instant::now() + limit);
-        let stream = connect_in_time(server, self.server.ports, purpose, (deadline, limit)).await;
+        let Peer {
+            ports, send_proxy, ..
+        } = self.server;
+        let stream = connect_in_time(server, ports, purpose, send_proxy, (deadline, limit)).await;
         stream.map_err(|result| attribute_delay(result, deadline))
     }
 

@@ -6,6 +6,8 @@ use std::ops::RangeInclusive;
 use std::os::fd::AsRawFd;
 use std::time::Duration;
 
+use lb_common::wire::proxy_header::Header;
+use lb_config::ProxyVersion;
 use lb_engine::Outcome;
 use tokio::io::AsyncWriteExt as _;
 use tokio::net::{TcpSocket, TcpStream};
@@ -72,12 +74,15 @@ pub enum Purpose {
 /// saves a packet. For a port probe, that ACK is never sent. The reset replaces it, and the
 /// server's program never sees the connection. HAProxy does the same.
 ///
+/// All other connections begin with the header of the PROXY protocol, if `send_proxy` has a version.
+///
 /// # Errors
 /// The connection failed. [`explain_error`] describes the error.
 pub async fn connect(
     server: SocketAddr,
     ports: SourcePorts,
     purpose: Purpose,
+    send_proxy: Option<ProxyVersion>,
 ) -> io::Result<TcpStream> {
     let socket = match server {
         SocketAddr::V4(_) => TcpSocket::new_v4()?,
@@ -93,7 +98,13 @@ pub async fn connect(
         }
         Purpose::Listen => {}
     }
-    socket.connect(server).await
+    let mut stream = socket.connect(server).await?;
+    if let Some(version) = send_proxy.filter(|_| purpose != Purpose::ProbePort) {
+        let header = Header::for_check(version.into(), stream.local_addr()?, server);
+        // The server may have answered and closed already. Reading returns the error if there is one.
+        let _ = stream.write_all(header.as_bytes()).await;
+    }
+    Ok(stream)
 }
 
 /// Like [`connect`], with a deadline. `limit` is the allowed time, for the message.
@@ -104,9 +115,10 @@ pub async fn connect_in_time(
     server: SocketAddr,
     ports: SourcePorts,
     purpose: Purpose,
+    send_proxy: Option<ProxyVersion>,
     (deadline, limit): (Instant, Duration),
 ) -> Result<TcpStream, (Outcome, String)> {
-    match timeout_at(deadline, connect(server, ports, purpose)).await {
+    match timeout_at(deadline, connect(server, ports, purpose, send_proxy)).await {
         Ok(stream) => stream.map_err(|error| explain_error(&error)),
         Err(_) => Err((
             Outcome::ConnectTimeout,
@@ -237,7 +249,9 @@ mod tests {
             highest: 40_099,
         };
         let server = listener.local_addr().unwrap();
-        let stream = connect(server, ports, Purpose::Request).await.unwrap();
+        let stream = connect(server, ports, Purpose::Request, None)
+            .await
+            .unwrap();
         let port = stream.local_addr().unwrap().port();
         assert!((40_000..=40_099).contains(&port), "{port}");
     }

@@ -23,7 +23,7 @@ pub struct Inspector {
 impl Inspector {
     /// Prepares requests to `server` with the settings of `pool`.
     pub fn new(pool: &Pool, server: &Server) -> Self {
-        let peer = PoolCredentials::new(pool).to_server(server, source_ports());
+        let peer = PoolCredentials::new(pool).to_server(pool, server, source_ports());
         let check = Check::new(server, peer.clone(), &Arc::new(CheckSettings::new(pool)));
         let list = MemberListRequest::new(pool, server, &peer, check.database());
         Self { check, list }
@@ -50,7 +50,7 @@ impl Inspector {
 /// The reason why it does not.
 pub async fn probe_port(address: SocketAddr, limit: Duration) -> Result<(), String> {
     let time = (Instant::now() + limit, limit);
-    let stream = connect_in_time(address, source_ports(), Purpose::ProbePort, time).await;
+    let stream = connect_in_time(address, source_ports(), Purpose::ProbePort, None, time).await;
     stream.map(drop).map_err(|(_, why)| why)
 }
 

@@ -57,7 +57,7 @@ use check::{Check, CheckSettings};
 use connect::SourcePorts;
 use database::Database;
 use discover::MemberListRequest;
-use lb_config::{Config, Pool, PoolName, RoleCheck, Server, ServerKey, ServerName};
+use lb_config::{Config, Pool, PoolName, ProxyVersion, RoleCheck, Server, ServerKey, ServerName};
 use lb_engine::{CheckInterval, Event, WatchReport};
 use limits::ConnectionLimits;
 use member_hosts::MemberHosts;
@@ -111,6 +111,7 @@ struct ProbeSettings {
     role: Option<RoleCheck>,
     address: SocketAddr,
     check_address: SocketAddr,
+    send_proxy: Option<ProxyVersion>,
     agent_address: Option<SocketAddr>,
 }
 
@@ -121,6 +122,7 @@ impl ProbeSettings {
             role: pool.role.clone(),
             address: server.address,
             check_address: server.check_address,
+            send_proxy: pool.check_proxy_version(server),
             agent_address: server.agent_address,
         }
     }
@@ -207,7 +209,7 @@ impl Probes {
                     )
                 });
             let name = server_key(pool, server);
-            let peer = credentials.to_server(server, self.ports);
+            let peer = credentials.to_server(pool, server, self.ports);
             let agent = credentials.to_agent(server, self.ports);
             let settings = ProbeSettings::new(pool, server);
             let intervals = Intervals {

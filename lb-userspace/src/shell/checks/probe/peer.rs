@@ -8,7 +8,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Instant;
 
-use lb_config::{Pool, Secrets, Server};
+use lb_config::{Pool, ProxyVersion, Secrets, Server};
 use parking_lot::Mutex;
 use tokio::net::TcpStream;
 use tokio_rustls::TlsConnector;
@@ -54,14 +54,12 @@ impl PoolCredentials {
     }
 
     /// Returns how to reach the check port of `server`.
-    pub fn to_server(&self, server: &Server, ports: SourcePorts) -> Peer {
-        Peer::new(
-            server.check_address,
-            ports,
-            self.checks.as_ref(),
-            &self.secrets,
-            server,
-        )
+    pub fn to_server(&self, pool: &Pool, server: &Server, ports: SourcePorts) -> Peer {
+        let (address, files) = (server.check_address, self.checks.as_ref());
+        Peer {
+            send_proxy: pool.check_proxy_version(server),
+            ..Peer::new(address, ports, files, &self.secrets, server)
+        }
     }
 
     /// Returns how to reach the port for the agent check of `server`, or `None` if it has none.
@@ -83,6 +81,8 @@ pub struct Peer {
     /// IP address and port.
     pub address: SocketAddr,
     pub ports: SourcePorts,
+    /// The header of the PROXY protocol with which connections begin.
+    pub send_proxy: Option<ProxyVersion>,
     /// `None` if no TLS, no headers and no login are configured.
     security: Option<Arc<PeerSecurity>>,
     secrets: Arc<Secrets>,
@@ -148,6 +148,7 @@ impl Peer {
         Self {
             address,
             ports,
+            send_proxy: None,
             security,
             secrets: Arc::clone(secrets),
         }
@@ -159,6 +160,7 @@ impl Peer {
         Self {
             address,
             ports: SourcePorts::outside(&(1024..=32_767)),
+            send_proxy: None,
             security: None,
             secrets: Arc::default(),
         }
@@ -170,7 +172,7 @@ impl Peer {
     /// The connection or the handshake failed. [`explain_error`](super::connect::explain_error)
     /// describes the error.
     pub async fn connect(&self, purpose: Purpose) -> io::Result<Stream> {
-        let stream = connect(self.address, self.ports, purpose).await?;
+        let stream = connect(self.address, self.ports, purpose, self.send_proxy).await?;
         self.start_tls(stream).await
     }
 

@@ -329,6 +329,12 @@ impl Database {
     ) -> impl Future<Output = Result<TcpStream, CheckResult>> + use<> {
         let (peer, limit) = (&self.account.peer, self.connect_timeout);
         let deadline = deadline.min(Instant::now() + limit);
-        connect_in_time(peer.address, peer.ports, purpose, (deadline, limit))
+        connect_in_time(
+            peer.address,
+            peer.ports,
+            purpose,
+            peer.send_proxy,
+            (deadline, limit),
+        )
     }
 }

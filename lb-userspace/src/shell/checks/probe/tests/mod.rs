@@ -9,6 +9,7 @@ mod databases;
 mod many_servers;
 mod messages;
 mod secrets;
+mod send_proxy;
 mod timing;
 mod tls;
 
@@ -56,7 +57,7 @@ fn ports() -> SourcePorts {
 
 /// Returns the peer for the check port of the pool's only server.
 fn peer(pool: &Pool) -> Peer {
-    PoolCredentials::new(pool).to_server(&pool.servers[0], ports())
+    PoolCredentials::new(pool).to_server(pool, &pool.servers[0], ports())
 }
 
 async fn check(pool: &Pool) -> CheckReport {
