@@ -53,7 +53,16 @@ fn describe_settings(pool: &Pool, is_ipv6: bool) -> String {
     if matches!(check.request, CheckRequest::Role { .. }) {
         check.request = CheckRequest::CONNECT;
     }
-    format!("{:?}", (&pool.servers, pool.slow_start, check, is_ipv6))
+    format!(
+        "{:?}",
+        (
+            &pool.servers,
+            pool.slow_start,
+            pool.send_proxy,
+            check,
+            is_ipv6
+        )
+    )
 }
 
 /// Returns a request for Patroni that accepts all kinds of replicas.

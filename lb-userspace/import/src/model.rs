@@ -11,7 +11,7 @@ use lb_common::tables::service::ServiceId;
 use lb_config::print::{bytes, duration, tls};
 use lb_config::{
     Algorithm, CheckKind, Condition, ConnectionAction, Log, Mode, Observe, OnIdle, Pattern,
-    QueueWhen, RejectAction, Route, ServerCheck, SourceLimits, Tls,
+    ProxyVersion, QueueWhen, RejectAction, Route, ServerCheck, SourceLimits, Tls,
 };
 use serde::{Serialize, Serializer};
 
@@ -75,6 +75,7 @@ pub(super) struct Pool {
     pub(super) servers: Vec<Server>,
     pub(super) check: Check,
     pub(super) slow_start: Option<Duration>,
+    pub(super) send_proxy: Option<ProxyVersion>,
     /// Whether the pool includes the servers of a second section, for the case that the first
     /// section has no available server.
     pub(super) has_fallback: bool,
@@ -162,6 +163,8 @@ pub(super) struct Check {
     pub(super) port: Option<u16>,
     /// Whether the port for clients is checked, too.
     pub(super) service_port: Option<bool>,
+    /// Whether checks begin with a header of the PROXY protocol.
+    pub(super) send_proxy: Option<bool>,
     #[serde(serialize_with = "duration")]
     pub(super) interval: Option<Duration>,
     #[serde(serialize_with = "duration")]
@@ -360,6 +363,7 @@ pub(super) struct Service {
     pub(super) source: Option<SourceLimits>,
     pub(super) allow: Vec<IpNet>,
     pub(super) deny: Vec<IpNet>,
+    pub(super) accept_proxy: Vec<IpNet>,
     pub(super) on_change: Option<ConnectionAction>,
     pub(super) on_down: Option<ConnectionAction>,
     #[serde(serialize_with = "duration")]
@@ -397,6 +401,22 @@ impl Service {
             on_idle: None,
             allow: Vec::new(),
             deny: Vec::new(),
+            accept_proxy: Vec::new(),
+        }
+    }
+
+    /// Makes all clients begin with a header of the PROXY protocol, as `line` does. Call this after
+    /// the access rules are set.
+    pub(super) fn expect_proxy_headers(&mut self, line: &Line, notes: &mut Notes) {
+        self.mode = Some(Mode::Proxy);
+        self.accept_proxy = IpNet::new(self.listen.ip(), 0)
+            .iter()
+            .map(IpNet::trunc)
+            .collect();
+        if self.allow.is_empty() && self.deny.is_empty() {
+            line.info("every client can name any address. Restrict `accept_proxy` to the balancers in front", notes);
+        } else {
+            line.warn("`allow` and `deny` apply to the address in the header. Move the addresses of the balancers in front to `accept_proxy`", notes);
         }
     }
 }

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
-use lb_config::{Algorithm, ConnectionAction, Observe, SourceLimits};
+use lb_config::{Algorithm, ConnectionAction, Observe, ProxyVersion, SourceLimits};
 
 use super::access_rules::OrderedRules;
 use super::address::{AddressSpec, ServerAddresses, is_local_socket, parse_ports, parse_prefix};
@@ -105,6 +105,8 @@ pub(super) fn read(
     }
     source.snat_addresses = read_source_addresses(&servers, &mut source.notes);
     let mut services = Names::default();
+    // A pool has one `send_proxy`, so an upstream becomes a pool for each value that it is used with.
+    let mut used: BTreeMap<(String, Option<ProxyVersion>), Upstream> = BTreeMap::new();
     for server in servers {
         let Some(target) = &server.proxy_pass else {
             server
@@ -113,15 +115,36 @@ pub(super) fn read(
             continue;
         };
         let name = target.word(1);
-        let upstream = upstreams.entry(name.to_owned()).or_insert_with(|| {
-            let pool = names.reserve(&AddressSpec::parse(name).host);
-            Upstream::from_address(target, pool, &mut source.notes)
-        });
+        let key = (name.to_owned(), server.send_proxy);
+        if !used.contains_key(&key) {
+            let earlier = used
+                .range((name.to_owned(), None)..)
+                .next()
+                .filter(|((other, _), _)| other == name);
+            let mut upstream = match (upstreams.remove(name), earlier) {
+                (Some(upstream), _) => upstream,
+                (None, Some((_, earlier))) => {
+                    let mut copy = earlier.clone();
+                    copy.pool.name = names.reserve(&earlier.pool.name);
+                    copy
+                }
+                (None, None) => {
+                    let pool = names.reserve(&AddressSpec::parse(name).host);
+                    Upstream::from_address(target, pool, &mut source.notes)
+                }
+            };
+            upstream.pool.send_proxy = server.send_proxy;
+            used.insert(key.clone(), upstream);
+        }
+        let upstream = &used[&key];
         server.add_services(upstream, &mut services, options, &mut source)?;
     }
-    source
-        .pools
-        .extend(upstreams.into_values().map(|upstream| upstream.pool));
+    source.pools.extend(
+        upstreams
+            .into_values()
+            .chain(used.into_values())
+            .map(|upstream| upstream.pool),
+    );
     source.pools.sort_by_key(|pool| pool.line);
     Ok(source)
 }
@@ -332,6 +355,8 @@ struct ServerBlock {
     client_connections: Option<u32>,
     /// The source address of connections to the servers.
     source_address: Option<IpAddr>,
+    /// The header of the PROXY protocol for the servers.
+    send_proxy: Option<ProxyVersion>,
     /// The variables that `set` defines.
     variables: BTreeMap<String, String>,
 }
@@ -367,6 +392,13 @@ impl ServerBlock {
                     );
                 }
                 "limit_conn_zone" => {}
+                "proxy_protocol" => {
+                    server.send_proxy = match line.lowercase_word(1).as_str() {
+                        "off" => None,
+                        "v2" => Some(ProxyVersion::V2),
+                        _ => Some(ProxyVersion::V1),
+                    }
+                }
                 "health_check" => {
                     // The options decide whether clients notice that the check is omitted.
                     let mut options = line.words_from(1).iter();
@@ -469,7 +501,9 @@ impl ServerBlock {
             source.budget.charge(rules, line.number)?;
             for word in line.words_from(2) {
                 let option = word.split_once('=').unwrap_or((word, ""));
-                if is_valid_option(line, option, &mut source.notes) && option.0 != "ipv6only" {
+                if is_valid_option(line, option, &mut source.notes)
+                    && !matches!(option.0, "ipv6only" | "proxy_protocol")
+                {
                     line.with_words(&["listen", word])
                         .report_omitted(&DIRECTIVES.nginx, &mut source.notes);
                 }
@@ -504,6 +538,9 @@ impl ServerBlock {
                     ..SourceLimits::default()
                 });
                 (service.allow, service.deny) = self.rules.to_allow_and_deny(address.is_ipv4());
+                if line.words.iter().any(|word| word == "proxy_protocol") {
+                    service.expect_proxy_headers(line, &mut source.notes);
+                }
                 source.services.push(service);
             }
         }

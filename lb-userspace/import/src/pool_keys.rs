@@ -16,6 +16,7 @@ use super::systems::{self, MONGODB, PATRONI};
 struct PoolKeys<'a> {
     #[serde(serialize_with = "duration")]
     slow_start: Option<Duration>,
+    send_proxy: Option<lb_config::ProxyVersion>,
     login: Option<&'a Login>,
     check: Table,
     role: Table,
@@ -32,6 +33,7 @@ pub(super) fn pool_keys(pool: &Pool) -> Table {
     check.extend(to_table(&pool.check));
     to_table(&PoolKeys {
         slow_start: pool.slow_start,
+        send_proxy: pool.send_proxy,
         login: pool.check.login.as_ref(),
         check,
         role,

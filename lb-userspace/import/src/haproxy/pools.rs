@@ -58,6 +58,7 @@ pub(super) fn build_pool(proxy: &Proxy, name: String, listen: u16, notes: &mut N
         }
     }
     set_check_times(proxy, &usable_servers, &mut pool, notes);
+    set_send_proxy(&usable_servers, connect_port, &mut pool, notes);
     let pool_interval = pool.check.interval.unwrap_or(CheckDefaults::INTERVAL);
     // A server only gets its own `rise` or `fall` if the value differs from the pool's value.
     let own_threshold = |server: Option<u32>, pool: Option<u32>, default| {
@@ -90,6 +91,34 @@ pub(super) fn build_pool(proxy: &Proxy, name: String, listen: u16, notes: &mut N
         });
     }
     pool
+}
+
+/// Sets the header of the PROXY protocol for clients and for checks. `connect_port` is the port of
+/// the check's `connect` step.
+fn set_send_proxy(
+    usable_servers: &[(&Server, ServerAddress)],
+    connect_port: Option<u16>,
+    pool: &mut Pool,
+    notes: &mut Notes,
+) {
+    let settings = |server: &Server| (server.options.send_proxy, server.options.check_send_proxy);
+    let Some((first, _)) = usable_servers.first() else {
+        return;
+    };
+    let (version, checks_send) = settings(first);
+    let mut has_check_port = false;
+    for (server, address) in usable_servers {
+        let check_port = connect_port.or(server.options.port);
+        has_check_port |= check_port.is_some_and(|port| port != address.port);
+        if settings(server) != settings(first) {
+            let reason = "`send-proxy` and `check-send-proxy` are those of the first server";
+            notes.warn(server.line, server.summary.clone(), reason);
+        }
+    }
+    pool.send_proxy = version;
+    if checks_send && (has_check_port || version.is_none()) {
+        pool.check.send_proxy = Some(true);
+    }
 }
 
 /// Returns the servers that `lb` can use, with their addresses.
@@ -130,6 +159,9 @@ pub(super) fn add_fallback(pool: &mut Pool, fallback: &Pool, notes: &mut Notes) 
 
 /// Adds the servers or the leader's check of `fallback`. Returns false if this is not possible.
 fn merge_fallback(pool: &mut Pool, fallback: &Pool) -> bool {
+    if pool.send_proxy != fallback.send_proxy {
+        return false;
+    }
     let addresses = |pool: &Pool| -> BTreeSet<String> {
         let servers = pool.servers.iter();
         servers.map(|server| server.address.to_string()).collect()

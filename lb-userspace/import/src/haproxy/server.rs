@@ -4,7 +4,7 @@ use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use lb_config::{FileReference, Tls};
+use lb_config::{FileReference, ProxyVersion, Tls};
 
 use super::sections::{Kind, Section};
 use super::time::parse_time;
@@ -47,6 +47,9 @@ pub(super) struct ServerOptions {
     /// Health checks use TLS.
     pub(super) check_ssl: bool,
     pub(super) tls: Tls,
+    pub(super) send_proxy: Option<ProxyVersion>,
+    /// Health checks send a header of the PROXY protocol, even to a port of their own.
+    pub(super) check_send_proxy: bool,
     /// `track SECTION/SERVER`: the server has no check of its own.
     pub(super) track: Option<String>,
     /// The name of the `resolvers` section that resolves the server's host name.
@@ -171,6 +174,22 @@ impl ServerOptions {
             "enabled" => self.disabled = false,
             "check-ssl" => self.check_ssl = true,
             "no-check-ssl" => self.check_ssl = false,
+            "send-proxy" => self.send_proxy = Some(ProxyVersion::V1),
+            // The last two only differ if HAProxy terminates TLS, which is reported.
+            "send-proxy-v2" | "send-proxy-v2-ssl" | "send-proxy-v2-ssl-cn" => {
+                self.send_proxy = Some(ProxyVersion::V2);
+            }
+            "no-send-proxy" => {
+                _ = self
+                    .send_proxy
+                    .take_if(|version| *version == ProxyVersion::V1)
+            }
+            "no-send-proxy-v2" | "no-send-proxy-v2-ssl" | "no-send-proxy-v2-ssl-cn" => {
+                self.send_proxy
+                    .take_if(|version| *version == ProxyVersion::V2);
+            }
+            "check-send-proxy" => self.check_send_proxy = true,
+            "no-check-send-proxy" => self.check_send_proxy = false,
             _ => return false,
         }
         true

@@ -351,6 +351,13 @@ impl Builder<'_> {
         let access = access::read_access(self.stick_tables, rules, service.route, is_ipv4, notes);
         (service.allow, service.deny) = (access.allow, access.deny);
         service.source = Some(access.source).filter(|source| *source != SourceLimits::default());
+        if line
+            .words
+            .iter()
+            .any(|word| word.eq_ignore_ascii_case("accept-proxy"))
+        {
+            service.expect_proxy_headers(line, notes);
+        }
         self.set_balancing(backend, &pool, &mut service);
         let fallback = sections.fallback.filter(|_| pool.has_fallback);
         let sections = (backend, fallback.map(|index| &self.proxies[index]));

@@ -111,6 +111,8 @@ fn copy_check_options(own_options: &ServerOptions, tracked: &Server) -> ServerOp
         rise: check.rise,
         fall: check.fall,
         check_ssl: check.check_ssl || (check.ssl && check.port.is_none()),
+        check_send_proxy: check.check_send_proxy
+            || (check.send_proxy.is_some() && check.port.is_none()),
         tls: check.tls.clone(),
         ..own_options.clone()
     }
