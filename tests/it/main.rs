@@ -23,3 +23,4 @@ mod packaging;
 mod pair;
 mod proxy;
 mod queue;
+mod send_proxy;

@@ -23,6 +23,7 @@ mod nomad;
 mod one_host;
 pub mod patroni;
 mod postgresql;
+mod proxy_protocol;
 mod rabbitmq;
 mod raft;
 mod redis;

@@ -3,7 +3,7 @@
 mod ecmp;
 mod endurance;
 mod keepalived;
-mod replication;
+pub mod replication;
 mod same_selection;
 mod sessions;
 mod setup;
