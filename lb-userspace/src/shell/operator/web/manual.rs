@@ -22,11 +22,12 @@ macro_rules! pages {
     };
 }
 
-static PAGES: [(&str, &str); 29] = pages![
+static PAGES: [(&str, &str); 30] = pages![
     "README" "admin-api" "balancing" "benchmarks" "changes" "checks" "cli" "cluster"
     "coming-from-haproxy" "configuration" "connection-log" "database-checks" "glossary"
     "high-availability" "host-names" "install" "kubernetes" "limits" "metrics" "modes" "names"
-    "network" "page" "queue" "scope" "security" "sizing" "systems" "troubleshooting"
+    "network" "page" "proxy-protocol" "queue" "scope" "security" "sizing" "systems"
+    "troubleshooting"
 ];
 
 /// Returns the routes of the manual.
