@@ -89,6 +89,14 @@ pub fn connect<A: Address, T: Sockets<A>>(
     }
 }
 
+/// Returns true if the servers of `service` expect a header of the PROXY protocol. Only the proxy can
+/// send it for a socket.
+#[inline(always)]
+pub fn needs_header<A: Address, T: Tables<A>>(tables: &T, service: &Service) -> bool {
+    let target = tables.target(tables.slot(service.first_slot));
+    target.is_some_and(|target| target.proxy_version().is_some())
+}
+
 /// Logs a connection that got no server with `verdict`, and returns its final verdict.
 #[inline(always)]
 pub fn refuse<A: Address, T: Sockets<A>>(
@@ -202,6 +210,10 @@ fn open<A: Address, T: Sockets<A>>(
     let Some(target) = tables.target(id).filter(|target| target.is_installed()) else {
         return Reason::NoTarget;
     };
+    // The service had no server when `needs_header` was called.
+    if target.proxy_version().is_some() && !cookie.is_of_proxy() {
+        return Reason::NoTarget;
+    }
     let previous = connection_count::count_opened(tables, service.id, id, client);
     let reason = match exceeded_limit(tables, Some(service), &target, previous) {
         Some(reason) => reason,

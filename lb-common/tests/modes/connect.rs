@@ -1,7 +1,7 @@
 //! Clients on the balancer's host, with connections that are steered in `connect()`.
 
 use lb_common::fake::{FakePacket, FakeTables, trace};
-use lb_common::policy::connect::{connect, peer_address, release, synthetic_syn};
+use lb_common::policy::connect::{connect, needs_header, peer_address, release, synthetic_syn};
 use lb_common::tables::flow::Tick;
 use lb_common::tables::log::{EndKind, EndedConnection, LogSampling};
 use lb_common::tables::service::{Algorithm, Listener, Options, Rule, Service, ServiceId};
@@ -200,7 +200,39 @@ fn a_trace_names_the_full_server_first<A: Family>() {
     assert_eq!((trace.target, trace.drawn_targets[0]), (other, ID));
 }
 
+fn a_client_of_a_service_with_a_queue_is_sent_to_the_proxy_if_there_is_no_server<A: Family>() {
+    let mut tables = tables::<A>(Mode::Nat);
+    change(&mut tables, |service| service.options = Options::QUEUE);
+    assert_eq!(open_connection(&tables, SOCKET).reason, Reason::Opened);
+    tables.slots.clear();
+    let verdict = open_connection(&tables, SOCKET);
+    assert_eq!(
+        (verdict.reason, verdict.refusal),
+        (Reason::Queued, Reason::NoTarget)
+    );
+    assert_eq!(connection_counts(&tables), [0; 3]);
+}
+
+fn only_the_proxy_gets_a_server_that_expects_a_header<A: Family>() {
+    let mut tables = tables::<A>(Mode::Nat);
+    let service = *tables.services.values().next().expect("the only service");
+    assert!(!needs_header(&tables, &service));
+    tables
+        .targets
+        .get_mut(&ID)
+        .expect("the only target")
+        .proxy_version = 2;
+    assert!(needs_header(&tables, &service));
+    assert_eq!(open_connection(&tables, SOCKET).reason, Reason::NoTarget);
+    assert_eq!(
+        open_connection(&tables, SocketCookie::of_proxy(1)).target,
+        ID
+    );
+}
+
 on_both_families! {
+    a_client_of_a_service_with_a_queue_is_sent_to_the_proxy_if_there_is_no_server
+    only_the_proxy_gets_a_server_that_expects_a_header
     a_trace_names_the_full_server_first
     the_log_has_a_line_when_a_socket_is_closed_and_when_it_is_refused
     a_connection_counts_from_connect_to_close

@@ -21,7 +21,9 @@ use aya_ebpf::bindings::{
 use aya_ebpf::helpers::generated::{bpf_get_netns_cookie, bpf_get_socket_cookie, bpf_set_retval};
 use aya_ebpf::programs::{SockAddrContext, SockContext, SockOpsContext};
 use lb_common::base::atomic::increment;
-use lb_common::policy::connect::{connect, peer_address, refuse, release, synthetic_syn};
+use lb_common::policy::connect::{
+    connect, needs_header, peer_address, refuse, release, synthetic_syn,
+};
 use lb_common::tables::counters::service_verdict_index;
 use lb_common::tables::proxy::ProxyRequest;
 use lb_common::tables::service::{Listener, ServiceId};
@@ -90,10 +92,17 @@ fn steer_connect<F: SocketAddress>(context: &SockAddrContext) -> i32 {
     }
     let cookie = cookie(context);
     let syn = synthetic_syn(F::bound_address(sock_addr), vip, port, cookie);
-    let mut verdict = connect(&Maps, cookie, &syn, &service, kernel::now());
+    let needs_header = needs_header::<F::Address, _>(&Maps, &service);
+    let mut verdict = match needs_header {
+        true => Verdict {
+            reason: Reason::Queued,
+            ..Verdict::for_service(Reason::NoTarget, service.id)
+        },
+        false => connect(&Maps, cookie, &syn, &service, kernel::now()),
+    };
     if verdict.reason == Reason::Queued {
         cold_path();
-        if proxy::divert::<F>(context, cookie, &syn.key, true) {
+        if proxy::divert::<F>(context, cookie, &syn.key, !needs_header) {
             return ALLOW;
         }
         verdict = refuse(&Maps, &syn, &verdict);

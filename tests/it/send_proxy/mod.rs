@@ -3,6 +3,7 @@
 
 pub mod scenarios;
 
+use std::fs;
 use std::io::{self, BufRead as _, BufReader, Read as _, Write as _};
 use std::net::{SocketAddr, TcpStream};
 
@@ -10,7 +11,7 @@ use lb_common::wire::proxy_header::{ParseError, parse};
 use lb_tests::balancer::{Balancer, Hook};
 use lb_tests::fake::{Server, echo};
 use lb_tests::lab::address::Family;
-use lb_tests::lab::{Lab, Namespace, firewall};
+use lb_tests::lab::{Cgroup, Lab, Namespace, firewall};
 use lb_tests::privileged;
 use lb_tests::wait::wait_until;
 use rustix::net::{self, SendFlags, SocketType};
@@ -256,4 +257,64 @@ fn the_log_does_not_count_the_header_and_a_reset_reaches_both_ends() {
     assert!(wait_until(WAIT_TIMEOUT, has_ended));
     let is_logged = || balancer.output().contains("\"bytes_uploaded\":20000,");
     assert!(wait_until(WAIT_TIMEOUT, is_logged), "{}", balancer.output());
+}
+
+#[test]
+fn the_proxy_sends_the_header_and_takes_the_client_from_that_of_a_listed_balancer() {
+    privileged!();
+    for (family, version) in [(Family::V4, "v1"), (Family::V6, "v2")] {
+        let (_server, mut setup) = start(Hook::Tc, family, version, 1);
+        setup.reload(|toml| toml + "mode = \"proxy\"\n");
+        let own_address = setup.open(&greeting(version, false)).local_addr().unwrap();
+        setup.open(&greeting(version, true));
+        assert_eq!(setup.packets("forward"), 0);
+
+        let send = |setup: &Setup, text: &str| {
+            let connect = || TcpStream::connect_timeout(&family.write(), WAIT_TIMEOUT);
+            let mut stream = setup.lab.client().enter(connect).unwrap();
+            stream.set_read_timeout(Some(WAIT_TIMEOUT)).unwrap();
+            stream.write_all(text.as_bytes()).unwrap();
+            BufReader::new(stream).lines()
+        };
+        let header = "PROXY TCP4 192.0.2.7 192.0.2.8 3000 4000";
+        let request = format!("{header}\r\nrequest\n");
+        // The header of a client that is not listed is ordinary data.
+        setup.reload(|toml| toml + "accept_proxy = [\"198.51.100.0/24\"]\n");
+        let mut lines = send(&setup, &request).map(Result::unwrap);
+        assert!(
+            lines
+                .next()
+                .unwrap()
+                .contains(&own_address.ip().to_string())
+        );
+        assert_eq!(lines.next().unwrap(), header);
+
+        setup.reload(|toml| toml.replace("198.51.100.0/24", &own_address.ip().to_string()));
+        let mut lines = send(&setup, &request).map(Result::unwrap);
+        let addresses = format!("{version} 192.0.2.7:3000 192.0.2.8:4000");
+        assert_eq!(lines.next().unwrap(), addresses);
+        assert_eq!(lines.next().unwrap(), "request");
+        let error = send(&setup, "no header\n").next().unwrap().unwrap_err();
+        assert_eq!(error.kind(), io::ErrorKind::ConnectionReset);
+    }
+}
+
+#[test]
+fn a_local_client_gets_its_header_from_the_proxy() {
+    privileged!();
+    let cgroup = Cgroup::enter().unwrap();
+    for (family, version) in [(Family::V4, "v2"), (Family::V6, "v1")] {
+        let (_server, mut setup) = start(Hook::Tc, family, version, 1);
+        let balancer = &mut setup.balancers[0];
+        assert!(balancer.terminate().unwrap().success());
+        let toml = fs::read_to_string(balancer.configuration()).unwrap();
+        let toml = format!("cgroup = {:?}\n{toml}", cgroup.path());
+        fs::write(balancer.configuration(), toml).unwrap();
+        balancer.start_process().unwrap();
+        setup.wait_for_targets(1);
+        let connect = || TcpStream::connect_timeout(&family.write(), WAIT_TIMEOUT);
+        let mut stream = setup.lab.balancer().enter(connect).unwrap();
+        stream.set_read_timeout(Some(WAIT_TIMEOUT)).unwrap();
+        greeting(version, false).begin(&mut stream);
+    }
 }

@@ -2,7 +2,7 @@
 //! moves the bytes.
 //!
 //! It serves the services in the mode `proxy`, and the clients on this host that the hook in
-//! `connect()` cannot send to a server. It has no policy of its own: `policy` runs that of the hook.
+//! `connect()` cannot send to a server directly. It has no policy of its own: `policy` runs that of the hook.
 //!
 //! `worker` is a thread, `connection` the life of one connection, and `relay` moves its bytes.
 //! `waiting` is the link to the queue, and `handover` the link to the next agent.
