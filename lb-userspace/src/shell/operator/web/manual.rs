@@ -22,11 +22,11 @@ macro_rules! pages {
     };
 }
 
-static PAGES: [(&str, &str); 30] = pages![
+static PAGES: [(&str, &str); 31] = pages![
     "README" "admin-api" "balancing" "benchmarks" "changes" "checks" "cli" "cluster"
     "coming-from-haproxy" "configuration" "connection-log" "database-checks" "glossary"
     "high-availability" "host-names" "install" "kubernetes" "limits" "metrics" "modes" "names"
-    "network" "page" "proxy-protocol" "queue" "scope" "security" "sizing" "systems"
+    "network" "page" "proxy" "proxy-protocol" "queue" "scope" "security" "sizing" "systems"
     "troubleshooting"
 ];
 
