@@ -127,13 +127,14 @@ fn clients_wait_until_a_pause_ends() {
 #[test]
 fn a_client_is_reset_after_the_timeout_of_the_queue() {
     privileged!();
-    let site = site_without_leader(Family::V4, "queue_timeout = \"500ms\"");
+    let mut site = site_without_leader(Family::V4, "queue_timeout = \"500ms\"");
     let begun = Instant::now();
     let answer = site.lab.balancer().enter(|| request_node_id(WRITE));
     assert_eq!(answer, Err(Failure::Reset));
     assert!(begun.elapsed().as_millis() >= 500);
-    site.wait_for_stats("one refusal", |stats| {
-        stats.service(WRITE_SERVICE).refused == 1
+    site.wait_for_status("the rejection is counted", |status| {
+        let mut queues = status.services.iter().flat_map(|service| &service.queue);
+        queues.any(|queue| queue.rejected == 1)
     });
 }
 

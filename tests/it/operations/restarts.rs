@@ -296,6 +296,7 @@ fn a_second_agent_is_rejected_and_changes_nothing() {
 
 test_each_data_path!(
     a_terminated_agent_leaves_nothing_behind,
+    a_terminated_agent_also_removes_what_a_killed_one_left_behind,
     a_vip_that_was_on_the_nic_before_the_start_is_not_removed,
 );
 
@@ -341,12 +342,12 @@ fn connections_survive_restarts_with_on_stop_leave() {
     assert_eq!(steady.stop().failures, BTreeMap::new());
 }
 
-#[test]
-fn a_terminated_agent_also_removes_what_a_killed_one_left_behind() {
-    privileged!();
-    let mut site = Site::start(|_| {});
+fn a_terminated_agent_also_removes_what_a_killed_one_left_behind(path: DataPath) {
+    let mut site = Site::on(path).start();
     site.balancer.kill().unwrap();
-    assert!(site.nic("ip", &["link", "show"]).contains("prog/xdp"));
+    let has_program = site.nic("ip", &["link", "show"]).contains("prog/xdp");
+    assert_eq!(has_program, path == DataPath::Kernel);
+    assert!(addresses(&site).contains("10.87.0.100/32"));
     site.balancer.start_process().unwrap();
     site.wait_for_all_targets();
     assert!(site.balancer.terminate().unwrap().success());

@@ -79,22 +79,31 @@ fn a_proxied_service_shares_its_vip_and_its_pool_with_a_service_of_the_kernel() 
 }
 
 #[test]
-fn a_reload_changes_the_mode_of_new_connections_and_keeps_the_open_ones() {
+fn a_reload_changes_the_mode_of_new_connections() {
     privileged!();
     let mut site = Site::start(|_| {});
-    let mut connections = vec![open(&site)];
-    for (mode, proxied) in [(PROXY_MODE, 1), ("", 1), (PROXY_MODE, 2)] {
+    let reload = |site: &mut Site, mode: &str| {
         mode.clone_into(&mut site.configuration.write_service);
         site.balancer.write(&site.configuration).unwrap();
         site.balancer.reload().unwrap();
-        connections.push(open(&site));
-        for (number, connection) in connections.iter_mut().enumerate() {
-            assert_eq!(connection.ping(), Ok(()), "connection {number}, {mode:?}");
-        }
-        site.wait_for_proxied(proxied);
-    }
+        open(site)
+    };
+    let mut in_kernel = open(&site);
+    let mut proxied = reload(&mut site, PROXY_MODE);
+    site.wait_for_proxied(1);
+    in_kernel.ping().unwrap();
+
+    // The kernel gets the packets of the service again, and does not know the proxied connection.
+    let mut in_kernel_again = reload(&mut site, "");
+    assert_eq!(proxied.ping(), Err(Failure::Reset));
+    in_kernel.ping().unwrap();
+
+    let proxied_again = reload(&mut site, PROXY_MODE);
+    in_kernel.ping().unwrap();
+    in_kernel_again.ping().unwrap();
     // No connection to the old leader may survive, whichever mode it was opened in.
-    change_leader(&mut site, &connections);
+    change_leader(&mut site, &[in_kernel, in_kernel_again, proxied_again]);
+    site.wait_for_proxied(0);
 }
 
 /// If the program of the first agent stayed attached, it would send writes to the old leader.

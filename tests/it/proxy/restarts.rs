@@ -10,7 +10,6 @@ use lb_tests::balancer::{DataPath, WRITE_SERVICE};
 use lb_tests::fake::ReportedRole;
 use lb_tests::http::Connection;
 use lb_tests::lab::address::{READ, VIP, WRITE};
-use lb_tests::lab::{Lab, NIC, Spec};
 use lb_tests::privileged;
 use lb_tests::traffic::Failure;
 use lb_tests::traffic::bulk::Transfer;
@@ -18,7 +17,7 @@ use lb_tests::traffic::steady_load::SteadyLoad;
 use lb_tests::wait::wait_until;
 
 use super::PROXY_MODE;
-use crate::fixture::{Site, WAIT_TIMEOUT, ip};
+use crate::fixture::{Site, WAIT_TIMEOUT};
 use crate::queue::QUEUE;
 
 fn site(write_service: &str) -> Site {
@@ -115,13 +114,7 @@ fn a_restart_keeps_the_bytes_that_the_proxy_has_read_and_cannot_write() {
 #[test]
 fn clients_that_wait_or_connect_during_a_restart_reach_the_next_leader() {
     privileged!();
-    // An agent without a hook removes the VIPs that it has added, also for a restart.
-    let lab = Lab::new(&Spec::for_test(2)).unwrap();
-    ip(lab.balancer(), &format!("address add {VIP}/32 dev {NIC}"));
-    let mut site = Site::on(DataPath::Proxy)
-        .lab(lab)
-        .with_descriptor_store()
-        .start_with(|configuration| configuration.write_service = QUEUE.to_owned());
+    let mut site = site(QUEUE);
     site.depose(2);
     let waiting = send_request(&site);
     site.wait_for_status("the client waits", |status| status.waiting() == 1);
@@ -159,6 +152,21 @@ fn connections_that_a_restart_has_kept_count_against_the_limits() {
     assert_eq!(site.connect().err(), Some(Failure::Reset));
     first.abort();
     assert!(wait_until(WAIT_TIMEOUT, || site.connect().is_ok()));
+}
+
+#[test]
+fn the_vip_stays_for_the_next_agent_until_lb_detach_removes_it() {
+    privileged!();
+    let mut site = site("");
+    let has_vip = |site: &Site| {
+        site.nic("ip", &["address", "show", "dev"])
+            .contains(&format!("{VIP}/32"))
+    };
+    site.restart();
+    site.stop_for_restart();
+    assert!(has_vip(&site));
+    site.balancer.detach().unwrap();
+    assert!(!has_vip(&site));
 }
 
 #[test]

@@ -465,6 +465,9 @@ fn no_connection_is_refused_when_the_leader_fails(path: DataPath) {
     if path == DataPath::Proxy {
         let stats = deployment.balancer.stats().unwrap();
         assert_eq!(stats.service(WRITE_SERVICE).refused, 0, "{stats:?}");
+        let services = deployment.balancer.status().unwrap().services;
+        let mut queues = services.iter().flat_map(|service| &service.queue);
+        assert!(queues.all(|queue| queue.rejected == 0), "{services:?}");
     }
     deployment.shut_down().unwrap();
 }

@@ -254,6 +254,17 @@ impl Balancer {
         Ok(status)
     }
 
+    /// Runs `lb detach`, which removes what an agent has left for the next one.
+    pub fn detach(&self) -> Result<()> {
+        let mut command = Command::new(binaries::find("lb")?);
+        command.arg("detach").arg("--bpffs").arg(&self.bpffs);
+        command.arg("--run-dir").arg(&self.run_directory);
+        let output = self.namespace.enter(move || command.output())?;
+        let errors = String::from_utf8_lossy(&output.stderr);
+        ensure!(output.status.success(), "{}", errors.trim_end());
+        Ok(())
+    }
+
     /// Sends a signal.
     pub fn signal(&mut self, signal: Signal) -> Result<()> {
         self.running()?.signal(signal)

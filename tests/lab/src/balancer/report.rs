@@ -87,6 +87,9 @@ pub struct Service {
 pub struct Queue {
     /// Number of connections that are currently waiting.
     pub waiting: u64,
+    /// Number of connections that the queue has rejected.
+    #[serde(default)]
+    pub rejected: u64,
 }
 
 /// A target in [`Service`].
