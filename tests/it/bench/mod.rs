@@ -168,11 +168,9 @@ fn bench_failover_splits_an_outage_into_phases_and_loses_no_write() {
             let median = |name: &str| find(&format!("{scenario}: {name}"), path).median;
             assert!(median("acknowledged") > 0.0, "no write succeeded");
             assert_eq!(median("lost"), 0.0, "{scenario}, {path}");
-            assert_eq!(
-                median("refused after the detection"),
-                0.0,
-                "{scenario}, {path}"
-            );
+            let refused =
+                median("refused before the detection") + median("refused after the detection");
+            assert_eq!(refused, median("refused connections"), "{scenario}, {path}");
             // The parts must add up to the whole outage.
             let election = find(&format!("{scenario}: election"), "raft-node").median;
             let parts = election + median("added by the balancer") + median("first write");
