@@ -35,13 +35,10 @@ pub fn check_privileges() -> Result<(), OpenError> {
 }
 
 /// Returns an error for each configured network interface that is missing or does not carry the
-/// Ethernet frames that the hook needs, and for a missing cgroup.
+/// Ethernet frames that the hook needs, for a missing cgroup, and for a missing kernel program.
 pub async fn missing_on_host(config: &Config) -> Vec<OpenError> {
     let mut errors = Vec::new();
     let has_hook = config.hook != Hook::None;
-    if has_hook && lb_object::LB.is_empty() {
-        errors.push(OpenError::ProxyOnly);
-    }
     for name in &config.interfaces {
         match Interface::by_name(name) {
             Ok(_) if !has_hook => {}
@@ -51,5 +48,8 @@ pub async fn missing_on_host(config: &Config) -> Vec<OpenError> {
     }
     let cgroup = config.cgroup.cgroup();
     errors.extend(cgroup.and_then(|path| Cgroup::find(path).err()));
+    if has_hook && lb_object::LB.is_empty() {
+        errors.push(OpenError::ProxyOnly);
+    }
     errors
 }
