@@ -618,7 +618,7 @@ impl Agent {
     }
 
     /// Returns the configured service with this ID and its pool.
-    fn service_by_id(&self, service: ServiceId) -> Option<(&Service, &Pool)> {
+    pub(crate) fn service_by_id(&self, service: ServiceId) -> Option<(&Service, &Pool)> {
         let record = self.service_records.get(&service)?;
         let service = self.listeners.get(&record.listen)?;
         let service = self.config.services.get(service)?;

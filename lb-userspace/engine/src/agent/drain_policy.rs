@@ -1,6 +1,8 @@
 //! What happens to the connections of a target that gets no new connections. The policy depends on
 //! the state of its server and on the settings of its service.
 
+use std::net::SocketAddr;
+
 use lb_common::tables::target::TargetId;
 use lb_config::{Algorithm, ConnectionAction, Drain, Route, Service, words};
 
@@ -54,7 +56,14 @@ impl Agent {
             let record = self.service_records.get(&target.service);
             let time = record.map_or(Service::DRAIN_TIMEOUT, |record| record.drain_timeout);
             let policy = DrainPolicy::Drain(Deadline::After(time));
-            return (policy, ResetCause::Drained);
+            // After a change of the mode, the service still exists, and its leader can change.
+            let service = self.service_by_id(target.service);
+            let service =
+                service.filter(|(service, pool)| has_lost_lead(service, pool, target.server));
+            return match service.map(|(service, _)| action_policy(service, service.on_change)) {
+                Some(DrainPolicy::Reset) => (DrainPolicy::Reset, ResetCause::LostLead),
+                _ => (policy, ResetCause::Drained),
+            };
         };
         // An open circuit breaker and a doubt about the role only stop new connections. Ignore
         // them here, so that the server keeps its existing connections.
@@ -104,6 +113,20 @@ impl Agent {
         };
         (policy, cause)
     }
+}
+
+/// Returns true if `service` only uses the leader, and `server` is known not to lead.
+fn has_lost_lead(service: &Service, pool: &Pool, server: SocketAddr) -> bool {
+    let candidates = pool.candidates_with(|member| member.may_pass_test_of(service));
+    let leads = pool
+        .members
+        .iter()
+        .zip(&candidates)
+        .any(|(member, candidate)| {
+            service.server_address(member.server.address) == server
+                && (candidate.role == Role::Leader || candidate.suspect_leader)
+        });
+    service.route == Route::Leader && !pool.is_starting() && !leads
 }
 
 /// What is known about a pool's leader.
