@@ -236,11 +236,14 @@ fn print_table_usage(table: &TableStats, out: &mut dyn Write) -> io::Result<()> 
         refuses: _,
     } = table;
     writeln!(out)?;
+    let (open, open_max) = (flows / 2, flows_max / 2);
+    // Only the kernel program keeps closed and half-open connections.
+    if *pending_max == 0 {
+        return writeln!(out, "connection table: {open} of {open_max} connections");
+    }
     writeln!(
         out,
-        "connection table: {} of {} connections, including closed ones; half-open: {} of {}",
-        flows / 2,
-        flows_max / 2,
+        "connection table: {open} of {open_max} connections, including closed ones; half-open: {} of {}",
         pending / 2,
         pending_max / 2,
     )
