@@ -33,8 +33,8 @@ fn the_agent_is_restricted_even_if_only_root_can_reach_its_program() {
     status.unwrap();
 
     let status = fs::read_to_string(format!("/proc/{}/status", balancer.pid().unwrap())).unwrap();
-    // The bits are CAP_NET_ADMIN, CAP_NET_RAW, CAP_PERFMON and CAP_BPF.
-    let capabilities = 1_u64 << 12 | 1 << 13 | 1 << 38 | 1 << 39;
+    // The bits are CAP_NET_BIND_SERVICE, CAP_NET_ADMIN, CAP_NET_RAW, CAP_PERFMON and CAP_BPF.
+    let capabilities = 1_u64 << 10 | 1 << 12 | 1 << 13 | 1 << 38 | 1 << 39;
     for line in [
         format!("Uid:\t{USER}\t{USER}\t{USER}\t{USER}"),
         format!("CapPrm:\t{capabilities:016x}"),
