@@ -137,8 +137,11 @@ fn restarts_of_an_unprivileged_agent_lose_no_connection() {
             service.process_status("Uid:"),
             format!("{USER}\t{USER}\t{USER}\t{USER}")
         );
-        // The bits are CAP_NET_ADMIN, CAP_NET_RAW, CAP_PERFMON and CAP_BPF.
-        let capability_mask = format!("{:016x}", 1_u64 << 12 | 1 << 13 | 1 << 38 | 1 << 39);
+        // The bits are CAP_NET_BIND_SERVICE, CAP_NET_ADMIN, CAP_NET_RAW, CAP_PERFMON and CAP_BPF.
+        let capability_mask = format!(
+            "{:016x}",
+            1_u64 << 10 | 1 << 12 | 1 << 13 | 1 << 38 | 1 << 39
+        );
         assert_eq!(service.process_status("CapEff:"), capability_mask);
         assert_eq!(service.process_status("CapBnd:"), capability_mask);
         service.site.wait_for_all_targets();

@@ -289,7 +289,9 @@ fn the_proxy_sends_the_header_and_takes_the_client_from_that_of_a_listed_balance
         );
         assert_eq!(lines.next().unwrap(), header);
 
-        setup.reload(|toml| toml.replace("198.51.100.0/24", &own_address.ip().to_string()));
+        let length = if family == Family::V4 { 32 } else { 128 };
+        let network = format!("{}/{length}", own_address.ip());
+        setup.reload(|toml| toml.replace("198.51.100.0/24", &network));
         let mut lines = send(&setup, &request).map(Result::unwrap);
         let addresses = format!("{version} 192.0.2.7:3000 192.0.2.8:4000");
         assert_eq!(lines.next().unwrap(), addresses);
