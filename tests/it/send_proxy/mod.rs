@@ -279,7 +279,9 @@ fn the_proxy_sends_the_header_and_takes_the_client_from_that_of_a_listed_balance
         let header = "PROXY TCP4 192.0.2.7 192.0.2.8 3000 4000";
         let request = format!("{header}\r\nrequest\n");
         // The header of a client that is not listed is ordinary data.
-        setup.reload(|toml| toml + "accept_proxy = [\"198.51.100.0/24\"]\n");
+        let length = if family == Family::V4 { 32 } else { 128 };
+        let [other, own] = [family.node(1), own_address.ip()].map(|ip| format!("{ip}/{length}"));
+        setup.reload(|toml| format!("{toml}accept_proxy = [{other:?}]\n"));
         let mut lines = send(&setup, &request).map(Result::unwrap);
         assert!(
             lines
@@ -289,9 +291,7 @@ fn the_proxy_sends_the_header_and_takes_the_client_from_that_of_a_listed_balance
         );
         assert_eq!(lines.next().unwrap(), header);
 
-        let length = if family == Family::V4 { 32 } else { 128 };
-        let network = format!("{}/{length}", own_address.ip());
-        setup.reload(|toml| toml.replace("198.51.100.0/24", &network));
+        setup.reload(|toml| toml.replace(&other, &own));
         let mut lines = send(&setup, &request).map(Result::unwrap);
         let addresses = format!("{version} 192.0.2.7:3000 192.0.2.8:4000");
         assert_eq!(lines.next().unwrap(), addresses);
