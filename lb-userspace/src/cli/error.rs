@@ -176,7 +176,7 @@ impl Failure {
     pub(super) fn report(&self) -> ExitCode {
         let code = self.code();
         if code != 0 && !matches!(self, Self::NotServed) {
-            log::print_line(&printable_lines(&self.message()));
+            log::print_last_line(&printable_lines(&self.message()));
         }
         ExitCode::from(code)
     }

@@ -48,6 +48,8 @@ struct LogState {
     writing_since: Option<Instant>,
     /// Error of the last attempt.
     last_error: Option<String>,
+    /// True if the queue takes no more lines.
+    has_last_line: bool,
     stage: Stage,
 }
 
@@ -77,6 +79,15 @@ pub fn print_line(line: &str) {
         Some(log) => log.push(line.into_bytes()),
         // If standard error is closed, the error cannot be reported anywhere.
         None => drop(io::stderr().write_all(line.as_bytes())),
+    }
+}
+
+/// Prints the error that ends the process. Later lines are dropped: threads that still run would
+/// report the consequences of the end, and hide its cause.
+pub fn print_last_line(line: &str) {
+    match LOG.get() {
+        Some(log) => log.push_last(format!("{line}\n").into_bytes()),
+        None => print_line(line),
     }
 }
 
@@ -112,7 +123,19 @@ impl LogWriter {
 
     /// Queues a line, or drops it if the queue is full.
     fn push(&self, line: Vec<u8>) {
+        self.push_to(&mut self.state(), line);
+    }
+
+    fn push_last(&self, line: Vec<u8>) {
         let mut state = self.state();
+        self.push_to(&mut state, line);
+        state.has_last_line = true;
+    }
+
+    fn push_to(&self, state: &mut LogState, line: Vec<u8>) {
+        if state.has_last_line {
+            return;
+        }
         if state.queued_bytes + line.len() > QUEUE_BYTES_MAX {
             state.lost += 1;
             return;
@@ -345,5 +368,14 @@ mod tests {
         let started = Instant::now();
         log.close();
         assert!(started.elapsed() < TEST_TIMEOUT);
+    }
+
+    #[test]
+    fn no_line_follows_the_last_one() {
+        let log = LogWriter::default();
+        log.push(b"first".into());
+        log.push_last(b"cause".into());
+        log.push(b"consequence".into());
+        assert_eq!(log.state().queue, [b"first", b"cause"]);
     }
 }
