@@ -57,9 +57,8 @@ pub fn take() -> io::Result<Option<(Vec<u8>, Vec<OwnedFd>)>> {
         return Ok(None);
     }
     let ours = sd_notify::listen_fds_with_names()?.filter(|(_, name)| name == NAME);
-    // SAFETY: the service manager has passed these descriptors to this process, and nothing else in
-    // it uses them.
     let receivers: Vec<OwnedFd> = ours
+        // SAFETY: the service manager has passed these descriptors, and nothing else uses them.
         .map(|(raw, _)| unsafe { OwnedFd::from_raw_fd(raw) })
         .collect();
     if receivers.is_empty() {

@@ -1,4 +1,4 @@
-//! The life of one connection: who the client is, a server that accepts, the bytes, and the end.
+//! The life of one connection: the client's address, a server that accepts, the bytes, and the end.
 
 use std::io::{self, ErrorKind};
 use std::net::SocketAddr;

@@ -36,7 +36,7 @@ use crate::shell::kernel::counters::{Counts, at_index};
 use crate::shell::kernel::sockets::ProxyHook;
 use crate::shell::kernel::tables::{Family, mapped_address};
 
-/// Who has connected to which service.
+/// The client of a connection, and its service.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Request {
     /// The client.
