@@ -23,13 +23,14 @@ const EXPORTER: &str = "usr/bin/prometheus-haproxy-exporter";
 fn tool(path: &str) -> Command {
     let root = Path::new(ROOT);
     let mut command = Command::new(root.join(path));
-    let perl = fs::read_dir(root.join("usr/lib/x86_64-linux-gnu/perl5")).unwrap();
+    let libraries = root.join(format!("usr/lib/{}-linux-gnu", std::env::consts::ARCH));
+    let perl = fs::read_dir(libraries.join("perl5")).unwrap();
     let perl = perl.map(|version| version.unwrap().path());
     let perl = perl.chain([root.join("usr/share/perl5")]);
     command
         .env("PERL5LIB", std::env::join_paths(perl).unwrap())
         .env("PYTHONPATH", root.join("usr/lib/python3/dist-packages"))
-        .env("LD_LIBRARY_PATH", root.join("usr/lib/x86_64-linux-gnu"))
+        .env("LD_LIBRARY_PATH", libraries)
         .env_remove("http_proxy");
     command
 }

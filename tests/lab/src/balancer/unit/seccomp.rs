@@ -64,10 +64,19 @@ fn filter_system_calls() -> Result<BpfProgram> {
     let rules = allowed_system_calls(settings("SystemCallFilter"))?
         .into_iter()
         // The groups also have the system calls of other architectures.
-        .filter_map(|name| name.parse::<Sysno>().ok())
+        .filter_map(system_call)
         .map(|call| (call.id().into(), Vec::new()))
         .collect();
     compile(rules, SeccompAction::Allow, fail_with(libc::EPERM))
+}
+
+/// Returns the system call that has this name in systemd, if this architecture has it.
+fn system_call(name: &str) -> Option<Sysno> {
+    match name {
+        // On arm64, the crate has another name for it.
+        "newfstatat" => name.parse().or_else(|()| "fstatat".parse()).ok(),
+        _ => name.parse().ok(),
+    }
 }
 
 /// Returns the system calls that these values of `SystemCallFilter` allow. The first value must be
