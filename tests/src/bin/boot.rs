@@ -1,5 +1,5 @@
 //! `boot KERNEL PROGRAM ARGUMENT…`: runs a program of this machine on another kernel and returns
-//! its exit code. Used by `cargo xtask test kernels`.
+//! its exit code. Used by the suites `kernels` and `arm64`.
 
 use std::path::PathBuf;
 use std::process::ExitCode;
@@ -11,6 +11,12 @@ use lb_tests::machine::Machine;
 /// Run a program of this machine as root on another kernel.
 #[derive(Parser)]
 struct Cli {
+    /// Emulate this arm64 processor of QEMU, and take all programs from --root.
+    #[arg(long, value_name = "PROCESSOR", requires = "root")]
+    arm64: Option<String>,
+    /// Directory with the files of the arm64 machine. The program is then a path in that machine.
+    #[arg(long, requires = "arm64")]
+    root: Option<PathBuf>,
     /// Directory with the kernel `vmlinuz` and its modules.
     kernel: PathBuf,
     /// The program. It can use the project's binaries and kernel objects, `ip` and busybox.
@@ -22,11 +28,16 @@ struct Cli {
 
 fn main() -> Result<ExitCode> {
     let Cli {
+        arm64,
+        root,
         kernel,
         program,
         arguments,
     } = Cli::parse();
-    let program = program.canonicalize()?;
-    let status = Machine::new(kernel)?.run(&program, &arguments, |line| println!("{line}"))?;
+    let (machine, program) = match arm64.zip(root) {
+        Some((processor, root)) => (Machine::arm64(kernel, &processor, root)?, program),
+        None => (Machine::new(kernel)?, program.canonicalize()?),
+    };
+    let status = machine.run(&program, &arguments, |line| println!("{line}"))?;
     Ok(ExitCode::from(u8::try_from(status)?))
 }

@@ -4,14 +4,13 @@
 use std::fs::File;
 use std::io::{Read as _, Write as _};
 use std::net::{Shutdown, SocketAddrV4, TcpStream};
-use std::os::fd::AsRawFd as _;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
 
-use super::{Machine, tool_path};
+use super::Machine;
 use crate::lab::{Lab, Namespace, Process, address, ip};
 use crate::wait::{pause, wait_for};
 
@@ -29,7 +28,7 @@ const SHELL_UNITS: [(&str, &str); 2] = [
 ];
 /// The kernel's command line. It disables watchdogs and timeouts that would take a slow emulation
 /// for a hang, and units that only cost time.
-const COMMAND_LINE: &str = "console=ttyS0 quiet mitigations=off init_on_alloc=0 nowatchdog \
+const COMMAND_LINE: &str = "quiet mitigations=off init_on_alloc=0 nowatchdog \
      rcupdate.rcu_cpu_stall_suppress=1 systemd.default_timeout_start_sec=300 \
      systemd.getty_auto=no systemd.mask=getty.target systemd.mask=timers.target \
      systemd.mask=e2scrub_reap.service systemd.wants=shell.socket";
@@ -80,7 +79,8 @@ impl VirtualHost {
                 println!("KVM does not work here, so the processor is emulated");
                 // The emulation of newer instructions, such as AVX, is slow. So are several
                 // processors on a busy host, because they wait for each other.
-                let processor = ["-accel", "tcg", "-cpu", "qemu64,+rdrand", "-smp", "1"];
+                let model = machine.processor.simple_model;
+                let processor = ["-accel", "tcg", "-cpu", model, "-smp", "1"];
                 start("emulated", &processor)?
             }
         };
@@ -169,14 +169,8 @@ fn initramfs(machine: &Machine, files: &[(String, PathBuf)]) -> Result<File> {
 
 /// Returns the command for QEMU, without the options for the processor.
 fn qemu(machine: &Machine, initramfs: &File, disk: &Path) -> Command {
-    let mut qemu = Command::new(tool_path("qemu"));
-    qemu.args(["-m", "2048", "-nodefaults"]);
-    qemu.args(["-display", "none", "-serial", "stdio"]);
-    qemu.arg("-kernel").arg(machine.kernel.join("vmlinuz"));
-    let initramfs = format!("/proc/self/fd/{}", initramfs.as_raw_fd());
     let address = format!("{}/{}", address::BALANCER, address::PREFIX_LENGTH);
-    qemu.args(["-initrd", &initramfs]);
-    qemu.args(["-append", &format!("{COMMAND_LINE} ADDRESS={address}")]);
+    let mut qemu = machine.qemu(initramfs, &format!("{COMMAND_LINE} ADDRESS={address}"));
     let disk = format!(
         "file={},format=raw,if=virtio,cache.no-flush=on",
         disk.display()

@@ -20,6 +20,7 @@ enum Content {
     Directory,
     Text(String),
     CopyOf(PathBuf),
+    LinkTo(PathBuf),
 }
 
 impl Image {
@@ -38,6 +39,23 @@ impl Image {
     /// Adds a copy of a file of the host.
     pub fn add_file(&mut self, guest_path: impl AsRef<Path>, file: &Path) {
         self.add(guest_path.as_ref(), Content::CopyOf(file.to_owned()));
+    }
+
+    /// Adds the files, directories and symbolic links in a directory of the host.
+    pub fn add_tree(&mut self, guest_path: &Path, directory: &Path) -> Result<()> {
+        self.add_directory(guest_path);
+        for entry in fs::read_dir(directory)? {
+            let entry = entry?;
+            let (guest_path, file) = (guest_path.join(entry.file_name()), entry.path());
+            if file.is_symlink() {
+                self.add(&guest_path, Content::LinkTo(fs::read_link(file)?));
+            } else if file.is_dir() {
+                self.add_tree(&guest_path, &file)?;
+            } else {
+                self.add_file(guest_path, &file);
+            }
+        }
+        Ok(())
     }
 
     /// Adds a program of the host and its libraries.
@@ -69,6 +87,10 @@ impl Image {
             let (kind, bytes) = match content {
                 Content::Directory => (ModeFileType::Directory, Vec::new()),
                 Content::Text(text) => (ModeFileType::Regular, text.into_bytes()),
+                Content::LinkTo(target) => (
+                    ModeFileType::Symlink,
+                    target.into_os_string().into_encoded_bytes(),
+                ),
                 Content::CopyOf(file) => {
                     let bytes = fs::read(&file);
                     let bytes = bytes.with_context(|| format!("cannot read {}", file.display()))?;

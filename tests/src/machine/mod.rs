@@ -1,5 +1,6 @@
 //! Runs programs of the host on another kernel, in a virtual machine without disk and network. The
-//! files in the virtual machine are copies of the host's files, with the same paths.
+//! files in the virtual machine are copies of the host's files, with the same paths. A machine for
+//! arm64 gets the files of a directory instead.
 //!
 //! QEMU emulates the processor, so neither root nor KVM is needed. Everything takes 10 to 30 times
 //! as long, so times cannot be compared.
@@ -8,8 +9,10 @@
 
 mod host;
 mod image;
+mod processor;
 
-use std::env;
+use std::env::{self, consts::ARCH};
+use std::fs::File;
 use std::io::{BufRead as _, BufReader};
 use std::os::fd::AsRawFd as _;
 use std::path::{Path, PathBuf};
@@ -22,22 +25,23 @@ use anyhow::{Context as _, Result, bail, ensure};
 
 pub use self::host::VirtualHost;
 use self::image::Image;
+use self::processor::Processor;
 use crate::binaries;
 use crate::wait::SLOWNESS_VARIABLE;
 
 /// Kernels and tools that `cargo xtask test` has unpacked.
 const DIRECTORY: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../target/kernels");
+/// The tools that `cargo xtask test arm64` has unpacked.
+const ARM64_TOOLS: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../target/arm64/kernels/tools");
 /// Programs that the lab uses and that busybox does not replace.
 const PROGRAMS: [&str; 5] = ["ip", "tc", "ethtool", "nft", "xdpdump"];
-/// The BPF program of `xdpdump`.
-const XDPDUMP_OBJECT: &str = "/usr/lib/x86_64-linux-gnu/bpf/xdpdump_bpf.o";
 /// Maximum time that the virtual machine may run without printing anything.
 const OUTPUT_TIMEOUT: Duration = Duration::from_secs(600);
 /// The last line that `init.sh` prints has this prefix, followed by the exit code.
 const EXIT_STATUS_PREFIX: &str = "the program ended with ";
 /// The kernel's command line. It disables kernel messages, and watchdogs that would report the slow
 /// emulation as a hang. After a panic, the kernel reboots, which ends QEMU.
-const COMMAND_LINE: &str = "console=ttyS0 quiet loglevel=1 panic=-1 mitigations=off init_on_alloc=0 \
+const COMMAND_LINE: &str = "quiet loglevel=1 panic=-1 mitigations=off init_on_alloc=0 \
      nowatchdog rcupdate.rcu_cpu_stall_suppress=1";
 
 /// The file in the virtual machine that contains the command to run, with one argument per line.
@@ -47,6 +51,11 @@ const COMMAND_FILE: &str = "/command";
 #[derive(Debug)]
 pub struct Machine {
     kernel: PathBuf,
+    /// The directory with `qemu` and `busybox`.
+    tools: PathBuf,
+    processor: Processor,
+    /// The directory with the files of the machine. `None` if it gets programs of the host.
+    root: Option<PathBuf>,
 }
 
 impl Machine {
@@ -58,19 +67,38 @@ impl Machine {
 
     /// Uses the kernel in `directory`, which must have `vmlinuz` and its modules.
     pub fn new(directory: impl Into<PathBuf>) -> Result<Self> {
-        let kernel = directory.into();
-        for file in [
-            kernel.join("vmlinuz"),
-            tool_path("qemu"),
-            tool_path("busybox"),
-        ] {
+        let machine = Self {
+            kernel: directory.into(),
+            tools: Path::new(DIRECTORY).join("tools"),
+            processor: Processor::like_host(),
+            root: None,
+        };
+        machine.check_files("oldest-kernel")
+    }
+
+    /// Uses the arm64 kernel in the directory `kernel`, and the programs and libraries in `root`.
+    /// `processor` is a name of QEMU.
+    pub fn arm64(kernel: PathBuf, processor: &str, root: PathBuf) -> Result<Self> {
+        let machine = Self {
+            kernel,
+            tools: ARM64_TOOLS.into(),
+            processor: Processor::arm64(processor),
+            root: Some(root),
+        };
+        machine.check_files("arm64")
+    }
+
+    /// Returns the machine if its files exist. `suite` is the suite that downloads them.
+    fn check_files(self, suite: &str) -> Result<Self> {
+        let tools = ["qemu", "busybox"].map(|name| self.tools.join(name));
+        for file in [self.kernel.join("vmlinuz")].into_iter().chain(tools) {
             let path = file.display();
             ensure!(
                 file.exists(),
-                "{path} does not exist; run: cargo xtask test oldest-kernel"
+                "{path} does not exist; run: cargo xtask test {suite}"
             );
         }
-        Ok(Self { kernel })
+        Ok(self)
     }
 
     /// Uses the oldest kernel that the host's distribution offers.
@@ -90,14 +118,10 @@ impl Machine {
         mut on_line: impl FnMut(&str),
     ) -> Result<i32> {
         let image = self.image(program, arguments)?.create_archive()?;
-        let mut qemu = Command::new(tool_path("qemu"));
-        qemu.args(["-accel", "tcg,thread=multi", "-cpu", "max,la57=off"]);
-        qemu.args(["-smp", "2", "-m", "2048", "-nodefaults", "-nic", "none"]);
-        qemu.args(["-display", "none", "-serial", "stdio", "-no-reboot"]);
-        qemu.arg("-kernel").arg(self.kernel.join("vmlinuz"));
-        // QEMU inherits the file. It has no name, so there is nothing to remove.
-        qemu.args(["-initrd", &format!("/proc/self/fd/{}", image.as_raw_fd())]);
-        qemu.args(["-append", COMMAND_LINE]);
+        let mut qemu = self.qemu(&image, COMMAND_LINE);
+        qemu.args(self.processor.emulation);
+        qemu.args(["-cpu", &self.processor.model]);
+        qemu.args(["-smp", "2", "-nic", "none", "-no-reboot"]);
         qemu.stdin(Stdio::null()).stdout(Stdio::piped());
         let mut qemu = KillOnDrop(qemu.spawn().context("cannot start QEMU")?);
         let lines = read_lines(qemu.0.stdout.take().context("QEMU has no stdout")?);
@@ -118,11 +142,30 @@ impl Machine {
         }
     }
 
+    /// Returns the command for QEMU, without the options for the processor and for devices.
+    fn qemu(&self, initramfs: &File, command_line: &str) -> Command {
+        let Processor { board, console, .. } = self.processor;
+        let mut qemu = Command::new(self.tools.join("qemu"));
+        qemu.args(["-machine", board, "-m", "2048", "-nodefaults"]);
+        qemu.args(["-display", "none", "-serial", "stdio"]);
+        qemu.arg("-kernel").arg(self.kernel.join("vmlinuz"));
+        // QEMU inherits the file. It has no name, so there is nothing to remove.
+        qemu.args([
+            "-initrd",
+            &format!("/proc/self/fd/{}", initramfs.as_raw_fd()),
+        ]);
+        qemu.args(["-append", &format!("console={console} {command_line}")]);
+        qemu
+    }
+
     /// Returns an initramfs with busybox, the kernel's modules, and the script `init`.
     fn base_image(&self, init: &str) -> Result<Image> {
         let mut image = Image::default();
         image.add_text("/init", init);
-        image.add_file("/busybox/busybox", &tool_path("busybox").canonicalize()?);
+        image.add_file(
+            "/busybox/busybox",
+            &self.tools.join("busybox").canonicalize()?,
+        );
         for module in self.kernel.read_dir()?.flatten() {
             if module.file_name().to_string_lossy().contains(".ko") {
                 let at = Path::new("/modules").join(module.file_name());
@@ -133,7 +176,10 @@ impl Machine {
     }
 
     fn image(&self, program: &Path, arguments: &[String]) -> Result<Image> {
-        let path = env::var("PATH").unwrap_or_default();
+        let path = match self.root {
+            Some(_) => "/usr/sbin:/usr/bin:/sbin:/bin".to_owned(),
+            None => env::var("PATH").unwrap_or_default(),
+        };
         let mut command = vec![
             // Busybox is last, because its `ip` does not support namespaces.
             format!("PATH={path}:/busybox"),
@@ -144,6 +190,10 @@ impl Machine {
 
         let mut image = self.base_image(include_str!("init.sh"))?;
         image.add_text(COMMAND_FILE, &command.join("\n"));
+        if let Some(root) = &self.root {
+            image.add_tree(Path::new("/"), root)?;
+            return Ok(image);
+        }
         image.add_program(program)?;
         image.add_program(&binaries::find("lb")?)?;
         for name in PROGRAMS {
@@ -152,8 +202,9 @@ impl Machine {
                 image.add_program(&program)?;
             }
         }
-        if Path::new(XDPDUMP_OBJECT).exists() {
-            image.add_file(XDPDUMP_OBJECT, Path::new(XDPDUMP_OBJECT));
+        let xdpdump_object = PathBuf::from(format!("/usr/lib/{ARCH}-linux-gnu/bpf/xdpdump_bpf.o"));
+        if xdpdump_object.exists() {
+            image.add_file(&xdpdump_object, &xdpdump_object);
         }
         Ok(image)
     }
@@ -167,10 +218,6 @@ impl Drop for KillOnDrop {
         let _ = self.0.kill();
         let _ = self.0.wait();
     }
-}
-
-fn tool_path(name: &str) -> PathBuf {
-    Path::new(DIRECTORY).join("tools").join(name)
 }
 
 /// Returns a channel with each line that the machine prints.
