@@ -29,6 +29,16 @@ pub enum Profile {
     Release,
 }
 
+impl Profile {
+    /// Returns the name of cargo's output directory.
+    pub fn directory_name(self) -> &'static str {
+        match self {
+            Self::Dev => "debug",
+            Self::Release => "release",
+        }
+    }
+}
+
 /// The packages with the binaries of the lab.
 pub const LAB_PACKAGES: [&str; 3] = ["lb-userspace", "raft-node", "lb-lab"];
 

@@ -17,7 +17,7 @@ use clap::Args;
 use lb_toolchain::search_path_variable;
 
 use self::report::Report;
-use self::store::KernelStore;
+pub use self::store::{KernelStore, name_of};
 use crate::build::Profile;
 use crate::step::step;
 use crate::workspace::Workspace;
@@ -32,7 +32,7 @@ const TESTS: [&str; 3] = [
 #[derive(Args)]
 pub struct Options {
     /// For the suite `kernels`: boot this kernel instead of Debian's: a linux-image package (.deb), or
-    /// a bzImage with all drivers built in; can be repeated
+    /// a kernel image with all drivers built in; can be repeated
     #[arg(long = "kernel", value_name = "FILE", value_parser = existing_file)]
     kernels: Vec<PathBuf>,
 }
@@ -53,7 +53,7 @@ fn existing_file(path: &str) -> Result<PathBuf, &'static str> {
 /// Downloads the oldest kernel for the tests that boot it. If this fails, prints the reason. Then
 /// the tests fail or are skipped.
 pub fn prepare(workspace: &Workspace) {
-    let store = KernelStore::new(workspace.output_directory("kernels"));
+    let store = KernelStore::for_host(workspace);
     if let Err(error) = store.fetch_tools().and_then(|()| store.fetch_oldest()) {
         eprintln!("xtask: lb cannot be tested on an older kernel: {error:#}");
     }
@@ -64,7 +64,7 @@ pub fn prepare(workspace: &Workspace) {
 /// # Errors
 /// If a test fails.
 pub fn run(workspace: &Workspace, options: &Options, tests: &Path) -> Result<()> {
-    let store = KernelStore::new(workspace.output_directory("kernels"));
+    let store = KernelStore::for_host(workspace);
     store.fetch_tools()?;
     let kernels = if options.kernels.is_empty() {
         store.fetch_available().context(
@@ -78,7 +78,7 @@ pub fn run(workspace: &Workspace, options: &Options, tests: &Path) -> Result<()>
     };
     let mut reports = Vec::new();
     for kernel in &kernels {
-        let name = store::name_of(kernel)?;
+        let name = name_of(kernel)?;
         let boot = || boot(workspace, kernel, tests);
         reports.push((name, step(format!("booting {name}"), boot)?));
     }
@@ -89,18 +89,23 @@ fn boot(workspace: &Workspace, kernel: &Path, tests: &Path) -> Result<Report> {
     let mut command = Command::new(workspace.binary(Profile::Dev, "boot"));
     command.arg(kernel).arg(tests).args(TESTS);
     command.args(["--test-threads=1", "--show-output"]);
-    command.env("PATH", search_path_variable());
-    let mut child = command
-        .stdout(Stdio::piped())
-        .spawn()
-        .context("cannot start the lab's `boot`")?;
-    let stdout = child.stdout.take().context("the child has no stdout")?;
     let mut report = Report::default();
-    for line in BufReader::new(stdout).lines() {
-        let line = line?;
+    report.succeeded = run_machine(command, |line| {
         println!("{line}");
-        report.read_line(&line);
-    }
-    report.succeeded = child.wait()?.success();
+        report.read_line(line);
+    })?;
     Ok(report)
+}
+
+/// Runs a command of the lab's `boot`, and calls `on_line` with each line of its output.
+/// Returns true if the program in the virtual machine has succeeded.
+pub fn run_machine(mut boot: Command, mut on_line: impl FnMut(&str)) -> Result<bool> {
+    boot.env("PATH", search_path_variable());
+    let child = boot.stdout(Stdio::piped()).spawn();
+    let mut child = child.context("cannot start the lab's `boot`")?;
+    let stdout = child.stdout.take().context("the child has no stdout")?;
+    for line in BufReader::new(stdout).lines() {
+        on_line(&line?);
+    }
+    Ok(child.wait()?.success())
 }

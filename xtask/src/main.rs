@@ -5,11 +5,14 @@
 //! after a fresh clone.
 
 mod ansible;
+mod architecture;
 mod bench;
 mod build;
 mod chaos;
+mod clean_debian;
 mod conda;
 mod containers;
+mod cross;
 mod fuzz;
 mod image;
 mod kernels;
@@ -19,6 +22,7 @@ mod package;
 mod packages;
 mod python;
 mod released;
+mod rpm;
 mod run;
 mod screenshots;
 mod servers;
@@ -29,6 +33,7 @@ mod test;
 mod tests;
 mod verify;
 mod workspace;
+mod zig;
 
 use std::process::ExitCode;
 
@@ -55,7 +60,8 @@ enum Command {
     Run(run::Options),
     /// Run the unit tests and the lab tests, or other suites; most need root
     Test(test::Options),
-    /// Build the packages for installing `lb`: a Debian package, a tarball and a container image
+    /// Build the packages for installing `lb`: a Debian package, an RPM, a tarball and a container
+    /// image
     Package(package::Options),
     /// Measure throughput, latency and CPU cost, compared with other load balancers
     Bench(bench::Options),

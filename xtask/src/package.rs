@@ -1,200 +1,201 @@
 //! `cargo xtask package`: builds the packages for installing `lb` on machines without a toolchain:
-//! a Debian package, a tarball with the same files, and a container image.
+//! a Debian package, an RPM and a tarball with the same files, and a container image.
 //!
-//! All contain one binary, which needs the glibc of Debian 11 or a newer one. The binary is linked
-//! with zig, because zig knows the symbols of every glibc version. Only `main.rs` is compiled for
-//! this; all other code is reused from a normal cargo build.
+//! All contain one binary, which is linked with zig for an old glibc. Only `main.rs` is compiled
+//! for this; all other code is reused from a normal cargo build.
 
-use std::env::{self, consts::ARCH};
-use std::fs::{self, Permissions};
-use std::os::unix::fs::PermissionsExt as _;
+use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
-use anyhow::{Context as _, Result, bail};
+use anyhow::Result;
 use clap::Args;
 use lb_toolchain::{search_path_variable, which};
 
+use crate::architecture::Architecture;
 use crate::build::{Binaries, Profile};
+use crate::rpm::Rpm;
 use crate::step::{run as run_command, step};
 use crate::workspace::Workspace;
-use crate::{image, man_page, python, setup};
+use crate::{image, man_page, setup, zig};
 
-/// glibc version of Debian 11. Ubuntu 22.04 and later have newer versions.
-const GLIBC: &str = "2.31";
 /// Version of cargo-deb.
 const CARGO_DEB: &str = "3.8.0";
-/// Version of zig on PyPI: a compiler that needs no installer.
-const ZIG: &str = "0.17.1";
-/// The clean Debian installation for the tests: the name of its directory, and its release.
-const TEST_DEBIAN: (&str, &str) = ("debian-12", "bookworm");
 /// The version of `lb`.
 pub const VERSION: &str = env!("CARGO_PKG_VERSION");
+/// The release number of the RPM.
+const RPM_RELEASE: u32 = 1;
 
 /// Options of `cargo xtask package`.
 #[derive(Args, Clone, Copy, Debug)]
 pub struct Options {
+    /// Build for this architecture, and install a cross-compiler if necessary
+    #[arg(long = "arch", value_name = "ARCH", value_enum, default_value_t = Architecture::HOST)]
+    architecture: Architecture,
     /// Build only the container image, with the unoptimized `lb` of the tests
     #[arg(long)]
     test_image: bool,
 }
 
-/// Builds the optimized Debian package, tarball and image, or the image for the tests.
-pub fn run(workspace: &Workspace, options: Options) -> Result<()> {
+/// Builds the optimized packages, or the image for the tests, and prints their paths.
+pub fn run(host: &Workspace, options: Options) -> Result<()> {
     setup::install(setup::Purpose::Building)?;
-    let image = if options.test_image {
-        build_test_image(workspace)?
-    } else {
-        let source = Binaries::new(Profile::Release, &["lb-userspace"]);
-        make_packages(workspace, &source)?;
-        make_image(workspace)?
-    };
-    println!("{}", image.display());
-    Ok(())
+    let workspace = &host.for_architecture(options.architecture)?;
+    if options.test_image {
+        println!("{}", build_test_image(workspace)?.display());
+        return Ok(());
+    }
+    let source = Binaries::new(Profile::Release, &["lb-userspace"]);
+    build_all(host, workspace, &source).map(drop)
+}
+
+/// Builds all packages of `source` for the architecture of `workspace`, and prints their paths.
+/// Returns the path of the Debian package. `host` is the workspace for this machine.
+pub fn build_all(
+    host: &Workspace,
+    workspace: &Workspace,
+    source: &Binaries<'_>,
+) -> Result<PathBuf> {
+    let has_rpmbuild = install_rpmbuild()?;
+    let package = make_debian_package(host, workspace, source)?;
+    let mut files = vec![package.clone(), make_tarball(workspace, &package)?];
+    if has_rpmbuild {
+        let directory = workspace.output_directory("package");
+        files.push(step("building the RPM", || {
+            Rpm::from_debian(workspace, &package, source.profile)?.write(RPM_RELEASE, &directory)
+        })?);
+    }
+    files.push(make_image(workspace)?);
+    files.iter().for_each(|file| println!("{}", file.display()));
+    Ok(package)
 }
 
 /// Builds an unoptimized container image, and returns the path of its archive.
 pub fn build_test_image(workspace: &Workspace) -> Result<PathBuf> {
-    let linker = install_linker(&workspace.output_directory("package"))?;
-    make_binary(workspace, &Binaries::lb_for_tests(), &linker)?;
+    make_binary(workspace, workspace, &Binaries::lb_for_tests())?;
     make_image(workspace)
 }
 
-/// Builds the image with the result of [`make_binary`], and returns the path of its archive.
-fn make_image(workspace: &Workspace) -> Result<PathBuf> {
-    step("building the container image", || {
-        image::build(workspace, &binary_path(workspace), ARCH)
+/// Builds an unoptimized Debian package and tarball.
+pub fn build_for_tests(workspace: &Workspace) -> Result<()> {
+    let package = make_debian_package(workspace, workspace, &Binaries::lb_for_tests())?;
+    make_tarball(workspace, &package).map(drop)
+}
+
+/// Builds the RPM with the result of [`build_for_tests`]. For the test of an upgrade, also builds
+/// an RPM in `target/package/next`, with a higher release number and another `lb.toml`.
+pub fn build_rpms_for_tests(workspace: &Workspace) -> Result<()> {
+    if !install_rpmbuild()? {
+        return Ok(());
+    }
+    step("building two RPMs", || {
+        let directory = workspace.output_directory("package");
+        let rpm = Rpm::from_debian(workspace, &debian_package_path(workspace), Profile::Dev)?;
+        rpm.write(RPM_RELEASE, &directory)?;
+        let configuration = rpm.file("etc/lb/lb.toml");
+        let text = fs::read_to_string(&configuration)? + "# The next release.\n";
+        fs::write(configuration, text)?;
+        rpm.write(RPM_RELEASE + 1, &directory.join("next"))
+            .map(drop)
     })
+}
+
+/// Builds `source` in `workspace`, and returns the path of its Debian package. `host` is the
+/// workspace for this machine, which has the tools.
+pub fn make_debian_package(
+    host: &Workspace,
+    workspace: &Workspace,
+    source: &Binaries<'_>,
+) -> Result<PathBuf> {
+    install_cargo_deb()?;
+    make_binary(host, workspace, source)?;
+    write_pages(host, workspace)?;
+    let package = debian_package_path(workspace);
+    step("building the Debian package", || {
+        let mut cargo = workspace.cargo("deb");
+        // The linker has stripped the binary, and `strip` knows only its own architecture.
+        cargo.args(["--quiet", "-p", "lb-userspace", "--no-build", "--no-strip"]);
+        cargo.args(["--compress-system", "--output"]).arg(&package);
+        if source.profile == Profile::Dev {
+            cargo.arg("--fast");
+        }
+        cargo.env("PATH", search_path_variable());
+        run_command(cargo.stdout(Stdio::null()))
+    })?;
+    Ok(package)
+}
+
+fn debian_package_path(workspace: &Workspace) -> PathBuf {
+    let architecture = workspace.architecture().debian_name();
+    let directory = workspace.output_directory("package");
+    directory.join(format!("lb_{VERSION}_{architecture}.deb"))
 }
 
 fn binary_path(workspace: &Workspace) -> PathBuf {
     workspace.output_directory("package").join("lb")
 }
 
-/// Builds `source`, and links it for the packages.
-fn make_binary(workspace: &Workspace, source: &Binaries<'_>, linker: &Path) -> Result<()> {
+/// Builds `source`, and links its library with `main`. This calls rustc directly: with another
+/// linker or another selection of packages, cargo would compile all dependencies again.
+fn make_binary(host: &Workspace, workspace: &Workspace, source: &Binaries<'_>) -> Result<()> {
+    let linker = zig::compiler(host, workspace.architecture())?;
     source.build(workspace)?;
     fs::create_dir_all(workspace.output_directory("package"))?;
-    step(format!("linking lb for glibc {GLIBC}"), || {
-        link_binary(workspace, source, linker, &binary_path(workspace))
+    step(format!("linking lb for glibc {}", zig::GLIBC), || {
+        let library = source.library_path(workspace, "lb_userspace")?;
+        let mut rustc = workspace.rustc(source.profile);
+        rustc.arg(workspace.source("lb-userspace/src/main.rs"));
+        rustc.args(["--crate-name", "lb", "--edition", "2024", "-O"]);
+        rustc.arg(format!("--extern=lb_userspace={}", library.display()));
+        rustc.arg(format!("-Clinker={}", linker.display()));
+        rustc.args(["-Cstrip=symbols", "-o"]);
+        run_command(rustc.arg(binary_path(workspace)))
     })
 }
 
-/// Builds an unoptimized Debian package and tarball.
-pub fn build_for_tests(workspace: &Workspace) -> Result<()> {
-    make_packages(workspace, &Binaries::lb_for_tests())
-}
-
-/// Returns the directory of the clean Debian.
-pub fn clean_debian(workspace: &Workspace) -> PathBuf {
-    workspace.output_directory("package").join(TEST_DEBIAN.0)
-}
-
-/// Installs the clean Debian on which the tests install the package.
-pub fn install_clean_debian(workspace: &Workspace) -> Result<()> {
-    let root = clean_debian(workspace);
-    if root.exists() {
-        return Ok(());
-    }
-    let debootstrap = which("debootstrap").filter(|_| setup::is_root());
-    let Some(debootstrap) = debootstrap else {
-        eprintln!(
-            "xtask: cannot install a clean Debian without root and debootstrap; the package tests will fail"
-        );
-        return Ok(());
+/// Writes the man pages and the shell completions.
+fn write_pages(host: &Workspace, workspace: &Workspace) -> Result<()> {
+    let lb = if workspace.architecture() == Architecture::HOST {
+        binary_path(workspace)
+    } else {
+        // This machine cannot run the binary of the package.
+        Binaries::lb_for_tests().build(host)?;
+        host.binary(Profile::Dev, "lb")
     };
-    step(
-        format!("installing a clean Debian {}", TEST_DEBIAN.1),
-        || {
-            // Rename the directory last, so that an existing directory is always complete.
-            let new_root = root.with_extension("new");
-            if new_root.exists() {
-                fs::remove_dir_all(&new_root)?;
-            }
-            let mut command = Command::new(debootstrap);
-            command.args(["--variant=minbase", "--include=systemd-sysv", TEST_DEBIAN.1]);
-            run_command(command.arg(&new_root).stdout(Stdio::null()))?;
-            Ok(fs::rename(&new_root, &root)?)
-        },
-    )
-}
-
-fn make_packages(workspace: &Workspace, source: &Binaries<'_>) -> Result<()> {
-    let linker = install_tools(workspace)?;
-    let package = make_debian_package(workspace, source, &linker)?;
-    let tarball = step("building the tarball", || tarball(workspace, &package))?;
-    println!("{}\n{}", package.display(), tarball.display());
-    Ok(())
-}
-
-/// Installs cargo-deb and the linker, and returns the path of the linker.
-pub fn install_tools(workspace: &Workspace) -> Result<PathBuf> {
-    install_cargo_deb()?;
-    install_linker(&workspace.output_directory("package"))
-}
-
-/// Builds `source` and its Debian package, and returns the path of the package.
-pub fn make_debian_package(
-    workspace: &Workspace,
-    source: &Binaries<'_>,
-    linker: &Path,
-) -> Result<PathBuf> {
-    make_binary(workspace, source, linker)?;
-    let directory = workspace.output_directory("package");
-    let pages = directory.join("share");
-    run_command(
-        Command::new(binary_path(workspace))
-            .arg("pages")
-            .arg(&pages),
-    )?;
+    let pages = workspace.output_directory("package").join("share");
+    run_command(Command::new(lb).arg("pages").arg(&pages))?;
     let manual = fs::read_to_string(workspace.source("docs/configuration.md"))?;
     let reference = man_page::convert(&manual, "lb.toml", "the configuration file of lb");
     fs::create_dir_all(pages.join("man/man5"))?;
-    fs::write(pages.join("man/man5/lb.toml.5"), reference)?;
-    let package = directory.join(format!("lb_{VERSION}_{}.deb", debian_architecture(ARCH)?));
-    step("building the Debian package", || {
-        let mut cargo = workspace.cargo("deb");
-        cargo.args(["--quiet", "-p", "lb-userspace", "--no-build"]);
-        cargo.args(["--compress-system", "--output"]).arg(&package);
-        if source.profile == Profile::Dev {
-            cargo.arg("--fast");
-        }
-        run_command(cargo.env("PATH", search_path_variable()))
-    })?;
-    Ok(package)
+    Ok(fs::write(pages.join("man/man5/lb.toml.5"), reference)?)
 }
 
-/// Links the compiled library of `lb` with its `main`. This calls rustc directly: with another
-/// linker or another selection of packages, cargo would compile all dependencies again.
-fn link_binary(
-    workspace: &Workspace,
-    source: &Binaries<'_>,
-    linker: &Path,
-    binary: &Path,
-) -> Result<()> {
-    let library = source.library_path(workspace, "lb_userspace")?;
-    let dependencies = library
-        .parent()
-        .context("the library has no parent directory")?;
-    let main = workspace.source("lb-userspace/src/main.rs");
-    let mut rustc = Command::new(env::var_os("RUSTC").unwrap_or_else(|| "rustc".into()));
-    rustc
-        .arg(main)
-        .args(["--crate-name", "lb", "--edition", "2024", "-O"]);
-    rustc.arg(format!("--extern=lb_userspace={}", library.display()));
-    rustc.arg(format!("-Ldependency={}", dependencies.display()));
-    rustc.arg(format!("-Clinker={}", linker.display()));
-    rustc.args(["-Cstrip=symbols", "-o"]).arg(binary);
-    run_command(&mut rustc)
+/// Builds the image with the result of [`make_binary`], and returns the path of its archive.
+fn make_image(workspace: &Workspace) -> Result<PathBuf> {
+    step("building the container image", || {
+        image::build(workspace, &binary_path(workspace))
+    })
 }
 
-/// Returns Debian's name of an architecture.
-pub fn debian_architecture(architecture: &str) -> Result<&'static str> {
-    match architecture {
-        "x86_64" => Ok("amd64"),
-        "aarch64" => Ok("arm64"),
-        other => bail!("no packages are available for {other}"),
+fn make_tarball(workspace: &Workspace, package: &Path) -> Result<PathBuf> {
+    step("building the tarball", || tarball(workspace, package))
+}
+
+/// Installs `rpmbuild`. Returns false if only the user can install it: the other packages need
+/// neither `rpmbuild` nor root.
+fn install_rpmbuild() -> Result<bool> {
+    if which("rpmbuild").is_some() {
+        return Ok(true);
     }
+    if !setup::is_root() || which("apt-get").is_none() {
+        eprintln!("xtask: no RPM is built; install rpmbuild (on Debian: apt-get install rpm)");
+        return Ok(false);
+    }
+    setup::update_package_lists()?;
+    step("installing the Debian package rpm", || {
+        run_command(&mut setup::install_command(&["rpm"]))
+    })?;
+    Ok(true)
 }
 
 fn install_cargo_deb() -> Result<()> {
@@ -211,27 +212,12 @@ fn install_cargo_deb() -> Result<()> {
     })
 }
 
-/// Returns a linker for [`GLIBC`] that is called like `cc`. Installs zig if necessary.
-fn install_linker(directory: &Path) -> Result<PathBuf> {
-    let tools = directory.join(format!("zig-{ZIG}"));
-    let zig = tools.join("ziglang/zig");
-    if !zig.exists() {
-        python::install(&format!("ziglang=={ZIG}"), &tools)?;
-    }
-    // rustc accepts a single path as linker, without arguments, so write a wrapper script.
-    let linker = tools.join("cc");
-    let (zig, target) = (zig.display(), format!("{ARCH}-linux-gnu.{GLIBC}"));
-    let script = format!("#!/bin/sh\nexec '{zig}' cc -target {target} \"$@\"\n");
-    fs::write(&linker, script)?;
-    fs::set_permissions(&linker, Permissions::from_mode(0o755))?;
-    Ok(linker)
-}
-
 /// Creates a tarball with the files of the Debian package and a `Containerfile`. The files are
 /// extracted from the package, so that only one list of files has to be maintained.
 fn tarball(workspace: &Workspace, package: &Path) -> Result<PathBuf> {
     let directory = workspace.output_directory("package");
-    let name = format!("lb-{VERSION}-{ARCH}-linux");
+    let architecture = workspace.architecture().linux_name();
+    let name = format!("lb-{VERSION}-{architecture}-linux");
     let tree = directory.join(&name);
     if tree.exists() {
         fs::remove_dir_all(&tree)?;

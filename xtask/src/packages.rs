@@ -8,50 +8,153 @@ use std::process::Command;
 use anyhow::{Context as _, Result, ensure};
 use lb_toolchain::{output_of, which};
 
+use crate::architecture::Architecture;
 use crate::setup::{apt, is_root, update_package_lists};
-use crate::step::run;
+use crate::step::{run, step};
+use crate::workspace::Workspace;
 
-/// Calls `fetch`. If it fails, updates the package lists and tries again, because Debian may have
-/// replaced packages in the old lists.
+/// The packages of one architecture, from the sources that are configured on this machine.
+#[derive(Debug, Clone)]
+pub struct Repository {
+    pub architecture: Architecture,
+    /// The directory with separate package lists, in which no package counts as installed. `None`
+    /// for the lists of this machine.
+    state: Option<PathBuf>,
+}
+
+impl Repository {
+    /// The packages for this machine.
+    pub const HOST: Self = Self {
+        architecture: Architecture::HOST,
+        state: None,
+    };
+
+    /// Returns the packages of `architecture`, with the lists of this machine if they have them.
+    pub fn of(workspace: &Workspace, architecture: Architecture) -> Self {
+        match architecture == Architecture::HOST {
+            true => Self::HOST,
+            false => Self::separate(workspace, architecture),
+        }
+    }
+
+    /// Returns the packages for an empty system. dpkg on this machine gets no further architecture.
+    pub fn separate(workspace: &Workspace, architecture: Architecture) -> Self {
+        let directory = workspace.output_directory(architecture.debian_name());
+        Self {
+            architecture,
+            state: Some(directory.join("apt")),
+        }
+    }
+
+    /// Calls `fetch`. If it fails, updates the package lists and tries again, because Debian may
+    /// have replaced packages in the old lists.
+    pub fn with_lists<T>(&self, fetch: impl Fn() -> Result<T>) -> Result<T> {
+        ensure!(
+            which("apt-get").is_some(),
+            "apt-get is needed to download Debian packages"
+        );
+        if let Some(state) = &self.state {
+            if state.exists()
+                && let Ok(fetched) = fetch()
+            {
+                return Ok(fetched);
+            }
+            self.update_separate_lists(state)?;
+            return fetch();
+        }
+        let result = fetch();
+        if result.is_ok() || !is_root() {
+            return result.context("if the package lists are outdated, run: sudo apt-get update");
+        }
+        update_package_lists()?;
+        fetch()
+    }
+
+    fn update_separate_lists(&self, state: &Path) -> Result<()> {
+        for directory in ["lists/partial", "cache/archives/partial"] {
+            fs::create_dir_all(state.join(directory))?;
+        }
+        fs::write(state.join("status"), "")?;
+        let name = self.architecture.debian_name();
+        step(format!("updating the package lists for {name}"), || {
+            run(self.apt_get().args(["-qq", "update"]))
+        })
+    }
+
+    /// Returns an `apt-get` command for these packages.
+    pub fn apt_get(&self) -> Command {
+        let mut command = apt();
+        // Download as root, because apt's own user may have no write access to the directory.
+        command
+            .arg("-oAPT::Sandbox::User=root")
+            .args(self.options());
+        command
+    }
+
+    /// Returns the names of the packages that match a regular expression.
+    pub fn search(&self, pattern: &str) -> Result<Vec<String>> {
+        let mut command = Command::new("apt-cache");
+        command.args(self.options());
+        let found = output_of(command.args(["search", "--names-only", pattern]));
+        let found = found.context("apt-cache failed")?;
+        let names = found.lines().filter_map(|line| line.split(' ').next());
+        Ok(names.map(str::to_owned).collect())
+    }
+
+    fn options(&self) -> Vec<String> {
+        let Some(state) = &self.state else {
+            return Vec::new();
+        };
+        let (state, name) = (state.display(), self.architecture.debian_name());
+        vec![
+            format!("-oDir::State::Lists={state}/lists"),
+            format!("-oDir::State::status={state}/status"),
+            format!("-oDir::Cache={state}/cache"),
+            format!("-oAPT::Architecture={name}"),
+            format!("-oAPT::Architectures={name}"),
+        ]
+    }
+
+    /// Downloads packages to `directory`, which is emptied first.
+    pub fn download(&self, packages: &[&str], directory: &Path) -> Result<Vec<PathBuf>> {
+        recreate_directory(directory)?;
+        let mut command = self.apt_get();
+        command.args(["-qq", "download"]);
+        run(command.args(packages).current_dir(directory))?;
+        let files = fs::read_dir(directory)?;
+        files.map(|file| Ok(file?.path())).collect()
+    }
+
+    /// Unpacks packages and all dependencies that are not installed.
+    pub fn unpack_with_dependencies(&self, packages: &[&str], root: &Path) -> Result<()> {
+        let mut simulation = self.apt_get();
+        simulation.args(["install", "-s", "--no-install-recommends"]);
+        let plan = output_of(simulation.args(packages));
+        let plan =
+            plan.with_context(|| format!("apt-get cannot install {}", packages.join(" ")))?;
+        let needed = plan.lines().filter_map(|line| line.strip_prefix("Inst "));
+        let needed: Vec<&str> = needed.filter_map(|line| line.split(' ').next()).collect();
+        let downloads = root.with_file_name("downloads");
+        unpack(&self.download(&needed, &downloads)?, root)?;
+        Ok(fs::remove_dir_all(downloads)?)
+    }
+}
+
+/// Calls [`Repository::with_lists`] for this machine.
 pub fn retry_with_new_package_lists<T>(fetch: impl Fn() -> Result<T>) -> Result<T> {
-    ensure!(
-        which("apt-get").is_some(),
-        "apt-get is needed to download Debian packages"
-    );
-    let result = fetch();
-    if result.is_ok() || !is_root() {
-        return result.context("if the package lists are outdated, run: sudo apt-get update");
-    }
-    update_package_lists()?;
-    fetch()
+    Repository::HOST.with_lists(fetch)
 }
 
-/// Downloads packages to `directory`, which is emptied first.
-pub fn download(packages: &[&str], directory: &Path) -> Result<Vec<PathBuf>> {
-    recreate_directory(directory)?;
-    // Download as root, because apt's own user may have no write access to the directory.
-    let mut command = apt();
-    command.args(["-qq", "-o", "APT::Sandbox::User=root", "download"]);
-    run(command.args(packages).current_dir(directory))?;
-    let files = fs::read_dir(directory)?;
-    files.map(|file| Ok(file?.path())).collect()
-}
-
-/// Unpacks packages and all dependencies that are not installed on this machine.
+/// Calls [`Repository::unpack_with_dependencies`] for this machine.
 pub fn unpack_with_dependencies(packages: &[&str], root: &Path) -> Result<()> {
-    let mut simulation = apt();
-    simulation.args(["install", "-s", "--no-install-recommends"]);
-    let plan = output_of(simulation.args(packages));
-    let plan = plan.with_context(|| format!("apt-get cannot install {}", packages.join(" ")))?;
-    let needed_packages = plan.lines().filter_map(|line| line.strip_prefix("Inst "));
-    let needed_packages: Vec<&str> = needed_packages
-        .filter_map(|line| line.split(' ').next())
-        .collect();
-    let downloads = root.with_file_name("downloads");
-    for file in download(&needed_packages, &downloads)? {
-        run(Command::new("dpkg-deb").arg("-x").arg(file).arg(root))?;
+    Repository::HOST.unpack_with_dependencies(packages, root)
+}
+
+/// Unpacks the files of packages into `root`.
+pub fn unpack(packages: &[PathBuf], root: &Path) -> Result<()> {
+    for package in packages {
+        run(Command::new("dpkg-deb").arg("-x").arg(package).arg(root))?;
     }
-    fs::remove_dir_all(downloads)?;
     Ok(())
 }
 

@@ -56,6 +56,8 @@ const PATRONI_BENCHMARK: [Requirement; 5] = [
 ];
 const DEBOOTSTRAP: Requirement = ("debootstrap", "debootstrap");
 const PIP: Requirement = ("pip3", "python3-pip");
+const RPM: Requirement = ("rpmbuild", "rpm");
+const SCAN_PACKAGES: Requirement = ("dpkg-scanpackages", "dpkg-dev");
 const TMUX: Requirement = ("tmux", "tmux");
 /// The PyPI package that validates manifests against the Kubernetes schemas.
 const MANIFEST_VALIDATOR: &str = "kubernetes-validate==1.37.0";
@@ -133,11 +135,18 @@ fn requirements(suite: Suite) -> Vec<Requirement> {
         // Its other packages are only unpacked.
         Suite::Containers => vec![PIP],
         Suite::Acceptance => vec![DEBOOTSTRAP, PIP, ("mke2fs", "e2fsprogs")],
-        Suite::Package => vec![DEBOOTSTRAP, PIP, ("lintian", "lintian")],
+        Suite::Package => vec![
+            DEBOOTSTRAP,
+            PIP,
+            SCAN_PACKAGES,
+            RPM,
+            ("lintian", "lintian"),
+            ("rpmlint", "rpmlint"),
+        ],
         Suite::Ansible => vec![
             DEBOOTSTRAP,
             PIP,
-            ("dpkg-scanpackages", "dpkg-dev"),
+            SCAN_PACKAGES,
             ("psql", "postgresql-client"),
         ],
         Suite::Servers => [&SERVERS[..], &BENCHMARK_PROGRAMS].concat(),

@@ -6,7 +6,9 @@ use std::process::Command;
 
 use anyhow::{Context as _, Result};
 
+use crate::architecture::Architecture;
 use crate::build::Profile;
+use crate::cross::{CrossCompiler, usual_rustc};
 
 /// The workspace of this xtask binary.
 #[derive(Debug, Clone)]
@@ -14,6 +16,8 @@ pub struct Workspace {
     root: PathBuf,
     target: PathBuf,
     is_proxy_only: bool,
+    /// `None` if the workspace builds for this machine.
+    cross: Option<CrossCompiler>,
 }
 
 impl Workspace {
@@ -44,6 +48,7 @@ impl Workspace {
             root,
             target,
             is_proxy_only: false,
+            cross: None,
         }
     }
 
@@ -55,9 +60,30 @@ impl Workspace {
         }
     }
 
+    /// Returns the workspace that builds for `architecture`. Installs a cross-compiler if this is
+    /// not the architecture of this machine.
+    pub fn for_architecture(&self, architecture: Architecture) -> Result<Self> {
+        if architecture == Architecture::HOST {
+            return Ok(self.clone());
+        }
+        Ok(Self {
+            // The cross-compiler may be another version of Rust, which shares nothing with the
+            // usual build.
+            target: self.target.join(architecture.debian_name()).join("build"),
+            cross: Some(CrossCompiler::install(self, architecture)?),
+            ..self.clone()
+        })
+    }
+
+    /// Returns the architecture that this workspace builds for.
+    pub fn architecture(&self) -> Architecture {
+        let cross = self.cross.as_ref();
+        cross.map_or(Architecture::HOST, |cross| cross.architecture)
+    }
+
     /// Returns a directory for generated files: `kernels` (with the tools to boot them),
     /// `monitoring` (tools for HAProxy), `released` (builds of earlier commits), `package`,
-    /// `bench` or `chaos`.
+    /// `bench`, `chaos`, or Debian's name of an architecture (packages for it).
     pub fn output_directory(&self, name: &str) -> PathBuf {
         self.root.join("target").join(name)
     }
@@ -79,12 +105,23 @@ impl Workspace {
 
     /// Returns cargo's output directory for a profile.
     pub fn build_directory(&self, profile: Profile) -> PathBuf {
-        let directory = match profile {
-            // Cargo's directory for the `dev` profile.
-            Profile::Dev => "debug",
-            Profile::Release => "release",
-        };
-        self.target.join(directory)
+        match &self.cross {
+            Some(cross) => self.target.join(cross.architecture.rust_target()),
+            None => self.target.clone(),
+        }
+        .join(profile.directory_name())
+    }
+
+    /// Returns a `rustc` command that finds the crates that cargo has compiled with `profile`.
+    pub fn rustc(&self, profile: Profile) -> Command {
+        let cross = self.cross.as_ref();
+        let mut rustc = cross.map_or_else(usual_rustc, CrossCompiler::rustc);
+        // In a build for another architecture, the procedural macros have their own directory.
+        let macros = self.target.join(profile.directory_name());
+        for directory in [self.build_directory(profile), macros] {
+            rustc.arg(format!("-Ldependency={}/deps", directory.display()));
+        }
+        rustc
     }
 
     /// Returns a `cargo` command in the root of the workspace.
@@ -93,6 +130,9 @@ impl Workspace {
         let mut command = Command::new(cargo);
         command.current_dir(&self.root).arg(subcommand);
         command.env("CARGO_TARGET_DIR", &self.target);
+        if let Some(cross) = &self.cross {
+            cross.configure(&mut command);
+        }
         if self.is_proxy_only {
             // With a feature, cargo keeps both builds, and they share all dependencies.
             command.args(["--features", "lb-userspace/proxy-only"]);

@@ -101,7 +101,7 @@ fn has_prebuilt_core(root: &Path, rustc: &Path) -> bool {
 }
 
 /// Returns true if a library directory has `libcore-*.rlib`.
-fn contains_core(directory: &Path) -> bool {
+pub fn contains_core(directory: &Path) -> bool {
     let Ok(entries) = fs::read_dir(directory) else {
         return false;
     };

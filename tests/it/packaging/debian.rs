@@ -1,5 +1,6 @@
 //! A clean Debian with its own systemd, in the network namespace of a lab's host.
 
+use std::collections::BTreeSet;
 use std::fs;
 use std::os::unix::fs::PermissionsExt as _;
 use std::path::{Path, PathBuf};
@@ -8,7 +9,7 @@ use std::process::{Command, Output};
 use lb_tests::lab::{Cgroup, Lab, Namespace, Process};
 use lb_tests::wait::wait_for;
 
-use crate::fixture::WAIT_TIMEOUT;
+use crate::fixture::{Site, WAIT_TIMEOUT};
 
 const BOOT: &str = include_str!("boot.sh");
 /// The directory with the packages, which is created by `cargo xtask test package`.
@@ -120,6 +121,24 @@ impl Debian {
         nsenter.args(["env", "-i", "PATH=/usr/sbin:/usr/bin:/sbin:/bin"]);
         nsenter.args(["DEBIAN_FRONTEND=noninteractive", "timeout", "60"]);
         nsenter.args(command).output().unwrap()
+    }
+
+    /// Returns all files outside of `/var`, where the package managers and systemd keep files even
+    /// after a package has been removed.
+    pub fn files(&self) -> BTreeSet<String> {
+        let find = [
+            "find", "/", "-xdev", "-path", "/var", "-prune", "-o", "-print",
+        ];
+        self.run(&find).lines().map(str::to_owned).collect()
+    }
+
+    /// Returns true if the system, which is the balancer of `site`, has a VIP, an XDP program or
+    /// pinned maps.
+    pub fn has_data_path(&self, site: &Site) -> bool {
+        let addresses = site.nic("ip", &["address", "show", "dev"]);
+        let link = site.nic("ip", &["link", "show"]);
+        let pins = self.path("/sys/fs/bpf/lb").exists();
+        addresses.contains("10.87.0.100") || link.contains("prog/xdp") || pins
     }
 
     /// Returns the log of the services.

@@ -14,27 +14,15 @@ use lb_tests::wait::{wait_for, wait_until};
 use super::debian::{Debian, debian_package, package_file, tarball};
 use crate::fixture::{Site, WAIT_TIMEOUT};
 
-/// Debian 11 has glibc 2.31.
-const GLIBC_MINOR_MAX: u32 = 31;
+/// RHEL 8 has glibc 2.28.
+pub const GLIBC_MINOR_MAX: u32 = 28;
 
 #[test]
 fn the_package_installs_everything_and_is_removed_completely() {
     privileged!();
     let lab = Lab::new(&Spec::for_test(1)).unwrap();
     let debian = Debian::boot(&lab);
-    // Lists all files outside of `/var`, where dpkg and systemd keep files even after a package has
-    // been purged.
-    let files = || {
-        debian.run(&[
-            "find", "/", "-xdev", "-path", "/var", "-prune", "-o", "-print",
-        ])
-    };
-    let sorted = |text: String| {
-        let mut lines: Vec<String> = text.lines().map(str::to_owned).collect();
-        lines.sort();
-        lines
-    };
-    let before = sorted(files());
+    let before = debian.files();
     debian.install();
     assert!(debian.run(&["lb", "--version"]).starts_with("lb "));
     let incomplete = debian.try_run(&["lb", "check"]);
@@ -77,7 +65,7 @@ fn the_package_installs_everything_and_is_removed_completely() {
         assert!(!debian.try_run(&["systemctl", state, "lb"]).status.success());
     }
     debian.run(&["apt-get", "purge", "-y", "lb"]);
-    assert_eq!(sorted(files()), before);
+    assert_eq!(debian.files(), before);
 }
 
 #[test]
@@ -121,12 +109,7 @@ fn restarts_by_systemd_keep_connections_and_a_stop_removes_everything() {
     assert!(steady.wait_for_more(100, WAIT_TIMEOUT));
     assert_eq!(steady.stop().failures, BTreeMap::new());
 
-    let is_attached = || {
-        let addresses = site.nic("ip", &["address", "show", "dev"]);
-        let link = site.nic("ip", &["link", "show"]);
-        let pins = debian.path("/sys/fs/bpf/lb").exists();
-        addresses.contains("10.87.0.100") || link.contains("prog/xdp") || pins
-    };
+    let is_attached = || debian.has_data_path(&site);
     assert!(is_attached());
     debian.run(&["systemctl", "stop", "lb"]);
     let is_detached = wait_until(WAIT_TIMEOUT, || !is_attached());

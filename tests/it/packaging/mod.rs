@@ -7,4 +7,5 @@ mod helm;
 mod install;
 mod kubernetes;
 pub mod released;
+mod rpm;
 mod unit;

@@ -12,25 +12,26 @@ use anyhow::{Context as _, Result};
 use lb_toolchain::output_of;
 use serde_json::{Value, json};
 
-use crate::package::{VERSION, debian_architecture};
-use crate::packages::recreate_directory;
+use crate::package::VERSION;
+use crate::packages::{Repository, recreate_directory};
 use crate::workspace::Workspace;
 
 const SECOND: u64 = 1_000_000_000;
 
-/// Writes the image with `binary`, and returns the path of its archive. `architecture` is that of
-/// the binary, by its name in Rust.
-pub fn build(workspace: &Workspace, binary: &Path, architecture: &str) -> Result<PathBuf> {
+/// Writes the image with `binary`, and returns the path of its archive.
+pub fn build(workspace: &Workspace, binary: &Path) -> Result<PathBuf> {
+    let repository = Repository::of(workspace, workspace.architecture());
+    let architecture = repository.architecture.linux_name();
     let directory = workspace.output_directory("package");
     let output = directory.join(format!("lb-{VERSION}-{architecture}-image.tar"));
     // For the supported architectures, OCI uses the names of Debian.
-    let architecture = debian_architecture(architecture)?;
+    let architecture = repository.architecture.debian_name();
     let downloads = directory.join(format!("image-packages-{architecture}"));
     let root = directory.join("image-root");
     recreate_directory(&root)?;
     root::fill(
         &root,
-        &root::download(architecture, &downloads)?,
+        &root::download(&repository, &downloads)?,
         binary,
         workspace,
     )?;

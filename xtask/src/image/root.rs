@@ -9,8 +9,7 @@ use std::process::Command;
 use anyhow::{Context as _, Result};
 use lb_toolchain::output_of;
 
-use crate::packages::{self, retry_with_new_package_lists};
-use crate::setup::apt;
+use crate::packages::Repository;
 use crate::step::run;
 use crate::workspace::Workspace;
 
@@ -52,20 +51,17 @@ const TEXTS: [(&str, &str); 2] = [
 ];
 
 /// Returns the files of the packages. Downloads them, unless `directory` has the current versions.
-pub fn download(architecture: &str, directory: &Path) -> Result<Vec<PathBuf>> {
-    let names = PACKAGES.map(|(name, _)| match name {
-        "ca-certificates" => name.to_owned(),
-        _ => format!("{name}:{architecture}"),
-    });
-    let names = names.each_ref().map(String::as_str);
-    retry_with_new_package_lists(|| {
-        let list = output_of(apt().args(["download", "--print-uris"]).args(names));
+pub fn download(repository: &Repository, directory: &Path) -> Result<Vec<PathBuf>> {
+    let names = PACKAGES.map(|(name, _)| name);
+    repository.with_lists(|| {
+        let mut apt = repository.apt_get();
+        let list = output_of(apt.args(["download", "--print-uris"]).args(names));
         let list = list.with_context(|| format!("apt-get does not know {}", names.join(" ")))?;
         let files = list.lines().filter_map(|line| line.split(' ').nth(1));
         let files: Vec<PathBuf> = files.map(|name| directory.join(name)).collect();
         match files.len() == names.len() && files.iter().all(|file| file.exists()) {
             true => Ok(files),
-            false => packages::download(&names, directory),
+            false => repository.download(&names, directory),
         }
     })
 }

@@ -1,4 +1,5 @@
-//! `target/kernels`: kernels, and the tools to boot them, from Debian packages.
+//! Kernels of one architecture, and the tools to boot them, from Debian packages. Those for this
+//! machine are in `target/kernels`.
 //!
 //! ```text
 //! tools/{qemu,busybox}       links to the installed programs, if there are any
@@ -12,26 +13,20 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
 use anyhow::{Context as _, Result, bail, ensure};
-use lb_toolchain::{output_of, which};
+use lb_toolchain::which;
 
-use crate::packages::{
-    download, recreate_directory, retry_with_new_package_lists, unpack_with_dependencies,
-};
+use crate::architecture::Architecture;
+use crate::packages::{Repository, recreate_directory};
 use crate::step::step;
+use crate::workspace::Workspace;
 
-/// Name of the tool in the store, name of the program, and Debian package.
-const TOOLS: [(&str, &str, &str); 2] = [
-    ("qemu", "qemu-system-x86_64", "qemu-system-x86"),
-    ("busybox", "busybox", "busybox-static"),
-];
-/// A script that starts the unpacked QEMU. It works from any directory.
+/// A script that starts the unpacked QEMU. It works from any directory. `HOST` and `GUEST` stand for
+/// architectures.
 const QEMU_SCRIPT: &str = r#"#!/bin/sh
 root=$(dirname "$(readlink -f "$0")")/root
-export LD_LIBRARY_PATH=$root/usr/lib/x86_64-linux-gnu:$root/lib/x86_64-linux-gnu
-exec "$root/usr/bin/qemu-system-x86_64" -L "$root/usr/share/qemu" -L "$root/usr/share/seabios" "$@"
+export LD_LIBRARY_PATH=$root/usr/lib/HOST-linux-gnu:$root/lib/HOST-linux-gnu
+exec "$root/usr/bin/qemu-system-GUEST" -L "$root/usr/share/qemu" -L "$root/usr/share/seabios" "$@"
 "#;
-/// Matches the packages of Debian's smallest kernels. The package name contains the version.
-const PACKAGES: &str = r"^linux-image-[0-9]+\.[0-9]+\.[0-9].*-cloud-amd64$";
 const PREFIX: &str = "linux-image-";
 /// Modules for a lab and for a virtio disk and NIC. They are not built into Debian's kernels.
 const MODULES: [&str; 27] = [
@@ -68,81 +63,130 @@ const MODULE_LIST: &str = "modules.txt";
 
 /// The directory with kernels and tools.
 #[derive(Debug)]
-pub struct KernelStore(PathBuf);
+pub struct KernelStore {
+    directory: PathBuf,
+    repository: Repository,
+}
 
 impl KernelStore {
-    /// Uses `directory`, which does not have to exist yet.
-    pub fn new(directory: PathBuf) -> Self {
-        Self(directory)
+    /// Uses `directory`, which does not have to exist yet, for the kernels of `repository`.
+    pub fn new(directory: PathBuf, repository: Repository) -> Self {
+        Self {
+            directory,
+            repository,
+        }
+    }
+
+    /// Returns the store with the kernels for the architecture of this machine.
+    pub fn for_host(workspace: &Workspace) -> Self {
+        Self::new(workspace.output_directory("kernels"), Repository::HOST)
     }
 
     /// Links to the installed QEMU and busybox, or unpacks their packages.
     pub fn fetch_tools(&self) -> Result<()> {
-        let tools = self.0.join("tools");
+        let tools = self.directory.join("tools");
         fs::create_dir_all(&tools)?;
-        let mut missing = Vec::new();
-        for (name, program, package) in TOOLS {
-            let tool = tools.join(name);
-            // `exists` follows links, so a link to a program that was uninstalled counts as
-            // missing.
-            if tool.exists() {
-                continue;
-            }
-            match which(program) {
-                Some(program) => replace_link(&program, &tool)?,
-                None => missing.push(package),
-            }
+        // `exists` follows links, so a link to a program that was uninstalled counts as missing.
+        if !tools.join("qemu").exists() {
+            self.fetch_qemu(&tools)?;
         }
-        if missing.is_empty() {
-            return Ok(());
-        }
-        let root = tools.join("root");
-        retry_with_new_package_lists(|| {
-            let description = format!("unpacking {}", missing.join(" "));
-            step(description, || unpack_with_dependencies(&missing, &root))
-        })?;
-        if missing.contains(&TOOLS[0].2) {
-            let qemu = tools.join(TOOLS[0].0);
-            fs::write(&qemu, QEMU_SCRIPT)?;
-            fs::set_permissions(&qemu, fs::Permissions::from_mode(0o755))?;
-        }
-        if missing.contains(&TOOLS[1].2) {
-            let candidates = ["bin/busybox", "usr/bin/busybox"];
-            let path = candidates.into_iter().find(|path| root.join(path).exists());
-            let path = path.context("the package has no busybox")?;
-            replace_link(&Path::new("root").join(path), &tools.join(TOOLS[1].0))?;
+        if !tools.join("busybox").exists() {
+            self.fetch_busybox(&tools)?;
         }
         Ok(())
+    }
+
+    fn fetch_qemu(&self, tools: &Path) -> Result<()> {
+        let (guest, link) = (self.repository.architecture, tools.join("qemu"));
+        if let Some(installed) = which(&format!("qemu-system-{}", guest.linux_name())) {
+            return replace_link(&installed, &link);
+        }
+        let package = match guest {
+            Architecture::Amd64 => "qemu-system-x86",
+            Architecture::Arm64 => "qemu-system-arm",
+        };
+        unpack_tool(&Repository::HOST, package, tools)?;
+        let script = QEMU_SCRIPT.replace("HOST", Architecture::HOST.linux_name());
+        let _ = fs::remove_file(&link);
+        fs::write(&link, script.replace("GUEST", guest.linux_name()))?;
+        Ok(fs::set_permissions(
+            &link,
+            fs::Permissions::from_mode(0o755),
+        )?)
+    }
+
+    /// Provides the busybox that runs in the virtual machine.
+    fn fetch_busybox(&self, tools: &Path) -> Result<()> {
+        let link = tools.join("busybox");
+        let is_for_host = self.repository.architecture == Architecture::HOST;
+        if let Some(installed) = which("busybox").filter(|_| is_for_host) {
+            return replace_link(&installed, &link);
+        }
+        unpack_tool(&self.repository, "busybox-static", tools)?;
+        let candidates = ["root/bin/busybox", "root/usr/bin/busybox"];
+        let path = candidates
+            .into_iter()
+            .find(|path| tools.join(path).exists());
+        replace_link(
+            Path::new(path.context("the package has no busybox")?),
+            &link,
+        )
     }
 
     /// Downloads the oldest and the newest kernel of each series (such as 6.1) in the Debian
     /// archive.
     pub fn fetch_available(&self) -> Result<Vec<PathBuf>> {
-        retry_with_new_package_lists(|| {
-            let packages = oldest_and_newest(available_packages()?);
+        self.repository.with_lists(|| {
+            let packages = oldest_and_newest(self.available_packages(&self.smallest_flavour())?);
             packages.iter().map(|package| self.fetch(package)).collect()
         })
     }
 
     /// Downloads the oldest kernel and points the link `oldest` to it.
     pub fn fetch_oldest(&self) -> Result<()> {
-        retry_with_new_package_lists(|| {
-            let packages = available_packages()?;
-            let oldest = packages.first().context("no kernel package is available")?;
-            self.fetch(oldest)?;
-            replace_link(Path::new(directory_name(oldest)), &self.0.join("oldest"))
+        let kernel = self.fetch_one(&self.smallest_flavour(), <[String]>::first)?;
+        replace_link(Path::new(name_of(&kernel)?), &self.directory.join("oldest"))
+    }
+
+    /// Downloads the kernel of a flavour, such as `cloud-amd64`, that `choose` selects. It gets the
+    /// names of the packages, oldest first.
+    pub fn fetch_one(
+        &self,
+        flavour: &str,
+        choose: fn(&[String]) -> Option<&String>,
+    ) -> Result<PathBuf> {
+        self.repository.with_lists(|| {
+            let packages = self.available_packages(flavour)?;
+            self.fetch(choose(&packages).context("no kernel package is available")?)
         })
+    }
+
+    /// Returns the flavour of Debian's smallest kernels.
+    fn smallest_flavour(&self) -> String {
+        format!("cloud-{}", self.repository.architecture.debian_name())
+    }
+
+    /// Returns the kernel packages of a flavour in apt's lists, oldest first.
+    fn available_packages(&self, flavour: &str) -> Result<Vec<String>> {
+        let pattern = format!(r"^{PREFIX}[0-9]+\.[0-9]+\.[0-9].*-{flavour}$");
+        let mut names = self.repository.search(&pattern)?;
+        names.sort_by_key(|name| version(name));
+        ensure!(
+            !names.is_empty(),
+            "no package matches {pattern}; run `apt-get update`"
+        );
+        Ok(names)
     }
 
     /// Downloads and unpacks the kernel in `package`, if it is not in the store yet, or if a lab
     /// now needs other modules.
     fn fetch(&self, package: &str) -> Result<PathBuf> {
-        let kernel = self.0.join(directory_name(package));
+        let kernel = self.directory.join(directory_name(package));
         let modules = fs::read_to_string(kernel.join(MODULE_LIST)).unwrap_or_default();
         if !modules.lines().eq(MODULES) {
-            let downloads = self.0.join("downloads");
+            let downloads = self.directory.join("downloads");
             step(format!("fetching {package}"), || {
-                let [file] = &download(&[package], &downloads)?[..] else {
+                let [file] = &self.repository.download(&[package], &downloads)?[..] else {
                     bail!("apt-get did not download exactly one file");
                 };
                 let new = downloads.join("kernel");
@@ -156,12 +200,15 @@ impl KernelStore {
         Ok(kernel)
     }
 
-    /// Adds a kernel from a file: a Debian package or a bzImage.
+    /// Adds a kernel from a file: a Debian package or a kernel image.
     pub fn unpack(&self, file: &Path) -> Result<PathBuf> {
         let name = file.file_name().with_context(|| {
-            format!("{} is not a file; pass a .deb or a bzImage", file.display())
+            format!(
+                "{} is not a file; pass a .deb or a kernel image",
+                file.display()
+            )
         })?;
-        let kernel = self.0.join("files").join(name);
+        let kernel = self.directory.join("files").join(name);
         if file.extension().is_some_and(|end| end == "deb") {
             unpack_kernel(file, &kernel)?;
         } else {
@@ -182,18 +229,11 @@ fn directory_name(package: &str) -> &str {
     package.strip_prefix(PREFIX).unwrap_or(package)
 }
 
-/// Returns the kernel packages in apt's lists, oldest first.
-fn available_packages() -> Result<Vec<String>> {
-    let found = output_of(Command::new("apt-cache").args(["search", "--names-only", PACKAGES]));
-    let found = found.context("apt-cache failed")?;
-    let names = found.lines().filter_map(|line| line.split(' ').next());
-    let mut names: Vec<String> = names.map(str::to_owned).collect();
-    names.sort_by_key(|name| version(name));
-    ensure!(
-        !names.is_empty(),
-        "no package matches {PACKAGES}; run `apt-get update`"
-    );
-    Ok(names)
+fn unpack_tool(repository: &Repository, package: &str, tools: &Path) -> Result<()> {
+    let unpack = || repository.unpack_with_dependencies(&[package], &tools.join("root"));
+    step(format!("unpacking {package}"), || {
+        repository.with_lists(unpack)
+    })
 }
 
 /// Returns the numbers in a package name, for comparisons.

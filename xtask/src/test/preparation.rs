@@ -6,7 +6,9 @@ use anyhow::Result;
 
 use super::suite::Suite;
 use crate::workspace::Workspace;
-use crate::{ansible, conda, containers, kernels, monitoring, package, released, servers};
+use crate::{
+    ansible, clean_debian, conda, containers, kernels, monitoring, package, released, servers,
+};
 
 /// Installs and downloads programs. This needs little CPU time, so it can run during a build.
 pub fn download(workspace: &Workspace, suites: &BTreeSet<Suite>) -> Result<()> {
@@ -29,7 +31,10 @@ pub fn download(workspace: &Workspace, suites: &BTreeSet<Suite>) -> Result<()> {
         kernels::prepare(workspace);
     }
     if needs_package(suites) {
-        package::install_clean_debian(workspace)?;
+        clean_debian::install(workspace)?;
+    }
+    if suites.contains(&Suite::Package) {
+        clean_debian::create_mirror(workspace, "rpm-mirror", &["rpm"])?;
     }
     if suites.contains(&Suite::Ansible) {
         ansible::create_mirror(workspace)?;
@@ -44,6 +49,9 @@ pub fn build(workspace: &Workspace, suites: &BTreeSet<Suite>) -> Result<()> {
     }
     if needs_package(suites) {
         package::build_for_tests(workspace)?;
+    }
+    if suites.contains(&Suite::Package) {
+        package::build_rpms_for_tests(workspace)?;
     }
     // The package comes before the program, because building the package also yields the program.
     if suites.contains(&Suite::Acceptance) {

@@ -18,7 +18,7 @@ pub enum Suite {
     Upgrade,
     /// the upgrades from the releases before the last one
     OldUpgrades,
-    /// the Debian package, the tarball and the systemd units
+    /// the Debian package, the RPM, the tarball and the systemd units
     Package,
     /// the examples with real databases, keepalived and BIRD; comparisons with HAProxy and nginx
     Servers,
@@ -45,7 +45,7 @@ pub const ENDURANCE_MODULE: &str = "endurance::";
 
 /// Prefixes of the names of the tests in `tests/it`. The first match decides. A test without a match
 /// belongs to [`Suite::Lab`].
-const PREFIXES: [(&str, Suite); 22] = [
+const PREFIXES: [(&str, Suite); 23] = [
     ("packaging::ansible::lint_", Suite::Tools),
     ("packaging::ansible::", Suite::Ansible),
     ("packaging::acceptance::", Suite::Acceptance),
@@ -61,6 +61,7 @@ const PREFIXES: [(&str, Suite); 22] = [
     ("monitoring::prometheus::", Suite::Tools),
     ("monitoring::haproxy_tools::", Suite::Tools),
     ("packaging::install::", Suite::Package),
+    ("packaging::rpm::", Suite::Package),
     ("monitoring::page::", Suite::Tools),
     ("pair::ecmp::", Suite::Servers),
     ("pair::keepalived::", Suite::Servers),
