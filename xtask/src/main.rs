@@ -6,6 +6,7 @@
 
 mod ansible;
 mod architecture;
+mod arm64;
 mod bench;
 mod build;
 mod chaos;

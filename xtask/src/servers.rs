@@ -143,6 +143,7 @@ fn requirements(suite: Suite) -> Vec<Requirement> {
             ("lintian", "lintian"),
             ("rpmlint", "rpmlint"),
         ],
+        Suite::Arm64 => vec![PIP, RPM],
         Suite::Ansible => vec![
             DEBOOTSTRAP,
             PIP,

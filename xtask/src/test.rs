@@ -25,7 +25,7 @@ pub use self::suite::Suite;
 use self::summary::{SuiteResult, summarize};
 use crate::step::step;
 use crate::workspace::Workspace;
-use crate::{kernels, setup};
+use crate::{arm64, kernels, setup};
 
 #[derive(Args)]
 #[command(after_help = format!("Suites:\n{}", list_suites(Suite::all())))]
@@ -57,22 +57,38 @@ pub fn run(workspace: &Workspace, options: &Options) -> Result<()> {
              proxy; for the lab: sudo -E env PATH=$PATH cargo xtask test"
         );
     }
-    let workspace = &setup::prepare_running(workspace)?;
-    let binaries = compile_and_download(workspace, &selection)?;
-    let lab = binaries.iter().find(|binary| binary.uses_lab);
-    let lab = lab.context("cargo built no tests/it")?;
-
     let mut result = Ok(());
-    if selection.suites != BTreeSet::from([Suite::Kernels]) {
-        let tests = prepare_lab_tests(workspace, lab, &selection)?;
-        result = run_suites(workspace, options, &selection, &binaries, &tests);
+    if selection.suites != BTreeSet::from([Suite::Arm64]) {
+        result = run_built_for_host(workspace, options, &selection);
     }
-    if boots_kernels {
-        result = result.and(kernels::run(workspace, &options.kernels, &lab.executable));
+    if selection.suites.contains(&Suite::Arm64) {
+        result = result.and(arm64::run(workspace));
     }
     let not_run = list_suites(selection.other_suites());
     if selection.filter.is_none() && !not_run.is_empty() {
         eprintln!("\nsuites that were not run (`cargo xtask test all` runs them too):\n{not_run}");
+    }
+    result
+}
+
+/// Runs the selected suites that use the tests as they are compiled for this machine.
+fn run_built_for_host(
+    workspace: &Workspace,
+    options: &Options,
+    selection: &Selection,
+) -> Result<()> {
+    let workspace = &setup::prepare_running(workspace)?;
+    let binaries = compile_and_download(workspace, selection)?;
+    let lab = binaries.iter().find(|binary| binary.uses_lab);
+    let lab = lab.context("cargo built no tests/it")?;
+
+    let mut result = Ok(());
+    if !selection.suites.iter().all(|suite| suite.repeats_tests()) {
+        let tests = prepare_lab_tests(workspace, lab, selection)?;
+        result = run_suites(workspace, options, selection, &binaries, &tests);
+    }
+    if selection.suites.contains(&Suite::Kernels) {
+        result = result.and(kernels::run(workspace, &options.kernels, &lab.executable));
     }
     result
 }
@@ -177,6 +193,14 @@ fn jobs_of<'a>(
 /// Returns a line for each suite.
 fn list_suites(suites: impl Iterator<Item = Suite>) -> String {
     suites.map(Suite::usage).collect::<Vec<_>>().join("\n")
+}
+
+/// Compiles only `tests/it`, with the programs of the lab, and returns its path.
+pub fn compile_lab_tests(workspace: &Workspace) -> Result<PathBuf> {
+    let binaries =
+        Binary::compile_targets(workspace, &["--bin=raft-node", "--bin=lab", "--test=it"])?;
+    let lab = binaries.into_iter().find(|binary| binary.uses_lab);
+    Ok(lab.context("cargo built no tests/it")?.executable)
 }
 
 /// Returns the path of the test binary that a line of cargo's output is about.

@@ -28,8 +28,13 @@ impl Binary {
     /// Compiles all programs and all test binaries. One run of cargo builds both: the tests enable
     /// more features of some dependencies, so a second run would compile most crates again.
     pub fn compile(workspace: &Workspace) -> Result<Vec<Self>> {
+        Self::compile_targets(workspace, &["--bins", "--tests"])
+    }
+
+    /// Compiles the targets that these arguments of cargo select, and returns the test binaries.
+    pub fn compile_targets(workspace: &Workspace, targets: &[&str]) -> Result<Vec<Self>> {
         let mut cargo = workspace.cargo("build");
-        cargo.args(WHOLE_WORKSPACE).args(["--bins", "--tests"]);
+        cargo.args(WHOLE_WORKSPACE).args(targets);
         let text = cargo_messages(&mut cargo, "the tests do not compile")?;
         Ok(text.lines().filter_map(Self::from_message).collect())
     }

@@ -20,7 +20,7 @@ pub struct Selection {
 
 impl Selection {
     /// Parses names of suites. Any other word is a filter. Without a suite, the filter applies to
-    /// all suites except `kernels`, which runs tests of the lab a second time.
+    /// all suites except `kernels` and `arm64`, which run tests of the lab a second time.
     pub fn parse(words: &[String]) -> Result<Self> {
         let (mut suites, mut filter) = (BTreeSet::new(), None);
         for word in words {
@@ -34,7 +34,7 @@ impl Selection {
         }
         match (suites.is_empty(), &filter) {
             (true, None) => suites.extend(suite::DEFAULT),
-            (true, Some(_)) => suites.extend(Suite::all().filter(|&suite| suite != Suite::Kernels)),
+            (true, Some(_)) => suites.extend(Suite::all().filter(|suite| !suite.repeats_tests())),
             (false, _) => {}
         }
         Ok(Self { suites, filter })
@@ -80,7 +80,7 @@ mod tests {
             let selection = parse(filter).unwrap();
             assert!(selection.has_lab_test("other_kernels::oldest::the_agent_works"));
             assert!(!selection.has_lab_test("queue::clients_wait"));
-            assert!(selection.other_suites().eq([Suite::Kernels]));
+            assert!(selection.other_suites().eq([Suite::Kernels, Suite::Arm64]));
         }
         assert!(parse("queue pair").is_err());
     }

@@ -34,6 +34,8 @@ pub enum Suite {
     OldestKernel,
     /// each hook on Debian's kernels; about four minutes for each kernel
     Kernels,
+    /// the packages for arm64, on Debian's kernels with 4 and 16 KiB pages in an emulator
+    Arm64,
 }
 
 /// The suites of `cargo xtask test` without arguments.
@@ -89,6 +91,12 @@ impl Suite {
         Self::value_variants().iter().copied()
     }
 
+    /// Returns true if the suite has no tests of its own, but runs those of other suites in virtual
+    /// machines.
+    pub fn repeats_tests(self) -> bool {
+        matches!(self, Self::Kernels | Self::Arm64)
+    }
+
     /// Returns how many processes with tests may run at the same time.
     pub fn jobs(self, cpus: usize) -> usize {
         match self {
@@ -104,7 +112,8 @@ impl Suite {
             | Self::OldUpgrades
             | Self::Bench
             | Self::OldestKernel
-            | Self::Kernels => 1,
+            | Self::Kernels
+            | Self::Arm64 => 1,
         }
     }
 
