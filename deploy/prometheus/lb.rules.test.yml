@@ -139,7 +139,7 @@ tests:
           - exp_labels: { severity: warning, instance: c, peer: d, reason: no room }
             exp_annotations:
               summary: "c: 100 connections would not survive a move of the VIPs to d"
-              description: "The reason: no room. See docs/high-availability.md."
+              description: "The reason: no room. See docs/guides/high-availability.md."
 
   - name: a pool has no leader, and its write service no server
     interval: 10s
@@ -234,14 +234,14 @@ tests:
           - exp_labels: { severity: warning, instance: a, service: w, reason: no_target }
             exp_annotations:
               summary: "a: service w rejects connections: no_target"
-              description: "What to do: docs/troubleshooting.md, section Verdicts."
+              description: "What to do: docs/guides/troubleshooting.md, section Verdicts."
       - eval_time: 3m
         alertname: LbMostRefused
         exp_alerts:
           - exp_labels: { severity: critical, instance: a, service: w }
             exp_annotations:
               summary: "a: service w rejects more connections than it accepts"
-              description: "The alert LbConnectionsRefused, the query `rate(lb_service_refused_total[1m]) > 0` and `lb stats` show the reasons. What to do: docs/troubleshooting.md, section Verdicts."
+              description: "The alert LbConnectionsRefused, the query `rate(lb_service_refused_total[1m]) > 0` and `lb stats` show the reasons. What to do: docs/guides/troubleshooting.md, section Verdicts."
 
   - name: the connection table is full, and has room again after two minutes
     interval: 10s
@@ -259,7 +259,7 @@ tests:
           - exp_labels: { severity: critical, instance: a, table: connections }
             exp_annotations:
               summary: "a: the connection table is 95% full"
-              description: "If it is full, new connections are rejected. `topk(5, lb_target_current_connections)` shows the services with the most connections, and `lb flows --service SERVICE --sort idle` their clients. `source.connections` limits the new connections of each client, and `lb reset ADDRESS` ends its open ones. A larger `limits.connections` needs a stop and a start of the agent, which ends all connections: docs/changes.md, docs/sizing.md."
+              description: "If it is full, new connections are rejected. `topk(5, lb_target_current_connections)` shows the services with the most connections, and `lb flows --service SERVICE --sort idle` their clients. `source.connections` limits the new connections of each client, and `lb reset ADDRESS` ends its open ones. A larger `limits.connections` needs a stop and a start of the agent, which ends all connections: docs/guides/changes.md, docs/guides/sizing.md."
       # 50 s after the first rejection.
       - eval_time: 80s
         alertname: LbMostRefused
@@ -267,7 +267,7 @@ tests:
           - exp_labels: { severity: critical, instance: a, service: w }
             exp_annotations:
               summary: "a: service w rejects more connections than it accepts"
-              description: "The alert LbConnectionsRefused, the query `rate(lb_service_refused_total[1m]) > 0` and `lb stats` show the reasons. What to do: docs/troubleshooting.md, section Verdicts."
+              description: "The alert LbConnectionsRefused, the query `rate(lb_service_refused_total[1m]) > 0` and `lb stats` show the reasons. What to do: docs/guides/troubleshooting.md, section Verdicts."
       - eval_time: 90s
         alertname: LbConnectionsRefused
         exp_alerts:
@@ -275,11 +275,11 @@ tests:
             exp_labels: { severity: warning, instance: a, service: r, reason: servers_full }
             exp_annotations:
               summary: "a: service r rejects connections: servers_full"
-              description: "What to do: docs/troubleshooting.md, section Verdicts."
+              description: "What to do: docs/guides/troubleshooting.md, section Verdicts."
           - exp_labels: { severity: warning, instance: a, service: w, reason: table_full }
             exp_annotations:
               summary: "a: service w rejects connections: table_full"
-              description: "What to do: docs/troubleshooting.md, section Verdicts."
+              description: "What to do: docs/guides/troubleshooting.md, section Verdicts."
       # Both alerts end two minutes after the last rejection.
       - { eval_time: 240s, alertname: LbMostRefused }
       - { eval_time: 240s, alertname: LbConnectionsRefused, exp_alerts: [*full] }

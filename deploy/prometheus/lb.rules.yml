@@ -1,4 +1,4 @@
-# Alerts for lb. Each description says what to do. docs/metrics.md shows how to load them.
+# Alerts for lb. Each description says what to do. docs/guides/metrics.md shows how to load them.
 # `promtool test rules lb.rules.test.yml` tests them.
 #
 # Alerts about rejected connections use the rate over two minutes, so that they also fire if connections
@@ -82,7 +82,7 @@ groups:
         labels: { severity: critical }
         annotations:
           summary: "{{ $labels.instance }}: service {{ $labels.service }} rejects more connections than it accepts"
-          description: "The alert LbConnectionsRefused, the query `rate(lb_service_refused_total[1m]) > 0` and `lb stats` show the reasons. What to do: docs/troubleshooting.md, section Verdicts."
+          description: "The alert LbConnectionsRefused, the query `rate(lb_service_refused_total[1m]) > 0` and `lb stats` show the reasons. What to do: docs/guides/troubleshooting.md, section Verdicts."
 
       # The value is the number of servers of the pool that are UP.
       - alert: LbServerDown
@@ -132,7 +132,7 @@ groups:
         labels: { severity: warning }
         annotations:
           summary: "{{ $labels.instance }}: {{ $value }} connections would not survive a move of the VIPs to {{ $labels.peer }}"
-          description: "The reason: {{ $labels.reason }}. See docs/high-availability.md."
+          description: "The reason: {{ $labels.reason }}. See docs/guides/high-availability.md."
 
       - alert: LbTableNearlyFull
         expr: lb_table_used_ratio{table="connections"} > 0.9
@@ -140,7 +140,7 @@ groups:
         labels: { severity: critical }
         annotations:
           summary: "{{ $labels.instance }}: the connection table is {{ $value | humanizePercentage }} full"
-          description: "If it is full, new connections are rejected. `topk(5, lb_target_current_connections)` shows the services with the most connections, and `lb flows --service SERVICE --sort idle` their clients. `source.connections` limits the new connections of each client, and `lb reset ADDRESS` ends its open ones. A larger `limits.connections` needs a stop and a start of the agent, which ends all connections: docs/changes.md, docs/sizing.md."
+          description: "If it is full, new connections are rejected. `topk(5, lb_target_current_connections)` shows the services with the most connections, and `lb flows --service SERVICE --sort idle` their clients. `source.connections` limits the new connections of each client, and `lb reset ADDRESS` ends its open ones. A larger `limits.connections` needs a stop and a start of the agent, which ends all connections: docs/guides/changes.md, docs/guides/sizing.md."
 
       - alert: LbConnectionsRefused
         expr: sum by (instance, service, reason) (rate(lb_service_refused_total{reason!~"denied|source_.*"}[2m])) > 0.1
@@ -148,4 +148,4 @@ groups:
         labels: { severity: warning }
         annotations:
           summary: "{{ $labels.instance }}: service {{ $labels.service }} rejects connections: {{ $labels.reason }}"
-          description: "What to do: docs/troubleshooting.md, section Verdicts."
+          description: "What to do: docs/guides/troubleshooting.md, section Verdicts."

@@ -10,12 +10,12 @@ use lb_config::{
 };
 use lb_userspace::shell::operator::connection_log::line;
 
-const CONFIGURATION: &str = include_str!("../../docs/configuration.md");
-const BALANCING: &str = include_str!("../../docs/balancing.md");
-const MODES: &str = include_str!("../../docs/modes.md");
-const TROUBLESHOOTING: &str = include_str!("../../docs/troubleshooting.md");
-const CONNECTION_LOG: &str = include_str!("../../docs/connection-log.md");
-const ADMIN_API: &str = include_str!("../../docs/admin-api.md");
+const CONFIGURATION: &str = include_str!("../../docs/reference/configuration.md");
+const BALANCING: &str = include_str!("../../docs/guides/balancing.md");
+const MODES: &str = include_str!("../../docs/guides/modes.md");
+const TROUBLESHOOTING: &str = include_str!("../../docs/guides/troubleshooting.md");
+const CONNECTION_LOG: &str = include_str!("../../docs/guides/connection-log.md");
+const ADMIN_API: &str = include_str!("../../docs/reference/admin-api.md");
 
 /// An unknown key that is not similar to any known key. The error message therefore lists all known
 /// keys instead of suggesting one.

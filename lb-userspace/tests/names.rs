@@ -1,4 +1,4 @@
-//! `docs/names.md` lists all names that scripts and tools use. It is generated from the source
+//! `docs/reference/names.md` lists all names that scripts and tools use. It is generated from the source
 //! code, so this test fails if a name is renamed or removed.
 
 use std::collections::BTreeSet;
@@ -13,7 +13,7 @@ use proc_macro2::{TokenStream, TokenTree};
 use syn::visit::{self, Visit};
 use syn::{Attribute, Expr, Fields, ItemStruct, Lit, Macro, Meta, Type};
 
-const PAGE: &str = "../docs/names.md";
+const PAGE: &str = "../docs/reference/names.md";
 
 const HEAD: &str = "\
 # Names of metrics, API fields and log keys

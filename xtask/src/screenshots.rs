@@ -39,6 +39,6 @@ pub fn take(workspace: &Workspace) -> Result<()> {
     let script = r#"hostname balancer-1 && exec "$0" "$@""#;
     command.args(["--uts", "sh", "-c", script]);
     command.arg(workspace.binary(Profile::Dev, "screenshots"));
-    command.arg(workspace.source("docs/page"));
+    command.arg(workspace.source("docs/guides/page"));
     exec(&mut command)
 }

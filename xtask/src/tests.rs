@@ -408,7 +408,7 @@ fn each_rule_detects_an_example_violation() {
         layer_violations(&import("lb-common/src/policy/steer.rs")).len(),
         0
     );
-    let links = "[a](README.md) [b](docs/limits.md#source-ports) [c](none.md) [d](#none)";
+    let links = "[a](README.md) [b](docs/guides/limits.md#source-ports) [c](none.md) [d](#none)";
     assert_eq!(dead_link(&source("a.md", links)).len(), 2);
     assert_eq!(anchor("## `nat`, one arm"), "nat-one-arm");
 }

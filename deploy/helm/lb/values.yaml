@@ -1,4 +1,4 @@
-# The system that the pods run, such as patroni or redis: see docs/systems.md.
+# The system that the pods run, such as patroni or redis: see docs/reference/systems.md.
 system: ""
 # The Service that selects all pods of the cluster, whatever their role.
 service: ""

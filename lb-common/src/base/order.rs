@@ -1,4 +1,4 @@
-//! The order in which other CPUs see loads and stores (docs/adr/0051). Code that depends on this
+//! The order in which other CPUs see loads and stores (docs/design/0051). Code that depends on this
 //! order calls one of these operations, and says what it orders.
 //!
 //! | operation | kernel program for x86-64 | with the feature `weak-memory` | agent |

@@ -1,4 +1,4 @@
-//! Direct delivery: connections to a server on the host of another balancer (docs/adr/0048).
+//! Direct delivery: connections to a server on the host of another balancer (docs/design/0048).
 //!
 //! The *sending* balancer selects the server, and forwards the client's packets unchanged. The
 //! *delivering* balancer treats them like packets for any server on its host, but selects nothing.

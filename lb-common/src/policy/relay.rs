@@ -1,4 +1,4 @@
-//! Relays packets of unknown connections to the other balancers (docs/adr/0048).
+//! Relays packets of unknown connections to the other balancers (docs/design/0048).
 //!
 //! A connection is replicated after its handshake. Until then, only the balancer that got the SYN
 //! knows it, but the next packet can reach any balancer: in a split brain, the ARP entries of client

@@ -1,5 +1,5 @@
 //! Inserts the header of the PROXY protocol, without translating later sequence numbers
-//! (docs/adr/0047).
+//! (docs/design/0047).
 //!
 //! The SYN gets a sequence number that is lower by the length of the header. The header then fills
 //! the gap before the client's first byte. Until the server has acknowledged the header:

@@ -1,5 +1,5 @@
 //! What the kernel program knows about the other balancers, and the tags on packets between them
-//! (docs/adr/0048).
+//! (docs/design/0048).
 
 use crate::base::hash::{below, finish};
 use crate::tables::target::{Hop, TargetId};

@@ -1,5 +1,5 @@
 //! What the tables store about a connection whose server has not acknowledged its header of the
-//! PROXY protocol yet (docs/adr/0047).
+//! PROXY protocol yet (docs/design/0047).
 //!
 //! The tables have no fields for this, and their layout must not change:
 //! - In PENDING, the field `progress` of the forward flow is [`PendingHeader::client_first`]. In the

@@ -1,6 +1,6 @@
 //! The validated configuration. The engine and the `shell` use it without further checks.
 //!
-//! A [`Config`] that was read from a file follows all rules of `docs/configuration.md`: all
+//! A [`Config`] that was read from a file follows all rules of `docs/reference/configuration.md`: all
 //! references between tables exist, addresses are usable, listeners are unique, durations are in
 //! range, and everything fits the kernel's tables. This crate only reads the configuration file
 //! itself, and the files of its systems. `cli` applies the options of the command line.

@@ -1,10 +1,10 @@
-//! Generates the tables of `docs/coming-from-haproxy.md` from `directives.toml`.
+//! Generates the tables of `docs/guides/coming-from-haproxy.md` from `directives.toml`.
 
 use std::fs;
 
 use serde::Deserialize;
 
-const PAGE: &str = "../../docs/coming-from-haproxy.md";
+const PAGE: &str = "../../docs/guides/coming-from-haproxy.md";
 
 /// The last line of the page that people write.
 const MARKER: &str =

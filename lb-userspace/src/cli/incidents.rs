@@ -160,7 +160,7 @@ fn the_first_line_names_the_cause_and_the_next_step() {
             "`lb reset ADDRESS` ends those of one client",
         ),
     ];
-    let page = include_str!("../../../docs/troubleshooting.md");
+    let page = include_str!("../../../docs/guides/troubleshooting.md");
     for (name, changes, cause, next_step) in incidents {
         assert!(
             page.contains(&format!("| {name} |")),

@@ -18,7 +18,7 @@
 //! - [`packets`]: packets and tables for the measurements, which the tests use, too.
 //! - [`options`]: command line options.
 //!
-//! For the meaning of each row, see `docs/benchmarks.md`. [`datapath`] loads the kernel program,
+//! For the meaning of each row, see `tests/bench/README.md`. [`datapath`] loads the kernel program,
 //! and [`workload`] describes the packets that it is measured with.
 
 pub mod cluster;

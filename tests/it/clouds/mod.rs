@@ -1,4 +1,4 @@
-//! Tests the configurations of `docs/clouds.md` in a network without a floating layer-2 address.
+//! Tests the configurations of `docs/guides/clouds.md` in a network without a floating layer-2 address.
 
 mod network;
 mod provider;
@@ -21,7 +21,7 @@ use self::provider::{Forwarding, PORT, ProviderBalancer};
 use crate::fixture::{Echo, ServerConnection, WAIT_TIMEOUT, ip};
 use crate::pair::replication::write_key;
 
-const PAGE: &str = include_str!("../../../docs/clouds.md");
+const PAGE: &str = include_str!("../../../docs/guides/clouds.md");
 const SERVICE: &str = "write";
 /// Replaces the page's pool. The fake nodes stay UP even if their threads have to wait for a CPU.
 const POOL: &str = r#"queue_timeout = "60s"

@@ -13,7 +13,7 @@ use lb_tests::wait::wait_until;
 
 use crate::fixture::{WAIT_TIMEOUT, patient_configuration};
 
-const SECURITY: &str = include_str!("../../../docs/security.md");
+const SECURITY: &str = include_str!("../../../docs/guides/security.md");
 
 /// Returns the sockets through which a process can be reached, in the documentation's notation. Of
 /// TCP and Unix sockets, these are only the listening ones.

@@ -215,7 +215,7 @@ fn a_queue_without_file_descriptors_is_reported_until_the_limit_has_the_document
         status()
     );
 
-    // The number of file descriptors that `lb` reserves according to `docs/cli.md`.
+    // The number of file descriptors that `lb` reserves according to `docs/reference/cli.md`.
     set_limit(448);
     assert!(
         wait_until(WAIT_TIMEOUT, || status().contains("WAITING")),

@@ -41,7 +41,7 @@ impl EchoServer {
         let stop = Arc::clone(&is_stopped);
         let listener = node.enter(|| TcpListener::bind(address).unwrap());
         // With the default of 128, the listen queue overflows. That causes retries, which this test
-        // is not about, and which have a known limitation behind a firewall: see docs/scope.md.
+        // is not about, and which have a known limitation behind a firewall: see docs/guides/scope.md.
         rustix::net::listen(&listener, 4096).unwrap();
         listener.set_nonblocking(true).unwrap();
         let thread = thread::spawn(move || {

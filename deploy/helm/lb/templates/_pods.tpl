@@ -44,7 +44,7 @@ securityContext:
   readOnlyRootFilesystem: true
 {{- end }}
 
-{{/* A pod on each node, with access to the node's kernel. docs/kubernetes.md has the reasons. */}}
+{{/* A pod on each node, with access to the node's kernel. docs/guides/kubernetes.md has the reasons. */}}
 {{- define "lb.nodePod" -}}
 {{ include "lb.placement" . }}
 tolerations: {{ .Values.tolerations | default (list (dict "operator" "Exists")) | toJson }}

@@ -1,5 +1,5 @@
 //! Decides how packets reach the other balancers: which servers get direct delivery, and which
-//! balancer is next in the ring for relayed packets (docs/adr/0048).
+//! balancer is next in the ring for relayed packets (docs/design/0048).
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};

@@ -20,7 +20,7 @@ const CLIENT_TIMEOUT: Duration = Duration::from_secs(180);
 /// The image of the examples' web servers, which the tests also use for other containers.
 const BUSYBOX: &str = "busybox:1.37";
 
-const MANUAL: &str = "docs/containers.md";
+const MANUAL: &str = "docs/guides/containers.md";
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum DataPath {

@@ -1,4 +1,4 @@
-//! The segments that reset a connection at both ends (docs/adr/0044).
+//! The segments that reset a connection at both ends (docs/design/0044).
 //!
 //! An end gets a RST with its last acknowledgment number, and then a probe, which it has to answer.
 //! An end that was reset answers with a RST, and the kernel program stores this confirmation in the

@@ -228,7 +228,7 @@ pub(super) fn time_before(now: Tick, duration: Duration) -> Tick {
 }
 
 /// Removes reply flows that belong to the targets in `suspects` and have no forward flow. Such a
-/// flow remains if the kernel program could only remove one of the two flows (docs/adr/0012).
+/// flow remains if the kernel program could only remove one of the two flows (docs/design/0012).
 fn remove_orphans<A: Family>(
     flows: &FamilyFlows<A>,
     suspects: &BTreeSet<TargetId>,

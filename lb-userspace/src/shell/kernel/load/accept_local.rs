@@ -1,7 +1,7 @@
 //! Lets the host accept IPv4 packets that arrive with one of its own addresses as their source.
 //!
 //! With `[peers]`, servers see the VIP as the source address. If the VIP moves to the host of a
-//! server, Linux would drop the packets of that server's connections (docs/adr/0048).
+//! server, Linux would drop the packets of that server's connections (docs/design/0048).
 
 use std::os::unix::fs::symlink;
 use std::path::Path;

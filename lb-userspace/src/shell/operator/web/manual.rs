@@ -22,13 +22,15 @@ macro_rules! pages {
     };
 }
 
-static PAGES: [(&str, &str); 35] = pages![
-    "README" "admin-api" "balancing" "benchmarks" "changes" "checks" "cli" "clouds" "cluster"
-    "coming-from-haproxy" "configuration" "connection-log" "containers"
-    "database-checks" "database-hosts" "glossary"
-    "high-availability" "host-names" "install" "kubernetes" "kubernetes-api" "limits" "metrics"
-    "modes" "names" "network" "page" "proxy" "proxy-protocol" "queue" "scope" "security"
-    "sizing" "systems" "troubleshooting"
+static PAGES: [(&str, &str); 33] = pages![
+    "README" "guides/balancing" "guides/changes" "guides/checks" "guides/clouds"
+    "guides/coming-from-haproxy" "guides/connection-log" "guides/containers"
+    "guides/database-checks" "guides/database-hosts" "guides/high-availability"
+    "guides/host-names" "guides/kubernetes" "guides/kubernetes-api" "guides/limits"
+    "guides/metrics" "guides/modes" "guides/network" "guides/page" "guides/proxy"
+    "guides/proxy-protocol" "guides/queue" "guides/scope" "guides/security" "guides/sizing"
+    "guides/troubleshooting" "reference/admin-api" "reference/cli" "reference/configuration"
+    "reference/names" "reference/systems" "start/how-it-works" "start/install"
 ];
 
 /// Returns the routes of the manual.
