@@ -25,7 +25,7 @@ fn healthy() -> Value {
         })
     };
     json!({
-        "version": "0.1.0", "interface": "eth0", "hook": "tc", "pid": 1, "uptime_ms": 12_000_000,
+        "version": "0.2.0", "interface": "eth0", "hook": "tc", "pid": 1, "uptime_ms": 12_000_000,
         "services": [{
             "name": "db-write", "listen": "10.0.0.100:5432", "route": "leader",
             "algorithm": "maglev", "pool": "db", "state": "serving",

@@ -193,7 +193,7 @@ pub fn status() -> Status {
         connections: 3,
     }];
     Status {
-        version: "0.1.0".into(),
+        version: "0.2.0".into(),
         interface: "eth0".into(),
         cgroup: None,
         hook: Hook::XdpNative,

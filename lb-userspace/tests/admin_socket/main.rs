@@ -23,7 +23,7 @@ use lb_userspace::shell::operator::admin::{Query, QueryError};
 use serde_json::{Value, json};
 
 const STATUS: &str = "\
-lb 0.1.0 on eth0 (xdp-native), pid 4242, up 3h20m
+lb 0.2.0 on eth0 (xdp-native), pid 4242, up 3h20m
 
 SERVICE   LISTEN           ROUTE     POOL  STATE      OPEN  TARGETS
 kv-read   10.0.0.100:8081  replicas  kv    no-target     0  -

@@ -22,7 +22,7 @@ fn snapshot(connections: u64) -> Snapshot {
         })
     };
     let status = json!({
-        "version": "0.1.0", "interface": "eth0", "hook": "xdp-native", "pid": 1, "uptime_ms": 12_000_000,
+        "version": "0.2.0", "interface": "eth0", "hook": "xdp-native", "pid": 1, "uptime_ms": 12_000_000,
         "services": [{
             "name": "kv-write", "listen": "10.0.0.100:8080", "route": "leader", "algorithm": "maglev",
             "pool": "kv", "state": "serving",
@@ -103,7 +103,7 @@ fn press_keys(view: &mut View, keys: &str) -> Option<UserRequest> {
 fn everything_fits_a_small_terminal() {
     let lines = screen(&mut view(), 80, 24);
     let expected = [
-        "lb 0.1.0 on eth0 (xdp-native), up 3h20m           3 open, 25 conn/s, 250 bytes/s",
+        "lb 0.2.0 on eth0 (xdp-native), up 3h20m           3 open, 25 conn/s, 250 bytes/s",
         "! n3 of kv is DOWN: L4CON, refused ?[31m.",
         "  No process listens at 10.0.0.11:8081: start the server, or check its log.",
         "SERVICE  STATE       OPEN CONN/S   IN/S  OUT/S LISTEN                TARGETS",
