@@ -513,6 +513,12 @@ impl<A: AddressFamily> Tables<A> for Maps {
     }
 
     #[inline(always)]
+    fn is_reply_key_taken(&self, key: &FlowKey<A>) -> bool {
+        flows::prefetch(key);
+        self.has_flow(key)
+    }
+
+    #[inline(always)]
     fn mark_fin(&self, key: &FlowKey<A>, number: u32) -> bool {
         A::mark_fin(A::key_with_number(key, number))
     }

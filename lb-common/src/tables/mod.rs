@@ -254,6 +254,12 @@ pub trait Tables<A: Address>: SharedTables {
     fn has_flow(&self, key: &FlowKey<A>) -> bool {
         self.flow(key).is_some()
     }
+    /// Like [`Self::has_flow`], for a key that is otherwise added to PENDING next. Its bucket there
+    /// is prefetched.
+    #[inline(always)]
+    fn is_reply_key_taken(&self, key: &FlowKey<A>) -> bool {
+        self.has_flow(key)
+    }
     /// Sets the marks for a FIN in FLOWS: see
     /// [`mark_fin`](crate::policy::connection_count::mark_fin). This is a method so that the kernel
     /// program can call a BPF global function, which the verifier checks only once.
