@@ -590,6 +590,9 @@ impl<A: AddressFamily> Tables<A> for Maps {
 
     #[inline(always)]
     fn is_new_key(&self, key: &FlowKey<A>, pair_key: Option<&FlowKey<A>>) -> bool {
+        if pair_key.is_some() {
+            report::queue::prefetch_syn(key.source_port);
+        }
         !flows::has_older_tables() && flows::may_exist(key, pair_key) == Some(false)
     }
 

@@ -189,15 +189,21 @@ fn opens_connection(steps: &mut impl PolicySteps, is_tagged: bool) -> bool {
         is_new = steps.is_new_connection(u32::from(result == AdmitResult::Admitted));
     }
     if !is_new {
-        if steps.check_established() || check_handshake(steps) {
+        if steps.check_established() {
+            return false;
+        }
+        let has_handshake = steps.find_half_open();
+        if has_handshake && check_handshake(steps) {
             return false;
         }
         if is_tagged && steps.is_initial_syn() {
             return steps.admit_delivered();
         }
-        // Select the target again: the connection may already have tried a server, or it may
-        // replace a closed connection.
-        result = AdmitResult::Postponed;
+        // Select the target again if the connection may already have tried a server, or if it may
+        // have got room by replacing an old connection.
+        if has_handshake || result != AdmitResult::Admitted {
+            result = AdmitResult::Postponed;
+        }
     }
     if result == AdmitResult::Postponed {
         result = steps.admit(1);
@@ -248,7 +254,7 @@ fn reclaim_any(steps: &mut impl PolicySteps) -> bool {
 #[inline(always)]
 pub fn steer_reply(steps: &mut impl PolicySteps) -> bool {
     let is_handled = steps.is_local_reply()
-        && (steps.check_established() || check_handshake(steps))
+        && (steps.check_established() || (steps.find_half_open() && check_handshake(steps)))
         && (!steps.has_peers() || steps.choose_way_back());
     if is_handled {
         finish(steps);
@@ -264,13 +270,10 @@ pub fn steer_fragment(steps: &mut impl PolicySteps) {
     }
 }
 
-/// Sets the verdict for a packet of an unfinished handshake. Returns false if there is no such
-/// handshake, or if the packet may open a new connection.
+/// Sets the verdict for a packet of the unfinished handshake that was found. Returns false if the
+/// packet may open a new connection.
 #[inline(always)]
 fn check_handshake(steps: &mut impl PolicySteps) -> bool {
-    if !steps.find_half_open() {
-        return false;
-    }
     let mut result = steps.continue_handshake();
     if result == HandshakeResult::Continues {
         return true;

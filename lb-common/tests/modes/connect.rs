@@ -122,7 +122,7 @@ fn maglev_spreads_the_connections_of_one_client<A: Family>() {
     tables.targets.insert(other, tables.targets[&ID]);
     tables.slots.extend([(0, ID), (1, other)]);
     change(&mut tables, |service| {
-        service.slot_count = 2;
+        (service.slot_count, service.member_count) = (2, 2);
         service.algorithm = Algorithm::Maglev as u8;
     });
     for number in 0..1000 {

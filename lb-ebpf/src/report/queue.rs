@@ -8,7 +8,7 @@ use lb_common::tables::Tables;
 use lb_common::tables::event::Urgency;
 use lb_common::tables::flow::FlowKey;
 use lb_common::tables::queue::{QueuedFrame, recent_syn_index};
-use lb_common::wire::addr::Ipv6;
+use lb_common::wire::addr::{Ipv6, Port};
 
 use super::{mapped, spend_budget};
 use crate::maps::{QUEUED, RECENT_SYNS};
@@ -36,6 +36,15 @@ pub fn store_syn<A>(packet: &impl Hook, context: &PacketContext<A>) -> Option<()
     let element = RECENT_SYNS.get_ptr_mut(recent_syn_index(context.segment.key.source_port))?;
     // SAFETY: the element belongs to this CPU, and programs on one CPU do not interrupt each other.
     copy(packet, context, unsafe { &mut *element })
+}
+
+/// Starts to read the element that [`store_syn`] writes for a client with this `port`.
+#[inline(always)]
+pub fn prefetch_syn(port: Port) {
+    if let Some(element) = RECENT_SYNS.get_ptr(recent_syn_index(port)) {
+        // SAFETY: the element exists as long as the map.
+        unsafe { (&raw const (*element).length).read_volatile() };
+    }
 }
 
 /// Reports the connection of a withheld refusal. If the report is lost, the client's own next SYN
