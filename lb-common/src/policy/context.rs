@@ -5,7 +5,7 @@ use crate::packet::header_segment::{Edit, SegmentEdit};
 use crate::packet::nat::Rewrite;
 use crate::packet::tunnel::Tunnel;
 use crate::policy::choose::Choice;
-use crate::policy::mtu;
+use crate::policy::{mtu, send_proxy};
 use crate::tables::Tables;
 use crate::tables::flow::{Direction, Flow, FlowKey, HalfOpenFlow, Progress, TargetVersion, Tick};
 use crate::tables::peers::Tag;
@@ -209,27 +209,40 @@ pub fn reset_verdict<A: Address>(
     Verdict::for_flow(reason, flow, target)
 }
 
+// The bits in the result of `prepare_rewrite`. Each asks for a further step.
+pub(crate) const MAY_EXCEED_MSS: u32 = 1;
+pub(crate) const MAY_BE_MULTIPATH: u32 = 2;
+pub(crate) const MAY_HAVE_HEADER: u32 = 4;
+
 /// Sets how the packet is rewritten, if its verdict is to forward it. If it cannot be forwarded,
-/// changes the reason of the verdict. Returns true if its TCP options may have to change, too.
+/// changes the reason of the verdict. Returns a bit for each other change that it may need.
 #[inline(always)]
 pub fn prepare_rewrite<A: Address, T: Tables<A>>(
     tables: &T,
     context: &mut PacketContext<A>,
-) -> bool {
+) -> u32 {
     if context.verdict.reason.is_forwarded()
         && let Some(target) = tables.target(context.half_open.flow.target())
     {
         context.verdict.reason = set_rewrite(context, &target, context.verdict.reason);
         if !context.verdict.reason.is_forwarded() {
-            return false;
+            return 0;
         }
         if mtu::is_too_big(tables, context, &target) {
             context.verdict.reason = Reason::TooBig;
-            return false;
+            return 0;
         }
-        return context.options_length != 0;
+        let for_options = match context.options_length {
+            0 => 0,
+            length if context.options.are_those_of_linux(length) => MAY_EXCEED_MSS,
+            _ => MAY_EXCEED_MSS | MAY_BE_MULTIPATH,
+        };
+        return match send_proxy::may_have_header(context, &target) {
+            true => for_options | MAY_HAVE_HEADER,
+            false => for_options,
+        };
     }
-    false
+    0
 }
 
 /// Sets how the packet is rewritten, according to the flow in its context. Returns `reason`, or the

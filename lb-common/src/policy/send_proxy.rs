@@ -20,6 +20,7 @@ use crate::policy::connection_count;
 use crate::policy::context::PacketContext;
 use crate::tables::flow::{Direction, Progress};
 use crate::tables::pending_header::PendingHeader;
+use crate::tables::target::Target;
 use crate::tables::verdict::Reason;
 use crate::tables::{FlowEntry as _, Tables};
 use crate::wire::addr::Address;
@@ -37,31 +38,32 @@ const fn is_before(number: u32, limit: u32) -> bool {
     (number.wrapping_sub(limit) as i32) < 0
 }
 
-/// Returns true if the packet is forwarded and its connection has a pending header, which is then in
-/// the context. The caller must continue with [`write_header`] and [`insert_header`].
+/// Returns false if a packet that is forwarded needs none of the steps in this module.
+#[inline(always)]
+pub(crate) fn may_have_header<A: Address>(context: &PacketContext<A>, target: &Target<A>) -> bool {
+    let flow = &context.half_open.flow;
+    let is_marked = match flow.direction() {
+        Direction::Forward => PendingHeader::of_flow(flow).is_some(),
+        Direction::Reply => flow.hop.has_header_mark(),
+    };
+    (context.pending_header.version != 0 || is_marked || target.proxy_version != 0)
+        && target.mode().sees_replies()
+}
+
+/// Returns true if the connection of a packet that is forwarded has a pending header, which is then
+/// in the context. The caller must continue with [`write_header`] and [`insert_header`].
 #[inline(always)]
 pub fn find_pending_header<A: Address, T: Tables<A>>(
     tables: &T,
     context: &mut PacketContext<A>,
 ) -> bool {
-    if !context.verdict.reason.is_forwarded() {
-        return false;
-    }
     let (segment, flow) = (&context.segment, &context.half_open.flow);
     let Some(target) = tables.target(flow.target()) else {
         return false;
     };
-    // The steps for PENDING have stored the header.
-    let is_handshake = context.pending_header.version != 0;
-    let is_marked = match flow.direction() {
-        Direction::Forward => PendingHeader::of_flow(flow).is_some(),
-        Direction::Reply => flow.hop.has_header_mark(),
-    };
-    if (!is_handshake && !is_marked && target.proxy_version == 0) || !target.mode().sees_replies() {
-        return false;
-    }
     context.client_key = flow.forward_key(|| segment.key, &target);
-    if is_handshake {
+    // The steps for PENDING have stored the header.
+    if context.pending_header.version != 0 {
         return true;
     }
     let Some(forward) = tables.flow(&context.client_key) else {

@@ -12,7 +12,7 @@ use crate::policy::admit::{AdmitResult, PORT_ATTEMPTS};
 use crate::policy::choose::TARGET_ATTEMPTS;
 use crate::policy::connection_count;
 pub use crate::policy::context::PacketContext;
-use crate::policy::context::reset_verdict;
+use crate::policy::context::{MAY_BE_MULTIPATH, MAY_EXCEED_MSS, MAY_HAVE_HEADER, reset_verdict};
 use crate::policy::handshake::HandshakeResult;
 use crate::tables::flow::{Direction, Flow, Progress, Tick};
 use crate::tables::peers::Tag;
@@ -82,7 +82,7 @@ macro_rules! policy_steps {
             admit::try_next_server(attempt) -> bool;
             admit::open(attempt) -> bool;
             reclaim::reclaim(attempt) -> bool;
-            context::prepare_rewrite() -> bool;
+            context::prepare_rewrite() -> u32;
             fragment::check_fragment() -> bool;
             mtu::clamp_mss() -> bool;
             multipath::hide_multipath() -> bool;
@@ -224,11 +224,14 @@ fn opens_connection(steps: &mut impl PolicySteps, is_tagged: bool) -> bool {
 /// Prepares the rewrite of a packet that is forwarded, and writes to the connection log.
 #[inline(always)]
 fn finish(steps: &mut impl PolicySteps) {
-    if steps.prepare_rewrite() {
+    let needed = steps.prepare_rewrite();
+    if needed & MAY_EXCEED_MSS != 0 {
         steps.clamp_mss();
+    }
+    if needed & MAY_BE_MULTIPATH != 0 {
         steps.hide_multipath();
     }
-    if steps.find_pending_header() && steps.write_header() {
+    if needed & MAY_HAVE_HEADER != 0 && steps.find_pending_header() && steps.write_header() {
         steps.insert_header();
     }
     if steps.is_logging() {

@@ -206,6 +206,21 @@ impl TcpOptions {
         sum
     }
 
+    /// Returns true for the options of nearly all SYNs and SYN+ACKs of Linux: MSS, SACK permitted,
+    /// timestamps, no operation and window scale. This is much cheaper than [`Self::find`].
+    #[inline(always)]
+    pub fn are_those_of_linux(&self, length: u32) -> bool {
+        let differs = |word: u32, mask: [u8; 4], kinds_and_lengths: [u8; 4]| {
+            word & u32::from_ne_bytes(mask) ^ u32::from_ne_bytes(kinds_and_lengths)
+        };
+        let difference = (length ^ 20)
+            | differs(load_word::<20, _>(self), [!0, !0, 0, 0], [2, 4, 0, 0])
+            | differs(load_word::<24, _>(self), [!0; 4], [4, 2, 8, 10])
+            | differs(load_word::<36, _>(self), [!0, !0, !0, 0], [1, 3, 3, 0]);
+        // Otherwise, the compiler would use a branch for each word, and the verifier follow each.
+        opaque(difference) == 0
+    }
+
     /// Returns the offset of the first option of this `kind`. There are `length` bytes of options.
     #[inline(always)]
     pub fn find(&self, length: usize, kind: u8) -> Option<usize> {
