@@ -5,11 +5,12 @@ use core::marker::PhantomData;
 
 use lb_common::policy::admit::AdmitResult;
 use lb_common::policy::context::PacketContext;
-use lb_common::policy::handshake::HandshakeResult;
+use lb_common::policy::handshake::{HandshakeResult, Search};
 use lb_common::policy::steer::PolicySteps;
 use lb_common::policy_steps;
 use lb_common::tables::SharedTables as _;
 use lb_common::wire::addr::{Ipv4, Ipv6};
+use lb_common::wire::tcp::Flags;
 
 use crate::kernel;
 use crate::tables::{AddressFamily, Maps};
@@ -40,9 +41,8 @@ macro_rules! policy {
                 $tables_and_context().is_some_and(|(_, context)| context.may_need_tag())
             }
             #[inline(always)]
-            fn is_initial_syn(&self) -> bool {
-                $tables_and_context()
-                    .is_some_and(|(_, context)| context.segment.flags.is_initial_syn())
+            fn flags(&self) -> Flags {
+                $tables_and_context().map_or(Flags(0), |(_, context)| context.segment.flags)
             }
             $(
                 #[inline(always)]

@@ -14,7 +14,7 @@ use lb_common::policy::steer::PacketContext;
 use lb_common::policy::{self, choose, connection_count, connection_log};
 use lb_common::tables::event::Urgency;
 use lb_common::tables::filter::{AddressFilter, FilterBit};
-use lb_common::tables::flow::{Flow, FlowKey, HalfOpenFlow, TargetVersion};
+use lb_common::tables::flow::{Flow, FlowKey, HalfOpenFlow, Progress, TargetVersion};
 use lb_common::tables::layout::{MACS_KNOWN, mac_cache_index};
 use lb_common::tables::limit::SourceState;
 use lb_common::tables::link::LinkMtu;
@@ -577,6 +577,17 @@ impl<A: AddressFamily> Tables<A> for Maps {
             let _ = A::MAPS
                 .older_half_open
                 .insert(key, pending, u64::from(BPF_EXIST));
+        }
+    }
+
+    #[inline(always)]
+    fn set_answer(&self, entry: &MapRef<HalfOpenFlow<A>>, _: &FlowKey<A>, server_sequence: u32) {
+        let reply = entry.0.cast_mut();
+        // SAFETY: the entry was found in this run of the program, so its memory is not freed. For
+        // other CPUs, see `update_half_open`.
+        unsafe {
+            (&raw mut (*reply).server_sequence).write_volatile(server_sequence);
+            (&raw mut (*reply).progress).write_volatile(Progress::ANSWERED);
         }
     }
 

@@ -12,12 +12,13 @@ use lb_common::datapath::Packet as _;
 use lb_common::dry_run::{DryTables, parse_syn, store_result};
 use lb_common::policy::admit::AdmitResult;
 use lb_common::policy::context::PacketContext;
-use lb_common::policy::handshake::HandshakeResult;
+use lb_common::policy::handshake::{HandshakeResult, Search};
 use lb_common::policy::steer::{self, PolicySteps};
 use lb_common::policy_steps;
 use lb_common::tables::trace::Trace;
 use lb_common::wire::addr::{Ipv4, Ipv6};
 use lb_common::wire::network::NetworkHeader as _;
+use lb_common::wire::tcp::Flags;
 
 use crate::kernel;
 use crate::packet::XdpPacket;

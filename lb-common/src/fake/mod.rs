@@ -103,6 +103,8 @@ pub struct FakeTables<A: Copy = Ipv4> {
     pub records: RefCell<BTreeMap<FlowKey<A>, Rc<Cell<ConnectionRecord>>>>,
     /// ENDED: all entries since the start.
     pub ended: RefCell<Vec<EndedConnection>>,
+    /// If this is false, the general steps process all handshakes.
+    pub has_short_path: bool,
 }
 
 impl<A: Address> Default for FakeTables<A> {
@@ -140,6 +142,7 @@ impl<A: Address> Default for FakeTables<A> {
             log_sampling: LogSampling::OFF,
             records: RefCell::default(),
             ended: RefCell::default(),
+            has_short_path: true,
         }
     }
 }
@@ -246,6 +249,10 @@ impl<A: Address> SharedTables for FakeTables<A> {
 
     fn is_own_mac(&self, mac: Mac) -> bool {
         self.macs.is_empty() || self.macs.contains(&mac)
+    }
+
+    fn has_short_path(&self) -> bool {
+        self.has_short_path
     }
 
     fn has_peers(&self) -> bool {

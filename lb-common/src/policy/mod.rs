@@ -24,4 +24,5 @@ pub mod replicate;
 pub mod retry;
 pub mod select;
 pub mod send_proxy;
+pub mod short_path;
 pub mod steer;

@@ -13,7 +13,7 @@ use crate::policy::choose::TARGET_ATTEMPTS;
 use crate::policy::connection_count;
 pub use crate::policy::context::PacketContext;
 use crate::policy::context::{MAY_BE_MULTIPATH, MAY_EXCEED_MSS, MAY_HAVE_HEADER, reset_verdict};
-use crate::policy::handshake::HandshakeResult;
+use crate::policy::handshake::{HandshakeResult, Search};
 use crate::tables::flow::{Direction, Flow, Progress, Tick};
 use crate::tables::peers::Tag;
 use crate::tables::pending_header::PendingHeader;
@@ -70,9 +70,11 @@ macro_rules! policy_steps {
     ($define:ident!($($arguments:tt)*)) => {
         $define! {
             $($arguments)*
+            short_path::answer_handshake() -> Search;
+            short_path::complete_handshake() -> Search;
             steer::is_local_reply() -> bool;
             steer::check_established() -> bool;
-            handshake::find_half_open() -> bool;
+            handshake::find_half_open() -> Search;
             handshake::continue_handshake() -> HandshakeResult;
             handshake::remove_ended_handshake() -> bool;
             retry::retry_other_server() -> bool;
@@ -117,8 +119,8 @@ macro_rules! define_steps {
             fn has_urgent_pointer(&self) -> bool;
             /// See [`PacketContext::may_need_tag`].
             fn may_need_tag(&self) -> bool;
-            /// Returns true if the packet is a client's SYN, which may be a retransmission.
-            fn is_initial_syn(&self) -> bool;
+            /// Returns the TCP flags of the packet.
+            fn flags(&self) -> Flags;
             $(
                 #[doc = concat!("See [`", stringify!($step), "`](crate::policy::", stringify!($module), ").")]
                 fn $step(&mut self $(, $argument: u32)?) -> $result;
@@ -138,8 +140,8 @@ macro_rules! define_steps {
             fn may_need_tag(&self) -> bool {
                 self.1.may_need_tag()
             }
-            fn is_initial_syn(&self) -> bool {
-                self.1.segment.flags.is_initial_syn()
+            fn flags(&self) -> Flags {
+                self.1.segment.flags
             }
             $(
                 fn $step(&mut self $(, $argument: u32)?) -> $result {
@@ -184,7 +186,7 @@ pub fn steer(steps: &mut impl PolicySteps) {
 fn opens_connection(steps: &mut impl PolicySteps, is_tagged: bool) -> bool {
     let mut result = AdmitResult::Postponed;
     let mut is_new = false;
-    if !is_tagged && steps.is_initial_syn() {
+    if !is_tagged && steps.flags().is_initial_syn() {
         result = steps.admit(0);
         is_new = steps.is_new_connection(u32::from(result == AdmitResult::Admitted));
     }
@@ -192,16 +194,16 @@ fn opens_connection(steps: &mut impl PolicySteps, is_tagged: bool) -> bool {
         if steps.check_established() {
             return false;
         }
-        let has_handshake = steps.find_half_open();
-        if has_handshake && check_handshake(steps) {
+        let search = search_half_open(steps);
+        if check_handshake(steps, search) {
             return false;
         }
-        if is_tagged && steps.is_initial_syn() {
+        if is_tagged && steps.flags().is_initial_syn() {
             return steps.admit_delivered();
         }
         // Select the target again if the connection may already have tried a server, or if it may
         // have got room by replacing an old connection.
-        if has_handshake || result != AdmitResult::Admitted {
+        if search != Search::NotFound || result != AdmitResult::Admitted {
             result = AdmitResult::Postponed;
         }
     }
@@ -257,7 +259,10 @@ fn reclaim_any(steps: &mut impl PolicySteps) -> bool {
 #[inline(always)]
 pub fn steer_reply(steps: &mut impl PolicySteps) -> bool {
     let is_handled = steps.is_local_reply()
-        && (steps.check_established() || (steps.find_half_open() && check_handshake(steps)))
+        && (steps.check_established() || {
+            let search = search_half_open(steps);
+            check_handshake(steps, search)
+        })
         && (!steps.has_peers() || steps.choose_way_back());
     if is_handled {
         finish(steps);
@@ -273,10 +278,23 @@ pub fn steer_fragment(steps: &mut impl PolicySteps) {
     }
 }
 
-/// Sets the verdict for a packet of the unfinished handshake that was found. Returns false if the
-/// packet may open a new connection.
+/// Searches PENDING, with the [short path](crate::policy::short_path) if the packet has one.
 #[inline(always)]
-fn check_handshake(steps: &mut impl PolicySteps) -> bool {
+fn search_half_open(steps: &mut impl PolicySteps) -> Search {
+    match steps.flags() {
+        flags if flags.is_plain_ack() => steps.complete_handshake(),
+        flags if flags.is_syn_with_ack() => steps.answer_handshake(),
+        _ => steps.find_half_open(),
+    }
+}
+
+/// Sets the verdict for a packet of an unfinished handshake. Returns false if there is no such
+/// handshake, or if the packet may open a new connection.
+#[inline(always)]
+fn check_handshake(steps: &mut impl PolicySteps, search: Search) -> bool {
+    if search != Search::Found {
+        return search == Search::Decided;
+    }
     let mut result = steps.continue_handshake();
     if result == HandshakeResult::Continues {
         return true;

@@ -118,6 +118,12 @@ pub trait SharedTables {
         LinkMtu::default()
     }
 
+    /// Returns false in tests that compare the [short path](crate::policy::short_path) with the
+    /// general steps.
+    #[inline(always)]
+    fn has_short_path(&self) -> bool {
+        true
+    }
     /// Returns true if the configuration has `[peers]`.
     #[inline(always)]
     fn has_peers(&self) -> bool {
@@ -274,6 +280,17 @@ pub trait Tables<A: Address>: SharedTables {
     fn insert_half_open(&self, key: &FlowKey<A>, pending: &HalfOpenFlow<A>) -> Inserted;
     /// Changes an entry of PENDING; no-op if it does not exist.
     fn update_half_open(&self, key: &FlowKey<A>, pending: &HalfOpenFlow<A>);
+    /// Stores the sequence number of the server's SYN+ACK in a reply flow without marks, and marks it
+    /// as answered. `entry` was found in PENDING under `key`.
+    #[inline(always)]
+    fn set_answer(&self, entry: &Self::HalfOpenEntry, key: &FlowKey<A>, server_sequence: u32) {
+        let answered = HalfOpenFlow {
+            server_sequence,
+            progress: Progress::ANSWERED,
+            ..**entry
+        };
+        self.update_half_open(key, &answered);
+    }
     /// Removes an entry from PENDING; no-op if it does not exist.
     fn remove_half_open(&self, key: &FlowKey<A>);
 

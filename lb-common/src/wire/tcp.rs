@@ -129,6 +129,12 @@ impl Flags {
         self.0 & Self::CONTROL.0 == Self::ACK.0 | Self::FIN.0
     }
 
+    /// Returns true for a SYN with ACK, but without FIN and RST.
+    #[inline(always)]
+    pub const fn is_syn_with_ack(self) -> bool {
+        self.0 & Self::CONTROL.0 == Self::ACK.0 | Self::SYN.0
+    }
+
     /// Returns true for the first packet of a connection: a SYN without ACK, FIN and RST. PSH and
     /// the flags for ECN (RFC 3168) do not matter.
     #[inline(always)]

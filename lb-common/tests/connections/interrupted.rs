@@ -5,8 +5,7 @@ use std::cell::{Cell, RefCell};
 
 use lb_common::fake::FakeTables;
 use lb_common::policy::choose::free_target;
-use lb_common::policy::connection_count;
-use lb_common::policy::connection_log;
+use lb_common::policy::{connection_count, connection_log};
 use lb_common::tables::flow::{Flow, FlowKey, HalfOpenFlow, TargetVersion};
 use lb_common::tables::log::{ConnectionRecord, EndKind, EndedConnection, LogSampling};
 use lb_common::tables::queue::WaitingUntil;
@@ -67,6 +66,10 @@ impl Interrupted<'_> {
 
 impl SharedTables for Interrupted<'_> {
     type LogEntry = Box<EndedConnection>;
+
+    fn has_short_path(&self) -> bool {
+        self.tables.has_short_path
+    }
 
     fn slot(&self, index: u32) -> TargetId {
         let id = self.read(Map::Slots).slot(index);

@@ -112,7 +112,7 @@ pub fn from_client(client: u8, flags: Flags) -> Segment<Ipv4> {
 
 /// Returns a packet from the server to client 0. It has the sequence number of the server's first
 /// packet, so a SYN+ACK is a retransmission.
-fn from_server(model: &Model, flags: Flags) -> Segment<Ipv4> {
+pub fn from_server(model: &Model, flags: Flags) -> Segment<Ipv4> {
     let pending = model.tables.half_open.borrow();
     let pending = pending.get(&client_key(0)).map(|pending| pending.flow);
     let flow = pending.or_else(|| model.tables.flow_at(&client_key(0)));

@@ -16,6 +16,14 @@ const OPTIONS: [u8; 24] = [
 const SHIFTED: [u8; 24] = [
     2, 4, 5, 0xb4, 4, 2, 8, 10, 1, 2, 3, 4, 0, 0, 0, 0, 1, 30, 4, 0x01, 0x81, 3, 3, 7,
 ];
+/// MP_CAPABLE in options that are as long as those of Linux without it, and begin like them.
+const AS_LONG_AS_USUAL: [u8; 20] = [
+    2, 4, 5, 0xb4, 4, 2, 8, 10, 1, 2, 3, 4, 0, 0, 0, 0, 30, 4, 0x01, 0x81,
+];
+/// MP_CAPABLE before the options of Linux without it.
+const BEFORE_THE_USUAL: [u8; 24] = [
+    30, 4, 0x01, 0x81, 2, 4, 5, 0xb4, 4, 2, 8, 10, 1, 2, 3, 4, 0, 0, 0, 0, 1, 3, 3, 7,
+];
 
 /// Returns tables with an MTU that leaves the MSS unchanged.
 fn with_jumbo_frames<A: Family>(mode: Mode) -> FakeTables<A> {
@@ -26,12 +34,17 @@ fn with_jumbo_frames<A: Family>(mode: Mode) -> FakeTables<A> {
 
 fn the_server_does_not_see_the_option<A: Family>() {
     for mode in [Mode::Nat, Mode::Local, Mode::Dsr, Mode::Ipip] {
-        for (options, position) in [(OPTIONS, 20), (SHIFTED, 17)] {
+        for (options, position) in [
+            (&OPTIONS[..], 20),
+            (&SHIFTED, 17),
+            (&AS_LONG_AS_USUAL, 16),
+            (&BEFORE_THE_USUAL, 0),
+        ] {
             let tables = with_jumbo_frames::<A>(mode);
             let (result, forwarded) =
-                receive(&tables, &with_options(&key::<A>(), Flags::SYN, &options));
+                receive(&tables, &with_options(&key::<A>(), Flags::SYN, options));
             assert!(result.verdict.reason.is_forwarded());
-            let mut expected = options;
+            let mut expected = options.to_vec();
             expected[position] = 253;
             let length = 20 + options.len();
             let segment = &forwarded[forwarded.len() - length..];

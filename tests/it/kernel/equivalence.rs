@@ -1,5 +1,6 @@
 //! Sends random packets through the kernel program and through the same data path code in user
 //! space (called the host here), and compares the results. Both start with the same random tables.
+//! The host has no short path for handshakes, so the general steps check that of the kernel.
 //!
 //! `LB_FUZZ_PACKETS`, `LB_FUZZ_SECONDS` and `LB_FUZZ_SEED` control how long the tests run and which
 //! seed they start with. `cargo xtask fuzz --minutes 10` sets them.
@@ -256,6 +257,7 @@ fn run_seed_once<A: Family>(
     for _ in 0..TABLE_STATES_PER_SEED {
         let mut tables = state.to_fake_tables();
         tables.log_sampling = logged;
+        tables.has_short_path = false;
         kernel.install(&state)?;
         for _ in 0..PACKETS_PER_TABLE_STATE {
             let packet = random::packet(&mut random, &host::connections(&tables));

@@ -107,8 +107,11 @@ fn check_tables<A>(functions: &Functions, family: &str) {
     check_lookup("fast_path_or_parse", &flows);
     let value = format!("read {} after {}", flows(generation), flows(state));
     functions.assert_one_has("fast_path_or_parse", &value);
-    let tables: [(&dyn Fn(usize) -> String, _); 2] =
-        [(&flows, "continue_handshake"), (&pending, "open")];
+    let tables: [(&dyn Fn(usize) -> String, _); 3] = [
+        (&flows, "continue_handshake"),
+        (&flows, "complete_handshake"),
+        (&pending, "open"),
+    ];
     for (at, inserter) in tables {
         check_lookup("find", at);
         functions.assert_one_has("find", &format!("return after {}", at(state)));
