@@ -29,6 +29,8 @@ pub mod target;
 pub mod timeouts;
 pub mod trace;
 pub mod tried;
+#[cfg(feature = "user")]
+pub mod used_buckets;
 pub mod verdict;
 
 use core::ops::{Deref, DerefMut};

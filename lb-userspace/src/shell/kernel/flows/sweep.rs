@@ -61,7 +61,7 @@ impl FlowTimeouts {
     }
 }
 
-/// Reads the whole connection table, counts the connections, and removes the expired ones. Also
+/// Reads all entries of the connection table, counts the connections, and removes the expired ones. Also
 /// returns the expired connections that have to be reset before they are removed.
 ///
 /// Connections of a target that was reset are counted, but not removed: `resets` does this.
@@ -127,8 +127,9 @@ fn sweep_family<A: Family>(
     let mut idle = Vec::new();
     let peer_macs = resets.peers.macs();
     let mut to_reset = Vec::new();
+    let mut used_buckets = std::mem::take(&mut flows.used_buckets);
     let mut targets = flows.targets();
-    let mut walk = flows.walk();
+    let mut walk = flows.walk_used(&mut used_buckets);
     while let Some(entries) = walk.next_slice()? {
         for (key, flow) in entries {
             let stale = generations.is_stale(flow)?;
@@ -175,6 +176,7 @@ fn sweep_family<A: Family>(
         meter.end_slice();
     }
     drop(walk);
+    flows.used_buckets = used_buckets;
     let (forward, replies) = (
         counts.per_target(|count| count.forward),
         counts.per_target(|count| count.replies),

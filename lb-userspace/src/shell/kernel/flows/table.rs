@@ -3,6 +3,7 @@
 use std::io;
 use std::os::fd::AsFd as _;
 use std::path::Path;
+use std::slice::Chunks;
 
 use aya::maps::{Array, Map, MapData};
 use aya::programs::ProgramFd;
@@ -12,6 +13,7 @@ use lb_common::tables::flow_table::{FlowTable as Table, ReadEntries};
 use lb_common::tables::layout::{Pod, bytes_of};
 use lb_common::tables::reap_list::{self, Candidate};
 use lb_common::tables::target::{Generation, Target, TargetId};
+use lb_common::tables::used_buckets::UsedBuckets;
 use lb_common::wire::addr::{Address, Ipv4, Ipv6, Mac, Port};
 use lb_engine::queue::Connection;
 
@@ -44,6 +46,8 @@ pub(super) struct FamilyFlows<A: Family> {
     targets: Array<MapData, Target<A>>,
     /// Capacity of FLOWS, in flows.
     pub(super) capacity: u64,
+    /// The buckets of FLOWS that the last sweep has read.
+    pub(super) used_buckets: UsedBuckets,
     /// Finds targets with orphaned reply flows.
     pub(super) orphan_detector: OrphanDetector,
     /// The program that removes connections. `None` if the family is not in use.
@@ -90,6 +94,7 @@ impl<A: Family> FamilyFlows<A> {
             capacity: flows.capacity().into(),
             flows,
             old_flows: OldFlows::open(datapath)?,
+            used_buckets: UsedBuckets::default(),
             orphan_detector: OrphanDetector::default(),
             half_open: open(datapath, [A::PEND_LINES, A::PEND_CONTROL])?,
             targets: datapath.reopen_typed_map(A::TARGETS)?,
@@ -106,6 +111,7 @@ impl<A: Family> FamilyFlows<A> {
             capacity: flows.capacity().into(),
             flows,
             old_flows: None,
+            used_buckets: UsedBuckets::default(),
             orphan_detector: OrphanDetector::default(),
             half_open: Table::open(&map(A::PEND_LINES)?, &map(A::PEND_CONTROL)?)?,
             targets: Map::from_map_data(map(A::TARGETS)?)?.try_into()?,
@@ -134,12 +140,22 @@ impl<A: Family> FamilyFlows<A> {
         self.walk_in_slices(SLICE as u32)
     }
 
+    /// Like [`Self::walk`], but skips the free buckets if nearly all are free. `used` is the result
+    /// of the last call. There must be only one such value for the table.
+    pub(super) fn walk_used<'a>(&'a self, used: &'a mut UsedBuckets) -> FlowWalk<'a, A, Flow<A>> {
+        FlowWalk {
+            only: used.refresh(&self.flows).map(|used| used.chunks(SLICE)),
+            ..self.walk()
+        }
+    }
+
     /// Iterates over FLOWS in slices of this number of buckets.
     pub(super) fn walk_in_slices(&self, slice: u32) -> FlowWalk<'_, A, Flow<A>> {
         FlowWalk {
             table: &self.flows,
             next: 0,
             slice,
+            only: None,
             old_flows: self.old_flows.as_ref().map(OldFlows::walk),
             entries: Vec::new(),
         }
@@ -151,6 +167,7 @@ impl<A: Family> FamilyFlows<A> {
             table: &self.half_open,
             next: 0,
             slice: SLICE as u32,
+            only: None,
             old_flows: None,
             entries: Vec::new(),
         }
@@ -281,6 +298,8 @@ pub(super) struct FlowWalk<'a, A: Family, V> {
     next: u32,
     /// Number of buckets in a slice.
     slice: u32,
+    /// The remaining slices, if not all buckets are read.
+    only: Option<Chunks<'a, u32>>,
     old_flows: Option<MapWalk<'a, FlowKey<A>, V>>,
     entries: Vec<Entry<A, V>>,
 }
@@ -289,7 +308,14 @@ impl<A: Family + ReadEntries<V>, V: TableValue + Pod> FlowWalk<'_, A, V> {
     /// Returns the next slice, or `None` at the end.
     pub(super) fn next_slice(&mut self) -> io::Result<Option<&[Entry<A, V>]>> {
         self.entries.clear();
-        if <A as ReadEntries<V>>::read(self.table, self.next, self.slice, &mut self.entries) {
+        if let Some(indexes) = self.only.as_mut().and_then(Iterator::next) {
+            let entries = indexes
+                .iter()
+                .filter_map(|&index| self.table.entry_at(index));
+            self.entries.extend(entries);
+        } else if self.only.is_none()
+            && <A as ReadEntries<V>>::read(self.table, self.next, self.slice, &mut self.entries)
+        {
             self.next += self.slice;
         } else if let Some(old_flows) = &mut self.old_flows
             && let Some(flows) = old_flows.next_entries()?
