@@ -20,12 +20,12 @@ const FROM_REGISTER: u8 = 8;
 /// The upper half of all opcodes that copy their operand.
 const MOVE: u8 = 0xb0;
 const ADD_CONSTANT: u8 = 0x07;
-const AND_CONSTANT: u8 = 0x57;
+pub const AND_CONSTANT: u8 = 0x57;
 const JUMP: u8 = 0x05;
 const LONG_JUMP: u8 = 0x06;
 const CALL: u8 = 0x85;
 const EXIT: u8 = 0x95;
-const ATOMICS: [u8; 2] = [0xc3, 0xdb];
+pub const ATOMICS: [u8; 2] = [0xc3, 0xdb];
 /// The constants that select an atomic operation.
 const FETCH_ADD: i32 = 0x01;
 const EXCHANGE: i32 = 0xe1;

@@ -1,12 +1,13 @@
 //! Checks that the compiler and the verifier keep the barriers and the address dependencies of the
 //! programs for weak memory. The tests read the verifier's output, which is the same kind of code on
-//! every architecture.
+//! every architecture. On arm64, they also compare it with the output of the JIT compiler.
 
 mod analysis;
+mod jit;
 mod names;
 
 use std::cell::OnceCell;
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::mem::offset_of;
 use std::os::fd::AsFd as _;
 
@@ -18,10 +19,13 @@ use lb_common::wire::addr::{Ipv4, Ipv6};
 use lb_tests::lab::bpf::translated_functions;
 use lb_tests::privileged;
 
+use self::jit::Operation;
+
 struct Function {
     /// The functions for both address families and both tables have the same name.
     name: String,
     code: Vec<[u8; 8]>,
+    native_code: Vec<u8>,
     findings: OnceCell<BTreeSet<String>>,
 }
 
@@ -38,10 +42,15 @@ impl Functions {
             Function {
                 name: name.unwrap().to_owned(),
                 code: function.code,
+                native_code: function.native_code,
                 findings: OnceCell::new(),
             }
         });
-        Self(functions.collect())
+        let functions = Self(functions.collect());
+        if cfg!(target_arch = "aarch64") {
+            functions.assert_jit_keeps_the_order();
+        }
+        functions
     }
 
     fn named(&self, name: &str) -> Vec<&BTreeSet<String>> {
@@ -55,6 +64,35 @@ impl Functions {
             .collect();
         assert!(!found.is_empty(), "no function {name}");
         found
+    }
+
+    /// Asserts that the machine code for arm64 has each dependency and each barrier, in the same
+    /// order, and with one register of the CPU for each register of BPF.
+    fn assert_jit_keeps_the_order(&self) {
+        let mut registers = BTreeMap::new();
+        for Function {
+            name,
+            code,
+            native_code,
+            ..
+        } in &self.0
+        {
+            let (expected, found) = (jit::in_bpf(code), jit::in_arm64(native_code));
+            assert_eq!(
+                expected.len(),
+                found.len(),
+                "{name}: {expected:?}, {found:?}"
+            );
+            for pair in expected.into_iter().zip(found) {
+                match pair {
+                    (Operation::AndZero(bpf), Operation::AndZero(native)) => {
+                        assert_eq!(*registers.entry(bpf).or_insert(native), native, "{name}");
+                    }
+                    (expected, found) => assert_eq!(expected, found, "{name}"),
+                }
+            }
+        }
+        assert!(!registers.is_empty(), "no dependency was compared");
     }
 
     /// Asserts that a function with this name has the finding.

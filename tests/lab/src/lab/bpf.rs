@@ -79,11 +79,16 @@ pub fn keeps_packet_sum(program: BorrowedFd<'_>, frame: &[u8]) -> io::Result<boo
 #[repr(C)]
 #[derive(Default)]
 struct ProgramInfo {
-    identity: [u32; 5],
+    identity: [u32; 4],
+    native_bytes: u32,
     code_bytes: u32,
     native_code: u64,
     code: u64,
-    unused: [u32; 23],
+    unused: [u32; 17],
+    native_length_count: u32,
+    native_addresses: u64,
+    native_lengths: u64,
+    type_information: u32,
     function_bytes: u32,
     functions: u64,
     function_count: u32,
@@ -97,6 +102,8 @@ pub struct TranslatedFunction {
     pub type_id: u32,
     /// Its instructions. They refer to maps by their IDs.
     pub code: Vec<[u8; 8]>,
+    /// The output of the JIT compiler. It is empty if there is none, or if the kernel hides it.
+    pub native_code: Vec<u8>,
 }
 
 /// Returns the functions of `program` as the verifier has passed them to the JIT compiler, like
@@ -108,7 +115,12 @@ pub fn translated_functions(program: BorrowedFd<'_>) -> io::Result<Vec<Translate
     // These are the verifier's limits.
     let mut code = vec![[0_u8; 8]; 1_000_000];
     let mut functions = [[0_u32; 2]; 256];
+    let (mut native_code, mut native_lengths) = (vec![0_u8; 1 << 23], [0_u32; 256]);
     let mut info = ProgramInfo {
+        native_bytes: native_code.len() as u32,
+        native_code: native_code.as_mut_ptr() as u64,
+        native_length_count: native_lengths.len() as u32,
+        native_lengths: native_lengths.as_mut_ptr() as u64,
         code_bytes: size_of_val(&*code) as u32,
         code: code.as_mut_ptr() as u64,
         function_bytes: size_of_val(&functions[0]) as u32,
@@ -125,10 +137,13 @@ pub fn translated_functions(program: BorrowedFd<'_>) -> io::Result<Vec<Translate
     // in `info` are those of buffers with the given sizes.
     unsafe { bpf(BPF_OBJ_GET_INFO_BY_FD, &mut attributes) }?;
     code.truncate(info.code_bytes as usize / size_of_val(&code[0]));
-    let from_last = functions[..info.function_count as usize].iter().rev();
-    let split = from_last.map(|&[start, type_id]| TranslatedFunction {
+    native_code.truncate(native_lengths.iter().sum::<u32>() as usize);
+    let functions = functions[..info.function_count as usize].iter();
+    let from_last = functions.zip(native_lengths).rev();
+    let split = from_last.map(|(&[start, type_id], native_length)| TranslatedFunction {
         type_id,
         code: code.split_off(start as usize),
+        native_code: native_code.split_off(native_code.len() - native_length as usize),
     });
     Ok(split.collect())
 }
