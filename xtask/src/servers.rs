@@ -24,7 +24,7 @@ use crate::workspace::Workspace;
 type Requirement = (&'static str, &'static str);
 
 /// What the examples require, in addition to [`BENCHMARK_PROGRAMS`].
-const SERVERS: [Requirement; 20] = [
+const SERVERS: [Requirement; 21] = [
     ("redis-server", "redis-server"),
     ("redis-sentinel", "redis-sentinel"),
     ("patroni", "patroni"),
@@ -41,6 +41,7 @@ const SERVERS: [Requirement; 20] = [
     ("user rabbitmq", "rabbitmq-server"),
     ("openssl", "openssl"),
     ("curl", "curl"),
+    ("wrk", "wrk"),
     ("keepalived", "keepalived"),
     ("bird", "bird2"),
     ("/usr/share/zookeeper/bin/zkServer.sh", "zookeeper"),

@@ -27,13 +27,11 @@ const TOOLS: [(&str, &str); 4] = [
 ];
 /// libFuzzer is written in C++.
 const CPP_COMPILER: (&str, &str) = ("c++", "g++");
-/// Load generators and other load balancers for the benchmarks. nginx's stream module is not a
-/// program, see [`STREAM_MODULE`].
-pub const BENCHMARK_PROGRAMS: [(&str, &str); 6] = [
+/// The programs that the benchmarks compare with. nginx's stream module is not a program, see
+/// [`STREAM_MODULE`].
+pub const BENCHMARK_PROGRAMS: [(&str, &str); 4] = [
     ("haproxy", "haproxy"),
     ("nginx", "nginx"),
-    ("wrk", "wrk"),
-    ("iperf3", "iperf3"),
     ("etcd", "etcd-server"),
     ("etcdctl", "etcd-client"),
 ];
@@ -62,7 +60,7 @@ pub enum Purpose {
     Running,
     /// `fuzz`: also a C++ compiler.
     Fuzzing,
-    /// The end-to-end benchmarks: also other load balancers and load generators.
+    /// The end-to-end benchmarks: also the programs to compare with.
     Benchmarks,
 }
 

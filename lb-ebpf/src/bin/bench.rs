@@ -14,9 +14,9 @@
 #![no_main]
 #![allow(missing_docs, reason = "a program's entry point is no API")]
 
-use aya_ebpf::bindings::TC_ACT_UNSPEC;
 use aya_ebpf::bindings::xdp_action::{XDP_ABORTED, XDP_DROP, XDP_PASS, XDP_TX};
-use aya_ebpf::helpers::generated::{bpf_ktime_get_ns, bpf_redirect};
+use aya_ebpf::bindings::{BPF_F_PSEUDO_HDR, TC_ACT_UNSPEC};
+use aya_ebpf::helpers::generated::{bpf_ktime_get_ns, bpf_l4_csum_replace, bpf_redirect};
 use aya_ebpf::macros::{cgroup_sock, cgroup_sock_addr, classifier, map, xdp};
 use aya_ebpf::maps::{Array, HashMap, PerCpuArray, ProgramArray};
 use aya_ebpf::programs::{SockAddrContext, SockContext, TcContext, XdpContext};
@@ -101,6 +101,20 @@ pub struct Connection {
     start: u64,
 }
 
+/// One direction of [`bench_rewrite_tc`], in network byte order. `relay.rs` of the benchmarks
+/// writes the fields in this order.
+#[repr(C)]
+pub struct Rewrite {
+    /// The IPv4 source address of the packets that are rewritten.
+    sender: [u16; 2],
+    /// The new IPv4 source and destination.
+    addresses: [u16; 4],
+    /// The new MAC addresses of the destination and the source.
+    macs: [u16; 6],
+    /// What the new addresses add to a checksum.
+    difference: u16,
+}
+
 #[map]
 static ROUND: Array<Round> = Array::with_max_entries(PACKETS_MAX as u32, 0);
 #[map]
@@ -128,6 +142,9 @@ static BARE_V6: HashMap<FlowKey<Ipv6>, Flow<Ipv6>> = HashMap::with_max_entries(1
 /// words.
 #[map]
 static ENDS: Array<[u16; 4]> = Array::with_max_entries(2, 0);
+/// The two directions of [`bench_rewrite_tc`].
+#[map]
+static REWRITES: Array<[Rewrite; 2]> = Array::with_max_entries(1, 0);
 /// Number of frames that [`bench_drop`] has dropped.
 #[map]
 static DROPPED: PerCpuArray<u64> = PerCpuArray::with_max_entries(1, 0);
@@ -442,6 +459,50 @@ fn relay(data: usize, end: usize) -> Option<()> {
     };
     // SAFETY: `mac_addresses` has checked the range.
     unsafe { *addresses = [x, y, z, a, b, c] };
+    Some(())
+}
+
+/// Translates the addresses of TCP segments between two hosts, and keeps the ports: the least work
+/// that a balancer with full NAT can do.
+#[classifier]
+pub fn bench_rewrite_tc(context: TcContext) -> i32 {
+    match rewrite(&context) {
+        Some(()) => send_back(&context),
+        None => TC_ACT_UNSPEC,
+    }
+}
+
+#[inline(always)]
+fn rewrite(context: &TcContext) -> Option<()> {
+    const TCP_CHECKSUM: u32 = Ipv4::PORTS as u32 + 16;
+    let data = context.data();
+    if data + Ipv4::HEADERS > context.data_end() {
+        return None;
+    }
+    let [forward, reply] = REWRITES.get(0)?;
+    // SAFETY: all fields are within the headers, at even offsets. The context is the one that the
+    // kernel called us with.
+    unsafe {
+        let (ether_type, protocol) = (*((data + 12) as *const u16), *((data + 23) as *const u8));
+        if ether_type != 0x0800_u16.to_be() || protocol != 6 {
+            return None;
+        }
+        let addresses = (data + Ipv4::SOURCE) as *mut [u16; 4];
+        let [high, low, ..] = *addresses;
+        let is_sender = |rewrite: &Rewrite| rewrite.sender[0] == high && rewrite.sender[1] == low;
+        let rewrite = match (is_sender(forward), is_sender(reply)) {
+            (true, _) => forward,
+            (_, true) => reply,
+            _ => return None,
+        };
+        *addresses = rewrite.addresses;
+        *(data as *mut [u16; 6]) = rewrite.macs;
+        let ip_checksum = (data + 24) as *mut u16;
+        let sum = u32::from(!*ip_checksum) + u32::from(rewrite.difference);
+        *ip_checksum = !((sum + (sum >> 16)) as u16);
+        let (difference, flags) = (rewrite.difference.into(), BPF_F_PSEUDO_HDR.into());
+        bpf_l4_csum_replace(context.skb.skb, TCP_CHECKSUM, 0, difference, flags);
+    }
     Some(())
 }
 

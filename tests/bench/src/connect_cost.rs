@@ -15,8 +15,7 @@ use aya::programs::{CgroupAttachMode, CgroupSock, CgroupSockAddr, ProgramInfo, l
 use aya::sys::{Stats, enable_stats};
 
 use super::Effort;
-use super::load::{BULK, HTTP};
-use super::peers::Way;
+use super::peers::{LbSettings, PORT, Way};
 use super::report::Row;
 use lb_lab::lab::{Cgroup, Lab, Namespace};
 
@@ -32,20 +31,23 @@ pub fn run(effort: Effort) -> Result<Vec<Row>> {
         Effort::Smoke => (1, 100),
     };
     let way = Way::LbConnect;
+    let cgroup = Cgroup::enter()?;
     let lab = Lab::new(&way.spec())?;
     let listen = |namespace: &Namespace, address| -> io::Result<_> {
         let listener = namespace.enter(|| TcpListener::bind(address))?;
         listener.set_nonblocking(true)?;
         Ok(listener)
     };
-    let server = listen(lab.node(1), Way::Direct.client_target(HTTP))?;
-    // `way.start` waits until all services have a target, and this port has a service, too.
-    let _bulk = listen(lab.node(1), Way::Direct.client_target(BULK))?;
-    let loopback = SocketAddrV4::new(Ipv4Addr::LOCALHOST, HTTP);
+    let server = listen(lab.node(1), Way::Direct.client_target())?;
+    let loopback = SocketAddrV4::new(Ipv4Addr::LOCALHOST, PORT);
     let loopback_listener = listen(lab.client(), loopback)?;
     let previous_program_id = last_loaded(PROGRAMS[0]).map_or(0, |program| program.id());
-    let lb = way.start(&lab)?;
-    let _empty_programs = attach_empty_programs(lb.cgroup().context("lb has no cgroup")?)?;
+    let settings = LbSettings {
+        program: None,
+        cgroup: Some(cgroup.path()),
+    };
+    let _lb = way.start(&lab, settings)?;
+    let _empty_programs = attach_empty_programs(&cgroup)?;
     let loaded = last_loaded(PROGRAMS[0]).is_some_and(|program| program.id() > previous_program_id);
     ensure!(loaded, "lb has loaded no program for connect()");
     let measure = |target, listener: &TcpListener| -> Result<[f64; 3]> {
@@ -83,8 +85,8 @@ pub fn run(effort: Effort) -> Result<Vec<Row>> {
     };
     let targets = [
         (loopback, &loopback_listener),
-        (Way::Direct.client_target(HTTP), &server),
-        (way.client_target(HTTP), &server),
+        (Way::Direct.client_target(), &server),
+        (way.client_target(), &server),
     ];
     let mut samples = targets.map(|_| [const { Vec::new() }; 3]);
     for _ in 0..calls {

@@ -2,9 +2,10 @@
 //! and with other load balancers.
 //!
 //! - [`micro`]: runs the kernel program on single packets with BPF_PROG_TEST_RUN.
+//! - [`realistic`]: the same with 100 servers and used ports, beside Katran and other builds.
 //! - [`connect_cost`]: cost of `connect()` on the balancer's host.
-//! - [`e2e`]: a client, a balancer and a server in a lab, under load ([`load`], [`fixed_rate`]),
-//!   with `lb`, other load balancers ([`peers`]) and a minimal program ([`relay`]).
+//! - [`e2e`]: a client, a balancer and a server in a lab, under load, with `lb`, other load
+//!   balancers ([`peers`]) and minimal programs ([`relay`]).
 //! - [`scale`]: many flows and services. Uses [`full_table`] for an agent with many flows.
 //! - [`large`]: CPU time of the agent with thousands of servers.
 //! - [`pps`]: packets per second through a network driver.
@@ -14,7 +15,8 @@
 //! - [`stalls`]: connections that wait for a retransmission.
 //! - [`replication`]: replication of connections between a pair of balancers.
 //! - [`stack`]: stack usage of the kernel programs.
-//! - [`report`], [`plot`]: the table, the JSON and the figures.
+//! - [`turns`], [`cores`]: the method that compares paths on a shared machine.
+//! - [`report`], [`plot`], [`markdown`]: the table, the JSON, the figures, and tables for the manual.
 //! - [`packets`]: packets and tables for the measurements, which the tests use, too.
 //! - [`options`]: command line options.
 //!
@@ -23,14 +25,14 @@
 
 pub mod cluster;
 pub mod connect_cost;
+pub mod cores;
 pub mod datapath;
 pub mod e2e;
 pub mod failover;
-pub mod fixed_rate;
 pub mod flows;
 pub mod full_table;
 pub mod large;
-pub mod load;
+pub mod markdown;
 pub mod micro;
 pub mod options;
 pub mod packets;
@@ -38,12 +40,14 @@ pub mod peers;
 pub mod plot;
 pub mod pps;
 pub mod probes;
+pub mod realistic;
 pub mod relay;
 pub mod replication;
 pub mod report;
 pub mod scale;
 pub mod stack;
 pub mod stalls;
+pub mod turns;
 pub mod workload;
 
 use std::error::Error;

@@ -9,8 +9,8 @@ use clap::{Parser, ValueEnum};
 use lb_bench::options::{Bench, Options};
 use lb_bench::report::Row;
 use lb_bench::{
-    Effort, Unsupported, cluster, e2e, failover, large, micro, plot, pps, probes, replication,
-    report, scale, stalls,
+    Effort, Unsupported, cluster, e2e, failover, large, markdown, micro, plot, pps, probes,
+    realistic, replication, report, scale, stalls,
 };
 use lb_lab::wait::{interrupted, interruption};
 use signal_hook::consts::{SIGHUP, SIGINT, SIGTERM};
@@ -35,9 +35,13 @@ fn name(bench: Bench, options: &Options) -> String {
 }
 
 fn measure(bench: Bench, effort: Effort, cli: &Cli) -> Result<Vec<Row>> {
+    let options = &cli.options;
     match bench {
-        Bench::Micro => micro::run(effort),
-        Bench::E2e => e2e::run(effort, &cli.options.ways),
+        Bench::Micro => match (&options.builds[..], options.katran.as_deref()) {
+            ([], None) => micro::run(effort),
+            (builds, katran) => realistic::run(effort, builds, katran),
+        },
+        Bench::E2e => e2e::run(effort, &options.ways, &options.loads, &options.builds),
         Bench::Scale => scale::run(effort),
         Bench::Large => large::run(effort),
         Bench::Pps => pps::run(effort),
@@ -45,9 +49,9 @@ fn measure(bench: Bench, effort: Effort, cli: &Cli) -> Result<Vec<Row>> {
         Bench::Cluster => cluster::run(effort),
         Bench::Stalls => stalls::run(effort),
         Bench::Replication => replication::run(effort),
-        Bench::Failover => match &cli.options.patroni {
+        Bench::Failover => match &options.patroni {
             Some(faults) => failover::patroni::run(effort, faults),
-            None => failover::run(effort, &cli.options.scenarios, &cli.out),
+            None => failover::run(effort, &options.scenarios, &cli.out),
         },
     }
 }
@@ -87,7 +91,8 @@ fn run(cli: &Cli) -> Result<()> {
     };
     for &bench in cli.options.benches() {
         let bench_name = name(bench, &cli.options);
-        println!("{bench_name} ({})", describe_machine());
+        let machine = describe_machine();
+        println!("{bench_name} ({machine})");
         let mut rows = match measure(bench, effort, cli) {
             Err(error) if error.is::<Unsupported>() => {
                 println!("  not measured: {error}\n");
@@ -105,6 +110,9 @@ fn run(cli: &Cli) -> Result<()> {
         report::print(&rows);
         let json = report::write(&cli.out, &bench_name, &rows)?;
         println!("\n{}", json.display());
+        if let Some(file) = markdown::write(&cli.out, &bench_name, &machine, &rows)? {
+            println!("{}", file.display());
+        }
         figures(&cli.out, bench, &bench_name, &rows)?;
         // A slow result is not an error, but a lost acknowledged write is.
         let lost_writes = |row: &&Row| row.name.ends_with(": lost") && row.max > 0.0;
@@ -158,6 +166,8 @@ impl Figure {
             name, path, unit, ..
         } = row;
         let (subject, title, label) = match bench {
+            // The table compares these rows better than bars can.
+            Bench::Micro if name.starts_with("100 servers") => return None,
             Bench::Micro if unit == "ns" => {
                 // Each group gets its own figure, because their times differ by orders of
                 // magnitude.

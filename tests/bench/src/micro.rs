@@ -8,6 +8,7 @@ use anyhow::Result;
 use super::Effort;
 use super::connect_cost;
 use super::datapath::{self, DataPath, PENDING_MAX};
+use super::realistic;
 use super::report::Row;
 use super::stack;
 use super::workload::{
@@ -18,7 +19,7 @@ use lb_common::wire::addr::{Ipv4, Ipv6};
 use lb_lab::lab::in_new_namespace;
 use lb_lab::wait::interrupted;
 
-const BENCH: &str = "micro";
+pub(super) const BENCH: &str = "micro";
 
 /// Number of clients that send SYNs in turn. It is large enough that a client's handshake is
 /// evicted from the half-open table before the client sends its next SYN.
@@ -82,6 +83,7 @@ impl Plan {
 pub fn run(effort: Effort) -> Result<Vec<Row>> {
     let mut rows = in_new_namespace(|| measure_family::<Ipv4>(effort))?;
     rows.extend(in_new_namespace(|| measure_family::<Ipv6>(effort))?);
+    rows.extend(realistic::run(effort, &[], None)?);
     rows.extend(program_sizes()?);
     rows.extend(connect_cost::run(effort)?);
     Ok(rows)
@@ -302,7 +304,7 @@ impl<A: BenchFamily> Bench<A> {
     }
 }
 
-fn format_count(connections: u32) -> String {
+pub(super) fn format_count(connections: u32) -> String {
     match connections {
         1_000_000.. => format!("{}M connections", connections / 1_000_000),
         _ => format!("{}k connections", connections / 1_000),

@@ -1,6 +1,8 @@
 //! Command line options of the benchmarks. `cargo xtask bench` includes this file, so that it can
 //! check the options before it builds anything.
 
+use std::path::PathBuf;
+
 use clap::{Args, ValueEnum};
 
 /// Selects benchmarks and their options.
@@ -11,10 +13,21 @@ pub struct Options {
     /// Limit each benchmark to two minutes. Increases the error.
     #[arg(long)]
     pub quick: bool,
-    /// Only for e2e: measure `direct` and the forwarding paths with NAME in their name. With fewer
-    /// paths, each gets more rounds. Default: the seven most important paths.
+    /// Only for e2e: measure `direct`, the baseline, and the paths with NAME in their name. With
+    /// fewer paths, each gets more rounds. Default: the most important paths.
     #[arg(long = "way", value_name = "NAME")]
     pub ways: Vec<String>,
+    /// Only for e2e: measure only this load. With fewer loads, each gets more rounds.
+    #[arg(long = "load", value_name = "LOAD")]
+    pub loads: Vec<Load>,
+    /// Only for e2e and micro: also measure the `lb` program at PATH, in turns with this build.
+    /// micro then leaves out the rows that cannot be compared.
+    #[arg(long = "compare", value_name = "NAME=PATH", value_parser = parse_build)]
+    pub builds: Vec<Build>,
+    /// Only for micro: also measure Katran's compiled balancer.bpf.c, in turns with lb. micro then
+    /// leaves out the rows that cannot be compared.
+    #[arg(long, value_name = "OBJECT", value_parser = parse_file)]
+    pub katran: Option<PathBuf>,
     /// Only for failover: run only this scenario.
     #[arg(long = "scenario", value_name = "SCENARIO")]
     pub scenarios: Vec<Scenario>,
@@ -33,6 +46,49 @@ impl Options {
             _ => &self.benches,
         }
     }
+}
+
+/// Another build of `lb`.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Build {
+    /// Its name in the result rows.
+    pub name: String,
+    /// The program.
+    pub program: PathBuf,
+}
+
+fn parse_build(text: &str) -> Result<Build, String> {
+    match text.split_once('=') {
+        Some((name, path)) if !name.is_empty() => Ok(Build {
+            name: name.to_owned(),
+            program: parse_file(path)?,
+        }),
+        _ => Err("write a name and the path of a program, for example old=/tmp/lb".to_owned()),
+    }
+}
+
+fn parse_file(path: &str) -> Result<PathBuf, String> {
+    match std::fs::canonicalize(path) {
+        Ok(file) if file.is_file() => Ok(file),
+        _ => Err(format!("{path} is not a file")),
+    }
+}
+
+/// What the client of e2e sends.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
+pub enum Load {
+    /// New connections with one request each, 64 at a time.
+    Connections,
+    /// As connections, while the kernel measures the time of the programs at TC.
+    ProgramTime,
+    /// Requests on 64 open connections.
+    Requests,
+    /// Much data on one connection.
+    Bulk,
+    /// New connections with one request each, one at a time.
+    ConnectionLatency,
+    /// Requests on one open connection.
+    RequestLatency,
 }
 
 /// A benchmark.

@@ -5,34 +5,39 @@
 //! Each program has the settings that its manual recommends for throughput:
 //! - **nftables**: one rule for each direction, and connection tracking with the kernel's default
 //!   settings.
-//! - **HAProxy**: mode tcp, one thread per CPU (the default), splicing, and enough connections. No
-//!   logs or statistics.
-//! - **nginx stream**: one process per CPU with `reuseport`, a long backlog, and no logs.
+//! - **HAProxy**: mode tcp, splicing, and enough connections. No logs or statistics.
+//! - **nginx stream**: a long backlog, and no logs.
 //!
 //! All proxies, including that of `lb`, get a larger range of source ports, as the manuals of
 //! HAProxy and nginx recommend.
 
 use std::fs;
 use std::net::{Ipv4Addr, SocketAddrV4};
+use std::path::Path;
 use std::process::Command;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
 
-use super::load::{BULK, HTTP};
 use super::relay::Relay;
 use lb_lab::balancer::{Balancer, Hook};
-use lb_lab::lab::{Cgroup, Lab, NIC, Process, Spec, address};
+use lb_lab::lab::{Lab, NIC, Namespace, Process, Spec, address, ip};
 use lb_lab::wait::wait_for;
 
+/// The port of the server and of each balancer.
+pub const PORT: u16 = 8080;
 /// Timeout for the start of a program.
-const START_TIMEOUT: Duration = Duration::from_secs(20);
+pub(crate) const START_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// A way from the client to the server.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Way {
     /// A direct connection.
     Direct,
+    /// The baseline: a minimal program at TC that translates addresses without any state.
+    Rewrite,
+    /// A second copy of the baseline. Its difference to the first is the error of the method.
+    RewriteControl,
     /// A minimal program that only swaps MAC addresses, with the same hook as `lb`.
     Relay(Hook),
     /// `lb` with this hook.
@@ -50,9 +55,11 @@ pub enum Way {
 }
 
 impl Way {
-    /// All ways. The direct connection comes first, because all other ways are compared with it.
-    pub const ALL: [Self; 12] = [
+    /// All ways.
+    pub const ALL: [Self; 14] = [
         Self::Direct,
+        Self::Rewrite,
+        Self::RewriteControl,
         Self::Relay(Hook::Native),
         Self::Relay(Hook::Generic),
         Self::Relay(Hook::Tc),
@@ -66,21 +73,25 @@ impl Way {
         Self::NginxStream,
     ];
 
-    /// The ways that are measured if none are selected.
-    pub const DEFAULT: [Self; 7] = [
-        Self::Direct,
-        Self::Relay(Hook::Tc),
+    /// The ways that are always measured.
+    pub const REFERENCES: [Self; 3] = [Self::Direct, Self::Rewrite, Self::RewriteControl];
+
+    /// The other ways that are measured if none are selected.
+    pub const DEFAULT: [Self; 6] = [
         Self::Lb(Hook::Tc),
         Self::LbConnect,
         Self::LbProxy,
         Self::Nftables,
         Self::Haproxy,
+        Self::NginxStream,
     ];
 
     /// Returns the name in the result rows.
     pub fn name(self) -> &'static str {
         match self {
             Self::Direct => "direct",
+            Self::Rewrite => "rewrite only",
+            Self::RewriteControl => "rewrite only, control",
             Self::Relay(Hook::Native) => "redirect only, xdp-native",
             Self::Relay(Hook::Generic) => "redirect only, xdp-generic",
             Self::Relay(Hook::Tc) => "redirect only, tc",
@@ -95,6 +106,16 @@ impl Way {
         }
     }
 
+    /// Returns true if `lb` is the balancer.
+    pub fn runs_lb(self) -> bool {
+        matches!(self, Self::Lb(_) | Self::LbConnect | Self::LbProxy)
+    }
+
+    /// Returns true if a process forwards the data.
+    pub fn is_proxy(self) -> bool {
+        matches!(self, Self::LbProxy | Self::Haproxy | Self::NginxStream)
+    }
+
     /// Returns the description of the lab.
     pub fn spec(self) -> Spec {
         let spec = crate::benchmark_spec(1);
@@ -107,8 +128,8 @@ impl Way {
         }
     }
 
-    /// Returns the address to which the client connects to reach `port` of the server.
-    pub fn client_target(self, port: u16) -> SocketAddrV4 {
+    /// Returns the address to which the client connects to reach the server.
+    pub fn client_target(self) -> SocketAddrV4 {
         let address = match self {
             Self::Direct | Self::Relay(_) => address::node(1),
             // This address must be unique on the machine, because `connect()` is handled in all
@@ -116,90 +137,114 @@ impl Way {
             Self::LbConnect => Ipv4Addr::new(10, 87, 0, 99),
             _ => address::VIP,
         };
-        SocketAddrV4::new(address, port)
+        SocketAddrV4::new(address, PORT)
     }
 
     /// Starts the load balancer.
-    pub fn start(self, lab: &Lab) -> Result<Running> {
-        let running = match self {
-            Self::Direct => Running::default(),
-            Self::Relay(hook) => Running {
-                _relay: Some(Relay::start(lab, hook)?),
-                ..Running::default()
-            },
+    pub fn start(self, lab: &Lab, settings: LbSettings<'_>) -> Result<Running> {
+        Ok(match self {
+            Self::Direct => Running::Nothing,
+            Self::Rewrite | Self::RewriteControl => {
+                add_addresses(lab.balancer(), &[address::VIP])?;
+                Running::Program(Box::new(Relay::start_rewriting(lab)?))
+            }
+            Self::Relay(hook) => Running::Program(Box::new(Relay::start(lab, hook)?)),
             Self::Lb(hook) => {
-                let top = format!("interface = \"{NIC}\"\nhook = \"{}\"\n", hook.name());
-                lb(lab, self, top)?
+                let top = format!("interface = \"{NIC}\"\nhook = \"{}\"", hook.name());
+                lb(lab, self, settings, &format!("{top}\ncgroup = \"none\""))?
             }
             Self::LbConnect => {
-                let cgroup = Cgroup::enter()?;
-                let top = format!("cgroup = \"{}\"\n", cgroup.path());
-                Running {
-                    cgroup: Some(cgroup),
-                    ..lb(lab, self, top)?
-                }
+                let cgroup = settings.cgroup.context("the clients have no cgroup")?;
+                lb(lab, self, settings, &format!("cgroup = \"{cgroup}\""))?
             }
             Self::LbProxy => {
                 prepare_host_of_proxy(lab)?;
-                lb(lab, self, "hook = \"none\"\n".to_owned())?
+                lb(lab, self, settings, "hook = \"none\"")?
             }
             Self::Nftables => nftables(lab)?,
             Self::Haproxy => haproxy(lab)?,
             Self::NginxStream => nginx_stream(lab)?,
-        };
-        Ok(running)
+        })
     }
 }
 
-/// A running load balancer. Dropping it ends the processes.
-#[derive(Debug, Default)]
-pub struct Running {
-    _relay: Option<Relay>,
-    _balancer: Option<Balancer>,
-    _processes: Vec<Process>,
-    /// Must be dropped last.
-    cgroup: Option<Cgroup>,
+/// Settings for the ways with `lb`.
+#[derive(Debug, Clone, Copy)]
+pub struct LbSettings<'a> {
+    /// Another build of `lb`.
+    pub program: Option<&'a Path>,
+    /// The cgroup of the clients, for [`Way::LbConnect`].
+    pub cgroup: Option<&'a str>,
+}
+
+/// A running load balancer. Dropping it ends its process.
+#[derive(Debug)]
+pub enum Running {
+    /// The lab has all the state.
+    Nothing,
+    /// A minimal kernel program.
+    Program(Box<Relay>),
+    /// `lb`.
+    Lb(Box<Balancer>),
+    /// Another proxy.
+    Proxy(Process),
 }
 
 impl Running {
-    /// Returns the cgroup with the connections that are load balanced.
-    pub const fn cgroup(&self) -> Option<&Cgroup> {
-        self.cgroup.as_ref()
+    /// Returns the ID of the process, if there is one.
+    pub fn pid(&self) -> Option<u32> {
+        match self {
+            Self::Nothing | Self::Program(_) => None,
+            Self::Lb(balancer) => balancer.pid(),
+            Self::Proxy(process) => Some(process.pid()),
+        }
     }
 }
 
-fn lb(lab: &Lab, way: Way, mut toml: String) -> Result<Running> {
-    let node = address::node(1);
-    for (name, port) in [("http", HTTP), ("bulk", BULK)] {
-        toml += &format!(
-            r#"
-[pool.{name}]
-server = [{{ name = "n1", address = "{node}:{port}" }}]
-check = {{ type = "tcp", port = {HTTP}, interval = "500ms", rise = 1, fall = 10 }}
-[service.{name}]
+fn lb(lab: &Lab, way: Way, settings: LbSettings<'_>, top: &str) -> Result<Running> {
+    // With only one server, the kernel program would not read a Maglev table. The table gives each
+    // client port a fixed server, so the node has as many sockets as with one address.
+    let count = if matches!(way, Way::Lb(_)) { 3 } else { 1 };
+    let servers: Vec<Ipv4Addr> = (1..=count).map(address::node).collect();
+    add_addresses(lab.node(1), &servers[1..])?;
+    let balancer = start_lb(lab, settings.program, top, way.client_target(), &servers)?;
+    Ok(Running::Lb(Box::new(balancer)))
+}
+
+/// Starts `lb` with the settings `top` and one service, and waits until it uses all `servers`.
+pub(crate) fn start_lb(
+    lab: &Lab,
+    program: Option<&Path>,
+    top: &str,
+    listen: SocketAddrV4,
+    servers: &[Ipv4Addr],
+) -> Result<Balancer> {
+    let entry = |address| format!("{{ name = \"{address}\", address = \"{address}:{PORT}\" }}");
+    let entries = servers.iter().map(entry).collect::<Vec<_>>().join(", ");
+    let toml = format!(
+        r#"{top}
+[pool.bench]
+server = [{entries}]
+check = {{ type = "tcp", interval = "2s", rise = 1, fall = 10 }}
+[service.bench]
 listen = "{listen}"
-pool = "{name}"
+pool = "bench"
 route = "any"
-"#,
-            listen = way.client_target(port),
-        );
-    }
+algorithm = "maglev"
+"#
+    );
     let mut balancer = Balancer::with_configuration(lab, &toml)?;
+    balancer.set_program(program.map(Path::to_owned));
     balancer.start_process()?;
-    balancer.wait_for_status("waiting for both services", START_TIMEOUT, |status| {
-        ["http", "bulk"]
-            .iter()
-            .all(|name| !status.targets(name).is_empty())
+    balancer.wait_for_status("waiting for the service", START_TIMEOUT, |status| {
+        status.targets("bench").len() == servers.len()
     })?;
-    Ok(Running {
-        _balancer: Some(balancer),
-        ..Running::default()
-    })
+    Ok(balancer)
 }
 
 fn nftables(lab: &Lab) -> Result<Running> {
     let (node, vip, balancer_address) = (address::node(1), address::VIP, address::BALANCER);
-    add_vip(lab, vip)?;
+    add_addresses(lab.balancer(), &[vip])?;
     let balancer = lab.balancer();
     balancer.set_sysctl("ipv4/ip_forward", "1")?;
     // The kernel would tell the client to use another route, because packets leave through the
@@ -210,7 +255,7 @@ fn nftables(lab: &Lab) -> Result<Running> {
         "table ip bench {{
   chain in {{
     type nat hook prerouting priority dstnat;
-    ip daddr {vip} tcp dport {{ {HTTP}, {BULK} }} dnat to {node}
+    ip daddr {vip} tcp dport {PORT} dnat to {node}
   }}
   chain out {{
     type nat hook postrouting priority srcnat;
@@ -224,13 +269,14 @@ fn nftables(lab: &Lab) -> Result<Running> {
     let mut nft = Command::new("nft");
     nft.arg("-f").arg(&file);
     run_to_end(lab, nft)?;
-    Ok(Running::default())
+    Ok(Running::Nothing)
 }
 
 fn haproxy(lab: &Lab) -> Result<Running> {
     let (node, vip) = (address::node(1), address::VIP);
     prepare_host_of_proxy(lab)?;
-    let mut text = "global
+    let text = format!(
+        "global
   maxconn 4000
   fd-hard-limit 20000
 defaults
@@ -239,105 +285,58 @@ defaults
   timeout connect 5s
   timeout client 60s
   timeout server 60s
+listen bench
+  bind {vip}:{PORT}
+  server n1 {node}:{PORT}
 "
-    .to_owned();
-    for (name, port) in [("http", HTTP), ("bulk", BULK)] {
-        text += &format!("listen {name}\n  bind {vip}:{port}\n  server n1 {node}:{port}\n");
-    }
+    );
     let file = lab.run_directory().join("haproxy.cfg");
     fs::write(&file, text)?;
     let mut command = Command::new("haproxy");
     command.arg("-db").arg("-f").arg(&file);
     let log = lab.run_directory().join("haproxy.log");
-    Ok(Running {
-        _processes: vec![lab.balancer().spawn(command, &log)?],
-        ..Running::default()
-    })
-}
-
-fn nginx_stream(lab: &Lab) -> Result<Running> {
-    let (node, vip) = (address::node(1), address::VIP);
-    prepare_host_of_proxy(lab)?;
-    let mut text = String::new();
-    for port in [HTTP, BULK] {
-        text += &format!(
-            "server {{ listen {vip}:{port} reuseport backlog=4096; proxy_pass {node}:{port}; }}\n"
-        );
-    }
-    let module = "/usr/lib/nginx/modules/ngx_stream_module.so";
-    let top = format!("load_module {module};\n");
-    let cpus = std::thread::available_parallelism().map_or(1, usize::from);
-    let processes = (0..cpus)
-        .map(|index| {
-            nginx(
-                lab,
-                NginxHost::Balancer,
-                index,
-                &top,
-                &format!("stream {{\n{text}}}\n"),
-            )
-        })
-        .collect::<Result<_>>()?;
-    Ok(Running {
-        _processes: processes,
-        ..Running::default()
-    })
-}
-
-/// The host of an nginx process.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum NginxHost {
-    /// The balancer.
-    Balancer,
-    /// The lab's node.
-    Node,
+    Ok(Running::Proxy(lab.balancer().spawn(command, &log)?))
 }
 
 /// Starts nginx as a single process, without workers. nginx clears the environment of its workers,
 /// so the cleanup of a killed lab could not recognize them by their environment.
-pub fn nginx(
-    lab: &Lab,
-    proxy_host: NginxHost,
-    index: usize,
-    top: &str,
-    block: &str,
-) -> Result<Process> {
-    let (namespace, name) = match proxy_host {
-        NginxHost::Balancer => (lab.balancer(), format!("nginx-{index}")),
-        NginxHost::Node => (lab.node(1), format!("nginx-node-{index}")),
-    };
+fn nginx_stream(lab: &Lab) -> Result<Running> {
+    let (node, vip) = (address::node(1), address::VIP);
+    prepare_host_of_proxy(lab)?;
     let run = lab.run_directory();
     let text = format!(
-        "{top}daemon off;
+        "load_module /usr/lib/nginx/modules/ngx_stream_module.so;
+daemon off;
 master_process off;
-pid {run}/{name}.pid;
-error_log {run}/{name}.err crit;
+pid {run}/nginx.pid;
+error_log {run}/nginx.err crit;
 worker_rlimit_nofile 20000;
 events {{ worker_connections 8192; }}
-{block}",
+stream {{ server {{ listen {vip}:{PORT} backlog=4096; proxy_pass {node}:{PORT}; }} }}
+",
         run = run.display(),
     );
-    let file = run.join(format!("{name}.conf"));
+    let file = run.join("nginx.conf");
     fs::write(&file, text)?;
     let mut command = Command::new("nginx");
     command.arg("-c").arg(&file);
-    command.arg("-e").arg(run.join(format!("{name}.err")));
-    namespace.spawn(command, &run.join(format!("{name}.log")))
+    command.arg("-e").arg(run.join("nginx.err"));
+    let log = run.join("nginx.log");
+    Ok(Running::Proxy(lab.balancer().spawn(command, &log)?))
 }
 
 /// Gives the balancer's host the VIP, more source ports and a long backlog.
 fn prepare_host_of_proxy(lab: &Lab) -> Result<()> {
-    add_vip(lab, address::VIP)?;
+    add_addresses(lab.balancer(), &[address::VIP])?;
     let balancer = lab.balancer();
     balancer.set_sysctl("ipv4/ip_local_port_range", "1024 65535")?;
     balancer.set_sysctl("core/somaxconn", "4096")
 }
 
-/// Adds the VIP to the balancer's host. There is no check for duplicate addresses in a lab.
-fn add_vip(lab: &Lab, vip: Ipv4Addr) -> Result<()> {
-    let mut ip = Command::new("ip");
-    ip.args(["addr", "add", &format!("{vip}/32"), "dev", NIC]);
-    run_to_end(lab, ip)
+/// Adds addresses to the NIC of `host`. There is no check for duplicate addresses in a lab.
+pub(crate) fn add_addresses(host: &Namespace, addresses: &[Ipv4Addr]) -> Result<()> {
+    let add = |address| format!("addr add {address}/32 dev {NIC}");
+    ip::batch(host.name(), &addresses.iter().map(add).collect::<Vec<_>>())
 }
 
 /// Runs a command in the balancer's namespace and waits until it has exited.

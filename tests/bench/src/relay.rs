@@ -1,12 +1,15 @@
-//! A program that does the least that a load balancer with one NIC must do: it relays packets
-//! between the client and the server, and only changes their MAC addresses. Its cost is that of the
-//! additional link and of the hook itself.
+//! Programs that do the least that a load balancer with one NIC must do. One relays packets between
+//! the client and the server, and only changes their MAC addresses: its cost is that of the
+//! additional link and of the hook itself. The other also translates the IP addresses.
+
+use std::net::Ipv4Addr;
 
 use anyhow::{Context as _, Result, bail};
 use aya::Ebpf;
 use aya::maps::Array;
 use aya::programs::{Program, TcAttachType, XdpMode};
 
+use crate::packets::frame::{fold, sum};
 use lb_lab::balancer::Hook;
 use lb_lab::lab::{Lab, NIC, address, ip};
 
@@ -24,17 +27,15 @@ impl Relay {
     /// and attaches the program there.
     pub fn start(lab: &Lab, hook: Hook) -> Result<Self> {
         let (client, node) = (lab.client().name(), lab.node(1).name());
-        let set_mac = |mac| format!("link set {NIC} address {}", format_mac(mac));
+        set_macs(lab)?;
         let via_balancer = |address| {
             let balancer = format_mac(BALANCER);
             format!("neigh replace {address} lladdr {balancer} dev {NIC} nud permanent")
         };
-        ip::batch(lab.balancer().name(), &[set_mac(BALANCER)])?;
-        ip::batch(client, &[set_mac(CLIENT), via_balancer(address::node(1))])?;
-        ip::batch(node, &[set_mac(SERVER), via_balancer(address::client(1))])?;
+        ip::batch(client, &[via_balancer(address::node(1))])?;
+        ip::batch(node, &[via_balancer(address::client(1))])?;
 
-        let mut ebpf =
-            Ebpf::load(lb_object::BENCH).context("cannot load the benchmarks' BPF programs")?;
+        let mut ebpf = load()?;
         let mut ends: Array<_, [u16; 4]> =
             ebpf.map_mut("ENDS").context("no map ENDS")?.try_into()?;
         ends.set(0, mac_words(CLIENT), 0)?;
@@ -47,6 +48,46 @@ impl Relay {
         lab.balancer().enter(|| attach(program, hook))?;
         Ok(Self(ebpf))
     }
+
+    /// Attaches the program that translates between the VIP and the node, at TC. The balancer's
+    /// host must answer ARP requests for the VIP.
+    pub fn start_rewriting(lab: &Lab) -> Result<Self> {
+        set_macs(lab)?;
+        let (client, node) = (address::client(1), address::node(1));
+        let (vip, source) = (address::VIP, address::BALANCER);
+        let directions = [
+            rewrite([client, vip], [source, node], SERVER),
+            rewrite([node, source], [vip, client], CLIENT),
+        ];
+        let mut ebpf = load()?;
+        let map = ebpf.map_mut("REWRITES").context("no map REWRITES")?;
+        Array::<_, [[u8; 26]; 2]>::try_from(map)?.set(0, directions, 0)?;
+        let program = ebpf.program_mut("bench_rewrite_tc");
+        let program = program.context("no program that rewrites")?;
+        lab.balancer().enter(|| attach(program, Hook::Tc))?;
+        Ok(Self(ebpf))
+    }
+}
+
+fn load() -> Result<Ebpf> {
+    Ebpf::load(lb_object::BENCH).context("cannot load the benchmarks' BPF programs")
+}
+
+fn set_macs(lab: &Lab) -> Result<()> {
+    let hosts = [lab.client(), lab.balancer(), lab.node(1)];
+    for (host, mac) in hosts.into_iter().zip([CLIENT, BALANCER, SERVER]) {
+        let line = format!("link set {NIC} address {}", format_mac(mac));
+        ip::batch(host.name(), &[line])?;
+    }
+    Ok(())
+}
+
+/// Returns the program's `Rewrite` that replaces the source and destination `old` with `new`.
+fn rewrite(old: [Ipv4Addr; 2], new: [Ipv4Addr; 2], next_hop: [u8; 6]) -> [u8; 26] {
+    let [old, new] = [old, new].map(|pair| pair.map(|address| address.octets()).concat());
+    let difference = fold(sum(&new) + u32::from(!fold(sum(&old)))).to_be_bytes();
+    let fields: [&[u8]; 5] = [&old[..4], &new, &next_hop, &BALANCER, &difference];
+    fields.concat().try_into().expect("the lengths are fixed")
 }
 
 fn attach(program: &mut Program, hook: Hook) -> Result<()> {

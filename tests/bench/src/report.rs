@@ -7,6 +7,8 @@ use anyhow::{Context as _, Result, ensure};
 use comfy_table::{CellAlignment, Table, presets};
 use serde::{Deserialize, Serialize};
 
+use super::turns::Ratio;
+
 /// A measured value with its range.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct Row {
@@ -28,8 +30,11 @@ pub struct Row {
     pub runs: usize,
     /// The row that `ratio` refers to, in the same benchmark.
     pub ratio_to: Option<String>,
-    /// `median` divided by the median of that row.
+    /// `median` divided by the median of that row, or [`Ratio::value`] for rows that took turns.
     pub ratio: Option<f64>,
+    /// 95 % confidence interval of `ratio`, for rows that took turns.
+    #[serde(default)]
+    pub ratio_interval: Option<[f64; 2]>,
 }
 
 impl Row {
@@ -49,6 +54,7 @@ impl Row {
             runs: samples.len(),
             ratio_to: None,
             ratio: None,
+            ratio_interval: None,
         }
     }
 
@@ -58,6 +64,25 @@ impl Row {
         self.ratio_to = Some(other_name.to_owned());
         self.ratio = (other.median > 0.0).then_some(self.median / other.median);
         self
+    }
+
+    /// Adds the ratio of this row's `values` to those of the row `other_name` in the same rounds.
+    #[must_use]
+    pub fn compare_in_turns(mut self, values: &[f64], other: &[f64], other_name: &str) -> Self {
+        let ratio = Ratio::of(values, other);
+        self.ratio_to = Some(other_name.to_owned());
+        self.ratio = ratio.map(|ratio| ratio.value);
+        self.ratio_interval = ratio.and_then(|ratio| ratio.interval);
+        self
+    }
+
+    /// Returns the ratio with its interval, or an empty text.
+    pub fn format_ratio(&self) -> String {
+        match (self.ratio, self.ratio_interval) {
+            (Some(ratio), Some([low, high])) => format!("{ratio:.3} ({low:.3} to {high:.3})"),
+            (Some(ratio), None) => format!("{ratio:.2}"),
+            (None, _) => String::new(),
+        }
     }
 }
 
@@ -69,9 +94,6 @@ pub fn print(rows: &[Row]) {
         "NAME", "PATH", "UNIT", "MEDIAN", "MIN", "MAX", "RUNS", "RATIO", "TO",
     ]);
     for row in rows {
-        let ratio = row
-            .ratio
-            .map_or_else(String::new, |ratio| format!("{ratio:.2}"));
         table.add_row([
             row.name.clone(),
             row.path.clone(),
@@ -80,7 +102,7 @@ pub fn print(rows: &[Row]) {
             format_number(row.min),
             format_number(row.max),
             row.runs.to_string(),
-            ratio,
+            row.format_ratio(),
             row.ratio_to.clone().unwrap_or_default(),
         ]);
     }

@@ -5,18 +5,29 @@ use std::collections::BTreeSet;
 use std::fs;
 use std::path::Path;
 
-use lb_bench::options::{Fault, Scenario};
+use lb_bench::options::{Build, Fault, Load, Scenario};
 use lb_bench::report::{Row, read, write};
 use lb_bench::{
-    Effort, Unsupported, cluster, e2e, failover, large, micro, pps, probes, replication, scale,
-    stalls,
+    Effort, Unsupported, cluster, e2e, failover, large, micro, pps, probes, realistic, replication,
+    scale, stalls,
 };
+use lb_tests::binaries;
 use lb_tests::privilege::has_requirements;
 use lb_tests::privileged;
 use serde_json::Value;
 
-const FIELDS: [&str; 10] = [
-    "bench", "name", "path", "unit", "median", "min", "max", "runs", "ratio_to", "ratio",
+const FIELDS: [&str; 11] = [
+    "bench",
+    "name",
+    "path",
+    "unit",
+    "median",
+    "min",
+    "max",
+    "runs",
+    "ratio_to",
+    "ratio",
+    "ratio_interval",
 ];
 
 /// Name, path and unit of a row.
@@ -99,6 +110,10 @@ fn bench_micro_writes_rows_with_all_fields() {
         for what in ["hash map lookup, 1k", "hash map lookup, used, 1k"] {
             assert!(find_row("xdp", &format!("{family}: {what}")).is_some());
         }
+    }
+    for what in ["forward", "reply", "SYN", "SYN+ACK", "first ACK"] {
+        let name = format!("100 servers, 1k connections: {what}");
+        assert!(rows.iter().any(|row| row.name == name), "no row {name}");
     }
     for what in ["connect(), service", "connect(), other address"] {
         let row = find_row("lb", what).unwrap_or_else(|| panic!("no row {what}"));
@@ -190,14 +205,16 @@ fn bench_failover_splits_an_outage_into_phases_and_loses_no_write() {
 #[test]
 fn bench_e2e_measures_every_path() {
     privileged!();
-    if !has_requirements(&["haproxy", "nginx", "nft", "wrk", "iperf3"]) {
+    if !has_requirements(&["haproxy", "nginx", "nft"]) {
         return;
     }
-    let rows = e2e::run(Effort::Smoke, &[]).expect("the benchmark runs");
-    let row_keys = check_rows("e2e", &rows, |row| row.name.starts_with("errors "));
+    let rows = e2e::run(Effort::Smoke, &[], &[], &[]).expect("the benchmark runs");
+    let row_keys = check_rows("e2e", &rows, |row| row.name == "errors");
     let mut expected = BTreeSet::new();
     for path in [
         "direct",
+        "rewrite only",
+        "rewrite only, control",
         "redirect only, xdp-native",
         "redirect only, xdp-generic",
         "redirect only, tc",
@@ -212,23 +229,63 @@ fn bench_e2e_measures_every_path() {
     ] {
         for (name, unit) in [
             ("connections", "1/s"),
-            ("keep-alive requests", "1/s"),
-            ("keep-alive p50", "us"),
-            ("keep-alive p99", "us"),
-            ("bulk", "Gbit/s"),
             ("CPU per connection", "us"),
+            ("keep-alive requests", "1/s"),
             ("CPU per keep-alive request", "us"),
-            ("errors of wrk", "count"),
-            ("keep-alive p50 at a fixed rate", "us"),
-            ("keep-alive p99 at a fixed rate", "us"),
-            ("connections p50 at a fixed rate", "us"),
-            ("connections p99 at a fixed rate", "us"),
-            ("errors at a fixed rate", "count"),
+            ("bulk", "Gbit/s"),
+            ("connection latency", "us"),
+            ("keep-alive latency", "us"),
+            ("errors", "count"),
         ] {
             expected.insert(row_key(name, path, unit));
         }
+        if path.starts_with("rewrite") || path.ends_with(" tc") {
+            expected.insert(row_key("program time per connection", path, "us"));
+        }
     }
     assert_eq!(row_keys, expected);
+    for row in &rows {
+        if row.name == "errors" {
+            assert_eq!(row.max, 0.0, "{row:?}");
+        } else if row.path != "rewrite only" {
+            assert_eq!(row.ratio_to.as_deref(), Some("rewrite only"), "{row:?}");
+        }
+    }
+}
+
+#[test]
+fn bench_e2e_and_micro_run_another_build_beside_this_one() {
+    privileged!();
+    let build = |program| {
+        let name = "other".to_owned();
+        [Build { name, program }]
+    };
+    let ways = ["lb tc".to_owned()];
+    let run_e2e = |builds| e2e::run(Effort::Smoke, &ways, &[Load::Connections], builds);
+    let run_micro = |builds| realistic::run(Effort::Smoke, builds, None);
+
+    let same = build(binaries::find("lb").expect("lb is built"));
+    let rows = [run_e2e(&same), run_micro(&same)].map(|rows| rows.expect("the benchmark runs"));
+    let rows = rows.concat();
+    for (name, this_build) in [
+        ("connections", "lb tc"),
+        ("100 servers, 1k connections: reply", "lb"),
+        ("100 servers, 1k connections: first ACK", "lb"),
+        (
+            "100 servers, 1k connections, 16 source addresses: SYN",
+            "lb",
+        ),
+    ] {
+        let name = format!("{name} of other builds");
+        let row = rows.iter().find(|row| row.name == name);
+        let row = row.unwrap_or_else(|| panic!("no row {name} in {rows:#?}"));
+        assert_eq!(row.path, format!("{this_build}, other"));
+        assert_eq!(row.ratio_to.as_deref(), Some(this_build));
+    }
+
+    // Without this check, both paths could run this build.
+    let missing = build(Path::new(env!("CARGO_TARGET_TMPDIR")).join("no-such-lb"));
+    assert!(run_e2e(&missing).is_err() && run_micro(&missing).is_err());
 }
 
 #[test]

@@ -50,7 +50,7 @@ use self::address::{Family, Host, Network};
 pub use self::cgroup::{Cgroup, ThreadCgroup};
 pub use self::loopback::Loopback;
 pub use self::namespace::{Namespace, in_new_namespace, join_result};
-pub use self::process::{Process, kill_all_with};
+pub use self::process::{Process, disable_wakeup_preemption, kill_all_with};
 pub use self::program::AttachedProgram;
 use self::program::Program;
 use self::record::OwnedRecord;

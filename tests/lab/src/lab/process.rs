@@ -191,3 +191,17 @@ fn has_exited(process: &OwnedFd) -> bool {
     let mut process = [PollFd::new(process, PollFlags::IN)];
     poll(&mut process, Some(&Timespec::default())).is_ok_and(|ready| ready > 0)
 }
+
+/// Lets each thread process all its events before the next thread runs. Otherwise, the number of
+/// context switches for a request would vary from turn to turn.
+///
+/// # Errors
+/// The kernel refuses the policy.
+pub fn disable_wakeup_preemption() -> std::io::Result<()> {
+    // SAFETY: the structure has only integers, and the call only reads it.
+    let result = unsafe { libc::sched_setscheduler(0, libc::SCHED_BATCH, &std::mem::zeroed()) };
+    match result {
+        0 => Ok(()),
+        _ => Err(std::io::Error::last_os_error()),
+    }
+}

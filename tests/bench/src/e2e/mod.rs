@@ -1,0 +1,240 @@
+//! Measures connections, requests and bytes per second from a client through a balancer to a
+//! server, for each way to forward traffic.
+//!
+//! All paths exist at the same time, each in its own lab, and take [`turns`]. Client, server and a
+//! proxy share one core, so the rate is limited by the total CPU time that a request needs.
+
+mod client;
+mod path;
+pub(crate) mod server;
+
+use std::time::Duration;
+
+use anyhow::{Context as _, Result, ensure};
+use aya::sys::{Stats, enable_stats};
+use clap::ValueEnum as _;
+use lb_lab::lab::ThreadCgroup;
+use lb_lab::wait::interrupted;
+
+use self::client::{Client, Requests};
+use self::path::{Choice, Path, Turn};
+use super::Effort;
+use super::cores::Cores;
+use super::options::{Build, Load};
+use super::peers::Way;
+use super::report::Row;
+use super::turns::{self, Limit};
+
+const BENCH: &str = "e2e";
+/// Length of a request of the bulk transfer, in bytes.
+const BULK_LENGTH: usize = 1 << 20;
+
+/// A value that is calculated from a turn: its name, its unit, and the calculation.
+type Metric = (&'static str, &'static str, fn(&Turn) -> f64);
+
+impl Load {
+    fn requests(self) -> Requests {
+        let (connections, length, keep_alive) = match self {
+            Self::Connections | Self::ProgramTime => (64, 40, false),
+            Self::Requests => (64, 40, true),
+            Self::Bulk => (1, BULK_LENGTH, true),
+            Self::ConnectionLatency => (1, 40, false),
+            Self::RequestLatency => (1, 40, true),
+        };
+        Requests {
+            connections,
+            length,
+            keep_alive,
+        }
+    }
+
+    /// Returns the weight by which the loads share the time of the benchmark.
+    fn weight(self) -> u32 {
+        match self {
+            Self::Connections => 5,
+            Self::Requests => 2,
+            Self::ProgramTime | Self::Bulk | Self::ConnectionLatency | Self::RequestLatency => 1,
+        }
+    }
+
+    fn metrics(self) -> &'static [Metric] {
+        fn rate(turn: &Turn) -> f64 {
+            f64::from(turn.counts.answered) / turn.time.as_secs_f64()
+        }
+        fn cpu(turn: &Turn) -> f64 {
+            turn.cpu_time.as_secs_f64() * 1e6 / f64::from(turn.counts.answered)
+        }
+        fn program(turn: &Turn) -> f64 {
+            turn.program_time.as_secs_f64() * 1e6
+        }
+        fn gigabits(turn: &Turn) -> f64 {
+            rate(turn) * BULK_LENGTH as f64 * 8e-9
+        }
+        fn latency(turn: &Turn) -> f64 {
+            1e6 / rate(turn)
+        }
+        match self {
+            Self::Connections => &[
+                ("connections", "1/s", rate),
+                ("CPU per connection", "us", cpu),
+            ],
+            Self::ProgramTime => &[("program time per connection", "us", program)],
+            Self::Requests => &[
+                ("keep-alive requests", "1/s", rate),
+                ("CPU per keep-alive request", "us", cpu),
+            ],
+            Self::Bulk => &[("bulk", "Gbit/s", gigabits)],
+            Self::ConnectionLatency => &[("connection latency", "us", latency)],
+            Self::RequestLatency => &[("keep-alive latency", "us", latency)],
+        }
+    }
+}
+
+/// Measures the ways that have one of the `words` in their name, and those with `lb` also with
+/// each of `builds`. Without `words`, measures the most important ways, and without `loads`, all
+/// loads.
+pub fn run(effort: Effort, words: &[String], loads: &[Load], builds: &[Build]) -> Result<Vec<Row>> {
+    let choices = select_paths(effort, words, builds)?;
+    let loads = Load::value_variants()
+        .iter()
+        .filter(|load| loads.is_empty() || loads.contains(load));
+    let (rounds, time) = match effort {
+        Effort::Full => (usize::MAX, Duration::from_secs(300)),
+        Effort::Quick => (usize::MAX, Duration::from_secs(80)),
+        Effort::Smoke => (2, Duration::from_secs(80)),
+    };
+    let time_unit = time / loads.clone().map(|load| load.weight()).sum::<u32>();
+    let cores = Cores::new()?;
+    // Only the clients of a path with `connect()` are in a cgroup with programs.
+    let has_cgroup = |choice: &Choice<'_>| choice.way == Way::LbConnect;
+    let cgroups = choices.iter().any(has_cgroup).then(ThreadCgroup::new);
+    let cgroups = cgroups.transpose()?;
+    let mut paths = Vec::new();
+    for (index, choice) in choices.iter().enumerate() {
+        let cgroups = cgroups.as_ref().filter(|_| has_cgroup(choice));
+        let cgroup = cgroups.map(|cgroups| cgroups.create_sibling(&format!("path{index}")));
+        let path = Path::start(*choice, cgroup.transpose()?, &cores);
+        paths.push(path.with_context(|| format!("cannot set up {}", choice.name()))?);
+    }
+    let mut rows = Vec::new();
+    let mut errors = vec![0; paths.len()];
+    for load in loads.take_while(|_| !interrupted()) {
+        let has_stats = *load == Load::ProgramTime;
+        let _stats = has_stats
+            .then(|| enable_stats(Stats::RunTime))
+            .transpose()?;
+        let (mut measured, mut clients) = (Vec::new(), Vec::new());
+        for ((choice, path), errors) in choices.iter().zip(&paths).zip(&mut errors) {
+            if !has_stats || !path.programs().is_empty() {
+                measured.push(*choice);
+                clients.push((path, Client::new(path.target, load.requests())?, errors));
+            }
+        }
+        if measured.is_empty() {
+            continue;
+        }
+        let time = time_unit * load.weight();
+        let turns = cores.on_measured(|| {
+            turns::measure(measured.len(), Limit { rounds, time }, |index| {
+                let (path, client, errors) = &mut clients[index];
+                let turn = path.turn(client);
+                let turn = turn.with_context(|| format!("{}, {load:?}", measured[index].name()))?;
+                **errors += turn.counts.failed;
+                Ok(turn)
+            })
+        })?;
+        for metric in load.metrics() {
+            rows.extend(rows_of_metric(metric, &measured, &turns));
+        }
+    }
+    rows.extend(choices.iter().zip(errors).map(|(choice, errors)| {
+        Row::new(BENCH, "errors", &choice.name(), "count", &[errors.into()])
+    }));
+    Ok(rows)
+}
+
+fn select_paths<'a>(
+    effort: Effort,
+    words: &[String],
+    builds: &'a [Build],
+) -> Result<Vec<Choice<'a>>> {
+    let names = Way::ALL.map(Way::name);
+    for word in words {
+        let is_known = names.iter().any(|name| name.contains(word.as_str()));
+        ensure!(
+            is_known,
+            "no path contains `{word}` in its name; there are: {}",
+            names.join("; ")
+        );
+    }
+    let is_chosen = |way: &Way| match words {
+        _ if Way::REFERENCES.contains(way) => true,
+        [] => effort == Effort::Smoke || Way::DEFAULT.contains(way),
+        _ => words.iter().any(|word| way.name().contains(word)),
+    };
+    let mut choices = Vec::new();
+    for way in Way::ALL.into_iter().filter(is_chosen) {
+        choices.push(Choice { way, build: None });
+        let builds = builds.iter().filter(|_| way.runs_lb()).map(Some);
+        choices.extend(builds.map(|build| Choice { way, build }));
+    }
+    ensure!(
+        builds.is_empty() || choices.iter().any(|choice| choice.build.is_some()),
+        "--compare needs a path with lb; add: --way 'lb tc'"
+    );
+    Ok(choices)
+}
+
+/// Returns a row for each path with its ratio to the baseline, and then a row for each other build
+/// with its ratio to this build.
+fn rows_of_metric(metric: &Metric, choices: &[Choice<'_>], turns: &[Vec<Turn>]) -> Vec<Row> {
+    let (name, unit, value) = *metric;
+    let values_of = |choice: Choice<'_>| -> Vec<f64> {
+        let paths = choices.iter().zip(turns);
+        let own = paths.filter(|(other, _)| **other == choice);
+        own.flat_map(|(_, turns)| turns).map(value).collect()
+    };
+    let row = |name: &str, choice: &Choice<'_>, way: Way| {
+        let (values, reference) = (values_of(*choice), Choice { way, build: None });
+        let row = Row::new(BENCH, name, &choice.name(), unit, &values);
+        match *choice == reference {
+            true => row,
+            false => row.compare_in_turns(&values, &values_of(reference), way.name()),
+        }
+    };
+    let to_baseline = choices.iter().map(|choice| row(name, choice, Way::Rewrite));
+    let other_builds = choices.iter().filter(|choice| choice.build.is_some());
+    let name = format!("{name} of other builds");
+    let to_this_build = other_builds.map(|choice| row(&name, choice, choice.way));
+    to_baseline.chain(to_this_build).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_references_are_always_measured_and_other_builds_only_with_lb() {
+        let builds = [Build {
+            name: "old".to_owned(),
+            program: "lb".into(),
+        }];
+        let select = |words: &[&str]| {
+            let words: Vec<String> = words.iter().map(|&word| word.to_owned()).collect();
+            let choices = select_paths(Effort::Quick, &words, &builds)?;
+            anyhow::Ok(
+                choices
+                    .iter()
+                    .map(Choice::name)
+                    .collect::<Vec<_>>()
+                    .join("; "),
+            )
+        };
+        assert_eq!(
+            select(&["lb tc", "HAProxy"]).unwrap(),
+            "direct; rewrite only; rewrite only, control; lb tc; lb tc, old; HAProxy TCP"
+        );
+        assert!(select(&["HAProxy"]).is_err());
+        assert!(select(&["lb tc", "IPVS"]).is_err());
+    }
+}

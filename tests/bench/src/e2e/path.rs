@@ -1,0 +1,156 @@
+//! A path of `e2e`: a lab with a server, and one way to reach that server.
+
+use std::net::{SocketAddrV4, TcpStream};
+use std::time::{Duration, Instant};
+
+use anyhow::{Context as _, Result, ensure};
+use aya::programs::{ProgramInfo, SchedClassifier, TcAttachType};
+use lb_lab::lab::{Lab, NIC, ThreadCgroup};
+use lb_lab::wait::wait_for;
+use nix::time::{ClockId, clock_getcpuclockid};
+use nix::unistd::Pid;
+
+use super::client::{Client, Counts};
+use super::server::Server;
+use crate::cores::Cores;
+use crate::options::Build;
+use crate::peers::{LbSettings, Running, START_TIMEOUT, Way};
+
+/// The start of a turn is not measured, because the caches have the data of the previous path.
+const WARM_UP: Duration = Duration::from_millis(2);
+/// How long a turn starts requests.
+const TURN: Duration = Duration::from_millis(20);
+
+/// What a path consists of.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Choice<'a> {
+    pub way: Way,
+    /// Another build of `lb` than that beside this program.
+    pub build: Option<&'a Build>,
+}
+
+impl Choice<'_> {
+    /// Returns the name in the result rows.
+    pub fn name(&self) -> String {
+        match self.build {
+            Some(build) => format!("{}, {}", self.way.name(), build.name),
+            None => self.way.name().to_owned(),
+        }
+    }
+}
+
+/// The result of a turn.
+#[derive(Debug, Clone, Copy)]
+pub struct Turn {
+    pub counts: Counts,
+    pub time: Duration,
+    /// CPU time of the client, the server and a proxy, including the kernel.
+    pub cpu_time: Duration,
+    /// Time of the programs at TC for one request. It is 0 unless the kernel collects statistics.
+    pub program_time: Duration,
+}
+
+/// A path that is ready for clients. The fields are dropped in this order.
+#[derive(Debug)]
+pub struct Path {
+    pub target: SocketAddrV4,
+    clocks: Vec<ClockId>,
+    _balancer: Running,
+    _server: Server,
+    lab: Lab,
+    cgroup: Option<ThreadCgroup>,
+}
+
+impl Path {
+    /// Creates the lab, and waits until the client can connect. The client runs in `cgroup`.
+    pub fn start(choice: Choice<'_>, cgroup: Option<ThreadCgroup>, cores: &Cores) -> Result<Self> {
+        let way = choice.way;
+        let lab = Lab::new(&way.spec())?;
+        // Do not inherit the host's congestion control. With BBR, which some hosts use, the rates
+        // would depend on its pacing.
+        for host in [lab.client(), lab.balancer(), lab.node(1)] {
+            host.set_sysctl("ipv4/tcp_congestion_control", "reno")?;
+        }
+        // Restore Linux's default range of source ports, which the lab has widened.
+        let client = lab.client();
+        client.set_sysctl("ipv4/ip_local_port_range", "32768 60999")?;
+        // The setting exists only with the module br_netfilter, which makes a bridge slower.
+        let _ = lab
+            .switch()
+            .set_sysctl("bridge/bridge-nf-call-iptables", "0");
+        let server = cores.on_measured(|| Ok(Server::start(lab.node(1))?))?;
+        let settings = LbSettings {
+            program: choice.build.map(|build| build.program.as_path()),
+            cgroup: cgroup.as_ref().map(ThreadCgroup::path),
+        };
+        let mut clocks = vec![ClockId::CLOCK_PROCESS_CPUTIME_ID];
+        let balancer = match way.is_proxy() {
+            true => cores.on_measured(|| way.start(&lab, settings))?,
+            // An agent works by the clock, so it would take its time from the turns of any path.
+            false => cores.on_others(|| way.start(&lab, settings))?,
+        };
+        if let Some(pid) = balancer.pid().filter(|_| way.is_proxy()) {
+            clocks.push(clock_getcpuclockid(Pid::from_raw(pid.try_into()?))?);
+        }
+        let path = Self {
+            target: way.client_target(),
+            clocks,
+            _balancer: balancer,
+            _server: server,
+            lab,
+            cgroup,
+        };
+        let connect = || TcpStream::connect_timeout(&path.target.into(), Duration::from_secs(1));
+        wait_for(START_TIMEOUT, || path.as_client(|| connect().ok()))
+            .with_context(|| format!("no server listens on {}", path.target))?;
+        Ok(path)
+    }
+
+    /// Lets `client` send for one turn.
+    pub fn turn(&self, client: &mut Client) -> Result<Turn> {
+        let program_time =
+            || -> Duration { self.programs().iter().map(ProgramInfo::run_time).sum() };
+        let program_start = program_time();
+        let (warm_up, mut counts, time, cpu_time) = self.as_client(|| {
+            let warm_up = client.run(WARM_UP)?;
+            let (cpu_start, start) = (self.cpu_time()?, Instant::now());
+            let counts = client.run(TURN)?;
+            anyhow::Ok((
+                warm_up,
+                counts,
+                start.elapsed(),
+                self.cpu_time()? - cpu_start,
+            ))
+        })?;
+        ensure!(counts.answered > 0, "all {} requests failed", counts.failed);
+        counts.failed += warm_up.failed;
+        Ok(Turn {
+            counts,
+            time,
+            cpu_time,
+            program_time: (program_time() - program_start) / (warm_up.answered + counts.answered),
+        })
+    }
+
+    /// Returns the programs at TC ingress of the balancer. Kernels before Linux 6.6 report none.
+    pub fn programs(&self) -> Vec<ProgramInfo> {
+        let query = || SchedClassifier::query_tcx(NIC, TcAttachType::Ingress);
+        let programs = self.lab.balancer().enter(query);
+        programs.map(|(_, programs)| programs).unwrap_or_default()
+    }
+
+    fn as_client<T: Send>(&self, work: impl FnOnce() -> T + Send) -> T {
+        match &self.cgroup {
+            Some(cgroup) => cgroup.enter(|| self.lab.client().enter(work)),
+            None => self.lab.client().enter(work),
+        }
+    }
+
+    fn cpu_time(&self) -> Result<Duration> {
+        let times = self
+            .clocks
+            .iter()
+            .map(|clock| clock.now().map(Duration::from));
+        Ok(times.sum::<Result<_, _>>()?)
+    }
+}

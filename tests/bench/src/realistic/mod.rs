@@ -1,0 +1,166 @@
+//! The rows of `micro` with a realistic service: 100 servers, a Maglev table, and source ports that
+//! are in use. This build of `lb`, other builds and Katran take [`turns`].
+
+mod agent;
+mod katran;
+mod program;
+
+use std::path::Path;
+use std::thread;
+use std::time::Duration;
+
+use anyhow::{Context as _, Result};
+use aya::Ebpf;
+use lb_lab::lab::join_result;
+use lb_lab::wait::interrupted;
+
+use self::program::{Packet, Program};
+use super::Effort;
+use super::cores::Cores;
+use super::micro::{BENCH, format_count};
+use super::options::Build;
+use super::report::Row;
+use super::turns::{self, Limit};
+
+const THIS_BUILD: &str = "lb";
+const KATRAN: &str = "Katran";
+/// Number of packets in a turn.
+const TURN: usize = 500;
+/// Room in the connection table for the connections of [`Packet::FirstAck`], which stay there.
+const SPARE_CONNECTIONS: u32 = 48_576;
+
+/// The measured packets with their names. The packets that leave entries behind come last.
+const PACKETS: [(Packet, &str); 6] = [
+    (Packet::OneConnection, "forward, one connection"),
+    (Packet::Forward, "forward"),
+    (Packet::Reply, "reply"),
+    (Packet::Syn, "SYN"),
+    (Packet::SynAck, "SYN+ACK"),
+    (Packet::FirstAck, "first ACK"),
+];
+
+/// The state of the tables.
+#[derive(Debug, Clone, Copy)]
+struct Case {
+    connections: u32,
+    /// Number of source addresses of `lb`. Katran has no source addresses.
+    sources: u8,
+}
+
+impl Case {
+    /// Returns false for rows that would only repeat those of another case.
+    fn has_row(self, packet: Packet) -> bool {
+        match packet {
+            Packet::OneConnection => self.sources == 1 && self.connections <= 1000,
+            Packet::Syn => true,
+            _ => self.sources == 1,
+        }
+    }
+
+    fn row_name(self, packet: &str) -> String {
+        let connections = format_count(self.connections);
+        match self.sources {
+            1 => format!("100 servers, {connections}: {packet}"),
+            sources => format!("100 servers, {connections}, {sources} source addresses: {packet}"),
+        }
+    }
+}
+
+/// Measures this build, the other `builds`, and Katran's object file.
+pub fn run(effort: Effort, builds: &[Build], katran: Option<&Path>) -> Result<Vec<Row>> {
+    let (rounds, cases): (usize, &[(u32, u8)]) = match effort {
+        Effort::Full => (600, &[(1000, 1), (1_000_000, 1), (1_000_000, 16)]),
+        Effort::Quick => (200, &[(1000, 1), (1_000_000, 1), (1_000_000, 16)]),
+        Effort::Smoke => (2, &[(1000, 1), (1000, 16)]),
+    };
+    // All cases have tables of the same size.
+    let room = cases.iter().map(|case| case.0).max().unwrap_or(0) + SPARE_CONNECTIONS;
+    let mut bench = Ebpf::load(lb_object::BENCH).context("cannot load the empty program")?;
+    let mut empty = Program::load(&mut bench, "bench_pass")?;
+    let mut rows = Vec::new();
+    for &(connections, sources) in cases.iter().take_while(|_| !interrupted()) {
+        let case = Case {
+            connections,
+            sources,
+        };
+        let mut programs = vec![(THIS_BUILD.to_owned(), agent::load(None, sources, room)?)];
+        for Build { name, program } in builds {
+            let program = agent::load(Some(program), sources, room)?;
+            programs.push((format!("{THIS_BUILD}, {name}"), program));
+        }
+        let mut counters = None;
+        if let Some(object) = katran {
+            let (program, its_counters) = katran::load(object, room * 4)?;
+            programs.push((KATRAN.to_owned(), program));
+            counters = Some(its_counters);
+        }
+        fill(&mut programs, connections)?;
+        for (packet, name) in PACKETS.into_iter().filter(|row| case.has_row(row.0)) {
+            let times = measure(&mut programs, &mut empty, packet, rounds)?;
+            rows.extend(compare(&case.row_name(name), &times));
+        }
+        counters.as_ref().map_or(Ok(()), katran::Counters::check)?;
+    }
+    Ok(rows)
+}
+
+fn fill(programs: &mut [(String, Program)], connections: u32) -> Result<()> {
+    thread::scope(|scope| {
+        let threads: Vec<_> = programs
+            .iter_mut()
+            .map(|(name, program)| scope.spawn(|| program.fill(connections).context(name.clone())))
+            .collect();
+        threads
+            .into_iter()
+            .try_for_each(|thread| join_result(thread.join()))
+    })
+}
+
+/// Returns the times of each program that gets such packets, minus those of the empty program.
+fn measure(
+    programs: &mut [(String, Program)],
+    empty: &mut Program,
+    packet: Packet,
+    rounds: usize,
+) -> Result<Vec<(String, Vec<f64>)>> {
+    let needs_replies = matches!(packet, Packet::Reply | Packet::SynAck | Packet::FirstAck);
+    let programs = programs.iter_mut();
+    let programs = programs.filter(|(_, program)| program.sees_replies() || !needs_replies);
+    let mut programs: Vec<_> = programs.collect();
+    let rounds = match packet {
+        Packet::FirstAck => rounds.min(SPARE_CONNECTIONS as usize / TURN),
+        _ => rounds,
+    };
+    let time = Duration::MAX;
+    let times = Cores::new()?.on_measured(|| {
+        turns::measure(programs.len(), Limit { rounds, time }, |index| {
+            let (name, program) = &mut *programs[index];
+            let gross = program.time(packet, TURN).context(name.clone())?;
+            Ok(gross - empty.time(Packet::NotOurs, TURN)?)
+        })
+    })?;
+    let names = programs.iter().map(|(name, _)| name.clone());
+    Ok(names.zip(times).collect())
+}
+
+/// Returns a row for each program with its ratio to Katran, and then a row for each other build
+/// with its ratio to this build.
+fn compare(name: &str, times: &[(String, Vec<f64>)]) -> Vec<Row> {
+    let row = |name: &str, (path, own): &(String, Vec<f64>), reference: &str| {
+        let row = Row::new(BENCH, name, path, "ns", own);
+        match times
+            .iter()
+            .find(|(other, _)| other == reference && other != path)
+        {
+            Some((_, other)) => row.compare_in_turns(own, other, reference),
+            None => row,
+        }
+    };
+    let to_katran = times.iter().map(|times| row(name, times, KATRAN));
+    let other_builds = times
+        .iter()
+        .filter(|(path, _)| path != THIS_BUILD && path != KATRAN);
+    let name = format!("{name} of other builds");
+    let to_this_build = other_builds.map(|times| row(&name, times, THIS_BUILD));
+    to_katran.chain(to_this_build).collect()
+}
