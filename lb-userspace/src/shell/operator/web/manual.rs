@@ -22,11 +22,11 @@ macro_rules! pages {
     };
 }
 
-static PAGES: [(&str, &str); 33] = pages![
+static PAGES: [(&str, &str); 32] = pages![
     "README" "guides/balancing" "guides/changes" "guides/checks" "guides/clouds"
     "guides/coming-from-haproxy" "guides/connection-log" "guides/containers"
     "guides/database-checks" "guides/database-hosts" "guides/high-availability"
-    "guides/host-names" "guides/kubernetes" "guides/kubernetes-api" "guides/limits"
+    "guides/host-names" "guides/kubernetes" "guides/limits"
     "guides/metrics" "guides/modes" "guides/network" "guides/page" "guides/proxy"
     "guides/proxy-protocol" "guides/queue" "guides/scope" "guides/security" "guides/sizing"
     "guides/troubleshooting" "reference/admin-api" "reference/cli" "reference/configuration"
