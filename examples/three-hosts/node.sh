@@ -1,45 +1,7 @@
 #!/bin/sh
-# Starts a node with etcd and Patroni, which starts PostgreSQL.
-# Run it as root or as the user `postgres`.
+# Starts a node of the example patroni, with the patroni.yml of this directory.
 #   node.sh ID DIRECTORY        ID is 1, 2 or 3; DIRECTORY keeps the node's data
-# The user `postgres` needs access to DIRECTORY, so it must not be in /root.
 set -eu
-id=$1 directory=$2 here=$(cd "$(dirname "$0")" && pwd)
-own=10.87.0.1$id
-
-install -d "$directory"
-cd "$directory"
-directory=$PWD
-# Without --pre-vote (default since etcd 3.5), a returning member causes an election.
-# Then Patroni can demote the primary, because it cannot reach etcd.
-etcd --pre-vote --name "n$id" --data-dir "$directory/etcd" \
-    --listen-client-urls "http://$own:2379" --advertise-client-urls "http://$own:2379" \
-    --listen-peer-urls "http://$own:2380" --initial-advertise-peer-urls "http://$own:2380" \
-    --initial-cluster n1=http://10.87.0.11:2380,n2=http://10.87.0.12:2380,n3=http://10.87.0.13:2380 &
-
-# Patroni selects etcd's API only once, so the members must first agree on their version.
-until curl -s --noproxy '*' "http://$own:2379/version" | grep -Eq '"etcdcluster":"3\.[1-9]'; do
-    sleep 0.2
-done
-
-# Settings of this node. Common settings are in patroni.yml.
-export PATRONI_NAME="n$id"
-export PATRONI_ETCD3_HOSTS="$own:2379"
-export PATRONI_RESTAPI_CONNECT_ADDRESS="$own:8008"
-export PATRONI_POSTGRESQL_CONNECT_ADDRESS="$own:5432"
-export PATRONI_POSTGRESQL_DATA_DIR="$directory/postgres/data"
-export PATRONI_POSTGRESQL_PGPASS="$directory/postgres/pgpass"
-PATRONI_POSTGRESQL_BIN_DIR=$(dirname "$(ls /usr/lib/postgresql/*/bin/postgres | sort -V | tail -n 1)")
-export PATRONI_POSTGRESQL_BIN_DIR
-
-# PostgreSQL requires a data directory that other users cannot read.
-umask 077
-if [ "$(id -u)" = 0 ]; then
-    # PostgreSQL does not run as root. Copy the file, because `postgres` may not be able to read it.
-    install -d -o postgres postgres
-    install -o postgres -m 600 "$here/patroni.yml" postgres
-    exec setpriv --reuid postgres --regid postgres --init-groups \
-        env -C "$directory/postgres" patroni patroni.yml
-fi
-mkdir -p postgres
-exec patroni "$here/patroni.yml"
+here=$(dirname "$0")
+export PATRONI_ETCD3_HOSTS="10.87.0.1$1:2379"
+exec sh "$here/../patroni/node.sh" "$1" "$2" "$here/patroni.yml"

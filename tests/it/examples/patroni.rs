@@ -34,7 +34,7 @@ const READ_ONLY: &str = "in a read-only transaction";
 const API_PORT: u16 = 8008;
 
 #[derive(Default)]
-struct Patroni {
+pub(super) struct Patroni {
     /// True if Patroni's API uses TLS, with the settings from the example's README.
     uses_tls: bool,
     /// True if a write was sent to a server that does not accept writes.
@@ -43,8 +43,14 @@ struct Patroni {
 
 impl Dialect for Patroni {
     const EXAMPLE: &'static str = "patroni";
-    const REQUIREMENTS: &'static [&'static str] =
-        &["patroni", "etcd", "postgres", "psql", "user postgres"];
+    const REQUIREMENTS: &'static [&'static str] = &[
+        "patroni",
+        "etcd",
+        "postgres",
+        "psql",
+        "user postgres",
+        "curl",
+    ];
     const PORT: u16 = 5432;
     const SERVICES: [u16; 2] = [5000, 5001];
     // Reads are distributed by client address.

@@ -147,7 +147,8 @@ pub fn target_nodes(status: &Status, service: &str) -> Vec<usize> {
     nodes
 }
 
-fn copy(from: &Path, to: &Path) -> Result<()> {
+/// Copies the files of a directory.
+pub fn copy(from: &Path, to: &Path) -> Result<()> {
     fs::create_dir_all(to)?;
     let entries =
         fs::read_dir(from).with_context(|| format!("there is no example {}", from.display()))?;

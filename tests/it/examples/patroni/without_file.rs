@@ -54,7 +54,7 @@ fn add_synchronous_mode_and_tags(directory: &Path) -> Result<()> {
     };
     replace("patroni.yml", "  dcs:\n", "    synchronous_mode: true\n")?;
     let tags = "    echo \"tags: {zone: z$id}\" >> postgres/patroni.yml\n";
-    replace("node.sh", "\"$here/patroni.yml\" postgres\n", tags)?;
+    replace("node.sh", "\"$settings\" postgres/patroni.yml\n", tags)?;
     Ok(())
 }
 

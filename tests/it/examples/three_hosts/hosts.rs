@@ -14,7 +14,7 @@ use serde_json::{Value, json};
 
 use super::session::Session;
 use crate::examples::keepalived_init::{has_address, init, keepalived, without_script_security};
-use crate::examples::servers::{NodeFailure, Servers, directory_of};
+use crate::examples::servers::{NodeFailure, Servers, copy, directory_of};
 use crate::fixture::{WAIT_TIMEOUT, ip};
 use crate::pair::replication::write_key;
 
@@ -301,6 +301,11 @@ const FAST_RECOVERY: &str = "      use_pg_rewind: true
 
 /// Changes the copy of the example. The clients of the test cannot send a password.
 fn adapt_patroni(directory: &Path) -> anyhow::Result<()> {
+    // The example's `node.sh` runs that of the example next to it.
+    copy(
+        &directory_of("patroni"),
+        &directory.with_file_name("patroni"),
+    )?;
     let file = directory.join("patroni.yml");
     let mut text = fs::read_to_string(&file)?;
     for (old, new) in [
