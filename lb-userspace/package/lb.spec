@@ -51,5 +51,5 @@ fi
 %defattr(-,root,root,755)
 
 %changelog
-* Thu Dec 24 2026 The authors of lb <noreply@lb.invalid> - %{version}-%{release}
+* Sun Dec 27 2026 The authors of lb <noreply@lb.invalid> - %{version}-%{release}
 - /usr/share/doc/lb/CHANGELOG.md lists the changes of each version.

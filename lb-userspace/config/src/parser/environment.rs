@@ -165,6 +165,11 @@ mod tests {
     }
 
     #[test]
+    fn a_default_can_escape_a_variable_as_the_upgrade_guide_says() {
+        assert_eq!(replace("${env::-$}{env:VIP}").as_deref(), Ok("${env:VIP}"));
+    }
+
+    #[test]
     fn other_dollar_signs_keep_their_meaning() {
         for text in [
             "role:slave[^$]*up$",
