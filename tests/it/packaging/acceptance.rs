@@ -1,6 +1,6 @@
 //! Tests the promises of the README as users run `lb`: from the package, under systemd, on Debian's
-//! kernel, with a virtio NIC, and with clients behind a firewall and a NAT. The configuration and
-//! the commands are read from the README.
+//! kernel, with a virtio NIC, and with clients behind a firewall and a NAT. The commands are read
+//! from the README, and the configuration from the manual.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
@@ -21,7 +21,10 @@ use super::debian::{debian_package, package_file};
 use super::released;
 
 const README: &str = include_str!("../../../README.md");
-/// Changes to the README's configuration: the addresses of the lab, and times that an emulated
+const SYSTEMS: &str = include_str!("../../../docs/reference/systems.md");
+/// The README's command that writes the configuration.
+const INIT: &str = "lb init db1 > /etc/lb/lb.toml";
+/// Changes to the manual's configuration: the addresses of the lab, and times that an emulated
 /// processor can keep.
 const CHANGES: [(&str, &str); 4] = [
     ("10.0.0.", "10.87.0."),
@@ -154,8 +157,11 @@ impl Installation {
     /// Runs the README's commands with the package in `directory`.
     fn install(&self, directory: &str) {
         // The virtual machine has no Rust, and the package is already built.
-        let commands = readme_block("cargo xtask package").lines().skip(1);
-        for command in commands {
+        let commands = code_block(README, "cargo xtask package");
+        // The last release has no `lb init`, so `start_with_init` tests that command.
+        assert!(commands.contains(INIT), "the README has no {INIT}");
+        let commands = commands.replace(INIT, "cp lb.toml /etc/lb/");
+        for command in commands.lines().skip(1) {
             self.run(&format!("cd {directory}\n{command}"));
         }
         self.expect_service();
@@ -191,7 +197,7 @@ impl Installation {
         self.run("bash -c 'exec 3<>/dev/tcp/127.0.0.1/5000'");
     }
 
-    /// Lets the proxy serve the README's configuration. Checks that systemd keeps its connections
+    /// Lets the proxy serve the manual's configuration. Checks that systemd keeps its connections
     /// and its listeners during a restart.
     fn restart_proxy(&self) {
         self.run(&format!(
@@ -341,20 +347,20 @@ impl Drop for Installation {
     }
 }
 
-/// Returns the README's configuration with [`CHANGES`].
+/// Returns the manual's configuration with [`CHANGES`].
 fn configuration() -> String {
-    let mut text = readme_block("interface = ").to_owned();
+    let mut text = code_block(SYSTEMS, "interface = ").to_owned();
     for (old, new) in CHANGES {
-        assert!(text.contains(old), "the README's lb.toml has no {old}");
+        assert!(text.contains(old), "the manual's lb.toml has no {old}");
         text = text.replace(old, new);
     }
     text
 }
 
-/// Returns the README's code block that begins with `start`.
-fn readme_block(start: &str) -> &'static str {
-    let blocks = README.split("```").skip(1).step_by(2);
+/// Returns the code block of `page` that begins with `start`.
+fn code_block(page: &'static str, start: &str) -> &'static str {
+    let blocks = page.split("```").skip(1).step_by(2);
     let mut blocks = blocks.filter_map(|block| Some(block.split_once('\n')?.1));
     let block = blocks.find(|block| block.starts_with(start));
-    block.unwrap_or_else(|| panic!("no code block of the README begins with {start}"))
+    block.unwrap_or_else(|| panic!("no code block begins with {start}"))
 }
