@@ -24,10 +24,12 @@ use crate::workspace::Workspace;
 type Requirement = (&'static str, &'static str);
 
 /// What the examples require, in addition to [`BENCHMARK_PROGRAMS`].
-const SERVERS: [Requirement; 21] = [
+const SERVERS: [Requirement; 23] = [
     ("redis-server", "redis-server"),
     ("redis-sentinel", "redis-sentinel"),
     ("patroni", "patroni"),
+    ("patronictl", "patroni"),
+    ("pgrep", "procps"),
     ("postgres", "postgresql"),
     ("user postgres", "postgresql"),
     ("psql", "postgresql-client"),

@@ -38,6 +38,7 @@ mod sql_logins;
 mod sql_site;
 mod systems;
 mod three_hosts;
+mod tutorial;
 mod vault;
 mod zookeeper;
 
