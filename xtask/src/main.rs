@@ -18,6 +18,8 @@ mod fuzz;
 mod image;
 mod kernels;
 mod man_page;
+#[cfg(test)]
+mod manual_tests;
 mod monitoring;
 mod package;
 mod packages;
