@@ -234,14 +234,14 @@ tests:
           - exp_labels: { severity: warning, instance: a, service: w, reason: no_target }
             exp_annotations:
               summary: "a: service w rejects connections: no_target"
-              description: "What to do: docs/guides/troubleshooting.md, section Verdicts."
+              description: "What to do: docs/guides/troubleshooting.md and docs/reference/verdicts.md."
       - eval_time: 3m
         alertname: LbMostRefused
         exp_alerts:
           - exp_labels: { severity: critical, instance: a, service: w }
             exp_annotations:
               summary: "a: service w rejects more connections than it accepts"
-              description: "The alert LbConnectionsRefused, the query `rate(lb_service_refused_total[1m]) > 0` and `lb stats` show the reasons. What to do: docs/guides/troubleshooting.md, section Verdicts."
+              description: "The alert LbConnectionsRefused, the query `rate(lb_service_refused_total[1m]) > 0` and `lb stats` show the reasons. What to do: docs/guides/troubleshooting.md and docs/reference/verdicts.md."
 
   - name: the connection table is full, and has room again after two minutes
     interval: 10s
@@ -267,7 +267,7 @@ tests:
           - exp_labels: { severity: critical, instance: a, service: w }
             exp_annotations:
               summary: "a: service w rejects more connections than it accepts"
-              description: "The alert LbConnectionsRefused, the query `rate(lb_service_refused_total[1m]) > 0` and `lb stats` show the reasons. What to do: docs/guides/troubleshooting.md, section Verdicts."
+              description: "The alert LbConnectionsRefused, the query `rate(lb_service_refused_total[1m]) > 0` and `lb stats` show the reasons. What to do: docs/guides/troubleshooting.md and docs/reference/verdicts.md."
       - eval_time: 90s
         alertname: LbConnectionsRefused
         exp_alerts:
@@ -275,11 +275,11 @@ tests:
             exp_labels: { severity: warning, instance: a, service: r, reason: servers_full }
             exp_annotations:
               summary: "a: service r rejects connections: servers_full"
-              description: "What to do: docs/guides/troubleshooting.md, section Verdicts."
+              description: "What to do: docs/guides/troubleshooting.md and docs/reference/verdicts.md."
           - exp_labels: { severity: warning, instance: a, service: w, reason: table_full }
             exp_annotations:
               summary: "a: service w rejects connections: table_full"
-              description: "What to do: docs/guides/troubleshooting.md, section Verdicts."
+              description: "What to do: docs/guides/troubleshooting.md and docs/reference/verdicts.md."
       # Both alerts end two minutes after the last rejection.
       - { eval_time: 240s, alertname: LbMostRefused }
       - { eval_time: 240s, alertname: LbConnectionsRefused, exp_alerts: [*full] }

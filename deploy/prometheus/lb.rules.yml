@@ -1,12 +1,13 @@
 # Alerts for lb. Each description says what to do. docs/guides/metrics.md shows how to load them.
 # `promtool test rules lb.rules.test.yml` tests them.
+# The comment behind a name is for the manual: `cargo xtask docs`.
 #
 # Alerts about rejected connections use the rate over two minutes, so that they also fire if connections
 # are only rejected between some scrapes. The scrape interval must not be longer than one minute.
 groups:
   - name: lb
     rules:
-      - alert: LbAgentGone
+      - alert: LbAgentGone # the agent does not answer, so leader changes are not noticed
         expr: up{job="lb"} == 0
         for: 1m
         labels: { severity: critical }
@@ -14,7 +15,7 @@ groups:
           summary: "{{ $labels.instance }}: the agent of lb does not answer"
           description: "Connections are still forwarded, but leader changes and failed servers are not noticed. Check `systemctl status lb` and the log."
 
-      - alert: LbProblem
+      - alert: LbProblem # clients cannot reach the VIPs because of a problem on the balancer
         expr: lb_problems > 0
         for: 30s
         labels: { severity: critical }
@@ -22,7 +23,7 @@ groups:
           summary: "{{ $labels.instance }}: clients cannot reach the VIPs because of a problem on this host"
           description: "The first lines of `lb status` show the problem."
 
-      - alert: LbAgentUnhealthy
+      - alert: LbAgentUnhealthy # the agent is slow, and failovers can be late
         expr: lb_loop_delay_seconds > 1 or lb_log_blocked == 1 or process_open_fds{job="lb"} / process_max_fds{job="lb"} > 0.9
         for: 1m
         labels: { severity: warning }
@@ -30,7 +31,7 @@ groups:
           summary: "{{ $labels.instance }}: the agent of lb is slow, its log is blocked, or it has almost no free file descriptors"
           description: "Failovers can be late. Check the load of the host, `lb status`, and the program that reads the agent's log."
 
-      - alert: LbReloadFailed
+      - alert: LbReloadFailed # the last reload failed, and the previous configuration is still in use
         expr: lb_reload_failed == 1
         for: 1m
         labels: { severity: warning }
@@ -38,7 +39,7 @@ groups:
           summary: "{{ $labels.instance }}: the last reload of lb failed, and the previous configuration is still in use"
           description: "`lb status` shows the first error, and `lb check` all of them. After a reboot, the agent does not start with this file."
 
-      - alert: LbPodsUnknown
+      - alert: LbPodsUnknown # `lb` cannot read the pods of a pool
         expr: lb_pool_pods_unknown == 1
         for: 2m
         labels: { severity: warning }
@@ -46,14 +47,14 @@ groups:
           summary: "{{ $labels.instance }}: lb does not know the current pods of {{ $labels.pool }}"
           description: "A new pod gets no connections, even if it leads. `lb status` shows the reason."
 
-      - alert: LbAgentRestarts
+      - alert: LbAgentRestarts # the agent restarts again and again
         expr: changes(process_start_time_seconds{job="lb"}[15m]) > 2
         labels: { severity: warning }
         annotations:
           summary: "{{ $labels.instance }}: the agent of lb has started {{ $value }} times in 15 minutes"
           description: "Connections are not affected. The log of the agent shows why it stops."
 
-      - alert: LbNoLeader
+      - alert: LbNoLeader # a pool has no leader, and writes fail
         expr: lb_pool_has_leader == 0
         for: 10s
         labels: { severity: critical }
@@ -61,14 +62,14 @@ groups:
           summary: "{{ $labels.instance }}: pool {{ $labels.pool }} has no leader, and writes fail"
           description: "`lb status` shows the reason for the pool, and `lb explain SERVER` the reason for each server."
 
-      - alert: LbLeaderChanges
+      - alert: LbLeaderChanges # the leader changes often
         expr: increase(lb_pool_leader_changes_total[15m]) > 3
         labels: { severity: warning }
         annotations:
           summary: "{{ $labels.instance }}: pool {{ $labels.pool }} changes its leader often"
           description: "`lb events --pool {{ $labels.pool }}` shows each change, its reason, and the time without a leader."
 
-      - alert: LbNoTarget
+      - alert: LbNoTarget # a service has no available server
         expr: lb_service_status{state="no-target"} == 1
         for: 10s
         labels: { severity: critical }
@@ -76,16 +77,16 @@ groups:
           summary: "{{ $labels.instance }}: service {{ $labels.service }} has no available server for its clients"
           description: "`lb status` shows the servers of its pool, and `lb explain SERVER` why a server gets no connections."
 
-      - alert: LbMostRefused
+      - alert: LbMostRefused # a service rejects more connections than it accepts, not counting rejections by access rules or per-client limits
         expr: sum by (instance, service) (rate(lb_service_refused_total{reason!~"denied|source_.*"}[2m])) > 0.1 > on (instance, service) rate(lb_service_connections_total[2m])
         for: 10s
         labels: { severity: critical }
         annotations:
           summary: "{{ $labels.instance }}: service {{ $labels.service }} rejects more connections than it accepts"
-          description: "The alert LbConnectionsRefused, the query `rate(lb_service_refused_total[1m]) > 0` and `lb stats` show the reasons. What to do: docs/guides/troubleshooting.md, section Verdicts."
+          description: "The alert LbConnectionsRefused, the query `rate(lb_service_refused_total[1m]) > 0` and `lb stats` show the reasons. What to do: docs/guides/troubleshooting.md and docs/reference/verdicts.md."
 
       # The value is the number of servers of the pool that are UP.
-      - alert: LbServerDown
+      - alert: LbServerDown # a server is DOWN
         expr: (lb_server_status{state="DOWN"} == 1) * on (instance, pool) group_left () sum by (instance, pool) (lb_server_status{state="UP"})
         for: 1m
         labels: { severity: warning }
@@ -95,14 +96,14 @@ groups:
 
       # Without a leader, checks of healthy servers can fail, too. LbNoLeader and LbLeaderChanges
       # report that.
-      - alert: LbServerFlaps
+      - alert: LbServerFlaps # a server changes between UP and DOWN
         expr: increase(lb_server_state_changes_total[15m]) > 5 unless on (instance, pool) increase(lb_pool_leaderless_seconds_total[15m]) > 0
         labels: { severity: warning }
         annotations:
           summary: "{{ $labels.instance }}: {{ $labels.pool }}/{{ $labels.server }} changes often between UP and DOWN"
           description: "Its checks fail from time to time. Check its load, and the `timeout` of the checks. Until that is solved, `lb drain {{ $labels.pool }}/{{ $labels.server }}` stops new connections to it. Do not drain a leader: writes would fail."
 
-      - alert: LbPeerGone
+      - alert: LbPeerGone # connections are not replicated to another balancer
         expr: lb_peer_up == 0
         for: 1m
         labels: { severity: warning }
@@ -110,7 +111,7 @@ groups:
           summary: "{{ $labels.instance }}: connections are not replicated to the balancer {{ $labels.peer }}"
           description: "Open connections would not survive a move of the VIPs to that balancer. `lb status` shows the reason."
 
-      - alert: LbPeerConfigurationDiffers
+      - alert: LbPeerConfigurationDiffers # another balancer has a different configuration
         expr: lb_peer_configuration_differs == 1
         for: 5m
         labels: { severity: warning }
@@ -118,7 +119,7 @@ groups:
           summary: "{{ $labels.instance }}: the balancer {{ $labels.peer }} has a different configuration"
           description: "`lb status` names the tables that differ. Copy one file to all balancers, and run `lb reload` on each."
 
-      - alert: LbPeerLeaderDiffers
+      - alert: LbPeerLeaderDiffers # another balancer sees a different leader
         expr: lb_peer_leader_differs == 1
         for: 1m
         labels: { severity: warning }
@@ -126,7 +127,7 @@ groups:
           summary: "{{ $labels.instance }}: the balancer {{ $labels.peer }} sees a different leader"
           description: "Writes could fail after a move of the VIPs. Compare the checks in `lb status` on both hosts."
 
-      - alert: LbConnectionsWouldBeLost
+      - alert: LbConnectionsWouldBeLost # many connections would not survive a failure of their balancer
         expr: sum by (instance, peer, reason) (lb_peer_connections_missing) > on (instance, peer) group_left () (0.01 * lb_peer_connections_replicated)
         for: 5m
         labels: { severity: warning }
@@ -134,7 +135,7 @@ groups:
           summary: "{{ $labels.instance }}: {{ $value }} connections would not survive a move of the VIPs to {{ $labels.peer }}"
           description: "The reason: {{ $labels.reason }}. See docs/guides/high-availability.md."
 
-      - alert: LbTableNearlyFull
+      - alert: LbTableNearlyFull # the connection table is 90 % full
         expr: lb_table_used_ratio{table="connections"} > 0.9
         for: 30s
         labels: { severity: critical }
@@ -142,10 +143,10 @@ groups:
           summary: "{{ $labels.instance }}: the connection table is {{ $value | humanizePercentage }} full"
           description: "If it is full, new connections are rejected. `topk(5, lb_target_current_connections)` shows the services with the most connections, and `lb flows --service SERVICE --sort idle` their clients. `source.connections` limits the new connections of each client, and `lb reset ADDRESS` ends its open ones. A larger `limits.connections` needs a stop and a start of the agent, which ends all connections: docs/guides/changes.md, docs/guides/sizing.md."
 
-      - alert: LbConnectionsRefused
+      - alert: LbConnectionsRefused # a service rejects connections
         expr: sum by (instance, service, reason) (rate(lb_service_refused_total{reason!~"denied|source_.*"}[2m])) > 0.1
         for: 30s
         labels: { severity: warning }
         annotations:
           summary: "{{ $labels.instance }}: service {{ $labels.service }} rejects connections: {{ $labels.reason }}"
-          description: "What to do: docs/guides/troubleshooting.md, section Verdicts."
+          description: "What to do: docs/guides/troubleshooting.md and docs/reference/verdicts.md."

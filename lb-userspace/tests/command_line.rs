@@ -94,7 +94,9 @@ fn check_rejects_the_packaged_file_until_its_example_is_uncommented() {
         "{output:?}"
     );
     assert_eq!(output.status.code(), Some(1));
-    let lines = packaged.lines().filter(|line| !line.starts_with("# "));
+    let lines = packaged
+        .lines()
+        .filter(|line| !line.starts_with("# ") && !line.starts_with("#:schema "));
     let lines: Vec<&str> = lines.map(|line| line.trim_start_matches('#')).collect();
     let output = check(&lines.join("\n"));
     assert_eq!((text(&output.stderr), output.status.code()), ("", Some(0)));

@@ -69,6 +69,13 @@ pub const HELM: Server = Server {
     programs: &["helm"],
 };
 
+/// Taplo, with which editors check TOML files against a JSON Schema.
+pub const TAPLO: Server = Server {
+    packages: &["taplo"],
+    version: "0.10.0",
+    programs: &["taplo"],
+};
+
 /// What the suite `containers` needs.
 pub const CONTAINER_TOOLS: [Server; 4] = [
     Server {

@@ -14,6 +14,7 @@ mod clean_debian;
 mod conda;
 mod containers;
 mod cross;
+mod docs;
 mod fuzz;
 mod image;
 mod kernels;
@@ -73,6 +74,8 @@ enum Command {
     Fuzz(fuzz::Options),
     /// Inject random failures of nodes, links and the agent, and check what clients observed
     Chaos(chaos::Options),
+    /// Rewrite the generated parts of the reference, the JSON Schema and the forwarding pages
+    Docs,
     /// Take the manual's screenshots of the web page: with a healthy cluster, and with failures
     Screenshots,
     /// Check format, lints and docs, without changing any source file
@@ -105,6 +108,7 @@ fn dispatch(command: Command) -> anyhow::Result<()> {
         Command::Bench(options) => bench::run(&workspace, &options),
         Command::Fuzz(options) => fuzz::run(&workspace, &options),
         Command::Chaos(options) => chaos::run(&workspace, &options),
+        Command::Docs => docs::generate(&workspace),
         Command::Screenshots => screenshots::take(&workspace),
         Command::Verify => verify::verify(&workspace),
         Command::Fix => verify::fix(&workspace),

@@ -29,6 +29,7 @@ pub fn convert(markdown: &str, name: &str, summary: &str) -> String {
                 macros.to_owned()
             }
             _ if is_code => text_line(escape(line)),
+            _ if line.starts_with("<!--") => continue,
             ("", _) => ".PP".to_owned(),
             (_, Some(cells)) if headings.is_empty() => {
                 headings = cells;
@@ -127,6 +128,7 @@ mod tests {
 # Title
 
 ## `[limits]`: sizes
+<!-- generated: keys limits -->
 | key | default | description |
 |---|---|---|
 | `half_open` | 16 | [open](limits.md#open) connections |

@@ -17,7 +17,7 @@ use crate::build::{Binaries, Profile};
 use crate::rpm::Rpm;
 use crate::step::{run as run_command, step};
 use crate::workspace::Workspace;
-use crate::{image, man_page, setup, zig};
+use crate::{docs, image, man_page, setup, zig};
 
 /// Version of cargo-deb.
 const CARGO_DEB: &str = "3.8.0";
@@ -110,6 +110,7 @@ pub fn make_debian_package(
     install_cargo_deb()?;
     make_binary(host, workspace, source)?;
     write_pages(host, workspace)?;
+    docs::write_top_pages(workspace)?;
     let package = debian_package_path(workspace);
     step("building the Debian package", || {
         let mut cargo = workspace.cargo("deb");

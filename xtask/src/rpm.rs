@@ -15,12 +15,13 @@ use crate::workspace::Workspace;
 
 /// The directories that belong to the RPM, with all directories below them. The other packages
 /// that have some of them may not be installed.
-const OWN_DIRECTORIES: [&str; 6] = [
+const OWN_DIRECTORIES: [&str; 7] = [
     "/etc/lb",
     "/etc/logrotate.d",
     "/usr/share/bash-completion",
     "/usr/share/doc/lb",
     "/usr/share/fish",
+    "/usr/share/lb",
     "/usr/share/zsh",
 ];
 

@@ -483,7 +483,7 @@ pub struct UnconfirmedResets {
 pub struct VerdictStats {
     /// Verdict reason: `not_ours`, `no_target`, ….
     pub reason: String,
-    /// `pass`, `transmit`, `deliver`, `reset`, `notify` or `drop`.
+    /// `pass`, `transmit`, `reset`, `notify` or `drop`.
     pub action: String,
     /// Number of packets.
     pub packets: u64,

@@ -1,5 +1,5 @@
 //! Paths of the API, and their timeouts. The comment on each path begins with the type of its
-//! response.
+//! response, and names the type of its request. The manual is generated from these comments.
 
 use std::time::Duration;
 
@@ -15,7 +15,8 @@ pub const EVENTS: &str = "/v1/events";
 pub const TRACE: &str = "/v1/trace";
 /// [`ReloadResponse`](super::ReloadResponse).
 pub const RELOAD: &str = "/v1/reload";
-/// [`ChangeResponse`](super::ChangeResponse); the body is a [`Change`](super::Change).
+/// [`ChangeResponse`](super::ChangeResponse); the body is a
+/// [`ChangeRequest`](super::ChangeRequest).
 pub const OVERRIDES: &str = "/v1/overrides";
 /// [`AcceptResponse`](super::AcceptResponse). The body is an
 /// [`AcceptRequest`](super::AcceptRequest).

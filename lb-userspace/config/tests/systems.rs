@@ -48,7 +48,7 @@ fn each_system_expands_to_a_file_with_the_same_meaning() {
 fn the_manual_lists_each_system() {
     let manual = include_str!("../../../docs/reference/systems.md");
     for system in System::all() {
-        let row = format!("| `{}` | {} |", system.name, system.port().unwrap());
+        let row = format!("| `{}` |", system.name);
         assert!(manual.contains(&row), "{row}");
     }
 }

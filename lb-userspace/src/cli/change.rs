@@ -51,7 +51,7 @@ pub(super) struct Drain {
     /// The server, as POOL/SERVER
     #[arg(value_parser = parse_server, value_name = "POOL/SERVER", add = completion::servers())]
     server: ServerArgument,
-    /// Time until open connections are reset. Default: drain_timeout of the service
+    /// Time until open connections are reset, at most 24h. Default: drain_timeout of the service
     #[arg(long, value_parser = parse_duration, value_name = "TIME")]
     deadline: Option<Duration>,
     /// Return when no connection is left
@@ -75,7 +75,7 @@ pub(super) struct Add {
     name: String,
     /// The destination of its connections, as ADDRESS:PORT or NAME:PORT
     address: Endpoint,
-    /// The server's share of new connections, 1 to 256
+    /// The server's share of new connections, 1 to 256. Default: 1
     #[arg(long, value_parser = clap::value_parser!(u32).range(1..=256))]
     weight: Option<u32>,
     /// The port for health checks. Default: the one of the pool

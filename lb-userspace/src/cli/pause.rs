@@ -29,7 +29,7 @@ pub(super) struct Pause {
     /// The service
     #[arg(value_name = "SERVICE", add = completion::services())]
     service: ServiceName,
-    /// Time until the service resumes by itself
+    /// Time until the service resumes by itself, at most 24h
     #[arg(long, value_parser = parse_duration, value_name = "TIME", default_value = "30s")]
     timeout: Duration,
     /// Drain open connections: reset them after drain_timeout, at the latest after half of the

@@ -18,7 +18,7 @@ const DEFAULT_HEIGHT: u16 = 24;
 /// The option `--watch`.
 #[derive(Clone, Copy, Debug, clap::Args)]
 pub(super) struct Watch {
-    /// Repeat the output every INTERVAL until Ctrl-C
+    /// Repeat the output every INTERVAL, by default 2s, until Ctrl-C
     #[arg(
         long = "watch",
         value_name = "INTERVAL",

@@ -51,7 +51,9 @@ fn the_inhibition_rules_only_name_existing_alerts() {
     let alerts = rules
         .lines()
         .filter_map(|line| line.split_once("- alert: "));
-    let alerts: BTreeSet<&str> = alerts.map(|(_, name)| name).collect();
+    let alerts: BTreeSet<&str> = alerts
+        .filter_map(|(_, rest)| rest.split_whitespace().next())
+        .collect();
     let alertmanager_file = deploy_file("prometheus/alertmanager.yml");
     let text = fs::read_to_string(&alertmanager_file).unwrap();
     let matchers = text.lines().filter(|line| line.contains("_matchers: "));

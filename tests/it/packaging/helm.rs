@@ -14,7 +14,8 @@ const SYSTEMS: &str = concat!(
     "/../lb-userspace/config/systems"
 );
 
-fn run(program: &str, arguments: &[&str], input: &str) -> Output {
+/// Runs a program with `input` on its standard input.
+pub fn run(program: &str, arguments: &[&str], input: &str) -> Output {
     let mut command = Command::new(program);
     command.args(arguments).env("POD_IP", "192.0.2.99");
     command.env("PATH", binaries::search_path().unwrap());

@@ -17,6 +17,20 @@ use crate::fixture::{Site, WAIT_TIMEOUT};
 /// RHEL 8 has glibc 2.28.
 pub const GLIBC_MINOR_MAX: u32 = 28;
 
+/// Checks the links of the index, and of the forwarding pages for release 0.1.0.
+fn assert_links_work(debian: &Debian, directory: &str) {
+    let directory = debian.path(directory);
+    let moved = fs::read_dir(concat!(env!("CARGO_MANIFEST_DIR"), "/../docs")).unwrap();
+    let names = moved.map(|entry| entry.unwrap().file_name().into_string().unwrap());
+    for name in names.filter(|name| name.ends_with(".md")) {
+        let page = fs::read_to_string(directory.join(&name)).expect(&name);
+        for link in page.split("](").skip(1) {
+            let file = link.split(['#', ')']).next().unwrap();
+            assert!(directory.join(file).exists(), "{name}: {file}");
+        }
+    }
+}
+
 #[test]
 fn the_package_installs_everything_and_is_removed_completely() {
     privileged!();
@@ -36,7 +50,8 @@ fn the_package_installs_everything_and_is_removed_completely() {
     assert!(valid.contains(": valid: "), "{valid}");
     for file in [
         "/etc/logrotate.d/lb",
-        "/usr/share/doc/lb/page/calm-wide.webp",
+        "/usr/share/doc/lb/docs/guides/page/calm-wide.webp",
+        "/usr/share/lb/lb.schema.json",
         "/usr/share/man/man1/lb.1.gz",
         "/usr/share/man/man1/lb-detach.1.gz",
         "/usr/share/man/man5/lb.toml.5.gz",
@@ -46,6 +61,7 @@ fn the_package_installs_everything_and_is_removed_completely() {
     ] {
         assert!(debian.path(file).exists(), "{file}");
     }
+    assert_links_work(&debian, "/usr/share/doc/lb");
     let units = ["lb.service", "lb-datapath.service"];
     for unit in units {
         debian.run(&["systemd-analyze", "verify", "--man=no", unit]);

@@ -8,4 +8,5 @@ mod install;
 mod kubernetes;
 pub mod released;
 mod rpm;
+mod schema;
 mod unit;

@@ -21,7 +21,7 @@ pub fn download(workspace: &Workspace, suites: &BTreeSet<Suite>) -> Result<()> {
     }
     if suites.contains(&Suite::Tools) {
         servers::install_manifest_validator(workspace);
-        conda::install(&[conda::HELM]);
+        conda::install(&[conda::HELM, conda::TAPLO]);
         monitoring::prepare(workspace);
     }
     if suites.contains(&Suite::Tools) || suites.contains(&Suite::Ansible) {

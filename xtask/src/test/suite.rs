@@ -22,7 +22,7 @@ pub enum Suite {
     Package,
     /// the examples with real databases, keepalived and BIRD; comparisons with HAProxy and nginx
     Servers,
-    /// the web page in Chromium, Prometheus, HAProxy's monitoring tools, Kubernetes schemas, Helm, ansible-lint
+    /// the web page in Chromium, Prometheus, HAProxy's monitoring tools, Kubernetes schemas, Helm, ansible-lint, Taplo
     Tools,
     /// the Ansible roles, on three Debian systems with systemd
     Ansible,
@@ -47,7 +47,7 @@ pub const ENDURANCE_MODULE: &str = "endurance::";
 
 /// Prefixes of the names of the tests in `tests/it`. The first match decides. A test without a match
 /// belongs to [`Suite::Lab`].
-const PREFIXES: [(&str, Suite); 23] = [
+const PREFIXES: [(&str, Suite); 24] = [
     ("packaging::ansible::lint_", Suite::Tools),
     ("packaging::ansible::", Suite::Ansible),
     ("packaging::acceptance::", Suite::Acceptance),
@@ -64,6 +64,7 @@ const PREFIXES: [(&str, Suite); 23] = [
     ("monitoring::haproxy_tools::", Suite::Tools),
     ("packaging::install::", Suite::Package),
     ("packaging::rpm::", Suite::Package),
+    ("packaging::schema::", Suite::Tools),
     ("monitoring::page::", Suite::Tools),
     ("pair::ecmp::", Suite::Servers),
     ("pair::keepalived::", Suite::Servers),

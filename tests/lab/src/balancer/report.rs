@@ -196,7 +196,7 @@ pub struct ServiceCount {
 pub struct VerdictCount {
     /// Verdict reason.
     pub reason: String,
-    /// `pass`, `transmit`, `deliver`, `reset`, `notify` or `drop`.
+    /// `pass`, `transmit`, `reset`, `notify` or `drop`.
     pub action: String,
     /// Number of packets.
     pub packets: u64,

@@ -1,5 +1,5 @@
-//! The lines of the connection log: all fields, and all ways in which a connection can end. A test
-//! compares the tables in the manual with these lists.
+//! The lines of the connection log: all fields, and all ways in which a connection can end. The
+//! tables in the manual are generated from these lists.
 //!
 //! The text format begins like HAProxy's `option tcplog`, so that programs that parse HAProxy's log
 //! can parse this log, too. Fields that only `lb` has are at the end. The JSON format uses the
@@ -26,6 +26,8 @@ pub struct Field {
     pub name: &'static str,
     /// Variable in HAProxy's `log-format`. Empty if HAProxy does not have this field.
     pub variable: &'static str,
+    /// Description for the manual.
+    pub content: &'static str,
     /// Separator before the field in the text format.
     separator: &'static str,
     value: for<'a> fn(&'a LogLine<'_>) -> Value<'a>,
@@ -61,11 +63,13 @@ const fn field(
     separator: &'static str,
     name: &'static str,
     variable: &'static str,
+    content: &'static str,
     value: for<'a> fn(&'a LogLine<'_>) -> Value<'a>,
 ) -> Field {
     Field {
         name,
         variable,
+        content,
         separator,
         value,
     }
@@ -73,78 +77,188 @@ const fn field(
 
 /// All fields, in the order of the text format.
 pub const FIELDS: &[Field] = &[
-    field("", "client_ip", "%ci", |line| address(line.ended.client)),
-    field(":", "client_port", "%cp", |line| {
+    field("", "client_ip", "%ci", "client address", |line| {
+        address(line.ended.client)
+    }),
+    field(":", "client_port", "%cp", "client port", |line| {
         port(line.ended.client_port)
     }),
-    field(" [", "accept_date", "%t", |line| line.accept_date()),
-    field("] ", "frontend_name", "%ft", |line| {
+    field(" [", "accept_date", "%t", "time of the SYN", |line| {
+        line.accept_date()
+    }),
+    field("] ", "frontend_name", "%ft", "service", |line| {
         Value::Text(&line.names.service)
     }),
-    field(" ", "backend_name", "%b", |line| {
+    field(" ", "backend_name", "%b", "pool", |line| {
         Value::Text(&line.names.pool)
     }),
-    field("/", "server_name", "%s", |line| {
-        Value::Text(line.names.server.as_deref().unwrap_or("<NOSRV>"))
+    field(
+        "/",
+        "server_name",
+        "%s",
+        "server; `<NOSRV>` if none was selected",
+        |line| Value::Text(line.names.server.as_deref().unwrap_or("<NOSRV>")),
+    ),
+    field(
+        " ",
+        "Tw",
+        "%Tw",
+        "time in ms that the connection waited in the queue before `accept_date`",
+        |line| Value::Number(line.waited.as_millis() as u64),
+    ),
+    field(
+        "/",
+        "Tc",
+        "%Tc",
+        "duration of the handshake in ms, from the SYN to the client's ACK; -1 if it was not finished",
+        |line| line.handshake(),
+    ),
+    field(
+        "/",
+        "Tt",
+        "%Tt",
+        "duration of the connection in ms, from the SYN",
+        |line| line.duration(),
+    ),
+    field(
+        " ",
+        "bytes_read",
+        "%B",
+        "bytes from the server to the client",
+        |line| bytes(line.ended.bytes_received),
+    ),
+    field(
+        " ",
+        "termination_state",
+        "%ts",
+        "HAProxy's code for the termination reason",
+        |line| Value::Text(line.termination().1),
+    ),
+    field(" ", "actconn", "%ac", "open connections, total", |line| {
+        number(line.ended.connections)
     }),
-    field(" ", "Tw", "%Tw", |line| {
-        Value::Number(line.waited.as_millis() as u64)
-    }),
-    field("/", "Tc", "%Tc", |line| line.handshake()),
-    field("/", "Tt", "%Tt", |line| line.duration()),
-    field(" ", "bytes_read", "%B", |line| {
-        bytes(line.ended.bytes_received)
-    }),
-    field(" ", "termination_state", "%ts", |line| {
-        Value::Text(line.termination().1)
-    }),
-    field(" ", "actconn", "%ac", |line| number(line.ended.connections)),
-    field("/", "feconn", "%fc", |line| {
+    field(
+        "/",
+        "feconn",
+        "%fc",
+        "open connections of the service",
+        |line| number(line.ended.service_connections),
+    ),
+    field("/", "beconn", "%bc", "same value as `feconn`", |line| {
         number(line.ended.service_connections)
     }),
-    field("/", "beconn", "%bc", |line| {
-        number(line.ended.service_connections)
+    field(
+        "/",
+        "srv_conn",
+        "%sc",
+        "open connections of the service to this server",
+        |line| number(line.ended.target_connections),
+    ),
+    field(
+        "/",
+        "retries",
+        "%rc",
+        "always 0; not in JSON. `lb stats` counts retries",
+        |_| Value::Unsupported,
+    ),
+    field(" ", "srv_queue", "%sq", "always 0; not in JSON", |_| {
+        Value::Unsupported
     }),
-    field("/", "srv_conn", "%sc", |line| {
-        number(line.ended.target_connections)
+    field("/", "backend_queue", "%bq", "always 0; not in JSON", |_| {
+        Value::Unsupported
     }),
-    field("/", "retries", "%rc", |_| Value::Unsupported),
-    field(" ", "srv_queue", "%sq", |_| Value::Unsupported),
-    field("/", "backend_queue", "%bq", |_| Value::Unsupported),
-    field(" ", "bytes_uploaded", "%U", |line| {
-        bytes(line.ended.bytes_sent)
-    }),
-    field(" ", "backend_source_ip", "%bi", |line| {
-        line.if_server_selected(address(line.ended.source))
-    }),
-    field(":", "backend_source_port", "%bp", |line| {
-        line.if_server_selected(port(line.ended.source_port))
-    }),
-    field(" ", "server_ip", "%si", |line| {
+    field(
+        " ",
+        "bytes_uploaded",
+        "%U",
+        "bytes from the client to the server",
+        |line| bytes(line.ended.bytes_sent),
+    ),
+    field(
+        " ",
+        "backend_source_ip",
+        "%bi",
+        "client address that the server sees",
+        |line| line.if_server_selected(address(line.ended.source)),
+    ),
+    field(
+        ":",
+        "backend_source_port",
+        "%bp",
+        "client port that the server sees",
+        |line| line.if_server_selected(port(line.ended.source_port)),
+    ),
+    field(" ", "server_ip", "%si", "server address", |line| {
         line.if_server_selected(address(line.ended.server))
     }),
-    field(":", "server_port", "%sp", |line| {
+    field(":", "server_port", "%sp", "server port", |line| {
         line.if_server_selected(port(line.ended.server_port))
     }),
-    field(" ", "end", "", |line| Value::Text(line.termination().0)),
+    field(" ", "end", "", "termination reason", |line| {
+        Value::Text(line.termination().0)
+    }),
 ];
 
-/// How an established connection can end: the value of the field `end`, and HAProxy's
-/// `termination_state`.
-pub const ENDS: &[(&str, &str)] = &[
-    ("client_closed", "--"),
-    ("server_closed", "--"),
-    ("client_reset", "CD"),
-    ("server_reset", "SD"),
-    ("idle", "cD"),
-    (ResetCause::LostLead.word(), "DD"),
-    (ResetCause::LostRole.word(), "DD"),
-    (ResetCause::ServerDown.word(), "DD"),
-    (ResetCause::Maintenance.word(), "KD"),
-    (ResetCause::Drained.word(), "KD"),
-    (ResetCause::Unknown.word(), "DD"),
-    ("socket_closed", "--"),
-    ("operator_reset", "KD"),
+/// How an established connection can end: the value of the field `end`, HAProxy's
+/// `termination_state`, and the meaning.
+pub const ENDS: &[(&str, &str, &str)] = &[
+    (
+        "client_closed",
+        "--",
+        "both ends closed the connection, the client first",
+    ),
+    (
+        "server_closed",
+        "--",
+        "both ends closed the connection, the server first",
+    ),
+    ("client_reset", "CD", "the client sent a RST"),
+    ("server_reset", "SD", "the server sent a RST"),
+    (
+        "idle",
+        "cD",
+        "no packet for the `idle_timeout` of the service",
+    ),
+    (
+        ResetCause::LostLead.word(),
+        "DD",
+        "reset by `lb`: the server is no longer the leader",
+    ),
+    (
+        ResetCause::LostRole.word(),
+        "DD",
+        "reset by `lb`: the server no longer has the role that the service needs",
+    ),
+    (
+        ResetCause::ServerDown.word(),
+        "DD",
+        "reset by `lb`: the server is DOWN",
+    ),
+    (
+        ResetCause::Maintenance.word(),
+        "KD",
+        "reset by `lb`: an operator set the server to `maint`",
+    ),
+    (
+        ResetCause::Drained.word(),
+        "KD",
+        "reset by `lb`: the drain timeout is over",
+    ),
+    (
+        ResetCause::Unknown.word(),
+        "DD",
+        "reset by `lb`, before the agent was restarted",
+    ),
+    (
+        "socket_closed",
+        "--",
+        "a client on the balancer's own host closed its socket",
+    ),
+    (
+        "operator_reset",
+        "KD",
+        "reset by an operator with `lb reset`",
+    ),
 ];
 
 /// Returns HAProxy's `termination_state` for a connection that was not established. The field `end`
@@ -247,8 +361,8 @@ impl LogLine<'_> {
     /// Returns the value of the field `end`, and HAProxy's `termination_state`.
     fn termination(&self) -> (&'static str, &'static str) {
         let established = |word| {
-            let found = ENDS.iter().find(|(known, _)| *known == word);
-            found.copied().unwrap_or((word, "--"))
+            let found = ENDS.iter().find(|(known, ..)| *known == word);
+            (word, found.map_or("--", |(_, state, _)| state))
         };
         let end = EndKind::ALL.get(usize::from(self.ended.end));
         let reason = Reason::from_number(self.ended.reason);

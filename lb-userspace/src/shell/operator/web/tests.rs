@@ -97,7 +97,31 @@ async fn every_path_has_its_answer() {
         ("/healthz?stats;csv", "200 OK", "ok\n"),
         ("/stats", "307 Temporary Redirect", "location: /"),
         ("/history", "200 OK", "[]"),
-        ("/manual/README.md", "200 OK", "<a href=\"cli.md\">"),
+        (
+            "/manual/README.md",
+            "200 OK",
+            "<a href=\"reference/cli.md\">",
+        ),
+        (
+            "/manual/reference/cli.md",
+            "200 OK",
+            "href=\"../../page/manual.css\"",
+        ),
+        (
+            "/manual/glossary.md",
+            "307 Temporary Redirect",
+            "location: start/how-it-works.md",
+        ),
+        (
+            "/manual/names.md",
+            "200 OK",
+            "<a href=\"reference/metrics.md\">",
+        ),
+        (
+            "/manual/../Cargo.toml",
+            "404 Not Found",
+            "/manual/README.md",
+        ),
         ("/manual/nothing", "404 Not Found", "/manual/README.md"),
     ];
     for (path, status, body) in table {
