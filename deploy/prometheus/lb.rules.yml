@@ -1,4 +1,4 @@
-# Alerts for lb. Each description says what to do. docs/guides/metrics.md shows how to load them.
+# Alerts for lb. Each description says what to do. docs/guides/monitoring.md shows how to load them.
 # `promtool test rules lb.rules.test.yml` tests them.
 # The comment behind a name is for the manual: `cargo xtask docs`.
 #
