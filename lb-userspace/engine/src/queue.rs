@@ -477,6 +477,7 @@ impl Queue {
                     continue;
                 }
             }
+            self.wait.longest = self.wait.longest.max(now - waiting.since);
             self.numbers.remove(&waiting.packet.connection.client);
         }
     }

@@ -619,5 +619,6 @@ fn a_client_of_the_proxy_that_gives_up_leaves_the_queue_without_a_server() {
     test.queues.abandon(syn(client(1, 1)).connection);
     let wait = test.round(4).expect("the last client has left");
     assert_eq!((wait.abandoned, wait.rejected), (1, 0));
+    assert_eq!(wait.longest.as_millis(), 4);
     assert!(test.queues.is_empty());
 }
