@@ -218,8 +218,8 @@ impl Status {
 fn leader_advice(pool: &PoolStatus) -> String {
     let problem = pool.problem.as_deref().map(sentence).unwrap_or_default();
     format!(
-        "{problem} lb uses a new leader as soon as the servers have elected one. Check that most \
-         of them run and can reach each other."
+        "{problem} lb uses a new leader as soon as there is one, but promotes no server. If the \
+         servers elect it, check that most of them run and can reach each other."
     )
 }
 

@@ -95,8 +95,8 @@ fn concerns_are_sorted_by_urgency_without_duplicates() {
             "now: Clients cannot reach this balancer. The interface eth0 is down; `ip link set \
              eth0 up`.",
             "now: kv-write rejects new connections: kv has no leader. No server claims to lead. \
-             lb uses a new leader as soon as the servers have elected one. Check that most of \
-             them run and can reach each other.",
+             lb uses a new leader as soon as there is one, but promotes no server. If the servers \
+             elect it, check that most of them run and can reach each other.",
             "soon: n1 of kv is DOWN: L4CON, Connection refused. No process listens at \
              10.0.0.1:8008: start the server, or check its log.",
             "note: kv/n2 has an override: weight 5. `lb clear kv/n2` removes it.",
