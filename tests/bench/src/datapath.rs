@@ -12,9 +12,10 @@ use std::net::{IpAddr, Ipv4Addr};
 use anyhow::{Context as _, Result, bail, ensure};
 use aya::maps::{Array, MapData, PerCpuArray, ProgramArray};
 use aya::programs::{
-    ProgramError, ProgramFd, SchedClassifier, TestRun as _, TestRunAttrs, TestRunOptions, Xdp,
-    XdpMode,
+    ProgramError, ProgramFd, ProgramType, SchedClassifier, TestRun as _, TestRunAttrs,
+    TestRunOptions, Xdp, XdpMode,
 };
+use aya::sys::{BpfHelper, is_helper_supported};
 use aya::{Ebpf, EbpfLoader, VerifierLogLevel};
 use lb_common::tables::counters::Traffic;
 use lb_common::tables::flow::{Direction, Flow, FlowKey, HalfOpenFlow, TargetVersion, Tick};
@@ -463,7 +464,7 @@ fn round(
 }
 
 /// Returns the name of each program in `object`, and the number of instructions that the verifier
-/// processes.
+/// processes. Programs that need a helper that the kernel lacks are left out.
 pub fn verified_instructions(object: &[u8]) -> Result<Vec<(String, u32)>> {
     // The full verifier log would take minutes.
     let mut loader = EbpfLoader::new();
@@ -475,6 +476,10 @@ pub fn verified_instructions(object: &[u8]) -> Result<Vec<(String, u32)>> {
         .context("cannot load the BPF programs")?;
     let mut names: Vec<String> = lb.programs().map(|(name, _)| name.to_owned()).collect();
     names.sort_unstable();
+    // As for the agent, a kernel without this helper only lacks the support for local clients.
+    if !is_helper_supported(ProgramType::CgroupSockAddr, BpfHelper::BPF_FUNC_set_retval)? {
+        names.retain(|name| !name.starts_with("lb_connect"));
+    }
     let count = |name: String| {
         load(&mut lb, &name)?;
         let info = match lb.program(&name).context("no such program")? {

@@ -56,7 +56,7 @@ fn every_program_for_weak_memory_passes_the_verifier_far_below_its_limit() {
 fn check_every_program(object: &[u8]) {
     let programs = verified_instructions(object).expect("the programs load");
     let names: Vec<&str> = programs.iter().map(|(name, _)| name.as_str()).collect();
-    let expected_names = [
+    let mut expected_names = vec![
         "lb",
         "lb_clock",
         "lb_closed",
@@ -76,6 +76,11 @@ fn check_every_program(object: &[u8]) {
         "lb_trace_v4",
         "lb_trace_v6",
     ];
+    // Local clients need Linux 5.18.
+    if !names.contains(&"lb_connect4") {
+        assert!(KernelVersion::current().unwrap() < KernelVersion::new(5, 18, 0));
+        expected_names.retain(|name| !name.starts_with("lb_connect"));
+    }
     assert_eq!(names, expected_names);
     for (name, instructions) in &programs {
         println!("{name}: {instructions} verified instructions");
