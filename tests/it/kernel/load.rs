@@ -8,7 +8,7 @@ use lb_tests::privileged;
 use lb_tests::rows::kernel::Kernel;
 
 /// Returns the limit for verified instructions. It is much lower than the verifier's one million,
-/// because verification delays the agent's start. Older kernels verify up to twice as many
+/// because verification delays the agent's start. Older kernels verify several times as many
 /// instructions of the same program.
 fn verified_max() -> u32 {
     match KernelVersion::current().unwrap() >= KernelVersion::new(6, 18, 0) {

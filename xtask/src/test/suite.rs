@@ -32,7 +32,7 @@ pub enum Suite {
     Bench,
     /// packet capture and the host's own clients, on Debian's oldest kernel
     OldestKernel,
-    /// each hook on Debian's kernels; about four minutes for each kernel
+    /// each hook on Debian's kernels; up to ten minutes for each kernel
     Kernels,
     /// the packages for arm64, on Debian's kernels with 4 and 16 KiB pages in an emulator
     Arm64,
