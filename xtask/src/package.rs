@@ -165,7 +165,8 @@ fn write_pages(host: &Workspace, workspace: &Workspace) -> Result<()> {
     };
     let pages = workspace.output_directory("package").join("share");
     run_command(Command::new(lb).arg("pages").arg(&pages))?;
-    let manual = fs::read_to_string(workspace.source("docs/reference/configuration.md"))?;
+    // `workspace` can be the checkout of an earlier release, which has no page at this path.
+    let manual = fs::read_to_string(host.source("docs/reference/configuration.md"))?;
     let reference = man_page::convert(&manual, "lb.toml", "the configuration file of lb");
     fs::create_dir_all(pages.join("man/man5"))?;
     Ok(fs::write(pages.join("man/man5/lb.toml.5"), reference)?)
