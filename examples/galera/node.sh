@@ -16,6 +16,8 @@ mkdir -p "$directory"
 cd "$directory"
 directory=$PWD
 data=$directory/data begins=
+# A server that starts removes the temporary tables of all servers that use the same directory.
+export TMPDIR="$directory"
 
 if [ ! -e "$data" ]; then
     mkdir "$data"

@@ -10,6 +10,8 @@ mysqld=${MYSQLD:-mysqld}
 install -d -o mysql "$directory"
 cd "$directory"
 data=$PWD/data socket=$PWD/socket
+# A server that starts removes the temporary tables of all servers that use the same directory.
+export TMPDIR="$PWD"
 
 if "$mysqld" --version | grep -q MariaDB; then
     client=mariadb

@@ -215,6 +215,8 @@ fn mariadb_gets_the_clients_address() {
             let mut command = Command::new(program);
             command.args(["--no-defaults", "--user=root", "--innodb-log-file-size=4M"]);
             command.arg(format!("--datadir={}", data.display()));
+            // The server of another test would remove the temporary tables in /tmp.
+            command.env("TMPDIR", lab.data_directory());
             command
         };
         let installed = common("mariadb-install-db")
