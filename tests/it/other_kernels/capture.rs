@@ -11,7 +11,7 @@ use lb_tests::wait::wait_until;
 use crate::fixture::{Site, WAIT_TIMEOUT};
 
 #[test]
-#[ignore = "not every machine allows tracing programs: `kernels` runs this in a virtual machine"]
+#[ignore = "not every machine allows tracing programs: `oldest-kernel` runs this in a VM"]
 fn xdpdump_shows_what_happens_to_packets() {
     privileged!();
     assert!(Machine::is_inside(), "only in a virtual machine");

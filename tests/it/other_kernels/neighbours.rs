@@ -22,7 +22,7 @@ const OLDEST_KERNEL: (u32, u32) = (5, 18);
 const LINK: [&str; 2] = ["lb-host", "lb-server"];
 
 #[test]
-#[ignore = "affects the whole host; `kernels` starts a virtual machine for it"]
+#[ignore = "affects the whole host; `oldest-kernel` starts a virtual machine for it"]
 fn programs_of_the_host_reach_the_services_and_containers_are_not_affected() {
     assert!(Machine::is_inside(), "only in a virtual machine");
     if kernel_version() < OLDEST_KERNEL {
