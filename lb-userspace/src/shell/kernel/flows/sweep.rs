@@ -61,8 +61,8 @@ impl FlowTimeouts {
     }
 }
 
-/// Reads all entries of the connection table, counts the connections, and removes the expired ones. Also
-/// returns the expired connections that have to be reset before they are removed.
+/// Reads all entries of the connection table, counts the connections, and removes the expired ones.
+/// Also returns the expired connections that have to be reset before they are removed.
 ///
 /// Connections of a target that was reset are counted, but not removed: `resets` does this.
 pub(super) fn sweep(
