@@ -23,10 +23,11 @@ use crate::step::step;
 use crate::workspace::Workspace;
 
 /// Prefixes of the names of the tests that run on each kernel.
-const TESTS: [&str; 3] = [
+const TESTS: [&str; 4] = [
     "other_kernels::life_cycle::",
     "host::features::on_each_kernel",
     "kernel::load::every_program",
+    "kernel::load::endurance::every_program",
 ];
 
 #[derive(Args)]

@@ -102,7 +102,7 @@ fn compile_and_download(workspace: &Workspace, selection: &Selection) -> Result<
             Some(_) => Ok(()),
         });
         let binaries = step("building the programs and the tests", || {
-            Binary::compile(workspace)
+            Binary::compile(workspace, &selection.suites)
         });
         let downloads = downloads
             .join()

@@ -35,8 +35,8 @@ fn describe(program: &Xdp, partial: PartialChecksum) -> u32 {
 fn the_program_passes_the_verifier_in_both_modes() {
     privileged!();
     for partial in [PartialChecksum::Finish, PartialChecksum::Keep] {
-        let kernel = Kernel::load(partial).expect("the program loads");
-        let program = kernel.program().expect("the program exists");
+        let mut kernel = Kernel::load(partial).expect("the program loads");
+        let program = kernel.program().expect("the program loads");
         assert!(describe(program, partial) < verified_max());
     }
 }
@@ -45,12 +45,6 @@ fn the_program_passes_the_verifier_in_both_modes() {
 fn every_program_passes_the_verifier_far_below_its_limit() {
     privileged!();
     check_every_program(lb_object::LB);
-}
-
-#[test]
-fn every_program_for_weak_memory_passes_the_verifier_far_below_its_limit() {
-    privileged!();
-    check_every_program(lb_weak_object::LB);
 }
 
 fn check_every_program(object: &[u8]) {
@@ -87,5 +81,16 @@ fn check_every_program(object: &[u8]) {
     }
     for (name, instructions) in programs {
         assert!(instructions < verified_max(), "{name}: {instructions}");
+    }
+}
+
+/// Compiling the programs for weak memory takes a minute.
+mod endurance {
+    use super::*;
+
+    #[test]
+    fn every_program_for_weak_memory_passes_the_verifier_far_below_its_limit() {
+        privileged!();
+        check_every_program(lb_weak_object::LB);
     }
 }

@@ -87,16 +87,21 @@ fn every_row_passes_in_the_kernel_in_generic_mode() {
     assert!(failures.is_empty(), "{failures}");
 }
 
-#[test]
-fn every_row_passes_in_the_programs_for_weak_memory() {
-    privileged!();
-    let object = lb_weak_object::LB;
-    let failures = [
-        run_all_rows(object, PartialChecksum::Finish),
-        run_all_rows_at_tc(object),
-    ];
-    let failures = failures
-        .map(|result| result.expect("the rows run"))
-        .concat();
-    assert!(failures.is_empty(), "{failures}");
+/// Compiling the programs for weak memory takes a minute.
+mod endurance {
+    use super::*;
+
+    #[test]
+    fn every_row_passes_in_the_programs_for_weak_memory() {
+        privileged!();
+        let object = lb_weak_object::LB;
+        let failures = [
+            run_all_rows(object, PartialChecksum::Finish),
+            run_all_rows_at_tc(object),
+        ];
+        let failures = failures
+            .map(|result| result.expect("the rows run"))
+            .concat();
+        assert!(failures.is_empty(), "{failures}");
+    }
 }

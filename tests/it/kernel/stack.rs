@@ -10,11 +10,6 @@ fn the_programs_stay_within_the_stack_limit() {
     check_stack(lb_object::LB);
 }
 
-#[test]
-fn the_programs_for_weak_memory_stay_within_the_stack_limit() {
-    check_stack(lb_weak_object::LB);
-}
-
 fn check_stack(object: &[u8]) {
     if object.is_empty() {
         return eprintln!("SKIPPED: this test requires the eBPF toolchain");
@@ -33,5 +28,15 @@ fn check_stack(object: &[u8]) {
             chain.calls.join(" > ")
         );
         assert!(chain.depth <= STACK_MAX, "{}", chain.program);
+    }
+}
+
+/// Compiling the programs for weak memory takes a minute.
+mod endurance {
+    use super::*;
+
+    #[test]
+    fn the_programs_for_weak_memory_stay_within_the_stack_limit() {
+        check_stack(lb_weak_object::LB);
     }
 }

@@ -1,5 +1,6 @@
 //! The workspace's test binaries, and the tests in them.
 
+use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
@@ -7,6 +8,7 @@ use anyhow::{Context as _, Result};
 use lb_toolchain::{output_of, search_path_variable};
 use serde_json::Value;
 
+use super::suite::{self, Suite};
 use crate::build::{WHOLE_WORKSPACE, cargo_messages};
 use crate::workspace::Workspace;
 
@@ -27,8 +29,13 @@ pub struct Binary {
 impl Binary {
     /// Compiles all programs and all test binaries. One run of cargo builds both: the tests enable
     /// more features of some dependencies, so a second run would compile most crates again.
-    pub fn compile(workspace: &Workspace) -> Result<Vec<Self>> {
-        Self::compile_targets(workspace, &["--bins", "--tests"])
+    pub fn compile(workspace: &Workspace, suites: &BTreeSet<Suite>) -> Result<Vec<Self>> {
+        let mut targets = vec!["--bins", "--tests"];
+        // Only other suites test the programs for weak memory, which take a minute to compile.
+        if suites.iter().all(|suite| suite::DEFAULT.contains(suite)) {
+            targets.push("--features=lb-weak-object/empty");
+        }
+        Self::compile_targets(workspace, &targets)
     }
 
     /// Compiles the targets that these arguments of cargo select, and returns the test binaries.

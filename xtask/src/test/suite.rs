@@ -10,7 +10,7 @@ pub enum Suite {
     Unit,
     /// the lab tests that need no third-party server
     Lab,
-    /// long runs: chaos, a million connections, a hundred kills, random packets
+    /// long runs: chaos, a million connections, a hundred kills, random packets, the program for arm64
     Endurance,
     /// the installed package in a virtual machine with Debian's kernel and systemd
     Acceptance,
@@ -47,7 +47,7 @@ pub const ENDURANCE_MODULE: &str = "endurance::";
 
 /// Prefixes of the names of the tests in `tests/it`. The first match decides. A test without a match
 /// belongs to [`Suite::Lab`].
-const PREFIXES: [(&str, Suite); 24] = [
+const PREFIXES: [(&str, Suite); 25] = [
     ("packaging::ansible::lint_", Suite::Tools),
     ("packaging::ansible::", Suite::Ansible),
     ("packaging::acceptance::", Suite::Acceptance),
@@ -57,6 +57,7 @@ const PREFIXES: [(&str, Suite); 24] = [
     ("examples::raft::", Suite::Lab),
     ("examples::the_program_accepts_every_key", Suite::Package),
     ("examples::", Suite::Servers),
+    ("kernel::order::", Suite::Endurance),
     ("other_kernels::oldest::", Suite::OldestKernel),
     ("packaging::helm::", Suite::Tools),
     ("packaging::kubernetes::manifests_", Suite::Tools),

@@ -84,12 +84,11 @@ pub struct Kernel {
 }
 
 impl Kernel {
-    /// Loads the programs. `partial` selects whether they finish partial checksums or keep them.
-    /// All tables are empty.
+    /// Creates the maps. `partial` selects whether the programs finish partial checksums or keep
+    /// them. All tables are empty.
     ///
     /// # Errors
-    /// The kernel object does not exist, or the kernel rejects it. The error includes the end of
-    /// the verifier's log.
+    /// The kernel object does not exist, or the kernel rejects a map.
     pub fn load(partial: PartialChecksum) -> Result<Self> {
         Self::with_table_sizes(partial, TableSizes::DEFAULT)
     }
@@ -159,6 +158,7 @@ impl Kernel {
             PartialChecksum::Keep => 1,
         };
         let mut loader = EbpfLoader::new();
+        loader.btf(None);
         for switch in switches {
             loader.override_global(switch, &1_u8, true);
         }
@@ -177,16 +177,6 @@ impl Kernel {
             .map_max_entries("AFFINITIES_V6", lru)
             .load(object)
             .context("cannot load the BPF programs")?;
-        let load_error =
-            |name, error| anyhow::anyhow!("cannot load the BPF program {name}: {error:#}");
-        for name in ["lb", "lb_reap_v4"] {
-            let xdp: &mut Xdp = program_mut(&mut ebpf, name)?;
-            xdp.load().map_err(|error| load_error(name, error))?;
-        }
-        for name in ["lb_tc", "lb_egress"] {
-            let classifier: &mut SchedClassifier = program_mut(&mut ebpf, name)?;
-            classifier.load().map_err(|error| load_error(name, error))?;
-        }
         let mut kernel = Self {
             maps: Maps::take_all(&mut ebpf)?,
             verdicts: take_map(&mut ebpf, "VERDICTS")?,
@@ -208,29 +198,46 @@ impl Kernel {
     /// Returns the XDP program for incoming packets.
     ///
     /// # Errors
-    /// The object has no such program.
-    pub fn program(&self) -> Result<&Xdp> {
-        program(&self.ebpf, "lb")
+    /// The object has no such program, or the kernel rejects it.
+    pub fn program(&mut self) -> Result<&Xdp> {
+        self.loaded("lb")
     }
 
     /// Returns the TC program for incoming packets.
     ///
     /// # Errors
-    /// The object has no such program.
-    pub fn tc_program(&self) -> Result<&SchedClassifier> {
-        program(&self.ebpf, "lb_tc")
+    /// Same as [`Self::program`].
+    pub fn tc_program(&mut self) -> Result<&SchedClassifier> {
+        self.loaded("lb_tc")
     }
 
     /// Returns the programs, which can run on several CPUs at once, and the tables.
     ///
     /// # Errors
-    /// The object has no such program.
+    /// Same as [`Self::program`].
     pub fn split(&mut self) -> Result<(Programs<'_>, &mut Maps)> {
+        self.program()?;
+        self.loaded::<Xdp>("lb_reap_v4")?;
         let programs = Programs {
             lb: program(&self.ebpf, "lb")?,
             reaper: program(&self.ebpf, "lb_reap_v4")?,
         };
         Ok((programs, &mut self.maps))
+    }
+
+    /// Returns a program. It is loaded for its first use, because the verifier takes longer than
+    /// most tests.
+    fn loaded<'a, P>(&'a mut self, name: &str) -> Result<&'a P>
+    where
+        &'a P: TryFrom<&'a Program, Error = ProgramError>,
+    {
+        let loaded = match self.ebpf.program_mut(name) {
+            Some(Program::Xdp(program)) if program.fd().is_err() => program.load(),
+            Some(Program::SchedClassifier(program)) if program.fd().is_err() => program.load(),
+            _ => Ok(()),
+        };
+        loaded.with_context(|| format!("cannot load the BPF program {name}"))?;
+        program(&self.ebpf, name)
     }
 
     /// Returns the number of packets with this verdict reason.
@@ -270,7 +277,7 @@ impl Kernel {
     /// # Errors
     /// Same as [`Self::run`].
     pub fn run_egress(&mut self, packet: &[u8]) -> Result<ObservedPacket> {
-        let program: &SchedClassifier = program(&self.ebpf, "lb_egress")?;
+        let program: &SchedClassifier = self.loaded("lb_egress")?;
         let (action, frame) = test_run(program, packet)?;
         let changed = self.changed_verdicts()?;
         let reason = match changed[..] {
@@ -312,7 +319,7 @@ impl Kernel {
         run::result_at_xdp(result.return_value, frame.split_off(METADATA), reason)
     }
 
-    fn run_ingress_program(&self, packet: &[u8]) -> Result<(u32, Vec<u8>)> {
+    fn run_ingress_program(&mut self, packet: &[u8]) -> Result<(u32, Vec<u8>)> {
         match self.ingress_hook {
             IngressHook::Xdp => test_run(self.program()?, packet),
             IngressHook::Tc => test_run(self.tc_program()?, packet),
@@ -512,15 +519,6 @@ where
     &'a P: TryFrom<&'a Program, Error = ProgramError>,
 {
     let program = ebpf.program(name);
-    let program = program.with_context(|| format!("no program `{name}`"))?;
-    Ok(program.try_into()?)
-}
-
-fn program_mut<'a, P>(ebpf: &'a mut Ebpf, name: &str) -> Result<&'a mut P>
-where
-    &'a mut P: TryFrom<&'a mut Program, Error = ProgramError>,
-{
-    let program = ebpf.program_mut(name);
     let program = program.with_context(|| format!("no program `{name}`"))?;
     Ok(program.try_into()?)
 }

@@ -5,7 +5,7 @@ use aya::maps::Array;
 use aya::programs::Xdp;
 use lb_common::tables::trace::Trace;
 
-use super::{Kernel, program_mut, run::test_run};
+use super::{Kernel, run::test_run};
 use crate::rows::maps::HasMaps;
 
 impl Kernel {
@@ -14,11 +14,7 @@ impl Kernel {
     /// # Errors
     /// The kernel cannot load or run the program.
     pub fn trace<A: HasMaps>(&mut self, packet: &[u8]) -> Result<Trace<A>> {
-        let program: &mut Xdp = program_mut(&mut self.ebpf, A::TRACER)?;
-        if program.fd().is_err() {
-            program.load()?;
-        }
-        test_run(program, packet)?;
+        test_run(self.loaded::<Xdp>(A::TRACER)?, packet)?;
         let traces = self.ebpf.map(A::TRACES);
         let traces = traces.ok_or_else(|| anyhow::anyhow!("no map {}", A::TRACES))?;
         let traces: Array<_, Trace<A>> = traces.try_into()?;
