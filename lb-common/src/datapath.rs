@@ -138,6 +138,15 @@ pub fn fast_path<A: Address, P: Packet, T: Tables<A>>(
     })
 }
 
+/// Returns the reason for passing a packet of an address family that no service uses.
+#[inline(always)]
+pub fn unused_family_reason<A: Address, P: Packet>(packet: &mut P) -> Reason {
+    match packet.window::<A::Header>() {
+        Some((_, network)) => network.carries_tcp().err().unwrap_or(Reason::NotOurs),
+        None => Reason::Truncated,
+    }
+}
+
 /// Returns the reason for a frame that is too short for a TCP header. The last fragment of a packet
 /// can be that short.
 #[inline(always)]

@@ -7,9 +7,12 @@ use aya_ebpf::bindings::{BPF_RB_AVAIL_DATA, BPF_RB_NO_WAKEUP};
 use aya_ebpf::maps::ring_buf::RingBufEntry;
 use lb_common::tables::RecordEntry;
 use lb_common::tables::flow::Direction;
-use lb_common::tables::log::{ConnectionRecord, EndKind, EndedConnection, LogSampling};
+use lb_common::tables::log::{
+    ConnectionRecord, ENDED_BYTES, EndKind, EndedConnection, LogSampling,
+};
 
-use crate::maps::{ENDED, ENDED_BYTES, LINES};
+use crate::features::{self, FeatureSet};
+use crate::maps::{ENDED, LINES};
 
 /// Which connections are logged. The agent changes this static while the program runs by
 /// overwriting the map `.data`, so that section must contain no other static. The compiler sees no
@@ -23,14 +26,18 @@ static mut LOGGED: LogSampling = LogSampling::OFF;
 /// so it only reads one word.
 #[inline(always)]
 pub fn tracks_connections() -> bool {
-    // SAFETY: the static is valid, and the word is stored as a whole. Volatile, because the agent
-    // changes it, which the compiler cannot see.
-    unsafe { core::ptr::read_volatile(&raw const LOGGED.ended) != 0 }
+    features::has(FeatureSet::CONNECTION_LOG)
+        // SAFETY: the static is valid, and the word is stored as a whole. Volatile, because the
+        // agent changes it, which the compiler cannot see.
+        && unsafe { core::ptr::read_volatile(&raw const LOGGED.ended) != 0 }
 }
 
 /// See [`lb_common::tables::SharedTables::log_sampling`].
 #[inline(always)]
 pub fn log_sampling() -> LogSampling {
+    if !features::has(FeatureSet::CONNECTION_LOG) {
+        return LogSampling::OFF;
+    }
     // SAFETY: the static is valid, and each of its words is stored as a whole. Volatile, because
     // the agent changes it, which the compiler cannot see.
     unsafe { core::ptr::read_volatile(&raw const LOGGED) }

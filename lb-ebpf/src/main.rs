@@ -10,6 +10,7 @@
 #![allow(missing_docs, reason = "a program's entry point is no API")]
 
 mod admission;
+mod features;
 mod flows;
 mod global;
 mod kernel;

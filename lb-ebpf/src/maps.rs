@@ -1,7 +1,7 @@
 //! The BPF maps.
 //!
-//! Sizes are upper limits or defaults. The agent sets the sizes of SLOTS and of the connection
-//! tables from its configuration, before it loads the program.
+//! Sizes are upper limits or defaults. The agent sets the sizes of the large maps from its
+//! configuration, before it loads the program.
 
 use aya_ebpf::macros::map;
 use aya_ebpf::maps::lpm_trie::LpmTrie;
@@ -10,13 +10,14 @@ use lb_common::policy::steer::PacketContext;
 use lb_common::tables::Affinity;
 use lb_common::tables::counters::{REASONS_STRIDE, TargetCounters, Traffic};
 use lb_common::tables::event::{Budget, Urgency};
+use lb_common::tables::features::FeatureSet;
 use lb_common::tables::filter::AddressFilter;
 use lb_common::tables::flow::{Flow, FlowKey, HalfOpenFlow};
 use lb_common::tables::flow_buckets::{FlowBucket, FlowElement, TableControl};
 use lb_common::tables::layout::{MAC_CACHE_CAPACITY, MACS_CAPACITY};
-use lb_common::tables::limit::SourceState;
+use lb_common::tables::limit::{CLIENTS_CAPACITY, SourceState};
 use lb_common::tables::link::LinkMtu;
-use lb_common::tables::log::{ConnectionRecord, LogCounters};
+use lb_common::tables::log::{ConnectionRecord, ENDED_BYTES, LogCounters};
 use lb_common::tables::peers::{NextPeer, PEER_NICS_CAPACITY, SENDERS_CAPACITY, Tag};
 use lb_common::tables::proxy::{Host, Origin};
 use lb_common::tables::queue::{AdmissionTarget, QueuedFrame, RECENT_SYNS_CAPACITY, WaitingUntil};
@@ -34,9 +35,6 @@ use lb_common::wire::fragment::FragmentKey;
 /// BPF_F_NO_PREALLOC. An LPM trie requires this flag. SOCKETS and RECORDS use it so that their
 /// entries only take memory while they exist.
 const NO_PREALLOC: u32 = aya_ebpf::bindings::BPF_F_NO_PREALLOC;
-
-/// Size of ENDED: room for about 15,000 entries.
-pub const ENDED_BYTES: u32 = 1 << 21;
 
 /// BPF_F_MMAPABLE: the agent maps such arrays into its memory.
 const MMAPABLE: u32 = aya_ebpf::bindings::BPF_F_MMAPABLE;
@@ -91,9 +89,9 @@ family_maps! {
     prefixes, PREFIXES: LpmTrie<Prefix<A>, Rule> =
         LpmTrie::with_max_entries(PREFIXES_CAPACITY, NO_PREALLOC);
     sources, SOURCES: LruHashMap<SourceKey<A>, SourceState> =
-        LruHashMap::with_max_entries(1 << 16, 0);
+        LruHashMap::with_max_entries(CLIENTS_CAPACITY, 0);
     affinities, AFFINITIES: LruHashMap<SourceKey<A>, Affinity> =
-        LruHashMap::with_max_entries(1 << 16, 0);
+        LruHashMap::with_max_entries(CLIENTS_CAPACITY, 0);
     /// Only connections that are logged use memory here.
     records, RECORDS: HashMap<FlowKey<A>, ConnectionRecord> =
         HashMap::with_max_entries(1 << 17, NO_PREALLOC);
@@ -116,17 +114,20 @@ family_maps! {
     host, HOST: Array<Host<A>> = Array::with_max_entries(1, 0);
 }
 
+/// The features that the tables may need. No program reads this map: it is for the next agent.
+#[map]
+pub static FEATURES: Array<FeatureSet> = Array::with_max_entries(1, 0);
 /// Addresses and ports that may be ours.
 #[map]
 pub static ADDRESSES: Array<AddressFilter> = Array::with_max_entries(1, 0);
 /// Ethernet addresses of this host, as [`Mac::key`](lb_common::wire::addr::Mac::key). If the list
 /// is complete, the map also contains the key
-/// [`MACS_KNOWN`](lb_common::tables::layout::MACS_KNOWN). The map is not pinned, because the agent
+/// [`MACS_KNOWN`](lb_common::tables::layout::MACS_KNOWN). The map is not adopted, because the agent
 /// fills it at startup.
 #[map]
 pub static MACS: HashMap<u64, u32> = HashMap::with_max_entries(MACS_CAPACITY, 0);
 /// Keys of MACS, each at its [`mac_cache_index`](lb_common::tables::layout::mac_cache_index), so
-/// that most packets need no lookup in that hash map. Not pinned.
+/// that most packets need no lookup in that hash map. Not adopted.
 #[map]
 pub static MAC_CACHE: Array<u64> = Array::with_max_entries(MAC_CACHE_CAPACITY, 0);
 /// The MTUs of the NICs, each at its [`LinkMtu::index`].
@@ -160,7 +161,7 @@ pub static SERVICE_LOAD: Array<u32> = Array::with_max_entries(ServiceId::ROOM_MI
 #[map]
 pub static TURNS: Array<u32> = Array::with_max_entries(ServiceId::ROOM_MIN, 0);
 
-/// Timeouts of closed connections. Not pinned, because the agent sets them whenever its
+/// Timeouts of closed connections. Not adopted, because the agent sets them whenever its
 /// configuration changes.
 #[map]
 pub static TIMEOUTS: Array<Timeouts> = Array::with_max_entries(1, 0);
@@ -197,7 +198,7 @@ pub static QUEUED: RingBuf = RingBuf::with_byte_size(1 << 20, 0);
 pub static RECENT_SYNS: PerCpuArray<QueuedFrame> =
     PerCpuArray::with_max_entries(RECENT_SYNS_CAPACITY, 0);
 /// A deadline for each service. Before the deadline, new connections must wait behind those in the
-/// service's queue. The map is not pinned, because the values expire.
+/// service's queue. The map is not adopted, because the values expire.
 #[map]
 pub static WAITING: Array<WaitingUntil> = Array::with_max_entries(ServiceId::CAPACITY, 0);
 /// The sockets that were sent to the proxy. The agent sets the size.

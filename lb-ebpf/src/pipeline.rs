@@ -15,6 +15,7 @@ use lb_common::tables::verdict::{Reason, Verdict};
 use lb_common::wire::addr::{Ipv4, Ipv6};
 use lb_common::wire::eth::EthernetHeader;
 
+use crate::features::{self, FeatureSet};
 use crate::packet::Hook;
 use crate::policy::Policy;
 use crate::replicate::has_peer;
@@ -57,6 +58,10 @@ fn process_packet<A: AddressFamily, P: Hook>(packet: &mut P) -> i32
 where
     Policy<A>: PolicySteps,
 {
+    if !features::has(A::FEATURE) {
+        let reason = datapath::unused_family_reason::<A, P>(packet);
+        return pass(packet, reason);
+    }
     if log::tracks_connections() {
         count_bytes::<A, P>(packet);
     }
@@ -75,7 +80,7 @@ where
     if has_peer() && result == NEEDS_POLICY && context.may_be_relayed() {
         relay::<A, P>(packet, context);
     }
-    if context.verdict.reason == Reason::Fragment {
+    if !admission::is_admission() && context.verdict.reason == Reason::Fragment {
         let ifindex = process_fragment::<A, P>(packet);
         // The steps have changed the context through references of their own.
         let unfinished = Verdict::without_service(Reason::Unfinished);
@@ -92,14 +97,14 @@ where
     if context.has_new_options != 0 {
         write_options::<A, P>(packet, context);
     }
-    if context.edit.kind != Edit::None {
+    if has_edit(context) {
         apply_edit::<A, P>(packet, context);
     }
     let ifindex = match context.verdict.reason {
         reason if refusals != 0 && reason.is_forwarded() => {
             forward_refusal::<A, P>(packet, context)
         }
-        Reason::NotTcp => translate::<A, P>(packet, context),
+        Reason::NotTcp if !admission::is_admission() => translate::<A, P>(packet, context),
         _ => apply_verdict::<A, P>(packet, context),
     };
     if has_peer() && refusals == 0 && context.has_tag() {
@@ -118,6 +123,14 @@ fn count_bytes<A: AddressFamily, P: Packet>(packet: &mut P) -> bool {
 /// parses the packet, and returns [`NEEDS_POLICY`] or [`HAS_VERDICT`].
 #[inline(never)]
 fn fast_path_or_parse<A: AddressFamily, P: Hook>(packet: &mut P) -> i32 {
+    // The queue only has whole TCP segments that open a connection, so the verifier can skip the
+    // code for all other packets.
+    if admission::is_admission() {
+        return match parse::<A, P>(packet) {
+            true => NEEDS_POLICY,
+            false => pass(packet, Reason::Unfinished),
+        };
+    }
     let partial = packet.partial_checksum();
     match datapath::fast_path::<A, _, _>(packet, &Maps, partial, kernel::now) {
         FastPath::Forwarded(result) => {
@@ -161,6 +174,11 @@ fn write_tag<A: AddressFamily, P: Hook>(packet: &mut P, context: &PacketContext<
 #[inline(never)]
 fn write_options<A: AddressFamily, P: Packet>(packet: &mut P, context: &PacketContext<A>) -> bool {
     datapath::write_options(packet, context)
+}
+
+#[inline(always)]
+fn has_edit<A>(context: &PacketContext<A>) -> bool {
+    features::has(FeatureSet::PROXY_HEADER) && context.edit.kind != Edit::None
 }
 
 #[inline(never)]
@@ -263,7 +281,8 @@ fn process_reply<A: AddressFamily, P: Hook>(packet: &mut P) -> Option<PacketResu
 where
     Policy<A>: PolicySteps,
 {
-    let has_verdict = parse_reply::<A, P>(packet)
+    let has_verdict = features::has(A::FEATURE)
+        && parse_reply::<A, P>(packet)
         && (steer::steer_reply(&mut Policy::<A>(PhantomData))
             || (has_peer() && relay_reply::<A, P>(packet)));
     if !has_verdict {
@@ -278,7 +297,7 @@ where
     if context.has_new_options != 0 {
         write_options::<A, P>(packet, context);
     }
-    if context.edit.kind != Edit::None {
+    if has_edit(context) {
         apply_edit::<A, P>(packet, context);
     }
     let mut ifindex = apply_verdict::<A, P>(packet, context);

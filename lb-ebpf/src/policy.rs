@@ -29,6 +29,10 @@ macro_rules! policy {
                 $is_logging
             }
             #[inline(always)]
+            fn sends_headers(&self) -> bool {
+                crate::features::has(crate::features::FeatureSet::PROXY_HEADER)
+            }
+            #[inline(always)]
             fn has_peers(&self) -> bool {
                 crate::replicate::has_peer()
             }

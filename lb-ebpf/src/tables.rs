@@ -33,6 +33,7 @@ use lb_common::wire::fragment::FragmentKey;
 use lb_common::wire::frame::Headers;
 use lb_common::wire::network::NetworkHeader as _;
 
+use crate::features::{self, FeatureSet};
 use crate::flows::{self, FlowRef, Flows, HalfOpenFlows, Table};
 use crate::global::{from_words, global, global_with_key};
 use crate::log::{self, LogEntry, RecordRef};
@@ -58,8 +59,9 @@ static mut HAS_SOURCES: u32 = 1;
 
 #[inline(always)]
 fn has_sources() -> bool {
-    // SAFETY: the static is valid, and read as a whole word.
-    unsafe { core::ptr::read_volatile(&raw const HAS_SOURCES) != 0 }
+    features::has(FeatureSet::SOURCE_LIMITS)
+        // SAFETY: the static is valid, and read as a whole word.
+        && unsafe { core::ptr::read_volatile(&raw const HAS_SOURCES) != 0 }
 }
 
 /// -EEXIST.
@@ -376,6 +378,7 @@ pub trait AddressFamily: Address {
     type HalfOpenFlows: Table<Address = Self, Entry = HalfOpenFlow<Self>>;
 
     const MAPS: FamilyMaps<Self>;
+    const FEATURE: FeatureSet;
 
     /// See [`choose::free_target`]. Returns the target's ID in the lower 32 bits and its generation
     /// in the upper 32 bits. Returns 0 if the target is not available.
@@ -403,12 +406,13 @@ pub trait AddressFamily: Address {
 }
 
 macro_rules! address_family {
-    ($address:ty, $maps:ident, $suffix:literal, $key:tt, $candidate:tt) => {
+    ($address:ty, $name:ident, $suffix:literal, $key:tt, $candidate:tt) => {
         impl AddressFamily for $address {
             type Flows = Flows<Self>;
             type HalfOpenFlows = HalfOpenFlows<Self>;
 
-            const MAPS: FamilyMaps<Self> = $maps;
+            const MAPS: FamilyMaps<Self> = $name;
+            const FEATURE: FeatureSet = FeatureSet::$name;
 
             global!($suffix; fn free_target(slot: u32, last_tried: u32, tried_earlier: u32) -> u64 {
                 let tried = TriedServers {
@@ -640,7 +644,7 @@ impl<A: AddressFamily> Tables<A> for Maps {
     #[inline(always)]
     fn source_or_insert(&self, key: &SourceKey<A>) -> Option<SourceRef> {
         let existing = self.find_source(key);
-        if existing.is_some() {
+        if existing.is_some() || !features::has(FeatureSet::SOURCE_LIMITS) {
             return existing;
         }
         // The static is only written once, because all CPUs read its cache line for every packet.
@@ -667,6 +671,9 @@ impl<A: AddressFamily> Tables<A> for Maps {
 
     #[inline(always)]
     fn affinity(&self, key: &SourceKey<A>) -> Option<Affinity> {
+        if !features::has(FeatureSet::AFFINITY) {
+            return None;
+        }
         copy(A::MAPS.affinities.get_ptr(key))
     }
 

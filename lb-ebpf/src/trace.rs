@@ -2,7 +2,7 @@
 //! tables.
 //!
 //! The agent loads this program when it is needed, with its own copy of each map that is not
-//! pinned. So the packet context and the trace are not shared with other programs. Runs do not
+//! adopted. So the packet context and the trace are not shared with other programs. Runs do not
 //! overlap.
 
 use core::marker::PhantomData;

@@ -113,6 +113,8 @@ macro_rules! define_steps {
         pub trait PolicySteps {
             /// Returns true if the connection log is on.
             fn is_logging(&self) -> bool;
+            /// Returns false if no connection has a header of the PROXY protocol.
+            fn sends_headers(&self) -> bool;
             /// Returns true if there are other balancers.
             fn has_peers(&self) -> bool;
             /// Returns true if the urgent pointer is not 0, so it may be a tag.
@@ -130,6 +132,9 @@ macro_rules! define_steps {
         impl<A: Address, T: Tables<A>> PolicySteps for DirectSteps<'_, A, T> {
             fn is_logging(&self) -> bool {
                 !self.0.log_sampling().is_off()
+            }
+            fn sends_headers(&self) -> bool {
+                true
             }
             fn has_peers(&self) -> bool {
                 self.0.has_peers()
@@ -233,7 +238,11 @@ fn finish(steps: &mut impl PolicySteps) {
     if needed & MAY_BE_MULTIPATH != 0 {
         steps.hide_multipath();
     }
-    if needed & MAY_HAVE_HEADER != 0 && steps.find_pending_header() && steps.write_header() {
+    if steps.sends_headers()
+        && needed & MAY_HAVE_HEADER != 0
+        && steps.find_pending_header()
+        && steps.write_header()
+    {
         steps.insert_header();
     }
     if steps.is_logging() {

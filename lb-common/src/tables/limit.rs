@@ -3,6 +3,9 @@
 use crate::tables::flow::Tick;
 use crate::tables::target::{Generation, TargetId};
 
+/// Number of entries in SOURCES, and in AFFINITIES.
+pub const CLIENTS_CAPACITY: u32 = 1 << 16;
+
 /// The value of SOURCES: state of a client address at one service.
 #[repr(C)]
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug, Default)]

@@ -5,6 +5,9 @@
 use crate::tables::target::TargetId;
 use crate::wire::addr::{Ipv6, Port};
 
+/// Size of ENDED: room for about 15,000 entries.
+pub const ENDED_BYTES: u32 = 1 << 21;
+
 /// Which connections are logged. A value of N logs one in N connections, so 1 logs all of them. A
 /// value of 0 logs none. Connections are selected by a hash of their addresses and ports, so that
 /// several balancers select the same connections.

@@ -7,6 +7,7 @@
 pub mod clock;
 pub mod counters;
 pub mod event;
+pub mod features;
 pub mod filter;
 pub mod flow;
 pub mod flow_buckets;

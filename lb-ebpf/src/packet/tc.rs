@@ -34,6 +34,7 @@ use lb_common::wire::network::NetworkHeader;
 use lb_common::wire::tcp::{TcpHeader, TcpOptions};
 
 use super::{Buffer as _, Frame, Hook, socket_lookup};
+use crate::features::{self, FeatureSet};
 use crate::kernel;
 
 /// Largest number of bytes that are read: an ICMPv6 error about a TCP packet, after an Ethernet
@@ -368,6 +369,9 @@ impl Packet for TcPacket {
 
     #[inline(always)]
     fn encapsulate<N: NetworkHeader>(&mut self, outer: &N) -> Option<()> {
+        if !features::has(FeatureSet::TUNNELS) {
+            return None;
+        }
         // With these flags, the kernel knows how to divide the inner packet into segments.
         let flags = if N::ETHER_TYPE == EthernetHeader::IPV4 {
             BPF_F_ADJ_ROOM_ENCAP_L3_IPV4

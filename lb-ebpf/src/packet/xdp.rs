@@ -16,10 +16,11 @@ use lb_common::wire::addr::Address;
 use lb_common::wire::checksum::{ChecksumForm, Sum};
 use lb_common::wire::eth::{EthernetHeader, VlanTag};
 use lb_common::wire::frame::Headers;
-use lb_common::wire::network::NetworkHeader as _;
+use lb_common::wire::network::NetworkHeader;
 use lb_common::wire::tcp::TcpOptions;
 
 use super::{Buffer as _, Frame, Hook, socket_lookup};
+use crate::features::{self, FeatureSet};
 use crate::{admission, kernel};
 
 /// Largest number of bytes that are summed by one helper call.
@@ -298,5 +299,10 @@ impl Packet for XdpPacket {
         // SAFETY: `at` has checked the range, and for the alignment see `Buffer::windows`.
         unsafe { header_start.write(*header) };
         Some(())
+    }
+
+    #[inline(always)]
+    fn encapsulate<N: NetworkHeader>(&mut self, outer: &N) -> Option<()> {
+        features::has(FeatureSet::TUNNELS).then(|| self.prepend(outer))?
     }
 }

@@ -1,6 +1,6 @@
 //! What `lb` shows: counters, logs, events, traces, the web page and metrics.
 
-mod connection_log;
+pub mod connection_log;
 mod counters;
 mod endurance;
 mod haproxy_tools;

@@ -141,14 +141,14 @@ fn a_larger_slots_map_replaces_the_old_one_and_connections_survive() {
         let listen = SocketAddrV4::new(address::VIP, port);
         site.client().enter(|| request_node_id(listen)).unwrap();
     }
-    let has_old_slots_map = |path: &Path| {
+    let has_second_slots_map = |path: &Path| {
         fs::read_dir(path)
             .unwrap()
             .flatten()
-            .any(|pin| pin.file_name() == "SLOTS_BEFORE")
+            .any(|pin| pin.file_name() == "next-SLOTS")
     };
     for pins in fs::read_dir(site.lab.bpffs().join("lb")).unwrap().flatten() {
-        assert!(!has_old_slots_map(&pins.path()));
+        assert!(!has_second_slots_map(&pins.path()));
     }
 }
 

@@ -87,16 +87,16 @@ pub fn half_lengths(config: &Config) -> HalfLengths {
     half_lengths.collect()
 }
 
-/// Returns the size of the slot table. It is a power of two, so that the order of the services does
-/// not matter. Even with the maximum number of services and targets, it is at most 2^29 slots.
-pub fn slot_table_size(half_lengths: &HalfLengths) -> u32 {
+/// Returns the number of slots that all services need together.
+pub fn used_slots(half_lengths: &HalfLengths) -> u64 {
     let slots = half_lengths.values();
     let slots = slots.map(|length| length.map_or(1, |length| 2 * u64::from(length)));
-    let entries = slots.sum::<u64>().next_power_of_two();
-    u32::try_from(entries).unwrap_or(u32::MAX).max(SLOTS_MIN)
+    slots.sum()
 }
 
-/// Returns the size of the slot table for a configuration.
-pub fn slot_table_size_for(config: &Config) -> u32 {
-    slot_table_size(&half_lengths(config))
+/// Returns the number of slots that services may use. It is a power of two, so that the order of the services does
+/// not matter. Even with the maximum number of services and targets, it is at most 2^29 slots.
+pub fn slot_table_size(half_lengths: &HalfLengths) -> u32 {
+    let entries = used_slots(half_lengths).next_power_of_two();
+    u32::try_from(entries).unwrap_or(u32::MAX).max(SLOTS_MIN)
 }

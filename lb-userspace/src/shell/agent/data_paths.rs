@@ -17,8 +17,8 @@ use tracing::{info, warn};
 use crate::shell::agent::detach::VIP_NICS_FILE;
 use crate::shell::agent::kernel_path::{KernelPath, open_tables};
 use crate::shell::agent::run::{RunError, io_error};
-use crate::shell::kernel::load::Datapath;
 use crate::shell::kernel::load::leftovers::Leftover;
+use crate::shell::kernel::load::{Datapath, Needs};
 use crate::shell::kernel::sockets::ProxyHook;
 use crate::shell::network::host_checks::MissedClients;
 use crate::shell::network::interface::Interface;
@@ -31,6 +31,7 @@ use crate::shell::operator::trace::Tracer;
 use crate::shell::paths::{ConnectionQueue, PathReader};
 use crate::shell::peers::{OwnHost, PeerLink, PeerRequest};
 use crate::shell::process::host_events::HostEvents;
+use crate::shell::process::log::with_causes;
 use crate::shell::process::state_file;
 use crate::shell::proxy::{Inheritance, Proxy};
 
@@ -137,9 +138,8 @@ impl DataPaths {
         let vips = vips.map(|nics| VipManager::start(nics, host_events.clone()));
         let vips = vips.transpose().map_err(io_error("announce the VIPs"))?;
         let missed_clients = MissedClients::default();
-        let pinned_maps = datapath.as_ref().map(Datapath::pinned_maps);
         let tracer = Tracer::new(
-            pinned_maps,
+            datapath.as_ref().map(Datapath::current),
             proxy.reader(),
             nics.clone(),
             missed_clients.clone(),
@@ -236,15 +236,25 @@ impl DataPaths {
         }
     }
 
-    /// Returns the number of slots and of services that the kernel's maps have room for.
-    pub(super) fn kernel_room(&self) -> Option<(usize, u32)> {
-        let tables = &self.kernel.as_ref()?.tables;
-        Some((tables.slots(), tables.service_room()))
+    /// Returns the number of services that the kernel's maps have room for.
+    pub(super) fn service_room(&self) -> Option<u32> {
+        Some(self.kernel.as_ref()?.tables.service_room())
     }
 
-    /// Checks that the proxy can listen for `config`.
-    pub(super) fn prepare(&mut self, config: &Config) -> Result<(), String> {
-        self.proxy.prepare(config)
+    /// Prepares the data paths for `config`: gives the kernel the programs and maps that it needs,
+    /// and checks that the proxy can listen. The inner error is a reason to reject `config`.
+    pub(super) async fn prepare(
+        &mut self,
+        config: &Config,
+    ) -> Result<Result<(), String>, RunError> {
+        if let Some(kernel) = &mut self.kernel {
+            let (needs, events) = (Needs::of_config(config), &self.host_events);
+            match kernel.datapath.load_extension(needs, config, events) {
+                Ok(extension) => kernel.extend(extension, events).await?,
+                Err(error) => return Ok(Err(with_causes(&error))),
+            }
+        }
+        Ok(self.proxy.prepare(config))
     }
 
     /// Applies a new configuration, before its plan.
@@ -274,7 +284,9 @@ impl DataPaths {
         let causes = reset_targets.clone().map(|id| (id, agent.reset_cause(id)));
         self.connection_log.record_reset_causes(causes);
         if let Some(kernel) = &mut self.kernel {
-            kernel.apply(plan, reset_targets.collect(), agent).await?;
+            kernel
+                .apply(plan, reset_targets.collect(), agent, &self.host_events)
+                .await?;
         }
         self.proxy.apply(plan);
         Ok(())

@@ -20,7 +20,7 @@ use crate::shell::kernel::flows::{
     FlowMaps, FlowResets, FlowSweeper, FlowTimeouts, KnownPeers, Sweep, Urgency,
 };
 use crate::shell::kernel::link_mtus::LinkMtus;
-use crate::shell::kernel::load::Datapath;
+use crate::shell::kernel::load::{Datapath, Extension, Needs};
 use crate::shell::kernel::own_macs::OwnMacs;
 use crate::shell::kernel::queue::QueueMaps;
 use crate::shell::kernel::sockets::{SocketResets, SocketTable};
@@ -101,7 +101,7 @@ impl KernelPath {
             warn!(%error, "cannot print the log of the kernel program");
         }
         let (queue, retries) = QueueMaps::take(&mut datapath)?;
-        let log = LogMaps::open(&mut datapath)?;
+        let log = LogMaps::open(&datapath)?;
         let last_sweep = Arc::new(Mutex::new(Arc::new(Sweep::default())));
         let sweep = Arc::clone(&last_sweep);
         let known_peers = Arc::new(KnownPeers::new(config.peers.is_some()));
@@ -117,13 +117,10 @@ impl KernelPath {
             let usage = UsageMonitor::new(Counters::open(&datapath)?, history.clone());
             let others = (SocketTable::open(&datapath)?, proxy);
             let on_sweep = report_sweeps(Arc::clone(&last_sweep), events.clone(), usage, others);
-            let table = FlowMaps::open(&mut datapath)?;
+            let table = FlowMaps::open(&datapath)?;
             let resets = FlowResets::start(table, frame_socket, known_peers, retries);
             let resets = resets.map_err(io_error("start the thread that resets connections"))?;
-            let (table, timeouts) = (
-                FlowMaps::open(&mut datapath)?,
-                flow_timeouts(config, installed),
-            );
+            let (table, timeouts) = (FlowMaps::open(&datapath)?, flow_timeouts(config, installed));
             let adopted = installed.targets.keys().copied().collect();
             FlowSweeper::start(table, resets, timeouts, adopted, on_sweep)
                 .map_err(io_error("start the thread for the connection tables"))?
@@ -188,6 +185,19 @@ impl KernelPath {
         }
     }
 
+    /// Attaches the programs of an `extension`, if there is one.
+    pub(super) async fn extend(
+        &mut self,
+        extension: Option<Extension>,
+        events: &HostEvents,
+    ) -> Result<(), RunError> {
+        if let Some(extension) = extension {
+            self.datapath.extend(extension, events).await?;
+            self.tables.reopen(&self.datapath)?;
+        }
+        Ok(())
+    }
+
     /// Applies a new configuration, before its plan.
     pub(super) fn configure(&self, config: &Config) {
         self.watched_addresses
@@ -226,7 +236,11 @@ impl KernelPath {
         plan: &[Op],
         reset_targets: Vec<TargetId>,
         agent: &Agent,
+        events: &HostEvents,
     ) -> Result<(), RunError> {
+        let needs = Needs::of_plan(plan);
+        let extension = (self.datapath).load_extension(needs, agent.config(), events)?;
+        self.extend(extension, events).await?;
         if plan.iter().any(Op::reaches_this_host) {
             self.attach_egress().await;
         }

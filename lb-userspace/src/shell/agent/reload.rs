@@ -8,7 +8,7 @@ use std::fmt;
 use std::time::Instant;
 
 use lb_api::{AgentEvent, EventKind, OverrideStatus};
-use lb_config::{Config, LoadError, Member, PoolName, ResolvedHosts, ServerKey, slot_count};
+use lb_config::{Config, LoadError, Member, PoolName, ResolvedHosts, ServerKey};
 use lb_engine::{Event, Notice};
 use tracing::{error, info};
 
@@ -31,11 +31,10 @@ struct BlockedChanges {
 }
 
 impl BlockedChanges {
-    /// Returns the blocked changes between `old` and `new`. `slots` is the number of entries in the
-    /// BPF map `SLOTS`, and `services` the number of services for which the maps have room.
-    fn find(old: &Config, new: &Config, slots: usize, services: u32) -> Self {
+    /// Returns the blocked changes between `old` and `new`. `services` is the number of services
+    /// for which the maps have room.
+    fn find(old: &Config, new: &Config, services: u32) -> Self {
         let (old_families, new_families) = (Families::of(old), Families::of(new));
-        let too_many_slots = slot_count::slot_table_size_for(new) as usize > slots;
         // After an upgrade, the agent may already have more services than `services`.
         let max_services = old.services.len().max(services as usize);
         let restart = [
@@ -48,10 +47,6 @@ impl BlockedChanges {
             ),
             ("peers", old.peers != new.peers),
             ("snat", old.snat != new.snat),
-            (
-                "more services than the slot table has room for",
-                too_many_slots,
-            ),
         ];
         let table_sizes = |config: &Config| (config.limits.connections, config.limits.half_open);
         let new_tables = [
@@ -119,8 +114,13 @@ impl Balancer {
         file: Result<ValidFile, LoadError>,
         waiters: Vec<ReloadWaiter>,
     ) -> Result<(), RunError> {
-        let file = file.map_err(|error| error.to_string());
-        let checked = file.and_then(|file| Ok((self.layers_with_file(file.config)?, file.text)));
+        let checked = match file {
+            Ok(ValidFile { config, text, .. }) => {
+                let prepared = self.prepare_file(config).await?;
+                prepared.map(|prepared| (prepared, text))
+            }
+            Err(error) => Err(error.to_string()),
+        };
         let outcome = match checked {
             Ok(((layers, config), text)) => {
                 (self.reload_error, self.uses_last_valid_file) = (None, false);
@@ -214,9 +214,8 @@ impl Balancer {
     pub(super) fn effective_config(&self, layers: &ConfigLayers) -> Result<Config, String> {
         let config = layers.effective(current_time());
         config.check_wildcard_loops()?;
-        let room = self.paths.kernel_room();
-        let (slots, services) = room.unwrap_or((usize::MAX, u32::MAX));
-        let mut blocked = BlockedChanges::find(&self.config, &config, slots, services);
+        let room = self.paths.service_room();
+        let mut blocked = BlockedChanges::find(&self.config, &config, room.unwrap_or(u32::MAX));
         // The proxy's tables grow as needed.
         blocked.new_tables.retain(|_| room.is_some());
         match blocked.restart.is_empty() && blocked.new_tables.is_empty() {
@@ -226,8 +225,12 @@ impl Balancer {
     }
 
     /// Returns the layers with the configuration file replaced by `file`, and the effective
-    /// configuration.
-    fn layers_with_file(&mut self, file: Config) -> Result<(ConfigLayers, Config), String> {
+    /// configuration, for which it prepares the data paths. The inner error is a reason to reject
+    /// the file.
+    async fn prepare_file(
+        &mut self,
+        file: Config,
+    ) -> Result<Result<(ConfigLayers, Config), String>, RunError> {
         let mut layers = ConfigLayers {
             file,
             ..self.layers.clone()
@@ -236,13 +239,20 @@ impl Balancer {
             .hosts
             .update(&layers.overrides.add_host_names(&layers.file));
         let dropped = layers.overrides.remove_invalid(&layers.without_overrides());
-        let config = self.effective_config(&layers);
-        let config = config.and_then(|config| self.paths.prepare(&config).map(|()| config));
-        let config = config.map_err(|blocked| {
-            format!("{}: {blocked}; nothing has changed", self.options.source)
-        })?;
-        overrides::log_dropped(dropped);
-        Ok((layers, config))
+        let config = match self.effective_config(&layers) {
+            Ok(config) => self.paths.prepare(&config).await?.map(|()| config),
+            blocked => blocked,
+        };
+        Ok(match config {
+            Ok(config) => {
+                overrides::log_dropped(dropped);
+                Ok((layers, config))
+            }
+            Err(why) => Err(format!(
+                "{}: {why}; nothing has changed",
+                self.options.source
+            )),
+        })
     }
 
     /// Applies an operator's change to a server, which lasts until it is cleared. Returns the changed
@@ -450,10 +460,8 @@ mod tests {
     fn changes_that_need_a_restart_are_listed() {
         let file = format!("interface = \"eth0\"\n{SMALLEST_CONFIG}");
         let old = config(&file);
-        let slots = slot_count::slot_table_size_for(&old) as usize;
-        let changes_after = |from: &str, to: &str| {
-            BlockedChanges::find(&old, &config(&file.replace(from, to)), slots, 1)
-        };
+        let changes_after =
+            |from: &str, to: &str| BlockedChanges::find(&old, &config(&file.replace(from, to)), 1);
         let none = || BlockedChanges {
             restart: Vec::new(),
             new_tables: Vec::new(),
@@ -485,15 +493,13 @@ mod tests {
             .replace("10.0.0.11:80", v6)
             .replace("10.0.0.100:80", "[fd00::100]:80");
         let first = tables("the first IPv6 service");
-        assert_eq!(BlockedChanges::find(&old, &config(&v6), slots, 1), first);
-        let full = restart("more services than the slot table has room for");
-        assert_eq!(BlockedChanges::find(&old, &old, slots - 1, 1), full);
+        assert_eq!(BlockedChanges::find(&old, &config(&v6), 1), first);
         let second =
             "\n[service.second]\nlisten = \"10.0.0.100:81\"\npool = \"p\"\nroute = \"any\"\n";
         let two = config(&(file.clone() + second));
         let many = tables("more services than the BPF maps have room for");
-        assert_eq!(BlockedChanges::find(&old, &two, slots, 1), many);
-        assert_eq!(BlockedChanges::find(&two, &two, slots, 1), none());
+        assert_eq!(BlockedChanges::find(&old, &two, 1), many);
+        assert_eq!(BlockedChanges::find(&two, &two, 1), none());
     }
 
     #[test]

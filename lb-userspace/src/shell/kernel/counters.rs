@@ -15,7 +15,7 @@ use lb_common::tables::verdict::Reason;
 
 use crate::shell::kernel::bpf_syscall::MapWalk;
 use crate::shell::kernel::events;
-use crate::shell::kernel::load::{Datapath, OpenError};
+use crate::shell::kernel::load::{Current, Datapath, OpenError};
 
 /// Number of entries that one system call reads.
 const ENTRIES_PER_CALL: usize = 4096;
@@ -27,10 +27,8 @@ const TARGETS_PER_CALL: usize = 64;
 /// The maps with the counters.
 pub struct Counters {
     verdicts: PerCpuArray<MapData, Traffic>,
-    services: MapData,
-    traffic: MapData,
-    targets: MapData,
-    resets: MapData,
+    /// Has the counters of services and targets.
+    current: Current,
     load: MapData,
 }
 
@@ -52,10 +50,7 @@ impl Counters {
     pub fn open(datapath: &Datapath) -> Result<Self, OpenError> {
         Ok(Self {
             verdicts: datapath.reopen_typed_map("VERDICTS")?,
-            services: datapath.reopen_map("SERVICE_VERDICTS")?,
-            traffic: datapath.reopen_map("TARGET_TRAFFIC")?,
-            targets: datapath.reopen_map("TARGET_COUNTERS")?,
-            resets: datapath.reopen_map("TARGET_RESETS")?,
+            current: datapath.current(),
             load: datapath.reopen_map("LOAD")?,
         })
     }
@@ -93,33 +88,24 @@ impl Counters {
         target: TargetId,
     ) -> io::Result<Counts> {
         let cpus = nr_cpus().map_err(|(_, error)| error)?;
-        let targets = read_first(&self.targets, cpus, target.0 + 1, |cpus| {
+        let maps = self.current.get();
+        let targets = read_first(maps.map("TARGET_COUNTERS")?, cpus, target.0 + 1, |cpus| {
             cpus.iter().fold(TargetCounters::default(), add_counters)
         })?;
         let sum = |cpus: &[Traffic]| cpus.iter().fold(Traffic::default(), add_traffic);
         Ok(Counts {
-            services: self.services(cpus, service, reasons)?,
-            traffic: read_used(&self.traffic, cpus, 2, &targets, sum)?,
-            resets: read_used(&self.resets, cpus, 1, &targets, |cpus: &[u64]| {
-                cpus.iter().sum()
-            })?,
+            services: read_services(maps.map("SERVICE_VERDICTS")?, cpus, service, reasons)?,
+            traffic: read_used(maps.map("TARGET_TRAFFIC")?, cpus, 2, &targets, sum)?,
+            resets: read_used(
+                maps.map("TARGET_RESETS")?,
+                cpus,
+                1,
+                &targets,
+                |cpus: &[u64]| cpus.iter().sum(),
+            )?,
             open: read_used(&self.load, 1, 1, &targets, sum_open)?,
             targets,
         })
-    }
-
-    /// Reads SERVICE_VERDICTS for all services up to `last`. The `reasons` must be sorted.
-    fn services(&self, cpus: usize, last: ServiceId, reasons: &[Reason]) -> io::Result<Vec<u64>> {
-        let end = service_verdict_index(ServiceId(last.0 + 1), Reason::ALL[0]);
-        let mut sums = vec![0; end as usize];
-        for range in reasons.chunk_by(|&reason, &next| reason as u8 + 1 == next as u8) {
-            let mut walk = MapWalk::<u32, u64>::per_cpu(self.services.fd(), range.len(), cpus);
-            for service in 0..=last.0 {
-                let first = service_verdict_index(ServiceId(service), range[0]);
-                read_range(&mut sums, &mut walk, first, |cpus| cpus.iter().sum())?;
-            }
-        }
-        Ok(sums)
     }
 
     /// Returns how many connections each target has established so far, indexed by target ID.
@@ -130,7 +116,7 @@ impl Counters {
     pub fn connections(&self, target: TargetId) -> io::Result<Vec<u64>> {
         let cpus = nr_cpus().map_err(|(_, error)| error)?;
         read_first(
-            &self.targets,
+            self.current.get().map("TARGET_COUNTERS")?,
             cpus,
             target.0 + 1,
             |cpus: &[TargetCounters]| cpus.iter().map(|counters| counters.established).sum(),
@@ -184,6 +170,25 @@ pub(crate) fn at_index<T: Clone + Default>(counts: &mut Vec<T>, index: u32) -> &
 
 fn count_at<T: Copy + Default>(counts: &[T], index: u32) -> T {
     counts.get(index as usize).copied().unwrap_or_default()
+}
+
+/// Reads SERVICE_VERDICTS for all services up to `last`. The `reasons` must be sorted.
+fn read_services(
+    map: &MapData,
+    cpus: usize,
+    last: ServiceId,
+    reasons: &[Reason],
+) -> io::Result<Vec<u64>> {
+    let end = service_verdict_index(ServiceId(last.0 + 1), Reason::ALL[0]);
+    let mut sums = vec![0; end as usize];
+    for range in reasons.chunk_by(|&reason, &next| reason as u8 + 1 == next as u8) {
+        let mut walk = MapWalk::<u32, u64>::per_cpu(map.fd(), range.len(), cpus);
+        for service in 0..=last.0 {
+            let first = service_verdict_index(ServiceId(service), range[0]);
+            read_range(&mut sums, &mut walk, first, |cpus| cpus.iter().sum())?;
+        }
+    }
+    Ok(sums)
 }
 
 /// Reads the first `count` entries of an array. `sum` adds up the values of all `cpus`.

@@ -196,6 +196,12 @@ impl QueueWorker {
                     None => pending().await,
                 }
             };
+            let outdated = async {
+                match &self.paths.packets {
+                    Some(packets) => packets.wait_until_outdated().await,
+                    None => pending().await,
+                }
+            };
             tokio::select! {
                 // New settings come first: a connection may be waiting because of a new pause. Rounds
                 // come before arrivals, which never end during a flood.
@@ -207,6 +213,7 @@ impl QueueWorker {
                     self.settings = settings.borrow_and_update().clone();
                     self.configure();
                 }
+                () = outdated => self.configure(),
                 Some(service) = abandoned.recv() => self.queues.abandon_packets(service),
                 () = sleep_until(retry_at.unwrap_or_else(Instant::now).into()), if retry_at.is_some() => {
                     self.configure();

@@ -2,7 +2,6 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
-use std::os::fd::AsFd as _;
 use std::time::Duration;
 
 use lb_common::tables::flow::{Direction, Flow, FlowKey, Progress, Tick};
@@ -70,7 +69,7 @@ pub(super) fn sweep(
     timeouts: &FlowTimeouts,
     resets: &FlowResets,
 ) -> io::Result<(Sweep, ExpiredConnections)> {
-    clock::set_packet_clock(&table.clock.as_fd())?;
+    table.current.get().set_clock()?;
     let mut generations = Generations::of(&table.generations);
     let mut sweep = Sweep::default();
     let mut meter = CpuMeter::start();

@@ -1,12 +1,11 @@
 //! Access to the connection table and the half-open table.
 
 use std::io;
-use std::os::fd::AsFd as _;
 use std::path::Path;
 use std::slice::Chunks;
+use std::sync::Arc;
 
 use aya::maps::{Array, Map, MapData};
-use aya::programs::ProgramFd;
 use lb_common::tables::flow::{Flow, FlowKey, HalfOpenFlow, Tick};
 use lb_common::tables::flow_buckets::TableValue;
 use lb_common::tables::flow_table::{FlowTable as Table, ReadEntries};
@@ -22,7 +21,7 @@ use super::old_flows::OldFlows;
 use super::orphan_detector::OrphanDetector;
 use crate::shell::kernel::bpf_syscall::{MapWalk, run_program};
 use crate::shell::kernel::clock;
-use crate::shell::kernel::load::{Datapath, OpenError};
+use crate::shell::kernel::load::{ConnectionTables, Current, Datapath, OpenError};
 use crate::shell::kernel::tables::Family;
 
 /// Number of flows that are read at a time.
@@ -33,16 +32,15 @@ pub struct FlowMaps {
     pub(super) v4: FamilyFlows<Ipv4>,
     pub(super) v6: FamilyFlows<Ipv6>,
     pub(super) generations: Array<MapData, Generation>,
-    /// The program that sets the clock for packets.
-    pub(super) clock: ProgramFd,
+    pub(super) current: Current,
 }
 
 /// The maps of one family.
 pub(super) struct FamilyFlows<A: Family> {
-    flows: Table<A>,
+    flows: Arc<Table<A>>,
     /// Connections of an older release, which stay in the old table until they end.
     old_flows: Option<OldFlows<A>>,
-    half_open: Table<A, HalfOpenFlow<A>>,
+    half_open: Arc<Table<A, HalfOpenFlow<A>>>,
     targets: Array<MapData, Target<A>>,
     /// Capacity of FLOWS, in flows.
     pub(super) capacity: u64,
@@ -50,8 +48,8 @@ pub(super) struct FamilyFlows<A: Family> {
     pub(super) used_buckets: UsedBuckets,
     /// Finds targets with orphaned reply flows.
     pub(super) orphan_detector: OrphanDetector,
-    /// The program that removes connections. `None` if the family is not in use.
-    reaper: Option<ProgramFd>,
+    /// Has the program that removes connections. `None` in a process that only reads the tables.
+    current: Option<Current>,
 }
 
 impl FlowMaps {
@@ -59,12 +57,12 @@ impl FlowMaps {
     ///
     /// # Errors
     /// A map does not exist or has another type.
-    pub fn open(datapath: &mut Datapath) -> Result<Self, OpenError> {
+    pub fn open(datapath: &Datapath) -> Result<Self, OpenError> {
         Ok(Self {
-            v4: FamilyFlows::open(datapath)?,
-            v6: FamilyFlows::open(datapath)?,
+            v4: FamilyFlows::open(datapath, datapath.v4.clone())?,
+            v6: FamilyFlows::open(datapath, datapath.v6.clone())?,
             generations: datapath.reopen_typed_map("GENERATIONS")?,
-            clock: datapath.clock_program()?,
+            current: datapath.current(),
         })
     }
 }
@@ -88,17 +86,17 @@ impl<A: Family> FamilyFlows<A> {
         self.half_open.get(key)
     }
 
-    fn open(datapath: &mut Datapath) -> Result<Self, OpenError> {
-        let flows: Table<A> = open(datapath, [A::FLOW_LINES, A::FLOW_CONTROL])?;
+    fn open(datapath: &Datapath, tables: ConnectionTables<A>) -> Result<Self, OpenError> {
+        let ConnectionTables { flows, half_open } = tables;
         Ok(Self {
             capacity: flows.capacity().into(),
             flows,
             old_flows: OldFlows::open(datapath)?,
             used_buckets: UsedBuckets::default(),
             orphan_detector: OrphanDetector::default(),
-            half_open: open(datapath, [A::PEND_LINES, A::PEND_CONTROL])?,
+            half_open,
             targets: datapath.reopen_typed_map(A::TARGETS)?,
-            reaper: datapath.reaper_program::<A>()?,
+            current: Some(datapath.current()),
         })
     }
 
@@ -109,13 +107,13 @@ impl<A: Family> FamilyFlows<A> {
         let flows: Table<A> = Table::open(&map(A::FLOW_LINES)?, &map(A::FLOW_CONTROL)?)?;
         Ok(Self {
             capacity: flows.capacity().into(),
-            flows,
+            flows: Arc::new(flows),
             old_flows: None,
             used_buckets: UsedBuckets::default(),
             orphan_detector: OrphanDetector::default(),
-            half_open: Table::open(&map(A::PEND_LINES)?, &map(A::PEND_CONTROL)?)?,
+            half_open: Table::open(&map(A::PEND_LINES)?, &map(A::PEND_CONTROL)?)?.into(),
             targets: Map::from_map_data(map(A::TARGETS)?)?.try_into()?,
-            reaper: None,
+            current: None,
         })
     }
 
@@ -144,7 +142,7 @@ impl<A: Family> FamilyFlows<A> {
     /// of the last call. There must be only one such value for the table.
     pub(super) fn walk_used<'a>(&'a self, used: &'a mut UsedBuckets) -> FlowWalk<'a, A, Flow<A>> {
         FlowWalk {
-            only: used.refresh(&self.flows).map(|used| used.chunks(SLICE)),
+            only: used.refresh(&*self.flows).map(|used| used.chunks(SLICE)),
             ..self.walk()
         }
     }
@@ -253,13 +251,18 @@ impl<A: Family> FamilyFlows<A> {
         candidates: &[Candidate<A>],
         meter: &mut CpuMeter,
     ) -> io::Result<u64> {
-        let Some(reaper) = &self.reaper else {
+        let instance = self.current.as_ref().map(Current::get);
+        // There is no program for a family that has never been used.
+        let Some(reaper) = instance
+            .as_ref()
+            .and_then(|loaded| loaded.program(A::REAPER))
+        else {
             return Ok(0);
         };
         let mut removed = 0;
         for candidates in candidates.chunks(reap_list::CANDIDATES_MAX) {
             let input: Vec<u8> = candidates.iter().flat_map(bytes_of).copied().collect();
-            removed += u64::from(run_program(&reaper.as_fd(), &input)?);
+            removed += u64::from(run_program(reaper, &input)?);
             meter.end_slice();
         }
         Ok(removed)
@@ -277,15 +280,6 @@ pub(super) fn forward_key<A: Family>(
         source_port: Port::new(client.port()),
         destination_port: Port::new(service.port()),
     })
-}
-
-/// Opens a table by the names of its two maps: the buckets and the control data.
-fn open<A: Family, V: TableValue>(
-    datapath: &Datapath,
-    [buckets, control]: [&'static str; 2],
-) -> Result<Table<A, V>, OpenError> {
-    let (buckets, control) = (datapath.reopen_map(buckets)?, datapath.reopen_map(control)?);
-    Table::open(&buckets, &control).map_err(OpenError::Flows)
 }
 
 /// A flow or a half-open connection with its key.

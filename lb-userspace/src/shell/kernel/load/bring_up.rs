@@ -9,12 +9,19 @@ use tracing::{info, warn};
 
 use super::attach::{AttachContext, AttachPoint, attach};
 use super::hook_choice::{HookChoice, veth_without_replies};
-use super::{Families, OpenError, object};
+use super::needs::Needs;
+use super::object::LoadedObject;
+use super::settings::Settings;
+use super::{ConnectionTables, Families, OpenError, object};
 use crate::shell::kernel::{own_macs, sockets};
 
 /// The loaded and attached data path.
 pub(super) struct LoadedDatapath {
     pub(super) ebpf: Ebpf,
+    pub(super) settings: Settings,
+    pub(super) needs: Needs,
+    pub(super) v4: ConnectionTables<Ipv4>,
+    pub(super) v6: ConnectionTables<Ipv6>,
     pub(super) hook: Hook,
     pub(super) flows_max: u32,
     pub(super) pending_max: u32,
@@ -77,12 +84,20 @@ async fn bring_up_with_hook(
     context: AttachContext<'_>,
 ) -> Result<LoadedDatapath, OpenError> {
     let attach_points = attach_points(hook, config, context);
-    let (mut ebpf, resizes) = object::load(context, hook, config)?;
-    let families = Families::of(config);
-    let flows = (
-        object::flow_table::<Ipv4>(&ebpf)?,
-        object::flow_table::<Ipv6>(&ebpf)?,
+    object::prepare_pins(context.pins)?;
+    let (previous, needs) = (Needs::of_pins(context.pins)?, Needs::of_config(config));
+    let LoadedObject {
+        mut ebpf,
+        settings,
+        needs,
+        resize,
+    } = object::load(context, hook, config, previous, needs)?;
+    let (v4, v6) = (
+        ConnectionTables::open(&ebpf)?,
+        ConnectionTables::open(&ebpf)?,
     );
+    object::warn_about_sizes(&ebpf, &v4, &v6, context, config)?;
+    let families = Families::of(config);
     let used_capacity = |v4, v6| {
         let v4 = if families.v4 { v4 } else { 0 };
         let v6 = if families.v6 { v6 } else { 0 };
@@ -93,22 +108,16 @@ async fn bring_up_with_hook(
         // instead of their actual sizes.
         true => (2 * config.limits.connections, 2 * config.limits.half_open),
         false => (
-            used_capacity(flows.0.capacity(), flows.1.capacity()),
-            used_capacity(
-                object::half_open_table::<Ipv4>(&ebpf)?.capacity(),
-                object::half_open_table::<Ipv6>(&ebpf)?.capacity(),
-            ),
+            used_capacity(v4.flows.capacity(), v6.flows.capacity()),
+            used_capacity(v4.half_open.capacity(), v6.half_open.capacity()),
         ),
     };
     // Load everything that the kernel may reject before attaching anything.
-    let mut programs = object::reapers(&ebpf, config)?;
-    programs.push(object::CLOCK);
+    let mut programs = vec![object::CLOCK];
+    programs.extend(object::reaper(&ebpf, &v4, families.v4)?);
+    programs.extend(object::reaper(&ebpf, &v6, families.v6)?);
     programs.extend(object::replicators(config));
-    // The egress program may be needed later, when a server turns out to be on this host.
-    if !context.interfaces.is_empty() {
-        programs
-            .extend([AttachPoint::Ingress(hook), AttachPoint::Egress].map(AttachPoint::program));
-    }
+    programs.extend(attach_points.iter().map(|point| point.program()));
     let socket_programs = sockets::required_programs(context.cgroup, context.pins);
     let is_steering_optional = context
         .cgroup
@@ -119,12 +128,10 @@ async fn bring_up_with_hook(
     object::load_programs(&mut ebpf, &programs)?;
     object::set_clock(&ebpf)?;
     own_macs::store_before_attach(&mut ebpf, context.interfaces).await;
-    for table in resizes {
-        table.finish(&mut ebpf)?;
-    }
+    resize.finish()?;
     attach(&mut ebpf, &attach_points, context).await?;
-    flows.0.set_in_use();
-    flows.1.set_in_use();
+    v4.flows.set_in_use();
+    v6.flows.set_in_use();
     let steers_connections = match is_steering_optional {
         true => {
             let loaded = object::load_programs(&mut ebpf, &socket_programs);
@@ -141,6 +148,10 @@ async fn bring_up_with_hook(
     };
     Ok(LoadedDatapath {
         ebpf,
+        settings,
+        needs,
+        v4,
+        v6,
         hook,
         flows_max,
         pending_max,

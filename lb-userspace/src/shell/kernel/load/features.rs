@@ -1,13 +1,14 @@
 //! Finds out which features work on this host, by trying them. The kernel's version says little,
 //! because distributions add features to old kernels. Nothing is attached or pinned.
 
-use aya::{Ebpf, EbpfLoader, VerifierLogLevel};
+use aya::Ebpf;
 use lb_common::wire::addr::{Ipv4, Ipv6};
 use lb_config::Hook;
 use serde::Serialize;
 
 use super::attach::AttachPoint;
 use super::on_demand::ADMISSION;
+use super::settings::new_loader;
 use super::{OpenError, check_privileges, object};
 use crate::shell::kernel::bpf_syscall::run_on_frame;
 use crate::shell::kernel::sockets::{self, Cgroup};
@@ -76,8 +77,7 @@ impl Features {
 /// Creates the maps, and loads the programs for all hooks.
 fn load_for_forwarding() -> Result<Ebpf, OpenError> {
     check_privileges()?;
-    let mut loader = EbpfLoader::new();
-    loader.verifier_log_level(VerifierLogLevel::STATS);
+    let mut loader = new_loader();
     for name in [Ipv4::FLOW_LINES, Ipv6::FLOW_LINES] {
         loader.map_max_entries(name, object::MIN_ENTRIES);
     }

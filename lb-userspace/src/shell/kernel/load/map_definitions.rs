@@ -12,7 +12,8 @@ use aya_obj::generated::bpf_map_type;
 use aya_obj::{Map, Object};
 use lb_common::wire::addr::Ipv6;
 
-use super::{OpenError, is_permission_error, old_flows, pinned_names};
+use super::pinned_maps::adopted_names;
+use super::{OpenError, is_permission_error, old_flows};
 use crate::shell::kernel::tables::Family as _;
 
 /// Maps that are adopted with any size, because the size depends on the configuration, or because
@@ -24,6 +25,15 @@ const RESIZABLE_MAPS: &[&str] = &[
     "SERVICE_LOAD",
     "SERVICE_VERDICTS",
     "TURNS",
+    "TARGETS_V4",
+    "TARGETS_V6",
+    "TARGET_TRAFFIC",
+    "TARGET_COUNTERS",
+    "TARGET_RESETS",
+    "SOURCES_V4",
+    "SOURCES_V6",
+    "AFFINITIES_V4",
+    "AFFINITIES_V6",
     "FLOW_LINES_V4",
     "FLOW_LINES_V6",
     "PEND_LINES_V4",
@@ -74,7 +84,7 @@ impl MapDefinition {
 
 /// Returns an error if a pinned map differs from the definition in the kernel object.
 pub(super) fn check_pinned_maps(pins: &Path) -> Result<(), OpenError> {
-    let existing: Vec<String> = pinned_names()
+    let existing: Vec<String> = adopted_names()
         .filter(|name| pins.join(name).exists())
         .collect();
     if existing.is_empty() {
@@ -145,7 +155,7 @@ mod tests {
     #[test]
     fn an_equal_definition_has_no_difference() {
         assert_eq!(
-            describe_difference("TARGETS_V4", DEFINITION, DEFINITION),
+            describe_difference("SNATS_V4", DEFINITION, DEFINITION),
             None
         );
     }
@@ -189,8 +199,8 @@ mod tests {
                 "flags 1 instead of 0",
             ),
         ] {
-            let found = describe_difference("TARGETS_V4", DEFINITION, pinned);
-            assert_eq!(found, Some(format!("TARGETS_V4 ({expected})")));
+            let found = describe_difference("SNATS_V4", DEFINITION, pinned);
+            assert_eq!(found, Some(format!("SNATS_V4 ({expected})")));
         }
     }
 
@@ -202,8 +212,8 @@ mod tests {
             ..DEFINITION
         };
         assert_eq!(
-            describe_difference("TARGETS_V4", DEFINITION, pinned).as_deref(),
-            Some("TARGETS_V4 (key size 16 instead of 12, value size 40 instead of 36)")
+            describe_difference("SNATS_V4", DEFINITION, pinned).as_deref(),
+            Some("SNATS_V4 (key size 16 instead of 12, value size 40 instead of 36)")
         );
     }
 
@@ -215,15 +225,6 @@ mod tests {
         };
         for name in RESIZABLE_MAPS {
             assert_eq!(describe_difference(name, DEFINITION, pinned), None);
-        }
-    }
-
-    #[test]
-    #[cfg_attr(feature = "proxy-only", ignore = "needs the kernel program")]
-    fn the_object_has_every_map_that_is_pinned() {
-        let object = Object::parse(lb_object::LB).unwrap();
-        for name in pinned_names() {
-            MapDefinition::from_object(&object.maps[&name]).unwrap();
         }
     }
 }

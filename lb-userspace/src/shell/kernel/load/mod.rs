@@ -10,7 +10,10 @@ pub(crate) mod bpf_link;
 mod bpffs;
 mod bring_up;
 mod conflicts;
+mod connection_tables;
+mod current;
 mod error;
+mod extend;
 mod features;
 mod hook_choice;
 mod host_requirements;
@@ -18,14 +21,17 @@ mod interface_claim;
 mod layout_check;
 pub mod leftovers;
 mod map_definitions;
+mod needs;
 mod object;
 mod old_flows;
 mod on_demand;
 mod pin_directory;
+mod pinned_maps;
 mod pinned_objects;
 mod reattach;
 mod reply_hooks;
 mod resize;
+mod settings;
 mod sources;
 mod tc_filter;
 
@@ -33,78 +39,39 @@ use std::collections::BTreeMap;
 use std::fs::File;
 use std::io;
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 use std::time::Instant;
 
 use attach::{AttachContext, AttachPoint};
 use aya::Ebpf;
 use aya::maps::{Map, MapData};
-use aya::programs::{ProgramFd, Xdp};
 use bpffs::{mount_bpffs, remove_pins};
 use bring_up::{LoadedDatapath, bring_up};
+pub use connection_tables::ConnectionTables;
+pub(crate) use current::LOG_FILTER;
+pub use current::{Current, Instance};
 pub use error::OpenError;
+pub use extend::Extension;
 pub use features::{Features, Support};
 pub use host_requirements::{check_privileges, missing_on_host, prepare_container};
 use interface_claim::InterfaceClaim;
-use lb_config::{Config, Hook, Limits};
+use lb_common::wire::addr::{Ipv4, Ipv6};
+use lb_config::{Config, Hook};
+pub use needs::Needs;
 use nix::fcntl::Flock;
 use object::is_permission_error;
 pub(crate) use object::{CLOCK, program_fd, take_map};
 pub(crate) use on_demand::ADMISSION;
-pub use on_demand::PinnedMaps;
 use pin_directory::LockedPins;
+pub(crate) use pinned_maps::remove_pin;
 use pinned_objects::PinnedObjects;
 use reattach::NicState;
 pub use tc_filter::TcDirection;
+use tokio::sync::watch;
 use tracing::warn;
 
-use crate::shell::kernel::sockets::{Cgroup, RELEASE_PROGRAM};
-use crate::shell::kernel::tables::Family;
+use crate::shell::kernel::sockets::Cgroup;
 use crate::shell::network::interface::Interface;
-
-/// Maps that stay pinned after the agent ends. `PINNED_BY_FAMILY` lists further maps.
-const PINNED: &[&str] = &[
-    "ADDRESSES",
-    "LINK_MTUS",
-    "PEER_MACS",
-    "DELIVERIES",
-    "SLOTS",
-    "GENERATIONS",
-    "LOAD",
-    "SERVICE_LOAD",
-    "TURNS",
-    "VERDICTS",
-    "SERVICE_VERDICTS",
-    "TARGET_TRAFFIC",
-    "TARGET_COUNTERS",
-    "TARGET_RESETS",
-    "ENDED",
-    "LINES",
-];
-
-/// Maps that stay pinned, and exist once for each address family, as `_V4` and `_V6`.
-const PINNED_BY_FAMILY: &[&str] = &[
-    "FLOW_LINES",
-    "FLOW_CONTROL",
-    "PEND_LINES",
-    "PEND_CONTROL",
-    "SERVICES",
-    "TARGETS",
-    "SNATS",
-    "PREFIXES",
-    "SOURCES",
-    "AFFINITIES",
-    "SOCKETS",
-    "SOCKET_CELLS",
-    "RECORDS",
-];
-
-/// Returns the names of all maps to pin.
-fn pinned_names() -> impl Iterator<Item = String> {
-    let by_family = PINNED_BY_FAMILY.iter();
-    let by_family =
-        by_family.flat_map(|name| ["V4", "V6"].map(|family| format!("{name}_{family}")));
-    PINNED.iter().map(|&name| name.to_owned()).chain(by_family)
-}
 
 /// The address families of the services.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -159,8 +126,13 @@ pub struct Datapath {
     pub flows_max: u32,
     /// The capacity of PENDING, counted like `flows_max`.
     pub pending_max: u32,
-    /// How many connections may be open.
-    limits: Limits,
+    /// The tables for IPv4.
+    pub v4: ConnectionTables<Ipv4>,
+    /// The tables for IPv6.
+    pub v6: ConnectionTables<Ipv6>,
+    /// The needs that the programs and the maps meet.
+    needs: Needs,
+    instance: watch::Sender<Arc<Instance>>,
     /// True if the programs were loaded for `[peers]`.
     has_peers: bool,
     /// The indexes of the NICs on which `accept_local` could not be set.
@@ -235,16 +207,12 @@ impl Datapath {
             Ok(()) => bring_up(config, virtual_links, context).await,
             Err(error) => Err(error),
         };
-        let LoadedDatapath {
-            ebpf,
-            hook,
-            flows_max,
-            pending_max,
-            attach_points,
-            steers_connections,
-            lossy_interface,
-        } = match result {
-            Ok(loaded_datapath) => loaded_datapath,
+        let result = result.and_then(|mut loaded| {
+            let instance = Instance::open(&mut loaded.ebpf, &pins, loaded.settings)?;
+            Ok((loaded, instance))
+        });
+        let (loaded, instance) = match result {
+            Ok(loaded) => loaded,
             Err(error) => {
                 let error = error.or_pins_removed(&pins, &lock);
                 // Do not roll back if our directory was removed: a new directory at this path may
@@ -255,6 +223,19 @@ impl Datapath {
                 return Err(error);
             }
         };
+        let LoadedDatapath {
+            ebpf,
+            settings: _,
+            needs,
+            v4,
+            v6,
+            hook,
+            flows_max,
+            pending_max,
+            attach_points,
+            steers_connections,
+            lossy_interface,
+        } = loaded;
         let pinned_objects = PinnedObjects::open(&pins).unwrap_or_else(|error| {
             warn!(%error, "cannot open the pinned maps and links");
             PinnedObjects::default()
@@ -269,7 +250,10 @@ impl Datapath {
             adopted,
             flows_max,
             pending_max,
-            limits: config.limits,
+            v4,
+            v6,
+            needs,
+            instance: watch::Sender::new(Arc::new(instance)),
             has_peers: config.peers.is_some(),
             without_accept_local: Vec::new(),
             ebpf,
@@ -307,8 +291,8 @@ impl Datapath {
         names.chain(cgroup).collect::<Vec<_>>().join(", ")
     }
 
-    /// Attaches the program that translates the replies of servers on this host, if it is not
-    /// attached yet.
+    /// Loads and attaches the program that translates the replies of servers on this host, if it is
+    /// not attached yet.
     ///
     /// # Errors
     /// See [`OpenError`].
@@ -324,42 +308,20 @@ impl Datapath {
             interface_claim: &self.interface_claim,
             cgroup: self.cgroup.as_ref(),
         };
+        object::load_programs(&mut self.ebpf, &[AttachPoint::Egress.program()])?;
         attach::attach_at(&mut self.ebpf, AttachPoint::Egress, context).await?;
         self.attach_points.push(AttachPoint::Egress);
         self.open_pinned_objects();
         Ok(())
     }
 
-    /// Returns the program that removes connections of a family from FLOWS, or `None` if the
-    /// family has no connections.
-    ///
-    /// # Errors
-    /// The kernel object has no such program, or its file descriptor cannot be duplicated.
-    pub fn reaper_program<A: Family>(&mut self) -> Result<Option<ProgramFd>, OpenError> {
-        let missing = OpenError::Missing(A::REAPER);
-        let program = self.ebpf.program_mut(A::REAPER).ok_or(missing)?;
-        let program: &mut Xdp = program.try_into()?;
-        let fd = program.fd().ok().map(ProgramFd::try_clone).transpose();
-        fd.map_err(|error| OpenError::Program(error.into()))
-    }
-
-    /// Returns a program, or `None` if it is not loaded.
-    pub fn loaded_program(&self, name: &'static str) -> Option<ProgramFd> {
-        program_fd(&self.ebpf, name).ok()
-    }
-
-    /// Returns the program that sets the clock for packets.
-    ///
-    /// # Errors
-    /// The kernel object has no such program, or its file descriptor cannot be duplicated.
-    pub fn clock_program(&self) -> Result<ProgramFd, OpenError> {
-        program_fd(&self.ebpf, object::CLOCK)
-    }
-
-    /// Returns the program that removes the entry of a steered socket, or `None` if no processes of
-    /// this host are steered.
-    pub fn release_program(&self) -> Option<ProgramFd> {
-        program_fd(&self.ebpf, RELEASE_PROGRAM).ok()
+    /// Returns a handle of the programs and maps that [`Self::extend`] replaces.
+    #[must_use]
+    pub fn current(&self) -> Current {
+        Current {
+            pins: self.pins.clone(),
+            instance: self.instance.subscribe(),
+        }
     }
 
     /// Takes the map called `name` out of the loaded object, as a map of type `M`.

@@ -3,162 +3,172 @@
 
 use std::os::fd::AsFd as _;
 use std::panic::resume_unwind;
+use std::path::Path;
 use std::{fs, io, thread};
 
+use aya::Ebpf;
 use aya::maps::Map;
 use aya::programs::{Program, ProgramError, ProgramFd};
-use aya::{Ebpf, EbpfLoader, VerifierLogLevel};
-use lb_common::tables::counters::REASONS_STRIDE;
-use lb_common::tables::event::Urgency;
 use lb_common::tables::flow::{Flow, HalfOpenFlow};
-use lb_common::tables::flow_buckets::TableValue;
-use lb_common::tables::flow_table::{FlowTable, buckets_for};
+use lb_common::tables::flow_table::buckets_for;
 use lb_common::tables::proxy::Origin;
 use lb_common::tables::replication::{CHANGES_CAPACITY, CHANGES_START};
 use lb_common::tables::service::ServiceId;
 use lb_common::tables::socket_cells::CELLS;
 use lb_common::tables::target::{SNATS_CAPACITY, TargetId};
 use lb_common::wire::addr::{Ipv4, Ipv6};
-use lb_config::{Config, Hook, Limits, Peers, slot_count};
+use lb_config::{Config, Hook, Peers};
 use tracing::warn;
 
 use super::attach::AttachContext;
-use super::resize::{self, MapResize};
-use super::{Families, OpenError, old_flows, pinned_names, sources};
+use super::needs::Needs;
+use super::pinned_maps::{adopted_names, per_agent_names, remove_pin};
+use super::resize::{self, Resize};
+use super::settings::Settings;
+use super::{ConnectionTables, Families, OpenError, old_flows};
 use crate::shell::kernel::tables::Family;
-use crate::shell::kernel::{clock, events, sockets};
+use crate::shell::kernel::{clock, sockets};
 use crate::shell::process::memory::release_free_pages;
 use crate::shell::process::open_files::explain_exhaustion;
 
 /// Number of entries of a map that the configuration does not need.
 pub(super) const MIN_ENTRIES: u32 = 16;
 
-/// Creates the maps, or adopts the pinned ones. Does not load the programs yet.
-///
-/// Also returns the maps that were replaced by larger ones. The larger maps are empty until the
-/// caller calls [`MapResize::finish`].
+/// The kernel object with its maps.
+pub(super) struct LoadedObject {
+    pub(super) ebpf: Ebpf,
+    pub(super) settings: Settings,
+    /// The needs that the programs and the maps meet.
+    pub(super) needs: Needs,
+    /// The maps that replace smaller ones. They are empty until [`Resize::finish`].
+    pub(super) resize: Resize,
+}
+
+/// Removes the pins of a previous agent that are not adopted. Its programs keep their maps.
+pub(super) fn prepare_pins(pins: &Path) -> Result<(), OpenError> {
+    per_agent_names().try_for_each(|name| remove_pin(&pins.join(name)))?;
+    resize::undo_unfinished(pins)?;
+    sockets::prepare_tables(pins)?;
+    old_flows::remove_unneeded_maps(pins)
+}
+
+/// Opens the pinned maps, which meet the `previous` needs, and creates the maps that are missing or
+/// too small for `needs`. Does not load the programs yet.
 pub(super) fn load(
     context: AttachContext<'_>,
     hook: Hook,
     config: &Config,
-) -> Result<(Ebpf, Vec<MapResize>), OpenError> {
-    let (pins, cgroup) = (context.pins, context.cgroup);
-    let Limits {
-        connections,
-        half_open,
-        max_connections,
-    } = config.limits;
-    let (open_max, has_total_limit) = (
-        config.limits.open_connections(),
-        u8::from(max_connections.is_some()),
-    );
-    let keep_partial = u8::from(hook != Hook::XdpNative);
-    let Families { v4, v6 } = Families::of(config);
-    let has_nic = !config.interfaces.is_empty();
-    let size = |is_used: bool, entries: u32| if is_used { entries } else { MIN_ENTRIES };
-    let sizes = [
-        ("RECORDS_V4", size(v4 && has_nic, connections)),
-        ("RECORDS_V6", size(v6 && has_nic, connections)),
-        ("SOCKETS_V4", size(v4 && cgroup.is_some(), connections)),
-        ("SOCKETS_V6", size(v6 && cgroup.is_some(), connections)),
-    ];
-    sockets::prepare_tables(pins)?;
-    let has_socket_programs = !sockets::required_programs(cgroup, pins).is_empty();
-    let host_network_only = u8::from(cgroup.is_some_and(|cgroup| cgroup.host_network_only));
-    let has_sources =
-        sources::may_have_entries::<Ipv4>(pins)? || sources::may_have_entries::<Ipv6>(pins)?;
-    let has_sources = u32::from(has_sources);
-    let reports_ordinary = u8::from(events::is_subscribed(Urgency::Ordinary));
-    let log_filter = config.log.log_filter();
-    let has_peer = u8::from(config.peers.is_some());
-    // A wildcard needs more slots with each address that the host gets later.
-    let has_wildcard = config.services.values().any(|service| service.is_wildcard);
-    let slots = slot_count::slot_table_size_for(config) << u32::from(has_wildcard);
-    let services = service_room(config);
-    let resizes = resize::start_resizes(pins, slots)?;
-    let mut loader = EbpfLoader::new();
-    loader
-        // The full log of a rejected program is many megabytes long, and the verifier needs minutes
-        // to write it.
-        .verifier_log_level(VerifierLogLevel::STATS)
-        .map_max_entries("SLOTS", slots)
-        .map_max_entries(Ipv4::SERVICES, services)
-        .map_max_entries(Ipv6::SERVICES, services)
-        .map_max_entries("SERVICE_LOAD", services)
-        .map_max_entries("TURNS", services)
-        .map_max_entries("SERVICE_VERDICTS", services * REASONS_STRIDE)
-        .override_global("KEEP_PARTIAL_CHECKSUMS", &keep_partial, true)
-        .override_global("CONNECTIONS_MAX", &open_max, true)
-        .override_global("HAS_TOTAL_LIMIT", &has_total_limit, true)
-        .override_global("HOST_NETWORK_ONLY", &host_network_only, true)
-        .override_global("HAS_SOURCES", &has_sources, true)
-        .override_global("REPORT_ORDINARY_EVENTS", &reports_ordinary, true)
-        .override_global("HAS_PEER", &has_peer, true)
-        .override_global("LOGGED", &log_filter, true);
-    for (name, entries) in sizes {
+    previous: Needs,
+    needs: Needs,
+) -> Result<LoadedObject, OpenError> {
+    let (pins, needs) = (context.pins, previous.union(needs));
+    let settings = Settings::new(context, hook, config, needs.features)?;
+    let resize = Resize::plan(pins, previous, needs, config)?;
+    let old_maps = old_flows::pinned_old_maps(pins).map(str::to_owned);
+    let pinned = adopted_names().chain(per_agent_names()).chain(old_maps);
+    let pinned: Vec<String> = pinned.collect();
+    let mut loader = settings.loader();
+    for (name, entries) in resize.sizes().chain(fixed_sizes(context, config)) {
         loader.map_max_entries(name, entries);
     }
-    for name in [Ipv4::SOCKET_CELLS, Ipv6::SOCKET_CELLS] {
-        loader.map_max_entries(name, size(has_socket_programs, CELLS));
-    }
-    for name in ["DIVERTED", "ORIGINS"] {
-        loader.map_max_entries(name, size(cgroup.is_some(), Origin::CAPACITY));
-    }
-    for (name, is_used) in [(Ipv4::CHANGES, v4), (Ipv6::CHANGES, v6)] {
-        let is_used = is_used && config.peers.is_some();
-        loader.map_max_entries(name, size(is_used, CHANGES_START + CHANGES_CAPACITY));
-    }
-    for (name, is_used) in [("NAT_ENDS_V4", v4), ("NAT_ENDS_V6", v6)] {
-        // Each balancer of the configuration has source addresses of its own.
-        let entries = TargetId::CAPACITY + SNATS_CAPACITY * *Peers::COUNT.end() as u32;
-        loader.map_max_entries(name, size(is_used && config.peers.is_some(), entries));
-    }
-    // Two flows for each connection.
-    let flows = [v4, v6].map(|used| size(used && has_nic, connections.saturating_mul(2)));
-    let pending = [v4, v6].map(|used| size(used && has_nic, half_open.saturating_mul(2)));
-    for (name, buckets) in [
-        (Ipv4::FLOW_LINES, buckets_for::<Flow<Ipv4>>(flows[0])),
-        (Ipv6::FLOW_LINES, buckets_for::<Flow<Ipv6>>(flows[1])),
-        (
-            Ipv4::PEND_LINES,
-            buckets_for::<HalfOpenFlow<Ipv4>>(pending[0]),
-        ),
-        (
-            Ipv6::PEND_LINES,
-            buckets_for::<HalfOpenFlow<Ipv6>>(pending[1]),
-        ),
-    ] {
-        loader.map_max_entries(name, buckets);
-    }
-    let old_maps = old_flows::needed_old_maps(pins)?;
-    let has_old_maps = u8::from(!old_maps.is_empty());
-    loader.override_global("FLOWS_BEFORE", &has_old_maps, true);
-    let has_bare_buckets = u8::from(old_flows::has_bare_buckets(pins));
-    loader.override_global("BARE_BUCKETS", &has_bare_buckets, true);
-    let pinned = pinned_names().chain(old_maps.into_iter().map(str::to_owned));
-    let pinned: Vec<String> = pinned.collect();
     for name in &pinned {
-        loader.map_pin_path(name, pins.join(name));
+        loader.map_pin_path(name, resize.pin(name));
     }
     let ebpf = loader.load(lb_object::LB).map_err(explain_load_error)?;
-    let mut adopted = vec![
-        ("FLOWS_V4", flow_table::<Ipv4>(&ebpf)?.capacity(), flows[0]),
-        ("FLOWS_V6", flow_table::<Ipv6>(&ebpf)?.capacity(), flows[1]),
-        (
-            "PENDING_V4",
-            half_open_table::<Ipv4>(&ebpf)?.capacity(),
-            pending[0],
-        ),
-        (
-            "PENDING_V6",
-            half_open_table::<Ipv6>(&ebpf)?.capacity(),
-            pending[1],
-        ),
-    ];
-    for (name, wanted) in sizes {
-        adopted.push((name, map_size(&ebpf, name)?, wanted));
+    Ok(LoadedObject {
+        ebpf,
+        settings,
+        needs,
+        resize,
+    })
+}
+
+fn size(is_used: bool, entries: u32) -> u32 {
+    if is_used { entries } else { MIN_ENTRIES }
+}
+
+/// The entries of the tables of connections, for IPv4 and for IPv6.
+struct TableSizes {
+    flows: [u32; 2],
+    pending: [u32; 2],
+    sockets: [u32; 2],
+}
+
+impl TableSizes {
+    fn new(context: AttachContext<'_>, config: &Config) -> Self {
+        let Families { v4, v6 } = Families::of(config);
+        let sizes = |is_used, entries| [v4, v6].map(|family| size(family && is_used, entries));
+        let (has_nic, limits) = (!config.interfaces.is_empty(), config.limits);
+        Self {
+            // Two flows for each connection.
+            flows: sizes(has_nic, limits.connections.saturating_mul(2)),
+            pending: sizes(has_nic, limits.half_open.saturating_mul(2)),
+            sockets: sizes(context.cgroup.is_some(), limits.connections),
+        }
     }
-    for (name, size, wanted) in adopted {
+}
+
+/// Returns the sizes of the maps that are never replaced while the data path is attached.
+fn fixed_sizes(context: AttachContext<'_>, config: &Config) -> Vec<(&'static str, u32)> {
+    let TableSizes {
+        flows,
+        pending,
+        sockets,
+    } = TableSizes::new(context, config);
+    let Families { v4, v6 } = Families::of(config);
+    let has_peers = config.peers.is_some();
+    let services = service_room(config);
+    let has_socket_programs = !sockets::required_programs(context.cgroup, context.pins).is_empty();
+    let cells = size(has_socket_programs, CELLS);
+    let origins = size(context.cgroup.is_some(), Origin::CAPACITY);
+    let changes = CHANGES_START + CHANGES_CAPACITY;
+    // Each balancer of the configuration has source addresses of its own.
+    let nat_endpoints = TargetId::CAPACITY + SNATS_CAPACITY * *Peers::COUNT.end() as u32;
+    let pending_v4 = buckets_for::<HalfOpenFlow<Ipv4>>(pending[0]);
+    let pending_v6 = buckets_for::<HalfOpenFlow<Ipv6>>(pending[1]);
+    vec![
+        (Ipv4::FLOW_LINES, buckets_for::<Flow<Ipv4>>(flows[0])),
+        (Ipv6::FLOW_LINES, buckets_for::<Flow<Ipv6>>(flows[1])),
+        (Ipv4::PEND_LINES, pending_v4),
+        (Ipv6::PEND_LINES, pending_v6),
+        (Ipv4::SOCKETS, sockets[0]),
+        (Ipv6::SOCKETS, sockets[1]),
+        (Ipv4::SOCKET_CELLS, cells),
+        (Ipv6::SOCKET_CELLS, cells),
+        ("DIVERTED", origins),
+        ("ORIGINS", origins),
+        (Ipv4::SERVICES, services),
+        (Ipv6::SERVICES, services),
+        ("SERVICE_LOAD", services),
+        ("TURNS", services),
+        (Ipv4::CHANGES, size(v4 && has_peers, changes)),
+        (Ipv6::CHANGES, size(v6 && has_peers, changes)),
+        ("NAT_ENDS_V4", size(v4 && has_peers, nat_endpoints)),
+        ("NAT_ENDS_V6", size(v6 && has_peers, nat_endpoints)),
+    ]
+}
+
+/// Warns about each adopted table of connections that has another size than the configured one.
+pub(super) fn warn_about_sizes(
+    ebpf: &Ebpf,
+    v4: &ConnectionTables<Ipv4>,
+    v6: &ConnectionTables<Ipv6>,
+    context: AttachContext<'_>,
+    config: &Config,
+) -> Result<(), OpenError> {
+    let TableSizes {
+        flows,
+        pending,
+        sockets,
+    } = TableSizes::new(context, config);
+    for (name, size, wanted) in [
+        ("FLOWS_V4", v4.flows.capacity(), flows[0]),
+        ("FLOWS_V6", v6.flows.capacity(), flows[1]),
+        ("PENDING_V4", v4.half_open.capacity(), pending[0]),
+        ("PENDING_V6", v6.half_open.capacity(), pending[1]),
+        (Ipv4::SOCKETS, map_size(ebpf, Ipv4::SOCKETS)?, sockets[0]),
+        (Ipv6::SOCKETS, map_size(ebpf, Ipv6::SOCKETS)?, sockets[1]),
+    ] {
         if size != wanted {
             warn!(
                 map = name,
@@ -169,7 +179,7 @@ pub(super) fn load(
             );
         }
     }
-    Ok((ebpf, resizes))
+    Ok(())
 }
 
 /// Converts an error that occurred while the maps were created.
@@ -199,47 +209,15 @@ pub(super) fn map_size(ebpf: &Ebpf, name: &'static str) -> Result<u32, OpenError
     Ok(info.max_entries())
 }
 
-/// Opens the connection table of a family.
-pub(super) fn flow_table<A: Family>(ebpf: &Ebpf) -> Result<FlowTable<A>, OpenError> {
-    open_table(ebpf, [A::FLOW_LINES, A::FLOW_CONTROL])
-}
-
-/// Opens the half-open table of a family.
-pub(super) fn half_open_table<A: Family>(
+/// Returns the program that removes connections from `tables`, if services use their family now
+/// (`is_used`), or used it when a previous agent created the maps.
+pub(super) fn reaper<A: Family>(
     ebpf: &Ebpf,
-) -> Result<FlowTable<A, HalfOpenFlow<A>>, OpenError> {
-    open_table(ebpf, [A::PEND_LINES, A::PEND_CONTROL])
-}
-
-fn open_table<A: Family, V: TableValue>(
-    ebpf: &Ebpf,
-    maps: [&'static str; 2],
-) -> Result<FlowTable<A, V>, OpenError> {
-    let array = |name| match ebpf.map(name) {
-        Some(Map::Array(data)) => Ok(data),
-        _ => Err(OpenError::Missing(name)),
-    };
-    let [buckets, control] = maps.map(array);
-    FlowTable::open(buckets?, control?).map_err(OpenError::Flows)
-}
-
-/// Returns the programs that remove connections from FLOWS, for each family that services use now,
-/// or used when a previous agent created the maps.
-pub(super) fn reapers(ebpf: &Ebpf, config: &Config) -> Result<Vec<&'static str>, OpenError> {
-    fn reaper_if_needed<A: Family>(
-        ebpf: &Ebpf,
-        is_used: bool,
-    ) -> Result<Option<&'static str>, OpenError> {
-        let was_used =
-            flow_table::<A>(ebpf)?.capacity() > MIN_ENTRIES || map_size(ebpf, A::OLD_FLOWS)? > 1;
-        Ok((is_used || was_used).then_some(A::REAPER))
-    }
-    let Families { v4, v6 } = Families::of(config);
-    let reapers = [
-        reaper_if_needed::<Ipv4>(ebpf, v4)?,
-        reaper_if_needed::<Ipv6>(ebpf, v6)?,
-    ];
-    Ok(reapers.into_iter().flatten().collect())
+    tables: &ConnectionTables<A>,
+    is_used: bool,
+) -> Result<Option<&'static str>, OpenError> {
+    let was_used = tables.flows.capacity() > MIN_ENTRIES || map_size(ebpf, A::OLD_FLOWS)? > 1;
+    Ok((is_used || was_used).then_some(A::REAPER))
 }
 
 /// Returns the programs that add connections of other balancers to FLOWS. Returns none without
@@ -265,15 +243,13 @@ pub(crate) fn take_map<M: TryFrom<Map>>(
 
 /// Returns a file descriptor of the program called `name`, which must be loaded.
 pub(crate) fn program_fd(ebpf: &Ebpf, name: &'static str) -> Result<ProgramFd, OpenError> {
-    let fd = match ebpf.program(name).ok_or(OpenError::Missing(name))? {
-        Program::Xdp(program) => program.fd()?,
-        Program::CgroupSockAddr(program) => program.fd()?,
-        Program::CgroupSock(program) => program.fd()?,
-        Program::SockOps(program) => program.fd()?,
-        _ => return Err(ProgramError::UnexpectedProgramType.into()),
-    };
-    fd.try_clone()
-        .map_err(|error| OpenError::Program(error.into()))
+    duplicate_fd(ebpf.program(name).ok_or(OpenError::Missing(name))?)
+}
+
+/// Returns a file descriptor of `program`, which must be loaded.
+pub(super) fn duplicate_fd(program: &Program) -> Result<ProgramFd, OpenError> {
+    let fd = program.fd()?.try_clone();
+    fd.map_err(|error| OpenError::Program(error.into()))
 }
 
 /// Sets the clock for packets, and gives the programs the settings of the connection tables. Call
@@ -283,13 +259,21 @@ pub(super) fn set_clock(ebpf: &Ebpf) -> Result<(), OpenError> {
 }
 
 /// Loads the programs called `names` into the kernel. They are loaded in parallel, because the
-/// verifier needs a large fraction of a second for each program.
+/// verifier takes most of the time of a start.
 pub(super) fn load_programs(ebpf: &mut Ebpf, names: &[&'static str]) -> Result<(), OpenError> {
     if let Some(missing) = names.iter().find(|name| ebpf.program(name).is_none()) {
         return Err(OpenError::Missing(missing));
     }
+    load_programs_if(ebpf, |name| names.contains(&name))
+}
+
+/// Like [`load_programs`], for the programs that are wanted and not loaded yet.
+pub(super) fn load_programs_if(
+    ebpf: &mut Ebpf,
+    is_wanted: impl Fn(&str) -> bool,
+) -> Result<(), OpenError> {
     let programs = ebpf.programs_mut();
-    let programs = programs.filter(|(name, _)| names.contains(name));
+    let programs = programs.filter(|(name, program)| is_wanted(name) && program.fd().is_err());
     release_free_pages();
     thread::scope(|scope| {
         let threads =

@@ -10,6 +10,7 @@ use lb_common::tables::flow_table::FlowTable;
 use lb_common::wire::addr::{Ipv4, Ipv6};
 
 use super::OpenError;
+use super::pinned_maps::remove_pin;
 use crate::shell::kernel::tables::Family;
 
 /// Size of an element of `FLOW_LINES_V6` up to commit 27bc59c4.
@@ -22,12 +23,10 @@ pub(super) fn has_bare_buckets(pins: &Path) -> bool {
     map.is_ok_and(|map| map.value_size() == BARE_BUCKET_SIZE)
 }
 
-/// Returns the old maps that are pinned and still needed, and removes the pins of the other old
-/// maps.
-pub(super) fn needed_old_maps(pins: &Path) -> Result<Vec<&'static str>, OpenError> {
-    let mut remaining = needed_in_family::<Ipv4>(pins)?;
-    remaining.extend(needed_in_family::<Ipv6>(pins)?);
-    Ok(remaining)
+/// Removes the pins of the old maps that are no longer needed.
+pub(super) fn remove_unneeded_maps(pins: &Path) -> Result<(), OpenError> {
+    remove_in_family::<Ipv4>(pins)?;
+    remove_in_family::<Ipv6>(pins)
 }
 
 /// Returns the old maps that are pinned. The attached programs use all of them.
@@ -41,24 +40,22 @@ pub(super) fn pinned_old_maps(pins: &Path) -> impl Iterator<Item = &'static str>
     names.into_iter().filter(|name| pins.join(name).exists())
 }
 
-fn needed_in_family<A: Family>(pins: &Path) -> Result<Vec<&'static str>, OpenError> {
+fn remove_in_family<A: Family>(pins: &Path) -> Result<(), OpenError> {
     let mut names = vec![A::OLD_FLOWS, A::OLD_PENDING];
     names.retain(|name| pins.join(name).exists());
     // Until the new table is in use, the program of the old release still adds connections to the
     // old maps, so all of them are needed.
     if names.is_empty() || !is_new_table_in_use::<A>(pins)? {
-        return Ok(names);
+        return Ok(());
     }
     let has_flows = names.contains(&A::OLD_FLOWS) && has_flows::<A>(pins)?;
     for name in names {
         // The old program was replaced during an earlier start, so its handshakes are over.
         if name == A::OLD_PENDING || !has_flows {
-            let path = pins.join(name);
-            let removed = std::fs::remove_file(&path);
-            removed.map_err(|source| OpenError::PinDirectory { path, source })?;
+            remove_pin(&pins.join(name))?;
         }
     }
-    Ok(has_flows.then_some(A::OLD_FLOWS).into_iter().collect())
+    Ok(())
 }
 
 fn open_pinned_map(pins: &Path, name: &'static str) -> Result<MapData, OpenError> {

@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 use lb_api::{Concern, Urgency};
 use tracing::warn;
 
-use super::attach::{AttachContext, attach_at};
+use super::attach::{AttachContext, attach_at, remove_link};
 use super::bpf_link::Link;
 use super::bpffs::{create_directory, is_locked, lock_pins, mount_bpffs};
 use super::pinned_objects::PinnedObjects;
@@ -55,7 +55,7 @@ impl Datapath {
 
     /// Restores pins that were removed. The data path works without them, because the agent has
     /// its own handles, but the next agent could not adopt it.
-    fn restore_pins(&mut self, events: &HostEvents) {
+    pub(super) fn restore_pins(&mut self, events: &HostEvents) {
         if self.pinned_objects.are_all_pinned()
             || self
                 .last_pin_failure
@@ -154,22 +154,46 @@ impl Datapath {
                 events.report_recovery(format!("{what}: lb is attached to {name} again"));
                 NicState::Attached(interface.index)
             }
-            Err(error) => {
-                let why = format!("{:#}", anyhow::Error::from(error));
-                if !matches!(self.nics[position], NicState::Failed { .. }) {
-                    warn!(
-                        interface = name,
-                        error = why,
-                        "cannot attach to the interface"
-                    );
-                    events.report_problem(format!("cannot attach to {name}: {why}"));
-                }
-                NicState::Failed {
-                    why,
-                    since: Instant::now(),
-                }
-            }
+            Err(error) => self.report_failure(position, error, events),
         };
+    }
+
+    /// Replaces the programs on the NICs by those that were loaded last. If that fails on a NIC, its
+    /// old programs are detached, because they would use outdated tables. Attaching is then retried.
+    pub(super) async fn replace_on_nics(&mut self, events: &HostEvents) {
+        for position in 0..self.interfaces.len() {
+            let interface = self.interfaces[position].clone();
+            if interface.is_gone() {
+                continue;
+            }
+            let Err(error) = self.attach_to(&interface).await else {
+                continue;
+            };
+            for attach_point in &self.attach_points {
+                // The link may not exist, or may be dead already.
+                let _ = remove_link(&attach_point.pin(&self.pins, &interface)).await;
+            }
+            self.nics[position] = self.report_failure(position, error, events);
+        }
+    }
+
+    /// Reports that the programs cannot be attached to the NIC at this position, and returns its new
+    /// state.
+    fn report_failure(&self, position: usize, error: OpenError, events: &HostEvents) -> NicState {
+        let name = &self.interfaces[position].name;
+        let why = format!("{:#}", anyhow::Error::from(error));
+        if !matches!(self.nics[position], NicState::Failed { .. }) {
+            warn!(
+                interface = name,
+                error = why,
+                "cannot attach to the interface"
+            );
+            events.report_problem(format!("cannot attach to {name}: {why}"));
+        }
+        NicState::Failed {
+            why,
+            since: Instant::now(),
+        }
     }
 
     /// Returns true if a program is no longer attached to the NIC, although its link exists.

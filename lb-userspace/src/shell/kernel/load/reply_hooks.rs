@@ -59,6 +59,13 @@ impl Datapath {
         self.open_pinned_objects();
     }
 
+    /// Replaces the egress program on the other NICs by the one that was loaded last.
+    pub(super) async fn replace_reply_hooks(&mut self) {
+        for interface in self.reply_hooks.clone().unwrap_or_default() {
+            self.attach_reply_hook(&interface).await;
+        }
+    }
+
     async fn attach_reply_hook(&mut self, interface: &Interface) {
         let interfaces = std::slice::from_ref(interface);
         // If another agent serves this NIC, its TC filter must not be replaced.

@@ -18,7 +18,7 @@ use super::frames::{change_timestamp, packet_for_host};
 use crate::shell::kernel::bpf_syscall::run_on_frame;
 use crate::shell::kernel::clock;
 use crate::shell::kernel::flows::FlowMaps;
-use crate::shell::kernel::load::{ADMISSION, CLOCK, PinnedMaps, program_fd, take_map};
+use crate::shell::kernel::load::{ADMISSION, CLOCK, Current, program_fd, take_map};
 use crate::shell::network::frame_socket::{Frame, FrameSocket};
 use crate::shell::network::routed_socket::RoutedSocket;
 
@@ -43,9 +43,9 @@ pub(super) struct AdmissionProgram {
 }
 
 impl AdmissionProgram {
-    /// Loads the program. This takes a large fraction of a second.
-    pub(super) fn load(tables: &PinnedMaps, socket: Arc<FrameSocket>) -> anyhow::Result<Self> {
-        let mut ebpf = tables.load_admission()?;
+    /// Loads the program. This takes some time in the verifier.
+    pub(super) fn load(current: &Current, socket: Arc<FrameSocket>) -> anyhow::Result<Self> {
+        let mut ebpf = current.load_admission()?;
         Ok(Self {
             program: program_fd(&ebpf, ADMISSION)?,
             clock: program_fd(&ebpf, CLOCK)?,

@@ -26,7 +26,7 @@ use tracing::{debug, error, warn};
 
 use crate::shell::kernel::clock;
 use crate::shell::kernel::flows::FlowMaps;
-use crate::shell::kernel::load::{Datapath, OpenError, PinnedMaps};
+use crate::shell::kernel::load::{Current, Datapath, OpenError};
 use crate::shell::network::frame_socket::{Frame, FrameSocket};
 use crate::shell::process::open_files::explain_exhaustion;
 
@@ -39,7 +39,7 @@ pub struct QueueMaps {
     recent_syns: PerCpuArray<MapData, QueuedFrame>,
     waiting: Array<MapData, WaitingUntil>,
     retries: mpsc::Receiver<Connection>,
-    tables: PinnedMaps,
+    current: Current,
     flows: FlowMaps,
 }
 
@@ -56,7 +56,7 @@ impl QueueMaps {
             recent_syns: datapath.take_typed_map("RECENT_SYNS")?,
             waiting: datapath.take_typed_map("WAITING")?,
             retries,
-            tables: datapath.pinned_maps(),
+            current: datapath.current(),
             flows: FlowMaps::open(datapath)?,
         };
         Ok((maps, sender))
@@ -72,7 +72,7 @@ impl QueueMaps {
             // Opened now, because it is needed when no file descriptor is free.
             socket: Arc::new(FrameSocket::open()?),
             waiting: self.waiting,
-            tables: self.tables,
+            current: self.current,
             flows: self.flows,
             reader,
             needs: ProgramNeeds::default(),
@@ -104,7 +104,7 @@ pub struct PacketAdmitter {
     socket: Arc<FrameSocket>,
     /// The map WAITING of the attached program, which processes the packets from the NIC.
     waiting: Array<MapData, WaitingUntil>,
-    tables: PinnedMaps,
+    current: Current,
     flows: FlowMaps,
     reader: QueueReader,
     needs: ProgramNeeds,
@@ -117,10 +117,11 @@ impl PacketAdmitter {
     /// Applies a new configuration. Must be called again at [`Self::retry_at`].
     pub fn configure(&mut self, needs: ProgramNeeds) {
         self.needs = needs;
+        let was_loaded = self.unload_if_outdated();
         if let Some(program) = &mut self.program {
             let result = program.set_timeouts(needs.timeouts);
             self.check(result);
-        } else if needs.has_queue || needs.has_retries {
+        } else if was_loaded || needs.has_queue || needs.has_retries {
             self.load();
         } else if self.retry_at.take().is_some() {
             // Until a connection may need the program, it would only waste memory.
@@ -133,11 +134,22 @@ impl PacketAdmitter {
         self.retry_at
     }
 
-    /// Loads the program, unless it is loaded or has just failed. This takes a large fraction of a
-    /// second. Returns true if there is a program.
+    /// Waits until the data path has other programs. Then [`Self::configure`] must be called again.
+    pub async fn wait_until_outdated(&self) {
+        self.current.wait_for_change().await;
+    }
+
+    /// Unloads the program if the data path was extended: it would use outdated tables.
+    fn unload_if_outdated(&mut self) -> bool {
+        self.current.take_change() && self.program.take().is_some()
+    }
+
+    /// Loads the program, unless it is loaded or has just failed. This takes some time in the
+    /// verifier. Returns true if there is a program.
     pub fn load(&mut self) -> bool {
+        self.unload_if_outdated();
         if self.program.is_none() && self.retry_at.is_none_or(|at| at <= Instant::now()) {
-            let loaded = AdmissionProgram::load(&self.tables, Arc::clone(&self.socket));
+            let loaded = AdmissionProgram::load(&self.current, Arc::clone(&self.socket));
             let result = loaded.and_then(|mut program| {
                 program.set_timeouts(self.needs.timeouts)?;
                 program.prepare_round(&self.flows)?;

@@ -19,7 +19,6 @@ mod resets;
 mod table;
 
 use std::fs::{self, File};
-use std::io;
 use std::os::fd::AsFd as _;
 use std::path::{Path, PathBuf};
 
@@ -35,7 +34,7 @@ pub use table::SocketTable;
 use tracing::{info, warn};
 
 use crate::shell::kernel::load::bpf_link::{Link, pin_link, pins_with_prefix};
-use crate::shell::kernel::load::{OpenError, program_fd};
+use crate::shell::kernel::load::{OpenError, program_fd, remove_pin};
 use crate::shell::kernel::tables::Family as _;
 
 /// Programs that count open connections and return the VIP as the peer's address. They stay
@@ -48,7 +47,7 @@ const TRACKING_PROGRAMS: [&str; 4] = ["lb_closed", "lb_ended", "lb_peer4", "lb_p
 const CONNECT_PROGRAMS: [&str; 2] = ["lb_connect4", "lb_connect6"];
 
 /// The program that removes the entry of a socket for the agent.
-pub(crate) const RELEASE_PROGRAM: &str = "lb_release";
+const RELEASE_PROGRAM: &str = "lb_release";
 
 /// The program that selects a server for a client that waits in the proxy.
 const PROXY_PROGRAM: &str = "lb_proxy";
@@ -87,6 +86,37 @@ pub(crate) fn attach(
     cgroup: Option<&Cgroup>,
     pins: &Path,
 ) -> Result<(), OpenError> {
+    replace_programs(ebpf, cgroup, pins)?;
+    let Some(cgroup) = cgroup else {
+        return Ok(());
+    };
+    let mut new_pins = Vec::new();
+    for name in TRACKING_PROGRAMS.into_iter().chain(CONNECT_PROGRAMS) {
+        let pin = pins.join(format!("{PIN_PREFIX}{name}-{}", cgroup.id));
+        if pin.exists() {
+            continue;
+        }
+        if let Err(error) = attach_one(ebpf, name, cgroup, &pin) {
+            for pin in &new_pins {
+                let _ = fs::remove_file(pin);
+            }
+            return Err(error);
+        }
+        new_pins.push(pin);
+    }
+    info!(
+        cgroup = cgroup.path,
+        "connections of processes on this host are load-balanced"
+    );
+    Ok(())
+}
+
+/// Replaces the programs in the pinned links, and removes the links that steer another cgroup.
+pub(crate) fn replace_programs(
+    ebpf: &Ebpf,
+    cgroup: Option<&Cgroup>,
+    pins: &Path,
+) -> Result<(), OpenError> {
     for pin in pinned_links(pins) {
         let name = pin.file_name().unwrap_or_default().to_string_lossy();
         let is_link_to_cgroup = |cgroup: &Cgroup| name.ends_with(&format!("-{}", cgroup.id));
@@ -110,27 +140,6 @@ pub(crate) fn attach(
             None => fs::remove_file(&pin).map_err(failed)?,
         }
     }
-    let Some(cgroup) = cgroup else {
-        return Ok(());
-    };
-    let mut new_pins = Vec::new();
-    for name in TRACKING_PROGRAMS.into_iter().chain(CONNECT_PROGRAMS) {
-        let pin = pins.join(format!("{PIN_PREFIX}{name}-{}", cgroup.id));
-        if pin.exists() {
-            continue;
-        }
-        if let Err(error) = attach_one(ebpf, name, cgroup, &pin) {
-            for pin in &new_pins {
-                let _ = fs::remove_file(pin);
-            }
-            return Err(error);
-        }
-        new_pins.push(pin);
-    }
-    info!(
-        cgroup = cgroup.path,
-        "connections of processes on this host are load-balanced"
-    );
     Ok(())
 }
 
@@ -180,13 +189,6 @@ pub(crate) fn prepare_tables(pins: &Path) -> Result<(), OpenError> {
         cells::create_for_existing_sockets::<Ipv4>(pins)?;
         return cells::create_for_existing_sockets::<Ipv6>(pins);
     }
-    for path in SOCKET_MAPS.map(|table| pins.join(table)) {
-        match fs::remove_file(&path) {
-            Err(source) if source.kind() != io::ErrorKind::NotFound => {
-                return Err(OpenError::PinDirectory { path, source });
-            }
-            _ => {}
-        }
-    }
-    Ok(())
+    let mut tables = SOCKET_MAPS.iter();
+    tables.try_for_each(|table| remove_pin(&pins.join(table)))
 }

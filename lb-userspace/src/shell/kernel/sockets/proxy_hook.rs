@@ -4,11 +4,10 @@
 use std::collections::BTreeSet;
 use std::io;
 use std::net::{IpAddr, SocketAddr};
-use std::os::fd::{AsFd as _, AsRawFd as _};
+use std::os::fd::AsRawFd as _;
 use std::os::unix::net::UnixDatagram;
 
 use aya::maps::{Array, HashMap, MapData, MapError};
-use aya::programs::ProgramFd;
 use lb_common::tables::flow::{FlowKey, Tick};
 use lb_common::tables::layout::bytes_of;
 use lb_common::tables::proxy::{Host, Origin, ProxyRequest};
@@ -20,14 +19,13 @@ use parking_lot::Mutex;
 use tracing::warn;
 
 use super::{PROXY_PROGRAM, SocketTable};
-use crate::shell::kernel::bpf_syscall::run_program;
 use crate::shell::kernel::clock;
-use crate::shell::kernel::load::{Datapath, OpenError};
+use crate::shell::kernel::load::{Current, Datapath, OpenError};
 use crate::shell::kernel::tables::{Family, mapped_address};
 
 /// The maps and programs that the proxy shares with the hook.
 pub struct ProxyHook {
-    program: ProgramFd,
+    current: Current,
     sockets: SocketTable,
     origins: Mutex<HashMap<MapData, FlowKey<Ipv6>, Origin>>,
     host_v4: Mutex<Array<MapData, Host<Ipv4>>>,
@@ -42,11 +40,12 @@ impl ProxyHook {
     /// # Errors
     /// A map does not exist or has another type.
     pub fn open(datapath: &mut Datapath) -> Result<Option<Self>, OpenError> {
-        let Some(program) = datapath.loaded_program(PROXY_PROGRAM) else {
+        let current = datapath.current();
+        if current.get().program(PROXY_PROGRAM).is_none() {
             return Ok(None);
-        };
+        }
         Ok(Some(Self {
-            program,
+            current,
             sockets: SocketTable::open(datapath)?,
             origins: Mutex::new(datapath.take_typed_map("ORIGINS")?),
             host_v4: Mutex::new(datapath.take_typed_map("HOST_V4")?),
@@ -107,7 +106,7 @@ impl ProxyHook {
     /// # Errors
     /// The program cannot be run.
     pub fn admit(&self, request: &ProxyRequest) -> io::Result<(Reason, TargetId)> {
-        let code = run_program(&self.program.as_fd(), bytes_of(request))?;
+        let code = self.current.get().run(PROXY_PROGRAM, bytes_of(request))?;
         ProxyRequest::from_return_code(code).ok_or_else(|| io::Error::other("no verdict"))
     }
 

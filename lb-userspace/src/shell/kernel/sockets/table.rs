@@ -7,7 +7,6 @@ use std::net::SocketAddr;
 use std::os::fd::AsFd as _;
 
 use aya::maps::{Array, MapData};
-use aya::programs::ProgramFd;
 use lb_common::tables::flow::Tick;
 use lb_common::tables::service::ServiceId;
 use lb_common::tables::socket::{SocketCookie, SteeredSocket};
@@ -18,7 +17,7 @@ use super::cells::Cells;
 use super::diag::{SockDiag, find_sockets};
 use crate::shell::kernel::bpf_syscall::{MapWalk, run_program};
 use crate::shell::kernel::flows;
-use crate::shell::kernel::load::{Datapath, OpenError};
+use crate::shell::kernel::load::{Current, Datapath, OpenError};
 use crate::shell::kernel::tables::{Family, socket_address};
 
 /// Number of entries of SOCKETS that are read per system call.
@@ -30,8 +29,7 @@ pub struct SocketTable {
     v4: FamilySockets<Ipv4>,
     v6: FamilySockets<Ipv6>,
     generations: Array<MapData, Generation>,
-    /// The program that removes entries.
-    release_program: Option<ProgramFd>,
+    current: Current,
 }
 
 struct FamilySockets<A: Family> {
@@ -59,14 +57,14 @@ impl SocketTable {
             v4: FamilySockets::open(datapath)?,
             v6: FamilySockets::open(datapath)?,
             generations: datapath.reopen_typed_map("GENERATIONS")?,
-            release_program: datapath.release_program(),
+            current: datapath.current(),
         })
     }
 
     /// Removes the entry of a socket, and counts its connection as closed. The agent runs a kernel
     /// program for this, because all other entries are also removed in the kernel.
     pub(super) fn release(&self, SocketCookie(cookie): SocketCookie) -> io::Result<()> {
-        if let Some(program) = &self.release_program {
+        if let Some(program) = self.current.get().program(super::RELEASE_PROGRAM) {
             // The second word is padding: the kernel does not accept a shorter input.
             let input = [cookie.to_ne_bytes(), [0; 8]].concat();
             run_program(&program.as_fd(), &input)?;

@@ -34,7 +34,7 @@ use self::line::LogLine;
 use self::names::NameTable;
 use self::output::{Output, syslog_header};
 use crate::shell::kernel::bpf_syscall::{MapWalk, delete_batch};
-use crate::shell::kernel::load::{Datapath, OpenError};
+use crate::shell::kernel::load::{Current, Datapath, LOG_FILTER, OpenError};
 use crate::shell::kernel::queue::QueueReader;
 use crate::shell::kernel::tables::{Family, canonical_socket_address};
 use crate::shell::paths::PathReader;
@@ -204,10 +204,8 @@ pub struct LogMaps {
 }
 
 struct RecordMaps {
-    filter: Array<MapData, LogSampling>,
+    current: Current,
     ended: RingBuf<MapData>,
-    records_v4: MapData,
-    records_v6: MapData,
 }
 
 impl LogMaps {
@@ -215,14 +213,12 @@ impl LogMaps {
     ///
     /// # Errors
     /// A map does not exist or has another type.
-    pub fn open(datapath: &mut Datapath) -> Result<Self, OpenError> {
+    pub fn open(datapath: &Datapath) -> Result<Self, OpenError> {
         Ok(Self {
             line_counters: datapath.reopen_typed_map("LINES")?,
             records: RecordMaps {
-                filter: datapath.take_typed_map(".data")?,
+                current: datapath.current(),
                 ended: datapath.reopen_typed_map("ENDED")?,
-                records_v4: datapath.reopen_map("RECORDS_V4")?,
-                records_v6: datapath.reopen_map("RECORDS_V6")?,
             },
         })
     }
@@ -231,10 +227,14 @@ impl LogMaps {
 impl RecordMaps {
     /// Sets which connections are logged, and removes the records of the others.
     fn set_sampling(&mut self, sampling: LogSampling) -> io::Result<()> {
+        let maps = self.current.get();
+        // The buffer is replaced by a larger one when the log is first switched on.
+        self.ended = maps.open_map("ENDED")?;
+        let mut filter: Array<MapData, LogSampling> = maps.open_map(LOG_FILTER)?;
         // In the opposite order, the kernel program could add unwanted records after the removal.
-        self.filter.set(0, sampling, 0).map_err(io::Error::other)?;
-        remove_unwanted_records::<Ipv4>(&self.records_v4, sampling)?;
-        remove_unwanted_records::<Ipv6>(&self.records_v6, sampling)
+        filter.set(0, sampling, 0).map_err(io::Error::other)?;
+        remove_unwanted_records::<Ipv4>(maps.map("RECORDS_V4")?, sampling)?;
+        remove_unwanted_records::<Ipv6>(maps.map("RECORDS_V6")?, sampling)
     }
 }
 

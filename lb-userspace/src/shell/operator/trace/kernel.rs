@@ -17,7 +17,7 @@ use lb_common::wire::network::NetworkHeader as _;
 
 use super::dry_run::{DryRun, TargetLoad};
 use crate::shell::kernel::bpf_syscall::run_program;
-use crate::shell::kernel::load::{OpenError, PinnedMaps, program_fd, take_map};
+use crate::shell::kernel::load::{Current, OpenError, program_fd, take_map};
 use crate::shell::kernel::tables::{Family, rule_prefix, socket_address};
 
 /// The loaded trace program for one address family, and the maps with its results.
@@ -33,11 +33,11 @@ pub(super) struct Program<A: Family> {
 
 impl<A: Family> Program<A> {
     /// Loads the program with the tables in use.
-    pub(super) fn load(tables: &PinnedMaps) -> Result<Self, OpenError> {
-        let mut ebpf = tables.load_program(A::TRACER)?;
+    pub(super) fn load(current: &Current) -> Result<Self, OpenError> {
+        let mut ebpf = current.load_program(A::TRACER)?;
         Ok(Self {
             program: program_fd(&ebpf, A::TRACER)?,
-            connections_max: tables.connections_max,
+            connections_max: current.connections_max(),
             traces: take_map(&mut ebpf, A::TRACES)?,
             timeouts: take_map(&mut ebpf, "TIMEOUTS")?,
             targets: take_map(&mut ebpf, A::TARGETS)?,
@@ -46,7 +46,7 @@ impl<A: Family> Program<A> {
         })
     }
 
-    /// Sets the timeouts. The trace program has its own TIMEOUTS, because this map is not pinned.
+    /// Sets the timeouts. The trace program has its own TIMEOUTS, because this map is not adopted.
     pub(super) fn set_timeouts(&mut self, timeouts: Timeouts) -> Result<(), MapError> {
         self.timeouts.set(0, timeouts, 0)
     }

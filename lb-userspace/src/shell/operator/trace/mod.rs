@@ -21,7 +21,7 @@ use lb_common::wire::addr::{Ipv4, Ipv6};
 use parking_lot::Mutex;
 use tokio::runtime::Handle;
 
-use crate::shell::kernel::load::PinnedMaps;
+use crate::shell::kernel::load::Current;
 use crate::shell::kernel::tables::{Family, kernel_timeouts};
 use crate::shell::network::host_checks::MissedClients;
 use crate::shell::network::next_hops::route_to_client;
@@ -32,31 +32,32 @@ use crate::shell::proxy::ProxyReader;
 
 /// Runs the kernel's trace programs. They are loaded for the first request, and stay loaded.
 pub(crate) struct Tracer {
-    /// `None` without a kernel program.
-    tables: Option<PinnedMaps>,
     proxy: ProxyReader,
-    programs: Mutex<Programs>,
+    /// `None` without a kernel program.
+    programs: Option<Mutex<Programs>>,
     nics: NicUpdates,
     missed_clients: MissedClients,
 }
 
-#[derive(Default)]
 struct Programs {
+    current: Current,
     v4: Option<Program<Ipv4>>,
     v6: Option<Program<Ipv6>>,
 }
 
 impl Tracer {
-    /// Creates a tracer for these tables. Loads nothing yet.
+    /// Creates a tracer for the data path. Loads nothing yet.
     pub(crate) fn new(
-        tables: Option<PinnedMaps>,
+        current: Option<Current>,
         proxy: ProxyReader,
         nics: NicUpdates,
         missed_clients: MissedClients,
     ) -> Self {
-        let programs = Mutex::default();
+        let programs = current.map(|current| {
+            let (v4, v6) = (None, None);
+            Mutex::new(Programs { current, v4, v6 })
+        });
         Self {
-            tables,
             proxy,
             programs,
             nics,
@@ -74,7 +75,11 @@ impl Tracer {
         let (client, status) = (query.client, view.status());
         let listen = find_listener(query, &status)?;
         let policy = self.proxy.policy();
-        let Some(tables) = self.tables.as_ref().filter(|_| !policy.is_proxied(listen)) else {
+        let Some(programs) = self
+            .programs
+            .as_ref()
+            .filter(|_| !policy.is_proxied(listen))
+        else {
             let answer = match listen {
                 SocketAddr::V4(_) => DryRun::<Ipv4>::trace(policy, client, listen),
                 SocketAddr::V6(_) => DryRun::<Ipv6>::trace(policy, client, listen),
@@ -92,7 +97,7 @@ impl Tracer {
             KernelAnswer::HostAddress
         } else {
             let timeouts = kernel_timeouts(&view.agent.config().timeouts);
-            answer_for(self.run(tables, client, listen, timeouts))
+            answer_for(programs.lock().run(client, listen, timeouts))
         };
         let mut trace = explain::build_trace(client, listen, &kernel_answer, &status);
         explain::apply_full_table(&mut trace, &view.table());
@@ -108,20 +113,23 @@ impl Tracer {
         }
         Ok(trace)
     }
+}
 
-    /// Runs the trace program of the address family. Only one trace runs at a time.
+impl Programs {
+    /// Runs the trace program of the address family.
     fn run(
-        &self,
-        tables: &PinnedMaps,
+        &mut self,
         client: TraceClient,
         listen: SocketAddr,
         timeouts: Timeouts,
     ) -> anyhow::Result<(TraceResult, Distribution)> {
-        let mut programs = self.programs.lock();
-        let Programs { v4, v6 } = &mut *programs;
+        let Self { current, v4, v6 } = self;
+        if current.take_change() {
+            (*v4, *v6) = (None, None);
+        }
         match listen {
-            SocketAddr::V4(_) => load_once(v4, tables, timeouts)?.trace(client, listen),
-            SocketAddr::V6(_) => load_once(v6, tables, timeouts)?.trace(client, listen),
+            SocketAddr::V4(_) => load_once(v4, current, timeouts)?.trace(client, listen),
+            SocketAddr::V6(_) => load_once(v6, current, timeouts)?.trace(client, listen),
         }
     }
 }
@@ -135,12 +143,12 @@ fn answer_for(result: anyhow::Result<(TraceResult, Distribution)>) -> KernelAnsw
 
 fn load_once<'a, A: Family>(
     program: &'a mut Option<Program<A>>,
-    tables: &PinnedMaps,
+    current: &Current,
     timeouts: Timeouts,
 ) -> anyhow::Result<&'a Program<A>> {
     let program = match program {
         Some(program) => program,
-        None => program.insert(Program::load(tables)?),
+        None => program.insert(Program::load(current)?),
     };
     program.set_timeouts(timeouts)?;
     Ok(program)

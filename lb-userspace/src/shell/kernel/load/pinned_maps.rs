@@ -1,0 +1,125 @@
+//! The names of the pinned maps, and what happens to each map when programs are loaded.
+
+use std::path::Path;
+use std::{fs, io};
+
+use aya::EbpfError;
+use aya::maps::MapInfo;
+
+use super::OpenError;
+
+/// Maps that the next agent adopts.
+const ADOPTED: &[&str] = &[
+    "ADDRESSES",
+    "FEATURES",
+    "LINK_MTUS",
+    "PEER_MACS",
+    "DELIVERIES",
+    "SLOTS",
+    "GENERATIONS",
+    "LOAD",
+    "SERVICE_LOAD",
+    "TURNS",
+    "VERDICTS",
+    "SERVICE_VERDICTS",
+    "TARGET_TRAFFIC",
+    "TARGET_COUNTERS",
+    "TARGET_RESETS",
+    "ENDED",
+    "LINES",
+];
+
+/// Like [`ADOPTED`], for maps that exist once for each address family, as `_V4` and `_V6`.
+const ADOPTED_BY_FAMILY: &[&str] = &[
+    "FLOW_LINES",
+    "FLOW_CONTROL",
+    "PEND_LINES",
+    "PEND_CONTROL",
+    "SERVICES",
+    "TARGETS",
+    "SNATS",
+    "PREFIXES",
+    "SOURCES",
+    "AFFINITIES",
+    "SOCKETS",
+    "SOCKET_CELLS",
+    "RECORDS",
+];
+
+/// Maps that each agent creates anew. They are only pinned so that the programs that the same agent
+/// loads later can use them.
+const PER_AGENT: &[&str] = &[
+    "MACS",
+    "MAC_CACHE",
+    "NEXT_PEERS",
+    "SENDERS",
+    "TIMEOUTS",
+    "EVENTS",
+    "QUEUED",
+    "RECENT_SYNS",
+    "WAITING",
+    "DIVERTED",
+    "ORIGINS",
+    #[cfg(feature = "kernel-log")]
+    "AYA_LOGS",
+];
+
+/// Like [`PER_AGENT`], for maps that exist once for each address family.
+const PER_AGENT_BY_FAMILY: &[&str] = &["CHANGES", "FRAGMENTS", "NAT_ENDS", "HOST"];
+
+fn names(shared: &'static [&str], by_family: &'static [&str]) -> impl Iterator<Item = String> {
+    let by_family = by_family.iter();
+    let by_family =
+        by_family.flat_map(|name| ["V4", "V6"].map(|family| format!("{name}_{family}")));
+    shared.iter().map(|&name| name.to_owned()).chain(by_family)
+}
+
+/// Returns the names of the maps that the next agent adopts.
+pub(super) fn adopted_names() -> impl Iterator<Item = String> {
+    names(ADOPTED, ADOPTED_BY_FAMILY)
+}
+
+/// Returns the names of the maps that each agent creates anew.
+pub(super) fn per_agent_names() -> impl Iterator<Item = String> {
+    names(PER_AGENT, PER_AGENT_BY_FAMILY)
+}
+
+/// Removes a pin; no-op if it does not exist. Programs that use the map keep it.
+pub(crate) fn remove_pin(pin: &Path) -> Result<(), OpenError> {
+    match fs::remove_file(pin) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
+        result => result.map_err(OpenError::pin_directory(pin)),
+    }
+}
+
+/// Returns the maximum number of entries of the map called `name`, if it is pinned.
+pub(super) fn pinned_size(pins: &Path, name: &str) -> Result<Option<u32>, OpenError> {
+    let pin = pins.join(name);
+    let info = pin.exists().then(|| MapInfo::from_pin(pin)).transpose();
+    Ok(info.map_err(EbpfError::from)?.map(|map| map.max_entries()))
+}
+
+#[cfg(test)]
+mod tests {
+    use std::collections::BTreeSet;
+
+    use aya_obj::Object;
+
+    use super::*;
+
+    /// A new map with any state must be pinned, or a reload would leave it empty.
+    #[test]
+    #[cfg_attr(feature = "proxy-only", ignore = "needs the kernel program")]
+    fn each_map_is_pinned_unless_it_belongs_to_one_copy_of_the_programs() {
+        let unpinned = names(
+            &["ADMISSION", "RESERVED", "BUDGETS"],
+            &["CONTEXTS", "REPLICATED", "TRACES", "FLOWS", "PENDING"],
+        );
+        let known: BTreeSet<String> = (adopted_names().chain(per_agent_names()))
+            .chain(unpinned)
+            .collect();
+        let maps = Object::parse(lb_object::LB).unwrap().maps.into_keys();
+        let is_global_data = |name: &String| name.starts_with('.');
+        assert_eq!(known, maps.filter(|name| !is_global_data(name)).collect());
+    }
+}
