@@ -40,6 +40,12 @@ fn an_upgrade_from_4ad3d37_loses_no_connection_and_refuses_none() {
     upgrade_from("4ad3d37");
 }
 
+/// This release has maps of the full size, and stores no features.
+#[test]
+fn an_upgrade_from_b67c731d_loses_no_connection_and_refuses_none() {
+    upgrade_from("b67c731d");
+}
+
 #[test]
 fn an_upgrade_from_the_last_release_loses_no_connection_and_refuses_none() {
     upgrade_from(LAST);
