@@ -70,16 +70,10 @@ where
         return result;
     }
     let length = packet.length();
-    let is_refusal = result == HAS_VERDICT && parse_refusal::<A, P>(packet);
-    if result == NEEDS_POLICY || is_refusal {
-        steer::steer(&mut Policy::<A>(PhantomData));
-    }
+    let refusals = run_policy::<A, P>(packet, result);
     let Some(context) = Maps::context::<A>() else {
         return pass(packet, Reason::Unfinished);
     };
-    if has_peer() && result == NEEDS_POLICY && context.may_be_relayed() {
-        relay::<A, P>(packet, context);
-    }
     if !admission::is_admission() && context.verdict.reason == Reason::Fragment {
         let ifindex = process_fragment::<A, P>(packet);
         // The steps have changed the context through references of their own.
@@ -87,9 +81,6 @@ where
         let verdict = Maps::context::<A>().map_or(unfinished, |context| context.verdict);
         return finish(packet, length, &PacketResult { verdict, ifindex });
     }
-    // The verifier would check all functions below again for each value that it knows here, and
-    // they are half of its work. So nothing below depends on `result`, and this value is hidden.
-    let refusals = kernel::hide_value(usize::from(is_refusal), length);
     admission::refuse_instead_of_waiting(context);
     if !admission::is_admission() {
         report_to_queue::<A, P>(packet, context);
@@ -101,7 +92,7 @@ where
         apply_edit::<A, P>(packet, context);
     }
     let ifindex = match context.verdict.reason {
-        reason if refusals != 0 && reason.is_forwarded() => {
+        reason if !admission::is_admission() && refusals != 0 && reason.is_forwarded() => {
             forward_refusal::<A, P>(packet, context)
         }
         Reason::NotTcp if !admission::is_admission() => translate::<A, P>(packet, context),
@@ -112,6 +103,30 @@ where
     }
     let verdict = context.verdict;
     finish(packet, length, &PacketResult { verdict, ifindex })
+}
+
+/// Runs the full policy, if the `result` of [`fast_path_or_parse`] asks for it or the packet is an
+/// ICMP error that refuses a connection. Returns 1 for such an error, and 0 for other packets.
+///
+/// The verifier checks the caller's remaining functions again for each value that it knows, and
+/// they are half of its work. So this function has its own stack, and hides its result.
+#[inline(never)]
+fn run_policy<A: AddressFamily, P: Hook>(packet: &mut P, result: i32) -> usize
+where
+    Policy<A>: PolicySteps,
+{
+    let is_refusal =
+        result == HAS_VERDICT && !admission::is_admission() && parse_refusal::<A, P>(packet);
+    if result == NEEDS_POLICY || is_refusal {
+        steer::steer(&mut Policy::<A>(PhantomData));
+    }
+    if has_peer()
+        && result == NEEDS_POLICY
+        && let Some(context) = Maps::context::<A>().filter(|context| context.may_be_relayed())
+    {
+        relay::<A, P>(packet, context);
+    }
+    kernel::hide_value(usize::from(is_refusal), packet.length())
 }
 
 #[inline(never)]
