@@ -162,10 +162,12 @@ fn added_servers_get_counters() {
     // 42 services with three servers leave room for three more servers.
     let mut site = Site::start(|configuration| configuration.read_service = more_services(40));
     site.open_read().unwrap();
-    for port in API_PORT + 100..API_PORT + 104 {
-        let server = SocketAddr::new(Family::V4.node(2), port).to_string();
-        site.lb_output(&["add", POOL, &format!("s{port}"), &server]);
-    }
+    let _servers = [100, 101, 102, 103].map(|offset| {
+        let address = SocketAddr::new(Family::V4.node(2), API_PORT + offset);
+        let server = Server::start(site.lab.node(2), address, echo).unwrap();
+        site.lb_output(&["add", POOL, &format!("s{offset}"), &address.to_string()]);
+        server
+    });
     site.wait_for_status("waiting for the added servers", |status| {
         status.targets("more39").len() == 7
     });

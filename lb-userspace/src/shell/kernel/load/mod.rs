@@ -34,6 +34,7 @@ mod resize;
 mod settings;
 mod sources;
 mod tc_filter;
+mod unused_code;
 
 use std::collections::BTreeMap;
 use std::fs::File;

@@ -74,7 +74,9 @@ pub(super) fn load(
     for name in &pinned {
         loader.map_pin_path(name, resize.pin(name));
     }
-    let ebpf = loader.load(lb_object::LB).map_err(explain_load_error)?;
+    let ebpf = loader
+        .load(&settings.object()?)
+        .map_err(explain_load_error)?;
     Ok(LoadedObject {
         ebpf,
         settings,

@@ -62,7 +62,7 @@ impl Current {
             let file = PathBuf::from(format!("/proc/self/fd/{}", file.as_raw_fd()));
             loader.map_pin_path(name, file);
         }
-        let mut ebpf = loader.load(lb_object::LB)?;
+        let mut ebpf = loader.load(&settings.object()?)?;
         object::load_programs(&mut ebpf, &[program, object::CLOCK])?;
         object::set_clock(&ebpf)?;
         Ok(ebpf)

@@ -11,6 +11,7 @@ use lb_common::wire::addr::{Ipv4, Ipv6};
 use lb_config::{Config, Hook};
 
 use super::attach::AttachContext;
+use super::unused_code::{REPLACEMENT, without_unused_calls};
 use super::{OpenError, old_flows, sources};
 use crate::shell::kernel::events;
 
@@ -68,6 +69,12 @@ impl Settings {
             reports_ordinary_events: 0,
             ..self
         }
+    }
+
+    /// Returns the kernel object for these settings.
+    pub(super) fn object(&self) -> Result<Vec<u8>, OpenError> {
+        let object = without_unused_calls(lb_object::LB, self.features);
+        object.ok_or(OpenError::Missing(REPLACEMENT))
     }
 
     /// Returns a loader that sets the variables.
