@@ -43,6 +43,7 @@ use crate::shell::operator::agent_view::AgentResources;
 use crate::shell::operator::history::History;
 use crate::shell::operator::web::WebServer;
 use crate::shell::process::clock::current_time;
+use crate::shell::process::memory;
 use crate::shell::process::supervisor::Supervisor;
 
 /// Time between two measurements of the open connections and their rate.
@@ -92,6 +93,7 @@ const EVENTS_MAX: usize = 1024;
 /// # Errors
 /// The agent cannot start, or a BPF map cannot be read or written.
 pub async fn run(options: RunOptions) -> Result<(), RunError> {
+    memory::limit_free_pages();
     let (mut stop, reload) = signals::handle(&options).map_err(io_error("handle signals"))?;
     let watcher = ConfigWatcher::start(&options);
     let (mut balancer, query_receiver) = start(&options).await?;

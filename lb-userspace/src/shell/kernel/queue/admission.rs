@@ -6,7 +6,6 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use anyhow::Context as _;
-use aya::Ebpf;
 use aya::maps::{Array, MapData};
 use aya::programs::ProgramFd;
 use lb_common::tables::queue::{Admission, AdmissionTarget, ReservedIndex};
@@ -38,8 +37,6 @@ pub(super) struct AdmissionProgram {
     socket: Arc<FrameSocket>,
     host_socket: RoutedSocket,
     buffer: [u8; FRAME_MAX],
-    /// Keeps the programs loaded.
-    _ebpf: Ebpf,
 }
 
 impl AdmissionProgram {
@@ -56,7 +53,6 @@ impl AdmissionProgram {
             socket,
             host_socket: RoutedSocket::open().context("cannot open a raw socket")?,
             buffer: [0; FRAME_MAX],
-            _ebpf: ebpf,
         })
     }
 

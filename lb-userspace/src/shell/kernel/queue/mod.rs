@@ -28,6 +28,7 @@ use crate::shell::kernel::clock;
 use crate::shell::kernel::flows::FlowMaps;
 use crate::shell::kernel::load::{Current, Datapath, OpenError};
 use crate::shell::network::frame_socket::{Frame, FrameSocket};
+use crate::shell::process::memory::release_free_pages;
 use crate::shell::process::open_files::explain_exhaustion;
 
 /// Pause before the program is loaded again after an error.
@@ -150,6 +151,7 @@ impl PacketAdmitter {
         self.unload_if_outdated();
         if self.program.is_none() && self.retry_at.is_none_or(|at| at <= Instant::now()) {
             let loaded = AdmissionProgram::load(&self.current, Arc::clone(&self.socket));
+            release_free_pages();
             let result = loaded.and_then(|mut program| {
                 program.set_timeouts(self.needs.timeouts)?;
                 program.prepare_round(&self.flows)?;
