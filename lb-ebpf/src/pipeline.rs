@@ -58,7 +58,7 @@ fn process_packet<A: AddressFamily, P: Hook>(packet: &mut P) -> i32
 where
     Policy<A>: PolicySteps,
 {
-    if !features::has(A::FEATURE) {
+    if !A::is_used() {
         let reason = datapath::unused_family_reason::<A, P>(packet);
         return pass(packet, reason);
     }
@@ -296,7 +296,7 @@ fn process_reply<A: AddressFamily, P: Hook>(packet: &mut P) -> Option<PacketResu
 where
     Policy<A>: PolicySteps,
 {
-    let has_verdict = features::has(A::FEATURE)
+    let has_verdict = A::is_used()
         && parse_reply::<A, P>(packet)
         && (steer::steer_reply(&mut Policy::<A>(PhantomData))
             || (has_peer() && relay_reply::<A, P>(packet)));

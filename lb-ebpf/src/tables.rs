@@ -378,8 +378,9 @@ pub trait AddressFamily: Address {
     type HalfOpenFlows: Table<Address = Self, Entry = HalfOpenFlow<Self>>;
 
     const MAPS: FamilyMaps<Self>;
-    const FEATURE: FeatureSet;
 
+    /// Returns false if no service has ever used this family.
+    fn is_used() -> bool;
     /// See [`choose::free_target`]. Returns the target's ID in the lower 32 bits and its generation
     /// in the upper 32 bits. Returns 0 if the target is not available.
     fn free_target(slot: u32, last_tried: u32, tried_earlier: u32) -> u64;
@@ -412,8 +413,11 @@ macro_rules! address_family {
             type HalfOpenFlows = HalfOpenFlows<Self>;
 
             const MAPS: FamilyMaps<Self> = $name;
-            const FEATURE: FeatureSet = FeatureSet::$name;
 
+            #[inline(always)]
+            fn is_used() -> bool {
+                features::has(FeatureSet::$name)
+            }
             global!($suffix; fn free_target(slot: u32, last_tried: u32, tried_earlier: u32) -> u64 {
                 let tried = TriedServers {
                     last: TargetId(last_tried),

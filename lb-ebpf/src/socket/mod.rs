@@ -34,7 +34,7 @@ use lb_common::wire::addr::{Ipv4, Ipv6};
 
 use crate::kernel;
 use crate::maps::{SERVICE_VERDICTS, TARGET_COUNTERS, VERDICTS};
-use crate::tables::Maps;
+use crate::tables::{AddressFamily as _, Maps};
 
 /// The system call continues.
 const ALLOW: i32 = 1;
@@ -81,7 +81,7 @@ pub struct MappedIpv4;
 fn steer_connect<F: SocketAddress>(context: &SockAddrContext) -> i32 {
     let sock_addr: *mut bpf_sock_addr = context.sock_addr;
     let (vip, port) = (F::address(sock_addr), address::port(sock_addr));
-    if !Tables::<F::Address>::may_own_address(&Maps, vip) {
+    if !F::Address::is_used() || !Tables::<F::Address>::may_own_address(&Maps, vip) {
         return ALLOW;
     }
     let Some(service) = Tables::<F::Address>::service(&Maps, &Listener::new(vip, port)) else {
@@ -221,7 +221,7 @@ pub fn release_any_family(cookie: SocketCookie) {
 #[inline(always)]
 fn release_socket(cookie: SocketCookie, family: u32) {
     release::<Ipv4, _>(&Maps, cookie);
-    if family == AF_INET6 {
+    if Ipv6::is_used() && family == AF_INET6 {
         release::<Ipv6, _>(&Maps, cookie);
     }
 }

@@ -123,7 +123,8 @@ fn admit_in_family<F: SocketAddress>(request: &ProxyRequest) -> Verdict {
         destination_port: key.destination_port,
     };
     let listener = Listener::new(key.destination, key.destination_port);
-    let Some(service) = Tables::<F::Address>::service(&Maps, &listener) else {
+    let service = || Tables::<F::Address>::service(&Maps, &listener);
+    let Some(service) = F::Address::is_used().then(service).flatten() else {
         return Verdict::without_service(Reason::NoTarget);
     };
     let syn = Segment {
