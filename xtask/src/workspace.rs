@@ -10,6 +10,13 @@ use crate::architecture::Architecture;
 use crate::build::Profile;
 use crate::cross::{CrossCompiler, usual_rustc};
 
+/// Let jemalloc and glibc use huge pages. The compiler then has far fewer page faults and TLB misses,
+/// which are expensive in a virtual machine.
+const HUGE_PAGES: [(&str, &str); 2] = [
+    ("MALLOC_CONF", "thp:always,metadata_thp:always"),
+    ("GLIBC_TUNABLES", "glibc.malloc.hugetlb=1"),
+];
+
 /// The workspace of this xtask binary.
 #[derive(Debug, Clone)]
 pub struct Workspace {
@@ -130,6 +137,9 @@ impl Workspace {
         let mut command = Command::new(cargo);
         command.current_dir(&self.root).arg(subcommand);
         command.env("CARGO_TARGET_DIR", &self.target);
+        for (name, value) in HUGE_PAGES {
+            command.env(name, env::var_os(name).unwrap_or_else(|| value.into()));
+        }
         if let Some(cross) = &self.cross {
             cross.configure(&mut command);
         }
