@@ -30,7 +30,9 @@ const TESTS: [&str; 4] = [
     "kernel::load::endurance::every_program",
 ];
 
+// clap would name its group after the struct, like that of `test::Options`, which includes this one.
 #[derive(Args)]
+#[group(skip)]
 pub struct Options {
     /// For the suite `kernels`: boot this kernel instead of Debian's: a linux-image package (.deb), or
     /// a kernel image with all drivers built in; can be repeated

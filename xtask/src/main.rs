@@ -114,3 +114,8 @@ fn dispatch(command: Command) -> anyhow::Result<()> {
         Command::Fix => verify::fix(&workspace),
     }
 }
+
+#[test]
+fn the_definitions_of_all_commands_are_valid() {
+    <Cli as clap::CommandFactory>::command().debug_assert();
+}
