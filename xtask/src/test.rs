@@ -1,8 +1,11 @@
 //! `cargo xtask test`: builds and runs suites of tests.
 
 mod binary;
+mod cpu_time;
+mod finished;
 mod output;
 mod preparation;
+mod progress;
 mod runner;
 mod selection;
 mod suite;
@@ -19,6 +22,7 @@ use anyhow::{Context as _, Result, bail, ensure};
 use clap::Args;
 
 use self::binary::Binary;
+use self::progress::Progress;
 use self::runner::{Guard, Job};
 use self::selection::Selection;
 pub use self::suite::Suite;
@@ -37,6 +41,10 @@ pub struct Options {
     /// Run up to N tests at a time [default: depends on the suite and the number of CPUs]
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u16).range(1..))]
     jobs: Option<u16>,
+    /// Print a line for each test, with its time, its CPU time and its output [default: only
+    /// progress and failures]
+    #[arg(long, short)]
+    verbose: bool,
     #[command(flatten)]
     kernels: kernels::Options,
 }
@@ -149,14 +157,15 @@ fn run_suites(
             .map(|binary| jobs_of(suite, binary, selection, lab_tests));
         let jobs = jobs.collect::<Result<Vec<_>>>()?.concat();
         let parallel = options.jobs.map_or(suite.jobs(cpus), usize::from);
-        let finished = runner::run(jobs, parallel)?;
+        let progress = Progress::new(suite, jobs.len(), options.verbose);
+        let finished = progress.show_during(|| runner::run(jobs, parallel, &progress))?;
         results.push(SuiteResult {
             suite,
             finished,
             took: started.elapsed(),
         });
     }
-    summarize(&results)
+    summarize(&results, options.verbose)
 }
 
 /// Returns the jobs for the selected tests of `suite` in `binary`.

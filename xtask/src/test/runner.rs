@@ -16,8 +16,10 @@ use std::{env, iter, thread};
 use anyhow::{Context as _, Result};
 
 use super::binary::Binary;
-use super::output::{Counts, Output};
-use super::summary::Finished;
+use super::cpu_time;
+use super::finished::Finished;
+use super::output::Output;
+use super::progress::Progress;
 use crate::build::Profile;
 use crate::workspace::Workspace;
 
@@ -35,10 +37,10 @@ pub struct Job<'a> {
 }
 
 /// Runs the jobs, up to `parallel` at a time.
-pub fn run(jobs: Vec<Job<'_>>, parallel: usize) -> Result<Vec<Finished>> {
+pub fn run(jobs: Vec<Job<'_>>, parallel: usize, progress: &Progress) -> Result<Vec<Finished>> {
     let jobs = Mutex::new(jobs.into_iter());
     let next = || jobs.lock().unwrap_or_else(PoisonError::into_inner).next();
-    let work = || -> Vec<_> { iter::from_fn(next).map(|job| job.run()).collect() };
+    let work = || -> Vec<_> { iter::from_fn(next).map(|job| job.run(progress)).collect() };
     thread::scope(|scope| {
         let workers: Vec<_> = (0..parallel).map(|_| scope.spawn(work)).collect();
         let results = workers.into_iter().map(|worker| worker.join());
@@ -65,20 +67,21 @@ impl<'a> Job<'a> {
         }
     }
 
-    /// Runs the tests and prints their output.
-    fn run(&self) -> Result<Finished> {
+    /// Runs the tests and reports them to `progress`.
+    fn run(&self, progress: &Progress) -> Result<Finished> {
         let Self {
             binary,
             name,
             runs_ignored,
         } = self;
         let mut command = binary.command();
+        // Without `--show-output`, the harness hides the line of a skipped test.
         command
             .args(name)
+            .arg("--show-output")
             .env(RUN_VARIABLE, process::id().to_string());
         if binary.uses_lab {
-            // Also prints the measurements of successful tests.
-            command.args(["--exact", "--test-threads=1", "--show-output"]);
+            command.args(["--exact", "--test-threads=1"]);
         }
         if *runs_ignored {
             command.arg("--ignored");
@@ -86,26 +89,30 @@ impl<'a> Job<'a> {
         let mut log = anonymous_file()?;
         command.stdin(Stdio::null());
         command.stdout(log.try_clone()?).stderr(log.try_clone()?);
+        let test = name.clone().filter(|_| binary.uses_lab || *runs_ignored);
+        let job_name = test.as_ref().unwrap_or(&binary.name).clone();
+        progress.start_job(&job_name);
         let started = Instant::now();
-        let status = command.status();
+        let child = command.spawn();
+        let mut child = child.with_context(|| format!("cannot start {}", binary.name))?;
+        let cpu_time = progress.is_verbose.then(|| cpu_time::wait_for_exit(&child));
+        let succeeded = child.wait()?.success();
         let took = started.elapsed();
-        let status = status.with_context(|| format!("cannot start {}", binary.name))?;
         let mut text = Vec::new();
         log.rewind()?;
         log.read_to_end(&mut text)?;
-        let output = Output::parse(&String::from_utf8_lossy(&text), binary.uses_lab);
-        let test = name.clone().filter(|_| binary.uses_lab || *runs_ignored);
+        let text = String::from_utf8_lossy(&text);
         let result = Finished {
             binary: binary.name.clone(),
+            output: match &test {
+                Some(test) => Output::of_one_test(test, &text, succeeded),
+                None => Output::of_several_tests(&text, succeeded),
+            },
             test,
-            counts: output.counts,
-            skipped: output.skipped,
             took,
-            succeeded: status.success(),
+            cpu_time: cpu_time.flatten(),
         };
-        if result.counts != Counts::default() || !result.succeeded {
-            println!("{result}{}", output.text);
-        }
+        progress.finish_job(&job_name, &result);
         Ok(result)
     }
 }

@@ -99,6 +99,11 @@ impl Suite {
         matches!(self, Self::Kernels | Self::Arm64)
     }
 
+    /// Returns true if the output of the suite's tests is a result, and is printed even if they pass.
+    pub fn prints_measurements(self) -> bool {
+        self == Self::Bench
+    }
+
     /// Returns how many processes with tests may run at the same time.
     pub fn jobs(self, cpus: usize) -> usize {
         match self {

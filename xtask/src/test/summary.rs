@@ -1,52 +1,17 @@
-//! The results of a test run, and the table at its end.
+//! The table and the lists at the end of a test run.
 
-use std::fmt;
+use std::cmp::Reverse;
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use anyhow::{Result, bail};
 
-use super::output::Counts;
+use super::finished::Finished;
+use super::output::{Counts, Outcome};
 use super::suite::Suite;
 
 /// How many of the slowest tests are listed.
 const SLOWEST: usize = 10;
-
-/// The result of a process that has run tests.
-#[derive(Debug, Clone)]
-pub struct Finished {
-    /// The name of the test binary.
-    pub binary: String,
-    /// The name of the test. `None` for all tests of a binary.
-    pub test: Option<String>,
-    pub counts: Counts,
-    /// Why tests were skipped.
-    pub skipped: Vec<String>,
-    pub took: Duration,
-    pub succeeded: bool,
-}
-
-impl Finished {
-    fn name(&self) -> String {
-        let test = self.test.as_deref();
-        format!("{} {}", self.binary, test.unwrap_or("(all tests)"))
-    }
-}
-
-impl fmt::Display for Finished {
-    fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let result = match (self.succeeded, self.skipped.is_empty()) {
-            (false, _) => "FAILED",
-            (true, false) => "skipped",
-            (true, true) => "ok",
-        };
-        let seconds = self.took.as_secs_f64();
-        write!(out, "{result:>7} {seconds:>7.1} s  {}", self.name())?;
-        match self.skipped.first() {
-            Some(reason) => write!(out, ": {reason}"),
-            None => Ok(()),
-        }
-    }
-}
 
 /// The results of a suite.
 #[derive(Debug)]
@@ -56,27 +21,44 @@ pub struct SuiteResult {
     pub took: Duration,
 }
 
-/// Prints a row of the table of suites.
-fn print_row(name: &str, counts: Counts, took: Duration) {
-    let Counts { passed, failed, .. } = counts;
-    eprintln!("{name:<14} {passed:>7} {failed:>7} {:>7} s", took.as_secs());
-}
-
-/// Prints how many tests have passed, which were slow, and which were skipped or have failed.
+/// Prints how many tests have passed, and names all other tests that have run. With `is_verbose`,
+/// also prints the slowest tests.
 ///
 /// # Errors
-/// If a test has failed, or if no test has run.
-pub fn summarize(suites: &[SuiteResult]) -> Result<()> {
+/// If a test has failed, or if no test was selected.
+pub fn summarize(suites: &[SuiteResult], is_verbose: bool) -> Result<()> {
+    let results: Vec<&Finished> = suites.iter().flat_map(|suite| &suite.finished).collect();
+    if is_verbose {
+        let mut slowest = results.clone();
+        slowest.retain(|result| !result.output.tests.is_empty());
+        slowest.sort_by_key(|result| Reverse(result.took));
+        let lines = slowest.iter().take(SLOWEST).map(ToString::to_string);
+        print_list("the slowest tests", &lines.collect::<Vec<_>>());
+    }
+    print_list("skipped", &list_by_reason(&results, Outcome::Skipped));
+    let expected_failures = list_by_reason(&results, Outcome::ExpectedFailure);
+    print_list("expected failures", &expected_failures);
+    print_list("failed", &list_failures(&results));
+
+    let (total, took) = print_table(suites);
+    println!("\n{}", result_line(total, took));
+    match total.failed {
+        0 if total.passed + total.skipped + total.expected_failures == 0 => {
+            bail!("no test has run")
+        }
+        0 => Ok(()),
+        count => bail!("{count} failed"),
+    }
+}
+
+/// Prints a row for each suite, and returns the sums.
+fn print_table(suites: &[SuiteResult]) -> (Counts, Duration) {
     let (mut total, mut took) = (Counts::default(), Duration::ZERO);
-    eprintln!(
-        "
-{:<14} {:>7} {:>7} {:>9}",
-        "suite", "passed", "failed", "time"
-    );
+    eprintln!("\nsuite           passed  failed  skipped  expected failures      time");
     for suite in suites {
         let mut counts = Counts::default();
         for result in &suite.finished {
-            counts += result.counts;
+            counts += result.output.counts;
         }
         if counts != Counts::default() {
             print_row(&suite.suite.name(), counts, suite.took);
@@ -85,32 +67,61 @@ pub fn summarize(suites: &[SuiteResult]) -> Result<()> {
         took += suite.took;
     }
     print_row("all", total, took);
+    (total, took)
+}
 
-    let results = || suites.iter().flat_map(|suite| &suite.finished);
-    let mut slowest: Vec<&Finished> = results().collect();
-    slowest.sort_by_key(|result| std::cmp::Reverse(result.took));
-    print_list("the slowest tests", slowest.into_iter().take(SLOWEST));
-    let skipped = || results().filter(|result| !result.skipped.is_empty());
-    print_list("skipped", skipped());
-    let failed = || results().filter(|result| !result.succeeded);
-    print_list("failed", failed());
-    let failures = failed().count();
-    println!("\n{}", result_line(total, failures == 0, took));
-    match failures {
-        0 if total.passed == 0 => bail!("no test has run"),
-        0 => Ok(()),
-        count => bail!("{count} failed"),
+fn print_row(name: &str, counts: Counts, took: Duration) {
+    eprintln!(
+        "{name:<14} {:>7} {:>7} {:>8} {:>18} {:>7} s",
+        counts.passed,
+        counts.failed,
+        counts.skipped,
+        counts.expected_failures,
+        took.as_secs()
+    );
+}
+
+/// Returns a line for each reason of this outcome, followed by a line for each of its tests.
+fn list_by_reason(results: &[&Finished], outcome: Outcome) -> Vec<String> {
+    let mut names_by_reason: BTreeMap<&str, Vec<String>> = BTreeMap::new();
+    for result in results {
+        let tests = result.output.tests.iter();
+        for test in tests.filter(|test| test.outcome == outcome) {
+            let names = names_by_reason.entry(&test.reason).or_default();
+            names.push(format!("    {} {}", result.binary, test.name));
+        }
     }
+    let mut lines = Vec::new();
+    for (reason, mut names) in names_by_reason {
+        names.sort();
+        lines.push(format!("  {reason}"));
+        lines.append(&mut names);
+    }
+    lines
+}
+
+/// Returns a line for each failed test, and for each binary that has failed without naming a test.
+fn list_failures(results: &[&Finished]) -> Vec<String> {
+    let mut lines = Vec::new();
+    for result in results.iter().filter(|result| result.has_failed()) {
+        let tests = result.output.tests.iter();
+        let failed = tests.filter(|test| test.outcome == Outcome::Failed);
+        let mut names: Vec<&str> = failed.map(|test| test.name.as_str()).collect();
+        if names.is_empty() {
+            names.push("(crashed)");
+        }
+        let line = |name| format!("    {} {name}", result.binary);
+        lines.extend(names.into_iter().map(line));
+    }
+    lines
 }
 
 /// Returns the result in the format of Rust's test harness, which CI systems and editors parse.
-fn result_line(counts: Counts, succeeded: bool, took: Duration) -> String {
-    let Counts {
-        passed,
-        failed,
-        ignored,
-    } = counts;
-    let result = if succeeded { "ok" } else { "FAILED" };
+/// This format only has `ignored` for tests that have neither passed nor failed.
+fn result_line(counts: Counts, took: Duration) -> String {
+    let Counts { passed, failed, .. } = counts;
+    let ignored = counts.ignored + counts.skipped + counts.expected_failures;
+    let result = if failed == 0 { "ok" } else { "FAILED" };
     format!(
         "test result: {result}. {passed} passed; {failed} failed; {ignored} ignored; 0 measured; \
          0 filtered out; finished in {:.2}s",
@@ -118,43 +129,60 @@ fn result_line(counts: Counts, succeeded: bool, took: Duration) -> String {
     )
 }
 
-/// Prints the results below a heading. No-op if there are none.
-fn print_list<'a>(heading: &str, results: impl Iterator<Item = &'a Finished>) {
-    let mut results = results.peekable();
-    if results.peek().is_some() {
-        eprintln!("\n{heading}:");
-    }
-    for result in results {
-        eprintln!("{result}");
+/// Prints the lines below a heading. No-op if there are none.
+fn print_list(heading: &str, lines: &[String]) {
+    if !lines.is_empty() {
+        eprintln!("\n{heading}:\n{}", lines.join("\n"));
     }
 }
 
 #[cfg(test)]
 mod tests {
+    use super::super::output::Output;
+    use super::super::output::tests::SEVERAL_TESTS;
     use super::*;
+
+    fn finished(text: &str, succeeded: bool) -> Finished {
+        Finished {
+            binary: "x".into(),
+            output: Output::of_several_tests(text, succeeded),
+            ..Finished::default()
+        }
+    }
 
     #[test]
     fn a_failed_binary_fails_the_run_even_without_a_failed_test() {
-        let result = |succeeded| Finished {
-            binary: "x".into(),
-            test: None,
-            counts: Counts {
-                passed: 1,
-                ..Counts::default()
-            },
-            skipped: Vec::new(),
-            took: Duration::ZERO,
-            succeeded,
-        };
+        let result = |succeeded| finished("test result: ok. 1 passed", succeeded);
         let run = |finished| {
-            summarize(&[SuiteResult {
+            let suite = SuiteResult {
                 suite: Suite::Unit,
                 finished,
                 took: Duration::ZERO,
-            }])
+            };
+            summarize(&[suite], false)
         };
         assert!(run(vec![result(true)]).is_ok());
         assert!(run(vec![result(true), result(false)]).is_err());
         assert!(run(Vec::new()).is_err());
+        assert_eq!(list_failures(&[&result(false)]), ["    x (crashed)"]);
+    }
+
+    #[test]
+    fn each_test_that_has_not_passed_is_named() {
+        let result = finished(SEVERAL_TESTS, false);
+        assert_eq!(
+            list_by_reason(&[&result], Outcome::Skipped),
+            ["  this test requires root", "    x a::root"]
+        );
+        assert_eq!(
+            list_by_reason(&[&result], Outcome::ExpectedFailure),
+            ["  a port is reused too early", "    x a::known"]
+        );
+        assert_eq!(list_failures(&[&result]), ["    x a::broken"]);
+        assert_eq!(
+            result_line(result.output.counts, Duration::from_secs(2)),
+            "test result: FAILED. 2 passed; 1 failed; 3 ignored; 0 measured; 0 filtered out; \
+             finished in 2.00s"
+        );
     }
 }
