@@ -16,6 +16,7 @@ mod containers;
 mod cross;
 mod docs;
 mod fuzz;
+mod herd;
 mod image;
 mod kernels;
 mod man_page;

@@ -13,13 +13,18 @@ use crate::setup::{apt, is_root, update_package_lists};
 use crate::step::{run, step};
 use crate::workspace::Workspace;
 
-/// The packages of one architecture, from the sources that are configured on this machine.
+/// The keys with which Debian signs its releases.
+const KEYRING: &str = "/usr/share/keyrings/debian-archive-keyring.gpg";
+
+/// The packages of one architecture.
 #[derive(Debug, Clone)]
 pub struct Repository {
     pub architecture: Architecture,
     /// The directory with separate package lists, in which no package counts as installed. `None`
     /// for the lists of this machine.
     state: Option<PathBuf>,
+    /// The only list of sources. `None` for the sources of this machine.
+    sources: Option<PathBuf>,
 }
 
 impl Repository {
@@ -27,6 +32,7 @@ impl Repository {
     pub const HOST: Self = Self {
         architecture: Architecture::HOST,
         state: None,
+        sources: None,
     };
 
     /// Returns the packages of `architecture`, with the lists of this machine if they have them.
@@ -43,7 +49,33 @@ impl Repository {
         Self {
             architecture,
             state: Some(directory.join("apt")),
+            sources: None,
         }
+    }
+
+    /// Returns the packages of another release of Debian, from the mirror that this machine uses.
+    /// Downloads their lists to `state`. The lists and the sources of this machine do not change.
+    pub fn of_release(release: &str, state: &Path) -> Result<Self> {
+        let mirror = Self::HOST.with_lists(|| {
+            let mut targets = apt();
+            targets.args(["indextargets", "--format", "$(REPO_URI)", "Label: Debian"]);
+            let mirrors = output_of(&mut targets).unwrap_or_default();
+            let mirror = mirrors.lines().next().map(str::to_owned);
+            mirror.context("apt has no mirror of Debian")
+        })?;
+        let sources = state.join("sources.list");
+        fs::create_dir_all(state)?;
+        fs::write(
+            &sources,
+            format!("deb [signed-by={KEYRING}] {mirror} {release} main\n"),
+        )?;
+        let repository = Self {
+            architecture: Architecture::HOST,
+            state: Some(state.to_owned()),
+            sources: Some(sources),
+        };
+        repository.update_separate_lists(state)?;
+        Ok(repository)
     }
 
     /// Calls `fetch`. If it fails, updates the package lists and tries again, because Debian may
@@ -106,13 +138,18 @@ impl Repository {
             return Vec::new();
         };
         let (state, name) = (state.display(), self.architecture.debian_name());
-        vec![
+        let mut options = vec![
             format!("-oDir::State::Lists={state}/lists"),
             format!("-oDir::State::status={state}/status"),
             format!("-oDir::Cache={state}/cache"),
             format!("-oAPT::Architecture={name}"),
             format!("-oAPT::Architectures={name}"),
-        ]
+        ];
+        if let Some(sources) = &self.sources {
+            options.push(format!("-oDir::Etc::SourceList={}", sources.display()));
+            options.push("-oDir::Etc::SourceParts=-".to_owned());
+        }
+        options
     }
 
     /// Downloads packages to `directory`, which is emptied first.

@@ -7,7 +7,7 @@ use anyhow::Result;
 use super::suite::Suite;
 use crate::workspace::Workspace;
 use crate::{
-    ansible, clean_debian, conda, containers, kernels, monitoring, package, released, servers,
+    ansible, clean_debian, conda, containers, herd, kernels, monitoring, package, released, servers,
 };
 
 /// Installs and downloads programs. This needs little CPU time, so it can run during a build.
@@ -23,6 +23,7 @@ pub fn download(workspace: &Workspace, suites: &BTreeSet<Suite>) -> Result<()> {
         servers::install_manifest_validator(workspace);
         conda::install(&[conda::HELM, conda::TAPLO]);
         monitoring::prepare(workspace);
+        herd::prepare(workspace);
     }
     if suites.contains(&Suite::Tools) || suites.contains(&Suite::Ansible) {
         ansible::install(workspace);

@@ -22,7 +22,7 @@ pub enum Suite {
     Package,
     /// the examples with real databases, keepalived and BIRD; comparisons with HAProxy and nginx
     Servers,
-    /// the web page in Chromium, Prometheus, HAProxy's monitoring tools, Kubernetes schemas, Helm, ansible-lint, Taplo
+    /// the web page in Chromium, Prometheus, HAProxy's monitoring tools, Kubernetes schemas, Helm, ansible-lint, Taplo, herd7
     Tools,
     /// the Ansible roles, on three Debian systems with systemd
     Ansible,
@@ -47,7 +47,7 @@ pub const ENDURANCE_MODULE: &str = "endurance::";
 
 /// Prefixes of the names of the tests in `tests/it`. The first match decides. A test without a match
 /// belongs to [`Suite::Lab`].
-const PREFIXES: [(&str, Suite); 25] = [
+const PREFIXES: [(&str, Suite); 26] = [
     ("packaging::ansible::lint_", Suite::Tools),
     ("packaging::ansible::", Suite::Ansible),
     ("packaging::acceptance::", Suite::Acceptance),
@@ -57,6 +57,7 @@ const PREFIXES: [(&str, Suite); 25] = [
     ("examples::raft::", Suite::Lab),
     ("examples::the_program_accepts_every_key", Suite::Package),
     ("examples::", Suite::Servers),
+    ("kernel::order::litmus::", Suite::Tools),
     ("kernel::order::", Suite::Endurance),
     ("other_kernels::oldest::", Suite::OldestKernel),
     ("packaging::helm::", Suite::Tools),

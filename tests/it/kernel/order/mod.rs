@@ -4,6 +4,7 @@
 
 mod analysis;
 mod jit;
+mod litmus;
 mod names;
 
 use std::cell::OnceCell;

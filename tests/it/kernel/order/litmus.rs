@@ -5,20 +5,27 @@
 //! impossible. The other models lack a part of this order, and the result must be possible.
 
 use std::fs;
-use std::io::ErrorKind;
+use std::path::Path;
 use std::process::Command;
+
+use lb_tests::privilege::has_requirements;
+
+const MODELS: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../lb-common/litmus");
+/// `cargo xtask test tools` unpacks this program if herd7 is not installed.
+const UNPACKED: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../target/herd7/herd7");
 
 #[test]
 fn only_the_ordered_models_exclude_their_wrong_result() {
-    let models = fs::read_dir(concat!(env!("CARGO_MANIFEST_DIR"), "/litmus")).unwrap();
-    let models: Vec<_> = models.map(|entry| entry.unwrap().path()).collect();
-    let output = match Command::new("herd7").args(&models).output() {
-        // This is no failure in CI, because neither Debian 12 nor conda-forge has the program.
-        Err(error) if error.kind() == ErrorKind::NotFound => {
-            return eprintln!("SKIPPED: this test requires herd7, from herdtools7");
-        }
-        output => output.unwrap(),
+    let herd = match Path::new(UNPACKED).exists() {
+        true => UNPACKED,
+        false => "herd7",
     };
+    if !has_requirements(&[herd]) {
+        return;
+    }
+    let models = fs::read_dir(MODELS).unwrap();
+    let models: Vec<_> = models.map(|entry| entry.unwrap().path()).collect();
+    let output = Command::new(herd).args(&models).output().unwrap();
     let (text, errors) = (output.stdout, String::from_utf8_lossy(&output.stderr));
     let text = String::from_utf8_lossy(&text);
     assert!(!models.is_empty());
