@@ -9,6 +9,7 @@ pub(crate) mod drain_policy;
 mod draining;
 mod explain;
 pub mod first_server;
+pub(crate) mod invariants;
 mod limit_hint;
 mod links;
 mod lookups;
@@ -34,6 +35,7 @@ use lb_config::{Config, Mode, PoolName, Route, ServerName, Service, ServiceName,
 use crate::action::{Action, NicVips, Notice};
 use crate::agent::draining::{Deadline, DrainPolicy, Draining};
 use crate::agent::first_server::FirstServers;
+use crate::agent::invariants::BeforeEvent;
 use crate::agent::lookups::Lookups;
 use crate::event::{CheckReport, ClientFailure, Event, NextHop, Role};
 use crate::leader::Leader;
@@ -173,11 +175,18 @@ impl Agent {
         now: Instant,
         events: impl IntoIterator<Item = Event>,
     ) -> Vec<Action> {
-        let events = events.into_iter();
-        let actions = events
-            .flat_map(|event| self.process_event(now, event))
-            .collect();
-        self.plan_changes(now, actions)
+        let (mut actions, mut may_change_writes) = (Vec::new(), false);
+        for event in events {
+            let before = BeforeEvent::record(self, &event);
+            actions.extend(self.process_event(now, event));
+            may_change_writes |= before.assert_terms(self);
+        }
+        let actions = self.plan_changes(now, actions);
+        // A plan that is missing must be noticed, too.
+        if may_change_writes {
+            invariants::assert_write_services(self);
+        }
+        actions
     }
 
     fn process_event(&mut self, now: Instant, event: Event) -> Vec<Action> {
@@ -513,6 +522,7 @@ impl Agent {
         let resets = self.targets_to_reset(now);
         let ops = plan(&change.installed, &change.desired, &resets);
         if !ops.is_empty() {
+            invariants::assert_steps(&self.installed, &ops);
             let installed = Arc::make_mut(&mut self.installed);
             let draining = Arc::make_mut(&mut self.draining);
             for op in &ops {
@@ -523,6 +533,8 @@ impl Agent {
                 }
                 installed.apply(op);
             }
+            invariants::assert_slots(&self.installed, &ops);
+            invariants::assert_write_services(self);
             self.update_service_records();
             actions.insert(0, Action::Apply(ops));
         }

@@ -5,6 +5,8 @@ mod discovery;
 mod first_algorithm;
 mod health;
 mod hosts;
+#[cfg(debug_assertions)]
+mod invariants;
 mod leaderless_time;
 mod leadership;
 mod logins;

@@ -1,0 +1,189 @@
+//! Asserts the invariants of `ARCHITECTURE.md` that the engine can check. Without debug assertions,
+//! all functions are no-ops.
+//!
+//! A large configuration has thousands of events per second. So an event is only checked against
+//! the pools that it can change, and the tables are only checked if they or a leader have changed.
+
+use std::net::SocketAddr;
+use std::sync::Arc;
+
+use lb_config::{Config, PoolName, Route};
+
+use crate::agent::Agent;
+use crate::event::Event;
+use crate::pool::Pool;
+use crate::tables::installed::{KernelTables, Op};
+
+/// What an event may change, before the event is handled.
+#[derive(Debug, Default)]
+pub(crate) struct BeforeEvent {
+    pools: Vec<PoolBefore>,
+    /// The old configuration, if the event is a reload.
+    config: Option<Arc<Config>>,
+}
+
+#[derive(Debug)]
+struct PoolBefore {
+    name: PoolName,
+    highest_term: Option<u64>,
+    leader: Option<SocketAddr>,
+}
+
+impl BeforeEvent {
+    /// Records the pools that `event` can change.
+    pub(crate) fn record(agent: &Agent, event: &Event) -> Self {
+        if !cfg!(debug_assertions) {
+            return Self::default();
+        }
+        let record = |pool: &Arc<Pool>| PoolBefore {
+            name: pool.name.clone(),
+            highest_term: pool.leader_state.terms.highest_seen(),
+            leader: leader_address(pool),
+        };
+        let pools = match event {
+            Event::Checked { pool, .. }
+            | Event::Watched { pool, .. }
+            | Event::AgentChecked { pool, .. }
+            | Event::MembersListed { pool, .. } => {
+                Vec::from_iter(agent.pools.get(pool).map(record))
+            }
+            Event::ClientFailed { .. } | Event::Configured { .. } | Event::Tick => {
+                agent.pools.values().map(record).collect()
+            }
+            Event::RouteChanged { .. }
+            | Event::LinksChanged { .. }
+            | Event::ConnectionsCounted { .. }
+            | Event::Waiting { .. }
+            | Event::HostResolved { .. } => Vec::new(),
+        };
+        let is_reload = matches!(event, Event::Configured { .. });
+        Self {
+            pools,
+            config: is_reload.then(|| Arc::clone(&agent.config)),
+        }
+    }
+
+    /// Asserts that no term has decreased, and that no leader has an outdated term. Returns true if
+    /// a leader or the configuration has changed. Then the caller must call
+    /// [`assert_write_services`] after the plan.
+    pub(crate) fn assert_terms(&self, agent: &Agent) -> bool {
+        let mut has_changed = self.config.is_some();
+        for before in &self.pools {
+            let name = &before.name;
+            let Some(pool) = agent.pools.get(name) else {
+                continue;
+            };
+            let (old, new) = (before.highest_term, pool.leader_state.terms.highest_seen());
+            debug_assert!(
+                new >= old || self.may_be_another_cluster(agent, name),
+                "the term of pool {name} has decreased from {old:?} to {new:?}"
+            );
+            // The leader of the previous agent has no term until its first check.
+            let term = pool.leader().and_then(|(_, term)| term);
+            debug_assert!(
+                term.is_none() || term == new,
+                "the leader of pool {name} has the outdated term {term:?} instead of {new:?}"
+            );
+            has_changed |= leader_address(pool) != before.leader;
+        }
+        has_changed
+    }
+
+    /// Returns true if the event is a reload that has changed the role check or all servers of a
+    /// pool. Then the old terms may have another meaning.
+    fn may_be_another_cluster(&self, agent: &Agent, name: &PoolName) -> bool {
+        self.config.as_ref().is_some_and(|config| {
+            let (old, new) = (&config.pools[name], &agent.config.pools[name]);
+            old.role != new.role || !old.servers.iter().any(|kept| new.servers.contains(kept))
+        })
+    }
+}
+
+fn leader_address(pool: &Pool) -> Option<SocketAddr> {
+    pool.leader().map(|(leader, _)| leader.server.address)
+}
+
+/// Asserts that each write service has one slot, which is empty or has the leader of its pool.
+pub(crate) fn assert_write_services(agent: &Agent) {
+    if !cfg!(debug_assertions) {
+        return;
+    }
+    let (services, tables) = (agent.config.services.values(), &agent.installed);
+    for service in services.filter(|service| service.route == Route::Leader) {
+        let name = &service.name;
+        // A service for which the maps have no space has no slot.
+        let slots = tables.range_of(service.listen).len();
+        debug_assert!(slots <= 1, "the write service {name} has {slots} slots");
+        if let Some(id) = tables.single_target(service.listen) {
+            let server = tables.targets.get(&id).map(|target| target.server);
+            let pool = agent.pools.get(&service.pool);
+            let leader = pool.and_then(|pool| leader_address(pool));
+            debug_assert!(
+                leader.is_some() && server == leader.map(|leader| service.server_address(leader)),
+                "the write service {name} uses {server:?}, but the leader is {leader:?}"
+            );
+        }
+    }
+}
+
+/// Asserts that the steps of a plan have a safe order, and that no target ID changes its meaning.
+/// `tables` are those before the plan.
+pub(crate) fn assert_steps(tables: &KernelTables, ops: &[Op]) {
+    if !cfg!(debug_assertions) {
+        return;
+    }
+    let (mut has_switched, mut has_invalidated) = (false, false);
+    for op in ops {
+        match op {
+            Op::SetSlots { .. } | Op::SetService { .. } | Op::RemoveService { .. } => {
+                debug_assert!(
+                    !has_invalidated,
+                    "the plan changes slots after it has reset or removed a target"
+                );
+                has_switched = true;
+            }
+            Op::ResetConnections { .. } | Op::ClearTarget { .. } => has_invalidated = true,
+            Op::SetTarget { id, target } => {
+                debug_assert!(
+                    !(target.accepts && has_switched),
+                    "the plan opens {id:?} after it has changed slots"
+                );
+                debug_assert!(
+                    tables.targets.get(id).is_none_or(|old| {
+                        (old.service, old.server, old.mode)
+                            == (target.service, target.server, target.mode)
+                    }),
+                    "the plan reuses {id:?}, which is not free"
+                );
+            }
+            Op::SetRule { .. } | Op::RemoveRule { .. } => {}
+        }
+    }
+}
+
+/// Asserts that each target in a slot exists, belongs to the service of the slot, accepts
+/// connections, and was not reset by the plan `ops`. `tables` are those after the plan.
+pub(crate) fn assert_slots(tables: &KernelTables, ops: &[Op]) {
+    if !cfg!(debug_assertions) {
+        return;
+    }
+    for (&listen, service) in &tables.services {
+        // This reads the list of a table's targets, and not its thousands of slots.
+        let ids = tables.selectable(listen);
+        let targets = tables.targets_of(&ids);
+        let usable = targets.filter(|(_, target)| target.service == service.id && target.accepts);
+        debug_assert!(
+            usable.count() == ids.len(),
+            "a slot of {listen} has a free, closed or foreign target: one of {ids:?}"
+        );
+    }
+    for op in ops {
+        // A target that accepts no connections is in no slot: see above.
+        if let Op::ResetConnections { id } = op {
+            debug_assert!(
+                !tables.targets.get(id).is_some_and(|target| target.accepts),
+                "the plan resets {id:?}, which still gets new connections"
+            );
+        }
+    }
+}
