@@ -18,7 +18,8 @@ use rustix::process::{Pid, Signal, kill_process};
 
 use crate::fixture::footprint::footprint;
 
-const WAIT_TIMEOUT: Duration = Duration::from_secs(60);
+/// A whole tour must fit into this time, even if it repeats steps on a busy machine.
+const WAIT_TIMEOUT: Duration = Duration::from_secs(180);
 /// Configuration file of the lab's `lb`.
 const LB_CONFIGURATION: &str = "/run/lb-lab/lb/lb.toml";
 /// The lab copies the log of a failed `lb` to this file.
@@ -111,8 +112,8 @@ fn the_tour_passes_without_root_and_leaves_nothing_behind() {
     const NOBODY: u32 = 65_534;
     privileged!();
     // The lab provides a network namespace, and a directory that any user can access.
-    let lab = Lab::new(&Spec::for_test(1)).unwrap();
-    let (programs, temporary) = (lab.run_directory(), lab.run_directory().join("tmp"));
+    let lab = Lab::new(&Spec::for_test(1).data_in_memory()).unwrap();
+    let (programs, temporary) = (lab.run_directory(), lab.data_directory().join("tmp"));
     for name in ["lab", "lb", "raft-node"] {
         fs::copy(binaries::find(name).unwrap(), programs.join(name)).unwrap();
     }

@@ -24,6 +24,13 @@ const RAFT_PORT: u16 = 9081;
 const HEALTH_TIMEOUT: Duration = Duration::from_millis(500);
 /// How long a node may take to exit after SIGTERM.
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(10);
+/// The options of `raft-node` for its timers, with their defaults in milliseconds.
+const TIMERS: [(&str, u32); 4] = [
+    ("--heartbeat", 50),
+    ("--election-min", 150),
+    ("--election-max", 300),
+    ("--write-timeout", 2000),
+];
 
 /// The role that a node reports.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -45,6 +52,8 @@ pub struct RaftCluster {
     client: Namespace,
     initial_members: usize,
     snapshot_every: Option<u64>,
+    /// The factor for the nodes' [`TIMERS`].
+    slowdown: u32,
 }
 
 #[derive(Debug)]
@@ -106,6 +115,7 @@ impl RaftCluster {
             client: lab.client().clone(),
             initial_members: lab.nodes().len(),
             snapshot_every: None,
+            slowdown: 1,
         }
     }
 
@@ -127,6 +137,7 @@ impl RaftCluster {
             client: loopback.host().clone(),
             initial_members: count,
             snapshot_every: None,
+            slowdown: 1,
         };
         cluster.ids().try_for_each(|id| cluster.start_node(id))?;
         Ok(cluster)
@@ -171,6 +182,11 @@ impl RaftCluster {
         if let Some(entries) = self.snapshot_every {
             command.args(["--snapshot-every", &entries.to_string()]);
         }
+        if self.slowdown > 1 {
+            for (option, milliseconds) in TIMERS {
+                command.args([option, &format!("{}ms", milliseconds * self.slowdown)]);
+            }
+        }
         let node = self.node_mut(id);
         ensure!(node.process.is_none(), "node {id} is already running");
         fs::create_dir_all(&node.data)
@@ -178,6 +194,16 @@ impl RaftCluster {
         command.arg("--data").arg(&node.data);
         node.process = Some(node.namespace.spawn(command, &node.log)?);
         Ok(())
+    }
+
+    /// Kills the running nodes, and starts all nodes with timers that are `factor` times as long as
+    /// by default. Their data is kept.
+    pub fn restart_slower(&mut self, factor: u32) -> Result<()> {
+        self.slowdown = factor;
+        for node in &mut self.nodes {
+            node.process = None;
+        }
+        self.ids().try_for_each(|id| self.start_node(id))
     }
 
     /// Kills a node with SIGKILL. Its data is kept.
@@ -244,6 +270,21 @@ impl RaftCluster {
         let log = fs::read_to_string(&node.log).unwrap_or_default();
         let lines: Vec<&str> = log.lines().collect();
         lines[lines.len().saturating_sub(count)..].join("\n")
+    }
+
+    /// Returns the role in each line that a node has logged for a change of its role, its term or its
+    /// leader, oldest first.
+    pub fn logged_roles(&self, id: usize) -> Vec<Role> {
+        let log = fs::read_to_string(&self.nodes[id - 1].log).unwrap_or_default();
+        let lines = log
+            .lines()
+            .filter_map(|line| line.split_once(" role role="));
+        let roles = lines.map(|(_, fields)| match fields.split(' ').next() {
+            Some("\"leader\"") => Role::Leader,
+            Some("\"replica\"") => Role::Replica,
+            _ => Role::Unknown,
+        });
+        roles.collect()
     }
 
     /// Returns the role that each node reports. The requests are sent from the client's namespace.

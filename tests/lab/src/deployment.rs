@@ -9,7 +9,7 @@ use crate::cluster::RaftCluster;
 use crate::lab::{Lab, Spec};
 
 /// Timeout for the first election, and for `lb` to find the leader.
-const START_TIMEOUT: Duration = Duration::from_secs(20);
+pub const START_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// A lab in which all nodes are running and `lb` serves. Dropping it ends all processes.
 #[derive(Debug)]

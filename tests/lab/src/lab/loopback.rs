@@ -30,9 +30,10 @@ pub struct Loopback {
 }
 
 impl Loopback {
-    /// Reserves the first block of free ports.
-    pub fn new() -> Result<Self> {
-        let blocks = (0..BLOCKS).map(|block| Self::reserve(FIRST_PORT + block * BLOCK_SIZE));
+    /// Reserves the first block of free ports, and creates a directory in `parent`.
+    pub fn new(parent: &Path) -> Result<Self> {
+        let blocks =
+            (0..BLOCKS).map(|block| Self::reserve(parent, FIRST_PORT + block * BLOCK_SIZE));
         let mut last_error = None;
         for block in blocks {
             match block {
@@ -43,7 +44,7 @@ impl Loopback {
         Err(last_error.context("there is no block of ports")?)
     }
 
-    fn reserve(first_port: u16) -> Result<Self> {
+    fn reserve(parent: &Path, first_port: u16) -> Result<Self> {
         let reservation = net::SocketAddr::from_abstract_name(format!("lb-lab-{first_port}"))?;
         let reservation = UnixListener::bind_addr(&reservation)?;
         let user = rustix::process::geteuid().as_raw();
@@ -53,7 +54,7 @@ impl Loopback {
             TcpListener::bind((Ipv4Addr::LOCALHOST, port))
                 .with_context(|| format!("cannot listen on port {port}"))?;
         }
-        let directory = std::env::temp_dir().join(&name);
+        let directory = parent.join(&name);
         // If the old directory remains, the next step reports that.
         let _ = fs::remove_dir_all(&directory);
         let created = DirBuilder::new().mode(0o700).create(&directory);

@@ -55,7 +55,7 @@ pub use self::program::AttachedProgram;
 use self::program::Program;
 use self::record::OwnedRecord;
 pub use self::record::clean_up;
-pub use self::spec::Spec;
+pub use self::spec::{MEMORY_DIRECTORY, Spec};
 use self::spec::{balancer_role, client_role, node_role};
 pub use self::tunnel::Tunnel;
 
@@ -243,7 +243,7 @@ impl Lab {
         &self.bpffs
     }
 
-    /// Returns the lab's directory on disk for the nodes' data.
+    /// Returns the lab's directory for the nodes' data. By default, it is on a disk.
     pub fn data_directory(&self) -> &Path {
         &self.data
     }

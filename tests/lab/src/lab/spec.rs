@@ -9,6 +9,8 @@ use super::record::{self, Record};
 const INTERACTIVE: &str = "lb";
 /// Parent directory of the nodes' data. It must be on a disk, and `/run` may be in memory.
 const DATA_DIRECTORY: &str = "/var/tmp";
+/// A directory in memory, in which any user may create files.
+pub const MEMORY_DIRECTORY: &str = "/dev/shm";
 
 /// Describes the hosts of a lab.
 ///
@@ -28,6 +30,7 @@ pub struct Spec {
     pub(super) two_arms: bool,
     pub(super) connection_tracking: bool,
     pub(super) agent_is_root: bool,
+    data_directory: &'static str,
 }
 
 impl Spec {
@@ -47,6 +50,7 @@ impl Spec {
             two_arms: false,
             connection_tracking: true,
             agent_is_root: false,
+            data_directory: DATA_DIRECTORY,
         }
     }
 
@@ -124,6 +128,13 @@ impl Spec {
         self
     }
 
+    /// Keeps the nodes' data in memory. If other programs keep the disk busy, an fsync takes longer
+    /// than a heartbeat of `raft-node`, and then the cluster cannot keep a leader.
+    pub fn data_in_memory(mut self) -> Self {
+        self.data_directory = MEMORY_DIRECTORY;
+        self
+    }
+
     pub(super) fn namespace(&self, role: &str) -> String {
         format!("{}-{role}", self.name)
     }
@@ -147,7 +158,7 @@ impl Spec {
             bpffs: run.join("bpf"),
             directories: vec![
                 run,
-                Path::new(DATA_DIRECTORY).join(format!("lb-lab-{}", self.name)),
+                Path::new(self.data_directory).join(format!("lb-lab-{}", self.name)),
             ],
         }
     }

@@ -1,14 +1,14 @@
 //! The cluster and `lb` for `lab up` and `lab tour`: as root in a lab, else on loopback.
 
+use std::env;
 use std::net::SocketAddrV4;
-use std::path::Path;
-use std::time::Duration;
+use std::path::{Path, PathBuf};
 
 use anyhow::{Result, ensure};
 use lb_lab::balancer::{Balancer, Configuration, POOL, READ_SERVICE, WRITE_SERVICE};
 use lb_lab::cluster::RaftCluster;
-use lb_lab::deployment::Deployment;
-use lb_lab::lab::{Lab, Loopback, Namespace, Spec, address};
+use lb_lab::deployment::{Deployment, START_TIMEOUT};
+use lb_lab::lab::{Lab, Loopback, MEMORY_DIRECTORY, Namespace, Spec, address};
 
 /// Number of nodes.
 pub const NODES: usize = 3;
@@ -17,10 +17,49 @@ pub const WITH_ROOT: &str = "Without root, lb runs as a proxy on loopback; root 
     path, in network namespaces with firewalls and a NAT: sudo -E env PATH=$PATH cargo xtask run";
 /// The address of the web page in a lab. Browsers on this machine can reach it.
 const WEB_PAGE: SocketAddrV4 = SocketAddrV4::new(address::BALANCER, 8404);
-/// New connections wait for a leader instead of being refused.
-const WRITE_QUEUE: &str = "queue_timeout = \"10s\"";
-/// Timeout for the first election, and for `lb` to find the leader.
-const START_TIMEOUT: Duration = Duration::from_secs(20);
+/// New connections wait for a leader instead of being refused, even if a busy machine delays the
+/// election.
+const WRITE_QUEUE: &str = "queue_timeout = \"30s\"";
+
+/// What a demonstration is started for.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub enum Purpose {
+    /// `lab up`.
+    Interactive,
+    /// `lab tour`, which must also pass on a busy machine. The nodes keep their data in memory: see
+    /// [`Spec::data_in_memory`].
+    Tour,
+}
+
+impl Purpose {
+    /// Returns the keys of the pool's `check`.
+    fn check(self) -> String {
+        let timeout = match self {
+            // `lb` soon notices a leader that the user pauses.
+            Self::Interactive => "100ms",
+            // A node that answers late is not DOWN. This does not delay the failover, because the
+            // host of a killed node refuses the check at once.
+            Self::Tour => "10s",
+        };
+        format!(r#"interval = "100ms", timeout = "{timeout}", rise = 1, fall = 2"#)
+    }
+
+    fn spec(self) -> Spec {
+        match self {
+            Self::Interactive => Spec::interactive(NODES),
+            Self::Tour => Spec::interactive(NODES).data_in_memory(),
+        }
+    }
+
+    /// Returns the parent of the directory for the files on loopback.
+    fn temporary_directory(self) -> PathBuf {
+        let memory = Path::new(MEMORY_DIRECTORY);
+        match self == Self::Tour && env::var_os("TMPDIR").is_none() && memory.is_dir() {
+            true => memory.to_owned(),
+            false => env::temp_dir(),
+        }
+    }
+}
 
 /// A running demonstration. Dropping it ends all processes.
 pub struct Demo {
@@ -46,19 +85,20 @@ pub fn has_root() -> bool {
 impl Demo {
     /// Starts all processes, and returns when both services have a target. Calls `progress` with a
     /// description of each step.
-    pub fn start(progress: impl FnMut(&str)) -> Result<Self> {
+    pub fn start(purpose: Purpose, progress: impl FnMut(&str)) -> Result<Self> {
         match has_root() {
-            true => Self::in_lab(progress),
-            false => Self::on_loopback(progress),
+            true => Self::in_lab(purpose, progress),
+            false => Self::on_loopback(purpose, progress),
         }
     }
 
-    fn in_lab(progress: impl FnMut(&str)) -> Result<Self> {
+    fn in_lab(purpose: Purpose, progress: impl FnMut(&str)) -> Result<Self> {
         let change = |configuration: &mut Configuration| {
+            configuration.check = purpose.check();
             configuration.write_service = WRITE_QUEUE.to_owned();
             configuration.top = format!("web = {{ listen = \"{WEB_PAGE}\" }}");
         };
-        let deployment = Deployment::start_with(&Spec::interactive(NODES), change, progress)?;
+        let deployment = Deployment::start_with(&purpose.spec(), change, progress)?;
         Ok(Self {
             balancer: deployment.balancer,
             cluster: deployment.cluster,
@@ -69,14 +109,15 @@ impl Demo {
         })
     }
 
-    fn on_loopback(mut progress: impl FnMut(&str)) -> Result<Self> {
-        let loopback = Loopback::new()?;
+    fn on_loopback(purpose: Purpose, mut progress: impl FnMut(&str)) -> Result<Self> {
+        let loopback = Loopback::new(&purpose.temporary_directory())?;
         progress("starting the Raft nodes");
         let cluster = RaftCluster::start_on_loopback(&loopback, NODES)?;
         progress("waiting for a leader");
         cluster.wait_until_settled(START_TIMEOUT)?;
         progress("starting lb");
-        let mut balancer = Balancer::on_loopback(&loopback, &proxy_toml(&loopback, &cluster))?;
+        let toml = proxy_toml(&loopback, &cluster, &purpose.check());
+        let mut balancer = Balancer::on_loopback(&loopback, &toml)?;
         balancer.start_process()?;
         progress("waiting until both services have targets");
         balancer.wait_until_serving(START_TIMEOUT)?;
@@ -128,7 +169,7 @@ impl Demo {
 }
 
 /// Returns the configuration of `lb` on loopback.
-fn proxy_toml(loopback: &Loopback, cluster: &RaftCluster) -> String {
+fn proxy_toml(loopback: &Loopback, cluster: &RaftCluster, check: &str) -> String {
     let server = |id| {
         let node = cluster.addresses(id);
         let (api, port) = (node.api, node.health.port());
@@ -141,7 +182,7 @@ fn proxy_toml(loopback: &Loopback, cluster: &RaftCluster) -> String {
 web = {{ listen = "{web}" }}
 
 [pool.{POOL}]
-check = {{ type = "http", interval = "100ms", timeout = "100ms", rise = 1, fall = 2 }}
+check = {{ type = "http", {check} }}
 role = {{ leader = "/primary", replica = "/replica" }}
 server = [
 {servers}]

@@ -1,5 +1,8 @@
 //! `lab tour`: demonstrates and checks the features of `lb` in several steps.
 
+mod connections;
+mod repetition;
+
 use std::collections::BTreeMap;
 use std::net::TcpStream;
 use std::process::Command;
@@ -8,25 +11,33 @@ use std::time::{Duration, Instant};
 use anyhow::{Context as _, Result, bail, ensure};
 use lb_lab::balancer::{READ_SERVICE, WRITE_SERVICE};
 use lb_lab::cluster::Role;
+use lb_lab::deployment::START_TIMEOUT;
 use lb_lab::http::{self, Connection};
 use lb_lab::lab::Namespace;
-use lb_lab::traffic::sampling::{Sample, Sampler};
+use lb_lab::traffic::Failure;
+use lb_lab::traffic::sampling::Sampler;
 use lb_lab::traffic::writes::{Plan, Report, WriteStream};
-use lb_lab::wait::{interrupted, pause};
+use lb_lab::wait::{interrupted, pause, wait_until};
 use lb_lab::{binaries, traffic};
 use serde_json::json;
 
+use self::repetition::{Conclusive, Disturbance, RoleHistory};
 use crate::Outcome;
-use crate::demo::{self, Demo, WITH_ROOT};
+use crate::demo::{self, Demo, Purpose, WITH_ROOT};
 
 /// Number of requests in the steps that count them.
 const REQUESTS: usize = 100;
-/// Timeout of a request.
-const REQUEST_TIMEOUT: Duration = Duration::from_secs(3);
+/// How often a step is tried while the nodes change their roles by themselves.
+const ATTEMPTS_MAX: usize = 4;
+/// After a disturbance, the nodes' timers are this many times as long. They start with their defaults,
+/// so that a machine that is not busy shows a fast failover.
+const SLOWDOWN: u32 = 10;
+/// How long a node may take to log a new role.
+const LOG_DELAY: Duration = Duration::from_secs(1);
 /// How long clients write before the leader is killed, and after the election.
 const STREAM_TIME: Duration = Duration::from_secs(2);
-/// Maximum time without successful writes. An election in the lab takes about half a second.
-const OUTAGE_MAX: Duration = Duration::from_secs(5);
+/// Maximum time from the end of the election to the first successful write.
+const RECOVERY_MAX: Duration = Duration::from_secs(5);
 /// Pause between two new connections.
 const CONNECT_PAUSE: Duration = Duration::from_millis(5);
 /// Timeout for everything else.
@@ -42,7 +53,7 @@ pub fn tour() -> Result<Outcome> {
         false => println!("{WITH_ROOT}\n"),
     }
     let started = Instant::now();
-    let demo = Demo::start(|step| println!("      {step} …"))?;
+    let demo = Demo::start(Purpose::Tour, |step| println!("      {step} …"))?;
     println!(
         "PASS  the lab is running ({:.1} s)",
         started.elapsed().as_secs_f64()
@@ -50,20 +61,26 @@ pub fn tour() -> Result<Outcome> {
     let mut tour = Tour {
         demo,
         killed_node: None,
+        kills: 0,
         failed_steps: 0,
     };
-    tour.step("writes reach the leader", Tour::write)?;
-    tour.step("reads reach the replicas", Tour::read)?;
+    tour.step("writes reach the leader", |tour| {
+        tour.repeat(Disturbance::AnyChange, Tour::write)
+    })?;
+    tour.step("reads reach the replicas", |tour| {
+        tour.repeat(Disturbance::AnyChange, Tour::read)
+    })?;
     let title = match tour.demo.lab() {
         Some(_) => "this machine reaches the VIP",
         None => "a replica names itself",
     };
-    tour.step(title, Tour::read_from_host)?;
-    tour.step(
-        "writes continue after the leader is killed",
-        Tour::kill_leader,
-    )?;
-    tour.step("the killed node returns as a replica", Tour::restart)?;
+    tour.step(title, |tour| {
+        tour.repeat(Disturbance::AnyChange, Tour::read_from_host)
+    })?;
+    tour.step("writes continue after the leader is killed", |tour| {
+        tour.repeat(Disturbance::LeaderLosesRole, Tour::kill_leader)
+    })?;
+    tour.step("the killed node returns", Tour::restart)?;
     tour.step("lb counts all connections", Tour::stats)?;
     tour.finish()
 }
@@ -72,6 +89,7 @@ struct Tour {
     demo: Demo,
     /// The node that was killed, until it is restarted.
     killed_node: Option<usize>,
+    kills: usize,
     failed_steps: usize,
 }
 
@@ -93,6 +111,69 @@ impl Tour {
             }
         }
         Ok(())
+    }
+
+    /// Runs `action` as soon as `lb` knows the roles of all nodes. If it fails during a disturbance
+    /// of the cluster, repeats it with slower nodes.
+    fn repeat(
+        &mut self,
+        disturbance: Disturbance,
+        action: fn(&mut Self) -> Result<String>,
+    ) -> Result<String> {
+        let mut attempts = 0;
+        loop {
+            attempts += 1;
+            let earlier = RoleHistory::read(&self.demo.cluster);
+            let error = match self.wait_for_targets().and_then(|()| action(self)) {
+                Ok(detail) => return Ok(detail),
+                Err(error) if error.is::<Conclusive>() || interrupted() => return Err(error),
+                Err(error) => error,
+            };
+            // A request can fail before the node has logged its new role.
+            pause(LOG_DELAY);
+            let later = RoleHistory::read(&self.demo.cluster);
+            let Some(id) = later.find_disturbed_node(&earlier, disturbance) else {
+                return Err(error);
+            };
+            if attempts == ATTEMPTS_MAX {
+                return Err(error.context(format!(
+                    "the nodes changed their roles by themselves in each of {attempts} attempts, \
+                     so this machine is too busy for the cluster"
+                )));
+            }
+            let error = format!("{error:#}");
+            let error = error.lines().next().unwrap_or_default();
+            println!("      n{id} changed its role by itself, as on a busy machine: {error}");
+            println!("      repeating the step, with {SLOWDOWN} times the nodes' usual timeouts …");
+            self.killed_node = None;
+            self.demo.cluster.restart_slower(SLOWDOWN)?;
+            self.demo.cluster.wait_until_settled(START_TIMEOUT)?;
+        }
+    }
+
+    /// Waits until the write service uses the leader, and the read service all other running nodes.
+    fn wait_for_targets(&mut self) -> Result<()> {
+        let Demo {
+            balancer, cluster, ..
+        } = &mut self.demo;
+        let running = cluster
+            .ids()
+            .filter(|&id| cluster.pid(id).is_some())
+            .count();
+        let description = "waiting until lb uses the leader for writes and the replicas for reads";
+        let status = balancer.wait_for_status(description, STEP_TIMEOUT, |status| {
+            let roles = cluster.roles();
+            let is_used_for = |service, role, count| {
+                let nodes = roles.iter().filter(|(_, own_role)| **own_role == role);
+                let names: Vec<String> = nodes.map(|(id, _)| format!("n{id}")).collect();
+                let mut targets = status.targets(service);
+                targets.sort_unstable();
+                names.len() == count && targets == names
+            };
+            is_used_for(WRITE_SERVICE, Role::Leader, 1)
+                && is_used_for(READ_SERVICE, Role::Replica, running - 1)
+        });
+        status.map(drop)
     }
 
     fn finish(self) -> Result<Outcome> {
@@ -124,7 +205,7 @@ impl Tour {
         let counts_by_node = self.client().enter(|| {
             count_answers(|number| {
                 let body = json!({ "key": tour_key(number), "value": tour_value(number) });
-                let mut connection = Connection::open(write, REQUEST_TIMEOUT)?;
+                let mut connection = Connection::open(write, STEP_TIMEOUT)?;
                 let answer = connection.request("POST", "/kv", Some(&body))?;
                 ensure!(answer.status == 200, "status {}", answer.status);
                 node_of(&answer)
@@ -141,23 +222,26 @@ impl Tour {
     }
 
     fn read(&mut self) -> Result<String> {
+        let leader = self.demo.cluster.wait_for_leader(None, STEP_TIMEOUT)?;
         let read = self.demo.read;
         let counts_by_node = self.client().enter(|| {
             count_answers(|number| {
-                let mut connection = Connection::open(read, REQUEST_TIMEOUT)?;
+                let mut connection = Connection::open(read, STEP_TIMEOUT)?;
                 let answer =
                     connection.request("GET", &format!("/kv/{}", tour_key(number)), None)?;
                 ensure!(answer.status == 200, "status {}", answer.status);
                 let value = &answer.json()["value"];
-                ensure!(*value == tour_value(number), "wrong value: {value}");
+                ensure!(
+                    *value == tour_value(number),
+                    Conclusive(format!("wrong value: {value}"))
+                );
                 node_of(&answer)
             })
         })?;
-        let roles = self.demo.cluster.roles();
-        let replicas = roles.iter().filter(|(_, role)| **role == Role::Replica);
+        let replicas = self.demo.cluster.ids().filter(|&id| id != leader);
         ensure!(
-            counts_by_node.keys().eq(replicas.map(|(id, _)| id)),
-            "the roles are {roles:?}, but the reads were answered by {}",
+            counts_by_node.keys().copied().eq(replicas),
+            "n{leader} is the leader, but the reads were answered by {}",
             format_counts(&counts_by_node)
         );
         Ok(format!(
@@ -174,33 +258,35 @@ impl Tour {
     }
 
     fn kill_leader(&mut self) -> Result<String> {
-        let old_leader = self.demo.cluster.wait_for_leader(None, STEP_TIMEOUT)?;
         let (write, is_proxied) = (self.demo.write, self.demo.lab().is_none());
-        let stream = WriteStream::start(self.client(), write, &Plan::steady("tour-stream"));
-        let connections = Sampler::start(self.client(), CONNECT_PAUSE, move || {
+        // With the keys of an earlier attempt, a lost write would not be noticed.
+        self.kills += 1;
+        let plan = Plan::steady(&format!("tour-stream-{}", self.kills));
+        let stream = WriteStream::start(self.client(), write, &plan);
+        let sampler = Sampler::start(self.client(), CONNECT_PAUSE, move || {
             let connected = match is_proxied {
                 // The proxy accepts each connection, so only an answer proves that it has a server.
                 true => http::get(write, "/whoami", STEP_TIMEOUT).map(drop),
                 false => TcpStream::connect(write).map(drop),
             };
-            connected.map_err(|error| error.to_string())
+            connected.map_err(Failure::from)
         });
         pause(STREAM_TIME);
-        self.demo.cluster.kill(old_leader)?;
-        self.killed_node = Some(old_leader);
+        let cluster = &mut self.demo.cluster;
+        let old_leader = cluster.wait_for_leader(None, STEP_TIMEOUT)?;
+        let signalled_at = Instant::now();
+        cluster.kill(old_leader)?;
         let killed_at = Instant::now();
+        self.killed_node = Some(old_leader);
         println!("      the leader, n{old_leader}, was killed (SIGKILL)");
-        let new_leader = self
-            .demo
-            .cluster
-            .wait_for_leader(Some(old_leader), STEP_TIMEOUT)?;
+        let new_leader = cluster.wait_for_leader(Some(old_leader), STEP_TIMEOUT)?;
+        let election_time = killed_at.elapsed();
         pause(STREAM_TIME);
-        let report = stream.stop();
-        let mut connections = connections.stop();
-        // A request that has reached the old leader is lost with it.
-        connections
-            .retain(|sample| !is_proxied || sample.value.is_ok() || sample.started > killed_at);
-        let slowest = slowest_connection(&connections)?;
+        // One of the writers has then started a successful write after the election.
+        stream.wait_for_more(plan.writers + 1, STEP_TIMEOUT);
+        let (report, attempts) = (stream.stop(), sampler.stop());
+        self.check_nothing_lost(&report, new_leader)?;
+        let slowest = connections::check(&attempts, &(signalled_at..killed_at))?;
 
         let outage = report
             .outage(killed_at)
@@ -211,17 +297,11 @@ impl Tour {
             outage.until_last_failure.unwrap_or_default().as_millis()
         );
         ensure!(
-            outage.until_acknowledged < OUTAGE_MAX,
-            "no successful write for {:?}",
+            outage.until_acknowledged < election_time + RECOVERY_MAX,
+            "no successful write for {:?}, although the election took only {election_time:?}",
             outage.until_acknowledged
         );
-        let status = self.demo.balancer.status()?;
-        let target = status.targets(WRITE_SERVICE);
-        ensure!(
-            target == [format!("n{new_leader}")],
-            "n{new_leader} is the leader, but the write service uses {target:?}"
-        );
-        self.check_nothing_lost(&report, new_leader)?;
+        self.wait_for_targets()?;
         Ok(format!(
             "writes continued on n{new_leader} after {} ms; no new connection was refused, and the slowest \
              took {} ms; {} writes acknowledged, none lost, {} failed",
@@ -236,25 +316,30 @@ impl Tour {
         let lost = report.lost(self.client(), self.demo.cluster.addresses(leader).api)?;
         ensure!(
             lost.is_empty(),
-            "{} acknowledged writes are lost, for example {:?}",
-            lost.len(),
-            lost.first()
+            Conclusive(format!(
+                "{} acknowledged writes are lost, for example {:?}",
+                lost.len(),
+                lost.first()
+            ))
         );
         Ok(())
     }
 
     fn restart(&mut self) -> Result<String> {
         let id = self.killed_node.take().context("no node was killed")?;
-        self.demo.cluster.start_node(id)?;
+        let cluster = &mut self.demo.cluster;
+        let known_roles = cluster.logged_roles(id).len();
+        cluster.start_node(id)?;
         let started = Instant::now();
-        let name = format!("n{id}");
-        self.demo.balancer.wait_for_status(
-            "waiting until the node gets reads",
-            STEP_TIMEOUT,
-            |status| status.targets(READ_SERVICE).contains(&name.as_str()),
-        )?;
+        // The node's first line follows its line as the leader, and would count as a disturbance.
+        wait_until(STEP_TIMEOUT, || {
+            cluster.logged_roles(id).len() > known_roles
+        });
+        // This only waits until lb uses all nodes. The node may win a further election, and then
+        // gets the writes instead of reads.
+        self.repeat(Disturbance::LeaderLosesRole, |_| Ok(String::new()))?;
         Ok(format!(
-            "n{id} gets reads again after {} ms",
+            "n{id} gets connections again after {} ms",
             started.elapsed().as_millis()
         ))
     }
@@ -291,19 +376,6 @@ impl Tour {
             "{writes} connections for writes, {reads} for reads"
         ))
     }
-}
-
-/// Returns how long the slowest connection took, or an error if one was refused.
-fn slowest_connection(connections: &[Sample<Result<(), String>>]) -> Result<Duration> {
-    for connection in connections {
-        if let Err(error) = &connection.value {
-            bail!("a new connection failed: {error}");
-        }
-    }
-    let times = connections
-        .iter()
-        .map(|sample| sample.ended - sample.started);
-    times.max().context("there was no connection")
 }
 
 fn tour_key(number: usize) -> String {

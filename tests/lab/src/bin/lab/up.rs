@@ -6,7 +6,7 @@ use anyhow::Result;
 use lb_lab::binaries;
 use lb_lab::wait::{interrupted, pause};
 
-use crate::demo::{Demo, NODES, WITH_ROOT};
+use crate::demo::{Demo, NODES, Purpose, WITH_ROOT};
 use crate::restarts::{RESTART_DELAY, Restarts};
 use crate::view::{Snapshot, View};
 
@@ -16,7 +16,7 @@ const REFRESH_INTERVAL: Duration = Duration::from_millis(500);
 /// Runs the lab until Ctrl-C.
 pub fn up() -> Result<()> {
     let mut view = View::new();
-    let demo = Demo::start(|step| view.log(&format!("{step} …")))?;
+    let demo = Demo::start(Purpose::Interactive, |step| view.log(&format!("{step} …")))?;
     let result = run_until_interrupted(demo, &mut view);
     view.log("everything was removed");
     result
