@@ -8,6 +8,7 @@
 //! - [`fake`]: test servers with responses that the test controls.
 //! - [`browser`]: a headless browser.
 //! - [`http`]: a small HTTP client.
+//! - [`expected_failure`]: marks the test of a known fault.
 //!
 //! This crate does not depend on the other crates of the project. It uses their public interfaces:
 //! processes, configuration, packets and JSON.
@@ -17,6 +18,7 @@ pub mod binaries;
 pub mod browser;
 pub mod cluster;
 pub mod deployment;
+pub mod expected_failure;
 pub mod fake;
 pub mod http;
 pub mod lab;
