@@ -5,6 +5,9 @@ mod agent;
 mod bytes;
 mod changed_files;
 mod container;
+#[path = "../../../tests/lab/src/expected_failure.rs"]
+mod expected_failure;
+mod giving_up;
 mod kubernetes;
 mod operations;
 mod selection;

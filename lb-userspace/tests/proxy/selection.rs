@@ -5,10 +5,10 @@ use std::net::TcpStream;
 
 use crate::agent::{Agent, TO_LEADER};
 use crate::server::{LEADER, Port, REPLICA, Server};
-use crate::{connect, exchange, expect_reset, expect_text, reset, with_timeouts};
+use crate::{connect, exchange, expect_reset, expect_text, with_timeouts};
 
 /// A service for the leader, whose queue has no timeout during a test.
-const QUEUED: &str = "route = \"leader\"\nqueue_timeout = \"10m\"";
+pub const QUEUED: &str = "route = \"leader\"\nqueue_timeout = \"10m\"";
 
 #[test]
 fn a_leader_change_resets_both_ends_and_new_clients_reach_the_new_leader() {
@@ -61,20 +61,6 @@ fn clients_wait_for_a_leader_and_are_admitted_in_the_order_of_arrival() {
         assert!(server.try_accept().is_none());
     }
     agent.wait_for_queue(|queue| (queue.waiting, queue.admitted) == (0, 5));
-}
-
-#[test]
-fn a_client_that_gives_up_leaves_the_queue_and_reaches_no_server() {
-    let server = Server::new(REPLICA);
-    let agent = Agent::start(&[&server], QUEUED);
-    let [closing, resetting, patient] = [(); 3].map(|()| connect(agent.address()));
-    agent.wait_for_queue(|queue| queue.waiting == 3);
-    drop(closing);
-    reset(resetting);
-    agent.wait_for_queue(|queue| (queue.waiting, queue.abandoned) == (1, 2));
-    server.set_role(LEADER);
-    exchange(&patient, &server.accept());
-    assert!(server.try_accept().is_none());
 }
 
 #[test]

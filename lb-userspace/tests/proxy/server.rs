@@ -7,9 +7,10 @@ use std::sync::Arc;
 use std::thread;
 
 use parking_lot::Mutex;
+use rustix::event::{PollFd, PollFlags, poll};
 use rustix::net::{self, AddressFamily, SocketFlags, SocketType};
 
-use crate::{wait_for, with_timeouts};
+use crate::{connect, wait_for, with_timeouts};
 
 /// The path that a leader answers with 200.
 pub const LEADER: &str = "/primary";
@@ -52,7 +53,14 @@ pub struct Server {
     port: Port,
     listener: Option<TcpListener>,
     pub check_port: u16,
-    role: Arc<Mutex<&'static str>>,
+    report: Arc<Mutex<Report>>,
+}
+
+/// What a server answers to checks.
+#[derive(Clone, Copy)]
+struct Report {
+    role: &'static str,
+    term: Option<u64>,
 }
 
 impl Server {
@@ -73,13 +81,13 @@ impl Server {
             port,
             listener: None,
             check_port: checks.local_addr().unwrap().port(),
-            role: Arc::new(Mutex::new(role)),
+            report: Arc::new(Mutex::new(Report { role, term: None })),
         };
-        let role = Arc::clone(&server.role);
+        let report = Arc::clone(&server.report);
         thread::spawn(move || {
             for check in checks.incoming().flatten() {
-                let role = Arc::clone(&role);
-                thread::spawn(move || answer_checks(&check, &role));
+                let report = Arc::clone(&report);
+                thread::spawn(move || answer_checks(&check, &report));
             }
         });
         server
@@ -89,8 +97,23 @@ impl Server {
         self.listener = Some(self.port.listen());
     }
 
+    /// Fills the listen queue, so that the server answers no SYN. Returns the connection in the queue.
+    pub fn stop_answering(&self) -> TcpStream {
+        net::listen(&self.port.socket, 0).unwrap();
+        let queued = connect(self.address());
+        let mut listener = [PollFd::new(&self.port.socket, PollFlags::IN)];
+        poll(&mut listener, None).unwrap();
+        queued
+    }
+
     pub fn set_role(&self, role: &'static str) {
-        *self.role.lock() = role;
+        self.report.lock().role = role;
+    }
+
+    /// Makes the server the leader of `term`.
+    pub fn lead_in_term(&self, term: u64) {
+        let (role, term) = (LEADER, Some(term));
+        *self.report.lock() = Report { role, term };
     }
 
     pub fn address(&self) -> SocketAddr {
@@ -112,15 +135,17 @@ impl Server {
     }
 }
 
-fn answer_checks(mut stream: &TcpStream, role: &Mutex<&str>) {
+fn answer_checks(mut stream: &TcpStream, report: &Mutex<Report>) {
     let mut path = String::new();
     for line in BufReader::new(stream).lines().map_while(Result::ok) {
         if let Some(request) = line.strip_prefix("GET ") {
             path = request.split(' ').next().unwrap().to_owned();
         } else if line.is_empty() {
-            let is_other_role = [LEADER, REPLICA].contains(&&*path) && path != *role.lock();
+            let Report { role, term } = *report.lock();
+            let is_other_role = [LEADER, REPLICA].contains(&&*path) && path != role;
             let status = if is_other_role { 503 } else { 200 };
-            let response = format!("HTTP/1.1 {status} -\r\nContent-Length: 0\r\n\r\n");
+            let term = term.map_or(String::new(), |term| format!("X-Raft-Term: {term}\r\n"));
+            let response = format!("HTTP/1.1 {status} -\r\n{term}Content-Length: 0\r\n\r\n");
             // The agent may have stopped.
             let _ = stream.write_all(response.as_bytes());
         }

@@ -11,11 +11,11 @@ use lb_common::tables::tried::TriedServers;
 use lb_common::tables::verdict::Reason;
 use lb_common::wire::proxy_header::{self, Header, ParseError};
 use lb_engine::{ClientFailure, Event};
-use tokio::io::Interest;
 use tokio::net::TcpStream;
 use tokio::time::{Instant, sleep, timeout};
 use tracing::debug;
 
+use super::client_watch::ClientWatch;
 use super::policy::{Assignment, Lease, Request};
 use super::registry::{Order, Registration};
 use super::relay::{BUFFER_SIZE, Meter, Stream, relay};
@@ -34,11 +34,6 @@ const ANSWER_TIMEOUT: Duration = Duration::from_secs(1);
 /// The proxy gives up a server that does not answer after this time. The client cannot, because its
 /// own `connect()` has succeeded.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
-
-/// A FIN does not show whether a waiting client has given up, or still reads. If it follows a request
-/// within this time, it is taken for the end of the request. A later one is taken for a timeout, and
-/// the request must not reach the next leader.
-const HALF_CLOSE_US: u64 = 200_000;
 
 /// A connection of a client.
 pub(super) struct Connection {
@@ -185,6 +180,7 @@ impl Connection {
         ticket: &mut Option<Ticket>,
     ) -> Result<Server, Failure> {
         let (policy, request) = (&shared.policy, self.request);
+        let mut watch = ClientWatch::new(self.is_counted.then_some(self.accepted_us));
         let mut tried = match std::mem::replace(&mut self.is_counted, true) {
             true => TriedServers::QUEUED,
             false => TriedServers::default(),
@@ -210,14 +206,15 @@ impl Connection {
                     let ticket = ticket.get_or_insert_with(|| Ticket::new(&shared.queue, &request));
                     let lease = tokio::select! {
                         biased;
-                        () = self.wait_until_given_up() => Err(Reason::ResetRelayed),
+                        () = self.wait_until_given_up(&mut watch) => Err(Reason::ResetRelayed),
                         lease = ticket.wait(request, tried, reason) => lease,
                     }?;
                     tried = TriedServers::QUEUED;
                     lease
                 }
             };
-            let (reason, lease) = match self.try_server(shared, entry, lease, &mut tried).await {
+            let attempt = self.try_server(shared, entry, lease, &mut tried, &mut watch);
+            let (reason, lease) = match attempt.await {
                 Ok(server) => return Ok(server),
                 Err(failure) => failure,
             };
@@ -264,6 +261,7 @@ impl Connection {
         entry: &Registration,
         mut lease: Lease,
         tried: &mut TriedServers,
+        watch: &mut ClientWatch,
     ) -> Result<Server, (Reason, Lease)> {
         'servers: loop {
             let assignment = lease.assignment.clone();
@@ -292,6 +290,7 @@ impl Connection {
                 let result = tokio::select! {
                     biased;
                     result = &mut connecting => Some(result),
+                    () = watch.wait_during_handshake(&self.client) => break Reason::ResetRelayed,
                     () = entry.became_stale() => continue,
                     () = sleep(ANSWER_TIMEOUT) => None,
                 };
@@ -331,20 +330,17 @@ impl Connection {
         }
     }
 
-    /// Returns when a waiting client has given up.
-    async fn wait_until_given_up(&mut self) {
+    /// Returns when a client in the queue has given up. Without a request, any FIN means this.
+    async fn wait_until_given_up(&mut self, watch: &mut ClientWatch) {
+        watch.start();
         while self.to_server.pending.len() < BUFFER_SIZE {
             match self.to_server.read_ahead(&self.client).await {
                 Ok(true) => {}
-                Ok(false) if self.to_server.bytes > 0 && self.has_just_connected() => break,
+                Ok(false) if self.to_server.bytes > 0 => break,
                 Ok(false) | Err(_) => return,
             }
         }
-        let _ = self.client.ready(Interest::ERROR).await;
-    }
-
-    fn has_just_connected(&self) -> bool {
-        now_us() - self.accepted_us < HALF_CLOSE_US
+        watch.wait_until_given_up(&self.client).await;
     }
 
     /// Closes or resets both sockets, and counts and logs the end.

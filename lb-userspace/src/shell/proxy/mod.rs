@@ -7,6 +7,7 @@
 //! `worker` is a thread, `connection` the life of one connection, and `relay` moves its bytes.
 //! `waiting` is the link to the queue, and `handover` the link to the next agent.
 
+mod client_watch;
 mod connection;
 mod handover;
 mod log;
