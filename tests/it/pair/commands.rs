@@ -3,6 +3,7 @@
 mod group;
 mod readiness;
 
+use std::collections::BTreeSet;
 use std::thread;
 
 use group::{FAMILY, Group, address};
@@ -26,7 +27,7 @@ fn each_command_applies_to_all_balancers_unless_it_is_local() {
     let paused = format!("{WRITE_SERVICE} paused");
     let spare = format!("{}:1", group.lab.node_address(FAMILY, 2));
     let added = format!("n9 added, {spare}");
-    for (step, (line, expected)) in [
+    let steps = [
         (format!("set {POOL}/n2 weight 7"), "n2 weight 7"),
         (format!("drain {POOL}/n2"), "n2 weight 7, drain"),
         (format!("set {POOL}/n2 state ready"), "n2 weight 7"),
@@ -36,19 +37,27 @@ fn each_command_applies_to_all_balancers_unless_it_is_local() {
         (format!("remove {POOL}/n9"), ""),
         (format!("pause {WRITE_SERVICE} --timeout 1h"), &paused),
         (format!("resume {WRITE_SERVICE}"), ""),
-    ]
-    .into_iter()
-    .enumerate()
-    {
-        let output = group.lb(step % 3, &line);
-        for index in 0..3 {
-            // A balancer that is not named has the change before the command returns.
-            if output.contains(&warning(index)) {
-                assert!(wait_until(WAIT_TIMEOUT, || group.changes(index) == expected));
+    ];
+    // On a busy machine, a confirmation can be late. The steps undo each other, so they are repeated
+    // until both other balancers have confirmed each command in time.
+    let mut unconfirmed: BTreeSet<&String> = steps.iter().map(|(line, _)| line).collect();
+    wait_until(WAIT_TIMEOUT, || {
+        for (step, (line, expected)) in steps.iter().enumerate() {
+            let output = group.lb(step % 3, line);
+            for index in 0..3 {
+                // A balancer that is not named has the change before the command returns.
+                if output.contains(&warning(index)) {
+                    assert!(wait_until(WAIT_TIMEOUT, || group.changes(index) == *expected));
+                }
+                assert_eq!(group.changes(index), *expected, "lb {line}: {index}");
             }
-            assert_eq!(group.changes(index), expected, "lb {line}: {index}");
+            if !(0..3).any(|index| output.contains(&warning(index))) {
+                unconfirmed.remove(line);
+            }
         }
-    }
+        unconfirmed.is_empty()
+    });
+    assert!(unconfirmed.is_empty(), "never confirmed: {unconfirmed:?}");
 
     group.lb(1, &format!("set {POOL}/n2 weight 2 --local"));
     group.lb(1, &format!("pause {WRITE_SERVICE} --timeout 1h --local"));
