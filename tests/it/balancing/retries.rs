@@ -2,20 +2,22 @@
 //! another server during the same `connect()`.
 
 use std::io::ErrorKind;
-use std::net::{SocketAddr, TcpStream};
+use std::net::{IpAddr, SocketAddr, TcpListener, TcpStream};
 use std::thread;
 use std::time::{Duration, Instant};
 
 use lb_tests::balancer::{DataPath, Stats, Status};
 use lb_tests::cluster::HEALTH_PORT;
+use lb_tests::expected_failure::expect_failure;
 use lb_tests::fake::Server;
 use lb_tests::lab::address::Family;
-use lb_tests::lab::firewall;
+use lb_tests::lab::{NIC, firewall};
 use lb_tests::privileged;
 use lb_tests::traffic::Failure;
+use lb_tests::wait::wait_until;
 
 use crate::checks::kernel_reports::{CLOSED_PORT, ignore_syns};
-use crate::fixture::{Echo, Site, WAIT_TIMEOUT, test_each_data_path};
+use crate::fixture::{Echo, Site, WAIT_TIMEOUT, ip, test_each_data_path};
 
 /// Port of the service.
 const PORT: u16 = 8090;
@@ -173,5 +175,67 @@ fn a_client_behind_a_nat_gets_the_retry_and_the_last_refusal() {
     assert_eq!(
         site.balancer.stats().unwrap().packets("backend_refused"),
         10
+    );
+}
+
+/// The firewall of the first server has seen the SYNs that its full listen queue has dropped. It
+/// rejects a later connection from the same source port if its sequence number is lower. Half of
+/// the ports are retried, and sequence numbers are random, so all ports escape this less than once in
+/// 10^12 runs.
+#[test]
+fn the_source_port_of_a_retried_connection_works_for_the_next_client() {
+    const PORTS: usize = 100;
+    privileged!();
+    let site = site(DataPath::Kernel, 2);
+    let connect_all = |source: IpAddr| -> Vec<Echo> {
+        let clients = (20_000..).take(PORTS).map(|port| {
+            let connect = move || Echo::connect(SocketAddr::new(source, port), vip());
+            site.client().background(connect)
+        });
+        let clients: Vec<_> = clients.collect();
+        let connections = clients.into_iter().map(|client| client.join().unwrap());
+        connections.map(Result::unwrap).collect()
+    };
+    let bind = |id| {
+        let address = server_address(&site, id);
+        site.lab
+            .node(id)
+            .enter(|| TcpListener::bind(address).unwrap())
+    };
+    let (node, listener, _second_listener) = (site.lab.node(1), bind(1), bind(2));
+    rustix::net::listen(&listener, 0).unwrap();
+    let _in_listen_queue = node.enter(|| TcpStream::connect(server_address(&site, 1)).unwrap());
+    let _retried = connect_all(Family::V4.client(1));
+    let stats = site.balancer.stats().unwrap();
+    assert!(stats.packets("redispatched") > 0);
+    site.lb_output(&["set", "some/p2", "state", "drain"]);
+    let has_one_target = || site.balancer.status().unwrap().targets("some") == ["p1"];
+    assert!(wait_until(WAIT_TIMEOUT, has_one_target));
+
+    listener.accept().unwrap();
+    rustix::net::listen(&listener, 128).unwrap();
+    listener.set_nonblocking(true).unwrap();
+    let next_client = Family::V4.client(2);
+    ip(
+        site.client(),
+        &format!("address add {next_client}/32 dev {NIC}"),
+    );
+    let dropped = || firewall::dropped_packets(node).unwrap();
+    assert_eq!(dropped(), 0);
+    let _next = connect_all(next_client);
+    expect_failure(
+        "a retry frees a source port that the server's firewall still tracks",
+        || {
+            let mut accepted = Vec::new();
+            assert!(wait_until(WAIT_TIMEOUT, || {
+                accepted.extend(listener.incoming().map_while(Result::ok));
+                accepted.len() == PORTS || dropped() > 0
+            }));
+            if accepted.len() == PORTS {
+                Ok(())
+            } else {
+                Err("the firewall drops the client's ACK")
+            }
+        },
     );
 }
