@@ -58,11 +58,6 @@ impl Pair {
         let cluster = RaftCluster::start(&lab).unwrap();
         cluster.wait_until_settled(WAIT_TIMEOUT).unwrap();
         let toml = fs::read_to_string(example(name, "lb.toml")).unwrap();
-        // On a busy machine, the leader can lose its lease for some milliseconds. With a watch,
-        // `lb` would stop writes each time.
-        let system = "system = \"raft-node\"\n";
-        assert!(toml.contains(system));
-        let toml = toml.replace(system, &format!("{system}role = {{ watch = false }}\n"));
         let toml = toml + &extra_configuration(&lab);
         let mut balancers = Balancer::on_each(&lab, &toml).unwrap();
         for balancer in &mut balancers {

@@ -25,7 +25,8 @@ impl LeaderState {
         self.leader.is_none() && self.was_last_leader(server)
     }
 
-    fn was_last_leader(&self, server: SocketAddr) -> bool {
+    /// Returns true if the server is the leader, or a leader in doubt.
+    pub(crate) fn was_last_leader(&self, server: SocketAddr) -> bool {
         self.last_leader.is_some_and(|last| last.address == server)
     }
 

@@ -12,10 +12,10 @@ use lb_config::{Host, Observe, ServerName};
 
 use super::Pool;
 use crate::action::Action;
-use crate::event::{CheckReport, ClientFailure, Role, RoleReport, WatchReport};
+use crate::event::{CheckReport, ClientFailure, Outcome, Role, RoleReport, WatchReport};
 use crate::leader::claim::Claim;
 use crate::pool::member::Member;
-use crate::pool::suspicion::Suspicion;
+use crate::pool::suspicion::{Suspicion, WATCHED_LEADER_GRACE};
 use crate::server::agent_check::AgentReport;
 use crate::server::health::Phase;
 use crate::server::slow_start::SlowStart;
@@ -135,6 +135,9 @@ impl Pool {
 
     /// Records a failed check. Returns true if it counts for the server's health.
     fn record_failure(&mut self, index: usize, report: &CheckReport) -> bool {
+        if self.may_regain_role(index, report) {
+            return false;
+        }
         let fall = self.thresholds(&self.members[index].server).fall;
         let member = &mut self.members[index];
         let interval = member.server.check.interval.unwrap_or(Duration::MAX);
@@ -145,6 +148,23 @@ impl Pool {
             member.claim = member.claim.withdraw_if_contradicted(Claim::Unknown);
         }
         counts || !member.phase.is_up()
+    }
+
+    /// Returns true if the failed check is an answer without a role, from a leader that is within
+    /// [`WATCHED_LEADER_GRACE`].
+    fn may_regain_role(&self, index: usize, report: &CheckReport) -> bool {
+        let member = &self.members[index];
+        let has_answered = matches!(
+            report.outcome,
+            Outcome::UnexpectedStatus | Outcome::UnexpectedContent
+        );
+        let has_no_role = (report.role.as_ref()).is_some_and(|role| role.role == Role::Unknown);
+        // The connection to a Sentinel carries no roles.
+        let is_watched = member.watch == Some(Ok(())) && member.last_watch_message.is_some();
+        let is_recent = (member.first_failed_check.as_ref())
+            .is_some_and(|(first, _)| report.began < first.began + WATCHED_LEADER_GRACE);
+        let was_leader = self.leader_state.was_last_leader(member.server.address);
+        has_answered && has_no_role && is_watched && is_recent && was_leader
     }
 
     /// Updates the server's role after a check. Returns the servers that need another check.

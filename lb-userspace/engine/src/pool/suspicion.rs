@@ -12,6 +12,11 @@ use crate::event::{CheckReport, Outcome};
 /// likely that a firewall blocks it.
 pub const FULL_BACKLOG_GRACE: Duration = Duration::from_secs(60);
 
+/// How long a leader with a connected watch may report no role before this counts towards `fall`.
+/// On a busy host, a Raft leader can lose its lease for a moment without an election. A watch shows
+/// each such moment, and `fall` checks would follow within a few `fast_interval`s.
+pub const WATCHED_LEADER_GRACE: Duration = Duration::from_secs(1);
+
 /// What the failed checks since the last passed one have shown.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Suspicion {

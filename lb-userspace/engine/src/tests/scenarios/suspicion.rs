@@ -2,7 +2,7 @@
 
 use super::*;
 use crate::ClientFailure;
-use crate::pool::suspicion::FULL_BACKLOG_GRACE;
+use crate::pool::suspicion::{FULL_BACKLOG_GRACE, WATCHED_LEADER_GRACE};
 
 const LEADS: Response = Leader(Some(5));
 const FOLLOWS: Response = Replica(Some(5));
@@ -87,6 +87,44 @@ fn proof_resets_the_connections_of_a_suspect_leader() {
             assert_eq!(reset_targets(&test_agent.check(1, first_sign)), expected);
         }
     }
+}
+
+/// Returns an agent whose leader has reported on its watch that it has no role, and has then given
+/// this answer to more than `fall` checks. Also returns the target of this leader.
+fn with_lost_lease() -> (TestAgent, TargetId) {
+    let mut test_agent = TestAgent::with_leader(write_and_read());
+    let id = test_agent.id(WRITE, 1);
+    let mut actions = test_agent.handle(watch_event(1, NoRole(Some(5))));
+    for _ in 0..5 {
+        test_agent.now += INTERVAL;
+        actions.extend(test_agent.check(1, NoRole(Some(5))));
+    }
+    assert_eq!(
+        (test_agent.writer(), reset_targets(&actions)),
+        (None, vec![])
+    );
+    (test_agent, id)
+}
+
+#[test]
+fn a_watched_leader_keeps_its_connections_if_it_regains_its_role_within_a_second() {
+    let (mut test_agent, _) = with_lost_lease();
+    assert_eq!(reset_targets(&test_agent.check(1, LEADS)), []);
+    assert_eq!(test_agent.writer(), Some(1));
+
+    let (mut test_agent, id) = with_lost_lease();
+    test_agent.now += WATCHED_LEADER_GRACE;
+    assert_eq!(reset_targets(&test_agent.fail(1, NoRole(Some(5)))), [id]);
+}
+
+#[test]
+fn the_grace_of_a_watched_leader_delays_no_other_proof() {
+    for (number, proof) in [(1, FOLLOWS), (2, Leader(Some(6))), (2, Replica(Some(6)))] {
+        let (mut test_agent, id) = with_lost_lease();
+        assert_eq!(reset_targets(&test_agent.check(number, proof)), [id]);
+    }
+    let (mut test_agent, id) = with_lost_lease();
+    assert_eq!(reset_targets(&test_agent.fail(1, Refused)), [id]);
 }
 
 #[test]
