@@ -9,6 +9,7 @@ use std::thread;
 use std::time::Duration;
 
 use lb_tests::balancer::{Balancer, Status};
+use lb_tests::expected_failure::expect_failure;
 use lb_tests::fake::{FakeNode, ReportedRole};
 use lb_tests::http::Connection;
 use lb_tests::lab::address::Family;
@@ -224,13 +225,36 @@ fn lb_serves_behind_a_passthrough_balancer() {
     check_behind_provider(Forwarding::Passthrough, heading);
 }
 
+/// Sends a request on a connection whose last request went from `lb` to the server within one host.
+/// The gateway has not seen these bytes, so its firewall expects older sequence numbers. Then exempts
+/// this one connection from the firewall, and checks that it continues.
+fn check_return_to_the_gateway(
+    cloud: &Cloud,
+    balancer: &Balancer,
+    connection: &mut ServerConnection,
+) {
+    let flows = balancer.flows().unwrap().flows;
+    let flow = flows.iter().find(|flow| flow.client == connection.client());
+    let source = flow.unwrap().snat.parse().unwrap();
+    thread::scope(|scope| {
+        let request = scope.spawn(|| connection.ping());
+        let is_decided = || request.is_finished() || cloud.has_dropped(source);
+        assert!(wait_until(WAIT_TIMEOUT, is_decided));
+        let fault = "a firewall drops a connection after the VIP has been on its server's host";
+        expect_failure(fault, || match cloud.has_dropped(source) {
+            true => Err("the gateway drops the request"),
+            false => Ok(()),
+        });
+        cloud.exempt(source);
+        assert_eq!(join_result(request.join()), Ok(()));
+    });
+}
+
 /// Moves the VIP between the three database hosts, as keepalived and its script would. The leader is
 /// on the first host.
 fn check_moves_of_the_vip(has_source_check: bool) {
     let cloud = Cloud::new();
     let mut database = Database::start(&cloud);
-    // While the VIP is on the server's host, the gateway does not see the packets to the server.
-    cloud.ignore_sequence_numbers();
     let key = write_key(&cloud.lab, "peers.key", "0123456789abcdef");
     let toml = recipe("keepalived moves the address");
     let toml = toml.replace("/etc/lb/peers.key", key.to_str().unwrap());
@@ -273,6 +297,10 @@ fn check_moves_of_the_vip(has_source_check: bool) {
         cloud.route(vip, host);
         previous = Some(host);
 
+        // Only the first connection is older than the VIP's stay on the server's host.
+        if index == 2 {
+            check_return_to_the_gateway(&cloud, balancer, &mut connections[0]);
+        }
         for (number, connection) in connections.iter_mut().enumerate() {
             assert_eq!(
                 connection.ping(),

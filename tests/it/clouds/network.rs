@@ -1,7 +1,7 @@
 //! The network of a cloud: hosts have /32 addresses, and reach each other only through a gateway
 //! that drops foreign source addresses.
 
-use std::net::{IpAddr, Ipv4Addr};
+use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 
 use lb_tests::lab::address::Family;
 use lb_tests::lab::{Lab, NIC, Namespace, Spec, firewall, ip};
@@ -60,12 +60,15 @@ impl Cloud {
         self.load_rules(
             "table inet lab {
                 set sources { type ifname . ipv4_addr; }
+                set dropped { type ipv4_addr . inet_service; flags dynamic; }
                 chain source_check {
                     type filter hook prerouting priority raw
                     iifname . ip saddr != @sources counter drop
                 }
                 chain forward {
                     type filter hook forward priority filter
+                    ct state invalid add @dropped { ip saddr . tcp sport }
+                    ct state invalid add @dropped { ip daddr . tcp dport }
                     ct state invalid drop
                 }
             }",
@@ -96,10 +99,22 @@ impl Cloud {
         ip::batch(machine.namespace.name(), &lines).unwrap();
     }
 
-    /// Makes the gateway's firewall accept packets outside of the TCP window that it has seen.
-    pub fn ignore_sequence_numbers(&self) {
-        let key = "netfilter/nf_conntrack_tcp_be_liberal";
-        self.lab.switch().set_sysctl(key, "1").unwrap();
+    /// Returns true if the gateway's firewall has dropped a packet of the connection that a server
+    /// sees from `source`.
+    pub fn has_dropped(&self, source: SocketAddr) -> bool {
+        let (address, port) = (source.ip(), source.port());
+        let query = format!("get element inet lab dropped {{ {address} . {port} }}");
+        firewall::load(self.lab.switch(), &query).is_ok()
+    }
+
+    /// Makes the gateway's firewall accept all packets of the connection that a server sees from
+    /// `source`, with any sequence numbers.
+    pub fn exempt(&self, source: SocketAddr) {
+        let (address, port) = (source.ip(), source.port());
+        self.load_rules(&format!(
+            "insert rule inet lab forward ip saddr {address} tcp sport {port} accept
+            insert rule inet lab forward ip daddr {address} tcp dport {port} accept"
+        ));
     }
 
     /// Adds nftables rules to the gateway.
