@@ -20,7 +20,7 @@ use lb_common::tables::link::LinkMtu;
 use lb_common::tables::log::{ConnectionRecord, ENDED_BYTES, LogCounters};
 use lb_common::tables::peers::{NextPeer, PEER_NICS_CAPACITY, SENDERS_CAPACITY, Tag};
 use lb_common::tables::proxy::{Host, Origin};
-use lb_common::tables::queue::{AdmissionTarget, QueuedFrame, RECENT_SYNS_CAPACITY, WaitingUntil};
+use lb_common::tables::queue::{AdmissionTarget, RECENT_SYNS_CAPACITY, RecentSyns, WaitingUntil};
 use lb_common::tables::service::{
     Listener, PREFIXES_CAPACITY, Prefix, Rule, SLOTS_MIN, Service, ServiceId, SourceKey,
 };
@@ -188,14 +188,14 @@ pub static TARGET_RESETS: PerCpuArray<u64> = PerCpuArray::with_max_entries(Targe
 #[map]
 pub static EVENTS: RingBuf = RingBuf::with_byte_size(1 << 18, 0);
 /// Packets of connections that wait for a server, and keys of refused connections: see
-/// [`QueuedFrame`]. There is room for about 3600 packets.
+/// [`QueuedFrame`](lb_common::tables::queue::QueuedFrame). There is room for about 3600 packets.
 #[map]
 pub static QUEUED: RingBuf = RingBuf::with_byte_size(1 << 20, 0);
 /// The last SYNs that were sent to servers, each at its
 /// [`recent_syn_index`](lb_common::tables::queue::recent_syn_index). The agent repeats such a SYN if
 /// its server refuses it or fails.
 #[map]
-pub static RECENT_SYNS: PerCpuArray<QueuedFrame> =
+pub static RECENT_SYNS: PerCpuArray<RecentSyns> =
     PerCpuArray::with_max_entries(RECENT_SYNS_CAPACITY, 0);
 /// A deadline for each service. Before the deadline, new connections must wait behind those in the
 /// service's queue. The map is not adopted, because the values expire.

@@ -40,8 +40,39 @@ impl QueuedFrame {
     pub const LENGTH_MAX: usize = 256;
 }
 
+/// An element of RECENT_SYNS: the last SYNs from the client ports with the same
+/// [`recent_syn_index`]. A new copy replaces the oldest one. With a single copy in each element, two
+/// of 20 random ports would collide in one of six cases.
+#[repr(C)]
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct RecentSyns {
+    /// Number of SYNs that were stored. It wraps around.
+    pub count: u32,
+    /// The copies, as a ring.
+    pub copies: [QueuedFrame; Self::LENGTH],
+}
+
+impl RecentSyns {
+    /// Number of copies. It is a power of two, so that the ring continues when `count` wraps around.
+    pub const LENGTH: usize = 8;
+
+    /// Returns the position in `copies` for the next SYN.
+    #[inline(always)]
+    pub const fn next_position(&self) -> usize {
+        self.count as usize % Self::LENGTH
+    }
+
+    /// Returns all positions in `copies`, from the newest copy to the oldest.
+    pub fn newest_first(&self) -> impl Iterator<Item = usize> {
+        let oldest = self.next_position();
+        (oldest..oldest + Self::LENGTH)
+            .rev()
+            .map(|position| position % Self::LENGTH)
+    }
+}
+
 /// Size of RECENT_SYNS. It is odd, because `connect()` of Linux prefers even ports.
-pub const RECENT_SYNS_CAPACITY: u32 = 1021;
+pub const RECENT_SYNS_CAPACITY: u32 = 127;
 
 /// Returns the element of RECENT_SYNS for the SYN from a client's `port`.
 #[inline(always)]

@@ -35,15 +35,22 @@ pub fn send_packet<A>(packet: &impl Hook, context: &PacketContext<A>) -> Option<
 pub fn store_syn<A>(packet: &impl Hook, context: &PacketContext<A>) -> Option<()> {
     let element = RECENT_SYNS.get_ptr_mut(recent_syn_index(context.segment.key.source_port))?;
     // SAFETY: the element belongs to this CPU, and programs on one CPU do not interrupt each other.
-    copy(packet, context, unsafe { &mut *element })
+    let syns = unsafe { &mut *element };
+    let position = syns.next_position();
+    syns.count = syns.count.wrapping_add(1);
+    copy(packet, context, syns.copies.get_mut(position)?)
 }
 
-/// Starts to read the element that [`store_syn`] writes for a client with this `port`.
+/// Starts to read the copy that [`store_syn`] replaces for a client with this `port`.
 #[inline(always)]
 pub fn prefetch_syn(port: Port) {
     if let Some(element) = RECENT_SYNS.get_ptr(recent_syn_index(port)) {
-        // SAFETY: the element exists as long as the map.
-        unsafe { (&raw const (*element).length).read_volatile() };
+        // SAFETY: the element belongs to this CPU, and exists as long as the map.
+        let syns = unsafe { &*element };
+        if let Some(oldest) = syns.copies.get(syns.next_position()) {
+            // SAFETY: the pointer comes from a reference.
+            unsafe { (&raw const oldest.length).read_volatile() };
+        }
     }
 }
 

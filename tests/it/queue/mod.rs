@@ -9,6 +9,7 @@ use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::thread;
 use std::time::{Duration, Instant};
 
+use lb_common::tables::queue::RecentSyns;
 use lb_tests::balancer::{
     Balancer, DataPath, Hook, READ_SERVICE, ServerEntry, Stats, WRITE_SERVICE,
 };
@@ -28,7 +29,8 @@ use lb_tests::traffic::{Failure, bulk};
 use lb_tests::wait::wait_until;
 
 use crate::fixture::{
-    Site, WAIT_TIMEOUT, ip, patient_configuration, test_each_data_path, test_each_hook_and_family,
+    ServerConnection, Site, WAIT_TIMEOUT, ip, patient_configuration, test_each_data_path,
+    test_each_hook_and_family,
 };
 
 /// The configuration line that gives a service a queue.
@@ -222,21 +224,32 @@ fn connections_to_an_unreachable_leader_are_opened_at_the_next_one(path: DataPat
         let site = site_with_queue(path, Hook::Tc, family, QUEUE);
         site.drop_retransmitted_syns();
         ip(site.lab.switch(), "link set n1 down");
-        // With random ports, the copy of one SYN could replace that of another: see ADR 37.
-        let clients = (20_000..).take(CLIENTS).map(|port| {
-            site.client()
-                .background(move || request_node_id_from_port(family.write(), port))
-        });
-        let clients: Vec<_> = clients.collect();
-        site.wait_for_packets("opened", CLIENTS as u64);
-        site.set_role(2, ReportedRole::leader(2));
-        let answers: Vec<_> = clients
-            .into_iter()
-            .map(|client| client.join().unwrap())
-            .collect();
+        let answers = site.connect_during(|| site.set_role(2, ReportedRole::leader(2)));
         let what = format!("{family:?}\n{}", site.balancer.output());
         assert_eq!(answers, vec![Ok(2); CLIENTS], "{what}");
     }
+}
+
+/// The client's port selects where the kernel program stores the copy of a SYN.
+#[test]
+fn clients_with_the_same_port_are_all_opened_at_the_next_leader() {
+    privileged!();
+    let site = site_with_queue(DataPath::Kernel, Hook::Native, Family::V4, QUEUE);
+    site.drop_retransmitted_syns();
+    ip(site.lab.switch(), "link set n1 down");
+    let clients = (0..RecentSyns::LENGTH).map(|number| {
+        let source = address::client(HOSTS_MAX - number);
+        ip(site.client(), &format!("address add {source}/32 dev {NIC}"));
+        let connect =
+            move || ServerConnection::connect((source, 20_000).into(), Family::V4.write());
+        site.client().background(move || Ok(connect()?.server))
+    });
+    let clients: Vec<_> = clients.collect();
+    site.wait_for_packets("opened", RecentSyns::LENGTH as u64);
+    site.set_role(2, ReportedRole::leader(2));
+    let answers = clients.into_iter().map(|client| client.join().unwrap());
+    let answers: Vec<Result<u64, Failure>> = answers.collect();
+    assert_eq!(answers, vec![Ok(2); RecentSyns::LENGTH]);
 }
 
 fn after_the_timeout_a_connection_is_refused(path: DataPath) {

@@ -7,7 +7,7 @@ use aya::maps::{MapData, PerCpuArray, RingBuf};
 use lb_common::base::order;
 use lb_common::tables::flow::FlowKey;
 use lb_common::tables::layout::read_from;
-use lb_common::tables::queue::{QueuedFrame, recent_syn_index};
+use lb_common::tables::queue::{QueuedFrame, RecentSyns, recent_syn_index};
 use lb_common::wire::addr::{Address, Ipv6, Port};
 use lb_engine::queue::{Connection, WaitingPacket};
 use tokio::io::Interest;
@@ -52,14 +52,14 @@ impl Retries {
 pub struct Inbox {
     ring: AsyncFd<RingBuf<MapData>>,
     retries: mpsc::Receiver<Connection>,
-    recent_syns: PerCpuArray<MapData, QueuedFrame>,
+    recent_syns: PerCpuArray<MapData, RecentSyns>,
 }
 
 impl Inbox {
     /// Registers the ring buffer with the current runtime.
     pub(super) fn open(
         ring: RingBuf<MapData>,
-        recent_syns: PerCpuArray<MapData, QueuedFrame>,
+        recent_syns: PerCpuArray<MapData, RecentSyns>,
         retries: mpsc::Receiver<Connection>,
     ) -> io::Result<Self> {
         // SAFETY: the ring buffer owns its file descriptor, always returns the same one, and lives
@@ -98,7 +98,7 @@ impl Inbox {
     /// Returns the last SYN of a connection, unless other SYNs have replaced it.
     pub fn recent_syn(&self, connection: Connection) -> Option<WaitingPacket> {
         let index = recent_syn_index(Port::new(connection.client.port()));
-        // A CPU may write its element while the element is read. It sets the length to 0 first, and
+        // A CPU may write a copy while the element is read. It sets the length to 0 first, and
         // to the new value last. The kernel copies the bytes of an element in any order, so two reads
         // can have a length and the same incomplete frame. The third read then has the whole frame.
         let [first, second, third] = [(); 3].map(|()| {
@@ -107,7 +107,12 @@ impl Inbox {
             self.recent_syns.get(&index, 0).ok()
         });
         let (first, second, third, now) = (first?, second?, third?, clock::now());
-        let copies = first.iter().zip(second.iter().zip(third.iter()));
+        let elements = first.iter().zip(second.iter().zip(third.iter()));
+        // If two copies have the same time, the first one in this order is selected.
+        let copies = elements.flat_map(|(first, (second, third))| {
+            let positions = first.newest_first();
+            positions.map(|at| (&first.copies[at], (&second.copies[at], &third.copies[at])))
+        });
         copies
             .filter(|(first, (second, third))| first == second && first == third)
             .filter_map(|(copy, _)| {

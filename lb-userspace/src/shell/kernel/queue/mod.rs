@@ -16,7 +16,7 @@ use std::time::{Duration, Instant};
 use admission::AdmissionProgram;
 use aya::maps::{Array, MapData, PerCpuArray, RingBuf};
 pub use inbox::{Arrival, Inbox, Retries};
-use lb_common::tables::queue::{QueuedFrame, WaitingUntil};
+use lb_common::tables::queue::{RecentSyns, WaitingUntil};
 use lb_common::tables::service::ServiceId;
 use lb_common::tables::timeouts::Timeouts;
 use lb_engine::queue::{Attempt, Connection, Stage, TimestampChange, WaitingPacket};
@@ -37,7 +37,7 @@ const RESTART_PAUSE: Duration = Duration::from_secs(1);
 /// The maps through which the kernel program and the queue's thread communicate.
 pub struct QueueMaps {
     queued: RingBuf<MapData>,
-    recent_syns: PerCpuArray<MapData, QueuedFrame>,
+    recent_syns: PerCpuArray<MapData, RecentSyns>,
     waiting: Array<MapData, WaitingUntil>,
     retries: mpsc::Receiver<Connection>,
     current: Current,
