@@ -109,8 +109,10 @@ mod tests {
 
     /// A new map with any state must be pinned, or a reload would leave it empty.
     #[test]
-    #[cfg_attr(feature = "proxy-only", ignore = "needs the kernel program")]
     fn each_map_is_pinned_unless_it_belongs_to_one_copy_of_the_programs() {
+        if lb_object::LB.is_empty() {
+            return eprintln!("SKIPPED: this test requires the eBPF toolchain");
+        }
         let unpinned = names(
             &["ADMISSION", "RESERVED", "BUDGETS"],
             &["CONTEXTS", "REPLICATED", "TRACES", "FLOWS", "PENDING"],

@@ -80,8 +80,10 @@ mod tests {
     }
 
     #[test]
-    #[cfg_attr(feature = "proxy-only", ignore = "needs the kernel program")]
     fn each_unused_feature_makes_the_program_smaller() {
+        if lb_object::LB.is_empty() {
+            return eprintln!("SKIPPED: this test requires the eBPF toolchain");
+        }
         let unchanged = without_unused_calls(lb_object::LB, FeatureSet::ALL);
         assert!(unchanged.unwrap() == lb_object::LB);
         let all = linked_size(FeatureSet::ALL);
