@@ -48,7 +48,7 @@ struct Outage {
 impl Trial {
     /// Starts everything, including the clients. The client that writes is behind the NAT.
     pub fn start(path: DataPath) -> Self {
-        let deployment = Deployment::start_on(path, &Spec::for_test(3)).unwrap();
+        let deployment = Deployment::start_on(path, &Spec::for_test(3).data_in_memory()).unwrap();
         let client = deployment.lab.client();
         let plan = Plan {
             duration_max: Duration::from_secs(180),
