@@ -205,7 +205,7 @@ mod tests {
             bytes = ConnectionRecord::bytes_until(
                 bytes,
                 first,
-                first.wrapping_add(bytes as u32 + (1 << 30)),
+                first.wrapping_add((bytes + (1 << 30)) as u32),
             );
         }
         assert_eq!(bytes, 1010 + (8 << 30));

@@ -42,7 +42,7 @@ fn holds_during(
     steps: &'static [Step],
     read: fn(&Interrupted<'_>) -> bool,
 ) -> bool {
-    holds_in_all_orders(move || {
+    let reader = move || {
         let after = |count| {
             let mut tables = scenario().model().tables;
             for (_, change) in &steps[..count] {
@@ -69,6 +69,11 @@ fn holds_during(
         });
         writer.join().unwrap();
         holds
+    };
+    holds_in_all_orders(move || {
+        // The first thread of a model has 32 KiB of stack, which is too little for the policy.
+        let thread = loom::thread::Builder::new().stack_size(1 << 15);
+        thread.spawn(reader).unwrap().join().unwrap()
     })
 }
 
