@@ -157,7 +157,6 @@ fn logging_fifty_thousand_connections_a_second_stops_no_leader_change_and_counts
          check = {{ type = \"tcp\" }}\n\
          [service.none]\nlisten = \"{vip}:{PORT_WITHOUT_SERVER}\"\npool = \"none\"\nroute = \"any\"\n"
     );
-    let program = program_of(&site.balancer);
     let mac = balancer_mac(&site.lab);
     let log_stats = || {
         let log_stats = site.balancer.stats().unwrap().connection_log;
@@ -180,6 +179,8 @@ fn logging_fifty_thousand_connections_a_second_stops_no_leader_change_and_counts
             refused.is_err() && log_stats() != (0, 0)
         };
         assert!(connections == "off" || wait_until(WAIT_TIMEOUT, is_applied));
+        // The reload that turns the log on replaces the program.
+        let program = program_of(&site.balancer);
         let stop = AtomicBool::new(false);
         let (lines, lost) = log_stats();
         let (sent, cost, leaderless_ms, delay) = thread::scope(|scope| {

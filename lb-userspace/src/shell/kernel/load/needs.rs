@@ -169,15 +169,16 @@ mod tests {
 
     #[test]
     fn a_configuration_needs_only_the_features_that_it_uses() {
+        const AFFINITY: &str = "algorithm = \"source-hash\"\naffinity = \"1m\"";
         let in_service = |keys: &str| needs_after("\"any\"", &format!("\"any\"\n{keys}")).features;
         assert_eq!(in_service(""), FeatureSet::IPV4);
         for (keys, feature) in [
-            ("affinity = \"1m\"", FeatureSet::AFFINITY),
+            (AFFINITY, FeatureSet::AFFINITY),
             ("source = { rate = 5 }", FeatureSet::SOURCE_LIMITS),
             ("source = { connections = 5 }", FeatureSet::SOURCE_LIMITS),
             ("mode = \"ipip\"", FeatureSet::TUNNELS),
             ("[log]\nconnections = \"all\"", FeatureSet::CONNECTION_LOG),
-            ("mode = \"proxy\"\naffinity = \"1m\"", FeatureSet::NONE),
+            (&format!("mode = \"proxy\"\n{AFFINITY}"), FeatureSet::NONE),
         ] {
             assert_eq!(in_service(keys), FeatureSet::IPV4 | feature, "{keys}");
         }
