@@ -7,8 +7,8 @@ use lb_config::Hook;
 use serde::Serialize;
 
 use super::attach::AttachPoint;
+use super::loader::new_loader;
 use super::on_demand::ADMISSION;
-use super::settings::new_loader;
 use super::{OpenError, check_privileges, object};
 use crate::shell::kernel::bpf_syscall::run_on_frame;
 use crate::shell::kernel::sockets::{self, Cgroup};

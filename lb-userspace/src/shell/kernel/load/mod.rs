@@ -20,6 +20,7 @@ mod host_requirements;
 mod interface_claim;
 mod layout_check;
 pub mod leftovers;
+mod loader;
 mod map_definitions;
 mod needs;
 mod object;

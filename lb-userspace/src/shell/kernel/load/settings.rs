@@ -3,7 +3,7 @@
 
 use std::path::Path;
 
-use aya::{EbpfLoader, VerifierLogLevel};
+use aya::EbpfLoader;
 use lb_common::tables::event::Urgency;
 use lb_common::tables::features::FeatureSet;
 use lb_common::tables::log::LogSampling;
@@ -11,7 +11,8 @@ use lb_common::wire::addr::{Ipv4, Ipv6};
 use lb_config::{Config, Hook};
 
 use super::attach::AttachContext;
-use super::unused_code::{REPLACEMENT, without_unused_calls};
+use super::loader::new_loader;
+use super::unused_code::{REPLACEMENT, Usage, without_unused_calls};
 use super::{OpenError, old_flows, sources};
 use crate::shell::kernel::events;
 
@@ -73,8 +74,12 @@ impl Settings {
 
     /// Returns the kernel object for these settings.
     pub(super) fn object(&self) -> Result<Vec<u8>, OpenError> {
-        let object = without_unused_calls(lb_object::LB, self.features);
-        object.ok_or(OpenError::Missing(REPLACEMENT))
+        let usage = Usage {
+            features: self.features,
+            has_peers: self.has_peer != 0,
+            has_only_syns: self.admits != 0,
+        };
+        without_unused_calls(lb_object::LB, usage).ok_or(OpenError::Missing(REPLACEMENT))
     }
 
     /// Returns a loader that sets the variables.
@@ -103,18 +108,6 @@ impl Settings {
             .override_global("BARE_BUCKETS", &self.has_bare_buckets, true);
         loader
     }
-}
-
-/// Returns a loader that leaves the variables as they are in the object.
-pub(super) fn new_loader<'a>() -> EbpfLoader<'a> {
-    let mut loader = EbpfLoader::new();
-    loader
-        // The programs use no types of the kernel, and these take more memory than the object.
-        .btf(None)
-        // The full log of a rejected program is many megabytes long, and the verifier needs minutes
-        // to write it.
-        .verifier_log_level(VerifierLogLevel::STATS);
-    loader
 }
 
 fn may_have_sources(pins: &Path) -> Result<bool, OpenError> {

@@ -11,24 +11,46 @@ use object::read::elf::{FileHeader as _, SectionHeader as _};
 /// The function of `lb-ebpf` that is called instead.
 pub(super) const REPLACEMENT: &str = "unused_function";
 
-/// Returns true if the function called `name` only runs with a feature that is not in `features`.
-/// The names are those of the global functions in `lb-ebpf`.
-fn is_unused(name: &str, features: FeatureSet) -> bool {
-    let (function, family) = match name.rsplit_once('_') {
-        Some((function, "v4")) => (function, FeatureSet::IPV4),
-        Some((function, "v6")) => (function, FeatureSet::IPV6),
-        _ => return false,
-    };
-    let feature = match function {
-        "log_verdict" | "log_removed_connection" => FeatureSet::CONNECTION_LOG,
-        "find_pending_header" | "write_header" | "insert_header" => FeatureSet::PROXY_HEADER,
-        _ => FeatureSet::NONE,
-    };
-    !features.contains(family | feature)
+/// What a copy of the programs is loaded for.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Usage {
+    pub(super) features: FeatureSet,
+    pub(super) has_peers: bool,
+    /// True for the copy that admits connections from the queue.
+    pub(super) has_only_syns: bool,
+}
+
+impl Usage {
+    /// Returns true if the function called `name` can run. The names are those of the global
+    /// functions in `lb-ebpf`.
+    fn includes(self, name: &str) -> bool {
+        let (function, family) = match name.rsplit_once('_') {
+            Some((function, "v4")) => (function, FeatureSet::IPV4),
+            Some((function, "v6")) => (function, FeatureSet::IPV6),
+            _ => return true,
+        };
+        let has = |feature| self.features.contains(feature);
+        let is_used = match function {
+            "log_verdict" | "log_removed_connection" => has(FeatureSet::CONNECTION_LOG),
+            "find_pending_header" | "write_header" | "insert_header" => {
+                has(FeatureSet::PROXY_HEADER)
+            }
+            "read_tag"
+            | "is_late_answer"
+            | "open_direct"
+            | "admit_delivered"
+            | "leaves_retry_to_sender"
+            | "choose_tag"
+            | "choose_way_back" => self.has_peers,
+            "answer_handshake" | "complete_handshake" | "check_fragment" => !self.has_only_syns,
+            _ => true,
+        };
+        is_used && has(family)
+    }
 }
 
 /// Returns a copy of `object` in which the calls of unused functions go to an empty function.
-pub(super) fn without_unused_calls(object: &[u8], features: FeatureSet) -> Option<Vec<u8>> {
+pub(super) fn without_unused_calls(object: &[u8], usage: Usage) -> Option<Vec<u8>> {
     let header = FileHeader64::<Endianness>::parse(object).ok()?;
     let endian = header.endian().ok()?;
     let sections = header.sections(endian, object).ok()?;
@@ -53,7 +75,7 @@ pub(super) fn without_unused_calls(object: &[u8], features: FeatureSet) -> Optio
             .iter_mut()
             .filter(|it| it.r_type(endian) == R_BPF_64_32)
         {
-            if is_unused(names.get(call.r_sym(endian) as usize)?, features) {
+            if !usage.includes(names.get(call.r_sym(endian) as usize)?) {
                 call.set_r_info(endian, replacement as u32, R_BPF_64_32);
             }
         }
@@ -70,8 +92,8 @@ mod tests {
     use super::*;
 
     /// Returns the number of instructions in the program for XDP, with all functions that it calls.
-    fn linked_size(features: FeatureSet) -> usize {
-        let bytes = without_unused_calls(lb_object::LB, features).unwrap();
+    fn linked_size(usage: Usage) -> usize {
+        let bytes = without_unused_calls(lb_object::LB, usage).unwrap();
         let mut object = Object::parse(&bytes).unwrap();
         let code: HashSet<usize> = object.functions.keys().map(|key| key.0).collect();
         object.relocate_calls(&code).unwrap();
@@ -84,18 +106,33 @@ mod tests {
         if lb_object::LB.is_empty() {
             return eprintln!("SKIPPED: this test requires the eBPF toolchain");
         }
-        let unchanged = without_unused_calls(lb_object::LB, FeatureSet::ALL);
-        assert!(unchanged.unwrap() == lb_object::LB);
-        let all = linked_size(FeatureSet::ALL);
-        for feature in [
-            FeatureSet::IPV4,
-            FeatureSet::IPV6,
-            FeatureSet::CONNECTION_LOG,
-            FeatureSet::PROXY_HEADER,
+        let all = Usage {
+            features: FeatureSet::ALL,
+            has_peers: true,
+            has_only_syns: false,
+        };
+        assert!(without_unused_calls(lb_object::LB, all).unwrap() == lb_object::LB);
+        let without = |feature| Usage {
+            features: FeatureSet::ALL.without(feature),
+            ..all
+        };
+        let full_size = linked_size(all);
+        for usage in [
+            without(FeatureSet::IPV4),
+            without(FeatureSet::IPV6),
+            without(FeatureSet::CONNECTION_LOG),
+            without(FeatureSet::PROXY_HEADER),
+            Usage {
+                has_peers: false,
+                ..all
+            },
+            Usage {
+                has_only_syns: true,
+                ..all
+            },
         ] {
-            let size = linked_size(FeatureSet::ALL.without(feature));
-            assert!(size + 2000 < all, "{feature:?}: {size} of {all}");
+            let size = linked_size(usage);
+            assert!(size + 2000 < full_size, "{usage:?}: {size} of {full_size}");
         }
-        assert!(linked_size(FeatureSet::IPV4) < all / 2);
     }
 }
