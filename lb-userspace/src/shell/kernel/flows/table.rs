@@ -41,7 +41,7 @@ pub(super) struct FamilyFlows<A: Family> {
     /// Connections of an older release, which stay in the old table until they end.
     old_flows: Option<OldFlows<A>>,
     half_open: Arc<Table<A, HalfOpenFlow<A>>>,
-    targets: Array<MapData, Target<A>>,
+    targets: Arc<Array<MapData, Target<A>>>,
     /// Capacity of FLOWS, in flows.
     pub(super) capacity: u64,
     /// The buckets of FLOWS that the last sweep has read.
@@ -53,7 +53,7 @@ pub(super) struct FamilyFlows<A: Family> {
 }
 
 impl FlowMaps {
-    /// Opens the tables of `datapath`, with file descriptors of their own.
+    /// Opens the tables of `datapath`.
     ///
     /// # Errors
     /// A map does not exist or has another type.
@@ -87,7 +87,11 @@ impl<A: Family> FamilyFlows<A> {
     }
 
     fn open(datapath: &Datapath, tables: ConnectionTables<A>) -> Result<Self, OpenError> {
-        let ConnectionTables { flows, half_open } = tables;
+        let ConnectionTables {
+            flows,
+            half_open,
+            targets,
+        } = tables;
         Ok(Self {
             capacity: flows.capacity().into(),
             flows,
@@ -95,7 +99,7 @@ impl<A: Family> FamilyFlows<A> {
             used_buckets: UsedBuckets::default(),
             orphan_detector: OrphanDetector::default(),
             half_open,
-            targets: datapath.reopen_typed_map(A::TARGETS)?,
+            targets,
             current: Some(datapath.current()),
         })
     }
@@ -112,7 +116,7 @@ impl<A: Family> FamilyFlows<A> {
             used_buckets: UsedBuckets::default(),
             orphan_detector: OrphanDetector::default(),
             half_open: Table::open(&map(A::PEND_LINES)?, &map(A::PEND_CONTROL)?)?.into(),
-            targets: Map::from_map_data(map(A::TARGETS)?)?.try_into()?,
+            targets: Arc::new(Map::from_map_data(map(A::TARGETS)?)?.try_into()?),
             current: None,
         })
     }
@@ -173,7 +177,7 @@ impl<A: Family> FamilyFlows<A> {
 
     /// Returns a cache for looking up the targets of flows. It is never refreshed, so use it for
     /// only one iteration over the table.
-    pub(super) const fn targets(&self) -> TargetCache<'_, Target<A>> {
+    pub(super) fn targets(&self) -> TargetCache<'_, Target<A>> {
         TargetCache::of(&self.targets)
     }
 

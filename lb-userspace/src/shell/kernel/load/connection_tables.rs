@@ -1,30 +1,47 @@
 //! FLOWS and PENDING, mapped into memory. All threads share one mapping, because each further
-//! mapping would add the tables to the agent's resident memory again.
+//! mapping would add the tables to the agent's resident memory again. They also share one file
+//! descriptor to read the targets that the entries refer to.
 
+use std::fmt;
+use std::os::fd::AsFd as _;
 use std::sync::Arc;
 
 use aya::Ebpf;
-use aya::maps::Map;
+use aya::maps::{Array, Map, MapData, MapError};
 use lb_common::tables::flow::HalfOpenFlow;
 use lb_common::tables::flow_buckets::TableValue;
 use lb_common::tables::flow_table::FlowTable;
+use lb_common::tables::target::Target;
 
 use super::OpenError;
 use crate::shell::kernel::tables::Family;
 
 /// The tables of one address family.
-#[derive(Clone, Debug)]
-pub struct ConnectionTables<A> {
+#[derive(Clone)]
+pub struct ConnectionTables<A: Family> {
     /// FLOWS.
     pub flows: Arc<FlowTable<A>>,
     /// PENDING.
     pub half_open: Arc<FlowTable<A, HalfOpenFlow<A>>>,
+    /// TARGETS.
+    pub targets: Arc<Array<MapData, Target<A>>>,
+}
+
+impl<A: Family> fmt::Debug for ConnectionTables<A> {
+    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        formatter
+            .debug_struct("ConnectionTables")
+            .finish_non_exhaustive()
+    }
 }
 
 impl<A: Family> ConnectionTables<A> {
     /// Maps the tables of `ebpf`, and initializes them if they are new.
     pub(super) fn open(ebpf: &Ebpf) -> Result<Self, OpenError> {
+        let name = A::TARGETS;
+        let targets = duplicate(array(ebpf, name)?);
         Ok(Self {
+            targets: Arc::new(targets.map_err(|source| OpenError::Map { name, source })?),
             flows: open_table(ebpf, [A::FLOW_LINES, A::FLOW_CONTROL])?,
             half_open: open_table(ebpf, [A::PEND_LINES, A::PEND_CONTROL])?,
         })
@@ -35,11 +52,19 @@ fn open_table<A: Family, V: TableValue>(
     ebpf: &Ebpf,
     maps: [&'static str; 2],
 ) -> Result<Arc<FlowTable<A, V>>, OpenError> {
-    let array = |name| match ebpf.map(name) {
-        Some(Map::Array(data)) => Ok(data),
-        _ => Err(OpenError::Missing(name)),
-    };
-    let [buckets, control] = maps.map(array);
+    let [buckets, control] = maps.map(|name| array(ebpf, name));
     let table = FlowTable::open(buckets?, control?).map_err(OpenError::Flows)?;
     Ok(Arc::new(table))
+}
+
+fn array<'a>(ebpf: &'a Ebpf, name: &'static str) -> Result<&'a MapData, OpenError> {
+    match ebpf.map(name) {
+        Some(Map::Array(data)) => Ok(data),
+        _ => Err(OpenError::Missing(name)),
+    }
+}
+
+fn duplicate<V: aya::Pod>(array: &MapData) -> Result<Array<MapData, V>, MapError> {
+    let handle = array.fd().as_fd().try_clone_to_owned()?;
+    Map::Array(MapData::from_fd(handle)?).try_into()
 }

@@ -5,6 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::net::SocketAddr;
 use std::os::fd::AsFd as _;
+use std::sync::Arc;
 
 use aya::maps::{Array, MapData};
 use lb_common::tables::flow::Tick;
@@ -17,7 +18,7 @@ use super::cells::Cells;
 use super::diag::{SockDiag, find_sockets};
 use crate::shell::kernel::bpf_syscall::{MapWalk, run_program};
 use crate::shell::kernel::flows;
-use crate::shell::kernel::load::{Current, Datapath, OpenError};
+use crate::shell::kernel::load::{ConnectionTables, Current, Datapath, OpenError};
 use crate::shell::kernel::tables::{Family, socket_address};
 
 /// Number of entries of SOCKETS that are read per system call.
@@ -35,7 +36,7 @@ pub struct SocketTable {
 struct FamilySockets<A: Family> {
     cells: Cells<A>,
     sockets: MapData,
-    targets: Array<MapData, Target<A>>,
+    targets: Arc<Array<MapData, Target<A>>>,
 }
 
 /// A steered socket with its target, and the target's generation when the socket was connected.
@@ -48,14 +49,14 @@ pub(super) struct SocketConnection {
 }
 
 impl SocketTable {
-    /// Opens the tables of `datapath`, with file descriptors of their own.
+    /// Opens the tables of `datapath`.
     ///
     /// # Errors
     /// A map does not exist or has another type.
     pub fn open(datapath: &Datapath) -> Result<Self, OpenError> {
         Ok(Self {
-            v4: FamilySockets::open(datapath)?,
-            v6: FamilySockets::open(datapath)?,
+            v4: FamilySockets::open(datapath, &datapath.v4)?,
+            v6: FamilySockets::open(datapath, &datapath.v6)?,
             generations: datapath.reopen_typed_map("GENERATIONS")?,
             current: datapath.current(),
         })
@@ -182,12 +183,12 @@ impl SocketTable {
 }
 
 impl<A: Family> FamilySockets<A> {
-    fn open(datapath: &Datapath) -> Result<Self, OpenError> {
+    fn open(datapath: &Datapath, tables: &ConnectionTables<A>) -> Result<Self, OpenError> {
         let cells = Cells::of(&datapath.reopen_map(A::SOCKET_CELLS)?);
         Ok(Self {
             cells: cells.map_err(OpenError::SocketCells)?,
             sockets: datapath.reopen_map(A::SOCKETS)?,
-            targets: datapath.reopen_typed_map(A::TARGETS)?,
+            targets: Arc::clone(&tables.targets),
         })
     }
 
