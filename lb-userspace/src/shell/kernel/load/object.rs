@@ -328,7 +328,7 @@ pub(super) fn kernel_release() -> String {
 /// Returns in one line why the kernel rejected a program.
 fn rejection_reason(error: &io::Error, log: &str) -> String {
     /// Statistics that the verifier always adds to its log.
-    const STATISTICS_PREFIXES: [&str; 3] = ["processed ", "verification time ", "stack depth "];
+    const STATISTICS_PREFIXES: [&str; 4] = ["processed ", "verification time ", "stack depth ", "subprog "];
     let is_statistics = |line: &&str| {
         STATISTICS_PREFIXES
             .iter()
