@@ -98,7 +98,7 @@ impl DataPaths {
     /// Starts the data paths without changing the host. Also returns what they have adopted from a
     /// previous agent.
     pub(super) fn start(
-        mut datapath: Option<Datapath>,
+        datapath: Option<Datapath>,
         run_dir: &Path,
         surroundings: &Surroundings<'_>,
     ) -> Result<(Self, KernelTables), RunError> {
@@ -110,7 +110,7 @@ impl DataPaths {
             nics,
         } = surroundings;
         let opened = datapath
-            .as_mut()
+            .as_ref()
             .map(|datapath| open_tables(datapath, config));
         let (tables, in_kernel) = opened.transpose()?.unzip();
         let in_kernel = in_kernel.unwrap_or_else(|| KernelTables {
@@ -120,7 +120,7 @@ impl DataPaths {
         let (inheritance, mut installed) = (Inheritance::take(), in_kernel.clone());
         inheritance.add_to(&mut installed);
         let hook = datapath
-            .as_mut()
+            .as_ref()
             .map(ProxyHook::open)
             .transpose()?
             .flatten();

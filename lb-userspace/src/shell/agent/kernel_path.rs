@@ -59,7 +59,7 @@ pub(super) struct KernelHandles {
 
 /// Opens the tables of `datapath`, and returns them with their content.
 pub(super) fn open_tables(
-    datapath: &mut Datapath,
+    datapath: &Datapath,
     config: &Config,
 ) -> Result<(Tables, KernelTables), RunError> {
     let (addresses, peer_addresses) = source_addresses(config);
@@ -82,7 +82,7 @@ pub(super) fn open_tables(
 impl KernelPath {
     /// Starts the threads and tasks. `installed` is the content of the `tables`.
     pub(super) fn start(
-        (mut datapath, tables): (Datapath, Tables),
+        (datapath, tables): (Datapath, Tables),
         installed: &KernelTables,
         proxy: ProxyReader,
         surroundings: &Surroundings<'_>,
@@ -95,19 +95,21 @@ impl KernelPath {
             nics,
         } = surroundings;
         let frame_socket = FrameSocket::open().map_err(io_error("open a packet socket"))?;
-        let events_received = events::spawn(&mut datapath, events.clone())?;
+        let events_received = events::spawn(&datapath, events.clone())?;
+        #[cfg(feature = "kernel-log")]
+        let mut datapath = datapath;
         #[cfg(feature = "kernel-log")]
         if let Err(error) = events::print_kernel_log(&mut datapath) {
             warn!(%error, "cannot print the log of the kernel program");
         }
-        let (queue, retries) = QueueMaps::take(&mut datapath)?;
+        let (queue, retries) = QueueMaps::of(&datapath)?;
         let log = LogMaps::open(&datapath)?;
         let last_sweep = Arc::new(Mutex::new(Arc::new(Sweep::default())));
         let sweep = Arc::clone(&last_sweep);
         let known_peers = Arc::new(KnownPeers::new(config.peers.is_some()));
         let peer = PeerLink::start(
             config,
-            &mut datapath,
+            &datapath,
             sweep,
             host_events.clone(),
             Arc::clone(&known_peers),
@@ -137,7 +139,7 @@ impl KernelPath {
         watch_link_mtus(config.interfaces.clone(), nics.clone(), move |mtus| {
             link_mtus.update(mtus);
         });
-        let mut own_macs = OwnMacs::open(&mut datapath)?;
+        let mut own_macs = OwnMacs::open(&datapath)?;
         let callbacks = Callbacks {
             on_move: Box::new(move |neighbour_move| {
                 if let Some(flow_sweeper) = weak_sweeper.upgrade() {

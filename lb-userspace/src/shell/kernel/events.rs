@@ -30,10 +30,10 @@ pub fn is_subscribed(urgency: Urgency) -> bool {
 /// # Errors
 /// The map EVENTS does not exist.
 pub fn spawn(
-    datapath: &mut Datapath,
+    datapath: &Datapath,
     engine: mpsc::Sender<Event>,
 ) -> Result<Arc<AtomicU64>, OpenError> {
-    let ring: RingBuf<MapData> = datapath.take_typed_map("EVENTS")?;
+    let ring: RingBuf<MapData> = datapath.reopen_typed_map("EVENTS")?;
     let events_received = Arc::new(AtomicU64::new(0));
     let count = Arc::clone(&events_received);
     tokio::spawn(async move {

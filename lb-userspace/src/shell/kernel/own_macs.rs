@@ -55,12 +55,12 @@ impl OwnMacs {
     ///
     /// # Errors
     /// A map does not exist.
-    pub fn open(datapath: &mut Datapath) -> Result<Self, OpenError> {
-        let map: HashMap<MapData, u64, u32> = datapath.take_typed_map("MACS")?;
+    pub fn open(datapath: &Datapath) -> Result<Self, OpenError> {
+        let map: HashMap<MapData, u64, u32> = datapath.reopen_typed_map("MACS")?;
         Ok(Self {
             keys: map.keys().flatten().collect(),
             map,
-            cache: datapath.take_typed_map("MAC_CACHE")?,
+            cache: datapath.reopen_typed_map("MAC_CACHE")?,
         })
     }
 

@@ -31,8 +31,8 @@ struct Mirror<K, V> {
 }
 
 impl<K: Pod + Ord, V: Pod + PartialEq> Mirror<K, V> {
-    fn open(datapath: &mut Datapath, name: &'static str) -> Result<Self, OpenError> {
-        let map: HashMap<MapData, K, V> = datapath.take_typed_map(name)?;
+    fn open(datapath: &Datapath, name: &'static str) -> Result<Self, OpenError> {
+        let map: HashMap<MapData, K, V> = datapath.reopen_typed_map(name)?;
         let content = map.iter().flatten().collect();
         Ok(Self { map, content })
     }
@@ -70,10 +70,10 @@ impl PeerTables {
     /// # Errors
     /// A map does not exist.
     pub fn open(
-        datapath: &mut Datapath,
+        datapath: &Datapath,
         targets: impl Iterator<Item = TargetId>,
     ) -> Result<(Self, PeerWays), OpenError> {
-        let deliveries: Array<MapData, Tag> = datapath.take_typed_map("DELIVERIES")?;
+        let deliveries: Array<MapData, Tag> = datapath.reopen_typed_map("DELIVERIES")?;
         let tags = targets.filter_map(|id| Some((id, deliveries.get(&id.0, 0).ok()?)));
         let tables = Self {
             macs: Mirror::open(datapath, "PEER_MACS")?,

@@ -108,7 +108,7 @@ impl PeerLink {
     /// A map does not exist.
     pub fn start(
         config: &Config,
-        datapath: &mut Datapath,
+        datapath: &Datapath,
         last_sweep: Arc<Mutex<Arc<Sweep>>>,
         events: HostEvents,
         known: Arc<KnownPeers>,
@@ -278,7 +278,7 @@ pub fn source_addresses(config: &Config) -> (Vec<IpAddr>, Vec<IpAddr>) {
 fn start_threads(
     config: &Config,
     peers: &Peers,
-    datapath: &mut Datapath,
+    datapath: &Datapath,
     known: &Arc<KnownPeers>,
     (last_sweep, events, requests): (
         Arc<Mutex<Arc<Sweep>>>,

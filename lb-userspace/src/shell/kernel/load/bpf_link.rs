@@ -66,11 +66,6 @@ impl Link {
         Ok(Self(unsafe { OwnedFd::from_raw_fd(fd) }))
     }
 
-    /// Duplicates the file descriptor.
-    pub(super) fn clone_fd(&self) -> io::Result<OwnedFd> {
-        self.0.try_clone()
-    }
-
     /// Pins the link at `pin`. It may also be pinned elsewhere.
     pub(super) fn pin(&self, pin: &Path) -> io::Result<()> {
         let path = CString::new(pin.as_os_str().as_bytes())?;

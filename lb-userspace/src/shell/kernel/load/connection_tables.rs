@@ -3,17 +3,17 @@
 //! descriptor to read the targets that the entries refer to.
 
 use std::fmt;
-use std::os::fd::AsFd as _;
 use std::sync::Arc;
 
 use aya::Ebpf;
-use aya::maps::{Array, Map, MapData, MapError};
+use aya::maps::{Array, MapData};
 use lb_common::tables::flow::HalfOpenFlow;
 use lb_common::tables::flow_buckets::TableValue;
 use lb_common::tables::flow_table::FlowTable;
 use lb_common::tables::target::Target;
 
 use super::OpenError;
+use super::object::{map_data, reopen_typed_map};
 use crate::shell::kernel::tables::Family;
 
 /// The tables of one address family.
@@ -38,10 +38,8 @@ impl<A: Family> fmt::Debug for ConnectionTables<A> {
 impl<A: Family> ConnectionTables<A> {
     /// Maps the tables of `ebpf`, and initializes them if they are new.
     pub(super) fn open(ebpf: &Ebpf) -> Result<Self, OpenError> {
-        let name = A::TARGETS;
-        let targets = duplicate(array(ebpf, name)?);
         Ok(Self {
-            targets: Arc::new(targets.map_err(|source| OpenError::Map { name, source })?),
+            targets: Arc::new(reopen_typed_map(ebpf, A::TARGETS)?),
             flows: open_table(ebpf, [A::FLOW_LINES, A::FLOW_CONTROL])?,
             half_open: open_table(ebpf, [A::PEND_LINES, A::PEND_CONTROL])?,
         })
@@ -52,19 +50,7 @@ fn open_table<A: Family, V: TableValue>(
     ebpf: &Ebpf,
     maps: [&'static str; 2],
 ) -> Result<Arc<FlowTable<A, V>>, OpenError> {
-    let [buckets, control] = maps.map(|name| array(ebpf, name));
+    let [buckets, control] = maps.map(|name| map_data(ebpf, name).ok_or(OpenError::Missing(name)));
     let table = FlowTable::open(buckets?, control?).map_err(OpenError::Flows)?;
     Ok(Arc::new(table))
-}
-
-fn array<'a>(ebpf: &'a Ebpf, name: &'static str) -> Result<&'a MapData, OpenError> {
-    match ebpf.map(name) {
-        Some(Map::Array(data)) => Ok(data),
-        _ => Err(OpenError::Missing(name)),
-    }
-}
-
-fn duplicate<V: aya::Pod>(array: &MapData) -> Result<Array<MapData, V>, MapError> {
-    let handle = array.fd().as_fd().try_clone_to_owned()?;
-    Map::Array(MapData::from_fd(handle)?).try_into()
 }

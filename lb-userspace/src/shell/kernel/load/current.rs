@@ -4,7 +4,7 @@
 use std::collections::BTreeMap;
 use std::io;
 use std::os::fd::AsFd as _;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::sync::Arc;
 
 use aya::maps::{Map, MapData};
@@ -13,13 +13,13 @@ use aya::{Ebpf, EbpfError};
 use tokio::sync::watch;
 
 use super::OpenError;
-use super::object::{CLOCK, duplicate_fd};
+use super::object::{CLOCK, duplicate_fd, reopen_map};
 use super::settings::Settings;
 use crate::shell::kernel::bpf_syscall::run_program;
 use crate::shell::kernel::clock::set_packet_clock;
 
 /// The maps that can be replaced, as far as other threads than the main loop use them.
-const MAPS: [&str; 7] = [
+const MAPS: [&str; 8] = [
     "SERVICE_VERDICTS",
     "TARGET_TRAFFIC",
     "TARGET_COUNTERS",
@@ -27,6 +27,7 @@ const MAPS: [&str; 7] = [
     "ENDED",
     "RECORDS_V4",
     "RECORDS_V6",
+    LOG_FILTER,
 ];
 
 /// The map that selects the connections for the log.
@@ -41,24 +42,15 @@ pub struct Instance {
 }
 
 impl Instance {
-    /// Opens the loaded programs of `ebpf`, and the maps that are pinned in `pins`.
-    pub(super) fn open(
-        ebpf: &mut Ebpf,
-        pins: &Path,
-        settings: Settings,
-    ) -> Result<Self, OpenError> {
+    /// Opens the loaded programs and the replaceable maps of `ebpf`.
+    pub(super) fn open(ebpf: &Ebpf, settings: Settings) -> Result<Self, OpenError> {
         let loaded = ebpf.programs().filter(|(_, program)| program.fd().is_ok());
         let programs = loaded.map(|(name, program)| Ok((name.to_owned(), duplicate_fd(program)?)));
         let programs = programs.collect::<Result<_, OpenError>>()?;
         let mut maps = BTreeMap::new();
         for name in MAPS {
-            let map = MapData::from_pin(pins.join(name));
-            maps.insert(name, map.map_err(|source| OpenError::Map { name, source })?);
+            maps.insert(name, reopen_map(ebpf, name)?);
         }
-        let Some(Map::Array(filter)) = ebpf.take_map(LOG_FILTER) else {
-            return Err(OpenError::Missing(LOG_FILTER));
-        };
-        maps.insert(LOG_FILTER, filter);
         Ok(Self {
             programs,
             maps,

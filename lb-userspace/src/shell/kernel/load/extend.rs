@@ -71,12 +71,12 @@ impl Datapath {
     ) -> Result<(), OpenError> {
         object.resize.finish()?;
         (self.ebpf, self.needs) = (object.ebpf, object.needs);
-        let instance = Instance::open(&mut self.ebpf, &self.pins, object.settings)?;
+        let instance = Instance::open(&self.ebpf, object.settings)?;
         self.instance.send_replace(Arc::new(instance));
         self.replace_on_nics(events).await;
         self.replace_reply_hooks().await;
         sockets::replace_programs(&self.ebpf, self.cgroup.as_ref(), &self.pins)?;
-        let reopened = PinnedObjects::open(&self.pins);
+        let reopened = PinnedObjects::open(&self.pins, &self.ebpf);
         self.pinned_objects = reopened.map_err(OpenError::pin_directory(&self.pins))?;
         release_free_pages();
         info!(

@@ -141,6 +141,8 @@ pub struct Datapath {
     without_accept_local: Vec<u32>,
     /// The NIC or cgroup that the directory of pins is named after.
     name: String,
+    /// No map may be taken out of the object. Programs that are loaded later refer to each map by the
+    /// number of its file descriptor, which another map could get.
     ebpf: Ebpf,
     /// Where the programs are attached on each NIC.
     attach_points: Vec<AttachPoint>,
@@ -209,8 +211,8 @@ impl Datapath {
             Ok(()) => bring_up(config, virtual_links, context).await,
             Err(error) => Err(error),
         };
-        let result = result.and_then(|mut loaded| {
-            let instance = Instance::open(&mut loaded.ebpf, &pins, loaded.settings)?;
+        let result = result.and_then(|loaded| {
+            let instance = Instance::open(&loaded.ebpf, loaded.settings)?;
             Ok((loaded, instance))
         });
         let (loaded, instance) = match result {
@@ -238,7 +240,7 @@ impl Datapath {
             steers_connections,
             lossy_interface,
         } = loaded;
-        let pinned_objects = PinnedObjects::open(&pins).unwrap_or_else(|error| {
+        let pinned_objects = PinnedObjects::open(&pins, &ebpf).unwrap_or_else(|error| {
             warn!(%error, "cannot open the pinned maps and links");
             PinnedObjects::default()
         });
@@ -326,32 +328,18 @@ impl Datapath {
         }
     }
 
-    /// Takes the map called `name` out of the loaded object, as a map of type `M`.
-    ///
-    /// # Errors
-    /// The map does not exist, has another type, or was already taken.
-    pub fn take_typed_map<M: TryFrom<Map>>(&mut self, name: &'static str) -> Result<M, OpenError> {
-        object::take_map(&mut self.ebpf, name)
-    }
-
     /// The loaded object.
     #[cfg(feature = "kernel-log")]
     pub const fn ebpf_mut(&mut self) -> &mut Ebpf {
         &mut self.ebpf
     }
 
-    /// Opens another handle of the pinned map called `name`.
+    /// Opens another handle of the map called `name`.
     ///
     /// # Errors
-    /// The map is not pinned, or cannot be opened.
+    /// The map does not exist, or no file descriptor is free.
     pub fn reopen_map(&self, name: &'static str) -> Result<MapData, OpenError> {
-        let pin = self.pins.join(name);
-        let map = match self.pinned_objects.clone_fd(&pin) {
-            Some(handle) => MapData::from_fd(handle),
-            None => MapData::from_pin(pin),
-        };
-        let failed = |source| OpenError::Map { name, source };
-        map.map_err(|source| failed(source).or_pins_removed(&self.pins, &self.lock))
+        object::reopen_map(&self.ebpf, name)
     }
 
     /// Returns true if there is a pin called `name`.
@@ -360,14 +348,12 @@ impl Datapath {
         self.pins.join(name).exists()
     }
 
-    /// Opens another handle of the pinned map called `name`, as a map of type `M`.
+    /// Opens another handle of the map called `name`, as a map of type `M`.
     ///
     /// # Errors
-    /// The map is not pinned, cannot be opened, or has another type.
+    /// The map does not exist, has another type, or no file descriptor is free.
     pub fn reopen_typed_map<M: TryFrom<Map>>(&self, name: &'static str) -> Result<M, OpenError> {
-        let map = Map::from_map_data(self.reopen_map(name)?);
-        let map = map.map_err(|_| OpenError::Missing(name))?;
-        map.try_into().map_err(|_| OpenError::Missing(name))
+        object::reopen_typed_map(&self.ebpf, name)
     }
 
     /// Returns what has to be undone if a later step of the start fails.

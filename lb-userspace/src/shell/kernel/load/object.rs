@@ -7,7 +7,7 @@ use std::path::Path;
 use std::{fs, io, thread};
 
 use aya::Ebpf;
-use aya::maps::Map;
+use aya::maps::{Map, MapData, MapError};
 use aya::programs::{Program, ProgramError, ProgramFd};
 use lb_common::tables::flow::{Flow, HalfOpenFlow};
 use lb_common::tables::flow_table::buckets_for;
@@ -203,12 +203,40 @@ fn service_room(config: &Config) -> u32 {
 
 /// Returns the maximum number of entries of the map called `name`.
 pub(super) fn map_size(ebpf: &Ebpf, name: &'static str) -> Result<u32, OpenError> {
-    let data = match ebpf.map(name).ok_or(OpenError::Missing(name))? {
-        Map::HashMap(data) | Map::LruHashMap(data) => data,
-        _ => return Err(OpenError::Missing(name)),
-    };
+    let data = map_data(ebpf, name).ok_or(OpenError::Missing(name))?;
     let info = data.info().map_err(aya::EbpfError::from)?;
     Ok(info.max_entries())
+}
+
+/// Returns the map called `name`, if the object has it.
+pub(super) fn map_data<'a>(ebpf: &'a Ebpf, name: &str) -> Option<&'a MapData> {
+    match ebpf.map(name)? {
+        Map::Array(data)
+        | Map::PerCpuArray(data)
+        | Map::HashMap(data)
+        | Map::LruHashMap(data)
+        | Map::LpmTrie(data)
+        | Map::RingBuf(data) => Some(data),
+        _ => None,
+    }
+}
+
+/// Opens another handle of the map called `name`.
+pub(super) fn reopen_map(ebpf: &Ebpf, name: &'static str) -> Result<MapData, OpenError> {
+    let data = map_data(ebpf, name).ok_or(OpenError::Missing(name))?;
+    let handle = data.fd().as_fd().try_clone_to_owned();
+    let map = handle.map_err(MapError::from).and_then(MapData::from_fd);
+    map.map_err(|source| OpenError::Map { name, source })
+}
+
+/// Like [`reopen_map`], as a map of type `M`.
+pub(super) fn reopen_typed_map<M: TryFrom<Map>>(
+    ebpf: &Ebpf,
+    name: &'static str,
+) -> Result<M, OpenError> {
+    let map = Map::from_map_data(reopen_map(ebpf, name)?).ok();
+    let map = map.and_then(|map| map.try_into().ok());
+    map.ok_or(OpenError::Missing(name))
 }
 
 /// Returns the program that removes connections from `tables`, if services use their family now
@@ -234,7 +262,8 @@ pub(super) fn replicators(config: &Config) -> impl Iterator<Item = &'static str>
 /// The program that sets the clock for packets.
 pub(crate) const CLOCK: &str = "lb_clock";
 
-/// Takes the map called `name` out of the loaded object, as a map of type `M`.
+/// Takes the map called `name` out of the loaded object, as a map of type `M`. No program of the
+/// object may be loaded after this.
 pub(crate) fn take_map<M: TryFrom<Map>>(
     ebpf: &mut Ebpf,
     name: &'static str,
@@ -328,7 +357,12 @@ pub(super) fn kernel_release() -> String {
 /// Returns in one line why the kernel rejected a program.
 fn rejection_reason(error: &io::Error, log: &str) -> String {
     /// Statistics that the verifier always adds to its log.
-    const STATISTICS_PREFIXES: [&str; 4] = ["processed ", "verification time ", "stack depth ", "subprog "];
+    const STATISTICS_PREFIXES: [&str; 4] = [
+        "processed ",
+        "verification time ",
+        "stack depth ",
+        "subprog ",
+    ];
     let is_statistics = |line: &&str| {
         STATISTICS_PREFIXES
             .iter()

@@ -4,9 +4,10 @@
 
 use std::fs;
 use std::io;
-use std::os::fd::OwnedFd;
 use std::os::unix::fs::symlink;
 use std::path::{Path, PathBuf};
+
+use aya::Ebpf;
 
 use super::bpf_link::Link;
 
@@ -16,36 +17,31 @@ pub(super) struct PinnedObjects(Vec<(PathBuf, PinnedObject)>);
 
 #[derive(Debug)]
 enum PinnedObject {
-    /// A map or a link. The kernel opens both in the same way.
+    /// A map of the loaded object, which has the handle.
+    LoadedMap(String),
+    /// Another map, or a link. The kernel opens both in the same way.
     Object(Link),
     /// The symbolic link that marks a TC filter.
     FilterMarker(PathBuf),
 }
 
 impl PinnedObjects {
-    /// Opens everything that is pinned in `pins`.
+    /// Opens everything that is pinned in `pins`, except for the maps of `ebpf`.
     ///
     /// # Errors
     /// An entry cannot be opened.
-    pub(super) fn open(pins: &Path) -> io::Result<Self> {
+    pub(super) fn open(pins: &Path, ebpf: &Ebpf) -> io::Result<Self> {
         let entries = fs::read_dir(pins)?.flatten().map(|entry| {
             let path = entry.path();
+            let name = entry.file_name().to_string_lossy().into_owned();
             let pinned = match fs::read_link(&path) {
                 Ok(marker_text) => PinnedObject::FilterMarker(marker_text),
+                Err(_) if ebpf.map(&name).is_some() => PinnedObject::LoadedMap(name),
                 Err(_) => PinnedObject::Object(Link::from_pin(&path)?),
             };
             Ok((path, pinned))
         });
         entries.collect::<io::Result<_>>().map(Self)
-    }
-
-    /// Duplicates the handle of the object at `path`.
-    pub(super) fn clone_fd(&self, path: &Path) -> Option<OwnedFd> {
-        let found = self.0.iter().find(|(pin, _)| pin == path);
-        match &found?.1 {
-            PinnedObject::Object(object) => object.clone_fd().ok(),
-            PinnedObject::FilterMarker(_) => None,
-        }
     }
 
     /// Returns true if all pins still exist.
@@ -57,9 +53,13 @@ impl PinnedObjects {
     ///
     /// # Errors
     /// A pin cannot be created.
-    pub(super) fn restore_missing(&self) -> io::Result<()> {
+    pub(super) fn restore_missing(&self, ebpf: &Ebpf) -> io::Result<()> {
         let mut missing = self.0.iter().filter(|(path, _)| !exists(path));
         missing.try_for_each(|(path, pinned)| match pinned {
+            PinnedObject::LoadedMap(name) => {
+                let map = ebpf.map(name).ok_or(io::ErrorKind::NotFound)?;
+                map.pin(path).map_err(io::Error::other)
+            }
             PinnedObject::Object(object) => object.pin(path),
             PinnedObject::FilterMarker(marker_text) => symlink(marker_text, path),
         })

@@ -47,7 +47,7 @@ impl NicState {
 impl Datapath {
     /// Opens everything that is pinned now, so that it can be pinned again.
     pub(super) fn open_pinned_objects(&mut self) {
-        match PinnedObjects::open(&self.pins) {
+        match PinnedObjects::open(&self.pins, &self.ebpf) {
             Ok(objects) => self.pinned_objects = objects,
             Err(error) => warn!(%error, "cannot open the pinned maps and links"),
         }
@@ -91,7 +91,9 @@ impl Datapath {
         if !is_locked(&self.pins, &self.lock).map_err(failed)? {
             self.lock = lock_pins(&self.pins, &self.name)?;
         }
-        self.pinned_objects.restore_missing().map_err(failed)
+        self.pinned_objects
+            .restore_missing(&self.ebpf)
+            .map_err(failed)
     }
 
     /// Attaches the programs again to NICs that were recreated, and to NICs from which another

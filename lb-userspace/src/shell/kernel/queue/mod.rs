@@ -45,17 +45,17 @@ pub struct QueueMaps {
 }
 
 impl QueueMaps {
-    /// Takes the maps of `datapath`. Also returns a handle that requests another server for
+    /// Opens the maps of `datapath`. Also returns a handle that requests another server for
     /// unanswered connections.
     ///
     /// # Errors
     /// A map does not exist or has another type.
-    pub fn take(datapath: &mut Datapath) -> Result<(Self, Retries), OpenError> {
+    pub fn of(datapath: &Datapath) -> Result<(Self, Retries), OpenError> {
         let (sender, retries) = Retries::channel();
         let maps = Self {
-            queued: datapath.take_typed_map("QUEUED")?,
-            recent_syns: datapath.take_typed_map("RECENT_SYNS")?,
-            waiting: datapath.take_typed_map("WAITING")?,
+            queued: datapath.reopen_typed_map("QUEUED")?,
+            recent_syns: datapath.reopen_typed_map("RECENT_SYNS")?,
+            waiting: datapath.reopen_typed_map("WAITING")?,
             retries,
             current: datapath.current(),
             flows: FlowMaps::open(datapath)?,

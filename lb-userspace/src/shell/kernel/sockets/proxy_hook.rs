@@ -35,11 +35,11 @@ pub struct ProxyHook {
 }
 
 impl ProxyHook {
-    /// Takes the maps of `datapath`. Returns `None` if no processes of this host are steered.
+    /// Opens the maps of `datapath`. Returns `None` if no processes of this host are steered.
     ///
     /// # Errors
     /// A map does not exist or has another type.
-    pub fn open(datapath: &mut Datapath) -> Result<Option<Self>, OpenError> {
+    pub fn open(datapath: &Datapath) -> Result<Option<Self>, OpenError> {
         let current = datapath.current();
         if current.get().program(PROXY_PROGRAM).is_none() {
             return Ok(None);
@@ -47,9 +47,9 @@ impl ProxyHook {
         Ok(Some(Self {
             current,
             sockets: SocketTable::open(datapath)?,
-            origins: Mutex::new(datapath.take_typed_map("ORIGINS")?),
-            host_v4: Mutex::new(datapath.take_typed_map("HOST_V4")?),
-            host_v6: Mutex::new(datapath.take_typed_map("HOST_V6")?),
+            origins: Mutex::new(datapath.reopen_typed_map("ORIGINS")?),
+            host_v4: Mutex::new(datapath.reopen_typed_map("HOST_V4")?),
+            host_v6: Mutex::new(datapath.reopen_typed_map("HOST_V6")?),
             // With 0, all clients use the host's address, which also works from this namespace.
             namespace: namespace_cookie().unwrap_or_default(),
             steers_containers: (datapath.cgroup.as_ref())
