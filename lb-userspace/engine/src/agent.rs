@@ -36,6 +36,7 @@ use crate::action::{Action, NicVips, Notice};
 use crate::agent::draining::{Deadline, DrainPolicy, Draining};
 use crate::agent::first_server::FirstServers;
 use crate::agent::invariants::BeforeEvent;
+use crate::agent::links::DownLink;
 use crate::agent::lookups::Lookups;
 use crate::event::{CheckReport, ClientFailure, Event, NextHop, Role};
 use crate::leader::Leader;
@@ -85,7 +86,7 @@ pub struct Agent {
     /// Routes to the server addresses, or why there is none.
     pub(crate) routes: Arc<BTreeMap<IpAddr, Result<NextHop, String>>>,
     /// Network interfaces that cannot send packets, and why.
-    pub(crate) down_links: Arc<BTreeMap<u32, String>>,
+    pub(crate) down_links: Arc<BTreeMap<u32, DownLink>>,
     pub(crate) listeners: Listeners,
     /// For each IP address, the pools that have a server with this address.
     pub(crate) pools_by_address: Arc<BTreeMap<IpAddr, Vec<PoolName>>>,
@@ -201,7 +202,7 @@ impl Agent {
                 Vec::new()
             }
             Event::LinksChanged { down } => {
-                self.down_links = Arc::new(down);
+                self.set_down_links(now, down);
                 Vec::new()
             }
             Event::Watched {

@@ -267,6 +267,10 @@ fn down_servers(balancer: &Balancer) -> String {
 fn servers_stay_up_while_the_interface_has_no_carrier() {
     privileged!();
     let mut host = Host::new();
+    // Two checks time out in less time than ARP needs after the carrier has returned.
+    let mut configuration = Configuration::for_nodes(&host.lab);
+    configuration.check = r#"interval = "100ms", timeout = "250ms", rise = 1, fall = 2"#.to_owned();
+    fs::write(host.balancer.configuration(), configuration.to_toml()).unwrap();
     host.balancer.start_process().unwrap();
     host.wait_for_writer(1);
     host.lab.unplug_balancer(1).unwrap();
@@ -279,6 +283,9 @@ fn servers_stay_up_while_the_interface_has_no_carrier() {
     thread::sleep(Duration::from_secs(2));
     host.lab.plug_balancer(1).unwrap();
     host.wait_for_writer(1);
+    // The checks get no answer until the kernel repeats its ARP requests.
+    let are_checked = || !host.balancer.lb(&["status"]).unwrap().contains("SOCKERR");
+    assert!(wait_until(WAIT_TIMEOUT, are_checked));
     assert_eq!(down_servers(&host.balancer), "");
 }
 

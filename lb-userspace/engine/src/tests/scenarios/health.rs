@@ -568,3 +568,24 @@ fn a_possible_connection_limit_of_the_server_is_reported() {
         "checks have a port of their own"
     );
 }
+
+#[test]
+fn timeouts_only_count_again_when_a_link_has_been_back_for_a_moment() {
+    let mut test_agent = TestAgent::with_leader(write_and_read());
+    let down = [(2, "no carrier".to_owned())].into();
+    test_agent.handle(Event::LinksChanged { down });
+    test_agent.wait(Duration::from_secs(60));
+    test_agent.fail(1, Timeout);
+    assert_eq!(test_agent.writer(), Some(1));
+
+    test_agent.handle(Event::LinksChanged { down: [].into() });
+    for _ in 0..10 {
+        test_agent.wait(Duration::from_millis(150));
+        test_agent.check(1, Timeout);
+    }
+    assert_eq!(test_agent.writer(), Some(1));
+
+    test_agent.wait(Duration::from_secs(1));
+    test_agent.fail(1, Timeout);
+    assert_eq!(test_agent.writer(), None);
+}
