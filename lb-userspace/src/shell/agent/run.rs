@@ -248,6 +248,9 @@ impl Balancer {
         self.nics.mark_changed();
         self.apply_pods().await?;
         loop {
+            // Let the caller see a signal to stop. If each plan takes longer than a tick, an event
+            // is always ready, and tokio only interrupts the loop after about a hundred plans.
+            yield_now().await;
             // Answer the waiting queries first. Applying a plan can take long, and operators and
             // the web page must not have to wait for a second plan.
             for _ in 0..query_receiver.len() {
