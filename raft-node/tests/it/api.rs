@@ -380,7 +380,7 @@ async fn the_benchmark_sends_lease_reads_to_the_leader() {
     let endpoint = format!("http://{}", cluster.members[&replica].api);
     let mut command = tokio::process::Command::new(BINARY);
     command.args(["client", "--endpoint", &endpoint, "bench"]);
-    command.args(["--workload", "lease", "--duration", "100ms", "--runs", "1"]);
+    command.args(["--workload", "lease", "--duration", "2s", "--runs", "1"]);
     let output = command.output().await.unwrap();
     assert!(output.status.success(), "{output:?}");
 }

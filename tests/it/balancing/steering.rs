@@ -20,7 +20,7 @@ test_each_data_path!(
 );
 
 fn all_writes_reach_the_leader(path: DataPath) {
-    let deployment = Deployment::start_on(path, &Spec::for_test(3).data_in_memory()).unwrap();
+    let deployment = Deployment::start_on(path, &Spec::for_test(3).steady_cluster()).unwrap();
     let leader = deployment.cluster.wait_until_settled(WAIT_TIMEOUT).unwrap();
     let leader = leader.to_string();
     deployment.lab.client().enter(|| {

@@ -68,7 +68,7 @@ fn expect_members(lab: &Lab, balancer: &mut Balancer, ids: &[u64]) {
 #[test]
 fn nodes_that_leave_the_cluster_are_removed_from_the_pool() {
     privileged!();
-    let lab = Lab::new(&Spec::for_test(4)).unwrap();
+    let lab = Lab::new(&Spec::for_test(4).steady_cluster()).unwrap();
     let cluster = RaftCluster::start(&lab).unwrap();
     let leader = cluster.wait_until_settled(WAIT_TIMEOUT).unwrap();
     // The configuration only lists the leader.
@@ -109,7 +109,7 @@ fn nodes_that_leave_the_cluster_are_removed_from_the_pool() {
 #[test]
 fn nodes_that_join_the_cluster_get_reads_until_they_leave() {
     privileged!();
-    let lab = Lab::new(&Spec::for_test(5)).unwrap();
+    let lab = Lab::new(&Spec::for_test(5).steady_cluster()).unwrap();
     let mut cluster = RaftCluster::new(&lab).with_initial_members(3);
     for id in 1..=3 {
         cluster.start_node(id).unwrap();

@@ -110,7 +110,7 @@ fn wrk_has_no_failed_connections_when_the_leader_is_killed() {
         return;
     }
     let mut deployment = Deployment::start_with(
-        &Spec::for_test(3),
+        &Spec::for_test(3).data_in_memory(),
         |configuration| configuration.write_service = "queue_timeout = \"20s\"".to_owned(),
         |_| {},
     )

@@ -13,7 +13,7 @@ use lb_tests::wait::wait_until;
 use crate::fixture::WAIT_TIMEOUT;
 
 fn start_cluster() -> (RaftCluster, Lab) {
-    let lab = Lab::new(&Spec::for_test(3)).unwrap();
+    let lab = Lab::new(&Spec::for_test(3).steady_cluster()).unwrap();
     let cluster = RaftCluster::start(&lab).unwrap();
     (cluster, lab)
 }

@@ -29,7 +29,7 @@ test_each_data_path!(
 );
 
 fn idle_clients_of_a_stopped_leader_are_reset(path: DataPath) {
-    let mut deployment = Deployment::start_on(path, &Spec::for_test(3).data_in_memory()).unwrap();
+    let mut deployment = Deployment::start_on(path, &Spec::for_test(3).steady_cluster()).unwrap();
     let blocked = Blocked::connect(&deployment);
     let old_leader = blocked.leader;
     // From now on, the node's kernel acknowledges packets, but there is no response.
@@ -42,7 +42,7 @@ fn idle_clients_of_a_stopped_leader_are_reset(path: DataPath) {
 }
 
 fn a_retransmitted_syn_reaches_the_new_leader(path: DataPath) {
-    let deployment = Deployment::start_on(path, &Spec::for_test(3).data_in_memory()).unwrap();
+    let deployment = Deployment::start_on(path, &Spec::for_test(3).steady_cluster()).unwrap();
     let old_leader = deployment.cluster.wait_until_settled(WAIT_TIMEOUT).unwrap();
     let [all_before, leaderless_before] = refusals(&deployment);
     ip(
@@ -117,7 +117,7 @@ fn a_connection_that_loses_its_server_during_the_handshake_is_counted_as_refused
 }
 
 fn idle_clients_of_an_unreachable_leader_are_reset(path: DataPath) {
-    let mut deployment = Deployment::start_on(path, &Spec::for_test(3).data_in_memory()).unwrap();
+    let mut deployment = Deployment::start_on(path, &Spec::for_test(3).steady_cluster()).unwrap();
     let blocked = Blocked::connect(&deployment);
     let port = name(blocked.leader);
     // Not even the node's kernel answers.

@@ -117,7 +117,7 @@ fn without_hosts_connections_are_refused_immediately(path: DataPath) {
 
 /// In this lab, a client that is refused has got an answer to its first SYN.
 fn lab_without_retransmissions() -> Lab {
-    let lab = Lab::new(&Spec::for_test(3)).unwrap();
+    let lab = Lab::new(&Spec::for_test(3).data_in_memory()).unwrap();
     firewall::drop_retransmitted_syns(lab.client()).unwrap();
     lab
 }

@@ -21,7 +21,7 @@ test_each_data_path!(
 );
 
 fn a_failed_replica_gets_no_reads_until_it_recovers(path: DataPath) {
-    let mut deployment = Deployment::start_on(path, &Spec::for_test(3).data_in_memory()).unwrap();
+    let mut deployment = Deployment::start_on(path, &Spec::for_test(3).steady_cluster()).unwrap();
     let leader = deployment.cluster.wait_until_settled(WAIT_TIMEOUT).unwrap();
     let replicas: Vec<usize> = deployment
         .cluster

@@ -34,7 +34,7 @@ fn the_page_shows_a_new_leader_and_a_lost_agent() {
     if !privilege::has_requirements(&["chromium"]) {
         return;
     }
-    let mut deployment = Deployment::start(&Spec::for_test(3)).unwrap();
+    let mut deployment = Deployment::start(&Spec::for_test(3).steady_cluster()).unwrap();
     let mut browser = Browser::start(&deployment.lab, deployment.lab.balancer()).unwrap();
     for (width, height) in SIZES {
         browser.resize(width, height).unwrap();

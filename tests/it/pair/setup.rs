@@ -54,7 +54,7 @@ impl Pair {
         if !privilege::has_requirements(requirements) {
             return None;
         }
-        let lab = Lab::new(&spec.balancers(2)).unwrap();
+        let lab = Lab::new(&spec.balancers(2).steady_cluster()).unwrap();
         let cluster = RaftCluster::start(&lab).unwrap();
         cluster.wait_until_settled(WAIT_TIMEOUT).unwrap();
         let toml = fs::read_to_string(example(name, "lb.toml")).unwrap();

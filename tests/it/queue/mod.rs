@@ -424,7 +424,7 @@ fn connections_survive_a_restart_of_the_agent_while_they_wait(path: DataPath) {
 
 fn no_connection_is_refused_when_the_leader_fails(path: DataPath) {
     let mut deployment = Deployment::start_with(
-        &Spec::for_test(3),
+        &Spec::for_test(3).data_in_memory(),
         |configuration| {
             configuration.data_path = path;
             configuration.write_service = QUEUE.to_owned();

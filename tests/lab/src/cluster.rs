@@ -115,7 +115,7 @@ impl RaftCluster {
             client: lab.client().clone(),
             initial_members: lab.nodes().len(),
             snapshot_every: None,
-            slowdown: 1,
+            slowdown: lab.slowdown,
         }
     }
 

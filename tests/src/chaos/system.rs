@@ -102,11 +102,12 @@ impl System {
             // Native XDP on a veth needs a program on the switch port, which nodes do not have.
             configuration.hook = Hook::Tc;
         }
+        // Three agents need more CPU time, so answers to checks are later.
+        let timeout = if self.layout.has_peers() { 500 } else { 100 };
+        configuration.check =
+            format!(r#"interval = "100ms", timeout = "{timeout}ms", rise = 1, fall = 2"#);
         if self.layout.has_peers() {
             configuration.top = self.peer_settings()?;
-            // Three agents need more CPU time, so answers to checks are later.
-            let timeout = "timeout = \"100ms\"";
-            configuration.check = configuration.check.replace(timeout, "timeout = \"500ms\"");
             configuration.pool = sessions::configuration();
         }
         Ok(configuration)

@@ -118,7 +118,8 @@ impl ServerEntry {
 }
 
 impl Configuration {
-    /// Creates a configuration for the lab's nodes over IPv4, with a check every 100 ms.
+    /// Creates a configuration for the lab's nodes over IPv4, with a check every 100 ms. The
+    /// checks wait for a node that has to wait for a CPU.
     pub fn for_nodes(lab: &Lab) -> Self {
         Self::for_family(lab, Family::V4)
     }
@@ -135,7 +136,7 @@ impl Configuration {
             hook: Hook::Native,
             family,
             servers: (1..=lab.nodes().len()).map(server).collect(),
-            check: r#"interval = "100ms", timeout = "100ms", rise = 1, fall = 2"#.to_owned(),
+            check: r#"interval = "100ms", timeout = "1s", rise = 1, fall = 2"#.to_owned(),
             pool: String::new(),
             write_service: String::new(),
             read_route: "replicas-first",

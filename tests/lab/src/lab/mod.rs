@@ -81,6 +81,8 @@ pub struct Lab {
     run: PathBuf,
     bpffs: PathBuf,
     data: PathBuf,
+    /// The factor for the timers of a Raft cluster.
+    pub(crate) slowdown: u32,
     /// The XDP programs on the switch ports of the balancers. Declared before `_teardown`, so that
     /// they are detached before the ports are removed.
     peer_programs: Vec<AttachedProgram>,
@@ -127,6 +129,7 @@ impl Lab {
             run: run.clone(),
             bpffs: record.bpffs.clone(),
             data: data.clone(),
+            slowdown: spec.slowdown,
             peer_programs: Vec::new(),
             _teardown: teardown,
         };

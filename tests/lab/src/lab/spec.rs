@@ -30,6 +30,7 @@ pub struct Spec {
     pub(super) two_arms: bool,
     pub(super) connection_tracking: bool,
     pub(super) agent_is_root: bool,
+    pub(super) slowdown: u32,
     data_directory: &'static str,
 }
 
@@ -50,6 +51,7 @@ impl Spec {
             two_arms: false,
             connection_tracking: true,
             agent_is_root: false,
+            slowdown: 1,
             data_directory: DATA_DIRECTORY,
         }
     }
@@ -133,6 +135,13 @@ impl Spec {
     pub fn data_in_memory(mut self) -> Self {
         self.data_directory = MEMORY_DIRECTORY;
         self
+    }
+
+    /// Lets a Raft cluster keep its leader while other tests keep the CPUs and the disk busy. An
+    /// election takes about a second then.
+    pub fn steady_cluster(mut self) -> Self {
+        self.slowdown = 4;
+        self.data_in_memory()
     }
 
     pub(super) fn namespace(&self, role: &str) -> String {
