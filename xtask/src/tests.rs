@@ -15,7 +15,7 @@ const LINES_MAX: usize = 800;
 
 /// Files that may contain the keyword `unsafe`: those that access packets, maps, kernel helpers and
 /// raw system calls.
-const UNSAFE_ALLOWED: [&str; 12] = [
+const UNSAFE_ALLOWED: [&str; 15] = [
     "lb-ebpf/",
     "lb-common/src/base/atomic.rs",
     "lb-common/src/tables/flow_buckets.rs",
@@ -24,6 +24,9 @@ const UNSAFE_ALLOWED: [&str; 12] = [
     "lb-common/src/base/mapped.rs",
     "lb-common/src/base/pod.rs",
     "lb-common/src/tables/socket_cells.rs",
+    "lb-userspace/checks/",
+    "lb-userspace/host/",
+    "lb-userspace/kernel/",
     "lb-userspace/src/shell/",
     "tests/lab/src/balancer/unit/mod.rs",
     "tests/lab/src/lab/",
@@ -178,7 +181,7 @@ fn trailing_whitespace(source: &Source) -> Vec<String> {
 /// The modules of a crate or a folder, from the lowest layer to the highest. A module imports only
 /// from its own layer and from the layers before it. The compiler checks this between crates, but
 /// not inside one.
-const LAYERS: [(&str, &[&str]); 5] = [
+const LAYERS: [(&str, &[&str]); 6] = [
     (
         "lb-common/src/",
         &[
@@ -189,6 +192,7 @@ const LAYERS: [(&str, &[&str]); 5] = [
         "lb-userspace/config/src/",
         &["base", "model", "parser", "read", "runtime"],
     ),
+    ("lb-userspace/host/src/", &["process", "network"]),
     ("lb-userspace/src/", &["shell", "cli"]),
     (
         "lb-userspace/engine/src/",
@@ -198,18 +202,7 @@ const LAYERS: [(&str, &[&str]); 5] = [
     ),
     (
         "lb-userspace/src/shell/",
-        &[
-            "process",
-            "network",
-            "kernel",
-            "proxy",
-            "paths",
-            "checks",
-            "kubernetes",
-            "peers",
-            "operator",
-            "agent",
-        ],
+        &["proxy", "paths", "kubernetes", "peers", "operator", "agent"],
     ),
 ];
 

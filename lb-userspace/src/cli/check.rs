@@ -4,19 +4,19 @@ use std::io::{self, Write};
 use std::path::Path;
 
 use lb_api::ReloadResponse;
+use lb_checks::credentials;
 use lb_config::text::printable;
 use lb_config::{Config, LoadError, Problem, explain_io_error};
+use lb_host::process::log;
 use lb_import::Warning;
+use lb_kernel::load::{Features, Support, missing_on_host};
 use serde::Serialize;
 
 use super::image::ImageOptions;
 use super::run::interface;
 use super::{ConfigFile, Failure, print_json};
 use crate::shell::agent::haproxy_file;
-use crate::shell::checks::credentials;
-use crate::shell::kernel::load::{Features, Support, missing_on_host};
 use crate::shell::peers::ChannelKeys;
-use crate::shell::process::log;
 
 /// The arguments of `lb check`.
 #[derive(Debug, clap::Args)]

@@ -10,13 +10,13 @@ use hyper::client::conn::http1;
 use hyper::http::request::Builder;
 use hyper::{Request, StatusCode, header};
 use hyper_util::rt::TokioIo;
+use lb_host::process::open_files;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use tokio::net::UnixStream;
 use tokio::time::timeout;
 
 use super::run_dir;
-use crate::shell::process::open_files;
 
 /// How much longer than the agent's own timeout the client waits, so that the agent's error message
 /// can still arrive.

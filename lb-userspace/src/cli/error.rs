@@ -6,10 +6,10 @@ use std::process::ExitCode;
 
 use lb_config::text::printable_lines;
 use lb_config::{LoadError, ServiceName};
+use lb_host::process::log;
 
 use super::client::RequestError;
 use crate::shell::agent::run::RunError;
-use crate::shell::process::log;
 
 /// The reason why a command failed.
 #[derive(Debug, thiserror::Error)]

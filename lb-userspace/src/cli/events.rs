@@ -5,13 +5,13 @@ use std::thread;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use lb_api::{AgentEvent, Events, path, printable};
+use lb_host::process::log;
 
 use super::client::{self, RequestError};
 use super::color::Severity;
 use super::flows::parse_name;
 use super::table::local_time;
 use super::{Connection, Failure, completion, print_json};
-use crate::shell::process::log;
 
 /// How often `--follow` requests new events.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);

@@ -46,11 +46,10 @@ use clap::{Parser, Subcommand};
 use client::RequestError;
 pub use error::Failure;
 use lb_api::{ErrorResponse, ReloadResponse, path};
+use lb_host::process::log;
 use run_dir::default_socket;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
-
-use crate::shell::process::log;
 
 /// A leader-aware layer-4 load balancer on eBPF
 #[derive(Debug, Parser)]

@@ -9,6 +9,8 @@ use std::time::Duration;
 use clap::ValueEnum;
 use clap::builder::{PossibleValuesParser, TypedValueParser};
 use lb_config::{OnStop, check_interface_name};
+use lb_host::network::resolver::SystemResolver;
+use lb_host::process::{log, open_files, panics};
 use tracing::level_filters::LevelFilter;
 use tracing::{info, warn};
 use tracing_subscriber::EnvFilter;
@@ -20,8 +22,6 @@ use crate::shell::agent::container::Container;
 use crate::shell::agent::options::{ConfigSource, RunOptions};
 use crate::shell::agent::run::run;
 use crate::shell::kubernetes::{ApiAccess, SERVICE_ACCOUNT_DIR};
-use crate::shell::network::resolver::SystemResolver;
-use crate::shell::process::{log, open_files, panics};
 
 /// How long threads may delay the exit, for example if a file system does not respond.
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(1);
@@ -146,6 +146,8 @@ pub(super) fn start_log(format: LogFormat, level: LevelFilter) -> Result<(), Fai
     // Check the directives here, because the parser would print errors to standard error.
     let (known, unknown): (Vec<&str>, Vec<&str>) =
         parts.partition(|part| part.parse::<Directive>().is_ok());
+    let moved = known.iter().flat_map(|part| for_moved_modules(part));
+    let known: Vec<String> = moved.chain(known.iter().map(ToString::to_string)).collect();
     let filter = EnvFilter::builder()
         .with_default_directive(level.into())
         .parse_lossy(known.join(","));
@@ -167,4 +169,31 @@ pub(super) fn start_log(format: LogFormat, level: LevelFilter) -> Result<(), Fai
         );
     }
     Ok(())
+}
+
+/// Returns the directives for the crates that were modules of `lb_userspace` in release 0.2.0, so
+/// that a `RUST_LOG` for that release selects the same messages.
+fn for_moved_modules(directive: &str) -> Vec<String> {
+    let (target, level) = directive.split_once('=').unwrap_or((directive, "trace"));
+    let moved = [
+        ("lb_userspace::shell::process", "lb_host::process"),
+        ("lb_userspace::shell::network", "lb_host::network"),
+        ("lb_userspace::shell::kernel", "lb_kernel"),
+        ("lb_userspace::shell::checks", "lb_checks"),
+    ];
+    let directives = moved.into_iter().filter_map(|(old, new)| {
+        let module = target
+            .strip_prefix(old)
+            .or(old.starts_with(target).then_some(""))?;
+        Some(format!("{new}{module}={level}"))
+    });
+    directives.collect()
+}
+
+#[test]
+fn a_log_filter_for_a_former_module_applies_to_its_crate() {
+    let flows = for_moved_modules("lb_userspace::shell::kernel::flows=debug");
+    assert_eq!(flows, ["lb_kernel::flows=debug"]);
+    assert!(for_moved_modules("lb_userspace=warn").contains(&"lb_checks=warn".to_owned()));
+    assert!(for_moved_modules("info").is_empty());
 }

@@ -88,8 +88,10 @@ impl<'ast> Visit<'ast> for LogKeys {
 /// Returns the keys of the agent's log.
 pub fn log_keys() -> String {
     let mut keys = LogKeys::default();
-    parse_folder("src")
+    let folders = ["src", "host/src", "kernel/src", "checks/src"].map(parse_folder);
+    folders
         .iter()
+        .flatten()
         .for_each(|file| keys.visit_file(file));
     code_list(keys.0) + ".\n"
 }

@@ -16,10 +16,6 @@ use lb_common::tables::flow::{Direction, Flow, FlowKey, HalfOpenFlow, Progress, 
 use lb_common::tables::flow_table::FlowTable;
 use lb_common::tables::target::{Load, Target, TargetId};
 use lb_common::wire::addr::{Ipv4, Port};
-
-use crate::flows::{Flows, open_pinned_table};
-use crate::packets::connections::Entry;
-use crate::packets::family::Family as _;
 use lb_lab::balancer::{Balancer, Configuration};
 use lb_lab::binaries;
 use lb_lab::fake::{FakeNode, ReportedRole};
@@ -27,6 +23,10 @@ use lb_lab::http::Connection;
 use lb_lab::lab::address::Family;
 use lb_lab::lab::{Lab, Spec, join_result};
 use lb_lab::wait::wait_until;
+
+use crate::flows::{Flows, open_pinned_table};
+use crate::packets::connections::Entry;
+use crate::packets::family::Family as _;
 
 /// Longest wait for any one event.
 const TIMEOUT: Duration = Duration::from_secs(60);
@@ -106,7 +106,7 @@ impl FullTable {
             r#"interval = "500ms", timeout = "500ms", rise = 1, fall = 100"#.to_owned();
         let mut balancer = Balancer::with_configuration(&lab, &configuration.to_toml())?;
         balancer.set_program(program);
-        balancer.set_log_filter("info,lb_userspace::shell::kernel::flows=debug");
+        balancer.set_log_filter("info,lb_kernel::flows=debug");
         balancer.start_process()?;
         balancer.wait_until_serving(TIMEOUT)?;
         let pins = balancer.pins()?;

@@ -32,7 +32,7 @@ pub const CLOSED_PORT: u16 = 8999;
 /// event.
 fn site(port: u16, change: impl FnOnce(&mut Configuration)) -> Site {
     Site::builder()
-        .log_filter("info,lb_userspace::shell::kernel::events=debug")
+        .log_filter("info,lb_kernel::events=debug")
         .start_with(|configuration| {
             configuration.servers[0].address.set_port(port);
             configuration.check.push_str(", service_port = false");

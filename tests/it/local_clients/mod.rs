@@ -43,7 +43,7 @@ fn site_in_lab(spec: Spec, family: Family, service_settings: &str) -> Site {
         .spec(spec)
         .family(family)
         .local_clients_only()
-        .log_filter("info,lb_userspace::shell::kernel::sockets=debug")
+        .log_filter("info,lb_kernel::sockets=debug")
         .start_with(|configuration| configuration.write_service = service_settings.to_owned())
 }
 

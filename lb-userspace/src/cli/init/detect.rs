@@ -7,17 +7,17 @@ use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
 use futures_util::future::join_all;
+use lb_checks::probe::inspect::{Inspector, probe_port};
 use lb_config::toml_text::format_sections;
 use lb_config::{Config, Endpoint, Pool, System};
 use lb_engine::{CheckReport, Outcome};
+use lb_host::network::resolver::SystemResolver;
 use toml::{Table, Value, toml};
 
 use super::file::{ServerLine, check_keys, check_type, login_keys};
 use super::members;
 use super::reach::Reach;
 use super::target::{AccessOptions, GivenHost, Target};
-use crate::shell::checks::probe::inspect::{Inspector, probe_port};
-use crate::shell::network::resolver::SystemResolver;
 
 /// Time for each connection and each check.
 const TIMEOUT: Duration = Duration::from_secs(3);

@@ -6,8 +6,7 @@ use std::net::IpAddr;
 
 use ipnet::IpNet;
 use lb_config::{ActiveBalancers, Config, Peers, Service};
-
-use crate::shell::network::nics::Nics;
+use lb_host::network::nics::Nics;
 
 /// The priority of the first balancer. VRRP reserves 255 for the owner of an address.
 const PRIORITY_MAX: usize = 250;
@@ -201,8 +200,9 @@ vrrp_instance lb {{
 
 #[cfg(test)]
 mod tests {
+    use lb_host::network::nics::Nic;
+
     use super::*;
-    use crate::shell::network::nics::Nic;
 
     const FILE: &str = r#"
         vips = "external"

@@ -5,13 +5,13 @@ use std::net::{IpAddr, SocketAddr};
 use futures_util::future::join_all;
 use lb_config::{Endpoint, MEMBERS_MAX, MemberSearch, Regex};
 use lb_engine::{CheckReport, Role};
+use lb_host::network::resolver::SystemResolver;
 use toml::{Table, toml};
 
 use super::detect::{Approach, Cluster, Resolved, needs_login};
 use super::file::ServerLine;
 use super::reach::Reach;
 use super::target::GivenHost;
-use crate::shell::network::resolver::SystemResolver;
 
 /// Sets the servers of `cluster`, and adds a finding for each one. `first` is the server that has
 /// answered.

@@ -17,6 +17,10 @@ use file::{ConfigText, DEFAULT_CA_FILE};
 use keepalived::KeepalivedText;
 use lb_config::text::printable_lines;
 use lb_config::{Config, Login, System};
+use lb_host::network::nics::Nics;
+use lb_host::network::resolver::SystemResolver;
+use lb_host::process::log;
+use lb_kernel::load::{OpenError, check_privileges};
 use peers::{PeerLayout, PeerOptions};
 pub(super) use target::AccessOptions;
 use target::Target;
@@ -24,10 +28,6 @@ use tokio::runtime::Runtime;
 use tracing::{info, warn};
 
 use super::{ConfigFile, Failure};
-use crate::shell::kernel::load::{OpenError, check_privileges};
-use crate::shell::network::nics::Nics;
-use crate::shell::network::resolver::SystemResolver;
-use crate::shell::process::log;
 
 /// The arguments of `lb init`.
 #[derive(Debug, clap::Args)]

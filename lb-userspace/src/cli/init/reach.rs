@@ -2,8 +2,8 @@
 
 use std::net::IpAddr;
 
-use crate::shell::network::next_hops::route_to_client;
-use crate::shell::network::nics::Nics;
+use lb_host::network::next_hops::route_to_client;
+use lb_host::network::nics::Nics;
 
 /// How connections get to the servers.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]

@@ -15,6 +15,7 @@ use lb_api::{
 };
 use lb_config::text::printable_lines;
 use lb_config::{Route, ServiceName};
+use lb_host::process::log;
 use nix::poll::{PollFd, PollFlags, poll};
 use nix::spawn::{PosixSpawnAttr, PosixSpawnFileActions, PosixSpawnFlags, posix_spawnp};
 use nix::sys::signal::{SigSet, Signal, kill};
@@ -24,7 +25,6 @@ use nix::unistd::Pid;
 
 use super::Pause;
 use crate::cli::{Failure, client};
-use crate::shell::process::log;
 
 /// Time between two looks at the command or the status. Clients wait up to this much longer.
 const POLL_INTERVAL_MS: u16 = 20;

@@ -5,11 +5,11 @@
 //! read, because the configuration file may have changed after the current read started.
 
 use lb_api::ReloadResponse;
+use lb_checks::credentials;
 use lb_config::{LoadError, ResolvedHosts};
 use tokio::task::{JoinError, JoinHandle, spawn_blocking};
 
 use crate::shell::agent::options::{RunOptions, ValidFile};
-use crate::shell::checks::credentials;
 use crate::shell::operator::admin::Reply;
 
 /// Sender for the result of a reload. It is `None` if the reload was caused by SIGHUP or by a
@@ -73,12 +73,12 @@ mod tests {
     use std::fs;
     use std::path::Path;
 
+    use lb_host::network::resolver::SystemResolver;
     use nix::sys::stat::Mode;
     use nix::unistd::mkfifo;
 
     use super::*;
     use crate::shell::fixtures::SMALLEST_CONFIG;
-    use crate::shell::network::resolver::SystemResolver;
 
     fn options(file: &Path) -> RunOptions {
         RunOptions {

@@ -6,9 +6,8 @@ use std::path::{Path, PathBuf};
 use std::sync::OnceLock;
 
 use lb_config::{Config, Hook, Mode, Web};
+use lb_kernel::load::prepare_container;
 use tracing::info;
-
-use crate::shell::kernel::load::prepare_container;
 
 /// What the container allows.
 #[derive(Debug)]

@@ -7,17 +7,17 @@ use std::net::IpAddr;
 use std::path::Path;
 
 use lb_config::KnownPods;
+use lb_host::network::interface::Interface;
+use lb_host::network::vips::VipManager;
+use lb_host::process::host_events::HostEvents;
+use lb_host::process::state_file;
+use lb_kernel::load::OpenError;
+use lb_kernel::load::leftovers::Leftover;
 
 use crate::shell::agent::members::MemberCache;
 use crate::shell::agent::run::{RunError, io_error};
 use crate::shell::agent::{last_valid, pods};
-use crate::shell::kernel::load::OpenError;
-use crate::shell::kernel::load::leftovers::Leftover;
-use crate::shell::network::interface::Interface;
-use crate::shell::network::vips::VipManager;
 use crate::shell::operator::admin::{SOCKET_NAME, Socket};
-use crate::shell::process::host_events::HostEvents;
-use crate::shell::process::state_file;
 
 /// The file in the run directory that names the NICs with the VIPs of an agent without a kernel
 /// program. The NICs of other agents are found by their pins.

@@ -6,10 +6,10 @@ use std::time::{Duration, Instant};
 
 use lb_api::{AgentEvent, EventKind};
 use lb_config::ServiceName;
+use lb_host::process::clock::current_time;
 use tracing::info;
 
 use crate::shell::agent::run::{Balancer, RunError};
-use crate::shell::process::clock::current_time;
 
 /// Clients send to this host until another balancer has announced the VIP. If no balancer reports
 /// that it has the VIP, the pause ends this long after the VIP has left.

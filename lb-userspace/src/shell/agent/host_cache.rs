@@ -5,9 +5,8 @@ use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 
 use lb_config::{Config, ResolvedHosts};
+use lb_host::process::state_file;
 use tracing::warn;
-
-use crate::shell::process::state_file;
 
 pub(super) const FILE_NAME: &str = "hosts.json";
 

@@ -5,14 +5,14 @@ use std::net::IpAddr;
 use std::path::Path;
 
 use lb_config::{Config, Hook, WILDCARD_ADDRESSES_MAX};
+use lb_host::network::default_interfaces;
+use lb_host::network::next_hops::is_routable;
+use lb_host::network::nics::Nics;
+use lb_host::network::vips::may_add_vips;
+use lb_kernel::load::leftovers::Leftover;
 use tracing::{info, warn};
 
 use crate::shell::agent::run::{RunError, io_error};
-use crate::shell::kernel::load::leftovers::Leftover;
-use crate::shell::network::default_interfaces;
-use crate::shell::network::next_hops::is_routable;
-use crate::shell::network::nics::Nics;
-use crate::shell::network::vips::may_add_vips;
 
 /// The NICs that the agent uses, and the addresses of the host.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]

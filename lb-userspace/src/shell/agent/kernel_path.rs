@@ -7,6 +7,23 @@ use lb_api::Concern;
 use lb_common::tables::target::TargetId;
 use lb_config::Config;
 use lb_engine::{Agent, KernelTables, Op};
+use lb_host::network::frame_socket::FrameSocket;
+use lb_host::network::host_checks::{HostChecks, MissedClients};
+use lb_host::network::link_mtus::watch_link_mtus;
+use lb_host::network::next_hops::{Callbacks, NextHopWatcher, WatchedAddresses};
+use lb_host::network::nics::NicUpdates;
+use lb_host::process::host_events::HostEvents;
+use lb_kernel::counters::Counters;
+use lb_kernel::events;
+use lb_kernel::flows::{
+    FlowMaps, FlowResets, FlowSweeper, FlowTimeouts, KnownPeers, Sweep, Urgency,
+};
+use lb_kernel::link_mtus::LinkMtus;
+use lb_kernel::load::{Datapath, Extension, Needs};
+use lb_kernel::own_macs::OwnMacs;
+use lb_kernel::queue::QueueMaps;
+use lb_kernel::sockets::{SocketResets, SocketTable};
+use lb_kernel::tables::{SnatConfig, Tables};
 use parking_lot::Mutex;
 use tokio::sync::watch;
 use tracing::{debug, error, warn};
@@ -14,26 +31,9 @@ use tracing::{debug, error, warn};
 use crate::shell::agent::data_paths::Surroundings;
 use crate::shell::agent::run::{RunError, io_error};
 use crate::shell::agent::sweeps::{UsageMonitor, report_sweeps};
-use crate::shell::kernel::counters::Counters;
-use crate::shell::kernel::events;
-use crate::shell::kernel::flows::{
-    FlowMaps, FlowResets, FlowSweeper, FlowTimeouts, KnownPeers, Sweep, Urgency,
-};
-use crate::shell::kernel::link_mtus::LinkMtus;
-use crate::shell::kernel::load::{Datapath, Extension, Needs};
-use crate::shell::kernel::own_macs::OwnMacs;
-use crate::shell::kernel::queue::QueueMaps;
-use crate::shell::kernel::sockets::{SocketResets, SocketTable};
-use crate::shell::kernel::tables::{SnatConfig, Tables};
-use crate::shell::network::frame_socket::FrameSocket;
-use crate::shell::network::host_checks::{HostChecks, MissedClients};
-use crate::shell::network::link_mtus::watch_link_mtus;
-use crate::shell::network::next_hops::{Callbacks, NextHopWatcher, WatchedAddresses};
-use crate::shell::network::nics::NicUpdates;
 use crate::shell::operator::connection_log::LogMaps;
 use crate::shell::paths::KernelReader;
 use crate::shell::peers::{PeerLink, source_addresses};
-use crate::shell::process::host_events::HostEvents;
 use crate::shell::proxy::ProxyReader;
 
 /// The attached programs, and their tables.

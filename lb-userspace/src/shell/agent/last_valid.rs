@@ -7,11 +7,11 @@ use std::fs;
 use std::path::Path;
 
 use lb_config::Config;
+use lb_host::process::state_file;
+use lb_kernel::load::leftovers::Leftover;
 use tracing::warn;
 
 use crate::shell::agent::options::{ConfigSource, RunOptions, ValidFile};
-use crate::shell::kernel::load::leftovers::Leftover;
-use crate::shell::process::state_file;
 
 pub(super) const FILE_NAME: &str = "last-valid.toml";
 

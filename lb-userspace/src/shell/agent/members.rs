@@ -8,10 +8,9 @@ use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 
 use lb_config::{Config, Member, Pool, PoolName, Server};
+use lb_host::process::state_file;
 use serde::{Deserialize, Serialize};
 use tracing::warn;
-
-use crate::shell::process::state_file;
 
 pub(super) const FILE_NAME: &str = "members.json";
 

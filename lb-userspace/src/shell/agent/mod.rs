@@ -37,5 +37,6 @@ pub mod run;
 mod signals;
 mod start;
 mod state_files;
+mod supervisor;
 mod sweeps;
 mod unanswered;

@@ -1,17 +1,17 @@
 //! Settings of `lb run` that are not part of the configuration file.
 
-use crate::shell::agent::container::{self, Container};
-use crate::shell::agent::haproxy_file;
-use lb_import::InputFile;
 use std::fmt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use tracing::warn;
 
 use lb_config::{Config, LoadError, OnStop};
+use lb_host::network::resolver::SystemResolver;
+use lb_import::InputFile;
+use tracing::warn;
 
+use crate::shell::agent::container::{self, Container};
+use crate::shell::agent::haproxy_file;
 use crate::shell::kubernetes::ApiAccess;
-use crate::shell::network::resolver::SystemResolver;
 
 /// Where the configuration comes from. `Debug` does not show a text, which may have a password.
 #[derive(Clone)]

@@ -4,10 +4,9 @@ use std::io;
 use std::path::Path;
 
 use lb_config::{Overrides, ServerKey};
+use lb_host::process::clock::current_time;
+use lb_host::process::state_file;
 use tracing::warn;
-
-use crate::shell::process::clock::current_time;
-use crate::shell::process::state_file;
 
 /// File name in the run directory.
 pub(super) const FILE_NAME: &str = "overrides.json";

@@ -7,13 +7,13 @@ use std::time::Duration;
 
 use lb_api::{AgentEvent, EventKind, PauseRequest};
 use lb_config::{Pauses, ServiceName};
+use lb_host::process::clock::current_time;
+use lb_host::process::state_file;
 use tracing::{info, warn};
 
 use crate::shell::agent::layers::ConfigLayers;
 use crate::shell::agent::run::{Balancer, RunError};
 use crate::shell::operator::admin::QueryError;
-use crate::shell::process::clock::current_time;
-use crate::shell::process::state_file;
 
 /// File name in the run directory.
 pub(super) const FILE_NAME: &str = "pauses.json";

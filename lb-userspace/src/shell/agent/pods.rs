@@ -7,12 +7,12 @@ use std::path::Path;
 
 use lb_config::{Config, KnownPods, PoolName, ServerName};
 use lb_engine::{Notice, ProblemSource};
+use lb_host::process::state_file;
 use tracing::warn;
 
 use crate::shell::agent::overrides;
 use crate::shell::agent::run::{Balancer, RunError};
 use crate::shell::kubernetes::Reports;
-use crate::shell::process::state_file;
 
 pub(super) const FILE_NAME: &str = "pods.json";
 

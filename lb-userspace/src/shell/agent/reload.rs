@@ -10,6 +10,8 @@ use std::time::Instant;
 use lb_api::{AgentEvent, EventKind, OverrideStatus};
 use lb_config::{Config, LoadError, Member, PoolName, ResolvedHosts, ServerKey};
 use lb_engine::{Event, Notice};
+use lb_host::process::clock::current_time;
+use lb_kernel::load::Families;
 use tracing::{error, info};
 
 use crate::shell::agent::config_reader::ReloadWaiter;
@@ -17,9 +19,7 @@ use crate::shell::agent::layers::ConfigLayers;
 use crate::shell::agent::options::ValidFile;
 use crate::shell::agent::run::{Balancer, RunError};
 use crate::shell::agent::{last_valid, overrides};
-use crate::shell::kernel::load::Families;
 use crate::shell::operator::admin::QueryError;
-use crate::shell::process::clock::current_time;
 
 /// Changes that cannot be applied while the agent runs.
 #[derive(Debug, PartialEq, Eq)]

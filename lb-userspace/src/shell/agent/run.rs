@@ -13,8 +13,15 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use lb_api::{AgentEvent, EventKind};
+use lb_checks::probe::Probes;
 use lb_config::{Config, KnownPods, LoadError, Member, OnStop, PoolName};
 use lb_engine::{Action, Agent, Event, Notice, TICK};
+use lb_host::network::nics::{NicUpdates, Nics};
+use lb_host::network::resolver::BackgroundResolver;
+use lb_host::process::clock::current_time;
+use lb_host::process::memory;
+use lb_kernel::load::{Datapath, OpenError};
+use lb_kernel::tables::TableError;
 use tokio::sync::mpsc;
 use tokio::task::{spawn_blocking, yield_now};
 use tokio::time::MissedTickBehavior;
@@ -32,19 +39,12 @@ use crate::shell::agent::pods::{self, PodProblems};
 use crate::shell::agent::signals::{self, Signals};
 use crate::shell::agent::start::start;
 use crate::shell::agent::state_files::StateFileWatcher;
-use crate::shell::checks::probe::Probes;
-use crate::shell::kernel::load::{Datapath, OpenError};
-use crate::shell::kernel::tables::TableError;
+use crate::shell::agent::supervisor::Supervisor;
 use crate::shell::kubernetes::PodWatches;
-use crate::shell::network::nics::{NicUpdates, Nics};
-use crate::shell::network::resolver::BackgroundResolver;
 use crate::shell::operator::admin::{BindError, Query};
 use crate::shell::operator::agent_view::AgentResources;
 use crate::shell::operator::history::History;
 use crate::shell::operator::web::WebServer;
-use crate::shell::process::clock::current_time;
-use crate::shell::process::memory;
-use crate::shell::process::supervisor::Supervisor;
 
 /// Time between two measurements of the open connections and their rate.
 const LOAD_INTERVAL: Duration = Duration::from_secs(1);

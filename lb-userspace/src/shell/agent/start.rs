@@ -2,7 +2,11 @@
 
 use std::path::Path;
 
+use lb_checks::credentials;
 use lb_config::Config;
+use lb_host::process::clock::current_time;
+use lb_host::process::log::with_causes;
+use lb_kernel::load::Datapath;
 use tokio::sync::mpsc;
 use tracing::error;
 
@@ -11,14 +15,10 @@ use crate::shell::agent::layers::ConfigLayers;
 use crate::shell::agent::options::{RunOptions, ValidFile};
 use crate::shell::agent::run::{Balancer, RunError};
 use crate::shell::agent::{data_paths, last_valid};
-use crate::shell::checks::credentials;
-use crate::shell::kernel::load::Datapath;
 use crate::shell::kubernetes::{PodWatches, Reports};
 use crate::shell::operator::admin::{self, Query, Socket};
 use crate::shell::operator::haproxy_socket;
 use crate::shell::operator::snapshot::SnapshotCache;
-use crate::shell::process::clock::current_time;
-use crate::shell::process::log::with_causes;
 
 /// Returns the running agent, and the receiver for its queries.
 ///

@@ -7,14 +7,14 @@ use std::time::Duration;
 use lb_api::{AgentEvent, EventKind};
 use lb_common::tables::verdict::Reason;
 use lb_engine::Event;
+use lb_kernel::counters::Counters;
+use lb_kernel::flows::Sweep;
+use lb_kernel::sockets::SocketTable;
 use parking_lot::Mutex;
 use tokio::sync::mpsc;
 use tracing::{info, warn};
 
 use crate::shell::agent::unanswered::UnansweredMonitor;
-use crate::shell::kernel::counters::Counters;
-use crate::shell::kernel::flows::Sweep;
-use crate::shell::kernel::sockets::SocketTable;
 use crate::shell::operator::history::History;
 use crate::shell::proxy::ProxyReader;
 

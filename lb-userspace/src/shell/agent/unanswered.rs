@@ -6,8 +6,7 @@ use std::time::{Duration, Instant};
 
 use aya::maps::MapError;
 use lb_common::tables::verdict::Reason;
-
-use crate::shell::kernel::counters::Counters;
+use lb_kernel::counters::Counters;
 
 /// Packets that open a connection to a server.
 const ATTEMPTS: [Reason; 3] = [Reason::Opened, Reason::SynUnanswered, Reason::Redispatched];

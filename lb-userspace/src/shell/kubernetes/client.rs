@@ -14,18 +14,17 @@ use hyper::client::conn::http1;
 use hyper::header::{ACCEPT, AUTHORIZATION, HOST, RETRY_AFTER, USER_AGENT};
 use hyper::{Request, Response, StatusCode};
 use hyper_util::rt::TokioIo;
+use lb_checks::credentials::{CredentialSettings, Credentials, explain_tls_error};
+use lb_checks::probe::USER_AGENT_VALUE;
 use lb_config::text::printable;
 use lb_config::{FileReference, Header, HeaderSource, KubernetesService, Tls};
+use lb_host::process::log::with_causes;
 use rustix::net::sockopt;
 use serde::Deserialize;
 use tokio::net::TcpStream;
 use tokio::task::{JoinSet, spawn_blocking};
 use tokio_rustls::TlsConnector;
 use tokio_rustls::rustls::pki_types::ServerName;
-
-use crate::shell::checks::credentials::{CredentialSettings, Credentials, explain_tls_error};
-use crate::shell::checks::probe::USER_AGENT_VALUE;
-use crate::shell::process::log::with_causes;
 
 /// Where Kubernetes mounts the token, the CA certificates and the namespace in each pod.
 pub const SERVICE_ACCOUNT_DIR: &str = "/var/run/secrets/kubernetes.io/serviceaccount";

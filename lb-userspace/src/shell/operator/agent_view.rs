@@ -20,17 +20,17 @@ use lb_common::tables::verdict::{PacketAction, Reason};
 use lb_config::{Config, Overrides, PoolName, Server, Service};
 use lb_engine::Agent;
 use lb_engine::tables::installed::{KernelTables, TargetEntry};
+use lb_host::process::log;
+use lb_kernel::counters::Counts;
+use lb_kernel::flows::{Connection, ConnectionFilter};
 use parking_lot::Mutex;
 
-use crate::shell::kernel::counters::Counts;
-use crate::shell::kernel::flows::{Connection, ConnectionFilter};
 use crate::shell::operator::admin::QueryError;
 use crate::shell::operator::connection_log;
 use crate::shell::operator::history::History;
 use crate::shell::operator::load_meter::{LoadMeter, MeasuredTarget, TargetLoad};
 use crate::shell::operator::snapshot::Snapshot;
 use crate::shell::paths::PathReader;
-use crate::shell::process::log;
 
 /// Handles to counters.
 pub struct AgentResources {

@@ -16,13 +16,12 @@ use hyper::server::conn::http1;
 use hyper::service::{Service as _, service_fn};
 use hyper_util::rt::{TokioIo, TokioTimer};
 use hyper_util::service::TowerToHyperService;
+use lb_host::process::panics;
 use parking_lot::Mutex;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::sync::oneshot;
 use tokio::task::{JoinSet, yield_now};
 use tracing::debug;
-
-use crate::shell::process::panics;
 
 /// Maximum size of the request line and the headers in bytes.
 const HEAD_MAX: usize = 16 << 10;

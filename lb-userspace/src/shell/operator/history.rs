@@ -12,15 +12,14 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use lb_api::{AgentEvent, EventFilter, EventKind, Events, PoolStatus};
 use lb_config::{Config, PoolName, ServerName};
 use lb_engine::{Notice, ProblemSource};
+use lb_host::process::host_events::HostEvents;
+use lb_host::process::state_file;
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
 use tokio::task::spawn_blocking;
 use tokio::time::{sleep, timeout};
 use tracing::{info, warn};
-
-use crate::shell::process::host_events::HostEvents;
-use crate::shell::process::state_file;
 
 /// File name in the run directory.
 pub const FILE_NAME: &str = "events.json";

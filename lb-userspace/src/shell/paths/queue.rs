@@ -17,13 +17,11 @@ use lb_engine::queue::{
     Admitter, Attempt, Connection, QueueLimits, Queues, ROUND, Stage, TimestampChange,
     WaitingPacket,
 };
+use lb_kernel::queue::{Arrival, Inbox, PacketAdmitter, ProgramNeeds, QueueMaps, QueueReader};
+use lb_kernel::tables::kernel_timeouts;
 use tokio::sync::{mpsc, watch};
 use tokio::time::{sleep, sleep_until};
 
-use crate::shell::kernel::queue::{
-    Arrival, Inbox, PacketAdmitter, ProgramNeeds, QueueMaps, QueueReader,
-};
-use crate::shell::kernel::tables::kernel_timeouts;
 use crate::shell::proxy::{Change, WaitingClients};
 
 /// Minimum queue timeout of a paused service. The timeout starts when the pause ends.

@@ -12,16 +12,14 @@ use lb_common::tables::service::ServiceId;
 use lb_common::tables::target::TargetId;
 use lb_common::tables::verdict::Reason;
 use lb_config::{Hook, Limits};
+use lb_kernel::counters::{Counters, Counts, at_index};
+use lb_kernel::flows::{Connection, ConnectionFilter, ConnectionList, FlowSweeper, Sweep};
+use lb_kernel::load::{Datapath, OpenError};
+use lb_kernel::queue::QueueReader;
+use lb_kernel::sockets::SocketTable;
 use parking_lot::Mutex;
 use tokio::task::spawn_blocking;
 
-use crate::shell::kernel::counters::{Counters, Counts, at_index};
-use crate::shell::kernel::flows::{
-    Connection, ConnectionFilter, ConnectionList, FlowSweeper, Sweep,
-};
-use crate::shell::kernel::load::{Datapath, OpenError};
-use crate::shell::kernel::queue::QueueReader;
-use crate::shell::kernel::sockets::SocketTable;
 use crate::shell::proxy::ProxyReader;
 
 /// If no server answers any client for this time, a network problem is reported. A failed server is

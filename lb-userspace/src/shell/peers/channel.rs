@@ -8,6 +8,7 @@ use std::os::unix::fs::PermissionsExt as _;
 use std::path::Path;
 use std::sync::Arc;
 
+use lb_checks::credentials::crypto_provider;
 use ring::hkdf::{HKDF_SHA256, Salt};
 use tokio_rustls::rustls::client::AlwaysResolvesClientRawPublicKeys;
 use tokio_rustls::rustls::client::danger::{
@@ -27,8 +28,6 @@ use tokio_rustls::rustls::version::TLS13;
 use tokio_rustls::rustls::{
     ClientConfig, DigitallySignedStruct, DistinguishedName, Error, ServerConfig, SignatureScheme,
 };
-
-use crate::shell::checks::credentials::crypto_provider;
 
 /// Minimum length of the secret, in bytes.
 const SECRET_MIN: usize = 32;

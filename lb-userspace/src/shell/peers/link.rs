@@ -9,6 +9,8 @@ use std::time::Instant;
 use lb_api::PeerStatus;
 use lb_common::tables::target::TargetId;
 use lb_config::Peers;
+use lb_host::process::host_events::HostEvents;
+use lb_kernel::flows::{KnownPeers, Sweep};
 use parking_lot::{MappedMutexGuard, Mutex, MutexGuard};
 use tokio::sync::{mpsc, oneshot};
 
@@ -16,8 +18,6 @@ use super::message::Hello;
 use super::notice::Notice;
 use super::state::{Role, State};
 use super::{ChannelKeys, PeerRequest, TIMEOUT};
-use crate::shell::kernel::flows::{KnownPeers, Sweep};
-use crate::shell::process::host_events::HostEvents;
 
 /// Data that the threads and the main loop share.
 pub(super) struct Group {

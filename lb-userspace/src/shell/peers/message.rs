@@ -9,11 +9,11 @@ use lb_common::tables::replication::ReportedConnection;
 use lb_common::wire::addr::{Ipv4, Ipv6};
 use lb_config::text::{printable, shorten};
 use lb_engine::TargetDescription;
+use lb_kernel::flows::Reports;
 use serde::{Deserialize, Serialize};
 
 use super::notice::Notice;
 use super::ways::Host;
-use crate::shell::kernel::flows::Reports;
 
 /// Version of the protocol. Both balancers need the same version. New kinds of messages and new
 /// fields need no new version, because an older release skips them.

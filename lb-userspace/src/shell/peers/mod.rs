@@ -30,6 +30,10 @@ use lb_common::tables::flow::TargetVersion;
 use lb_common::tables::target::{Generation, TargetId};
 use lb_config::{ActiveBalancers, Config, Mode, Peers};
 use lb_engine::{Refusal, TargetDescription};
+use lb_host::process::host_events::HostEvents;
+use lb_kernel::flows::{ConnectionReader, ConnectionWriter, KnownPeers, Sweep};
+use lb_kernel::load::{Datapath, OpenError};
+use lb_kernel::peer_tables::PeerTables;
 use link::{Group, Link};
 use message::Hello;
 pub use notice::{Notice, Outlook};
@@ -42,11 +46,6 @@ use tokio::time::{Interval, MissedTickBehavior, interval};
 use tracing::error;
 pub use ways::OwnHost;
 use ways::{Host, WayFinder};
-
-use crate::shell::kernel::flows::{ConnectionReader, ConnectionWriter, KnownPeers, Sweep};
-use crate::shell::kernel::load::{Datapath, OpenError};
-use crate::shell::kernel::peer_tables::PeerTables;
-use crate::shell::process::host_events::HostEvents;
 
 /// Timeout for an answer of the other balancer. It sends a message at least every second.
 const TIMEOUT: Duration = Duration::from_secs(3);

@@ -8,14 +8,14 @@ use std::time::{Duration, Instant};
 use lb_common::tables::flow::{TargetVersion, Tick};
 use lb_common::tables::replication::ReplicaMark;
 use lb_common::tables::target::Generation;
+use lb_kernel::clock;
+use lb_kernel::flows::{ConnectionWriter, RejectedConnections, ReplicaProbes};
 use tracing::{debug, info, warn};
 
 use super::link::Link;
 use super::listener::Stream;
 use super::message::{self, Control, Hello, Message, Target};
 use super::{AcceptedTarget, PeerRequest, explain};
-use crate::shell::kernel::clock;
-use crate::shell::kernel::flows::{ConnectionWriter, RejectedConnections, ReplicaProbes};
 
 /// Time from the loss of the other balancer until its connections are probed. Busy clients
 /// retransmit in this time, and their connections need no probe.

@@ -9,6 +9,7 @@ use std::time::{Duration, Instant};
 
 use lb_common::tables::target::TargetId;
 use lb_config::Peers;
+use lb_kernel::flows::{ConnectionReader, Excluded, Reports};
 use nix::sys::socket::{setsockopt, sockopt};
 use rustix::io::Errno;
 use rustix::net::{self, AddressFamily, SocketFlags, SocketType};
@@ -20,7 +21,6 @@ use super::message::{self, Clock, Control, Hello, Status, Target};
 use super::notice::Notice;
 use super::state::Role;
 use super::{CONNECT_TIMEOUT, PeerRequest, RETRY_PAUSE, SYNC_INTERVAL, TIMEOUT, explain};
-use crate::shell::kernel::flows::{ConnectionReader, Excluded, Reports};
 
 /// Time between two polls for changes. A change is not reported by the first poll after the change,
 /// but by the second.

@@ -10,11 +10,10 @@ use lb_common::tables::target::{Hop, TargetId};
 use lb_common::wire::addr::Mac;
 use lb_config::{Delivery, Mode};
 use lb_engine::TargetEntry;
+use lb_host::network::next_hops::is_routable;
+use lb_host::network::nics::{Nic, Nics};
+use lb_kernel::peer_tables::PeerWays;
 use serde::{Deserialize, Serialize};
-
-use crate::shell::kernel::peer_tables::PeerWays;
-use crate::shell::network::next_hops::is_routable;
-use crate::shell::network::nics::{Nic, Nics};
 
 /// How long direct delivery continues if the other balancer is disconnected, or does not use its
 /// server. Its agent may be restarting, or may see a new leader later. With NAT, the server would see

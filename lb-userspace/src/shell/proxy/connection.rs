@@ -11,6 +11,7 @@ use lb_common::tables::tried::TriedServers;
 use lb_common::tables::verdict::Reason;
 use lb_common::wire::proxy_header::{self, Header, ParseError};
 use lb_engine::{ClientFailure, Event};
+use lb_kernel::flows::ConnectionState;
 use tokio::net::TcpStream;
 use tokio::time::{Instant, sleep, timeout};
 use tracing::debug;
@@ -23,7 +24,6 @@ use super::sockets::{connect, reset_on_close};
 use super::tables::now_us;
 use super::waiting::Ticket;
 use super::{Shared, log};
-use crate::shell::kernel::flows::ConnectionState;
 
 /// Time that another balancer has to send its header of the PROXY protocol.
 const HEADER_TIMEOUT: Duration = Duration::from_secs(5);

@@ -15,6 +15,7 @@ use lb_common::tables::socket::SocketCookie;
 use lb_common::tables::target::TargetId;
 use lb_config::Mode;
 use lb_engine::{KernelTables, NextHop, ServiceEntry, Settings, TargetEntry};
+use lb_host::process::descriptor_store;
 use serde::{Deserialize, Serialize};
 use tokio::net::TcpStream;
 use tracing::{info, warn};
@@ -24,7 +25,6 @@ use super::connection::{Connection, Server};
 use super::policy::{Lease, Policy, Request};
 use super::relay::Stream;
 use super::sockets::reset_on_close;
-use crate::shell::process::descriptor_store;
 
 /// The description of the descriptors. They follow in this order: the listeners, and for each
 /// connection the client's socket and, if it has one, the server's.

@@ -9,11 +9,11 @@ use lb_common::tables::log::{EndKind, EndedConnection, LogCounters, LogSampling}
 use lb_common::tables::target::TargetId;
 use lb_common::tables::verdict::Reason;
 use lb_common::wire::addr::{Ipv4, Ipv6, Port};
+use lb_kernel::tables::mapped_address;
 use parking_lot::Mutex;
 
 use super::policy::{Assignment, Policy, Request};
 use super::tables::now_us;
-use crate::shell::kernel::tables::mapped_address;
 
 /// Maximum number of records that wait for the log's thread. Further records are lost, and counted.
 const RECORDS_MAX: usize = 15_000;

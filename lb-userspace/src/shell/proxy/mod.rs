@@ -30,6 +30,10 @@ pub use handover::Inheritance;
 use lb_api::{Concern, Urgency};
 use lb_config::{Config, Mode};
 use lb_engine::{Event, KernelTables, Op};
+use lb_host::process::descriptor_store;
+use lb_host::process::open_files::{self, ConnectionBudget};
+use lb_kernel::flows::{Connection, ConnectionFilter};
+use lb_kernel::sockets::ProxyHook;
 pub use log::LogBuffer;
 use parking_lot::Mutex;
 pub use policy::Policy;
@@ -40,11 +44,6 @@ use tokio::sync::{Semaphore, mpsc};
 use tracing::{debug, error, info, warn};
 pub use waiting::{Change, WaitingClients};
 use worker::{Command, Worker};
-
-use crate::shell::kernel::flows::{Connection, ConnectionFilter};
-use crate::shell::kernel::sockets::ProxyHook;
-use crate::shell::process::descriptor_store;
-use crate::shell::process::open_files::{self, ConnectionBudget};
 
 /// Maximum number of threads. All of them wake up for a new connection.
 const THREADS_MAX: usize = 8;

@@ -26,15 +26,15 @@ use lb_common::wire::addr::{Ipv4, Ipv6, Port};
 use lb_common::wire::frame::Segment;
 use lb_config::Mode;
 use lb_engine::KernelTables;
+use lb_kernel::clock;
+use lb_kernel::counters::{Counts, at_index};
+use lb_kernel::sockets::ProxyHook;
+use lb_kernel::tables::{Family, mapped_address};
 use parking_lot::{Mutex, MutexGuard};
 use serde::{Deserialize, Serialize};
 use tracing::debug;
 
 use super::tables::{MemoryTables, TargetState, now_us};
-use crate::shell::kernel::clock;
-use crate::shell::kernel::counters::{Counts, at_index};
-use crate::shell::kernel::sockets::ProxyHook;
-use crate::shell::kernel::tables::{Family, mapped_address};
 
 /// The client of a connection, and its service.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]

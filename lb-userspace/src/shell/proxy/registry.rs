@@ -8,12 +8,12 @@ use std::time::Duration;
 
 use lb_common::tables::flow::Tick;
 use lb_common::tables::log::EndKind;
+use lb_kernel::clock;
+use lb_kernel::flows::{Connection, ConnectionFilter, ConnectionState};
 use parking_lot::Mutex;
 use tokio::sync::{Notify, OwnedSemaphorePermit};
 
 use super::policy::{Assignment, Request};
-use crate::shell::kernel::clock;
-use crate::shell::kernel::flows::{Connection, ConnectionFilter, ConnectionState};
 
 /// An order that ends the task of a connection.
 #[derive(Clone, Copy, Debug)]

@@ -14,6 +14,7 @@ use std::time::Duration;
 
 use lb_common::tables::flow::Direction;
 use lb_common::tables::log::EndKind;
+use lb_kernel::clock;
 use rustix::net::{RecvFlags, SendFlags, Shutdown, recv, send, shutdown};
 use rustix::pipe::{PipeFlags, SpliceFlags, fcntl_setpipe_size, pipe_with, splice};
 use tokio::io::Interest;
@@ -22,7 +23,6 @@ use tokio::task::yield_now;
 use tokio::time::timeout;
 
 use super::policy::Assignment;
-use crate::shell::kernel::clock;
 
 /// Size of one read that is copied. A read that fills it starts `splice`.
 pub(super) const BUFFER_SIZE: usize = 16 << 10;

@@ -28,12 +28,11 @@ use lb_common::tables::{
 use lb_common::wire::frame::Headers;
 use lb_config::{Access, Limits};
 use lb_engine::{KernelTables, Op};
+use lb_host::process::clock::kernel_time;
+use lb_kernel::clock;
+use lb_kernel::tables::{Family, kernel_service, kernel_target, socket_address};
 use nix::time::ClockId;
 use parking_lot::Mutex;
-
-use crate::shell::kernel::clock;
-use crate::shell::kernel::tables::{Family, kernel_service, kernel_target, socket_address};
-use crate::shell::process::clock::kernel_time;
 
 /// Maximum number of client addresses with limits, and of those with affinity.
 const CLIENTS_MAX: usize = 1 << 16;

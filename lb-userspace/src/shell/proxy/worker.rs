@@ -11,6 +11,7 @@ use std::time::Duration;
 
 use lb_common::tables::log::EndKind;
 use lb_common::tables::verdict::Reason;
+use lb_kernel::tables::canonical_socket_address;
 use tokio::io::Interest;
 use tokio::io::unix::AsyncFd;
 use tokio::net::TcpStream;
@@ -27,7 +28,6 @@ use super::relay::{Stream, allow_pipes};
 use super::sockets::{accept, reset_on_close};
 use super::tables::now_us;
 use super::{Listening, Shared};
-use crate::shell::kernel::tables::canonical_socket_address;
 
 /// Time between two searches for idle connections.
 const SWEEP_INTERVAL: Duration = Duration::from_secs(1);

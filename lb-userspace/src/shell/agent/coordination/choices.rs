@@ -5,11 +5,11 @@ use std::net::IpAddr;
 
 use lb_config::ServiceName;
 use lb_engine::{FirstChoice, PeerChoices};
+use lb_host::process::clock::current_time;
 
 use super::Coordination;
 use crate::shell::agent::run::{Balancer, RunError};
 use crate::shell::peers::Outlook;
-use crate::shell::process::clock::current_time;
 
 /// The balancer with the lowest rank decides: one with the VIP, then the one that has had a server
 /// for the longest time. So a balancer that returns never moves the clients of the others.

@@ -5,13 +5,13 @@ use std::time::Instant;
 use lb_api::{AgentEvent, EventKind};
 use lb_config::{Change, Clock, Command, DueCommand, Finished, ReportedCommand};
 use lb_engine::Action;
+use lb_host::process::clock::current_time;
 use tracing::{error, info, warn};
 
 use super::Coordination;
 use crate::shell::agent::layers::ConfigLayers;
 use crate::shell::agent::run::{Balancer, RunError};
 use crate::shell::agent::{overrides, pauses};
-use crate::shell::process::clock::current_time;
 
 impl Balancer {
     /// Applies all due commands in one change of the configuration, so that no client sees a state

@@ -4,10 +4,10 @@ use std::time::{Duration, Instant};
 
 use lb_api::{Confirmation, PeerStatus};
 use lb_config::{Command, ReportedCommand, Stamp};
+use lb_host::process::clock::current_time;
 
 use super::Coordination;
 use crate::shell::agent::run::{Balancer, RunError};
-use crate::shell::process::clock::current_time;
 
 /// How long the answer waits for a balancer. Clients of the API wait twice as long.
 const CONFIRMATION_TIMEOUT: Duration = Duration::from_secs(2);

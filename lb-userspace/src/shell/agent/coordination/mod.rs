@@ -21,6 +21,8 @@ use confirmations::PendingAnswer;
 use lb_api::{DrainingTarget, PeerStatus, ServiceState, Standing};
 use lb_common::tables::target::TargetId;
 use lb_config::{Clock, CommandLog, Config, ServiceName};
+use lb_host::process::clock::current_time;
+use lb_host::process::state_file;
 use peer::Peer;
 use serde::{Deserialize, Serialize};
 use standing::Rating;
@@ -28,8 +30,6 @@ use tracing::warn;
 
 use crate::shell::agent::run::{Balancer, RunError};
 use crate::shell::peers::{Notice, Outlook};
-use crate::shell::process::clock::current_time;
-use crate::shell::process::state_file;
 
 /// File name in the run directory.
 pub(super) const FILE_NAME: &str = "peers.json";

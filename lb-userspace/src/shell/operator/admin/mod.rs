@@ -8,13 +8,13 @@ mod socket;
 
 use std::time::Duration;
 
+use lb_host::process::open_files::ConnectionBudget;
 pub use socket::{BindError, Socket};
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::timeout;
 
 use crate::shell::operator::connections::{ClientLimits, accept_clients, serve_http};
 use crate::shell::operator::snapshot::Snapshot;
-use crate::shell::process::open_files::ConnectionBudget;
 
 /// Name of the socket in the run directory.
 pub const SOCKET_NAME: &str = "lb.sock";

@@ -7,11 +7,10 @@ use std::os::unix::net;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use lb_host::process::state_file;
 use tokio::net::UnixListener;
 use tokio::time::sleep;
 use tracing::warn;
-
-use crate::shell::process::state_file;
 
 /// Time between two checks whether the socket still exists.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);

@@ -15,9 +15,9 @@ use lb_common::tables::verdict::Reason;
 use lb_common::wire::addr::{Ipv6, Port};
 use lb_config::LineFormat;
 use lb_engine::ResetCause;
+use lb_kernel::tables::canonical_socket_address;
 
 use super::names::ConnectionNames;
-use crate::shell::kernel::tables::canonical_socket_address;
 
 /// A field of the line.
 #[derive(Clone, Copy)]

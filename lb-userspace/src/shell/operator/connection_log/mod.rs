@@ -26,6 +26,11 @@ use lb_common::tables::target::TargetId;
 use lb_common::wire::addr::{Ipv4, Ipv6};
 use lb_config::{Config, LineHeader, Log, LogOutput, LoggedConnections};
 use lb_engine::ResetCause;
+use lb_host::process::clock::kernel_time;
+use lb_kernel::bpf_syscall::{MapWalk, delete_batch};
+use lb_kernel::load::{Current, Datapath, LOG_FILTER, OpenError};
+use lb_kernel::queue::QueueReader;
+use lb_kernel::tables::{Family, canonical_socket_address};
 use nix::time::ClockId;
 use parking_lot::Mutex;
 use tracing::warn;
@@ -33,12 +38,7 @@ use tracing::warn;
 use self::line::LogLine;
 use self::names::NameTable;
 use self::output::{Output, syslog_header};
-use crate::shell::kernel::bpf_syscall::{MapWalk, delete_batch};
-use crate::shell::kernel::load::{Current, Datapath, LOG_FILTER, OpenError};
-use crate::shell::kernel::queue::QueueReader;
-use crate::shell::kernel::tables::{Family, canonical_socket_address};
 use crate::shell::paths::PathReader;
-use crate::shell::process::clock::kernel_time;
 use crate::shell::proxy::LogBuffer;
 
 /// Time between two reads of the ring buffer. The kernel does not wake up the thread for each

@@ -8,8 +8,7 @@ use std::sync::Arc;
 use lb_common::tables::log::EndedConnection;
 use lb_common::tables::target::TargetId;
 use lb_config::{Config, PoolName, ServerName, ServiceName};
-
-use crate::shell::kernel::tables::canonical_socket_address;
+use lb_kernel::tables::canonical_socket_address;
 
 /// Names for a connection. If a service or server is no longer in the configuration, its address is
 /// used as its name.

@@ -11,8 +11,7 @@ use std::time::SystemTime;
 
 use chrono::Local;
 use lb_config::{Facility, LineHeader, Log, LogOutput};
-
-use crate::shell::process::log;
+use lb_host::process::log;
 
 /// An output for whole lines.
 pub enum Output {

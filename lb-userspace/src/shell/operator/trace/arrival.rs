@@ -4,10 +4,9 @@
 use std::net::IpAddr;
 
 use lb_api::{Trace, TraceOutcome, TraceStep};
-
-use crate::shell::network::host_checks::{MissedClients, describe_fix};
-use crate::shell::network::next_hops::ClientRoute;
-use crate::shell::network::nics::{Coverage, Nics};
+use lb_host::network::host_checks::{MissedClients, describe_fix};
+use lb_host::network::next_hops::ClientRoute;
+use lb_host::network::nics::{Coverage, Nics};
 
 /// What the agent knows about the host's NICs.
 pub(super) struct Host<'a> {

@@ -12,8 +12,8 @@ use lb_common::tables::target::{Hop, Mode, TargetId};
 use lb_common::tables::trace::Trace;
 use lb_common::tables::verdict::{PacketAction, Reason, Verdict};
 use lb_common::wire::addr::Port;
+use lb_kernel::tables::{Family, socket_address};
 
-use crate::shell::kernel::tables::{Family, socket_address};
 use crate::shell::proxy::Policy;
 
 /// Number of SYNs to try if the result can vary, because the client's port is not given or the

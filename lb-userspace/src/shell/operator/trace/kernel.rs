@@ -14,11 +14,11 @@ use lb_common::tables::timeouts::Timeouts;
 use lb_common::tables::trace::Trace;
 use lb_common::wire::eth::EthernetHeader;
 use lb_common::wire::network::NetworkHeader as _;
+use lb_kernel::bpf_syscall::run_program;
+use lb_kernel::load::{Current, OpenError, program_fd, take_map};
+use lb_kernel::tables::{Family, rule_prefix, socket_address};
 
 use super::dry_run::{DryRun, TargetLoad};
-use crate::shell::kernel::bpf_syscall::run_program;
-use crate::shell::kernel::load::{Current, OpenError, program_fd, take_map};
-use crate::shell::kernel::tables::{Family, rule_prefix, socket_address};
 
 /// The loaded trace program for one address family, and the maps with its results.
 pub(super) struct Program<A: Family> {

@@ -7,7 +7,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use axum::Router;
+use lb_checks::credentials;
 use lb_config::{Certificate, FileReference, Web};
+use lb_host::process::open_files::ConnectionBudget;
 use nix::sys::socket::setsockopt;
 use nix::sys::socket::sockopt::TcpUserTimeout;
 use tokio::net::{TcpListener, TcpSocket, TcpStream};
@@ -16,11 +18,9 @@ use tokio::time::timeout;
 use tokio_rustls::TlsAcceptor;
 
 use super::access::AccessControl;
-use crate::shell::checks::credentials;
 use crate::shell::operator::connections::{
     ClientConnection, ClientLimits, accept_clients, serve_http,
 };
-use crate::shell::process::open_files::ConnectionBudget;
 
 /// Time without an acknowledgment from the client until the connection is closed, in milliseconds.
 const USER_TIMEOUT_MS: u32 = 20_000;

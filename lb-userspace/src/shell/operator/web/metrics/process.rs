@@ -2,11 +2,11 @@
 
 use std::fs;
 
+use lb_host::process::open_files;
 use nix::sys::resource::{UsageWho, getrusage};
 use nix::sys::time::TimeVal;
 
 use super::text::{Response, Value, integer};
-use crate::shell::process::open_files;
 
 /// Writes the metrics of this process. `started` is its start in Unix time.
 pub(super) fn write_process(response: &mut Response, started: u64) {

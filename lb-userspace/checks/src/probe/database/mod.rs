@@ -1,0 +1,340 @@
+//! Checks that log in to a database and run queries.
+//!
+//! A login costs a password hash, and in PostgreSQL a process. So the connection stays open between
+//! checks. It is replaced every minute, because a shutdown may wait for open sessions, and so that
+//! a wrong password is noticed before it is needed.
+//!
+//! Servers log each failed login, and MySQL blocks an address after too many unfinished handshakes.
+//! In `nat` mode, that would block all clients. So a login continues after the timeout of its
+//! check, and the pause after a failure grows.
+
+mod connection;
+mod mongodb;
+mod mysql;
+mod postgresql;
+pub mod redis;
+mod response;
+mod wire;
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use connection::{Account, Connection, Denied};
+use lb_config::{Check, Protocol};
+use lb_engine::Outcome;
+use lb_host::process::panics::catch_panic;
+pub use response::Response;
+use tokio::net::TcpStream;
+use tokio::sync::Mutex;
+use tokio::task::JoinSet;
+use tokio::time::{Instant, timeout, timeout_at};
+
+use super::check::CheckResult;
+use super::connect::{Purpose, connect_in_time, explain_error};
+use super::peer::Peer;
+use crate::credentials::Credentials;
+
+/// Time after which a connection is replaced.
+const LIFETIME: Duration = Duration::from_secs(60);
+
+/// Time for a login. MySQL gives up after 10 s.
+const LOGIN_TIMEOUT: Duration = Duration::from_secs(15);
+
+/// The connection to one server.
+#[derive(Debug)]
+pub struct Database {
+    account: Arc<Account>,
+    timeout: Duration,
+    connect_timeout: Duration,
+    state: Mutex<State>,
+}
+
+#[derive(Debug, Default)]
+struct State {
+    /// The open connection, and the time of its login.
+    connection: Option<(Connection, Instant)>,
+    /// The running login, if there is one.
+    login: JoinSet<Result<Connection, CheckResult>>,
+    /// The credentials of the last login.
+    credentials: Option<Arc<Credentials>>,
+    failed_login: Option<Backoff>,
+    failed_query: Option<Backoff>,
+}
+
+/// A failure that is reported again, instead of repeating the attempt.
+#[derive(Debug)]
+struct Backoff {
+    result: CheckResult,
+    pause: Duration,
+    until: Instant,
+}
+
+impl Backoff {
+    /// Records a failure. The pause is twice as long as the previous one, from `first` up to `last`.
+    fn record(slot: &mut Option<Self>, result: &CheckResult, (first, last): (Duration, Duration)) {
+        let previous = slot
+            .as_ref()
+            .map_or(Duration::ZERO, |backoff| backoff.pause);
+        let pause = (previous * 2).clamp(first, last);
+        *slot = Some(Self {
+            result: result.clone(),
+            pause,
+            until: Instant::now() + pause,
+        });
+    }
+
+    fn current(slot: Option<&Self>) -> Option<&CheckResult> {
+        let backoff = slot.filter(|backoff| Instant::now() < backoff.until)?;
+        Some(&backoff.result)
+    }
+}
+
+/// Returns the first and the longest pause after a failed login.
+const fn login_pauses(outcome: Outcome) -> (Duration, Duration) {
+    match outcome {
+        // Only an operator can end these.
+        Outcome::LoginRejected | Outcome::TlsFailed | Outcome::InvalidAnswer => {
+            (Duration::from_secs(1), Duration::from_secs(30))
+        }
+        Outcome::TooManyConnections => (Duration::from_secs(1), Duration::from_secs(10)),
+        // The server is starting or stopping, and may be the next leader.
+        _ => (Duration::from_millis(50), Duration::from_secs(1)),
+    }
+}
+
+/// The first and the longest pause after a failed query.
+const QUERY_PAUSES: (Duration, Duration) = (Duration::from_millis(50), Duration::from_secs(5));
+
+impl Database {
+    /// Returns `None` if the check sends no queries.
+    pub fn new(check: &Check, peer: &Peer) -> Option<Self> {
+        Some(Self {
+            account: Arc::new(Account::new(check, peer)?),
+            timeout: check.timeout,
+            connect_timeout: check
+                .timeout
+                .min(check.connect_timeout.unwrap_or(Duration::MAX)),
+            state: Mutex::default(),
+        })
+    }
+
+    /// Runs the queries of a health check. The first one must succeed. Further queries are skipped
+    /// if the user lacks a privilege for them.
+    ///
+    /// # Errors
+    /// The result of the check.
+    pub async fn check(
+        &self,
+        queries: &[String],
+        deadline: Instant,
+    ) -> Result<Response, CheckResult> {
+        self.until(deadline, async {
+            let mut state = self.state.lock().await;
+            if let Some(result) = Backoff::current(state.failed_query.as_ref()) {
+                let result = result.clone();
+                return Err(self.unless_gone(&mut state, result, deadline).await);
+            }
+            let response = self
+                .run(&mut state, queries, Denied::FailsFirst, deadline)
+                .await;
+            match &response {
+                Err(result) if state.connection.is_some() => {
+                    Backoff::record(&mut state.failed_query, result, QUERY_PAUSES);
+                }
+                Ok(_) | Err(_) => state.failed_query = None,
+            }
+            let mut response = response?;
+            let failed_login = state.failed_login.iter().map(|backoff| &backoff.result.1);
+            response
+                .warnings
+                .extend(failed_login.map(|why| format!("a new login fails: {why}")));
+            Ok(response)
+        })
+        .await
+    }
+
+    /// Runs the queries for a member list. Those for which the user lacks a privilege are skipped.
+    ///
+    /// # Errors
+    /// The reason why there is no response.
+    pub async fn list(
+        &self,
+        queries: &[String],
+        deadline: Instant,
+    ) -> Result<Response, CheckResult> {
+        self.until(deadline, async {
+            let mut state = self.state.lock().await;
+            self.run(&mut state, queries, Denied::IsSkipped, deadline)
+                .await
+        })
+        .await
+    }
+
+    async fn until<T>(
+        &self,
+        deadline: Instant,
+        work: impl Future<Output = Result<T, CheckResult>>,
+    ) -> Result<T, CheckResult> {
+        timeout_at(deadline, work).await.unwrap_or_else(|_| {
+            let detail = format!("no complete answer within {:?}", self.timeout);
+            Err((Outcome::AnswerTimeout, detail))
+        })
+    }
+
+    /// Runs the queries on the open connection, or on a new one.
+    async fn run(
+        &self,
+        state: &mut State,
+        queries: &[String],
+        denied: Denied,
+        deadline: Instant,
+    ) -> Result<Response, CheckResult> {
+        let credentials = self.account.peer.credentials().await;
+        let credentials = credentials.map_err(|error| explain_error(&error))?;
+        self.renew(state, credentials);
+        loop {
+            let is_new = state.connection.is_none();
+            if is_new {
+                self.log_in(state, deadline).await?;
+            }
+            // If the check is aborted during a query, the connection is dropped with it.
+            let Some((mut connection, since)) = state.connection.take() else {
+                continue;
+            };
+            match connection.run(queries, denied, &self.account.peer).await {
+                // The server may have ended the session for a reason that is harmless.
+                Err((Outcome::Closed, _)) if !is_new => {}
+                Err(
+                    result @ (Outcome::Closed | Outcome::InvalidAnswer | Outcome::TlsFailed, _),
+                ) => {
+                    Backoff::record(&mut state.failed_login, &result, login_pauses(result.0));
+                    return Err(result);
+                }
+                response => {
+                    if is_new {
+                        state.failed_login = None;
+                    }
+                    state.connection = Some((connection, since));
+                    return response;
+                }
+            }
+        }
+    }
+
+    /// Replaces an old connection in the background. The old one stays in use if the server is only
+    /// full or slow, or rejects the password.
+    fn renew(&self, state: &mut State, credentials: Option<Arc<Credentials>>) {
+        let address = |credentials: &Option<_>| credentials.as_ref().map(Arc::as_ptr);
+        let has_new_credentials = address(&credentials) != address(&state.credentials);
+        if has_new_credentials {
+            (state.credentials, state.failed_login) = (credentials, None);
+        }
+        let Some((_, since)) = &state.connection else {
+            return;
+        };
+        let is_due = has_new_credentials || since.elapsed() >= LIFETIME;
+        match state.login.try_join_next().and_then(Result::ok) {
+            Some(Ok(connection)) => {
+                (state.connection, state.failed_login) = (Some((connection, Instant::now())), None);
+            }
+            Some(Err(result)) => {
+                Backoff::record(&mut state.failed_login, &result, login_pauses(result.0));
+                if matches!(result.0, Outcome::Refused | Outcome::UnexpectedStatus) {
+                    state.connection = None;
+                }
+            }
+            None if (is_due || state.failed_login.is_some())
+                && state.login.is_empty()
+                && Backoff::current(state.failed_login.as_ref()).is_none() =>
+            {
+                let connect = self.connect(self.purpose(), Instant::now() + self.connect_timeout);
+                self.start_login(state, connect);
+            }
+            None => {}
+        }
+    }
+
+    /// Opens `state.connection`.
+    async fn log_in(&self, state: &mut State, deadline: Instant) -> Result<(), CheckResult> {
+        if state.login.is_empty() {
+            if let Some(result) = Backoff::current(state.failed_login.as_ref()) {
+                let result = result.clone();
+                return Err(self.unless_gone(state, result, deadline).await);
+            }
+            let stream = self.connect(self.purpose(), deadline).await?;
+            self.start_login(state, async { Ok(stream) });
+        }
+        let login = state.login.join_next().await.and_then(Result::ok);
+        match login
+            .unwrap_or_else(|| Err((Outcome::NotChecked, "the agent is stopping".to_owned())))
+        {
+            Ok(connection) => state.connection = Some((connection, Instant::now())),
+            Err(result) => {
+                Backoff::record(&mut state.failed_login, &result, login_pauses(result.0));
+                return Err(result);
+            }
+        }
+        Ok(())
+    }
+
+    fn start_login(
+        &self,
+        state: &mut State,
+        connect: impl Future<Output = Result<TcpStream, CheckResult>> + Send + 'static,
+    ) {
+        let (account, credentials) = (Arc::clone(&self.account), state.credentials.clone());
+        state.login.spawn(async move {
+            let password = credentials
+                .as_ref()
+                .and_then(|found| found.password.as_ref());
+            let login = timeout(LOGIN_TIMEOUT, account.log_in(connect.await?, password));
+            match catch_panic(async { Ok(login.await) }).await {
+                Ok(Ok(connection)) => connection,
+                Ok(Err(_)) => Err((
+                    Outcome::AnswerTimeout,
+                    format!("no login within {LOGIN_TIMEOUT:?}"),
+                )),
+                Err(why) => Err((Outcome::InvalidAnswer, why)),
+            }
+        });
+    }
+
+    /// Returns the earlier `result`, unless the server's port is closed by now.
+    async fn unless_gone(
+        &self,
+        state: &mut State,
+        result: CheckResult,
+        deadline: Instant,
+    ) -> CheckResult {
+        match self.connect(Purpose::ProbePort, deadline).await {
+            Ok(_) => result,
+            Err(failure) => {
+                (state.failed_login, state.failed_query) = (None, None);
+                failure
+            }
+        }
+    }
+
+    fn purpose(&self) -> Purpose {
+        match self.account.protocol {
+            Protocol::Mysql => Purpose::Listen,
+            Protocol::Postgresql | Protocol::Redis | Protocol::Mongodb => Purpose::Request,
+        }
+    }
+
+    fn connect(
+        &self,
+        purpose: Purpose,
+        deadline: Instant,
+    ) -> impl Future<Output = Result<TcpStream, CheckResult>> + use<> {
+        let (peer, limit) = (&self.account.peer, self.connect_timeout);
+        let deadline = deadline.min(Instant::now() + limit);
+        connect_in_time(
+            peer.address,
+            peer.ports,
+            purpose,
+            peer.send_proxy,
+            (deadline, limit),
+        )
+    }
+}

@@ -1,0 +1,272 @@
+//! A small HTTP/1.1 client for health checks, with limits for the size of answers.
+//!
+//! A check only sends one or two requests. For each connection, hyper needs a task, channels and
+//! buffers, which would be most of the cost of a check. This client uses `httparse`, the parser of
+//! hyper.
+
+mod response;
+
+use std::io;
+
+use hyper::header::{ACCEPT, HOST, HeaderName, HeaderValue, USER_AGENT};
+use hyper::{HeaderMap, Method, StatusCode};
+use lb_config::RoleRequest;
+use response::{HEADERS_MAX, ResponseReader};
+use thiserror::Error;
+
+use super::close;
+use super::connect::{Purpose, send_request};
+use super::peer::Peer;
+use super::stream::Stream;
+use crate::credentials::explain_tls_error;
+
+/// Maximum size of the response header in bytes.
+const HEADER_MAX: usize = 16 * 1024;
+/// Maximum size of the body in bytes. The rest is not read, and the status is still used.
+pub const BODY_MAX: usize = 64 * 1024;
+
+/// Reason why a request failed.
+#[derive(Debug, Error)]
+pub enum RequestError {
+    /// The server closed the connection, and opening a new connection failed.
+    #[error("cannot connect again: {0}")]
+    Connect(#[source] io::Error),
+    /// The connection ended before the server sent anything.
+    #[error("the server closed the connection without an answer")]
+    NoAnswer(#[source] io::Error),
+    /// The connection failed during the answer.
+    #[error("the connection failed: {0}")]
+    Broken(#[from] io::Error),
+    /// The server closed the connection before the answer was complete.
+    #[error("the server closed the connection before the end of its answer")]
+    Closed,
+    /// The header has more than [`HEADER_MAX`] bytes or too many lines.
+    #[error("the answer's header has more than {HEADER_MAX} bytes or {HEADERS_MAX} lines")]
+    TooLong,
+    /// The answer is not valid HTTP.
+    #[error("the answer is not HTTP")]
+    NotHttp,
+    /// The server does not accept the pool's `login`.
+    #[error("login rejected ({0}); correct `login`, or the permissions of its user or token")]
+    LoginRejected(String),
+}
+
+impl RequestError {
+    /// Returns the explanation of a TLS error, if this is one. With TLS 1.3, the client only learns
+    /// that the server has rejected its certificate when it reads the answer to the first request.
+    pub fn tls_error(&self) -> Option<String> {
+        match self {
+            Self::Connect(error) | Self::NoAnswer(error) => explain_tls_error(error),
+            _ => None,
+        }
+    }
+}
+
+/// Value of the header `User-Agent`.
+pub const USER_AGENT_VALUE: &str = concat!("lb/", env!("CARGO_PKG_VERSION"));
+
+/// A request.
+#[derive(Clone, Copy)]
+pub struct Request<'a> {
+    pub method: &'a Method,
+    pub path: &'a str,
+    /// JSON, or empty.
+    pub body: &'a str,
+    /// True for the last request. The server may then close the connection.
+    pub is_last: bool,
+}
+
+impl<'a> Request<'a> {
+    /// Returns a GET request that is the last one.
+    pub fn get(path: &'a str) -> Self {
+        let method = &Method::GET;
+        Self {
+            method,
+            path,
+            body: "",
+            is_last: true,
+        }
+    }
+
+    /// Returns a configured GET or POST request that is the last one.
+    pub fn configured(page: &'a RoleRequest) -> Self {
+        let mut request = Self::get(&page.path);
+        if let Some(body) = &page.post {
+            (request.method, request.body) = (&Method::POST, body);
+        }
+        request
+    }
+}
+
+/// A response.
+pub struct Response {
+    pub status: StatusCode,
+    pub headers: HeaderMap,
+    /// The first [`BODY_MAX`] bytes.
+    pub body: Vec<u8>,
+    /// True if the body was longer.
+    pub truncated: bool,
+}
+
+/// Several requests to one server.
+pub struct Session<'a> {
+    peer: &'a Peer,
+    connection: Option<Connection>,
+    /// Start of the last answer, even if it is incomplete.
+    answer_start: &'a mut Vec<u8>,
+}
+
+/// An open connection without a running request.
+struct Connection {
+    stream: Stream,
+    /// True if the connection was already used for a request.
+    is_reused: bool,
+}
+
+impl<'a> Session<'a> {
+    /// Creates a session with a new connection.
+    pub fn new(peer: &'a Peer, stream: Stream, answer_start: &'a mut Vec<u8>) -> Self {
+        let is_reused = false;
+        Self {
+            peer,
+            connection: Some(Connection { stream, is_reused }),
+            answer_start,
+        }
+    }
+
+    /// Returns the server.
+    pub const fn peer(&self) -> &'a Peer {
+        self.peer
+    }
+
+    /// Closes the connection if the server keeps it open.
+    pub fn end(self) {
+        if let Some(connection) = self.connection {
+            close::close(connection.stream);
+        }
+    }
+
+    /// Sends a request, on the previous connection if the server has kept it open.
+    ///
+    /// # Errors
+    /// See [`RequestError`]. The caller has to set a timeout.
+    pub async fn send(&mut self, check_request: Request<'_>) -> Result<Response, RequestError> {
+        let connection = self.connection.take();
+        if let Some(mut connection) = connection
+            && (!connection.is_reused || connection.stream.is_idle())
+        {
+            // RFC 9112, section 9.3.1: a server may close a connection at any time, and the client
+            // may repeat a request that changes nothing.
+            let can_retry = connection.is_reused && check_request.body.is_empty();
+            match self.send_on(connection.stream, check_request).await {
+                Err(RequestError::NoAnswer(_)) if can_retry => {}
+                answer => return answer,
+            }
+        }
+        let stream = self.peer.connect(Purpose::Request).await;
+        self.send_on(stream.map_err(RequestError::Connect)?, check_request)
+            .await
+    }
+
+    async fn send_on(
+        &mut self,
+        mut stream: Stream,
+        check_request: Request<'_>,
+    ) -> Result<Response, RequestError> {
+        self.answer_start.clear();
+        let request = self
+            .build_request(check_request)
+            .await
+            .map_err(RequestError::Connect)?;
+        send_request(&mut stream, &request).await;
+        let mut reader = ResponseReader::start(&mut stream, self.answer_start).await?;
+        let (head, framing) = reader.read_head(check_request.method).await?;
+        let (body, truncated) = reader.read_body(framing).await?;
+        match !truncated && reader.is_buffer_empty() {
+            true if head.keep_alive && !check_request.is_last => {
+                let is_reused = true;
+                self.connection = Some(Connection { stream, is_reused });
+            }
+            true => close::close_after_server(stream),
+            // The rest of the body may be long. Reset the connection.
+            false => drop(stream),
+        }
+        let is_denied = matches!(
+            head.status,
+            StatusCode::UNAUTHORIZED | StatusCode::FORBIDDEN
+        );
+        if is_denied && self.peer.has_login() {
+            // The body tells a wrong token from a missing permission.
+            let path = self.peer.excerpt(check_request.path);
+            let mut answer = format!("{} at {path}", head.status);
+            if !body.trim_ascii().is_empty() {
+                answer = format!("{answer}: {}", self.peer.quote_line(&body));
+            }
+            return Err(RequestError::LoginRejected(answer));
+        }
+        Ok(Response {
+            status: head.status,
+            headers: head.headers,
+            body,
+            truncated,
+        })
+    }
+
+    /// Formats the request. The configuration rejects paths with line breaks.
+    async fn build_request(&self, check_request: Request<'_>) -> io::Result<Vec<u8>> {
+        let Request {
+            method,
+            path,
+            body,
+            is_last,
+        } = check_request;
+        let content_headers = match body.len() {
+            0 => String::new(),
+            length => format!("Content-Type: application/json\r\nContent-Length: {length}\r\n"),
+        };
+        let connection = if is_last { "Connection: close\r\n" } else { "" };
+        let credentials = self.peer.credentials().await?;
+        let configured_headers = credentials
+            .as_ref()
+            .map_or(&[][..], |configured| &configured.headers);
+        let host = self.peer.address.to_string();
+        let default_headers = [
+            (HOST, "Host", &host[..]),
+            (USER_AGENT, "User-Agent", USER_AGENT_VALUE),
+            (ACCEPT, "Accept", "application/json, */*;q=0.5"),
+        ];
+        let mut request = format!("{method} {path} HTTP/1.1\r\n").into_bytes();
+        for (name, spelling, value) in default_headers {
+            if !configured_headers
+                .iter()
+                .any(|(configured, _)| *configured == name)
+            {
+                request.extend(format!("{spelling}: {value}\r\n").into_bytes());
+            }
+        }
+        for (name, value) in configured_headers {
+            let line = [name.as_str().as_bytes(), b": ", value.as_bytes(), b"\r\n"];
+            request.extend(line.concat());
+        }
+        request.extend(format!("{connection}{content_headers}\r\n{body}").into_bytes());
+        Ok(request)
+    }
+}
+
+/// Status and headers of a response.
+struct Head {
+    status: StatusCode,
+    headers: HeaderMap,
+    /// True if the connection can be used again.
+    keep_alive: bool,
+}
+
+/// Converts the header fields. Returns `None` if one is invalid.
+fn header_map(headers: &[httparse::Header<'_>]) -> Option<HeaderMap> {
+    let mut map = HeaderMap::with_capacity(headers.len());
+    for header in headers {
+        let name = HeaderName::from_bytes(header.name.as_bytes()).ok()?;
+        map.append(name, HeaderValue::from_bytes(header.value).ok()?);
+    }
+    Some(map)
+}

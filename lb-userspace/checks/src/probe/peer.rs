@@ -1,0 +1,324 @@
+//! How checks connect to a server: its address, source ports and credentials.
+//!
+//! A full TLS handshake needs a signature on both sides. So TLS sessions with each server are
+//! cached, and later connections resume them.
+
+use std::io;
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::time::Instant;
+
+use lb_config::{Pool, ProxyVersion, Secrets, Server};
+use parking_lot::Mutex;
+use tokio::net::TcpStream;
+use tokio_rustls::TlsConnector;
+use tokio_rustls::rustls::client::Resumption;
+use tokio_rustls::rustls::pki_types::ServerName;
+use tokio_rustls::rustls::{self, ClientConfig, ClientConnection, HandshakeKind};
+use tracing::warn;
+
+use super::connect::{Purpose, SourcePorts, connect};
+use super::stream::Stream;
+use crate::credentials::{
+    CredentialFiles, CredentialSettings, Credentials, Validity, explain_tls_error, format_date,
+    is_due_daily,
+};
+
+/// Maximum number of cached sessions per server. A server may send several at once, and each one is
+/// used once.
+const MAX_SESSIONS: usize = 8;
+
+/// The credentials for a pool. All of its servers share them.
+#[derive(Clone, Debug, Default)]
+pub struct PoolCredentials {
+    checks: Option<Arc<CredentialFiles>>,
+    agents: Option<Arc<CredentialFiles>>,
+    secrets: Arc<Secrets>,
+}
+
+impl PoolCredentials {
+    /// Returns the credentials for the servers of `pool`.
+    pub fn new(pool: &Pool) -> Self {
+        let check = &pool.check;
+        Self {
+            checks: CredentialFiles::new(&pool.name, CredentialSettings::of(check)),
+            agents: CredentialFiles::new(
+                &pool.name,
+                CredentialSettings {
+                    tls: check.agent.tls.clone(),
+                    ..CredentialSettings::default()
+                },
+            ),
+            secrets: Arc::new(Secrets::of_pool(pool)),
+        }
+    }
+
+    /// Returns how to reach the check port of `server`.
+    pub fn to_server(&self, pool: &Pool, server: &Server, ports: SourcePorts) -> Peer {
+        let (address, files) = (server.check_address, self.checks.as_ref());
+        Peer {
+            send_proxy: pool.check_proxy_version(server),
+            ..Peer::new(address, ports, files, &self.secrets, server)
+        }
+    }
+
+    /// Returns how to reach the port for the agent check of `server`, or `None` if it has none.
+    pub fn to_agent(&self, server: &Server, ports: SourcePorts) -> Option<Peer> {
+        let address = server.agent_address?;
+        Some(Peer::new(
+            address,
+            ports,
+            self.agents.as_ref(),
+            &self.secrets,
+            server,
+        ))
+    }
+}
+
+/// Address for a health check or an agent check of a server, and how to connect to it.
+#[derive(Clone, Debug)]
+pub struct Peer {
+    /// IP address and port.
+    pub address: SocketAddr,
+    pub ports: SourcePorts,
+    /// The header of the PROXY protocol with which connections begin.
+    pub send_proxy: Option<ProxyVersion>,
+    /// `None` if no TLS, no headers and no login are configured.
+    security: Option<Arc<PeerSecurity>>,
+    secrets: Arc<Secrets>,
+}
+
+/// Credentials for one server, and what its certificate has to match.
+#[derive(Debug)]
+struct PeerSecurity {
+    server: lb_config::ServerName,
+    files: Arc<CredentialFiles>,
+    /// Name that the server's certificate has to contain.
+    name: Option<ServerName<'static>>,
+    sessions: Mutex<Option<SessionCache>>,
+    expiry: Mutex<CertificateExpiry>,
+}
+
+/// TLS sessions with one server. They are only valid with the same credentials.
+#[derive(Debug)]
+struct SessionCache {
+    credentials: Arc<Credentials>,
+    config: Arc<ClientConfig>,
+}
+
+/// State of the warning about the server's certificate.
+#[derive(Debug, Default)]
+struct CertificateExpiry {
+    /// Expiry date of the certificate. `None` unless it expires soon.
+    expires_on: Option<String>,
+    /// Time of the last warning in the log.
+    last_warning: Option<Instant>,
+}
+
+/// Returns the host name of the server's address. Returns `None` for a server from an SRV record,
+/// because the configured name belongs to the service and not to this server.
+fn host_name(server: &Server) -> Option<String> {
+    let host = server.host.as_ref().filter(|host| host.port().is_some())?;
+    Some(host.name().trim_end_matches('.').to_owned())
+}
+
+impl Peer {
+    fn new(
+        address: SocketAddr,
+        ports: SourcePorts,
+        files: Option<&Arc<CredentialFiles>>,
+        secrets: &Arc<Secrets>,
+        server: &Server,
+    ) -> Self {
+        let security = files.map(|files| {
+            let tls = files.settings.tls.as_ref();
+            let configured_name = tls.and_then(|tls| tls.server_name_for(server.name.as_str()));
+            let name = match configured_name.or_else(|| host_name(server)) {
+                Some(name) => ServerName::try_from(name).ok(),
+                None => Some(ServerName::IpAddress(address.ip().into())),
+            };
+            Arc::new(PeerSecurity {
+                server: server.name.clone(),
+                files: Arc::clone(files),
+                name,
+                sessions: Mutex::default(),
+                expiry: Mutex::default(),
+            })
+        });
+        Self {
+            address,
+            ports,
+            send_proxy: None,
+            security,
+            secrets: Arc::clone(secrets),
+        }
+    }
+
+    /// Returns a peer without credentials.
+    #[cfg(test)]
+    pub fn plain(address: SocketAddr) -> Self {
+        Self {
+            address,
+            ports: SourcePorts::outside(&(1024..=32_767)),
+            send_proxy: None,
+            security: None,
+            secrets: Arc::default(),
+        }
+    }
+
+    /// Connects, with a TLS handshake if TLS is configured.
+    ///
+    /// # Errors
+    /// The connection or the handshake failed. [`explain_error`](super::connect::explain_error)
+    /// describes the error.
+    pub async fn connect(&self, purpose: Purpose) -> io::Result<Stream> {
+        let stream = connect(self.address, self.ports, purpose, self.send_proxy).await?;
+        self.start_tls(stream).await
+    }
+
+    /// Performs the TLS handshake if TLS is configured.
+    ///
+    /// # Errors
+    /// See `connect`.
+    pub async fn start_tls(&self, stream: TcpStream) -> io::Result<Stream> {
+        let (stream, verified) = self.handshake(stream).await?;
+        verified.map(|()| stream)
+    }
+
+    /// Like [`Self::start_tls`], but also returns the connection if the certificate is rejected after
+    /// the handshake. Such a connection must not get a password.
+    ///
+    /// # Errors
+    /// See `connect`.
+    pub async fn handshake(&self, stream: TcpStream) -> io::Result<(Stream, io::Result<()>)> {
+        let (Some(security), Some(credentials)) = (&self.security, self.credentials().await?)
+        else {
+            return Ok((Box::new(stream), Ok(())));
+        };
+        let Some(config) = security.client_config(&credentials) else {
+            return Ok((Box::new(stream), Ok(())));
+        };
+        let name = security.name.clone();
+        let name = name.ok_or_else(|| io::Error::other("server_name is not a host name"))?;
+        match TlsConnector::from(config)
+            .connect(name.clone(), stream)
+            .await
+        {
+            Ok(stream) => {
+                let connection = stream.get_ref().1;
+                let verified = match &credentials.late_verifier {
+                    Some(verifier) => verifier.verify_chain(connection.peer_certificates(), &name),
+                    None => Ok(()),
+                };
+                if verified.is_ok() {
+                    security.check_expiry(connection);
+                }
+                Ok((Box::new(stream), verified.map_err(io::Error::other)))
+            }
+            Err(error) if explain_tls_error(&error).is_some() => Err(error),
+            Err(error) => {
+                let why = format!("it closed the connection during the TLS handshake: {error}");
+                Err(io::Error::other(rustls::Error::General(why)))
+            }
+        }
+    }
+
+    /// Returns the current credentials, or `None` if there are none.
+    ///
+    /// # Errors
+    /// A file cannot be read.
+    pub async fn credentials(&self) -> io::Result<Option<Arc<Credentials>>> {
+        let Some(security) = &self.security else {
+            return Ok(None);
+        };
+        let credentials = security.files.credentials().await;
+        credentials
+            .map(Some)
+            .map_err(|why| io::Error::other(why.to_string()))
+    }
+
+    /// Returns true if the pool has a `login`.
+    pub fn has_login(&self) -> bool {
+        let security = self.security.as_ref();
+        security.is_some_and(|security| security.files.settings.login.is_some())
+    }
+
+    /// Removes secrets from a server's answer, because some servers echo the request.
+    pub fn redact(&self, answer: &[u8]) -> String {
+        let security = self.security.as_ref();
+        match security.and_then(|security| security.files.current()) {
+            Some(credentials) => Secrets::hide_all(&[&self.secrets, &credentials.secrets], answer),
+            None => Secrets::hide_all(&[&self.secrets], answer),
+        }
+    }
+
+    /// Removes secrets from a text of the configuration, such as a path.
+    pub fn redact_setting(&self, text: &str) -> String {
+        self.secrets.hide(text)
+    }
+
+    /// Returns a warning if the server's certificate or the client's certificate expires soon.
+    pub fn expiry_warning(&self) -> Option<String> {
+        let security = self.security.as_ref()?;
+        let expiry = security.expiry.lock();
+        let server_warning = expiry.expires_on.as_ref();
+        let server_warning =
+            server_warning.map(|date| format!("its certificate expires on {date}"));
+        let client_warning = security
+            .files
+            .current()
+            .and_then(|credentials| credentials.expiry_warning.clone());
+        let warnings: Vec<String> = server_warning.into_iter().chain(client_warning).collect();
+        (!warnings.is_empty()).then(|| warnings.join("; "))
+    }
+}
+
+impl PeerSecurity {
+    /// Checks the validity period of the server's certificate after a full handshake.
+    fn check_expiry(&self, connection: &ClientConnection) {
+        let is_verified = self
+            .files
+            .settings
+            .tls
+            .as_ref()
+            .is_some_and(|tls| tls.verify);
+        if !is_verified || connection.handshake_kind() == Some(HandshakeKind::Resumed) {
+            return;
+        }
+        let chain = connection.peer_certificates();
+        let validity = chain.and_then(|chain| Validity::of(chain.first()?));
+        let expiry_date = validity.filter(|validity| validity.expires_soon());
+        let expiry_date = expiry_date.map(|validity| format_date(validity.not_after));
+        let mut expiry = self.expiry.lock();
+        if let Some(date) = &expiry_date
+            && is_due_daily(&mut expiry.last_warning)
+        {
+            let (pool, server) = (&self.files.pool, &self.server);
+            warn!(%pool, %server, "the server's certificate expires on {date}: renew it, or its \
+                                   checks will fail");
+        }
+        expiry.expires_on = expiry_date;
+    }
+
+    /// Returns the TLS settings for the next connection, or `None` without TLS.
+    fn client_config(&self, credentials: &Arc<Credentials>) -> Option<Arc<ClientConfig>> {
+        let shared_config = credentials.tls.as_ref()?;
+        let mut sessions = self.sessions.lock();
+        if let Some(SessionCache {
+            credentials: cached_credentials,
+            config,
+        }) = &*sessions
+            && Arc::ptr_eq(cached_credentials, credentials)
+        {
+            return Some(Arc::clone(config));
+        }
+        let mut config = ClientConfig::clone(shared_config);
+        config.resumption = Resumption::in_memory_sessions(MAX_SESSIONS);
+        let config = Arc::new(config);
+        *sessions = Some(SessionCache {
+            credentials: Arc::clone(credentials),
+            config: Arc::clone(&config),
+        });
+        Some(config)
+    }
+}

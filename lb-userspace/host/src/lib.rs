@@ -1,0 +1,4 @@
+//! What the agent needs from its host: its own [`process`], and the [`network`] around it.
+
+pub mod network;
+pub mod process;

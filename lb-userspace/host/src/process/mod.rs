@@ -1,0 +1,11 @@
+//! The process itself: its log, panics, memory, open files, state files, and systemd's
+//! descriptor store. `host_events` reports changes of the host.
+
+pub mod clock;
+pub mod descriptor_store;
+pub mod host_events;
+pub mod log;
+pub mod memory;
+pub mod open_files;
+pub mod panics;
+pub mod state_file;

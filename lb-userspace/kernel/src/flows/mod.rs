@@ -1,0 +1,266 @@
+//! Removes expired connections, counts open ones and lists them. This work runs in its own thread,
+//! which reads the tables in slices, so that it never blocks the agent. A second thread resets
+//! connections (`resets`), and removes the connections of a target after they were reset.
+//!
+//! The kernel program adds connections, but never removes an open one by itself. The agent decides
+//! which connections have expired (`sweep`), and the kernel program removes them, so that open
+//! connections are counted in one place.
+
+mod cpu_meter;
+mod delivered;
+mod known_peers;
+mod list;
+mod old_flows;
+mod orphan_detector;
+mod outbox;
+mod probes;
+mod redirect;
+mod replica_probes;
+mod replication;
+mod reset_pass;
+mod resets;
+mod stage;
+mod sweep;
+mod table;
+mod top_clients;
+mod unconfirmed;
+
+use std::collections::BTreeMap;
+use std::io;
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::sync::mpsc::{Receiver, RecvTimeoutError};
+use std::time::{Duration, Instant};
+
+pub use cpu_meter::Cost;
+pub use delivered::reset_delivered;
+pub use known_peers::KnownPeers;
+use lb_api::UnconfirmedResets;
+use lb_common::tables::target::TargetId;
+use lb_engine::queue;
+use lb_host::network::next_hops::NeighbourMove;
+pub use list::{Connection, ConnectionFilter, ConnectionList, ConnectionState};
+pub use replica_probes::ReplicaProbes;
+pub use replication::{ConnectionReader, ConnectionWriter, Excluded, RejectedConnections, Reports};
+pub use resets::{FlowResets, Urgency};
+pub use sweep::FlowTimeouts;
+pub use table::FlowMaps;
+use tokio::sync::oneshot;
+use tracing::{debug, info, warn};
+
+use crate::worker::Worker;
+
+/// Time between two sweeps.
+const SWEEP_INTERVAL: Duration = Duration::from_secs(1);
+
+/// The result of a sweep over all connections.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Sweep {
+    /// Number of connections that use each target, including closed and stale ones.
+    pub connections: BTreeMap<TargetId, u64>,
+    /// Number of open connections of each target.
+    pub open_connections: BTreeMap<TargetId, u64>,
+    /// Number of open connections in FLOWS that this balancer forwards.
+    pub forwarded: u64,
+    /// Number of open connections that another balancer forwards.
+    pub replicated: u64,
+    /// True if packets of clients were forwarded a moment ago.
+    pub is_forwarding: bool,
+    /// Number of entries in FLOWS, two for each connection.
+    pub flows: u64,
+    /// Number of entries in PENDING, two for each half-open connection.
+    pub pending: u64,
+    /// Percentage of the capacity for connections that is in use. This is the highest of three
+    /// values: how full FLOWS is for IPv4, how full it is for IPv6, and how much of the limit on
+    /// open connections is used.
+    pub used_percent: u64,
+    /// Number of connections that this sweep removed. The other counts still include them.
+    pub expired: u64,
+    /// True if more connections have expired than one sweep removes.
+    pub has_more_expired: bool,
+    /// True if new connections are refused because the table is full.
+    pub rejects_new: bool,
+    /// How long no server has answered a client, although clients try to connect.
+    pub unanswered_for: Duration,
+    /// Resets that an end has not confirmed, since the start of the agent.
+    pub unconfirmed_resets: UnconfirmedResets,
+    /// The CPU time of the sweep.
+    pub cost: Cost,
+}
+
+impl Sweep {
+    /// Adds the connections of processes on this host, by target. Each counts as two entries, like
+    /// the connections in FLOWS.
+    pub fn add_local(&mut self, counts: BTreeMap<TargetId, u64>) {
+        for (target, count) in counts {
+            self.flows += 2 * count;
+            *self.connections.entry(target).or_default() += count;
+            *self.open_connections.entry(target).or_default() += count;
+        }
+    }
+}
+
+#[derive(Debug)]
+enum Command {
+    SetTimeouts(FlowTimeouts),
+    List(
+        ConnectionFilter,
+        oneshot::Sender<io::Result<ConnectionList>>,
+    ),
+    ResetClient(SocketAddr, oneshot::Sender<io::Result<Vec<Connection>>>),
+    Redirect(NeighbourMove),
+}
+
+/// Controls the thread that sweeps and lists connections.
+#[derive(Debug)]
+pub struct FlowSweeper {
+    worker: Worker<Command>,
+    resets: Arc<FlowResets>,
+}
+
+impl FlowSweeper {
+    /// Starts the thread for `table`. It calls `on_sweep` with the result of each sweep.
+    ///
+    /// First resets stale connections of the `adopted` targets, because a previous agent may have
+    /// died before it had reset all of them.
+    ///
+    /// # Errors
+    /// The thread cannot be started.
+    pub fn start(
+        table: FlowMaps,
+        resets: FlowResets,
+        timeouts: FlowTimeouts,
+        adopted: Vec<TargetId>,
+        mut on_sweep: impl FnMut(Sweep) + Send + 'static,
+    ) -> io::Result<Self> {
+        let resets = Arc::new(resets);
+        let sweep_worker = SweepWorker {
+            table,
+            timeouts,
+            resets: Arc::clone(&resets),
+        };
+        let worker = Worker::start("flows", move |command_receiver| {
+            sweep_worker.run(&command_receiver, &mut on_sweep)
+        })?;
+        let sweeper = Self { worker, resets };
+        sweeper.reset(Urgency::LeaderChange, adopted);
+        Ok(sweeper)
+    }
+
+    /// Changes the timeouts of connections.
+    pub fn set_timeouts(&self, timeouts: FlowTimeouts) {
+        self.worker.send(Command::SetTimeouts(timeouts));
+    }
+
+    /// Resets all connections of `targets`. The caller must first increment the generations of
+    /// these targets, which makes their connections stale.
+    pub fn reset(&self, urgency: Urgency, targets: Vec<TargetId>) {
+        self.resets.reset(urgency, targets);
+    }
+
+    /// Updates the MAC address for replies to clients after a neighbour has moved.
+    pub fn redirect(&self, neighbour_move: NeighbourMove) {
+        self.worker.send(Command::Redirect(neighbour_move));
+    }
+
+    /// Lists connections.
+    ///
+    /// # Errors
+    /// A table cannot be read, or the thread has ended.
+    pub async fn list(&self, filter: ConnectionFilter) -> io::Result<ConnectionList> {
+        let (reply, answer) = oneshot::channel();
+        self.worker.send(Command::List(filter, reply));
+        answer.await.map_err(io::Error::other)?
+    }
+
+    /// Resets the open connections from the address and port `client` at both ends, and returns
+    /// them. Port 0 selects all ports.
+    ///
+    /// # Errors
+    /// A table cannot be read, or the thread has ended.
+    pub async fn reset_client(&self, client: SocketAddr) -> io::Result<Vec<Connection>> {
+        let (reply, answer) = oneshot::channel();
+        self.worker.send(Command::ResetClient(client, reply));
+        answer.await.map_err(io::Error::other)?
+    }
+}
+
+struct SweepWorker {
+    table: FlowMaps,
+    timeouts: FlowTimeouts,
+    resets: Arc<FlowResets>,
+}
+
+impl SweepWorker {
+    fn run(mut self, command_receiver: &Receiver<Command>, on_sweep: &mut impl FnMut(Sweep)) {
+        let mut next_sweep = Instant::now() + SWEEP_INTERVAL;
+        loop {
+            match command_receiver
+                .recv_timeout(next_sweep.saturating_duration_since(Instant::now()))
+            {
+                Ok(Command::SetTimeouts(timeouts)) => self.timeouts = timeouts,
+                Ok(Command::List(filter, reply)) => {
+                    let _ = reply.send(list::list(&self.table, &filter));
+                }
+                Ok(Command::ResetClient(client, reply)) => {
+                    let _ = reply.send(self.reset_client(client));
+                    // Sweep at once, because the sweep starts the reset of both ends.
+                    next_sweep = Instant::now();
+                }
+                Ok(Command::Redirect(neighbour_move)) => self.redirect(&neighbour_move),
+                Err(RecvTimeoutError::Disconnected) => return,
+                Err(RecvTimeoutError::Timeout) => {}
+            }
+            if Instant::now() >= next_sweep {
+                let mut pause = SWEEP_INTERVAL;
+                match sweep::sweep(&mut self.table, &self.timeouts, &self.resets) {
+                    Ok((sweep, expired)) => {
+                        if !expired.is_empty() {
+                            self.resets.reset_expired(expired);
+                        }
+                        debug!(
+                            flows = sweep.flows,
+                            pending = sweep.pending,
+                            forgotten = sweep.expired,
+                            cpu_us = sweep.cost.cpu.as_micros(),
+                            longest_slice_us = sweep.cost.longest_slice.as_micros(),
+                            "swept the flow table"
+                        );
+                        if sweep.has_more_expired {
+                            pause = Duration::ZERO;
+                        }
+                        on_sweep(sweep);
+                    }
+                    Err(error) => warn!(%error, "cannot sweep the flow table"),
+                }
+                next_sweep = Instant::now() + pause;
+            }
+        }
+    }
+
+    fn reset_client(&mut self, client: SocketAddr) -> io::Result<Vec<Connection>> {
+        let filter = ConnectionFilter::for_client(client);
+        let mut connections = list::list(&self.table, &filter)?.connections;
+        connections.retain(|connection| connection.state.is_open());
+        for connection in &connections {
+            let (client, service) = (connection.client, connection.vip);
+            let connection = queue::Connection { client, service };
+            self.table.v4.reset_connection(connection)?;
+            self.table.v6.reset_connection(connection)?;
+        }
+        Ok(connections)
+    }
+
+    fn redirect(&mut self, neighbour_move: &NeighbourMove) {
+        let address = neighbour_move.address;
+        match redirect::redirect(&mut self.table, neighbour_move) {
+            Ok(0) => {}
+            Ok(connections) => info!(
+                %address,
+                connections,
+                "a neighbour has a new MAC address; replies to clients are sent there now"
+            ),
+            Err(error) => warn!(%address, %error, "cannot update the neighbour's MAC address"),
+        }
+    }
+}

@@ -1,0 +1,113 @@
+//! Replies are sent to the MAC address that the client's last packet came from. If a gateway fails
+//! over or a client moves, this module updates this MAC address in open connections, so that
+//! replies also reach clients that send nothing.
+
+use std::io;
+use std::net::IpAddr;
+
+use lb_common::tables::flow::{Direction, Flow, FlowKey};
+use lb_host::network::next_hops::NeighbourMove;
+
+use super::table::{FamilyFlows, FlowMaps};
+use crate::tables::Family;
+
+/// Returns true if this is a reply flow that has to use the new MAC address: the client has
+/// moved, or it is behind a gateway that has moved. Clients in a network that is directly
+/// connected to the NIC are not behind a gateway.
+fn affects<A: Family>(moved: &NeighbourMove, key: &FlowKey<A>, flow: &Flow<A>) -> bool {
+    let client: IpAddr = flow.client_address(key).into();
+    let is_neighbour = || {
+        moved
+            .link_networks
+            .iter()
+            .any(|link| link.contains(&client))
+    };
+    flow.direction() == Direction::Reply
+        && (flow.hop.ifindex, flow.hop.destination) == (moved.nic, moved.from)
+        && (client == moved.address || !is_neighbour())
+}
+
+/// Updates the MAC address of open connections. Returns the number of updated flows.
+pub(super) fn redirect(table: &mut FlowMaps, neighbour_move: &NeighbourMove) -> io::Result<usize> {
+    Ok(redirect_family(&mut table.v4, neighbour_move)?
+        + redirect_family(&mut table.v6, neighbour_move)?)
+}
+
+fn redirect_family<A: Family>(
+    flows: &mut FamilyFlows<A>,
+    neighbour_move: &NeighbourMove,
+) -> io::Result<usize> {
+    let mut affected_keys = Vec::new();
+    let mut walk = flows.walk();
+    while let Some(entries) = walk.next_slice()? {
+        let affected = entries
+            .iter()
+            .filter(|(key, flow)| affects(neighbour_move, key, flow));
+        affected_keys.extend(affected.map(|(key, _)| *key));
+    }
+    for key in &affected_keys {
+        // Read the flow again, because packets may have changed it in the meantime.
+        if let Some(flow) = flows.flow(key)?
+            && affects(neighbour_move, key, &flow)
+        {
+            flows.set_next_hop_mac(key, neighbour_move.to)?;
+        }
+    }
+    Ok(affected_keys.len())
+}
+
+#[cfg(test)]
+mod tests {
+
+    use lb_common::tables::flow::{TargetVersion, Tick};
+    use lb_common::tables::target::Hop;
+    use lb_common::wire::addr::Mac;
+    use lb_common::wire::addr::{Ipv4, Port};
+
+    use super::*;
+
+    #[test]
+    fn clients_behind_a_gateway_move_with_it_and_neighbours_do_not() {
+        let gateway = Mac::from([2, 0, 0, 0, 0, 1]);
+        let neighbour_move = NeighbourMove {
+            nic: 2,
+            address: [10, 0, 0, 1].into(),
+            from: gateway,
+            to: Mac::from([2, 0, 0, 0, 0, 2]),
+            link_networks: vec!["10.0.0.0/24".parse().unwrap()],
+        };
+        let is_affected = |client: [u8; 4], destination, ifindex, direction| {
+            let key = |source: [u8; 4], destination: [u8; 4]| FlowKey {
+                source: Ipv4::from(std::net::Ipv4Addr::from(source)),
+                destination: Ipv4::from(std::net::Ipv4Addr::from(destination)),
+                source_port: Port::new(80),
+                destination_port: Port::new(5000),
+            };
+            let (incoming_key, outgoing_key) = (
+                key([10, 0, 0, 11], [10, 0, 0, 10]),
+                key([10, 0, 0, 100], client),
+            );
+            let hop = Hop {
+                destination,
+                ifindex,
+                ..Hop::default()
+            };
+            let flow = Flow::new(
+                &incoming_key,
+                &outgoing_key,
+                direction,
+                TargetVersion::default(),
+                hop,
+                Tick(0),
+            );
+            affects(&neighbour_move, &incoming_key, &flow)
+        };
+        let other_mac = Mac::from([2, 0, 0, 0, 0, 9]);
+        assert!(is_affected([192, 0, 2, 7], gateway, 2, Direction::Reply));
+        assert!(is_affected([10, 0, 0, 1], gateway, 2, Direction::Reply));
+        assert!(!is_affected([10, 0, 0, 7], gateway, 2, Direction::Reply));
+        assert!(!is_affected([192, 0, 2, 7], other_mac, 2, Direction::Reply));
+        assert!(!is_affected([192, 0, 2, 7], gateway, 3, Direction::Reply));
+        assert!(!is_affected([192, 0, 2, 7], gateway, 2, Direction::Forward));
+    }
+}

@@ -1,0 +1,162 @@
+//! Loads the programs and attaches them with the first hook that works.
+
+use std::collections::BTreeMap;
+
+use aya::Ebpf;
+use lb_common::wire::addr::{Ipv4, Ipv6};
+use lb_config::{Config, Hook, Mode};
+use tracing::{info, warn};
+
+use super::attach::{AttachContext, AttachPoint, attach};
+use super::hook_choice::{HookChoice, veth_without_replies};
+use super::needs::Needs;
+use super::object::LoadedObject;
+use super::settings::Settings;
+use super::{ConnectionTables, Families, OpenError, object};
+use crate::{own_macs, sockets};
+
+/// The loaded and attached data path.
+pub(super) struct LoadedDatapath {
+    pub(super) ebpf: Ebpf,
+    pub(super) settings: Settings,
+    pub(super) needs: Needs,
+    pub(super) v4: ConnectionTables<Ipv4>,
+    pub(super) v6: ConnectionTables<Ipv6>,
+    pub(super) hook: Hook,
+    pub(super) flows_max: u32,
+    pub(super) pending_max: u32,
+    pub(super) attach_points: Vec<AttachPoint>,
+    /// True if processes of this host are steered in `connect()`.
+    pub(super) steers_connections: bool,
+    /// An interface that may lose the packets that the program sends.
+    pub(super) lossy_interface: Option<String>,
+}
+
+/// Loads the programs and attaches them with the first hook that works.
+pub(super) async fn bring_up(
+    config: &Config,
+    virtual_links: &BTreeMap<String, String>,
+    context: AttachContext<'_>,
+) -> Result<LoadedDatapath, OpenError> {
+    let mut choice = HookChoice::first(config.hook, virtual_links);
+    if context.interfaces.is_empty() {
+        return bring_up_with_hook(choice.hook, config, context).await;
+    }
+    loop {
+        let hook = choice.hook;
+        match bring_up_with_hook(hook, config, context).await {
+            Ok(mut datapath) => {
+                info!(%hook, why = choice.reason, "the data path is attached");
+                if let Some(interface) = veth_without_replies(hook, virtual_links) {
+                    warn!(
+                        interface,
+                        "clients may get no answer: native XDP on a veth loses the frames that it \
+                         sends, unless the other end has an XDP program, too; set hook = \"tc\""
+                    );
+                    datapath.lossy_interface = Some(interface.to_owned());
+                }
+                return Ok(datapath);
+            }
+            Err(error) => choice = choice.next_after(error)?,
+        }
+    }
+}
+
+/// Returns where the programs are attached at the start. This includes egress if a service has
+/// servers on this host, or if a previous agent attached a program there.
+fn attach_points(hook: Hook, config: &Config, context: AttachContext<'_>) -> Vec<AttachPoint> {
+    if context.interfaces.is_empty() {
+        return Vec::new();
+    }
+    let mut services = config.services.values();
+    let has_local_servers = services.any(|service| service.mode == Mode::Local);
+    let egress = (has_local_servers || AttachPoint::Egress.is_attached(context))
+        .then_some(AttachPoint::Egress);
+    [AttachPoint::Ingress(hook)]
+        .into_iter()
+        .chain(egress)
+        .collect()
+}
+
+async fn bring_up_with_hook(
+    hook: Hook,
+    config: &Config,
+    context: AttachContext<'_>,
+) -> Result<LoadedDatapath, OpenError> {
+    let attach_points = attach_points(hook, config, context);
+    object::prepare_pins(context.pins)?;
+    let (previous, needs) = (Needs::of_pins(context.pins)?, Needs::of_config(config));
+    let LoadedObject {
+        mut ebpf,
+        settings,
+        needs,
+        resize,
+    } = object::load(context, hook, config, previous, needs)?;
+    let (v4, v6) = (
+        ConnectionTables::open(&ebpf)?,
+        ConnectionTables::open(&ebpf)?,
+    );
+    object::warn_about_sizes(&ebpf, &v4, &v6, context, config)?;
+    let families = Families::of(config);
+    let used_capacity = |v4, v6| {
+        let v4 = if families.v4 { v4 } else { 0 };
+        let v6 = if families.v6 { v6 } else { 0 };
+        v4 + v6
+    };
+    let (flows_max, pending_max) = match context.interfaces.is_empty() {
+        // If no NIC is configured, the connection tables are not used. Report the configured sizes
+        // instead of their actual sizes.
+        true => (2 * config.limits.connections, 2 * config.limits.half_open),
+        false => (
+            used_capacity(v4.flows.capacity(), v6.flows.capacity()),
+            used_capacity(v4.half_open.capacity(), v6.half_open.capacity()),
+        ),
+    };
+    // Load everything that the kernel may reject before attaching anything.
+    let mut programs = vec![object::CLOCK];
+    programs.extend(object::reaper(&ebpf, &v4, families.v4)?);
+    programs.extend(object::reaper(&ebpf, &v6, families.v6)?);
+    programs.extend(object::replicators(config));
+    programs.extend(attach_points.iter().map(|point| point.program()));
+    let socket_programs = sockets::required_programs(context.cgroup, context.pins);
+    let is_steering_optional = context
+        .cgroup
+        .is_some_and(|cgroup| cgroup.host_network_only);
+    if !is_steering_optional {
+        programs.extend(&socket_programs);
+    }
+    object::load_programs(&mut ebpf, &programs)?;
+    object::set_clock(&ebpf)?;
+    own_macs::store_before_attach(&mut ebpf, context.interfaces).await;
+    resize.finish()?;
+    attach(&mut ebpf, &attach_points, context).await?;
+    v4.flows.set_in_use();
+    v6.flows.set_in_use();
+    let steers_connections = match is_steering_optional {
+        true => {
+            let loaded = object::load_programs(&mut ebpf, &socket_programs);
+            let attached =
+                loaded.and_then(|()| sockets::attach(&mut ebpf, context.cgroup, context.pins));
+            attached
+                .inspect_err(|error| sockets::log_host_not_steered(error))
+                .is_ok()
+        }
+        false => {
+            sockets::attach(&mut ebpf, context.cgroup, context.pins)?;
+            context.cgroup.is_some()
+        }
+    };
+    Ok(LoadedDatapath {
+        ebpf,
+        settings,
+        needs,
+        v4,
+        v6,
+        hook,
+        flows_max,
+        pending_max,
+        attach_points,
+        steers_connections,
+        lossy_interface: None,
+    })
+}

@@ -1,0 +1,134 @@
+//! Writes the maps with which the kernel program sends packets to other balancers.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::SocketAddr;
+
+use aya::Pod;
+use aya::maps::{Array, HashMap, MapData, MapError};
+use lb_common::tables::peers::{NextPeer, Tag};
+use lb_common::tables::service::Listener;
+use lb_common::tables::target::TargetId;
+use lb_common::wire::addr::{Ipv4, Ipv6, Mac, Port};
+
+use crate::load::{Datapath, OpenError};
+use crate::tables::Family;
+
+/// The ways to the other balancers.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct PeerWays {
+    /// PEER_MACS.
+    pub macs: BTreeSet<Mac>,
+    /// The elements of DELIVERIES that have a tag.
+    pub deliveries: BTreeMap<TargetId, Tag>,
+    /// NEXT_PEERS.
+    pub next_peers: BTreeMap<u32, NextPeer>,
+}
+
+/// A hash map, and a copy of its content.
+struct Mirror<K, V> {
+    map: HashMap<MapData, K, V>,
+    content: BTreeMap<K, V>,
+}
+
+impl<K: Pod + Ord, V: Pod + PartialEq> Mirror<K, V> {
+    fn open(datapath: &Datapath, name: &'static str) -> Result<Self, OpenError> {
+        let map: HashMap<MapData, K, V> = datapath.reopen_typed_map(name)?;
+        let content = map.iter().flatten().collect();
+        Ok(Self { map, content })
+    }
+
+    fn replace(&mut self, wanted: BTreeMap<K, V>) -> Result<(), MapError> {
+        let unwanted = self
+            .content
+            .extract_if(.., |key, _| !wanted.contains_key(key));
+        for (key, _) in unwanted {
+            self.map.remove(&key)?;
+        }
+        for (key, value) in wanted {
+            if self.content.get(&key) != Some(&value) {
+                self.map.insert(key, value, 0)?;
+                self.content.insert(key, value);
+            }
+        }
+        Ok(())
+    }
+}
+
+/// The maps PEER_MACS, DELIVERIES, NEXT_PEERS and NAT_ENDS.
+pub struct PeerTables {
+    macs: Mirror<u64, u8>,
+    deliveries: Array<MapData, Tag>,
+    delivered: BTreeMap<TargetId, Tag>,
+    next_peers: Mirror<u32, NextPeer>,
+    nat_ends_v4: Mirror<Listener<Ipv4>, u8>,
+    nat_ends_v6: Mirror<Listener<Ipv6>, u8>,
+}
+
+impl PeerTables {
+    /// Opens the maps. Also returns what the previous agent has left in them for these `targets`.
+    ///
+    /// # Errors
+    /// A map does not exist.
+    pub fn open(
+        datapath: &Datapath,
+        targets: impl Iterator<Item = TargetId>,
+    ) -> Result<(Self, PeerWays), OpenError> {
+        let deliveries: Array<MapData, Tag> = datapath.reopen_typed_map("DELIVERIES")?;
+        let tags = targets.filter_map(|id| Some((id, deliveries.get(&id.0, 0).ok()?)));
+        let tables = Self {
+            macs: Mirror::open(datapath, "PEER_MACS")?,
+            delivered: tags.filter(|(_, tag)| *tag != Tag::NONE).collect(),
+            deliveries,
+            next_peers: Mirror::open(datapath, "NEXT_PEERS")?,
+            nat_ends_v4: Mirror::open(datapath, "NAT_ENDS_V4")?,
+            nat_ends_v6: Mirror::open(datapath, "NAT_ENDS_V6")?,
+        };
+        let adopted = PeerWays {
+            macs: tables
+                .macs
+                .content
+                .keys()
+                .map(|&key| Mac::from_key(key))
+                .collect(),
+            deliveries: tables.delivered.clone(),
+            next_peers: BTreeMap::new(),
+        };
+        Ok((tables, adopted))
+    }
+
+    /// Replaces the ways to the other balancers.
+    ///
+    /// # Errors
+    /// A map cannot be written.
+    pub fn set_ways(&mut self, ways: PeerWays) -> Result<(), MapError> {
+        self.macs
+            .replace(ways.macs.iter().map(|mac| (mac.key(), 1)).collect())?;
+        for id in self.delivered.keys().chain(ways.deliveries.keys()) {
+            let tag = ways.deliveries.get(id);
+            if tag != self.delivered.get(id) {
+                self.deliveries
+                    .set(id.0, tag.copied().unwrap_or_default(), 0)?;
+            }
+        }
+        self.delivered = ways.deliveries;
+        self.next_peers.replace(ways.next_peers)
+    }
+
+    /// Replaces the servers, and with the port 0, the source addresses for NAT.
+    ///
+    /// # Errors
+    /// A map cannot be written.
+    pub fn set_nat_ends(&mut self, ends: &BTreeSet<SocketAddr>) -> Result<(), MapError> {
+        fn of_family<A: Family>(ends: &BTreeSet<SocketAddr>) -> BTreeMap<Listener<A>, u8> {
+            let key = |end: &SocketAddr| {
+                Some((
+                    Listener::new(A::from_ip(end.ip())?, Port::new(end.port())),
+                    1,
+                ))
+            };
+            ends.iter().filter_map(key).collect()
+        }
+        self.nat_ends_v4.replace(of_family(ends))?;
+        self.nat_ends_v6.replace(of_family(ends))
+    }
+}
