@@ -22,7 +22,9 @@ use crate::tables::timeouts::Timeouts;
 use crate::tables::trace::{REMOVED_MAX, Trace};
 use crate::tables::tried::TriedServers;
 use crate::tables::verdict::Verdict;
-use crate::tables::{FlowEntry, Inserted, SharedTables, SourceEntry, Tables};
+use crate::tables::{
+    FlowEntry, Inserted, Selection, SharedSelection, SharedTables, SourceEntry, Tables,
+};
 use crate::wire::addr::{Address, Mac};
 use crate::wire::frame::Headers;
 use crate::wire::key::FlowKey;
@@ -188,24 +190,7 @@ impl SourceEntry for DrySource {
 }
 
 /// The dry run does not write to the connection log.
-impl<A: Address, T: Tables<A>> SharedTables for DryTables<'_, A, T> {
-    type LogEntry = &'static mut EndedConnection;
-
-    #[inline(always)]
-    fn has_peers(&self) -> bool {
-        self.tables.has_peers()
-    }
-
-    #[inline(always)]
-    fn is_peer_mac(&self, mac: Mac) -> bool {
-        self.tables.is_peer_mac(mac)
-    }
-
-    #[inline(always)]
-    fn delivery(&self, id: TargetId) -> Tag {
-        self.tables.delivery(id)
-    }
-
+impl<A: Address, T: Selection<A>> SharedSelection for DryTables<'_, A, T> {
     #[inline(always)]
     fn slot(&self, index: u32) -> TargetId {
         let id = self.tables.slot(index);
@@ -308,11 +293,6 @@ impl<A: Address, T: Tables<A>> SharedTables for DryTables<'_, A, T> {
     }
 
     #[inline(always)]
-    fn timeouts(&self) -> Timeouts {
-        self.tables.timeouts()
-    }
-
-    #[inline(always)]
     fn connections_max(&self) -> u32 {
         self.tables.connections_max()
     }
@@ -320,6 +300,30 @@ impl<A: Address, T: Tables<A>> SharedTables for DryTables<'_, A, T> {
     #[inline(always)]
     fn total_limit_reason(&self) -> Reason {
         self.tables.total_limit_reason()
+    }
+}
+
+impl<A: Address, T: Tables<A>> SharedTables for DryTables<'_, A, T> {
+    type LogEntry = &'static mut EndedConnection;
+
+    #[inline(always)]
+    fn has_peers(&self) -> bool {
+        self.tables.has_peers()
+    }
+
+    #[inline(always)]
+    fn is_peer_mac(&self, mac: Mac) -> bool {
+        self.tables.is_peer_mac(mac)
+    }
+
+    #[inline(always)]
+    fn delivery(&self, id: TargetId) -> Tag {
+        self.tables.delivery(id)
+    }
+
+    #[inline(always)]
+    fn timeouts(&self) -> Timeouts {
+        self.tables.timeouts()
     }
 
     #[inline(always)]
@@ -336,14 +340,66 @@ impl<A: Address, T: Tables<A>> SharedTables for DryTables<'_, A, T> {
     fn log(&self, _: Self::LogEntry) {}
 }
 
+impl<A: Address, T: Selection<A>> Selection<A> for DryTables<'_, A, T> {
+    type ServiceEntry = T::ServiceEntry;
+    type TargetEntry = T::TargetEntry;
+    type SourceEntry = DrySource;
+
+    #[inline(always)]
+    fn service(&self, listener: &Listener<A>) -> Option<Self::ServiceEntry> {
+        let found = self.tables.service(listener)?;
+        self.service.set(*found);
+        Some(found)
+    }
+
+    #[inline(always)]
+    fn target(&self, id: TargetId) -> Option<Self::TargetEntry> {
+        self.tables.target(id)
+    }
+
+    #[inline(always)]
+    fn free_target(&self, index: u32, tried: &TriedServers) -> Option<TargetVersion> {
+        free_target(self, index, tried)
+    }
+
+    #[inline(always)]
+    fn rule(&self, service: ServiceId, address: A) -> Option<Rule> {
+        let rule = self.tables.rule(service, address)?;
+        self.rule.set(rule.0);
+        Some(rule)
+    }
+
+    #[inline(always)]
+    fn source_or_insert(&self, key: &SourceKey<A>) -> Option<DrySource> {
+        let found = self.find_source(key);
+        let found = found.unwrap_or(DrySource(SourceState::default()));
+        self.source.set(found.0);
+        Some(found)
+    }
+
+    #[inline(always)]
+    fn find_source(&self, key: &SourceKey<A>) -> Option<DrySource> {
+        let mut state = self.tables.find_source(key)?.get();
+        if self.has_ended_connection() {
+            state.connections = state.connections.saturating_sub(1);
+        }
+        Some(DrySource(state))
+    }
+
+    #[inline(always)]
+    fn affinity(&self, key: &SourceKey<A>) -> Option<Affinity> {
+        self.tables.affinity(key)
+    }
+
+    #[inline(always)]
+    fn set_affinity(&self, _: &SourceKey<A>, _: &Affinity) {}
+}
+
 impl<A: Address, T: Tables<A>> Tables<A> for DryTables<'_, A, T> {
     const IS_DRY_RUN: bool = true;
 
     type FlowEntry = DryFlow<T::FlowEntry>;
     type HalfOpenEntry = T::HalfOpenEntry;
-    type ServiceEntry = T::ServiceEntry;
-    type TargetEntry = T::TargetEntry;
-    type SourceEntry = DrySource;
     type RecordEntry = T::RecordEntry;
 
     #[inline(always)]
@@ -414,58 +470,9 @@ impl<A: Address, T: Tables<A>> Tables<A> for DryTables<'_, A, T> {
     }
 
     #[inline(always)]
-    fn service(&self, listener: &Listener<A>) -> Option<Self::ServiceEntry> {
-        let found = self.tables.service(listener)?;
-        self.service.set(*found);
-        Some(found)
-    }
-
-    #[inline(always)]
-    fn target(&self, id: TargetId) -> Option<Self::TargetEntry> {
-        self.tables.target(id)
-    }
-
-    #[inline(always)]
-    fn free_target(&self, index: u32, tried: &TriedServers) -> Option<TargetVersion> {
-        free_target(self, index, tried)
-    }
-
-    #[inline(always)]
     fn snat(&self, index: u32) -> Option<Snat<A>> {
         self.tables.snat(index)
     }
-
-    #[inline(always)]
-    fn rule(&self, service: ServiceId, address: A) -> Option<Rule> {
-        let rule = self.tables.rule(service, address)?;
-        self.rule.set(rule.0);
-        Some(rule)
-    }
-
-    #[inline(always)]
-    fn source_or_insert(&self, key: &SourceKey<A>) -> Option<DrySource> {
-        let found = self.find_source(key);
-        let found = found.unwrap_or(DrySource(SourceState::default()));
-        self.source.set(found.0);
-        Some(found)
-    }
-
-    #[inline(always)]
-    fn find_source(&self, key: &SourceKey<A>) -> Option<DrySource> {
-        let mut state = self.tables.find_source(key)?.get();
-        if self.has_ended_connection() {
-            state.connections = state.connections.saturating_sub(1);
-        }
-        Some(DrySource(state))
-    }
-
-    #[inline(always)]
-    fn affinity(&self, key: &SourceKey<A>) -> Option<Affinity> {
-        self.tables.affinity(key)
-    }
-
-    #[inline(always)]
-    fn set_affinity(&self, _: &SourceKey<A>, _: &Affinity) {}
 
     #[inline(always)]
     fn record(&self, _: &FlowKey<A>) -> Option<Self::RecordEntry> {

@@ -27,7 +27,9 @@ use lb_common::tables::target::{Generation, Hop, Load, Snat, Target, TargetId};
 use lb_common::tables::timeouts::Timeouts;
 use lb_common::tables::tried::{PackedServers, TriedServers};
 use lb_common::tables::verdict::Reason;
-use lb_common::tables::{Affinity, Inserted, SharedTables, SourceEntry, Tables};
+use lb_common::tables::{
+    Affinity, Inserted, Selection, SharedSelection, SharedTables, SourceEntry, Tables,
+};
 use lb_common::wire::addr::{Address, Ipv4, Ipv6, Mac};
 use lb_common::wire::fragment::FragmentKey;
 use lb_common::wire::frame::Headers;
@@ -124,66 +126,7 @@ impl SourceEntry for SourceRef {
     }
 }
 
-impl SharedTables for Maps {
-    type LogEntry = LogEntry;
-
-    #[inline(always)]
-    fn is_own_mac(&self, mac: Mac) -> bool {
-        let key = mac.key();
-        // A free element of the cache is 0.
-        (key != 0 && copy(MAC_CACHE.get_ptr(mac_cache_index(key))) == Some(key))
-            || MACS.get_ptr(key).is_some()
-            || MACS.get_ptr(MACS_KNOWN).is_none()
-    }
-
-    #[inline(always)]
-    fn link_mtu(&self, ifindex: u32) -> LinkMtu {
-        copy(LINK_MTUS.get_ptr(LinkMtu::index(ifindex))).unwrap_or_default()
-    }
-
-    #[inline(always)]
-    fn has_peers(&self) -> bool {
-        replicate::has_peer()
-    }
-
-    #[inline(always)]
-    fn is_peer_mac(&self, mac: Mac) -> bool {
-        PEER_MACS.get_ptr(mac.key()).is_some()
-    }
-
-    #[inline(always)]
-    fn delivery(&self, id: TargetId) -> Tag {
-        copy(DELIVERIES.get_ptr(id.0)).unwrap_or_default()
-    }
-
-    #[inline(always)]
-    fn next_peer(&self, ifindex: u32) -> Option<&NextPeer> {
-        // SAFETY: the entry was found in this run of the program, so its memory is not freed. It is
-        // only replaced as a whole.
-        unsafe { NEXT_PEERS.get(ifindex) }
-    }
-
-    #[inline(always)]
-    fn may_relay(&self) -> bool {
-        report::spend_budget(Urgency::Relayed).is_some()
-    }
-
-    #[inline(always)]
-    fn set_sender(&self, index: u32, hop: &Hop) {
-        if let Some(sender) = SENDERS.get_ptr_mut(index) {
-            // SAFETY: the element exists as long as the map. If two CPUs write different values at
-            // the same time, one RST is lost.
-            unsafe { sender.write(hop.copy_by_words()) };
-        }
-    }
-
-    #[inline(always)]
-    fn read_sender(&self, index: u32, hop: &mut Hop) {
-        if let Some(sender) = copy(SENDERS.get_ptr(index)) {
-            *hop = sender.copy_by_words();
-        }
-    }
-
+impl SharedSelection for Maps {
     #[inline(always)]
     fn slot(&self, index: u32) -> TargetId {
         TargetId(word(SLOTS.get_ptr_mut(index).map(|slot| slot.cast())))
@@ -272,14 +215,6 @@ impl SharedTables for Maps {
     }
 
     #[inline(always)]
-    fn timeouts(&self) -> Timeouts {
-        TIMEOUTS
-            .get_ptr(0)
-            // SAFETY: the element exists as long as the map; each word is changed by one store.
-            .map_or(Timeouts::default(), |timeouts| unsafe { timeouts.read() })
-    }
-
-    #[inline(always)]
     fn connections_max(&self) -> u32 {
         kernel::setting(&CONNECTIONS_MAX)
     }
@@ -290,6 +225,75 @@ impl SharedTables for Maps {
             0 => Reason::TableFull,
             _ => Reason::ServiceFull,
         }
+    }
+}
+
+impl SharedTables for Maps {
+    type LogEntry = LogEntry;
+
+    #[inline(always)]
+    fn is_own_mac(&self, mac: Mac) -> bool {
+        let key = mac.key();
+        // A free element of the cache is 0.
+        (key != 0 && copy(MAC_CACHE.get_ptr(mac_cache_index(key))) == Some(key))
+            || MACS.get_ptr(key).is_some()
+            || MACS.get_ptr(MACS_KNOWN).is_none()
+    }
+
+    #[inline(always)]
+    fn link_mtu(&self, ifindex: u32) -> LinkMtu {
+        copy(LINK_MTUS.get_ptr(LinkMtu::index(ifindex))).unwrap_or_default()
+    }
+
+    #[inline(always)]
+    fn has_peers(&self) -> bool {
+        replicate::has_peer()
+    }
+
+    #[inline(always)]
+    fn is_peer_mac(&self, mac: Mac) -> bool {
+        PEER_MACS.get_ptr(mac.key()).is_some()
+    }
+
+    #[inline(always)]
+    fn delivery(&self, id: TargetId) -> Tag {
+        copy(DELIVERIES.get_ptr(id.0)).unwrap_or_default()
+    }
+
+    #[inline(always)]
+    fn next_peer(&self, ifindex: u32) -> Option<&NextPeer> {
+        // SAFETY: the entry was found in this run of the program, so its memory is not freed. It is
+        // only replaced as a whole.
+        unsafe { NEXT_PEERS.get(ifindex) }
+    }
+
+    #[inline(always)]
+    fn may_relay(&self) -> bool {
+        report::spend_budget(Urgency::Relayed).is_some()
+    }
+
+    #[inline(always)]
+    fn set_sender(&self, index: u32, hop: &Hop) {
+        if let Some(sender) = SENDERS.get_ptr_mut(index) {
+            // SAFETY: the element exists as long as the map. If two CPUs write different values at
+            // the same time, one RST is lost.
+            unsafe { sender.write(hop.copy_by_words()) };
+        }
+    }
+
+    #[inline(always)]
+    fn read_sender(&self, index: u32, hop: &mut Hop) {
+        if let Some(sender) = copy(SENDERS.get_ptr(index)) {
+            *hop = sender.copy_by_words();
+        }
+    }
+
+    #[inline(always)]
+    fn timeouts(&self) -> Timeouts {
+        TIMEOUTS
+            .get_ptr(0)
+            // SAFETY: the element exists as long as the map; each word is changed by one store.
+            .map_or(Timeouts::default(), |timeouts| unsafe { timeouts.read() })
     }
 
     #[inline(always)]
@@ -472,12 +476,83 @@ address_family!(Ipv4, IPV4, "_v4", [a: u64, b: u32], [a: u64, b: u64]);
 address_family!(Ipv6, IPV6, "_v6", [a: u64, b: u64, c: u64, d: u64, e: u32],
     [a: u64, b: u64, c: u64, d: u64, e: u64]);
 
-impl<A: AddressFamily> Tables<A> for Maps {
-    type FlowEntry = FlowRef<A>;
-    type HalfOpenEntry = MapRef<HalfOpenFlow<A>>;
+impl<A: AddressFamily> Selection<A> for Maps {
     type ServiceEntry = MapRef<Service>;
     type TargetEntry = MapRef<Target<A>>;
     type SourceEntry = SourceRef;
+
+    #[inline(always)]
+    fn service(&self, listener: &Listener<A>) -> Option<MapRef<Service>> {
+        A::MAPS.services.get_ptr(listener).map(MapRef)
+    }
+
+    #[inline(always)]
+    fn target(&self, id: TargetId) -> Option<MapRef<Target<A>>> {
+        A::MAPS.targets.get_ptr(id.0).map(MapRef)
+    }
+
+    #[inline(always)]
+    fn free_target(&self, index: u32, tried: &TriedServers) -> Option<TargetVersion> {
+        let found = A::free_target(index, tried.last.0, tried.earlier.0);
+        (found as u32 != 0).then_some(TargetVersion {
+            target: TargetId(found as u32),
+            generation: Generation((found >> 32) as u32),
+        })
+    }
+
+    #[inline(always)]
+    fn rule(&self, service: ServiceId, address: A) -> Option<Rule> {
+        let key = Key::new(Prefix::<A>::HOST_BITS, Prefix::new(service, address));
+        A::MAPS.prefixes.get(key).copied()
+    }
+
+    #[inline(always)]
+    fn source_or_insert(&self, key: &SourceKey<A>) -> Option<SourceRef> {
+        let existing = self.find_source(key);
+        if existing.is_some() || !features::has(FeatureSet::SOURCE_LIMITS) {
+            return existing;
+        }
+        // The static is only written once, because all CPUs read its cache line for every packet.
+        if !has_sources() {
+            // SAFETY: the static is valid, and stored as a whole word.
+            unsafe { core::ptr::write_volatile(&raw mut HAS_SOURCES, 1) };
+        }
+        let new_state = SourceState::default();
+        // This fails if another CPU is faster, or if there is no room. Then the next lookup finds
+        // the other CPU's entry, or nothing.
+        let _ = A::MAPS
+            .sources
+            .insert(key, new_state, u64::from(BPF_NOEXIST));
+        self.find_source(key)
+    }
+
+    #[inline(always)]
+    fn find_source(&self, key: &SourceKey<A>) -> Option<SourceRef> {
+        if !has_sources() {
+            return None;
+        }
+        A::MAPS.sources.get_ptr_mut(key).map(SourceRef)
+    }
+
+    #[inline(always)]
+    fn affinity(&self, key: &SourceKey<A>) -> Option<Affinity> {
+        if !features::has(FeatureSet::AFFINITY) {
+            return None;
+        }
+        copy(A::MAPS.affinities.get_ptr(key))
+    }
+
+    #[inline(always)]
+    fn set_affinity(&self, key: &SourceKey<A>, affinity: &Affinity) {
+        // If there is no room, the service's algorithm selects the target for the client's next
+        // connection.
+        let _ = A::MAPS.affinities.insert(key, affinity, u64::from(BPF_ANY));
+    }
+}
+
+impl<A: AddressFamily> Tables<A> for Maps {
+    type FlowEntry = FlowRef<A>;
+    type HalfOpenEntry = MapRef<HalfOpenFlow<A>>;
     type RecordEntry = RecordRef;
 
     #[inline(always)]
@@ -616,76 +691,8 @@ impl<A: AddressFamily> Tables<A> for Maps {
     }
 
     #[inline(always)]
-    fn service(&self, listener: &Listener<A>) -> Option<MapRef<Service>> {
-        A::MAPS.services.get_ptr(listener).map(MapRef)
-    }
-
-    #[inline(always)]
-    fn target(&self, id: TargetId) -> Option<MapRef<Target<A>>> {
-        A::MAPS.targets.get_ptr(id.0).map(MapRef)
-    }
-
-    #[inline(always)]
     fn snat(&self, index: u32) -> Option<Snat<A>> {
         copy(A::MAPS.snats.get_ptr(index))
-    }
-
-    #[inline(always)]
-    fn free_target(&self, index: u32, tried: &TriedServers) -> Option<TargetVersion> {
-        let found = A::free_target(index, tried.last.0, tried.earlier.0);
-        (found as u32 != 0).then_some(TargetVersion {
-            target: TargetId(found as u32),
-            generation: Generation((found >> 32) as u32),
-        })
-    }
-
-    #[inline(always)]
-    fn rule(&self, service: ServiceId, address: A) -> Option<Rule> {
-        let key = Key::new(Prefix::<A>::HOST_BITS, Prefix::new(service, address));
-        A::MAPS.prefixes.get(key).copied()
-    }
-
-    #[inline(always)]
-    fn source_or_insert(&self, key: &SourceKey<A>) -> Option<SourceRef> {
-        let existing = self.find_source(key);
-        if existing.is_some() || !features::has(FeatureSet::SOURCE_LIMITS) {
-            return existing;
-        }
-        // The static is only written once, because all CPUs read its cache line for every packet.
-        if !has_sources() {
-            // SAFETY: the static is valid, and stored as a whole word.
-            unsafe { core::ptr::write_volatile(&raw mut HAS_SOURCES, 1) };
-        }
-        let new_state = SourceState::default();
-        // This fails if another CPU is faster, or if there is no room. Then the next lookup finds
-        // the other CPU's entry, or nothing.
-        let _ = A::MAPS
-            .sources
-            .insert(key, new_state, u64::from(BPF_NOEXIST));
-        self.find_source(key)
-    }
-
-    #[inline(always)]
-    fn find_source(&self, key: &SourceKey<A>) -> Option<SourceRef> {
-        if !has_sources() {
-            return None;
-        }
-        A::MAPS.sources.get_ptr_mut(key).map(SourceRef)
-    }
-
-    #[inline(always)]
-    fn affinity(&self, key: &SourceKey<A>) -> Option<Affinity> {
-        if !features::has(FeatureSet::AFFINITY) {
-            return None;
-        }
-        copy(A::MAPS.affinities.get_ptr(key))
-    }
-
-    #[inline(always)]
-    fn set_affinity(&self, key: &SourceKey<A>, affinity: &Affinity) {
-        // If there is no room, the service's algorithm selects the target for the client's next
-        // connection.
-        let _ = A::MAPS.affinities.insert(key, affinity, u64::from(BPF_ANY));
     }
 
     #[inline(always)]

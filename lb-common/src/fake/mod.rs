@@ -25,7 +25,8 @@ use crate::tables::target::{Generation, Hop, Load, Snat, Target, TargetId};
 use crate::tables::timeouts::Timeouts;
 use crate::tables::tried::TriedServers;
 use crate::tables::{
-    Affinity, FlowEntry, Inserted, RecordEntry, SharedTables, Sockets, SourceEntry, Tables,
+    Affinity, FlowEntry, Inserted, RecordEntry, Selection, SharedSelection, SharedTables, Sockets,
+    SourceEntry, Tables,
 };
 use crate::wire::addr::{Address, Ipv4, Mac};
 use crate::wire::fragment::FragmentKey;
@@ -244,45 +245,7 @@ impl RecordEntry for Rc<Cell<ConnectionRecord>> {
     }
 }
 
-impl<A: Address> SharedTables for FakeTables<A> {
-    type LogEntry = Box<EndedConnection>;
-
-    fn is_own_mac(&self, mac: Mac) -> bool {
-        self.macs.is_empty() || self.macs.contains(&mac)
-    }
-
-    fn has_short_path(&self) -> bool {
-        self.has_short_path
-    }
-
-    fn has_peers(&self) -> bool {
-        !self.peer_macs.is_empty()
-    }
-
-    fn is_peer_mac(&self, mac: Mac) -> bool {
-        self.peer_macs.contains(&mac)
-    }
-
-    fn delivery(&self, id: TargetId) -> Tag {
-        self.deliveries.get(&id).copied().unwrap_or_default()
-    }
-
-    fn next_peer(&self, ifindex: u32) -> Option<&NextPeer> {
-        self.next_peers.get(&ifindex)
-    }
-
-    fn set_sender(&self, index: u32, hop: &Hop) {
-        self.senders.borrow_mut().insert(index, *hop);
-    }
-
-    fn read_sender(&self, index: u32, hop: &mut Hop) {
-        *hop = self.senders.borrow().get(&index).copied().unwrap_or(*hop);
-    }
-
-    fn link_mtu(&self, ifindex: u32) -> LinkMtu {
-        self.link_mtus.get(&ifindex).copied().unwrap_or_default()
-    }
-
+impl<A: Address> SharedSelection for FakeTables<A> {
     fn slot(&self, index: u32) -> TargetId {
         self.slots.get(&index).copied().unwrap_or_default()
     }
@@ -362,12 +325,52 @@ impl<A: Address> SharedTables for FakeTables<A> {
         self.now_us.get()
     }
 
-    fn timeouts(&self) -> Timeouts {
-        self.timeouts
-    }
-
     fn connections_max(&self) -> u32 {
         self.connections_max
+    }
+}
+
+impl<A: Address> SharedTables for FakeTables<A> {
+    type LogEntry = Box<EndedConnection>;
+
+    fn is_own_mac(&self, mac: Mac) -> bool {
+        self.macs.is_empty() || self.macs.contains(&mac)
+    }
+
+    fn has_short_path(&self) -> bool {
+        self.has_short_path
+    }
+
+    fn has_peers(&self) -> bool {
+        !self.peer_macs.is_empty()
+    }
+
+    fn is_peer_mac(&self, mac: Mac) -> bool {
+        self.peer_macs.contains(&mac)
+    }
+
+    fn delivery(&self, id: TargetId) -> Tag {
+        self.deliveries.get(&id).copied().unwrap_or_default()
+    }
+
+    fn next_peer(&self, ifindex: u32) -> Option<&NextPeer> {
+        self.next_peers.get(&ifindex)
+    }
+
+    fn set_sender(&self, index: u32, hop: &Hop) {
+        self.senders.borrow_mut().insert(index, *hop);
+    }
+
+    fn read_sender(&self, index: u32, hop: &mut Hop) {
+        *hop = self.senders.borrow().get(&index).copied().unwrap_or(*hop);
+    }
+
+    fn link_mtu(&self, ifindex: u32) -> LinkMtu {
+        self.link_mtus.get(&ifindex).copied().unwrap_or_default()
+    }
+
+    fn timeouts(&self) -> Timeouts {
+        self.timeouts
     }
 
     fn log_sampling(&self) -> LogSampling {
@@ -395,12 +398,49 @@ impl<T> Deref for Copied<T> {
     }
 }
 
-impl<A: Address> Tables<A> for FakeTables<A> {
-    type FlowEntry = Rc<Cell<Flow<A>>>;
-    type HalfOpenEntry = Copied<HalfOpenFlow<A>>;
+impl<A: Address> Selection<A> for FakeTables<A> {
     type ServiceEntry = Copied<Service>;
     type TargetEntry = Copied<Target<A>>;
     type SourceEntry = Rc<Cell<SourceState>>;
+
+    fn service(&self, listener: &Listener<A>) -> Option<Copied<Service>> {
+        self.services.get(listener).copied().map(Copied)
+    }
+
+    fn target(&self, id: TargetId) -> Option<Copied<Target<A>>> {
+        // TARGETS is an array: all elements exist from the start, filled with zeros.
+        let target = self.targets.get(&id).copied().unwrap_or_default();
+        (id.0 < TargetId::CAPACITY).then_some(Copied(target))
+    }
+
+    fn free_target(&self, index: u32, tried: &TriedServers) -> Option<TargetVersion> {
+        free_target(self, index, tried)
+    }
+
+    fn rule(&self, service: ServiceId, address: A) -> Option<Rule> {
+        self.rules.get(&(service, address)).copied()
+    }
+
+    fn source_or_insert(&self, key: &SourceKey<A>) -> Option<Self::SourceEntry> {
+        Some(self.sources.borrow_mut().entry(*key).or_default().clone())
+    }
+
+    fn find_source(&self, key: &SourceKey<A>) -> Option<Self::SourceEntry> {
+        self.sources.borrow().get(key).cloned()
+    }
+
+    fn affinity(&self, key: &SourceKey<A>) -> Option<Affinity> {
+        self.affinities.borrow().get(key).copied()
+    }
+
+    fn set_affinity(&self, key: &SourceKey<A>, affinity: &Affinity) {
+        self.affinities.borrow_mut().insert(*key, *affinity);
+    }
+}
+
+impl<A: Address> Tables<A> for FakeTables<A> {
+    type FlowEntry = Rc<Cell<Flow<A>>>;
+    type HalfOpenEntry = Copied<HalfOpenFlow<A>>;
     type RecordEntry = Rc<Cell<ConnectionRecord>>;
 
     fn is_nat_endpoint(&self, endpoint: &Listener<A>) -> bool {
@@ -472,42 +512,8 @@ impl<A: Address> Tables<A> for FakeTables<A> {
         self.half_open.borrow_mut().remove(key);
     }
 
-    fn service(&self, listener: &Listener<A>) -> Option<Copied<Service>> {
-        self.services.get(listener).copied().map(Copied)
-    }
-
-    fn target(&self, id: TargetId) -> Option<Copied<Target<A>>> {
-        // TARGETS is an array: all elements exist from the start, filled with zeros.
-        let target = self.targets.get(&id).copied().unwrap_or_default();
-        (id.0 < TargetId::CAPACITY).then_some(Copied(target))
-    }
-
-    fn free_target(&self, index: u32, tried: &TriedServers) -> Option<TargetVersion> {
-        free_target(self, index, tried)
-    }
-
     fn snat(&self, index: u32) -> Option<Snat<A>> {
         self.snats.get(index as usize).copied()
-    }
-
-    fn rule(&self, service: ServiceId, address: A) -> Option<Rule> {
-        self.rules.get(&(service, address)).copied()
-    }
-
-    fn source_or_insert(&self, key: &SourceKey<A>) -> Option<Self::SourceEntry> {
-        Some(self.sources.borrow_mut().entry(*key).or_default().clone())
-    }
-
-    fn find_source(&self, key: &SourceKey<A>) -> Option<Self::SourceEntry> {
-        self.sources.borrow().get(key).cloned()
-    }
-
-    fn affinity(&self, key: &SourceKey<A>) -> Option<Affinity> {
-        self.affinities.borrow().get(key).copied()
-    }
-
-    fn set_affinity(&self, key: &SourceKey<A>, affinity: &Affinity) {
-        self.affinities.borrow_mut().insert(*key, *affinity);
     }
 
     fn record(&self, key: &FlowKey<A>) -> Option<Self::RecordEntry> {

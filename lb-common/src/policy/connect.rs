@@ -20,7 +20,7 @@ use crate::tables::socket::{SocketCookie, SteeredSocket};
 use crate::tables::target::TargetId;
 use crate::tables::tried::TriedServers;
 use crate::tables::verdict::{Reason, Verdict};
-use crate::tables::{Affinity, Inserted, Sockets, Tables};
+use crate::tables::{Affinity, Inserted, Selection, Sockets, Tables};
 use crate::wire::addr::{Address, Port};
 use crate::wire::frame::Segment;
 
@@ -66,7 +66,7 @@ const fn connection_key<A>(source: A, cookie: SocketCookie, vip: A, port: Port) 
 /// [`Reason::Queued`] means that the connection should wait in the proxy. If it cannot, the caller
 /// must call [`refuse`].
 #[inline(always)]
-pub fn connect<A: Address, T: Sockets<A>>(
+pub fn connect<A: Address, T: Sockets<A> + Tables<A>>(
     tables: &T,
     cookie: SocketCookie,
     syn: &Segment<A>,
@@ -92,7 +92,7 @@ pub fn connect<A: Address, T: Sockets<A>>(
 /// Returns true if the servers of `service` expect a header of the PROXY protocol. Only the proxy can
 /// send it for a socket.
 #[inline(always)]
-pub fn needs_header<A: Address, T: Tables<A>>(tables: &T, service: &Service) -> bool {
+pub fn needs_header<A: Address, T: Selection<A>>(tables: &T, service: &Service) -> bool {
     let target = tables.target(tables.slot(service.first_slot));
     target.is_some_and(|target| target.proxy_version().is_some())
 }
@@ -107,7 +107,7 @@ pub const fn prefers_proxy(service: &Service) -> bool {
 
 /// Logs a connection that got no server with `verdict`, and returns its final verdict.
 #[inline(always)]
-pub fn refuse<A: Address, T: Sockets<A>>(
+pub fn refuse<A: Address, T: Sockets<A> + Tables<A>>(
     tables: &T,
     syn: &Segment<A>,
     verdict: &Verdict,
@@ -155,7 +155,7 @@ pub fn admit<A: Address, T: Sockets<A>>(
 ///
 /// # Errors
 /// The reason why the connection would get no target.
-pub fn predict<A: Address, T: Tables<A>>(
+pub fn predict<A: Address, T: Selection<A>>(
     tables: &T,
     syn: &Segment<A>,
     service: &Service,
@@ -171,7 +171,7 @@ pub fn predict<A: Address, T: Tables<A>>(
 
 /// Checks the rules and limits, and that a new connection does not overtake those in the queue.
 #[inline(always)]
-fn check_turn<A: Address, T: Tables<A>>(
+fn check_turn<A: Address, T: Selection<A>>(
     tables: &T,
     syn: &Segment<A>,
     service: &Service,
@@ -263,25 +263,32 @@ fn is_current<A: Address, T: Sockets<A>>(tables: &T, choice: &Choice) -> bool {
 /// the connection ends, when the process closes the socket, and before the socket is connected
 /// again. No-op if there is no entry.
 #[inline(always)]
-pub fn release<A: Address, T: Sockets<A>>(tables: &T, cookie: SocketCookie) {
-    let Some(steered) = tables.socket(cookie) else {
-        return;
-    };
+pub fn release<A: Address, T: Sockets<A> + Tables<A>>(tables: &T, cookie: SocketCookie) {
+    // The proxy knows more about its connections, and logs them itself.
+    if let Some((steered, target)) = release_unlogged(tables, cookie)
+        && !cookie.is_of_proxy()
+    {
+        let key = connection_key(steered.client, cookie, target.vip, target.vip_port);
+        log_closed_socket(tables, &key, &steered, &target);
+    }
+}
+
+/// Like [`release`], without the connection log. Returns the removed entry and its target.
+#[inline(always)]
+pub fn release_unlogged<A: Address, T: Sockets<A>>(
+    tables: &T,
+    cookie: SocketCookie,
+) -> Option<(SteeredSocket<A>, T::TargetEntry)> {
+    let steered = tables.socket(cookie)?;
     cold_path();
     // The connection may end on one CPU while the process closes the socket on another one. Only
     // the CPU that removes the entry counts the connection as closed.
     if !tables.remove_socket(cookie) {
-        return;
+        return None;
     }
-    let SteeredSocket { client, target, .. } = steered;
-    if let Some(entry) = tables.target(target) {
-        connection_count::count_closed(tables, entry.service, target, client);
-        // The proxy knows more about its connections, and logs them itself.
-        if !cookie.is_of_proxy() {
-            let key = connection_key(client, cookie, entry.vip, entry.vip_port);
-            log_closed_socket(tables, &key, &steered, &entry);
-        }
-    }
+    let target = tables.target(steered.target)?;
+    connection_count::count_closed(tables, target.service, steered.target, steered.client);
+    Some((steered, target))
 }
 
 /// Returns the VIP and port that the process has connected to, or `None` if the socket was not

@@ -5,7 +5,7 @@
 use crate::tables::flow::{Direction, Flow, FlowKey, Progress, Tick};
 use crate::tables::service::{ServiceId, SourceKey};
 use crate::tables::target::{Target, TargetId};
-use crate::tables::{FlowEntry, SourceEntry, Tables};
+use crate::tables::{FlowEntry, Selection, SourceEntry, Tables};
 use crate::wire::addr::Address;
 use crate::wire::frame::Segment;
 
@@ -24,7 +24,7 @@ pub struct PreviousCounts {
 
 /// Counts a connection as open. Returns the previous counts.
 #[inline(always)]
-pub fn count_opened<A: Address, T: Tables<A>>(
+pub fn count_opened<A: Address, T: Selection<A>>(
     tables: &T,
     service: ServiceId,
     target: TargetId,
@@ -41,7 +41,7 @@ pub fn count_opened<A: Address, T: Tables<A>>(
 
 /// Counts a connection as closed.
 #[inline(always)]
-pub fn count_closed<A: Address, T: Tables<A>>(
+pub fn count_closed<A: Address, T: Selection<A>>(
     tables: &T,
     service: ServiceId,
     target: TargetId,

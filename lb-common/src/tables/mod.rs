@@ -23,6 +23,7 @@ pub mod proxy;
 pub mod queue;
 pub mod reap_list;
 pub mod replication;
+mod selection;
 pub mod service;
 pub mod socket;
 pub mod socket_cells;
@@ -36,19 +37,15 @@ pub mod verdict;
 
 use core::ops::{Deref, DerefMut};
 
-use crate::base::reason::Reason;
-use crate::tables::flow::{Direction, Flow, FlowKey, HalfOpenFlow, Progress, TargetVersion, Tick};
+use crate::tables::flow::{Direction, Flow, FlowKey, HalfOpenFlow, Progress, Tick};
 pub use crate::tables::limit::Affinity;
-use crate::tables::limit::SourceState;
 use crate::tables::link::LinkMtu;
 use crate::tables::log::{ConnectionRecord, EndKind, EndedConnection, LogSampling};
 use crate::tables::peers::{NextPeer, Tag};
-use crate::tables::queue::{ReservedIndex, WaitingUntil};
-use crate::tables::service::{Listener, Rule, Service, ServiceId, SourceKey};
-use crate::tables::socket::{SocketCookie, SteeredSocket};
-use crate::tables::target::{Generation, Hop, Load, Snat, Target, TargetId};
+pub use crate::tables::selection::{Selection, SharedSelection, Sockets, SourceEntry};
+use crate::tables::service::Listener;
+use crate::tables::target::{Hop, Snat, TargetId};
 use crate::tables::timeouts::Timeouts;
-use crate::tables::tried::TriedServers;
 use crate::wire::addr::{Address, Mac};
 use crate::wire::fragment::FragmentKey;
 use crate::wire::frame::Headers;
@@ -74,18 +71,6 @@ pub trait FlowEntry<A> {
     fn record_change(&self) {}
 }
 
-/// An entry of SOURCES.
-pub trait SourceEntry {
-    /// Returns a copy of the state.
-    fn get(&self) -> SourceState;
-    /// Stores [`SourceState::next_due_us`], the state of the client's rate limit.
-    fn set_next_due(&self, due: u64);
-    /// Adds an open connection atomically. Returns the previous number.
-    fn add_connection(&self) -> u32;
-    /// Subtracts an open connection atomically.
-    fn remove_connection(&self);
-}
-
 /// An entry of RECORDS.
 pub trait RecordEntry {
     /// Returns a copy of the record.
@@ -106,8 +91,8 @@ pub enum Inserted {
     Full,
 }
 
-/// The tables that are the same for IPv4 and IPv6, and clocks and random numbers.
-pub trait SharedTables {
+/// The tables for packets that are the same for IPv4 and IPv6.
+pub trait SharedTables: SharedSelection {
     /// An entry of ENDED that is being written.
     type LogEntry: DerefMut<Target = EndedConnection>;
 
@@ -158,54 +143,8 @@ pub trait SharedTables {
     /// Copies an element of SENDERS.
     #[inline(always)]
     fn read_sender(&self, _index: u32, _hop: &mut Hop) {}
-
-    /// Returns the target in a slot, from SLOTS.
-    fn slot(&self, index: u32) -> TargetId;
-    /// Returns the generation of a target, from GENERATIONS.
-    fn generation(&self, id: TargetId) -> Generation;
-    /// Returns the load of a target, from LOAD. The entry for [`TargetId::NONE`] holds the total of
-    /// all targets.
-    fn load(&self, id: TargetId) -> Load;
-    /// Adds an open connection of a target to LOAD. Returns the previous number.
-    fn add_connection(&self, id: TargetId) -> u32;
-    /// Subtracts an open connection of a target from LOAD.
-    fn remove_connection(&self, id: TargetId);
-    /// Stores the average handshake time of a target in LOAD.
-    fn set_handshake_time(&self, id: TargetId, latency: u32);
-    /// Returns the number of open connections of a service.
-    fn service_connections(&self, id: ServiceId) -> u32;
-    /// Returns the number of connections that were admitted from the queue, but are not counted as
-    /// open yet, because their handshake has not ended. Always 0 in the program that is attached to
-    /// NICs: only a second copy, which the agent runs on queued SYNs, reads this number.
-    fn reserved(&self, _: ReservedIndex) -> u32 {
-        0
-    }
-    /// Returns the deadline for a service from WAITING. Before this deadline, new connections must
-    /// join the service's queue, so that they do not overtake the connections that are already
-    /// waiting.
-    fn waiting_until(&self, id: ServiceId) -> WaitingUntil;
-    /// Adds an open connection of a service. Returns the previous number.
-    fn add_service_connection(&self, id: ServiceId) -> u32;
-    /// Subtracts an open connection of a service.
-    fn remove_service_connection(&self, id: ServiceId);
-    /// Returns the round-robin counter of a service, and increments it.
-    fn take_turn(&self, id: ServiceId) -> u32;
-    /// Returns the round-robin counter of a service without incrementing it.
-    fn peek_turn(&self, id: ServiceId) -> u32;
-    /// Returns a random number.
-    fn random(&self) -> u32;
-    /// Returns the exact time in microseconds since the host started.
-    fn now_us(&self) -> u64;
     /// Returns the timeouts, from TIMEOUTS.
     fn timeouts(&self) -> Timeouts;
-    /// Returns the limit of open connections in total.
-    fn connections_max(&self) -> u32;
-    /// Returns the reason for a connection beyond [`Self::connections_max`]. If the limit is the size
-    /// of the tables, the connection cannot wait.
-    #[inline(always)]
-    fn total_limit_reason(&self) -> Reason {
-        Reason::TableFull
-    }
     /// Returns which connections are logged.
     fn log_sampling(&self) -> LogSampling;
     /// Returns true if the agent wants to know about each connection that closes.
@@ -219,8 +158,8 @@ pub trait SharedTables {
     fn log(&self, entry: Self::LogEntry);
 }
 
-/// The tables for one address family.
-pub trait Tables<A: Address>: SharedTables {
+/// The tables for packets of one address family.
+pub trait Tables<A: Address>: SharedTables + Selection<A> {
     /// True for `lb trace`, which also predicts the connections of programs on this host.
     const IS_DRY_RUN: bool = false;
 
@@ -228,12 +167,6 @@ pub trait Tables<A: Address>: SharedTables {
     type FlowEntry: FlowEntry<A>;
     /// Result of [`Tables::half_open`].
     type HalfOpenEntry: Deref<Target = HalfOpenFlow<A>>;
-    /// Result of [`Tables::service`].
-    type ServiceEntry: Deref<Target = Service>;
-    /// Result of [`Tables::target`].
-    type TargetEntry: Deref<Target = Target<A>>;
-    /// Result of [`Tables::source_or_insert`].
-    type SourceEntry: SourceEntry;
     /// Result of [`Tables::record`].
     type RecordEntry: RecordEntry;
 
@@ -314,28 +247,8 @@ pub trait Tables<A: Address>: SharedTables {
     }
     /// Adds or changes an entry of FRAGMENTS.
     fn set_fragment_ports(&self, _: &FragmentKey<A>, _ports: [u16; 2]) {}
-
-    /// Looks up a service in SERVICES.
-    fn service(&self, listener: &Listener<A>) -> Option<Self::ServiceEntry>;
-    /// Looks up a target in TARGETS.
-    fn target(&self, id: TargetId) -> Option<Self::TargetEntry>;
     /// Looks up a SNAT address in SNATS.
     fn snat(&self, index: u32) -> Option<Snat<A>>;
-    /// Returns the target in the slot `index`, if it accepts another connection and is not in
-    /// `tried`. This is a method for the same reason as [`Self::mark_fin`].
-    fn free_target(&self, index: u32, tried: &TriedServers) -> Option<TargetVersion>;
-
-    /// Looks up the rule for a client address in PREFIXES. The longest prefix applies.
-    fn rule(&self, service: ServiceId, address: A) -> Option<Rule>;
-    /// Returns the state of a client address in SOURCES. Creates it if it does not exist. Returns
-    /// `None` if there is no room.
-    fn source_or_insert(&self, key: &SourceKey<A>) -> Option<Self::SourceEntry>;
-    /// Returns the state of a client address in SOURCES, if it exists.
-    fn find_source(&self, key: &SourceKey<A>) -> Option<Self::SourceEntry>;
-    /// Looks up the last target of a client in AFFINITIES.
-    fn affinity(&self, key: &SourceKey<A>) -> Option<Affinity>;
-    /// Adds or changes an entry of AFFINITIES.
-    fn set_affinity(&self, key: &SourceKey<A>, affinity: &Affinity);
 
     /// Looks up the record of a connection in RECORDS.
     fn record(&self, key: &FlowKey<A>) -> Option<Self::RecordEntry>;
@@ -346,20 +259,4 @@ pub trait Tables<A: Address>: SharedTables {
     /// Logs an open connection that is about to be removed. `key` is the key of its forward flow:
     /// see [`log_removed_connection`](crate::policy::connection_log::log_removed_connection).
     fn log_removed_connection(&self, key: &FlowKey<A>);
-}
-
-/// The tables for sockets that are steered in `connect()`.
-pub trait Sockets<A: Address>: Tables<A> {
-    /// Returns the address of this host that leads to the servers, if it is known.
-    #[inline(always)]
-    fn host_address(&self) -> Option<A> {
-        None
-    }
-    /// Looks up a steered socket.
-    fn socket(&self, cookie: SocketCookie) -> Option<SteeredSocket<A>>;
-    /// Adds or changes the entry of a steered socket.
-    fn insert_socket(&self, cookie: SocketCookie, steered: &SteeredSocket<A>) -> Inserted;
-    /// Removes the entry of a steered socket. Returns false if it does not exist, or if another CPU
-    /// has removed it.
-    fn remove_socket(&self, cookie: SocketCookie) -> bool;
 }

@@ -13,7 +13,7 @@ use lb_common::tables::service::{Listener, Rule, ServiceId, SourceKey};
 use lb_common::tables::target::{Generation, Load, Snat, TargetId};
 use lb_common::tables::timeouts::Timeouts;
 use lb_common::tables::tried::TriedServers;
-use lb_common::tables::{Affinity, Inserted, SharedTables, Tables};
+use lb_common::tables::{Affinity, Inserted, Selection, SharedSelection, SharedTables, Tables};
 use lb_common::wire::addr::Ipv4;
 use lb_common::wire::frame::Headers;
 use lb_common::wire::ipv4::Ipv4Header;
@@ -64,13 +64,7 @@ impl Interrupted<'_> {
     }
 }
 
-impl SharedTables for Interrupted<'_> {
-    type LogEntry = Box<EndedConnection>;
-
-    fn has_short_path(&self) -> bool {
-        self.tables.has_short_path
-    }
-
+impl SharedSelection for Interrupted<'_> {
     fn slot(&self, index: u32) -> TargetId {
         let id = self.read(Map::Slots).slot(index);
         if self.reset_target.get() == Some(id) {
@@ -119,11 +113,19 @@ impl SharedTables for Interrupted<'_> {
     fn now_us(&self) -> u64 {
         self.step().now_us()
     }
-    fn timeouts(&self) -> Timeouts {
-        self.step().timeouts()
-    }
     fn connections_max(&self) -> u32 {
         self.step().connections_max()
+    }
+}
+
+impl SharedTables for Interrupted<'_> {
+    type LogEntry = Box<EndedConnection>;
+
+    fn has_short_path(&self) -> bool {
+        self.tables.has_short_path
+    }
+    fn timeouts(&self) -> Timeouts {
+        self.step().timeouts()
     }
     fn log_sampling(&self) -> LogSampling {
         self.step().log_sampling()
@@ -136,17 +138,41 @@ impl SharedTables for Interrupted<'_> {
     }
 }
 
-impl Tables<Ipv4> for Interrupted<'_> {
-    type FlowEntry = <FakeTables as Tables<Ipv4>>::FlowEntry;
-    type HalfOpenEntry = <FakeTables as Tables<Ipv4>>::HalfOpenEntry;
-    type ServiceEntry = <FakeTables as Tables<Ipv4>>::ServiceEntry;
-    type TargetEntry = <FakeTables as Tables<Ipv4>>::TargetEntry;
-    type SourceEntry = <FakeTables as Tables<Ipv4>>::SourceEntry;
-    type RecordEntry = <FakeTables as Tables<Ipv4>>::RecordEntry;
+impl Selection<Ipv4> for Interrupted<'_> {
+    type ServiceEntry = <FakeTables as Selection<Ipv4>>::ServiceEntry;
+    type TargetEntry = <FakeTables as Selection<Ipv4>>::TargetEntry;
+    type SourceEntry = <FakeTables as Selection<Ipv4>>::SourceEntry;
 
     fn free_target(&self, index: u32, failed: &TriedServers) -> Option<TargetVersion> {
         free_target(self, index, failed)
     }
+    fn service(&self, listener: &Listener<Ipv4>) -> Option<Self::ServiceEntry> {
+        self.step().service(listener)
+    }
+    fn target(&self, id: TargetId) -> Option<Self::TargetEntry> {
+        self.read(Map::Targets).target(id)
+    }
+    fn rule(&self, service: ServiceId, address: Ipv4) -> Option<Rule> {
+        self.step().rule(service, address)
+    }
+    fn source_or_insert(&self, key: &SourceKey<Ipv4>) -> Option<Self::SourceEntry> {
+        self.step().source_or_insert(key)
+    }
+    fn find_source(&self, key: &SourceKey<Ipv4>) -> Option<Self::SourceEntry> {
+        self.step().find_source(key)
+    }
+    fn affinity(&self, key: &SourceKey<Ipv4>) -> Option<Affinity> {
+        self.step().affinity(key)
+    }
+    fn set_affinity(&self, key: &SourceKey<Ipv4>, affinity: &Affinity) {
+        self.step().set_affinity(key, affinity);
+    }
+}
+
+impl Tables<Ipv4> for Interrupted<'_> {
+    type FlowEntry = <FakeTables as Tables<Ipv4>>::FlowEntry;
+    type HalfOpenEntry = <FakeTables as Tables<Ipv4>>::HalfOpenEntry;
+    type RecordEntry = <FakeTables as Tables<Ipv4>>::RecordEntry;
 
     fn may_own_address(&self, address: Ipv4) -> bool {
         self.step().may_own_address(address)
@@ -178,29 +204,8 @@ impl Tables<Ipv4> for Interrupted<'_> {
     fn remove_half_open(&self, key: &FlowKey<Ipv4>) {
         self.step().remove_half_open(key);
     }
-    fn service(&self, listener: &Listener<Ipv4>) -> Option<Self::ServiceEntry> {
-        self.step().service(listener)
-    }
-    fn target(&self, id: TargetId) -> Option<Self::TargetEntry> {
-        self.read(Map::Targets).target(id)
-    }
     fn snat(&self, index: u32) -> Option<Snat<Ipv4>> {
         self.step().snat(index)
-    }
-    fn rule(&self, service: ServiceId, address: Ipv4) -> Option<Rule> {
-        self.step().rule(service, address)
-    }
-    fn source_or_insert(&self, key: &SourceKey<Ipv4>) -> Option<Self::SourceEntry> {
-        self.step().source_or_insert(key)
-    }
-    fn find_source(&self, key: &SourceKey<Ipv4>) -> Option<Self::SourceEntry> {
-        self.step().find_source(key)
-    }
-    fn affinity(&self, key: &SourceKey<Ipv4>) -> Option<Affinity> {
-        self.step().affinity(key)
-    }
-    fn set_affinity(&self, key: &SourceKey<Ipv4>, affinity: &Affinity) {
-        self.step().set_affinity(key, affinity);
     }
     fn record(&self, key: &FlowKey<Ipv4>) -> Option<Self::RecordEntry> {
         self.step().record(key)

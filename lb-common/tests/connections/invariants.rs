@@ -8,7 +8,7 @@ use lb_common::tables::service::{ServiceId, SourceKey};
 use lb_common::tables::target::TargetId;
 use lb_common::tables::tried::PackedServers;
 use lb_common::tables::verdict::{PacketAction, Reason};
-use lb_common::tables::{SharedTables as _, SourceEntry as _, Tables as _};
+use lb_common::tables::{Selection as _, SharedSelection as _, SourceEntry as _};
 use lb_common::wire::tcp::Flags;
 use proptest::prelude::*;
 use proptest::test_runner::TestCaseError;

@@ -6,7 +6,7 @@ use std::collections::{BTreeMap, HashMap, VecDeque};
 
 use lb_common::policy::context::PacketContext;
 use lb_common::policy::replicate::{add_replicated, make_room, replicate, update_replicated};
-use lb_common::tables::SharedTables as _;
+use lb_common::tables::SharedSelection as _;
 use lb_common::tables::flow::{Direction, Flow, FlowKey, TargetVersion, Tick};
 use lb_common::tables::replication::{ReplicaMark, ReplicationResult, reported_progress};
 use lb_common::tables::target::{Generation, TargetId};

@@ -10,7 +10,7 @@ use lb_common::tables::flow::Tick;
 use lb_common::tables::service::ServiceId;
 use lb_common::tables::target::{Mode, TargetId};
 use lb_common::tables::verdict::{PacketAction, Reason, Verdict};
-use lb_common::tables::{SharedTables as _, Tables};
+use lb_common::tables::{SharedSelection as _, Tables};
 use lb_common::wire::addr::{Ipv4, Mac};
 use lb_common::wire::tcp::Flags;
 

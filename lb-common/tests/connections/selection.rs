@@ -9,7 +9,7 @@ use lb_common::tables::service::{Algorithm, Service, ServiceId, SourceKey};
 use lb_common::tables::target::{Load, Target, TargetId};
 use lb_common::tables::tried::TriedServers;
 use lb_common::tables::verdict::Reason;
-use lb_common::tables::{Affinity, SharedTables as _, Tables as _};
+use lb_common::tables::{Affinity, Selection as _, SharedSelection as _};
 use lb_common::wire::addr::Ipv4;
 use lb_common::wire::frame::Segment;
 use lb_common::wire::tcp::Flags;

@@ -8,7 +8,7 @@ use lb_common::tables::service::{Algorithm, Listener, Options, Rule, Service, Se
 use lb_common::tables::socket::SocketCookie;
 use lb_common::tables::target::{Mode, TargetId};
 use lb_common::tables::verdict::{Reason, Verdict};
-use lb_common::tables::{SharedTables as _, Sockets as _};
+use lb_common::tables::{SharedSelection as _, Sockets as _};
 use lb_common::wire::addr::Port;
 use lb_common::wire::tcp::Flags;
 

@@ -4,7 +4,7 @@
 use lb_common::base::atomic::{Word as _, WordPtr};
 use lb_common::base::order;
 use lb_common::policy::context::PacketContext;
-use lb_common::tables::Tables;
+use lb_common::tables::Selection;
 use lb_common::tables::event::Urgency;
 use lb_common::tables::flow::FlowKey;
 use lb_common::tables::queue::{QueuedFrame, recent_syn_index};
@@ -60,7 +60,7 @@ pub fn prefetch_syn(port: Port) {
 pub fn send_refusal<A: AddressFamily>(context: &PacketContext<A>) -> Option<()> {
     spend_budget(Urgency::Queued)?;
     let flow = &context.half_open.flow;
-    let target = Tables::<A>::target(&Maps, flow.target())?;
+    let target = Selection::<A>::target(&Maps, flow.target())?;
     let key = mapped(&flow.pair_key(&context.segment.key, &target));
     QUEUED.output::<FlowKey<Ipv6>>(key, 0).ok()
 }

@@ -29,7 +29,7 @@ use lb_common::tables::proxy::ProxyRequest;
 use lb_common::tables::service::{Listener, ServiceId};
 use lb_common::tables::socket::SocketCookie;
 use lb_common::tables::verdict::{Reason, Verdict};
-use lb_common::tables::{Sockets, Tables};
+use lb_common::tables::{Selection, Sockets, Tables};
 use lb_common::wire::addr::{Ipv4, Ipv6};
 
 use crate::kernel;
@@ -84,7 +84,7 @@ fn steer_connect<F: SocketAddress>(context: &SockAddrContext) -> i32 {
     if !F::Address::is_used() || !Tables::<F::Address>::may_own_address(&Maps, vip) {
         return ALLOW;
     }
-    let Some(service) = Tables::<F::Address>::service(&Maps, &Listener::new(vip, port)) else {
+    let Some(service) = Selection::<F::Address>::service(&Maps, &Listener::new(vip, port)) else {
         return ALLOW;
     };
     if !is_steered_process(context) {
@@ -116,7 +116,7 @@ fn steer_connect<F: SocketAddress>(context: &SockAddrContext) -> i32 {
         unsafe { bpf_set_retval(REFUSED) };
         return REJECT;
     }
-    if let Some(target) = Tables::<F::Address>::target(&Maps, verdict.target) {
+    if let Some(target) = Selection::<F::Address>::target(&Maps, verdict.target) {
         F::set_address(sock_addr, target.server, target.port);
     }
     ALLOW

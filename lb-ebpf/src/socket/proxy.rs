@@ -6,7 +6,7 @@ use aya_ebpf::bindings::BPF_ANY;
 use aya_ebpf::helpers::generated::bpf_get_netns_cookie;
 use aya_ebpf::programs::{SockAddrContext, SockOpsContext};
 use lb_common::policy::connect::admit;
-use lb_common::tables::Tables;
+use lb_common::tables::Selection;
 use lb_common::tables::flow::FlowKey;
 use lb_common::tables::proxy::{Host, Origin, ProxyRequest};
 use lb_common::tables::service::Listener;
@@ -123,7 +123,7 @@ fn admit_in_family<F: SocketAddress>(request: &ProxyRequest) -> Verdict {
         destination_port: key.destination_port,
     };
     let listener = Listener::new(key.destination, key.destination_port);
-    let service = || Tables::<F::Address>::service(&Maps, &listener);
+    let service = || Selection::<F::Address>::service(&Maps, &listener);
     let Some(service) = F::Address::is_used().then(service).flatten() else {
         return Verdict::without_service(Reason::NoTarget);
     };

@@ -4,7 +4,7 @@ use std::collections::VecDeque;
 use std::net::SocketAddr;
 
 use lb_common::policy::connection_log::is_sampled;
-use lb_common::tables::SharedTables as _;
+use lb_common::tables::SharedSelection as _;
 use lb_common::tables::log::{EndKind, EndedConnection, LogCounters, LogSampling};
 use lb_common::tables::target::TargetId;
 use lb_common::tables::verdict::Reason;

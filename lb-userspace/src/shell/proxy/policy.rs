@@ -21,7 +21,7 @@ use lb_common::tables::target::TargetId;
 use lb_common::tables::trace::Trace;
 use lb_common::tables::tried::TriedServers;
 use lb_common::tables::verdict::Reason;
-use lb_common::tables::{SharedTables as _, Sockets, Tables};
+use lb_common::tables::{Selection, SharedSelection as _, Sockets};
 use lb_common::wire::addr::{Ipv4, Ipv6, Port};
 use lb_common::wire::frame::Segment;
 use lb_config::Mode;
@@ -113,8 +113,8 @@ impl Drop for Lease {
             Some(hook) => hook.release(self.cookie),
             None => {
                 let tables = self.policy.tables();
-                connect::release::<Ipv4, _>(&*tables, self.cookie);
-                connect::release::<Ipv6, _>(&*tables, self.cookie);
+                connect::release_unlogged::<Ipv4, _>(&*tables, self.cookie);
+                connect::release_unlogged::<Ipv6, _>(&*tables, self.cookie);
             }
         }
     }

@@ -10,22 +10,15 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, AtomicU64, Ordering};
 
 use lb_common::policy::choose::free_target;
-use lb_common::tables::flow::{
-    Direction, Flow, FlowKey, HalfOpenFlow, Progress, TargetVersion, Tick,
-};
+use lb_common::tables::flow::TargetVersion;
 use lb_common::tables::limit::SourceState;
-use lb_common::tables::log::{ConnectionRecord, EndKind, EndedConnection, LogSampling};
 use lb_common::tables::queue::WaitingUntil;
 use lb_common::tables::service::{Listener, Rule, Service, ServiceId, SourceKey};
 use lb_common::tables::socket::{SocketCookie, SteeredSocket};
-use lb_common::tables::target::{Generation, Hop, Load, Snat, Target, TargetId};
-use lb_common::tables::timeouts::Timeouts;
+use lb_common::tables::target::{Generation, Load, Target, TargetId};
 use lb_common::tables::tried::TriedServers;
 use lb_common::tables::verdict::Reason;
-use lb_common::tables::{
-    Affinity, FlowEntry, Inserted, RecordEntry, SharedTables, Sockets, SourceEntry, Tables,
-};
-use lb_common::wire::frame::Headers;
+use lb_common::tables::{Affinity, Inserted, Selection, SharedSelection, Sockets, SourceEntry};
 use lb_config::{Access, Limits};
 use lb_engine::{KernelTables, Op};
 use lb_host::process::clock::kernel_time;
@@ -133,9 +126,7 @@ fn add(count: &mut u32, amount: i32) -> u32 {
     std::mem::replace(count, count.saturating_add_signed(amount))
 }
 
-impl SharedTables for MemoryTables {
-    type LogEntry = Box<EndedConnection>;
-
+impl SharedSelection for MemoryTables {
     fn slot(&self, index: u32) -> TargetId {
         let range = self.installed.slots.range(..=index).next_back();
         let target = range.and_then(|(first, targets)| targets.get((index - first) as usize));
@@ -199,10 +190,6 @@ impl SharedTables for MemoryTables {
         now_us()
     }
 
-    fn timeouts(&self) -> Timeouts {
-        Timeouts::default()
-    }
-
     fn connections_max(&self) -> u32 {
         self.limits.open_connections()
     }
@@ -213,17 +200,6 @@ impl SharedTables for MemoryTables {
             None => Reason::TableFull,
         }
     }
-
-    /// The proxy writes the records for the connection log itself.
-    fn log_sampling(&self) -> LogSampling {
-        LogSampling::OFF
-    }
-
-    fn reserve_log_entry(&self, _: EndKind) -> Option<Self::LogEntry> {
-        None
-    }
-
-    fn log(&self, _: Self::LogEntry) {}
 }
 
 /// The state of a client address.
@@ -248,44 +224,16 @@ impl SourceEntry for Source {
     }
 }
 
-/// An entry of a table that only packets need. These tables are always empty.
-pub(super) enum NoEntry {}
-
-impl<A> FlowEntry<A> for NoEntry {
-    fn get(&self) -> Flow<A> {
-        match *self {}
-    }
-
-    fn touch(&self, _: Tick) {}
-
-    fn set_client_hop(&self, _: Hop) {}
-
-    fn add_progress(&self, _: Progress) -> Progress {
-        match *self {}
-    }
-}
-
-impl RecordEntry for NoEntry {
-    fn get(&self) -> ConnectionRecord {
-        match *self {}
-    }
-
-    fn set_bytes(&self, _: Direction, _: u64) {}
-}
-
 fn client_key<A: Family>(key: &SourceKey<A>) -> ClientKey {
     (key.address.into(), key.service)
 }
 
 /// `A` is the family of the client. The addresses in a target are all zeros if they have another
 /// family: the policy for sockets does not need them.
-impl<A: Family> Tables<A> for MemoryTables {
-    type FlowEntry = NoEntry;
-    type HalfOpenEntry = Box<HalfOpenFlow<A>>;
+impl<A: Family> Selection<A> for MemoryTables {
     type ServiceEntry = Box<Service>;
     type TargetEntry = Box<Target<A>>;
     type SourceEntry = Source;
-    type RecordEntry = NoEntry;
 
     fn service(&self, listener: &Listener<A>) -> Option<Box<Service>> {
         let (service, _) = self.service_at(socket_address(listener.address, listener.port))?;
@@ -354,56 +302,6 @@ impl<A: Family> Tables<A> for MemoryTables {
         }
         affinities.insert(client_key(key), *affinity);
     }
-
-    // The remaining tables are only for packets.
-
-    fn may_own_address(&self, _: A) -> bool {
-        true
-    }
-
-    fn may_own_destination(&self, _: &Headers<A::Header>) -> bool {
-        true
-    }
-
-    fn flow(&self, _: &FlowKey<A>) -> Option<NoEntry> {
-        None
-    }
-
-    fn mark_fin(&self, _: &FlowKey<A>, _: u32) -> bool {
-        false
-    }
-
-    fn insert_flow(&self, _: &FlowKey<A>, _: &Flow<A>, _: u32) -> Inserted {
-        Inserted::Full
-    }
-
-    fn remove_flow(&self, _: &FlowKey<A>) {}
-
-    fn half_open(&self, _: &FlowKey<A>) -> Option<Self::HalfOpenEntry> {
-        None
-    }
-
-    fn insert_half_open(&self, _: &FlowKey<A>, _: &HalfOpenFlow<A>) -> Inserted {
-        Inserted::Full
-    }
-
-    fn update_half_open(&self, _: &FlowKey<A>, _: &HalfOpenFlow<A>) {}
-
-    fn remove_half_open(&self, _: &FlowKey<A>) {}
-
-    fn snat(&self, _: u32) -> Option<Snat<A>> {
-        None
-    }
-
-    fn record(&self, _: &FlowKey<A>) -> Option<NoEntry> {
-        None
-    }
-
-    fn set_record(&self, _: &FlowKey<A>, _: &ConnectionRecord) {}
-
-    fn remove_record(&self, _: &FlowKey<A>) {}
-
-    fn log_removed_connection(&self, _: &FlowKey<A>) {}
 }
 
 /// Returns `socket` with another type of client.
