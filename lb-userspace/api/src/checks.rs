@@ -18,6 +18,18 @@ pub const LOGIN_REJECTED: &str = "L7AUTH";
 /// connections may work.
 pub const TOO_MANY_CONNECTIONS: &str = "L7FULL";
 
+/// A cause of a failed check that its code does not show.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum CheckCause {
+    /// The connection has failed on its way to the server.
+    Network,
+    /// The port for checks refuses connections, and the service port accepts them.
+    OnlyCheckPort,
+    /// The answer contains no role.
+    NoRole,
+}
+
 impl CheckStatus {
     /// Returns true if the check could not find out whether the server is healthy. The detail then
     /// names the cause.

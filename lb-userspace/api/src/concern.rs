@@ -8,7 +8,6 @@ mod peers;
 use std::time::Duration;
 
 use down::down_servers;
-pub use down::{NO_ROLE, ONLY_CHECK_PORT_REFUSES};
 use lb_common::tables::verdict::Reason;
 use lb_config::{Route, words};
 pub use peers::lasting;

@@ -8,6 +8,7 @@ mod change;
 mod checks;
 mod concern;
 mod events;
+mod explanation;
 mod flows;
 mod haproxy;
 pub mod path;
@@ -25,9 +26,10 @@ pub use change::{
     AcceptRequest, AcceptResponse, Change, ChangeRequest, ChangeResponse, Confirmation,
     PauseRequest, PauseResponse, ResumeRequest,
 };
-pub use checks::{CheckStats, LOGIN_REJECTED, NOT_CHECKED, TOO_MANY_CONNECTIONS};
-pub use concern::{Concern, NO_ROLE, ONLY_CHECK_PORT_REFUSES, Urgency, lasting};
+pub use checks::{CheckCause, CheckStats, LOGIN_REJECTED, NOT_CHECKED, TOO_MANY_CONNECTIONS};
+pub use concern::{Concern, Urgency, lasting};
 pub use events::{AgentEvent, EventFilter, EventKind, Events};
+pub use explanation::Explanation;
 pub use flows::{
     ClientFlows, FlowFilter, FlowOrder, FlowStatus, Flows, ResetRequest, ResetResponse,
 };
@@ -389,7 +391,7 @@ pub struct ServerStatus {
     pub agent: Option<String>,
     /// Explanation of its state and of the connections that it gets. One sentence each.
     #[serde(default)]
-    pub why: Vec<String>,
+    pub why: Vec<Explanation>,
     /// Why packets cannot reach the server, independent of its checks. `None`: they can.
     #[serde(default)]
     pub unreachable: Option<String>,
@@ -441,6 +443,12 @@ pub struct CheckStatus {
     pub code: String,
     /// Details for people: `503 Service Unavailable`.
     pub detail: String,
+    /// Why the check has failed, if `code` has several causes.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub cause: Option<CheckCause>,
+    /// The status of the first HTTP response that has failed the check.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub http_status: Option<u16>,
     /// Duration of the check.
     pub took_ms: u64,
     /// Time since the check ended.

@@ -8,7 +8,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 pub use lb_api::Role;
-use lb_api::{LOGIN_REJECTED, NOT_CHECKED, TOO_MANY_CONNECTIONS};
+use lb_api::{CheckCause, LOGIN_REJECTED, NOT_CHECKED, TOO_MANY_CONNECTIONS};
 use lb_common::tables::target::{Hop, TargetId};
 use lb_common::wire::addr::Mac;
 use lb_config::{Config, Host, Member, Mode, PoolName, ReplicaTest, ServerName};
@@ -215,6 +215,8 @@ pub struct CheckReport {
     pub detail: String,
     /// Role that the server reported, or `None` if the server was not asked or did not answer.
     pub role: Option<RoleReport>,
+    /// The status of the first HTTP response that has failed the check.
+    pub http_status: Option<u16>,
     /// When the check began. Watch messages that arrived after that may be newer than the answer.
     pub began: Instant,
     /// Duration of the check.
@@ -225,6 +227,23 @@ pub struct CheckReport {
 }
 
 impl CheckReport {
+    /// Returns the cause of a failure, if the code of the outcome does not show it.
+    #[must_use]
+    pub fn cause(&self) -> Option<CheckCause> {
+        let has_no_role = self
+            .role
+            .as_ref()
+            .is_some_and(|report| report.role == Role::Unknown);
+        match self.outcome {
+            Outcome::ConnectFailed => Some(CheckCause::Network),
+            _ if self.only_check_port_refuses() => Some(CheckCause::OnlyCheckPort),
+            Outcome::UnexpectedStatus | Outcome::UnexpectedContent if has_no_role => {
+                Some(CheckCause::NoRole)
+            }
+            _ => None,
+        }
+    }
+
     /// Returns true if the port for clients has refused the connection.
     #[must_use]
     pub fn service_port_refuses(&self) -> bool {
@@ -286,6 +305,8 @@ pub enum Outcome {
     NotChecked,
     /// The server has rejected the login, or the user lacks a privilege.
     LoginRejected,
+    /// The server demands a password, and the pool has no `login`.
+    LoginRequired,
     /// The server has rejected the check, because it has reached its connection limit.
     TooManyConnections,
 }
@@ -306,7 +327,7 @@ impl Outcome {
             Self::AnswerTimeout => "L7TOUT",
             Self::UnexpectedContent | Self::InvalidAnswer | Self::Closed => "L7RSP",
             Self::NotChecked => NOT_CHECKED,
-            Self::LoginRejected => LOGIN_REJECTED,
+            Self::LoginRejected | Self::LoginRequired => LOGIN_REJECTED,
             Self::TooManyConnections => TOO_MANY_CONNECTIONS,
         }
     }
@@ -320,7 +341,10 @@ impl Outcome {
     /// Returns true if the server runs, but does not admit the check.
     #[must_use]
     pub const fn is_rejection(self) -> bool {
-        matches!(self, Self::LoginRejected | Self::TooManyConnections)
+        matches!(
+            self,
+            Self::LoginRejected | Self::LoginRequired | Self::TooManyConnections
+        )
     }
 
     /// Returns true if the check failed because its time was up.
@@ -352,7 +376,10 @@ impl Outcome {
             | Self::AnswerTimeout
             | Self::InvalidAnswer
             | Self::Closed => Some(Evidence::Failed),
-            Self::NotChecked | Self::LoginRejected | Self::TooManyConnections => None,
+            Self::NotChecked
+            | Self::LoginRejected
+            | Self::LoginRequired
+            | Self::TooManyConnections => None,
         }
     }
 }

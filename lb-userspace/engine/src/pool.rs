@@ -251,6 +251,7 @@ impl Pool {
                     detail: cause
                         .unwrap_or_else(|| format!("no check has finished for {elapsed:.1?}")),
                     role: None,
+                    http_status: None,
                     began: member.last_checked,
                     took: elapsed,
                     service: None,

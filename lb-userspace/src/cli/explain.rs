@@ -57,7 +57,7 @@ fn print(pool: &PoolStatus, server: &ServerStatus, out: &mut dyn Write) -> io::R
     )?;
     for line in &server.why {
         // The text may contain parts of the server's response.
-        writeln!(out, "  {}", printable(line))?;
+        writeln!(out, "  {}", printable(&line.to_string()))?;
     }
     Ok(())
 }

@@ -54,6 +54,12 @@ const N1_CHECK: &str = "/pools/0/servers/0/check";
 const N2_STATE: &str = "/pools/0/servers/1/state";
 const N2_CHECK: &str = "/pools/0/servers/1/check";
 
+fn failed_connection(cause: &str, detail: &str) -> Value {
+    let mut check = check("L4CON", detail);
+    check["cause"] = cause.into();
+    check
+}
+
 fn check(code: &str, detail: &str) -> Value {
     json!({ "code": code, "detail": detail, "took_ms": 2, "ago_ms": 40 })
 }
@@ -86,7 +92,7 @@ fn the_first_line_names_the_cause_and_the_next_step() {
                 &no_leader()[..],
                 &[
                     (N1_STATE, json!("DOWN")),
-                    (N1_CHECK, check("L4CON", check_port)),
+                    (N1_CHECK, failed_connection("only-check-port", check_port)),
                 ],
             ]
             .concat(),

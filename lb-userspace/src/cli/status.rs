@@ -307,6 +307,7 @@ fn describe_check(server: &ServerStatus) -> String {
         detail,
         took_ms,
         ago_ms,
+        ..
     } = check;
     let (took, ago) = (duration(*took_ms), duration(*ago_ms));
     let detail = if detail.is_empty() {

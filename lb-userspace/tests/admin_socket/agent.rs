@@ -302,12 +302,17 @@ fn server(number: u8, state: ServerState, role: Role, check: Option<CheckStatus>
         lagging: false,
         unreachable: None,
         agent: None,
-        why: vec!["checks: UP".into(), "role: it reports \u{7}".into()],
+        why: vec![
+            "checks: UP".to_owned().into(),
+            "role: it reports \u{7}".to_owned().into(),
+        ],
     }
 }
 
 fn check(code: &str, detail: &str) -> Option<CheckStatus> {
     Some(CheckStatus {
+        cause: None,
+        http_status: None,
         code: code.into(),
         detail: detail.into(),
         took_ms: 2,

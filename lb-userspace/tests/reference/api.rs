@@ -12,8 +12,9 @@ use crate::read;
 use crate::source::{doc_text, parse_folder};
 
 /// Types that are strings in JSON.
-const STRINGS: [&str; 9] = [
+const STRINGS: [&str; 10] = [
     "Endpoint",
+    "Explanation",
     "IpAddr",
     "IpNet",
     "PoolName",

@@ -4,13 +4,7 @@ use std::cmp::Reverse;
 use std::collections::BTreeMap;
 
 use super::{Concern, important_concern, join_names, names_in_pool};
-use crate::{CheckStatus, PoolStatus, ServerState, ServerStatus};
-
-/// Part of a check's detail if the answer contains no role.
-pub const NO_ROLE: &str = "reports neither leader nor replica";
-
-/// End of a check's detail if only the port for checks refuses connections.
-pub const ONLY_CHECK_PORT_REFUSES: &str = "accepts connections";
+use crate::{CheckCause, CheckStatus, PoolStatus, ServerState, ServerStatus};
 
 /// How to fix a check that lacks valid credentials.
 const CREDENTIALS_FIX: &str = "The server expects credentials: see `login` of its pool or `headers` \
@@ -75,7 +69,7 @@ impl Failure<'_> {
                  {address}."
             );
         }
-        if check.code == "L4CON" && !check.detail.to_lowercase().contains("refused") {
+        if check.cause == Some(CheckCause::Network) {
             return format!(
                 "Connections to {address} fail in the network: check the routes and the firewalls."
             );
@@ -139,9 +133,7 @@ impl ServerStatus {
     /// Returns true if the port for checks refuses connections, and the service port accepts them.
     pub(super) fn only_check_port_refuses(&self) -> bool {
         let check = self.check.as_ref();
-        check.is_some_and(|check| {
-            check.code == "L4CON" && check.detail.ends_with(ONLY_CHECK_PORT_REFUSES)
-        })
+        check.is_some_and(|check| check.cause == Some(CheckCause::OnlyCheckPort))
     }
 }
 
@@ -152,15 +144,13 @@ fn obstacle(check: &CheckStatus) -> Option<&str> {
 
 /// Returns true if the server rejects the check, because the token is missing or wrong.
 fn lacks_credentials(check: &CheckStatus) -> bool {
-    ["401 ", "403 "]
-        .iter()
-        .any(|status| check.detail.starts_with(status))
+    matches!(check.http_status, Some(401 | 403))
 }
 
 /// Returns true if the answer is normal for a server that knows no leader.
 fn reports_no_role(check: &CheckStatus) -> bool {
-    let is_error_status = check.detail.starts_with(['4', '5']);
-    check.code == "L7STS" || (check.detail.contains(NO_ROLE) && !is_error_status)
+    let is_error_status = check.http_status >= Some(400);
+    check.code == "L7STS" || (check.cause == Some(CheckCause::NoRole) && !is_error_status)
 }
 
 /// Returns how to fix a failed check with this code. `first_code` is the code of the first failed

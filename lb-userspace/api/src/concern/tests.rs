@@ -136,30 +136,26 @@ fn servers_with_the_same_problem_are_one_concern() {
 #[test]
 fn every_check_code_has_its_own_fix() {
     let fixes = [
-        ("L4CON", "connection refused", "No process listens at"),
+        ("L4CON", None, None, "No process listens at"),
         (
             "L4CON",
-            "No route to host (os error 113)",
+            Some("network"),
+            None,
             "check the routes and the firewalls",
         ),
-        ("L4TOUT", "", "There is no answer from"),
-        (
-            "L6RSP",
-            "its certificate expired on 2026-12-20",
-            "Its last check shows",
-        ),
-        ("L6TOUT", "", "does not finish the TLS handshake"),
-        ("L7TOUT", "", "does not answer"),
-        (
-            "L7RSP",
-            "the answer is not HTTP",
-            "send it the same request",
-        ),
-        ("L7RSP", "403 Forbidden at /self", "or `headers`"),
-        ("L7STS", "401 Unauthorized at /self", "or `headers`"),
+        ("L4TOUT", None, None, "There is no answer from"),
+        ("L6RSP", None, None, "Its last check shows"),
+        ("L6TOUT", None, None, "does not finish the TLS handshake"),
+        ("L7TOUT", None, None, "does not answer"),
+        ("L7RSP", None, None, "send it the same request"),
+        ("L7RSP", None, Some(403), "or `headers`"),
+        ("L7STS", None, Some(401), "or `headers`"),
     ];
-    for (code, detail, fix) in fixes {
-        let check = json!({ "code": code, "detail": detail, "took_ms": 1, "ago_ms": 1 });
+    for (code, cause, http_status, fix) in fixes {
+        let check = json!({
+            "code": code, "cause": cause, "http_status": http_status,
+            "detail": "", "took_ms": 1, "ago_ms": 1,
+        });
         let mut servers = vec![server("n1", "DOWN", check)];
         for _ in 0..2 {
             let messages = texts(&status(json!(servers), json!({ "leader": "n9" })));
@@ -198,15 +194,16 @@ fn a_hanging_server_is_not_reported_as_a_network_problem() {
 #[test]
 fn a_server_without_a_majority_is_not_reported_as_broken() {
     let mut servers = json!([server("n1", "DOWN", refused()), server("n2", "DOWN", ok())]);
-    for (code, detail, is_healthy) in [
-        ("L7STS", "503 at /primary, 503 at /replica", true),
-        ("L7STS", "403 at /primary, 403 at /replica", false),
-        ("L7RSP", &format!("200 OK at /self {NO_ROLE}: x"), true),
-        ("L7RSP", &format!("503 at /self {NO_ROLE}: sealed"), false),
-        ("L7RSP", "the answer is not HTTP", false),
+    for (code, http_status, cause, is_healthy) in [
+        ("L7STS", Some(503), Some("no-role"), true),
+        ("L7STS", Some(403), Some("no-role"), false),
+        ("L7RSP", Some(200), Some("no-role"), true),
+        ("L7RSP", Some(503), Some("no-role"), false),
+        ("L7RSP", None, None, false),
     ] {
         servers[1]["check"]["code"] = code.into();
-        servers[1]["check"]["detail"] = detail.into();
+        servers[1]["check"]["http_status"] = http_status.into();
+        servers[1]["check"]["cause"] = cause.into();
         let mut status = status(servers.clone(), json!({}));
         status.pools[0].has_roles = true;
         let expected = "soon: n2 of kv answers, but reports no role. This is normal for \
@@ -214,7 +211,7 @@ fn a_server_without_a_majority_is_not_reported_as_broken() {
         assert_eq!(
             texts(&status).last().unwrap() == expected,
             is_healthy,
-            "{detail}"
+            "{code} {http_status:?}"
         );
         status.pools[0].leader = Some("n3".into());
         assert!(!texts(&status).concat().contains("reports no role"));

@@ -5,7 +5,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use hyper::HeaderMap;
-use lb_api::ONLY_CHECK_PORT_REFUSES;
 use lb_config::{
     CheckKind, Condition, ParsedResponse, Pattern, Pool, RoleCheck, RoleSource, Server,
 };
@@ -57,6 +56,15 @@ pub struct Check {
 /// Result of a check, and its description for operators.
 pub type CheckResult = (Outcome, String);
 
+/// What a check has learned so far. The steps of a check write it instead of returning it, so that
+/// it survives a timeout: the engine must learn at once that a leader has lost its role.
+#[derive(Debug, Default)]
+pub struct Findings {
+    pub role: Option<RoleReport>,
+    /// See [`CheckReport::http_status`].
+    pub http_status: Option<u16>,
+}
+
 impl Check {
     /// Creates the check of `server`. `peer` describes how to connect to its check port.
     pub fn new(server: &Server, peer: Peer, settings: &Arc<CheckSettings>) -> Self {
@@ -88,12 +96,12 @@ impl Check {
     pub async fn run(&self) -> CheckReport {
         let started = Instant::now();
         let deadline = started + self.settings.check.timeout;
-        let mut role = None;
+        let mut found = Findings::default();
         let service_address = self
             .service_address
             .filter(|_| self.settings.check.service_port);
         let (result, mut service) = tokio::join!(
-            self.check_server(deadline, &mut role),
+            self.check_server(deadline, &mut found),
             self.probe_port(service_address, deadline)
         );
         // If only the check port refuses, the server may still accept clients. Probe the service
@@ -132,7 +140,8 @@ impl Check {
         CheckReport {
             outcome,
             detail,
-            role,
+            role: found.role,
+            http_status: found.http_status,
             began: started.into_std(),
             took: started.elapsed(),
             service: service_outcome,
@@ -151,7 +160,7 @@ impl Check {
             match self.connect(service, Purpose::ProbePort, deadline).await {
                 Ok(_) => (
                     Outcome::Connected,
-                    format!("service port {port} {ONLY_CHECK_PORT_REFUSES}"),
+                    format!("service port {port} accepts connections"),
                 ),
                 Err((outcome, detail)) => (outcome, format!("service port {port}: {detail}")),
             },
@@ -177,13 +186,12 @@ impl Check {
         stream.map_err(|result| attribute_delay(result, deadline))
     }
 
-    /// Checks the server at its check port. `role` is set as soon as the server reported it, even
-    /// if a later step fails: the engine must learn at once that a leader has lost its role.
-    async fn check_server(&self, deadline: Instant, role: &mut Option<RoleReport>) -> CheckResult {
+    /// Checks the server at its check port.
+    async fn check_server(&self, deadline: Instant, found: &mut Findings) -> CheckResult {
         let purpose = match &self.settings.check.kind {
             CheckKind::Query { query, expect, .. } => {
                 // Boxed, because this future is large and not every check needs it.
-                return Box::pin(self.check_database(deadline, (query, expect.as_ref()), role))
+                return Box::pin(self.check_database(deadline, (query, expect.as_ref()), found))
                     .await;
             }
             _ if self.settings.check.tls.is_some() => Purpose::Request,
@@ -208,7 +216,7 @@ impl Check {
         };
         let mut answer_start = Vec::new();
         // Boxed, because this future is large and not every check needs it.
-        let exchange = Box::pin(self.run_exchange(stream, deadline, role, &mut answer_start));
+        let exchange = Box::pin(self.run_exchange(stream, deadline, found, &mut answer_start));
         let result = match timeout_at(deadline, exchange).await {
             Ok(Ok(result)) => result,
             Ok(Err(RequestError::Connect(error))) => explain_error(&error),
@@ -250,7 +258,7 @@ impl Check {
         &self,
         stream: Stream,
         deadline: Instant,
-        role: &mut Option<RoleReport>,
+        found: &mut Findings,
         answer_start: &mut Vec<u8>,
     ) -> Result<CheckResult, RequestError> {
         match &self.settings.check.kind {
@@ -258,7 +266,7 @@ impl Check {
                 send,
                 expect: Some(expect),
             } => {
-                self.check_tcp(stream, deadline, (send, expect), role, answer_start)
+                self.check_tcp(stream, deadline, (send, expect), found, answer_start)
                     .await
             }
             CheckKind::Tcp { expect: None, .. } | CheckKind::Query { .. } => {
@@ -268,7 +276,7 @@ impl Check {
             kind @ CheckKind::Http { .. } => {
                 let mut session = Session::new(&self.server, stream, answer_start);
                 let settings = (kind, self.settings.role.as_ref());
-                let result = http_check::run(settings, &mut session, role).await;
+                let result = http_check::run(settings, &mut session, found).await;
                 session.end();
                 result
             }
@@ -281,7 +289,7 @@ impl Check {
         mut stream: Stream,
         deadline: Instant,
         (send, expect): (&[u8], &Pattern),
-        role: &mut Option<RoleReport>,
+        found: &mut Findings,
         answer_start: &mut Vec<u8>,
     ) -> Result<CheckResult, RequestError> {
         let exchange =
@@ -310,7 +318,7 @@ impl Check {
                 return failed(&why);
             }
         }
-        Ok(self.find_role(&ParsedResponse::parse(answer_start), role))
+        Ok(self.find_role(&ParsedResponse::parse(answer_start), found))
     }
 
     /// Runs the queries and checks their result.
@@ -318,7 +326,7 @@ impl Check {
         &self,
         deadline: Instant,
         (queries, expect): (&[String], Option<&Condition>),
-        role: &mut Option<RoleReport>,
+        found: &mut Findings,
     ) -> CheckResult {
         let Some(database) = &self.database else {
             return (Outcome::NotChecked, String::new());
@@ -334,7 +342,7 @@ impl Check {
             bytes: text.as_bytes(),
             json,
         };
-        let mut result = self.find_role(&answer, role);
+        let mut result = self.find_role(&answer, found);
         if let Some(expect) = expect.filter(|expect| !expect.matches(&answer)) {
             let found = role_report::describe_missing_role(&self.server, (expect, expect), &answer);
             result = (
@@ -349,7 +357,7 @@ impl Check {
     }
 
     /// Determines the role by the answer to the check, if the pool has roles.
-    fn find_role(&self, answer: &ParsedResponse<'_>, role: &mut Option<RoleReport>) -> CheckResult {
+    fn find_role(&self, answer: &ParsedResponse<'_>, found: &mut Findings) -> CheckResult {
         let Some(
             check @ RoleCheck {
                 source:
@@ -371,7 +379,7 @@ impl Check {
             &headers,
             answer,
         );
-        *role = Some(report);
+        found.role = Some(report);
         result
     }
 }

@@ -10,7 +10,7 @@ use lb_config::{
 use lb_engine::{Outcome, Role, RoleReport};
 use serde_json::Value as Json;
 
-use super::check::CheckResult;
+use super::check::{CheckResult, Findings};
 use super::http::{BODY_MAX, Request, RequestError, Response, Session};
 use super::peer::Peer;
 use super::role_report;
@@ -19,7 +19,7 @@ use super::role_report;
 pub async fn run(
     (kind, role_check): (&CheckKind, Option<&RoleCheck>),
     session: &mut Session<'_>,
-    role: &mut Option<RoleReport>,
+    found: &mut Findings,
 ) -> Result<CheckResult, RequestError> {
     let mut result = (Outcome::Answered, String::new());
     if let CheckKind::Http {
@@ -40,23 +40,29 @@ pub async fn run(
             ..Request::get(path)
         };
         let expected = (expect_body.as_ref(), json.as_ref());
-        result = check_page(session, request, expect_status, expected).await?;
+        let answer = session.send(request).await?;
+        result = check_page(session.peer(), path, &answer, expect_status, expected);
+        found.http_status = (!result.0.passed()).then_some(answer.status.as_u16());
     }
     let Some(check) = role_check else {
         return Ok(result);
     };
     let (outcome, detail) = match &check.source {
         RoleSource::Paths { leader, replica } => {
-            find_role_by_path(session, check, (leader, replica), role).await?
+            find_role_by_path(session, check, (leader, replica), found).await?
         }
         RoleSource::Answer {
             page: Some(page),
             leader,
             replica,
-        } => find_role_by_answer(session, check, page, (leader, replica), role).await?,
+        } => find_role_by_answer(session, check, page, (leader, replica), found).await?,
         RoleSource::Answer { page: None, .. } => return Ok(result),
     };
-    if let Some(report) = role.as_mut().filter(|report| report.role == Role::Replica) {
+    if let Some(report) = found
+        .role
+        .as_mut()
+        .filter(|report| report.role == Role::Replica)
+    {
         add_passed_pages(session, check, report).await?;
     }
     // The role is requested even if the request to the check path failed, because the engine
@@ -68,24 +74,23 @@ pub async fn run(
     })
 }
 
-async fn check_page(
-    session: &mut Session<'_>,
-    request: Request<'_>,
+fn check_page(
+    peer: &Peer,
+    path: &str,
+    answer: &Response,
     expected_status: &[StatusRange],
     (expected_body, expected_json): (Option<&Pattern>, Option<&JsonTest>),
-) -> Result<CheckResult, RequestError> {
-    let peer = session.peer();
-    let answer = session.send(request).await?;
-    let status_text = describe_status(peer, request.path, &answer);
+) -> CheckResult {
+    let status_text = describe_status(peer, path, answer);
     let status = answer.status.as_u16();
     if !expected_status.iter().any(|range| range.contains(status)) {
-        return Ok((Outcome::UnexpectedStatus, status_text));
+        return (Outcome::UnexpectedStatus, status_text);
     }
     let failed = |what: String| {
-        Ok((
+        (
             Outcome::UnexpectedContent,
             format!("{status_text}, but {what}"),
-        ))
+        )
     };
     let truncation_note = match answer.truncated {
         true => format!(" in its first {BODY_MAX} bytes"),
@@ -115,7 +120,7 @@ async fn check_page(
             Ok(_) => {}
         }
     }
-    Ok((Outcome::Answered, status_text))
+    (Outcome::Answered, status_text)
 }
 
 /// Determines the role by requesting the leader's path and then the replica's path. The server has
@@ -124,10 +129,10 @@ async fn find_role_by_path(
     session: &mut Session<'_>,
     check: &RoleCheck,
     (leader, replica): (&RolePage, &RolePage),
-    role: &mut Option<RoleReport>,
+    found: &mut Findings,
 ) -> Result<CheckResult, RequestError> {
     let peer = session.peer();
-    let mut failure_details = Vec::new();
+    let (mut failure_details, mut first_status) = (Vec::new(), None);
     for (page, page_role) in [(leader, Role::Leader), (replica, Role::Replica)] {
         let RolePage {
             path,
@@ -146,7 +151,7 @@ async fn find_role_by_path(
             required_condition.filter(|condition| !condition.matches(&answer_content));
         let has_role = answer.status == StatusCode::OK && unmet_condition.is_none();
         let reported_role = if has_role { page_role } else { Role::Unknown };
-        *role = Some(role_report::parse(
+        found.role = Some(role_report::parse(
             peer,
             check,
             reported_role,
@@ -157,6 +162,7 @@ async fn find_role_by_path(
         if has_role {
             return Ok((Outcome::Answered, status_text));
         }
+        first_status.get_or_insert(answer.status.as_u16());
         failure_details.push(match unmet_condition {
             Some(condition) => format!(
                 "{status_text}, but {}",
@@ -165,6 +171,7 @@ async fn find_role_by_path(
             None => status_text,
         });
     }
+    found.http_status = found.http_status.or(first_status);
     Ok((Outcome::UnexpectedStatus, failure_details.join(", ")))
 }
 
@@ -174,7 +181,7 @@ async fn find_role_by_answer(
     check: &RoleCheck,
     page: &RoleRequest,
     conditions: (&Condition, &Condition),
-    role: &mut Option<RoleReport>,
+    found: &mut Findings,
 ) -> Result<CheckResult, RequestError> {
     let peer = session.peer();
     let answer = session.send(Request::configured(page)).await?;
@@ -190,7 +197,10 @@ async fn find_role_by_answer(
         &answer.headers,
         &answer_content,
     );
-    *role = Some(report);
+    found.role = Some(report);
+    if !result.0.passed() {
+        found.http_status.get_or_insert(answer.status.as_u16());
+    }
     Ok(result)
 }
 

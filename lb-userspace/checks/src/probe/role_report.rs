@@ -5,7 +5,6 @@
 //! `X-Raft-Leader` and `X-Raft-Lag`. All of them are optional.
 
 use hyper::HeaderMap;
-use lb_api::NO_ROLE;
 use lb_config::{Condition, Extractor, ParsedResponse, ReplicaTest, RoleCheck};
 use lb_engine::{Outcome, Role, RoleReport};
 use serde_json::Value;
@@ -148,7 +147,7 @@ pub fn evaluate(
         Role::Leader | Role::Replica => (Outcome::Answered, format!("{role} by {name}")),
         Role::Unknown => {
             let missing_role = describe_missing_role(peer, conditions, answer);
-            let detail = format!("{name} {NO_ROLE}: {missing_role}");
+            let detail = format!("{name} reports neither leader nor replica: {missing_role}");
             (Outcome::UnexpectedContent, detail)
         }
     };

@@ -3,6 +3,7 @@
 use std::net::SocketAddr;
 use std::time::Instant;
 
+use lb_api::Explanation;
 use lb_config::{Algorithm, Route, Service};
 
 use crate::agent::Agent;
@@ -50,12 +51,13 @@ impl<'a> Explainer<'a> {
 
     /// Returns the explanation for the server with this index, one sentence per item: first its own
     /// state, then each service.
-    pub fn explain(&self, index: usize, member: &Member) -> Vec<String> {
+    pub fn explain(&self, index: usize, member: &Member) -> Vec<Explanation> {
         let mut reasons = explain_server(self.agent, self.pool, member, self.now);
         if let Some(candidate) = self.candidates.get(index) {
             let services = self.services.iter();
             let service_reasons = services.map(|(service, serving)| {
-                explain_service(self.agent, service, serving, (member, candidate))
+                let text = explain_service(self.agent, service, serving, (member, candidate));
+                Explanation::Service(service.name.clone(), text)
             });
             reasons.extend(service_reasons);
         }
@@ -64,7 +66,7 @@ impl<'a> Explainer<'a> {
 }
 
 /// Explains the state of the server itself.
-fn explain_server(agent: &Agent, pool: &Pool, member: &Member, now: Instant) -> Vec<String> {
+fn explain_server(agent: &Agent, pool: &Pool, member: &Member, now: Instant) -> Vec<Explanation> {
     let mut reasons = Vec::new();
     if let Some(host) = &member.server.host {
         let (address, answer) = (member.server.address, agent.lookups.describe(host, now));
@@ -82,13 +84,14 @@ fn explain_server(agent: &Agent, pool: &Pool, member: &Member, now: Instant) -> 
         }
     }
     reasons.push(health(pool, member));
+    let mut reasons: Vec<_> = reasons.into_iter().map(Explanation::Other).collect();
     let describe_check = |which: &str, (report, at): &(CheckReport, Instant)| {
         let detail = match &report.detail[..] {
             "" => String::new(),
             detail => format!(": {detail}"),
         };
         let (code, ago) = (report.outcome.code(), now.saturating_duration_since(*at));
-        format!("{which}: {code}{detail}, {ago:.1?} ago")
+        Explanation::Check(format!("{which}: {code}{detail}, {ago:.1?} ago"))
     };
     reasons.extend(
         member
@@ -98,7 +101,17 @@ fn explain_server(agent: &Agent, pool: &Pool, member: &Member, now: Instant) -> 
     );
     let first = member.first_failure();
     reasons.extend(first.map(|first| describe_check("first failed check", first)));
-    reasons.extend(role(pool, member));
+    reasons.extend(
+        explain_usability(pool, member, now)
+            .into_iter()
+            .map(Explanation::Other),
+    );
+    reasons
+}
+
+/// Explains what decides about the use of the server, apart from its health.
+fn explain_usability(pool: &Pool, member: &Member, now: Instant) -> Vec<String> {
+    let mut reasons = Vec::from_iter(role(pool, member));
     reasons.extend(pool.why_ignored(member));
     if member.server.agent_address.is_some() {
         reasons.push(match &member.agent_check_error {
@@ -200,10 +213,9 @@ fn explain_service(
     serving: &[SocketAddr],
     (member, candidate): (&Member, &RouteCandidate),
 ) -> String {
-    let name = &service.name;
     let has_servers = !serving.is_empty();
     if serving.binary_search(&candidate.server).is_ok() {
-        return format!("service {name}: gets new connections");
+        return "gets new connections".to_owned();
     }
     let reason = match (candidate.usability, service.route) {
         _ if service.pause.is_some() => "the service is paused",
@@ -244,5 +256,5 @@ fn explain_service(
         Some(why) => format!("; unreachable: {why}"),
         None => String::new(),
     };
-    format!("service {name}: gets no new connections: {reason}{unreachable}")
+    format!("gets no new connections: {reason}{unreachable}")
 }

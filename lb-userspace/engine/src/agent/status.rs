@@ -4,8 +4,8 @@ use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
 use lb_api::{
-    CheckStatus, DrainingStatus, PoolStatus, Role, ServerState, ServerStatus, ServiceState,
-    ServiceStatus, Status, TargetStatus,
+    CheckCause, CheckStatus, DrainingStatus, PoolStatus, Role, ServerState, ServerStatus,
+    ServiceState, ServiceStatus, Status, TargetStatus,
 };
 use lb_config::{Host, HostServers, PoolName, Service};
 
@@ -193,10 +193,12 @@ impl Agent {
                     .then(|| CheckStatus {
                         code: Outcome::ConnectFailed.code().to_owned(),
                         detail: problem.clone(),
+                        cause: Some(CheckCause::Network),
+                        http_status: None,
                         took_ms: 0,
                         ago_ms: 0,
                     }),
-                why: vec![format!("address: {problem}")],
+                why: vec![format!("address: {problem}").into()],
                 unreachable: Some(problem),
                 ..server_status(&member, now)
             }
@@ -254,6 +256,8 @@ fn server_status(member: &Member, now: Instant) -> ServerStatus {
     let check = |(report, at): &(CheckReport, Instant)| CheckStatus {
         code: report.outcome.code().to_owned(),
         detail: report.detail.clone(),
+        cause: report.cause(),
+        http_status: report.http_status,
         took_ms: milliseconds(report.took),
         ago_ms: ago(*at),
     };

@@ -223,6 +223,7 @@ pub fn checked(now: Instant, number: u8, response: Response) -> Event {
             outcome,
             detail: String::new(),
             role,
+            http_status: None,
             began: now - CHECK_DURATION,
             took: CHECK_DURATION,
             service: match response {

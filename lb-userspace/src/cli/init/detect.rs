@@ -336,7 +336,7 @@ async fn identify(
     }
     // Servers answer a request without TLS with status 400.
     let has_answered =
-        |found: &Found| found.report.role.is_some() && !found.report.detail.starts_with("400 ");
+        |found: &Found| found.report.role.is_some() && found.report.http_status != Some(400);
     match failures.iter().position(has_answered) {
         Some(index) if is_named => Ok(failures.swap_remove(index)),
         index => Err(failures.swap_remove(index.unwrap_or(0)).report.detail),
@@ -345,10 +345,10 @@ async fn identify(
 
 /// Returns true if the server wants another login.
 pub(super) fn needs_login(report: &CheckReport) -> bool {
-    report.outcome == Outcome::LoginRejected
-        || ["401 ", "403 "]
-            .iter()
-            .any(|status| report.detail.starts_with(status))
+    matches!(
+        report.outcome,
+        Outcome::LoginRejected | Outcome::LoginRequired
+    ) || matches!(report.http_status, Some(401 | 403))
 }
 
 /// Checks the server as the agent would, and finds the other members.

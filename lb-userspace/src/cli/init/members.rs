@@ -4,7 +4,7 @@ use std::net::{IpAddr, SocketAddr};
 
 use futures_util::future::join_all;
 use lb_config::{Endpoint, MEMBERS_MAX, MemberSearch, Regex};
-use lb_engine::{CheckReport, Role};
+use lb_engine::{CheckReport, Outcome, Role};
 use lb_host::network::resolver::SystemResolver;
 use toml::{Table, toml};
 
@@ -102,7 +102,7 @@ pub(super) fn summarize(report: &CheckReport) -> String {
     match report.role.as_ref().map(|role| role.role) {
         Some(role @ (Role::Leader | Role::Replica)) => role.to_string(),
         _ if report.outcome.passed() => "healthy".to_owned(),
-        _ if needs_login(report) && !report.detail.contains("rejected") => {
+        _ if needs_login(report) && report.outcome != Outcome::LoginRejected => {
             "it needs a login".to_owned()
         }
         _ => report.detail.clone(),

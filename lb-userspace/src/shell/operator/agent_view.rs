@@ -156,7 +156,9 @@ impl AgentView {
             let pools = status.pools.iter_mut().filter(|found| found.name == *pool);
             let servers = pools.flat_map(|found| &mut found.servers);
             for found in servers.filter(|found| found.name == *server) {
-                found.why.insert(0, format!("override: {server_override}"));
+                found
+                    .why
+                    .insert(0, format!("override: {server_override}").into());
             }
         }
         status

@@ -71,11 +71,14 @@ impl Error {
                 "password rejected ({}); correct the user or the password in `login`",
                 quote(&text)
             )),
-            Self::Password(text) => rejected(format!(
-                "password required ({}); add login = {{ user = \"lb\", password_file = \"FILE\" }} \
+            Self::Password(text) => (
+                Outcome::LoginRequired,
+                format!(
+                    "password required ({}); add login = {{ user = \"lb\", password_file = \"FILE\" }} \
                  to the pool",
-                quote(&text)
-            )),
+                    quote(&text)
+                ),
+            ),
             Self::Login(text, fix) => rejected(format!("login rejected ({}); {fix}", quote(&text))),
             Self::Denied(text) => rejected(format!(
                 "privilege missing ({}); grant it to the user in `login`",

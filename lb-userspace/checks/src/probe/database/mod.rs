@@ -93,9 +93,10 @@ impl Backoff {
 const fn login_pauses(outcome: Outcome) -> (Duration, Duration) {
     match outcome {
         // Only an operator can end these.
-        Outcome::LoginRejected | Outcome::TlsFailed | Outcome::InvalidAnswer => {
-            (Duration::from_secs(1), Duration::from_secs(30))
-        }
+        Outcome::LoginRejected
+        | Outcome::LoginRequired
+        | Outcome::TlsFailed
+        | Outcome::InvalidAnswer => (Duration::from_secs(1), Duration::from_secs(30)),
         Outcome::TooManyConnections => (Duration::from_secs(1), Duration::from_secs(10)),
         // The server is starting or stopping, and may be the next leader.
         _ => (Duration::from_millis(50), Duration::from_secs(1)),

@@ -323,6 +323,8 @@ async fn the_first_path_with_status_200_decides_the_role() {
             "L7STS",
             "503 Service Unavailable at /primary, 503",
         );
+        assert_eq!(report.http_status, Some(503));
+        assert_eq!(report.cause(), Some(lb_api::CheckCause::NoRole));
         assert_eq!(
             report.role,
             role_report(Role::Unknown, Some(8), None, Some("3"))

@@ -43,7 +43,7 @@ fn states(test_agent: &TestAgent) -> [ServerState; 3] {
 
 fn explain(test_agent: &TestAgent, number: usize) -> String {
     let status = test_agent.agent.status(test_agent.now);
-    status.pools[0].servers[number - 1].why.join("\n")
+    explanations(&status.pools[0].servers[number - 1]).join("\n")
 }
 
 #[test]

@@ -356,7 +356,7 @@ fn the_last_answer_stays_valid_while_dns_fails() {
     assert_eq!(unresolved(&vip), []);
     assert_eq!(host_test.test_agent.writer(), Some(1));
     let status = host_test.test_agent.agent.status(host_test.test_agent.now);
-    let reason = &status.pools[0].servers[0].why[0];
+    let reason = &explanations(&status.pools[0].servers[0])[0];
     assert!(
         reason.contains("db.example:8081 is 10.0.0.11:8081"),
         "{reason}"

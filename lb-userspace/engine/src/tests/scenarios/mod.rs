@@ -133,6 +133,10 @@ impl TestAgent {
     }
 }
 
+fn explanations(server: &lb_api::ServerStatus) -> Vec<String> {
+    server.why.iter().map(ToString::to_string).collect()
+}
+
 fn ops(actions: &[Action]) -> Vec<Op> {
     let plans = actions.iter().filter_map(|action| match action {
         Action::Apply(ops) => Some(ops.clone()),

@@ -56,7 +56,7 @@ fn new_connections_wait_and_open_ones_continue_until_the_timeout() {
     let write = &status.services[1];
     assert_eq!(write.state, ServiceState::Paused);
     assert_eq!(write.resumes_in_ms, Some(3000));
-    let why = &status.pools[0].servers[0].why;
+    let why = &explanations(&status.pools[0].servers[0]);
     let expected = "service write: gets no new connections: the service is paused";
     assert!(why.iter().any(|why| why == expected), "{why:?}");
 

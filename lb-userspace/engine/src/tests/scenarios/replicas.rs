@@ -63,9 +63,7 @@ fn a_service_only_uses_the_replicas_that_pass_its_test() {
         (test_agent.targets(SYNC), test_agent.targets(READ)),
         (vec![3], vec![2, 3])
     );
-    let why = test_agent.agent.status(test_agent.now).pools[0].servers[1]
-        .why
-        .join("\n");
+    let why = explanations(&test_agent.agent.status(test_agent.now).pools[0].servers[1]).join("\n");
     assert!(
         why.contains("sync: gets no new connections: it does not pass"),
         "{why}"

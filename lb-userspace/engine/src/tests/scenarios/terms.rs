@@ -81,7 +81,7 @@ fn lb_accept_restarts_the_terms() {
         "only if the cluster was reinitialized, for example by pg_upgrade: lb accept kv/n1";
     assert!(problem.contains(command), "{problem}");
     let status = test_agent.agent.status(test_agent.now);
-    let reasons = status.pools[0].servers[0].why.join("\n");
+    let reasons = explanations(&status.pools[0].servers[0]).join("\n");
     assert!(reasons.contains(command), "{reasons}");
 
     assert_eq!(accept(&mut test_agent, 1), Ok(Some(1)));

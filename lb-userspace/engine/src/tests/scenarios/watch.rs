@@ -179,7 +179,7 @@ fn a_watch_that_cannot_connect_changes_nothing() {
     assert_eq!(test_agent.handle(disconnected_event()), []);
     assert_eq!(test_agent.writer(), Some(1));
     let status = test_agent.agent.status(test_agent.now);
-    let reasons = status.pools[0].servers[0].why.join("\n");
+    let reasons = explanations(&status.pools[0].servers[0]).join("\n");
     assert!(
         reasons.contains("watch: disconnected, retrying: no message for 3s"),
         "{reasons}"

@@ -3,8 +3,8 @@
 use std::net::SocketAddr;
 
 use lb_api::{
-    PoolStatus, ServerState, ServerStatus, ServiceState, ServiceStatus, Status, TableStats, Trace,
-    TraceClient, TraceOutcome, TraceServer, TraceShare, TraceStep,
+    Explanation, PoolStatus, ServerState, ServerStatus, ServiceState, ServiceStatus, Status,
+    TableStats, Trace, TraceClient, TraceOutcome, TraceServer, TraceShare, TraceStep,
 };
 use lb_common::tables::service::{Algorithm, Options, Rule};
 use lb_common::tables::target::Mode;
@@ -263,7 +263,6 @@ impl ServiceView<'_> {
             .problem
             .iter()
             .map(|problem| step("pool", problem.clone()));
-        let prefix = format!("service {}: ", service.name);
         let servers = pool.servers.iter().map(|server| {
             if let (ServerState::Down, Some(check)) = (server.state, &server.check) {
                 let first = server.first_failure.as_ref();
@@ -273,7 +272,10 @@ impl ServiceView<'_> {
                 return step("server", found);
             }
             let mut why = server.why.iter();
-            let why = why.find_map(|why| why.strip_prefix(&prefix));
+            let why = why.find_map(|why| match why {
+                Explanation::Service(name, text) if *name == service.name => Some(text.as_str()),
+                _ => None,
+            });
             let why = why.unwrap_or("is not in the service");
             step(
                 "server",

@@ -10,8 +10,8 @@ use std::sync::{Arc, LazyLock};
 use std::time::{Duration, Instant};
 
 use lb_api::{
-    AgentEvent, CheckStatus, EventFilter, PoolStatus, ServerState, ServerStatus, ServiceState,
-    Stats, Status, TargetStats, VerdictStats,
+    AgentEvent, CheckStatus, EventFilter, Explanation, PoolStatus, ServerState, ServerStatus,
+    ServiceState, Stats, Status, TargetStats, VerdictStats,
 };
 use lb_config::{PoolName, ServerName, ServiceName};
 use serde::Serialize;
@@ -376,9 +376,10 @@ fn server_fact(
         server.state == ServerState::Up && server.unreachable.is_none() && !server.lagging;
     // Omit the sentences about checks from `why`. They contain ages, which change all the time, and
     // the checks have their own fields.
-    let checks = ["last check: ", "first failed check: "];
-    let is_check = |why: &String| checks.iter().any(|check| why.starts_with(check));
-    let why = server.why.iter().filter(|why| !is_check(why));
+    let why = server
+        .why
+        .iter()
+        .filter(|why| !matches!(why, Explanation::Check(_)));
     json!({
         "name": server.name, "pool": pool.name, "address": server.address,
         "weight": server.weight, "state": server.state, "since": at(server.since_ms),
@@ -415,7 +416,7 @@ mod tests {
                 "name": "n1", "address": "10.0.0.1:80", "check_address": "10.0.0.1:80",
                 "state": state, "role": "unknown", "term": null, "since_ms": 5000,
                 "check": { "code": "L7OK", "detail": "<b>", "took_ms": 700, "ago_ms": connections },
-                "why": ["checks: UP", format!("last check: {connections} ms ago")],
+                "why": ["checks: UP"],
             }] }],
         });
         let stats = json!({
@@ -427,8 +428,11 @@ mod tests {
             }],
             "table": { "flows": 0, "flows_max": 9, "pending_max": 9 },
         });
+        let mut status: Status = serde_json::from_value(status).unwrap();
+        let last_check = Explanation::Check(format!("last check: {connections} ms ago"));
+        status.pools[0].servers[0].why.push(last_check);
         Snapshot {
-            status: Arc::new(serde_json::from_value(status).unwrap()),
+            status: Arc::new(status),
             stats: Arc::new(serde_json::from_value(stats).unwrap()),
         }
     }
