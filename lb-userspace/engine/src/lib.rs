@@ -11,6 +11,7 @@
 //! - `pool`: all servers of a pool, and which of them a service may use
 //! - `tables`: the desired contents of the kernel's tables, and the steps to get there
 //! - `queue`: connections that wait for a server
+//! - `retry`: connections of the proxy that a server has not accepted
 //! - `agent`: connects all of these; also drains, reloads, DNS lookups and the status
 //! - `action`: output, for example a plan or a log message
 
@@ -20,6 +21,7 @@ pub mod event;
 mod leader;
 mod pool;
 pub mod queue;
+pub mod retry;
 pub mod server;
 pub mod tables;
 #[cfg(test)]

@@ -10,6 +10,7 @@ use lb_common::tables::log::EndKind;
 use lb_common::tables::tried::TriedServers;
 use lb_common::tables::verdict::Reason;
 use lb_common::wire::proxy_header::{self, Header, ParseError};
+use lb_engine::retry::{CONNECT_TIMEOUT, FailedAttempt, NextStep};
 use lb_engine::{ClientFailure, Event};
 use lb_kernel::flows::ConnectionState;
 use tokio::net::TcpStream;
@@ -30,10 +31,6 @@ const HEADER_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Time that a server has to answer before another one is tried, as for a client's own next SYN.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(1);
-
-/// The proxy gives up a server that does not answer after this time. The client cannot, because its
-/// own `connect()` has succeeded.
-const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// A connection of a client.
 pub(super) struct Connection {
@@ -219,32 +216,22 @@ impl Connection {
                 Err(failure) => failure,
             };
             let queue_timeout = shared.service(request.listen).queue_timeout;
-            let may_wait = || Duration::from_micros(now_us() - self.accepted_us) < queue_timeout;
-            let (may_retry, can_wait) = match reason {
-                Reason::CutOff => (true, lease.has_queue),
-                Reason::BackendRefused => (tried.earlier.count() < lease.retries, lease.has_queue),
-                Reason::SynUnanswered => (false, lease.has_queue && may_wait()),
-                _ => (false, false),
+            let attempt = FailedAttempt {
+                reason,
+                has_retries: tried.earlier.count() < lease.retries,
+                queue_timeout: lease.has_queue.then_some(queue_timeout),
+                age: Duration::from_micros(now_us() - self.accepted_us),
             };
             // Release the target first, so that the connection does not count twice against limits.
             let last = lease.assignment.clone();
             drop(lease);
-            let result = may_retry.then(|| policy.admit(&request, &tried));
-            let reason = match (reason, &result) {
-                // It has not failed at a server, but has lost its server.
-                (Reason::CutOff, Some(Err(refusal))) => refusal.reason,
-                // The connection log has no entry for a timeout of the server.
-                (Reason::SynUnanswered, _) => Reason::BackendRefused,
-                _ => reason,
-            };
-            next = match result {
-                Some(Ok(lease)) => {
+            next = match attempt.next_step(|| policy.admit(&request, &tried)) {
+                NextStep::Retry(lease) => {
                     policy.count(last.service, Reason::Redispatched);
                     Ok(lease)
                 }
-                Some(Err(refusal)) if refusal.can_wait => Err(reason),
-                None if can_wait => Err(reason),
-                _ => {
+                NextStep::Wait(reason) => Err(reason),
+                NextStep::GiveUp(reason) => {
                     policy.count(last.service, reason);
                     let server = Some(last);
                     return Err(Failure { reason, server });

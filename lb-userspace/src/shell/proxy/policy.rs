@@ -26,6 +26,7 @@ use lb_common::wire::addr::{Ipv4, Ipv6, Port};
 use lb_common::wire::frame::Segment;
 use lb_config::Mode;
 use lb_engine::KernelTables;
+use lb_engine::retry::Refusal;
 use lb_kernel::clock;
 use lb_kernel::counters::{Counts, at_index};
 use lb_kernel::sockets::ProxyHook;
@@ -68,14 +69,6 @@ impl Request {
             ..Segment::default()
         }
     }
-}
-
-/// Why a connection gets no server.
-#[derive(Clone, Copy, Debug)]
-pub(super) struct Refusal {
-    pub(super) reason: Reason,
-    /// True if the connection should join the queue of its service.
-    pub(super) can_wait: bool,
 }
 
 /// The target of a connection.

@@ -9,12 +9,13 @@ use std::time::{Duration, Instant};
 use lb_common::tables::tried::TriedServers;
 use lb_common::tables::verdict::Reason;
 use lb_engine::queue::{Attempt, Connection, Stage};
+use lb_engine::retry::Refusal;
 use lb_kernel::queue::QueueReader;
 use lb_kernel::tables::mapped_address;
 use parking_lot::Mutex;
 use tokio::sync::{mpsc, oneshot};
 
-use super::policy::{Lease, Policy, Refusal, Request};
+use super::policy::{Lease, Policy, Request};
 
 /// A server that has refused a connection is tried again after this time.
 const RETRY_INTERVAL: Duration = Duration::from_millis(900);
