@@ -197,7 +197,17 @@ const LAYERS: [(&str, &[&str]); 6] = [
     (
         "lb-userspace/engine/src/",
         &[
-            "server", "event", "leader", "tables", "queue", "action", "pool", "agent",
+            "server",
+            "event",
+            "leader",
+            "tables",
+            "queue",
+            "action",
+            "pool",
+            "layers",
+            "agent",
+            "coordination",
+            "balancer",
         ],
     ),
     (

@@ -9,7 +9,7 @@ use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
 use lb_api::{ServerState, ServiceState};
-use lb_config::{Host, Member, PoolName, ResolvedAddresses, ServerName, ServiceName};
+use lb_config::{Host, PoolName, ResolvedAddresses, ServerName, ServiceName};
 
 use crate::queue::Wait;
 use crate::tables::installed::Op;
@@ -42,25 +42,10 @@ pub enum Action {
         /// The server.
         server: ServerName,
     },
-    /// Replace the servers of a pool with the members of the cluster.
-    SetMembers {
-        /// The pool.
-        pool: PoolName,
-        /// All members.
-        members: Vec<Member>,
-    },
     /// Look up a host name in DNS.
     ResolveHost {
         /// The host name.
         host: Host,
-    },
-    /// Store the new addresses of a host name.
-    SetHostAddresses {
-        /// The host name.
-        host: Host,
-        /// All addresses of the host name. Each address keeps its index, because the name of its
-        /// server is derived from the index.
-        addresses: ResolvedAddresses,
     },
     /// Add the wanted VIPs to the network interface, and keep or remove the VIPs that are no longer
     /// configured.

@@ -39,6 +39,7 @@ use crate::agent::invariants::BeforeEvent;
 use crate::agent::links::DownLink;
 use crate::agent::lookups::Lookups;
 use crate::event::{CheckReport, ClientFailure, Event, NextHop, Role};
+use crate::layers::Discovered;
 use crate::leader::Leader;
 use crate::pool::Pool;
 use crate::server::stalls::Stalls;
@@ -108,6 +109,8 @@ pub struct Agent {
     pub(crate) lookups: Lookups,
     /// The VIPs in the last [`Action::SetVips`].
     pub(crate) last_vips: Option<NicVips>,
+    /// Servers that are not in the configuration yet, or no longer belong to it.
+    pub(crate) discovered: Vec<Discovered>,
     stalls: Stalls,
     first_servers: FirstServers,
 }
@@ -144,6 +147,7 @@ impl Agent {
             without_room: Vec::new(),
             lookups: Lookups::default(),
             last_vips: None,
+            discovered: Vec::new(),
             started: now,
             stalls: Stalls::new(now),
             first_servers: FirstServers::default(),
@@ -305,9 +309,9 @@ impl Agent {
         });
         match changed_report {
             Some(changed_report) => {
-                let mut actions =
+                let actions =
                     self.update_pool(pool, |pool| pool.record_check(now, server, changed_report));
-                actions.extend(self.remove_missing_servers(pool, server));
+                self.discover_addresses(self.remove_missing_servers(pool, server));
                 actions
             }
             None => Vec::new(),

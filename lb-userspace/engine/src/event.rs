@@ -11,7 +11,7 @@ pub use lb_api::Role;
 use lb_api::{CheckCause, LOGIN_REJECTED, NOT_CHECKED, TOO_MANY_CONNECTIONS};
 use lb_common::tables::target::{Hop, TargetId};
 use lb_common::wire::addr::Mac;
-use lb_config::{Config, Host, Member, Mode, PoolName, ReplicaTest, ServerName};
+use lb_config::{Config, Host, Member, Mode, PoolName, ReplicaTest, ServerKey, ServerName};
 
 pub use crate::server::agent_check::AgentReport;
 use crate::server::health::Evidence;
@@ -93,14 +93,27 @@ pub enum Event {
         /// The answer, or why there is none.
         report: Result<Answer, LookupFailure>,
     },
-    /// The configuration has changed. The `shell` already checks the new servers and resolves the
-    /// routes to them.
+    /// The configuration has changed. Only [`Balancer`](crate::Balancer) sends this event.
     Configured {
         /// The whole new configuration.
         config: Box<Config>,
     },
     /// Sent every [`TICK`](crate::TICK), for timeouts.
     Tick,
+}
+
+impl Event {
+    /// Returns the server that has caused the event by its answer, or by the lack of one.
+    #[must_use]
+    pub fn server(&self) -> Option<ServerKey> {
+        match self {
+            Self::Checked { pool, server, .. }
+            | Self::Watched { pool, server, .. }
+            | Self::AgentChecked { pool, server, .. }
+            | Self::MembersListed { pool, server, .. } => Some((pool.clone(), server.clone())),
+            _ => None,
+        }
+    }
 }
 
 /// Answer to a DNS lookup.

@@ -1,9 +1,9 @@
 //! Decisions of the agent, without any IO. The IO is in the `shell` of `lb-userspace`, which sends the
 //! events and executes the actions.
 //!
-//! [`Agent`] handles one [`Event`] at a time and returns [`Action`]s. It has no clock, sockets, BPF
-//! maps, log or random numbers: the time is an argument, and the same events always result in the
-//! same actions. The modules, in the order from input to output:
+//! [`Balancer`] takes events, requests and the notices of other balancers, and returns actions. It
+//! has no clock, files, sockets, BPF maps, log or random numbers: the time is an argument, and the
+//! same input always results in the same actions. The modules, in the order from input to output:
 //!
 //! - `event`: input, for example the result of a health check
 //! - `server`: the health of one server
@@ -12,12 +12,18 @@
 //! - `tables`: the desired contents of the kernel's tables, and the steps to get there
 //! - `queue`: connections that wait for a server
 //! - `retry`: connections of the proxy that a server has not accepted
-//! - `agent`: connects all of these; also drains, reloads, DNS lookups and the status
+//! - `layers`: the file, the discovered servers and the commands, which make up the configuration
+//! - `agent`: the tables for one configuration; also drains, reloads, DNS lookups and the status
 //! - `action`: output, for example a plan or a log message
+//! - `coordination`: the agreement with the other balancers
+//! - `balancer`: connects all of these, and changes the configuration
 
 pub mod action;
 pub mod agent;
+pub mod balancer;
+pub mod coordination;
 pub mod event;
+pub mod layers;
 mod leader;
 mod pool;
 pub mod queue;
@@ -36,6 +42,7 @@ pub use agent::first_server::{FirstChoice, PeerChoices};
 pub use agent::outlook::Reach;
 pub use agent::replication::{Refusal, TargetDescription};
 pub use agent::status::Summary;
+pub use balancer::Balancer;
 pub use event::{
     Answer, CheckReport, ClientFailure, Event, LookupFailure, NextHop, Outcome, Role, RoleReport,
     SentinelLeader, WatchReport,

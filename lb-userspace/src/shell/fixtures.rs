@@ -2,7 +2,7 @@
 
 use std::net::SocketAddr;
 
-use lb_config::{Config, Discover, ListRequest, RoleRequest, Template};
+use lb_config::Config;
 
 /// One server and one service.
 pub const SMALLEST_CONFIG: &str = include_str!("../../examples/smallest.toml");
@@ -31,20 +31,4 @@ pub fn write_and_read() -> Config {
         read = { listen = "10.0.0.100:8081", pool = "kv", route = "replicas" }
     "#;
     Config::parse(text).unwrap()
-}
-
-/// Returns the settings to list the members of the sample cluster.
-pub fn discover_config() -> Discover {
-    let template = |text| Template::parse(text).unwrap();
-    Discover {
-        request: ListRequest::Http(RoleRequest {
-            path: "/members".into(),
-            post: None,
-        }),
-        interval: Discover::INTERVAL,
-        list: vec![Discover::LIST.into()],
-        name: Some(template("n{/id}")),
-        address: template("{/api}"),
-        check_address: Some(template("{/health}")),
-    }
 }

@@ -47,7 +47,7 @@ mod tests;
 mod tls_hint;
 mod watch;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::{io, thread};
@@ -167,8 +167,8 @@ impl Probes {
     }
 
     /// Stops the checks of servers that `config` does not contain or that now have different
-    /// settings. After this, there are no more events about them.
-    pub async fn stop_removed(&mut self, config: &Config) {
+    /// settings. Returns these servers. After this, no further events about them are sent.
+    pub async fn stop_removed(&mut self, config: &Config) -> BTreeSet<ServerKey> {
         let new_settings: BTreeMap<ServerKey, ProbeSettings> = servers(config)
             .map(|(pool, server)| (server_key(pool, server), ProbeSettings::new(pool, server)))
             .collect();
@@ -176,8 +176,7 @@ impl Probes {
             new_settings.get(name) != Some(&probed_server.settings)
         };
         let removed = self.running.extract_if(.., removed);
-        let mut removed: Vec<ProbedServer> =
-            removed.map(|(_, probed_server)| probed_server).collect();
+        let (names, mut removed): (_, Vec<ProbedServer>) = removed.unzip();
         let checks = removed
             .iter()
             .map(|probed_server| probed_server.check_id)
@@ -186,6 +185,7 @@ impl Probes {
         for probed_server in &mut removed {
             probed_server.tasks.shutdown().await;
         }
+        names
     }
 
     /// Starts checks for the servers in `config` that are not checked yet. The checks are spread

@@ -12,12 +12,15 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 use std::time::{Duration, Instant};
 
-use lb_config::{Config, DnsAnswers, Host, HostServers, PoolName, ResolvedAddresses, ServerName};
+use lb_config::{
+    Config, DnsAnswers, Host, HostServers, PoolName, ResolvedAddresses, ResolvedHosts, ServerName,
+};
 
 use crate::action::{Action, Notice, ProblemSource};
 use crate::agent::Agent;
 use crate::agent::rotation::Rotation;
 use crate::event::{Answer, LookupFailure};
+use crate::layers::Discovered;
 use crate::pool::member::Member;
 use crate::server::health::Phase;
 
@@ -340,7 +343,7 @@ impl Agent {
             actions.push(Action::Notice(Notice::Problem { source, problem }));
         }
         if let Ok((mut found, answer)) = result {
-            actions.extend(self.release_addresses(host, &found));
+            self.discover_addresses(self.release_addresses(host, &found));
             // For a host name with a port, an incomplete answer means that the query for one
             // address family has failed. Such an answer can be used, because `update` keeps the old
             // addresses of that family.
@@ -355,8 +358,7 @@ impl Agent {
             addresses = old_addresses.update(&found);
         }
         if addresses != old_addresses {
-            let host = host.clone();
-            actions.push(Action::SetHostAddresses { host, addresses });
+            self.discover_addresses([(host.clone(), addresses)]);
         } else {
             // The lookup has added no server, so the leader decision does not have to wait for this
             // host name any longer.
@@ -369,6 +371,22 @@ impl Agent {
         actions
     }
 
+    /// Stores new addresses of host names. Those of one batch of events are applied together,
+    /// because an address can move from one name to another.
+    pub(crate) fn discover_addresses(
+        &mut self,
+        hosts: impl IntoIterator<Item = (Host, ResolvedAddresses)>,
+    ) {
+        for host in hosts {
+            match self.discovered.first_mut() {
+                Some(Discovered::Addresses(earlier)) => earlier.extend([host]),
+                _ => self
+                    .discovered
+                    .insert(0, Discovered::Addresses([host].into())),
+            }
+        }
+    }
+
     /// Called after a check of `server`. Removes the servers of its host name that are missing from
     /// DNS, if they are DOWN or if their successors have been checked. A DOWN server must not come
     /// back, because its address may belong to another machine by then.
@@ -376,7 +394,7 @@ impl Agent {
         &self,
         pool: &PoolName,
         server: &ServerName,
-    ) -> Option<Action> {
+    ) -> Option<(Host, ResolvedAddresses)> {
         let pool = self.pools.get(pool)?;
         let host = pool.members[pool.index_of(server)?].server.host.as_ref()?;
         let lookup = self.lookups.0.get(host)?;
@@ -399,10 +417,7 @@ impl Agent {
         let removed: BTreeSet<SocketAddr> = kept.extract_if(.., is_removed).collect();
         // The configuration may not contain the addresses of the last answer yet.
         kept.extend(&lookup.found);
-        (!removed.is_empty()).then(|| Action::SetHostAddresses {
-            host: host.clone(),
-            addresses: old.without(&removed).update(&kept),
-        })
+        (!removed.is_empty()).then(|| (host.clone(), old.without(&removed).update(&kept)))
     }
 
     /// Returns the servers of a host name, in all pools.
@@ -426,21 +441,18 @@ impl Agent {
 
     /// Handles addresses that have moved to `host`. `found` contains the addresses that DNS returns
     /// for `host`. They are removed from other host names that no longer resolve to them.
-    fn release_addresses(&self, host: &Host, found: &BTreeSet<SocketAddr>) -> Vec<Action> {
+    fn release_addresses(&self, host: &Host, found: &BTreeSet<SocketAddr>) -> ResolvedHosts {
         let host_servers = self.config.host_servers();
         let others = host_servers.filter(|other| other.host != *host);
-        let actions = others.filter_map(|other| {
+        let remaining = others.filter_map(|other| {
             let moved = other.addresses.iter().map(|(_, address)| address);
             let moved = moved.filter(|address| {
                 found.contains(address) && self.lookups.is_unconfirmed(&other.host, *address)
             });
             let moved: BTreeSet<SocketAddr> = moved.collect();
-            (!moved.is_empty()).then(|| Action::SetHostAddresses {
-                host: other.host.clone(),
-                addresses: other.addresses.without(&moved),
-            })
+            (!moved.is_empty()).then(|| (other.host.clone(), other.addresses.without(&moved)))
         });
-        actions.collect()
+        remaining.collect()
     }
 
     /// Returns the current addresses of a host name.

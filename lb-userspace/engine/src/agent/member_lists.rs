@@ -13,6 +13,7 @@ use lb_config::{Member, PoolName, ServerName};
 use crate::action::{Action, Notice, ProblemSource};
 use crate::agent::Agent;
 use crate::event::Role;
+use crate::layers::Discovered;
 use crate::pool::Pool;
 
 impl Agent {
@@ -78,16 +79,15 @@ impl Agent {
             Err(_) => return actions,
         };
         // The configuration file or an operator may override the settings of a listed server. Then
-        // every list differs from the pool and causes `SetMembers`. This is harmless, because the
-        // `shell` ignores a list that it already has.
+        // every list differs from the pool. This is harmless, because a known list is ignored.
         let servers = pool.members.iter().map(|member| &member.server);
         let current: BTreeSet<_> = servers
             .map(|current_server| (current_server.address, current_server.check_address))
             .collect();
         let listed: BTreeSet<_> = members.iter().map(Member::addresses).collect();
         if current != listed {
-            let pool = pool_name.clone();
-            actions.push(Action::SetMembers { pool, members });
+            self.discovered
+                .push(Discovered::Members(pool_name.clone(), members));
         }
         actions
     }

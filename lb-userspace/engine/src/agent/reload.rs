@@ -80,6 +80,11 @@ impl Agent {
         }
     }
 
+    /// Returns the VIPs that the agent adds to the network interface.
+    pub fn wanted_vips(&self) -> Option<&BTreeSet<IpAddr>> {
+        self.last_vips.as_ref().map(|vips| &vips.wanted)
+    }
+
     /// Requests a change of the VIPs on the network interface if necessary.
     pub(crate) fn update_vips(&mut self, actions: &mut Vec<Action>) {
         let installed = self.installed.services.values();

@@ -282,3 +282,16 @@ pub fn check_event_with_leader(
     }
     event
 }
+
+/// One server and one service.
+pub const SMALLEST_CONFIG: &str = include_str!("../../../examples/smallest.toml");
+
+/// Returns the clocks of a host that was started a minute ago.
+pub fn clock() -> lb_config::Clock {
+    lb_config::Clock {
+        now: Instant::now(),
+        unix_ms: 1_800_000_000_000,
+        boot_id: 1,
+        uptime_ms: 60_000,
+    }
+}

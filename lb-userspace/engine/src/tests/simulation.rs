@@ -217,9 +217,7 @@ impl Simulation {
                 | Action::SetCheckInterval { .. }
                 | Action::SetVips(_)
                 | Action::ListMembers { .. }
-                | Action::SetMembers { .. }
                 | Action::ResolveHost { .. }
-                | Action::SetHostAddresses { .. }
                 | Action::Notice(_) => None,
             });
             let plan: Vec<Op> = plans.flatten().collect();

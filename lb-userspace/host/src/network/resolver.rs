@@ -245,8 +245,6 @@ pub struct BackgroundResolver {
     resolver: SystemResolver,
     limit: Arc<Semaphore>,
     events: mpsc::Sender<Event>,
-    /// New addresses that are not part of the effective configuration yet.
-    new_addresses: ResolvedHosts,
 }
 
 impl BackgroundResolver {
@@ -256,7 +254,6 @@ impl BackgroundResolver {
             resolver,
             limit: Arc::new(Semaphore::new(MAX_LOOKUPS)),
             events: events.clone(),
-            new_addresses: ResolvedHosts::new(),
         }
     }
 
@@ -277,16 +274,6 @@ impl BackgroundResolver {
             // This fails only if the main loop has ended.
             let _ = events.send(Event::HostResolved { host, report }).await;
         });
-    }
-
-    /// Stores the new addresses of a host name.
-    pub fn set_addresses(&mut self, host: Host, addresses: ResolvedAddresses) {
-        self.new_addresses.insert(host, addresses);
-    }
-
-    /// Returns the addresses that were stored since the last call.
-    pub fn take_new(&mut self) -> ResolvedHosts {
-        std::mem::take(&mut self.new_addresses)
     }
 }
 

@@ -8,4 +8,4 @@ pub mod log;
 pub mod memory;
 pub mod open_files;
 pub mod panics;
-pub mod state_file;
+pub mod state_files;

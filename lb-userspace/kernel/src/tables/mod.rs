@@ -138,11 +138,6 @@ impl Tables {
         Ok(())
     }
 
-    /// Returns the number of services for which the maps have room.
-    pub const fn service_room(&self) -> u32 {
-        self.service_room
-    }
-
     /// Returns empty tables that have room for as many services as the kernel's maps.
     pub fn empty(&self) -> KernelTables {
         KernelTables {

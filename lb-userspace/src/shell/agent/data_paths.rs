@@ -4,13 +4,14 @@
 use std::collections::BTreeSet;
 use std::future::pending;
 use std::net::SocketAddr;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::sync::Arc;
 
 use lb_api::{Concern, PeerStatus};
 use lb_common::tables::service::ServiceId;
 use lb_config::{Config, Hook, OnStop, Service, Vips};
-use lb_engine::{Action, Agent, Event, KernelTables, NicVips, Op};
+use lb_engine::balancer::StateFile;
+use lb_engine::{Agent, Event, KernelTables, NicVips, Op};
 use lb_host::network::host_checks::MissedClients;
 use lb_host::network::interface::Interface;
 use lb_host::network::next_hops::virtual_link_kinds;
@@ -18,14 +19,13 @@ use lb_host::network::nics::NicUpdates;
 use lb_host::network::vips::{VipManager, may_add_vips};
 use lb_host::process::host_events::HostEvents;
 use lb_host::process::log::with_causes;
-use lb_host::process::state_file;
+use lb_host::process::state_files::StateFiles;
 use lb_kernel::load::leftovers::Leftover;
 use lb_kernel::load::{Datapath, Needs};
 use lb_kernel::sockets::ProxyHook;
 use tokio::sync::mpsc;
 use tracing::{info, warn};
 
-use crate::shell::agent::detach::VIP_NICS_FILE;
 use crate::shell::agent::kernel_path::{KernelPath, open_tables};
 use crate::shell::agent::run::{RunError, io_error};
 use crate::shell::operator::connection_log::ConnectionLog;
@@ -58,7 +58,7 @@ pub(crate) struct DataPaths {
     proxy: Proxy,
     /// `None` if the agent may not add addresses.
     vips: Option<VipManager>,
-    vip_nics_file: PathBuf,
+    files: StateFiles,
     queue: ConnectionQueue,
     pub(super) connection_log: ConnectionLog,
     pub(super) reader: Arc<PathReader>,
@@ -99,7 +99,7 @@ impl DataPaths {
     /// previous agent.
     pub(super) fn start(
         datapath: Option<Datapath>,
-        run_dir: &Path,
+        files: StateFiles,
         surroundings: &Surroundings<'_>,
     ) -> Result<(Self, KernelTables), RunError> {
         let &Surroundings {
@@ -165,7 +165,7 @@ impl DataPaths {
             kernel,
             proxy,
             vips,
-            vip_nics_file: run_dir.join(VIP_NICS_FILE),
+            files,
             queue,
             connection_log: connection_log.map_err(io_error("start the connection log"))?,
             reader,
@@ -177,26 +177,23 @@ impl DataPaths {
         Ok((paths, installed))
     }
 
-    /// Makes the changes on the host that the engine's `first_actions` need.
-    pub(super) async fn activate(
-        &mut self,
-        config: &Config,
-        first_actions: &[Action],
-    ) -> Result<(), RunError> {
+    /// Makes the changes on the host that the first plan of `agent` needs.
+    pub(super) async fn activate(&mut self, agent: &Agent) -> Result<(), RunError> {
+        let config = agent.config();
         if let Some(kernel) = &mut self.kernel {
             kernel.check_host(config, self.nics.clone(), self.missed_clients.clone());
         }
         if self.kernel.is_none()
             && self.vips.is_some()
-            && let Err(error) = state_file::save(&self.vip_nics_file, &config.interfaces)
+            && let Err(error) = self
+                .files
+                .save_json(StateFile::VipInterfaces, &config.interfaces)
         {
             warn!(%error, "cannot save the interfaces; `lb detach` needs --interface to remove the VIPs");
         }
-        for action in first_actions {
-            if let (Action::SetVips(vips), Some(manager)) = (action, &self.vips) {
-                let added = manager.add_missing(&vips.wanted).await;
-                added.map_err(io_error("add the VIPs to the interface"))?;
-            }
+        if let Some((vips, manager)) = agent.wanted_vips().zip(self.vips.as_ref()) {
+            let added = manager.add_missing(vips).await;
+            added.map_err(io_error("add the VIPs to the interface"))?;
         }
         Ok(())
     }
@@ -234,11 +231,6 @@ impl DataPaths {
             ),
             None => info!(hook = %Hook::None, "the data path is up"),
         }
-    }
-
-    /// Returns the number of services that the kernel's maps have room for.
-    pub(super) fn service_room(&self) -> Option<u32> {
-        Some(self.kernel.as_ref()?.tables.service_room())
     }
 
     /// Prepares the data paths for `config`: gives the kernel the programs and maps that it needs,
@@ -414,6 +406,6 @@ impl DataPaths {
             vips.remove_all().await;
         }
         // If the file stays, `lb detach` finds no VIPs on its NICs.
-        let _ = state_file::remove(&self.vip_nics_file);
+        let _ = self.files.save(StateFile::VipInterfaces, None);
     }
 }

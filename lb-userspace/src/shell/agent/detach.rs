@@ -6,22 +6,16 @@ use std::fs;
 use std::net::IpAddr;
 use std::path::Path;
 
-use lb_config::KnownPods;
+use lb_engine::balancer::StateFile;
 use lb_host::network::interface::Interface;
 use lb_host::network::vips::VipManager;
 use lb_host::process::host_events::HostEvents;
-use lb_host::process::state_file;
+use lb_host::process::state_files::StateFiles;
 use lb_kernel::load::OpenError;
 use lb_kernel::load::leftovers::Leftover;
 
-use crate::shell::agent::members::MemberCache;
 use crate::shell::agent::run::{RunError, io_error};
-use crate::shell::agent::{last_valid, pods};
 use crate::shell::operator::admin::{SOCKET_NAME, Socket};
-
-/// The file in the run directory that names the NICs with the VIPs of an agent without a kernel
-/// program. The NICs of other agents are found by their pins.
-pub(super) const VIP_NICS_FILE: &str = "vip-interfaces.json";
 
 /// The result of [`detach`].
 #[derive(Debug, Default)]
@@ -69,13 +63,13 @@ pub async fn detach(
             Err(error) => return Err(error.into()),
         }
     }
-    let vip_nics_file = run_dir.join(VIP_NICS_FILE);
+    let files = StateFiles::new(run_dir);
     // Binding fails if an agent is running.
     let is_abandoned = interface_names.is_empty()
-        && vip_nics_file.exists()
+        && files.path(StateFile::VipInterfaces).exists()
         && Socket::bind(&run_dir.join(SOCKET_NAME)).is_ok();
     if is_abandoned {
-        let mut names: Vec<String> = state_file::load(&vip_nics_file);
+        let mut names: Vec<String> = files.load_json(StateFile::VipInterfaces);
         names.retain(|name| Interface::by_name(name).is_ok());
         if let Some(first) = names.first() {
             nics.entry(first.clone()).or_default().extend(names);
@@ -105,7 +99,9 @@ pub async fn detach(
         }
     }
     if is_abandoned {
-        state_file::remove(&vip_nics_file).map_err(io_error("remove the list of interfaces"))?;
+        files
+            .save(StateFile::VipInterfaces, None)
+            .map_err(io_error("remove the list of interfaces"))?;
     }
     let mut is_all_detached = true;
     for leftover in Leftover::find_all(bpffs)? {
@@ -131,8 +127,6 @@ fn remove_agent_files(run_dir: &Path) {
         drop(bound_socket);
     }
     if !socket.exists() {
-        MemberCache::load(run_dir).remove_file();
-        last_valid::remove(run_dir);
-        pods::save(run_dir, &KnownPods::new());
+        StateFiles::new(run_dir).delete(StateFile::deleted_by_detach(false));
     }
 }

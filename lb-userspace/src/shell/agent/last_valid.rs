@@ -3,17 +3,13 @@
 //! The kernel program outlives its agent. If the next agent could not start because of a typing
 //! error, the program would send writes to the last leader for ever. So that agent uses the copy.
 
-use std::fs;
-use std::path::Path;
-
 use lb_config::Config;
-use lb_host::process::state_file;
+use lb_engine::balancer::StateFile;
+use lb_host::process::state_files::StateFiles;
 use lb_kernel::load::leftovers::Leftover;
 use tracing::warn;
 
 use crate::shell::agent::options::{ConfigSource, RunOptions, ValidFile};
-
-pub(super) const FILE_NAME: &str = "last-valid.toml";
 
 /// Returns the copy, if there is a reason to run with it: the previous agent has left its data
 /// path, or the agent would notice the corrected file. Otherwise, a failed start tells the operator
@@ -26,30 +22,17 @@ pub(super) async fn find(options: &RunOptions) -> Option<ValidFile> {
     if !has_reason || matches!(options.source, ConfigSource::Text(_)) {
         return None;
     }
-    let path = options.run_dir.join(FILE_NAME);
+    let path = options.run_dir.join(StateFile::LastValid.name());
     let text = Config::read_text(&path).ok()?;
     options.parse(&path, text, |_| Vec::new()).ok()
 }
 
 /// Replaces the copy. An error is only logged.
-pub(super) fn save(options: &RunOptions, text: &str) {
+pub(super) fn save(files: &StateFiles, options: &RunOptions, text: String) {
     // The text for a URL is not kept, because the user has not put its password into a file.
-    if matches!(options.source, ConfigSource::Text(_)) {
-        return remove(&options.run_dir);
-    }
-    let path = options.run_dir.join(FILE_NAME);
-    if fs::read(&path).is_ok_and(|old| old == text.as_bytes()) {
-        return;
-    }
-    if let Err(error) = state_file::save_secret(&path, text.as_bytes()) {
+    let text = (!matches!(options.source, ConfigSource::Text(_))).then_some(text);
+    if let Err(error) = files.save(StateFile::LastValid, text) {
+        let path = files.path(StateFile::LastValid);
         warn!(path = %path.display(), %error, "cannot save a copy of the configuration file");
-    }
-}
-
-/// Deletes the copy. An error is only logged.
-pub(super) fn remove(run_dir: &Path) {
-    let path = run_dir.join(FILE_NAME);
-    if let Err(error) = state_file::remove(&path) {
-        warn!(path = %path.display(), %error, "cannot delete the copy of the configuration file");
     }
 }

@@ -2,12 +2,18 @@
 
 use std::net::IpAddr;
 use std::sync::Arc;
+use std::time::Instant;
 
 use lb_api::{AgentEvent, Concern, EventKind, FlowStatus, ResetResponse};
+use lb_config::LoadError;
+use lb_engine::balancer::Request;
+use lb_host::process::clock::current_time;
 use tokio::task::spawn_blocking;
 
-use crate::shell::agent::coordination::Coordination;
-use crate::shell::agent::run::{Balancer, RunError};
+use crate::shell::agent::config_reader::ReloadWaiter;
+use crate::shell::agent::options::ValidFile;
+use crate::shell::agent::replies::Waiter;
+use crate::shell::agent::run::{MainLoop, RunError};
 use crate::shell::operator::admin::Query;
 use crate::shell::operator::agent_view::AgentView;
 
@@ -34,7 +40,7 @@ fn reset_event(client: IpAddr, connections: &[FlowStatus]) -> AgentEvent {
     }
 }
 
-impl Balancer {
+impl MainLoop {
     /// Answers a query. If the answer takes long, another thread or task creates it.
     ///
     /// # Errors
@@ -78,9 +84,18 @@ impl Balancer {
                 spawn_blocking(move || drop(answer.send(tracer.answer(&query, &view))));
             }
             Query::Reload(reply) => self.config_reader.request(&self.options, Some(reply)),
-            Query::Change(request, reply) => self.answer_change(request, reply).await?,
-            Query::Pause(request, reply) => self.answer_pause(request, reply).await?,
-            Query::Resume(request, reply) => self.answer_resume(request, reply).await?,
+            Query::Change(request, reply) => {
+                self.request(Request::Change(request), Waiter::Change(reply))
+                    .await?
+            }
+            Query::Pause(request, reply) => {
+                self.request(Request::Pause(request), Waiter::Pause(reply))
+                    .await?
+            }
+            Query::Resume(request, reply) => {
+                self.request(Request::Resume(request), Waiter::Pause(reply))
+                    .await?
+            }
             Query::Reset(request, answer) => {
                 let view = self.agent_view();
                 let history = self.history.clone();
@@ -92,9 +107,38 @@ impl Balancer {
                     drop(answer.send(reset.map(|connections| ResetResponse { connections })));
                 });
             }
-            Query::Accept(request, reply) => self.answer_accept(request, reply).await?,
+            Query::Accept(request, reply) => {
+                self.request(Request::Accept(request), Waiter::Accept(reply))
+                    .await?
+            }
         }
         Ok(())
+    }
+
+    /// Applies the configuration file that was read for `replies`.
+    pub(super) async fn reload(
+        &mut self,
+        file: Result<ValidFile, LoadError>,
+        replies: Vec<ReloadWaiter>,
+    ) -> Result<(), RunError> {
+        match file {
+            Ok(ValidFile { config, text, .. }) => {
+                let request = Request::Reload(Box::new(config));
+                self.request(request, Waiter::Reload(replies, text)).await?;
+            }
+            Err(error) => {
+                self.reject_reload(Waiter::Reload(replies, String::new()), error.to_string())
+            }
+        }
+        Ok(())
+    }
+
+    async fn request(&mut self, request: Request, waiter: Waiter) -> Result<(), RunError> {
+        self.catch_up().await?;
+        let id = self.engine.request(request, current_time());
+        self.waiters.insert(id, waiter);
+        self.execute().await?;
+        self.coordinate().await
     }
 
     /// Returns the messages about this host.
@@ -106,16 +150,15 @@ impl Balancer {
 
     /// Returns a copy of the agent's state, which other threads can read.
     fn agent_view(&self) -> AgentView {
-        let coordination = self.coordination.as_ref();
-        let (standing, peers) = coordination.map(Coordination::status).unzip();
+        let (standing, peers) = self.engine.peer_status(Instant::now()).unzip();
         AgentView {
-            agent: self.agent.clone(),
-            overrides: self.layers.overrides.clone(),
+            agent: self.engine.agent().clone(),
+            overrides: self.engine.overrides().clone(),
             history: self.history.clone(),
-            vip_problems: self.paths.problems(&self.config),
+            vip_problems: self.paths.problems(self.engine.config()),
             reload_error: self.reload_error.clone(),
             uses_last_valid_file: self.uses_last_valid_file,
-            pod_problems: self.pod_problems.clone(),
+            pod_problems: self.engine.pod_problems().clone(),
             host_concerns: self.host_concerns(),
             loop_delay: self.loop_delay,
             peers: peers.unwrap_or_default(),

@@ -1,24 +1,40 @@
 //! Starts the agent with its configuration file, or else with the last valid file.
 
 use std::path::Path;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
 
+use lb_api::{AgentEvent, EventKind};
 use lb_checks::credentials;
+use lb_checks::probe::Probes;
 use lb_config::Config;
+use lb_engine::balancer::{Startup, StateFile};
+use lb_host::network::nics::Nics;
+use lb_host::network::resolver::BackgroundResolver;
 use lb_host::process::clock::current_time;
 use lb_host::process::log::with_causes;
+use lb_host::process::state_files::StateFiles;
 use lb_kernel::load::Datapath;
 use tokio::sync::mpsc;
 use tracing::error;
 
-use crate::shell::agent::host_network::HostNetwork;
-use crate::shell::agent::layers::ConfigLayers;
+use crate::shell::agent::config_reader::ConfigReader;
+use crate::shell::agent::data_paths::{self, DataPaths, Surroundings};
 use crate::shell::agent::options::{RunOptions, ValidFile};
-use crate::shell::agent::run::{Balancer, RunError};
-use crate::shell::agent::{data_paths, last_valid};
-use crate::shell::kubernetes::{PodWatches, Reports};
+use crate::shell::agent::replies::Waiters;
+use crate::shell::agent::run::{MainLoop, RunError, io_error};
+use crate::shell::agent::supervisor::Supervisor;
+use crate::shell::agent::{host_network, last_valid, reports};
+use crate::shell::kubernetes::PodWatches;
 use crate::shell::operator::admin::{self, Query, Socket};
+use crate::shell::operator::agent_view::AgentResources;
 use crate::shell::operator::haproxy_socket;
+use crate::shell::operator::history::History;
 use crate::shell::operator::snapshot::SnapshotCache;
+use crate::shell::operator::web::WebServer;
+
+/// Capacity of the event channel to the main loop. If it is full, the senders wait.
+const EVENTS_MAX: usize = 1024;
 
 /// Returns the running agent, and the receiver for its queries.
 ///
@@ -26,7 +42,7 @@ use crate::shell::operator::snapshot::SnapshotCache;
 /// Why the agent cannot start with its configuration file.
 pub(super) async fn start(
     options: &RunOptions,
-) -> Result<(Balancer, mpsc::Receiver<Query>), RunError> {
+) -> Result<(MainLoop, mpsc::Receiver<Query>), RunError> {
     let fallback = last_valid::find(options).await;
     // Missing files for health checks are only logged. The agent starts without them.
     let file = match options.load(|_| Vec::new()) {
@@ -36,17 +52,14 @@ pub(super) async fn start(
     let (queries, query_receiver) = admin::query_channel();
     let mut sockets = Some(Sockets::bind(&options.run_dir)?);
     let mut start_with = async |file: ValidFile| {
-        let services = file.config.kubernetes_services();
-        let pod_watches = PodWatches::start(options.kubernetes.clone(), &services).await;
-        let (layers, datapath) = attach(file.config, options, &pod_watches.reports()).await?;
+        let attached = attach(file.config, options).await?;
         if let Some(sockets) = sockets.take() {
             sockets.serve(&queries);
         }
-        let rollback = datapath.as_ref().map(Datapath::rollback);
-        let (own_options, queries) = (options.clone(), queries.clone());
-        let started = Balancer::start(layers, own_options, datapath, pod_watches, queries).await;
+        let rollback = attached.datapath.as_ref().map(Datapath::rollback);
+        let started = activate(attached, options, queries.clone()).await;
         match (&started, rollback) {
-            (Ok(_), _) => last_valid::save(options, &file.text),
+            (Ok(main_loop), _) => last_valid::save(&main_loop.files, options, file.text),
             (Err(_), Some(rollback)) => rollback.run().await,
             (Err(_), None) => {}
         }
@@ -57,38 +70,139 @@ pub(super) async fn start(
         Ok(file) => start_with(file).await,
         Err(cause) => Err(cause.into()),
     };
-    let balancer = match (started, fallback) {
+    let main_loop = match (started, fallback) {
         (Err(cause), Some(copy)) => {
-            let Ok(mut balancer) = start_with(copy).await else {
+            let Ok(mut main_loop) = start_with(copy).await else {
                 return Err(cause);
             };
-            balancer.report_last_valid_file(&match cause {
+            let message = match cause {
                 RunError::Config(error) => error.to_string(),
                 cause => with_causes(&cause),
-            });
-            balancer
+            };
+            let effect = "running with the last valid file";
+            main_loop.reload_error = Some(reports::log_unused_file(
+                effect,
+                &message,
+                &main_loop.history,
+            ));
+            main_loop.uses_last_valid_file = true;
+            main_loop
         }
         (started, _) => started?,
     };
-    Ok((balancer, query_receiver))
+    Ok((main_loop, query_receiver))
+}
+
+/// An agent that has only attached the kernel program so far.
+struct Attached {
+    startup: Startup,
+    config: Config,
+    files: StateFiles,
+    pod_watches: PodWatches,
+    datapath: Option<Datapath>,
 }
 
 /// Loads the saved state, and attaches the kernel program if the configuration needs it.
-async fn attach(
-    file: Config,
-    options: &RunOptions,
-    pods: &Reports,
-) -> Result<(ConfigLayers, Option<Datapath>), RunError> {
+async fn attach(file: Config, options: &RunOptions) -> Result<Attached, RunError> {
+    let services = file.kubernetes_services();
+    let pod_watches = PodWatches::start(options.kubernetes.clone(), &services).await;
     for (_, fault) in credentials::check_files(&file) {
         error!("servers cannot be checked because of a missing or invalid file: {fault}");
     }
-    let mut layers = ConfigLayers::load(file, options, pods).await;
-    layers.network = HostNetwork::read(&layers.without_overrides(), &options.bpffs).await?;
-    let config = layers.effective(current_time());
-    config.check_wildcard_loops().map_err(RunError::Loop)?;
-    layers.network.warn_about_omitted_addresses(&config);
+    let (mut startup, files) = (Startup::new(file), StateFiles::new(&options.run_dir));
+    for file in StateFile::OF_ENGINE {
+        // While the agent was stopped, Docker may have given the addresses to other containers.
+        if file != StateFile::Hosts || !options.resolver.uses_docker().await {
+            files.load(file, |content| startup.load(file, content));
+        }
+    }
+    let (mut resolved, known) = startup.host_names();
+    options.resolver.resolve_config(&mut resolved, known).await;
+    let with_servers = startup.set_servers(&resolved, &pod_watches.reports());
+    let network = host_network::read(&with_servers, &options.bpffs).await?;
+    let config = startup
+        .set_network(network, current_time())
+        .map_err(RunError::Loop)?;
     let datapath = data_paths::attach(&config, &options.bpffs).await?;
-    Ok((layers, datapath))
+    Ok(Attached {
+        startup,
+        config,
+        files,
+        pod_watches,
+        datapath,
+    })
+}
+
+/// Starts all threads, adds the VIPs, and executes the engine's first actions.
+async fn activate(
+    attached: Attached,
+    options: &RunOptions,
+    queries: mpsc::Sender<Query>,
+) -> Result<MainLoop, RunError> {
+    let Attached {
+        startup,
+        config,
+        files,
+        pod_watches,
+        datapath,
+    } = attached;
+    let (events, event_receiver) = mpsc::channel(EVENTS_MAX);
+    let history = History::open(files.clone());
+    let host_events = history.record_host_events();
+    let nics = Nics::watch().await;
+    let nics = nics.map_err(io_error("read the interfaces from netlink"))?;
+    let surroundings = Surroundings {
+        config: &config,
+        events: &events,
+        history: &history,
+        host_events: &host_events,
+        nics: &nics,
+    };
+    let is_adopted = datapath.as_ref().is_some_and(|datapath| datapath.adopted);
+    let (paths, installed) = DataPaths::start(datapath, files.clone(), &surroundings)?;
+    let engine = startup.finish(installed, is_adopted, paths.peer_status(), current_time());
+    let mut probes =
+        Probes::start(&config, &events).map_err(io_error("start the health checks"))?;
+    probes.set_resolver(options.resolver.clone());
+    let resources = AgentResources::new(Arc::clone(&paths.reader), paths.connection_log.status());
+    let web_server = WebServer::start(queries, history.clone());
+    let web_server = web_server.map_err(io_error("start the web server"))?;
+    let (version, description) = (env!("CARGO_PKG_VERSION"), paths.describe_start());
+    let text = format!("the agent started: lb {version} {description}");
+    history.add(AgentEvent::new(EventKind::Agent, text));
+    let mut main_loop = MainLoop {
+        engine,
+        events: event_receiver,
+        received: Vec::new(),
+        waiters: Waiters::new(),
+        options: options.clone(),
+        config_reader: ConfigReader::default(),
+        reload_error: None,
+        uses_last_valid_file: false,
+        paths,
+        probes,
+        resolver: BackgroundResolver::new(options.resolver.clone(), &events),
+        pod_watches,
+        web_server,
+        resources: Arc::new(resources),
+        loop_delay: Duration::ZERO,
+        supervisor: Supervisor::find(Instant::now()),
+        history,
+        nics,
+        files: files.clone(),
+    };
+    let activated = async {
+        main_loop.paths.activate(main_loop.engine.agent()).await?;
+        main_loop.execute().await
+    };
+    if let Err(cause) = activated.await {
+        main_loop.paths.deactivate().await;
+        return Err(cause);
+    }
+    main_loop.paths.log_start();
+    main_loop.web_server.configure(&config.web);
+    tokio::spawn(files.keep_restoring(host_events));
+    Ok(main_loop)
 }
 
 /// The sockets in the run directory. Binding them fails if another agent uses the directory.

@@ -10,25 +10,14 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 pub use client::{ApiAccess, SERVICE_ACCOUNT_DIR};
-use lb_config::{KubernetesService, Pod};
+use lb_config::KubernetesService;
+use lb_engine::layers::{PodReport, PodReports};
 use tokio::sync::watch::{Receiver, Sender, channel};
 use tokio::task::{AbortHandle, JoinSet};
 use tokio::time::timeout;
 
 /// How long the start of the agent waits for the first answers.
 const FIRST_ANSWER_TIMEOUT: Duration = Duration::from_secs(2);
-
-/// What is known about a Service.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Report {
-    /// The pods in the last answer. `None` until the API has answered.
-    pub pods: Option<Vec<Pod>>,
-    /// Why `pods` is missing, outdated or empty.
-    pub problem: Option<String>,
-}
-
-/// The last report for each watched Service.
-pub type Reports = BTreeMap<KubernetesService, Report>;
 
 /// The running watches. They end when this value is dropped.
 #[derive(Debug)]
@@ -37,14 +26,14 @@ pub struct PodWatches {
     tasks: JoinSet<()>,
     running: BTreeMap<KubernetesService, AbortHandle>,
     /// Only the last reports are kept, so a burst of changes causes few reloads.
-    sender: Sender<Reports>,
-    receiver: Receiver<Reports>,
+    sender: Sender<PodReports>,
+    receiver: Receiver<PodReports>,
 }
 
 impl PodWatches {
     /// Starts to watch `services`, and waits a short time for the first report of each.
     pub async fn start(access: ApiAccess, services: &BTreeSet<&KubernetesService>) -> Self {
-        let (sender, receiver) = channel(Reports::new());
+        let (sender, receiver) = channel(PodReports::new());
         let mut watches = Self {
             access,
             tasks: JoinSet::new(),
@@ -53,7 +42,8 @@ impl PodWatches {
             receiver,
         };
         watches.set_services(services);
-        let is_answered = |reports: &Reports| reports.values().all(|one| *one != Report::default());
+        let is_answered =
+            |reports: &PodReports| reports.values().all(|one| *one != PodReport::default());
         // Without an answer, the agent starts with the saved pods.
         drop(timeout(FIRST_ANSWER_TIMEOUT, watches.receiver.wait_for(is_answered)).await);
         watches
@@ -82,7 +72,7 @@ impl PodWatches {
     }
 
     /// Returns the last reports.
-    pub fn reports(&self) -> Reports {
+    pub fn reports(&self) -> PodReports {
         self.receiver.borrow().clone()
     }
 

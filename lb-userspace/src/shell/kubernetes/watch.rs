@@ -17,7 +17,7 @@ use tokio::time::{Instant, sleep, sleep_until, timeout};
 
 use super::client::{ApiAccess, Failure};
 use super::slices::{List, Slices};
-use super::{Report, Reports};
+use super::{PodReport, PodReports};
 
 /// Timeout of a list request, and of the start of a watch.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
@@ -39,7 +39,7 @@ const WATCH_INTERVAL_MIN: Duration = Duration::from_secs(1);
 pub(super) async fn follow(
     access: ApiAccess,
     service: KubernetesService,
-    reports: Sender<Reports>,
+    reports: Sender<PodReports>,
 ) {
     let mut watch = Watch {
         access,
@@ -62,7 +62,7 @@ pub(super) async fn follow(
 struct Watch {
     access: ApiAccess,
     service: KubernetesService,
-    reports: Sender<Reports>,
+    reports: Sender<PodReports>,
     /// The delay after the next failure.
     delay: Duration,
 }
@@ -120,7 +120,7 @@ impl Watch {
         });
     }
 
-    fn update(&self, change: impl FnOnce(&mut Report)) {
+    fn update(&self, change: impl FnOnce(&mut PodReport)) {
         self.reports.send_if_modified(|reports| {
             // The Service is missing if this task is about to be stopped.
             reports.get_mut(&self.service).is_some_and(|report| {

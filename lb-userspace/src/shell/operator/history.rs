@@ -5,24 +5,21 @@
 //! disk.
 
 use std::collections::{BTreeMap, VecDeque};
-use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use lb_api::{AgentEvent, EventFilter, EventKind, Events, PoolStatus};
 use lb_config::{Config, PoolName, ServerName};
+use lb_engine::balancer::StateFile;
 use lb_engine::{Notice, ProblemSource};
 use lb_host::process::host_events::HostEvents;
-use lb_host::process::state_file;
+use lb_host::process::state_files::StateFiles;
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
 use tokio::task::spawn_blocking;
 use tokio::time::{sleep, timeout};
 use tracing::{info, warn};
-
-/// File name in the run directory.
-pub const FILE_NAME: &str = "events.json";
 
 /// Number of events that are kept.
 const EVENTS_MAX: usize = 1000;
@@ -50,7 +47,7 @@ struct Shared {
 
 #[derive(Debug, Default)]
 struct HistoryFile {
-    path: PathBuf,
+    files: StateFiles,
     /// True if the last write failed. Only the first failure is logged.
     has_failed: bool,
 }
@@ -108,14 +105,13 @@ impl LeaderHistory {
 }
 
 impl History {
-    /// Loads the history from `run_dir`, and saves it there after changes. Must be called in a
+    /// Loads the history from `files`, and saves it there after changes. Must be called in a
     /// tokio runtime.
     #[must_use]
-    pub fn open(run_dir: &Path) -> Self {
-        let path = run_dir.join(FILE_NAME);
+    pub fn open(files: StateFiles) -> Self {
         let history = Self::default();
-        *history.0.record.lock() = state_file::load(&path);
-        history.0.file.lock().path = path;
+        *history.0.record.lock() = files.load_json(StateFile::Events);
+        history.0.file.lock().files = files;
         let latest_id = history.subscribe();
         tokio::spawn(history.clone().save_changes(latest_id));
         history
@@ -142,6 +138,11 @@ impl History {
                 event.text += &format!(", after {duration} without a leader");
             }
         }
+        self.record(event);
+    }
+
+    /// Logs an event and adds it to the history.
+    pub fn record(&self, event: AgentEvent) {
         match event.bad {
             true => warn!("{}", event.text),
             false => info!("{}", event.text),
@@ -248,10 +249,10 @@ impl History {
             // Copy the record after `file` is locked, so that an older record never replaces a
             // newer one.
             let record = history.0.record.lock().clone();
-            let saved = state_file::save(&file.path, &record);
+            let saved = file.files.save_json(StateFile::Events, &record);
             if let (Err(error), false) = (&saved, file.has_failed) {
-                let path = file.path.display();
-                warn!(%path, %error, "cannot save the history");
+                let path = file.files.path(StateFile::Events);
+                warn!(path = %path.display(), %error, "cannot save the history");
             }
             file.has_failed = saved.is_err();
         };

@@ -9,13 +9,13 @@ use std::time::Instant;
 use lb_api::PeerStatus;
 use lb_common::tables::target::TargetId;
 use lb_config::Peers;
+use lb_engine::coordination::Notice;
 use lb_host::process::host_events::HostEvents;
 use lb_kernel::flows::{KnownPeers, Sweep};
 use parking_lot::{MappedMutexGuard, Mutex, MutexGuard};
 use tokio::sync::{mpsc, oneshot};
 
 use super::message::Hello;
-use super::notice::Notice;
 use super::state::{Role, State};
 use super::{ChannelKeys, PeerRequest, TIMEOUT};
 

@@ -9,10 +9,10 @@ use lb_common::tables::replication::ReportedConnection;
 use lb_common::wire::addr::{Ipv4, Ipv6};
 use lb_config::text::{printable, shorten};
 use lb_engine::TargetDescription;
+use lb_engine::coordination::Notice;
 use lb_kernel::flows::Reports;
 use serde::{Deserialize, Serialize};
 
-use super::notice::Notice;
 use super::ways::Host;
 
 /// Version of the protocol. Both balancers need the same version. New kinds of messages and new

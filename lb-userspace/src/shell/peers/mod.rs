@@ -11,7 +11,6 @@ mod channel;
 mod link;
 mod listener;
 mod message;
-mod notice;
 mod receiver;
 mod reporter;
 mod state;
@@ -29,6 +28,7 @@ use lb_api::PeerStatus;
 use lb_common::tables::flow::TargetVersion;
 use lb_common::tables::target::{Generation, TargetId};
 use lb_config::{ActiveBalancers, Config, Mode, Peers};
+use lb_engine::coordination::{Notice, Notices};
 use lb_engine::{Refusal, TargetDescription};
 use lb_host::process::host_events::HostEvents;
 use lb_kernel::flows::{ConnectionReader, ConnectionWriter, KnownPeers, Sweep};
@@ -36,7 +36,6 @@ use lb_kernel::load::{Datapath, OpenError};
 use lb_kernel::peer_tables::PeerTables;
 use link::{Group, Link};
 use message::Hello;
-pub use notice::{Notice, Outlook};
 use parking_lot::Mutex;
 use receiver::Receiver;
 use reporter::Reporter;
@@ -230,7 +229,7 @@ impl PeerLink {
     /// Returns the last notice of each other balancer. There is none while that balancer is not
     /// connected, or if its release sends none.
     #[must_use]
-    pub fn notices(&self) -> Vec<(IpAddr, Option<Arc<Notice>>)> {
+    pub fn notices(&self) -> Notices {
         let notice = |link: Link| (link.address(), link.state().notice.clone());
         self.links().map(notice).collect()
     }

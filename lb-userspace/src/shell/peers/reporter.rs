@@ -9,6 +9,7 @@ use std::time::{Duration, Instant};
 
 use lb_common::tables::target::TargetId;
 use lb_config::Peers;
+use lb_engine::coordination::Notice;
 use lb_kernel::flows::{ConnectionReader, Excluded, Reports};
 use nix::sys::socket::{setsockopt, sockopt};
 use rustix::io::Errno;
@@ -18,7 +19,6 @@ use tokio_rustls::rustls::{ClientConnection, StreamOwned};
 
 use super::link::Link;
 use super::message::{self, Clock, Control, Hello, Status, Target};
-use super::notice::Notice;
 use super::state::Role;
 use super::{CONNECT_TIMEOUT, PeerRequest, RETRY_PAUSE, SYNC_INTERVAL, TIMEOUT, explain};
 

@@ -4,10 +4,10 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use lb_config::Config;
+use lb_engine::coordination::Notice;
 
 use super::SYNC_INTERVAL;
 use super::message::Status;
-use super::notice::Notice;
 
 /// Which balancers forward packets of clients.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]

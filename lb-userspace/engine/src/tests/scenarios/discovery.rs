@@ -5,6 +5,7 @@ use std::net::SocketAddr;
 use lb_config::Member;
 
 use super::*;
+use crate::layers::Discovered;
 
 fn config_with_discovery() -> Config {
     let mut config = write_and_read();
@@ -41,11 +42,15 @@ fn requested_lists(actions: &[Action]) -> Vec<String> {
     requests.collect()
 }
 
-fn new_member_lists(actions: &[Action]) -> Vec<Vec<Member>> {
-    let new_member_lists = actions.iter().filter_map(|action| match action {
-        Action::SetMembers { members, .. } => Some(members.clone()),
-        _ => None,
-    });
+fn new_member_lists(test_agent: &mut TestAgent) -> Vec<Vec<Member>> {
+    let new_member_lists = test_agent
+        .agent
+        .discovered
+        .drain(..)
+        .filter_map(|found| match found {
+            Discovered::Members(_, members) => Some(members),
+            _ => None,
+        });
     new_member_lists.collect()
 }
 
@@ -74,24 +79,20 @@ fn a_leader_is_queried_every_interval_and_a_new_leader_at_once() {
 #[test]
 fn only_a_changed_list_from_the_leader_replaces_the_members() {
     let mut test_agent = TestAgent::with_leader(config_with_discovery());
-    let same = test_agent.handle(member_list_event(1, Ok(members(&[3, 2, 1]))));
-    assert_eq!(new_member_lists(&same), Vec::<Vec<Member>>::new());
-    let other = test_agent.handle(member_list_event(1, Ok(members(&[1, 2, 4]))));
-    assert_eq!(new_member_lists(&other), [members(&[1, 2, 4])]);
+    test_agent.handle(member_list_event(1, Ok(members(&[3, 2, 1]))));
+    assert_eq!(new_member_lists(&mut test_agent), Vec::<Vec<Member>>::new());
+    test_agent.handle(member_list_event(1, Ok(members(&[1, 2, 4]))));
+    assert_eq!(new_member_lists(&mut test_agent), [members(&[1, 2, 4])]);
     let mut with_other_check_port = members(&[1, 2, 3]);
     with_other_check_port[2].check_address.set_port(10_002);
-    let after_port_change =
-        test_agent.handle(member_list_event(1, Ok(with_other_check_port.clone())));
-    assert_eq!(
-        new_member_lists(&after_port_change),
-        [with_other_check_port]
-    );
+    test_agent.handle(member_list_event(1, Ok(with_other_check_port.clone())));
+    assert_eq!(new_member_lists(&mut test_agent), [with_other_check_port]);
     let mut renamed = members(&[1, 2, 3]);
     renamed[2].name = "other".into();
-    let renamed = test_agent.handle(member_list_event(1, Ok(renamed)));
-    assert_eq!(new_member_lists(&renamed), Vec::<Vec<Member>>::new());
-    let replica = test_agent.handle(member_list_event(2, Ok(members(&[2, 3]))));
-    assert_eq!(new_member_lists(&replica), Vec::<Vec<Member>>::new());
+    test_agent.handle(member_list_event(1, Ok(renamed)));
+    assert_eq!(new_member_lists(&mut test_agent), Vec::<Vec<Member>>::new());
+    test_agent.handle(member_list_event(2, Ok(members(&[2, 3]))));
+    assert_eq!(new_member_lists(&mut test_agent), Vec::<Vec<Member>>::new());
 }
 
 #[test]
@@ -106,7 +107,7 @@ fn an_unusable_member_list_is_reported_once_and_changes_nothing() {
     let mut on_a_vip = members(&[1, 2]);
     on_a_vip[1].address = vip(9);
     let vip = test_agent.handle(member_list_event(1, Ok(on_a_vip)));
-    assert_eq!(new_member_lists(&vip), Vec::<Vec<Member>>::new());
+    assert_eq!(new_member_lists(&mut test_agent), Vec::<Vec<Member>>::new());
     assert!(format!("{:?}", member_list_problems(&vip)).contains("is the VIP of service"));
 
     let mut other_family = members(&[1, 2]);
@@ -156,10 +157,10 @@ fn without_a_leader_the_replicas_are_asked_in_turn_and_only_add_servers() {
         requested_lists(&test_agent.wait(lb_config::Discover::INTERVAL)),
         ["n3"]
     );
-    let added = test_agent.handle(member_list_event(2, Ok(members(&[2, 4]))));
-    assert_eq!(new_member_lists(&added), [members(&[1, 2, 3, 4])]);
-    let without_role = test_agent.handle(member_list_event(1, Ok(members(&[1, 5]))));
-    assert_eq!(new_member_lists(&without_role), Vec::<Vec<Member>>::new());
+    test_agent.handle(member_list_event(2, Ok(members(&[2, 4]))));
+    assert_eq!(new_member_lists(&mut test_agent), [members(&[1, 2, 3, 4])]);
+    test_agent.handle(member_list_event(1, Ok(members(&[1, 5]))));
+    assert_eq!(new_member_lists(&mut test_agent), Vec::<Vec<Member>>::new());
     let during_election = test_agent.handle(member_list_event(3, Err("status 500".to_owned())));
     assert_eq!(member_list_problems(&during_election), []);
 }
@@ -169,8 +170,8 @@ fn the_first_list_can_come_from_a_server_without_a_role() {
     let mut test_agent = TestAgent::new(config_with_discovery());
     test_agent.check(1, NoRole(None));
     assert_eq!(requested_lists(&test_agent.wait(TICK)), ["n1"]);
-    let added = test_agent.handle(member_list_event(1, Ok(members(&[1, 4]))));
-    assert_eq!(new_member_lists(&added), [members(&[1, 2, 3, 4])]);
+    test_agent.handle(member_list_event(1, Ok(members(&[1, 4]))));
+    assert_eq!(new_member_lists(&mut test_agent), [members(&[1, 2, 3, 4])]);
 }
 
 #[test]

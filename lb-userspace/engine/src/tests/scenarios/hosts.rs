@@ -3,6 +3,7 @@
 use lb_config::{DnsAnswers, Host, ResolvedHosts};
 
 use super::*;
+use crate::layers::Discovered;
 use crate::{Answer, LookupFailure};
 
 const TTL: Duration = Duration::from_secs(30);
@@ -48,7 +49,7 @@ impl HostTest {
         }
     }
 
-    /// Handles a DNS answer as the shell does.
+    /// Handles a DNS answer as `Balancer` does.
     fn answer_lookup(&mut self, name: &str, report: Result<&[u8], &str>) -> Vec<Action> {
         let report = match report {
             Ok(numbers) => Ok(Answer {
@@ -85,19 +86,10 @@ impl HostTest {
         host_test
     }
 
-    /// Handles an event, and applies new addresses as the shell does.
+    /// Handles an event, and applies new addresses as `Balancer` does.
     fn handle(&mut self, event: Event) -> Vec<Action> {
         let mut actions = self.test_agent.handle(event);
-        let found: ResolvedHosts = actions
-            .iter()
-            .filter_map(|action| match action {
-                Action::SetHostAddresses { host, addresses } => {
-                    Some((host.clone(), addresses.clone()))
-                }
-                _ => None,
-            })
-            .collect();
-        if !found.is_empty() {
+        if let Some(Discovered::Addresses(found)) = self.test_agent.agent.discovered.pop() {
             self.answers.extend(found);
             let config = Box::new(self.file.resolve_hosts(&self.answers));
             actions.extend(self.test_agent.handle(Event::Configured { config }));
@@ -326,14 +318,14 @@ fn an_incomplete_answer_removes_no_server() {
         is_from_docker: false,
     });
     let host = host("_kv._tcp.example");
-    let actions = host_test
-        .test_agent
-        .handle(Event::HostResolved { host, report });
-    let found = actions.iter().find_map(|action| match action {
-        Action::SetHostAddresses { addresses, .. } => Some(addresses.to_string()),
-        _ => None,
+    host_test.handle(Event::HostResolved {
+        host: host.clone(),
+        report,
     });
-    assert_eq!(found.unwrap(), "10.0.0.11, 10.0.0.12, 10.0.0.13");
+    assert_eq!(
+        host_test.answers[&host].to_string(),
+        "10.0.0.11, 10.0.0.12, 10.0.0.13"
+    );
 }
 
 #[test]

@@ -41,9 +41,7 @@ fn checks_and_notices(actions: &[Action]) -> Vec<&Action> {
         | Action::SetCheckInterval { .. }
         | Action::SetVips(_)
         | Action::ListMembers { .. }
-        | Action::SetMembers { .. }
-        | Action::ResolveHost { .. }
-        | Action::SetHostAddresses { .. } => false,
+        | Action::ResolveHost { .. } => false,
     };
     actions.iter().filter(is_check_or_notice).collect()
 }

@@ -7,7 +7,7 @@ use std::os::unix::net;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use lb_host::process::state_file;
+use lb_host::process::state_files;
 use tokio::net::UnixListener;
 use tokio::time::sleep;
 use tracing::warn;
@@ -74,7 +74,7 @@ impl Socket {
         }
         check_unused(path)?;
         let temporary_path = path.with_extension(format!("{}.new", std::process::id()));
-        state_file::remove(&temporary_path).map_err(failed)?;
+        state_files::remove(&temporary_path).map_err(failed)?;
         let listener = UnixListener::bind(&temporary_path).map_err(failed)?;
         let result = fs::set_permissions(&temporary_path, Permissions::from_mode(MODE))
             .and_then(|()| fs::rename(&temporary_path, path))

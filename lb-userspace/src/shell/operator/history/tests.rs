@@ -65,11 +65,11 @@ fn a_long_text_is_truncated() {
 #[tokio::test]
 async fn the_next_agent_continues_the_history() {
     let directory = tempfile::tempdir().unwrap();
-    let first = History::open(directory.path());
+    let first = History::open(StateFiles::new(directory.path()));
     add_event(&first, "one");
     add_event(&first, "two");
     first.close().await;
-    let reopened = History::open(directory.path());
+    let reopened = History::open(StateFiles::new(directory.path()));
     add_event(&reopened, "three");
     assert_eq!(texts(&reopened), ["one", "two", "three"]);
     assert_eq!(all_events(&reopened)[2].id, 3);
@@ -80,8 +80,8 @@ async fn the_next_agent_continues_the_history() {
 async fn an_invalid_file_is_renamed() {
     let directory = tempfile::tempdir().unwrap();
     for invalid_content in ["{\"events\": 7}", "{\"events\": [", "\0\0"] {
-        fs::write(directory.path().join(FILE_NAME), invalid_content).unwrap();
-        let history = History::open(directory.path());
+        fs::write(directory.path().join("events.json"), invalid_content).unwrap();
+        let history = History::open(StateFiles::new(directory.path()));
         assert_eq!(all_events(&history), []);
         history.close().await;
         let backup = directory.path().join("events.json.bad");
@@ -104,8 +104,8 @@ async fn the_first_released_format_is_read() {
       }
     }"#;
     let directory = tempfile::tempdir().unwrap();
-    fs::write(directory.path().join(FILE_NAME), saved).unwrap();
-    let history = History::open(directory.path());
+    fs::write(directory.path().join("events.json"), saved).unwrap();
+    let history = History::open(StateFiles::new(directory.path()));
     let events = all_events(&history);
     assert_eq!((events[0].id, events[0].without_leader_ms), (41, Some(340)));
     assert_eq!((events[1].kind, events[1].bad), (EventKind::Other, true));

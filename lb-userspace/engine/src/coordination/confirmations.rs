@@ -3,20 +3,24 @@
 use std::time::{Duration, Instant};
 
 use lb_api::{Confirmation, PeerStatus};
-use lb_config::{Command, ReportedCommand, Stamp};
-use lb_host::process::clock::current_time;
+use lb_config::{Clock, Command, ReportedCommand, Stamp};
 
 use super::Coordination;
-use crate::shell::agent::run::{Balancer, RunError};
 
 /// How long the answer waits for a balancer. Clients of the API wait twice as long.
 const CONFIRMATION_TIMEOUT: Duration = Duration::from_secs(2);
 
+/// Connects a request with its answer.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub struct RequestId(pub(crate) u64);
+
 /// A command that this balancer has applied, and that is not answered yet.
+#[derive(Debug)]
 pub(super) struct PendingAnswer {
     commands: Vec<(Stamp, Command)>,
     deadline: Instant,
-    send: Box<dyn FnOnce(Vec<Confirmation>) + Send + Sync>,
+    request: RequestId,
+    is_local: bool,
 }
 
 /// What is known about a command on another balancer.
@@ -61,10 +65,15 @@ pub(super) fn outcome(
 }
 
 impl Coordination {
-    /// Answers the commands that have a result on all balancers, or have waited long enough.
-    pub(super) fn send_answers(&mut self, now: Instant) {
+    /// Returns the requests that have a result on all balancers, or have waited long enough.
+    pub(crate) fn take_confirmations(
+        &mut self,
+        now: Instant,
+    ) -> Vec<(RequestId, Vec<Confirmation>)> {
+        let mut finished = Vec::new();
         for answer in std::mem::take(&mut self.answers) {
-            let confirmations = self.links.iter().map(|link| {
+            let links = self.links.iter().filter(|_| !answer.is_local);
+            let confirmations = links.map(|link| {
                 let reported = self.peers.get(&link.address).map(|peer| peer.commands());
                 let problem = match outcome(&answer.commands, link, reported) {
                     Outcome::Confirmed => None,
@@ -78,53 +87,39 @@ impl Coordination {
                 })
             });
             match confirmations.collect() {
-                Some(confirmations) => (answer.send)(confirmations),
+                Some(confirmations) => finished.push((answer.request, confirmations)),
                 None => self.answers.push(answer),
             }
         }
+        finished
     }
-}
 
-impl Balancer {
     /// Passes `commands`, which this balancer has applied, to the other balancers, unless `is_local`.
-    /// Calls `answer` with their confirmations, now or in a later round.
-    ///
-    /// # Errors
-    /// A BPF map cannot be read or written.
-    pub(in crate::shell::agent) async fn share(
+    pub(crate) fn share(
         &mut self,
+        request: RequestId,
         commands: Vec<Command>,
         is_local: bool,
-        answer: impl FnOnce(Vec<Confirmation>) + Send + Sync + 'static,
-    ) -> Result<(), RunError> {
-        let Some(coordination) = &mut self.coordination else {
-            answer(Vec::new());
-            return Ok(());
-        };
-        let clock = current_time();
+        clock: Clock,
+    ) {
         let timeouts = commands.iter().filter_map(|command| match command {
             // `lb pause -- COMMAND` must get the answer in time to renew a short pause.
             Command::Pause { timeout_ms, .. } => Some(Duration::from_millis(timeout_ms / 2)),
             _ => None,
         });
         let deadline = clock.now + timeouts.fold(CONFIRMATION_TIMEOUT, Duration::min);
-        let (log, origin) = (&mut coordination.saved.commands, coordination.own_address);
+        let (log, origin) = (&mut self.saved.commands, self.own_address);
         let record = |command: Command| {
             let stamp = log.record(command.clone(), origin, is_local, clock);
             (stamp, command)
         };
         let commands = commands.into_iter().map(record).collect();
-        coordination.has_news = true;
-        if is_local {
-            self.coordinate().await?;
-            answer(Vec::new());
-            return Ok(());
-        }
-        coordination.answers.push(PendingAnswer {
+        self.has_news = true;
+        self.answers.push(PendingAnswer {
             commands,
             deadline,
-            send: Box::new(answer),
+            request,
+            is_local,
         });
-        self.coordinate().await
     }
 }

@@ -5,14 +5,14 @@ use std::net::SocketAddr;
 
 use lb_api::Grade;
 use lb_config::{Command, ReportedCommand};
-use lb_engine::{FirstChoice, Leader, Reach};
 
 use super::choices::{peer_choices, rank};
 use super::confirmations::{Outcome, outcome};
 use super::peer::NOTICE_TIMEOUT;
 use super::standing::Observation;
 use super::*;
-use crate::shell::fixtures::server_address;
+use crate::tests::fixtures::{SMALLEST_CONFIG, clock, server_address};
+use crate::{FirstChoice, Leader, Reach};
 
 const SECOND: Duration = Duration::from_secs(1);
 
@@ -161,7 +161,7 @@ fn a_difference_lasts_until_the_balancers_agree_or_the_peer_hangs() {
 
 #[test]
 fn the_answer_says_why_a_balancer_has_not_confirmed() {
-    let (clock, mut log) = (current_time(), CommandLog::default());
+    let (clock, mut log) = (clock(), CommandLog::default());
     let listener = "s".into();
     let command = Command::Resume { listener };
     let commands = [(log.record(command.clone(), host(1), false, clock), command)];
@@ -193,17 +193,15 @@ const STORED: &str = r#"{
 
 #[test]
 fn the_next_agent_loads_the_commands_unless_it_has_no_peers() {
-    let directory = tempfile::tempdir().unwrap();
-    let path = directory.path().join(FILE_NAME);
-    std::fs::write(&path, STORED).unwrap();
-    let alone = crate::shell::fixtures::SMALLEST_CONFIG;
+    let alone = SMALLEST_CONFIG;
     let peers = "peers = { balancers = [\"10.0.1.1\", \"10.0.1.2\"], key_file = \"/key\" }";
     let start = |file: &str| {
         let file = Config::parse(file).unwrap();
-        Coordination::start(&file, directory.path(), vec![link(false, false)], true)
+        let saved = serde_json::from_str(STORED).unwrap();
+        Coordination::start(&file, saved, vec![link(false, false)], true, clock())
     };
     let coordination = start(&format!("vips = \"external\"\n{peers}\n{alone}")).unwrap();
     assert_eq!(coordination.own_address, host(1));
     assert!(coordination.saved.commands.is_ahead_of(&[]) && coordination.saved.is_last);
-    assert!(start(alone).is_none() && !path.exists());
+    assert!(start(alone).is_none());
 }

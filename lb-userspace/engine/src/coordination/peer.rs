@@ -6,9 +6,9 @@ use std::time::{Duration, Instant};
 
 use lb_api::{Difference, Fitness, Grade, PeerReport};
 use lb_config::{CommandLog, ReportedCommand};
-use lb_engine::{FirstChoice, Leader};
 
-use crate::shell::peers::{Notice, Outlook};
+use super::{Notice, Outlook};
+use crate::{FirstChoice, Leader};
 
 /// A balancer publishes a notice every second. Without one for this long, its main loop hangs,
 /// although its other threads keep the link open.

@@ -5,11 +5,10 @@ use std::net::{IpAddr, SocketAddr};
 use std::time::{Duration, Instant};
 
 use lb_api::{AgentEvent, EventKind};
-use lb_config::ServiceName;
-use lb_host::process::clock::current_time;
-use tracing::info;
+use lb_config::{Clock, ServiceName};
 
-use crate::shell::agent::run::{Balancer, RunError};
+use super::transaction::Transaction;
+use super::{Balancer, BalancerAction, Report};
 
 /// Clients send to this host until another balancer has announced the VIP. If no balancer reports
 /// that it has the VIP, the pause ends this long after the VIP has left.
@@ -21,38 +20,39 @@ pub(crate) type Departure = Option<(BTreeSet<ServiceName>, Instant)>;
 impl Balancer {
     /// Returns the addresses and ports of a listener. A wildcard has several.
     fn listen_addresses(&self, listener: &ServiceName) -> Vec<SocketAddr> {
-        let services = self.config.services.values();
+        let services = self.config().services.values();
         let services = services.filter(|service| service.name.without_address() == *listener);
         services.map(|service| service.listen).collect()
     }
 
     /// Returns the addresses of a listener that this host has.
     pub(super) fn own_addresses_of(&self, listener: &ServiceName) -> Vec<IpAddr> {
-        let nics = self.nics.borrow();
         let addresses = self.listen_addresses(listener).into_iter();
         let addresses = addresses.map(|listen| listen.ip());
-        addresses.filter(|&ip| nics.has_address(ip)).collect()
+        addresses
+            .filter(|ip| self.network.addresses.contains(ip))
+            .collect()
     }
 
     /// Ends the handover of the listeners whose addresses have moved.
-    ///
-    /// # Errors
-    /// A BPF map cannot be read or written.
-    pub(super) async fn end_handover(&mut self) -> Result<(), RunError> {
-        let now = Instant::now();
+    pub(super) fn end_handover(&mut self, clock: Clock) {
+        let now = clock.now;
         let (mut departed, since) = self.departure.take().unwrap_or((BTreeSet::new(), now));
-        let nics = self.nics.borrow().clone();
+        let own_addresses = &self.network.addresses;
         let (mut paused, mut is_gone) = (BTreeSet::new(), false);
         for (listener, addresses) in self.layers.pauses.handovers() {
             paused.insert(listener.clone());
-            if !addresses.iter().all(|&address| nics.has_address(address)) {
+            if !addresses
+                .iter()
+                .all(|address| own_addresses.contains(address))
+            {
                 departed.insert(listener.clone());
                 is_gone = true;
             }
         }
         departed.retain(|listener| paused.contains(listener));
         if departed.is_empty() {
-            return Ok(());
+            return;
         }
         let has_moved = self
             .coordination
@@ -60,21 +60,20 @@ impl Balancer {
             .any(|peers| peers.has_peer_vip(now));
         if is_gone && !has_moved && now < since + MOVE_TIME {
             self.departure = Some((departed, since));
-            return Ok(());
+            return;
         }
+        let (mut layers, mut on_commit) = (self.layers.clone(), Vec::new());
         for listener in &departed {
-            self.delete_pause(listener);
+            layers.pauses.delete(listener);
             for listen in self.listen_addresses(listener) {
-                if !nics.has_address(listen.ip()) {
-                    self.paths.abandon_waiting_packets(listen);
+                if !own_addresses.contains(&listen.ip()) {
+                    on_commit.push(BalancerAction::AbandonWaiting(listen));
                 }
             }
         }
         let text = "the VIPs have left this host, so the pause of the handover has ended";
-        info!("{text}");
         let event = AgentEvent::new(EventKind::Operator, text.to_owned());
-        self.history.add(event);
-        self.apply_config(self.layers.effective(current_time()))
-            .await
+        on_commit.push(Report::Event(event).into());
+        self.begin(Transaction::new(layers, on_commit));
     }
 }

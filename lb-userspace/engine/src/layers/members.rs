@@ -5,17 +5,12 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
-use std::path::{Path, PathBuf};
 
 use lb_config::{Config, Member, Pool, PoolName, Server};
-use lb_host::process::state_file;
 use serde::{Deserialize, Serialize};
-use tracing::warn;
-
-pub(super) const FILE_NAME: &str = "members.json";
 
 /// A list that a cluster reported.
-#[derive(Clone, Debug, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 struct MemberList {
     members: Vec<Member>,
     /// The pool's server addresses in the configuration file at the time of the report.
@@ -25,26 +20,16 @@ struct MemberList {
 type Lists = BTreeMap<PoolName, MemberList>;
 
 /// The member lists of all pools with `discover`.
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[serde(transparent)]
 pub struct MemberCache {
-    path: PathBuf,
     lists: Lists,
     /// The last lists that could not be applied. They are not tried again.
+    #[serde(skip)]
     rejected: BTreeMap<PoolName, Vec<Member>>,
 }
 
 impl MemberCache {
-    /// Loads the lists that a previous agent saved in `run_dir`. An unreadable file is logged and
-    /// ignored: the clusters report their lists again.
-    pub fn load(run_dir: &Path) -> Self {
-        let path = run_dir.join(FILE_NAME);
-        Self {
-            lists: state_file::load(&path),
-            path,
-            rejected: BTreeMap::new(),
-        }
-    }
-
     /// Returns the configuration `file` with its servers replaced by the reported members.
     ///
     /// If the servers in the configuration file have changed since the report, they are used in
@@ -99,22 +84,6 @@ impl MemberCache {
             .unwrap_or_default();
         self.lists.insert(pool, MemberList { members, file });
     }
-
-    /// Saves the lists for the next agent. An error is only logged.
-    pub fn save(&self) {
-        if let Err(error) = state_file::save(&self.path, &self.lists) {
-            let path = self.path.display();
-            warn!(%path, %error, "cannot save the member lists");
-        }
-    }
-
-    /// Deletes the saved lists.
-    pub fn remove_file(&self) {
-        if let Err(error) = state_file::remove(&self.path) {
-            let path = self.path.display();
-            warn!(%path, %error, "cannot delete the saved member lists");
-        }
-    }
 }
 
 fn server_addresses(pool: &Pool) -> BTreeSet<SocketAddr> {
@@ -127,10 +96,12 @@ fn member_addresses(members: &[Member]) -> BTreeSet<(SocketAddr, SocketAddr)> {
 
 #[cfg(test)]
 mod tests {
-    use std::fs;
-
     use super::*;
-    use crate::shell::fixtures;
+    use crate::tests::fixtures;
+
+    fn save_and_load(cache: &MemberCache) -> MemberCache {
+        serde_json::from_str(&serde_json::to_string(cache).unwrap()).unwrap()
+    }
 
     fn members() -> Vec<Member> {
         [1, 4]
@@ -172,12 +143,10 @@ mod tests {
     /// report a new list.
     #[test]
     fn servers_of_a_changed_file_are_added_to_an_old_list() {
-        let directory = tempfile::tempdir().unwrap();
-        let mut first = MemberCache::load(directory.path());
+        let mut first = MemberCache::default();
         let (before, after) = (file(&[1, 2, 3]), file(&[1, 6]));
         first.set(&before, "kv".into(), members());
-        first.save();
-        let mut reloaded = MemberCache::load(directory.path());
+        let mut reloaded = save_and_load(&first);
         assert_eq!(server_names(&after, &reloaded), ["n1", "n6", "m4"]);
         assert!(
             !reloaded.is_known(&after, &"kv".into(), &members()),
@@ -196,18 +165,16 @@ mod tests {
 
     #[test]
     fn the_next_agent_loads_the_member_list() {
-        let directory = tempfile::tempdir().unwrap();
-        let mut first = MemberCache::load(directory.path());
+        let mut first = MemberCache::default();
         assert_eq!(
             server_names_of_default_file(&first),
             ["n1", "n2", "n3"],
             "the servers of the file"
         );
         first.set(&file(&[1, 2, 3]), "kv".into(), members());
-        first.save();
         assert!(first.is_known(&file(&[3, 2, 1]), &"kv".into(), &members()));
         assert_eq!(server_names_of_default_file(&first), ["n1", "m4"]);
-        let reloaded = MemberCache::load(directory.path());
+        let reloaded = save_and_load(&first);
         assert_eq!(server_names_of_default_file(&reloaded), ["n1", "m4"]);
         let plain = reloaded.apply_to(&fixtures::write_and_read());
         assert_eq!(
@@ -219,8 +186,7 @@ mod tests {
 
     #[test]
     fn a_list_is_new_if_an_address_or_check_address_changed() {
-        let directory = tempfile::tempdir().unwrap();
-        let mut cache = MemberCache::load(directory.path());
+        let mut cache = MemberCache::default();
         let (file, pool) = (file(&[1, 2, 3]), "kv".into());
         cache.set(&file, "kv".into(), members());
         let mut new_members = members();
@@ -235,13 +201,5 @@ mod tests {
             cache.set(&file, "kv".into(), new_members.clone());
             assert!(cache.is_known(&file, &pool, &new_members));
         }
-    }
-
-    #[test]
-    fn an_invalid_file_is_ignored() {
-        let directory = tempfile::tempdir().unwrap();
-        fs::write(directory.path().join(FILE_NAME), "{\"kv\":[{}]}").unwrap();
-        let members = MemberCache::load(directory.path());
-        assert_eq!(server_names_of_default_file(&members), ["n1", "n2", "n3"]);
     }
 }

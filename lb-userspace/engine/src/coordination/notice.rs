@@ -7,8 +7,9 @@ use std::sync::Arc;
 
 use lb_api::{DrainingTarget, Fitness};
 use lb_config::{PoolName, ReportedCommand, ServiceName};
-use lb_engine::{FirstChoice, Leader};
 use serde::{Deserialize, Serialize};
+
+use crate::{FirstChoice, Leader};
 
 /// The state that a balancer publishes.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]

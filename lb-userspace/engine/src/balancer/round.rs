@@ -1,0 +1,109 @@
+//! One round of the exchange with the other balancers: reads their notices, acts on them, and
+//! publishes this balancer's notice.
+
+use std::collections::BTreeSet;
+use std::net::IpAddr;
+use std::sync::Arc;
+
+use lb_api::{DrainingTarget, PeerStatus, ServiceState};
+use lb_common::tables::target::TargetId;
+use lb_config::Clock;
+
+use super::state_file::to_json;
+use super::{Balancer, BalancerAction, StateFile, Step};
+use crate::coordination::{HostHealth, Notices, Outlook};
+
+/// The input of a round.
+#[derive(Debug, Default)]
+pub struct Round {
+    /// The links to the other balancers. They must be read before `notices`: a peer that is synced
+    /// has sent its notice before, so this balancer is not ready before it has applied the commands.
+    pub links: Vec<PeerStatus>,
+    /// The notices of the other balancers.
+    pub notices: Notices,
+    /// The problems of this host.
+    pub health: HostHealth,
+    /// The draining targets that have no open connection.
+    pub drained: BTreeSet<TargetId>,
+}
+
+impl Balancer {
+    /// Runs a round; no-op without `[peers]`. Must be called on each tick, and after each request
+    /// or notice.
+    pub fn coordinate(&mut self, round: Round, clock: Clock) {
+        let Some(mut coordination) = self.coordination.take() else {
+            return;
+        };
+        coordination.receive(round.links, round.notices, clock);
+        self.apply_peer_commands(&mut coordination, clock);
+        self.coordination = Some(coordination);
+        let rate = Step::Rate(round.health, round.drained);
+        self.steps
+            .extend([Step::AgreeOnChoices, rate, Step::EndHandover]);
+    }
+
+    pub(super) fn agree_on_choices(&mut self, clock: Clock) {
+        let (services, has_vip) = (self.agent.first_choices().into_keys(), self.has_vip());
+        let Some(coordination) = &mut self.coordination else {
+            return;
+        };
+        let reported = coordination.agree_on_choices(services, has_vip, clock);
+        if self.agent.set_peer_choices(reported) {
+            self.handle_events(clock.now, []);
+        }
+    }
+
+    /// Rates this balancer, and saves the news.
+    pub(super) fn rate(&mut self, health: HostHealth, drained: &BTreeSet<TargetId>, clock: Clock) {
+        let (agent, has_vip) = (&self.agent, self.has_vip());
+        let Some(coordination) = &mut self.coordination else {
+            return;
+        };
+        let mut draining = agent.draining(clock.now);
+        draining.retain(|target| !drained.contains(&TargetId(target.id)));
+        let outlook = Outlook {
+            fitness: coordination.rate(agent, health, has_vip, clock.now),
+            paused: agent.services_in(ServiceState::Paused),
+            draining: draining.into_iter().map(DrainingTarget::from).collect(),
+            digests: Arc::clone(&coordination.digests),
+            leaders: agent.leaders(),
+            choices: agent.first_choices(),
+            choices_since_ms: coordination.choices_since_ms(clock),
+        };
+        if coordination.has_news {
+            let content = Some(to_json(&coordination.saved));
+            self.actions
+                .push_back(BalancerAction::Save(StateFile::Peers, content));
+        }
+        // Saving can take a while, and the ages of commands must be those at the time of sending.
+        self.steps.push_front(Step::Publish(Box::new(outlook)));
+    }
+
+    /// Publishes the notice if one is due, and answers the confirmed commands.
+    pub(super) fn publish(&mut self, outlook: Outlook, clock: Clock) {
+        let Some(coordination) = &mut self.coordination else {
+            return;
+        };
+        let notice = coordination.next_notice(outlook, clock).map(Box::new);
+        self.actions.extend(notice.map(BalancerAction::Publish));
+        for (request, confirmations) in coordination.take_confirmations(clock.now) {
+            if let Some(mut response) = self.unconfirmed.remove(&request) {
+                response.set_confirmations(confirmations);
+                self.actions
+                    .push_back(BalancerAction::Answer(request, Ok(response)));
+            }
+        }
+    }
+
+    /// Returns true if this host has an address that moves between the balancers.
+    fn has_vip(&self) -> bool {
+        let services = self.config().services.values();
+        let mut vips: Vec<IpAddr> = services.filter_map(|service| service.vip()).collect();
+        vips.retain(|vip| !vip.is_loopback());
+        vips.dedup();
+        if vips.is_empty() {
+            vips.clone_from(&self.config().snat.addresses);
+        }
+        vips.iter().any(|vip| self.network.addresses.contains(vip))
+    }
+}

@@ -1,0 +1,124 @@
+//! Combines the configuration file with the state of the previous agent.
+
+use std::collections::{BTreeMap, VecDeque};
+
+use lb_api::PeerStatus;
+use lb_config::{Clock, Config, ResolvedHosts};
+use serde_json::from_slice;
+
+use super::output::report_dropped;
+use super::{Balancer, BalancerAction, Report, StateFile};
+use crate::coordination::{Coordination, RequestId, Saved};
+use crate::layers::{HostNetwork, Layers, PodReports};
+use crate::{Agent, KernelTables};
+
+/// A balancer before its data paths exist. Its methods are in the order of their use, and each
+/// returns what the caller needs for the next one.
+#[derive(Debug)]
+pub struct Startup {
+    layers: Layers,
+    commands: Saved,
+    actions: VecDeque<BalancerAction>,
+}
+
+impl Startup {
+    /// Begins a start with this configuration file.
+    pub fn new(file: Config) -> Self {
+        Self {
+            layers: Layers::new(file),
+            commands: Saved::default(),
+            actions: VecDeque::new(),
+        }
+    }
+
+    /// Reads a file of the previous agent.
+    ///
+    /// # Errors
+    /// The content is not valid. The start can continue without it.
+    pub fn load(&mut self, file: StateFile, content: &[u8]) -> serde_json::Result<()> {
+        match file {
+            StateFile::Hosts => self.layers.hosts = from_slice(content)?,
+            StateFile::Members => self.layers.members = from_slice(content)?,
+            StateFile::Pods => self.layers.pods = from_slice(content)?,
+            StateFile::Overrides => self.layers.overrides = from_slice(content)?,
+            StateFile::Pauses => self.layers.pauses = from_slice(content)?,
+            StateFile::Peers => self.commands = from_slice(content)?,
+            StateFile::Events | StateFile::VipInterfaces | StateFile::LastValid => {}
+        }
+        Ok(())
+    }
+
+    /// Returns the configuration with the host names to look up, and the saved addresses. The start
+    /// does not wait for DNS if a host name has a saved address.
+    pub fn host_names(&self) -> (Config, &ResolvedHosts) {
+        (self.layers.with_host_names(), &self.layers.hosts)
+    }
+
+    /// Stores the first answers of DNS and Kubernetes. Returns the configuration with all servers,
+    /// by which the NICs are selected.
+    pub fn set_servers(&mut self, resolved: &Config, pods: &PodReports) -> Config {
+        let saved = self.layers.clone();
+        self.layers.update_hosts(resolved);
+        self.layers.pods = saved.pods_after(pods);
+        self.actions.extend(self.layers.save_changes(&saved));
+        self.actions
+            .extend(report_dropped(self.layers.remove_invalid_overrides()));
+        self.layers.without_overrides()
+    }
+
+    /// Stores the host's network, and returns the configuration for the data paths.
+    ///
+    /// # Errors
+    /// A service on all addresses would get the connections for a server on this host.
+    pub fn set_network(&mut self, network: HostNetwork, clock: Clock) -> Result<Config, String> {
+        self.layers.overrides.anchor(clock);
+        self.layers.pauses.anchor(clock);
+        self.layers.network = network;
+        let config = self.layers.effective(clock);
+        config.check_wildcard_loops()?;
+        if self.layers.network.omits_addresses(&config) {
+            self.actions.push_back(Report::OmittedAddresses.into());
+        }
+        Ok(config)
+    }
+
+    /// Returns the balancer, which adopts the `installed` tables. `is_adopted` is true if the
+    /// connection table is that of the previous agent. `links` are the other balancers.
+    pub fn finish(
+        self,
+        installed: KernelTables,
+        is_adopted: bool,
+        links: Vec<PeerStatus>,
+        clock: Clock,
+    ) -> Balancer {
+        let Self {
+            layers,
+            commands,
+            mut actions,
+        } = self;
+        let coordination = Coordination::start(&layers.file, commands, links, is_adopted, clock);
+        if coordination.is_none() {
+            // The commands of this agent are not recorded, so an old log would undo them later.
+            actions.push_back(BalancerAction::Save(StateFile::Peers, None));
+        }
+        let (agent, first_actions) = Agent::new(layers.effective(clock), installed, clock.now);
+        let mut balancer = Balancer {
+            agent,
+            network: layers.network.clone(),
+            layers,
+            pod_problems: BTreeMap::new(),
+            coordination,
+            departure: None,
+            last_request: RequestId::default(),
+            unconfirmed: BTreeMap::new(),
+            actions,
+            transaction: None,
+            steps: VecDeque::new(),
+        };
+        balancer.add_actions(first_actions);
+        balancer
+            .actions
+            .push_back(BalancerAction::FinishConfiguration);
+        balancer
+    }
+}

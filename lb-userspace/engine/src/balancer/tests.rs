@@ -1,0 +1,183 @@
+//! Tests of transactions and of the state files.
+
+use lb_api::{Change, ChangeRequest, ResumeRequest};
+
+use super::*;
+use crate::layers::PodReports;
+use crate::tests::fixtures::{SMALLEST_CONFIG, clock};
+use crate::{Answer, KernelTables};
+
+type Files = BTreeMap<StateFile, String>;
+
+struct Host {
+    balancer: Balancer,
+    files: Files,
+    is_failing: bool,
+    reports: Vec<Report>,
+}
+
+impl Host {
+    fn start(text: &str, files: Files) -> Self {
+        let mut startup = Startup::new(Config::parse(text).unwrap());
+        for (file, content) in &files {
+            startup.load(*file, content.as_bytes()).unwrap();
+        }
+        startup.set_servers(&startup.host_names().0, &PodReports::new());
+        startup
+            .set_network(HostNetwork::default(), clock())
+            .unwrap();
+        let balancer = startup.finish(KernelTables::default(), false, Vec::new(), clock());
+        let mut host = Self {
+            balancer,
+            files,
+            is_failing: false,
+            reports: Vec::new(),
+        };
+        host.execute();
+        host
+    }
+
+    fn execute(&mut self) -> Option<Result<Response, RequestError>> {
+        let mut answer = None;
+        while let Some(action) = self.balancer.next_action(clock()) {
+            match action {
+                BalancerAction::Prepare(_) if self.is_failing => {
+                    self.balancer.reject_configuration("no memory".into())
+                }
+                BalancerAction::Save(file, _) if self.is_failing => {
+                    self.balancer.handle_unsaved(file, "full".into())
+                }
+                BalancerAction::Save(file, Some(content)) => drop(self.files.insert(file, content)),
+                BalancerAction::Save(file, None) => drop(self.files.remove(&file)),
+                BalancerAction::Answer(_, result) => answer = Some(result),
+                BalancerAction::Report(report) => self.reports.push(report),
+                _ => {}
+            }
+        }
+        answer
+    }
+
+    fn request(&mut self, request: Request) -> Result<Response, RequestError> {
+        self.balancer.request(request, clock());
+        self.execute().unwrap()
+    }
+
+    fn set_weight(&mut self, weight: Option<u32>) -> Result<Response, RequestError> {
+        let change = match weight {
+            Some(weight) => Change::Weight {
+                pool: "p".into(),
+                server: "n1".into(),
+                weight,
+            },
+            None => Change::Clear {
+                pool: None,
+                server: None,
+            },
+        };
+        self.request(Request::Change(ChangeRequest {
+            change,
+            local: false,
+        }))
+    }
+
+    fn server(&self) -> &lb_config::Server {
+        &self.balancer.config().pools["p"].servers[0]
+    }
+}
+
+#[test]
+fn an_override_needs_its_file_and_its_removal_does_not() {
+    let mut host = Host::start(SMALLEST_CONFIG, Files::new());
+    host.set_weight(Some(7)).unwrap();
+    let mut host = Host::start(SMALLEST_CONFIG, host.files);
+    host.is_failing = true;
+    let unsaved = RequestError::Unsaved(StateFile::Overrides, "full".into());
+    assert_eq!(host.set_weight(Some(8)), Err(unsaved));
+    assert_eq!(host.server().weight, 7);
+
+    host.set_weight(None).unwrap();
+    assert_ne!(host.server().weight, 7);
+    let warning = Report::UnsavedUndo(StateFile::Overrides, "full".into());
+    assert!(host.reports.contains(&warning));
+    host.is_failing = false;
+    host.set_weight(None).unwrap();
+    assert_eq!(host.files, Files::new());
+}
+
+#[test]
+fn a_reload_that_the_data_path_rejects_saves_and_reports_nothing() {
+    let mut host = Host::start(SMALLEST_CONFIG, Files::new());
+    host.set_weight(Some(7)).unwrap();
+    let file = Config::parse(&SMALLEST_CONFIG.replace("n1", "n2")).unwrap();
+    let reload = Request::Reload(Box::new(file));
+    (host.is_failing, host.reports) = (true, Vec::new());
+    assert_eq!(
+        host.request(reload.clone()),
+        Err(RequestError::Blocked("no memory".into()))
+    );
+    assert_eq!((host.server().weight, &host.reports[..]), (7, &[][..]));
+
+    host.is_failing = false;
+    host.request(reload).unwrap();
+    assert!(matches!(host.reports[..], [Report::DroppedOverride(..)]));
+    assert_eq!(host.files, Files::new());
+}
+
+#[test]
+fn an_answer_of_dns_changes_the_servers_of_this_agent_and_the_next() {
+    let text = SMALLEST_CONFIG.replace("10.0.0.11", "db.example");
+    let mut host = Host::start(&text, Files::new());
+    let address = "10.0.0.12:80".parse().unwrap();
+    let event = Event::HostResolved {
+        host: lb_config::Host::parse("db.example:80").unwrap(),
+        report: Ok(Answer {
+            addresses: vec![address],
+            ttl: crate::TICK,
+            complete: true,
+            is_from_docker: false,
+        }),
+    };
+    host.balancer.handle_events(clock().now, [event]);
+    host.execute();
+    assert_eq!(host.server().address, address);
+    assert_eq!(Host::start(&text, host.files).server().address, address);
+}
+
+#[test]
+fn a_start_without_peers_deletes_their_commands() {
+    let host = Host::start(SMALLEST_CONFIG, [(StateFile::Peers, "{}".into())].into());
+    assert_eq!(host.files, Files::new());
+}
+
+/// The content of `pauses.json`, in the format of the first release that has `lb pause`.
+const STORED_PAUSES: &str = r#"{
+  "s": {
+    "since_unix_ms": 4000000000000,
+    "timeout_ms": 30000,
+    "drain": true
+  }
+}"#;
+
+#[test]
+fn the_next_agent_loads_saved_pauses() {
+    let mut host = Host::start(
+        SMALLEST_CONFIG,
+        [(StateFile::Pauses, STORED_PAUSES.into())].into(),
+    );
+    let pause = host.balancer.config().services["s"].pause.unwrap();
+    assert!(pause.reset_at.is_some());
+    // An older release still finds its fields.
+    let saved = state_file::to_json(&host.balancer.layers.pauses);
+    assert!(
+        STORED_PAUSES.lines().all(|line| saved.contains(line)),
+        "{saved}"
+    );
+    let next = Host::start(SMALLEST_CONFIG, [(StateFile::Pauses, saved)].into());
+    assert_eq!(next.balancer.layers.pauses, host.balancer.layers.pauses);
+    host.request(Request::Resume(ResumeRequest {
+        service: "s".into(),
+        local: false,
+    }))
+    .unwrap();
+    assert_eq!(host.files, Files::new());
+}
