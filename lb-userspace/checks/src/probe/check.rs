@@ -276,7 +276,7 @@ impl Check {
             kind @ CheckKind::Http { .. } => {
                 let mut session = Session::new(&self.server, stream, answer_start);
                 let settings = (kind, self.settings.role.as_ref());
-                let result = http_check::run(settings, &mut session, found).await;
+                let result = http_check::run(&self.server, settings, &mut session, found).await;
                 session.end();
                 result
             }
@@ -336,7 +336,19 @@ impl Check {
             Err(result) if self.settings.check.tls.is_some() => return result,
             Err(result) => return tls_hint::add_tls_hint(&self.settings.check.kind, result, &[]),
         };
-        let json = response.to_object();
+        let (outcome, detail) = self.check_results(response.to_object(), expect, found);
+        let parts = [detail].into_iter().chain(response.warnings);
+        let parts: Vec<String> = parts.filter(|part| !part.is_empty()).collect();
+        (outcome, parts.join("; "))
+    }
+
+    /// Checks the results of the queries, which are the fields of `json`.
+    pub fn check_results(
+        &self,
+        json: serde_json::Value,
+        expect: Option<&Condition>,
+        found: &mut Findings,
+    ) -> CheckResult {
         let text = json.to_string();
         let answer = ParsedResponse {
             bytes: text.as_bytes(),
@@ -350,10 +362,7 @@ impl Check {
                 format!("unexpected result: {found}"),
             );
         }
-        let (outcome, detail) = result;
-        let parts = [detail].into_iter().chain(response.warnings);
-        let parts: Vec<String> = parts.filter(|part| !part.is_empty()).collect();
-        (outcome, parts.join("; "))
+        result
     }
 
     /// Determines the role by the answer to the check, if the pool has roles.

@@ -134,11 +134,6 @@ impl<'a> Session<'a> {
         }
     }
 
-    /// Returns the server.
-    pub const fn peer(&self) -> &'a Peer {
-        self.peer
-    }
-
     /// Closes the connection if the server keeps it open.
     pub fn end(self) {
         if let Some(connection) = self.connection {

@@ -15,10 +15,23 @@ use super::http::{BODY_MAX, Request, RequestError, Response, Session};
 use super::peer::Peer;
 use super::role_report;
 
+/// Gets the responses of one server.
+pub trait Client {
+    /// Sends a request.
+    async fn send(&mut self, request: Request<'_>) -> Result<Response, RequestError>;
+}
+
+impl Client for Session<'_> {
+    async fn send(&mut self, request: Request<'_>) -> Result<Response, RequestError> {
+        Session::send(self, request).await
+    }
+}
+
 /// Sends the HTTP requests of a check and evaluates the responses.
 pub async fn run(
+    peer: &Peer,
     (kind, role_check): (&CheckKind, Option<&RoleCheck>),
-    session: &mut Session<'_>,
+    session: &mut impl Client,
     found: &mut Findings,
 ) -> Result<CheckResult, RequestError> {
     let mut result = (Outcome::Answered, String::new());
@@ -41,7 +54,7 @@ pub async fn run(
         };
         let expected = (expect_body.as_ref(), json.as_ref());
         let answer = session.send(request).await?;
-        result = check_page(session.peer(), path, &answer, expect_status, expected);
+        result = check_page(peer, path, &answer, expect_status, expected);
         found.http_status = (!result.0.passed()).then_some(answer.status.as_u16());
     }
     let Some(check) = role_check else {
@@ -49,13 +62,13 @@ pub async fn run(
     };
     let (outcome, detail) = match &check.source {
         RoleSource::Paths { leader, replica } => {
-            find_role_by_path(session, check, (leader, replica), found).await?
+            find_role_by_path(peer, session, check, (leader, replica), found).await?
         }
         RoleSource::Answer {
             page: Some(page),
             leader,
             replica,
-        } => find_role_by_answer(session, check, page, (leader, replica), found).await?,
+        } => find_role_by_answer(peer, session, check, page, (leader, replica), found).await?,
         RoleSource::Answer { page: None, .. } => return Ok(result),
     };
     if let Some(report) = found
@@ -126,12 +139,12 @@ fn check_page(
 /// Determines the role by requesting the leader's path and then the replica's path. The server has
 /// the role of the first path that returns status 200 and meets its condition, if it has one.
 async fn find_role_by_path(
-    session: &mut Session<'_>,
+    peer: &Peer,
+    session: &mut impl Client,
     check: &RoleCheck,
     (leader, replica): (&RolePage, &RolePage),
     found: &mut Findings,
 ) -> Result<CheckResult, RequestError> {
-    let peer = session.peer();
     let (mut failure_details, mut first_status) = (Vec::new(), None);
     for (page, page_role) in [(leader, Role::Leader), (replica, Role::Replica)] {
         let RolePage {
@@ -177,13 +190,13 @@ async fn find_role_by_path(
 
 /// Determines the role by conditions on one response.
 async fn find_role_by_answer(
-    session: &mut Session<'_>,
+    peer: &Peer,
+    session: &mut impl Client,
     check: &RoleCheck,
     page: &RoleRequest,
     conditions: (&Condition, &Condition),
     found: &mut Findings,
 ) -> Result<CheckResult, RequestError> {
-    let peer = session.peer();
     let answer = session.send(Request::configured(page)).await?;
     let (name, answer_content) = (
         describe_status(peer, &page.path, &answer),
@@ -211,7 +224,7 @@ fn describe_status(peer: &Peer, path: &str, answer: &Response) -> String {
 
 /// Requests the paths that services have in `replica`, and adds the passed tests to `report`.
 async fn add_passed_pages(
-    session: &mut Session<'_>,
+    session: &mut impl Client,
     check: &RoleCheck,
     report: &mut RoleReport,
 ) -> Result<(), RequestError> {

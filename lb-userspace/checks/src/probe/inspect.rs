@@ -54,6 +54,6 @@ pub async fn probe_port(address: SocketAddr, limit: Duration) -> Result<(), Stri
     stream.map(drop).map_err(|(_, why)| why)
 }
 
-fn source_ports() -> SourcePorts {
+pub(super) fn source_ports() -> SourcePorts {
     SourcePorts::outside(&Snat::default().ports)
 }

@@ -4,6 +4,7 @@
 //!   check.
 //! - `database`: checks that log in to a database.
 //! - `inspect`: a single check outside of the agent, for `lb init`.
+//! - `interpret`: the results for given answers, for the simulator.
 //! - `scheduler` and `schedule`: when each server is checked. This is every `interval`, or every
 //!   `fast_interval` or `down_interval` if the engine asks for that. The engine can also request a
 //!   check at once. The checks of all servers are spread over the interval.
@@ -30,13 +31,14 @@ mod discover;
 mod http;
 mod http_check;
 pub mod inspect;
+pub mod interpret;
 mod limits;
 mod member_hosts;
 mod peer;
 mod quote;
 mod reports;
 mod role_report;
-mod schedule;
+pub mod schedule;
 mod scheduler;
 mod sentinel;
 mod stream;
@@ -212,12 +214,7 @@ impl Probes {
             let peer = credentials.to_server(pool, server, self.ports);
             let agent = credentials.to_agent(server, self.ports);
             let settings = ProbeSettings::new(pool, server);
-            let intervals = Intervals {
-                normal: settings.check.interval,
-                fast: settings.check.fast_interval,
-                queue: settings.check.queue_interval,
-                down: settings.check.down_interval,
-            };
+            let intervals = Intervals::of(&settings.check);
             let offset = index as f64 / count;
             let schedule = Schedule::new(intervals, epoch, offset, index as u32);
             let check = Check::new(server, peer.clone(), check_settings);

@@ -30,13 +30,23 @@ const TICKS_PER_INTERVAL: u32 = 50;
 /// Check intervals for the different states of a server.
 #[derive(Clone, Copy, Debug)]
 pub struct Intervals {
-    pub normal: Duration,
-    pub fast: Duration,
-    pub queue: Duration,
-    pub down: Duration,
+    pub(super) normal: Duration,
+    pub(super) fast: Duration,
+    pub(super) queue: Duration,
+    pub(super) down: Duration,
 }
 
 impl Intervals {
+    /// Returns the intervals of `check`.
+    pub const fn of(check: &lb_config::Check) -> Self {
+        Self {
+            normal: check.interval,
+            fast: check.fast_interval,
+            queue: check.queue_interval,
+            down: check.down_interval,
+        }
+    }
+
     fn get(self, interval: CheckInterval) -> Duration {
         match interval {
             CheckInterval::Normal => self.normal,

@@ -164,7 +164,7 @@ impl SentinelWatch {
 
     /// Parses a line. Returns an error if it is an error reply, or names the primary by a host
     /// name without an address.
-    async fn parse_line(&self, line: &[u8]) -> Result<ParsedLine, String> {
+    pub async fn parse_line(&self, line: &[u8]) -> Result<ParsedLine, String> {
         let text = String::from_utf8_lossy(line);
         if text.starts_with('-') {
             return Err(format!("it answered {}", self.peer.quote(line)));
@@ -210,7 +210,7 @@ impl SentinelWatch {
 
 /// Content of a line.
 #[derive(Debug, PartialEq, Eq)]
-enum ParsedLine {
+pub enum ParsedLine {
     /// Not about a primary.
     Nothing,
     /// About a primary with another name.

@@ -147,7 +147,7 @@ impl Watch {
     }
 
     /// Parses a line. Returns `None` if it contains no role.
-    fn parse_line(&self, line: &[u8]) -> Option<RoleReport> {
+    pub fn parse_line(&self, line: &[u8]) -> Option<RoleReport> {
         let json = serde_json::from_slice(line).ok()?;
         let answer = ParsedResponse { bytes: line, json };
         let role = match &self.check.source {
