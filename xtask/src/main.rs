@@ -32,6 +32,7 @@ mod run;
 mod screenshots;
 mod servers;
 mod setup;
+mod simulate;
 mod step;
 mod test;
 #[cfg(test)]
@@ -75,6 +76,8 @@ enum Command {
     Fuzz(fuzz::Options),
     /// Inject random failures of nodes, links and the agent, and check what clients observed
     Chaos(chaos::Options),
+    /// Run the engine against whole clusters in virtual time, and check its promises; needs no root
+    Simulate(simulate::Options),
     /// Rewrite the generated parts of the reference, the JSON Schema and the forwarding pages
     Docs,
     /// Take the manual's screenshots of the web page: with a healthy cluster, and with failures
@@ -109,6 +112,7 @@ fn dispatch(command: Command) -> anyhow::Result<()> {
         Command::Bench(options) => bench::run(&workspace, &options),
         Command::Fuzz(options) => fuzz::run(&workspace, &options),
         Command::Chaos(options) => chaos::run(&workspace, &options),
+        Command::Simulate(options) => simulate::run(&workspace, &options),
         Command::Docs => docs::generate(&workspace),
         Command::Screenshots => screenshots::take(&workspace),
         Command::Verify => verify::verify(&workspace),

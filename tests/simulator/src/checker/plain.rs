@@ -1,0 +1,71 @@
+//! The plain balancer: it checks the file's servers every 3 s, with `fall 3` and `rise 2`, and
+//! remembers nothing else. It runs on the host of each real balancer, and never ends a session.
+
+use std::collections::BTreeMap;
+
+use super::{Service, View};
+use crate::servers::{Host, Role, Servers, System};
+
+const INTERVAL_MS: u128 = 3000;
+const FALL: u32 = 3;
+const RISE: u32 = 2;
+
+/// For each backend and server: whether it is UP, and how many checks in a row have disagreed.
+#[derive(Clone, Default)]
+pub(super) struct PlainBalancer {
+    servers: BTreeMap<(Service, Host), (bool, u32)>,
+    pub(super) targets: [Vec<Host>; 2],
+}
+
+impl PlainBalancer {
+    pub(super) fn advance(&mut self, servers: &Servers, view: &View) {
+        if !servers.now.as_millis().is_multiple_of(INTERVAL_MS) {
+            return;
+        }
+        self.servers.retain(|(_, host), _| view.file.contains(host));
+        let [mut writers, readers] = Service::BOTH.map(|service| {
+            let mut up = view.file.clone();
+            up.retain(|&host| {
+                let passes = passes(servers, view, service, host);
+                let (is_up, count) = self.servers.entry((service, host)).or_insert((passes, 0));
+                *count = if passes == *is_up { 0 } else { *count + 1 };
+                if *count >= if passes { RISE } else { FALL } {
+                    (*is_up, *count) = (passes, 0);
+                }
+                *is_up
+            });
+            up
+        });
+        let readers = if readers.is_empty() {
+            writers.clone()
+        } else {
+            readers
+        };
+        // The other Galera nodes are backup servers.
+        if servers.system == System::Galera {
+            writers.truncate(1);
+        }
+        self.targets = [writers, readers];
+    }
+
+    /// Returns true if each new connection gets a working server that no operator has disabled.
+    pub(super) fn serves(&self, servers: &Servers, view: &View, service: Service) -> bool {
+        let works = |&host: &Host| {
+            let mut backends = Service::BOTH.into_iter();
+            backends.any(|backend| passes(servers, view, backend, host))
+                && !view.is_held(service, host)
+        };
+        let targets = &self.targets[service as usize];
+        view.are_right(servers, service, targets) && targets.iter().all(works)
+    }
+}
+
+fn passes(servers: &Servers, view: &View, service: Service, host: Host) -> bool {
+    let word = servers.word(host);
+    let is_linked = word.upstream.is_some() || servers.system != System::Redis;
+    let has_role = match service {
+        Service::Write => word.is_writable,
+        Service::Read => word.role == Role::Replica && is_linked && !word.is_lagging,
+    };
+    has_role && view.reaches(servers, host) && servers.now >= servers.nodes[host].busy_until
+}

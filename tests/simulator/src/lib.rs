@@ -1,0 +1,29 @@
+//! Runs real engines against whole clusters in virtual time: see `README.md`.
+//!
+//! A seed gives a `scenario`. The `world` applies its steps to the `servers` and to each `balancer`,
+//! and the `checker` judges the result. `known` lists the failures that are not fixed yet, and
+//! `search` shrinks and counts failures.
+
+mod balancer;
+mod checker;
+mod known;
+mod scenario;
+pub mod search;
+pub mod servers;
+#[cfg(test)]
+mod tests;
+mod vrrp;
+mod world;
+
+use std::time::Duration;
+
+/// The time since the start of a scenario.
+type Time = Duration;
+
+const fn seconds(count: u64) -> Duration {
+    Duration::from_secs(count)
+}
+
+const fn milliseconds(count: u64) -> Duration {
+    Duration::from_millis(count)
+}

@@ -1,0 +1,42 @@
+//! The program behind `cargo xtask simulate`.
+
+use std::process::ExitCode;
+use std::time::{Duration, Instant};
+
+use clap::Parser;
+use lb_simulator::search::Search;
+
+/// See `cargo xtask simulate --help`
+#[derive(Parser)]
+#[command(bin_name = "cargo xtask simulate")]
+struct Options {
+    #[arg(long, value_name = "N")]
+    seed: Option<u64>,
+    #[arg(long = "for", value_name = "DURATION", value_parser = humantime::parse_duration)]
+    duration: Option<Duration>,
+    #[arg(long)]
+    log: bool,
+}
+
+fn main() -> ExitCode {
+    let options = Options::parse();
+    let search;
+    if let (Some(seed), None) = (options.seed, options.duration) {
+        search = Search::run(seed..=seed);
+        match search.stories(true, options.log).trim() {
+            "" => println!("seed {seed} has no failure"),
+            stories => println!("{stories}"),
+        }
+    } else {
+        let seed = options.seed.unwrap_or_else(|| fastrand::u32(..).into());
+        let (start, duration) = (
+            Instant::now(),
+            options.duration.unwrap_or(Duration::from_mins(1)),
+        );
+        eprintln!("simulating for {duration:?}, from seed {seed} …");
+        search = Search::run((seed..=u64::MAX).take_while(|_| start.elapsed() < duration));
+        print!("{}", search.report());
+        print!("{}", search.stories(false, options.log));
+    }
+    ExitCode::from(u8::from(search.has_new_failure()))
+}

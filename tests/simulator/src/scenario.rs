@@ -1,0 +1,221 @@
+//! What a seed stands for: a site, and the steps of its life.
+
+use std::fmt;
+use std::time::Duration;
+
+use fastrand::Rng;
+use lb_config::words;
+
+use crate::milliseconds;
+use crate::servers::System;
+
+words! {
+    /// What can happen to the servers.
+    pub enum ServerStep {
+        /// A clean shutdown.
+        Stop = "a server is stopped",
+        /// The host still refuses connections.
+        Crash = "a server crashes",
+        /// The host no longer answers.
+        PowerOff = "a server loses power",
+        /// A stopped or crashed server.
+        Start = "a server starts",
+        /// MySQL's default.
+        RestartWritable = "a server restarts without read_only",
+        /// A clean shutdown of the cluster.
+        StopAll = "all servers are stopped",
+        /// A planned change of the leader.
+        Switchover = "a switchover",
+        /// The failover of a system without elections.
+        Promote = "a server is promoted by hand",
+        /// A test of a Patroni replica, or a Galera node that is bootstrapped alone.
+        Diverge = "a server begins its own history",
+        /// A new copy of the leader's data.
+        Rebuild = "a server is rebuilt",
+        /// The terms start again.
+        Restore = "the cluster is restored",
+        /// A new member.
+        Add = "a host is added",
+        /// A new member in place of an old member.
+        Replace = "a host is replaced",
+        /// A former member leads another cluster.
+        Reuse = "a host is reused",
+        /// Far more than the system's limit.
+        Lag = "a replica lags",
+        /// It answers late.
+        Busy = "a server is busy",
+        /// The balancers still reach it.
+        Isolate = "a server loses or regains its cluster",
+        /// Patroni's etcd, or the Sentinels.
+        ToggleStore = "the consensus store fails or returns",
+        /// Their epoch starts again.
+        ResetSentinels = "the Sentinels lose their files",
+    }
+}
+
+words! {
+    /// What can happen to the balancers.
+    pub enum BalancerStep {
+        /// The data path and the run directory stay.
+        Kill = "an agent is killed",
+        /// The data path is detached.
+        Stop = "an agent is stopped",
+        /// As by SIGSTOP.
+        Freeze = "an agent is frozen",
+        /// The run directory is lost.
+        Reboot = "a balancer reboots",
+        /// By up to two hours.
+        StepClock = "a clock is set wrong",
+        /// State files cannot be saved.
+        ToggleDisk = "a disk fills up or is freed",
+        /// Other balancers still reach it.
+        ToggleServer = "a balancer loses or regains a server",
+        /// In one direction.
+        TogglePeer = "a balancer loses or regains a peer",
+        /// Without a change.
+        Reload = "the file is reloaded",
+        /// To the current members.
+        UpdateFile = "the file is updated",
+        /// The old cluster keeps running.
+        Migrate = "the file names another cluster",
+        /// For one server.
+        Drain = "lb drain",
+        /// For one server.
+        Maint = "lb set maint",
+        /// For all servers.
+        Clear = "lb clear",
+        /// For the writes.
+        Pause = "lb pause",
+        /// For the writes.
+        Resume = "lb resume",
+        /// On the balancer with the VIP.
+        Handover = "lb handover",
+        /// For the true leader.
+        Accept = "lb accept",
+    }
+}
+
+/// The kind of a step.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Kind {
+    Server(ServerStep),
+    Balancer(BalancerStep),
+}
+
+impl Kind {
+    pub fn all() -> impl Iterator<Item = Self> {
+        let servers = ServerStep::ALL.iter().copied().map(Self::Server);
+        servers.chain(BalancerStep::ALL.iter().copied().map(Self::Balancer))
+    }
+
+    pub fn name(self) -> &'static str {
+        match self {
+            Self::Server(step) => step.word(),
+            Self::Balancer(step) => step.word(),
+        }
+    }
+}
+
+/// A step selects its server and its balancer by their state, so that it keeps its meaning if the
+/// shrinker removes earlier steps. It is skipped if it is impossible.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Step {
+    /// Time since the previous step.
+    pub delay: Duration,
+    pub kind: Kind,
+    /// 0 prefers the leader.
+    pub server: usize,
+    /// 0 prefers the balancer with the VIP.
+    pub balancer: usize,
+    /// How long the effect lasts, if it ends by itself.
+    pub duration: Duration,
+}
+
+/// A site and its life.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Scenario {
+    /// Also determines the latency of each message.
+    pub seed: u64,
+    pub system: System,
+    pub balancers: usize,
+    /// True if the file names only a replica, and `lb` has to discover the other servers.
+    pub names_one_server: bool,
+    /// The longest time that an answer of a server travels.
+    pub latency: Duration,
+    pub steps: Vec<Step>,
+}
+
+impl Scenario {
+    pub fn from_seed(seed: u64) -> Self {
+        let rng = &mut Rng::with_seed(seed);
+        let system = choose(rng, System::ALL);
+        // Each seed has only a few kinds of steps, at its own rates. With all kinds, a given
+        // sequence of four steps would almost never occur.
+        let mut kinds = vec![Kind::Server(ServerStep::Start); 2];
+        let possible = Kind::all().filter(|&kind| system.has_step(kind));
+        let possible: Vec<Kind> = possible.collect();
+        if system.has_step(Kind::Server(ServerStep::Promote)) {
+            kinds.extend([Kind::Server(ServerStep::Promote); 2]);
+        }
+        for _ in 0..rng.u32(2..9) {
+            kinds.extend([choose(rng, &possible)].repeat(rng.usize(1..4)));
+        }
+        // Most other steps only matter together with the loss of a server or of an agent.
+        let losses = [
+            ServerStep::Stop,
+            ServerStep::Crash,
+            ServerStep::PowerOff,
+            ServerStep::Isolate,
+        ];
+        kinds.extend([Kind::Server(choose(rng, &losses))].repeat(rng.usize(0..4)));
+        let losses = [
+            BalancerStep::Kill,
+            BalancerStep::Reboot,
+            BalancerStep::ToggleServer,
+        ];
+        kinds.extend([Kind::Balancer(choose(rng, &losses))].repeat(rng.usize(0..3)));
+        if kinds.contains(&Kind::Server(ServerStep::Reuse)) {
+            kinds.extend([Kind::Server(ServerStep::Replace); 2]);
+        }
+        let length = choose(rng, &[6, 10, 16, 40]);
+        let steps = (0..length).map(|_| Step {
+            delay: milliseconds(choose(rng, &[100, 400, 1500, 5000, 15_000, 45_000])),
+            kind: choose(rng, &kinds),
+            server: choose(rng, &[0, 0, 1, 2, 3]),
+            balancer: choose(rng, &[0, 0, 0, 1, 2, 3, 4]),
+            duration: milliseconds(choose(rng, &[300, 2000, 8000, 40_000])),
+        });
+        Self {
+            steps: steps.collect(),
+            seed,
+            system,
+            balancers: choose(rng, &[1, 1, 1, 2, 2, 2, 3, 3, 4, 5]),
+            names_one_server: system.lists_members() && rng.bool(),
+            latency: milliseconds(choose(rng, &[1, 1, 20, 200])),
+        }
+    }
+}
+
+fn choose<T: Copy>(rng: &mut Rng, values: &[T]) -> T {
+    values[rng.usize(..values.len())]
+}
+
+impl fmt::Display for Scenario {
+    fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let Self {
+            system,
+            balancers,
+            latency,
+            ..
+        } = self;
+        let file = if self.names_one_server {
+            "only n2"
+        } else {
+            "all"
+        };
+        write!(
+            out,
+            "{system} on n1 to n3; the file names {file}; balancers: {balancers}; latency up to {latency:?}"
+        )
+    }
+}

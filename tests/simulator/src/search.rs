@@ -1,0 +1,202 @@
+//! Runs seeds, counts what they reach, and shrinks their failures.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::fmt::Write as _;
+use std::num::NonZero;
+use std::sync::Mutex;
+use std::thread;
+use std::time::Duration;
+
+use crate::checker::{Failure, Situation, Symptom};
+use crate::known::{self, KNOWN_FAULTS};
+use crate::milliseconds;
+use crate::scenario::{Kind, Scenario};
+use crate::servers::System;
+use crate::world::{self, Run};
+
+/// Failures of one class are taken for the same fault.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum Class {
+    /// With its index in the known faults.
+    Known(usize, Symptom),
+    /// With the name of the system.
+    New(Symptom, &'static str),
+}
+
+impl Class {
+    fn of(system: System, failure: &Failure) -> Self {
+        known::find(system, failure).map_or(Self::New(failure.symptom, system.word()), |index| {
+            Self::Known(index, failure.symptom)
+        })
+    }
+
+    fn find(self, system: System, run: &Run) -> Option<&Failure> {
+        run.failures
+            .iter()
+            .find(|failure| Self::of(system, failure) == self)
+    }
+}
+
+/// The results of several seeds.
+#[derive(Debug, Default)]
+pub struct Search {
+    seeds: u64,
+    simulated: Duration,
+    reached: BTreeMap<&'static str, u64>,
+    /// The number of seeds with each class of failure, and the cost and the seed of the shortest.
+    pub(crate) failures: BTreeMap<Class, (u64, (Duration, u64))>,
+}
+
+impl Search {
+    /// Runs the scenarios of these seeds, on all CPUs.
+    pub fn run(seeds: impl Iterator<Item = u64> + Send) -> Self {
+        let shared = Mutex::new((seeds, Self::default()));
+        let lock = || shared.lock().expect("a scenario does not hold the lock");
+        let next = || lock().0.next().map(Scenario::from_seed);
+        thread::scope(|scope| {
+            for _ in 0..thread::available_parallelism().map_or(1, NonZero::get) {
+                scope.spawn(|| {
+                    while let Some(scenario) = next() {
+                        let run = world::run(&scenario);
+                        lock().1.add(&scenario, run);
+                    }
+                });
+            }
+        });
+        std::mem::take(&mut lock().1)
+    }
+
+    fn add(&mut self, scenario: &Scenario, run: Run) {
+        self.seeds += 1;
+        self.simulated += run.length;
+        for (name, count) in run.reached {
+            *self.reached.entry(name).or_default() += count;
+        }
+        let example = (run.length * scenario.balancers as u32, scenario.seed);
+        let classes = run
+            .failures
+            .iter()
+            .map(|failure| Class::of(scenario.system, failure));
+        for class in BTreeSet::from_iter(classes) {
+            let (count, shortest) = self.failures.entry(class).or_insert((0, example));
+            (*count, *shortest) = (*count + 1, example.min(*shortest));
+        }
+    }
+
+    /// Returns true if no known fault explains a failure.
+    pub fn has_new_failure(&self) -> bool {
+        self.failures
+            .keys()
+            .any(|class| matches!(class, Class::New(..)))
+    }
+
+    /// Returns each system, step and situation, and how often it was reached.
+    pub(crate) fn coverage(&self) -> impl Iterator<Item = (&'static str, u64)> {
+        let systems = System::ALL.iter().map(|system| system.word());
+        let situations = Situation::ALL.iter().map(|situation| situation.word());
+        let names = systems.chain(Kind::all().map(Kind::name)).chain(situations);
+        names.map(|name| (name, self.reached.get(name).copied().unwrap_or(0)))
+    }
+
+    /// Returns the counts of the situations and of the known faults.
+    pub fn report(&self) -> String {
+        let mut text = "  count  situation\n".to_owned();
+        for (name, count) in self.coverage() {
+            let _ = writeln!(text, "{count:>7}  {name}");
+        }
+        text += "\n  seeds  known fault\n";
+        for (index, fault) in KNOWN_FAULTS.iter().enumerate() {
+            let found = self.failures.get(&Class::Known(index, fault.symptoms[0]));
+            let (count, seed) = found.map_or((0, fault.seed), |&(count, (_, seed))| (count, seed));
+            let _ = writeln!(text, "{count:>7}  {} (--seed {seed})", fault.name);
+        }
+        let hours = self.simulated.as_secs_f64() / 3600.0;
+        text + &format!("\n{} seeds, {hours:.1} simulated hours\n", self.seeds)
+    }
+
+    /// Returns a shrunk story for each class of failure. `has_log` adds the agents' messages.
+    pub fn stories(&self, includes_known: bool, has_log: bool) -> String {
+        let (mut text, mut last_known) = (String::new(), None);
+        for (&class, &(count, (_, seed))) in &self.failures {
+            let title = match class {
+                // One symptom of each fault is enough.
+                Class::Known(index, _)
+                    if !includes_known || last_known.replace(index) == Some(index) =>
+                {
+                    continue;
+                }
+                Class::Known(index, _) => format!("known fault: {}", KNOWN_FAULTS[index].name),
+                Class::New(symptom, _) => {
+                    format!("NEW FAILURE: {symptom:?}, in {count} of the seeds")
+                }
+            };
+            let fails =
+                |scenario: &Scenario| class.find(scenario.system, &world::run(scenario)).is_some();
+            let story = tell(&shrink(Scenario::from_seed(seed), fails), class, has_log);
+            let _ = write!(text, "\n{title} (--seed {seed})\n{story}");
+        }
+        text
+    }
+}
+
+/// Returns a scenario that still `fails`, and from which nothing more can be removed.
+pub(crate) fn shrink(mut scenario: Scenario, fails: impl Fn(&Scenario) -> bool) -> Scenario {
+    loop {
+        let before = scenario.clone();
+        let mut attempt = |change: &dyn Fn(&mut Scenario)| {
+            let mut simpler = scenario.clone();
+            change(&mut simpler);
+            let is_better = simpler != scenario && fails(&simpler);
+            if is_better {
+                scenario = simpler;
+            }
+            is_better
+        };
+        while attempt(&|simpler| simpler.balancers = (simpler.balancers - 1).max(1)) {}
+        attempt(&|simpler| simpler.latency = milliseconds(1));
+        attempt(&|simpler| simpler.names_one_server = false);
+        let mut length = before.steps.len();
+        while attempt(&|simpler| simpler.steps.truncate(length * 2 / 3)) {
+            length = length * 2 / 3;
+        }
+        for index in (0..length).rev() {
+            // The time before a step can matter, even if the step does not.
+            let _ = attempt(&|simpler| _ = simpler.steps.remove(index))
+                || attempt(&|simpler| {
+                    let delay = simpler.steps.remove(index).delay;
+                    simpler
+                        .steps
+                        .iter_mut()
+                        .skip(index)
+                        .take(1)
+                        .for_each(|next| next.delay += delay);
+                });
+        }
+        if scenario == before {
+            return scenario;
+        }
+    }
+}
+
+fn tell(scenario: &Scenario, class: Class, has_log: bool) -> String {
+    let run = world::run(scenario);
+    let failure = class
+        .find(scenario.system, &run)
+        .expect("a scenario repeats exactly");
+    let mut lines: Vec<_> = run
+        .story
+        .iter()
+        .chain(run.log.iter().filter(|_| has_log))
+        .collect();
+    lines.retain(|(at, _)| *at < failure.at + lb_engine::TICK);
+    lines.sort_by_key(|(at, _)| *at);
+    let end = (
+        failure.at,
+        format!("{} {:?}", failure.text, failure.circumstances),
+    );
+    let mut text = format!("  {scenario}\n");
+    for (at, line) in lines.into_iter().chain([&end]) {
+        let _ = writeln!(text, "{:>8.1} s  {line}", at.as_secs_f64());
+    }
+    text
+}

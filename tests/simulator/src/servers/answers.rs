@@ -1,0 +1,179 @@
+//! The answers of the servers, in their real formats. They have the fields that can matter to a
+//! balancer. `tests/it/examples/models.rs` compares them with the answers of real servers.
+
+use lb_checks::probe::interpret::Answers;
+use serde_json::{Value as Json, json};
+
+use super::{Host, Role, System, address};
+
+/// All that a server says about itself.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Word {
+    /// Its system.
+    pub system: System,
+    /// Its host.
+    pub host: Host,
+    /// The identity of its cluster.
+    pub identity: u64,
+    /// Its role.
+    pub role: Role,
+    /// Its term or timeline.
+    pub term: u64,
+    /// The leader to which it is connected.
+    pub upstream: Option<Host>,
+    /// True if it is far behind its leader.
+    pub is_lagging: bool,
+    /// True if it accepts writes.
+    pub is_writable: bool,
+    /// True while it sends its data to a joining Galera node.
+    pub is_donor: bool,
+}
+
+impl Word {
+    /// Returns the word of a server in a healthy cluster.
+    pub fn healthy(system: System, host: Host, leader: Host, term: u64) -> Self {
+        let role = if host == leader {
+            Role::Leader
+        } else {
+            Role::Replica
+        };
+        Self {
+            system,
+            host,
+            identity: 1,
+            role,
+            term,
+            upstream: Some(leader),
+            is_lagging: false,
+            is_writable: host == leader,
+            is_donor: false,
+        }
+    }
+
+    const fn lag(&self) -> u64 {
+        if self.is_lagging { 80_000_000 } else { 0 }
+    }
+
+    const fn position(&self) -> u64 {
+        100_000_000 - self.lag()
+    }
+
+    /// Returns the answer to the request in `discover`.
+    pub fn member_list(&self, members: &[Host]) -> Json {
+        let members = members.iter().filter_map(|&host| {
+            let (name, ip) = (format!("n{host}"), address(host));
+            Some(match self.system {
+                System::RaftNode => json!({ "id": host, "api": format!("{ip}:8081"), "health": format!("{ip}:10001") }),
+                System::Etcd => json!({ "name": name, "clientURLs": [format!("http://{ip}:2379")] }),
+                System::Patroni => json!({
+                    "name": name, "host": ip, "port": 5432,
+                    "api_url": format!("http://{ip}:8008/patroni"),
+                }),
+                _ => return None,
+            })
+        });
+        json!({ "members": members.collect::<Json>() })
+    }
+
+    /// Returns a line of the server's watch, or the message in which a Sentinel names this server.
+    pub fn pushed_line(&self) -> String {
+        let (ip, epoch) = (address(self.host), self.term);
+        match self.system {
+            System::Redis => format!(
+                "{ip},26379,{:040x},{epoch},main,{ip},6379,{epoch}",
+                self.host
+            ),
+            _ => self.raft_node().to_string(),
+        }
+    }
+
+    fn raft_node(&self) -> Json {
+        let role = match self.role {
+            Role::Leader => "leader",
+            Role::Replica => "replica",
+            Role::None => "unknown",
+        };
+        json!({
+            "id": self.host, "role": role, "term": self.term, "leader": self.upstream,
+            "lag": self.lag(),
+        })
+    }
+
+    fn etcd(&self) -> Json {
+        let mut status = json!({
+            "header": { "cluster_id": self.identity.to_string(), "member_id": self.host.to_string() },
+            "raftTerm": self.term.to_string(),
+            "raftAppliedIndex": self.position().to_string(),
+        });
+        if let Some(leader) = self.upstream {
+            status["leader"] = leader.to_string().into();
+        }
+        status
+    }
+
+    fn patroni(&self) -> Json {
+        let (role, location) = match self.role {
+            Role::Leader => ("primary", "location"),
+            _ => ("replica", "replayed_location"),
+        };
+        json!({
+            "state": "running", "role": role, "timeline": self.term,
+            "xlog": { location: self.position() },
+            "database_system_identifier": self.identity.to_string(),
+        })
+    }
+}
+
+impl Answers for Word {
+    fn page(&self, path: &str) -> (u16, Json) {
+        let (path, query) = path.split_once('?').unwrap_or((path, ""));
+        let is_too_far_behind = self.is_lagging && query.starts_with("lag=");
+        let status = match (path, self.role) {
+            ("/primary", Role::Leader) => 200,
+            ("/replica", Role::Replica) if !is_too_far_behind => 200,
+            _ => 503,
+        };
+        match (self.system, path) {
+            (System::RaftNode, "/primary" | "/replica") => (status, self.raft_node()),
+            (System::Patroni, "/primary" | "/replica") => (status, self.patroni()),
+            (System::Etcd, "/v3/maintenance/status") => (200, self.etcd()),
+            _ => (404, Json::Null),
+        }
+    }
+
+    fn results(&self) -> Json {
+        let (position, is_linked) = (self.position().to_string(), self.upstream.is_some());
+        let read_only = if self.is_writable { "0" } else { "1" };
+        match (self.system, self.role) {
+            (System::Redis, Role::Leader) => {
+                json!({ "role": "master", "master_repl_offset": position, "loading": "0" })
+            }
+            (System::Redis, _) => json!({
+                "role": "slave", "master_repl_offset": position, "loading": "0",
+                "master_link_status": if is_linked { "up" } else { "down" },
+            }),
+            (System::Postgresql, role) => json!({
+                "in_recovery": role != Role::Leader, "position": position,
+                "timeline": (role == Role::Leader).then(|| format!("0x{:08X}", self.term)),
+            }),
+            (System::Mysql, Role::Replica) => json!({
+                "read_only": read_only, "Slave_SQL_Running": "Yes",
+                "Slave_IO_Running": if is_linked { "Yes" } else { "Connecting" },
+                "Seconds_Behind_Master": is_linked.then_some(if self.is_lagging { "80" } else { "0" }),
+            }),
+            (System::Mysql, _) => json!({ "read_only": read_only }),
+            (System::Galera, role) => {
+                let (state, status, ready) = match role {
+                    Role::Leader if self.is_donor => ("Donor/Desynced", "Primary", "ON"),
+                    Role::Leader => ("Synced", "Primary", "ON"),
+                    _ => ("Initialized", "non-Primary", "OFF"),
+                };
+                json!({
+                    "wsrep_local_state_comment": state, "wsrep_cluster_status": status,
+                    "wsrep_ready": ready, "wsrep_reject_queries": "NONE", "read_only": "OFF",
+                })
+            }
+            (System::RaftNode | System::Etcd | System::Patroni, _) => Json::Null,
+        }
+    }
+}

@@ -1,0 +1,180 @@
+//! The truth about the servers. `system` has the properties of each system, `behaviour` what its
+//! servers do by themselves, `steps` what happens to them, and `answers` what they say.
+
+mod answers;
+mod behaviour;
+mod steps;
+mod system;
+
+use std::net::IpAddr;
+
+pub use answers::Word;
+pub use system::System;
+
+use crate::Time;
+
+/// The number of a server's host, from 1.
+pub type Host = usize;
+
+/// Returns the address of a host. It is that of the same node in the lab.
+pub fn address(host: Host) -> IpAddr {
+    [10, 87, 0, 10 + host as u8].into()
+}
+
+pub(crate) fn host_at(address: IpAddr) -> Host {
+    match address {
+        IpAddr::V4(address) => usize::from(address.octets()[3]) - 10,
+        IpAddr::V6(_) => unreachable!("all servers have IPv4 addresses"),
+    }
+}
+
+/// The role that a server believes it has.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum Role {
+    /// With Galera, each node of a primary component.
+    Leader,
+    /// It follows a leader, or waits for one.
+    Replica,
+    /// Neither role.
+    #[default]
+    None,
+}
+
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(crate) enum Power {
+    #[default]
+    Running,
+    /// The host refuses connections.
+    Stopped,
+    /// The host does not answer.
+    Off,
+}
+
+#[derive(Clone, Debug, Default)]
+pub(crate) struct Node {
+    pub(crate) cluster: usize,
+    pub(crate) power: Power,
+    pub(crate) started: Time,
+    pub(crate) role: Role,
+    pub(crate) role_since: Time,
+    term: u64,
+    /// The [`Cluster::election`] in which it has last led or followed.
+    pub(crate) election: u64,
+    /// The leader to which it is connected.
+    upstream: Option<Host>,
+    /// When it was last in contact with its cluster.
+    last_contact: Time,
+    /// When it was last part of a cluster with a leader.
+    last_confirmed: Time,
+    /// When it last got the chance to reach its cluster.
+    returned: Time,
+    pub(crate) is_isolated: bool,
+    /// True if it has its own history.
+    pub(crate) has_diverged: bool,
+    /// True if it lacks MySQL's `read_only`.
+    is_writable: bool,
+    pub(crate) busy_until: Time,
+    lags_until: Time,
+    donor_until: Time,
+}
+
+#[derive(Clone, Debug, Default)]
+pub(crate) struct Cluster {
+    pub(crate) members: Vec<Host>,
+    /// Changes with a restore.
+    identity: u64,
+    /// The last leader that was elected or promoted, even if it is dead.
+    pub(crate) leader: Host,
+    /// The term, timeline or epoch of `leader`.
+    pub(crate) term: u64,
+    /// Counts the leaders. Unlike the term, it never starts again, and no answer contains it.
+    pub(crate) election: u64,
+    /// When the leader is replaced, unless it is heard of.
+    failover_at: Time,
+    pub(crate) lacks_store: bool,
+    /// The size of Galera's primary component.
+    component: usize,
+}
+
+/// All servers. They belong to several clusters of one system.
+#[derive(Debug)]
+pub(crate) struct Servers {
+    pub(crate) system: System,
+    pub(crate) now: Time,
+    /// By host. The element 0 is not used.
+    pub(crate) nodes: Vec<Node>,
+    pub(crate) clusters: Vec<Cluster>,
+    /// The cluster that the operator wants to use.
+    pub(crate) wanted: usize,
+}
+
+impl Servers {
+    pub(crate) fn new(system: System) -> Self {
+        let mut servers = Self {
+            system,
+            now: Time::ZERO,
+            nodes: vec![Node::default()],
+            clusters: Vec::new(),
+            wanted: 0,
+        };
+        servers.migrate(3);
+        servers
+    }
+
+    pub(crate) fn cluster(&self) -> &Cluster {
+        &self.clusters[self.wanted]
+    }
+
+    pub(crate) fn cluster_of(&self, host: Host) -> &Cluster {
+        &self.clusters[self.nodes[host].cluster]
+    }
+
+    /// Returns true if the server runs and is in contact with its cluster.
+    pub(crate) fn is_connected(&self, host: Host) -> bool {
+        self.nodes[host].power == Power::Running && !self.nodes[host].is_isolated
+    }
+
+    /// Returns true if the writes of the server's cluster belong on this server.
+    pub(crate) fn is_true_leader(&self, host: Host) -> bool {
+        let node = &self.nodes[host];
+        let is_elected = self.system == System::Galera || self.cluster_of(host).leader == host;
+        node.role == Role::Leader && !node.has_diverged && is_elected
+    }
+
+    /// Returns what the server would say now.
+    pub(crate) fn word(&self, host: Host) -> Word {
+        let node = &self.nodes[host];
+        Word {
+            system: self.system,
+            host,
+            identity: self.cluster_of(host).identity,
+            role: node.role,
+            term: node.term,
+            upstream: node.upstream,
+            is_lagging: node.role == Role::Replica && self.now < node.lags_until,
+            is_writable: node.role == Role::Leader || node.is_writable,
+            is_donor: self.now < node.donor_until,
+        }
+    }
+
+    /// Returns the members that a server lists, or `None` if it cannot answer.
+    pub(crate) fn listed_members(&self, host: Host) -> Option<Vec<Host>> {
+        let cluster = self.cluster_of(host);
+        let mut members = cluster.members.clone();
+        if self.system == System::Patroni {
+            if cluster.lacks_store || !self.is_connected(host) {
+                return None;
+            }
+            members
+                .retain(|&member| self.now < self.nodes[member].last_contact + system::PATRONI_TTL);
+        }
+        Some(members)
+    }
+
+    /// Returns the primary and its epoch, if the Sentinels publish them on this server.
+    pub(crate) fn sentinel_word(&self, host: Host) -> Option<Word> {
+        let cluster = self.cluster_of(host);
+        let word = Word::healthy(self.system, cluster.leader, cluster.leader, cluster.term);
+        (self.is_connected(host) && !cluster.lacks_store).then_some(word)
+    }
+}

@@ -1,0 +1,254 @@
+//! What failures and operators do to the servers.
+
+use super::{Cluster, Host, Node, Power, Role, Servers, System};
+use crate::scenario::{ServerStep, Step};
+use crate::seconds;
+
+const MEMBERS_MAX: usize = 5;
+
+impl Servers {
+    /// Returns one of the members that meet `condition`. 0 prefers the leader.
+    pub(crate) fn select(
+        &self,
+        choice: usize,
+        condition: impl Fn(Host, &Node) -> bool,
+    ) -> Option<Host> {
+        let mut hosts = self.cluster().members.clone();
+        hosts.retain(|&host| condition(host, &self.nodes[host]));
+        hosts.sort_by_key(|&host| !self.is_true_leader(host));
+        Some(hosts[choice.checked_rem(hosts.len())?])
+    }
+
+    /// Applies a step and returns its description, or `None` if it is impossible.
+    pub(crate) fn apply(&mut self, kind: ServerStep, step: &Step) -> Option<String> {
+        let (now, leader, duration) = (self.now, self.cluster().leader, step.duration);
+        let host = self.host_for(kind, step.server)?;
+        let node = &mut self.nodes[host];
+        Some(match kind {
+            ServerStep::Stop => {
+                self.stop(host);
+                format!("n{host} is stopped")
+            }
+            ServerStep::Crash => {
+                node.power = Power::Stopped;
+                format!("n{host} crashes")
+            }
+            ServerStep::PowerOff => {
+                node.power = Power::Off;
+                format!("n{host} loses power")
+            }
+            ServerStep::Start => {
+                self.start(host, false);
+                format!("n{host} starts")
+            }
+            ServerStep::RestartWritable => {
+                self.start(host, true);
+                format!("n{host} restarts without read_only")
+            }
+            ServerStep::StopAll => {
+                self.cluster()
+                    .members
+                    .clone()
+                    .into_iter()
+                    .for_each(|host| self.stop(host));
+                kind.to_string()
+            }
+            ServerStep::Switchover => {
+                self.promote(host);
+                self.rebuild(leader);
+                format!("switchover from n{leader} to n{host}")
+            }
+            ServerStep::Promote => {
+                self.promote(host);
+                format!("n{host} is promoted by hand")
+            }
+            ServerStep::Diverge => {
+                (node.has_diverged, node.upstream, node.started) = (true, None, now);
+                node.term += 1;
+                if self.system == System::Patroni {
+                    return Some(format!(
+                        "n{host} is promoted for a test, and rejoins as a replica"
+                    ));
+                }
+                self.clusters[self.wanted].election += 1;
+                format!("n{host} is bootstrapped alone")
+            }
+            ServerStep::Rebuild => {
+                self.rebuild(host);
+                format!("n{host} is rebuilt")
+            }
+            ServerStep::Restore => {
+                let cluster = &mut self.clusters[self.wanted];
+                (cluster.term, cluster.lacks_store) = (0, false);
+                cluster.identity += 1;
+                self.bootstrap(host);
+                format!("the cluster is restored, and n{host} leads in term 1")
+            }
+            ServerStep::Add => format!("n{} is added", self.add_member()),
+            ServerStep::Replace => {
+                self.stop(host);
+                self.nodes[host].power = Power::Off;
+                self.clusters[self.wanted]
+                    .members
+                    .retain(|&member| member != host);
+                format!("n{host} is replaced by n{}", self.add_member())
+            }
+            ServerStep::Reuse => {
+                let term = [90, 1][step.server % 2];
+                self.create_cluster(vec![host], term);
+                format!("n{host} now leads another cluster, in term {term}")
+            }
+            ServerStep::Lag => {
+                node.lags_until = now + duration;
+                format!("n{host} lags for {duration:?}")
+            }
+            ServerStep::Busy => {
+                // Shorter than the time after which Patroni or a Sentinel would act.
+                let duration = duration.min(seconds(15));
+                node.busy_until = now + duration;
+                format!("n{host} is busy for {duration:?}")
+            }
+            ServerStep::Isolate => {
+                (node.is_isolated, node.returned) = (!node.is_isolated, now);
+                let verb = if node.is_isolated { "loses" } else { "regains" };
+                format!("n{host} {verb} the contact with its cluster")
+            }
+            ServerStep::ToggleStore => {
+                self.clusters[self.wanted].lacks_store ^= true;
+                let verb = if self.cluster().lacks_store {
+                    "fails"
+                } else {
+                    "returns"
+                };
+                format!("the consensus store {verb}")
+            }
+            ServerStep::ResetSentinels => {
+                self.clusters[self.wanted].term = 0;
+                kind.to_string()
+            }
+        })
+    }
+
+    /// Returns the server for a step, or `None` if the step is impossible.
+    fn host_for(&self, kind: ServerStep, choice: usize) -> Option<Host> {
+        let cluster = self.cluster();
+        if kind == ServerStep::Reuse {
+            return (1..self.nodes.len())
+                .find(|&host| !self.cluster_of(host).members.contains(&host));
+        }
+        let is_working = self.has_leader() && !cluster.lacks_store;
+        self.select(choice, |host, node| {
+            let is_candidate = self.is_connected(host) && !node.has_diverged;
+            let is_spare = match self.system {
+                System::Galera => !self.is_true_leader(host) || cluster.component > 2,
+                _ => host != cluster.leader,
+            };
+            match kind {
+                ServerStep::Start => node.power != Power::Running,
+                ServerStep::Switchover => is_working && is_candidate && node.role == Role::Replica,
+                ServerStep::Promote => {
+                    !self.has_leader() && is_candidate && node.role != Role::Leader
+                }
+                ServerStep::Diverge => {
+                    is_working && is_candidate && is_spare && node.role != Role::None
+                }
+                ServerStep::Rebuild | ServerStep::Replace => is_working && is_spare,
+                ServerStep::Add => is_working && cluster.members.len() < MEMBERS_MAX,
+                ServerStep::Lag => node.role == Role::Replica,
+                ServerStep::RestartWritable | ServerStep::Restore | ServerStep::ToggleStore => true,
+                _ => node.power == Power::Running,
+            }
+        })
+    }
+
+    fn stop(&mut self, host: Host) {
+        if self.is_connected(host) && self.is_true_leader(host) {
+            let cluster = &mut self.clusters[self.wanted];
+            cluster.component = cluster.component.saturating_sub(1);
+            // It releases its lock.
+            if self.system == System::Patroni {
+                cluster.failover_at = self.now + seconds(2);
+            }
+        }
+        self.nodes[host].power = Power::Stopped;
+    }
+
+    fn start(&mut self, host: Host, is_writable: bool) {
+        let node = &mut self.nodes[host];
+        (node.power, node.is_writable) = (Power::Running, is_writable);
+        (node.started, node.returned, node.busy_until) = (self.now, self.now, self.now);
+        match (self.system, node.role) {
+            (System::Redis | System::Postgresql, _) | (System::Mysql, Role::Replica) => {}
+            (System::Mysql, _) if is_writable => self.set_role(host, Role::Leader),
+            _ => self.give_up_role(host),
+        }
+    }
+
+    fn rebuild(&mut self, host: Host) {
+        self.start(host, false);
+        let node = &mut self.nodes[host];
+        (node.has_diverged, node.is_isolated, node.last_contact) = (false, false, self.now);
+        self.follow(host);
+    }
+
+    fn add_host(&mut self) -> Host {
+        self.nodes.push(Node {
+            cluster: self.wanted,
+            ..Node::default()
+        });
+        self.nodes.len() - 1
+    }
+
+    fn add_member(&mut self) -> Host {
+        let host = self.add_host();
+        self.clusters[self.wanted].members.push(host);
+        self.rebuild(host);
+        host
+    }
+
+    /// Starts all servers of a cluster again, with this leader.
+    fn bootstrap(&mut self, leader: Host) {
+        self.promote(leader);
+        for host in self.cluster_of(leader).members.clone() {
+            self.rebuild(host);
+        }
+    }
+
+    fn create_cluster(&mut self, members: Vec<Host>, term: u64) {
+        let (index, leader) = (self.clusters.len(), members[0]);
+        members
+            .iter()
+            .for_each(|&host| self.nodes[host].cluster = index);
+        self.clusters.push(Cluster {
+            members,
+            identity: 1000 * (index as u64 + 1),
+            term: term - 1,
+            ..Cluster::default()
+        });
+        self.bootstrap(leader);
+    }
+
+    /// Creates a cluster on new hosts, which the operator wants to use from now on.
+    pub(crate) fn migrate(&mut self, term: u64) {
+        self.wanted = self.clusters.len();
+        let members = (0..3).map(|_| self.add_host()).collect();
+        self.create_cluster(members, term);
+    }
+
+    /// Ends all faults, as an operator would.
+    pub(crate) fn repair(&mut self) {
+        self.clusters[self.wanted].lacks_store = false;
+        if !self.has_leader() {
+            self.bootstrap(self.cluster().leader);
+        }
+        for host in self.cluster().members.clone() {
+            let node = &mut self.nodes[host];
+            (node.busy_until, node.lags_until) = (self.now, self.now);
+            let is_good_replica =
+                node.role == Role::Replica && !node.has_diverged && !node.is_writable;
+            if !(self.is_connected(host) && (is_good_replica || self.is_true_leader(host))) {
+                self.rebuild(host);
+            }
+        }
+    }
+}

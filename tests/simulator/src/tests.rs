@@ -1,0 +1,51 @@
+//! The fixed seeds of `cargo xtask test`.
+
+use crate::known::KNOWN_FAULTS;
+use crate::scenario::Scenario;
+use crate::search::{Class, Search, shrink};
+use crate::world;
+
+/// Seeds of fixed faults, and seeds for the situations that those of the known faults miss.
+const SEEDS: &[u64] = &[3994, 21700, 24504];
+
+#[test]
+fn the_fixed_seeds_reach_each_situation_and_fail_only_by_known_faults() {
+    let seeds = KNOWN_FAULTS.iter().map(|fault| fault.seed);
+    let search = Search::run(seeds.chain(SEEDS.iter().copied()));
+    assert!(!search.has_new_failure(), "{}", search.stories(false, true));
+    let missed: Vec<_> = search.coverage().filter(|&(_, count)| count == 0).collect();
+    assert_eq!(missed, []);
+    for (index, fault) in KNOWN_FAULTS.iter().enumerate() {
+        let is_found = search
+            .failures
+            .contains_key(&Class::Known(index, fault.symptoms[0]));
+        assert!(is_found, "fixed, or in need of a new seed: {}", fault.name);
+    }
+    let count = KNOWN_FAULTS.len();
+    println!("EXPECTED FAILURE: {count} faults in tests/simulator/src/known.rs");
+}
+
+#[test]
+fn a_seed_repeats_exactly() {
+    let scenario = Scenario {
+        balancers: 2,
+        ..Scenario::from_seed(432)
+    };
+    let run = world::run(&scenario);
+    assert!(run.log.len() > 10 && run.story.len() > 2);
+    assert_eq!(run, world::run(&scenario));
+}
+
+#[test]
+fn only_the_necessary_steps_and_balancers_remain_after_shrinking() {
+    let scenario = Scenario {
+        balancers: 5,
+        ..Scenario::from_seed(84)
+    };
+    let needed = [1, 4].map(|index| scenario.steps[index]);
+    let fails = |scenario: &Scenario| {
+        scenario.balancers > 1 && needed.iter().all(|step| scenario.steps.contains(step))
+    };
+    let shrunk = shrink(scenario, fails);
+    assert_eq!((shrunk.balancers, &shrunk.steps[..]), (2, &needed[..]));
+}

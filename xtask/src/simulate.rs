@@ -1,0 +1,49 @@
+//! `cargo xtask simulate`: builds and starts the simulator, which needs neither root nor the eBPF
+//! toolchain.
+
+use std::process::Command;
+
+use anyhow::Result;
+use clap::Args;
+
+use crate::build::{Binaries, Profile, WHOLE_WORKSPACE};
+use crate::step::exec;
+use crate::workspace::Workspace;
+
+/// The simulator spends its time in these crates. Unlike a release build, this keeps the engine's
+/// assertions, and reuses the dependencies of the tests.
+const OPTIMIZED: [&str; 4] = [
+    "--config=profile.dev.package.lb-api.opt-level=2",
+    "--config=profile.dev.package.lb-config.opt-level=2",
+    "--config=profile.dev.package.lb-engine.opt-level=2",
+    "--config=profile.dev.package.lb-simulator.opt-level=2",
+];
+
+#[derive(Args)]
+pub struct Options {
+    /// Run this seed, and tell the story of each of its failures; with --for, the first seed
+    /// [default: random]
+    #[arg(long, value_name = "N")]
+    seed: Option<u64>,
+    /// Run one seed after the other for this real time, such as 30s or 10min [default: 1min without
+    /// --seed]
+    #[arg(long = "for", value_name = "DURATION")]
+    duration: Option<humantime::Duration>,
+    /// Add the messages of the agents to each story
+    #[arg(long)]
+    log: bool,
+}
+
+/// Builds the simulator, and replaces this process with it.
+pub fn run(workspace: &Workspace, options: &Options) -> Result<()> {
+    let binaries = Binaries {
+        only: &["simulate"],
+        extra_args: &[&WHOLE_WORKSPACE[..], &OPTIMIZED].concat(),
+        ..Binaries::new(Profile::Dev, &[])
+    };
+    binaries.build(workspace)?;
+    let mut command = Command::new(workspace.binary(Profile::Dev, "simulate"));
+    command.args(options.seed.map(|seed| format!("--seed={seed}")));
+    command.args(options.duration.map(|time| format!("--for={time}")));
+    exec(command.args(options.log.then_some("--log")))
+}
