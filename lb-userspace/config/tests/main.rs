@@ -1,0 +1,7 @@
+//! The tests of the public interface. They are one program, which compiles faster than several.
+
+mod config_accepts;
+mod config_refusals;
+mod pods;
+mod proxy_paths;
+mod systems;

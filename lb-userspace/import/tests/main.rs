@@ -1,0 +1,6 @@
+//! The tests of the public interface. They are one program, which compiles faster than several.
+
+mod direct;
+mod import;
+mod proxy_protocol;
+mod traffic;
