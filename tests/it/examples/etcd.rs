@@ -6,6 +6,7 @@ use std::sync::Mutex;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
+use lb_simulator::servers::{Role, System, Word};
 use lb_tests::http::Connection;
 use lb_tests::lab::address;
 use lb_tests::privileged;
@@ -15,6 +16,7 @@ use serde_json::{Value, json};
 use super::Dialect;
 use super::dialect::{IdleSession, idle_http_session};
 use super::failover::{Example, READ};
+use super::models::expect_model;
 use super::servers::{NodeFailure, target_nodes};
 
 const TIMEOUT: Duration = Duration::from_secs(3);
@@ -101,6 +103,7 @@ fn writes_follow_the_leader_of_etcd_and_reads_its_followers() {
     let Some(mut example) = Example::start(Etcd::default(), |_| {}) else {
         return;
     };
+    example.expect_models(System::Etcd);
     example.expect_no_lag();
     example.expect_discovery();
     example.expect_detection("etcd", &[], 3);
@@ -128,6 +131,12 @@ fn a_disconnected_etcd_follower_does_not_affect_writes() {
     example.wait_for("reads only from the other follower", |status| {
         status.targets(READ).len() == 1
     });
+    let model = Word {
+        role: Role::None,
+        upstream: None,
+        ..Word::healthy(System::Etcd, isolated, leader, 1)
+    };
+    expect_model(&example.lab, &example.balancer, model);
     for _ in 0..50 {
         assert_eq!(
             example.write_until_success(Duration::ZERO),

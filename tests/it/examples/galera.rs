@@ -2,10 +2,12 @@
 
 use std::net::SocketAddr;
 
+use lb_simulator::servers::{Role, System, Word};
 use lb_tests::lab::address;
 use lb_tests::privileged;
 
 use super::haproxy_comparison::Comparison;
+use super::models::expect_model;
 use super::servers::NodeFailure;
 use super::sql::Database::Mariadb;
 use super::sql::{retry, sleeping_session};
@@ -65,7 +67,11 @@ fn writes_stay_on_one_galera_node() {
     // A node in a minority still accepts logins.
     site.restart_with_example(|_| {});
     site.expect_nodes_through(address::VIP, READ, &[1, 2, 3]);
+    let mut model = Word::healthy(System::Galera, 1, 1, 1);
+    expect_model(&site.lab, &site.balancer, model);
     site.lab.isolate(1).unwrap();
     site.expect_nodes_through(address::VIP, READ, &[2, 3]);
     assert_ne!(write(&site, "majority"), 1);
+    model.role = Role::None;
+    expect_model(&site.lab, &site.balancer, model);
 }

@@ -17,6 +17,7 @@ mod haproxy_comparison;
 mod imported;
 mod keepalived_init;
 mod kubernetes;
+mod models;
 mod mongodb;
 mod mysql;
 mod mysql_group;

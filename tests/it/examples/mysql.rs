@@ -3,6 +3,7 @@
 use std::fs;
 use std::net::SocketAddr;
 
+use lb_simulator::servers::{Role, System, Word};
 use lb_tests::balancer::Balancer;
 use lb_tests::lab::address;
 use lb_tests::privileged;
@@ -10,6 +11,7 @@ use lb_tests::wait::wait_until;
 use serde_json::Value;
 
 use super::failover::{READ, WRITE};
+use super::models::expect_model;
 use super::servers::{NodeFailure, directory_of, target_nodes};
 use super::sql::{Database, WAIT_TIMEOUT, retry, sleeping_session};
 use super::sql_init::Cluster;
@@ -43,6 +45,18 @@ fn check_failover(database: Database) {
     let [write, read] = [3306, 3307].map(|port| SocketAddr::from((address::VIP, port)));
     expect_targets(&mut site, &[1], &[2]);
     expect_lag(&site.balancer);
+    let expect_like = |site: &Site, host, role, is_writable| {
+        let model = Word {
+            role,
+            is_writable,
+            ..Word::healthy(System::Mysql, host, 1, 1)
+        };
+        if database == Database::Mariadb {
+            expect_model(&site.lab, &site.balancer, model);
+        }
+    };
+    expect_like(&site, 1, Role::Leader, true);
+    expect_like(&site, 2, Role::Replica, false);
 
     for thread in ["SQL_THREAD", "IO_THREAD"] {
         site.administer(2, &format!("STOP REPLICA {thread}"));
@@ -72,6 +86,7 @@ fn check_failover(database: Database) {
     // Without a term, nothing shows which of two writable servers is the primary.
     site.administer(2, "SET GLOBAL read_only = OFF");
     site.wait_for("no writes", |status| status.targets(WRITE).is_empty());
+    expect_like(&site, 2, Role::Replica, true);
     site.administer(2, "SET GLOBAL read_only = ON");
     expect_targets(&mut site, &[1], &[2]);
 
@@ -97,6 +112,7 @@ fn check_failover(database: Database) {
     // The old primary is read-only, but does not replicate.
     site.servers.start_node(&site.lab, 1).unwrap();
     expect_in_status(&site, "neither leader nor replica");
+    expect_like(&site, 1, Role::None, false);
     let status = site.balancer.status().unwrap();
     assert_eq!(target_nodes(&status, WRITE), [2]);
     assert_eq!(target_nodes(&status, READ), [2]);

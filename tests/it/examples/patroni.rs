@@ -13,6 +13,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
+use lb_simulator::servers::System;
 use lb_tests::http::Connection;
 use lb_tests::lab::address;
 use lb_tests::privileged;
@@ -216,6 +217,7 @@ fn writes_follow_the_primary_of_patroni_and_reads_its_replicas() {
     let Some(mut example) = Example::start(Patroni::default(), |_| {}) else {
         return;
     };
+    example.expect_models(System::Patroni);
     check_query_cancellation_through_the_read_service(&example);
     check_writes_while_patroni_cannot_query_the_primary(&mut example);
     // With this setting, a promoted server holds the leader lock for three seconds before it

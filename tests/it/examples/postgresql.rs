@@ -4,11 +4,13 @@ use std::fs;
 use std::net::SocketAddr;
 
 use anyhow::Result;
+use lb_simulator::servers::{System, Word};
 use lb_tests::lab::address;
 use lb_tests::privileged;
 use lb_tests::wait::wait_until;
 
 use super::haproxy_comparison::Comparison;
+use super::models::expect_model;
 use super::servers::NodeFailure;
 use super::sql::Database::Postgresql;
 use super::sql::{WAIT_TIMEOUT, retry, sleeping_session};
@@ -37,6 +39,13 @@ fn the_newer_of_two_postgresql_primaries_gets_the_writes() {
     site.restart_with_example(|_| {});
     site.expect_nodes(WRITE, &[1]);
     site.expect_nodes(READ, &[2]);
+    for host in [1, 2] {
+        expect_model(
+            &site.lab,
+            &site.balancer,
+            Word::healthy(System::Postgresql, host, 1, 1),
+        );
+    }
     check_lag(&site);
 
     // Promote the standby while the old primary is still running. The old primary continues to

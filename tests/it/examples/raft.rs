@@ -4,6 +4,7 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
+use lb_simulator::servers::System;
 use lb_tests::http::Connection;
 use lb_tests::privileged;
 use serde_json::json;
@@ -60,6 +61,7 @@ fn writes_follow_the_leader_of_the_sample_cluster_and_reads_its_replicas() {
     let Some(mut example) = Example::start(Raft, |_| {}) else {
         return;
     };
+    example.expect_models(System::RaftNode);
     example.expect_no_lag();
     example.expect_discovery();
     example.expect_detection("raft-node", &[], 3);

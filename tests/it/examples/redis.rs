@@ -5,6 +5,7 @@ use std::net::{SocketAddr, TcpStream};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result, bail};
+use lb_simulator::servers::{System, Word};
 use lb_tests::balancer::Status;
 use lb_tests::lab::address;
 use lb_tests::privileged;
@@ -190,6 +191,8 @@ fn writes_follow_the_primary_of_redis_and_reads_its_replicas() {
     let Some(mut example) = Example::start(Redis, |_| {}) else {
         return;
     };
+    example.expect_models(System::Redis);
+    check_sentinel_model(&mut example);
     example.expect_no_lag();
     example.expect_detection("redis", &[], 3);
     for failure in [NodeFailure::Kill, NodeFailure::Power] {
@@ -201,6 +204,33 @@ fn writes_follow_the_primary_of_redis_and_reads_its_replicas() {
         example.restart_as_replica(failed_node);
     }
     example.finish();
+}
+
+/// Compares a message of a real Sentinel with that of the simulator.
+fn check_sentinel_model(example: &mut Example<Redis>) {
+    let primary = example.write_until_success(Duration::ZERO);
+    let real = example.in_client(|_| {
+        let mut client = Client::open(
+            (address::node(primary), Redis::PORT).into(),
+            Redis::WAIT_TIMEOUT,
+        )
+        .unwrap();
+        client
+            .0
+            .get_mut()
+            .write_all(b"SUBSCRIBE __sentinel__:hello\r\n")
+            .unwrap();
+        (0..20)
+            .map(|_| client.line().unwrap())
+            .find(|line| line.contains(','))
+            .unwrap()
+    });
+    let model = Word::healthy(System::Redis, primary, primary, 0).pushed_line();
+    // The fields before these name the Sentinel and the group.
+    assert!(
+        real.split(',').skip(5).eq(model.split(',').skip(5)),
+        "{real}"
+    );
 }
 
 /// Shows why the system `redis` sets the key `sentinel`.
