@@ -43,7 +43,7 @@ fn writes_continue_when_the_agent_is_killed_together_with_the_leader(path: DataP
         });
         trial.deployment.cluster.start_node(old_leader).unwrap();
     }
-    trial.finish().print_outages("SIGKILL of leader and lb");
+    trial.finish();
 }
 
 fn a_stopped_agent_follows_a_leader_change_when_it_continues(path: DataPath) {
@@ -65,12 +65,11 @@ fn a_stopped_agent_follows_a_leader_change_when_it_continues(path: DataPath) {
     });
     trial.wait_for_writes();
     let results = trial.finish();
-    let answering_nodes = results.probe_results.answering_nodes();
+    let answering_nodes = results.answering_nodes();
     assert_eq!(
         answering_nodes.last().map(|&id| id != old_leader as u64),
         Some(true)
     );
-    results.print_outages("lb paused");
 }
 
 fn if_only_the_balancer_cannot_reach_the_leader_there_is_no_target_for_writes(path: DataPath) {
@@ -108,7 +107,7 @@ fn if_only_the_balancer_cannot_reach_the_leader_there_is_no_target_for_writes(pa
         .unwrap();
     trial.wait_for_writes();
     let results = trial.finish();
-    assert_eq!(results.probe_results.answering_nodes(), [leader as u64]);
+    assert_eq!(results.answering_nodes(), [leader as u64]);
 }
 
 fn writes_continue_after_the_balancers_link_was_down(path: DataPath) {
@@ -170,7 +169,7 @@ fn a_node_that_lost_its_data_comes_back_as_a_replica_and_no_write_is_lost(path: 
     let old_leader =
         trial.fail_leader(|deployment, leader| deployment.cluster.kill(leader).unwrap());
     trial.deployment.cluster.start_node(old_leader).unwrap();
-    trial.finish().print_outages("after a loss of data");
+    trial.finish();
 }
 
 mod endurance {
@@ -193,7 +192,7 @@ mod endurance {
             trial.deployment.cluster.resume(old_leader).unwrap();
         }
         trial.wait_for_writes();
-        trial.finish().print_outages("without CPU time");
+        trial.finish();
     }
 
     /// Threads that use as much CPU time as possible. They stop when this value is dropped.

@@ -23,7 +23,7 @@ fn kill_leaders(path: DataPath, count: usize) {
             trial.fail_leader(|deployment, leader| deployment.cluster.kill(leader).unwrap());
         trial.deployment.cluster.start_node(old_leader).unwrap();
     }
-    trial.finish().print_outages("SIGKILL");
+    trial.finish();
 }
 
 fn a_stopped_leader_loses_the_writes_and_does_not_get_them_back_when_it_continues(path: DataPath) {
@@ -36,7 +36,7 @@ fn a_stopped_leader_loses_the_writes_and_does_not_get_them_back_when_it_continue
         trial.deployment.cluster.resume(old_leader).unwrap();
         trial.wait_for_writes();
     }
-    trial.finish().print_outages("SIGSTOP");
+    trial.finish();
 }
 
 fn an_isolated_leader_loses_the_writes_and_there_are_never_two_write_targets(path: DataPath) {
@@ -47,7 +47,7 @@ fn an_isolated_leader_loses_the_writes_and_there_are_never_two_write_targets(pat
         trial.deployment.lab.end_isolation(old_leader).unwrap();
         trial.wait_for_writes();
     }
-    trial.finish().print_outages("isolation");
+    trial.finish();
 }
 
 fn a_terminated_leader_transfers_the_writes(path: DataPath) {
@@ -57,7 +57,7 @@ fn a_terminated_leader_transfers_the_writes(path: DataPath) {
             trial.fail_leader(|deployment, leader| deployment.cluster.terminate(leader).unwrap());
         trial.deployment.cluster.start_node(old_leader).unwrap();
     }
-    trial.finish().print_outages("SIGTERM");
+    trial.finish();
 }
 
 mod endurance {

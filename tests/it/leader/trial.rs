@@ -1,15 +1,12 @@
 //! A deployment with continuous writes, and clients that record the behavior of all parts.
 
-use std::fmt;
 use std::time::{Duration, Instant};
 
 use anyhow::Result;
 use lb_tests::balancer::leader_history::contradictions;
 use lb_tests::balancer::{DataPath, READ_SERVICE, Status, WRITE_SERVICE};
-use lb_tests::cluster;
 use lb_tests::deployment::Deployment;
-use lb_tests::http::Connection;
-use lb_tests::lab::{Lab, Spec, address};
+use lb_tests::lab::{Spec, address};
 use lb_tests::traffic::leader_probe::{LeaderProbe, ProbeResults};
 use lb_tests::traffic::sampling::{Sample, Sampler};
 use lb_tests::traffic::writes::{Plan, Report, WriteStream};
@@ -19,10 +16,8 @@ use crate::fixture::WAIT_TIMEOUT;
 
 /// Number of acknowledgements that show that writes work. It is higher than the number of writes
 /// that can be in progress.
-const ACKNOWLEDGEMENTS: usize = 50;
-/// Pause between the requests that detect when a node becomes leader.
-const ELECTION_PAUSE: Duration = Duration::from_millis(4);
-/// Pause between two calls of `lb status`, each of which starts a new process.
+const ACKNOWLEDGEMENTS: usize = 20;
+/// Pause between two requests for the status.
 const STATUS_PAUSE: Duration = Duration::from_millis(15);
 
 /// A deployment with three nodes and its observers.
@@ -41,8 +36,6 @@ struct Outage {
     fault_at: Instant,
     /// The previous leader.
     old_leader: usize,
-    /// When `/primary` of another node returned 200 for the first time.
-    elected_at: Option<Instant>,
 }
 
 impl Trial {
@@ -51,6 +44,7 @@ impl Trial {
         let deployment = Deployment::start_on(path, &Spec::for_test(3).data_in_memory()).unwrap();
         let client = deployment.lab.client();
         let plan = Plan {
+            pause: Duration::from_millis(50),
             duration_max: Duration::from_secs(180),
             ..Plan::steady("trial")
         };
@@ -90,18 +84,12 @@ impl Trial {
     /// leader.
     pub fn fail_leader(&mut self, inject_fault: impl FnOnce(&mut Deployment, usize)) -> usize {
         let old_leader = self.wait_until_settled();
-        let election = watch_election(&self.deployment.lab, old_leader);
         let fault_at = Instant::now();
         inject_fault(&mut self.deployment, old_leader);
         self.wait_for_writes();
-        let mut samples = election.stop().into_iter();
-        let elected_at = samples
-            .find(|sample| sample.value)
-            .map(|sample| sample.ended);
         self.outages.push(Outage {
             fault_at,
             old_leader,
-            elected_at,
         });
         old_leader
     }
@@ -124,7 +112,7 @@ impl Trial {
     /// - `lb status` never showed two targets for writes, a lower term after a higher one, or two
     ///   leaders of one term.
     /// - All processes exit normally.
-    pub fn finish(self) -> TrialResults {
+    pub fn finish(self) -> ProbeResults {
         self.wait_until_settled();
         let Self {
             deployment,
@@ -140,12 +128,11 @@ impl Trial {
         assert_eq!(lost.unwrap(), Vec::<String>::new(), "lost writes");
         check_probe_results(&probe_results, &deployment);
         check_statuses(&statuses);
-        deployment.shut_down().unwrap();
-        TrialResults {
-            report,
-            probe_results,
-            outages,
+        for outage in outages {
+            check_outage(&report, outage);
         }
+        deployment.shut_down().unwrap();
+        probe_results
     }
 }
 
@@ -166,98 +153,13 @@ pub fn check_statuses(statuses: &[Sample<Result<Status>>]) {
     assert!(has_succeeded, "`lb status` never succeeded");
 }
 
-/// Results of a trial.
-pub struct TrialResults {
-    pub report: Report,
-    pub probe_results: ProbeResults,
-    outages: Vec<Outage>,
-}
-
-impl TrialResults {
-    /// Prints the minimum, median and maximum duration of the write outages, and of the part of
-    /// each outage that the balancer caused. That part lasts from the new leader's first 200
-    /// response at `/primary` to the first write acknowledged through the VIP.
-    pub fn print_outages(&self, what: &str) {
-        let (mut outages, mut balancer_delays) = (Vec::new(), Vec::new());
-        for outage in &self.outages {
-            let is_another_node =
-                |node: Option<u64>| node.is_some_and(|id| id != outage.old_leader as u64);
-            let mut acknowledged = self.report.acknowledged();
-            let resumed = acknowledged.find(|attempt| {
-                attempt.started >= outage.fault_at
-                    && attempt
-                        .outcome
-                        .as_ref()
-                        .is_ok_and(|&node| is_another_node(node))
-            });
-            let resumed = resumed.expect("writes continued").ended;
-            outages.push(resumed - outage.fault_at);
-            balancer_delays.extend(
-                outage
-                    .elected_at
-                    .map(|elected_at| resumed.saturating_duration_since(elected_at)),
-            );
-        }
-        println!("{what}: time without writes: {}", MinMedianMax(outages));
-        println!(
-            "{what}: part of lb in this time: {}",
-            MinMedianMax(balancer_delays)
-        );
-        println!(
-            "{what}: {} writes acknowledged, {} failed; {} responses from the write VIP, by {:?} one after the other",
-            self.report.acknowledged().count(),
-            self.report.failures().count(),
-            self.probe_results.answers().count(),
-            self.probe_results.answering_nodes()
-        );
-    }
-}
-
-/// Formats durations as minimum, median and maximum.
-struct MinMedianMax(Vec<Duration>);
-
-impl fmt::Display for MinMedianMax {
-    fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let mut sorted = self.0.clone();
-        sorted.sort_unstable();
-        let Some((min, max)) = sorted.first().zip(sorted.last()) else {
-            return out.write_str("unknown");
-        };
-        let median = sorted[sorted.len() / 2];
-        write!(
-            out,
-            "{} / {} / {} ms (min / median / max of {})",
-            min.as_millis(),
-            median.as_millis(),
-            max.as_millis(),
-            sorted.len()
-        )
-    }
-}
-
-/// Records whether a node other than `old_leader` reports that it is the leader.
-fn watch_election(lab: &Lab, old_leader: usize) -> Sampler<bool> {
-    let other_nodes = (1..=lab.nodes().len()).filter(|&id| id != old_leader);
-    // Reuse the connections, because a new one for each request would use too much CPU time.
-    let mut connections: Vec<(usize, Option<Connection>)> =
-        other_nodes.map(|id| (id, None)).collect();
-    Sampler::start(lab.client(), ELECTION_PAUSE, move || {
-        connections.iter_mut().any(|(id, connection)| {
-            is_leader(*id, connection).unwrap_or_else(|_| {
-                *connection = None;
-                false
-            })
-        })
-    })
-}
-
-fn is_leader(id: usize, connection: &mut Option<Connection>) -> std::io::Result<bool> {
-    let timeout = Duration::from_millis(500);
-    let connection = match connection {
-        Some(connection) => connection,
-        None => connection.insert(Connection::open(cluster::health_address(id), timeout)?),
-    };
-    Ok(connection.request("GET", "/primary", None)?.status == 200)
+/// Checks that another node has acknowledged a write after the fault.
+fn check_outage(report: &Report, outage: Outage) {
+    let mut later = report
+        .acknowledged()
+        .filter(|write| write.started >= outage.fault_at);
+    let old_leader = outage.old_leader as u64;
+    assert!(later.any(|write| matches!(write.outcome, Ok(Some(node)) if node != old_leader)));
 }
 
 /// Returns the node's name in the balancer's configuration.

@@ -23,8 +23,17 @@ pub mod sampling;
 pub mod steady_load;
 pub mod writes;
 
-use std::fmt;
-use std::io;
+use std::time::{Duration, Instant};
+use std::{fmt, io, thread};
+
+/// The longest pause that a slow request causes.
+const PAUSE_MAX: Duration = Duration::from_millis(40);
+
+/// Sleeps after a request of a background load: for `pause`, or longer if the request was slow. On a
+/// busy machine, the load would otherwise take the CPUs from the programs that its test waits for.
+fn rest(pause: Duration, started: Instant) {
+    thread::sleep((3 * started.elapsed()).min(PAUSE_MAX).max(pause));
+}
 
 /// How a request has failed, from the client's point of view.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::thread::{self, JoinHandle};
+use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
 use crate::lab::{Namespace, join_result};
@@ -48,7 +48,7 @@ impl<T: Send + 'static> Sampler<T> {
                     ended: Instant::now(),
                     value,
                 });
-                thread::sleep(pause);
+                super::rest(pause, started);
             }
             samples
         });

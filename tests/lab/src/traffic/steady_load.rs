@@ -3,8 +3,8 @@
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
-use std::thread::{self, JoinHandle};
-use std::time::Duration;
+use std::thread::JoinHandle;
+use std::time::{Duration, Instant};
 
 use super::connections::Answers;
 use super::lease::Lease;
@@ -35,9 +35,10 @@ impl SteadyLoad {
             namespace.background(move || {
                 let mut answers = Answers::default();
                 while lease.is_active() {
+                    let started = Instant::now();
                     answers.send_request(target);
                     finished.fetch_add(1, Ordering::Relaxed);
-                    thread::sleep(PAUSE);
+                    super::rest(PAUSE, started);
                 }
                 answers
             })
