@@ -155,46 +155,51 @@ fn files_that_include_each_other_several_times_are_refused() {
     }
 }
 
-#[test]
-fn the_time_grows_linearly() {
-    for (start, repeated, end, count) in [
-        (
-            "",
-            "listen lNUMBER\n bind ADDRESS:81\n server s ADDRESS:80 check\n",
-            "",
-            200,
-        ),
-        (LISTEN, " server s ADDRESS:80\n", "", 500),
-        (
-            LISTEN,
-            " tcp-request connection reject if { src ADDRESS }\n",
-            "",
-            1000,
-        ),
-        (
-            "stream {\n",
-            "server { listen ADDRESS:81; proxy_pass ADDRESS:80; }\n",
-            "}",
-            200,
-        ),
-        (
-            "",
-            "virtual_server ADDRESS 81 {\n real_server ADDRESS 80 {\n }\n}\n",
-            "",
-            200,
-        ),
-    ] {
-        let seconds = |count| {
-            lb_with_text(
-                "import",
-                &format!("{start}{}{end}", repeat(repeated, count)),
-            )
-            .1
-        };
-        let (small, large) = (seconds(count), seconds(10 * count));
-        assert!(
-            large < 25.0 * small.max(0.02),
-            "{repeated}: {small} s, then {large} s"
-        );
+mod endurance {
+    use super::*;
+
+    #[test]
+    #[ignore = "takes long: cargo xtask test endurance"]
+    fn the_time_grows_linearly() {
+        for (start, repeated, end, count) in [
+            (
+                "",
+                "listen lNUMBER\n bind ADDRESS:81\n server s ADDRESS:80 check\n",
+                "",
+                200,
+            ),
+            (LISTEN, " server s ADDRESS:80\n", "", 500),
+            (
+                LISTEN,
+                " tcp-request connection reject if { src ADDRESS }\n",
+                "",
+                1000,
+            ),
+            (
+                "stream {\n",
+                "server { listen ADDRESS:81; proxy_pass ADDRESS:80; }\n",
+                "}",
+                200,
+            ),
+            (
+                "",
+                "virtual_server ADDRESS 81 {\n real_server ADDRESS 80 {\n }\n}\n",
+                "",
+                200,
+            ),
+        ] {
+            let seconds = |count| {
+                lb_with_text(
+                    "import",
+                    &format!("{start}{}{end}", repeat(repeated, count)),
+                )
+                .1
+            };
+            let (small, large) = (seconds(count), seconds(10 * count));
+            assert!(
+                large < 25.0 * small.max(0.02),
+                "{repeated}: {small} s, then {large} s"
+            );
+        }
     }
 }

@@ -272,7 +272,7 @@ fn the_balancer_with_the_newest_packet_of_the_client_owns_a_connection() {
 }
 
 proptest! {
-    #![proptest_config(crate::cases(3000))]
+    #![proptest_config(crate::cases(300))]
 
     #[test]
     fn the_other_balancer_continues_all_connections_that_no_balancer_has_reset(
@@ -280,5 +280,22 @@ proptest! {
         history in proptest::collection::vec((event(), 0_u8..4, 0_u8..60), 1..120),
     ) {
         run(setup, &history)?;
+    }
+}
+
+mod endurance {
+    use super::*;
+
+    proptest! {
+        #![proptest_config(crate::cases(3000))]
+
+        #[test]
+        #[ignore = "takes long: cargo xtask test endurance"]
+        fn the_other_balancer_continues_its_connections_in_many_histories(
+            setup in setup(),
+            history in proptest::collection::vec((event(), 0_u8..4, 0_u8..60), 1..120),
+        ) {
+            run(setup, &history)?;
+        }
     }
 }

@@ -90,8 +90,13 @@ fn a_key_in_the_overflow_area_is_inserted_once() {
     check_all_orders(&[A, B], &[Insert(C)], &[Insert(C)]);
 }
 
-#[test]
-fn a_key_in_the_overflow_area_is_removed_once() {
-    check_all_orders(&[A, B, C], &[Remove(C), Insert(D)], &[Remove(C)]);
-    check_all_orders(&[A, B], &[Insert(C), Remove(C)], &[Remove(B), Insert(C)]);
+mod endurance {
+    use super::*;
+
+    #[test]
+    #[ignore = "takes long: cargo xtask test endurance"]
+    fn a_key_in_the_overflow_area_is_removed_once() {
+        check_all_orders(&[A, B, C], &[Remove(C), Insert(D)], &[Remove(C)]);
+        check_all_orders(&[A, B], &[Insert(C), Remove(C)], &[Remove(B), Insert(C)]);
+    }
 }

@@ -94,12 +94,17 @@ fn the_agent_never_copies_parts_of_two_entries() {
     assert!(copy_is_of_one_entry());
 }
 
-#[test]
-fn each_ordering_of_the_hash_table_is_needed() {
-    assert_needs_each_call("flow_hash.rs", || {
-        removed_key_is_not_found()
-            && key_is_inserted_once()
-            && copy_is_of_one_entry()
-            && new_key_has_new_value()
-    });
+mod endurance {
+    use super::*;
+
+    #[test]
+    #[ignore = "takes long: cargo xtask test endurance"]
+    fn each_ordering_of_the_hash_table_is_needed() {
+        assert_needs_each_call("flow_hash.rs", || {
+            removed_key_is_not_found()
+                && key_is_inserted_once()
+                && copy_is_of_one_entry()
+                && new_key_has_new_value()
+        });
+    }
 }

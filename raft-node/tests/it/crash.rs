@@ -8,33 +8,6 @@ use crate::writers::{Writers, check};
 const ROUNDS: usize = 5;
 
 #[tokio::test(flavor = "multi_thread")]
-async fn no_acknowledged_write_is_lost_when_leaders_are_killed() {
-    // The snapshot interval is small, so that there are snapshots and purges during the test.
-    let mut cluster = Cluster::of_three(&["--snapshot-every", "200"]).await;
-    let writers = Writers::start(&cluster, 4);
-    let mut outages = Vec::new();
-    for _ in 0..ROUNDS {
-        writers.wait_for_writes(100).await;
-        let leader = cluster.leader().await;
-        cluster.kill(leader);
-        let killed_at = Instant::now();
-        let next_leader = cluster.leader_after(leader).await;
-        outages.push(killed_at.elapsed());
-        writers.wait_for_writes(100).await;
-        cluster.start(leader);
-        cluster.replica_ready(leader).await;
-        assert_eq!(
-            cluster.leader().await,
-            next_leader,
-            "a node that comes back does not depose the leader"
-        );
-    }
-    let written = writers.stop().await;
-    eprintln!("time without a leader: {outages:?}");
-    check(&cluster, &written).await;
-}
-
-#[tokio::test(flavor = "multi_thread")]
 async fn no_acknowledged_write_is_lost_when_the_whole_cluster_is_killed() {
     let mut cluster = Cluster::of_three(&["--snapshot-every", "150"]).await;
     let writers = Writers::start(&cluster, 4);
@@ -99,5 +72,37 @@ async fn a_node_far_behind_catches_up_from_a_snapshot() {
             200,
             "{path}"
         );
+    }
+}
+
+mod endurance {
+    use super::*;
+
+    #[tokio::test(flavor = "multi_thread")]
+    #[ignore = "takes long: cargo xtask test endurance"]
+    async fn no_acknowledged_write_is_lost_when_leaders_are_killed() {
+        // The snapshot interval is small, so that there are snapshots and purges during the test.
+        let mut cluster = Cluster::of_three(&["--snapshot-every", "200"]).await;
+        let writers = Writers::start(&cluster, 4);
+        let mut outages = Vec::new();
+        for _ in 0..ROUNDS {
+            writers.wait_for_writes(100).await;
+            let leader = cluster.leader().await;
+            cluster.kill(leader);
+            let killed_at = Instant::now();
+            let next_leader = cluster.leader_after(leader).await;
+            outages.push(killed_at.elapsed());
+            writers.wait_for_writes(100).await;
+            cluster.start(leader);
+            cluster.replica_ready(leader).await;
+            assert_eq!(
+                cluster.leader().await,
+                next_leader,
+                "a node that comes back does not depose the leader"
+            );
+        }
+        let written = writers.stop().await;
+        eprintln!("time without a leader: {outages:?}");
+        check(&cluster, &written).await;
     }
 }

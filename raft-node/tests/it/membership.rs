@@ -246,45 +246,50 @@ async fn invalid_changes_and_changes_without_a_quorum_are_rejected() {
     assert_eq!(voters(&listing(&cluster, leader).await).len(), 2);
 }
 
-/// Each round starts a membership change and kills the leader a few milliseconds later, each time
-/// at a later step of the change.
-#[tokio::test(flavor = "multi_thread")]
-async fn a_change_survives_a_kill_of_the_leader() {
-    let mut cluster = Cluster::of_three(&["--snapshot-every", "200"]).await;
-    let writers = Writers::start(&cluster, 2);
-    writers.wait_for_writes(50).await;
-    join(&mut cluster, 4).await;
-    // An odd number of rounds, so that node 4 is a member at the end.
-    for round in 0..9u64 {
-        let leader = cluster.leader().await;
-        let followers = cluster.others(leader);
-        let contacted_node = *followers.iter().find(|id| **id != 4).unwrap();
-        let is_addition = round % 2 == 0;
-        let new_peer = peer_argument(&cluster, 4);
-        let arguments: &[&str] = if is_addition {
-            &["add", &new_peer]
-        } else {
-            &["remove", "4"]
-        };
-        let change = tokio::spawn(client(&cluster, contacted_node, arguments));
-        tokio::time::sleep(Duration::from_millis(4 + round * 4)).await;
-        cluster.kill(leader);
-        // The client sends the request again to the next leader.
-        let (status, printed) = change.await.unwrap();
-        assert_eq!(status, 0, "round {round}: {printed}");
-        cluster.start(leader);
-        let expected_voters: &[u64] = if is_addition {
-            &[1, 2, 3, 4]
-        } else {
-            &[1, 2, 3]
-        };
-        eventually("the change is complete", async || {
-            let current_list = listing(&cluster, cluster.leader_now().await?).await;
-            (voters(&current_list) == expected_voters && current_list["changing"] == false)
-                .then_some(())
-        })
-        .await;
-        writers.wait_for_writes(30).await;
+mod endurance {
+    use super::*;
+
+    /// Each round starts a membership change and kills the leader a few milliseconds later, each time
+    /// at a later step of the change.
+    #[tokio::test(flavor = "multi_thread")]
+    #[ignore = "takes long: cargo xtask test endurance"]
+    async fn a_change_survives_a_kill_of_the_leader() {
+        let mut cluster = Cluster::of_three(&["--snapshot-every", "200"]).await;
+        let writers = Writers::start(&cluster, 2);
+        writers.wait_for_writes(50).await;
+        join(&mut cluster, 4).await;
+        // An odd number of rounds, so that node 4 is a member at the end.
+        for round in 0..9u64 {
+            let leader = cluster.leader().await;
+            let followers = cluster.others(leader);
+            let contacted_node = *followers.iter().find(|id| **id != 4).unwrap();
+            let is_addition = round % 2 == 0;
+            let new_peer = peer_argument(&cluster, 4);
+            let arguments: &[&str] = if is_addition {
+                &["add", &new_peer]
+            } else {
+                &["remove", "4"]
+            };
+            let change = tokio::spawn(client(&cluster, contacted_node, arguments));
+            tokio::time::sleep(Duration::from_millis(4 + round * 4)).await;
+            cluster.kill(leader);
+            // The client sends the request again to the next leader.
+            let (status, printed) = change.await.unwrap();
+            assert_eq!(status, 0, "round {round}: {printed}");
+            cluster.start(leader);
+            let expected_voters: &[u64] = if is_addition {
+                &[1, 2, 3, 4]
+            } else {
+                &[1, 2, 3]
+            };
+            eventually("the change is complete", async || {
+                let current_list = listing(&cluster, cluster.leader_now().await?).await;
+                (voters(&current_list) == expected_voters && current_list["changing"] == false)
+                    .then_some(())
+            })
+            .await;
+            writers.wait_for_writes(30).await;
+        }
+        check(&cluster, &writers.stop().await).await;
     }
-    check(&cluster, &writers.stop().await).await;
 }

@@ -335,47 +335,52 @@ fn unresponsive_servers_do_not_use_up_the_file_descriptors() {
     assert!(!log.contains("reached its limit of"), "{log}");
 }
 
-#[test]
-fn the_leader_is_followed_while_a_large_configuration_is_rejected() {
-    privileged!();
-    let mut host = Host::new();
-    host.balancer.start_process().unwrap();
-    host.wait_for_writer(1);
-    let file = host.balancer.configuration().to_owned();
-    let valid = fs::read_to_string(&file).unwrap();
-    let server = |number: usize| {
-        let (block, host) = (number / 250, number % 250 + 1);
-        let padding = "#".repeat(150);
-        format!(
-            "{{ name = \"x{number}\", address = \"10.1.{block}.{host}:80\", adress = 1 }}, {padding}\n"
-        )
-    };
-    let servers: String = (0..20_000).map(server).collect();
-    let invalid =
-        format!("{valid}\n[pool.large]\ncheck = {{ type = \"tcp\" }}\nserver = [\n{servers}]\n");
-    fs::write(&file, invalid).unwrap();
+mod endurance {
+    use super::*;
 
-    let reload = thread::scope(|scope| {
-        let socket = host.balancer.socket();
-        let reload = scope.spawn(move || {
-            let mut lb = Command::new(binaries::find("lb").unwrap());
-            lb.args(["reload", "--socket"])
-                .arg(socket)
-                .output()
-                .unwrap()
-        });
-        host.change_leader(2);
-        assert!(
-            !reload.is_finished(),
-            "the reload ended before the leader changed"
+    #[test]
+    fn the_leader_is_followed_while_a_large_configuration_is_rejected() {
+        privileged!();
+        let mut host = Host::new();
+        host.balancer.start_process().unwrap();
+        host.wait_for_writer(1);
+        let file = host.balancer.configuration().to_owned();
+        let valid = fs::read_to_string(&file).unwrap();
+        let server = |number: usize| {
+            let (block, host) = (number / 250, number % 250 + 1);
+            let padding = "#".repeat(150);
+            format!(
+                "{{ name = \"x{number}\", address = \"10.1.{block}.{host}:80\", adress = 1 }}, {padding}\n"
+            )
+        };
+        let servers: String = (0..20_000).map(server).collect();
+        let invalid = format!(
+            "{valid}\n[pool.large]\ncheck = {{ type = \"tcp\" }}\nserver = [\n{servers}]\n"
         );
-        reload.join().unwrap()
-    });
-    let stderr = String::from_utf8(reload.stderr).unwrap();
-    assert_eq!(reload.status.code(), Some(1), "{stderr}");
-    assert_eq!(stderr.lines().count(), 21, "{stderr}");
-    assert!(stderr.contains("19980 more problems"), "{stderr}");
-    host.change_leader(3);
-    fs::write(&file, valid).unwrap();
-    host.balancer.reload().unwrap();
+        fs::write(&file, invalid).unwrap();
+
+        let reload = thread::scope(|scope| {
+            let socket = host.balancer.socket();
+            let reload = scope.spawn(move || {
+                let mut lb = Command::new(binaries::find("lb").unwrap());
+                lb.args(["reload", "--socket"])
+                    .arg(socket)
+                    .output()
+                    .unwrap()
+            });
+            host.change_leader(2);
+            assert!(
+                !reload.is_finished(),
+                "the reload ended before the leader changed"
+            );
+            reload.join().unwrap()
+        });
+        let stderr = String::from_utf8(reload.stderr).unwrap();
+        assert_eq!(reload.status.code(), Some(1), "{stderr}");
+        assert_eq!(stderr.lines().count(), 21, "{stderr}");
+        assert!(stderr.contains("19980 more problems"), "{stderr}");
+        host.change_leader(3);
+        fs::write(&file, valid).unwrap();
+        host.balancer.reload().unwrap();
+    }
 }

@@ -13,12 +13,6 @@ use lb_tests::rows::{host, random, trace};
 
 const SEEDS: u64 = 1500;
 
-#[test]
-fn the_kernel_trace_predicts_the_verdict_over_ipv4() {
-    privileged!();
-    compare_traces::<Ipv4>().unwrap();
-}
-
 fn compare_traces<A: Family>() -> Result<()> {
     let mut kernel = Kernel::load(PartialChecksum::Finish)?;
     let mut seen_reasons = BTreeSet::new();
@@ -57,5 +51,11 @@ mod endurance {
     fn the_kernel_trace_predicts_the_verdict_over_ipv6() {
         privileged!();
         compare_traces::<Ipv6>().unwrap();
+    }
+
+    #[test]
+    fn the_kernel_trace_predicts_the_verdict_over_ipv4() {
+        privileged!();
+        compare_traces::<Ipv4>().unwrap();
     }
 }

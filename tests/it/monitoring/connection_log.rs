@@ -195,43 +195,48 @@ fn rotating_or_reconfiguring_the_log_loses_no_line_and_no_connection() {
     assert!(has_stopped);
 }
 
-#[test]
-fn a_log_that_cannot_be_written_stops_no_connection_and_lost_lines_are_counted() {
-    privileged!();
-    let site =
-        Site::start(|configuration| configuration.top = log("all", Path::new("/dev/full"), "text"));
-    let path = site.lab.run_directory().join("connections.log");
-    let answers = count_answers(site.client(), address::READ, MANY_CONNECTIONS, CLIENTS);
-    assert_eq!(answers.failures, BTreeMap::new());
+mod endurance {
+    use super::*;
 
-    let log_stats = || site.balancer.stats().unwrap().connection_log.unwrap();
-    let all_counted = wait_until(WAIT_TIMEOUT, || {
-        log_stats().lines + log_stats().lost == MANY_CONNECTIONS as u64
-    });
-    assert!(all_counted, "{:?}", log_stats());
-    assert!(log_stats().lost > 0);
-    let status = || site.lb_output(&["status"]);
-    let is_reported = wait_until(WAIT_TIMEOUT, || {
-        status().contains("/dev/full: No space left")
-    });
-    assert!(is_reported, "{}", status());
+    #[test]
+    fn a_log_that_cannot_be_written_stops_no_connection_and_lost_lines_are_counted() {
+        privileged!();
+        let site = Site::start(|configuration| {
+            configuration.top = log("all", Path::new("/dev/full"), "text")
+        });
+        let path = site.lab.run_directory().join("connections.log");
+        let answers = count_answers(site.client(), address::READ, MANY_CONNECTIONS, CLIENTS);
+        assert_eq!(answers.failures, BTreeMap::new());
 
-    // When the log is writable again, the buffered lines are written to it.
-    reload_with_log(&site, log("all", &path, "text"));
-    let written = || {
-        fs::read_to_string(&path)
-            .unwrap_or_default()
-            .lines()
-            .count() as u64
-    };
-    assert!(
-        wait_until(WAIT_TIMEOUT, || written() == log_stats().lines),
-        "{} {:?}",
-        written(),
-        log_stats()
-    );
-    let text = fs::read_to_string(&path).unwrap();
-    let line = text.lines().next().unwrap();
-    assert!(line.contains(&format!(" {READ_SERVICE} kv/n")), "{line}");
-    assert!(line.contains(" -- "), "{line}");
+        let log_stats = || site.balancer.stats().unwrap().connection_log.unwrap();
+        let all_counted = wait_until(WAIT_TIMEOUT, || {
+            log_stats().lines + log_stats().lost == MANY_CONNECTIONS as u64
+        });
+        assert!(all_counted, "{:?}", log_stats());
+        assert!(log_stats().lost > 0);
+        let status = || site.lb_output(&["status"]);
+        let is_reported = wait_until(WAIT_TIMEOUT, || {
+            status().contains("/dev/full: No space left")
+        });
+        assert!(is_reported, "{}", status());
+
+        // When the log is writable again, the buffered lines are written to it.
+        reload_with_log(&site, log("all", &path, "text"));
+        let written = || {
+            fs::read_to_string(&path)
+                .unwrap_or_default()
+                .lines()
+                .count() as u64
+        };
+        assert!(
+            wait_until(WAIT_TIMEOUT, || written() == log_stats().lines),
+            "{} {:?}",
+            written(),
+            log_stats()
+        );
+        let text = fs::read_to_string(&path).unwrap();
+        let line = text.lines().next().unwrap();
+        assert!(line.contains(&format!(" {READ_SERVICE} kv/n")), "{line}");
+        assert!(line.contains(" -- "), "{line}");
+    }
 }

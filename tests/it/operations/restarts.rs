@@ -22,14 +22,7 @@ use crate::fixture::{Site, WAIT_TIMEOUT, test_each_data_path};
 #[test]
 fn connections_survive_a_killed_agent_under_load() {
     privileged!();
-    for (hook, family) in [
-        (Hook::Native, Family::V4),
-        (Hook::Generic, Family::V6),
-        (Hook::Tc, Family::V4),
-    ] {
-        println!("{hook:?} {family:?}");
-        check_kill_under_load(hook, family);
-    }
+    check_kill_under_load(Hook::Native, Family::V4);
 }
 
 fn check_kill_under_load(hook: Hook, family: Family) {
@@ -460,5 +453,12 @@ mod endurance {
         for port in [20_000, 21_022] {
             request(&site, port).unwrap();
         }
+    }
+
+    #[test]
+    fn connections_survive_a_killed_agent_with_the_other_hooks() {
+        privileged!();
+        check_kill_under_load(Hook::Generic, Family::V6);
+        check_kill_under_load(Hook::Tc, Family::V4);
     }
 }

@@ -138,43 +138,6 @@ fn a_drain_waits_for_the_connections_of_another_balancer() {
 }
 
 #[test]
-fn an_accept_reaches_a_balancer_that_was_disconnected_during_a_failover() {
-    privileged!();
-    let mut group = Group::start(3, |_| {});
-    let has_leader = |name: &'static str| move |s: &Status| s.targets(WRITE_SERVICE) == [name];
-    group.set_role(2, ReportedRole::replica(1));
-    group.set_role(1, ReportedRole::leader(1));
-    for index in 0..3 {
-        group.wait_for(index, "the hint", |status| {
-            let problem = status.pools[0].problem.as_ref();
-            problem.is_some_and(|problem| problem.contains("lb accept"))
-        });
-    }
-    group.balancers[2].signal(Signal::STOP).unwrap();
-    let output = group.lb(0, &format!("accept {POOL}/n1"));
-    assert!(output.contains(&warning(2)), "{output}");
-    group.wait_for(1, "the accepted leader", has_leader("n1"));
-    group.set_role(1, ReportedRole::replica(2));
-    group.set_role(2, ReportedRole::leader(2));
-    group.wait_for(1, "the next leader", has_leader("n2"));
-    group.balancers[2].signal(Signal::CONT).unwrap();
-    group.wait_for(2, "the next leader", has_leader("n2"));
-
-    // The old command does not make n1 valid again, not even for a new agent.
-    group.power_off(1);
-    group.start_again(1);
-    group.set_role(1, ReportedRole::leader(1));
-    group.set_role(2, ReportedRole::replica(2));
-    for index in 0..3 {
-        group.wait_for_json(index, "the outdated claim", |status| {
-            let pool = &status["pools"][0];
-            let roles = [0, 1].map(|server| &pool["servers"][server]["role"]);
-            roles == ["leader", "replica"] && pool["leader"].is_null()
-        });
-    }
-}
-
-#[test]
 fn status_warns_about_another_configuration_and_another_leader() {
     privileged!();
     let group = Group::start(2, |_| {});
@@ -268,4 +231,45 @@ fn a_handover_is_local_names_absent_balancers_and_ends_when_the_vip_has_left() {
     connection.ping().unwrap();
     // The waiting client has only had a handshake through the new balancer.
     assert_eq!(group.balancers[0].stats().unwrap().packets("opened"), 1);
+}
+
+mod endurance {
+    use super::*;
+
+    #[test]
+    fn an_accept_reaches_a_balancer_that_was_disconnected_during_a_failover() {
+        privileged!();
+        let mut group = Group::start(3, |_| {});
+        let has_leader = |name: &'static str| move |s: &Status| s.targets(WRITE_SERVICE) == [name];
+        group.set_role(2, ReportedRole::replica(1));
+        group.set_role(1, ReportedRole::leader(1));
+        for index in 0..3 {
+            group.wait_for(index, "the hint", |status| {
+                let problem = status.pools[0].problem.as_ref();
+                problem.is_some_and(|problem| problem.contains("lb accept"))
+            });
+        }
+        group.balancers[2].signal(Signal::STOP).unwrap();
+        let output = group.lb(0, &format!("accept {POOL}/n1"));
+        assert!(output.contains(&warning(2)), "{output}");
+        group.wait_for(1, "the accepted leader", has_leader("n1"));
+        group.set_role(1, ReportedRole::replica(2));
+        group.set_role(2, ReportedRole::leader(2));
+        group.wait_for(1, "the next leader", has_leader("n2"));
+        group.balancers[2].signal(Signal::CONT).unwrap();
+        group.wait_for(2, "the next leader", has_leader("n2"));
+
+        // The old command does not make n1 valid again, not even for a new agent.
+        group.power_off(1);
+        group.start_again(1);
+        group.set_role(1, ReportedRole::leader(1));
+        group.set_role(2, ReportedRole::replica(2));
+        for index in 0..3 {
+            group.wait_for_json(index, "the outdated claim", |status| {
+                let pool = &status["pools"][0];
+                let roles = [0, 1].map(|server| &pool["servers"][server]["role"]);
+                roles == ["leader", "replica"] && pool["leader"].is_null()
+            });
+        }
+    }
 }

@@ -95,13 +95,6 @@ fn check_split_brain(hook: Hook, family: Family, delivery: &str) {
 }
 
 #[test]
-fn with_nat_it_does_not_matter_which_balancer_gets_a_packet() {
-    privileged!();
-    check_split_brain(Hook::Native, Family::V4, "nat");
-    check_split_brain(Hook::Tc, Family::V6, "nat");
-}
-
-#[test]
 fn with_direct_delivery_it_does_not_matter_which_balancer_gets_a_packet() {
     privileged!();
     check_split_brain(Hook::Tc, Family::V4, "direct");
@@ -240,37 +233,6 @@ fn the_delivering_balancer_only_delivers_to_its_own_leader() {
     assert_eq!(Session::over(attempt.join().unwrap().unwrap()).server, 1);
 }
 
-#[test]
-fn a_server_stays_reachable_while_its_own_balancer_restarts_or_is_stopped() {
-    privileged!();
-    let family = Family::V4;
-    let mut hosts = Hosts::start(Hook::Tc, family, "direct");
-    hosts.move_vip(2);
-    let client = hosts.lab.client().clone();
-    let mut session = Session::open(&client, family.write());
-    for index in [0, 2] {
-        hosts.balancers[index].kill().unwrap();
-        assert_eq!(
-            Session::open(&client, family.write()).seen_as,
-            family.client(1)
-        );
-        hosts.balancers[index].start_process().unwrap();
-        hosts.wait_until_connected(index);
-        session.assert_works();
-    }
-    let accept_local = |hosts: &Hosts| {
-        let path = format!("/proc/sys/net/ipv4/conf/{NIC}/accept_local");
-        hosts.host(0).enter(|| fs::read_to_string(path).unwrap())
-    };
-    assert_eq!(accept_local(&hosts).trim(), "1");
-    // As with `systemctl stop lb`, another process detaches the program.
-    hosts.balancers[0].kill().unwrap();
-    hosts.balancers[0].detach().unwrap();
-    assert_eq!(accept_local(&hosts).trim(), "0");
-    session.assert_reset();
-    assert_eq!(Session::open(&client, family.write()).seen_as, family.vip());
-}
-
 mod endurance {
     use super::*;
 
@@ -303,5 +265,43 @@ mod endurance {
     fn with_direct_delivery_only_the_sessions_with_a_failed_host_end() {
         privileged!();
         check_moves_and_failures(Hook::Native, Family::V6, "direct");
+    }
+
+    #[test]
+    fn with_nat_it_does_not_matter_which_balancer_gets_a_packet() {
+        privileged!();
+        check_split_brain(Hook::Native, Family::V4, "nat");
+        check_split_brain(Hook::Tc, Family::V6, "nat");
+    }
+
+    #[test]
+    fn a_server_stays_reachable_while_its_own_balancer_restarts_or_is_stopped() {
+        privileged!();
+        let family = Family::V4;
+        let mut hosts = Hosts::start(Hook::Tc, family, "direct");
+        hosts.move_vip(2);
+        let client = hosts.lab.client().clone();
+        let mut session = Session::open(&client, family.write());
+        for index in [0, 2] {
+            hosts.balancers[index].kill().unwrap();
+            assert_eq!(
+                Session::open(&client, family.write()).seen_as,
+                family.client(1)
+            );
+            hosts.balancers[index].start_process().unwrap();
+            hosts.wait_until_connected(index);
+            session.assert_works();
+        }
+        let accept_local = |hosts: &Hosts| {
+            let path = format!("/proc/sys/net/ipv4/conf/{NIC}/accept_local");
+            hosts.host(0).enter(|| fs::read_to_string(path).unwrap())
+        };
+        assert_eq!(accept_local(&hosts).trim(), "1");
+        // As with `systemctl stop lb`, another process detaches the program.
+        hosts.balancers[0].kill().unwrap();
+        hosts.balancers[0].detach().unwrap();
+        assert_eq!(accept_local(&hosts).trim(), "0");
+        session.assert_reset();
+        assert_eq!(Session::open(&client, family.write()).seen_as, family.vip());
     }
 }

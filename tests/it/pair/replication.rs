@@ -476,57 +476,6 @@ fn a_handover_loses_no_connection() {
     assert_eq!(connections.count_answers(), (count, 0));
 }
 
-#[test]
-fn a_handover_fails_if_the_other_balancer_has_just_reset_connections() {
-    privileged!();
-    const COUNT: usize = 100;
-    let mut pair = ReplicatingPair::start(Hook::Native, Family::V4, "nat");
-    let mut connections = pair.open(COUNT);
-    for _ in 0..5 {
-        pair.wait_until_replicated(0, COUNT);
-        let maintenance = ["set", "kv/n1", "state", "maint", "--local"];
-        pair.balancers[1].lb(&maintenance).unwrap();
-        let error = pair.balancers[0].lb(&["handover"]).unwrap_err();
-        let error = format!("{error:#}");
-        assert!(error.contains("connections would be lost"), "{error}");
-        pair.balancers[1].lb(&["clear", "--local"]).unwrap();
-    }
-    let is_possible = wait_until(WAIT_TIMEOUT, || pair.balancers[0].lb(&["handover"]).is_ok());
-    assert!(is_possible, "{:?}", pair.balancers[0].status());
-    pair.move_vip(1);
-    connections.send();
-    assert_eq!(connections.count_answers(), (COUNT, 0));
-}
-
-#[test]
-fn a_balancer_that_hangs_or_has_another_key_only_prevents_the_replication() {
-    privileged!();
-    const COUNT: usize = 100;
-    let mut pair = ReplicatingPair::start(Hook::Native, Family::V4, "nat");
-    pair.balancers[1].signal(Signal::STOP).unwrap();
-    let mut connections = pair.open(COUNT);
-    connections.send();
-    assert_eq!(connections.count_answers(), (COUNT, 0));
-    wait_for_problem(&mut pair.balancers[0], "no answer");
-    pair.balancers[0].lb(&["handover"]).unwrap_err();
-    pair.balancers[1].signal(Signal::CONT).unwrap();
-    pair.wait_until_replicated(0, COUNT);
-
-    pair.balancers[1].terminate().unwrap();
-    let configuration = pair.balancers[1].configuration();
-    let toml = fs::read_to_string(configuration).unwrap();
-    fs::write(configuration, toml.replace("peers.key", "other.key")).unwrap();
-    write_key(&pair.lab, "other.key", "fedcba9876543210");
-    pair.balancers[1].start_process().unwrap();
-    wait_for_problem(&mut pair.balancers[0], "different keys");
-    let mut new_connections = pair.open(COUNT);
-    for connections in [&mut connections, &mut new_connections] {
-        connections.send();
-        assert_eq!(connections.count_answers(), (COUNT, 0));
-    }
-    assert_eq!(pair.balancers[1].flows().unwrap().total, 0);
-}
-
 mod endurance {
     use super::*;
 
@@ -570,5 +519,56 @@ mod endurance {
     fn connections_survive_in_every_mode_with_tc() {
         privileged!();
         check_every_mode_and_family(Hook::Tc);
+    }
+
+    #[test]
+    fn a_handover_fails_if_the_other_balancer_has_just_reset_connections() {
+        privileged!();
+        const COUNT: usize = 100;
+        let mut pair = ReplicatingPair::start(Hook::Native, Family::V4, "nat");
+        let mut connections = pair.open(COUNT);
+        for _ in 0..5 {
+            pair.wait_until_replicated(0, COUNT);
+            let maintenance = ["set", "kv/n1", "state", "maint", "--local"];
+            pair.balancers[1].lb(&maintenance).unwrap();
+            let error = pair.balancers[0].lb(&["handover"]).unwrap_err();
+            let error = format!("{error:#}");
+            assert!(error.contains("connections would be lost"), "{error}");
+            pair.balancers[1].lb(&["clear", "--local"]).unwrap();
+        }
+        let is_possible = wait_until(WAIT_TIMEOUT, || pair.balancers[0].lb(&["handover"]).is_ok());
+        assert!(is_possible, "{:?}", pair.balancers[0].status());
+        pair.move_vip(1);
+        connections.send();
+        assert_eq!(connections.count_answers(), (COUNT, 0));
+    }
+
+    #[test]
+    fn a_balancer_that_hangs_or_has_another_key_only_prevents_the_replication() {
+        privileged!();
+        const COUNT: usize = 100;
+        let mut pair = ReplicatingPair::start(Hook::Native, Family::V4, "nat");
+        pair.balancers[1].signal(Signal::STOP).unwrap();
+        let mut connections = pair.open(COUNT);
+        connections.send();
+        assert_eq!(connections.count_answers(), (COUNT, 0));
+        wait_for_problem(&mut pair.balancers[0], "no answer");
+        pair.balancers[0].lb(&["handover"]).unwrap_err();
+        pair.balancers[1].signal(Signal::CONT).unwrap();
+        pair.wait_until_replicated(0, COUNT);
+
+        pair.balancers[1].terminate().unwrap();
+        let configuration = pair.balancers[1].configuration();
+        let toml = fs::read_to_string(configuration).unwrap();
+        fs::write(configuration, toml.replace("peers.key", "other.key")).unwrap();
+        write_key(&pair.lab, "other.key", "fedcba9876543210");
+        pair.balancers[1].start_process().unwrap();
+        wait_for_problem(&mut pair.balancers[0], "different keys");
+        let mut new_connections = pair.open(COUNT);
+        for connections in [&mut connections, &mut new_connections] {
+            connections.send();
+            assert_eq!(connections.count_answers(), (COUNT, 0));
+        }
+        assert_eq!(pair.balancers[1].flows().unwrap().total, 0);
     }
 }
