@@ -8,7 +8,7 @@
 //! - [`kubernetes`]: the pods of Services, from the API of Kubernetes
 //! - [`peers`]: replication of connections to the other balancers
 //! - [`operator`]: admin socket, web port, connection log, history, `lb trace`
-//! - [`agent`]: the main loop, reloads, and the layers of the effective configuration
+//! - [`agent`]: the start and the main loop
 
 pub mod proxy;
 
