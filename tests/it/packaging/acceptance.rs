@@ -255,13 +255,28 @@ impl Installation {
     /// that has answered on each connection.
     fn under_load(&self, work: impl FnOnce() + Send) -> Vec<Result<u64, Failure>> {
         let is_done = AtomicBool::new(false);
+        let is_proxied = self
+            .run("cat /etc/lb/lb.toml")
+            .lines()
+            .any(|line| line == "hook = \"none\"");
+        let request = || match is_proxied {
+            // The proxy's clients wait for the next agent, whose start is slow in an emulator.
+            true => {
+                let answer =
+                    Connection::open(address::WRITE, TIMEOUT)?.request("GET", "/whoami", None)?;
+                answer.json()["node"]
+                    .as_u64()
+                    .ok_or(Failure::Status(answer.status))
+            }
+            false => request_node_id(address::WRITE),
+        };
         let load = || {
             let mut answers = Vec::new();
             while !is_done.load(Ordering::Relaxed) {
-                answers.push(request_node_id(address::WRITE));
+                answers.push(request());
                 pause(LOAD_PAUSE);
             }
-            answers.push(request_node_id(address::WRITE));
+            answers.push(request());
             answers
         };
         thread::scope(|scope| {

@@ -111,9 +111,12 @@ impl Suite {
             // These tests wait most of the time.
             Self::Lab => 3 * cpus,
             Self::Unit | Self::Endurance => cpus + 1,
-            Self::Servers | Self::Tools | Self::Package => cpus,
+            Self::Servers => cpus,
+            // Two systemds in one cgroup would each take the other's `lb.service` for their own.
+            Self::Package => 1,
             // Each of these tests uses all CPUs.
             Self::Acceptance
+            | Self::Tools
             | Self::Ansible
             | Self::Containers
             | Self::Upgrade
