@@ -33,11 +33,12 @@ pub const GET_PATHS: [&str; 5] = [STATUS, STATS, FLOWS, EVENTS, TRACE];
 pub const POST_PATHS: [&str; 6] = [RELOAD, OVERRIDES, ACCEPT, PAUSE, RESUME, RESET];
 
 /// Returns the time that the agent has for an answer. If it takes longer, its main loop is stuck.
-/// Reading a large configuration and loading a BPF program can take a while.
+/// Reading a large configuration, loading a BPF program and searching a full connection table can
+/// take a while.
 pub fn response_timeout(path: &str) -> Duration {
     let path = path.split('?').next().unwrap_or_default();
     Duration::from_secs(match path {
-        RELOAD | TRACE => 30,
+        RELOAD | TRACE | FLOWS | RESET => 30,
         _ => 4,
     })
 }
