@@ -205,7 +205,11 @@ fn direct_delivery_retries_sends_a_header_and_serves_each_client() {
 fn the_delivering_balancer_only_delivers_to_its_own_leader() {
     privileged!();
     let family = Family::V4;
-    let mut hosts = Hosts::start(Hook::Native, family, "direct");
+    // The sending balancer may hear of the demotion before the promotion. Without a queue, it rejects
+    // the client in between.
+    let mut hosts = Hosts::start_with(Hook::Native, family, "direct", |configuration| {
+        configuration.write_service += "queue_timeout = \"30s\"\n";
+    });
     hosts.move_vip(2);
     // A peer that hangs does not delay the replication to another one.
     hosts.balancers[1].signal(Signal::STOP).unwrap();
