@@ -10,12 +10,11 @@ use crate::build::{Binaries, Profile, WHOLE_WORKSPACE};
 use crate::step::exec;
 use crate::workspace::Workspace;
 
-/// The simulator spends its time in these crates. Unlike a release build, this keeps the engine's
+/// The simulator spends its time in these crates, and in the engine. Unlike a release build, this keeps the engine's
 /// assertions, and reuses the dependencies of the tests.
-const OPTIMIZED: [&str; 4] = [
+const OPTIMIZED: [&str; 3] = [
     "--config=profile.dev.package.lb-api.opt-level=2",
     "--config=profile.dev.package.lb-config.opt-level=2",
-    "--config=profile.dev.package.lb-engine.opt-level=2",
     "--config=profile.dev.package.lb-simulator.opt-level=2",
 ];
 
@@ -29,6 +28,9 @@ pub struct Options {
     /// --seed]
     #[arg(long = "for", value_name = "DURATION")]
     duration: Option<humantime::Duration>,
+    /// Only run the seeds with this number of balancers, from 1 to 5
+    #[arg(long, value_name = "N")]
+    balancers: Option<u8>,
     /// Add the messages of the agents to each story
     #[arg(long)]
     log: bool,
@@ -45,5 +47,10 @@ pub fn run(workspace: &Workspace, options: &Options) -> Result<()> {
     let mut command = Command::new(workspace.binary(Profile::Dev, "simulate"));
     command.args(options.seed.map(|seed| format!("--seed={seed}")));
     command.args(options.duration.map(|time| format!("--for={time}")));
+    command.args(
+        options
+            .balancers
+            .map(|count| format!("--balancers={count}")),
+    );
     exec(command.args(options.log.then_some("--log")))
 }

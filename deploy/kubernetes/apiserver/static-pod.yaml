@@ -31,6 +31,7 @@ spec:
         - { name: config, mountPath: /etc/lb, readOnly: true }
         - { name: ca, mountPath: /etc/kubernetes/pki/ca.crt, readOnly: true }
         - { name: state, mountPath: /run/lb }
+        - { name: stored-state, mountPath: /var/lib/lb }
         - { name: bpffs, mountPath: /sys/fs/bpf }
         - { name: cgroups, mountPath: /host/cgroup, readOnly: true }
   volumes:
@@ -41,6 +42,8 @@ spec:
     # The agent's run directory is on the host, so that the next pod finds its state.
     - name: state
       hostPath: { path: /run/lb, type: DirectoryOrCreate }
+    - name: stored-state
+      hostPath: { path: /var/lib/lb, type: DirectoryOrCreate }
     - name: bpffs
       hostPath: { path: /sys/fs/bpf, type: Directory }
     - name: cgroups

@@ -72,6 +72,7 @@ spec:
           volumeMounts:
             - { name: config, mountPath: /etc/lb }
             - { name: state, mountPath: /run/lb }
+            - { name: stored-state, mountPath: /var/lib/lb }
             - { name: bpffs, mountPath: /sys/fs/bpf }
             - { name: cgroups, mountPath: /host/cgroup, readOnly: true }
       volumes:
@@ -80,6 +81,8 @@ spec:
         # The agent's run directory is on the host, so that the next pod finds its state.
         - name: state
           hostPath: { path: /run/lb, type: DirectoryOrCreate }
+        - name: stored-state
+          hostPath: { path: /var/lib/lb, type: DirectoryOrCreate }
         - name: bpffs
           hostPath: { path: /sys/fs/bpf, type: Directory }
         - name: cgroups

@@ -102,9 +102,13 @@ impl Status {
         };
         concerns.extend(pools().filter_map(|pool| self.leader_problem(pool)));
         // The message about a service without a target may already have the same fix.
-        let mut down = pools().flat_map(down_servers).collect::<Vec<_>>();
+        let mut down = pools()
+            .flat_map(down_servers)
+            .chain(pools().flat_map(refused_servers))
+            .collect::<Vec<_>>();
         down.retain(|server| concerns.iter().all(|known| known.mend != server.mend));
         concerns.extend(down);
+        concerns.extend(pools().filter_map(outdated_file));
         concerns.extend(pools().filter_map(unchecked_servers));
         concerns.extend(pools().flat_map(impaired_servers));
         let unlisted = self.pools.iter().filter(|pool| !pool.servers.is_empty());
@@ -246,6 +250,29 @@ fn unchecked_servers(pool: &PoolStatus) -> Option<Concern> {
         (false, false) => "Servers keep their state and their role, and no connection is reset.",
     };
     Some(important_concern(summary, effect))
+}
+
+/// Returns a message for each server that the agent does not count as a part of its cluster.
+fn refused_servers(pool: &PoolStatus) -> impl Iterator<Item = Concern> {
+    pool.servers.iter().filter_map(|server| {
+        let summary = format!("{} of {} gets no clients.", server.name, pool.name);
+        Some(important_concern(summary, refusal(server)?))
+    })
+}
+
+fn refusal(server: &ServerStatus) -> Option<String> {
+    Some(format!("{} {}.", server.name, server.refusal.as_ref()?))
+}
+
+fn outdated_file(pool: &PoolStatus) -> Option<Concern> {
+    let summary = format!(
+        "No server that the file names for {} is in its cluster now.",
+        pool.name
+    );
+    let fix = "Without its stored state, lb would not find the cluster. Write the current servers \
+               into the file, and run `lb reload`.";
+    pool.has_outdated_file
+        .then(|| important_concern(summary, fix))
 }
 
 /// Returns a message if the servers of a pool may be outdated.

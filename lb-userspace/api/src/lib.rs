@@ -11,6 +11,7 @@ mod events;
 mod explanation;
 mod flows;
 mod haproxy;
+mod knowledge;
 pub mod path;
 mod peer;
 mod rate;
@@ -34,6 +35,7 @@ pub use flows::{
     ClientFlows, FlowFilter, FlowOrder, FlowStatus, Flows, ResetRequest, ResetResponse,
 };
 pub use haproxy::{COLUMNS, answer_haproxy_command, show_stat};
+pub use knowledge::{ForgetRequest, Knowledge, StoredReport};
 pub use lb_config::AdminState;
 use lb_config::{Algorithm, Hook, Mode, PoolName, Route, Server, ServerName, ServiceName, words};
 pub use peer::{Difference, DrainingTarget, MissingConnections, PeerReport, PeerStatus};
@@ -330,6 +332,12 @@ pub struct PoolStatus {
     /// Why the pods of the pool's Kubernetes Service are unknown, or cannot be used.
     #[serde(default)]
     pub pods_problem: Option<String>,
+    /// What the agent has stored about the cluster. `None`: the pool has no roles and no identity.
+    #[serde(default)]
+    pub knowledge: Option<Knowledge>,
+    /// True if the cluster has a leader, but none of the file's servers is a member any more.
+    #[serde(default)]
+    pub has_outdated_file: bool,
     /// The servers, in the order of the configuration file or of the member list.
     pub servers: Vec<ServerStatus>,
 }
@@ -395,6 +403,9 @@ pub struct ServerStatus {
     /// Why packets cannot reach the server, independent of its checks. `None`: they can.
     #[serde(default)]
     pub unreachable: Option<String>,
+    /// Why the server gets no clients although its checks may pass, and the way out.
+    #[serde(default)]
+    pub refusal: Option<String>,
 }
 
 words! {

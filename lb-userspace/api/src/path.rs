@@ -27,10 +27,12 @@ pub const PAUSE: &str = "/v1/pause";
 pub const RESUME: &str = "/v1/resume";
 /// [`ResetResponse`](super::ResetResponse); the body is a [`ResetRequest`](super::ResetRequest).
 pub const RESET: &str = "/v1/reset";
+/// [`ForgetRequest`](super::ForgetRequest); the body is a [`ForgetRequest`](super::ForgetRequest).
+pub const FORGET: &str = "/v1/forget";
 /// Paths for GET, which change nothing.
 pub const GET_PATHS: [&str; 5] = [STATUS, STATS, FLOWS, EVENTS, TRACE];
 /// Paths for POST.
-pub const POST_PATHS: [&str; 6] = [RELOAD, OVERRIDES, ACCEPT, PAUSE, RESUME, RESET];
+pub const POST_PATHS: [&str; 7] = [RELOAD, OVERRIDES, ACCEPT, PAUSE, RESUME, RESET, FORGET];
 
 /// Returns the time that the agent has for an answer. If it takes longer, its main loop is stuck.
 /// Reading a large configuration, loading a BPF program and searching a full connection table can

@@ -204,7 +204,7 @@ fn missing_keys_get_the_documented_defaults() {
     assert_eq!((service.rules.len(), service.default_access()), (0, None));
     assert_eq!(
         (service.on_change, service.on_down),
-        (ConnectionAction::Keep, ConnectionAction::Reset)
+        (ConnectionAction::Keep, None)
     );
     assert_eq!(service.drain_timeout, Duration::from_secs(30));
     assert_eq!(service.idle_timeout, Duration::from_secs(350));

@@ -164,7 +164,7 @@ fn members_get_the_port_of_the_configured_server_if_the_list_has_another() {
         let pool = &parse(system, pool, "").pools["db"];
         let (discover, server) = (pool.discover.as_ref().unwrap(), pool.servers[0].address);
         let members = discover.parse_members(&pool.check, server, &answer, &HostLookups::new());
-        let members = members.unwrap().into_iter();
+        let members = members.unwrap().members.into_iter();
         members
             .map(|member| {
                 format!(

@@ -126,6 +126,15 @@ pub enum Notice {
         /// The problem and how to fix it, or `None` if the problem is solved.
         problem: Option<String>,
     },
+    /// A pool belongs to another cluster now, for example after a restore.
+    Cluster {
+        /// The pool.
+        pool: PoolName,
+        /// The previous identity.
+        from: String,
+        /// The new identity.
+        to: String,
+    },
     /// The members of a cluster have changed.
     Members {
         /// The pool.
@@ -187,7 +196,7 @@ impl Notice {
             Self::Leader { to, .. } => to.is_none(),
             Self::Problem { problem, .. } => problem.is_some(),
             Self::Service { state, .. } => matches!(state, ServiceState::NoTarget),
-            Self::TablesFull { .. } => true,
+            Self::TablesFull { .. } | Self::Cluster { .. } => true,
             Self::WaitEnded { wait, .. } => wait.rejected > 0 || wait.unanswered > 0,
             Self::Members { .. } | Self::HostAddresses { .. } => false,
         }
@@ -262,6 +271,10 @@ impl fmt::Display for Notice {
                     write!(out, "{host} can be looked up again")
                 }
             },
+            Self::Cluster { pool, from, to } => write!(
+                out,
+                "pool {pool}: its cluster is now {to} instead of {from}"
+            ),
             Self::Members { pool, members } if members.is_empty() => {
                 write!(out, "pool {pool}: it has no members now")
             }

@@ -10,6 +10,7 @@ mod draining;
 mod explain;
 pub mod first_server;
 pub(crate) mod invariants;
+mod knowledge;
 mod limit_hint;
 mod links;
 mod lookups;
@@ -30,7 +31,9 @@ use std::time::{Duration, Instant};
 use lb_api::ServiceState;
 use lb_common::tables::service::ServiceId;
 use lb_common::tables::target::TargetId;
-use lb_config::{Config, Mode, PoolName, Route, ServerName, Service, ServiceName, slot_count};
+use lb_config::{
+    Clock, Config, Mode, PoolName, Route, ServerName, Service, ServiceName, slot_count,
+};
 
 use crate::action::{Action, NicVips, Notice};
 use crate::agent::draining::{Deadline, DrainPolicy, Draining};
@@ -40,8 +43,8 @@ use crate::agent::links::DownLink;
 use crate::agent::lookups::Lookups;
 use crate::event::{CheckReport, ClientFailure, Event, NextHop, Role};
 use crate::layers::Discovered;
-use crate::leader::Leader;
 use crate::pool::Pool;
+use crate::record::Records;
 use crate::server::stalls::Stalls;
 use crate::tables::desired::{self, NoRoom, ServiceSpec, TableChange};
 use crate::tables::installed::{KernelTables, Op, TargetEntry};
@@ -111,6 +114,10 @@ pub struct Agent {
     pub(crate) last_vips: Option<NicVips>,
     /// Servers that are not in the configuration yet, or no longer belong to it.
     pub(crate) discovered: Vec<Discovered>,
+    /// Pools whose records may have changed since they were saved.
+    pub(crate) touched_records: BTreeSet<PoolName>,
+    /// When the records were last compared with the saved ones.
+    clock: Option<Clock>,
     stalls: Stalls,
     first_servers: FirstServers,
 }
@@ -122,10 +129,23 @@ impl Agent {
     /// connections to it, and as the leader if it is the target of a write service. So a restart of
     /// the agent changes no connection.
     pub fn new(config: Config, installed: KernelTables, now: Instant) -> (Self, Vec<Action>) {
-        let pools = config
-            .pools
-            .values()
-            .map(|pool| (pool.name.clone(), Arc::new(Pool::new(pool, now))));
+        Self::with_records(config, installed, Records::new(), now)
+    }
+
+    /// Like [`Self::new`], with what the previous agent knew about the clusters.
+    pub(crate) fn with_records(
+        config: Config,
+        installed: KernelTables,
+        mut records: Records,
+        now: Instant,
+    ) -> (Self, Vec<Action>) {
+        let pools = config.pools.values().map(|settings| {
+            let mut pool = Pool::new(settings, now);
+            if let Some(record) = records.remove(&pool.name).filter(|_| pool.is_cluster()) {
+                pool.restore(record, settings);
+            }
+            (pool.name.clone(), Arc::new(pool))
+        });
         let targets = installed.targets.values();
         let targets = targets.filter(|target| target.mode != Mode::Proxy);
         let routes = targets.map(|target| (target.server.ip(), Ok(target.next_hop)));
@@ -148,6 +168,8 @@ impl Agent {
             lookups: Lookups::default(),
             last_vips: None,
             discovered: Vec::new(),
+            touched_records: config.pools.keys().cloned().collect(),
+            clock: None,
             started: now,
             stalls: Stalls::new(now),
             first_servers: FirstServers::default(),
@@ -213,7 +235,12 @@ impl Agent {
                 pool,
                 server,
                 report,
-            } => self.update_pool(&pool, |pool| pool.record_watch_report(now, &server, report)),
+            } => {
+                let actions =
+                    self.update_pool(&pool, |pool| pool.record_watch_report(now, &server, report));
+                self.add_named_server(now, &pool);
+                actions
+            }
             Event::AgentChecked {
                 pool,
                 server,
@@ -318,56 +345,6 @@ impl Agent {
         }
     }
 
-    /// Makes a server the leader of its pool with the term that it reports, although a newer term
-    /// was seen. See `lb accept`. Returns the accepted term and the resulting actions.
-    ///
-    /// # Errors
-    /// The reason why the server cannot be the leader.
-    pub fn accept(
-        &mut self,
-        now: Instant,
-        pool: &PoolName,
-        server: &ServerName,
-    ) -> Result<(Option<u64>, Vec<Action>), String> {
-        let known_pool = self.pools.get_mut(pool).map(Arc::make_mut);
-        let known_pool = known_pool.ok_or_else(|| format!("there is no pool {pool}"))?;
-        let (term, actions) = known_pool.accept(now, server)?;
-        self.changed_pools.insert(pool.clone());
-        self.tables_outdated = true;
-        Ok((term, self.plan_changes(now, actions)))
-    }
-
-    /// Returns the highest term that was seen in a pool.
-    pub fn highest_term(&self, pool: &PoolName) -> Option<u64> {
-        self.pools.get(pool)?.leader_state.terms.highest_seen()
-    }
-
-    /// Applies an `lb accept` that was given `age` ago on another balancer, which had seen terms up
-    /// to `old_term`. `leaders` are the current leaders of the balancers that have applied it: the
-    /// server in the command may have lost its role since.
-    ///
-    /// # Errors
-    /// The reason why no leader can be accepted now. The caller should try again later.
-    pub fn follow_accept(
-        &mut self,
-        now: Instant,
-        pool: &PoolName,
-        (old_term, age): (Option<u64>, Duration),
-        leaders: &[Leader],
-    ) -> Result<Vec<Action>, String> {
-        // A newer agent has never seen the terms of the old cluster.
-        if age > now.saturating_duration_since(self.started) {
-            return Ok(Vec::new());
-        }
-        let known_pool = self.pools.get(pool);
-        let known_pool = known_pool.ok_or_else(|| format!("there is no pool {pool}"))?;
-        let server = known_pool.leader_to_follow(now, (old_term, age), leaders)?;
-        match server {
-            Some(server) => Ok(self.accept(now, pool, &server)?.1),
-            None => Ok(Vec::new()),
-        }
-    }
-
     /// Applies `change` to a pool and records whether this may change the tables.
     pub(crate) fn update_pool(
         &mut self,
@@ -383,12 +360,21 @@ impl Agent {
                 pool.weights_and_limits(),
                 pool.is_starting(),
                 (pool.members.iter())
-                    .map(|member| (member.passed_tests.clone(), member.failing_tests.len()))
+                    .map(|member| {
+                        (
+                            member.passed_tests.clone(),
+                            member.failing_tests.len(),
+                            member.sole_failure(),
+                        )
+                    })
                     .collect::<Vec<_>>(),
             )
         };
         let previous_inputs = table_inputs(pool);
         let actions = change(pool);
+        if pool.is_cluster() {
+            self.touched_records.insert(name.clone());
+        }
         if table_inputs(pool) != previous_inputs {
             self.changed_pools.insert(name.clone());
             self.tables_outdated = true;

@@ -11,7 +11,7 @@ pub use lb_api::Role;
 use lb_api::{CheckCause, LOGIN_REJECTED, NOT_CHECKED, TOO_MANY_CONNECTIONS};
 use lb_common::tables::target::{Hop, TargetId};
 use lb_common::wire::addr::Mac;
-use lb_config::{Config, Host, Member, Mode, PoolName, ReplicaTest, ServerKey, ServerName};
+use lb_config::{Config, Host, MemberList, Mode, PoolName, ReplicaTest, ServerKey, ServerName};
 
 pub use crate::server::agent_check::AgentReport;
 use crate::server::health::Evidence;
@@ -84,7 +84,7 @@ pub enum Event {
         /// The server that was asked.
         server: ServerName,
         /// Its answer, or why there is none.
-        report: Result<Vec<Member>, String>,
+        report: Result<MemberList, String>,
     },
     /// A DNS lookup for a host name in the configuration has ended.
     HostResolved {
@@ -162,8 +162,8 @@ pub enum ClientFailure {
 pub enum WatchReport {
     /// The server's current role.
     Role(RoleReport),
-    /// The leader according to a Sentinel.
-    SentinelLeader(SentinelLeader),
+    /// The address of a Sentinel, and the leader according to it.
+    SentinelLeader(String, SentinelLeader),
     /// The connection works, but no Sentinel publishes on it. The pool does not require Sentinels.
     NoSentinel,
     /// The connection was lost or could not be opened, with the reason.
@@ -171,7 +171,7 @@ pub enum WatchReport {
 }
 
 /// Leader of a pool according to a Redis Sentinel.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct SentinelLeader {
     /// Address for clients.
     pub address: SocketAddr,
@@ -219,6 +219,17 @@ impl NextHop {
     }
 }
 
+/// Who a server says that it is. See [`lb_config::IdentityCheck`].
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Identity {
+    /// The name and the ID of its cluster.
+    pub cluster: Option<String>,
+    /// The number of servers in its part of the cluster.
+    pub cluster_size: Option<u32>,
+    /// A value that no other server has.
+    pub server: Option<String>,
+}
+
 /// Result of a health check.
 #[derive(Clone, Debug, PartialEq)]
 pub struct CheckReport {
@@ -228,6 +239,8 @@ pub struct CheckReport {
     pub detail: String,
     /// Role that the server reported, or `None` if the server was not asked or did not answer.
     pub role: Option<RoleReport>,
+    /// Who has answered.
+    pub identity: Identity,
     /// The status of the first HTTP response that has failed the check.
     pub http_status: Option<u16>,
     /// When the check began. Watch messages that arrived after that may be newer than the answer.
@@ -404,6 +417,10 @@ pub struct RoleReport {
     pub role: Role,
     /// Its term, if it reports one.
     pub term: Option<u64>,
+    /// True if it accepts writes, and replicates at the same time.
+    pub has_both_roles: bool,
+    /// True if it has no connection to the server from which it replicates.
+    pub is_disconnected: bool,
     /// If the reported term is not a number, the beginning of the reported text.
     pub unreadable_term: Option<String>,
     /// The leader that it follows, usually a node ID.

@@ -7,6 +7,7 @@
 //!
 //! - `event`: input, for example the result of a health check
 //! - `server`: the health of one server
+//! - `record`: what is stored about a cluster, and shared with other balancers
 //! - `leader`: which server of a pool may get writes
 //! - `pool`: all servers of a pool, and which of them a service may use
 //! - `tables`: the desired contents of the kernel's tables, and the steps to get there
@@ -27,6 +28,7 @@ pub mod layers;
 mod leader;
 mod pool;
 pub mod queue;
+mod record;
 pub mod retry;
 pub mod server;
 pub mod tables;
@@ -44,11 +46,12 @@ pub use agent::replication::{Refusal, TargetDescription};
 pub use agent::status::Summary;
 pub use balancer::Balancer;
 pub use event::{
-    Answer, CheckReport, ClientFailure, Event, LookupFailure, NextHop, Outcome, Role, RoleReport,
-    SentinelLeader, WatchReport,
+    Answer, CheckReport, ClientFailure, Event, Identity, LookupFailure, NextHop, Outcome, Role,
+    RoleReport, SentinelLeader, WatchReport,
 };
 pub use lb_config::AdminState;
 pub use leader::Leader;
+pub use record::Testimony;
 pub use server::agent_check::{AgentReport, OperationalState, Share};
 pub use tables::installed::{KernelTables, Op, ServiceEntry, Settings, TargetEntry};
 

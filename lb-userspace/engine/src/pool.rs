@@ -4,6 +4,7 @@
 //! problems and requests immediate checks if it needs them. It does not know services or tables.
 
 pub(crate) mod discovery;
+pub(crate) mod knowledge;
 mod leadership;
 pub(crate) mod member;
 mod membership;
@@ -13,23 +14,26 @@ pub(crate) mod suspicion;
 #[cfg(test)]
 mod tests;
 
-use std::collections::HashMap;
-use std::net::SocketAddr;
+use std::collections::{BTreeMap, BTreeSet, HashMap};
+use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use lb_api::CheckStats;
 use lb_config::{
-    Breaker, Observe, PoolName, ReplicaTest, RoleCheck, Sentinel, Server, ServerName, Service,
+    Breaker, Discover, IdentityCheck, Observe, PoolName, ReplicaTest, RoleCheck, Server,
+    ServerName, Service,
 };
 
 use crate::action::{Action, Notice, ProblemSource};
-use crate::event::{CheckReport, Outcome, Role};
+use crate::event::{CheckReport, Identity, Outcome, Role};
 use crate::leader::claim::Claim;
 use crate::leader::{LeaderDecision, LeaderState};
 use crate::pool::discovery::Discovery;
+use crate::pool::knowledge::{Exclusion, Stray};
 use crate::pool::member::Member;
 use crate::pool::route::RouteCandidate;
+use crate::record::Record;
 use crate::server::agent_check::Share;
 use crate::server::health::{Phase, Thresholds};
 use crate::server::slow_start::SlowStart;
@@ -49,6 +53,10 @@ pub struct Pool {
     no_expiry_before: Option<Instant>,
     settings: PoolSettings,
     pub(crate) leader_state: LeaderState,
+    /// What the next agent needs to know about the cluster.
+    pub(crate) record: Record,
+    /// The servers that each connected balancer refuses without a term.
+    pub(crate) deposed_by_peers: BTreeMap<IpAddr, BTreeSet<SocketAddr>>,
     /// State of the requests for the cluster's member list.
     pub discovery: Discovery,
     /// Statistics about the checks.
@@ -68,6 +76,8 @@ struct PoolSettings {
     fast_interval: Duration,
     /// How servers are asked for their roles, if at all.
     role: Option<RoleCheck>,
+    identity: Option<IdentityCheck>,
+    discover: Option<Discover>,
     /// A server is overdue after this time without a check result.
     report_lifetime: Duration,
     observe: Observe,
@@ -89,6 +99,8 @@ impl PoolSettings {
             },
             fast_interval: check.fast_interval,
             role: pool.role.clone(),
+            identity: pool.identity.clone(),
+            discover: pool.discover.clone(),
             report_lifetime: longest_interval + check.timeout + REPORT_DELAY_MAX,
             observe: check.observe,
             circuit_breaker: check.breaker,
@@ -108,6 +120,8 @@ impl Pool {
             no_expiry_before: None,
             settings: PoolSettings::new(pool),
             leader_state: LeaderState::new(pool),
+            record: Record::default(),
+            deposed_by_peers: BTreeMap::new(),
             discovery: Discovery::default(),
             checks: CheckStats::default(),
             has_missing_checks: false,
@@ -180,7 +194,8 @@ impl Pool {
         let leader = self.leader_state.leader.map(|(server, _)| server);
         let members = self.members.iter().enumerate();
         members
-            .map(|(index, member)| RouteCandidate {
+            .map(|(index, member)| (index, member, self.stray(member)))
+            .map(|(index, member, stray)| RouteCandidate {
                 server: member.server.address,
                 usability: member.usability(),
                 role: match member.claim {
@@ -188,8 +203,8 @@ impl Pool {
                     Claim::Replica { .. } => Role::Replica,
                     Claim::Adopted | Claim::Leader { .. } | Claim::Unknown => Role::Unknown,
                 },
-                lagging: self.is_lagging(member),
-                tripped: member.circuit.is_tripped() || member.server.is_leaving,
+                lagging: self.is_lagging(member) || stray == Some(Stray::OtherHistory),
+                tripped: member.circuit.is_tripped() || member.server.is_leaving || stray.is_some(),
                 backup: member.server.backup,
                 rejects_clients: member.suspicion.rejects_clients(),
                 suspect_leader: self.leader_state.is_suspect(member.server.address),
@@ -251,6 +266,7 @@ impl Pool {
                     detail: cause
                         .unwrap_or_else(|| format!("no check has finished for {elapsed:.1?}")),
                     role: None,
+                    identity: Identity::default(),
                     http_status: None,
                     began: member.last_checked,
                     took: elapsed,
@@ -308,6 +324,9 @@ impl Pool {
         actions: &mut Vec<Action>,
     ) {
         self.leader_state.first_checks_done |= !self.lacks_first_reports();
+        if self.is_cluster() {
+            self.update_knowledge(now, actions);
+        }
         if self.has_roles() {
             self.decide_leader(now, checked_now, actions);
         }
@@ -319,19 +338,6 @@ impl Pool {
         self.settings.role.is_some()
     }
 
-    /// Returns true if Redis Sentinels name the leader.
-    pub(crate) fn has_sentinels(&self) -> bool {
-        match self.sentinel() {
-            Some(Sentinel::Named(_)) => true,
-            Some(Sentinel::IfPresent) => self.leader_state.sentinels.newest_term.is_some(),
-            None => false,
-        }
-    }
-
-    fn sentinel(&self) -> Option<&Sentinel> {
-        self.settings.role.as_ref()?.sentinel.as_ref()
-    }
-
     /// Decides which server leads. Reports changes and problems, and requests the checks that the
     /// next decision needs.
     fn decide_leader(
@@ -340,7 +346,7 @@ impl Pool {
         checked_now: Option<usize>,
         actions: &mut Vec<Action>,
     ) {
-        let has_sentinels = self.has_sentinels();
+        let has_sentinels = self.has_sentinels() || self.awaits_named_server(now);
         self.withdraw_overdue_claims();
         let previous = self.leader_state.leader;
         let candidates: Vec<_> = self.members.iter().map(Member::candidate).collect();
@@ -359,6 +365,7 @@ impl Pool {
             self.set_phase(now, server, phase, actions);
         }
         self.withdraw_outdated_claim(previous);
+        self.record_leader();
         self.report_leader_change(now, previous, actions);
 
         let claims_to_lead = |member: &Member| matches!(member.claim, Claim::Leader { .. });
@@ -435,6 +442,7 @@ impl Pool {
         } = self.leader_state;
         let is_confirmed = |member: &Member| {
             !member.is_overdue
+                && member.exclusion.is_none()
                 && matches!(member.claim, Claim::Leader { term } if terms.is_current(term))
         };
         if first_checks_done && self.members.iter().any(is_confirmed) {
@@ -480,7 +488,7 @@ impl Pool {
     fn report_state_change(&mut self, now: Instant, index: usize, actions: &mut Vec<Action>) {
         let member = &mut self.members[index];
         let state = member.state();
-        if member.reported_state == Some(state) {
+        if member.reported_state == Some(state) || member.exclusion == Some(Exclusion::Unverified) {
             return;
         }
         let previous = member.reported_state.replace(state);
@@ -489,7 +497,11 @@ impl Pool {
         member.slow_start =
             SlowStart::after_state_change(previous, state, now, self.settings.slow_start);
         self.no_expiry_before = None;
-        let (code, detail) = member.state_reason(state);
+        let member = &self.members[index];
+        let refusal = self
+            .refusal(member)
+            .map(|refusal| ("", format!("it {refusal}")));
+        let (code, detail) = refusal.unwrap_or_else(|| member.state_reason(state));
         actions.push(Action::Notice(Notice::Server {
             pool: self.name.clone(),
             server: member.server.name.clone(),
@@ -516,6 +528,12 @@ impl Pool {
 
     pub(crate) fn index_of(&self, name: &ServerName) -> Option<usize> {
         self.index_by_name.get(name).copied()
+    }
+
+    pub(crate) fn index_at(&self, address: SocketAddr) -> Option<usize> {
+        self.members
+            .iter()
+            .position(|member| member.server.address == address)
     }
 
     /// Requests checks of these servers, except for the one that has just been checked.

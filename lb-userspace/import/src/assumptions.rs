@@ -61,8 +61,8 @@ pub(super) fn describe(pool: &Pool, services: &[&Service], has_system: bool) -> 
     if let Some((term, restart)) = term.filter(|_| uses_leader) {
         comments.push(format!(
             "Added: {term} is the `term`, so that an old leader gets no writes. After {restart}, \
-             writes are refused until you run `lb accept {}/SERVER`. To accept every leader, {} in \
-             `role`.",
+             run `lb accept {}/SERVER` if the former leader does not return. To accept every \
+             leader, {} in `role`.",
             pool.name,
             remove("term")
         ));

@@ -135,7 +135,7 @@ fn role_check(kind: &RoleQuery, check: &Check) -> (Table, Table) {
 
 /// Returns the table `role` of the system Patroni, with the paths of the imported file.
 fn patroni_role(leader: &str, replica: Option<&str>) -> Table {
-    let mut role = systems::defaults(PATRONI, "role", &["leader", "replica", "term"]);
+    let mut role = systems::defaults(PATRONI, "role", &["leader", "replica", "term", "evidence"]);
     role.extend(replica.map(|path| ("replica".to_owned(), path.into())));
     if let Some(Value::Table(test)) = role.get_mut("leader") {
         test.insert("path".to_owned(), leader.into());

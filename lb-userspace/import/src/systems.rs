@@ -61,11 +61,24 @@ pub(super) fn to_overrides(
     // These defaults do not change the traffic: all addresses have a port, a position only shows
     // the lag, and `queue_interval` only applies while connections wait.
     defaults.remove("port");
+    // Without an identity, the terms of a restored cluster could not be told from old ones.
+    if pool.contains_key("role") {
+        defaults.remove("identity");
+    }
     let mut inherit = |table: &str, key: &str| {
         let table = defaults.get_mut(table).and_then(Value::as_table_mut);
         table.map(|table| table.remove(key));
     };
     inherit("role", "position");
+    // These only keep clients from servers that would lose or refuse their requests.
+    for key in ["evidence", "disconnected", "node", "leader_node"] {
+        if pool.get("role").and_then(|role| role.get(key)).is_none() {
+            inherit("role", key);
+        }
+    }
+    if system.name == REDIS {
+        inherit("check", "expect");
+    }
     if !services
         .iter()
         .any(|keys| keys.contains_key("queue_timeout"))

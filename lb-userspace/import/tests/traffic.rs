@@ -329,7 +329,9 @@ fn connections_are_only_reset_if_haproxy_resets_them() {
     ] {
         let imported = convert(&text);
         let service = &imported.expect_warnings(&[]).config.services["db"];
-        assert_eq!((service.on_down, service.on_change), expected, "{text}");
+        let default = (service.route == lb_config::Route::Any).then_some(Reset);
+        let on_down = service.on_down.or(default).unwrap();
+        assert_eq!((on_down, service.on_change), expected, "{text}");
     }
     let two_backups = reads([ON_UP, "backup"]) + " server c 10.0.0.3:5432 check backup";
     convert(&two_backups).expect_warnings(&["even if that server is a backup"]);

@@ -29,6 +29,7 @@ mod run;
 mod run_dir;
 mod scope;
 mod server_argument;
+mod state;
 mod stats;
 mod status;
 mod table;
@@ -114,13 +115,18 @@ enum Command {
     Remove(change::Remove),
     /// Undo the changes by set, drain, add and remove
     Clear(change::Clear),
-    /// Accept the leader after the cluster's terms have started again, as after pg_upgrade
+    /// Accept a leader that lb refuses because of servers that no longer answer
     ///
-    /// A server with an older term than the last known one is not accepted as leader, because it
-    /// may be a former leader. If a cluster is reinitialized, its terms start again, and its leader
-    /// is rejected, too. This command accepts the term of the leader. It fails if another server
-    /// leads or has a newer term.
+    /// lb refuses a server with an older term or another identity than its cluster had. After a
+    /// restore, lb follows by itself when the servers agree. This command is for the case that some of
+    /// them are lost. It fails if a running server of the same cluster leads or has a newer term.
     Accept(accept::Arguments),
+    /// Show what lb has stored about each cluster: identity, terms and members
+    State(Connection),
+    /// Forget the identity, the terms and the discovered members of a pool, on this balancer
+    ///
+    /// Afterwards, a former leader that runs alone gets the writes. Overrides stay: see `lb clear`.
+    Forget(state::Forget),
     /// Show services, servers, roles, last checks and problems
     Status(status::Arguments),
     /// Show why a server is UP or DOWN, and which services use it
@@ -218,6 +224,8 @@ impl Arguments {
             Command::Remove(arguments) => change::remove(&arguments, out),
             Command::Clear(arguments) => change::clear(&arguments, out),
             Command::Accept(arguments) => accept::execute(&arguments, out),
+            Command::State(connection) => state::show(&connection, out),
+            Command::Forget(arguments) => state::forget(&arguments, out),
             Command::Status(arguments) => status::execute(&arguments, out),
             Command::Explain(arguments) => explain::execute(&arguments, out),
             Command::Ready(arguments) => ready::execute(&arguments, out),

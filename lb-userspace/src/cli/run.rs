@@ -56,6 +56,13 @@ pub(super) struct Arguments {
                 it, $XDG_RUNTIME_DIR/lb or /tmp/lb-UID]"
     )]
     run_dir: Option<PathBuf>,
+    #[arg(
+        long,
+        value_name = "DIRECTORY",
+        help = "The directory for the state that survives a reboot [default: that of --run-dir if it \
+                is given, else /var/lib/lb; for other users, $XDG_STATE_HOME/lb or ~/.local/state/lb]"
+    )]
+    state_dir: Option<PathBuf>,
     /// What happens to the data path on SIGTERM and SIGINT, instead of on_stop in the configuration
     #[arg(long, value_name = "WORD", value_parser = on_stop())]
     on_stop: Option<OnStop>,
@@ -99,9 +106,12 @@ fn on_stop() -> impl TypedValueParser<Value = OnStop> {
 }
 
 pub(super) fn execute(arguments: Arguments) -> Result<(), Failure> {
+    let state_dir = arguments.state_dir.or(arguments.run_dir.clone());
+    let run_dir = arguments.run_dir.map_or_else(run_dir::for_agent, Ok)?;
     let mut options = RunOptions {
         bpffs: arguments.bpffs,
-        run_dir: arguments.run_dir.map_or_else(run_dir::for_agent, Ok)?,
+        state_dir: state_dir.unwrap_or_else(|| run_dir::state_dir_for(&run_dir)),
+        run_dir,
         container: arguments
             .image
             .container

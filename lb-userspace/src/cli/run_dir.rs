@@ -35,6 +35,31 @@ pub(super) fn for_agent() -> Result<PathBuf, Failure> {
     }
 }
 
+/// Returns the state directory that belongs to a default run directory.
+pub(super) fn state_dir_for(run_dir: &Path) -> PathBuf {
+    if run_dir == Path::new(SYSTEM) {
+        return "/var/lib/lb".into();
+    }
+    let below = |variable, path| Some(PathBuf::from(env::var_os(variable)?).join(path));
+    let directories = [
+        below("XDG_STATE_HOME", "lb"),
+        below("HOME", ".local/state/lb"),
+    ];
+    // A system user has no home, and after `su`, the variables can be those of another user.
+    let is_usable = |path: &PathBuf| {
+        path.is_absolute()
+            && path
+                .ancestors()
+                .find(|path| path.exists())
+                .is_some_and(is_writable)
+    };
+    directories
+        .into_iter()
+        .flatten()
+        .find(is_usable)
+        .unwrap_or_else(|| run_dir.to_owned())
+}
+
 /// Returns the socket for all other commands: that of the system's agent if this user may use it,
 /// or if the user has no agent.
 pub(super) fn default_socket() -> PathBuf {

@@ -120,6 +120,7 @@ pub fn answer(query: Query) {
         Query::Trace(query, answer) => drop(answer.send(crate::trace::trace_response(&query))),
         Query::Reload(answer) => drop(answer.send(Ok(RELOADED))),
         Query::Change(request, answer) => drop(answer.send(Ok(change_response(&request.change)))),
+        Query::Forget(request, reply) => drop(reply.send(Ok(request))),
         Query::Accept(accept, answer) => drop(answer.send(accept_response(accept))),
         Query::Pause(request, answer) => drop(answer.send(pause_response(request.service))),
         Query::Reset(request, answer) => drop(answer.send(Ok(reset_response(request.client)))),
@@ -218,6 +219,8 @@ pub fn status() -> Status {
         pools: vec![PoolStatus {
             members: None,
             pods_problem: None,
+            knowledge: None,
+            has_outdated_file: false,
             name: "kv".into(),
             leader: Some("n1".into()),
             term: Some(7),
@@ -301,6 +304,7 @@ fn server(number: u8, state: ServerState, role: Role, check: Option<CheckStatus>
         lag: None,
         lagging: false,
         unreachable: None,
+        refusal: None,
         agent: None,
         why: vec![
             "checks: UP".to_owned().into(),

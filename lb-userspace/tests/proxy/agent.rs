@@ -132,6 +132,7 @@ impl Agent {
         command.stdin(File::open(env!("CARGO_BIN_EXE_lb")).unwrap());
         command.current_dir(&self.directory);
         command.env("XDG_RUNTIME_DIR", self.directory.path());
+        command.env("XDG_STATE_HOME", self.path("state"));
         command.env_remove("LB_SOCKET").env_remove("RUST_LOG");
         command.env("LB_CONTAINER", self.is_in_image.to_string());
         if self.names_run_dir {
@@ -143,7 +144,7 @@ impl Agent {
         command
     }
 
-    fn spawn(&mut self) {
+    pub fn spawn(&mut self) {
         let mut command = self.command(&["run", self.source_option, "lb.toml"]);
         command.args(&self.arguments).envs(self.variables.clone());
         if self.names_run_dir {

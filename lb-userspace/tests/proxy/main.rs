@@ -12,6 +12,7 @@ mod kubernetes;
 mod operations;
 mod selection;
 mod server;
+mod stored_state;
 mod user;
 
 use std::io::{ErrorKind, Read as _, Write as _};

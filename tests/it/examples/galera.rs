@@ -72,6 +72,6 @@ fn writes_stay_on_one_galera_node() {
     site.lab.isolate(1).unwrap();
     site.expect_nodes_through(address::VIP, READ, &[2, 3]);
     assert_ne!(write(&site, "majority"), 1);
-    model.role = Role::None;
+    (model.role, model.component) = (Role::None, 1);
     expect_model(&site.lab, &site.balancer, model);
 }

@@ -36,6 +36,19 @@ const NUMBERS: [&str; 12] = [
     "master_repl_offset",
 ];
 
+/// The fields with any text that identifies a server or a cluster.
+const IDS: [&str; 9] = [
+    "postmaster_start_time",
+    "scope",
+    "started",
+    "system_identifier",
+    "server",
+    "run_id",
+    "master_replid",
+    "wsrep_cluster_state_uuid",
+    "wsrep_gcomm_uuid",
+];
+
 impl<D: Dialect> Example<D> {
     /// Compares all servers of a healthy cluster with the model of `system`.
     pub fn expect_models(&mut self, system: System) {
@@ -95,6 +108,8 @@ async fn compare(pool: &Pool, model: Word) -> Result<()> {
             numbers,
             role.leader.is_some(),
             role.node_id.is_some(),
+            role.has_both_roles,
+            [report.identity.cluster, report.identity.server].map(|id| id.is_some()),
         )
     });
     ensure!(
@@ -141,6 +156,9 @@ async fn run_queries(pool: &Pool, server: &Server, queries: &[String]) -> Result
         },
         interval: Discover::INTERVAL,
         list: Vec::new(),
+        members: lb_config::ListedMembers::All,
+        regex: None,
+        port: None,
         name: None,
         address: Template::parse("{/host}").unwrap(),
         check_address: None,
@@ -175,6 +193,7 @@ fn compare_json(name: &str, model: &Value, real: &Value) -> Result<()> {
         }
         // The word of Patroni 3.
         _ if model == "primary" && real == "master" => {}
+        _ if IDS.contains(&name) && real.is_string() => {}
         _ if NUMBERS.contains(&name) && shape(model) == shape(real) => {}
         _ => ensure!(model == real, "{name} is {real}, not {model}"),
     }

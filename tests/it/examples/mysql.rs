@@ -83,11 +83,20 @@ fn check_failover(database: Database) {
     site.restart_lb(&toml);
     expect_targets(&mut site, &[1], &[2]);
 
-    // Without a term, nothing shows which of two writable servers is the primary.
+    // A writable replica is no rival. If its replication stops, nothing shows which is the primary.
     site.administer(2, "SET GLOBAL read_only = OFF");
-    site.wait_for("no writes", |status| status.targets(WRITE).is_empty());
     expect_like(&site, 2, Role::Replica, true);
-    site.administer(2, "SET GLOBAL read_only = ON");
+    let is_explained = || {
+        site.balancer
+            .lb(&["explain", "10.87.0.12"])
+            .unwrap()
+            .contains("accepts writes, but replicates")
+    };
+    assert!(wait_until(WAIT_TIMEOUT, is_explained), "{}", site.logs());
+    expect_targets(&mut site, &[1], &[2]);
+    site.administer(2, "STOP REPLICA");
+    site.wait_for("no writes", |status| status.targets(WRITE).is_empty());
+    site.administer(2, "SET GLOBAL read_only = ON; START REPLICA");
     expect_targets(&mut site, &[1], &[2]);
 
     let expect_copy = |site: &Site, key, id| {

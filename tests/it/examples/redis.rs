@@ -225,7 +225,7 @@ fn check_sentinel_model(example: &mut Example<Redis>) {
             .find(|line| line.contains(','))
             .unwrap()
     });
-    let model = Word::healthy(System::Redis, primary, primary, 0).pushed_line();
+    let model = Word::healthy(System::Redis, primary, primary, 0).pushed_line(1);
     // The fields before these name the Sentinel and the group.
     assert!(
         real.split(',').skip(5).eq(model.split(',').skip(5)),
@@ -233,9 +233,8 @@ fn check_sentinel_model(example: &mut Example<Redis>) {
     );
 }
 
-/// Shows why the system `redis` sets the key `sentinel`.
 #[test]
-fn without_sentinel_two_redis_primaries_get_no_writes() {
+fn without_sentinel_the_promoted_one_of_two_redis_primaries_gets_the_writes() {
     privileged!();
     let Some(mut example) = Example::start(Redis, |toml| {
         let system = "system = \"redis\"\n";
@@ -249,16 +248,16 @@ fn without_sentinel_two_redis_primaries_get_no_writes() {
         .servers
         .start_node(&example.lab, failed_node)
         .unwrap();
-    let status = example.wait_for("two primaries, and no target for writes", |status| {
-        status.targets(WRITE).is_empty() && status.pools[0].problem.is_some()
+    let is_refused = wait_until(Redis::WAIT_TIMEOUT, || {
+        example
+            .balancer
+            .lb(&["status"])
+            .unwrap()
+            .contains("promoted in its place")
     });
-    let problem = status.pools[0].problem.as_deref().unwrap_or_default();
-    assert!(
-        problem.contains("claim to lead without a term: no writer"),
-        "{problem}"
-    );
+    assert!(is_refused, "{}", example.logs());
     let start = Instant::now();
-    assert!(example.try_write().is_err());
+    assert_ne!(example.write_until_success(Duration::ZERO), failed_node);
     example.wait_for("a single primary", |status| {
         status.targets(WRITE).len() == 1 && status.targets(READ).len() == 2
     });

@@ -72,6 +72,7 @@ fn the_installed_package_keeps_the_promises_of_the_readme() {
     installation.fail_over(sessions);
 
     installation.step("rebooting");
+    installation.run("grep '\"term\": *[1-9]' /var/lib/lb/clusters.json");
     installation.host.reboot().unwrap();
     installation.expect_service();
 

@@ -4,7 +4,7 @@ use std::process::ExitCode;
 use std::time::{Duration, Instant};
 
 use clap::Parser;
-use lb_simulator::search::Search;
+use lb_simulator::search::{Search, balancers};
 
 /// See `cargo xtask simulate --help`
 #[derive(Parser)]
@@ -14,6 +14,8 @@ struct Options {
     seed: Option<u64>,
     #[arg(long = "for", value_name = "DURATION", value_parser = humantime::parse_duration)]
     duration: Option<Duration>,
+    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u8).range(1..=5))]
+    balancers: Option<u8>,
     #[arg(long)]
     log: bool,
 }
@@ -34,7 +36,16 @@ fn main() -> ExitCode {
             options.duration.unwrap_or(Duration::from_mins(1)),
         );
         eprintln!("simulating for {duration:?}, from seed {seed} …");
-        search = Search::run((seed..=u64::MAX).take_while(|_| start.elapsed() < duration));
+        let is_wanted = |&seed: &u64| {
+            options
+                .balancers
+                .is_none_or(|count| balancers(seed) == usize::from(count))
+        };
+        search = Search::run(
+            (seed..=u64::MAX)
+                .filter(is_wanted)
+                .take_while(|_| start.elapsed() < duration),
+        );
         print!("{}", search.report());
         print!("{}", search.stories(false, options.log));
     }

@@ -37,6 +37,11 @@ impl Class {
     }
 }
 
+/// Returns the number of balancers in the scenario of a seed.
+pub fn balancers(seed: u64) -> usize {
+    Scenario::from_seed(seed).balancers
+}
+
 /// The results of several seeds.
 #[derive(Debug, Default)]
 pub struct Search {

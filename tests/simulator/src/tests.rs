@@ -6,7 +6,10 @@ use crate::search::{Class, Search, shrink};
 use crate::world;
 
 /// Seeds of fixed faults, and seeds for the situations that those of the known faults miss.
-const SEEDS: &[u64] = &[3994, 21700, 24504];
+const SEEDS: &[u64] = &[
+    80, 789, 432, 519, 955, 376, 84, 113, 566, 683, 281, 440, 669, 380, 998, 197, 1041, 100_914,
+    3994, 21700, 24504, 338,
+];
 
 #[test]
 fn the_fixed_seeds_reach_each_situation_and_fail_only_by_known_faults() {

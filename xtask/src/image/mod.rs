@@ -65,7 +65,7 @@ fn settings(revision: Option<String>) -> Value {
         "Env": ["PATH=/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin", "LB_CONTAINER=true"],
         "ExposedPorts": { "8404/tcp": {} },
         // With this volume, a read-only root file system needs no further option.
-        "Volumes": { "/run/lb": {} },
+        "Volumes": { "/run/lb": {}, "/var/lib/lb": {} },
         "Labels": Value::Object(labels.collect()),
         // An extension of Docker, which other programs ignore.
         "Healthcheck": {

@@ -35,11 +35,12 @@ const APPLETS: &str = "awk cat chmod cp cut date echo env false grep head hostna
                        timeout touch tr true wget";
 
 /// The directories that no package creates, with their modes. Any user ID can run the agent.
-const DIRECTORIES: [(&str, u32); 4] = [
+const DIRECTORIES: [(&str, u32); 5] = [
     ("etc/lb", 0o755),
     ("run/lb", 0o777),
     ("tmp", 0o1777),
     ("usr/local/etc/haproxy", 0o755),
+    ("var/lib/lb", 0o777),
 ];
 
 const TEXTS: [(&str, &str); 2] = [

@@ -65,12 +65,14 @@ securityContext:
 
 {{- define "lb.nodeMounts" -}}
 - { name: state, mountPath: /run/lb }
+- { name: stored-state, mountPath: /var/lib/lb }
 - { name: bpffs, mountPath: /sys/fs/bpf }
 - { name: cgroups, mountPath: /host/cgroup, readOnly: true }
 {{- end }}
 
 {{- define "lb.nodeVolumes" -}}
 - { name: state, hostPath: { path: /run/lb, type: DirectoryOrCreate } }
+- { name: stored-state, hostPath: { path: /var/lib/lb, type: DirectoryOrCreate } }
 - { name: bpffs, hostPath: { path: /sys/fs/bpf, type: Directory } }
 - { name: cgroups, hostPath: { path: /sys/fs/cgroup, type: Directory } }
 {{- end }}

@@ -76,6 +76,7 @@ spec:
             {{- include "lb.nodeMounts" . | nindent 12 }}
             {{- else }}
             - { name: state, mountPath: /run/lb }
+            - { name: stored-state, mountPath: /var/lib/lb }
             {{- end }}
             {{- if .Values.login.secret }}
             - { name: login, mountPath: /etc/lb-login, readOnly: true }
@@ -87,6 +88,7 @@ spec:
         {{- include "lb.nodeVolumes" . | nindent 8 }}
         {{- else }}
         - { name: state, emptyDir: {} }
+        - { name: stored-state, emptyDir: {} }
         {{- end }}
         {{- with .Values.login.secret }}
         - name: login

@@ -26,7 +26,7 @@ spec:
           {{- include "lb.nodeContainer" . | nindent 10 }}
           {{- include "lb.hookResources" . | nindent 10 }}
           # `lb detach` fails as long as the agent runs.
-          command: [sh, -ec, "until lb detach; do sleep 1; done; rm -rf /run/lb/* /run/lb/.[!.]*"]
+          command: [sh, -ec, "until lb detach; do sleep 1; done; rm -rf /run/lb/* /run/lb/.[!.]* /var/lib/lb/*"]
           volumeMounts: {{- include "lb.nodeMounts" . | nindent 12 }}
       containers:
         - name: done

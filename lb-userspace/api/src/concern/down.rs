@@ -21,7 +21,10 @@ struct Failure<'a> {
 /// Returns the servers that are DOWN, grouped by the result of their last check.
 fn failures(pool: &PoolStatus) -> Vec<Failure<'_>> {
     let mut failures: BTreeMap<_, Failure<'_>> = BTreeMap::new();
-    let down = pool.servers.iter();
+    let down = pool
+        .servers
+        .iter()
+        .filter(|server| server.refusal.is_none());
     for server in down.filter(|server| server.state == ServerState::Down) {
         let Some(check) = &server.check else { continue };
         let first_code = server.first_failure.as_ref().map(|first| &first.code[..]);

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use lb_config::Route;
 
 use super::down::main_fix;
-use super::{Concern, join_names, leader_advice, sentence, urgent_concern};
+use super::{Concern, join_names, leader_advice, refusal, sentence, urgent_concern};
 use crate::{PoolStatus, Role, ServerState, ServerStatus, ServiceState, ServiceStatus, Status};
 
 impl Status {
@@ -67,6 +67,18 @@ impl Status {
             );
         }
         let is_up = |server: &ServerStatus| server.state == ServerState::Up;
+        // During a failover, the refusal of a server of another cluster is not the cause.
+        let refused = pool
+            .servers
+            .iter()
+            .filter(|server| server.role != Role::Replica)
+            .find_map(refusal);
+        if let Some(refusal) = refused.filter(|_| !pool.servers.iter().any(is_up)) {
+            return (
+                format!("the servers of {name} that run are refused"),
+                refusal,
+            );
+        }
         if !pool.servers.iter().any(is_up) {
             return (format!("no server of {name} is UP"), main_fix(pool));
         }

@@ -6,9 +6,10 @@ use std::time::Duration;
 
 use hyper::HeaderMap;
 use lb_config::{
-    CheckKind, Condition, ParsedResponse, Pattern, Pool, RoleCheck, RoleSource, Server,
+    CheckKind, Condition, IdentityCheck, ParsedResponse, Pattern, Pool, RoleCheck, RoleSource,
+    Server,
 };
-use lb_engine::{CheckReport, Outcome, RoleReport};
+use lb_engine::{CheckReport, Identity, Outcome, RoleReport};
 use tokio::net::TcpStream;
 use tokio::time::{Instant, timeout_at};
 
@@ -18,7 +19,7 @@ use super::http::{RequestError, Session};
 use super::peer::Peer;
 use super::stream::Stream;
 use super::tcp::{ANSWER_MAX, ExchangeResult, exchange};
-use super::{close, http_check, role_report, tls_hint};
+use super::{close, http_check, identity, role_report, tls_hint};
 
 /// Maximum delay between the deadline of a check and the moment at which the timeout is noticed.
 /// After a longer delay, the timeout is attributed to this host and not to the server.
@@ -29,6 +30,7 @@ const MAX_TIMER_DELAY: Duration = Duration::from_millis(200);
 pub struct CheckSettings {
     check: lb_config::Check,
     role: Option<RoleCheck>,
+    identity: Option<Arc<IdentityCheck>>,
 }
 
 impl CheckSettings {
@@ -37,6 +39,7 @@ impl CheckSettings {
         Self {
             check: pool.check.clone(),
             role: pool.role.clone(),
+            identity: pool.identity.clone().map(Arc::new),
         }
     }
 }
@@ -63,6 +66,25 @@ pub struct Findings {
     pub role: Option<RoleReport>,
     /// See [`CheckReport::http_status`].
     pub http_status: Option<u16>,
+    pub identity: Identity,
+    identity_check: Option<Arc<IdentityCheck>>,
+}
+
+impl Findings {
+    /// Stores the identity in an answer, if it has one.
+    pub fn read_identity(&mut self, peer: &Peer, answer: &ParsedResponse<'_>) {
+        let found = self
+            .identity_check
+            .as_ref()
+            .map(|check| identity::parse(peer, check, answer));
+        if let Some(found) = found.filter(|found| *found != Identity::default()) {
+            self.identity = found;
+        }
+    }
+
+    pub const fn needs_identity(&self) -> bool {
+        self.identity_check.is_some()
+    }
 }
 
 impl Check {
@@ -92,11 +114,19 @@ impl Check {
         1 + usize::from(self.service_address.is_some())
     }
 
+    /// Returns the findings at the start of a check.
+    pub fn no_findings(&self) -> Findings {
+        Findings {
+            identity_check: self.settings.identity.clone(),
+            ..Findings::default()
+        }
+    }
+
     /// Checks the server once, with the configured timeout.
     pub async fn run(&self) -> CheckReport {
         let started = Instant::now();
         let deadline = started + self.settings.check.timeout;
-        let mut found = Findings::default();
+        let mut found = self.no_findings();
         let service_address = self
             .service_address
             .filter(|_| self.settings.check.service_port);
@@ -141,6 +171,7 @@ impl Check {
             outcome,
             detail,
             role: found.role,
+            identity: found.identity,
             http_status: found.http_status,
             began: started.into_std(),
             took: started.elapsed(),
@@ -367,6 +398,7 @@ impl Check {
 
     /// Determines the role by the answer to the check, if the pool has roles.
     fn find_role(&self, answer: &ParsedResponse<'_>, found: &mut Findings) -> CheckResult {
+        found.read_identity(&self.server, answer);
         let Some(
             check @ RoleCheck {
                 source:

@@ -4,7 +4,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 
 use hyper::StatusCode;
-use lb_config::{Check, Discover, ListRequest, Member, Pool, RoleRequest, Server};
+use lb_config::{Check, Discover, ListRequest, MemberList, Pool, RoleRequest, Server};
 use serde_json::Value as Json;
 use tokio::time::{Instant, timeout};
 
@@ -34,11 +34,14 @@ impl MemberListRequest {
         peer: &Peer,
         database: Option<Arc<Database>>,
     ) -> Option<Self> {
+        let (discover, mut peer) = (pool.discover.clone()?, peer.clone());
+        peer.address
+            .set_port(discover.port.unwrap_or(peer.address.port()));
         Some(Self {
-            discover: pool.discover.clone()?,
+            discover,
             check: pool.check.clone(),
             server: server.address,
-            peer: peer.clone(),
+            peer,
             database,
         })
     }
@@ -48,14 +51,19 @@ impl MemberListRequest {
     ///
     /// # Errors
     /// The reason why there is no list, for the operator.
-    pub async fn run(&self, member_hosts: &MemberHosts) -> Result<Vec<Member>, String> {
+    pub async fn run(&self, member_hosts: &MemberHosts) -> Result<MemberList, String> {
         let answer = self.fetch().await?;
-        let hosts = self.discover.host_names(&answer);
+        let hosts = self.discover.host_names(&answer, self.server.port());
         let addresses = member_hosts.resolve_all(hosts, self.server).await;
         let members = self
             .discover
             .parse_members(&self.check, self.server, &answer, &addresses);
-        members.map_err(|why| self.peer.escape(why.as_bytes(), PROBLEM_MAX))
+        let escape = |why: String| self.peer.escape(why.as_bytes(), PROBLEM_MAX);
+        let MemberList { members, skipped } = members.map_err(escape)?;
+        Ok(MemberList {
+            members,
+            skipped: skipped.map(escape),
+        })
     }
 
     /// Returns the server's response.

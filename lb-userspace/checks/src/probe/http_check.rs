@@ -55,6 +55,9 @@ pub async fn run(
         let expected = (expect_body.as_ref(), json.as_ref());
         let answer = session.send(request).await?;
         result = check_page(peer, path, &answer, expect_status, expected);
+        if found.needs_identity() {
+            found.read_identity(peer, &ParsedResponse::parse(&answer.body));
+        }
         found.http_status = (!result.0.passed()).then_some(answer.status.as_u16());
     }
     let Some(check) = role_check else {
@@ -164,6 +167,7 @@ async fn find_role_by_path(
             required_condition.filter(|condition| !condition.matches(&answer_content));
         let has_role = answer.status == StatusCode::OK && unmet_condition.is_none();
         let reported_role = if has_role { page_role } else { Role::Unknown };
+        found.read_identity(peer, &answer_content);
         found.role = Some(role_report::parse(
             peer,
             check,
@@ -210,6 +214,7 @@ async fn find_role_by_answer(
         &answer.headers,
         &answer_content,
     );
+    found.read_identity(peer, &answer_content);
     found.role = Some(report);
     if !result.0.passed() {
         found.http_status.get_or_insert(answer.status.as_u16());

@@ -9,7 +9,7 @@ use lb_config::{CheckKind, Pool, Server};
 use lb_engine::{CheckReport, Outcome, WatchReport};
 use serde_json::Value as Json;
 
-use super::check::{Check, CheckSettings, Findings};
+use super::check::{Check, CheckSettings};
 use super::http::{Request, RequestError, Response};
 use super::http_check::{self, Client};
 use super::inspect::source_ports;
@@ -56,7 +56,7 @@ impl Interpreter {
 
     /// Returns the result of a check.
     pub fn check(&self, mut answers: &impl Answers, began: Instant) -> CheckReport {
-        let mut found = Findings::default();
+        let mut found = self.check.no_findings();
         let (outcome, detail) = match &self.pool.check.kind {
             CheckKind::Query { expect, .. } => {
                 self.check
@@ -73,6 +73,7 @@ impl Interpreter {
             outcome,
             detail,
             role: found.role,
+            identity: found.identity,
             http_status: found.http_status,
             began,
             took: Duration::ZERO,
@@ -87,7 +88,9 @@ impl Interpreter {
         }
         let sentinels = SentinelWatch::new(&self.pool, &self.peer, &MemberHosts::default())?;
         match sentinels.parse_line(line.as_bytes()).now_or_never()? {
-            Ok(ParsedLine::OurPrimary(leader)) => Some(WatchReport::SentinelLeader(leader)),
+            Ok(ParsedLine::OurPrimary(sentinel, leader)) => {
+                Some(WatchReport::SentinelLeader(sentinel, leader))
+            }
             Ok(_) | Err(_) => None,
         }
     }

@@ -30,6 +30,7 @@ mod database;
 mod discover;
 mod http;
 mod http_check;
+mod identity;
 pub mod inspect;
 pub mod interpret;
 mod limits;
@@ -60,7 +61,9 @@ use connect::SourcePorts;
 use database::Database;
 use discover::MemberListRequest;
 pub use http::USER_AGENT_VALUE;
-use lb_config::{Config, Pool, PoolName, ProxyVersion, RoleCheck, Server, ServerKey, ServerName};
+use lb_config::{
+    Config, IdentityCheck, Pool, PoolName, ProxyVersion, RoleCheck, Server, ServerKey, ServerName,
+};
 use lb_engine::{CheckInterval, Event, WatchReport};
 use lb_host::network::resolver::SystemResolver;
 use lb_host::process::open_files::ConnectionBudget;
@@ -111,6 +114,7 @@ struct ProbedServer {
 struct ProbeSettings {
     check: lb_config::Check,
     role: Option<RoleCheck>,
+    identity: Option<IdentityCheck>,
     address: SocketAddr,
     check_address: SocketAddr,
     send_proxy: Option<ProxyVersion>,
@@ -122,6 +126,7 @@ impl ProbeSettings {
         Self {
             check: pool.check.for_server(server.check),
             role: pool.role.clone(),
+            identity: pool.identity.clone(),
             address: server.address,
             check_address: server.check_address,
             send_proxy: pool.check_proxy_version(server),

@@ -5,7 +5,7 @@
 //! `X-Raft-Leader` and `X-Raft-Lag`. All of them are optional.
 
 use hyper::HeaderMap;
-use lb_config::{Condition, Extractor, ParsedResponse, ReplicaTest, RoleCheck};
+use lb_config::{Condition, Evidence, Extractor, ParsedResponse, ReplicaTest, RoleCheck};
 use lb_engine::{Outcome, Role, RoleReport};
 use serde_json::Value;
 
@@ -39,6 +39,9 @@ pub fn parse(
     RoleReport {
         role,
         term,
+        has_both_roles: false,
+        is_disconnected: (check.disconnected.as_ref())
+            .is_some_and(|condition| condition.matches(answer)),
         unreadable_term: term_text
             .filter(|_| term.is_none())
             .map(|text| peer.excerpt(&text)),
@@ -57,10 +60,16 @@ pub fn parse(
     }
 }
 
-/// Returns the role that an answer reports, or `Unknown` if it meets both conditions or neither.
-pub fn find_role((leader, replica): (&Condition, &Condition), answer: &ParsedResponse<'_>) -> Role {
+/// Returns the role that an answer reports.
+pub fn find_role(
+    check: &RoleCheck,
+    (leader, replica): (&Condition, &Condition),
+    answer: &ParsedResponse<'_>,
+) -> Role {
     match (leader.matches(answer), replica.matches(answer)) {
         (true, false) => Role::Leader,
+        // The engine decides, because it knows the other servers.
+        (true, true) if check.evidence == Evidence::Claim => Role::Leader,
         (false, true) => Role::Replica,
         (false, false) | (true, true) => Role::Unknown,
     }
@@ -142,7 +151,7 @@ pub fn evaluate(
     headers: &HeaderMap,
     answer: &ParsedResponse<'_>,
 ) -> (RoleReport, CheckResult) {
-    let role = find_role(conditions, answer);
+    let role = find_role(check, conditions, answer);
     let role_result = match role {
         Role::Leader | Role::Replica => (Outcome::Answered, format!("{role} by {name}")),
         Role::Unknown => {
@@ -151,7 +160,11 @@ pub fn evaluate(
             (Outcome::UnexpectedContent, detail)
         }
     };
-    (parse(peer, check, role, headers, answer), role_result)
+    let report = RoleReport {
+        has_both_roles: role == Role::Leader && conditions.1.matches(answer),
+        ..parse(peer, check, role, headers, answer)
+    };
+    (report, role_result)
 }
 
 #[cfg(test)]

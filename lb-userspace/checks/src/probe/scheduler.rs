@@ -434,6 +434,7 @@ fn aborted_report(began: Instant, outcome: Outcome, why: String) -> CheckReport 
         outcome,
         detail: why,
         role: None,
+        identity: lb_engine::Identity::default(),
         http_status: None,
         began: began.into_std(),
         took: began.elapsed(),

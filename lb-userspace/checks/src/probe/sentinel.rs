@@ -82,7 +82,7 @@ impl SentinelWatch {
         }
     }
 
-    /// Reports the primary when it changes. Returns `Ok` if the receiver of the events was dropped,
+    /// Reports each message. Returns `Ok` if the receiver of the events was dropped,
     /// or the reason why there are no messages.
     async fn listen(&self, report_sender: &ReportSender) -> Result<(), String> {
         let connection = self.peer.connect(Purpose::Request);
@@ -99,11 +99,11 @@ impl SentinelWatch {
         stream.write_all(&request).await.map_err(to_message)?;
         stream.flush().await.map_err(to_message)?;
         let (mut lines, mut buffer) = (LineSplitter::default(), [0; 2048]);
-        let (mut last_message, mut last_reported) = (Instant::now(), None);
+        let (mut last_message, mut has_sentinel) = (Instant::now(), false);
         let mut timeout_error = format!("no message of a Sentinel for {SILENCE_MAX:?}");
         let (mut has_answered, mut has_reported_absence) = (false, false);
         loop {
-            let may_be_absent = self.sentinel == Sentinel::IfPresent && last_reported.is_none();
+            let may_be_absent = self.sentinel == Sentinel::IfPresent && !has_sentinel;
             let silence = if may_be_absent {
                 FIRST_MESSAGE_MAX
             } else {
@@ -139,12 +139,11 @@ impl SentinelWatch {
                             self.peer.redact_setting(self.primary().unwrap_or_default())
                         );
                     }
-                    ParsedLine::OurPrimary(leader) => {
-                        last_message = Instant::now();
-                        if last_reported.replace(leader) != Some(leader)
-                            && !report_sender
-                                .send(WatchReport::SentinelLeader(leader))
-                                .await
+                    ParsedLine::OurPrimary(sentinel, leader) => {
+                        (last_message, has_sentinel) = (Instant::now(), true);
+                        if !report_sender
+                            .send(WatchReport::SentinelLeader(sentinel, leader))
+                            .await
                         {
                             return Ok(());
                         }
@@ -170,7 +169,7 @@ impl SentinelWatch {
             return Err(format!("it answered {}", self.peer.quote(line)));
         }
         let fields: Vec<&str> = text.split(',').collect();
-        let [_, _, _, _, name, address, port, epoch] = fields[..] else {
+        let [own_host, own_port, _, _, name, address, port, epoch] = fields[..] else {
             return Ok(ParsedLine::Nothing);
         };
         if self.primary().is_some_and(|primary| primary != name) {
@@ -184,11 +183,16 @@ impl SentinelWatch {
             Some(ip) => SocketAddr::new(ip, port),
             None => self.resolve(address, port).await?,
         };
-        Ok(ParsedLine::OurPrimary(SentinelLeader {
-            address,
-            term,
-            has_host_name: ip.is_none(),
-        }))
+        // Unlike its ID, the address stays if a Sentinel loses its file.
+        let sentinel = format!("{own_host}:{own_port}");
+        Ok(ParsedLine::OurPrimary(
+            sentinel,
+            SentinelLeader {
+                address,
+                term,
+                has_host_name: ip.is_none(),
+            },
+        ))
     }
 
     async fn resolve(&self, name: &str, port: u16) -> Result<SocketAddr, String> {
@@ -215,8 +219,8 @@ pub enum ParsedLine {
     Nothing,
     /// About a primary with another name.
     OtherPrimary(String),
-    /// About our primary.
-    OurPrimary(SentinelLeader),
+    /// About our primary, from this Sentinel.
+    OurPrimary(String, SentinelLeader),
 }
 
 #[cfg(test)]
@@ -243,24 +247,27 @@ mod tests {
             hosts: MemberHosts::new(resolver),
             namespace: Some("shop".to_owned()),
         };
-        let our_primary = |leader: &str, term| {
+        let our_primary = |sentinel: &str, leader: &str, term| {
             let leader = leader.parse().unwrap();
-            Ok(ParsedLine::OurPrimary(SentinelLeader {
-                address: leader,
-                term,
-                has_host_name: false,
-            }))
+            Ok(ParsedLine::OurPrimary(
+                sentinel.to_owned(),
+                SentinelLeader {
+                    address: leader,
+                    term,
+                    has_host_name: false,
+                },
+            ))
         };
         let id = "953ae6a589449c13ddefaee3538d356d287f509b";
         // Messages as Redis 7.0 publishes them, and other lines that it sends.
         let table = [
             (
                 format!("10.0.0.12,26379,{id},6,cache,10.0.0.11,6379,6"),
-                our_primary("10.0.0.11:6379", 6),
+                our_primary("10.0.0.12:26379", "10.0.0.11:6379", 6),
             ),
             (
                 format!("fd00::12,26379,{id},0,cache,fd00::11,6379,0"),
-                our_primary("[fd00::11]:6379", 0),
+                our_primary("fd00::12:26379", "[fd00::11]:6379", 0),
             ),
             (
                 format!("10.0.0.12,26379,{id},6,mymaster,10.0.0.11,6379,6"),
@@ -289,7 +296,7 @@ mod tests {
             ),
             (
                 format!("redis-2.redis,26379,{id},6,cache,redis-1.redis,6379,6"),
-                Ok(ParsedLine::OurPrimary(SentinelLeader {
+                Ok(ParsedLine::OurPrimary("redis-2.redis:26379".to_owned(), SentinelLeader {
                     address: "10.0.0.13:6379".parse().unwrap(),
                     term: 6,
                     has_host_name: true,

@@ -10,15 +10,44 @@ use serde_json::Value as Json;
 
 use super::condition::{check_json_pointer, text_at};
 use super::endpoint::parse_endpoint;
-use super::{Check, Config, Endpoint, Host, Mode, Pool, RoleRequest, Server, print};
+use super::{Check, Config, Endpoint, Host, Mode, Origin, Pool, Regex, RoleRequest, Server, print};
 use crate::base::address::{check_server_ip, check_unicast};
 use crate::base::name::{PoolName, ServerName, check_name};
+use crate::words;
 
 /// The maximum length of a member list.
 pub const MEMBERS_MAX: usize = 64;
 
 /// The resolved host names of a member list, or the errors.
 pub type HostLookups = BTreeMap<Host, Result<SocketAddr, String>>;
+
+words! {
+    /// Which members a list has.
+    #[derive(Default)]
+    pub enum ListedMembers {
+        /// All of them, so a server that is not listed has left the cluster.
+        #[default]
+        All = "all",
+        /// Only those that run, so a server that is not listed may return.
+        Running = "running",
+    }
+}
+
+/// The usable entries of a member list.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct MemberList {
+    /// The members. All names and addresses are different.
+    pub members: Vec<Member>,
+    /// Why an entry was left out. Such a list removes no server.
+    pub skipped: Option<String>,
+}
+
+impl MemberList {
+    /// Returns the value of a usable entry, and otherwise stores the reason.
+    pub fn usable<T>(&mut self, entry: Result<T, String>) -> Option<T> {
+        entry.map_err(|why| self.skipped.get_or_insert(why)).ok()
+    }
+}
 
 /// How a pool gets the member list from its leader.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
@@ -31,6 +60,14 @@ pub struct Discover {
     pub interval: Duration,
     /// JSON pointers to the arrays of members. The first one must exist. Default `/members`.
     pub list: Vec<String>,
+    /// Which members the list has.
+    pub members: ListedMembers,
+    /// Instead of `list`: each match in the answer is a member. The first group that takes part in
+    /// the match is its host, and the second one, if there is one, its port.
+    #[serde(flatten)]
+    pub regex: Option<Regex>,
+    /// The port for an HTTP request, if it is not the check port.
+    pub port: Option<u16>,
     /// A member's name. Defaults to the host in its address.
     pub name: Option<Template>,
     /// The destination of clients' connections.
@@ -160,63 +197,62 @@ impl Discover {
     /// Default of `list`.
     pub const LIST: &'static str = "/members";
 
-    /// Returns the entries of a member list.
-    fn entries<'a>(&self, answer: &'a Json) -> Result<Vec<&'a Json>, String> {
+    /// Returns the entries of a member list. `port` is for matches of `regex` without a port.
+    fn entries(&self, answer: &Json, port: u16) -> Result<Vec<Json>, String> {
+        if let Some(regex) = &self.regex {
+            return Ok(find_endpoints(regex, &answer.to_string(), port));
+        }
         let list_at = |pointer: &String| answer.pointer(pointer).and_then(Json::as_array);
         if let Some(first) = self.list.first().filter(|first| list_at(first).is_none()) {
             return Err(format!("the response has no array at {first}"));
         }
-        let entries: Vec<&Json> = self.list.iter().filter_map(list_at).flatten().collect();
-        match entries.len() {
+        let entries = self.list.iter().filter_map(list_at).flatten();
+        match entries.clone().count() {
             count if count > MEMBERS_MAX => Err(format!(
                 "{count} members are too many; the maximum is {MEMBERS_MAX}"
             )),
-            _ => Ok(entries),
+            _ => Ok(entries.cloned().collect()),
         }
     }
 
-    /// Returns the address and the check address of each member, as the list has them.
+    /// Returns each member as the list has it, or why its entry is unusable. `port` is that of the
+    /// server that has answered.
     ///
     /// # Errors
-    /// The reason why the list is invalid.
-    pub fn endpoints(&self, answer: &Json) -> Result<Vec<(Endpoint, Option<Endpoint>)>, String> {
-        let endpoints = self.entries(answer)?.into_iter().map(|entry| {
-            let check_address = self.check_address.as_ref();
-            let check_address = check_address.map(|template| template.fill_address(entry));
-            Ok((
-                self.address.fill_address(entry)?,
-                check_address.transpose()?,
-            ))
-        });
-        endpoints.collect()
-    }
-
-    /// Returns the names of the members, or nothing if the list has no names.
-    ///
-    /// # Errors
-    /// The reason why the list is invalid.
-    pub fn names(&self, answer: &Json) -> Result<Vec<ServerName>, String> {
-        let Some(template) = &self.name else {
-            return Ok(Vec::new());
+    /// The reason why the answer is no list.
+    pub fn parse_entries(
+        &self,
+        answer: &Json,
+        port: u16,
+    ) -> Result<Vec<Result<ListEntry, String>>, String> {
+        let parse = |entry: &Json| {
+            let name =
+                |template: &Template| Ok::<_, String>(check_name(&template.fill(entry)?)?.into());
+            let address = |template: &Template| template.fill_address(entry);
+            Ok(ListEntry {
+                address: address(&self.address)?,
+                check_address: self.check_address.as_ref().map(address).transpose()?,
+                name: self.name.as_ref().map(name).transpose()?,
+            })
         };
-        let name = |entry| Ok(check_name(&template.fill(entry)?)?.into());
-        self.entries(answer)?.into_iter().map(name).collect()
+        Ok(self.entries(answer, port)?.iter().map(parse).collect())
     }
 
     /// Returns the host names in a member list.
-    pub fn host_names(&self, answer: &Json) -> BTreeSet<Host> {
-        let members = self.endpoints(answer).unwrap_or_default().into_iter();
-        let endpoints = members.flat_map(|(address, check)| [Some(address), check]);
-        let hosts = endpoints.filter_map(|endpoint| match endpoint? {
-            Endpoint::Host(host) => Some(host),
-            Endpoint::Address(_) => None,
-        });
-        hosts.collect()
+    pub fn host_names(&self, answer: &Json, port: u16) -> BTreeSet<Host> {
+        let entries = self
+            .parse_entries(answer, port)
+            .unwrap_or_default()
+            .into_iter()
+            .flatten();
+        let endpoints = entries.flat_map(|entry| [Some(entry.address), entry.check_address]);
+        endpoints
+            .filter_map(|endpoint| host_of(endpoint?))
+            .collect()
     }
 
-    /// Parses the member list that the server `reporting_server` returned. All names and addresses
-    /// in it are different, and `reporting_server` is one of the members. The result is only empty
-    /// if a query has no rows: then the cluster has no member list.
+    /// Parses the member list that the server `reporting_server` returned. Without `regex`, that
+    /// server is one of the members, unless a query has no rows: then the cluster has no member list.
     ///
     /// # Errors
     /// The reason why the list is invalid. None of its members may be used then.
@@ -226,51 +262,103 @@ impl Discover {
         reporting_server: SocketAddr,
         answer: &Json,
         known: &HostLookups,
-    ) -> Result<Vec<Member>, String> {
-        let endpoints = self.endpoints(answer)?;
-        if endpoints.is_empty() && matches!(self.request, ListRequest::Query { .. }) {
-            return Ok(Vec::new());
+    ) -> Result<MemberList, String> {
+        let mut list = MemberList::default();
+        let entries = self.parse_entries(answer, reporting_server.port())?;
+        if entries.is_empty() && matches!(self.request, ListRequest::Query { .. }) {
+            return Ok(list);
         }
-        let names = match &self.name {
-            None => Endpoint::default_names(endpoints.iter().map(|(address, _)| address)),
-            Some(_) => self.names(answer)?,
-        };
-        let addresses = endpoints.iter().map(|(address, _)| resolve(address, known));
-        let mut addresses = addresses.collect::<Result<Vec<_>, _>>()?;
-        use_port_of(reporting_server, &mut addresses)?;
-        let mut members: Vec<Member> = Vec::new();
-        for ((name, address), (endpoint, check_endpoint)) in
-            names.into_iter().zip(addresses).zip(endpoints)
-        {
-            let check_address = match &check_endpoint {
-                Some(endpoint) => resolve(endpoint, known)?,
-                None => SocketAddr::new(address.ip(), check.port.unwrap_or(address.port())),
+        let resolved = entries.into_iter().filter_map(|entry| {
+            list.usable(entry.and_then(|entry| Ok((resolve(&entry.address, known)?, entry))))
+        });
+        let (mut addresses, entries): (Vec<_>, Vec<_>) = resolved.unzip();
+        if self.regex.is_none() {
+            use_port_of(reporting_server, &mut addresses)
+                .map_err(|why| list.skipped.take().unwrap_or(why))?;
+        }
+        let names = Endpoint::default_names(entries.iter().map(|entry| &entry.address));
+        for ((entry, address), default_name) in entries.into_iter().zip(addresses).zip(names) {
+            let check_address = match &entry.check_address {
+                Some(endpoint) => resolve(endpoint, known),
+                None => Ok(SocketAddr::new(
+                    address.ip(),
+                    check.port.unwrap_or(address.port()),
+                )),
             };
-            // Loopback addresses are only accepted in a list from a server on this host.
-            if !reporting_server.ip().is_loopback() {
-                check_unicast(address.ip())?;
-                check_unicast(check_address.ip())?;
-            }
-            let is_duplicate = |other: &&Member| other.name == name || other.address == address;
-            if let Some(duplicate) = members.iter().find(is_duplicate) {
-                return Err(format!(
-                    "members {} at {} and {name} at {address} have the same name or address",
-                    duplicate.name, duplicate.address
-                ));
-            }
-            let host = match endpoint {
-                Endpoint::Host(host) => Some(host),
-                Endpoint::Address(_) => None,
-            };
-            members.push(Member {
-                name,
-                address,
-                check_address,
-                host,
+            let member = check_address.and_then(|check_address| {
+                let member = Member {
+                    name: entry.name.unwrap_or(default_name),
+                    address,
+                    check_address,
+                    host: host_of(entry.address),
+                };
+                check_member(member, &list.members, reporting_server)
             });
+            let member = list.usable(member);
+            list.members.extend(member);
         }
-        Ok(members)
+        Ok(list)
     }
+}
+
+/// A member as its list has it.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct ListEntry {
+    /// Its name, if the list has names.
+    pub name: Option<ServerName>,
+    /// The destination of clients' connections.
+    pub address: Endpoint,
+    /// The destination of health checks, if the list has one.
+    pub check_address: Option<Endpoint>,
+}
+
+fn host_of(endpoint: Endpoint) -> Option<Host> {
+    match endpoint {
+        Endpoint::Host(host) => Some(host),
+        Endpoint::Address(_) => None,
+    }
+}
+
+fn check_member(
+    member: Member,
+    others: &[Member],
+    reporting_server: SocketAddr,
+) -> Result<Member, String> {
+    let Member { name, address, .. } = &member;
+    // Loopback addresses are only accepted in a list from a server on this host.
+    if !reporting_server.ip().is_loopback() {
+        check_unicast(address.ip())?;
+        check_unicast(member.check_address.ip())?;
+    }
+    match others
+        .iter()
+        .find(|other| other.name == *name || other.address == *address)
+    {
+        Some(other) => Err(format!(
+            "members {} at {} and {name} at {address} have the same name or address",
+            other.name, other.address
+        )),
+        None => Ok(member),
+    }
+}
+
+/// Returns the different servers that `regex` finds in `text`. `port` is for those without a port.
+fn find_endpoints(regex: &Regex, text: &str, port: u16) -> Vec<Json> {
+    let mut found = Vec::new();
+    for groups in regex.captures_iter(text.as_bytes()) {
+        let groups = groups.iter().skip(1).flatten();
+        let mut groups = groups.map(|group| String::from_utf8_lossy(group.as_bytes()));
+        let host = groups.next().unwrap_or_default();
+        let port = groups
+            .next()
+            .and_then(|port| port.parse().ok())
+            .unwrap_or(port);
+        let endpoint =
+            Endpoint::parse(&host, Some(port)).map(|endpoint| endpoint.to_string().into());
+        let is_new = |endpoint: &Json| !found.contains(endpoint) && found.len() < MEMBERS_MAX;
+        found.extend(endpoint.ok().filter(is_new));
+    }
+    found
 }
 
 /// Finds the server that has sent a list among the listed `addresses`. If it lists itself with
@@ -322,7 +410,25 @@ pub struct Member {
     pub host: Option<Host>,
 }
 
+impl From<&Server> for Member {
+    fn from(server: &Server) -> Self {
+        Self {
+            name: server.name.clone(),
+            address: server.address,
+            check_address: server.check_address,
+            host: server.host.clone(),
+        }
+    }
+}
+
 impl Member {
+    /// Returns a name for a server of which only the address is known. It differs from the default
+    /// name of another server on the same host.
+    pub fn name_for(address: SocketAddr) -> ServerName {
+        let endpoint = Endpoint::Address(address);
+        Endpoint::default_names([&endpoint; 2].into_iter()).swap_remove(0)
+    }
+
     /// Returns the address for connections and the address for health checks.
     pub fn addresses(&self) -> (SocketAddr, SocketAddr) {
         (self.address, self.check_address)
@@ -401,6 +507,7 @@ impl Pool {
             Server {
                 host: member.host.clone(),
                 check_address: member.check_address,
+                origin: Origin::Discovered,
                 ..Server::new(name, member.address, None, agent_port)
             }
         };
@@ -446,7 +553,7 @@ mod tests {
         json!({ "id": id, "api": format!("{ip}:8081"), "health": format!("{ip}:10002") })
     }
 
-    fn parse_list(list: &[Json]) -> Result<Vec<Member>, String> {
+    fn parse_list(list: &[Json]) -> Result<MemberList, String> {
         let answer = json!({ "members": list });
         raft_discover().parse_members(
             &pool().check,
@@ -460,7 +567,8 @@ mod tests {
     fn configured_servers_keep_their_settings() {
         let mut pool = pool();
         pool.servers[0].weight = 3;
-        let servers = pool.servers_for_members(&parse_list(&[member(1), member(4)]).unwrap());
+        let servers =
+            pool.servers_for_members(&parse_list(&[member(1), member(4)]).unwrap().members);
         assert_eq!(servers[0], pool.servers[0]);
         assert_eq!(servers[1].name, "n4".into());
         assert_eq!(servers[1].address, server_address(4));
@@ -484,7 +592,7 @@ mod tests {
         let check = pool().check;
         let members =
             discover.parse_members(&check, server_address(1), &answer, &HostLookups::new());
-        let member = &members.unwrap()[1];
+        let member = &members.unwrap().members[1];
         assert_eq!(member.name, "pg4".into());
         assert_eq!(member.check_address, "10.0.0.14:10001".parse().unwrap());
     }
@@ -496,7 +604,7 @@ mod tests {
             { "id": 1, "api": "pg1.example:8081", "health": "pg1.example:10001" },
             { "id": 4, "api": "10.0.0.14:8081", "health": "10.0.0.14:10001" },
         ]});
-        let hosts = raft_discover().host_names(&answer);
+        let hosts = raft_discover().host_names(&answer, 8081);
         let hosts: Vec<String> = hosts.iter().map(Host::to_string).collect();
         assert_eq!(hosts, ["pg1.example:8081", "pg1.example:10001"]);
         let check = pool().check;
@@ -510,7 +618,7 @@ mod tests {
             known(8081, at(8081)),
             known(10_001, at(10_001)),
         ]));
-        let members = members.unwrap();
+        let members = members.unwrap().members;
         assert_eq!(members[0].address, server_address(1));
         assert_eq!(members[1].host, None);
         let servers = pool().servers_for_members(&[Member {
@@ -528,11 +636,13 @@ mod tests {
     }
 
     #[test]
-    fn one_invalid_member_makes_the_whole_list_invalid() {
+    fn an_invalid_member_is_skipped_and_an_invalid_list_is_refused() {
         let error_with = |key: &str, value: Json| {
             let mut invalid_member = member(4);
             invalid_member[key] = value;
-            parse_list(&[member(1), invalid_member]).unwrap_err()
+            let list = parse_list(&[member(1), invalid_member, member(5)]).unwrap();
+            assert_eq!(list.members.len(), 2);
+            list.skipped.unwrap()
         };
         let errors = [
             (
@@ -544,7 +654,10 @@ mod tests {
                 "is not in its own member list",
             ),
             (
-                parse_list(&[member(1), member(1)]).unwrap_err(),
+                parse_list(&[member(1), member(1)])
+                    .unwrap()
+                    .skipped
+                    .unwrap(),
                 "have the same name or address",
             ),
             (error_with("id", json!("a b")), "is not a valid name"),

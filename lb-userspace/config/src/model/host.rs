@@ -370,8 +370,11 @@ impl Config {
         // Otherwise, only the network addresses are used. The proxy can use both, and follows
         // `/etc/hosts`, unless the name is that of this host in a cluster.
         let is_loopback = |address: &SocketAddr| address.ip().is_loopback();
-        let is_alias = pools.iter().all(|pool| pool.discover.is_none())
-            && found.iter().all(|address| address.ip() != OWN_NAME_ADDRESS);
+        let is_alias = pools.iter().all(|pool| {
+            pool.discover
+                .as_ref()
+                .is_none_or(|list| list.regex.is_some())
+        }) && found.iter().all(|address| address.ip() != OWN_NAME_ADDRESS);
         let proxy_uses_loopback = pools.iter().all(|pool| self.is_proxied(&pool.name))
             && (is_alias || found.iter().all(is_loopback));
         let use_loopback = (self.serves_only_local_clients() || proxy_uses_loopback)

@@ -8,6 +8,7 @@ mod digest;
 pub(crate) mod discover;
 pub(crate) mod endpoint;
 pub(crate) mod host;
+mod identity;
 mod kubernetes;
 pub(crate) mod log;
 pub(crate) mod peers;
@@ -30,9 +31,13 @@ pub use config::{Config, Hook, Limits, LocalClients, OnStop, Snat, Timeouts, Vip
 pub use credentials::{
     FileReference, Header, HeaderSource, Login, Password, RESERVED_HEADERS, Tls, parse_header_value,
 };
-pub use discover::{Discover, HostLookups, ListRequest, MEMBERS_MAX, Member, Template};
+pub use discover::{
+    Discover, HostLookups, ListEntry, ListRequest, ListedMembers, MEMBERS_MAX, Member, MemberList,
+    Template,
+};
 pub use endpoint::Endpoint;
 pub use host::{Host, HostServers, ResolvedAddresses, ResolvedHosts};
+pub use identity::IdentityCheck;
 pub use kubernetes::{KnownPods, Kubernetes, KubernetesService, Pod, PodPort};
 pub use log::{Facility, LineFormat, LineHeader, Log, LogOutput, LoggedConnections};
 pub use peers::{ActiveBalancers, Delivery, Peers};
@@ -40,8 +45,8 @@ pub use policy::{
     Access, AdminState, Algorithm, ConnectionAction, LocalPath, Mode, OnIdle, QueueWhen, Rate,
     RejectAction, Route, SourceLimits,
 };
-pub use pool::{DnsAnswers, Drain, Pool, ProxyVersion, Server};
-pub use role::{ReplicaTest, RoleCheck, RolePage, RoleRequest, RoleSource, Sentinel};
+pub use pool::{DnsAnswers, Drain, Origin, Pool, ProxyVersion, Server};
+pub use role::{Evidence, ReplicaTest, RoleCheck, RolePage, RoleRequest, RoleSource, Sentinel};
 pub use secrets::Secrets;
 pub use service::{Pause, Service};
 pub use system::{InitHints, MemberSearch, System};

@@ -8,7 +8,8 @@ use lb_common::wire::proxy_header::Version;
 use serde::Serialize;
 
 use super::{
-    AdminState, Check, Discover, Host, HostServers, Kubernetes, RoleCheck, ServerCheck, print,
+    AdminState, Check, Discover, Host, HostServers, IdentityCheck, Kubernetes, RoleCheck,
+    ServerCheck, print,
 };
 use crate::base::name::{PoolName, ServerName};
 use crate::words;
@@ -23,6 +24,8 @@ pub struct Pool {
     pub check: Check,
     /// How the servers report their role.
     pub role: Option<RoleCheck>,
+    /// How the servers report who they are.
+    pub identity: Option<IdentityCheck>,
     /// The header of the PROXY protocol with which each connection to a server begins. `None`: no
     /// header.
     pub send_proxy: Option<ProxyVersion>,
@@ -116,6 +119,20 @@ pub struct Server {
     /// server can take them.
     #[serde(skip)]
     pub is_leaving: bool,
+    /// Why the server is in its pool.
+    #[serde(skip)]
+    pub origin: Origin,
+}
+
+/// Why a server is in its pool.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Origin {
+    /// The file, an operator or Kubernetes names it.
+    Configured,
+    /// The file names it, but the last member list of the cluster lacks it.
+    Unlisted,
+    /// Only the cluster has named it.
+    Discovered,
 }
 
 /// An operator's command to drain a server.
@@ -151,6 +168,7 @@ impl Server {
             admin: AdminState::Ready,
             drain: None,
             is_leaving: false,
+            origin: Origin::Configured,
         }
     }
 

@@ -6,6 +6,21 @@ use serde::{Serialize, Serializer};
 
 use super::condition::{Condition, Extractor};
 use super::print;
+use crate::words;
+
+words! {
+    /// What stands behind a server's claim to lead.
+    #[derive(Default)]
+    pub enum Evidence {
+        /// An election. The term of a replica proves that older leaders are deposed.
+        #[default]
+        Election = "election",
+        /// A lock. Only a term in which a server has led proves that.
+        Lock = "lock",
+        /// Only the server's own settings. So a replica and a former leader can make the claim, too.
+        Claim = "claim",
+    }
+}
 
 /// How a server reports its role, term and lag.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
@@ -13,6 +28,10 @@ pub struct RoleCheck {
     /// How to get the role.
     #[serde(flatten)]
     pub source: RoleSource,
+    /// What stands behind a claim to lead.
+    pub evidence: Evidence,
+    /// Matches if a replica has no connection to its source.
+    pub disconnected: Option<Condition>,
     /// Where to find the term. Defaults to `/term` in JSON, or the header `X-Raft-Term`.
     pub term: Option<Extractor>,
     /// Where to find the node ID of the leader. Defaults to `/leader` or `X-Raft-Leader`.
@@ -43,6 +62,8 @@ impl RoleCheck {
                 leader: RolePage::new(leader),
                 replica: RolePage::new(replica),
             },
+            evidence: Evidence::default(),
+            disconnected: None,
             term: None,
             leader_node: None,
             node: None,

@@ -81,7 +81,8 @@ pub struct Service {
     /// `reset` for `leader`, else `keep`.
     pub on_change: ConnectionAction,
     /// What happens to connections to a server that is DOWN. Default `reset`.
-    pub on_down: ConnectionAction,
+    /// `None`: in a cluster, it depends on why the server is DOWN; otherwise, they are reset.
+    pub on_down: Option<ConnectionAction>,
     /// How long connections to a draining server may continue before they are reset.
     #[serde(serialize_with = "print::duration")]
     pub drain_timeout: Duration,

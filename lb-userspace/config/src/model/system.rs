@@ -80,11 +80,28 @@ pub struct MemberSearch {
     pub query: Option<Value>,
     /// As in `discover`.
     pub path: Option<String>,
-    /// The HTTP port for `path`, if the system's check uses another protocol.
+    /// As in `discover`.
     pub port: Option<u16>,
-    /// Matches a member in the JSON of the answer. The first group that takes part in the match is
-    /// the host, and the second one, if there is one, the port.
+    /// As in `discover`.
     pub regex: String,
+}
+
+impl MemberSearch {
+    /// Returns the request as the table `discover` of a pool.
+    pub fn to_discover(&self) -> Table {
+        let keys = [
+            ("query", self.query.clone()),
+            ("path", self.path.clone().map(Value::from)),
+            ("port", self.port.map(|port| i64::from(port).into())),
+            ("regex", Some(self.regex.clone().into())),
+            ("address", Some("{}".into())),
+            ("members", Some("running".into())),
+            ("interval", Some("5s".into())),
+        ];
+        let keys = keys.into_iter();
+        keys.filter_map(|(key, value)| Some((key.to_owned(), value?)))
+            .collect()
+    }
 }
 
 impl System {

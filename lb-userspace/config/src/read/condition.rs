@@ -134,7 +134,7 @@ fn parse_nonempty_text(value: &DeValue<'_>) -> Result<String, String> {
 }
 
 /// Parses a regular expression that matches bytes.
-fn parse_regex(value: &DeValue<'_>) -> Result<Regex, String> {
+pub(super) fn parse_regex(value: &DeValue<'_>) -> Result<Regex, String> {
     let text = parse_nonempty_text(value)?;
     Regex::new(&text).map_err(|error| match error {
         regex::Error::CompiledTooBig(_) => {

@@ -7,6 +7,7 @@ use toml::Spanned;
 use toml::de::DeValue;
 
 use super::check::{NEEDS_DATABASE, read_queries};
+use super::condition::parse_regex;
 use crate::model::discover::check_pointer;
 use crate::model::{Check, Discover, ListRequest, RoleRequest, Template};
 use crate::parser::fields::Fields;
@@ -17,9 +18,12 @@ const INTERVAL_RANGE: RangeInclusive<Duration> =
     Duration::from_millis(100)..=Duration::from_hours(1);
 
 pub(super) fn read(mut fields: Fields<'_>, check: &Check) -> Option<Discover> {
+    let port = fields.read("port", value::port);
     let request = read_request(&mut fields, check);
     let interval = fields.read("interval", value::duration(INTERVAL_RANGE));
     let list = fields.read_list("list", |value| value::text(value).and_then(check_pointer));
+    let members = fields.read("members", value::word);
+    let regex = fields.read("regex", parse_regex);
     let name = fields.read("name", template);
     let address = fields.read_required("address", "address = \"{/api}\"", template);
     let check_address = fields.read("check_address", template);
@@ -31,6 +35,9 @@ pub(super) fn read(mut fields: Fields<'_>, check: &Check) -> Option<Discover> {
             true => vec![Discover::LIST.to_owned()],
             false => list.into_iter().map(Spanned::into_inner).collect(),
         },
+        members: members.unwrap_or_default(),
+        regex,
+        port,
         name,
         address: address?.into_inner(),
         check_address,
@@ -40,7 +47,7 @@ pub(super) fn read(mut fields: Fields<'_>, check: &Check) -> Option<Discover> {
 fn read_request(fields: &mut Fields<'_>, check: &Check) -> Option<ListRequest> {
     if let Some(protocol) = check.kind.protocol() {
         let reason = format!("not allowed with a {protocol} check; write query");
-        fields.report_unsupported_keys(&["path", "post"], &reason);
+        fields.report_unsupported_keys(&["path", "post", "port"], &reason);
         fields.required_value("query", "query = \"…\"")?;
         let query = read_queries(fields, protocol);
         return Some(ListRequest::Query { query });

@@ -3,10 +3,11 @@
 use std::ops::{Range, RangeInclusive};
 use std::time::Duration;
 
+use super::condition::read_extractor;
 use super::server::ServerEntry;
 use super::{check, discover, kubernetes, login, role, server};
 use crate::base::name::PoolName;
-use crate::model::{Check, CheckKind, HostServers, Pool};
+use crate::model::{Check, CheckKind, HostServers, IdentityCheck, Pool};
 use crate::parser::fields::Fields;
 use crate::parser::value;
 
@@ -35,6 +36,17 @@ pub(super) enum RoleTable {
     Absent,
 }
 
+fn read_identity(mut fields: Fields<'_>) -> IdentityCheck {
+    let identity = IdentityCheck {
+        cluster: read_extractor(&mut fields, "cluster"),
+        cluster_name: read_extractor(&mut fields, "cluster_name"),
+        cluster_size: read_extractor(&mut fields, "cluster_size"),
+        server: read_extractor(&mut fields, "server"),
+    };
+    fields.report_unknown_keys();
+    identity
+}
+
 /// Reads one pool.
 pub(super) fn read(name: PoolName, mut fields: Fields<'_>) -> ParsedPool {
     let role_key = if fields.has_similar_key("role") {
@@ -52,6 +64,8 @@ pub(super) fn read(name: PoolName, mut fields: Fields<'_>) -> ParsedPool {
     check.login = login.map(|login| login::read(login, &check));
     let role = fields.table("role", format!("role of pool \"{name}\""));
     let role = role.and_then(|role| role::read(role, &check));
+    let identity = fields.table("identity", format!("identity of pool \"{name}\""));
+    let identity = identity.map(|identity| read_identity(identity));
     let send_proxy = fields.read("send_proxy", value::word);
     let slow_start = fields.read("slow_start", value::duration(SLOW_START_RANGE));
     let dns_interval = fields.read("dns_interval", value::duration(DNS_INTERVAL_RANGE));
@@ -84,6 +98,7 @@ pub(super) fn read(name: PoolName, mut fields: Fields<'_>) -> ParsedPool {
             name,
             check,
             role,
+            identity,
             send_proxy,
             slow_start,
             dns_interval: dns_interval.unwrap_or(Pool::DNS_INTERVAL),

@@ -24,6 +24,10 @@ pub(super) fn read(mut fields: Fields<'_>, check: &Check) -> Option<RoleCheck> {
     let replica = read_role_test(&mut fields, "replica", "replica = \"/replica\"");
     let path = fields.read("path", value::path);
     let post = fields.read("post", value::json_text);
+    let evidence = fields.read("evidence", value::word);
+    let disconnected = fields
+        .table("disconnected", "disconnected")
+        .and_then(read_condition);
     let term = read_extractor(&mut fields, "term");
     let leader_node = read_extractor(&mut fields, "leader_node");
     let node = read_extractor(&mut fields, "node");
@@ -39,6 +43,8 @@ pub(super) fn read(mut fields: Fields<'_>, check: &Check) -> Option<RoleCheck> {
     fields.report_unknown_keys();
     Some(RoleCheck {
         source: source?,
+        evidence: evidence.unwrap_or_default(),
+        disconnected,
         term,
         leader_node,
         node,

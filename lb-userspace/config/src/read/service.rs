@@ -134,7 +134,7 @@ pub(super) fn read(
                 .map(|prefix| *prefix.get_ref())
                 .collect(),
             on_change: on_change.unwrap_or(ConnectionAction::default_on_change(route)),
-            on_down: on_down.unwrap_or(ConnectionAction::Reset),
+            on_down,
             drain_timeout: drain_timeout.unwrap_or(Service::DRAIN_TIMEOUT),
             idle_timeout: idle_timeout.unwrap_or(Service::IDLE_TIMEOUT),
             on_idle: on_idle.unwrap_or(OnIdle::Reset),

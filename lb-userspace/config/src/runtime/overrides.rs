@@ -338,6 +338,29 @@ impl Overrides {
         Ok(cleared)
     }
 
+    /// Moves the overrides of servers that have another name in `new` than in `old`.
+    pub fn follow_renames(&mut self, old: &Config, new: &Config) {
+        let new_key = |key @ (pool, name): &ServerKey| {
+            let before = old
+                .pools
+                .get(pool)?
+                .servers
+                .iter()
+                .find(|server| server.name == *name)?;
+            let mut servers = new.pools.get(pool)?.servers.iter();
+            let after = servers.find(|server| server.address == before.address)?;
+            find_server(new, key)
+                .is_err()
+                .then(|| (pool.clone(), after.name.clone()))
+                // An operator who has added the server under its new name has renamed it already.
+                .filter(|new_key| !self.0.contains_key(new_key))
+        };
+        let overrides = self.0.clone().into_iter();
+        self.0 = overrides
+            .map(|(key, settings)| (new_key(&key).unwrap_or(key), settings))
+            .collect();
+    }
+
     /// Removes the overrides that conflict with `file`. Returns them with the reasons.
     pub fn remove_invalid(&mut self, file: &Config) -> Vec<(ServerKey, String)> {
         std::iter::from_fn(|| {

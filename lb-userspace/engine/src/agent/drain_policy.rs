@@ -2,15 +2,24 @@
 //! the state of its server and on the settings of its service.
 
 use std::net::SocketAddr;
+use std::time::Duration;
 
 use lb_common::tables::target::TargetId;
-use lb_config::{Algorithm, ConnectionAction, Drain, Route, Service, words};
+use lb_config::{Algorithm, ConnectionAction, Drain, Evidence, Route, Service, words};
 
 use crate::agent::Agent;
 use crate::agent::draining::{Deadline, DrainPolicy};
 use crate::event::Role;
 use crate::pool::Pool;
+use crate::pool::knowledge::Exclusion;
 use crate::pool::route::{self, RouteCandidate, Usability};
+use crate::pool::suspicion::Failure;
+
+/// How long the sessions of an unfit server continue while another server could take them. Most
+/// lag and most backups end sooner.
+const UNFIT_TIME: Duration = Duration::from_secs(60);
+/// The same for a server that is cut off from its cluster. In an election, it only seems to be.
+const CUT_OFF_TIME: Duration = Duration::from_secs(3);
 
 words! {
     /// Why the connections of a target are reset.
@@ -70,7 +79,9 @@ impl Agent {
         let mut candidates = pool.candidates_with(|member| member.may_pass_test_of(service));
         for candidate in &mut candidates {
             candidate.tripped = false;
-            if candidate.suspect_leader {
+            if candidate.suspect_leader
+                && (candidate.usability != Usability::Down || service.on_down.is_none())
+            {
                 candidate.role = Role::Leader;
             }
         }
@@ -79,8 +90,8 @@ impl Agent {
             .find(|(member, _)| service.server_address(member.server.address) == target.server);
         // With `algorithm = "first"`, another server may have replaced this one.
         let serving = self.serving.get(&service.listen);
-        let is_replaced =
-            service.algorithm == Algorithm::First && serving.is_some_and(|ids| !ids.is_empty());
+        let has_other_server = serving.is_some_and(|ids| !ids.is_empty());
+        let is_replaced = service.algorithm == Algorithm::First && has_other_server;
         let usable = route::select_servers(service.route, &candidates);
         let policy = match server {
             None => policy_for_removed_server(service, leader_status(pool)),
@@ -90,6 +101,16 @@ impl Agent {
                 if !is_replaced && usable.contains(&route_candidate.server) =>
             {
                 DrainPolicy::Keep
+            }
+            Some((member, candidate))
+                if service.on_down.is_none()
+                    && pool.is_cluster()
+                    && (service.route != Route::Leader || candidate.role == Role::Leader)
+                    && member.sole_failure().is_some() =>
+            {
+                let is_cut_off = pool.evidence() == Some(Evidence::Election)
+                    || member.exclusion == Some(Exclusion::Minority);
+                policy_for_failure(member.failure, has_other_server, is_cut_off)
             }
             Some((member, route_candidate)) => policy_for_unusable_server(
                 service,
@@ -112,6 +133,16 @@ impl Agent {
             _ => ResetCause::LostRole,
         };
         (policy, cause)
+    }
+}
+
+/// Returns the policy without `on_down`: a reset must give the client something better.
+fn policy_for_failure(failure: Failure, has_other_server: bool, is_cut_off: bool) -> DrainPolicy {
+    match (failure, has_other_server) {
+        (Failure::Gone, _) | (Failure::Hangs, true) => DrainPolicy::Reset,
+        (Failure::Hangs | Failure::Unfit, false) => DrainPolicy::Keep,
+        (Failure::Unfit, true) if is_cut_off => DrainPolicy::Drain(Deadline::After(CUT_OFF_TIME)),
+        (Failure::Unfit, true) => DrainPolicy::Drain(Deadline::After(UNFIT_TIME)),
     }
 }
 
@@ -173,7 +204,9 @@ fn policy_for_unusable_server(
     let lost_leadership =
         service.route == Route::Leader && candidate.role != Role::Leader && !may_lead;
     let by_usability = match candidate.usability {
-        Usability::Down | Usability::Maint => action_policy(service, service.on_down),
+        Usability::Down | Usability::Maint => {
+            action_policy(service, service.on_down.unwrap_or(ConnectionAction::Reset))
+        }
         Usability::Draining => policy_for_draining_server(service, drain),
         Usability::Unchecked | Usability::NoWeight => DrainPolicy::Keep,
         Usability::Up if may_lead => DrainPolicy::Keep,
@@ -214,8 +247,6 @@ fn action_policy(service: &Service, action: ConnectionAction) -> DrainPolicy {
 
 #[cfg(test)]
 mod tests {
-    use std::time::Duration;
-
     use super::*;
     use crate::tests::fixtures::{self, server_address};
 
@@ -228,7 +259,7 @@ mod tests {
     fn service(route: Route, change: usize, down: usize) -> Service {
         Service {
             on_change: ConnectionAction::ALL[change],
-            on_down: ConnectionAction::ALL[down],
+            on_down: Some(ConnectionAction::ALL[down]),
             drain_timeout: TIME,
             ..fixtures::service("one", 80, route)
         }
@@ -269,7 +300,7 @@ mod tests {
             assert_eq!(
                 (
                     action_policy(&service, service.on_change),
-                    action_policy(&service, service.on_down)
+                    action_policy(&service, service.on_down.unwrap())
                 ),
                 (policy, policy)
             );

@@ -53,10 +53,19 @@ impl<'a> Explainer<'a> {
     /// state, then each service.
     pub fn explain(&self, index: usize, member: &Member) -> Vec<Explanation> {
         let mut reasons = explain_server(self.agent, self.pool, member, self.now);
+        reasons.extend(
+            self.pool
+                .explain_evidence(index, self.agent.unix_ms(self.now)),
+        );
         if let Some(candidate) = self.candidates.get(index) {
             let services = self.services.iter();
             let service_reasons = services.map(|(service, serving)| {
-                let text = explain_service(self.agent, service, serving, (member, candidate));
+                let text = explain_service(
+                    (self.agent, self.pool),
+                    service,
+                    serving,
+                    (member, candidate),
+                );
                 Explanation::Service(service.name.clone(), text)
             });
             reasons.extend(service_reasons);
@@ -208,7 +217,7 @@ fn circuit(pool: &Pool, member: &Member, now: Instant) -> Option<String> {
 
 /// Explains why a service sends new connections to the server or not.
 fn explain_service(
-    agent: &Agent,
+    (agent, pool): (&Agent, &Pool),
     service: &Service,
     serving: &[SocketAddr],
     (member, candidate): (&Member, &RouteCandidate),
@@ -220,6 +229,9 @@ fn explain_service(
     let reason = match (candidate.usability, service.route) {
         _ if service.pause.is_some() => "the service is paused",
         (Usability::Unchecked, _) => "not checked yet",
+        _ if member.exclusion.is_some() && member.has_passed() => {
+            "it does not count as a further server of the cluster"
+        }
         (Usability::Down, _) => "DOWN",
         (Usability::Maint, _) => "MAINT",
         (Usability::Draining, _) => "draining",
@@ -242,6 +254,9 @@ fn explain_service(
         }
         (Usability::Up, _) if !member.passes_test_of(service) => {
             "it does not pass the service's test in `replica`"
+        }
+        (Usability::Up, _) if pool.stray(member).is_some() => {
+            "it does not replicate from the leader"
         }
         (Usability::Up, _) if candidate.lagging => "its lag is too large or unknown",
         (Usability::Up, _) if member.server.is_leaving => LEAVING,

@@ -7,7 +7,7 @@
 use std::net::SocketAddr;
 use std::sync::Arc;
 
-use lb_config::{Config, PoolName, Route};
+use lb_config::{PoolName, Route};
 
 use crate::agent::Agent;
 use crate::event::Event;
@@ -18,14 +18,15 @@ use crate::tables::installed::{KernelTables, Op};
 #[derive(Debug, Default)]
 pub(crate) struct BeforeEvent {
     pools: Vec<PoolBefore>,
-    /// The old configuration, if the event is a reload.
-    config: Option<Arc<Config>>,
+    is_reload: bool,
 }
 
 #[derive(Debug)]
 struct PoolBefore {
     name: PoolName,
     highest_term: Option<u64>,
+    /// `None` if only another balancer has heard that term.
+    restarts: Option<u64>,
     leader: Option<SocketAddr>,
 }
 
@@ -38,6 +39,11 @@ impl BeforeEvent {
         let record = |pool: &Arc<Pool>| PoolBefore {
             name: pool.name.clone(),
             highest_term: pool.leader_state.terms.highest_seen(),
+            restarts: pool
+                .record
+                .hearsay
+                .is_empty()
+                .then_some(pool.record.restarts),
             leader: leader_address(pool),
         };
         let pools = match event {
@@ -57,17 +63,14 @@ impl BeforeEvent {
             | Event::HostResolved { .. } => Vec::new(),
         };
         let is_reload = matches!(event, Event::Configured { .. });
-        Self {
-            pools,
-            config: is_reload.then(|| Arc::clone(&agent.config)),
-        }
+        Self { pools, is_reload }
     }
 
-    /// Asserts that no term has decreased, and that no leader has an outdated term. Returns true if
+    /// Asserts that no term has decreased without a restart, and that no leader has an outdated term. Returns true if
     /// a leader or the configuration has changed. Then the caller must call
     /// [`assert_write_services`] after the plan.
     pub(crate) fn assert_terms(&self, agent: &Agent) -> bool {
-        let mut has_changed = self.config.is_some();
+        let mut has_changed = self.is_reload;
         for before in &self.pools {
             let name = &before.name;
             let Some(pool) = agent.pools.get(name) else {
@@ -75,7 +78,7 @@ impl BeforeEvent {
             };
             let (old, new) = (before.highest_term, pool.leader_state.terms.highest_seen());
             debug_assert!(
-                new >= old || self.may_be_another_cluster(agent, name),
+                new >= old || before.restarts != Some(pool.record.restarts),
                 "the term of pool {name} has decreased from {old:?} to {new:?}"
             );
             // The leader of the previous agent has no term until its first check.
@@ -87,15 +90,6 @@ impl BeforeEvent {
             has_changed |= leader_address(pool) != before.leader;
         }
         has_changed
-    }
-
-    /// Returns true if the event is a reload that has changed the role check or all servers of a
-    /// pool. Then the old terms may have another meaning.
-    fn may_be_another_cluster(&self, agent: &Agent, name: &PoolName) -> bool {
-        self.config.as_ref().is_some_and(|config| {
-            let (old, new) = (&config.pools[name], &agent.config.pools[name]);
-            old.role != new.role || !old.servers.iter().any(|kept| new.servers.contains(kept))
-        })
     }
 }
 

@@ -5,16 +5,24 @@
 //! so the lists of other servers can add servers.
 
 use std::collections::BTreeSet;
+use std::net::SocketAddr;
 use std::sync::Arc;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
-use lb_config::{Member, PoolName, ServerName};
+use lb_config::{
+    AdminState, ListedMembers, MEMBERS_MAX, Member, MemberList, Origin, PoolName, ServerName,
+};
 
 use crate::action::{Action, Notice, ProblemSource};
 use crate::agent::Agent;
 use crate::event::Role;
 use crate::layers::Discovered;
 use crate::pool::Pool;
+use crate::pool::knowledge::Exclusion;
+use crate::pool::member::Member as PoolMember;
+
+/// How long a discovered server that is neither listed nor UP stays in its pool.
+const MISSING_TIME: Duration = Duration::from_hours(24);
 
 impl Agent {
     /// Requests the lists for which `discover.interval` has passed. A new leader is asked at once.
@@ -48,73 +56,193 @@ impl Agent {
         now: Instant,
         pool_name: &PoolName,
         server: &ServerName,
-        report: Result<Vec<Member>, String>,
+        report: Result<MemberList, String>,
     ) -> Vec<Action> {
         let mut actions = Vec::new();
         let Some(pool) = self.pools.get_mut(pool_name).map(Arc::make_mut) else {
             return actions;
         };
+        pool.discovery.record_end(now, server, report.is_ok());
         let is_leader = match pool.leader() {
             Some((leader, _)) if leader.server.name == *server => true,
-            None if informed_servers(pool).contains(&server) => false,
+            None if informed_servers(pool).contains(&server) => !pool.has_roles(),
             Some(_) | None => return actions,
         };
-        let valid_members = report.and_then(|members| {
-            self.config.check_members(pool_name, &members)?;
-            Ok(members)
-        });
         // During an election, many systems have no list. That is not worth a report.
-        if valid_members.is_err() && !is_leader && pool.discovery.has_list() {
+        if report.is_err() && !is_leader && pool.discovery.has_list() {
             return actions;
         }
-        let problem = valid_members.as_ref().err().cloned();
-        if pool.discovery.record_answer(now, server, problem.clone()) {
+        let list = report.map(|mut list| {
+            for member in std::mem::take(&mut list.members) {
+                let checked = self
+                    .config
+                    .check_members(pool_name, std::slice::from_ref(&member));
+                let member = list.usable(checked.map(|()| member));
+                list.members.extend(member);
+            }
+            list
+        });
+        let problem = match &list {
+            Ok(list) => list
+                .skipped
+                .as_ref()
+                .map(|why| format!("one is left out, because {why}")),
+            Err(why) => Some(why.clone()),
+        };
+        if pool
+            .discovery
+            .record_answer(now, list.is_ok().then_some(server), problem.clone())
+        {
             let source = ProblemSource::MemberList(pool_name.clone());
             actions.push(Action::Notice(Notice::Problem { source, problem }));
         }
-        let members = match valid_members {
-            Ok(members) if members.is_empty() => return actions,
-            Ok(members) if is_leader => members,
-            Ok(members) => add_to_current(pool, members),
-            Err(_) => return actions,
+        let (Ok(list), Some(discover)) = (list, &self.config.pools[pool_name].discover) else {
+            return actions;
         };
-        // The configuration file or an operator may override the settings of a listed server. Then
-        // every list differs from the pool. This is harmless, because a known list is ignored.
-        let servers = pool.members.iter().map(|member| &member.server);
-        let current: BTreeSet<_> = servers
-            .map(|current_server| (current_server.address, current_server.check_address))
-            .collect();
-        let listed: BTreeSet<_> = members.iter().map(Member::addresses).collect();
-        if current != listed {
-            self.discovered
-                .push(Discovered::Members(pool_name.clone(), members));
+        let is_search = discover.regex.is_some();
+        if !is_leader || list.skipped.is_some() || list.members.is_empty() && !is_search {
+            self.add_members(pool_name, list.members);
+            return actions;
         }
+        let keeps_missing = discover.members == ListedMembers::Running;
+        let kept = pool
+            .members
+            .iter()
+            .filter(|member| match member.server.origin {
+                Origin::Discovered => keeps_missing && may_return(member, now),
+                // A search does not even find the server that answers it.
+                Origin::Configured | Origin::Unlisted => is_search,
+            });
+        let members = join(list.members, kept.map(|member| (&member.server).into()));
+        self.set_members(pool_name, members);
         actions
     }
+
+    /// Adds the `members` that a pool lacks.
+    pub(super) fn add_members(&mut self, name: &PoolName, mut members: Vec<Member>) {
+        members.retain(|member| {
+            self.config
+                .check_members(name, std::slice::from_ref(member))
+                .is_ok()
+        });
+        let pool = &self.pools[name];
+        // A member that is DOWN may have another address now, and may lead there.
+        let up = listed(pool).filter(|member| {
+            pool.index_of(&member.name)
+                .is_some_and(|index| pool.members[index].phase.is_up())
+        });
+        let members = join(join(up.collect(), members), listed(pool));
+        self.set_members(name, members);
+    }
+
+    /// Adds the primary that the Sentinels name, and removes former ones that have not returned.
+    pub(super) fn add_named_server(&mut self, now: Instant, name: &PoolName) {
+        let (Some(pool), Some(settings)) = (self.pools.get(name), self.config.pools.get(name))
+        else {
+            return;
+        };
+        let named = pool
+            .leader_state
+            .sentinels
+            .newest()
+            .filter(|_| settings.kubernetes.is_none());
+        let Some(address) = named.map(|named| named.address) else {
+            return;
+        };
+        let named = [Member {
+            name: Member::name_for(address),
+            address,
+            check_address: SocketAddr::new(
+                address.ip(),
+                settings.check.port.unwrap_or(address.port()),
+            ),
+            host: None,
+        }];
+        let stays = |member: &&PoolMember| {
+            member.server.origin != Origin::Discovered
+                || member.server.address == address
+                || may_return(member, now)
+        };
+        if pool.index_at(address).is_some() && pool.members.iter().all(|member| stays(&member)) {
+            return;
+        }
+        // The loopback address of a Sentinel on another host is not that of this host.
+        let is_local = pool
+            .members
+            .iter()
+            .all(|member| member.server.address.ip().is_loopback());
+        if self.config.check_members(name, &named).is_ok()
+            && (is_local || !address.ip().is_loopback())
+        {
+            let kept = pool
+                .members
+                .iter()
+                .filter(stays)
+                .map(|member| (&member.server).into());
+            self.set_members(name, join(kept.collect(), named));
+        }
+    }
+
+    fn set_members(&mut self, name: &PoolName, members: Vec<Member>) {
+        // The configuration file or an operator may override the settings of a listed server. Then
+        // every list differs from the pool. This is harmless, because a known list is ignored.
+        let current: BTreeSet<_> = listed(&self.pools[name])
+            .map(|member| member.addresses())
+            .collect();
+        if current != members.iter().map(Member::addresses).collect() {
+            self.discovered
+                .push(Discovered::Members(name.clone(), members));
+        }
+    }
+}
+
+fn may_return(member: &PoolMember, now: Instant) -> bool {
+    member.exclusion != Some(Exclusion::Foreign)
+        && (member.phase.is_up()
+            || member.server.admin != AdminState::Ready
+            || now < member.state_since + MISSING_TIME)
 }
 
 /// Returns the servers that are asked while the pool has no leader: the replicas. Until there has
 /// been a list, any server that answers is asked, because it may be the only one that is configured.
 fn informed_servers(pool: &Pool) -> Vec<&ServerName> {
     let informed = pool.members.iter().filter(|member| {
-        let role = member.last_role.as_ref().map(|report| report.role);
-        role == Some(Role::Replica) || role == Some(Role::Unknown) && !pool.discovery.has_list()
+        let is_informed = match member.last_role.as_ref().map(|report| report.role) {
+            Some(role) => {
+                role == Role::Replica || role == Role::Unknown && !pool.discovery.has_list()
+            }
+            None => member.has_passed(),
+        };
+        let cluster = member
+            .last_check
+            .as_ref()
+            .and_then(|(report, _)| report.identity.cluster.as_ref());
+        let is_ours = match &pool.record.cluster {
+            Some(ours) => cluster.is_none_or(|cluster| cluster == ours),
+            None => cluster.is_none() || !pool.is_starting(),
+        };
+        is_informed && is_ours && member.exclusion.is_none()
     });
     informed.map(|member| &member.server.name).collect()
 }
 
-/// Returns the current servers of the pool, and the `listed` members that it lacks.
-fn add_to_current(pool: &Pool, mut listed: Vec<Member>) -> Vec<Member> {
+/// Returns the servers of the pool, without those that the cluster no longer lists.
+fn listed(pool: &Pool) -> impl Iterator<Item = Member> {
     let servers = pool.members.iter().map(|member| &member.server);
-    listed.retain(|member| {
-        let mut servers = servers.clone();
-        !servers.any(|server| server.address == member.address || server.name == member.name)
-    });
-    let current = servers.map(|server| Member {
-        name: server.name.clone(),
-        address: server.address,
-        check_address: server.check_address,
-        host: server.host.clone(),
-    });
-    current.chain(listed).collect()
+    servers
+        .filter(|server| server.origin != Origin::Unlisted)
+        .map(Member::from)
+}
+
+/// Returns `members`, and those of `others` that have another name and address.
+fn join(mut members: Vec<Member>, others: impl IntoIterator<Item = Member>) -> Vec<Member> {
+    for other in others {
+        let is_new = !members
+            .iter()
+            .any(|member| member.address == other.address || member.name == other.name);
+        if is_new && members.len() < MEMBERS_MAX {
+            members.push(other);
+        }
+    }
+    members
 }

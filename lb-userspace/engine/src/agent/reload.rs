@@ -20,6 +20,7 @@ impl Agent {
     /// Applies a new configuration.
     pub(crate) fn apply_config(&mut self, now: Instant, config: Config) -> Vec<Action> {
         let mut actions = Vec::new();
+        self.touched_records.extend(self.pools.keys().cloned());
         self.pools.retain(|name, _| config.pools.contains_key(name));
         for pool in config.pools.values() {
             if let Some(existing) = self.pools.get_mut(&pool.name) {

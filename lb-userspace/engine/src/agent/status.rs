@@ -13,6 +13,7 @@ use crate::agent::Agent;
 use crate::agent::explain::Explainer;
 use crate::event::{CheckReport, Outcome};
 use crate::pool::Pool;
+use crate::pool::knowledge::Stray;
 use crate::pool::member::Member;
 use crate::server::slow_start::SlowStart;
 
@@ -226,7 +227,9 @@ impl Agent {
         let explainer = Explainer::new(self, pool, services, now);
         let members = pool.members.iter().enumerate().map(|(index, member)| {
             let mut status = server_status(member, now);
-            status.lagging = pool.is_lagging(member);
+            status.lagging =
+                pool.is_lagging(member) || pool.stray(member) == Some(Stray::OtherHistory);
+            status.refusal = pool.refusal(member);
             status.warmth = pool.slow_start_percent(member);
             let address = member.server.address.ip();
             status.unreachable = self.why_unreachable(address).cloned();
@@ -246,6 +249,8 @@ impl Agent {
             problem: pool.problem(),
             members: self.member_list_status(pool, now),
             pods_problem: None,
+            knowledge: pool.knowledge(self.unix_ms(now)),
+            has_outdated_file: pool.has_outdated_file(),
             servers: servers.collect(),
         }
     }
@@ -294,6 +299,7 @@ fn server_status(member: &Member, now: Instant) -> ServerStatus {
         }),
         why: Vec::new(),
         unreachable: None,
+        refusal: None,
     }
 }
 

@@ -6,7 +6,8 @@ use std::time::Duration;
 
 use lb_api::{
     AcceptRequest, AcceptResponse, AgentEvent, Change, ChangeRequest, ChangeResponse, Confirmation,
-    EventKind, OverrideStatus, PauseRequest, PauseResponse, ReloadResponse, ResumeRequest,
+    EventKind, ForgetRequest, OverrideStatus, PauseRequest, PauseResponse, ReloadResponse,
+    ResumeRequest,
 };
 use lb_config::{Clock, Command, Config, Pauses, ServerKey, ServiceName};
 
@@ -28,6 +29,8 @@ pub enum Request {
     Resume(ResumeRequest),
     /// `lb accept`.
     Accept(AcceptRequest),
+    /// `lb forget`.
+    Forget(ForgetRequest),
 }
 
 /// The answer to a [`Request`].
@@ -41,12 +44,14 @@ pub enum Response {
     Pause(PauseResponse),
     /// For [`Request::Accept`].
     Accept(AcceptResponse),
+    /// For [`Request::Forget`].
+    Forget(ForgetRequest),
 }
 
 impl Response {
     pub(super) fn set_confirmations(&mut self, confirmations: Vec<Confirmation>) {
         match self {
-            Self::Reload(_) => {}
+            Self::Reload(_) | Self::Forget(_) => {}
             Self::Change(ChangeResponse { peers, .. })
             | Self::Pause(PauseResponse { peers, .. })
             | Self::Accept(AcceptResponse { peers, .. }) => *peers = confirmations,
@@ -87,6 +92,7 @@ impl Balancer {
             Request::Pause(request) => self.pause(request, clock),
             Request::Resume(request) => self.resume(request),
             Request::Accept(request) => self.accept(request, clock),
+            Request::Forget(request) => self.forget(request, clock),
         };
         if let Err(error) = result {
             self.actions
@@ -106,7 +112,9 @@ impl Balancer {
 
     pub(super) fn answer(&mut self, reply: Reply, clock: Clock) {
         match &mut self.coordination {
-            Some(coordination) if !matches!(reply.response, Response::Reload(_)) => {
+            Some(coordination)
+                if !matches!(reply.response, Response::Reload(_) | Response::Forget(_)) =>
+            {
                 coordination.share(reply.request, reply.commands, reply.is_local, clock);
                 self.unconfirmed.insert(reply.request, reply.response);
             }
@@ -120,6 +128,11 @@ impl Balancer {
         let mut layers = self.layers.clone();
         layers.file = Arc::new(file);
         layers.update_hosts(&layers.with_host_names());
+        layers.follow_file();
+        layers.overrides.follow_renames(
+            &self.layers.without_overrides(),
+            &layers.without_overrides(),
+        );
         let dropped = report_dropped(layers.remove_invalid_overrides());
         let config = self
             .validate(&layers, clock)
@@ -229,6 +242,32 @@ impl Balancer {
             saving: Saving::Undo(StateFile::Pauses),
             on_commit: report_pauses(service, &services, text),
             reply: Some(self.reply(pause_response(services), commands.collect(), local)),
+        });
+        Ok(())
+    }
+
+    fn forget(&mut self, request: ForgetRequest, clock: Clock) -> Result<(), RequestError> {
+        let (mut layers, pool) = (self.layers.clone(), &request.pool);
+        if !layers.file.pools.contains_key(pool) {
+            return Err(RequestError::Invalid(format!(
+                "there is no pool {pool}; `lb state` lists them"
+            )));
+        }
+        layers.members.remove(pool);
+        let mut reports = report_dropped(layers.remove_invalid_overrides());
+        self.validate(&layers, clock)
+            .map_err(RequestError::Blocked)?;
+        let text = format!("an operator made lb forget the cluster of {pool}");
+        let event = AgentEvent {
+            pool: Some(pool.clone()),
+            ..AgentEvent::new(EventKind::Operator, text)
+        };
+        reports.push(Report::Event(event).into());
+        let actions = self.agent.forget(clock.now, pool);
+        self.add_actions(actions);
+        self.begin(Transaction {
+            reply: Some(self.reply(Response::Forget(request), Vec::new(), true)),
+            ..Transaction::new(layers, reports)
         });
         Ok(())
     }

@@ -37,6 +37,10 @@ impl Balancer {
                     return Ok(());
                 }
                 layers.members.set(&file, pool.clone(), members.clone());
+                layers.overrides.follow_renames(
+                    &self.layers.without_overrides(),
+                    &layers.without_overrides(),
+                );
             }
             Discovered::Pods(pods) if *pods == layers.pods => return Ok(()),
             Discovered::Pods(pods) => layers.pods.clone_from(pods),

@@ -7,6 +7,7 @@
 //! - `start`: loads the `state_file`s
 //! - `transaction`: the one way in which the configuration changes
 //! - `commands`, `peer_commands`, `discovery`, `handover`: the causes of such changes
+//! - `records`: the knowledge about the clusters
 //! - `round`: the exchange with the other balancers
 //! - `output`: the actions
 
@@ -15,6 +16,7 @@ mod discovery;
 mod handover;
 mod output;
 mod peer_commands;
+mod records;
 mod round;
 mod start;
 mod state_file;
@@ -51,6 +53,7 @@ pub struct Balancer {
     pod_problems: BTreeMap<PoolName, String>,
     /// `None` without `[peers]`.
     coordination: Option<Coordination>,
+    saved_records: records::SavedRecords,
     departure: Departure,
     last_request: RequestId,
     /// The answers that wait for the confirmations of the other balancers.
@@ -88,7 +91,11 @@ impl Balancer {
                 self.commit(transaction, clock);
                 continue;
             }
-            match self.steps.pop_front()? {
+            let Some(step) = self.steps.pop_front() else {
+                // This comes last, so that no failover waits for it.
+                return self.save_records(clock);
+            };
+            match step {
                 Step::Discover(found) => self.discover(found, clock),
                 Step::AgreeOnChoices => self.agree_on_choices(clock),
                 Step::Rate(health, drained) => self.rate(health, &drained, clock),

@@ -17,11 +17,19 @@ impl Balancer {
         }
         let mut changed: Option<Layers> = None;
         for due in coordination.saved.commands.due(clock) {
-            let result = if let Command::Accept { pool, old_term, .. } = &due.command {
+            let result = if let Command::Accept {
+                pool,
+                old_term,
+                server,
+            } = &due.command
+            {
                 let leaders = coordination.leaders_after(&due, pool, clock.now);
-                let accepted =
-                    self.agent
-                        .follow_accept(clock.now, pool, (*old_term, due.age), &leaders);
+                let accepted = self.agent.follow_accept(
+                    clock.now,
+                    pool,
+                    (server, *old_term, due.age),
+                    &leaders,
+                );
                 accepted.map(|actions| self.add_actions(actions))
             } else {
                 let layers = changed.get_or_insert_with(|| self.layers.clone());

@@ -34,7 +34,8 @@ impl Balancer {
         let Some(mut coordination) = self.coordination.take() else {
             return;
         };
-        coordination.receive(round.links, round.notices, clock);
+        let changed = coordination.receive(round.links, round.notices, clock);
+        self.hear_peers(&coordination, &changed, clock);
         self.apply_peer_commands(&mut coordination, clock);
         self.coordination = Some(coordination);
         let rate = Step::Rate(round.health, round.drained);
@@ -67,6 +68,7 @@ impl Balancer {
             draining: draining.into_iter().map(DrainingTarget::from).collect(),
             digests: Arc::clone(&coordination.digests),
             leaders: agent.leaders(),
+            clusters: agent.testimonies(),
             choices: agent.first_choices(),
             choices_since_ms: coordination.choices_since_ms(clock),
         };

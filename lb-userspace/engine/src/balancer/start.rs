@@ -7,9 +7,11 @@ use lb_config::{Clock, Config, ResolvedHosts};
 use serde_json::from_slice;
 
 use super::output::report_dropped;
+use super::records::SavedRecords;
 use super::{Balancer, BalancerAction, Report, StateFile};
 use crate::coordination::{Coordination, RequestId, Saved};
 use crate::layers::{HostNetwork, Layers, PodReports};
+use crate::record::Records;
 use crate::{Agent, KernelTables};
 
 /// A balancer before its data paths exist. Its methods are in the order of their use, and each
@@ -18,6 +20,7 @@ use crate::{Agent, KernelTables};
 pub struct Startup {
     layers: Layers,
     commands: Saved,
+    records: Records,
     actions: VecDeque<BalancerAction>,
 }
 
@@ -27,6 +30,7 @@ impl Startup {
         Self {
             layers: Layers::new(file),
             commands: Saved::default(),
+            records: Records::new(),
             actions: VecDeque::new(),
         }
     }
@@ -42,6 +46,7 @@ impl Startup {
             StateFile::Pods => self.layers.pods = from_slice(content)?,
             StateFile::Overrides => self.layers.overrides = from_slice(content)?,
             StateFile::Pauses => self.layers.pauses = from_slice(content)?,
+            StateFile::Clusters => self.records = from_slice(content)?,
             StateFile::Peers => self.commands = from_slice(content)?,
             StateFile::Events | StateFile::VipInterfaces | StateFile::LastValid => {}
         }
@@ -59,6 +64,7 @@ impl Startup {
     pub fn set_servers(&mut self, resolved: &Config, pods: &PodReports) -> Config {
         let saved = self.layers.clone();
         self.layers.update_hosts(resolved);
+        self.layers.follow_file();
         self.layers.pods = saved.pods_after(pods);
         self.actions.extend(self.layers.save_changes(&saved));
         self.actions
@@ -94,6 +100,7 @@ impl Startup {
         let Self {
             layers,
             commands,
+            records,
             mut actions,
         } = self;
         let coordination = Coordination::start(&layers.file, commands, links, is_adopted, clock);
@@ -101,13 +108,15 @@ impl Startup {
             // The commands of this agent are not recorded, so an old log would undo them later.
             actions.push_back(BalancerAction::Save(StateFile::Peers, None));
         }
-        let (agent, first_actions) = Agent::new(layers.effective(clock), installed, clock.now);
+        let (agent, first_actions) =
+            Agent::with_records(layers.effective(clock), installed, records, clock.now);
         let mut balancer = Balancer {
             agent,
             network: layers.network.clone(),
             layers,
             pod_problems: BTreeMap::new(),
             coordination,
+            saved_records: SavedRecords::default(),
             departure: None,
             last_request: RequestId::default(),
             unconfirmed: BTreeMap::new(),

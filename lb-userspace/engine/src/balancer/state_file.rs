@@ -20,6 +20,8 @@ pub enum StateFile {
     Pauses,
     /// The commands for all balancers.
     Peers,
+    /// The identities and the terms of the clusters.
+    Clusters,
     /// The history of `lb events`.
     Events,
     /// The NICs with the VIPs of an agent without a kernel program. The NICs of other agents are
@@ -31,14 +33,20 @@ pub enum StateFile {
 
 impl StateFile {
     /// The files that [`Startup::load`](super::Startup::load) reads.
-    pub const OF_ENGINE: [Self; 6] = [
+    pub const OF_ENGINE: [Self; 7] = [
         Self::Hosts,
         Self::Members,
         Self::Pods,
         Self::Overrides,
         Self::Pauses,
         Self::Peers,
+        Self::Clusters,
     ];
+
+    /// Returns true if the state directory has a copy of the file, for the agent after a reboot.
+    pub fn survives_reboot(self) -> bool {
+        Self::OF_ENGINE.contains(&self) && self != Self::Pods
+    }
 
     /// Returns the name in the run directory.
     pub const fn name(self) -> &'static str {
@@ -49,6 +57,7 @@ impl StateFile {
             Self::Overrides => "overrides.json",
             Self::Pauses => "pauses.json",
             Self::Peers => "peers.json",
+            Self::Clusters => "clusters.json",
             Self::Events => "events.json",
             Self::VipInterfaces => "vip-interfaces.json",
             Self::LastValid => "last-valid.toml",
@@ -59,8 +68,8 @@ impl StateFile {
     /// container still needs its last configuration.
     pub const fn deleted_by_detach(is_container: bool) -> &'static [Self] {
         match is_container {
-            true => &[Self::Members],
-            false => &[Self::Members, Self::LastValid, Self::Pods],
+            true => &[],
+            false => &[Self::LastValid, Self::Pods],
         }
     }
 }

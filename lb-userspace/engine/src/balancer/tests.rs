@@ -108,7 +108,7 @@ fn an_override_needs_its_file_and_its_removal_does_not() {
 fn a_reload_that_the_data_path_rejects_saves_and_reports_nothing() {
     let mut host = Host::start(SMALLEST_CONFIG, Files::new());
     host.set_weight(Some(7)).unwrap();
-    let file = Config::parse(&SMALLEST_CONFIG.replace("n1", "n2")).unwrap();
+    let file = Config::parse(&SMALLEST_CONFIG.replace("n1", "n2").replace(".11", ".12")).unwrap();
     let reload = Request::Reload(Box::new(file));
     (host.is_failing, host.reports) = (true, Vec::new());
     assert_eq!(

@@ -118,20 +118,31 @@ impl Coordination {
         peers.filter_map(move |(&address, peer)| Some((address, peer.outlook(now)?)))
     }
 
+    pub(crate) fn outlook_of(&self, peer: IpAddr, now: Instant) -> Option<&Outlook> {
+        self.peers.get(&peer)?.outlook(now)
+    }
+
     /// Returns true if another balancer reports that it has a VIP.
     pub(crate) fn has_peer_vip(&self, now: Instant) -> bool {
         let mut outlooks = self.outlooks(now);
         outlooks.any(|(_, outlook)| outlook.fitness.has_vip)
     }
 
-    /// Reads the notices that have arrived since the last round.
-    pub(crate) fn receive(&mut self, links: Vec<PeerStatus>, notices: Notices, clock: Clock) {
+    /// Reads the notices that have arrived since the last round. Returns the balancers that have
+    /// sent one, hang or have left.
+    pub(crate) fn receive(
+        &mut self,
+        links: Vec<PeerStatus>,
+        notices: Notices,
+        clock: Clock,
+    ) -> Vec<IpAddr> {
+        let mut changed = Vec::new();
         self.links = links;
         let log = &mut self.saved.commands;
         self.has_news |= log.follow_system_time(clock);
         for (address, notice) in notices {
             let Some(notice) = notice else {
-                self.peers.remove(&address);
+                changed.extend(self.peers.remove(&address).map(|_| address));
                 continue;
             };
             let peer = self.peers.entry(address).or_insert_with(|| {
@@ -139,7 +150,11 @@ impl Coordination {
                 self.published = None;
                 Peer::new(clock.now)
             });
-            if peer.receive(&notice, clock.now) && notice.outlook.is_some() {
+            let is_new = peer.receive(&notice, clock.now);
+            if is_new || peer.outlook(clock.now).is_none() {
+                changed.push(address);
+            }
+            if is_new && notice.outlook.is_some() {
                 self.has_news |= log.follow_peer_time(notice.shared_time_ms, clock);
                 self.has_news |= log.merge(&notice.commands, clock);
             }
@@ -148,6 +163,7 @@ impl Coordination {
             let logs: Vec<_> = self.peers.values().map(Peer::commands).collect();
             self.has_news |= log.drop_refused(&logs);
         }
+        changed
     }
 
     /// Returns the leaders of `pool` on the balancers that have applied a command.

@@ -9,7 +9,7 @@ use lb_api::{DrainingTarget, Fitness};
 use lb_config::{PoolName, ReportedCommand, ServiceName};
 use serde::{Deserialize, Serialize};
 
-use crate::{FirstChoice, Leader};
+use crate::{FirstChoice, Leader, Testimony};
 
 /// The state that a balancer publishes.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
@@ -37,6 +37,8 @@ pub struct Outlook {
     pub digests: Arc<BTreeMap<String, u64>>,
     /// The leader of each pool with roles.
     pub leaders: BTreeMap<PoolName, Option<Leader>>,
+    /// What it knows about the cluster of each pool. Release 0.2.0 lacks this, and ignores it.
+    pub clusters: BTreeMap<PoolName, Testimony>,
     /// Its choices for the services with `algorithm = "first"`.
     pub choices: BTreeMap<ServiceName, FirstChoice>,
     /// For each of `choices`, the shared time since which the balancer has had a choice.

@@ -21,7 +21,7 @@ pub(crate) struct Layers {
     pub(crate) file: Arc<Config>,
     /// The last addresses of the host names.
     pub(crate) hosts: ResolvedHosts,
-    /// Members that clusters report. They replace the servers in the configuration file.
+    /// Members that clusters report. They add to the servers in the configuration file.
     pub(crate) members: MemberCache,
     /// The pods of the Services that pools name.
     pub(crate) pods: KnownPods,
@@ -96,6 +96,11 @@ impl Layers {
     /// Removes the overrides that no longer fit the servers, and returns them with the reasons.
     pub(crate) fn remove_invalid_overrides(&mut self) -> Vec<(ServerKey, String)> {
         self.overrides.remove_invalid(&self.without_overrides())
+    }
+
+    /// Forgets the members of clusters that the file no longer names.
+    pub(crate) fn follow_file(&mut self) {
+        self.members.follow_file(&self.with_host_addresses());
     }
 
     /// Stores the addresses that were looked up when the configuration `file` was loaded, and

@@ -3,7 +3,7 @@
 use crate::event::{Role, RoleReport};
 
 /// A server's claim about its role, from its last checks.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub(crate) enum Claim {
     /// The server was the leader in the tables of the previous agent, and has not answered a check
     /// yet.

@@ -1,7 +1,7 @@
 //! The leader decision: at most one server of a pool is the leader.
 //!
-//! Each server has a [`Claim`], and [`Terms`] stores the highest term that a leader or a replica
-//! has reported. [`LeaderState::decide`] compares the claims with this term. If two servers claim
+//! Each server has a [`Claim`], and [`Terms`] has the highest term that has a
+//! witness. [`LeaderState::decide`] compares the claims with this term. If two servers claim
 //! to lead and neither has a newer term, there is no leader: it is better to reject writes for a
 //! moment than to send them to two servers.
 //!
@@ -41,6 +41,8 @@ pub(crate) struct Candidate {
     pub(crate) address: SocketAddr,
     pub(crate) claim: Claim,
     pub(crate) is_up: bool,
+    /// True if its open connections may still work, even if it is DOWN.
+    pub(crate) may_serve: bool,
     /// True if the server claims to lead, but its last report had no term.
     pub(crate) claims_without_term: bool,
 }
@@ -189,7 +191,7 @@ pub(crate) fn unresolved_hosts(pool: &lb_config::Pool) -> BTreeSet<Host> {
 /// Terms that were seen in a pool.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Terms {
-    /// Highest term that a leader or a replica has reported.
+    /// The fence: the highest term that has a witness.
     highest_seen: Option<u64>,
     /// Highest term in which a server was accepted as the leader. Claims with this term are no
     /// longer new.
@@ -205,23 +207,20 @@ impl Terms {
         }
     }
 
-    /// Returns the highest term that a leader or a replica has reported.
+    /// Returns the highest term that has a witness.
     pub(crate) const fn highest_seen(self) -> Option<u64> {
         self.highest_seen
     }
 
-    /// Updates the highest term from a claim.
-    ///
-    /// Terms of servers without a role are ignored. In Raft without PreVote, a node that is
-    /// isolated from its cluster increments its own term. That must not remove a leader that a
-    /// majority follows.
-    pub(crate) fn observe(&mut self, claim: Claim) {
-        match claim {
-            Claim::Leader { term } | Claim::Replica { term } => {
-                self.highest_seen = self.highest_seen.max(term)
-            }
-            Claim::Adopted | Claim::Unknown => {}
-        }
+    /// Sets the highest term. If it falls, the terms have started again.
+    pub(crate) fn set_fence(&mut self, term: Option<u64>) {
+        *self = match term < self.highest_seen {
+            true => Self::starting_at(term),
+            false => Self {
+                highest_seen: term,
+                ..*self
+            },
+        };
     }
 
     /// Returns true if no newer term than `term` was seen. `None` is older than any term: if one
@@ -244,6 +243,7 @@ mod tests {
             address: SocketAddr::new(IpAddr::V4(Ipv4Addr::LOCALHOST), 1),
             claim,
             is_up: true,
+            may_serve: true,
             claims_without_term: false,
         }
     }
@@ -288,7 +288,9 @@ mod tests {
     /// Observes all claims, then decides.
     fn decide(state: &mut LeaderState, candidates: &[Candidate]) -> LeaderDecision {
         for candidate in candidates {
-            state.terms.observe(candidate.claim);
+            if let Claim::Leader { term } | Claim::Replica { term } = candidate.claim {
+                state.terms.set_fence(state.terms.highest_seen.max(term));
+            }
         }
         state.decide(candidates, false)
     }
@@ -405,7 +407,7 @@ mod tests {
     }
 
     #[test]
-    fn an_older_term_is_never_accepted_again() {
+    fn a_term_below_the_fence_is_not_accepted() {
         let mut state = checked_pool();
         assert_eq!(
             decide(&mut state, &[leader_candidate(Some(5)), UNKNOWN]),
@@ -444,14 +446,6 @@ mod tests {
             decide(&mut state, &[down(leader_candidate(Some(6)))]),
             leader(0, Some(6))
         );
-    }
-
-    #[test]
-    fn the_term_of_a_server_without_a_role_is_ignored() {
-        let mut terms = Terms::default();
-        terms.observe(Claim::Unknown);
-        terms.observe(Claim::Adopted);
-        assert_eq!(terms.highest_seen(), None);
     }
 
     fn any_candidate() -> impl Strategy<Value = Candidate> {

@@ -2,7 +2,7 @@
 //!
 //! One refused check or one answer without a role withdraws the leader's claim, because it may be
 //! the start of a failover. It may also be a short overload. So the connections stay open until
-//! there is proof: the server is DOWN, it reports that it is a replica, the cluster has reached a
+//! there is proof: the server is gone, it reports that it is a replica, the cluster has reached a
 //! newer term, or a check confirms the claim of another server.
 
 use std::net::SocketAddr;
@@ -37,6 +37,14 @@ impl LeaderState {
         }
     }
 
+    /// Sets the most recent leader, and the term in which it has led.
+    pub(crate) fn set_last_leader(&mut self, address: SocketAddr, term: Option<u64>) {
+        self.last_leader = Some(LastLeader {
+            address,
+            claim: Claim::Leader { term },
+        });
+    }
+
     /// Updates the most recent leader after a decision.
     pub(crate) fn update_last_leader(
         &mut self,
@@ -50,7 +58,9 @@ impl LeaderState {
             let candidate = candidates.find(|candidate| candidate.address == last.address);
             // If the server claims a term and is not selected, this term is outdated.
             let is_plausible = |candidate: &Candidate| {
-                candidate.is_up && !matches!(candidate.claim, Claim::Leader { term: Some(_) })
+                let is_rejected = matches!(candidate.claim, Claim::Leader { term: Some(_) })
+                    && self.first_checks_done;
+                candidate.may_serve && !is_rejected
             };
             candidate.is_some_and(is_plausible) && !is_outdated(last.claim)
         };
@@ -60,6 +70,11 @@ impl LeaderState {
                 claim: candidates[server].claim,
             }),
             LeaderDecision::NoLeader => self.last_leader.filter(may_still_lead),
+            LeaderDecision::Waiting { server }
+                if self.was_last_leader(candidates[server].address) =>
+            {
+                self.last_leader
+            }
             LeaderDecision::Waiting { .. } | LeaderDecision::Conflict { .. } => None,
         };
     }

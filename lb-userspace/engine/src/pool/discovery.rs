@@ -1,8 +1,15 @@
 //! Requests for a cluster's list of members, and their results.
 
+use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
 use lb_config::ServerName;
+
+/// A request that has failed after this time may still occupy a thread of its server. Patroni has
+/// five, and needs one for `failsafe_mode` just when its list hangs.
+const SLOW_TIME: Duration = Duration::from_secs(1);
+/// The time until that server is asked again, also if a request has had no result.
+const PAUSE: Duration = Duration::from_secs(30);
 
 /// State of the member list requests of one pool.
 #[derive(Clone, Debug, Default)]
@@ -13,6 +20,8 @@ pub struct Discovery {
     last_list: Option<(ServerName, Instant)>,
     /// Why the last answer is not used.
     error: Option<String>,
+    /// The start of each server's last request, if that is unanswered.
+    unanswered: BTreeMap<ServerName, Instant>,
 }
 
 impl Discovery {
@@ -22,10 +31,31 @@ impl Discovery {
         let is_too_early = self.last_request.as_ref().is_some_and(|(last_server, at)| {
             last_server == leader && now.saturating_duration_since(*at) < interval
         });
-        if !is_too_early {
-            self.last_request = Some((leader.clone(), now));
+        if is_too_early {
+            return false;
         }
-        !is_too_early
+        self.last_request = Some((leader.clone(), now));
+        self.unanswered.retain(|_, since| now < *since + PAUSE);
+        let is_free = !self.unanswered.contains_key(leader);
+        self.unanswered.entry(leader.clone()).or_insert(now);
+        is_free
+    }
+
+    /// Records that a request has a result.
+    pub fn record_end(&mut self, now: Instant, server: &ServerName, has_list: bool) {
+        if has_list
+            || self
+                .unanswered
+                .get(server)
+                .is_some_and(|&since| now < since + SLOW_TIME)
+        {
+            self.unanswered.remove(server);
+        }
+    }
+
+    /// Ends all pauses, because the servers or their leader have changed.
+    pub fn resume(&mut self) {
+        self.unanswered.clear();
     }
 
     /// Returns the one of `servers` that follows the last one that was asked, if `interval` has
@@ -56,10 +86,10 @@ impl Discovery {
     pub fn record_answer(
         &mut self,
         now: Instant,
-        server: &ServerName,
+        lister: Option<&ServerName>,
         error: Option<String>,
     ) -> bool {
-        if error.is_none() {
+        if let Some(server) = lister {
             self.last_list = Some((server.clone(), now));
         }
         let is_changed = self.error != error;
@@ -93,6 +123,7 @@ mod tests {
         let mut discovery = Discovery::default();
         let mut starts = |ms: u64, leader: &str| {
             let now = start + Duration::from_millis(ms);
+            discovery.record_end(now, &leader.into(), true);
             discovery.start_if_due(now, &leader.into(), second)
         };
         assert!(starts(0, "n1"));

@@ -7,11 +7,12 @@ use lb_api::ServerState;
 use lb_config::{AdminState, InitState, PoolName, ReplicaTest, Server, Service};
 
 use crate::action::{Action, CheckInterval};
-use crate::event::{CheckReport, RoleReport};
+use crate::event::{CheckReport, Identity, Role, RoleReport};
 use crate::leader::Candidate;
 use crate::leader::claim::Claim;
+use crate::pool::knowledge::Exclusion;
 use crate::pool::route::Usability;
-use crate::pool::suspicion::Suspicion;
+use crate::pool::suspicion::{Failure, Suspicion};
 use crate::server::agent_check::{AgentCheckState, OperationalState};
 use crate::server::circuit::Circuit;
 use crate::server::health::Phase;
@@ -57,6 +58,16 @@ pub struct Member {
     pub watch: Option<Result<(), String>>,
     /// Claim about its role that the leader decision uses.
     pub(crate) claim: Claim,
+    /// Who it was when it last had a role, or passed a check.
+    pub(crate) identity: Identity,
+    /// Why it does not count as a part of the cluster.
+    pub(crate) exclusion: Option<Exclusion>,
+    /// Since when all its checks have contradicted the pool's record.
+    pub(crate) contradicts_since: Option<Instant>,
+    /// True if it was a replica before it claimed to lead.
+    pub(crate) was_promoted: bool,
+    /// What its last failed check has shown.
+    pub(crate) failure: Failure,
     /// Node ID of the server in its cluster.
     pub(crate) node_id: Option<String>,
     /// The later of two times: the end of the last check that had a result, and the last time that
@@ -109,6 +120,11 @@ impl Member {
             slow_start: SlowStart::default(),
             watch: None,
             claim: Claim::Unknown,
+            identity: Identity::default(),
+            exclusion: None,
+            contradicts_since: None,
+            was_promoted: false,
+            failure: Failure::Gone,
             node_id: None,
             last_checked: now,
             failed_checks: 0,
@@ -175,6 +191,23 @@ impl Member {
         self.last_check.is_none()
     }
 
+    /// Returns true if its last check has passed.
+    pub(crate) fn has_passed(&self) -> bool {
+        self.last_check
+            .as_ref()
+            .is_some_and(|(report, _)| report.outcome.passed())
+    }
+
+    /// Returns what its checks show, if they alone make it DOWN.
+    pub(crate) fn sole_failure(&self) -> Option<Failure> {
+        let is_wanted = self.admin() == AdminState::Ready
+            && self.agent_check.operating == OperationalState::Up
+            && self.exclusion.is_none_or(|exclusion| {
+                matches!(exclusion, Exclusion::Unverified | Exclusion::Minority)
+            });
+        (matches!(self.phase, Phase::Down { .. }) && is_wanted).then_some(self.failure)
+    }
+
     /// Returns true if a check repeats the previous result and changes nothing else: the server is
     /// UP, and no watch message has arrived since the check began.
     pub(crate) fn is_unchanged_by(&self, report: &CheckReport) -> bool {
@@ -188,6 +221,8 @@ impl Member {
         };
         report.repeats(last_report.outcome, self.last_role.as_ref())
             && self.phase == Phase::UP
+            && report.identity == last_report.identity
+            && self.contradicts_since.is_none()
             && self.failing_tests.is_empty()
             && !self.circuit.is_tripped()
             && self
@@ -199,11 +234,23 @@ impl Member {
     /// Returns what the leader decision needs to know about the server.
     pub(crate) fn candidate(&self) -> Candidate {
         let reported = self.last_role.as_ref().map(RoleReport::claim);
+        let claim = if self.exclusion.is_some() {
+            Claim::Unknown
+        } else {
+            self.claim
+        };
+        let has_denied = self
+            .last_role
+            .as_ref()
+            .is_some_and(|role| role.role != Role::Leader);
         Candidate {
             address: self.server.address,
-            claim: self.claim,
+            claim,
+            may_serve: self.exclusion.is_none()
+                && (!matches!(self.phase, Phase::Down { .. })
+                    || self.failure != Failure::Gone && !has_denied),
             is_up: self.phase.is_up(),
-            claims_without_term: matches!(self.claim, Claim::Leader { .. })
+            claims_without_term: matches!(claim, Claim::Leader { .. })
                 && reported == Some(Claim::Leader { term: None }),
         }
     }
@@ -218,13 +265,15 @@ impl Member {
 
     /// Returns what the server may be used for.
     pub fn usability(&self) -> Usability {
+        let in_cluster = self.exclusion.map_or(Usability::Up, Exclusion::usability);
         match (self.phase, &self.agent_check.operating, self.admin()) {
+            _ if in_cluster == Usability::Down => Usability::Down,
             (Phase::Down { .. }, ..) | (_, OperationalState::Down(_), _) => Usability::Down,
             (_, _, AdminState::Maint) => Usability::Maint,
             (_, _, AdminState::Drain) => Usability::Draining,
             (Phase::Unchecked, ..) => Usability::Unchecked,
             (Phase::Up { .. }, ..) if self.agent_check.share.is_zero() => Usability::NoWeight,
-            (Phase::Up { .. }, ..) => Usability::Up,
+            (Phase::Up { .. }, ..) => in_cluster,
         }
     }
 

@@ -24,11 +24,18 @@ impl Pool {
         let previous_leader = previous_leader.map(|(member, term)| (member.server.clone(), term));
         let members = self.keep_members(now, pool);
         let mut actions = Vec::new();
+        let role_check_changed =
+            is_role_check_changed(self.settings.role.as_ref(), pool.role.as_ref())
+                || self.settings.identity != pool.identity;
+        if role_check_changed {
+            self.record.forget();
+        }
         if members.iter().all(Option::is_none) {
-            *self = Self::new(pool, now);
+            *self = Self {
+                record: std::mem::take(&mut self.record),
+                ..Self::new(pool, now)
+            };
         } else {
-            let role_check_changed =
-                is_role_check_changed(self.settings.role.as_ref(), pool.role.as_ref());
             self.leader_state.leader = previous_leader.as_ref().and_then(|(leader, term)| {
                 let is_leader = |member: &Member| is_same_server(leader, &member.server);
                 let mut kept = members.iter();
@@ -50,6 +57,8 @@ impl Pool {
                 self.reset_roles();
             }
         }
+        self.align_record(pool);
+        self.discovery.resume();
         if let (Some((leader, _)), None) = (previous_leader, self.leader_state.leader) {
             self.leader_state.leaderless_since = Some(now);
             actions.push(Action::Notice(Notice::Leader {
@@ -119,6 +128,7 @@ impl Pool {
             member.last_role = None;
             member.lag = None;
             member.node_id = None;
+            member.exclusion = None;
             member.last_watch_message = None;
             member.watch = None;
             member.claim = match member.claim {
@@ -134,12 +144,10 @@ impl Pool {
     }
 }
 
-/// Returns true if both are the same server, so its state can be kept. Servers that come from one
-/// host name may have different names and still be the same, because the number in such a name
-/// (`db.2`) can change.
+/// Returns true if both are the same server, so its state can be kept. The name does not
+/// matter: a discovered server gets another one when it is added to the file.
 fn is_same_server(a: &Server, b: &Server) -> bool {
-    let has_same_name = a.name == b.name || a.host.is_some() && a.host == b.host;
-    has_same_name && a.address == b.address && a.check_address == b.check_address
+    a.address == b.address && a.check_address == b.check_address
 }
 
 /// Returns true if the servers' answers have another meaning with the new role check. `max_lag`,

@@ -15,7 +15,7 @@ use crate::action::Action;
 use crate::event::{CheckReport, ClientFailure, Outcome, Role, RoleReport, WatchReport};
 use crate::leader::claim::Claim;
 use crate::pool::member::Member;
-use crate::pool::suspicion::{Suspicion, WATCHED_LEADER_GRACE};
+use crate::pool::suspicion::{Failure, Suspicion, WATCHED_LEADER_GRACE};
 use crate::server::agent_check::AgentReport;
 use crate::server::health::Phase;
 use crate::server::slow_start::SlowStart;
@@ -31,12 +31,16 @@ impl Pool {
         mut report: CheckReport,
     ) -> Option<CheckReport> {
         let index = self.index_of(name)?;
+        self.correct_role(index, &mut report);
         self.add_sentinel_term(index, &mut report);
         self.add_lag(index, &mut report);
-        let member = &mut self.members[index];
-        if !member.is_unchanged_by(&report) {
+        if !self.members[index].is_unchanged_by(&report)
+            || self.contradicts_record(index, &report)
+            || self.can_release_witnesses(index)
+        {
             return Some(report);
         }
+        let member = &mut self.members[index];
         member.last_checked = now;
         member.check_requested = false;
         member.last_check = Some((report, now));
@@ -58,6 +62,7 @@ impl Pool {
         let Some(index) = self.index_of(name) else {
             return Vec::new();
         };
+        self.correct_role(index, &mut report);
         self.add_sentinel_term(index, &mut report);
         self.add_lag(index, &mut report);
         let passed = report.outcome.passed();
@@ -78,10 +83,13 @@ impl Pool {
             member.suspicion = Suspicion::default();
         } else if evidence.is_some() {
             member.failed_checks += 1;
+            member.failure = Failure::of(&report);
             let first = || (report.clone(), now);
             member.first_failed_check.get_or_insert_with(first);
         }
 
+        self.record_word(index, &report);
+        self.correct_record(index, &report);
         let servers_to_check = self.record_checked_role(index, &report);
         let counts = passed || evidence.is_some() && self.record_failure(index, &report);
         let thresholds = self.thresholds(&self.members[index].server);
@@ -109,7 +117,12 @@ impl Pool {
             self.set_phase(now, index, Phase::DOWN, &mut actions);
         }
         self.report_missing_checks(missing, &mut actions);
+        self.readmit(index);
         self.update_leader(now, Some(index), &mut actions);
+        if self.can_release_witnesses(index) {
+            self.release_witnesses(index);
+            self.update_leader(now, None, &mut actions);
+        }
         for server in servers_to_check {
             if !self.leader_state.is_leader(server) {
                 self.request_check(server, &mut actions);
@@ -212,7 +225,9 @@ impl Pool {
         };
         match report {
             WatchReport::Role(role) => self.record_watched_role(now, index, role),
-            WatchReport::SentinelLeader(leader) => self.record_sentinel_leader(now, index, leader),
+            WatchReport::SentinelLeader(sentinel, leader) => {
+                self.record_sentinel_leader(now, index, (sentinel, leader))
+            }
             WatchReport::NoSentinel => {
                 let mut actions = Vec::new();
                 self.members[index].watch = Some(Ok(()));
@@ -229,6 +244,11 @@ impl Pool {
         member.watch = Some(Ok(()));
         member.last_watch_message = Some(now);
         if role.claim() == member.claim {
+            return actions;
+        }
+        // A message has no identity, and the host of a server that was DOWN may have another use.
+        if self.record.cluster.is_some() && !member.phase.is_up() {
+            self.request_check(index, &mut actions);
             return actions;
         }
         let claim = member.claim.withdraw_if_contradicted(role.claim());
@@ -288,8 +308,7 @@ impl Pool {
         failure: ClientFailure,
     ) -> Vec<Action> {
         let mut actions = Vec::new();
-        let mut members = self.members.iter();
-        let Some(index) = members.position(|member| member.server.address == address) else {
+        let Some(index) = self.index_at(address) else {
             return actions;
         };
         match (self.settings.observe, failure) {
@@ -345,7 +364,7 @@ impl Pool {
         let is_leader = self.leader_state.is_leader(index);
         let is_unconfirmed = matches!(reported, Claim::Leader { .. }) && reported != claim;
         if !(is_leader && is_unconfirmed) {
-            self.leader_state.terms.observe(reported);
+            self.record_term(index, reported);
         }
     }
 

@@ -17,6 +17,31 @@ pub const FULL_BACKLOG_GRACE: Duration = Duration::from_secs(60);
 /// each such moment, and `fall` checks would follow within a few `fast_interval`s.
 pub const WATCHED_LEADER_GRACE: Duration = Duration::from_secs(1);
 
+/// What a failed check shows about the open connections of its server.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Failure {
+    /// The process has ended, or its host cannot be reached.
+    Gone,
+    /// It accepts connections, and does not answer.
+    Hangs,
+    /// It runs, so they may work. For example, it lags, is a donor, or is full.
+    Unfit,
+}
+
+impl Failure {
+    pub fn of(report: &CheckReport) -> Self {
+        match report.outcome {
+            Outcome::AnswerTimeout | Outcome::TlsTimeout => Self::Hangs,
+            _ if report.service == Some(Outcome::Connected) => Self::Unfit,
+            Outcome::Refused
+            | Outcome::ConnectFailed
+            | Outcome::ConnectTimeout
+            | Outcome::ServicePortTimeout => Self::Gone,
+            _ => Self::Unfit,
+        }
+    }
+}
+
 /// What the failed checks since the last passed one have shown.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Suspicion {

@@ -43,6 +43,7 @@ pub fn pool() -> Pool {
             ..Check::with_defaults(CheckKind::http_get(None))
         },
         role: Some(RoleCheck::from_paths("/primary", "/replica")),
+        identity: None,
         slow_start: None,
         send_proxy: None,
         dns_interval: Pool::DNS_INTERVAL,
@@ -64,6 +65,9 @@ pub fn discover_config() -> Discover {
         }),
         interval: Discover::INTERVAL,
         list: vec![Discover::LIST.into()],
+        members: lb_config::ListedMembers::All,
+        regex: None,
+        port: None,
         name: Some(template("n{/id}")),
         address: template("{/api}"),
         check_address: Some(template("{/health}")),
@@ -98,7 +102,7 @@ pub fn service(name: &str, port: u16, route: Route) -> Service {
         } else {
             ConnectionAction::Keep
         },
-        on_down: ConnectionAction::Reset,
+        on_down: Some(ConnectionAction::Reset),
         drain_timeout: Service::DRAIN_TIMEOUT,
         idle_timeout: Service::IDLE_TIMEOUT,
         accept_proxy: Vec::new(),
@@ -223,6 +227,7 @@ pub fn checked(now: Instant, number: u8, response: Response) -> Event {
             outcome,
             detail: String::new(),
             role,
+            identity: crate::Identity::default(),
             http_status: None,
             began: now - CHECK_DURATION,
             took: CHECK_DURATION,

@@ -8,4 +8,5 @@ pub mod log;
 pub mod memory;
 pub mod open_files;
 pub mod panics;
+mod state_directory;
 pub mod state_files;

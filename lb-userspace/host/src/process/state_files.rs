@@ -1,4 +1,7 @@
 //! Files with state for the next agent. They are replaced atomically.
+//!
+//! The run directory has all of them, where earlier releases expect them. The state directory has
+//! copies of those that must survive a reboot.
 
 use std::collections::BTreeMap;
 use std::fs::{self, File};
@@ -17,14 +20,24 @@ use tokio::time::sleep;
 use tracing::{error, warn};
 
 use crate::process::host_events::HostEvents;
+use crate::process::state_directory::StateDirectory;
 
 /// Time between two searches for removed files.
 const RESTORE_INTERVAL: Duration = Duration::from_secs(1);
+
+/// How long new servers wait for their file, if the run directory may be on a disk. The next agent
+/// needs the file to know the servers in the kernel's tables.
+const DISCOVERY_WAIT: Duration = Duration::from_millis(20);
+/// How long the end of the agent waits for the disk.
+const STOP_WAIT: Duration = Duration::from_secs(3);
 
 /// The state files in a run directory. Clones share them.
 #[derive(Clone, Debug, Default)]
 pub struct StateFiles {
     run_dir: PathBuf,
+    state_dir: Option<Arc<StateDirectory>>,
+    /// The files that could not be loaded.
+    damaged: Arc<Mutex<Vec<PathBuf>>>,
     /// Each file has its own lock, so that the main loop does not wait for the history.
     files: Arc<Mutex<BTreeMap<StateFile, Arc<Mutex<Tracked>>>>>,
 }
@@ -42,7 +55,54 @@ impl StateFiles {
     pub fn new(run_dir: &Path) -> Self {
         Self {
             run_dir: run_dir.to_owned(),
-            files: Arc::default(),
+            ..Self::default()
+        }
+    }
+
+    /// Returns the files of an agent. Both directories may be the same.
+    pub fn with_state_dir(run_dir: &Path, state_dir: &Path) -> Self {
+        let is_same = fs::canonicalize(state_dir)
+            .is_ok_and(|path| fs::canonicalize(run_dir).is_ok_and(|other| other == path));
+        let state_dir = StateDirectory::new(if is_same { run_dir } else { state_dir }, write_file);
+        Self {
+            state_dir: Some(state_dir),
+            ..Self::new(run_dir)
+        }
+    }
+
+    /// Returns the directory with a copy of this file.
+    fn copy_dir(&self, file: StateFile) -> Option<&Arc<StateDirectory>> {
+        self.state_dir
+            .as_ref()
+            .filter(|directory| file.survives_reboot() && directory.path != self.run_dir)
+    }
+
+    /// Returns the directory whose thread writes this file into the run directory. Only the commands
+    /// of operators need the result.
+    fn background_dir(&self, file: StateFile) -> Option<&Arc<StateDirectory>> {
+        let is_learned = matches!(
+            file,
+            StateFile::Clusters | StateFile::Members | StateFile::Hosts
+        );
+        self.state_dir
+            .as_ref()
+            .filter(|directory| is_learned && directory.path == self.run_dir)
+    }
+
+    /// Returns why the state directory is not up to date.
+    pub fn problem(&self) -> Option<String> {
+        self.state_dir.as_ref()?.problem()
+    }
+
+    /// Returns the files that this agent has set aside, until an operator deletes them.
+    pub fn damaged(&self) -> Vec<PathBuf> {
+        self.damaged.lock().clone()
+    }
+
+    /// Waits a limited time for the state directory.
+    pub fn flush(&self) {
+        if let Some(directory) = &self.state_dir {
+            directory.wait(STOP_WAIT);
         }
     }
 
@@ -60,19 +120,33 @@ impl StateFiles {
     pub fn load<T>(
         &self,
         file: StateFile,
-        parse: impl FnOnce(&[u8]) -> serde_json::Result<T>,
+        mut parse: impl FnMut(&[u8]) -> serde_json::Result<T>,
     ) -> Option<T> {
-        let path = &self.path(file);
+        let copy_dir = self.copy_dir(file);
+        let own = self.read(&self.path(file), &mut parse);
+        // Release 0.2.0 has made no copy, and a killed agent may not have finished it.
+        if let Some((directory, (_, content))) = copy_dir.zip(own.as_ref()) {
+            directory.save(file, Some(content.clone()));
+        }
+        let exists = own.is_some();
+        let (value, content) =
+            own.or_else(|| self.read(&copy_dir?.path.join(file.name()), parse))?;
+        *self.tracked(file).lock() = Tracked {
+            content: Some(content),
+            exists,
+        };
+        Some(value)
+    }
+
+    fn read<T>(
+        &self,
+        path: &Path,
+        parse: impl FnOnce(&[u8]) -> serde_json::Result<T>,
+    ) -> Option<(T, Vec<u8>)> {
         let (shown, backup) = (path.display(), path.with_added_extension("bad"));
         let kept = backup.display();
-        let result = match fs::read(path).map(|bytes| (parse(&bytes), Some(bytes))) {
-            Ok((Ok(value), content)) => {
-                *self.tracked(file).lock() = Tracked {
-                    content,
-                    exists: true,
-                };
-                return Some(value);
-            }
+        let result = match fs::read(path).map(|bytes| (parse(&bytes), bytes)) {
+            Ok((Ok(value), content)) => return Some((value, content)),
             Err(error) if error.kind() == io::ErrorKind::NotFound => return None,
             Ok((Err(error), _)) => {
                 error!(path = %shown, %error, %kept, "the saved state is not valid, starting without it");
@@ -88,6 +162,7 @@ impl StateFiles {
         if let Err(error) = result {
             warn!(path = %shown, %error, "cannot keep a copy of the file");
         }
+        self.damaged.lock().push(backup);
         None
     }
 
@@ -105,6 +180,17 @@ impl StateFiles {
         let tracked = self.tracked(file);
         let mut tracked = tracked.lock();
         tracked.content = content.map(String::into_bytes);
+        if let Some(directory) = self.background_dir(file) {
+            directory.save(file, tracked.content.clone());
+            tracked.exists = tracked.content.is_some();
+            if file != StateFile::Clusters {
+                directory.wait(DISCOVERY_WAIT);
+            }
+            return Ok(());
+        }
+        if let Some(directory) = self.copy_dir(file) {
+            directory.save(file, tracked.content.clone());
+        }
         self.write(file, &mut tracked)
     }
 
@@ -127,21 +213,7 @@ impl StateFiles {
 
     fn write(&self, file: StateFile, tracked: &mut Tracked) -> io::Result<()> {
         let path = &self.path(file);
-        let result = match (&tracked.content, file) {
-            (None, _) => remove(path),
-            (Some(content), StateFile::LastValid)
-                if fs::read(path).is_ok_and(|old| old == *content) =>
-            {
-                Ok(())
-            }
-            // A configuration can contain passwords.
-            (Some(content), StateFile::LastValid) => replace(path, content, 0o600),
-            (Some(content), StateFile::Overrides | StateFile::Pauses | StateFile::Peers) => {
-                replace(path, content, 0o666)
-                    .or_else(|error| overwrite(path, content).map_err(|_| error))
-            }
-            (Some(content), _) => replace(path, content, 0o666),
-        };
+        let result = write_file(path, file, tracked.content.as_deref());
         tracked.exists = path.exists();
         result
     }
@@ -158,12 +230,22 @@ impl StateFiles {
     }
 
     fn restore_removed(&self, events: &HostEvents) {
+        let damaged = self
+            .damaged()
+            .into_iter()
+            .filter(|path| fs::symlink_metadata(path).is_ok())
+            .collect();
+        *self.damaged.lock() = damaged;
         let mut files = self.files.lock().clone();
         files.retain(|&file, _| !self.path(file).exists());
         for (file, tracked) in files {
             let mut tracked = tracked.lock();
             // The agent may have deleted or written the file before the lock was taken.
-            if !tracked.exists || tracked.content.is_none() || self.path(file).exists() {
+            let is_queued = self
+                .background_dir(file)
+                .is_some_and(|directory| !directory.wait(Duration::ZERO));
+            if is_queued || !tracked.exists || tracked.content.is_none() || self.path(file).exists()
+            {
                 continue;
             }
             let result = self.write(file, &mut tracked);
@@ -178,6 +260,24 @@ impl StateFiles {
                 Err(error) => error!(%run_dir, file, %error, "cannot restore a removed state file"),
             }
         }
+    }
+}
+
+fn write_file(path: &Path, file: StateFile, content: Option<&[u8]>) -> io::Result<()> {
+    match (content, file) {
+        (None, _) => remove(path),
+        (Some(content), StateFile::LastValid)
+            if fs::read(path).is_ok_and(|old| old == *content) =>
+        {
+            Ok(())
+        }
+        // A configuration can contain passwords.
+        (Some(content), StateFile::LastValid) => replace(path, content, 0o600),
+        (Some(content), StateFile::Overrides | StateFile::Pauses | StateFile::Peers) => {
+            replace(path, content, 0o666)
+                .or_else(|error| overwrite(path, content).map_err(|_| error))
+        }
+        (Some(content), _) => replace(path, content, 0o666),
     }
 }
 
@@ -223,6 +323,8 @@ fn overwrite(path: &Path, content: &[u8]) -> io::Result<()> {
 /// The file cannot be deleted.
 pub fn remove(path: &Path) -> io::Result<()> {
     match fs::remove_file(path) {
+        // A read-only file system also refuses to delete a file that it does not have.
+        Err(error) if error.kind() == io::ErrorKind::ReadOnlyFilesystem && !path.exists() => Ok(()),
         Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error),
         Ok(()) | Err(_) => Ok(()),
     }
@@ -240,6 +342,27 @@ mod tests {
         assert!(files.load_json::<Vec<u8>>(StateFile::Overrides).is_empty());
         assert!(!files.path(StateFile::Overrides).exists());
         assert!(directory.path().join("overrides.json.bad").exists());
+    }
+
+    #[test]
+    fn the_files_of_an_earlier_release_survive_the_next_reboot() {
+        let [run, state] = [(); 2].map(|()| tempfile::tempdir().unwrap());
+        let start = || StateFiles::with_state_dir(run.path(), state.path());
+        let files = start();
+        fs::write(files.path(StateFile::Members), "1").unwrap();
+        assert_eq!(files.load_json::<u8>(StateFile::Members), 1);
+        files.save_json(StateFile::Clusters, &2).unwrap();
+        files.save_json(StateFile::Overrides, &3).unwrap();
+        files.delete(&[StateFile::Overrides]);
+        assert!(files.state_dir.unwrap().wait(Duration::from_secs(60)));
+        fs::remove_dir_all(run.path()).unwrap();
+        let loaded = [
+            StateFile::Members,
+            StateFile::Clusters,
+            StateFile::Overrides,
+        ]
+        .map(|file| start().load_json::<u8>(file));
+        assert_eq!(loaded, [1, 2, 0]);
     }
 
     #[test]

@@ -59,7 +59,12 @@ pub(super) fn set_resets(
                       them finish, use `lb drain`";
         step.warn_minor(reason, notes);
     }
-    service.on_down = (!resets).then_some(ConnectionAction::Keep);
+    service.on_down = match (resets, service.route) {
+        (false, _) => Some(ConnectionAction::Keep),
+        (true, Route::Any) => None,
+        // With roles, the default spares the sessions of a server that still runs.
+        (true, _) => Some(ConnectionAction::Reset),
+    };
     // HAProxy does not count the servers of another section as backups.
     let has_backup = backend.servers.iter().any(|server| server.options.backup);
     let resets_backups = has_backup && backend.servers.iter().any(resets_backups);

@@ -35,6 +35,8 @@ pub(super) struct Cluster<'a> {
     /// The IP addresses of the servers, in any order. `None` if a name cannot be resolved.
     pub addresses: Vec<Option<IpAddr>>,
     pub reach: Reach,
+    /// True if the servers are from the list in the system's `discover`.
+    pub has_list: bool,
     /// True if the server rejects the checks with the given login.
     pub needs_login: bool,
     /// True if the server's certificate cannot be verified.
@@ -378,6 +380,7 @@ async fn describe<'a>(
         examined: server.address,
         servers: Vec::new(),
         addresses: Vec::new(),
+        has_list: false,
         reach: Reach::default(),
         needs_login: needs_login(&report) || system.init.needs_login && needs_ca,
         needs_ca,

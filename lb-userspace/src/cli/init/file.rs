@@ -5,7 +5,7 @@ use std::net::IpAddr;
 use std::path::Path;
 
 use lb_config::toml_text::format_value;
-use lb_config::{Endpoint, Login, ServerName, System};
+use lb_config::{Endpoint, Login, MemberSearch, ServerName, System};
 use toml::{Table, Value};
 
 use super::detect::Cluster;
@@ -125,6 +125,7 @@ pub(super) struct ConfigText {
     reach: Reach,
     has_hook: bool,
     peers: Option<PeerLayout>,
+    discover: Table,
 }
 
 impl ConfigText {
@@ -139,6 +140,7 @@ impl ConfigText {
             reach: cluster.reach,
             has_hook: cluster.reach == Reach::Ethernet,
             peers: None,
+            discover: Table::new(),
         }
     }
 
@@ -162,7 +164,20 @@ impl ConfigText {
             reach,
             has_hook: reach == Reach::Ethernet,
             peers: None,
+            discover: Table::new(),
         }
+    }
+
+    /// Makes the agent repeat the search for servers, because a URL has no file to which an operator
+    /// could add them.
+    pub fn keep_searching(&mut self) {
+        self.discover.extend(
+            self.system
+                .init
+                .members
+                .iter()
+                .flat_map(MemberSearch::to_discover),
+        );
     }
 
     /// Returns true if the configuration needs the kernel program.
@@ -250,7 +265,11 @@ impl fmt::Display for ConfigText {
         }
         writeln!(out, "[pool.db]\nsystem = \"{name}\"\nserver = {servers}")?;
         let check = check_keys(self.system, self.tls, &self.access);
-        for (key, table) in [("login", login_keys(&self.access)), ("check", check)] {
+        for (key, table) in [
+            ("login", login_keys(&self.access)),
+            ("check", check),
+            ("discover", self.discover.clone()),
+        ] {
             if !table.is_empty() {
                 writeln!(out, "{key} = {}", format_value(&table.into()))?;
             }
@@ -330,6 +349,7 @@ mod tests {
                 is_ipv6: true,
                 reach: Reach::Ethernet,
                 has_hook: true,
+                discover: Table::new(),
                 peers: Some(PeerLayout {
                     vip: "fd00::100".parse().unwrap(),
                     balancers: balancers.to_vec(),

@@ -3,10 +3,9 @@
 use std::net::{IpAddr, SocketAddr};
 
 use futures_util::future::join_all;
-use lb_config::{Endpoint, MEMBERS_MAX, MemberSearch, Regex};
+use lb_config::{Endpoint, ListEntry, MemberSearch};
 use lb_engine::{CheckReport, Outcome, Role};
 use lb_host::network::resolver::SystemResolver;
-use toml::{Table, toml};
 
 use super::detect::{Approach, Cluster, Resolved, needs_login};
 use super::file::ServerLine;
@@ -39,6 +38,7 @@ pub(super) async fn find(
             .findings
             .push(format!("Its members cannot be listed: {why}.")),
     }
+    cluster.has_list = !search.servers.is_empty();
     if search.servers.is_empty() {
         let others = given
             .iter()
@@ -115,31 +115,48 @@ async fn complete_list(
     server: &Resolved,
     is_port_given: bool,
 ) -> Result<Vec<ServerLine>, String> {
+    let entries = entries(approach, server).await?;
+    // Consul lists its Raft ports, and Patroni lists PostgreSQL although clients use PgBouncer.
+    let port = server.address.port();
+    let has_client_ports = entries.iter().any(|entry| {
+        entry.address.port() == Some(port) || entry.check_address.is_some() && !is_port_given
+    });
+    let lines = entries.into_iter().map(|entry| {
+        Ok(ServerLine {
+            name: entry.name,
+            check_port: entry.check_address.and_then(|address| address.port()),
+            address: match has_client_ports {
+                true => entry.address,
+                false => Endpoint::parse(&entry.address.host(), Some(port))?,
+            },
+        })
+    });
+    lines.collect()
+}
+
+/// Returns the usable entries in the list of `discover`.
+async fn entries(approach: &Approach, server: &Resolved) -> Result<Vec<ListEntry>, String> {
     let Some(discover) = approach.pool(server)?.discover else {
         return Ok(Vec::new());
     };
     let answer = approach.inspector(server)?.member_list().await?;
-    let (endpoints, names) = (discover.endpoints(&answer)?, discover.names(&answer)?);
-    // Consul lists its Raft ports, and Patroni lists PostgreSQL although clients use PgBouncer.
-    let port = server.address.port();
-    let has_client_ports = endpoints
-        .iter()
-        .any(|(address, _)| address.port() == Some(port))
-        || discover.check_address.is_some() && !is_port_given;
-    let lines = endpoints
-        .into_iter()
-        .enumerate()
-        .map(|(index, (address, check_address))| {
-            Ok(ServerLine {
-                name: names.get(index).cloned(),
-                check_port: check_address.and_then(|address| address.port()),
-                address: match has_client_ports {
-                    true => address,
-                    false => Endpoint::parse(&address.host(), Some(port))?,
-                },
-            })
-        });
-    lines.collect()
+    let entries = discover.parse_entries(&answer, server.address.port())?;
+    match entries.iter().any(Result::is_ok) {
+        true => Ok(entries.into_iter().flatten().collect()),
+        false => entries.into_iter().collect(),
+    }
+}
+
+/// Returns true if two checks have reached the same server. Vault has no ID for a server, but only
+/// one active node.
+fn is_same_server(a: &CheckReport, b: &CheckReport) -> bool {
+    let leads = a
+        .role
+        .as_ref()
+        .is_some_and(|role| role.role == Role::Leader);
+    a.identity == b.identity
+        && (a.identity.server.is_some()
+            || leads && a.identity.cluster.is_some() && a.role == b.role)
 }
 
 struct Search<'a> {
@@ -172,7 +189,35 @@ impl Search<'_> {
     async fn add_neighbours(&mut self, request: &MemberSearch, first: &Resolved) {
         let named = self.named_by(request, first).await;
         let mut neighbours = Vec::new();
+        let approach = self.approach;
+        let known = self
+            .servers
+            .iter()
+            .cloned()
+            .map(|(line, address)| async move {
+                let server = Resolved {
+                    line,
+                    address: address?,
+                };
+                Some((approach.inspector(&server).ok()?.check().await, server))
+            });
+        let known = join_all(known).await;
         for member in self.check_all(named).await {
+            let is_same = |(report, _): &&(_, _)| {
+                member
+                    .report
+                    .as_ref()
+                    .is_some_and(|own| is_same_server(own, report))
+            };
+            if let Some((_, server)) = known.iter().flatten().find(is_same)
+                && member.address != Some(server.address)
+            {
+                self.findings.push(format!(
+                    "{} is left out: it is a second address of {}.",
+                    member.line.address, server.line.address
+                ));
+                continue;
+            }
             if let Some(address) = member.address.filter(|_| member.has_answered)
                 && self.add(member.line.clone(), Some(address))
             {
@@ -237,13 +282,14 @@ impl Search<'_> {
                 .as_ref()
                 .map(|name| format!("{name} at "))
                 .unwrap_or_default();
-            let result = report.map_or_else(|why| why, |report| summarize(&report));
+            let result = report.as_ref().map_or_else(String::clone, summarize);
             let finding = format!("  {name}{}: {result}", line.address);
             (
                 Checked {
                     line,
                     address,
                     has_answered,
+                    report: report.ok(),
                 },
                 finding,
             )
@@ -257,30 +303,14 @@ impl Search<'_> {
     /// have the privileges for this request.
     async fn named_by(&self, request: &MemberSearch, server: &Resolved) -> Vec<ServerLine> {
         let mut approach = self.approach.clone();
-        let mut discover = toml! { address = "{}" list = "" };
-        discover.extend(
-            request
-                .query
-                .clone()
-                .map(|query| ("query".to_owned(), query)),
-        );
-        discover.extend(
-            request
-                .path
-                .clone()
-                .map(|path| ("path".to_owned(), path.into())),
-        );
-        if let (Some(port), Some(path)) = (request.port, request.path.clone()) {
-            let port = i64::from(port);
-            approach.keys =
-                toml! { system = false check = { type = "http", port = port, path = path } };
-        }
         approach
             .keys
-            .insert("discover".to_owned(), Table::into(discover));
-        let answer = async { approach.inspector(server)?.member_list().await }.await;
-        let text = answer.map(|answer| answer.to_string()).unwrap_or_default();
-        parse_names(&request.regex, &text, server.address.port())
+            .insert("discover".to_owned(), request.to_discover().into());
+        let entries = entries(&approach, server).await.unwrap_or_default();
+        entries
+            .into_iter()
+            .map(|entry| ServerLine::at(entry.address))
+            .collect()
     }
 }
 
@@ -289,32 +319,5 @@ struct Checked {
     line: ServerLine,
     address: Option<SocketAddr>,
     has_answered: bool,
-}
-
-/// Returns the different servers that `regex` finds in `text`. `port` is for those without a port.
-fn parse_names(regex: &str, text: &str, port: u16) -> Vec<ServerLine> {
-    let Ok(regex) = Regex::new(regex) else {
-        return Vec::new();
-    };
-    let mut lines = Vec::new();
-    for groups in regex.captures_iter(text.as_bytes()) {
-        let mut groups = groups
-            .iter()
-            .skip(1)
-            .flatten()
-            .map(|group| String::from_utf8_lossy(group.as_bytes()));
-        let host = groups.next().unwrap_or_default();
-        let port = groups
-            .next()
-            .and_then(|port| port.parse().ok())
-            .unwrap_or(port);
-        let line = Endpoint::parse(&host, Some(port)).map(ServerLine::at);
-        if let Some(line) = line
-            .ok()
-            .filter(|line| !lines.contains(line) && lines.len() < MEMBERS_MAX)
-        {
-            lines.push(line);
-        }
-    }
-    lines
+    report: Option<CheckReport>,
 }

@@ -146,7 +146,8 @@ pub(super) fn configuration_for(
             for problem in problems {
                 warn!("{}", problem.trim_start_matches("lb: ").trim());
             }
-            let text = runtime.block_on(ConfigText::unexamined(system, &target));
+            let mut text = runtime.block_on(ConfigText::unexamined(system, &target));
+            text.keep_searching();
             return Ok(with_possible_hook(text));
         }
     };
@@ -173,7 +174,11 @@ pub(super) fn configuration_for(
             "the checks fail until the servers' certificates can be verified; add --ca-file FILE"
         );
     }
-    Ok(with_possible_hook(ConfigText::of(&cluster)))
+    let mut text = ConfigText::of(&cluster);
+    if !cluster.has_list {
+        text.keep_searching();
+    }
+    Ok(with_possible_hook(text))
 }
 
 /// Returns the text, with `hook = "none"` if this process cannot load the kernel program. Logs why

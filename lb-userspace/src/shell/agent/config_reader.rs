@@ -84,6 +84,7 @@ mod tests {
         RunOptions {
             bpffs: "bpf".into(),
             run_dir: "run".into(),
+            state_dir: "run".into(),
             source: crate::shell::agent::options::ConfigSource::File(file.to_owned()),
             watch_config: false,
             container: None,

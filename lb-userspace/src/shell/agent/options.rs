@@ -79,6 +79,8 @@ pub struct RunOptions {
     pub bpffs: PathBuf,
     /// Directory of the admin socket and of saved state.
     pub run_dir: PathBuf,
+    /// Directory of the state that survives a reboot. It may be `run_dir`.
+    pub state_dir: PathBuf,
     /// The configuration.
     pub source: ConfigSource,
     /// If true, a change of the configuration file causes a reload.

@@ -4,7 +4,7 @@ use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Instant;
 
-use lb_api::{AgentEvent, Concern, EventKind, FlowStatus, ResetResponse};
+use lb_api::{AgentEvent, Concern, EventKind, FlowStatus, ResetResponse, Urgency};
 use lb_config::LoadError;
 use lb_engine::balancer::Request;
 use lb_host::process::clock::current_time;
@@ -107,6 +107,10 @@ impl MainLoop {
                     drop(answer.send(reset.map(|connections| ResetResponse { connections })));
                 });
             }
+            Query::Forget(request, reply) => {
+                self.request(Request::Forget(request), Waiter::Forget(reply))
+                    .await?
+            }
             Query::Accept(request, reply) => {
                 self.request(Request::Accept(request), Waiter::Accept(reply))
                     .await?
@@ -148,6 +152,29 @@ impl MainLoop {
         concerns
     }
 
+    /// Returns the messages about the stored state. They must not move the VIP.
+    fn state_concerns(&self) -> impl Iterator<Item = Concern> {
+        let unsaved = self.files.problem().map(|problem| {
+            let fix = "After a reboot, lb would lack its newest terms, members and overrides. Free space there, or set a writable --state-dir.";
+            (format!("The state cannot be saved in {problem}."), fix)
+        });
+        let damaged = self.files.damaged().into_iter().map(|path| {
+            let fix = "Check `lb state` and the overrides, then delete this file.";
+            (
+                format!("A damaged state file was set aside as {}.", path.display()),
+                fix,
+            )
+        });
+        unsaved
+            .into_iter()
+            .chain(damaged)
+            .map(|(what, fix)| Concern {
+                urgency: Urgency::Soon,
+                what,
+                mend: fix.to_owned(),
+            })
+    }
+
     /// Returns a copy of the agent's state, which other threads can read.
     fn agent_view(&self) -> AgentView {
         let (standing, peers) = self.engine.peer_status(Instant::now()).unzip();
@@ -159,7 +186,11 @@ impl MainLoop {
             reload_error: self.reload_error.clone(),
             uses_last_valid_file: self.uses_last_valid_file,
             pod_problems: self.engine.pod_problems().clone(),
-            host_concerns: self.host_concerns(),
+            host_concerns: self
+                .host_concerns()
+                .into_iter()
+                .chain(self.state_concerns())
+                .collect(),
             loop_delay: self.loop_delay,
             peers: peers.unwrap_or_default(),
             standing,

@@ -4,7 +4,7 @@
 use std::collections::BTreeMap;
 use std::fmt::Display;
 
-use lb_api::{AcceptResponse, ChangeResponse, PauseResponse};
+use lb_api::{AcceptResponse, ChangeResponse, ForgetRequest, PauseResponse};
 use lb_engine::balancer::{RequestError, Response, StateFile};
 use lb_engine::coordination::RequestId;
 
@@ -21,6 +21,7 @@ pub(super) enum Waiter {
     Change(Reply<ChangeResponse>),
     Pause(Reply<PauseResponse>),
     Accept(Reply<AcceptResponse>),
+    Forget(Reply<ForgetRequest>),
 }
 
 impl Waiter {
@@ -34,6 +35,7 @@ impl Waiter {
             (Self::Change(reply), Response::Change(response)) => drop(reply.send(Ok(response))),
             (Self::Pause(reply), Response::Pause(response)) => drop(reply.send(Ok(response))),
             (Self::Accept(reply), Response::Accept(response)) => drop(reply.send(Ok(response))),
+            (Self::Forget(reply), Response::Forget(response)) => drop(reply.send(Ok(response))),
             (_, response) => unreachable!("{response:?} answers another kind of request"),
         }
     }
@@ -47,6 +49,7 @@ impl Waiter {
             }
             Self::Change(reply) => drop(reply.send(Err(error))),
             Self::Pause(reply) => drop(reply.send(Err(error))),
+            Self::Forget(reply) => drop(reply.send(Err(error))),
             Self::Accept(reply) => drop(reply.send(Err(error))),
         }
     }

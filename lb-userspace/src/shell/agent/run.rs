@@ -109,6 +109,7 @@ pub async fn run(options: RunOptions) -> Result<(), RunError> {
             });
             main_loop.history.close().await;
             main_loop.paths.stop(OnStop::Leave).await;
+            main_loop.files.flush();
             return Err(cause);
         }
     }
@@ -314,5 +315,6 @@ impl MainLoop {
             }
         }
         self.paths.stop(on_stop).await;
+        self.files.flush();
     }
 }

@@ -109,7 +109,10 @@ async fn attach(file: Config, options: &RunOptions) -> Result<Attached, RunError
     for (_, fault) in credentials::check_files(&file) {
         error!("servers cannot be checked because of a missing or invalid file: {fault}");
     }
-    let (mut startup, files) = (Startup::new(file), StateFiles::new(&options.run_dir));
+    let (mut startup, files) = (
+        Startup::new(file),
+        StateFiles::with_state_dir(&options.run_dir, &options.state_dir),
+    );
     for file in StateFile::OF_ENGINE {
         // While the agent was stopped, Docker may have given the addresses to other containers.
         if file != StateFile::Hosts || !options.resolver.uses_docker().await {

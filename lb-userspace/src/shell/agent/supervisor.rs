@@ -161,6 +161,7 @@ mod tests {
                     term: Some(1),
                     ..RoleReport::default()
                 }),
+                identity: lb_engine::Identity::default(),
                 http_status: None,
                 began: now,
                 took: Duration::ZERO,

@@ -276,7 +276,9 @@ fn notice_event(notice: &Notice) -> AgentEvent {
             ProblemSource::MemberList(pool) => (EventKind::Members, Some(pool), None, None),
             ProblemSource::HostName(_) => (EventKind::Members, None, None, None),
         },
-        Notice::Members { pool, .. } => (EventKind::Members, Some(pool), None, None),
+        Notice::Members { pool, .. } | Notice::Cluster { pool, .. } => {
+            (EventKind::Members, Some(pool), None, None)
+        }
         Notice::HostAddresses { .. } => (EventKind::Members, None, None, None),
         Notice::Service { service, .. } | Notice::WaitEnded { service, .. } => {
             (EventKind::Service, None, None, Some(service))

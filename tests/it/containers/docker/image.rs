@@ -13,7 +13,7 @@ use super::{CLIENT_TIMEOUT, MANUAL, documented, start_docker};
 const ON_HOST_NETWORK: &str = r"docker run -d --name lb --network host \
     --cap-drop ALL --cap-add NET_ADMIN --cap-add NET_RAW --cap-add SYS_ADMIN \
     -v /sys/fs/bpf:/sys/fs/bpf -v /etc/lb:/etc/lb:ro -v /run/lb:/run/lb \
-    lb:0.2.0";
+    -v lb-state:/var/lib/lb lb:0.2.0";
 
 /// Starts a server on the lab's other host, and writes a configuration for it. The checks use
 /// another port, so each connection that the server gets comes from a client.

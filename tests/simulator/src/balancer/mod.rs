@@ -1,4 +1,4 @@
-//! The host of a balancer: the real engine, and a simulated shell, kernel, clock and run directory.
+//! The host of a balancer: the real engine, and a simulated shell, kernel, clock and disk.
 
 mod probes;
 
@@ -67,7 +67,9 @@ pub struct BalancerHost {
     agent: Option<Agent>,
     /// `None` without a data path.
     tables: Option<KernelTables>,
-    run_directory: BTreeMap<StateFile, String>,
+    files: BTreeMap<StateFile, String>,
+    /// The files that the agent writes as soon as the disk has space.
+    unsaved: BTreeMap<StateFile, String>,
     /// When the agent starts or continues.
     pub resumes_at: Time,
     /// The host is off until then.
@@ -92,7 +94,8 @@ impl BalancerHost {
             index,
             agent: None,
             tables: None,
-            run_directory: BTreeMap::new(),
+            files: BTreeMap::new(),
+            unsaved: BTreeMap::new(),
             resumes_at: Time::ZERO,
             booted: Time::ZERO,
             clock_error_ms: 0,
@@ -139,13 +142,13 @@ impl BalancerHost {
         self.kill(until);
         (self.tables, self.view.targets) = (None, None);
         let deleted = StateFile::deleted_by_detach(false);
-        self.run_directory.retain(|file, _| !deleted.contains(file));
+        self.files.retain(|file, _| !deleted.contains(file));
     }
 
     pub fn reboot(&mut self, until: Time) {
         self.booted = until;
         self.stop(until);
-        self.run_directory.clear();
+        self.files.retain(|file, _| file.survives_reboot());
     }
 
     /// Starts or continues the agent when it is time, and gives it the current `file`.
@@ -175,8 +178,9 @@ impl BalancerHost {
             .filter(|&peer| peer != address(self.index))
             .map(PeerStatus::new)
             .collect();
+        self.view.has_lost_state = !std::mem::take(&mut self.unsaved).is_empty();
         let mut startup = Startup::new(file);
-        for (&file, content) in &self.run_directory {
+        for (&file, content) in &self.files {
             startup
                 .load(file, content.as_bytes())
                 .expect("an agent reads its own files");
@@ -216,6 +220,9 @@ impl BalancerHost {
                 .engine
                 .set_own_addresses(self.addresses(), self.clock());
             self.execute(&mut agent, servers);
+        }
+        if !self.has_full_disk {
+            self.files.append(&mut self.unsaved);
         }
         agent.engine.coordinate(round, self.clock());
         self.execute(&mut agent, servers);
@@ -270,12 +277,16 @@ impl BalancerHost {
                 BalancerAction::Agent(action) => {
                     self.execute_for_agent(action, &mut agent.probes, servers)
                 }
-                BalancerAction::Save(file, None) => drop(self.run_directory.remove(&file)),
+                BalancerAction::Save(file, None) => drop(self.files.remove(&file)),
                 BalancerAction::Save(file, Some(content)) => {
-                    let room = self.run_directory.get(&file).map_or(0, String::len);
+                    let room = self.files.get(&file).map_or(0, String::len);
+                    self.unsaved.remove(&file);
                     match self.has_full_disk && content.len() > room {
+                        true if matches!(file, StateFile::Clusters | StateFile::Members) => {
+                            drop(self.unsaved.insert(file, content))
+                        }
                         true => agent.engine.handle_unsaved(file, "no space".to_owned()),
-                        false => drop(self.run_directory.insert(file, content)),
+                        false => drop(self.files.insert(file, content)),
                     }
                 }
                 BalancerAction::Configure => self.configure(agent),

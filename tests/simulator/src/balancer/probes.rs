@@ -7,8 +7,8 @@ use std::time::{Duration, Instant};
 use fastrand::Rng;
 use lb_checks::probe::interpret::Interpreter;
 use lb_checks::probe::schedule::{Intervals, Schedule};
-use lb_config::{Member, Pool, Server, ServerName};
-use lb_engine::{CheckReport, Event, Outcome, WatchReport};
+use lb_config::{Pool, Server, ServerName};
+use lb_engine::{CheckReport, Event, Identity, Outcome, WatchReport};
 
 use crate::checker::Evidence;
 use crate::servers::{Host, Power, Servers, System, Word, host_at};
@@ -29,6 +29,12 @@ impl Network<'_> {
             _ if self.blocked.contains(&host) => Err(Outcome::ConnectTimeout),
             Power::Off => Err(Outcome::ConnectTimeout),
             Power::Stopped => Err(Outcome::Refused),
+            // Otherwise, a restart without `read_only` would look like a promotion.
+            Power::Running
+                if self.servers.system == System::Mysql && now < node.started + seconds(1) =>
+            {
+                Err(Outcome::Refused)
+            }
             Power::Running => Ok(now.max(node.busy_until)),
         }
     }
@@ -37,7 +43,7 @@ impl Network<'_> {
 /// An event on its way to the engine, and what it really shows.
 pub type Message = (Event, Option<Evidence>);
 
-type MemberList = Result<Vec<Member>, String>;
+type MemberList = Result<lb_config::MemberList, String>;
 
 struct Probe {
     server: Server,
@@ -51,6 +57,8 @@ struct Probe {
     last_list: Option<(Vec<Host>, MemberList)>,
     /// The last word on the current connection of the watch.
     pushed: Option<Word>,
+    /// The host of the Sentinel that has sent it.
+    sentinel: Host,
     /// When the watch last had a message or failed.
     last_push: Time,
     /// The messages of a watch stay in order.
@@ -105,6 +113,7 @@ impl Probes {
                     last_check: None,
                     last_list: None,
                     pushed: None,
+                    sentinel: host_at(server.address.ip()),
                     last_push: now,
                     last_arrival: now,
                 });
@@ -180,6 +189,7 @@ impl Probes {
             outcome,
             detail: String::new(),
             role: None,
+            identity: Identity::default(),
             http_status: None,
             began,
             took,
@@ -307,16 +317,14 @@ impl Probe {
                 return None;
             }
             self.last_push = now;
-            if self.pushed.replace(word) == Some(word) && is_redis {
-                return None;
-            }
+            (self.pushed, self.sentinel) = (Some(word), self.sentinel % 3 + 1);
             let evidence = if is_redis {
                 Evidence::of_sentinel
             } else {
                 Evidence::of_answer
             };
             return Some((
-                self.interpreter.watch(&word.pushed_line())?,
+                self.interpreter.watch(&word.pushed_line(self.sentinel))?,
                 Some(evidence(servers, host)),
             ));
         }

@@ -2,9 +2,9 @@
 
 use std::collections::BTreeMap;
 
-use super::Evidence;
-use crate::Time;
-use crate::servers::{Host, Role, Servers};
+use super::{Evidence, Service, View};
+use crate::servers::{Host, Role, Servers, System};
+use crate::{Time, milliseconds, seconds};
 
 #[derive(Clone, Debug, Default)]
 pub(super) struct Knowledge {
@@ -14,8 +14,14 @@ pub(super) struct Knowledge {
     answers: BTreeMap<Host, Evidence>,
     /// When each server last said that it replicates.
     replicas: BTreeMap<Host, Time>,
-    /// The first message with the highest term of each cluster.
-    pub(super) highest_terms: BTreeMap<usize, Evidence>,
+    /// The last answer with a role of each server.
+    words: BTreeMap<Host, Evidence>,
+    /// The highest term of each server, and since when it has reported a lower one without a gap.
+    terms: BTreeMap<Host, (u64, Time)>,
+    /// True if an agent has started with an outdated state.
+    is_outdated: bool,
+    /// The last message of a Sentinel.
+    announcement: Option<Evidence>,
 }
 
 impl Knowledge {
@@ -23,15 +29,90 @@ impl Knowledge {
         let election = self.elections.entry(evidence.cluster).or_default();
         *election = evidence.election.max(*election);
         self.answers.insert(evidence.host, evidence);
-        if evidence.is_replica {
+        match evidence.role {
+            None => self.announcement = Some(evidence),
+            Some(Role::None) => {}
+            Some(Role::Leader | Role::Replica) => self.add_word(evidence),
+        }
+        if evidence.role == Some(Role::Replica) {
             self.replicas.insert(evidence.host, evidence.sent);
         }
-        let highest = self
-            .highest_terms
-            .entry(evidence.cluster)
-            .or_insert(evidence);
-        if highest.term < evidence.term {
-            *highest = evidence;
+    }
+
+    fn add_word(&mut self, word: Evidence) {
+        let previous = self.words.insert(word.host, word);
+        let (term, since) = self.terms.entry(word.host).or_default();
+        if previous.is_none_or(|previous| word.sent > previous.sent + milliseconds(300)) {
+            *since = word.sent;
+        }
+        if word.term >= *term || word.sent > *since + seconds(3) {
+            (*term, *since) = (word.term, word.sent);
+        }
+    }
+
+    /// Forgets the proofs, because they could not be saved.
+    pub(super) fn lose(&mut self) {
+        (self.elections, self.answers, self.replicas) = Default::default();
+        self.is_outdated = true;
+    }
+
+    /// Returns true for the exceptions to "no harm": the servers that the plain balancer uses are
+    /// right, but a wrong server would give the same answers.
+    pub(super) fn demands_refusal(
+        &self,
+        servers: &Servers,
+        view: &View,
+        service: Service,
+        plain: &[Vec<Host>; 2],
+    ) -> bool {
+        let leader = servers.word(servers.cluster().leader);
+        let needs_leader = service == Service::Write || plain[0] == plain[1];
+        let is_absent = |host| {
+            !view.reaches(servers, host)
+                || servers.nodes[host].role == Role::None
+                || servers.now < servers.nodes[host].busy_until
+        };
+        let words = self
+            .words
+            .values()
+            .filter(|word| word.cluster == servers.wanted);
+        let mut absent = words.clone().filter(|word| is_absent(word.host));
+        let is_left_behind =
+            |&host: &Host| servers.nodes[host].election < servers.cluster().election;
+        match servers.system {
+            _ if self.is_outdated && absent.clone().next().is_some() => true,
+            // The replica still follows a former leader.
+            System::Postgresql | System::Patroni
+                if !needs_leader && plain[1].iter().any(is_left_behind) =>
+            {
+                true
+            }
+            // The Sentinels have not named it.
+            System::Redis => {
+                needs_leader
+                    && self
+                        .announcement
+                        .is_some_and(|named| named.election < servers.cluster().election)
+            }
+            // Its successor is absent.
+            System::Mysql => {
+                needs_leader
+                    && absent.any(|word| {
+                        word.role == Some(Role::Leader) && word.identity != leader.identity
+                    })
+            }
+            // The witness of a newer term is absent.
+            System::RaftNode => {
+                needs_leader && absent.any(|word| self.terms[&word.host].0 > leader.term)
+            }
+            // It alone has a new identity.
+            _ => {
+                absent.any(|word| word.identity != leader.identity)
+                    && words
+                        .filter(|word| word.identity == leader.identity)
+                        .count()
+                        < 2
+            }
         }
     }
 
@@ -40,7 +121,13 @@ impl Knowledge {
         let node = &servers.nodes[host];
         match node.role {
             Role::Leader => {
+                // Only its own answer shows that a Galera node is not in the larger part.
+                let has_answered = self
+                    .answers
+                    .get(&host)
+                    .is_some_and(|answer| answer.has_diverged);
                 !servers.is_true_leader(host)
+                    && (has_answered || !node.has_diverged)
                     && self.elections.get(&node.cluster) > Some(&node.election)
             }
             Role::Replica => self.replicas.get(&host) >= Some(&node.role_since),

@@ -10,7 +10,7 @@ mod knowledge;
 mod plain;
 mod view;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 pub use circumstances::Circumstance;
@@ -95,8 +95,8 @@ impl Timer {
 struct Record {
     /// All that its agents were told.
     knowledge: Knowledge,
-    /// What the current agent was told.
-    agent_knowledge: Knowledge,
+    /// The servers that it has ever checked.
+    checked: BTreeSet<Host>,
     plain: PlainBalancer,
     /// The sessions that must last, and when their clients were first sent to the server.
     sessions: BTreeMap<(Service, Host), Time>,
@@ -111,7 +111,6 @@ pub struct Checker {
     records: Vec<Record>,
     /// The balancer that has the VIP, or had it last.
     holder: usize,
-    history: circumstances::History,
     pub failures: Vec<Failure>,
     pub reached: Vec<Situation>,
 }
@@ -150,7 +149,6 @@ impl Checker {
         Self {
             records: vec![Record::default(); balancers],
             holder: 0,
-            history: Default::default(),
             failures: Vec::new(),
             reached: Vec::new(),
         }
@@ -164,7 +162,7 @@ impl Checker {
 
     /// Records a failure that concerns the server `host`, unless it repeats an earlier one.
     fn fail(&mut self, subject: Subject<'_>, symptom: Symptom, host: Host, text: &str) {
-        let circumstances = self.circumstances(subject, host);
+        let circumstances = circumstances::find(subject, host);
         let is_same = |old: &Failure| old.symptom == symptom && old.circumstances == circumstances;
         if !self.failures.iter().any(is_same) {
             self.failures.push(Failure {
@@ -177,7 +175,6 @@ impl Checker {
     }
 
     pub fn check(&mut self, servers: &Servers, views: &[&View]) {
-        self.history.record(servers, views);
         self.holder = views
             .iter()
             .position(|view| view.has_vip)
@@ -197,12 +194,14 @@ impl Checker {
             view,
             ..
         } = subject;
-        if view.started == servers.now {
-            self.records[index].agent_knowledge = Knowledge::default();
+        if view.started == servers.now && view.has_lost_state {
+            self.records[index].knowledge.lose();
+            self.records[index].checked.clear();
+            self.records[index].sessions.clear();
         }
+        self.records[index].checked.extend(&view.pool);
         for (count, &evidence) in (1..).zip(&view.evidence) {
             self.records[index].knowledge.add(evidence);
-            self.records[index].agent_knowledge.add(evidence);
             for &(_, host) in view.selections.iter().filter(|&&(at, _)| at == count) {
                 self.check_writer(subject, host, "sends writes to");
             }
@@ -222,7 +221,8 @@ impl Checker {
                 // The operator of a migration lets the sessions with the old cluster drain.
                 false
                     if servers.nodes[host].cluster != servers.wanted
-                        || servers.now < opened + NOTICE_TIME => {}
+                        || servers.now
+                            < opened.max(view.running_since.unwrap_or_default()) + NOTICE_TIME => {}
                 false => self.check_writer(subject, host, "keeps connections for writes to"),
             }
         }
@@ -313,10 +313,16 @@ impl Checker {
         } = subject;
         self.records[index].plain.advance(servers, view);
         for service in Service::BOTH {
-            let Record { plain, outages, .. } = &mut self.records[index];
+            let Record {
+                plain,
+                outages,
+                knowledge,
+                ..
+            } = &mut self.records[index];
             let is_worse = view.running_since.is_some()
                 && !view.serves(servers, service)
-                && plain.serves(servers, view, service);
+                && plain.serves(servers, view, service)
+                && !knowledge.demands_refusal(servers, view, service, &plain.targets);
             if outages[service as usize].expires(is_worse, servers.now, PATIENCE) {
                 let right = plain.targets[service as usize].clone();
                 let text = format!(
@@ -405,6 +411,12 @@ impl Checker {
     /// Checks that all balancers serve and agree, some time after all faults have stopped.
     pub fn check_recovery(&mut self, servers: &Servers, views: &[&View]) {
         let (cluster, first) = (servers.cluster(), views[0]);
+        let is_findable = self.records.iter().any(|record| {
+            cluster
+                .members
+                .iter()
+                .any(|host| record.checked.contains(host))
+        });
         let all_serve = views
             .iter()
             .all(|view| view.serves(servers, Service::Write));
@@ -413,7 +425,15 @@ impl Checker {
                 let is_usable = |&host: &Host| {
                     view.is_right(servers, service, host) && !view.is_held(service, host)
                 };
-                if !view.serves(servers, service) && cluster.members.iter().any(is_usable) {
+                let Record {
+                    knowledge, plain, ..
+                } = &self.records[subject.index];
+                let must_serve = is_findable
+                    && !knowledge.demands_refusal(servers, view, service, &plain.targets);
+                if must_serve
+                    && !view.serves(servers, service)
+                    && cluster.members.iter().any(is_usable)
+                {
                     let text = format!(
                         "still sends {} to {}",
                         service.noun(),

@@ -27,9 +27,11 @@ impl Service {
 pub struct Evidence {
     pub(super) host: Host,
     pub(super) cluster: usize,
+    /// Changes with a restore, even if no answer shows it.
+    pub(super) identity: u64,
+    /// `None` for a message of a Sentinel.
+    pub(super) role: Option<Role>,
     pub(super) sent: Time,
-    /// True if the server says that it replicates.
-    pub(super) is_replica: bool,
     /// The message proves that the leaders before this election are deposed.
     pub(super) election: u64,
     /// The term in the message, or 0.
@@ -52,7 +54,8 @@ impl Evidence {
             host,
             cluster: node.cluster,
             sent: servers.now,
-            is_replica: node.role == Role::Replica,
+            identity: servers.word(host).identity,
+            role: Some(node.role),
             election: if is_proof { node.election } else { 0 },
             term: if has_term { servers.word(host).term } else { 0 },
             has_diverged: node.has_diverged,
@@ -62,7 +65,7 @@ impl Evidence {
     pub fn of_sentinel(servers: &Servers, host: Host) -> Self {
         let cluster = servers.cluster_of(host);
         Self {
-            is_replica: false,
+            role: None,
             election: cluster.election,
             term: cluster.term,
             ..Self::of_answer(servers, host)
@@ -76,6 +79,8 @@ pub struct View {
     pub started: Time,
     /// `None` while the agent is dead or frozen.
     pub running_since: Option<Time>,
+    /// True if the previous agent could not save all that it knew.
+    pub has_lost_state: bool,
     pub has_vip: bool,
     /// The servers in its file.
     pub file: Vec<Host>,
@@ -120,7 +125,10 @@ impl View {
     /// Returns true if a client of this balancer is right to be on this server.
     pub(super) fn is_right(&self, servers: &Servers, service: Service, host: Host) -> bool {
         let node = &servers.nodes[host];
-        let may_read = service == Service::Read && node.role != Role::Leader && !node.has_diverged;
+        // No answer tells two timelines with the same number apart.
+        let has_diverged =
+            node.has_diverged && servers.word(host).term != servers.cluster_of(host).term;
+        let may_read = service == Service::Read && node.role != Role::Leader && !has_diverged;
         self.reaches(servers, host)
             && node.cluster == servers.wanted
             && (servers.is_true_leader(host) || may_read)

@@ -27,6 +27,8 @@ pub struct Word {
     pub is_writable: bool,
     /// True while it sends its data to a joining Galera node.
     pub is_donor: bool,
+    /// The number of nodes in its Galera component.
+    pub component: usize,
 }
 
 impl Word {
@@ -47,6 +49,7 @@ impl Word {
             is_lagging: false,
             is_writable: host == leader,
             is_donor: false,
+            component: 3,
         }
     }
 
@@ -76,12 +79,12 @@ impl Word {
     }
 
     /// Returns a line of the server's watch, or the message in which a Sentinel names this server.
-    pub fn pushed_line(&self) -> String {
+    pub fn pushed_line(&self, sentinel: Host) -> String {
         let (ip, epoch) = (address(self.host), self.term);
         match self.system {
             System::Redis => format!(
-                "{ip},26379,{:040x},{epoch},main,{ip},6379,{epoch}",
-                self.host
+                "{},26379,{sentinel:040x},{epoch},main,{ip},6379,{epoch}",
+                address(sentinel)
             ),
             _ => self.raft_node().to_string(),
         }
@@ -120,6 +123,7 @@ impl Word {
             "state": "running", "role": role, "timeline": self.term,
             "xlog": { location: self.position() },
             "database_system_identifier": self.identity.to_string(),
+            "postmaster_start_time": self.host.to_string(), "patroni": { "scope": "main" },
         })
     }
 }
@@ -144,24 +148,36 @@ impl Answers for Word {
     fn results(&self) -> Json {
         let (position, is_linked) = (self.position().to_string(), self.upstream.is_some());
         let read_only = if self.is_writable { "0" } else { "1" };
+        let (own, source) = (
+            self.host.to_string(),
+            self.upstream.unwrap_or(0).to_string(),
+        );
         match (self.system, self.role) {
             (System::Redis, Role::Leader) => {
-                json!({ "role": "master", "master_repl_offset": position, "loading": "0" })
+                json!({
+                    "role": "master", "master_repl_offset": position, "loading": "0",
+                    "run_id": own, "master_replid": own,
+                })
             }
             (System::Redis, _) => json!({
                 "role": "slave", "master_repl_offset": position, "loading": "0",
+                "run_id": own, "master_replid": source,
                 "master_link_status": if is_linked { "up" } else { "down" },
             }),
             (System::Postgresql, role) => json!({
                 "in_recovery": role != Role::Leader, "position": position,
-                "timeline": (role == Role::Leader).then(|| format!("0x{:08X}", self.term)),
+                "timeline": if role == Role::Leader { format!("0x{:08X}", self.term) } else { self.term.to_string() },
+                "system_identifier": self.identity.to_string(), "started": own,
             }),
             (System::Mysql, Role::Replica) => json!({
                 "read_only": read_only, "Slave_SQL_Running": "Yes",
+                "server_id": own, "server": own, "Master_Server_Id": source,
                 "Slave_IO_Running": if is_linked { "Yes" } else { "Connecting" },
                 "Seconds_Behind_Master": is_linked.then_some(if self.is_lagging { "80" } else { "0" }),
             }),
-            (System::Mysql, _) => json!({ "read_only": read_only }),
+            (System::Mysql, _) => {
+                json!({ "read_only": read_only, "server_id": own, "server": own })
+            }
             (System::Galera, role) => {
                 let (state, status, ready) = match role {
                     Role::Leader if self.is_donor => ("Donor/Desynced", "Primary", "ON"),
@@ -171,6 +187,8 @@ impl Answers for Word {
                 json!({
                     "wsrep_local_state_comment": state, "wsrep_cluster_status": status,
                     "wsrep_ready": ready, "wsrep_reject_queries": "NONE", "read_only": "OFF",
+                    "wsrep_cluster_state_uuid": self.identity.to_string(), "wsrep_gcomm_uuid": own,
+                    "wsrep_cluster_size": self.component.to_string(),
                 })
             }
             (System::RaftNode | System::Etcd | System::Patroni, _) => Json::Null,

@@ -154,6 +154,16 @@ impl Servers {
             is_lagging: node.role == Role::Replica && self.now < node.lags_until,
             is_writable: node.role == Role::Leader || node.is_writable,
             is_donor: self.now < node.donor_until,
+            component: match self.system == System::Galera && self.is_true_leader(host) {
+                true => self
+                    .cluster_of(host)
+                    .members
+                    .iter()
+                    .filter(|&&other| self.is_connected(other) && self.is_true_leader(other))
+                    .count()
+                    .max(1),
+                false => 1,
+            },
         }
     }
 

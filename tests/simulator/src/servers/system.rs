@@ -35,6 +35,11 @@ impl System {
         matches!(self, Self::RaftNode | Self::Etcd)
     }
 
+    /// Returns true if an answer shows which cluster a server belongs to.
+    pub(crate) const fn has_identity(self) -> bool {
+        !matches!(self, Self::RaftNode | Self::Redis | Self::Mysql)
+    }
+
     pub(crate) const fn lists_members(self) -> bool {
         matches!(self, Self::RaftNode | Self::Etcd | Self::Patroni)
     }
@@ -69,8 +74,7 @@ impl System {
             ServerStep::Promote => self.failover_time().is_none(),
             ServerStep::Switchover | ServerStep::Lag => self != Self::Galera,
             ServerStep::Diverge => matches!(self, Self::Patroni | Self::Galera),
-            // No answer of the other systems shows that a server belongs to another cluster.
-            ServerStep::Reuse => !matches!(self, Self::RaftNode | Self::Redis | Self::Mysql),
+            ServerStep::Reuse => self.has_identity(),
             ServerStep::ToggleStore => matches!(self, Self::Patroni | Self::Redis),
             ServerStep::ResetSentinels => self == Self::Redis,
             _ => true,

@@ -235,7 +235,7 @@ async fn an_endless_line_ends_the_watch() {
 
 /// The server sends what Redis 7 answers to the request of a check and to a subscription.
 #[tokio::test]
-async fn the_primary_named_by_sentinels_is_reported_once() {
+async fn each_message_about_the_primary_is_reported_with_its_sentinel() {
     let server = serve(|mut stream| async move {
         let mut request = vec![0; 48];
         stream.read_exact(&mut request).await.unwrap();
@@ -271,13 +271,16 @@ async fn the_primary_named_by_sentinels_is_reported_once() {
     let (events, mut event_receiver) = mpsc::channel(16);
     let sentinels = SentinelWatch::new(&pool, &peer(&pool), &MemberHosts::default()).unwrap();
     tokio::spawn(sentinels.run(("kv".into(), "n1".into()), events));
-    for term in [5, 6] {
+    for term in [5, 5, 6] {
         let address = "10.0.0.11:6379".parse().unwrap();
-        let expected = WatchReport::SentinelLeader(SentinelLeader {
-            address,
-            term,
-            has_host_name: false,
-        });
+        let expected = WatchReport::SentinelLeader(
+            "10.0.0.12:26379".into(),
+            SentinelLeader {
+                address,
+                term,
+                has_host_name: false,
+            },
+        );
         assert_eq!(next_report(&mut event_receiver).await, expected);
     }
     let report = next_report(&mut event_receiver).await;

@@ -42,6 +42,7 @@ fn pool(address: SocketAddr, kind: CheckKind, role: Option<RoleCheck>) -> Pool {
             ..lb_config::Check::with_defaults(kind)
         },
         role,
+        identity: None,
         slow_start: None,
         send_proxy: None,
         dns_interval: Pool::DNS_INTERVAL,

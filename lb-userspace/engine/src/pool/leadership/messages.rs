@@ -29,6 +29,9 @@ impl Pool {
     pub(crate) fn why_leader_lost(&self, index: usize) -> String {
         let member = &self.members[index];
         match (&member.last_role, self.leader_state.terms.highest_seen()) {
+            _ if member.exclusion.is_some() => {
+                "it no longer counts as a part of the cluster".to_owned()
+            }
             _ if !member.phase.is_up() => "it is DOWN".to_owned(),
             _ if member.suspicion.rejects_clients() => "it accepts no connections".to_owned(),
             (Some(report), Some(highest_term))
@@ -69,7 +72,13 @@ impl Pool {
             LeaderDecision::Leader { server, .. } => self.unreadable_term(*server),
         };
         let outdated = (0..self.members.len()).filter_map(|index| self.outdated_claim(index));
-        let problems = problem.into_iter().chain(outdated);
+        // Beside a leader, a refused server is not a problem of the decision.
+        let claimants = self.members.iter().filter(|member| {
+            self.leader().is_none() && matches!(member.claim, Claim::Leader { .. })
+        });
+        let refused = claimants
+            .filter_map(|member| Some(format!("{} {}", member.server.name, self.refusal(member)?)));
+        let problems = problem.into_iter().chain(outdated).chain(refused);
         let problems: Vec<String> = problems.chain(self.unknown_sentinel_leader()).collect();
         (!problems.is_empty()).then(|| problems.join("; "))
     }
@@ -96,16 +105,14 @@ impl Pool {
 
     fn outdated_claim(&self, index: usize) -> Option<String> {
         let member = &self.members[index];
-        let (Claim::Leader { term }, Some(highest_term)) =
-            (member.claim, self.leader_state.terms.highest_seen())
-        else {
+        let (Claim::Leader { term }, Some(highest_term)) = (
+            member.candidate().claim,
+            self.leader_state.terms.highest_seen(),
+        ) else {
             return None;
         };
         // The Sentinels have just named this server, and its next check gives its claim their epoch.
-        let named = self.leader_state.sentinels.newest_term;
-        let is_named = named.is_some_and(|named| {
-            (named.address, named.term) == (member.server.address, highest_term)
-        });
+        let is_named = self.is_named(index, &member.identity);
         if self.leader_state.terms.is_current(term) || is_named {
             return None;
         }
@@ -122,22 +129,24 @@ impl Pool {
         // Only suggest the command if it would work.
         let fix = match self.term_to_accept(index) {
             Ok(_) => format!(
-                "; only if the cluster was reinitialized, for example by pg_upgrade: lb accept \
-                 {}/{name}",
+                "start them; only if the cluster was reinitialized, for example by pg_upgrade: lb accept {}/{name}",
                 self.name
             ),
-            Err(_) => String::new(),
+            Err(_) => format!("stop {name}, or make it a replica"),
         };
         Some(format!(
             "{name} claims to lead {term}, but the cluster has already reached term \
-             {highest_term}: ignored{fix}"
+             {highest_term}: ignored (witnesses: {}); {fix}",
+            self.witnesses().join(", ")
         ))
     }
 
     /// Returns why the only server that claims to lead is not the leader.
     fn why_waiting(&self, member: &Member) -> String {
         match &member.watch {
-            _ if !self.has_sentinels() || self.leader_state.terms.highest_seen().is_some() => {
+            _ if !self.has_sentinels() && !member.phase.is_up()
+                || self.leader_state.terms.highest_seen().is_some() =>
+            {
                 "is not UP yet".to_owned()
             }
             Some(Err(reason)) => format!("no Sentinel has named it: {reason}"),
@@ -147,13 +156,18 @@ impl Pool {
 
     /// Returns a message if the Sentinels use an address that no server in the pool has.
     fn unknown_sentinel_leader(&self) -> Option<String> {
-        let sentinel_leader = self
-            .sentinel_leader()
-            .filter(|&sentinel_leader| !self.has_server_named(sentinel_leader))?;
+        let sentinel_leader = self.sentinel_leader().filter(|named| {
+            self.index_at(named.address).is_none() || self.record.announcement.is_none()
+        })?;
         let leader = sentinel_leader.address;
-        Some(format!(
-            "the Sentinels name {leader}, but no server of the pool has this address"
-        ))
+        Some(match self.index_at(leader) {
+            None => {
+                format!("the Sentinels name {leader}, but no server of the pool has this address")
+            }
+            Some(_) => format!(
+                "the Sentinels name {leader}, which has never answered, so they are ignored; behind a NAT, set role.sentinel = false"
+            ),
+        })
     }
 
     /// Returns true if another server also claims to lead.

@@ -4,84 +4,164 @@
 //! primary of this epoch. `lb` uses this epoch as the term of the server's claim. A server only
 //! becomes the leader after a Sentinel has named it.
 
-use std::time::Instant;
+use std::time::{Duration, Instant};
+
+use lb_config::{Origin, Sentinel};
 
 use crate::action::Action;
-use crate::event::{CheckReport, Role, SentinelLeader};
+use crate::event::{CheckReport, Identity, Role, SentinelLeader};
 use crate::leader::claim::Claim;
 use crate::pool::Pool;
+use crate::record::Announcement;
+
+/// A primary that the Sentinels name joins the pool within this time, or cannot join it.
+const JOIN_TIME: Duration = Duration::from_secs(1);
 
 impl Pool {
     /// Returns the leader in the last message from a Sentinel.
     pub fn sentinel_leader(&self) -> Option<SentinelLeader> {
-        self.leader_state.sentinels.last_message
+        self.leader_state
+            .sentinels
+            .last_message
+            .map(|(leader, _)| leader)
+    }
+
+    pub(crate) fn sentinel(&self) -> Option<&Sentinel> {
+        self.settings.role.as_ref()?.sentinel.as_ref()
+    }
+
+    /// Returns true if Redis Sentinels name the leader.
+    pub(crate) fn has_sentinels(&self) -> bool {
+        matches!(self.sentinel(), Some(Sentinel::Named(_))) || self.record.announcement.is_some()
+    }
+
+    /// Returns true if the Sentinels name a server that is about to get its first check.
+    pub(crate) fn awaits_named_server(&self, now: Instant) -> bool {
+        let last_message = self.leader_state.sentinels.last_message;
+        last_message.is_some_and(|(named, since)| match self.index_at(named.address) {
+            Some(index) => self.members[index].is_unchecked(),
+            None => now < since + JOIN_TIME,
+        })
+    }
+
+    /// Returns true if the announcement is for this server, maybe at another of its addresses.
+    pub(super) fn is_named(&self, index: usize, identity: &Identity) -> bool {
+        let named = self
+            .record
+            .announcement
+            .and_then(|named| self.index_at(named.address));
+        named.is_some_and(|named| {
+            named == index
+                || identity.server.is_some()
+                    && identity.server == self.members[named].identity.server
+        })
     }
 
     /// Adds the epoch as the term, if the server claims to lead and the Sentinels have named it.
     pub(crate) fn add_sentinel_term(&self, index: usize, report: &mut CheckReport) {
-        let Some(sentinel_leader) = self.leader_state.sentinels.newest_term else {
-            return;
-        };
-        if let Some(role_report) = &mut report.role
+        if let Some(announcement) = self.record.announcement
+            && let Some(role_report) = &mut report.role
             && role_report.role == Role::Leader
-            && self.members[index].server.address == sentinel_leader.address
+            && self.is_named(index, &report.identity)
         {
-            role_report.term = role_report.term.or(Some(sentinel_leader.term));
+            role_report.term = role_report.term.or(Some(announcement.term));
         }
     }
 
     /// Records the leader that a Sentinel names. `index` is the server on which the Sentinel
-    /// published the message. A message can only withdraw the leadership: a new leader needs a
-    /// passed check, which is requested now.
+    /// published the message.
     pub(crate) fn record_sentinel_leader(
         &mut self,
         now: Instant,
         index: usize,
-        leader: SentinelLeader,
+        (sentinel, leader): (String, SentinelLeader),
     ) -> Vec<Action> {
         let mut actions = Vec::new();
-        let is_first_answer = self.members[index].watch.replace(Ok(())).is_none();
-        let changed = self.leader_state.sentinels.last_message.replace(leader) != Some(leader);
-        // If the Sentinels have never named a server of this pool, they may know the servers by
-        // other addresses. Then their messages are ignored.
-        let is_new_term = match self.leader_state.sentinels.newest_term {
-            Some(newest) => {
-                let has_moved = leader.has_host_name && newest.address != leader.address;
-                newest.term < leader.term || newest.term == leader.term && has_moved
-            }
-            None => self.has_server_named(leader),
-        };
-        if is_new_term {
-            self.leader_state.sentinels.newest_term = Some(leader);
-            self.set_term_of_leader(leader);
-            let term = Some(leader.term);
-            self.leader_state.terms.observe(Claim::Replica { term });
-        }
-        if is_new_term || changed || is_first_answer {
-            self.update_leader(now, None, &mut actions);
-        }
-        if is_new_term {
-            self.request_checks(0..self.members.len(), None, &mut actions);
-        }
+        self.members[index].watch = Some(Ok(()));
+        self.leader_state.sentinels.add(now, sentinel, leader);
+        self.update_leader(now, None, &mut actions);
         actions
     }
 
-    /// If the current leader is the one that the Sentinels name, sets its term to the new epoch.
-    fn set_term_of_leader(&mut self, sentinel_leader: SentinelLeader) {
-        let Some((leader, _)) = self.leader_state.leader else {
+    pub(crate) fn follow_sentinels(&mut self, now: Instant, actions: &mut Vec<Action>) {
+        self.leader_state.sentinels.expire(now);
+        let sentinels = &self.leader_state.sentinels;
+        let Some(newest) = sentinels.newest() else {
             return;
         };
-        let member = &mut self.members[leader];
-        if member.server.address == sentinel_leader.address
-            && matches!(member.claim, Claim::Leader { .. })
+        let count = match &mut self.record.announcement {
+            Some(old)
+                if old.term < newest.term
+                    || old.term == newest.term && newest.has_host_name && !old.is_in(&newest) =>
+            {
+                old.sentinels
+            }
+            Some(old) if sentinels.have_withdrawn(*old) => {
+                let count = sentinels.opponents(*old);
+                self.record.count_restart();
+                count
+            }
+            Some(old) => return old.sentinels = old.sentinels.max(sentinels.count),
+            None => {
+                // Behind a NAT, the Sentinels know the servers by addresses that `lb` cannot reach.
+                let named = self
+                    .index_at(newest.address)
+                    .map(|index| &self.members[index]);
+                if !named.is_some_and(|named| {
+                    named.server.origin != Origin::Discovered || self.word(named).is_some()
+                }) {
+                    return;
+                }
+                1
+            }
+        };
+        self.announce(
+            Announcement {
+                address: newest.address,
+                term: newest.term,
+                sentinels: count,
+            },
+            actions,
+        );
+    }
+
+    /// Takes over a newer announcement that another balancer has heard.
+    pub(crate) fn hear_announcement(&mut self, theirs: Announcement, actions: &mut Vec<Action>) {
+        let is_newer = self
+            .record
+            .announcement
+            .is_none_or(|own| own.term < theirs.term);
+        if is_newer
+            && self.sentinel().is_some()
+            && !self.leader_state.sentinels.have_withdrawn(theirs)
         {
-            member.set_leader_term(Some(sentinel_leader.term));
+            self.announce(theirs, actions);
         }
     }
 
-    /// Returns true if `leader` has the address of a server in this pool.
-    pub(crate) fn has_server_named(&self, leader: SentinelLeader) -> bool {
-        let mut members = self.members.iter();
-        members.any(|member| member.server.address == leader.address)
+    /// Stores an announcement. It can only withdraw the leadership: a new leader needs a passed
+    /// check, which is requested now.
+    pub(super) fn announce(&mut self, announcement: Announcement, actions: &mut Vec<Action>) {
+        self.record.announcement = Some(announcement);
+        self.record
+            .words
+            .values_mut()
+            .for_each(|word| (word.term, word.is_deposed) = (None, false));
+        for index in 0..self.members.len() {
+            let member = &self.members[index];
+            let is_named = self.is_named(index, &member.identity);
+            let term = is_named.then_some(announcement.term);
+            if self.leader_state.was_last_leader(member.server.address) {
+                self.leader_state
+                    .set_last_leader(member.server.address, term);
+            }
+            match member.claim {
+                Claim::Leader { .. } => self.members[index]
+                    .set_leader_term(term.filter(|_| self.leader_state.is_leader(index))),
+                Claim::Adopted if !is_named => self.members[index].claim = Claim::Unknown,
+                Claim::Adopted | Claim::Replica { .. } | Claim::Unknown => {}
+            }
+        }
+        self.request_checks(0..self.members.len(), None, actions);
     }
 }

@@ -30,7 +30,10 @@ fn member_list_event(number: u8, report: Result<Vec<Member>, String>) -> Event {
     Event::MembersListed {
         pool: "kv".into(),
         server: format!("n{number}").as_str().into(),
-        report,
+        report: report.map(|members| lb_config::MemberList {
+            members,
+            skipped: None,
+        }),
     }
 }
 
@@ -171,7 +174,7 @@ fn the_first_list_can_come_from_a_server_without_a_role() {
     test_agent.check(1, NoRole(None));
     assert_eq!(requested_lists(&test_agent.wait(TICK)), ["n1"]);
     test_agent.handle(member_list_event(1, Ok(members(&[1, 4]))));
-    assert_eq!(new_member_lists(&mut test_agent), [members(&[1, 2, 3, 4])]);
+    assert_eq!(new_member_lists(&mut test_agent), [members(&[1, 4, 2, 3])]);
 }
 
 #[test]

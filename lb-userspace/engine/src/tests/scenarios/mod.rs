@@ -7,6 +7,7 @@ mod health;
 mod hosts;
 #[cfg(debug_assertions)]
 mod invariants;
+mod knowledge;
 mod leaderless_time;
 mod leadership;
 mod logins;
@@ -131,6 +132,15 @@ impl TestAgent {
     fn problem(&self) -> Option<String> {
         self.agent.status(self.now).pools[0].problem.clone()
     }
+}
+
+/// Runs `lb accept` for a server.
+fn accept(test_agent: &mut TestAgent, number: u8) -> Result<Option<u64>, String> {
+    let server = format!("n{number}").as_str().into();
+    let accepted = test_agent
+        .agent
+        .accept(test_agent.now, &"kv".into(), &server);
+    accepted.map(|(term, _)| term)
 }
 
 fn explanations(server: &lb_api::ServerStatus) -> Vec<String> {

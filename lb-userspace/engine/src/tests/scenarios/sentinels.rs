@@ -16,11 +16,14 @@ fn sentinel_event(number: u8, leader: u8, term: u64) -> Event {
     let leader = server_address(leader);
     watched(
         number,
-        WatchReport::SentinelLeader(SentinelLeader {
-            address: leader,
-            term,
-            has_host_name: false,
-        }),
+        WatchReport::SentinelLeader(
+            format!("s{number}"),
+            SentinelLeader {
+                address: leader,
+                term,
+                has_host_name: false,
+            },
+        ),
     )
 }
 
@@ -187,6 +190,8 @@ fn an_unknown_address_from_the_sentinels_is_reported_and_changes_nothing() {
 fn after_lb_accept_the_epochs_start_again() {
     let mut test_agent = agent_with_named_leader();
     test_agent.check(1, Refused);
+    // Two of the Sentinels stay silent, so the third is no majority.
+    test_agent.now += Duration::from_secs(3);
     test_agent.handle(sentinel_event(2, 2, 0));
     test_agent.check(2, Leader(None));
     assert_eq!(test_agent.writer(), None);
@@ -251,7 +256,7 @@ fn only_a_primary_with_a_host_name_can_change_its_address_within_an_epoch() {
             term: 5,
             has_host_name,
         };
-        test_agent.handle(watched(3, WatchReport::SentinelLeader(moved)));
+        test_agent.handle(watched(3, WatchReport::SentinelLeader("s3".into(), moved)));
         test_agent.check(2, Leader(None));
         assert_eq!(test_agent.writer(), writer);
     }

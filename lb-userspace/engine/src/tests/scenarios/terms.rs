@@ -2,15 +2,6 @@
 
 use super::*;
 
-/// Runs `lb accept` for a server.
-fn accept(test_agent: &mut TestAgent, number: u8) -> Result<Option<u64>, String> {
-    let server = format!("n{number}").as_str().into();
-    let accepted = test_agent
-        .agent
-        .accept(test_agent.now, &"kv".into(), &server);
-    accepted.map(|(term, _)| term)
-}
-
 /// If its own query fails, Patroni answers 200 at `/primary` without a timeline.
 #[test]
 fn a_leader_that_omits_its_term_keeps_the_last_one() {
@@ -101,7 +92,7 @@ fn follow_accept(test_agent: &mut TestAgent, leader: u8, term: u64) -> Result<()
         address: server_address(leader),
         term: Some(term),
     };
-    let (now, command) = (test_agent.now, (Some(5), Duration::ZERO));
+    let (now, command) = (test_agent.now, (&"n1".into(), Some(5), Duration::ZERO));
     let agent = &mut test_agent.agent;
     agent
         .follow_accept(now, &"kv".into(), command, &[leader])

@@ -47,6 +47,8 @@ pub enum Query {
     Reset(lb_api::ResetRequest, Reply<lb_api::ResetResponse>),
     /// Accepts a server as the leader of a rebuilt cluster.
     Accept(lb_api::AcceptRequest, Reply<lb_api::AcceptResponse>),
+    /// Forgets what is stored about a cluster.
+    Forget(lb_api::ForgetRequest, Reply<lb_api::ForgetRequest>),
 }
 
 /// Channel for an answer of the main loop.

@@ -40,6 +40,7 @@ pub(super) fn router(queries: Queries) -> Router {
         .route(path::TRACE, with_filter(Query::Trace, "client, service"))
         .route(path::RELOAD, reload)
         .route(path::ACCEPT, with_body(Query::Accept))
+        .route(path::FORGET, with_body(Query::Forget))
         .route(path::PAUSE, with_body(Query::Pause))
         .route(path::RESUME, with_body(Query::Resume))
         .route(path::RESET, with_body(Query::Reset))

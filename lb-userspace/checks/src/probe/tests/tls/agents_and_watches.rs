@@ -84,7 +84,11 @@ async fn watches_and_member_lists_use_tls_and_headers() {
     pool.servers[0].address = address.parse().unwrap();
     pool.servers[0].check_address = list_server.address;
     let list_request = MemberListRequest::new(&pool, &pool.servers[0], &peer(&pool), None).unwrap();
-    let members = list_request.run(&MemberHosts::default()).await.unwrap();
+    let members = list_request
+        .run(&MemberHosts::default())
+        .await
+        .unwrap()
+        .members;
     assert_eq!(members[0].name, "n1".into());
 
     for server in [watch_server, list_server] {
