@@ -41,6 +41,7 @@ mod systems;
 mod three_hosts;
 mod tutorial;
 mod vault;
+mod whole_life;
 mod zookeeper;
 
 use std::process::Command;
