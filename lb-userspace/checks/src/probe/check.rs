@@ -368,6 +368,12 @@ impl Check {
             Err(result) => return tls_hint::add_tls_hint(&self.settings.check.kind, result, &[]),
         };
         let (outcome, detail) = self.check_results(response.to_object(), expect, found);
+        if outcome.passed() && response.has_hung_login {
+            return (
+                Outcome::UnexpectedContent,
+                "open sessions work, but a new login gets no answer".to_owned(),
+            );
+        }
         let parts = [detail].into_iter().chain(response.warnings);
         let parts: Vec<String> = parts.filter(|part| !part.is_empty()).collect();
         (outcome, parts.join("; "))

@@ -125,8 +125,11 @@ impl Account {
         stream: TcpStream,
         password: Option<&Password>,
     ) -> Result<Connection, CheckResult> {
+        let mut cancellation = None;
         let wire = match self.protocol {
-            Protocol::Postgresql => postgresql::log_in(self, stream, password).await,
+            Protocol::Postgresql => {
+                postgresql::log_in(self, stream, password, &mut cancellation).await
+            }
             Protocol::Mysql => mysql::log_in(self, stream, password).await,
             Protocol::Redis => redis::log_in(self, stream, password).await,
             Protocol::Mongodb => self.start_tls(stream).await,
@@ -135,6 +138,7 @@ impl Account {
             protocol: self.protocol,
             wire: wire.map_err(|error| error.explain(self.protocol, &self.peer))?,
             denied: BTreeMap::new(),
+            cancellation,
         })
     }
 
@@ -162,6 +166,8 @@ pub struct Connection {
     /// The skipped queries with their errors. They are not sent again on this connection, because
     /// the server may log each error.
     denied: BTreeMap<String, String>,
+    /// The other servers end a waiting query when its connection is closed.
+    pub cancellation: Option<postgresql::Cancellation>,
 }
 
 impl Connection {

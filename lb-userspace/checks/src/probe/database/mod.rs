@@ -1,8 +1,8 @@
 //! Checks that log in to a database and run queries.
 //!
 //! A login costs a password hash, and in PostgreSQL a process. So the connection stays open between
-//! checks. It is replaced every minute, because a shutdown may wait for open sessions, and so that
-//! a wrong password is noticed before it is needed.
+//! checks. It is replaced regularly, because it does not prove that a new client can log in, and
+//! because a shutdown may wait for open sessions.
 //!
 //! Servers log each failed login, and MySQL blocks an address after too many unfinished handshakes.
 //! In `nat` mode, that would block all clients. So a login continues after the timeout of its
@@ -14,6 +14,7 @@ mod mysql;
 mod postgresql;
 pub mod redis;
 mod response;
+mod unanswered;
 mod wire;
 
 use std::sync::Arc;
@@ -28,6 +29,7 @@ use tokio::net::TcpStream;
 use tokio::sync::Mutex;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, timeout, timeout_at};
+use unanswered::Unanswered;
 
 use super::check::CheckResult;
 use super::connect::{Purpose, connect_in_time, explain_error};
@@ -35,7 +37,10 @@ use super::peer::Peer;
 use crate::credentials::Credentials;
 
 /// Time after which a connection is replaced.
-const LIFETIME: Duration = Duration::from_secs(60);
+const LIFETIME: Duration = Duration::from_secs(15);
+
+/// Time after which checks fail if no new login gets an answer.
+const HUNG_LOGIN_TIME: Duration = Duration::from_secs(10);
 
 /// Time for a login. MySQL gives up after 10 s.
 const LOGIN_TIMEOUT: Duration = Duration::from_secs(15);
@@ -59,6 +64,9 @@ struct State {
     credentials: Option<Arc<Credentials>>,
     failed_login: Option<Backoff>,
     failed_query: Option<Backoff>,
+    /// Since when the logins that should replace the connection have had no answer.
+    renewing_since: Option<Instant>,
+    unanswered: Unanswered,
 }
 
 /// A failure that is reported again, instead of repeating the attempt.
@@ -145,6 +153,9 @@ impl Database {
                 Ok(_) | Err(_) => state.failed_query = None,
             }
             let mut response = response?;
+            response.has_hung_login = state
+                .renewing_since
+                .is_some_and(|since| since.elapsed() > HUNG_LOGIN_TIME.max(self.timeout));
             let failed_login = state.failed_login.iter().map(|backoff| &backoff.result.1);
             response
                 .warnings
@@ -193,16 +204,31 @@ impl Database {
         let credentials = self.account.peer.credentials().await;
         let credentials = credentials.map_err(|error| explain_error(&error))?;
         self.renew(state, credentials);
+        if !state.unanswered.has_room() {
+            // A server that dies now is still noticed at once.
+            if let Err(failure) = self.connect(Purpose::ProbePort, deadline).await {
+                state.unanswered = Unanswered::default();
+                return Err(failure);
+            }
+            state.unanswered.wait().await;
+        }
         loop {
             let is_new = state.connection.is_none();
             if is_new {
+                state.renewing_since = None;
                 self.log_in(state, deadline).await?;
             }
-            // If the check is aborted during a query, the connection is dropped with it.
             let Some((mut connection, since)) = state.connection.take() else {
                 continue;
             };
-            match connection.run(queries, denied, &self.account.peer).await {
+            let (account, queries) = (Arc::clone(&self.account), queries.to_vec());
+            let cancellation = connection.cancellation.clone();
+            let query = Box::pin(async move {
+                let response = connection.run(&queries, denied, &account.peer).await;
+                (connection, response)
+            });
+            let (connection, response) = state.unanswered.run(query, cancellation).await;
+            match response {
                 // The server may have ended the session for a reason that is harmless.
                 Err((Outcome::Closed, _)) if !is_new => {}
                 Err(
@@ -236,9 +262,11 @@ impl Database {
         let is_due = has_new_credentials || since.elapsed() >= LIFETIME;
         match state.login.try_join_next().and_then(Result::ok) {
             Some(Ok(connection)) => {
+                state.renewing_since = None;
                 (state.connection, state.failed_login) = (Some((connection, Instant::now())), None);
             }
             Some(Err(result)) => {
+                state.renewing_since.take_if(|_| !result.0.is_timeout());
                 Backoff::record(&mut state.failed_login, &result, login_pauses(result.0));
                 if matches!(result.0, Outcome::Refused | Outcome::UnexpectedStatus) {
                     state.connection = None;
@@ -250,6 +278,7 @@ impl Database {
             {
                 let connect = self.connect(self.purpose(), Instant::now() + self.connect_timeout);
                 self.start_login(state, connect);
+                state.renewing_since.get_or_insert_with(Instant::now);
             }
             None => {}
         }

@@ -12,6 +12,8 @@ use tokio::net::TcpStream;
 use super::connection::{Account, Error};
 use super::response::{Fields, QueryResult, text_value};
 use super::wire::{ANSWER_MAX, Wire, WireError};
+use crate::probe::connect::{Purpose, connect};
+use crate::probe::peer::Peer;
 
 /// The message that ends a session.
 pub const TERMINATE: &[u8] = b"X\0\0\0\x04";
@@ -19,10 +21,37 @@ pub const TERMINATE: &[u8] = b"X\0\0\0\x04";
 /// The OID of the type `boolean`.
 const BOOLEAN: u32 = 16;
 
+/// The request that cancels the running query of a session. It needs a connection of its own.
+#[derive(Clone, Debug)]
+pub struct Cancellation {
+    peer: Peer,
+    process: i32,
+    key: i32,
+}
+
+impl Cancellation {
+    pub async fn send(self) -> std::io::Result<()> {
+        let Peer {
+            address,
+            ports,
+            send_proxy,
+            ..
+        } = self.peer;
+        let mut wire = Wire::new(connect(address, ports, Purpose::Request, send_proxy).await?);
+        let mut request = BytesMut::new();
+        frontend::cancel_request(self.process, self.key, &mut request);
+        wire.send(&request).await;
+        // The server closes the connection when it has read the request.
+        let _ = wire.receive(|_| Ok(None::<()>)).await;
+        Ok(())
+    }
+}
+
 pub async fn log_in(
     account: &Account,
     stream: TcpStream,
     password: Option<&Password>,
+    cancellation: &mut Option<Cancellation>,
 ) -> Result<Wire, Error> {
     let mut wire = negotiate_tls(account, stream).await?;
     let user = account.user();
@@ -69,11 +98,17 @@ pub async fn log_in(
                 return Err(Error::Login("the server asks for Kerberos".to_owned(), fix));
             }
             (Message::ErrorResponse(body), _) => return Err(login_error(&body)),
+            (Message::BackendKeyData(body), _) => {
+                *cancellation = Some(Cancellation {
+                    peer: account.peer.clone(),
+                    process: body.process_id(),
+                    key: body.secret_key(),
+                });
+            }
             (Message::ReadyForQuery(_), None) => return Ok(wire),
             (
                 Message::AuthenticationOk
                 | Message::ParameterStatus(_)
-                | Message::BackendKeyData(_)
                 | Message::NoticeResponse(_),
                 _,
             ) => {}

@@ -20,6 +20,8 @@ pub struct Response {
     pub results: Vec<QueryResult>,
     /// Problems that do not make the check fail.
     pub warnings: Vec<String>,
+    /// True if the open connection works, but the server answers no new login.
+    pub has_hung_login: bool,
 }
 
 impl Response {

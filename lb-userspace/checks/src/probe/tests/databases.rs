@@ -15,6 +15,8 @@ struct FakeRedis {
     refusal: Mutex<Option<&'static str>>,
     /// While this is locked, logins wait.
     gate: tokio::sync::Mutex<()>,
+    /// While this is locked, queries wait.
+    table: tokio::sync::Mutex<()>,
     /// If set, the next command ends its connection.
     closes: Mutex<bool>,
 }
@@ -44,6 +46,7 @@ impl FakeRedis {
                     false => format!("-WRONGPASS {}", command.replace("\r\n", " ")),
                 }
             } else if command.contains("replication") {
+                drop(self.table.lock().await);
                 "$35\r\nrole:master\r\nmaster_repl_offset:7\r\n".to_owned()
             } else {
                 "-NOPERM no permissions".to_owned()
@@ -255,4 +258,44 @@ async fn a_replica_is_asked_for_the_tests_of_the_services() {
         passed,
         r#"[{"pointer":"/tags/zone","equals":["a"]},"/sync"]"#
     );
+}
+
+#[tokio::test]
+async fn queries_that_hang_take_at_most_two_sessions() {
+    let (server, address) = FakeRedis::start().await;
+    let check = check_of(
+        address,
+        &format!("system = \"redis\"\ncheck.timeout = \"200ms\"\n{LOGIN}"),
+    );
+    let lock = server.table.lock().await;
+    for _ in 0..8 {
+        assert!(!check.run().await.outcome.passed());
+    }
+    assert!(server.logins() <= 2, "{}", server.logins());
+    drop(lock);
+    let start = Instant::now();
+    while !check.run().await.outcome.passed() {
+        assert!(start.elapsed() < Duration::from_secs(20));
+    }
+}
+
+#[tokio::test]
+async fn an_open_session_does_not_hide_that_logins_hang() {
+    let (server, address) = FakeRedis::start().await;
+    let check = check_of(address, &format!("{REDIS}{LOGIN}").replace("30s", "10s"));
+    let after = async |seconds| {
+        tokio::time::sleep(Duration::from_secs(seconds)).await;
+        check.run().await
+    };
+    assert!(check.run().await.outcome.passed());
+    let gate = server.gate.lock().await;
+    assert!(after(15).await.outcome.passed());
+    let report = after(11).await;
+    assert_is(&report, Outcome::UnexpectedContent, "L7RSP", "a new login");
+    assert_eq!(report.role.unwrap().role, Role::Leader);
+    drop(gate);
+    let start = Instant::now();
+    while !check.run().await.outcome.passed() {
+        assert!(start.elapsed() < Duration::from_secs(20));
+    }
 }
