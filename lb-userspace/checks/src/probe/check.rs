@@ -255,9 +255,9 @@ impl Check {
                 Some(why) => (Outcome::TlsFailed, why),
                 None => (Outcome::Closed, error.to_string()),
             },
-            Ok(Err(error @ RequestError::LoginRejected(_))) => {
-                (Outcome::LoginRejected, error.to_string())
-            }
+            Ok(Err(
+                error @ (RequestError::LoginRejected(_) | RequestError::CertificateHasName),
+            )) => (Outcome::LoginRejected, error.to_string()),
             Ok(Err(error)) => (
                 Outcome::InvalidAnswer,
                 format!("{error}: {}", self.server.quote_line(&answer_start)),

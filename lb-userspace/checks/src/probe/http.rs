@@ -49,6 +49,11 @@ pub enum RequestError {
     /// The server does not accept the pool's `login`.
     #[error("login rejected ({0}); correct `login`, or the permissions of its user or token")]
     LoginRejected(String),
+    /// etcd does not accept the client certificate for requests over HTTP.
+    #[error(
+        "login rejected: etcd needs a client certificate without a CN; create it with `openssl req -subj /O=lb`"
+    )]
+    CertificateHasName,
 }
 
 impl RequestError {
@@ -185,6 +190,10 @@ impl<'a> Session<'a> {
             true => close::close_after_server(stream),
             // The rest of the body may be long. Reset the connection.
             false => drop(stream),
+        }
+        // With authentication, etcd's gateway rejects such a certificate, but serves its clients.
+        if head.status == StatusCode::BAD_REQUEST && body.starts_with(b"CommonName of client") {
+            return Err(RequestError::CertificateHasName);
         }
         let is_denied = matches!(
             head.status,

@@ -299,3 +299,53 @@ async fn an_open_session_does_not_hide_that_logins_hang() {
         assert!(start.elapsed() < Duration::from_secs(20));
     }
 }
+
+#[tokio::test]
+async fn etcd_is_not_down_if_it_only_rejects_the_certificate() {
+    const PAGES: &[Page] = &[(
+        "POST",
+        "400 Bad Request",
+        "",
+        "CommonName of client sending a request against gateway will be ignored",
+    )];
+    let address = pages(PAGES, AfterAnswer::Hang).await;
+    let report = check_of(address, "system = \"etcd\"\ncheck.timeout = \"30s\"")
+        .run()
+        .await;
+    assert_is(&report, Outcome::LoginRejected, "L7AUTH", "without a CN");
+}
+
+#[tokio::test]
+async fn a_vault_node_that_cannot_serve_has_no_role() {
+    for (body, role) in [
+        (
+            r#"{"standby":true,"ha_connection_healthy":true}"#,
+            Role::Replica,
+        ),
+        (
+            r#"{"standby":true,"ha_connection_healthy":false}"#,
+            Role::Unknown,
+        ),
+        (
+            r#"{"standby":true,"removed_from_cluster":true}"#,
+            Role::Unknown,
+        ),
+        (
+            r#"{"standby":false,"replication_dr_mode":"primary"}"#,
+            Role::Leader,
+        ),
+        (
+            r#"{"standby":false,"replication_dr_mode":"secondary"}"#,
+            Role::Unknown,
+        ),
+    ] {
+        let address =
+            server_with_answer(format!("HTTP/1.0 200 OK\r\n\r\n{body}"), AfterAnswer::Close).await;
+        let keys = "system = \"vault\"\ncheck = { type = \"http\", timeout = \"30s\" }";
+        assert_eq!(
+            check_of(address, keys).run().await.role.unwrap().role,
+            role,
+            "{body}"
+        );
+    }
+}
