@@ -171,6 +171,7 @@ fn missing_keys_get_the_documented_defaults() {
             queue_interval: Duration::from_millis(100),
             port: None,
             service_port: true,
+            last_resort: None,
             send_proxy: None,
             interval: Duration::from_secs(1),
             fast_interval: Duration::from_millis(100),

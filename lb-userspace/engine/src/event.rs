@@ -302,6 +302,8 @@ pub enum Outcome {
     Connected,
     /// The server sent the expected answer.
     Answered,
+    /// The answer only meets `last_resort`.
+    LastResort,
     /// The connection was refused: no process listens on this port.
     Refused,
     /// The connection failed for another reason, such as a router without a route to the server.
@@ -343,7 +345,7 @@ impl Outcome {
     pub const fn code(self) -> &'static str {
         match self {
             Self::Connected => "L4OK",
-            Self::Answered => "L7OK",
+            Self::Answered | Self::LastResort => "L7OK",
             Self::Refused | Self::ConnectFailed => "L4CON",
             Self::ConnectTimeout | Self::ServicePortTimeout => "L4TOUT",
             Self::TlsConnected => "L6OK",
@@ -361,7 +363,10 @@ impl Outcome {
     /// Returns true if the check passed.
     #[must_use]
     pub const fn passed(self) -> bool {
-        matches!(self, Self::Connected | Self::TlsConnected | Self::Answered)
+        matches!(
+            self,
+            Self::Connected | Self::TlsConnected | Self::Answered | Self::LastResort
+        )
     }
 
     /// Returns true if the server runs, but does not admit the check.
@@ -390,7 +395,9 @@ impl Outcome {
     #[must_use]
     pub const fn evidence(self) -> Option<Evidence> {
         match self {
-            Self::Connected | Self::TlsConnected | Self::Answered => Some(Evidence::Passed),
+            Self::Connected | Self::TlsConnected | Self::Answered | Self::LastResort => {
+                Some(Evidence::Passed)
+            }
             Self::Refused
             | Self::ConnectFailed
             | Self::ConnectTimeout

@@ -205,7 +205,7 @@ impl Pool {
                 },
                 lagging: self.is_lagging(member) || stray == Some(Stray::OtherHistory),
                 tripped: member.circuit.is_tripped() || member.server.is_leaving || stray.is_some(),
-                backup: member.server.backup,
+                backup: member.server.backup || member.is_last_resort,
                 rejects_clients: member.suspicion.rejects_clients(),
                 suspect_leader: self.leader_state.is_suspect(member.server.address),
             })

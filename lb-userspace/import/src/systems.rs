@@ -76,6 +76,10 @@ pub(super) fn to_overrides(
             inherit("role", key);
         }
     }
+    // This only serves clients that would be refused.
+    if pool.contains_key("role") {
+        inherit("check", "last_resort");
+    }
     if system.name == REDIS {
         inherit("check", "expect");
     }

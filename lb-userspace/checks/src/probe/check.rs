@@ -9,7 +9,7 @@ use lb_config::{
     CheckKind, Condition, IdentityCheck, ParsedResponse, Pattern, Pool, RoleCheck, RoleSource,
     Server,
 };
-use lb_engine::{CheckReport, Identity, Outcome, RoleReport};
+use lb_engine::{CheckReport, Identity, Outcome, Role, RoleReport};
 use tokio::net::TcpStream;
 use tokio::time::{Instant, timeout_at};
 
@@ -30,7 +30,7 @@ const MAX_TIMER_DELAY: Duration = Duration::from_millis(200);
 pub struct CheckSettings {
     check: lb_config::Check,
     role: Option<RoleCheck>,
-    identity: Option<Arc<IdentityCheck>>,
+    identity: Option<IdentityCheck>,
 }
 
 impl CheckSettings {
@@ -39,7 +39,7 @@ impl CheckSettings {
         Self {
             check: pool.check.clone(),
             role: pool.role.clone(),
-            identity: pool.identity.clone().map(Arc::new),
+            identity: pool.identity.clone(),
         }
     }
 }
@@ -67,23 +67,45 @@ pub struct Findings {
     /// See [`CheckReport::http_status`].
     pub http_status: Option<u16>,
     pub identity: Identity,
-    identity_check: Option<Arc<IdentityCheck>>,
+    is_last_resort: bool,
+    settings: Option<Arc<CheckSettings>>,
 }
 
 impl Findings {
-    /// Stores the identity in an answer, if it has one.
-    pub fn read_identity(&mut self, peer: &Peer, answer: &ParsedResponse<'_>) {
-        let found = self
-            .identity_check
+    /// Stores the identity in an answer, and whether it meets `last_resort`.
+    pub fn read(&mut self, peer: &Peer, answer: &ParsedResponse<'_>) {
+        let Some(settings) = &self.settings else {
+            return;
+        };
+        let found = settings
+            .identity
             .as_ref()
             .map(|check| identity::parse(peer, check, answer));
         if let Some(found) = found.filter(|found| *found != Identity::default()) {
             self.identity = found;
         }
+        let last_resort = settings.check.last_resort.as_ref();
+        self.is_last_resort = last_resort.is_some_and(|condition| condition.matches(answer));
     }
 
-    pub const fn needs_identity(&self) -> bool {
-        self.identity_check.is_some()
+    pub fn needs_identity(&self) -> bool {
+        self.settings
+            .as_ref()
+            .is_some_and(|settings| settings.identity.is_some())
+    }
+
+    /// Applies `last_resort` to the result for the last answer.
+    pub fn conclude(&mut self, (outcome, detail): CheckResult) -> CheckResult {
+        if outcome.passed() || !self.is_last_resort {
+            return (outcome, detail);
+        }
+        if let Some(report) = &mut self.role {
+            report.role = Role::Replica;
+        }
+        (
+            Outcome::LastResort,
+            format!("only as the last resort: {detail}"),
+        )
     }
 }
 
@@ -117,7 +139,7 @@ impl Check {
     /// Returns the findings at the start of a check.
     pub fn no_findings(&self) -> Findings {
         Findings {
-            identity_check: self.settings.identity.clone(),
+            settings: Some(Arc::clone(&self.settings)),
             ..Findings::default()
         }
     }
@@ -349,7 +371,8 @@ impl Check {
                 return failed(&why);
             }
         }
-        Ok(self.find_role(&ParsedResponse::parse(answer_start), found))
+        let result = self.find_role(&ParsedResponse::parse(answer_start), found);
+        Ok(found.conclude(result))
     }
 
     /// Runs the queries and checks their result.
@@ -399,12 +422,12 @@ impl Check {
                 format!("unexpected result: {found}"),
             );
         }
-        result
+        found.conclude(result)
     }
 
     /// Determines the role by the answer to the check, if the pool has roles.
     fn find_role(&self, answer: &ParsedResponse<'_>, found: &mut Findings) -> CheckResult {
-        found.read_identity(&self.server, answer);
+        found.read(&self.server, answer);
         let Some(
             check @ RoleCheck {
                 source:

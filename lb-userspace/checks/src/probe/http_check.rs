@@ -56,7 +56,7 @@ pub async fn run(
         let answer = session.send(request).await?;
         result = check_page(peer, path, &answer, expect_status, expected);
         if found.needs_identity() {
-            found.read_identity(peer, &ParsedResponse::parse(&answer.body));
+            found.read(peer, &ParsedResponse::parse(&answer.body));
         }
         found.http_status = (!result.0.passed()).then_some(answer.status.as_u16());
     }
@@ -74,6 +74,7 @@ pub async fn run(
         } => find_role_by_answer(peer, session, check, page, (leader, replica), found).await?,
         RoleSource::Answer { page: None, .. } => return Ok(result),
     };
+    let (outcome, detail) = found.conclude((outcome, detail));
     if let Some(report) = found
         .role
         .as_mut()
@@ -167,7 +168,7 @@ async fn find_role_by_path(
             required_condition.filter(|condition| !condition.matches(&answer_content));
         let has_role = answer.status == StatusCode::OK && unmet_condition.is_none();
         let reported_role = if has_role { page_role } else { Role::Unknown };
-        found.read_identity(peer, &answer_content);
+        found.read(peer, &answer_content);
         found.role = Some(role_report::parse(
             peer,
             check,
@@ -214,7 +215,7 @@ async fn find_role_by_answer(
         &answer.headers,
         &answer_content,
     );
-    found.read_identity(peer, &answer_content);
+    found.read(peer, &answer_content);
     found.role = Some(report);
     if !result.0.passed() {
         found.http_status.get_or_insert(answer.status.as_u16());

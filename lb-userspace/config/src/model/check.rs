@@ -31,6 +31,8 @@ pub struct Check {
     /// Whether the port for clients' connections must accept connections, too, if it differs from
     /// the check port. Default true.
     pub service_port: bool,
+    /// If an answer fails the check but meets this condition, its server counts as a backup server.
+    pub last_resort: Option<Condition>,
     /// Whether checks begin with a header of the PROXY protocol. For the default, see
     /// [`Pool::check_proxy_version`](super::Pool::check_proxy_version).
     pub send_proxy: Option<bool>,
@@ -97,6 +99,7 @@ impl Check {
             login: None,
             port: None,
             service_port: true,
+            last_resort: None,
             send_proxy: None,
             interval: Self::INTERVAL,
             fast_interval: Self::default_fast_interval(Self::INTERVAL),

@@ -90,6 +90,9 @@ pub(super) fn read(mut fields: Fields<'_>, role_key: RoleTable) -> Check {
         ..Check::with_defaults(kind)
     };
     fields.set("service_port", value::boolean, &mut check.service_port);
+    check.last_resort = fields
+        .table("last_resort", "last_resort")
+        .and_then(read_condition);
     check.send_proxy = fields.read("send_proxy", value::boolean);
     fields.set("rise", value::number(COUNT_RANGE), &mut check.rise);
     fields.set("fall", value::number(COUNT_RANGE), &mut check.fall);

@@ -66,6 +66,8 @@ pub struct Member {
     pub(crate) contradicts_since: Option<Instant>,
     /// True if it was a replica before it claimed to lead.
     pub(crate) was_promoted: bool,
+    /// True if its last passed check has only met `last_resort`.
+    pub(crate) is_last_resort: bool,
     /// What its last failed check has shown.
     pub(crate) failure: Failure,
     /// Node ID of the server in its cluster.
@@ -124,6 +126,7 @@ impl Member {
             exclusion: None,
             contradicts_since: None,
             was_promoted: false,
+            is_last_resort: false,
             failure: Failure::Gone,
             node_id: None,
             last_checked: now,

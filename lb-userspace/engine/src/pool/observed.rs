@@ -74,6 +74,7 @@ impl Pool {
         member.check_requested &= !has_answer && member.is_unchecked();
         if passed {
             member.first_failed_check = None;
+            member.is_last_resort = report.outcome == Outcome::LastResort;
             // A server that has refused connections has most likely restarted, even if it was back
             // before it became DOWN.
             if member.suspicion.rejects_clients() && member.state() == ServerState::Up {

@@ -349,3 +349,21 @@ async fn a_vault_node_that_cannot_serve_has_no_role() {
         );
     }
 }
+
+#[tokio::test]
+async fn a_running_standby_leader_is_the_last_resort() {
+    for (state, expected) in [
+        ("running", (Outcome::LastResort, Role::Replica)),
+        ("stopping", (Outcome::UnexpectedStatus, Role::Unknown)),
+    ] {
+        let body = format!(r#"{{"state": "{state}", "role": "standby_leader"}}"#);
+        let address =
+            server_with_answer(format!("HTTP/1.0 503 No\r\n\r\n{body}"), AfterAnswer::Close).await;
+        let keys = format!(
+            "system = \"patroni\"\ncheck = {{ port = {}, timeout = \"30s\" }}",
+            address.port()
+        );
+        let report = check_of(address, &keys).run().await;
+        assert_eq!((report.outcome, report.role.unwrap().role), expected);
+    }
+}

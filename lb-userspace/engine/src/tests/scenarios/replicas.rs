@@ -92,3 +92,16 @@ fn connections_to_a_replica_survive_a_restart_and_fewer_failed_tests_than_fall()
     let resets = reset_targets(&test_agent.check(3, Replica(Some(5))));
     assert_eq!(resets, [test_agent.id(READ, 3)]);
 }
+
+#[test]
+fn a_last_resort_keeps_its_sessions_and_only_gets_new_ones_alone() {
+    let mut test = TestAgent::with_leader(write_and_read());
+    let mut event = checked(test.now, 3, Replica(Some(5)));
+    if let Event::Checked { report, .. } = &mut event {
+        report.outcome = crate::Outcome::LastResort;
+    }
+    assert_eq!(reset_targets(&test.handle(event)), []);
+    assert_eq!(test.targets(READ), [2]);
+    test.fail(2, Refused);
+    assert_eq!(test.targets(READ), [3]);
+}
