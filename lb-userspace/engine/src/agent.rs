@@ -445,7 +445,7 @@ impl Agent {
                 _ if !matches_route => Role::Unknown,
                 Route::Leader => Role::Leader,
                 Route::Replicas | Route::ReplicasFirst => Role::Replica,
-                Route::Any => Role::Unknown,
+                Route::Any | Route::LeaderFirst => Role::Unknown,
             };
             for id in self.installed.selectable(service.listen) {
                 let target = self.installed.targets.get(&id);

@@ -207,6 +207,7 @@ impl Pool {
                 tripped: member.circuit.is_tripped() || member.server.is_leaving || stray.is_some(),
                 backup: member.server.backup || member.is_last_resort,
                 rejects_clients: member.suspicion.rejects_clients(),
+                awaits_election: self.leader_state.awaits_election,
                 suspect_leader: self.leader_state.is_suspect(member.server.address),
             })
             .collect()
@@ -329,6 +330,7 @@ impl Pool {
         }
         if self.has_roles() {
             self.decide_leader(now, checked_now, actions);
+            self.leader_state.awaits_election = self.awaits_election(now);
         }
         self.update_check_intervals(actions);
     }

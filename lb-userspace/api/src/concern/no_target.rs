@@ -111,7 +111,7 @@ impl Status {
                     format!("{name}, the leader of {}, is in state {state}", pool.name),
                 )
             }
-            Route::Replicas | Route::ReplicasFirst | Route::Any => {
+            Route::Replicas | Route::ReplicasFirst | Route::Any | Route::LeaderFirst => {
                 let all_out_of_service =
                     pool.servers.iter().all(|server| is_out_of_service(&server));
                 let first = pool.servers.first().filter(|_| all_out_of_service)?;

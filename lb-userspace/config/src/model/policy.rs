@@ -16,6 +16,8 @@ words! {
         ReplicasFirst = "replicas-first",
         /// Every server that is UP, with any role.
         Any = "any",
+        /// The leader, or replicas that forward writes if the leader cannot be used.
+        LeaderFirst = "leader-first",
     }
 }
 
@@ -197,7 +199,7 @@ impl ConnectionAction {
     pub(crate) const fn default_on_change(route: Route) -> Self {
         match route {
             Route::Leader => Self::Reset,
-            Route::Replicas | Route::ReplicasFirst | Route::Any => Self::Keep,
+            Route::Replicas | Route::ReplicasFirst | Route::Any | Route::LeaderFirst => Self::Keep,
         }
     }
 }

@@ -60,6 +60,8 @@ pub struct InitHints {
     pub open_port: Option<u16>,
     /// The usual port with TLS, if it is not the system's `port`.
     pub tls_port: Option<u16>,
+    /// True if replicas forward writes to the leader.
+    pub forwards_writes: bool,
     /// True if the checks always log in.
     pub needs_login: bool,
     /// True if a login is a token, and not a user with a password.

@@ -370,9 +370,8 @@ fn check_route(route: Option<&Spanned<Route>>, pool: &ParsedPool, problems: &Pro
     let Some(route) = route else { return };
     match route.get_ref() {
         Route::Any => {}
-        Route::Leader | Route::Replicas | Route::ReplicasFirst
-            if pool.role_key == RoleTable::Given => {}
-        route_word @ (Route::Leader | Route::Replicas | Route::ReplicasFirst) => {
+        _ if pool.role_key == RoleTable::Given => {}
+        route_word => {
             let name = &pool.pool.name;
             let reason = format!(
                 "route: \"{route_word}\" needs roles, but pool \"{name}\" has none; add system = \

@@ -275,6 +275,7 @@ mod tests {
             backup: false,
             rejects_clients: false,
             suspect_leader: false,
+            awaits_election: false,
         }
     }
 

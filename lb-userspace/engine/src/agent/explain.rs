@@ -242,7 +242,9 @@ fn explain_service(
         (Usability::Up, _) if candidate.rejects_clients => {
             "it accepts no connections; open connections continue"
         }
-        (Usability::Up, Route::Leader) if candidate.role != Role::Leader => "not the leader",
+        (Usability::Up, Route::Leader | Route::LeaderFirst) if candidate.role != Role::Leader => {
+            "not the leader"
+        }
         (Usability::Up, Route::Replicas | Route::ReplicasFirst)
             if candidate.role == Role::Unknown =>
         {

@@ -64,6 +64,8 @@ pub(crate) struct LeaderState {
     pub(crate) unresolved: BTreeSet<Host>,
     /// When the pool lost its leader, if known.
     pub(crate) leaderless_since: Option<Instant>,
+    /// True for a short time from `leaderless_since`.
+    pub(crate) awaits_election: bool,
     /// The last problem that was reported.
     pub(crate) problem: Option<String>,
 }

@@ -37,6 +37,7 @@ impl Pool {
         if !self.members[index].is_unchanged_by(&report)
             || self.contradicts_record(index, &report)
             || self.can_release_witnesses(index)
+            || self.leader_state.awaits_election && !self.awaits_election(now)
         {
             return Some(report);
         }

@@ -27,6 +27,9 @@ pub struct RouteCandidate {
     pub rejects_clients: bool,
     /// True if it was the leader, and there is no proof yet that it has lost this role.
     pub suspect_leader: bool,
+    /// True if its cluster may be electing a leader. A write that it forwards would fail then, and is
+    /// better kept in the queue.
+    pub awaits_election: bool,
 }
 
 /// Priority of a server, independent of its role.
@@ -87,6 +90,12 @@ pub fn select_servers(route: Route, candidates: &[RouteCandidate]) -> Vec<Socket
     use Priority::{Backup, Regular, Tripped};
     match route {
         Route::Leader => leader(),
+        Route::LeaderFirst if candidates.iter().any(|candidate| candidate.awaits_election) => {
+            leader()
+        }
+        Route::LeaderFirst => {
+            first_non_empty([leader(), select_servers(Route::Replicas, candidates)])
+        }
         Route::Replicas => first_non_empty([Regular, Backup, Tripped].map(replicas)),
         Route::ReplicasFirst => first_non_empty([
             replicas(Regular),
@@ -177,6 +186,7 @@ mod tests {
             backup: false,
             rejects_clients: false,
             suspect_leader: false,
+            awaits_election: false,
         }
     }
 

@@ -72,7 +72,7 @@ pub(super) fn set_resets(
         Route::Leader => (!resets).then_some(ConnectionAction::Keep),
         Route::Replicas => resets.then_some(ConnectionAction::Reset),
         Route::Any => resets_backups.then_some(ConnectionAction::Reset),
-        Route::ReplicasFirst => None,
+        Route::ReplicasFirst | Route::LeaderFirst => None,
     };
     if service.route == Route::ReplicasFirst && resets {
         let reason = "connections to a replica stay open if it becomes the leader. `on_change = \

@@ -5,7 +5,7 @@ use std::net::IpAddr;
 use std::path::Path;
 
 use lb_config::toml_text::format_value;
-use lb_config::{Endpoint, Login, MemberSearch, ServerName, System};
+use lb_config::{Endpoint, Login, MemberSearch, Route, ServerName, System};
 use toml::{Table, Value};
 
 use super::detect::Cluster;
@@ -301,6 +301,10 @@ impl fmt::Display for ConfigText {
             (.., false) => (any, format!("# {any} stands for all addresses of this host.")),
         };
         let shares_hosts = self.peers.as_ref().is_some_and(|peers| peers.shares_hosts);
+        let route = match self.system.init.forwards_writes {
+            true => Route::LeaderFirst,
+            false => Route::Leader,
+        };
         let path = match self.reach {
             Reach::Ethernet if shares_hosts => {
                 "# Clients on the balancers' hosts also get another server if theirs does not answer.\n\
@@ -315,7 +319,7 @@ impl fmt::Display for ConfigText {
              [service.write]\n\
              listen = \"{host}:5000\"\n\
              pool = \"db\"\n\
-             route = \"leader\"\n\
+             route = \"{route}\"\n\
              {path}\n\
              # The replicas, or the leader if no replica is UP.\n\
              [service.read]\n\

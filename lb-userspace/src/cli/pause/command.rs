@@ -311,7 +311,7 @@ fn find_server(
                 |server: &&ServerStatus| server.role == Role::Replica && !server.lagging;
             (confirmed.find(is_usable), "replica")
         }
-        Route::ReplicasFirst | Route::Any => (confirmed.next(), "server"),
+        Route::ReplicasFirst | Route::Any | Route::LeaderFirst => (confirmed.next(), "server"),
     };
     let missing = || format!("no {kind} of pool {} has passed a new check", pool.name);
     Ok(format!("{} is UP", server.ok_or_else(missing)?.name))

@@ -7,12 +7,21 @@
 //!
 //! The time without a leader ends when clients are sent to the new leader.
 
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use crate::action::{Action, Notice};
 use crate::pool::Pool;
 
+/// If replicas still have their role after this time without a leader, they have one that this
+/// balancer does not reach.
+const ELECTION_TIME: Duration = Duration::from_secs(5);
+
 impl Pool {
+    pub(crate) fn awaits_election(&self, now: Instant) -> bool {
+        let since = self.leader_state.leaderless_since;
+        since.is_some_and(|since| now < since + ELECTION_TIME)
+    }
+
     /// Reports a change of the leader.
     pub(crate) fn report_leader_change(
         &mut self,

@@ -105,3 +105,15 @@ fn a_last_resort_keeps_its_sessions_and_only_gets_new_ones_alone() {
     test.fail(2, Refused);
     assert_eq!(test.targets(READ), [3]);
 }
+
+#[test]
+fn replicas_forward_writes_if_no_election_brings_a_leader() {
+    let mut test = TestAgent::with_leader(config(&[service("write", WRITE, Route::LeaderFirst)]));
+    test.fail(1, Refused);
+    assert!(test.targets(WRITE).is_empty());
+    test.now += Duration::from_secs(5);
+    test.check(2, Replica(Some(5)));
+    assert_eq!(test.targets(WRITE), [2, 3]);
+    assert_eq!(reset_targets(&test.check(2, Leader(Some(6)))), []);
+    assert_eq!(test.writer(), Some(2));
+}

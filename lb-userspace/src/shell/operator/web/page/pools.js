@@ -12,6 +12,7 @@ const TREND_S = 60;
 const ROUTES = {
   leader: "leader",
   replicas: "replicas",
+  "leader-first": "leader, else replicas",
   "replicas-first": "replicas, else leader",
   any: "all servers",
 };
