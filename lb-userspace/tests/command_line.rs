@@ -161,7 +161,7 @@ fn an_invalid_command_line_exits_with_2() {
         &["init", "127.0.0.1", "--keepalived"],
         &["init", "--keepalived", "--user", "lb"],
         &["init", "127.0.0.1", "-f", "lb.toml"],
-        &["run", "lb.toml"],
+        &["run", "db1"],
         &["run", "patrony://db1"],
         &["run", "patroni://db1", "-f", "absent.toml"],
         &["run", "--user", "lb", "-f", "absent.toml"],

@@ -1,7 +1,7 @@
 //! `lb check`: validates a configuration.
 
 use std::io::{self, Write};
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use lb_api::ReloadResponse;
 use lb_checks::credentials;
@@ -22,6 +22,9 @@ use crate::shell::peers::ChannelKeys;
 #[derive(Debug, clap::Args)]
 #[command(mut_arg("config", |arg| arg.help("The configuration file, or - for standard input")))]
 pub(super) struct Arguments {
+    /// The same as --config FILE
+    #[arg(conflicts_with_all = ["config", "haproxy_config"])]
+    file: Option<PathBuf>,
     #[command(flatten)]
     config: ConfigFile,
     #[command(flatten)]
@@ -92,11 +95,18 @@ impl Finding {
 }
 
 pub(super) fn execute(arguments: &Arguments, out: &mut dyn Write) -> Result<(), Failure> {
-    let haproxy_files = arguments.image.haproxy_files(&arguments.config.path);
+    let path = arguments.file.as_ref().unwrap_or(&arguments.config.path);
+    // The URL is not quoted, because it can have a password.
+    if path.to_string_lossy().contains("://") {
+        return Err(Failure::InvalidRequest {
+            problems: "lb: expected a file; `lb init URL` writes one".to_owned(),
+        });
+    }
+    let haproxy_files = arguments.image.haproxy_files(path);
     let file: &Path = match haproxy_files.iter().flatten().next() {
         Some(first) => first,
-        None if arguments.config.path.as_os_str() == "-" => Path::new("/dev/stdin"),
-        None => &arguments.config.path,
+        None if path.as_os_str() == "-" => Path::new("/dev/stdin"),
+        None => path,
     };
     let features = (arguments.host && !arguments.print).then(Features::probe);
     let mut differences = Vec::new();

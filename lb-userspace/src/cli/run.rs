@@ -2,7 +2,7 @@
 
 use std::env;
 use std::io::{self, IsTerminal};
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -32,7 +32,7 @@ const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(1);
 pub(super) struct Arguments {
     #[arg(
         conflicts_with_all = ["config", "haproxy_config"],
-        help = "The cluster, instead of a configuration file: SYSTEM://[USER@]HOST[:PORT][,HOST…]"
+        help = "A configuration file, or the cluster: SYSTEM://[USER@]HOST[:PORT][,HOST…]"
     )]
     url: Option<String>,
     #[command(flatten)]
@@ -105,7 +105,13 @@ fn on_stop() -> impl TypedValueParser<Value = OnStop> {
         .try_map(move |text| parse(text).ok_or("unknown word"))
 }
 
-pub(super) fn execute(arguments: Arguments) -> Result<(), Failure> {
+pub(super) fn execute(mut arguments: Arguments) -> Result<(), Failure> {
+    let is_file = |text: &mut String| {
+        !text.contains("://") && (text.ends_with(".toml") || Path::new(text).is_file())
+    };
+    if let Some(file) = arguments.url.take_if(is_file) {
+        arguments.config.path = file.into();
+    }
     let state_dir = arguments.state_dir.or(arguments.run_dir.clone());
     let run_dir = arguments.run_dir.map_or_else(run_dir::for_agent, Ok)?;
     let mut options = RunOptions {

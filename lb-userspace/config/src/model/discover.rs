@@ -290,7 +290,10 @@ impl Discover {
                     name: entry.name.unwrap_or(default_name),
                     address,
                     check_address,
-                    host: host_of(entry.address),
+                    // The certificate of the check port must have this name.
+                    host: (entry.check_address.filter(|_| check.tls.is_some()))
+                        .and_then(host_of)
+                        .or_else(|| host_of(entry.address)),
                 };
                 check_member(member, &list.members, reporting_server)
             });

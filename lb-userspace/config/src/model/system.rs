@@ -72,6 +72,10 @@ pub struct InitHints {
     pub note: Option<String>,
     /// How to find members that `discover` cannot follow.
     pub members: Option<MemberSearch>,
+    /// How to find the leader from a host that only monitors the cluster, such as a Sentinel.
+    pub monitor: Option<MemberSearch>,
+    /// Patterns in the answer to a check for which `lb` is not suitable, each with the reason.
+    pub unsupported: BTreeMap<String, String>,
 }
 
 /// A request for other members of the cluster.

@@ -14,10 +14,10 @@ use lb_engine::{CheckReport, Outcome};
 use lb_host::network::resolver::SystemResolver;
 use toml::{Table, Value, toml};
 
-use super::file::{ServerLine, check_keys, check_type, login_keys};
-use super::members;
+use super::file::{ServerLine, certificate_keys, check_keys, check_type, login_keys};
 use super::reach::Reach;
 use super::target::{AccessOptions, GivenHost, Target};
+use super::{members, variants};
 
 /// Time for each connection and each check.
 const TIMEOUT: Duration = Duration::from_secs(3);
@@ -41,6 +41,8 @@ pub(super) struct Cluster<'a> {
     pub needs_login: bool,
     /// True if the server's certificate cannot be verified.
     pub needs_ca: bool,
+    /// Why a configuration would not work, and what is needed.
+    pub obstacle: Option<String>,
     /// Sentences for the operator.
     pub findings: Vec<String>,
 }
@@ -79,11 +81,13 @@ pub(super) struct Approach {
 }
 
 impl Approach {
-    /// Returns an approach without credentials, which accepts any certificate.
-    fn anonymous(system: &'static System, tls: Option<bool>) -> Self {
+    /// Returns an approach without a password or token, which accepts any certificate.
+    fn anonymous(system: &'static System, tls: Option<bool>, access: &AccessOptions) -> Self {
         let mut check = check_keys(system, tls, &AccessOptions::default());
         if tls == Some(true) {
-            check.insert("tls".to_owned(), toml! { verify = false }.into());
+            let mut keys = certificate_keys(access);
+            keys.extend(toml! { verify = false });
+            check.insert("tls".to_owned(), keys.into());
         }
         let keys = Table::from_iter([("check".to_owned(), check.into())]);
         Self { system, keys }
@@ -171,7 +175,7 @@ pub(super) async fn examine<'a>(
 ) -> Result<Cluster<'a>, Vec<String>> {
     let mut tried = Vec::new();
     for host in &target.hosts {
-        let (found, failures) = detect(target.system, host, resolver).await;
+        let (found, failures) = detect(target, host, resolver).await;
         let mut found = found.into_iter();
         let Some(best) = found.next() else {
             tried.push(match target.system {
@@ -204,10 +208,11 @@ pub(super) async fn examine<'a>(
 /// Returns the systems that answer on `host`, the most likely one first, and the failures of the
 /// others.
 async fn detect(
-    wanted: Option<&'static System>,
+    target: &Target,
     host: &GivenHost,
     resolver: &SystemResolver,
 ) -> (Vec<Found>, Vec<String>) {
+    let wanted = target.system;
     let any_port = host.with_port(host.port.unwrap_or(1)).map(ServerLine::at);
     let ip = match async { Resolved::look_up(any_port?, resolver).await }.await {
         Ok(resolved) => resolved.address.ip(),
@@ -253,7 +258,7 @@ async fn detect(
         if found.iter().any(is_known) || host.port.is_some() && !found.is_empty() {
             continue;
         }
-        match identify(system, server, wanted.is_some()).await {
+        match identify(system, server, target).await {
             Ok(answer) => found.push(answer),
             Err(why) => failures.push(format!("{} at port {port}: {why}", system.name)),
         }
@@ -298,11 +303,13 @@ fn attempts(
 async fn identify(
     system: &'static System,
     server: Resolved,
-    is_named: bool,
+    target: &Target,
 ) -> Result<Found, String> {
+    let is_named = target.system.is_some();
     let variants: &[_] = match check_type(system) {
         "postgresql" | "mysql" => &[None],
         "https" => &[Some(true), Some(false)],
+        _ if target.access.wants_tls() => &[Some(true), Some(false)],
         _ => &[Some(false), Some(true)],
     };
     let is_http = check_type(system).starts_with("http");
@@ -310,7 +317,7 @@ async fn identify(
         .contains(&server.line.check_port.or(Some(server.address.port())));
     let mut failures = Vec::new();
     for &tls in variants {
-        let inspector = Approach::anonymous(system, tls).inspector(&server)?;
+        let inspector = Approach::anonymous(system, tls, &target.access).inspector(&server)?;
         let report = inspector.check().await;
         let is_system = match report.outcome {
             // Some web servers return status 200 for any path.
@@ -360,18 +367,44 @@ async fn describe<'a>(
     resolver: &SystemResolver,
 ) -> Result<Cluster<'a>, String> {
     let Found {
-        system,
+        mut system,
         tls,
-        server,
+        mut server,
         mut report,
     } = found;
-    let mut approach = Approach::with_access(system, tls, &target.access);
+    let would_expose_secret =
+        tls == Some(false) && target.access.wants_tls() && target.access.has_secret();
+    let mut obstacle = would_expose_secret.then(|| "it does not use TLS, so the login is not sent; name its port for TLS, or remove the options for TLS".to_owned());
+    let mut approach = match would_expose_secret {
+        true => Approach::anonymous(system, tls, &target.access),
+        false => Approach::with_access(system, tls, &target.access),
+    };
     if tls == Some(true) || !approach.keys.is_empty() {
         report = approach.inspector(&server)?.check().await;
     }
+    let mut given = &target.hosts[..];
+    if report.outcome == Outcome::UnexpectedContent {
+        match variants::monitored_leader(&approach, &server, resolver).await {
+            Ok(Some(leader)) => {
+                report = approach.inspector(&leader)?.check().await;
+                (server, given) = (leader, &[]);
+            }
+            Ok(None) => {}
+            Err(why) => obstacle = Some(why),
+        }
+    }
+    if report.role.is_some() {
+        obstacle = obstacle.or(variants::why_unsupported(&approach, &server).await);
+        if target.system.is_none()
+            && let Some(variant) = variants::hidden_system(&approach, &server).await
+        {
+            (system, report) = variant;
+            approach.system = system;
+        }
+    }
     let needs_ca = report.outcome == Outcome::TlsFailed;
     if needs_ca {
-        approach = Approach::anonymous(system, tls);
+        approach = Approach::anonymous(system, tls, &target.access);
     }
     let mut cluster = Cluster {
         system,
@@ -384,6 +417,7 @@ async fn describe<'a>(
         reach: Reach::default(),
         needs_login: needs_login(&report) || system.init.needs_login && needs_ca,
         needs_ca,
+        obstacle: obstacle.map(|why| format!("cannot use {}: {why}", server.line.address)),
         findings: vec![format!(
             "Found {} on {}: {}.",
             system.title,
@@ -398,7 +432,7 @@ async fn describe<'a>(
                 .to_owned(),
         );
     }
-    members::find(&mut cluster, &approach, server, (&target.hosts, resolver)).await?;
+    members::find(&mut cluster, &approach, server, (given, resolver)).await?;
     Ok(cluster)
 }
 

@@ -69,22 +69,46 @@ pub(super) fn check_type(system: &System) -> &str {
 /// Returns the keys of `check` that differ from those of the system. `tls` is `None` if the system
 /// decides about TLS.
 pub(super) fn check_keys(system: &System, tls: Option<bool>, access: &AccessOptions) -> Table {
-    let ca_file = access.ca_file.as_deref();
     let mut check = Table::new();
     let mut set = |key: &str, value: Value| check.insert(key.to_owned(), value);
-    match (check_type(system), tls.or(ca_file.map(|_| true))) {
+    match (
+        check_type(system),
+        tls.or(access.wants_tls().then_some(true)),
+    ) {
         ("http", Some(true)) => set("type", "https".into()),
         ("https", Some(false)) => set("type", "http".into()),
         ("http" | "https", _) | (_, None | Some(false)) => None,
         (_, Some(true)) => set("tls", true.into()),
     };
-    if let Some(file) = ca_file.filter(|_| tls != Some(false)) {
-        let mut keys = Table::from_iter([("ca_file".to_owned(), path_value(file))]);
-        let name = access.server_name.as_deref();
-        keys.extend(name.map(|name| ("server_name".to_owned(), name.into())));
+    let mut keys = certificate_keys(access);
+    keys.extend(
+        access
+            .ca_file
+            .as_deref()
+            .map(|file| ("ca_file".to_owned(), path_value(file))),
+    );
+    keys.extend(
+        access
+            .server_name
+            .as_deref()
+            .map(|name| ("server_name".to_owned(), name.into())),
+    );
+    if !keys.is_empty() && tls != Some(false) {
         set("tls", keys.into());
     }
     check
+}
+
+/// Returns the keys of `tls` for the client certificate.
+pub(super) fn certificate_keys(access: &AccessOptions) -> Table {
+    let files = [
+        ("certificate", &access.cert_file),
+        ("key", &access.key_file),
+    ]
+    .into_iter();
+    files
+        .filter_map(|(key, file)| Some((key.to_owned(), path_value(file.as_deref()?))))
+        .collect()
 }
 
 /// Returns the keys of `login`.

@@ -25,6 +25,7 @@ pub(super) async fn find(
         resolver,
         servers: Vec::new(),
         findings: Vec::new(),
+        has_unverified: false,
     };
     let port = first.address.port();
     let is_port_given = given.iter().any(|host| host.port == Some(port));
@@ -73,6 +74,7 @@ pub(super) async fn find(
     }
     match &search.servers[..] {
         [] => return Err("the servers only have loopback addresses; write the address of this host in the network".to_owned()),
+        [_] if search.has_unverified => cluster.obstacle = Some("the certificates of the other servers cannot be verified; name all servers as their certificates do, or add --server-name".to_owned()),
         [_] => search.findings.push("No other server was found. If there are more, name all of them.".to_owned()),
         _ => {}
     }
@@ -147,6 +149,24 @@ async fn entries(approach: &Approach, server: &Resolved) -> Result<Vec<ListEntry
     }
 }
 
+/// Returns the servers that `server` names. Errors are ignored: the user of the checks need not
+/// have the privileges for this request.
+pub(super) async fn named_by(
+    approach: &Approach,
+    request: &MemberSearch,
+    server: &Resolved,
+) -> Vec<ServerLine> {
+    let mut approach = approach.clone();
+    approach
+        .keys
+        .insert("discover".to_owned(), request.to_discover().into());
+    let entries = entries(&approach, server).await.unwrap_or_default();
+    entries
+        .into_iter()
+        .map(|entry| ServerLine::at(entry.address))
+        .collect()
+}
+
 /// Returns true if two checks have reached the same server. Vault has no ID for a server, but only
 /// one active node.
 fn is_same_server(a: &CheckReport, b: &CheckReport) -> bool {
@@ -165,6 +185,8 @@ struct Search<'a> {
     /// The servers for the configuration, with their addresses if they are known.
     servers: Vec<(ServerLine, Option<SocketAddr>)>,
     findings: Vec<String>,
+    /// True if a server was left out because of its certificate.
+    has_unverified: bool,
 }
 
 impl Search<'_> {
@@ -187,7 +209,7 @@ impl Search<'_> {
     /// Adds the servers that `first` names if they answer, and the servers that these name. A replica
     /// usually only knows its primary, which knows the other replicas.
     async fn add_neighbours(&mut self, request: &MemberSearch, first: &Resolved) {
-        let named = self.named_by(request, first).await;
+        let named = named_by(self.approach, request, first).await;
         let mut neighbours = Vec::new();
         let approach = self.approach;
         let known = self
@@ -203,6 +225,15 @@ impl Search<'_> {
             });
         let known = join_all(known).await;
         for member in self.check_all(named).await {
+            let is_known = self
+                .servers
+                .iter()
+                .any(|(_, address)| *address == member.address);
+            self.has_unverified |= !is_known
+                && member
+                    .report
+                    .as_ref()
+                    .is_some_and(|report| report.outcome == Outcome::TlsFailed);
             let is_same = |(report, _): &&(_, _)| {
                 member
                     .report
@@ -228,7 +259,7 @@ impl Search<'_> {
             }
         }
         for neighbour in neighbours {
-            let named = self.named_by(request, &neighbour).await;
+            let named = named_by(self.approach, request, &neighbour).await;
             self.add_unchecked(
                 named,
                 &format!("named by {}", neighbour.line.address.host()),
@@ -297,20 +328,6 @@ impl Search<'_> {
         let (checked, findings): (Vec<_>, Vec<_>) = join_all(checks).await.into_iter().unzip();
         self.findings.extend(findings);
         checked
-    }
-
-    /// Returns the servers that `server` names. Errors are ignored: the user of the checks need not
-    /// have the privileges for this request.
-    async fn named_by(&self, request: &MemberSearch, server: &Resolved) -> Vec<ServerLine> {
-        let mut approach = self.approach.clone();
-        approach
-            .keys
-            .insert("discover".to_owned(), request.to_discover().into());
-        let entries = entries(&approach, server).await.unwrap_or_default();
-        entries
-            .into_iter()
-            .map(|entry| ServerLine::at(entry.address))
-            .collect()
     }
 }
 

@@ -7,6 +7,7 @@ mod members;
 mod peers;
 mod reach;
 mod target;
+mod variants;
 
 use std::io::Write;
 use std::net::{IpAddr, SocketAddr, UdpSocket};
@@ -63,7 +64,7 @@ pub(super) fn execute(arguments: Arguments, out: &mut dyn Write) -> Result<(), F
     let target = Target::parse(&arguments.hosts.join(","), arguments.access).map_err(invalid)?;
     let runtime = Runtime::new().map_err(Failure::Runtime)?;
     let cluster = runtime.block_on(detect::examine(&target, &SystemResolver::default()));
-    let cluster = cluster.map_err(Failure::Problems)?;
+    let cluster = without_obstacle(cluster.map_err(Failure::Problems)?)?;
     let mut text = ConfigText::of(&cluster);
     let layout = arguments.peers.layout(&cluster.addresses, cluster.reach);
     let layout = layout.map_err(invalid)?;
@@ -97,6 +98,20 @@ pub(super) fn execute(arguments: Arguments, out: &mut dyn Write) -> Result<(), F
     out.flush()?;
     log::print_line(&printable_lines(&report.join("\n")));
     Ok(())
+}
+
+fn without_obstacle(mut cluster: Cluster<'_>) -> Result<Cluster<'_>, Failure> {
+    let Some(obstacle) = cluster.obstacle.take() else {
+        return Ok(cluster);
+    };
+    cluster.findings.push(format!("lb: {obstacle}"));
+    Err(Failure::Problems(
+        cluster
+            .findings
+            .iter()
+            .map(|line| printable_lines(line).to_string())
+            .collect(),
+    ))
 }
 
 /// Adds the balancers to `text`. Fails if the configuration rejects their number or an address.
@@ -141,7 +156,7 @@ pub(super) fn configuration_for(
         ));
     };
     let cluster = match runtime.block_on(detect::examine(&target, resolver)) {
-        Ok(cluster) => cluster,
+        Ok(cluster) => without_obstacle(cluster)?,
         Err(problems) => {
             for problem in problems {
                 warn!("{}", problem.trim_start_matches("lb: ").trim());
@@ -168,6 +183,12 @@ pub(super) fn configuration_for(
     }
     for finding in &cluster.findings {
         info!("{}", finding.trim());
+    }
+    if cluster.servers.len() == 1 {
+        warn!("only one server is known, so there is no failover until lb finds another one");
+    }
+    if let Some(note) = &system.init.note {
+        info!("{}", fill_in(note, &cluster));
     }
     if cluster.needs_ca {
         warn!(

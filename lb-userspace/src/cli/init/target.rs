@@ -26,6 +26,15 @@ pub(in crate::cli) struct AccessOptions {
     /// The name in the servers' certificates, if it is not their host name or address
     #[arg(long, value_name = "NAME", requires = "ca_file")]
     pub server_name: Option<String>,
+    /// The client certificate for health checks with TLS
+    #[arg(long, value_name = "FILE", value_parser = absolute_path(), requires = "key_file")]
+    pub cert_file: Option<PathBuf>,
+    /// The private key of the client certificate
+    #[arg(long, value_name = "FILE", value_parser = absolute_path(), requires = "cert_file")]
+    pub key_file: Option<PathBuf>,
+    /// True for a URL such as `rediss://`.
+    #[arg(skip)]
+    pub has_tls_scheme: bool,
     /// From the URL.
     #[arg(skip)]
     pub password: Option<Password>,
@@ -39,6 +48,11 @@ fn absolute_path() -> impl TypedValueParser<Value = PathBuf> {
 }
 
 impl AccessOptions {
+    /// Returns true if the operator has asked for TLS.
+    pub fn wants_tls(&self) -> bool {
+        self.has_tls_scheme || self.ca_file.is_some() || self.cert_file.is_some()
+    }
+
     /// Returns true if there is a password or a token.
     pub fn has_secret(&self) -> bool {
         self.password.is_some() || self.password_file.is_some() || self.token_file.is_some()
@@ -83,6 +97,10 @@ impl Target {
     /// Parses a URL, or hosts that are separated by commas. No error quotes the password.
     pub fn parse(text: &str, mut access: AccessOptions) -> Result<Self, String> {
         let (system, rest) = match text.split_once("://") {
+            Some(("rediss" | "valkeys", rest)) => {
+                access.has_tls_scheme = true;
+                (Some(find_system("redis")?), rest)
+            }
             Some((scheme, rest)) => (Some(find_system(scheme)?), rest),
             None => (None, text),
         };

@@ -1,0 +1,75 @@
+//! Asks a server that speaks the protocol of a system what it really is.
+
+use lb_config::System;
+use lb_engine::CheckReport;
+use lb_host::network::resolver::SystemResolver;
+use toml::{Table, toml};
+
+use super::detect::{Approach, Resolved};
+use super::file::check_type;
+use super::members::named_by;
+
+/// Returns a more specific system with the same protocol, whose `open_port` a firewall hides.
+pub(super) async fn hidden_system(
+    approach: &Approach,
+    server: &Resolved,
+) -> Option<(&'static System, CheckReport)> {
+    let is_variant = |system: &&System| {
+        system.init.open_port.is_some() && check_type(system) == check_type(approach.system)
+    };
+    let system = System::all().iter().find(is_variant)?;
+    let approach = Approach {
+        system,
+        ..approach.clone()
+    };
+    let report = approach.inspector(server).ok()?.check().await;
+    (report.identity.cluster_size > Some(0)).then_some((system, report))
+}
+
+/// Returns the reason if the server runs in a mode for which `lb` is not suitable.
+pub(super) async fn why_unsupported(approach: &Approach, server: &Resolved) -> Option<String> {
+    for (pattern, reason) in approach.system.init.unsupported.clone() {
+        let mut approach = approach.clone();
+        approach.keys.extend(toml! { role = false });
+        let check = approach.keys.entry("check").or_insert(Table::new().into());
+        check
+            .as_table_mut()?
+            .extend(toml! { expect = { regex = pattern } });
+        if approach
+            .inspector(server)
+            .ok()?
+            .check()
+            .await
+            .outcome
+            .passed()
+        {
+            return Some(reason);
+        }
+    }
+    None
+}
+
+/// Returns the leader that the server monitors, if it is a monitor.
+pub(super) async fn monitored_leader(
+    approach: &Approach,
+    server: &Resolved,
+    resolver: &SystemResolver,
+) -> Result<Option<Resolved>, String> {
+    let Some(request) = &approach.system.init.monitor else {
+        return Ok(None);
+    };
+    match &named_by(approach, request, server).await[..] {
+        [] => Ok(None),
+        [leader] => Resolved::look_up(leader.clone(), resolver).await.map(Some),
+        leaders => {
+            let leaders: Vec<_> = leaders
+                .iter()
+                .map(|line| line.address.to_string())
+                .collect();
+            Err(format!(
+                "it monitors several clusters; name one of {}",
+                leaders.join(", ")
+            ))
+        }
+    }
+}

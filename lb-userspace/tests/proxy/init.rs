@@ -1,0 +1,66 @@
+//! `lb init` with servers that are not what their port suggests, and files without `-f`.
+
+use std::io::{Read as _, Write as _};
+use std::net::{SocketAddr, TcpListener};
+use std::sync::mpsc::{self, Receiver};
+use std::thread;
+
+use crate::agent::{Agent, TO_LEADER};
+use crate::server::{LEADER, Server};
+
+/// Starts a server that answers each command of Redis with `info`. Also returns all that it receives.
+fn redis(info: &str) -> (SocketAddr, Receiver<String>) {
+    let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+    let (address, (sender, received)) = (listener.local_addr().unwrap(), mpsc::channel());
+    let answer = format!("${}\r\n{info}\r\n", info.len());
+    thread::spawn(move || {
+        for mut stream in listener.incoming().flatten() {
+            let (answer, sender, mut buffer) = (answer.clone(), sender.clone(), [0; 4096]);
+            thread::spawn(move || {
+                while let Ok(length @ 1..) = stream.read(&mut buffer) {
+                    let _ = sender.send(String::from_utf8_lossy(&buffer[..length]).into_owned());
+                    let _ = stream.write_all(answer.as_bytes());
+                }
+            });
+        }
+    });
+    (address, received)
+}
+
+#[test]
+fn a_sentinel_leads_to_its_primary() {
+    let (primary, _) = redis("role:master\r\n");
+    let (sentinel, _) = redis(&format!(
+        "master0:name=m,status=ok,address={primary},slaves=0\r\n"
+    ));
+    let file = Agent::new(&[], "").lb(&["init", &format!("redis://{sentinel}")]);
+    assert!(
+        file.contains(&format!("server = [\"{primary}\"]")),
+        "{file}"
+    );
+}
+
+#[test]
+fn redis_cluster_is_refused_by_name() {
+    let (node, _) = redis("role:master\r\nredis_mode:cluster\r\n");
+    let error = Agent::new(&[], "").error(&["init", &format!("redis://{node}")]);
+    assert!(error.contains("Redis Cluster"), "{error}");
+}
+
+#[test]
+fn a_password_for_tls_is_not_sent_in_plain_text() {
+    let (node, received) = redis("role:master\r\n");
+    let error = Agent::new(&[], "").error(&["init", &format!("rediss://:hunter22@{node}")]);
+    assert!(error.contains("does not use TLS"), "{error}");
+    assert!(!received.try_iter().any(|text| text.contains("hunter22")));
+}
+
+#[test]
+fn a_file_needs_no_option() {
+    let server = Server::new(LEADER);
+    let mut agent = Agent::new(&[&server], TO_LEADER);
+    assert!(agent.lb(&["check", "lb.toml"]).contains("lb.toml: valid"));
+    agent.source_option = "--log-format=text";
+    agent.run();
+    agent.wait_for_targets(&["n1"]);
+}
