@@ -578,3 +578,20 @@ fn mistyped_values_are_reported() {
         assert!(is_reported, "{text}\n{}", imported.text);
     }
 }
+
+#[test]
+fn a_port_for_writes_and_reads_goes_to_the_leader() {
+    let file = |other: &str| {
+        convert(&format!(
+            "frontend kv\n bind *:8080\n acl changes method POST PUT DELETE
+        use_backend one if changes\n default_backend all
+        backend one\n option httpchk GET /primary
+        server a 10.0.0.1:81 check port 91\n server b 10.0.0.2:81 check port 91
+        backend all\n server b {other}:81 check"
+        ))
+    };
+    let same_cluster = file("10.0.0.2");
+    same_cluster.expect_warnings(&["add a service at a second port"]);
+    assert_eq!(same_cluster.config.services["kv"].route, Route::Leader);
+    file("10.0.0.9").expect_warnings(&["the rule is ignored"]);
+}

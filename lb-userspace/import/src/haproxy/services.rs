@@ -1,6 +1,6 @@
 //! Converts `frontend` and `listen` sections to services.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::{BTreeMap, BTreeSet, HashSet};
 use std::net::SocketAddr;
 use std::ops::RangeInclusive;
 use std::time::Duration;
@@ -22,6 +22,12 @@ use crate::names::Names;
 use crate::proxy_mode::is_balanced_in_connect;
 use crate::values::{VALUES, invalid_value};
 use crate::{ImportError, ImportOptions};
+
+const IGNORED_RULE: &str = "the rule is ignored, so its clients go to the servers of a later rule or \
+    of `default_backend`. `lb` selects the pool only by port, or by whether a section has a server";
+const ALL_TO_LEADER: &str = "`lb` cannot split a port between the leader and the other nodes, so the \
+    leader gets all its connections. For reads, add a service at a second port with the same pool \
+    and `route = \"replicas-first\"`";
 
 /// Returns the position of the first section with each name, except for frontends.
 pub(super) fn index_backends(proxies: &[Proxy]) -> BTreeMap<&str, usize> {
@@ -173,10 +179,17 @@ impl Builder<'_> {
     }
 
     /// Returns the section with the servers for clients of this port.
-    fn find_backend(&mut self, frontend: &Proxy, port: u16) -> Option<Backend> {
+    fn find_backend(
+        &mut self,
+        frontend: &Proxy,
+        port: u16,
+        has_single_port: bool,
+    ) -> Option<Backend> {
         // The section that an `nbsrv` rule prefers while it has an available server.
         let mut preferred: Option<(&Line, String)> = None;
         let mut selected: Option<(usize, &str)> = None;
+        // The rules that select a section by something that `lb` cannot see.
+        let mut splits = Vec::new();
         for line in &frontend.use_backend_lines {
             let target = (line.number, line.word(1));
             match access::parse_condition(frontend, line.words_from(2)) {
@@ -195,20 +208,31 @@ impl Builder<'_> {
                     preferred = Some((line, name));
                     selected = Some(target);
                 }
-                _ => {
-                    let reason = "the rule is ignored, so its clients go to the servers of a later \
-                        rule or of `default_backend`. `lb` selects the pool only by port, or by \
-                        whether a section has a server";
-                    let notes = &mut self.source.notes;
-                    match self.statistics_backends.contains(line.word(1)) {
-                        true => line.warn_minor(reason, notes),
-                        false => line.warn(reason, notes),
-                    }
+                _ if self.statistics_backends.contains(line.word(1)) => {
+                    line.warn_minor(IGNORED_RULE, &mut self.source.notes)
                 }
+                _ => splits.push(line),
             }
         }
         let default = frontend.default_backend.as_deref();
         let selected = selected.or(default.map(|name| (frontend.line, name)));
+        let names = splits
+            .iter()
+            .map(|line| line.word(1))
+            .chain(selected.map(|(_, name)| name));
+        if !splits.is_empty()
+            && preferred.is_none()
+            && has_single_port
+            && let Some(leader) = self.leader_among(&names.collect(), port)
+        {
+            for line in splits {
+                line.warn_minor(ALL_TO_LEADER, &mut self.source.notes);
+            }
+            return Some(Backend::new(leader));
+        }
+        for line in splits {
+            line.warn(IGNORED_RULE, &mut self.source.notes);
+        }
         let Some((line, name)) = selected else {
             let found = self
                 .proxies
@@ -229,6 +253,37 @@ impl Builder<'_> {
                 index,
                 fallback: selected_index,
             }),
+        }
+    }
+
+    /// Returns the section for the leader, if the other one of two sections has nodes of its cluster.
+    fn leader_among(&self, names: &BTreeSet<&str>, port: u16) -> Option<usize> {
+        let names: [&str; 2] = Vec::from_iter(names.iter().copied()).try_into().ok()?;
+        let [first, second] = names.map(|name| {
+            let index = *self
+                .backends
+                .get(name)
+                .filter(|&&index| !self.proxies[index].disabled)?;
+            let pool = pools::build_pool(
+                &self.proxies[index],
+                String::new(),
+                port,
+                &mut Notes::default(),
+            );
+            let leads = pool.route() == Route::Leader;
+            let servers: HashSet<_> = pool
+                .servers
+                .into_iter()
+                .map(|server| server.address)
+                .collect();
+            Some((leads, index, servers))
+        });
+        match (first?, second?) {
+            ((true, index, cluster), (false, _, nodes))
+            | ((false, _, nodes), (true, index, cluster)) => {
+                (!nodes.is_disjoint(&cluster)).then_some(index)
+            }
+            _ => None,
         }
     }
 
@@ -288,7 +343,7 @@ impl Builder<'_> {
         self.source
             .budget
             .charge(Size::LINE + frontend.size_per_port, number)?;
-        let Some(sections) = self.find_backend(frontend, port) else {
+        let Some(sections) = self.find_backend(frontend, port, has_single_port) else {
             return Ok(());
         };
         for index in sections.fallback.into_iter().chain([sections.index]) {
