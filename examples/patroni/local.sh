@@ -5,6 +5,8 @@
 #   local.sh stop DIRECTORY          kills all nodes; DIRECTORY keeps their data and logs
 # If root runs it, the user `postgres` needs access to DIRECTORY, so it must not be in /root.
 set -eu
+# These would replace the settings that Patroni gives to its own connections.
+unset PGHOST PGPORT PGUSER PGPASSWORD PGDATABASE
 
 fail() {
     echo "$1" >&2

@@ -5,6 +5,8 @@
 #                                 FILE replaces patroni.yml
 # The user `postgres` needs access to DIRECTORY, so it must not be in /root.
 set -eu
+# These would replace the settings that Patroni gives to its own connections.
+unset PGHOST PGPORT PGUSER PGPASSWORD PGDATABASE
 id=$1 directory=$2 settings=$(realpath "${3:-$(dirname "$0")/patroni.yml}")
 own=10.87.0.1$id
 
