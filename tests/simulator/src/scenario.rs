@@ -72,7 +72,7 @@ words! {
         ToggleServer = "a balancer loses or regains a server",
         /// In one direction.
         TogglePeer = "a balancer loses or regains a peer",
-        /// Without a change.
+        /// With the same addresses.
         Reload = "the file is reloaded",
         /// To the current members.
         UpdateFile = "the file is updated",

@@ -33,11 +33,15 @@ const fn listen(service: Service) -> SocketAddr {
 }
 
 /// Returns the configuration file. A Maglev table for the reads would take most of the time.
-pub fn file(scenario: &Scenario, hosts: &[Host]) -> Config {
+fn file(scenario: &Scenario, hosts: &[Host], edition: usize) -> Config {
     let servers: Vec<_> = hosts
         .iter()
-        .map(|&host| servers::address(host).to_string())
+        .map(|&host| match (servers::address(host), edition % 4) {
+            (address, 1 | 2) => format!("{{ name = 'db{host}', address = '{address}' }}"),
+            (address, _) => format!("'{address}'"),
+        })
         .collect();
+    let servers = servers.join(", ");
     let balancers: Vec<_> = (0..scenario.balancers)
         .map(|index| address(index).to_string())
         .collect();
@@ -45,7 +49,7 @@ pub fn file(scenario: &Scenario, hosts: &[Host]) -> Config {
     let mut text = format!(
         r#"interface = "eth0"
         vips = "external"
-        pool.{POOL} = {{ system = "{system}", server = {servers:?} }}
+        pool.{POOL} = {{ system = "{system}", server = [{servers}] }}
         [service]
         write = {{ listen = "{write}", pool = "{POOL}", route = "leader" }}
         read = {{ listen = "{read}", pool = "{POOL}", route = "replicas-first", algorithm = "round-robin" }}
@@ -76,6 +80,9 @@ pub struct BalancerHost {
     pub booted: Time,
     pub clock_error_ms: i64,
     pub has_full_disk: bool,
+    /// How often the file was saved. Every second time, its servers get other names.
+    pub edition: usize,
+    loaded_edition: usize,
     /// The balancers that receive nothing from this balancer.
     pub blocked_peers: BTreeSet<usize>,
     /// The last notice of the agent.
@@ -93,6 +100,8 @@ impl BalancerHost {
         Self {
             index,
             agent: None,
+            edition: 0,
+            loaded_edition: 0,
             tables: None,
             files: BTreeMap::new(),
             unsaved: BTreeMap::new(),
@@ -159,10 +168,14 @@ impl BalancerHost {
         }
         self.view.running_since.get_or_insert(self.now);
         if self.agent.is_none() {
-            self.start(file(scenario, hosts), servers);
-        } else if self.view.file != hosts {
-            self.request(Request::Reload(Box::new(file(scenario, hosts))), servers);
+            self.start(file(scenario, hosts, self.edition), servers);
+        } else if self.view.file != hosts || self.loaded_edition != self.edition {
+            self.request(
+                Request::Reload(Box::new(file(scenario, hosts, self.edition))),
+                servers,
+            );
         }
+        self.loaded_edition = self.edition;
         if self.view.file != hosts {
             (self.view.file, self.view.file_since) = (hosts.to_vec(), self.now);
         }

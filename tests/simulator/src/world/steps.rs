@@ -7,7 +7,7 @@ use lb_config::AdminState;
 use lb_engine::balancer::Request;
 
 use super::World;
-use crate::balancer::{POOL, file};
+use crate::balancer::POOL;
 use crate::checker::names;
 use crate::scenario::{BalancerStep, Step};
 use crate::seconds;
@@ -61,6 +61,11 @@ impl World<'_> {
                     toggle(&mut host.blocked_peers, peer),
                     peer + 1
                 )
+            }
+            BalancerStep::Reload => {
+                self.hosts.iter_mut().for_each(|host| host.edition += 1);
+                let names = ["the same", "other"][self.hosts[0].edition % 2];
+                format!("the file is reloaded with {names} names")
             }
             BalancerStep::UpdateFile => {
                 self.file.clone_from(&self.servers.cluster().members);
@@ -142,10 +147,6 @@ impl World<'_> {
                     service: "write".into(),
                     local,
                 }),
-                String::new(),
-            ),
-            BalancerStep::Reload => (
-                Request::Reload(Box::new(file(self.scenario, &self.file))),
                 String::new(),
             ),
             _ => return None,
