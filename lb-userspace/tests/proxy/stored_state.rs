@@ -5,7 +5,7 @@ use std::fs;
 use rustix::process::Signal;
 
 use crate::agent::{Agent, TO_LEADER};
-use crate::server::{LEADER, Server};
+use crate::server::{LEADER, REPLICA, Server};
 use crate::wait_for;
 
 /// Returns an agent that has not started, for two servers that claim to lead in the terms 1 and 2.
@@ -86,4 +86,17 @@ fn a_disk_that_cannot_be_written_delays_no_failover() {
     wait_for("the next attempt", || {
         fs::read(agent.path("disk/clusters.json")).ok()
     });
+}
+
+#[test]
+fn stored_terms_end_if_the_checks_no_longer_read_any() {
+    let (mut agent, [old, _new]) = after_failover();
+    agent.run();
+    agent.wait_for_targets(&["n2"]);
+    shut_down(&mut agent);
+    old.set_role(REPLICA);
+    let file = fs::read_to_string(agent.path("lb.toml")).unwrap();
+    agent.write_file(&file.replace("role = {", "role = { term = \"/other\","));
+    agent.run();
+    agent.wait_for_targets(&["n2"]);
 }

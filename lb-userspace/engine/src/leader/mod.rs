@@ -64,6 +64,8 @@ pub(crate) struct LeaderState {
     pub(crate) unresolved: BTreeSet<Host>,
     /// When the pool lost its leader, if known.
     pub(crate) leaderless_since: Option<Instant>,
+    /// True if a server has claimed to lead in a term since the start of this agent.
+    pub(crate) has_read_term: bool,
     /// True for a short time from `leaderless_since`.
     pub(crate) awaits_election: bool,
     /// The last problem that was reported.

@@ -93,6 +93,18 @@ impl Pool {
     /// Takes over the record of the previous agent.
     pub(crate) fn restore(&mut self, mut record: Record, pool: &lb_config::Pool) {
         record.announcement.take_if(|_| self.sentinel().is_none());
+        // No answer could correct an identity that the checks no longer read.
+        let reads_cluster = pool
+            .identity
+            .as_ref()
+            .is_some_and(|identity| identity.cluster.is_some() || identity.cluster_name.is_some());
+        if !reads_cluster {
+            record
+                .words
+                .values_mut()
+                .for_each(|word| word.cluster = None);
+            (record.cluster, record.certainty) = (None, Certainty::Open);
+        }
         self.record = record;
         self.align_record(pool);
         // That agent may have kept the connections of a leader that was only slow.

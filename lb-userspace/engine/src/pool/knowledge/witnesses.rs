@@ -23,6 +23,7 @@ impl Pool {
     /// isolated from its cluster increments its own term. That must not remove a leader that a
     /// majority follows.
     pub(in crate::pool) fn record_term(&mut self, index: usize, claim: Claim) {
+        self.leader_state.has_read_term |= matches!(claim, Claim::Leader { term: Some(_) });
         let term = match claim {
             Claim::Leader { term } => term,
             Claim::Replica { term } if self.evidence() == Some(Evidence::Election) => term,
@@ -88,11 +89,20 @@ impl Pool {
         let word = self
             .word(member)
             .filter(|word| !self.record.is_foreign(word));
-        term.zip(word).is_some_and(|(term, word)| {
+        let is_lower = word.is_some_and(|word| {
             let mut hearsay = self.record.hearsay.values();
-            word.term > Some(term)
-                || hearsay.any(|witness| witness.address == word.address && witness.term > term)
-        })
+            word.term > term
+                || hearsay
+                    .any(|witness| witness.address == word.address && Some(witness.term) > term)
+        });
+        is_lower && (term.is_some() || self.checks_find_no_terms())
+    }
+
+    /// Returns true if the stored terms seem to come from another check, such as an earlier `query`.
+    fn checks_find_no_terms(&self) -> bool {
+        let mut members = self.members.iter();
+        !self.leader_state.has_read_term
+            && members.any(|member| member.claim == Claim::Leader { term: None })
     }
 
     /// Without terms, the last leader is the witness that its predecessors are deposed.
