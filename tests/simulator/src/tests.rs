@@ -8,7 +8,7 @@ use crate::world;
 /// Seeds of fixed faults, and seeds for the situations that those of the known faults miss.
 const SEEDS: &[u64] = &[
     80, 789, 432, 519, 955, 376, 84, 113, 566, 683, 281, 440, 669, 380, 998, 197, 1041, 100_914,
-    3994, 21700, 24504, 338,
+    3994, 21700, 24504, 338, 243, 136, 88, 14141, 14200,
 ];
 
 #[test]

@@ -200,6 +200,10 @@ impl Pool {
         };
         match (member.phase.is_up(), member.server.origin, word.membership) {
             _ if self.record.is_foreign(word) && is_standby() => (None, Membership::Unknown),
+            // Its last word may be from before a restore.
+            (_, _, Membership::Unknown) if self.record.is_foreign(word) && !member.has_passed() => {
+                (None, Membership::Unknown)
+            }
             _ if self.record.is_foreign(word) || leads_outside => (None, Membership::Stranger),
             (false, Origin::Unlisted, Membership::Member) if !member.has_passed() => {
                 (None, Membership::Unknown)
