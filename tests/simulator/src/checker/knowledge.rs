@@ -81,6 +81,16 @@ impl Knowledge {
             |&host: &Host| servers.nodes[host].election < servers.cluster().election;
         match servers.system {
             _ if self.is_outdated && absent.clone().next().is_some() => true,
+            // Both balancers take the same server for the leader, and it comes before replicas that
+            // have no connection to their source.
+            System::Mysql
+                if !needs_leader
+                    && !plain[0].is_empty()
+                    && view.targets(service) == plain[0]
+                    && !servers.is_connected(leader.host) =>
+            {
+                true
+            }
             // The replica still follows a former leader.
             System::Postgresql | System::Patroni
                 if !needs_leader && plain[1].iter().any(is_left_behind) =>
@@ -126,8 +136,13 @@ impl Knowledge {
                     .answers
                     .get(&host)
                     .is_some_and(|answer| answer.has_diverged);
+                // For a moment, the sizes also differ if nodes leave.
+                let has_lasted = self.words.values().any(|word| {
+                    servers.is_true_leader(word.host)
+                        || !word.has_diverged && word.sent > node.role_since + seconds(4)
+                });
                 !servers.is_true_leader(host)
-                    && (has_answered || !node.has_diverged)
+                    && (has_answered && has_lasted || !node.has_diverged)
                     && self.elections.get(&node.cluster) > Some(&node.election)
             }
             Role::Replica => self.replicas.get(&host) >= Some(&node.role_since),

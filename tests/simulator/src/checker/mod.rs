@@ -489,9 +489,11 @@ fn must_last(subject: Subject<'_>, service: Service, host: Host) -> bool {
         servers.nodes[host].role != Role::None && servers.now >= servers.nodes[host].busy_until
     };
     let has_alternative = || {
-        view.pool
-            .iter()
-            .any(|&other| works(other) && view.is_right(servers, service, other))
+        view.pool.iter().any(|&other| {
+            works(other)
+                && (view.is_right(servers, service, other)
+                    || view.targets(Service::Write).contains(&other))
+        })
     };
     view.targets.is_some()
         && view.is_right(servers, service, host)
