@@ -21,7 +21,9 @@ impl Pool {
             Certainty::Confirmed => self.restored_cluster(),
         };
         if let Some(cluster) = selected.cloned() {
-            let certainty = match self.cluster_of_file() == Some(&cluster) {
+            // By the time of a restore, the file's hosts may have another use.
+            let was_confirmed = self.record.certainty == Certainty::Confirmed;
+            let certainty = match was_confirmed || self.cluster_of_file() == Some(&cluster) {
                 true => Certainty::Confirmed,
                 false => Certainty::Provisional,
             };
@@ -134,16 +136,24 @@ impl Pool {
             .keys()
             .copied()
             .filter(|&cluster| cluster != current);
-        let restored = new.find(|cluster| votes[cluster] > 1 || witnesses.len() == 1);
-        restored.or_else(|| {
-            let fence = self.leader_state.terms.highest_seen();
-            let promoted = self
-                .members
-                .iter()
-                .filter(|member| matches!(member.claim, Claim::Leader { term } if term > fence));
-            let mut sites = promoted.filter_map(|member| self.cluster_of(member));
-            sites.find(|site| self.is_standby(current, site) && votes.get(site) > Some(&1))
-        })
+        let is_unanimous = self
+            .votes(|member| membership(member) != Some(Membership::Unknown))
+            .len()
+            == 1;
+        let restored = new.find(|cluster| votes[cluster] > 1 || is_unanimous);
+        let of_all = votes
+            .iter()
+            .find(|&(&cluster, &count)| cluster != current && count == self.members.len());
+        restored
+            .or(of_all.map(|(&cluster, _)| cluster))
+            .or_else(|| {
+                let fence = self.leader_state.terms.highest_seen();
+                let promoted = self.members.iter().filter(
+                    |member| matches!(member.claim, Claim::Leader { term } if term > fence),
+                );
+                let mut sites = promoted.filter_map(|member| self.cluster_of(member));
+                sites.find(|site| self.is_standby(current, site) && votes.get(site) > Some(&1))
+            })
     }
 
     /// Returns true if `cluster` has the ID of `active` under another name, and leaves the writes to

@@ -87,6 +87,7 @@ impl Pool {
         self.select_cluster(actions);
         self.update_exclusions(now, actions);
         self.follow_sentinels(now, actions);
+        self.doubt_announcement();
         self.update_fence();
     }
 

@@ -9,7 +9,7 @@ use lb_config::Origin;
 use crate::action::Action;
 use crate::leader::Leader;
 use crate::pool::Pool;
-use crate::record::{Certainty, Testimony};
+use crate::record::{Certainty, Membership, Testimony};
 
 impl Pool {
     /// Returns true if the pool has a leader or, without roles, a server of its cluster.
@@ -64,6 +64,13 @@ impl Pool {
         {
             self.set_cluster(cluster, Certainty::Confirmed, &mut actions);
             self.record.restarts = theirs.restarts;
+            // They may be all servers that this balancer knows so far.
+            let words = self.record.words.values_mut();
+            for word in
+                words.filter(|word| word.cluster.is_some() && word.cluster != theirs.cluster)
+            {
+                word.membership = Membership::Stranger;
+            }
         }
         let own_leader = self.leader().map(|(own, term)| (own.server.address, term));
         let is_same_cluster = theirs.cluster == self.record.cluster;

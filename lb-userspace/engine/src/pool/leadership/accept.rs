@@ -124,6 +124,7 @@ impl Pool {
         let is_foreign = matches!(member.exclusion, Some(Exclusion::Foreign | Exclusion::Tie));
         if !self.has_roles() && (is_foreign || member.exclusion == Some(Exclusion::Split)) {
             return match self.is_outnumbered(member, |_| true) {
+                _ if !member.has_passed() => Err(format!("the check of {name} fails")),
                 true => Err("a larger part of its cluster still runs: stop that first".to_owned()),
                 false => Ok(None),
             };

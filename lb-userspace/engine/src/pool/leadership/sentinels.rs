@@ -125,6 +125,25 @@ impl Pool {
         );
     }
 
+    /// A stored announcement selects no new leader against all Sentinels that can be heard, even if
+    /// these are too few to withdraw it.
+    pub(crate) fn doubt_announcement(&mut self) {
+        let (state, Some(stored)) = (&self.leader_state, self.record.announcement) else {
+            return;
+        };
+        if state.leader.is_none()
+            && state.sentinels.opponents(stored) > 0
+            && state
+                .sentinels
+                .newest()
+                .is_some_and(|named| named.address != stored.address)
+            && let Some(index) = self.index_at(stored.address)
+            && matches!(self.members[index].claim, Claim::Leader { .. })
+        {
+            self.members[index].set_leader_term(None);
+        }
+    }
+
     /// Takes over a newer announcement that another balancer has heard.
     pub(crate) fn hear_announcement(&mut self, theirs: Announcement, actions: &mut Vec<Action>) {
         let is_newer = self
