@@ -1,6 +1,6 @@
 //! What a balancer has been told, whether or not it remembers it.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use super::{Evidence, Service, View};
 use crate::servers::{Host, Role, Servers, System};
@@ -16,6 +16,12 @@ pub(super) struct Knowledge {
     replicas: BTreeMap<Host, Time>,
     /// The last answer with a role of each server.
     words: BTreeMap<Host, Evidence>,
+    /// The identities with which each server has answered.
+    identities: BTreeSet<(Host, u64)>,
+    /// When each server first answered with its own history.
+    diverged: BTreeMap<Host, Time>,
+    /// The highest epoch of the Sentinels.
+    epoch: u64,
     /// The highest term of each server, and since when it has reported a lower one without a gap.
     terms: BTreeMap<Host, (u64, Time)>,
     /// True if an agent has started with an outdated state.
@@ -27,7 +33,17 @@ pub(super) struct Knowledge {
 impl Knowledge {
     pub(super) fn add(&mut self, evidence: Evidence) {
         let election = self.elections.entry(evidence.cluster).or_default();
-        *election = evidence.election.max(*election);
+        // A Sentinel that has lost its file looks like one that has missed a failover.
+        if evidence.role.is_some() || evidence.term >= self.epoch {
+            *election = evidence.election.max(*election);
+        }
+        if evidence.role.is_none() {
+            self.epoch = evidence.term.max(self.epoch);
+        }
+        match evidence.has_diverged {
+            true => _ = self.diverged.entry(evidence.host).or_insert(evidence.sent),
+            false => _ = self.diverged.remove(&evidence.host),
+        }
         self.answers.insert(evidence.host, evidence);
         match evidence.role {
             None => self.announcement = Some(evidence),
@@ -40,6 +56,7 @@ impl Knowledge {
     }
 
     fn add_word(&mut self, word: Evidence) {
+        self.identities.insert((word.host, word.identity));
         let previous = self.words.insert(word.host, word);
         let (term, since) = self.terms.entry(word.host).or_default();
         if previous.is_none_or(|previous| word.sent > previous.sent + milliseconds(300)) {
@@ -87,7 +104,7 @@ impl Knowledge {
                 if !needs_leader
                     && !plain[0].is_empty()
                     && view.targets(service) == plain[0]
-                    && !servers.is_connected(leader.host) =>
+                    && !plain[0].contains(&leader.host) =>
             {
                 true
             }
@@ -115,13 +132,15 @@ impl Knowledge {
             System::RaftNode => {
                 needs_leader && absent.any(|word| self.terms[&word.host].0 > leader.term)
             }
-            // It alone has a new identity.
+            // It alone has a new identity, or no server links that to the previous one.
             _ => {
-                absent.any(|word| word.identity != leader.identity)
-                    && words
-                        .filter(|word| word.identity == leader.identity)
-                        .count()
-                        < 2
+                let restored = words.filter(|word| word.identity == leader.identity);
+                absent.any(|old| {
+                    let was_member =
+                        |word: &Evidence| self.identities.contains(&(word.host, old.identity));
+                    old.identity != leader.identity
+                        && (restored.clone().count() < 2 || !restored.clone().any(was_member))
+                })
             }
         }
     }
@@ -138,8 +157,11 @@ impl Knowledge {
                     .is_some_and(|answer| answer.has_diverged);
                 // For a moment, the sizes also differ if nodes leave.
                 let has_lasted = self.words.values().any(|word| {
-                    servers.is_true_leader(word.host)
-                        || !word.has_diverged && word.sent > node.role_since + seconds(4)
+                    !word.has_diverged
+                        && self
+                            .diverged
+                            .get(&host)
+                            .is_some_and(|&since| word.sent > since + seconds(3))
                 });
                 !servers.is_true_leader(host)
                     && (has_answered && has_lasted || !node.has_diverged)

@@ -19,7 +19,7 @@ use lb_config::words;
 use plain::PlainBalancer;
 pub use view::{Evidence, Service, View};
 
-use crate::servers::{Host, Role, Servers};
+use crate::servers::{Host, Role, Servers, System};
 use crate::{Time, seconds};
 
 /// How long `lb` may serve worse than the plain balancer or than another `lb`. The plain balancer
@@ -486,18 +486,31 @@ fn has_rival(Subject { servers, view, .. }: Subject<'_>) -> bool {
 fn must_last(subject: Subject<'_>, service: Service, host: Host) -> bool {
     let Subject { servers, view, .. } = subject;
     let works = |host: Host| {
-        servers.nodes[host].role != Role::None && servers.now >= servers.nodes[host].busy_until
+        // A Redis replica without its primary calls itself unfit.
+        let is_unfit = servers.system == System::Redis
+            && servers.nodes[host].role == Role::Replica
+            && !servers.is_connected(servers.cluster_of(host).leader);
+        servers.nodes[host].role != Role::None
+            && servers.now >= servers.nodes[host].busy_until
+            && !is_unfit
     };
+    // The balancer may not know yet that its other target is no better.
     let has_alternative = || {
-        view.pool.iter().any(|&other| {
-            works(other)
-                && (view.is_right(servers, service, other)
-                    || view.targets(Service::Write).contains(&other))
-        })
+        let mut others = view.pool.iter();
+        view.targets
+            .iter()
+            .flat_map(|targets| &targets[..=service as usize])
+            .flatten()
+            .any(|&other| other != host)
+            || others.any(|&other| works(other) && view.is_right(servers, service, other))
     };
+    // Without terms, neither of two primaries may keep the writes.
+    let is_disputed =
+        servers.system == System::Mysql && service == Service::Write && has_rival(subject);
     view.targets.is_some()
         && view.is_right(servers, service, host)
         && servers.is_connected(host)
         && !view.disabled.contains(&host)
+        && !is_disputed
         && (works(host) || !has_alternative())
 }
