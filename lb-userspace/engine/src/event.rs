@@ -219,7 +219,7 @@ impl NextHop {
     }
 }
 
-/// Who a server says that it is. See [`lb_config::IdentityCheck`].
+/// The identity that a server reports. See [`lb_config::IdentityCheck`].
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Identity {
     /// The name and the ID of its cluster.
@@ -239,7 +239,7 @@ pub struct CheckReport {
     pub detail: String,
     /// Role that the server reported, or `None` if the server was not asked or did not answer.
     pub role: Option<RoleReport>,
-    /// Who has answered.
+    /// The identity in the answer.
     pub identity: Identity,
     /// The status of the first HTTP response that has failed the check.
     pub http_status: Option<u16>,

@@ -24,7 +24,7 @@ pub struct Pool {
     pub check: Check,
     /// How the servers report their role.
     pub role: Option<RoleCheck>,
-    /// How the servers report who they are.
+    /// How the servers report their identity.
     pub identity: Option<IdentityCheck>,
     /// The header of the PROXY protocol with which each connection to a server begins. `None`: no
     /// header.

@@ -37,7 +37,7 @@ impl Pool {
         })
     }
 
-    /// Returns who has reported the highest term.
+    /// Returns the witnesses of the highest term.
     pub(crate) fn witnesses(&self) -> Vec<String> {
         let Some(fence) = self.leader_state.terms.highest_seen() else {
             return Vec::new();

@@ -3,7 +3,7 @@
 //! - `identity`: which cluster the pool belongs to
 //! - `witnesses`: how long a term or a deposition lasts
 //! - `exclusion`: which servers do not count, although they may answer
-//! - `replication`: who follows whom
+//! - `replication`: the sources of replicas
 //! - `testimony`: the exchange with other balancers
 //! - `evidence`: the texts for operators
 

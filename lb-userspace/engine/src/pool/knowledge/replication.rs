@@ -1,4 +1,4 @@
-//! Who follows whom, in systems in which a replica can accept writes or follow a wrong server.
+//! The sources of replicas, where a replica can accept writes or follow a wrong server.
 
 use lb_config::Evidence;
 
