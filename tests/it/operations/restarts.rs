@@ -6,6 +6,7 @@ use std::fs;
 use std::net::SocketAddrV4;
 use std::path::{Path, PathBuf};
 use std::process::Command;
+use std::time::Instant;
 
 use lb_tests::balancer::{DataPath, Hook, POOL, READ_SERVICE, Status, WRITE_SERVICE, unit};
 use lb_tests::lab::address::Family;
@@ -215,11 +216,18 @@ fn if_pins_are_removed_during_a_start_it_fails_with_a_message_or_continues() {
     for pin in ["SLOTS", "link-"] {
         assert!(site.balancer.terminate().unwrap().success());
         site.balancer.start_process().unwrap();
-        let (mut pin_exists, mut removed) = (false, false);
-        let settled = wait_until(WAIT_TIMEOUT, || {
+        // Without a pause, because the agent opens its pins a moment after it has created the last.
+        let deadline = Instant::now() + WAIT_TIMEOUT;
+        let has_pin = || {
             let mut names = fs::read_dir(&own_pins).into_iter().flatten().flatten();
-            pin_exists |= names.any(|name| name.file_name().to_string_lossy().starts_with(pin));
-            removed = removed || pin_exists && fs::remove_dir_all(&own_pins).is_ok();
+            names.any(|name| name.file_name().to_string_lossy().starts_with(pin))
+        };
+        while !has_pin() && Instant::now() < deadline {
+            std::thread::yield_now();
+        }
+        let mut removed = false;
+        let settled = wait_until(WAIT_TIMEOUT, || {
+            removed = removed || fs::remove_dir_all(&own_pins).is_ok() || !own_pins.exists();
             removed && (site.balancer.exit_status().is_some() || site.balancer.status().is_ok())
         });
         let agent_log = site.balancer.output();

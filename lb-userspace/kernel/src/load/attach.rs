@@ -190,7 +190,7 @@ pub(super) fn pinned_nics(pins: &Path) -> BTreeSet<String> {
 
 /// Returns true if there is a pinned link or a marker of a TC filter at `pin`. A marker is a
 /// symbolic link without a target, so `exists` would return false.
-fn has_pin(pin: &Path) -> bool {
+pub(super) fn has_pin(pin: &Path) -> bool {
     pin.symlink_metadata().is_ok()
 }
 

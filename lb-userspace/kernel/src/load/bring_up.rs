@@ -1,6 +1,7 @@
 //! Loads the programs and attaches them with the first hook that works.
 
 use std::collections::BTreeMap;
+use std::io;
 
 use aya::Ebpf;
 use lb_common::wire::addr::{Ipv4, Ipv6};
@@ -11,6 +12,8 @@ use super::attach::{AttachContext, AttachPoint, attach};
 use super::hook_choice::{HookChoice, veth_without_replies};
 use super::needs::Needs;
 use super::object::LoadedObject;
+use super::pinned_maps::{adopted_names, per_agent_names};
+use super::pinned_objects::PinnedObjects;
 use super::settings::Settings;
 use super::{ConnectionTables, Families, OpenError, object};
 use crate::{own_macs, sockets};
@@ -30,6 +33,32 @@ pub(super) struct LoadedDatapath {
     pub(super) steers_connections: bool,
     /// An interface that may lose the packets that the program sends.
     pub(super) lossy_interface: Option<String>,
+}
+
+impl LoadedDatapath {
+    /// Opens the pinned maps and links. Until then, removing the pin of a link detaches its program.
+    ///
+    /// # Errors
+    /// A pin is missing.
+    pub(super) fn open_pins(&self, context: AttachContext<'_>) -> Result<PinnedObjects, OpenError> {
+        let pins = context.pins;
+        let opened =
+            PinnedObjects::open(pins, &self.ebpf).map_err(OpenError::pin_directory(pins))?;
+        let maps = adopted_names().chain(per_agent_names());
+        let mut required: Vec<_> = maps.map(|name| pins.join(name)).collect();
+        for point in &self.attach_points {
+            required.extend(context.interfaces.iter().map(|nic| point.pin(pins, nic)));
+        }
+        if let Some(cgroup) = context.cgroup.filter(|_| self.steers_connections) {
+            required.extend(sockets::link_pins(cgroup, pins).map(|(_, pin)| pin));
+        }
+        match required.iter().find(|pin| !opened.contains(pin)) {
+            Some(pin) => Err(OpenError::pin_directory(pin)(
+                io::ErrorKind::NotFound.into(),
+            )),
+            None => Ok(opened),
+        }
+    }
 }
 
 /// Loads the programs and attaches them with the first hook that works.

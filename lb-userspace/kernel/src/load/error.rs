@@ -5,6 +5,8 @@ use std::io;
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 
+use aya::EbpfError;
+use aya::maps::MapError;
 use aya::programs::ProgramError;
 use aya::programs::links::LinkError;
 use lb_host::network::interface::InterfaceError;
@@ -240,7 +242,7 @@ pub enum OpenError {
     ProxyOnly,
     /// The kernel object cannot be loaded.
     #[error("the kernel rejected the maps or the program")]
-    Load(#[from] aya::EbpfError),
+    Load(#[from] EbpfError),
     /// A program cannot be loaded or attached.
     #[error("the kernel rejected the program")]
     Program(#[from] ProgramError),
@@ -266,7 +268,7 @@ pub enum OpenError {
         /// The name of the map.
         name: &'static str,
         /// The cause.
-        source: aya::maps::MapError,
+        source: MapError,
     },
     /// The connection table cannot be mapped into memory.
     #[error("cannot map the connection table into memory")]
@@ -293,10 +295,16 @@ impl OpenError {
     }
 
     /// Returns [`Self::PinsRemoved`] with this error as the cause if `pins` is no longer the
-    /// directory that `lock` has locked. Otherwise returns the error itself.
+    /// directory that `lock` has locked, or has lost a pin. Otherwise returns the error itself.
     pub(super) fn or_pins_removed(self, pins: &Path, lock: &File) -> Self {
+        let cause = match &self {
+            Self::PinDirectory { path, source } if path.starts_with(pins) => Some(source),
+            Self::Load(EbpfError::MapError(MapError::SyscallError(call))) => Some(&call.io_error),
+            _ => None,
+        };
+        let lacks_pin = cause.is_some_and(|cause| cause.kind() == io::ErrorKind::NotFound);
         match is_locked(pins, lock) {
-            Ok(true) => self,
+            Ok(true) if !lacks_pin => self,
             _ => Self::PinsRemoved {
                 path: pins.to_owned(),
                 source: Box::new(self),

@@ -47,7 +47,7 @@ use std::time::Instant;
 use attach::{AttachContext, AttachPoint};
 use aya::Ebpf;
 use aya::maps::{Map, MapData};
-use bpffs::{mount_bpffs, remove_pins};
+use bpffs::{is_locked, mount_bpffs, remove_pins};
 use bring_up::{LoadedDatapath, bring_up};
 pub use connection_tables::ConnectionTables;
 pub use current::LOG_FILTER;
@@ -213,15 +213,16 @@ impl Datapath {
         };
         let result = result.and_then(|loaded| {
             let instance = Instance::open(&loaded.ebpf, loaded.settings)?;
-            Ok((loaded, instance))
+            let pinned_objects = loaded.open_pins(context)?;
+            Ok((loaded, instance, pinned_objects))
         });
-        let (loaded, instance) = match result {
+        let (loaded, instance, pinned_objects) = match result {
             Ok(loaded) => loaded,
             Err(error) => {
                 let error = error.or_pins_removed(&pins, &lock);
                 // Do not roll back if our directory was removed: a new directory at this path may
                 // belong to another agent.
-                if !matches!(error, OpenError::PinsRemoved { .. }) {
+                if is_locked(&pins, &lock).unwrap_or(false) {
                     Rollback((!adopted).then_some(pins)).run().await;
                 }
                 return Err(error);
@@ -240,10 +241,6 @@ impl Datapath {
             steers_connections,
             lossy_interface,
         } = loaded;
-        let pinned_objects = PinnedObjects::open(&pins, &ebpf).unwrap_or_else(|error| {
-            warn!(%error, "cannot open the pinned maps and links");
-            PinnedObjects::default()
-        });
         Ok(Self {
             nics: interfaces.iter().map(NicState::after_start).collect(),
             interfaces,

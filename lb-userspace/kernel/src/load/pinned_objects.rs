@@ -44,6 +44,11 @@ impl PinnedObjects {
         entries.collect::<io::Result<_>>().map(Self)
     }
 
+    /// Returns true if the object at `pin` was opened.
+    pub(super) fn contains(&self, pin: &Path) -> bool {
+        self.0.iter().any(|(path, _)| path == pin)
+    }
+
     /// Returns true if all pins still exist.
     pub(super) fn are_all_pinned(&self) -> bool {
         self.0.iter().all(|(path, _)| exists(path))

@@ -7,7 +7,7 @@ use lb_api::{Concern, Urgency};
 use lb_host::process::host_events::HostEvents;
 use tracing::warn;
 
-use super::attach::{AttachContext, attach_at, remove_link};
+use super::attach::{AttachContext, attach_at, has_pin, remove_link};
 use super::bpf_link::Link;
 use super::bpffs::{create_directory, is_locked, lock_pins, mount_bpffs};
 use super::pinned_objects::PinnedObjects;
@@ -198,13 +198,17 @@ impl Datapath {
         }
     }
 
-    /// Returns true if a program is no longer attached to the NIC, although its link exists.
+    /// Returns true if a program is no longer attached to the NIC.
     fn is_detached(&self, interface: &Interface) -> bool {
         let mut attach_points = self.attach_points.iter();
         attach_points.any(|attach_point| {
-            Link::from_pin(&attach_point.pin(&self.pins, interface))
-                .and_then(|link| link.attachment())
-                .is_ok_and(|attachment| attachment.nic.is_none())
+            let pin = attach_point.pin(&self.pins, interface);
+            // The pin was removed before the agent had opened it, which has ended the link.
+            let is_lost = !self.pinned_objects.contains(&pin) && !has_pin(&pin);
+            is_lost
+                || Link::from_pin(&pin)
+                    .and_then(|link| link.attachment())
+                    .is_ok_and(|attachment| attachment.nic.is_none())
         })
     }
 

@@ -91,8 +91,7 @@ pub(crate) fn attach(
         return Ok(());
     };
     let mut new_pins = Vec::new();
-    for name in TRACKING_PROGRAMS.into_iter().chain(CONNECT_PROGRAMS) {
-        let pin = pins.join(format!("{PIN_PREFIX}{name}-{}", cgroup.id));
+    for (name, pin) in link_pins(cgroup, pins) {
         if pin.exists() {
             continue;
         }
@@ -109,6 +108,15 @@ pub(crate) fn attach(
         "connections of processes on this host are load-balanced"
     );
     Ok(())
+}
+
+/// Returns the programs for `cgroup` with the pins of their links, in the order of attachment.
+pub(crate) fn link_pins(
+    cgroup: &Cgroup,
+    pins: &Path,
+) -> impl Iterator<Item = (&'static str, PathBuf)> {
+    let programs = TRACKING_PROGRAMS.into_iter().chain(CONNECT_PROGRAMS);
+    programs.map(move |name| (name, pins.join(format!("{PIN_PREFIX}{name}-{}", cgroup.id))))
 }
 
 /// Replaces the programs in the pinned links, and removes the links that steer another cgroup.
