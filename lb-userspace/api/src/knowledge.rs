@@ -15,7 +15,7 @@ pub struct Knowledge {
     pub cluster: Option<String>,
     /// A leader needs at least this term.
     pub term: Option<u64>,
-    /// Who has reported `term`: servers, the Sentinels, or other balancers.
+    /// The sources of `term`: servers, the Sentinels, or other balancers.
     pub witnesses: Vec<String>,
     /// The servers that only the cluster has named.
     pub discovered: Vec<ServerName>,

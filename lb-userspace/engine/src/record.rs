@@ -146,7 +146,7 @@ impl Record {
         self.hearsay.clear();
     }
 
-    /// Forgets who has led, and in which terms.
+    /// Forgets the leaders and their terms.
     pub(crate) fn forget_terms(&mut self) {
         self.count_restart();
         (self.leader, self.announcement) = (None, None);

@@ -123,7 +123,7 @@ impl Pool {
         let size =
             |member: &Member| Some(member.last_check.as_ref()?.0.identity.cluster_size? as usize);
         size(member).is_some_and(|own| {
-            let others = self.members.iter().filter(|other| {
+            let mut others = self.members.iter().filter(|other| {
                 other.has_passed()
                     && witnesses(other)
                     && self.cluster_of(other) == self.cluster_of(member)
@@ -131,9 +131,15 @@ impl Pool {
             // While a node joins or leaves, the sizes differ by one.
             let is_other_part =
                 |other: usize| own + other <= self.members.len() || 2 * own <= other;
-            others
-                .filter_map(size)
-                .any(|other| own < other && is_other_part(other))
+            // A larger part stays the cluster if it shrinks to one node.
+            let was_larger = |other: &Member| {
+                let times = member.became_alone.zip(other.became_alone);
+                times.is_some_and(|((_, alone), (in_company, _))| in_company >= Some(alone))
+            };
+            others.any(|other| {
+                was_larger(other)
+                    || size(other).is_some_and(|other| own < other && is_other_part(other))
+            })
         })
     }
 

@@ -57,7 +57,17 @@ impl Pool {
         if !self.is_cluster() || role.is_none() && !report.outcome.passed() {
             return;
         }
-        self.members[index].identity.clone_from(&report.identity);
+        let member = &mut self.members[index];
+        member.identity.clone_from(&report.identity);
+        member.became_alone = (report.identity.cluster_size == Some(1)).then(|| {
+            let last = member.last_check.as_ref().map(|(last, _)| last);
+            let in_company = last.filter(|last| last.identity.cluster_size > Some(1));
+            let times = (
+                in_company.map(|last| last.began),
+                report.began + report.took,
+            );
+            member.became_alone.unwrap_or(times)
+        });
         let has_sources = self.evidence() == Some(Evidence::Claim);
         let last_role = self.members[index].last_role.as_ref();
         let is_reinstated = last_role.is_some_and(|last| last.role == Role::Unknown);

@@ -110,7 +110,8 @@ impl Pool {
         {
             return Some(Stray::OtherHistory);
         }
-        (role.is_disconnected || has_other_term && member.lag > Some(0))
-            .then_some(Stray::Disconnected)
+        // Without a lock, the term that a replica reports can be a checkpoint behind.
+        let is_behind = has_other_term && (evidence == Evidence::Lock || member.lag > Some(0));
+        (role.is_disconnected || is_behind).then_some(Stray::Disconnected)
     }
 }
