@@ -325,6 +325,7 @@ impl BalancerHost {
                 server, interval, ..
             } => probes.change_schedule(&server, |schedule| schedule.set_interval(interval)),
             Action::ListMembers { server, .. } => {
+                self.view.list_requests.extend(probes.host_of(&server));
                 let blocked = &self.view.blocked;
                 probes.list_members(server, self.now, Network { servers, blocked });
             }

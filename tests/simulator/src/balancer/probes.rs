@@ -121,6 +121,10 @@ impl Probes {
         self.pool = pool.clone();
     }
 
+    pub fn host_of(&self, server: &ServerName) -> Option<Host> {
+        Some(self.probes.get(server)?.host)
+    }
+
     pub fn change_schedule(&mut self, server: &ServerName, change: impl FnOnce(&mut Schedule)) {
         if let Some(probe) = self.probes.get_mut(server) {
             change(&mut probe.schedule);

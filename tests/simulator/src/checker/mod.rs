@@ -6,6 +6,7 @@
 //!   that it keeps.
 
 mod circumstances;
+mod conduct;
 mod knowledge;
 mod plain;
 mod view;
@@ -14,6 +15,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 pub use circumstances::Circumstance;
+use conduct::Conduct;
 use knowledge::Knowledge;
 use lb_config::words;
 use plain::PlainBalancer;
@@ -39,6 +41,10 @@ pub enum Symptom {
     /// The plain balancer serves, and `lb` does not.
     Outage,
     NeedlessReset,
+    /// Unanswered requests pile up on a server.
+    Overload,
+    /// A member leaves the pool only because it is down.
+    LostMember,
     /// A balancer could serve, but another one or none has the VIP.
     MisplacedVip,
     /// A balancer does not serve after all faults have stopped.
@@ -98,6 +104,7 @@ struct Record {
     /// The servers that it has ever checked.
     checked: BTreeSet<Host>,
     plain: PlainBalancer,
+    conduct: Conduct,
     /// The sessions that must last, and when their clients were first sent to the server.
     sessions: BTreeMap<(Service, Host), Time>,
     /// The servers to which connections for writes may still be open.
@@ -184,6 +191,10 @@ impl Checker {
             self.check_sessions(subject);
             self.check_service(subject);
             self.check_vip(subject);
+            if let Some((symptom, host, text)) = self.records[subject.index].conduct.check(subject)
+            {
+                self.fail(subject, symptom, host, &text);
+            }
         }
     }
 

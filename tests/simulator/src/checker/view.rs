@@ -102,6 +102,8 @@ pub struct View {
     /// The server for writes after each plan, with the length of `evidence` at that time.
     pub selections: Vec<(usize, Host)>,
     pub resets: Vec<(Service, Host)>,
+    /// The servers that it has asked for their members.
+    pub list_requests: Vec<Host>,
 }
 
 impl View {
@@ -110,6 +112,7 @@ impl View {
         self.evidence.clear();
         self.selections.clear();
         self.resets.clear();
+        self.list_requests.clear();
     }
 
     pub(super) fn targets(&self, service: Service) -> &[Host] {
