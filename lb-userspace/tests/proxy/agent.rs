@@ -95,6 +95,18 @@ impl Agent {
         ));
     }
 
+    /// Writes a file in which the pool has these keys, and the service uses its leader.
+    pub fn configure_pool(&self, keys: &str) {
+        self.write_file(&format!(
+            "hook = 'none'
+            web = {{ listen = 'none' }}
+            service.s = {{ listen = '{}', pool = 'p', route = 'leader' }}
+            [pool.p]
+            {keys}",
+            self.address()
+        ));
+    }
+
     pub fn write_file(&self, text: &str) {
         self.write_readable("lb.toml", text);
     }

@@ -7,8 +7,10 @@ use std::thread;
 
 use crate::agent::{Agent, TO_LEADER};
 use crate::server::{LEADER, Server};
+use crate::wait_for;
 
-/// Starts a server that answers each command of Redis with `info`. Also returns all that it receives.
+/// Starts a server that answers each command of Redis with `info`, but allows no subscription.
+/// Also returns all that it receives.
 fn redis(info: &str) -> (SocketAddr, Receiver<String>) {
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     let (address, (sender, received)) = (listener.local_addr().unwrap(), mpsc::channel());
@@ -19,7 +21,10 @@ fn redis(info: &str) -> (SocketAddr, Receiver<String>) {
             thread::spawn(move || {
                 while let Ok(length @ 1..) = stream.read(&mut buffer) {
                     let _ = sender.send(String::from_utf8_lossy(&buffer[..length]).into_owned());
-                    let _ = stream.write_all(answer.as_bytes());
+                    let _ = match buffer.starts_with(b"SUBSCRIBE") {
+                        true => stream.write_all(b"-NOPERM no such channel\r\n"),
+                        false => stream.write_all(answer.as_bytes()),
+                    };
                 }
             });
         }
@@ -63,4 +68,15 @@ fn a_file_needs_no_option() {
     agent.source_option = "--log-format=text";
     agent.run();
     agent.wait_for_targets(&["n1"]);
+}
+
+#[test]
+fn a_user_that_cannot_hear_the_sentinels_is_reported() {
+    let ((node, _), mut agent) = (redis("role:master\r\n"), Agent::new(&[], ""));
+    agent.configure_pool(&format!("system = 'redis'\nserver = '{node}'"));
+    agent.run();
+    wait_for("the warning", || {
+        let has_fix = |text: String| text.contains("NOPERM") && text.contains("+subscribe");
+        (has_fix(agent.lb(&["status"])) && has_fix(agent.log())).then_some(())
+    });
 }

@@ -266,13 +266,14 @@ impl Pool {
 
     fn record_lost_watch(&mut self, now: Instant, index: usize, reason: String) -> Vec<Action> {
         let mut actions = Vec::new();
-        match self.members[index].watch.replace(Err(reason)) {
+        let previous = self.members[index].watch.replace(Err(reason));
+        if previous == Some(Ok(())) {
             // The connection was open. The server process may have ended.
-            Some(Ok(())) => self.request_check(index, &mut actions),
-            // The first attempt to connect failed. The leader decision may have waited for it.
-            None => self.update_leader(now, None, &mut actions),
-            // An attempt to reconnect failed.
-            Some(Err(_)) => {}
+            self.request_check(index, &mut actions);
+        }
+        // The leader decision may have waited for the first attempt, and reports missing Sentinels.
+        if previous.is_none() || self.sentinel().is_some() {
+            self.update_leader(now, None, &mut actions);
         }
         actions
     }

@@ -69,7 +69,9 @@ impl Pool {
                 Some(format!("{} claims to lead, but {reason}", name(*server)))
             }
             LeaderDecision::NoLeader => self.leader_with_failed_check(),
-            LeaderDecision::Leader { server, .. } => self.unreadable_term(*server),
+            LeaderDecision::Leader { server, .. } => self
+                .unreadable_term(*server)
+                .or_else(|| self.missing_sentinels()),
         };
         let outdated = (0..self.members.len()).filter_map(|index| self.outdated_claim(index));
         // Beside a leader, a refused server is not a problem of the decision.
@@ -81,6 +83,24 @@ impl Pool {
         let problems = problem.into_iter().chain(outdated).chain(refused);
         let problems: Vec<String> = problems.chain(self.unknown_sentinel_leader()).collect();
         (!problems.is_empty()).then(|| problems.join("; "))
+    }
+
+    /// Returns a message if the pool may have Sentinels, but their messages do not arrive.
+    fn missing_sentinels(&self) -> Option<String> {
+        self.sentinel()
+            .filter(|_| self.leader_state.sentinels.newest().is_none())?;
+        let working = self.members.iter().filter(|member| member.has_passed());
+        let errors = working.map(|member| member.watch.as_ref()?.as_ref().err());
+        match errors.collect::<Option<Vec<_>>>().as_deref() {
+            Some([reason, ..]) => Some(format!(
+                "lb cannot listen to the Sentinels ({reason}), so it may select a former primary; check that they run, \
+                 and that the user of the checks has `&__sentinel__:hello +subscribe`; without Sentinels, set \
+                 role = {{ sentinel = false }}"
+            )),
+            _ => self.has_sentinels().then(|| {
+                format!("no Sentinel is heard, so lb follows no failover; start them; only if they are gone for good: lb forget {}", self.name)
+            }),
+        }
     }
 
     /// Returns a message if the leader's term cannot be read.
