@@ -95,6 +95,7 @@ impl Logins {
         self.check_changed_password();
         self.check_full_server();
         self.check_own_query();
+        self.check_greeting();
         self.check_tls();
     }
 
@@ -118,6 +119,31 @@ impl Logins {
             queries.values().any(|queries| queries.len() >= 10)
         });
         assert!(is_kept, "{queries:?}");
+    }
+
+    /// Runs the check that `lb import` writes for `option mysql-check`.
+    fn check_greeting(&mut self) {
+        if self.database == Postgresql {
+            return;
+        }
+        let (server, listen) = (address::node(1), self.service());
+        self.site.restart_lb(&format!(
+            r"pool.db.server = '{server}:3306'
+            pool.db.check = {{ type = 'tcp', expect = {{ regex = '(?s-u)^...\x00\x0a' }}, interval = '50ms', timeout = '9s' }}
+            service.write = {{ listen = '{listen}', pool = 'db', route = 'any' }}"
+        ));
+        let checks = || -> usize {
+            let row = self.administer("SHOW GLOBAL STATUS LIKE 'Aborted_connects'");
+            row.split_whitespace().last().unwrap().parse().unwrap()
+        };
+        let enough = checks() + 5 * MAX_CONNECT_ERRORS;
+        assert!(
+            wait_until(WAIT_TIMEOUT, || checks() > enough),
+            "{}",
+            self.site.logs()
+        );
+        self.expect("L7OK");
+        self.write();
     }
 
     fn check_changed_password(&mut self) {

@@ -14,7 +14,7 @@ use tokio::net::TcpStream;
 use tokio::time::{Instant, timeout_at};
 
 use super::connect::{Purpose, connect_in_time, explain_error};
-use super::database::Database;
+use super::database::{Database, mysql};
 use super::http::{RequestError, Session};
 use super::peer::Peer;
 use super::stream::Stream;
@@ -352,6 +352,9 @@ impl Check {
             Ok((Outcome::UnexpectedContent, detail))
         };
         match exchange {
+            Ok(ExchangeResult::Found) if send.is_empty() => {
+                mysql::finish_handshake(stream, answer_start).unwrap_or_else(close::close)
+            }
             Ok(ExchangeResult::Found) => close::close(stream),
             Err(_) if answer_start.is_empty() => return Ok(self.answer_timeout(answer_start)),
             // This may be a complete answer, but not the expected one.

@@ -10,7 +10,7 @@
 
 mod connection;
 mod mongodb;
-mod mysql;
+pub mod mysql;
 mod postgresql;
 pub mod redis;
 mod response;

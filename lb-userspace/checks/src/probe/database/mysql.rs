@@ -2,6 +2,7 @@
 
 use bytes::{BufMut as _, BytesMut};
 use lb_config::Password;
+use lb_host::process::panics::catch_panic;
 use mysql_common::auth::plugins::{self, AuthProc, ChallengeResponsePlugin as _};
 use mysql_common::collations::CollationId;
 use mysql_common::constants::{CapabilityFlags as Capabilities, Command};
@@ -14,10 +15,12 @@ use mysql_common::proto::MySerialize;
 use mysql_common::proto::codec::PacketCodec;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::TcpStream;
+use tokio::time::timeout;
 
 use super::connection::{Account, Error};
 use super::response::{Fields, QueryResult, text_value};
 use super::wire::{ANSWER_MAX, Wire, WireError};
+use crate::probe::stream::Stream;
 
 /// The packet that ends a session: COM_QUIT.
 pub const QUIT: &[u8] = b"\x01\0\0\0\x01";
@@ -153,23 +156,15 @@ pub async fn log_in(
         nonce: &greeting.nonce(),
         has_tls,
     };
-    let plugin = match greeting.auth_plugin() {
-        Some(AuthPlugin::CachingSha2Password) => AuthPlugin::CachingSha2Password,
-        _ => AuthPlugin::MysqlNativePassword,
-    };
-    let mut method = start_method(&plugin, context)?;
-    let response = HandshakeResponse::new(
-        respond(&mut method, context, context.nonce)?,
-        greeting.server_version_parsed().unwrap_or((8, 0, 0)),
-        Some(account.user().as_bytes()),
-        account.login.database.as_deref().map(str::as_bytes),
-        Some(plugin),
+    let login = (account.user(), account.login.database.as_deref());
+    let authenticated = answer_greeting(
+        (&mut wire, &mut exchange),
+        &greeting,
         capabilities,
-        None,
-        ANSWER_MAX as u32,
-    );
-    exchange.send(&mut wire, &serialize(&response)).await?;
-    let authenticated = authenticate(&mut wire, &mut exchange, method, context).await;
+        login,
+        context,
+    )
+    .await;
     // MariaDB has the same error for a wrong password and for a login without the required TLS.
     let declines_tls = !has_tls && greeting.capabilities().contains(Capabilities::CLIENT_SSL);
     let authenticated = authenticated.map_err(|error| match error {
@@ -182,6 +177,77 @@ pub async fn log_in(
         wire.send_last(QUIT);
     }
     trusted.and(authenticated).map(|()| wire)
+}
+
+/// Finishes the handshake of a TCP check if all that it has received is the greeting of MySQL.
+/// Otherwise, the server would block this host and its clients after `max_connect_errors` checks.
+///
+/// # Errors
+/// Returns the stream of any other server.
+pub fn finish_handshake(stream: Stream, received: &[u8]) -> Result<(), Stream> {
+    let (mut exchange, mut packet) = (Exchange::new(), Vec::new());
+    let is_packet = matches!(
+        exchange.0.decode(&mut received.into(), &mut packet),
+        Ok(true)
+    );
+    let greeting = match ParseBuf(&packet).parse::<HandshakePacket<'_>>(()) {
+        Ok(greeting) if is_packet && greeting.protocol_version() == 10 => greeting.into_owned(),
+        Ok(_) | Err(_) => return Err(stream),
+    };
+    tokio::spawn(timeout(
+        super::LOGIN_TIMEOUT,
+        catch_panic(async move {
+            let (mut wire, capabilities) =
+                (Wire::new(stream), CAPABILITIES & greeting.capabilities());
+            let context = Context {
+                password: b"",
+                nonce: &greeting.nonce(),
+                has_tls: false,
+            };
+            // Failed logins must not lock a user that exists.
+            let login = ("lb_tcp_check", None);
+            if answer_greeting(
+                (&mut wire, &mut exchange),
+                &greeting,
+                capabilities,
+                login,
+                context,
+            )
+            .await
+            .is_ok()
+            {
+                wire.send_last(QUIT);
+            }
+            Ok(())
+        }),
+    ));
+    Ok(())
+}
+
+async fn answer_greeting(
+    (wire, exchange): (&mut Wire, &mut Exchange),
+    greeting: &HandshakePacket<'_>,
+    capabilities: Capabilities,
+    (user, database): (&str, Option<&str>),
+    context: Context<'_>,
+) -> Result<(), Error> {
+    let plugin = match greeting.auth_plugin() {
+        Some(AuthPlugin::CachingSha2Password) => AuthPlugin::CachingSha2Password,
+        _ => AuthPlugin::MysqlNativePassword,
+    };
+    let mut method = start_method(&plugin, context)?;
+    let response = HandshakeResponse::new(
+        respond(&mut method, context, context.nonce)?,
+        greeting.server_version_parsed().unwrap_or((8, 0, 0)),
+        Some(user.as_bytes()),
+        database.map(str::as_bytes),
+        Some(plugin),
+        capabilities,
+        None,
+        ANSWER_MAX as u32,
+    );
+    exchange.send(wire, &serialize(&response)).await?;
+    authenticate(wire, exchange, method, context).await
 }
 
 /// Answers the server's challenges until it accepts or rejects the login.
