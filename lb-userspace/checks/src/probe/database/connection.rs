@@ -37,6 +37,8 @@ pub enum Error {
     Denied(String),
     /// The server has reached a connection limit, with the name of its setting.
     Full(String, &'static str),
+    /// The server cannot parse a query.
+    Syntax(String),
     /// The server ends the session.
     Ended(String),
     /// Any other error of the server.
@@ -93,7 +95,7 @@ impl Error {
                 ),
             ),
             Self::Ended(text) => (Outcome::Closed, quote(&text)),
-            Self::Server(text) => (Outcome::UnexpectedStatus, quote(&text)),
+            Self::Server(text) | Self::Syntax(text) => (Outcome::UnexpectedStatus, quote(&text)),
             Self::NoTls => (
                 Outcome::TlsFailed,
                 "it does not offer TLS: enable TLS on the server, or remove `tls`".to_owned(),

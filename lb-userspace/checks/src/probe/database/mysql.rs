@@ -324,7 +324,19 @@ fn respond(
     }
 }
 
+/// Runs a query. MySQL before 8.0.22 only knows the old name of `SHOW REPLICA STATUS`, and 8.4 only
+/// the new one. No comment can hide a statement from the newer versions.
 pub async fn query(wire: &mut Wire, query: &str) -> Result<QueryResult, Error> {
+    const NEW_NAME: &str = "SHOW REPLICA STATUS";
+    match run(wire, query).await {
+        Err(Error::Syntax(_)) if query.contains(NEW_NAME) => {
+            run(wire, &query.replace(NEW_NAME, "SHOW SLAVE STATUS")).await
+        }
+        result => result,
+    }
+}
+
+async fn run(wire: &mut Wire, query: &str) -> Result<QueryResult, Error> {
     let mut exchange = Exchange::new();
     let mut command = vec![Command::COM_QUERY as u8];
     command.put_slice(query.as_bytes());
@@ -391,6 +403,7 @@ fn parse_error(packet: &[u8]) -> Result<Error, WireError> {
             Error::Login(text, "unlock the user, or renew its password")
         }
         3159 => Error::Login(text, "set `tls` of the check"),
+        1064 => Error::Syntax(text),
         1142 | 1143 | 1227 => Error::Denied(text),
         1053 | 1927 | 4031 => Error::Ended(text),
         _ => Error::Server(text),
