@@ -172,6 +172,7 @@ fn missing_keys_get_the_documented_defaults() {
             port: None,
             service_port: true,
             last_resort: None,
+            alive_path: None,
             send_proxy: None,
             interval: Duration::from_secs(1),
             fast_interval: Duration::from_millis(100),

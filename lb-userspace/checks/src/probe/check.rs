@@ -11,11 +11,11 @@ use lb_config::{
 };
 use lb_engine::{CheckReport, Identity, Outcome, Role, RoleReport};
 use tokio::net::TcpStream;
-use tokio::time::{Instant, timeout_at};
+use tokio::time::{Instant, timeout, timeout_at};
 
 use super::connect::{Purpose, connect_in_time, explain_error};
 use super::database::{Database, mysql};
-use super::http::{RequestError, Session};
+use super::http::{Request, RequestError, Session};
 use super::peer::Peer;
 use super::stream::Stream;
 use super::tcp::{ANSWER_MAX, ExchangeResult, exchange};
@@ -100,7 +100,8 @@ impl Findings {
             return (outcome, detail);
         }
         if let Some(report) = &mut self.role {
-            report.role = Role::Replica;
+            // The term of a candidate must not depose a leader.
+            (report.role, report.term) = (Role::Replica, None);
         }
         (
             Outcome::LastResort,
@@ -182,7 +183,13 @@ impl Check {
             }
             _ => result,
         };
-        let (outcome, mut detail) = attribute_delay((outcome, detail), deadline);
+        let (mut outcome, mut detail) = attribute_delay((outcome, detail), deadline);
+        if outcome == Outcome::AnswerTimeout && Box::pin(self.is_alive()).await {
+            (outcome, detail) = (
+                Outcome::TooManyConnections,
+                format!("it is alive, but busy: {detail}"),
+            );
+        }
         if outcome.passed()
             && let Some(warning) = self.server.expiry_warning()
         {
@@ -199,6 +206,25 @@ impl Check {
             took: started.elapsed(),
             service: service_outcome,
         }
+    }
+
+    /// Returns true if the check has an `alive_path`, and the server answers it.
+    async fn is_alive(&self) -> bool {
+        let check = &self.settings.check;
+        let request = async {
+            let request = Request::get(check.alive_path.as_ref()?);
+            let stream = self.server.connect(Purpose::Request).await.ok()?;
+            Some(
+                Session::new(&self.server, stream, &mut Vec::new())
+                    .send(request)
+                    .await,
+            )
+        };
+        let answer = timeout(check.timeout, request).await;
+        matches!(
+            answer,
+            Ok(Some(Ok(_) | Err(RequestError::LoginRejected(_))))
+        )
     }
 
     /// Checks whether the service port accepts connections.

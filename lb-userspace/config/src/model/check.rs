@@ -33,6 +33,8 @@ pub struct Check {
     pub service_port: bool,
     /// If an answer fails the check but meets this condition, its server counts as a backup server.
     pub last_resort: Option<Condition>,
+    /// If a check gets no answer in time but this HTTP path does, the server is only busy.
+    pub alive_path: Option<String>,
     /// Whether checks begin with a header of the PROXY protocol. For the default, see
     /// [`Pool::check_proxy_version`](super::Pool::check_proxy_version).
     pub send_proxy: Option<bool>,
@@ -100,6 +102,7 @@ impl Check {
             port: None,
             service_port: true,
             last_resort: None,
+            alive_path: None,
             send_proxy: None,
             interval: Self::INTERVAL,
             fast_interval: Self::default_fast_interval(Self::INTERVAL),

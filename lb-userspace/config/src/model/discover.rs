@@ -146,9 +146,9 @@ impl Template {
     fn fill(&self, member: &Json) -> Result<String, String> {
         let parts = self.0.iter().map(|part| match part {
             TemplatePart::Text(text) => Ok(text.clone()),
-            TemplatePart::Pointer(pointer) => {
-                text_at(member, pointer).ok_or_else(|| format!("a member has no {pointer}"))
-            }
+            TemplatePart::Pointer(pointer) => select_url(member.pointer(pointer))
+                .or_else(|| text_at(member, pointer))
+                .ok_or_else(|| format!("a member has no {pointer}")),
         });
         parts.collect()
     }
@@ -156,10 +156,8 @@ impl Template {
     /// Returns the address of one member. The text may be a URL.
     fn fill_address(&self, member: &Json) -> Result<Endpoint, String> {
         let text = self.fill(member)?;
-        if let Some((scheme, rest)) = text.split_once("://") {
-            let authority = rest.split('/').next().unwrap_or_default();
-            let port = if scheme == "https" { 443 } else { 80 };
-            return Endpoint::parse(authority, Some(port));
+        if let Some(endpoint) = parse_url(&text) {
+            return endpoint;
         }
         // `{/host}:{/port}` gives an IPv6 address without brackets.
         match text.rsplit_once(':') {
@@ -174,6 +172,21 @@ impl Template {
         let mut parts = self.0.iter();
         parts.any(|part| matches!(part, TemplatePart::Text(text) if text.starts_with(':')))
     }
+}
+
+/// Returns the first URL of an array that other hosts can use, or else the first one.
+fn select_url(urls: Option<&Json>) -> Option<String> {
+    let urls = urls?.as_array()?.iter().filter_map(Json::as_str);
+    let is_local = |url: &&str| matches!(parse_url(url), Some(Ok(Endpoint::Address(address))) if address.ip().is_loopback());
+    urls.min_by_key(is_local).map(str::to_owned)
+}
+
+/// Returns the host and the port, or `None` if `text` is no URL.
+fn parse_url(text: &str) -> Option<Result<Endpoint, String>> {
+    let (scheme, rest) = text.split_once("://")?;
+    let authority = rest.split('/').next().unwrap_or_default();
+    let port = if scheme == "https" { 443 } else { 80 };
+    Some(Endpoint::parse(authority, Some(port)))
 }
 
 impl fmt::Display for Template {

@@ -10,6 +10,7 @@ mod many_servers;
 mod messages;
 mod secrets;
 mod send_proxy;
+mod systems;
 mod timing;
 mod tls;
 

@@ -1,0 +1,69 @@
+//! The checks of built-in systems, with answers that a healthy cluster does not give.
+
+use serde_json::json;
+
+use super::*;
+
+fn pool_of(system: &str, server: SocketAddr) -> Pool {
+    let text = format!(
+        "hook = 'none'
+        pool.p = {{ system = '{system}', server = '{server}' }}
+        service.s = {{ listen = '127.0.0.1:1', pool = 'p', route = 'any' }}"
+    );
+    Config::parse(&text).unwrap().pools.remove("p").unwrap()
+}
+
+#[tokio::test]
+async fn rqlite_keeps_its_state_during_a_long_write_but_not_if_it_hangs() {
+    let writing = serve(|mut stream| async move {
+        if request(&mut stream).await.unwrap().contains("/readyz") {
+            stream
+                .write_all(b"HTTP/1.1 401 X\r\nContent-Length: 0\r\n\r\n")
+                .await
+                .unwrap();
+        }
+        std::future::pending().await
+    });
+    let (frozen, _listener) = hanging_server().await;
+    let outcome = async |server| loop {
+        match check(&pool_of("rqlite", server)).await.outcome {
+            Outcome::NotChecked => {}
+            outcome => return outcome,
+        }
+    };
+    let writing = writing.await;
+    let outcomes = tokio::join!(outcome(writing), outcome(frozen));
+    assert_eq!(
+        outcomes,
+        (Outcome::TooManyConnections, Outcome::AnswerTimeout)
+    );
+}
+
+#[tokio::test]
+async fn a_candidate_of_consul_is_the_last_resort_and_deposes_no_leader() {
+    const BODY: &str = r#"{"Stats": {"raft": {"state": "Candidate", "term": "9"}}}"#;
+    let server = pages(
+        &[("GET /v1/agent/self", "200 OK", "", BODY)],
+        AfterAnswer::Close,
+    )
+    .await;
+    let report = check(&pool_of("consul", server)).await;
+    assert_eq!(
+        (report.outcome, report.role.unwrap().term),
+        (Outcome::LastResort, None)
+    );
+}
+
+#[test]
+fn a_loopback_address_of_etcd_is_only_used_if_there_is_no_other() {
+    let discover = pool_of("etcd", "192.0.2.1:2379".parse().unwrap())
+        .discover
+        .unwrap();
+    let list = json!({ "members": [
+        { "name": "a", "clientURLs": ["http://127.0.0.1:2379", "http://localhost:2379", "https://a:2379"] },
+        { "name": "b", "clientURLs": ["http://127.0.0.1:2379"] },
+    ] });
+    let entries = discover.parse_entries(&list, 2379).unwrap().into_iter();
+    let hosts: Vec<_> = entries.map(|entry| entry.unwrap().address.host()).collect();
+    assert_eq!(hosts, ["a", "127.0.0.1"]);
+}
