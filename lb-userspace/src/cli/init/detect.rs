@@ -32,6 +32,10 @@ pub(super) struct Cluster<'a> {
     /// The address of the server that has answered.
     pub examined: SocketAddr,
     pub servers: Vec<ServerLine>,
+    /// Those of `servers` that the command line names.
+    pub given: Vec<ServerLine>,
+    /// The hosts on the command line that belong to another cluster.
+    pub strangers: Vec<ServerLine>,
     /// The IP addresses of the servers, in any order. `None` if a name cannot be resolved.
     pub addresses: Vec<Option<IpAddr>>,
     pub reach: Reach,
@@ -69,6 +73,14 @@ impl Resolved {
             }
         };
         Ok(Self { line, address })
+    }
+
+    /// Returns the servers that have an address.
+    pub async fn look_up_all(lines: &[ServerLine], resolver: &SystemResolver) -> Vec<Self> {
+        let lookups = lines
+            .iter()
+            .map(|line| Self::look_up(line.clone(), resolver));
+        join_all(lookups).await.into_iter().flatten().collect()
     }
 }
 
@@ -412,6 +424,8 @@ async fn describe<'a>(
         tls,
         examined: server.address,
         servers: Vec::new(),
+        given: Vec::new(),
+        strangers: Vec::new(),
         addresses: Vec::new(),
         has_list: false,
         reach: Reach::default(),
@@ -432,7 +446,13 @@ async fn describe<'a>(
                 .to_owned(),
         );
     }
-    members::find(&mut cluster, &approach, server, (given, resolver)).await?;
+    members::find(
+        &mut cluster,
+        &approach,
+        (server, &report),
+        (given, resolver),
+    )
+    .await?;
     Ok(cluster)
 }
 

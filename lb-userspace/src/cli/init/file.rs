@@ -6,12 +6,13 @@ use std::path::Path;
 
 use lb_config::toml_text::format_value;
 use lb_config::{Endpoint, Login, MemberSearch, Route, ServerName, System};
+use lb_host::network::resolver::SystemResolver;
 use toml::{Table, Value};
 
-use super::detect::Cluster;
+use super::detect::{Cluster, Resolved};
 use super::peers::{KEY_FILE, PeerLayout};
 use super::reach::Reach;
-use super::target::{AccessOptions, Target};
+use super::target::{AccessOptions, GivenHost, Target};
 
 pub(super) const DEFAULT_CA_FILE: &str = "/etc/lb/db-ca.pem";
 const DEFAULT_PASSWORD_FILE: &str = "/etc/lb/db.password";
@@ -34,6 +35,15 @@ impl ServerLine {
             address,
             check_port: None,
         }
+    }
+
+    /// Returns the servers on `hosts`. `port` is for those without a port for clients.
+    pub fn of_hosts(system: &System, hosts: &[GivenHost], port: Option<u16>) -> Vec<Self> {
+        let addresses = hosts.iter().filter_map(|host| {
+            let own = host.port.filter(|port| Some(*port) != system.check_port());
+            host.with_port(own.or(port)?).ok()
+        });
+        addresses.map(Self::at).collect()
     }
 
     /// Returns the shortest value for the key `server`.
@@ -169,22 +179,21 @@ impl ConfigText {
     }
 
     /// Returns the configuration with the hosts of the command line.
-    pub async fn unexamined(system: &'static System, target: &Target) -> Self {
-        let servers = target.hosts.iter().filter_map(|host| {
-            let port = host.port.filter(|port| Some(*port) != system.check_port());
-            host.with_port(port.or(system.port())?).ok()
-        });
-        let addresses = target
-            .hosts
-            .iter()
-            .filter_map(|host| host.name.parse().ok());
-        let reach = Reach::of(&addresses.collect::<Vec<_>>()).await;
+    pub async fn unexamined(
+        system: &'static System,
+        target: &Target,
+        resolver: &SystemResolver,
+    ) -> Self {
+        let servers = ServerLine::of_hosts(system, &target.hosts, system.port());
+        let resolved = Resolved::look_up_all(&servers, resolver).await.into_iter();
+        let addresses: Vec<_> = resolved.map(|server| server.address.ip()).collect();
+        let reach = Reach::of(&addresses).await;
         Self {
             system,
-            servers: servers.map(ServerLine::at).collect(),
+            servers,
             tls: None,
             access: target.access.clone(),
-            is_ipv6: false,
+            is_ipv6: addresses.first().is_some_and(IpAddr::is_ipv6),
             reach,
             has_hook: reach == Reach::Ethernet,
             peers: None,
@@ -202,6 +211,11 @@ impl ConfigText {
                 .iter()
                 .flat_map(MemberSearch::to_discover),
         );
+    }
+
+    /// Takes the pool from `other`. The rest cannot change while the agent runs.
+    pub fn set_pool(&mut self, other: Self) {
+        (self.servers, self.tls, self.discover) = (other.servers, other.tls, other.discover);
     }
 
     /// Returns true if the configuration needs the kernel program.

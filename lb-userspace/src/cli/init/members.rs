@@ -17,7 +17,7 @@ use super::target::GivenHost;
 pub(super) async fn find(
     cluster: &mut Cluster<'_>,
     approach: &Approach,
-    first: Resolved,
+    (first, report): (Resolved, &CheckReport),
     (given, resolver): (&[GivenHost], &SystemResolver),
 ) -> Result<(), String> {
     let mut search = Search {
@@ -31,7 +31,7 @@ pub(super) async fn find(
     let is_port_given = given.iter().any(|host| host.port == Some(port));
     let listed = match cluster.needs_login {
         true => Ok(Vec::new()),
-        false => complete_list(approach, &first, is_port_given).await,
+        false => complete_list(approach, &first, is_port_given, resolver).await,
     };
     match listed {
         Ok(listed) => search.add_listed(listed).await,
@@ -40,16 +40,23 @@ pub(super) async fn find(
             .push(format!("Its members cannot be listed: {why}.")),
     }
     cluster.has_list = !search.servers.is_empty();
-    if search.servers.is_empty() {
-        let others = given
-            .iter()
-            .filter_map(|host| host.with_port(host.port.unwrap_or(port)).ok());
-        let others = others.filter(|address| *address != first.line.address);
-        let others: Vec<ServerLine> = others.map(ServerLine::at).collect();
+    let mut others = ServerLine::of_hosts(cluster.system, given, Some(port));
+    // If the first host was given with its check port, so were the others.
+    if first.line.check_port != cluster.system.check_port() && !is_port_given {
+        for (line, host) in others.iter_mut().zip(given) {
+            (line.address, line.check_port) =
+                (host.with_port(port)?, host.port.or(first.line.check_port));
+        }
+    }
+    others.retain(|line| line.address != first.line.address);
+    let mut given = Resolved::look_up_all(&others, resolver).await;
+    if cluster.has_list {
+        cluster.strangers = search.find_strangers(&given, report).await;
+    } else {
         search
             .servers
             .push((first.line.clone(), Some(first.address)));
-        search.add_unchecked(others, "given").await;
+        search.add_unchecked(others.clone(), "given").await;
         if let Some(request) = &cluster.system.init.members
             && !cluster.needs_login
         {
@@ -90,11 +97,17 @@ pub(super) async fn find(
     cluster.addresses = addresses.collect();
     let addresses: Vec<IpAddr> = cluster.addresses.iter().flatten().copied().collect();
     cluster.reach = Reach::of(&addresses).await;
-    cluster.servers = search.servers.into_iter().map(|(line, _)| line).collect();
     // The order of a member list can change from one call to the next.
-    cluster
+    search
         .servers
-        .sort_by_cached_key(|line| line.address.to_string());
+        .sort_by_cached_key(|(line, _)| line.address.to_string());
+    given.push(first);
+    for (line, address) in search.servers {
+        if others.contains(&line) || given.iter().any(|host| Some(host.address) == address) {
+            cluster.given.push(line.clone());
+        }
+        cluster.servers.push(line);
+    }
     cluster.findings.extend(search.findings);
     Ok(())
 }
@@ -116,8 +129,17 @@ async fn complete_list(
     approach: &Approach,
     server: &Resolved,
     is_port_given: bool,
+    resolver: &SystemResolver,
 ) -> Result<Vec<ServerLine>, String> {
-    let entries = entries(approach, server).await?;
+    let mut entries = entries(approach, server).await?;
+    if approach.pool(server)?.check.tls.is_some() {
+        join_all(
+            entries
+                .iter_mut()
+                .map(|entry| use_name_of_check(entry, resolver)),
+        )
+        .await;
+    }
     // Consul lists its Raft ports, and Patroni lists PostgreSQL although clients use PgBouncer.
     let port = server.address.port();
     let has_client_ports = entries.iter().any(|entry| {
@@ -134,6 +156,19 @@ async fn complete_list(
         })
     });
     lines.collect()
+}
+
+/// Gives a member the host name of its check port, which its certificate has, if that name stands for
+/// the same address.
+async fn use_name_of_check(entry: &mut ListEntry, resolver: &SystemResolver) {
+    if let Some(Endpoint::Host(host)) = &entry.check_address
+        && let Ok(named) = Endpoint::parse(host.name(), entry.address.port())
+        && let lines = [named, entry.address.clone()].map(ServerLine::at)
+        && let [named, listed] = &Resolved::look_up_all(&lines, resolver).await[..]
+        && named.address == listed.address
+    {
+        entry.address = named.line.address.clone();
+    }
 }
 
 /// Returns the usable entries in the list of `discover`.
@@ -204,6 +239,25 @@ impl Search<'_> {
                 "No member answers at its listed address, so the list is not used.".to_owned(),
             );
         }
+    }
+
+    /// Returns the `given` servers that are not listed, and have another cluster than `first`.
+    async fn find_strangers(&mut self, given: &[Resolved], first: &CheckReport) -> Vec<ServerLine> {
+        let is_listed = |host: &Resolved| {
+            self.servers
+                .iter()
+                .any(|(_, listed)| *listed == Some(host.address))
+        };
+        let unlisted = given
+            .iter()
+            .filter(|host| !is_listed(host))
+            .map(|host| host.line.clone());
+        let checked = self.check_all(unlisted.collect()).await.into_iter();
+        let strangers = checked.filter_map(|host| {
+            (host.report?.identity.cluster? != *first.identity.cluster.as_ref()?)
+                .then_some(host.line)
+        });
+        strangers.collect()
     }
 
     /// Adds the servers that `first` names if they answer, and the servers that these name. A replica

@@ -7,6 +7,7 @@ mod members;
 mod peers;
 mod reach;
 mod target;
+mod url;
 mod variants;
 
 use std::io::Write;
@@ -21,12 +22,12 @@ use lb_config::{Config, Login, System};
 use lb_host::network::nics::Nics;
 use lb_host::network::resolver::SystemResolver;
 use lb_host::process::log;
-use lb_kernel::load::{OpenError, check_privileges};
+use lb_kernel::load::check_privileges;
 use peers::{PeerLayout, PeerOptions};
 pub(super) use target::AccessOptions;
 use target::Target;
 use tokio::runtime::Runtime;
-use tracing::{info, warn};
+pub(super) use url::configuration_for;
 
 use super::{ConfigFile, Failure};
 
@@ -64,7 +65,14 @@ pub(super) fn execute(arguments: Arguments, out: &mut dyn Write) -> Result<(), F
     let target = Target::parse(&arguments.hosts.join(","), arguments.access).map_err(invalid)?;
     let runtime = Runtime::new().map_err(Failure::Runtime)?;
     let cluster = runtime.block_on(detect::examine(&target, &SystemResolver::default()));
-    let cluster = without_obstacle(cluster.map_err(Failure::Problems)?)?;
+    let mut cluster = cluster.map_err(Failure::Problems)?;
+    if let Some(stranger) = cluster.strangers.first() {
+        cluster.obstacle = Some(format!(
+            "{} belongs to another cluster; name the hosts of only one, and for Citus those of the coordinator",
+            stranger.address
+        ));
+    }
+    let cluster = without_obstacle(cluster)?;
     let mut text = ConfigText::of(&cluster);
     let layout = arguments.peers.layout(&cluster.addresses, cluster.reach);
     let layout = layout.map_err(invalid)?;
@@ -140,80 +148,6 @@ fn print_keepalived(file: &Path, out: &mut dyn Write) -> Result<(), Failure> {
     out.flush()?;
     log::print_line(&printable_lines(&text.next_steps()));
     Ok(())
-}
-
-/// Returns the configuration for `lb run URL`. If no server answers, the agent starts with the
-/// servers in the URL, because they may only be starting.
-pub(super) fn configuration_for(
-    url: &str,
-    access: AccessOptions,
-    (runtime, resolver): (&Runtime, &SystemResolver),
-) -> Result<String, Failure> {
-    let target = Target::parse(url, access).map_err(invalid)?;
-    let Some(system) = target.system else {
-        return Err(invalid(
-            "expected a URL such as patroni://db1; for a file, write --config FILE".to_owned(),
-        ));
-    };
-    let cluster = match runtime.block_on(detect::examine(&target, resolver)) {
-        Ok(cluster) => without_obstacle(cluster)?,
-        Err(problems) => {
-            for problem in problems {
-                warn!("{}", problem.trim_start_matches("lb: ").trim());
-            }
-            let mut text = runtime.block_on(ConfigText::unexamined(system, &target));
-            text.keep_searching();
-            return Ok(with_possible_hook(text));
-        }
-    };
-    if cluster.needs_login && !target.access.has_secret() {
-        let option = match system.init.uses_token {
-            true => "--token-file",
-            false => "--password-file",
-        };
-        let problem = format!("lb: the checks must log in; add {option} FILE");
-        let lines = cluster
-            .findings
-            .iter()
-            .cloned()
-            .chain(setup_steps(&cluster));
-        return Err(Failure::Problems(
-            lines.chain([format!("\n{problem}")]).collect(),
-        ));
-    }
-    for finding in &cluster.findings {
-        info!("{}", finding.trim());
-    }
-    if cluster.servers.len() == 1 {
-        warn!("only one server is known, so there is no failover until lb finds another one");
-    }
-    if let Some(note) = &system.init.note {
-        info!("{}", fill_in(note, &cluster));
-    }
-    if cluster.needs_ca {
-        warn!(
-            "the checks fail until the servers' certificates can be verified; add --ca-file FILE"
-        );
-    }
-    let mut text = ConfigText::of(&cluster);
-    if !cluster.has_list {
-        text.keep_searching();
-    }
-    Ok(with_possible_hook(text))
-}
-
-/// Returns the text, with `hook = "none"` if this process cannot load the kernel program. Logs why
-/// the proxy is used.
-fn with_possible_hook(mut text: ConfigText) -> String {
-    let reason = match text.has_hook().then(check_privileges) {
-        Some(Ok(())) => return text.to_string(),
-        Some(Err(OpenError::ProxyOnly)) => "this lb was built without the kernel program",
-        Some(Err(_)) => "this process has no privileges for eBPF",
-        None => "the kernel program cannot reach these servers",
-    };
-    info!("using hook = \"none\", because {reason}: lb forwards the connections as a proxy");
-    text.remove_hook();
-    text.to_string()
 }
 
 fn invalid(problem: String) -> Failure {

@@ -9,7 +9,7 @@ use tokio::sync::mpsc;
 use tokio::task::spawn_blocking;
 use tokio::time::sleep;
 
-use crate::shell::agent::options::RunOptions;
+use crate::shell::agent::options::{ConfigSource, RunOptions};
 
 /// Time between two reads.
 const INTERVAL: Duration = Duration::from_millis(500);
@@ -26,7 +26,11 @@ impl ConfigWatcher {
     /// change is missed.
     pub(super) fn start(options: &RunOptions) -> Self {
         let (sender, receiver) = mpsc::channel(1);
-        if options.watch_config {
+        if let ConfigSource::Text(mut text) = options.source.clone() {
+            tokio::spawn(async move {
+                while text.changed().await.is_ok() && sender.send(()).await.is_ok() {}
+            });
+        } else if options.watch_config {
             let source = options.source.clone();
             let read = move || source.read().ok();
             let mut changes = Changes::new(read());

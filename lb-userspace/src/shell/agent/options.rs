@@ -7,6 +7,7 @@ use std::sync::Arc;
 use lb_config::{Config, LoadError, OnStop};
 use lb_host::network::resolver::SystemResolver;
 use lb_import::InputFile;
+use tokio::sync::watch;
 use tracing::warn;
 
 use crate::shell::agent::container::{self, Container};
@@ -20,8 +21,8 @@ pub enum ConfigSource {
     File(PathBuf),
     /// Files or directories of HAProxy.
     Haproxy(Vec<PathBuf>),
-    /// The text that `lb run URL` has written.
-    Text(String),
+    /// The text that `lb run URL` has written. It changes once if the servers start later.
+    Text(watch::Receiver<String>),
 }
 
 impl ConfigSource {
@@ -33,7 +34,7 @@ impl ConfigSource {
         match self {
             Self::File(path) => Config::read_text(path),
             Self::Haproxy(paths) => Ok(haproxy_file::join(&haproxy_file::read(paths)?)),
-            Self::Text(text) => Ok(text.clone()),
+            Self::Text(text) => Ok(text.borrow().clone()),
         }
     }
 }
@@ -113,7 +114,7 @@ impl RunOptions {
             ConfigSource::Haproxy(paths) => self.convert(haproxy_file::read(paths)?, inspect),
             ConfigSource::Text(text) => {
                 let name = self.source.to_string();
-                self.parse(Path::new(&name), text.clone(), |_| Vec::new())
+                self.parse(Path::new(&name), text.borrow().clone(), |_| Vec::new())
             }
         }
     }
