@@ -29,6 +29,7 @@ mod run;
 mod run_dir;
 mod scope;
 mod server_argument;
+mod starting;
 mod state;
 mod stats;
 mod status;

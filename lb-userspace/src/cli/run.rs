@@ -17,7 +17,7 @@ use tracing_subscriber::EnvFilter;
 use tracing_subscriber::filter::Directive;
 
 use super::image::ImageOptions;
-use super::{ConfigFile, Failure, init, run_dir};
+use super::{ConfigFile, Failure, init, run_dir, starting};
 use crate::shell::agent::container::Container;
 use crate::shell::agent::options::{ConfigSource, RunOptions};
 use crate::shell::agent::run::run;
@@ -140,6 +140,7 @@ pub(super) fn execute(mut arguments: Arguments) -> Result<(), Failure> {
     open_files::raise_limit();
     let runtime = tokio::runtime::Runtime::new().map_err(Failure::Runtime)?;
     if let Some(url) = &arguments.url {
+        let _lock = starting::announce(&options.run_dir);
         let text = init::configuration_for(url, arguments.access, (&runtime, &options.resolver))?;
         options.source = ConfigSource::Text(text);
     }

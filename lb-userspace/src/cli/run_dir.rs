@@ -85,7 +85,7 @@ fn is_writable(path: &Path) -> bool {
 
 /// Returns the possible private directories, the preferred one first. The last one does not depend
 /// on the environment, which differs between the sessions of a user.
-fn private_directories() -> Vec<PathBuf> {
+pub(super) fn private_directories() -> Vec<PathBuf> {
     let session = env::var_os("XDG_RUNTIME_DIR").map(PathBuf::from);
     // After `su`, the variable can name the directory of another user.
     let session = session.filter(|path| path.is_absolute() && is_private(path));

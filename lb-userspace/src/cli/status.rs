@@ -8,6 +8,7 @@ use lb_api::{
 };
 
 use super::color::Severity;
+use super::starting::wait_for_socket;
 use super::stats::print_connection_log;
 use super::table::{Table, duration, or_dash};
 use super::watch::Watch;
@@ -27,6 +28,10 @@ const TARGETS_SHOWN: usize = 5;
 
 pub(super) fn execute(arguments: &Arguments, out: &mut dyn Write) -> Result<(), Failure> {
     let Arguments { watch, connection } = arguments;
+    let connection = Connection {
+        socket: wait_for_socket(connection.socket.clone()),
+        ..*connection
+    };
     watch.run(connection.json, out, |out| {
         connection.show(path::STATUS, out, print)
     })
