@@ -8,6 +8,7 @@ mod container;
 #[path = "../../../tests/lab/src/expected_failure.rs"]
 mod expected_failure;
 mod giving_up;
+mod hanging;
 mod init;
 mod kubernetes;
 mod operations;

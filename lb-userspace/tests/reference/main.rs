@@ -48,6 +48,7 @@ fn parts() -> BTreeMap<String, String> {
         ("log rejected", monitoring::rejected()),
         ("metrics", monitoring::metrics()),
         ("systems", systems::checks()),
+        ("systems requests", systems::requests()),
         ("systems services", systems::services()),
         ("verdicts", monitoring::verdicts()),
     ];

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use lb_config::{Config, System};
+use lb_config::{CheckKind, Config, RoleSource, System};
 
 use crate::markdown::{code, code_list, table};
 
@@ -75,4 +75,40 @@ pub fn services() -> String {
         "`idle_timeout`",
     ];
     table(headings, rows)
+}
+
+/// Returns the table of the requests per minute that a healthy server gets.
+pub fn requests() -> String {
+    let per_minute = |count: usize, interval: Duration| {
+        (count as u128 * 60_000 / interval.as_millis()).to_string()
+    };
+    let rows = System::all().iter().map(|system| {
+        let config = expand(system, "any").expect(&system.name);
+        let pool = &config.pools["p"];
+        let (leader, replica) = match (
+            &pool.check.kind,
+            pool.role.as_ref().map(|role| &role.source),
+        ) {
+            (CheckKind::Query { query, .. }, _) => (query.len(), query.len()),
+            (_, Some(RoleSource::Paths { .. })) => (1, 2),
+            _ => (1, 1),
+        };
+        [
+            code(&system.name),
+            per_minute(leader, pool.check.interval),
+            per_minute(replica, pool.check.interval),
+            pool.discover
+                .as_ref()
+                .map_or("0".to_owned(), |list| per_minute(1, list.interval)),
+        ]
+    });
+    table(
+        [
+            "`system`",
+            "for checks of the leader",
+            "for checks of each other server",
+            "for the leader's member list",
+        ],
+        rows,
+    )
 }
