@@ -31,7 +31,8 @@ export PATRONI_RESTAPI_CONNECT_ADDRESS="$own:8008"
 export PATRONI_POSTGRESQL_CONNECT_ADDRESS="$own:5432"
 export PATRONI_POSTGRESQL_DATA_DIR="$directory/postgres/data"
 export PATRONI_POSTGRESQL_PGPASS="$directory/postgres/pgpass"
-PATRONI_POSTGRESQL_BIN_DIR=$(dirname "$(ls /usr/lib/postgresql/*/bin/postgres | sort -V | tail -n 1)")
+postgres=$(command -v postgres || ls /usr/lib/postgresql/*/bin/postgres | sort -V | tail -n 1)
+PATRONI_POSTGRESQL_BIN_DIR=$(dirname "$(realpath "$postgres")")
 export PATRONI_POSTGRESQL_BIN_DIR
 
 # PostgreSQL requires a data directory that other users cannot read.

@@ -16,7 +16,8 @@ fi
 mkdir -p "$directory"
 cd "$directory"
 directory=$PWD
-PATH=$(dirname "$(ls /usr/lib/postgresql/*/bin/postgres | sort -V | tail -n 1)"):$PATH
+postgres=$(command -v postgres || ls /usr/lib/postgresql/*/bin/postgres | sort -V | tail -n 1)
+PATH=$(dirname "$(realpath "$postgres")"):$PATH
 data=$directory/data
 
 if [ ! -e "$data" ]; then

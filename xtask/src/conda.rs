@@ -1,14 +1,15 @@
 //! Installs the servers that Debian does not package, from conda-forge. If this is not possible,
 //! their tests are skipped, or fail if `CI` is set.
 
-use std::fs::{self, File};
-use std::os::unix::fs::symlink;
+use std::fs::{self, File, Permissions};
+use std::os::unix::fs::{PermissionsExt as _, symlink};
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use anyhow::{Context as _, Result, ensure};
 use lb_toolchain::which;
 
+use crate::python;
 use crate::setup::is_root;
 use crate::step::{run as run_command, step};
 
@@ -62,6 +63,28 @@ pub const SERVERS: [Server; 6] = [
     },
 ];
 
+/// The servers of the suite `versions`. conda-forge's etcd is older than Debian's.
+const OTHER_VERSIONS: [Server; 3] = [
+    Server {
+        packages: &["postgresql"],
+        version: "18.6",
+        programs: &["postgres"],
+    },
+    Server {
+        packages: &["redis-server"],
+        version: "8.8.0",
+        programs: &["redis-server", "redis-sentinel"],
+    },
+    Server {
+        packages: &["mysql"],
+        version: "5.7.20",
+        programs: &["mysqld"],
+    },
+];
+
+/// Its Patroni, from PyPI.
+const PATRONI_VERSION: &str = "4.1.5";
+
 /// Helm, which also checks the chart without a cluster.
 pub const HELM: Server = Server {
     packages: &["kubernetes-helm"],
@@ -107,7 +130,37 @@ pub const CONTAINER_TOOLS: [Server; 4] = [
 /// Installs the missing servers, which requires root and `micromamba`. Prints what cannot be
 /// installed.
 pub fn install(servers: &[Server]) {
-    let root = Path::new(ROOT);
+    install_in(Path::new(ROOT), servers);
+}
+
+/// Like [`install`], for the suite `versions`. Its programs must not replace those of other suites.
+pub fn install_other_versions() {
+    let root = Path::new(ROOT).join("versions");
+    install_in(&root, &OTHER_VERSIONS);
+    if let Err(error) = install_patroni(&root) {
+        eprintln!("xtask: the tests with Patroni {PATRONI_VERSION} will be skipped: {error:#}");
+    }
+}
+
+fn install_patroni(root: &Path) -> Result<()> {
+    let (modules, program) = (
+        root.join(format!("patroni-{PATRONI_VERSION}")),
+        root.join("bin/patroni"),
+    );
+    // Debian's Python has the driver for PostgreSQL, and the user `postgres` can run it.
+    let script = format!(
+        "#!/bin/sh\nPYTHONPATH={} exec /usr/bin/python3 -m patroni \"$@\"\n",
+        modules.display()
+    );
+    if !fs::read_to_string(&program).is_ok_and(|installed| installed == script) {
+        python::install(&format!("patroni[etcd3]=={PATRONI_VERSION}"), &modules)?;
+        fs::write(&program, script)?;
+        fs::set_permissions(program, Permissions::from_mode(0o755))?;
+    }
+    Ok(())
+}
+
+fn install_in(root: &Path, servers: &[Server]) {
     for server in servers.iter().filter(|server| !server.is_installed(root)) {
         if let Err(error) = server.install(root) {
             let name = server.name();

@@ -93,7 +93,8 @@ pub fn install(suites: &BTreeSet<Suite>) -> Result<()> {
     }
     let packages: Vec<&str> = missing.into_iter().collect();
     let names = packages.join(" ");
-    let has_services = !suites.is_disjoint(&[Suite::Servers, Suite::Tools, Suite::Bench].into());
+    let has_services =
+        !suites.is_disjoint(&[Suite::Servers, Suite::Versions, Suite::Tools, Suite::Bench].into());
     match permission(has_services) {
         Permission::Install => {
             update_package_lists()?;
@@ -154,6 +155,7 @@ fn requirements(suite: Suite) -> Vec<Requirement> {
             ("psql", "postgresql-client"),
         ],
         Suite::Servers => [&SERVERS[..], &BENCHMARK_PROGRAMS].concat(),
+        Suite::Versions => [&SERVERS[..], &BENCHMARK_PROGRAMS, &[PIP]].concat(),
         Suite::Tools => vec![
             PIP,
             TMUX,

@@ -39,8 +39,10 @@ mod sql_logins;
 mod sql_site;
 mod systems;
 mod three_hosts;
+mod tls;
 mod tutorial;
 mod vault;
+mod versions;
 mod whole_life;
 mod zookeeper;
 

@@ -141,7 +141,7 @@ fn check_failover(database: Database) {
     cluster.check_init(&mut site.balancer);
 }
 
-fn expect_targets(site: &mut Site, writers: &[usize], readers: &[usize]) {
+pub fn expect_targets(site: &mut Site, writers: &[usize], readers: &[usize]) {
     site.wait_for(
         &format!("writes to {writers:?}, reads from {readers:?}"),
         |status| target_nodes(status, WRITE) == writers && target_nodes(status, READ) == readers,

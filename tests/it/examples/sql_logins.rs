@@ -33,7 +33,7 @@ const MAX_CONNECT_ERRORS: usize = 3;
 const SESSIONS: usize = 11;
 
 #[test]
-fn checks_log_in_to_postgresql() {
+pub fn checks_log_in_to_postgresql() {
     privileged!();
     let Some(mut site) = Logins::start(Postgresql) else {
         return;

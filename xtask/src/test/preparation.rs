@@ -13,8 +13,11 @@ use crate::{
 /// Installs and downloads programs. This needs little CPU time, so it can run during a build.
 pub fn download(workspace: &Workspace, suites: &BTreeSet<Suite>) -> Result<()> {
     servers::install(suites)?;
-    if suites.contains(&Suite::Servers) {
+    if suites.contains(&Suite::Servers) || suites.contains(&Suite::Versions) {
         conda::install(&conda::SERVERS);
+    }
+    if suites.contains(&Suite::Versions) {
+        conda::install_other_versions();
     }
     if suites.contains(&Suite::Containers) {
         containers::prepare(workspace);

@@ -336,7 +336,7 @@ fn live(system: System) {
 }
 
 #[test]
-fn of_patroni() {
+pub fn of_patroni() {
     privileged!();
     live(System {
         name: "patroni",
@@ -356,7 +356,7 @@ fn of_patroni() {
 }
 
 #[test]
-fn of_postgresql() {
+pub fn of_postgresql() {
     privileged!();
     live(System {
         name: "postgresql",
@@ -380,7 +380,7 @@ fn of_mariadb() {
 }
 
 #[test]
-fn of_redis_with_sentinel() {
+pub fn of_redis_with_sentinel() {
     privileged!();
     live(System {
         name: "redis",

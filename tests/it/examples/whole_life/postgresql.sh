@@ -1,5 +1,6 @@
 # The restore uses a backup: the identity stays, and the timeline falls.
-PATH=$(dirname "$(ls /usr/lib/postgresql/*/bin/postgres | sort -V | tail -n 1)"):$PATH
+postgres=$(command -v postgres || ls /usr/lib/postgresql/*/bin/postgres | sort -V | tail -n 1)
+PATH=$(dirname "$(realpath "$postgres")"):$PATH
 export PGUSER=postgres PGCONNECT_TIMEOUT=2
 as_postgres() { setpriv --reuid postgres --regid postgres --clear-groups "$@"; }
 sql() { psql -XAtq -h "$net$1" -c "$2"; }
