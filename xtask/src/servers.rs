@@ -156,6 +156,10 @@ fn requirements(suite: Suite) -> Vec<Requirement> {
         ],
         Suite::Servers => [&SERVERS[..], &BENCHMARK_PROGRAMS].concat(),
         Suite::Versions => [&SERVERS[..], &BENCHMARK_PROGRAMS, &[PIP]].concat(),
+        Suite::DEngine => vec![
+            ("protoc", "protobuf-compiler"),
+            ("/usr/include/google/protobuf", "libprotobuf-dev"),
+        ],
         Suite::Tools => vec![
             PIP,
             TMUX,

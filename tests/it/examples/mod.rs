@@ -9,6 +9,7 @@ mod certificates;
 mod clients;
 mod commands;
 mod consul;
+mod d_engine;
 mod dialect;
 mod etcd;
 mod failover;

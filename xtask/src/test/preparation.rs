@@ -5,6 +5,7 @@ use std::collections::BTreeSet;
 use anyhow::Result;
 
 use super::suite::Suite;
+use crate::step::{run, step};
 use crate::workspace::Workspace;
 use crate::{
     ansible, clean_debian, conda, containers, herd, kernels, monitoring, package, released, servers,
@@ -61,6 +62,9 @@ pub fn build(workspace: &Workspace, suites: &BTreeSet<Suite>) -> Result<()> {
     if suites.contains(&Suite::Acceptance) {
         released::prepare_package(workspace);
     }
+    if suites.contains(&Suite::DEngine) {
+        build_d_engine(workspace)?;
+    }
     if suites.contains(&Suite::Upgrade) {
         released::prepare_program(workspace, released::LAST);
     }
@@ -70,6 +74,17 @@ pub fn build(workspace: &Workspace, suites: &BTreeSet<Suite>) -> Result<()> {
         }
     }
     Ok(())
+}
+
+fn build_d_engine(workspace: &Workspace) -> Result<()> {
+    let mut cargo = workspace.cargo("build");
+    cargo.args([
+        "--locked",
+        "--manifest-path=examples/d-engine/node/Cargo.toml",
+        "--target-dir",
+    ]);
+    cargo.arg(workspace.output_directory("d-engine"));
+    step("building the example with d-engine", || run(&mut cargo))
 }
 
 fn needs_package(suites: &BTreeSet<Suite>) -> bool {

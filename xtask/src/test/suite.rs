@@ -24,6 +24,8 @@ pub enum Suite {
     Servers,
     /// the newest Patroni, PostgreSQL and Redis, and MySQL 5.7
     Versions,
+    /// the example with the real d-engine
+    DEngine,
     /// the web page in Chromium, Prometheus, HAProxy's monitoring tools, Kubernetes schemas, Helm, ansible-lint, Taplo, herd7
     Tools,
     /// the Ansible roles, on three Debian systems with systemd
@@ -49,7 +51,7 @@ pub const ENDURANCE_MODULE: &str = "endurance::";
 
 /// Prefixes of the names of the tests in `tests/it`. The first match decides. A test without a match
 /// belongs to [`Suite::Lab`].
-const PREFIXES: [(&str, Suite); 27] = [
+const PREFIXES: [(&str, Suite); 28] = [
     ("packaging::ansible::lint_", Suite::Tools),
     ("packaging::ansible::", Suite::Ansible),
     ("packaging::acceptance::", Suite::Acceptance),
@@ -59,6 +61,7 @@ const PREFIXES: [(&str, Suite); 27] = [
     ("examples::raft::", Suite::Lab),
     ("examples::the_program_accepts_every_key", Suite::Package),
     ("examples::versions::", Suite::Versions),
+    ("examples::d_engine::", Suite::DEngine),
     ("examples::", Suite::Servers),
     ("kernel::order::litmus::", Suite::Tools),
     ("kernel::order::", Suite::Endurance),
@@ -114,7 +117,7 @@ impl Suite {
             // These tests wait most of the time.
             Self::Lab => 3 * cpus,
             Self::Unit | Self::Endurance => cpus + 1,
-            Self::Servers | Self::Versions => cpus,
+            Self::Servers | Self::Versions | Self::DEngine => cpus,
             // Two systemds in one cgroup would each take the other's `lb.service` for their own.
             Self::Package => 1,
             // Each of these tests uses all CPUs.

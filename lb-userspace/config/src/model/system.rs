@@ -60,6 +60,9 @@ pub struct InitHints {
     pub open_port: Option<u16>,
     /// The usual port with TLS, if it is not the system's `port`.
     pub tls_port: Option<u16>,
+    /// For a system without a member list: a single host has this many nodes. Their ports and check
+    /// ports are numbered from the defaults.
+    pub nodes_on_one_host: Option<u16>,
     /// True if replicas forward writes to the leader.
     pub forwards_writes: bool,
     /// True if the checks always log in.
@@ -147,6 +150,16 @@ impl System {
     /// Returns the default port for clients.
     pub fn port(&self) -> Option<u16> {
         self.pool_default(&["port"])?.as_integer()?.try_into().ok()
+    }
+
+    /// Returns the check port of a node, if the system numbers its ports and `port` is one of them.
+    pub fn numbered_check_port(&self, port: u16) -> Option<u16> {
+        const NODES_MAX: u16 = 9;
+        self.init.nodes_on_one_host?;
+        let offset = port
+            .checked_sub(self.port()?)
+            .filter(|&offset| offset < NODES_MAX)?;
+        self.check_port()?.checked_add(offset)
     }
 
     /// Returns the default port for health checks, if it differs from the port for clients.

@@ -300,7 +300,12 @@ fn attempts(
             default.filter(|_| port.is_some() && check_port.is_some() && !is_default(&system));
         let with_tls = system.init.tls_port.filter(|_| port.is_none());
         let attempts = [
-            (for_clients, check_port),
+            (
+                for_clients,
+                for_clients
+                    .and_then(|port| system.numbered_check_port(port))
+                    .or(check_port),
+            ),
             (for_checks, port),
             (with_tls, None),
         ]
@@ -333,6 +338,10 @@ async fn identify(
         let report = inspector.check().await;
         let is_system = match report.outcome {
             // Some web servers return status 200 for any path.
+            outcome if outcome.passed() && system.init.nodes_on_one_host.is_some() => {
+                is_named
+                    || server.line.check_port == system.numbered_check_port(server.address.port())
+            }
             outcome if outcome.passed() => {
                 is_named
                     || !is_http

@@ -43,7 +43,19 @@ impl ServerLine {
             let own = host.port.filter(|port| Some(*port) != system.check_port());
             host.with_port(own.or(port)?).ok()
         });
-        addresses.map(Self::at).collect()
+        let mut addresses: Vec<_> = addresses.collect();
+        if let ([host @ GivenHost { port: None, .. }], Some(first), Some(nodes)) =
+            (hosts, port, system.init.nodes_on_one_host)
+        {
+            addresses.extend((1..nodes).filter_map(|offset| host.with_port(first + offset).ok()));
+        }
+        let line = |address: Endpoint| Self {
+            check_port: address
+                .port()
+                .and_then(|port| system.numbered_check_port(port)),
+            ..Self::at(address)
+        };
+        addresses.into_iter().map(line).collect()
     }
 
     /// Returns the shortest value for the key `server`.
@@ -410,5 +422,22 @@ mod tests {
                 assert_eq!(service.local_clients, path);
             }
         }
+    }
+
+    #[test]
+    fn one_host_of_d_engine_has_three_nodes_with_their_own_check_ports() {
+        let ports = |url| -> Vec<_> {
+            let Target { system, hosts, .. } =
+                Target::parse(url, AccessOptions::default()).unwrap();
+            let lines = ServerLine::of_hosts(system.unwrap(), &hosts, Some(8081)).into_iter();
+            lines
+                .map(|line| (line.address.port().unwrap(), line.check_port.unwrap()))
+                .collect()
+        };
+        assert_eq!(
+            ports("d-engine://a"),
+            [(8081, 10001), (8082, 10002), (8083, 10003)]
+        );
+        assert_eq!(ports("d-engine://a,b:8085"), [(8081, 10001), (8085, 10005)]);
     }
 }
