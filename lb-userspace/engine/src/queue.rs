@@ -252,6 +252,9 @@ impl Queues {
         let packets = waiting.filter(|waiting| !waiting.packet.is_proxied());
         let connections: Vec<_> = packets.map(|waiting| waiting.packet.connection).collect();
         for connection in connections {
+            if let Some(queue) = self.0.get_mut(&service) {
+                queue.moved.extend(queue.numbers.get(&connection.client));
+            }
             self.abandon(connection);
         }
     }
@@ -316,6 +319,8 @@ struct Queue {
     /// The connections that need a server.
     waiting: WaitingList,
     handshakes: Handshakes,
+    /// Those of `handshakes` whose clients have not given up, but continue at another balancer.
+    moved: BTreeSet<u64>,
     /// The arrival number of each connection in `waiting` or `handshakes`, by client address and
     /// port.
     numbers: HashMap<SocketAddr, u64>,
@@ -401,7 +406,9 @@ impl Queue {
         let number = self.next_number;
         self.next_number += 1;
         self.numbers.insert(client, number);
-        self.waiting.insert(number, Waiting::new(now, packet));
+        let stage = admitter.stage(packet.connection);
+        self.waiting
+            .insert(number, Waiting::new(now, packet, stage));
         if let Some(pace) = &mut self.pace {
             pace.count_arrival();
         }
@@ -468,8 +475,10 @@ impl Queue {
     fn follow_handshakes(&mut self, now: Instant, admitter: &mut impl Admitter) {
         let is_expired = self.expiry_at(now);
         for (number, waiting, outcome) in self.handshakes.follow(now, is_expired, admitter) {
+            let has_moved = self.moved.remove(&number);
             match outcome {
                 Outcome::Connected => self.count_admitted(now, &waiting),
+                Outcome::Abandoned if has_moved => {}
                 Outcome::Abandoned => self.counts.abandoned += 1,
                 Outcome::Unanswered => self.counts.unanswered += 1,
                 Outcome::Returned => {
@@ -566,9 +575,9 @@ impl Queue {
             return Attempt::Dropped;
         };
         let (connection, waited) = (waiting.packet.connection, now - waiting.since);
-        let attempt = match admitter.stage(connection) {
-            Stage::Open => Attempt::Admitted,
-            _ => try_to_admit(now, waiting, admitter),
+        let attempt = match waiting.was_served(admitter.stage(connection)) {
+            true => Attempt::Admitted,
+            false => try_to_admit(now, waiting, admitter),
         };
         if attempt == Attempt::Dropped {
             self.counts.rejected += 1;
@@ -601,8 +610,8 @@ impl Queue {
         }
         self.last_sweep = Some(now);
         let all = self.waiting.by_number().iter();
-        let open =
-            all.filter(|(_, waiting)| admitter.stage(waiting.packet.connection) == Stage::Open);
+        let open = all
+            .filter(|(_, waiting)| waiting.was_served(admitter.stage(waiting.packet.connection)));
         for number in open.map(|(&number, _)| number).collect::<Vec<_>>() {
             if let Some(waiting) = self.remove(number) {
                 self.count_admitted(now, &waiting);

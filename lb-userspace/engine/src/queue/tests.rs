@@ -622,3 +622,21 @@ fn a_client_of_the_proxy_that_gives_up_leaves_the_queue_without_a_server() {
     assert_eq!(wait.longest.as_millis(), 4);
     assert!(test.queues.is_empty());
 }
+
+#[test]
+fn clients_that_were_served_in_another_way_have_not_given_up() {
+    let [short, moved] = [1, 2].map(|port| SocketAddr::new(SERVICE.ip(), port));
+    let mut test = Test::new(10_000, 10);
+    test.add(0, short);
+    test.round(1);
+    test.servers.stages.insert(short, Stage::Closed);
+    test.servers.free = 1;
+    assert_eq!(test.round(2).unwrap().abandoned, 0);
+    assert_eq!(test.servers.admitted, []);
+
+    test.servers.free = 0;
+    test.add(3, moved);
+    test.round(4);
+    test.queues.abandon_packets(SERVICE);
+    assert_eq!(test.round(5).unwrap().abandoned, 0);
+}

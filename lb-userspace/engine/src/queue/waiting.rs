@@ -2,7 +2,7 @@
 
 use std::time::{Duration, Instant};
 
-use super::WaitingPacket;
+use super::{Stage, WaitingPacket};
 
 /// A client counts as silent when its next retransmission, assuming exponential backoff, is overdue
 /// by this time. The first retransmission usually comes after 1 s.
@@ -31,16 +31,24 @@ pub(super) struct Waiting {
     last_packet: Instant,
     /// True if the timestamps of the last two packets show a clock that counts milliseconds.
     counts_milliseconds: bool,
+    /// True if the tables had an earlier connection from the same port when it arrived.
+    reuses_port: bool,
 }
 
 impl Waiting {
-    pub(super) const fn new(now: Instant, packet: WaitingPacket) -> Self {
+    pub(super) fn new(now: Instant, packet: WaitingPacket, stage: Stage) -> Self {
         Self {
             packet,
             since: now,
             last_packet: now,
             counts_milliseconds: false,
+            reuses_port: matches!(stage, Stage::Open | Stage::Closed),
         }
+    }
+
+    /// Returns true if a retransmitted SYN has found a server. A short connection has ended by now.
+    pub(super) fn was_served(&self, stage: Stage) -> bool {
+        stage == Stage::Open || stage == Stage::Closed && !self.reuses_port
     }
 
     /// Stores the client's next packet.
