@@ -93,6 +93,7 @@ impl Status {
         }
         concerns.extend(self.host_concerns.iter().cloned());
         concerns.extend(self.services_without_targets());
+        concerns.extend(self.services.iter().filter_map(silent_targets));
         concerns.extend(self.paused_services());
         concerns.extend(new_rejections(verdicts, earlier));
         let pools = || {
@@ -215,6 +216,17 @@ impl Status {
         });
         notes.collect()
     }
+}
+
+fn silent_targets(service: &ServiceStatus) -> Option<Concern> {
+    let silent = service.targets.iter().filter(|target| target.is_silent);
+    let names: Vec<&str> = silent.map(|target| target.server.as_str()).collect();
+    (!names.is_empty()).then(|| Concern {
+        urgency: if names.len() == service.targets.len() { Urgency::Now } else { Urgency::Soon },
+        what: format!("Clients of {} get no answer from {}, although the checks pass.", service.name, join_names(&names)),
+        mend: "The server's firewall must admit the source address of these connections: with [peers], the VIP. \
+               A full listen queue has the same effect.".to_owned(),
+    })
 }
 
 /// Returns why a pool has no leader, and how to fix it.

@@ -296,6 +296,9 @@ pub struct TargetStatus {
     pub address: SocketAddr,
     /// Open connections, from the agent's last count.
     pub connections: u64,
+    /// True if the server passes its checks, but does not answer most clients.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_silent: bool,
 }
 
 /// A pool and its servers.

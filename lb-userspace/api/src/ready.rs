@@ -183,13 +183,19 @@ impl Status {
 
     /// A paused service does not count: its connections wait, as the operator wants.
     fn service_without_target(&self, services: &[String]) -> Option<String> {
-        let lacks_target = |wanted: &&String| {
-            self.services.iter().any(|service| {
-                service.name.as_str() == *wanted && service.state == ServiceState::NoTarget
-            })
-        };
-        let wanted = services.iter().find(lacks_target)?;
-        Some(format!("service \"{wanted}\" has no target"))
+        services.iter().find_map(|wanted| {
+            let service = self
+                .services
+                .iter()
+                .find(|service| service.name.as_str() == wanted)?;
+            let is_silent =
+                service.targets.iter().map(|target| target.is_silent).min() == Some(true);
+            match service.state {
+                ServiceState::NoTarget => Some(format!("service \"{wanted}\" has no target")),
+                _ => is_silent
+                    .then(|| format!("no server of service \"{wanted}\" answers its clients")),
+            }
+        })
     }
 
     /// Returns true if each pool in use has a paused service. Then the operator may have stopped all

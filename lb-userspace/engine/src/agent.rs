@@ -21,6 +21,7 @@ mod reload;
 pub mod replication;
 mod rotation;
 mod service_spec;
+mod silence;
 pub(crate) mod status;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -120,6 +121,7 @@ pub struct Agent {
     clock: Option<Clock>,
     stalls: Stalls,
     first_servers: FirstServers,
+    silences: silence::Silences,
 }
 
 impl Agent {
@@ -173,6 +175,7 @@ impl Agent {
             started: now,
             stalls: Stalls::new(now),
             first_servers: FirstServers::default(),
+            silences: BTreeMap::new(),
             config: Arc::new(config),
             installed: Arc::new(installed),
         };
@@ -250,6 +253,10 @@ impl Agent {
             Event::ConnectionsCounted { open } => {
                 self.tables_outdated |=
                     Arc::make_mut(&mut self.draining).record_connection_counts(&open);
+                Vec::new()
+            }
+            Event::Established { counts } => {
+                self.record_established(now, &counts);
                 Vec::new()
             }
             Event::Waiting { services } => self.record_waiting(&services),
@@ -487,6 +494,9 @@ impl Agent {
         let Some(target) = self.installed.targets.get(&id).copied() else {
             return Vec::new();
         };
+        if failure == ClientFailure::Unanswered {
+            self.silences.entry(id).or_default().failures += 1;
+        }
         let found = self.service_of_target(&target).and_then(|(service, pool)| {
             let member = pool.member_of_target(service, target.server)?;
             Some((pool.name.clone(), member.server.address))
@@ -519,7 +529,10 @@ impl Agent {
             for op in &ops {
                 match op {
                     Op::SetTarget { id, .. } => draining.add(*id),
-                    Op::ClearTarget { id } => draining.remove(*id),
+                    Op::ClearTarget { id } => {
+                        draining.remove(*id);
+                        self.silences.remove(id);
+                    }
                     _ => {}
                 }
                 installed.apply(op);

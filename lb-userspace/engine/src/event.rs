@@ -72,6 +72,11 @@ pub enum Event {
         /// have no connections are omitted.
         open: BTreeMap<TargetId, u64>,
     },
+    /// The `shell` has read the counters of the targets that may not answer their clients.
+    Established {
+        /// The connections that each target has established so far, by target ID.
+        counts: Vec<u64>,
+    },
     /// The services in which connections wait for a server have changed.
     Waiting {
         /// The addresses and ports of all such services.

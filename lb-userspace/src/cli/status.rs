@@ -71,9 +71,15 @@ pub(super) fn print(status: &Status, out: &mut dyn Write) -> io::Result<()> {
     let uptime = duration(*uptime_ms);
     let attachment = status.attachment();
     write!(out, "lb {version} on {attachment}, pid {pid}, up {uptime}")?;
-    if let Some(failure) = status.failed_feature() {
-        let text = format!("not ready: {}", printable(failure));
-        write!(out, ", {}", Severity::Bad.paint(&text))?;
+    let failure = status
+        .failed_feature()
+        .map(|failure| format!("not ready: {failure}"));
+    let urgent = concerns
+        .iter()
+        .find(|concern| concern.urgency == Urgency::Now);
+    let cause = urgent.map(|concern| problems.first().unwrap_or(&concern.what));
+    if let Some(text) = failure.or(cause.map(|cause| format!("failing: {cause}"))) {
+        write!(out, ", {}", Severity::Bad.paint(&printable(&text)))?;
     }
     writeln!(out)?;
     if let Some(error) = log_trouble {

@@ -192,6 +192,7 @@ pub fn status() -> Status {
         server: "n1".into(),
         address: socket_address("10.0.0.11:8081"),
         connections: 3,
+        is_silent: false,
     }];
     Status {
         version: "0.2.0".into(),

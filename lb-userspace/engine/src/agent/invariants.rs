@@ -59,6 +59,7 @@ impl BeforeEvent {
             Event::RouteChanged { .. }
             | Event::LinksChanged { .. }
             | Event::ConnectionsCounted { .. }
+            | Event::Established { .. }
             | Event::Waiting { .. }
             | Event::HostResolved { .. } => Vec::new(),
         };

@@ -129,6 +129,7 @@ impl Agent {
             .filter_map(|(id, target)| {
                 let member = pool?.member_of_target(service, target.server)?;
                 self.has_mode_of(service, target).then(|| TargetStatus {
+                    is_silent: self.is_silent(id),
                     id: id.0,
                     server: member.server.name.clone(),
                     address: target.server,

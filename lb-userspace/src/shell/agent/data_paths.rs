@@ -325,6 +325,15 @@ impl DataPaths {
         })
     }
 
+    /// Returns the counters of the targets that may not answer their clients, if there are any.
+    pub(super) fn read_established(&self, agent: &Agent) -> Option<Event> {
+        let counts = self
+            .reader
+            .established_connections(agent.last_suspect_target()?)
+            .ok()?;
+        Some(Event::Established { counts })
+    }
+
     /// Returns the reasons why clients cannot reach this host, one sentence each.
     pub(super) fn problems(&self, config: &Config) -> Vec<String> {
         let mut problems = match &self.vips {

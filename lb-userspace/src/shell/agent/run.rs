@@ -214,6 +214,7 @@ impl MainLoop {
                 }
                 _ = load_tick.tick() => {
                     self.measure_load();
+                    self.received.extend(self.paths.read_established(self.engine.agent()));
                     self.paths.refresh(self.engine.config())
                 }
                 due = tick.tick() => {

@@ -1,0 +1,130 @@
+//! Servers that pass their checks, but do not answer clients. The checks have another source address
+//! than the clients, so a firewall can treat them differently.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
+use std::time::{Duration, Instant};
+
+use lb_common::tables::target::TargetId;
+use lb_config::ServiceName;
+
+use crate::agent::Agent;
+
+/// The time over which failures and successes are compared.
+const WINDOW: Duration = Duration::from_secs(5);
+/// A client that connects at the end of a window can have repeated its SYN this often.
+const FAILURES_PER_SUCCESS: u64 = 4;
+/// How long a verdict lasts without clients. A balancer that has given up the VIP gets none.
+const MEMORY: Duration = Duration::from_mins(5);
+
+/// The targets that have left a SYN unanswered.
+pub(super) type Silences = BTreeMap<TargetId, Silence>;
+
+#[derive(Clone, Copy, Debug, Default)]
+pub(super) struct Silence {
+    /// The start of the window, and the target's established connections at that time.
+    start: Option<(Instant, u64)>,
+    pub(super) failures: u64,
+    /// The end of the last window in which most clients failed.
+    confirmed: Option<Instant>,
+}
+
+impl Silence {
+    /// Returns false if the target answers again.
+    fn update(&mut self, now: Instant, established: u64) -> bool {
+        let Some((start, before)) = self.start else {
+            // The clients of the failures so far may be among the established connections.
+            (self.start, self.failures) = (Some((now, established)), 0);
+            return true;
+        };
+        if now < start + WINDOW {
+            return true;
+        }
+        self.start = Some((now, established));
+        let (failures, successes) = (
+            std::mem::take(&mut self.failures),
+            established.saturating_sub(before),
+        );
+        if failures > FAILURES_PER_SUCCESS * successes {
+            self.confirmed = Some(now);
+        } else if successes > 0 {
+            return false;
+        }
+        self.confirmed.is_some_and(|at| now < at + MEMORY)
+    }
+}
+
+impl Agent {
+    /// Returns the highest target for which the agent needs
+    /// [`Event::Established`](crate::Event::Established) each second.
+    pub fn last_suspect_target(&self) -> Option<TargetId> {
+        self.silences.keys().next_back().copied()
+    }
+
+    pub(super) fn record_established(&mut self, now: Instant, counts: &[u64]) {
+        let mut silences = std::mem::take(&mut self.silences);
+        silences.retain(|&id, silence| {
+            self.should_answer(id)
+                && counts
+                    .get(id.0 as usize)
+                    .is_none_or(|&count| silence.update(now, count))
+        });
+        self.silences = silences;
+    }
+
+    /// Returns true if the server passes its checks, and its packets pass this balancer. Without them, a
+    /// silent server looks like a silent client.
+    fn should_answer(&self, id: TargetId) -> bool {
+        let target = self
+            .installed
+            .targets
+            .get(&id)
+            .filter(|target| target.mode.translates_ports());
+        let member = target.and_then(|target| {
+            let (service, pool) = self.service_of_target(target)?;
+            pool.member_of_target(service, target.server)
+        });
+        member.is_some_and(|member| member.has_passed())
+    }
+
+    pub(super) fn is_silent(&self, id: TargetId) -> bool {
+        self.silences
+            .get(&id)
+            .is_some_and(|silence| silence.confirmed.is_some())
+    }
+
+    /// Returns the services of which no target answers, with the hosts of these targets.
+    pub(crate) fn silent_services(&self) -> BTreeMap<ServiceName, BTreeSet<IpAddr>> {
+        let targets = self.installed.targets_of(self.silences.keys());
+        let listeners: BTreeSet<_> = targets.map(|(_, target)| target.listen).collect();
+        let silent = listeners.iter().filter_map(|listen| {
+            let ids = self
+                .serving
+                .get(listen)
+                .filter(|ids| !ids.is_empty() && ids.iter().all(|&id| self.is_silent(id)))?;
+            let hosts = self
+                .installed
+                .targets_of(ids)
+                .map(|(_, target)| target.server.ip());
+            Some((self.listeners.get(listen)?.clone(), hosts.collect()))
+        });
+        silent.collect()
+    }
+}
+
+#[test]
+fn a_target_is_silent_while_most_of_its_clients_fail() {
+    let (mut now, mut total) = (Instant::now(), 100);
+    let mut verdicts = |windows: &[(u64, u64)]| -> Vec<bool> {
+        let mut silence = Silence::default();
+        silence.update(now, total);
+        let verdicts = windows.iter().map(|&(failures, successes)| {
+            (now, total, silence.failures) = (now + WINDOW, total + successes, failures);
+            silence.update(now, total)
+        });
+        verdicts.collect()
+    };
+    assert_eq!(verdicts(&[(0, 0)]), [false]);
+    assert_eq!(verdicts(&[(30, 10)]), [false]);
+    assert_eq!(verdicts(&[(9, 1), (0, 0), (0, 1)]), [true, true, false]);
+}
