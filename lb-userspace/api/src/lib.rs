@@ -38,7 +38,9 @@ pub use haproxy::{COLUMNS, answer_haproxy_command, show_stat};
 pub use knowledge::{ForgetRequest, Knowledge, StoredReport};
 pub use lb_config::AdminState;
 use lb_config::{Algorithm, Hook, Mode, PoolName, Route, Server, ServerName, ServiceName, words};
-pub use peer::{Difference, DrainingTarget, MissingConnections, PeerReport, PeerStatus};
+pub use peer::{
+    Difference, DrainingTarget, LinkFailure, MissingConnections, PeerReport, PeerStatus,
+};
 pub use rate::rate;
 pub use ready::{Fitness, Grade, Standing, is_answer};
 use serde::{Deserialize, Serialize};

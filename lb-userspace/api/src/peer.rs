@@ -22,6 +22,9 @@ pub struct PeerStatus {
     pub updated_ms: Option<u64>,
     /// Why the balancers are not connected.
     pub problem: Option<String>,
+    /// The kind of `problem`, if it matters for the VIP.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub failure: Option<LinkFailure>,
     /// Open connections that this balancer forwards.
     pub connections: u64,
     /// How many of them would survive a failure of this host.
@@ -31,6 +34,16 @@ pub struct PeerStatus {
     /// What the other balancer reports. `None`: it is not connected, or its release reports nothing.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub report: Option<PeerReport>,
+}
+
+/// Why a connection to another balancer has failed.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum LinkFailure {
+    /// Its host is off, or a firewall blocks the port.
+    Blocked,
+    /// Its agent runs, but does not have this host in `peers.balancers`.
+    Unlisted,
 }
 
 /// What another balancer reports about itself, compared with this balancer.
@@ -110,6 +123,7 @@ impl PeerStatus {
             synced: false,
             updated_ms: None,
             problem: None,
+            failure: None,
             connections: 0,
             replicated: 0,
             missing: Vec::new(),

@@ -1,8 +1,8 @@
 //! Readiness of the balancer: `lb ready`, and `/readyz` on the HTTP port.
 //!
 //! Readiness describes the balancer, not the cluster behind it. During an election, all balancers
-//! lose their target, so it would not help to use another balancer. Therefore a service is only
-//! checked if the caller names it.
+//! lose their target, so it would not help to use another balancer. Therefore a service only
+//! counts if the caller names it, or if another balancer serves it.
 //!
 //! With `[peers]`, a balancer that clients can reach is only unready if another balancer is better.
 //! All balancers rank each other by the same [`Grade`], so the best balancer is always ready.
@@ -12,7 +12,10 @@ use std::collections::BTreeSet;
 use lb_config::ServiceName;
 use serde::{Deserialize, Serialize};
 
-use super::{LOGIN_REJECTED, NOT_CHECKED, PeerStatus, ServerStatus, ServiceState, Status, Urgency};
+use super::{
+    LOGIN_REJECTED, LinkFailure, NOT_CHECKED, PeerStatus, ServerStatus, ServiceState, Status,
+    Urgency,
+};
 
 /// A balancer with the VIP only yields after another balancer has been better for this long,
 /// because the balancers notice a failure or a recovery of a server at different times.
@@ -42,7 +45,7 @@ pub enum Grade {
     Starting,
     /// No server answers its checks, or the forwarded packets of clients.
     NoServer,
-    /// A service that the caller has named has no target.
+    /// A service has no target, and the caller has named it, or another balancer serves it.
     NoTarget,
     /// A feature of the configuration does not work.
     FailedFeature,
@@ -79,6 +82,8 @@ pub struct Standing {
     pub may_be_isolated: bool,
     /// True if the host of a server has refused the last check, which shows that the network works.
     pub is_refused: bool,
+    /// True if exactly one balancer should have the VIP.
+    pub has_moving_vip: bool,
 }
 
 impl Status {
@@ -148,16 +153,33 @@ impl Status {
             (None, false, _) => false,
         };
         let better = self.peers.iter().find(is_better)?;
+        let lacking = || {
+            self.service_without_target(&Vec::from_iter(
+                fitness.without_target.iter().map(ToString::to_string),
+            ))
+        };
+        let unlisted = self
+            .peers
+            .iter()
+            .find(|peer| peer.failure == Some(LinkFailure::Unlisted));
         let reason = match grade {
             Grade::Starting => self.unchecked_server(),
             Grade::NoServer => Some(NO_SERVER.to_owned()),
-            Grade::NoTarget => self.service_without_target(services),
+            Grade::NoTarget => self.service_without_target(services).or_else(lacking),
             Grade::FailedFeature => self.failed_feature().map(str::to_owned),
             Grade::NotSynced => Some(format!(
                 "the open connections of {}, have not arrived yet",
                 self.name_peer(better.address)
             )),
-            Grade::Unreachable | Grade::Fit => None,
+            Grade::Unreachable => unlisted
+                .map(|peer| {
+                    format!(
+                        "balancer {} does not have this host in peers.balancers",
+                        peer.address
+                    )
+                })
+                .or_else(lacking),
+            Grade::Fit => None,
         };
         let reason = self.problems.first().cloned().or(reason);
         reason.or_else(|| Some(format!("balancer {} works better", better.address)))

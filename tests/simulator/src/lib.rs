@@ -1,12 +1,10 @@
 //! Runs real engines against whole clusters in virtual time: see `README.md`.
 //!
 //! A seed gives a `scenario`. The `world` applies its steps to the `servers` and to each `balancer`,
-//! and the `checker` judges the result. `known` lists the failures that are not fixed yet, and
-//! `search` shrinks and counts failures.
+//! and the `checker` judges the result. `search` shrinks and counts failures.
 
 mod balancer;
 mod checker;
-mod known;
 mod scenario;
 pub mod search;
 pub mod servers;

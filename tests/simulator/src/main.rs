@@ -25,7 +25,7 @@ fn main() -> ExitCode {
     let search;
     if let (Some(seed), None) = (options.seed, options.duration) {
         search = Search::run(seed..=seed);
-        match search.stories(true, options.log).trim() {
+        match search.stories(options.log).trim() {
             "" => println!("seed {seed} has no failure"),
             stories => println!("{stories}"),
         }
@@ -47,7 +47,7 @@ fn main() -> ExitCode {
                 .take_while(|_| start.elapsed() < duration),
         );
         print!("{}", search.report());
-        print!("{}", search.stories(false, options.log));
+        print!("{}", search.stories(options.log));
     }
-    ExitCode::from(u8::from(search.has_new_failure()))
+    ExitCode::from(u8::from(search.has_failure()))
 }

@@ -8,26 +8,18 @@ use std::thread;
 use std::time::Duration;
 
 use crate::checker::{Failure, Situation, Symptom};
-use crate::known::{self, KNOWN_FAULTS};
 use crate::milliseconds;
 use crate::scenario::{Kind, Scenario};
 use crate::servers::System;
 use crate::world::{self, Run};
 
-/// Failures of one class are taken for the same fault.
+/// Failures with one symptom and one system are taken for the same fault.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) enum Class {
-    /// With its index in the known faults.
-    Known(usize, Symptom),
-    /// With the name of the system.
-    New(Symptom, &'static str),
-}
+struct Class(Symptom, &'static str);
 
 impl Class {
     fn of(system: System, failure: &Failure) -> Self {
-        known::find(system, failure).map_or(Self::New(failure.symptom, system.word()), |index| {
-            Self::Known(index, failure.symptom)
-        })
+        Self(failure.symptom, system.word())
     }
 
     fn find(self, system: System, run: &Run) -> Option<&Failure> {
@@ -49,7 +41,7 @@ pub struct Search {
     simulated: Duration,
     reached: BTreeMap<&'static str, u64>,
     /// The number of seeds with each class of failure, and the cost and the seed of the shortest.
-    pub(crate) failures: BTreeMap<Class, (u64, (Duration, u64))>,
+    failures: BTreeMap<Class, (u64, (Duration, u64))>,
 }
 
 impl Search {
@@ -88,11 +80,9 @@ impl Search {
         }
     }
 
-    /// Returns true if no known fault explains a failure.
-    pub fn has_new_failure(&self) -> bool {
-        self.failures
-            .keys()
-            .any(|class| matches!(class, Class::New(..)))
+    /// Returns true if a seed has failed.
+    pub fn has_failure(&self) -> bool {
+        !self.failures.is_empty()
     }
 
     /// Returns each system, step and situation, and how often it was reached.
@@ -103,38 +93,21 @@ impl Search {
         names.map(|name| (name, self.reached.get(name).copied().unwrap_or(0)))
     }
 
-    /// Returns the counts of the situations and of the known faults.
+    /// Returns the counts of the situations.
     pub fn report(&self) -> String {
         let mut text = "  count  situation\n".to_owned();
         for (name, count) in self.coverage() {
             let _ = writeln!(text, "{count:>7}  {name}");
-        }
-        text += "\n  seeds  known fault\n";
-        for (index, fault) in KNOWN_FAULTS.iter().enumerate() {
-            let found = self.failures.get(&Class::Known(index, fault.symptoms[0]));
-            let (count, seed) = found.map_or((0, fault.seed), |&(count, (_, seed))| (count, seed));
-            let _ = writeln!(text, "{count:>7}  {} (--seed {seed})", fault.name);
         }
         let hours = self.simulated.as_secs_f64() / 3600.0;
         text + &format!("\n{} seeds, {hours:.1} simulated hours\n", self.seeds)
     }
 
     /// Returns a shrunk story for each class of failure. `has_log` adds the agents' messages.
-    pub fn stories(&self, includes_known: bool, has_log: bool) -> String {
-        let (mut text, mut last_known) = (String::new(), None);
+    pub fn stories(&self, has_log: bool) -> String {
+        let mut text = String::new();
         for (&class, &(count, (_, seed))) in &self.failures {
-            let title = match class {
-                // One symptom of each fault is enough.
-                Class::Known(index, _)
-                    if !includes_known || last_known.replace(index) == Some(index) =>
-                {
-                    continue;
-                }
-                Class::Known(index, _) => format!("known fault: {}", KNOWN_FAULTS[index].name),
-                Class::New(symptom, _) => {
-                    format!("NEW FAILURE: {symptom:?}, in {count} of the seeds")
-                }
-            };
+            let title = format!("FAILURE: {:?}, in {count} of the seeds", class.0);
             let fails =
                 |scenario: &Scenario| class.find(scenario.system, &world::run(scenario)).is_some();
             let story = tell(&shrink(Scenario::from_seed(seed), fails), class, has_log);
@@ -195,10 +168,7 @@ fn tell(scenario: &Scenario, class: Class, has_log: bool) -> String {
         .collect();
     lines.retain(|(at, _)| *at < failure.at + lb_engine::TICK);
     lines.sort_by_key(|(at, _)| *at);
-    let end = (
-        failure.at,
-        format!("{} {:?}", failure.text, failure.circumstances),
-    );
+    let end = (failure.at, failure.text.clone());
     let mut text = format!("  {scenario}\n");
     for (at, line) in lines.into_iter().chain([&end]) {
         let _ = writeln!(text, "{:>8.1} s  {line}", at.as_secs_f64());

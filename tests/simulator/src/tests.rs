@@ -1,12 +1,13 @@
 //! The fixed seeds of `cargo xtask test`.
 
-use crate::known::KNOWN_FAULTS;
 use crate::scenario::Scenario;
-use crate::search::{Class, Search, shrink};
+use crate::search::{Search, shrink};
 use crate::world;
 
-/// Seeds of fixed faults, and seeds for the situations that those of the known faults miss.
+/// Seeds of fixed faults, and seeds for the situations that these miss.
 const SEEDS: &[u64] = &[
+    26,
+    996,
     80,
     789,
     432,
@@ -43,20 +44,11 @@ const SEEDS: &[u64] = &[
 ];
 
 #[test]
-fn the_fixed_seeds_reach_each_situation_and_fail_only_by_known_faults() {
-    let seeds = KNOWN_FAULTS.iter().map(|fault| fault.seed);
-    let search = Search::run(seeds.chain(SEEDS.iter().copied()));
-    assert!(!search.has_new_failure(), "{}", search.stories(false, true));
+fn the_fixed_seeds_reach_each_situation_without_a_failure() {
+    let search = Search::run(SEEDS.iter().copied());
+    assert!(!search.has_failure(), "{}", search.stories(true));
     let missed: Vec<_> = search.coverage().filter(|&(_, count)| count == 0).collect();
     assert_eq!(missed, []);
-    for (index, fault) in KNOWN_FAULTS.iter().enumerate() {
-        let is_found = search
-            .failures
-            .contains_key(&Class::Known(index, fault.symptoms[0]));
-        assert!(is_found, "fixed, or in need of a new seed: {}", fault.name);
-    }
-    let count = KNOWN_FAULTS.len();
-    println!("EXPECTED FAILURE: {count} faults in tests/simulator/src/known.rs");
 }
 
 #[test]

@@ -1,15 +1,49 @@
 //! Messages about the other balancers.
 
-use super::{Concern, important_concern, join_names};
-use crate::{Difference, PeerStatus, Status};
+use super::{Concern, important_concern, join_names, urgent_concern};
+use crate::{Difference, Grade, LinkFailure, PeerStatus, Status};
 
 /// The balancers notice a change at different times, so a shorter difference is normal.
 const DIFFERENCE_MIN_MS: u64 = 3000;
+/// keepalived needs less time to move the VIP.
+const MOVE_MAX_MS: u64 = 5000;
 
 impl Status {
+    /// Returns a message if several balancers have the VIP, or none.
+    fn misplaced_vip(&self) -> Option<Concern> {
+        let own = self
+            .standing
+            .as_ref()
+            .filter(|own| own.has_moving_vip && own.fitness_since_ms >= MOVE_MAX_MS)?;
+        let mut holders = Vec::from_iter(own.fitness.has_vip.then(|| "this host".to_owned()));
+        let mut knows_all = true;
+        for peer in &self.peers {
+            match &peer.report {
+                Some(report)
+                    if report.fitness.grade > Grade::Unreachable
+                        && report.fitness_since_ms >= MOVE_MAX_MS =>
+                {
+                    holders.extend(report.fitness.has_vip.then(|| peer.address.to_string()));
+                }
+                Some(_) | None => knows_all = false,
+            }
+        }
+        match holders.len() {
+            0 if knows_all => Some(urgent_concern(
+                "No balancer has the VIP.",
+                "`systemctl status keepalived` shows whether keepalived runs, and what `lb ready` returns there.",
+            )),
+            0 | 1 => None,
+            _ => Some(important_concern(
+                format!("Several balancers have the VIP: {}.", holders.join(", ")),
+                "Let the firewalls admit VRRP (protocol 112), and compare the files of keepalived.",
+            )),
+        }
+    }
+
     /// Returns the messages about all other balancers.
     pub(super) fn peer_concerns(&self) -> Vec<Concern> {
-        let mut concerns = Vec::new();
+        let mut concerns = Vec::from_iter(self.misplaced_vip());
         for peer in self.all_peers() {
             let address = peer.address;
             concerns.extend(peer.problem.as_ref().map(|problem| {
@@ -23,7 +57,14 @@ impl Status {
                     }
                     false => "Open connections would not survive a failure of this host.",
                 };
-                important_concern(what, effect)
+                let fix = match peer.failure {
+                    Some(LinkFailure::Blocked) => {
+                        " If that host runs, allow TCP port 8405 and VRRP."
+                    }
+                    Some(LinkFailure::Unlisted) => " Add this host to peers.balancers there.",
+                    None => "",
+                };
+                important_concern(what, format!("{effect}{fix}"))
             }));
             concerns.extend(different_settings(peer));
             let Some(report) = &peer.report else {

@@ -56,3 +56,14 @@ impl Peers {
     /// these ports.
     pub(crate) const SNAT_PORTS: RangeInclusive<u16> = 32_768..=u16::MAX;
 }
+
+impl super::Config {
+    /// Returns true if all services listen on VIPs that one of several balancers has at a time.
+    pub fn has_moving_vips(&self) -> bool {
+        let mut services = self.services.values();
+        self.peers
+            .iter()
+            .any(|peers| peers.active == ActiveBalancers::One)
+            && services.all(|service| service.vip().is_some_and(|vip| !vip.is_loopback()))
+    }
+}

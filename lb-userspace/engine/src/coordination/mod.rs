@@ -2,10 +2,11 @@
 //!
 //! `confirmations` follows the commands of operators. `standing` rates this balancer for `lb ready`.
 //! `choices` finds the balancer that selects the server of `algorithm = "first"`. `peer` compares
-//! another balancer with this one.
+//! another balancer with this one, and `coverage` their services.
 
 mod choices;
 mod confirmations;
+mod coverage;
 mod notice;
 mod peer;
 mod standing;
@@ -57,6 +58,7 @@ pub(crate) struct Coordination {
     /// The links to the other balancers in the last round.
     links: Vec<PeerStatus>,
     rating: Rating,
+    coverage: coverage::Coverage,
     /// The monotonic time since which this balancer has had a choice for each service.
     choices_since: BTreeMap<ServiceName, i64>,
     answers: Vec<PendingAnswer>,
@@ -82,6 +84,7 @@ impl Coordination {
             own_address: own_address.unwrap_or(Ipv4Addr::UNSPECIFIED.into()),
             rating: Rating::new(is_adopted, saved.is_last, clock.now),
             saved,
+            coverage: coverage::Coverage::default(),
             has_news: false,
             must_retry: true,
             digests: Arc::new(file.digests()),

@@ -1,12 +1,11 @@
 //! Rates this balancer, so that `lb ready` can compare it with the other balancers.
 
-use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
-use lb_api::{Fitness, Grade, PeerStatus, ServiceState, Standing};
-use lb_config::ServiceName;
+use lb_api::{Fitness, Grade, LinkFailure, PeerStatus, Standing};
 
 use super::Coordination;
+use super::coverage::Coverage;
 use crate::{Agent, Reach};
 
 /// The longest wait for the connections of another balancer.
@@ -84,7 +83,7 @@ pub(super) struct Observation {
     pub(super) has_peer_vip: bool,
     /// True if a connected balancer reaches a server, or does not report whether it does.
     pub(super) has_working_peer: bool,
-    pub(super) without_target: BTreeSet<ServiceName>,
+    pub(super) coverage: Coverage,
 }
 
 /// The standing of this balancer, and the history that it depends on.
@@ -132,10 +131,20 @@ impl Rating {
         // The adopted tables forward packets before the first checks have finished.
         let is_serving = has_vip && self.is_adopted;
         let grade = match () {
-            () if seen.host.is_unreachable => Grade::Unreachable,
+            () if seen.host.is_unreachable || seen.coverage.is_shadowed => Grade::Unreachable,
+            // The others send it no advertisements either, so it would take the VIP beside them.
+            () if !has_vip
+                && seen
+                    .links
+                    .iter()
+                    .any(|link| link.failure == Some(LinkFailure::Unlisted)) =>
+            {
+                Grade::Unreachable
+            }
             () if reach.is_starting && !is_serving => Grade::Starting,
             () if reach.last_answer.is_none() && !reach.is_starting => Grade::NoServer,
             () if seen.host.is_unanswered => Grade::NoServer,
+            () if seen.coverage.is_behind(now) => Grade::NoTarget,
             () if seen.host.has_failed_feature => Grade::FailedFeature,
             () if self.lacks_connections(seen, now) => Grade::NotSynced,
             () => Grade::Fit,
@@ -143,7 +152,7 @@ impl Rating {
         let fitness = Fitness {
             grade,
             has_vip,
-            without_target: seen.without_target.clone(),
+            without_target: seen.coverage.lacking.clone(),
         };
         if fitness != self.standing.fitness {
             (self.standing.fitness, self.fitness_since) = (fitness, now);
@@ -236,6 +245,7 @@ impl Coordination {
         has_vip: bool,
         now: Instant,
     ) -> Fitness {
+        self.update_coverage(agent, has_vip, now);
         let works = |link: &PeerStatus| {
             self.peers.get(&link.address).is_none_or(|peer| {
                 let outlook = peer.outlook(now);
@@ -249,10 +259,11 @@ impl Coordination {
             has_vip,
             has_peer_vip: self.has_peer_vip(now),
             has_working_peer: self.links.iter().any(|link| link.connected && works(link)),
-            without_target: agent.services_in(ServiceState::NoTarget),
+            coverage: self.coverage.clone(),
         };
         self.rating.update(&seen, now);
-        let standing = &self.rating.standing;
+        let standing = &mut self.rating.standing;
+        standing.has_moving_vip = agent.config().has_moving_vips();
         self.has_news |= self.saved.is_last != standing.is_last;
         self.saved.is_last = standing.is_last;
         standing.fitness.clone()

@@ -205,3 +205,29 @@ fn the_next_agent_loads_the_commands_unless_it_has_no_peers() {
     assert!(coordination.saved.commands.is_ahead_of(&[]) && coordination.saved.is_last);
     assert!(start(alone).is_none());
 }
+
+#[test]
+fn a_balancer_only_yields_to_one_that_serves_all_of_its_services_and_more() {
+    let config = crate::tests::fixtures::write_and_read();
+    let (names, digests) = (
+        Vec::from_iter(config.services.keys().cloned()),
+        Arc::new(config.digests()),
+    );
+    let (agent, _) = crate::Agent::new(config, Default::default(), Instant::now());
+    let set = |indexes: &[usize]| {
+        indexes
+            .iter()
+            .map(|&index| names[index].clone())
+            .collect::<BTreeSet<_>>()
+    };
+    let yields = |own: &[usize], theirs: &[usize]| {
+        let mut peer = Outlook {
+            digests: Arc::clone(&digests),
+            ..Outlook::default()
+        };
+        peer.fitness.without_target = set(theirs);
+        coverage::serves_more(&peer, &set(own), &agent)
+    };
+    assert!(yields(&[0], &[]) && yields(&[0, 1], &[1]));
+    assert!(!yields(&[0], &[1]) && !yields(&[0], &[0]) && !yields(&[], &[]));
+}

@@ -135,6 +135,7 @@ impl Link {
         };
         let Some(since) = state.reporting_since else {
             status.problem.clone_from(&state.error);
+            status.failure = state.failure;
             return status;
         };
         let Some(peer) = &state.status else {

@@ -1,12 +1,13 @@
 //! Reports the connections of this balancer to one other balancer. A full sync sends all
 //! connections, after each connect and then regularly. Changes are sent every few milliseconds.
 
-use std::io::{self, Write as _};
+use std::io::{self, ErrorKind, Write as _};
 use std::net::{IpAddr, SocketAddr, TcpStream};
 use std::sync::Arc;
 use std::thread;
 use std::time::{Duration, Instant};
 
+use lb_api::LinkFailure;
 use lb_common::tables::target::TargetId;
 use lb_config::Peers;
 use lb_engine::coordination::Notice;
@@ -88,11 +89,32 @@ impl Reporter {
 
     /// Reports until the agent stops.
     pub(super) fn run(mut self) {
+        let mut last_failure = None;
         while !self.link.is_closed() {
-            let result = self
-                .connect()
-                .and_then(|(stream, peer)| self.report(stream, &peer));
+            // The other balancer only accepts connections from this address.
+            let tcp = connect_from(self.link.group.own_address, self.link.address());
+            let is_open = tcp.is_ok();
+            let greeted = tcp.and_then(|tcp| self.greet(tcp));
+            let failure = greeted
+                .as_ref()
+                .err()
+                .and_then(|error| match (is_open, error.kind()) {
+                    (false, ErrorKind::ConnectionRefused) => None,
+                    (false, _) => Some(LinkFailure::Blocked),
+                    // With another key, the handshake would begin.
+                    (
+                        true,
+                        ErrorKind::UnexpectedEof
+                        | ErrorKind::ConnectionReset
+                        | ErrorKind::BrokenPipe,
+                    ) => Some(LinkFailure::Unlisted),
+                    (true, _) => None,
+                });
+            let result = greeted.and_then(|(stream, peer)| self.report(stream, &peer));
             let mut state = self.link.state();
+            // A single attempt also fails in this way if that agent is stopping.
+            state.failure =
+                std::mem::replace(&mut last_failure, failure).filter(|&last| Some(last) == failure);
             state.reporting_since = None;
             state.error = result.err().map(|error| explain(&error));
             drop(state);
@@ -100,11 +122,9 @@ impl Reporter {
         }
     }
 
-    /// Connects to the other balancer. Returns its first message.
-    fn connect(&self) -> io::Result<(Stream, Hello)> {
+    /// Runs the handshake. Returns the other balancer's first message.
+    fn greet(&self, tcp: TcpStream) -> io::Result<(Stream, Hello)> {
         let link = &self.link;
-        // The other balancer only accepts connections from this address.
-        let tcp = connect_from(link.group.own_address, link.address())?;
         tcp.set_nodelay(true)?;
         tcp.set_read_timeout(Some(TIMEOUT))?;
         tcp.set_write_timeout(Some(TIMEOUT))?;

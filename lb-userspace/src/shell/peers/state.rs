@@ -3,6 +3,7 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use lb_api::LinkFailure;
 use lb_config::Config;
 use lb_engine::coordination::Notice;
 
@@ -51,6 +52,8 @@ pub(super) struct State {
     pub reporting_since: Option<Instant>,
     /// Why the reporter's last connection failed.
     pub error: Option<String>,
+    /// The kind of this error.
+    pub failure: Option<LinkFailure>,
     /// Why the receiver cannot listen, or why the last connection of the other balancer failed.
     pub receive_error: Option<String>,
     /// The other balancer's last status, while it is connected.

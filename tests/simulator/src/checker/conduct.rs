@@ -23,7 +23,7 @@ pub(super) struct Conduct {
 
 impl Conduct {
     /// Returns the failure of this tick, if there is one.
-    pub(super) fn check(&mut self, subject: Subject<'_>) -> Option<(Symptom, Host, String)> {
+    pub(super) fn check(&mut self, subject: Subject<'_>) -> Option<(Symptom, String)> {
         if subject.view.started == subject.servers.now {
             *self = Self::default();
         }
@@ -31,18 +31,11 @@ impl Conduct {
         let overload = overloaded.map(|host| {
             (
                 Symptom::Overload,
-                host,
                 format!("occupies the threads of n{host}"),
             )
         });
         let lost = self.find_lost(subject);
-        overload.or(lost.map(|host| {
-            (
-                Symptom::LostMember,
-                host,
-                format!("forgets the member n{host}"),
-            )
-        }))
+        overload.or(lost.map(|host| (Symptom::LostMember, format!("forgets the member n{host}"))))
     }
 
     fn find_overloaded(&mut self, Subject { servers, view, .. }: Subject<'_>) -> Option<Host> {

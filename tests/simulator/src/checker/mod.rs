@@ -5,7 +5,6 @@
 //! - **No harm**: if the `plain` balancer serves correctly, so does `lb`, and `lb` ends no session
 //!   that it keeps.
 
-mod circumstances;
 mod conduct;
 mod knowledge;
 mod plain;
@@ -14,7 +13,6 @@ mod view;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-pub use circumstances::Circumstance;
 use conduct::Conduct;
 use knowledge::Knowledge;
 use lb_config::words;
@@ -81,7 +79,6 @@ pub struct Failure {
     pub at: Time,
     pub symptom: Symptom,
     pub text: String,
-    pub circumstances: Vec<Circumstance>,
 }
 
 /// Measures how long a condition has held.
@@ -167,16 +164,14 @@ impl Checker {
         }
     }
 
-    /// Records a failure that concerns the server `host`, unless it repeats an earlier one.
-    fn fail(&mut self, subject: Subject<'_>, symptom: Symptom, host: Host, text: &str) {
-        let circumstances = circumstances::find(subject, host);
-        let is_same = |old: &Failure| old.symptom == symptom && old.circumstances == circumstances;
+    /// Records a failure, unless it repeats an earlier one.
+    fn fail(&mut self, subject: Subject<'_>, symptom: Symptom, text: &str) {
+        let is_same = |old: &Failure| old.symptom == symptom;
         if !self.failures.iter().any(is_same) {
             self.failures.push(Failure {
                 at: subject.servers.now,
                 symptom,
                 text: format!("b{} {text}", subject.index + 1),
-                circumstances,
             });
         }
     }
@@ -191,9 +186,8 @@ impl Checker {
             self.check_sessions(subject);
             self.check_service(subject);
             self.check_vip(subject);
-            if let Some((symptom, host, text)) = self.records[subject.index].conduct.check(subject)
-            {
-                self.fail(subject, symptom, host, &text);
+            if let Some((symptom, text)) = self.records[subject.index].conduct.check(subject) {
+                self.fail(subject, symptom, &text);
             }
         }
     }
@@ -251,7 +245,7 @@ impl Checker {
             && let Some(host) = deposed
         {
             let text = format!("sends writes to n{host}, which its peer knows to be deposed");
-            self.fail(subject, Symptom::DeposedWriter, host, &text);
+            self.fail(subject, Symptom::DeposedWriter, &text);
         }
     }
 
@@ -271,13 +265,12 @@ impl Checker {
                 self.fail(
                     subject,
                     Symptom::ForeignWriter,
-                    host,
                     &format!("{verb} n{host} of another cluster"),
                 );
             }
         } else if knowledge.proves_deposed(servers, host) {
             let text = format!("{verb} n{host}, which it knows not to be the leader");
-            self.fail(subject, Symptom::DeposedWriter, host, &text);
+            self.fail(subject, Symptom::DeposedWriter, &text);
         }
     }
 
@@ -310,7 +303,7 @@ impl Checker {
                     "resets healthy sessions for {} with n{host}",
                     service.noun()
                 );
-                self.fail(subject, Symptom::NeedlessReset, host, &text);
+                self.fail(subject, Symptom::NeedlessReset, &text);
             }
         }
     }
@@ -333,6 +326,7 @@ impl Checker {
             let is_worse = view.running_since.is_some()
                 && !view.serves(servers, service)
                 && plain.serves(servers, view, service)
+                && !(service == Service::Write && lacks_node_of_peers(subject))
                 && !knowledge.demands_refusal(servers, view, service, &plain.targets);
             if outages[service as usize].expires(is_worse, servers.now, PATIENCE) {
                 let right = plain.targets[service as usize].clone();
@@ -342,7 +336,7 @@ impl Checker {
                     names(view.targets(service)),
                     names(&right)
                 );
-                self.fail(subject, Symptom::Outage, right[0], &text);
+                self.fail(subject, Symptom::Outage, &text);
             }
         }
         if servers.now.subsec_millis() == 0 && view.serves(servers, Service::Write) {
@@ -415,7 +409,7 @@ impl Checker {
                 "{verb} the VIP and serves no writes, although b{} could",
                 index + 1
             );
-            self.fail(subject, Symptom::MisplacedVip, leader, &text);
+            self.fail(subject, Symptom::MisplacedVip, &text);
         }
     }
 
@@ -450,7 +444,7 @@ impl Checker {
                         service.noun(),
                         names(view.targets(service))
                     );
-                    self.fail(subject, Symptom::NoRecovery, cluster.leader, &text);
+                    self.fail(subject, Symptom::NoRecovery, &text);
                 }
             }
             let mut disputed = view.disabled.symmetric_difference(&first.disabled);
@@ -460,14 +454,12 @@ impl Checker {
                 self.fail(
                     subject,
                     Symptom::Disagreement,
-                    host,
                     &format!("and b1 disagree whether n{host} is disabled"),
                 );
             } else if all_serve && view.targets(Service::Write) != first.targets(Service::Write) {
                 self.fail(
                     subject,
                     Symptom::Disagreement,
-                    cluster.leader,
                     "and b1 write to different servers",
                 );
             }
@@ -476,12 +468,28 @@ impl Checker {
                 self.fail(
                     subject,
                     Symptom::Disagreement,
-                    cluster.leader,
                     &format!("sees {holders} balancers with the VIP"),
                 );
             }
         }
     }
+}
+
+/// Returns true if a connected peer writes to a Galera node that the balancer cannot reach. With
+/// another node, two would get writes.
+fn lacks_node_of_peers(
+    Subject {
+        servers,
+        views,
+        view,
+        ..
+    }: Subject<'_>,
+) -> bool {
+    let mut nodes = view
+        .peers
+        .iter()
+        .flat_map(|&peer| views[peer].targets(Service::Write));
+    servers.system == System::Galera && nodes.any(|node| view.blocked.contains(node))
 }
 
 /// Returns true if a deposed server in the balancer's pool still claims to lead.

@@ -70,7 +70,6 @@ pub fn run(scenario: &Scenario) -> Run {
             at: world.servers.now,
             symptom: Symptom::Panic,
             text: text.unwrap_or_else(|| "an assertion fails".to_owned()),
-            circumstances: Vec::new(),
         });
     }
     world.finish()
