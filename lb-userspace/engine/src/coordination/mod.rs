@@ -48,6 +48,7 @@ pub(crate) struct Saved {
 #[derive(Debug)]
 pub(crate) struct Coordination {
     own_address: IpAddr,
+    balancers: Vec<IpAddr>,
     pub(crate) saved: Saved,
     /// True if `saved` has changed since it was last written and published.
     pub(crate) has_news: bool,
@@ -65,6 +66,13 @@ pub(crate) struct Coordination {
     published: Option<(Outlook, Instant)>,
 }
 
+fn own_address(balancers: &[IpAddr], links: &[PeerStatus]) -> IpAddr {
+    let own = balancers
+        .iter()
+        .find(|&&own| links.iter().all(|link| link.address != own));
+    own.copied().unwrap_or(Ipv4Addr::UNSPECIFIED.into())
+}
+
 impl Coordination {
     /// Returns `None` without `[peers]`. `is_adopted` is true if the connection table is that of the
     /// previous agent.
@@ -78,10 +86,9 @@ impl Coordination {
         let peers = file.peers.as_ref()?;
         saved.commands.anchor(clock);
         saved.is_last &= is_adopted;
-        let mut balancers = peers.balancers.iter().copied();
-        let own_address = balancers.find(|&own| links.iter().all(|link| link.address != own));
         Some(Self {
-            own_address: own_address.unwrap_or(Ipv4Addr::UNSPECIFIED.into()),
+            own_address: own_address(&peers.balancers, &links),
+            balancers: peers.balancers.clone(),
             rating: Rating::new(is_adopted, saved.is_last, clock.now),
             saved,
             coverage: coverage::Coverage::default(),
@@ -102,6 +109,11 @@ impl Coordination {
         self.must_retry = true;
         if let Some(file) = file {
             self.digests = Arc::new(file.digests());
+            self.balancers = file
+                .peers
+                .iter()
+                .flat_map(|peers| peers.balancers.clone())
+                .collect();
         }
     }
 
@@ -139,7 +151,12 @@ impl Coordination {
         notices: Notices,
         clock: Clock,
     ) -> Vec<IpAddr> {
-        let mut changed = Vec::new();
+        // A reload can change the balancers.
+        let removed = self
+            .peers
+            .extract_if(.., |peer, _| notices.iter().all(|(other, _)| other != peer));
+        let mut changed: Vec<_> = removed.map(|(address, _)| address).collect();
+        self.own_address = own_address(&self.balancers, &links);
         self.links = links;
         let log = &mut self.saved.commands;
         self.has_news |= log.follow_system_time(clock);

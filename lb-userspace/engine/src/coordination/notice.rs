@@ -7,7 +7,7 @@ use std::sync::Arc;
 
 use lb_api::{DrainingTarget, Fitness};
 use lb_config::{PoolName, ReportedCommand, ServiceName};
-use serde::{Deserialize, Serialize};
+use serde::{Deserialize, Deserializer, Serialize};
 
 use crate::{FirstChoice, Leader, Testimony};
 
@@ -18,9 +18,18 @@ pub struct Notice {
     /// See [`lb_config::CommandLog::shared_time_ms`].
     pub shared_time_ms: u64,
     /// The commands of operators.
+    #[serde(deserialize_with = "known_commands")]
     pub commands: Vec<ReportedCommand>,
     /// `None` until the main loop of the agent runs.
     pub outlook: Option<Outlook>,
+}
+
+/// Skips the commands of a newer release, so that the rest of its notice still counts.
+fn known_commands<'de, D: Deserializer<'de>>(input: D) -> Result<Vec<ReportedCommand>, D::Error> {
+    let commands = Vec::<serde_json::Value>::deserialize(input)?.into_iter();
+    Ok(commands
+        .filter_map(|command| serde_json::from_value(command).ok())
+        .collect())
 }
 
 /// The part of a notice that does not change with time alone.

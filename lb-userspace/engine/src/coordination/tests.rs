@@ -231,3 +231,14 @@ fn a_balancer_only_yields_to_one_that_serves_all_of_its_services_and_more() {
     assert!(yields(&[0], &[]) && yields(&[0, 1], &[1]));
     assert!(!yields(&[0], &[1]) && !yields(&[0], &[0]) && !yields(&[], &[]));
 }
+
+#[test]
+fn an_unknown_command_does_not_discard_its_notice() {
+    let text = r#"{"commands": [{"command": "of a newer release"}], "outlook": {}}"#;
+    assert!(
+        serde_json::from_str::<Notice>(text)
+            .unwrap()
+            .outlook
+            .is_some()
+    );
+}

@@ -42,6 +42,13 @@ impl BlockedChanges {
         };
         // After an upgrade, the agent may already have more services than `services`.
         let max_services = old.services.len().max(services as usize);
+        // With several active balancers, their order assigns the source addresses.
+        let fixed_by_peers = |config: &Config| {
+            let peers = config.peers.as_ref()?;
+            Some(
+                (peers.active == lb_config::ActiveBalancers::Both).then(|| peers.balancers.clone()),
+            )
+        };
         let restart = [
             ("interface", old.interfaces != new.interfaces),
             ("cgroup", old.cgroup != new.cgroup),
@@ -50,7 +57,7 @@ impl BlockedChanges {
                 "limits.max_connections",
                 old.limits.max_connections != new.limits.max_connections,
             ),
-            ("peers", old.peers != new.peers),
+            ("peers", fixed_by_peers(old) != fixed_by_peers(new)),
             ("snat", old.snat != new.snat),
         ];
         let table_sizes = |config: &Config| (config.limits.connections, config.limits.half_open);

@@ -317,6 +317,9 @@ impl DataPaths {
     /// of the kernel's tables report them.
     pub(super) fn refresh(&mut self, config: &Config) -> Option<Event> {
         self.proxy.refresh(config);
+        if self.peers().is_some_and(PeerLink::has_failed) {
+            self.reload_peers(config);
+        }
         self.kernel.is_none().then(|| {
             let open = self.reader.proxy.policy().open_connections();
             Event::ConnectionsCounted {
@@ -392,6 +395,18 @@ impl DataPaths {
         };
         if let Err(error) = peers.update_ways(own) {
             warn!(%error, "cannot store the ways to the other balancers");
+        }
+    }
+
+    /// Applies `[peers]`, and reads the key again.
+    pub(super) fn reload_peers(&mut self, config: &Config) {
+        if let Some(KernelPath {
+            peer: Some(peer),
+            datapath,
+            ..
+        }) = &mut self.kernel
+        {
+            peer.restart_if_outdated(config, datapath);
         }
     }
 

@@ -129,6 +129,8 @@ impl MainLoop {
             Ok(ValidFile { config, text, .. }) => {
                 let request = Request::Reload(Box::new(config));
                 self.request(request, Waiter::Reload(replies, text)).await?;
+                self.paths.reload_peers(self.engine.config());
+                self.coordinate().await?;
             }
             Err(error) => {
                 self.reject_reload(Waiter::Reload(replies, String::new()), error.to_string())

@@ -42,6 +42,7 @@ const ED25519_PKCS8: [u8; 16] = [
 pub struct ChannelKeys {
     pub(super) server: Arc<ServerConfig>,
     pub(super) client: Arc<ClientConfig>,
+    pub(super) public_key: Vec<u8>,
 }
 
 impl ChannelKeys {
@@ -73,8 +74,9 @@ impl ChannelKeys {
     pub(super) fn from_secret(secret: &[u8]) -> Result<Self, Error> {
         let provider = crypto_provider();
         let key = Arc::new(derive_key(secret, &provider)?);
+        let public_key = key.cert.first().map(|key| key.to_vec()).unwrap_or_default();
         let verifier = Arc::new(SameKey {
-            public_key: key.cert.first().map(|key| key.to_vec()).unwrap_or_default(),
+            public_key: public_key.clone(),
             algorithms: provider.signature_verification_algorithms,
         });
         let server = ServerConfig::builder_with_provider(Arc::clone(&provider))
@@ -91,6 +93,7 @@ impl ChannelKeys {
         Ok(Self {
             server: Arc::new(server),
             client: Arc::new(client),
+            public_key,
         })
     }
 }

@@ -99,7 +99,7 @@ impl Link {
         Arc::clone(&self.group.last_sweep.lock())
     }
 
-    /// Returns true if the agent is stopping.
+    /// Returns true if the agent is stopping, or has started other threads for this link.
     pub(super) fn is_closed(&self) -> bool {
         self.group.requests.is_closed()
     }

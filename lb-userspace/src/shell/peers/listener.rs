@@ -9,6 +9,7 @@ use std::{io, thread};
 
 use lb_config::Peers;
 use parking_lot::Mutex;
+use rustix::net::sockopt::{Timeout, set_socket_timeout};
 use tokio_rustls::rustls::{ServerConnection, StreamOwned};
 use tracing::{debug, warn};
 
@@ -51,8 +52,8 @@ pub(super) fn run(group: &Group, entrances: &[Entrance]) {
     let mut has_warned = false;
     while !group.requests.is_closed() {
         match listen(group, address) {
-            Ok(listener) => accept_connections(&listener, entrances),
-            Err(error) if !has_warned => {
+            Ok(listener) => accept_connections(&listener, entrances, || group.requests.is_closed()),
+            Err(error) if !has_warned && group.started.elapsed() > 2 * RETRY_PAUSE => {
                 has_warned = true;
                 warn!(%address, %error, "cannot receive connections of the other balancer");
             }
@@ -64,7 +65,11 @@ pub(super) fn run(group: &Group, entrances: &[Entrance]) {
 
 /// Opens the port for the other balancers. An error is also stored for the status.
 pub(super) fn listen(group: &Group, address: SocketAddr) -> io::Result<TcpListener> {
-    let listener = TcpListener::bind(address);
+    let listener = TcpListener::bind(address).and_then(|listener| {
+        // After a reload, the next listener needs the port.
+        set_socket_timeout(&listener, Timeout::Recv, Some(RETRY_PAUSE))?;
+        Ok(listener)
+    });
     let describe = |error| format!("this host cannot listen on {address}: {}", explain(error));
     for state in group.states.lock().iter_mut() {
         state.receive_error = listener.as_ref().err().map(describe);
@@ -72,9 +77,18 @@ pub(super) fn listen(group: &Group, address: SocketAddr) -> io::Result<TcpListen
     listener
 }
 
-/// Starts a handshake for each connection, until `listener` fails.
-pub(super) fn accept_connections(listener: &TcpListener, entrances: &[Entrance]) {
-    while let Ok((tcp, address)) = listener.accept() {
+/// Starts a handshake for each connection, until `listener` fails or `is_closed` returns true.
+pub(super) fn accept_connections(
+    listener: &TcpListener,
+    entrances: &[Entrance],
+    is_closed: impl Fn() -> bool,
+) {
+    while !is_closed() {
+        let (tcp, address) = match listener.accept() {
+            Ok(connection) => connection,
+            Err(error) if error.kind() == io::ErrorKind::WouldBlock => continue,
+            Err(_) => return,
+        };
         let is_sender =
             |entrance: &&Entrance| entrance.link.address() == address.ip().to_canonical();
         let Some(entrance) = entrances.iter().find(is_sender) else {

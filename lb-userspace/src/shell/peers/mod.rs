@@ -33,7 +33,7 @@ use lb_engine::{Refusal, TargetDescription};
 use lb_host::process::host_events::HostEvents;
 use lb_kernel::flows::{ConnectionReader, ConnectionWriter, KnownPeers, Sweep};
 use lb_kernel::load::{Datapath, OpenError};
-use lb_kernel::peer_tables::PeerTables;
+use lb_kernel::peer_tables::{PeerTables, PeerWays};
 use link::{Group, Link};
 use message::Hello;
 use parking_lot::Mutex;
@@ -42,7 +42,7 @@ use reporter::Reporter;
 use state::State;
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::{Interval, MissedTickBehavior, interval};
-use tracing::error;
+use tracing::{error, info};
 pub use ways::OwnHost;
 use ways::{Host, WayFinder};
 
@@ -90,6 +90,12 @@ pub struct PeerLink {
     /// The ways also change with time.
     ticks: Interval,
     finder: WayFinder,
+    /// The content of `tables`.
+    ways: PeerWays,
+    /// The settings of `group`.
+    settings: Peers,
+    last_sweep: Arc<Mutex<Arc<Sweep>>>,
+    events: HostEvents,
     tables: PeerTables,
     known: Arc<KnownPeers>,
     /// The source addresses of all balancers.
@@ -117,36 +123,73 @@ impl PeerLink {
         };
         let (tables, adopted) = PeerTables::open(datapath, adopted_targets)?;
         known.set_macs(adopted.macs.clone());
-        let (sender, requests) = mpsc::channel(REQUESTS_MAX);
-        let group = start_threads(
-            config,
-            peers,
-            datapath,
-            &known,
-            (last_sweep, events, sender),
-        );
-        let group = group.map_err(|error| {
+        let mut ticks = interval(Duration::from_secs(1));
+        ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        let position = own_index(peers).unwrap_or_default();
+        let mut link = Self {
+            group: Err(Vec::new()),
+            settings: peers.clone(),
+            requests: mpsc::channel(REQUESTS_MAX).1,
+            ticks,
+            finder: WayFinder::new(position, peers.delivery, adopted.clone(), Instant::now()),
+            ways: adopted,
+            tables,
+            known,
+            last_sweep,
+            events,
+            sources: config.snat.addresses.clone(),
+            has_new_targets: true,
+        };
+        link.restart_if_outdated(config, datapath);
+        Ok(Some(link))
+    }
+
+    /// Returns true if the replication could not start.
+    pub const fn has_failed(&self) -> bool {
+        self.group.is_err()
+    }
+
+    /// Starts new threads if none run, or if `[peers]` or the key has changed. To the other balancers,
+    /// this looks like a quick restart of the agent, which keeps all connections.
+    pub fn restart_if_outdated(&mut self, config: &Config, datapath: &Datapath) {
+        let Some(peers) = &config.peers else { return };
+        let mut keys = ChannelKeys::read(&peers.key_file.path);
+        if let Ok(old) = &self.group {
+            let new = keys.unwrap_or_else(|_| old.keys.clone());
+            if *peers == self.settings && new.public_key == old.keys.public_key {
+                return;
+            }
+            info!("reconnecting to the other balancers, with new settings or a new key");
+            keys = Ok(new);
+        }
+        let sender;
+        // The old threads end when their channel is closed.
+        (sender, self.requests) = mpsc::channel(REQUESTS_MAX);
+        self.settings.clone_from(peers);
+        let shared = (Arc::clone(&self.last_sweep), self.events.clone(), sender);
+        let group = keys
+            .map_err(PeerError::Key)
+            .and_then(|keys| start_threads(config, (peers, keys), datapath, &self.known, shared));
+        if group.is_ok() {
+            let position = own_index(peers).unwrap_or_default();
+            self.finder =
+                WayFinder::new(position, peers.delivery, self.ways.clone(), Instant::now());
+        }
+        self.group = group.map_err(|error| {
             let problem = format!("{:#}", anyhow::Error::from(error));
-            error!(problem, "connections are not replicated");
+            if !self
+                .status()
+                .iter()
+                .any(|old| old.problem.as_ref() == Some(&problem))
+            {
+                error!(problem, "connections are not replicated");
+            }
             let status = |address| PeerStatus {
                 problem: Some(problem.clone()),
                 ..PeerStatus::new(address)
             };
             other_addresses(peers).into_iter().map(status).collect()
         });
-        let mut ticks = interval(Duration::from_secs(1));
-        ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
-        let position = own_index(peers).unwrap_or_default();
-        Ok(Some(Self {
-            group,
-            requests,
-            ticks,
-            finder: WayFinder::new(position, peers.delivery, adopted, Instant::now()),
-            tables,
-            known,
-            sources: config.snat.addresses.clone(),
-            has_new_targets: true,
-        }))
     }
 
     /// Returns the next request to the main loop.
@@ -178,6 +221,7 @@ impl PeerLink {
         let connected: Vec<_> = self.links().map(exchange).collect();
         let ways = self.finder.find(own, &connected, Instant::now());
         self.known.set_macs(ways.macs.clone());
+        self.ways.clone_from(&ways);
         self.tables.set_ways(ways)?;
         if std::mem::take(&mut self.has_new_targets) {
             let targets = own.targets.values();
@@ -275,7 +319,7 @@ pub fn source_addresses(config: &Config) -> (Vec<IpAddr>, Vec<IpAddr>) {
 
 fn start_threads(
     config: &Config,
-    peers: &Peers,
+    (peers, keys): (&Peers, ChannelKeys),
     datapath: &Datapath,
     known: &Arc<KnownPeers>,
     (last_sweep, events, requests): (
@@ -284,7 +328,6 @@ fn start_threads(
         mpsc::Sender<PeerRequest>,
     ),
 ) -> Result<Arc<Group>, PeerError> {
-    let keys = ChannelKeys::read(&peers.key_file.path).map_err(PeerError::Key)?;
     let own_index = own_index(peers).ok_or(PeerError::NoOwnAddress)?;
     let addresses = other_addresses(peers);
     let readers = ConnectionReader::open(datapath, addresses.len(), known)?;

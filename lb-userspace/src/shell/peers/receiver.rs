@@ -73,6 +73,9 @@ impl Receiver {
             info!("{text}");
             self.link.group.events.report_recovery(text);
             let Err(error) = self.receive(stream, &hello);
+            if self.link.is_closed() {
+                return;
+            }
             let error = explain(&error);
             let text = format!(
                 "balancer {peer} no longer replicates its connections ({error}); {} of them can \

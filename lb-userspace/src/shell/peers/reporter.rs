@@ -156,6 +156,9 @@ impl Reporter {
         let mut sent_notice = None;
         let mut read_at = self.link.clock();
         loop {
+            if self.link.is_closed() {
+                return Ok(());
+            }
             let mut out = Vec::new();
             // The reader is one call behind: it returns the changes made before its previous call.
             let complete_until = std::mem::replace(&mut read_at, self.link.clock());

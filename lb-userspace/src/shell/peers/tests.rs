@@ -88,7 +88,7 @@ async fn slow_handshakes_do_not_block_the_port() {
     let address = port.local_addr().unwrap();
     let (sender, greeted) = std::sync::mpsc::sync_channel(0);
     thread::spawn(move || {
-        listener::accept_connections(&port, &[listener::Entrance::new(link, sender)])
+        listener::accept_connections(&port, &[listener::Entrance::new(link, sender)], || false)
     });
     let start_long_record = |_| {
         let mut tcp = TcpStream::connect(address).unwrap();
