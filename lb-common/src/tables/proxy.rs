@@ -24,13 +24,21 @@ pub struct Host<A> {
     pub valid_until: Tick,
     /// The proxy's port, or 0.
     pub port: Port,
-    /// Always 0.
-    pub reserved: u16,
+    /// 1 if another balancer gets the VIPs when this agent is gone, otherwise 0.
+    pub has_successor: u16,
 }
 
 impl<A: Address> Host<A> {
     /// How long the agent's entry is valid, in ticks: about 3 s.
     pub const VALID_TICKS: u32 = 3000;
+
+    /// Returns true if clients on this host should connect to the VIP, because the tables may name a
+    /// former leader. keepalived has moved the VIP by then, and a restart takes less time.
+    #[inline(always)]
+    pub fn is_abandoned(&self, now: Tick) -> bool {
+        self.has_successor != 0
+            && !Tick(self.valid_until.0.wrapping_add(Self::VALID_TICKS)).is_after(now)
+    }
 
     /// Returns the address at which a program in `namespace` reaches the proxy, if it can.
     #[inline(always)]

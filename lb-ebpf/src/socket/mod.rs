@@ -87,7 +87,9 @@ fn steer_connect<F: SocketAddress>(context: &SockAddrContext) -> i32 {
     let Some(service) = Selection::<F::Address>::service(&Maps, &Listener::new(vip, port)) else {
         return ALLOW;
     };
-    if !is_steered_process(context) {
+    if !is_steered_process(context)
+        || proxy::host::<F::Address>().is_some_and(|host| host.is_abandoned(kernel::now()))
+    {
         return ALLOW;
     }
     let cookie = cookie(context);

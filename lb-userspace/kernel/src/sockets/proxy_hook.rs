@@ -6,6 +6,7 @@ use std::io;
 use std::net::{IpAddr, SocketAddr};
 use std::os::fd::AsRawFd as _;
 use std::os::unix::net::UnixDatagram;
+use std::sync::atomic::{AtomicBool, Ordering};
 
 use aya::maps::{Array, HashMap, MapData, MapError};
 use lb_common::tables::flow::{FlowKey, Tick};
@@ -32,6 +33,7 @@ pub struct ProxyHook {
     host_v6: Mutex<Array<MapData, Host<Ipv6>>>,
     namespace: u64,
     steers_containers: bool,
+    has_successor: AtomicBool,
 }
 
 impl ProxyHook {
@@ -52,6 +54,7 @@ impl ProxyHook {
             host_v6: Mutex::new(datapath.reopen_typed_map("HOST_V6")?),
             // With 0, all clients use the host's address, which also works from this namespace.
             namespace: namespace_cookie().unwrap_or_default(),
+            has_successor: AtomicBool::default(),
             steers_containers: (datapath.cgroup.as_ref())
                 .is_some_and(|cgroup| !cgroup.host_network_only),
         }))
@@ -60,6 +63,11 @@ impl ProxyHook {
     /// Returns true if clients can be in other network namespaces.
     pub const fn steers_containers(&self) -> bool {
         self.steers_containers
+    }
+
+    /// Sets [`Host::has_successor`] for the next announcements.
+    pub fn set_has_successor(&self, has_successor: bool) {
+        self.has_successor.store(has_successor, Ordering::Relaxed);
     }
 
     /// Stores the `addresses` of this host and the proxy's `listeners`, at most one of each family.
@@ -89,7 +97,7 @@ impl ProxyHook {
                 .unwrap_or_default(),
             valid_until: Tick(clock::now().0.wrapping_add(Host::<A>::VALID_TICKS)),
             port: Port::new(listener.map_or(0, SocketAddr::port)),
-            reserved: 0,
+            has_successor: self.has_successor.load(Ordering::Relaxed).into(),
         }
     }
 

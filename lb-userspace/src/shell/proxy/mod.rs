@@ -251,6 +251,9 @@ impl Proxy {
     }
 
     fn update_host(&self, config: &Config) {
+        if let Some(hook) = &self.shared.policy.hook {
+            hook.set_has_successor(config.has_moving_vips());
+        }
         let found = sockets::host_addresses(config);
         let mut tables = self.shared.policy.tables();
         // While there is no route, the host keeps its identity.
