@@ -8,6 +8,9 @@ use serde_json::json;
 
 use super::{Connection, Failure, client, completion, print_json};
 
+/// As in `lb.service`.
+const NICE: i32 = -15;
+
 #[derive(Debug, clap::Args)]
 pub(super) struct Arguments {
     /// Also check that this service has a server. Repeat the option for several
@@ -18,6 +21,9 @@ pub(super) struct Arguments {
 }
 
 pub(super) fn execute(arguments: &Arguments, out: &mut dyn Write) -> Result<(), Failure> {
+    // keepalived runs its scripts with the default priority, and releases the VIP if they time out.
+    // Only root may do this.
+    let _ = rustix::process::setpriority_process(None, NICE);
     let Connection { socket, json } = &arguments.connection;
     let status = client::fetch::<Status>(socket, path::STATUS);
     let reason = match &status {
