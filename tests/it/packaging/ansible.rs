@@ -1,19 +1,21 @@
 //! The roles in `deploy/ansible`: the linter accepts them, and they install a working cluster on
 //! three clean Debian systems.
 
+use std::io::Write as _;
 use std::path::Path;
-use std::process::Command;
+use std::process::{Command, Stdio};
 use std::time::Duration;
 use std::{env, fs, thread};
 
 use lb_tests::lab::{Cgroup, Lab, Spec, address};
 use lb_tests::privilege::has_requirements;
 use lb_tests::privileged;
-use lb_tests::wait::wait_for;
+use lb_tests::wait::{wait_for, wait_until};
 use serde_json::json;
 
 use super::debian::{Debian, debian_package, package_file};
-use crate::examples::patroni::psql;
+use super::released::built_file;
+use crate::examples::patroni::{command_of, psql};
 
 const SOURCES: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../deploy/ansible");
 /// Installed by `cargo xtask test tools`.
@@ -131,17 +133,67 @@ fn expect_writes(lab: &Lab, hosts: &[Debian; 3], vip: [u8; 4]) {
     assert!(seen.is_some(), "{last:?}\n{}", journals());
 }
 
+/// Upgrades one host after the other. No connection may fail, and commands must reach both releases.
+fn upgrade_under_load(lab: &Lab, hosts: &[Debian; 3]) {
+    let write = (address::VIP, 5000).into();
+    let mut session = command_of(&["psql"], write);
+    let mut session = lab
+        .client()
+        .enter(|| session.stdin(Stdio::piped()).spawn())
+        .unwrap();
+    let mut input = session.stdin.take().unwrap();
+    let upgrade = |host: &Debian| {
+        fs::copy(package_file(&debian_package()), host.path("/var/lb.deb")).unwrap();
+        host.run(&["dpkg", "--force-confold", "--install", "/var/lb.deb"]);
+        // Release 0.2.0 has no such command.
+        assert!(host.run(&["lb", "state"]).contains("leader"));
+        let expect_everywhere = |words: &str, count| {
+            for other in hosts {
+                let status = || other.run(&["lb", "status"]);
+                assert!(
+                    wait_until(START_TIMEOUT, || status().matches(words).count() == count),
+                    "{}",
+                    status()
+                );
+            }
+        };
+        expect_everywhere("would survive a failure", 2);
+        host.run(&["lb", "pause", "read"]);
+        expect_everywhere("read is paused", 1);
+        hosts[2].run(&["lb", "resume", "read"]);
+        expect_everywhere("read is paused", 0);
+    };
+    thread::scope(|scope| {
+        let (upgrades, mut connections) = (scope.spawn(|| hosts.iter().for_each(upgrade)), 0);
+        while !upgrades.is_finished() {
+            lab.client()
+                .enter(|| psql(write, &["insert into t default values"]))
+                .unwrap();
+            writeln!(input, "insert into t default values;").unwrap();
+            connections += 1;
+        }
+        println!("{connections} connections during the upgrade");
+    });
+    drop(input);
+    assert!(session.wait().unwrap().success());
+}
+
 #[test]
-fn playbook_installs_a_cluster_and_a_second_run_changes_nothing() {
+fn playbook_installs_a_cluster_that_survives_an_upgrade_and_a_second_run_changes_nothing() {
     privileged!();
     if !has_requirements(&[&format!("{ANSIBLE}/bin/ansible-playbook"), "psql"]) {
         return;
     }
+    let Some(released) = built_file("b67c731d", ".deb") else {
+        return;
+    };
     let cgroup = Cgroup::new().unwrap();
     let lab = Lab::new(&Spec::for_test(3)).unwrap();
     let hosts = boot_hosts(&lab, &cgroup);
-    run_playbook(&lab, &hosts, "{}");
+    run_playbook(&lab, &hosts, &json!({ "lb_package": released }).to_string());
     expect_writes(&lab, &hosts, address::VIP.octets());
+    upgrade_under_load(&lab, &hosts);
+    run_playbook(&lab, &hosts, "{}");
     assert_eq!(run_playbook(&lab, &hosts, "{}"), [0; 3]);
 
     // A new VIP changes lb.toml and keepalived.conf, and each file notifies one handler.

@@ -6,6 +6,7 @@ mod ecmp;
 mod endurance;
 pub mod hosts;
 mod keepalived;
+mod partial_failures;
 pub mod replication;
 mod same_selection;
 mod sessions;

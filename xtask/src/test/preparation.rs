@@ -60,7 +60,10 @@ pub fn build(workspace: &Workspace, suites: &BTreeSet<Suite>) -> Result<()> {
     }
     // The package comes before the program, because building the package also yields the program.
     if suites.contains(&Suite::Acceptance) {
-        released::prepare_package(workspace);
+        released::prepare_package(workspace, released::LAST);
+    }
+    if suites.contains(&Suite::Ansible) {
+        released::prepare_package(workspace, released::WITH_THREE_BALANCERS);
     }
     if suites.contains(&Suite::DEngine) {
         build_d_engine(workspace)?;
