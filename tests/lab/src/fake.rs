@@ -14,8 +14,9 @@ use serde_json::json;
 use crate::cluster::{API_PORT, HEALTH_PORT};
 use crate::lab::Namespace;
 
-/// Connections are closed after this time without data.
-const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
+/// Connections are closed after this time without data. In an emulator, a connection can rest for
+/// minutes while an agent starts.
+const IDLE_TIMEOUT: Duration = Duration::from_secs(600);
 
 /// A TCP server in a namespace, with a thread for each connection. Dropping it closes the listener.
 /// Open connections continue until the client closes them.
