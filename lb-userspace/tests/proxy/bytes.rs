@@ -5,6 +5,9 @@ use std::net::{Ipv6Addr, Shutdown, TcpStream};
 use std::thread;
 use std::time::Duration;
 
+use rustix::net::{SendFlags, send};
+use rustix::process::Signal;
+
 use crate::agent::{Agent, TO_LEADER, leader_and_agent};
 use crate::server::{LEADER, Port, Server};
 use crate::{connect, exchange, expect_end, expect_reset, expect_text, reset, transfer};
@@ -160,4 +163,22 @@ fn clients_and_servers_can_have_different_address_families() {
     let agent = Agent::start(&[&server], &format!("{TO_LEADER}\n{second}\n{TO_LEADER}"));
     agent.wait_for_targets(&["n1"]);
     exchange(&connect(listen.address), &server.accept());
+}
+
+#[test]
+fn the_bytes_behind_an_urgent_byte_arrive() {
+    let (server, agent) = leader_and_agent();
+    // The second length starts `splice`.
+    for length in [10, 40_000] {
+        let (mut client, accepted) = agent.connect(&server);
+        client.set_nodelay(true).unwrap();
+        let before = "x".repeat(length);
+        // The proxy must find all bytes at once: later ones would wake it again.
+        agent.signal(Signal::STOP);
+        client.write_all(before.as_bytes()).unwrap();
+        send(&client, b"!", SendFlags::OOB).unwrap();
+        client.write_all(b"behind").unwrap();
+        agent.signal(Signal::CONT);
+        expect_text(&accepted, &(before + "behind"));
+    }
 }

@@ -15,6 +15,7 @@ mod policy;
 mod registry;
 mod relay;
 mod settings;
+mod socket_queues;
 mod sockets;
 mod tables;
 mod waiting;

@@ -15,7 +15,8 @@ use std::time::Duration;
 use lb_common::tables::flow::Direction;
 use lb_common::tables::log::EndKind;
 use lb_kernel::clock;
-use rustix::net::{RecvFlags, SendFlags, Shutdown, recv, send, shutdown};
+use rustix::io::Errno;
+use rustix::net::{SendFlags, Shutdown, send, shutdown};
 use rustix::pipe::{PipeFlags, SpliceFlags, fcntl_setpipe_size, pipe_with, splice};
 use tokio::io::Interest;
 use tokio::net::TcpStream;
@@ -23,6 +24,7 @@ use tokio::task::yield_now;
 use tokio::time::timeout;
 
 use super::policy::Assignment;
+use super::socket_queues::receive;
 
 /// Size of one read that is copied. A read that fills it starts `splice`.
 pub(super) const BUFFER_SIZE: usize = 16 << 10;
@@ -113,14 +115,14 @@ pub(super) struct Meter<'a> {
     pub(super) last_active: &'a AtomicU32,
 }
 
-/// Reads from a socket that is ready. A short read has emptied the socket, so the next read waits for
+/// Reads from a socket that is ready. If that has emptied the socket, the next read waits for
 /// new data. This saves the system call that would only return `EAGAIN`.
 fn read(from: &TcpStream, buffer: &mut [u8]) -> io::Result<usize> {
     let mut length = None;
     let result = from.try_io(Interest::READABLE, || {
-        let (read, _) = recv(from, &mut *buffer, RecvFlags::empty())?;
+        let (read, is_empty) = receive(from, buffer)?;
         length = Some(read);
-        match read < buffer.len() {
+        match is_empty {
             true => Err(ErrorKind::WouldBlock.into()),
             false => Ok(read),
         }
@@ -205,8 +207,7 @@ impl Stream {
     fn splice_from(&mut self, from: &TcpStream) -> Option<io::Result<usize>> {
         let mut pipe = self.is_bulk.then(Pipe::take)??;
         let flags = SpliceFlags::NONBLOCK;
-        let fill = || Ok(splice(from, None, &pipe.writer, None, PIPE_SIZE, flags)?);
-        let result = from.try_io(Interest::READABLE, fill);
+        let result = splice(from, None, &pipe.writer, None, PIPE_SIZE, flags);
         match result {
             Ok(length @ 1..) => {
                 (pipe.length, self.is_bulk) = (length, length >= BUFFER_SIZE);
@@ -214,15 +215,18 @@ impl Stream {
             }
             _ => pipe.give_back(),
         }
-        // At urgent data, `splice` can return 0 although the stream has not ended.
-        Some(result).filter(|result| !matches!(result, Ok(0)))
+        match result {
+            // `splice` also returns these at an urgent byte. Only a read gets past it.
+            Ok(0) | Err(Errno::AGAIN) => None,
+            result => Some(result.map_err(io::Error::from)),
+        }
     }
 
     /// Reads from `from`, and writes as much as `to` takes at once. Returns the number of bytes
     /// read, or `None` if there were none.
     fn transfer(&mut self, from: &TcpStream, to: &TcpStream) -> Result<Option<usize>, Broken> {
         if let Some(result) = self.splice_from(from) {
-            return unless_blocked(result).map_err(|_| Broken::Source);
+            return result.map(Some).map_err(|_| Broken::Source);
         }
         BUFFER.with_borrow_mut(|buffer| {
             let length = unless_blocked(read(from, buffer)).map_err(|_| Broken::Source)?;

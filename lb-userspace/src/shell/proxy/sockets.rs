@@ -11,20 +11,29 @@ use rustix::net::{AddressFamily, SocketFlags, SocketType, sockopt};
 use tokio::io::Interest;
 use tokio::net::TcpStream;
 
+use super::socket_queues::report_unread;
+
 /// The kernel reduces this length of the listen queue to `net.core.somaxconn`.
 const BACKLOG: i32 = 65_535;
 
 const FLAGS: SocketFlags = SocketFlags::NONBLOCK.union(SocketFlags::CLOEXEC);
 
-/// Opens a socket that sends at once: the two ends have already decided how to fill their segments.
 fn open(address: SocketAddr) -> io::Result<OwnedFd> {
     let family = match address {
         SocketAddr::V4(_) => AddressFamily::INET,
         SocketAddr::V6(_) => AddressFamily::INET6,
     };
     let socket = rustix::net::socket_with(family, SocketType::STREAM, FLAGS, None)?;
-    sockopt::set_tcp_nodelay(&socket, true)?;
+    set_options(&socket)?;
     Ok(socket)
+}
+
+/// Sets the options of a new socket, or of one that an earlier release has opened.
+pub(super) fn set_options(socket: impl AsFd) -> io::Result<()> {
+    // The two ends have already decided how to fill their segments.
+    sockopt::set_tcp_nodelay(&socket, true)?;
+    report_unread(&socket);
+    Ok(())
 }
 
 /// Listens on `address`, even if the host does not have it yet: keepalived may add it later.
