@@ -2,6 +2,7 @@
 
 use std::io::{ErrorKind, Read as _, Write as _};
 use std::net::{Ipv6Addr, Shutdown, TcpStream};
+use std::os::fd::AsRawFd as _;
 use std::thread;
 use std::time::Duration;
 
@@ -180,5 +181,31 @@ fn the_bytes_behind_an_urgent_byte_arrive() {
         client.write_all(b"behind").unwrap();
         agent.signal(Signal::CONT);
         expect_text(&accepted, &(before + "behind"));
+    }
+}
+
+#[test]
+fn acknowledged_bytes_arrive_before_a_reset() {
+    let (server, agent) = leader_and_agent();
+    for client_resets in [true, false] {
+        let (mut writer, mut reader) = agent.connect(&server);
+        if !client_resets {
+            std::mem::swap(&mut writer, &mut reader);
+        }
+        let block = block(0);
+        let written = fill(&writer, &block);
+        let mut unacknowledged: libc::c_int = 0;
+        // SAFETY: this request writes one `int`.
+        unsafe { libc::ioctl(writer.as_raw_fd(), libc::TIOCOUTQ, &raw mut unacknowledged) };
+        reset(writer);
+        let mut received = Vec::new();
+        let end = reader.read_to_end(&mut received).unwrap_err();
+        assert_eq!(end.kind(), ErrorKind::ConnectionReset);
+        assert!(received.len() >= written - unacknowledged as usize);
+        assert!(
+            received
+                .chunks(block.len())
+                .all(|part| block.starts_with(part))
+        );
     }
 }

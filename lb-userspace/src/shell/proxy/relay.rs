@@ -21,10 +21,10 @@ use rustix::pipe::{PipeFlags, SpliceFlags, fcntl_setpipe_size, pipe_with, splice
 use tokio::io::Interest;
 use tokio::net::TcpStream;
 use tokio::task::yield_now;
-use tokio::time::timeout;
+use tokio::time::{sleep, timeout};
 
 use super::policy::Assignment;
-use super::socket_queues::receive;
+use super::socket_queues::{is_sending, receive};
 
 /// Size of one read that is copied. A read that fills it starts `splice`.
 pub(super) const BUFFER_SIZE: usize = 16 << 10;
@@ -39,7 +39,10 @@ pub(super) const PIPES_MAX: usize = 16;
 const BYTES_PER_TURN: usize = 1 << 20;
 
 /// How long the last bytes of an end that has reset the connection may take to be forwarded.
-const LAST_WORDS_TIMEOUT: Duration = Duration::from_secs(1);
+const LAST_WORDS_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// No event says that a socket's bytes are acknowledged, so this is tested at this interval.
+const ACKNOWLEDGMENT_INTERVAL: Duration = Duration::from_millis(10);
 
 thread_local! {
     static BUFFER: RefCell<Box<[u8]>> = RefCell::new(vec![0; BUFFER_SIZE].into());
@@ -103,6 +106,8 @@ pub(super) struct Stream {
     pub(super) pending: Vec<u8>,
     pipe: Option<Pipe>,
     is_bulk: bool,
+    /// True if the source has reset the connection, and only its last bytes remain.
+    is_reset: bool,
     /// Number of bytes that were read from the source.
     pub(super) bytes: u64,
 }
@@ -258,7 +263,7 @@ impl Stream {
                 tokio::select! {
                     biased;
                     _ = poll_fn(|context| to.poll_write_ready(context)) => check()?,
-                    _ = from.ready(Interest::ERROR) => return Err(Broken::Source),
+                    _ = from.ready(Interest::ERROR), if !self.is_reset => return Err(Broken::Source),
                 }
             }
             if turn >= BYTES_PER_TURN {
@@ -292,6 +297,32 @@ pub(super) async fn relay(
     meter: Meter<'_>,
     on_half_close: impl FnOnce(),
 ) -> EndKind {
+    let streams = (&mut *to_server, &mut *to_client);
+    let end = pump_both((client, server), streams, meter, on_half_close).await;
+    let (stream, from, to, direction) = match end {
+        EndKind::ClientReset => (to_server, client, server, Direction::Forward),
+        EndKind::ServerReset => (to_client, server, client, Direction::Reply),
+        _ => return end,
+    };
+    // The source got acknowledgments for these bytes, and a RST would discard them.
+    stream.is_reset = true;
+    let deliver = async {
+        if let Ok(()) | Err(Broken::Source) = stream.pump((from, to), direction, meter).await {
+            while is_sending(to) {
+                sleep(ACKNOWLEDGMENT_INTERVAL).await;
+            }
+        }
+    };
+    let _ = timeout(LAST_WORDS_TIMEOUT, deliver).await;
+    end
+}
+
+async fn pump_both(
+    (client, server): (&TcpStream, &TcpStream),
+    (to_server, to_client): (&mut Stream, &mut Stream),
+    meter: Meter<'_>,
+    on_half_close: impl FnOnce(),
+) -> EndKind {
     use EndKind::{ClientClosed, ClientReset, ResetByBalancer, ServerClosed, ServerReset};
     let mut forward = pin!(to_server.pump((client, server), Direction::Forward, meter));
     let mut reply = pin!(to_client.pump((server, client), Direction::Reply, meter));
@@ -319,11 +350,7 @@ pub(super) async fn relay(
         Ok(()) => {}
         Err(Broken::Stale) => return ResetByBalancer,
         Err(Broken::Source) => return source_reset,
-        Err(Broken::Destination) => {
-            // A server often says why before it resets the connection.
-            let _ = timeout(LAST_WORDS_TIMEOUT, other).await;
-            return destination_reset;
-        }
+        Err(Broken::Destination) => return destination_reset,
     }
     on_half_close();
     // If this fails, the destination has reset the connection, and the other direction notices.

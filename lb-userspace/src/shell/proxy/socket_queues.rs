@@ -40,3 +40,11 @@ pub(super) fn receive(socket: impl AsFd, buffer: &mut [u8]) -> io::Result<(usize
         kind == (IPPROTO_TCP, TCP_INQ) && control.unread == 0,
     ))
 }
+
+/// Returns true if the other end has not acknowledged all bytes yet, and can still do so.
+pub(super) fn is_sending(socket: impl AsFd) -> bool {
+    let mut length: c_int = 0;
+    // SAFETY: this request writes one `int`.
+    unsafe { libc::ioctl(socket.as_fd().as_raw_fd(), libc::TIOCOUTQ, &raw mut length) };
+    length > 0 && rustix::net::getpeername(socket).is_ok()
+}
