@@ -209,3 +209,13 @@ fn acknowledged_bytes_arrive_before_a_reset() {
         );
     }
 }
+
+#[test]
+fn both_ends_get_a_reset_if_the_agent_is_killed() {
+    let (server, mut agent) = leader_and_agent();
+    let (client, accepted) = agent.connect(&server);
+    exchange(&client, &accepted);
+    agent.stop(Signal::KILL);
+    expect_reset(&client);
+    expect_reset(&accepted);
+}

@@ -188,11 +188,7 @@ fn beside_the_kernel_proxied_connections_survive_a_restart_but_not_a_kill() {
         .stored_descriptors()
         == 0));
     site.balancer.kill().unwrap();
-    let failure = proxied.ping().unwrap_err();
-    assert!(
-        matches!(failure, Failure::Reset | Failure::Closed),
-        "{failure}"
-    );
+    assert_eq!(proxied.ping(), Err(Failure::Reset));
     in_kernel.ping().unwrap();
     site.balancer.start_process().unwrap();
     site.wait_for_all_targets();

@@ -332,10 +332,10 @@ impl Connection {
 
     /// Closes or resets both sockets, and counts and logs the end.
     fn finish(mut self, shared: &Shared, result: Result<EndKind, Failure>) {
-        if !matches!(result, Ok(EndKind::ClientClosed | EndKind::ServerClosed)) {
-            reset_on_close(&self.client, true);
+        if matches!(result, Ok(EndKind::ClientClosed | EndKind::ServerClosed)) {
+            reset_on_close(&self.client, false);
             if let Some(server) = &self.server {
-                reset_on_close(&server.socket, true);
+                reset_on_close(&server.socket, false);
             }
         }
         let (end, reason, assignment) = match (result, &self.server) {

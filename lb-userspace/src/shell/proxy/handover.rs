@@ -24,7 +24,7 @@ use super::Listeners;
 use super::connection::{Connection, Server};
 use super::policy::{Lease, Policy, Request};
 use super::relay::Stream;
-use super::sockets::reset_on_close;
+use super::sockets::set_options;
 
 /// The description of the descriptors. They follow in this order: the listeners, and for each
 /// connection the client's socket and, if it has one, the server's.
@@ -88,10 +88,7 @@ pub(super) struct KeptConnection {
 
 impl KeptConnection {
     pub(super) fn keep(mut connection: Connection) -> io::Result<Self> {
-        let leave = |socket: TcpStream| {
-            reset_on_close(&socket, true);
-            socket.into_std().map(OwnedFd::from)
-        };
+        let leave = |socket: TcpStream| socket.into_std().map(OwnedFd::from);
         let client = leave(connection.client)?;
         let (mut saved_server, mut server) = (None, None);
         if let Some(Server {
@@ -148,8 +145,8 @@ impl KeptConnection {
         };
         let (to_server, to_client) = (stream(0)?, stream(1)?);
         let register = |socket: OwnedFd| {
-            let socket = TcpStream::from_std(socket.into());
-            socket.inspect(|socket| reset_on_close(socket, false))
+            set_options(&socket)?;
+            TcpStream::from_std(socket.into())
         };
         let server = match (saved.server, self.server, self.lease) {
             (Some(saved), Some(socket), Some(lease)) => Some(Server {

@@ -16,6 +16,10 @@ use super::socket_queues::report_unread;
 /// The kernel reduces this length of the listen queue to `net.core.somaxconn`.
 const BACKLOG: i32 = 65_535;
 
+/// Silence before the first keepalive. Linux waits for two hours, during which a server would keep the
+/// locks of a vanished client. The host's settings decide how long an end may fail to answer.
+const KEEPALIVE_TIME: Duration = Duration::from_secs(60);
+
 const FLAGS: SocketFlags = SocketFlags::NONBLOCK.union(SocketFlags::CLOEXEC);
 
 fn open(address: SocketAddr) -> io::Result<OwnedFd> {
@@ -33,6 +37,11 @@ pub(super) fn set_options(socket: impl AsFd) -> io::Result<()> {
     // The two ends have already decided how to fill their segments.
     sockopt::set_tcp_nodelay(&socket, true)?;
     report_unread(&socket);
+    // If the agent is killed, a FIN would make a cut stream look complete.
+    reset_on_close(&socket, true);
+    // This host answers the keepalives of each end, so it must notice that the other has vanished.
+    sockopt::set_tcp_keepidle(&socket, KEEPALIVE_TIME)?;
+    sockopt::set_socket_keepalive(&socket, true)?;
     Ok(())
 }
 
@@ -93,7 +102,6 @@ pub(super) async fn connect(server: SocketAddr) -> io::Result<(TcpStream, Socket
     let source = socket.local_addr()?;
     // If nothing listens on a port of this host, the kernel can select it as the source port.
     if source == server {
-        reset_on_close(&socket, true);
         return Err(ErrorKind::ConnectionRefused.into());
     }
     Ok((socket, source))
@@ -126,4 +134,21 @@ pub(super) fn host_addresses(config: &Config) -> Vec<IpAddr> {
             .find_map(|server| source_for(server, any))
     });
     addresses.collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn clients_and_servers_get_keepalives() {
+        let listener = listen((Ipv4Addr::LOCALHOST, 0).into()).unwrap();
+        listener.set_nonblocking(false).unwrap();
+        let (connected, _) = connect(listener.local_addr().unwrap()).await.unwrap();
+        let (accepted, _) = accept(&listener).unwrap();
+        for socket in [connected.as_fd(), accepted.as_fd()] {
+            assert_eq!(sockopt::socket_keepalive(socket), Ok(true));
+            assert_eq!(sockopt::tcp_keepidle(socket), Ok(KEEPALIVE_TIME));
+        }
+    }
 }

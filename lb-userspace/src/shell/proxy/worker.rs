@@ -25,7 +25,7 @@ use super::handover::KeptConnection;
 use super::policy::Request;
 use super::registry::{Order, Registry};
 use super::relay::{Stream, allow_pipes};
-use super::sockets::{accept, reset_on_close};
+use super::sockets::{accept, set_options};
 use super::tables::now_us;
 use super::{Listening, Shared};
 
@@ -150,6 +150,8 @@ async fn run(
 
 impl Context {
     async fn accept_all(self: Arc<Self>, key: Listening, listener: Arc<TcpListener>) {
+        // The listener may be from an earlier release. It also works without the options.
+        let _ = set_options(&listener);
         // SAFETY: the listener owns its file descriptor, always returns the same one, and lives as
         // long as the `AsyncFd`.
         let listener = match unsafe {
@@ -183,7 +185,7 @@ impl Context {
                 let hook = self.shared.policy.hook.as_ref();
                 // Anyone can connect to this port, but only the hook knows a service for a client.
                 let Some(origin) = hook.and_then(|hook| hook.take_origin(client)) else {
-                    return reset_on_close(socket, true);
+                    return;
                 };
                 let key = origin.key;
                 let source = canonical_socket_address(key.source, key.source_port).ip();
