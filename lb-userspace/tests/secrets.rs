@@ -72,3 +72,19 @@ fn comments_and_warnings_of_an_import_do_not_quote_secrets() {
         );
     }
 }
+
+#[test]
+fn passwords_in_urls_and_queries_are_hidden() {
+    for keys in [
+        r#"server = ["redis://:hunter22@10.0.0.1"]"#,
+        r#"server = ["redis://hunter22@10.0.0.1:6379"]"#,
+        r#"server = ["host=db1 password='a hunter22'"]"#,
+        "server = ['10.0.0.1']\ncheck.query = ['AUTH app hunter22', 'INFO replication']",
+    ] {
+        let text = format!("{SERVICE}check.type = 'tcp'\n[pool.q]\nsystem = 'redis'\n{keys}");
+        let (report, _) = lb(&["report", "-f"], &text);
+        assert!(report.contains('…') && !report.contains("hunt"), "{report}");
+    }
+    let (_, error) = lb(&["init", "host=db1 password=hunter22"], "");
+    assert!(error.contains('…') && !error.contains("hunt"), "{error}");
+}

@@ -23,6 +23,9 @@ pub(crate) fn parse_socket_address(text: &str) -> Result<SocketAddr, String> {
 /// Explains why `text` is not an IP address with a port.
 pub(crate) fn explain_invalid_socket_address(text: &str) -> String {
     if let Some((_, address)) = text.split_once("://") {
+        if let Some((_, address)) = address.rsplit_once('@') {
+            return format!("\"…@{address}\" is a URL; write \"{address}\", and set `login`");
+        }
         return format!("\"{text}\" is a URL; write \"{address}\"");
     }
     let unbracketed = text.trim_start_matches('[').trim_end_matches(']');

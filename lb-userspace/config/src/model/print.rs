@@ -17,7 +17,7 @@ use serde::{Serialize, Serializer};
 use toml::{Table, Value};
 
 use super::config::NO_CGROUP;
-use super::secrets::{HIDDEN, Secrets, hide_query};
+use super::secrets::{HIDDEN, Secrets, hide_passwords, hide_query};
 use super::{
     Access, Condition, Config, Header, LocalClients, LogOutput, LoggedConnections, Pattern, Pool,
     RolePage, StatusRange, Tls,
@@ -88,7 +88,7 @@ fn is_named_table(value: &Value) -> bool {
 fn hide_in_value(value: &mut Value, variables: &Secrets) {
     match value {
         Value::String(path) if path.starts_with('/') => *path = variables.hide(&hide_query(path)),
-        Value::String(text) => *text = variables.hide(text),
+        Value::String(text) => *text = variables.hide(&hide_passwords(text)),
         Value::Array(values) => {
             for value in values {
                 hide_in_value(value, variables);

@@ -5,8 +5,10 @@
 
 use std::collections::HashSet;
 use std::fmt;
+use std::sync::LazyLock;
 
 use base64::prelude::{BASE64_STANDARD, Engine as _};
+use regex::{Match, Regex};
 use serde_json::Value as Json;
 
 use super::{CheckKind, ListRequest, Pool, ReplicaTest, RoleRequest, RoleSource};
@@ -54,7 +56,11 @@ impl Secrets {
         match &pool.check.kind {
             CheckKind::Tcp { send, .. } => secrets.add_words(send),
             CheckKind::Http { path, .. } => paths.extend(path),
-            CheckKind::Query { .. } => {}
+            CheckKind::Query { query, .. } => {
+                for password in query.iter().flat_map(|query| find_passwords(query)) {
+                    secrets.add_words(password.as_str().as_bytes());
+                }
+            }
         }
         let request = pool.discover.as_ref().map(|discover| &discover.request);
         if let Some(ListRequest::Http(page)) = request {
@@ -194,6 +200,30 @@ impl Secrets {
         }
         String::from_utf8_lossy(&shown).into_owned()
     }
+}
+
+/// Returns `text` with `…` instead of each password that stands where other programs take it: in a
+/// URL, in a connection string, or in a login command of Redis.
+pub fn hide_passwords(text: &str) -> String {
+    let (mut shown, mut end) = (String::new(), 0);
+    for password in find_passwords(text) {
+        shown.extend([&text[end..password.start()], HIDDEN]);
+        end = password.end();
+    }
+    shown + &text[end..]
+}
+
+fn find_passwords(text: &str) -> impl Iterator<Item = Match<'_>> {
+    static PLACES: LazyLock<Regex> = LazyLock::new(|| {
+        let places = [
+            "://([^ ]+)@",
+            r#"(?i-u:password)=('[^']*'|[^ "]+)"#,
+            "^(?i-u: *(?:hello [0-9] )?auth) +(.+)",
+        ];
+        Regex::new(&places.join("|")).expect("the pattern is valid")
+    });
+    let places = PLACES.captures_iter(text);
+    places.filter_map(|groups| groups.iter().skip(1).flatten().next())
 }
 
 /// Returns a path with `…` instead of each value in its query that may be a secret.

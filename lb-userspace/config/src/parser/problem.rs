@@ -13,6 +13,7 @@ use std::{fmt, io};
 
 use super::other_balancers::find_synonym;
 use crate::base::text::printable;
+use crate::secrets::hide_passwords;
 
 /// Maximum number of problems that are collected.
 const PROBLEMS_MAX: usize = 100_000;
@@ -156,7 +157,7 @@ impl Problems {
             Problem {
                 line: position.line,
                 column: position.column,
-                message: to_short_line(&message),
+                message: to_short_line(&hide_passwords(&message)),
             }
         });
         problems.collect()

@@ -4,6 +4,7 @@
 use std::path::{self, PathBuf};
 
 use clap::builder::{PathBufValueParser, TypedValueParser};
+use lb_config::secrets::hide_passwords;
 use lb_config::{Endpoint, Password, System};
 use percent_encoding::percent_decode_str;
 
@@ -69,7 +70,7 @@ pub(super) struct GivenHost {
 
 impl GivenHost {
     fn parse(text: &str) -> Result<Self, String> {
-        let endpoint = Endpoint::parse(text, Some(u16::MAX))?;
+        let endpoint = Endpoint::parse(text, Some(u16::MAX)).map_err(|why| hide_passwords(&why))?;
         Ok(Self {
             name: endpoint.host(),
             port: Endpoint::parse(text, None)
