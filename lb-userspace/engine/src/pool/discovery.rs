@@ -1,6 +1,7 @@
 //! Requests for a cluster's list of members, and their results.
 
 use std::collections::BTreeMap;
+use std::mem::replace;
 use std::time::{Duration, Instant};
 
 use lb_config::ServerName;
@@ -20,8 +21,17 @@ pub struct Discovery {
     last_list: Option<(ServerName, Instant)>,
     /// Why the last answer is not used.
     error: Option<String>,
-    /// The start of each server's last request, if that is unanswered.
-    unanswered: BTreeMap<ServerName, Instant>,
+    /// Each server's oldest unanswered request, with its start.
+    unanswered: BTreeMap<ServerName, (Instant, Request)>,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Request {
+    Running,
+    /// A reload may have canceled it, so one more may start. If it does time out, that must not look
+    /// like a quick failure of the next one.
+    MayBeCanceled,
+    TimedOut,
 }
 
 impl Discovery {
@@ -35,27 +45,31 @@ impl Discovery {
             return false;
         }
         self.last_request = Some((leader.clone(), now));
-        self.unanswered.retain(|_, since| now < *since + PAUSE);
-        let is_free = !self.unanswered.contains_key(leader);
-        self.unanswered.entry(leader.clone()).or_insert(now);
+        self.unanswered.retain(|_, (since, _)| now < *since + PAUSE);
+        let entry = self.unanswered.entry(leader.clone());
+        let (_, request) = entry.or_insert((now, Request::MayBeCanceled));
+        let is_free = *request == Request::MayBeCanceled;
+        if is_free {
+            *request = Request::Running;
+        }
         is_free
     }
 
     /// Records that a request has a result.
     pub fn record_end(&mut self, now: Instant, server: &ServerName, has_list: bool) {
-        if has_list
-            || self
-                .unanswered
-                .get(server)
-                .is_some_and(|&since| now < since + SLOW_TIME)
-        {
-            self.unanswered.remove(server);
+        match self.unanswered.get_mut(server) {
+            Some((since, request)) if !has_list && now >= *since + SLOW_TIME => {
+                *request = Request::TimedOut;
+            }
+            _ => drop(self.unanswered.remove(server)),
         }
     }
 
     /// Ends all pauses, because the servers or their leader have changed.
     pub fn resume(&mut self) {
-        self.unanswered.clear();
+        self.unanswered.retain(|_, (_, request)| {
+            replace(request, Request::MayBeCanceled) != Request::TimedOut
+        });
     }
 
     /// Returns the one of `servers` that follows the last one that was asked, if `interval` has
