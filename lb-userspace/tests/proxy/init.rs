@@ -81,18 +81,21 @@ fn a_user_that_cannot_hear_the_sentinels_is_reported() {
     });
 }
 
-/// Starts the primary of a group of Citus, on `ip`. All groups have the same scope.
-fn patroni(ip: &str, system_identifier: u32) -> SocketAddr {
+/// Starts a Patroni on `ip`. All have the same scope, like the groups of Citus.
+fn patroni(ip: &str, system_identifier: u32, role: &'static str) -> SocketAddr {
     let listener = TcpListener::bind((ip, 0)).unwrap();
     let api = listener.local_addr().unwrap();
     let body = serde_json::json!({
-        "role": "primary", "database_system_identifier": system_identifier, "patroni": { "scope": "s" },
+        "role": role, "database_system_identifier": system_identifier, "patroni": { "scope": "s" },
         "members": [{ "name": "n", "host": ip, "port": api.port(), "api_url": format!("http://{api}") }],
     });
     thread::spawn(move || {
         for mut stream in listener.incoming().flatten() {
-            if stream.read(&mut [0; 4096]).is_ok() {
-                let _ = stream.write_all(format!("HTTP/1.0 200 OK\r\n\r\n{body}").as_bytes());
+            let mut request = [0; 4096];
+            if stream.read(&mut request).is_ok() {
+                let passes = role == "primary" || request.starts_with(b"GET /cluster ");
+                let status = if passes { "200 OK" } else { "503 Unavailable" };
+                let _ = stream.write_all(format!("HTTP/1.0 {status}\r\n\r\n{body}").as_bytes());
             }
         }
     });
@@ -101,10 +104,20 @@ fn patroni(ip: &str, system_identifier: u32) -> SocketAddr {
 
 #[test]
 fn hosts_of_two_groups_of_citus_are_not_one_pool() {
-    let (coordinator, worker) = (patroni("127.0.0.21", 1), patroni("127.0.0.22", 2));
+    let (coordinator, worker) = (
+        patroni("127.0.0.21", 1, "primary"),
+        patroni("127.0.0.22", 2, "primary"),
+    );
     let agent = Agent::new(&[], "");
     let error = agent.error(&["init", &format!("patroni://{worker},{coordinator}")]);
     assert!(error.contains("belongs to another cluster"), "{error}");
     let file = agent.lb(&["init", &format!("patroni://{coordinator}")]);
     assert!(file.contains(&coordinator.to_string()), "{file}");
+}
+
+#[test]
+fn patroni_is_recognized_although_its_check_fails() {
+    let api = patroni("127.0.0.23", 1, "standby_leader");
+    let file = Agent::new(&[], "").lb(&["init", &api.to_string()]);
+    assert!(file.contains("system = \"patroni\""), "{file}");
 }

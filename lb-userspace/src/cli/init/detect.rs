@@ -348,6 +348,8 @@ async fn identify(
                     || !system.pool.contains_key("discover")
                     || inspector.member_list().await.is_ok()
             }
+            // A replica that lags fails its check, and so does the leader of a standby cluster.
+            _ if report.http_status == Some(503) => inspector.member_list().await.is_ok(),
             _ if is_http => needs_login(&report) && (is_named || is_default_port),
             Outcome::UnexpectedStatus | Outcome::UnexpectedContent => check_type(system) != "tcp",
             outcome => outcome.is_rejection(),
