@@ -178,6 +178,15 @@ fn upgrade_under_load(lab: &Lab, hosts: &[Debian; 3]) {
     assert!(session.wait().unwrap().success());
 }
 
+/// Runs 80 busy processes for 20 s. The hosts share their CPUs, so each one has this load.
+fn keep_vip_during_overload(hosts: &[Debian; 3]) {
+    let states = |host: &Debian| host.run(&["journalctl", "-u", "keepalived", "-g", "Entering"]);
+    let before = hosts.each_ref().map(states);
+    let load = "for _ in $(seq 80); do timeout 20 sh -c 'while :; do :; done' & done; wait";
+    hosts[0].run(&["sh", "-c", load]);
+    assert_eq!(hosts.each_ref().map(states), before);
+}
+
 #[test]
 fn playbook_installs_a_cluster_that_survives_an_upgrade_and_a_second_run_changes_nothing() {
     privileged!();
@@ -195,6 +204,7 @@ fn playbook_installs_a_cluster_that_survives_an_upgrade_and_a_second_run_changes
     upgrade_under_load(&lab, &hosts);
     run_playbook(&lab, &hosts, "{}");
     assert_eq!(run_playbook(&lab, &hosts, "{}"), [0; 3]);
+    keep_vip_during_overload(&hosts);
 
     // A new VIP changes lb.toml and keepalived.conf, and each file notifies one handler.
     assert_eq!(run_playbook(&lab, &hosts, "lb_vip=10.87.0.101"), [4; 3]);
