@@ -14,6 +14,8 @@ pub(super) struct Knowledge {
     answers: BTreeMap<Host, Evidence>,
     /// When each server last said that it replicates.
     replicas: BTreeMap<Host, Time>,
+    /// Since when each server has claimed no other role than the leader's.
+    leaders: BTreeMap<Host, Time>,
     /// The last answer with a role of each server.
     words: BTreeMap<Host, Evidence>,
     /// The identities with which each server has answered.
@@ -57,6 +59,10 @@ impl Knowledge {
 
     fn add_word(&mut self, word: Evidence) {
         self.identities.insert((word.host, word.identity));
+        match word.role {
+            Some(Role::Leader) => _ = self.leaders.entry(word.host).or_insert(word.sent),
+            _ => _ = self.leaders.remove(&word.host),
+        }
         let previous = self.words.insert(word.host, word);
         let (term, since) = self.terms.entry(word.host).or_default();
         if previous.is_none_or(|previous| word.sent > previous.sent + milliseconds(300)) {
@@ -125,7 +131,12 @@ impl Knowledge {
             System::Mysql => {
                 needs_leader
                     && absent.any(|word| {
+                        let starts = self
+                            .leaders
+                            .get(&leader.host)
+                            .zip(self.leaders.get(&word.host));
                         word.role == Some(Role::Leader) && word.identity != leader.identity
+                            || starts.is_some_and(|(own, successor)| own < successor)
                     })
             }
             // The witness of a newer term is absent.

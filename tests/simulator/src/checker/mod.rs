@@ -387,7 +387,15 @@ impl Checker {
             view.has_vip
                 && (view.serves(servers, Service::Write) || view.is_held(Service::Write, leader))
         };
+        // To a holder that does not hear this balancer, it looks dead. Yielding would end the reads.
+        let is_deaf = |holder: &&View| {
+            holder.has_vip
+                && holder.running_since.is_some()
+                && !holder.peers.contains(&index)
+                && !holder.pool.is_subset(&holder.blocked)
+        };
         let is_idle = !views.iter().any(is_useful)
+            && !views.iter().any(is_deaf)
             && view.running_since.is_some()
             && view.serves(servers, Service::Write);
         // keepalived needs time, too.
