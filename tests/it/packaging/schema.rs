@@ -27,6 +27,7 @@ fn toml_files(directory: &Path) -> Vec<PathBuf> {
     });
     files
         .filter(|file| file.extension().is_some_and(|end| end == "toml"))
+        .filter(|file| !file.ends_with("Cargo.toml"))
         .collect()
 }
 
