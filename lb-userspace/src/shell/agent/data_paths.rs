@@ -151,8 +151,13 @@ impl DataPaths {
             Some(handles) => (Some(handles.queue), Some(handles.log), Some(handles.reader)),
             None => (None, None, None),
         };
-        let history = history.clone();
-        let report = move |notice: &_| history.record_notice(notice);
+        let (history, main_thread) = (history.clone(), tokio::runtime::Handle::current());
+        // The queue has its own thread, and must not report that it has resumed while the main
+        // thread is still reporting the new leader.
+        let report = move |notice: &lb_engine::Notice| {
+            let (history, notice) = (history.clone(), notice.clone());
+            main_thread.spawn(async move { history.record_notice(&notice) });
+        };
         let queue = ConnectionQueue::start(queue_maps, clients, config, report);
         let queue = queue.map_err(io_error("start the thread for waiting connections"))?;
         let reader = Arc::new(PathReader {
