@@ -2,10 +2,10 @@
 
 use std::io::{ErrorKind, Read as _, Write as _};
 use std::net::{Ipv6Addr, Shutdown, TcpStream};
-use std::os::fd::AsRawFd as _;
 use std::thread;
 use std::time::Duration;
 
+use rustix::net::sockopt::set_socket_send_buffer_size;
 use rustix::net::{SendFlags, send};
 use rustix::process::Signal;
 
@@ -193,15 +193,14 @@ fn acknowledged_bytes_arrive_before_a_reset() {
             std::mem::swap(&mut writer, &mut reader);
         }
         let block = block(0);
-        let written = fill(&writer, &block);
-        let mut unacknowledged: libc::c_int = 0;
-        // SAFETY: this request writes one `int`.
-        unsafe { libc::ioctl(writer.as_raw_fd(), libc::TIOCOUTQ, &raw mut unacknowledged) };
+        // Linux doubles this size, and adds at most one segment.
+        set_socket_send_buffer_size(&writer, 64 << 10).unwrap();
+        let acknowledged = fill(&writer, &block).saturating_sub(256 << 10);
         reset(writer);
         let mut received = Vec::new();
         let end = reader.read_to_end(&mut received).unwrap_err();
         assert_eq!(end.kind(), ErrorKind::ConnectionReset);
-        assert!(received.len() >= written - unacknowledged as usize);
+        assert!(received.len() >= acknowledged);
         assert!(
             received
                 .chunks(block.len())
