@@ -1,5 +1,6 @@
 # The port on which the clients of each system expect it.
 consul: 8500
+d-engine: 8081
 etcd: 2379
 galera: 3306
 mariadb: 3306
