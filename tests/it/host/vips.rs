@@ -2,10 +2,15 @@
 //! ready` fails until then.
 
 use std::process::Command;
+use std::time::Duration;
 
+use lb_engine::{NicVips, UnconfiguredVips};
+use lb_host::network::interface::Interface;
+use lb_host::network::vips::VipManager;
+use lb_host::process::host_events::HostEvents;
 use lb_tests::balancer::{Balancer, Hook};
 use lb_tests::lab::address::{self, Family};
-use lb_tests::lab::{Lab, NIC};
+use lb_tests::lab::{Lab, NIC, Spec};
 use lb_tests::privileged;
 use lb_tests::wait::wait_until;
 
@@ -138,4 +143,33 @@ fn a_recreated_nic_is_used_by_the_same_agent() {
         );
         assert!(!site.lab.bpffs().join("lb").exists());
     }
+}
+
+#[test]
+fn a_stop_at_any_moment_of_a_check_removes_the_vips() {
+    privileged!();
+    let lab = Lab::new(&Spec::for_test(1).without_peer_program()).unwrap();
+    let vips = NicVips {
+        wanted: Family::BOTH.map(Family::vip).into(),
+        unconfigured: UnconfiguredVips::Keep,
+    };
+    let stop_after = async |steps| {
+        let nic = Interface::by_name(NIC).unwrap();
+        let manager = VipManager::start(vec![nic], HostEvents::channel().0).unwrap();
+        manager.update(&vips).await;
+        tokio::time::sleep(Duration::from_millis(10)).await;
+        // The new addresses cause a check, which becomes due while the runtime is blocked.
+        std::thread::sleep(Duration::from_millis(210));
+        for _ in 0..steps {
+            tokio::task::yield_now().await;
+        }
+        manager.remove_all().await
+    };
+    lab.balancer().enter(|| {
+        let mut builder = tokio::runtime::Builder::new_current_thread();
+        let runtime = builder.enable_all().event_interval(1).build().unwrap();
+        for steps in 0..15 {
+            assert_eq!(runtime.block_on(stop_after(steps)).len(), 2, "{steps}");
+        }
+    });
 }

@@ -20,7 +20,7 @@ use lb_common::wire::addr::Mac;
 use lb_engine::{NicVips, UnconfiguredVips};
 use rtnetlink::{Handle, MulticastGroup};
 use rustix::thread::{CapabilitySet, capabilities};
-use tokio::sync::{Mutex, watch};
+use tokio::sync::{Mutex, MutexGuard, watch};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep};
 use tracing::{info, warn};
@@ -115,15 +115,21 @@ impl VipManager {
 
     /// Removes all VIPs that an agent has added to the NIC, and returns them.
     pub async fn remove_all(mut self) -> Vec<IpAddr> {
-        self.task.shutdown().await;
-        self.vips.lock().await.remove(|_| true).await
+        self.stop_task().await.remove(|_| true).await
     }
 
     /// Removes the VIPs that this agent has added. VIPs that earlier agents have added are kept.
     pub async fn remove_added(mut self) {
-        self.task.shutdown().await;
-        let vips = self.vips.lock().await;
+        let vips = self.stop_task().await;
         vips.remove(|vip| vips.added.contains(&vip)).await;
+    }
+
+    /// Ends the task between two checks. While an abandoned listing is in progress, the kernel
+    /// rejects the next one on the same socket with EBUSY.
+    async fn stop_task(&mut self) -> MutexGuard<'_, Vips> {
+        let vips = self.vips.lock().await;
+        self.task.shutdown().await;
+        vips
     }
 }
 
