@@ -146,12 +146,25 @@ impl Knowledge {
             // It alone has a new identity, or no server links that to the previous one.
             _ => {
                 let restored = words.filter(|word| word.identity == leader.identity);
-                absent.any(|old| {
-                    let was_member =
-                        |word: &Evidence| self.identities.contains(&(word.host, old.identity));
-                    old.identity != leader.identity
-                        && (restored.clone().count() < 2 || !restored.clone().any(was_member))
-                })
+                let is_reused = |word: &Evidence| word.cluster != servers.wanted;
+                let has_changed = |word: &Evidence| {
+                    let mut identities = self.identities.iter();
+                    identities
+                        .any(|&(host, identity)| host == word.host && identity != word.identity)
+                };
+                let looks_reused = restored.clone().count() == 1
+                    && restored.clone().all(has_changed)
+                    && self
+                        .words
+                        .values()
+                        .any(|word| is_reused(word) && has_changed(word));
+                looks_reused
+                    || absent.any(|old| {
+                        let was_member =
+                            |word: &Evidence| self.identities.contains(&(word.host, old.identity));
+                        old.identity != leader.identity
+                            && (restored.clone().count() < 2 || !restored.clone().any(was_member))
+                    })
             }
         }
     }

@@ -483,7 +483,7 @@ impl Checker {
     }
 }
 
-/// Returns true if a connected peer writes to a Galera node that the balancer cannot reach. With
+/// Returns true if a peer writes to a Galera node that the balancer cannot reach. With
 /// another node, two would get writes.
 fn lacks_node_of_peers(
     Subject {
@@ -494,7 +494,7 @@ fn lacks_node_of_peers(
     }: Subject<'_>,
 ) -> bool {
     let mut nodes = view
-        .peers
+        .heard
         .iter()
         .flat_map(|&peer| views[peer].targets(Service::Write));
     servers.system == System::Galera && nodes.any(|node| view.blocked.contains(node))

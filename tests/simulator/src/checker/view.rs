@@ -98,6 +98,8 @@ pub struct View {
     // The remaining fields are about one tick.
     /// The balancers that it is connected to.
     pub peers: Vec<usize>,
+    /// The balancers whose notices it gets, even if they do not get its own.
+    pub heard: Vec<usize>,
     pub evidence: Vec<Evidence>,
     /// The server for writes after each plan, with the length of `evidence` at that time.
     pub selections: Vec<(usize, Host)>,
@@ -109,6 +111,7 @@ pub struct View {
 impl View {
     pub fn end_tick(&mut self) {
         self.peers.clear();
+        self.heard.clear();
         self.evidence.clear();
         self.selections.clear();
         self.resets.clear();

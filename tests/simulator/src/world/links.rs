@@ -72,6 +72,7 @@ impl Links {
                 address(other),
                 incoming.map(|open| Arc::clone(&open.notice)),
             ));
+            view.heard.extend(incoming.map(|_| other));
             if connected && incoming.is_some_and(|open| open.last_message == now) {
                 view.peers.push(other);
             }
