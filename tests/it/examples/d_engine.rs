@@ -58,6 +58,12 @@ fn check_failover(arguments: &[&str], ports: (u16, u16)) {
     let written = host.enter(|| write_and_read(ports, "blue"));
     written.unwrap_or_else(|error| panic!("{error:#}\n{}\n{}", agent.output(), nodes[0].output()));
 
+    // d-engine starts a node only while it reaches all others.
+    for port in 8081..=8083 {
+        host.enter(|| write_and_read((ports.0, port), "blue"))
+            .unwrap();
+    }
+
     let file = host
         .enter(|| lb().args(["init", "localhost"]).output())
         .unwrap();

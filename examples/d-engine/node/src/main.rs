@@ -27,7 +27,9 @@ async fn main() -> Result<(), Box<dyn Error>> {
     let engine = EmbeddedEngine::start_custom(log, state, config.to_str()).await?;
     let engine = &*Box::leak(Box::new(engine));
 
-    let role = |leads: bool| get(move || async move { status(engine.is_leader() == leads) });
+    // A node that has not joined its cluster yet is no replica.
+    let has_role = move |leads| engine.leader_info().is_some() && engine.is_leader() == leads;
+    let role = |leads: bool| get(move || async move { status(has_role(leads)) });
     let health = Router::new()
         .route("/primary", role(true))
         .route("/replica", role(false));
