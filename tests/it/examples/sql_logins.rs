@@ -94,8 +94,8 @@ impl Logins {
         self.check_that_the_connection_is_kept();
         self.check_changed_password();
         self.check_full_server();
-        self.check_own_query();
         self.check_greeting();
+        self.check_own_query();
         self.check_tls();
     }
 
