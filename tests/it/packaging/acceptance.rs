@@ -28,7 +28,10 @@ const INIT: &str = "lb init db1 > /etc/lb/lb.toml";
 /// processor can keep.
 const CHANGES: [(&str, &str); 4] = [
     ("10.0.0.", "10.87.0."),
-    ("interval = \"100ms\"", "interval = \"1s\""),
+    (
+        "interval = \"100ms\"",
+        "interval = \"1s\", fast_interval = \"1s\"",
+    ),
     ("timeout = \"100ms\"", "timeout = \"3s\""),
     ("queue_timeout = \"10s\"", "queue_timeout = \"100s\""),
 ];
@@ -186,7 +189,7 @@ impl Installation {
         let leader = address::node(self.leader);
         self.run(&format!(
             "lb init raft-node://{leader} > /etc/lb/lb.toml
-             sed -i '/^system/a check = {{ interval = \"1s\", timeout = \"3s\" }}' /etc/lb/lb.toml
+             sed -i '/^system/a check = {{ interval = \"1s\", fast_interval = \"1s\", timeout = \"3s\" }}' /etc/lb/lb.toml
              systemctl restart lb"
         ));
         let is_ready = || self.host.run("lb ready --service write").ok();

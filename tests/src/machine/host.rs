@@ -18,12 +18,13 @@ use crate::wait::{pause, wait_for};
 const TAP: &str = "virtual-host";
 /// The address of a root shell in the virtual machine. It is only reachable inside the lab.
 const SHELL: SocketAddrV4 = SocketAddrV4::new(address::BALANCER, 23);
-/// The units of the shell. Each connection gets its own `sh`.
+/// The units of the shell. Each connection gets its own `sh`, with the priority of `lb.service`: an
+/// unoptimized agent needs half of an emulated processor even while it is idle.
 const SHELL_UNITS: [(&str, &str); 2] = [
     ("shell.socket", "[Socket]\nListenStream=23\nAccept=yes\n"),
     (
         "shell@.service",
-        "[Service]\nExecStart=-/bin/sh\nStandardInput=socket\n",
+        "[Service]\nExecStart=-/bin/sh\nStandardInput=socket\nNice=-15\n",
     ),
 ];
 /// The kernel's command line. It disables watchdogs and timeouts that would take a slow emulation
