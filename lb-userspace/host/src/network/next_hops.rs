@@ -325,19 +325,25 @@ impl NextHopWatcher {
             let route_state =
                 with_timeout(self.find_route(server, &mut requested_neighbours)).await;
             all_known &= matches!(route_state, Ok(RouteState::Known(_)));
+            // A notification reports a new MAC address, so a dead server needs no polling.
+            let is_pending = matches!(
+                route_state,
+                Ok(RouteState::Resolving(_) | RouteState::Unanswered(_))
+            );
+            if is_pending && !matches!(previous, Some(Ok(_))) {
+                wait = RETRY_INTERVAL;
+            }
             let route = match route_state {
                 Ok(RouteState::Known(hop)) => {
                     self.last_warnings.remove(&server);
                     Ok(hop)
                 }
                 Ok(RouteState::Resolving(why)) => {
-                    wait = RETRY_INTERVAL;
                     // While the kernel confirms a neighbour again, its last MAC address stays
                     // valid.
                     known_hop_or_error(why)
                 }
                 Ok(RouteState::Unanswered(why)) => {
-                    wait = RETRY_INTERVAL;
                     self.warn_once(server, &why);
                     known_hop_or_error(why)
                 }
