@@ -27,6 +27,8 @@ pub const PATIENT_FALL: &str = "fall 15";
 /// Replaces `INTERVAL` to tolerate busy machines, where advertisements may be late. With the short
 /// interval, the VIP could move at any time.
 pub const PATIENT_INTERVAL: &str = "advert_int 1";
+/// On a busy machine, a slow replica would lose its readers to the other one.
+const PATIENT_CHECK: &str = "[pool.kv.check]\ntimeout = \"10s\"\n";
 /// The advertisement intervals that are measured, `ROUNDS` times each.
 const INTERVALS: [&str; 3] = ["advert_int 0.1", "advert_int 0.3", "advert_int 1"];
 const ROUNDS: usize = 3;
@@ -51,7 +53,7 @@ impl KeepalivedPair {
 
     /// Same as [`start`](Self::start), with replicated connections and settings for busy machines.
     fn start_replicating() -> Option<Self> {
-        let replicate = |lab: &Lab| replication_settings(lab, EXAMPLE);
+        let replicate = |lab: &Lab| replication_settings(lab, EXAMPLE) + PATIENT_CHECK;
         let pair = Pair::start_with(EXAMPLE, Spec::for_test(3), &["keepalived"], replicate)?;
         let daemons = start_daemons(&pair.lab, &pair.balancers, PATIENT_INTERVAL, PATIENT_FALL);
         Some(Self { daemons, pair })
@@ -220,7 +222,7 @@ fn open_connections_continue_when_the_vip_moves() {
     });
     let is_replicated = |status: &Status| {
         let peer = status.peer.as_ref();
-        peer.is_some_and(|peer| peer.replicated == CONNECTIONS as u64)
+        peer.is_some_and(|peer| peer.synced && peer.replicated == CONNECTIONS as u64)
     };
     let balancer = setup.pair.balancer(active);
     balancer
@@ -238,6 +240,15 @@ fn open_connections_continue_when_the_vip_moves() {
     // On a busy machine, the leader may change during the test. Its connections are reset then.
     if setup.pair.cluster_term() == term {
         assert_eq!(failures, [], "{}", setup.pair.logs());
+    }
+
+    // The link between the balancers times out at about this moment. Until then, it looks good
+    // enough for a handover.
+    let is_alone = |status: &Status| status.peer.as_ref().is_some_and(|peer| !peer.connected);
+    for balancer in &mut setup.pair.balancers {
+        balancer
+            .wait_for_status("the loss of the peer", WAIT_TIMEOUT, is_alone)
+            .unwrap();
     }
 
     // The VIP returns in a planned switchover.
