@@ -100,18 +100,26 @@ fn list_by_reason(results: &[&Finished], outcome: Outcome) -> Vec<String> {
     lines
 }
 
-/// Returns a line for each failed test, and for each binary that has failed without naming a test.
+/// Lists each failed test with the start of its panic, and each binary that has crashed.
 fn list_failures(results: &[&Finished]) -> Vec<String> {
     let mut lines = Vec::new();
     for result in results.iter().filter(|result| result.has_failed()) {
         let tests = result.output.tests.iter();
         let failed = tests.filter(|test| test.outcome == Outcome::Failed);
-        let mut names: Vec<&str> = failed.map(|test| test.name.as_str()).collect();
-        if names.is_empty() {
-            names.push("(crashed)");
+        let mut failed = failed.peekable();
+        if failed.peek().is_none() {
+            lines.push(format!("    {} (crashed)", result.binary));
         }
-        let line = |name| format!("    {} {name}", result.binary);
-        lines.extend(names.into_iter().map(line));
+        for test in failed {
+            lines.push(format!("    {} {}", result.binary, test.name));
+            // CI systems often show only the end of the output.
+            let panic = test
+                .text
+                .lines()
+                .skip_while(|line| !line.contains(" panicked at "));
+            let panic = panic.take_while(|line| !line.contains("backtrace")).take(4);
+            lines.extend(panic.map(|line| format!("        {line:.300}")));
+        }
     }
     lines
 }
@@ -165,6 +173,16 @@ mod tests {
         assert!(run(vec![result(true), result(false)]).is_err());
         assert!(run(Vec::new()).is_err());
         assert_eq!(list_failures(&[&result(false)]), ["    x (crashed)"]);
+    }
+
+    #[test]
+    fn the_start_of_a_panic_is_repeated() {
+        let panic = "'a' panicked at a.rs:1:\nwhy\nstack backtrace:";
+        let result = finished(&SEVERAL_TESTS.replace("assertion failed", panic), false);
+        assert_eq!(
+            list_failures(&[&result])[1..],
+            ["        'a' panicked at a.rs:1:", "        why"]
+        );
     }
 
     #[test]
