@@ -99,7 +99,8 @@ pub struct Testimony {
     /// Never hearsay, which could circle between the balancers after its witness has withdrawn it.
     pub(crate) witness: Option<Witness>,
     pub(crate) announcement: Option<Announcement>,
-    /// The other clusters that it sees. This and the next fields are empty unless its cluster works.
+    /// The other clusters that it sees. This and the next fields are empty unless its cluster works,
+    /// except for `deposed` in a pool without roles.
     pub(crate) strangers: BTreeSet<String>,
     pub(crate) deposed: BTreeSet<SocketAddr>,
     pub(crate) discovered: Vec<Member>,

@@ -19,24 +19,26 @@ impl Pool {
 
     pub(crate) fn testimony(&self) -> Testimony {
         let (record, is_working) = (&self.record, self.is_working());
-        let members = || self.members.iter().filter(|_| is_working);
-        let words = || {
-            members()
-                .filter(|member| member.has_passed())
+        let words = |are_current: bool| {
+            self.members
+                .iter()
+                .filter(move |member| are_current && member.has_passed())
                 .filter_map(|member| self.word(member))
         };
-        let discovered = members()
-            .filter(|member| member.server.origin == Origin::Discovered && member.phase.is_up());
+        let discovered = self.members.iter().filter(|member| {
+            is_working && member.server.origin == Origin::Discovered && member.phase.is_up()
+        });
         Testimony {
             cluster: record.cluster.clone(),
             restarts: record.restarts,
             witness: record.witness(),
             announcement: record.announcement,
-            strangers: words()
+            strangers: words(is_working)
                 .filter(|word| record.is_foreign(word))
                 .filter_map(|word| word.cluster.clone())
                 .collect(),
-            deposed: words()
+            // Without roles, a deposed node that passes its checks is still on its own.
+            deposed: words(is_working || !self.has_roles())
                 .filter(|word| word.is_deposed)
                 .map(|word| word.address)
                 .collect(),

@@ -81,7 +81,7 @@ impl Pool {
         let member = &self.members[index];
         self.has_lower_term(member, report)
             || self.has_resigned(member, report)
-            // A peer's word ends with the larger part, so each balancer needs its own record.
+            // A peer's word ends with its connection, so each balancer needs its own record.
             || matches!(member.exclusion, Some(Exclusion::Minority | Exclusion::Split))
                 && !self.word(member).is_some_and(|word| word.is_deposed)
     }
