@@ -444,6 +444,8 @@ pub struct SweepReport {
     pub cpu: Duration,
     /// CPU time of the longest slice.
     pub longest_slice: Duration,
+    /// Number of slices.
+    pub slices: u64,
 }
 
 impl SweepReport {
@@ -460,6 +462,7 @@ impl SweepReport {
             removed: field("forgotten")?,
             cpu: Duration::from_micros(field("cpu_us")?),
             longest_slice: Duration::from_micros(field("longest_slice_us")?),
+            slices: field("slices")?,
         })
     }
 }

@@ -129,22 +129,19 @@ fn a_missing_reply_flow_does_not_make_sweeps_slower() {
     let mut full_table =
         FullTable::start(CONNECTIONS, "1h", "timeouts = { fin = \"1s\" }").unwrap();
     full_table.fill(Duration::ZERO).unwrap();
-    let baseline = fastest_next_sweep(&full_table);
+    let baseline = slices_of_next_sweeps(&full_table);
     full_table.remove_reply_flow().unwrap();
-    let without_reply_flow = fastest_next_sweep(&full_table);
-    println!(
-        "{CONNECTIONS} connections: {baseline:?} per sweep; \
-         with one missing reply flow: {without_reply_flow:?}"
-    );
+    let without_reply_flow = slices_of_next_sweeps(&full_table);
+    // A search for orphans reads the table a second time.
     assert!(
         without_reply_flow < baseline * 3 / 2,
-        "{without_reply_flow:?} instead of {baseline:?}"
+        "{without_reply_flow} slices instead of {baseline}"
     );
 }
 
-/// Returns the lowest CPU time of the next sweeps. Skips the current sweep, which may have started
-/// before the table was changed.
-fn fastest_next_sweep(full_table: &FullTable) -> Duration {
+/// Returns the highest number of slices in one of the next sweeps. Skips the current sweep, which
+/// may have started before the table was changed.
+fn slices_of_next_sweeps(full_table: &FullTable) -> u64 {
     let before = full_table.sweeps().len() + 1;
     let has_enough_sweeps = || full_table.sweeps().len() >= before + 4;
     assert!(
@@ -153,5 +150,5 @@ fn fastest_next_sweep(full_table: &FullTable) -> Duration {
         full_table.sweeps()
     );
     let sweeps = &full_table.sweeps()[before..];
-    sweeps.iter().map(|sweep| sweep.cpu).min().unwrap()
+    sweeps.iter().map(|sweep| sweep.slices).max().unwrap()
 }

@@ -12,6 +12,8 @@ pub struct Cost {
     /// The CPU time of the longest slice. A slice is one system call and the processing of its
     /// result.
     pub longest_slice: Duration,
+    /// The number of slices, which does not depend on the speed of the machine.
+    pub slices: u64,
 }
 
 /// Measures the CPU time of the calling thread.
@@ -20,6 +22,7 @@ pub(super) struct CpuMeter {
     started: Duration,
     last_slice_end: Duration,
     longest_slice: Duration,
+    slices: u64,
 }
 
 impl CpuMeter {
@@ -29,6 +32,7 @@ impl CpuMeter {
             started,
             last_slice_end: started,
             longest_slice: Duration::ZERO,
+            slices: 0,
         }
     }
 
@@ -39,6 +43,7 @@ impl CpuMeter {
             .longest_slice
             .max(now.saturating_sub(self.last_slice_end));
         self.last_slice_end = now;
+        self.slices += 1;
     }
 
     /// Ends the sweep and returns its CPU time.
@@ -47,6 +52,7 @@ impl CpuMeter {
         Cost {
             cpu: self.last_slice_end.saturating_sub(self.started),
             longest_slice: self.longest_slice,
+            slices: self.slices,
         }
     }
 }

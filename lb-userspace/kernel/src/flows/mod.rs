@@ -224,6 +224,7 @@ impl SweepWorker {
                             forgotten = sweep.expired,
                             cpu_us = sweep.cost.cpu.as_micros(),
                             longest_slice_us = sweep.cost.longest_slice.as_micros(),
+                            slices = sweep.cost.slices,
                             "swept the flow table"
                         );
                         if sweep.has_more_expired {
