@@ -1,8 +1,9 @@
 //! The fixed seeds of `cargo xtask test`.
 
-use crate::scenario::Scenario;
+use crate::scenario::{Kind, Scenario, ServerStep, Step};
 use crate::search::{Search, shrink};
-use crate::world;
+use crate::servers::System;
+use crate::{milliseconds, world};
 
 /// Seeds of fixed faults, and seeds for the situations that these miss.
 const SEEDS: &[u64] = &[
@@ -42,6 +43,7 @@ const SEEDS: &[u64] = &[
     1_060_361_161,
     942_055_882,
     2_327_717_865,
+    2_700_980_832,
 ];
 
 #[test]
@@ -50,6 +52,35 @@ fn the_fixed_seeds_reach_each_situation_without_a_failure() {
     assert!(!search.has_failure(), "{}", search.stories(true));
     let missed: Vec<_> = search.coverage().filter(|&(_, count)| count == 0).collect();
     assert_eq!(missed, []);
+}
+
+#[test]
+fn the_larger_part_of_galera_gets_the_writes_back_after_it_has_lost_its_quorum() {
+    let step = |delay, kind| Step {
+        delay: milliseconds(delay),
+        kind: Kind::Server(kind),
+        server: 0,
+        balancer: 0,
+        duration: milliseconds(0),
+    };
+    let run = world::run(&Scenario {
+        seed: 0,
+        system: System::Galera,
+        balancers: 1,
+        names_one_server: false,
+        latency: milliseconds(1),
+        steps: vec![
+            step(5000, ServerStep::Diverge),
+            step(1500, ServerStep::Isolate),
+            step(10_000, ServerStep::Promote),
+        ],
+    });
+    assert!(
+        run.reached.contains_key(ServerStep::Promote.word()),
+        "{:?}",
+        run.story
+    );
+    assert_eq!(run.failures, []);
 }
 
 #[test]

@@ -64,9 +64,10 @@ pub struct Member {
     pub(crate) exclusion: Option<Exclusion>,
     /// Since when all its checks have contradicted the pool's record.
     pub(crate) contradicts_since: Option<Instant>,
-    /// While it is the only node of its part: the start of its last check with other nodes, if there
-    /// was one, and the end of its first check without them.
-    pub(crate) became_alone: Option<(Option<Instant>, Instant)>,
+    /// The start of its last check that showed other nodes in its part, apart from `last_check`.
+    pub(crate) last_in_company: Option<Instant>,
+    /// While it is the only node of its part: the end of the first check that showed this.
+    pub(crate) became_alone: Option<Instant>,
     /// True if it was a replica before it claimed to lead.
     pub(crate) was_promoted: bool,
     /// True if its last passed check has only met `last_resort`.
@@ -128,6 +129,7 @@ impl Member {
             identity: Identity::default(),
             exclusion: None,
             contradicts_since: None,
+            last_in_company: None,
             became_alone: None,
             was_promoted: false,
             is_last_resort: false,

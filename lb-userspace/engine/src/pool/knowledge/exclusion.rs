@@ -133,8 +133,9 @@ impl Pool {
                 |other: usize| own + other <= self.members.len() || 2 * own <= other;
             // A larger part stays the cluster if it shrinks to one node.
             let was_larger = |other: &Member| {
-                let times = member.became_alone.zip(other.became_alone);
-                times.is_some_and(|((_, alone), (in_company, _))| in_company >= Some(alone))
+                let times = member.became_alone.zip(other.last_in_company);
+                other.became_alone.is_some()
+                    && times.is_some_and(|(alone, in_company)| in_company >= alone)
             };
             others.any(|other| {
                 was_larger(other)

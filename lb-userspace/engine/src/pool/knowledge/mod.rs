@@ -49,6 +49,13 @@ impl Pool {
 
     /// Stores what a check shows about the identity and the role of a server.
     pub(super) fn record_word(&mut self, index: usize, report: &CheckReport) {
+        let member = &mut self.members[index];
+        if let Some((last, _)) = &member.last_check
+            && last.outcome.passed()
+            && last.identity.cluster_size > Some(1)
+        {
+            member.last_in_company = Some(last.began);
+        }
         let role = report
             .role
             .as_ref()
@@ -59,15 +66,8 @@ impl Pool {
         }
         let member = &mut self.members[index];
         member.identity.clone_from(&report.identity);
-        member.became_alone = (report.identity.cluster_size == Some(1)).then(|| {
-            let last = member.last_check.as_ref().map(|(last, _)| last);
-            let in_company = last.filter(|last| last.identity.cluster_size > Some(1));
-            let times = (
-                in_company.map(|last| last.began),
-                report.began + report.took,
-            );
-            member.became_alone.unwrap_or(times)
-        });
+        member.became_alone = (report.identity.cluster_size == Some(1))
+            .then(|| member.became_alone.unwrap_or(report.began + report.took));
         let has_sources = self.evidence() == Some(Evidence::Claim);
         let last_role = self.members[index].last_role.as_ref();
         let is_reinstated = last_role.is_some_and(|last| last.role == Role::Unknown);
