@@ -60,8 +60,15 @@ impl Pool {
             .role
             .as_ref()
             .filter(|role| role.role != Role::Unknown);
-        // A server that is starting may have an identity that it does not keep.
-        if !self.is_cluster() || role.is_none() && !report.outcome.passed() {
+        // A server that is starting may have an identity that it does not keep. No leader has that one.
+        let has_cluster_of_leader = || {
+            let (cluster, mut words) = (&report.identity.cluster, self.record.words.values());
+            cluster.is_some()
+                && words.any(|word| word.role == Role::Leader && word.cluster == *cluster)
+        };
+        if !self.is_cluster()
+            || role.is_none() && !report.outcome.passed() && !has_cluster_of_leader()
+        {
             return;
         }
         let member = &mut self.members[index];
