@@ -350,6 +350,7 @@ impl Pool {
     ) {
         let has_sentinels = self.has_sentinels() || self.awaits_named_server(now);
         self.withdraw_overdue_claims();
+        self.withdraw_adopted_claim();
         let previous = self.leader_state.leader;
         let candidates: Vec<_> = self.members.iter().map(Member::candidate).collect();
         let decision = self.leader_state.decide(&candidates, has_sentinels);

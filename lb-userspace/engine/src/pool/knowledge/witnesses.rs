@@ -65,6 +65,26 @@ impl Pool {
         self.leader_state.terms.set_fence(fence);
     }
 
+    /// The leader of the previous agent needs no check to be deposed: it is enough that another
+    /// server leads in a newer term than the stored one.
+    pub(in crate::pool) fn withdraw_adopted_claim(&mut self) {
+        let Some(index) = self
+            .members
+            .iter()
+            .position(|member| member.claim == Claim::Adopted)
+        else {
+            return;
+        };
+        let stored = self.word(&self.members[index]).and_then(|word| word.term);
+        let is_successor = |other: &Member| {
+            other.exclusion.is_none()
+                && matches!(other.claim, Claim::Leader { term } if term > stored)
+        };
+        if stored.is_some() && self.members.iter().any(is_successor) {
+            self.members[index].claim = Claim::Unknown;
+        }
+    }
+
     /// Returns false if this balancer can ask the witness itself, and does not get that term.
     fn believes(&self, witness: &Witness) -> bool {
         let Some(index) = self.index_at(witness.address) else {
