@@ -39,11 +39,16 @@ impl Agent {
                         .next_in_turn(now, &informed_servers(pool), discover.interval)
                 }
             };
-            let Some(server) = server else { continue };
-            if Arc::make_mut(pool)
-                .discovery
-                .start_if_due(now, &server, discover.interval)
-            {
+            let Some((server, address)) = server
+                .and_then(|server| address_of(pool, &server).map(|address| (server, address)))
+            else {
+                continue;
+            };
+            if Arc::make_mut(pool).discovery.start_if_due(
+                now,
+                (&server, address),
+                discover.interval,
+            ) {
                 let pool = name.clone();
                 actions.push(Action::ListMembers { pool, server });
             }
@@ -62,7 +67,9 @@ impl Agent {
         let Some(pool) = self.pools.get_mut(pool_name).map(Arc::make_mut) else {
             return actions;
         };
-        pool.discovery.record_end(now, server, report.is_ok());
+        if let Some(address) = address_of(pool, server) {
+            pool.discovery.record_end(now, address, report.is_ok());
+        }
         let is_leader = match pool.leader() {
             Some((leader, _)) if leader.server.name == *server => true,
             None if informed_servers(pool).contains(&server) => !pool.has_roles(),
@@ -194,6 +201,10 @@ impl Agent {
                 .push(Discovered::Members(name.clone(), members));
         }
     }
+}
+
+fn address_of(pool: &Pool, server: &ServerName) -> Option<SocketAddr> {
+    Some(pool.members[pool.index_of(server)?].server.address)
 }
 
 fn may_return(member: &PoolMember, now: Instant) -> bool {

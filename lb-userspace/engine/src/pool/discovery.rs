@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::mem::replace;
+use std::net::SocketAddr;
 use std::time::{Duration, Instant};
 
 use lb_config::ServerName;
@@ -11,6 +12,11 @@ use lb_config::ServerName;
 const SLOW_TIME: Duration = Duration::from_secs(1);
 /// The time until that server is asked again, also if a request has had no result.
 const PAUSE: Duration = Duration::from_secs(30);
+/// Reloads end a pause. Even so, a server gets no more unanswered requests than this in
+/// [`THREAD_TIME`].
+const UNANSWERED_MAX: usize = 3;
+/// How long a request occupies a thread: the default of Patroni's `retry_timeout`.
+const THREAD_TIME: Duration = Duration::from_secs(10);
 
 /// State of the member list requests of one pool.
 #[derive(Clone, Debug, Default)]
@@ -22,7 +28,9 @@ pub struct Discovery {
     /// Why the last answer is not used.
     error: Option<String>,
     /// Each server's oldest unanswered request, with its start.
-    unanswered: BTreeMap<ServerName, (Instant, Request)>,
+    unanswered: BTreeMap<SocketAddr, (Instant, Request)>,
+    /// The requests that may still occupy a thread, with their start.
+    occupied: Vec<(SocketAddr, Instant)>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -37,7 +45,12 @@ enum Request {
 impl Discovery {
     /// Returns true if `leader` should be asked now, and then records the request. A new leader is
     /// asked at once.
-    pub fn start_if_due(&mut self, now: Instant, leader: &ServerName, interval: Duration) -> bool {
+    pub fn start_if_due(
+        &mut self,
+        now: Instant,
+        (leader, address): (&ServerName, SocketAddr),
+        interval: Duration,
+    ) -> bool {
         let is_too_early = self.last_request.as_ref().is_some_and(|(last_server, at)| {
             last_server == leader && now.saturating_duration_since(*at) < interval
         });
@@ -46,22 +59,39 @@ impl Discovery {
         }
         self.last_request = Some((leader.clone(), now));
         self.unanswered.retain(|_, (since, _)| now < *since + PAUSE);
-        let entry = self.unanswered.entry(leader.clone());
+        self.occupied
+            .retain(|&(_, since)| now <= since + THREAD_TIME);
+        if self
+            .occupied
+            .iter()
+            .filter(|(server, _)| *server == address)
+            .count()
+            >= UNANSWERED_MAX
+        {
+            return false;
+        }
+        let entry = self.unanswered.entry(address);
         let (_, request) = entry.or_insert((now, Request::MayBeCanceled));
         let is_free = *request == Request::MayBeCanceled;
         if is_free {
             *request = Request::Running;
+            self.occupied.push((address, now));
         }
         is_free
     }
 
     /// Records that a request has a result.
-    pub fn record_end(&mut self, now: Instant, server: &ServerName, has_list: bool) {
-        match self.unanswered.get_mut(server) {
+    pub fn record_end(&mut self, now: Instant, server: SocketAddr, has_list: bool) {
+        match self.unanswered.get_mut(&server) {
             Some((since, request)) if !has_list && now >= *since + SLOW_TIME => {
                 *request = Request::TimedOut;
             }
-            _ => drop(self.unanswered.remove(server)),
+            _ => {
+                self.unanswered.remove(&server);
+                self.occupied.retain(|&(other, since)| {
+                    other != server || !has_list && now >= since + SLOW_TIME
+                });
+            }
         }
     }
 
@@ -137,8 +167,9 @@ mod tests {
         let mut discovery = Discovery::default();
         let mut starts = |ms: u64, leader: &str| {
             let now = start + Duration::from_millis(ms);
-            discovery.record_end(now, &leader.into(), true);
-            discovery.start_if_due(now, &leader.into(), second)
+            let address = SocketAddr::from(([10, 0, 0, 1], 5432));
+            discovery.record_end(now, address, true);
+            discovery.start_if_due(now, (&leader.into(), address), second)
         };
         assert!(starts(0, "n1"));
         assert!(!starts(900, "n1"));
