@@ -9,6 +9,7 @@ use lb_config::{PoolName, ServiceName};
 use crate::agent::Agent;
 use crate::event::Outcome;
 use crate::leader::Leader;
+use crate::leader::claim::Claim;
 
 /// Whether this balancer reaches the servers.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -69,6 +70,10 @@ impl Agent {
                 None => reach.is_starting |= member.state_since <= self.started,
                 Some((report, at)) if is_answer(report.outcome.code()) => {
                     reach.last_answer = reach.last_answer.max(Some(*at));
+                }
+                // The leader of the previous agent is about to be DOWN.
+                Some((report, _)) if report.outcome == Outcome::ConnectTimeout => {
+                    reach.is_starting |= member.claim == Claim::Adopted && member.phase.is_up();
                 }
                 Some((report, _)) => reach.is_refused |= report.outcome == Outcome::Refused,
             }

@@ -28,10 +28,11 @@ pub(super) struct Coverage {
 }
 
 impl Coverage {
-    /// Returns true if another balancer has served more for a while.
-    pub(super) fn is_behind(&self, now: Instant) -> bool {
+    /// Returns true if another balancer has served more for a while. A balancer whose last `grade` was
+    /// no better gets no time, because it could take the VIP meanwhile.
+    pub(super) fn is_behind(&self, grade: Grade, now: Instant) -> bool {
         self.behind_since
-            .is_some_and(|since| now >= since + PATIENCE)
+            .is_some_and(|since| grade <= Grade::NoTarget || now >= since + PATIENCE)
     }
 }
 

@@ -144,7 +144,7 @@ impl Rating {
             () if reach.is_starting && !is_serving => Grade::Starting,
             () if reach.last_answer.is_none() && !reach.is_starting => Grade::NoServer,
             () if seen.host.is_unanswered => Grade::NoServer,
-            () if seen.coverage.is_behind(now) => Grade::NoTarget,
+            () if seen.coverage.is_behind(self.standing.fitness.grade, now) => Grade::NoTarget,
             () if seen.host.has_failed_feature => Grade::FailedFeature,
             () if self.lacks_connections(seen, now) => Grade::NotSynced,
             () => Grade::Fit,
