@@ -33,4 +33,5 @@ pub use runtime::command::Command;
 pub use runtime::command_log::{CommandLog, DueCommand, Finished, ReportedCommand, Stamp};
 pub use runtime::overrides::{Override, Overrides, ServerKey};
 pub use runtime::pauses::Pauses;
+pub use runtime::renames::Renames;
 pub use runtime::wildcards::WILDCARD_ADDRESSES_MAX;

@@ -12,6 +12,7 @@ use serde::{Deserialize, Serialize};
 use super::clock::{Clock, StartTime};
 use super::command::Command;
 use super::overrides::Overrides;
+use super::renames::Renames;
 
 /// The shared time is only corrected by more than this, so that rounding does not push it forward.
 const CLOCK_TOLERANCE_MS: u64 = 100;
@@ -222,12 +223,31 @@ impl CommandLog {
             if is_void && ours.progress != Progress::Void {
                 (ours.progress, has_changed) = (Progress::Void, true);
             }
+            // The other balancer may know the new name of a renamed server.
+            if matches!(ours.progress, Progress::Refused(_))
+                && theirs.progress == Progress::Applied
+                && ours.command != theirs.command
+            {
+                ours.command = theirs.command.clone();
+                (ours.progress, has_changed) = (Progress::Outdated, true);
+            }
             // A report that was delayed makes a command look younger, so the highest age is right.
             if age > ours.start.elapsed(clock) + AGE_TOLERANCE {
                 (ours.start, has_changed) = (start, true);
                 if ours.command.has_deadline() && ours.progress == Progress::Applied {
                     ours.progress = Progress::Outdated;
                 }
+            }
+        }
+        has_changed
+    }
+
+    /// Gives the commands the new names of their servers. Returns true if the log has changed.
+    pub fn follow_renames(&mut self, renames: &Renames) -> bool {
+        let mut has_changed = false;
+        for entry in &mut self.entries {
+            if let Command::Change(change) = &mut entry.command {
+                has_changed |= renames.apply_to_change(change);
             }
         }
         has_changed

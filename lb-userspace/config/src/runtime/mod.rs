@@ -6,4 +6,5 @@ pub mod command;
 pub mod command_log;
 pub mod overrides;
 pub mod pauses;
+pub mod renames;
 pub(crate) mod wildcards;

@@ -16,6 +16,7 @@ use serde::{Deserialize, Serialize};
 
 use super::change::Change;
 use super::clock::{Clock, StartTime};
+use super::renames::Renames;
 use crate::base::name::{PoolName, ServerName, check_name};
 use crate::model::pool::WEIGHT_RANGE;
 use crate::model::{AdminState, Config, Drain, Endpoint, HostServers, Server};
@@ -338,27 +339,14 @@ impl Overrides {
         Ok(cleared)
     }
 
-    /// Moves the overrides of servers that have another name in `new` than in `old`.
-    pub fn follow_renames(&mut self, old: &Config, new: &Config) {
-        let new_key = |key @ (pool, name): &ServerKey| {
-            let before = old
-                .pools
-                .get(pool)?
-                .servers
-                .iter()
-                .find(|server| server.name == *name)?;
-            let mut servers = new.pools.get(pool)?.servers.iter();
-            let after = servers.find(|server| server.address == before.address)?;
-            find_server(new, key)
-                .is_err()
-                .then(|| (pool.clone(), after.name.clone()))
-                // An operator who has added the server under its new name has renamed it already.
-                .filter(|new_key| !self.0.contains_key(new_key))
-        };
-        let overrides = self.0.clone().into_iter();
-        self.0 = overrides
-            .map(|(key, settings)| (new_key(&key).unwrap_or(key), settings))
-            .collect();
+    /// Moves the overrides of renamed servers.
+    pub fn follow_renames(&mut self, renames: &Renames) {
+        let overrides = std::mem::take(&mut self.0).into_iter();
+        let renamed = overrides.map(|((pool, mut server), settings)| {
+            renames.apply(&pool, &mut server);
+            ((pool, server), settings)
+        });
+        self.0 = renamed.collect();
     }
 
     /// Removes the overrides that conflict with `file`. Returns them with the reasons.

@@ -129,10 +129,9 @@ impl Balancer {
         layers.file = Arc::new(file);
         layers.update_hosts(&layers.with_host_names());
         layers.follow_file();
-        layers.overrides.follow_renames(
-            &self.layers.without_overrides(),
-            &layers.without_overrides(),
-        );
+        layers
+            .overrides
+            .follow_renames(&layers.renames_since(&self.layers));
         let dropped = report_dropped(layers.remove_invalid_overrides());
         let config = self
             .validate(&layers, clock)

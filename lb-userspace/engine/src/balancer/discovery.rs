@@ -37,10 +37,9 @@ impl Balancer {
                     return Ok(());
                 }
                 layers.members.set(&file, pool.clone(), members.clone());
-                layers.overrides.follow_renames(
-                    &self.layers.without_overrides(),
-                    &layers.without_overrides(),
-                );
+                layers
+                    .overrides
+                    .follow_renames(&layers.renames_since(&self.layers));
             }
             Discovered::Pods(pods) if *pods == layers.pods => return Ok(()),
             Discovered::Pods(pods) => layers.pods.clone_from(pods),

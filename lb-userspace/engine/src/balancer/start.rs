@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, VecDeque};
 
 use lb_api::PeerStatus;
-use lb_config::{Clock, Config, ResolvedHosts};
+use lb_config::{Clock, Config, Renames, ResolvedHosts};
 use serde_json::from_slice;
 
 use super::output::report_dropped;
@@ -65,11 +65,29 @@ impl Startup {
         let saved = self.layers.clone();
         self.layers.update_hosts(resolved);
         self.layers.follow_file();
+        self.follow_renames();
         self.layers.pods = saved.pods_after(pods);
         self.actions.extend(self.layers.save_changes(&saved));
         self.actions
             .extend(report_dropped(self.layers.remove_invalid_overrides()));
         self.layers.without_overrides()
+    }
+
+    /// The file may have changed since the previous agent, whose records have the old names.
+    fn follow_renames(&mut self) {
+        let old = self.records.iter().flat_map(|(pool, record)| {
+            record
+                .words
+                .iter()
+                .map(move |(name, word)| (pool, name, word.address))
+        });
+        let renames = Renames::of(
+            old,
+            &self.layers.without_overrides(),
+            &self.layers.overrides,
+        );
+        self.layers.overrides.follow_renames(&renames);
+        self.commands.commands.follow_renames(&renames);
     }
 
     /// Stores the host's network, and returns the configuration for the data paths.

@@ -114,6 +114,11 @@ impl Balancer {
             && (new_file.is_some() || has_new_servers)
         {
             coordination.reconfigure(new_file);
+            // As for the overrides: in DNS and Kubernetes, a reused address is another server.
+            if new_file.is_some() || old.members != new.members {
+                let renames = new.renames_since(&old);
+                coordination.has_news |= coordination.saved.commands.follow_renames(&renames);
+            }
         }
         self.actions.extend(transaction.on_commit);
         self.actions.push_back(BalancerAction::Configure);

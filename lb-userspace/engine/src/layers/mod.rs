@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use lb_config::{
-    Clock, Config, KnownPods, KubernetesService, Member, Overrides, Pauses, Pod, PoolName,
+    Clock, Config, KnownPods, KubernetesService, Member, Overrides, Pauses, Pod, PoolName, Renames,
     ResolvedHosts, ServerKey,
 };
 use members::MemberCache;
@@ -91,6 +91,15 @@ impl Layers {
         let mut config = self.overrides.apply(&self.without_overrides(), clock);
         self.pauses.apply_to(&mut config, clock);
         self.network.apply_to(config)
+    }
+
+    /// Returns the servers that had another name in `old`.
+    pub(crate) fn renames_since(&self, old: &Self) -> Renames {
+        Renames::between(
+            &old.without_overrides(),
+            &self.without_overrides(),
+            &old.overrides,
+        )
     }
 
     /// Removes the overrides that no longer fit the servers, and returns them with the reasons.
