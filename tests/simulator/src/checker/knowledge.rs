@@ -104,12 +104,13 @@ impl Knowledge {
             |&host: &Host| servers.nodes[host].election < servers.cluster().election;
         match servers.system {
             _ if self.is_outdated && absent.clone().next().is_some() => true,
-            // Both balancers take the same server for the leader, and it comes before replicas that
-            // have no connection to their source.
+            // Neither balancer can know the leader. The server that looks like it comes before
+            // replicas that have no connection to their source.
             System::Mysql
                 if !needs_leader
                     && !plain[0].is_empty()
-                    && view.targets(service) == plain[0]
+                    && !view.targets(service).is_empty()
+                    && view.targets(service) == view.targets(Service::Write)
                     && !plain[0].contains(&leader.host) =>
             {
                 true
@@ -194,6 +195,13 @@ impl Knowledge {
             Role::Replica => self.replicas.get(&host) >= Some(&node.role_since),
             Role::None => false,
         }
+    }
+
+    /// Returns true if the server was restored after its last answer.
+    pub(super) fn has_old_identity(&self, servers: &Servers, host: Host) -> bool {
+        self.words
+            .get(&host)
+            .is_some_and(|word| word.identity != servers.word(host).identity)
     }
 
     /// Returns true if the server has answered as a member of another cluster.

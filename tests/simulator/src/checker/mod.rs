@@ -298,7 +298,12 @@ impl Checker {
         }
         for &(service, host) in &view.resets {
             let session = self.records[index].sessions.remove(&(service, host));
-            if session.is_some_and(|since| now >= since + SESSION_DELAY) {
+            // Safety demands the reset of a server that has last answered for the previous cluster.
+            if session.is_some_and(|since| now >= since + SESSION_DELAY)
+                && !self.records[index]
+                    .knowledge
+                    .has_old_identity(servers, host)
+            {
                 let text = format!(
                     "resets healthy sessions for {} with n{host}",
                     service.noun()
