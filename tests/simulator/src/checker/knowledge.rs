@@ -22,6 +22,8 @@ pub(super) struct Knowledge {
     identities: BTreeSet<(Host, u64)>,
     /// When each server first answered with its own history.
     diverged: BTreeMap<Host, Time>,
+    /// When each server last answered that it works with others.
+    in_company: BTreeMap<Host, Time>,
     /// The highest epoch of the Sentinels.
     epoch: u64,
     /// The highest term of each server, and since when it has reported a lower one without a gap.
@@ -59,6 +61,9 @@ impl Knowledge {
 
     fn add_word(&mut self, word: Evidence) {
         self.identities.insert((word.host, word.identity));
+        if !word.is_alone {
+            self.in_company.insert(word.host, word.sent);
+        }
         match word.role {
             Some(Role::Leader) => _ = self.leaders.entry(word.host).or_insert(word.sent),
             _ => _ = self.leaders.remove(&word.host),
@@ -71,6 +76,25 @@ impl Knowledge {
         if word.term >= *term || word.sent > *since + seconds(3) {
             (*term, *since) = (word.term, word.sent);
         }
+    }
+
+    /// For a moment, the sizes of Galera's parts also differ if nodes leave. Of two lone nodes, only
+    /// one that was seen in the larger part proves anything.
+    fn has_long_diverged(&self, host: Host) -> bool {
+        self.diverged.get(&host).is_some_and(|&since| {
+            self.words.values().any(|word| {
+                !word.has_diverged
+                    && word.sent > since + seconds(3)
+                    && self.in_company.get(&word.host) >= Some(&since)
+            })
+        })
+    }
+
+    /// A new agent has only the proofs of the previous one, not its suspicions.
+    pub(super) fn restart(&mut self) {
+        let mut proven = self.diverged.clone();
+        proven.retain(|&host, _| self.has_long_diverged(host));
+        self.diverged = proven;
     }
 
     /// Forgets the proofs, because they could not be saved.
@@ -180,16 +204,8 @@ impl Knowledge {
                     .answers
                     .get(&host)
                     .is_some_and(|answer| answer.has_diverged);
-                // For a moment, the sizes also differ if nodes leave.
-                let has_lasted = self.words.values().any(|word| {
-                    !word.has_diverged
-                        && self
-                            .diverged
-                            .get(&host)
-                            .is_some_and(|&since| word.sent > since + seconds(3))
-                });
                 !servers.is_true_leader(host)
-                    && (has_answered && has_lasted || !node.has_diverged)
+                    && (has_answered && self.has_long_diverged(host) || !node.has_diverged)
                     && self.elections.get(&node.cluster) > Some(&node.election)
             }
             Role::Replica => self.replicas.get(&host) >= Some(&node.role_since),

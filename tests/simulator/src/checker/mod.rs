@@ -199,6 +199,9 @@ impl Checker {
             view,
             ..
         } = subject;
+        if view.started == servers.now {
+            self.records[index].knowledge.restart();
+        }
         if view.started == servers.now && view.has_lost_state {
             self.records[index].knowledge.lose();
             self.records[index].checked.clear();

@@ -37,6 +37,8 @@ pub struct Evidence {
     /// The term in the message, or 0.
     pub(super) term: u64,
     pub(super) has_diverged: bool,
+    /// True for the only node of a Galera component.
+    pub(super) is_alone: bool,
 }
 
 impl Evidence {
@@ -59,6 +61,7 @@ impl Evidence {
             election: if is_proof { node.election } else { 0 },
             term: if has_term { servers.word(host).term } else { 0 },
             has_diverged: node.has_diverged,
+            is_alone: servers.system == System::Galera && servers.word(host).component == 1,
         }
     }
 
