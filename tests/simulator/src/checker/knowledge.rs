@@ -129,13 +129,12 @@ impl Knowledge {
         match servers.system {
             _ if self.is_outdated && absent.clone().next().is_some() => true,
             // Neither balancer can know the leader. The server that looks like it comes before
-            // replicas that have no connection to their source.
-            System::Mysql
+            // replicas that have another source, or none.
+            System::Mysql | System::Redis
                 if !needs_leader
-                    && !plain[0].is_empty()
                     && !view.targets(service).is_empty()
                     && view.targets(service) == view.targets(Service::Write)
-                    && !plain[0].contains(&leader.host) =>
+                    && plain[0].iter().any(|&host| host != leader.host) =>
             {
                 true
             }
