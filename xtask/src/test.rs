@@ -112,6 +112,9 @@ fn compile_and_download(workspace: &Workspace, selection: &Selection) -> Result<
         let binaries = step("building the programs and the tests", || {
             Binary::compile(workspace, &selection.suites)
         });
+        if binaries.is_ok() && selection.filter.is_none() {
+            preparation::build_releases(workspace, &selection.suites);
+        }
         let downloads = downloads
             .join()
             .unwrap_or_else(|panic| resume_unwind(panic));

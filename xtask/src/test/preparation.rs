@@ -58,15 +58,21 @@ pub fn build(workspace: &Workspace, suites: &BTreeSet<Suite>) -> Result<()> {
     if suites.contains(&Suite::Package) {
         package::build_rpms_for_tests(workspace)?;
     }
+    if suites.contains(&Suite::DEngine) {
+        build_d_engine(workspace)?;
+    }
+    build_releases(workspace, suites);
+    Ok(())
+}
+
+/// Builds the earlier releases that are missing. This uses no apt, so it can run during [`download`].
+pub fn build_releases(workspace: &Workspace, suites: &BTreeSet<Suite>) {
     // The package comes before the program, because building the package also yields the program.
     if suites.contains(&Suite::Acceptance) {
         released::prepare_package(workspace, released::LAST);
     }
     if suites.contains(&Suite::Ansible) {
         released::prepare_package(workspace, released::WITH_THREE_BALANCERS);
-    }
-    if suites.contains(&Suite::DEngine) {
-        build_d_engine(workspace)?;
     }
     if suites.contains(&Suite::Upgrade) {
         released::prepare_program(workspace, released::LAST);
@@ -76,7 +82,6 @@ pub fn build(workspace: &Workspace, suites: &BTreeSet<Suite>) -> Result<()> {
             released::prepare_program(workspace, commit);
         }
     }
-    Ok(())
 }
 
 fn build_d_engine(workspace: &Workspace) -> Result<()> {
