@@ -89,12 +89,12 @@ impl Pool {
             return None;
         };
         let terms = term.zip(self.leader_state.terms.highest_seen());
+        let has_other_term = terms.is_some_and(|(own, fence)| own != fence);
         let is_ahead = evidence == Evidence::Lock && terms.is_some_and(|(own, fence)| own > fence);
         let Some((leader, _)) = self.leader() else {
             // It may also follow a leader that this balancer does not reach.
-            return is_ahead.then_some(Stray::Disconnected);
+            return (has_other_term && evidence == Evidence::Lock).then_some(Stray::Disconnected);
         };
-        let has_other_term = terms.is_some_and(|(own, fence)| own != fence);
         let has_other_source = role.leader.is_some() && role.leader != leader.node_id;
         let is_its_former_leader = |other: &Member| {
             has_other_term && other.claim == Claim::Leader { term } && other.exclusion.is_none()
