@@ -28,8 +28,8 @@ pub(super) struct Coverage {
 }
 
 impl Coverage {
-    /// Returns true if another balancer has served more for a while. A balancer whose last `grade` was
-    /// no better gets no time, because it could take the VIP meanwhile.
+    /// Returns true if another balancer has served more for a while. There is no wait if the last
+    /// `grade` was `NoTarget` or worse: this balancer would look fit, and could take the VIP.
     pub(super) fn is_behind(&self, grade: Grade, now: Instant) -> bool {
         self.behind_since
             .is_some_and(|since| grade <= Grade::NoTarget || now >= since + PATIENCE)
