@@ -11,6 +11,7 @@
 
 mod admission;
 mod features;
+mod firewall;
 mod flows;
 mod global;
 mod kernel;
@@ -26,10 +27,16 @@ mod socket;
 mod tables;
 mod trace;
 
+use aya_ebpf::bindings::sk_action::{SK_DROP, SK_PASS};
 use aya_ebpf::bindings::{BPF_F_INGRESS, TC_ACT_SHOT, TC_ACT_UNSPEC};
 use aya_ebpf::helpers::generated::bpf_redirect;
-use aya_ebpf::macros::{cgroup_sock, cgroup_sock_addr, classifier, sock_ops, xdp};
-use aya_ebpf::programs::{SockAddrContext, SockContext, SockOpsContext, TcContext, XdpContext};
+use aya_ebpf::macros::{
+    cgroup_sock, cgroup_sock_addr, classifier, sk_lookup, sock_ops, socket_filter, xdp,
+};
+use aya_ebpf::programs::{
+    SkBuffContext, SkLookupContext, SockAddrContext, SockContext, SockOpsContext, TcContext,
+    XdpContext,
+};
 use lb_common::datapath::PacketResult;
 use lb_common::tables::proxy::ProxyRequest;
 use lb_common::tables::socket::SocketCookie;
@@ -123,6 +130,39 @@ pub fn lb_egress(context: TcContext) -> i32 {
     };
     // SAFETY: the helper only stores where the packet goes after the program has returned.
     unsafe { bpf_redirect(ifindex, flags.into()) as i32 }
+}
+
+/// Reports and drops the SYNs that reach the listener of a service, behind the host's firewall.
+#[socket_filter]
+pub fn lb_listener(context: SkBuffContext) -> i64 {
+    firewall::note_delivery(context.skb.skb);
+    0
+}
+
+/// Reports the SYNs for which the host looks up a listener.
+#[sk_lookup]
+pub fn lb_lookup(context: SkLookupContext) -> u32 {
+    firewall::note_lookup(context.lookup);
+    SK_PASS
+}
+
+/// Hides the listener of a service from clients that `lb` does not serve, so that the host refuses
+/// them.
+#[sk_lookup]
+pub fn lb_unserved(context: SkLookupContext) -> u32 {
+    match firewall::is_unserved(context.lookup) {
+        true => SK_DROP,
+        false => SK_PASS,
+    }
+}
+
+/// Reports and drops the host's answer to an accepted SYN if no agent runs, at TC egress.
+#[classifier]
+pub fn lb_closed_port(context: TcContext) -> i32 {
+    match firewall::is_reset_of_closed_port(context.skb.skb) {
+        true => TC_ACT_SHOT,
+        false => TC_ACT_UNSPEC,
+    }
 }
 
 /// Steers connections of IPv4 sockets in `connect()`.

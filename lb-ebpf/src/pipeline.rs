@@ -9,8 +9,10 @@ use core::marker::PhantomData;
 
 use lb_common::datapath::{self, FastPath, Packet, PacketResult};
 use lb_common::packet::header_segment::Edit;
+use lb_common::policy::firewall::{Judgment, judge, judged_service};
 use lb_common::policy::steer::{self, PacketContext, PolicySteps};
 use lb_common::policy::{connection_log, fragment, icmp, relay};
+use lb_common::tables::SharedTables as _;
 use lb_common::tables::verdict::{Reason, Verdict};
 use lb_common::wire::addr::{Ipv4, Ipv6};
 use lb_common::wire::eth::EthernetHeader;
@@ -20,7 +22,7 @@ use crate::packet::Hook;
 use crate::policy::Policy;
 use crate::replicate::has_peer;
 use crate::tables::{AddressFamily, Maps};
-use crate::{admission, kernel, log, report};
+use crate::{admission, firewall, kernel, log, report};
 
 // Results of `fast_path_or_parse` that are not return codes.
 /// The packet is parsed into its context, and the full policy must decide.
@@ -41,8 +43,25 @@ pub fn steer<P: Hook>(packet: &mut P) -> i32 {
 
 #[inline(always)]
 fn pass<P: Hook>(packet: &P, reason: Reason) -> i32 {
+    // XDP has counted the packet.
+    if P::follows_xdp() {
+        return pass_uncounted(packet);
+    }
     let result = PacketResult::not_sent(Verdict::without_service(reason));
     finish(packet, packet.length(), &result)
+}
+
+#[inline(always)]
+fn pass_uncounted<P: Hook>(packet: &P) -> i32 {
+    let verdict = Verdict::without_service(Reason::NotOurs);
+    packet.return_code(&PacketResult::not_sent(verdict))
+}
+
+/// Returns true if the hook only gets whole TCP segments. The verifier knows the answer, and skips the
+/// code for all other packets.
+#[inline(always)]
+fn has_only_segments<P: Hook>() -> bool {
+    admission::is_admission() || P::follows_xdp()
 }
 
 /// Counts the verdict on a packet that had `length` bytes when it arrived. Returns the return code
@@ -62,19 +81,25 @@ where
         let reason = datapath::unused_family_reason::<A, P>(packet);
         return pass(packet, reason);
     }
-    if log::tracks_connections() {
+    if log::tracks_connections() && !P::follows_xdp() {
         count_bytes::<A, P>(packet);
     }
     let result = fast_path_or_parse::<A, P>(packet);
     if result > HAS_VERDICT {
         return result;
     }
+    if firewall::is_obeyed() && result == NEEDS_POLICY {
+        let result = ask_firewall::<A, P>(packet);
+        if result > HAS_VERDICT {
+            return result;
+        }
+    }
     let length = packet.length();
     let refusals = run_policy::<A, P>(packet, result);
     let Some(context) = Maps::context::<A>() else {
         return pass(packet, Reason::Unfinished);
     };
-    if !admission::is_admission() && context.verdict.reason == Reason::Fragment {
+    if !has_only_segments::<P>() && context.verdict.reason == Reason::Fragment {
         let ifindex = process_fragment::<A, P>(packet);
         // The steps have changed the context through references of their own.
         let unfinished = Verdict::without_service(Reason::Unfinished);
@@ -92,10 +117,10 @@ where
         apply_edit::<A, P>(packet, context);
     }
     let ifindex = match context.verdict.reason {
-        reason if !admission::is_admission() && refusals != 0 && reason.is_forwarded() => {
+        reason if !has_only_segments::<P>() && refusals != 0 && reason.is_forwarded() => {
             forward_refusal::<A, P>(packet, context)
         }
-        Reason::NotTcp if !admission::is_admission() => translate::<A, P>(packet, context),
+        Reason::NotTcp if !has_only_segments::<P>() => translate::<A, P>(packet, context),
         _ => apply_verdict::<A, P>(packet, context),
     };
     if has_peer() && refusals == 0 && context.has_tag() {
@@ -103,6 +128,39 @@ where
     }
     let verdict = context.verdict;
     finish(packet, length, &PacketResult { verdict, ifindex })
+}
+
+/// Lets the host's firewall judge a parsed SYN. Returns the return code of the program, or
+/// [`NEEDS_POLICY`]. A SYN is only counted once, with the verdict on its copy.
+#[inline(never)]
+fn ask_firewall<A: AddressFamily, P: Hook>(packet: &mut P) -> i32 {
+    let Some(context) = Maps::context::<A>() else {
+        return pass(packet, Reason::Unfinished);
+    };
+    let Some(service) = judged_service(&Maps, context) else {
+        return match P::follows_xdp() {
+            true => pass_uncounted(packet),
+            false => NEEDS_POLICY,
+        };
+    };
+    let Some(is_copy) = packet.take_copy_mark() else {
+        return pass_uncounted(packet);
+    };
+    let reason = match judge(&Maps, &context.segment, is_copy) {
+        Judgment::Accepted => return NEEDS_POLICY,
+        Judgment::AskHost => {
+            packet.queue_copy();
+            return pass_uncounted(packet);
+        }
+        Judgment::Duplicate => Reason::SynLost,
+        Judgment::Blocked => {
+            firewall::store_blocked(&context.segment.key);
+            Reason::Firewall
+        }
+    };
+    let verdict = Verdict::for_service(reason, service);
+    report::count_event(&verdict);
+    finish(packet, packet.length(), &PacketResult::not_sent(verdict))
 }
 
 /// Runs the full policy, if the `result` of [`fast_path_or_parse`] asks for it or the packet is an
@@ -144,6 +202,15 @@ fn fast_path_or_parse<A: AddressFamily, P: Hook>(packet: &mut P) -> i32 {
         return match parse::<A, P>(packet) {
             true => NEEDS_POLICY,
             false => pass(packet, Reason::Unfinished),
+        };
+    }
+    if P::follows_xdp() {
+        let is_syn = packet.headers::<A>().is_some_and(|(eth, headers)| {
+            headers.tcp.flags.is_initial_syn() && Maps.is_own_mac(eth.destination)
+        });
+        return match is_syn && parse::<A, P>(packet) {
+            true => NEEDS_POLICY,
+            false => pass_uncounted(packet),
         };
     }
     let partial = packet.partial_checksum();

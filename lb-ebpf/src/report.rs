@@ -152,7 +152,7 @@ fn key<A: Address>(context: &PacketContext<A>) -> FlowKey<Ipv6> {
 
 /// Returns `key` with IPv6 addresses.
 #[inline(always)]
-fn mapped<A: Address>(key: &FlowKey<A>) -> FlowKey<Ipv6> {
+pub fn mapped<A: Address>(key: &FlowKey<A>) -> FlowKey<Ipv6> {
     FlowKey {
         source: key.source.mapped(),
         destination: key.destination.mapped(),

@@ -160,6 +160,8 @@ reasons! {
     Relayed = Transmit, "relayed";
     /// Packet from another balancer that belongs to no connection, and cannot go further.
     NotDelivered = Drop, "not_delivered";
+    /// SYN that the host has not accepted, because of its firewall or its reverse path filter.
+    Firewall = Drop, "firewall";
 }
 
 impl Reason {

@@ -128,6 +128,7 @@ pub fn log_verdict<A: Address, T: Tables<A>>(tables: &T, context: &PacketContext
         | Reason::Redispatched
         | Reason::HeaderRepeated
         | Reason::HeaderPending
+        | Reason::Firewall
         | Reason::Queued => false,
     };
     if has_failed {

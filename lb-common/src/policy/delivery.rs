@@ -26,12 +26,21 @@ const SENDER_TIMEOUT: u32 = Tick::from_nanoseconds(1_000_000_000).0;
 /// comes from another balancer.
 #[inline(always)]
 pub fn read_tag<A: Address, T: Tables<A>>(tables: &T, context: &mut PacketContext<A>) -> bool {
-    let is_tagged = !context.segment.flags.intersects(Flags::URG)
-        && tables.is_peer_mac(context.return_hop.destination);
+    let is_tagged = is_from_peer(tables, context);
     if is_tagged {
         context.tag = Tag(u16::from_be(context.urgent));
     }
     is_tagged
+}
+
+/// Returns true if the packet's urgent pointer is a tag of another balancer.
+#[inline(always)]
+pub(crate) fn is_from_peer<A: Address, T: Tables<A>>(
+    tables: &T,
+    context: &PacketContext<A>,
+) -> bool {
+    !context.segment.flags.intersects(Flags::URG)
+        && tables.is_peer_mac(context.return_hop.destination)
 }
 
 /// Drops an answer of a server that the connection has left for another one, and then returns true.

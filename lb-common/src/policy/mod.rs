@@ -4,7 +4,8 @@
 //! `admit` and `choose` for new connections, `reclaim` if no source port or no room is left.
 //! [`connect`] runs them for processes on this host. `connection_count` counts open connections,
 //! and `connection_log` reports them to the agent. `replicate` adds the connections that other
-//! balancers forward. `delivery` and `relay` pass packets between balancers.
+//! balancers forward. `delivery` and `relay` pass packets between balancers. `firewall` comes before
+//! all of them, and lets the host judge a SYN.
 
 pub mod admit;
 pub mod choose;
@@ -13,6 +14,7 @@ pub mod connection_count;
 pub mod connection_log;
 pub mod context;
 pub mod delivery;
+pub mod firewall;
 pub mod fragment;
 pub mod handshake;
 pub mod icmp;

@@ -110,6 +110,7 @@ impl Reason {
             | Self::SourceFull
             | Self::SourceRate
             | Self::Denied
+            | Self::Firewall
             | Self::Queued
             | Self::HeaderRepeated
             | Self::HeaderPending

@@ -9,6 +9,7 @@ pub mod counters;
 pub mod event;
 pub mod features;
 pub mod filter;
+pub mod firewall;
 pub mod flow;
 pub mod flow_buckets;
 #[cfg(feature = "user")]

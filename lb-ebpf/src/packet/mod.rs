@@ -13,6 +13,7 @@ use lb_common::tables::queue::QueuedFrame;
 use lb_common::wire::addr::Address;
 use lb_common::wire::eth::{EthernetHeader, VlanTag};
 use lb_common::wire::tcp::TcpOptions;
+pub use socket_lookup::has_socket;
 pub use tc::TcPacket;
 pub use xdp::XdpPacket;
 
@@ -30,6 +31,21 @@ pub trait Hook: Packet {
     fn pull_headers(&mut self) {}
     /// Copies the frame and its VLAN tag. Returns `None` if the frame is too long.
     fn copy_frame(&self, to: &mut QueuedFrame) -> Option<()>;
+    /// Returns true if this hook only processes the SYNs that XDP passes to it for the firewall.
+    #[inline(always)]
+    fn follows_xdp() -> bool {
+        false
+    }
+    /// Returns true if the packet is a copy from [`Self::queue_copy`], and makes it an ordinary
+    /// packet. Returns `None` if the hook cannot copy packets.
+    #[inline(always)]
+    fn take_copy_mark(&mut self) -> Option<bool> {
+        None
+    }
+    /// Queues a copy of the packet, which arrives at this hook after the host has processed the
+    /// packet.
+    #[inline(always)]
+    fn queue_copy(&mut self) {}
     /// Returns the return code of the program. It is never negative, except for -1.
     fn return_code(&self, result: &PacketResult) -> i32;
 }

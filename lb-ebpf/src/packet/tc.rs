@@ -9,12 +9,12 @@
 
 use aya_ebpf::bindings::bpf_adj_room_mode::BPF_ADJ_ROOM_MAC;
 use aya_ebpf::bindings::{
-    BPF_F_ADJ_ROOM_ENCAP_L3_IPV4, BPF_F_ADJ_ROOM_ENCAP_L3_IPV6, BPF_F_PSEUDO_HDR, TC_ACT_SHOT,
-    TC_ACT_UNSPEC,
+    BPF_F_ADJ_ROOM_ENCAP_L3_IPV4, BPF_F_ADJ_ROOM_ENCAP_L3_IPV6, BPF_F_INGRESS, BPF_F_PSEUDO_HDR,
+    TC_ACT_SHOT, TC_ACT_UNSPEC,
 };
 use aya_ebpf::helpers::generated::{
-    bpf_csum_diff, bpf_csum_update, bpf_redirect, bpf_skb_adjust_room, bpf_skb_change_tail,
-    bpf_skb_load_bytes, bpf_skb_pull_data,
+    bpf_clone_redirect, bpf_csum_diff, bpf_csum_update, bpf_redirect, bpf_skb_adjust_room,
+    bpf_skb_change_tail, bpf_skb_load_bytes, bpf_skb_pull_data,
 };
 use aya_ebpf::programs::TcContext;
 use lb_common::datapath::{Packet, PacketResult};
@@ -35,7 +35,7 @@ use lb_common::wire::tcp::{TcpHeader, TcpOptions};
 
 use super::{Buffer as _, Frame, Hook, socket_lookup};
 use crate::features::{self, FeatureSet};
-use crate::kernel;
+use crate::{firewall, kernel};
 
 /// Largest number of bytes that are read: an ICMPv6 error about a TCP packet, after an Ethernet
 /// header and two VLAN tags.
@@ -49,6 +49,9 @@ const ETHERNET_LENGTH_MAX: usize = EthernetHeader::LENGTH + VlanTag::MAX * VlanT
 /// flag, and can only treat the change as if IPv4 addresses had changed. Then the sum that a NIC
 /// has computed over the whole packet is wrong, and the receiver has to compute it again.
 const IPV6: u64 = 1 << 7;
+
+/// The mark of a copy, until it is back at the hook. No firewall rule and no route sees it.
+const COPY_MARK: u32 = u32::from_be_bytes(*b"lbfw");
 
 /// The packet that the program was called for.
 pub type TcPacket = Frame<TcContext>;
@@ -193,6 +196,36 @@ impl Hook for TcPacket {
         // SAFETY: the kernel called us with this context, and `to` has room for the bytes.
         let status = unsafe { bpf_skb_load_bytes(skb.cast(), 0, to.cast(), length) };
         (status == 0 && self.length <= QueuedFrame::LENGTH_MAX).then_some(())
+    }
+
+    #[inline(always)]
+    fn follows_xdp() -> bool {
+        firewall::tc_follows_xdp()
+    }
+
+    #[inline(always)]
+    fn take_copy_mark(&mut self) -> Option<bool> {
+        let skb = self.context.skb.skb;
+        // SAFETY: the context is the one that the kernel called us with.
+        unsafe {
+            let is_copy = (*skb).mark == COPY_MARK;
+            if is_copy {
+                (*skb).mark = 0;
+            }
+            Some(is_copy)
+        }
+    }
+
+    #[inline(always)]
+    fn queue_copy(&mut self) {
+        let (skb, ifindex) = (self.context.skb.skb, self.ifindex());
+        // SAFETY: the kernel called us with this context, and `&mut self` excludes references to
+        // the packet. If the helper fails, the client retransmits its SYN.
+        unsafe {
+            let mark = core::mem::replace(&mut (*skb).mark, COPY_MARK);
+            bpf_clone_redirect(skb, ifindex, BPF_F_INGRESS.into());
+            (*skb).mark = mark;
+        }
     }
 
     #[inline(always)]

@@ -68,7 +68,7 @@ words! {
         Now = "now",
         /// Clients are served, but there is a problem.
         Soon = "soon",
-        /// There is no problem, but the running configuration differs from the file.
+        /// There is no problem, but something to know, such as an override or a blocked client.
         Note = "note",
     }
 }

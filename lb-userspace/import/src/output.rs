@@ -5,7 +5,7 @@ use std::net::IpAddr;
 
 use lb_config::text::is_unprintable;
 use lb_config::toml_text::{format_sections, quote_key, to_table};
-use lb_config::{Limits, Log, Vips};
+use lb_config::{Firewall, Limits, Log, Vips};
 use serde::Serialize;
 use toml::Table;
 
@@ -19,6 +19,7 @@ use super::{ImportOptions, assumptions, systems};
 struct GeneralKeys<'a> {
     #[serde(rename = "interface")]
     interfaces: &'a [String],
+    firewall: Firewall,
     vips: Option<Vips>,
     limits: LimitKeys,
     snat: BTreeMap<&'static str, &'a [IpAddr]>,
@@ -57,6 +58,7 @@ pub(super) fn write(files: &Files, source: &SourceConfig, options: &ImportOption
             connections: source.max_connections.filter(|limit| *limit > table_size),
             max_connections: source.max_connections,
         },
+        firewall: Firewall::Obey,
         vips: source.has_external_vips.then_some(Vips::External),
         snat: [("addresses", &source.snat_addresses[..])].into(),
         log: source.log.as_ref(),

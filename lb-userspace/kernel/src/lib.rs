@@ -4,12 +4,13 @@
 //! writes the targets of each service. `flows` and `sockets` manage open connections. `counters`
 //! and `events` read what the programs report. `queue` holds the connections that wait for a
 //! server. `own_macs` stores the Ethernet addresses of this host, and `link_mtus` the MTUs of its
-//! NICs. `worker` runs a thread that handles messages.
+//! NICs. `firewall` serves the host's firewall. `worker` runs a thread that handles messages.
 
 pub mod bpf_syscall;
 pub mod clock;
 pub mod counters;
 pub mod events;
+pub mod firewall;
 pub mod flows;
 pub mod link_mtus;
 pub mod load;

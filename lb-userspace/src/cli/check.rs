@@ -7,6 +7,8 @@ use lb_api::ReloadResponse;
 use lb_checks::credentials;
 use lb_config::text::printable;
 use lb_config::{Config, LoadError, Problem, explain_io_error};
+use lb_host::network::host_checks::predict_concerns;
+use lb_host::network::nics::Nics;
 use lb_host::process::log;
 use lb_import::Warning;
 use lb_kernel::load::{Features, Support, missing_on_host};
@@ -15,7 +17,7 @@ use serde::Serialize;
 use super::image::ImageOptions;
 use super::run::interface;
 use super::{ConfigFile, Failure, print_json};
-use crate::shell::agent::haproxy_file;
+use crate::shell::agent::{haproxy_file, host_network};
 use crate::shell::peers::ChannelKeys;
 
 /// The arguments of `lb check`.
@@ -33,7 +35,7 @@ pub(super) struct Arguments {
     #[arg(long, value_name = "NAME", value_parser = interface)]
     interface: Vec<String>,
     /// Also check that this host has the interfaces, cgroup and files that the configuration names,
-    /// and show what works with its kernel: forwarding, queue, local clients
+    /// and show what works with its kernel: forwarding, queue, local clients, firewall
     #[arg(long)]
     host: bool,
     /// Print the configuration with all defaults
@@ -52,7 +54,8 @@ struct CheckResult {
     #[serde(flatten)]
     counts: ReloadResponse,
     errors: Vec<Finding>,
-    /// Missing or invalid files that the configuration names. With `--host`, they are errors.
+    /// Missing or invalid files that the configuration names. With `--host`, they are errors, and
+    /// the warnings are about the firewall and about ports in use.
     warnings: Vec<Finding>,
     /// With `--host`: what works on this host.
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -176,6 +179,7 @@ fn print_features(features: &Features, out: &mut dyn Write) -> io::Result<()> {
         ("forwarding", &features.forwarding),
         ("queue", &features.queue),
         ("local clients", &features.local_clients),
+        ("firewall", &features.firewall),
     ] {
         let reason = printable(reason.as_deref().unwrap_or_default());
         match works {
@@ -210,6 +214,11 @@ fn check(
         let missing = runtime.block_on(missing_on_host(&config, features));
         errors.extend(files);
         errors.extend(missing.iter().map(Finding::without_position));
+        let nics = runtime.block_on(Nics::read()).unwrap_or_default();
+        let addresses = host_network::addresses(&nics, &config.interfaces);
+        let concerns = predict_concerns(&config.clone().expand_wildcards(&addresses), &nics);
+        let texts = concerns.iter().map(|it| format!("{} {}", it.what, it.mend));
+        warnings.extend(texts.map(Finding::without_position));
     } else {
         // The files may exist on another host.
         warnings.extend(files);

@@ -55,7 +55,7 @@ pub(super) fn print(status: &Status, out: &mut dyn Write) -> io::Result<()> {
         connection_log,
         delay_ms: _,
         problems,
-        host_concerns: _,
+        host_concerns,
         table_full,
         proxied,
         concerns,
@@ -107,6 +107,8 @@ pub(super) fn print(status: &Status, out: &mut dyn Write) -> io::Result<()> {
     for concern in concerns
         .iter()
         .filter(|&concern| Some(concern) != first.as_ref())
+        // The other notes are already visible in the tables.
+        .filter(|concern| concern.urgency != Urgency::Note || host_concerns.contains(concern))
     {
         print_concern(concern, out)?;
     }
@@ -139,8 +141,7 @@ fn print_concern(concern: &Concern, out: &mut dyn Write) -> io::Result<()> {
     let (word, severity) = match concern.urgency {
         Urgency::Now => ("problem", Severity::Bad),
         Urgency::Soon => ("warning", Severity::Warning),
-        // Notes are already visible in the tables.
-        Urgency::Note => return Ok(()),
+        Urgency::Note => ("note", Severity::Warning),
     };
     let text = format!("{word}: {} {}", concern.what, concern.mend);
     writeln!(out, "{}", severity.paint(&printable(&text)))

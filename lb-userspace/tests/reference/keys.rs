@@ -4,8 +4,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use lb_config::{
-    Algorithm, ConnectionAction, Facility, Hook, InitState, LineFormat, Method, Mode, Observe,
-    OnStop, Protocol, RejectAction, Route, Vips,
+    Algorithm, ConnectionAction, Facility, Firewall, Hook, InitState, LineFormat, Method, Mode,
+    Observe, OnStop, Protocol, RejectAction, Route, Vips,
 };
 use serde::Deserialize;
 use toml::{Table, Value};
@@ -274,6 +274,7 @@ fn each_key_has_the_types_of_the_parser() {
 fn every_configuration_value_is_documented() {
     let words = (Hook::ALL.iter().map(|word| word.word()))
         .chain(Vips::ALL.iter().map(|word| word.word()))
+        .chain(Firewall::ALL.iter().map(|word| word.word()))
         .chain(Route::ALL.iter().map(|word| word.word()))
         .chain(Algorithm::ALL.iter().map(|word| word.word()))
         .chain(Mode::ALL.iter().map(|word| word.word()))

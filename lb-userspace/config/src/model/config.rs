@@ -23,6 +23,8 @@ pub struct Config {
     pub cgroup: LocalClients,
     /// The hook in the kernel that the program is attached to.
     pub hook: Hook,
+    /// Whether the host's firewall judges new connections. `None` bypasses it, with a warning.
+    pub firewall: Option<Firewall>,
     /// Which program adds the VIPs to the host.
     pub vips: Vips,
     /// What happens to the data path when the agent is stopped.
@@ -54,6 +56,11 @@ impl Config {
         let mut services = self.services.values();
         let has_wildcard = services.any(|service| service.vip().is_none());
         self.interfaces.is_empty() && (self.cgroup.cgroup().is_none() || has_wildcard)
+    }
+
+    /// Returns true if the kernel program lets the host's firewall judge new connections.
+    pub fn obeys_firewall(&self) -> bool {
+        self.firewall == Some(Firewall::Obey)
     }
 
     /// Returns true if only the proxy connects to the servers of the pool. The proxy reaches any
@@ -110,6 +117,17 @@ words! {
         Tc = "tc",
         /// No program in the kernel: all services have the mode `proxy`. Needs no privileges.
         None = "none",
+    }
+}
+
+words! {
+    /// Whether the host's firewall applies to the connections of the kernel program. It always applies
+    /// to those of the proxy.
+    pub enum Firewall {
+        /// To the host, a service is like a listening socket.
+        Obey = "obey",
+        /// The host does not see the connections.
+        Bypass = "bypass",
     }
 }
 

@@ -27,7 +27,7 @@ pub use check::{
     StatusRange,
 };
 pub use condition::{Condition, Expected, Extractor, JsonTest, ParsedResponse, Pattern, Regex};
-pub use config::{Config, Hook, Limits, LocalClients, OnStop, Snat, Timeouts, Vips};
+pub use config::{Config, Firewall, Hook, Limits, LocalClients, OnStop, Snat, Timeouts, Vips};
 pub use credentials::{
     FileReference, Header, HeaderSource, Login, Password, RESERVED_HEADERS, Tls, parse_header_value,
 };

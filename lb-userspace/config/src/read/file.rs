@@ -188,6 +188,7 @@ fn read<'a>(document: &'a DeTable<'a>, text: &str, problems: &'a Problems) -> Op
     let interfaces = read_interfaces(&mut fields);
     let cgroup = fields.read("cgroup", value::cgroup).unwrap_or_default();
     let hook = fields.read("hook", value::word);
+    let firewall = fields.read("firewall", value::word);
     let vips = fields.read("vips", value::word).unwrap_or_default();
     let on_stop = fields.read("on_stop", value::word).unwrap_or_default();
     let limits = fields.table("limits", "[limits]").map(read_limits);
@@ -247,6 +248,7 @@ fn read<'a>(document: &'a DeTable<'a>, text: &str, problems: &'a Problems) -> Op
         interfaces,
         cgroup: parsed.cgroup.clone(),
         hook: hook.unwrap_or_default(),
+        firewall,
         vips,
         on_stop,
         limits: limits.unwrap_or_default(),

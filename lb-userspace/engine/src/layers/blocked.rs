@@ -54,6 +54,10 @@ impl BlockedChanges {
             ("cgroup", old.cgroup != new.cgroup),
             ("hook", old.hook != new.hook),
             (
+                "firewall",
+                old.obeys_firewall() != new.obeys_firewall() && old.hook != Hook::None,
+            ),
+            (
                 "limits.max_connections",
                 old.limits.max_connections != new.limits.max_connections,
             ),
@@ -133,6 +137,10 @@ mod tests {
         assert_eq!(changes_after("eth0", "eth1"), restart("interface"));
         let hook = "\"eth0\"\nhook = \"tc\"";
         assert_eq!(changes_after("\"eth0\"", hook), restart("hook"));
+        let firewall =
+            |word| changes_after("\"eth0\"", &format!("\"eth0\"\nfirewall = \"{word}\""));
+        assert_eq!(firewall("obey"), restart("firewall"));
+        assert_eq!(firewall("bypass"), none());
         let snat = "\"eth0\"\nsnat = { ports = \"2000-3000\" }";
         assert_eq!(changes_after("\"eth0\"", snat), restart("snat"));
         let limits = "\"eth0\"\nlimits = { connections = 1000 }";

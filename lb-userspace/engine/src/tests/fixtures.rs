@@ -120,6 +120,7 @@ pub fn config(services: &[Service]) -> Config {
         cgroup: LocalClients::default(),
         hook: Hook::XdpNative,
         vips: Vips::default(),
+        firewall: None,
         on_stop: OnStop::default(),
         limits: Limits::default(),
         timeouts: Timeouts::default(),

@@ -4,6 +4,7 @@ mod firewall;
 mod lro;
 mod missed_clients;
 mod other_nics;
+mod shadowed_ports;
 mod source_ports;
 
 use std::collections::BTreeSet;
@@ -13,7 +14,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use lb_api::{Concern, Urgency};
-use lb_config::{Config, Hook, Mode};
+use lb_config::{Config, Firewall, Hook, Mode};
 pub use missed_clients::{MissedClients, describe_fix};
 use parking_lot::Mutex;
 use source_ports::ReservedPorts;
@@ -22,7 +23,7 @@ use tokio::task::{JoinHandle, JoinSet, spawn_blocking};
 use tokio::time::{Instant, sleep, timeout};
 use tracing::{info, warn};
 
-use super::nics::NicUpdates;
+use super::nics::{NicUpdates, Nics};
 
 /// Time between two checks.
 const CHECK_INTERVAL: Duration = Duration::from_secs(10);
@@ -41,8 +42,9 @@ struct Settings {
     interfaces: Vec<String>,
     /// VIPs and ports of the services.
     listeners: BTreeSet<SocketAddr>,
-    /// VIPs and ports of the services without access rules.
-    open_listeners: BTreeSet<SocketAddr>,
+    /// The servers that have the port of a service.
+    servers: BTreeSet<SocketAddr>,
+    firewall: Option<Firewall>,
     /// The source ports for connections to servers. `None` if they cannot collide with the host's
     /// own connections, because all source addresses are VIPs.
     snat_ports: Option<RangeInclusive<u16>>,
@@ -56,16 +58,40 @@ impl Settings {
         let snat = &config.snat;
         let uses_only_vips =
             !snat.addresses.is_empty() && snat.addresses.iter().copied().all(is_vip);
+        let ports: BTreeSet<u16> = services().map(|service| service.listen.port()).collect();
+        let servers = services().flat_map(|service| {
+            let pool = config.pools.get(&service.pool).into_iter();
+            let servers = pool.flat_map(|pool| &pool.servers);
+            servers.map(|server| service.server_address(server.address))
+        });
         Self {
             interfaces: config.interfaces.clone(),
             listeners: services().map(|service| service.listen).collect(),
-            open_listeners: services()
-                .filter(|service| service.rules.is_empty())
-                .map(|service| service.listen)
+            servers: servers
+                .filter(|server| ports.contains(&server.port()))
                 .collect(),
+            firewall: config.firewall,
             snat_ports: (!uses_only_vips).then(|| snat.ports.clone()),
         }
     }
+
+    /// Returns true if clients bypass the firewall, and the configuration does not ask for this.
+    fn may_surprise(&self) -> bool {
+        let mut listeners = self.listeners.iter();
+        self.firewall.is_none() && listeners.any(|listen| !listen.ip().is_loopback())
+    }
+}
+
+/// Returns the warnings about the firewall and about other programs that an agent with `config` would
+/// have. Runs programs, and waits for them.
+#[must_use]
+pub fn predict_concerns(config: &Config, nics: &Nics) -> Vec<Concern> {
+    let settings = Settings::of(config);
+    let has_nic = !config.interfaces.is_empty() || config.needs_default_interfaces();
+    let is_bypassed = has_nic && settings.may_surprise() && firewall::filters_input();
+    let mut concerns = Vec::from_iter(shadowed_ports::check(nics, &settings));
+    concerns.extend(is_bypassed.then(firewall_concern));
+    concerns
 }
 
 /// The results of the checks.
@@ -146,7 +172,7 @@ struct Checker {
     firewall: Option<Concern>,
     firewall_due: Instant,
     /// The start of the current search for firewall rules, and its thread.
-    firewall_search: Option<(Instant, JoinHandle<Option<SocketAddr>>)>,
+    firewall_search: Option<(Instant, JoinHandle<bool>)>,
 }
 
 impl Checker {
@@ -180,11 +206,12 @@ impl Checker {
     }
 
     async fn check(&mut self, settings: &Settings) -> Vec<Concern> {
-        if settings.interfaces.is_empty() {
-            return Vec::new();
-        }
         let nics = Arc::clone(&self.nics.borrow());
-        let mut concerns = other_nics::check(&nics, settings);
+        let mut concerns = Vec::from_iter(shadowed_ports::check(&nics, settings));
+        if settings.interfaces.is_empty() {
+            return concerns;
+        }
+        concerns.extend(other_nics::check(&nics, settings));
         if self.hook == Hook::Tc {
             concerns.extend(lro::check(&nics, &settings.interfaces));
         }
@@ -198,28 +225,30 @@ impl Checker {
     /// Searches the firewall's rules if this is due. If the search takes too long, the last result
     /// stays, and no other search starts until the slow search has ended.
     async fn check_firewall(&mut self, settings: &Settings) {
+        if !settings.may_surprise() {
+            self.firewall = None;
+            return;
+        }
         if self.firewall_search.is_none() && self.firewall_due <= Instant::now() {
-            let listeners = settings.open_listeners.clone();
-            let search = spawn_blocking(move || firewall::find_rules(&listeners));
+            let search = spawn_blocking(firewall::filters_input);
             self.firewall_search = Some((Instant::now(), search));
         }
         if let Some((search_start, search)) = &mut self.firewall_search
             && let Ok(found) = timeout(CHECK_TIMEOUT, search).await
         {
             self.firewall_due = Instant::now() + search_start.elapsed() * FIREWALL_PAUSE_FACTOR;
-            self.firewall = found.ok().flatten().map(firewall_concern);
+            self.firewall = found.unwrap_or(false).then(firewall_concern);
             self.firewall_search = None;
         }
     }
 }
 
-fn firewall_concern(listener: SocketAddr) -> Concern {
+fn firewall_concern() -> Concern {
     Concern {
         urgency: Urgency::Soon,
-        what: format!(
-            "The host's firewall has rules for {listener}, but connections through lb bypass the \
-             firewall."
-        ),
-        mend: "To restrict clients, set `allow` or `deny` of the service.".to_owned(),
+        what: "This host has a firewall, but connections through lb bypass it.".to_owned(),
+        mend: "Allow your clients in the firewall, set `firewall = \"obey\"`, and restart lb. To \
+               keep the bypass, set `firewall = \"bypass\"`."
+            .to_owned(),
     }
 }

@@ -27,13 +27,18 @@ pub(super) enum AttachPoint {
     Egress,
     /// Like `Egress`, on a NIC that is not in the configuration.
     OtherEgress,
+    /// The SYNs that XDP passes for the firewall, at TC ingress.
+    FirewallIngress,
+    /// The host's answers to these SYNs, if no agent runs.
+    FirewallEgress,
 }
 
 impl AttachPoint {
     /// Returns the name of the program for this hook.
     pub(super) const fn program(self) -> &'static str {
         match self {
-            Self::Ingress(Hook::Tc) => "lb_tc",
+            Self::Ingress(Hook::Tc) | Self::FirewallIngress => "lb_tc",
+            Self::FirewallEgress => "lb_closed_port",
             Self::Ingress(_) => "lb",
             Self::Egress | Self::OtherEgress => "lb_egress",
         }
@@ -47,7 +52,9 @@ impl AttachPoint {
             Self::Ingress(Hook::XdpGeneric) => Some(Self::Ingress(Hook::XdpNative)),
             Self::Ingress(Hook::Tc | Hook::Auto | Hook::None)
             | Self::Egress
-            | Self::OtherEgress => None,
+            | Self::OtherEgress
+            | Self::FirewallIngress
+            | Self::FirewallEgress => None,
         }
     }
 
@@ -63,6 +70,8 @@ impl AttachPoint {
             Self::Ingress(hook) => hook.to_string(),
             Self::Egress => "egress".to_owned(),
             Self::OtherEgress => "replies".to_owned(),
+            Self::FirewallIngress => "firewall-ingress".to_owned(),
+            Self::FirewallEgress => "firewall-egress".to_owned(),
         }
     }
 
@@ -156,8 +165,10 @@ pub(super) async fn attach_at(
         AttachPoint::Ingress(hook @ (Hook::XdpNative | Hook::XdpGeneric)) => {
             Program::Xdp(program.try_into()?, hook)
         }
-        AttachPoint::Ingress(_) => Program::Tc(program.try_into()?, TcDirection::Ingress),
-        AttachPoint::Egress | AttachPoint::OtherEgress => {
+        AttachPoint::Ingress(_) | AttachPoint::FirewallIngress => {
+            Program::Tc(program.try_into()?, TcDirection::Ingress)
+        }
+        AttachPoint::Egress | AttachPoint::OtherEgress | AttachPoint::FirewallEgress => {
             Program::Tc(program.try_into()?, TcDirection::Egress)
         }
     };

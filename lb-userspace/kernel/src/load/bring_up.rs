@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::io;
 
 use aya::Ebpf;
+use aya::programs::links::FdLink;
 use lb_common::wire::addr::{Ipv4, Ipv6};
 use lb_config::{Config, Hook, Mode};
 use tracing::{info, warn};
@@ -15,7 +16,7 @@ use super::object::LoadedObject;
 use super::pinned_maps::{adopted_names, per_agent_names};
 use super::pinned_objects::PinnedObjects;
 use super::settings::Settings;
-use super::{ConnectionTables, Families, OpenError, object};
+use super::{ConnectionTables, Families, OpenError, firewall, object};
 use crate::{own_macs, sockets};
 
 /// The loaded and attached data path.
@@ -29,6 +30,7 @@ pub(super) struct LoadedDatapath {
     pub(super) flows_max: u32,
     pub(super) pending_max: u32,
     pub(super) attach_points: Vec<AttachPoint>,
+    pub(super) firewall_link: Option<FdLink>,
     /// True if processes of this host are steered in `connect()`.
     pub(super) steers_connections: bool,
     /// An interface that may lose the packets that the program sends.
@@ -101,8 +103,16 @@ fn attach_points(hook: Hook, config: &Config, context: AttachContext<'_>) -> Vec
     let has_local_servers = services.any(|service| service.mode == Mode::Local);
     let egress = (has_local_servers || AttachPoint::Egress.is_attached(context))
         .then_some(AttachPoint::Egress);
-    [AttachPoint::Ingress(hook)]
-        .into_iter()
+    // These come first, because the hook starts to pass SYNs to them.
+    let for_firewall: &[_] = match (config.obeys_firewall(), hook) {
+        (false, _) => &[],
+        (true, Hook::Tc) => &[AttachPoint::FirewallEgress],
+        (true, _) => &[AttachPoint::FirewallEgress, AttachPoint::FirewallIngress],
+    };
+    for_firewall
+        .iter()
+        .copied()
+        .chain([AttachPoint::Ingress(hook)])
         .chain(egress)
         .collect()
 }
@@ -113,7 +123,7 @@ async fn bring_up_with_hook(
     context: AttachContext<'_>,
 ) -> Result<LoadedDatapath, OpenError> {
     let attach_points = attach_points(hook, config, context);
-    object::prepare_pins(context.pins)?;
+    object::prepare_pins(context.pins, config)?;
     let (previous, needs) = (Needs::of_pins(context.pins)?, Needs::of_config(config));
     let LoadedObject {
         mut ebpf,
@@ -147,6 +157,9 @@ async fn bring_up_with_hook(
     programs.extend(object::reaper(&ebpf, &v6, families.v6)?);
     programs.extend(object::replicators(config));
     programs.extend(attach_points.iter().map(|point| point.program()));
+    if config.obeys_firewall() {
+        programs.extend(firewall::PROGRAMS);
+    }
     let socket_programs = sockets::required_programs(context.cgroup, context.pins);
     let is_steering_optional = context
         .cgroup
@@ -158,7 +171,12 @@ async fn bring_up_with_hook(
     object::set_clock(&ebpf)?;
     own_macs::store_before_attach(&mut ebpf, context.interfaces).await;
     resize.finish()?;
+    let attach_firewall = || firewall::attach(&mut ebpf, context.pins);
+    let firewall_link = config.obeys_firewall().then(attach_firewall).transpose()?;
     attach(&mut ebpf, &attach_points, context).await?;
+    if firewall_link.is_none() {
+        firewall::detach(context.pins)?;
+    }
     v4.flows.set_in_use();
     v6.flows.set_in_use();
     let steers_connections = match is_steering_optional {
@@ -185,6 +203,7 @@ async fn bring_up_with_hook(
         flows_max,
         pending_max,
         attach_points,
+        firewall_link,
         steers_connections,
         lossy_interface: None,
     })

@@ -51,6 +51,12 @@ pub enum OpenError {
         /// The error of the kernel.
         source: ProgramError,
     },
+    /// The kernel does not show the host's lookups of listeners.
+    #[error(
+        "this kernel cannot apply the host's firewall to the eBPF program, so lb does not start; \
+         set hook = \"none\" to use the proxy, which always obeys the firewall"
+    )]
+    Firewall(#[source] Option<ProgramError>),
     /// A NIC was not found.
     #[error(transparent)]
     Interface(#[from] InterfaceError),

@@ -10,7 +10,7 @@ use serde::Serialize;
 use super::attach::AttachPoint;
 use super::loader::new_loader;
 use super::on_demand::ADMISSION;
-use super::{OpenError, check_privileges, object};
+use super::{OpenError, check_privileges, firewall, object};
 use crate::bpf_syscall::run_on_frame;
 use crate::sockets::{self, Cgroup};
 use crate::tables::Family as _;
@@ -44,25 +44,32 @@ pub struct Features {
     pub queue: Support,
     /// Clients on this host.
     pub local_clients: Support,
+    /// `firewall = "obey"`.
+    pub firewall: Support,
 }
 
 impl Features {
     /// Tries all features. This takes about a second, and as much memory as a small agent.
     pub fn probe() -> Self {
-        let for_all = |support: Support| [support.clone(), support.clone(), support];
-        let [forwarding, queue, local_clients] = match load_for_forwarding() {
-            Ok(mut ebpf) => {
-                [Ok(()), try_queue(&ebpf), try_local_clients(&mut ebpf)].map(Support::of)
-            }
+        let for_all = |support: Support| std::array::from_fn(|_| support.clone());
+        let [forwarding, queue, local_clients, firewall] = match load_for_forwarding() {
+            Ok(mut ebpf) => [
+                Ok(()),
+                try_queue(&ebpf),
+                try_local_clients(&mut ebpf),
+                try_firewall(&mut ebpf),
+            ]
+            .map(Support::of),
             // The agent may run as another user, or with more capabilities.
             Err(OpenError::MissingPrivilege) => for_all(Support {
                 works: None,
                 reason: Some("this process may not load eBPF programs; run it as root".to_owned()),
             }),
             Err(error) => {
-                let without_forwarding = || Err("it needs the programs for forwarding".to_owned());
-                let forwarding = Err(with_causes(&error));
-                [forwarding, without_forwarding(), without_forwarding()].map(Support::of)
+                let reason = "it needs the programs for forwarding".to_owned();
+                let mut all: [Support; 4] = for_all(Support::of(Err(reason)));
+                all[0] = Support::of(Err(with_causes(&error)));
+                all
             }
         };
         Self {
@@ -70,6 +77,7 @@ impl Features {
             forwarding,
             queue,
             local_clients,
+            firewall,
         }
     }
 }
@@ -106,6 +114,12 @@ fn try_queue(ebpf: &Ebpf) -> Result<(), String> {
              {error}); services with mode = \"proxy\" have a queue without it"
         )
     })
+}
+
+fn try_firewall(ebpf: &mut Ebpf) -> Result<(), String> {
+    let mut programs = vec![AttachPoint::FirewallEgress.program()];
+    programs.extend(firewall::PROGRAMS);
+    object::load_programs(ebpf, &programs).map_err(|error| with_causes(&error))
 }
 
 fn try_local_clients(ebpf: &mut Ebpf) -> Result<(), String> {

@@ -77,6 +77,8 @@ pub async fn missing_on_host(config: &Config, features: &Features) -> Vec<OpenEr
         errors.push(OpenError::ProxyOnly);
     } else if has_hook && features.forwarding.works == Some(false) {
         errors.push(OpenError::NoForwarding);
+    } else if has_hook && config.obeys_firewall() && features.firewall.works == Some(false) {
+        errors.push(OpenError::Firewall(None));
     }
     errors
 }

@@ -15,6 +15,7 @@ mod current;
 mod error;
 mod extend;
 mod features;
+mod firewall;
 mod hook_choice;
 mod host_requirements;
 mod interface_claim;
@@ -47,6 +48,8 @@ use std::time::Instant;
 use attach::{AttachContext, AttachPoint};
 use aya::Ebpf;
 use aya::maps::{Map, MapData};
+use aya::programs::ProgramFd;
+use aya::programs::links::FdLink;
 use bpffs::{is_locked, mount_bpffs, remove_pins};
 use bring_up::{LoadedDatapath, bring_up};
 pub use connection_tables::ConnectionTables;
@@ -55,6 +58,7 @@ pub use current::{Current, Instance};
 pub use error::OpenError;
 pub use extend::Extension;
 pub use features::{Features, Support};
+pub(crate) use firewall::LISTENER_FILTER;
 pub use host_requirements::{check_privileges, missing_on_host, prepare_container};
 use interface_claim::InterfaceClaim;
 use lb_common::wire::addr::{Ipv4, Ipv6};
@@ -146,6 +150,8 @@ pub struct Datapath {
     ebpf: Ebpf,
     /// Where the programs are attached on each NIC.
     attach_points: Vec<AttachPoint>,
+    /// The link that refuses clients behind other NICs. `None` if the firewall is bypassed.
+    firewall_link: Option<FdLink>,
     /// The other NICs that have the egress program. `None` until they are set for the first time.
     reply_hooks: Option<Vec<Interface>>,
     /// When the last attempt to restore missing pins failed.
@@ -238,6 +244,7 @@ impl Datapath {
             flows_max,
             pending_max,
             attach_points,
+            firewall_link,
             steers_connections,
             lossy_interface,
         } = loaded;
@@ -259,6 +266,7 @@ impl Datapath {
             without_accept_local: Vec::new(),
             ebpf,
             attach_points,
+            firewall_link,
             reply_hooks: None,
             last_pin_failure: None,
             interface_gone_since: None,
@@ -329,6 +337,17 @@ impl Datapath {
     #[cfg(feature = "kernel-log")]
     pub const fn ebpf_mut(&mut self) -> &mut Ebpf {
         &mut self.ebpf
+    }
+
+    /// Returns true if the host's firewall judges new connections.
+    #[must_use]
+    pub const fn obeys_firewall(&self) -> bool {
+        self.firewall_link.is_some()
+    }
+
+    /// Returns a file descriptor of the loaded program called `name`.
+    pub(crate) fn program_fd(&self, name: &'static str) -> Result<ProgramFd, OpenError> {
+        program_fd(&self.ebpf, name)
     }
 
     /// Opens another handle of the map called `name`.

@@ -27,7 +27,7 @@ use super::needs::Needs;
 use super::pinned_maps::{adopted_names, per_agent_names, remove_pin};
 use super::resize::{self, Resize};
 use super::settings::Settings;
-use super::{ConnectionTables, Families, OpenError, old_flows};
+use super::{ConnectionTables, Families, OpenError, firewall, old_flows};
 use crate::tables::Family;
 use crate::{clock, sockets};
 
@@ -45,7 +45,8 @@ pub(super) struct LoadedObject {
 }
 
 /// Removes the pins of a previous agent that are not adopted. Its programs keep their maps.
-pub(super) fn prepare_pins(pins: &Path) -> Result<(), OpenError> {
+pub(super) fn prepare_pins(pins: &Path, config: &Config) -> Result<(), OpenError> {
+    firewall::remove_small_tables(pins, config)?;
     per_agent_names().try_for_each(|name| remove_pin(&pins.join(name)))?;
     resize::undo_unfinished(pins)?;
     sockets::prepare_tables(pins)?;
@@ -68,7 +69,8 @@ pub(super) fn load(
     let pinned = adopted_names().chain(per_agent_names()).chain(old_maps);
     let pinned: Vec<String> = pinned.collect();
     let mut loader = settings.loader();
-    for (name, entries) in resize.sizes().chain(fixed_sizes(context, config)) {
+    let sizes = resize.sizes().chain(fixed_sizes(context, config));
+    for (name, entries) in sizes.chain(firewall::table_sizes(config)) {
         loader.map_max_entries(name, entries);
     }
     for name in &pinned {
@@ -319,6 +321,8 @@ fn load_program(name: &str, program: &mut Program) -> Result<(), OpenError> {
         Program::CgroupSockAddr(program) => program.load(),
         Program::CgroupSock(program) => program.load(),
         Program::SockOps(program) => program.load(),
+        Program::SkLookup(program) => program.load(),
+        Program::SocketFilter(program) => program.load(),
         _ => Err(ProgramError::UnexpectedProgramType),
     };
     loaded.map_err(|error| match error {

@@ -89,7 +89,7 @@ fn directory(bpffs: &Path, name: &str) -> PathBuf {
     bpffs.join("lb").join(name)
 }
 
-const NAMESPACE_FILE: &str = "/proc/self/ns/net";
+pub(super) const NAMESPACE_FILE: &str = "/proc/self/ns/net";
 
 /// Returns the number of the network namespace of this process.
 pub(super) fn network_namespace_id() -> io::Result<u64> {

@@ -44,6 +44,7 @@ const ADOPTED_BY_FAMILY: &[&str] = &[
     "SOCKETS",
     "SOCKET_CELLS",
     "RECORDS",
+    "JUDGED_SYNS",
 ];
 
 /// Maps that each agent creates anew. They are only pinned so that the programs that the same agent
@@ -60,6 +61,7 @@ const PER_AGENT: &[&str] = &[
     "WAITING",
     "DIVERTED",
     "ORIGINS",
+    "LAST_BLOCKED",
     #[cfg(feature = "kernel-log")]
     "AYA_LOGS",
 ];

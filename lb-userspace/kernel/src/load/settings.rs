@@ -28,6 +28,8 @@ pub(super) struct Settings {
     has_sources: u32,
     reports_ordinary_events: u8,
     has_peer: u8,
+    obeys_firewall: u8,
+    tc_follows_xdp: u8,
     logged: LogSampling,
     has_old_maps: u8,
     has_bare_buckets: u8,
@@ -52,6 +54,8 @@ impl Settings {
             has_sources: may_have_sources(pins)?.into(),
             reports_ordinary_events: events::is_subscribed(Urgency::Ordinary).into(),
             has_peer: config.peers.is_some().into(),
+            obeys_firewall: config.obeys_firewall().into(),
+            tc_follows_xdp: (config.obeys_firewall() && hook != Hook::Tc).into(),
             logged: config.log.log_filter(),
             has_old_maps: old_flows::pinned_old_maps(pins).next().is_some().into(),
             has_bare_buckets: old_flows::has_bare_buckets(pins).into(),
@@ -68,6 +72,8 @@ impl Settings {
             // The attached programs can add entries at any time, and only set their own flag.
             has_sources: 1,
             reports_ordinary_events: 0,
+            // The firewall has accepted a SYN before it is stored.
+            obeys_firewall: 0,
             ..self
         }
     }
@@ -103,6 +109,8 @@ impl Settings {
                 true,
             )
             .override_global("HAS_PEER", &self.has_peer, true)
+            .override_global("OBEYS_FIREWALL", &self.obeys_firewall, true)
+            .override_global("TC_FOLLOWS_XDP", &self.tc_follows_xdp, true)
             .override_global("LOGGED", &self.logged, true)
             .override_global("FLOWS_BEFORE", &self.has_old_maps, true)
             .override_global("BARE_BUCKETS", &self.has_bare_buckets, true);

@@ -26,6 +26,7 @@ use rtnetlink::packet_route::tc::{
 };
 use tracing::warn;
 
+use super::attach::AttachPoint;
 use super::interface_claim::InterfaceClaim;
 use super::pin_directory::network_namespace_id;
 use super::{Interface, OpenError};
@@ -37,6 +38,8 @@ const PRIORITY: u16 = 0x6c62;
 
 /// Handle of our filter within its priority.
 const FILTER_HANDLE: u32 = 1;
+/// Handle of a filter for the firewall, which can have the same direction as our other filter.
+const FIREWALL_HANDLE: u32 = 2;
 
 /// The queueing discipline (qdisc) that filters are attached to.
 const CLSACT: &str = "clsact";
@@ -349,7 +352,7 @@ impl TcFilter {
         let every_protocol = (libc::ETH_P_ALL as u16).to_be();
         let header = TcHeader {
             index: self.index()?,
-            handle: FILTER_HANDLE.into(),
+            handle: self.handle().into(),
             parent: self.direction.parent(),
             info: u32::from(self.priority) << 16 | u32::from(every_protocol),
             ..TcHeader::default()
@@ -357,6 +360,14 @@ impl TcFilter {
         let kind = TcAttribute::Kind(TcFilterBpf::KIND.to_owned());
         let attributes = [kind].into_iter().chain(extra).collect();
         Ok(TcMessage::from_parts(header, attributes))
+    }
+
+    fn handle(&self) -> u32 {
+        let points = [AttachPoint::FirewallIngress, AttachPoint::FirewallEgress];
+        match points.iter().any(|point| point.has_link(&self.marker)) {
+            true => FIREWALL_HANDLE,
+            false => FILTER_HANDLE,
+        }
     }
 
     fn index(&self) -> io::Result<i32> {

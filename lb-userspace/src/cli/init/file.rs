@@ -310,6 +310,10 @@ impl fmt::Display for ConfigText {
             )?;
             writeln!(out, "hook = \"none\"\n")?;
         }
+        writeln!(
+            out,
+            "# The host's firewall must allow the clients.\nfirewall = \"obey\"\n"
+        )?;
         if let Some(peers) = &self.peers {
             write_peers(out, peers)?;
         }
@@ -329,26 +333,19 @@ impl fmt::Display for ConfigText {
             IpAddr::V4(vip) => vip.to_string(),
             IpAddr::V6(vip) => format!("[{vip}]"),
         });
-        let (host, comment) = match (&vip, self.reach, self.has_hook) {
-            (Some(vip), ..) => (
+        let (host, comment) = match (&vip, self.reach) {
+            (Some(vip), _) => (
                 vip.as_str(),
                 "# To restrict the clients of a service, add allow = [\"NETWORK/LENGTH\"].".to_owned(),
             ),
             // Such servers often trust their clients, and the proxy would be one of them.
-            (_, Reach::Loopback, _) => (
+            (_, Reach::Loopback) => (
                 "127.0.0.1",
                 "# Only programs on this host can connect, as to the servers. * in place of 127.0.0.1\n\
                  # admits other hosts, too: the servers then treat them as local clients."
                     .to_owned(),
             ),
-            (.., true) => (
-                any,
-                format!(
-                    "# {any} stands for all addresses of this host. The host's firewall does not apply to them:\n\
-                     # to restrict the clients of a service, add allow = [\"NETWORK/LENGTH\"]."
-                ),
-            ),
-            (.., false) => (any, format!("# {any} stands for all addresses of this host.")),
+            _ => (any, format!("# {any} stands for all addresses of this host.")),
         };
         let shares_hosts = self.peers.as_ref().is_some_and(|peers| peers.shares_hosts);
         let route = match self.system.init.forwards_writes {

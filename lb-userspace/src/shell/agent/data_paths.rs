@@ -20,6 +20,7 @@ use lb_host::network::vips::{VipManager, may_add_vips};
 use lb_host::process::host_events::HostEvents;
 use lb_host::process::log::with_causes;
 use lb_host::process::state_files::StateFiles;
+use lb_kernel::firewall::ListenerFilter;
 use lb_kernel::load::leftovers::Leftover;
 use lb_kernel::load::{Datapath, Needs};
 use lb_kernel::sockets::ProxyHook;
@@ -124,7 +125,9 @@ impl DataPaths {
             .map(ProxyHook::open)
             .transpose()?
             .flatten();
-        let proxy = Proxy::start(installed.clone(), inheritance, hook, events.clone());
+        let filter = datapath.as_ref().map(ListenerFilter::open).transpose()?;
+        let programs = (hook, filter.flatten());
+        let proxy = Proxy::start(installed.clone(), inheritance, programs, events.clone());
         let (mut proxy, clients) = proxy.map_err(io_error("start the proxy"))?;
         proxy.prepare(config).map_err(RunError::Listen)?;
         proxy.configure(config);
@@ -379,7 +382,8 @@ impl DataPaths {
 
     /// Returns other messages about this host.
     pub(super) fn concerns(&self) -> Vec<Concern> {
-        self.kernel.iter().flat_map(KernelPath::concerns).collect()
+        let concerns = |kernel: &KernelPath| kernel.concerns(&self.nics.borrow());
+        self.kernel.as_ref().map(concerns).unwrap_or_default()
     }
 
     /// Returns the state of the replication to the other balancer, if there is one.

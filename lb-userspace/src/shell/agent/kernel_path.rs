@@ -11,10 +11,10 @@ use lb_host::network::frame_socket::FrameSocket;
 use lb_host::network::host_checks::{HostChecks, MissedClients};
 use lb_host::network::link_mtus::watch_link_mtus;
 use lb_host::network::next_hops::{Callbacks, NextHopWatcher, WatchedAddresses};
-use lb_host::network::nics::NicUpdates;
+use lb_host::network::nics::{NicUpdates, Nics};
 use lb_host::process::host_events::HostEvents;
-use lb_kernel::counters::Counters;
 use lb_kernel::events;
+use lb_kernel::firewall::BlockedClients;
 use lb_kernel::flows::{
     FlowMaps, FlowResets, FlowSweeper, FlowTimeouts, KnownPeers, Sweep, Urgency,
 };
@@ -44,6 +44,7 @@ pub(super) struct KernelPath {
     flow_sweeper: Arc<FlowSweeper>,
     socket_resets: SocketResets,
     watched_addresses: watch::Sender<WatchedAddresses>,
+    blocked_clients: BlockedClients,
     /// `None` until [`Self::check_host`].
     host_checks: Option<HostChecks>,
     /// Why the program for replies of servers on this host is not attached.
@@ -116,7 +117,7 @@ impl KernelPath {
             installed.targets.keys().copied(),
         )?;
         let flow_sweeper = {
-            let usage = UsageMonitor::new(Counters::open(&datapath)?, history.clone());
+            let usage = UsageMonitor::open(&datapath, history.clone())?;
             let others = (SocketTable::open(&datapath)?, proxy);
             let on_sweep = report_sweeps(Arc::clone(&last_sweep), events.clone(), usage, others);
             let table = FlowMaps::open(&datapath)?;
@@ -163,6 +164,7 @@ impl KernelPath {
             last_sweep,
         )?;
         let path = Self {
+            blocked_clients: BlockedClients::open(&datapath)?,
             datapath,
             tables,
             peer,
@@ -293,8 +295,9 @@ impl KernelPath {
     }
 
     /// Returns the messages for the operator.
-    pub(super) fn concerns(&self) -> Vec<Concern> {
+    pub(super) fn concerns(&self, nics: &Nics) -> Vec<Concern> {
         let mut concerns = self.datapath.concerns();
+        concerns.extend(self.blocked_clients.concern(nics));
         concerns.extend(self.host_checks.iter().flat_map(HostChecks::concerns));
         concerns.extend(self.egress_failure.clone());
         concerns.extend(

@@ -15,7 +15,7 @@ pub mod container;
 mod data_paths;
 pub mod detach;
 pub mod haproxy_file;
-mod host_network;
+pub mod host_network;
 mod kernel_path;
 mod last_valid;
 pub mod options;

@@ -9,6 +9,7 @@ use lb_common::tables::verdict::Reason;
 use lb_engine::Event;
 use lb_kernel::counters::Counters;
 use lb_kernel::flows::Sweep;
+use lb_kernel::load::{Datapath, OpenError};
 use lb_kernel::sockets::SocketTable;
 use parking_lot::Mutex;
 use tokio::sync::mpsc;
@@ -88,15 +89,17 @@ pub struct UsageMonitor {
 
 impl UsageMonitor {
     /// Creates a monitor that has not reported anything.
-    #[must_use]
-    pub fn new(counters: Counters, history: History) -> Self {
-        Self {
-            counters,
+    ///
+    /// # Errors
+    /// The counters cannot be opened.
+    pub fn open(datapath: &Datapath, history: History) -> Result<Self, OpenError> {
+        Ok(Self {
+            counters: Counters::open(datapath)?,
             history,
             usage: Usage::Normal,
             refused: None,
-            unanswered: UnansweredMonitor::default(),
-        }
+            unanswered: UnansweredMonitor::new(datapath),
+        })
     }
 
     /// Evaluates a sweep, and reports a change. Returns true if new connections are refused.

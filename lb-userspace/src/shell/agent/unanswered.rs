@@ -6,19 +6,29 @@ use std::time::{Duration, Instant};
 
 use aya::maps::MapError;
 use lb_common::tables::verdict::Reason;
+use lb_config::Hook;
 use lb_kernel::counters::Counters;
+use lb_kernel::load::Datapath;
 
 /// Packets that open a connection to a server.
 const ATTEMPTS: [Reason; 3] = [Reason::Opened, Reason::SynUnanswered, Reason::Redispatched];
 
-/// Packets that prove that a server has answered.
-const ANSWERS: [Reason; 6] = [
-    Reason::Handshake,
+/// Packets that prove that a server has answered, apart from those of a handshake.
+const ANSWERS: [Reason; 5] = [
     Reason::Established,
     Reason::Forward,
     Reason::Reply,
     Reason::BackendRefused,
     Reason::RefusalWithheld,
+];
+
+/// Takes the place of [`ATTEMPTS`] if TC sends the SYNs, and native XDP all other packets. A driver
+/// that loses the packets of XDP then loses the server's answer, so that answer proves nothing. But
+/// unlike the sources of a flood, a client repeats its SYN.
+const REPEATED_ATTEMPTS: [Reason; 3] = [
+    Reason::SynRetransmitted,
+    Reason::SynUnanswered,
+    Reason::Redispatched,
 ];
 
 /// Minimum number of unanswered attempts that counts as a problem.
@@ -30,6 +40,8 @@ const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(10);
 /// Compares the numbers of attempts and answers.
 #[derive(Debug, Default)]
 pub(super) struct UnansweredMonitor {
+    /// True if [`REPEATED_ATTEMPTS`] applies.
+    has_two_hooks: bool,
     attempts: u64,
     answers: u64,
     /// The attempts since the last answer: the time of the first, the time of the last, and how
@@ -38,6 +50,13 @@ pub(super) struct UnansweredMonitor {
 }
 
 impl UnansweredMonitor {
+    pub(super) fn new(datapath: &Datapath) -> Self {
+        Self {
+            has_two_hooks: datapath.obeys_firewall() && datapath.hook == Hook::XdpNative,
+            ..Self::default()
+        }
+    }
+
     /// Reads the counters. Returns how long no server has answered, or zero.
     pub(super) fn update(&mut self, counters: &Counters) -> Result<Duration, MapError> {
         let sum = |reasons: &[Reason]| {
@@ -46,7 +65,11 @@ impl UnansweredMonitor {
                 .map(|&reason| Ok(counters.verdict(reason)?.packets));
             packets.sum::<Result<u64, MapError>>()
         };
-        Ok(self.add(sum(&ATTEMPTS)?, sum(&ANSWERS)?, Instant::now()))
+        let (attempts, answers) = match self.has_two_hooks {
+            true => (sum(&REPEATED_ATTEMPTS)?, sum(&ANSWERS)?),
+            false => (sum(&ATTEMPTS)?, sum(&ANSWERS)? + sum(&[Reason::Handshake])?),
+        };
+        Ok(self.add(attempts, answers, Instant::now()))
     }
 
     fn add(&mut self, attempts: u64, answers: u64, now: Instant) -> Duration {

@@ -450,7 +450,7 @@ fn is_service_counter(reason: Reason) -> bool {
 /// Returns true if this verdict rejects a new connection.
 fn is_rejection(reason: Reason) -> bool {
     match reason {
-        Reason::SourceRate | Reason::Denied => true,
+        Reason::SourceRate | Reason::Denied | Reason::Firewall => true,
         Reason::CutOff | Reason::UnknownFlow => false,
         reason => reason.action() == PacketAction::Reset,
     }

@@ -4,6 +4,9 @@
 //! It serves the services in the mode `proxy`, and the clients on this host that the hook in
 //! `connect()` cannot send to a server directly. It has no policy of its own: `policy` runs that of the hook.
 //!
+//! If the host's firewall is obeyed, it also holds the ports of all other services. Their listeners have
+//! a filter and accept nothing, so a reload can move a service between the data paths.
+//!
 //! `worker` is a thread, `connection` the life of one connection, and `relay` moves its bytes.
 //! `waiting` is the link to the queue, and `handover` the link to the next agent.
 
@@ -21,7 +24,7 @@ mod tables;
 mod waiting;
 mod worker;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, TcpListener};
 use std::num::NonZero;
 use std::sync::Arc;
@@ -29,10 +32,11 @@ use std::{io, thread};
 
 pub use handover::Inheritance;
 use lb_api::{Concern, Urgency};
-use lb_config::{Config, Mode};
+use lb_config::{Config, Mode, Service};
 use lb_engine::{Event, KernelTables, Op};
 use lb_host::process::descriptor_store;
 use lb_host::process::open_files::{self, ConnectionBudget};
+use lb_kernel::firewall::ListenerFilter;
 use lb_kernel::flows::{Connection, ConnectionFilter};
 use lb_kernel::sockets::ProxyHook;
 pub use log::LogBuffer;
@@ -89,6 +93,8 @@ pub struct Proxy {
     workers: Vec<Worker>,
     /// The listeners of the services. Some of them may not be in use yet.
     listeners: Listeners,
+    /// For the listeners of the kernel's services. `None` if these services have no listeners.
+    filter: Option<ListenerFilter>,
     local_listeners: Listeners,
     /// The services that have no listener, and why.
     missing: BTreeMap<SocketAddr, String>,
@@ -105,7 +111,7 @@ impl Proxy {
     pub fn start(
         installed: KernelTables,
         mut inheritance: Inheritance,
-        hook: Option<ProxyHook>,
+        (hook, filter): (Option<ProxyHook>, Option<ListenerFilter>),
         events: mpsc::Sender<Event>,
     ) -> io::Result<(Self, WaitingClients)> {
         let local_listeners = hook.as_ref().map(listen_for_local_clients);
@@ -141,6 +147,7 @@ impl Proxy {
             workers: workers.collect::<io::Result<_>>()?,
             shared,
             listeners,
+            filter,
             local_listeners: local_listeners.unwrap_or_default(),
             missing: BTreeMap::new(),
             inherited,
@@ -171,12 +178,12 @@ impl Proxy {
 
     fn open_listeners(&self, config: &Config) -> (Listeners, BTreeMap<SocketAddr, String>) {
         let (mut opened, mut missing) = (Listeners::new(), BTreeMap::new());
-        for service in config.services.values() {
+        for service in self.services_with_listener(config) {
             let listen = service.listen;
-            if service.mode != Mode::Proxy || self.listeners.contains_key(&listen) {
+            if self.listeners.contains_key(&listen) {
                 continue;
             }
-            match sockets::listen(listen) {
+            match sockets::listen(listen, self.filter_of(service)) {
                 Ok(listener) => drop(opened.insert(listen, Arc::new(listener))),
                 Err(error) => {
                     let why = sockets::explain_listen_error(listen, &error);
@@ -190,8 +197,30 @@ impl Proxy {
         (opened, missing)
     }
 
+    fn services_with_listener<'a>(
+        &self,
+        config: &'a Config,
+    ) -> impl Iterator<Item = &'a Service> + use<'a> {
+        let has_filter = self.filter.is_some();
+        let services = config.services.values();
+        services.filter(move |service| has_filter || service.mode == Mode::Proxy)
+    }
+
+    fn filter_of(&self, service: &Service) -> Option<&ListenerFilter> {
+        self.filter.as_ref().filter(|_| service.mode != Mode::Proxy)
+    }
+
     /// Applies the settings of a new configuration. Must be called before its plan is applied.
     pub fn configure(&self, config: &Config) {
+        // A listener must stop answering before the kernel program passes SYNs to it.
+        for service in config.services.values() {
+            if let Some(filter) = self.filter_of(service)
+                && let Some(listener) = self.listeners.get(&service.listen)
+                && let Err(error) = filter.attach(listener)
+            {
+                error!(listen = %service.listen, %error, "cannot attach the filter of a listener");
+            }
+        }
         *self.shared.settings.lock() = Arc::new(Settings::new(config));
         self.shared.policy.tables().limits = config.limits;
         self.update_host(config);
@@ -209,15 +238,21 @@ impl Proxy {
         }
         self.missing = missing;
         self.listeners.extend(opened);
-        let settings = self.shared.settings();
+        let services = self.services_with_listener(config);
+        let needed: BTreeSet<_> = services.map(|service| service.listen).collect();
         for (_, removed) in self
             .listeners
-            .extract_if(.., |&listen, _| !settings.of(listen).is_proxied)
+            .extract_if(.., |listen, _| !needed.contains(listen))
         {
             // This frees the port at once. The threads close the socket a moment later.
             let _ = rustix::net::shutdown(&*removed, Shutdown::Read);
         }
+        let settings = self.shared.settings();
         let services = self.listeners.iter();
+        let services = services.filter(|&(&listen, _)| settings.of(listen).is_proxied);
+        for (_, listener) in services.clone() {
+            ListenerFilter::detach(listener);
+        }
         let services = services.map(|(&listen, listener)| (Listening::Service(listen), listener));
         let local = self.local_listeners.iter().map(|(address, listener)| {
             let is_ipv4 = address.is_ipv4();
@@ -327,7 +362,7 @@ fn listen_for_local_clients(hook: &ProxyHook) -> Listeners {
         false => [Ipv4Addr::LOCALHOST.into(), Ipv6Addr::LOCALHOST.into()],
     };
     let open = |address| {
-        let listener = sockets::listen(SocketAddr::new(address, 0))?;
+        let listener = sockets::listen(SocketAddr::new(address, 0), None)?;
         io::Result::Ok((listener.local_addr()?, Arc::new(listener)))
     };
     let listeners = addresses.into_iter().filter_map(|address| {

@@ -6,6 +6,7 @@ use std::os::fd::{AsFd, OwnedFd};
 use std::time::Duration;
 
 use lb_config::Config;
+use lb_kernel::firewall::ListenerFilter;
 use rustix::io::Errno;
 use rustix::net::{AddressFamily, SocketFlags, SocketType, sockopt};
 use tokio::io::Interest;
@@ -46,8 +47,12 @@ pub(super) fn set_options(socket: impl AsFd) -> io::Result<()> {
 }
 
 /// Listens on `address`, even if the host does not have it yet: keepalived may add it later.
-pub(super) fn listen(address: SocketAddr) -> io::Result<TcpListener> {
+pub(super) fn listen(
+    address: SocketAddr,
+    filter: Option<&ListenerFilter>,
+) -> io::Result<TcpListener> {
     let socket = open(address)?;
+    filter.map_or(Ok(()), |filter| filter.attach(&socket))?;
     sockopt::set_socket_reuseaddr(&socket, true)?;
     // Sandboxes such as gVisor lack this option, and do not need it for their own addresses.
     let _ = sockopt::set_ip_freebind(&socket, true);
@@ -142,7 +147,7 @@ mod tests {
 
     #[tokio::test]
     async fn clients_and_servers_get_keepalives() {
-        let listener = listen((Ipv4Addr::LOCALHOST, 0).into()).unwrap();
+        let listener = listen((Ipv4Addr::LOCALHOST, 0).into(), None).unwrap();
         listener.set_nonblocking(false).unwrap();
         let (connected, _) = connect(listener.local_addr().unwrap()).await.unwrap();
         let (accepted, _) = accept(&listener).unwrap();

@@ -1,38 +1,45 @@
-//! Finds firewall rules for a service. They have no effect, because lb forwards packets before the
-//! host's firewall sees them.
+//! Finds out whether the host has a firewall, for the warning that lb bypasses it.
 
-use std::collections::BTreeSet;
-use std::net::{IpAddr, SocketAddr};
+use std::collections::{HashMap, HashSet};
 use std::process::{Command, Stdio};
 use std::thread;
 
 use nix::sys::signal::{SigSet, Signal};
 
-/// Commands that print all rules. Those that do not exist are skipped.
-const COMMANDS: [&[&str]; 3] = [
-    &["nft", "--stateless", "list", "ruleset"],
-    &["iptables-legacy-save"],
-    &["ip6tables-legacy-save"],
+/// Commands that print all rules, and their parsers. Those that do not exist are skipped. A host with
+/// ufw often has no `nft`.
+const COMMANDS: [(&[&str], Parser); 5] = [
+    (&["nft", "--stateless", "list", "ruleset"], parse_nftables),
+    (&["iptables-save"], parse_iptables),
+    (&["ip6tables-save"], parse_iptables),
+    (&["iptables-legacy-save"], parse_iptables),
+    (&["ip6tables-legacy-save"], parse_iptables),
 ];
 
 /// The first file descriptor after the standard streams.
 const FIRST_FILE: libc::c_uint = 3;
 
-/// Returns one of the `listeners` that a rule of the host's firewall mentions.
-pub(super) fn find_rules(listeners: &BTreeSet<SocketAddr>) -> Option<SocketAddr> {
+/// The verdicts and jumps of each chain, by table and chain. Each chain with the hook `input` is a
+/// target of [`INPUT`] in its table.
+type Chains<'a> = HashMap<(&'a str, &'a str), Vec<&'a str>>;
+type Parser = for<'a> fn(&'a str) -> Chains<'a>;
+
+const INPUT: &str = "INPUT";
+
+/// Returns true if a rule or a policy of the host can drop or reject an incoming connection.
+pub(super) fn filters_input() -> bool {
     let find = || {
-        COMMANDS.iter().find_map(|command| {
-            let (program, arguments) = command.split_first()?;
-            let mut command = Command::new(program);
+        COMMANDS.iter().any(|(words, parse)| {
+            let mut command = Command::new(words[0]);
             command
-                .args(arguments)
+                .args(&words[1..])
                 .stdin(Stdio::null())
                 .stderr(Stdio::null());
-            let rules = command.output().ok()?.stdout;
-            find_listener(&String::from_utf8_lossy(&rules), listeners)
+            let output = command.output();
+            output.is_ok_and(|output| can_block(&parse(&String::from_utf8_lossy(&output.stdout))))
         })
     };
-    run_without_open_files(find).flatten()
+    run_without_open_files(find).unwrap_or(false)
 }
 
 /// Runs `task` in a thread in which only the standard streams are open, and none of the agent's
@@ -71,66 +78,63 @@ fn block_signals() {
     signals.thread_block().expect("these signals exist");
 }
 
-/// Returns one of the `listeners` if its address or port is in `rules`, which are in the format of
-/// nftables or iptables.
-fn find_listener(rules: &str, listeners: &BTreeSet<SocketAddr>) -> Option<SocketAddr> {
-    let mut is_set_of_ports = false;
+/// Returns true if a packet for this host can reach a verdict that blocks it.
+fn can_block(chains: &Chains<'_>) -> bool {
+    let roots = chains.keys().filter(|&&(_, chain)| chain == INPUT);
+    let (mut pending, mut seen) = (Vec::from_iter(roots.copied()), HashSet::new());
+    while let Some((table, target)) = pending.pop() {
+        if matches!(target, "drop" | "reject" | "DROP" | "REJECT") {
+            return true;
+        }
+        if seen.insert((table, target)) {
+            let targets = chains.get(&(table, target)).into_iter().flatten();
+            pending.extend(targets.map(|&next| (table, next)));
+        }
+    }
+    false
+}
+
+/// Returns the words of a line, without its quoted strings.
+fn words(line: &str) -> Vec<&str> {
+    let parts = line.split('"').step_by(2);
+    let words = parts.flat_map(|part| part.split([' ', '\t', ',', ';']));
+    words.filter(|word| !word.is_empty()).collect()
+}
+
+fn parse_nftables(rules: &str) -> Chains<'_> {
+    let (mut chains, mut table, mut chain) = (Chains::new(), "", "");
     for line in rules.lines() {
-        if line.contains("type ") || line.trim() == "}" {
-            is_set_of_ports = line.contains("inet_service");
+        let words = words(line);
+        match words[..] {
+            ["table", ..] => table = line,
+            ["chain" | "map" | "set", name, "{"] => chain = name,
+            ["type", _, "hook", "input", ..] if !table.starts_with("table arp") => {
+                chains.entry((table, INPUT)).or_default().push(chain);
+            }
+            _ => {}
         }
-        let ports = match line.find("dport") {
-            Some(start) => mentioned_ports(&line[start..]),
-            None if is_set_of_ports => words(line).filter_map(port_range).collect(),
-            None => Vec::new(),
-        };
-        let is_mentioned = |listener: &&SocketAddr| {
-            let port = listener.port();
-            ports
-                .iter()
-                .any(|&(first, last)| (first..=last).contains(&port))
-                || words(line).any(|word| address(word) == Some(listener.ip()))
-        };
-        if let Some(listener) = listeners.iter().find(is_mentioned) {
-            return Some(*listener);
-        }
+        let targets = chains.entry((table, chain)).or_default();
+        // Any other word is the name of no chain.
+        targets.extend(words.iter().map(|word| word.trim_start_matches('@')));
     }
-    None
+    chains
 }
 
-/// Returns the ports after `dport`: a single one, or a list such as `{ 80, 5000-5010 }`.
-fn mentioned_ports(rule: &str) -> Vec<(u16, u16)> {
-    // Skip `dport` or `dports`. The search for the value below also skips `!=` and `vmap`.
-    let mut remaining_words = rule.split_whitespace().skip(1);
-    let is_value = |word: &&str| word.starts_with('{') || word.starts_with(char::is_numeric);
-    match remaining_words.find(is_value) {
-        Some(word) if word.starts_with('{') => {
-            let list = rule
-                .split_once('{')
-                .and_then(|(_, list)| list.split('}').next());
-            words(list.unwrap_or_default())
-                .filter_map(port_range)
-                .collect()
-        }
-        Some(word) => words(word).filter_map(port_range).collect(),
-        None => Vec::new(),
+fn parse_iptables(rules: &str) -> Chains<'_> {
+    let (mut chains, mut table) = (Chains::new(), "");
+    for line in rules.lines() {
+        let (chain, targets) = match words(line)[..] {
+            [name] if name.starts_with('*') => {
+                table = name;
+                continue;
+            }
+            [chain, policy, _] if chain.starts_with(':') => (&chain[1..], vec![policy]),
+            ["-A", chain, ref rule @ ..] => (chain, rule.to_vec()),
+            _ => continue,
+        };
+        chains.entry((table, chain)).or_default().extend(targets);
     }
-}
-
-fn words(text: &str) -> impl Iterator<Item = &str> {
-    text.split(|letter: char| letter.is_whitespace() || ",{}".contains(letter))
-        .filter(|word| !word.is_empty())
-}
-
-/// Parses `80`, `80-90` (nftables) or `80:90` (iptables).
-fn port_range(word: &str) -> Option<(u16, u16)> {
-    let (first, last) = word.split_once(['-', ':']).unwrap_or((word, word));
-    Some((first.parse().ok()?, last.parse().ok()?))
-}
-
-fn address(word: &str) -> Option<IpAddr> {
-    let word = word.trim_end_matches("/32").trim_end_matches("/128");
-    word.parse().ok()
+    chains
 }
 
 #[cfg(test)]
@@ -160,43 +164,50 @@ mod tests {
     }
 
     #[test]
-    fn rules_for_a_vip_or_its_port_are_found() {
-        let listeners = ["10.0.0.100:5000", "[fd00::100]:5432"];
-        let listeners = listeners.map(|text| text.parse::<SocketAddr>().unwrap());
-        let table = [
-            ("tcp dport 5000 accept", Some(0)),
-            (
-                "ip saddr 10.0.0.50 tcp dport { 80, 5000, 6000 } accept",
-                Some(0),
-            ),
-            ("tcp dport 5400-5500 drop", Some(1)),
-            ("tcp dport vmap { 22 : accept, 5432 : drop }", Some(1)),
-            ("tcp dport != 5000 drop", Some(0)),
-            ("-A INPUT -p tcp -m tcp --dport 5000 -j DROP", Some(0)),
-            (
-                "-A INPUT -p tcp -m multiport --dports 22,4990:5010 -j DROP",
-                Some(0),
-            ),
-            ("-A INPUT -d 10.0.0.100/32 -j DROP", Some(0)),
-            ("ip6 daddr fd00::100 drop", Some(1)),
-            (
-                "type inet_service\nflags interval\nelements = { 80, 5000 }",
-                Some(0),
-            ),
-            ("type ipv4_addr\nelements = { 10.0.0.100 }", Some(0)),
-            ("tcp dport 22 counter packets 5000 bytes 5432 accept", None),
-            ("tcp sport 5000 accept", None),
-            ("ip saddr 10.0.0.1 accept", None),
-            ("type inet_service\nelements = { 80 }\n}\nmark 5000", None),
-            ("", None),
-        ];
-        for (rules, expected) in table {
-            let found = find_listener(rules, &listeners.into());
-            assert_eq!(
-                found,
-                expected.map(|index: usize| listeners[index]),
-                "{rules}"
+    fn only_nftables_rules_that_can_block_input_count() {
+        let blocks = |policy: &str, rule: &str| {
+            let rules = format!(
+                "table inet t {{
+                    map ports {{
+                        elements = {{ 22 : accept, 5432 : drop }}
+                    }}
+                    chain in {{
+                        type filter hook input priority filter + 10; policy {policy};
+                        {rule}
+                    }}
+                    chain through {{
+                        type filter hook forward priority filter; policy drop;
+                    }}
+                    chain bans {{
+                        ip saddr @banned reject with icmp port-unreachable
+                    }}
+                    chain loop {{
+                        jump loop
+                    }}
+                }}"
             );
+            can_block(&parse_nftables(&rules))
+        };
+        assert!(blocks("drop", ""));
+        for rule in ["tcp dport 1 drop", "goto bans", "tcp dport vmap @ports"] {
+            assert!(blocks("accept", rule), "{rule}");
         }
+        for rule in ["", "jump loop", "accept comment \"never drop\""] {
+            assert!(!blocks("accept", rule), "{rule}");
+        }
+    }
+
+    #[test]
+    fn only_iptables_rules_that_can_block_input_count() {
+        let blocks = |policy: &str, rule: &str| {
+            let rules = format!(
+                "*filter\n:INPUT {policy} [0:0]\n:FORWARD DROP [0:0]\n:f2b-sshd - [0:0]\n{rule}\n\
+                 -A f2b-sshd -s 192.0.2.1/32 -j REJECT\nCOMMIT"
+            );
+            can_block(&parse_iptables(&rules))
+        };
+        assert!(blocks("DROP", ""));
+        assert!(blocks("ACCEPT", "-A INPUT -p tcp -j f2b-sshd"));
+        assert!(!blocks("ACCEPT", "-A FORWARD -j f2b-sshd"));
     }
 }

@@ -5,12 +5,13 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 use std::time::Duration;
 
 use lb_api::{Concern, Urgency};
 use lb_common::wire::addr::{Ipv4, Ipv6};
+use lb_config::Firewall;
 use parking_lot::Mutex;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep};
@@ -95,24 +96,31 @@ impl MissedClients {
                     && host.has_address(syn.listen.ip())
                     && let Some(nic) = host.0.get(&syn.nic).filter(|_| !ignored.contains(&syn.nic))
                 {
-                    self.add(syn, nic, &interfaces);
+                    self.add(syn, nic, &settings.borrow());
                 }
                 sleep(PAUSE).await;
             }
         }
     }
 
-    fn add(&self, Syn { client, listen, .. }: Syn, nic: &Nic, interfaces: &[String]) {
+    fn add(&self, Syn { client, listen, .. }: Syn, nic: &Nic, settings: &Settings) {
         let mut nics = self.recent();
         let (time, _) = nics.entry(nic.name.clone()).or_insert_with(|| {
             let concern = Concern {
-                urgency: Urgency::Soon,
+                urgency: match is_public(nic) {
+                    true => Urgency::Note,
+                    false => Urgency::Soon,
+                },
                 what: format!(
                     "Clients such as {client} cannot reach {listen}: their packets arrive at {}, \
                      where lb does not run.",
                     nic.name
                 ),
-                mend: describe_fix(nic, interfaces),
+                mend: describe_fix(
+                    nic,
+                    &settings.interfaces,
+                    settings.firewall == Some(Firewall::Obey),
+                ),
             };
             warn!("{} {}", concern.what, concern.mend);
             (Instant::now(), concern)
@@ -129,10 +137,29 @@ fn ignored_nics(nics: &Nics, interfaces: &[String]) -> BTreeSet<u32> {
     ignored.map(|(&index, _)| index).collect()
 }
 
-/// Returns how lb can serve the clients behind `nic`, which is not in `interfaces`.
+/// Returns true if `nic` has an address that may be reachable from the internet.
+fn is_public(nic: &Nic) -> bool {
+    nic.addresses.iter().any(|network| match network.addr() {
+        IpAddr::V4(ip) => {
+            let is_shared = matches!(ip.octets(), [100, 64..128, ..]);
+            !(ip.is_private() || ip.is_link_local() || is_shared)
+        }
+        IpAddr::V6(ip) => !(ip.is_unique_local() || ip.is_unicast_link_local()),
+    })
+}
+
+/// Returns how lb can serve the clients behind `nic`, which is not in `interfaces`. Any stranger can
+/// cause this advice, so it must not open the services to strangers.
 #[must_use]
-pub fn describe_fix(nic: &Nic, interfaces: &[String]) -> String {
+pub fn describe_fix(nic: &Nic, interfaces: &[String], obeys_firewall: bool) -> String {
     let name = &nic.name;
+    if is_public(nic) {
+        return format!(
+            "{name} has a public address, so these may be strangers. Let your own clients connect \
+             through {}.",
+            interfaces.join(" or ")
+        );
+    }
     if !nic.is_ethernet {
         return format!(
             "The kernel program cannot run on {name}, which has no Ethernet frames: set `mode = \
@@ -140,5 +167,9 @@ pub fn describe_fix(nic: &Nic, interfaces: &[String]) -> String {
         );
     }
     let interfaces = [interfaces, std::slice::from_ref(name)].concat();
-    format!("Set `interface = {interfaces:?}`, and restart lb.")
+    let firewall = match obeys_firewall {
+        true => "",
+        false => " and `firewall = \"obey\"`",
+    };
+    format!("Set `interface = {interfaces:?}`{firewall}, and restart lb.")
 }

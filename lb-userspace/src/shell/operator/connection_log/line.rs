@@ -299,6 +299,7 @@ pub const fn failure_state(reason: Reason) -> Option<&'static str> {
         | Reason::HeaderPending
         | Reason::Relayed
         | Reason::NotDelivered
+        | Reason::Firewall
         | Reason::Queued => None,
     }
 }

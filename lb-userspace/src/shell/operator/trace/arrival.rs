@@ -15,6 +15,7 @@ pub(super) struct Host<'a> {
     pub(super) interfaces: &'a [String],
     /// The configured cgroup. Its programs are served in `connect()`.
     pub(super) cgroup: Option<&'a str>,
+    pub(super) obeys_firewall: bool,
     pub(super) missed_clients: &'a MissedClients,
 }
 
@@ -45,7 +46,10 @@ pub(super) fn apply_arrival(trace: &mut Trace, route: ClientRoute, host: &Host<'
     trace.steps.retain(|step| step.step == "service");
     trace.steps.extend([
         step("client", format!("{client} is behind {name}")),
-        step("fix", describe_fix(nic, host.interfaces)),
+        step(
+            "fix",
+            describe_fix(nic, host.interfaces, host.obeys_firewall),
+        ),
     ]);
     trace.steps.extend(host.cgroup.map(|cgroup| {
         let found = format!("programs in {cgroup} need no fix: lb serves them in connect()");

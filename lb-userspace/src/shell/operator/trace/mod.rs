@@ -15,7 +15,7 @@ use std::sync::Arc;
 use dry_run::{Distribution, DryRun, TraceResult};
 use explain::KernelAnswer;
 use kernel::Program;
-use lb_api::{Status, Trace, TraceClient, TraceQuery};
+use lb_api::{Status, Trace, TraceClient, TraceQuery, TraceStep};
 use lb_common::tables::timeouts::Timeouts;
 use lb_common::wire::addr::{Ipv4, Ipv6};
 use lb_host::network::host_checks::MissedClients;
@@ -101,12 +101,19 @@ impl Tracer {
         };
         let mut trace = explain::build_trace(client, listen, &kernel_answer, &status);
         explain::apply_full_table(&mut trace, &view.table());
+        let config = view.agent.config();
+        if config.obeys_firewall() && !nics.has_address(client.address) {
+            trace.steps.push(TraceStep {
+                step: "firewall".to_owned(),
+                found: "not checked: the host's firewall must allow this client, too".to_owned(),
+            });
+        }
         if let Some(route) = Handle::current().block_on(route_to_client(client.address)) {
-            let config = view.agent.config();
             let host = arrival::Host {
                 nics: &nics,
                 interfaces: &config.interfaces,
                 cgroup: config.cgroup.cgroup(),
+                obeys_firewall: config.obeys_firewall(),
                 missed_clients: &self.missed_clients,
             };
             arrival::apply_arrival(&mut trace, route, &host);

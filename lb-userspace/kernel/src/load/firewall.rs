@@ -1,0 +1,76 @@
+//! Attaches the programs that see the host's lookups of listeners, if the host's firewall judges new
+//! connections (docs/design/0055). The programs on the NICs are [attach points](super::attach).
+
+use std::fs::{self, File};
+use std::path::Path;
+
+use aya::Ebpf;
+use aya::programs::SkLookup;
+use aya::programs::links::FdLink;
+use lb_common::tables::firewall::JUDGED_SYNS_CAPACITY;
+use lb_config::Config;
+
+use super::bpf_link::pin_link;
+use super::object::MIN_ENTRIES;
+use super::pin_directory::NAMESPACE_FILE;
+use super::pinned_maps::{pinned_size, remove_pin};
+use super::{Families, OpenError};
+
+/// The filter for the listeners of the services.
+pub(crate) const LISTENER_FILTER: &str = "lb_listener";
+/// Notes lookups. It is pinned, because it is needed while no agent holds the ports.
+const NOTING: &str = "lb_lookup";
+/// Refuses the clients that `lb` does not serve. It ends with the agent, as the listeners do, so that
+/// it never refuses the clients of another program.
+const REFUSING: &str = "lb_unserved";
+
+/// The programs that are not attached to NICs.
+pub(super) const PROGRAMS: [&str; 3] = [LISTENER_FILTER, NOTING, REFUSING];
+
+/// The pin of the link of [`NOTING`].
+const PIN: &str = "lookup";
+
+/// Returns the names and the sizes of JUDGED_SYNS.
+pub(super) fn table_sizes(config: &Config) -> [(&'static str, u32); 2] {
+    let Families { v4, v6 } = Families::of(config);
+    let size = |family| match family && config.obeys_firewall() && !config.interfaces.is_empty() {
+        true => JUDGED_SYNS_CAPACITY,
+        false => MIN_ENTRIES,
+    };
+    [("JUDGED_SYNS_V4", size(v4)), ("JUDGED_SYNS_V6", size(v6))]
+}
+
+/// Removes the pins of the tables that the previous agent did not use, and that are too small now.
+pub(super) fn remove_small_tables(pins: &Path, config: &Config) -> Result<(), OpenError> {
+    for (name, entries) in table_sizes(config) {
+        if pinned_size(pins, name)?.is_some_and(|size| size < entries) {
+            remove_pin(&pins.join(name))?;
+        }
+    }
+    Ok(())
+}
+
+/// Attaches the loaded programs to this network namespace, in place of those of a previous agent.
+/// The caller must keep the returned link.
+pub(super) fn attach(ebpf: &mut Ebpf, pins: &Path) -> Result<FdLink, OpenError> {
+    let (new, pin) = (pins.join(format!("{PIN}-new")), pins.join(PIN));
+    remove_pin(&new)?;
+    pin_link(attach_lookup(ebpf, NOTING)?, &new)?;
+    fs::rename(&new, pin).map_err(OpenError::pin_directory(&new))?;
+    attach_lookup(ebpf, REFUSING)
+}
+
+/// Detaches the program of a previous agent; no-op if there is none.
+pub(super) fn detach(pins: &Path) -> Result<(), OpenError> {
+    remove_pin(&pins.join(PIN))
+}
+
+fn attach_lookup(ebpf: &mut Ebpf, name: &'static str) -> Result<FdLink, OpenError> {
+    let namespace = File::open(NAMESPACE_FILE);
+    let namespace = namespace.map_err(OpenError::pin_directory(NAMESPACE_FILE.as_ref()))?;
+    let program = ebpf.program_mut(name).ok_or(OpenError::Missing(name))?;
+    let program: &mut SkLookup = program.try_into()?;
+    let id = program.attach(namespace);
+    let id = id.map_err(|error| OpenError::Firewall(Some(error)))?;
+    Ok(program.take_link(id)?.into())
+}
