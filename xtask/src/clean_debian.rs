@@ -20,7 +20,8 @@ fn directory(workspace: &Workspace) -> PathBuf {
     workspace.output_directory("package").join(TEST_DEBIAN.0)
 }
 
-/// Installs the clean Debian on which the tests install the package.
+/// Installs the clean Debian on which the tests install the package. It has ufw, which is off, because
+/// an emulated processor would need minutes to install Python.
 pub fn install(workspace: &Workspace) -> Result<()> {
     let root = directory(workspace);
     if root.exists() {
@@ -42,7 +43,11 @@ pub fn install(workspace: &Workspace) -> Result<()> {
                 fs::remove_dir_all(&new_root)?;
             }
             let mut command = Command::new(debootstrap);
-            command.args(["--variant=minbase", "--include=systemd-sysv", TEST_DEBIAN.1]);
+            command.args([
+                "--variant=minbase",
+                "--include=systemd-sysv,ufw",
+                TEST_DEBIAN.1,
+            ]);
             run(command.arg(&new_root).stdout(Stdio::null()))?;
             Ok(fs::rename(&new_root, &root)?)
         },

@@ -469,9 +469,10 @@ pub fn verified_instructions(object: &[u8]) -> Result<Vec<(String, u32)>> {
     // The full verifier log would take minutes.
     let mut loader = EbpfLoader::new();
     let loader = loader.verifier_log_level(VerifierLogLevel::STATS);
-    // The verifier skips the code for other balancers if there are none.
+    // The verifier skips the code for other balancers and for the firewall if it is not used.
     let mut lb = loader
         .override_global("HAS_PEER", &1_u8, true)
+        .override_global("OBEYS_FIREWALL", &1_u8, true)
         .load(object)
         .context("cannot load the BPF programs")?;
     let mut names: Vec<String> = lb.programs().map(|(name, _)| name.to_owned()).collect();
@@ -488,6 +489,8 @@ pub fn verified_instructions(object: &[u8]) -> Result<Vec<(String, u32)>> {
             aya::programs::Program::CgroupSockAddr(program) => program.info()?,
             aya::programs::Program::CgroupSock(program) => program.info()?,
             aya::programs::Program::SockOps(program) => program.info()?,
+            aya::programs::Program::SkLookup(program) => program.info()?,
+            aya::programs::Program::SocketFilter(program) => program.info()?,
             other => bail!("{name} is of an unknown type: {:?}", other.prog_type()),
         };
         let count = match info.verified_instruction_count() {
@@ -509,6 +512,8 @@ fn instructions_in_log(lb: &mut Ebpf, name: &str) -> Result<u32> {
         aya::programs::Program::CgroupSockAddr(program) => program.unload()?,
         aya::programs::Program::CgroupSock(program) => program.unload()?,
         aya::programs::Program::SockOps(program) => program.unload()?,
+        aya::programs::Program::SkLookup(program) => program.unload()?,
+        aya::programs::Program::SocketFilter(program) => program.unload()?,
         other => bail!("{name} is of an unknown type: {:?}", other.prog_type()),
     }
     let limit = getrlimit(Resource::Nofile);
@@ -571,6 +576,8 @@ pub fn load(ebpf: &mut Ebpf, name: &str) -> Result<()> {
         Some(aya::programs::Program::CgroupSockAddr(program)) => program.load(),
         Some(aya::programs::Program::CgroupSock(program)) => program.load(),
         Some(aya::programs::Program::SockOps(program)) => program.load(),
+        Some(aya::programs::Program::SkLookup(program)) => program.load(),
+        Some(aya::programs::Program::SocketFilter(program)) => program.load(),
         _ => bail!("no program `{name}`"),
     };
     loaded.map_err(|error| anyhow::anyhow!("cannot load the BPF program {name}: {error:#}"))

@@ -21,7 +21,7 @@ use anyhow::{Context as _, Result, ensure};
 
 use super::relay::Relay;
 use lb_lab::balancer::{Balancer, Hook};
-use lb_lab::lab::{Lab, NIC, Namespace, Process, Spec, address, ip};
+use lb_lab::lab::{Lab, NIC, Namespace, Process, Spec, address, firewall, ip};
 use lb_lab::wait::wait_for;
 
 /// The port of the server and of each balancer.
@@ -42,6 +42,8 @@ pub enum Way {
     Relay(Hook),
     /// `lb` with this hook.
     Lb(Hook),
+    /// `lb` at TC, with `firewall = "obey"` on a host with a stateful firewall.
+    LbWithFirewall,
     /// `lb` on the client's host, where it balances in `connect()`.
     LbConnect,
     /// The proxy of `lb`, with `hook = "none"`.
@@ -50,13 +52,15 @@ pub enum Way {
     Nftables,
     /// HAProxy with mode tcp.
     Haproxy,
+    /// HAProxy on the same host as [`Self::LbWithFirewall`].
+    HaproxyWithFirewall,
     /// nginx with the stream module.
     NginxStream,
 }
 
 impl Way {
     /// All ways.
-    pub const ALL: [Self; 14] = [
+    pub const ALL: [Self; 16] = [
         Self::Direct,
         Self::Rewrite,
         Self::RewriteControl,
@@ -66,10 +70,12 @@ impl Way {
         Self::Lb(Hook::Native),
         Self::Lb(Hook::Generic),
         Self::Lb(Hook::Tc),
+        Self::LbWithFirewall,
         Self::LbConnect,
         Self::LbProxy,
         Self::Nftables,
         Self::Haproxy,
+        Self::HaproxyWithFirewall,
         Self::NginxStream,
     ];
 
@@ -98,6 +104,8 @@ impl Way {
             Self::Lb(Hook::Native) => "lb xdp-native",
             Self::Lb(Hook::Generic) => "lb xdp-generic",
             Self::Lb(Hook::Tc) => "lb tc",
+            Self::LbWithFirewall => "lb, firewall",
+            Self::HaproxyWithFirewall => "HAProxy, firewall",
             Self::LbConnect => "lb, in connect()",
             Self::LbProxy => "lb proxy",
             Self::Nftables => "nftables DNAT+SNAT",
@@ -108,12 +116,18 @@ impl Way {
 
     /// Returns true if `lb` is the balancer.
     pub fn runs_lb(self) -> bool {
-        matches!(self, Self::Lb(_) | Self::LbConnect | Self::LbProxy)
+        matches!(
+            self,
+            Self::Lb(_) | Self::LbWithFirewall | Self::LbConnect | Self::LbProxy
+        )
     }
 
     /// Returns true if a process forwards the data.
     pub fn is_proxy(self) -> bool {
-        matches!(self, Self::LbProxy | Self::Haproxy | Self::NginxStream)
+        matches!(
+            self,
+            Self::LbProxy | Self::Haproxy | Self::HaproxyWithFirewall | Self::NginxStream
+        )
     }
 
     /// Returns the description of the lab.
@@ -152,6 +166,15 @@ impl Way {
             Self::Lb(hook) => {
                 let top = format!("interface = \"{NIC}\"\nhook = \"{}\"", hook.name());
                 lb(lab, self, settings, &format!("{top}\ncgroup = \"none\""))?
+            }
+            Self::LbWithFirewall => {
+                firewall::deny_by_default(lab.balancer())?;
+                let top = format!("interface = \"{NIC}\"\nhook = \"tc\"\ncgroup = \"none\"");
+                lb(lab, self, settings, &format!("{top}\nfirewall = \"obey\""))?
+            }
+            Self::HaproxyWithFirewall => {
+                firewall::deny_by_default(lab.balancer())?;
+                haproxy(lab)?
             }
             Self::LbConnect => {
                 let cgroup = settings.cgroup.context("the clients have no cgroup")?;
@@ -204,7 +227,11 @@ impl Running {
 fn lb(lab: &Lab, way: Way, settings: LbSettings<'_>, top: &str) -> Result<Running> {
     // With only one server, the kernel program would not read a Maglev table. The table gives each
     // client port a fixed server, so the node has as many sockets as with one address.
-    let count = if matches!(way, Way::Lb(_)) { 3 } else { 1 };
+    let count = if matches!(way, Way::Lb(_) | Way::LbWithFirewall) {
+        3
+    } else {
+        1
+    };
     let servers: Vec<Ipv4Addr> = (1..=count).map(address::node).collect();
     add_addresses(lab.node(1), &servers[1..])?;
     let balancer = start_lb(lab, settings.program, top, way.client_target(), &servers)?;

@@ -24,7 +24,8 @@ const RANDOM_FRAMES: u64 = 6000;
 #[test]
 fn invalid_frames_are_counted_and_cause_no_errors_with_native_xdp() {
     privileged!();
-    let site = Site::start(|_| {});
+    // Otherwise, XDP would leave the SYNs to TC.
+    let site = Site::start(|configuration| configuration.obeys_firewall = false);
     send_every_kind(&site);
     send_random_bytes(&site);
     // The driver also counts aborted programs as drops, and `lb` does not. Equal counts therefore

@@ -39,6 +39,7 @@ fn on_each_kernel_the_features_of_its_version_are_found() {
         text.contains("  forwarding: works\n  queue: works\n"),
         "{text}"
     );
+    assert!(text.contains("  firewall: works\n"), "{text}");
     let release = fs::read_to_string("/proc/sys/kernel/osrelease").unwrap();
     let has_cgroups = fs::read_to_string("/proc/self/mountinfo")
         .unwrap()
@@ -85,7 +86,7 @@ fn without_privileges_the_features_are_unknown_and_no_error() {
     assert_eq!(
         text.matches("unknown: this process may not load eBPF")
             .count(),
-        3,
+        4,
         "{text}"
     );
 }

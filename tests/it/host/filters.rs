@@ -58,6 +58,16 @@ pub fn without_bpf_command<T: Send>(command: u64, work: impl FnOnce() -> T + Sen
     })
 }
 
+/// Starts `lb` with a filter. It bypasses the firewall, because seccomp cannot allow the link for socket
+/// lookups, which those kernels have. The acceptance test obeys the firewall on such a kernel.
+fn start_with_filter() -> Site {
+    without_links(|| {
+        Site::builder()
+            .hook(Hook::Tc)
+            .start_with(|configuration| configuration.obeys_firewall = false)
+    })
+}
+
 /// Returns the ingress or egress filters of the balancer's NIC, as `tc` prints them.
 fn filters(lab: &Lab, direction: &str) -> String {
     nic(lab, "tc", &["filter", "show", direction, "dev"])
@@ -80,7 +90,7 @@ fn assert_cleaned_up(lab: &Lab) {
 #[test]
 fn connections_survive_a_killed_agent_and_its_filter_is_adopted() {
     privileged!();
-    let mut site = without_links(|| Site::builder().hook(Hook::Tc).start());
+    let mut site = start_with_filter();
     let output = site.balancer.output();
     assert!(output.contains("attaching a TC filter"), "{output}");
     let mut idle = site.connect().unwrap();
@@ -125,6 +135,7 @@ fn replies_of_local_servers_pass_the_egress_filter() {
         FakeNode::start_with_api(host, 1, own_address, ReportedRole::leader(1), echo).unwrap();
     let mut configuration = patient_configuration(&lab, Family::V4);
     configuration.hook = Hook::Tc;
+    configuration.obeys_firewall = false;
     configuration.servers = vec![ServerEntry::new("n1", (own_address, API_PORT))];
     configuration.write_service = "mode = \"local\"".to_owned();
     configuration.read_service = "mode = \"local\"".to_owned();
@@ -139,7 +150,7 @@ fn replies_of_local_servers_pass_the_egress_filter() {
 #[test]
 fn foreign_filters_and_their_qdisc_are_not_removed() {
     privileged!();
-    let mut site = without_links(|| Site::builder().hook(Hook::Tc).start());
+    let mut site = start_with_filter();
     // A filter that matches no packet.
     let filter = ["bpf", "bytecode", "1,6 0 0 0"];
     let position = ["dev", NIC, "ingress", "pref", "50000"];
@@ -169,7 +180,7 @@ fn foreign_filters_and_their_qdisc_are_not_removed() {
 #[test]
 fn lb_is_attached_before_a_filter_that_accepts_everything() {
     privileged!();
-    let mut site = without_links(|| Site::builder().hook(Hook::Tc).start());
+    let mut site = start_with_filter();
     // This filter accepts all packets.
     let filter = ["bpf", "da", "bytecode", "1,6 0 0 0"];
     let position = ["dev", NIC, "ingress", "pref", "10"];
@@ -197,7 +208,7 @@ fn lb_is_attached_before_a_filter_that_accepts_everything() {
 #[test]
 fn another_hook_can_replace_a_filter() {
     privileged!();
-    let mut site = without_links(|| Site::builder().hook(Hook::Tc).start());
+    let mut site = start_with_filter();
     let mut idle = site.connect().unwrap();
     site.balancer.kill().unwrap();
     let file = site.balancer.configuration().to_owned();
@@ -215,7 +226,7 @@ fn another_hook_can_replace_a_filter() {
 #[test]
 fn a_filter_without_pins_is_replaced_if_its_agent_is_dead() {
     privileged!();
-    let mut site = without_links(|| Site::builder().hook(Hook::Tc).start());
+    let mut site = start_with_filter();
     let toml = fs::read_to_string(site.balancer.configuration()).unwrap();
     let host = site.lab.balancer();
     // The second agent has its own bpffs, as it would in a container.

@@ -82,7 +82,9 @@ fn the_open_sockets_are_documented() {
     privileged!();
     let lab = Lab::new(&Spec::for_test(1)).unwrap();
     let _node = FakeNode::start(lab.node(1), 1, address::node(1), ReportedRole::leader(1)).unwrap();
-    let mut balancer = Balancer::start(&lab, &patient_configuration(&lab, Family::V4)).unwrap();
+    let mut configuration = patient_configuration(&lab, Family::V4);
+    configuration.obeys_firewall = false;
+    let mut balancer = Balancer::start(&lab, &configuration).unwrap();
     balancer.wait_until_serving(WAIT_TIMEOUT).unwrap();
     let mut sections = SECURITY.split("\n## ");
     let section = sections.find(|section| section.starts_with("Open sockets"));

@@ -4,6 +4,7 @@
 mod clocks;
 mod features;
 pub mod filters;
+mod firewall;
 mod listeners;
 mod nics;
 mod ordinary_user;

@@ -126,6 +126,8 @@ fn frames_for_another_machine_are_ignored() {
             &format!("address add {}/32 dev vrrp1", Family::V4.balancer()),
         );
         ip(host, "link set vrrp1 up");
+        // keepalived does this, too: the route to the client does not use this interface.
+        host.set_sysctl("ipv4/conf/all/rp_filter", "0").unwrap();
         assert!(wait_until(WAIT_TIMEOUT, || !is_unanswered()));
 
         // The VRRP interface is removed, as when another balancer takes over the MAC address.

@@ -24,11 +24,11 @@ fn connect_to_other(site: &Site) -> Result<Echo, lb_tests::traffic::Failure> {
 
 /// Two hosts have a NIC with the same name and share a bpffs. The second agent is started while the
 /// first agent is not running. Then both agents are restarted.
-fn check_two_containers(hook: Hook) {
+fn check_two_containers(hook: Hook, obeys_firewall: bool) {
     let mut site = Site::builder()
         .spec(Spec::for_test(3).balancers(2))
         .hook(hook)
-        .start();
+        .start_with(|configuration| configuration.obeys_firewall = obeys_firewall);
     let mut idle = site.connect().unwrap();
     idle.ping().unwrap();
     site.balancer.kill().unwrap();
@@ -72,14 +72,14 @@ fn check_two_containers(hook: Hook) {
 #[test]
 fn containers_that_share_a_bpffs_are_separate_balancers() {
     privileged!();
-    check_two_containers(Hook::Generic);
-    check_two_containers(Hook::Tc);
+    check_two_containers(Hook::Generic, true);
+    check_two_containers(Hook::Tc, true);
 }
 
 #[test]
 fn containers_that_share_a_bpffs_are_separate_without_bpf_links() {
     privileged!();
-    without_links(|| check_two_containers(Hook::Tc));
+    without_links(|| check_two_containers(Hook::Tc, false));
 }
 
 #[test]

@@ -54,10 +54,13 @@ fn check_every_program(object: &[u8]) {
         "lb",
         "lb_clock",
         "lb_closed",
+        "lb_closed_port",
         "lb_connect4",
         "lb_connect6",
         "lb_egress",
         "lb_ended",
+        "lb_listener",
+        "lb_lookup",
         "lb_peer4",
         "lb_peer6",
         "lb_proxy",
@@ -69,6 +72,7 @@ fn check_every_program(object: &[u8]) {
         "lb_tc",
         "lb_trace_v4",
         "lb_trace_v6",
+        "lb_unserved",
     ];
     // Local clients need Linux 5.18.
     if !names.contains(&"lb_connect4") {

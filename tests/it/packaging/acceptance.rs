@@ -85,6 +85,9 @@ fn the_installed_package_keeps_the_promises_of_the_readme() {
     installation.step("starting with lb init");
     installation.start_with_init();
 
+    installation.step("enabling ufw");
+    installation.obey_ufw();
+
     installation.step("restarting the proxy");
     installation.restart_proxy();
     installation.run("! dmesg | grep -E 'WARNING:|BUG:|Oops'");
@@ -199,6 +202,48 @@ impl Installation {
             assert_eq!(node, Ok(self.leader as u64));
         }
         self.run("bash -c 'exec 3<>/dev/tcp/127.0.0.1/5000'");
+    }
+
+    /// Checks that the service of `lb init` is closed, until ufw allows its clients, and again for a
+    /// banned client. The other client is also served without an agent.
+    fn obey_ufw(&self) {
+        let [client, nat_client] = self.clients();
+        let request =
+            |client: &Namespace| client.enter(|| request_node_id((address::BALANCER, 5000)));
+        let leader = Ok(self.leader as u64);
+        // The machine has no modules for IPv6 and for the log. Port 23 is the test's shell.
+        self.run(
+            "sed -i 's/^IPV6=.*/IPV6=no/' /etc/default/ufw
+             sed -i 's/^LOGLEVEL=.*/LOGLEVEL=off/' /etc/ufw/ufw.conf
+             sed -i '/-j LOG/d' /etc/ufw/*.rules
+             ufw allow 23/tcp
+             ufw --force enable",
+        );
+        assert!(request(client).is_err());
+        let status = self.run("lb status");
+        let blocked = format!("blocked a connection from {}", address::client(1));
+        assert!(status.contains(&blocked), "{status}");
+
+        self.run("ufw allow from 10.87.0.0/24 to any port 5000:5001 proto tcp");
+        assert_eq!(request(client), leader);
+        // This is the ban of fail2ban's action for ufw, for the one port.
+        let banned = address::client(1);
+        self.run(&format!(
+            "ufw prepend reject from {banned} to any port 5000"
+        ));
+        assert_eq!(request(client), Err(Failure::Refused));
+        assert_eq!(request(nat_client), leader);
+
+        self.run(
+            "mkdir -p /run/systemd/system/lb.service.d
+             printf '[Service]\\nRestartSec=600\\n' > /run/systemd/system/lb.service.d/late.conf
+             systemctl daemon-reload
+             systemctl kill --signal=KILL lb
+             while grep -q ':1388 0*:0000 0A' /proc/net/tcp; do sleep 1; done",
+        );
+        assert_eq!(request(client), Err(Failure::Refused));
+        assert_eq!(request(nat_client), leader);
+        self.run("ufw disable; rm -r /run/systemd/system/lb.service.d; systemctl daemon-reload");
     }
 
     /// Lets the proxy serve the manual's configuration. Checks that systemd keeps its connections

@@ -67,13 +67,14 @@ fn a_peer_of_the_last_release_only_harms_its_own_replication() {
         return;
     };
     let mut hosts = Hosts::start(Hook::Tc, Family::V4, "direct");
-    // The old release only knows one other balancer, and not the key `delivery`.
+    // The old release only knows one other balancer, and not the keys `delivery` and `firewall`.
     let old = &mut hosts.balancers[0];
     old.terminate().unwrap();
     let toml = fs::read_to_string(old.configuration()).unwrap();
     let third = format!(", \"{}\"]", Family::V4.nth_balancer(3));
     let toml = toml
         .replace(&third, "]")
+        .replace("firewall = \"obey\"", "")
         .replace(", delivery = \"direct\"", "");
     fs::write(old.configuration(), toml).unwrap();
     old.set_program(released);

@@ -168,6 +168,8 @@ impl ReplicatingPair {
         let key = write_key(&lab, "peers.key", "0123456789abcdef");
         let mut configuration = patient_configuration(&lab, family);
         configuration.hook = hook;
+        // Only the neighbours know where the VIP is. In `database_hosts`, a host has the VIP.
+        configuration.obeys_firewall = false;
         configuration.top = format!(
             "vips = \"external\"\npeers = {{ balancers = [\"{}\", \"{}\"], key_file = {key:?} }}",
             family.nth_balancer(1),

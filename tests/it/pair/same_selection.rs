@@ -41,6 +41,8 @@ impl BalancerPair {
         }
         let mut configuration = patient_configuration(&lab, FAMILY);
         configuration.top = "vips = \"external\"".to_owned();
+        // Neither balancer has the VIP.
+        configuration.obeys_firewall = false;
         configuration.read_route = "any";
         configuration.read_service = read_service.to_owned();
         let mut balancers = Balancer::on_each(&lab, &configuration.to_toml()).unwrap();

@@ -361,7 +361,13 @@ fn a_connection_waits_even_if_it_reuses_the_port_of_a_closed_connection() {
 #[test]
 fn a_waiting_connection_keeps_its_vlan_tag() {
     privileged!();
-    let mut site = site_with_queue(DataPath::Kernel, Hook::Tc, Family::V4, QUEUE);
+    let builder = Site::builder().spec(Spec::for_test(2).checksums_verified());
+    let mut site = builder.hook(Hook::Tc).start_with(|configuration| {
+        configuration.write_service = QUEUE.to_owned();
+        // The host has no interface in this VLAN, so it would not accept the SYN.
+        configuration.obeys_firewall = false;
+    });
+    site.wait_for_queue();
     site.depose(2);
     let mut syn = segment(site.forged_leg(), SYN).build();
     let tag = [0x81, 0, 0, 42];

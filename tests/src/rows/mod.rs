@@ -253,10 +253,15 @@ impl Row {
 }
 
 /// Verdict reasons without a row. `Unfinished` cannot occur with packets in memory, which always have
-/// headroom, and never have a checksum that covers too many bytes. The others need `[peers]`. The
-/// kernel is tested for these reasons in `headroom.rs` and `peers.rs` of `tests/it/kernel`.
-pub const REASONS_WITHOUT_ROW: [Reason; 3] =
-    [Reason::Unfinished, Reason::Relayed, Reason::NotDelivered];
+/// headroom, and never have a checksum that covers too many bytes. The others need `[peers]` or a
+/// firewall. The kernel is tested for these reasons in `headroom.rs` and `peers.rs` of
+/// `tests/it/kernel`, and in `tests/it/host/firewall.rs`.
+pub const REASONS_WITHOUT_ROW: [Reason; 4] = [
+    Reason::Unfinished,
+    Reason::Relayed,
+    Reason::NotDelivered,
+    Reason::Firewall,
+];
 
 /// A row without its expected result.
 struct RowBuilder<A: Address> {

@@ -69,6 +69,8 @@ pub struct Flood {
 impl Flood {
     /// Starts the flood on the NIC of `from`. The NIC of `to` must be on the same link.
     pub fn start(from: &Namespace, to: &Namespace, plan: &Plan) -> Result<Self> {
+        // A host on the internet has a route to all sources, so its reverse path filter passes them.
+        to.set_sysctl("ipv4/conf/all/rp_filter", "0")?;
         let sender = FrameSender::open(from, NIC)?;
         let mut syns = Syns::new(mac_address(from)?, mac_address(to)?, plan);
         let stop = Arc::new(AtomicBool::new(false));

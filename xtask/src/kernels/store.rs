@@ -28,8 +28,8 @@ export LD_LIBRARY_PATH=$root/usr/lib/HOST-linux-gnu:$root/lib/HOST-linux-gnu
 exec "$root/usr/bin/qemu-system-GUEST" -L "$root/usr/share/qemu" -L "$root/usr/share/seabios" "$@"
 "#;
 const PREFIX: &str = "linux-image-";
-/// Modules for a lab and for a virtio disk and NIC. They are not built into Debian's kernels.
-const MODULES: [&str; 27] = [
+/// Modules for a lab, for ufw, and for a virtio disk and NIC. They are not built into Debian's kernels.
+const MODULES: [&str; 44] = [
     "llc",
     "stp",
     "bridge",
@@ -48,6 +48,23 @@ const MODULES: [&str; 27] = [
     "nft_counter",
     "nft_ct",
     "nft_masq",
+    "nft_reject",
+    "nft_reject_inet",
+    "nf_reject_ipv4",
+    "nf_reject_ipv6",
+    "nf_socket_ipv4",
+    "nf_socket_ipv6",
+    "nft_socket",
+    "x_tables",
+    "nft_compat",
+    "nft_limit",
+    "ipt_REJECT",
+    "xt_addrtype",
+    "xt_conntrack",
+    "xt_limit",
+    "xt_multiport",
+    "xt_recent",
+    "xt_tcpudp",
     "virtio",
     "virtio_ring",
     "virtio_pci_legacy_dev",

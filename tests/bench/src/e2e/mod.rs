@@ -206,7 +206,14 @@ fn rows_of_metric(metric: &Metric, choices: &[Choice<'_>], turns: &[Vec<Turn>]) 
     let other_builds = choices.iter().filter(|choice| choice.build.is_some());
     let name = format!("{name} of other builds");
     let to_this_build = other_builds.map(|choice| row(&name, choice, choice.way));
-    to_baseline.chain(to_this_build).collect()
+    let (own, peer) = (Way::LbWithFirewall, Way::HaproxyWithFirewall);
+    let has_peer = choices.iter().any(|choice| choice.way == peer);
+    let with_firewall = choices
+        .iter()
+        .filter(|choice| has_peer && choice.way == own);
+    let name = format!("{} with a firewall", metric.0);
+    let to_haproxy = with_firewall.map(|choice| row(&name, choice, peer));
+    to_baseline.chain(to_this_build).chain(to_haproxy).collect()
 }
 
 #[cfg(test)]
@@ -231,7 +238,7 @@ mod tests {
             )
         };
         assert_eq!(
-            select(&["lb tc", "HAProxy"]).unwrap(),
+            select(&["lb tc", "HAProxy TCP"]).unwrap(),
             "direct; rewrite only; rewrite only, control; lb tc; lb tc, old; HAProxy TCP"
         );
         assert!(select(&["HAProxy"]).is_err());

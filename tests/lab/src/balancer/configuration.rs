@@ -77,6 +77,8 @@ pub struct Configuration {
     pub data_path: DataPath,
     /// The hook on these NICs, if the data path is the kernel.
     pub hook: Hook,
+    /// False leaves out the key `firewall`, which earlier releases do not know.
+    pub obeys_firewall: bool,
     /// Address family of the VIP.
     pub family: Family,
     /// The servers, in the order of the nodes.
@@ -134,6 +136,7 @@ impl Configuration {
             interfaces: vec![NIC],
             data_path: DataPath::Kernel,
             hook: Hook::Native,
+            obeys_firewall: true,
             family,
             servers: (1..=lab.nodes().len()).map(server).collect(),
             check: r#"interval = "100ms", timeout = "1s", rise = 1, fall = 2"#.to_owned(),
@@ -151,6 +154,7 @@ impl Configuration {
             interfaces,
             data_path,
             hook,
+            obeys_firewall,
             family,
             servers,
             check,
@@ -168,6 +172,10 @@ impl Configuration {
             true => String::new(),
             false => format!("interface = {interfaces:?}"),
         };
+        let firewall_line = match obeys_firewall {
+            true => "firewall = \"obey\"",
+            false => "",
+        };
         let mut server_lines = String::new();
         for ServerEntry {
             name,
@@ -184,6 +192,7 @@ impl Configuration {
         format!(
             r#"{interface_line}
 hook = "{hook}"
+{firewall_line}
 {top}
 [pool.{POOL}]
 check = {{ type = "http", port = {port}, {check} }}

@@ -19,6 +19,23 @@ pub(super) fn protect(host: &Namespace) -> Result<()> {
     load(host, rules)
 }
 
+/// Makes `host` deny all connections except those from the networks of the lab and of its floods, as
+/// after `ufw allow from NETWORK` and `ufw enable`.
+pub fn deny_by_default(host: &Namespace) -> Result<()> {
+    let rules = "table inet lab {
+        chain input {
+            type filter hook input priority filter; policy drop
+            iif lo accept
+            ct state established,related accept
+            meta l4proto ipv6-icmp accept
+            ct state invalid counter drop
+            ip saddr { 10.86.0.0-10.89.255.255, 172.16.0.0/12, 198.18.0.0/15 } accept
+            ip6 saddr { fd00::/8, fe80::/10, 2001:2::/48 } accept
+        }
+    }";
+    load(host, rules)
+}
+
 /// Makes `gateway` translate forwarded connections like a Kubernetes node: each connection gets a
 /// random port, and invalid packets are not forwarded. Invalid packets from outside are not
 /// translated, so the gateway's own TCP stack answers them with a RST.

@@ -161,6 +161,9 @@ impl Lab {
             for host in lab.clients.iter().chain(&lab.nodes).chain(remote) {
                 firewall::protect(host)?;
             }
+            lab.balancers
+                .iter()
+                .try_for_each(firewall::deny_by_default)?;
         }
         if spec.peer_program {
             let front = (1..=spec.balancers).map(balancer_role);

@@ -15,7 +15,7 @@ pub const MEMORY_DIRECTORY: &str = "/dev/shm";
 /// Describes the hosts of a lab.
 ///
 /// By default, a lab is as strict as a production network: the agent has the restrictions of
-/// `lb.service`, clients and nodes have a stateful firewall, and one client is behind a NAT. The
+/// `lb.service`, all hosts have a stateful firewall, and one client is behind a NAT. The
 /// methods that make a lab less strict take the reason as an argument.
 #[derive(Debug, Clone)]
 pub struct Spec {
