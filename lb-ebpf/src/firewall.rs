@@ -17,10 +17,11 @@ use lb_common::wire::frame::Headers;
 use lb_common::wire::network::NetworkHeader as _;
 use lb_common::wire::tcp::Flags;
 
-use crate::maps::LAST_BLOCKED;
+use crate::kernel;
+use crate::maps::JUDGED_SYNS;
 use crate::packet::has_socket;
+use crate::report::mapped;
 use crate::tables::{AddressFamily, Maps, copy};
-use crate::{kernel, report};
 
 /// Nonzero if the firewall judges SYNs. The agent sets this before it loads the program.
 #[unsafe(no_mangle)]
@@ -47,21 +48,21 @@ pub fn tc_follows_xdp() -> bool {
     kernel::setting(&TC_FOLLOWS_XDP) != 0
 }
 
-impl<A: AddressFamily> JudgedSyns<A> for Maps {
+impl<A: Address> JudgedSyns<A> for Maps {
     #[inline(always)]
     fn judged_syn(&self, key: &FlowKey<A>) -> Option<JudgedSyn> {
-        copy(A::MAPS.judged_syns.get_ptr(key))
+        copy(JUDGED_SYNS.get_ptr(mapped(key)))
     }
 
     #[inline(always)]
     fn insert_judged_syn(&self, key: &FlowKey<A>, syn: &JudgedSyn) {
         // If this fails, the client retransmits its SYN.
-        let _ = A::MAPS.judged_syns.insert(key, syn, u64::from(BPF_ANY));
+        let _ = JUDGED_SYNS.insert(mapped(key), syn, u64::from(BPF_ANY));
     }
 
     #[inline(always)]
     fn advance_judged_syn(&self, key: &FlowKey<A>, stage: Stage) {
-        if let Some(syn) = A::MAPS.judged_syns.get_ptr_mut(key) {
+        if let Some(syn) = JUDGED_SYNS.get_ptr_mut(mapped(key)) {
             // SAFETY: the entry was found in this run of the program, so its memory is not freed.
             // The stage is stored as a whole word.
             unsafe {
@@ -74,20 +75,7 @@ impl<A: AddressFamily> JudgedSyns<A> for Maps {
 
     #[inline(always)]
     fn remove_judged_syn(&self, key: &FlowKey<A>) {
-        let _ = A::MAPS.judged_syns.remove(key);
-    }
-}
-
-/// Stores a blocked SYN, so that `lb status` can name a client.
-#[inline(always)]
-pub fn store_blocked<A: Address>(key: &FlowKey<A>) {
-    if let Some(last) = LAST_BLOCKED.get_ptr_mut(0) {
-        // SAFETY: the element exists as long as the map. If two CPUs do this at the same time, the
-        // agent may show parts of both keys.
-        unsafe {
-            (*last).time_us = kernel::now_us();
-            (*last).key = report::mapped(key);
-        }
+        let _ = JUDGED_SYNS.remove(mapped(key));
     }
 }
 

@@ -12,7 +12,7 @@ use lb_common::tables::counters::{REASONS_STRIDE, TargetCounters, Traffic};
 use lb_common::tables::event::{Budget, Urgency};
 use lb_common::tables::features::FeatureSet;
 use lb_common::tables::filter::AddressFilter;
-use lb_common::tables::firewall::{BlockedSyn, JudgedSyn};
+use lb_common::tables::firewall::JudgedSyn;
 use lb_common::tables::flow::{Flow, FlowKey, HalfOpenFlow};
 use lb_common::tables::flow_buckets::{FlowBucket, FlowElement, TableControl};
 use lb_common::tables::layout::{MAC_CACHE_CAPACITY, MACS_CAPACITY};
@@ -102,9 +102,6 @@ family_maps! {
     /// The ports of fragmented packets. An entry is only needed until the last fragment arrives.
     fragments, FRAGMENTS: LruHashMap<FragmentKey<A>, [u16; 2]> =
         LruHashMap::with_max_entries(1 << 10, 0);
-    /// The SYNs that were passed to the host's firewall. The agent sets the size.
-    judged_syns, JUDGED_SYNS: LruHashMap<FlowKey<A>, JudgedSyn> =
-        LruHashMap::with_max_entries(16, 0);
     /// One packet context for each CPU, because it is too large for the stack.
     contexts, CONTEXTS: PerCpuArray<PacketContext<A>> = PerCpuArray::with_max_entries(1, 0);
     /// The context for replicated connections. It is separate, because packets can interrupt the
@@ -188,9 +185,10 @@ pub static TARGET_COUNTERS: PerCpuArray<TargetCounters> =
 /// Number of RST packets that each target has sent on connections that it had accepted.
 #[map]
 pub static TARGET_RESETS: PerCpuArray<u64> = PerCpuArray::with_max_entries(TargetId::CAPACITY, 0);
-/// The last SYN that the host's firewall has blocked.
+/// The SYNs that were passed to the host's firewall. The agent sets the size. Both address families
+/// share this map, because a program can only refer to 64 maps.
 #[map]
-pub static LAST_BLOCKED: Array<BlockedSyn> = Array::with_max_entries(1, 0);
+pub static JUDGED_SYNS: LruHashMap<FlowKey<Ipv6>, JudgedSyn> = LruHashMap::with_max_entries(16, 0);
 /// Events for the agent: [`lb_common::tables::event::Event`].
 #[map]
 pub static EVENTS: RingBuf = RingBuf::with_byte_size(1 << 18, 0);

@@ -153,13 +153,12 @@ fn ask_firewall<A: AddressFamily, P: Hook>(packet: &mut P) -> i32 {
             return pass_uncounted(packet);
         }
         Judgment::Duplicate => Reason::SynLost,
-        Judgment::Blocked => {
-            firewall::store_blocked(&context.segment.key);
-            Reason::Firewall
-        }
+        Judgment::Blocked => Reason::Firewall,
     };
     let verdict = Verdict::for_service(reason, service);
+    context.verdict = verdict;
     report::count_event(&verdict);
+    A::send_event();
     finish(packet, packet.length(), &PacketResult::not_sent(verdict))
 }
 

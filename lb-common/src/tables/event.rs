@@ -89,6 +89,7 @@ impl Reason {
             | Self::PortsExhausted
             | Self::ServersFull
             | Self::ServiceFull
+            | Self::Firewall
             | Self::TtlExpired
             | Self::Unfinished => Some(Urgency::Trouble),
             Self::Truncated
@@ -110,7 +111,6 @@ impl Reason {
             | Self::SourceFull
             | Self::SourceRate
             | Self::Denied
-            | Self::Firewall
             | Self::Queued
             | Self::HeaderRepeated
             | Self::HeaderPending

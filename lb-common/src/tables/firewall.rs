@@ -1,7 +1,6 @@
 //! The SYNs that the host's firewall is judging (docs/design/0055).
 
 use crate::tables::flow::FlowKey;
-use crate::wire::addr::Ipv6;
 
 /// Number of entries in JUDGED_SYNS. An entry is only needed for microseconds, but each CPU keeps up
 /// to 128 free entries for itself.
@@ -42,16 +41,4 @@ pub trait JudgedSyns<A> {
     fn advance_judged_syn(&self, key: &FlowKey<A>, stage: Stage);
     /// Removes an entry; no-op if it does not exist.
     fn remove_judged_syn(&self, key: &FlowKey<A>);
-}
-
-/// The value of LAST_BLOCKED: the last SYN that the host has not accepted.
-#[repr(C)]
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
-pub struct BlockedSyn {
-    /// The monotonic time in microseconds, or 0 if there was no such SYN.
-    pub time_us: u64,
-    /// Addresses and ports. IPv4 addresses are mapped.
-    pub key: FlowKey<Ipv6>,
-    /// Always 0.
-    pub reserved: u32,
 }

@@ -15,6 +15,7 @@ use tokio::io::unix::AsyncFd;
 use tokio::sync::mpsc;
 use tracing::{Level, debug, enabled, warn};
 
+use crate::firewall::BlockedClients;
 use crate::load::{Datapath, OpenError};
 use crate::tables::canonical_socket_address;
 
@@ -25,19 +26,20 @@ pub fn is_subscribed(urgency: Urgency) -> bool {
 }
 
 /// Starts a task that logs the kernel events of `datapath`, and reports failed connections to
-/// `engine`. Returns a counter of the kernel events that the task has read.
+/// `engine` and blocked ones to `blocked`. Returns a counter of the kernel events that the task has read.
 ///
 /// # Errors
 /// The map EVENTS does not exist.
 pub fn spawn(
     datapath: &Datapath,
     engine: mpsc::Sender<Event>,
+    blocked: BlockedClients,
 ) -> Result<Arc<AtomicU64>, OpenError> {
     let ring: RingBuf<MapData> = datapath.reopen_typed_map("EVENTS")?;
     let events_received = Arc::new(AtomicU64::new(0));
     let count = Arc::clone(&events_received);
     tokio::spawn(async move {
-        if let Err(error) = read_events(ring, &engine, &count).await {
+        if let Err(error) = read_events(ring, &engine, &blocked, &count).await {
             warn!(%error, "cannot read the events of the kernel program any more");
         }
     });
@@ -69,6 +71,7 @@ pub fn print_kernel_log(datapath: &mut Datapath) -> Result<(), aya_log::Error> {
 async fn read_events(
     ring: RingBuf<MapData>,
     engine: &mpsc::Sender<Event>,
+    blocked: &BlockedClients,
     events_received: &AtomicU64,
 ) -> io::Result<()> {
     // SAFETY: the ring buffer owns its file descriptor, always returns the same one, and lives as
@@ -88,6 +91,11 @@ async fn read_events(
                 Some(Reason::BackendRefused | Reason::RefusalWithheld) => ClientFailure::Refused,
                 // After a retry on another server, the event names the server that was tried first.
                 Some(Reason::SynUnanswered | Reason::Redispatched) => ClientFailure::Unanswered,
+                Some(Reason::Firewall) => {
+                    let (client, listen) = addresses(&event);
+                    blocked.add(client.ip(), listen);
+                    continue;
+                }
                 _ => continue,
             };
             let id = event.target;
@@ -103,13 +111,19 @@ async fn read_events(
     }
 }
 
+/// Returns the source and the destination of an event's packet.
+fn addresses(KernelEvent { key, .. }: &KernelEvent) -> (SocketAddr, SocketAddr) {
+    (
+        canonical_socket_address(key.source, key.source_port),
+        canonical_socket_address(key.destination, key.destination_port),
+    )
+}
+
 fn log_event(event: &KernelEvent) {
     let Some(reason) = Reason::from_number(event.reason) else {
         return;
     };
-    let from: SocketAddr = canonical_socket_address(event.key.source, event.key.source_port);
-    let to: SocketAddr =
-        canonical_socket_address(event.key.destination, event.key.destination_port);
+    let (from, to) = addresses(event);
     let (service, target) = (event.service.0, event.target.0);
     match reason.urgency() {
         Some(Urgency::Ordinary | Urgency::Queued | Urgency::Relayed) | None => {

@@ -2,20 +2,17 @@
 //! the listeners of the services, and the message about blocked clients.
 
 use std::io;
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::os::fd::{AsFd, AsRawFd as _};
-use std::time::Duration;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
 
-use aya::maps::{Array, MapData};
 use aya::programs::{ProgramFd, SocketFilter};
 use lb_api::{Concern, Urgency};
-use lb_common::tables::firewall::BlockedSyn;
 use lb_host::network::nics::Nics;
-use lb_host::process::clock::kernel_time;
-use nix::time::ClockId;
+use parking_lot::Mutex;
 
 use crate::load::{Datapath, LISTENER_FILTER, OpenError};
-use crate::tables::canonical_socket_address;
 
 /// How long the message stays after the last blocked SYN.
 const MESSAGE_TIME: Duration = Duration::from_secs(600);
@@ -57,27 +54,20 @@ impl ListenerFilter {
     }
 }
 
-/// Reads the last connection that the host has blocked.
-pub struct BlockedClients(Array<MapData, BlockedSyn>);
+/// The last connection that the host has blocked: its time, its client and its service.
+#[derive(Clone, Debug, Default)]
+pub struct BlockedClients(Arc<Mutex<Option<(Instant, IpAddr, SocketAddr)>>>);
 
 impl BlockedClients {
-    /// Opens the map LAST_BLOCKED of `datapath`.
-    ///
-    /// # Errors
-    /// The map does not exist, or no file descriptor is free.
-    pub fn open(datapath: &Datapath) -> Result<Self, OpenError> {
-        datapath.reopen_typed_map("LAST_BLOCKED").map(Self)
+    /// Stores a blocked connection.
+    pub(crate) fn add(&self, client: IpAddr, listen: SocketAddr) {
+        *self.0.lock() = Some((Instant::now(), client, listen));
     }
 
     /// Returns a message if a client was blocked recently.
     pub fn concern(&self, nics: &Nics) -> Option<Concern> {
-        let BlockedSyn { time_us, key, .. } = self.0.get(&0, 0).ok()?;
-        let now = kernel_time(ClockId::CLOCK_MONOTONIC);
-        if time_us == 0 || Duration::from_micros(time_us) + MESSAGE_TIME < now {
-            return None;
-        }
-        let client = canonical_socket_address(key.source, key.source_port).ip();
-        let listen: SocketAddr = canonical_socket_address(key.destination, key.destination_port);
+        let last = *self.0.lock();
+        let (_, client, listen) = last.filter(|(time, ..)| time.elapsed() < MESSAGE_TIME)?;
         let (address, port) = (listen.ip(), listen.port());
         let (what, mend) = match nics.has_address(address) {
             true => (

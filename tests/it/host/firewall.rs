@@ -65,7 +65,7 @@ fn check_bans(hook: Hook, family: Family, what: &str) {
     let any_port = SocketAddr::new(family.unspecified(), 0);
     let mut session = site.connect().unwrap();
 
-    ban(&site, "meta l4proto tcp ct state new drop");
+    ban(&site, "tcp flags syn drop");
     try_briefly(&site, any_port);
     site.wait_for_packets("firewall", 1);
     let blocked = format!("blocked a connection from {} to", family.client(1));

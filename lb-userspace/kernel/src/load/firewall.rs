@@ -10,11 +10,11 @@ use aya::programs::links::FdLink;
 use lb_common::tables::firewall::JUDGED_SYNS_CAPACITY;
 use lb_config::Config;
 
+use super::OpenError;
 use super::bpf_link::pin_link;
 use super::object::MIN_ENTRIES;
 use super::pin_directory::NAMESPACE_FILE;
 use super::pinned_maps::{pinned_size, remove_pin};
-use super::{Families, OpenError};
 
 /// The filter for the listeners of the services.
 pub(crate) const LISTENER_FILTER: &str = "lb_listener";
@@ -30,24 +30,23 @@ pub(super) const PROGRAMS: [&str; 3] = [LISTENER_FILTER, NOTING, REFUSING];
 /// The pin of the link of [`NOTING`].
 const PIN: &str = "lookup";
 
-/// Returns the names and the sizes of JUDGED_SYNS.
-pub(super) fn table_sizes(config: &Config) -> [(&'static str, u32); 2] {
-    let Families { v4, v6 } = Families::of(config);
-    let size = |family| match family && config.obeys_firewall() && !config.interfaces.is_empty() {
+/// The table of the SYNs that the firewall is judging.
+pub(super) const TABLE: &str = "JUDGED_SYNS";
+
+/// Returns the number of entries of [`TABLE`].
+pub(super) fn table_size(config: &Config) -> u32 {
+    match config.obeys_firewall() && !config.interfaces.is_empty() {
         true => JUDGED_SYNS_CAPACITY,
         false => MIN_ENTRIES,
-    };
-    [("JUDGED_SYNS_V4", size(v4)), ("JUDGED_SYNS_V6", size(v6))]
+    }
 }
 
-/// Removes the pins of the tables that the previous agent did not use, and that are too small now.
-pub(super) fn remove_small_tables(pins: &Path, config: &Config) -> Result<(), OpenError> {
-    for (name, entries) in table_sizes(config) {
-        if pinned_size(pins, name)?.is_some_and(|size| size < entries) {
-            remove_pin(&pins.join(name))?;
-        }
+/// Removes the pin of the table if the previous agent did not use it, and it is too small now.
+pub(super) fn remove_small_table(pins: &Path, config: &Config) -> Result<(), OpenError> {
+    match pinned_size(pins, TABLE)? {
+        Some(size) if size < table_size(config) => remove_pin(&pins.join(TABLE)),
+        _ => Ok(()),
     }
-    Ok(())
 }
 
 /// Attaches the loaded programs to this network namespace, in place of those of a previous agent.

@@ -45,8 +45,7 @@ const RESIZABLE_MAPS: &[&str] = &[
     "VERDICTS",
     "RECORDS_V4",
     "RECORDS_V6",
-    "JUDGED_SYNS_V4",
-    "JUDGED_SYNS_V6",
+    "JUDGED_SYNS",
     "ENDED",
 ];
 

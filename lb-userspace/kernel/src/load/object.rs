@@ -46,7 +46,7 @@ pub(super) struct LoadedObject {
 
 /// Removes the pins of a previous agent that are not adopted. Its programs keep their maps.
 pub(super) fn prepare_pins(pins: &Path, config: &Config) -> Result<(), OpenError> {
-    firewall::remove_small_tables(pins, config)?;
+    firewall::remove_small_table(pins, config)?;
     per_agent_names().try_for_each(|name| remove_pin(&pins.join(name)))?;
     resize::undo_unfinished(pins)?;
     sockets::prepare_tables(pins)?;
@@ -69,8 +69,7 @@ pub(super) fn load(
     let pinned = adopted_names().chain(per_agent_names()).chain(old_maps);
     let pinned: Vec<String> = pinned.collect();
     let mut loader = settings.loader();
-    let sizes = resize.sizes().chain(fixed_sizes(context, config));
-    for (name, entries) in sizes.chain(firewall::table_sizes(config)) {
+    for (name, entries) in resize.sizes().chain(fixed_sizes(context, config)) {
         loader.map_max_entries(name, entries);
     }
     for name in &pinned {
@@ -141,6 +140,7 @@ fn fixed_sizes(context: AttachContext<'_>, config: &Config) -> Vec<(&'static str
         (Ipv6::SOCKET_CELLS, cells),
         ("DIVERTED", origins),
         ("ORIGINS", origins),
+        (firewall::TABLE, firewall::table_size(config)),
         (Ipv4::SERVICES, services),
         (Ipv6::SERVICES, services),
         ("SERVICE_LOAD", services),

@@ -27,6 +27,7 @@ const ADOPTED: &[&str] = &[
     "TARGET_RESETS",
     "ENDED",
     "LINES",
+    "JUDGED_SYNS",
 ];
 
 /// Like [`ADOPTED`], for maps that exist once for each address family, as `_V4` and `_V6`.
@@ -44,7 +45,6 @@ const ADOPTED_BY_FAMILY: &[&str] = &[
     "SOCKETS",
     "SOCKET_CELLS",
     "RECORDS",
-    "JUDGED_SYNS",
 ];
 
 /// Maps that each agent creates anew. They are only pinned so that the programs that the same agent
@@ -61,7 +61,6 @@ const PER_AGENT: &[&str] = &[
     "WAITING",
     "DIVERTED",
     "ORIGINS",
-    "LAST_BLOCKED",
     #[cfg(feature = "kernel-log")]
     "AYA_LOGS",
 ];

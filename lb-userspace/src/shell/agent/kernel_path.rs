@@ -96,7 +96,8 @@ impl KernelPath {
             nics,
         } = surroundings;
         let frame_socket = FrameSocket::open().map_err(io_error("open a packet socket"))?;
-        let events_received = events::spawn(&datapath, events.clone())?;
+        let blocked_clients = BlockedClients::default();
+        let events_received = events::spawn(&datapath, events.clone(), blocked_clients.clone())?;
         #[cfg(feature = "kernel-log")]
         let mut datapath = datapath;
         #[cfg(feature = "kernel-log")]
@@ -164,7 +165,7 @@ impl KernelPath {
             last_sweep,
         )?;
         let path = Self {
-            blocked_clients: BlockedClients::open(&datapath)?,
+            blocked_clients,
             datapath,
             tables,
             peer,

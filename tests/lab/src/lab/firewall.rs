@@ -27,7 +27,7 @@ pub fn deny_by_default(host: &Namespace) -> Result<()> {
             type filter hook input priority filter; policy drop
             iif lo accept
             ct state established,related accept
-            meta l4proto ipv6-icmp accept
+            icmpv6 type 0-255 accept
             ct state invalid counter drop
             ip saddr { 10.86.0.0-10.89.255.255, 172.16.0.0/12, 198.18.0.0/15 } accept
             ip6 saddr { fd00::/8, fe80::/10, 2001:2::/48 } accept
