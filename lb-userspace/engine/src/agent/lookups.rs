@@ -471,10 +471,10 @@ impl Agent {
         pool: &PoolName,
         server: &ServerName,
     ) {
-        let pool = self.config.pools.get(pool);
-        let mut servers = pool.into_iter().flat_map(|pool| &pool.servers);
-        let server = servers.find(|candidate| candidate.name == *server);
-        if let Some(host) = server.and_then(|server| server.host.as_ref()) {
+        if let Some(pool) = self.pools.get(pool)
+            && let Some(index) = pool.index_of(server)
+            && let Some(host) = &pool.members[index].server.host
+        {
             self.lookups.look_up_soon(host, now);
         }
     }

@@ -7,7 +7,7 @@ use lb_api::ServerState;
 use lb_config::{AdminState, InitState, PoolName, ReplicaTest, Server, Service};
 
 use crate::action::{Action, CheckInterval};
-use crate::event::{CheckReport, Identity, Role, RoleReport};
+use crate::event::{CheckReport, Identity, Outcome, Role, RoleReport};
 use crate::leader::Candidate;
 use crate::leader::claim::Claim;
 use crate::pool::knowledge::Exclusion;
@@ -15,7 +15,7 @@ use crate::pool::route::Usability;
 use crate::pool::suspicion::{Failure, Suspicion};
 use crate::server::agent_check::{AgentCheckState, OperationalState};
 use crate::server::circuit::Circuit;
-use crate::server::health::Phase;
+use crate::server::health::{Evidence, Phase};
 use crate::server::slow_start::SlowStart;
 
 /// Why a server with `is_leaving` is drained.
@@ -238,6 +238,29 @@ impl Member {
                 .last_watch_message
                 .is_none_or(|received| received <= report.began)
             && report.role.as_ref().is_none_or(is_known)
+    }
+
+    /// Returns true if the server is DOWN, and a check fails as the previous check did.
+    pub(crate) fn stays_down(&self, report: &CheckReport) -> bool {
+        let is_repeated = |(last, _): &(CheckReport, Instant)| {
+            (last.outcome, last.service) == (report.outcome, report.service)
+        };
+        self.phase == Phase::DOWN
+            && report.outcome.evidence() == Some(Evidence::Failed)
+            && self.last_check.as_ref().is_some_and(is_repeated)
+            && (&report.role, &self.last_role) == (&None, &None)
+            && !self.is_overdue
+            && !self.circuit.is_tripped()
+            // Until then, each of these checks is a step towards the overload.
+            && (report.outcome != Outcome::ServicePortTimeout || self.suspicion.is_overloaded())
+    }
+
+    /// Counts a failed check, and stores what it shows.
+    pub(crate) fn count_failed_check(&mut self, now: Instant, report: &CheckReport) {
+        self.failed_checks += 1;
+        self.failure = Failure::of(report);
+        let first = || (report.clone(), now);
+        self.first_failed_check.get_or_insert_with(first);
     }
 
     /// Returns what the leader decision needs to know about the server.

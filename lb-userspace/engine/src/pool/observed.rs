@@ -15,7 +15,7 @@ use crate::action::Action;
 use crate::event::{CheckReport, ClientFailure, Outcome, Role, RoleReport, WatchReport};
 use crate::leader::claim::Claim;
 use crate::pool::member::Member;
-use crate::pool::suspicion::{Failure, Suspicion, WATCHED_LEADER_GRACE};
+use crate::pool::suspicion::{Suspicion, WATCHED_LEADER_GRACE};
 use crate::server::agent_check::AgentReport;
 use crate::server::health::Phase;
 use crate::server::slow_start::SlowStart;
@@ -34,7 +34,10 @@ impl Pool {
         self.correct_role(index, &mut report);
         self.add_sentinel_term(index, &mut report);
         self.add_lag(index, &mut report);
-        if !self.members[index].is_unchanged_by(&report)
+        if self.only_repeats_failure(index, &report) {
+            self.members[index].count_failed_check(now, &report);
+            self.record_failure(index, &report);
+        } else if !self.members[index].is_unchanged_by(&report)
             || self.contradicts_record(index, &report)
             || self.can_release_witnesses(index)
             || self.leader_state.awaits_election && !self.awaits_election(now)
@@ -46,6 +49,12 @@ impl Pool {
         member.check_requested = false;
         member.last_check = Some((report, now));
         None
+    }
+
+    /// Returns true if a failed check changes nothing but the counters of its server. In a cluster,
+    /// each check can also end a wait of the leader decision or of the record.
+    fn only_repeats_failure(&self, index: usize, report: &CheckReport) -> bool {
+        !self.is_cluster() && !self.has_missing_checks && self.members[index].stays_down(report)
     }
 
     /// Updates the server's health and role after a check, and the pool's leader.
@@ -84,10 +93,7 @@ impl Pool {
             }
             member.suspicion = Suspicion::default();
         } else if evidence.is_some() {
-            member.failed_checks += 1;
-            member.failure = Failure::of(&report);
-            let first = || (report.clone(), now);
-            member.first_failed_check.get_or_insert_with(first);
+            member.count_failed_check(now, &report);
         }
 
         self.record_word(index, &report);
@@ -456,14 +462,36 @@ mod tests {
         ]
     }
 
+    #[test]
+    fn a_server_that_stays_down_takes_the_fast_path() {
+        let (now, mut config) = (Instant::now(), fixtures::pool());
+        config.role = None;
+        let mut pool = Pool::new(&config, now);
+        let Event::Checked { server, report, .. } = checked(now, 1, Response::Refused) else {
+            unreachable!();
+        };
+        let first = pool.record_unchanged_check(now, &server, report.clone());
+        pool.record_check(
+            now,
+            &server,
+            first.expect("the first check changes the state"),
+        );
+        assert!(pool.record_unchanged_check(now, &server, report).is_none());
+        assert_eq!(pool.members[0].failed_checks, 2);
+    }
+
     proptest! {
+        // Half of the cases have roles.
+        #![proptest_config(ProptestConfig::with_cases(512))]
         #[test]
         fn the_fast_path_has_the_same_result_as_a_full_update(
             // Most checks repeat the result of the previous one, so each step is repeated.
             steps in prop::collection::vec((step(), 1..4_usize), 1..80),
+            has_roles: bool,
         ) {
             let mut now = Instant::now();
             let mut config = fixtures::pool();
+            config.role.take_if(|_| !has_roles);
             config.check.observe = Observe::Layer4;
             config.check.breaker.error_limit = 2;
             config.check.breaker.open_time = Duration::from_millis(20);
@@ -490,7 +518,8 @@ mod tests {
                     }
                 };
                 match event {
-                    Event::Checked { server, report, .. } => {
+                    Event::Checked { server, mut report, .. } => {
+                        report.role.take_if(|_| !has_roles);
                         let mut expected = pool.clone();
                         let actions = expected.record_check(now, &server, report.clone());
                         match pool.record_unchanged_check(now, &server, report) {
@@ -502,6 +531,7 @@ mod tests {
                             Some(_) => pool = expected,
                         }
                     }
+                    Event::Watched { .. } if !has_roles => {}
                     Event::Watched { server, report, .. } => {
                         pool.record_watch_report(now, &server, report);
                     }
