@@ -10,11 +10,12 @@ use crate::build::{Binaries, Profile, WHOLE_WORKSPACE};
 use crate::step::exec;
 use crate::workspace::Workspace;
 
-/// The simulator spends its time in these crates, and in the engine. Unlike a release build, this keeps the engine's
+/// The simulator spends its time in these crates. Unlike a release build, this keeps the engine's
 /// assertions, and reuses the dependencies of the tests.
-const OPTIMIZED: [&str; 3] = [
+const OPTIMIZED: [&str; 4] = [
     "--config=profile.dev.package.lb-api.opt-level=2",
     "--config=profile.dev.package.lb-config.opt-level=2",
+    "--config=profile.dev.package.lb-engine.opt-level=2",
     "--config=profile.dev.package.lb-simulator.opt-level=2",
 ];
 

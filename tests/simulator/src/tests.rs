@@ -1,4 +1,4 @@
-//! The fixed seeds of `cargo xtask test`.
+//! Tests with fixed seeds.
 
 use crate::scenario::{Kind, Scenario, ServerStep, Step};
 use crate::search::{Search, shrink};
@@ -55,11 +55,22 @@ const SEEDS: &[u64] = &[
 ];
 
 #[test]
-fn the_fixed_seeds_reach_each_situation_without_a_failure() {
-    let search = Search::run(SEEDS.iter().copied());
+fn the_first_fixed_seeds_have_no_failure() {
+    let search = Search::run(SEEDS[..8].iter().copied());
     assert!(!search.has_failure(), "{}", search.stories(true));
-    let missed: Vec<_> = search.coverage().filter(|&(_, count)| count == 0).collect();
-    assert_eq!(missed, []);
+}
+
+mod endurance {
+    use super::*;
+
+    #[test]
+    #[ignore = "takes long: cargo xtask test endurance"]
+    fn the_fixed_seeds_reach_each_situation_without_a_failure() {
+        let search = Search::run(SEEDS.iter().copied());
+        assert!(!search.has_failure(), "{}", search.stories(true));
+        let missed: Vec<_> = search.coverage().filter(|&(_, count)| count == 0).collect();
+        assert_eq!(missed, []);
+    }
 }
 
 #[test]
