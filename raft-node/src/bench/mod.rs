@@ -22,8 +22,6 @@ use crate::membership::MemberList;
 use request::Requests;
 use wire::{Connection, Connector};
 
-/// Number of keys that are read and written.
-const KEY_COUNT: u64 = 10_000;
 /// Time at the start of a run that is not measured, because connections are still being opened and
 /// caches filled.
 const WARM_UP: Duration = Duration::from_millis(500);
@@ -118,14 +116,15 @@ async fn run_once(
     workload: Workload,
     args: &BenchArgs,
 ) -> anyhow::Result<RunResult> {
-    let requests = Requests::new(args.api, workload, KEY_COUNT, args.value_bytes);
+    let key_count = args.keys;
+    let requests = Requests::new(args.api, workload, key_count, args.value_bytes);
     let start = Instant::now() + WARM_UP;
     let end = start + args.duration;
-    // Each client starts at a different key. The stride, 7,919, is coprime to the number of keys,
-    // so each client cycles through all keys.
+    // Each client starts at a different key. The stride, 7,919, is a prime, so each client cycles
+    // through all keys unless their number is a multiple of it.
     let keys = |client: u64| {
         let steps = (1..).take_while(move |_| Instant::now() < end);
-        steps.map(move |step| (client * 151 + step * 7_919) % KEY_COUNT)
+        steps.map(move |step| (client * 151 + step * 7_919) % key_count)
     };
     let answers = run_clients(endpoints, workload.name(), requests, args, keys).await?;
     let mut latencies: Vec<f64> = answers
@@ -148,8 +147,8 @@ async fn run_once(
 
 /// Writes each key once, so that reads find them.
 async fn write_all_keys(endpoint: &Endpoint, args: &BenchArgs) -> anyhow::Result<()> {
-    let keys = |client: u64| (client..KEY_COUNT).step_by(args.clients);
-    let requests = Requests::new(args.api, Workload::Put, KEY_COUNT, args.value_bytes);
+    let keys = |client: u64| (client..args.keys).step_by(args.clients);
+    let requests = Requests::new(args.api, Workload::Put, args.keys, args.value_bytes);
     let endpoints = std::slice::from_ref(endpoint);
     run_clients(endpoints, "writing the keys", requests, args, keys).await?;
     Ok(())

@@ -177,6 +177,9 @@ pub struct BenchArgs {
     /// Number of clients; each has one pending request
     #[arg(long, value_name = "N", default_value_t = 64, value_parser = clap::builder::RangedU64ValueParser::<usize>::new().range(1..=4096))]
     pub clients: usize,
+    /// Number of keys that are read and written
+    #[arg(long, value_name = "N", default_value_t = 10_000, value_parser = clap::value_parser!(u64).range(1..=1_000_000))]
+    pub keys: u64,
     /// Length of the values in bytes
     #[arg(long, value_name = "N", default_value_t = 100)]
     pub value_bytes: usize,

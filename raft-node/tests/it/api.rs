@@ -381,7 +381,7 @@ async fn the_benchmark_sends_lease_reads_to_the_leader() {
     let mut command = tokio::process::Command::new(BINARY);
     command.args(["client", "--endpoint", &endpoint, "bench"]);
     command.args(["--workload", "lease", "--duration", "2s", "--runs", "1"]);
-    command.args(["--clients", "2"]);
+    command.args(["--clients", "2", "--keys", "20"]);
     let output = command.output().await.unwrap();
     assert!(output.status.success(), "{output:?}");
 }
