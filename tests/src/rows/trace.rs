@@ -142,15 +142,17 @@ pub fn check_all_reasons(seen_reasons: &BTreeSet<Reason>) -> Result<()> {
 
 #[cfg(test)]
 mod tests {
+    use std::ops::Range;
+
     use lb_common::packet::nat::PartialChecksum;
     use lb_common::wire::addr::Ipv6;
 
     use super::*;
     use crate::rows::host;
 
-    fn check_traces<A: Family>() -> Result<()> {
+    fn check_traces<A: Family>(seeds: Range<u64>) -> Result<()> {
         let mut seen_reasons = BTreeSet::new();
-        for seed in 0..5000 {
+        for seed in seeds {
             let (mut random, state, syns) = tables_for_seed::<A>(seed);
             let tables = state.to_fake_tables();
             for _ in 0..syns {
@@ -176,11 +178,22 @@ mod tests {
 
     #[test]
     fn a_trace_predicts_the_verdict_over_ipv4() {
-        check_traces::<Ipv4>().unwrap();
+        check_traces::<Ipv4>(0..500).unwrap();
     }
 
     #[test]
     fn a_trace_predicts_the_verdict_over_ipv6() {
-        check_traces::<Ipv6>().unwrap();
+        check_traces::<Ipv6>(0..500).unwrap();
+    }
+
+    mod endurance {
+        use super::*;
+
+        #[test]
+        #[ignore = "takes long: cargo xtask test endurance"]
+        fn a_trace_predicts_the_verdict_with_many_tables() {
+            check_traces::<Ipv4>(500..5000).unwrap();
+            check_traces::<Ipv6>(500..5000).unwrap();
+        }
     }
 }
