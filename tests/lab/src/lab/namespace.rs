@@ -6,8 +6,9 @@
 
 use std::fs::{self, File};
 use std::io;
-use std::os::fd::AsFd as _;
+use std::os::fd::{AsFd as _, AsRawFd as _};
 use std::os::unix::fs::MetadataExt as _;
+use std::os::unix::net::UnixDatagram;
 use std::panic::resume_unwind;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command};
@@ -48,9 +49,11 @@ impl Namespace {
         };
         let path = namespace.path();
         make_file(&path).with_context(|| format!("cannot create {}", path.display()))?;
-        in_new_namespace(|| Ok(mount_bind("/proc/thread-self/ns/net", &path)?))
-            .with_context(|| format!("cannot create the network namespace {}", namespace.name))?;
-        super::ip::ip(&["-n", &namespace.name, "link", "set", "lo", "up"])?;
+        in_new_namespace(|| {
+            mount_bind("/proc/thread-self/ns/net", &path)?;
+            Ok(enable_loopback()?)
+        })
+        .with_context(|| format!("cannot create the network namespace {}", namespace.name))?;
         Ok(namespace)
     }
 
@@ -161,6 +164,24 @@ pub fn in_new_namespace<T: Send>(work: impl FnOnce() -> Result<T> + Send) -> Res
         });
         join_result(thread.join())
     })
+}
+
+/// Enables `lo` in the namespace of this thread. A process of `ip` for each namespace would be a
+/// third of the processes that a lab starts.
+fn enable_loopback() -> io::Result<()> {
+    let socket = UnixDatagram::unbound()?;
+    let mut request = libc::ifreq {
+        ifr_name: [0; libc::IFNAMSIZ],
+        ifr_ifru: libc::__c_anonymous_ifr_ifru {
+            ifru_flags: libc::IFF_UP as i16,
+        },
+    };
+    request.ifr_name[..2].copy_from_slice(&[b'l' as _, b'o' as _]);
+    // SAFETY: the command reads the name and the flags of `request`.
+    match unsafe { libc::ioctl(socket.as_raw_fd(), libc::SIOCSIFFLAGS, &raw const request) } {
+        -1 => Err(io::Error::last_os_error()),
+        _ => Ok(()),
+    }
 }
 
 /// Identifies a namespace: device and inode of its file.
