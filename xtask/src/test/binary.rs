@@ -27,10 +27,11 @@ pub struct Binary {
 }
 
 impl Binary {
-    /// Compiles all programs and all test binaries. One run of cargo builds both: the tests enable
+    /// Compiles all test binaries and their programs. One run of cargo builds both: the tests enable
     /// more features of some dependencies, so a second run would compile most crates again.
     pub fn compile(workspace: &Workspace, suites: &BTreeSet<Suite>) -> Result<Vec<Self>> {
-        let mut targets = vec!["--bins", "--tests"];
+        // Cargo also builds the programs of each package that has integration tests.
+        let mut targets = vec!["--tests", "--bin=lab"];
         // Only other suites test the programs for weak memory, which take a minute to compile.
         if suites.iter().all(|suite| suite::DEFAULT.contains(suite)) {
             targets.push("--features=lb-weak-object/empty");
