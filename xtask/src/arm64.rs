@@ -23,13 +23,14 @@ use crate::workspace::Workspace;
 use crate::{package, servers, setup};
 
 /// The tests of `tests/it` that run on each machine, after the tour.
-const TESTS: [&str; 8] = [
+const TESTS: [&str; 9] = [
     "kernel::order::only_the_program_for_x86_64_has_no_instructions_for_the_order",
     "kernel::order::the_programs_for_weak_memory_keep_their_order",
     "kernel::rows::every_row_passes_in_the_kernel_at_tc",
     "kernel::rows::every_row_passes_in_the_kernel_in_generic_mode",
     "kernel::rows::every_row_passes_in_the_kernel_in_native_mode",
-    "queue::new_connections_wait_for_a_leader::with_each_hook",
+    "queue::new_connections_wait_for_a_leader::variants::with_the_other_hooks",
+    "queue::new_connections_wait_for_a_leader::with_native_xdp",
     "queue::new_connections_wait_for_a_leader_in_the_proxy",
     "queue::real_hosts::clients_behind_a_nat_wait_in_a_full_queue::kernel",
 ];

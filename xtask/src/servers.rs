@@ -132,9 +132,12 @@ pub fn install_manifest_validator(workspace: &Workspace) {
 
 fn requirements(suite: Suite) -> Vec<Requirement> {
     match suite {
-        Suite::Unit | Suite::Endurance | Suite::Upgrade | Suite::OldUpgrades | Suite::Kernels => {
-            Vec::new()
-        }
+        Suite::Unit
+        | Suite::Variants
+        | Suite::Endurance
+        | Suite::Upgrade
+        | Suite::OldUpgrades
+        | Suite::Kernels => Vec::new(),
         Suite::Lab => vec![TMUX],
         // Its other packages are only unpacked.
         Suite::Containers => vec![PIP],

@@ -21,42 +21,49 @@ const READS: usize = 100;
 
 #[test]
 fn transfers_reads_and_resets_work_with_native_xdp() {
-    privileged!();
-    check_hook(Hook::Native);
+    check_hook(Hook::Native, Family::V6);
 }
 
 #[test]
 fn transfers_reads_and_resets_work_with_generic_xdp() {
-    privileged!();
-    check_hook(Hook::Generic);
+    check_hook(Hook::Generic, Family::V4);
 }
 
 #[test]
 fn transfers_reads_and_resets_work_with_tc() {
-    privileged!();
-    check_hook(Hook::Tc);
+    check_hook(Hook::Tc, Family::V4);
 }
 
-fn check_hook(hook: Hook) {
-    for family in Family::BOTH {
-        let spec = || Spec::for_test(3);
-        for (checksums, spec) in [
-            ("partial", spec()),
-            ("complete", spec().checksums_verified()),
-        ] {
-            println!("{family:?} with {checksums} checksums");
-            let site = Site::builder()
-                .spec(spec)
-                .hook(hook)
-                .family(family)
-                .start_with(|configuration| {
-                    configuration.write_service = "max_connections = 2".to_owned();
-                });
-            check_transfer(&site);
-            check_reads(&site);
-            site.wait_until_all_closed();
-            check_resets(&site);
-        }
+mod variants {
+    use super::*;
+
+    #[test]
+    fn transfers_reads_and_resets_work_with_the_other_family() {
+        check_hook(Hook::Native, Family::V4);
+        check_hook(Hook::Generic, Family::V6);
+        check_hook(Hook::Tc, Family::V6);
+    }
+}
+
+fn check_hook(hook: Hook, family: Family) {
+    privileged!();
+    let spec = || Spec::for_test(3);
+    for (checksums, spec) in [
+        ("partial", spec()),
+        ("complete", spec().checksums_verified()),
+    ] {
+        println!("{hook:?}, {family:?} with {checksums} checksums");
+        let site = Site::builder()
+            .spec(spec)
+            .hook(hook)
+            .family(family)
+            .start_with(|configuration| {
+                configuration.write_service = "max_connections = 2".to_owned();
+            });
+        check_transfer(&site);
+        check_reads(&site);
+        site.wait_until_all_closed();
+        check_resets(&site);
     }
 }
 

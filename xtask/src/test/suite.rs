@@ -10,6 +10,8 @@ pub enum Suite {
     Unit,
     /// the lab tests that need no third-party server
     Lab,
+    /// the tests of `lab` again, with the proxy, the other hooks and the other address family
+    Variants,
     /// long runs: chaos, a million connections, a hundred kills, random packets, the program for arm64
     Endurance,
     /// the installed package in a virtual machine with Debian's kernel and systemd
@@ -48,6 +50,9 @@ pub const DEFAULT: [Suite; 2] = [Suite::Unit, Suite::Lab];
 /// The name of the modules with the tests of [`Suite::Endurance`]. Outside of `tests/it`, these
 /// tests also have `#[ignore]`, so that a plain `cargo test` is quick.
 pub const ENDURANCE_MODULE: &str = "endurance::";
+
+/// The name of the modules in `tests/it` with the tests of [`Suite::Variants`].
+const VARIANTS_MODULE: &str = "::variants::";
 
 /// Prefixes of the names of the tests in `tests/it`. The first match decides. A test without a match
 /// belongs to [`Suite::Lab`].
@@ -92,7 +97,10 @@ impl Suite {
             return Self::Endurance;
         }
         let found = PREFIXES.iter().find(|(prefix, _)| name.starts_with(prefix));
-        found.map_or(Self::Lab, |&(_, suite)| suite)
+        match found.map_or(Self::Lab, |&(_, suite)| suite) {
+            Self::Lab if name.contains(VARIANTS_MODULE) => Self::Variants,
+            suite => suite,
+        }
     }
 
     /// Returns all suites.
@@ -115,7 +123,7 @@ impl Suite {
     pub fn jobs(self, cpus: usize) -> usize {
         match self {
             // These tests wait most of the time.
-            Self::Lab => 3 * cpus,
+            Self::Lab | Self::Variants => 3 * cpus,
             Self::Unit | Self::Endurance => cpus + 1,
             Self::Servers | Self::Versions | Self::DEngine => cpus,
             // Two systemds in one cgroup would each take the other's `lb.service` for their own.
@@ -175,6 +183,17 @@ mod tests {
     fn the_module_endurance_can_be_at_any_depth() {
         for name in ["leader::endurance::x", "pair::replication::endurance::x"] {
             assert_eq!(Suite::of_lab_test(name), Suite::Endurance);
+        }
+    }
+
+    #[test]
+    fn a_variant_of_a_test_outside_of_the_lab_stays_in_the_suite_of_that_test() {
+        for (name, suite) in [
+            ("leader::x::variants::proxy", Suite::Variants),
+            ("leader::endurance::x::variants::proxy", Suite::Endurance),
+            ("examples::x::variants::proxy", Suite::Servers),
+        ] {
+            assert_eq!(Suite::of_lab_test(name), suite);
         }
     }
 
