@@ -34,9 +34,19 @@ fn idle_since(now: Tick, timeout: u32) -> Option<Tick> {
     (timeout != 0).then(|| now.minus(timeout))
 }
 
-/// Removes a handshake from PENDING, if it has expired. `key` is the key of its reply flow.
+/// Removes a handshake from PENDING, if it has expired or only reserves its source port. `key` is the
+/// key of its reply flow.
 #[inline(always)]
 fn reclaim_handshake<A: Address, T: Tables<A>>(tables: &T, key: &FlowKey<A>, now: Tick) -> bool {
+    // Otherwise, a few seconds without answers could use up the ports of a server for minutes.
+    let is_reservation = tables.half_open(key).is_some_and(|reply| {
+        let is_stale = tables.generation(reply.flow.target()) != reply.flow.generation;
+        reply.is_abandoned() || (is_stale && reply.must_keep_port(key))
+    });
+    if is_reservation {
+        tables.remove_half_open(key);
+        return true;
+    }
     idle_since(now, tables.timeouts().half_open)
         .is_some_and(|since| connection_count::remove_idle_handshake(tables, key, since))
 }

@@ -93,6 +93,8 @@ impl Progress {
     pub const DIRECT: Self = Self(1024);
     /// Set from the start: another balancer has selected the server, which is on this host.
     pub const DELIVERED: Self = Self(2048);
+    /// Only in PENDING: the client has left this server, and the flow only reserves its source port.
+    pub const ABANDONED: Self = Self(16384);
 
     /// Returns [`Self::CLIENT_FIN`] for a FIN that the server will acknowledge with this number. The
     /// upper half of the marks stores the lower half of the number.
@@ -388,4 +390,22 @@ pub struct HalfOpenFlow<A> {
     /// In a reply flow, this records whether the server has answered or refused. Both flows also
     /// store the [pending header](crate::tables::pending_header) here.
     pub progress: Progress,
+}
+
+impl<A: Address> HalfOpenFlow<A> {
+    /// Returns true for a reply flow whose source port must not go to another client yet, because the
+    /// server has not reacted to the SYN. The server's firewall may still track that SYN, and would
+    /// drop the packets of a connection with other sequence numbers. `key` is the key of this flow.
+    #[inline(always)]
+    pub fn must_keep_port(&self, key: &FlowKey<A>) -> bool {
+        self.flow.direction() == Direction::Reply
+            && self.progress.0 & (Progress::ANSWERED.0 | Progress::REFUSED.0) == 0
+            && self.flow.peer != key.destination
+    }
+
+    /// Returns true if this flow has [`Progress::ABANDONED`].
+    #[inline(always)]
+    pub fn is_abandoned(&self) -> bool {
+        self.flow.direction() == Direction::Reply && self.progress.contains(Progress::ABANDONED)
+    }
 }

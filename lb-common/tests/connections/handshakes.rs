@@ -77,6 +77,14 @@ fn a_retransmitted_syn_keeps_its_target_with_every_algorithm() {
     }
 }
 
+/// Returns for each flow in PENDING whether it only reserves a source port, in ascending order.
+fn abandoned_flows(model: &Model) -> Vec<bool> {
+    let half_open = model.tables.half_open.borrow();
+    let mut flows: Vec<_> = half_open.values().map(|flow| flow.is_abandoned()).collect();
+    flows.sort_unstable();
+    flows
+}
+
 #[test]
 fn a_retransmitted_syn_gets_a_new_target_if_the_old_one_drains() {
     let mut model = with_one_target_in_all_slots(Setup::default());
@@ -95,11 +103,7 @@ fn a_retransmitted_syn_gets_a_new_target_if_the_old_one_drains() {
     model.apply(&Event::Accept(1, false));
     let again = send_from_client(&mut model, 0, Flags::SYN);
     assert_eq!((again.reason, again.target), (Reason::Opened, TargetId(2)));
-    assert_eq!(
-        model.tables.half_open.borrow().len(),
-        2,
-        "no source port stays reserved"
-    );
+    assert_eq!(abandoned_flows(&model), [false, false, true]);
     assert_consistent(&model);
 }
 
@@ -245,7 +249,7 @@ fn a_retransmitted_syn_is_rejected_if_all_targets_drain() {
         (again.reason, again.action()),
         (Reason::NoTarget, PacketAction::Reset)
     );
-    assert!(model.tables.half_open.borrow().is_empty());
+    assert_eq!(abandoned_flows(&model), [true]);
 }
 
 /// Checks that two of three handshakes finish. All three SYNs are admitted, because no connection

@@ -116,13 +116,15 @@ pub fn check_tables<A: Family>(
         check_pair(model, key, flow, pair.expect("the entry exists"))?;
     }
     for (key, pending) in &after.pending {
-        if !model.sees_replies(&pending.flow) {
+        if !model.sees_replies(&pending.flow) || pending.is_abandoned() {
             continue;
         }
         let pair_key = model.pair_key(key, &pending.flow);
         let pair = after.pending.get(&pair_key);
         match pair.filter(|pair| model.pair_key(&pair_key, &pair.flow) == *key) {
             Some(pair) => check_pair(model, key, &pending.flow, &pair.flow)?,
+            // The handshake is over, so another connection may have taken its source port.
+            None if model.generation(pending.flow.target()) != pending.flow.generation => {}
             None => prop_assert!(
                 orphans.0.contains(key),
                 "{key:?} in PENDING has no pair, although nothing was evicted"

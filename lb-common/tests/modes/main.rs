@@ -19,4 +19,5 @@ mod mtu;
 mod multipath;
 mod peers;
 mod resets;
+mod retries;
 mod send_proxy;

@@ -8,7 +8,6 @@ use std::time::{Duration, Instant};
 
 use lb_tests::balancer::{DataPath, Stats, Status};
 use lb_tests::cluster::HEALTH_PORT;
-use lb_tests::expected_failure::expect_failure;
 use lb_tests::fake::Server;
 use lb_tests::lab::address::Family;
 use lb_tests::lab::{NIC, firewall};
@@ -223,19 +222,10 @@ fn the_source_port_of_a_retried_connection_works_for_the_next_client() {
     let dropped = || firewall::dropped_packets(node).unwrap();
     assert_eq!(dropped(), 0);
     let _next = connect_all(next_client);
-    expect_failure(
-        "a retry frees a source port that the server's firewall still tracks",
-        || {
-            let mut accepted = Vec::new();
-            assert!(wait_until(WAIT_TIMEOUT, || {
-                accepted.extend(listener.incoming().map_while(Result::ok));
-                accepted.len() == PORTS || dropped() > 0
-            }));
-            if accepted.len() == PORTS {
-                Ok(())
-            } else {
-                Err("the firewall drops the client's ACK")
-            }
-        },
-    );
+    let mut accepted = Vec::new();
+    assert!(wait_until(WAIT_TIMEOUT, || {
+        accepted.extend(listener.incoming().map_while(Result::ok));
+        accepted.len() == PORTS || dropped() > 0
+    }));
+    assert_eq!((accepted.len(), dropped()), (PORTS, 0));
 }

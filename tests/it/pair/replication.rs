@@ -40,10 +40,6 @@ impl EchoServer {
         let is_stopped = Arc::new(AtomicBool::new(false));
         let stop = Arc::clone(&is_stopped);
         let listener = node.enter(|| TcpListener::bind(address).unwrap());
-        // With the default of 128, the listen queue overflows. That causes retries, after which a
-        // connection hangs in one of 20 runs. Remove this call when the expected failure of
-        // `the_source_port_of_a_retried_connection_works_for_the_next_client` is fixed.
-        rustix::net::listen(&listener, 4096).unwrap();
         listener.set_nonblocking(true).unwrap();
         let thread = thread::spawn(move || {
             let mut streams: Vec<TcpStream> = Vec::new();

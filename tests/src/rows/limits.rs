@@ -121,7 +121,7 @@ fn targets() -> Vec<Row> {
         opens_to_new_target(
             "a retransmitted SYN uses another target if the first one is drained and did not answer",
             drained().opened().leader_changed(),
-            drained().opened_to_second_server(),
+            drained().opened_to_second_server().with_port_abandoned(),
         ),
         row(
             "a retransmitted SYN uses the same target if it is drained but has answered",

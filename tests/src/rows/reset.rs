@@ -168,9 +168,20 @@ fn reopened() -> Vec<Row> {
             "a SYN of a half-closed connection that was reset uses the new target",
             TableState::new().progressed(Progress::CLIENT_FIN),
         ),
-        to_new_target(
+        row(
             "a retransmitted SYN of a reset handshake uses the new target",
-            TableState::new().opened(),
+            TableState::new()
+                .opened()
+                .connections_reset()
+                .leader_changed(),
+            syn.build(),
+        )
+        .transmits(
+            Reason::Opened,
+            syn.clone().hop(TO_SECOND_SERVER).build(),
+            TableState::new()
+                .opened_to_second_server()
+                .with_port_abandoned(),
         ),
         refused(
             "a SYN of a reset connection is refused if there is no target",

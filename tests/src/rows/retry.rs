@@ -142,9 +142,15 @@ fn retransmissions() -> Vec<Row> {
             "a retransmitted SYN after a RST uses another server",
             refused(),
         ),
-        uses_other_server(
-            "a SYN without an answer for some time uses another server",
+        row(
+            "a SYN without an answer for some time uses another server, and its port stays reserved",
             two_servers().opened(),
+            syn().build(),
+        )
+        .transmits(
+            Reason::Redispatched,
+            syn().hop(TO_SECOND_SERVER).build(),
+            two_servers().opened_to_second_server().tried(&[TARGET]).with_port_abandoned(),
         ),
         row(
             "a retransmitted SYN after a RST does not count for the rate of its source",
@@ -173,7 +179,7 @@ fn retransmissions() -> Vec<Row> {
         ),
         row(
             "a late answer of the first server after a retry passes to the host",
-            two_servers().opened_to_second_server().tried(&[TARGET]),
+            two_servers().opened_to_second_server().tried(&[TARGET]).with_port_abandoned(),
             late_answer.build(),
         )
         .passes(Reason::NotOurs),

@@ -176,7 +176,7 @@ impl<A: Family> Rows<A> {
             .with_leg(TO_SERVER.in_family::<A>())
             .options(&fast_open)
             .rebuilt();
-        let mut other_syn = self.opened();
+        let mut other_syn = self.answered();
         for pending in other_syn.connections.pending.values_mut() {
             if pending.flow.direction() == Direction::Forward {
                 pending.progress = Progress(FIRST + 20);

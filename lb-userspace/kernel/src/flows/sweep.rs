@@ -278,7 +278,10 @@ fn sweep_half_open<A: Family>(
     while let Some(entries) = walk.next_slice()? {
         for (key, pending) in entries {
             let stale = generations.is_stale(&pending.flow)?;
-            let timeout = if stale { STALE_TIMEOUT } else { half_open };
+            let timeout = match stale && !pending.must_keep_port(key) {
+                true => STALE_TIMEOUT,
+                false => half_open,
+            };
             let idle_since = time_before(now, timeout);
             let is_expired = is_idle(&pending.flow, idle_since);
             if is_expired && expired.len() < remaining {

@@ -374,6 +374,16 @@ impl TableState {
         self
     }
 
+    /// The client has left the server without an answer, and its source port is still reserved.
+    #[must_use]
+    pub fn with_port_abandoned(mut self) -> Self {
+        let (_, reply) = self.pair();
+        let (key, mut reply) = new_handshake(reply);
+        reply.progress = Progress::ABANDONED;
+        self.connections.pending.insert(key, reply);
+        self
+    }
+
     /// A connection of another client uses the preferred source port.
     #[must_use]
     pub fn with_port_taken(mut self) -> Self {
