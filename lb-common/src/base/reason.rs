@@ -154,7 +154,7 @@ reasons! {
     Queued = Drop, "queued";
     /// Header of the PROXY protocol that is sent again, because the server has not received it.
     HeaderRepeated = Transmit, "header_repeated";
-    /// Packet of a client that must not reach the server before the header of the PROXY protocol.
+    /// Packet of a client that could overtake or forge the header of the PROXY protocol.
     HeaderPending = Drop, "header_pending";
     /// Packet of an unknown connection, passed to another balancer that may know it.
     Relayed = Transmit, "relayed";

@@ -42,6 +42,8 @@ type Flows<A> = BTreeMap<FlowKey<A>, Rc<Cell<Flow<A>>>>;
 pub struct FakeTables<A: Copy = Ipv4> {
     /// FLOWS.
     pub flows: RefCell<Flows<A>>,
+    /// The acknowledgment numbers in FLOWS.
+    pub acknowledgments: RefCell<BTreeMap<FlowKey<A>, Rc<Cell<u32>>>>,
     /// PENDING.
     pub half_open: RefCell<BTreeMap<FlowKey<A>, HalfOpenFlow<A>>>,
     /// ADDRESSES. If this is `None`, any address may be ours.
@@ -112,6 +114,7 @@ impl<A: Address> Default for FakeTables<A> {
     fn default() -> Self {
         Self {
             flows: RefCell::default(),
+            acknowledgments: RefCell::default(),
             half_open: RefCell::default(),
             addresses: None,
             macs: BTreeSet::new(),
@@ -181,17 +184,32 @@ fn change<T: Copy>(cell: &Cell<T>, change: impl FnOnce(&mut T)) {
     cell.set(value);
 }
 
-impl<A: Address> FlowEntry<A> for Rc<Cell<Flow<A>>> {
+/// An entry of FLOWS.
+#[derive(Debug)]
+pub struct FakeFlow<A: Copy> {
+    flow: Rc<Cell<Flow<A>>>,
+    acknowledgment: Rc<Cell<u32>>,
+}
+
+impl<A: Address> FlowEntry<A> for FakeFlow<A> {
     fn get(&self) -> Flow<A> {
-        Cell::get(self)
+        self.flow.get()
     }
 
     fn touch(&self, now: Tick) {
-        change(self, |flow| flow.last_seen = now);
+        change(&self.flow, |flow| flow.last_seen = now);
+    }
+
+    fn set_acknowledgment(&self, number: u32) {
+        self.acknowledgment.set(number);
+    }
+
+    fn acknowledgment(&self) -> Option<u32> {
+        Some(self.acknowledgment.get())
     }
 
     fn set_client_hop(&self, hop: Hop) {
-        change(self, |flow| {
+        change(&self.flow, |flow| {
             flow.hop = match flow.direction() {
                 Direction::Forward => Hop {
                     ifindex: flow.hop.ifindex,
@@ -203,8 +221,8 @@ impl<A: Address> FlowEntry<A> for Rc<Cell<Flow<A>>> {
     }
 
     fn add_progress(&self, flags: Progress) -> Progress {
-        let previous = Cell::get(self).progress();
-        change(self, |flow| {
+        let previous = self.flow.get().progress();
+        change(&self.flow, |flow| {
             *flow = flow.with_progress(previous.with(flags))
         });
         previous
@@ -439,7 +457,7 @@ impl<A: Address> Selection<A> for FakeTables<A> {
 }
 
 impl<A: Address> Tables<A> for FakeTables<A> {
-    type FlowEntry = Rc<Cell<Flow<A>>>;
+    type FlowEntry = FakeFlow<A>;
     type HalfOpenEntry = Copied<HalfOpenFlow<A>>;
     type RecordEntry = Rc<Cell<ConnectionRecord>>;
 
@@ -458,7 +476,13 @@ impl<A: Address> Tables<A> for FakeTables<A> {
     }
 
     fn flow(&self, key: &FlowKey<A>) -> Option<Self::FlowEntry> {
-        self.flows.borrow().get(key).cloned()
+        let flow = self.flows.borrow().get(key)?.clone();
+        let mut numbers = self.acknowledgments.borrow_mut();
+        let acknowledgment = numbers.entry(*key).or_default().clone();
+        Some(FakeFlow {
+            flow,
+            acknowledgment,
+        })
     }
 
     fn mark_fin(&self, key: &FlowKey<A>, number: u32) -> bool {
@@ -473,7 +497,7 @@ impl<A: Address> Tables<A> for FakeTables<A> {
         self.fragments.borrow_mut().insert(*key, ports);
     }
 
-    fn insert_flow(&self, key: &FlowKey<A>, flow: &Flow<A>, _: u32) -> Inserted {
+    fn insert_flow(&self, key: &FlowKey<A>, flow: &Flow<A>, acknowledgment: u32) -> Inserted {
         let mut flows = self.flows.borrow_mut();
         if flows.contains_key(key) {
             return Inserted::Exists;
@@ -482,11 +506,14 @@ impl<A: Address> Tables<A> for FakeTables<A> {
             return Inserted::Full;
         }
         flows.insert(*key, Rc::new(Cell::new(*flow)));
+        let mut numbers = self.acknowledgments.borrow_mut();
+        numbers.insert(*key, Rc::new(Cell::new(acknowledgment)));
         Inserted::Yes
     }
 
     fn remove_flow(&self, key: &FlowKey<A>) {
         self.flows.borrow_mut().remove(key);
+        self.acknowledgments.borrow_mut().remove(key);
     }
 
     fn half_open(&self, key: &FlowKey<A>) -> Option<Copied<HalfOpenFlow<A>>> {

@@ -13,6 +13,7 @@ use crate::packet::{Packet, tunnel};
 use crate::policy::connection_count::fin_number;
 use crate::policy::context::PacketContext;
 use crate::policy::steer::forwarding_reason;
+use crate::policy::{closing, header_guard};
 use crate::tables::flow::Direction;
 use crate::tables::pending_header::PendingHeader;
 use crate::tables::target::Mode;
@@ -109,17 +110,26 @@ fn fragment_verdict<A: Address, T: Tables<A>>(
     // A fragment could take the place of a header of the PROXY protocol. TCP retransmits it.
     let target = tables.target(flow.target())?;
     let is_handshake = entry.is_none() && flow.direction() == Direction::Forward;
-    if PendingHeader::of_flow(flow).is_some() || (is_handshake && target.proxy_version != 0) {
+    let is_guarded = header_guard::applies(flow, &target)
+        && flow.direction() == Direction::Forward
+        && header_guard::needs_policy(segment.flags, flow);
+    if PendingHeader::of_flow(flow).is_some()
+        || (is_handshake && target.proxy_version != 0)
+        || is_guarded
+    {
         return Some(Verdict::for_flow(Reason::HeaderPending, flow, &target));
     }
     if let Some(entry) = entry {
         entry.touch(context.now);
-        if segment.flags.intersects(Flags::ACK) {
-            entry.set_acknowledgment(segment.acknowledgment);
+        let is_fin = segment.flags.intersects(Flags::FIN);
+        if !is_fin || closing::is_expected_fin(&entry, segment.acknowledgment) {
+            if segment.flags.intersects(Flags::ACK) {
+                entry.set_acknowledgment(segment.acknowledgment);
+            }
+            if is_fin {
+                tables.mark_fin(&segment.key, fin_number(segment, flow.direction()));
+            }
         }
-    }
-    if segment.flags.intersects(Flags::FIN) {
-        tables.mark_fin(&segment.key, fin_number(segment, flow.direction()));
     }
     Some(Verdict::for_flow(
         forwarding_reason(flow.direction()),

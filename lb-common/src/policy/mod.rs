@@ -2,6 +2,7 @@
 //!
 //! [`steer`] runs the steps for a packet: `handshake` and `retry` for unfinished handshakes,
 //! `admit` and `choose` for new connections, `reclaim` if no source port or no room is left.
+//! `closing` checks the numbers of each RST and FIN.
 //! [`connect`] runs them for processes on this host. `connection_count` counts open connections,
 //! and `connection_log` reports them to the agent. `replicate` adds the connections that other
 //! balancers forward. `delivery` and `relay` pass packets between balancers. `firewall` comes before
@@ -9,6 +10,7 @@
 
 pub mod admit;
 pub mod choose;
+pub mod closing;
 pub mod connect;
 pub mod connection_count;
 pub mod connection_log;
@@ -17,6 +19,7 @@ pub mod delivery;
 pub mod firewall;
 pub mod fragment;
 pub mod handshake;
+mod header_guard;
 pub mod icmp;
 pub mod mtu;
 pub mod multipath;

@@ -9,6 +9,7 @@
 //! | client's SYN | lower its sequence number, and remove its data |
 //! | client's ACK without data | replace it by the header |
 //! | client's segment that begins in the gap | replace it by the header, because it could forge one |
+//! | client's segment that could carry a SYN cookie | replace it by the header, for the same reason |
 //! | server's ACK without data, of the gap | the header was lost: answer with the header |
 //! | other packet of the server that acknowledges the gap | raise its acknowledgment number |
 //!
@@ -31,6 +32,10 @@ use crate::wire::tcp::Flags;
 /// header with the same ACK would exchange packets with the balancer forever. One lost header
 /// causes an ACK for each segment in the client's first window.
 const REPEATS_MAX: u8 = 100;
+
+/// A client sends at most this many bytes before the server's first ACK, because the window in a
+/// SYN+ACK is not scaled.
+const FIRST_WINDOW: u32 = 1 << 16;
 
 /// Returns true if `number` comes before `limit` (RFC 9293, 3.4).
 #[inline(always)]
@@ -75,9 +80,15 @@ pub fn find_pending_header<A: Address, T: Tables<A>>(
     }
     // A SYN can pass through an old flow that the server no longer knows. That connection would have
     // no header, or one that the client has written. The client's next SYN replaces the closed flow.
-    if flow.direction() == Direction::Reply && segment.flags.contains(Flags::SYN | Flags::ACK) {
-        let previous = forward.add_progress(Progress::RESET);
-        if !previous.is_closed() {
+    // One SYN or SYN+ACK alone may be a late copy, so it does not close the flow.
+    if !segment.flags.intersects(Flags::SYN) {
+        return false;
+    }
+    let is_second = forward
+        .add_progress(Progress::DOUBTED)
+        .contains(Progress::DOUBTED);
+    if flow.direction() == Direction::Reply && segment.flags.intersects(Flags::ACK) {
+        if is_second && !forward.add_progress(Progress::INEXACT_RESET).is_closed() {
             forward.record_change();
             let client = flow.client_address(&segment.key);
             connection_count::count_closed(tables, target.service, flow.target(), client);
@@ -144,7 +155,11 @@ fn edit_client_segment<A: Address, T: Tables<A>>(
         return edit_syn(tables, context);
     }
     let is_empty_ack = segment.flags.is_plain_ack() && segment.payload == 0;
-    if !is_empty_ack && !is_before(segment.sequence, first) {
+    // A SYN cookie stays valid if both numbers are shifted by the same amount. So a segment behind
+    // the gap could open the connection, too, if it had another acknowledgment number.
+    let follows_header = segment.sequence.wrapping_sub(first) < FIRST_WINDOW
+        && segment.acknowledgment == context.pending_header.server_first;
+    if !is_empty_ack && follows_header {
         return Edit::None;
     }
     // Another CPU may have overwritten the header while this CPU was reading it. That CPU first

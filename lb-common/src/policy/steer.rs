@@ -10,10 +10,10 @@
 
 use crate::policy::admit::{AdmitResult, PORT_ATTEMPTS};
 use crate::policy::choose::TARGET_ATTEMPTS;
-use crate::policy::connection_count;
 pub use crate::policy::context::PacketContext;
 use crate::policy::context::{MAY_BE_MULTIPATH, MAY_EXCEED_MSS, MAY_HAVE_HEADER, reset_verdict};
 use crate::policy::handshake::{HandshakeResult, Search};
+use crate::policy::{closing, connection_count, header_guard};
 use crate::tables::flow::{Direction, Flow, Progress, Tick};
 use crate::tables::peers::Tag;
 use crate::tables::pending_header::PendingHeader;
@@ -46,7 +46,11 @@ pub fn find_established<A: Address, T: Tables<A>>(
         return None;
     }
     let target = tables.target(flow.target())?;
-    if target.mode() == Mode::Ipip {
+    if target.mode() == Mode::Ipip
+        || (target.proxy_version != 0 && header_guard::needs_policy(flags, &entry.get()))
+        || (flags.intersects(Flags::FIN)
+            && !closing::is_expected_fin(&entry, headers.tcp.acknowledgment()))
+    {
         return None;
     }
     entry.set_acknowledgment(headers.tcp.acknowledgment());
@@ -74,6 +78,7 @@ macro_rules! policy_steps {
             short_path::complete_handshake() -> Search;
             steer::is_local_reply() -> bool;
             steer::check_established() -> bool;
+            closing::track_segment() -> bool;
             handshake::find_half_open() -> Search;
             handshake::continue_handshake() -> HandshakeResult;
             handshake::remove_ended_handshake() -> bool;
@@ -196,7 +201,7 @@ fn opens_connection(steps: &mut impl PolicySteps, is_tagged: bool) -> bool {
         is_new = steps.is_new_connection(u32::from(result == AdmitResult::Admitted));
     }
     if !is_new {
-        if steps.check_established() {
+        if is_established(steps) {
             return false;
         }
         let search = search_half_open(steps);
@@ -226,6 +231,16 @@ fn opens_connection(steps: &mut impl PolicySteps, is_tagged: bool) -> bool {
         }
         AdmitResult::Decided | AdmitResult::Postponed => false,
     }
+}
+
+/// Sets the verdict for a packet of a connection in FLOWS. Returns false if there is no verdict.
+#[inline(always)]
+fn is_established(steps: &mut impl PolicySteps) -> bool {
+    let is_found = steps.check_established();
+    if is_found {
+        steps.track_segment();
+    }
+    is_found
 }
 
 /// Prepares the rewrite of a packet that is forwarded, and writes to the connection log.
@@ -268,7 +283,7 @@ fn reclaim_any(steps: &mut impl PolicySteps) -> bool {
 #[inline(always)]
 pub fn steer_reply(steps: &mut impl PolicySteps) -> bool {
     let is_handled = steps.is_local_reply()
-        && (steps.check_established() || {
+        && (is_established(steps) || {
             let search = search_half_open(steps);
             check_handshake(steps, search)
         })
@@ -346,7 +361,7 @@ pub fn is_local_reply<A: Address, T: Tables<A>>(tables: &T, context: &PacketCont
 }
 
 /// Sets the verdict for a packet of an established connection. Returns false if there is no
-/// verdict.
+/// verdict. Otherwise, the caller must continue with [`closing::track_segment`].
 #[inline(always)]
 pub fn check_established<A: Address, T: Tables<A>>(
     tables: &T,
@@ -379,21 +394,17 @@ fn established_verdict<A: Address, T: Tables<A>>(
         return None;
     }
     let Segment { key, flags, .. } = segment;
-    if !is_stale {
-        entry.touch(context.now);
-    }
-    if flags.intersects(Flags::RST) {
-        let mark = match flow.direction() {
-            _ if !is_stale => Progress::RESET,
-            // This end has dropped the connection, so the agent need not reset it again.
-            Direction::Forward => Progress::CLIENT_GONE,
-            Direction::Reply => Progress::SERVER_GONE,
-        };
-        connection_count::update_progress(tables, (key, flow), &target, &entry, |_| mark);
-    } else if flags.intersects(Flags::ACK) {
-        entry.set_acknowledgment(segment.acknowledgment);
-    }
     if is_stale {
+        if flags.intersects(Flags::RST) {
+            // This end has dropped the connection, so the agent need not reset it again.
+            let mark = match flow.direction() {
+                Direction::Forward => Progress::CLIENT_GONE,
+                Direction::Reply => Progress::SERVER_GONE,
+            };
+            connection_count::update_progress(tables, (key, flow), &target, &entry, |_| mark);
+        } else if flags.intersects(Flags::ACK) {
+            entry.set_acknowledgment(segment.acknowledgment);
+        }
         // If the server answers the client directly, only the client knows the sequence number that
         // resets the server.
         if flags.intersects(Flags::RST) && !flow.sees_all_replies(&target) {
@@ -413,14 +424,7 @@ fn established_verdict<A: Address, T: Tables<A>>(
         }
         entry.set_client_hop(hop);
     }
-    let reason = if flags.intersects(Flags::RST) {
-        Reason::ResetRelayed
-    } else if flags.intersects(Flags::FIN) {
-        tables.mark_fin(key, connection_count::fin_number(segment, flow.direction()));
-        Reason::Closing
-    } else {
-        forwarding_reason(flow.direction())
-    };
+    let reason = forwarding_reason(flow.direction());
     Some(Verdict::for_flow(reason, flow, &target))
 }
 

@@ -61,8 +61,8 @@ impl Tick {
 }
 
 /// State of a connection, as a set of bits that are called marks. Marks are set with atomic
-/// operations and are never cleared. So if several CPUs set the same mark, exactly one of them sees
-/// that it was not set before.
+/// operations, and only [`Self::DOUBTED`] is ever cleared. So if several CPUs set the same mark,
+/// exactly one of them sees that it was not set before.
 #[repr(transparent)]
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug, Default)]
 pub struct Progress(pub u32);
@@ -93,6 +93,12 @@ impl Progress {
     pub const DIRECT: Self = Self(1024);
     /// Set from the start: another balancer has selected the server, which is on this host.
     pub const DELIVERED: Self = Self(2048);
+    /// A segment suggests that the connection has ended, but may belong to an older connection. The
+    /// agent clears this mark, and asks the client.
+    pub const DOUBTED: Self = Self(4096);
+    /// [`Self::RESET`], but one end may still have the connection. The agent resets both ends before
+    /// it removes the connection.
+    pub const INEXACT_RESET: Self = Self(8192 | Self::RESET.0);
     /// Only in PENDING: the client has left this server, and the flow only reserves its source port.
     pub const ABANDONED: Self = Self(16384);
 

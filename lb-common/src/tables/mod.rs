@@ -58,9 +58,17 @@ pub trait FlowEntry<A> {
     /// Stores the time of a packet.
     fn touch(&self, now: Tick);
     /// Stores the acknowledgment number of a packet: the sequence number that its sender expects
-    /// next. The agent needs it to reset the connection. The policy never reads it.
+    /// next. The policy compares each RST and FIN with it, and the agent needs it to reset the
+    /// connection.
     #[inline(always)]
     fn set_acknowledgment(&self, _: u32) {}
+    /// Returns the stored number, which may be
+    /// [unknown](crate::tables::flow_buckets::UNKNOWN_ACKNOWLEDGMENT). Returns `None` if the table has
+    /// no room for it.
+    #[inline(always)]
+    fn acknowledgment(&self) -> Option<u32> {
+        None
+    }
     /// Changes the next hop to the client. The write is not atomic: in the worst case, another CPU
     /// sends one packet to a MAC address with bytes of both the old and the new address.
     fn set_client_hop(&self, hop: Hop);

@@ -260,7 +260,9 @@ impl<A: Family> Model<A> {
                     Acknowledgment::Right => self.sequence.get(&client).copied().unwrap_or(0),
                     Acknowledgment::Wrong(number) => number,
                 };
-                let packet = segment::<A>(&client_key(client), flags, 1000, acknowledgment);
+                // A RST needs the number that the server acknowledges.
+                let sequence = 1000 + u32::from(flags.intersects(Flags::RST));
+                let packet = segment::<A>(&client_key(client), flags, sequence, acknowledgment);
                 let router = self.routers.get(&client).copied().unwrap_or_default();
                 self.last_routers.insert(packet.key(), router);
                 return Some(self.send(client, packet, router));
@@ -270,8 +272,9 @@ impl<A: Family> Model<A> {
                 let sequence = self.sequence.entry(client).or_insert(FIRST_SEQUENCE);
                 // Each SYN+ACK has another number. A client that acknowledges an old one has not
                 // received the new one.
-                *sequence = sequence.wrapping_add(1 << 20);
-                let packet = segment::<A>(&key, flags, sequence.wrapping_sub(1), 1001);
+                let is_syn = u32::from(flags.intersects(Flags::SYN));
+                *sequence = sequence.wrapping_add(is_syn << 20);
+                let packet = segment::<A>(&key, flags, sequence.wrapping_sub(is_syn), 1001);
                 return Some(self.send(client, packet, Mac::default()));
             }
             Event::Reroute(client, router) => {

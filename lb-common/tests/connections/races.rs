@@ -117,7 +117,8 @@ pub fn from_server(model: &Model, flags: Flags) -> Segment<Ipv4> {
     let pending = pending.get(&client_key(0)).map(|pending| pending.flow);
     let flow = pending.or_else(|| model.tables.flow_at(&client_key(0)));
     let key = model.pair_key(&client_key(0), &flow.expect("the flow exists"));
-    segment::<Ipv4>(&key, flags, (8 << 20) - 1, 1001)
+    let sequence = (8 << 20) - u32::from(flags.intersects(Flags::SYN));
+    segment::<Ipv4>(&key, flags, sequence, 1001)
 }
 
 #[test]

@@ -4,8 +4,9 @@
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
 
-use lb_common::fake::FakeTables;
-use lb_common::tables::flow::FlowKey;
+use lb_common::fake::{FakePacket, FakeTables, process};
+use lb_common::packet::nat::PartialChecksum;
+use lb_common::tables::flow::{FlowKey, Tick};
 use lb_common::tables::pending_header::PendingHeader;
 use lb_common::tables::target::Mode;
 use lb_common::tables::verdict::Reason;
@@ -51,6 +52,41 @@ impl<A: Family> Connection<A> {
             start,
             received: BTreeMap::new(),
         }
+    }
+
+    /// Returns a connection whose server has acknowledged the header.
+    fn established() -> Self {
+        let mut connection = Self::open(Version::V1);
+        connection.client_sends(FIRST.0, 0, false);
+        connection.server_acknowledges(false);
+        connection
+    }
+
+    /// Processes a segment of the client at this time.
+    fn client_at(&self, seconds: u32, flags: Flags, sequence: u32, length: usize) -> Reason {
+        self.process_at(
+            seconds,
+            &segment(&key::<A>(), flags, (sequence, FIRST.1), length),
+        )
+    }
+
+    /// Processes a segment of the server at this time.
+    fn server_at(&self, seconds: u32, flags: Flags, acknowledgment: u32) -> Reason {
+        let frame = segment(&self.from_server, flags, (FIRST.1, acknowledgment), 0);
+        self.process_at(seconds, &frame)
+    }
+
+    fn process_at(&self, seconds: u32, frame: &[u8]) -> Reason {
+        let (mut packet, now) = (FakePacket::new(frame), Tick(seconds * 954));
+        let result = process(&mut packet, &self.tables, PartialChecksum::Finish, now);
+        result.verdict.reason
+    }
+
+    /// Returns true if the server can get data of the client at this time, also in fragments.
+    fn passes_data_at(&self, seconds: u32) -> bool {
+        let data = segment(&key::<A>(), Flags::ACK, (self.start, FIRST.1), 200);
+        let mut frames = split::<A>(&data, 7).into_iter().chain([data]);
+        frames.any(|frame| self.process_at(seconds, &frame).is_forwarded())
     }
 
     /// Processes a frame. If the result goes to the server and is not lost, the server gets it.
@@ -164,7 +200,96 @@ fn a_syn_with_data_does_not_pass_through_an_old_flow<A: Family>() {
     assert_eq!(connection.process(&syn, false), Reason::HeaderPending);
 }
 
+const FIN: Flags = Flags(Flags::FIN.0 | Flags::ACK.0);
+
+/// A SYN cookie stays valid if both numbers are shifted, and an older cookie has another difference.
+fn a_segment_behind_the_gap_cannot_carry_the_syn_cookie<A: Family>() {
+    let length = header::<A>(Version::V1).len() as u32;
+    for numbers in [(FIRST.0, FIRST.1 + length), (FIRST.0 + (1 << 24), FIRST.1)] {
+        let mut connection = Connection::<A>::open(Version::V1);
+        connection.process(&segment(&key::<A>(), Flags::ACK, numbers, 200), false);
+        assert_eq!(connection.stream(), header::<A>(Version::V1));
+        assert_eq!(connection.received.len() as u32, length);
+    }
+}
+
+fn no_data_reaches_a_server_that_has_closed_its_socket<A: Family>() {
+    let endings: [fn(&Connection<A>); 4] = [
+        |connection| _ = connection.client_at(1, Flags::RST, FIRST.0, 0),
+        |connection| _ = connection.server_at(1, Flags::RST, 0),
+        |connection| {
+            connection.client_at(1, FIN, FIRST.0, 0);
+            connection.server_at(1, FIN, FIRST.0 + 1);
+            let last_ack = connection.client_at(1, Flags::ACK, FIRST.0 + 1, 0);
+            assert_eq!(last_ack, Reason::Forward);
+        },
+        |connection| {
+            connection.server_at(1, FIN, FIRST.0);
+            // A packet with a false number does not hide the server's RST.
+            connection.process_at(1, &segment(&key::<A>(), Flags::ACK, (FIRST.0, 1 << 30), 0));
+            connection.server_at(1, Flags::RST, 0);
+        },
+    ];
+    for (number, end) in endings.into_iter().enumerate() {
+        let connection = Connection::<A>::established();
+        assert!(connection.passes_data_at(1));
+        end(&connection);
+        assert!(!connection.passes_data_at(2), "ending {number}");
+    }
+}
+
+fn a_client_cannot_close_the_socket_of_the_server_unnoticed<A: Family>() {
+    let connection = Connection::<A>::established();
+    let doubtful = connection.client_at(1, Flags::RST, FIRST.0 + (1 << 21), 0);
+    assert_eq!(doubtful, Reason::HeaderPending);
+    let reset = segment(&key::<A>(), Flags::RST, (FIRST.0, 0), 200);
+    let first_fragment = &split::<A>(&reset, 7)[0];
+    assert_eq!(
+        connection.process_at(1, first_fragment),
+        Reason::HeaderPending
+    );
+    for (sequence, expected) in [
+        (FIRST.0 + 8, Reason::Closing),
+        (FIRST.0, Reason::HeaderPending),
+        (FIRST.0 + 8, Reason::Closing),
+    ] {
+        assert_eq!(connection.client_at(1, FIN, sequence, 0), expected);
+    }
+}
+
+fn a_client_can_send_for_a_limited_time_after_the_fin_of_the_server<A: Family>() {
+    let connection = Connection::<A>::established();
+    connection.server_at(100, FIN, FIRST.0);
+    for seconds in [101, 115, 129] {
+        assert!(connection.passes_data_at(seconds));
+        connection.server_at(seconds, Flags::ACK, FIRST.0);
+    }
+    assert_eq!(
+        connection.client_at(140, Flags::ACK, FIRST.0, 0),
+        Reason::Forward
+    );
+    assert!(!connection.passes_data_at(140));
+    assert_eq!(connection.tables.connections_of(ID), 0);
+}
+
+fn only_the_answer_to_a_new_syn_closes_an_old_flow<A: Family>() {
+    for (has_syn, open) in [(false, 1), (true, 0)] {
+        let connection = Connection::<A>::established();
+        if has_syn {
+            connection.client_at(1, Flags::SYN, 90_000, 0);
+        }
+        let answer = connection.server_at(1, Flags::SYN | Flags::ACK, connection.start);
+        assert_eq!(answer, Reason::CutOff);
+        assert_eq!(connection.tables.connections_of(ID), open);
+    }
+}
+
 on_both_families! {
+    a_segment_behind_the_gap_cannot_carry_the_syn_cookie
+    no_data_reaches_a_server_that_has_closed_its_socket
+    a_client_cannot_close_the_socket_of_the_server_unnoticed
+    a_client_can_send_for_a_limited_time_after_the_fin_of_the_server
+    only_the_answer_to_a_new_syn_closes_an_old_flow
     lost_headers_are_repeated
     the_exchange_with_a_server_that_ignores_the_header_ends
     a_client_cannot_write_into_the_gap

@@ -86,7 +86,7 @@ fn a_client_that_does_not_confirm_its_reset_is_counted() {
     assert!(is_counted, "{}", service.unconfirmed());
 }
 
-fn connect(client: &Namespace, family: Family) -> TcpStream {
+pub(super) fn connect(client: &Namespace, family: Family) -> TcpStream {
     let stream = client.enter(|| TcpStream::connect_timeout(&family.read(), WAIT_TIMEOUT));
     let mut stream = stream.unwrap();
     stream.set_read_timeout(Some(WAIT_TIMEOUT)).unwrap();
@@ -95,7 +95,7 @@ fn connect(client: &Namespace, family: Family) -> TcpStream {
 }
 
 /// Sends and receives so much data that earlier sequence numbers are no longer valid.
-fn exchange_data(stream: &mut TcpStream) {
+pub(super) fn exchange_data(stream: &mut TcpStream) {
     let mut data = [0; 1 << 14];
     for _ in 0..64 {
         stream.write_all(&data).unwrap();
@@ -104,15 +104,26 @@ fn exchange_data(stream: &mut TcpStream) {
 }
 
 /// `lb` with one echo server.
-struct EchoService {
-    balancer: Balancer,
+pub(super) struct EchoService {
+    pub(super) balancer: Balancer,
     /// The errors of the server's connections that have had data.
-    errors: mpsc::Receiver<io::ErrorKind>,
+    pub(super) errors: mpsc::Receiver<io::ErrorKind>,
     _servers: (FakeNode, Option<Server>),
 }
 
 impl EchoService {
     fn start(lab: &Lab, family: Family, mode: &str, program: Option<PathBuf>) -> Self {
+        Self::start_with(lab, family, mode, "", program)
+    }
+
+    /// `top` has further keys for the top of the configuration file.
+    pub(super) fn start_with(
+        lab: &Lab,
+        family: Family,
+        mode: &str,
+        top: &str,
+        program: Option<PathBuf>,
+    ) -> Self {
         let (sender, errors) = mpsc::channel();
         let serve = move |stream: TcpStream| {
             // Health checks send no data.
@@ -134,6 +145,7 @@ impl EchoService {
         let node = FakeNode::start_with_api(host, 1, address, ReportedRole::leader(1), serve);
         let mut configuration = patient_configuration(lab, family);
         configuration.hook = Hook::Tc;
+        configuration.top += top;
         configuration.servers = vec![ServerEntry::new("n1", SocketAddr::new(address, API_PORT))];
         configuration.read_route = "any";
         configuration.read_service = format!("mode = \"{mode}\"");
@@ -159,7 +171,7 @@ impl EchoService {
         assert_eq!(error, Ok(io::ErrorKind::ConnectionReset), "{what}");
     }
 
-    fn wait_until_removed(&self) {
+    pub(super) fn wait_until_removed(&self) {
         let is_empty = || self.balancer.flows().unwrap().total == 0;
         assert!(wait_until(WAIT_TIMEOUT, is_empty));
     }

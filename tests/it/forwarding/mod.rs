@@ -15,4 +15,5 @@ mod narrow_links;
 mod ping;
 mod ports;
 mod snat;
+mod stale_segments;
 mod two_arms;

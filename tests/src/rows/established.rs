@@ -281,6 +281,27 @@ fn closing() -> Vec<Row> {
             TO_SERVER,
         ),
         step(
+            "a RST outside of the window is forwarded, but closes nothing",
+            Reason::ResetRelayed,
+            [OPEN, Progress::DOUBTED],
+            client(RST).numbers(1 << 30, 0),
+            TO_SERVER,
+        ),
+        step(
+            "a FIN outside of the window is forwarded, but closes nothing",
+            Reason::Reply,
+            [OPEN, Progress::DOUBTED],
+            server(FIN | ACK).numbers(1 << 30, 1 << 31),
+            TO_CLIENT,
+        ),
+        step(
+            "the server may ignore a RST that is ahead of its last ACK",
+            Reason::ResetRelayed,
+            [OPEN, Progress::INEXACT_RESET],
+            client(RST).numbers(2001, 0),
+            TO_SERVER,
+        ),
+        step(
             "the last ACK of a closed connection still reaches the server",
             Reason::Forward,
             [CLOSED, CLOSED],

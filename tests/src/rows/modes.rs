@@ -280,7 +280,7 @@ fn modes_without_replies(mode: Mode, server: &str) -> Vec<Row> {
         step(
             "a client's RST ends a connection to the server",
             open(no_marks),
-            client(RST),
+            client(RST | ACK),
             Reason::ResetRelayed,
             open(Progress::RESET),
         ),

@@ -260,14 +260,16 @@ impl<A: Family> Rows<A> {
             self.row("a late SYN is dropped", self.sent(0), syn.build())
                 .drops(Reason::HeaderPending, self.sent(0)),
             self.row(
-                "a SYN+ACK on an old flow closes it",
-                self.tables().established().translate(),
+                "the answer to a SYN on an old flow closes it",
+                self.tables().progressed(Progress::DOUBTED).translate(),
                 Self::server(SYN | ACK, FIRST).build(),
             )
             .resets(
                 Reason::CutOff,
                 reset.build(),
-                self.tables().progressed(Progress::RESET).translate(),
+                self.tables()
+                    .progressed(Progress::DOUBTED.with(Progress::INEXACT_RESET))
+                    .translate(),
             ),
         ]
     }

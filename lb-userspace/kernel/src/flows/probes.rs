@@ -114,7 +114,7 @@ pub(super) fn add_resets<A: Family>(
     outbox: &mut Outbox,
 ) -> io::Result<()> {
     let (progress, sees_replies) = (flow.progress(), flow.sees_all_replies(target));
-    if progress.is_closed() {
+    if progress.is_closed() && !progress.contains(Progress::INEXACT_RESET) {
         return Ok(());
     }
     let reply_key = flow.pair_key(key, target);
@@ -175,8 +175,14 @@ pub(super) fn add_challenge<A: Family>(
     (attempt, peers): (usize, &KnownPeers),
     outbox: &mut Outbox,
 ) -> io::Result<()> {
-    let hop = client_hop(flows, &flow.pair_key(key, target), peers)?;
-    outbox.add::<A>(hop, &End::client(key).challenge(attempt));
+    let reply_key = flow.pair_key(key, target);
+    // A RST in answer has this sequence number, so the kernel program and the server accept it.
+    let client = End {
+        other_expects: flows.acknowledgment(&reply_key),
+        ..End::client(key)
+    };
+    let hop = client_hop(flows, &reply_key, peers)?;
+    outbox.add::<A>(hop, &client.challenge(attempt));
     Ok(())
 }
 

@@ -193,8 +193,8 @@ impl<'a, A: Family> FamilyPass<'a, A> {
     }
 }
 
-/// Adds the segments for connections that were reset one by one. `keys` contains the keys of their
-/// forward flows.
+/// Adds the segments for connections that were reset one by one, and a challenge for each connection
+/// that may have ended. `keys` contains the keys of their forward flows.
 pub(super) fn add_single_resets<A: Family>(
     flows: &FamilyFlows<A>,
     keys: &[FlowKey<A>],
@@ -204,14 +204,17 @@ pub(super) fn add_single_resets<A: Family>(
     let mut targets = flows.targets();
     let now = clock::now();
     for key in keys {
-        if let Some(flow) = flows.flow(key)?
-            && flow.generation.resets_single_connection()
-        {
+        let Some(flow) = flows.flow(key)? else {
+            continue;
+        };
+        let target = targets.get(flow.target())?;
+        if flow.generation.resets_single_connection() {
             // Each sweep causes one attempt. The flow stores the time at which it became stale.
             let age = u128::from(flow.last_seen.milliseconds_before(now));
             let number = (age / SWEEP_INTERVAL.as_millis()) as usize;
-            let target = targets.get(flow.target())?;
             add_resets(flows, (key, &flow), target, (number, peers), outbox)?;
+        } else if flows.take_doubt(key) {
+            add_challenge(flows, (key, &flow), target, (0, peers), outbox)?;
         }
     }
     Ok(())

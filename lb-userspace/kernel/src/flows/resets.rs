@@ -68,7 +68,7 @@ pub enum Urgency {
     Other,
 }
 
-/// Connections that were idle for too long: the keys of their forward flows.
+/// Connections that were idle for too long, or may have ended: the keys of their forward flows.
 #[derive(Debug, Default)]
 pub(super) struct ExpiredConnections {
     pub(super) v4: Vec<FlowKey<Ipv4>>,

@@ -52,6 +52,9 @@ impl FlowTimeouts {
         let (idle, on_idle) = idle.unwrap_or((Service::IDLE_TIMEOUT, OnIdle::Reset));
         let closed = match CloseKind::of(progress) {
             None => return (idle, on_idle),
+            Some(CloseKind::Reset) if progress.contains(Progress::INEXACT_RESET) => {
+                return (self.closed.reset.min(idle), OnIdle::Reset);
+            }
             Some(CloseKind::Reset) => self.closed.reset.min(idle),
             Some(CloseKind::ServerFirst) => self.closed.rest,
             Some(CloseKind::ClientFirst) => self.closed.fin,
@@ -61,7 +64,8 @@ impl FlowTimeouts {
 }
 
 /// Reads all entries of the connection table, counts the connections, and removes the expired ones.
-/// Also returns the expired connections that have to be reset before they are removed.
+/// Also returns the expired connections that have to be reset before they are removed, and the
+/// connections whose client has to be asked whether they have ended.
 ///
 /// Connections of a target that was reset are counted, but not removed: `resets` does this.
 pub(super) fn sweep(
@@ -150,7 +154,9 @@ fn sweep_family<A: Family>(
             };
             let idle_since = time_before(now, timeout);
             if !is_idle(flow, idle_since) {
-                if is_expired && to_reset.len() < MAX_REMOVED {
+                let progress = flow.progress();
+                let is_doubted = progress.contains(Progress::DOUBTED) && !progress.is_closed();
+                if (is_expired || is_doubted) && to_reset.len() < MAX_REMOVED {
                     to_reset.push(*key);
                 }
                 continue;
@@ -408,6 +414,8 @@ mod tests {
             (client_fin.with(Progress::SERVER_FIN), (fin, OnIdle::Remove)),
             (client_fin.with(server_first), (rest, OnIdle::Remove)),
             (Progress::RESET, (reset, OnIdle::Remove)),
+            (Progress::INEXACT_RESET, (reset, OnIdle::Reset)),
+            (Progress::DOUBTED, idle),
         ];
         for (progress, expected) in table {
             let found = timeouts.timeout(ServiceId(1), progress);

@@ -194,6 +194,12 @@ impl<A: Family> FamilyFlows<A> {
         self.flows.acknowledgment(key)
     }
 
+    /// Returns true once after a segment has put the connection in doubt. `key` is the key of its
+    /// forward flow.
+    pub(super) fn take_doubt(&self, key: &FlowKey<A>) -> bool {
+        self.flows.take_doubt(key)
+    }
+
     /// Changes the MAC address that packets of this flow are sent to, if the flow still exists.
     pub(super) fn set_next_hop_mac(&mut self, key: &FlowKey<A>, mac: Mac) -> io::Result<()> {
         self.flows.set_next_hop_mac(key, mac);

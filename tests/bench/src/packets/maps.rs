@@ -23,7 +23,7 @@ use lb_common::wire::addr::{Address, Ipv4, Ipv6};
 use lb_common::wire::fragment::FragmentKey;
 
 use super::connections::{Connections, Entry};
-use super::table_state::TableState;
+use super::table_state::{TableState, acknowledgment};
 
 /// An address family with its own maps in the kernel program.
 pub trait HasMaps: Address {
@@ -146,6 +146,9 @@ macro_rules! family_maps {
                 }
                 fill_map(&mut self.services, &state.services)?;
                 fill_table(&self.flows, &connections.flows)?;
+                for (key, flow) in &connections.flows {
+                    self.flows.set_acknowledgment(key, acknowledgment(flow));
+                }
                 fill_table(&self.pending, &connections.pending)?;
                 fill_map(&mut self.sources, &connections.sources)?;
                 fill_map(&mut self.affinities, &connections.affinities)

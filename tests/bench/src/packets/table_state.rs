@@ -221,6 +221,8 @@ impl<A: Address> TableState<A> {
         };
         *tables.turns.borrow_mut() = turns;
         *tables.half_open.borrow_mut() = pending;
+        let numbers = flows.iter().map(|(key, flow)| (*key, acknowledgment(flow)));
+        *tables.acknowledgments.borrow_mut() = cells(numbers.collect());
         *tables.flows.borrow_mut() = cells(flows);
         *tables.sources.borrow_mut() = cells(sources);
         *tables.affinities.borrow_mut() = affinities;
@@ -232,6 +234,15 @@ impl<A: Address> TableState<A> {
         *tables.loads.borrow_mut() = loads.collect();
         *tables.service_connections.borrow_mut() = open_by_service;
         tables
+    }
+}
+
+/// Returns the acknowledgment number with which a flow is installed: the client has sent its SYN with
+/// the sequence number 1000, and the server with 5000.
+pub(super) const fn acknowledgment<A: Address>(flow: &Flow<A>) -> u32 {
+    match flow.direction() {
+        Direction::Forward => 5001,
+        Direction::Reply => 1001,
     }
 }
 
