@@ -209,6 +209,29 @@ fn acknowledged_bytes_arrive_before_a_reset() {
     }
 }
 
+/// The proxy first notices the RST when it writes the other end's request.
+#[test]
+fn a_reset_is_preceded_by_a_fin_only_if_its_sender_has_sent_one() {
+    let (server, agent) = leader_and_agent();
+    for has_fin in [true, false] {
+        let (mut client, mut accepted) = agent.connect(&server);
+        exchange(&client, &accepted);
+        agent.signal(Signal::STOP);
+        client.write_all(b"request").unwrap();
+        accepted.write_all(b"goodbye").unwrap();
+        if has_fin {
+            accepted.shutdown(Shutdown::Write).unwrap();
+        }
+        reset(accepted);
+        agent.signal(Signal::CONT);
+        expect_text(&client, "goodbye");
+        match has_fin {
+            true => expect_end(&client),
+            false => expect_reset(&client),
+        }
+    }
+}
+
 #[test]
 fn both_ends_get_a_reset_if_the_agent_is_killed() {
     let (server, mut agent) = leader_and_agent();

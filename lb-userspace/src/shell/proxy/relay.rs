@@ -108,6 +108,9 @@ pub(super) struct Stream {
     is_bulk: bool,
     /// True if the source has reset the connection, and only its last bytes remain.
     is_reset: bool,
+    /// True if a call has reported that an end is gone without a FIN. The kernel reports this only
+    /// once, and a later read looks like a FIN.
+    has_seen_abort: bool,
     /// Number of bytes that were read from the source.
     pub(super) bytes: u64,
 }
@@ -227,19 +230,30 @@ impl Stream {
         }
     }
 
+    /// Notes the error of a read or write, and returns `broken`.
+    fn fail(&mut self, error: &io::Error, broken: Broken) -> Broken {
+        // This is the error for a RST after a FIN.
+        self.has_seen_abort |= error.kind() != ErrorKind::BrokenPipe;
+        broken
+    }
+
     /// Reads from `from`, and writes as much as `to` takes at once. Returns the number of bytes
     /// read, or `None` if there were none.
     fn transfer(&mut self, from: &TcpStream, to: &TcpStream) -> Result<Option<usize>, Broken> {
         if let Some(result) = self.splice_from(from) {
-            return result.map(Some).map_err(|_| Broken::Source);
+            return result
+                .map(Some)
+                .map_err(|error| self.fail(&error, Broken::Source));
         }
         BUFFER.with_borrow_mut(|buffer| {
-            let length = unless_blocked(read(from, buffer)).map_err(|_| Broken::Source)?;
+            let length = unless_blocked(read(from, buffer))
+                .map_err(|error| self.fail(&error, Broken::Source))?;
             let bytes = &buffer[..length.unwrap_or(0)];
             if !bytes.is_empty() {
                 self.is_bulk = bytes.len() == BUFFER_SIZE;
                 let sent = send(to, bytes, SendFlags::NOSIGNAL).map_err(io::Error::from);
-                let sent = unless_blocked(sent).map_err(|_| Broken::Destination)?;
+                let sent =
+                    unless_blocked(sent).map_err(|error| self.fail(&error, Broken::Destination))?;
                 self.pending.extend(&bytes[sent.unwrap_or(0)..]);
             }
             Ok(length)
@@ -259,7 +273,10 @@ impl Stream {
         };
         let mut turn = 0;
         loop {
-            while !self.flush(to).map_err(|_| Broken::Destination)? {
+            while !self
+                .flush(to)
+                .map_err(|error| self.fail(&error, Broken::Destination))?
+            {
                 tokio::select! {
                     biased;
                     _ = poll_fn(|context| to.poll_write_ready(context)) => check()?,
@@ -299,6 +316,7 @@ pub(super) async fn relay(
 ) -> EndKind {
     let streams = (&mut *to_server, &mut *to_client);
     let end = pump_both((client, server), streams, meter, on_half_close).await;
+    let lacks_fin = to_server.has_seen_abort || to_client.has_seen_abort;
     let (stream, from, to, direction) = match end {
         EndKind::ClientReset => (to_server, client, server, Direction::Forward),
         EndKind::ServerReset => (to_client, server, client, Direction::Reply),
@@ -307,10 +325,14 @@ pub(super) async fn relay(
     // The source got acknowledgments for these bytes, and a RST would discard them.
     stream.is_reset = true;
     let deliver = async {
-        if let Ok(()) | Err(Broken::Source) = stream.pump((from, to), direction, meter).await {
-            while is_sending(to) {
-                sleep(ACKNOWLEDGMENT_INTERVAL).await;
-            }
+        match stream.pump((from, to), direction, meter).await {
+            // The source has sent a FIN before its RST, so its stream is complete.
+            Ok(()) if !lacks_fin => _ = shutdown(to, Shutdown::Write),
+            Ok(()) | Err(Broken::Source) => {}
+            Err(Broken::Destination | Broken::Stale) => return,
+        }
+        while is_sending(to) {
+            sleep(ACKNOWLEDGMENT_INTERVAL).await;
         }
     };
     let _ = timeout(LAST_WORDS_TIMEOUT, deliver).await;
