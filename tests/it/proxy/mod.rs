@@ -4,6 +4,7 @@
 mod modes;
 mod paths;
 mod restarts;
+mod socket_operations;
 
 use crate::fixture::Site;
 
