@@ -5,7 +5,7 @@ use std::net::{Ipv6Addr, Shutdown, TcpStream};
 use std::thread;
 use std::time::Duration;
 
-use rustix::net::sockopt::set_socket_send_buffer_size;
+use rustix::net::sockopt::{self, set_socket_send_buffer_size};
 use rustix::net::{SendFlags, send};
 use rustix::process::Signal;
 
@@ -229,6 +229,29 @@ fn a_reset_is_preceded_by_a_fin_only_if_its_sender_has_sent_one() {
             true => expect_end(&client),
             false => expect_reset(&client),
         }
+    }
+}
+
+#[test]
+fn keepalives_of_either_end_prevent_the_idle_timeout() {
+    let server = Server::new(LEADER);
+    let agent = Agent::start(&[&server], &format!("{TO_LEADER}\nidle_timeout = \"3s\""));
+    agent.wait_for_targets(&["n1"]);
+    let kept = [true, false].map(|is_client| {
+        let (client, accepted) = agent.connect(&server);
+        let end = if is_client { &client } else { &accepted };
+        sockopt::set_tcp_keepidle(end, Duration::from_secs(1)).unwrap();
+        sockopt::set_tcp_keepintvl(end, Duration::from_secs(1)).unwrap();
+        sockopt::set_socket_keepalive(end, true).unwrap();
+        (client, accepted)
+    });
+    let (client, accepted) = agent.connect(&server);
+    let address = client.local_addr().unwrap();
+    expect_reset(&client);
+    expect_reset(&accepted);
+    assert_eq!(agent.log_line(address)["end"], "idle");
+    for (client, accepted) in &kept {
+        exchange(client, accepted);
     }
 }
 

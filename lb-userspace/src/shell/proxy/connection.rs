@@ -18,6 +18,7 @@ use tokio::time::{Instant, sleep, timeout};
 use tracing::debug;
 
 use super::client_watch::ClientWatch;
+use super::idle::wait_until_idle;
 use super::policy::{Assignment, Lease, Request};
 use super::registry::{Order, Registration};
 use super::relay::{BUFFER_SIZE, Meter, Stream, relay};
@@ -120,13 +121,13 @@ impl Connection {
         };
         let streams = (&mut self.to_server, &mut self.to_client);
         let on_half_close = || entry.set_state(ConnectionState::Closing);
-        Ok(relay(
-            (&self.client, &server.socket),
-            streams,
-            meter,
-            on_half_close,
-        )
-        .await)
+        let (sockets, listen) = ((&self.client, &server.socket), self.request.listen);
+        let idle_timeout = || shared.service(listen).idle_timeout;
+        Ok(tokio::select! {
+            biased;
+            end = relay(sockets, streams, meter, on_half_close) => end,
+            () = wait_until_idle(sockets.into(), entry.last_active(), idle_timeout) => EndKind::Idle,
+        })
     }
 
     /// Reads the header of the PROXY protocol, and takes the client's address from it.

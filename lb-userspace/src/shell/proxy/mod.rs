@@ -13,6 +13,7 @@
 mod client_watch;
 mod connection;
 mod handover;
+mod idle;
 mod log;
 mod policy;
 mod registry;

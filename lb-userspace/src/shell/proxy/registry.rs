@@ -4,7 +4,6 @@ use std::collections::HashMap;
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
-use std::time::Duration;
 
 use lb_common::tables::flow::Tick;
 use lb_common::tables::log::EndKind;
@@ -127,19 +126,6 @@ impl Registry {
                     false => entry.became_stale.notify_one(),
                 },
                 _ => {}
-            }
-        }
-    }
-
-    /// Resets the open connections that have been idle for longer than their service allows.
-    pub(super) fn reset_idle(&self, idle_timeout: impl Fn(SocketAddr) -> Duration) {
-        let now = clock::now();
-        for entry in self.0.lock().values() {
-            if let Some(listed) = &*entry.listed.lock()
-                && listed.state.is_open()
-                && Duration::from_millis(entry.idle_ms(now)) >= idle_timeout(listed.listen)
-            {
-                entry.give_order(Order::Reset(EndKind::Idle));
             }
         }
     }

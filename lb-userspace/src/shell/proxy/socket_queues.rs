@@ -1,9 +1,11 @@
-//! Asks the kernel what remains in the queues of a TCP socket. `rustix` has none of these calls.
+//! Asks the kernel what remains in the queues of a TCP socket, and what has arrived. `rustix` has
+//! none of these calls.
 
 use std::io;
 use std::os::fd::{AsFd, AsRawFd as _};
+use std::time::Duration;
 
-use libc::{IPPROTO_TCP, TCP_INQ, c_int};
+use libc::{IPPROTO_TCP, TCP_INFO, TCP_INQ, c_int};
 
 /// Makes the kernel tell [`receive`] whether bytes remain. Without this, `receive` assumes so.
 pub(super) fn report_unread(socket: impl AsFd) {
@@ -47,4 +49,36 @@ pub(super) fn is_sending(socket: impl AsFd) -> bool {
     // SAFETY: this request writes one `int`.
     unsafe { libc::ioctl(socket.as_fd().as_raw_fd(), libc::TIOCOUTQ, &raw mut length) };
     length > 0 && rustix::net::getpeername(socket).is_ok()
+}
+
+/// What a socket has received, with or without data.
+#[derive(Clone, Copy, Default)]
+pub(super) struct Arrivals {
+    /// Number of segments. It wraps around.
+    pub(super) segments: u32,
+    /// Time since the last acknowledgment.
+    pub(super) since_ack: Duration,
+    /// True if the other end has not answered a keepalive.
+    pub(super) owes_answer: bool,
+}
+
+/// Returns what a socket has received. A sandbox without these counters reports nothing.
+pub(super) fn arrivals(socket: impl AsFd) -> Arrivals {
+    // The words of `struct tcp_info`, whose fields in `libc` depend on the C library.
+    const LAST_ACK_RECV: usize = 14;
+    const SEGS_IN: usize = 35;
+    let mut info = [0_u32; SEGS_IN + 1];
+    let (socket, mut length) = (
+        socket.as_fd().as_raw_fd(),
+        size_of_val(&info) as libc::socklen_t,
+    );
+    let pointer = info.as_mut_ptr().cast();
+    // SAFETY: the pointer and the length are those of `info`.
+    unsafe { libc::getsockopt(socket, IPPROTO_TCP, TCP_INFO, pointer, &raw mut length) };
+    let [_state, _ca_state, _retransmits, probes] = info[0].to_ne_bytes();
+    Arrivals {
+        segments: info[SEGS_IN],
+        since_ack: Duration::from_millis(info[LAST_ACK_RECV].into()),
+        owes_answer: probes > 0,
+    }
 }

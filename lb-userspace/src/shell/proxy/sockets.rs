@@ -19,7 +19,7 @@ const BACKLOG: i32 = 65_535;
 
 /// Silence before the first keepalive. Linux waits for two hours, during which a server would keep the
 /// locks of a vanished client. The host's settings decide how long an end may fail to answer.
-const KEEPALIVE_TIME: Duration = Duration::from_secs(60);
+pub(super) const KEEPALIVE_TIME: Duration = Duration::from_secs(60);
 
 const FLAGS: SocketFlags = SocketFlags::NONBLOCK.union(SocketFlags::CLOEXEC);
 

@@ -17,7 +17,7 @@ use tokio::io::unix::AsyncFd;
 use tokio::net::TcpStream;
 use tokio::sync::mpsc;
 use tokio::task::{AbortHandle, JoinSet, yield_now};
-use tokio::time::{MissedTickBehavior, interval, sleep};
+use tokio::time::sleep;
 use tracing::{debug, warn};
 
 use super::connection::Connection;
@@ -28,9 +28,6 @@ use super::relay::{Stream, allow_pipes};
 use super::sockets::{accept, set_options};
 use super::tables::now_us;
 use super::{Listening, Shared};
-
-/// Time between two searches for idle connections.
-const SWEEP_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Pause after `accept` has failed, for example because no file descriptor is free. The clients wait
 /// in the listen queue meanwhile.
@@ -103,17 +100,10 @@ async fn run(
 ) -> Vec<KeptConnection> {
     let mut tasks = JoinSet::new();
     let mut accepting: BTreeMap<Listening, (Arc<TcpListener>, AbortHandle)> = BTreeMap::new();
-    let mut sweep = interval(SWEEP_INTERVAL);
-    sweep.set_missed_tick_behavior(MissedTickBehavior::Delay);
     let order = loop {
         let command = tokio::select! {
             command = commands.recv() => command,
             Some(_) = tasks.join_next() => continue,
-            _ = sweep.tick() => {
-                let settings = context.shared.settings();
-                context.registry.reset_idle(|listen| settings.of(listen).idle_timeout);
-                continue;
-            }
         };
         match command {
             Some(Command::Listen(listeners)) => {
