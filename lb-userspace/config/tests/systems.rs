@@ -251,6 +251,11 @@ fn errors_name_the_fix() {
             "password: not allowed together",
         ),
         (
+            "system = \"redis\"\nlogin.allow_cleartext = false",
+            "",
+            "allow_cleartext: only for PostgreSQL",
+        ),
+        (
             "system = \"mysql\"\ncheck.query = \" \"",
             "",
             "the query is empty",

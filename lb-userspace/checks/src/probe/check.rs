@@ -145,8 +145,26 @@ impl Check {
         }
     }
 
-    /// Checks the server once, with the configured timeout.
+    /// Checks the server, after it has been recognized.
     pub async fn run(&self) -> CheckReport {
+        if let Err(report) = self.server.recognize().await {
+            return *report;
+        }
+        let report = self.run_once().await;
+        if let Some(recognition) = &self.server.recognition {
+            recognition.record(report.outcome);
+        }
+        report
+    }
+
+    /// Returns true if the server gets no secrets, because it has not been recognized.
+    pub fn withholds_login(&self) -> bool {
+        let recognition = self.server.recognition.as_ref();
+        recognition.is_some_and(|recognition| !recognition.is_recognized())
+    }
+
+    /// Checks the server once, with the configured timeout.
+    pub async fn run_once(&self) -> CheckReport {
         let started = Instant::now();
         let deadline = started + self.settings.check.timeout;
         let mut found = self.no_findings();
@@ -190,9 +208,10 @@ impl Check {
                 format!("it is alive, but busy: {detail}"),
             );
         }
-        if outcome.passed()
-            && let Some(warning) = self.server.expiry_warning()
-        {
+        let expiry = outcome.passed().then(|| self.server.expiry_warning());
+        let has_logged_in = outcome.passed() || outcome.is_rejection();
+        let cleartext = has_logged_in.then(|| self.server.cleartext_warning());
+        for warning in [expiry, cleartext].into_iter().flatten().flatten() {
             let separator = if detail.is_empty() { "" } else { "; " };
             detail += &format!("{separator}{warning}");
         }

@@ -71,6 +71,10 @@ impl MemberListRequest {
     /// # Errors
     /// The reason why there is none.
     pub async fn fetch(&self) -> Result<Json, String> {
+        self.peer
+            .recognize()
+            .await
+            .map_err(|report| report.detail)?;
         let limit = self.check.timeout;
         match (&self.discover.request, &self.database) {
             (ListRequest::Http(page), _) => {

@@ -34,6 +34,11 @@ impl Inspector {
         self.check.run().await
     }
 
+    /// Returns true if the server gets no login, because no request has recognized it.
+    pub fn withholds_login(&self) -> bool {
+        self.check.withholds_login()
+    }
+
     /// Returns the response to the request in `discover`.
     ///
     /// # Errors

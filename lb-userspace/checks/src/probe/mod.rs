@@ -12,6 +12,7 @@
 //! - `watch`: an endless HTTP response, in which the server reports changes of its role.
 //! - `sentinel`: the primary that Redis Sentinels report.
 //! - `discover`: the member list of a cluster.
+//! - `recognition`: a check without secrets, before a discovered server gets the login.
 //!
 //! The engine gets the results as events, and decides what they mean.
 //!
@@ -37,6 +38,7 @@ mod limits;
 mod member_hosts;
 mod peer;
 mod quote;
+mod recognition;
 mod reports;
 mod role_report;
 pub mod schedule;
@@ -71,6 +73,7 @@ use lb_host::process::panics::catch_panic;
 use limits::ConnectionLimits;
 use member_hosts::MemberHosts;
 use peer::{Peer, PoolCredentials};
+use recognition::Recognition;
 use reports::Reports;
 use schedule::{Intervals, Schedule};
 use scheduler::{CheckId, CheckScheduler, CheckedServer};
@@ -119,6 +122,7 @@ struct ProbeSettings {
     check_address: SocketAddr,
     send_proxy: Option<ProxyVersion>,
     agent_address: Option<SocketAddr>,
+    needs_recognition: bool,
 }
 
 impl ProbeSettings {
@@ -131,6 +135,7 @@ impl ProbeSettings {
             check_address: server.check_address,
             send_proxy: pool.check_proxy_version(server),
             agent_address: server.agent_address,
+            needs_recognition: Recognition::is_needed(pool, server),
         }
     }
 }

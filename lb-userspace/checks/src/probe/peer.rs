@@ -9,6 +9,7 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use lb_config::{Pool, ProxyVersion, Secrets, Server};
+use lb_engine::CheckReport;
 use parking_lot::Mutex;
 use tokio::net::TcpStream;
 use tokio_rustls::TlsConnector;
@@ -18,6 +19,7 @@ use tokio_rustls::rustls::{self, ClientConfig, ClientConnection, HandshakeKind};
 use tracing::warn;
 
 use super::connect::{Purpose, SourcePorts, connect};
+use super::recognition::Recognition;
 use super::stream::Stream;
 use crate::credentials::{
     CredentialFiles, CredentialSettings, Credentials, Validity, explain_tls_error, format_date,
@@ -58,6 +60,7 @@ impl PoolCredentials {
         let (address, files) = (server.check_address, self.checks.as_ref());
         Peer {
             send_proxy: pool.check_proxy_version(server),
+            recognition: Recognition::new(pool, server, ports).map(Arc::new),
             ..Peer::new(address, ports, files, &self.secrets, server)
         }
     }
@@ -83,6 +86,8 @@ pub struct Peer {
     pub ports: SourcePorts,
     /// The header of the PROXY protocol with which connections begin.
     pub send_proxy: Option<ProxyVersion>,
+    /// `None` if the server gets the secrets without being recognized first.
+    pub recognition: Option<Arc<Recognition>>,
     /// `None` if no TLS, no headers and no login are configured.
     security: Option<Arc<PeerSecurity>>,
     secrets: Arc<Secrets>,
@@ -97,6 +102,7 @@ struct PeerSecurity {
     name: Option<ServerName<'static>>,
     sessions: Mutex<Option<SessionCache>>,
     expiry: Mutex<CertificateExpiry>,
+    cleartext: Mutex<CleartextWarning>,
 }
 
 /// TLS sessions with one server. They are only valid with the same credentials.
@@ -114,6 +120,18 @@ struct CertificateExpiry {
     /// Time of the last warning in the log.
     last_warning: Option<Instant>,
 }
+
+/// State of the warning about a password in plain text.
+#[derive(Debug, Default)]
+struct CleartextWarning {
+    /// True if the last login has sent the password in plain text.
+    applies: bool,
+    /// Time of the last warning in the log.
+    last_warning: Option<Instant>,
+}
+
+const CLEARTEXT_WARNING: &str = "the password is sent in plain text, without TLS: use \
+    scram-sha-256 in pg_hba.conf or enable TLS, and set allow_cleartext = false in `login`";
 
 /// Returns the host name of the server's address. Returns `None` for a server from an SRV record,
 /// because the configured name belongs to the service and not to this server.
@@ -143,12 +161,14 @@ impl Peer {
                 name,
                 sessions: Mutex::default(),
                 expiry: Mutex::default(),
+                cleartext: Mutex::default(),
             })
         });
         Self {
             address,
             ports,
             send_proxy: None,
+            recognition: None,
             security,
             secrets: Arc::clone(secrets),
         }
@@ -161,8 +181,21 @@ impl Peer {
             address,
             ports: SourcePorts::outside(&(1024..=32_767)),
             send_proxy: None,
+            recognition: None,
             security: None,
             secrets: Arc::default(),
+        }
+    }
+
+    /// Recognizes the server, if that is still needed. Call this before a request with secrets.
+    ///
+    /// # Errors
+    /// The report of a check without secrets. The server must not get the request.
+    pub async fn recognize(&self) -> Result<(), Box<CheckReport>> {
+        match &self.recognition {
+            // Boxed, because this future is large and rarely needed.
+            Some(recognition) if !recognition.is_recognized() => Box::pin(recognition.run()).await,
+            _ => Ok(()),
         }
     }
 
@@ -255,6 +288,25 @@ impl Peer {
     /// Removes secrets from a text of the configuration, such as a path.
     pub fn redact_setting(&self, text: &str) -> String {
         self.secrets.hide(text)
+    }
+
+    /// Notes whether a login sends the password in plain text, and logs that once a day.
+    pub fn set_cleartext_warning(&self, applies: bool) {
+        let Some(security) = &self.security else {
+            return;
+        };
+        let mut state = security.cleartext.lock();
+        state.applies = applies;
+        if applies && is_due_daily(&mut state.last_warning) {
+            let (pool, server) = (&security.files.pool, &security.server);
+            warn!(%pool, %server, "{CLEARTEXT_WARNING}");
+        }
+    }
+
+    /// Returns a warning if the last login has sent the password in plain text.
+    pub fn cleartext_warning(&self) -> Option<String> {
+        let applies = self.security.as_ref()?.cleartext.lock().applies;
+        applies.then(|| CLEARTEXT_WARNING.to_owned())
     }
 
     /// Returns a warning if the server's certificate or the client's certificate expires soon.

@@ -85,6 +85,10 @@ impl SentinelWatch {
     /// Reports each message. Returns `Ok` if the receiver of the events was dropped,
     /// or the reason why there are no messages.
     async fn listen(&self, report_sender: &ReportSender) -> Result<(), String> {
+        self.peer
+            .recognize()
+            .await
+            .map_err(|report| report.detail)?;
         let connection = self.peer.connect(Purpose::Request);
         let connection = timeout(self.timeout, connection).await;
         let connection = connection.map_err(|_| "no connection in time".to_owned())?;

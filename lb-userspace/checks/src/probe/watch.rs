@@ -84,6 +84,10 @@ impl Watch {
         had_role: &mut bool,
         report_sender: &ReportSender,
     ) -> Result<(), String> {
+        self.peer
+            .recognize()
+            .await
+            .map_err(|report| report.detail)?;
         let mut driver = JoinSet::new();
         let response = timeout(self.timeout.max(SILENCE_MAX), self.open(&mut driver)).await;
         let mut body = response.map_err(|_| "no answer in time".to_owned())??;

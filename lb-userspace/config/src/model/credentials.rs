@@ -78,6 +78,9 @@ pub struct Login {
     pub token_file: Option<FileReference>,
     /// The database to connect to.
     pub database: Option<String>,
+    /// Whether PostgreSQL gets the password in plain text without TLS, if it asks for that. With
+    /// `None`, it does, and `lb` warns.
+    pub allow_cleartext: Option<bool>,
 }
 
 impl Login {

@@ -15,7 +15,11 @@ pub(super) fn read(mut fields: Fields<'_>, check: &Check) -> Login {
             .map(file_reference),
         token_file: (fields.read_spanned("token_file", value::parse_path)).map(file_reference),
         database: fields.read("database", parse_line),
+        allow_cleartext: fields.read("allow_cleartext", value::boolean),
     };
+    if check.kind.protocol() != Some(Protocol::Postgresql) {
+        fields.report_unsupported_keys(&["allow_cleartext"], "only for PostgreSQL; remove it");
+    }
     if login.password_file.is_some() {
         let reason = "not allowed together with password_file; remove one";
         fields.report_unsupported_keys(&["password"], reason);

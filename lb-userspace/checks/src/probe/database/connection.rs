@@ -45,6 +45,8 @@ pub enum Error {
     Server(String),
     /// The server declines TLS, which is required.
     NoTls,
+    /// The server asks for the password in plain text without TLS, which is not allowed.
+    Cleartext,
     /// The TLS handshake has failed.
     Tls(std::io::Error),
 }
@@ -99,6 +101,12 @@ impl Error {
             Self::NoTls => (
                 Outcome::TlsFailed,
                 "it does not offer TLS: enable TLS on the server, or remove `tls`".to_owned(),
+            ),
+            Self::Cleartext => rejected(
+                "password not sent (the server asks for it in plain text, without TLS); use \
+                 scram-sha-256 in pg_hba.conf, enable TLS on the server, or write a configuration \
+                 with allow_cleartext = true in `login`"
+                    .to_owned(),
             ),
             Self::Tls(error) => explain_error(&error),
         }

@@ -53,7 +53,7 @@ pub async fn log_in(
     password: Option<&Password>,
     cancellation: &mut Option<Cancellation>,
 ) -> Result<Wire, Error> {
-    let mut wire = negotiate_tls(account, stream).await?;
+    let (mut wire, has_tls) = negotiate_tls(account, stream).await?;
     let user = account.user();
     let database = account.login.database.as_deref().unwrap_or("postgres");
     let parameters = [
@@ -67,7 +67,7 @@ pub async fn log_in(
         Some(Password(password)) => Ok(password.as_bytes()),
         None => Err(Error::Password("the server asks for a password".to_owned())),
     };
-    let mut scram = None;
+    let (mut scram, mut is_exposed) = (None, false);
     loop {
         if !request.is_empty() {
             wire.send(&request.split()).await;
@@ -91,7 +91,16 @@ pub async fn log_in(
                 frontend::password_message(hash.as_bytes(), &mut request)?;
             }
             (Message::AuthenticationCleartextPassword, None) => {
-                frontend::password_message(password()?, &mut request)?;
+                let password = password()?;
+                match account.login.allow_cleartext {
+                    Some(false) if !has_tls => return Err(Error::Cleartext),
+                    None if !has_tls => {
+                        is_exposed = true;
+                        account.peer.set_cleartext_warning(true);
+                    }
+                    _ => {}
+                }
+                frontend::password_message(password, &mut request)?;
             }
             (Message::AuthenticationGss | Message::AuthenticationSspi, _) => {
                 let fix = "use scram-sha-256 for this user in pg_hba.conf";
@@ -105,7 +114,10 @@ pub async fn log_in(
                     key: body.secret_key(),
                 });
             }
-            (Message::ReadyForQuery(_), None) => return Ok(wire),
+            (Message::ReadyForQuery(_), None) => {
+                account.peer.set_cleartext_warning(is_exposed);
+                return Ok(wire);
+            }
             (
                 Message::AuthenticationOk
                 | Message::ParameterStatus(_)
@@ -117,17 +129,18 @@ pub async fn log_in(
     }
 }
 
-async fn negotiate_tls(account: &Account, stream: TcpStream) -> Result<Wire, Error> {
+/// Returns the connection, and true if it uses TLS.
+async fn negotiate_tls(account: &Account, stream: TcpStream) -> Result<(Wire, bool), Error> {
     let Some(tls) = &account.tls else {
-        return Ok(Wire::new(Box::new(stream)));
+        return Ok((Wire::new(Box::new(stream)), false));
     };
     let (mut wire, mut request) = (Wire::new(stream), BytesMut::new());
     frontend::ssl_request(&mut request);
     wire.send(&request).await;
     match wire.receive(|buffer| Ok(buffer.try_get_u8().ok())).await? {
-        b'S' => account.start_tls(wire.into_stream()?).await,
+        b'S' => Ok((account.start_tls(wire.into_stream()?).await?, true)),
         b'N' if tls.required => Err(Error::NoTls),
-        b'N' => Ok(Wire::new(Box::new(wire.into_stream()?))),
+        b'N' => Ok((Wire::new(Box::new(wire.into_stream()?)), false)),
         // The server could not start a process for the session.
         b'E' => Err(Error::Full(
             "no process for the session".to_owned(),
