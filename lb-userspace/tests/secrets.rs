@@ -85,6 +85,11 @@ fn passwords_in_urls_and_queries_are_hidden() {
         let (report, _) = lb(&["report", "-f"], &text);
         assert!(report.contains('…') && !report.contains("hunt"), "{report}");
     }
+    let (report, _) = lb(
+        &["report", "--config=redis://:hunter22@db1", "--socket"],
+        "",
+    );
+    assert!(report.contains('…') && !report.contains("hunt"), "{report}");
     let (_, error) = lb(&["init", "host=db1 password=hunter22"], "");
     assert!(error.contains('…') && !error.contains("hunt"), "{error}");
 }

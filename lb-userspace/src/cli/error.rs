@@ -4,6 +4,7 @@ use std::io;
 use std::path::PathBuf;
 use std::process::ExitCode;
 
+use lb_config::secrets::hide_passwords;
 use lb_config::text::printable_lines;
 use lb_config::{LoadError, ServiceName};
 use lb_host::process::log;
@@ -150,9 +151,11 @@ impl Failure {
     /// Returns the message: one line with all causes. For an invalid configuration, there is one
     /// line per problem. It begins with the file name, so that editors can find the position.
     pub(super) fn message(&self) -> String {
-        if let Self::Config(_)
-        | Self::Run(RunError::Config(_))
-        | Self::Problems(_)
+        if let Self::Config(_) | Self::Run(RunError::Config(_)) = self {
+            // The file's name may be a URL.
+            return hide_passwords(&self.to_string());
+        }
+        if let Self::Problems(_)
         | Self::InvalidRequest { .. }
         | Self::Request(RequestError::Invalid { .. }) = self
         {

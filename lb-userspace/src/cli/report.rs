@@ -8,6 +8,7 @@ use std::thread;
 use std::time::{Duration, SystemTime};
 
 use lb_config::Config;
+use lb_config::secrets::hide_passwords;
 
 use super::{ConfigFile, Failure, default_socket};
 
@@ -68,10 +69,12 @@ pub(super) fn execute(arguments: &Arguments, out: &mut dyn Write) -> Result<(), 
          It contains names and addresses of this host, of servers and of clients. It contains no \
          headers and no data of health checks, no tokens and no keys."
     )?;
-    writeln!(out, "\n## {}\n", config.path.display())?;
+    // The path may be a URL that was meant for `lb run`.
+    let path = hide_passwords(&config.path.to_string_lossy());
+    writeln!(out, "\n## {path}\n")?;
     match Config::load_without_secrets(&config.path) {
         Ok(text) => out.write_all(text.as_bytes())?,
-        Err(error) => writeln!(out, "{error}")?,
+        Err(error) => writeln!(out, "{}", hide_passwords(&error.to_string()))?,
     }
     for command in OWN_COMMANDS {
         let mut lb = Command::new("/proc/self/exe");
