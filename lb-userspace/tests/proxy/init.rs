@@ -11,7 +11,7 @@ use crate::wait_for;
 
 /// Starts a server that answers each command of Redis with `info`, but allows no subscription.
 /// Also returns all that it receives.
-fn redis(info: &str) -> (SocketAddr, Receiver<String>) {
+pub fn redis(info: &str) -> (SocketAddr, Receiver<String>) {
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     let (address, (sender, received)) = (listener.local_addr().unwrap(), mpsc::channel());
     let answer = format!("${}\r\n{info}\r\n", info.len());
@@ -50,14 +50,6 @@ fn redis_cluster_is_refused_by_name() {
     let (node, _) = redis("role:master\r\nredis_mode:cluster\r\n");
     let error = Agent::new(&[], "").error(&["init", &format!("redis://{node}")]);
     assert!(error.contains("Redis Cluster"), "{error}");
-}
-
-#[test]
-fn a_password_for_tls_is_not_sent_in_plain_text() {
-    let (node, received) = redis("role:master\r\n");
-    let error = Agent::new(&[], "").error(&["init", &format!("rediss://:hunter22@{node}")]);
-    assert!(error.contains("does not use TLS"), "{error}");
-    assert!(!received.try_iter().any(|text| text.contains("hunter22")));
 }
 
 #[test]

@@ -12,6 +12,7 @@ mod hanging;
 mod init;
 mod kubernetes;
 mod operations;
+mod passwords;
 mod selection;
 mod server;
 mod stored_state;

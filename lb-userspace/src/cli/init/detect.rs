@@ -9,7 +9,7 @@ use std::time::Duration;
 use futures_util::future::join_all;
 use lb_checks::probe::inspect::{Inspector, probe_port};
 use lb_config::toml_text::format_sections;
-use lb_config::{Config, Endpoint, Pool, System};
+use lb_config::{Config, Endpoint, Origin, Pool, System};
 use lb_engine::{CheckReport, Outcome};
 use lb_host::network::resolver::SystemResolver;
 use toml::{Table, Value, toml};
@@ -56,9 +56,21 @@ pub(super) struct Cluster<'a> {
 pub(super) struct Resolved {
     pub line: ServerLine,
     pub address: SocketAddr,
+    /// True if the system has answered there. Any other server has to be recognized before it gets
+    /// the login.
+    pub is_identified: bool,
 }
 
 impl Resolved {
+    /// Returns a server that has not answered yet.
+    pub const fn new(line: ServerLine, address: SocketAddr) -> Self {
+        Self {
+            line,
+            address,
+            is_identified: false,
+        }
+    }
+
     /// Looks up the server's address. As for `listen = "*"`, IPv4 is preferred.
     pub async fn look_up(line: ServerLine, resolver: &SystemResolver) -> Result<Self, String> {
         let address = match &line.address {
@@ -72,7 +84,7 @@ impl Resolved {
                 best.ok_or_else(|| format!("{} has no address", host.name()))?
             }
         };
-        Ok(Self { line, address })
+        Ok(Self::new(line, address))
     }
 
     /// Returns the servers that have an address.
@@ -108,7 +120,7 @@ impl Approach {
     /// Returns the approach of the agent.
     fn with_access(system: &'static System, tls: Option<bool>, access: &AccessOptions) -> Self {
         let check = check_keys(system, tls, access);
-        let keys = [("check", check), ("login", login_keys(access))].into_iter();
+        let keys = [("check", check), ("login", login_keys(system, access))].into_iter();
         let keys = keys.filter(|(_, table)| !table.is_empty());
         let keys = keys
             .map(|(key, table)| (key.to_owned(), table.into()))
@@ -157,6 +169,9 @@ impl Approach {
         if let Endpoint::Host(host) = &server.line.address {
             // The certificate must have this name.
             pool.servers[0].host = Some(host.clone());
+        }
+        if !server.is_identified {
+            pool.servers[0].origin = Origin::Discovered;
         }
         Ok(pool)
     }
@@ -230,23 +245,31 @@ async fn detect(
         Ok(resolved) => resolved.address.ip(),
         Err(why) => return (Vec::new(), vec![why]),
     };
-    let attempts = attempts(wanted, host.port).into_iter();
-    let attempts = attempts.map(|(system, port, check_port)| async move {
-        let address = SocketAddr::new(ip, port);
-        let ports = [
-            check_port.or(Some(port)),
-            system.init.open_port.filter(|_| wanted.is_none()),
-        ];
-        for port in ports.into_iter().flatten() {
-            let probed = probe_port(SocketAddr::new(ip, port), TIMEOUT).await;
-            probed.map_err(|why| format!("{} at port {port}: {why}", system.name))?;
-        }
-        let line = ServerLine {
-            check_port,
-            ..ServerLine::at(host.with_port(port)?)
-        };
-        Ok::<_, String>((system, Resolved { line, address }))
-    });
+    let mut attempts = attempts(wanted, host.port);
+    if target.access.wants_tls() {
+        // A server can have a port with TLS beside one without.
+        attempts.sort_by_key(|(system, port, _)| {
+            (system.init.rank, system.init.tls_port != Some(*port))
+        });
+    }
+    let attempts = attempts
+        .into_iter()
+        .map(|(system, port, check_port)| async move {
+            let address = SocketAddr::new(ip, port);
+            let ports = [
+                check_port.or(Some(port)),
+                system.init.open_port.filter(|_| wanted.is_none()),
+            ];
+            for port in ports.into_iter().flatten() {
+                let probed = probe_port(SocketAddr::new(ip, port), TIMEOUT).await;
+                probed.map_err(|why| format!("{} at port {port}: {why}", system.name))?;
+            }
+            let line = ServerLine {
+                check_port,
+                ..ServerLine::at(host.with_port(port)?)
+            };
+            Ok::<_, String>((system, Resolved::new(line, address)))
+        });
     let (mut found, mut failures) = (Vec::<Found>::new(), Vec::new());
     for attempt in join_all(attempts).await {
         let (system, server) = match attempt {
@@ -354,7 +377,10 @@ async fn identify(
             Outcome::UnexpectedStatus | Outcome::UnexpectedContent => check_type(system) != "tcp",
             outcome => outcome.is_rejection(),
         };
-        let server = server.clone();
+        let server = Resolved {
+            is_identified: true,
+            ..server.clone()
+        };
         let found = Found {
             system,
             tls,
@@ -395,10 +421,9 @@ async fn describe<'a>(
         mut server,
         mut report,
     } = found;
-    let would_expose_secret =
-        tls == Some(false) && target.access.wants_tls() && target.access.has_secret();
-    let mut obstacle = would_expose_secret.then(|| "it does not use TLS, so the login is not sent; name its port for TLS, or remove the options for TLS".to_owned());
-    let mut approach = match would_expose_secret {
+    let lacks_tls = tls == Some(false) && target.access.wants_tls();
+    let mut obstacle = lacks_tls.then(|| "it does not use TLS; enable TLS on the server, name its port for TLS, or remove the options for TLS".to_owned());
+    let mut approach = match lacks_tls {
         true => Approach::anonymous(system, tls, &target.access),
         false => Approach::with_access(system, tls, &target.access),
     };
@@ -409,7 +434,13 @@ async fn describe<'a>(
     if report.outcome == Outcome::UnexpectedContent {
         match variants::monitored_leader(&approach, &server, resolver).await {
             Ok(Some(leader)) => {
-                report = approach.inspector(&leader)?.check().await;
+                let inspector = approach.inspector(&leader)?;
+                report = inspector.check().await;
+                if inspector.withholds_login() {
+                    let (monitor, leader) = (server.line.address, leader.line.address);
+                    let why = report.detail;
+                    return Err(format!("cannot use {leader}, which {monitor} names: {why}"));
+                }
                 (server, given) = (leader, &[]);
             }
             Ok(None) => {}

@@ -115,7 +115,7 @@ pub(super) fn check_keys(system: &System, tls: Option<bool>, access: &AccessOpti
             .as_deref()
             .map(|name| ("server_name".to_owned(), name.into())),
     );
-    if !keys.is_empty() && tls != Some(false) {
+    if !keys.is_empty() {
         set("tls", keys.into());
     }
     check
@@ -134,7 +134,8 @@ pub(super) fn certificate_keys(access: &AccessOptions) -> Table {
 }
 
 /// Returns the keys of `login`.
-pub(super) fn login_keys(access: &AccessOptions) -> Table {
+pub(super) fn login_keys(system: &System, access: &AccessOptions) -> Table {
+    let can_be_exposed = access.has_secret() && check_type(system) == "postgresql";
     let keys = [
         ("user", access.user.as_deref().map(Value::from)),
         (
@@ -150,6 +151,7 @@ pub(super) fn login_keys(access: &AccessOptions) -> Table {
         ),
         ("token_file", access.token_file.as_deref().map(path_value)),
         ("database", access.database.as_deref().map(Value::from)),
+        ("allow_cleartext", can_be_exposed.then_some(false.into())),
     ];
     let keys = keys.into_iter();
     keys.filter_map(|(key, value)| Some((key.to_owned(), value?)))
@@ -320,7 +322,7 @@ impl fmt::Display for ConfigText {
         writeln!(out, "[pool.db]\nsystem = \"{name}\"\nserver = {servers}")?;
         let check = check_keys(self.system, self.tls, &self.access);
         for (key, table) in [
-            ("login", login_keys(&self.access)),
+            ("login", login_keys(self.system, &self.access)),
             ("check", check),
             ("discover", self.discover.clone()),
         ] {

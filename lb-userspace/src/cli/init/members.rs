@@ -33,13 +33,6 @@ pub(super) async fn find(
         true => Ok(Vec::new()),
         false => complete_list(approach, &first, is_port_given, resolver).await,
     };
-    match listed {
-        Ok(listed) => search.add_listed(listed).await,
-        Err(why) => search
-            .findings
-            .push(format!("Its members cannot be listed: {why}.")),
-    }
-    cluster.has_list = !search.servers.is_empty();
     let mut others = ServerLine::of_hosts(cluster.system, given, Some(port));
     // If the first host was given with its check port, so were the others.
     if first.line.check_port != cluster.system.check_port() && !is_port_given {
@@ -50,13 +43,20 @@ pub(super) async fn find(
     }
     others.retain(|line| line.address != first.line.address);
     let mut given = Resolved::look_up_all(&others, resolver).await;
+    match listed {
+        Ok(listed) => search.add_listed(listed, &given).await,
+        Err(why) => search
+            .findings
+            .push(format!("Its members cannot be listed: {why}.")),
+    }
+    cluster.has_list = !search.servers.is_empty();
     if cluster.has_list {
         cluster.strangers = search.find_strangers(&given, report).await;
     } else {
         search
             .servers
             .push((first.line.clone(), Some(first.address)));
-        search.add_unchecked(others.clone(), "given").await;
+        search.add_given(others.clone()).await;
         if let Some(request) = &cluster.system.init.members
             && !cluster.needs_login
         {
@@ -225,15 +225,24 @@ struct Search<'a> {
 }
 
 impl Search<'_> {
-    /// Adds all members of a complete list, unless this host reaches none of them.
-    async fn add_listed(&mut self, listed: Vec<ServerLine>) {
+    /// Adds the members of a complete list, unless this host reaches none of them.
+    async fn add_listed(&mut self, listed: Vec<ServerLine>, given: &[Resolved]) {
         let checked = self.check_all(listed).await;
         if checked.iter().any(|member| member.has_answered) {
-            self.servers.extend(
-                checked
-                    .into_iter()
-                    .map(|member| (member.line, member.address)),
-            );
+            for member in checked {
+                let is_given = given
+                    .iter()
+                    .any(|host| Some(host.address) == member.address);
+                // The agent would send the login to any server in the file.
+                if member.is_unrecognized && !is_given {
+                    self.findings.push(format!(
+                        "{} is left out: lb adds it when it answers.",
+                        member.line.address
+                    ));
+                } else {
+                    self.servers.push((member.line, member.address));
+                }
+            }
         } else if !checked.is_empty() {
             self.findings.push(
                 "No member answers at its listed address, so the list is not used.".to_owned(),
@@ -271,10 +280,7 @@ impl Search<'_> {
             .iter()
             .cloned()
             .map(|(line, address)| async move {
-                let server = Resolved {
-                    line,
-                    address: address?,
-                };
+                let server = Resolved::new(line, address?);
                 Some((approach.inspector(&server).ok()?.check().await, server))
             });
         let known = join_all(known).await;
@@ -306,28 +312,26 @@ impl Search<'_> {
             if let Some(address) = member.address.filter(|_| member.has_answered)
                 && self.add(member.line.clone(), Some(address))
             {
-                neighbours.push(Resolved {
-                    line: member.line,
-                    address,
-                });
+                neighbours.push(Resolved::new(member.line, address));
             }
         }
         for neighbour in neighbours {
-            let named = named_by(self.approach, request, &neighbour).await;
-            self.add_unchecked(
-                named,
-                &format!("named by {}", neighbour.line.address.host()),
-            )
-            .await;
+            let mut named = named_by(self.approach, request, &neighbour).await;
+            named.retain(|line| self.servers.iter().all(|(known, _)| known != line));
+            for member in self.check_all(named).await {
+                if !member.is_unrecognized {
+                    self.add(member.line, member.address);
+                }
+            }
         }
     }
 
-    /// Adds servers without contacting them.
-    async fn add_unchecked(&mut self, lines: Vec<ServerLine>, source: &str) {
+    /// Adds the servers of the command line without contacting them.
+    async fn add_given(&mut self, lines: Vec<ServerLine>) {
         for line in lines {
             let resolved = Resolved::look_up(line.clone(), self.resolver).await;
             let finding = match &resolved {
-                Ok(_) => format!("  {}: {source}, not checked", line.address),
+                Ok(_) => format!("  {}: given, not checked", line.address),
                 Err(why) => format!("  {}: {why}", line.address),
             };
             if self.add(line, resolved.ok().map(|server| server.address)) {
@@ -354,14 +358,22 @@ impl Search<'_> {
         let checks = lines.into_iter().map(|line| async move {
             let resolved = Resolved::look_up(line.clone(), resolver).await;
             let address = resolved.as_ref().ok().map(|server| server.address);
-            let report =
-                async { Ok::<_, String>(approach.inspector(&resolved?)?.check().await) }.await;
-            let has_answered = report.as_ref().is_ok_and(|report| {
-                report.outcome.passed()
-                    || report.outcome.is_rejection()
-                    || report.role.is_some()
-                    || report.outcome == lb_engine::Outcome::UnexpectedContent
-            });
+            let inspector = resolved.and_then(|server| approach.inspector(&server));
+            let report = match &inspector {
+                Ok(inspector) => Ok(inspector.check().await),
+                Err(why) => Err(why.clone()),
+            };
+            let is_unrecognized = match &inspector {
+                Ok(inspector) => inspector.withholds_login(),
+                Err(_) => approach.keys.contains_key("login"),
+            };
+            let has_answered = !is_unrecognized
+                && report.as_ref().is_ok_and(|report| {
+                    report.outcome.passed()
+                        || report.outcome.is_rejection()
+                        || report.role.is_some()
+                        || report.outcome == lb_engine::Outcome::UnexpectedContent
+                });
             let name = line
                 .name
                 .as_ref()
@@ -374,6 +386,7 @@ impl Search<'_> {
                     line,
                     address,
                     has_answered,
+                    is_unrecognized,
                     report: report.ok(),
                 },
                 finding,
@@ -390,5 +403,7 @@ struct Checked {
     line: ServerLine,
     address: Option<SocketAddr>,
     has_answered: bool,
+    /// True if the member must not get the login.
+    is_unrecognized: bool,
     report: Option<CheckReport>,
 }

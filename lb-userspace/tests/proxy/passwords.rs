@@ -1,0 +1,229 @@
+//! Which servers get the password of the checks, and how.
+
+use std::io::{Read as _, Write as _};
+use std::net::{SocketAddr, TcpListener};
+use std::sync::{Arc, Mutex};
+use std::thread;
+
+use crate::agent::Agent;
+use crate::init::redis;
+use crate::wait_for;
+
+const PASSWORD: &str = "hunter22";
+
+/// A server that notes all that it receives.
+struct Recorder {
+    address: SocketAddr,
+    received: Arc<Mutex<String>>,
+}
+
+impl Recorder {
+    /// Starts a server that answers each message with the result of `answer`.
+    fn start(answer: impl Fn(&str) -> Vec<u8> + Send + Sync + 'static) -> Self {
+        let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+        let (address, received) = (listener.local_addr().unwrap(), Arc::default());
+        let shared: (_, Arc<Mutex<String>>) = (Arc::new(answer), Arc::clone(&received));
+        thread::spawn(move || {
+            for mut stream in listener.incoming().flatten() {
+                let ((answer, received), mut buffer) = (shared.clone(), [0; 4096]);
+                thread::spawn(move || {
+                    while let Ok(length @ 1..) = stream.read(&mut buffer) {
+                        let message = String::from_utf8_lossy(&buffer[..length]);
+                        received.lock().unwrap().push_str(&message);
+                        let _ = stream.write_all(&answer(&message));
+                    }
+                });
+            }
+        });
+        Self { address, received }
+    }
+
+    fn has(&self, text: &str) -> bool {
+        self.received.lock().unwrap().contains(text)
+    }
+}
+
+fn http(status: &str, body: &str) -> Vec<u8> {
+    let length = body.len();
+    format!("HTTP/1.1 {status}\r\nContent-Length: {length}\r\n\r\n{body}").into()
+}
+
+/// Starts a web server that belongs to no cluster.
+fn stranger() -> Recorder {
+    Recorder::start(|_| http("404 Not Found", ""))
+}
+
+/// Starts a Redis with a password. `info` is its answer to `INFO` after the login.
+fn protected_redis(info: String) -> Recorder {
+    thread_local!(static HAS_LOGIN: std::cell::Cell<bool> = const { std::cell::Cell::new(false) });
+    Recorder::start(move |command| {
+        if command.contains(PASSWORD) {
+            HAS_LOGIN.set(true);
+            return b"+OK\r\n".into();
+        }
+        match HAS_LOGIN.get() {
+            true => format!("${}\r\n{info}\r\n", info.len()).into(),
+            false => b"-NOAUTH Authentication required.\r\n".into(),
+        }
+    })
+}
+
+/// Starts a primary that names these replicas.
+fn primary_of(replicas: &[&Recorder]) -> Recorder {
+    let lines = replicas.iter().enumerate().map(|(index, replica)| {
+        let port = replica.address.port();
+        format!("slave{index}:ip=127.0.0.1,port={port},state=online\r\n")
+    });
+    protected_redis(format!("role:master\r\n{}", lines.collect::<String>()))
+}
+
+fn replica() -> Recorder {
+    protected_redis("role:slave\r\nmaster_link_status:up\r\n".to_owned())
+}
+
+/// Starts a PostgreSQL without TLS that asks for the password in plain text, and rejects it.
+fn plain_postgresql() -> Recorder {
+    Recorder::start(|message| match message.as_bytes() {
+        [0, 0, 0, 8, ..] => b"N".into(),
+        [0, ..] => b"R\0\0\0\x08\0\0\0\x03".into(),
+        _ => b"E\0\0\0\x13C28P01\0Mwrong\0\0".into(),
+    })
+}
+
+fn wait_for_text_in_status(agent: &Agent, text: &str) -> String {
+    wait_for(text, || {
+        let status = String::from_utf8(agent.output(&["status"]).stdout).unwrap();
+        status.contains(text).then_some(status)
+    })
+}
+
+#[test]
+fn a_server_without_tls_is_refused_if_tls_was_asked_for() {
+    let (node, received) = redis("role:master\r\n");
+    let agent = Agent::new(&[], "");
+    for command in ["init", "run"] {
+        for arguments in [
+            format!("rediss://:{PASSWORD}@{node}"),
+            format!("rediss://{node}"),
+            format!("redis://{node} --ca-file ca.pem"),
+            format!("redis://:{PASSWORD}@{node} --ca-file ca.pem"),
+        ] {
+            let arguments: Vec<_> = [command].into_iter().chain(arguments.split(' ')).collect();
+            let error = agent.error(&arguments);
+            assert!(error.contains("does not use TLS"), "{error}");
+        }
+    }
+    assert!(!received.try_iter().any(|text| text.contains(PASSWORD)));
+}
+
+#[test]
+fn postgresql_gets_no_plain_password_with_a_new_file() {
+    let (server, mut agent) = (plain_postgresql(), Agent::new(&[], ""));
+    let url = format!("postgresql://lb:{PASSWORD}@{}", server.address);
+    let file = agent.lb(&["init", &url]);
+    let pool = file.lines().skip_while(|line| *line != "[pool.db]").skip(1);
+    let pool: Vec<_> = pool.take_while(|line| !line.is_empty()).collect();
+    agent.configure_pool(&pool.join("\n"));
+    agent.spawn();
+    wait_for_text_in_status(&agent, "password not sent");
+    assert!(!server.has(PASSWORD));
+}
+
+#[test]
+fn a_plain_password_causes_a_warning_unless_the_file_allows_it() {
+    for (key, warns) in [("", true), ("login.allow_cleartext = true", false)] {
+        let (server, mut agent) = (plain_postgresql(), Agent::new(&[], ""));
+        agent.configure_pool(&format!(
+            "system = 'postgresql'\nserver = '{}'\nlogin.password = '{PASSWORD}'\n{key}",
+            server.address
+        ));
+        agent.spawn();
+        let status = wait_for_text_in_status(&agent, "password rejected");
+        assert!(server.has(PASSWORD));
+        assert_eq!(status.contains("sent in plain text"), warns, "{status}");
+        wait_for("the log", || {
+            let mut lines = agent.log().lines().map(str::to_owned).collect::<Vec<_>>();
+            lines.retain(|line| line.contains("WARN") && line.contains("sent in plain text"));
+            (lines.is_empty() != warns).then_some(())
+        });
+    }
+}
+
+#[test]
+fn init_writes_and_logs_in_to_no_address_that_it_does_not_recognize() {
+    let (stranger, sibling) = (stranger(), replica());
+    let primary = primary_of(&[&stranger, &sibling]);
+    let first = protected_redis(format!(
+        "role:slave\r\nmaster_link_status:up\r\nmaster_host:127.0.0.1\r\nmaster_port:{}\r\n",
+        primary.address.port()
+    ));
+    let agent = Agent::new(&[], "");
+    for given in [&first, &primary] {
+        let file = agent.lb(&["init", &format!("redis://:{PASSWORD}@{}", given.address)]);
+        let is_in_file = |server: &Recorder| file.contains(&format!("{}\"", server.address));
+        assert!(is_in_file(&primary) && is_in_file(&sibling), "{file}");
+        assert!(!is_in_file(&stranger), "{file}");
+    }
+    let sentinel = protected_redis(format!("master0:address={}\r\n", stranger.address));
+    let error = agent.error(&["init", &format!("redis://:{PASSWORD}@{}", sentinel.address)]);
+    assert!(error.contains("recognized"), "{error}");
+    assert!(stranger.has("INFO") && !stranger.has(PASSWORD));
+}
+
+#[test]
+fn a_discovered_redis_gets_the_password_and_another_program_does_not() {
+    let (stranger, replica, mut agent) = (stranger(), replica(), Agent::new(&[], ""));
+    let primary = primary_of(&[&stranger, &replica]);
+    let pool = |servers: &str| {
+        format!(
+            "system = 'redis'\nserver = [{servers}]\nlogin.password = '{PASSWORD}'
+            discover = {{ query = 'INFO replication', regex = 'ip=([^,]+),port=(\\d+)', address = '{{}}', interval = '100ms' }}"
+        )
+    };
+    agent.configure_pool(&pool(&format!("'{}'", primary.address)));
+    agent.spawn();
+    wait_for_text_in_status(&agent, "that is recognized");
+    wait_for("the login", || replica.has(PASSWORD).then_some(()));
+    assert!(!stranger.has(PASSWORD));
+    agent.configure_pool(&pool(&format!(
+        "'{}', '{}'",
+        primary.address, stranger.address
+    )));
+    agent.lb(&["reload"]);
+    wait_for("the login", || stranger.has(PASSWORD).then_some(()));
+}
+
+#[test]
+fn a_listed_member_gets_the_token_and_another_web_server_does_not() {
+    let node = |state: &'static str, members: Arc<Mutex<String>>| {
+        Recorder::start(move |request| match request.contains(PASSWORD) {
+            true => {
+                let nodes = members.lock().unwrap();
+                let store = format!(r#""raft": {{"state": "{state}"}}, "nodes": [{nodes}]"#);
+                http("200 OK", &format!(r#"{{"store": {{{store}}}}}"#))
+            }
+            false => http("401 Unauthorized", ""),
+        })
+    };
+    let members = Arc::<Mutex<String>>::default();
+    let [leader, follower] = ["Leader", "Follower"].map(|state| node(state, Arc::clone(&members)));
+    let (stranger, mut agent) = (stranger(), Agent::new(&[], ""));
+    let entries = [&leader, &follower, &stranger]
+        .map(|member| format!(r#"{{"addr": "{}"}}"#, member.address));
+    *members.lock().unwrap() = entries.join(",");
+    agent.write_readable("token", PASSWORD);
+    let url = format!("rqlite://{}", leader.address);
+    let file = agent.lb(&["init", &url, "--token-file", "token"]);
+    let is_in_file = |server: &Recorder| file.contains(&format!("{}\"", server.address));
+    assert!(is_in_file(&follower) && !is_in_file(&stranger), "{file}");
+    follower.received.lock().unwrap().clear();
+    agent.configure_pool(&format!(
+        "system = 'rqlite'\nserver = '{}'\nlogin.token_file = {:?}",
+        leader.address,
+        agent.path("token")
+    ));
+    agent.spawn();
+    wait_for_text_in_status(&agent, "that is recognized");
+    wait_for("the token", || follower.has(PASSWORD).then_some(()));
+    assert!(!stranger.has(PASSWORD));
+}
