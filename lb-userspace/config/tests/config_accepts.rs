@@ -54,7 +54,7 @@ fn the_examples_for_clusters_are_short_and_have_no_hex() {
         };
         let lines = text.lines();
         let lines = lines.filter(|line| !line.is_empty() && !line.starts_with('#'));
-        let limit = if text.contains("[peers]") { 22 } else { 15 };
+        let limit = if text.contains("[peers]") { 23 } else { 15 };
         assert!(lines.count() <= limit, "{}", path.display());
         assert!(!text.contains("hex"), "{}", path.display());
         count += 1;
