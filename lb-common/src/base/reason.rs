@@ -162,6 +162,8 @@ reasons! {
     NotDelivered = Drop, "not_delivered";
     /// SYN that the host has not accepted, because of its firewall or its reverse path filter.
     Firewall = Drop, "firewall";
+    /// Packet of a connection that lb closes at a quiet moment, such as the ACK of its FIN.
+    QuietClose = Drop, "quiet_close";
 }
 
 impl Reason {

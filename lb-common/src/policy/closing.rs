@@ -7,8 +7,8 @@
 
 use crate::policy::connection_count::{self, fin_number};
 use crate::policy::context::PacketContext;
-use crate::policy::header_guard;
 use crate::policy::steer::forwarding_reason;
+use crate::policy::{header_guard, quiet};
 use crate::tables::flow::{Direction, Progress};
 use crate::tables::flow_buckets::UNKNOWN_ACKNOWLEDGMENT;
 use crate::tables::verdict::Reason;
@@ -102,9 +102,12 @@ fn tracked_reason<A: Address, T: Tables<A>>(
     let target = tables.target(flow.target())?;
     let is_from_client = flow.direction() == Direction::Forward;
     let is_guarded = header_guard::applies(flow, &target);
-    if !(is_guarded && flow.progress().contains(Progress::SERVER_FIN)) {
-        entry.touch(context.now);
-    }
+    // The guard measures the time since the server's FIN.
+    let now = match is_guarded && flow.progress().contains(Progress::SERVER_FIN) {
+        true => flow.last_seen,
+        false => context.now,
+    };
+    quiet::touch(&entry, now);
     let (mut reason, mut marks) = (forwarding_reason(flow.direction()), Progress(0));
     if is_guarded && is_from_client {
         (reason, marks) = header_guard::check_client_segment(segment, flow, context.now);
@@ -122,7 +125,7 @@ fn tracked_reason<A: Address, T: Tables<A>>(
                     found = Match::InWindow;
                 }
             } else if found != Match::None {
-                forward.touch(context.now);
+                quiet::touch(forward, context.now);
             }
         }
         (reason, marks) = match (found, flags.intersects(Flags::RST)) {
@@ -146,7 +149,7 @@ fn tracked_reason<A: Address, T: Tables<A>>(
             }
         });
     } else if reason.is_forwarded() && flags.intersects(Flags::ACK) {
-        entry.set_acknowledgment(segment.acknowledgment);
+        quiet::record_segment(&entry, segment, now);
     }
     if reason == Reason::Closing {
         tables.mark_fin(key, fin_number(segment, flow.direction()));

@@ -109,6 +109,7 @@ pub fn log_verdict<A: Address, T: Tables<A>>(tables: &T, context: &PacketContext
         | Reason::NotIp
         | Reason::Relayed
         | Reason::NotDelivered
+        | Reason::QuietClose
         | Reason::Options
         | Reason::Fragment
         | Reason::NotTcp
@@ -199,6 +200,7 @@ fn end_of_stale_connection<A: Address>(flow: &Flow<A>) -> EndKind {
     match flow.generation {
         Generation::EXPIRED => EndKind::Idle,
         Generation::OPERATOR_RESET => EndKind::OperatorReset,
+        Generation::CLOSED_QUIETLY => EndKind::QuietClose,
         _ => EndKind::ResetByBalancer,
     }
 }

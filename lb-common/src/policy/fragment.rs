@@ -12,6 +12,7 @@ use crate::packet::nat::Rewrite;
 use crate::packet::{Packet, tunnel};
 use crate::policy::connection_count::fin_number;
 use crate::policy::context::PacketContext;
+use crate::policy::quiet;
 use crate::policy::steer::forwarding_reason;
 use crate::policy::{closing, header_guard};
 use crate::tables::flow::Direction;
@@ -120,12 +121,10 @@ fn fragment_verdict<A: Address, T: Tables<A>>(
         return Some(Verdict::for_flow(Reason::HeaderPending, flow, &target));
     }
     if let Some(entry) = entry {
-        entry.touch(context.now);
+        quiet::touch(&entry, context.now);
         let is_fin = segment.flags.intersects(Flags::FIN);
         if !is_fin || closing::is_expected_fin(&entry, segment.acknowledgment) {
-            if segment.flags.intersects(Flags::ACK) {
-                entry.set_acknowledgment(segment.acknowledgment);
-            }
+            quiet::record_segment(&entry, segment, context.now);
             if is_fin {
                 tables.mark_fin(&segment.key, fin_number(segment, flow.direction()));
             }

@@ -5,8 +5,9 @@
 //! `closing` checks the numbers of each RST and FIN.
 //! [`connect`] runs them for processes on this host. `connection_count` counts open connections,
 //! and `connection_log` reports them to the agent. `replicate` adds the connections that other
-//! balancers forward. `delivery` and `relay` pass packets between balancers. `firewall` comes before
-//! all of them, and lets the host judge a SYN.
+//! balancers forward. `delivery` and `relay` pass packets between balancers. `quiet` is for
+//! connections that are closed between two requests. `firewall` comes before all of them, and lets
+//! the host judge a SYN.
 
 pub mod admit;
 pub mod choose;
@@ -23,6 +24,7 @@ mod header_guard;
 pub mod icmp;
 pub mod mtu;
 pub mod multipath;
+pub mod quiet;
 pub mod reclaim;
 pub mod relay;
 pub mod replicate;

@@ -13,11 +13,11 @@ use crate::policy::choose::TARGET_ATTEMPTS;
 pub use crate::policy::context::PacketContext;
 use crate::policy::context::{MAY_BE_MULTIPATH, MAY_EXCEED_MSS, MAY_HAVE_HEADER, reset_verdict};
 use crate::policy::handshake::{HandshakeResult, Search};
-use crate::policy::{closing, connection_count, header_guard};
+use crate::policy::{closing, connection_count, header_guard, quiet};
 use crate::tables::flow::{Direction, Flow, Progress, Tick};
 use crate::tables::peers::Tag;
 use crate::tables::pending_header::PendingHeader;
-use crate::tables::target::Mode;
+use crate::tables::target::{Generation, Mode};
 use crate::tables::verdict::{Reason, Verdict};
 use crate::tables::{FlowEntry, Tables};
 use crate::wire::addr::Address;
@@ -53,8 +53,9 @@ pub fn find_established<A: Address, T: Tables<A>>(
     {
         return None;
     }
-    entry.set_acknowledgment(headers.tcp.acknowledgment());
-    entry.touch(clock());
+    let now = clock();
+    let packet = (headers.tcp.flags, headers.tcp.acknowledgment());
+    quiet::record_packet(&entry, packet, || headers.tcp.window == 0, now);
     Some((entry, target))
 }
 
@@ -395,6 +396,9 @@ fn established_verdict<A: Address, T: Tables<A>>(
     }
     let Segment { key, flags, .. } = segment;
     if is_stale {
+        if quiet::drops_segment(tables, (segment, context.now), (flow, &entry), &target) {
+            return Some(Verdict::for_flow(Reason::QuietClose, flow, &target));
+        }
         if flags.intersects(Flags::RST) {
             // This end has dropped the connection, so the agent need not reset it again.
             let mark = match flow.direction() {
@@ -402,7 +406,10 @@ fn established_verdict<A: Address, T: Tables<A>>(
                 Direction::Reply => Progress::SERVER_GONE,
             };
             connection_count::update_progress(tables, (key, flow), &target, &entry, |_| mark);
-        } else if flags.intersects(Flags::ACK) {
+        } else if flags.intersects(Flags::ACK)
+            // The agent needs the numbers from before its FINs to send them again.
+            && flow.generation != Generation::CLOSED_QUIETLY
+        {
             entry.set_acknowledgment(segment.acknowledgment);
         }
         // If the server answers the client directly, only the client knows the sequence number that

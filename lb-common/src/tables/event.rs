@@ -116,6 +116,7 @@ impl Reason {
             | Self::HeaderPending
             | Self::Relayed
             | Self::NotDelivered
+            | Self::QuietClose
             | Self::SynLost
             | Self::StrayReset => None,
         }

@@ -41,6 +41,13 @@ impl Tick {
         Self(self.0.wrapping_sub(ticks))
     }
 
+    /// Returns this time with another lowest bit: see [`Flow::spoke_last`].
+    #[inline(always)]
+    #[must_use]
+    pub const fn with_low_bit(self, is_set: bool) -> Self {
+        Self(self.0 & !1 | is_set as u32)
+    }
+
     /// Returns true if this time is later than `other`, by less than 26 days.
     #[inline(always)]
     pub const fn is_after(self, other: Self) -> bool {
@@ -153,7 +160,8 @@ pub struct Flow<A> {
     pub port_delta: u16,
     /// The target's generation when the connection was opened.
     pub generation: Generation,
-    /// Time of the flow's last packet.
+    /// Time of the flow's last packet. The lowest bit is [`Self::spoke_last`], because a bucket has
+    /// no other room.
     pub last_seen: Tick,
     /// The next hop to the client, from which its last packet came. Only a reply flow uses it to
     /// send packets. A forward flow only uses the Ethernet addresses, to notice packets from
@@ -193,11 +201,18 @@ impl<A: Address> Flow<A> {
             address_delta,
             port_delta,
             generation: version.generation,
-            last_seen: now,
+            last_seen: now.with_low_bit(false),
             hop,
             peer_port,
             target_and_direction: version.target.0 as u16 & !REPLY | direction_bit,
         }
+    }
+
+    /// Returns true if the sender of this flow has completed a message (PSH), and has not
+    /// acknowledged new bytes since. Also returns true if the sender has stopped reading.
+    #[inline(always)]
+    pub const fn spoke_last(&self) -> bool {
+        self.last_seen.0 & 1 != 0
     }
 
     /// Returns the connection's target.

@@ -102,11 +102,13 @@ pub enum EndKind {
     SocketClosed = 7,
     /// An operator reset this connection.
     OperatorReset = 8,
+    /// `lb` closed it at a quiet moment.
+    QuietClose = 9,
 }
 
 impl EndKind {
     /// All values, in the order of their numbers.
-    pub const ALL: [Self; 9] = [
+    pub const ALL: [Self; 10] = [
         Self::ClientClosed,
         Self::ServerClosed,
         Self::ClientReset,
@@ -116,6 +118,7 @@ impl EndKind {
         Self::Failed,
         Self::SocketClosed,
         Self::OperatorReset,
+        Self::QuietClose,
     ];
 }
 

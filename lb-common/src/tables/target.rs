@@ -31,13 +31,20 @@ impl Generation {
     /// The generation that is stored in a flow when an operator resets its connection. No target
     /// has this generation.
     pub const OPERATOR_RESET: Self = Self(u32::MAX - 1);
+    /// The generation that is stored in a flow when the agent closes its quiet connection with a
+    /// FIN. No target has this generation.
+    pub const CLOSED_QUIETLY: Self = Self(u32::MAX - 2);
+    /// The generation that is stored in a flow for a moment before [`Self::CLOSED_QUIETLY`]. Its
+    /// packets are dropped. No target has this generation. If the agent dies at this moment, the
+    /// next agent resets the connection like any stale connection of its target.
+    pub const HELD: Self = Self(u32::MAX - 3);
 
     /// Returns true if this generation marks a connection that was reset individually. Returns
     /// false if the connection was reset together with all connections of its target, or was not
     /// reset.
     #[inline(always)]
     pub const fn resets_single_connection(self) -> bool {
-        self.0 >= Self::OPERATOR_RESET.0
+        self.0 >= Self::CLOSED_QUIETLY.0
     }
 }
 

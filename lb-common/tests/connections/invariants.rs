@@ -474,7 +474,7 @@ pub fn check_last_seen<A: Family>(
         && trace.verdict.reason != Reason::Established
         && model.generation(flow.target()) == flow.generation
     {
-        prop_assert_eq!(flow.last_seen, model.now);
+        prop_assert_eq!(flow.last_seen, model.now.with_low_bit(flow.spoke_last()));
     }
     Ok(())
 }

@@ -342,7 +342,10 @@ impl<A: Family> Model<A> {
         };
         for (key, flow) in self.flows() {
             if is_closed_or_stale(&flow) {
-                assert!(self.tables.remove_if_idle(&key, self.now));
+                assert!(
+                    self.tables
+                        .remove_if_idle(&key, self.now.with_low_bit(true))
+                );
             }
         }
     }
@@ -351,7 +354,10 @@ impl<A: Family> Model<A> {
         let flows = self.flows();
         if let Some(index) = index.checked_rem(flows.len()) {
             let (key, _) = flows[index];
-            assert!(self.tables.remove_if_idle(&key, self.now));
+            assert!(
+                self.tables
+                    .remove_if_idle(&key, self.now.with_low_bit(true))
+            );
         }
     }
 

@@ -114,7 +114,9 @@ impl Standby {
         }
         for (key, flow) in self.model.flows() {
             if ReplicaMark::of(&flow).is_some_and(|mark| start.is_after(mark.reported)) {
-                self.model.tables.remove_if_idle(&key, self.model.now);
+                self.model
+                    .tables
+                    .remove_if_idle(&key, self.model.now.with_low_bit(true));
             }
         }
         Ok(())

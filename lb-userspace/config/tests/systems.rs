@@ -54,6 +54,23 @@ fn the_manual_lists_each_system() {
 }
 
 #[test]
+fn only_a_pool_with_a_system_closes_quiet_connections_by_default() {
+    let quiet_time = |config: Config| config.services["write"].quiet_time;
+    let without_system = |keys| {
+        let text = text("server = [\"10.0.0.1:80\"]", keys).replace("leader", "any");
+        quiet_time(Config::parse(&text).unwrap())
+    };
+    let default = Some(Duration::from_millis(50));
+    assert_eq!(quiet_time(parse("patroni", "", "")), default);
+    assert_eq!(
+        quiet_time(parse("patroni", "", "quiet_time = \"0s\"")),
+        None
+    );
+    assert_eq!(without_system(""), None);
+    assert_eq!(without_system("quiet_time = \"50ms\""), default);
+}
+
+#[test]
 fn single_keys_replace_or_remove_those_of_the_system() {
     let default = parse("patroni", "", "");
     assert_eq!(

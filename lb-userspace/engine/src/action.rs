@@ -3,12 +3,13 @@
 //! The `shell` executes all actions in their order. A [`Notice`] is structured data instead of a
 //! text, so that the log, the metrics and the tests can use the same values.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
 use lb_api::{ServerState, ServiceState};
+use lb_common::tables::target::TargetId;
 use lb_config::{Host, PoolName, ResolvedAddresses, ServerName, ServiceName};
 
 use crate::queue::Wait;
@@ -19,6 +20,9 @@ use crate::tables::installed::Op;
 pub enum Action {
     /// Apply these steps to the BPF maps, in this order.
     Apply(Vec<Op>),
+    /// Close each connection of these targets as soon as it has been [quiet](crate::quiet) for this
+    /// time. Replaces the previous targets.
+    CloseWhenQuiet(BTreeMap<TargetId, Duration>),
     /// Check a server now. The next check follows one interval later.
     CheckNow {
         /// Pool of the server.

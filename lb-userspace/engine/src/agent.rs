@@ -17,6 +17,7 @@ mod lookups;
 mod member_lists;
 pub mod outlook;
 mod pauses;
+mod quiet_drains;
 mod reload;
 pub mod replication;
 mod rotation;
@@ -71,6 +72,7 @@ pub(crate) type Listeners = BTreeMap<SocketAddr, ServiceName>;
 pub(crate) struct ServiceRecord {
     pub(crate) listen: SocketAddr,
     pub(crate) drain_timeout: Duration,
+    pub(crate) quiet_time: Option<Duration>,
 }
 
 /// Decides what the balancer does.
@@ -122,6 +124,7 @@ pub struct Agent {
     stalls: Stalls,
     first_servers: FirstServers,
     silences: silence::Silences,
+    quiet_drains: quiet_drains::QuietDrains,
 }
 
 impl Agent {
@@ -176,6 +179,7 @@ impl Agent {
             stalls: Stalls::new(now),
             first_servers: FirstServers::default(),
             silences: BTreeMap::new(),
+            quiet_drains: quiet_drains::QuietDrains::default(),
             config: Arc::new(config),
             installed: Arc::new(installed),
         };
@@ -480,6 +484,7 @@ impl Agent {
             pools.flat_map(|name| self.update_pool(name, |pool| pool.expire(now, &stalls)));
         let mut actions: Vec<Action> = actions.collect();
         self.end_pauses(now);
+        self.tables_outdated |= self.quiet_drains.is_postponed;
         self.request_member_lists(now, &mut actions);
         self.start_lookups(now, &mut actions);
         actions
@@ -544,6 +549,7 @@ impl Agent {
         }
         actions.extend(self.update_service_states(now));
         self.update_vips(&mut actions);
+        self.update_quiet_drains(now, &mut actions);
         actions
     }
 

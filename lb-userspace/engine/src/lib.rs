@@ -12,6 +12,7 @@
 //! - `pool`: all servers of a pool, and which of them a service may use
 //! - `tables`: the desired contents of the kernel's tables, and the steps to get there
 //! - `queue`: connections that wait for a server
+//! - `quiet`: when a connection is between two requests
 //! - `retry`: connections of the proxy that a server has not accepted
 //! - `layers`: the file, the discovered servers and the commands, which make up the configuration
 //! - `agent`: the tables for one configuration; also drains, reloads, DNS lookups and the status
@@ -28,6 +29,7 @@ pub mod layers;
 mod leader;
 mod pool;
 pub mod queue;
+pub mod quiet;
 mod record;
 pub mod retry;
 pub mod server;

@@ -95,6 +95,11 @@ pub(super) fn to_overrides(
         let mut defaults = system.service.clone();
         let route = system.route.get(service.get("route")?.as_str()?);
         defaults.extend(route.cloned().unwrap_or_default());
+        // The importer sets `drain_timeout` to keep the connections that the other program keeps.
+        if service.contains_key("drain_timeout") {
+            let quiet_time = humantime::format_duration(lb_config::Service::QUIET_TIME);
+            defaults.insert("quiet_time".to_owned(), quiet_time.to_string().into());
+        }
         (!defaults.contains_key("route")).then(|| override_defaults(service, &defaults, &[]))
     });
     Some((keys, services.collect::<Option<_>>()?))
@@ -137,7 +142,7 @@ fn value_without_system(key: &str, table: &Table) -> Value {
             .get("interval")
             .cloned()
             .unwrap_or(time(Check::INTERVAL)),
-        "queue_timeout" => time(Duration::ZERO),
+        "queue_timeout" | "quiet_time" => time(Duration::ZERO),
         _ => false.into(),
     }
 }

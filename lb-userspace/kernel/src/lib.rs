@@ -4,7 +4,8 @@
 //! writes the targets of each service. `flows` and `sockets` manage open connections. `counters`
 //! and `events` read what the programs report. `queue` holds the connections that wait for a
 //! server. `own_macs` stores the Ethernet addresses of this host, and `link_mtus` the MTUs of its
-//! NICs. `firewall` serves the host's firewall. `worker` runs a thread that handles messages.
+//! NICs. `firewall` serves the host's firewall, and `quiet` closes connections between two requests.
+//! `worker` runs a thread that handles messages.
 
 pub mod bpf_syscall;
 pub mod clock;
@@ -17,6 +18,7 @@ pub mod load;
 pub mod own_macs;
 pub mod peer_tables;
 pub mod queue;
+pub mod quiet;
 pub mod slots;
 pub mod sockets;
 pub mod tables;

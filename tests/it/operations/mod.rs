@@ -3,5 +3,6 @@
 mod endurance;
 mod extension;
 mod overrides;
+mod quiet;
 mod reload;
 mod restarts;

@@ -172,7 +172,8 @@ impl ReplicatingPair {
             family.nth_balancer(2),
         );
         configuration.read_route = "any";
-        configuration.read_service = format!("mode = \"{mode}\"");
+        configuration.read_service =
+            format!("mode = \"{mode}\"\nquiet_time = \"50ms\"\ndrain_timeout = \"10m\"");
         if mode == "nat" {
             configuration.read_service += &format!("\nserver_port = {ECHO_PORT}");
         }
@@ -435,6 +436,26 @@ fn all_connections_to_a_former_leader_are_reset_if_its_balancer_fails_at_the_sam
     pair.fail(0);
     // The clients send nothing.
     assert_eq!(idle.count_answers(), (0, COUNT));
+}
+
+#[test]
+fn a_drain_closes_quiet_connections_on_both_balancers() {
+    privileged!();
+    const COUNT: usize = 20;
+    let mut pair = ReplicatingPair::start(Hook::Native, Family::V4, "nat");
+    let mut connections = pair.open(COUNT);
+    connections.send();
+    assert_eq!(connections.count_answers(), (COUNT, 0));
+    pair.wait_until_replicated(0, COUNT);
+    let flows = pair.balancers[0].flows().unwrap().flows;
+    let to_n1 = flows.iter().filter(|flow| flow.server_name == "n1").count();
+    pair.balancers[1].lb(&["drain", "kv/n1", "--wait"]).unwrap();
+    let streams = connections.streams.iter();
+    let closed = streams.filter(|stream| matches!(stream.peek(&mut [0]), Ok(0)));
+    assert_eq!(closed.count(), to_n1);
+    pair.fail(0);
+    connections.send();
+    assert_eq!(connections.count_answers(), (COUNT - to_n1, to_n1));
 }
 
 #[test]

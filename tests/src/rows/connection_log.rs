@@ -437,7 +437,7 @@ mod tests {
             }
             if scenario.removed {
                 assert!(
-                    tables.remove_if_idle(&client_key(), NOW),
+                    tables.remove_if_idle(&client_key(), NOW.with_low_bit(true)),
                     "{}",
                     scenario.description
                 );

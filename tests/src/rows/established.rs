@@ -1,7 +1,7 @@
 //! Rows for established connections, and for the end of connections.
 
 use lb_common::tables::flow::Progress;
-use lb_common::tables::target::Hop;
+use lb_common::tables::target::{Generation, Hop};
 use lb_common::tables::verdict::Reason;
 
 use super::frame::{ACK, FIN, Leg, PSH, RST, SYN, Tcp, segment};
@@ -36,7 +36,7 @@ fn server(flags: u8) -> Tcp {
 }
 
 pub(super) fn rows() -> Vec<Row> {
-    [forwarding(), hops(), closing(), reopening()].concat()
+    [forwarding(), hops(), closing(), quiet(), reopening()].concat()
 }
 
 /// Returns a row in which `packet` is forwarded on `leg`, and the progress of the connection
@@ -207,6 +207,50 @@ fn hops() -> Vec<Row> {
             Reason::Forward,
             client(ACK).hop(without_macs).build(),
             TableState::new().established(),
+        ),
+    ]
+}
+
+/// Rows for a connection that the agent closes at a quiet moment.
+fn quiet() -> Vec<Row> {
+    let state = |generation, progress| {
+        let mut tables = TableState::new().progressed(progress);
+        for flow in tables.connections.flows.values_mut() {
+            flow.generation = generation;
+        }
+        tables
+    };
+    let held = || state(Generation::HELD, OPEN);
+    let closed = |progress| state(Generation::CLOSED_QUIETLY, progress);
+    let request = || client(ACK | PSH).payload(b"PUT").build();
+    vec![
+        row(
+            "the request of a held connection is dropped",
+            held(),
+            request(),
+        )
+        .drops(Reason::QuietClose, held()),
+        row(
+            "the server's segment of a held connection is dropped",
+            held(),
+            server(ACK).build(),
+        )
+        .drops(Reason::QuietClose, held()),
+        row(
+            "the client confirms the FIN of a quiet connection with its ACK",
+            closed(OPEN),
+            client(ACK).numbers(1001, 5077).build(),
+        )
+        .drops(Reason::QuietClose, closed(Progress::CLIENT_GONE)),
+        row(
+            "a request that crosses the FIN is answered with a RST",
+            closed(OPEN),
+            request(),
+        )
+        .resets(
+            Reason::CutOff,
+            segment(TO_CLIENT, RST).numbers(5001, 0).generated().build(),
+            closed(OPEN),
         ),
     ]
 }

@@ -4,7 +4,7 @@ use std::net::{IpAddr, Ipv4Addr};
 
 use lb_common::tables::flow::{Direction, FlowKey, Progress};
 use lb_common::tables::service::{Algorithm, Options, Rule};
-use lb_common::tables::target::{Mode, TargetId};
+use lb_common::tables::target::{Generation, Mode, TargetId};
 use lb_common::wire::proxy_header::Version;
 
 use super::connections::Connections;
@@ -126,6 +126,12 @@ pub fn change_tables<A: Family>(random: &mut Random, mut tables: TableState<A>) 
         9 if random.once_in(4) => {
             let open = random.one_of(&[0, 1, super::table_state::CONNECTIONS_MAX]);
             tables.connections.open.insert(TargetId::NONE, open);
+            tables
+        }
+        11 if random.once_in(4) => {
+            for flow in tables.connections.flows.values_mut() {
+                flow.generation = Generation::HELD;
+            }
             tables
         }
         10 if random.once_in(4) => tables.with_vip_as_snat(),

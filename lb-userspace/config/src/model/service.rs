@@ -86,6 +86,10 @@ pub struct Service {
     /// How long connections to a draining server may continue before they are reset.
     #[serde(serialize_with = "print::duration")]
     pub drain_timeout: Duration,
+    /// A draining connection is closed if the server spoke last, this long ago. `None`: it stays
+    /// open until `drain_timeout`.
+    #[serde(serialize_with = "print::duration")]
+    pub quiet_time: Option<Duration>,
     /// A connection expires if it has no packets for this time. Default 350 s, as in other network
     /// load balancers.
     #[serde(serialize_with = "print::duration")]
@@ -103,6 +107,9 @@ impl Service {
 
     /// Default of `drain_timeout`.
     pub const DRAIN_TIMEOUT: Duration = Duration::from_secs(30);
+
+    /// Default of `quiet_time` for a pool with a `system`.
+    pub const QUIET_TIME: Duration = Duration::from_millis(50);
 
     /// Maximum of `queue_timeout`. Clients give up earlier: Linux after about two minutes.
     pub const QUEUE_TIMEOUT_MAX: Duration = Duration::from_mins(10);

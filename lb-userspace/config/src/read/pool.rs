@@ -23,6 +23,7 @@ const DNS_INTERVAL_RANGE: RangeInclusive<Duration> =
 pub(super) struct ParsedPool {
     pub(super) pool: Pool,
     pub(super) role_key: RoleTable,
+    pub(super) has_system: bool,
     /// The position of each server's address in the file, in the order of `pool.servers`.
     pub(super) address_spans: Vec<Range<usize>>,
 }
@@ -55,7 +56,7 @@ pub(super) fn read(name: PoolName, mut fields: Fields<'_>) -> ParsedPool {
         RoleTable::Absent
     };
     // `parser::systems` has expanded this key.
-    fields.value("system");
+    let has_system = fields.value("system").is_some();
     let mut check = match fields.table("check", format!("check of pool \"{name}\"")) {
         Some(check) => check::read(check, role_key),
         None => Check::with_defaults(CheckKind::CONNECT),
@@ -109,6 +110,7 @@ pub(super) fn read(name: PoolName, mut fields: Fields<'_>) -> ParsedPool {
             host_servers,
         },
         role_key,
+        has_system,
         address_spans,
     }
 }

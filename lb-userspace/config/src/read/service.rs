@@ -26,6 +26,7 @@ const IDLE_TIMEOUT_RANGE: RangeInclusive<Duration> =
     Duration::from_secs(1)..=Duration::from_hours(168);
 const DRAIN_TIMEOUT_RANGE: RangeInclusive<Duration> =
     Duration::from_secs(1)..=Duration::from_hours(24);
+const QUIET_TIME_RANGE: RangeInclusive<Duration> = Duration::ZERO..=Duration::from_hours(1);
 const AFFINITY_RANGE: RangeInclusive<Duration> = Duration::from_secs(1)..=Duration::from_hours(24);
 const QUEUE_TIMEOUT_RANGE: RangeInclusive<Duration> = Duration::ZERO..=Service::QUEUE_TIMEOUT_MAX;
 const MAX_QUEUE_RANGE: RangeInclusive<u32> = 1..=1_000_000;
@@ -94,9 +95,13 @@ pub(super) fn read(
     let on_change = fields.read("on_change", value::word);
     let on_down = fields.read("on_down", value::word);
     let drain_timeout = fields.read("drain_timeout", value::duration(DRAIN_TIMEOUT_RANGE));
+    let quiet_time = fields.read("quiet_time", value::duration(QUIET_TIME_RANGE));
     let idle_timeout = fields.read("idle_timeout", value::duration(IDLE_TIMEOUT_RANGE));
     let on_idle = fields.read("on_idle", value::word);
     fields.report_unknown_keys();
+    let parsed_pool = pools.zip(pool.as_ref());
+    let parsed_pool = parsed_pool.and_then(|(pools, name)| pools.get(name.get_ref()));
+    let has_system = parsed_pool.is_some_and(|parsed| parsed.has_system);
     let services = listen.iter().enumerate().filter_map(|(index, listen)| {
         let listen = *listen.get_ref();
         let route = *route.as_ref()?.get_ref();
@@ -136,6 +141,9 @@ pub(super) fn read(
             on_change: on_change.unwrap_or(ConnectionAction::default_on_change(route)),
             on_down,
             drain_timeout: drain_timeout.unwrap_or(Service::DRAIN_TIMEOUT),
+            quiet_time: quiet_time
+                .or(has_system.then_some(Service::QUIET_TIME))
+                .filter(|time| !time.is_zero()),
             idle_timeout: idle_timeout.unwrap_or(Service::IDLE_TIMEOUT),
             on_idle: on_idle.unwrap_or(OnIdle::Reset),
             pause: None,

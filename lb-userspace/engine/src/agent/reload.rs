@@ -73,9 +73,14 @@ impl Agent {
             let drain_timeout = drain_timeout
                 .or(old_timeout)
                 .unwrap_or(Service::DRAIN_TIMEOUT);
+            let quiet_time = match service {
+                Some(service) => service.quiet_time,
+                None => (self.service_records.get(&entry.id)).and_then(|record| record.quiet_time),
+            };
             let record = ServiceRecord {
                 listen,
                 drain_timeout,
+                quiet_time,
             };
             self.service_records.insert(entry.id, record);
         }

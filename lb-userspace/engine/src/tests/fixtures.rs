@@ -104,6 +104,7 @@ pub fn service(name: &str, port: u16, route: Route) -> Service {
         },
         on_down: Some(ConnectionAction::Reset),
         drain_timeout: Service::DRAIN_TIMEOUT,
+        quiet_time: None,
         idle_timeout: Service::IDLE_TIMEOUT,
         accept_proxy: Vec::new(),
         on_idle: OnIdle::Reset,

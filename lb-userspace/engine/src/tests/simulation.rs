@@ -216,6 +216,7 @@ impl Simulation {
                 Action::CheckNow { .. }
                 | Action::SetCheckInterval { .. }
                 | Action::SetVips(_)
+                | Action::CloseWhenQuiet(_)
                 | Action::ListMembers { .. }
                 | Action::ResolveHost { .. }
                 | Action::Notice(_) => None,

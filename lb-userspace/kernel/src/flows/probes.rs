@@ -14,7 +14,7 @@ use lb_common::packet::emit::segment;
 use lb_common::tables::flow::{Flow, FlowKey, Progress};
 use lb_common::tables::peers::Tag;
 use lb_common::tables::replication::ReplicaMark;
-use lb_common::tables::target::{Hop, Mode, Target};
+use lb_common::tables::target::{Generation, Hop, Mode, Target};
 use lb_common::wire::addr::Mac;
 use lb_common::wire::checksum;
 use lb_common::wire::frame::Headers;
@@ -31,6 +31,9 @@ const SEQUENCE_STRIDE: u32 = 0x5555_5555;
 
 /// The attempt that does not rely on the stored numbers, because they may be out of date.
 const ATTEMPT_WITHOUT_NUMBERS: usize = 2;
+
+/// The client of a quiet connection gets a FIN in this many attempts, and a RST after that.
+const ATTEMPTS_WITH_FIN: usize = 2;
 
 /// One attempt to reset a connection.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -73,6 +76,15 @@ impl<A: Family> End<A> {
         Some(segment(&self.key, sequence, 0, Flags::RST))
     }
 
+    fn fin(&self) -> Option<Headers<A::Header>> {
+        let (sequence, acknowledgment) = self.expects.zip(self.other_expects)?;
+        let mut fin = segment(&self.key, sequence, acknowledgment, Flags::FIN | Flags::ACK);
+        // With a zero window, a request of the client would wait, instead of getting a RST.
+        fin.tcp.window = 1_u16.to_be();
+        fin.tcp.checksum = checksum::update(fin.tcp.checksum, fin.tcp.window);
+        Some(fin)
+    }
+
     /// Returns a TCP keepalive (RFC 9293, 3.8.4) if both numbers are known, because every firewall
     /// accepts it. Otherwise returns a challenge.
     fn probe(&self, attempt: usize) -> Headers<A::Header> {
@@ -104,6 +116,50 @@ pub(super) const fn is_confirmed<A: Family>(flow: &Flow<A>, target: &Target<A>) 
         && (!flow.sees_all_replies(target) || progress.contains(Progress::SERVER_GONE))
 }
 
+/// Returns the client and the server of a connection. `flow` is its forward flow.
+fn ends<A: Family>(
+    flows: &FamilyFlows<A>,
+    (key, flow): (&FlowKey<A>, &Flow<A>),
+    target: &Target<A>,
+) -> (End<A>, End<A>) {
+    let reply_key = flow.pair_key(key, target);
+    // The packets of a replicated connection have passed through the other balancer.
+    let is_current = ReplicaMark::of(flow).is_none();
+    let [from_client, from_server] =
+        [key, &reply_key].map(|key| flows.acknowledgment(key).filter(|_| is_current));
+    let from_server = from_server.filter(|_| flow.sees_all_replies(target));
+    let client = End {
+        expects: from_client,
+        other_expects: from_server,
+        ..End::client(key)
+    };
+    let server = End {
+        key: reply_key.reversed(),
+        challenge: Flags::SYN,
+        expects: from_server,
+        other_expects: from_client,
+    };
+    (client, server)
+}
+
+/// Adds a FIN for each end of a quiet connection. `flow` is its forward flow. The kernel program
+/// answers the server's next segment with a RST, so the server keeps no socket.
+pub(super) fn add_fins<A: Family>(
+    flows: &FamilyFlows<A>,
+    (key, flow): (&FlowKey<A>, &Flow<A>),
+    target: &Target<A>,
+    peers: &KnownPeers,
+    outbox: &mut Outbox,
+) -> io::Result<()> {
+    let (client, server) = ends(flows, (key, flow), target);
+    if let Some((to_client, to_server)) = client.fin().zip(server.fin()) {
+        let hop = client_hop(flows, &flow.pair_key(key, target), peers)?;
+        outbox.add::<A>(hop, &to_client);
+        outbox.add_for_server(target, &to_server);
+    }
+    Ok(())
+}
+
 /// Adds the segments for each end that may still have this stale connection. `flow` is its forward
 /// flow.
 pub(super) fn add_resets<A: Family>(
@@ -118,26 +174,11 @@ pub(super) fn add_resets<A: Family>(
         return Ok(());
     }
     let reply_key = flow.pair_key(key, target);
-    // The packets of a replicated connection have passed through the other balancer.
-    let is_current = ReplicaMark::of(flow).is_none();
-    let [from_client, from_server] =
-        [key, &reply_key].map(|key| flows.acknowledgment(key).filter(|_| is_current));
-    let from_server = from_server.filter(|_| sees_replies);
+    let (client, server) = ends(flows, (key, flow), target);
     let attempt = Attempt {
         number,
         // No other balancer can keep a connection whose server this one cuts off on its own host.
         has_peer: peers.exist && target.mode() != Mode::Local,
-    };
-    let client = End {
-        expects: from_client,
-        other_expects: from_server,
-        ..End::client(key)
-    };
-    let server = End {
-        key: reply_key.reversed(),
-        challenge: Flags::SYN,
-        expects: from_server,
-        other_expects: from_client,
     };
     if !progress.contains(Progress::CLIENT_GONE) {
         let reset = client.reset(attempt);
@@ -148,7 +189,12 @@ pub(super) fn add_resets<A: Family>(
             !sees_replies && reset.is_some() && attempt.number < ATTEMPT_WITHOUT_NUMBERS;
         let probe = (!server_probes).then(|| client.probe(attempt.number));
         let hop = client_hop(flows, &reply_key, peers)?;
-        for segment in reset.iter().chain(&probe) {
+        let needs_fin = flow.generation == Generation::CLOSED_QUIETLY && number < ATTEMPTS_WITH_FIN;
+        let segments = match needs_fin {
+            true => [client.fin(), None],
+            false => [reset, probe],
+        };
+        for segment in segments.iter().flatten() {
             outbox.add::<A>(hop, segment);
         }
     }

@@ -21,7 +21,7 @@ use lb_common::tables::replication::{
     CHANGES_CAPACITY, REPLICATED_MAX, ReplicaMark, ReplicatedConnection, ReplicationResult,
     ReportedConnection, change_index, reported_progress,
 };
-use lb_common::tables::target::{Hop, Mode, Target, TargetId};
+use lb_common::tables::target::{Generation, Hop, Mode, Target, TargetId};
 use lb_common::wire::addr::{Ipv4, Ipv6, Mac};
 use lb_host::network::interface::Interface;
 use nix::ifaddrs::{InterfaceAddress, getifaddrs};
@@ -225,6 +225,15 @@ impl<'a> Reporter<'a> {
     ) -> io::Result<()> {
         let mut targets = flows.targets();
         for (key, flow) in entries {
+            // The client's confirmation shows that no other balancer forwards the connection.
+            let is_closed_quietly = flow.generation == Generation::CLOSED_QUIETLY
+                && flow.progress().contains(Progress::CLIENT_GONE);
+            let mut flow = *flow;
+            if is_closed_quietly {
+                flow = flow.with_progress(flow.progress().with(Progress::RESET));
+                flow.generation = *self.generations.get(flow.target())?;
+            }
+            let flow = &flow;
             // The other balancer could not repeat a lost header. The kernel program records a change
             // when the server has acknowledged the header.
             if flow.direction() == Direction::Reply

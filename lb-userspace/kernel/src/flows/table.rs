@@ -251,6 +251,21 @@ impl<A: Family> FamilyFlows<A> {
         Ok(())
     }
 
+    /// Stores `new` as the generation of those flows under `keys` that have the generation `old`.
+    pub(super) fn replace_generation(&self, keys: &[FlowKey<A>], old: Generation, new: Generation) {
+        for key in keys {
+            self.flows.replace_generation(key, old, new);
+        }
+    }
+
+    /// Makes the flows under `keys` stale, before their ends get a FIN.
+    pub(super) fn mark_closed_quietly(&self, keys: &[FlowKey<A>]) {
+        for key in keys {
+            self.flows
+                .reset(key, Generation::CLOSED_QUIETLY, clock::now());
+        }
+    }
+
     /// Removes the `candidates` that are idle in both directions. Candidates may also be half-open
     /// connections. Returns how many were removed.
     ///

@@ -10,8 +10,10 @@ use std::os::unix::fs::MetadataExt as _;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::thread;
+use std::time::Duration;
 
 use lb_common::tables::socket::SocketCookie;
+use lb_engine::quiet::SocketSample;
 use lb_host::process::open_files::explain_exhaustion;
 use nix::errno::Errno;
 use nix::sched::{CloneFlags, setns};
@@ -48,6 +50,12 @@ const INET_DIAG_INFO: u16 = 2;
 const REQUEST_INFO: u8 = 1 << (INET_DIAG_INFO - 1);
 /// Offset of `tcpi_last_data_sent` in `struct tcp_info`.
 const LAST_DATA_SENT_OFFSET: usize = 44;
+/// Offset of `tcpi_last_data_recv`.
+const LAST_DATA_RECEIVED_OFFSET: usize = 52;
+/// Offset of `tcpi_data_segs_in`.
+const DATA_SEGMENTS_IN_OFFSET: usize = 152;
+/// Offsets of `idiag_rqueue` and `idiag_wqueue` in `struct inet_diag_msg`.
+const QUEUE_OFFSETS: [usize; 2] = [56, 60];
 
 /// All states with a connection, one bit each, as a filter for requests. [`parse_state`] lists
 /// their names.
@@ -99,6 +107,16 @@ impl SocketHandle {
             Err(error) if error.raw_os_error() == Some(libc::ENOENT) => Ok(false),
             outcome => outcome.map(|()| true),
         }
+    }
+
+    /// Returns the state of the connection, or `None` if it is no longer established.
+    pub(super) fn sample(&self) -> Option<SocketSample> {
+        let (diag, mut sample) = (&self.diag, None);
+        let (family, id) = (self.family, &self.id);
+        (diag.send_request(SOCK_DIAG_BY_FAMILY, NLM_F_ACK, family, REQUEST_INFO, id)).ok()?;
+        diag.read_responses(|message| sample = parse_sample(message))
+            .ok()?;
+        sample
     }
 
     /// Returns the netlink socket that this handle keeps open. Other handles may share it.
@@ -399,17 +417,31 @@ fn parse_message(message: &[u8]) -> Option<ConnectedSocket> {
         local: (address(4)?, port(0)?).into(),
         remote: (address(20)?, port(2)?).into(),
         state: parse_state(*state)?,
-        idle_ms: parse_idle_ms(message.get(MESSAGE_LENGTH..)?).unwrap_or_default(),
+        idle_ms: parse_info(message, LAST_DATA_SENT_OFFSET).unwrap_or_default(),
         id,
     })
 }
 
-/// Reads from the attributes how many milliseconds ago the process last sent data.
-fn parse_idle_ms(mut attributes: &[u8]) -> Option<u32> {
+fn parse_sample(message: &[u8]) -> Option<SocketSample> {
+    let sent_ms = parse_info(message, LAST_DATA_SENT_OFFSET)?;
+    let received_ms = parse_info(message, LAST_DATA_RECEIVED_OFFSET)?;
+    let has_received = parse_info(message, DATA_SEGMENTS_IN_OFFSET)? > 0;
+    let is_established = parse_state(*message.get(1)?)? == ConnectionState::Established;
+    is_established.then_some(SocketSample {
+        // The kernel counts jiffies. If both times are equal, their order is not known.
+        server_spoke_last: has_received && received_ms < sent_ms,
+        has_queued_bytes: QUEUE_OFFSETS.map(|offset| u32_at(message, offset)) != [Some(0); 2],
+        server_silence: Duration::from_millis(received_ms.into()),
+    })
+}
+
+/// Returns the field at `offset` in the `struct tcp_info` of a message.
+fn parse_info(message: &[u8], offset: usize) -> Option<u32> {
+    let mut attributes = message.get(MESSAGE_LENGTH..)?;
     loop {
         let length = usize::from(u16_at(attributes, 0)?);
         if u16_at(attributes, 2)? == INET_DIAG_INFO {
-            return u32_at(attributes, 4 + LAST_DATA_SENT_OFFSET);
+            return u32_at(attributes, 4 + offset);
         }
         attributes = attributes.get(length.max(4).next_multiple_of(4)..)?;
     }

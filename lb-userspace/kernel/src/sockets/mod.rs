@@ -15,6 +15,7 @@ mod diag;
 mod known_sockets;
 mod multipath;
 mod proxy_hook;
+mod quiet;
 mod resets;
 mod table;
 
@@ -29,6 +30,7 @@ pub use cgroup::Cgroup;
 pub(crate) use cgroup::log_host_not_steered;
 use lb_common::wire::addr::{Ipv4, Ipv6};
 pub use proxy_hook::ProxyHook;
+pub use quiet::QuietSockets;
 pub use resets::SocketResets;
 pub use table::SocketTable;
 use tracing::{info, warn};

@@ -53,6 +53,7 @@ impl MainLoop {
     async fn execute_for_agent(&mut self, action: Action) -> Result<(), RunError> {
         match action {
             Action::Apply(plan) => self.paths.apply(&plan, self.engine.agent()).await?,
+            Action::CloseWhenQuiet(targets) => self.paths.close_when_quiet(&targets),
             Action::CheckNow { pool, server } => self.probes.check_now(&pool, &server),
             Action::SetCheckInterval {
                 pool,

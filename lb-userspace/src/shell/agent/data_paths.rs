@@ -1,14 +1,16 @@
 //! The one place where the main loop meets its data paths: the kernel program, unless the hook is
 //! `none`, and the proxy. Both get each plan, and each uses its own part of it.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::future::pending;
 use std::net::SocketAddr;
 use std::path::Path;
 use std::sync::Arc;
+use std::time::Duration;
 
 use lb_api::{Concern, PeerStatus};
 use lb_common::tables::service::ServiceId;
+use lb_common::tables::target::TargetId;
 use lb_config::{Config, Hook, OnStop, Service, Vips};
 use lb_engine::balancer::StateFile;
 use lb_engine::{Agent, Event, KernelTables, NicVips, Op};
@@ -23,6 +25,7 @@ use lb_host::process::state_files::StateFiles;
 use lb_kernel::firewall::ListenerFilter;
 use lb_kernel::load::leftovers::Leftover;
 use lb_kernel::load::{Datapath, Needs};
+use lb_kernel::quiet::{QuietOrder, QuietOrders};
 use lb_kernel::sockets::ProxyHook;
 use tokio::sync::mpsc;
 use tracing::{info, warn};
@@ -61,6 +64,8 @@ pub(crate) struct DataPaths {
     vips: Option<VipManager>,
     files: StateFiles,
     queue: ConnectionQueue,
+    /// The orders for the draining targets.
+    drains: QuietOrders,
     pub(super) connection_log: ConnectionLog,
     pub(super) reader: Arc<PathReader>,
     pub(super) tracer: Arc<Tracer>,
@@ -175,6 +180,7 @@ impl DataPaths {
             vips,
             files,
             queue,
+            drains: QuietOrders::new(),
             connection_log: connection_log.map_err(io_error("start the connection log"))?,
             reader,
             tracer: Arc::new(tracer),
@@ -290,6 +296,25 @@ impl DataPaths {
         }
         self.proxy.apply(plan);
         Ok(())
+    }
+
+    /// Executes [`lb_engine::Action::CloseWhenQuiet`].
+    pub(super) fn close_when_quiet(&mut self, targets: &BTreeMap<TargetId, Duration>) {
+        // A thread may still work with the old orders.
+        for order in self.drains.values() {
+            order.cancel();
+        }
+        let order = |(&id, &quiet_time)| (id, QuietOrder::new(quiet_time, u64::MAX));
+        self.drains = targets.iter().map(order).collect();
+        self.send_quiet_orders();
+    }
+
+    fn send_quiet_orders(&self) {
+        let orders = self.drains.clone();
+        self.proxy.set_quiet_orders(orders.clone());
+        if let Some(kernel) = &self.kernel {
+            kernel.quiet_closer.set_orders(orders);
+        }
     }
 
     /// Removes the packets that wait for a service, without an answer to their clients.

@@ -16,13 +16,14 @@ use lb_host::process::host_events::HostEvents;
 use lb_kernel::events;
 use lb_kernel::firewall::BlockedClients;
 use lb_kernel::flows::{
-    FlowMaps, FlowResets, FlowSweeper, FlowTimeouts, KnownPeers, Sweep, Urgency,
+    FlowMaps, FlowResets, FlowSweeper, FlowTimeouts, KnownPeers, QuietFlows, Sweep, Urgency,
 };
 use lb_kernel::link_mtus::LinkMtus;
 use lb_kernel::load::{Datapath, Extension, Needs};
 use lb_kernel::own_macs::OwnMacs;
 use lb_kernel::queue::QueueMaps;
-use lb_kernel::sockets::{SocketResets, SocketTable};
+use lb_kernel::quiet::QuietCloser;
+use lb_kernel::sockets::{QuietSockets, SocketResets, SocketTable};
 use lb_kernel::tables::{SnatConfig, Tables};
 use parking_lot::Mutex;
 use tokio::sync::watch;
@@ -43,6 +44,7 @@ pub(super) struct KernelPath {
     pub(super) peer: Option<PeerLink>,
     flow_sweeper: Arc<FlowSweeper>,
     socket_resets: SocketResets,
+    pub(super) quiet_closer: QuietCloser,
     watched_addresses: watch::Sender<WatchedAddresses>,
     blocked_clients: BlockedClients,
     /// `None` until [`Self::check_host`].
@@ -117,6 +119,10 @@ impl KernelPath {
             Arc::clone(&known_peers),
             installed.targets.keys().copied(),
         )?;
+        let quiet_sockets = QuietSockets::new(SocketTable::open(&datapath)?);
+        let quiet_closer = QuietFlows::new(FlowMaps::open(&datapath)?, Arc::clone(&known_peers))
+            .and_then(|flows| QuietCloser::start(flows, quiet_sockets))
+            .map_err(io_error("start the thread that closes quiet connections"))?;
         let flow_sweeper = {
             let usage = UsageMonitor::open(&datapath, history.clone())?;
             let others = (SocketTable::open(&datapath)?, proxy);
@@ -171,6 +177,7 @@ impl KernelPath {
             peer,
             flow_sweeper,
             socket_resets,
+            quiet_closer,
             watched_addresses,
             host_checks: None,
             egress_failure: None,

@@ -13,6 +13,7 @@ use lb_common::wire::proxy_header::{self, Header, ParseError};
 use lb_engine::retry::{CONNECT_TIMEOUT, FailedAttempt, NextStep};
 use lb_engine::{ClientFailure, Event};
 use lb_kernel::flows::ConnectionState;
+use rustix::net::{Shutdown, shutdown};
 use tokio::net::TcpStream;
 use tokio::time::{Instant, sleep, timeout};
 use tracing::debug;
@@ -20,6 +21,7 @@ use tracing::debug;
 use super::client_watch::ClientWatch;
 use super::idle::wait_until_idle;
 use super::policy::{Assignment, Lease, Request};
+use super::quiet::{LastSpeaker, wait_for_quiet_close};
 use super::registry::{Order, Registration};
 use super::relay::{BUFFER_SIZE, Meter, Stream, relay};
 use super::sockets::{connect, reset_on_close};
@@ -115,18 +117,27 @@ impl Connection {
         if assignment.is_stale() {
             return Ok(EndKind::ResetByBalancer);
         }
+        let speaker = &LastSpeaker::default();
         let meter = Meter {
             assignment,
+            speaker,
             last_active: entry.last_active(),
         };
         let streams = (&mut self.to_server, &mut self.to_client);
         let on_half_close = || entry.set_state(ConnectionState::Closing);
         let (sockets, listen) = ((&self.client, &server.socket), self.request.listen);
         let idle_timeout = || shared.service(listen).idle_timeout;
+        let quiet =
+            wait_for_quiet_close((shared, entry), assignment.target, sockets.into(), speaker);
         Ok(tokio::select! {
             biased;
             end = relay(sockets, streams, meter, on_half_close) => end,
             () = wait_until_idle(sockets.into(), entry.last_active(), idle_timeout) => EndKind::Idle,
+            () = quiet => {
+                // If a request arrives now, `close` alone would send a RST without a FIN.
+                let _ = shutdown(&self.client, Shutdown::Write);
+                EndKind::QuietClose
+            }
         })
     }
 
@@ -333,7 +344,10 @@ impl Connection {
 
     /// Closes or resets both sockets, and counts and logs the end.
     fn finish(mut self, shared: &Shared, result: Result<EndKind, Failure>) {
-        if matches!(result, Ok(EndKind::ClientClosed | EndKind::ServerClosed)) {
+        if matches!(
+            result,
+            Ok(EndKind::ClientClosed | EndKind::ServerClosed | EndKind::QuietClose)
+        ) {
             reset_on_close(&self.client, false);
             if let Some(server) = &self.server {
                 reset_on_close(&server.socket, false);

@@ -8,7 +8,8 @@
 //! a filter and accept nothing, so a reload can move a service between the data paths.
 //!
 //! `worker` is a thread, `connection` the life of one connection, and `relay` moves its bytes.
-//! `waiting` is the link to the queue, and `handover` the link to the next agent.
+//! `waiting` is the link to the queue, and `handover` the link to the next agent. `quiet` finds a
+//! moment between two requests.
 
 mod client_watch;
 mod connection;
@@ -16,6 +17,7 @@ mod handover;
 mod idle;
 mod log;
 mod policy;
+mod quiet;
 mod registry;
 mod relay;
 mod settings;
@@ -39,6 +41,7 @@ use lb_host::process::descriptor_store;
 use lb_host::process::open_files::{self, ConnectionBudget};
 use lb_kernel::firewall::ListenerFilter;
 use lb_kernel::flows::{Connection, ConnectionFilter};
+use lb_kernel::quiet::QuietOrders;
 use lb_kernel::sockets::ProxyHook;
 pub use log::LogBuffer;
 use parking_lot::Mutex;
@@ -76,6 +79,7 @@ struct Shared {
     events: mpsc::Sender<Event>,
     log: Arc<LogBuffer>,
     registries: Vec<Arc<Registry>>,
+    quiet_orders: Mutex<QuietOrders>,
 }
 
 impl Shared {
@@ -139,6 +143,7 @@ impl Proxy {
             events,
             log: Arc::default(),
             registries: (0..threads).map(|_| Arc::default()).collect(),
+            quiet_orders: Mutex::default(),
         });
         let pipes = (budget.pipes / threads).min(relay::PIPES_MAX);
         let registries = shared.registries.iter().cloned();
@@ -323,6 +328,14 @@ impl Proxy {
             for worker in &self.workers {
                 worker.send(Command::ResetStale);
             }
+        }
+    }
+
+    /// Replaces the orders to close quiet connections.
+    pub fn set_quiet_orders(&self, orders: QuietOrders) {
+        *self.shared.quiet_orders.lock() = orders;
+        for worker in &self.workers {
+            worker.send(Command::WatchQuiet);
         }
     }
 

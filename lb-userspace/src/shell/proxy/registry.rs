@@ -9,6 +9,7 @@ use lb_common::tables::flow::Tick;
 use lb_common::tables::log::EndKind;
 use lb_kernel::clock;
 use lb_kernel::flows::{Connection, ConnectionFilter, ConnectionState};
+use lb_kernel::quiet::QuietOrders;
 use parking_lot::Mutex;
 use tokio::sync::{Notify, OwnedSemaphorePermit};
 
@@ -31,6 +32,7 @@ struct Entry {
     order: Mutex<Option<Order>>,
     has_order: Notify,
     became_stale: Notify,
+    has_quiet_order: Notify,
 }
 
 #[derive(Clone)]
@@ -130,6 +132,17 @@ impl Registry {
         }
     }
 
+    /// Wakes the connections whose targets have `orders`.
+    pub(super) fn announce_quiet_orders(&self, orders: &QuietOrders) {
+        for entry in self.0.lock().values() {
+            if let Some(listed) = &*entry.listed.lock()
+                && orders.contains_key(&listed.assignment.target)
+            {
+                entry.has_quiet_order.notify_one();
+            }
+        }
+    }
+
     /// Gives an order to all connections.
     pub(super) fn order_all(&self, order: Order) {
         for entry in self.0.lock().values() {
@@ -181,6 +194,11 @@ impl Registration {
                 return order;
             }
         }
+    }
+
+    /// Waits until the target may have a new order to close quiet connections.
+    pub(super) async fn quiet_order_changed(&self) {
+        self.entry.has_quiet_order.notified().await;
     }
 
     /// Waits until the target that the connection is connecting to may have been reset.

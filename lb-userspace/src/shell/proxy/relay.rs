@@ -24,6 +24,7 @@ use tokio::task::yield_now;
 use tokio::time::{sleep, timeout};
 
 use super::policy::Assignment;
+use super::quiet::LastSpeaker;
 use super::socket_queues::{is_sending, receive};
 
 /// Size of one read that is copied. A read that fills it starts `splice`.
@@ -121,6 +122,7 @@ pub(super) struct Meter<'a> {
     pub(super) assignment: &'a Assignment,
     /// The tick of the last read.
     pub(super) last_active: &'a AtomicU32,
+    pub(super) speaker: &'a LastSpeaker,
 }
 
 /// Reads from a socket that is ready. If that has emptied the socket, the next read waits for
@@ -283,6 +285,7 @@ impl Stream {
                     _ = from.ready(Interest::ERROR), if !self.is_reset => return Err(Broken::Source),
                 }
             }
+            meter.speaker.record_flush(direction);
             if turn >= BYTES_PER_TURN {
                 turn = 0;
                 yield_now().await;
@@ -299,6 +302,7 @@ impl Stream {
                     let total = &meter.assignment.state.bytes[direction as usize];
                     total.fetch_add(length as u64, Ordering::Relaxed);
                     meter.last_active.store(clock::now().0, Ordering::Relaxed);
+                    meter.speaker.record_read(direction);
                 }
                 None => {}
             }
@@ -374,6 +378,7 @@ async fn pump_both(
         Err(Broken::Source) => return source_reset,
         Err(Broken::Destination) => return destination_reset,
     }
+    meter.speaker.record_half_close();
     on_half_close();
     // If this fails, the destination has reset the connection, and the other direction notices.
     let _ = shutdown(destination, Shutdown::Write);

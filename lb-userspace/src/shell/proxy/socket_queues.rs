@@ -43,6 +43,13 @@ pub(super) fn receive(socket: impl AsFd, buffer: &mut [u8]) -> io::Result<(usize
     ))
 }
 
+/// Returns true if bytes wait to be read or acknowledged, or if the connection has failed.
+pub(super) fn has_queued_bytes(socket: impl AsFd) -> bool {
+    rustix::io::ioctl_fionread(&socket) != Ok(0)
+        || is_sending(&socket)
+        || rustix::net::getpeername(socket).is_err()
+}
+
 /// Returns true if the other end has not acknowledged all bytes yet, and can still do so.
 pub(super) fn is_sending(socket: impl AsFd) -> bool {
     let mut length: c_int = 0;

@@ -41,6 +41,8 @@ pub(super) enum Command {
     Resume(Box<KeptConnection>),
     /// The connections of some targets were reset.
     ResetStale,
+    /// The orders to close quiet connections have changed.
+    WatchQuiet,
     /// End the thread. With true, its connections stay open.
     Stop { keep: bool },
 }
@@ -123,6 +125,10 @@ async fn run(
                 Err(error) => warn!(%error, "cannot continue a connection of the previous agent"),
             },
             Some(Command::ResetStale) => context.registry.reset_stale(),
+            Some(Command::WatchQuiet) => {
+                let orders = context.shared.quiet_orders.lock().clone();
+                context.registry.announce_quiet_orders(&orders);
+            }
             Some(Command::Stop { keep: true }) => break Order::HandOver,
             Some(Command::Stop { keep: false }) | None => {
                 break Order::Reset(EndKind::ResetByBalancer);

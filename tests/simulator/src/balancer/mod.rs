@@ -330,7 +330,7 @@ impl BalancerHost {
                 probes.list_members(server, self.now, Network { servers, blocked });
             }
             Action::Notice(notice) => self.log.push((self.now, notice.to_string())),
-            Action::ResolveHost { .. } | Action::SetVips(_) => {}
+            Action::ResolveHost { .. } | Action::SetVips(_) | Action::CloseWhenQuiet(_) => {}
         }
     }
 

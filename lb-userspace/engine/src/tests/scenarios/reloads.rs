@@ -40,6 +40,7 @@ fn checks_and_notices(actions: &[Action]) -> Vec<&Action> {
         Action::Apply(_)
         | Action::SetCheckInterval { .. }
         | Action::SetVips(_)
+        | Action::CloseWhenQuiet(_)
         | Action::ListMembers { .. }
         | Action::ResolveHost { .. } => false,
     };
@@ -142,6 +143,38 @@ fn a_removed_server_is_drained() {
     assert_eq!(test_agent.agent.status(test_agent.now).draining.len(), 1);
     assert!(reset_targets(&test_agent.wait(TICK)).contains(&removed));
     assert_eq!(test_agent.agent.status(test_agent.now).draining, []);
+}
+
+#[test]
+fn a_drain_closes_quiet_connections_until_its_end() {
+    let quiet_time = Service::QUIET_TIME;
+    let orders = |actions: Vec<Action>| {
+        actions.into_iter().find_map(|action| match action {
+            Action::CloseWhenQuiet(targets) => Some(Vec::from_iter(targets)),
+            _ => None,
+        })
+    };
+    let mut config = write_and_read();
+    let without_server =
+        |config: &Config| with_pool(config.clone(), |pool| drop(pool.servers.pop()));
+    let mut test_agent = TestAgent::with_leader(config.clone());
+    let [writer, reader, removed] =
+        [(WRITE, 1), (READ, 2), (READ, 3)].map(|(port, number)| test_agent.id(port, number));
+    assert_eq!(orders(test_agent.configure(without_server(&config))), None);
+    for service in config.services.values_mut() {
+        service.quiet_time = Some(quiet_time);
+    }
+    let mut config = without_server(&config);
+    let actions = test_agent.configure(config.clone());
+    assert_eq!(orders(actions), Some(vec![(removed, quiet_time)]));
+    assert_eq!(orders(test_agent.wait(DRAIN)), Some(vec![]));
+
+    config.services.remove("read");
+    let actions = test_agent.configure(config);
+    assert_eq!(orders(actions), Some(vec![(reader, quiet_time)]));
+    let deposed = test_agent.check(1, Replica(Some(99)));
+    assert_eq!(reset_targets(&deposed), [writer]);
+    assert_eq!(orders(deposed), None);
 }
 
 #[test]

@@ -259,6 +259,11 @@ pub const ENDS: &[(&str, &str, &str)] = &[
         "KD",
         "reset by an operator with `lb reset`",
     ),
+    (
+        "quiet_close",
+        "KD",
+        "closed by `lb` at a quiet moment, for a drain or `lb rebalance`",
+    ),
 ];
 
 /// Returns HAProxy's `termination_state` for a connection that was not established. The field `end`
@@ -300,6 +305,7 @@ pub const fn failure_state(reason: Reason) -> Option<&'static str> {
         | Reason::Relayed
         | Reason::NotDelivered
         | Reason::Firewall
+        | Reason::QuietClose
         | Reason::Queued => None,
     }
 }
@@ -376,6 +382,7 @@ impl LogLine<'_> {
             (Some(EndKind::Idle), _) => established("idle"),
             (Some(EndKind::SocketClosed), _) => established("socket_closed"),
             (Some(EndKind::OperatorReset), _) => established("operator_reset"),
+            (Some(EndKind::QuietClose), _) => established("quiet_close"),
             (Some(EndKind::Failed) | None, reason) => {
                 let reason = reason.unwrap_or(Reason::Unfinished);
                 (reason.name(), failure_state(reason).unwrap_or("--"))

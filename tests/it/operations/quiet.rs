@@ -1,0 +1,186 @@
+//! Tests that a drain closes connections between two requests.
+
+use std::io::{ErrorKind, Read as _, Write as _};
+use std::net::TcpStream;
+use std::sync::mpsc::{self, Receiver};
+use std::thread;
+use std::time::Duration;
+
+use lb_tests::balancer::{DataPath, POOL};
+use lb_tests::fake::ReportedRole;
+use lb_tests::lab::address::Family;
+use lb_tests::lab::{Namespace, join_result};
+use lb_tests::privileged;
+
+use crate::fixture::{Builder, Site, WAIT_TIMEOUT, test_each_data_path};
+
+test_each_data_path!(
+    a_drain_closes_each_connection_after_its_answer,
+    each_request_that_reaches_the_server_is_answered,
+    the_deadline_and_a_new_leader_still_reset_connections,
+);
+
+/// A site whose test has the server's end of each connection to the write service.
+struct Service {
+    site: Site,
+    accepted: Receiver<TcpStream>,
+}
+
+/// Both ends of a connection.
+struct Ends {
+    client: TcpStream,
+    server: TcpStream,
+}
+
+impl Service {
+    fn start(builder: Builder, quiet_time: &str) -> Self {
+        let (sender, accepted) = mpsc::channel();
+        let keys = format!("quiet_time = \"{quiet_time}\"\ndrain_timeout = \"10m\"");
+        let site = builder
+            .leader_serves(move |stream| {
+                drop(sender.send(stream));
+                Ok(())
+            })
+            .start_with(|lb| lb.write_service = keys);
+        Self { site, accepted }
+    }
+
+    fn connect(&self, from: &Namespace) -> Ends {
+        let service = self.site.family().write();
+        let client = from.enter(|| TcpStream::connect(service).unwrap());
+        let server = self.accepted.recv_timeout(WAIT_TIMEOUT).unwrap();
+        for end in [&client, &server] {
+            end.set_read_timeout(Some(WAIT_TIMEOUT)).unwrap();
+        }
+        Ends { client, server }
+    }
+
+    fn drain(&self, options: &[&str]) {
+        let server = format!("{POOL}/n1");
+        self.site
+            .lb_output(&[&["drain", &server], options].concat());
+    }
+}
+
+fn send(mut from: &TcpStream, mut to: &TcpStream) {
+    from.write_all(b"x").unwrap();
+    to.read_exact(&mut [0]).unwrap();
+}
+
+fn read(mut end: &TcpStream) -> Result<usize, ErrorKind> {
+    end.read(&mut [0]).map_err(|error| error.kind())
+}
+
+impl Ends {
+    fn request(self) -> Self {
+        send(&self.client, &self.server);
+        self
+    }
+
+    fn answer(self) -> Self {
+        send(&self.server, &self.client);
+        self
+    }
+
+    #[track_caller]
+    fn expect_fins(&self) {
+        assert_eq!([&self.client, &self.server].map(read), [Ok(0), Ok(0)]);
+    }
+}
+
+fn check_drain(service: &Service, from: &Namespace) {
+    let first_request = service.connect(from).request();
+    let second_request = service.connect(from).request().answer().request();
+    let unread = service.connect(from).request();
+    unread.server.set_nonblocking(true).unwrap();
+    let blocks = std::iter::from_fn(|| (&unread.server).write(&[0; 4096]).ok());
+    let answer_length: usize = blocks.sum();
+    unread.server.set_nonblocking(false).unwrap();
+    // If the other connections were taken for quiet, they would be closed before these two.
+    let idle = service.connect(from).request().answer();
+    let later = service.connect(from).request();
+    service.drain(&[]);
+    idle.expect_fins();
+    later.answer().expect_fins();
+    first_request.answer().expect_fins();
+    second_request.answer().expect_fins();
+    let read = (&unread.client).read_to_end(&mut Vec::new());
+    assert_eq!(read.unwrap(), answer_length);
+    service.drain(&["--wait"]);
+    let stats = service.site.balancer.stats().unwrap();
+    assert!(stats.targets.iter().all(|target| target.open == 0));
+}
+
+fn a_drain_closes_each_connection_after_its_answer(path: DataPath) {
+    let service = Service::start(Site::on(path), "50ms");
+    check_drain(&service, service.site.client());
+}
+
+#[test]
+fn the_fin_passes_a_nat_over_ipv6() {
+    privileged!();
+    let service = Service::start(Site::builder().family(Family::V6), "50ms");
+    check_drain(&service, service.site.lab.nat_client());
+}
+
+/// The pauses of the clients grow until they are as long as `quiet_time`, so many requests cross a
+/// FIN.
+fn each_request_that_reaches_the_server_is_answered(path: DataPath) {
+    let service = Service::start(Site::on(path), "10ms");
+    let connections = (0..20).map(|_| service.connect(service.site.client()));
+    let connections: Vec<Ends> = connections.map(Ends::request).collect();
+    service.drain(&[]);
+    thread::scope(|scope| {
+        let counts = connections.iter().map(|Ends { client, server }| {
+            let requests = scope.spawn(move || {
+                let mut server = server;
+                (1..).find(|_| server.write_all(b"x").is_err() || read(server) != Ok(1))
+            });
+            let answers = scope.spawn(move || {
+                let mut client = client;
+                (0..).find(|&answers| {
+                    let has_ended = read(client) != Ok(1);
+                    thread::sleep(Duration::from_micros(5000 + 300 * answers));
+                    drop(client.write_all(b"x"));
+                    has_ended
+                })
+            });
+            (requests, answers)
+        });
+        for (requests, answers) in counts.collect::<Vec<_>>() {
+            assert_eq!(join_result(requests.join()), join_result(answers.join()));
+        }
+    });
+    service.site.wait_until_all_closed();
+}
+
+fn the_deadline_and_a_new_leader_still_reset_connections(path: DataPath) {
+    let mut service = Service::start(Site::on(path), "1h");
+    let ends = service.connect(service.site.client()).request();
+    service.drain(&["--deadline", "200ms"]);
+    assert_eq!(read(&ends.client), Err(ErrorKind::ConnectionReset));
+    service.site.lb_output(&["clear"]);
+    service.site.wait_for_writer(Some(1));
+    let ends = service.connect(service.site.client()).request().answer();
+    service.drain(&[]);
+    service.site.set_role(1, ReportedRole::replica(2));
+    assert_eq!(read(&ends.client), Err(ErrorKind::ConnectionReset));
+}
+
+#[test]
+fn the_socket_of_a_local_client_is_closed_after_its_answer() {
+    privileged!();
+    /// Longer than a jiffy, so that the kernel knows the order of request and answer.
+    const WORK: Duration = Duration::from_millis(30);
+    let service = Service::start(Site::builder().local_clients_only(), "50ms");
+    let host = service.site.lab.balancer();
+    let second_request = service.connect(host).request().answer().request();
+    let idle = service.connect(host).request();
+    thread::sleep(WORK);
+    let idle = idle.answer();
+    service.drain(&[]);
+    assert_eq!(read(&idle.client), Err(ErrorKind::ConnectionAborted));
+    let answered = second_request.answer();
+    assert_eq!(read(&answered.client), Err(ErrorKind::ConnectionAborted));
+    assert_eq!(read(&answered.server), Err(ErrorKind::ConnectionReset));
+}
