@@ -1,6 +1,7 @@
 //! `lb pause` and `lb resume`.
 
 mod command;
+mod switchover;
 
 use super::scope::{Scope, print_unconfirmed};
 use std::ffi::OsString;
@@ -20,6 +21,7 @@ With a command, as in `lb pause write -- patronictl switchover --force`:
   2. The command runs. lb renews the pause, which ends within --timeout if lb is killed.
   3. The service resumes when a new check has confirmed its leader (other routes: a server), at the
      latest after --timeout. It also resumes if the command fails or is interrupted.
+     If the leader is still the same, lb first waits --settle for a switchover to begin.
   The exit code is 0 if the command has succeeded, and the service has resumed with a server.";
 
 /// The arguments of `lb pause`.
@@ -39,6 +41,9 @@ pub(super) struct Pause {
     /// Return when no connection is left
     #[arg(long, requires = "drain")]
     wait: bool,
+    /// How long to wait for another leader, if the command returns before a switchover begins
+    #[arg(long, value_parser = parse_duration, value_name = "TIME", default_value = "3s", requires = "command")]
+    settle: Duration,
     #[command(flatten)]
     scope: Scope,
     #[command(flatten)]

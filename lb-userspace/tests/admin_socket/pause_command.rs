@@ -7,7 +7,7 @@ use std::sync::{Arc, Mutex};
 use std::thread;
 use std::time::{Duration, Instant};
 
-use lb_api::{CheckStatus, DrainingStatus, ServerState, Status};
+use lb_api::{CheckStatus, DrainingStatus, Role, ServerState, Status};
 use lb_config::Route;
 use lb_userspace::shell::operator::admin::Query;
 use nix::pty::openpty;
@@ -92,7 +92,9 @@ impl Running {
         // A test runner in the background of a shell ignores SIGINT, and its children inherit that.
         let mut process = env
             .args(["--default-signal", env!("CARGO_BIN_EXE_lb")])
-            .args([&["pause", "kv-write"], options, &["--"], command].concat())
+            .args(["pause", "kv-write"])
+            .args((!options.contains(&"--settle")).then_some("--settle=0s"))
+            .args([options, &["--"], command].concat())
             .env("LB_SOCKET", agent.socket())
             .stdout(Stdio::piped())
             .stderr(Stdio::piped())
@@ -165,6 +167,60 @@ fn only_a_successful_check_that_began_after_the_command_ends_the_pause() {
         agent.expect_more("status");
     }
     agent.change(|current| *current = status());
+    lb.finish(RESUMED, 0, "");
+}
+
+/// Makes n2 a healthy server that claims to lead.
+fn promote_n2(status: &mut Status) {
+    let servers = &mut status.pools[0].servers;
+    (servers[1].state, servers[1].role) = (ServerState::Up, Role::Leader);
+    servers[1].check = servers[0].check.clone();
+}
+
+const LONG_WAITS: [&str; 4] = ["--timeout", "10m", "--settle", "10m"];
+
+#[test]
+fn the_pause_outlasts_a_command_that_returns_before_the_switchover() {
+    let agent = RecordingAgent::start();
+    let lb = agent.pause(&LONG_WAITS, &["true"]);
+    // The check of the old leader is recent enough after the third request.
+    for _ in 0..3 {
+        agent.expect_more("status");
+    }
+    agent.change(|status| {
+        promote_n2(status);
+        status.pools[0].leader = Some("n2".into());
+    });
+    lb.finish("kv-write: resumed, n2 leads\n", 0, "");
+}
+
+#[test]
+fn the_old_leader_is_not_confirmed_after_a_promotion() {
+    let agent = RecordingAgent::start();
+    let mut lb = agent.pause(&["--timeout", "1s"], &PROMPT);
+    lb.expect("started\n");
+    agent.change(promote_n2);
+    lb.end_prompt();
+    let error = "lb: kv-write has no confirmed server 1s after the command: n1 leads, but n2 has \
+                 been promoted";
+    lb.finish("kv-write: resumed\n", 1, error);
+    // This claim is older than the next command.
+    agent.pause(&[], &["true"]).finish(RESUMED, 0, "");
+}
+
+#[test]
+fn a_command_may_leave_the_leader_unchanged() {
+    let agent = RecordingAgent::start();
+    let lb = agent.pause(&["--timeout", "1s", "--settle", "10m"], &["true"]);
+    lb.finish(RESUMED, 0, "");
+
+    // No switchover follows a failed command, or a restart of the leader.
+    let lb = agent.pause(&LONG_WAITS, &["false"]);
+    lb.finish(RESUMED, 1, "lb: false failed with exit code 1");
+    let mut lb = agent.pause(&LONG_WAITS, &PROMPT);
+    lb.expect("started\n");
+    agent.change(|status| status.pools[0].servers[0].changes += 2);
+    lb.end_prompt();
     lb.finish(RESUMED, 0, "");
 }
 

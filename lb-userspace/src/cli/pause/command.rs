@@ -24,6 +24,7 @@ use nix::sys::wait::{WaitPidFlag, WaitStatus, waitpid};
 use nix::unistd::Pid;
 
 use super::Pause;
+use super::switchover::{Leadership, Progress};
 use crate::cli::{Failure, client};
 
 /// Time between two looks at the command or the status. Clients wait up to this much longer.
@@ -50,9 +51,15 @@ pub(super) fn run_during_pause(
     let mut server = None;
     match pause.wait_for_drain() {
         Ok(()) => {
+            let status = client::fetch(pause.socket(), path::STATUS).ok();
+            let before = status.and_then(|status| Leadership::of(&status, &pause.services));
             problems.extend(pause.run(program, program_arguments).err());
-            // A command that has failed can still have moved the leader.
-            match pause.wait_for_server() {
+            // A command that has failed can still have moved the leader, but begins nothing later.
+            let settle = match problems.is_empty() {
+                true => arguments.settle.min(arguments.timeout),
+                false => Duration::ZERO,
+            };
+            match pause.wait_for_server(before.as_ref(), settle) {
                 Ok(confirmed) => server = Some(confirmed),
                 Err(problem) => problems.push(problem),
             }
@@ -199,17 +206,35 @@ impl<'a> RenewedPause<'a> {
     }
 
     /// Waits until a check that begins after this call confirms a server for the service. Returns a
-    /// description of the server.
-    fn wait_for_server(&mut self) -> Result<String, String> {
+    /// description of the server. The leader from `before` only counts after `settle`, and only if
+    /// no other server has been promoted.
+    fn wait_for_server(
+        &mut self,
+        before: Option<&Leadership>,
+        settle: Duration,
+    ) -> Result<String, String> {
         let started = Instant::now();
         let mut confirmed_after = None;
+        let services = self.services.clone();
+        let progress =
+            |status: &Status| Some(Leadership::of(status, &services)?.progress_since(before?));
         loop {
             // Read the clock before the request. The agent computes the age of a check later, so
             // an older check cannot look recent.
             let waited = started.elapsed();
             let missing = match client::fetch(self.socket(), path::STATUS) {
-                Ok(status) => match find_server(&status, &self.services, waited) {
-                    Ok(server) => {
+                Ok(status) => match (
+                    find_server(&status, &self.services, waited),
+                    progress(&status),
+                ) {
+                    (Err(missing), _) => missing,
+                    (Ok(server), Some(Progress::Promoted(rival))) => {
+                        format!("{server}, but {rival} has been promoted")
+                    }
+                    (Ok(server), Some(Progress::Unchanged)) if waited < settle => {
+                        format!("{server} as before, and a switchover may still begin")
+                    }
+                    (Ok(server), _) => {
                         let lagging = find_lagging_peer(&status, &self.services);
                         let Some(lagging) = lagging.filter(|_| !self.arguments.scope.local) else {
                             return Ok(server);
@@ -221,7 +246,6 @@ impl<'a> RenewedPause<'a> {
                         }
                         lagging
                     }
-                    Err(missing) => missing,
                 },
                 Err(error) => error.to_string(),
             };
