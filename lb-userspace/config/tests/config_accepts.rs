@@ -615,3 +615,36 @@ fn a_service_can_have_a_loopback_address_unless_no_program_can_use_it() {
     let problems = Config::parse(&format!("cgroup = \"none\"\n{text}")).unwrap_err();
     assert!(problems[0].message.contains("is a loopback address"));
 }
+
+#[test]
+fn readers_move_by_default_with_a_system_or_with_max_lag() {
+    use ConnectionAction::{Keep, Move, Reset};
+    let on_change = |pool: &str, service: &str| {
+        let text = format!(
+            "[pool.db]\nserver = ['10.0.0.11:5432']\n{pool}\n\
+             [service.s]\nlisten = '10.0.0.100:5432'\npool = 'db'\n{service}"
+        );
+        Config::parse(&text).unwrap().services["s"].on_change
+    };
+    let roles = |keys: &str| {
+        format!("check.type = 'http'\nrole = {{ leader = '/l', replica = '/r'{keys} }}")
+    };
+    let with_max_lag = roles(", lag = '/lag', max_lag = 5");
+    for (pool, expected) in [
+        ("system = 'patroni'", [Reset, Keep, Move, Move, Keep]),
+        (&with_max_lag, [Reset, Keep, Move, Move, Move]),
+        (&roles(""), [Reset, Keep, Keep, Keep, Keep]),
+    ] {
+        let routes = [
+            "leader",
+            "leader-first",
+            "replicas",
+            "replicas-first",
+            "any",
+        ];
+        let found = routes.map(|route| on_change(pool, &format!("route = '{route}'")));
+        assert_eq!(found, expected, "{pool}");
+        let explicit = on_change(pool, "route = 'replicas'\non_change = 'keep'");
+        assert_eq!(explicit, Keep);
+    }
+}

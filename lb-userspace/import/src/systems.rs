@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use lb_config::{Check, System};
+use lb_config::{Check, ConnectionAction, System};
 use toml::{Table, Value};
 
 use super::model::Role;
@@ -93,13 +93,16 @@ pub(super) fn to_overrides(
     keys.extend(override_defaults(pool, &defaults, &["check", "role"]));
     let services = services.iter().map(|service| {
         let mut defaults = system.service.clone();
-        let route = system.route.get(service.get("route")?.as_str()?);
-        defaults.extend(route.cloned().unwrap_or_default());
         // The importer sets `drain_timeout` to keep the connections that the other program keeps.
         if service.contains_key("drain_timeout") {
             let quiet_time = humantime::format_duration(lb_config::Service::QUIET_TIME);
             defaults.insert("quiet_time".to_owned(), quiet_time.to_string().into());
         }
+        let route = service.get("route")?.as_str()?;
+        if matches!(route, "replicas" | "replicas-first") {
+            defaults.insert("on_change".to_owned(), ConnectionAction::Move.word().into());
+        }
+        defaults.extend(system.route.get(route).cloned().unwrap_or_default());
         (!defaults.contains_key("route")).then(|| override_defaults(service, &defaults, &[]))
     });
     Some((keys, services.collect::<Option<_>>()?))
@@ -143,6 +146,7 @@ fn value_without_system(key: &str, table: &Table) -> Value {
             .cloned()
             .unwrap_or(time(Check::INTERVAL)),
         "queue_timeout" | "quiet_time" => time(Duration::ZERO),
+        "on_change" => ConnectionAction::Keep.word().into(),
         _ => false.into(),
     }
 }

@@ -148,6 +148,9 @@ words! {
         Drain = "drain",
         /// They may continue without a limit.
         Keep = "keep",
+        /// They continue until another server could have taken them for a grace time, and are then
+        /// drained.
+        Move = "move",
     }
 }
 
@@ -195,10 +198,17 @@ pub struct Rate {
 
 impl ConnectionAction {
     /// Returns the default `on_change` for this route. Writes would fail on a former leader, so
-    /// their connections are reset. Reads can continue.
-    pub(crate) const fn default_on_change(route: Route) -> Self {
+    /// their connections are reset. Reads can continue, but the connection pool of a database client
+    /// would never leave the server by itself.
+    pub(crate) const fn default_on_change(
+        route: Route,
+        has_system: bool,
+        has_max_lag: bool,
+    ) -> Self {
         match route {
             Route::Leader => Self::Reset,
+            Route::Replicas | Route::ReplicasFirst if has_system || has_max_lag => Self::Move,
+            Route::Any if has_max_lag => Self::Move,
             Route::Replicas | Route::ReplicasFirst | Route::Any | Route::LeaderFirst => Self::Keep,
         }
     }

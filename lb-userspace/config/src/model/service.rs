@@ -78,7 +78,7 @@ pub struct Service {
     #[serde(skip_serializing_if = "<[IpNet]>::is_empty")]
     pub accept_proxy: Vec<IpNet>,
     /// What happens to connections to a server that no longer has the role for the route. Default:
-    /// `reset` for `leader`, else `keep`.
+    /// `reset` for `leader`, `move` for readers of a pool with `system` or `max_lag`, else `keep`.
     pub on_change: ConnectionAction,
     /// What happens to connections to a server that is DOWN. Default `reset`.
     /// `None`: in a cluster, it depends on why the server is DOWN; otherwise, they are reset.

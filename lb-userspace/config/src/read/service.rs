@@ -102,6 +102,8 @@ pub(super) fn read(
     let parsed_pool = pools.zip(pool.as_ref());
     let parsed_pool = parsed_pool.and_then(|(pools, name)| pools.get(name.get_ref()));
     let has_system = parsed_pool.is_some_and(|parsed| parsed.has_system);
+    let role = parsed_pool.and_then(|parsed| parsed.pool.role.as_ref());
+    let has_max_lag = role.is_some_and(|role| role.max_lag.is_some());
     let services = listen.iter().enumerate().filter_map(|(index, listen)| {
         let listen = *listen.get_ref();
         let route = *route.as_ref()?.get_ref();
@@ -138,7 +140,11 @@ pub(super) fn read(
                 .take(RULES_MAX / listener_count)
                 .map(|prefix| *prefix.get_ref())
                 .collect(),
-            on_change: on_change.unwrap_or(ConnectionAction::default_on_change(route)),
+            on_change: on_change.unwrap_or(ConnectionAction::default_on_change(
+                route,
+                has_system,
+                has_max_lag,
+            )),
             on_down,
             drain_timeout: drain_timeout.unwrap_or(Service::DRAIN_TIMEOUT),
             quiet_time: quiet_time

@@ -1,6 +1,7 @@
 //! What happens to the connections of a target that gets no new connections. The policy depends on
 //! the state of its server and on the settings of its service.
 
+use std::collections::BTreeSet;
 use std::net::SocketAddr;
 use std::time::Duration;
 
@@ -15,9 +16,14 @@ use crate::pool::knowledge::Exclusion;
 use crate::pool::route::{self, RouteCandidate, Usability};
 use crate::pool::suspicion::Failure;
 
-/// How long the sessions of an unfit server continue while another server could take them. Most
-/// lag and most backups end sooner.
-const UNFIT_TIME: Duration = Duration::from_secs(60);
+/// With `"move"`, how long sessions are left alone while another server could take them. An election
+/// and a spike of lag end sooner.
+const MOVE_GRACE: Duration = Duration::from_secs(20);
+/// The shortest drain after a grace time.
+const MOVE_DRAIN: Duration = Duration::from_secs(10);
+/// How long the sessions of an unfit server are left alone while another server could take them.
+/// Most lag and most backups end sooner.
+const UNFIT_TIME: Duration = Duration::from_secs(50);
 /// The same for a server that is cut off from its cluster. In an election, it only seems to be.
 const CUT_OFF_TIME: Duration = Duration::from_secs(3);
 
@@ -119,6 +125,10 @@ impl Agent {
                 leader_status(pool),
             ),
         };
+        let policy = match policy {
+            DrainPolicy::Move { .. } if !self.has_good_target(service, pool) => DrainPolicy::Keep,
+            _ => policy,
+        };
         let policy = match service.pause.and_then(|pause| pause.reset_at) {
             Some(reset_at) if policy == DrainPolicy::Keep => {
                 DrainPolicy::Drain(Deadline::At(reset_at))
@@ -126,13 +136,27 @@ impl Agent {
             _ => policy,
         };
         let cause = match server.map(|(_, candidate)| candidate.usability) {
-            _ if matches!(policy, DrainPolicy::Drain(_)) => ResetCause::Drained,
+            _ if matches!(policy, DrainPolicy::Drain(_) | DrainPolicy::Move { .. }) => {
+                ResetCause::Drained
+            }
             Some(Usability::Down) => ResetCause::ServerDown,
             Some(Usability::Maint) => ResetCause::Maintenance,
             _ if service.route == Route::Leader => ResetCause::LostLead,
             _ => ResetCause::LostRole,
         };
         (policy, cause)
+    }
+
+    /// Returns true if new connections of `service` reach a server that is more than a last resort.
+    fn has_good_target(&self, service: &Service, pool: &Pool) -> bool {
+        let serving = self.serving.get(&service.listen).into_iter().flatten();
+        let targets = serving.filter_map(|id| self.installed.targets.get(id));
+        let servers: BTreeSet<SocketAddr> = targets.map(|target| target.server).collect();
+        pool.route_candidates().iter().any(|candidate| {
+            servers.contains(&service.server_address(candidate.server))
+                && !candidate.tripped
+                && !candidate.rejects_clients
+        })
     }
 }
 
@@ -141,8 +165,14 @@ fn policy_for_failure(failure: Failure, has_other_server: bool, is_cut_off: bool
     match (failure, has_other_server) {
         (Failure::Gone, _) | (Failure::Hangs, true) => DrainPolicy::Reset,
         (Failure::Hangs | Failure::Unfit, false) => DrainPolicy::Keep,
-        (Failure::Unfit, true) if is_cut_off => DrainPolicy::Drain(Deadline::After(CUT_OFF_TIME)),
-        (Failure::Unfit, true) => DrainPolicy::Drain(Deadline::After(UNFIT_TIME)),
+        (Failure::Unfit, true) if is_cut_off => DrainPolicy::Move {
+            grace: CUT_OFF_TIME,
+            drain: Duration::ZERO,
+        },
+        (Failure::Unfit, true) => DrainPolicy::Move {
+            grace: UNFIT_TIME,
+            drain: MOVE_DRAIN,
+        },
     }
 }
 
@@ -242,6 +272,10 @@ fn action_policy(service: &Service, action: ConnectionAction) -> DrainPolicy {
         ConnectionAction::Reset => DrainPolicy::Reset,
         ConnectionAction::Drain => drain_timeout_policy(service),
         ConnectionAction::Keep => DrainPolicy::Keep,
+        ConnectionAction::Move => DrainPolicy::Move {
+            grace: MOVE_GRACE,
+            drain: MOVE_DRAIN.max(service.drain_timeout.saturating_sub(MOVE_GRACE)),
+        },
     }
 }
 

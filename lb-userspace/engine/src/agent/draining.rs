@@ -20,6 +20,13 @@ const EMPTY_SWEEPS: u8 = 2;
 pub enum DrainPolicy {
     /// They stay open.
     Keep,
+    /// They stay open for `grace`, because the server may recover. A drain follows.
+    Move {
+        /// Time until the drain starts.
+        grace: Duration,
+        /// Length of the drain.
+        drain: Duration,
+    },
     /// They may finish until the deadline. Those that are still open then are reset.
     Drain(Deadline),
     /// They are reset now.
@@ -52,6 +59,8 @@ struct DrainState {
     /// True if the target may have received connections since its last reset: it has been in a
     /// slot, or another balancer has reported connections to it.
     may_have_connections: bool,
+    /// When the grace time of [`DrainPolicy::Move`] has begun.
+    grace_start: Option<Instant>,
     /// Start of the drain.
     drain_start: Option<Instant>,
     /// When the remaining connections are reset.
@@ -64,7 +73,7 @@ struct DrainState {
 #[derive(Clone, Debug, Default)]
 pub struct Draining {
     states: BTreeMap<TargetId, DrainState>,
-    /// Next deadline of a drain.
+    /// Next deadline of a drain, or end of a grace time.
     next_reset: Option<Instant>,
 }
 
@@ -108,6 +117,7 @@ impl Draining {
         // thousands of targets, a lookup for each target would take much longer.
         let mut serving = serving.iter().copied().peekable();
         let mut new_targets = Vec::new();
+        let mut grace_ends = Vec::new();
         for (&id, state) in &mut self.states {
             while let Some(new_target) = serving.next_if(|&serving| serving < id) {
                 new_targets.push(new_target);
@@ -120,20 +130,30 @@ impl Draining {
             if !state.may_have_connections {
                 continue;
             }
-            let is_due = match policy(id) {
+            let grace_start = state.grace_start.take().unwrap_or(now);
+            let mut policy = policy(id);
+            if let DrainPolicy::Move { grace, drain } = policy {
+                state.grace_start = Some(grace_start);
+                match grace_start + grace {
+                    end if now < end => grace_ends.push(end),
+                    _ => policy = DrainPolicy::Drain(Deadline::After(drain)),
+                }
+            }
+            let is_due = match policy {
                 DrainPolicy::Reset => true,
                 DrainPolicy::Drain(deadline) => {
                     let reset_at = deadline.instant(*state.drain_start.get_or_insert(now));
                     state.reset_at = Some(reset_at);
                     reset_at <= now
                 }
-                DrainPolicy::Keep => {
+                DrainPolicy::Keep | DrainPolicy::Move { .. } => {
                     (state.drain_start, state.reset_at) = (None, None);
                     false
                 }
             };
             if is_due {
                 state.may_have_connections = false;
+                state.grace_start = None;
                 (state.drain_start, state.reset_at) = (None, None);
                 resets.insert(id);
             }
@@ -142,7 +162,8 @@ impl Draining {
         let new_targets = new_targets.into_iter();
         self.states
             .extend(new_targets.map(|id| (id, serving_state(0))));
-        self.next_reset = self.deadlines().map(|(_, reset_at)| reset_at).min();
+        let deadlines = self.deadlines().map(|(_, reset_at)| reset_at);
+        self.next_reset = deadlines.chain(grace_ends).min();
         resets
     }
 

@@ -8,6 +8,7 @@
 mod conduct;
 mod knowledge;
 mod plain;
+mod readers;
 mod view;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -17,6 +18,7 @@ use conduct::Conduct;
 use knowledge::Knowledge;
 use lb_config::words;
 use plain::PlainBalancer;
+use readers::Readers;
 pub use view::{Evidence, Service, View};
 
 use crate::servers::{Host, Role, Servers, System};
@@ -39,6 +41,8 @@ pub enum Symptom {
     /// The plain balancer serves, and `lb` does not.
     Outage,
     NeedlessReset,
+    /// Readers stay with a leader or a lagging replica, although a good replica gets new ones.
+    StrandedReader,
     /// Unanswered requests pile up on a server.
     Overload,
     /// A member leaves the pool only because it is down.
@@ -71,6 +75,8 @@ words! {
         ServedWithoutAgent = "writes are served without an agent",
         /// Across a start of the agent.
         SessionSurvives = "a session outlives its agent",
+        /// After the grace time.
+        ReadersMove = "readers leave a leader or a lagging replica",
     }
 }
 
@@ -102,6 +108,7 @@ struct Record {
     checked: BTreeSet<Host>,
     plain: PlainBalancer,
     conduct: Conduct,
+    readers: Readers,
     /// The sessions that must last, and when their clients were first sent to the server.
     sessions: BTreeMap<(Service, Host), Time>,
     /// The servers to which connections for writes may still be open.
@@ -301,6 +308,10 @@ impl Checker {
         }
         for &(service, host) in &view.resets {
             let session = self.records[index].sessions.remove(&(service, host));
+            if service == Service::Read && self.records[index].readers.may_move(host, now) {
+                self.reach(Situation::ReadersMove);
+                continue;
+            }
             // Safety demands the reset of a server that has last answered for the previous cluster.
             if session.is_some_and(|since| now >= since + SESSION_DELAY)
                 && !self.records[index]
@@ -313,6 +324,10 @@ impl Checker {
                 );
                 self.fail(subject, Symptom::NeedlessReset, &text);
             }
+        }
+        if let Some(host) = self.records[index].readers.advance(subject) {
+            let text = format!("leaves its readers on n{host}, although a replica is better");
+            self.fail(subject, Symptom::StrandedReader, &text);
         }
     }
 

@@ -12,6 +12,7 @@ mod leaderless_time;
 mod leadership;
 mod logins;
 mod pauses;
+mod readers;
 mod reloads;
 mod replicas;
 mod replication;

@@ -1,0 +1,133 @@
+//! `on_change = "move"`: readers leave a server that no longer suits their service.
+
+use super::*;
+
+const GRACE: Duration = Duration::from_secs(20);
+const SECOND: Duration = Duration::from_secs(1);
+const MAX_LAG: u64 = 100;
+
+/// The answers of n1 to n3, each with its lag.
+type Cluster = [(Response, u64); 3];
+
+const LEADER: (Response, u64) = (Leader(Some(5)), 0);
+const CURRENT: (Response, u64) = (Replica(Some(5)), 0);
+const LAGGING: (Response, u64) = (Replica(Some(5)), MAX_LAG + 1);
+
+fn start(route: Route, change: impl FnOnce(&mut Service)) -> TestAgent {
+    let mut read = Service {
+        on_change: ConnectionAction::Move,
+        ..service("read", READ, route)
+    };
+    change(&mut read);
+    let mut config = config(&[read]);
+    let pool = config.pools.get_mut("kv").unwrap();
+    pool.role.as_mut().unwrap().max_lag = Some(MAX_LAG);
+    let mut test = TestAgent::new(config);
+    test.run([LEADER, CURRENT, CURRENT], SECOND);
+    test
+}
+
+impl TestAgent {
+    /// Checks all servers once per second. Returns the targets that were reset.
+    fn run(&mut self, cluster: Cluster, time: Duration) -> Vec<TargetId> {
+        let mut actions = Vec::new();
+        for _ in 0..time.as_secs() {
+            for (number, (response, lag)) in (1..).zip(cluster) {
+                let mut event = checked(self.now, number, response);
+                if let Event::Checked { report, .. } = &mut event
+                    && let Some(role) = &mut report.role
+                {
+                    role.lag = Some(lag);
+                }
+                actions.extend(self.handle(event));
+            }
+            actions.extend(self.wait(SECOND));
+        }
+        reset_targets(&actions)
+    }
+
+    /// Asserts that the readers of n`number` are left alone, then drained, and reset after `timeout`.
+    #[track_caller]
+    fn expect_move(&mut self, cluster: Cluster, number: u8, timeout: Duration) {
+        let id = self.id(READ, number);
+        let is_draining = |test: &Self| {
+            let draining = test.agent.draining(test.now);
+            draining
+                .iter()
+                .any(|target| target.address == server_address(number))
+        };
+        assert!(!self.run(cluster, GRACE - SECOND).contains(&id));
+        assert!(!is_draining(self));
+        assert!(!self.run(cluster, timeout - GRACE).contains(&id));
+        assert!(is_draining(self));
+        assert!(self.run(cluster, SECOND).contains(&id));
+    }
+}
+
+#[test]
+fn readers_leave_a_replica_with_lasting_lag() {
+    for route in [Route::Replicas, Route::ReplicasFirst, Route::Any] {
+        start(route, |_| ()).expect_move([LEADER, CURRENT, LAGGING], 3, DRAIN);
+    }
+}
+
+#[test]
+fn drain_timeout_lengthens_the_drain_but_does_not_shorten_the_grace_time() {
+    for (drain_timeout, expected) in [(SECOND, DRAIN), (DRAIN * 2, DRAIN * 2)] {
+        let mut test = start(Route::Replicas, |read| read.drain_timeout = drain_timeout);
+        test.expect_move([LEADER, CURRENT, LAGGING], 3, expected);
+    }
+}
+
+#[test]
+fn spikes_of_lag_move_nothing() {
+    let mut test = start(Route::Replicas, |_| ());
+    for _ in 0..3 {
+        assert_eq!(test.run([LEADER, CURRENT, LAGGING], GRACE - SECOND), []);
+        assert_eq!(test.agent.draining(test.now), []);
+        assert_eq!(test.run([LEADER, CURRENT, CURRENT], SECOND), []);
+    }
+}
+
+#[test]
+fn readers_leave_a_promoted_replica() {
+    let (leader, replica) = ((Leader(Some(6)), 0), (Replica(Some(6)), 0));
+    start(Route::ReplicasFirst, |_| ()).expect_move([replica, leader, replica], 2, DRAIN);
+}
+
+#[test]
+fn readers_leave_the_leader_when_a_replica_is_back() {
+    let mut test = start(Route::ReplicasFirst, |_| ());
+    test.run([LEADER, LAGGING, LAGGING], DRAIN * 2);
+    assert_eq!(test.targets(READ), [1]);
+    test.expect_move([LEADER, LAGGING, CURRENT], 1, DRAIN);
+}
+
+#[test]
+fn the_grace_time_only_begins_when_a_better_server_exists() {
+    let mut test = start(Route::Replicas, |_| ());
+    assert_eq!(test.run([LEADER, LAGGING, LAGGING], DRAIN * 2), []);
+    test.expect_move([LEADER, CURRENT, LAGGING], 3, DRAIN);
+}
+
+#[test]
+fn a_drain_ends_with_the_last_better_server() {
+    let mut test = start(Route::Replicas, |_| ());
+    assert_eq!(test.run([LEADER, CURRENT, LAGGING], DRAIN - SECOND), []);
+    assert_eq!(test.run([LEADER, LAGGING, LAGGING], DRAIN * 2), []);
+}
+
+#[test]
+fn a_last_resort_is_no_better_server() {
+    let test = start(Route::Replicas, |_| ());
+    let mut config = (*test.agent.config).clone();
+    config.pools.get_mut("kv").unwrap().servers[1].is_leaving = true;
+    let mut test = TestAgent::adopting(config, test.agent.installed().clone());
+    let id = test.id(READ, 3);
+    assert!(
+        !test
+            .run([LEADER, CURRENT, LAGGING], DRAIN * 2)
+            .contains(&id)
+    );
+    assert_eq!(test.targets(READ), [2]);
+}
