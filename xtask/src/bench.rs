@@ -8,6 +8,7 @@ use anyhow::{Result, ensure};
 use lb_toolchain::{output_of, which};
 
 use crate::build::{Binaries, Profile};
+use crate::pool_clients;
 use crate::setup;
 use crate::step::{exec, run as run_command, step};
 use crate::workspace::Workspace;
@@ -17,8 +18,8 @@ use crate::workspace::Workspace;
 #[path = "../../tests/bench/src/options.rs"]
 mod options;
 
-use options::Bench;
 pub use options::Options;
+use options::{Bench, POOL_CLIENTS};
 
 /// The Debian packages that `--patroni` needs in addition to those of the other comparisons.
 const PATRONI_PACKAGES: [&str; 4] = ["patroni", "python3-etcd", "postgresql", "vip-manager"];
@@ -34,35 +35,50 @@ pub fn run(workspace: &Workspace, options: &Options) -> Result<()> {
         true => setup::Purpose::Benchmarks,
         false => setup::Purpose::Running,
     };
+    if let Some(directory) = &options.binaries {
+        ensure!(
+            directory.join("bench").is_file(),
+            "--binaries: {} has no program `bench`; run: cargo build --bin bench --bin lb",
+            directory.display()
+        );
+    }
     setup::install(purpose)?;
     if options.patroni.is_some() {
-        install_patroni()?;
+        install_packages(&PATRONI_PACKAGES)?;
     }
-    let packages = ["lb-userspace", "raft-node", "lb-bench"];
-    Binaries::new(Profile::Release, &packages).build(workspace)?;
-    let mut command = Command::new(workspace.binary(Profile::Release, "bench"));
+    let out = workspace.output_directory("bench");
+    if options.pools.is_some() {
+        install_packages(&pool_clients::debian_packages())?;
+        pool_clients::install(workspace, &out.join(POOL_CLIENTS))?;
+    }
+    let program = if let Some(directory) = &options.binaries {
+        directory.join("bench")
+    } else {
+        let packages = ["lb-userspace", "raft-node", "lb-bench"];
+        Binaries::new(Profile::Release, &packages).build(workspace)?;
+        workspace.binary(Profile::Release, "bench")
+    };
+    let mut command = Command::new(program);
     // Pass on all arguments after `bench` unchanged.
     command.args(env::args_os().skip(2));
-    command
-        .arg("--out")
-        .arg(workspace.output_directory("bench"));
+    command.arg("--out").arg(out);
     exec(&mut command)
 }
 
-fn install_patroni() -> Result<()> {
+fn install_packages(packages: &[&str]) -> Result<()> {
     let is_missing = |package: &&str| {
         let mut query = Command::new("dpkg-query");
         query.args(["--show", "--showformat=${db:Status-Status}", package]);
         output_of(&mut query).is_none_or(|status| status.trim() != "installed")
     };
-    let missing: Vec<&str> = PATRONI_PACKAGES.into_iter().filter(is_missing).collect();
+    let missing: Vec<&str> = packages.iter().copied().filter(is_missing).collect();
     if missing.is_empty() {
         return Ok(());
     }
     let names = missing.join(" ");
     ensure!(
         which("apt-get").is_some(),
-        "--patroni requires these packages of Debian or Ubuntu: {names}"
+        "this benchmark requires these packages of Debian or Ubuntu: {names}"
     );
     setup::update_package_lists()?;
     step(format!("installing packages: {names}"), || {

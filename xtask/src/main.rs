@@ -25,6 +25,7 @@ mod manual_tests;
 mod monitoring;
 mod package;
 mod packages;
+mod pool_clients;
 mod python;
 mod released;
 mod rpm;

@@ -30,6 +30,9 @@ fn name(bench: Bench, options: &Options) -> String {
     if bench == Bench::Failover && options.patroni.is_some() {
         return failover::patroni::NAME.to_owned();
     }
+    if bench == Bench::Failover && options.pools.is_some() {
+        return failover::pools::NAME.to_owned();
+    }
     let value = bench.to_possible_value().expect("no variant is hidden");
     value.get_name().to_owned()
 }
@@ -49,9 +52,10 @@ fn measure(bench: Bench, effort: Effort, cli: &Cli) -> Result<Vec<Row>> {
         Bench::Cluster => cluster::run(effort),
         Bench::Stalls => stalls::run(effort),
         Bench::Replication => replication::run(effort),
-        Bench::Failover => match &options.patroni {
-            Some(faults) => failover::patroni::run(effort, faults),
-            None => failover::run(effort, &options.scenarios, &cli.out),
+        Bench::Failover => match (&options.patroni, &options.pools) {
+            (Some(faults), _) => failover::patroni::run(effort, faults),
+            (_, Some(works)) => failover::pools::run(works, options, &cli.out),
+            (None, None) => failover::run(effort, &options.scenarios, &cli.out),
         },
     }
 }
@@ -115,7 +119,9 @@ fn run(cli: &Cli) -> Result<()> {
         }
         figures(&cli.out, bench, &bench_name, &rows)?;
         // A slow result is not an error, but a lost acknowledged write is.
-        let lost_writes = |row: &&Row| row.name.ends_with(": lost") && row.max > 0.0;
+        let lost_writes = |row: &&Row| {
+            row.name.ends_with(": lost") && row.max > 0.0 || failover::pools::shows_harm(row)
+        };
         if let Some(Row {
             name, path, max, ..
         }) = rows.iter().find(lost_writes)

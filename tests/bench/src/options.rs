@@ -35,13 +35,29 @@ pub struct Options {
     /// libpq, vip-manager and HAProxy. Default: all faults.
     #[arg(long, value_name = "FAULT", num_args = 0.., require_equals = true, value_delimiter = ',', conflicts_with = "scenarios")]
     pub patroni: Option<Vec<Fault>>,
+    /// Only for failover: count the failed requests of real connection pools during planned work,
+    /// through lb and through HAProxy. Default: all kinds of work.
+    #[arg(long, value_name = "WORK", num_args = 0.., require_equals = true, value_delimiter = ',', conflicts_with_all = ["scenarios", "patroni"])]
+    pub pools: Option<Vec<Work>>,
+    /// Only for --pools: the number of rounds. Default: 10, and 1 with --quick.
+    #[arg(long, value_name = "NUMBER", requires = "pools", value_parser = clap::value_parser!(u32).range(1..))]
+    pub rounds: Option<u32>,
+    /// Only for --pools: use the libraries' defaults instead of the settings in the manual.
+    #[arg(long, requires = "pools")]
+    pub default_settings: bool,
+    /// Build nothing, and run the programs `bench`, `lb` and `raft-node` from this directory.
+    #[arg(long, value_name = "DIRECTORY")]
+    pub binaries: Option<PathBuf>,
 }
+
+/// The directory with the clients of `--pools`, in the directory of the results.
+pub const POOL_CLIENTS: &str = "pool-clients";
 
 impl Options {
     /// Returns the selected benchmarks.
     pub fn benches(&self) -> &[Bench] {
         match self.benches[..] {
-            [] if self.patroni.is_some() => &[Bench::Failover],
+            [] if self.patroni.is_some() || self.pools.is_some() => &[Bench::Failover],
             [] => Bench::value_variants(),
             _ => &self.benches,
         }
@@ -127,6 +143,17 @@ pub enum Fault {
     Kill,
     /// Take the link down, and kill all processes of the host.
     PowerLoss,
+}
+
+/// Planned work on the servers of connection pools.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
+pub enum Work {
+    /// `patronictl switchover`, while the clients write.
+    PatroniSwitchover,
+    /// `SENTINEL FAILOVER`, while the clients write.
+    RedisSwitchover,
+    /// Drain and restart each replica of Patroni, while the clients read.
+    ReplicaRestart,
 }
 
 /// A fault of a node.

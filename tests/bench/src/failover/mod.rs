@@ -9,6 +9,7 @@
 //!   changed its decision, and when an idle connection was closed. [`event_log`] stores the events.
 //! - [`breakdown`], [`table`], [`timeline`]: create the results, rows and figures.
 //! - [`patroni`]: the failover of PostgreSQL, with its own cluster and rivals.
+//! - [`pools`]: real connection pools during planned work.
 
 pub mod breakdown;
 pub mod compared_balancer;
@@ -17,6 +18,7 @@ pub mod event_log;
 pub mod idle;
 pub mod node_watcher;
 pub mod patroni;
+pub mod pools;
 pub mod reads;
 pub mod round;
 pub mod scenario;

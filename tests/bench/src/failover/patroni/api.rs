@@ -43,6 +43,12 @@ pub(super) fn switch_over(lab: &Lab, id: usize) -> Result<()> {
     response.map(drop).context("the switchover has failed")
 }
 
+/// Restarts PostgreSQL on the node `id`, as `patronictl restart` does.
+pub(crate) fn restart(lab: &Lab, id: usize) -> Result<()> {
+    let response = request(lab, id, "POST /restart", "{}", TIMEOUT);
+    response.map(drop).context("the restart has failed")
+}
+
 /// Returns the body of a response with the status 200. The lab's HTTP client cannot read this body,
 /// because Patroni sends no length.
 fn request(lab: &Lab, id: usize, line: &str, body: &str, timeout: Duration) -> Result<String> {

@@ -13,45 +13,42 @@ use serde_json::{Value, json};
 use super::way::MANAGED_VIP;
 use super::{Fault, TIMEOUT, api};
 
-pub(super) const NODES: [usize; 3] = [1, 2, 3];
+pub(crate) const NODES: [usize; 3] = [1, 2, 3];
 /// PostgreSQL's port.
-pub(super) const PORT: u16 = 5432;
+pub(crate) const PORT: u16 = 5432;
 /// The port of Patroni's API.
-pub(super) const API_PORT: u16 = 8008;
+pub(crate) const API_PORT: u16 = 8008;
 /// vip-manager 1 polls etcd, by default once per second. Later versions watch the key, and a short
 /// interval comes close to that.
 const VIP_MANAGER_INTERVAL_MS: &str = "50";
 
 /// Returns the address of the host with etcd and HAProxy.
-pub(super) fn third_host() -> Ipv4Addr {
+pub(crate) fn third_host() -> Ipv4Addr {
     address::client(2)
 }
 
 /// Returns the namespace of the host with etcd and HAProxy.
-pub(super) fn third_namespace(lab: &Lab) -> &Namespace {
+pub(crate) fn third_namespace(lab: &Lab) -> &Namespace {
     &lab.clients()[1]
 }
 
 #[derive(Debug)]
 struct Node {
     patroni: Process,
-    vip_manager: Process,
+    vip_manager: Option<Process>,
 }
 
 /// The running cluster. Dropping the lab ends PostgreSQL.
 #[derive(Debug)]
-pub(super) struct Cluster {
+pub(crate) struct Cluster {
     nodes: Vec<Node>,
     _etcd: Process,
 }
 
 impl Cluster {
     /// Starts all processes. Does not wait for a primary.
-    pub(super) fn start(lab: &Lab) -> Result<Self> {
-        let version = Command::new("vip-manager").arg("--version").output();
-        let version = version.context("cannot start vip-manager")?.stdout;
-        // vip-manager 1 only knows version 2 of etcd's API, and later versions only version 3.
-        let uses_v2 = String::from_utf8_lossy(&version).contains(" 1.");
+    pub(crate) fn start(lab: &Lab, has_vip_manager: bool) -> Result<Self> {
+        let uses_v2 = has_vip_manager && vip_manager_needs_v2()?;
         let url = etcd_url();
         let mut etcd = Command::new("etcd");
         etcd.arg("--data-dir")
@@ -72,10 +69,12 @@ impl Cluster {
             ensure!(created.status()?.success(), "cannot create {directory:?}");
             let settings = patroni_settings(id, &directory, uses_v2)?;
             // JSON is valid YAML.
-            fs::write(directory.join("patroni.yml"), settings.to_string())?;
+            fs::write(settings_file(lab, id), settings.to_string())?;
             nodes.push(Node {
                 patroni: start_patroni(lab, id)?,
-                vip_manager: start_vip_manager(lab, id)?,
+                vip_manager: has_vip_manager
+                    .then(|| start_vip_manager(lab, id))
+                    .transpose()?,
             });
         }
         Ok(Self { nodes, _etcd: etcd })
@@ -91,7 +90,7 @@ impl Cluster {
                 // The processes of PostgreSQL are only known by their namespace. vip-manager is not
                 // part of this fault, so it starts again.
                 lab.node(id).kill_all()?;
-                node.vip_manager = start_vip_manager(lab, id)?;
+                node.vip_manager = Some(start_vip_manager(lab, id)?);
                 Ok(())
             }
             Fault::PowerLoss => {
@@ -113,7 +112,7 @@ impl Cluster {
                 let vip = format!("{MANAGED_VIP}/{}", address::PREFIX_LENGTH);
                 ip::batch(lab.node(id).name(), &[format!("addr del {vip} dev {NIC}")])?;
                 set_link(lab, id, "up")?;
-                node.vip_manager = start_vip_manager(lab, id)?;
+                node.vip_manager = Some(start_vip_manager(lab, id)?);
             }
         }
         node.patroni = start_patroni(lab, id)?;
@@ -121,14 +120,27 @@ impl Cluster {
     }
 
     /// Returns the last log lines of all nodes, for error messages.
-    pub(super) fn logs(&self) -> String {
+    pub(crate) fn logs(&self) -> String {
         let logs = NODES.iter().zip(&self.nodes).map(|(id, node)| {
-            let (patroni, vip_manager) =
-                (node.patroni.last_lines(10), node.vip_manager.last_lines(3));
+            let patroni = node.patroni.last_lines(10);
+            let vip_manager = node.vip_manager.iter().map(|it| it.last_lines(3));
+            let vip_manager: String = vip_manager.collect();
             format!("n{id}:\n{patroni}\n{vip_manager}\n")
         });
         logs.collect()
     }
+}
+
+/// vip-manager 1 only knows version 2 of etcd's API, and later versions only version 3.
+fn vip_manager_needs_v2() -> Result<bool> {
+    let version = Command::new("vip-manager").arg("--version").output();
+    let version = version.context("cannot start vip-manager")?.stdout;
+    Ok(String::from_utf8_lossy(&version).contains(" 1."))
+}
+
+/// Returns the path of Patroni's configuration on a node.
+pub(crate) fn settings_file(lab: &Lab, id: usize) -> PathBuf {
+    directory_of(lab, id).join("patroni.yml")
 }
 
 fn etcd_url() -> String {

@@ -7,7 +7,7 @@
 
 pub mod api;
 mod client;
-mod cluster;
+pub(super) mod cluster;
 mod table;
 mod way;
 
@@ -100,14 +100,14 @@ impl Testbed {
     fn start() -> Result<Self> {
         let spec = crate::benchmark_spec(NODES.len()).clients(2);
         let lab = Lab::new(&spec.without_peer_program())?;
-        let cluster = Cluster::start(&lab)?;
+        let cluster = Cluster::start(&lab, true)?;
         let primary = wait_for(TIMEOUT, || api::settled_primary(&lab));
         primary.with_context(|| format!("Patroni does not start:\n{}", cluster.logs()))?;
 
         let mut balancer = Balancer::with_configuration(&lab, &way::lb_toml())?;
         balancer.start_process()?;
         let run = lab.run_directory();
-        let (file, haproxy_socket) = (run.join("haproxy.cfg"), run.join("haproxy.sock"));
+        let (file, haproxy_socket) = (run.join("haproxy.cfg"), run.join("rival.sock"));
         fs::write(&file, way::haproxy_cfg(&haproxy_socket))?;
         let mut haproxy = Command::new("haproxy");
         haproxy.arg("-db").arg("-f").arg(file);

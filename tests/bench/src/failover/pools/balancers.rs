@@ -1,0 +1,161 @@
+//! `lb` and HAProxy in front of the same servers, and what their operator does for planned work.
+
+use std::fs;
+use std::io::{Read as _, Write as _};
+use std::net::Ipv4Addr;
+use std::os::unix::net::UnixStream;
+use std::path::PathBuf;
+use std::process::Command;
+
+use anyhow::{Context as _, Result};
+use lb_lab::balancer::Balancer;
+use lb_lab::binaries;
+use lb_lab::lab::{Lab, Process, address};
+
+use super::{Work, output_of};
+use crate::failover::patroni::cluster::{self, API_PORT, NODES, third_host, third_namespace};
+
+/// The port of both balancers.
+pub(super) const PORT: u16 = 5000;
+/// The name of the service, of the pool and of HAProxy's section.
+const NAME: &str = "db";
+
+/// The balancer that a client uses.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Way {
+    Lb,
+    Haproxy,
+}
+
+impl Way {
+    pub(super) const BOTH: [Self; 2] = [Self::Lb, Self::Haproxy];
+
+    pub(super) const fn name(self) -> &'static str {
+        match self {
+            Self::Lb => "lb",
+            Self::Haproxy => "HAProxy",
+        }
+    }
+
+    pub(super) fn host(self) -> Ipv4Addr {
+        match self {
+            Self::Lb => address::VIP,
+            Self::Haproxy => third_host(),
+        }
+    }
+}
+
+pub(super) struct Balancers {
+    pub(super) lb: Balancer,
+    _haproxy: Process,
+    haproxy_socket: PathBuf,
+}
+
+impl Balancers {
+    pub(super) fn start(lab: &Lab, work: Work) -> Result<Self> {
+        let mut lb = Balancer::with_configuration(lab, &lb_toml(work))?;
+        lb.start_process()?;
+        let run = lab.run_directory();
+        let (file, haproxy_socket) = (run.join("haproxy.cfg"), run.join("rival.sock"));
+        let global = format!(
+            "global\n stats socket {} level admin\n",
+            haproxy_socket.display()
+        );
+        fs::write(&file, global + &haproxy_section(work))?;
+        let mut haproxy = Command::new("haproxy");
+        haproxy.arg("-db").arg("-f").arg(file);
+        Ok(Self {
+            lb,
+            _haproxy: third_namespace(lab).spawn(haproxy, &run.join("haproxy.log"))?,
+            haproxy_socket,
+        })
+    }
+
+    /// Returns true if both balancers send new connections to exactly these nodes.
+    pub(super) fn use_only(&self, nodes: &[usize]) -> bool {
+        /// The column `status` of `show stat`.
+        const STATUS: usize = 17;
+        // Type 4 selects the servers.
+        let (Ok(table), Ok(status)) = (self.ask_haproxy("show stat -1 4 -1"), self.lb.status())
+        else {
+            return false;
+        };
+        let of_haproxy = table.lines().filter_map(|line| {
+            let columns: Vec<&str> = line.split(',').collect();
+            (*columns.get(STATUS)? == "UP").then(|| columns[1])
+        });
+        let mut of_lb = status.targets(NAME);
+        of_lb.sort_unstable();
+        let names: Vec<String> = nodes.iter().map(|id| format!("n{id}")).collect();
+        of_lb == names && of_haproxy.eq(&names)
+    }
+
+    /// Runs a switchover within `lb pause --drain`. HAProxy has no such command.
+    pub(super) fn pause_for(&self, lab: &Lab, switchover: &[String]) -> Result<()> {
+        let mut command = Command::new(binaries::find("lb")?);
+        command.env("LB_SOCKET", self.lb.socket());
+        command.args(["pause", NAME, "--drain", "--"]);
+        output_of(lab, command.args(switchover)).map(drop)
+    }
+
+    /// Drains a node in both balancers, and returns when `lb` has no connection left. HAProxy would
+    /// keep the connections of a pool for any time.
+    pub(super) fn drain(&self, id: usize) -> Result<()> {
+        self.ask_haproxy(&format!("set server {NAME}/n{id} state drain"))?;
+        let server = format!("{NAME}/n{id}");
+        self.lb.lb(&["drain", &server, "--wait"]).map(drop)
+    }
+
+    pub(super) fn end_drain(&self, id: usize) -> Result<()> {
+        self.ask_haproxy(&format!("set server {NAME}/n{id} state ready"))?;
+        self.lb.lb(&["clear", &format!("{NAME}/n{id}")]).map(drop)
+    }
+
+    fn ask_haproxy(&self, command: &str) -> Result<String> {
+        let mut socket = UnixStream::connect(&self.haproxy_socket).context("no HAProxy")?;
+        socket.write_all(format!("{command}\n").as_bytes())?;
+        let mut answer = String::new();
+        socket.read_to_string(&mut answer)?;
+        Ok(answer)
+    }
+}
+
+/// Returns the configuration of `lb`. All timing comes from the system.
+fn lb_toml(work: Work) -> String {
+    let (system, route) = match work {
+        Work::PatroniSwitchover => ("patroni", "leader"),
+        Work::RedisSwitchover => ("redis", "leader"),
+        Work::ReplicaRestart => ("patroni", "replicas-first"),
+    };
+    let servers =
+        NODES.map(|id| format!("{{ name = 'n{id}', address = '{}' }}", address::node(id)));
+    format!(
+        "[pool.{NAME}]\nsystem = '{system}'\nserver = [{}]\n\
+         [service.{NAME}]\nlisten = '{}:{PORT}'\npool = '{NAME}'\nroute = '{route}'\n",
+        servers.join(", "),
+        address::VIP
+    )
+}
+
+/// Returns the usual section for the system, but with checks as frequent as those of `lb`.
+fn haproxy_section(work: Work) -> String {
+    let patroni =
+        |path| format!("option httpchk GET {path}\n default-server port {API_PORT} inter 1s");
+    let (check, port) = match work {
+        Work::PatroniSwitchover => (patroni("/primary"), cluster::PORT),
+        Work::ReplicaRestart => (patroni("/replica"), cluster::PORT),
+        Work::RedisSwitchover => (
+            "option tcp-check\n tcp-check send \"INFO replication\\r\\n\"\n \
+             tcp-check expect string role:master\n default-server inter 250ms"
+                .to_owned(),
+            super::redis::PORT,
+        ),
+    };
+    let servers = NODES.map(|id| format!(" server n{id} {}:{port} check\n", address::node(id)));
+    format!(
+        "listen {NAME}\n bind *:{PORT}\n maxconn 200\n timeout client 30m\n timeout server 30m\n \
+         timeout connect 4s\n timeout check 5s\n option redispatch\n \
+         {check} fall 3 rise 1 on-marked-down shutdown-sessions\n{}",
+        servers.concat()
+    )
+}

@@ -1,0 +1,47 @@
+//! The cluster of the Patroni benchmark, as the servers of the connection pools.
+
+use std::process::Command;
+
+use anyhow::Result;
+use lb_lab::lab::{Lab, address};
+
+use super::{Servers, output_of};
+use crate::failover::patroni::api;
+use crate::failover::patroni::cluster::{Cluster, settings_file};
+
+/// Runs a statement on a node. Returns the rows, with spaces between the columns.
+fn query(lab: &Lab, id: usize, statement: &str) -> Result<String> {
+    let mut psql = Command::new("psql");
+    psql.args(["-XAt", "-F", " ", "-U", "postgres", "-c", statement]);
+    output_of(lab, psql.arg("-h").arg(address::node(id).to_string()))
+}
+
+pub(super) fn create_table(lab: &Lab, primary: usize) -> Result<()> {
+    // Without a unique key, so that a repeated write is stored twice.
+    query(
+        lab,
+        primary,
+        "create table requests (client text, number int)",
+    )
+    .map(drop)
+}
+
+impl Servers for Cluster {
+    fn settled_primary(&self, lab: &Lab) -> Option<usize> {
+        api::settled_primary(lab)
+    }
+
+    fn switchover_command(&self, lab: &Lab) -> Vec<String> {
+        let file = settings_file(lab, 1).display().to_string();
+        let words = ["patronictl", "-c", &file, "switchover", "--force"];
+        words.map(str::to_owned).into()
+    }
+
+    fn stored_writes(&self, lab: &Lab, primary: usize) -> Result<String> {
+        query(lab, primary, "table requests")
+    }
+
+    fn logs(&self) -> String {
+        Self::logs(self)
+    }
+}
