@@ -90,6 +90,13 @@ fn passwords_in_urls_and_queries_are_hidden() {
         "",
     );
     assert!(report.contains('…') && !report.contains("hunt"), "{report}");
-    let (_, error) = lb(&["init", "host=db1 password=hunter22"], "");
-    assert!(error.contains('…') && !error.contains("hunt"), "{error}");
+    let url = "redis://:hunter22@db1";
+    for arguments in [
+        &["init", "host=db1 password=hunter22"][..],
+        &["status", url],
+        &["import", url],
+    ] {
+        let (_, error) = lb(arguments, "");
+        assert!(error.contains('…') && !error.contains("hunt"), "{error}");
+    }
 }

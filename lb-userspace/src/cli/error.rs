@@ -1,8 +1,8 @@
 //! Errors of commands, with their messages and exit codes.
 
-use std::io;
 use std::path::PathBuf;
 use std::process::ExitCode;
+use std::{env, io};
 
 use lb_config::secrets::hide_passwords;
 use lb_config::text::printable_lines;
@@ -174,8 +174,33 @@ impl Failure {
     pub(super) fn report(&self) -> ExitCode {
         let code = self.code();
         if code != 0 && !matches!(self, Self::NotServed) {
-            log::print_last_line(&printable_lines(&self.message()));
+            let message = hide_arguments(self.message());
+            log::print_last_line(&printable_lines(&message));
         }
         ExitCode::from(code)
     }
+}
+
+/// Prints a usage error, the help or the version, and ends the process.
+pub(super) fn exit_with_usage(error: &clap::Error) -> ! {
+    let text = error.to_string();
+    let hidden = hide_passwords(&text);
+    // clap's own output has colours.
+    if hidden == text || !error.use_stderr() {
+        error.exit();
+    }
+    log::print_last_line(&printable_lines(hidden.trim_end()));
+    std::process::exit(error.exit_code())
+}
+
+/// Hides the passwords of the command line in a message that quotes its arguments.
+fn hide_arguments(message: String) -> String {
+    let arguments = env::args_os().filter_map(|argument| argument.into_string().ok());
+    arguments.fold(message, |message, argument| {
+        let option = argument
+            .split_once('=')
+            .filter(|_| argument.starts_with('-'));
+        let value = option.map_or(argument.as_str(), |(_, value)| value);
+        message.replace(value, &hide_passwords(value))
+    })
 }

@@ -316,7 +316,8 @@ fn move_options_behind_command(mut arguments: Vec<OsString>) -> Vec<OsString> {
 pub fn main() -> ExitCode {
     completion::complete();
     let arguments = match image::translate(env::args_os().collect()) {
-        Ok(arguments) => Arguments::parse_from(move_options_behind_command(arguments)),
+        Ok(arguments) => Arguments::try_parse_from(move_options_behind_command(arguments))
+            .unwrap_or_else(|error| error::exit_with_usage(&error)),
         Err(failure) => return failure.report(),
     };
     // Lock standard output once. No other thread prints to it.
