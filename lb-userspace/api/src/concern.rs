@@ -125,6 +125,7 @@ impl Status {
             ));
         }
         concerns.extend(self.overrides_in_force());
+        concerns.extend(self.services.iter().filter_map(uneven_load));
         concerns.sort_by_key(|concern| concern.urgency);
         concerns
     }
@@ -226,6 +227,26 @@ fn silent_targets(service: &ServiceStatus) -> Option<Concern> {
         what: format!("Clients of {} get no answer from {}, although the checks pass.", service.name, join_names(&names)),
         mend: "The server's firewall must admit the source address of these connections: with [peers], the VIP. \
                A full listen queue has the same effect.".to_owned(),
+    })
+}
+
+fn uneven_load(service: &ServiceStatus) -> Option<Concern> {
+    if !service.is_imbalanced {
+        return None;
+    }
+    let mut targets = Vec::from_iter(&service.targets);
+    targets.sort_by_key(|target| target.connections);
+    let (fewest, most) = targets.first().zip(targets.last())?;
+    Some(Concern {
+        urgency: Urgency::Soon,
+        what: format!(
+            "The connections of {} are uneven: {} has {}, and {} has {}.",
+            service.name, most.server, most.connections, fewest.server, fewest.connections
+        ),
+        mend: format!(
+            "`lb rebalance {}` evens them out.",
+            service.name.without_address()
+        ),
     })
 }
 

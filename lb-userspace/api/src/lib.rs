@@ -16,6 +16,7 @@ pub mod path;
 mod peer;
 mod rate;
 mod ready;
+mod rebalance;
 mod text;
 mod trace;
 
@@ -43,6 +44,7 @@ pub use peer::{
 };
 pub use rate::rate;
 pub use ready::{Fitness, Grade, Standing, is_answer};
+pub use rebalance::{RebalanceRequest, RebalanceResponse, RebalancedServer};
 use serde::{Deserialize, Serialize};
 pub use text::{count, printable};
 pub use trace::{Trace, TraceClient, TraceOutcome, TraceQuery, TraceServer, TraceShare, TraceStep};
@@ -231,6 +233,9 @@ pub struct ServiceStatus {
     /// Open connections, including those to servers that get no new ones. `None`: not counted.
     #[serde(default)]
     pub connections: Option<u64>,
+    /// True if a target has had far fewer connections than its share for a minute.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_imbalanced: bool,
     /// Its queue. `None`: the service has no queue.
     #[serde(default)]
     pub queue: Option<QueueStatus>,

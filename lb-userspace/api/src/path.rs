@@ -29,10 +29,15 @@ pub const RESUME: &str = "/v1/resume";
 pub const RESET: &str = "/v1/reset";
 /// [`ForgetRequest`](super::ForgetRequest); the body is a [`ForgetRequest`](super::ForgetRequest).
 pub const FORGET: &str = "/v1/forget";
+/// [`RebalanceResponse`](super::RebalanceResponse); the body is a
+/// [`RebalanceRequest`](super::RebalanceRequest).
+pub const REBALANCE: &str = "/v1/rebalance";
 /// Paths for GET, which change nothing.
 pub const GET_PATHS: [&str; 5] = [STATUS, STATS, FLOWS, EVENTS, TRACE];
 /// Paths for POST.
-pub const POST_PATHS: [&str; 7] = [RELOAD, OVERRIDES, ACCEPT, PAUSE, RESUME, RESET, FORGET];
+pub const POST_PATHS: [&str; 8] = [
+    RELOAD, OVERRIDES, ACCEPT, PAUSE, RESUME, RESET, FORGET, REBALANCE,
+];
 
 /// Returns the time that the agent has for an answer. If it takes longer, its main loop is stuck.
 /// Reading a large configuration, loading a BPF program and searching a full connection table can
@@ -40,7 +45,7 @@ pub const POST_PATHS: [&str; 7] = [RELOAD, OVERRIDES, ACCEPT, PAUSE, RESUME, RES
 pub fn response_timeout(path: &str) -> Duration {
     let path = path.split('?').next().unwrap_or_default();
     Duration::from_secs(match path {
-        RELOAD | TRACE | FLOWS | RESET => 30,
+        RELOAD | TRACE | FLOWS | RESET | REBALANCE => 30,
         _ => 4,
     })
 }

@@ -32,6 +32,6 @@ pub use runtime::clock::Clock;
 pub use runtime::command::Command;
 pub use runtime::command_log::{CommandLog, DueCommand, Finished, ReportedCommand, Stamp};
 pub use runtime::overrides::{Override, Overrides, ServerKey};
-pub use runtime::pauses::Pauses;
+pub use runtime::pauses::{Pauses, find_listeners};
 pub use runtime::renames::Renames;
 pub use runtime::wildcards::WILDCARD_ADDRESSES_MAX;

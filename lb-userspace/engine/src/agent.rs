@@ -18,6 +18,7 @@ mod member_lists;
 pub mod outlook;
 mod pauses;
 mod quiet_drains;
+pub mod rebalance_plan;
 mod reload;
 pub mod replication;
 mod rotation;

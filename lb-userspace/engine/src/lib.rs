@@ -13,6 +13,7 @@
 //! - `tables`: the desired contents of the kernel's tables, and the steps to get there
 //! - `queue`: connections that wait for a server
 //! - `quiet`: when a connection is between two requests
+//! - `rebalance`: how many connections each server must lose for an even load
 //! - `retry`: connections of the proxy that a server has not accepted
 //! - `layers`: the file, the discovered servers and the commands, which make up the configuration
 //! - `agent`: the tables for one configuration; also drains, reloads, DNS lookups and the status
@@ -30,6 +31,7 @@ mod leader;
 mod pool;
 pub mod queue;
 pub mod quiet;
+pub mod rebalance;
 mod record;
 pub mod retry;
 pub mod server;

@@ -23,6 +23,7 @@ mod init;
 mod pages;
 mod pause;
 mod ready;
+mod rebalance;
 mod report;
 mod reset;
 mod run;
@@ -110,6 +111,11 @@ enum Command {
     Pause(pause::Pause),
     /// Resume a paused service
     Resume(pause::Resume),
+    /// Even out the connections of a service: close just enough of them between two requests
+    ///
+    /// For clients that keep their connections, such as connection pools. A quiet connection can be
+    /// inside a transaction or a subscription. Connections that are not quiet within 20 s stay open.
+    Rebalance(rebalance::Arguments),
     /// Add a server until `lb clear`
     Add(change::Add),
     /// Remove a server from its pool until `lb clear`
@@ -221,6 +227,7 @@ impl Arguments {
             Command::Drain(arguments) => change::drain(&arguments, out),
             Command::Pause(arguments) => pause::pause(&arguments, out),
             Command::Resume(arguments) => pause::resume(&arguments, out),
+            Command::Rebalance(arguments) => rebalance::execute(&arguments, out),
             Command::Add(arguments) => change::add(arguments, out),
             Command::Remove(arguments) => change::remove(&arguments, out),
             Command::Clear(arguments) => change::clear(&arguments, out),

@@ -124,6 +124,10 @@ pub fn answer(query: Query) {
         Query::Accept(accept, answer) => drop(answer.send(accept_response(accept))),
         Query::Pause(request, answer) => drop(answer.send(pause_response(request.service))),
         Query::Reset(request, answer) => drop(answer.send(Ok(reset_response(request.client)))),
+        Query::Rebalance(_, answer) => {
+            let servers = Vec::new();
+            drop(answer.send(Ok(lb_api::RebalanceResponse { servers })));
+        }
         Query::Resume(request, answer) => drop(answer.send(pause_response(request.service))),
     }
 }
@@ -269,6 +273,7 @@ fn service(
 ) -> ServiceStatus {
     ServiceStatus {
         connections: None,
+        is_imbalanced: false,
         queue: None,
         max_connections: None,
         since_ms: 65_000,

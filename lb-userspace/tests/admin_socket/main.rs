@@ -407,7 +407,7 @@ fn an_unknown_path_lists_the_known_paths() {
     assert_eq!(status, "HTTP/1.1 404 Not Found");
     assert_eq!(
         body,
-        r#"{"error":"no such path: /v2/status; known: /v1/status, /v1/stats, /v1/flows, /v1/events, /v1/trace, /v1/reload, /v1/overrides, /v1/accept, /v1/pause, /v1/resume, /v1/reset, /v1/forget"}"#
+        r#"{"error":"no such path: /v2/status; known: /v1/status, /v1/stats, /v1/flows, /v1/events, /v1/trace, /v1/reload, /v1/overrides, /v1/accept, /v1/pause, /v1/resume, /v1/reset, /v1/forget, /v1/rebalance"}"#
     );
 }
 

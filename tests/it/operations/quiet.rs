@@ -1,4 +1,4 @@
-//! Tests that a drain closes connections between two requests.
+//! Tests that a drain and `lb rebalance` close connections between two requests.
 
 use std::io::{ErrorKind, Read as _, Write as _};
 use std::net::TcpStream;
@@ -6,7 +6,7 @@ use std::sync::mpsc::{self, Receiver};
 use std::thread;
 use std::time::Duration;
 
-use lb_tests::balancer::{DataPath, POOL};
+use lb_tests::balancer::{DataPath, POOL, READ_SERVICE, WRITE_SERVICE};
 use lb_tests::fake::ReportedRole;
 use lb_tests::lab::address::Family;
 use lb_tests::lab::{Namespace, join_result};
@@ -18,6 +18,7 @@ test_each_data_path!(
     a_drain_closes_each_connection_after_its_answer,
     each_request_that_reaches_the_server_is_answered,
     the_deadline_and_a_new_leader_still_reset_connections,
+    a_rebalance_closes_just_enough_connections,
 );
 
 /// A site whose test has the server's end of each connection to the write service.
@@ -58,7 +59,7 @@ impl Service {
     fn drain(&self, options: &[&str]) {
         let server = format!("{POOL}/n1");
         self.site
-            .lb_output(&[&["drain", &server], options].concat());
+            .lb_output(&[&["drain", &server][..], options].concat());
     }
 }
 
@@ -183,4 +184,32 @@ fn the_socket_of_a_local_client_is_closed_after_its_answer() {
     let answered = second_request.answer();
     assert_eq!(read(&answered.client), Err(ErrorKind::ConnectionAborted));
     assert_eq!(read(&answered.server), Err(ErrorKind::ConnectionReset));
+}
+
+fn a_rebalance_closes_just_enough_connections(path: DataPath) {
+    let algorithm = "algorithm = \"least-connections\"";
+    let mut site = Site::on(path).start_with(|lb| lb.read_service = algorithm.to_owned());
+    site.lb_output(&["drain", &format!("{POOL}/n3")]);
+    site.wait_for_readers(&[2]);
+    let _pool: Vec<_> = (0..10).map(|_| site.open_read().unwrap()).collect();
+    site.lb_output(&["clear"]);
+    site.wait_for_readers(&[2, 3]);
+    let rebalance =
+        |options: &[&str]| site.lb_output(&[&["rebalance", READ_SERVICE][..], options].concat());
+    let output = |action| format!("n2: 10 open, share 5, {action}\nn3: 0 open, share 5\n");
+    assert_eq!(rebalance(&["--dry-run"]), output("would close 5"));
+    assert_eq!(rebalance(&[]), output("closed 5 of 5"));
+    site.wait_for_stats("half of the connections are closed", |stats| {
+        stats.targets.iter().map(|target| target.open).sum::<u64>() == 5
+    });
+    let _reconnected: Vec<_> = (0..5).map(|_| site.open_read().unwrap()).collect();
+    assert_eq!(site.target(2).open + site.target(3).open, 10);
+    assert!(site.lb_output(&["events"]).contains("closed 5 connections"));
+    for (service, cause) in [
+        (WRITE_SERVICE, "only uses the leader"),
+        ("x", "no service x"),
+    ] {
+        let error = site.balancer.lb(&["rebalance", service]).unwrap_err();
+        assert!(format!("{error:#}").contains(cause), "{error:#}");
+    }
 }

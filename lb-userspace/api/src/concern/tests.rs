@@ -79,6 +79,23 @@ fn a_healthy_cluster_has_no_concerns() {
 }
 
 #[test]
+fn an_imbalance_names_the_extremes_and_the_command() {
+    let target = |server, connections| json!({ "id": 1, "server": server, "address": "10.0.0.1:80", "connections": connections });
+    let mut status = status(json!([server("n1", "UP", ok())]), json!({ "leader": "n1" }));
+    let targets = json!([target("n1", 9), target("n2", 0), target("n3", 20)]);
+    status.services[0].targets = serde_json::from_value(targets).unwrap();
+    assert_eq!(texts(&status), [""; 0]);
+    status.services[0].is_imbalanced = true;
+    assert_eq!(
+        texts(&status),
+        [
+            "soon: The connections of kv-write are uneven: n3 has 20, and n2 has 0. \
+             `lb rebalance kv-write` evens them out."
+        ]
+    );
+}
+
+#[test]
 fn concerns_are_sorted_by_urgency_without_duplicates() {
     let servers = json!([server("n1", "DOWN", refused()), server("n2", "UP", ok())]);
     let status = status(

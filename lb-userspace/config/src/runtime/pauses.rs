@@ -183,7 +183,10 @@ impl Pauses {
 /// Returns the names of all listeners of a service: `name`, and if it has several `listen`
 /// addresses, `name.2` and so on. A separate service may also be called `name.2`, so a service only
 /// counts as a listener if its settings are the same as those of `name`.
-fn find_listeners(config: &Config, name: &ServiceName) -> Result<Vec<ServiceName>, String> {
+///
+/// # Errors
+/// The service does not exist.
+pub fn find_listeners(config: &Config, name: &ServiceName) -> Result<Vec<ServiceName>, String> {
     let name = &name.without_address();
     let first = config.services.get(name).ok_or_else(|| {
         let names: Vec<&str> = config.services.keys().map(ServiceName::as_str).collect();

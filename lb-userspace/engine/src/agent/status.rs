@@ -151,6 +151,7 @@ impl Agent {
                 .map(|pause| milliseconds(pause.until.saturating_duration_since(now))),
             targets,
             connections: None,
+            is_imbalanced: false,
             queue: None,
             max_connections: service.max_connections,
             since_ms: milliseconds(now.saturating_duration_since(since)),

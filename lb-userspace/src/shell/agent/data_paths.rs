@@ -66,6 +66,8 @@ pub(crate) struct DataPaths {
     queue: ConnectionQueue,
     /// The orders for the draining targets.
     drains: QuietOrders,
+    /// The orders of `lb rebalance`.
+    rebalances: QuietOrders,
     pub(super) connection_log: ConnectionLog,
     pub(super) reader: Arc<PathReader>,
     pub(super) tracer: Arc<Tracer>,
@@ -181,6 +183,7 @@ impl DataPaths {
             files,
             queue,
             drains: QuietOrders::new(),
+            rebalances: QuietOrders::new(),
             connection_log: connection_log.map_err(io_error("start the connection log"))?,
             reader,
             tracer: Arc::new(tracer),
@@ -309,8 +312,21 @@ impl DataPaths {
         self.send_quiet_orders();
     }
 
+    /// Adds the orders of `lb rebalance`. Returns false, and adds none, if a target still has such
+    /// an order.
+    pub(super) fn start_rebalance(&mut self, orders: QuietOrders) -> bool {
+        self.rebalances.retain(|_, order| order.remaining() > 0);
+        if orders.keys().any(|id| self.rebalances.contains_key(id)) {
+            return false;
+        }
+        self.rebalances.extend(orders);
+        self.send_quiet_orders();
+        true
+    }
+
     fn send_quiet_orders(&self) {
-        let orders = self.drains.clone();
+        let mut orders = self.rebalances.clone();
+        orders.extend(self.drains.clone());
         self.proxy.set_quiet_orders(orders.clone());
         if let Some(kernel) = &self.kernel {
             kernel.quiet_closer.set_orders(orders);

@@ -21,6 +21,7 @@ mod last_valid;
 pub mod options;
 mod peers;
 mod queries;
+mod rebalance;
 mod replies;
 mod reports;
 pub mod run;

@@ -107,6 +107,7 @@ impl MainLoop {
                     drop(answer.send(reset.map(|connections| ResetResponse { connections })));
                 });
             }
+            Query::Rebalance(request, reply) => self.rebalance(request, reply),
             Query::Forget(request, reply) => {
                 self.request(Request::Forget(request), Waiter::Forget(reply))
                     .await?

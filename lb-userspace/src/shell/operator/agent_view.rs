@@ -19,6 +19,7 @@ use lb_common::tables::target::TargetId;
 use lb_common::tables::verdict::{PacketAction, Reason};
 use lb_config::{Config, Overrides, PoolName, Server, Service};
 use lb_engine::Agent;
+use lb_engine::rebalance::Imbalances;
 use lb_engine::tables::installed::{KernelTables, TargetEntry};
 use lb_host::process::log;
 use lb_kernel::counters::Counts;
@@ -37,6 +38,7 @@ pub struct AgentResources {
     paths: Arc<PathReader>,
     connection_log: Arc<connection_log::LogStatus>,
     load_meter: Mutex<LoadMeter>,
+    imbalances: Mutex<Imbalances>,
 }
 
 impl AgentResources {
@@ -46,6 +48,7 @@ impl AgentResources {
             paths,
             connection_log,
             load_meter: Mutex::default(),
+            imbalances: Mutex::default(),
         }
     }
 
@@ -66,6 +69,9 @@ impl AgentResources {
             (measured_target(id, entry), load)
         });
         self.load_meter.lock().update(Instant::now(), loads);
+        self.imbalances
+            .lock()
+            .update(Instant::now(), installed, &open);
         Ok(())
     }
 }
@@ -137,8 +143,10 @@ impl AgentView {
         for (id, target) in self.agent.installed().targets.iter() {
             *open_by_service.entry(target.listen).or_default() += open(id.0);
         }
+        let (imbalances, now) = (self.resources.imbalances.lock().clone(), Instant::now());
         for service in &mut status.services {
             service.connections = Some(open_by_service.remove(&service.listen).unwrap_or(0));
+            service.is_imbalanced = imbalances.is_lasting(service.listen, now);
             for target in &mut service.targets {
                 target.connections = open(target.id);
             }

@@ -178,6 +178,29 @@ fn a_drain_closes_quiet_connections_until_its_end() {
 }
 
 #[test]
+fn an_imbalance_is_reported_if_it_lasts() {
+    let test_agent = TestAgent::with_leader(write_and_read());
+    let (agent, start) = (&test_agent.agent, test_agent.now);
+    let mut imbalances = crate::rebalance::Imbalances::default();
+    let listen = agent.config().services["read"].listen;
+    for (seconds, counts, is_lasting) in [
+        (0, [20, 0], false),
+        (59, [20, 0], false),
+        (60, [20, 1], true),
+        (61, [12, 8], false),
+        (62, [20, 0], false),
+    ] {
+        let mut open = [0; 16];
+        for (number, count) in [2, 3].into_iter().zip(counts) {
+            open[test_agent.id(READ, number).0 as usize] = count;
+        }
+        let now = start + Duration::from_secs(seconds);
+        imbalances.update(now, agent.installed(), &open);
+        assert_eq!(imbalances.is_lasting(listen, now), is_lasting, "{seconds}");
+    }
+}
+
+#[test]
 fn a_server_that_comes_back_in_time_keeps_its_connections_and_its_id() {
     let mut test_agent = TestAgent::with_leader(write_and_read());
     let id = test_agent.id(READ, 3);

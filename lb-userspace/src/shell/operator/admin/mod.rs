@@ -45,6 +45,8 @@ pub enum Query {
     Resume(lb_api::ResumeRequest, Reply<lb_api::PauseResponse>),
     /// Resets the connections of a client.
     Reset(lb_api::ResetRequest, Reply<lb_api::ResetResponse>),
+    /// Evens out the connections of a service.
+    Rebalance(lb_api::RebalanceRequest, Reply<lb_api::RebalanceResponse>),
     /// Accepts a server as the leader of a rebuilt cluster.
     Accept(lb_api::AcceptRequest, Reply<lb_api::AcceptResponse>),
     /// Forgets what is stored about a cluster.

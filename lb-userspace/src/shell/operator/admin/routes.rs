@@ -44,6 +44,7 @@ pub(super) fn router(queries: Queries) -> Router {
         .route(path::PAUSE, with_body(Query::Pause))
         .route(path::RESUME, with_body(Query::Resume))
         .route(path::RESET, with_body(Query::Reset))
+        .route(path::REBALANCE, with_body(Query::Rebalance))
         .merge(change_routes())
         .fallback(not_found)
         .method_not_allowed_fallback(method_not_allowed)
