@@ -3,6 +3,7 @@
 package main
 
 import (
+	"context"
 	"database/sql"
 	"fmt"
 	"math/rand"
@@ -32,7 +33,7 @@ func main() {
 	if settings == "recommended" {
 		// database/sql repeats BEGIN on another connection, and never repeats a later statement.
 		send = func(number int) error {
-			tx, err := db.Begin()
+			tx, err := db.BeginTx(context.Background(), &sql.TxOptions{ReadOnly: work == "read"})
 			if err != nil {
 				return err
 			}

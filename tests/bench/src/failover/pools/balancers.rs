@@ -52,8 +52,10 @@ pub(super) struct Balancers {
 }
 
 impl Balancers {
-    pub(super) fn start(lab: &Lab, work: Work) -> Result<Self> {
-        let mut lb = Balancer::with_configuration(lab, &lb_toml(work))?;
+    pub(super) fn start(lab: &Lab, work: Work, quiet_ms: Option<u32>) -> Result<Self> {
+        let quiet_time = quiet_ms.map(|time| format!("quiet_time = '{time}ms'"));
+        let toml = lb_toml(work) + &quiet_time.unwrap_or_default();
+        let mut lb = Balancer::with_configuration(lab, &toml)?;
         lb.start_process()?;
         let run = lab.run_directory();
         let (file, haproxy_socket) = (run.join("haproxy.cfg"), run.join("rival.sock"));

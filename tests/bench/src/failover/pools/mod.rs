@@ -63,7 +63,7 @@ pub fn run(works: &[Work], options: &Options, out: &Path) -> Result<Vec<Row>> {
     let rounds = options.rounds.unwrap_or(if options.quick { 1 } else { 10 });
     let mut rows = Vec::new();
     for &work in works {
-        let mut testbed = Testbed::start(work)?;
+        let mut testbed = Testbed::start(work, options.quiet_time)?;
         let measured = testbed.measure(&clients, options.default_settings, rounds);
         if interrupted() {
             break;
@@ -95,7 +95,7 @@ struct Testbed {
 }
 
 impl Testbed {
-    fn start(work: Work) -> Result<Self> {
+    fn start(work: Work, quiet_ms: Option<u32>) -> Result<Self> {
         // The clients and the servers have connection tracking, which each FIN of `lb` must pass.
         let spec = Spec::for_test(NODES.len()).clients(2);
         let lab = Lab::new(&spec.without_peer_program())?;
@@ -108,7 +108,7 @@ impl Testbed {
         Ok(Self {
             work,
             clients: Vec::new(),
-            balancers: Balancers::start(&lab, work)?,
+            balancers: Balancers::start(&lab, work, quiet_ms)?,
             servers,
             lab,
         })
