@@ -13,7 +13,7 @@ echo "the initramfs runs"
 for module in virtio virtio_ring virtio_pci_legacy_dev virtio_pci_modern_dev virtio_pci virtio_blk \
 	failover net_failover virtio_net sch_ingress cls_bpf \
 	crc32c_generic libcrc32c nfnetlink nf_tables nf_defrag_ipv4 nf_defrag_ipv6 nf_conntrack x_tables \
-	nft_compat nft_limit nf_reject_ipv4 ipt_REJECT xt_addrtype xt_conntrack xt_limit xt_multiport \
+	ip_tables nft_compat nft_limit nf_reject_ipv4 ipt_REJECT xt_addrtype xt_conntrack xt_limit xt_multiport \
 	xt_recent xt_tcpudp; do
 	insmod /modules/$module.ko* 2>/dev/null
 done

@@ -29,7 +29,7 @@ exec "$root/usr/bin/qemu-system-GUEST" -L "$root/usr/share/qemu" -L "$root/usr/s
 "#;
 const PREFIX: &str = "linux-image-";
 /// Modules for a lab, for ufw, and for a virtio disk and NIC. They are not built into Debian's kernels.
-const MODULES: [&str; 44] = [
+const MODULES: [&str; 45] = [
     "llc",
     "stp",
     "bridge",
@@ -56,6 +56,7 @@ const MODULES: [&str; 44] = [
     "nf_socket_ipv6",
     "nft_socket",
     "x_tables",
+    "ip_tables",
     "nft_compat",
     "nft_limit",
     "ipt_REJECT",
