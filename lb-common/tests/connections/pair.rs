@@ -269,7 +269,7 @@ fn the_balancer_with_the_newest_packet_of_the_client_owns_a_connection() {
             .flow_at(&key)
             .expect("the connection is open");
         assert_eq!(ReplicaMark::of(&stored).is_some(), is_moved);
-        assert_eq!(stored.last_seen, reported.last_seen);
+        assert_eq!(stored.last_seen, reported.last_seen.with_low_bit(false));
     }
 }
 
