@@ -28,6 +28,11 @@ const CONNECTIONS: usize = 9;
 /// Returns the ID of the node that answers at an address.
 type FindNode = fn(SocketAddr) -> Result<usize>;
 
+/// Binds HAProxy to the balancer's own address. With a wildcard, it has the VIP's ports, too.
+pub fn without_wildcards(haproxy_cfg: &str) -> String {
+    haproxy_cfg.replace("bind *:", &format!("bind {}:", address::BALANCER))
+}
+
 /// An example on the lab's nodes, with both load balancers.
 pub struct Comparison {
     // The order of the fields is the order in which they are dropped.
@@ -53,8 +58,11 @@ impl Comparison {
         let lab = Lab::new(&Spec::for_test(nodes)).unwrap();
         let servers = Servers::start(&lab, example).unwrap();
         let haproxy_file = directory_of(example).join("haproxy.cfg");
+        let own_file = lab.run_directory().join("haproxy.cfg");
+        let text = fs::read_to_string(&haproxy_file).unwrap();
+        fs::write(&own_file, without_wildcards(&text)).unwrap();
         let mut haproxy = Command::new("haproxy");
-        haproxy.args(["-db", "-f"]).arg(&haproxy_file);
+        haproxy.args(["-db", "-f"]).arg(&own_file);
         let log = lab.run_directory().join("haproxy.log");
         let haproxy = lab.balancer().spawn(haproxy, &log).unwrap();
         let vip = address::VIP.to_string();

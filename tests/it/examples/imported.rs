@@ -53,6 +53,16 @@ impl Program {
         }
     }
 
+    /// Returns a configuration that leaves the VIP's ports to `lb`.
+    fn on_own_address(self, configuration: &str) -> String {
+        match self {
+            Self::HaProxy => super::haproxy_comparison::without_wildcards(configuration),
+            Self::Nginx => {
+                configuration.replace("listen ", &format!("listen {}:", address::BALANCER))
+            }
+        }
+    }
+
     fn command(self, path: &Path) -> Command {
         let mut command = Command::new(self.name());
         match self {
@@ -467,9 +477,12 @@ const BALANCERS: [Ipv4Addr; 2] = [address::BALANCER, address::VIP];
 impl<'a> Comparison<'a> {
     fn start(lab: &'a Lab, program: Program, file: &'a File) -> Self {
         let path = lab.run_directory().join(format!("{}.cfg", file.name));
-        fs::write(&path, program.configuration(file.text)).unwrap();
-        let log = lab.run_directory().join(format!("{}.log", file.name));
-        let other = lab.balancer().spawn(program.command(&path), &log).unwrap();
+        let configuration = program.configuration(file.text);
+        fs::write(&path, &configuration).unwrap();
+        let [own_path, log] = ["own", "log"].map(|extension| path.with_extension(extension));
+        fs::write(&own_path, program.on_own_address(&configuration)).unwrap();
+        let other = lab.balancer().spawn(program.command(&own_path), &log);
+        let other = other.unwrap();
         let mut import = Command::new(binaries::find("lb").unwrap());
         import.arg("import").arg(&path);
         import.args(["--interface", NIC, "--address", &address::VIP.to_string()]);
@@ -479,7 +492,6 @@ impl<'a> Comparison<'a> {
         let toml = String::from_utf8(import.stdout).unwrap();
         let mut balancer = Balancer::with_configuration(lab, &toml).unwrap();
         balancer.start_process().unwrap();
-        // Until `lb` serves the VIP, the other load balancer gets its connections, too.
         let is_serving = |status: &Status| {
             let mut services = status.services.iter();
             services.all(|service| !service.targets.is_empty())

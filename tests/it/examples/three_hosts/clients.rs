@@ -131,6 +131,11 @@ impl HeldSession {
         (!is_steered).then_some(self.session.seen_client)
     }
 
+    /// Returns true for a session of the read service with host `server`.
+    pub fn reads_from(&self, server: usize) -> bool {
+        (self.service, self.server) == (Service::Read, server)
+    }
+
     /// Makes the server of a busy session answer while the VIP has not moved yet.
     pub fn start_slow_query(&mut self) {
         if self.is_busy {

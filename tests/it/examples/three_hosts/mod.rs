@@ -91,6 +91,8 @@ fn a_host_without_power_only_ends_the_sessions_with_its_own_database() {
         }
         hosts.boot(case.host);
         leader = hosts.wait_until_complete();
+        // `lb` moves the readers away from a promoted replica.
+        sessions.retain(|held| !held.reads_from(leader));
         expect_working(&hosts, case, &mut sessions);
     }
 }
