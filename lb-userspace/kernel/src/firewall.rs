@@ -2,7 +2,7 @@
 //! the listeners of the services, and the message about blocked clients.
 
 use std::io;
-use std::net::{IpAddr, SocketAddr};
+use std::net::{IpAddr, SocketAddr, UdpSocket};
 use std::os::fd::{AsFd, AsRawFd as _};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -54,22 +54,41 @@ impl ListenerFilter {
     }
 }
 
-/// The last connection that the host has blocked: its time, its client and its service.
+/// The last connection that the host has blocked.
 #[derive(Clone, Debug, Default)]
-pub struct BlockedClients(Arc<Mutex<Option<(Instant, IpAddr, SocketAddr)>>>);
+pub struct BlockedClients(Arc<Mutex<Option<Blocked>>>);
+
+#[derive(Clone, Copy, Debug)]
+struct Blocked {
+    time: Instant,
+    client: IpAddr,
+    listen: SocketAddr,
+    /// True if the host did not have the service's address at that time.
+    lacked_address: bool,
+}
 
 impl BlockedClients {
     /// Stores a blocked connection.
     pub(crate) fn add(&self, client: IpAddr, listen: SocketAddr) {
-        *self.0.lock() = Some((Instant::now(), client, listen));
+        let bound = UdpSocket::bind((listen.ip(), 0));
+        let error = bound.err().map(|error| error.kind());
+        *self.0.lock() = Some(Blocked {
+            time: Instant::now(),
+            client,
+            listen,
+            lacked_address: error == Some(io::ErrorKind::AddrNotAvailable),
+        });
     }
 
     /// Returns a message if a client was blocked recently.
     pub fn concern(&self, nics: &Nics) -> Option<Concern> {
         let last = *self.0.lock();
-        let (_, client, listen) = last.filter(|(time, ..)| time.elapsed() < MESSAGE_TIME)?;
+        let last = last.filter(|last| last.time.elapsed() < MESSAGE_TIME)?;
+        let Blocked { client, listen, .. } = last;
         let (address, port) = (listen.ip(), listen.port());
         let (what, mend) = match nics.has_address(address) {
+            // The SYN came just before its VIP, as in a takeover.
+            true if last.lacked_address => return None,
             true => (
                 format!(
                     "The host's firewall or rp_filter has blocked a connection from {client} to \
@@ -86,7 +105,8 @@ impl BlockedClients {
                      address of its interfaces."
                 ),
                 format!(
-                    "If this balancer should serve {address}, add the address or a local route, and allow TCP port {port} in the firewall."
+                    "If this balancer should serve {address}, add the address or a local route, \
+                     and allow TCP port {port} in the firewall."
                 ),
             ),
         };
@@ -97,5 +117,31 @@ impl BlockedClients {
             what,
             mend,
         })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use lb_host::network::nics::Nic;
+
+    use super::*;
+
+    #[test]
+    fn the_firewall_is_not_blamed_for_a_syn_that_came_before_its_vip() {
+        let message = |address: [u8; 4]| {
+            let address = IpAddr::from(address);
+            let blocked = BlockedClients::default();
+            blocked.add([192, 0, 2, 1].into(), (address, 5000).into());
+            let nic = Nic {
+                addresses: vec![address.into()],
+                ..Nic::default()
+            };
+            blocked.concern(&Nics([(1, nic)].into()))
+        };
+        assert!(message([127, 0, 0, 1]).is_some());
+        // With `ip_nonlocal_bind`, a host seems to have every address.
+        let vip = [198, 51, 100, 77];
+        let has_vip = UdpSocket::bind((IpAddr::from(vip), 0)).is_ok();
+        assert_eq!(message(vip).is_some(), has_vip);
     }
 }
