@@ -58,6 +58,8 @@ pub fn judge<A>(syns: &impl JudgedSyns<A>, syn: &Segment<A>, is_copy: bool) -> J
         }
         Some(_) if is_copy => Judgment::Blocked,
         None if is_copy => Judgment::Duplicate,
+        // The entry stays, so that a second RST reaches the client.
+        Some(known) if known.stage == Stage::IN_DOUBT => Judgment::AskHost,
         _ => {
             let sent = JudgedSyn {
                 sequence: syn.sequence,
@@ -83,19 +85,22 @@ pub fn note_delivery<A>(syns: &impl JudgedSyns<A>, key: &FlowKey<A>) {
 
 /// Called if the host answers packets with this `key` with a RST. Returns true if the caller must drop
 /// the RST, because it only says that no agent holds the port. A RST of the firewall comes without a
-/// lookup, or although there is a listener.
+/// lookup, or although there is a listener. If [in doubt](Stage::IN_DOUBT), the client must send its
+/// SYN again.
 #[inline(always)]
 pub fn note_reset<A>(
     syns: &impl JudgedSyns<A>,
     key: &FlowKey<A>,
     has_listener: impl FnOnce() -> bool,
 ) -> bool {
-    let known = syns.judged_syn(key);
-    let is_closed_port = known.is_some_and(|syn| syn.stage != Stage::SENT) && !has_listener();
-    if is_closed_port {
-        syns.advance_judged_syn(key, Stage::ACCEPTED);
-    }
-    is_closed_port
+    let next = match syns.judged_syn(key).map_or(Stage::SENT, |syn| syn.stage) {
+        Stage::SENT => return false,
+        _ if !has_listener() => Stage::ACCEPTED,
+        Stage::LOOKED_UP => Stage::IN_DOUBT,
+        _ => return false,
+    };
+    syns.advance_judged_syn(key, next);
+    true
 }
 
 #[cfg(test)]
@@ -167,7 +172,25 @@ mod tests {
                 assert_eq!(entry.judge(7, true), Judgment::Blocked);
             }
             let is_dropped = note_reset(&entry, &key, || has_listener);
-            assert_eq!(is_dropped, expected == Judgment::Accepted);
+            assert_eq!(is_dropped, is_looked_up);
+            assert_eq!(entry.judge(7, true), expected);
+        }
+    }
+
+    #[test]
+    fn the_retransmission_decides_if_a_listener_may_have_come_after_the_lookup() {
+        for (is_rejected, expected) in [(false, Judgment::Accepted), (true, Judgment::Blocked)] {
+            let (entry, key) = (Entry::sent(), FlowKey::default());
+            note_lookup(&entry, &key);
+            assert!(note_reset(&entry, &key, || true));
+            assert_eq!(entry.judge(7, true), Judgment::Blocked);
+
+            assert_eq!(entry.judge(7, false), Judgment::AskHost);
+            note_lookup(&entry, &key);
+            match is_rejected {
+                true => assert!(!note_reset(&entry, &key, || true)),
+                false => note_delivery(&entry, &key),
+            }
             assert_eq!(entry.judge(7, true), expected);
         }
     }

@@ -17,8 +17,11 @@ impl Stage {
     /// The host has looked for a listener. This proves nothing, because rules such as `-m socket`
     /// also look for one, before the INPUT rules.
     pub const LOOKED_UP: Self = Self(1);
+    /// The host has answered with a RST after a lookup, although there is a listener. Either a rule
+    /// has rejected the SYN, or a new agent has begun to listen just after the lookup.
+    pub const IN_DOUBT: Self = Self(2);
     /// The host's TCP has received the SYN.
-    pub const ACCEPTED: Self = Self(2);
+    pub const ACCEPTED: Self = Self(3);
 }
 
 /// The value of JUDGED_SYNS.
