@@ -12,8 +12,8 @@ use super::family::Family;
 use super::table_state::NIC;
 use super::{ExitNic, Hook, ObservedPacket, Outcome};
 
-/// A time that is much later than all times in the tables.
-pub const NOW: Tick = Tick(1 << 12);
+/// A time after which all timeouts of the tables' flows have expired, as with the kernel's clock.
+pub const NOW: Tick = Tick(1 << 16);
 
 /// Processes `packet` and returns the result. `tables` keep the changes.
 #[must_use]
