@@ -137,7 +137,9 @@ fn read_slowly(path: &Path, stop: &AtomicBool) {
 #[test]
 fn logging_fifty_thousand_connections_a_second_stops_no_leader_change_and_counts_each_line() {
     privileged!();
-    let site = Site::builder().hook(Hook::Tc).start();
+    // The SYNs of a test run never reach the host, so no firewall can accept them.
+    let builder = Site::builder().hook(Hook::Tc);
+    let site = builder.start_with(|lb| lb.obeys_firewall = false);
     let (leaderless_ms, delay) = change_leaders(&site, 2);
     println!("no log: {leaderless_ms:?} ms without a leader, main loop delay up to {delay} ms");
     let run = site.lab.run_directory();
