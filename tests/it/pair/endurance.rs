@@ -133,6 +133,11 @@ fn client_operations_are_linearizable_while_balancers_fail() {
     privileged!();
     let settings = |lab: &Lab| replication_settings(lab, "keepalived");
     let pair = Pair::start_with("keepalived", Spec::for_test(3), &[], settings).unwrap();
+    // Only the neighbours know where the VIP is, but a host must have it to accept a SYN.
+    let local_route = format!("route add local {} dev lo", Family::V4.write().ip());
+    for number in [1, 2] {
+        ip(pair.namespace(number), &local_route);
+    }
     let clock = Clock::start();
     let mut episode = Episode {
         pair,
