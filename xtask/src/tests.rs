@@ -199,6 +199,7 @@ const LAYERS: [(&str, &[&str]); 6] = [
         &[
             "server",
             "event",
+            "record",
             "leader",
             "tables",
             "queue",
