@@ -4,7 +4,7 @@ use std::fmt::Write as _;
 use std::path::{Path, PathBuf};
 use std::{env, fs, io};
 
-/// The manual, and the pages that were part of it in release 0.1.0.
+/// The manual, and the pages outside of `docs` to which it links.
 const SOURCES: [&str; 4] = [
     "docs",
     "raft-node/README.md",
@@ -28,11 +28,10 @@ fn main() -> io::Result<()> {
     fs::write(directory.join("manual.rs"), format!("&[{list}]"))
 }
 
-/// Adds the Markdown files at or below `path`, which is relative to the workspace. Skips symbolic
-/// links, which are only other names of these files.
+/// Adds the Markdown files at or below `path`, which is relative to the workspace.
 fn find_pages(path: &str, pages: &mut Vec<String>) -> io::Result<()> {
     let file = Path::new("..").join(path);
-    let kind = fs::symlink_metadata(&file)?;
+    let kind = fs::metadata(&file)?;
     if kind.is_dir() {
         for entry in fs::read_dir(file)? {
             find_pages(&format!("{path}/{}", entry?.file_name().display()), pages)?;

@@ -23,19 +23,13 @@ pub fn generate(workspace: &Workspace) -> Result<()> {
     })
 }
 
-/// Writes the pages for the top of `/usr/share/doc/lb` to `target/package/doc`: the index, and the
-/// forwarding pages at the paths of release 0.1.0. The manual itself is installed in the folder
-/// `docs`, as in the repository, so that its links to the examples work.
-pub fn write_top_pages(workspace: &Workspace) -> Result<()> {
+/// Writes the index for the top of `/usr/share/doc/lb` to `target/package/doc`. The manual itself is
+/// installed in the folder `docs`, as in the repository, so that its links to the examples work.
+pub fn write_index(workspace: &Workspace) -> Result<()> {
     let directory = workspace.output_directory("package").join("doc");
     recreate_directory(&directory)?;
-    for entry in fs::read_dir(workspace.source("docs"))? {
-        let entry = entry?;
-        if entry.file_type()?.is_file() {
-            let page = with_links_from_parent(&fs::read_to_string(entry.path())?);
-            fs::write(directory.join(entry.file_name()), page)?;
-        }
-    }
+    let index = fs::read_to_string(workspace.source("docs/README.md"))?;
+    fs::write(directory.join("README.md"), with_links_from_parent(&index))?;
     Ok(())
 }
 

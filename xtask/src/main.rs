@@ -79,7 +79,7 @@ enum Command {
     Chaos(chaos::Options),
     /// Run the engine against whole clusters in virtual time, and check its promises; needs no root
     Simulate(simulate::Options),
-    /// Rewrite the generated parts of the reference, the JSON Schema and the forwarding pages
+    /// Rewrite the generated parts of the reference, and the JSON Schema
     Docs,
     /// Take the manual's screenshots of the web page: with a healthy cluster, and with failures
     Screenshots,

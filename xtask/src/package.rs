@@ -110,7 +110,7 @@ pub fn make_debian_package(
     install_cargo_deb()?;
     make_binary(host, workspace, source)?;
     write_pages(host, workspace)?;
-    docs::write_top_pages(workspace)?;
+    docs::write_index(workspace)?;
     let package = debian_package_path(workspace);
     step("building the Debian package", || {
         let mut cargo = workspace.cargo("deb");

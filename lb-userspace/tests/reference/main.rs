@@ -11,7 +11,6 @@ mod import;
 mod keys;
 mod markdown;
 mod monitoring;
-mod old_links;
 mod parser;
 mod schema;
 mod source;
@@ -20,6 +19,8 @@ mod systems;
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 use std::{env, fs};
+
+use regex::Regex;
 
 const START: &str = "<!-- generated: ";
 const END: &str = "<!-- end -->\n";
@@ -74,8 +75,7 @@ fn fill(page: &str, parts: &mut BTreeMap<String, String>) -> String {
 
 /// Returns the path and the correct text of each file that is generated, wholly or in part.
 fn files() -> Vec<(String, String)> {
-    let mut files = old_links::forwarding_pages();
-    files.push((schema::PATH.to_owned(), schema::text()));
+    let mut files = vec![(schema::PATH.to_owned(), schema::text())];
     let mut parts = parts();
     for entry in fs::read_dir(repository("docs/reference")).unwrap() {
         let path = format!("docs/reference/{}", entry.unwrap().file_name().display());
@@ -125,4 +125,20 @@ fn only_the_lines_between_the_markers_are_replaced() {
     assert_eq!(filled, page("new"));
     assert!(parts.is_empty());
     assert_eq!(differences(&page("old"), &filled), "  - old\n  + new\n");
+}
+
+#[test]
+fn alerts_the_dashboard_and_the_containerfile_name_existing_pages() {
+    let link = Regex::new(r"docs/[\w/-]+\.md").unwrap();
+    for file in [
+        "deploy/prometheus/lb.rules.yml",
+        "deploy/grafana/lb.json",
+        "lb-userspace/package/Containerfile",
+    ] {
+        let text = read(file);
+        assert!(link.is_match(&text), "{file}");
+        for page in link.find_iter(&text).map(|found| found.as_str()) {
+            assert!(repository(page).is_file(), "{file}: {page}");
+        }
+    }
 }

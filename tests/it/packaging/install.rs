@@ -17,17 +17,13 @@ use crate::fixture::{Site, WAIT_TIMEOUT};
 /// RHEL 8 has glibc 2.28.
 pub const GLIBC_MINOR_MAX: u32 = 28;
 
-/// Checks the links of the index, and of the forwarding pages for release 0.1.0.
+/// Checks the links of the index.
 fn assert_links_work(debian: &Debian, directory: &str) {
     let directory = debian.path(directory);
-    let moved = fs::read_dir(concat!(env!("CARGO_MANIFEST_DIR"), "/../docs")).unwrap();
-    let names = moved.map(|entry| entry.unwrap().file_name().into_string().unwrap());
-    for name in names.filter(|name| name.ends_with(".md")) {
-        let page = fs::read_to_string(directory.join(&name)).expect(&name);
-        for link in page.split("](").skip(1) {
-            let file = link.split(['#', ')']).next().unwrap();
-            assert!(directory.join(file).exists(), "{name}: {file}");
-        }
+    let index = fs::read_to_string(directory.join("README.md")).unwrap();
+    for link in index.split("](").skip(1) {
+        let file = link.split(['#', ')']).next().unwrap();
+        assert!(directory.join(file).exists(), "{file}");
     }
 }
 

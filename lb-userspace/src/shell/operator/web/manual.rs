@@ -4,7 +4,7 @@
 use axum::Router;
 use axum::extract::Path;
 use axum::http::{StatusCode, header};
-use axum::response::{IntoResponse, Redirect, Response};
+use axum::response::{IntoResponse, Response};
 use axum::routing::get;
 use pulldown_cmark::{Event, Options, Parser, Tag, TagEnd, html};
 
@@ -26,9 +26,6 @@ async fn page(Path(name): Path<String>) -> Result<Response, ApiError> {
         let reason = "the manual has no such page; it begins at /manual/README.md".to_owned();
         ApiError(StatusCode::NOT_FOUND, reason)
     })?;
-    if let Some(url) = new_place(path, text) {
-        return Ok(Redirect::temporary(&url).into_response());
-    }
     let headers = [
         (header::CONTENT_TYPE, "text/html; charset=utf-8"),
         (header::CONTENT_SECURITY_POLICY, CONTENT_SECURITY_POLICY),
@@ -45,17 +42,6 @@ fn name_of(path: &str) -> &str {
 /// also work behind a reverse proxy that adds a prefix.
 fn url_of_manual(path: &str) -> String {
     "../".repeat(name_of(path).matches('/').count())
-}
-
-/// Returns the URL to which a forwarding page redirects, if the page has moved with all its
-/// headings. Browsers do not send the anchor, so any other forwarding page must be shown: it has a
-/// link below each old heading.
-fn new_place(path: &str, text: &str) -> Option<String> {
-    let (_, rest) = text.split_once("\nThis page has moved to [")?;
-    let (link, _) = rest.split_once(']')?;
-    let mut headings = text.lines().filter_map(|line| line.strip_prefix("## "));
-    let has_all = headings.all(|title| text.contains(&format!("({link}#{})", anchor(title))));
-    url_of_link(path, link).filter(|_| has_all)
 }
 
 /// Converts a page from Markdown.
@@ -198,18 +184,6 @@ mod tests {
     }
 
     #[test]
-    fn only_a_page_that_has_moved_with_all_its_headings_redirects() {
-        let page = |link| {
-            let text =
-                format!("# A\nThis page has moved to [guides/modes.md].\n## B c\n[x]({link})");
-            new_place("docs/old.md", &text)
-        };
-        assert_eq!(page("guides/modes.md#b-c").unwrap(), "guides/modes.md");
-        assert_eq!(page("guides/modes.md#d"), None);
-        assert_eq!(page("guides/queue.md#b-c"), None);
-    }
-
-    #[test]
     fn the_status_page_links_to_current_pages() {
         let links = include_str!("page/index.html").split("href=\"manual/");
         let names: Vec<&str> = links
@@ -218,8 +192,8 @@ mod tests {
             .collect();
         assert!(!names.is_empty());
         for name in names {
-            let found = PAGES.iter().find(|(path, _)| name_of(path) == name);
-            assert!(!found.expect(name).1.contains("has moved to ["), "{name}");
+            let exists = PAGES.iter().any(|(path, _)| name_of(path) == name);
+            assert!(exists, "{name}");
         }
     }
 }

@@ -108,16 +108,6 @@ async fn every_path_has_its_answer() {
             "href=\"../../page/manual.css\"",
         ),
         (
-            "/manual/glossary.md",
-            "307 Temporary Redirect",
-            "location: start/how-it-works.md",
-        ),
-        (
-            "/manual/names.md",
-            "200 OK",
-            "<a href=\"reference/metrics.md\">",
-        ),
-        (
             "/manual/../Cargo.toml",
             "404 Not Found",
             "/manual/README.md",
