@@ -17,7 +17,7 @@ mod galera;
 mod haproxy_comparison;
 mod imported;
 mod keepalived_init;
-mod kubernetes;
+mod kube_apiserver;
 mod models;
 mod mongodb;
 mod mysql;

@@ -1,4 +1,4 @@
-//! The example `examples/kubernetes`: API servers with TLS that report their readiness at
+//! The example `examples/kube-apiserver`: API servers with TLS that report their readiness at
 //! `/readyz`.
 
 use std::fs;
@@ -12,7 +12,7 @@ use serde_json::Value;
 use super::haproxy_comparison::Comparison;
 
 const API: u16 = 6443;
-const EXAMPLE: &str = "kubernetes";
+const EXAMPLE: &str = "kube-apiserver";
 
 fn connected_node(target: SocketAddr) -> Result<usize> {
     let mut curl = Command::new("curl");
