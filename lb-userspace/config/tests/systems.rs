@@ -45,6 +45,18 @@ fn each_system_expands_to_a_file_with_the_same_meaning() {
 }
 
 #[test]
+fn a_single_pointer_to_the_members_is_printed_as_a_string() {
+    for (system, line) in [
+        ("patroni", r#"list = "/members""#),
+        ("consul", r#"list = """#),
+        ("mongodb", r#"list = ["/hosts", "/passives"]"#),
+    ] {
+        let printed = parse(system, "", "").to_string();
+        assert!(printed.contains(line), "{system}: {printed}");
+    }
+}
+
+#[test]
 fn the_manual_lists_each_system() {
     let manual = include_str!("../../../docs/reference/systems.md");
     for system in System::all() {

@@ -29,7 +29,7 @@ const SENT_DATA: [&str; 4] = ["send", "agent_send", "post", "password"];
 
 impl fmt::Display for Config {
     fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
-        out.write_str(&format_sections("", &self.to_toml_table()))
+        out.write_str(&format_sections("", &self.to_printed_table()))
     }
 }
 
@@ -37,9 +37,23 @@ impl Config {
     /// Formats the configuration for a bug report: `…` replaces headers, data that checks send,
     /// and the values of `variables`.
     pub(crate) fn to_toml_without_secrets(&self, variables: &Secrets) -> String {
-        let mut file = self.to_toml_table();
+        let mut file = self.to_printed_table();
         hide_secrets(&mut file, variables);
         format_sections("", &file)
+    }
+
+    /// Returns the table in which a single pointer in `discover.list` is a string. The digests keep
+    /// the array, because balancers of different releases compare them.
+    fn to_printed_table(&self) -> Table {
+        let mut file = self.to_toml_table();
+        for (name, pool) in &self.pools {
+            if let Some(discover) = &pool.discover
+                && let [pointer] = discover.list.as_slice()
+            {
+                file["pool"][name.as_str()]["discover"]["list"] = pointer.as_str().into();
+            }
+        }
+        file
     }
 
     pub(super) fn to_toml_table(&self) -> Table {
