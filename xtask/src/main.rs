@@ -19,6 +19,7 @@ mod fuzz;
 mod herd;
 mod image;
 mod kernels;
+mod licenses;
 mod man_page;
 #[cfg(test)]
 mod manual_tests;

@@ -17,7 +17,7 @@ use crate::build::{Binaries, Profile};
 use crate::rpm::Rpm;
 use crate::step::{run as run_command, step};
 use crate::workspace::Workspace;
-use crate::{docs, image, man_page, setup, zig};
+use crate::{docs, image, licenses, man_page, setup, zig};
 
 /// Version of cargo-deb.
 const CARGO_DEB: &str = "3.8.0";
@@ -137,11 +137,13 @@ fn binary_path(workspace: &Workspace) -> PathBuf {
 }
 
 /// Builds `source`, and links its library with `main`. This calls rustc directly: with another
-/// linker or another selection of packages, cargo would compile all dependencies again.
+/// linker or another selection of packages, cargo would compile all dependencies again. Also writes
+/// the licenses of the dependencies, which each package with the binary must contain.
 fn make_binary(host: &Workspace, workspace: &Workspace, source: &Binaries<'_>) -> Result<()> {
     let linker = zig::compiler(host, workspace.architecture())?;
     source.build(workspace)?;
     fs::create_dir_all(workspace.output_directory("package"))?;
+    licenses::write_file(workspace)?;
     step(format!("linking lb for glibc {}", zig::GLIBC), || {
         let library = source.library_path(workspace, "lb_userspace")?;
         let mut rustc = workspace.rustc(source.profile);

@@ -130,7 +130,7 @@ fn list_files(directory: &Path, installed: &str, lines: &mut Vec<String>) -> Res
 /// Returns the directive for a file. `rpmbuild` recognizes the documentation by itself.
 fn file_directive(path: &str) -> &'static str {
     match path {
-        "/usr/share/doc/lb/copyright" => "%license ",
+        "/usr/share/doc/lb/copyright" | "/usr/share/doc/lb/THIRD-PARTY-LICENSES" => "%license ",
         _ if path.starts_with("/etc/") => "%config(noreplace) ",
         _ => "",
     }

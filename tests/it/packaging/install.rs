@@ -17,6 +17,16 @@ use crate::fixture::{Site, WAIT_TIMEOUT};
 /// RHEL 8 has glibc 2.28.
 pub const GLIBC_MINOR_MAX: u32 = 28;
 
+/// The file with the licenses of the dependencies.
+pub const LICENSES: &str = "/usr/share/doc/lb/THIRD-PARTY-LICENSES";
+
+/// Checks that `text` has a crate of the agent, a crate of the eBPF program, and a license text.
+fn assert_has_licenses(text: &str) {
+    for part in ["\ntokio v", "\naya-ebpf v", "Tokio Contributors"] {
+        assert!(text.contains(part), "{LICENSES} lacks {part}");
+    }
+}
+
 /// Checks the links of the index.
 fn assert_links_work(debian: &Debian, directory: &str) {
     let directory = debian.path(directory);
@@ -58,6 +68,7 @@ fn the_package_installs_everything_and_is_removed_completely() {
         assert!(debian.path(file).exists(), "{file}");
     }
     assert_links_work(&debian, "/usr/share/doc/lb");
+    assert_has_licenses(&fs::read_to_string(debian.path(LICENSES)).unwrap());
     let units = ["lb.service", "lb-datapath.service"];
     for unit in units {
         debian.run(&["systemd-analyze", "verify", "--man=no", unit]);
@@ -166,7 +177,13 @@ fn the_tarball_works_with_old_glibc_and_contains_the_files_for_its_image() {
         .lines()
         .filter_map(|line| line.strip_prefix("COPY "));
     let copied: Vec<&str> = copied.filter_map(|line| line.split(' ').next()).collect();
-    assert_eq!(copied, ["usr/bin/lb"]);
+    let licenses = LICENSES.trim_start_matches('/');
+    assert_eq!(
+        copied,
+        ["usr/bin/lb", "usr/share/doc/lb/copyright", licenses]
+    );
+    assert!(!unpacked(copied[1]).is_empty());
+    assert_has_licenses(&String::from_utf8(unpacked(licenses)).unwrap());
     let binary = unpacked(copied[0]);
     let prefix = b"GLIBC_2.";
     let versions = binary.windows(prefix.len() + 2).filter_map(|window| {

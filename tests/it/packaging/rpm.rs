@@ -12,7 +12,7 @@ use lb_tests::traffic::steady_load::SteadyLoad;
 use lb_tests::wait::wait_for;
 
 use super::debian::{Debian, debian_package, package_file};
-use super::install::GLIBC_MINOR_MAX;
+use super::install::{GLIBC_MINOR_MAX, LICENSES};
 use crate::fixture::{Site, WAIT_TIMEOUT};
 
 const CONFIGURATION: &str = "/etc/lb/lb.toml";
@@ -134,6 +134,8 @@ fn the_rpm_has_the_files_of_the_debian_package_and_needs_an_old_glibc() {
     let debian = files(&debian.replace("zsh/vendor-completions", "zsh/site-functions"));
     assert!(debian.contains("-rwxr-xr-x /usr/bin/lb"), "{debian:?}");
     assert_eq!(files(&inspect(&["rpm", "-qplv"], &rpm_name(1))), debian);
+    let licenses = inspect(&["rpm", "-qp", "--licensefiles"], &rpm_name(1));
+    assert!(licenses.lines().any(|file| file == LICENSES), "{licenses}");
 
     let requirements = inspect(&["rpm", "-qp", "--requires"], &rpm_name(1));
     let versions = requirements.split("(GLIBC_2.").skip(1);

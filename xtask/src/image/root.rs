@@ -9,6 +9,7 @@ use std::process::Command;
 use anyhow::{Context as _, Result};
 use lb_toolchain::output_of;
 
+use crate::licenses;
 use crate::packages::Repository;
 use crate::step::run;
 use crate::workspace::Workspace;
@@ -99,6 +100,10 @@ pub fn fill(root: &Path, packages: &[PathBuf], binary: &Path, workspace: &Worksp
     for name in ["LICENSE-APACHE", "LICENSE-MIT"] {
         fs::copy(workspace.source(name), documents.join(name))?;
     }
+    fs::copy(
+        licenses::path(workspace),
+        documents.join(licenses::FILE_NAME),
+    )?;
     for (path, _) in DIRECTORIES {
         fs::create_dir_all(root.join(path))?;
     }

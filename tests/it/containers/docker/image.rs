@@ -87,9 +87,11 @@ fn the_image_selects_the_data_path_that_its_options_allow() {
         ));
         host.run("docker rm -f -v lb");
     }
-    let files = "/etc/ssl/certs/ca-certificates.crt /usr/share/doc/lb/LICENSE-MIT";
+    let files = "/etc/ssl/certs/ca-certificates.crt /usr/share/doc/lb/LICENSE-MIT \
+                 /usr/share/doc/lb/THIRD-PARTY-LICENSES";
     let texts = host.run(&format!("docker run --rm lb:0.2.0 sh -c 'cat {files}'"));
     assert!(texts.contains("BEGIN CERTIFICATE") && texts.contains("Permission is hereby granted"));
+    assert!(texts.contains("\naya-ebpf v") && texts.contains("Tokio Contributors"));
 }
 
 #[test]
