@@ -12,7 +12,8 @@ use std::process::Command;
 use anyhow::{Result, bail};
 use clap::Args;
 use lb_toolchain::{
-    COMPILER_PACKAGES, Compiler, LINKER_VERSION, LLVM, output_of, search_path_variable, which,
+    COMPILER_PACKAGES, Compiler, LINKER_VERSION, LLVM, NIGHTLY, PREBUILT_LINKER_VERSION, output_of,
+    search_path_variable, which,
 };
 
 use crate::step::{run as run_command, step};
@@ -213,7 +214,7 @@ impl Install {
             Self::Packages(packages) => install_command(packages),
             Self::Nightly => {
                 let mut command = Command::new("rustup");
-                command.args(["toolchain", "install", "nightly"]);
+                command.args(["toolchain", "install", NIGHTLY]);
                 command.args(["--profile", "minimal", "--component", "rust-src"]);
                 command
             }
@@ -234,7 +235,8 @@ impl Install {
             }
             Self::LinkerBinary => {
                 let mut command = Command::new("cargo");
-                command.args(["binstall", "-y", "bpf-linker"]);
+                command.args(["binstall", "-y"]);
+                command.arg(format!("bpf-linker@{PREBUILT_LINKER_VERSION}"));
                 command
             }
         }
@@ -247,12 +249,12 @@ impl fmt::Display for Install {
             Self::Packages(packages) => {
                 write!(f, "installing the Debian packages {}", packages.join(" "))
             }
-            Self::Nightly => f.write_str("installing rustup's nightly with rust-src"),
+            Self::Nightly => write!(f, "installing rustup's {NIGHTLY} with rust-src"),
             Self::LinkerFromSource => write!(
                 f,
                 "compiling bpf-linker {LINKER_VERSION} against LLVM {LLVM} (about a minute)"
             ),
-            Self::LinkerBinary => f.write_str("installing bpf-linker"),
+            Self::LinkerBinary => write!(f, "installing bpf-linker {PREBUILT_LINKER_VERSION}"),
         }
     }
 }
@@ -278,13 +280,14 @@ fn plan(machine: &Machine) -> Result<Vec<Install>> {
             false
         }
         None => {
-            manual_steps
-                .push("rustup with a nightly toolchain and its component rust-src".to_owned());
+            manual_steps.push(format!(
+                "rustup with the toolchain {NIGHTLY} and its component rust-src"
+            ));
             false
         }
     };
     if !machine.linker {
-        if uses_debian_compiler && machine.apt {
+        if machine.llvm || (uses_debian_compiler && machine.apt) {
             if !machine.llvm {
                 packages.push("llvm-22-dev");
             }
@@ -292,8 +295,10 @@ fn plan(machine: &Machine) -> Result<Vec<Install>> {
         } else if machine.binstall {
             installs.push(Install::LinkerBinary);
         } else {
-            manual_steps
-                .push("bpf-linker (`cargo binstall bpf-linker`, or its release page)".to_owned());
+            manual_steps.push(format!(
+                "bpf-linker (`cargo binstall bpf-linker@{PREBUILT_LINKER_VERSION}`, or this \
+                 version from its release page)"
+            ));
         }
     }
     for &(program, package) in &machine.missing_tools {
@@ -378,6 +383,7 @@ fn has_candidate(policy: &str) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::step::command_line;
 
     /// A fresh Debian with rustup's stable toolchain only.
     fn fresh_debian() -> Machine {
@@ -446,6 +452,26 @@ mod tests {
             plan(&machine).unwrap(),
             [Install::Nightly, Install::LinkerBinary]
         );
+        let machine = Machine {
+            llvm: true,
+            ..machine
+        };
+        assert_eq!(
+            plan(&machine).unwrap(),
+            [Install::Nightly, Install::LinkerFromSource]
+        );
+    }
+
+    #[test]
+    fn the_nightly_has_a_date_and_each_linker_has_a_version() {
+        for (install, part) in [
+            (Install::Nightly, " nightly-20"),
+            (Install::LinkerFromSource, " --version 0."),
+            (Install::LinkerBinary, " bpf-linker@0."),
+        ] {
+            let line = command_line(&install.command());
+            assert!(line.contains(part), "{line}");
+        }
     }
 
     #[test]

@@ -2,7 +2,7 @@
 //!
 //! - **Debian**: `rustc-web` with `libstd-rust-web-dev-bpf`, which brings a
 //!   prebuilt `core` for `bpfel-unknown-none`.
-//! - **Rustup**: a nightly with `rust-src`, from which cargo builds `core`.
+//! - **Rustup**: the toolchain [`NIGHTLY`] with `rust-src`, from which cargo builds `core`.
 //!
 //! Both use the linker `bpf-linker`. Nothing is installed here: `cargo xtask setup` does that.
 //! [`Build`] compiles the kernel programs.
@@ -21,8 +21,15 @@ pub use build::{Build, BuildError};
 pub const TARGET: &str = "bpfel-unknown-none";
 /// The version of bpf-linker for the kernel programs.
 pub const LINKER_VERSION: &str = "0.13.0";
-/// The LLVM version that Debian builds `rustc-web` with. The linker must not use an older version.
+/// The version of bpf-linker for a machine without [`LLVM`]. The prebuilt binaries of later versions
+/// contain a newer LLVM.
+pub const PREBUILT_LINKER_VERSION: &str = "0.10.4";
+/// The LLVM version of Debian's `rustc-web` and of [`NIGHTLY`]. The linker must not use an older
+/// version.
 pub const LLVM: &str = "22";
+/// The toolchain of rustup for the kernel programs: Rust 1.97.0-nightly with LLVM 22.1.2. It has a
+/// date, because the linker cannot read the output of a nightly with a newer LLVM.
+pub const NIGHTLY: &str = "nightly-2026-04-21";
 /// Debian packages with a compiler and a prebuilt `core` for kernel programs.
 pub const COMPILER_PACKAGES: [&str; 2] = ["rustc-web", "libstd-rust-web-dev-bpf"];
 
@@ -31,7 +38,7 @@ pub const COMPILER_PACKAGES: [&str; 2] = ["rustc-web", "libstd-rust-web-dev-bpf"
 pub enum Compiler {
     /// A stable compiler with a prebuilt `core`, and the path of its `rustc`.
     Debian(PathBuf),
-    /// Rustup's nightly, which builds `core` from source.
+    /// Rustup's [`NIGHTLY`], which builds `core` from source.
     Nightly,
 }
 
@@ -65,7 +72,7 @@ impl Compiler {
                 for name in ["CARGO", "RUSTC", "RUSTDOC", "RUSTUP_TOOLCHAIN"] {
                     cargo.env_remove(name);
                 }
-                cargo.args(["run", "nightly", "cargo", "build", "-Z", "build-std=core"]);
+                cargo.args(["run", NIGHTLY, "cargo", "build", "-Z", "build-std=core"]);
                 cargo
             }
         };
@@ -112,13 +119,13 @@ pub fn contains_core(directory: &Path) -> bool {
     })
 }
 
-/// Returns true if rustup has a nightly with the source of the standard library.
+/// Returns true if rustup has [`NIGHTLY`] with the source of the standard library.
 fn nightly_has_source() -> bool {
     let sysroot = output_of(
         Command::new("rustup")
             // Do not install a missing toolchain.
             .env("RUSTUP_AUTO_INSTALL", "0")
-            .args(["run", "nightly", "rustc", "--print", "sysroot"]),
+            .args(["run", NIGHTLY, "rustc", "--print", "sysroot"]),
     );
     sysroot.is_some_and(|sysroot| {
         Path::new(&sysroot)
