@@ -99,6 +99,20 @@ pub const TAPLO: Server = Server {
     programs: &["taplo"],
 };
 
+/// cargo-deny, which checks the dependencies. Compiling it would take minutes.
+pub const CARGO_DENY: Server = Server {
+    packages: &["cargo-deny"],
+    version: "0.19.0",
+    programs: &["cargo-deny"],
+};
+
+/// actionlint, which checks the workflows for GitHub.
+pub const ACTIONLINT: Server = Server {
+    packages: &["actionlint"],
+    version: "1.7.12",
+    programs: &["actionlint"],
+};
+
 /// What the suite `containers` needs.
 pub const CONTAINER_TOOLS: [Server; 4] = [
     Server {

@@ -1,4 +1,5 @@
-//! The systemd units, the packages, the manifests, the Ansible roles, and upgrades from released versions.
+//! The systemd units, the packages, the manifests, the Ansible roles, the dependencies, the
+//! workflows, and upgrades from released versions.
 
 mod acceptance;
 mod ansible;
@@ -7,6 +8,7 @@ mod helm;
 mod install;
 mod kubernetes;
 pub mod released;
+mod repository;
 mod rpm;
 mod schema;
 mod unit;

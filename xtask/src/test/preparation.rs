@@ -25,7 +25,12 @@ pub fn download(workspace: &Workspace, suites: &BTreeSet<Suite>) -> Result<()> {
     }
     if suites.contains(&Suite::Tools) {
         servers::install_manifest_validator(workspace);
-        conda::install(&[conda::HELM, conda::TAPLO]);
+        conda::install(&[
+            conda::HELM,
+            conda::TAPLO,
+            conda::CARGO_DENY,
+            conda::ACTIONLINT,
+        ]);
         monitoring::prepare(workspace);
         herd::prepare(workspace);
     }

@@ -28,7 +28,7 @@ pub enum Suite {
     Versions,
     /// the example with the real d-engine
     DEngine,
-    /// the web page in Chromium, Prometheus, HAProxy's monitoring tools, Kubernetes schemas, Helm, ansible-lint, Taplo, herd7
+    /// the web page in Chromium, Prometheus, HAProxy's monitoring tools, Kubernetes schemas, Helm, ansible-lint, Taplo, herd7, cargo-deny, actionlint
     Tools,
     /// the Ansible roles, on three Debian systems with systemd
     Ansible,
@@ -56,7 +56,7 @@ const VARIANTS_MODULE: &str = "::variants::";
 
 /// Prefixes of the names of the tests in `tests/it`. The first match decides. A test without a match
 /// belongs to [`Suite::Lab`].
-const PREFIXES: [(&str, Suite); 28] = [
+const PREFIXES: [(&str, Suite); 29] = [
     ("packaging::ansible::lint_", Suite::Tools),
     ("packaging::ansible::", Suite::Ansible),
     ("packaging::acceptance::", Suite::Acceptance),
@@ -76,6 +76,7 @@ const PREFIXES: [(&str, Suite); 28] = [
     ("monitoring::prometheus::", Suite::Tools),
     ("monitoring::haproxy_tools::", Suite::Tools),
     ("packaging::install::", Suite::Package),
+    ("packaging::repository::", Suite::Tools),
     ("packaging::rpm::", Suite::Package),
     ("packaging::schema::", Suite::Tools),
     ("monitoring::page::", Suite::Tools),
