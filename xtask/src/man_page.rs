@@ -131,7 +131,7 @@ mod tests {
 <!-- generated: keys limits -->
 | key | default | description |
 |---|---|---|
-| `half_open` | 16 | [open](limits.md#open) connections |
+| `half_open` | 16 | [open](../guides/limits.md) connections |
 
 | `hook` | use for |
 |---|---|
