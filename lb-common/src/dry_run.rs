@@ -208,6 +208,11 @@ impl<A: Address, T: Selection<A>> SharedSelection for DryTables<'_, A, T> {
     }
 
     #[inline(always)]
+    fn packed_word(&self, index: u32) -> u32 {
+        self.tables.packed_word(index)
+    }
+
+    #[inline(always)]
     fn generation(&self, id: TargetId) -> Generation {
         self.tables.generation(id)
     }

@@ -23,7 +23,7 @@ use lb_common::tables::peers::{NextPeer, PEER_NICS_CAPACITY, SENDERS_CAPACITY, T
 use lb_common::tables::proxy::{Host, Origin};
 use lb_common::tables::queue::{AdmissionTarget, RECENT_SYNS_CAPACITY, RecentSyns, WaitingUntil};
 use lb_common::tables::service::{
-    Listener, PREFIXES_CAPACITY, Prefix, Rule, SLOTS_MIN, Service, ServiceId, SourceKey,
+    Listener, PREFIXES_CAPACITY, Prefix, Rule, Service, ServiceId, SourceKey,
 };
 use lb_common::tables::socket::{SocketCookie, SteeredSocket};
 use lb_common::tables::socket_cells::{CELLS, SocketCell};
@@ -147,9 +147,9 @@ pub static NEXT_PEERS: HashMap<u32, NextPeer> = HashMap::with_max_entries(PEER_N
 /// [`sender_index`](lb_common::tables::peers::sender_index).
 #[map]
 pub static SENDERS: Array<Hop> = Array::with_max_entries(SENDERS_CAPACITY, 0);
-/// Targets in the slots of all services.
+/// Targets in the slots of all services, and their packed tables. The agent sets the size.
 #[map]
-pub static SLOTS: Array<TargetId> = Array::with_max_entries(SLOTS_MIN, MMAPABLE);
+pub static SLOTS: Array<TargetId> = Array::with_max_entries(1 << 20, MMAPABLE);
 #[map]
 pub static GENERATIONS: Array<Generation> = Array::with_max_entries(TargetId::CAPACITY, 0);
 /// Open connections and average handshake time of each target.

@@ -108,7 +108,7 @@ pub fn admit_delivered<A: Address, T: Tables<A>>(
             && target.service == service.id
             && target.accepts_connections != 0
     });
-    let has_one_slot = service.slot_count == 1;
+    let has_one_slot = service.has_one_slot();
     // A refusal makes the sending balancer try another server. If there is none, the SYN waits or is
     // dropped, because this balancer may see the new leader a moment later.
     let options = match has_one_slot {

@@ -18,6 +18,7 @@ pub mod layout;
 pub mod limit;
 pub mod link;
 pub mod log;
+pub mod packed;
 pub mod peers;
 pub mod pending_header;
 pub mod proxy;

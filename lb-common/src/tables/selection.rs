@@ -29,6 +29,11 @@ pub trait SourceEntry {
 pub trait SharedSelection {
     /// Returns the target in a slot, from SLOTS.
     fn slot(&self, index: u32) -> TargetId;
+    /// Returns a word of a [packed table](super::packed), from SLOTS.
+    #[inline(always)]
+    fn packed_word(&self, index: u32) -> u32 {
+        self.slot(index).0
+    }
     /// Returns the generation of a target, from GENERATIONS.
     fn generation(&self, id: TargetId) -> Generation;
     /// Returns the load of a target, from LOAD. The entry for [`TargetId::NONE`] holds the total of

@@ -1,5 +1,6 @@
 //! Services, which clients connect to, as the kernel program stores them.
 
+use crate::tables::packed::Packing;
 use crate::tables::tried::PackedServers;
 use crate::wire::addr::{Address, Port};
 
@@ -134,8 +135,8 @@ impl Options {
 ///
 /// The service's table consists of [`Self::slot_count`] entries in SLOTS, starting at
 /// [`Self::first_slot`]. Each new connection selects one of these slots. They are followed by the
-/// members: [`Self::member_count`] entries that list each target once. So a single update of this
-/// value switches the service to a different table.
+/// members: [`Self::member_count`] entries that list each target once. A [packed table](Packing)
+/// comes last. So a single update of this value switches the service to a different table.
 #[repr(C)]
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug, Default)]
 pub struct Service {
@@ -158,7 +159,8 @@ pub struct Service {
     pub affinity_timeout: u32,
     /// The ID of the service.
     pub id: ServiceId,
-    /// Number of the [`Algorithm`].
+    /// Number of the [`Algorithm`] in the lower half, and the [`Packing`] in the upper half. A program
+    /// of release 0.2.0 takes a service with a packing for Maglev, and selects one of its slots.
     pub algorithm: u8,
     /// Further options.
     pub options: Options,
@@ -168,7 +170,24 @@ impl Service {
     /// Returns the algorithm that selects a slot.
     #[inline(always)]
     pub const fn algorithm(&self) -> Algorithm {
-        Algorithm::from_number(self.algorithm)
+        Algorithm::from_number(self.algorithm & 0xf)
+    }
+
+    /// Returns the value of the field [`algorithm`](Self#structfield.algorithm).
+    pub const fn encode_algorithm(algorithm: Algorithm, packing: Packing) -> u8 {
+        algorithm as u8 | packing.bits() << 4
+    }
+
+    /// Returns the width of the entries in the service's packed table.
+    #[inline(always)]
+    pub const fn packing(&self) -> Packing {
+        Packing::from_bits(self.algorithm >> 4)
+    }
+
+    /// Returns true if the service's table consists of one slot.
+    #[inline(always)]
+    pub const fn has_one_slot(&self) -> bool {
+        self.slot_count == 1 && self.packing().bits() == 0
     }
 
     /// Returns true if the service has limits per client address.
@@ -178,9 +197,8 @@ impl Service {
     }
 }
 
-/// Smallest number of entries in SLOTS, for all services together. The agent increases it if the
-/// configuration needs more.
-pub const SLOTS_MIN: u32 = 1 << 20;
+/// Largest number of entries in SLOTS. It is enough for the largest numbers of services and targets.
+pub const SLOTS_MAX: u32 = 1 << 29;
 
 /// A client address at a service: the key of SOURCES and AFFINITIES.
 #[repr(C)]

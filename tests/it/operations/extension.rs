@@ -22,7 +22,7 @@ const MIB: u64 = 1 << 20;
 /// The port of the first of the [`more_services`].
 const FIRST_PORT: u16 = 20_000;
 
-/// Returns the configuration of `count` services, with 32768 slots and three targets each.
+/// Returns the configuration of `count` services, with 2048 slots and three targets each.
 fn more_services(count: u16) -> String {
     let service = |index| {
         let listen = SocketAddrV4::new(address::VIP, FIRST_PORT + index);
@@ -171,7 +171,8 @@ fn added_servers_get_counters() {
     site.wait_for_status("waiting for the added servers", |status| {
         status.targets("more39").len() == 7
     });
-    assert_eq!(site.extensions(), 1);
+    // The fifth server needs wider entries in the tables, and the seventh more counters.
+    assert_eq!(site.extensions(), 2);
     let stats = site.balancer.stats().unwrap();
     assert_eq!(stats.service(READ_SERVICE).connections, 1);
     site.connect().unwrap().ping().unwrap();
@@ -191,7 +192,7 @@ fn a_reload_whose_programs_cannot_be_loaded_changes_nothing() {
     // That is enough for the reload itself, but not for another handle of each map.
     let limit = files.unwrap().count() as u64 + 30;
     site.balancer.limit_open_files(Some(limit)).unwrap();
-    let refused = site.reload_with(|configuration| configuration.read_service = more_services(5));
+    let refused = site.reload_with(|configuration| configuration.read_service = more_services(33));
     let refused = refused.unwrap_err().to_string();
     assert!(refused.ends_with("; nothing has changed"), "{refused}");
     assert_eq!(names(&site), pins);

@@ -112,7 +112,7 @@ fn a_larger_slots_map_replaces_the_old_one_and_connections_survive() {
     let mut idle = site.connect().unwrap();
     idle.ping().unwrap();
     site.balancer.kill().unwrap();
-    // Each service uses 32768 slots: more than a million in total.
+    // Each service uses 2048 slots: more in total than the smallest map has.
     let services = (0..40).map(|index| {
         let listen = SocketAddrV4::new(address::VIP, 20_000 + index);
         format!(

@@ -4,7 +4,8 @@
 use lb_common::tables::Affinity;
 use lb_common::tables::flow::{Progress, Tick};
 use lb_common::tables::limit::SourceState;
-use lb_common::tables::service::{Algorithm, Options, Rule, SourceKey};
+use lb_common::tables::packed::Packing;
+use lb_common::tables::service::{Algorithm, Options, Rule, Service, SourceKey};
 use lb_common::tables::target::TargetId;
 use lb_common::tables::verdict::Reason;
 use lb_common::wire::addr::Ipv4;
@@ -313,6 +314,20 @@ fn selection() -> Vec<Row> {
     // Both slots have the same target.
     let with_two_slots =
         |algorithm| with_algorithm(algorithm).service(|service| service.slot_count = 2);
+    // Every entry of the packed table selects the second slot, which has the other target.
+    let with_packed_table = |algorithm| {
+        let (first, packing) = (SLOT + 1, Packing::for_targets(2));
+        let mut tables = TableState::new().service(|service| {
+            service.algorithm = Service::encode_algorithm(algorithm, packing);
+            (service.first_slot, service.slot_count) = (first, 2);
+            service.member_count = 2;
+        });
+        let words = (first + 4..).take(packing.words() as usize);
+        tables
+            .slots
+            .extend(words.map(|index| (index, TargetId(u32::MAX))));
+        tables
+    };
     let with_affinity = |target_id| {
         let mut tables = TableState::new().service(|service| service.affinity_timeout = u32::MAX);
         let affinity = Affinity {
@@ -343,6 +358,16 @@ fn selection() -> Vec<Row> {
         opens_to_new_target(
             "round robin continues with the next slot",
             round_robin_at(3),
+            TableState::new().opened_to_second_server(),
+        ),
+        opens_to_new_target(
+            "maglev reads the slot from a packed table",
+            with_packed_table(Algorithm::Maglev),
+            TableState::new().opened_to_second_server(),
+        ),
+        opens_to_new_target(
+            "source-hash reads the slot from a packed table",
+            with_packed_table(Algorithm::SourceHash),
             TableState::new().opened_to_second_server(),
         ),
         opens(

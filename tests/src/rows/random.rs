@@ -3,7 +3,8 @@
 use std::net::{IpAddr, Ipv4Addr};
 
 use lb_common::tables::flow::{Direction, FlowKey, Progress};
-use lb_common::tables::service::{Algorithm, Options, Rule};
+use lb_common::tables::packed::Packing;
+use lb_common::tables::service::{Algorithm, Options, Rule, Service};
 use lb_common::tables::target::{Generation, Mode, TargetId};
 use lb_common::wire::proxy_header::Version;
 
@@ -161,7 +162,8 @@ fn change_service<A: Family>(random: &mut Random, mut tables: TableState<A>) -> 
             Algorithm::SourceHash,
             Algorithm::RoundRobin,
         ];
-        service.algorithm = random.one_of(&algorithms) as u8;
+        let packing = Packing::for_targets(random.one_of(&[0, 0, 2, 3]));
+        service.algorithm = Service::encode_algorithm(random.one_of(&algorithms), packing);
         service.slot_count = random.one_of(&[0, 1, 1, 2]);
         service.connections_max = random.one_of(&[0, 0, 1]);
         service.source_connections_max = random.one_of(&[0, 0, 1]);

@@ -7,15 +7,9 @@
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
 
-use lb_common::tables::service::SLOTS_MIN;
+use lb_common::tables::packed::{MAGLEV_ENTRIES, Packing};
 
 use super::{Algorithm, Config, MEMBERS_MAX, Pool, Route, Server};
-
-/// The table size for consistent hashing. It must be a prime that is 2 modulo 3 (ADR 0014). This is
-/// the largest such prime for which the table and the IDs of 1024 servers fit into 16384 slots.
-/// Half the size would be too small for the guarantee of `lb_engine::tables::maglev`: if one of ten
-/// servers is removed, at most 1 % of the slots of other servers change.
-pub const MAGLEV_SLOTS: u32 = 15_359;
 
 /// The maximum length of the weighted sequence for other algorithms.
 pub const SEQUENCE_SLOTS_MAX: u32 = 16_384;
@@ -47,6 +41,9 @@ pub fn slots_per_table(route: Route, algorithm: Algorithm, pool: &Pool) -> u32 {
         return 1;
     }
     let (servers, steps) = (&pool.servers, weight_steps(pool));
+    if algorithm.is_consistent_hash() {
+        return slots_for_hashing(servers.len().max(1)).next_power_of_two();
+    }
     // Leave room for servers that are added by member lists, DNS or Kubernetes.
     let may_grow = pool.discover.is_some() || pool.has_unknown_addresses();
     let reserved = if may_grow { MEMBERS_MAX } else { 0 };
@@ -56,19 +53,24 @@ pub fn slots_per_table(route: Route, algorithm: Algorithm, pool: &Pool) -> u32 {
         .map(|host_servers| host_servers.template.weight);
     let max_weight = u64::from(host_weights.max().unwrap_or(Server::WEIGHT));
     let members = u32::try_from(servers.len().max(reserved)).unwrap_or(u32::MAX);
-    let table = if algorithm.is_consistent_hash() {
-        MAGLEV_SLOTS
-    } else {
-        let weighted_slots = servers
-            .iter()
-            .map(|server| u64::from(server.weight) * u64::from(steps));
-        let reserved = reserved as u64 * max_weight * u64::from(steps);
-        let weighted_slots = weighted_slots.sum::<u64>().max(reserved);
-        // Even if the sequence is shortened, it needs at least one slot for every server.
-        let longest = SEQUENCE_SLOTS_MAX.max(members);
-        u32::try_from(weighted_slots).map_or(longest, |weighted_slots| weighted_slots.min(longest))
-    };
+    let weighted_slots = servers
+        .iter()
+        .map(|server| u64::from(server.weight) * u64::from(steps));
+    let reserved = reserved as u64 * max_weight * u64::from(steps);
+    let weighted_slots = weighted_slots.sum::<u64>().max(reserved);
+    // Even if the sequence is shortened, it needs at least one slot for every server.
+    let longest = SEQUENCE_SLOTS_MAX.max(members);
+    let table = u32::try_from(weighted_slots).map_or(longest, |slots| slots.min(longest));
     table.saturating_add(members).next_power_of_two()
+}
+
+/// Returns the number of slots for a Maglev table of this many `servers`, and for their list.
+fn slots_for_hashing(servers: usize) -> u32 {
+    let members = u32::try_from(servers).unwrap_or(u32::MAX);
+    members.saturating_add(match Packing::for_targets(servers) {
+        Packing::NONE => MAGLEV_ENTRIES,
+        packing => members + packing.words(),
+    })
 }
 
 /// For each service, by VIP and port, the length of one half of its slot range. The length is
@@ -92,11 +94,4 @@ pub fn used_slots(half_lengths: &HalfLengths) -> u64 {
     let slots = half_lengths.values();
     let slots = slots.map(|length| length.map_or(1, |length| 2 * u64::from(length)));
     slots.sum()
-}
-
-/// Returns the number of slots that services may use. It is a power of two, so that the order of the services does
-/// not matter. Even with the maximum number of services and targets, it is at most 2^29 slots.
-pub fn slot_table_size(half_lengths: &HalfLengths) -> u32 {
-    let entries = used_slots(half_lengths).next_power_of_two();
-    u32::try_from(entries).unwrap_or(u32::MAX).max(SLOTS_MIN)
 }

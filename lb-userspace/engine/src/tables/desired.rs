@@ -9,7 +9,8 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 
 use ipnet::IpNet;
-use lb_common::tables::service::ServiceId;
+use lb_common::tables::packed::Packing;
+use lb_common::tables::service::{SLOTS_MAX, ServiceId};
 use lb_common::tables::target::TargetId;
 use lb_config::slot_count::{self, HalfLengths};
 use lb_config::{Access, Mode, ProxyVersion, Route};
@@ -128,8 +129,8 @@ pub fn build_tables(
     for target in desired.targets.values_mut() {
         target.accepts = false;
     }
-    let capacity = slot_count::slot_table_size(half_lengths);
-    let mut allocator = SlotAllocator::new(installed, capacity, |listen| {
+    // If a range is beyond the end of SLOTS, the map is enlarged before the plan is applied.
+    let mut allocator = SlotAllocator::new(installed, SLOTS_MAX, |listen| {
         half_lengths.get(&listen).copied().flatten()
     });
     let mut ids = IdAllocator::from_tables(installed, previous_ids, &changing.targets);
@@ -152,12 +153,13 @@ pub fn build_tables(
         let entry = ServiceEntry {
             id,
             first_slot,
-            slots: length(&table.slots),
-            members: length(&table.members),
+            slots: table.slots,
+            members: table.members,
+            packing: table.packing,
             settings: spec.settings,
         };
         desired.services.insert(spec.listen, entry);
-        desired.slots.insert(first_slot, Arc::new(table.range()));
+        desired.slots.insert(first_slot, table.contents);
         let rules = spec.rules.iter();
         let rules = rules.map(|(&prefix, &access)| ((id, prefix), access));
         desired.rules.extend(rules);
@@ -259,15 +261,41 @@ fn add_targets(
     members
 }
 
-/// Contents of a service's range in SLOTS: the table, then its targets without duplicates.
+/// A service's range in SLOTS, and the lengths of its parts: see [`ServiceEntry`].
 struct SlotRange {
-    slots: Vec<TargetId>,
-    members: Vec<TargetId>,
+    contents: Arc<Vec<TargetId>>,
+    slots: u32,
+    members: u32,
+    packing: Packing,
 }
 
 impl SlotRange {
-    fn range(&self) -> Vec<TargetId> {
-        [&self.slots[..], &self.members[..]].concat()
+    fn plain(slots: &[TargetId], members: &[TargetId]) -> Self {
+        Self {
+            contents: Arc::new([slots, members].concat()),
+            slots: length(slots),
+            members: length(members),
+            packing: Packing::NONE,
+        }
+    }
+
+    /// Returns the range for a `table` of indices into `members`.
+    fn new(table: &[usize], members: &[TargetId], packing: Packing) -> Self {
+        if packing == Packing::NONE {
+            let slots: Vec<TargetId> = table.iter().map(|&member| members[member]).collect();
+            return Self::plain(&slots, members);
+        }
+        let mut words = vec![TargetId(0); packing.words() as usize];
+        for (entry, &member) in (0..).zip(table) {
+            let (word, shift) = packing.locate(entry);
+            words[word as usize].0 |= (member as u32) << shift;
+        }
+        Self {
+            contents: Arc::new([members, members, &words].concat()),
+            slots: length(members),
+            members: length(members),
+            packing,
+        }
     }
 }
 
@@ -281,35 +309,32 @@ fn build_range(
 ) -> SlotRange {
     let ids: Vec<TargetId> = members.iter().map(|member| member.id).collect();
     if spec.is_single() || ids.is_empty() {
-        let slots = vec![ids.first().copied().unwrap_or(TargetId::NONE)];
-        let members = Vec::new();
-        return SlotRange { slots, members };
+        return SlotRange::plain(&[ids.first().copied().unwrap_or(TargetId::NONE)], &[]);
     }
     let is_hashed = spec.settings.algorithm.is_consistent_hash();
     // Agent checks can set any weight, but the service's half in SLOTS is only as long as the
     // configured weights require. So the length of the table must be limited.
     let slot_limit = spec.half_length.saturating_sub(length(&ids));
     let contents = cache.get_or_compute((!is_hashed).then_some(slot_limit), members);
-    let current = installed.services.get(&spec.listen);
-    let same_kind =
-        current.is_some_and(|current| current.settings.algorithm.is_consistent_hash() == is_hashed);
-    let slots = installed.slots_of(spec.listen);
-    let can_reuse = same_kind
-        && installed.members_of(spec.listen) == ids
-        && count_slots(slots, &ids).as_deref() == Some(contents.shares());
-    let slots = if can_reuse {
-        slots.to_vec()
-    } else {
-        contents
-            .slot_members()
-            .iter()
-            .map(|&member| ids[member])
-            .collect()
+    let packing = match is_hashed {
+        true => Packing::for_targets(ids.len()),
+        false => Packing::NONE,
     };
-    SlotRange {
-        slots,
-        members: ids,
+    if let Some(current) = installed.services.get(&spec.listen)
+        && current.settings.algorithm.is_consistent_hash() == is_hashed
+        && current.packing == packing
+        && installed.members_of(spec.listen) == ids
+        && let Some(range) = installed.slots.get(&current.first_slot)
+        && count_slots(&installed.table_of(spec.listen), &ids).as_deref() == Some(contents.shares())
+    {
+        return SlotRange {
+            contents: Arc::clone(range),
+            slots: current.slots,
+            members: current.members,
+            packing,
+        };
     }
+    SlotRange::new(contents.slot_members(), &ids, packing)
 }
 
 /// Everything that the contents of a table depend on: the maximum length (`None` for a hash table),
@@ -404,9 +429,10 @@ fn allocate_range(
             .filter(|_| range.len() == 1)
             .or_else(|| allocator.allocate_single());
     }
-    if range.split_at_checked(table.slots.len()) == Some((&table.slots, &table.members)) {
+    if range == *table.contents && service.is_some_and(|service| service.slots == table.slots) {
         return current;
     }
+    debug_assert!(length(&table.contents) <= spec.half_length);
     current
         .and_then(|half| allocator.idle_half(half))
         .or_else(|| allocator.allocate_pair(spec.half_length))

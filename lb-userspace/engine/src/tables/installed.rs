@@ -6,6 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use ipnet::IpNet;
+use lb_common::tables::packed::{MAGLEV_ENTRIES, Packing};
 use lb_common::tables::service::ServiceId;
 use lb_common::tables::target::TargetId;
 use lb_config::{Access, Algorithm, Mode, ProxyVersion, RejectAction, SourceLimits};
@@ -105,21 +106,31 @@ pub struct TargetEntry {
 
 /// A service and the location of its table.
 ///
-/// Its range in SLOTS has two parts: first the table, which has `slots` entries, and then a list
-/// with `members` entries. The list contains each target of the table once, ordered by server
-/// address.
+/// Its range in SLOTS has up to three parts: first its `slots`, then a list with `members` entries,
+/// and then the words of a packed table. The list contains each target of the slots once, ordered by
+/// server address.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ServiceEntry {
     /// ID of the service.
     pub id: ServiceId,
     /// Index of its first slot.
     pub first_slot: u32,
-    /// Length of its table.
+    /// Number of its slots.
     pub slots: u32,
-    /// Number of targets listed after the table. It is 0 if the service has a single slot.
+    /// Number of targets listed after the slots. It is 0 if the service has a single slot.
     pub members: u32,
+    /// The width of the entries in its packed table.
+    pub packing: Packing,
     /// Algorithm and limits.
     pub settings: Settings,
+}
+
+impl ServiceEntry {
+    /// Returns the length of the service's range in SLOTS.
+    pub const fn range_length(&self) -> u32 {
+        let listed = self.slots.saturating_add(self.members);
+        listed.saturating_add(self.packing.words())
+    }
 }
 
 /// Settings of a service for new connections.
@@ -159,8 +170,9 @@ pub struct KernelTables {
     pub services: BTreeMap<SocketAddr, ServiceEntry>,
     /// By target ID.
     pub targets: BTreeMap<TargetId, TargetEntry>,
-    /// Range of each service, by first slot: its table, then its targets. Copies of the tables share
-    /// these ranges, and comparing a shared range takes no time.
+    /// Range of each service, by first slot: see [`ServiceEntry`]. The words of a packed table have
+    /// the type of a slot, but are no IDs. Copies of the tables share these ranges, and comparing a
+    /// shared range takes no time.
     pub slots: BTreeMap<u32, Arc<Vec<TargetId>>>,
     /// Access rules. The longest matching prefix applies.
     pub rules: BTreeMap<(ServiceId, IpNet), Access>,
@@ -204,7 +216,22 @@ impl KernelTables {
             .map_or(&[], |range| range.as_slice())
     }
 
-    /// Returns the table of the service at `listen`, or an empty slice if there is no service.
+    /// Returns the target for each result of the algorithm of the service at `listen`. Unlike
+    /// [`Self::slots_of`], this unpacks a packed table.
+    pub fn table_of(&self, listen: SocketAddr) -> Vec<TargetId> {
+        let (slots, members) = self.split_range(listen);
+        let service = self.services.get(&listen);
+        let packing = service.map_or(Packing::NONE, |service| service.packing);
+        if packing == Packing::NONE {
+            return slots.to_vec();
+        }
+        let words = &self.range_of(listen)[slots.len() + members.len()..];
+        let at = |ids: &[TargetId], index: u32| ids.get(index as usize).map_or(0, |id| id.0);
+        let target = |entry| TargetId(at(slots, packing.read(entry, |word| at(words, word))));
+        (0..MAGLEV_ENTRIES).map(target).collect()
+    }
+
+    /// Returns the slots of the service at `listen`, or an empty slice if there is no service.
     pub fn slots_of(&self, listen: SocketAddr) -> &[TargetId] {
         self.split_range(listen).0
     }
@@ -217,11 +244,10 @@ impl KernelTables {
 
     fn split_range(&self, listen: SocketAddr) -> (&[TargetId], &[TargetId]) {
         let range = self.range_of(listen);
-        let slots = self
-            .services
-            .get(&listen)
-            .map_or(0, |service| service.slots as usize);
-        range.split_at(slots.min(range.len()))
+        let service = self.services.get(&listen);
+        let (slots, members) = service.map_or((0, 0), |service| (service.slots, service.members));
+        let (slots, rest) = range.split_at(range.len().min(slots as usize));
+        (slots, &rest[..rest.len().min(members as usize)])
     }
 
     /// Returns the targets for new connections to the service at `listen`.

@@ -10,13 +10,13 @@
 //! A table only depends on the members' keys and weights, so all balancers of a cluster have the
 //! same table.
 
-use lb_config::slot_count::MAGLEV_SLOTS;
+use lb_common::tables::packed::MAGLEV_ENTRIES;
 
 /// Size of the table. It is a prime number, so that each permutation visits every slot. It is 2
 /// modulo 3, so that the cubes of different numbers are different.
-pub const SLOTS: usize = MAGLEV_SLOTS as usize;
+pub const SLOTS: usize = MAGLEV_ENTRIES as usize;
 
-const M: u64 = MAGLEV_SLOTS as u64;
+const M: u64 = MAGLEV_ENTRIES as u64;
 
 /// Permutation of the slots for one member: the cubes of `next`, `next + step`, …, each
 /// multiplied by `factor`, plus `offset`.
@@ -78,8 +78,8 @@ pub fn shares(weights: &[u32]) -> Vec<u32> {
 /// The members take turns in their order, so this order must be the same on all balancers: sort
 /// them. Members with equal keys share one permutation.
 pub fn fill<K: AsRef<[u8]>>(members: &[(K, u32)]) -> Vec<usize> {
-    if members.is_empty() {
-        return Vec::new();
+    if members.len() <= 1 {
+        return vec![0; members.len() * SLOTS];
     }
     let weights: Vec<u32> = members.iter().map(|&(_, weight)| weight).collect();
     let keys = members.iter().map(|(key, _)| key.as_ref());

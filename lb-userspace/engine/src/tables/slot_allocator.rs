@@ -115,6 +115,7 @@ fn length<T>(slots: &[T]) -> u32 {
 
 #[cfg(test)]
 mod tests {
+    use lb_common::tables::packed::Packing;
     use lb_common::tables::service::ServiceId;
     use lb_common::tables::target::TargetId;
     use proptest::prelude::*;
@@ -138,6 +139,7 @@ mod tests {
                 first_slot,
                 slots,
                 members: 0,
+                packing: Packing::NONE,
                 settings: Settings::default(),
             };
             tables.services.insert(listen(port), entry);

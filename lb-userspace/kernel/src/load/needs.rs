@@ -33,7 +33,7 @@ impl Needs {
     /// The room of the smallest data path, so that small changes load no programs.
     const SMALLEST: Self = Self {
         features: FeatureSet::NONE,
-        slots: 1 << 17,
+        slots: 1 << 16,
         services: 32,
         targets: 256,
     };

@@ -39,6 +39,15 @@ pub fn kernel_service(entry: &ServiceEntry) -> Service {
         .with(Options::HAS_RULES, rules.is_some())
         .with(Options::DENY_BY_DEFAULT, rules == Some(Access::Deny))
         .with_retries(retries);
+    let algorithm = match algorithm {
+        // With the algorithm `first`, the service uses only one target at a time.
+        Algorithm::Maglev | Algorithm::First => service::Algorithm::Maglev,
+        Algorithm::SourceHash => service::Algorithm::SourceHash,
+        Algorithm::RoundRobin => service::Algorithm::RoundRobin,
+        Algorithm::Random => service::Algorithm::Random,
+        Algorithm::LeastConnections => service::Algorithm::LeastConnections,
+        Algorithm::LeastLatency => service::Algorithm::LeastLatency,
+    };
     Service {
         first_slot: entry.first_slot,
         slot_count: entry.slots,
@@ -51,15 +60,7 @@ pub fn kernel_service(entry: &ServiceEntry) -> Service {
         source_burst: source.rate.map_or(0, |rate| rate.burst),
         affinity_timeout: affinity.map_or(0, ticks),
         id: entry.id,
-        algorithm: match algorithm {
-            // With the algorithm `first`, the service uses only one target at a time.
-            Algorithm::Maglev | Algorithm::First => service::Algorithm::Maglev,
-            Algorithm::SourceHash => service::Algorithm::SourceHash,
-            Algorithm::RoundRobin => service::Algorithm::RoundRobin,
-            Algorithm::Random => service::Algorithm::Random,
-            Algorithm::LeastConnections => service::Algorithm::LeastConnections,
-            Algorithm::LeastLatency => service::Algorithm::LeastLatency,
-        } as u8,
+        algorithm: Service::encode_algorithm(algorithm, entry.packing),
         options,
     }
 }
@@ -217,6 +218,7 @@ mod tests {
             first_slot: 10,
             slots: 4,
             members: 2,
+            packing: lb_common::tables::packed::Packing::for_targets(2),
             settings,
         };
         self::service_settings(&kernel_service(&entry))

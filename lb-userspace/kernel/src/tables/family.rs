@@ -212,6 +212,7 @@ impl<A: Family> FamilyTables<A> {
                     first_slot: service.first_slot,
                     slots: service.slot_count,
                     members: service.member_count,
+                    packing: service.packing(),
                     settings: convert::service_settings(&service),
                 },
             );

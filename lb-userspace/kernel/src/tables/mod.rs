@@ -159,8 +159,8 @@ impl Tables {
         self.v4.read_back(&mut installed)?;
         self.v6.read_back(&mut installed)?;
         for service in installed.services.values() {
-            let length = service.slots.saturating_add(service.members);
-            let range = self.sized.slots.load(service.first_slot, length as usize);
+            let length = service.range_length() as usize;
+            let range = self.sized.slots.load(service.first_slot, length);
             installed.slots.insert(service.first_slot, range.into());
         }
         Ok(installed)

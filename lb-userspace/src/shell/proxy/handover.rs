@@ -10,6 +10,7 @@ use std::sync::Arc;
 
 use base64::Engine as _;
 use base64::prelude::BASE64_STANDARD;
+use lb_common::tables::packed::Packing;
 use lb_common::tables::service::ServiceId;
 use lb_common::tables::socket::SocketCookie;
 use lb_common::tables::target::TargetId;
@@ -340,6 +341,7 @@ impl State {
                 first_slot: service.first_slot,
                 slots: table.len() as u32,
                 members: members.len() as u32,
+                packing: Packing::NONE,
                 settings: Settings {
                     is_proxied: true,
                     ..Settings::default()

@@ -71,7 +71,7 @@ fn build_all(
 }
 
 fn shares(tables: &KernelTables, port: u16) -> Vec<usize> {
-    let slots = tables.slots_of(vip(port));
+    let slots = tables.table_of(vip(port));
     let share = |id| slots.iter().filter(|&&slot| slot == id).count();
     tables
         .selectable(vip(port))
@@ -102,7 +102,7 @@ fn two_balancers_with_different_ids_fill_the_same_table() {
     let second = next_tables(&second, &specs);
     let servers = |tables: &KernelTables| -> Vec<SocketAddr> {
         tables
-            .slots_of(vip(1))
+            .table_of(vip(1))
             .iter()
             .map(|id| tables.targets[id].server)
             .collect()
@@ -113,6 +113,34 @@ fn two_balancers_with_different_ids_fill_the_same_table() {
         "the ids differ"
     );
     assert_eq!(servers(&first), servers(&second));
+}
+
+/// Returns the tables of release 0.2.0 for the same servers: a slot for each entry of Maglev's table.
+fn with_plain_table(packed: &KernelTables) -> KernelTables {
+    let members = packed.members_of(vip(1));
+    let key = |id| (packed.targets[id].server.to_string(), 1);
+    let table = maglev::fill(&members.iter().map(key).collect::<Vec<_>>());
+    let range = SlotRange::new(&table, members, Packing::NONE);
+    let mut plain = packed.clone();
+    let service = plain.services.get_mut(&vip(1)).unwrap();
+    (service.slots, service.packing) = (range.slots, range.packing);
+    plain.slots.insert(service.first_slot, range.contents);
+    plain
+}
+
+#[test]
+fn a_packed_table_is_small_and_replaces_a_plain_one_without_moving_a_client() {
+    for (servers, slots) in [(1, 482), (2, 484), (3, 966), (5, 1930), (17, 3874)] {
+        let all: Vec<u8> = (1..=servers).collect();
+        let specs = [service_spec(1, Route::Any, &all, &all)];
+        let packed = next_tables(&KernelTables::default(), &specs);
+        assert_eq!(packed.range_of(vip(1)).len(), slots);
+        let plain = with_plain_table(&packed);
+        assert_eq!(packed.table_of(vip(1)), plain.slots_of(vip(1)));
+        let upgraded = next_tables(&plain, &specs);
+        assert_eq!(upgraded.range_of(vip(1)), packed.range_of(vip(1)));
+        assert_eq!(upgraded.services[&vip(1)].first_slot, 16_384);
+    }
 }
 
 #[test]
@@ -137,7 +165,7 @@ fn a_new_algorithm_gets_a_new_table_only_if_the_contents_differ() {
     spec.settings.algorithm = Algorithm::SourceHash;
     spec.half_length = 16_384;
     let hashed = next_tables(&after, &[spec]);
-    assert_eq!(hashed.slots_of(vip(1)).len(), maglev::SLOTS);
+    assert_eq!(hashed.table_of(vip(1)).len(), maglev::SLOTS);
     assert_eq!(shares(&hashed, 1), [7680, 5119, 2560]);
 }
 

@@ -3,6 +3,7 @@
 use std::net::{IpAddr, Ipv4Addr};
 
 use ipnet::IpNet;
+use lb_common::tables::packed::Packing;
 use lb_common::tables::service::ServiceId;
 use lb_config::{Access, Mode};
 use proptest::prelude::*;
@@ -43,6 +44,7 @@ fn tables(contents: &[Content]) -> KernelTables {
             first_slot,
             slots: slots.len() as u32,
             members: members.len() as u32,
+            packing: Packing::NONE,
             settings: Settings {
                 rules: (!rules.is_empty()).then_some(default),
                 ..Settings::default()
