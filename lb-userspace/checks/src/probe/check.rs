@@ -1,9 +1,11 @@
 //! A single health check of one server.
 
 use std::net::SocketAddr;
+use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures_util::FutureExt as _;
 use hyper::HeaderMap;
 use lb_config::{
     CheckKind, Condition, IdentityCheck, ParsedResponse, Pattern, Pool, RoleCheck, RoleSource,
@@ -11,11 +13,11 @@ use lb_config::{
 };
 use lb_engine::{CheckReport, Identity, Outcome, Role, RoleReport};
 use tokio::net::TcpStream;
-use tokio::time::{Instant, timeout, timeout_at};
+use tokio::time::{Instant, sleep, timeout, timeout_at};
 
 use super::connect::{Purpose, connect_in_time, explain_error};
 use super::database::{Database, mysql};
-use super::http::{Request, RequestError, Session};
+use super::http::{KeptConnection, Request, RequestError, Session, Usage};
 use super::peer::Peer;
 use super::stream::Stream;
 use super::tcp::{ANSWER_MAX, ExchangeResult, exchange};
@@ -53,6 +55,8 @@ pub struct Check {
     service_address: Option<SocketAddr>,
     /// The connection to a database, which stays open between checks.
     database: Option<Arc<Database>>,
+    /// The connection of an HTTP check, if it may stay open between checks.
+    kept: Option<Arc<KeptConnection>>,
     settings: Arc<CheckSettings>,
 }
 
@@ -116,9 +120,19 @@ impl Check {
         let has_check_address = server.check_address != server.address;
         Self {
             database: Database::new(&settings.check, &peer).map(Arc::new),
+            kept: None,
             server: peer,
             service_address: has_check_address.then_some(server.address),
             settings: Arc::clone(settings),
+        }
+    }
+
+    /// Lets an HTTP check keep its connection for the next checks. With false, closes that connection.
+    pub fn allow_keeping(&mut self, is_allowed: bool) {
+        if !is_allowed {
+            self.kept = None;
+        } else if matches!(self.settings.check.kind, CheckKind::Http { .. }) {
+            self.kept.get_or_insert_default();
         }
     }
 
@@ -208,6 +222,9 @@ impl Check {
                 format!("it is alive, but busy: {detail}"),
             );
         }
+        if let Some(kept) = self.kept.as_ref().filter(|_| !outcome.passed()) {
+            kept.forget();
+        }
         let expiry = outcome.passed().then(|| self.server.expiry_warning());
         let has_logged_in = outcome.passed() || outcome.is_rejection();
         let cleartext = has_logged_in.then(|| self.server.cleartext_warning());
@@ -271,17 +288,33 @@ impl Check {
         purpose: Purpose,
         deadline: Instant,
     ) -> Result<TcpStream, CheckResult> {
-        let check = &self.settings.check;
-        let limit = check
-            .connect_timeout
-            .unwrap_or(check.timeout)
-            .min(check.timeout);
+        let limit = self.connect_limit();
         let deadline = deadline.min(Instant::now() + limit);
         let Peer {
             ports, send_proxy, ..
         } = self.server;
         let stream = connect_in_time(server, ports, purpose, send_proxy, (deadline, limit)).await;
         stream.map_err(|result| attribute_delay(result, deadline))
+    }
+
+    fn connect_limit(&self) -> Duration {
+        let check = &self.settings.check;
+        check
+            .connect_timeout
+            .unwrap_or(check.timeout)
+            .min(check.timeout)
+    }
+
+    /// Returns only if the server accepts no new connection. A host that has vanished is silent on a
+    /// kept connection, as a slow server is, so a handshake tells them apart within `connect_timeout`.
+    async fn wait_until_unreachable(&self, deadline: Instant) -> CheckResult {
+        let deadline = deadline.min(Instant::now() + self.connect_limit());
+        sleep(self.connect_limit() / 4).await;
+        let probe = self.connect(self.server.address, Purpose::ProbePort, deadline);
+        match Box::pin(probe).await.map(drop) {
+            Ok(()) => std::future::pending().await,
+            Err(result) => result,
+        }
     }
 
     /// Checks the server at its check port.
@@ -297,6 +330,18 @@ impl Check {
             CheckKind::Tcp { send, .. } if send.is_empty() => Purpose::Listen,
             CheckKind::Tcp { .. } | CheckKind::Http { .. } => Purpose::Request,
         };
+        if let Some(connection) = self.kept.as_ref().and_then(|kept| kept.take()) {
+            let mut unreachable = pin!(self.wait_until_unreachable(deadline));
+            return tokio::select! {
+                biased;
+                result = self.exchange_in_time(connection, deadline, found) => match result.0 {
+                    // Both can have the same deadline.
+                    Outcome::AnswerTimeout => unreachable.now_or_never().unwrap_or(result),
+                    _ => result,
+                },
+                result = &mut unreachable => result,
+            };
+        }
         let stream = match self.connect(self.server.address, purpose, deadline).await {
             Ok(stream) => stream,
             Err(result) => return result,
@@ -312,9 +357,20 @@ impl Check {
                 return (Outcome::TlsTimeout, detail);
             }
         };
+        self.exchange_in_time((stream, Usage::first()), deadline, found)
+            .await
+    }
+
+    /// Runs [`Self::run_exchange`] until the deadline, and explains its errors.
+    async fn exchange_in_time(
+        &self,
+        connection: (Stream, Usage),
+        deadline: Instant,
+        found: &mut Findings,
+    ) -> CheckResult {
         let mut answer_start = Vec::new();
         // Boxed, because this future is large and not every check needs it.
-        let exchange = Box::pin(self.run_exchange(stream, deadline, found, &mut answer_start));
+        let exchange = Box::pin(self.run_exchange(connection, deadline, found, &mut answer_start));
         let result = match timeout_at(deadline, exchange).await {
             Ok(Ok(result)) => result,
             Ok(Err(RequestError::Connect(error))) => explain_error(&error),
@@ -354,7 +410,7 @@ impl Check {
     /// the last answer, even if the exchange is aborted.
     async fn run_exchange(
         &self,
-        stream: Stream,
+        (stream, usage): (Stream, Usage),
         deadline: Instant,
         found: &mut Findings,
         answer_start: &mut Vec<u8>,
@@ -373,9 +429,19 @@ impl Check {
             }
             kind @ CheckKind::Http { .. } => {
                 let mut session = Session::new(&self.server, stream, answer_start);
+                if !usage.is_first() {
+                    session.mark_as_reused();
+                }
+                let interval = self.settings.check.interval;
+                if (self.kept.as_ref()).is_some_and(|kept| kept.is_wanted(usage, interval)) {
+                    session.keep_connection();
+                }
                 let settings = (kind, self.settings.role.as_ref());
                 let result = http_check::run(&self.server, settings, &mut session, found).await;
-                session.end();
+                match &self.kept {
+                    Some(kept) => session.end_or_keep(kept, usage),
+                    None => session.end(),
+                }
                 result
             }
         }

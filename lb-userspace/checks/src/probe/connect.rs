@@ -136,10 +136,15 @@ pub async fn connect_in_time(
 /// Errors are ignored: such a script may have answered and closed the connection already. Reading
 /// the answer returns the error if there is one.
 pub async fn send_request(stream: &mut Stream, request: &[u8]) {
+    write_request(stream, request).await;
+    let _ = stream.tcp().set_quickack(true);
+}
+
+/// Same as [`send_request`] for a server that is no script. The next request acknowledges its answer.
+pub async fn write_request(stream: &mut Stream, request: &[u8]) {
     let _ = stream.write_all(request).await;
     // TLS may have buffered a part of the request.
     let _ = stream.flush().await;
-    let _ = stream.tcp().set_quickack(true);
 }
 
 /// Delays the last ACK of the handshake. Errors are ignored: it only saves a packet.

@@ -4,18 +4,21 @@
 //! buffers, which would be most of the cost of a check. This client uses `httparse`, the parser of
 //! hyper.
 
+mod kept;
 mod response;
 
-use std::io;
+use std::fmt::Display;
+use std::io::{self, Write as _};
 
 use hyper::header::{ACCEPT, HOST, HeaderName, HeaderValue, USER_AGENT};
 use hyper::{HeaderMap, Method, StatusCode};
+pub use kept::{KeptConnection, Usage};
 use lb_config::RoleRequest;
-use response::{HEADERS_MAX, ResponseReader};
+use response::{Framing, HEADERS_MAX, ResponseReader};
 use thiserror::Error;
 
 use super::close;
-use super::connect::{Purpose, send_request};
+use super::connect::{Purpose, send_request, write_request};
 use super::peer::Peer;
 use super::stream::Stream;
 use crate::credentials::explain_tls_error;
@@ -119,6 +122,10 @@ pub struct Session<'a> {
     connection: Option<Connection>,
     /// Start of the last answer, even if it is incomplete.
     answer_start: &'a mut Vec<u8>,
+    /// True if the connection stays open after the last request.
+    keeps_connection: bool,
+    /// True while all answers allow keeping a connection between checks.
+    can_keep: bool,
 }
 
 /// An open connection without a running request.
@@ -136,7 +143,21 @@ impl<'a> Session<'a> {
             peer,
             connection: Some(Connection { stream, is_reused }),
             answer_start,
+            keeps_connection: false,
+            can_keep: true,
         }
+    }
+
+    /// Notes that an earlier check has used the connection, so the server may be closing it.
+    pub fn mark_as_reused(&mut self) {
+        if let Some(connection) = &mut self.connection {
+            connection.is_reused = true;
+        }
+    }
+
+    /// Asks the server to keep the connection after the last request.
+    pub fn keep_connection(&mut self) {
+        self.keeps_connection = true;
     }
 
     /// Closes the connection if the server keeps it open.
@@ -146,18 +167,30 @@ impl<'a> Session<'a> {
         }
     }
 
+    /// Same as [`Self::end`], but leaves the connection to `kept` if the server allows that.
+    pub fn end_or_keep(mut self, kept: &KeptConnection, usage: Usage) {
+        if self.can_keep {
+            let connection = self.connection.take_if(|_| self.keeps_connection);
+            kept.keep(connection.map(|connection| (connection.stream, usage)));
+        } else {
+            kept.forget();
+        }
+        self.end();
+    }
+
     /// Sends a request, on the previous connection if the server has kept it open.
     ///
     /// # Errors
     /// See [`RequestError`]. The caller has to set a timeout.
-    pub async fn send(&mut self, check_request: Request<'_>) -> Result<Response, RequestError> {
+    pub async fn send(&mut self, mut check_request: Request<'_>) -> Result<Response, RequestError> {
+        check_request.is_last &= !self.keeps_connection;
         let connection = self.connection.take();
         if let Some(mut connection) = connection
             && (!connection.is_reused || connection.stream.is_idle())
         {
             // RFC 9112, section 9.3.1: a server may close a connection at any time, and the client
-            // may repeat a request that changes nothing.
-            let can_retry = connection.is_reused && check_request.body.is_empty();
+            // may repeat a request that changes nothing. The POST of a check only asks for a status.
+            let can_retry = connection.is_reused;
             match self.send_on(connection.stream, check_request).await {
                 Err(RequestError::NoAnswer(_)) if can_retry => {}
                 answer => return answer,
@@ -178,9 +211,14 @@ impl<'a> Session<'a> {
             .build_request(check_request)
             .await
             .map_err(RequestError::Connect)?;
-        send_request(&mut stream, &request).await;
+        match self.keeps_connection {
+            true => write_request(&mut stream, &request).await,
+            false => send_request(&mut stream, &request).await,
+        }
         let mut reader = ResponseReader::start(&mut stream, self.answer_start).await?;
         let (head, framing) = reader.read_head(check_request.method).await?;
+        self.can_keep &=
+            head.is_http_1_1 && framing != Framing::Close && kept::is_event_driven(&head.headers);
         let (body, truncated) = reader.read_body(framing).await?;
         match !truncated && reader.is_buffer_empty() {
             true if head.keep_alive && !check_request.is_last => {
@@ -224,35 +262,37 @@ impl<'a> Session<'a> {
             body,
             is_last,
         } = check_request;
-        let content_headers = match body.len() {
-            0 => String::new(),
-            length => format!("Content-Type: application/json\r\nContent-Length: {length}\r\n"),
-        };
-        let connection = if is_last { "Connection: close\r\n" } else { "" };
         let credentials = self.peer.credentials().await?;
         let configured_headers = credentials
             .as_ref()
             .map_or(&[][..], |configured| &configured.headers);
-        let host = self.peer.address.to_string();
-        let default_headers = [
-            (HOST, "Host", &host[..]),
-            (USER_AGENT, "User-Agent", USER_AGENT_VALUE),
-            (ACCEPT, "Accept", "application/json, */*;q=0.5"),
+        let default_headers: [(_, _, &dyn Display); 3] = [
+            (HOST, "Host", &self.peer.address),
+            (USER_AGENT, "User-Agent", &USER_AGENT_VALUE),
+            (ACCEPT, "Accept", &"application/json, */*;q=0.5"),
         ];
-        let mut request = format!("{method} {path} HTTP/1.1\r\n").into_bytes();
+        let mut request = Vec::with_capacity(256);
+        write!(request, "{method} {path} HTTP/1.1\r\n")?;
         for (name, spelling, value) in default_headers {
             if !configured_headers
                 .iter()
                 .any(|(configured, _)| *configured == name)
             {
-                request.extend(format!("{spelling}: {value}\r\n").into_bytes());
+                write!(request, "{spelling}: {value}\r\n")?;
             }
         }
         for (name, value) in configured_headers {
             let line = [name.as_str().as_bytes(), b": ", value.as_bytes(), b"\r\n"];
             request.extend(line.concat());
         }
-        request.extend(format!("{connection}{content_headers}\r\n{body}").into_bytes());
+        if is_last {
+            request.extend(b"Connection: close\r\n");
+        }
+        if !body.is_empty() {
+            request.extend(b"Content-Type: application/json\r\n");
+            write!(request, "Content-Length: {}\r\n", body.len())?;
+        }
+        write!(request, "\r\n{body}")?;
         Ok(request)
     }
 }
@@ -263,6 +303,7 @@ struct Head {
     headers: HeaderMap,
     /// True if the connection can be used again.
     keep_alive: bool,
+    is_http_1_1: bool,
 }
 
 /// Converts the header fields. Returns `None` if one is invalid.

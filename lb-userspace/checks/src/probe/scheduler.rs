@@ -236,9 +236,14 @@ impl Runner {
     /// Starts a check. If the limit is reached, aborts the oldest check, or postpones the new check
     /// if the oldest one cannot be aborted yet.
     fn start_check(&mut self, id: CheckId, now: Instant) {
-        let Some(checked_server) = self.servers.get(&id) else {
+        // Kept connections are not counted, so they must fit into the part that the proxy leaves.
+        let has_room = self.servers.len() <= self.max_connections / 4;
+        let Some(checked_server) = self.servers.get_mut(&id) else {
             return;
         };
+        // A check is requested after a client has failed, so it must test a new connection.
+        let may_keep = has_room && !checked_server.schedule.is_urgent();
+        checked_server.check.allow_keeping(may_keep);
         let check = checked_server.check.clone();
         let connections = check.connections();
         // The last quarter of the connections is for the leader decision.

@@ -83,12 +83,12 @@ impl<'a, S: AsyncRead + Unpin> ResponseReader<'a, S> {
         method: &Method,
     ) -> Result<(Head, Framing), RequestError> {
         loop {
-            while let Some((head, version, length)) = parse_head(&self.buffer)? {
+            while let Some((head, length)) = parse_head(&self.buffer)? {
                 self.buffer.drain(..length);
                 // Skip interim responses such as `100 Continue`.
                 if !head.status.is_informational() || head.status == StatusCode::SWITCHING_PROTOCOLS
                 {
-                    return find_framing(head, version, method);
+                    return find_framing(head, method);
                 }
             }
             self.require_more_header().await?;
@@ -206,9 +206,8 @@ impl From<httparse::Error> for RequestError {
     }
 }
 
-/// Parses a response header. Returns it with the minor HTTP version and its length in `bytes`, or
-/// `None` if it is incomplete.
-fn parse_head(bytes: &[u8]) -> Result<Option<(Head, u8, usize)>, RequestError> {
+/// Parses a response header. Returns it with its length in `bytes`, or `None` if it is incomplete.
+fn parse_head(bytes: &[u8]) -> Result<Option<(Head, usize)>, RequestError> {
     let mut lines = [httparse::EMPTY_HEADER; HEADERS_MAX];
     let mut answer = httparse::Response::new(&mut lines);
     let httparse::Status::Complete(length) = answer.parse(bytes)? else {
@@ -228,8 +227,9 @@ fn parse_head(bytes: &[u8]) -> Result<Option<(Head, u8, usize)>, RequestError> {
         status,
         headers,
         keep_alive,
+        is_http_1_1: version > 0,
     };
-    Ok(Some((head, version, length)))
+    Ok(Some((head, length)))
 }
 
 /// Returns true if the header `Connection` contains this option.
@@ -240,11 +240,7 @@ fn has_connection_option(headers: &HeaderMap, option: &str) -> bool {
 }
 
 /// Determines the framing of the body: RFC 9112, section 6.3.
-fn find_framing(
-    mut head: Head,
-    version: u8,
-    method: &Method,
-) -> Result<(Head, Framing), RequestError> {
+fn find_framing(mut head: Head, method: &Method) -> Result<(Head, Framing), RequestError> {
     let has_no_body = matches!(
         head.status,
         StatusCode::SWITCHING_PROTOCOLS | StatusCode::NO_CONTENT | StatusCode::NOT_MODIFIED
@@ -254,7 +250,9 @@ fn find_framing(
     } else if let Some(coding) = head.headers.get_all(TRANSFER_ENCODING).iter().next_back() {
         let codings = coding.as_bytes().rsplit(|&byte| byte == b',');
         let mut last = codings.take(1);
-        match last.any(|last| last.trim_ascii().eq_ignore_ascii_case(b"chunked")) && version > 0 {
+        match last.any(|last| last.trim_ascii().eq_ignore_ascii_case(b"chunked"))
+            && head.is_http_1_1
+        {
             true => Framing::Chunked,
             false => Framing::Close,
         }

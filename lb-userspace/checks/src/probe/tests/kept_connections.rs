@@ -1,0 +1,96 @@
+//! HTTP checks that keep their connection.
+
+use std::sync::atomic::{AtomicUsize, Ordering};
+
+use super::*;
+
+const PLAIN: &str = "HTTP/1.1 200 OK\r\nContent-Length: 2\r\n\r\n{}";
+
+fn keeping_check(address: SocketAddr) -> Check {
+    let mut pool = pool(address, CheckKind::http_get(Some("/".into())), None);
+    pool.check.interval = Duration::from_millis(1);
+    pool.check.timeout = Duration::from_secs(2);
+    let settings = Arc::new(CheckSettings::new(&pool));
+    let mut check = Check::new(&pool.servers[0], peer(&pool), &settings);
+    check.allow_keeping(true);
+    check
+}
+
+/// Returns the number of the connection that each of eight checks has used. `answer` gets the number
+/// of the check.
+async fn connections_of_checks(answer: fn(usize) -> &'static str) -> Vec<usize> {
+    let (used, count) = (
+        Arc::new(parking_lot::Mutex::new(Vec::new())),
+        AtomicUsize::new(0),
+    );
+    let seen = Arc::clone(&used);
+    let address = serve(move |mut stream| {
+        let (used, number) = (Arc::clone(&used), count.fetch_add(1, Ordering::Relaxed));
+        async move {
+            while request(&mut stream).await.is_some() {
+                let response = answer(used.lock().len());
+                used.lock().push(number);
+                stream.write_all(response.as_bytes()).await.unwrap();
+            }
+        }
+    });
+    let check = keeping_check(address.await);
+    for _ in 0..8 {
+        check.run().await;
+    }
+    seen.lock().clone()
+}
+
+#[tokio::test]
+async fn a_connection_serves_five_checks_and_none_after_a_failure() {
+    let used = connections_of_checks(|_| PLAIN).await;
+    assert_eq!(used, [0, 1, 1, 1, 1, 1, 2, 2]);
+    let used = connections_of_checks(|check| match check {
+        2 => "HTTP/1.1 503 No\r\nContent-Length: 0\r\n\r\n",
+        _ => "HTTP/1.1 200 OK\r\nServer: nginx/1.22\r\nContent-Length: 0\r\n\r\n",
+    });
+    assert_eq!(used.await, [0, 1, 1, 2, 3, 3, 3, 3]);
+}
+
+#[tokio::test]
+async fn a_server_that_may_need_a_thread_for_a_connection_keeps_none() {
+    let answers: [fn(usize) -> &'static str; 2] = [
+        |_| "HTTP/1.1 200 OK\r\nServer: BaseHTTP/0.6 Python/3.11\r\nContent-Length: 0\r\n\r\n",
+        |_| "HTTP/1.0 200 OK\r\nConnection: keep-alive\r\nContent-Length: 0\r\n\r\n",
+    ];
+    for answer in answers {
+        let used = connections_of_checks(answer).await;
+        assert_eq!(used, [0, 1, 2, 3, 4, 5, 6, 7]);
+    }
+}
+
+#[tokio::test]
+async fn a_server_that_closes_a_kept_connection_instead_of_answering_passes() {
+    let address = serve(|mut stream| async move {
+        request(&mut stream).await;
+        stream.write_all(PLAIN.as_bytes()).await.unwrap();
+        request(&mut stream).await;
+    });
+    let check = keeping_check(address.await);
+    for _ in 0..4 {
+        assert_is(&check.run().await, Outcome::Answered, "L7OK", "200 OK");
+    }
+}
+
+#[tokio::test]
+async fn a_silent_connection_to_a_closed_port_has_the_result_of_a_new_one() {
+    let (address, listener) = hanging_server().await;
+    let check = keeping_check(address);
+    let mut streams = Vec::new();
+    for _ in 0..2 {
+        let answer = async {
+            let (mut stream, _) = listener.accept().await.unwrap();
+            request(&mut stream).await;
+            stream.write_all(PLAIN.as_bytes()).await.unwrap();
+            stream
+        };
+        streams.push(tokio::join!(check.run(), answer).1);
+    }
+    drop(listener);
+    assert_eq!(check.run().await.outcome, Outcome::Refused);
+}
