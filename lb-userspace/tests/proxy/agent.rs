@@ -191,6 +191,16 @@ impl Agent {
         kill_process(Pid::from_child(self.process.as_ref().unwrap()), signal).unwrap();
     }
 
+    /// Runs `work` while all threads of the agent are stopped.
+    pub fn while_stopped<T>(&self, work: impl FnOnce() -> T) -> T {
+        let pid = Pid::from_child(self.process.as_ref().unwrap());
+        self.signal(Signal::STOP);
+        rustix::process::waitpid(Some(pid), rustix::process::WaitOptions::UNTRACED).unwrap();
+        let result = work();
+        self.signal(Signal::CONT);
+        result
+    }
+
     /// Sends a signal, and waits until the agent has ended.
     pub fn stop(&mut self, signal: Signal) -> ExitStatus {
         self.signal(signal);

@@ -209,6 +209,47 @@ fn acknowledged_bytes_arrive_before_a_reset() {
     }
 }
 
+/// The request is there before the proxy connects, and the answer's FIN before the proxy reads.
+#[test]
+fn the_handshake_and_the_fin_share_their_segments_with_bytes() {
+    if std::process::Command::new("ss").arg("-V").output().is_err() {
+        return eprintln!("SKIPPED: this test requires ss (iproute2)");
+    }
+    let (server, agent) = leader_and_agent();
+    let (client, accepted) = agent.connect(&server);
+    exchange(&client, &accepted);
+    let before = received_segments(&client);
+    agent.while_stopped(|| {
+        (&accepted).write_all(b"goodbye").unwrap();
+        accepted.shutdown(Shutdown::Write).unwrap();
+    });
+    expect_text(&client, "goodbye");
+    expect_end(&client);
+    assert_eq!(received_segments(&client) - before, 1);
+
+    let _client = agent.while_stopped(|| {
+        let mut client = crate::connect(agent.address());
+        client.write_all(b"request").unwrap();
+        client
+    });
+    let accepted = server.accept();
+    expect_text(&accepted, "request");
+    assert_eq!(received_segments(&accepted), 2, "the SYN and the request");
+}
+
+/// Returns the number of segments that a socket has received, as `ss` reports it.
+fn received_segments(socket: &TcpStream) -> u32 {
+    let [own, other] = [socket.local_addr(), socket.peer_addr()].map(|it| it.unwrap().to_string());
+    let mut ss = std::process::Command::new("ss");
+    let output = ss
+        .args(["-ti", "src", &own, "dst", &other])
+        .output()
+        .unwrap();
+    let text = String::from_utf8(output.stdout).unwrap();
+    let (_, count) = text.split_once(" segs_in:").expect(&text);
+    count.split(' ').next().unwrap().parse().unwrap()
+}
+
 /// The proxy first notices the RST when it writes the other end's request.
 #[test]
 fn a_reset_is_preceded_by_a_fin_only_if_its_sender_has_sent_one() {

@@ -13,6 +13,7 @@ use lb_common::wire::proxy_header::{self, Header, ParseError};
 use lb_engine::retry::{CONNECT_TIMEOUT, FailedAttempt, NextStep};
 use lb_engine::{ClientFailure, Event};
 use lb_kernel::flows::ConnectionState;
+use rustix::io::ioctl_fionread;
 use rustix::net::{Shutdown, shutdown};
 use tokio::net::TcpStream;
 use tokio::time::{Instant, sleep, timeout};
@@ -24,7 +25,7 @@ use super::policy::{Assignment, Lease, Request};
 use super::quiet::{LastSpeaker, wait_for_quiet_close};
 use super::registry::{Order, Registration};
 use super::relay::{BUFFER_SIZE, Meter, Stream, relay};
-use super::sockets::{connect, reset_on_close};
+use super::sockets::{acknowledge, connect, reset_on_close};
 use super::tables::now_us;
 use super::waiting::Ticket;
 use super::{Shared, log};
@@ -129,10 +130,15 @@ impl Connection {
         let idle_timeout = || shared.service(listen).idle_timeout;
         let quiet =
             wait_for_quiet_close((shared, entry), assignment.target, sockets.into(), speaker);
+        // This is first polled when the relay has forwarded the bytes that were already there.
+        let idle = async {
+            acknowledge(&server.socket);
+            wait_until_idle(sockets.into(), entry.last_active(), idle_timeout).await;
+        };
         Ok(tokio::select! {
             biased;
             end = relay(sockets, streams, meter, on_half_close) => end,
-            () = wait_until_idle(sockets.into(), entry.last_active(), idle_timeout) => EndKind::Idle,
+            () = idle => EndKind::Idle,
             () = quiet => {
                 // If a request arrives now, `close` alone would send a RST without a FIN.
                 let _ = shutdown(&self.client, Shutdown::Write);
@@ -280,7 +286,8 @@ impl Connection {
                 shared.policy.count(assignment.service, Reason::Opened);
             }
             let started = Instant::now();
-            let mut connecting = std::pin::pin!(connect(assignment.server));
+            let has_bytes = ioctl_fionread(&self.client).is_ok_and(|length| length > 0);
+            let mut connecting = std::pin::pin!(connect(assignment.server, has_bytes));
             let reason = loop {
                 if assignment.is_stale() {
                     *tried = TriedServers::QUEUED;

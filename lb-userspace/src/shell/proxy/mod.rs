@@ -7,10 +7,12 @@
 //! If the host's firewall is obeyed, it also holds the ports of all other services. Their listeners have
 //! a filter and accept nothing, so a reload can move a service between the data paths.
 //!
-//! `worker` is a thread, `connection` the life of one connection, and `relay` moves its bytes.
+//! `worker` is a thread, `acceptor` accepts, `connection` is the life of one connection, and `relay`
+//! moves its bytes.
 //! `waiting` is the link to the queue, and `handover` the link to the next agent. `quiet` finds a
 //! moment between two requests.
 
+mod acceptor;
 mod client_watch;
 mod connection;
 mod handover;
@@ -49,12 +51,12 @@ pub use policy::Policy;
 use registry::Registry;
 use rustix::net::Shutdown;
 use settings::{ServiceSettings, Settings};
-use tokio::sync::{Semaphore, mpsc};
+use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
 use tracing::{debug, error, info, warn};
 pub use waiting::{Change, WaitingClients};
 use worker::{Command, Worker};
 
-/// Maximum number of threads. All of them wake up for a new connection.
+/// Maximum number of threads.
 const THREADS_MAX: usize = 8;
 
 /// Listeners by their address and port.
@@ -90,11 +92,16 @@ impl Shared {
     fn service(&self, listen: SocketAddr) -> ServiceSettings {
         self.settings.lock().of(listen)
     }
+
+    fn take_permit(&self) -> Option<OwnedSemaphorePermit> {
+        Arc::clone(&self.permits).try_acquire_owned().ok()
+    }
 }
 
 /// Controls the proxy.
 pub struct Proxy {
     shared: Arc<Shared>,
+    /// The first one accepts the connections for all.
     workers: Vec<Worker>,
     /// The listeners of the services. Some of them may not be in use yet.
     listeners: Listeners,
@@ -146,11 +153,13 @@ impl Proxy {
             quiet_orders: Mutex::default(),
         });
         let pipes = (budget.pipes / threads).min(relay::PIPES_MAX);
-        let registries = shared.registries.iter().cloned();
-        let workers =
-            registries.map(|registry| Worker::start(Arc::clone(&shared), registry, pipes));
+        let mut workers = Vec::new();
+        for registry in shared.registries.iter().cloned() {
+            let worker = Worker::start(Arc::clone(&shared), registry, pipes, &workers)?;
+            workers.insert(0, worker);
+        }
         let proxy = Self {
-            workers: workers.collect::<io::Result<_>>()?,
+            workers,
             shared,
             listeners,
             filter,
@@ -278,9 +287,7 @@ impl Proxy {
                 worker.send(Command::Resume(Box::new(connection)));
             }
         }
-        for worker in &self.workers {
-            worker.send(Command::Listen(all.clone()));
-        }
+        self.workers[0].send(Command::Listen(all));
     }
 
     /// Must be called about once a second. Opens missing listeners, and tells the hook in `connect()`
@@ -351,10 +358,9 @@ impl Proxy {
         let addresses = policy.tables().host_addresses.clone();
         self.announce(&addresses, &[]);
         let keep = keep && descriptor_store::is_available();
-        for worker in &self.workers {
-            worker.send(Command::Stop { keep });
-        }
-        let connections: Vec<_> = self.workers.into_iter().flat_map(Worker::join).collect();
+        // One after the other, so that no thread gets a connection after it has ended.
+        let workers = self.workers.into_iter();
+        let connections: Vec<_> = workers.flat_map(|worker| worker.stop(keep)).collect();
         let count = connections.len();
         if !keep || count == 0 && self.listeners.is_empty() {
             return;

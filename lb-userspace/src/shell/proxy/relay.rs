@@ -25,7 +25,8 @@ use tokio::time::{sleep, timeout};
 
 use super::policy::Assignment;
 use super::quiet::LastSpeaker;
-use super::socket_queues::{is_sending, receive};
+use super::socket_queues::{Unread, is_sending, receive};
+use super::sockets::send_held_bytes;
 
 /// Size of one read that is copied. A read that fills it starts `splice`.
 pub(super) const BUFFER_SIZE: usize = 16 << 10;
@@ -107,6 +108,8 @@ pub(super) struct Stream {
     pub(super) pending: Vec<u8>,
     pipe: Option<Pipe>,
     is_bulk: bool,
+    /// True if the destination holds the last bytes back, to send them in one segment with the FIN.
+    awaits_fin: bool,
     /// True if the source has reset the connection, and only its last bytes remain.
     is_reset: bool,
     /// True if a call has reported that an end is gone without a FIN. The kernel reports this only
@@ -127,21 +130,19 @@ pub(super) struct Meter<'a> {
 
 /// Reads from a socket that is ready. If that has emptied the socket, the next read waits for
 /// new data. This saves the system call that would only return `EAGAIN`.
-fn read(from: &TcpStream, buffer: &mut [u8]) -> io::Result<usize> {
-    let mut length = None;
+fn read(from: &TcpStream, buffer: &mut [u8]) -> io::Result<(usize, Unread)> {
+    let mut received = None;
     let result = from.try_io(Interest::READABLE, || {
-        let (read, is_empty) = receive(from, buffer)?;
-        length = Some(read);
-        match is_empty {
-            true => Err(ErrorKind::WouldBlock.into()),
-            false => Ok(read),
+        match *received.insert(receive(from, buffer)?) {
+            (_, Unread::Nothing) => Err(ErrorKind::WouldBlock.into()),
+            read => Ok(read),
         }
     });
-    length.map_or(result, Ok)
+    received.map_or(result, Ok)
 }
 
 /// Returns `None` in place of the error `WouldBlock`.
-fn unless_blocked(result: io::Result<usize>) -> io::Result<Option<usize>> {
+fn unless_blocked<T>(result: io::Result<T>) -> io::Result<Option<T>> {
     match result {
         Err(error) if error.kind() == ErrorKind::WouldBlock => Ok(None),
         result => result.map(Some),
@@ -163,7 +164,7 @@ impl Stream {
         loop {
             from.readable().await?;
             let length = BUFFER.with_borrow_mut(|buffer| {
-                let length = unless_blocked(read(from, buffer))?;
+                let length = unless_blocked(read(from, buffer))?.map(|(length, _)| length);
                 self.pending.extend(&buffer[..length.unwrap_or(0)]);
                 io::Result::Ok(length)
             })?;
@@ -248,17 +249,27 @@ impl Stream {
                 .map_err(|error| self.fail(&error, Broken::Source));
         }
         BUFFER.with_borrow_mut(|buffer| {
-            let length = unless_blocked(read(from, buffer))
-                .map_err(|error| self.fail(&error, Broken::Source))?;
-            let bytes = &buffer[..length.unwrap_or(0)];
+            let received = read(from, buffer);
+            if std::mem::take(&mut self.awaits_fin) && received.is_err() {
+                send_held_bytes(to);
+            }
+            let Some((length, unread)) =
+                unless_blocked(received).map_err(|error| self.fail(&error, Broken::Source))?
+            else {
+                return Ok(None);
+            };
+            let bytes = &buffer[..length];
             if !bytes.is_empty() {
                 self.is_bulk = bytes.len() == BUFFER_SIZE;
-                let sent = send(to, bytes, SendFlags::NOSIGNAL).map_err(io::Error::from);
+                self.awaits_fin = unread == Unread::ProbablyEnd && !self.is_bulk;
+                let mut flags = SendFlags::NOSIGNAL;
+                flags.set(SendFlags::MORE, self.awaits_fin);
+                let sent = send(to, bytes, flags).map_err(io::Error::from);
                 let sent =
                     unless_blocked(sent).map_err(|error| self.fail(&error, Broken::Destination))?;
                 self.pending.extend(&bytes[sent.unwrap_or(0)..]);
             }
-            Ok(length)
+            Ok(Some(length))
         })
     }
 

@@ -15,10 +15,19 @@ pub(super) fn report_unread(socket: impl AsFd) {
     unsafe { libc::setsockopt(socket, IPPROTO_TCP, TCP_INQ, (&raw const on).cast(), length) };
 }
 
-/// Reads from a socket. Returns the number of bytes, and true if the socket is now empty.
+/// What a socket has for the next read.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Unread {
+    Nothing,
+    /// The end of the stream, or one byte: the kernel reports both in the same way.
+    ProbablyEnd,
+    More,
+}
+
+/// Reads from a socket. Returns the number of bytes, and what remains.
 ///
 /// A short read does not show this, because reads also stop at an urgent byte.
-pub(super) fn receive(socket: impl AsFd, buffer: &mut [u8]) -> io::Result<(usize, bool)> {
+pub(super) fn receive(socket: impl AsFd, buffer: &mut [u8]) -> io::Result<(usize, Unread)> {
     #[repr(C)]
     struct Control {
         header: libc::cmsghdr,
@@ -37,10 +46,12 @@ pub(super) fn receive(socket: impl AsFd, buffer: &mut [u8]) -> io::Result<(usize
     let length = unsafe { libc::recvmsg(socket.as_fd().as_raw_fd(), &raw mut message, 0) };
     let length = usize::try_from(length).map_err(|_| io::Error::last_os_error())?;
     let kind = (control.header.cmsg_level, control.header.cmsg_type);
-    Ok((
-        length,
-        kind == (IPPROTO_TCP, TCP_INQ) && control.unread == 0,
-    ))
+    let unread = match (kind, control.unread) {
+        ((IPPROTO_TCP, TCP_INQ), 0) => Unread::Nothing,
+        ((IPPROTO_TCP, TCP_INQ), 1) => Unread::ProbablyEnd,
+        _ => Unread::More,
+    };
+    Ok((length, unread))
 }
 
 /// Returns true if bytes wait to be read or acknowledged, or if the connection has failed.

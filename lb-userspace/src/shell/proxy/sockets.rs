@@ -88,8 +88,18 @@ pub(super) fn accept(listener: &TcpListener) -> io::Result<(OwnedFd, SocketAddr)
 }
 
 /// Connects to a server. Also returns the address and port that the server sees.
-pub(super) async fn connect(server: SocketAddr) -> io::Result<(TcpStream, SocketAddr)> {
+///
+/// With `has_bytes`, the last ACK of the handshake is held back to share a segment with them. The caller
+/// must send them, and then call [`acknowledge`].
+pub(super) async fn connect(
+    server: SocketAddr,
+    has_bytes: bool,
+) -> io::Result<(TcpStream, SocketAddr)> {
     let socket = open(server)?;
+    if has_bytes {
+        // This only saves a segment.
+        let _ = sockopt::set_tcp_quickack(&socket, false);
+    }
     match rustix::net::connect(&socket, &server) {
         Ok(()) | Err(Errno::INPROGRESS) => {}
         Err(error) => return Err(error.into()),
@@ -110,6 +120,16 @@ pub(super) async fn connect(server: SocketAddr) -> io::Result<(TcpStream, Socket
         return Err(ErrorKind::ConnectionRefused.into());
     }
     Ok((socket, source))
+}
+
+/// Ends the delay of ACKs after [`connect`], for which a server with Nagle's algorithm would wait.
+pub(super) fn acknowledge(socket: impl AsFd) {
+    let _ = sockopt::set_tcp_quickack(socket, true);
+}
+
+/// Sends the bytes that were written with `MSG_MORE`.
+pub(super) fn send_held_bytes(socket: impl AsFd) {
+    let _ = sockopt::set_tcp_nodelay(socket, true);
 }
 
 /// Sets whether closing the socket sends a RST instead of a FIN.
@@ -149,7 +169,9 @@ mod tests {
     async fn clients_and_servers_get_keepalives() {
         let listener = listen((Ipv4Addr::LOCALHOST, 0).into(), None).unwrap();
         listener.set_nonblocking(false).unwrap();
-        let (connected, _) = connect(listener.local_addr().unwrap()).await.unwrap();
+        let (connected, _) = connect(listener.local_addr().unwrap(), false)
+            .await
+            .unwrap();
         let (accepted, _) = accept(&listener).unwrap();
         for socket in [connected.as_fd(), accepted.as_fd()] {
             assert_eq!(sockopt::socket_keepalive(socket), Ok(true));

@@ -1,42 +1,30 @@
-//! A thread of the proxy. All threads accept from the same listeners, and a connection stays on the
-//! thread that has accepted it.
+//! A thread of the proxy. A connection stays on its thread.
 
 use std::collections::BTreeMap;
-use std::io::{self, ErrorKind};
-use std::net::{SocketAddr, TcpListener};
-use std::os::fd::OwnedFd;
+use std::net::TcpListener;
 use std::sync::Arc;
-use std::thread;
-use std::time::Duration;
+use std::{io, thread};
 
 use lb_common::tables::log::EndKind;
 use lb_common::tables::verdict::Reason;
-use lb_kernel::tables::canonical_socket_address;
-use tokio::io::Interest;
-use tokio::io::unix::AsyncFd;
 use tokio::net::TcpStream;
 use tokio::sync::mpsc;
-use tokio::task::{AbortHandle, JoinSet, yield_now};
-use tokio::time::sleep;
-use tracing::{debug, warn};
+use tokio::task::{AbortHandle, JoinSet};
+use tracing::warn;
 
+use super::acceptor::{Accepted, accept_all};
 use super::connection::Connection;
 use super::handover::KeptConnection;
-use super::policy::Request;
-use super::registry::{Order, Registry};
+use super::registry::{Order, Registration, Registry};
 use super::relay::{Stream, allow_pipes};
-use super::sockets::{accept, set_options};
-use super::tables::now_us;
 use super::{Listening, Shared};
-
-/// Pause after `accept` has failed, for example because no file descriptor is free. The clients wait
-/// in the listen queue meanwhile.
-const ACCEPT_PAUSE: Duration = Duration::from_millis(50);
 
 /// A command to a thread.
 pub(super) enum Command {
     /// Accept from exactly these listeners.
     Listen(BTreeMap<Listening, Arc<TcpListener>>),
+    /// Serve a connection that another thread has accepted.
+    Serve(Box<Accepted>, Registration),
     /// Continue a connection of the previous agent.
     Resume(Box<KeptConnection>),
     /// The connections of some targets were reset.
@@ -47,22 +35,43 @@ pub(super) enum Command {
     Stop { keep: bool },
 }
 
+/// The way to a thread.
+#[derive(Clone)]
+pub(super) struct Mailbox {
+    commands: mpsc::UnboundedSender<Command>,
+    registry: Arc<Registry>,
+}
+
+impl Mailbox {
+    fn send(&self, command: Command) {
+        // If the thread panicked, the process ends.
+        drop(self.commands.send(command));
+    }
+}
+
 /// Controls a thread.
 pub(super) struct Worker {
-    commands: mpsc::UnboundedSender<Command>,
+    mailbox: Mailbox,
     thread: thread::JoinHandle<Vec<KeptConnection>>,
 }
 
 impl Worker {
-    /// Starts a thread that may open this many `pipes`.
+    /// Starts a thread that may open this many `pipes`, and that shares the connections that it accepts
+    /// with the `others`.
     pub(super) fn start(
         shared: Arc<Shared>,
         registry: Arc<Registry>,
         pipes: usize,
+        others: &[Self],
     ) -> io::Result<Self> {
         let mut runtime = tokio::runtime::Builder::new_current_thread();
         let runtime = runtime.enable_all().build()?;
         let (commands, receiver) = mpsc::unbounded_channel();
+        let mailbox = Mailbox {
+            commands,
+            registry: Arc::clone(&registry),
+        };
+        let others = others.iter().map(|other| other.mailbox.clone()).collect();
         let thread = thread::Builder::new().name("proxy".to_owned());
         let thread = thread.spawn(move || {
             allow_pipes(pipes);
@@ -70,20 +79,21 @@ impl Worker {
             let context = Context {
                 shared,
                 registry,
+                others,
                 kept,
             };
             runtime.block_on(run(Arc::new(context), receiver, kept_receiver))
         })?;
-        Ok(Self { commands, thread })
+        Ok(Self { mailbox, thread })
     }
 
     pub(super) fn send(&self, command: Command) {
-        // If the thread panicked, the process ends.
-        drop(self.commands.send(command));
+        self.mailbox.send(command);
     }
 
-    /// Waits for the end of the thread, and returns the connections that it has left open.
-    pub(super) fn join(self) -> Vec<KeptConnection> {
+    /// Ends the thread. With `keep`, returns its connections, which stay open.
+    pub(super) fn stop(self, keep: bool) -> Vec<KeptConnection> {
+        self.send(Command::Stop { keep });
         self.thread.join().unwrap_or_default()
     }
 }
@@ -92,6 +102,7 @@ impl Worker {
 struct Context {
     shared: Arc<Shared>,
     registry: Arc<Registry>,
+    others: Vec<Mailbox>,
     kept: mpsc::UnboundedSender<KeptConnection>,
 }
 
@@ -115,13 +126,22 @@ async fn run(
                 removed.for_each(|(_, (_, task))| task.abort());
                 for (key, listener) in listeners {
                     accepting.entry(key).or_insert_with(|| {
-                        let task = Arc::clone(&context).accept_all(key, Arc::clone(&listener));
+                        let (context, socket) = (Arc::clone(&context), Arc::clone(&listener));
+                        let task = async move {
+                            let serve = |accepted| context.distribute(accepted);
+                            accept_all(&context.shared, (key, socket), serve).await;
+                        };
                         (listener, tasks.spawn(task))
                     });
                 }
             }
+            Some(Command::Serve(accepted, entry)) => context.serve(*accepted, entry),
             Some(Command::Resume(connection)) => match connection.resume() {
-                Ok(connection) => context.spawn(connection, true),
+                Ok(connection) => {
+                    // It continues even if the proxy has used its share of the file descriptors.
+                    let permit = context.shared.take_permit();
+                    context.spawn(connection, context.registry.register(permit));
+                }
                 Err(error) => warn!(%error, "cannot continue a connection of the previous agent"),
             },
             Some(Command::ResetStale) => context.registry.reset_stale(),
@@ -145,79 +165,58 @@ async fn run(
 }
 
 impl Context {
-    async fn accept_all(self: Arc<Self>, key: Listening, listener: Arc<TcpListener>) {
-        // The listener may be from an earlier release. It also works without the options.
-        let _ = set_options(&listener);
-        // SAFETY: the listener owns its file descriptor, always returns the same one, and lives as
-        // long as the `AsyncFd`.
-        let listener = match unsafe {
-            AsyncFd::register_with_interest(listener, Interest::READABLE)
-        } {
-            Ok(listener) => listener,
-            Err(error) => return warn!(%error, "a thread of the proxy cannot accept connections"),
-        };
-        loop {
-            let accepted = listener.async_io(Interest::READABLE, |listener| accept(listener));
-            match accepted.await {
-                Ok((socket, client)) => self.serve(key, socket, client),
-                Err(error) if error.kind() == ErrorKind::ConnectionAborted => {}
-                Err(error) => {
-                    debug!(%error, "the proxy cannot accept a connection");
-                    sleep(ACCEPT_PAUSE).await;
-                }
+    /// Gives a new connection to the thread with the fewest connections. If the proxy has used its
+    /// share of the file descriptors, the connection is rejected.
+    fn distribute(self: &Arc<Self>, accepted: Accepted) {
+        let Some(permit) = self.shared.take_permit() else {
+            if let Some(connection) = self.register(accepted) {
+                connection.reject(&self.shared, Reason::TableFull);
             }
-            // This gives the other threads a share of a burst of connections.
-            yield_now().await;
+            return;
+        };
+        let own = self.registry.count();
+        let others = self
+            .others
+            .iter()
+            .map(|other| (other.registry.count(), other));
+        match others.min_by_key(|(count, _)| *count) {
+            Some((count, other)) if count < own => {
+                // The entry is added here, so that it counts for the next connection of a burst.
+                let entry = other.registry.register(Some(permit));
+                other.send(Command::Serve(Box::new(accepted), entry));
+            }
+            _ => self.serve(accepted, self.registry.register(Some(permit))),
         }
     }
 
-    fn serve(self: &Arc<Self>, key: Listening, socket: OwnedFd, client: SocketAddr) {
-        let (source, listen, is_counted, needs_header) = match key {
-            Listening::Service(listen) => {
-                let needs_header = self.shared.settings().expects_header(listen, client.ip());
-                (client.ip(), listen, false, needs_header)
-            }
-            Listening::LocalClients { .. } => {
-                let hook = self.shared.policy.hook.as_ref();
-                // Anyone can connect to this port, but only the hook knows a service for a client.
-                let Some(origin) = hook.and_then(|hook| hook.take_origin(client)) else {
-                    return;
-                };
-                let key = origin.key;
-                let source = canonical_socket_address(key.source, key.source_port).ip();
-                let listen = canonical_socket_address(key.destination, key.destination_port);
-                (source, listen, origin.is_counted != 0, false)
-            }
+    fn serve(self: &Arc<Self>, accepted: Accepted, entry: Registration) {
+        if let Some(connection) = self.register(accepted) {
+            self.spawn(connection, entry);
+        }
+    }
+
+    /// Registers the socket with the runtime of this thread.
+    fn register(&self, accepted: Accepted) -> Option<Connection> {
+        let Ok(client) = TcpStream::from_std(accepted.socket.into()) else {
+            let listen = accepted.request.listen;
+            self.shared.policy.count_at(listen, Reason::TableFull);
+            return None;
         };
-        let Ok(socket) = TcpStream::from_std(socket.into()) else {
-            return self.shared.policy.count_at(listen, Reason::TableFull);
-        };
-        let connection = Connection {
-            client: socket,
-            request: Request {
-                client: SocketAddr::new(client.ip(), client.port()),
-                source,
-                listen,
-                destination: listen,
-            },
-            needs_header,
-            is_counted,
-            accepted_us: now_us(),
+        Some(Connection {
+            client,
+            request: accepted.request,
+            needs_header: accepted.needs_header,
+            is_counted: accepted.is_counted,
+            accepted_us: accepted.accepted_us,
             server: None,
             to_server: Stream::default(),
             to_client: Stream::default(),
-        };
-        self.spawn(connection, false);
+        })
     }
 
-    /// Starts the task of a connection. If the proxy has used its share of the file descriptors, a
-    /// new connection is rejected, and one that `is_resumed` continues.
-    fn spawn(self: &Arc<Self>, connection: Connection, is_resumed: bool) {
-        let permit = Arc::clone(&self.shared.permits).try_acquire_owned().ok();
-        if permit.is_none() && !is_resumed {
-            return connection.reject(&self.shared, Reason::TableFull);
-        }
-        let (context, entry) = (Arc::clone(self), self.registry.register(permit));
+    /// Starts the task of a connection.
+    fn spawn(self: &Arc<Self>, connection: Connection, entry: Registration) {
+        let context = Arc::clone(self);
         tokio::spawn(async move {
             if let Some(connection) = connection.run(&context.shared, entry).await {
                 match KeptConnection::keep(connection) {
