@@ -13,7 +13,7 @@ use lb_common::tables::service::ServiceId;
 use lb_common::tables::target::TargetId;
 use lb_config::{Config, Hook, OnStop, Service, Vips};
 use lb_engine::balancer::StateFile;
-use lb_engine::{Agent, Event, KernelTables, NicVips, Op};
+use lb_engine::{Agent, Event, KernelTables, NicVips, Notice, Op};
 use lb_host::network::host_checks::MissedClients;
 use lb_host::network::interface::Interface;
 use lb_host::network::next_hops::virtual_link_kinds;
@@ -54,6 +54,8 @@ pub(super) enum PathRequest {
     Waiting(BTreeSet<SocketAddr>),
     /// A question of the replication to the other balancer.
     Peer(PeerRequest),
+    /// The queue has something for the history.
+    Notice(Notice),
 }
 
 /// The data paths, with their VIPs, queue and connection log.
@@ -64,6 +66,7 @@ pub(crate) struct DataPaths {
     vips: Option<VipManager>,
     files: StateFiles,
     queue: ConnectionQueue,
+    queue_notices: mpsc::UnboundedReceiver<Notice>,
     /// The orders for the draining targets.
     drains: QuietOrders,
     /// The orders of `lb rebalance`.
@@ -113,9 +116,9 @@ impl DataPaths {
         let &Surroundings {
             config,
             events,
-            history,
             host_events,
             nics,
+            ..
         } = surroundings;
         let opened = datapath
             .as_ref()
@@ -161,13 +164,10 @@ impl DataPaths {
             Some(handles) => (Some(handles.queue), Some(handles.log), Some(handles.reader)),
             None => (None, None, None),
         };
-        let (history, main_thread) = (history.clone(), tokio::runtime::Handle::current());
+        let (notices, queue_notices) = mpsc::unbounded_channel();
         // The queue has its own thread, and must not report that it has resumed while the main
         // thread is still reporting the new leader.
-        let report = move |notice: &lb_engine::Notice| {
-            let (history, notice) = (history.clone(), notice.clone());
-            main_thread.spawn(async move { history.record_notice(&notice) });
-        };
+        let report = move |notice: &Notice| drop(notices.send(notice.clone()));
         let queue = ConnectionQueue::start(queue_maps, clients, config, report);
         let queue = queue.map_err(io_error("start the thread for waiting connections"))?;
         let reader = Arc::new(PathReader {
@@ -182,6 +182,7 @@ impl DataPaths {
             vips,
             files,
             queue,
+            queue_notices,
             drains: QuietOrders::new(),
             rebalances: QuietOrders::new(),
             connection_log: connection_log.map_err(io_error("start the connection log"))?,
@@ -349,6 +350,7 @@ impl DataPaths {
         let peer = self.kernel.as_mut().and_then(|kernel| kernel.peer.as_mut());
         tokio::select! {
             Some(services) = self.queue.wait_for_change() => PathRequest::Waiting(services),
+            Some(notice) = self.queue_notices.recv() => PathRequest::Notice(notice),
             Some(request) = async { peer?.next_request().await } => PathRequest::Peer(request),
             else => pending().await,
         }

@@ -199,6 +199,10 @@ impl MainLoop {
                 }
                 request = self.paths.next_request() => match request {
                     PathRequest::Waiting(services) => Some(Event::Waiting { services }),
+                    PathRequest::Notice(notice) => {
+                        self.history.record_notice(&notice);
+                        continue;
+                    }
                     PathRequest::Peer(request) => {
                         let has_news = matches!(request, PeerRequest::Changed);
                         peers::answer(request, &mut self.engine, &mut self.paths)?;
