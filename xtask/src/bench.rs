@@ -7,11 +7,10 @@ use std::process::Command;
 use anyhow::{Result, ensure};
 use lb_toolchain::{output_of, which};
 
-use crate::build::{Binaries, Profile};
-use crate::pool_clients;
-use crate::setup;
+use crate::build::{BENCH_PACKAGES, Binaries, Profile};
 use crate::step::{exec, run as run_command, step};
 use crate::workspace::Workspace;
+use crate::{pool_clients, released, setup};
 
 /// The options of the benchmark program. xtask includes that program's source file, so that it can
 /// reject invalid options before it builds anything.
@@ -24,12 +23,17 @@ use options::{Bench, POOL_CLIENTS};
 /// The Debian packages that `--patroni` needs in addition to those of the other comparisons.
 const PATRONI_PACKAGES: [&str; 4] = ["patroni", "python3-etcd", "postgresql", "vip-manager"];
 
+/// The same for `databases`.
+const DATABASE_PACKAGES: [&str; 3] = ["postgresql", "pgbouncer", "redis-server"];
+
 /// Installs and builds what the benchmarks need, and replaces this process with the benchmark
 /// program.
 pub fn run(workspace: &Workspace, options: &Options) -> Result<()> {
     setup::require_root("load eBPF programs and create network namespaces")?;
-    let is_comparison =
-        |bench: &Bench| matches!(bench, Bench::E2e | Bench::Cluster | Bench::Failover);
+    let is_comparison = |bench: &Bench| {
+        use Bench::{Cluster, Databases, E2e, Failover, Fleet};
+        matches!(bench, E2e | Databases | Fleet | Cluster | Failover)
+    };
     let needs_other_programs = options.benches().iter().any(is_comparison);
     let purpose = match needs_other_programs {
         true => setup::Purpose::Benchmarks,
@@ -46,6 +50,9 @@ pub fn run(workspace: &Workspace, options: &Options) -> Result<()> {
     if options.patroni.is_some() {
         install_packages(&PATRONI_PACKAGES)?;
     }
+    if options.benches().contains(&Bench::Databases) {
+        install_packages(&DATABASE_PACKAGES)?;
+    }
     let out = workspace.output_directory("bench");
     if options.pools.is_some() {
         install_packages(&pool_clients::debian_packages())?;
@@ -54,13 +61,16 @@ pub fn run(workspace: &Workspace, options: &Options) -> Result<()> {
     let program = if let Some(directory) = &options.binaries {
         directory.join("bench")
     } else {
-        let packages = ["lb-userspace", "raft-node", "lb-bench"];
-        Binaries::new(Profile::Release, &packages).build(workspace)?;
+        Binaries::new(Profile::Release, &BENCH_PACKAGES).build(workspace)?;
         workspace.binary(Profile::Release, "bench")
     };
     let mut command = Command::new(program);
     // Pass on all arguments after `bench` unchanged.
     command.args(env::args_os().skip(2));
+    if options.last_release {
+        let program = released::build_optimized(workspace)?;
+        command.arg(format!("--compare=last release={}", program.display()));
+    }
     command.arg("--out").arg(out);
     exec(&mut command)
 }

@@ -42,6 +42,9 @@ impl Profile {
 /// The packages with the binaries of the lab.
 pub const LAB_PACKAGES: [&str; 3] = ["lb-userspace", "raft-node", "lb-lab"];
 
+/// The packages with the binaries of the benchmarks.
+pub const BENCH_PACKAGES: [&str; 3] = ["lb-userspace", "raft-node", "lb-bench"];
+
 /// Selects all packages that are built for the host. With another selection, dependencies would have
 /// other features, and be compiled again.
 pub const WHOLE_WORKSPACE: [&str; 3] = ["--workspace", "--exclude", "lb-ebpf"];

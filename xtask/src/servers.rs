@@ -49,8 +49,10 @@ const SERVERS: [Requirement; 23] = [
     ("/usr/share/zookeeper/bin/zkServer.sh", "zookeeper"),
     ("pgbouncer", "pgbouncer"),
 ];
-/// What the failover benchmark with Patroni requires, in addition to [`BENCHMARK_PROGRAMS`].
-const PATRONI_BENCHMARK: [Requirement; 5] = [
+/// What the benchmarks with databases require, in addition to [`BENCHMARK_PROGRAMS`].
+const DATABASE_BENCHMARKS: [Requirement; 7] = [
+    ("pgbouncer", "pgbouncer"),
+    ("redis-server", "redis-server"),
     ("patroni", "patroni"),
     ("postgres", "postgresql"),
     ("user postgres", "postgresql"),
@@ -170,7 +172,7 @@ fn requirements(suite: Suite) -> Vec<Requirement> {
             ("halog", "haproxy"),
             ("prometheus", "prometheus"),
         ],
-        Suite::Bench => [&PATRONI_BENCHMARK[..], &BENCHMARK_PROGRAMS].concat(),
+        Suite::Bench => [&DATABASE_BENCHMARKS[..], &BENCHMARK_PROGRAMS].concat(),
         Suite::OldestKernel => vec![("xdpdump", "xdp-tools")],
     }
 }

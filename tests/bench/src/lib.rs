@@ -6,6 +6,8 @@
 //! - [`connect_cost`]: cost of `connect()` on the balancer's host.
 //! - [`e2e`]: a client, a balancer and a server in a lab, under load, with `lb`, other load
 //!   balancers ([`peers`]) and minimal programs ([`relay`]).
+//! - [`databases`]: pgbench and redis-benchmark, through `lb`, HAProxy and PgBouncer.
+//! - [`fleet`]: a thousand clusters, idle and in a failover of many of them.
 //! - [`scale`]: many flows and services. Uses [`full_table`] for an agent with many flows.
 //! - [`large`]: CPU time of the agent with thousands of servers.
 //! - [`pps`]: packets per second through a network driver.
@@ -26,9 +28,11 @@
 pub mod cluster;
 pub mod connect_cost;
 pub mod cores;
+pub mod databases;
 pub mod datapath;
 pub mod e2e;
 pub mod failover;
+pub mod fleet;
 pub mod flows;
 pub mod full_table;
 pub mod large;

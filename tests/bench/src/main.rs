@@ -9,8 +9,8 @@ use clap::{Parser, ValueEnum};
 use lb_bench::options::{Bench, Options};
 use lb_bench::report::Row;
 use lb_bench::{
-    Effort, Unsupported, cluster, e2e, failover, large, markdown, micro, plot, pps, probes,
-    realistic, replication, report, scale, stalls,
+    Effort, Unsupported, cluster, databases, e2e, failover, fleet, large, markdown, micro, plot,
+    pps, probes, realistic, replication, report, scale, stalls,
 };
 use lb_lab::wait::{interrupted, interruption};
 use signal_hook::consts::{SIGHUP, SIGINT, SIGTERM};
@@ -45,6 +45,8 @@ fn measure(bench: Bench, effort: Effort, cli: &Cli) -> Result<Vec<Row>> {
             (builds, katran) => realistic::run(effort, builds, katran),
         },
         Bench::E2e => e2e::run(effort, &options.ways, &options.loads, &options.builds),
+        Bench::Databases => databases::run(effort),
+        Bench::Fleet => fleet::run(effort),
         Bench::Scale => scale::run(effort),
         Bench::Large => large::run(effort),
         Bench::Pps => pps::run(effort),
@@ -147,10 +149,18 @@ fn figures(directory: &Path, bench: Bench, bench_name: &str, rows: &[Row]) -> Re
             None => figures.push((figure, vec![row])),
         }
     }
+    if bench == Bench::Databases {
+        // The manual shows all loads in one chart.
+        let path = directory.join(format!("{bench_name}.svg"));
+        let panels = figures.iter().map(|(figure, rows)| figure.panel(rows));
+        plot::bars(&path, &panels.collect::<Vec<_>>())?;
+        println!("{}", path.display());
+        return Ok(());
+    }
     for (figure, rows) in figures {
         let file = format!("{bench_name}-{}.svg", figure.subject.replace(' ', "-"));
         let path = directory.join(file);
-        plot::bars(&path, &figure.title, figure.label, &rows)?;
+        plot::bars(&path, &[figure.panel(&rows)])?;
         println!("{}", path.display());
     }
     Ok(())
@@ -166,6 +176,11 @@ struct Figure {
 }
 
 impl Figure {
+    fn panel<'a>(&'a self, rows: &'a [&'a Row]) -> plot::Panel<'a> {
+        let (title, label) = (&self.title, self.label);
+        plot::Panel { title, label, rows }
+    }
+
     /// Returns the figure for `row`, or `None` if it needs none.
     fn of(bench: Bench, row: &Row) -> Option<Self> {
         let Row {
@@ -189,6 +204,11 @@ impl Figure {
             }
             Bench::Micro => return None,
             Bench::E2e => (name.clone(), format!("{name}, {unit}"), plot::Label::Path),
+            Bench::Databases if unit != databases::RATE_UNIT => return None,
+            Bench::Databases => {
+                let title = format!("{name}: requests per second, and the ratio to HAProxy");
+                (name.clone(), title, plot::Label::Path)
+            }
             Bench::Scale => {
                 // The name has the form `GROUP: SUBJECT, SIZE`.
                 let (head, _) = name.split_once(',')?;
@@ -200,7 +220,7 @@ impl Figure {
                 let title = "million packets per second on one core".to_owned();
                 ("veth".to_owned(), title, plot::Label::Name)
             }
-            Bench::Large | Bench::Replication => return None,
+            Bench::Fleet | Bench::Large | Bench::Replication => return None,
             // A figure would show little, because most values are usually zero.
             Bench::Stalls => return None,
             Bench::Cluster if unit == "ms" => return None,

@@ -20,6 +20,7 @@ pub fn write(
                 rows.iter().cloned().partition(|row| row.unit == "us");
             vec![table(&rates, true), table(&times, true)]
         }
+        "databases" => vec![table(rows, true)],
         _ => vec![table(rows, false)],
     };
     let tables: Vec<String> = tables.into_iter().flatten().collect();

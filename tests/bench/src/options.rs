@@ -24,6 +24,9 @@ pub struct Options {
     /// micro then leaves out the rows that cannot be compared.
     #[arg(long = "compare", value_name = "NAME=PATH", value_parser = parse_build)]
     pub builds: Vec<Build>,
+    /// Only for e2e and micro: build the last release, and add it as with --compare.
+    #[arg(long)]
+    pub last_release: bool,
     /// Only for micro: also measure Katran's compiled balancer.bpf.c, in turns with lb. micro then
     /// leaves out the rows that cannot be compared.
     #[arg(long, value_name = "OBJECT", value_parser = parse_file)]
@@ -117,6 +120,10 @@ pub enum Bench {
     Micro,
     /// Connections, requests and bytes per second: direct, lb, nftables, HAProxy, nginx.
     E2e,
+    /// Rate and 99th percentile of pgbench and redis-benchmark: direct, lb, HAProxy, PgBouncer.
+    Databases,
+    /// A thousand clusters: idle cost beside HAProxy, and the loss of 300 leaders at once.
+    Fleet,
     /// Cost of many flows, services and targets.
     Scale,
     /// CPU time of the agent with 1000 services and 20,000 servers.

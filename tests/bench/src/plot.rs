@@ -3,6 +3,7 @@
 use std::path::Path;
 
 use anyhow::{Result, anyhow};
+use plotters::coord::Shift;
 use plotters::prelude::*;
 use plotters::style::text_anchor::{HPos, Pos, VPos};
 
@@ -28,17 +29,46 @@ pub enum Label {
     Path,
 }
 
+/// Rows that share a title and a scale.
+#[derive(Debug, Clone, Copy)]
+pub struct Panel<'a> {
+    /// The heading.
+    pub title: &'a str,
+    /// What stands beside a bar.
+    pub label: Label,
+    /// A row for each bar.
+    pub rows: &'a [&'a Row],
+}
+
+impl Panel<'_> {
+    fn height(&self) -> u32 {
+        TITLE_HEIGHT as u32 + BAR_PITCH as u32 * self.rows.len() as u32 + 12
+    }
+}
+
+/// Draws the panels below each other.
+pub fn bars(path: &Path, panels: &[Panel<'_>]) -> Result<()> {
+    let height = panels.iter().map(Panel::height).sum();
+    let whole = SVGBackend::new(path, (WIDTH, height)).into_drawing_area();
+    let draw_error = |error| anyhow!("cannot draw {}: {error}", path.display());
+    whole.fill(&WHITE).map_err(draw_error)?;
+    let mut rest = whole.clone();
+    for panel in panels {
+        let area;
+        (area, rest) = rest.split_vertically(panel.height());
+        draw_panel(&area, panel).map_err(draw_error)?;
+    }
+    whole.present().map_err(draw_error)
+}
+
 /// Draws a horizontal bar for the median of each row, with the ratio to the row that it is compared
 /// with. A thin line shows the range from minimum to maximum.
-pub fn bars(path: &Path, title: &str, label: Label, rows: &[&Row]) -> Result<()> {
-    let count = i32::try_from(rows.len())?;
-    let height = u32::try_from(TITLE_HEIGHT + BAR_PITCH * count + 12)?;
-    let area = SVGBackend::new(path, (WIDTH, height)).into_drawing_area();
-    let draw_error = |error| anyhow!("cannot draw {}: {error}", path.display());
-    area.fill(&WHITE).map_err(draw_error)?;
+fn draw_panel(
+    area: &DrawingArea<SVGBackend<'_>, Shift>,
+    &Panel { title, label, rows }: &Panel<'_>,
+) -> Result<(), DrawingAreaErrorKind<std::io::Error>> {
     let heading = ("sans-serif", 18).into_font().color(&BLACK);
-    area.draw(&Text::new(title.to_owned(), (12, 14), heading))
-        .map_err(draw_error)?;
+    area.draw(&Text::new(title.to_owned(), (12, 14), heading))?;
 
     let largest = rows
         .iter()
@@ -60,19 +90,15 @@ pub fn bars(path: &Path, title: &str, label: Label, rows: &[&Row]) -> Result<()>
             label_text.clone(),
             (LABELS_WIDTH - 8, middle),
             label_style.clone(),
-        ))
-        .map_err(draw_error)?;
+        ))?;
         let bar = [(LABELS_WIDTH, top), (x(row.median), top + BAR_PITCH - 6)];
-        area.draw(&Rectangle::new(bar, RGBColor(0x4a, 0x7f, 0xb5).filled()))
-            .map_err(draw_error)?;
+        area.draw(&Rectangle::new(bar, RGBColor(0x4a, 0x7f, 0xb5).filled()))?;
         let range = vec![(x(row.min), middle), (x(row.max), middle)];
-        area.draw(&PathElement::new(range, BLACK.stroke_width(2)))
-            .map_err(draw_error)?;
+        area.draw(&PathElement::new(range, BLACK.stroke_width(2)))?;
         let ratio = row.ratio.map(|ratio| format!("  ({ratio:.2} ×)"));
         let bar_label = format!("{}{}", format_number(row.median), ratio.unwrap_or_default());
         let value_position = (x(row.max).max(x(row.median)) + 8, middle);
-        area.draw(&Text::new(bar_label, value_position, value_style.clone()))
-            .map_err(draw_error)?;
+        area.draw(&Text::new(bar_label, value_position, value_style.clone()))?;
     }
-    area.present().map_err(draw_error)
+    Ok(())
 }

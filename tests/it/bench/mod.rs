@@ -8,8 +8,8 @@ use std::path::Path;
 use lb_bench::options::{Build, Fault, Load, Scenario};
 use lb_bench::report::{Row, read, write};
 use lb_bench::{
-    Effort, Unsupported, cluster, e2e, failover, large, micro, pps, probes, realistic, replication,
-    scale, stalls,
+    Effort, Unsupported, cluster, databases, e2e, failover, fleet, large, micro, pps, probes,
+    realistic, replication, scale, stalls,
 };
 use lb_tests::binaries;
 use lb_tests::privilege::has_requirements;
@@ -328,6 +328,33 @@ fn bench_scale_measures_tables_and_the_agent() {
         expected.insert(row_key(name, "agent", unit));
     }
     assert_eq!(row_keys, expected);
+}
+
+#[test]
+fn bench_databases_measures_rate_and_latency_on_every_path() {
+    privileged!();
+    if !has_requirements(&["haproxy", "pgbench", "pgbouncer", "redis-benchmark"]) {
+        return;
+    }
+    let rows = databases::run(Effort::Smoke).expect("the benchmark runs");
+    let row_keys = check_rows("databases", &rows, |_| false);
+    assert_eq!(row_keys.len(), 2 * (7 + 6 + 6));
+    assert!(row_keys.contains(&row_key("pgbench -S, 16 clients: p99", "PgBouncer", "ms")));
+    assert!(row_keys.contains(&row_key("Redis GET, 1 client", "lb, firewall", "1/s")));
+}
+
+#[test]
+fn bench_fleet_measures_idle_clusters_and_their_failovers() {
+    privileged!();
+    if !has_requirements(&["haproxy"]) {
+        return;
+    }
+    let rows = fleet::run(Effort::Smoke).expect("the benchmark runs");
+    let row_keys = check_rows("fleet", &rows, |row| row.unit == "count");
+    assert!(row_keys.contains(&row_key("idle: CPU", "HAProxy", "ms/s")));
+    let added = "3 of 10 leaders lost: added to a failover";
+    assert!(row_keys.contains(&row_key(added, "lb", "ms")));
+    assert!(rows.iter().all(|row| row.unit != "count" || row.max == 0.0));
 }
 
 #[test]
