@@ -165,7 +165,7 @@ impl Installation {
     fn install(&self, directory: &str) {
         // The virtual machine has no Rust, and the package is already built.
         let commands = code_block(README, "cargo xtask package");
-        // The last release has no `lb init`, so `start_with_init` tests that command.
+        // An emulated processor needs other times, so `start_with_init` tests `lb init` separately.
         assert!(commands.contains(INIT), "the README has no {INIT}");
         let commands = commands.replace(INIT, "cp lb.toml /etc/lb/");
         for command in commands.lines().skip(1) {

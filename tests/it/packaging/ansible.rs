@@ -193,7 +193,7 @@ fn playbook_installs_a_cluster_that_survives_an_upgrade_and_a_second_run_changes
     if !has_requirements(&[&format!("{ANSIBLE}/bin/ansible-playbook"), "psql"]) {
         return;
     }
-    let Some(released) = built_file("b67c731d", ".deb") else {
+    let Some(released) = built_file(super::released::LAST, ".deb") else {
         return;
     };
     let cgroup = Cgroup::new().unwrap();

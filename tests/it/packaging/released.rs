@@ -20,7 +20,9 @@ use crate::forwarding::idle_ends;
 use crate::pair::hosts::{HOSTS, Hosts, Session};
 
 /// The commit of the last release.
-pub const LAST: &str = "27bc59c4";
+pub const LAST: &str = "b67c731d";
+/// The commit of release 0.1.0.
+pub const FIRST: &str = "27bc59c4";
 /// Number of copies of a real connection in the tables.
 const CONNECTIONS: u32 = 100_000;
 /// Number of real connections that are used before and after the upgrade.
@@ -40,12 +42,12 @@ fn an_upgrade_from_4ad3d37_loses_no_connection_and_refuses_none() {
     upgrade_from("4ad3d37");
 }
 
-/// This release has maps of the full size, and stores no features.
 #[test]
-fn an_upgrade_from_b67c731d_loses_no_connection_and_refuses_none() {
-    upgrade_from("b67c731d");
+fn an_upgrade_from_the_first_release_loses_no_connection_and_refuses_none() {
+    upgrade_from(FIRST);
 }
 
+/// This release has maps of the full size and plain Maglev tables, and stores no features.
 #[test]
 fn an_upgrade_from_the_last_release_loses_no_connection_and_refuses_none() {
     upgrade_from(LAST);
@@ -53,17 +55,17 @@ fn an_upgrade_from_the_last_release_loses_no_connection_and_refuses_none() {
 
 /// The flows of this release have no acknowledgment numbers, and its IPv6 table has no room for them.
 #[test]
-fn an_upgrade_from_the_last_release_can_reset_its_idle_connections() {
+fn an_upgrade_from_the_first_release_can_reset_its_idle_connections() {
     privileged!();
-    if let Some(released) = built_file(LAST, "") {
+    if let Some(released) = built_file(FIRST, "") {
         idle_ends::check_resets_after_upgrade(&released);
     }
 }
 
 #[test]
-fn a_peer_of_the_last_release_only_harms_its_own_replication() {
+fn a_peer_of_the_first_release_only_harms_its_own_replication() {
     privileged!();
-    let Some(released) = built_file(LAST, "") else {
+    let Some(released) = built_file(FIRST, "") else {
         return;
     };
     let mut hosts = Hosts::start(Hook::Tc, Family::V4, "direct");

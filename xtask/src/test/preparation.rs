@@ -73,11 +73,8 @@ pub fn build(workspace: &Workspace, suites: &BTreeSet<Suite>) -> Result<()> {
 /// Builds the earlier releases that are missing. This uses no apt, so it can run during [`download`].
 pub fn build_releases(workspace: &Workspace, suites: &BTreeSet<Suite>) {
     // The package comes before the program, because building the package also yields the program.
-    if suites.contains(&Suite::Acceptance) {
+    if suites.contains(&Suite::Acceptance) || suites.contains(&Suite::Ansible) {
         released::prepare_package(workspace, released::LAST);
-    }
-    if suites.contains(&Suite::Ansible) {
-        released::prepare_package(workspace, released::WITH_THREE_BALANCERS);
     }
     if suites.contains(&Suite::Upgrade) {
         released::prepare_program(workspace, released::LAST);

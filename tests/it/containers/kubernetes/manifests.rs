@@ -7,7 +7,7 @@ use lb_tests::privileged;
 use super::agents::Agents;
 use super::node::{API_ADDRESS, Node};
 use super::patroni::{self, Patroni};
-use crate::packaging::released::LAST;
+use crate::packaging::released::FIRST;
 
 const APPLY: &str = "kubectl apply -k deploy/kubernetes/node";
 /// The copy of the manifests that the test edits.
@@ -40,11 +40,11 @@ fn the_daemonset_and_the_static_pod_work_as_in_the_manual() {
 }
 
 fn run_the_daemonset(node: &Node) {
-    node.scenario("the manifests of the last release");
+    node.scenario("the manifests of the first release");
     let mut db = Patroni::start(node);
     let version = env!("CARGO_PKG_VERSION");
     node.run(&format!(
-        "git -c safe.directory=/repo archive {LAST} deploy/kubernetes/node | tar -x -C /tmp
+        "git -c safe.directory=/repo archive {FIRST} deploy/kubernetes/node | tar -x -C /tmp
          cd /tmp && sed -i 's/image: .*/image: lb:{version}/' deploy/kubernetes/node/*.yaml
          {APPLY}"
     ));
