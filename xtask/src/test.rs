@@ -3,6 +3,7 @@
 mod binary;
 mod cpu_time;
 mod finished;
+mod further_cases;
 mod output;
 mod preparation;
 mod progress;
@@ -11,6 +12,7 @@ mod selection;
 mod suite;
 mod summary;
 
+use std::cmp::Reverse;
 use std::collections::BTreeSet;
 use std::num::NonZero;
 use std::panic::resume_unwind;
@@ -130,7 +132,7 @@ fn prepare_lab_tests(
 ) -> Result<Vec<String>> {
     let mut tests = lab.tests()?;
     if let Some(prefix) = suite::unused_prefix(&tests) {
-        bail!("no test starts with `{prefix}`; correct the list in xtask/src/test/suite.rs");
+        bail!("no test starts with `{prefix}`; correct its list in xtask/src/test");
     }
     tests.retain(|test| selection.has_lab_test(test));
     let suites = tests.iter().map(|test| Suite::of_lab_test(test)).collect();
@@ -158,7 +160,11 @@ fn run_suites(
         let jobs = binaries
             .iter()
             .map(|binary| jobs_of(suite, binary, selection, lab_tests));
-        let jobs = jobs.collect::<Result<Vec<_>>>()?.concat();
+        let mut jobs = jobs.collect::<Result<Vec<_>>>()?.concat();
+        if suite == Suite::Unit {
+            // A long job that starts last would leave the other CPUs idle.
+            jobs.sort_by_cached_key(|job| Reverse(job.binary_size()));
+        }
         let parallel = options.jobs.map_or(suite.jobs(cpus), usize::from);
         let progress = Progress::new(suite, jobs.len(), options.verbose);
         let finished = progress.show_during(|| runner::run(jobs, parallel, &progress))?;

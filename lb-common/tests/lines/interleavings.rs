@@ -78,12 +78,6 @@ fn a_key_inserted_on_two_cpus_is_inserted_once() {
 }
 
 #[test]
-fn a_key_removed_on_two_cpus_is_removed_once() {
-    check_all_orders(&[A], &[Remove(A)], &[Remove(A)]);
-    check_all_orders(&[A, B], &[Remove(A), Insert(A)], &[Remove(A), Insert(C)]);
-}
-
-#[test]
 fn a_key_in_the_overflow_area_is_inserted_once() {
     // A bucket near the home bucket becomes free while both CPUs search for one.
     check_all_orders(&[A, B], &[Insert(C)], &[Remove(A), Insert(C)]);
@@ -92,6 +86,13 @@ fn a_key_in_the_overflow_area_is_inserted_once() {
 
 mod endurance {
     use super::*;
+
+    #[test]
+    #[ignore = "takes long: cargo xtask test endurance"]
+    fn a_key_removed_on_two_cpus_is_removed_once() {
+        check_all_orders(&[A], &[Remove(A)], &[Remove(A)]);
+        check_all_orders(&[A, B], &[Remove(A), Insert(A)], &[Remove(A), Insert(C)]);
+    }
 
     #[test]
     #[ignore = "takes long: cargo xtask test endurance"]

@@ -80,11 +80,6 @@ fn an_existing_key_is_always_found() {
 }
 
 #[test]
-fn a_lookup_never_finds_the_new_key_with_the_old_value() {
-    assert!(new_key_has_new_value());
-}
-
-#[test]
 fn a_lookup_never_finds_the_old_key_with_the_new_value() {
     assert!(removed_key_is_not_found());
 }
@@ -96,6 +91,12 @@ fn the_agent_never_copies_parts_of_two_entries() {
 
 mod endurance {
     use super::*;
+
+    #[test]
+    #[ignore = "takes long: cargo xtask test endurance"]
+    fn a_lookup_never_finds_the_new_key_with_the_old_value() {
+        assert!(new_key_has_new_value());
+    }
 
     #[test]
     #[ignore = "takes long: cargo xtask test endurance"]

@@ -117,24 +117,6 @@ async fn a_restarted_leader_without_peers_reports_no_role() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_resumed_replica_does_not_depose_the_leader() {
-    let cluster = Cluster::of_three(&SLOW_ELECTIONS).await;
-    let leader = cluster.leader().await;
-    let (_, before) = cluster.probe(leader, "/primary").await.unwrap();
-    let replica = cluster.others(leader)[0];
-    for _ in 0..2 {
-        cluster.signal(replica, "STOP");
-        // Longer than any election timeout: without pre-vote, the node would start an election as
-        // soon as it resumes.
-        tokio::time::sleep(Duration::from_millis(3500)).await;
-        cluster.signal(replica, "CONT");
-        cluster.replica_ready(replica).await;
-    }
-    let (status, after) = cluster.probe(leader, "/primary").await.unwrap();
-    assert_eq!((status, &after["term"]), (200, &before["term"]));
-}
-
-#[tokio::test(flavor = "multi_thread")]
 async fn watch_reports_a_new_leader() {
     use http_body_util::BodyExt;
     use hyper_util::rt::TokioIo;
@@ -194,5 +176,28 @@ async fn watch_reports_a_new_leader() {
             break;
         }
         assert!(killed_at.elapsed() < DEADLINE);
+    }
+}
+
+mod endurance {
+    use super::*;
+
+    #[tokio::test(flavor = "multi_thread")]
+    #[ignore = "takes long: cargo xtask test endurance"]
+    async fn a_resumed_replica_does_not_depose_the_leader() {
+        let cluster = Cluster::of_three(&SLOW_ELECTIONS).await;
+        let leader = cluster.leader().await;
+        let (_, before) = cluster.probe(leader, "/primary").await.unwrap();
+        let replica = cluster.others(leader)[0];
+        for _ in 0..2 {
+            cluster.signal(replica, "STOP");
+            // Longer than any election timeout: without pre-vote, the node would start an election as
+            // soon as it resumes.
+            tokio::time::sleep(Duration::from_millis(3500)).await;
+            cluster.signal(replica, "CONT");
+            cluster.replica_ready(replica).await;
+        }
+        let (status, after) = cluster.probe(leader, "/primary").await.unwrap();
+        assert_eq!((status, &after["term"]), (200, &before["term"]));
     }
 }

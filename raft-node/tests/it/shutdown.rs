@@ -37,25 +37,6 @@ async fn a_stopping_replica_is_not_ready_but_serves_while_it_drains() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_stopping_leader_loses_no_acknowledged_write() {
-    let mut cluster = Cluster::without_elections(3, &["--drain", "5s"]).await;
-    let writers = Writers::start(&cluster, 3);
-    writers.wait_for_writes(50).await;
-    let leader = cluster.leader().await;
-    cluster.signal(leader, "TERM");
-    let next_leader = cluster.leader_after(leader).await;
-    assert!(
-        cluster.probe(leader, "/live").await.is_some(),
-        "the old leader stopped before node {next_leader} became leader"
-    );
-    assert_eq!(cluster.exit_status(leader).await.code(), Some(0));
-    cluster.start(leader);
-    cluster.replica_ready(leader).await;
-    writers.wait_for_writes(50).await;
-    check(&cluster, &writers.stop().await).await;
-}
-
-#[tokio::test(flavor = "multi_thread")]
 async fn open_connections_do_not_delay_the_shutdown() {
     let mut cluster = Cluster::new(1, &["--drain", "0s"]);
     cluster.start_all();
@@ -89,4 +70,28 @@ async fn open_connections_do_not_delay_the_shutdown() {
         .await
         .unwrap()
         .expect("the response of /watch ends without an error");
+}
+
+mod endurance {
+    use super::*;
+
+    #[tokio::test(flavor = "multi_thread")]
+    #[ignore = "takes long: cargo xtask test endurance"]
+    async fn a_stopping_leader_loses_no_acknowledged_write() {
+        let mut cluster = Cluster::without_elections(3, &["--drain", "5s"]).await;
+        let writers = Writers::start(&cluster, 3);
+        writers.wait_for_writes(50).await;
+        let leader = cluster.leader().await;
+        cluster.signal(leader, "TERM");
+        let next_leader = cluster.leader_after(leader).await;
+        assert!(
+            cluster.probe(leader, "/live").await.is_some(),
+            "the old leader stopped before node {next_leader} became leader"
+        );
+        assert_eq!(cluster.exit_status(leader).await.code(), Some(0));
+        cluster.start(leader);
+        cluster.replica_ready(leader).await;
+        writers.wait_for_writes(50).await;
+        check(&cluster, &writers.stop().await).await;
+    }
 }

@@ -67,6 +67,11 @@ impl<'a> Job<'a> {
         }
     }
 
+    /// Returns the size of the test binary, which is a guess of how long its tests take.
+    pub fn binary_size(&self) -> u64 {
+        fs::metadata(&self.binary.executable).map_or(0, |file| file.len())
+    }
+
     /// Runs the tests and reports them to `progress`.
     fn run(&self, progress: &Progress) -> Result<Finished> {
         let Self {

@@ -3,6 +3,8 @@
 
 use clap::ValueEnum;
 
+use super::further_cases::FURTHER_CASES;
+
 /// A group of tests with the same requirements. The doc comments are shown to the user.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, ValueEnum)]
 pub enum Suite {
@@ -10,7 +12,7 @@ pub enum Suite {
     Unit,
     /// the lab tests that need no third-party server
     Lab,
-    /// the tests of `lab` again, with the proxy, the other hooks and the other address family
+    /// further cases of the features in `lab`: the proxy, the other hooks and address family, longer scenarios
     Variants,
     /// long runs: chaos, a million connections, a hundred kills, random packets, the program for arm64
     Endurance,
@@ -98,8 +100,9 @@ impl Suite {
             return Self::Endurance;
         }
         let found = PREFIXES.iter().find(|(prefix, _)| name.starts_with(prefix));
+        let is_further_case = FURTHER_CASES.iter().any(|prefix| name.starts_with(prefix));
         match found.map_or(Self::Lab, |&(_, suite)| suite) {
-            Self::Lab if name.contains(VARIANTS_MODULE) => Self::Variants,
+            Self::Lab if is_further_case || name.contains(VARIANTS_MODULE) => Self::Variants,
             suite => suite,
         }
     }
@@ -125,7 +128,8 @@ impl Suite {
         match self {
             // These tests wait most of the time.
             Self::Lab | Self::Variants => 3 * cpus,
-            Self::Unit | Self::Endurance => cpus + 1,
+            Self::Unit => 2 * cpus + 1,
+            Self::Endurance => cpus + 1,
             Self::Servers | Self::Versions | Self::DEngine => cpus,
             // Two systemds in one cgroup would each take the other's `lb.service` for their own.
             Self::Package => 1,
@@ -160,8 +164,12 @@ impl Suite {
 /// Returns a prefix that matches none of the tests in `tests/it`. Then tests were renamed, and have
 /// moved to a suite that does not install what they need.
 pub fn unused_prefix(tests: &[String]) -> Option<&'static str> {
-    let mut prefixes = PREFIXES.iter().map(|&(prefix, _)| prefix);
-    prefixes.find(|prefix| !tests.iter().any(|test| test.starts_with(prefix)))
+    all_prefixes().find(|prefix| !tests.iter().any(|test| test.starts_with(prefix)))
+}
+
+fn all_prefixes() -> impl Iterator<Item = &'static str> {
+    let prefixes = PREFIXES.iter().map(|&(prefix, _)| prefix);
+    prefixes.chain(FURTHER_CASES)
 }
 
 #[cfg(test)]
@@ -172,6 +180,9 @@ mod tests {
     fn no_prefix_is_hidden_by_an_earlier_one() {
         for (prefix, suite) in PREFIXES {
             assert_eq!(Suite::of_lab_test(prefix), suite, "{prefix}");
+        }
+        for prefix in FURTHER_CASES {
+            assert_eq!(Suite::of_lab_test(prefix), Suite::Variants, "{prefix}");
         }
     }
 
@@ -200,7 +211,7 @@ mod tests {
 
     #[test]
     fn a_prefix_without_a_test_is_found() {
-        let mut tests = PREFIXES.map(|(prefix, _)| format!("{prefix}x")).to_vec();
+        let mut tests: Vec<_> = all_prefixes().map(|prefix| format!("{prefix}x")).collect();
         assert_eq!(unused_prefix(&tests), None);
         tests.remove(0);
         assert_eq!(unused_prefix(&tests), Some(PREFIXES[0].0));

@@ -371,15 +371,32 @@ fn steps(length: usize) -> impl Strategy<Value = Vec<Step>> {
     prop::collection::vec(step(), 1..length)
 }
 
+fn simulate_two_write_services(steps: &[Step]) -> Result<(), TestCaseError> {
+    let services =
+        [("a", 8080), ("b", 8081)].map(|(name, port)| service(name, port, Route::Leader));
+    let mut simulation = Simulation::new(config(&services));
+    steps.iter().try_for_each(|step| simulation.step(step))
+}
+
 proptest! {
-    #![proptest_config(ProptestConfig::with_cases(512))]
+    #![proptest_config(ProptestConfig::with_cases(96))]
 
     #[test]
     fn two_write_services(steps in steps(80)) {
-        let services = [service("a", 8080, Route::Leader), service("b", 8081, Route::Leader)];
-        let mut simulation = Simulation::new(config(&services));
-        for step in &steps {
-            simulation.step(step)?;
+        simulate_two_write_services(&steps)?;
+    }
+}
+
+mod endurance {
+    use super::*;
+
+    proptest! {
+        #![proptest_config(ProptestConfig::with_cases(512))]
+
+        #[test]
+        #[ignore = "takes long: cargo xtask test endurance"]
+        fn two_write_services(steps in steps(80)) {
+            simulate_two_write_services(&steps)?;
         }
     }
 }

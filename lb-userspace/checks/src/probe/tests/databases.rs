@@ -280,27 +280,6 @@ async fn queries_that_hang_take_at_most_two_sessions() {
 }
 
 #[tokio::test]
-async fn an_open_session_does_not_hide_that_logins_hang() {
-    let (server, address) = FakeRedis::start().await;
-    let check = check_of(address, &format!("{REDIS}{LOGIN}").replace("30s", "10s"));
-    let after = async |seconds| {
-        tokio::time::sleep(Duration::from_secs(seconds)).await;
-        check.run().await
-    };
-    assert!(check.run().await.outcome.passed());
-    let gate = server.gate.lock().await;
-    assert!(after(15).await.outcome.passed());
-    let report = after(11).await;
-    assert_is(&report, Outcome::UnexpectedContent, "L7RSP", "a new login");
-    assert_eq!(report.role.unwrap().role, Role::Leader);
-    drop(gate);
-    let start = Instant::now();
-    while !check.run().await.outcome.passed() {
-        assert!(start.elapsed() < Duration::from_secs(20));
-    }
-}
-
-#[tokio::test]
 async fn etcd_is_not_down_if_it_only_rejects_the_certificate() {
     const PAGES: &[Page] = &[(
         "POST",
@@ -365,5 +344,31 @@ async fn a_running_standby_leader_is_the_last_resort() {
         );
         let report = check_of(address, &keys).run().await;
         assert_eq!((report.outcome, report.role.unwrap().role), expected);
+    }
+}
+
+mod endurance {
+    use super::*;
+
+    #[tokio::test]
+    #[ignore = "takes long: cargo xtask test endurance"]
+    async fn an_open_session_does_not_hide_that_logins_hang() {
+        let (server, address) = FakeRedis::start().await;
+        let check = check_of(address, &format!("{REDIS}{LOGIN}").replace("30s", "10s"));
+        let after = async |seconds| {
+            tokio::time::sleep(Duration::from_secs(seconds)).await;
+            check.run().await
+        };
+        assert!(check.run().await.outcome.passed());
+        let gate = server.gate.lock().await;
+        assert!(after(15).await.outcome.passed());
+        let report = after(11).await;
+        assert_is(&report, Outcome::UnexpectedContent, "L7RSP", "a new login");
+        assert_eq!(report.role.unwrap().role, Role::Leader);
+        drop(gate);
+        let start = Instant::now();
+        while !check.run().await.outcome.passed() {
+            assert!(start.elapsed() < Duration::from_secs(20));
+        }
     }
 }
