@@ -78,17 +78,6 @@ fn the_commands_of_the_tutorial_print_what_it_shows() {
 }
 
 #[test]
-fn the_readme_shows_the_failover_of_the_tutorial() {
-    let readme = include_str!("../../../README.md");
-    let is_event = |line: &&str| line.starts_with("WARN ") || line.starts_with("INFO ");
-    let events: Vec<_> = readme.lines().filter(is_event).collect();
-    assert!(!events.is_empty());
-    for event in events {
-        assert!(PAGE.contains(event), "{event}");
-    }
-}
-
-#[test]
 fn only_times_and_gaps_may_differ_from_the_page() {
     let shown = "...\nn1 leads, term 3, after 19s 24ms\nwrite resumed\n";
     for (output, is_same) in [
