@@ -9,7 +9,7 @@ use crate::policy::{connection_count, handshake};
 use crate::tables::flow::{Direction, Flow, FlowKey, Progress, Tick};
 use crate::tables::flow_buckets::UNKNOWN_ACKNOWLEDGMENT;
 use crate::tables::replication::{
-    ReplicationResult, is_replicated, is_reported_by_active, reported_progress,
+    ReplicaMark, ReplicationResult, is_replicated, is_reported_by_active, reported_progress,
 };
 use crate::tables::target::Mode;
 use crate::tables::verdict::Reason;
@@ -80,7 +80,13 @@ pub fn update_replicated<A: Address, T: Tables<A>>(
         if reported.last_seen.is_after(flow.last_seen) {
             entry.touch(reported.last_seen);
         }
-        entry.set_client_hop(reported.hop);
+        // A copy that a third balancer passes on has an old time. With that time, the connection
+        // would seem to be missing from the active balancer's full sync, and would be removed.
+        let has_newer_mark = is_replicated(&flow)
+            && ReplicaMark::time_of(&flow).is_after(ReplicaMark::time_of(reported));
+        if !has_newer_mark {
+            entry.set_client_hop(reported.hop);
+        }
     }
     let progress = reported_progress(reported.progress());
     if progress != Progress(0) {

@@ -42,13 +42,19 @@ impl ReplicaMark {
     /// balancer forwards the connection.
     pub fn of<A: Address>(flow: &Flow<A>) -> Option<Self> {
         let [first, by_active, a, b, c, d] = <[u8; 6]>::from(flow.hop.destination);
-        let [_, _, e, f, g, h] = <[u8; 6]>::from(flow.hop.source);
         let is_marked = first == Self::GROUP && flow.direction() == Direction::Forward;
         is_marked.then(|| Self {
             origin: u32::from_ne_bytes([a, b, c, d]),
-            reported: Tick(u32::from_ne_bytes([e, f, g, h])),
+            reported: Self::time_of(flow),
             by_active: by_active != 0,
         })
+    }
+
+    /// Returns [`Self::reported`] of a flow that has a mark.
+    #[inline(always)]
+    pub(crate) fn time_of<A>(flow: &Flow<A>) -> Tick {
+        let [_, _, a, b, c, d] = <[u8; 6]>::from(flow.hop.source);
+        Tick(u32::from_ne_bytes([a, b, c, d]))
     }
 }
 

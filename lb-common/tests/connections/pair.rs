@@ -250,6 +250,22 @@ fn a_standby_balancer_no_longer_owns_the_connections_that_the_active_one_reports
 }
 
 #[test]
+fn an_older_report_does_not_replace_the_mark_of_a_newer_one() {
+    let mut balancer = Standby::new(Setup::default());
+    let key = client_key(0);
+    balancer.model.connect(0).expect("there are servers");
+    let flow = |balancer: &Standby| balancer.model.tables.flow_at(&key).unwrap();
+    let (reported, start) = (flow(&balancer), balancer.model.now.0);
+    balancer.by_active = true;
+    for (time, expected) in [(100, 100), (50, 100), (200, 200)] {
+        balancer.model.now = Tick(start + time);
+        assert_eq!(balancer.receive(key, &reported), ReplicationResult::Updated);
+        let mark = ReplicaMark::of(&flow(&balancer)).unwrap();
+        assert_eq!(mark.reported, Tick(start + expected));
+    }
+}
+
+#[test]
 fn the_balancer_with_the_newest_packet_of_the_client_owns_a_connection() {
     let mut balancer = Standby::new(Setup::default());
     let key = client_key(0);

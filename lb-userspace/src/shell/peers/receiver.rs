@@ -15,6 +15,7 @@ use tracing::{debug, info, warn};
 use super::link::Link;
 use super::listener::Stream;
 use super::message::{self, Control, Hello, Message, Target};
+use super::state::Completeness;
 use super::{AcceptedTarget, PeerRequest, explain};
 
 /// Time from the loss of the other balancer until its connections are probed. Busy clients
@@ -146,6 +147,7 @@ impl Receiver {
         peer: &Hello,
     ) -> Result<std::convert::Infallible, io::Error> {
         let mut sync_start: Option<Tick> = None;
+        let mut completeness = Completeness::default();
         let mut rejected = RejectedConnections::default();
         self.leaders.clear();
         self.link.state().table = Some(peer.table);
@@ -158,6 +160,7 @@ impl Receiver {
                         reported: clock::now(),
                         by_active: self.link.leads_to_active(),
                     };
+                    completeness.record(mark.by_active);
                     let newly_rejected = self.writer.write(&reports, &self.targets, mark)?;
                     rejected += newly_rejected;
                     if sync_start.is_none() && newly_rejected != RejectedConnections::default() {
@@ -167,7 +170,7 @@ impl Receiver {
                     }
                 }
                 Message::Control(Control::SyncStart) => {
-                    sync_start = Some(clock::now());
+                    (sync_start, completeness) = (Some(clock::now()), Completeness::at_start());
                     rejected = RejectedConnections::default();
                     self.link.state().is_sync_current = true;
                     // The descriptions of all targets follow.
@@ -182,8 +185,8 @@ impl Receiver {
                     has_all_connections,
                 }) => {
                     if let Some(start) = sync_start.take() {
-                        let is_standby = self.link.leads_to_active();
-                        let removed = match has_all_connections && is_standby {
+                        let is_complete = completeness.record(self.link.leads_to_active());
+                        let removed = match has_all_connections && is_complete {
                             true => self.writer.remove_unreported(start)?,
                             false => 0,
                         };

@@ -20,7 +20,7 @@ use tokio_rustls::rustls::{ClientConnection, StreamOwned};
 
 use super::link::Link;
 use super::message::{self, Clock, Control, Hello, Status, Target};
-use super::state::Role;
+use super::state::{Completeness, Role};
 use super::{CONNECT_TIMEOUT, PeerRequest, RETRY_PAUSE, SYNC_INTERVAL, TIMEOUT, explain};
 
 /// Time between two polls for changes. A change is not reported by the first poll after the change,
@@ -72,6 +72,7 @@ struct Progress {
     is_syncing: bool,
     /// The role at the start of the last full sync.
     role: Role,
+    completeness: Completeness,
     /// Changes were lost since the start of the last full sync.
     has_lost_changes: bool,
     /// Since the end of the last full sync, no change was lost.
@@ -206,11 +207,12 @@ impl Reporter {
                 // If the sync was requested, the other balancer may have reset replicated
                 // connections, so it no longer counts as up to date.
                 progress.is_up_to_date &= !needs_sync;
-                progress.role = role;
+                (progress.role, progress.completeness) = (role, Completeness::at_start());
                 self.reader.restart();
                 message::write_control(&mut out, &Control::SyncStart)?;
                 self.describe_targets(&mut out)?;
             }
+            let has_all_connections = progress.completeness.record(role == Role::Active);
             // A standby sends no connections in a full sync, because its copies may be outdated.
             let has_more = progress.is_syncing
                 && !matches!(role, Role::Standby(_))
@@ -222,7 +224,6 @@ impl Reporter {
             message::write_connections(&mut out, &reports)?;
             if progress.is_syncing && !has_more {
                 (progress.is_syncing, progress.is_up_to_date) = (false, !progress.has_lost_changes);
-                let has_all_connections = (progress.role, role) == (Role::Active, Role::Active);
                 message::write_control(
                     &mut out,
                     &Control::SyncEnd {

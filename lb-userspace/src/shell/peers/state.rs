@@ -45,6 +45,25 @@ impl Role {
     }
 }
 
+/// Tells whether a full sync lists each open connection, so that all others can be removed. The roles
+/// can change at any time, also back. Only while the sender alone is active does it report each
+/// connection, and does the receiver record each report.
+#[derive(Clone, Copy, Debug, Default)]
+pub(super) struct Completeness(bool);
+
+impl Completeness {
+    /// Returns the value at the start of a sync.
+    pub(super) const fn at_start() -> Self {
+        Self(true)
+    }
+
+    /// Records a step of the sync. Returns true if the sender alone was active in each step so far.
+    pub(super) const fn record(&mut self, is_sender_active: bool) -> bool {
+        self.0 &= is_sender_active;
+        self.0
+    }
+}
+
 /// State of the replication with one other balancer, in both directions.
 #[derive(Debug, Default)]
 pub(super) struct State {

@@ -7,7 +7,7 @@ use std::os::unix::net::UnixStream;
 use tokio_rustls::rustls::{ClientConnection, ServerConnection, StreamOwned};
 
 use super::message::Status;
-use super::state::Role;
+use super::state::{Completeness, Role};
 use super::*;
 use crate::shell::fixtures::SMALLEST_CONFIG;
 
@@ -46,6 +46,17 @@ fn a_reload_changes_the_sync_interval_of_both_balancers() {
         assert_eq!(reloaded.sync_interval().as_secs(), seconds);
         assert_eq!(other.sync_interval().as_secs(), seconds);
     }
+}
+
+#[test]
+fn a_sync_during_which_the_roles_change_is_incomplete() {
+    let results = |steps: [bool; 3]| {
+        let mut completeness = Completeness::at_start();
+        steps.map(|is_sender_active| completeness.record(is_sender_active))
+    };
+    assert_eq!(results([true; 3]), [true; 3]);
+    assert_eq!(results([false, true, true]), [false; 3]);
+    assert_eq!(results([true, false, true]), [true, false, false]);
 }
 
 #[test]
