@@ -430,7 +430,7 @@ impl Check {
             kind @ CheckKind::Http { .. } => {
                 let mut session = Session::new(&self.server, stream, answer_start);
                 if !usage.is_first() {
-                    session.mark_as_reused();
+                    session.mark_as_reused(self.settings.check.timeout);
                 }
                 let interval = self.settings.check.interval;
                 if (self.kept.as_ref()).is_some_and(|kept| kept.is_wanted(usage, interval)) {

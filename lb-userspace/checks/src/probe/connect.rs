@@ -136,15 +136,10 @@ pub async fn connect_in_time(
 /// Errors are ignored: such a script may have answered and closed the connection already. Reading
 /// the answer returns the error if there is one.
 pub async fn send_request(stream: &mut Stream, request: &[u8]) {
-    write_request(stream, request).await;
-    let _ = stream.tcp().set_quickack(true);
-}
-
-/// Same as [`send_request`] for a server that is no script. The next request acknowledges its answer.
-pub async fn write_request(stream: &mut Stream, request: &[u8]) {
     let _ = stream.write_all(request).await;
     // TLS may have buffered a part of the request.
     let _ = stream.flush().await;
+    let _ = stream.tcp().set_quickack(true);
 }
 
 /// Delays the last ACK of the handshake. Errors are ignored: it only saves a packet.
@@ -153,7 +148,12 @@ fn delay_ack(socket: &TcpSocket) {
 }
 
 /// Sets a socket option. Kernels without this option ignore it.
-fn set_option(socket: &TcpSocket, level: libc::c_int, option: libc::c_int, value: u32) {
+pub(super) fn set_option(
+    socket: &impl AsRawFd,
+    level: libc::c_int,
+    option: libc::c_int,
+    value: u32,
+) {
     // SAFETY: the kernel reads four bytes from `value`, which lives until the
     // call returns; `socket` keeps the descriptor open meanwhile.
     let _ = unsafe {

@@ -9,16 +9,18 @@ mod response;
 
 use std::fmt::Display;
 use std::io::{self, Write as _};
+use std::time::Duration;
 
 use hyper::header::{ACCEPT, HOST, HeaderName, HeaderValue, USER_AGENT};
 use hyper::{HeaderMap, Method, StatusCode};
 pub use kept::{KeptConnection, Usage};
 use lb_config::RoleRequest;
 use response::{Framing, HEADERS_MAX, ResponseReader};
+use rustix::net::sockopt::set_tcp_user_timeout;
 use thiserror::Error;
 
 use super::close;
-use super::connect::{Purpose, send_request, write_request};
+use super::connect::{Purpose, send_request};
 use super::peer::Peer;
 use super::stream::Stream;
 use crate::credentials::explain_tls_error;
@@ -148,10 +150,14 @@ impl<'a> Session<'a> {
         }
     }
 
-    /// Notes that an earlier check has used the connection, so the server may be closing it.
-    pub fn mark_as_reused(&mut self) {
+    /// Notes that an earlier check has used the connection, so the server may be closing it, or a
+    /// firewall may have forgotten it. If a request is not acknowledged within half of the check's
+    /// `timeout`, it is repeated on a new connection. The kernel of a slow server acknowledges it.
+    pub fn mark_as_reused(&mut self, timeout: Duration) {
         if let Some(connection) = &mut self.connection {
             connection.is_reused = true;
+            let milliseconds = u32::try_from(timeout.as_millis() / 2).unwrap_or_default();
+            let _ = set_tcp_user_timeout(connection.stream.tcp(), milliseconds);
         }
     }
 
@@ -211,10 +217,7 @@ impl<'a> Session<'a> {
             .build_request(check_request)
             .await
             .map_err(RequestError::Connect)?;
-        match self.keeps_connection {
-            true => write_request(&mut stream, &request).await,
-            false => send_request(&mut stream, &request).await,
-        }
+        send_request(&mut stream, &request).await;
         let mut reader = ResponseReader::start(&mut stream, self.answer_start).await?;
         let (head, framing) = reader.read_head(check_request.method).await?;
         self.can_keep &=

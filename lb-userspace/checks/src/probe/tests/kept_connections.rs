@@ -3,6 +3,7 @@
 use std::sync::atomic::{AtomicUsize, Ordering};
 
 use super::*;
+use crate::probe::connect::set_option;
 
 const PLAIN: &str = "HTTP/1.1 200 OK\r\nContent-Length: 2\r\n\r\n{}";
 
@@ -73,6 +74,21 @@ async fn a_server_that_closes_a_kept_connection_instead_of_answering_passes() {
     });
     let check = keeping_check(address.await);
     for _ in 0..4 {
+        assert_is(&check.run().await, Outcome::Answered, "L7OK", "200 OK");
+    }
+}
+
+#[tokio::test]
+async fn a_server_passes_although_a_firewall_has_forgotten_the_kept_connection() {
+    let address = serve(|mut stream| async move {
+        request(&mut stream).await;
+        // The socket silently drops each packet with a lower TTL.
+        set_option(&stream, libc::IPPROTO_IP, libc::IP_MINTTL, 255);
+        stream.write_all(PLAIN.as_bytes()).await.unwrap();
+        std::future::pending().await
+    });
+    let check = keeping_check(address.await);
+    for _ in 0..3 {
         assert_is(&check.run().await, Outcome::Answered, "L7OK", "200 OK");
     }
 }
