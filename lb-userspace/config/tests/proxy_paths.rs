@@ -67,6 +67,29 @@ fn members_of_a_cluster_follow_the_rules_of_the_file() {
 }
 
 #[test]
+fn only_a_pool_with_a_link_local_server_gets_link_local_members() {
+    let check = |server, [address, check_address]: [&str; 2]| {
+        let member = Member {
+            name: "m".into(),
+            address: address.parse().unwrap(),
+            check_address: check_address.parse().unwrap(),
+            host: None,
+        };
+        let config = parse(server, &[("10.0.0.9:81", PROXY)]).unwrap();
+        config.check_members(&"p".into(), &[member])
+    };
+    let (link_local, other) = ("169.254.0.2:80", "10.0.0.2:80");
+    for addresses in [[link_local, other], [other, link_local]] {
+        let error = check("10.0.0.1:80", addresses).unwrap_err();
+        assert!(
+            error.starts_with("169.254.0.2:80 is a link-local"),
+            "{error}"
+        );
+        assert_eq!(check("169.254.0.1:80", addresses), Ok(()));
+    }
+}
+
+#[test]
 fn a_host_name_with_both_families_is_one_server() {
     let (v4, v6) = (("10.0.0.9:81", PROXY), ("[fd00::9]:81", PROXY));
     let both = ["10.0.0.1", "fd00::1", "fd00::2"];

@@ -459,10 +459,26 @@ impl Config {
     pub fn check_members(&self, pool: &PoolName, members: &[Member]) -> Result<(), String> {
         let mut members = members.iter();
         members.try_for_each(|member| {
+            self.check_link_local(pool, member)?;
             let result = self.check_server_address(pool, member.address);
             let result = result.and_then(|()| self.check_server_ip(pool, member.address.ip()));
             result.map_err(|reason| format!("{}: {reason}", member.address))
         })
+    }
+
+    /// Rejects a link-local member, unless the pool has such a server. Otherwise, a server could send
+    /// checks and clients to the metadata service of a cloud.
+    fn check_link_local(&self, pool: &PoolName, member: &Member) -> Result<(), String> {
+        let is_link_local =
+            |address: &SocketAddr| matches!(address.ip(), IpAddr::V4(ip) if ip.is_link_local());
+        let mut servers = self.pools.get(pool).into_iter().flat_map(|it| &it.servers);
+        let addresses = [member.address, member.check_address];
+        match addresses.into_iter().find(is_link_local) {
+            Some(address) if !servers.any(|server| is_link_local(&server.address)) => Err(format!(
+                "{address} is a link-local address; if it is a server, add it to the file"
+            )),
+            _ => Ok(()),
+        }
     }
 
     /// Checks that `address` is a unicast address that the clients of the pool can reach.
