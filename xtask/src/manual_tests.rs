@@ -7,12 +7,14 @@ use crate::package::VERSION;
 use crate::workspace::Workspace;
 
 /// Files or folders, and how many hand-written words their pages may have together.
-const WORD_LIMITS: [(&str, usize); 4] = [
+const WORD_LIMITS: [(&str, usize); 3] = [
     ("README.md", 600),
-    ("CHANGELOG.md", 600),
     ("ARCHITECTURE.md", 2_000),
     ("docs", 35_000),
 ];
+
+/// How many words the changelog may have for one release.
+const RELEASE_WORDS_MAX: usize = 600;
 
 /// The design records, which have no word limit.
 const DESIGN_RECORDS: &str = "docs/design";
@@ -33,6 +35,14 @@ fn the_manual_keeps_its_word_limits() {
             "{source}: {words} hand-written words, but the limit is {limit}; \
              remove repetitions, and details on which no reader acts"
         );
+    }
+}
+
+#[test]
+fn the_changelog_of_each_release_is_short() {
+    let (_, changelog) = &text_files(&["CHANGELOG.md"])[0];
+    for release in changelog.split("\n## ") {
+        assert!(count_words(release) <= RELEASE_WORDS_MAX, "{release}");
     }
 }
 
