@@ -139,6 +139,8 @@ pub struct NextHopWatcher {
     /// Servers that were reported to the engine since `watched` changed.
     reported: BTreeSet<IpAddr>,
     last_warnings: BTreeMap<IpAddr, String>,
+    /// True if an error of netlink was logged since the last refresh that found all routes.
+    has_reported_netlink: bool,
 }
 
 /// Opens a connection to rtnetlink.
@@ -206,6 +208,7 @@ impl NextHopWatcher {
             is_complete: false,
             reported: BTreeSet::new(),
             last_warnings: BTreeMap::new(),
+            has_reported_netlink: false,
         };
         tokio::spawn(async move {
             watcher.check_snats().await;
@@ -293,10 +296,7 @@ impl NextHopWatcher {
         let unchanged = match with_timeout(self.read_links_and_neighbours()).await {
             Ok(unchanged) => unchanged,
             Err(why) => {
-                for server in self.watched.servers.clone() {
-                    self.warn_once(server, &why);
-                }
-                self.reconnect();
+                self.reconnect(&why);
                 return wait;
             }
         };
@@ -352,8 +352,7 @@ impl NextHopWatcher {
                     Err(why)
                 }
                 Err(why) => {
-                    self.warn_once(server, &why);
-                    self.reconnect();
+                    self.reconnect(&why);
                     known_hop_or_error(why)
                 }
             };
@@ -368,6 +367,7 @@ impl NextHopWatcher {
             }
         }
         self.is_complete = all_known && requested_neighbours.is_empty();
+        self.has_reported_netlink &= !all_known;
         wait
     }
 
@@ -416,7 +416,11 @@ impl NextHopWatcher {
         }
     }
 
-    fn reconnect(&mut self) {
+    /// Replaces the connection to netlink after `error`, which says nothing about the servers.
+    fn reconnect(&mut self, error: &str) {
+        if !std::mem::replace(&mut self.has_reported_netlink, true) {
+            warn!(error, "cannot read the routes; the known ones stay in use");
+        }
         match connect() {
             Ok(handle) => self.handle = handle,
             Err(error) => warn!(%error, "cannot reconnect to netlink"),
