@@ -223,8 +223,10 @@ fn bench_e2e_measures_every_path() {
         "lb tc",
         "lb, in connect()",
         "lb proxy",
+        "lb, firewall",
         "nftables DNAT+SNAT",
         "HAProxy TCP",
+        "HAProxy, firewall",
         "nginx stream",
     ] {
         for (name, unit) in [
@@ -238,8 +240,11 @@ fn bench_e2e_measures_every_path() {
             ("errors", "count"),
         ] {
             expected.insert(row_key(name, path, unit));
+            if path == "lb, firewall" && name != "errors" {
+                expected.insert(row_key(format!("{name} with a firewall"), path, unit));
+            }
         }
-        if path.starts_with("rewrite") || path.ends_with(" tc") {
+        if path.starts_with("rewrite") || path.ends_with(" tc") || path == "lb, firewall" {
             expected.insert(row_key("program time per connection", path, "us"));
         }
     }
@@ -247,6 +252,9 @@ fn bench_e2e_measures_every_path() {
     for row in &rows {
         if row.name == "errors" {
             assert_eq!(row.max, 0.0, "{row:?}");
+        } else if row.name.ends_with("with a firewall") {
+            let peer = Some("HAProxy, firewall");
+            assert_eq!(row.ratio_to.as_deref(), peer, "{row:?}");
         } else if row.path != "rewrite only" {
             assert_eq!(row.ratio_to.as_deref(), Some("rewrite only"), "{row:?}");
         }
