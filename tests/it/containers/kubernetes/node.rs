@@ -7,6 +7,7 @@ use std::time::{Duration, Instant};
 
 use lb_tests::containers::{Enclosure, Image, MachineState, TIMEOUT, lb_image};
 use lb_tests::lab::address::BALANCER;
+use lb_tests::lab::firewall;
 use lb_tests::wait::{pause, wait_for};
 
 use super::FILES;
@@ -45,6 +46,9 @@ impl Node {
             enclosure: Enclosure::start().unwrap(),
             started: Instant::now(),
         };
+        // The firewall of a node must let its pods reach the API server.
+        let allow_pods = "insert rule inet lab input ip saddr 10.244.0.0/16 accept";
+        firewall::load(node.network(), allow_pods).unwrap();
         thread::scope(|scope| {
             scope.spawn(|| node.start_runtime(build_image));
             node.start_control_plane();
