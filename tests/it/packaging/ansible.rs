@@ -2,7 +2,7 @@
 //! three clean Debian systems.
 
 use std::io::Write as _;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::time::Duration;
 use std::{env, fs, thread};
@@ -14,7 +14,7 @@ use lb_tests::wait::{wait_for, wait_until};
 use serde_json::json;
 
 use super::debian::{Debian, debian_package, package_file};
-use super::released::built_file;
+use super::released::{LAST, built_file};
 use crate::examples::patroni::{command_of, psql};
 
 const SOURCES: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../deploy/ansible");
@@ -115,6 +115,18 @@ fn run_playbook(lab: &Lab, hosts: &[Debian; 3], variables: &str) -> Vec<u32> {
     changes.collect()
 }
 
+/// Writes the template of `lb.toml` that came with the last release, and returns its path.
+fn released_template(lab: &Lab) -> PathBuf {
+    let object = format!("{LAST}:deploy/ansible/roles/lb/templates/lb.toml.j2");
+    let mut git = Command::new("git");
+    git.args(["-c", "safe.directory=*", "-C", SOURCES, "show", &object]);
+    let output = git.output().unwrap();
+    assert!(output.status.success(), "{output:?}");
+    let path = lab.run_directory().join("released.toml.j2");
+    fs::write(&path, output.stdout).unwrap();
+    path
+}
+
 /// Waits until a client can write through `vip`, and checks that PostgreSQL sees its address.
 fn expect_writes(lab: &Lab, hosts: &[Debian; 3], vip: [u8; 4]) {
     let statements = [
@@ -193,13 +205,14 @@ fn playbook_installs_a_cluster_that_survives_an_upgrade_and_a_second_run_changes
     if !has_requirements(&[&format!("{ANSIBLE}/bin/ansible-playbook"), "psql"]) {
         return;
     }
-    let Some(released) = built_file(super::released::LAST, ".deb") else {
+    let Some(released) = built_file(LAST, ".deb") else {
         return;
     };
     let cgroup = Cgroup::new().unwrap();
     let lab = Lab::new(&Spec::for_test(3)).unwrap();
     let hosts = boot_hosts(&lab, &cgroup);
-    run_playbook(&lab, &hosts, &json!({ "lb_package": released }).to_string());
+    let variables = json!({ "lb_package": released, "lb_template": released_template(&lab) });
+    run_playbook(&lab, &hosts, &variables.to_string());
     expect_writes(&lab, &hosts, address::VIP.octets());
     upgrade_under_load(&lab, &hosts);
     run_playbook(&lab, &hosts, "{}");
