@@ -195,7 +195,7 @@ fn count_bytes<A: AddressFamily, P: Packet>(packet: &mut P) -> bool {
 /// parses the packet, and returns [`NEEDS_POLICY`] or [`HAS_VERDICT`].
 #[inline(never)]
 fn fast_path_or_parse<A: AddressFamily, P: Hook>(packet: &mut P) -> i32 {
-    // The queue only has whole TCP segments that open a connection, so the verifier can skip the
+    // The queue only has whole TCP segments of a client's handshake, so the verifier can skip the
     // code for all other packets.
     if admission::is_admission() {
         return match parse::<A, P>(packet) {

@@ -37,6 +37,11 @@ macro_rules! policy {
                 crate::replicate::has_peer()
             }
             #[inline(always)]
+            fn has_short_path(&self) -> bool {
+                // For the few packets of the queue, it would save less time than the verifier needs.
+                !crate::admission::is_admission()
+            }
+            #[inline(always)]
             fn has_urgent_pointer(&self) -> bool {
                 $tables_and_context().is_some_and(|(_, context)| context.urgent != 0)
             }

@@ -69,8 +69,7 @@ fn ordinary_target<A: Address, T: Tables<A>>(
 ) -> Option<T::TargetEntry> {
     let flow = &context.half_open.flow;
     let target = tables.target(flow.target())?;
-    let is_ordinary = tables.has_short_path()
-        && context.has_pair != 0
+    let is_ordinary = context.has_pair != 0
         && flow.direction() == direction
         && target.mode().sees_replies()
         && tables.generation(flow.target()) == flow.generation;

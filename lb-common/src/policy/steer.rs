@@ -123,6 +123,8 @@ macro_rules! define_steps {
             fn sends_headers(&self) -> bool;
             /// Returns true if there are other balancers.
             fn has_peers(&self) -> bool;
+            /// Returns false if all packets of a handshake take the general steps.
+            fn has_short_path(&self) -> bool;
             /// Returns true if the urgent pointer is not 0, so it may be a tag.
             fn has_urgent_pointer(&self) -> bool;
             /// See [`PacketContext::may_need_tag`].
@@ -144,6 +146,9 @@ macro_rules! define_steps {
             }
             fn has_peers(&self) -> bool {
                 self.0.has_peers()
+            }
+            fn has_short_path(&self) -> bool {
+                self.0.has_short_path()
             }
             fn has_urgent_pointer(&self) -> bool {
                 self.1.urgent != 0
@@ -307,6 +312,7 @@ pub fn steer_fragment(steps: &mut impl PolicySteps) {
 #[inline(always)]
 fn search_half_open(steps: &mut impl PolicySteps) -> Search {
     match steps.flags() {
+        _ if !steps.has_short_path() => steps.find_half_open(),
         flags if flags.is_plain_ack() => steps.complete_handshake(),
         flags if flags.is_syn_with_ack() => steps.answer_handshake(),
         _ => steps.find_half_open(),

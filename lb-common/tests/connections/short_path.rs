@@ -3,12 +3,18 @@
 
 use std::cell::{Cell, RefCell};
 
+use lb_common::datapath::parse;
+use lb_common::fake::FakePacket;
+use lb_common::policy::handshake::Search;
+use lb_common::policy::short_path::answer_handshake;
+use lb_common::policy::steer::PacketContext;
+use lb_common::tables::flow::Tick;
 use lb_common::tables::verdict::Reason;
-use lb_common::wire::addr::Ipv4;
+use lb_common::wire::addr::{Ipv4, Mac};
 use lb_common::wire::tcp::Flags;
 use proptest::prelude::*;
 
-use crate::frame::Segment;
+use crate::frame::{Segment, frame};
 use crate::interrupted::Interrupted;
 use crate::model::{client_key, setup};
 use crate::races::{Scenario, answered, established, from_client, from_server, handle};
@@ -65,14 +71,17 @@ fn the_ack_of_an_ordinary_handshake_needs_fewer_accesses() {
 }
 
 #[test]
-fn the_answer_of_an_ordinary_handshake_needs_fewer_accesses() {
-    let [short, general] = [true, false].map(|has_short_path| {
-        let mut model = Scenario::new(&answered()[..1]).model();
-        model.tables.has_short_path = has_short_path;
-        accesses(&model, &from_server(&model, Flags::SYN | Flags::ACK))
-    });
-    assert_eq!((short.0, general.0), (Reason::Handshake, Reason::Handshake));
-    assert!(short.1 < general.1, "{short:?}, {general:?}");
+fn the_answer_of_an_ordinary_handshake_needs_one_step() {
+    let model = Scenario::new(&answered()[..1]).model();
+    let answer = from_server(&model, Flags::SYN | Flags::ACK);
+    let mut packet = FakePacket::new(&frame::<Ipv4>(&answer, Mac::default()));
+    let mut context = PacketContext::<Ipv4>::default();
+    assert!(parse(&mut packet, &mut context, Tick(9)));
+    let search = answer_handshake(&model.tables, &mut context);
+    assert_eq!(
+        (search, context.verdict.reason),
+        (Search::Decided, Reason::Handshake)
+    );
 }
 
 #[test]

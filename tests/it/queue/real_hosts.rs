@@ -45,6 +45,27 @@ fn clients_behind_a_nat_wait_in_a_full_queue(path: DataPath) {
 }
 
 #[test]
+fn a_connection_waits_if_its_server_gets_full_during_the_handshake() {
+    privileged!();
+    let service = format!("max_connections = 1\n{QUEUE}");
+    let site = site_with_queue(DataPath::Kernel, Hook::Tc, Family::V4, &service);
+    let loses_acks = "tcp sport 20000 tcp flags ack / syn,ack drop";
+    filter(site.client(), "output", loses_acks);
+    let connect = || Connection::open_from(20_000, site.family().write(), WAIT_TIMEOUT);
+    let mut slow = site.client().enter(connect).unwrap();
+    let other_port = (site.family().unspecified(), 20_001).into();
+    let connect = || ServerConnection::connect(other_port, site.family().write());
+    let fast = site.client().enter(connect).unwrap();
+
+    filter(site.client(), "output", "");
+    slow.send("GET", "/whoami", None).unwrap();
+    site.wait_for_packets("queued", 1);
+    fast.abort();
+    assert_eq!(slow.receive().unwrap().status, 200);
+    site.expect_no_refusals();
+}
+
+#[test]
 fn after_a_refusal_by_rst_or_icmp_a_connection_waits_for_the_next_leader() {
     privileged!();
     for (hook, family) in [(Hook::Native, Family::V4), (Hook::Tc, Family::V6)] {
