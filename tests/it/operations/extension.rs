@@ -181,7 +181,9 @@ fn added_servers_get_counters() {
 #[test]
 fn a_reload_whose_programs_cannot_be_loaded_changes_nothing() {
     privileged!();
-    let mut site = Site::start(|_| {});
+    let mut site = Site::start(|configuration| configuration.write_service = QUEUE.to_owned());
+    // While the queue's program is loaded, the agent has more files than afterwards.
+    site.wait_for_queue();
     let mut idle = site.connect().unwrap();
     let names = |site: &Site| -> Vec<_> {
         let pins = fs::read_dir(site.balancer.pins().unwrap()).unwrap();
