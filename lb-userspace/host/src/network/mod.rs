@@ -10,5 +10,6 @@ pub mod next_hops;
 pub mod nics;
 pub mod resolver;
 pub mod routed_socket;
+pub mod sock_diag;
 mod syn_socket;
 pub mod vips;

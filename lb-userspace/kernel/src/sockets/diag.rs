@@ -4,8 +4,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, File};
 use std::io;
-use std::net::{IpAddr, Ipv6Addr, SocketAddr};
-use std::os::fd::{AsRawFd as _, OwnedFd, RawFd};
+use std::net::SocketAddr;
+use std::os::fd::RawFd;
 use std::os::unix::fs::MetadataExt as _;
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -14,30 +14,23 @@ use std::time::Duration;
 
 use lb_common::tables::socket::SocketCookie;
 use lb_engine::quiet::SocketSample;
+use lb_host::network::sock_diag::{
+    AF_INET, AF_INET6, DiagSocket, IPPROTO_TCP, SOCK_DIAG_BY_FAMILY, SOCKET_ID_LENGTH,
+    parse_addresses, u16_at, u32_at,
+};
 use lb_host::process::open_files::explain_exhaustion;
-use nix::errno::Errno;
 use nix::sched::{CloneFlags, setns};
-use nix::sys::socket::{AddressFamily, MsgFlags, SockFlag, SockProtocol, SockType};
-use nix::sys::socket::{recv, send, socket};
-use rtnetlink::packet_core::{NLM_F_ACK, NLM_F_DUMP, NLM_F_REQUEST, NLMSG_DONE, NLMSG_ERROR};
+use rtnetlink::packet_core::{NLM_F_ACK, NLM_F_DUMP};
 
 use crate::flows::ConnectionState;
 
-const SOCK_DIAG_BY_FAMILY: u16 = 20;
 const SOCK_DESTROY: u16 = 21;
 
-const AF_INET: u8 = 2;
-const AF_INET6: u8 = 10;
-const IPPROTO_TCP: u8 = 6;
 const IPPROTO_MPTCP: u32 = 262;
 /// The request attribute that specifies the protocol if the protocol number does not fit into a
 /// byte.
 const INET_DIAG_REQ_PROTOCOL: u16 = 3;
 
-/// Size of `struct nlmsghdr`.
-const HEADER_LENGTH: usize = 16;
-/// Size of `struct inet_diag_sockid`.
-const SOCKET_ID_LENGTH: usize = 48;
 /// Size of the part of `struct inet_diag_sockid` that contains the addresses and ports.
 const ADDRESSES_LENGTH: usize = 36;
 /// Size of `struct inet_diag_msg`.
@@ -103,7 +96,7 @@ impl SocketHandle {
     pub(super) fn destroy(&self) -> io::Result<bool> {
         self.diag
             .send_request(SOCK_DESTROY, NLM_F_ACK, self.family, 0, &self.id)?;
-        match self.diag.read_responses(|_| ()) {
+        match self.diag.0.read_responses(|_| ()) {
             Err(error) if error.raw_os_error() == Some(libc::ENOENT) => Ok(false),
             outcome => outcome.map(|()| true),
         }
@@ -114,14 +107,15 @@ impl SocketHandle {
         let (diag, mut sample) = (&self.diag, None);
         let (family, id) = (self.family, &self.id);
         (diag.send_request(SOCK_DIAG_BY_FAMILY, NLM_F_ACK, family, REQUEST_INFO, id)).ok()?;
-        diag.read_responses(|message| sample = parse_sample(message))
+        diag.0
+            .read_responses(|message| sample = parse_sample(message))
             .ok()?;
         sample
     }
 
     /// Returns the netlink socket that this handle keeps open. Other handles may share it.
     pub(super) fn netlink_socket(&self) -> RawFd {
-        self.diag.0.as_raw_fd()
+        self.diag.0.raw_fd()
     }
 }
 
@@ -174,18 +168,12 @@ pub(super) fn find_multipath_sockets(connections: &[SocketHandle]) -> io::Result
 
 /// A connection to sock_diag in one network namespace.
 #[derive(Debug)]
-pub(super) struct SockDiag(OwnedFd);
+pub(super) struct SockDiag(DiagSocket);
 
 impl SockDiag {
     /// Connects to sock_diag in the network namespace of the calling thread.
     pub(super) fn open() -> io::Result<Self> {
-        let fd = socket(
-            AddressFamily::Netlink,
-            SockType::Raw,
-            SockFlag::SOCK_CLOEXEC,
-            SockProtocol::NetlinkSockDiag,
-        )?;
-        Ok(Self(fd))
+        DiagSocket::open().map(Self)
     }
 
     /// Connects to sock_diag in this network namespace, and then in all other namespaces that have
@@ -264,7 +252,7 @@ impl SockDiag {
             extensions,
             &[0; SOCKET_ID_LENGTH],
         )?;
-        self.read_responses(|body| {
+        self.0.read_responses(|body| {
             if let Some(socket) = parse_message(body) {
                 visit(&socket);
             }
@@ -279,15 +267,16 @@ impl SockDiag {
         body.extend(8_u16.to_ne_bytes());
         body.extend(INET_DIAG_REQ_PROTOCOL.to_ne_bytes());
         body.extend(IPPROTO_MPTCP.to_ne_bytes());
-        self.send_message(SOCK_DIAG_BY_FAMILY, NLM_F_DUMP, &body)?;
-        self.read_responses(visit)
+        self.0
+            .send_message(SOCK_DIAG_BY_FAMILY, NLM_F_DUMP, &body)?;
+        self.0.read_responses(visit)
     }
 
     /// Returns true if the kernel can close sockets of other processes. Tries it with a socket that
     /// does not exist.
     pub(super) fn can_destroy(&self) -> bool {
         let sent = self.send_request(SOCK_DESTROY, NLM_F_ACK, AF_INET, 0, &[0; SOCKET_ID_LENGTH]);
-        let answer = sent.and_then(|()| self.read_responses(|_| ()));
+        let answer = sent.and_then(|()| self.0.read_responses(|_| ()));
         answer.map_or_else(
             |error| error.raw_os_error() == Some(libc::ENOENT),
             |()| true,
@@ -306,48 +295,7 @@ impl SockDiag {
         let mut body = vec![family, IPPROTO_TCP, extensions, 0];
         body.extend(CONNECTED_STATES.to_ne_bytes());
         body.extend(id);
-        self.send_message(kind, flags, &body)
-    }
-
-    fn send_message(&self, kind: u16, flags: u16, body: &[u8]) -> io::Result<()> {
-        let mut message = Vec::with_capacity(HEADER_LENGTH + body.len());
-        message.extend(((HEADER_LENGTH + body.len()) as u32).to_ne_bytes());
-        message.extend(kind.to_ne_bytes());
-        message.extend((flags | NLM_F_REQUEST).to_ne_bytes());
-        message.extend([0; 8]);
-        message.extend(body);
-        send(self.0.as_raw_fd(), &message, MsgFlags::empty())?;
-        Ok(())
-    }
-
-    /// Calls `visit` for each message until the end of the response.
-    fn read_responses(&self, mut visit: impl FnMut(&[u8])) -> io::Result<()> {
-        let mut buffer = vec![0; 1 << 16];
-        loop {
-            let length = match recv(self.0.as_raw_fd(), &mut buffer, MsgFlags::empty()) {
-                Err(Errno::EINTR) => continue,
-                length => length?,
-            };
-            let mut rest = buffer.get(..length).unwrap_or_default();
-            while let (Some(length), Some(kind)) = (u32_at(rest, 0), u16_at(rest, 4)) {
-                let length = length as usize;
-                let body = rest
-                    .get(HEADER_LENGTH..length)
-                    .ok_or(io::ErrorKind::InvalidData)?;
-                match kind {
-                    // A listing that has failed also ends with NLMSG_DONE, which then contains the
-                    // error code.
-                    NLMSG_DONE | NLMSG_ERROR => {
-                        return match u32_at(body, 0).unwrap_or_default() as i32 {
-                            0 => Ok(()),
-                            error => Err(io::Error::from_raw_os_error(-error)),
-                        };
-                    }
-                    _ => visit(body),
-                }
-                rest = rest.get(length.next_multiple_of(4)..).unwrap_or_default();
-            }
-        }
+        self.0.send_message(kind, flags, &body)
     }
 }
 
@@ -399,24 +347,13 @@ fn other_namespaces() -> BTreeMap<u64, io::Result<File>> {
 
 /// Parses a `struct inet_diag_msg` with its attributes.
 fn parse_message(message: &[u8]) -> Option<ConnectedSocket> {
-    let [family, state, _, _, rest @ ..] = message else {
-        return None;
-    };
-    let id: [u8; SOCKET_ID_LENGTH] = rest.get(..SOCKET_ID_LENGTH)?.try_into().ok()?;
-    let address = |offset: usize| -> Option<IpAddr> {
-        let octets: [u8; 16] = id.get(offset..offset + 16)?.try_into().ok()?;
-        let [a, b, c, d, ..] = octets;
-        Some(match *family {
-            AF_INET => IpAddr::from([a, b, c, d]),
-            _ => Ipv6Addr::from(octets).to_canonical(),
-        })
-    };
-    let port = |offset| u16_at(&id, offset).map(u16::from_be);
+    let id: [u8; SOCKET_ID_LENGTH] = *message.get(4..)?.first_chunk()?;
+    let [local, remote] = parse_addresses(message)?;
     Some(ConnectedSocket {
         cookie: SocketCookie(u64::from(u32_at(&id, 40)?) | u64::from(u32_at(&id, 44)?) << 32),
-        local: (address(4)?, port(0)?).into(),
-        remote: (address(20)?, port(2)?).into(),
-        state: parse_state(*state)?,
+        local,
+        remote,
+        state: parse_state(*message.get(1)?)?,
         idle_ms: parse_info(message, LAST_DATA_SENT_OFFSET).unwrap_or_default(),
         id,
     })
@@ -447,18 +384,6 @@ fn parse_info(message: &[u8], offset: usize) -> Option<u32> {
     }
 }
 
-fn u16_at(bytes: &[u8], offset: usize) -> Option<u16> {
-    Some(u16::from_ne_bytes(
-        bytes.get(offset..offset + 2)?.try_into().ok()?,
-    ))
-}
-
-fn u32_at(bytes: &[u8], offset: usize) -> Option<u32> {
-    Some(u32::from_ne_bytes(
-        bytes.get(offset..offset + 4)?.try_into().ok()?,
-    ))
-}
-
 #[cfg(test)]
 mod tests {
     use std::net::{TcpListener, TcpStream};
@@ -479,18 +404,5 @@ mod tests {
         })
         .unwrap();
         assert_eq!(states, [ConnectionState::Established]);
-    }
-
-    #[test]
-    fn a_failed_listing_is_an_error_and_not_an_empty_list() {
-        const EXPERIMENTAL_PROTOCOL: u8 = 253;
-        let mut request = vec![AF_INET, EXPERIMENTAL_PROTOCOL, 0, 0];
-        request.extend(CONNECTED_STATES.to_ne_bytes());
-        request.extend([0; SOCKET_ID_LENGTH]);
-        let diag = SockDiag::open().unwrap();
-        diag.send_message(SOCK_DIAG_BY_FAMILY, NLM_F_DUMP, &request)
-            .unwrap();
-        let error = diag.read_responses(|_| ()).unwrap_err();
-        assert_eq!(error.raw_os_error(), Some(libc::ENOENT));
     }
 }
