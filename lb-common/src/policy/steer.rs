@@ -8,6 +8,7 @@
 //! - An established connection never changes its target.
 //! - Each open connection is counted once.
 
+use crate::base::pod::opaque;
 use crate::policy::admit::{AdmitResult, PORT_ATTEMPTS};
 use crate::policy::choose::TARGET_ATTEMPTS;
 pub use crate::policy::context::PacketContext;
@@ -233,7 +234,7 @@ fn opens_connection(steps: &mut impl PolicySteps, is_tagged: bool) -> bool {
     match result {
         AdmitResult::Admitted => true,
         AdmitResult::TargetFull => {
-            (0..TARGET_ATTEMPTS).any(|attempt| steps.try_next_server(attempt))
+            any_attempt(TARGET_ATTEMPTS, |attempt| steps.try_next_server(attempt))
         }
         AdmitResult::Decided | AdmitResult::Postponed => false,
     }
@@ -274,14 +275,28 @@ fn finish(steps: &mut impl PolicySteps) {
 /// Opens the connection. Returns false if all source ports that were tried are taken.
 #[inline(always)]
 fn open_with_any_port(steps: &mut impl PolicySteps) -> bool {
-    (0..PORT_ATTEMPTS).any(|attempt| steps.open(attempt))
+    any_attempt(PORT_ATTEMPTS, |attempt| steps.open(attempt))
 }
 
 /// Removes an expired connection to make room for the new connection. Returns false if nothing was
 /// removed.
 #[inline(always)]
 fn reclaim_any(steps: &mut impl PolicySteps) -> bool {
-    (0..PORT_ATTEMPTS).any(|attempt| steps.reclaim(attempt))
+    any_attempt(PORT_ATTEMPTS, |attempt| steps.reclaim(attempt))
+}
+
+/// Makes up to `count` attempts. Returns true as soon as one succeeds.
+#[inline(always)]
+fn any_attempt(count: u32, mut succeeds: impl FnMut(u32) -> bool) -> bool {
+    let mut attempt = 0;
+    while attempt < count {
+        if succeeds(attempt) {
+            return true;
+        }
+        // Otherwise, the compiler unrolls the loop, and the verifier needs time for each instruction.
+        attempt = opaque(attempt + 1);
+    }
+    false
 }
 
 /// Runs the policy on a packet that leaves this host. Returns true if it is a reply of a server on
