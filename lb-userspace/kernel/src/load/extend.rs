@@ -42,7 +42,7 @@ impl Datapath {
         let started = Instant::now();
         // In place of a missing pin, the new programs would get an empty map.
         self.restore_pins(events);
-        if !self.pinned_objects.are_all_pinned() {
+        if !self.pinned_objects.are_all_pinned(&self.pins) {
             let missing = io::ErrorKind::NotFound.into();
             return Err(OpenError::pin_directory(&self.pins)(missing));
         }

@@ -2,6 +2,8 @@
 //! bpffs is unmounted, these handles keep the maps and links alive, so that they can be pinned
 //! again.
 
+use std::collections::BTreeSet;
+use std::ffi::OsString;
 use std::fs;
 use std::io;
 use std::os::unix::fs::symlink;
@@ -49,9 +51,16 @@ impl PinnedObjects {
         self.0.iter().any(|(path, _)| path == pin)
     }
 
-    /// Returns true if all pins still exist.
-    pub(super) fn are_all_pinned(&self) -> bool {
-        self.0.iter().all(|(path, _)| exists(path))
+    /// Returns true if all pins still exist in `pins`. The agent asks this many times a second, so it
+    /// reads the directory instead of each path.
+    pub(super) fn are_all_pinned(&self, pins: &Path) -> bool {
+        let Ok(entries) = fs::read_dir(pins) else {
+            // For example, no file descriptor is free.
+            return self.0.iter().all(|(path, _)| exists(path));
+        };
+        let names: BTreeSet<OsString> = entries.flatten().map(|entry| entry.file_name()).collect();
+        let mut wanted = self.0.iter().filter_map(|(path, _)| path.file_name());
+        wanted.all(|name| names.contains(name))
     }
 
     /// Restores missing pins.

@@ -56,7 +56,7 @@ impl Datapath {
     /// Restores pins that were removed. The data path works without them, because the agent has
     /// its own handles, but the next agent could not adopt it.
     pub(super) fn restore_pins(&mut self, events: &HostEvents) {
-        if self.pinned_objects.are_all_pinned()
+        if self.pinned_objects.are_all_pinned(&self.pins)
             || self
                 .last_pin_failure
                 .is_some_and(|since| since.elapsed() < PIN_RETRY_INTERVAL)
