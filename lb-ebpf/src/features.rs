@@ -8,13 +8,6 @@ use crate::kernel;
 #[unsafe(no_mangle)]
 static LOADED_FEATURES: FeatureSet = FeatureSet::ALL;
 
-/// Takes the place of the global functions of other features. The agent redirects their calls, which
-/// never run, so that they are not even part of the program that the verifier gets.
-#[unsafe(no_mangle)]
-extern "C" fn unused_function() -> u64 {
-    0
-}
-
 /// Returns true if the program has this `feature`. The verifier knows the answer, and removes the
 /// code for the other case.
 #[inline(always)]

@@ -17,6 +17,7 @@ use super::pinned_maps::{adopted_names, per_agent_names};
 use super::pinned_objects::PinnedObjects;
 use super::settings::Settings;
 use super::{ConnectionTables, Families, OpenError, firewall, object};
+use crate::tables::Family as _;
 use crate::{own_macs, sockets};
 
 /// The loaded and attached data path.
@@ -125,12 +126,26 @@ async fn bring_up_with_hook(
     let attach_points = attach_points(hook, config, context);
     object::prepare_pins(context.pins, config)?;
     let (previous, needs) = (Needs::of_pins(context.pins)?, Needs::of_config(config));
+    let mut programs = vec![object::CLOCK];
+    programs.extend(object::replicators(config));
+    programs.extend(attach_points.iter().map(|point| point.program()));
+    if config.obeys_firewall() {
+        programs.extend(firewall::PROGRAMS);
+    }
+    let socket_programs = sockets::required_programs(context.cgroup, context.pins);
+    let is_wanted = |name: &str| {
+        // Only the maps show which reapers are needed.
+        let reapers = [Ipv4::REAPER, Ipv6::REAPER];
+        [&programs, &socket_programs, &reapers[..]]
+            .iter()
+            .any(|names| names.contains(&name))
+    };
     let LoadedObject {
         mut ebpf,
         settings,
         needs,
         resize,
-    } = object::load(context, hook, config, previous, needs)?;
+    } = object::load(context, hook, config, previous, needs, is_wanted)?;
     let (v4, v6) = (
         ConnectionTables::open(&ebpf)?,
         ConnectionTables::open(&ebpf)?,
@@ -152,15 +167,8 @@ async fn bring_up_with_hook(
         ),
     };
     // Load everything that the kernel may reject before attaching anything.
-    let mut programs = vec![object::CLOCK];
     programs.extend(object::reaper(&ebpf, &v4, families.v4)?);
     programs.extend(object::reaper(&ebpf, &v6, families.v6)?);
-    programs.extend(object::replicators(config));
-    programs.extend(attach_points.iter().map(|point| point.program()));
-    if config.obeys_firewall() {
-        programs.extend(firewall::PROGRAMS);
-    }
-    let socket_programs = sockets::required_programs(context.cgroup, context.pins);
     let is_steering_optional = context
         .cgroup
         .is_some_and(|cgroup| cgroup.host_network_only);

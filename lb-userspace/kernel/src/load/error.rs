@@ -288,6 +288,9 @@ pub enum OpenError {
     /// The kernel object lacks a map or program.
     #[error("the kernel object has no map or program {0}: it belongs to another version")]
     Missing(&'static str),
+    /// The code of the kernel object has an unexpected form.
+    #[error("cannot read the code of the kernel object: it was built with an unsupported compiler")]
+    UnreadableCode,
 }
 
 impl OpenError {

@@ -52,8 +52,8 @@ impl Datapath {
             interface_claim: &self.interface_claim,
             cgroup: self.cgroup.as_ref(),
         };
-        let mut object = object::load(context, self.hook, config, self.needs, needs)?;
         let is_loaded = |name: &str| self.ebpf.program(name).is_some_and(|p| p.fd().is_ok());
+        let mut object = object::load(context, self.hook, config, self.needs, needs, is_loaded)?;
         object::load_programs_if(&mut object.ebpf, is_loaded)?;
         object::set_clock(&object.ebpf)?;
         Ok(Some(Extension { object, started }))

@@ -22,7 +22,7 @@ use lb_host::process::memory::release_free_pages;
 use lb_host::process::open_files::explain_exhaustion;
 use tracing::warn;
 
-use super::attach::AttachContext;
+use super::attach::{AttachContext, AttachPoint};
 use super::needs::Needs;
 use super::pinned_maps::{adopted_names, per_agent_names, remove_pin};
 use super::resize::{self, Resize};
@@ -54,13 +54,15 @@ pub(super) fn prepare_pins(pins: &Path, config: &Config) -> Result<(), OpenError
 }
 
 /// Opens the pinned maps, which meet the `previous` needs, and creates the maps that are missing or
-/// too small for `needs`. Does not load the programs yet.
+/// too small for `needs`. Does not load the programs yet. Only those that are wanted can be loaded, and
+/// the one for egress, which a server on this host may need at any time.
 pub(super) fn load(
     context: AttachContext<'_>,
     hook: Hook,
     config: &Config,
     previous: Needs,
     needs: Needs,
+    is_wanted: impl Fn(&str) -> bool,
 ) -> Result<LoadedObject, OpenError> {
     let (pins, needs) = (context.pins, previous.union(needs));
     let settings = Settings::new(context, hook, config, needs.features)?;
@@ -75,9 +77,9 @@ pub(super) fn load(
     for name in &pinned {
         loader.map_pin_path(name, resize.pin(name));
     }
-    let ebpf = loader
-        .load(&settings.object()?)
-        .map_err(explain_load_error)?;
+    let object =
+        settings.object(|name| is_wanted(name) || name == AttachPoint::Egress.program())?;
+    let ebpf = loader.load(&object).map_err(explain_load_error)?;
     Ok(LoadedObject {
         ebpf,
         settings,

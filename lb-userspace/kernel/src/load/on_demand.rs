@@ -62,8 +62,9 @@ impl Current {
             let file = PathBuf::from(format!("/proc/self/fd/{}", file.as_raw_fd()));
             loader.map_pin_path(name, file);
         }
-        let mut ebpf = loader.load(&settings.object()?)?;
-        object::load_programs(&mut ebpf, &[program, object::CLOCK])?;
+        let programs = [program, object::CLOCK];
+        let mut ebpf = loader.load(&settings.object(|name| programs.contains(&name))?)?;
+        object::load_programs(&mut ebpf, &programs)?;
         object::set_clock(&ebpf)?;
         Ok(ebpf)
     }

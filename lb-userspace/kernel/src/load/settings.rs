@@ -2,17 +2,19 @@
 //! the values of most of them, and removes the code for other values.
 
 use std::path::Path;
+use std::slice;
 
 use aya::EbpfLoader;
 use lb_common::tables::event::Urgency;
 use lb_common::tables::features::FeatureSet;
+use lb_common::tables::layout::bytes_of;
 use lb_common::tables::log::LogSampling;
 use lb_common::wire::addr::{Ipv4, Ipv6};
 use lb_config::{Config, Hook};
 
 use super::attach::AttachContext;
 use super::loader::new_loader;
-use super::unused_code::{REPLACEMENT, Usage, without_unused_calls};
+use super::unused_code::without_unused_code;
 use super::{OpenError, old_flows, sources};
 use crate::events;
 
@@ -78,42 +80,48 @@ impl Settings {
         }
     }
 
-    /// Returns the kernel object for these settings.
-    pub(super) fn object(&self) -> Result<Vec<u8>, OpenError> {
-        let usage = Usage {
-            features: self.features,
-            has_peers: self.has_peer != 0,
-            has_only_syns: self.admits != 0,
-        };
-        without_unused_calls(lb_object::LB, usage).ok_or(OpenError::Missing(REPLACEMENT))
+    /// Returns the name and the value of each variable.
+    fn variables(&self) -> [(&'static str, &[u8]); 14] {
+        [
+            ("LOADED_FEATURES", bytes_of(&self.features)),
+            ("ADMITS", slice::from_ref(&self.admits)),
+            (
+                "KEEP_PARTIAL_CHECKSUMS",
+                slice::from_ref(&self.keeps_partial_checksums),
+            ),
+            ("CONNECTIONS_MAX", bytes_of(&self.connections_max)),
+            ("HAS_TOTAL_LIMIT", slice::from_ref(&self.has_total_limit)),
+            (
+                "HOST_NETWORK_ONLY",
+                slice::from_ref(&self.host_network_only),
+            ),
+            ("HAS_SOURCES", bytes_of(&self.has_sources)),
+            (
+                "REPORT_ORDINARY_EVENTS",
+                slice::from_ref(&self.reports_ordinary_events),
+            ),
+            ("HAS_PEER", slice::from_ref(&self.has_peer)),
+            ("OBEYS_FIREWALL", slice::from_ref(&self.obeys_firewall)),
+            ("TC_FOLLOWS_XDP", slice::from_ref(&self.tc_follows_xdp)),
+            ("LOGGED", bytes_of(&self.logged)),
+            ("FLOWS_BEFORE", slice::from_ref(&self.has_old_maps)),
+            ("BARE_BUCKETS", slice::from_ref(&self.has_bare_buckets)),
+        ]
+    }
+
+    /// Returns the kernel object for these settings. Only the programs that are wanted can be loaded
+    /// from it.
+    pub(super) fn object(&self, is_wanted: impl Fn(&str) -> bool) -> Result<Vec<u8>, OpenError> {
+        without_unused_code(lb_object::LB, &self.variables(), is_wanted)
+            .ok_or(OpenError::UnreadableCode)
     }
 
     /// Returns a loader that sets the variables.
     pub(super) fn loader(&self) -> EbpfLoader<'_> {
         let mut loader = new_loader();
-        loader
-            .override_global("LOADED_FEATURES", &self.features, true)
-            .override_global("ADMITS", &self.admits, true)
-            .override_global(
-                "KEEP_PARTIAL_CHECKSUMS",
-                &self.keeps_partial_checksums,
-                true,
-            )
-            .override_global("CONNECTIONS_MAX", &self.connections_max, true)
-            .override_global("HAS_TOTAL_LIMIT", &self.has_total_limit, true)
-            .override_global("HOST_NETWORK_ONLY", &self.host_network_only, true)
-            .override_global("HAS_SOURCES", &self.has_sources, true)
-            .override_global(
-                "REPORT_ORDINARY_EVENTS",
-                &self.reports_ordinary_events,
-                true,
-            )
-            .override_global("HAS_PEER", &self.has_peer, true)
-            .override_global("OBEYS_FIREWALL", &self.obeys_firewall, true)
-            .override_global("TC_FOLLOWS_XDP", &self.tc_follows_xdp, true)
-            .override_global("LOGGED", &self.logged, true)
-            .override_global("FLOWS_BEFORE", &self.has_old_maps, true)
-            .override_global("BARE_BUCKETS", &self.has_bare_buckets, true);
+        for (name, value) in self.variables() {
+            loader.override_global(name, value, true);
+        }
         loader
     }
 }
