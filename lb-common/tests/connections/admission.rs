@@ -7,10 +7,10 @@ use lb_common::tables::verdict::{PacketAction, Reason, Verdict};
 use lb_common::wire::addr::Ipv4;
 use lb_common::wire::tcp::Flags;
 
-use crate::frame::Family as _;
-use crate::model::{Acknowledgment, Event, Setup, client_key};
+use super::frame::Family as _;
+use super::model::{Acknowledgment, Event, Setup, client_key};
 
-type Model = crate::model::Model<Ipv4>;
+type Model = super::model::Model<Ipv4>;
 
 fn syn(model: &mut Model, client: u8) -> Verdict {
     let syn = Event::Client(client, Flags::SYN, Acknowledgment::Right);

@@ -6,9 +6,9 @@ use lb_common::tables::target::{Mode, TargetId};
 use lb_common::wire::addr::Ipv4;
 use lb_common::wire::tcp::Flags;
 
-use crate::model::{Acknowledgment, Event, Setup, client_key, service_of};
+use super::model::{Acknowledgment, Event, Setup, client_key, service_of};
 
-type Model = crate::model::Model<Ipv4>;
+type Model = super::model::Model<Ipv4>;
 
 const FIN: Flags = Flags(0x11);
 

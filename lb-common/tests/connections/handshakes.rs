@@ -7,10 +7,10 @@ use lb_common::tables::verdict::{PacketAction, Reason, Verdict};
 use lb_common::wire::addr::Ipv4;
 use lb_common::wire::tcp::Flags;
 
-use crate::invariants::{Orphans, Snapshot, check_connection_counts, check_tables};
-use crate::model::{Acknowledgment, Event, Setup};
+use super::invariants::{Orphans, Snapshot, check_connection_counts, check_tables};
+use super::model::{Acknowledgment, Event, Setup};
 
-type Model = crate::model::Model<Ipv4>;
+type Model = super::model::Model<Ipv4>;
 
 const SYN_ACK: Event = Event::Server(0, Flags(0x12));
 

@@ -13,8 +13,8 @@ use lb_common::wire::tcp::Flags;
 use proptest::prelude::*;
 use proptest::test_runner::TestCaseError;
 
-use crate::frame::{Family, checksums_valid};
-use crate::model::{ALL_TARGETS, Acknowledgment, Event, Model, PacketTrace};
+use super::frame::{Family, checksums_valid};
+use super::model::{ALL_TARGETS, Acknowledgment, Event, Model, PacketTrace};
 
 type CheckResult = Result<(), TestCaseError>;
 

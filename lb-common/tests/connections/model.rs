@@ -15,7 +15,7 @@ use lb_common::wire::eth::EthernetHeader;
 use lb_common::wire::tcp::Flags;
 use proptest::prelude::*;
 
-use crate::frame::{self, Family, Segment, frame, key, segment};
+use super::frame::{self, Family, Segment, frame, key, segment};
 
 pub const CLIENTS: u8 = 6;
 /// Number of targets of each service.

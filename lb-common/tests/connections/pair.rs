@@ -16,9 +16,9 @@ use lb_common::wire::tcp::Flags;
 use proptest::prelude::*;
 use proptest::test_runner::TestCaseError;
 
-use crate::model::{ALL_TARGETS, Acknowledgment, CLIENTS, Event, Setup, client_key, event, setup};
+use super::model::{ALL_TARGETS, Acknowledgment, CLIENTS, Event, Setup, client_key, event, setup};
 
-type Model = crate::model::Model<Ipv4>;
+type Model = super::model::Model<Ipv4>;
 type Connections = BTreeMap<FlowKey<Ipv4>, Flow<Ipv4>>;
 
 /// Identifies the connection table of the first balancer.
@@ -290,7 +290,7 @@ fn the_balancer_with_the_newest_packet_of_the_client_owns_a_connection() {
 }
 
 proptest! {
-    #![proptest_config(crate::cases(300))]
+    #![proptest_config(super::cases(300))]
 
     #[test]
     fn the_other_balancer_continues_all_connections_that_no_balancer_has_reset(
@@ -305,7 +305,7 @@ mod endurance {
     use super::*;
 
     proptest! {
-        #![proptest_config(crate::cases(3000))]
+        #![proptest_config(crate::connections::cases(3000))]
 
         #[test]
         #[ignore = "takes long: cargo xtask test endurance"]

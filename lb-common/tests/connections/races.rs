@@ -14,12 +14,12 @@ use lb_common::tables::{SharedSelection as _, Tables};
 use lb_common::wire::addr::{Ipv4, Mac};
 use lb_common::wire::tcp::Flags;
 
-use crate::frame::{Segment, frame, segment};
-use crate::interrupted::Interrupted;
-use crate::invariants::{Orphans, Snapshot, check_connection_counts, check_tables};
-use crate::model::{Acknowledgment, Event, Setup, client_key};
+use super::frame::{Segment, frame, segment};
+use super::interrupted::Interrupted;
+use super::invariants::{Orphans, Snapshot, check_connection_counts, check_tables};
+use super::model::{Acknowledgment, Event, Setup, client_key};
 
-type Model = crate::model::Model<Ipv4>;
+type Model = super::model::Model<Ipv4>;
 
 /// The verdicts of two CPUs, and the model after both have finished.
 struct Outcome {

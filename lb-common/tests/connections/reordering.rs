@@ -18,10 +18,10 @@ use lb_common::tables::verdict::PacketAction;
 use lb_common::wire::tcp::Flags;
 use loom::sync::atomic::AtomicUsize;
 
+use super::interrupted::{Interrupted, Map};
+use super::model::client_key;
+use super::races::{Scenario, answered, established, from_client, handle};
 use crate::fences::{assert_needs_each_call, holds_in_all_orders};
-use crate::interrupted::{Interrupted, Map};
-use crate::model::client_key;
-use crate::races::{Scenario, answered, established, from_client, handle};
 
 const TARGET: TargetId = TargetId(1);
 

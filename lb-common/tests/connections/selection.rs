@@ -15,7 +15,7 @@ use lb_common::wire::frame::Segment;
 use lb_common::wire::tcp::Flags;
 use proptest::prelude::*;
 
-use crate::frame::key;
+use super::frame::key;
 
 /// The first slot of the service.
 const FIRST_SLOT: u32 = 100;

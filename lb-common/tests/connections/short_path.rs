@@ -14,13 +14,13 @@ use lb_common::wire::addr::{Ipv4, Mac};
 use lb_common::wire::tcp::Flags;
 use proptest::prelude::*;
 
-use crate::frame::{Segment, frame};
-use crate::interrupted::Interrupted;
-use crate::model::{client_key, setup};
-use crate::races::{Scenario, answered, established, from_client, from_server, handle};
-use crate::{cases, event_sequences};
+use super::frame::{Segment, frame};
+use super::interrupted::Interrupted;
+use super::model::{client_key, setup};
+use super::races::{Scenario, answered, established, from_client, from_server, handle};
+use super::{cases, event_sequences};
 
-type Model = crate::model::Model<Ipv4>;
+type Model = super::model::Model<Ipv4>;
 
 proptest! {
     #![proptest_config(cases(500))]

@@ -5,7 +5,7 @@ use loom::sync::Arc;
 use loom::thread;
 
 use super::cells::cells;
-use super::fences::holds_in_all_orders;
+use crate::fences::holds_in_all_orders;
 
 // The probe limit is two buckets, so a third entry with the same home bucket goes to the overflow
 // area.

@@ -5,9 +5,9 @@ use std::rc::Rc;
 
 use lb_common::base::flow_hash::{self, Bucket as _};
 
-use super::fences::{assert_needs_each_call, holds_in_all_orders};
 use super::interleavings::Step::{self, Insert, Remove};
 use super::interleavings::{A, B, C, D, LAYOUT, Table, run_steps};
+use crate::fences::{assert_needs_each_call, holds_in_all_orders};
 
 /// Returns true if `read` returns true at any time while another CPU runs the `concurrent` steps,
 /// and no key is in the table twice afterwards.

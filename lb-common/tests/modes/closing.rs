@@ -6,7 +6,7 @@ use lb_common::tables::target::Mode;
 use lb_common::tables::timeouts::CloseKind;
 use lb_common::wire::tcp::Flags;
 
-use crate::fixtures::*;
+use super::fixtures::*;
 
 fn fins_that_cross_behind_the_balancer_count_as_closed_by_the_server<A: Family>() {
     let fin = Flags::FIN | Flags::ACK;

@@ -12,7 +12,7 @@ use lb_common::tables::{SharedSelection as _, Sockets as _};
 use lb_common::wire::addr::Port;
 use lb_common::wire::tcp::Flags;
 
-use crate::fixtures::*;
+use super::fixtures::*;
 
 const SOCKET: SocketCookie = SocketCookie(0x1_0000_4711);
 

@@ -6,7 +6,7 @@ use lb_common::wire::checksum::sum;
 use lb_common::wire::network::NetworkHeader as _;
 use lb_common::wire::tcp::Flags;
 
-use crate::fixtures::*;
+use super::fixtures::*;
 
 /// Splits a frame into fragments with up to 48 bytes of data.
 pub fn split<A: Family>(frame: &[u8], identification: u8) -> Vec<Vec<u8>> {

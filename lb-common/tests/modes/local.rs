@@ -4,7 +4,7 @@ use lb_common::tables::flow::Progress;
 use lb_common::tables::target::Mode;
 use lb_common::wire::tcp::Flags;
 
-use crate::fixtures::*;
+use super::fixtures::*;
 
 fn both_fins_close_the_connection<A: Family>() {
     let (tables, to_server) = established::<A>(Mode::Local);

@@ -12,7 +12,7 @@ use lb_common::wire::icmp::IcmpError;
 use lb_common::wire::network::NetworkHeader as _;
 use lb_common::wire::tcp::{Flags, pseudo_sum};
 
-use crate::fixtures::*;
+use super::fixtures::*;
 
 /// Returns the sum for the ICMP checksum.
 fn icmp_sum<A: Address>(network: &A::Header, message: &[u8]) -> u16 {

@@ -6,7 +6,7 @@ use lb_common::wire::checksum::sum;
 use lb_common::wire::network::NetworkHeader as _;
 use lb_common::wire::tcp::{Flags, pseudo_sum};
 
-use crate::fixtures::*;
+use super::fixtures::*;
 
 /// Options of a SYN from Linux: MSS, SACK, timestamps, window scale, and MP_CAPABLE.
 const OPTIONS: [u8; 24] = [

@@ -11,7 +11,7 @@ use lb_common::wire::addr::Mac;
 use lb_common::wire::checksum::{self, sum};
 use lb_common::wire::tcp::{Flags, pseudo_sum};
 
-use crate::fixtures::{Family, ID, TO_CLIENT, headers, key, receive, segment, tables, transmit};
+use super::fixtures::{Family, ID, TO_CLIENT, headers, key, receive, segment, tables, transmit};
 
 /// The Ethernet addresses of the sending and of the delivering balancer.
 const SENDER: Mac = Mac([4; 3]);

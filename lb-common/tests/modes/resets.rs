@@ -5,7 +5,7 @@ use lb_common::tables::target::Mode;
 use lb_common::tables::verdict::Reason;
 use lb_common::wire::tcp::Flags;
 
-use crate::fixtures::*;
+use super::fixtures::*;
 
 fn each_end_confirms_the_reset_with_its_rst<A: Family>() {
     let (mut tables, to_server) = established::<A>(Mode::Nat);

@@ -8,7 +8,7 @@ use lb_common::tables::target::{Mode, Target, TargetId};
 use lb_common::tables::verdict::Reason;
 use lb_common::wire::tcp::Flags;
 
-use crate::fixtures::*;
+use super::fixtures::*;
 
 const SECOND: TargetId = TargetId(8);
 

@@ -13,8 +13,8 @@ use lb_common::tables::verdict::Reason;
 use lb_common::wire::proxy_header::{Header, Version};
 use lb_common::wire::tcp::Flags;
 
-use crate::fixtures::*;
-use crate::fragments::split;
+use super::fixtures::*;
+use super::fragments::split;
 
 /// Sequence numbers of the first bytes of the client and the server.
 const FIRST: (u32, u32) = (1000, 501);

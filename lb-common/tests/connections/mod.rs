@@ -4,8 +4,6 @@
 
 mod admission;
 mod connection_counts;
-#[path = "../lines/fences.rs"]
-mod fences;
 mod frame;
 mod handshakes;
 mod interrupted;

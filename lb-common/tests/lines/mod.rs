@@ -3,7 +3,6 @@
 
 mod cells;
 mod eviction;
-mod fences;
 mod interleavings;
 mod reuse;
 mod sequence;
