@@ -293,34 +293,35 @@ mod tests {
         WGLChecker::<Register>::is_linearizable(History::from_actions(actions.collect()))
     }
 
-    #[test]
-    fn the_shortcuts_change_no_verdict() {
-        let mut random = Random::new(1);
-        let mut verdicts = [0, 0];
-        for _ in 0..30_000 {
-            let count = 3 + random.below(6);
-            let history: Vec<Operation> = (0..count)
-                .map(|number| {
-                    let begin = random.below(12) as u64;
-                    let end = begin + random.below(5) as u64;
-                    let value = random.one_of(&["v0", "v1", "v2", "v3"]);
-                    match random.below(5) {
-                        0 => put(begin, end, &format!("v{number}")),
-                        1 => unknown(begin, end, &format!("v{number}")),
-                        2 => get(begin, end, None),
-                        _ => get(begin, end, Some(value)),
-                    }
-                })
-                .collect();
-            let expected = is_linearizable_without_shortcuts(&history);
-            assert_eq!(verdict(&history).is_ok(), expected, "{history:#?}");
-            verdicts[usize::from(expected)] += 1;
-        }
-        assert!(verdicts.iter().all(|&count| count > 1000), "{verdicts:?}");
-    }
-
     mod endurance {
         use super::*;
+
+        #[test]
+        #[ignore = "takes long: cargo xtask test endurance"]
+        fn the_shortcuts_change_no_verdict() {
+            let mut random = Random::new(1);
+            let mut verdicts = [0, 0];
+            for _ in 0..30_000 {
+                let count = 3 + random.below(6);
+                let history: Vec<Operation> = (0..count)
+                    .map(|number| {
+                        let begin = random.below(12) as u64;
+                        let end = begin + random.below(5) as u64;
+                        let value = random.one_of(&["v0", "v1", "v2", "v3"]);
+                        match random.below(5) {
+                            0 => put(begin, end, &format!("v{number}")),
+                            1 => unknown(begin, end, &format!("v{number}")),
+                            2 => get(begin, end, None),
+                            _ => get(begin, end, Some(value)),
+                        }
+                    })
+                    .collect();
+                let expected = is_linearizable_without_shortcuts(&history);
+                assert_eq!(verdict(&history).is_ok(), expected, "{history:#?}");
+                verdicts[usize::from(expected)] += 1;
+            }
+            assert!(verdicts.iter().all(|&count| count > 1000), "{verdicts:?}");
+        }
 
         #[test]
         #[ignore = "takes long: cargo xtask test endurance"]

@@ -110,29 +110,34 @@ pub fn write_seeds(directory: &Path) -> io::Result<()> {
 mod tests {
     use super::*;
 
-    /// Checks the initial inputs of the fuzzer, with and without partial checksums. Also checks
-    /// them with one byte more and one byte less.
-    #[test]
-    fn every_row_is_a_valid_seed() {
-        for seed in seeds() {
-            for mut input in [seed.clone(), [&seed[..], &[0]].concat(), {
-                let mut short = seed.clone();
-                short.pop();
-                short
-            }] {
-                check(&input).expect("no invariant is violated");
-                input[0] |= KEEP_PARTIAL;
-                check(&input).expect("no invariant is violated");
-            }
-        }
-        assert!(seeds().count() > 500);
-    }
-
     #[test]
     fn short_input_is_ignored() {
         for length in 0..3 {
             check(&vec![0xff; length]).expect("no invariant is violated");
         }
         check(&[0xff; 3]).expect("an empty packet");
+    }
+
+    mod endurance {
+        use super::*;
+
+        /// Checks the initial inputs of the fuzzer, with and without partial checksums. Also checks
+        /// them with one byte more and one byte less.
+        #[test]
+        #[ignore = "takes long: cargo xtask test endurance"]
+        fn every_row_is_a_valid_seed() {
+            for seed in seeds() {
+                for mut input in [seed.clone(), [&seed[..], &[0]].concat(), {
+                    let mut short = seed.clone();
+                    short.pop();
+                    short
+                }] {
+                    check(&input).expect("no invariant is violated");
+                    input[0] |= KEEP_PARTIAL;
+                    check(&input).expect("no invariant is violated");
+                }
+            }
+            assert!(seeds().count() > 500);
+        }
     }
 }
