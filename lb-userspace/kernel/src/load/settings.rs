@@ -129,3 +129,62 @@ impl Settings {
 fn may_have_sources(pins: &Path) -> Result<bool, OpenError> {
     Ok(sources::may_have_entries::<Ipv4>(pins)? || sources::may_have_entries::<Ipv6>(pins)?)
 }
+
+#[cfg(test)]
+mod endurance {
+    use std::env;
+
+    use super::*;
+    use crate::load::{check_privileges, object};
+    use crate::tables::Family as _;
+
+    /// Returns settings with a flag for each bit.
+    fn settings(bits: u64) -> Settings {
+        let flag = |number: u32| (bits >> number) as u8 & 1;
+        let features = [
+            FeatureSet::IPV4,
+            FeatureSet::IPV6,
+            FeatureSet::SOURCE_LIMITS,
+            FeatureSet::AFFINITY,
+            FeatureSet::PROXY_HEADER,
+            FeatureSet::CONNECTION_LOG,
+            FeatureSet::TUNNELS,
+        ];
+        let add = |set: FeatureSet, (number, feature)| set.with(feature, flag(number) != 0);
+        Settings {
+            features: (0..).zip(features).fold(FeatureSet::NONE, add),
+            admits: flag(7),
+            keeps_partial_checksums: flag(8),
+            connections_max: 1000,
+            has_total_limit: flag(9),
+            host_network_only: flag(10),
+            has_sources: flag(11).into(),
+            reports_ordinary_events: flag(12),
+            has_peer: flag(13),
+            obeys_firewall: flag(14),
+            tc_follows_xdp: flag(15),
+            logged: LogSampling::default(),
+            has_old_maps: flag(16),
+            has_bare_buckets: flag(17),
+        }
+    }
+
+    #[test]
+    #[ignore = "takes long: cargo xtask test endurance"]
+    fn the_verifier_reaches_no_removed_code_with_any_settings() {
+        if check_privileges().is_err() {
+            assert!(env::var_os("CI").is_none(), "this test requires root");
+            return eprintln!("SKIPPED: this test requires root");
+        }
+        let random = (1..=12).map(|number: u64| number.wrapping_mul(0x9e37_79b9_7f4a_7c15) >> 40);
+        for settings in random.flat_map(|bits| [bits, !bits]).map(settings) {
+            let mut loader = settings.loader();
+            for name in [Ipv4::FLOW_LINES, Ipv6::FLOW_LINES] {
+                loader.map_max_entries(name, object::MIN_ENTRIES);
+            }
+            let mut ebpf = loader.load(&settings.object(|_| true).unwrap()).unwrap();
+            let result = object::load_programs_if(&mut ebpf, |_| true);
+            assert!(result.is_ok(), "{settings:?}: {result:?}");
+        }
+    }
+}

@@ -1,10 +1,10 @@
 //! Removes the code that cannot run with the settings of a load from the kernel object.
 //!
-//! The verifier skips this code, too. But half of its time goes into passes that read the whole
+//! The verifier skips this code, too. But much of its time goes into passes that read the whole
 //! program first, and before Linux 6.8, it checks each global function, even if no call of it can run.
 //!
-//! The tests of the settings stay, and the removed branches lead to a [trap](function::TRAP). So a
-//! mistake here cannot change what a program does: the verifier would reject it.
+//! The tests of the settings stay, and the removed branches lead to a [trap](function::TRAP). So if
+//! code is removed that can run, the verifier rejects the program.
 
 mod elf;
 mod function;
