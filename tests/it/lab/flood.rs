@@ -3,13 +3,14 @@
 use std::net::SocketAddr;
 
 use lb_tests::lab::address::Family;
-use lb_tests::lab::{Lab, NIC, Spec};
+use lb_tests::lab::{Lab, Spec};
 use lb_tests::privileged;
 use lb_tests::traffic::flood::{Flood, Plan};
 use lb_tests::wait::wait_until;
 
-use super::{PORT, SECOND, received_by};
+use super::{PORT, SECOND};
 use crate::fixture::WAIT_TIMEOUT;
+use crate::fixture::received_frames;
 
 /// Number of SYNs in a short flood.
 const COUNT: u64 = 20_000;
@@ -26,19 +27,19 @@ fn a_flood_has_the_planned_length_and_rate_and_gets_no_replies() {
             duration_max: WAIT_TIMEOUT,
             seed: 1,
         };
-        let balancer_frames_before = received_by(lab.balancer(), NIC);
-        let client_frames_before = received_by(lab.client(), NIC);
+        let balancer_frames_before = received_frames(lab.balancer());
+        let client_frames_before = received_frames(lab.client());
         let flood = Flood::start(lab.client(), lab.balancer(), &plan).unwrap();
         let report = flood.wait().unwrap();
         assert_eq!(report.sent, COUNT);
         assert!(report.rate() < 42_000.0, "{report:?}");
-        let arrived = || received_by(lab.balancer(), NIC) - balancer_frames_before;
+        let arrived = || received_frames(lab.balancer()) - balancer_frames_before;
         assert!(
             wait_until(WAIT_TIMEOUT, || arrived() >= COUNT),
             "{}",
             arrived()
         );
-        assert!(received_by(lab.client(), NIC) <= client_frames_before + 2);
+        assert!(received_frames(lab.client()) <= client_frames_before + 2);
     }
 }
 

@@ -18,7 +18,7 @@ use std::time::Duration;
 use anyhow::Result;
 use lb_tests::fake::{FakeNode, ReportedRole, Server};
 use lb_tests::lab::address::Family;
-use lb_tests::lab::{Lab, NIC, Namespace, Spec, address, clean_up};
+use lb_tests::lab::{Lab, Spec, address, clean_up};
 use lb_tests::traffic::bulk;
 use lb_tests::traffic::connections::{count_answers, request_node_id_from_port};
 use lb_tests::traffic::steady_load::SteadyLoad;
@@ -28,6 +28,7 @@ use lb_tests::{cluster, http, privileged};
 pub use self::networks::path_mtu;
 use crate::fixture::WAIT_TIMEOUT;
 use crate::fixture::footprint::footprint;
+use crate::fixture::received_frames;
 
 const PORT: u16 = 7000;
 const SECOND: Duration = Duration::from_secs(1);
@@ -82,13 +83,13 @@ fn an_isolated_node_is_only_disconnected_from_the_other_nodes() {
         assert!(echoes(&mut connection));
 
         lab.isolate(1).unwrap();
-        let before = received_frames(&lab, 1);
+        let before = received_frames(lab.node(1));
         assert!(!lab.node(1).enter(|| connects(second_node)));
         assert!(!lab.node(2).enter(|| connects(first_node)));
         assert!(!echoes(&mut connection));
         // The isolated node does not even receive packets from the other node, except ARP requests
         // and neighbor solicitations.
-        assert!(received_frames(&lab, 1) <= before + 2);
+        assert!(received_frames(lab.node(1)) <= before + 2);
         assert!(lab.client().enter(|| connects(first_node)));
         assert!(lab.balancer().enter(|| connects(first_node)));
 
@@ -118,23 +119,6 @@ fn echoes(stream: &mut TcpStream) -> bool {
     use std::io::{Read as _, Write as _};
     stream.set_read_timeout(Some(SECOND / 2)).unwrap();
     stream.write_all(b"x").is_ok() && stream.read_exact(&mut [0]).is_ok()
-}
-
-/// Returns the number of frames that the NIC of node `id` has received.
-fn received_frames(lab: &Lab, id: usize) -> u64 {
-    received_by(lab.node(id), NIC)
-}
-
-/// Returns the number of frames that `nic` in `namespace` has received.
-fn received_by(namespace: &Namespace, nic: &str) -> u64 {
-    let devices = namespace
-        .enter(|| std::fs::read_to_string("/proc/thread-self/net/dev"))
-        .unwrap();
-    let line = devices
-        .lines()
-        .find_map(|line| line.trim().strip_prefix(&format!("{nic}:")))
-        .unwrap();
-    line.split_whitespace().nth(1).unwrap().parse().unwrap()
 }
 
 #[test]
@@ -198,9 +182,9 @@ fn a_new_lab_has_no_background_traffic() {
     let lab = Lab::new(&Spec::for_test(2)).unwrap();
     // A new link sends some frames at first.
     std::thread::sleep(SECOND / 10);
-    let before = received_by(lab.balancer(), NIC);
+    let before = received_frames(lab.balancer());
     std::thread::sleep(3 * SECOND);
-    assert_eq!(received_by(lab.balancer(), NIC), before);
+    assert_eq!(received_frames(lab.balancer()), before);
 }
 
 #[test]

@@ -15,6 +15,8 @@ use lb_tests::lab::address::Family;
 use lb_tests::privileged;
 use lb_tests::wait::wait_until;
 
+use crate::fixture::received_frames;
+
 /// Number of connections in the table. A connection has two flows.
 const CONNECTIONS: u32 = 500_000;
 /// Size of a flow with its key.
@@ -114,12 +116,16 @@ fn a_client_of_a_deposed_leader_does_not_wait_for_other_resets() {
         .unwrap();
     fs::write(&file, without_read_service).unwrap();
     full_table.balancer.reload().unwrap();
-    let open_reads = || full_table.open_connections().unwrap().0;
-    assert!(wait_until(TIMEOUT, || open_reads() < CONNECTIONS));
+    // The server gets at least one frame for each connection, and far fewer for its health checks.
+    let frames = || received_frames(full_table.lab.node(1));
+    assert!(wait_until(TIMEOUT, || frames() > u64::from(CONNECTIONS / 50)));
     full_table.node.set_role(ReportedRole::replica(2));
     let error = writer.receive().unwrap_err();
     assert_eq!(error.kind(), ErrorKind::ConnectionReset);
-    assert!(open_reads() > 0, "the writer was the last to be reset");
+    assert!(
+        frames() < u64::from(CONNECTIONS),
+        "the writer has waited for the resets of the readers"
+    );
 }
 
 #[test]
