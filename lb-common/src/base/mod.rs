@@ -9,3 +9,4 @@ pub mod mapped;
 pub mod order;
 pub mod pod;
 pub mod reason;
+pub(crate) mod rounds;

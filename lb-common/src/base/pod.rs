@@ -51,6 +51,20 @@ pub fn opaque(number: u32) -> u32 {
     number
 }
 
+/// Returns `number` plus 1. As with [`opaque`], the compiler knows nothing about the result.
+#[inline(always)]
+pub(crate) fn opaque_successor(number: u64) -> u64 {
+    #[cfg(target_arch = "bpf")]
+    {
+        let mut number = number;
+        // SAFETY: only changes the register.
+        unsafe { core::arch::asm!("{0} += 1", inout(reg) number, options(nomem, nostack)) };
+        number
+    }
+    #[cfg(not(target_arch = "bpf"))]
+    (number + 1)
+}
+
 /// Reads a value from the first bytes of `bytes`. Returns `None` if there are too few.
 pub fn read_from<T: Pod>(bytes: &[u8]) -> Option<T> {
     if bytes.len() < size_of::<T>() {

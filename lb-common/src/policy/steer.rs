@@ -8,7 +8,7 @@
 //! - An established connection never changes its target.
 //! - Each open connection is counted once.
 
-use crate::base::pod::opaque;
+use crate::base::rounds::rounds;
 use crate::policy::admit::{AdmitResult, PORT_ATTEMPTS};
 use crate::policy::choose::TARGET_ATTEMPTS;
 pub use crate::policy::context::PacketContext;
@@ -288,13 +288,10 @@ fn reclaim_any(steps: &mut impl PolicySteps) -> bool {
 /// Makes up to `count` attempts. Returns true as soon as one succeeds.
 #[inline(always)]
 fn any_attempt(count: u32, mut succeeds: impl FnMut(u32) -> bool) -> bool {
-    let mut attempt = 0;
-    while attempt < count {
+    for attempt in rounds(count) {
         if succeeds(attempt) {
             return true;
         }
-        // Otherwise, the compiler unrolls the loop, and the verifier needs time for each instruction.
-        attempt = opaque(attempt + 1);
     }
     false
 }
