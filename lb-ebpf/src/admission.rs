@@ -3,6 +3,9 @@
 //! The agent loads a second copy of the program `lb`, with ADMITS set, and runs it on a packet that
 //! it has stored. So these connections get the same verdict as any other. The program returns the
 //! verdict, and the agent sends the frame.
+//!
+//! This copy gets few packets. So it has no prefetches and no shortcuts: the verifier would need more
+//! time for them than they save.
 
 use lb_common::datapath::PacketResult;
 use lb_common::policy::context::PacketContext;

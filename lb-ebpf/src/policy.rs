@@ -38,8 +38,11 @@ macro_rules! policy {
             }
             #[inline(always)]
             fn has_short_path(&self) -> bool {
-                // For the few packets of the queue, it would save less time than the verifier needs.
-                !crate::admission::is_admission()
+                true
+            }
+            #[inline(always)]
+            fn is_from_queue(&self) -> bool {
+                crate::admission::is_admission()
             }
             #[inline(always)]
             fn has_urgent_pointer(&self) -> bool {

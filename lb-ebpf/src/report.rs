@@ -50,7 +50,8 @@ pub fn count_policy_verdict(verdict: &Verdict) -> bool {
         Reason::Forward | Reason::Reply | Reason::Relayed => {}
         _ => count_event(verdict),
     }
-    verdict.reason.urgency().is_some_and(is_reported)
+    // The agent only reads the events of the attached programs.
+    !admission::is_admission() && verdict.reason.urgency().is_some_and(is_reported)
 }
 
 #[inline(always)]

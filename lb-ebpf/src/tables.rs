@@ -592,12 +592,15 @@ impl<A: AddressFamily> Tables<A> for Maps {
 
     #[inline(always)]
     fn has_flow(&self, key: &FlowKey<A>) -> bool {
-        (flows::has_older_tables() || flows::may_have_flow(key)) && self.flow(key).is_some()
+        let has_shortcut = !flows::has_older_tables() && !admission::is_admission();
+        (!has_shortcut || flows::may_have_flow(key)) && self.flow(key).is_some()
     }
 
     #[inline(always)]
     fn is_reply_key_taken(&self, key: &FlowKey<A>) -> bool {
-        flows::prefetch(key);
+        if !admission::is_admission() {
+            flows::prefetch(key);
+        }
         self.has_flow(key)
     }
 

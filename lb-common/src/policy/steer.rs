@@ -126,6 +126,9 @@ macro_rules! define_steps {
             fn has_peers(&self) -> bool;
             /// Returns false if all packets of a handshake take the general steps.
             fn has_short_path(&self) -> bool;
+            /// Returns true if the packet comes from the agent's queue. Such packets skip the steps
+            /// that only save time, so that the verifier need not check these steps a second time.
+            fn is_from_queue(&self) -> bool;
             /// Returns true if the urgent pointer is not 0, so it may be a tag.
             fn has_urgent_pointer(&self) -> bool;
             /// See [`PacketContext::may_need_tag`].
@@ -150,6 +153,9 @@ macro_rules! define_steps {
             }
             fn has_short_path(&self) -> bool {
                 self.0.has_short_path()
+            }
+            fn is_from_queue(&self) -> bool {
+                false
             }
             fn has_urgent_pointer(&self) -> bool {
                 self.1.urgent != 0
@@ -203,7 +209,7 @@ pub fn steer(steps: &mut impl PolicySteps) {
 fn opens_connection(steps: &mut impl PolicySteps, is_tagged: bool) -> bool {
     let mut result = AdmitResult::Postponed;
     let mut is_new = false;
-    if !is_tagged && steps.flags().is_initial_syn() {
+    if !steps.is_from_queue() && !is_tagged && steps.flags().is_initial_syn() {
         result = steps.admit(0);
         is_new = steps.is_new_connection(u32::from(result == AdmitResult::Admitted));
     }
@@ -226,7 +232,8 @@ fn opens_connection(steps: &mut impl PolicySteps, is_tagged: bool) -> bool {
     }
     if result == AdmitResult::Postponed {
         result = steps.admit(1);
-        if is_new && result == AdmitResult::Admitted {
+        // The agent only removes code that a setting excludes directly, so the first test is repeated.
+        if !steps.is_from_queue() && is_new && result == AdmitResult::Admitted {
             // Called only to prefetch the buckets of the reply flow, now that its key is known.
             steps.is_new_connection(1);
         }
@@ -324,7 +331,7 @@ pub fn steer_fragment(steps: &mut impl PolicySteps) {
 #[inline(always)]
 fn search_half_open(steps: &mut impl PolicySteps) -> Search {
     match steps.flags() {
-        _ if !steps.has_short_path() => steps.find_half_open(),
+        _ if steps.is_from_queue() || !steps.has_short_path() => steps.find_half_open(),
         flags if flags.is_plain_ack() => steps.complete_handshake(),
         flags if flags.is_syn_with_ack() => steps.answer_handshake(),
         _ => steps.find_half_open(),
