@@ -353,8 +353,10 @@ impl<A: Address> Flow<A> {
     /// same connection. Another connection may have reused that key.
     #[inline(always)]
     pub fn is_paired_with(&self, key: &FlowKey<A>, target: &Target<A>, other: &Self) -> bool {
+        // If the balancer sees the replies, the key of a pair only depends on the flow and its target.
         self.target_and_direction ^ other.target_and_direction == REPLY
-            && other.pair_key(&self.pair_key(key, target), target) == *key
+            && target.mode().sees_replies()
+            && other.pair_key(key, target) == *key
     }
 
     /// Returns true if `other`, a flow with the same key, belongs to the same connection.
