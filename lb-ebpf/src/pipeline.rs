@@ -17,7 +17,6 @@ use lb_common::tables::verdict::{Reason, Verdict};
 use lb_common::wire::addr::{Ipv4, Ipv6};
 use lb_common::wire::eth::EthernetHeader;
 
-use crate::features::{self, FeatureSet};
 use crate::packet::Hook;
 use crate::policy::Policy;
 use crate::replicate::has_peer;
@@ -259,7 +258,7 @@ fn write_options<A: AddressFamily, P: Packet>(packet: &mut P, context: &PacketCo
 
 #[inline(always)]
 fn has_edit<A>(context: &PacketContext<A>) -> bool {
-    features::has(FeatureSet::PROXY_HEADER) && context.edit.kind != Edit::None
+    Maps.sends_headers() && context.edit.kind != Edit::None
 }
 
 #[inline(never)]

@@ -30,7 +30,7 @@ macro_rules! policy {
             }
             #[inline(always)]
             fn sends_headers(&self) -> bool {
-                crate::features::has(crate::features::FeatureSet::PROXY_HEADER)
+                Maps.sends_headers()
             }
             #[inline(always)]
             fn has_peers(&self) -> bool {

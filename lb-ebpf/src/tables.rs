@@ -246,6 +246,11 @@ impl SharedTables for Maps {
     }
 
     #[inline(always)]
+    fn sends_headers(&self) -> bool {
+        features::has(FeatureSet::PROXY_HEADER)
+    }
+
+    #[inline(always)]
     fn has_peers(&self) -> bool {
         replicate::has_peer()
     }

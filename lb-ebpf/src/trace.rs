@@ -15,6 +15,7 @@ use lb_common::policy::context::PacketContext;
 use lb_common::policy::handshake::{HandshakeResult, Search};
 use lb_common::policy::steer::{self, PolicySteps};
 use lb_common::policy_steps;
+use lb_common::tables::SharedTables as _;
 use lb_common::tables::trace::Trace;
 use lb_common::wire::addr::{Ipv4, Ipv6};
 use lb_common::wire::network::NetworkHeader as _;

@@ -101,7 +101,7 @@ fn tracked_reason<A: Address, T: Tables<A>>(
     let entry = tables.flow(key)?;
     let target = tables.target(flow.target())?;
     let is_from_client = flow.direction() == Direction::Forward;
-    let is_guarded = header_guard::applies(flow, &target);
+    let is_guarded = tables.sends_headers() && header_guard::applies(flow, &target);
     // The guard measures the time since the server's FIN.
     let now = match is_guarded && flow.progress().contains(Progress::SERVER_FIN) {
         true => flow.last_seen,

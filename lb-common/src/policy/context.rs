@@ -237,7 +237,7 @@ pub fn prepare_rewrite<A: Address, T: Tables<A>>(
             length if context.options.are_those_of_linux(length) => MAY_EXCEED_MSS,
             _ => MAY_EXCEED_MSS | MAY_BE_MULTIPATH,
         };
-        return match send_proxy::may_have_header(context, &target) {
+        return match tables.sends_headers() && send_proxy::may_have_header(context, &target) {
             true => for_options | MAY_HAVE_HEADER,
             false => for_options,
         };

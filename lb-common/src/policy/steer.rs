@@ -146,7 +146,7 @@ macro_rules! define_steps {
                 !self.0.log_sampling().is_off()
             }
             fn sends_headers(&self) -> bool {
-                true
+                self.0.sends_headers()
             }
             fn has_peers(&self) -> bool {
                 self.0.has_peers()

@@ -122,6 +122,11 @@ pub trait SharedTables: SharedSelection {
     fn has_short_path(&self) -> bool {
         true
     }
+    /// Returns false if no target and no connection has a header of the PROXY protocol.
+    #[inline(always)]
+    fn sends_headers(&self) -> bool {
+        true
+    }
     /// Returns true if the configuration has `[peers]`.
     #[inline(always)]
     fn has_peers(&self) -> bool {
