@@ -59,16 +59,17 @@ mod tests {
 
     use super::*;
 
-    /// Returns the program for XDP, with all functions that it calls.
-    fn link(object: &[u8]) -> aya_obj::Function {
+    /// Returns a program with all functions that it calls.
+    fn link(object: &[u8], program: &str) -> aya_obj::Function {
         let mut object = aya_obj::Object::parse(object).unwrap();
         let code: HashSet<usize> = object.functions.keys().map(|key| key.0).collect();
         object.relocate_calls(&code).unwrap();
-        object.functions[&object.programs["lb"].function_key()].clone()
+        object.functions[&object.programs[program].function_key()].clone()
     }
 
-    fn link_with(variables: &[(&str, &[u8])]) -> aya_obj::Function {
-        link(&without_unused_code(lb_object::LB, variables, |name| name == "lb").unwrap())
+    fn link_with(variables: &[(&str, &[u8])], program: &str) -> aya_obj::Function {
+        let object = without_unused_code(lb_object::LB, variables, |name| name == program);
+        link(&object.unwrap(), program)
     }
 
     #[test]
@@ -76,7 +77,7 @@ mod tests {
         if lb_object::LB.is_empty() {
             return eprintln!("SKIPPED: this test requires the eBPF toolchain");
         }
-        let [before, after] = [link(lb_object::LB), link_with(&[])].map(|program| {
+        let [before, after] = [link(lb_object::LB, "lb"), link_with(&[], "lb")].map(|program| {
             let code = program.instructions.iter();
             let code = code.map(|it| (it.code, it.dst_reg(), it.src_reg(), it.off, it.imm));
             let types = program.func_info.func_info.iter();
@@ -91,8 +92,8 @@ mod tests {
         if lb_object::LB.is_empty() {
             return eprintln!("SKIPPED: this test requires the eBPF toolchain");
         }
-        let size_with = |name, value: &[u8]| link_with(&[(name, value)]).instructions.len();
-        let full_size = link(lb_object::LB).instructions.len();
+        let size_with = |name, value: &[u8]| link_with(&[(name, value)], "lb").instructions.len();
+        let full_size = link(lb_object::LB, "lb").instructions.len();
         for feature in [
             FeatureSet::IPV4,
             FeatureSet::IPV6,
@@ -110,5 +111,31 @@ mod tests {
         assert!(size_with("ADMITS", &[1]) + 2000 < full_size);
         // The programs change this variable.
         assert_eq!(size_with("HAS_SOURCES", &[0; 4]), full_size);
+    }
+
+    /// The verifier's time grows with the instructions, and is two thirds of a start.
+    #[test]
+    #[cfg(target_arch = "x86_64")]
+    fn the_programs_for_one_cluster_stay_small() {
+        if lb_object::LB.is_empty() {
+            return eprintln!("SKIPPED: this test requires the eBPF toolchain");
+        }
+        let size = |program, admits| {
+            let variables: [(&str, &[u8]); 10] = [
+                ("LOADED_FEATURES", bytes_of(&FeatureSet::IPV4)),
+                ("ADMITS", &[admits]),
+                ("KEEP_PARTIAL_CHECKSUMS", &[1 - admits]),
+                ("HAS_TOTAL_LIMIT", &[0]),
+                ("REPORT_ORDINARY_EVENTS", &[0]),
+                ("HAS_PEER", &[0]),
+                ("OBEYS_FIREWALL", &[0]),
+                ("TC_FOLLOWS_XDP", &[0]),
+                ("FLOWS_BEFORE", &[0]),
+                ("BARE_BUCKETS", &[0]),
+            ];
+            link_with(&variables, program).instructions.len()
+        };
+        let total = size("lb_tc", 0) + size("lb", 1);
+        assert!(total <= 26_000, "{total} instructions");
     }
 }
