@@ -229,6 +229,8 @@ impl Member {
                 && role.passed_tests == self.passed_tests
         };
         report.repeats(last_report.outcome, self.last_role.as_ref())
+            // The record also has the answer of an outdated check, which `last_role` ignores.
+            && report.role == last_report.role
             && self.phase == Phase::UP
             && report.identity == last_report.identity
             && self.contradicts_since.is_none()

@@ -480,6 +480,30 @@ mod tests {
         assert_eq!(pool.members[0].failed_checks, 2);
     }
 
+    #[test]
+    fn the_next_check_corrects_the_role_that_an_outdated_check_has_recorded() {
+        let start = Instant::now();
+        let [first, message, outdated, next] = [1, 2, 3, 4].map(|s| start + Duration::from_secs(s));
+        let mut pool = Pool::new(&fixtures::pool(), start);
+        let check = |pool: &mut Pool, now, event| {
+            let Event::Checked { server, report, .. } = event else {
+                unreachable!();
+            };
+            if let Some(report) = pool.record_unchanged_check(now, &server, report) {
+                pool.record_check(now, &server, report);
+            }
+        };
+        let (leader, replica) = (Response::Leader(None), Response::Replica(None));
+        check(&mut pool, first, checked(first, 1, replica));
+        let Event::Watched { server, report, .. } = watch_event(1, replica) else {
+            unreachable!();
+        };
+        pool.record_watch_report(message, &server, report);
+        check(&mut pool, outdated, checked(message, 1, leader));
+        check(&mut pool, next, checked(next, 1, replica));
+        assert_eq!(pool.record.words[&server].role, Role::Replica);
+    }
+
     proptest! {
         // Half of the cases have roles.
         #![proptest_config(ProptestConfig::with_cases(512))]
