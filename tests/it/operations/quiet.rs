@@ -9,7 +9,7 @@ use std::time::Duration;
 use lb_tests::balancer::{DataPath, POOL, READ_SERVICE, WRITE_SERVICE};
 use lb_tests::fake::ReportedRole;
 use lb_tests::lab::address::Family;
-use lb_tests::lab::{Namespace, join_result};
+use lb_tests::lab::{Namespace, firewall, join_result};
 use lb_tests::privileged;
 
 use crate::fixture::{Builder, Site, WAIT_TIMEOUT, test_each_data_path};
@@ -122,6 +122,30 @@ fn the_fin_passes_a_nat_over_ipv6() {
     privileged!();
     let service = Service::start(Site::builder().family(Family::V6), "50ms");
     check_drain(&service, service.site.lab.nat_client());
+}
+
+#[test]
+fn a_lost_fin_is_repeated_for_each_end() {
+    privileged!();
+    const DROP_FIRST_FIN: &str = "table inet lossy {
+        set seen {
+            typeof tcp sequence
+            flags dynamic
+        }
+        chain input {
+            type filter hook input priority filter
+            tcp flags fin tcp sequence != @seen add @seen { tcp sequence } drop
+        }
+    }";
+    let service = Service::start(Site::builder(), "50ms");
+    let site = &service.site;
+    for host in [site.client(), site.lab.node(1)] {
+        firewall::load(host, DROP_FIRST_FIN).unwrap();
+    }
+    let idle = service.connect(site.client()).request().answer();
+    service.drain(&[]);
+    idle.expect_fins();
+    site.wait_until_all_closed();
 }
 
 /// The pauses of the clients grow until they are as long as `quiet_time`, so many requests cross a

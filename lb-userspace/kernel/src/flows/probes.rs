@@ -32,7 +32,7 @@ const SEQUENCE_STRIDE: u32 = 0x5555_5555;
 /// The attempt that does not rely on the stored numbers, because they may be out of date.
 const ATTEMPT_WITHOUT_NUMBERS: usize = 2;
 
-/// The client of a quiet connection gets a FIN in this many attempts, and a RST after that.
+/// Each end of a quiet connection gets a FIN in this many attempts, and a RST after that.
 const ATTEMPTS_WITH_FIN: usize = 2;
 
 /// One attempt to reset a connection.
@@ -180,6 +180,7 @@ pub(super) fn add_resets<A: Family>(
         // No other balancer can keep a connection whose server this one cuts off on its own host.
         has_peer: peers.exist && target.mode() != Mode::Local,
     };
+    let needs_fin = flow.generation == Generation::CLOSED_QUIETLY && number < ATTEMPTS_WITH_FIN;
     if !progress.contains(Progress::CLIENT_GONE) {
         let reset = client.reset(attempt);
         // If the server answers the client directly, its answer to its own probe is a better probe
@@ -189,7 +190,6 @@ pub(super) fn add_resets<A: Family>(
             !sees_replies && reset.is_some() && attempt.number < ATTEMPT_WITHOUT_NUMBERS;
         let probe = (!server_probes).then(|| client.probe(attempt.number));
         let hop = client_hop(flows, &reply_key, peers)?;
-        let needs_fin = flow.generation == Generation::CLOSED_QUIETLY && number < ATTEMPTS_WITH_FIN;
         let segments = match needs_fin {
             true => [client.fin(), None],
             false => [reset, probe],
@@ -205,7 +205,11 @@ pub(super) fn add_resets<A: Family>(
             probe.tcp.urgent = Tag::FINAL.0.to_be();
             probe.tcp.checksum = checksum::update(probe.tcp.checksum, probe.tcp.urgent);
         }
-        for segment in server.reset(attempt).iter().chain([&probe]) {
+        let segments = match needs_fin {
+            true => [server.fin(), None],
+            false => [server.reset(attempt), Some(probe)],
+        };
+        for segment in segments.iter().flatten() {
             outbox.add_for_server(target, segment);
         }
     }
