@@ -110,3 +110,21 @@ pub(super) fn serves_more(peer: &Outlook, lacking: &BTreeSet<ServiceName>, agent
     }
     has_more
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_fit_balancer_does_not_yield_if_another_one_only_notices_a_failover_first() {
+        let since = Instant::now();
+        let coverage = Coverage {
+            behind_since: Some(since),
+            ..Coverage::default()
+        };
+        let is_behind = |grade, ms| coverage.is_behind(grade, since + Duration::from_millis(ms));
+        assert!(!is_behind(Grade::Fit, 2999));
+        assert!(is_behind(Grade::Fit, 3000));
+        assert!(is_behind(Grade::Starting, 0));
+    }
+}

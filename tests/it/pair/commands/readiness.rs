@@ -59,7 +59,9 @@ fn a_balancer_without_servers_only_yields_to_a_balancer_with_servers() {
     group.block_nodes(0, &[1, 2]);
     group.block_nodes(1, &[1]);
     wait_until_ready([false, false, true]);
-    group.lb(1, "ready");
+    // Without `--service`, it yields a few seconds later.
+    let yields = || group.balancers[1].lb(&["ready"]).is_err();
+    assert!(wait_until(WAIT_TIMEOUT, yields));
     // As during a failover, no balancer has a leader.
     group.block_nodes(2, &[1]);
     wait_until_ready([false, true, true]);
