@@ -25,8 +25,6 @@ use crate::fixture::{WAIT_TIMEOUT, ip, patient_configuration};
 const SERVERS: usize = 2;
 /// Port of the echo servers.
 const ECHO_PORT: u16 = 9000;
-/// Time that closed connections get to exchange their last packets.
-const CLOSE_TIME: Duration = Duration::from_millis(200);
 const POLL_INTERVAL: Duration = Duration::from_millis(2);
 
 /// An echo server that polls all its connections in a single thread.
@@ -368,7 +366,14 @@ fn connections_that_end_unnoticed_are_not_counted_after_a_failover() {
     );
     wait_for_problem(&mut pair.balancers[1], "");
     drop(connections.streams.split_off(COUNT / 2));
-    thread::sleep(CLOSE_TIME);
+    let have_ended = |status: &Status| open_connections(status) == COUNT as u64 / 2;
+    pair.balancers[0]
+        .wait_for_status(
+            "the end of half of the connections",
+            WAIT_TIMEOUT,
+            have_ended,
+        )
+        .unwrap();
     pair.fail(0);
     assert_eq!(pair.balancers[1].flows().unwrap().total, COUNT as u64);
     let is_exact = wait_until(WAIT_TIMEOUT, || {
