@@ -122,6 +122,14 @@ fn the_syn_is_repeated_until_the_server_answers() {
 fn the_wait_does_not_count_as_round_trip_time() {
     privileged!();
     const WAIT: Duration = Duration::from_secs(2);
+    // If the agent reads a SYN late, it cannot tell the client's clock, and removes the timestamp.
+    let round_trip_ms = (0..5).find_map(|_| round_trip_ms_after(WAIT));
+    let round_trip_ms = round_trip_ms.expect("the client never has a round-trip time");
+    assert!(round_trip_ms < WAIT.as_millis() as f64, "{round_trip_ms}");
+}
+
+/// Returns the round-trip time that a client measures if it has to wait in the queue.
+fn round_trip_ms_after(wait: Duration) -> Option<f64> {
     let mut site = site_with_queue(DataPath::Kernel, Hook::Native, Family::V4, QUEUE);
     site.depose(2);
     let (client, service) = (site.lab.client(), site.family().write());
@@ -129,7 +137,7 @@ fn the_wait_does_not_count_as_round_trip_time() {
         let waiting = scope.spawn(|| client.enter(|| TcpStream::connect(service)));
         site.wait_for_packets("queued", 2);
         site.stop_client_syns();
-        thread::sleep(WAIT);
+        thread::sleep(wait);
         site.set_role(2, ReportedRole::leader(2));
         waiting.join().unwrap().unwrap()
     });
@@ -137,8 +145,7 @@ fn the_wait_does_not_count_as_round_trip_time() {
     let sockets = String::from_utf8(sockets.stdout).unwrap();
     let mut words = sockets.split_whitespace();
     let times = words.find_map(|word| word.strip_prefix("rtt:")?.split_once('/'));
-    let round_trip_ms: f64 = times.expect(&sockets).0.parse().unwrap();
-    assert!(round_trip_ms < WAIT.as_millis() as f64, "{sockets}");
+    Some(times?.0.parse().unwrap())
 }
 
 #[test]

@@ -25,12 +25,7 @@ async fn rqlite_keeps_its_state_during_a_long_write_but_not_if_it_hangs() {
         std::future::pending().await
     });
     let (frozen, _listener) = hanging_server().await;
-    let outcome = async |server| loop {
-        match check(&pool_of("rqlite", server)).await.outcome {
-            Outcome::NotChecked => {}
-            outcome => return outcome,
-        }
-    };
+    let outcome = async |server| check(&pool_of("rqlite", server)).await.outcome;
     let writing = writing.await;
     let outcomes = tokio::join!(outcome(writing), outcome(frozen));
     assert_eq!(
