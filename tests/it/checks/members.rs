@@ -90,6 +90,7 @@ fn nodes_that_leave_the_cluster_are_removed_from_the_pool() {
         .collect();
     let names: Vec<&str> = names.iter().map(String::as_str).collect();
     wait_for(&mut balancer, &names);
+    balancer.expect_log("its members are");
 
     // The next agent already knows the members when it starts.
     balancer.kill().unwrap();
@@ -102,8 +103,6 @@ fn nodes_that_leave_the_cluster_are_removed_from_the_pool() {
     let leader = cluster.wait_for_leader(None, WAIT_TIMEOUT).unwrap();
     let lost = report.lost(lab.client(), api_address(leader)).unwrap();
     assert_eq!(lost, Vec::<String>::new());
-    let log = balancer.output();
-    assert!(log.contains("its members are"), "{log}");
 }
 
 #[test]

@@ -75,10 +75,10 @@ impl<D: Dialect> Example<D> {
             status.targets(WRITE).len() == 1 && status.targets(READ).len() == 2
         });
         found.unwrap();
+        assert!(balancer.terminate().unwrap().success());
         let log = balancer.output();
         let mut lists = log.lines().filter(|line| line.contains("members are now"));
         assert!(lists.any(|line| line.contains(&follower)), "{log}");
-        assert!(balancer.terminate().unwrap().success());
         self.balancer.start_process().unwrap();
         self.write_until_success(D::WAIT_TIMEOUT);
     }

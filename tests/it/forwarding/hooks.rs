@@ -137,9 +137,7 @@ fn auto_selects_tc_on_a_virtual_interface_and_logs_why() {
     let toml = toml.replacen("\"xdp-native\"", "\"auto\"", 1);
     let mut balancer = Balancer::with_configuration(&lab, &toml).unwrap();
     balancer.start_process().unwrap();
-    let up = wait_until(WAIT_TIMEOUT, || balancer.output().contains("is attached"));
-    let output = balancer.output();
-    assert!(up, "{output}");
+    let output = balancer.expect_log("is attached");
     assert!(output.contains("hook=tc"), "{output}");
     assert!(output.contains("virtual interface (veth)"), "{output}");
 }

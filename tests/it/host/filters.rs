@@ -91,13 +91,12 @@ fn assert_cleaned_up(lab: &Lab) {
 fn connections_survive_a_killed_agent_and_its_filter_is_adopted() {
     privileged!();
     let mut site = start_with_filter();
-    let output = site.balancer.output();
-    assert!(output.contains("attaching a TC filter"), "{output}");
+    site.balancer.expect_log("attaching a TC filter");
     let mut idle = site.connect().unwrap();
     idle.ping().unwrap();
     let steady = SteadyLoad::start(site.client(), address::READ, 3);
     // At the last restart, links are available, but the agent must continue to use the filter.
-    for has_links in [false, false, true] {
+    for (restart, has_links) in (1..).zip([false, false, true]) {
         assert!(steady.wait_for_more(100, WAIT_TIMEOUT));
         site.balancer.kill().unwrap();
         assert!(steady.wait_for_more(200, WAIT_TIMEOUT));
@@ -114,9 +113,10 @@ fn connections_survive_a_killed_agent_and_its_filter_is_adopted() {
         let after = filters(&site.lab, "ingress");
         assert_eq!(after.matches("direct-action").count(), 1, "{after}");
         assert_ne!(before, after, "the old program is still attached");
+        site.balancer.expect_log_count("adopted=true", restart);
     }
     let output = site.balancer.output();
-    assert_eq!(output.matches("adopted=true").count(), 3, "{output}");
+
     assert_eq!(steady.stop().failures, BTreeMap::new(), "{output}");
     let stats = site.balancer.stats().unwrap();
     for reason in ["cut_off", "unknown_flow", "handshake_lost", "no_target"] {

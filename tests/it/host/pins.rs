@@ -58,7 +58,7 @@ fn check_restore(spec: &Spec, hook: Hook, remove_pins: impl Fn(&Site)) {
     assert!(steady.wait_for_more(20, WAIT_TIMEOUT));
     site.balancer.start_process().unwrap();
     site.wait_for_all_targets();
-    assert!(site.balancer.output().contains("adopted=true"));
+    site.balancer.expect_log("adopted=true");
     idle.ping().unwrap();
     assert_eq!(steady.stop().failures, BTreeMap::new());
     assert!(site.balancer.terminate().unwrap().success());

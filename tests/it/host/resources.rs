@@ -167,12 +167,7 @@ fn an_agent_without_file_descriptors_continues_and_reports_the_limit() {
     let limit = |files| host.balancer.limit_open_files(files).unwrap();
     // The agent already has more than 16 open files.
     limit(Some(16));
-    let is_shown = || host.balancer.output().contains("reached its limit of");
-    assert!(
-        wait_until(WAIT_TIMEOUT, is_shown),
-        "{}",
-        host.balancer.last_lines(20)
-    );
+    host.balancer.expect_log("reached its limit of");
     // Keep connecting for longer than it takes for `fall` checks to fail.
     for _ in 0..20 {
         let answer = host.lab.client().enter(|| request_node_id(address::WRITE));

@@ -124,7 +124,7 @@ fn an_unreachable_server_is_not_used_and_the_reason_is_reported() {
         .unwrap();
     assert!(status.targets(WRITE_SERVICE).is_empty(), "{status:?}");
     let reason = "the host's route to it does not use eth0";
-    assert!(balancer.output().contains(reason));
+    balancer.expect_log(reason);
     for arguments in [&["status"][..], &["explain", "n1"]] {
         let output = balancer.lb(arguments).unwrap();
         assert!(output.contains(reason), "{output}");

@@ -40,7 +40,7 @@ fn check_two_containers(hook: Hook, obeys_firewall: bool) {
     second.set_bpffs(site.lab.bpffs());
     second.start_process().unwrap();
     second.wait_until_serving(WAIT_TIMEOUT).unwrap();
-    assert!(second.output().contains("adopted=false"));
+    second.expect_log("adopted=false");
     connect_to_other(&site).unwrap().ping().unwrap();
     idle.ping().unwrap();
     site.connect().unwrap().ping().unwrap();
@@ -53,13 +53,7 @@ fn check_two_containers(hook: Hook, obeys_firewall: bool) {
     site.wait_for_all_targets();
     second.wait_until_serving(WAIT_TIMEOUT).unwrap();
     for balancer in [&site.balancer, &second] {
-        let count = || balancer.output().matches("adopted=true").count();
-        assert!(
-            wait_until(WAIT_TIMEOUT, || count() > 0),
-            "{}",
-            balancer.output()
-        );
-        assert_eq!(count(), 1, "{}", balancer.output());
+        balancer.expect_log_count("adopted=true", 1);
     }
     idle.ping().unwrap();
     other_idle.ping().unwrap();
@@ -108,11 +102,7 @@ fn an_agent_with_another_bpffs_is_only_replaced_if_it_is_dead() {
         second.run_as_root("detaching a link without its pin needs CAP_SYS_ADMIN");
         second.start_process().unwrap();
         second.wait_until_serving(WAIT_TIMEOUT).unwrap();
-        let output = second.output();
-        assert!(
-            output.contains("detached the program of a dead agent"),
-            "{output}"
-        );
+        second.expect_log("detached the program of a dead agent");
         site.connect().unwrap().ping().unwrap();
         assert!(second.terminate().unwrap().success());
     }

@@ -217,8 +217,7 @@ fn a_nic_name_can_contain_a_dot() {
         balancer.start_process().unwrap();
         // The log is written in the background, and would be lost if the agent were killed without
         // this wait.
-        let up = wait_until(WAIT_TIMEOUT, || balancer.output().contains(adopted));
-        assert!(up, "{}", balancer.output());
+        balancer.expect_log(adopted);
         balancer.kill().unwrap();
     }
     balancer.start_process().unwrap();
@@ -254,8 +253,9 @@ fn unreachable_servers_and_unknown_source_addresses_are_logged() {
             .servers
             .push(ServerEntry::new("n4", unreachable));
     });
-    let output = site.balancer.output();
-    assert!(output.contains("the server is unreachable server=172.31.9.9"));
+    let output = site
+        .balancer
+        .expect_log("the server is unreachable server=172.31.9.9");
     assert!(output.contains("the host has no route to it"), "{output}");
     assert!(site.balancer.terminate().unwrap().success());
 
@@ -268,12 +268,8 @@ fn unreachable_servers_and_unknown_source_addresses_are_logged() {
     // The missing source address is only a warning, because another balancer may have it at the
     // moment. This balancer must still find a route to the server.
     balancer.wait_until_serving(WAIT_TIMEOUT).unwrap();
-    let warned = wait_until(WAIT_TIMEOUT, || {
-        let output = balancer.output();
-        output.contains("this host does not have this source address")
-            && output.contains("address=10.87.0.99")
-    });
-    assert!(warned, "{}", balancer.output());
+    balancer.expect_log("this host does not have this source address");
+    balancer.expect_log("address=10.87.0.99");
     assert!(balancer.terminate().unwrap().success());
 }
 
@@ -297,7 +293,7 @@ fn the_agent_exits_when_its_interface_is_removed_and_the_next_one_adopts_the_con
     site.balancer.kill().unwrap();
     site.balancer.start_process().unwrap();
     site.wait_for_all_targets();
-    assert!(site.balancer.output().contains("adopted=true"));
+    site.balancer.expect_log("adopted=true");
     site.connect().unwrap().ping().unwrap();
     assert!(site.balancer.terminate().unwrap().success());
 }

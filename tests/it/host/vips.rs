@@ -45,11 +45,8 @@ fn a_removed_vip_is_added_again() {
         assert!(wait_until(WAIT_TIMEOUT, || is_reachable(&site)));
     }
     assert!(addresses(&site.lab).contains(&vip));
-    let output = site.balancer.output();
-    let count = output
-        .matches("the VIP was removed from the interface")
-        .count();
-    assert_eq!(count, 2, "{output}");
+    let warning = "the VIP was removed from the interface";
+    site.balancer.expect_log_count(warning, 2);
     assert_eq!(ready_error(&site.balancer), "");
     assert!(site.balancer.terminate().unwrap().success());
     let remaining_addresses = addresses(&site.lab);

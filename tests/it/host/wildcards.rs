@@ -50,11 +50,8 @@ fn a_wildcard_serves_each_address_also_one_that_comes_later() {
         let mut site = servers(family);
         start(&mut site, "", "*:5000");
         expect_leader(site.client(), family.balancer());
-        let log = site.balancer.output();
-        assert!(
-            log.contains("selected the interfaces") && log.contains(NIC),
-            "{log}"
-        );
+        let log = site.balancer.expect_log("selected the interfaces");
+        assert!(log.contains(NIC), "{log}");
 
         let prefix = format!("{later}/{} dev {NIC}", family.prefix_length());
         let nodad = if later.is_ipv6() { "nodad" } else { "" };
@@ -104,7 +101,7 @@ fn connections_to_a_wildcard_survive_a_reload_and_a_restart() {
     site.balancer.kill().unwrap();
     site.balancer.start_process().unwrap();
     site.wait_for_writer(Some(1));
-    assert!(site.balancer.output().contains("adopted=true"));
+    site.balancer.expect_log("adopted=true");
     open.ping().unwrap();
 }
 

@@ -68,14 +68,7 @@ fn a_full_table_refuses_new_connections_and_keeps_established_ones() {
     let site = Site::start(|configuration| {
         configuration.top = format!("limits = {{ connections = {TABLE_SIZE} }}");
     });
-    let count_in_log = |notice: &str| site.balancer.output().matches(notice).count();
-    let expect_logged_once = |notice: &str| {
-        assert!(
-            wait_until(WAIT_TIMEOUT, || count_in_log(notice) > 0),
-            "{notice}"
-        );
-        assert_eq!(count_in_log(notice), 1, "{notice}");
-    };
+    let expect_logged_once = |notice| site.balancer.expect_log_count(notice, 1);
     let mut open: Vec<Echo> = (30_000..30_000 + TABLE_SIZE)
         .map(|port| site.connect_from(port).unwrap())
         .collect();
@@ -104,10 +97,11 @@ fn a_full_table_refuses_new_connections_and_keeps_established_ones() {
     site.connect_from(30_000).unwrap().ping().unwrap();
 
     expect_logged_once("connection table is full, and new connections are refused");
-    assert_eq!(count_in_log("connection table has room again"), 0);
+    site.balancer
+        .expect_log_count("connection table has room again", 0);
     open.into_iter().for_each(Echo::abort);
     expect_logged_once("connection table has room again");
-    assert_eq!(count_in_log("connection table is nearly full"), 1);
+    expect_logged_once("connection table is nearly full");
 }
 
 test_each_data_path!(

@@ -108,11 +108,6 @@ fn expect_reset(sessions: Vec<Connection>) {
     );
 }
 
-fn expect_log(balancer: &Balancer, text: &str) {
-    let is_logged = wait_until(WAIT_TIMEOUT, || balancer.output().contains(text));
-    assert!(is_logged, "{text} is not in: {}", balancer.output());
-}
-
 #[test]
 fn processes_in_any_namespace_reach_the_leader_and_see_the_vip_as_peer() {
     privileged!();
@@ -190,11 +185,11 @@ fn idle_clients_of_a_deposed_leader_are_reset_in_every_namespace() {
         let readers = site.sessions(family.read());
         // There are two writers and two readers. Wait until `lb` has looked up all four sockets, so
         // that it can reset connections without a search.
-        expect_log(&site.balancer, " known=4");
+        site.balancer.expect_log(" known=4");
         site.set_role(1, ReportedRole::replica(2));
         site.set_role(2, ReportedRole::leader(2));
         expect_reset(sessions);
-        expect_log(&site.balancer, " at_once=2");
+        site.balancer.expect_log(" at_once=2");
         site.wait_for_writer(Some(2));
         assert_eq!(
             site.lab.client().enter(|| request_node_id(family.write())),
@@ -211,7 +206,8 @@ fn idle_clients_of_a_deposed_leader_are_reset_in_every_namespace() {
 fn the_service_resets_idle_clients_in_its_own_namespace() {
     privileged!();
     let site = site(Family::V4, "");
-    expect_log(&site.balancer, "such as containers, stay connected");
+    site.balancer
+        .expect_log("such as containers, stay connected");
     let mut sessions = site.sessions(WRITE.into());
     // The agent cannot reach this socket, which must not keep it from resetting the host's socket.
     let _in_container = sessions.pop();
@@ -349,7 +345,7 @@ fn the_next_agent_resets_connections_to_a_leader_that_was_deposed_without_an_age
     site.balancer.start_process().unwrap();
     expect_reset(sessions);
     site.wait_for_writer(Some(2));
-    assert!(site.balancer.output().contains("adopted=true"));
+    site.balancer.expect_log("adopted=true");
     let answers = count_answers(site.lab.client(), WRITE, 100, 4);
     assert_eq!(
         (answers.by_node.get(&2), answers.total()),

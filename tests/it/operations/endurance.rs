@@ -207,8 +207,7 @@ fn ten_upgrades(hook: Hook) {
         site.balancer.start_process().unwrap();
         site.wait_for_all_targets();
         load.check(&site, &format!("upgrade {upgrade}"));
-        let adopted = site.balancer.output().matches("adopted=true").count();
-        assert_eq!(adopted, upgrade, "{}", site.balancer.output());
+        site.balancer.expect_log_count("adopted=true", upgrade);
         attached.push(Attached::at(&site, hook));
     }
     load.finish(&site, &format!("ten upgrades of {}", hook.name()));

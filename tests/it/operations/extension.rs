@@ -40,10 +40,11 @@ impl Site {
         self.balancer.reload()
     }
 
-    /// Returns how often the agent has replaced its programs.
-    fn extensions(&self) -> usize {
-        let output = self.balancer.output();
-        output.matches("replaced the kernel programs").count()
+    /// Checks how often the agent has replaced its programs.
+    #[track_caller]
+    fn expect_extensions(&self, count: usize) {
+        self.balancer
+            .expect_log_count("replaced the kernel programs", count);
     }
 
     /// Returns the bytes of all maps that the agent has opened, and the peak of its own memory.
@@ -95,7 +96,7 @@ fn a_reload_adds_features_and_room_and_no_client_notices() {
     let before = site.target(2);
     site.reload_with(|configuration| configuration.read_route = "replicas")
         .unwrap();
-    assert_eq!(site.extensions(), 0);
+    site.expect_extensions(0);
 
     let path = site.lab.run_directory().join("connections.log");
     let reloaded = site.reload_with(|configuration| {
@@ -104,7 +105,7 @@ fn a_reload_adds_features_and_room_and_no_client_notices() {
         configuration.read_service = more_services(43);
     });
     reloaded.unwrap();
-    assert_eq!(site.extensions(), 1);
+    site.expect_extensions(1);
     assert!(steady.wait_for_more(20, WAIT_TIMEOUT));
     assert_eq!(steady.stop().failures, BTreeMap::new());
     idle.ping().unwrap();
@@ -144,7 +145,7 @@ fn local_clients_get_new_features_too() {
         configuration.read_service = more_services(5);
     });
     reloaded.unwrap();
-    assert_eq!(site.extensions(), 1);
+    site.expect_extensions(1);
     idle.ping().unwrap();
     let within_limit = site.connect().unwrap();
     assert!(site.connect().is_err());
@@ -172,7 +173,7 @@ fn added_servers_get_counters() {
         status.targets("more39").len() == 7
     });
     // The fifth server needs wider entries in the tables, and the seventh more counters.
-    assert_eq!(site.extensions(), 2);
+    site.expect_extensions(2);
     let stats = site.balancer.stats().unwrap();
     assert_eq!(stats.service(READ_SERVICE).connections, 1);
     site.connect().unwrap().ping().unwrap();

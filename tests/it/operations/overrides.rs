@@ -122,7 +122,7 @@ fn servers_can_be_removed_added_and_drained(path: DataPath) {
     let toml = fs::read_to_string(&file).unwrap();
     fs::write(&file, toml.replace("\"n3\"", "\"m3\"")).unwrap();
     site.balancer.reload().unwrap();
-    assert!(site.balancer.output().contains("dropped an override"));
+    site.balancer.expect_log("dropped an override");
     assert!(!site.lb_output(&["status"]).contains("\noverrides\n"));
 
     site.balancer.lb(&["drain", "kv/m3", "--wait"]).unwrap();

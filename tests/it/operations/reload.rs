@@ -60,7 +60,7 @@ fn an_invalid_file_is_rejected_with_the_errors_of_lb_check(path: DataPath) {
         site.balancer.output()
     );
     for line in check_errors.lines() {
-        assert!(site.balancer.output().contains(line));
+        site.balancer.expect_log(line);
     }
 
     let limits = "hook = \"tc\"\nlimits = { connections = 1000 }";

@@ -57,8 +57,7 @@ fn check_kill_under_load(hook: Hook, family: Family) {
     }
     let flows = site.lb_output(&["flows", "--service", WRITE_SERVICE]);
     assert!(flows.contains(&idle.client()), "{flows}");
-    let log = site.balancer.output();
-    assert!(log.contains("adopted=true"), "{log}");
+    site.balancer.expect_log("adopted=true");
     idle.ping().unwrap();
     opened_without_agent.ping().unwrap();
     let bytes = transfer.stop().unwrap();
@@ -92,8 +91,7 @@ fn changing_the_hook_interrupts_no_connection() {
         fs::write(&file, toml.replacen(&old, &new, 1)).unwrap();
         site.balancer.start_process().unwrap();
         site.wait_for_all_targets();
-        let output = site.balancer.output();
-        assert!(output.contains(&format!("hook={to}")), "{output}");
+        site.balancer.expect_log(&format!("hook={to}"));
         assert!(steady.wait_for_more(100, WAIT_TIMEOUT));
         idle.ping().unwrap();
     }
@@ -129,7 +127,7 @@ fn a_larger_slots_map_replaces_the_old_one_and_connections_survive() {
     site.balancer
         .wait_for_status(what, WAIT_TIMEOUT, all)
         .unwrap();
-    assert!(site.balancer.output().contains("adopted=true"));
+    site.balancer.expect_log("adopted=true");
     idle.ping().unwrap();
     for port in [address::READ.port(), 20_000, 20_039] {
         let listen = SocketAddrV4::new(address::VIP, port);
@@ -230,12 +228,11 @@ fn if_pins_are_removed_during_a_start_it_fails_with_a_message_or_continues() {
             removed = removed || fs::remove_dir_all(&own_pins).is_ok() || !own_pins.exists();
             removed && (site.balancer.exit_status().is_some() || site.balancer.status().is_ok())
         });
-        let agent_log = site.balancer.output();
-        assert!(settled, "{pin}: {agent_log}");
+        assert!(settled, "{pin}: {}", site.balancer.output());
         if site.balancer.exit_status().is_some() {
             let expected_error =
                 format!("{} was removed while lb was starting", own_pins.display());
-            assert!(agent_log.contains(&expected_error), "{pin}: {agent_log}");
+            site.balancer.expect_log(&expected_error);
             site.balancer.take_exit_status().unwrap();
             site.balancer.start_process().unwrap();
         }
@@ -339,7 +336,7 @@ fn connections_survive_restarts_with_on_stop_leave() {
         assert!(steady.wait_for_more(100, WAIT_TIMEOUT));
     }
     open.ping().unwrap();
-    assert_eq!(site.balancer.output().matches("adopted=true").count(), 3);
+    site.balancer.expect_log_count("adopted=true", 3);
     assert_eq!(steady.stop().failures, BTreeMap::new());
 }
 
@@ -445,8 +442,7 @@ mod endurance {
             .unwrap();
         idle.ping().unwrap();
         request(&site, 20_000).unwrap();
-        let log = site.balancer.output();
-        assert!(log.contains("no room in the BPF maps"), "{log}");
+        site.balancer.expect_log("no room in the BPF maps");
         // Changes that need no more room in the maps are still possible.
         let server = format!("{POOL}/n3");
         site.balancer.lb(&["drain", &server]).unwrap();

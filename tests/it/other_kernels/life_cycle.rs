@@ -81,7 +81,7 @@ fn run_life_cycle(hook: Hook, mode: &str) {
 
     print_step("the next agent adopts the connections");
     start(&mut balancer);
-    assert!(balancer.output().contains("adopted=true"));
+    balancer.expect_log("adopted=true");
     ping(&mut early_connections);
     ping(&mut late_connections);
     assert_eq!(balancer.flows().unwrap().total, 4);

@@ -137,8 +137,7 @@ fn upgrade_from(commit: &str) {
     assert!(steady.wait_for_more(100, WAIT_TIMEOUT));
     use_all_sessions();
 
-    let log = table.balancer.output();
-    assert!(log.contains("adopted=true"), "{log}");
+    let log = table.balancer.expect_log("adopted=true");
     let flows = table.balancer.flows().unwrap();
     assert!(flows.total >= u64::from(CONNECTIONS) + SESSIONS as u64);
     let after = table.balancer.stats().unwrap();

@@ -255,8 +255,7 @@ fn the_log_does_not_count_the_header_and_a_reset_reaches_both_ends() {
     assert_eq!(error.kind(), io::ErrorKind::ConnectionReset);
     let has_ended = || tcp_counter(setup.lab.node(1), "Tcp:CurrEstab") == Some(0);
     assert!(wait_until(WAIT_TIMEOUT, has_ended));
-    let is_logged = || balancer.output().contains("\"bytes_uploaded\":20000,");
-    assert!(wait_until(WAIT_TIMEOUT, is_logged), "{}", balancer.output());
+    balancer.expect_log("\"bytes_uploaded\":20000,");
 }
 
 #[test]

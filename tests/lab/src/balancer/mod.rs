@@ -7,10 +7,10 @@ pub mod leader_history;
 mod report;
 pub mod unit;
 
+use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::{Command, ExitStatus};
 use std::time::Duration;
-use std::{fs, thread};
 
 use anyhow::{Context as _, Result, bail, ensure};
 use rustix::process::{Pid, Signal};
@@ -27,10 +27,10 @@ use self::unit::DescriptorStore;
 use crate::binaries;
 use crate::lab::{Lab, Loopback, Namespace, Process};
 use crate::traffic::sampling::Sampler;
-use crate::wait::wait_for;
+use crate::wait::{wait_for, wait_until};
 
-/// How long to wait for the agent, which writes its log in the background.
-const LOG_DELAY: Duration = Duration::from_millis(50);
+/// Longest wait for a line of the log.
+const LOG_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// How long `lb` may take to exit after SIGTERM.
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(30);
@@ -311,13 +311,33 @@ impl Balancer {
         &self.log
     }
 
-    /// Returns the whole log.
+    /// Returns what the log has so far. A running agent may write a line long after its event
+    /// became visible, so check for lines with [`expect_log`](Self::expect_log).
     pub fn output(&self) -> String {
-        // The agent writes its log in the background, so a line can be late.
-        if self.process.is_some() {
-            thread::sleep(LOG_DELAY);
-        }
         fs::read_to_string(&self.log).unwrap_or_default()
+    }
+
+    /// Waits until the log contains `text`, and returns the log.
+    ///
+    /// # Panics
+    /// The text does not appear.
+    #[track_caller]
+    pub fn expect_log(&self, text: &str) -> String {
+        wait_until(LOG_TIMEOUT, || self.output().contains(text));
+        let log = self.output();
+        assert!(log.contains(text), "no {text:?} in:\n{log}");
+        log
+    }
+
+    /// Waits until the log contains `text` `count` times.
+    ///
+    /// # Panics
+    /// The text appears less often or more often.
+    #[track_caller]
+    pub fn expect_log_count(&self, text: &str, count: usize) {
+        wait_until(LOG_TIMEOUT, || self.output().matches(text).count() >= count);
+        let log = self.output();
+        assert_eq!(log.matches(text).count(), count, "{text:?} in:\n{log}");
     }
 
     /// Returns the last lines of the log, for error messages.

@@ -8,12 +8,15 @@ use anyhow::{Result, bail};
 use lb_lab::balancer::Balancer;
 use lb_lab::cluster::RaftCluster;
 use lb_lab::lab::Lab;
+use lb_lab::wait::wait_until;
 
 use crate::demo::Demo;
 use crate::view::View;
 
 /// Time from the exit of a process to its restart.
 pub const RESTART_DELAY: Duration = Duration::from_secs(10);
+/// How long to wait for the line of the start. `RUST_LOG` may suppress it.
+const LOG_TIMEOUT: Duration = Duration::from_secs(5);
 /// Number of log lines that an error message includes.
 const LOG_LINES: usize = 20;
 /// If `lb` cannot be restarted, its log is copied to this path, which is not removed with the lab.
@@ -89,8 +92,9 @@ impl Restarts {
     pub fn record_answer(&mut self, balancer: &Balancer, view: &mut View) {
         if let AgentState::Starting(log_length) = self.agent {
             let pid = balancer.pid().unwrap_or_default();
-            let new_output = balancer.output().split_off(log_length);
-            let adoption_note = match new_output.contains("adopted=true") {
+            let is_logged = |text| balancer.output()[log_length..].contains(text);
+            wait_until(LOG_TIMEOUT, || is_logged("the data path is up"));
+            let adoption_note = match is_logged("adopted=true") {
                 true => "; it adopted the existing data path",
                 false => "",
             };
