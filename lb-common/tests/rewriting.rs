@@ -155,11 +155,13 @@ fn check_reset<A: Address>(bytes: &[u8], form: ChecksumForm) -> Result<Segment<A
     Ok(reset)
 }
 
-/// Checks that a packet is only answered if its headers are valid.
+/// Checks that a packet is only answered if its headers are valid, and it is not for a loopback
+/// address.
 fn check_answer<A: Address>(headers: &Segment<A>) -> Result<(), TestCaseError> {
     let frame = frame::<A>(headers);
     let (verdict, after) = process_frame(&frame, &tables_for::<A>(headers));
-    if headers.check(Segment::<A>::LENGTH).is_err() {
+    let is_loopback = headers.network.destination().is_loopback();
+    if is_loopback || headers.check(Segment::<A>::LENGTH).is_err() {
         prop_assert_eq!(verdict.action(), PacketAction::Pass);
         prop_assert_eq!(after, frame);
     } else {
