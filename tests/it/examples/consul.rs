@@ -126,10 +126,12 @@ fn writes_follow_the_leader_of_consul() {
     fs::write(token_file, wrong_token).unwrap();
     example.expect_in_status("L7AUTH");
     example.expect_in_status("ACL not found");
-    let output = example.balancer.output() + &example.balancer.lb(&["status", "--json"]).unwrap();
-    let shows_token = output.contains(&token) || output.contains(wrong_token);
-    assert!(!shows_token, "{output}");
+    let status = example.balancer.lb(&["status", "--json"]).unwrap();
     // A rejected token does not show that the leader has failed.
     example.write_until_success(Duration::ZERO);
-    example.finish();
+    // The log is only complete after the agent has ended.
+    assert!(example.balancer.terminate().unwrap().success());
+    let output = example.balancer.output() + &status;
+    let shows_token = output.contains(&token) || output.contains(wrong_token);
+    assert!(!shows_token, "{output}");
 }

@@ -116,7 +116,6 @@ fn connections_survive_a_killed_agent_and_its_filter_is_adopted() {
         site.balancer.expect_log_count("adopted=true", restart);
     }
     let output = site.balancer.output();
-
     assert_eq!(steady.stop().failures, BTreeMap::new(), "{output}");
     let stats = site.balancer.stats().unwrap();
     for reason in ["cut_off", "unknown_flow", "handshake_lost", "no_target"] {

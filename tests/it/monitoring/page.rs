@@ -489,6 +489,8 @@ fn servers_can_only_be_changed_with_the_token() {
     });
     assert!(renewed, "{}", page_site.balancer.last_lines(5));
     assert_eq!(page_site.post(&format!("{host}{json}{token}")), 401);
+    // The log is only complete after the agent has ended.
+    assert!(page_site.balancer.terminate().unwrap().success());
     let log = page_site.balancer.output();
     assert!(!log.contains(TOKEN) && !log.contains(OTHER_TOKEN), "{log}");
 }
