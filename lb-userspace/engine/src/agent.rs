@@ -39,7 +39,7 @@ use lb_config::{
 };
 
 use crate::action::{Action, NicVips, Notice};
-use crate::agent::draining::{Deadline, DrainPolicy, Draining};
+use crate::agent::draining::{DrainPolicy, Draining};
 use crate::agent::first_server::FirstServers;
 use crate::agent::invariants::BeforeEvent;
 use crate::agent::links::DownLink;
@@ -651,8 +651,8 @@ impl Agent {
         let serving = self.serving();
         let mut draining = std::mem::take(&mut self.draining);
         let policy = |id| match self.drain_policy(id).0 {
-            DrainPolicy::Drain(Deadline::At(at)) if self.config.peers.is_some() => {
-                DrainPolicy::Drain(Deadline::At(at.max(self.started + COMMAND_WAIT)))
+            DrainPolicy::Drain(deadline) if self.config.peers.is_some() => {
+                DrainPolicy::Drain(deadline.postpone_command(self.started + COMMAND_WAIT))
             }
             policy => policy,
         };

@@ -70,7 +70,7 @@ impl Agent {
         let Some((service, pool)) = self.service_of_target(target) else {
             let record = self.service_records.get(&target.service);
             let time = record.map_or(Service::DRAIN_TIMEOUT, |record| record.drain_timeout);
-            let policy = DrainPolicy::Drain(Deadline::After(time));
+            let policy = DrainPolicy::Drain(Deadline::after(time));
             // After a change of the mode, the service still exists, and its leader can change.
             let service = self.service_by_id(target.service);
             let service =
@@ -99,6 +99,10 @@ impl Agent {
         let has_other_server = serving.is_some_and(|ids| !ids.is_empty());
         let is_replaced = service.algorithm == Algorithm::First && has_other_server;
         let usable = route::select_servers(service.route, &candidates);
+        let unless_pointless = |policy| match policy {
+            DrainPolicy::Move { .. } if !self.has_good_target(service, pool) => DrainPolicy::Keep,
+            _ => policy,
+        };
         let policy = match server {
             None => policy_for_removed_server(service, leader_status(pool)),
             // The service is still allowed to use the server. So the reason why the target gets no
@@ -116,24 +120,19 @@ impl Agent {
             {
                 let is_cut_off = pool.evidence() == Some(Evidence::Election)
                     || member.exclusion == Some(Exclusion::Minority);
-                policy_for_failure(member.failure, has_other_server, is_cut_off)
+                let policy = policy_for_failure(member.failure, has_other_server, is_cut_off);
+                unless_pointless(policy)
             }
-            Some((member, route_candidate)) => policy_for_unusable_server(
-                service,
-                route_candidate,
-                member.server.drain,
-                leader_status(pool),
-            ),
-        };
-        let policy = match policy {
-            DrainPolicy::Move { .. } if !self.has_good_target(service, pool) => DrainPolicy::Keep,
-            _ => policy,
+            Some((member, candidate)) => {
+                let (drain, leadership) = (member.server.drain, leader_status(pool));
+                let [by_state, by_role] =
+                    policies_for_unusable_server(service, candidate, drain, leadership);
+                unless_pointless(by_state).and(unless_pointless(by_role))
+            }
         };
         let policy = match service.pause.and_then(|pause| pause.reset_at) {
-            Some(reset_at) if policy == DrainPolicy::Keep => {
-                DrainPolicy::Drain(Deadline::At(reset_at))
-            }
-            _ => policy,
+            Some(reset_at) => policy.and(DrainPolicy::Drain(Deadline::at(reset_at))),
+            None => policy,
         };
         let cause = match server.map(|(_, candidate)| candidate.usability) {
             _ if matches!(policy, DrainPolicy::Drain(_) | DrainPolicy::Move { .. }) => {
@@ -213,19 +212,20 @@ fn leader_status(pool: &Pool) -> LeaderStatus {
 /// removed server cannot be the leader, so `on_change` also applies to a write service.
 fn policy_for_removed_server(service: &Service, leadership: LeaderStatus) -> DrainPolicy {
     if service.route == Route::Leader && leadership == LeaderStatus::HasLeader {
-        drain_timeout_policy(service).max(action_policy(service, service.on_change))
+        drain_timeout_policy(service).and(action_policy(service, service.on_change))
     } else {
         drain_timeout_policy(service)
     }
 }
 
-/// Returns the policy for a server of the pool that the service may not use.
-fn policy_for_unusable_server(
+/// Returns two policies for a server of the pool that the service may not use: one for its state,
+/// and one for the loss of its leadership.
+fn policies_for_unusable_server(
     service: &Service,
     candidate: &RouteCandidate,
     drain: Option<Drain>,
     leadership: LeaderStatus,
-) -> DrainPolicy {
+) -> [DrainPolicy; 2] {
     // The previous agent may have drained the leader or paused the service. Then the kernel's
     // tables do not show which server leads, and this agent only finds the leader with its first
     // checks.
@@ -242,12 +242,11 @@ fn policy_for_unusable_server(
         Usability::Up if may_lead => DrainPolicy::Keep,
         Usability::Up => action_policy(service, service.on_change),
     };
-    if lost_leadership {
-        // The stricter policy applies, because the server is no longer the leader.
-        by_usability.max(action_policy(service, service.on_change))
-    } else {
-        by_usability
-    }
+    let by_role = match lost_leadership {
+        true => action_policy(service, service.on_change),
+        false => DrainPolicy::Keep,
+    };
+    [by_usability, by_role]
 }
 
 /// Returns the policy for a draining server. The timeout of `lb drain` starts when the command is
@@ -256,14 +255,14 @@ fn policy_for_draining_server(service: &Service, drain: Option<Drain>) -> DrainP
     match drain {
         Some(Drain { since, deadline }) => {
             let time = deadline.unwrap_or(service.drain_timeout);
-            DrainPolicy::Drain(Deadline::At(since + time))
+            DrainPolicy::Drain(Deadline::at(since + time))
         }
         None => drain_timeout_policy(service),
     }
 }
 
 fn drain_timeout_policy(service: &Service) -> DrainPolicy {
-    DrainPolicy::Drain(Deadline::After(service.drain_timeout))
+    DrainPolicy::Drain(Deadline::after(service.drain_timeout))
 }
 
 /// Returns the policy for the `on_change` or `on_down` of `service`.
@@ -285,7 +284,7 @@ mod tests {
     use crate::tests::fixtures::{self, server_address};
 
     const TIME: Duration = Duration::from_secs(7);
-    const DRAIN: DrainPolicy = DrainPolicy::Drain(Deadline::After(TIME));
+    const DRAIN: DrainPolicy = DrainPolicy::Drain(Deadline::after(TIME));
 
     /// In the order of `ConnectionAction::ALL`: reset, drain, keep.
     const POLICIES: [DrainPolicy; 3] = [DrainPolicy::Reset, DRAIN, DrainPolicy::Keep];
@@ -311,6 +310,24 @@ mod tests {
             suspect_leader: false,
             awaits_election: false,
         }
+    }
+
+    /// The expected result of two of [`POLICIES`] at once.
+    fn stricter(first: DrainPolicy, second: DrainPolicy) -> DrainPolicy {
+        let mut policies = POLICIES.into_iter();
+        policies
+            .find(|policy| [first, second].contains(policy))
+            .unwrap()
+    }
+
+    fn policy_for_unusable_server(
+        service: &Service,
+        candidate: &RouteCandidate,
+        drain: Option<Drain>,
+    ) -> DrainPolicy {
+        let [by_state, by_role] =
+            policies_for_unusable_server(service, candidate, drain, LeaderStatus::HasLeader);
+        by_state.and(by_role)
     }
 
     /// Returns services with all combinations of `on_change` and `on_down`, each with the policies
@@ -340,7 +357,6 @@ mod tests {
                 (policy, policy)
             );
         }
-        assert!(DrainPolicy::Reset > DRAIN && DRAIN > DrainPolicy::Keep);
     }
 
     /// All policies with all states and roles.
@@ -348,17 +364,15 @@ mod tests {
     fn connections_of_a_write_service() {
         for (service, change, down) in policy_combinations(Route::Leader) {
             let policy_for = |usability, role| {
-                policy_for_unusable_server(
-                    &service,
-                    &candidate(usability, role),
-                    None,
-                    LeaderStatus::HasLeader,
-                )
+                policy_for_unusable_server(&service, &candidate(usability, role), None)
             };
             for role in [Role::Replica, Role::Unknown] {
-                assert_eq!(policy_for(Usability::Down, role), change.max(down));
-                assert_eq!(policy_for(Usability::Maint, role), change.max(down));
-                assert_eq!(policy_for(Usability::Draining, role), change.max(DRAIN));
+                assert_eq!(policy_for(Usability::Down, role), stricter(change, down));
+                assert_eq!(policy_for(Usability::Maint, role), stricter(change, down));
+                assert_eq!(
+                    policy_for(Usability::Draining, role),
+                    stricter(change, DRAIN)
+                );
                 for usability in [Usability::Unchecked, Usability::NoWeight, Usability::Up] {
                     assert_eq!(policy_for(usability, role), change, "{usability:?}");
                 }
@@ -376,7 +390,7 @@ mod tests {
             );
             assert_eq!(
                 policy_for_removed_server(&service, LeaderStatus::HasLeader),
-                change.max(DRAIN)
+                stricter(change, DRAIN)
             );
         }
     }
@@ -388,9 +402,9 @@ mod tests {
         let since = std::time::Instant::now();
         let policy_for = |deadline| {
             let drain = Some(Drain { since, deadline });
-            policy_for_unusable_server(&service, &draining, drain, LeaderStatus::HasLeader)
+            policy_for_unusable_server(&service, &draining, drain)
         };
-        let drain_until = |time| DrainPolicy::Drain(Deadline::At(since + time));
+        let drain_until = |time| DrainPolicy::Drain(Deadline::at(since + time));
         assert_eq!(policy_for(None), drain_until(TIME));
         assert_eq!(policy_for(Some(TIME / 2)), drain_until(TIME / 2));
     }
@@ -402,12 +416,7 @@ mod tests {
             for (service, change, down) in policy_combinations(route) {
                 for role in [Role::Leader, Role::Replica, Role::Unknown] {
                     let policy_for = |usability| {
-                        policy_for_unusable_server(
-                            &service,
-                            &candidate(usability, role),
-                            None,
-                            LeaderStatus::HasLeader,
-                        )
+                        policy_for_unusable_server(&service, &candidate(usability, role), None)
                     };
                     assert_eq!(policy_for(Usability::Down), down);
                     assert_eq!(policy_for(Usability::Maint), down);

@@ -14,9 +14,8 @@ use lb_common::tables::target::TargetId;
 /// still got new connections.
 const EMPTY_SWEEPS: u8 = 2;
 
-/// What happens to the connections of a target that gets no new ones. A stricter policy compares as
-/// greater, so `max` selects it.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+/// What happens to the connections of a target that gets no new ones.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum DrainPolicy {
     /// They stay open.
     Keep,
@@ -33,20 +32,59 @@ pub enum DrainPolicy {
     Reset,
 }
 
-/// End of a drain.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Deadline {
-    /// This long after the start of the drain.
-    After(Duration),
-    /// At this time.
-    At(Instant),
+impl DrainPolicy {
+    /// Returns the policy for two reasons at once: the connections end as soon as either asks for it.
+    pub fn and(self, other: Self) -> Self {
+        match (self, other) {
+            (Self::Reset, _) | (_, Self::Reset) => Self::Reset,
+            (Self::Keep, policy) | (policy, Self::Keep) => policy,
+            (Self::Drain(first), Self::Drain(second)) => Self::Drain(first.earliest(second)),
+            (Self::Drain(deadline), Self::Move { grace, drain })
+            | (Self::Move { grace, drain }, Self::Drain(deadline)) => {
+                Self::Drain(deadline.earliest(Deadline::after(grace + drain)))
+            }
+            (Self::Move { grace, drain }, Self::Move { grace: g, drain: d }) => Self::Move {
+                grace: grace.min(g),
+                drain: (grace + drain).min(g + d) - grace.min(g),
+            },
+        }
+    }
+}
+
+/// End of a drain. If it has both a timeout and an instant, the earlier one counts.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Deadline {
+    timeout: Option<Duration>,
+    at: Option<Instant>,
 }
 
 impl Deadline {
-    fn instant(self, drain_start: Instant) -> Instant {
-        match self {
-            Self::After(time) => drain_start + time,
-            Self::At(at) => at,
+    /// Returns a deadline whose `timeout` starts when it is first applied to a target.
+    pub const fn after(timeout: Duration) -> Self {
+        Self {
+            timeout: Some(timeout),
+            at: None,
+        }
+    }
+
+    /// Returns the deadline of an operator's command.
+    pub const fn at(instant: Instant) -> Self {
+        Self {
+            timeout: None,
+            at: Some(instant),
+        }
+    }
+
+    /// Postpones the deadline of an operator's command to `earliest`, if it is before that.
+    pub fn postpone_command(self, earliest: Instant) -> Self {
+        let at = self.at.map(|at| at.max(earliest));
+        Self { at, ..self }
+    }
+
+    fn earliest(self, other: Self) -> Self {
+        Self {
+            timeout: self.timeout.into_iter().chain(other.timeout).min(),
+            at: self.at.into_iter().chain(other.at).min(),
         }
     }
 }
@@ -61,8 +99,8 @@ struct DrainState {
     may_have_connections: bool,
     /// When the grace time of [`DrainPolicy::Move`] has begun.
     grace_start: Option<Instant>,
-    /// Start of the drain.
-    drain_start: Option<Instant>,
+    /// When the timeout of the [`Deadline`] has begun.
+    timeout_start: Option<Instant>,
     /// When the remaining connections are reset.
     reset_at: Option<Instant>,
     empty_sweeps: u8,
@@ -136,25 +174,27 @@ impl Draining {
                 state.grace_start = Some(grace_start);
                 match grace_start + grace {
                     end if now < end => grace_ends.push(end),
-                    _ => policy = DrainPolicy::Drain(Deadline::After(drain)),
+                    _ => policy = DrainPolicy::Drain(Deadline::after(drain)),
                 }
             }
             let is_due = match policy {
                 DrainPolicy::Reset => true,
                 DrainPolicy::Drain(deadline) => {
-                    let reset_at = deadline.instant(*state.drain_start.get_or_insert(now));
-                    state.reset_at = Some(reset_at);
-                    reset_at <= now
+                    let start = state.timeout_start.unwrap_or(now);
+                    state.timeout_start = deadline.timeout.map(|_| start);
+                    let timeout_end = deadline.timeout.map(|timeout| start + timeout);
+                    state.reset_at = timeout_end.into_iter().chain(deadline.at).min();
+                    state.reset_at.is_some_and(|reset_at| reset_at <= now)
                 }
                 DrainPolicy::Keep | DrainPolicy::Move { .. } => {
-                    (state.drain_start, state.reset_at) = (None, None);
+                    (state.timeout_start, state.reset_at) = (None, None);
                     false
                 }
             };
             if is_due {
                 state.may_have_connections = false;
                 state.grace_start = None;
-                (state.drain_start, state.reset_at) = (None, None);
+                (state.timeout_start, state.reset_at) = (None, None);
                 resets.insert(id);
             }
         }
@@ -220,7 +260,7 @@ mod tests {
 
     const A: TargetId = TargetId(1);
     const TIME: Duration = Duration::from_secs(30);
-    const DRAIN: DrainPolicy = DrainPolicy::Drain(Deadline::After(TIME));
+    const DRAIN: DrainPolicy = DrainPolicy::Drain(Deadline::after(TIME));
 
     fn ids(ids: &[TargetId]) -> BTreeSet<TargetId> {
         ids.iter().copied().collect()
@@ -277,13 +317,53 @@ mod tests {
         let mut draining = serving_a(now);
         draining.update(now, &ids(&[]), |_| DRAIN);
         assert!(draining.deadlines().eq([(A, now + TIME)]));
-        let sooner = |_| DrainPolicy::Drain(Deadline::After(TIME / 3));
+        let sooner = |_| DrainPolicy::Drain(Deadline::after(TIME / 3));
         let later = now + TIME / 6;
         assert_eq!(draining.update(later, &ids(&[]), sooner), ids(&[]));
         assert!(draining.deadlines().eq([(A, now + TIME / 3)]));
-        let at_once = |_| DrainPolicy::Drain(Deadline::At(later));
+        let at_once = |_| DrainPolicy::Drain(Deadline::at(later));
         assert_eq!(draining.update(later, &ids(&[]), at_once), ids(&[A]));
         assert_eq!(draining.deadlines().count(), 0);
+    }
+
+    /// Returns when `policy` resets the connections, in seconds after `start`.
+    fn second_of_reset(start: Instant, policy: DrainPolicy) -> Option<u64> {
+        let mut draining = serving_a(start);
+        (0..100).find(|&second| {
+            let now = start + Duration::from_secs(second);
+            draining.update(now, &ids(&[]), |_| policy) == ids(&[A])
+        })
+    }
+
+    #[test]
+    fn two_policies_reset_as_soon_as_the_earlier_one_alone() {
+        let (start, seconds) = (Instant::now(), Duration::from_secs);
+        let after = |time| DrainPolicy::Drain(Deadline::after(seconds(time)));
+        let at = |time| DrainPolicy::Drain(Deadline::at(start + seconds(time)));
+        let moving = |grace, drain| DrainPolicy::Move {
+            grace: seconds(grace),
+            drain: seconds(drain),
+        };
+        let earliest_first = [
+            (DrainPolicy::Reset, Some(0)),
+            (moving(3, 0), Some(3)),
+            (at(5), Some(5)),
+            (after(10), Some(10)),
+            (moving(20, 10), Some(30)),
+            (at(40), Some(40)),
+            (after(50), Some(50)),
+            (moving(5, 55), Some(60)),
+            (DrainPolicy::Keep, None),
+        ];
+        for (index, &(earlier, second)) in earliest_first.iter().enumerate() {
+            assert_eq!(second_of_reset(start, earlier), second, "{earlier:?}");
+            for &(later, _) in &earliest_first[index..] {
+                for both in [earlier.and(later), later.and(earlier)] {
+                    let reset = second_of_reset(start, both);
+                    assert_eq!(reset, second, "{earlier:?} and {later:?}");
+                }
+            }
+        }
     }
 
     #[test]

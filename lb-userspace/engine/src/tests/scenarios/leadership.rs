@@ -337,6 +337,34 @@ fn on_change_drain_resets_connections_at_the_deadline() {
     assert_eq!(reset_at, Some(end));
 }
 
+#[test]
+fn a_long_drain_of_the_leader_ends_with_drain_timeout_after_it_is_deposed() {
+    let mut write = service("write", WRITE, Route::Leader);
+    write.on_change = ConnectionAction::Drain;
+    let mut config = config(&[write]);
+    let mut test_agent = TestAgent::with_leader(config.clone());
+    let old = test_agent.id(WRITE, 1);
+    drain_server(&mut config, 1, test_agent.now, 100 * DRAIN);
+    test_agent.configure(config);
+    // Returns the time until the reset, if there is one within two timeouts.
+    let mut lead = |leader, term| {
+        let start = test_agent.now;
+        while test_agent.now < start + 2 * DRAIN {
+            let mut actions = test_agent.check(leader, Leader(Some(term)));
+            for number in (1..=3).filter(|&number| number != leader) {
+                actions.extend(test_agent.check(number, Replica(Some(term))));
+            }
+            actions.extend(test_agent.wait(TICK));
+            if reset_targets(&actions).contains(&old) {
+                return Some(test_agent.now - start);
+            }
+        }
+        None
+    };
+    assert_eq!(lead(1, 5), None);
+    assert_eq!(lead(2, 6), Some(DRAIN));
+}
+
 /// Returns the code of the last check of server `number`.
 fn last_code(test_agent: &TestAgent, number: usize) -> String {
     let status = test_agent.agent.status(test_agent.now);

@@ -42,6 +42,15 @@ const WRITE: u16 = 8080;
 const READ: u16 = 8081;
 const DRAIN: Duration = Service::DRAIN_TIMEOUT;
 
+/// Changes `config` as `lb drain` does for server `number`.
+fn drain_server(config: &mut Config, number: usize, since: Instant, deadline: Duration) {
+    for pool in config.pools.values_mut() {
+        let (server, deadline) = (&mut pool.servers[number - 1], Some(deadline));
+        server.admin = lb_config::AdminState::Drain;
+        server.drain = Some(lb_config::Drain { since, deadline });
+    }
+}
+
 /// An agent with a simulated clock.
 struct TestAgent {
     agent: Agent,

@@ -113,6 +113,20 @@ fn a_drain_resets_open_connections_at_its_deadline() {
 }
 
 #[test]
+fn the_earlier_deadline_of_a_pause_and_a_drained_server_counts() {
+    let time = PAUSE / 3;
+    for (of_pause, of_server) in [(time, 100 * time), (2 * time, time)] {
+        let mut test_agent = TestAgent::with_leader(write_and_read());
+        let id = test_agent.id(WRITE, 1);
+        let mut config = paused(test_agent.now, Some(of_pause));
+        drain_server(&mut config, 1, test_agent.now, of_server);
+        assert_eq!(reset_targets(&test_agent.configure(config)), []);
+        assert_eq!(reset_targets(&wait(&mut test_agent, time - TICK)), []);
+        assert_eq!(reset_targets(&wait(&mut test_agent, TICK)), [id]);
+    }
+}
+
+#[test]
 fn a_restart_during_a_pause_does_not_reset_the_connections_to_the_leader() {
     let mut test_agent = TestAgent::with_leader(write_and_read());
     let config = paused(test_agent.now, None);

@@ -1,7 +1,5 @@
 //! An agent that adopts the tables of a previous one.
 
-use lb_config::{AdminState, Drain};
-
 use super::*;
 
 #[test]
@@ -208,11 +206,7 @@ fn a_restart_keeps_the_deadline_of_a_draining_leader() {
     let old = test_agent.id(WRITE, 1);
     let mut drained = write_and_read();
     let since = test_agent.now;
-    drained.pools.values_mut().for_each(|pool| {
-        let deadline = Some(DRAIN);
-        pool.servers[0].admin = AdminState::Drain;
-        pool.servers[0].drain = Some(Drain { since, deadline });
-    });
+    drain_server(&mut drained, 1, since, DRAIN);
     let config = Box::new(drained.clone());
     assert_eq!(
         reset_targets(&test_agent.handle(Event::Configured { config })),
