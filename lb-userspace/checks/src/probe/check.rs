@@ -33,6 +33,7 @@ pub struct CheckSettings {
     check: lb_config::Check,
     role: Option<RoleCheck>,
     identity: Option<IdentityCheck>,
+    max_timer_delay: Duration,
 }
 
 impl CheckSettings {
@@ -42,7 +43,28 @@ impl CheckSettings {
             check: pool.check.clone(),
             role: pool.role.clone(),
             identity: pool.identity.clone(),
+            max_timer_delay: MAX_TIMER_DELAY,
         }
+    }
+
+    /// Returns settings with which a timeout stays a timeout, however busy the host is.
+    #[cfg(test)]
+    pub fn with_any_timer_delay(self) -> Self {
+        Self {
+            max_timer_delay: Duration::MAX,
+            ..self
+        }
+    }
+
+    /// Changes a timeout to [`Outcome::NotChecked`] if it was noticed too late: this host had no CPU
+    /// time for the check, and the answer may have arrived in time.
+    fn attribute_delay(&self, (outcome, detail): CheckResult, deadline: Instant) -> CheckResult {
+        let delay = Instant::now().saturating_duration_since(deadline);
+        if outcome.is_timeout() && delay > self.max_timer_delay {
+            let detail = format!("this host had no CPU time for the check for {delay:.1?}");
+            return (Outcome::NotChecked, detail);
+        }
+        (outcome, detail)
     }
 }
 
@@ -215,7 +237,7 @@ impl Check {
             }
             _ => result,
         };
-        let (mut outcome, mut detail) = attribute_delay((outcome, detail), deadline);
+        let (mut outcome, mut detail) = self.settings.attribute_delay((outcome, detail), deadline);
         if outcome == Outcome::AnswerTimeout && Box::pin(self.is_alive()).await {
             (outcome, detail) = (
                 Outcome::TooManyConnections,
@@ -294,7 +316,7 @@ impl Check {
             ports, send_proxy, ..
         } = self.server;
         let stream = connect_in_time(server, ports, purpose, send_proxy, (deadline, limit)).await;
-        stream.map_err(|result| attribute_delay(result, deadline))
+        stream.map_err(|result| self.settings.attribute_delay(result, deadline))
     }
 
     fn connect_limit(&self) -> Duration {
@@ -571,15 +593,4 @@ impl Check {
 /// Returns true if the result says nothing about the server.
 fn is_not_checked((outcome, _): &CheckResult) -> bool {
     *outcome == Outcome::NotChecked
-}
-
-/// Changes a timeout to [`Outcome::NotChecked`] if it was noticed too late: this host had no CPU time
-/// for the check, and the answer may have arrived in time.
-fn attribute_delay((outcome, detail): CheckResult, deadline: Instant) -> CheckResult {
-    let delay = Instant::now().saturating_duration_since(deadline);
-    if outcome.is_timeout() && delay > MAX_TIMER_DELAY {
-        let detail = format!("this host had no CPU time for the check for {delay:.1?}");
-        return (Outcome::NotChecked, detail);
-    }
-    (outcome, detail)
 }

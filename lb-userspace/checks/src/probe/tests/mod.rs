@@ -79,16 +79,8 @@ async fn check(pool: &Pool) -> CheckReport {
 }
 
 async fn check_at(pool: &Pool, peer: Peer) -> CheckReport {
-    let settings = Arc::new(CheckSettings::new(pool));
-    let check = Check::new(&pool.servers[0], peer, &settings);
-    // On a busy machine, a check that notices its timeout too late has no result.
-    for _ in 0..10 {
-        let report = check.run().await;
-        if !report.detail.starts_with("this host had no CPU time") {
-            return report;
-        }
-    }
-    panic!("no check noticed its timeout in time");
+    let settings = Arc::new(CheckSettings::new(pool).with_any_timer_delay());
+    Check::new(&pool.servers[0], peer, &settings).run().await
 }
 
 async fn check_tcp(address: SocketAddr) -> CheckReport {

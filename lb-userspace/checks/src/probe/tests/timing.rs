@@ -160,6 +160,23 @@ async fn a_removed_server_is_not_reported_even_during_a_check() {
 }
 
 #[tokio::test]
+async fn a_timeout_that_is_noticed_late_is_not_blamed_on_the_server() {
+    // The server blocks the only thread of the runtime until long after the timeout.
+    let address = serve(|mut stream| async move {
+        request(&mut stream).await;
+        std::thread::sleep(TIMEOUT + TIMEOUT / 2);
+        std::future::pending::<()>().await;
+    });
+    let kind = CheckKind::http_get(Some("/health".into()));
+    let pool = pool(address.await, kind, None);
+    let settings = Arc::new(CheckSettings::new(&pool));
+    let check_of_agent = Check::new(&pool.servers[0], peer(&pool), &settings);
+    let report = check_of_agent.run().await;
+    assert_is(&report, Outcome::NotChecked, "SOCKERR", "had no CPU time");
+    assert_eq!(check(&pool).await.outcome, Outcome::AnswerTimeout);
+}
+
+#[tokio::test]
 async fn finished_member_list_requests_are_removed() {
     let (address, _listener) = hanging_server().await;
     let mut config = config(&[address], HOUR);
