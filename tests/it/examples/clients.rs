@@ -4,20 +4,24 @@
 use std::collections::BTreeMap;
 use std::fs;
 use std::io::{BufRead as _, BufReader, Read as _};
+use std::net::TcpStream;
 use std::path::{Path, PathBuf};
 use std::process::{Child, ChildStdout, Command, Stdio};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use anyhow::{Context as _, Result, ensure};
 use lb_tests::balancer::Balancer;
+use lb_tests::cluster::api_address;
 use lb_tests::deployment::Deployment;
 use lb_tests::lab::{Lab, Process, Spec, address};
 use lb_tests::wait::wait_until;
 use lb_tests::{privilege, privileged};
+use rustix::process::Signal;
 
 use super::commands::{commands_of, shell};
 use super::redis::{Client, TIMEOUT};
 use super::servers::{NodeFailure, Servers, directory_of};
+use crate::fixture::tcp_counter;
 
 const WAIT_TIMEOUT: Duration = Duration::from_secs(60);
 
@@ -115,26 +119,37 @@ fn wrk_has_no_failed_connections_when_the_leader_is_killed() {
         |_| {},
     )
     .unwrap();
+    // wrk reports a refused handshake as a read or write error, like a request that was in progress.
+    // So its host counts them. That cannot be the usual client, which polls the killed node.
+    let client = deployment.lab.nat_client().clone();
+    let refusals = || tcp_counter(&client, "Tcp:AttemptFails").unwrap();
     let mut wrk = Command::new("wrk");
-    wrk.args(["--threads", "1", "--connections", "20", "--duration", "4s"]);
+    wrk.args(["--threads", "1", "--connections", "20", "--duration", "3m"]);
     wrk.args(["--timeout", "10s", "--header", "Connection: close"]);
     wrk.arg(format!("http://{}/whoami", address::WRITE));
-    let wrk = deployment
-        .lab
-        .client()
-        .spawn(wrk, &deployment.lab.run_directory().join("wrk.log"))
-        .unwrap();
-    let has_connections = || deployment.balancer.stats().unwrap().packets("opened") > 100;
-    assert!(wait_until(WAIT_TIMEOUT, has_connections));
-    let leader = deployment.cluster.wait_until_settled(WAIT_TIMEOUT).unwrap();
-    deployment.cluster.kill(leader).unwrap();
-    assert!(wait_until(WAIT_TIMEOUT, || wrk
-        .output()
-        .contains("Requests/sec")));
+    let log = deployment.lab.run_directory().join("wrk.log");
+    let mut wrk = client.spawn(wrk, &log).unwrap();
+    let expect_more_connections = |balancer: &Balancer| {
+        let opened = || balancer.stats().unwrap().packets("opened");
+        let before = opened();
+        assert!(wait_until(WAIT_TIMEOUT, || opened() > before + 100));
+    };
+    expect_more_connections(&deployment.balancer);
+    let cluster = &mut deployment.cluster;
+    let leader = cluster.wait_until_settled(WAIT_TIMEOUT).unwrap();
+    cluster.kill(leader).unwrap();
+    cluster.wait_for_leader(Some(leader), WAIT_TIMEOUT).unwrap();
+    expect_more_connections(&deployment.balancer);
+    wrk.signal(Signal::INT).unwrap();
+    assert!(wait_until(WAIT_TIMEOUT, || wrk.exit_status().is_some()));
     let report = wrk.output();
-    let refused = report.contains("Socket errors") && !report.contains("connect 0,");
-    assert!(!refused, "{report}");
-    println!("{report}");
+    assert!(report.contains("Requests/sec"), "{report}");
+    assert_eq!(refusals(), 0, "{report}\n{}", deployment.balancer.output());
+
+    // The control: the counter shows a refusal.
+    let refused = client.enter(|| TcpStream::connect(api_address(leader)));
+    assert!(refused.is_err());
+    assert_eq!(refusals(), 1);
 }
 
 /// Installs the packages into Cargo's `target` directory, once for each version of Python. Returns
