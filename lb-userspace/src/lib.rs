@@ -1,7 +1,5 @@
-//! The agent and the command line of `lb`.
+//! The command line of `lb`. The agent is in [`lb_shell`].
 //!
-//! - `shell` does the agent's IO. [`lb_engine`] decides which servers are used.
-//! - `cli` is the command line.
+//! These are two crates, so that only the agent needs the time of a full optimization.
 
 pub mod cli;
-pub mod shell;

@@ -27,7 +27,7 @@ const UNSAFE_ALLOWED: [&str; 15] = [
     "lb-userspace/checks/",
     "lb-userspace/host/",
     "lb-userspace/kernel/",
-    "lb-userspace/src/shell/",
+    "lb-userspace/shell/src/",
     "tests/lab/src/balancer/unit/mod.rs",
     "tests/lab/src/lab/",
     "tests/src/traffic/frames.rs",
@@ -178,10 +178,10 @@ fn trailing_whitespace(source: &Source) -> Vec<String> {
         .collect()
 }
 
-/// The modules of a crate or a folder, from the lowest layer to the highest. A module imports only
+/// The modules of a crate, from the lowest layer to the highest. A module imports only
 /// from its own layer and from the layers before it. The compiler checks this between crates, but
 /// not inside one.
-const LAYERS: [(&str, &[&str]); 6] = [
+const LAYERS: [(&str, &[&str]); 5] = [
     (
         "lb-common/src/",
         &[
@@ -193,7 +193,6 @@ const LAYERS: [(&str, &[&str]); 6] = [
         &["base", "model", "parser", "read", "runtime"],
     ),
     ("lb-userspace/host/src/", &["process", "network"]),
-    ("lb-userspace/src/", &["shell", "cli"]),
     (
         "lb-userspace/engine/src/",
         &[
@@ -212,7 +211,7 @@ const LAYERS: [(&str, &[&str]); 6] = [
         ],
     ),
     (
-        "lb-userspace/src/shell/",
+        "lb-userspace/shell/src/",
         &["proxy", "paths", "kubernetes", "peers", "operator", "agent"],
     ),
 ];
@@ -234,15 +233,11 @@ fn imports_from_above(source: &Source, folder: &str, layers: &[&str]) -> Vec<Str
     let Some(own_index) = layers.iter().position(|&name| name == layer) else {
         return Vec::new();
     };
-    // The prefix of imports from this folder: `crate::`, or `crate::shell::` for the folder
-    // `shell`.
-    let (_, folder_path) = folder.split_once("/src/").unwrap_or_default();
-    let prefix = format!("crate::{}", folder_path.replace('/', "::"));
     let code = source.lines().filter(|_| !is_tests);
     let code = code.take_while(|(_, line)| *line != "mod tests {");
     code.filter(|(_, line)| !line.trim_start().starts_with("//"))
         .flat_map(|(number, line)| {
-            let imported = line.split(prefix.as_str()).skip(1).map(|rest| {
+            let imported = line.split("crate::").skip(1).map(|rest| {
                 let end = rest.find(|letter: char| !letter.is_alphanumeric() && letter != '_');
                 &rest[..end.unwrap_or(rest.len())]
             });
@@ -391,13 +386,13 @@ fn each_rule_detects_an_example_violation() {
     );
     assert_eq!(local_paths_and_registries(&source("a.md", &host)).len(), 1);
     assert_eq!(trailing_whitespace(&source("a.md", "a \nb\n\t")).len(), 2);
-    let import = |path| source(path, "//! x\nuse crate::cli::Failure;\n");
+    let import = |path| source(path, "//! x\nuse crate::agent::run;\n");
     assert_eq!(
-        layer_violations(&import("lb-userspace/src/shell/mod.rs")).len(),
+        layer_violations(&import("lb-userspace/shell/src/proxy/mod.rs")).len(),
         1
     );
     assert_eq!(
-        layer_violations(&import("lb-userspace/src/cli/run.rs")).len(),
+        layer_violations(&import("lb-userspace/shell/src/agent/start.rs")).len(),
         0
     );
     let after_test_module = "#[cfg(test)]\nmod tests;\nuse crate::pool::Pool;\n";

@@ -12,13 +12,13 @@ use lb_host::network::nics::Nics;
 use lb_host::process::log;
 use lb_import::Warning;
 use lb_kernel::load::{Features, Support, missing_on_host};
+use lb_shell::agent::{haproxy_file, host_network};
+use lb_shell::peers::ChannelKeys;
 use serde::Serialize;
 
 use super::image::ImageOptions;
 use super::run::interface;
 use super::{ConfigFile, Failure, print_json};
-use crate::shell::agent::{haproxy_file, host_network};
-use crate::shell::peers::ChannelKeys;
 
 /// The arguments of `lb check`.
 #[derive(Debug, clap::Args)]

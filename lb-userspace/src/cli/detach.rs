@@ -3,11 +3,11 @@
 use std::io::Write;
 use std::path::PathBuf;
 
+use lb_shell::agent::detach::{Detached, detach};
 use tracing::level_filters::LevelFilter;
 
 use super::run::{LogFormat, interface, start_log};
 use super::{Failure, run_dir};
-use crate::shell::agent::detach::{Detached, detach};
 
 /// The arguments of `lb detach`.
 #[derive(Debug, clap::Args)]

@@ -8,9 +8,9 @@ use lb_config::secrets::hide_passwords;
 use lb_config::text::printable_lines;
 use lb_config::{LoadError, ServiceName};
 use lb_host::process::log;
+use lb_shell::agent::run::RunError;
 
 use super::client::RequestError;
-use crate::shell::agent::run::RunError;
 
 /// The reason why a command failed.
 #[derive(Debug, thiserror::Error)]

@@ -5,10 +5,10 @@ use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 
 use lb_import::{ImportOptions, InputFile, Warning, import};
+use lb_shell::agent::haproxy_file;
 
 use super::Failure;
 use super::run::interface;
-use crate::shell::agent::haproxy_file;
 
 /// The arguments of `lb import`.
 #[derive(Debug, clap::Args)]

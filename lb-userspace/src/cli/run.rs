@@ -11,6 +11,10 @@ use clap::builder::{PossibleValuesParser, TypedValueParser};
 use lb_config::{OnStop, check_interface_name};
 use lb_host::network::resolver::SystemResolver;
 use lb_host::process::{log, open_files, panics};
+use lb_shell::agent::container::Container;
+use lb_shell::agent::options::{ConfigSource, RunOptions};
+use lb_shell::agent::run::run;
+use lb_shell::kubernetes::{ApiAccess, SERVICE_ACCOUNT_DIR};
 use tracing::level_filters::LevelFilter;
 use tracing::{info, warn};
 use tracing_subscriber::EnvFilter;
@@ -18,10 +22,6 @@ use tracing_subscriber::filter::Directive;
 
 use super::image::ImageOptions;
 use super::{ConfigFile, Failure, init, run_dir, starting};
-use crate::shell::agent::container::Container;
-use crate::shell::agent::options::{ConfigSource, RunOptions};
-use crate::shell::agent::run::run;
-use crate::shell::kubernetes::{ApiAccess, SERVICE_ACCOUNT_DIR};
 
 /// How long threads may delay the exit, for example if a file system does not respond.
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(1);
@@ -148,7 +148,7 @@ pub(super) fn execute(mut arguments: Arguments) -> Result<(), Failure> {
         info!(path = %options.source, "running with a configuration of HAProxy");
     }
     panics::exit_on_panic();
-    let outcome = runtime.block_on(run(options));
+    let outcome = run(&runtime, options);
     runtime.shutdown_timeout(SHUTDOWN_TIMEOUT);
     Ok(outcome?)
 }
@@ -161,8 +161,10 @@ pub(super) fn start_log(format: LogFormat, level: LevelFilter) -> Result<(), Fai
     let directives = env::var(EnvFilter::DEFAULT_ENV).unwrap_or_default();
     let parts = directives.split(',').filter(|part| !part.is_empty());
     // Check the directives here, because the parser would print errors to standard error.
-    let (known, unknown): (Vec<&str>, Vec<&str>) =
+    let (mut known, unknown): (Vec<&str>, Vec<&str>) =
         parts.partition(|part| part.parse::<Directive>().is_ok());
+    // Two directives can stand for the same crate. The last one counts, which must be the closer one.
+    known.sort_by_key(|part| part.find('=').unwrap_or(part.len()));
     let moved = known.iter().flat_map(|part| for_moved_modules(part));
     let known: Vec<String> = moved.chain(known.iter().map(ToString::to_string)).collect();
     let filter = EnvFilter::builder()
@@ -188,11 +190,12 @@ pub(super) fn start_log(format: LogFormat, level: LevelFilter) -> Result<(), Fai
     Ok(())
 }
 
-/// Returns the directives for the crates that were modules of `lb_userspace` in release 0.2.0, so
-/// that a `RUST_LOG` for that release selects the same messages.
+/// Returns the directives for the crates that were modules of `lb_userspace` in earlier releases, so
+/// that a `RUST_LOG` for such a release selects the same messages.
 fn for_moved_modules(directive: &str) -> Vec<String> {
     let (target, level) = directive.split_once('=').unwrap_or((directive, "trace"));
     let moved = [
+        ("lb_userspace::shell", "lb_shell"),
         ("lb_userspace::shell::process", "lb_host::process"),
         ("lb_userspace::shell::network", "lb_host::network"),
         ("lb_userspace::shell::kernel", "lb_kernel"),
@@ -210,7 +213,9 @@ fn for_moved_modules(directive: &str) -> Vec<String> {
 #[test]
 fn a_log_filter_for_a_former_module_applies_to_its_crate() {
     let flows = for_moved_modules("lb_userspace::shell::kernel::flows=debug");
-    assert_eq!(flows, ["lb_kernel::flows=debug"]);
+    assert!(flows.contains(&"lb_kernel::flows=debug".to_owned()));
+    let proxy = for_moved_modules("lb_userspace::shell::proxy");
+    assert_eq!(proxy, ["lb_shell::proxy=trace"]);
     assert!(for_moved_modules("lb_userspace=warn").contains(&"lb_checks=warn".to_owned()));
     assert!(for_moved_modules("info").is_empty());
 }

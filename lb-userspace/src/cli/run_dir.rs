@@ -6,11 +6,11 @@ use std::os::unix::fs::{DirBuilderExt as _, MetadataExt as _};
 use std::path::{Path, PathBuf};
 use std::{env, io};
 
+use lb_shell::operator::admin::SOCKET_NAME;
 use rustix::fs::{Access, AtFlags, CWD, accessat};
 use rustix::process::geteuid;
 
 use super::Failure;
-use crate::shell::operator::admin::SOCKET_NAME;
 
 /// The run directory of the system's agent.
 pub(super) const SYSTEM: &str = "/run/lb";

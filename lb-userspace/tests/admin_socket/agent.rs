@@ -16,8 +16,8 @@ use lb_api::{
     TargetStats, TargetStatus, VerdictStats,
 };
 use lb_config::{Algorithm, Hook, Mode, Route, ServiceName};
-use lb_userspace::shell::operator::admin::{self, Query, QueryError, Socket};
-use lb_userspace::shell::operator::snapshot::Snapshot;
+use lb_shell::operator::admin::{self, Query, QueryError, Socket};
+use lb_shell::operator::snapshot::Snapshot;
 use tempfile::TempDir;
 use tokio::runtime::Runtime;
 use tokio::sync::mpsc;

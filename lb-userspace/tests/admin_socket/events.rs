@@ -4,7 +4,7 @@ use std::io::{BufRead as _, BufReader};
 use std::process::{Command, Stdio};
 
 use lb_api::{AgentEvent, EventKind, Events};
-use lb_userspace::shell::operator::admin::Query;
+use lb_shell::operator::admin::Query;
 
 use crate::agent::{self, Agent, answer};
 use crate::{assert_prints, text};

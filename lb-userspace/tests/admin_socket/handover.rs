@@ -1,7 +1,7 @@
 //! Tests `lb handover`.
 
 use lb_api::{PeerStatus, Status};
-use lb_userspace::shell::operator::admin::Query;
+use lb_shell::operator::admin::Query;
 use serde_json::{Value, json};
 
 use crate::agent::{Agent, answer, status};

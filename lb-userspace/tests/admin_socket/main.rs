@@ -19,7 +19,7 @@ use agent::{Agent, RELOADED, answer, flows, lb, stats, status};
 use lb_api::{
     DrainingStatus, FlowFilter, Flows, ReloadResponse, ServerState, ServerStatus, Stats, Status,
 };
-use lb_userspace::shell::operator::admin::{Query, QueryError};
+use lb_shell::operator::admin::{Query, QueryError};
 use serde_json::{Value, json};
 
 const STATUS: &str = "\

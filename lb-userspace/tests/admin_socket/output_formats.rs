@@ -8,7 +8,7 @@ use std::thread;
 use std::time::Duration;
 
 use lb_api::{COLUMNS, Status, answer_haproxy_command, show_stat};
-use lb_userspace::shell::operator::admin::Query;
+use lb_shell::operator::admin::Query;
 use nix::fcntl::{FcntlArg, FdFlag, fcntl};
 use nix::pty::openpty;
 

@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 
 use lb_api::{CheckStatus, DrainingStatus, Role, ServerState, Status};
 use lb_config::Route;
-use lb_userspace::shell::operator::admin::Query;
+use lb_shell::operator::admin::Query;
 use nix::pty::openpty;
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;

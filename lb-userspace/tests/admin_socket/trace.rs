@@ -3,7 +3,7 @@
 use std::net::SocketAddr;
 
 use lb_api::{Trace, TraceOutcome, TraceQuery, TraceServer, TraceShare, TraceStep, path};
-use lb_userspace::shell::operator::admin::QueryError;
+use lb_shell::operator::admin::QueryError;
 
 use crate::agent::{Agent, answer};
 use crate::{assert_fails, assert_prints, text};

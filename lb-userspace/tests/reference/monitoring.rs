@@ -2,8 +2,8 @@
 
 use lb_api::COLUMNS;
 use lb_common::tables::verdict::Reason;
-use lb_userspace::shell::operator::connection_log::line;
-use lb_userspace::shell::operator::web::metrics::list;
+use lb_shell::operator::connection_log::line;
+use lb_shell::operator::web::metrics::list;
 
 use crate::markdown::{code, code_list, table};
 use crate::read;

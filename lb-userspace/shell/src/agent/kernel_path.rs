@@ -1,0 +1,344 @@
+//! The data path in the kernel, with the threads and tasks that serve it.
+
+use std::sync::Arc;
+use std::time::Instant;
+
+use lb_api::Concern;
+use lb_common::tables::target::TargetId;
+use lb_config::Config;
+use lb_engine::{Agent, KernelTables, Op};
+use lb_host::network::frame_socket::FrameSocket;
+use lb_host::network::host_checks::{HostChecks, MissedClients};
+use lb_host::network::link_mtus::watch_link_mtus;
+use lb_host::network::next_hops::{Callbacks, NextHopWatcher, WatchedAddresses};
+use lb_host::network::nics::{NicUpdates, Nics};
+use lb_host::process::host_events::HostEvents;
+use lb_kernel::events;
+use lb_kernel::firewall::BlockedClients;
+use lb_kernel::flows::{
+    FlowMaps, FlowResets, FlowSweeper, FlowTimeouts, KnownPeers, QuietFlows, Sweep, Urgency,
+};
+use lb_kernel::link_mtus::LinkMtus;
+use lb_kernel::load::{Datapath, Extension, Needs};
+use lb_kernel::own_macs::OwnMacs;
+use lb_kernel::queue::QueueMaps;
+use lb_kernel::quiet::QuietCloser;
+use lb_kernel::sockets::{QuietSockets, SocketResets, SocketTable};
+use lb_kernel::tables::{SnatConfig, Tables};
+use parking_lot::Mutex;
+use tokio::sync::watch;
+use tracing::{debug, error, warn};
+
+use crate::agent::data_paths::Surroundings;
+use crate::agent::run::{RunError, io_error};
+use crate::agent::sweeps::{UsageMonitor, report_sweeps};
+use crate::operator::connection_log::LogMaps;
+use crate::paths::KernelReader;
+use crate::peers::{PeerLink, source_addresses};
+use crate::proxy::ProxyReader;
+
+/// The attached programs, and their tables.
+pub(super) struct KernelPath {
+    pub(super) datapath: Datapath,
+    pub(super) tables: Tables,
+    pub(super) peer: Option<PeerLink>,
+    flow_sweeper: Arc<FlowSweeper>,
+    socket_resets: SocketResets,
+    pub(super) quiet_closer: QuietCloser,
+    watched_addresses: watch::Sender<WatchedAddresses>,
+    blocked_clients: BlockedClients,
+    /// `None` until [`Self::check_host`].
+    host_checks: Option<HostChecks>,
+    /// Why the program for replies of servers on this host is not attached.
+    egress_failure: Option<Concern>,
+}
+
+/// The maps that other threads own.
+pub(super) struct KernelHandles {
+    pub(super) queue: QueueMaps,
+    pub(super) log: LogMaps,
+    pub(super) reader: KernelReader,
+}
+
+/// Opens the tables of `datapath`, and returns them with their content.
+pub(super) fn open_tables(
+    datapath: &Datapath,
+    config: &Config,
+) -> Result<(Tables, KernelTables), RunError> {
+    let (addresses, peer_addresses) = source_addresses(config);
+    let sources = SnatConfig {
+        addresses,
+        peer_addresses,
+        ports: config.snat.ports.clone(),
+    };
+    let mut tables = Tables::open(datapath, &sources)?;
+    // Only read adopted tables. Newly created tables are empty, so reading them would waste time.
+    let installed = match datapath.adopted {
+        true => tables.read_installed()?,
+        false => tables.empty(),
+    };
+    tables.rewrite_targets(&installed)?;
+    tables.set_timeouts(&config.timeouts)?;
+    Ok((tables, installed))
+}
+
+impl KernelPath {
+    /// Starts the threads and tasks. `installed` is the content of the `tables`.
+    pub(super) fn start(
+        (datapath, tables): (Datapath, Tables),
+        installed: &KernelTables,
+        proxy: ProxyReader,
+        surroundings: &Surroundings<'_>,
+    ) -> Result<(Self, KernelHandles), RunError> {
+        let &Surroundings {
+            config,
+            events,
+            history,
+            host_events,
+            nics,
+        } = surroundings;
+        let frame_socket = FrameSocket::open().map_err(io_error("open a packet socket"))?;
+        let blocked_clients = BlockedClients::default();
+        let events_received = events::spawn(&datapath, events.clone(), blocked_clients.clone())?;
+        #[cfg(feature = "kernel-log")]
+        let mut datapath = datapath;
+        #[cfg(feature = "kernel-log")]
+        if let Err(error) = events::print_kernel_log(&mut datapath) {
+            warn!(%error, "cannot print the log of the kernel program");
+        }
+        let (queue, retries) = QueueMaps::of(&datapath)?;
+        let log = LogMaps::open(&datapath)?;
+        let last_sweep = Arc::new(Mutex::new(Arc::new(Sweep::default())));
+        let sweep = Arc::clone(&last_sweep);
+        let known_peers = Arc::new(KnownPeers::new(config.peers.is_some()));
+        let peer = PeerLink::start(
+            config,
+            &datapath,
+            sweep,
+            host_events.clone(),
+            Arc::clone(&known_peers),
+            installed.targets.keys().copied(),
+        )?;
+        let quiet_sockets = QuietSockets::new(SocketTable::open(&datapath)?);
+        let quiet_closer = QuietFlows::new(FlowMaps::open(&datapath)?, Arc::clone(&known_peers))
+            .and_then(|flows| QuietCloser::start(flows, quiet_sockets))
+            .map_err(io_error("start the thread that closes quiet connections"))?;
+        let flow_sweeper = {
+            let usage = UsageMonitor::open(&datapath, history.clone())?;
+            let others = (SocketTable::open(&datapath)?, proxy);
+            let on_sweep = report_sweeps(Arc::clone(&last_sweep), events.clone(), usage, others);
+            let table = FlowMaps::open(&datapath)?;
+            let resets = FlowResets::start(table, frame_socket, known_peers, retries);
+            let resets = resets.map_err(io_error("start the thread that resets connections"))?;
+            let (table, timeouts) = (FlowMaps::open(&datapath)?, flow_timeouts(config, installed));
+            let adopted = installed.targets.keys().copied().collect();
+            FlowSweeper::start(table, resets, timeouts, adopted, on_sweep)
+                .map_err(io_error("start the thread for the connection tables"))?
+        };
+        let flow_sweeper = Arc::new(flow_sweeper);
+        let weak_sweeper = Arc::downgrade(&flow_sweeper);
+        let socket_resets =
+            SocketResets::start(SocketTable::open(&datapath)?, datapath.cgroup.is_some());
+        let socket_resets = socket_resets.map_err(io_error(
+            "start the thread that resets connections of this host",
+        ))?;
+        let (watched_addresses, address_updates) = watch::channel(WatchedAddresses::of(config));
+        let mut link_mtus = LinkMtus::open(&datapath)?;
+        watch_link_mtus(config.interfaces.clone(), nics.clone(), move |mtus| {
+            link_mtus.update(mtus);
+        });
+        let mut own_macs = OwnMacs::open(&datapath)?;
+        let callbacks = Callbacks {
+            on_move: Box::new(move |neighbour_move| {
+                if let Some(flow_sweeper) = weak_sweeper.upgrade() {
+                    flow_sweeper.redirect(neighbour_move);
+                }
+            }),
+            on_own_macs: Box::new(move |macs| own_macs.update(macs)),
+        };
+        NextHopWatcher::spawn(
+            datapath.interfaces.clone(),
+            address_updates,
+            source_addresses(config).0,
+            events.clone(),
+            callbacks,
+        )
+        .map_err(io_error("read routes and neighbours from netlink"))?;
+        let reader = KernelReader::open(
+            &datapath,
+            events_received,
+            Arc::clone(&flow_sweeper),
+            last_sweep,
+        )?;
+        let path = Self {
+            blocked_clients,
+            datapath,
+            tables,
+            peer,
+            flow_sweeper,
+            socket_resets,
+            quiet_closer,
+            watched_addresses,
+            host_checks: None,
+            egress_failure: None,
+        };
+        Ok((path, KernelHandles { queue, log, reader }))
+    }
+
+    /// Starts the checks of the host. This may change a sysctl.
+    pub(super) fn check_host(&mut self, config: &Config, nics: NicUpdates, missed: MissedClients) {
+        self.host_checks = Some(HostChecks::start(config, self.datapath.hook, nics, missed));
+    }
+
+    /// Undoes [`Self::check_host`].
+    pub(super) async fn stop_host_checks(&mut self) {
+        if let Some(host_checks) = self.host_checks.take() {
+            host_checks.stop().await;
+        }
+    }
+
+    /// Attaches the programs of an `extension`, if there is one.
+    pub(super) async fn extend(
+        &mut self,
+        extension: Option<Extension>,
+        events: &HostEvents,
+    ) -> Result<(), RunError> {
+        if let Some(extension) = extension {
+            self.datapath.extend(extension, events).await?;
+            self.tables.reopen(&self.datapath)?;
+        }
+        Ok(())
+    }
+
+    /// Applies a new configuration, before its plan.
+    pub(super) fn configure(&self, config: &Config) {
+        self.watched_addresses
+            .send_replace(WatchedAddresses::of(config));
+        if let Some(host_checks) = &self.host_checks {
+            host_checks.configure(config);
+        }
+        if let Some(peer) = &self.peer {
+            peer.configure(config);
+        }
+    }
+
+    /// Applies the timeouts of a new configuration, after its plan.
+    pub(super) fn set_timeouts(&mut self, agent: &Agent) -> Result<(), RunError> {
+        self.flow_sweeper
+            .set_timeouts(flow_timeouts(agent.config(), agent.installed()));
+        Ok(self.tables.set_timeouts(&agent.config().timeouts)?)
+    }
+
+    /// Attaches the programs again if they were removed, or if the NICs have changed.
+    pub(super) async fn reattach(
+        &mut self,
+        nics: &NicUpdates,
+        events: &HostEvents,
+    ) -> Result<(), RunError> {
+        self.datapath.reattach_if_needed(events).await?;
+        let nics = Arc::clone(&nics.borrow());
+        self.datapath.update_reply_hooks(&nics).await;
+        self.datapath.accept_local(&nics).await;
+        Ok(())
+    }
+
+    /// Writes a plan of `agent` to the maps, and resets the connections of `reset_targets`.
+    pub(super) async fn apply(
+        &mut self,
+        plan: &[Op],
+        reset_targets: Vec<TargetId>,
+        agent: &Agent,
+        events: &HostEvents,
+    ) -> Result<(), RunError> {
+        let needs = Needs::of_plan(plan);
+        let extension = (self.datapath).load_extension(needs, agent.config(), events)?;
+        self.extend(extension, events).await?;
+        if plan.iter().any(Op::reaches_this_host) {
+            self.attach_egress().await;
+        }
+        let started = Instant::now();
+        for op in plan {
+            self.tables.apply(op)?;
+        }
+        let took_us = started.elapsed().as_micros();
+        debug!(steps = plan.len(), took_us, "changed the tables");
+        if !reset_targets.is_empty() {
+            let (former_leaders, other_targets): (Vec<TargetId>, Vec<_>) = reset_targets
+                .into_iter()
+                .partition(|&id| agent.needs_leader(id));
+            self.flow_sweeper
+                .reset(Urgency::LeaderChange, former_leaders.clone());
+            self.flow_sweeper.reset(Urgency::Other, other_targets);
+            self.socket_resets.reset(former_leaders);
+            if let Some(peer) = &self.peer {
+                peer.request_sync();
+            }
+        }
+        let changes_target = |op: &Op| matches!(op, Op::SetTarget { .. } | Op::ClearTarget { .. });
+        if let Some(peer) = self
+            .peer
+            .as_mut()
+            .filter(|_| plan.iter().any(changes_target))
+        {
+            peer.targets_changed();
+        }
+        if plan.iter().any(|op| matches!(op, Op::SetService { .. })) {
+            self.flow_sweeper
+                .set_timeouts(flow_timeouts(agent.config(), agent.installed()));
+        }
+        Ok(())
+    }
+
+    async fn attach_egress(&mut self) {
+        let error = self.datapath.attach_egress().await.err();
+        let error = error.map(|error| format!("{error:#}"));
+        if let Some(error) = &error {
+            error!(error, "servers on this host cannot reply to clients");
+        }
+        self.egress_failure = error.map(|error| Concern {
+            urgency: lb_api::Urgency::Now,
+            what: format!("Servers on this host cannot reply to clients: {error}."),
+            mend: "Remove the cause, and restart lb.".to_owned(),
+        });
+    }
+
+    /// Returns the messages for the operator.
+    pub(super) fn concerns(&self, nics: &Nics) -> Vec<Concern> {
+        let mut concerns = self.datapath.concerns();
+        concerns.extend(self.blocked_clients.concern(nics));
+        concerns.extend(self.host_checks.iter().flat_map(HostChecks::concerns));
+        concerns.extend(self.egress_failure.clone());
+        concerns.extend(
+            self.datapath
+                .cgroup
+                .iter()
+                .flat_map(|cgroup| cgroup.concern()),
+        );
+        concerns
+    }
+
+    /// Detaches the programs, and removes all pins.
+    pub(super) async fn detach(self) {
+        if let Some(peer) = &self.peer {
+            peer.leave().await;
+        }
+        if let Err(error) = self.datapath.detach().await {
+            warn!(%error, "cannot remove all pins");
+        }
+        if let Some(host_checks) = self.host_checks {
+            host_checks.stop().await;
+        }
+    }
+}
+
+/// Returns how long connections are kept: the general timeouts, and the idle timeout per service.
+fn flow_timeouts(config: &Config, installed: &KernelTables) -> FlowTimeouts {
+    let idle_timeouts = config.services.values().filter_map(|service| {
+        let entry = installed.services.get(&service.listen)?;
+        Some((entry.id, (service.idle_timeout, service.on_idle)))
+    });
+    FlowTimeouts {
+        closed: config.timeouts,
+        idle: idle_timeouts.collect(),
+    }
+}

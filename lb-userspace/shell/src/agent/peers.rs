@@ -1,0 +1,101 @@
+//! Connects the engine with the threads for the other balancers.
+
+use std::collections::BTreeSet;
+use std::time::Instant;
+
+use lb_api::{Concern, Status};
+use lb_common::tables::flow::TargetVersion;
+use lb_common::tables::target::{Generation, TargetId};
+use lb_engine::balancer::Round;
+use lb_engine::coordination::HostHealth;
+use lb_engine::{Agent, Balancer, Refusal, TargetDescription};
+
+use crate::agent::data_paths::DataPaths;
+use crate::agent::run::RunError;
+use crate::peers::{AcceptedTarget, PeerLink, PeerRequest};
+
+/// Returns the input for [`Balancer::coordinate`].
+pub(super) fn read_round(paths: &DataPaths, agent: &Agent, host_concerns: Vec<Concern>) -> Round {
+    let mut host = Status {
+        host_concerns,
+        ..Status::default()
+    };
+    paths.reader.describe(&mut host, &agent.config().limits);
+    Round {
+        links: paths.peer_status(),
+        notices: paths.peers().map(PeerLink::notices).unwrap_or_default(),
+        health: HostHealth {
+            is_unreachable: paths.has_vip_problem(),
+            is_unanswered: !host.problems.is_empty(),
+            has_failed_feature: host.failed_feature().is_some()
+                || !paths.problems(agent.config()).is_empty(),
+        },
+        // If the counters cannot be read, all targets count until their deadline.
+        drained: drained_targets(paths, agent).unwrap_or_default(),
+    }
+}
+
+fn drained_targets(paths: &DataPaths, agent: &Agent) -> Option<BTreeSet<TargetId>> {
+    let draining = agent.draining(Instant::now()).into_iter();
+    let mut targets: BTreeSet<_> = draining.map(|target| TargetId(target.id)).collect();
+    let open = paths.reader.open_connections(*targets.last()?).ok()?;
+    targets.retain(|id| open.get(id.0 as usize).is_none_or(|&open| open == 0));
+    Some(targets)
+}
+
+/// Answers a request of a replication thread.
+///
+/// # Errors
+/// A BPF map cannot be read.
+pub(super) fn answer(
+    request: PeerRequest,
+    engine: &mut Balancer,
+    paths: &mut DataPaths,
+) -> Result<(), RunError> {
+    // Errors of `send` are ignored: the other balancer may have disconnected.
+    match request {
+        PeerRequest::Changed => paths.update_peer_ways(engine.agent()),
+        PeerRequest::Describe(reply) => {
+            let targets = engine.agent().describe_targets();
+            let described =
+                targets.map(|(id, description)| Ok((id, generation(paths, id)?, description)));
+            let described: Result<Vec<_>, RunError> = described.collect();
+            drop(reply.send(described?));
+        }
+        PeerRequest::Accept(descriptions, reply) => {
+            drop(reply.send(accept_targets(engine, paths, &descriptions)?));
+        }
+    }
+    Ok(())
+}
+
+/// Returns the kernel's generation of a target. With `[peers]`, there is always a kernel program.
+fn generation(paths: &DataPaths, id: TargetId) -> Result<Generation, RunError> {
+    let generation = paths
+        .kernel
+        .as_ref()
+        .map(|kernel| kernel.tables.generation(id));
+    Ok(generation.transpose()?.unwrap_or_default())
+}
+
+fn accept_targets(
+    engine: &mut Balancer,
+    paths: &DataPaths,
+    descriptions: &[TargetDescription],
+) -> Result<Vec<Result<AcceptedTarget, Refusal>>, RunError> {
+    let accepted = engine.expect_connections(descriptions).into_iter();
+    let accepted = accepted.map(|target| match target {
+        // The generation is read in the main loop, before the next reset can increment it. If
+        // the receiver thread adds connections after that reset, they have the old generation,
+        // so they are reset, too.
+        Ok(target) => Ok(Ok(AcceptedTarget {
+            version: TargetVersion {
+                target,
+                generation: generation(paths, target)?,
+            },
+            needs_leader: engine.agent().needs_leader(target),
+        })),
+        Err(refusal) => Ok(Err(refusal)),
+    });
+    accepted.collect()
+}

@@ -1,0 +1,203 @@
+//! Handles queries of the admin API and the web server in the main loop.
+
+use std::net::IpAddr;
+use std::sync::Arc;
+use std::time::Instant;
+
+use lb_api::{AgentEvent, Concern, EventKind, FlowStatus, ResetResponse, Urgency};
+use lb_config::LoadError;
+use lb_engine::balancer::Request;
+use lb_host::process::clock::current_time;
+use tokio::task::spawn_blocking;
+
+use crate::agent::config_reader::ReloadWaiter;
+use crate::agent::options::ValidFile;
+use crate::agent::replies::Waiter;
+use crate::agent::run::{MainLoop, RunError};
+use crate::operator::admin::Query;
+use crate::operator::agent_view::AgentView;
+
+/// Returns one event for the connections of `client` that an operator has reset. An event for each
+/// connection could evict all other events from the history.
+fn reset_event(client: IpAddr, connections: &[FlowStatus]) -> AgentEvent {
+    let [connection] = connections else {
+        let count = connections.len();
+        let text = format!("an operator reset {count} connections from {client}");
+        return AgentEvent::new(EventKind::Operator, text);
+    };
+    let FlowStatus {
+        client,
+        service,
+        server_name,
+        ..
+    } = connection;
+    let text = format!(
+        "an operator reset the connection from {client} to {service}, server {server_name}"
+    );
+    AgentEvent {
+        service: Some(service.clone()),
+        ..AgentEvent::new(EventKind::Operator, text)
+    }
+}
+
+impl MainLoop {
+    /// Answers a query. If the answer takes long, another thread or task creates it.
+    ///
+    /// # Errors
+    /// A BPF map cannot be read or written.
+    pub(crate) async fn answer_query(&mut self, query: Query) -> Result<(), RunError> {
+        if matches!(query, Query::Status(_) | Query::Snapshot(_)) {
+            // `lb ready` must not judge by the state of the last tick.
+            self.coordinate().await?;
+        }
+        // Errors of `send` are ignored: the client may have disconnected.
+        match query {
+            Query::Status(reply) => {
+                let view = self.agent_view();
+                spawn_blocking(move || {
+                    let mut status = view.status();
+                    status.concerns = status.concerns(&view.table(), &[], &[]);
+                    drop(reply.send(Ok(status)));
+                });
+            }
+            Query::Stats(reply) => {
+                let view = self.agent_view();
+                spawn_blocking(move || drop(reply.send(view.stats())));
+            }
+            Query::Snapshot(reply) => {
+                let view = self.agent_view();
+                spawn_blocking(move || drop(reply.send(view.snapshot())));
+            }
+            Query::Flows(filter, answer) => {
+                let view = self.agent_view();
+                let flows = async move { view.flows(filter).await };
+                tokio::spawn(async move { drop(answer.send(flows.await)) });
+            }
+            Query::Events(filter, answer) => {
+                let history = self.history.clone();
+                // Answer in a separate task, because copying up to 1000 events would delay the main
+                // loop.
+                tokio::spawn(async move { answer.send(Ok(history.events(&filter))) });
+            }
+            Query::Trace(query, answer) => {
+                let (view, tracer) = (self.agent_view(), Arc::clone(&self.paths.tracer));
+                spawn_blocking(move || drop(answer.send(tracer.answer(&query, &view))));
+            }
+            Query::Reload(reply) => self.config_reader.request(&self.options, Some(reply)),
+            Query::Change(request, reply) => {
+                self.request(Request::Change(request), Waiter::Change(reply))
+                    .await?
+            }
+            Query::Pause(request, reply) => {
+                self.request(Request::Pause(request), Waiter::Pause(reply))
+                    .await?
+            }
+            Query::Resume(request, reply) => {
+                self.request(Request::Resume(request), Waiter::Pause(reply))
+                    .await?
+            }
+            Query::Reset(request, answer) => {
+                let view = self.agent_view();
+                let history = self.history.clone();
+                tokio::spawn(async move {
+                    let reset = view.reset_client(request.client).await;
+                    if let Ok(connections) = &reset {
+                        history.add(reset_event(request.client.ip(), connections));
+                    }
+                    drop(answer.send(reset.map(|connections| ResetResponse { connections })));
+                });
+            }
+            Query::Rebalance(request, reply) => self.rebalance(request, reply),
+            Query::Forget(request, reply) => {
+                self.request(Request::Forget(request), Waiter::Forget(reply))
+                    .await?
+            }
+            Query::Accept(request, reply) => {
+                self.request(Request::Accept(request), Waiter::Accept(reply))
+                    .await?
+            }
+        }
+        Ok(())
+    }
+
+    /// Applies the configuration file that was read for `replies`.
+    pub(super) async fn reload(
+        &mut self,
+        file: Result<ValidFile, LoadError>,
+        replies: Vec<ReloadWaiter>,
+    ) -> Result<(), RunError> {
+        match file {
+            Ok(ValidFile { config, text, .. }) => {
+                let request = Request::Reload(Box::new(config));
+                self.request(request, Waiter::Reload(replies, text)).await?;
+                self.paths.reload_peers(self.engine.config());
+                self.coordinate().await?;
+            }
+            Err(error) => {
+                self.reject_reload(Waiter::Reload(replies, String::new()), error.to_string())
+            }
+        }
+        Ok(())
+    }
+
+    async fn request(&mut self, request: Request, waiter: Waiter) -> Result<(), RunError> {
+        self.catch_up().await?;
+        let id = self.engine.request(request, current_time());
+        self.waiters.insert(id, waiter);
+        self.execute().await?;
+        self.coordinate().await
+    }
+
+    /// Returns the messages about this host.
+    pub(super) fn host_concerns(&self) -> Vec<Concern> {
+        let mut concerns = self.paths.concerns();
+        concerns.extend(self.web_server.concern());
+        concerns
+    }
+
+    /// Returns the messages about the stored state. They must not move the VIP.
+    fn state_concerns(&self) -> impl Iterator<Item = Concern> {
+        let unsaved = self.files.problem().map(|problem| {
+            let fix = "After a reboot, lb would lack its newest terms, members and overrides. Free space there, or set a writable --state-dir.";
+            (format!("The state cannot be saved in {problem}."), fix)
+        });
+        let damaged = self.files.damaged().into_iter().map(|path| {
+            let fix = "Check `lb state` and the overrides, then delete this file.";
+            (
+                format!("A damaged state file was set aside as {}.", path.display()),
+                fix,
+            )
+        });
+        unsaved
+            .into_iter()
+            .chain(damaged)
+            .map(|(what, fix)| Concern {
+                urgency: Urgency::Soon,
+                what,
+                mend: fix.to_owned(),
+            })
+    }
+
+    /// Returns a copy of the agent's state, which other threads can read.
+    fn agent_view(&self) -> AgentView {
+        let (standing, peers) = self.engine.peer_status(Instant::now()).unzip();
+        AgentView {
+            agent: self.engine.agent().clone(),
+            overrides: self.engine.overrides().clone(),
+            history: self.history.clone(),
+            vip_problems: self.paths.problems(self.engine.config()),
+            reload_error: self.reload_error.clone(),
+            uses_last_valid_file: self.uses_last_valid_file,
+            pod_problems: self.engine.pod_problems().clone(),
+            host_concerns: self
+                .host_concerns()
+                .into_iter()
+                .chain(self.state_concerns())
+                .collect(),
+            loop_delay: self.loop_delay,
+            peers: peers.unwrap_or_default(),
+            standing,
+            resources: Arc::clone(&self.resources),
+        }
+    }
+}

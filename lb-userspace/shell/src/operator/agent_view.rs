@@ -1,0 +1,489 @@
+//! Creates the answers of the API from the engine's state and the counters of the data paths.
+//!
+//! The main loop only copies its state, which is cheap. The answers are created from this copy in
+//! other threads.
+
+use std::collections::BTreeMap;
+use std::io;
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use lb_api::{
+    ClientFlows, Concern, FlowFilter, FlowStatus, Flows, OverrideStatus, PeerStatus, ResetRequest,
+    ServiceStats, Standing, Stats, Status, TableStats, TargetStats, VerdictStats,
+};
+use lb_common::tables::flow::Direction;
+use lb_common::tables::service::ServiceId;
+use lb_common::tables::target::TargetId;
+use lb_common::tables::verdict::{PacketAction, Reason};
+use lb_config::{Config, Overrides, PoolName, Server, Service};
+use lb_engine::Agent;
+use lb_engine::rebalance::Imbalances;
+use lb_engine::tables::installed::{KernelTables, TargetEntry};
+use lb_host::process::log;
+use lb_kernel::counters::Counts;
+use lb_kernel::flows::{Connection, ConnectionFilter};
+use parking_lot::Mutex;
+
+use crate::operator::admin::QueryError;
+use crate::operator::connection_log;
+use crate::operator::history::History;
+use crate::operator::load_meter::{LoadMeter, MeasuredTarget, TargetLoad};
+use crate::operator::snapshot::Snapshot;
+use crate::paths::PathReader;
+
+/// Handles to counters.
+pub struct AgentResources {
+    paths: Arc<PathReader>,
+    connection_log: Arc<connection_log::LogStatus>,
+    load_meter: Mutex<LoadMeter>,
+    imbalances: Mutex<Imbalances>,
+}
+
+impl AgentResources {
+    /// Combines the counters of the data paths and of the connection log.
+    pub fn new(paths: Arc<PathReader>, connection_log: Arc<connection_log::LogStatus>) -> Self {
+        Self {
+            paths,
+            connection_log,
+            load_meter: Mutex::default(),
+            imbalances: Mutex::default(),
+        }
+    }
+
+    /// Measures the connections of all targets in these tables, for rates and maxima.
+    ///
+    /// # Errors
+    /// The counters cannot be read.
+    pub fn measure_load(&self, installed: &KernelTables) -> io::Result<()> {
+        let last = last_target(installed);
+        let open = self.paths.open_connections(last)?;
+        let connections = self.paths.established_connections(last)?;
+        let at = |counts: &[u64], id: TargetId| counts.get(id.0 as usize).copied();
+        let loads = installed.targets.iter().map(|(&id, entry)| {
+            let load = TargetLoad {
+                open: at(&open, id).unwrap_or_default(),
+                connections: at(&connections, id).unwrap_or_default(),
+            };
+            (measured_target(id, entry), load)
+        });
+        self.load_meter.lock().update(Instant::now(), loads);
+        self.imbalances
+            .lock()
+            .update(Instant::now(), installed, &open);
+        Ok(())
+    }
+}
+
+/// A copy of the agent's state.
+pub struct AgentView {
+    /// State of the engine.
+    pub agent: Agent,
+    /// Overrides of operators.
+    pub overrides: Overrides,
+    /// The history of events.
+    pub history: History,
+    /// Problems with the VIPs on this host.
+    pub vip_problems: Vec<String>,
+    /// Why the last reload failed.
+    pub reload_error: Option<String>,
+    /// True if the agent could not start with its file.
+    pub uses_last_valid_file: bool,
+    /// Why the pods of a pool are unknown or cannot be used.
+    pub pod_problems: BTreeMap<PoolName, String>,
+    /// Other messages about this host.
+    pub host_concerns: Vec<Concern>,
+    /// Delay of the main loop's last tick.
+    pub loop_delay: Duration,
+    /// The other balancers.
+    pub peers: Vec<PeerStatus>,
+    /// How this balancer compares with them.
+    pub standing: Option<Standing>,
+    /// The counters.
+    pub resources: Arc<AgentResources>,
+}
+
+impl AgentView {
+    /// Returns the answer to `GET /v1/status`.
+    #[must_use]
+    pub fn status(&self) -> Status {
+        let last = last_target(self.agent.installed());
+        self.status_with(
+            &self
+                .resources
+                .paths
+                .open_connections(last)
+                .unwrap_or_default(),
+        )
+    }
+
+    /// Returns the status with these numbers of open connections, indexed by target ID.
+    fn status_with(&self, open: &[u64]) -> Status {
+        let mut status = self.agent.status(Instant::now());
+        self.history.add_leader_history(&mut status.pools);
+        for pool in &mut status.pools {
+            pool.pods_problem = self.pod_problems.get(&pool.name).cloned();
+        }
+        status.log_trouble = log::problem();
+        status.connection_log = self.resources.connection_log.stats().unwrap_or_default();
+        status.delay_ms = u64::try_from(self.loop_delay.as_millis()).unwrap_or(u64::MAX);
+        status.problems.clone_from(&self.vip_problems);
+        status.reload_error.clone_from(&self.reload_error);
+        status.uses_last_valid_file = self.uses_last_valid_file;
+        status.host_concerns.clone_from(&self.host_concerns);
+        self.resources
+            .paths
+            .describe(&mut status, &self.agent.config().limits);
+        status.peer = self.peers.first().cloned();
+        status.peers.clone_from(&self.peers);
+        status.standing.clone_from(&self.standing);
+        let open = |id: u32| open.get(id as usize).copied().unwrap_or_default();
+        let mut open_by_service: BTreeMap<SocketAddr, u64> = BTreeMap::new();
+        for (id, target) in self.agent.installed().targets.iter() {
+            *open_by_service.entry(target.listen).or_default() += open(id.0);
+        }
+        let (imbalances, now) = (self.resources.imbalances.lock().clone(), Instant::now());
+        for service in &mut status.services {
+            service.connections = Some(open_by_service.remove(&service.listen).unwrap_or(0));
+            service.is_imbalanced = imbalances.is_lasting(service.listen, now);
+            for target in &mut service.targets {
+                target.connections = open(target.id);
+            }
+        }
+        for target in &mut status.draining {
+            target.connections = open(target.id);
+        }
+        status.draining.retain(|target| target.connections > 0);
+        for ((pool, server), server_override) in self.overrides.iter() {
+            status.overrides.push(OverrideStatus {
+                pool: pool.clone(),
+                server: server.clone(),
+                what: Some(server_override.to_string()),
+            });
+            let pools = status.pools.iter_mut().filter(|found| found.name == *pool);
+            let servers = pools.flat_map(|found| &mut found.servers);
+            for found in servers.filter(|found| found.name == *server) {
+                found
+                    .why
+                    .insert(0, format!("override: {server_override}").into());
+            }
+        }
+        status
+    }
+
+    /// Returns the status and the counters, taken at the same time.
+    ///
+    /// # Errors
+    /// The counters cannot be read.
+    pub fn snapshot(&self) -> Result<Snapshot, QueryError> {
+        let (stats, counts) = self.read_counters().map_err(counters_error)?;
+        Ok(Snapshot {
+            status: Arc::new(self.status_with(counts.open_connections())),
+            stats: Arc::new(stats),
+        })
+    }
+
+    /// Returns the answer to `GET /v1/stats`.
+    ///
+    /// # Errors
+    /// The counters cannot be read.
+    pub fn stats(&self) -> Result<Stats, QueryError> {
+        let (stats, _) = self.read_counters().map_err(counters_error)?;
+        Ok(stats)
+    }
+
+    fn read_counters(&self) -> io::Result<(Stats, Counts)> {
+        let verdicts = self.verdicts()?;
+        let services = self.agent.installed().services.values();
+        let last = services.map(|service| service.id.0).max();
+        let last = ServiceId(last.unwrap_or_default());
+        // If the total counter of a reason is 0, so are its counters for all services. They do not
+        // have to be read.
+        let reasons = Reason::ALL.iter().zip(&verdicts);
+        let reasons =
+            reasons.filter(|(reason, traffic)| traffic.packets > 0 && is_service_counter(**reason));
+        let reasons: Vec<Reason> = reasons.map(|(&reason, _)| reason).collect();
+        let counts =
+            self.resources
+                .paths
+                .counts(last, &reasons, last_target(self.agent.installed()))?;
+        let stats = Stats {
+            verdicts,
+            services: self.services(&counts),
+            targets: self.targets(&counts),
+            table: self.table(),
+            connection_log: self.resources.connection_log.stats()?,
+            events_dropped: self.resources.paths.events_dropped()?,
+            unconfirmed_resets: self.resources.paths.unconfirmed_resets(),
+        };
+        Ok((stats, counts))
+    }
+
+    /// Returns the usage of the connection tables.
+    #[must_use]
+    pub fn table(&self) -> TableStats {
+        self.resources.paths.table(&self.agent.config().limits)
+    }
+
+    fn verdicts(&self) -> io::Result<Vec<VerdictStats>> {
+        let verdict = |&reason: &Reason| {
+            let traffic = self.resources.paths.verdict(reason)?;
+            Ok(VerdictStats {
+                reason: reason.name().to_owned(),
+                action: reason.action().name().to_owned(),
+                packets: traffic.packets,
+                bytes: traffic.bytes,
+            })
+        };
+        Reason::ALL.iter().map(verdict).collect()
+    }
+
+    fn services(&self, counts: &Counts) -> Vec<ServiceStats> {
+        let installed = &self.agent.installed().services;
+        let load_meter = self.resources.load_meter.lock();
+        let services = self.agent.config().services.values().map(|service| {
+            let Service { name, listen, .. } = service;
+            let mut stats = ServiceStats {
+                service: name.clone(),
+                listen: *listen,
+                connections: 0,
+                refused: 0,
+                refusals: BTreeMap::new(),
+                redispatched: 0,
+                load: load_meter.service(*listen),
+            };
+            if let Some(entry) = installed.get(listen) {
+                stats.connections = counts.service(entry.id, Reason::Established);
+                stats.redispatched = counts.service(entry.id, Reason::Redispatched);
+                for &reason in Reason::ALL.iter().filter(|reason| is_rejection(**reason)) {
+                    let refused = counts.service(entry.id, reason)
+                        + self.resources.paths.queues.failed_retries(*listen, reason);
+                    stats.refused += refused;
+                    stats.refusals.insert(reason.name().to_owned(), refused);
+                }
+            }
+            stats
+        });
+        services.collect()
+    }
+
+    fn targets(&self, counts: &Counts) -> Vec<TargetStats> {
+        let installed = &self.agent.installed().targets;
+        let load_meter = self.resources.load_meter.lock();
+        let targets = self.agent.all_target_names().map(|(id, service, server)| {
+            let load = installed.get(&id).map(|entry| {
+                let target = measured_target(id, entry);
+                load_meter.target(&target)
+            });
+            let counters = counts.target(id);
+            let incoming = counts.traffic(id, Direction::Forward);
+            let outgoing = counts.traffic(id, Direction::Reply);
+            TargetStats {
+                service: service.clone(),
+                server: server.clone(),
+                id: id.0,
+                open: counts
+                    .open_connections()
+                    .get(id.0 as usize)
+                    .copied()
+                    .unwrap_or_default(),
+                connections: counters.established,
+                packets_in: incoming.packets,
+                bytes_in: incoming.bytes,
+                packets_out: outgoing.packets,
+                bytes_out: outgoing.bytes,
+                refused: counters.refused,
+                cut_off: counters.cut_off,
+                resets: counts.resets(id),
+                load: load.unwrap_or_default(),
+            }
+        });
+        let mut targets: Vec<TargetStats> = targets.collect();
+        // Targets of a service are next to each other, and most services are in order already. So
+        // sorting each group first leaves little work for the final sort.
+        for service_targets in targets.chunk_by_mut(|a, b| a.service == b.service) {
+            service_targets.sort_by(|a, b| a.server.cmp(&b.server));
+        }
+        targets.sort_by(|a, b| (&a.service, &a.server).cmp(&(&b.service, &b.server)));
+        targets
+    }
+
+    /// Returns the answer to `GET /v1/flows`. Reading the connection table can take a while.
+    ///
+    /// # Errors
+    /// The service or server of the filter does not exist, or the table cannot be read.
+    pub async fn flows(&self, filter: FlowFilter) -> Result<Flows, QueryError> {
+        let failed =
+            |error| QueryError::Failed(format!("cannot read the connection table: {error}"));
+        let filter = self.parse_filter(&filter)?;
+        let listed = Arc::clone(&self.resources.paths)
+            .list(filter)
+            .await
+            .map_err(failed)?;
+        let connections = listed.connections.iter();
+        let flows: Vec<_> = connections
+            .map(|connection| self.flow_status(connection))
+            .collect();
+        let top_clients = listed.clients.top(Flows::CLIENTS).into_iter();
+        let clients = top_clients.map(|(client, connections)| ClientFlows {
+            client,
+            connections,
+        });
+        Ok(Flows {
+            clients: clients.collect(),
+            truncated: (flows.len() as u64) < listed.total,
+            total: listed.total,
+            flows,
+        })
+    }
+
+    /// Resets the open connections of a client at both ends, and returns them.
+    ///
+    /// # Errors
+    /// The client has no open connection, or a table cannot be read.
+    pub async fn reset_client(&self, client: SocketAddr) -> Result<Vec<FlowStatus>, QueryError> {
+        let failed = |error| QueryError::Failed(format!("cannot reset the connection: {error}"));
+        let connections = Arc::clone(&self.resources.paths).reset_client(client).await;
+        let connections = connections.map_err(failed)?;
+        if connections.is_empty() {
+            let ip = client.ip();
+            return Err(QueryError::Invalid(match client.port() {
+                ResetRequest::ALL_PORTS => {
+                    format!("lb: {ip} has no open connection; `lb flows` lists the clients")
+                }
+                _ => format!(
+                    "lb: {client} has no open connection; `lb flows --source {ip}` lists those of {ip}"
+                ),
+            }));
+        }
+        let connections = connections.iter();
+        Ok(connections
+            .map(|connection| self.flow_status(connection))
+            .collect())
+    }
+
+    fn flow_status(&self, connection: &Connection) -> FlowStatus {
+        let config = self.agent.config();
+        let mut services = config.services.values();
+        let service = services.find(|s| s.listen == connection.vip);
+        let server = service.and_then(|service| find_server(config, service, connection.server));
+        FlowStatus {
+            service: service.map_or_else(|| connection.vip.to_string().into(), |s| s.name.clone()),
+            client: connection.client,
+            vip: connection.vip,
+            snat: connection.snat,
+            server: connection.server,
+            server_name: server
+                .map_or_else(|| connection.server.to_string().into(), |s| s.name.clone()),
+            state: connection.state.to_string(),
+            idle_ms: connection.idle_ms,
+        }
+    }
+
+    fn parse_filter(&self, filter: &FlowFilter) -> Result<ConnectionFilter, QueryError> {
+        let FlowFilter {
+            service, server, ..
+        } = filter;
+        let installed = &self.agent.installed().services;
+        let service = match service {
+            None => None,
+            Some(name) => {
+                let service = self.agent.config().services.get(name);
+                let entry = service.and_then(|service| installed.get(&service.listen));
+                let unknown = || QueryError::NotFound(format!("there is no service {name}"));
+                Some(entry.ok_or_else(unknown)?.id)
+            }
+        };
+        let targets = match server {
+            None => None,
+            Some(name) => {
+                let pools = self.agent.config().pools.values();
+                let mut servers = pools.flat_map(|pool| &pool.servers);
+                if !servers.any(|server| server.name == *name) {
+                    return Err(QueryError::NotFound(format!("there is no server {name}")));
+                }
+                let ids = self.agent.installed().targets.keys().copied();
+                let of_server = |id: &TargetId| {
+                    let names = self.agent.target_names(*id);
+                    names.is_some_and(|(_, server)| server == name)
+                };
+                Some(ids.filter(of_server).collect())
+            }
+        };
+        Ok(ConnectionFilter {
+            service,
+            targets,
+            source: filter.source,
+            source_port: None,
+            order: filter.sort,
+            limit: filter.limit(),
+        })
+    }
+}
+
+/// Returns the server to which `service` connects at `address`. Other pools can have another name
+/// for this address.
+fn find_server<'a>(
+    config: &'a Config,
+    service: &Service,
+    address: SocketAddr,
+) -> Option<&'a Server> {
+    let mut servers = config.pools.get(&service.pool)?.servers.iter();
+    servers.find(|server| service.server_address(server.address) == address)
+}
+
+fn last_target(installed: &KernelTables) -> TargetId {
+    let last = installed.targets.last_key_value();
+    last.map_or(TargetId::NONE, |(&id, _)| id)
+}
+
+fn measured_target(id: TargetId, entry: &TargetEntry) -> MeasuredTarget {
+    MeasuredTarget {
+        id,
+        listen: entry.listen,
+        server: entry.server,
+    }
+}
+
+fn counters_error(error: io::Error) -> QueryError {
+    QueryError::Failed(format!("cannot read the counters: {error}"))
+}
+
+/// Returns true if [`ServiceStats`] has a counter for this verdict.
+fn is_service_counter(reason: Reason) -> bool {
+    matches!(reason, Reason::Established | Reason::Redispatched) || is_rejection(reason)
+}
+
+/// Returns true if this verdict rejects a new connection.
+fn is_rejection(reason: Reason) -> bool {
+    match reason {
+        Reason::SourceRate | Reason::Denied | Reason::Firewall => true,
+        Reason::CutOff | Reason::UnknownFlow => false,
+        reason => reason.action() == PacketAction::Reset,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::fixtures::SMALLEST_CONFIG;
+
+    #[test]
+    fn a_flow_has_the_server_name_from_the_pool_of_its_service() {
+        let second = r#"
+            [pool.q]
+            server = [{ name = "m1", address = "10.0.0.11:80" }]
+            [service.t]
+            listen = "10.0.0.100:81"
+            pool = "q"
+            route = "any"
+        "#;
+        let config = Config::parse(&format!("{SMALLEST_CONFIG}{second}")).unwrap();
+        let address = "10.0.0.11:80".parse().unwrap();
+        let services = config.services.values();
+        let servers = services.filter_map(|service| find_server(&config, service, address));
+        let names: Vec<_> = servers.map(|server| server.name.to_string()).collect();
+        assert_eq!(names, ["n1", "m1"]);
+    }
+}

@@ -1,0 +1,155 @@
+//! A socket for monitoring tools that read the stats socket of HAProxy: `show stat`, `show info`
+//! and `show servers state`.
+//!
+//! As with HAProxy, a client sends one line, which may have several commands, and the socket is
+//! closed after the answer. After the command `prompt`, the client can send more lines.
+
+use std::io;
+use std::time::Duration;
+
+use lb_api::answer_haproxy_command;
+use tokio::io::{AsyncBufReadExt as _, AsyncReadExt as _, AsyncWriteExt as _, BufReader};
+use tokio::net::UnixStream;
+use tokio::time::timeout;
+
+use crate::operator::admin::Socket;
+use crate::operator::connections::{ClientConnection, accept_clients};
+use crate::operator::snapshot::SnapshotCache;
+
+/// Name of the socket in the run directory.
+pub const SOCKET_NAME: &str = "haproxy.sock";
+
+/// Maximum number of clients at the same time.
+const CLIENTS_MAX: usize = 16;
+
+/// How long a client may take to send its next line.
+const LINE_TIMEOUT: Duration = Duration::from_secs(30);
+
+/// Maximum number of bytes that a client can send.
+const REQUEST_MAX: u64 = 1 << 20;
+
+/// Answers clients until the future is dropped, which deletes the socket.
+pub async fn serve(socket: Socket, snapshots: SnapshotCache) {
+    let (listener, _socket_file) = socket.into_parts();
+    accept_clients(listener, CLIENTS_MAX, |stream, connection| {
+        let snapshots = snapshots.clone();
+        async move {
+            let result = answer(stream, &connection, &snapshots).await;
+            result.map_err(|error| error.to_string())
+        }
+    })
+    .await;
+}
+
+/// Answers the lines of one client.
+async fn answer(
+    mut stream: UnixStream,
+    connection: &ClientConnection,
+    snapshots: &SnapshotCache,
+) -> io::Result<()> {
+    let (reader, mut writer) = stream.split();
+    let mut lines = BufReader::new(reader.take(REQUEST_MAX)).lines();
+    let mut is_interactive = false;
+    while let Some(line) = timeout(LINE_TIMEOUT, lines.next_line()).await?? {
+        let _request_in_progress = connection.begin_request();
+        for command in line.split(';').map(str::trim) {
+            match command {
+                "" => {}
+                "prompt" => is_interactive = !is_interactive,
+                "quit" => return Ok(()),
+                command => {
+                    let response = respond(command, snapshots).await;
+                    writer.write_all(response.as_bytes()).await?;
+                    writer.write_all(b"\n").await?;
+                }
+            }
+        }
+        if !is_interactive {
+            break;
+        }
+        writer.write_all(b"\n> ").await?;
+    }
+    writer.shutdown().await
+}
+
+/// Returns the response to one command.
+async fn respond(command: &str, snapshots: &SnapshotCache) -> String {
+    match snapshots.latest().await {
+        Ok(snapshot) => answer_haproxy_command(command, &snapshot.status, &snapshot.stats),
+        Err(error) => format!("{error}\n"),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use tokio::sync::mpsc;
+
+    use super::*;
+    use crate::operator::admin::Query;
+    use crate::operator::snapshot::tests::snapshot;
+
+    /// Sends `request` to a socket with fixed data, and returns the response.
+    async fn ask(request: &str) -> String {
+        ask_after(0, request).await
+    }
+
+    /// Like [`ask`], but first connects `idle_clients` clients that send nothing.
+    async fn ask_after(idle_clients: usize, request: &str) -> String {
+        let (queries, mut query_receiver) = mpsc::channel(16);
+        tokio::spawn(async move {
+            while let Some(query) = query_receiver.recv().await {
+                if let Query::Snapshot(answer) = query {
+                    drop(answer.send(Ok(snapshot())));
+                }
+            }
+        });
+        let directory = tempfile::tempdir().unwrap();
+        let path = directory.path().join(SOCKET_NAME);
+        let socket = Socket::bind(&path).unwrap();
+        let server = tokio::spawn(serve(socket, SnapshotCache::new(queries)));
+        let mut idle = Vec::new();
+        for _ in 0..idle_clients {
+            idle.push(UnixStream::connect(&path).await.unwrap());
+        }
+        let mut stream = UnixStream::connect(&path).await.unwrap();
+        stream.write_all(request.as_bytes()).await.unwrap();
+        let mut response = String::new();
+        let read = stream.read_to_string(&mut response);
+        timeout(LINE_TIMEOUT / 2, read).await.unwrap().unwrap();
+        server.abort();
+        response
+    }
+
+    #[tokio::test]
+    async fn each_command_has_the_format_of_haproxy() {
+        let stat = ask("show stat -1 4 -1\n").await;
+        assert!(stat.starts_with("# pxname,svname,"), "{stat}");
+        assert!(stat.ends_with(",\n\n"), "{stat}");
+        let info = ask("show info\n").await;
+        assert!(info.starts_with("Name: lb\nVersion: "), "{info}");
+        let state = ask("show servers state\n").await;
+        let mut lines = state.lines();
+        assert_eq!(lines.next(), Some("1"));
+        let columns = lines.next().unwrap().split(' ').count() - 1;
+        let server = lines.next().unwrap();
+        assert_eq!(server.split(' ').count(), columns, "{state}");
+        let unknown = ask("shutdown frontend web\n").await;
+        assert!(
+            unknown.starts_with("Unknown command: 'shutdown"),
+            "{unknown}"
+        );
+    }
+
+    #[tokio::test]
+    async fn idle_clients_do_not_block_new_clients() {
+        let info = ask_after(2 * CLIENTS_MAX, "show info\n").await;
+        assert!(info.starts_with("Name: lb\n"), "{info}");
+    }
+
+    #[tokio::test]
+    async fn with_a_prompt_a_client_can_send_more_lines() {
+        let response = ask("prompt\nshow info\nshow info;quit\n").await;
+        assert!(response.starts_with("\n> Name: lb\n"), "{response}");
+        assert_eq!(response.matches("Name: lb").count(), 2, "{response}");
+    }
+}

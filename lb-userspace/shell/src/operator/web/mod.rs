@@ -1,0 +1,189 @@
+//! The web server for operators and monitoring: the API, metrics, health and readiness over HTTP,
+//! and a web page.
+//!
+//! It runs on its own thread. Status and metrics come from
+//! [snapshots](crate::operator::snapshot), of which the main loop takes at most two per
+//! second, regardless of the number of clients.
+//!
+//! - `listener`: opens the port
+//! - `access`: access control
+//! - `routes`: all paths
+//! - `metrics`: metrics for Prometheus
+//! - `response_cache`: large responses, shared by all clients
+//! - `page`, `live` and `clients`: the web page and its data
+//! - `manual`: the manual
+
+mod access;
+mod clients;
+mod listener;
+mod live;
+mod manual;
+pub mod metrics;
+mod page;
+mod response_cache;
+mod routes;
+#[cfg(test)]
+mod tests;
+
+use std::future::pending;
+use std::time::Duration;
+use std::{io, thread};
+
+use clients::ClientCache;
+use lb_api::{Concern, Urgency};
+use lb_config::Web;
+use listener::WebListener;
+use live::LivePages;
+use metrics::Metrics;
+use response_cache::ResponseCache;
+use tokio::sync::{mpsc, watch};
+use tokio::time::sleep;
+use tracing::{info, warn};
+
+use crate::operator::admin::Query;
+use crate::operator::history::History;
+use crate::operator::snapshot::SnapshotCache;
+
+/// Time between two attempts to open the port.
+const RETRY_INTERVAL: Duration = Duration::from_secs(1);
+
+/// Controls the web server's thread, which ends when this is dropped.
+#[derive(Debug)]
+pub struct WebServer {
+    settings: watch::Sender<Web>,
+    /// Why the port is not open.
+    error: watch::Receiver<Option<String>>,
+}
+
+/// Shared state of the routes.
+#[derive(Clone, Debug)]
+pub struct AppState {
+    /// Status and counters of the agent.
+    pub snapshots: SnapshotCache,
+    /// Cached responses.
+    pub responses: ResponseCache,
+    /// Metrics for Prometheus.
+    pub metrics: Metrics,
+    /// Sends changes to the main loop.
+    pub queries: mpsc::Sender<Query>,
+    /// The last events.
+    pub history: History,
+    live: LivePages,
+    clients: ClientCache,
+}
+
+impl WebServer {
+    /// Starts the thread. The port is opened by [`configure`](Self::configure).
+    ///
+    /// # Errors
+    /// The thread cannot be started.
+    pub fn start(queries: mpsc::Sender<Query>, history: History) -> io::Result<Self> {
+        let closed = Web {
+            listen: None,
+            ..Web::default()
+        };
+        let (settings, settings_receiver) = watch::channel(closed);
+        let runtime = tokio::runtime::Builder::new_current_thread()
+            .enable_all()
+            .build()?;
+        let state = AppState::new(queries, history);
+        let (error_sender, error) = watch::channel(None);
+        let thread = thread::Builder::new().name("web".to_owned());
+        thread.spawn(move || {
+            runtime.spawn(state.update_page_state(settings_receiver.clone()));
+            runtime.block_on(serve(settings_receiver, state, error_sender));
+            runtime.shutdown_background();
+        })?;
+        Ok(Self { settings, error })
+    }
+
+    /// Returns a message if the port cannot be opened. The message is not urgent: clients are
+    /// served, so the VIPs must not move to another balancer.
+    pub fn concern(&self) -> Option<Concern> {
+        self.error.borrow().as_ref().map(|error| Concern {
+            urgency: Urgency::Soon,
+            what: format!("The port for metrics and the web page is not open: {error}."),
+            mend: "lb tries again every second.".to_owned(),
+        })
+    }
+
+    /// Applies new settings, and reads the certificate and token files again. Closes all
+    /// connections.
+    pub fn configure(&self, web: &Web) {
+        self.settings.send_replace(web.clone());
+    }
+}
+
+impl AppState {
+    /// Creates the state for the agent at the other end of `queries`.
+    fn new(queries: mpsc::Sender<Query>, history: History) -> Self {
+        Self {
+            snapshots: SnapshotCache::new(queries.clone()),
+            responses: ResponseCache::default(),
+            metrics: Metrics::default(),
+            queries,
+            history,
+            live: LivePages::default(),
+            clients: ClientCache::default(),
+        }
+    }
+
+    /// Returns a future that updates the state of the web page until it is dropped.
+    fn update_page_state(&self, web: watch::Receiver<Web>) -> impl Future<Output = ()> + use<> {
+        let Self {
+            snapshots, history, ..
+        } = self.clone();
+        self.live.clone().run(snapshots, history, web)
+    }
+}
+
+async fn serve(
+    mut settings: watch::Receiver<Web>,
+    state: AppState,
+    error: watch::Sender<Option<String>>,
+) {
+    loop {
+        error.send_replace(None);
+        let web = settings.borrow_and_update().clone();
+        tokio::select! {
+            () = open_and_serve(&web, &state, &error) => {}
+            changed = settings.changed() => if changed.is_err() {
+                return;
+            }
+        }
+    }
+}
+
+/// Opens the port and serves clients. If the port is in use, retries until it is free: the agent
+/// has to keep working without the web server.
+async fn open_and_serve(web: &Web, state: &AppState, last_error: &watch::Sender<Option<String>>) {
+    let Some(address) = web.listen else {
+        return pending().await;
+    };
+    let listener = loop {
+        match WebListener::open(web, address).await {
+            Ok(listener) => break listener,
+            Err(error) => {
+                if last_error.send_replace(Some(error.clone())).as_ref() != Some(&error) {
+                    warn!(%address, "cannot open the port for metrics and the web page: {error}");
+                }
+                sleep(RETRY_INTERVAL).await;
+            }
+        }
+    };
+    last_error.send_replace(None);
+    let scheme = if web.certificate.is_some() {
+        "https"
+    } else {
+        "http"
+    };
+    info!("metrics and the API are at {scheme}://{address}/");
+    if !address.ip().is_loopback() && web.token_file.is_none() {
+        warn!(
+            %address,
+            "everyone with access to this port can read the status of lb: set token_file in [web]"
+        );
+    }
+    let routes = routes::router(state.clone(), listener.access());
+    listener.serve(routes).await;
+}
