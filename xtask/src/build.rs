@@ -1,6 +1,8 @@
 //! Builds the binaries. This includes the eBPF programs, which are compiled by the build script of
 //! `lb-object`.
 
+pub mod optimized;
+
 use std::path::PathBuf;
 use std::process::{Command, Stdio};
 
@@ -25,7 +27,7 @@ pub struct Options {
 pub enum Profile {
     /// Cargo's `dev` profile, which compiles much faster. Used by the lab and the tests.
     Dev,
-    /// Optimized, for production and benchmarks.
+    /// Fully optimized, for the packages and the benchmarks.
     Release,
 }
 

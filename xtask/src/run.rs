@@ -7,7 +7,7 @@ use std::process::Command;
 use anyhow::Result;
 use clap::Args;
 
-use crate::build::{Binaries, Profile};
+use crate::build::{Binaries, Profile, optimized};
 use crate::setup;
 use crate::step::exec;
 use crate::workspace::Workspace;
@@ -35,8 +35,7 @@ pub fn run(workspace: &Workspace, options: &Options) -> Result<()> {
 /// Builds only the selected program, and returns the command to start it.
 fn program(workspace: &Workspace, options: &Options) -> Result<Command> {
     if let Some(config) = &options.config {
-        Binaries::new(Profile::Release, &["lb-userspace"]).build(workspace)?;
-        let mut lb = Command::new(workspace.binary(Profile::Release, "lb"));
+        let mut lb = Command::new(optimized::build(workspace)?);
         lb.args(["run", "--config"]).arg(config);
         if let Some(interface) = &options.interface {
             lb.args(["--interface", interface]);

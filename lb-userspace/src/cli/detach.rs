@@ -4,9 +4,10 @@ use std::io::Write;
 use std::path::PathBuf;
 
 use lb_shell::agent::detach::{Detached, detach};
+use lb_shell::agent::logging::{Format, start_log};
 use tracing::level_filters::LevelFilter;
 
-use super::run::{LogFormat, interface, start_log};
+use super::run::interface;
 use super::{Failure, run_dir};
 
 /// The arguments of `lb detach`.
@@ -30,7 +31,7 @@ pub(super) fn execute(arguments: &Arguments, out: &mut dyn Write) -> Result<(), 
         bpffs,
         run_dir,
     } = arguments;
-    start_log(LogFormat::Text, LevelFilter::WARN)?;
+    start_log(Format::Text, LevelFilter::WARN).map_err(Failure::Log)?;
     let runtime = tokio::runtime::Runtime::new().map_err(Failure::Runtime)?;
     let Detached { removed, in_use } = runtime.block_on(detach(bpffs, run_dir, interfaces))?;
     for (interface, vips) in &removed {

@@ -1,7 +1,5 @@
 //! `lb run`: runs the agent in the foreground.
 
-use std::env;
-use std::io::{self, IsTerminal};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
@@ -10,15 +8,14 @@ use clap::ValueEnum;
 use clap::builder::{PossibleValuesParser, TypedValueParser};
 use lb_config::{OnStop, check_interface_name};
 use lb_host::network::resolver::SystemResolver;
-use lb_host::process::{log, open_files, panics};
+use lb_host::process::{open_files, panics};
 use lb_shell::agent::container::Container;
+use lb_shell::agent::logging::{Format, start_log};
 use lb_shell::agent::options::{ConfigSource, RunOptions};
 use lb_shell::agent::run::run;
 use lb_shell::kubernetes::{ApiAccess, SERVICE_ACCOUNT_DIR};
+use tracing::info;
 use tracing::level_filters::LevelFilter;
-use tracing::{info, warn};
-use tracing_subscriber::EnvFilter;
-use tracing_subscriber::filter::Directive;
 
 use super::image::ImageOptions;
 use super::{ConfigFile, Failure, init, run_dir, starting};
@@ -83,7 +80,7 @@ pub(super) struct Arguments {
 }
 
 #[derive(Clone, Copy, Debug, ValueEnum)]
-pub(super) enum LogFormat {
+enum LogFormat {
     /// Readable text.
     Text,
     /// One JSON object per line.
@@ -136,7 +133,11 @@ pub(super) fn execute(mut arguments: Arguments) -> Result<(), Failure> {
             ..SystemResolver::default()
         },
     };
-    start_log(arguments.log_format, LevelFilter::INFO)?;
+    let format = match arguments.log_format {
+        LogFormat::Text => Format::Text,
+        LogFormat::Json => Format::Json,
+    };
+    start_log(format, LevelFilter::INFO).map_err(Failure::Log)?;
     open_files::raise_limit();
     let runtime = tokio::runtime::Runtime::new().map_err(Failure::Runtime)?;
     if let Some(url) = &arguments.url {
@@ -151,71 +152,4 @@ pub(super) fn execute(mut arguments: Arguments) -> Result<(), Failure> {
     let outcome = run(&runtime, options);
     runtime.shutdown_timeout(SHUTDOWN_TIMEOUT);
     Ok(outcome?)
-}
-
-/// Starts the log on standard error with this `level`, unless `RUST_LOG` sets a level.
-///
-/// # Errors
-/// The thread for the log cannot be started.
-pub(super) fn start_log(format: LogFormat, level: LevelFilter) -> Result<(), Failure> {
-    let directives = env::var(EnvFilter::DEFAULT_ENV).unwrap_or_default();
-    let parts = directives.split(',').filter(|part| !part.is_empty());
-    // Check the directives here, because the parser would print errors to standard error.
-    let (mut known, unknown): (Vec<&str>, Vec<&str>) =
-        parts.partition(|part| part.parse::<Directive>().is_ok());
-    // Two directives can stand for the same crate. The last one counts, which must be the closer one.
-    known.sort_by_key(|part| part.find('=').unwrap_or(part.len()));
-    let moved = known.iter().flat_map(|part| for_moved_modules(part));
-    let known: Vec<String> = moved.chain(known.iter().map(ToString::to_string)).collect();
-    let filter = EnvFilter::builder()
-        .with_default_directive(level.into())
-        .parse_lossy(known.join(","));
-    let lines = log::start().map_err(Failure::Log)?;
-    let log = tracing_subscriber::fmt()
-        .with_env_filter(filter)
-        .with_writer(move || lines)
-        .log_internal_errors(false)
-        .with_ansi(io::stderr().is_terminal())
-        .with_target(false);
-    match format {
-        LogFormat::Text => log.init(),
-        LogFormat::Json => log.json().flatten_event(true).init(),
-    }
-    if !unknown.is_empty() {
-        warn!(
-            unknown = unknown.join(","),
-            "RUST_LOG contains unknown directives"
-        );
-    }
-    Ok(())
-}
-
-/// Returns the directives for the crates that were modules of `lb_userspace` in earlier releases, so
-/// that a `RUST_LOG` for such a release selects the same messages.
-fn for_moved_modules(directive: &str) -> Vec<String> {
-    let (target, level) = directive.split_once('=').unwrap_or((directive, "trace"));
-    let moved = [
-        ("lb_userspace::shell", "lb_shell"),
-        ("lb_userspace::shell::process", "lb_host::process"),
-        ("lb_userspace::shell::network", "lb_host::network"),
-        ("lb_userspace::shell::kernel", "lb_kernel"),
-        ("lb_userspace::shell::checks", "lb_checks"),
-    ];
-    let directives = moved.into_iter().filter_map(|(old, new)| {
-        let module = target
-            .strip_prefix(old)
-            .or(old.starts_with(target).then_some(""))?;
-        Some(format!("{new}{module}={level}"))
-    });
-    directives.collect()
-}
-
-#[test]
-fn a_log_filter_for_a_former_module_applies_to_its_crate() {
-    let flows = for_moved_modules("lb_userspace::shell::kernel::flows=debug");
-    assert!(flows.contains(&"lb_kernel::flows=debug".to_owned()));
-    let proxy = for_moved_modules("lb_userspace::shell::proxy");
-    assert_eq!(proxy, ["lb_shell::proxy=trace"]);
-    assert!(for_moved_modules("lb_userspace=warn").contains(&"lb_checks=warn".to_owned()));
-    assert!(for_moved_modules("info").is_empty());
 }

@@ -1,8 +1,8 @@
 //! The running agent.
 //!
-//! `start` starts it, with the `last_valid` file if necessary. `run` is the main loop, which passes
-//! all input to the engine, and `actions` executes the engine's actions: `data_paths` passes them to
-//! the `kernel_path` and the proxy, and `reports` to the log.
+//! `logging` sets up its log. `start` starts it, with the `last_valid` file if necessary.
+//! `run` is the main loop, which passes all input to the engine, and `actions` executes the engine's
+//! actions: `data_paths` passes them to the `kernel_path` and the proxy, and `reports` to the log.
 //! `queries` and `replies` answer the admin API, and `peers` the other balancers.
 //! `config_reader` reads the file for a reload, also for the `config_watcher`.
 //! `sweeps` reports how full the tables are, and `unanswered` detects that no server answers.
@@ -18,6 +18,7 @@ pub mod haproxy_file;
 pub mod host_network;
 mod kernel_path;
 mod last_valid;
+pub mod logging;
 pub mod options;
 mod peers;
 mod queries;

@@ -1,0 +1,102 @@
+//! The `lb` of `cargo xtask run --interface`: as fast as that of the packages, at less than half of
+//! the time to compile it.
+//!
+//! Cargo shares nothing between two profiles, so a release build would compile every dependency
+//! again. This build changes the profile of the lab for the agent's crates instead.
+
+use std::fs;
+use std::path::PathBuf;
+
+use anyhow::{Context as _, Result};
+
+use super::{Binaries, Profile, WHOLE_WORKSPACE};
+use crate::workspace::Workspace;
+
+/// The crates that process packets, checks and the requests of clients.
+const AGENT: [&str; 8] = [
+    "lb-api",
+    "lb-checks",
+    "lb-common",
+    "lb-config",
+    "lb-engine",
+    "lb-host",
+    "lb-kernel",
+    "lb-shell",
+];
+
+/// The dependencies of these crates that `Cargo.toml` leaves unoptimized for the lab.
+const LARGE_DEPENDENCIES: [&str; 10] = [
+    "hickory-net",
+    "hickory-proto",
+    "hickory-resolver",
+    "mysql_common",
+    "netlink-packet-route",
+    "num-bigint",
+    "rtnetlink",
+    "rustls",
+    "tracing-subscriber",
+    "x509-parser",
+];
+
+/// Turns off the checks that only tests need.
+const WITHOUT_ASSERTIONS: [&str; 3] = [
+    "debug-assertions=false",
+    "overflow-checks=false",
+    "package.clap_builder.debug-assertions=false",
+];
+
+/// Builds `target/release/lb`, and returns its path.
+pub fn build(workspace: &Workspace) -> Result<PathBuf> {
+    let optimizations = AGENT.iter().chain(&LARGE_DEPENDENCIES).flat_map(|name| {
+        ["opt-level=3", "codegen-units=1"].map(|setting| format!("package.\"{name}\".{setting}"))
+    });
+    let settings = optimizations.chain(WITHOUT_ASSERTIONS.map(str::to_owned));
+    let settings: Vec<_> = settings
+        .map(|setting| format!("--config=profile.dev.{setting}"))
+        .collect();
+    let arguments = settings.iter().map(String::as_str).chain(WHOLE_WORKSPACE);
+    let binaries = Binaries {
+        extra_args: &arguments.collect::<Vec<_>>(),
+        ..Binaries::lb_for_tests()
+    };
+    binaries.build(workspace)?;
+
+    // The next build for the lab gets its own `lb` back from cargo. A rename also replaces a program
+    // that is running.
+    let program = workspace.binary(Profile::Release, "lb");
+    fs::create_dir_all(workspace.build_directory(Profile::Release))?;
+    let copy = program.with_extension("new");
+    fs::copy(workspace.binary(Profile::Dev, "lb"), &copy)
+        .and_then(|_| fs::rename(&copy, &program))
+        .with_context(|| format!("cannot write {}", program.display()))?;
+    Ok(program)
+}
+
+#[cfg(test)]
+mod tests {
+    use std::collections::BTreeSet;
+
+    use lb_toolchain::output_of;
+
+    use super::*;
+
+    #[test]
+    fn each_crate_of_the_agent_is_optimized() {
+        let workspace = Workspace::locate().unwrap();
+        let mut cargo = workspace.cargo("tree");
+        cargo.args(["-p", "lb-shell", "--edges=normal,no-proc-macro"]);
+        let tree = output_of(cargo.arg("--prefix=none")).expect("cargo tree works");
+        let manifest = fs::read_to_string(workspace.source("Cargo.toml")).unwrap();
+        let (_, exceptions) = manifest.split_once("[profile.dev.package]").unwrap();
+        let first_word = |line| str::split(line, [' ', '.']).next().unwrap();
+        let exceptions: BTreeSet<_> = exceptions.lines().map(first_word).collect();
+        let mut crates: BTreeSet<_> = tree.lines().map(first_word).collect();
+        crates.retain(|name| exceptions.contains(name));
+        // These convert a file of HAProxy, and a page of the manual.
+        crates.retain(|name| !["lb-import", "pulldown-cmark"].contains(name));
+        assert_eq!(
+            crates,
+            AGENT.into_iter().chain(LARGE_DEPENDENCIES).collect()
+        );
+    }
+}
