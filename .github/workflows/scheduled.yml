@@ -1,4 +1,4 @@
-# Runs the suites that .ci/run leaves out, and the simulator with new seeds.
+# Runs the tests that .ci/run leaves out, and the simulator with new seeds.
 # actionlint accepts this workflow, but it has not run on GitHub yet.
 name: Scheduled tests
 
@@ -18,6 +18,7 @@ jobs:
       fail-fast: false
       matrix:
         suite:
+          - acceptance
           - ansible
           - arm64
           - bench
@@ -27,6 +28,10 @@ jobs:
           - old-upgrades
           - oldest-kernel
           - versions
+          # .ci/run leaves out their modules `extended`.
+          - endurance
+          - servers
+          - variants
           # .ci/run also has this suite, but a security advisory can appear without a change.
           - tools
     steps:

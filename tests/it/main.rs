@@ -1,8 +1,8 @@
 //! Tests that need root. Each one creates a lab of network namespaces and runs the project's
 //! binaries in it.
 //!
-//! Each folder tests one feature. Modules named `endurance` contain its long runs, which are a
-//! suite of their own: see `xtask/src/test/suite.rs`.
+//! Each folder tests one feature. The names of its modules, such as `variants` or `extended`, say
+//! when a test runs: see "Tiers" in `CONTRIBUTING.md`.
 
 mod balancing;
 mod bench;

@@ -24,8 +24,8 @@ use crate::{package, servers, setup};
 
 /// The tests of `tests/it` that run on each machine, after the tour.
 const TESTS: [&str; 9] = [
-    "kernel::order::only_the_program_for_x86_64_has_no_instructions_for_the_order",
-    "kernel::order::the_programs_for_weak_memory_keep_their_order",
+    "kernel::order::endurance::only_the_program_for_x86_64_has_no_instructions_for_the_order",
+    "kernel::order::endurance::the_programs_for_weak_memory_keep_their_order",
     "kernel::rows::every_row_passes_in_the_kernel_at_tc",
     "kernel::rows::every_row_passes_in_the_kernel_in_generic_mode",
     "kernel::rows::every_row_passes_in_the_kernel_in_native_mode",

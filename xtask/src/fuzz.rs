@@ -19,7 +19,7 @@ use crate::{build, setup, test};
 
 /// Filter for the tests in `tests/it` that make up the kernel fuzzer. There is one test for each
 /// combination of mode and address family, and the fuzzing time is divided among them.
-const TESTS: &str = "equivalence::endurance::kernel_and_host_agree";
+const TESTS: &str = "kernel::equivalence::endurance::";
 /// Number of these tests.
 const TESTS_COUNT: u32 = 6;
 

@@ -66,7 +66,7 @@ enum Command {
     /// Start the lab with a Raft cluster and the load balancer, or run `lb` on a real interface.
     /// Without root, the cluster and `lb` run on loopback
     Run(run::Options),
-    /// Run the unit tests and the lab tests, or other suites; most need root
+    /// Run the tests of a tier: quick, ci or all; most need root
     Test(test::Options),
     /// Build the packages for installing `lb`: a Debian package, an RPM, a tarball and a container
     /// image

@@ -16,6 +16,8 @@ pub fn install(package: &str, directory: &Path) -> Result<()> {
         let mut pip = Command::new(python);
         pip.args(["-m", "pip", "install", "--quiet", "--upgrade"]);
         pip.args(["--disable-pip-version-check", "--root-user-action=ignore"]);
+        // Compiling all modules takes longer than the tests that import a few of them.
+        pip.arg("--no-compile");
         pip.arg("--target").arg(directory).arg(package);
         run_command(&mut pip).context("on Debian, pip is in the package python3-pip")
     })

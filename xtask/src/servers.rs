@@ -44,8 +44,8 @@ const SERVERS: [Requirement; 23] = [
     ("openssl", "openssl"),
     ("curl", "curl"),
     ("wrk", "wrk"),
-    ("keepalived", "keepalived"),
-    ("bird", "bird2"),
+    VIP_DAEMONS[0],
+    VIP_DAEMONS[1],
     ("/usr/share/zookeeper/bin/zkServer.sh", "zookeeper"),
     ("pgbouncer", "pgbouncer"),
 ];
@@ -59,6 +59,8 @@ const DATABASE_BENCHMARKS: [Requirement; 7] = [
     ("psql", "postgresql-client"),
     ("vip-manager", "vip-manager"),
 ];
+/// The programs that move a VIP between balancers.
+const VIP_DAEMONS: [Requirement; 2] = [("keepalived", "keepalived"), ("bird", "bird2")];
 const DEBOOTSTRAP: Requirement = ("debootstrap", "debootstrap");
 const PIP: Requirement = ("pip3", "python3-pip");
 const RPM: Requirement = ("rpmbuild", "rpm");
@@ -172,7 +174,7 @@ fn requirements(suite: Suite) -> Vec<Requirement> {
             ("halog", "haproxy"),
             ("prometheus", "prometheus"),
         ],
-        Suite::Bench => [&DATABASE_BENCHMARKS[..], &BENCHMARK_PROGRAMS].concat(),
+        Suite::Bench => [&DATABASE_BENCHMARKS[..], &BENCHMARK_PROGRAMS, &VIP_DAEMONS].concat(),
         Suite::OldestKernel => vec![("xdpdump", "xdp-tools")],
     }
 }

@@ -1,5 +1,5 @@
 //! Writes the JSON Schema of `lb.toml`, in draft 7, which all editors support.
-//! `tests/it/packaging/schema.rs` tests it with Taplo.
+//! `tests/it/packaging/tools/schema.rs` tests it with Taplo.
 
 use std::collections::{BTreeMap, BTreeSet};
 

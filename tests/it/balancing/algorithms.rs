@@ -35,9 +35,8 @@ test_each_data_path!(
     source_hash_selects_the_same_server_for_all_ports_of_a_client,
     affinity_keeps_clients_on_their_server_until_it_expires,
     least_connections_prefers_servers_with_fewer_connections,
-    connection_counts_return_to_zero_after_servers_go_down_and_up,
     least_latency_uses_every_server,
-    least_latency_prefers_faster_servers,
+    least_latency_prefers_faster_servers
 );
 
 fn round_robin_follows_the_weights_exactly(path: DataPath) {
@@ -292,4 +291,10 @@ fn least_latency_prefers_faster_servers(path: DataPath) {
         is_used,
         "n1 is as fast as the others, but gets fewer connections"
     );
+}
+
+mod variants {
+    use super::*;
+
+    test_each_data_path!(connection_counts_return_to_zero_after_servers_go_down_and_up);
 }

@@ -105,41 +105,45 @@ fn nodes_that_leave_the_cluster_are_removed_from_the_pool() {
     assert_eq!(lost, Vec::<String>::new());
 }
 
-#[test]
-fn nodes_that_join_the_cluster_get_reads_until_they_leave() {
-    privileged!();
-    let lab = Lab::new(&Spec::for_test(5).steady_cluster()).unwrap();
-    let mut cluster = RaftCluster::new(&lab).with_initial_members(3);
-    for id in 1..=3 {
-        cluster.start_node(id).unwrap();
-    }
-    let leader = cluster.wait_until_settled(WAIT_TIMEOUT).unwrap();
-    let mut configuration = Configuration::for_nodes(&lab);
-    configuration.servers.truncate(3);
-    configuration.pool = DISCOVER.to_owned();
-    let mut balancer = Balancer::start(&lab, &configuration).unwrap();
-    expect_members(&lab, &mut balancer, &[1, 2, 3]);
+mod variants {
+    use super::*;
 
-    let writes = WriteStream::start(lab.client(), address::WRITE, &Plan::steady("k"));
-    for id in [4, 5] {
-        cluster.start_node(id).unwrap();
-        let answers = || cluster.roles()[&id] != Role::NoAnswer;
-        assert!(wait_until(WAIT_TIMEOUT, answers), "n{id} does not start");
-    }
-    // Running nodes are not used until they are members.
-    pause(Duration::from_secs(1));
-    expect_members(&lab, &mut balancer, &[1, 2, 3]);
-    for id in [4, 5] {
-        run_client_command(&lab, leader, ["add", &peer_argument(id)]);
-    }
-    expect_members(&lab, &mut balancer, &[1, 2, 3, 4, 5]);
-    for id in [4, 5] {
-        run_client_command(&lab, leader, ["remove", &id.to_string()]);
-    }
-    expect_members(&lab, &mut balancer, &[1, 2, 3]);
+    #[test]
+    fn nodes_that_join_the_cluster_get_reads_until_they_leave() {
+        privileged!();
+        let lab = Lab::new(&Spec::for_test(5).steady_cluster()).unwrap();
+        let mut cluster = RaftCluster::new(&lab).with_initial_members(3);
+        for id in 1..=3 {
+            cluster.start_node(id).unwrap();
+        }
+        let leader = cluster.wait_until_settled(WAIT_TIMEOUT).unwrap();
+        let mut configuration = Configuration::for_nodes(&lab);
+        configuration.servers.truncate(3);
+        configuration.pool = DISCOVER.to_owned();
+        let mut balancer = Balancer::start(&lab, &configuration).unwrap();
+        expect_members(&lab, &mut balancer, &[1, 2, 3]);
 
-    let report = writes.stop();
-    assert!(report.acknowledged().count() > 20, "{report:?}");
-    let lost = report.lost(lab.client(), api_address(leader)).unwrap();
-    assert_eq!(lost, Vec::<String>::new());
+        let writes = WriteStream::start(lab.client(), address::WRITE, &Plan::steady("k"));
+        for id in [4, 5] {
+            cluster.start_node(id).unwrap();
+            let answers = || cluster.roles()[&id] != Role::NoAnswer;
+            assert!(wait_until(WAIT_TIMEOUT, answers), "n{id} does not start");
+        }
+        // Running nodes are not used until they are members.
+        pause(Duration::from_secs(1));
+        expect_members(&lab, &mut balancer, &[1, 2, 3]);
+        for id in [4, 5] {
+            run_client_command(&lab, leader, ["add", &peer_argument(id)]);
+        }
+        expect_members(&lab, &mut balancer, &[1, 2, 3, 4, 5]);
+        for id in [4, 5] {
+            run_client_command(&lab, leader, ["remove", &id.to_string()]);
+        }
+        expect_members(&lab, &mut balancer, &[1, 2, 3]);
+
+        let report = writes.stop();
+        assert!(report.acknowledged().count() > 20, "{report:?}");
+        let lost = report.lost(lab.client(), api_address(leader)).unwrap();
+        assert_eq!(lost, Vec::<String>::new());
+    }
 }

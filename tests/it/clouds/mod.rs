@@ -201,28 +201,9 @@ fn check_behind_provider(forwarding: Forwarding, heading: &str) {
 }
 
 #[test]
-fn lb_serves_behind_a_proxy() {
-    privileged!();
-    check_behind_provider(Forwarding::Proxy, "Address of the host");
-}
-
-#[test]
-fn lb_serves_behind_a_proxy_with_the_proxy_protocol() {
-    privileged!();
-    check_behind_provider(Forwarding::ProxyWithHeader, "PROXY protocol");
-}
-
-#[test]
 fn lb_serves_behind_nat_of_the_destination() {
     privileged!();
     check_behind_provider(Forwarding::DestinationNat, "Address of the host");
-}
-
-#[test]
-fn lb_serves_behind_a_passthrough_balancer() {
-    privileged!();
-    let heading = "Address of the provider's balancer";
-    check_behind_provider(Forwarding::Passthrough, heading);
 }
 
 /// Sends a request on a connection whose last request went from `lb` to the server within one host.
@@ -319,14 +300,37 @@ fn check_moves_of_the_vip(has_source_check: bool) {
     database.check_election(2, &mut balancers[1], (client, service), || {});
 }
 
-#[test]
-fn connections_from_other_hosts_continue_when_the_provider_moves_the_vip() {
-    privileged!();
-    check_moves_of_the_vip(true);
-}
+mod variants {
+    use super::*;
 
-#[test]
-fn all_connections_continue_without_the_source_check_of_the_provider() {
-    privileged!();
-    check_moves_of_the_vip(false);
+    #[test]
+    fn lb_serves_behind_a_proxy() {
+        privileged!();
+        check_behind_provider(Forwarding::Proxy, "Address of the host");
+    }
+
+    #[test]
+    fn lb_serves_behind_a_passthrough_balancer() {
+        privileged!();
+        let heading = "Address of the provider's balancer";
+        check_behind_provider(Forwarding::Passthrough, heading);
+    }
+
+    #[test]
+    fn connections_from_other_hosts_continue_when_the_provider_moves_the_vip() {
+        privileged!();
+        check_moves_of_the_vip(true);
+    }
+
+    #[test]
+    fn all_connections_continue_without_the_source_check_of_the_provider() {
+        privileged!();
+        check_moves_of_the_vip(false);
+    }
+
+    #[test]
+    fn lb_serves_behind_a_proxy_with_the_proxy_protocol() {
+        privileged!();
+        check_behind_provider(Forwarding::ProxyWithHeader, "PROXY protocol");
+    }
 }

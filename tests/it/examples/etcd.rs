@@ -113,18 +113,16 @@ fn writes_follow_the_leader_of_etcd_and_reads_its_followers() {
         example.expect_term_after(term);
         example.restart_as_replica(failed_node);
     }
+    check_that_a_learner_gets_no_reads_until_it_is_promoted(&mut example);
+    // This is the last step, because the returning follower causes an election.
+    check_writes_while_a_follower_is_disconnected(&mut example);
     example.finish();
 }
 
 /// In etcd 3.4, a member that is disconnected from the others starts elections without a pre-vote,
 /// so its term increases repeatedly. `lb` can still reach this member, and must keep sending writes
 /// to the leader.
-#[test]
-fn a_disconnected_etcd_follower_does_not_affect_writes() {
-    privileged!();
-    let Some(mut example) = Example::start(Etcd::default(), |_| {}) else {
-        return;
-    };
+fn check_writes_while_a_follower_is_disconnected(example: &mut Example<Etcd>) {
     let leader = example.write_until_success(Duration::ZERO);
     let isolated = leader % 3 + 1;
     example.lab.isolate(isolated).unwrap();
@@ -148,19 +146,11 @@ fn a_disconnected_etcd_follower_does_not_affect_writes() {
     }
     example.lab.end_isolation(isolated).unwrap();
     example.write_until_success(Etcd::WAIT_TIMEOUT);
-    example.wait_for("reads from both followers", |status| {
-        status.targets(READ).len() == 2
-    });
-    example.finish();
+    example.wait_for_all_nodes();
 }
 
 /// A learner follows the leader and rejects linearizable reads.
-#[test]
-fn an_etcd_learner_gets_no_reads_until_it_is_promoted() {
-    privileged!();
-    let Some(mut example) = Example::start(Etcd::default(), |_| {}) else {
-        return;
-    };
+fn check_that_a_learner_gets_no_reads_until_it_is_promoted(example: &mut Example<Etcd>) {
     let leader = example.write_until_success(Duration::ZERO);
     let (learner, follower) = (leader % 3 + 1, (leader + 1) % 3 + 1);
     let node = |id| SocketAddr::from((address::node(id), PORT));
@@ -218,8 +208,5 @@ fn an_etcd_learner_gets_no_reads_until_it_is_promoted() {
         answer.is_ok()
     });
     assert!(promoted, "{}", example.logs());
-    example.wait_for("reads from both followers", |status| {
-        status.targets(READ).len() == 2
-    });
-    example.finish();
+    example.wait_for_all_nodes();
 }

@@ -76,10 +76,25 @@ impl<D: Dialect> Example<D> {
             dialect,
             written: 0,
         };
-        example.wait_for("a primary and two replicas", |status| {
+        example.wait_for_all_nodes();
+        Some(example)
+    }
+
+    /// Restarts `lb` with its file modified by `change`. The servers continue.
+    pub fn reconfigure(&mut self, change: impl FnOnce(&mut String)) {
+        assert!(self.balancer.terminate().unwrap().success());
+        let mut toml = fs::read_to_string(self.balancer.configuration()).unwrap();
+        change(&mut toml);
+        fs::write(self.balancer.configuration(), toml).unwrap();
+        self.balancer.start_process().unwrap();
+        self.wait_for_all_nodes();
+    }
+
+    /// Waits until `lb` uses a primary and two replicas.
+    pub fn wait_for_all_nodes(&mut self) {
+        self.wait_for("a primary and two replicas", |status| {
             status.targets(WRITE).len() == 1 && status.targets(READ).len() == NODES - 1
         });
-        Some(example)
     }
 
     /// Makes the primary fail and checks the failover. Returns the failed node.

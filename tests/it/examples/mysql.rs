@@ -22,12 +22,6 @@ const USER: &str = "lb@'10.87.0.10'";
 const PROMOTE: &str = "STOP REPLICA; RESET REPLICA ALL; SET GLOBAL read_only = OFF";
 
 #[test]
-fn writes_follow_the_writable_mysql_server() {
-    privileged!();
-    check_failover(Database::Mysql);
-}
-
-#[test]
 fn writes_follow_the_writable_mariadb_server() {
     privileged!();
     check_failover(Database::Mariadb);
@@ -170,4 +164,14 @@ pub fn expect_lag(balancer: &Balancer) {
         servers.any(|server| server["role"] == "replica" && server["lag"].is_u64())
     });
     assert!(is_known, "{status}");
+}
+
+mod extended {
+    use super::*;
+
+    #[test]
+    fn writes_follow_the_writable_mysql_server() {
+        privileged!();
+        check_failover(Database::Mysql);
+    }
 }

@@ -57,50 +57,54 @@ fn read() -> Result<(usize, String)> {
     Ok((node, value.context("no value")?))
 }
 
-#[test]
-fn one_host_without_a_nic_survives_its_leader_and_its_balancer() {
-    privileged!();
-    let cgroup = Cgroup::enter().unwrap();
-    let lab = Lab::new(&Spec::for_test(0)).unwrap();
-    let mut nodes: Vec<_> = (1..=3).map(|id| start_node(&lab, id).unwrap()).collect();
-    let toml = fs::read_to_string(directory_of(EXAMPLE).join("lb.toml")).unwrap();
-    let cgroup_line = "cgroup = \"/one-host\"";
-    assert_eq!(toml.matches(cgroup_line).count(), 1);
-    // Use another cgroup, because the example may be running on this machine.
-    let toml = toml.replace(cgroup_line, &format!("cgroup = \"{}\"", cgroup.path()));
-    let mut balancer = Balancer::with_configuration(&lab, &toml).unwrap();
-    balancer.start_process().unwrap();
+mod lab {
+    use super::*;
 
-    let host = lab.balancer().clone();
-    let must_write = |value, timeout| {
-        let written = host.enter(|| wait_for(timeout, || write(value).ok()));
-        written.unwrap_or_else(|| panic!("{:?}", host.enter(|| write(value))))
-    };
-    let leader = must_write(1, WAIT_TIMEOUT);
-    // Until a replica is UP, reads go to the leader.
-    let read_from_replica = || read().ok().filter(|(reader, _)| *reader != leader);
-    let (_, value) = host
-        .enter(|| wait_for(WAIT_TIMEOUT, read_from_replica))
-        .unwrap();
-    assert_eq!(value, "1");
+    #[test]
+    fn one_host_without_a_nic_survives_its_leader_and_its_balancer() {
+        privileged!();
+        let cgroup = Cgroup::enter().unwrap();
+        let lab = Lab::new(&Spec::for_test(0)).unwrap();
+        let mut nodes: Vec<_> = (1..=3).map(|id| start_node(&lab, id).unwrap()).collect();
+        let toml = fs::read_to_string(directory_of(EXAMPLE).join("lb.toml")).unwrap();
+        let cgroup_line = "cgroup = \"/one-host\"";
+        assert_eq!(toml.matches(cgroup_line).count(), 1);
+        // Use another cgroup, because the example may be running on this machine.
+        let toml = toml.replace(cgroup_line, &format!("cgroup = \"{}\"", cgroup.path()));
+        let mut balancer = Balancer::with_configuration(&lab, &toml).unwrap();
+        balancer.start_process().unwrap();
 
-    let mut session =
-        host.enter(|| Connection::open(SocketAddr::from(WRITE), WAIT_TIMEOUT).unwrap());
-    session.request("GET", "/whoami", None).unwrap();
-    nodes[leader - 1].kill().unwrap();
-    assert!(session.receive().is_err());
-    let next_leader = must_write(2, WAIT_TIMEOUT);
-    assert_ne!(next_leader, leader);
-    assert_eq!(host.enter(read).unwrap().1, "2");
+        let host = lab.balancer().clone();
+        let must_write = |value, timeout| {
+            let written = host.enter(|| wait_for(timeout, || write(value).ok()));
+            written.unwrap_or_else(|| panic!("{:?}", host.enter(|| write(value))))
+        };
+        let leader = must_write(1, WAIT_TIMEOUT);
+        // Until a replica is UP, reads go to the leader.
+        let read_from_replica = || read().ok().filter(|(reader, _)| *reader != leader);
+        let (_, value) = host
+            .enter(|| wait_for(WAIT_TIMEOUT, read_from_replica))
+            .unwrap();
+        assert_eq!(value, "1");
 
-    balancer.kill().unwrap();
-    assert_eq!(must_write(3, Duration::ZERO), next_leader);
-    balancer.start_process().unwrap();
-    let serves = |status: &Status| status.targets("write") == [format!("n{next_leader}")];
-    let result = balancer.wait_for_status("the next agent", WAIT_TIMEOUT, serves);
-    result.unwrap();
-    nodes[leader - 1] = start_node(&lab, leader).unwrap();
-    must_write(4, WAIT_TIMEOUT);
-    assert!(balancer.terminate().unwrap().success());
-    assert!(host.enter(|| write(5)).is_err());
+        let mut session =
+            host.enter(|| Connection::open(SocketAddr::from(WRITE), WAIT_TIMEOUT).unwrap());
+        session.request("GET", "/whoami", None).unwrap();
+        nodes[leader - 1].kill().unwrap();
+        assert!(session.receive().is_err());
+        let next_leader = must_write(2, WAIT_TIMEOUT);
+        assert_ne!(next_leader, leader);
+        assert_eq!(host.enter(read).unwrap().1, "2");
+
+        balancer.kill().unwrap();
+        assert_eq!(must_write(3, Duration::ZERO), next_leader);
+        balancer.start_process().unwrap();
+        let serves = |status: &Status| status.targets("write") == [format!("n{next_leader}")];
+        let result = balancer.wait_for_status("the next agent", WAIT_TIMEOUT, serves);
+        result.unwrap();
+        nodes[leader - 1] = start_node(&lab, leader).unwrap();
+        must_write(4, WAIT_TIMEOUT);
+        assert!(balancer.terminate().unwrap().success());
+        assert!(host.enter(|| write(5)).is_err());
+    }
 }

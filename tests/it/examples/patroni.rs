@@ -220,6 +220,8 @@ fn writes_follow_the_primary_of_patroni_and_reads_its_replicas() {
     example.expect_models(System::Patroni);
     check_query_cancellation_through_the_read_service(&example);
     check_writes_while_patroni_cannot_query_the_primary(&mut example);
+    pgbouncer::check_switchovers(&example);
+    example.wait_for_all_nodes();
     // With this setting, a promoted server holds the leader lock for three seconds before it
     // accepts writes.
     let primary = example.write_until_success(Duration::ZERO);
@@ -243,20 +245,6 @@ fn writes_follow_the_primary_of_patroni_and_reads_its_replicas() {
         example.logs()
     );
     example.restart_as_replica(failed_node);
-    example.finish();
-}
-
-#[test]
-fn health_checks_can_use_a_client_certificate_for_patroni() {
-    privileged!();
-    let patroni = Patroni {
-        uses_tls: true,
-        ..Patroni::default()
-    };
-    let Some(mut example) = Example::start(patroni, |_| {}) else {
-        return;
-    };
-    example.write_until_success(Duration::ZERO);
     example.finish();
 }
 
@@ -306,4 +294,22 @@ fn check_writes_while_patroni_cannot_query_the_primary(example: &mut Example<Pat
     assert_eq!(example.write_until_success(Duration::ZERO), primary);
     let new_log = &example.balancer.output()[log_length..];
     assert!(!new_log.contains("no longer leads"), "{new_log}");
+}
+
+mod extended {
+    use super::*;
+
+    #[test]
+    fn health_checks_can_use_a_client_certificate_for_patroni() {
+        privileged!();
+        let patroni = Patroni {
+            uses_tls: true,
+            ..Patroni::default()
+        };
+        let Some(mut example) = Example::start(patroni, |_| {}) else {
+            return;
+        };
+        example.write_until_success(Duration::ZERO);
+        example.finish();
+    }
 }

@@ -55,21 +55,25 @@ impl Dialect for Raft {
     }
 }
 
-#[test]
-fn writes_follow_the_leader_of_the_sample_cluster_and_reads_its_replicas() {
-    privileged!();
-    let Some(mut example) = Example::start(Raft, |_| {}) else {
-        return;
-    };
-    example.expect_models(System::RaftNode);
-    example.expect_no_lag();
-    example.expect_discovery();
-    example.expect_detection("raft-node", &[], 3);
-    for failure in [NodeFailure::Kill, NodeFailure::Power] {
-        let term = example.expect_term();
-        let failed_node = example.fail_primary(failure);
-        example.expect_term_after(term);
-        example.restart_as_replica(failed_node);
+mod lab {
+    use super::*;
+
+    #[test]
+    fn writes_follow_the_leader_of_the_sample_cluster_and_reads_its_replicas() {
+        privileged!();
+        let Some(mut example) = Example::start(Raft, |_| {}) else {
+            return;
+        };
+        example.expect_models(System::RaftNode);
+        example.expect_no_lag();
+        example.expect_discovery();
+        example.expect_detection("raft-node", &[], 3);
+        for failure in [NodeFailure::Kill, NodeFailure::Power] {
+            let term = example.expect_term();
+            let failed_node = example.fail_primary(failure);
+            example.expect_term_after(term);
+            example.restart_as_replica(failed_node);
+        }
+        example.finish();
     }
-    example.finish();
 }

@@ -13,7 +13,7 @@ use lb_tests::wait::{pause, wait_until};
 
 use super::Dialect;
 use super::dialect::IdleSession;
-use super::failover::{Example, READ, WRITE};
+use super::failover::{Example, WRITE};
 use super::servers::{NodeFailure, target_nodes};
 use super::systems::idle_session;
 
@@ -24,6 +24,8 @@ pub const PASSWORD: &str = "change-me-1";
 pub const PASSWORD_FILE: &str = "redis.password";
 /// Port of the Sentinel on each node.
 const SENTINEL: u16 = 26379;
+
+const WITHOUT_SENTINEL: &str = "role = { sentinel = false }\n";
 
 /// The same servers with a `tcp` check instead of `system`, as in the files of earlier releases.
 const TCP_CHECK: &str = r#"
@@ -203,6 +205,8 @@ fn writes_follow_the_primary_of_redis_and_reads_its_replicas() {
         // Writes must continue at the new primary.
         example.restart_as_replica(failed_node);
     }
+    check_two_primaries_without_sentinel(&mut example);
+    check_previous_primary_with_a_replica(&mut example);
     example.finish();
 }
 
@@ -233,16 +237,13 @@ fn check_sentinel_model(example: &mut Example<Redis>) {
     );
 }
 
-#[test]
-fn without_sentinel_the_promoted_one_of_two_redis_primaries_gets_the_writes() {
-    privileged!();
-    let Some(mut example) = Example::start(Redis, |toml| {
-        let system = "system = \"redis\"\n";
+/// Without the Sentinels' messages, the promoted one of two primaries gets the writes.
+fn check_two_primaries_without_sentinel(example: &mut Example<Redis>) {
+    let system = "system = \"redis\"\n";
+    example.reconfigure(|toml| {
         assert!(toml.contains(system));
-        *toml = toml.replace(system, &format!("{system}role = {{ sentinel = false }}\n"));
-    }) else {
-        return;
-    };
+        *toml = toml.replace(system, &format!("{system}{WITHOUT_SENTINEL}"));
+    });
     let failed_node = example.fail_primary(NodeFailure::Kill);
     example
         .servers
@@ -258,23 +259,16 @@ fn without_sentinel_the_promoted_one_of_two_redis_primaries_gets_the_writes() {
     assert!(is_refused, "{}", example.logs());
     let start = Instant::now();
     assert_ne!(example.write_until_success(Duration::ZERO), failed_node);
-    example.wait_for("a single primary", |status| {
-        status.targets(WRITE).len() == 1 && status.targets(READ).len() == 2
-    });
+    example.wait_for_all_nodes();
     println!("two primaries for {} ms", start.elapsed().as_millis());
     assert_ne!(example.write_until_success(Duration::ZERO), failed_node);
-    example.finish();
 }
 
 /// A replica that was down during a failover still follows the old primary. When both are running
 /// again, the old primary has a replica and accepts writes, which will be lost. The new primary has
 /// no replica.
-#[test]
-fn a_previous_redis_primary_gets_no_writes_even_if_it_has_a_replica() {
-    privileged!();
-    let Some(mut example) = Example::start(Redis, |toml| *toml += TCP_CHECK) else {
-        return;
-    };
+fn check_previous_primary_with_a_replica(example: &mut Example<Redis>) {
+    example.reconfigure(|toml| *toml = toml.replace(WITHOUT_SENTINEL, "") + TCP_CHECK);
     let old_primary = example.check_cluster();
     example.wait_for("the primary", |status| is_only_writer(status, old_primary));
     let (stale_replica, new_primary) = (old_primary % 3 + 1, (old_primary + 1) % 3 + 1);
@@ -293,14 +287,14 @@ fn a_previous_redis_primary_gets_no_writes_even_if_it_has_a_replica() {
         let info = example.in_client(|_| ask(old_primary, "INFO replication"));
         info.is_ok_and(|info| info.contains("role:master\r\nconnected_slaves:1"))
     };
-    let has_replica = wait_until(Redis::WAIT_TIMEOUT, || old_primary_has_replica(&example));
+    let has_replica = wait_until(Redis::WAIT_TIMEOUT, || old_primary_has_replica(example));
     assert!(
         has_replica,
         "the old primary has no replica; {}",
         example.logs()
     );
     let start = Instant::now();
-    while old_primary_has_replica(&example) {
+    while old_primary_has_replica(example) {
         let status = example.balancer.status().unwrap();
         assert!(is_only_writer(&status, new_primary), "{}", example.logs());
         // Without a replica, Redis rejects writes.
@@ -315,7 +309,6 @@ fn a_previous_redis_primary_gets_no_writes_even_if_it_has_a_replica() {
         example.write_until_success(Redis::WAIT_TIMEOUT),
         old_primary
     );
-    example.finish();
 }
 
 /// Sends a command to a node directly and returns the response.

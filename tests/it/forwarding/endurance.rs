@@ -19,12 +19,6 @@ fn twenty_thousand_short_connections_succeed_with_native_xdp() {
     check_short_connections(&Site::start(|_| {}));
 }
 
-#[test]
-fn twenty_thousand_short_connections_succeed_with_generic_xdp() {
-    privileged!();
-    check_short_connections(&Site::builder().hook(Hook::Generic).start());
-}
-
 fn check_short_connections(site: &Site) {
     let answers = count_answers(site.client(), address::READ, CONNECTIONS, CLIENTS);
     println!("{CONNECTIONS} connections, {} stalled", answers.stalled);
@@ -63,3 +57,13 @@ const STALL_COUNTERS: [&str; 6] = [
     "TcpExt:PAWSTimewait",
     "TcpExt:ListenDrops",
 ];
+
+mod extended {
+    use super::*;
+
+    #[test]
+    fn twenty_thousand_short_connections_succeed_with_generic_xdp() {
+        privileged!();
+        check_short_connections(&Site::builder().hook(Hook::Generic).start());
+    }
+}

@@ -55,35 +55,6 @@ fn both_ends_of_an_idle_connection_are_reset() {
 }
 
 #[test]
-fn an_idle_connection_can_be_removed_without_a_reset() {
-    privileged!();
-    for family in Family::BOTH {
-        let write_service = "idle_timeout = \"4s\"\non_idle = \"remove\"";
-        let mut site = site(family, "", write_service);
-        let mut idle = site.connect().unwrap();
-        let mut busy = site.connect().unwrap();
-        idle.ping().unwrap();
-        let is_listed = |site: &Site, client: &str| {
-            let flows = site.balancer.flows().unwrap().flows;
-            flows.iter().any(|flow| flow.client == client)
-        };
-        assert!(is_listed(&site, &idle.client()));
-        let has_expired = wait_until(WAIT_TIMEOUT, || {
-            busy.ping().unwrap();
-            !is_listed(&site, &idle.client())
-        });
-        assert!(has_expired, "{:?}", site.balancer.flows());
-        assert!(is_listed(&site, &busy.client()));
-        let before = site.balancer.stats().unwrap().packets("unknown_flow");
-        assert_eq!(idle.ping().unwrap_err(), Failure::Reset);
-        let after = site.balancer.stats().unwrap().packets("unknown_flow");
-        assert!(after > before);
-        busy.ping().unwrap();
-        assert!(site.balancer.terminate().unwrap().success());
-    }
-}
-
-#[test]
 fn unfinished_handshakes_expire_and_connections_do_not() {
     privileged!();
     const HANDSHAKES: u64 = 40;
@@ -132,13 +103,6 @@ fn ports_of_closed_connections_are_reused_without_an_agent() {
     }
 }
 
-#[test]
-fn a_flow_without_its_pair_is_removed_and_complete_connections_are_not() {
-    privileged!();
-    remove_one_flow::<Ipv4>(Family::V4, "V4");
-    remove_one_flow::<Ipv6>(Family::V6, "V6");
-}
-
 /// Removes one flow of a connection, as if the agent had been killed after it removed the first of
 /// the two flows.
 fn remove_one_flow<A: Address>(family: Family, suffix: &str) {
@@ -169,4 +133,44 @@ fn remove_one_flow<A: Address>(family: Family, suffix: &str) {
     std::thread::sleep(Duration::from_secs(2));
     intact.ping().unwrap();
     assert_eq!(damaged.ping().unwrap_err(), Failure::Reset);
+}
+
+mod variants {
+    use super::*;
+
+    #[test]
+    fn an_idle_connection_can_be_removed_without_a_reset() {
+        privileged!();
+        for family in Family::BOTH {
+            let write_service = "idle_timeout = \"4s\"\non_idle = \"remove\"";
+            let mut site = site(family, "", write_service);
+            let mut idle = site.connect().unwrap();
+            let mut busy = site.connect().unwrap();
+            idle.ping().unwrap();
+            let is_listed = |site: &Site, client: &str| {
+                let flows = site.balancer.flows().unwrap().flows;
+                flows.iter().any(|flow| flow.client == client)
+            };
+            assert!(is_listed(&site, &idle.client()));
+            let has_expired = wait_until(WAIT_TIMEOUT, || {
+                busy.ping().unwrap();
+                !is_listed(&site, &idle.client())
+            });
+            assert!(has_expired, "{:?}", site.balancer.flows());
+            assert!(is_listed(&site, &busy.client()));
+            let before = site.balancer.stats().unwrap().packets("unknown_flow");
+            assert_eq!(idle.ping().unwrap_err(), Failure::Reset);
+            let after = site.balancer.stats().unwrap().packets("unknown_flow");
+            assert!(after > before);
+            busy.ping().unwrap();
+            assert!(site.balancer.terminate().unwrap().success());
+        }
+    }
+
+    #[test]
+    fn a_flow_without_its_pair_is_removed_and_complete_connections_are_not() {
+        privileged!();
+        remove_one_flow::<Ipv4>(Family::V4, "V4");
+        remove_one_flow::<Ipv6>(Family::V6, "V6");
+    }
 }

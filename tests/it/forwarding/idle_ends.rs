@@ -25,21 +25,6 @@ fn both_idle_ends_are_reset_in_nat_mode() {
     check_mode("nat");
 }
 
-#[test]
-fn both_idle_ends_are_reset_in_local_mode() {
-    check_mode("local");
-}
-
-#[test]
-fn both_idle_ends_are_reset_in_dsr_mode() {
-    check_mode("dsr");
-}
-
-#[test]
-fn both_idle_ends_are_reset_in_ipip_mode() {
-    check_mode("ipip");
-}
-
 fn check_mode(mode: &str) {
     privileged!();
     for family in Family::BOTH {
@@ -178,5 +163,24 @@ impl EchoService {
 
     fn unconfirmed(&self) -> Value {
         self.balancer.query::<Value>("stats").unwrap()["unconfirmed_resets"].take()
+    }
+}
+
+mod variants {
+    use super::*;
+
+    #[test]
+    fn both_idle_ends_are_reset_in_local_mode() {
+        check_mode("local");
+    }
+
+    #[test]
+    fn both_idle_ends_are_reset_in_dsr_mode() {
+        check_mode("dsr");
+    }
+
+    #[test]
+    fn both_idle_ends_are_reset_in_ipip_mode() {
+        check_mode("ipip");
     }
 }

@@ -48,57 +48,6 @@ fn check_connection(hook: Hook, family: Family, what: &str) {
     assert!(balancer.terminate().unwrap().success());
 }
 
-#[test]
-fn replies_leave_by_the_nic_on_which_the_clients_packets_arrive() {
-    privileged!();
-    for (hook, family, interfaces) in [
-        (Hook::Tc, Family::V4, vec![NIC]),
-        (Hook::Native, Family::V6, vec![NIC]),
-        (Hook::Tc, Family::V6, vec![NIC, "other"]),
-    ] {
-        let what = &format!("{hook:?} {family:?} {interfaces:?}");
-        let lab = strict_lab(hook);
-        let (host, own_address, client) = (lab.balancer(), family.balancer(), family.client(1));
-        let role = ReportedRole::leader(1);
-        let _node = FakeNode::start_with_api(host, 1, own_address, role, Transfers::serve).unwrap();
-        let mut configuration = patient_configuration(&lab, family);
-        (configuration.hook, configuration.interfaces) = (hook, interfaces);
-        configuration.servers = vec![ServerEntry::new("n1", (own_address, API_PORT))];
-        let mut balancer = Balancer::start(&lab, &configuration).unwrap();
-        balancer.wait_until_serving(WAIT_TIMEOUT).unwrap();
-
-        // The host's route to the client now uses a new NIC, on which packets get nowhere. A strict
-        // reverse path filter would drop the client's packets.
-        host.set_sysctl("ipv4/conf/all/rp_filter", "2").unwrap();
-        for line in [
-            "link add other type veth peer name nowhere".to_owned(),
-            "link set nowhere up".to_owned(),
-            "link set other up".to_owned(),
-            "address add 192.0.2.1/24 dev other".to_owned(),
-            format!("neighbour add {client} lladdr 02:00:00:00:00:99 dev other"),
-            format!("route add {client} dev other"),
-        ] {
-            ip(host, &line);
-        }
-        let mut connection = Transfers::connect(lab.client(), family.write());
-        connection.upload().expect(what);
-        connection.download().expect(what);
-
-        balancer.kill().unwrap();
-        connection.download().expect(what);
-        balancer.start_process().unwrap();
-        balancer.wait_until_serving(WAIT_TIMEOUT).unwrap();
-        // The host only knows the MTU of its own route.
-        ip(host, &format!("link set {NIC} mtu 1300"));
-        let has_sent_error = wait_until(WAIT_TIMEOUT, || {
-            connection.download().expect(what);
-            balancer.stats().unwrap().packets("too_big") > 0
-        });
-        assert!(has_sent_error, "{what}");
-        assert!(balancer.terminate().unwrap().success());
-    }
-}
-
 /// Starts a leader on the balancer's host and a replica on another host.
 fn start_local_and_remote(lab: &Lab, hook: Hook, family: Family) -> ([FakeNode; 2], Configuration) {
     let (own_address, remote_address) = (family.balancer(), lab.node_address(family, 1));
@@ -219,4 +168,60 @@ fn check_shared_address(hook: Hook, family: Family, what: &str) {
         .client()
         .enter(|| ServerConnection::connect(SocketAddr::new(family.unspecified(), 0), direct));
     assert_eq!(direct_call.unwrap().server, 1);
+}
+
+mod variants {
+    use super::*;
+
+    #[test]
+    fn replies_leave_by_the_nic_on_which_the_clients_packets_arrive() {
+        privileged!();
+        for (hook, family, interfaces) in [
+            (Hook::Tc, Family::V4, vec![NIC]),
+            (Hook::Native, Family::V6, vec![NIC]),
+            (Hook::Tc, Family::V6, vec![NIC, "other"]),
+        ] {
+            let what = &format!("{hook:?} {family:?} {interfaces:?}");
+            let lab = strict_lab(hook);
+            let (host, own_address, client) = (lab.balancer(), family.balancer(), family.client(1));
+            let role = ReportedRole::leader(1);
+            let _node =
+                FakeNode::start_with_api(host, 1, own_address, role, Transfers::serve).unwrap();
+            let mut configuration = patient_configuration(&lab, family);
+            (configuration.hook, configuration.interfaces) = (hook, interfaces);
+            configuration.servers = vec![ServerEntry::new("n1", (own_address, API_PORT))];
+            let mut balancer = Balancer::start(&lab, &configuration).unwrap();
+            balancer.wait_until_serving(WAIT_TIMEOUT).unwrap();
+
+            // The host's route to the client now uses a new NIC, on which packets get nowhere. A strict
+            // reverse path filter would drop the client's packets.
+            host.set_sysctl("ipv4/conf/all/rp_filter", "2").unwrap();
+            for line in [
+                "link add other type veth peer name nowhere".to_owned(),
+                "link set nowhere up".to_owned(),
+                "link set other up".to_owned(),
+                "address add 192.0.2.1/24 dev other".to_owned(),
+                format!("neighbour add {client} lladdr 02:00:00:00:00:99 dev other"),
+                format!("route add {client} dev other"),
+            ] {
+                ip(host, &line);
+            }
+            let mut connection = Transfers::connect(lab.client(), family.write());
+            connection.upload().expect(what);
+            connection.download().expect(what);
+
+            balancer.kill().unwrap();
+            connection.download().expect(what);
+            balancer.start_process().unwrap();
+            balancer.wait_until_serving(WAIT_TIMEOUT).unwrap();
+            // The host only knows the MTU of its own route.
+            ip(host, &format!("link set {NIC} mtu 1300"));
+            let has_sent_error = wait_until(WAIT_TIMEOUT, || {
+                connection.download().expect(what);
+                balancer.stats().unwrap().packets("too_big") > 0
+            });
+            assert!(has_sent_error, "{what}");
+            assert!(balancer.terminate().unwrap().success());
+        }
+    }
 }

@@ -88,44 +88,6 @@ fn assert_cleaned_up(lab: &Lab) {
 }
 
 #[test]
-fn connections_survive_a_killed_agent_and_its_filter_is_adopted() {
-    privileged!();
-    let mut site = start_with_filter();
-    site.balancer.expect_log("attaching a TC filter");
-    let mut idle = site.connect().unwrap();
-    idle.ping().unwrap();
-    let steady = SteadyLoad::start(site.client(), address::READ, 3);
-    // At the last restart, links are available, but the agent must continue to use the filter.
-    for (restart, has_links) in (1..).zip([false, false, true]) {
-        assert!(steady.wait_for_more(100, WAIT_TIMEOUT));
-        site.balancer.kill().unwrap();
-        assert!(steady.wait_for_more(200, WAIT_TIMEOUT));
-        let before = filters(&site.lab, "ingress");
-        let balancer = &mut site.balancer;
-        if has_links {
-            balancer.start_process().unwrap();
-        } else {
-            without_links(|| balancer.start_process()).unwrap();
-        }
-        site.wait_for_all_targets();
-        assert!(steady.wait_for_more(100, WAIT_TIMEOUT));
-        idle.ping().unwrap();
-        let after = filters(&site.lab, "ingress");
-        assert_eq!(after.matches("direct-action").count(), 1, "{after}");
-        assert_ne!(before, after, "the old program is still attached");
-        site.balancer.expect_log_count("adopted=true", restart);
-    }
-    let output = site.balancer.output();
-    assert_eq!(steady.stop().failures, BTreeMap::new(), "{output}");
-    let stats = site.balancer.stats().unwrap();
-    for reason in ["cut_off", "unknown_flow", "handshake_lost", "no_target"] {
-        assert_eq!(stats.packets(reason), 0, "{reason}");
-    }
-    assert!(site.balancer.terminate().unwrap().success());
-    assert_cleaned_up(&site.lab);
-}
-
-#[test]
 fn replies_of_local_servers_pass_the_egress_filter() {
     privileged!();
     let lab = Lab::new(&spec_for(Hook::Generic)).unwrap();
@@ -257,4 +219,46 @@ fn tc(lab: &Lab, arguments: &[&str]) {
     tc.args(arguments);
     let status = lab.balancer().enter(move || tc.status());
     assert!(status.unwrap().success(), "{arguments:?}");
+}
+
+mod variants {
+    use super::*;
+
+    #[test]
+    fn connections_survive_a_killed_agent_and_its_filter_is_adopted() {
+        privileged!();
+        let mut site = start_with_filter();
+        site.balancer.expect_log("attaching a TC filter");
+        let mut idle = site.connect().unwrap();
+        idle.ping().unwrap();
+        let steady = SteadyLoad::start(site.client(), address::READ, 3);
+        // At the last restart, links are available, but the agent must continue to use the filter.
+        for (restart, has_links) in (1..).zip([false, false, true]) {
+            assert!(steady.wait_for_more(100, WAIT_TIMEOUT));
+            site.balancer.kill().unwrap();
+            assert!(steady.wait_for_more(200, WAIT_TIMEOUT));
+            let before = filters(&site.lab, "ingress");
+            let balancer = &mut site.balancer;
+            if has_links {
+                balancer.start_process().unwrap();
+            } else {
+                without_links(|| balancer.start_process()).unwrap();
+            }
+            site.wait_for_all_targets();
+            assert!(steady.wait_for_more(100, WAIT_TIMEOUT));
+            idle.ping().unwrap();
+            let after = filters(&site.lab, "ingress");
+            assert_eq!(after.matches("direct-action").count(), 1, "{after}");
+            assert_ne!(before, after, "the old program is still attached");
+            site.balancer.expect_log_count("adopted=true", restart);
+        }
+        let output = site.balancer.output();
+        assert_eq!(steady.stop().failures, BTreeMap::new(), "{output}");
+        let stats = site.balancer.stats().unwrap();
+        for reason in ["cut_off", "unknown_flow", "handshake_lost", "no_target"] {
+            assert_eq!(stats.packets(reason), 0, "{reason}");
+        }
+        assert!(site.balancer.terminate().unwrap().success());
+        assert_cleaned_up(&site.lab);
+    }
 }

@@ -140,31 +140,6 @@ fn frames_for_another_machine_are_ignored() {
 }
 
 #[test]
-fn a_second_nic_in_the_same_network_is_reported() {
-    privileged!();
-    let site = Site::builder().hook(Hook::Tc).start();
-    let name = site.lab.balancer().name();
-    ip(
-        site.lab.switch(),
-        &format!("link add second type veth peer name eth9 netns {name}"),
-    );
-    ip(site.lab.switch(), "link set second master br0 up");
-    let length = address::PREFIX_LENGTH;
-    ip(
-        site.lab.balancer(),
-        &format!("address add 10.87.0.98/{length} dev eth9"),
-    );
-    ip(site.lab.balancer(), "link set eth9 up");
-    let fix = format!("interface = [\"{NIC}\", \"eth9\"]");
-    let is_reported = || status_text(&site).contains(&fix);
-    assert!(
-        wait_until(WAIT_TIMEOUT, is_reported),
-        "{}",
-        status_text(&site)
-    );
-}
-
-#[test]
 fn clients_on_a_nic_without_the_hook_are_reported_with_the_fix() {
     privileged!();
     for (family, gateway, container) in [
@@ -218,5 +193,34 @@ fn clients_on_a_nic_without_the_hook_are_reported_with_the_fix() {
         site.balancer.wait_until_serving(WAIT_TIMEOUT).unwrap();
         connect().unwrap().ping().unwrap();
         assert_eq!(trace(&site).outcome, "served");
+    }
+}
+
+mod variants {
+    use super::*;
+
+    #[test]
+    fn a_second_nic_in_the_same_network_is_reported() {
+        privileged!();
+        let site = Site::builder().hook(Hook::Tc).start();
+        let name = site.lab.balancer().name();
+        ip(
+            site.lab.switch(),
+            &format!("link add second type veth peer name eth9 netns {name}"),
+        );
+        ip(site.lab.switch(), "link set second master br0 up");
+        let length = address::PREFIX_LENGTH;
+        ip(
+            site.lab.balancer(),
+            &format!("address add 10.87.0.98/{length} dev eth9"),
+        );
+        ip(site.lab.balancer(), "link set eth9 up");
+        let fix = format!("interface = [\"{NIC}\", \"eth9\"]");
+        let is_reported = || status_text(&site).contains(&fix);
+        assert!(
+            wait_until(WAIT_TIMEOUT, is_reported),
+            "{}",
+            status_text(&site)
+        );
     }
 }

@@ -111,18 +111,6 @@ impl Host {
 }
 
 #[test]
-fn the_leader_is_followed_while_the_disk_of_the_log_is_full() {
-    privileged!();
-    let mut host = Host::new();
-    host.start("", Path::new("/dev/full"));
-    host.wait_for_writer(1);
-    host.change_leader(2);
-    host.wait_for_log_problem("No space left on device");
-    host.change_leader(3);
-    assert!(host.balancer.terminate().unwrap().success());
-}
-
-#[test]
 fn the_leader_is_followed_when_the_log_pipe_is_closed() {
     privileged!();
     let mut host = Host::new();
@@ -138,23 +126,6 @@ fn the_leader_is_followed_when_the_log_pipe_is_closed() {
     host.wait_for_log_problem("Broken pipe");
     host.change_leader(3);
     assert!(host.balancer.terminate().unwrap().success());
-}
-
-#[test]
-fn the_leader_is_followed_while_the_log_pipe_is_full() {
-    privileged!();
-    let mut host = Host::new();
-    host.balancer.set_log_filter("trace");
-    let pipe = host.pipe();
-    // Keep the pipe open without reading.
-    let log = rustix::fs::open(&pipe, OFlags::RDONLY | OFlags::NONBLOCK, Mode::empty()).unwrap();
-    host.start("", &pipe);
-    host.wait_for_writer(1);
-    host.wait_for_log_problem("its reader is blocked");
-    host.change_leader(2);
-    host.change_leader(3);
-    assert!(host.balancer.terminate().unwrap().success());
-    drop(log);
 }
 
 #[test]
@@ -328,6 +299,40 @@ fn unresponsive_servers_do_not_use_up_the_file_descriptors() {
     let log = fs::read_to_string(&log).unwrap();
     assert!(log.contains("are aborted early"), "{log}");
     assert!(!log.contains("reached its limit of"), "{log}");
+}
+
+mod variants {
+    use super::*;
+
+    #[test]
+    fn the_leader_is_followed_while_the_disk_of_the_log_is_full() {
+        privileged!();
+        let mut host = Host::new();
+        host.start("", Path::new("/dev/full"));
+        host.wait_for_writer(1);
+        host.change_leader(2);
+        host.wait_for_log_problem("No space left on device");
+        host.change_leader(3);
+        assert!(host.balancer.terminate().unwrap().success());
+    }
+
+    #[test]
+    fn the_leader_is_followed_while_the_log_pipe_is_full() {
+        privileged!();
+        let mut host = Host::new();
+        host.balancer.set_log_filter("trace");
+        let pipe = host.pipe();
+        // Keep the pipe open without reading.
+        let log =
+            rustix::fs::open(&pipe, OFlags::RDONLY | OFlags::NONBLOCK, Mode::empty()).unwrap();
+        host.start("", &pipe);
+        host.wait_for_writer(1);
+        host.wait_for_log_problem("its reader is blocked");
+        host.change_leader(2);
+        host.change_leader(3);
+        assert!(host.balancer.terminate().unwrap().success());
+        drop(log);
+    }
 }
 
 mod endurance {

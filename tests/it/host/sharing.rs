@@ -64,51 +64,6 @@ fn check_two_containers(hook: Hook, obeys_firewall: bool) {
 }
 
 #[test]
-fn containers_that_share_a_bpffs_are_separate_balancers() {
-    privileged!();
-    check_two_containers(Hook::Generic, true);
-    check_two_containers(Hook::Tc, true);
-}
-
-#[test]
-fn containers_that_share_a_bpffs_are_separate_without_bpf_links() {
-    privileged!();
-    without_links(|| check_two_containers(Hook::Tc, false));
-}
-
-#[test]
-fn an_agent_with_another_bpffs_is_only_replaced_if_it_is_dead() {
-    privileged!();
-    for (first_hook, second_hook) in [
-        (Hook::Generic, "tc"),
-        (Hook::Tc, "tc"),
-        (Hook::Tc, "xdp-generic"),
-    ] {
-        let mut site = Site::builder().hook(first_hook).start();
-        let toml = fs::read_to_string(site.balancer.configuration()).unwrap();
-        let hook = format!("hook = \"{}\"", first_hook.name());
-        let toml = toml.replace(&hook, &format!("hook = \"{second_hook}\""));
-        let host = site.lab.balancer();
-        let mut second = Balancer::on_host(&site.lab, host, "second", &toml).unwrap();
-        second.start_process().unwrap();
-        assert!(wait_until(WAIT_TIMEOUT, || second.exit_status().is_some()));
-        let output = second.output();
-        let error = "another agent already serves eth0, with its pins on another bpffs";
-        assert!(output.contains(error), "{output}");
-        site.connect().unwrap().ping().unwrap();
-
-        site.balancer.kill().unwrap();
-        second.take_exit_status().unwrap();
-        second.run_as_root("detaching a link without its pin needs CAP_SYS_ADMIN");
-        second.start_process().unwrap();
-        second.wait_until_serving(WAIT_TIMEOUT).unwrap();
-        second.expect_log("detached the program of a dead agent");
-        site.connect().unwrap().ping().unwrap();
-        assert!(second.terminate().unwrap().success());
-    }
-}
-
-#[test]
 fn lb_is_attached_before_a_tc_program_that_accepts_everything() {
     privileged!();
     let hook = Hook::Tc;
@@ -141,4 +96,53 @@ fn an_xdp_program_that_takes_packets_is_reported() {
         !addresses.contains(&address::VIP.to_string()),
         "{addresses}"
     );
+}
+
+mod variants {
+    use super::*;
+
+    #[test]
+    fn containers_that_share_a_bpffs_are_separate_balancers() {
+        privileged!();
+        check_two_containers(Hook::Generic, true);
+        check_two_containers(Hook::Tc, true);
+    }
+
+    #[test]
+    fn an_agent_with_another_bpffs_is_only_replaced_if_it_is_dead() {
+        privileged!();
+        for (first_hook, second_hook) in [
+            (Hook::Generic, "tc"),
+            (Hook::Tc, "tc"),
+            (Hook::Tc, "xdp-generic"),
+        ] {
+            let mut site = Site::builder().hook(first_hook).start();
+            let toml = fs::read_to_string(site.balancer.configuration()).unwrap();
+            let hook = format!("hook = \"{}\"", first_hook.name());
+            let toml = toml.replace(&hook, &format!("hook = \"{second_hook}\""));
+            let host = site.lab.balancer();
+            let mut second = Balancer::on_host(&site.lab, host, "second", &toml).unwrap();
+            second.start_process().unwrap();
+            assert!(wait_until(WAIT_TIMEOUT, || second.exit_status().is_some()));
+            let output = second.output();
+            let error = "another agent already serves eth0, with its pins on another bpffs";
+            assert!(output.contains(error), "{output}");
+            site.connect().unwrap().ping().unwrap();
+
+            site.balancer.kill().unwrap();
+            second.take_exit_status().unwrap();
+            second.run_as_root("detaching a link without its pin needs CAP_SYS_ADMIN");
+            second.start_process().unwrap();
+            second.wait_until_serving(WAIT_TIMEOUT).unwrap();
+            second.expect_log("detached the program of a dead agent");
+            site.connect().unwrap().ping().unwrap();
+            assert!(second.terminate().unwrap().success());
+        }
+    }
+
+    #[test]
+    fn containers_that_share_a_bpffs_are_separate_without_bpf_links() {
+        privileged!();
+        without_links(|| check_two_containers(Hook::Tc, false));
+    }
 }

@@ -301,61 +301,65 @@ fn check_counters(kernel: &mut Kernel) -> u32 {
     expected.open.get(&TargetId::NONE).copied().unwrap_or(0)
 }
 
-#[test]
-fn open_connections_are_counted_correctly_after_a_million_connections() {
-    privileged!();
-    let mut kernel =
-        Kernel::with_table_sizes(PartialChecksum::Finish, TABLE_SIZES).expect("the program loads");
-    kernel
-        .install(&initial_tables())
-        .expect("the tables can be written");
-    let mut random = Random::new(1);
-    let mut reaped = 0;
-    for part in 0..PARTS {
-        let (programs, maps) = kernel.split().expect("the programs exist");
-        let drivers = Drivers {
-            programs,
-            shared_connections: Default::default(),
-        };
-        thread::scope(|scope| {
-            let share = CONNECTIONS / PARTS / DRIVERS;
-            let drivers = &drivers;
-            let start = |driver| scope.spawn(move || drivers.drive(driver, part, share));
-            let threads: Vec<_> = (0..DRIVERS).map(start).collect();
-            while threads.iter().any(|thread| !thread.is_finished()) {
-                // Wait until there are enough connections to reach the limits.
-                thread::sleep(Duration::from_millis(100));
-                change_target(maps, &mut random);
-                reaped += reap(programs, maps, || random.once_in(10));
-            }
-        });
-        let open = check_counters(&mut kernel);
-        println!("part {part}: {open} open connections, counted correctly");
-        assert!(open > 0, "there are no open connections");
-    }
-    let packets =
-        |kernel: &Kernel, reason| kernel.packets(reason).expect("the counters can be read");
-    let established = packets(&kernel, Reason::Established);
-    println!("{established} connections, {reaped} flows removed");
-    for reason in [
-        Reason::Closing,
-        Reason::ResetRelayed,
-        Reason::CutOff,
-        Reason::ServersFull,
-    ] {
-        let count = packets(&kernel, reason);
-        println!("  {count} x {}", reason.name());
-        assert!(count > 0, "no packet with the reason {reason:?}");
-    }
-    assert!(established >= CONNECTIONS as u64);
+mod extended {
+    use super::*;
 
-    let (programs, maps) = kernel.split().expect("the programs exist");
-    reap(programs, maps, || true);
-    assert_eq!(check_counters(&mut kernel), 0);
-    let remaining = kernel.connections::<Ipv4>().expect("the maps can be read");
-    assert!(
-        remaining.flows.is_empty(),
-        "{} flows remain",
-        remaining.flows.len()
-    );
+    #[test]
+    fn open_connections_are_counted_correctly_after_a_million_connections() {
+        privileged!();
+        let mut kernel = Kernel::with_table_sizes(PartialChecksum::Finish, TABLE_SIZES)
+            .expect("the program loads");
+        kernel
+            .install(&initial_tables())
+            .expect("the tables can be written");
+        let mut random = Random::new(1);
+        let mut reaped = 0;
+        for part in 0..PARTS {
+            let (programs, maps) = kernel.split().expect("the programs exist");
+            let drivers = Drivers {
+                programs,
+                shared_connections: Default::default(),
+            };
+            thread::scope(|scope| {
+                let share = CONNECTIONS / PARTS / DRIVERS;
+                let drivers = &drivers;
+                let start = |driver| scope.spawn(move || drivers.drive(driver, part, share));
+                let threads: Vec<_> = (0..DRIVERS).map(start).collect();
+                while threads.iter().any(|thread| !thread.is_finished()) {
+                    // Wait until there are enough connections to reach the limits.
+                    thread::sleep(Duration::from_millis(100));
+                    change_target(maps, &mut random);
+                    reaped += reap(programs, maps, || random.once_in(10));
+                }
+            });
+            let open = check_counters(&mut kernel);
+            println!("part {part}: {open} open connections, counted correctly");
+            assert!(open > 0, "there are no open connections");
+        }
+        let packets =
+            |kernel: &Kernel, reason| kernel.packets(reason).expect("the counters can be read");
+        let established = packets(&kernel, Reason::Established);
+        println!("{established} connections, {reaped} flows removed");
+        for reason in [
+            Reason::Closing,
+            Reason::ResetRelayed,
+            Reason::CutOff,
+            Reason::ServersFull,
+        ] {
+            let count = packets(&kernel, reason);
+            println!("  {count} x {}", reason.name());
+            assert!(count > 0, "no packet with the reason {reason:?}");
+        }
+        assert!(established >= CONNECTIONS as u64);
+
+        let (programs, maps) = kernel.split().expect("the programs exist");
+        reap(programs, maps, || true);
+        assert_eq!(check_counters(&mut kernel), 0);
+        let remaining = kernel.connections::<Ipv4>().expect("the maps can be read");
+        assert!(
+            remaining.flows.is_empty(),
+            "{} flows remain",
+            remaining.flows.len()
+        );
+    }
 }

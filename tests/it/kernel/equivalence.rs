@@ -126,42 +126,44 @@ fn a_few_random_packets_have_the_same_results_in_every_mode() {
 }
 
 mod endurance {
-    use super::*;
+    mod extended {
+        use super::super::*;
 
-    #[test]
-    fn kernel_and_host_agree_over_ipv4_at_tc() {
-        privileged!();
-        fuzz::<Ipv4>(Mode::Tc).expect("kernel and host agree");
-    }
+        #[test]
+        fn kernel_and_host_agree_over_ipv4_at_tc() {
+            privileged!();
+            fuzz::<Ipv4>(Mode::Tc).expect("kernel and host agree");
+        }
 
-    #[test]
-    fn kernel_and_host_agree_over_ipv6_at_tc() {
-        privileged!();
-        fuzz::<Ipv6>(Mode::Tc).expect("kernel and host agree");
-    }
+        #[test]
+        fn kernel_and_host_agree_over_ipv6_at_tc() {
+            privileged!();
+            fuzz::<Ipv6>(Mode::Tc).expect("kernel and host agree");
+        }
 
-    #[test]
-    fn kernel_and_host_agree_over_ipv4_in_native_mode() {
-        privileged!();
-        fuzz::<Ipv4>(Mode::Native).expect("kernel and host agree");
-    }
+        #[test]
+        fn kernel_and_host_agree_over_ipv4_in_native_mode() {
+            privileged!();
+            fuzz::<Ipv4>(Mode::Native).expect("kernel and host agree");
+        }
 
-    #[test]
-    fn kernel_and_host_agree_over_ipv4_in_generic_mode() {
-        privileged!();
-        fuzz::<Ipv4>(Mode::Generic).expect("kernel and host agree");
-    }
+        #[test]
+        fn kernel_and_host_agree_over_ipv4_in_generic_mode() {
+            privileged!();
+            fuzz::<Ipv4>(Mode::Generic).expect("kernel and host agree");
+        }
 
-    #[test]
-    fn kernel_and_host_agree_over_ipv6_in_native_mode() {
-        privileged!();
-        fuzz::<Ipv6>(Mode::Native).expect("kernel and host agree");
-    }
+        #[test]
+        fn kernel_and_host_agree_over_ipv6_in_native_mode() {
+            privileged!();
+            fuzz::<Ipv6>(Mode::Native).expect("kernel and host agree");
+        }
 
-    #[test]
-    fn kernel_and_host_agree_over_ipv6_in_generic_mode() {
-        privileged!();
-        fuzz::<Ipv6>(Mode::Generic).expect("kernel and host agree");
+        #[test]
+        fn kernel_and_host_agree_over_ipv6_in_generic_mode() {
+            privileged!();
+            fuzz::<Ipv6>(Mode::Generic).expect("kernel and host agree");
+        }
     }
 }
 

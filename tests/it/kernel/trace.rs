@@ -48,14 +48,18 @@ mod endurance {
     use super::*;
 
     #[test]
-    fn the_kernel_trace_predicts_the_verdict_over_ipv6() {
-        privileged!();
-        compare_traces::<Ipv6>().unwrap();
-    }
-
-    #[test]
     fn the_kernel_trace_predicts_the_verdict_over_ipv4() {
         privileged!();
         compare_traces::<Ipv4>().unwrap();
+    }
+
+    mod extended {
+        use super::*;
+
+        #[test]
+        fn the_kernel_trace_predicts_the_verdict_over_ipv6() {
+            privileged!();
+            compare_traces::<Ipv6>().unwrap();
+        }
     }
 }

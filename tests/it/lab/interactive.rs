@@ -108,34 +108,6 @@ fn the_tour_passes_and_leaves_nothing_behind() {
 }
 
 #[test]
-fn the_tour_passes_without_root_and_leaves_nothing_behind() {
-    const NOBODY: u32 = 65_534;
-    privileged!();
-    // The lab provides a network namespace, and a directory that any user can access.
-    let lab = Lab::new(&Spec::for_test(1).data_in_memory()).unwrap();
-    let (programs, temporary) = (lab.run_directory(), lab.data_directory().join("tmp"));
-    for name in ["lab", "lb", "raft-node"] {
-        fs::copy(binaries::find(name).unwrap(), programs.join(name)).unwrap();
-    }
-    fs::create_dir(&temporary).unwrap();
-    chown(&temporary, Some(NOBODY), Some(NOBODY)).unwrap();
-    let mut program = Command::new(programs.join("lab"));
-    program
-        .env("TMPDIR", &temporary)
-        .env("LB_BIN_DIR", programs);
-    program.current_dir(programs).uid(NOBODY).gid(NOBODY);
-    let mut tour = lab
-        .client()
-        .enter(|| RunningLab::start_program(program, "tour"));
-    let code = tour.wait();
-    let output = tour.output();
-    assert_eq!(code, Some(0), "{output}");
-    assert_eq!(output.matches("PASS").count(), 8);
-    assert!(output.contains("root adds the eBPF data path"), "{output}");
-    assert_eq!(fs::read_dir(temporary).unwrap().count(), 0);
-}
-
-#[test]
 fn the_lab_runs_until_sigint_and_leaves_nothing_behind() {
     privileged!();
     let _lock = lock_interactive_lab();
@@ -160,36 +132,6 @@ fn the_lab_runs_until_sigint_and_leaves_nothing_behind() {
     let code = lab.end(Signal::INT);
     assert_eq!(code, Some(0), "{}", lab.output());
     assert_eq!(remaining_parts(), Vec::<String>::new());
-}
-
-#[test]
-fn a_killed_lb_is_restarted() {
-    privileged!();
-    let _lock = lock_interactive_lab();
-    let mut lab = RunningLab::start("up");
-    lab.wait_for_output("Press Ctrl-C");
-    let lab_output = lab.output();
-    kill_printed_pid(&lab_output, "kill the agent of lb");
-    lab.wait_for_output("(signal: 9 (SIGKILL)); the data path in the kernel continues to work");
-    lab.wait_for_output("lb does not answer");
-    request_node_id(address::WRITE).unwrap();
-    lab.wait_for_output("; it adopted the existing data path");
-    request_node_id(address::WRITE).unwrap();
-    request_node_id(address::READ).unwrap();
-
-    // If `lb` cannot start, the lab gives up.
-    fs::write(LB_CONFIGURATION, "nonsense").unwrap();
-    fs::remove_file("/run/lb-lab/lb/last-valid.toml").unwrap();
-    let output_before_kill = lab.output();
-    kill_printed_pid(&output_before_kill, "lb was restarted with pid");
-    assert_eq!(lab.wait(), Some(1), "{}", lab.output());
-    let output = lab.output();
-    assert!(output.contains("everything was removed"), "{output}");
-    let (_, end) = output.split_once("lab: error: lb exited again").unwrap();
-    assert!(end.contains("syntax error"), "{output}");
-    assert!(end.lines().count() <= 21, "{output}");
-    assert_eq!(remaining_parts(), Vec::<String>::new());
-    fs::remove_file(KEPT_LOG).unwrap();
 }
 
 /// Kills the process with the ID that is printed after `label`.
@@ -224,4 +166,66 @@ fn sigterm_during_the_start_leaves_nothing_behind() {
     lab.wait_for_output("waiting for a leader");
     assert_ne!(lab.end(Signal::TERM), Some(0));
     assert_eq!(remaining_parts(), Vec::<String>::new());
+}
+
+mod variants {
+    use super::*;
+
+    #[test]
+    fn the_tour_passes_without_root_and_leaves_nothing_behind() {
+        const NOBODY: u32 = 65_534;
+        privileged!();
+        // The lab provides a network namespace, and a directory that any user can access.
+        let lab = Lab::new(&Spec::for_test(1).data_in_memory()).unwrap();
+        let (programs, temporary) = (lab.run_directory(), lab.data_directory().join("tmp"));
+        for name in ["lab", "lb", "raft-node"] {
+            fs::copy(binaries::find(name).unwrap(), programs.join(name)).unwrap();
+        }
+        fs::create_dir(&temporary).unwrap();
+        chown(&temporary, Some(NOBODY), Some(NOBODY)).unwrap();
+        let mut program = Command::new(programs.join("lab"));
+        program
+            .env("TMPDIR", &temporary)
+            .env("LB_BIN_DIR", programs);
+        program.current_dir(programs).uid(NOBODY).gid(NOBODY);
+        let mut tour = lab
+            .client()
+            .enter(|| RunningLab::start_program(program, "tour"));
+        let code = tour.wait();
+        let output = tour.output();
+        assert_eq!(code, Some(0), "{output}");
+        assert_eq!(output.matches("PASS").count(), 8);
+        assert!(output.contains("root adds the eBPF data path"), "{output}");
+        assert_eq!(fs::read_dir(temporary).unwrap().count(), 0);
+    }
+
+    #[test]
+    fn a_killed_lb_is_restarted() {
+        privileged!();
+        let _lock = lock_interactive_lab();
+        let mut lab = RunningLab::start("up");
+        lab.wait_for_output("Press Ctrl-C");
+        let lab_output = lab.output();
+        kill_printed_pid(&lab_output, "kill the agent of lb");
+        lab.wait_for_output("(signal: 9 (SIGKILL)); the data path in the kernel continues to work");
+        lab.wait_for_output("lb does not answer");
+        request_node_id(address::WRITE).unwrap();
+        lab.wait_for_output("; it adopted the existing data path");
+        request_node_id(address::WRITE).unwrap();
+        request_node_id(address::READ).unwrap();
+
+        // If `lb` cannot start, the lab gives up.
+        fs::write(LB_CONFIGURATION, "nonsense").unwrap();
+        fs::remove_file("/run/lb-lab/lb/last-valid.toml").unwrap();
+        let output_before_kill = lab.output();
+        kill_printed_pid(&output_before_kill, "lb was restarted with pid");
+        assert_eq!(lab.wait(), Some(1), "{}", lab.output());
+        let output = lab.output();
+        assert!(output.contains("everything was removed"), "{output}");
+        let (_, end) = output.split_once("lab: error: lb exited again").unwrap();
+        assert!(end.contains("syntax error"), "{output}");
+        assert!(end.lines().count() <= 21, "{output}");
+        assert_eq!(remaining_parts(), Vec::<String>::new());
+        fs::remove_file(KEPT_LOG).unwrap();
+    }
 }

@@ -17,14 +17,6 @@ use rustix::process::Signal;
 use super::trial::{Trial, name};
 use crate::fixture::{WAIT_TIMEOUT, ip, test_each_data_path};
 
-test_each_data_path!(
-    writes_continue_when_the_agent_is_killed_together_with_the_leader,
-    a_stopped_agent_follows_a_leader_change_when_it_continues,
-    if_only_the_balancer_cannot_reach_the_leader_there_is_no_target_for_writes,
-    writes_continue_after_the_balancers_link_was_down,
-    a_node_that_lost_its_data_comes_back_as_a_replica_and_no_write_is_lost,
-);
-
 fn writes_continue_when_the_agent_is_killed_together_with_the_leader(path: DataPath) {
     let mut trial = Trial::start(path);
     for round in 0..2 {
@@ -130,31 +122,6 @@ fn writes_continue_after_the_balancers_link_was_down(path: DataPath) {
     trial.finish();
 }
 
-#[test]
-fn a_node_that_comes_back_with_another_mac_address_is_found() {
-    privileged!();
-    let mut trial = Trial::start(DataPath::Kernel);
-    let old_leader = trial.fail_leader(|deployment, leader| {
-        deployment.cluster.kill(leader).unwrap();
-        let node = deployment.lab.node(leader);
-        // Announce the new MAC address, as in a failover to another machine.
-        let announce = format!("ipv4/conf/{NIC}/arp_notify");
-        node.set_sysctl(&announce, "1").unwrap();
-        let address = "02:00:00:00:77:01";
-        ip(node, &format!("link set {NIC} address {address}"));
-    });
-    trial.deployment.cluster.start_node(old_leader).unwrap();
-    trial.wait_until_settled();
-    let client = trial.deployment.lab.client();
-    let answers = count_answers(client, address::READ, 100, 4);
-    assert_eq!(answers.failures, BTreeMap::new());
-    assert!(
-        answers.by_node.contains_key(&(old_leader as u64)),
-        "{answers:?}"
-    );
-    trial.finish();
-}
-
 fn a_node_that_lost_its_data_comes_back_as_a_replica_and_no_write_is_lost(path: DataPath) {
     let mut trial = Trial::start(path);
     let leader = trial.wait_until_settled();
@@ -170,6 +137,43 @@ fn a_node_that_lost_its_data_comes_back_as_a_replica_and_no_write_is_lost(path: 
         trial.fail_leader(|deployment, leader| deployment.cluster.kill(leader).unwrap());
     trial.deployment.cluster.start_node(old_leader).unwrap();
     trial.finish();
+}
+
+mod variants {
+    use super::*;
+
+    test_each_data_path!(
+        a_node_that_lost_its_data_comes_back_as_a_replica_and_no_write_is_lost,
+        a_stopped_agent_follows_a_leader_change_when_it_continues,
+        if_only_the_balancer_cannot_reach_the_leader_there_is_no_target_for_writes,
+        writes_continue_after_the_balancers_link_was_down,
+        writes_continue_when_the_agent_is_killed_together_with_the_leader
+    );
+
+    #[test]
+    fn a_node_that_comes_back_with_another_mac_address_is_found() {
+        privileged!();
+        let mut trial = Trial::start(DataPath::Kernel);
+        let old_leader = trial.fail_leader(|deployment, leader| {
+            deployment.cluster.kill(leader).unwrap();
+            let node = deployment.lab.node(leader);
+            // Announce the new MAC address, as in a failover to another machine.
+            let announce = format!("ipv4/conf/{NIC}/arp_notify");
+            node.set_sysctl(&announce, "1").unwrap();
+            let address = "02:00:00:00:77:01";
+            ip(node, &format!("link set {NIC} address {address}"));
+        });
+        trial.deployment.cluster.start_node(old_leader).unwrap();
+        trial.wait_until_settled();
+        let client = trial.deployment.lab.client();
+        let answers = count_answers(client, address::READ, 100, 4);
+        assert_eq!(answers.failures, BTreeMap::new());
+        assert!(
+            answers.by_node.contains_key(&(old_leader as u64)),
+            "{answers:?}"
+        );
+        trial.finish();
+    }
 }
 
 mod endurance {

@@ -35,16 +35,24 @@ mod client_operations_are_linearizable_during_random_faults {
 
     #[test]
     fn one_balancer() {
-        let (kernel, proxy) = (Layout::Single, Layout::Proxy);
-        run_episodes(&[(kernel, 1), (kernel, 2), (proxy, 3)]);
+        run_episodes(&[(Layout::Single, 1)]);
     }
 
-    #[test]
-    fn three_balancers() {
-        run_episodes(&[
-            (Layout::Dedicated, 1),
-            (Layout::Direct, 4),
-            (Layout::Nat, 5),
-        ]);
+    mod extended {
+        use super::*;
+
+        #[test]
+        fn without_watches_and_with_the_proxy() {
+            run_episodes(&[(Layout::Single, 2), (Layout::Proxy, 3)]);
+        }
+
+        #[test]
+        fn three_balancers() {
+            run_episodes(&[
+                (Layout::Dedicated, 1),
+                (Layout::Direct, 4),
+                (Layout::Nat, 5),
+            ]);
+        }
     }
 }

@@ -5,12 +5,7 @@ use lb_tests::balancer::DataPath;
 use super::trial::Trial;
 use crate::fixture::test_each_data_path;
 
-test_each_data_path!(
-    writes_continue_after_a_kill_of_the_leader_and_none_is_lost,
-    a_stopped_leader_loses_the_writes_and_does_not_get_them_back_when_it_continues,
-    an_isolated_leader_loses_the_writes_and_there_are_never_two_write_targets,
-    a_terminated_leader_transfers_the_writes,
-);
+test_each_data_path!(writes_continue_after_a_kill_of_the_leader_and_none_is_lost);
 
 fn writes_continue_after_a_kill_of_the_leader_and_none_is_lost(path: DataPath) {
     kill_leaders(path, 2);
@@ -60,12 +55,26 @@ fn a_terminated_leader_transfers_the_writes(path: DataPath) {
     trial.finish();
 }
 
+mod variants {
+    use super::*;
+
+    test_each_data_path!(
+        a_stopped_leader_loses_the_writes_and_does_not_get_them_back_when_it_continues,
+        a_terminated_leader_transfers_the_writes,
+        an_isolated_leader_loses_the_writes_and_there_are_never_two_write_targets
+    );
+}
+
 mod endurance {
     use super::*;
 
-    test_each_data_path!(writes_continue_after_ten_kills_of_the_leader_and_none_is_lost);
-
     fn writes_continue_after_ten_kills_of_the_leader_and_none_is_lost(path: DataPath) {
         kill_leaders(path, 10);
+    }
+
+    mod extended {
+        use super::*;
+
+        test_each_data_path!(writes_continue_after_ten_kills_of_the_leader_and_none_is_lost);
     }
 }

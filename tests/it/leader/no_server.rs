@@ -13,10 +13,7 @@ use lb_tests::traffic::writes::{Plan, WriteStream};
 use super::trial::name;
 use crate::fixture::{WAIT_TIMEOUT, ip, test_each_data_path};
 
-test_each_data_path!(
-    without_servers_connections_are_refused_immediately,
-    without_hosts_connections_are_refused_immediately,
-);
+test_each_data_path!(without_hosts_connections_are_refused_immediately);
 
 fn without_servers_connections_are_refused_immediately(path: DataPath) {
     let lab = lab_without_retransmissions();
@@ -141,4 +138,10 @@ fn expect_immediate_refusal(path: DataPath, lab: &Lab) {
 
 fn expect_refusal(path: DataPath, target: SocketAddrV4) {
     assert_eq!(request_node_id(target), Err(path.rejection()), "{target}");
+}
+
+mod variants {
+    use super::*;
+
+    test_each_data_path!(without_servers_connections_are_refused_immediately);
 }

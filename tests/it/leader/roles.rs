@@ -54,8 +54,7 @@ fn problem(status: &Status) -> &str {
 
 test_each_data_path!(
     a_term_that_goes_backwards_is_not_accepted,
-    a_restarted_agent_does_not_select_the_old_leader,
-    rapid_leader_changes_are_followed_in_order,
+    a_restarted_agent_does_not_select_the_old_leader
 );
 
 fn a_term_that_goes_backwards_is_not_accepted(path: DataPath) {
@@ -193,4 +192,10 @@ fn rapid_leader_changes_are_followed_in_order(path: DataPath) {
         "too few leader changes were followed"
     );
     check_statuses(&statuses.stop());
+}
+
+mod variants {
+    use super::*;
+
+    test_each_data_path!(rapid_leader_changes_are_followed_in_order);
 }

@@ -22,45 +22,6 @@ const CONNECTIONS: u32 = 500_000;
 /// Size of a flow with its key.
 const ENTRY_BYTES: f64 = 76.0;
 
-#[test]
-fn a_million_flows_can_be_swept_listed_and_removed() {
-    privileged!();
-    let Measurements {
-        removed,
-        removing_mebibytes,
-        open,
-        listings,
-        ..
-    } = measure(CONNECTIONS).unwrap();
-    // `FullTable` copies one real connection. The number of removed connections can include the
-    // original, too.
-    assert!(removed >= u64::from(CONNECTIONS));
-    assert_eq!(open, (0, 0));
-
-    let table_mebibytes = f64::from(CONNECTIONS) * 2.0 * ENTRY_BYTES / f64::from(1 << 20);
-    assert!(
-        removing_mebibytes < table_mebibytes / 4.0,
-        "{removing_mebibytes} MiB"
-    );
-    for (name, listing) in listings {
-        assert!(listing.agent_mebibytes < table_mebibytes / 10.0, "{name}");
-        assert!(listing.cli_mebibytes < table_mebibytes / 4.0, "{name}");
-        let (flows, total) = (&listing.flows.flows, listing.flows.total);
-        let (expected_shown, expected_total) = match name {
-            // Each client address has one connection from each of these ports.
-            "one client" => (10, u64::from(PORTS)),
-            "a thousand of one server" => (1000, u64::from(CONNECTIONS)),
-            _ => (10, u64::from(CONNECTIONS)),
-        };
-        assert_eq!(flows.len(), expected_shown, "{name}");
-        // The few real connections of the test may be in the list, too.
-        assert!(
-            (expected_total..expected_total + 4).contains(&total),
-            "{name}: {total}"
-        );
-    }
-}
-
 /// More entries than a single sweep removes.
 const HANDSHAKES: u32 = 200_000;
 /// Timeout for each wait and request in these tests.
@@ -157,4 +118,47 @@ fn slices_of_next_sweeps(full_table: &FullTable) -> u64 {
     );
     let sweeps = &full_table.sweeps()[before..];
     sweeps.iter().map(|sweep| sweep.slices).max().unwrap()
+}
+
+mod extended {
+    use super::*;
+
+    #[test]
+    fn a_million_flows_can_be_swept_listed_and_removed() {
+        privileged!();
+        let Measurements {
+            removed,
+            removing_mebibytes,
+            open,
+            listings,
+            ..
+        } = measure(CONNECTIONS).unwrap();
+        // `FullTable` copies one real connection. The number of removed connections can include the
+        // original, too.
+        assert!(removed >= u64::from(CONNECTIONS));
+        assert_eq!(open, (0, 0));
+
+        let table_mebibytes = f64::from(CONNECTIONS) * 2.0 * ENTRY_BYTES / f64::from(1 << 20);
+        assert!(
+            removing_mebibytes < table_mebibytes / 4.0,
+            "{removing_mebibytes} MiB"
+        );
+        for (name, listing) in listings {
+            assert!(listing.agent_mebibytes < table_mebibytes / 10.0, "{name}");
+            assert!(listing.cli_mebibytes < table_mebibytes / 4.0, "{name}");
+            let (flows, total) = (&listing.flows.flows, listing.flows.total);
+            let (expected_shown, expected_total) = match name {
+                // Each client address has one connection from each of these ports.
+                "one client" => (10, u64::from(PORTS)),
+                "a thousand of one server" => (1000, u64::from(CONNECTIONS)),
+                _ => (10, u64::from(CONNECTIONS)),
+            };
+            assert_eq!(flows.len(), expected_shown, "{name}");
+            // The few real connections of the test may be in the list, too.
+            assert!(
+                (expected_total..expected_total + 4).contains(&total),
+                "{name}: {total}"
+            );
+        }
+    }
 }

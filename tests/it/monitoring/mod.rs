@@ -3,10 +3,7 @@
 pub mod connection_log;
 mod counters;
 mod endurance;
-mod haproxy_tools;
 mod history;
-mod page;
-mod prometheus;
-mod show_stat;
+mod tools;
 mod top;
 mod traces;

@@ -47,75 +47,6 @@ fn connect(site: &Site) -> Result<(), Failure> {
 }
 
 #[test]
-fn each_refusal_is_predicted_without_side_effects() {
-    privileged!();
-    let deny = format!("deny = [\"{}/32\"]", client());
-    let allow_others = "allow = [\"192.0.2.0/24\"]";
-    let (refused, dropped) = (Failure::Refused, Failure::TimedOut);
-    for (top, service, server, held, reason, outcome) in [
-        ("", "max_connections = 2", "", 2, "service_full", &refused),
-        (
-            "",
-            "max_connections = 1\non_full = \"drop\"",
-            "",
-            1,
-            "service_full",
-            &dropped,
-        ),
-        (
-            "",
-            "source = { connections = 2 }",
-            "",
-            2,
-            "source_full",
-            &refused,
-        ),
-        ("", "", "max_connections = 2", 2, "servers_full", &refused),
-        ("", &deny, "", 0, "denied", &dropped),
-        ("", allow_others, "", 0, "denied", &dropped),
-        (
-            "limits = { connections = 16 }",
-            "",
-            "",
-            16,
-            "table_full",
-            &refused,
-        ),
-        (
-            "snat = { ports = \"1024-1025\" }",
-            "",
-            "",
-            2,
-            "ports_exhausted",
-            &refused,
-        ),
-    ] {
-        let what = format!("{top} {service} {server}");
-        let site = site(top, service, server);
-        firewall::drop_retransmitted_syns(site.client()).unwrap();
-        let _held: Vec<ServerConnection> = (0..held).map(|_| site.open_read().unwrap()).collect();
-        for _ in 0..2 {
-            let traced = trace(&site.balancer, PORT);
-            assert_eq!(traced.reason.as_deref(), Some(reason), "{what}: {traced:?}");
-            let expected_outcome = if *outcome == dropped {
-                "dropped"
-            } else {
-                "refused"
-            };
-            assert_eq!(
-                (&traced.outcome[..], traced.code),
-                (expected_outcome, 1),
-                "{what}: {traced:?}"
-            );
-        }
-        let counted = || site.balancer.stats().unwrap().packets(reason);
-        assert_eq!(counted(), 0, "{what}: a trace changed the counters");
-        assert_eq!(connect(&site).unwrap_err(), *outcome, "{what}");
-        assert_eq!(counted(), 1, "{what}");
-    }
-}
-
-#[test]
 fn a_drop_by_the_rate_limit_is_predicted() {
     privileged!();
     let site = site("", "source = { rate = 1, burst = 1 }", "");
@@ -209,4 +140,78 @@ fn packets_for_the_host_are_predicted_as_passed() {
     let ipv6_trace = site.balancer.trace(&Family::V6.client(1).to_string(), READ);
     let error = ipv6_trace.unwrap_err().to_string();
     assert!(error.contains("which is an IPv4 address"), "{error}");
+}
+
+mod variants {
+    use super::*;
+
+    #[test]
+    fn each_refusal_is_predicted_without_side_effects() {
+        privileged!();
+        let deny = format!("deny = [\"{}/32\"]", client());
+        let allow_others = "allow = [\"192.0.2.0/24\"]";
+        let (refused, dropped) = (Failure::Refused, Failure::TimedOut);
+        for (top, service, server, held, reason, outcome) in [
+            ("", "max_connections = 2", "", 2, "service_full", &refused),
+            (
+                "",
+                "max_connections = 1\non_full = \"drop\"",
+                "",
+                1,
+                "service_full",
+                &dropped,
+            ),
+            (
+                "",
+                "source = { connections = 2 }",
+                "",
+                2,
+                "source_full",
+                &refused,
+            ),
+            ("", "", "max_connections = 2", 2, "servers_full", &refused),
+            ("", &deny, "", 0, "denied", &dropped),
+            ("", allow_others, "", 0, "denied", &dropped),
+            (
+                "limits = { connections = 16 }",
+                "",
+                "",
+                16,
+                "table_full",
+                &refused,
+            ),
+            (
+                "snat = { ports = \"1024-1025\" }",
+                "",
+                "",
+                2,
+                "ports_exhausted",
+                &refused,
+            ),
+        ] {
+            let what = format!("{top} {service} {server}");
+            let site = site(top, service, server);
+            firewall::drop_retransmitted_syns(site.client()).unwrap();
+            let _held: Vec<ServerConnection> =
+                (0..held).map(|_| site.open_read().unwrap()).collect();
+            for _ in 0..2 {
+                let traced = trace(&site.balancer, PORT);
+                assert_eq!(traced.reason.as_deref(), Some(reason), "{what}: {traced:?}");
+                let expected_outcome = if *outcome == dropped {
+                    "dropped"
+                } else {
+                    "refused"
+                };
+                assert_eq!(
+                    (&traced.outcome[..], traced.code),
+                    (expected_outcome, 1),
+                    "{what}: {traced:?}"
+                );
+            }
+            let counted = || site.balancer.stats().unwrap().packets(reason);
+            assert_eq!(counted(), 0, "{what}: a trace changed the counters");
+            assert_eq!(connect(&site).unwrap_err(), *outcome, "{what}");
+            assert_eq!(counted(), 1, "{what}");
+        }
+    }
 }

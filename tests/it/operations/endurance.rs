@@ -111,8 +111,6 @@ fn configuration(site: &Site, round: usize) -> Configuration {
     configuration
 }
 
-test_each_data_path!(a_hundred_reloads_lose_no_connection_and_refuse_none);
-
 fn a_hundred_reloads_lose_no_connection_and_refuse_none(path: DataPath) {
     let site = Site::on(path).start();
     let mut load = Load::start(&site);
@@ -133,27 +131,6 @@ fn a_hundred_reloads_lose_no_connection_and_refuse_none(path: DataPath) {
         load.check(&site, &format!("reload {round}"));
     }
     load.finish(&site, "a hundred reloads");
-}
-
-#[test]
-fn a_hundred_kills_of_the_agent_lose_no_connection_and_refuse_none() {
-    privileged!();
-    let mut site = Site::start(|_| {});
-    let mut load = Load::start(&site);
-    for kill_count in 1..=KILLS {
-        site.balancer.kill().unwrap();
-        site.balancer.start_process().unwrap();
-        // In some rounds, do not wait, so that the next kill happens during the start.
-        if kill_count.is_multiple_of(4) {
-            std::thread::sleep(Duration::from_millis(5 * (kill_count as u64 % 16)));
-        } else {
-            let up = wait_until(WAIT_TIMEOUT, || site.balancer.status().is_ok());
-            assert!(up, "{}", site.balancer.output());
-        }
-        load.check(&site, &format!("kill {kill_count}"));
-    }
-    site.wait_for_all_targets();
-    load.finish(&site, "a hundred kills");
 }
 
 /// The program attached to the NIC.
@@ -185,12 +162,6 @@ fn ten_upgrades_lose_no_connection_and_refuse_none() {
     ten_upgrades(Hook::Native);
 }
 
-#[test]
-fn ten_upgrades_at_tc_lose_no_connection_and_refuse_none() {
-    privileged!();
-    ten_upgrades(Hook::Tc);
-}
-
 fn ten_upgrades(hook: Hook) {
     let mut site = Site::builder().hook(hook).start();
     let mut load = Load::start(&site);
@@ -218,4 +189,37 @@ fn ten_upgrades(hook: Hook) {
         assert_ne!(before.tag, after.tag);
     }
     assert_eq!(attached[0].tag, attached[UPGRADES].tag);
+}
+
+mod extended {
+    use super::*;
+
+    test_each_data_path!(a_hundred_reloads_lose_no_connection_and_refuse_none);
+
+    #[test]
+    fn a_hundred_kills_of_the_agent_lose_no_connection_and_refuse_none() {
+        privileged!();
+        let mut site = Site::start(|_| {});
+        let mut load = Load::start(&site);
+        for kill_count in 1..=KILLS {
+            site.balancer.kill().unwrap();
+            site.balancer.start_process().unwrap();
+            // In some rounds, do not wait, so that the next kill happens during the start.
+            if kill_count.is_multiple_of(4) {
+                std::thread::sleep(Duration::from_millis(5 * (kill_count as u64 % 16)));
+            } else {
+                let up = wait_until(WAIT_TIMEOUT, || site.balancer.status().is_ok());
+                assert!(up, "{}", site.balancer.output());
+            }
+            load.check(&site, &format!("kill {kill_count}"));
+        }
+        site.wait_for_all_targets();
+        load.finish(&site, "a hundred kills");
+    }
+
+    #[test]
+    fn ten_upgrades_at_tc_lose_no_connection_and_refuse_none() {
+        privileged!();
+        ten_upgrades(Hook::Tc);
+    }
 }

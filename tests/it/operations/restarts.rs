@@ -204,43 +204,6 @@ fn an_incompatible_pinned_map_is_reported_and_its_data_path_continues() {
     site.connect().unwrap().ping().unwrap();
 }
 
-/// If the pins are removed before the links are pinned, the start fails. If they are removed later,
-/// the agent pins everything again.
-#[test]
-fn if_pins_are_removed_during_a_start_it_fails_with_a_message_or_continues() {
-    privileged!();
-    let mut site = Site::start(|_| {});
-    let own_pins = site.balancer.pins().unwrap();
-    for pin in ["SLOTS", "link-"] {
-        assert!(site.balancer.terminate().unwrap().success());
-        site.balancer.start_process().unwrap();
-        // Without a pause, because the agent opens its pins a moment after it has created the last.
-        let deadline = Instant::now() + WAIT_TIMEOUT;
-        let has_pin = || {
-            let mut names = fs::read_dir(&own_pins).into_iter().flatten().flatten();
-            names.any(|name| name.file_name().to_string_lossy().starts_with(pin))
-        };
-        while !has_pin() && Instant::now() < deadline {
-            std::thread::yield_now();
-        }
-        let mut removed = false;
-        let settled = wait_until(WAIT_TIMEOUT, || {
-            removed = removed || fs::remove_dir_all(&own_pins).is_ok() || !own_pins.exists();
-            removed && (site.balancer.exit_status().is_some() || site.balancer.status().is_ok())
-        });
-        assert!(settled, "{pin}: {}", site.balancer.output());
-        if site.balancer.exit_status().is_some() {
-            let expected_error =
-                format!("{} was removed while lb was starting", own_pins.display());
-            site.balancer.expect_log(&expected_error);
-            site.balancer.take_exit_status().unwrap();
-            site.balancer.start_process().unwrap();
-        }
-        site.wait_for_all_targets();
-        site.connect().unwrap().ping().unwrap();
-    }
-}
-
 #[test]
 fn a_second_agent_is_rejected_and_changes_nothing() {
     privileged!();
@@ -316,30 +279,6 @@ fn a_terminated_agent_leaves_nothing_behind(path: DataPath) {
     assert_eq!(pins(site.lab.bpffs()), Vec::<PathBuf>::new());
 }
 
-#[test]
-fn connections_survive_restarts_with_on_stop_leave() {
-    privileged!();
-    let mut site = Site::start(|configuration| {
-        configuration.top = r#"on_stop = "leave""#.to_owned();
-    });
-    let mut open = site.connect().unwrap();
-    let steady = SteadyLoad::start(site.client(), address::READ, 2);
-    for _ in 0..3 {
-        assert!(site.balancer.terminate().unwrap().success());
-        assert!(!site.balancer.socket().exists());
-        // Without an agent, existing and new connections continue to work.
-        assert!(steady.wait_for_more(100, WAIT_TIMEOUT));
-        open.ping().unwrap();
-        assert!(addresses(&site).contains("10.87.0.100/32"));
-        site.balancer.start_process().unwrap();
-        site.wait_for_all_targets();
-        assert!(steady.wait_for_more(100, WAIT_TIMEOUT));
-    }
-    open.ping().unwrap();
-    site.balancer.expect_log_count("adopted=true", 3);
-    assert_eq!(steady.stop().failures, BTreeMap::new());
-}
-
 fn a_terminated_agent_also_removes_what_a_killed_one_left_behind(path: DataPath) {
     let mut site = Site::on(path).start();
     site.balancer.kill().unwrap();
@@ -397,6 +336,71 @@ impl Bpffs {
 impl Drop for Bpffs {
     fn drop(&mut self) {
         unmount(&self.0, UnmountFlags::DETACH).unwrap();
+    }
+}
+
+mod variants {
+    use super::*;
+
+    /// If the pins are removed before the links are pinned, the start fails. If they are removed later,
+    /// the agent pins everything again.
+    #[test]
+    fn if_pins_are_removed_during_a_start_it_fails_with_a_message_or_continues() {
+        privileged!();
+        let mut site = Site::start(|_| {});
+        let own_pins = site.balancer.pins().unwrap();
+        for pin in ["SLOTS", "link-"] {
+            assert!(site.balancer.terminate().unwrap().success());
+            site.balancer.start_process().unwrap();
+            // Without a pause, because the agent opens its pins a moment after it has created the last.
+            let deadline = Instant::now() + WAIT_TIMEOUT;
+            let has_pin = || {
+                let mut names = fs::read_dir(&own_pins).into_iter().flatten().flatten();
+                names.any(|name| name.file_name().to_string_lossy().starts_with(pin))
+            };
+            while !has_pin() && Instant::now() < deadline {
+                std::thread::yield_now();
+            }
+            let mut removed = false;
+            let settled = wait_until(WAIT_TIMEOUT, || {
+                removed = removed || fs::remove_dir_all(&own_pins).is_ok() || !own_pins.exists();
+                removed && (site.balancer.exit_status().is_some() || site.balancer.status().is_ok())
+            });
+            assert!(settled, "{pin}: {}", site.balancer.output());
+            if site.balancer.exit_status().is_some() {
+                let expected_error =
+                    format!("{} was removed while lb was starting", own_pins.display());
+                site.balancer.expect_log(&expected_error);
+                site.balancer.take_exit_status().unwrap();
+                site.balancer.start_process().unwrap();
+            }
+            site.wait_for_all_targets();
+            site.connect().unwrap().ping().unwrap();
+        }
+    }
+
+    #[test]
+    fn connections_survive_restarts_with_on_stop_leave() {
+        privileged!();
+        let mut site = Site::start(|configuration| {
+            configuration.top = r#"on_stop = "leave""#.to_owned();
+        });
+        let mut open = site.connect().unwrap();
+        let steady = SteadyLoad::start(site.client(), address::READ, 2);
+        for _ in 0..3 {
+            assert!(site.balancer.terminate().unwrap().success());
+            assert!(!site.balancer.socket().exists());
+            // Without an agent, existing and new connections continue to work.
+            assert!(steady.wait_for_more(100, WAIT_TIMEOUT));
+            open.ping().unwrap();
+            assert!(addresses(&site).contains("10.87.0.100/32"));
+            site.balancer.start_process().unwrap();
+            site.wait_for_all_targets();
+            assert!(steady.wait_for_more(100, WAIT_TIMEOUT));
+        }
+        open.ping().unwrap();
+        site.balancer.expect_log_count("adopted=true", 3);
+        assert_eq!(steady.stop().failures, BTreeMap::new());
     }
 }
 

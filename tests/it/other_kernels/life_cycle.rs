@@ -18,30 +18,6 @@ use lb_tests::wait::wait_until;
 
 use crate::fixture::{Echo, WAIT_TIMEOUT, nic};
 
-#[test]
-fn xdp_native() {
-    privileged!();
-    run_life_cycle(Hook::Native, "nat");
-}
-
-#[test]
-fn xdp_generic() {
-    privileged!();
-    run_life_cycle(Hook::Generic, "nat");
-}
-
-#[test]
-fn tc() {
-    privileged!();
-    run_life_cycle(Hook::Tc, "nat");
-}
-
-#[test]
-fn local() {
-    privileged!();
-    run_life_cycle(Hook::Native, "local");
-}
-
 fn run_life_cycle(hook: Hook, mode: &str) {
     let lab = Lab::new(&hook.adapt_spec(Spec::for_test(1))).unwrap();
     let (host, address): (_, fn(Family) -> IpAddr) = match mode {
@@ -185,4 +161,32 @@ route = "any"
 mode = "{mode}"
 "#
     )
+}
+
+mod variants {
+    use super::*;
+
+    #[test]
+    fn xdp_native() {
+        privileged!();
+        run_life_cycle(Hook::Native, "nat");
+    }
+
+    #[test]
+    fn xdp_generic() {
+        privileged!();
+        run_life_cycle(Hook::Generic, "nat");
+    }
+
+    #[test]
+    fn tc() {
+        privileged!();
+        run_life_cycle(Hook::Tc, "nat");
+    }
+
+    #[test]
+    fn local() {
+        privileged!();
+        run_life_cycle(Hook::Native, "local");
+    }
 }

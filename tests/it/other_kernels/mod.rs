@@ -3,4 +3,4 @@
 mod capture;
 pub mod life_cycle;
 mod neighbours;
-mod oldest;
+mod oldest_kernel;

@@ -47,20 +47,6 @@ fn run_ansible(program: &str, home: &Path, arguments: &[&str]) -> String {
     text
 }
 
-#[test]
-fn lint_finds_nothing_with_its_strictest_profile() {
-    if !has_requirements(&[&format!("{ANSIBLE}/bin/ansible-lint")]) {
-        return;
-    }
-    let home = Path::new(env!("CARGO_TARGET_TMPDIR")).join("ansible-lint");
-    // The directory only exists after an earlier run.
-    let _ = fs::remove_dir_all(&home);
-    fs::create_dir_all(&home).unwrap();
-    let arguments = ["--offline", "--strict", "--profile=production"];
-    let arguments = [&arguments[..], &["--project-dir=.", "."]].concat();
-    run_ansible("ansible-lint", &home, &arguments);
-}
-
 /// Boots a Debian on each node, with what Ansible needs on a host: Python and a mirror.
 fn boot_hosts(lab: &Lab, cgroup: &Cgroup) -> [Debian; 3] {
     package_file("mirror");
@@ -156,8 +142,10 @@ fn upgrade_under_load(lab: &Lab, hosts: &[Debian; 3]) {
     let mut input = session.stdin.take().unwrap();
     let upgrade = |host: &Debian| {
         fs::copy(package_file(&debian_package()), host.path("/var/lb.deb")).unwrap();
+        let checksum = "cksum < /proc/$(systemctl show -P MainPID lb)/exe";
+        let old_program = host.run(&["sh", "-c", checksum]);
         host.run(&["dpkg", "--force-confold", "--install", "/var/lb.deb"]);
-        // Release 0.2.0 has no such command.
+        assert_ne!(host.run(&["sh", "-c", checksum]), old_program);
         assert!(host.run(&["lb", "state"]).contains("leader"));
         let expect_everywhere = |words: &str, count| {
             for other in hosts {
@@ -222,4 +210,22 @@ fn playbook_installs_a_cluster_that_survives_an_upgrade_and_a_second_run_changes
     // A new VIP changes lb.toml and keepalived.conf, and each file notifies one handler.
     assert_eq!(run_playbook(&lab, &hosts, "lb_vip=10.87.0.101"), [4; 3]);
     expect_writes(&lab, &hosts, [10, 87, 0, 101]);
+}
+
+mod tools {
+    use super::*;
+
+    #[test]
+    fn lint_finds_nothing_with_its_strictest_profile() {
+        if !has_requirements(&[&format!("{ANSIBLE}/bin/ansible-lint")]) {
+            return;
+        }
+        let home = Path::new(env!("CARGO_TARGET_TMPDIR")).join("ansible-lint");
+        // The directory only exists after an earlier run.
+        let _ = fs::remove_dir_all(&home);
+        fs::create_dir_all(&home).unwrap();
+        let arguments = ["--offline", "--strict", "--profile=production"];
+        let arguments = [&arguments[..], &["--project-dir=.", "."]].concat();
+        run_ansible("ansible-lint", &home, &arguments);
+    }
 }

@@ -44,23 +44,30 @@ pub struct Debian {
     _process: Process,
     /// The PID of the system's systemd, as seen from outside of its PID namespace.
     pid: u32,
+    /// Declared after the process, because it can only be removed when it is empty.
+    _cgroup: Option<Cgroup>,
 }
 
 impl Debian {
     /// Starts the system on the balancer's host, and waits until systemd has started all units.
     pub fn boot(lab: &Lab) -> Self {
-        Self::boot_with(lab, lab.balancer(), "debian", Command::new("unshare"))
+        let cgroup = Cgroup::new().unwrap();
+        let debian = Self::boot_with(lab, lab.balancer(), "debian", &cgroup);
+        Self {
+            _cgroup: Some(cgroup),
+            ..debian
+        }
     }
 
-    /// Starts the system on node `id`. Each systemd gets its own cgroup below `cgroup`, because it
-    /// would take the processes of the other systems for those of its own units.
+    /// Starts the system on node `id`, below `cgroup`.
     pub fn boot_on_node(lab: &Lab, id: usize, cgroup: &Cgroup) -> Self {
-        let name = format!("debian-n{id}");
-        let unshare = cgroup.command_in_child(&name, "unshare").unwrap();
-        Self::boot_with(lab, lab.node(id), &name, unshare)
+        Self::boot_with(lab, lab.node(id), &format!("debian-n{id}"), cgroup)
     }
 
-    fn boot_with(lab: &Lab, host: &Namespace, name: &str, mut command: Command) -> Self {
+    /// Each systemd gets its own cgroup below `cgroup`, because it would take the processes of other
+    /// systems and tests for those of its own units.
+    fn boot_with(lab: &Lab, host: &Namespace, name: &str, cgroup: &Cgroup) -> Self {
+        let mut command = cgroup.command_in_child(name, "unshare").unwrap();
         let base = package_file("debian-12");
         let run = lab.run_directory();
         let (script, directory) = (run.join(format!("{name}.sh")), run.join(name));
@@ -78,6 +85,7 @@ impl Debian {
         let debian = Self {
             _process: process,
             pid,
+            _cgroup: None,
         };
         let up = wait_for(WAIT_TIMEOUT, || {
             let state = debian.try_run(&["systemctl", "is-system-running"]);

@@ -25,29 +25,6 @@ const CONFIGURATION: &str = include_str!("../../../deploy/kubernetes/node/lb.tom
 /// The address of the write service in the configuration.
 const WRITE: ([u8; 4], u16) = ([192, 0, 2, 10], 5432);
 
-#[test]
-fn manifests_fit_the_published_schemas() {
-    if !has_requirements(&[&format!("{VALIDATOR}/kubernetes_validate/__main__.py")]) {
-        return;
-    }
-    let files = [
-        "postgresql.yaml",
-        "node/daemonset.yaml",
-        "apiserver/static-pod.yaml",
-    ];
-    let mut validator = Command::new("python3");
-    validator
-        .env("PYTHONPATH", VALIDATOR)
-        .current_dir(MANIFESTS);
-    validator.args(["-m", "kubernetes_validate", "--strict"]);
-    let output = validator.args(files).output().unwrap();
-    let text = String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned();
-    assert!(output.status.success(), "{text}");
-    for file in files {
-        assert!(text.contains(&format!("{file} passed")), "{text}");
-    }
-}
-
 /// Writes a script that starts `lb` as the container of the DaemonSet does: with its capabilities,
 /// in a cgroup namespace, and with the cgroups of the host at another path. Returns its path.
 fn write_container_script(lab: &Lab) -> PathBuf {
@@ -139,5 +116,32 @@ fn the_configurations_are_valid() {
             .arg(Path::new(MANIFESTS).join(file));
         let output = check.output().unwrap();
         assert!(output.status.success(), "{output:?}");
+    }
+}
+
+mod tools {
+    use super::*;
+
+    #[test]
+    fn manifests_fit_the_published_schemas() {
+        if !has_requirements(&[&format!("{VALIDATOR}/kubernetes_validate/__main__.py")]) {
+            return;
+        }
+        let files = [
+            "postgresql.yaml",
+            "node/daemonset.yaml",
+            "apiserver/static-pod.yaml",
+        ];
+        let mut validator = Command::new("python3");
+        validator
+            .env("PYTHONPATH", VALIDATOR)
+            .current_dir(MANIFESTS);
+        validator.args(["-m", "kubernetes_validate", "--strict"]);
+        let output = validator.args(files).output().unwrap();
+        let text = String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned();
+        assert!(output.status.success(), "{text}");
+        for file in files {
+            assert!(text.contains(&format!("{file} passed")), "{text}");
+        }
     }
 }

@@ -4,11 +4,8 @@
 mod acceptance;
 mod ansible;
 mod debian;
-mod helm;
-mod install;
 mod kubernetes;
+mod package;
 pub mod released;
-mod repository;
-mod rpm;
-mod schema;
+mod tools;
 mod unit;

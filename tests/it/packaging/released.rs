@@ -20,7 +20,7 @@ use crate::forwarding::idle_ends;
 use crate::pair::hosts::{HOSTS, Hosts, Session};
 
 /// The commit of the last release.
-pub const LAST: &str = "b67c731d";
+pub const LAST: &str = "51cf901e";
 /// The commit of release 0.1.0.
 pub const FIRST: &str = "27bc59c4";
 /// Number of copies of a real connection in the tables.
@@ -29,76 +29,6 @@ const CONNECTIONS: u32 = 100_000;
 const SESSIONS: usize = 50;
 /// The idle timeouts: a long one during the upgrade, and a short one to let the flows expire.
 const IDLE_TIMEOUTS: [&str; 2] = ["1h", "1s"];
-
-/// This release has pinned maps of layout 5, with counters for 34 verdict reasons.
-#[test]
-fn an_upgrade_from_e8e67a2_loses_no_connection_and_refuses_none() {
-    upgrade_from("e8e67a2");
-}
-
-/// This release stores flows and sockets in buckets in its pinned maps.
-#[test]
-fn an_upgrade_from_4ad3d37_loses_no_connection_and_refuses_none() {
-    upgrade_from("4ad3d37");
-}
-
-#[test]
-fn an_upgrade_from_the_first_release_loses_no_connection_and_refuses_none() {
-    upgrade_from(FIRST);
-}
-
-/// This release has maps of the full size and plain Maglev tables, and stores no features.
-#[test]
-fn an_upgrade_from_the_last_release_loses_no_connection_and_refuses_none() {
-    upgrade_from(LAST);
-}
-
-/// The flows of this release have no acknowledgment numbers, and its IPv6 table has no room for them.
-#[test]
-fn an_upgrade_from_the_first_release_can_reset_its_idle_connections() {
-    privileged!();
-    if let Some(released) = built_file(FIRST, "") {
-        idle_ends::check_resets_after_upgrade(&released);
-    }
-}
-
-#[test]
-fn a_peer_of_the_first_release_only_harms_its_own_replication() {
-    privileged!();
-    let Some(released) = built_file(FIRST, "") else {
-        return;
-    };
-    let mut hosts = Hosts::start(Hook::Tc, Family::V4, "direct");
-    // The old release only knows one other balancer, and not the keys `delivery` and `firewall`.
-    let old = &mut hosts.balancers[0];
-    old.terminate().unwrap();
-    let toml = fs::read_to_string(old.configuration()).unwrap();
-    let third = format!(", \"{}\"]", Family::V4.nth_balancer(3));
-    let toml = toml
-        .replace(&third, "]")
-        .replace("firewall = \"obey\"", "")
-        .replace(", delivery = \"direct\"", "");
-    fs::write(old.configuration(), toml).unwrap();
-    old.set_program(released);
-    old.start_process().unwrap();
-    hosts.wait_for(1, "both peers", |status| {
-        status.peers.iter().all(|peer| peer.synced)
-    });
-    hosts.wait_for(0, "the servers", |status| {
-        status.targets(READ_SERVICE).len() == HOSTS
-    });
-
-    // The old balancer's connections continue on a new one, even that to its own server.
-    hosts.move_vip(0);
-    let mut sessions = hosts.open_to_each(hosts.lab.client());
-    hosts.wait_for_connections(&[1], sessions.len());
-    hosts.move_vip(1);
-    sessions.iter_mut().for_each(Session::assert_works);
-    sessions.extend(hosts.open_to_each(hosts.lab.client()));
-    hosts.wait_for_connections(&[2], sessions.len());
-    hosts.move_vip(2);
-    sessions.iter_mut().for_each(Session::assert_works);
-}
 
 fn upgrade_from(commit: &str) {
     privileged!();
@@ -193,4 +123,87 @@ pub fn built_file(commit: &str, suffix: &str) -> Option<PathBuf> {
         "SKIPPED: there is no lb of commit {commit}; `cargo xtask test NAME` builds it in a clone with history"
     );
     None
+}
+
+mod upgrade {
+    use super::*;
+
+    #[test]
+    fn an_upgrade_from_the_last_release_loses_no_connection_and_refuses_none() {
+        upgrade_from(LAST);
+    }
+}
+
+mod old_upgrades {
+    use super::*;
+
+    /// This release has pinned maps of layout 5, with counters for 34 verdict reasons.
+    #[test]
+    fn an_upgrade_from_e8e67a2_loses_no_connection_and_refuses_none() {
+        upgrade_from("e8e67a2");
+    }
+
+    /// This release stores flows and sockets in buckets in its pinned maps.
+    #[test]
+    fn an_upgrade_from_4ad3d37_loses_no_connection_and_refuses_none() {
+        upgrade_from("4ad3d37");
+    }
+
+    /// This release has maps of the full size and plain Maglev tables, and stores no features.
+    #[test]
+    fn an_upgrade_from_b67c731d_loses_no_connection_and_refuses_none() {
+        upgrade_from("b67c731d");
+    }
+
+    /// The flows of this release have no acknowledgment numbers, and its IPv6 table has no room for them.
+    #[test]
+    fn an_upgrade_from_the_first_release_can_reset_its_idle_connections() {
+        privileged!();
+        if let Some(released) = built_file(FIRST, "") {
+            idle_ends::check_resets_after_upgrade(&released);
+        }
+    }
+
+    #[test]
+    fn a_peer_of_the_first_release_only_harms_its_own_replication() {
+        privileged!();
+        let Some(released) = built_file(FIRST, "") else {
+            return;
+        };
+        let mut hosts = Hosts::start(Hook::Tc, Family::V4, "direct");
+        // The old release only knows one other balancer, and not the keys `delivery` and `firewall`.
+        let old = &mut hosts.balancers[0];
+        old.terminate().unwrap();
+        let toml = fs::read_to_string(old.configuration()).unwrap();
+        let third = format!(", \"{}\"]", Family::V4.nth_balancer(3));
+        let toml = toml
+            .replace(&third, "]")
+            .replace("firewall = \"obey\"", "")
+            .replace(", delivery = \"direct\"", "");
+        fs::write(old.configuration(), toml).unwrap();
+        old.set_program(released);
+        old.start_process().unwrap();
+        hosts.wait_for(1, "both peers", |status| {
+            status.peers.iter().all(|peer| peer.synced)
+        });
+        hosts.wait_for(0, "the servers", |status| {
+            status.targets(READ_SERVICE).len() == HOSTS
+        });
+
+        // The old balancer's connections continue on a new one, even that to its own server.
+        hosts.move_vip(0);
+        let mut sessions = hosts.open_to_each(hosts.lab.client());
+        hosts.wait_for_connections(&[1], sessions.len());
+        hosts.move_vip(1);
+        sessions.iter_mut().for_each(Session::assert_works);
+        sessions.extend(hosts.open_to_each(hosts.lab.client()));
+        hosts.wait_for_connections(&[2], sessions.len());
+        hosts.move_vip(2);
+        sessions.iter_mut().for_each(Session::assert_works);
+    }
+
+    #[test]
+    fn an_upgrade_from_the_first_release_loses_no_connection_and_refuses_none() {
+        upgrade_from(FIRST);
+    }
 }

@@ -119,45 +119,6 @@ fn site() -> Site {
 }
 
 #[test]
-fn restarts_of_an_unprivileged_agent_lose_no_connection() {
-    privileged!();
-    let mut site = site();
-    let mut open = site.connect().unwrap();
-    open.ping().unwrap();
-    let steady = SteadyLoad::start(site.client(), address::READ, 2);
-    assert!(site.balancer.terminate().unwrap().success());
-    // From now on, `on_stop` must come from the unit's arguments, not from the configuration file.
-    let file = site.balancer.configuration().to_owned();
-    let toml = fs::read_to_string(&file).unwrap();
-    fs::write(&file, toml.replace("on_stop = \"leave\"\n", "")).unwrap();
-    let mut service = Service::new(site);
-    for _ in 0..3 {
-        service.start();
-        assert_eq!(
-            service.process_status("Uid:"),
-            format!("{USER}\t{USER}\t{USER}\t{USER}")
-        );
-        // The bits are CAP_NET_BIND_SERVICE, CAP_NET_ADMIN, CAP_NET_RAW, CAP_PERFMON and CAP_BPF.
-        let capability_mask = format!(
-            "{:016x}",
-            1_u64 << 10 | 1 << 12 | 1 << 13 | 1 << 38 | 1 << 39
-        );
-        assert_eq!(service.process_status("CapEff:"), capability_mask);
-        assert_eq!(service.process_status("CapBnd:"), capability_mask);
-        service.site.wait_for_all_targets();
-        service.wait_for("WATCHDOG=1");
-        assert!(steady.wait_for_more(100, WAIT_TIMEOUT));
-        open.ping().unwrap();
-        service.stop();
-        assert!(steady.wait_for_more(100, WAIT_TIMEOUT));
-        open.ping().unwrap();
-    }
-    let log = service.site.balancer.output();
-    assert_eq!(log.matches("adopted=true").count(), 3, "{log}");
-    assert_eq!(steady.stop().failures, BTreeMap::new(), "{log}");
-}
-
-#[test]
 fn detach_removes_the_data_path_only_if_no_agent_is_running() {
     privileged!();
     let mut site = site();
@@ -196,4 +157,47 @@ fn detach_removes_the_data_path_only_if_no_agent_is_running() {
     let again = service.detach();
     assert_eq!(again.stdout, b"nothing is attached\n");
     assert!(again.status.success());
+}
+
+mod variants {
+    use super::*;
+
+    #[test]
+    fn restarts_of_an_unprivileged_agent_lose_no_connection() {
+        privileged!();
+        let mut site = site();
+        let mut open = site.connect().unwrap();
+        open.ping().unwrap();
+        let steady = SteadyLoad::start(site.client(), address::READ, 2);
+        assert!(site.balancer.terminate().unwrap().success());
+        // From now on, `on_stop` must come from the unit's arguments, not from the configuration file.
+        let file = site.balancer.configuration().to_owned();
+        let toml = fs::read_to_string(&file).unwrap();
+        fs::write(&file, toml.replace("on_stop = \"leave\"\n", "")).unwrap();
+        let mut service = Service::new(site);
+        for _ in 0..3 {
+            service.start();
+            assert_eq!(
+                service.process_status("Uid:"),
+                format!("{USER}\t{USER}\t{USER}\t{USER}")
+            );
+            // The bits are CAP_NET_BIND_SERVICE, CAP_NET_ADMIN, CAP_NET_RAW, CAP_PERFMON and CAP_BPF.
+            let capability_mask = format!(
+                "{:016x}",
+                1_u64 << 10 | 1 << 12 | 1 << 13 | 1 << 38 | 1 << 39
+            );
+            assert_eq!(service.process_status("CapEff:"), capability_mask);
+            assert_eq!(service.process_status("CapBnd:"), capability_mask);
+            service.site.wait_for_all_targets();
+            service.wait_for("WATCHDOG=1");
+            assert!(steady.wait_for_more(100, WAIT_TIMEOUT));
+            open.ping().unwrap();
+            service.stop();
+            assert!(steady.wait_for_more(100, WAIT_TIMEOUT));
+            open.ping().unwrap();
+        }
+        let log = service.site.balancer.output();
+        assert_eq!(log.matches("adopted=true").count(), 3, "{log}");
+        assert_eq!(steady.stop().failures, BTreeMap::new(), "{log}");
+    }
 }

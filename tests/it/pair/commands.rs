@@ -79,158 +79,162 @@ fn each_command_applies_to_all_balancers_unless_it_is_local() {
     assert!(wait_until(WAIT_TIMEOUT, || group.changes(2) == "n2 drain"));
 }
 
-#[test]
-fn a_returning_balancer_gets_the_commands_and_brings_back_nothing() {
-    privileged!();
-    let mut group = Group::start(3, |_| {});
-    let paused = |service| format!("{service} paused");
-    group.command(0, &format!("set {POOL}/n2 state maint"), "n2 maint");
-    let expected = format!("n2 maint; {}", paused(READ_SERVICE));
-    group.command(0, &format!("pause {READ_SERVICE} --timeout 1h"), &expected);
-    group.balancers[2].kill().unwrap();
-    let output = group.command(1, "clear", &paused(READ_SERVICE));
-    assert!(output.contains(&warning(2)), "{output}");
-    group.command(1, &format!("resume {READ_SERVICE}"), "");
-    group.command(1, &format!("set {POOL}/n1 weight 4"), "n1 weight 4");
-    let expected = format!("n1 weight 4; {}", paused(WRITE_SERVICE));
-    group.command(1, &format!("pause {WRITE_SERVICE} --timeout 1h"), &expected);
+mod variants {
+    use super::*;
 
-    // The balancer of the commands is off, so they must come from the third one.
-    group.power_off(1);
-    group.start_again(2);
-    assert_eq!([0, 2].map(|index| group.changes(index)), [&*expected; 2]);
-    group.power_off(0);
-    group.start_again(1);
-    assert_eq!(group.changes(1), expected);
-    let events = group.lb(2, "events");
-    let event = format!("`lb set {POOL}/n1 weight 4` on {}", address(1));
-    assert!(events.contains(&event), "{events}");
-}
+    #[test]
+    fn a_returning_balancer_gets_the_commands_and_brings_back_nothing() {
+        privileged!();
+        let mut group = Group::start(3, |_| {});
+        let paused = |service| format!("{service} paused");
+        group.command(0, &format!("set {POOL}/n2 state maint"), "n2 maint");
+        let expected = format!("n2 maint; {}", paused(READ_SERVICE));
+        group.command(0, &format!("pause {READ_SERVICE} --timeout 1h"), &expected);
+        group.balancers[2].kill().unwrap();
+        let output = group.command(1, "clear", &paused(READ_SERVICE));
+        assert!(output.contains(&warning(2)), "{output}");
+        group.command(1, &format!("resume {READ_SERVICE}"), "");
+        group.command(1, &format!("set {POOL}/n1 weight 4"), "n1 weight 4");
+        let expected = format!("n1 weight 4; {}", paused(WRITE_SERVICE));
+        group.command(1, &format!("pause {WRITE_SERVICE} --timeout 1h"), &expected);
 
-#[test]
-fn a_drain_waits_for_the_connections_of_another_balancer() {
-    privileged!();
-    // Proxied connections are not replicated, so only the first balancer knows them.
-    let group = Group::start(2, |configuration| {
-        configuration.write_service = "mode = \"proxy\"\ndrain_timeout = \"10m\"".to_owned();
-    });
-    for (line, undo) in [
-        (format!("drain {POOL}/n1 --wait"), "clear".to_owned()),
-        (
-            format!("pause {WRITE_SERVICE} --timeout 1h --drain --wait"),
-            format!("resume {WRITE_SERVICE}"),
-        ),
-    ] {
-        let mut connection = group.connect(FAMILY.write());
-        thread::scope(|scope| {
-            let drain = scope.spawn(|| group.lb(1, &line));
-            group.wait_for_json(1, "the drain of the other balancer", |status| {
-                status["peers"][0]["report"]["draining"][0]["server"] == "n1"
+        // The balancer of the commands is off, so they must come from the third one.
+        group.power_off(1);
+        group.start_again(2);
+        assert_eq!([0, 2].map(|index| group.changes(index)), [&*expected; 2]);
+        group.power_off(0);
+        group.start_again(1);
+        assert_eq!(group.changes(1), expected);
+        let events = group.lb(2, "events");
+        let event = format!("`lb set {POOL}/n1 weight 4` on {}", address(1));
+        assert!(events.contains(&event), "{events}");
+    }
+
+    #[test]
+    fn a_drain_waits_for_the_connections_of_another_balancer() {
+        privileged!();
+        // Proxied connections are not replicated, so only the first balancer knows them.
+        let group = Group::start(2, |configuration| {
+            configuration.write_service = "mode = \"proxy\"\ndrain_timeout = \"10m\"".to_owned();
+        });
+        for (line, undo) in [
+            (format!("drain {POOL}/n1 --wait"), "clear".to_owned()),
+            (
+                format!("pause {WRITE_SERVICE} --timeout 1h --drain --wait"),
+                format!("resume {WRITE_SERVICE}"),
+            ),
+        ] {
+            let mut connection = group.connect(FAMILY.write());
+            thread::scope(|scope| {
+                let drain = scope.spawn(|| group.lb(1, &line));
+                group.wait_for_json(1, "the drain of the other balancer", |status| {
+                    status["peers"][0]["report"]["draining"][0]["server"] == "n1"
+                });
+                // This round trip takes longer than a command that does not wait.
+                group.lb(0, &format!("set {POOL}/n2 weight 2"));
+                connection.ping().unwrap();
+                assert!(!drain.is_finished(), "lb {line}");
+                connection.abort();
             });
-            // This round trip takes longer than a command that does not wait.
-            group.lb(0, &format!("set {POOL}/n2 weight 2"));
-            connection.ping().unwrap();
-            assert!(!drain.is_finished(), "lb {line}");
-            connection.abort();
-        });
-        group.lb(0, &undo);
+            group.lb(0, &undo);
+        }
     }
-}
 
-#[test]
-fn status_warns_about_another_configuration_and_another_leader() {
-    privileged!();
-    let group = Group::start(2, |_| {});
-    let wait_for_warning = |text: &str, is_shown: bool| {
-        let status = || group.lb(0, "status");
-        let text = format!("warning: Balancer {} {text}", address(1));
-        let is_right = wait_until(WAIT_TIMEOUT, || status().contains(&text) == is_shown);
-        assert!(is_right, "{text} {is_shown}: {}", status());
-    };
-    let settings = format!("has a different configuration: pool.{POOL}.");
-    group.reload(1, |configuration| {
-        configuration.servers.truncate(1);
-        configuration.top += "\n# a comment\non_stop = \"leave\"";
-    });
-    wait_for_warning(&settings, true);
-    let output = group.lb(0, &format!("drain {POOL}/n2"));
-    assert!(output.contains(&warning(1)), "{output}");
-    group.reload(1, |_| {});
-    wait_for_warning(&settings, false);
-    assert_eq!(group.changes(1), "n2 drain");
-
-    let leader = format!("sees a different leader of {POOL}: none there, n1 here.");
-    group.block_nodes(1, &[1]);
-    wait_for_warning(&leader, true);
-    group.block_nodes(1, &[]);
-    wait_for_warning(&leader, false);
-}
-
-#[test]
-fn with_the_algorithm_first_all_balancers_use_the_server_of_the_active_one() {
-    privileged!();
-    let mut group = Group::start(2, |configuration| {
-        configuration.read_service = "algorithm = \"first\"\nfailback = false".to_owned();
-    });
-    let uses_n2 = |status: &Status| status.targets(READ_SERVICE) == ["n2"];
-    // The second balancer has no reason of its own to change its server.
-    group.block_nodes(0, &[1]);
-    group.wait_for(1, "the server of the active balancer", uses_n2);
-    group.block_nodes(0, &[]);
-    group.wait_for(0, "n1", |status| status.targets(WRITE_SERVICE) == ["n1"]);
-
-    // A handover pauses the service, and a new agent would select n1.
-    group.lb(0, "handover");
-    group.take_vip(1);
-    group.release_vip(0);
-    group.power_off(0);
-    group.start_again(0);
-    for index in 0..2 {
-        group.wait_for(index, "the same server", uses_n2);
-    }
-    assert_eq!(group.connect(FAMILY.read()).server, 2);
-}
-
-#[test]
-fn a_handover_is_local_names_absent_balancers_and_ends_when_the_vip_has_left() {
-    privileged!();
-    let mut group = Group::start(3, |_| {});
-    let mut connection = group.connect(FAMILY.write());
-    group.power_off(2);
-    group.wait_for_json(0, "the lost balancer", |status: &Value| {
-        status["peers"][1]["connected"] == false
-    });
-    let paused = format!("{READ_SERVICE} paused");
-    group.command(0, &format!("pause {READ_SERVICE} --timeout 1h"), &paused);
-    let output = group.lb(0, "handover --timeout 1h");
-    let absent = format!("warning: balancer {} cannot take over", address(2));
-    assert!(
-        output.contains(&format!("continue on {};", address(1))),
-        "{output}"
-    );
-    assert!(
-        output.contains(&absent) && !output.contains("pause"),
-        "{output}"
-    );
-    assert_eq!(
-        group.changes(0),
-        format!("{paused}; {WRITE_SERVICE} paused")
-    );
-    assert_eq!(group.changes(1), paused);
-
-    thread::scope(|scope| {
-        let waiting = scope.spawn(|| group.connect(FAMILY.write()));
-        group.wait_for_json(0, "the waiting client", |status| {
-            status["services"][1]["queue"]["waiting"] == 1
+    #[test]
+    fn with_the_algorithm_first_all_balancers_use_the_server_of_the_active_one() {
+        privileged!();
+        let mut group = Group::start(2, |configuration| {
+            configuration.read_service = "algorithm = \"first\"\nfailback = false".to_owned();
         });
+        let uses_n2 = |status: &Status| status.targets(READ_SERVICE) == ["n2"];
+        // The second balancer has no reason of its own to change its server.
+        group.block_nodes(0, &[1]);
+        group.wait_for(1, "the server of the active balancer", uses_n2);
+        group.block_nodes(0, &[]);
+        group.wait_for(0, "n1", |status| status.targets(WRITE_SERVICE) == ["n1"]);
+
+        // A handover pauses the service, and a new agent would select n1.
+        group.lb(0, "handover");
         group.take_vip(1);
         group.release_vip(0);
-        assert!(wait_until(WAIT_TIMEOUT, || group.changes(0) == paused));
-        waiting.join().unwrap().ping().unwrap();
-    });
-    connection.ping().unwrap();
-    // The waiting client has only had a handshake through the new balancer.
-    assert_eq!(group.balancers[0].stats().unwrap().packets("opened"), 1);
+        group.power_off(0);
+        group.start_again(0);
+        for index in 0..2 {
+            group.wait_for(index, "the same server", uses_n2);
+        }
+        assert_eq!(group.connect(FAMILY.read()).server, 2);
+    }
+
+    #[test]
+    fn a_handover_is_local_names_absent_balancers_and_ends_when_the_vip_has_left() {
+        privileged!();
+        let mut group = Group::start(3, |_| {});
+        let mut connection = group.connect(FAMILY.write());
+        group.power_off(2);
+        group.wait_for_json(0, "the lost balancer", |status: &Value| {
+            status["peers"][1]["connected"] == false
+        });
+        let paused = format!("{READ_SERVICE} paused");
+        group.command(0, &format!("pause {READ_SERVICE} --timeout 1h"), &paused);
+        let output = group.lb(0, "handover --timeout 1h");
+        let absent = format!("warning: balancer {} cannot take over", address(2));
+        assert!(
+            output.contains(&format!("continue on {};", address(1))),
+            "{output}"
+        );
+        assert!(
+            output.contains(&absent) && !output.contains("pause"),
+            "{output}"
+        );
+        assert_eq!(
+            group.changes(0),
+            format!("{paused}; {WRITE_SERVICE} paused")
+        );
+        assert_eq!(group.changes(1), paused);
+
+        thread::scope(|scope| {
+            let waiting = scope.spawn(|| group.connect(FAMILY.write()));
+            group.wait_for_json(0, "the waiting client", |status| {
+                status["services"][1]["queue"]["waiting"] == 1
+            });
+            group.take_vip(1);
+            group.release_vip(0);
+            assert!(wait_until(WAIT_TIMEOUT, || group.changes(0) == paused));
+            waiting.join().unwrap().ping().unwrap();
+        });
+        connection.ping().unwrap();
+        // The waiting client has only had a handshake through the new balancer.
+        assert_eq!(group.balancers[0].stats().unwrap().packets("opened"), 1);
+    }
+
+    #[test]
+    fn status_warns_about_another_configuration_and_another_leader() {
+        privileged!();
+        let group = Group::start(2, |_| {});
+        let wait_for_warning = |text: &str, is_shown: bool| {
+            let status = || group.lb(0, "status");
+            let text = format!("warning: Balancer {} {text}", address(1));
+            let is_right = wait_until(WAIT_TIMEOUT, || status().contains(&text) == is_shown);
+            assert!(is_right, "{text} {is_shown}: {}", status());
+        };
+        let settings = format!("has a different configuration: pool.{POOL}.");
+        group.reload(1, |configuration| {
+            configuration.servers.truncate(1);
+            configuration.top += "\n# a comment\non_stop = \"leave\"";
+        });
+        wait_for_warning(&settings, true);
+        let output = group.lb(0, &format!("drain {POOL}/n2"));
+        assert!(output.contains(&warning(1)), "{output}");
+        group.reload(1, |_| {});
+        wait_for_warning(&settings, false);
+        assert_eq!(group.changes(1), "n2 drain");
+
+        let leader = format!("sees a different leader of {POOL}: none there, n1 here.");
+        group.block_nodes(1, &[1]);
+        wait_for_warning(&leader, true);
+        group.block_nodes(1, &[]);
+        wait_for_warning(&leader, false);
+    }
 }
 
 mod endurance {

@@ -100,39 +100,6 @@ fn with_direct_delivery_it_does_not_matter_which_balancer_gets_a_packet() {
     check_split_brain(Hook::Tc, Family::V4, "direct");
 }
 
-#[test]
-fn a_connection_that_no_balancer_knows_is_reset_and_the_host_keeps_its_own() {
-    privileged!();
-    let family = Family::V4;
-    let mut hosts = Hosts::start(Hook::Native, family, "nat");
-    // A connection to a host that has the VIP, but no balancer.
-    let node = hosts.lab.node(1).clone();
-    hosts.lab.add_vips_to_loopback(1).unwrap();
-    let _server = Server::echo(&node, family.read()).unwrap();
-    let route = format!("route add {} via {}", family.vip(), family.node(1));
-    ip(hosts.lab.client(), &route);
-    let connect = || TcpStream::connect_timeout(&family.read(), WAIT_TIMEOUT);
-    let mut stream = hosts.lab.client().enter(connect).unwrap();
-    ip(hosts.lab.client(), &route.replace("add", "delete"));
-    hosts.move_vip(0);
-    stream.set_read_timeout(Some(WAIT_TIMEOUT)).unwrap();
-    stream.write_all(b"x").unwrap();
-    let error = stream.read(&mut [0]).unwrap_err();
-    assert_eq!(error.kind(), ErrorKind::ConnectionReset);
-    for balancer in &hosts.balancers {
-        assert!(balancer.stats().unwrap().packets("relayed") > 0);
-    }
-
-    // A program on the active host uses the VIP as its source address.
-    let relayed = |hosts: &Hosts| hosts.balancers[0].stats().unwrap().packets("relayed");
-    let before = relayed(&hosts);
-    let server = SocketAddr::new(family.nth_balancer(2), SESSION_PORT);
-    let source = SocketAddr::new(family.vip(), 50_000);
-    let stream = hosts.host(0).enter(|| connect_from(source, server));
-    assert_eq!(Session::over(stream).seen_as, family.vip());
-    assert_eq!(relayed(&hosts), before);
-}
-
 fn connect_from(source: SocketAddr, destination: SocketAddr) -> TcpStream {
     let family = Family::of(source.ip()).address_family();
     let socket = net::socket(family, SocketType::STREAM, None).unwrap();
@@ -142,99 +109,136 @@ fn connect_from(source: SocketAddr, destination: SocketAddr) -> TcpStream {
     socket.into()
 }
 
-#[test]
-fn direct_delivery_retries_sends_a_header_and_serves_each_client() {
-    privileged!();
-    let family = Family::V4;
-    let mut hosts = Hosts::start_with(Hook::Tc, family, "direct", |configuration| {
-        configuration.pool += "send_proxy = \"v1\"\n";
-    });
-    hosts.move_vip(2);
-    let client = hosts.lab.client().clone();
+mod variants {
+    use super::*;
 
-    // The server's data does not pass the sending balancer.
-    let mut session = Session::open(&client, family.write());
-    let expected = format!("PROXY TCP4 {} {} ", family.client(1), family.vip());
-    assert!(
-        session.header.as_ref().unwrap().starts_with(&expected),
-        "{session:?}"
-    );
-    session.download();
-    assert_eq!(hosts.balancers[2].stats().unwrap().packets("reply"), 0);
+    #[test]
+    fn a_connection_that_no_balancer_knows_is_reset_and_the_host_keeps_its_own() {
+        privileged!();
+        let family = Family::V4;
+        let mut hosts = Hosts::start(Hook::Native, family, "nat");
+        // A connection to a host that has the VIP, but no balancer.
+        let node = hosts.lab.node(1).clone();
+        hosts.lab.add_vips_to_loopback(1).unwrap();
+        let _server = Server::echo(&node, family.read()).unwrap();
+        let route = format!("route add {} via {}", family.vip(), family.node(1));
+        ip(hosts.lab.client(), &route);
+        let connect = || TcpStream::connect_timeout(&family.read(), WAIT_TIMEOUT);
+        let mut stream = hosts.lab.client().enter(connect).unwrap();
+        ip(hosts.lab.client(), &route.replace("add", "delete"));
+        hosts.move_vip(0);
+        stream.set_read_timeout(Some(WAIT_TIMEOUT)).unwrap();
+        stream.write_all(b"x").unwrap();
+        let error = stream.read(&mut [0]).unwrap_err();
+        assert_eq!(error.kind(), ErrorKind::ConnectionReset);
+        for balancer in &hosts.balancers {
+            assert!(balancer.stats().unwrap().packets("relayed") > 0);
+        }
 
-    // One port of a client leads to the same server through both services.
-    let source = SocketAddr::new(family.client(1), 20_000);
-    let mut same_port = vec![Session::over(
-        client.enter(|| connect_from(source, family.write())),
-    )];
-    for host in ["kv/h1", "kv/h2"] {
-        hosts.balancers[2].lb(&["drain", host]).unwrap();
+        // A program on the active host uses the VIP as its source address.
+        let relayed = |hosts: &Hosts| hosts.balancers[0].stats().unwrap().packets("relayed");
+        let before = relayed(&hosts);
+        let server = SocketAddr::new(family.nth_balancer(2), SESSION_PORT);
+        let source = SocketAddr::new(family.vip(), 50_000);
+        let stream = hosts.host(0).enter(|| connect_from(source, server));
+        assert_eq!(Session::over(stream).seen_as, family.vip());
+        assert_eq!(relayed(&hosts), before);
     }
-    same_port.push(Session::over(
-        client.enter(|| connect_from(source, family.read())),
-    ));
-    for session in &mut same_port {
-        session.assert_works();
-        assert_eq!((session.server, session.seen_as), (0, family.client(1)));
+
+    #[test]
+    fn direct_delivery_retries_sends_a_header_and_serves_each_client() {
+        privileged!();
+        let family = Family::V4;
+        let mut hosts = Hosts::start_with(Hook::Tc, family, "direct", |configuration| {
+            configuration.pool += "send_proxy = \"v1\"\n";
+        });
+        hosts.move_vip(2);
+        let client = hosts.lab.client().clone();
+
+        // The server's data does not pass the sending balancer.
+        let mut session = Session::open(&client, family.write());
+        let expected = format!("PROXY TCP4 {} {} ", family.client(1), family.vip());
+        assert!(
+            session.header.as_ref().unwrap().starts_with(&expected),
+            "{session:?}"
+        );
+        session.download();
+        assert_eq!(hosts.balancers[2].stats().unwrap().packets("reply"), 0);
+
+        // One port of a client leads to the same server through both services.
+        let source = SocketAddr::new(family.client(1), 20_000);
+        let mut same_port = vec![Session::over(
+            client.enter(|| connect_from(source, family.write())),
+        )];
+        for host in ["kv/h1", "kv/h2"] {
+            hosts.balancers[2].lb(&["drain", host]).unwrap();
+        }
+        same_port.push(Session::over(
+            client.enter(|| connect_from(source, family.read())),
+        ));
+        for session in &mut same_port {
+            session.assert_works();
+            assert_eq!((session.server, session.seen_as), (0, family.client(1)));
+        }
+        hosts.balancers[2].lb(&["clear"]).unwrap();
+        hosts.wait_until_connected(2);
+
+        // A client on the server's host could not get its own packets back.
+        let own = Session::open(hosts.host(0), family.write());
+        assert_eq!((own.server, own.seen_as), (0, family.vip()));
+        let other = Session::open(hosts.host(1), family.write());
+        assert_eq!((other.server, other.seen_as), (0, family.nth_balancer(2)));
+
+        // The sending balancer retries if the server refuses, and the delivering one selects nothing.
+        hosts.servers[1] = None;
+        firewall::drop_retransmitted_syns(&client).unwrap();
+        for _ in 0..2 * HOSTS {
+            assert_ne!(Session::open(&client, family.read()).server, 1);
+        }
+        let redispatched = |index: usize| {
+            hosts.balancers[index]
+                .stats()
+                .unwrap()
+                .packets("redispatched")
+        };
+        assert!(redispatched(2) > 0 && redispatched(1) == 0);
     }
-    hosts.balancers[2].lb(&["clear"]).unwrap();
-    hosts.wait_until_connected(2);
 
-    // A client on the server's host could not get its own packets back.
-    let own = Session::open(hosts.host(0), family.write());
-    assert_eq!((own.server, own.seen_as), (0, family.vip()));
-    let other = Session::open(hosts.host(1), family.write());
-    assert_eq!((other.server, other.seen_as), (0, family.nth_balancer(2)));
-
-    // The sending balancer retries if the server refuses, and the delivering one selects nothing.
-    hosts.servers[1] = None;
-    firewall::drop_retransmitted_syns(&client).unwrap();
-    for _ in 0..2 * HOSTS {
-        assert_ne!(Session::open(&client, family.read()).server, 1);
+    #[test]
+    fn the_delivering_balancer_only_delivers_to_its_own_leader() {
+        privileged!();
+        let family = Family::V4;
+        // The sending balancer may hear of the demotion before the promotion. Without a queue, it rejects
+        // the client in between.
+        let mut hosts = Hosts::start_with(Hook::Native, family, "direct", |configuration| {
+            configuration.write_service += "queue_timeout = \"30s\"\n";
+        });
+        hosts.move_vip(2);
+        // A peer that hangs does not delay the replication to another one.
+        hosts.balancers[1].signal(Signal::STOP).unwrap();
+        let replicas = hosts.open_to_each(hosts.lab.client());
+        hosts.wait_for_connections(&[0], replicas.len());
+        hosts.balancers[1].signal(Signal::CONT).unwrap();
+        let session = Session::open(hosts.lab.client(), family.write());
+        // The sending balancer does not notice the leader change.
+        hosts.balancers[2].signal(Signal::STOP).unwrap();
+        hosts.nodes[0].set_role(ReportedRole::replica(2));
+        hosts.nodes[1].set_role(ReportedRole::leader(2));
+        session.assert_reset();
+        hosts.wait_for(0, "the new leader", |status| {
+            status.targets(WRITE_SERVICE) == ["h1"]
+        });
+        let client = hosts.lab.client().clone();
+        let attempt = client
+            .background(move || TcpStream::connect_timeout(&family.write(), 3 * WAIT_TIMEOUT));
+        let is_held = wait_until(WAIT_TIMEOUT, || {
+            let stats = hosts.balancers[0].stats().unwrap();
+            stats.packets("no_target") + stats.packets("queued") > 0
+        });
+        assert!(is_held && !attempt.is_finished());
+        hosts.balancers[2].signal(Signal::CONT).unwrap();
+        assert_eq!(Session::over(attempt.join().unwrap().unwrap()).server, 1);
     }
-    let redispatched = |index: usize| {
-        hosts.balancers[index]
-            .stats()
-            .unwrap()
-            .packets("redispatched")
-    };
-    assert!(redispatched(2) > 0 && redispatched(1) == 0);
-}
-
-#[test]
-fn the_delivering_balancer_only_delivers_to_its_own_leader() {
-    privileged!();
-    let family = Family::V4;
-    // The sending balancer may hear of the demotion before the promotion. Without a queue, it rejects
-    // the client in between.
-    let mut hosts = Hosts::start_with(Hook::Native, family, "direct", |configuration| {
-        configuration.write_service += "queue_timeout = \"30s\"\n";
-    });
-    hosts.move_vip(2);
-    // A peer that hangs does not delay the replication to another one.
-    hosts.balancers[1].signal(Signal::STOP).unwrap();
-    let replicas = hosts.open_to_each(hosts.lab.client());
-    hosts.wait_for_connections(&[0], replicas.len());
-    hosts.balancers[1].signal(Signal::CONT).unwrap();
-    let session = Session::open(hosts.lab.client(), family.write());
-    // The sending balancer does not notice the leader change.
-    hosts.balancers[2].signal(Signal::STOP).unwrap();
-    hosts.nodes[0].set_role(ReportedRole::replica(2));
-    hosts.nodes[1].set_role(ReportedRole::leader(2));
-    session.assert_reset();
-    hosts.wait_for(0, "the new leader", |status| {
-        status.targets(WRITE_SERVICE) == ["h1"]
-    });
-    let client = hosts.lab.client().clone();
-    let attempt =
-        client.background(move || TcpStream::connect_timeout(&family.write(), 3 * WAIT_TIMEOUT));
-    let is_held = wait_until(WAIT_TIMEOUT, || {
-        let stats = hosts.balancers[0].stats().unwrap();
-        stats.packets("no_target") + stats.packets("queued") > 0
-    });
-    assert!(is_held && !attempt.is_finished());
-    hosts.balancers[2].signal(Signal::CONT).unwrap();
-    assert_eq!(Session::over(attempt.join().unwrap().unwrap()).server, 1);
 }
 
 mod endurance {

@@ -128,58 +128,62 @@ impl Episode {
     }
 }
 
-#[test]
-fn client_operations_are_linearizable_while_balancers_fail() {
-    privileged!();
-    let settings = |lab: &Lab| replication_settings(lab, "keepalived");
-    let pair = Pair::start_with("keepalived", Spec::for_test(3), &[], settings).unwrap();
-    // Only the neighbours know where the VIP is, but a host must have it to accept a SYN.
-    let local_route = format!("route add local {} dev lo", Family::V4.write().ip());
-    for number in [1, 2] {
-        ip(pair.namespace(number), &local_route);
-    }
-    let clock = Clock::start();
-    let mut episode = Episode {
-        pair,
-        active: 0,
-        clock,
-        incidents: Vec::new(),
-    };
-    episode.move_vip();
-    let client = episode.pair.lab.client().clone();
-    // `ClientThreads` needs a cgroup, but this test attaches no `connect()` hook to it.
-    let cgroup = ThreadCgroup::new().unwrap();
-    let clients = ClientThreads::start(&client, &cgroup, clock, 1, CLIENTS);
-    for fault in FAULTS {
-        thread::sleep(PAUSE);
-        episode.inject(fault);
-    }
-    let is_stable = wait_until(WAIT_TIMEOUT, || {
-        let before = clients.progress();
-        thread::sleep(STABLE_TIME);
-        clients.progress().without_failures_since(&before)
-    });
-    assert!(is_stable, "requests still fail:\n{}", episode.pair.logs());
+mod extended {
+    use super::*;
 
-    let mut operations = clients.stop();
-    let keys = operations.iter().map(|operation| operation.key.clone());
-    let keys: BTreeSet<String> = keys.collect();
-    let keys: Vec<String> = keys.into_iter().collect();
-    operations.extend(read_all(&client, clock, CLIENTS, &keys).unwrap());
-    let history = History {
-        operations,
-        incidents: episode.incidents,
-    };
-    let violations = check(&history);
-    if let Some(first) = violations.first() {
-        let file = Path::new(env!("CARGO_MANIFEST_DIR")).join("../target/chaos/pair.jsonl");
-        history.write(&file).unwrap();
-        let count = violations.len();
-        panic!(
-            "{count} violations, first: {first}; history: {}",
-            file.display()
-        );
+    #[test]
+    fn client_operations_are_linearizable_while_balancers_fail() {
+        privileged!();
+        let settings = |lab: &Lab| replication_settings(lab, "keepalived");
+        let pair = Pair::start_with("keepalived", Spec::for_test(3), &[], settings).unwrap();
+        // Only the neighbours know where the VIP is, but a host must have it to accept a SYN.
+        let local_route = format!("route add local {} dev lo", Family::V4.write().ip());
+        for number in [1, 2] {
+            ip(pair.namespace(number), &local_route);
+        }
+        let clock = Clock::start();
+        let mut episode = Episode {
+            pair,
+            active: 0,
+            clock,
+            incidents: Vec::new(),
+        };
+        episode.move_vip();
+        let client = episode.pair.lab.client().clone();
+        // `ClientThreads` needs a cgroup, but this test attaches no `connect()` hook to it.
+        let cgroup = ThreadCgroup::new().unwrap();
+        let clients = ClientThreads::start(&client, &cgroup, clock, 1, CLIENTS);
+        for fault in FAULTS {
+            thread::sleep(PAUSE);
+            episode.inject(fault);
+        }
+        let is_stable = wait_until(WAIT_TIMEOUT, || {
+            let before = clients.progress();
+            thread::sleep(STABLE_TIME);
+            clients.progress().without_failures_since(&before)
+        });
+        assert!(is_stable, "requests still fail:\n{}", episode.pair.logs());
+
+        let mut operations = clients.stop();
+        let keys = operations.iter().map(|operation| operation.key.clone());
+        let keys: BTreeSet<String> = keys.collect();
+        let keys: Vec<String> = keys.into_iter().collect();
+        operations.extend(read_all(&client, clock, CLIENTS, &keys).unwrap());
+        let history = History {
+            operations,
+            incidents: episode.incidents,
+        };
+        let violations = check(&history);
+        if let Some(first) = violations.first() {
+            let file = Path::new(env!("CARGO_MANIFEST_DIR")).join("../target/chaos/pair.jsonl");
+            history.write(&file).unwrap();
+            let count = violations.len();
+            panic!(
+                "{count} violations, first: {first}; history: {}",
+                file.display()
+            );
+        }
+        println!("{} operations are linearizable", history.operations.len());
+        episode.pair.shut_down();
     }
-    println!("{} operations are linearizable", history.operations.len());
-    episode.pair.shut_down();
 }

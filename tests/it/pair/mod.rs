@@ -2,12 +2,10 @@
 
 mod commands;
 mod database_hosts;
-mod ecmp;
 mod endurance;
 pub mod hosts;
-mod keepalived;
 mod partial_failures;
 pub mod replication;
 mod same_selection;
-mod sessions;
+mod servers;
 mod setup;

@@ -82,28 +82,32 @@ fn a_reload_changes_the_key_and_the_balancers() {
     sessions.iter_mut().for_each(Session::assert_works);
 }
 
-#[test]
-fn a_balancer_yields_if_the_leader_only_answers_its_checks() {
-    privileged!();
-    let hosts = start();
-    let rules = format!(
-        "table ip vip {{ chain input {{ type filter hook input priority 0; ip saddr {} drop; }}; }}",
-        FAMILY.vip()
-    );
-    firewall::load(hosts.host(0), &rules).unwrap();
-    let yields = wait_until(3 * WAIT_TIMEOUT, || {
-        let connect = || TcpStream::connect_timeout(&FAMILY.write(), Duration::from_secs(2));
-        assert!(hosts.lab.client().enter(connect).is_err());
-        output(&hosts, 1, "ready").contains("answers its clients")
-    });
-    let status = output(&hosts, 1, "status");
-    assert!(
-        yields && status.lines().next().unwrap().contains("no answer from h0"),
-        "{status}"
-    );
-    assert!(wait_until(WAIT_TIMEOUT, || hosts.balancers[0]
-        .lb(&["ready"])
-        .is_ok()));
+mod variants {
+    use super::*;
+
+    #[test]
+    fn a_balancer_yields_if_the_leader_only_answers_its_checks() {
+        privileged!();
+        let hosts = start();
+        let rules = format!(
+            "table ip vip {{ chain input {{ type filter hook input priority 0; ip saddr {} drop; }}; }}",
+            FAMILY.vip()
+        );
+        firewall::load(hosts.host(0), &rules).unwrap();
+        let yields = wait_until(3 * WAIT_TIMEOUT, || {
+            let connect = || TcpStream::connect_timeout(&FAMILY.write(), Duration::from_secs(2));
+            assert!(hosts.lab.client().enter(connect).is_err());
+            output(&hosts, 1, "ready").contains("answers its clients")
+        });
+        let status = output(&hosts, 1, "status");
+        assert!(
+            yields && status.lines().next().unwrap().contains("no answer from h0"),
+            "{status}"
+        );
+        assert!(wait_until(WAIT_TIMEOUT, || hosts.balancers[0]
+            .lb(&["ready"])
+            .is_ok()));
+    }
 }
 
 mod endurance {

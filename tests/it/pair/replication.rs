@@ -320,116 +320,6 @@ fn connections_survive_a_failed_balancer_in_each_mode() {
 }
 
 #[test]
-fn a_returning_balancer_gets_all_connections_before_it_is_ready() {
-    privileged!();
-    const COUNT: usize = 200;
-    let mut pair = ReplicatingPair::start(Hook::Native, Family::V4, "nat");
-    let mut connections = pair.open(COUNT);
-    pair.wait_until_replicated(0, COUNT);
-    pair.fail(0);
-    // Only half of the clients send something meanwhile. The others are idle.
-    let mut busy = Connections {
-        streams: connections.streams.split_off(COUNT / 2),
-    };
-    busy.send();
-    assert_eq!(busy.count_answers(), (COUNT / 2, 0));
-    // After a loss of power, the pinned tables are gone.
-    let pins = pair.balancers[0].pins().unwrap();
-    fs::remove_dir_all(pins).unwrap();
-    pair.lab.plug_balancer(1).unwrap();
-    pair.balancers[0].start_process().unwrap();
-    let is_ready = wait_until(WAIT_TIMEOUT, || pair.balancers[0].lb(&["ready"]).is_ok());
-    assert!(is_ready, "{}", pair.balancers[0].last_lines(20));
-    let flows = pair.balancers[0].flows().unwrap();
-    assert_eq!(flows.total, COUNT as u64);
-    // The VIP moves back.
-    pair.move_vip(0);
-    for half in [&mut connections, &mut busy] {
-        half.send();
-        assert_eq!(half.count_answers(), (COUNT / 2, 0));
-    }
-}
-
-#[test]
-fn connections_that_end_unnoticed_are_not_counted_after_a_failover() {
-    privileged!();
-    const COUNT: usize = 100;
-    let mut pair = ReplicatingPair::start(Hook::Native, Family::V4, "nat");
-    let mut connections = pair.open(COUNT);
-    pair.wait_until_replicated(0, COUNT);
-    // Interrupt the replication, so that the second balancer does not learn that half of the
-    // connections end.
-    let peer = pair.family.nth_balancer(2);
-    ip(
-        pair.lab.balancer(),
-        &format!("route add blackhole {peer}/32"),
-    );
-    wait_for_problem(&mut pair.balancers[1], "");
-    drop(connections.streams.split_off(COUNT / 2));
-    let have_ended = |status: &Status| open_connections(status) == COUNT as u64 / 2;
-    pair.balancers[0]
-        .wait_for_status(
-            "the end of half of the connections",
-            WAIT_TIMEOUT,
-            have_ended,
-        )
-        .unwrap();
-    pair.fail(0);
-    assert_eq!(pair.balancers[1].flows().unwrap().total, COUNT as u64);
-    let is_exact = wait_until(WAIT_TIMEOUT, || {
-        connections.send();
-        assert_eq!(connections.count_answers(), (COUNT / 2, 0));
-        open_connections(&pair.balancers[1].status().unwrap()) == COUNT as u64 / 2
-    });
-    assert!(is_exact, "{:?}", pair.balancers[1].status());
-}
-
-#[test]
-fn idle_connections_behind_a_nat_stay_open_when_they_are_probed_after_a_failover() {
-    privileged!();
-    const COUNT: usize = 20;
-    let mut pair = ReplicatingPair::start(Hook::Native, Family::V4, "nat");
-    let _idle = Connections::open(pair.lab.nat_client(), pair.family.read(), COUNT);
-    pair.wait_until_replicated(0, COUNT);
-    pair.fail(0);
-    let mut busy = Connections::open(pair.lab.client(), pair.family.write(), 1);
-    let stats = || pair.balancers[1].stats().unwrap();
-    let have_answered = wait_until(WAIT_TIMEOUT, || {
-        // Only a balancer that forwards packets sends probes.
-        busy.send();
-        let targets = stats().targets.into_iter();
-        let targets = targets.filter(|target| target.service == READ_SERVICE);
-        targets.map(|target| target.packets_in).sum::<u64>() >= COUNT as u64
-    });
-    assert!(have_answered);
-    assert_eq!(stats().packets("reset_relayed"), 0);
-    let status = pair.balancers[1].status().unwrap();
-    assert_eq!(open_connections(&status), COUNT as u64 + 1);
-}
-
-#[test]
-fn connections_that_the_other_balancer_resets_do_not_survive() {
-    privileged!();
-    const COUNT: usize = 100;
-    let mut pair = ReplicatingPair::start(Hook::Native, Family::V4, "nat");
-    let mut connections = pair.open(COUNT);
-    pair.wait_until_replicated(0, COUNT);
-    let flows = pair.balancers[0].flows().unwrap().flows;
-    let to_n1 = flows.iter().filter(|flow| flow.server_name == "n1").count();
-    assert!((1..COUNT).contains(&to_n1));
-    // Only the standby balancer considers n1 unusable.
-    pair.balancers[1]
-        .lb(&["set", "kv/n1", "state", "maint", "--local"])
-        .unwrap();
-    pair.wait_until_replicated(0, COUNT - to_n1);
-    connections.send();
-    assert_eq!(connections.count_answers(), (COUNT, 0));
-    pair.fail(0);
-    connections.send();
-    assert_eq!(connections.count_answers(), (COUNT - to_n1, to_n1));
-}
-
-#[test]
 fn all_connections_to_a_former_leader_are_reset_if_its_balancer_fails_at_the_same_time() {
     privileged!();
     const COUNT: usize = 200;
@@ -500,6 +390,120 @@ fn a_handover_loses_no_connection() {
     assert_eq!(connections.count_answers(), (count, 0));
 }
 
+mod variants {
+    use super::*;
+
+    #[test]
+    fn a_returning_balancer_gets_all_connections_before_it_is_ready() {
+        privileged!();
+        const COUNT: usize = 200;
+        let mut pair = ReplicatingPair::start(Hook::Native, Family::V4, "nat");
+        let mut connections = pair.open(COUNT);
+        pair.wait_until_replicated(0, COUNT);
+        pair.fail(0);
+        // Only half of the clients send something meanwhile. The others are idle.
+        let mut busy = Connections {
+            streams: connections.streams.split_off(COUNT / 2),
+        };
+        busy.send();
+        assert_eq!(busy.count_answers(), (COUNT / 2, 0));
+        // After a loss of power, the pinned tables are gone.
+        let pins = pair.balancers[0].pins().unwrap();
+        fs::remove_dir_all(pins).unwrap();
+        pair.lab.plug_balancer(1).unwrap();
+        pair.balancers[0].start_process().unwrap();
+        let is_ready = wait_until(WAIT_TIMEOUT, || pair.balancers[0].lb(&["ready"]).is_ok());
+        assert!(is_ready, "{}", pair.balancers[0].last_lines(20));
+        let flows = pair.balancers[0].flows().unwrap();
+        assert_eq!(flows.total, COUNT as u64);
+        // The VIP moves back.
+        pair.move_vip(0);
+        for half in [&mut connections, &mut busy] {
+            half.send();
+            assert_eq!(half.count_answers(), (COUNT / 2, 0));
+        }
+    }
+
+    #[test]
+    fn idle_connections_behind_a_nat_stay_open_when_they_are_probed_after_a_failover() {
+        privileged!();
+        const COUNT: usize = 20;
+        let mut pair = ReplicatingPair::start(Hook::Native, Family::V4, "nat");
+        let _idle = Connections::open(pair.lab.nat_client(), pair.family.read(), COUNT);
+        pair.wait_until_replicated(0, COUNT);
+        pair.fail(0);
+        let mut busy = Connections::open(pair.lab.client(), pair.family.write(), 1);
+        let stats = || pair.balancers[1].stats().unwrap();
+        let have_answered = wait_until(WAIT_TIMEOUT, || {
+            // Only a balancer that forwards packets sends probes.
+            busy.send();
+            let targets = stats().targets.into_iter();
+            let targets = targets.filter(|target| target.service == READ_SERVICE);
+            targets.map(|target| target.packets_in).sum::<u64>() >= COUNT as u64
+        });
+        assert!(have_answered);
+        assert_eq!(stats().packets("reset_relayed"), 0);
+        let status = pair.balancers[1].status().unwrap();
+        assert_eq!(open_connections(&status), COUNT as u64 + 1);
+    }
+
+    #[test]
+    fn connections_that_the_other_balancer_resets_do_not_survive() {
+        privileged!();
+        const COUNT: usize = 100;
+        let mut pair = ReplicatingPair::start(Hook::Native, Family::V4, "nat");
+        let mut connections = pair.open(COUNT);
+        pair.wait_until_replicated(0, COUNT);
+        let flows = pair.balancers[0].flows().unwrap().flows;
+        let to_n1 = flows.iter().filter(|flow| flow.server_name == "n1").count();
+        assert!((1..COUNT).contains(&to_n1));
+        // Only the standby balancer considers n1 unusable.
+        pair.balancers[1]
+            .lb(&["set", "kv/n1", "state", "maint", "--local"])
+            .unwrap();
+        pair.wait_until_replicated(0, COUNT - to_n1);
+        connections.send();
+        assert_eq!(connections.count_answers(), (COUNT, 0));
+        pair.fail(0);
+        connections.send();
+        assert_eq!(connections.count_answers(), (COUNT - to_n1, to_n1));
+    }
+
+    #[test]
+    fn connections_that_end_unnoticed_are_not_counted_after_a_failover() {
+        privileged!();
+        const COUNT: usize = 100;
+        let mut pair = ReplicatingPair::start(Hook::Native, Family::V4, "nat");
+        let mut connections = pair.open(COUNT);
+        pair.wait_until_replicated(0, COUNT);
+        // Interrupt the replication, so that the second balancer does not learn that half of the
+        // connections end.
+        let peer = pair.family.nth_balancer(2);
+        ip(
+            pair.lab.balancer(),
+            &format!("route add blackhole {peer}/32"),
+        );
+        wait_for_problem(&mut pair.balancers[1], "");
+        drop(connections.streams.split_off(COUNT / 2));
+        let have_ended = |status: &Status| open_connections(status) == COUNT as u64 / 2;
+        pair.balancers[0]
+            .wait_for_status(
+                "the end of half of the connections",
+                WAIT_TIMEOUT,
+                have_ended,
+            )
+            .unwrap();
+        pair.fail(0);
+        assert_eq!(pair.balancers[1].flows().unwrap().total, COUNT as u64);
+        let is_exact = wait_until(WAIT_TIMEOUT, || {
+            connections.send();
+            assert_eq!(connections.count_answers(), (COUNT / 2, 0));
+            open_connections(&pair.balancers[1].status().unwrap()) == COUNT as u64 / 2
+        });
+        assert!(is_exact, "{:?}", pair.balancers[1].status());
+    }
+}
+
 mod endurance {
     use super::*;
 
@@ -531,18 +535,6 @@ mod endurance {
                 check_failover(hook, family, mode, count);
             }
         }
-    }
-
-    #[test]
-    fn connections_survive_in_every_mode_with_xdp() {
-        privileged!();
-        check_every_mode_and_family(Hook::Native);
-    }
-
-    #[test]
-    fn connections_survive_in_every_mode_with_tc() {
-        privileged!();
-        check_every_mode_and_family(Hook::Tc);
     }
 
     #[test]
@@ -594,5 +586,21 @@ mod endurance {
             assert_eq!(connections.count_answers(), (COUNT, 0));
         }
         assert_eq!(pair.balancers[1].flows().unwrap().total, 0);
+    }
+
+    mod extended {
+        use super::*;
+
+        #[test]
+        fn connections_survive_in_every_mode_with_tc() {
+            privileged!();
+            check_every_mode_and_family(Hook::Tc);
+        }
+
+        #[test]
+        fn connections_survive_in_every_mode_with_xdp() {
+            privileged!();
+            check_every_mode_and_family(Hook::Native);
+        }
     }
 }

@@ -117,20 +117,24 @@ fn both_balancers_select_the_same_server_for_a_client() {
     }
 }
 
-#[test]
-fn an_open_connection_that_moves_to_the_other_balancer_is_reset_in_every_mode() {
-    privileged!();
-    for mode in ["nat", "dsr"] {
-        let pair = BalancerPair::start(&format!("mode = \"{mode}\""));
-        pair.route_through(0);
-        let mut connection = pair.connect(0).unwrap();
-        connection.ping().unwrap();
-        pair.route_through(1);
-        // The other balancer would select the same server, but it does not know the connection.
-        assert_eq!(connection.ping(), Err(Failure::Reset), "{mode}");
-        let stats = pair.balancers[1].stats().unwrap();
-        assert!(stats.packets("unknown_flow") > 0, "{mode}");
-        // A new connection works immediately.
-        pair.connect(0).unwrap().ping().unwrap();
+mod variants {
+    use super::*;
+
+    #[test]
+    fn an_open_connection_that_moves_to_the_other_balancer_is_reset_in_every_mode() {
+        privileged!();
+        for mode in ["nat", "dsr"] {
+            let pair = BalancerPair::start(&format!("mode = \"{mode}\""));
+            pair.route_through(0);
+            let mut connection = pair.connect(0).unwrap();
+            connection.ping().unwrap();
+            pair.route_through(1);
+            // The other balancer would select the same server, but it does not know the connection.
+            assert_eq!(connection.ping(), Err(Failure::Reset), "{mode}");
+            let stats = pair.balancers[1].stats().unwrap();
+            assert!(stats.packets("unknown_flow") > 0, "{mode}");
+            // A new connection works immediately.
+            pair.connect(0).unwrap().ping().unwrap();
+        }
     }
 }

@@ -124,18 +124,6 @@ fn check_local_server(hook: Hook, family: Family, _: &str) {
 }
 
 #[test]
-fn connections_survive_the_failure_of_their_balancer() {
-    privileged!();
-    for (hook, family, version) in [
-        (Hook::Native, Family::V6, "v1"),
-        (Hook::Tc, Family::V4, "v2"),
-    ] {
-        let (_server, mut setup) = start(hook, family, version, 2);
-        setup.check_failover(&greeting(version, false));
-    }
-}
-
-#[test]
 fn headers_arrive_with_offloaded_checksums_syn_cookies_and_without_timestamps() {
     privileged!();
     for hook in Hook::ALL {
@@ -317,5 +305,21 @@ fn a_local_client_gets_its_header_from_the_proxy() {
         let mut stream = setup.lab.balancer().enter(connect).unwrap();
         stream.set_read_timeout(Some(WAIT_TIMEOUT)).unwrap();
         greeting(version, false).begin(&mut stream);
+    }
+}
+
+mod variants {
+    use super::*;
+
+    #[test]
+    fn connections_survive_the_failure_of_their_balancer() {
+        privileged!();
+        for (hook, family, version) in [
+            (Hook::Native, Family::V6, "v1"),
+            (Hook::Tc, Family::V4, "v2"),
+        ] {
+            let (_server, mut setup) = start(hook, family, version, 2);
+            setup.check_failover(&greeting(version, false));
+        }
     }
 }

@@ -71,6 +71,14 @@ mod endurance {
         let missed: Vec<_> = search.coverage().filter(|&(_, count)| count == 0).collect();
         assert_eq!(missed, []);
     }
+
+    /// Unlike [`SEEDS`], these were not selected for what they do.
+    #[test]
+    #[ignore = "takes long: cargo xtask test endurance"]
+    fn consecutive_seeds_have_no_failure() {
+        let search = Search::run(5000..5045);
+        assert!(!search.has_failure(), "{}", search.stories(true));
+    }
 }
 
 #[test]

@@ -323,45 +323,49 @@ mod tests {
             assert!(verdicts.iter().all(|&count| count > 1000), "{verdicts:?}");
         }
 
-        #[test]
-        #[ignore = "takes long: cargo xtask test endurance"]
-        fn thousands_of_operations_including_unanswered_writes_are_checked() {
-            // Eight clients. Each write takes effect halfway between its start and its end. Every
-            // twentieth write is not answered, and some of these take effect late.
-            let mut history = Vec::new();
-            let mut effects: Vec<(u64, String)> = Vec::new();
-            for number in 0..3000_u64 {
-                let (begin, value) = (number * 10, format!("v{number}"));
-                if number % 2 == 1 {
-                    continue;
-                }
-                let effect = begin + 20;
-                if number % 20 == 0 {
-                    history.push(unknown(begin, begin + 30, &value));
-                    match number % 3 {
-                        0 => {}
-                        1 => effects.push((effect, value)),
-                        _ => effects.push((effect + 900, value)),
+        mod extended {
+            use super::*;
+
+            #[test]
+            #[ignore = "takes long: cargo xtask test endurance"]
+            fn thousands_of_operations_including_unanswered_writes_are_checked() {
+                // Eight clients. Each write takes effect halfway between its start and its end. Every
+                // twentieth write is not answered, and some of these take effect late.
+                let mut history = Vec::new();
+                let mut effects: Vec<(u64, String)> = Vec::new();
+                for number in 0..3000_u64 {
+                    let (begin, value) = (number * 10, format!("v{number}"));
+                    if number % 2 == 1 {
+                        continue;
                     }
-                } else {
-                    history.push(put(begin, begin + 40, &value));
-                    effects.push((effect, value));
+                    let effect = begin + 20;
+                    if number % 20 == 0 {
+                        history.push(unknown(begin, begin + 30, &value));
+                        match number % 3 {
+                            0 => {}
+                            1 => effects.push((effect, value)),
+                            _ => effects.push((effect + 900, value)),
+                        }
+                    } else {
+                        history.push(put(begin, begin + 40, &value));
+                        effects.push((effect, value));
+                    }
                 }
+                effects.sort();
+                for number in (1..3000_u64).step_by(2) {
+                    let (begin, at) = (number * 10, number * 10 + 15);
+                    let applied_count = effects.partition_point(|(effect, _)| *effect <= at);
+                    let value = applied_count
+                        .checked_sub(1)
+                        .map(|last| effects[last].1.as_str());
+                    history.push(get(begin, begin + 30, value));
+                }
+                assert_eq!(verdict(&history), Ok(()));
+                // Let one of the late reads return a value that was overwritten long ago.
+                let late = history.len() - 200;
+                history[late] = get(history[late].invoked, history[late].ended, Some("v2"));
+                assert_eq!(verdict(&history), Err(history[late].ended));
             }
-            effects.sort();
-            for number in (1..3000_u64).step_by(2) {
-                let (begin, at) = (number * 10, number * 10 + 15);
-                let applied_count = effects.partition_point(|(effect, _)| *effect <= at);
-                let value = applied_count
-                    .checked_sub(1)
-                    .map(|last| effects[last].1.as_str());
-                history.push(get(begin, begin + 30, value));
-            }
-            assert_eq!(verdict(&history), Ok(()));
-            // Let one of the late reads return a value that was overwritten long ago.
-            let late = history.len() - 200;
-            history[late] = get(history[late].invoked, history[late].ended, Some("v2"));
-            assert_eq!(verdict(&history), Err(history[late].ended));
         }
     }
 }

@@ -189,11 +189,15 @@ mod tests {
     mod endurance {
         use super::*;
 
-        #[test]
-        #[ignore = "takes long: cargo xtask test endurance"]
-        fn a_trace_predicts_the_verdict_with_many_tables() {
-            check_traces::<Ipv4>(500..5000).unwrap();
-            check_traces::<Ipv6>(500..5000).unwrap();
+        mod extended {
+            use super::*;
+
+            #[test]
+            #[ignore = "takes long: cargo xtask test endurance"]
+            fn a_trace_predicts_the_verdict_with_many_tables() {
+                check_traces::<Ipv4>(500..5000).unwrap();
+                check_traces::<Ipv6>(500..5000).unwrap();
+            }
         }
     }
 }

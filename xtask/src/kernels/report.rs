@@ -26,7 +26,7 @@ impl Report {
     /// Reads a line of the tests' output.
     pub fn read_line(&mut self, line: &str) {
         if let Some((name, result)) = line
-            .strip_prefix("test other_kernels::life_cycle::")
+            .strip_prefix("test other_kernels::life_cycle::variants::")
             .and_then(|rest| rest.split_once(" ... "))
         {
             self.passed.insert(name.to_owned(), result == "ok");
@@ -35,7 +35,7 @@ impl Report {
             .and_then(|rest| rest.strip_suffix(" stdout ----"))
         {
             self.current = name
-                .strip_prefix("other_kernels::life_cycle::")
+                .strip_prefix("other_kernels::life_cycle::variants::")
                 .map(str::to_owned);
         } else if let (Some(step), Some(hook)) = (line.strip_prefix("step: "), &self.current) {
             self.steps.insert(hook.clone(), step.to_owned());
@@ -123,27 +123,27 @@ mod tests {
 
     const OUTPUT: &str = "\
 test kernel::load::every_program_passes_the_verifier_far_below_its_limit ... ok
-test other_kernels::life_cycle::local ... ok
-test other_kernels::life_cycle::tc ... FAILED
-test other_kernels::life_cycle::xdp_generic ... ok
-test other_kernels::life_cycle::xdp_native ... ok
+test other_kernels::life_cycle::variants::local ... ok
+test other_kernels::life_cycle::variants::tc ... FAILED
+test other_kernels::life_cycle::variants::xdp_generic ... ok
+test other_kernels::life_cycle::variants::xdp_native ... ok
 
 successes:
 
 ---- kernel::load::every_program_passes_the_verifier_far_below_its_limit stdout ----
 lb: 324288 verified instructions
 
----- other_kernels::life_cycle::local stdout ----
+---- other_kernels::life_cycle::variants::local stdout ----
 step: starts
 step: serves
 
 failures:
 
----- other_kernels::life_cycle::tc stdout ----
+---- other_kernels::life_cycle::variants::tc stdout ----
 step: starts
 step: serves
 
-thread 'other_kernels::life_cycle::tc' panicked at tests/it/other_kernels/life_cycle.rs:88:9:
+thread 'other_kernels::life_cycle::variants::tc' panicked at tests/it/other_kernels/life_cycle.rs:88:9:
 ";
 
     fn report(output: &str) -> Report {

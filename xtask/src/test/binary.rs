@@ -1,6 +1,6 @@
 //! The workspace's test binaries, and the tests in them.
 
-use std::collections::BTreeSet;
+use std::env;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
@@ -8,7 +8,7 @@ use anyhow::{Context as _, Result};
 use lb_toolchain::{output_of, search_path_variable};
 use serde_json::Value;
 
-use super::suite::{self, Suite};
+use super::selection::Selection;
 use crate::build::{WHOLE_WORKSPACE, cargo_messages};
 use crate::workspace::Workspace;
 
@@ -29,11 +29,12 @@ pub struct Binary {
 impl Binary {
     /// Compiles all test binaries and their programs. One run of cargo builds both: the tests enable
     /// more features of some dependencies, so a second run would compile most crates again.
-    pub fn compile(workspace: &Workspace, suites: &BTreeSet<Suite>) -> Result<Vec<Self>> {
+    pub fn compile(workspace: &Workspace, selection: &Selection) -> Result<Vec<Self>> {
         // Cargo also builds the programs of each package that has integration tests.
         let mut targets = vec!["--tests", "--bin=lab"];
-        // Only other suites test the programs for weak memory, which take a minute to compile.
-        if suites.iter().all(|suite| suite::DEFAULT.contains(suite)) {
+        // Only the other tiers test the programs for weak memory, which take a minute to compile.
+        // In CI, these tiers follow, and would have to compile `tests/it` again.
+        if selection.is_quick() && env::var_os("CI").is_none() {
             targets.push("--features=lb-weak-object/empty");
         }
         Self::compile_targets(workspace, &targets)

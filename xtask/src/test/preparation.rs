@@ -1,6 +1,12 @@
-//! Downloads and builds what the suites need, apart from the test binaries.
+//! Downloads and builds what the suites need, apart from the test binaries. This happens while the
+//! tests of other suites run.
 
 use std::collections::BTreeSet;
+use std::fs;
+use std::panic::resume_unwind;
+use std::process::{Command, Stdio};
+use std::sync::mpsc;
+use std::thread::{Scope, ScopedJoinHandle};
 
 use anyhow::Result;
 
@@ -11,8 +17,85 @@ use crate::{
     ansible, clean_debian, conda, containers, herd, kernels, monitoring, package, released, servers,
 };
 
-/// Installs and downloads programs. This needs little CPU time, so it can run during a build.
-pub fn download(workspace: &Workspace, suites: &BTreeSet<Suite>) -> Result<()> {
+/// How much has to be prepared before a test can start.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Stage {
+    /// Only the test binaries.
+    Compiled,
+    /// The programs of other projects.
+    Downloaded,
+    /// The packages and earlier releases.
+    Built,
+}
+
+impl Stage {
+    /// Returns what the tests of `suite` wait for.
+    pub fn of(suite: Suite) -> Self {
+        match suite {
+            Suite::Unit | Suite::Lab | Suite::Variants | Suite::Endurance => Self::Compiled,
+            Suite::Servers | Suite::Tools | Suite::Versions => Self::Downloaded,
+            _ => Self::Built,
+        }
+    }
+}
+
+/// The threads that prepare suites.
+pub struct Preparation<'scope> {
+    downloads: Option<ScopedJoinHandle<'scope, Result<()>>>,
+    builds: Option<ScopedJoinHandle<'scope, Result<()>>>,
+}
+
+impl<'scope> Preparation<'scope> {
+    /// Starts to prepare `suites`.
+    pub fn start(
+        scope: &'scope Scope<'scope, '_>,
+        workspace: &'scope Workspace,
+        suites: &'scope BTreeSet<Suite>,
+    ) -> Result<Self> {
+        if suites.contains(&Suite::Lab) {
+            // It needs one small package, and must not wait for those of the other suites.
+            servers::install(&[Suite::Lab].into())?;
+        }
+        let (downloaded, downloads_end) = mpsc::channel();
+        let downloads = scope.spawn(move || {
+            download(workspace, suites)?;
+            let _ = downloaded.send(());
+            Ok(())
+        });
+        let builds = scope.spawn(move || {
+            yield_to_tests();
+            build_releases(workspace, suites);
+            // The packages need programs from the downloads, whose own thread reports a failure.
+            downloads_end
+                .recv()
+                .map_or(Ok(()), |()| build(workspace, suites))
+        });
+        Ok(Self {
+            downloads: Some(downloads),
+            builds: Some(builds),
+        })
+    }
+
+    /// Waits until `stage` is reached.
+    pub fn wait_for(&mut self, stage: Stage) -> Result<()> {
+        let downloads = self.downloads.take_if(|_| stage >= Stage::Downloaded);
+        let builds = self.builds.take_if(|_| stage >= Stage::Built);
+        let mut threads = downloads.into_iter().chain(builds);
+        threads.try_for_each(|thread| thread.join().unwrap_or_else(|panic| resume_unwind(panic)))
+    }
+}
+
+/// Gives this thread and its child processes the lowest priority, so that they only get the CPU time
+/// that the tests leave. If this fails, they share the CPUs with the tests.
+fn yield_to_tests() {
+    let thread = fs::read_link("/proc/thread-self").unwrap_or_default();
+    let mut renice = Command::new("renice");
+    renice.args(["-n", "19", "-p"]).args(thread.file_name());
+    let _ = renice.stdout(Stdio::null()).status();
+}
+
+/// Installs and downloads programs.
+fn download(workspace: &Workspace, suites: &BTreeSet<Suite>) -> Result<()> {
     servers::install(suites)?;
     if suites.contains(&Suite::Servers) || suites.contains(&Suite::Versions) {
         conda::install(&conda::SERVERS);
@@ -52,8 +135,8 @@ pub fn download(workspace: &Workspace, suites: &BTreeSet<Suite>) -> Result<()> {
     Ok(())
 }
 
-/// Builds packages and earlier releases.
-pub fn build(workspace: &Workspace, suites: &BTreeSet<Suite>) -> Result<()> {
+/// Builds the packages, and the example that has its own workspace.
+fn build(workspace: &Workspace, suites: &BTreeSet<Suite>) -> Result<()> {
     if suites.contains(&Suite::Containers) {
         package::build_test_image(workspace)?;
     }
@@ -66,12 +149,11 @@ pub fn build(workspace: &Workspace, suites: &BTreeSet<Suite>) -> Result<()> {
     if suites.contains(&Suite::DEngine) {
         build_d_engine(workspace)?;
     }
-    build_releases(workspace, suites);
     Ok(())
 }
 
 /// Builds the earlier releases that are missing. This uses no apt, so it can run during [`download`].
-pub fn build_releases(workspace: &Workspace, suites: &BTreeSet<Suite>) {
+fn build_releases(workspace: &Workspace, suites: &BTreeSet<Suite>) {
     // The package comes before the program, because building the package also yields the program.
     if suites.contains(&Suite::Acceptance) || suites.contains(&Suite::Ansible) {
         released::prepare_package(workspace, released::LAST);

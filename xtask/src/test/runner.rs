@@ -7,11 +7,12 @@
 use std::fs::{self, File};
 use std::io::{Read as _, Seek as _};
 use std::os::unix::process::CommandExt as _;
+use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
 use std::process::{self, Child, Command, Stdio};
 use std::sync::atomic::{AtomicU32, Ordering};
-use std::sync::{Mutex, PoisonError};
+use std::sync::mpsc;
 use std::time::Instant;
-use std::{env, iter, thread};
+use std::{env, thread};
 
 use anyhow::{Context as _, Result};
 
@@ -20,50 +21,75 @@ use super::cpu_time;
 use super::finished::Finished;
 use super::output::Output;
 use super::progress::Progress;
+use super::suite::Suite;
 use crate::build::Profile;
 use crate::workspace::Workspace;
 
 /// Set for all processes of a test run, so that `lab guard` can find them.
 const RUN_VARIABLE: &str = "LB_TEST_RUN";
 
+/// All CPUs, in the unit of a job's share.
+const MACHINE: usize = u32::MAX as usize;
+
 /// A process that runs tests.
 #[derive(Debug, Clone)]
 pub struct Job<'a> {
+    pub suite: Suite,
     binary: &'a Binary,
-    /// The name of one test if the binary uses the lab; otherwise a filter for its tests.
+    /// A filter for the tests of the binary in the suite `unit`; otherwise the name of one test.
     name: Option<String>,
-    /// True for the tests with `#[ignore]`, instead of the other tests.
-    runs_ignored: bool,
 }
 
-/// Runs the jobs, up to `parallel` at a time.
-pub fn run(jobs: Vec<Job<'_>>, parallel: usize, progress: &Progress) -> Result<Vec<Finished>> {
-    let jobs = Mutex::new(jobs.into_iter());
-    let next = || jobs.lock().unwrap_or_else(PoisonError::into_inner).next();
-    let work = || -> Vec<_> { iter::from_fn(next).map(|job| job.run(progress)).collect() };
+/// Runs the jobs in their order. Each one occupies a share of the machine: one of `parallel(suite)`.
+/// A job starts when its share is free and `wait_until_prepared` has returned, so suites overlap.
+pub fn run(
+    jobs: &[Job<'_>],
+    parallel: impl Fn(Suite) -> usize,
+    mut wait_until_prepared: impl FnMut(Suite) -> Result<()>,
+    progress: &Progress,
+) -> Result<Vec<(Suite, Finished)>> {
+    let work = |job: &Job<'_>| Ok((job.suite, job.run(progress)?));
+    let share =
+        |job: &Job<'_>| wait_until_prepared(job.suite).map(|()| MACHINE / parallel(job.suite));
+    run_with_shares(jobs, share, work)?.into_iter().collect()
+}
+
+/// Calls `work` for each job in a thread, as soon as the job's `share` of [`MACHINE`] is free.
+fn run_with_shares<J: Sync, T: Send>(
+    jobs: &[J],
+    mut share: impl FnMut(&J) -> Result<usize>,
+    work: impl Fn(&J) -> T + Sync,
+) -> Result<Vec<T>> {
     thread::scope(|scope| {
-        let workers: Vec<_> = (0..parallel).map(|_| scope.spawn(work)).collect();
-        let results = workers.into_iter().map(|worker| worker.join());
-        results
-            .flat_map(|results| results.expect("a worker does not panic"))
-            .collect()
+        let (sender, ended) = mpsc::channel();
+        let (mut free, mut results) = (MACHINE, Vec::new());
+        for job in jobs {
+            let share = share(job)?;
+            while free < share {
+                let (share, result) = ended.recv()?;
+                free += share;
+                results.push(result);
+            }
+            free -= share;
+            let (sender, work) = (sender.clone(), &work);
+            // After a panic without a message in the channel, the loop would wait forever.
+            scope.spawn(move || sender.send((share, catch_unwind(AssertUnwindSafe(|| work(job))))));
+        }
+        drop(sender);
+        results.extend(ended.iter().map(|(_, result)| result));
+        let results = results.into_iter();
+        Ok(results
+            .map(|result| result.unwrap_or_else(|panic| resume_unwind(panic)))
+            .collect())
     })
 }
 
 impl<'a> Job<'a> {
-    pub fn new(binary: &'a Binary, name: Option<String>) -> Self {
+    pub fn new(suite: Suite, binary: &'a Binary, name: Option<String>) -> Self {
         Self {
+            suite,
             binary,
             name,
-            runs_ignored: false,
-        }
-    }
-
-    /// Selects the tests with `#[ignore]` that have `filter` in their name.
-    pub fn ignored(binary: &'a Binary, filter: String) -> Self {
-        Self {
-            runs_ignored: true,
-            ..Self::new(binary, Some(filter))
         }
     }
 
@@ -75,9 +101,9 @@ impl<'a> Job<'a> {
     /// Runs the tests and reports them to `progress`.
     fn run(&self, progress: &Progress) -> Result<Finished> {
         let Self {
+            suite,
             binary,
             name,
-            runs_ignored,
         } = self;
         let mut command = binary.command();
         // Without `--show-output`, the harness hides the line of a skipped test.
@@ -87,20 +113,21 @@ impl<'a> Job<'a> {
             .env(RUN_VARIABLE, process::id().to_string());
         if binary.uses_lab {
             command.args(["--exact", "--test-threads=1"]);
-        }
-        if *runs_ignored {
-            command.arg("--ignored");
+        } else if *suite != Suite::Unit {
+            command.args(["--exact", "--ignored"]);
         }
         let mut log = anonymous_file()?;
         command.stdin(Stdio::null());
         command.stdout(log.try_clone()?).stderr(log.try_clone()?);
-        let test = name.clone().filter(|_| binary.uses_lab || *runs_ignored);
+        let test = name.clone().filter(|_| *suite != Suite::Unit);
         let job_name = test.as_ref().unwrap_or(&binary.name).clone();
-        progress.start_job(&job_name);
+        progress.start_job(*suite, &job_name);
         let started = Instant::now();
         let child = command.spawn();
         let mut child = child.with_context(|| format!("cannot start {}", binary.name))?;
-        let cpu_time = progress.is_verbose.then(|| cpu_time::wait_for_exit(&child));
+        let cpu_time = progress
+            .is_verbose(*suite)
+            .then(|| cpu_time::wait_for_exit(&child));
         let succeeded = child.wait()?.success();
         let took = started.elapsed();
         let mut text = Vec::new();
@@ -117,7 +144,7 @@ impl<'a> Job<'a> {
             took,
             cpu_time: cpu_time.flatten(),
         };
-        progress.finish_job(&job_name, &result);
+        progress.finish_job(*suite, &job_name, &result);
         Ok(result)
     }
 }
@@ -155,5 +182,31 @@ impl Drop for Guard {
             Ok(status) if status.success() => {}
             result => eprintln!("xtask: the cleanup after the tests failed: {result:?}"),
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::Barrier;
+    use std::sync::atomic::AtomicUsize;
+
+    use super::*;
+
+    #[test]
+    fn jobs_run_side_by_side_as_far_as_their_shares_allow() {
+        let shares = [2, 4, 4, 1, 2, 4, 4].map(|parallel| MACHINE / parallel);
+        // Without three jobs at the same time, the test hangs.
+        let (three_jobs, used) = (Barrier::new(3), AtomicUsize::new(0));
+        let work = |&share: &usize| {
+            let all = used.fetch_add(share, Ordering::SeqCst) + share;
+            if share < MACHINE {
+                three_jobs.wait();
+            }
+            thread::sleep(std::time::Duration::from_millis(20));
+            used.fetch_sub(share, Ordering::SeqCst);
+            all
+        };
+        let loads = run_with_shares(&shares, |&share| Ok(share), work).unwrap();
+        assert_eq!((loads.len(), loads.iter().max()), (7, Some(&MACHINE)));
     }
 }

@@ -3,9 +3,10 @@
 
 use clap::ValueEnum;
 
-use super::further_cases::FURTHER_CASES;
+use super::tier::EXTENDED_MODULE;
 
-/// A group of tests with the same requirements. The doc comments are shown to the user.
+/// A group of tests with the same requirements. The suites start in this order. The doc comments are
+/// shown to the user.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, ValueEnum)]
 pub enum Suite {
     /// the tests that need neither root nor the lab, including those of the proxy
@@ -16,22 +17,23 @@ pub enum Suite {
     Variants,
     /// long runs: chaos, a million connections, a hundred kills, random packets, the program for arm64
     Endurance,
-    /// the installed package in a virtual machine with Debian's kernel and systemd
-    Acceptance,
+    /// the examples with real databases, keepalived and BIRD; comparisons with HAProxy and nginx
+    #[value(alias = "examples")]
+    Servers,
+    /// the web page in Chromium, Prometheus, HAProxy's monitoring tools, Kubernetes schemas, Helm, ansible-lint, Taplo, herd7, cargo-deny, actionlint
+    Tools,
+    /// the Debian package, the RPM, the tarball and the systemd units
+    Package,
     /// the upgrade from the last release
     Upgrade,
     /// the upgrades from the releases before the last one
     OldUpgrades,
-    /// the Debian package, the RPM, the tarball and the systemd units
-    Package,
-    /// the examples with real databases, keepalived and BIRD; comparisons with HAProxy and nginx
-    Servers,
+    /// the installed package in a virtual machine with Debian's kernel and systemd
+    Acceptance,
     /// the newest Patroni, PostgreSQL and Redis, and MySQL 5.7
     Versions,
     /// the example with the real d-engine
     DEngine,
-    /// the web page in Chromium, Prometheus, HAProxy's monitoring tools, Kubernetes schemas, Helm, ansible-lint, Taplo, herd7, cargo-deny, actionlint
-    Tools,
     /// the Ansible roles, on three Debian systems with systemd
     Ansible,
     /// the Helm chart, the manifests and the Compose examples, in real Kubernetes and Docker
@@ -46,64 +48,28 @@ pub enum Suite {
     Arm64,
 }
 
-/// The suites of `cargo xtask test` without arguments.
-pub const DEFAULT: [Suite; 2] = [Suite::Unit, Suite::Lab];
-
-/// The name of the modules with the tests of [`Suite::Endurance`]. Outside of `tests/it`, these
-/// tests also have `#[ignore]`, so that a plain `cargo test` is quick.
-pub const ENDURANCE_MODULE: &str = "endurance::";
-
-/// The name of the modules in `tests/it` with the tests of [`Suite::Variants`].
-const VARIANTS_MODULE: &str = "::variants::";
-
-/// Prefixes of the names of the tests in `tests/it`. The first match decides. A test without a match
-/// belongs to [`Suite::Lab`].
-const PREFIXES: [(&str, Suite); 29] = [
-    ("packaging::ansible::lint_", Suite::Tools),
-    ("packaging::ansible::", Suite::Ansible),
-    ("packaging::acceptance::", Suite::Acceptance),
-    ("bench::", Suite::Bench),
-    ("containers::", Suite::Containers),
-    ("examples::one_host::", Suite::Lab),
-    ("examples::raft::", Suite::Lab),
-    ("examples::the_program_accepts_every_key", Suite::Package),
-    ("examples::versions::", Suite::Versions),
-    ("examples::d_engine::", Suite::DEngine),
-    ("examples::", Suite::Servers),
-    ("kernel::order::litmus::", Suite::Tools),
-    ("kernel::order::", Suite::Endurance),
-    ("other_kernels::oldest::", Suite::OldestKernel),
-    ("packaging::helm::", Suite::Tools),
-    ("packaging::kubernetes::manifests_", Suite::Tools),
-    ("monitoring::prometheus::", Suite::Tools),
-    ("monitoring::haproxy_tools::", Suite::Tools),
-    ("packaging::install::", Suite::Package),
-    ("packaging::repository::", Suite::Tools),
-    ("packaging::rpm::", Suite::Package),
-    ("packaging::schema::", Suite::Tools),
-    ("monitoring::page::", Suite::Tools),
-    ("pair::ecmp::", Suite::Servers),
-    ("pair::keepalived::", Suite::Servers),
-    ("pair::sessions::", Suite::Servers),
-    (
-        "packaging::released::an_upgrade_from_the_last_",
-        Suite::Upgrade,
-    ),
-    ("packaging::released::", Suite::OldUpgrades),
-    ("monitoring::show_stat::", Suite::Servers),
-];
-
 impl Suite {
-    /// Returns the suite of a test in `tests/it`.
+    /// Returns the suite of a test in `tests/it`: that of its innermost module with the name of a
+    /// suite, or `lab`. The modules `variants` and `extended` only take a test out of `lab`.
     pub fn of_lab_test(name: &str) -> Self {
-        if name.contains(ENDURANCE_MODULE) {
-            return Self::Endurance;
-        }
-        let found = PREFIXES.iter().find(|(prefix, _)| name.starts_with(prefix));
-        let is_further_case = FURTHER_CASES.iter().any(|prefix| name.starts_with(prefix));
-        match found.map_or(Self::Lab, |&(_, suite)| suite) {
-            Self::Lab if is_further_case || name.contains(VARIANTS_MODULE) => Self::Variants,
-            suite => suite,
+        modules(name).fold(Self::Lab, |outer, module| match Self::of_module(module) {
+            Some(Self::Variants) if outer == Self::Lab => Self::Variants,
+            None | Some(Self::Unit | Self::Variants) => outer,
+            Some(inner) => inner,
+        })
+    }
+
+    /// Returns the suite of a test in another binary. Those of `endurance` also have `#[ignore]`, so
+    /// that a plain `cargo test` is quick.
+    pub fn of_other_test(name: &str) -> Self {
+        let is_long = modules(name).any(|module| Self::of_module(module) == Some(Self::Endurance));
+        if is_long { Self::Endurance } else { Self::Unit }
+    }
+
+    fn of_module(module: &str) -> Option<Self> {
+        match module {
+            EXTENDED_MODULE => Some(Self::Variants),
+            _ => Self::from_str(&module.replace('_', "-"), false).ok(),
         }
     }
 
@@ -123,22 +89,18 @@ impl Suite {
         self == Self::Bench
     }
 
-    /// Returns how many processes with tests may run at the same time.
+    /// Returns how many processes with tests of this suite keep `cpus` busy.
     pub fn jobs(self, cpus: usize) -> usize {
         match self {
             // These tests wait most of the time.
             Self::Lab | Self::Variants => 3 * cpus,
             Self::Unit => 2 * cpus + 1,
-            Self::Endurance => cpus + 1,
-            Self::Servers | Self::Versions | Self::DEngine => cpus,
-            // Two systemds in one cgroup would each take the other's `lb.service` for their own.
-            Self::Package => 1,
+            Self::Endurance | Self::Servers => 2 * cpus,
+            Self::Tools | Self::Package | Self::Upgrade | Self::Versions | Self::DEngine => cpus,
             // Each of these tests uses all CPUs.
             Self::Acceptance
-            | Self::Tools
             | Self::Ansible
             | Self::Containers
-            | Self::Upgrade
             | Self::OldUpgrades
             | Self::Bench
             | Self::OldestKernel
@@ -152,24 +114,12 @@ impl Suite {
         let value = self.to_possible_value().expect("no suite is hidden");
         value.get_name().to_owned()
     }
-
-    /// Returns the command that runs the suite, and what the suite tests.
-    pub fn usage(self) -> String {
-        let value = self.to_possible_value().expect("no suite is hidden");
-        let help = value.get_help().expect("each suite has a doc comment");
-        format!("  cargo xtask test {:<14} {help}", value.get_name())
-    }
 }
 
-/// Returns a prefix that matches none of the tests in `tests/it`. Then tests were renamed, and have
-/// moved to a suite that does not install what they need.
-pub fn unused_prefix(tests: &[String]) -> Option<&'static str> {
-    all_prefixes().find(|prefix| !tests.iter().any(|test| test.starts_with(prefix)))
-}
-
-fn all_prefixes() -> impl Iterator<Item = &'static str> {
-    let prefixes = PREFIXES.iter().map(|&(prefix, _)| prefix);
-    prefixes.chain(FURTHER_CASES)
+/// Returns the modules of the test `name`, from the outermost to the innermost.
+pub fn modules(name: &str) -> impl Iterator<Item = &str> {
+    let modules = name.rsplit_once("::").map(|(modules, _)| modules);
+    modules.into_iter().flat_map(|modules| modules.split("::"))
 }
 
 #[cfg(test)]
@@ -177,43 +127,24 @@ mod tests {
     use super::*;
 
     #[test]
-    fn no_prefix_is_hidden_by_an_earlier_one() {
-        for (prefix, suite) in PREFIXES {
-            assert_eq!(Suite::of_lab_test(prefix), suite, "{prefix}");
-        }
-        for prefix in FURTHER_CASES {
-            assert_eq!(Suite::of_lab_test(prefix), Suite::Variants, "{prefix}");
-        }
-    }
-
-    #[test]
-    fn a_new_test_runs_by_default() {
-        assert!(DEFAULT.contains(&Suite::of_lab_test("new::test")));
-    }
-
-    #[test]
-    fn the_module_endurance_can_be_at_any_depth() {
-        for name in ["leader::endurance::x", "pair::replication::endurance::x"] {
-            assert_eq!(Suite::of_lab_test(name), Suite::Endurance);
-        }
-    }
-
-    #[test]
-    fn a_variant_of_a_test_outside_of_the_lab_stays_in_the_suite_of_that_test() {
+    fn the_modules_of_a_test_select_its_suite() {
         for (name, suite) in [
+            ("new::test", Suite::Lab),
+            ("new::servers", Suite::Lab),
+            ("local_servers::x", Suite::Lab),
+            ("packaging::unit::x", Suite::Lab),
             ("leader::x::variants::proxy", Suite::Variants),
+            ("leader::extended::x", Suite::Variants),
+            ("pair::replication::endurance::x", Suite::Endurance),
             ("leader::endurance::x::variants::proxy", Suite::Endurance),
-            ("examples::x::variants::proxy", Suite::Servers),
+            ("examples::redis::extended::x", Suite::Servers),
+            ("examples::d_engine::x", Suite::DEngine),
+            ("examples::raft::lab::x", Suite::Lab),
+            ("packaging::ansible::tools::x", Suite::Tools),
         ] {
-            assert_eq!(Suite::of_lab_test(name), suite);
+            assert_eq!(Suite::of_lab_test(name), suite, "{name}");
         }
-    }
-
-    #[test]
-    fn a_prefix_without_a_test_is_found() {
-        let mut tests: Vec<_> = all_prefixes().map(|prefix| format!("{prefix}x")).collect();
-        assert_eq!(unused_prefix(&tests), None);
-        tests.remove(0);
-        assert_eq!(unused_prefix(&tests), Some(PREFIXES[0].0));
+        assert_eq!(Suite::of_other_test("servers::tests::x"), Suite::Unit);
+        assert_eq!(Suite::of_other_test("a::endurance::x"), Suite::Endurance);
     }
 }

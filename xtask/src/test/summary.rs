@@ -22,11 +22,11 @@ pub struct SuiteResult {
 }
 
 /// Prints how many tests have passed, and names all other tests that have run. With `is_verbose`,
-/// also prints the slowest tests.
+/// also prints the slowest tests. `took` is the time of the run, in which suites overlap.
 ///
 /// # Errors
 /// If a test has failed, or if no test was selected.
-pub fn summarize(suites: &[SuiteResult], is_verbose: bool) -> Result<()> {
+pub fn summarize(suites: &[SuiteResult], took: Duration, is_verbose: bool) -> Result<()> {
     let results: Vec<&Finished> = suites.iter().flat_map(|suite| &suite.finished).collect();
     if is_verbose {
         let mut slowest = results.clone();
@@ -40,7 +40,7 @@ pub fn summarize(suites: &[SuiteResult], is_verbose: bool) -> Result<()> {
     print_list("expected failures", &expected_failures);
     print_list("failed", &list_failures(&results));
 
-    let (total, took) = print_table(suites);
+    let total = print_table(suites, took);
     println!("\n{}", result_line(total, took));
     match total.failed {
         0 if total.passed + total.skipped + total.expected_failures == 0 => {
@@ -52,8 +52,8 @@ pub fn summarize(suites: &[SuiteResult], is_verbose: bool) -> Result<()> {
 }
 
 /// Prints a row for each suite, and returns the sums.
-fn print_table(suites: &[SuiteResult]) -> (Counts, Duration) {
-    let (mut total, mut took) = (Counts::default(), Duration::ZERO);
+fn print_table(suites: &[SuiteResult], took: Duration) -> Counts {
+    let mut total = Counts::default();
     eprintln!("\nsuite           passed  failed  skipped  expected failures      time");
     for suite in suites {
         let mut counts = Counts::default();
@@ -64,10 +64,9 @@ fn print_table(suites: &[SuiteResult]) -> (Counts, Duration) {
             print_row(&suite.suite.name(), counts, suite.took);
         }
         total += counts;
-        took += suite.took;
     }
     print_row("all", total, took);
-    (total, took)
+    total
 }
 
 fn print_row(name: &str, counts: Counts, took: Duration) {
@@ -167,7 +166,7 @@ mod tests {
                 finished,
                 took: Duration::ZERO,
             };
-            summarize(&[suite], false)
+            summarize(&[suite], Duration::ZERO, false)
         };
         assert!(run(vec![result(true)]).is_ok());
         assert!(run(vec![result(true), result(false)]).is_err());

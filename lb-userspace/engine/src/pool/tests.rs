@@ -248,11 +248,13 @@ fn every_sequence_of_three_events() {
 }
 
 mod endurance {
-    #[test]
-    #[ignore = "takes long: cargo xtask test endurance"]
-    fn every_event_in_every_state_of_two_servers() {
-        let states = super::explore(usize::MAX);
-        assert!(states > 2000, "{states} states");
+    mod extended {
+        #[test]
+        #[ignore = "takes long: cargo xtask test endurance"]
+        fn every_event_in_every_state_of_two_servers() {
+            let states = crate::pool::tests::explore(usize::MAX);
+            assert!(states > 2000, "{states} states");
+        }
     }
 }
 

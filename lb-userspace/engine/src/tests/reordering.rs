@@ -379,15 +379,17 @@ proptest! {
 }
 
 mod endurance {
-    use super::*;
+    mod extended {
+        use super::super::*;
 
-    proptest! {
-        #![proptest_config(ProptestConfig::with_cases(2048))]
+        proptest! {
+            #![proptest_config(ProptestConfig::with_cases(2048))]
 
-        #[test]
-        #[ignore = "takes long: cargo xtask test endurance"]
-        fn many_reordered_messages(with_terms: bool, steps in steps()) {
-            simulate(with_terms, steps)?;
+            #[test]
+            #[ignore = "takes long: cargo xtask test endurance"]
+            fn many_reordered_messages(with_terms: bool, steps in steps()) {
+                simulate(with_terms, steps)?;
+            }
         }
     }
 }

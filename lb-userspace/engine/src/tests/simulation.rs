@@ -388,15 +388,17 @@ proptest! {
 }
 
 mod endurance {
-    use super::*;
+    mod extended {
+        use super::super::*;
 
-    proptest! {
-        #![proptest_config(ProptestConfig::with_cases(512))]
+        proptest! {
+            #![proptest_config(ProptestConfig::with_cases(512))]
 
-        #[test]
-        #[ignore = "takes long: cargo xtask test endurance"]
-        fn two_write_services(steps in steps(80)) {
-            simulate_two_write_services(&steps)?;
+            #[test]
+            #[ignore = "takes long: cargo xtask test endurance"]
+            fn two_write_services(steps in steps(80)) {
+                simulate_two_write_services(&steps)?;
+            }
         }
     }
 }

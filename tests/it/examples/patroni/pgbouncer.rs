@@ -13,7 +13,7 @@ use anyhow::{Result, ensure};
 use lb_bench::failover::patroni::api::settled_primary;
 use lb_tests::lab::{Namespace, address};
 use lb_tests::wait::{wait_for, wait_until};
-use lb_tests::{binaries, privilege, privileged};
+use lb_tests::{binaries, privilege};
 
 use super::{Patroni, code_block, command_of, node_of, patient_psql};
 use crate::examples::Dialect as _;
@@ -32,15 +32,11 @@ const LOAD_TIMEOUT: Duration = Duration::from_secs(300);
 /// Most of the time, each session has an open transaction.
 const TRANSACTION: &str = "begin; insert into t values (1); select pg_sleep(0.05); commit;";
 
-#[test]
-fn clients_of_pgbouncer_see_no_error_during_a_switchover() {
-    privileged!();
+/// Checks that clients of PgBouncer see no error during two switchovers.
+pub(super) fn check_switchovers(example: &Example<Patroni>) {
     if !privilege::has_requirements(&["pgbouncer", "patronictl"]) {
         return;
     }
-    let Some(example) = Example::start(Patroni::default(), |_| {}) else {
-        return;
-    };
     // The copy is next to the copy of the Patroni example, and PgBouncer's user can read it.
     let directory = example.lab.run_directory().join(EXAMPLE);
     fs::create_dir(&directory).unwrap();
@@ -67,7 +63,7 @@ fn clients_of_pgbouncer_see_no_error_during_a_switchover() {
     let [switchover, with_drain] = commands_of(EXAMPLE, "lb pause write").try_into().unwrap();
     let balancer = example.lab.balancer().clone();
     operator.run(&client, &query).unwrap();
-    check_switchover(&example, &log, || {
+    check_switchover(example, &log, || {
         operator.run(&client, &pause)?;
         let output = operator.run(&balancer, &switchover);
         operator.run(&client, &resume)?;
@@ -80,8 +76,7 @@ fn clients_of_pgbouncer_see_no_error_during_a_switchover() {
     fs::write(file, settings).unwrap();
     let reload = pause.replace("PAUSE", "RELOAD");
     operator.run(&client, &reload).unwrap();
-    check_switchover(&example, &log, || operator.run(&balancer, &with_drain));
-    example.finish();
+    check_switchover(example, &log, || operator.run(&balancer, &with_drain));
 }
 
 /// Runs the commands of the README.

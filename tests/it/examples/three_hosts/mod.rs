@@ -26,77 +26,6 @@ struct Case {
     is_active: bool,
 }
 
-#[test]
-fn a_host_without_power_only_ends_the_sessions_with_its_own_database() {
-    privileged!();
-    let requirements = [
-        "curl",
-        "patroni",
-        "etcd",
-        "postgres",
-        "user postgres",
-        "keepalived",
-    ];
-    if !privilege::has_requirements(&requirements) {
-        return;
-    }
-    let started = Instant::now();
-    let mut hosts = Hosts::start();
-    let mut cases = all_cases();
-    // Sessions that survive stay open, so they also see several takeovers in a row.
-    let mut sessions = Vec::new();
-    let mut has_waited_for_ttl = false;
-    let mut leader = hosts.wait_until_complete();
-    while let Some(case) = take_nearest(&mut cases, leader, hosts.active()) {
-        if (case.host == leader) != case.is_leader {
-            // Patroni restarts the old leader, which ends its sessions.
-            sessions.clear();
-            let next = if case.is_leader {
-                case.host
-            } else {
-                leader % 3 + 1
-            };
-            hosts.move_leader(leader, next);
-            leader = hosts.wait_until_complete();
-        }
-        if (case.host == hosts.active()) != case.is_active {
-            hosts.move_vip(if case.is_active {
-                case.host
-            } else {
-                case.host % 3 + 1
-            });
-        }
-        add_missing_sessions(&hosts, leader, &mut sessions);
-        wait_for_replication(&hosts, &sessions);
-        println!("{:.0?}: {case:?}", started.elapsed());
-
-        sessions.iter_mut().for_each(HeldSession::start_slow_query);
-        hosts.power_off(case.host);
-        sessions.retain(|held| held.client != Client::OnHost(case.host));
-        // One failover with the real `ttl` is enough, because it takes 20 s.
-        let expires_lock = case.is_leader && has_waited_for_ttl;
-        has_waited_for_ttl |= case.is_leader;
-        let problems = observe_failure(&hosts, case.host, &mut sessions, expires_lock);
-        expect_none(&hosts, case, &problems);
-        sessions.retain(|held| held.server != case.host);
-        expect_working(&hosts, case, &mut sessions);
-        println!(
-            "{:.0?}: {} sessions continue",
-            started.elapsed(),
-            sessions.len()
-        );
-
-        if cases.is_empty() {
-            break;
-        }
-        hosts.boot(case.host);
-        leader = hosts.wait_until_complete();
-        // `lb` moves the readers away from a promoted replica.
-        sessions.retain(|held| !held.reads_from(leader));
-        expect_working(&hosts, case, &mut sessions);
-    }
-}
-
 fn all_cases() -> Vec<Case> {
     let roles = [(true, true), (true, false), (false, true), (false, false)];
     let cases = roles.into_iter().flat_map(|(is_leader, is_active)| {
@@ -182,4 +111,79 @@ fn expect_working(hosts: &Hosts, case: Case, sessions: &mut [HeldSession]) {
 fn expect_none(hosts: &Hosts, case: Case, problems: &[String]) {
     let list = problems.join("\n");
     assert!(problems.is_empty(), "{case:?}:\n{list}\n{}", hosts.logs());
+}
+
+mod extended {
+    use super::*;
+
+    #[test]
+    fn a_host_without_power_only_ends_the_sessions_with_its_own_database() {
+        privileged!();
+        let requirements = [
+            "curl",
+            "patroni",
+            "etcd",
+            "postgres",
+            "user postgres",
+            "keepalived",
+        ];
+        if !privilege::has_requirements(&requirements) {
+            return;
+        }
+        let started = Instant::now();
+        let mut hosts = Hosts::start();
+        let mut cases = all_cases();
+        // Sessions that survive stay open, so they also see several takeovers in a row.
+        let mut sessions = Vec::new();
+        let mut has_waited_for_ttl = false;
+        let mut leader = hosts.wait_until_complete();
+        while let Some(case) = take_nearest(&mut cases, leader, hosts.active()) {
+            if (case.host == leader) != case.is_leader {
+                // Patroni restarts the old leader, which ends its sessions.
+                sessions.clear();
+                let next = if case.is_leader {
+                    case.host
+                } else {
+                    leader % 3 + 1
+                };
+                hosts.move_leader(leader, next);
+                leader = hosts.wait_until_complete();
+            }
+            if (case.host == hosts.active()) != case.is_active {
+                hosts.move_vip(if case.is_active {
+                    case.host
+                } else {
+                    case.host % 3 + 1
+                });
+            }
+            add_missing_sessions(&hosts, leader, &mut sessions);
+            wait_for_replication(&hosts, &sessions);
+            println!("{:.0?}: {case:?}", started.elapsed());
+
+            sessions.iter_mut().for_each(HeldSession::start_slow_query);
+            hosts.power_off(case.host);
+            sessions.retain(|held| held.client != Client::OnHost(case.host));
+            // One failover with the real `ttl` is enough, because it takes 20 s.
+            let expires_lock = case.is_leader && has_waited_for_ttl;
+            has_waited_for_ttl |= case.is_leader;
+            let problems = observe_failure(&hosts, case.host, &mut sessions, expires_lock);
+            expect_none(&hosts, case, &problems);
+            sessions.retain(|held| held.server != case.host);
+            expect_working(&hosts, case, &mut sessions);
+            println!(
+                "{:.0?}: {} sessions continue",
+                started.elapsed(),
+                sessions.len()
+            );
+
+            if cases.is_empty() {
+                break;
+            }
+            hosts.boot(case.host);
+            leader = hosts.wait_until_complete();
+            // `lb` moves the readers away from a promoted replica.
+            sessions.retain(|held| !held.reads_from(leader));
+            expect_working(&hosts, case, &mut sessions);
+        }
+    }
 }

@@ -54,34 +54,38 @@ pub fn in_arm64(code: &[u8]) -> Vec<Operation> {
     words.windows(2).filter_map(operation).collect()
 }
 
-#[test]
-fn only_ordered_instructions_count() {
-    let found = |words: &[u32]| {
-        let bytes: Vec<u8> = words.iter().flat_map(|word| word.to_le_bytes()).collect();
-        in_arm64(&bytes)
-    };
-    // mov x10, #0; and x19, x19, x10; swpal x1, x1, [x0]; casal w7, w1, [x0]; dmb ish
-    let ordered = [
-        0xd280_000a,
-        0x8a0a_0273,
-        0xf8e1_8001,
-        0x88e7_fc01,
-        0xd503_3bbf,
-    ];
-    let barrier = Operation::Barrier;
-    assert_eq!(
-        found(&ordered),
-        [Operation::AndZero(19), barrier, barrier, barrier]
-    );
-    // mov x10, #0; mov x19, x10; swp x1, x1, [x0]; cas w7, w1, [x0]; dmb ishld
-    assert_eq!(
-        found(&[
+mod endurance {
+    use super::*;
+
+    #[test]
+    fn only_ordered_instructions_count() {
+        let found = |words: &[u32]| {
+            let bytes: Vec<u8> = words.iter().flat_map(|word| word.to_le_bytes()).collect();
+            in_arm64(&bytes)
+        };
+        // mov x10, #0; and x19, x19, x10; swpal x1, x1, [x0]; casal w7, w1, [x0]; dmb ish
+        let ordered = [
             0xd280_000a,
-            0xaa0a_03f3,
-            0xf821_8001,
-            0x88a7_7c01,
-            0xd503_39bf
-        ]),
-        []
-    );
+            0x8a0a_0273,
+            0xf8e1_8001,
+            0x88e7_fc01,
+            0xd503_3bbf,
+        ];
+        let barrier = Operation::Barrier;
+        assert_eq!(
+            found(&ordered),
+            [Operation::AndZero(19), barrier, barrier, barrier]
+        );
+        // mov x10, #0; mov x19, x10; swp x1, x1, [x0]; cas w7, w1, [x0]; dmb ishld
+        assert_eq!(
+            found(&[
+                0xd280_000a,
+                0xaa0a_03f3,
+                0xf821_8001,
+                0x88a7_7c01,
+                0xd503_39bf
+            ]),
+            []
+        );
+    }
 }

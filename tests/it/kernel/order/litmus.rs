@@ -14,27 +14,31 @@ const MODELS: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../lb-common/litmus")
 /// `cargo xtask test tools` unpacks this program if herd7 is not installed.
 const UNPACKED: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../target/herd7/herd7");
 
-#[test]
-fn only_the_ordered_models_exclude_their_wrong_result() {
-    let herd = match Path::new(UNPACKED).exists() {
-        true => UNPACKED,
-        false => "herd7",
-    };
-    if !has_requirements(&[herd]) {
-        return;
-    }
-    let models = fs::read_dir(MODELS).unwrap();
-    let models: Vec<_> = models.map(|entry| entry.unwrap().path()).collect();
-    let output = Command::new(herd).args(&models).output().unwrap();
-    let (text, errors) = (output.stdout, String::from_utf8_lossy(&output.stderr));
-    let text = String::from_utf8_lossy(&text);
-    assert!(!models.is_empty());
-    for model in models {
-        let name = model.file_stem().unwrap().to_str().unwrap();
-        let expected = match name.ends_with("-ordered") {
-            true => format!("Observation {name} Never "),
-            false => format!("Observation {name} Sometimes "),
+mod tools {
+    use super::*;
+
+    #[test]
+    fn only_the_ordered_models_exclude_their_wrong_result() {
+        let herd = match Path::new(UNPACKED).exists() {
+            true => UNPACKED,
+            false => "herd7",
         };
-        assert!(text.contains(&expected), "no {expected:?}:\n{text}{errors}");
+        if !has_requirements(&[herd]) {
+            return;
+        }
+        let models = fs::read_dir(MODELS).unwrap();
+        let models: Vec<_> = models.map(|entry| entry.unwrap().path()).collect();
+        let output = Command::new(herd).args(&models).output().unwrap();
+        let (text, errors) = (output.stdout, String::from_utf8_lossy(&output.stderr));
+        let text = String::from_utf8_lossy(&text);
+        assert!(!models.is_empty());
+        for model in models {
+            let name = model.file_stem().unwrap().to_str().unwrap();
+            let expected = match name.ends_with("-ordered") {
+                true => format!("Observation {name} Never "),
+                false => format!("Observation {name} Sometimes "),
+            };
+            assert!(text.contains(&expected), "no {expected:?}:\n{text}{errors}");
+        }
     }
 }

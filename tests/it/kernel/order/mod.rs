@@ -167,51 +167,55 @@ fn target_after_generation<A>(family: &str) -> String {
     format!("read TARGETS_{family}+{accepts} after GENERATIONS+0")
 }
 
-#[test]
-fn the_programs_for_weak_memory_keep_their_order() {
-    privileged!();
-    let (mut ebpf, type_names) = open(lb_weak_object::LB);
-    let target_v4 = target_after_generation::<Ipv4>("V4");
-    let target_v6 = target_after_generation::<Ipv6>("V6");
-    for program in ["lb", "lb_tc"] {
-        let functions = Functions::of_program(&mut ebpf, &type_names, program);
-        check_tables::<Ipv4>(&functions, "V4");
-        check_tables::<Ipv6>(&functions, "V6");
-        for name in ["admit", "admit_delivered", "free_target"] {
-            functions.assert_one_has(name, &target_v4);
-            functions.assert_one_has(name, &target_v6);
-        }
-        for (name, start) in [
-            ("open", "read SLOTS+0 after"),
-            ("open_direct", "read SLOTS+0 after"),
-            ("admit", "barrier"),
-            ("continue_handshake", "barrier"),
-            ("check_established", "barrier"),
-            ("insert_header", "barrier"),
-            ("report_to_queue", "barrier"),
-            ("report_to_queue", "publish"),
-        ] {
-            functions.assert_each_has(name, start);
-        }
-    }
-    for (program, finding) in [
-        ("lb_connect4", &target_v4),
-        ("lb_connect6", &target_v6),
-        ("lb_proxy", &target_v4),
-    ] {
-        Functions::of_program(&mut ebpf, &type_names, program).assert_one_has(program, finding);
-    }
-}
+mod endurance {
+    use super::*;
 
-#[test]
-fn only_the_program_for_x86_64_has_no_instructions_for_the_order() {
-    privileged!();
-    let (mut ebpf, type_names) = open(lb_object::LB);
-    let functions = Functions::of_program(&mut ebpf, &type_names, "lb");
-    for name in ["fast_path_or_parse", "find", "remove", "admit"] {
-        let mut findings = functions.named(name).into_iter().flatten();
-        let has_none =
-            findings.all(|found| found.ends_with("unordered") || found.starts_with("nothing"));
-        assert_eq!(has_none, cfg!(target_arch = "x86_64"), "{name}");
+    #[test]
+    fn the_programs_for_weak_memory_keep_their_order() {
+        privileged!();
+        let (mut ebpf, type_names) = open(lb_weak_object::LB);
+        let target_v4 = target_after_generation::<Ipv4>("V4");
+        let target_v6 = target_after_generation::<Ipv6>("V6");
+        for program in ["lb", "lb_tc"] {
+            let functions = Functions::of_program(&mut ebpf, &type_names, program);
+            check_tables::<Ipv4>(&functions, "V4");
+            check_tables::<Ipv6>(&functions, "V6");
+            for name in ["admit", "admit_delivered", "free_target"] {
+                functions.assert_one_has(name, &target_v4);
+                functions.assert_one_has(name, &target_v6);
+            }
+            for (name, start) in [
+                ("open", "read SLOTS+0 after"),
+                ("open_direct", "read SLOTS+0 after"),
+                ("admit", "barrier"),
+                ("continue_handshake", "barrier"),
+                ("check_established", "barrier"),
+                ("insert_header", "barrier"),
+                ("report_to_queue", "barrier"),
+                ("report_to_queue", "publish"),
+            ] {
+                functions.assert_each_has(name, start);
+            }
+        }
+        for (program, finding) in [
+            ("lb_connect4", &target_v4),
+            ("lb_connect6", &target_v6),
+            ("lb_proxy", &target_v4),
+        ] {
+            Functions::of_program(&mut ebpf, &type_names, program).assert_one_has(program, finding);
+        }
+    }
+
+    #[test]
+    fn only_the_program_for_x86_64_has_no_instructions_for_the_order() {
+        privileged!();
+        let (mut ebpf, type_names) = open(lb_object::LB);
+        let functions = Functions::of_program(&mut ebpf, &type_names, "lb");
+        for name in ["fast_path_or_parse", "find", "remove", "admit"] {
+            let mut findings = functions.named(name).into_iter().flatten();
+            let has_none =
+                findings.all(|found| found.ends_with("unordered") || found.starts_with("nothing"));
+            assert_eq!(has_none, cfg!(target_arch = "x86_64"), "{name}");
+        }
     }
 }

@@ -47,27 +47,31 @@ fn the_last_balancer_stays_ready_during_restarts_of_its_agent_and_of_all_servers
     assert_eq!(readiness(&group, 0), Ok(()));
 }
 
-#[test]
-fn a_balancer_without_servers_only_yields_to_a_balancer_with_servers() {
-    privileged!();
-    let group = Group::start(3, |_| {});
-    let wait_until_ready = |expected: [bool; 3]| {
-        let found = || [0, 1, 2].map(|index| readiness(&group, index));
-        let is_right = || found().map(|result| result.is_ok()) == expected;
-        assert!(wait_until(WAIT_TIMEOUT, is_right), "{:?}", found());
-    };
-    group.block_nodes(0, &[1, 2]);
-    group.block_nodes(1, &[1]);
-    wait_until_ready([false, false, true]);
-    // Without `--service`, it yields a few seconds later.
-    let yields = || group.balancers[1].lb(&["ready"]).is_err();
-    assert!(wait_until(WAIT_TIMEOUT, yields));
-    // As during a failover, no balancer has a leader.
-    group.block_nodes(2, &[1]);
-    wait_until_ready([false, true, true]);
-    for index in 0..3 {
-        group.block_nodes(index, &[1, 2]);
-        wait_for_grade(&group, index, "no-server");
+mod variants {
+    use super::*;
+
+    #[test]
+    fn a_balancer_without_servers_only_yields_to_a_balancer_with_servers() {
+        privileged!();
+        let group = Group::start(3, |_| {});
+        let wait_until_ready = |expected: [bool; 3]| {
+            let found = || [0, 1, 2].map(|index| readiness(&group, index));
+            let is_right = || found().map(|result| result.is_ok()) == expected;
+            assert!(wait_until(WAIT_TIMEOUT, is_right), "{:?}", found());
+        };
+        group.block_nodes(0, &[1, 2]);
+        group.block_nodes(1, &[1]);
+        wait_until_ready([false, false, true]);
+        // Without `--service`, it yields a few seconds later.
+        let yields = || group.balancers[1].lb(&["ready"]).is_err();
+        assert!(wait_until(WAIT_TIMEOUT, yields));
+        // As during a failover, no balancer has a leader.
+        group.block_nodes(2, &[1]);
+        wait_until_ready([false, true, true]);
+        for index in 0..3 {
+            group.block_nodes(index, &[1, 2]);
+            wait_for_grade(&group, index, "no-server");
+        }
+        wait_until_ready([true, true, true]);
     }
-    wait_until_ready([true, true, true]);
 }

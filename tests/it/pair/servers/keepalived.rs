@@ -15,8 +15,8 @@ use lb_tests::traffic::Failure;
 use lb_tests::traffic::writes::Report;
 use lb_tests::{binaries, privileged};
 
-use super::setup::{Clients, Pair, example, has_vip, replication_settings, wait};
 use crate::fixture::{ServerConnection, WAIT_TIMEOUT};
+use crate::pair::setup::{Clients, Pair, example, has_vip, replication_settings, wait};
 
 const EXAMPLE: &str = "keepalived";
 /// Lines of the example's `keepalived.conf` that the tests replace.
@@ -326,26 +326,30 @@ fn the_vip_moves_when_lb_or_keepalived_is_stopped() {
     setup.shut_down();
 }
 
-#[test]
-fn time_without_writes_after_the_active_balancer_is_disconnected() {
-    privileged!();
-    let Some(mut setup) = KeepalivedPair::start(FALL) else {
-        return;
-    };
-    for interval in INTERVALS {
-        setup.set_interval(interval);
-        for _ in 0..ROUNDS {
-            let (active, standby) = setup.roles();
-            let clients = Clients::start(setup.pair.lab.client());
-            setup.pair.wait_for_writes(&clients);
-            let unplugged_at = Instant::now();
-            setup.pair.lab.unplug_balancer(active).unwrap();
-            setup.pair.wait_for_writes(&clients);
-            println!("{interval}: {}", clients.stop().outage(unplugged_at));
-            setup.pair.lab.plug_balancer(active).unwrap();
-            setup.wait_for_standby(active);
-            setup.expect_active(standby);
+mod bench {
+    use super::*;
+
+    #[test]
+    fn time_without_writes_after_the_active_balancer_is_disconnected() {
+        privileged!();
+        let Some(mut setup) = KeepalivedPair::start(FALL) else {
+            return;
+        };
+        for interval in INTERVALS {
+            setup.set_interval(interval);
+            for _ in 0..ROUNDS {
+                let (active, standby) = setup.roles();
+                let clients = Clients::start(setup.pair.lab.client());
+                setup.pair.wait_for_writes(&clients);
+                let unplugged_at = Instant::now();
+                setup.pair.lab.unplug_balancer(active).unwrap();
+                setup.pair.wait_for_writes(&clients);
+                println!("{interval}: {}", clients.stop().outage(unplugged_at));
+                setup.pair.lab.plug_balancer(active).unwrap();
+                setup.wait_for_standby(active);
+                setup.expect_active(standby);
+            }
         }
+        setup.shut_down();
     }
-    setup.shut_down();
 }

@@ -12,9 +12,9 @@ use lb_tests::lab::{Lab, NIC, Namespace, Process, Spec, address};
 use lb_tests::traffic::Failure;
 use lb_tests::{binaries, privileged};
 
-use super::replication::open_connections;
-use super::setup::{Clients, Pair, example, has_vip, replication_settings, wait};
 use crate::fixture::{ServerConnection, WAIT_TIMEOUT, ip};
+use crate::pair::replication::open_connections;
+use crate::pair::setup::{Clients, Pair, example, has_vip, replication_settings, wait};
 
 const EXAMPLE: &str = "bird-ecmp";
 /// MTU of the path to the clients, which are behind the router.
@@ -311,24 +311,28 @@ fn stopping_the_announcement_before_lb_refuses_no_connection() {
     ecmp.shut_down();
 }
 
-#[test]
-fn time_without_writes_after_a_balancer_with_ecmp_is_disconnected() {
-    privileged!();
-    let Some(ecmp) = EcmpPair::start() else {
-        return;
-    };
-    let client = ecmp.pair.lab.remote().clone();
-    for round in 0..ROUNDS {
-        let number = 1 + round % 2;
-        let clients = Clients::start(&client);
-        ecmp.pair.wait_for_writes(&clients);
-        let unplugged_at = Instant::now();
-        ecmp.pair.lab.unplug_balancer(number).unwrap();
-        ecmp.wait_for_routes(&[3 - number]);
-        ecmp.pair.wait_for_writes(&clients);
-        println!("BFD 3 × 50 ms: {}", clients.stop().outage(unplugged_at));
-        ecmp.pair.lab.plug_balancer(number).unwrap();
-        ecmp.wait_for_routes(&[1, 2]);
+mod bench {
+    use super::*;
+
+    #[test]
+    fn time_without_writes_after_a_balancer_with_ecmp_is_disconnected() {
+        privileged!();
+        let Some(ecmp) = EcmpPair::start() else {
+            return;
+        };
+        let client = ecmp.pair.lab.remote().clone();
+        for round in 0..ROUNDS {
+            let number = 1 + round % 2;
+            let clients = Clients::start(&client);
+            ecmp.pair.wait_for_writes(&clients);
+            let unplugged_at = Instant::now();
+            ecmp.pair.lab.unplug_balancer(number).unwrap();
+            ecmp.wait_for_routes(&[3 - number]);
+            ecmp.pair.wait_for_writes(&clients);
+            println!("BFD 3 × 50 ms: {}", clients.stop().outage(unplugged_at));
+            ecmp.pair.lab.plug_balancer(number).unwrap();
+            ecmp.wait_for_routes(&[1, 2]);
+        }
+        ecmp.shut_down();
     }
-    ecmp.shut_down();
 }

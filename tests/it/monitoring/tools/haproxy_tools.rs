@@ -11,8 +11,8 @@ use lb_tests::privilege::has_requirements;
 use lb_tests::privileged;
 use lb_tests::wait::wait_until;
 
-use super::top::Terminal;
 use crate::fixture::{Site, WAIT_TIMEOUT};
+use crate::monitoring::top::Terminal;
 
 /// The directory with the unpacked packages.
 const ROOT: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../target/monitoring/root");

@@ -11,10 +11,10 @@ use lb_tests::lab::{Lab, Namespace, Spec, address};
 use lb_tests::{privilege, privileged};
 
 use super::keepalived::{PATIENT_FALL, PATIENT_INTERVAL, start_daemons};
-use super::setup::{example, has_vip, replication_settings, wait};
 use crate::examples::patroni::command_of;
 use crate::examples::servers::Servers;
 use crate::fixture::WAIT_TIMEOUT;
+use crate::pair::setup::{example, has_vip, replication_settings, wait};
 
 /// Ports of the example for writes and for reads.
 const PORTS: [u16; 2] = [5432, 5433];

@@ -11,9 +11,9 @@ use lb_tests::privileged;
 use lb_tests::traffic::steady_load::SteadyLoad;
 use lb_tests::wait::wait_for;
 
-use super::debian::{Debian, debian_package, package_file};
 use super::install::{GLIBC_MINOR_MAX, LICENSES};
 use crate::fixture::{Site, WAIT_TIMEOUT};
+use crate::packaging::debian::{Debian, debian_package, package_file};
 
 const CONFIGURATION: &str = "/etc/lb/lb.toml";
 
@@ -152,6 +152,9 @@ fn the_rpm_follows_the_rules_of_rpmlint() {
     if !has_requirements(&["rpmlint"]) {
         return;
     }
-    let exceptions = concat!(env!("CARGO_MANIFEST_DIR"), "/it/packaging/rpmlint.toml");
+    let exceptions = concat!(
+        env!("CARGO_MANIFEST_DIR"),
+        "/it/packaging/package/rpmlint.toml"
+    );
     inspect(&["rpmlint", "--config", exceptions], &rpm_name(1));
 }

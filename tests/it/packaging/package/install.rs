@@ -11,8 +11,8 @@ use lb_tests::privileged;
 use lb_tests::traffic::steady_load::SteadyLoad;
 use lb_tests::wait::{wait_for, wait_until};
 
-use super::debian::{Debian, debian_package, package_file, tarball};
 use crate::fixture::{Site, WAIT_TIMEOUT};
+use crate::packaging::debian::{Debian, debian_package, package_file, tarball};
 
 /// RHEL 8 has glibc 2.28.
 pub const GLIBC_MINOR_MAX: u32 = 28;
@@ -155,7 +155,7 @@ fn the_package_follows_the_rules_of_debian() {
         .output()
         .unwrap();
     assert!(output.status.success(), "{output:?}");
-    let changelog = include_str!("../../../lb-userspace/package/changelog");
+    let changelog = include_str!("../../../../lb-userspace/package/changelog");
     let version = concat!("lb (", env!("CARGO_PKG_VERSION"), ") ");
     assert!(changelog.starts_with(version), "{changelog}");
 }

@@ -23,7 +23,7 @@ fn the_agent_works_on_the_oldest_supported_kernel() {
     let arguments = [
         "--exact",
         "other_kernels::capture::xdpdump_shows_what_happens_to_packets",
-        "other_kernels::life_cycle::xdp_native",
+        "other_kernels::life_cycle::variants::xdp_native",
         "other_kernels::neighbours::programs_of_the_host_reach_the_services_and_containers_are_not_affected",
         "--include-ignored",
         "--test-threads=1",
