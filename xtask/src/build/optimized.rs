@@ -12,31 +12,48 @@ use anyhow::{Context as _, Result};
 use super::{Binaries, Profile, WHOLE_WORKSPACE};
 use crate::workspace::Workspace;
 
-/// The crates that process packets, checks and the requests of clients.
-const AGENT: [&str; 8] = [
-    "lb-api",
-    "lb-checks",
-    "lb-common",
-    "lb-config",
-    "lb-engine",
-    "lb-host",
-    "lb-kernel",
-    "lb-shell",
+/// Crates that `Cargo.toml` does not fully optimize for the lab, after their `opt-level` in this build.
+const OPT_LEVELS: [(&str, &[&str]); 3] = [
+    // The paths of packets, connections and checks.
+    (
+        "3",
+        &[
+            "lb-checks",
+            "lb-common",
+            "lb-engine",
+            "lb-kernel",
+            "lb-shell",
+        ],
+    ),
+    // The rest of the agent. This level compiles a third faster.
+    (
+        "'s'",
+        &[
+            "hickory-net",
+            "hickory-proto",
+            "hickory-resolver",
+            "lb-api",
+            "lb-config",
+            "lb-host",
+            "mysql_common",
+            "netlink-packet-route",
+            "num-bigint",
+            "rtnetlink",
+            "rustls",
+            "tracing-subscriber",
+            "x509-parser",
+        ],
+    ),
+    // Without optimization, the command line is so large that the agent needs more memory.
+    (
+        "'z'",
+        &["clap_builder", "clap_complete", "lb-import", "lb-userspace"],
+    ),
 ];
 
-/// The dependencies of these crates that `Cargo.toml` leaves unoptimized for the lab.
-const LARGE_DEPENDENCIES: [&str; 10] = [
-    "hickory-net",
-    "hickory-proto",
-    "hickory-resolver",
-    "mysql_common",
-    "netlink-packet-route",
-    "num-bigint",
-    "rtnetlink",
-    "rustls",
-    "tracing-subscriber",
-    "x509-parser",
-];
+/// The number of codegen units of `lb-shell`, which is the largest crate and starts last. With one
+/// unit, the other CPUs would be idle. All other crates have one, which needs the least CPU time.
+const SHELL_UNITS: u32 = 4;
 
 /// Turns off the checks that only tests need.
 const WITHOUT_ASSERTIONS: [&str; 3] = [
@@ -47,8 +64,15 @@ const WITHOUT_ASSERTIONS: [&str; 3] = [
 
 /// Builds `target/release/lb`, and returns its path.
 pub fn build(workspace: &Workspace) -> Result<PathBuf> {
-    let optimizations = AGENT.iter().chain(&LARGE_DEPENDENCIES).flat_map(|name| {
-        ["opt-level=3", "codegen-units=1"].map(|setting| format!("package.\"{name}\".{setting}"))
+    let crates = OPT_LEVELS
+        .iter()
+        .flat_map(|(level, names)| names.iter().map(move |name| (name, level)));
+    let optimizations = crates.flat_map(|(&name, level)| {
+        let units = if name == "lb-shell" { SHELL_UNITS } else { 1 };
+        [
+            format!("package.{name}.opt-level={level}"),
+            format!("package.{name}.codegen-units={units}"),
+        ]
     });
     let settings = optimizations.chain(WITHOUT_ASSERTIONS.map(str::to_owned));
     let settings: Vec<_> = settings
@@ -91,12 +115,9 @@ mod tests {
         let first_word = |line| str::split(line, [' ', '.']).next().unwrap();
         let exceptions: BTreeSet<_> = exceptions.lines().map(first_word).collect();
         let mut crates: BTreeSet<_> = tree.lines().map(first_word).collect();
-        crates.retain(|name| exceptions.contains(name));
-        // These convert a file of HAProxy, and a page of the manual.
-        crates.retain(|name| !["lb-import", "pulldown-cmark"].contains(name));
-        assert_eq!(
-            crates,
-            AGENT.into_iter().chain(LARGE_DEPENDENCIES).collect()
-        );
+        let optimized = OPT_LEVELS.map(|(_, names)| names).concat();
+        crates.retain(|name| exceptions.contains(name) && !optimized.contains(name));
+        // It only converts the pages of the manual.
+        assert_eq!(crates, ["pulldown-cmark"].into());
     }
 }
