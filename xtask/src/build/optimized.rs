@@ -1,4 +1,4 @@
-//! The `lb` of `cargo xtask run --interface`: as fast as that of the packages, at less than half of
+//! The `lb` of `cargo xtask run --interface`: as fast as that of the packages, in about half of
 //! the time to compile it.
 //!
 //! Cargo shares nothing between two profiles, so a release build would compile every dependency
