@@ -129,7 +129,7 @@ mod tests {
     #[test]
     fn the_manual_is_complete() {
         for folder in ["", "start/", "guides/", "reference/", "design/"] {
-            let files = fs::read_dir(format!("../docs/{folder}")).unwrap();
+            let files = fs::read_dir(format!("../../docs/{folder}")).unwrap();
             let names = files.map(|file| file.unwrap().file_name().into_string().unwrap());
             let names: BTreeSet<String> = names.filter(|name| name.ends_with(".md")).collect();
             let prefix = format!("docs/{folder}");
