@@ -1,5 +1,5 @@
-//! The `lb` of `cargo xtask run --interface`: as fast as that of the packages, in about half of
-//! the time to compile it.
+//! The `lb` of `cargo xtask run --interface`: as fast as that of the packages, for about the CPU
+//! time of the tour.
 //!
 //! Cargo shares nothing between two profiles, so a release build would compile every dependency
 //! again. This build changes the profile of the lab for the agent's crates instead.
@@ -12,7 +12,7 @@ use anyhow::{Context as _, Result};
 use super::{Binaries, Profile, WHOLE_WORKSPACE};
 use crate::workspace::Workspace;
 
-/// Crates that `Cargo.toml` does not fully optimize for the lab, after their `opt-level` in this build.
+/// Each `opt-level` of this build, with its crates. `Cargo.toml` has lower levels for the lab.
 const OPT_LEVELS: [(&str, &[&str]); 3] = [
     // The paths of packets, connections and checks.
     (
