@@ -138,7 +138,8 @@ impl Setup {
             }
             false => (self.lab.node(1), "tcp sport >= 32768".to_owned()),
         };
-        // The header is the first segment with PSH. The chain comes before connection tracking.
+        // The client's data can overtake the header on another CPU, so the rule looks for the
+        // signatures of both versions. The chain comes before connection tracking.
         let rules = format!(
             "table inet loss {{
                 set seen {{
@@ -149,7 +150,7 @@ impl Setup {
                     type filter hook prerouting priority raw
                     {checks} accept
                     tcp sport @seen accept
-                    tcp dport {PORT} tcp flags & psh != 0 add @seen {{ tcp sport }} drop
+                    tcp dport {PORT} @ih,0,32 {{ 0x50524f58, 0x0d0a0d0a }} add @seen {{ tcp sport }} drop
                 }}
             }}"
         );
