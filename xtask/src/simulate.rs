@@ -32,6 +32,9 @@ pub struct Options {
     /// Only run the seeds with this number of balancers, from 1 to 5
     #[arg(long, value_name = "N")]
     balancers: Option<u8>,
+    /// Run the steps that a failure has printed, or a line of tests/simulator/src/regressions.txt
+    #[arg(long, value_name = "LINE", conflicts_with_all = ["seed", "duration", "balancers"])]
+    steps: Option<String>,
     /// Add the messages of the agents to each story
     #[arg(long)]
     log: bool,
@@ -53,5 +56,6 @@ pub fn run(workspace: &Workspace, options: &Options) -> Result<()> {
             .balancers
             .map(|count| format!("--balancers={count}")),
     );
+    command.args(options.steps.iter().map(|line| format!("--steps={line}")));
     exec(command.args(options.log.then_some("--log")))
 }

@@ -16,6 +16,8 @@ struct Options {
     duration: Option<Duration>,
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u8).range(1..=5))]
     balancers: Option<u8>,
+    #[arg(long, value_name = "LINE", conflicts_with_all = ["seed", "duration", "balancers"])]
+    steps: Option<String>,
     #[arg(long)]
     log: bool,
 }
@@ -23,7 +25,17 @@ struct Options {
 fn main() -> ExitCode {
     let options = Options::parse();
     let search;
-    if let (Some(seed), None) = (options.seed, options.duration) {
+    if let Some(line) = &options.steps {
+        let Some(replayed) = Search::replay(line) else {
+            eprintln!("--steps needs a line as in tests/simulator/src/regressions.txt");
+            return ExitCode::from(2);
+        };
+        search = replayed;
+        match search.stories(options.log).trim() {
+            "" => println!("these steps have no failure"),
+            stories => println!("{stories}"),
+        }
+    } else if let (Some(seed), None) = (options.seed, options.duration) {
         search = Search::run(seed..=seed);
         match search.stories(options.log).trim() {
             "" => println!("seed {seed} has no failure"),

@@ -1,9 +1,11 @@
 //! What a seed stands for: a site, and the steps of its life.
 
+use std::collections::BTreeSet;
 use std::fmt;
 use std::time::Duration;
 
 use fastrand::Rng;
+use lb_config::word::Word;
 use lb_config::words;
 
 use crate::milliseconds;
@@ -50,6 +52,26 @@ words! {
         ToggleStore = "the consensus store fails or returns",
         /// Their epoch starts again.
         ResetSentinels = "the Sentinels lose their files",
+        /// It is empty while the copy runs.
+        Recopy = "a server is copied slowly",
+        /// The identity changes. The other servers stay stopped, with their old data.
+        Upgrade = "one server is upgraded",
+        /// The terms start again. The other servers copy it slowly, or keep their old data.
+        RestoreOne = "one server is restored",
+        /// It is no member, and no file names it.
+        Copy = "somebody adds a replica outside of the cluster",
+        /// A copy for tests, or a drill in the second site.
+        Detach = "an outside replica is promoted beside the leader",
+        /// A copy is switched off, and the second site is rebuilt.
+        Discard = "such a test ends",
+        /// The first site loses power.
+        SiteFailover = "the second site takes over",
+        /// As for a backup.
+        ToggleReplication = "a replica stops or continues its replication",
+        /// It keeps calling its dead source.
+        Unlock = "a replica is promoted by read_only alone",
+        /// As during a migration.
+        ToggleChannel = "the leader starts or stops replicating from outside",
     }
 }
 
@@ -95,6 +117,22 @@ words! {
     }
 }
 
+words! {
+    /// What a site can have.
+    pub enum Feature {
+        /// The file names only a replica, and `lb` has to discover the other servers.
+        OneServer = "one-server",
+        /// `lb` asks for the replication partners of its servers, as with a URL.
+        Search = "search",
+        /// The file has host names. In a migration, they move one after the other.
+        Dns = "dns",
+        /// A replica outside of the cluster is a backup server in the file.
+        SecondSite = "second-site",
+        /// Another cluster runs on the first three hosts, and never fails.
+        SecondPool = "second-pool",
+    }
+}
+
 /// The kind of a step.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Kind {
@@ -112,6 +150,14 @@ impl Kind {
         match self {
             Self::Server(step) => step.word(),
             Self::Balancer(step) => step.word(),
+        }
+    }
+
+    /// Returns its name in a stored scenario.
+    fn code(self) -> String {
+        match self {
+            Self::Server(step) => format!("{step:?}"),
+            Self::Balancer(step) => format!("Lb{step:?}"),
         }
     }
 }
@@ -138,8 +184,7 @@ pub struct Scenario {
     pub seed: u64,
     pub system: System,
     pub balancers: usize,
-    /// True if the file names only a replica, and `lb` has to discover the other servers.
-    pub names_one_server: bool,
+    pub features: BTreeSet<Feature>,
     /// The longest time that an answer of a server travels.
     pub latency: Duration,
     pub steps: Vec<Step>,
@@ -177,6 +222,31 @@ impl Scenario {
         if kinds.contains(&Kind::Server(ServerStep::Reuse)) {
             kinds.extend([Kind::Server(ServerStep::Replace); 2]);
         }
+        let mut features = BTreeSet::new();
+        let mut add = |feature, is_possible: bool, one_in| {
+            let is_added = is_possible && rng.u8(..one_in) == 0;
+            features.extend(is_added.then_some(feature));
+            is_added
+        };
+        let has = |step| kinds.contains(&Kind::Server(step));
+        let has_copies = has(ServerStep::Copy) || has(ServerStep::Detach);
+        let can_search = system.has_step(Kind::Server(ServerStep::Copy));
+        let searches = add(Feature::Search, can_search, if has_copies { 1 } else { 4 });
+        let names_one = add(Feature::OneServer, searches || system.lists_members(), 3);
+        let can_have_site = !names_one && system.has_step(Kind::Server(ServerStep::SiteFailover));
+        let needs_site = has_copies || has(ServerStep::SiteFailover);
+        add(
+            Feature::SecondSite,
+            can_have_site,
+            if needs_site { 1 } else { 4 },
+        );
+        add(Feature::Dns, true, 5);
+        add(Feature::SecondPool, true, 6);
+        if has_copies {
+            let life = [ServerStep::Copy, ServerStep::Detach, ServerStep::Discard];
+            kinds.extend(life.map(Kind::Server));
+            kinds.retain(|&kind| system.has_step(kind));
+        }
         let length = choose(rng, &[6, 10, 16, 40]);
         let steps = (0..length).map(|_| Step {
             delay: milliseconds(choose(rng, &[100, 400, 1500, 5000, 15_000, 45_000])),
@@ -190,13 +260,60 @@ impl Scenario {
             seed,
             system,
             balancers: choose(rng, &[1, 1, 1, 2, 2, 2, 3, 3, 4, 5]),
-            names_one_server: system.lists_members() && rng.bool(),
+            features,
             latency: milliseconds(choose(rng, &[1, 1, 20, 200])),
         }
     }
+
+    pub fn has(&self, feature: Feature) -> bool {
+        self.features.contains(&feature)
+    }
+
+    /// Returns the scenario as a line of `regressions.txt`, which describes the format.
+    pub fn to_line(&self) -> String {
+        let (seed, system, latency) = (self.seed, self.system, self.latency.as_millis());
+        let mut head = format!("{seed} {system} {} {latency}", self.balancers);
+        head.extend(self.features.iter().map(|feature| format!(" {feature}")));
+        let steps = self.steps.iter().map(|step| {
+            let (delay, duration) = (step.delay.as_millis(), step.duration.as_millis());
+            let (kind, server, balancer) = (step.kind.code(), step.server, step.balancer);
+            format!("{delay} {kind} {server} {balancer} {duration}")
+        });
+        format!("{head}: {}", Vec::from_iter(steps).join(", "))
+    }
+
+    /// Parses the result of [`Self::to_line`].
+    pub fn from_line(line: &str) -> Option<Self> {
+        let (head, steps) = line.split_once(':')?;
+        let mut head = head.split_whitespace();
+        let step = |text: &str| {
+            let [delay, kind, server, balancer, duration] =
+                Vec::from_iter(text.split_whitespace()).try_into().ok()?;
+            Some(Step {
+                delay: milliseconds(delay.parse().ok()?),
+                kind: Kind::all().find(|known| known.code() == kind)?,
+                server: server.parse().ok()?,
+                balancer: balancer.parse().ok()?,
+                duration: milliseconds(duration.parse().ok()?),
+            })
+        };
+        let steps = steps.split(',').filter(|text| !text.trim().is_empty());
+        Some(Self {
+            seed: head.next()?.parse().ok()?,
+            system: parse_word(head.next()?)?,
+            balancers: head.next()?.parse().ok()?,
+            latency: milliseconds(head.next()?.parse().ok()?),
+            features: head.map(parse_word).collect::<Option<_>>()?,
+            steps: steps.map(step).collect::<Option<_>>()?,
+        })
+    }
 }
 
-fn choose<T: Copy>(rng: &mut Rng, values: &[T]) -> T {
+fn parse_word<T: Word>(text: &str) -> Option<T> {
+    T::ALL.iter().copied().find(|known| known.word() == text)
+}
+
+pub fn choose<T: Copy>(rng: &mut Rng, values: &[T]) -> T {
     values[rng.usize(..values.len())]
 }
 
@@ -208,14 +325,12 @@ impl fmt::Display for Scenario {
             latency,
             ..
         } = self;
-        let file = if self.names_one_server {
-            "only n2"
-        } else {
-            "all"
-        };
         write!(
             out,
-            "{system} on n1 to n3; the file names {file}; balancers: {balancers}; latency up to {latency:?}"
-        )
+            "{system} on n1 to n3; balancers: {balancers}; latency up to {latency:?}"
+        )?;
+        self.features
+            .iter()
+            .try_for_each(|feature| write!(out, "; {feature}"))
     }
 }

@@ -7,9 +7,9 @@ use std::sync::Mutex;
 use std::thread;
 use std::time::Duration;
 
-use crate::checker::{Failure, Situation, Symptom};
+use crate::checker::{Excuse, Failure, Situation, Symptom};
 use crate::milliseconds;
-use crate::scenario::{Kind, Scenario};
+use crate::scenario::{Feature, Kind, Scenario};
 use crate::servers::System;
 use crate::world::{self, Run};
 
@@ -40,16 +40,28 @@ pub struct Search {
     seeds: u64,
     simulated: Duration,
     reached: BTreeMap<&'static str, u64>,
-    /// The number of seeds with each class of failure, and the cost and the seed of the shortest.
-    failures: BTreeMap<Class, (u64, (Duration, u64))>,
+    excused: BTreeMap<Excuse, Duration>,
+    /// The number of scenarios with each class of failure, and the shortest one with its cost.
+    failures: BTreeMap<Class, (u64, Duration, Scenario)>,
 }
 
 impl Search {
     /// Runs the scenarios of these seeds, on all CPUs.
     pub fn run(seeds: impl Iterator<Item = u64> + Send) -> Self {
-        let shared = Mutex::new((seeds, Self::default()));
+        Self::run_scenarios(seeds.map(Scenario::from_seed))
+    }
+
+    /// Runs the scenario in a line of `regressions.txt`. Returns `None` if the line is not valid.
+    pub fn replay(line: &str) -> Option<Self> {
+        Some(Self::run_scenarios(
+            [Scenario::from_line(line)?].into_iter(),
+        ))
+    }
+
+    pub(crate) fn run_scenarios(scenarios: impl Iterator<Item = Scenario> + Send) -> Self {
+        let shared = Mutex::new((scenarios, Self::default()));
         let lock = || shared.lock().expect("a scenario does not hold the lock");
-        let next = || lock().0.next().map(Scenario::from_seed);
+        let next = || lock().0.next();
         thread::scope(|scope| {
             for _ in 0..thread::available_parallelism().map_or(1, NonZero::get) {
                 scope.spawn(|| {
@@ -69,14 +81,21 @@ impl Search {
         for (name, count) in run.reached {
             *self.reached.entry(name).or_default() += count;
         }
-        let example = (run.length * scenario.balancers as u32, scenario.seed);
+        for (&excuse, &time) in &run.excused {
+            *self.excused.entry(excuse).or_default() += time;
+        }
+        let cost = run.length * scenario.balancers as u32;
         let classes = run
             .failures
             .iter()
             .map(|failure| Class::of(scenario.system, failure));
         for class in BTreeSet::from_iter(classes) {
-            let (count, shortest) = self.failures.entry(class).or_insert((0, example));
-            (*count, *shortest) = (*count + 1, example.min(*shortest));
+            let first = || (0, cost, scenario.clone());
+            let (count, least, shortest) = self.failures.entry(class).or_insert_with(first);
+            *count += 1;
+            if (cost, scenario.seed) < (*least, shortest.seed) {
+                (*least, *shortest) = (cost, scenario.clone());
+            }
         }
     }
 
@@ -89,15 +108,24 @@ impl Search {
     pub(crate) fn coverage(&self) -> impl Iterator<Item = (&'static str, u64)> {
         let systems = System::ALL.iter().map(|system| system.word());
         let situations = Situation::ALL.iter().map(|situation| situation.word());
-        let names = systems.chain(Kind::all().map(Kind::name)).chain(situations);
+        let features = Feature::ALL.iter().map(|feature| feature.word());
+        let names = systems
+            .chain(features)
+            .chain(Kind::all().map(Kind::name))
+            .chain(situations);
         names.map(|name| (name, self.reached.get(name).copied().unwrap_or(0)))
     }
 
-    /// Returns the counts of the situations.
+    /// Returns the counts of the situations, and the times that the checker has excused.
     pub fn report(&self) -> String {
         let mut text = "  count  situation\n".to_owned();
         for (name, count) in self.coverage() {
             let _ = writeln!(text, "{count:>7}  {name}");
+        }
+        text += "\nseconds  without service beside a plain balancer that serves, because of\n";
+        for &excuse in Excuse::ALL {
+            let time = self.excused.get(&excuse).copied().unwrap_or_default();
+            let _ = writeln!(text, "{:>7}  {excuse}", time.as_secs());
         }
         let hours = self.simulated.as_secs_f64() / 3600.0;
         text + &format!("\n{} seeds, {hours:.1} simulated hours\n", self.seeds)
@@ -106,12 +134,14 @@ impl Search {
     /// Returns a shrunk story for each class of failure. `has_log` adds the agents' messages.
     pub fn stories(&self, has_log: bool) -> String {
         let mut text = String::new();
-        for (&class, &(count, (_, seed))) in &self.failures {
+        for (&class, (count, _, scenario)) in &self.failures {
             let title = format!("FAILURE: {:?}, in {count} of the seeds", class.0);
             let fails =
                 |scenario: &Scenario| class.find(scenario.system, &world::run(scenario)).is_some();
-            let story = tell(&shrink(Scenario::from_seed(seed), fails), class, has_log);
+            let shrunk = shrink(scenario.clone(), fails);
+            let (seed, story) = (scenario.seed, tell(&shrunk, class, has_log));
             let _ = write!(text, "\n{title} (--seed {seed})\n{story}");
+            let _ = writeln!(text, "  --steps '{}'", shrunk.to_line());
         }
         text
     }
@@ -132,7 +162,9 @@ pub(crate) fn shrink(mut scenario: Scenario, fails: impl Fn(&Scenario) -> bool) 
         };
         while attempt(&|simpler| simpler.balancers = (simpler.balancers - 1).max(1)) {}
         attempt(&|simpler| simpler.latency = milliseconds(1));
-        attempt(&|simpler| simpler.names_one_server = false);
+        for feature in &before.features {
+            attempt(&|simpler| _ = simpler.features.remove(feature));
+        }
         let mut length = before.steps.len();
         while attempt(&|simpler| simpler.steps.truncate(length * 2 / 3)) {
             length = length * 2 / 3;

@@ -1,69 +1,47 @@
 //! The host of a balancer: the real engine, and a simulated shell, kernel, clock and disk.
 
+mod file;
 mod probes;
+mod sabotage;
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::net::{IpAddr, Ipv4Addr, SocketAddr};
+use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use fastrand::Rng;
+pub use file::{POOL, address};
+use file::{SECOND_LISTEN, SECOND_POOL, VIP, listen};
 use lb_api::PeerStatus;
-use lb_config::{AdminState, Clock, Config, ServerName};
+use lb_config::{AdminState, Clock, Config, PoolName, ServerName};
 use lb_engine::balancer::{BalancerAction, Request, Round, Startup, StateFile};
 use lb_engine::coordination::Notice;
 use lb_engine::layers::{HostNetwork, PodReports};
-use lb_engine::{Action, Balancer, Event, KernelTables, NextHop, Op, TICK};
+use lb_engine::{Action, Answer, Balancer, Event, KernelTables, NextHop, Op, TICK, TargetEntry};
 use probes::{Network, Probes};
+pub use sabotage::Sabotage;
 
-use crate::Time;
 use crate::checker::{Service, View};
-use crate::scenario::Scenario;
-use crate::servers::{self, Host, Servers, host_at};
-
-const VIP: IpAddr = IpAddr::V4(Ipv4Addr::new(10, 87, 1, 100));
-pub const POOL: &str = "db";
-
-pub fn address(balancer: usize) -> IpAddr {
-    [10, 87, 1, 1 + balancer as u8].into()
-}
-
-const fn listen(service: Service) -> SocketAddr {
-    SocketAddr::new(VIP, 5000 + service as u16)
-}
-
-/// Returns the configuration file. A Maglev table for the reads would take most of the time.
-fn file(scenario: &Scenario, hosts: &[Host], edition: usize) -> Config {
-    let servers: Vec<_> = hosts
-        .iter()
-        .map(|&host| match (servers::address(host), edition % 4) {
-            (address, 1 | 2) => format!("{{ name = 'db{host}', address = '{address}' }}"),
-            (address, _) => format!("'{address}'"),
-        })
-        .collect();
-    let servers = servers.join(", ");
-    let balancers: Vec<_> = (0..scenario.balancers)
-        .map(|index| address(index).to_string())
-        .collect();
-    let (system, [write, read]) = (scenario.system, Service::BOTH.map(listen));
-    let mut text = format!(
-        r#"interface = "eth0"
-        vips = "external"
-        pool.{POOL} = {{ system = "{system}", server = [{servers}] }}
-        [service]
-        write = {{ listen = "{write}", pool = "{POOL}", route = "leader" }}
-        read = {{ listen = "{read}", pool = "{POOL}", route = "replicas-first", algorithm = "round-robin" }}
-        "#
-    );
-    if balancers.len() > 1 {
-        text += &format!("[peers]\nbalancers = {balancers:?}\nkey_file = '/etc/lb/peers.key'");
-    }
-    Config::parse(&text).expect("the file is valid")
-}
+use crate::scenario::{Feature, Scenario};
+use crate::servers::{Host, Servers, host_at};
+use crate::{Time, seconds};
 
 struct Agent {
     engine: Balancer,
-    probes: Probes,
+    probes: BTreeMap<PoolName, Probes>,
+}
+
+impl Agent {
+    fn probes_of(&mut self, pool: &str) -> &mut Probes {
+        self.probes.get_mut(pool).expect("the pools never change")
+    }
+}
+
+/// Returns the service and the server of a target in the first pool.
+fn session_of(target: &TargetEntry) -> Option<(Service, Host)> {
+    let mut services = Service::BOTH.into_iter();
+    let service = services.find(|&service| listen(service) == target.listen)?;
+    Some((service, host_at(target.server.ip())))
 }
 
 pub struct BalancerHost {
@@ -71,7 +49,7 @@ pub struct BalancerHost {
     agent: Option<Agent>,
     /// `None` without a data path.
     tables: Option<KernelTables>,
-    files: BTreeMap<StateFile, String>,
+    pub files: BTreeMap<StateFile, String>,
     /// The files that the agent writes as soon as the disk has space.
     unsaved: BTreeMap<StateFile, String>,
     /// When the agent starts or continues.
@@ -83,6 +61,10 @@ pub struct BalancerHost {
     /// How often the file was saved. Every second time, its servers get other names.
     pub edition: usize,
     loaded_edition: usize,
+    loaded_text: String,
+    /// The servers of the second pool.
+    second_servers: Option<Servers>,
+    sabotage: Option<Sabotage>,
     /// The balancers that receive nothing from this balancer.
     pub blocked_peers: BTreeSet<usize>,
     /// The last notice of the agent.
@@ -96,12 +78,16 @@ pub struct BalancerHost {
 }
 
 impl BalancerHost {
-    pub fn new(index: usize, latency: Duration, rng: Rng) -> Self {
+    pub fn new(index: usize, scenario: &Scenario, sabotage: Option<Sabotage>, rng: Rng) -> Self {
+        let second_servers = || Servers::new(file::second_system(scenario.system));
         Self {
             index,
             agent: None,
             edition: 0,
             loaded_edition: 0,
+            loaded_text: String::new(),
+            second_servers: scenario.has(Feature::SecondPool).then(second_servers),
+            sabotage,
             tables: None,
             files: BTreeMap::new(),
             unsaved: BTreeMap::new(),
@@ -111,12 +97,15 @@ impl BalancerHost {
             has_full_disk: false,
             blocked_peers: BTreeSet::new(),
             notice: None,
-            view: View::default(),
+            view: View {
+                has_second_pool: scenario.has(Feature::SecondPool),
+                ..View::default()
+            },
             log: Vec::new(),
             now: Time::ZERO,
             // Only differences matter, but an `Instant` has no other constructor.
             epoch: Instant::now(),
-            latency,
+            latency: scenario.latency,
             rng,
         }
     }
@@ -149,7 +138,7 @@ impl BalancerHost {
 
     pub fn stop(&mut self, until: Time) {
         self.kill(until);
-        (self.tables, self.view.targets) = (None, None);
+        (self.tables, self.view.targets, self.view.second_writer) = (None, None, None);
         let deleted = StateFile::deleted_by_detach(false);
         self.files.retain(|file, _| !deleted.contains(file));
     }
@@ -167,18 +156,28 @@ impl BalancerHost {
             return;
         }
         self.view.running_since.get_or_insert(self.now);
-        if self.agent.is_none() {
-            self.start(file(scenario, hosts, self.edition), servers);
-        } else if self.view.file != hosts || self.loaded_edition != self.edition {
-            self.request(
-                Request::Reload(Box::new(file(scenario, hosts, self.edition))),
-                servers,
-            );
-        }
-        self.loaded_edition = self.edition;
-        if self.view.file != hosts {
+        let is_changed = self.view.file != hosts;
+        if is_changed {
             (self.view.file, self.view.file_since) = (hosts.to_vec(), self.now);
         }
+        if self.agent.is_some() && !is_changed && self.loaded_edition == self.edition {
+            return;
+        }
+        let mut text = file::text(scenario, servers, hosts, self.edition);
+        if self.breaks(Sabotage::ForgetsMembers) {
+            text += &format!("\n[pool.{POOL}.discover]\nmembers = 'all'");
+        }
+        let config = file::resolve(&Config::parse(&text).expect("the file is valid"), hosts);
+        if self.agent.is_none() {
+            self.start(config, servers);
+        } else if self.loaded_text != text || self.loaded_edition != self.edition {
+            self.request(Request::Reload(Box::new(config)), servers);
+        }
+        (self.loaded_edition, self.loaded_text) = (self.edition, text);
+    }
+
+    fn breaks(&self, sabotage: Sabotage) -> bool {
+        self.sabotage == Some(sabotage)
     }
 
     fn start(&mut self, file: Config, servers: &Servers) {
@@ -192,13 +191,17 @@ impl BalancerHost {
             .map(PeerStatus::new)
             .collect();
         self.view.has_lost_state = !std::mem::take(&mut self.unsaved).is_empty();
+        if self.breaks(Sabotage::ForgetsClusters) {
+            self.files.remove(&StateFile::Clusters);
+        }
         let mut startup = Startup::new(file);
         for (&file, content) in &self.files {
             startup
                 .load(file, content.as_bytes())
                 .expect("an agent reads its own files");
         }
-        startup.set_servers(&startup.host_names().0, &PodReports::new());
+        let resolved = file::resolve(&startup.host_names().0, &self.view.file);
+        startup.set_servers(&resolved, &PodReports::new());
         let network = HostNetwork {
             interfaces: vec!["eth0".to_owned()],
             addresses: self.addresses(),
@@ -208,23 +211,23 @@ impl BalancerHost {
             .expect("there is no loop");
         let is_adopted = self.tables.is_some();
         let installed = self.tables.get_or_insert_default().clone();
+        let probes = config.pools.values().map(|pool| {
+            let probes = Probes::new(pool.clone(), self.epoch, self.latency, self.rng.fork());
+            (pool.name.clone(), probes)
+        });
         let mut agent = Agent {
+            probes: probes.collect(),
             engine: startup.finish(installed, is_adopted, links, self.clock()),
-            probes: Probes::new(
-                config.pools[POOL].clone(),
-                self.epoch,
-                self.latency,
-                self.rng.fork(),
-            ),
         };
         self.view.started = self.now;
+        self.view.closing.clear();
         self.configure(&mut agent);
         self.execute(&mut agent, servers);
         self.agent = Some(agent);
     }
 
     /// Runs the agent for one tick.
-    pub fn run(&mut self, round: Round, servers: &Servers) {
+    pub fn run(&mut self, mut round: Round, servers: &Servers) {
         let Some(mut agent) = self.agent.take_if(|_| self.view.running_since.is_some()) else {
             return;
         };
@@ -237,21 +240,56 @@ impl BalancerHost {
         if !self.has_full_disk {
             self.files.append(&mut self.unsaved);
         }
+        if self.breaks(Sabotage::IgnoresCommands) {
+            let notices = round.notices.iter_mut().flat_map(|(_, notice)| notice);
+            notices.for_each(|notice| Arc::make_mut(notice).commands.clear());
+        }
         agent.engine.coordinate(round, self.clock());
         self.execute(&mut agent, servers);
-        let (blocked, end) = (&self.view.blocked.clone(), self.now + TICK);
-        let network = Network { servers, blocked };
-        agent.probes.push(self.now, network);
-        let mut message = Some((Event::Tick, None));
-        while let Some((event, evidence)) = message {
-            self.view.evidence.extend(evidence);
-            agent.engine.handle_events(self.epoch + self.now, [event]);
-            self.execute(&mut agent, servers);
-            message = agent.probes.next_message(&mut self.now, end, network);
+        agent
+            .engine
+            .handle_events(self.epoch + self.now, [Event::Tick]);
+        self.execute(&mut agent, servers);
+        // Nothing fails in the second pool, so its checks of a tick all arrive at its start.
+        if let Some(second) = self.second_servers.take() {
+            self.run_checks(&mut agent, (SECOND_POOL, &second), servers);
+            self.second_servers = Some(second);
         }
+        self.run_checks(&mut agent, (POOL, servers), servers);
         let mut services = agent.engine.config().services.values();
         self.view.is_paused = services.any(|service| service.pause.is_some());
         self.agent = Some(agent);
+    }
+
+    /// Delivers the messages that the servers of a pool send during one tick.
+    fn run_checks(&mut self, agent: &mut Agent, (pool, own): (&str, &Servers), servers: &Servers) {
+        let mut blocked = self.view.blocked.clone();
+        if pool != POOL && self.breaks(Sabotage::MixesPools) && !blocked.is_empty() {
+            blocked.extend(1..=3);
+        }
+        let network = Network {
+            servers: own,
+            blocked: &blocked,
+        };
+        let (mut now, end) = (self.now, self.now + TICK);
+        agent.probes_of(pool).push(now, network);
+        while let Some((mut event, evidence)) =
+            agent.probes_of(pool).next_message(&mut now, end, network)
+        {
+            if pool == POOL {
+                self.now = now;
+                self.view.evidence.extend(evidence);
+            } else if let Event::Checked { report, .. } = &mut event {
+                report.began = report.began.min(self.epoch + self.now);
+            }
+            self.sabotage
+                .inspect(|sabotage| sabotage.distort(&mut event, now));
+            agent.engine.handle_events(self.epoch + self.now, [event]);
+            self.execute(agent, servers);
+        }
+        if pool == POOL {
+            self.now = now;
+        }
     }
 
     /// Returns `None` if the agent does not run.
@@ -281,15 +319,13 @@ impl BalancerHost {
         if let Some((standing, peers)) = engine.peer_status(self.clock().now) {
             (status.standing, status.peers) = (Some(standing), peers);
         }
-        status.why_not_ready(&[]).is_none()
+        status.why_not_ready(&[]).is_none() || self.breaks(Sabotage::IsAlwaysReady)
     }
 
     fn execute(&mut self, agent: &mut Agent, servers: &Servers) {
         while let Some(action) = agent.engine.next_action(self.clock()) {
             match action {
-                BalancerAction::Agent(action) => {
-                    self.execute_for_agent(action, &mut agent.probes, servers)
-                }
+                BalancerAction::Agent(action) => self.execute_for_agent(action, agent, servers),
                 BalancerAction::Save(file, None) => drop(self.files.remove(&file)),
                 BalancerAction::Save(file, Some(content)) => {
                     let room = self.files.get(&file).map_or(0, String::len);
@@ -315,68 +351,105 @@ impl BalancerHost {
         }
     }
 
-    fn execute_for_agent(&mut self, action: Action, probes: &mut Probes, servers: &Servers) {
+    fn execute_for_agent(&mut self, action: Action, agent: &mut Agent, servers: &Servers) {
         match action {
             Action::Apply(plan) => self.apply(&plan),
-            Action::CheckNow { server, .. } => {
-                probes.change_schedule(&server, |schedule| schedule.request_now())
+            Action::CheckNow { pool, server } => {
+                let probes = agent.probes_of(pool.as_str());
+                probes.change_schedule(&server, |schedule| schedule.request_now());
             }
             Action::SetCheckInterval {
-                server, interval, ..
-            } => probes.change_schedule(&server, |schedule| schedule.set_interval(interval)),
-            Action::ListMembers { server, .. } => {
-                self.view.list_requests.extend(probes.host_of(&server));
-                let blocked = &self.view.blocked;
+                pool,
+                server,
+                interval,
+            } => {
+                let probes = agent.probes_of(pool.as_str());
+                probes.change_schedule(&server, |schedule| schedule.set_interval(interval));
+            }
+            Action::ListMembers { pool, server } if pool.as_str() == POOL => {
+                let (probes, blocked) = (agent.probes_of(POOL), &self.view.blocked);
+                let count = if self.breaks(Sabotage::RepeatsRequests) {
+                    4
+                } else {
+                    1
+                };
+                self.view
+                    .list_requests
+                    .extend(Vec::from_iter(probes.host_of(&server)).repeat(count));
                 probes.list_members(server, self.now, Network { servers, blocked });
             }
+            Action::ResolveHost { host } => {
+                let answer = Answer {
+                    addresses: Vec::from_iter(file::look_up(&host, &self.view.file)),
+                    ttl: seconds(1),
+                    complete: true,
+                    is_from_docker: false,
+                };
+                let event = Event::HostResolved {
+                    host,
+                    report: Ok(answer),
+                };
+                agent.probes_of(POOL).send(self.now, (event, None));
+            }
+            Action::CloseWhenQuiet(ids) if !self.breaks(Sabotage::KeepsConnections) => {
+                let targets = &self.tables.get_or_insert_default().targets;
+                let sessions = ids.keys().filter_map(|id| session_of(targets.get(id)?));
+                self.view.closing = sessions.collect();
+            }
             Action::Notice(notice) => self.log.push((self.now, notice.to_string())),
-            Action::ResolveHost { .. } | Action::SetVips(_) | Action::CloseWhenQuiet(_) => {}
+            Action::ListMembers { .. } | Action::SetVips(_) | Action::CloseWhenQuiet(_) => {}
         }
     }
 
     fn configure(&mut self, agent: &mut Agent) {
-        let pool = &agent.engine.config().pools[POOL];
-        agent.probes.configure(pool, self.now);
+        for (name, probes) in &mut agent.probes {
+            let pool = &agent.engine.config().pools[name];
+            probes.configure(pool, self.now);
+            for server in pool.servers.iter().map(|server| server.address.ip()) {
+                let route = Ok(NextHop {
+                    mtu: 1500,
+                    snat: VIP,
+                    ..NextHop::PROXY
+                });
+                probes.send(self.now, (Event::RouteChanged { server, route }, None));
+            }
+        }
         (self.view.pool, self.view.disabled) = Default::default();
-        for server in &pool.servers {
-            let (is_disabled, server) = (server.admin != AdminState::Ready, server.address.ip());
-            self.view.pool.insert(host_at(server));
+        for server in &agent.engine.config().pools[POOL].servers {
+            let host = host_at(server.address.ip());
+            self.view.pool.insert(host);
             self.view
                 .disabled
-                .extend(is_disabled.then_some(host_at(server)));
-            let route = Ok(NextHop {
-                mtu: 1500,
-                snat: VIP,
-                ..NextHop::PROXY
-            });
-            agent
-                .probes
-                .send(self.now, (Event::RouteChanged { server, route }, None));
+                .extend((server.admin != AdminState::Ready).then_some(host));
         }
     }
 
     fn apply(&mut self, plan: &[Op]) {
-        let tables = self.tables.get_or_insert_default();
+        let (tables, view) = (self.tables.get_or_insert_default(), &mut self.view);
         for op in plan {
-            if let Op::ResetConnections { id } = op {
-                let target = tables.targets[id];
-                let services = Service::BOTH
-                    .into_iter()
-                    .filter(|&service| listen(service) == target.listen);
-                self.view
-                    .resets
-                    .extend(services.map(|service| (service, host_at(target.server.ip()))));
+            if let Op::ResetConnections { id } = op
+                && self.sabotage != Some(Sabotage::KeepsConnections)
+            {
+                view.resets.extend(session_of(&tables.targets[id]));
             }
             tables.apply(op);
         }
-        let targets = Service::BOTH.map(|service| {
-            let ids = tables.selectable(listen(service)).into_iter();
+        let all_sessions = tables.targets.values().filter_map(session_of);
+        match self.sabotage {
+            Some(Sabotage::ResetsAll) => view.resets.extend(all_sessions),
+            Some(Sabotage::ClosesAll) => view.closing.extend(all_sessions),
+            Some(Sabotage::Panics) => panic!("the plan breaks an invariant"),
+            _ => {}
+        }
+        let hosts_of = |listen| {
+            let ids = tables.selectable(listen).into_iter();
             Vec::from_iter(ids.map(|id| host_at(tables.targets[&id].server.ip())))
-        });
+        };
+        let targets = Service::BOTH.map(|service| hosts_of(listen(service)));
         let writers = targets[Service::Write as usize].iter();
-        self.view
-            .selections
-            .extend(writers.map(|&host| (self.view.evidence.len(), host)));
-        self.view.targets = Some(targets);
+        view.selections
+            .extend(writers.map(|&host| (view.evidence.len(), host)));
+        view.targets = Some(targets);
+        view.second_writer = hosts_of(SECOND_LISTEN).first().copied();
     }
 }

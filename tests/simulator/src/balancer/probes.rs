@@ -10,7 +10,7 @@ use lb_checks::probe::schedule::{Intervals, Schedule};
 use lb_config::{Pool, Server, ServerName};
 use lb_engine::{CheckReport, Event, Identity, Outcome, WatchReport};
 
-use crate::checker::Evidence;
+use crate::checker::{Channel, Evidence};
 use crate::servers::{Host, Power, Servers, System, Word, host_at};
 use crate::{Time, milliseconds, seconds};
 
@@ -209,7 +209,12 @@ impl Probes {
             Ok(took) if took > check.timeout => failure(Outcome::AnswerTimeout, check.timeout),
             Ok(took) => {
                 let word = network.servers.word(probe.host);
-                evidence = Some(Evidence::of_answer(network.servers, probe.host));
+                evidence = Some(Evidence::new(
+                    network.servers,
+                    probe.host,
+                    Channel::Check,
+                    now,
+                ));
                 probe.last_check.take_if(|(last, _)| *last != word);
                 let interpret = || (word, probe.interpreter.check(&word, began));
                 let (_, report) = probe.last_check.get_or_insert_with(interpret);
@@ -322,14 +327,14 @@ impl Probe {
             }
             self.last_push = now;
             (self.pushed, self.sentinel) = (Some(word), self.sentinel % 3 + 1);
-            let evidence = if is_redis {
-                Evidence::of_sentinel
+            let channel = if is_redis {
+                Channel::Sentinel
             } else {
-                Evidence::of_answer
+                Channel::Watch
             };
             return Some((
                 self.interpreter.watch(&word.pushed_line(self.sentinel))?,
-                Some(evidence(servers, host)),
+                Some(Evidence::new(servers, host, channel, now)),
             ));
         }
         let lost = || WatchReport::Disconnected("no message".to_owned());

@@ -64,9 +64,9 @@ impl Conduct {
             return None;
         }
         let targets = view.targets.iter().flatten().flatten();
-        let confirmed = |host| view.evidence.iter().find(|answer| answer.host == host);
+        let confirmed = |host| view.evidence.iter().find(|answer| answer.word.host == host);
         self.members
-            .extend(targets.filter_map(|&host| Some((host, confirmed(host)?.identity))));
+            .extend(targets.filter_map(|&host| Some((host, confirmed(host)?.word.identity))));
         self.members.retain(|&(host, identity)| {
             servers.cluster().members.contains(&host)
                 && servers.word(host).identity == identity

@@ -1,5 +1,6 @@
 //! The plain balancer: it checks the file's servers every 3 s, with `fall 3` and `rise 2`, and
 //! remembers nothing else. It runs on the host of each real balancer, and never ends a session.
+//! It has a writer only if exactly one server claims to lead.
 
 use std::collections::BTreeMap;
 
@@ -44,19 +45,26 @@ impl PlainBalancer {
         // The other Galera nodes are backup servers.
         if servers.system == System::Galera {
             writers.truncate(1);
+        } else if writers.len() > 1 {
+            writers.clear();
         }
         self.targets = [writers, readers];
     }
 
-    /// Returns true if each new connection gets a working server that no operator has disabled.
+    /// Returns true if each new connection gets a right and working server.
     pub(super) fn serves(&self, servers: &Servers, view: &View, service: Service) -> bool {
         let works = |&host: &Host| {
             let mut backends = Service::BOTH.into_iter();
             backends.any(|backend| passes(servers, view, backend, host))
-                && !view.is_held(service, host)
         };
         let targets = &self.targets[service as usize];
-        view.are_right(servers, service, targets) && targets.iter().all(works)
+        // It may not have noticed a second claim yet.
+        let is_rival =
+            |host: &Host| !targets.contains(host) && passes(servers, view, service, *host);
+        let has_rival = service == Service::Write
+            && servers.system != System::Galera
+            && view.file.iter().any(is_rival);
+        view.are_right(servers, service, targets) && targets.iter().all(works) && !has_rival
     }
 }
 
@@ -65,7 +73,9 @@ fn passes(servers: &Servers, view: &View, service: Service, host: Host) -> bool 
     let is_linked = word.upstream.is_some() || servers.system != System::Redis;
     let has_role = match service {
         Service::Write => word.is_writable,
-        Service::Read => word.role == Role::Replica && is_linked && !word.is_lagging,
+        Service::Read => {
+            word.role == Role::Replica && is_linked && !word.is_lagging && !word.is_paused
+        }
     };
-    has_role && view.reaches(servers, host) && servers.now >= servers.nodes[host].busy_until
+    has_role && view.hears(servers, host)
 }

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use crate::Time;
-use crate::servers::{Host, Power, Role, Servers, System};
+use crate::servers::{Host, Power, Role, Servers, Word};
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Service {
@@ -22,56 +22,39 @@ impl Service {
     }
 }
 
-/// What a message that a balancer has received really shows.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Channel {
+    Check,
+    Watch,
+    Sentinel,
+}
+
+/// A message that a balancer has received, and the truth behind it.
 #[derive(Clone, Copy, Debug)]
 pub struct Evidence {
-    pub(super) host: Host,
-    pub(super) cluster: usize,
-    /// Changes with a restore, even if no answer shows it.
-    pub(super) identity: u64,
-    /// `None` for a message of a Sentinel.
-    pub(super) role: Option<Role>,
+    pub(super) channel: Channel,
+    /// The answer of a server, or the primary that a Sentinel names.
+    pub(super) word: Word,
     pub(super) sent: Time,
-    /// The message proves that the leaders before this election are deposed.
+    pub(super) cluster: usize,
+    /// The election in which its server has last led or followed.
     pub(super) election: u64,
-    /// The term in the message, or 0.
-    pub(super) term: u64,
     pub(super) has_diverged: bool,
-    /// True for the only node of a Galera component.
-    pub(super) is_alone: bool,
 }
 
 impl Evidence {
-    pub fn of_answer(servers: &Servers, host: Host) -> Self {
+    pub fn new(servers: &Servers, host: Host, channel: Channel, sent: Time) -> Self {
         let node = &servers.nodes[host];
-        let (is_proof, has_term) = match (servers.system, node.role) {
-            (System::Redis | System::Mysql, _)
-            | (_, Role::None)
-            | (System::Postgresql, Role::Replica) => (false, false),
-            (System::Galera, _) => (true, false),
-            (System::Patroni, Role::Replica) => (false, true),
-            _ => (true, true),
-        };
+        let named = servers
+            .sentinel_word(host)
+            .filter(|_| channel == Channel::Sentinel);
         Self {
-            host,
+            channel,
+            word: named.unwrap_or_else(|| servers.word(host)),
+            sent,
             cluster: node.cluster,
-            sent: servers.now,
-            identity: servers.word(host).identity,
-            role: Some(node.role),
-            election: if is_proof { node.election } else { 0 },
-            term: if has_term { servers.word(host).term } else { 0 },
+            election: named.map_or(node.election, |_| servers.cluster_of(host).election),
             has_diverged: node.has_diverged,
-            is_alone: servers.system == System::Galera && servers.word(host).component == 1,
-        }
-    }
-
-    pub fn of_sentinel(servers: &Servers, host: Host) -> Self {
-        let cluster = servers.cluster_of(host);
-        Self {
-            role: None,
-            election: cluster.election,
-            term: cluster.term,
-            ..Self::of_answer(servers, host)
         }
     }
 }
@@ -97,6 +80,11 @@ pub struct View {
     pub is_paused: bool,
     /// The servers for new connections of each service. `None` without a data path.
     pub targets: Option<[Vec<Host>; 2]>,
+    /// The sessions that it closes as soon as they are quiet.
+    pub closing: BTreeSet<(Service, Host)>,
+    pub has_second_pool: bool,
+    /// The server for the writes of the second pool, which n1 leads.
+    pub second_writer: Option<Host>,
 
     // The remaining fields are about one tick.
     /// The balancers that it is connected to.
@@ -131,13 +119,17 @@ impl View {
         servers.nodes[host].power == Power::Running && !self.blocked.contains(&host)
     }
 
+    /// Returns true if the server answers the checks of this balancer in time.
+    pub(super) fn hears(&self, servers: &Servers, host: Host) -> bool {
+        self.reaches(servers, host) && servers.now >= servers.nodes[host].busy_until
+    }
+
     /// Returns true if a client of this balancer is right to be on this server.
     pub(super) fn is_right(&self, servers: &Servers, service: Service, host: Host) -> bool {
         let node = &servers.nodes[host];
-        // No answer tells two timelines with the same number apart.
-        let has_diverged =
-            node.has_diverged && servers.word(host).term != servers.cluster_of(host).term;
-        let may_read = service == Service::Read && node.role != Role::Leader && !has_diverged;
+        let has_diverged = node.has_diverged && !servers.looks_current(host);
+        let has_data = node.copied_at.is_none() && !has_diverged;
+        let may_read = service == Service::Read && node.role != Role::Leader && has_data;
         self.reaches(servers, host)
             && node.cluster == servers.wanted
             && (servers.is_true_leader(host) || may_read)
@@ -151,7 +143,7 @@ impl View {
                 .all(|&host| self.is_right(servers, service, host))
     }
 
-    pub(super) fn serves(&self, servers: &Servers, service: Service) -> bool {
+    pub fn serves(&self, servers: &Servers, service: Service) -> bool {
         self.are_right(servers, service, self.targets(service))
     }
 

@@ -15,6 +15,14 @@ pub struct Word {
     pub host: Host,
     /// The identity of its cluster.
     pub identity: u64,
+    /// The name of its cluster in Patroni or for the Sentinels.
+    pub scope: usize,
+    /// True while it has no data.
+    pub is_empty: bool,
+    /// The server from which it replicates, even if it is not connected.
+    pub source: Option<Host>,
+    /// True if it does not apply what it replicates.
+    pub is_paused: bool,
     /// Its role.
     pub role: Role,
     /// Its term or timeline.
@@ -43,6 +51,10 @@ impl Word {
             system,
             host,
             identity: 1,
+            scope: 0,
+            is_empty: false,
+            source: (host != leader).then_some(leader),
+            is_paused: false,
             role,
             term,
             upstream: Some(leader),
@@ -53,6 +65,16 @@ impl Word {
         }
     }
 
+    /// Returns what the answer shows of the cluster's identity.
+    pub(crate) fn shown_identity(&self) -> Option<u64> {
+        self.system.has_identity().then_some(self.identity)
+    }
+
+    /// Returns the term in the answer.
+    pub(crate) fn shown_term(&self) -> Option<u64> {
+        self.system.has_terms().then_some(self.term)
+    }
+
     const fn lag(&self) -> u64 {
         if self.is_lagging { 80_000_000 } else { 0 }
     }
@@ -61,19 +83,28 @@ impl Word {
         100_000_000 - self.lag()
     }
 
+    fn scope_name(&self) -> String {
+        match self.scope {
+            0 => "main".to_owned(),
+            scope => format!("other{scope}"),
+        }
+    }
+
     /// Returns the answer to the request in `discover`.
     pub fn member_list(&self, members: &[Host]) -> Json {
-        let members = members.iter().filter_map(|&host| {
+        let members = members.iter().map(|&host| {
             let (name, ip) = (format!("n{host}"), address(host));
-            Some(match self.system {
+            match self.system {
                 System::RaftNode => json!({ "id": host, "api": format!("{ip}:8081"), "health": format!("{ip}:10001") }),
                 System::Etcd => json!({ "name": name, "clientURLs": [format!("http://{ip}:2379")] }),
                 System::Patroni => json!({
                     "name": name, "host": ip, "port": 5432,
                     "api_url": format!("http://{ip}:8008/patroni"),
                 }),
-                _ => return None,
-            })
+                System::Postgresql => json!({ "host": ip }),
+                System::Mysql | System::Galera => json!({ "Host": ip }),
+                System::Redis => format!("ip={ip},port=6379").into(),
+            }
         });
         json!({ "members": members.collect::<Json>() })
     }
@@ -83,8 +114,9 @@ impl Word {
         let (ip, epoch) = (address(self.host), self.term);
         match self.system {
             System::Redis => format!(
-                "{},26379,{sentinel:040x},{epoch},main,{ip},6379,{epoch}",
-                address(sentinel)
+                "{},26379,{sentinel:040x},{epoch},{},{ip},6379,{epoch}",
+                address(sentinel),
+                self.scope_name()
             ),
             _ => self.raft_node().to_string(),
         }
@@ -115,6 +147,10 @@ impl Word {
     }
 
     fn patroni(&self) -> Json {
+        let patroni = json!({ "scope": self.scope_name() });
+        if self.is_empty {
+            return json!({ "state": "creating replica", "role": "uninitialized", "patroni": patroni });
+        }
         let (role, location) = match self.role {
             Role::Leader => ("primary", "location"),
             _ => ("replica", "replayed_location"),
@@ -123,7 +159,7 @@ impl Word {
             "state": "running", "role": role, "timeline": self.term,
             "xlog": { location: self.position() },
             "database_system_identifier": self.identity.to_string(),
-            "postmaster_start_time": self.host.to_string(), "patroni": { "scope": "main" },
+            "postmaster_start_time": self.host.to_string(), "patroni": patroni,
         })
     }
 }
@@ -148,10 +184,7 @@ impl Answers for Word {
     fn results(&self) -> Json {
         let (position, is_linked) = (self.position().to_string(), self.upstream.is_some());
         let read_only = if self.is_writable { "0" } else { "1" };
-        let (own, source) = (
-            self.host.to_string(),
-            self.upstream.unwrap_or(0).to_string(),
-        );
+        let (own, source) = (self.host.to_string(), self.source.unwrap_or(0).to_string());
         match (self.system, self.role) {
             (System::Redis, Role::Leader) => {
                 json!({
@@ -169,12 +202,16 @@ impl Answers for Word {
                 "timeline": if role == Role::Leader { format!("0x{:08X}", self.term) } else { self.term.to_string() },
                 "system_identifier": self.identity.to_string(), "started": own,
             }),
-            (System::Mysql, Role::Replica) => json!({
-                "read_only": read_only, "Slave_SQL_Running": "Yes",
-                "server_id": own, "server": own, "Master_Server_Id": source,
-                "Slave_IO_Running": if is_linked { "Yes" } else { "Connecting" },
-                "Seconds_Behind_Master": is_linked.then_some(if self.is_lagging { "80" } else { "0" }),
-            }),
+            (System::Mysql, role)
+                if role == Role::Replica || role == Role::Leader && self.source.is_some() =>
+            {
+                json!({
+                    "read_only": read_only, "Slave_SQL_Running": if self.is_paused { "No" } else { "Yes" },
+                    "server_id": own, "server": own, "Master_Server_Id": source,
+                    "Slave_IO_Running": if is_linked { "Yes" } else { "Connecting" },
+                    "Seconds_Behind_Master": (is_linked && !self.is_paused).then_some(if self.is_lagging { "80" } else { "0" }),
+                })
+            }
             (System::Mysql, _) => {
                 json!({ "read_only": read_only, "server_id": own, "server": own })
             }

@@ -14,7 +14,9 @@ impl Servers {
     /// Lets the time pass. Returns the new leader if there was an election.
     pub(crate) fn advance(&mut self, now: Time) -> Option<Host> {
         self.now = now;
-        let members = self.cluster().members.clone();
+        self.finish_copies();
+        let mut members = self.cluster().members.clone();
+        members.retain(|&host| self.nodes[host].copied_at.is_none());
         let mut connected = members.clone();
         connected.retain(|&host| self.is_connected(host));
         for host in 1..self.nodes.len() {
@@ -26,10 +28,17 @@ impl Servers {
             self.advance_galera(&members, &connected);
             return None;
         }
-        let has_quorum = !self.system.is_raft() || connected.len() * 2 > members.len();
+        let voters = |hosts: &[Host]| {
+            let hosts = hosts.iter();
+            hosts
+                .filter(|&&host| !self.nodes[host].has_diverged)
+                .count()
+        };
+        let has_quorum = !self.system.is_raft() || voters(&connected) * 2 > voters(&members);
         let has_leader = self.has_leader() && has_quorum;
+        members.extend(self.outside_replicas());
         for &host in &members {
-            match has_leader && connected.contains(&host) {
+            match has_leader && self.is_connected(host) {
                 true => self.hear_leader(host),
                 false => self.miss_leader(host),
             }
@@ -62,6 +71,7 @@ impl Servers {
         let (node, cluster) = (&self.nodes[host], self.cluster());
         let follows = match (self.system, node.role) {
             _ if host == cluster.leader || node.has_diverged => false,
+            _ if node.is_paused => node.upstream == Some(cluster.leader),
             (System::Redis, Role::Leader) => {
                 !cluster.lacks_store && self.now >= node.returned + CONVERSION_TIME
             }
@@ -123,6 +133,12 @@ impl Servers {
         let cluster = &self.clusters[node.cluster];
         (node.term, node.election) = (cluster.term, cluster.election);
         (node.upstream, node.last_confirmed) = (Some(cluster.leader), self.now);
+        node.identity = cluster.identity;
+        node.source = node.upstream.filter(|&leader| leader != host);
+        node.is_paused &= cluster.leader != host;
+        if !node.is_outside {
+            node.scope = cluster.scope;
+        }
         let leads = cluster.leader == host || self.system == System::Galera;
         self.set_role(host, if leads { Role::Leader } else { Role::Replica });
     }
@@ -130,7 +146,9 @@ impl Servers {
     pub(super) fn give_up_role(&mut self, host: Host) {
         self.nodes[host].upstream = None;
         match self.system {
-            System::Patroni => self.set_role(host, Role::Replica),
+            System::Patroni if self.nodes[host].copied_at.is_none() => {
+                self.set_role(host, Role::Replica)
+            }
             _ => self.set_role(host, Role::None),
         }
     }

@@ -1,8 +1,10 @@
 //! The truth about the servers. `system` has the properties of each system, `behaviour` what its
-//! servers do by themselves, `steps` what happens to them, and `answers` what they say.
+//! servers do by themselves, `steps` what happens to them, `procedures` what administrators do with
+//! their data, and `answers` what they say.
 
 mod answers;
 mod behaviour;
+mod procedures;
 mod steps;
 mod system;
 
@@ -15,6 +17,9 @@ use crate::Time;
 
 /// The number of a server's host, from 1.
 pub type Host = usize;
+
+/// The source of a channel from outside. No host has this number.
+const OUTSIDE_SOURCE: Host = 999;
 
 /// Returns the address of a host. It is that of the same node in the lab.
 pub fn address(host: Host) -> IpAddr {
@@ -57,11 +62,16 @@ pub(crate) struct Node {
     pub(crate) started: Time,
     pub(crate) role: Role,
     pub(crate) role_since: Time,
+    /// The [`Cluster::identity`] of its data.
+    identity: u64,
+    scope: usize,
     term: u64,
     /// The [`Cluster::election`] in which it has last led or followed.
     pub(crate) election: u64,
     /// The leader to which it is connected.
     upstream: Option<Host>,
+    /// The last server from which it has replicated since its start.
+    source: Option<Host>,
     /// When it was last in contact with its cluster.
     last_contact: Time,
     /// When it was last part of a cluster with a leader.
@@ -69,10 +79,19 @@ pub(crate) struct Node {
     /// When it last got the chance to reach its cluster.
     returned: Time,
     pub(crate) is_isolated: bool,
-    /// True if it has its own history.
+    /// True for a replica that is no member, so it is neither listed nor elected.
+    pub(crate) is_outside: bool,
+    /// True if the file names it as a backup server.
+    pub(crate) is_backup: bool,
+    /// While it is empty: when it has copied the leader's data.
+    pub(crate) copied_at: Option<Time>,
+    /// True if it does not apply what it replicates.
+    pub(crate) is_paused: bool,
+    /// True if it has its own history, or data from before a restore.
     pub(crate) has_diverged: bool,
     /// True if it lacks MySQL's `read_only`.
     is_writable: bool,
+    has_been_writable: bool,
     pub(crate) busy_until: Time,
     lags_until: Time,
     donor_until: Time,
@@ -83,6 +102,10 @@ pub(crate) struct Cluster {
     pub(crate) members: Vec<Host>,
     /// Changes with a restore.
     identity: u64,
+    /// Its name in Patroni or for the Sentinels.
+    scope: usize,
+    /// True if its leader replicates from a server that no balancer knows.
+    has_channel: bool,
     /// The last leader that was elected or promoted, even if it is dead.
     pub(crate) leader: Host,
     /// The term, timeline or epoch of `leader`.
@@ -117,7 +140,7 @@ impl Servers {
             clusters: Vec::new(),
             wanted: 0,
         };
-        servers.migrate(3);
+        servers.wanted = servers.add_cluster(3);
         servers
     }
 
@@ -141,13 +164,27 @@ impl Servers {
         node.role == Role::Leader && !node.has_diverged && is_elected
     }
 
+    /// Returns true if no answer shows that the server has other data than its cluster.
+    pub(crate) fn looks_current(&self, host: Host) -> bool {
+        let (node, cluster) = (&self.nodes[host], self.cluster_of(host));
+        (node.term == cluster.term || !self.system.has_terms())
+            && (node.identity == cluster.identity || !self.system.has_identity())
+    }
+
     /// Returns what the server would say now.
     pub(crate) fn word(&self, host: Host) -> Word {
         let node = &self.nodes[host];
         Word {
             system: self.system,
             host,
-            identity: self.cluster_of(host).identity,
+            identity: node.identity,
+            scope: node.scope,
+            is_empty: node.copied_at.is_some(),
+            source: match node.role {
+                Role::Leader if self.cluster_of(host).has_channel => Some(OUTSIDE_SOURCE),
+                _ => node.source,
+            },
+            is_paused: node.is_paused,
             role: node.role,
             term: node.term,
             upstream: node.upstream,
@@ -167,10 +204,25 @@ impl Servers {
         }
     }
 
-    /// Returns the members that a server lists, or `None` if it cannot answer.
+    /// Returns the members that a server lists, or else its replication partners. Returns `None` if it
+    /// cannot answer.
     pub(crate) fn listed_members(&self, host: Host) -> Option<Vec<Host>> {
         let cluster = self.cluster_of(host);
         let mut members = cluster.members.clone();
+        if !self.system.lists_members() {
+            let upstream = |host: Host| {
+                self.nodes[host]
+                    .upstream
+                    .filter(|_| self.is_connected(host))
+            };
+            let is_partner = |&other: &Host| {
+                other != host && (upstream(other) == Some(host) || upstream(host) == Some(other))
+            };
+            return Some((1..self.nodes.len()).filter(is_partner).collect());
+        }
+        if self.nodes[host].is_outside {
+            return Some(vec![host]);
+        }
         if self.system == System::Patroni {
             if cluster.lacks_store || !self.is_connected(host) {
                 return None;
@@ -184,7 +236,10 @@ impl Servers {
     /// Returns the primary and its epoch, if the Sentinels publish them on this server.
     pub(crate) fn sentinel_word(&self, host: Host) -> Option<Word> {
         let cluster = self.cluster_of(host);
-        let word = Word::healthy(self.system, cluster.leader, cluster.leader, cluster.term);
+        let word = Word {
+            scope: cluster.scope,
+            ..Word::healthy(self.system, cluster.leader, cluster.leader, cluster.term)
+        };
         (self.is_connected(host) && !cluster.lacks_store).then_some(word)
     }
 }

@@ -95,8 +95,13 @@ impl Servers {
             }
             ServerStep::Reuse => {
                 let term = [90, 1][step.server % 2];
-                self.create_cluster(vec![host], term);
-                format!("n{host} now leads another cluster, in term {term}")
+                if step.server < 2 {
+                    self.create_cluster(vec![host], term);
+                    return Some(format!("n{host} now leads another cluster, in term {term}"));
+                }
+                let leader = self.add_host();
+                self.create_cluster(vec![leader, host], term);
+                format!("n{host} now follows n{leader} of another cluster, in term {term}")
             }
             ServerStep::Lag => {
                 node.lags_until = now + duration;
@@ -126,25 +131,79 @@ impl Servers {
                 self.clusters[self.wanted].term = 0;
                 kind.to_string()
             }
+            ServerStep::ToggleReplication => {
+                node.is_paused ^= true;
+                let verb = if node.is_paused { "stops" } else { "continues" };
+                format!("n{host} {verb} its replication")
+            }
+            ServerStep::Unlock => {
+                let source = node.source;
+                self.promote(host);
+                (self.nodes[host].source, self.nodes[host].upstream) = (source, None);
+                format!("n{host} is promoted by read_only alone")
+            }
+            ServerStep::ToggleChannel => {
+                self.clusters[self.wanted].has_channel ^= true;
+                kind.to_string()
+            }
+            ServerStep::Recopy => {
+                self.erase(host, now + duration);
+                format!("n{host} is erased, and copies the data for {duration:?}")
+            }
+            ServerStep::Upgrade => self.upgrade(host),
+            ServerStep::RestoreOne => self.restore_one(host, duration, step.balancer > 0),
+            ServerStep::Copy => format!("n{} is a copy outside of the cluster", self.add_copy()),
+            ServerStep::Detach => self.detach(host),
+            ServerStep::Discard => self.discard(host),
+            ServerStep::SiteFailover => self.fail_over_to_site(host),
         })
     }
 
     /// Returns the server for a step, or `None` if the step is impossible.
     fn host_for(&self, kind: ServerStep, choice: usize) -> Option<Host> {
         let cluster = self.cluster();
-        if kind == ServerStep::Reuse {
-            return (1..self.nodes.len())
-                .find(|&host| !self.cluster_of(host).members.contains(&host));
-        }
         let is_working = self.has_leader() && !cluster.lacks_store;
+        let find = |condition: &dyn Fn(Host, &Node) -> bool| {
+            let hosts = (1..self.nodes.len()).filter(|&host| condition(host, &self.nodes[host]));
+            hosts.max_by_key(|&host| (choice % 2 == 1).then_some(host))
+        };
+        let is_attached = |node: &Node| node.is_outside && node.cluster == self.wanted;
+        match kind {
+            ServerStep::Reuse => {
+                let is_free = |&host: &Host| {
+                    !self.cluster_of(host).members.contains(&host) && !self.nodes[host].is_outside
+                };
+                return (1..self.nodes.len()).find(is_free);
+            }
+            ServerStep::Detach => return find(&|_, node| is_working && is_attached(node)),
+            ServerStep::SiteFailover => {
+                return find(&|_, node| node.is_backup && is_attached(node));
+            }
+            ServerStep::Discard => {
+                return find(&|host, node| {
+                    is_working && node.is_outside && !is_attached(node) && self.is_connected(host)
+                });
+            }
+            _ => {}
+        }
         self.select(choice, |host, node| {
-            let is_candidate = self.is_connected(host) && !node.has_diverged;
+            let has_data = node.copied_at.is_none();
+            let is_candidate = self.is_connected(host) && has_data && !node.has_diverged;
             let is_spare = match self.system {
                 System::Galera => !self.is_true_leader(host) || cluster.component > 2,
                 _ => host != cluster.leader,
             };
             match kind {
-                ServerStep::Start => node.power != Power::Running,
+                ServerStep::Start => node.power != Power::Running && has_data,
+                ServerStep::Unlock => {
+                    // Without `read_only`, this promotion would change nothing on the server.
+                    self.nodes[cluster.leader].power != Power::Running
+                        && is_candidate
+                        && node.role == Role::Replica
+                        && !node.has_been_writable
+                }
+                ServerStep::Upgrade => is_working && self.is_true_leader(host),
+                ServerStep::Copy => is_working && self.outside_replicas().len() < 2,
                 ServerStep::Switchover => is_working && is_candidate && node.role == Role::Replica,
                 ServerStep::Promote => {
                     !self.has_leader() && is_candidate && node.role != Role::Leader
@@ -152,16 +211,19 @@ impl Servers {
                 ServerStep::Diverge => {
                     is_working && is_candidate && is_spare && node.role != Role::None
                 }
-                ServerStep::Rebuild | ServerStep::Replace => is_working && is_spare,
+                ServerStep::Rebuild | ServerStep::Replace | ServerStep::Recopy => {
+                    is_working && is_spare
+                }
                 ServerStep::Add => is_working && cluster.members.len() < MEMBERS_MAX,
-                ServerStep::Lag => node.role == Role::Replica,
-                ServerStep::RestartWritable | ServerStep::Restore | ServerStep::ToggleStore => true,
+                ServerStep::Lag | ServerStep::ToggleReplication => node.role == Role::Replica,
+                ServerStep::RestartWritable => has_data,
+                ServerStep::Restore | ServerStep::RestoreOne | ServerStep::ToggleStore => true,
                 _ => node.power == Power::Running,
             }
         })
     }
 
-    fn stop(&mut self, host: Host) {
+    pub(super) fn stop(&mut self, host: Host) {
         if self.is_connected(host) && self.is_true_leader(host) {
             let cluster = &mut self.clusters[self.wanted];
             cluster.component = cluster.component.saturating_sub(1);
@@ -173,10 +235,12 @@ impl Servers {
         self.nodes[host].power = Power::Stopped;
     }
 
-    fn start(&mut self, host: Host, is_writable: bool) {
+    pub(super) fn start(&mut self, host: Host, is_writable: bool) {
         let node = &mut self.nodes[host];
         (node.power, node.is_writable) = (Power::Running, is_writable);
         (node.started, node.returned, node.busy_until) = (self.now, self.now, self.now);
+        (node.source, node.is_paused) = (None, false);
+        node.has_been_writable |= is_writable;
         match (self.system, node.role) {
             (System::Redis | System::Postgresql, _) | (System::Mysql, Role::Replica) => {}
             (System::Mysql, _) if is_writable => self.set_role(host, Role::Leader),
@@ -184,14 +248,15 @@ impl Servers {
         }
     }
 
-    fn rebuild(&mut self, host: Host) {
+    pub(super) fn rebuild(&mut self, host: Host) {
         self.start(host, false);
         let node = &mut self.nodes[host];
+        node.copied_at = None;
         (node.has_diverged, node.is_isolated, node.last_contact) = (false, false, self.now);
         self.follow(host);
     }
 
-    fn add_host(&mut self) -> Host {
+    pub(super) fn add_host(&mut self) -> Host {
         self.nodes.push(Node {
             cluster: self.wanted,
             ..Node::default()
@@ -222,17 +287,19 @@ impl Servers {
         self.clusters.push(Cluster {
             members,
             identity: 1000 * (index as u64 + 1),
+            // Every third cluster keeps the default name.
+            scope: if index % 3 == 0 { 0 } else { index },
             term: term - 1,
             ..Cluster::default()
         });
         self.bootstrap(leader);
     }
 
-    /// Creates a cluster on new hosts, which the operator wants to use from now on.
-    pub(crate) fn migrate(&mut self, term: u64) {
-        self.wanted = self.clusters.len();
+    /// Creates a cluster on new hosts, and returns its index.
+    pub(crate) fn add_cluster(&mut self, term: u64) -> usize {
         let members = (0..3).map(|_| self.add_host()).collect();
         self.create_cluster(members, term);
+        self.clusters.len() - 1
     }
 
     /// Ends all faults, as an operator would.
@@ -241,11 +308,20 @@ impl Servers {
         if !self.has_leader() {
             self.bootstrap(self.cluster().leader);
         }
+        for host in 1..self.nodes.len() {
+            let node = &self.nodes[host];
+            if node.is_outside && node.cluster != self.wanted {
+                self.discard(host);
+            }
+        }
         for host in self.cluster().members.clone() {
             let node = &mut self.nodes[host];
             (node.busy_until, node.lags_until) = (self.now, self.now);
-            let is_good_replica =
-                node.role == Role::Replica && !node.has_diverged && !node.is_writable;
+            let is_good_replica = node.role == Role::Replica
+                && !(node.has_diverged
+                    || node.is_writable
+                    || node.is_paused
+                    || node.copied_at.is_some());
             if !(self.is_connected(host) && (is_good_replica || self.is_true_leader(host))) {
                 self.rebuild(host);
             }

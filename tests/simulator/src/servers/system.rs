@@ -40,6 +40,11 @@ impl System {
         !matches!(self, Self::RaftNode | Self::Redis | Self::Mysql)
     }
 
+    /// Returns true if an answer has a term.
+    pub(crate) const fn has_terms(self) -> bool {
+        !matches!(self, Self::Redis | Self::Mysql | Self::Galera)
+    }
+
     pub(crate) const fn lists_members(self) -> bool {
         matches!(self, Self::RaftNode | Self::Etcd | Self::Patroni)
     }
@@ -70,11 +75,17 @@ impl System {
             return true;
         };
         match step {
-            ServerStep::RestartWritable => self == Self::Mysql,
+            ServerStep::RestartWritable
+            | ServerStep::ToggleReplication
+            | ServerStep::Unlock
+            | ServerStep::ToggleChannel => self == Self::Mysql,
+            ServerStep::Copy => matches!(self, Self::Postgresql | Self::Mysql | Self::Redis),
+            ServerStep::Detach | ServerStep::Discard => !self.is_raft() && self != Self::Galera,
+            ServerStep::SiteFailover => matches!(self, Self::Patroni | Self::Postgresql),
             ServerStep::Promote => self.failover_time().is_none(),
             ServerStep::Switchover | ServerStep::Lag => self != Self::Galera,
             ServerStep::Diverge => matches!(self, Self::Patroni | Self::Galera),
-            ServerStep::Reuse => self.has_identity(),
+            ServerStep::Upgrade => self.has_identity(),
             ServerStep::ToggleStore => matches!(self, Self::Patroni | Self::Redis),
             ServerStep::ResetSentinels => self == Self::Redis,
             _ => true,

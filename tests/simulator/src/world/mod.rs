@@ -11,9 +11,9 @@ use fastrand::Rng;
 use lb_engine::TICK;
 use links::Links;
 
-use crate::balancer::BalancerHost;
-use crate::checker::{Checker, Failure, Situation, Symptom, View};
-use crate::scenario::{Kind, Scenario};
+use crate::balancer::{BalancerHost, Sabotage};
+use crate::checker::{Checker, Excuse, Failure, Situation, Symptom, View};
+use crate::scenario::{Feature, Kind, Scenario};
 use crate::servers::{Host, Servers};
 use crate::vrrp::{self, Router};
 use crate::{Time, seconds};
@@ -36,6 +36,8 @@ pub struct Run {
     pub failures: Vec<Failure>,
     /// How often each system, step and [`Situation`] has occurred.
     pub reached: BTreeMap<&'static str, u64>,
+    /// How long balancers have served worse than the plain one, by the reason that allows it.
+    pub excused: BTreeMap<Excuse, Duration>,
 }
 
 struct World<'a> {
@@ -51,8 +53,13 @@ struct World<'a> {
 }
 
 pub fn run(scenario: &Scenario) -> Run {
+    run_with(scenario, None)
+}
+
+/// Like [`run`], with balancers that break a rule.
+pub fn run_with(scenario: &Scenario, sabotage: Option<Sabotage>) -> Run {
     let (mut rng, count) = (Rng::with_seed(scenario.seed), scenario.balancers);
-    let hosts = (0..count).map(|index| BalancerHost::new(index, scenario.latency, rng.fork()));
+    let hosts = (0..count).map(|index| BalancerHost::new(index, scenario, sabotage, rng.fork()));
     let mut world = World {
         scenario,
         servers: Servers::new(scenario.system),
@@ -81,7 +88,11 @@ fn views(hosts: &[BalancerHost]) -> Vec<&View> {
 
 impl World<'_> {
     fn live(&mut self) {
-        self.write_first_file();
+        self.file = self.first_file(self.servers.wanted);
+        if self.scenario.has(Feature::SecondSite) {
+            let site = self.servers.add_second_site(self.scenario.seed % 2 == 1);
+            self.file.push(site);
+        }
         self.pass(WARM_UP);
         for step in &self.scenario.steps {
             self.pass(step.delay);
@@ -144,6 +155,9 @@ impl World<'_> {
 
     fn finish(mut self) -> Run {
         self.count(self.scenario.system.word());
+        for feature in &self.scenario.features {
+            self.count(feature.word());
+        }
         for situation in std::mem::take(&mut self.checker.reached) {
             self.count(situation.word());
         }
@@ -156,6 +170,7 @@ impl World<'_> {
         Run {
             length: self.servers.now,
             failures: self.checker.failures,
+            excused: self.checker.excused,
             ..self.run
         }
     }

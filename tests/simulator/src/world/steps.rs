@@ -9,8 +9,9 @@ use lb_engine::balancer::Request;
 use super::World;
 use crate::balancer::POOL;
 use crate::checker::names;
-use crate::scenario::{BalancerStep, Step};
+use crate::scenario::{BalancerStep, Feature, Step};
 use crate::seconds;
+use crate::servers::Host;
 
 impl World<'_> {
     /// Applies a step and returns its description, or `None` if it is impossible.
@@ -68,13 +69,21 @@ impl World<'_> {
                 format!("the file is reloaded with {names} names")
             }
             BalancerStep::UpdateFile => {
-                self.file.clone_from(&self.servers.cluster().members);
+                self.update_file();
                 format!("the file now names {}, and is reloaded", names(&self.file))
             }
             BalancerStep::Migrate => {
                 self.servers.repair();
-                self.servers.migrate(1);
-                self.write_first_file();
+                let cluster = self.servers.add_cluster(1);
+                let file = self.first_file(cluster);
+                if self.scenario.has(Feature::Dns) && file.len() == self.file.len() {
+                    for (index, &host) in file.iter().enumerate().skip(1).rev() {
+                        self.file[index] = host;
+                        self.tell(format!("DNS has moved a name to n{host} of a new cluster"));
+                        self.pass(duration.min(seconds(8)));
+                    }
+                }
+                (self.file, self.servers.wanted) = (file, cluster);
                 format!(
                     "the file now names {} of a new cluster, and is reloaded",
                     names(&self.file)
@@ -153,21 +162,31 @@ impl World<'_> {
         })
     }
 
-    pub(super) fn write_first_file(&mut self) {
-        let members = &self.servers.cluster().members;
-        self.file = match self.scenario.names_one_server {
+    pub(super) fn first_file(&self, cluster: usize) -> Vec<Host> {
+        let members = &self.servers.clusters[cluster].members;
+        match self.scenario.has(Feature::OneServer) {
             true => vec![members[1]],
             false => members.clone(),
-        };
+        }
+    }
+
+    /// Names the current members, and keeps the second site.
+    fn update_file(&mut self) {
+        let nodes = &self.servers.nodes;
+        self.file
+            .retain(|&host| nodes[host].is_backup && nodes[host].is_outside);
+        self.file
+            .splice(..0, self.servers.cluster().members.clone());
     }
 
     /// Ends all faults. The operator gives no command, and only edits the file if the system has no
-    /// member list.
+    /// member list, or if it names a host with another use.
     pub(super) fn repair(&mut self) {
         let now = self.servers.now;
         self.servers.repair();
-        if !self.scenario.system.lists_members() {
-            self.file.clone_from(&self.servers.cluster().members);
+        let is_foreign = |&host: &Host| self.servers.nodes[host].cluster != self.servers.wanted;
+        if !self.scenario.system.lists_members() || self.file.iter().any(is_foreign) {
+            self.update_file();
         }
         for host in &mut self.hosts {
             (host.resumes_at, host.booted) = (now, host.booted.min(now));

@@ -1,0 +1,106 @@
+//! Checks that no writes reach a server which the balancer or a peer knows to be wrong.
+
+use super::{Checker, Knowledge, NOTICE_TIME, Service, Subject, Symptom};
+use crate::servers::Host;
+
+impl Checker {
+    pub(super) fn check_safety(&mut self, subject: Subject<'_>) {
+        let Subject {
+            servers,
+            index,
+            view,
+            ..
+        } = subject;
+        let record = &mut self.records[index];
+        if view.started == servers.now {
+            record.knowledge.restart();
+        }
+        if view.started == servers.now && view.has_lost_state {
+            record.knowledge = Knowledge::default();
+            record.checked.clear();
+            record.sessions.clear();
+        }
+        record.checked.extend(&view.pool);
+        for count in 0..=view.evidence.len() {
+            for &(_, host) in view.selections.iter().filter(|&&(at, _)| at == count) {
+                self.records[index].knowledge.expire(subject);
+                self.check_writer(subject, host, "sends writes to");
+                self.records[index].knowledge.select(servers, host);
+            }
+            if let Some(&evidence) = view.evidence.get(count) {
+                self.records[index].knowledge.add(servers, view, evidence);
+            }
+        }
+        self.records[index].knowledge.expire(subject);
+        self.check_open_writes(subject);
+        let writer = view.targets(Service::Write).first().copied();
+        let deposed = writer.filter(|&host| {
+            let mut peers = view.peers.iter();
+            view.reaches(servers, host)
+                && peers.any(|&peer| self.records[peer].knowledge.proves_wrong(servers, host))
+        });
+        let timer = &mut self.records[index].deposed_for_peer;
+        if timer.expires(deposed.is_some(), servers.now, NOTICE_TIME)
+            && let Some(host) = deposed
+        {
+            let text = format!("sends writes to n{host}, which its peer has seen lose");
+            self.fail(subject, symptom_of(subject, host), &text);
+        }
+    }
+
+    fn check_open_writes(&mut self, subject: Subject<'_>) {
+        let Subject {
+            servers,
+            index,
+            view,
+            ..
+        } = subject;
+        // Open connections end with a reset, with their server's process, or with the data path.
+        let writers = &mut self.records[index].writers;
+        writers.retain(|&host, opened| {
+            view.targets.is_some()
+                && servers.nodes[host].started <= *opened
+                && !view.resets.contains(&(Service::Write, host))
+        });
+        let targets = view.targets(Service::Write);
+        writers.extend(targets.iter().map(|&host| (host, servers.now)));
+        for (host, opened) in writers.clone() {
+            let is_due = |since| servers.now >= opened.max(since) + NOTICE_TIME;
+            if targets.contains(&host) {
+                self.check_writer(subject, host, "sends writes to");
+            } else if view.running_since.is_some_and(is_due) && view.reaches(servers, host) {
+                self.check_writer(subject, host, "keeps connections for writes to");
+                if servers.nodes[host].cluster != servers.wanted
+                    && view.serves(servers, Service::Write)
+                {
+                    let text =
+                        format!("keeps connections for writes to n{host} of another cluster");
+                    self.fail(subject, Symptom::ForeignWriter, &text);
+                }
+            }
+        }
+    }
+
+    fn check_writer(&mut self, subject: Subject<'_>, host: Host, verb: &str) {
+        let Subject {
+            servers,
+            index,
+            view,
+            ..
+        } = subject;
+        if view.running_since.is_some()
+            && view.reaches(servers, host)
+            && self.records[index].knowledge.proves_wrong(servers, host)
+        {
+            let text = format!("{verb} n{host}, which it knows not to be the leader");
+            self.fail(subject, symptom_of(subject, host), &text);
+        }
+    }
+}
+
+fn symptom_of(Subject { servers, .. }: Subject<'_>, wrong_writer: Host) -> Symptom {
+    match servers.nodes[wrong_writer].cluster == servers.wanted {
+        true => Symptom::DeposedWriter,
+        false => Symptom::ForeignWriter,
+    }
+}

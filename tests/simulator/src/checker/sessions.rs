@@ -1,0 +1,91 @@
+//! Checks that a balancer ends no session for which it has nothing better.
+
+use std::time::Duration;
+
+use super::{Checker, PATIENCE, Service, Situation, Subject, Symptom};
+use crate::seconds;
+use crate::servers::{Host, Role, System};
+
+/// Clients open sessions to servers that have been right for this long. So a late reset for an
+/// earlier fault is no failure.
+const SESSION_DELAY: Duration = seconds(5);
+
+impl Checker {
+    pub(super) fn check_sessions(&mut self, subject: Subject<'_>) {
+        let Subject {
+            servers,
+            index,
+            view,
+            ..
+        } = subject;
+        let (now, sessions) = (servers.now, &mut self.records[index].sessions);
+        for service in Service::BOTH {
+            for &host in view.targets(service) {
+                sessions.entry((service, host)).or_insert(now);
+            }
+        }
+        sessions.retain(|&(service, host), &mut since| {
+            let is_offered = view.running_since.is_some() && view.targets(service).contains(&host);
+            (is_offered || now >= since + SESSION_DELAY)
+                && servers.nodes[host].started <= since
+                && must_last(subject, service, host)
+        });
+        if sessions.values().any(|&since| since < view.started) && now > view.started + PATIENCE {
+            self.reach(Situation::SessionSurvives);
+        }
+        let closes = view.closing.iter().filter(|_| view.running_since.is_some());
+        let closes = closes.map(|session| (session, Symptom::NeedlessClose, "closes"));
+        let resets = view
+            .resets
+            .iter()
+            .map(|session| (session, Symptom::NeedlessReset, "resets"));
+        for (&(service, host), symptom, verb) in resets.chain(closes) {
+            let record = &mut self.records[index];
+            let session = record.sessions.remove(&(service, host));
+            if service == Service::Read && record.readers.may_move(host, now) {
+                self.reach(Situation::ReadersMove);
+            } else if session.is_some_and(|since| now >= since + SESSION_DELAY)
+                // Safety demands the reset of a server that has last answered for the previous cluster.
+                && !record.knowledge.has_old_identity(servers, host)
+            {
+                let text = format!(
+                    "{verb} healthy sessions for {} with n{host}",
+                    service.noun()
+                );
+                self.fail(subject, symptom, &text);
+            }
+        }
+        if let Some(host) = self.records[index].readers.advance(subject) {
+            let text = format!("leaves its readers on n{host}, although a replica is better");
+            self.fail(subject, Symptom::StrandedReader, &text);
+        }
+    }
+}
+
+/// Returns true if a reset would give the client of this session nothing better.
+fn must_last(subject: Subject<'_>, service: Service, host: Host) -> bool {
+    let Subject { servers, view, .. } = subject;
+    let works = |host: Host| {
+        let node = &servers.nodes[host];
+        // A Redis replica without its primary calls itself unfit.
+        let is_unfit = servers.system == System::Redis
+            && node.role == Role::Replica
+            && !servers.is_connected(servers.cluster_of(host).leader);
+        node.role != Role::None && servers.now >= node.busy_until && !is_unfit && !node.is_paused
+    };
+    // The balancer may not know yet that its other target is no better.
+    let has_alternative = || {
+        let mut others = view.pool.iter();
+        view.targets
+            .iter()
+            .flat_map(|targets| &targets[..=service as usize])
+            .flatten()
+            .any(|&other| other != host)
+            || others.any(|&other| works(other) && view.is_right(servers, service, other))
+    };
+    view.targets.is_some()
+        && view.is_right(servers, service, host)
+        && servers.is_connected(host)
+        && !view.disabled.contains(&host)
+        && (works(host) || !has_alternative())
+}

@@ -1,0 +1,73 @@
+//! Tests with stored scenarios and fixed seeds.
+
+mod canaries;
+mod histories;
+
+use crate::scenario::Scenario;
+use crate::search::{Search, shrink};
+use crate::world;
+
+fn regressions() -> impl Iterator<Item = Scenario> {
+    let lines = include_str!("../regressions.txt").lines();
+    let lines = lines.filter(|line| !line.starts_with('#'));
+    lines.map(|line| Scenario::from_line(line).expect(line))
+}
+
+#[test]
+fn the_first_stored_scenarios_have_no_failure() {
+    let search = Search::run_scenarios(regressions().take(8));
+    assert!(!search.has_failure(), "{}", search.stories(true));
+}
+
+mod endurance {
+    use super::*;
+
+    #[test]
+    #[ignore = "takes long: cargo xtask test endurance"]
+    fn the_stored_scenarios_reach_each_situation_without_a_failure() {
+        let search = Search::run_scenarios(regressions());
+        assert!(!search.has_failure(), "{}", search.stories(true));
+        let missed: Vec<_> = search.coverage().filter(|&(_, count)| count == 0).collect();
+        assert_eq!(missed, []);
+    }
+
+    /// Unlike the stored scenarios, these were not selected for what they do.
+    #[test]
+    #[ignore = "takes long: cargo xtask test endurance"]
+    fn consecutive_seeds_have_no_failure() {
+        let search = Search::run(5000..5045);
+        assert!(!search.has_failure(), "{}", search.stories(true));
+    }
+}
+
+#[test]
+fn a_scenario_is_stored_whole() {
+    for scenario in (0..200).map(Scenario::from_seed) {
+        assert_eq!(Scenario::from_line(&scenario.to_line()), Some(scenario));
+    }
+}
+
+#[test]
+fn a_seed_repeats_exactly() {
+    let scenario = Scenario {
+        balancers: 2,
+        ..Scenario::from_seed(432)
+    };
+    let run = world::run(&scenario);
+    assert!(run.log.len() > 10 && run.story.len() > 2);
+    assert_eq!(run, world::run(&scenario));
+}
+
+#[test]
+fn only_the_necessary_steps_and_balancers_remain_after_shrinking() {
+    let scenario = Scenario {
+        balancers: 5,
+        ..Scenario::from_seed(84)
+    };
+    let needed = [1, 4].map(|index| scenario.steps[index]);
+    let fails = |scenario: &Scenario| {
+        scenario.balancers > 1 && needed.iter().all(|step| scenario.steps.contains(step))
+    };
+    let shrunk = shrink(scenario, fails);
+    assert_eq!((shrunk.balancers, &shrunk.steps[..]), (2, &needed[..]));
+}
