@@ -199,7 +199,7 @@ const LAYERS: [(&str, &[&str]); 5] = [
             "server",
             "event",
             "record",
-            "leader",
+            "verdict",
             "tables",
             "queue",
             "action",
@@ -396,7 +396,7 @@ fn each_rule_detects_an_example_violation() {
         0
     );
     let after_test_module = "#[cfg(test)]\nmod tests;\nuse crate::pool::Pool;\n";
-    let leader = source("lb-userspace/engine/src/leader/mod.rs", after_test_module);
+    let leader = source("lb-userspace/engine/src/verdict/mod.rs", after_test_module);
     assert_eq!(layer_violations(&leader).len(), 1);
     let import = |path| source(path, "//! x\nuse crate::tables::flow::Flow;\n");
     assert_eq!(

@@ -13,9 +13,9 @@ use crate::Role;
 pub struct Knowledge {
     /// The identity of the cluster, if its servers report one.
     pub cluster: Option<String>,
-    /// A leader needs at least this term.
+    /// The term of the last leader, or of the one that has replaced it.
     pub term: Option<u64>,
-    /// The sources of `term`: servers, the Sentinels, or other balancers.
+    /// The server that has had `term`.
     pub witnesses: Vec<String>,
     /// The servers that only the cluster has named.
     pub discovered: Vec<ServerName>,
@@ -34,10 +34,13 @@ pub struct StoredReport {
     pub cluster: Option<String>,
     /// Its role.
     pub role: Role,
-    /// The term of which it is a witness.
+    /// Its term.
     pub term: Option<u64>,
     /// Time since it first reported this.
     pub since_ms: u64,
+    /// The last leader, if this server has lost against it and has made the same claim ever since.
+    #[serde(default)]
+    pub lost_against: Option<String>,
 }
 
 /// Body of `POST /v1/forget`, and its answer: this balancer forgets the identity, the terms and the

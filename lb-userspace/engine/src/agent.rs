@@ -125,6 +125,8 @@ pub struct Agent {
     stalls: Stalls,
     first_servers: FirstServers,
     silences: silence::Silences,
+    /// The clusters of targets whose servers have left a pool without roles.
+    former_clusters: BTreeMap<TargetId, String>,
     quiet_drains: quiet_drains::QuietDrains,
 }
 
@@ -145,6 +147,10 @@ impl Agent {
         mut records: Records,
         now: Instant,
     ) -> (Self, Vec<Action>) {
+        let clusters = records
+            .iter()
+            .filter_map(|(pool, record)| Some((pool.clone(), record.cluster.clone()?)));
+        let clusters: BTreeMap<_, _> = clusters.collect();
         let pools = config.pools.values().map(|settings| {
             let mut pool = Pool::new(settings, now);
             if let Some(record) = records.remove(&pool.name).filter(|_| pool.is_cluster()) {
@@ -180,12 +186,14 @@ impl Agent {
             stalls: Stalls::new(now),
             first_servers: FirstServers::default(),
             silences: BTreeMap::new(),
+            former_clusters: BTreeMap::new(),
             quiet_drains: quiet_drains::QuietDrains::default(),
             config: Arc::new(config),
             installed: Arc::new(installed),
         };
         agent.lookups.update_hosts(&agent.config, now);
         agent.update_service_records();
+        agent.remember_clusters(|pool, _| clusters.get(&pool.name).cloned());
         agent.adopt();
         agent.update_service_states(now);
         let mut actions = Vec::new();
@@ -214,7 +222,7 @@ impl Agent {
         for event in events {
             let before = BeforeEvent::record(self, &event);
             actions.extend(self.process_event(now, event));
-            may_change_writes |= before.assert_terms(self);
+            may_change_writes |= before.assert_leaders(self);
         }
         let actions = self.plan_changes(now, actions);
         // A plan that is missing must be noticed, too.
@@ -391,6 +399,7 @@ impl Agent {
             self.changed_pools.insert(name.clone());
             self.tables_outdated = true;
         }
+        self.remove_servers_left_behind(name);
         actions
     }
 
@@ -538,6 +547,7 @@ impl Agent {
                     Op::ClearTarget { id } => {
                         draining.remove(*id);
                         self.silences.remove(id);
+                        self.former_clusters.remove(id);
                     }
                     _ => {}
                 }

@@ -167,8 +167,8 @@ pub enum ClientFailure {
 pub enum WatchReport {
     /// The server's current role.
     Role(RoleReport),
-    /// The address of a Sentinel, and the leader according to it.
-    SentinelLeader(String, SentinelLeader),
+    /// The leader according to a Sentinel.
+    SentinelLeader(SentinelLeader),
     /// The connection works, but no Sentinel publishes on it. The pool does not require Sentinels.
     NoSentinel,
     /// The connection was lost or could not be opened, with the reason.
@@ -176,14 +176,14 @@ pub enum WatchReport {
 }
 
 /// Leader of a pool according to a Redis Sentinel.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct SentinelLeader {
+    /// The name under which the Sentinel monitors it.
+    pub name: String,
     /// Address for clients.
     pub address: SocketAddr,
     /// Epoch of the failover in which it became the leader.
     pub term: u64,
-    /// True if the Sentinel has named a host, which can get another address within an epoch.
-    pub has_host_name: bool,
 }
 
 /// How packets reach a server.

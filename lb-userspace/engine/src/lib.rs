@@ -8,7 +8,7 @@
 //! - `event`: input, for example the result of a health check
 //! - `server`: the health of one server
 //! - `record`: what is stored about a cluster, and shared with other balancers
-//! - `leader`: which server of a pool may get writes
+//! - `verdict`: which server of a cluster gets the writes, and which ones get no clients
 //! - `pool`: all servers of a pool, and which of them a service may use
 //! - `tables`: the desired contents of the kernel's tables, and the steps to get there
 //! - `queue`: connections that wait for a server
@@ -27,7 +27,6 @@ pub mod balancer;
 pub mod coordination;
 pub mod event;
 pub mod layers;
-mod leader;
 mod pool;
 pub mod queue;
 pub mod quiet;
@@ -38,6 +37,7 @@ pub mod server;
 pub mod tables;
 #[cfg(test)]
 mod tests;
+mod verdict;
 
 use std::time::Duration;
 
@@ -54,10 +54,10 @@ pub use event::{
     RoleReport, SentinelLeader, WatchReport,
 };
 pub use lb_config::AdminState;
-pub use leader::Leader;
 pub use record::Testimony;
 pub use server::agent_check::{AgentReport, OperationalState, Share};
 pub use tables::installed::{KernelTables, Op, ServiceEntry, Settings, TargetEntry};
+pub use verdict::Leader;
 
 /// Interval in which the `shell` sends [`Event::Tick`].
 pub const TICK: Duration = Duration::from_millis(100);

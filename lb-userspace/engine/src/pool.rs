@@ -3,8 +3,8 @@
 //! After each observation (`pool::observed`) and each timeout, the pool updates its leader, reports
 //! problems and requests immediate checks if it needs them. It does not know services or tables.
 
+mod answers;
 pub(crate) mod discovery;
-pub(crate) mod knowledge;
 mod leadership;
 pub(crate) mod member;
 mod membership;
@@ -14,8 +14,8 @@ pub(crate) mod suspicion;
 #[cfg(test)]
 mod tests;
 
-use std::collections::{BTreeMap, BTreeSet, HashMap};
-use std::net::{IpAddr, SocketAddr};
+use std::collections::HashMap;
+use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -27,10 +27,8 @@ use lb_config::{
 
 use crate::action::{Action, Notice, ProblemSource};
 use crate::event::{CheckReport, Identity, Outcome, Role};
-use crate::leader::claim::Claim;
-use crate::leader::{LeaderDecision, LeaderState};
 use crate::pool::discovery::Discovery;
-use crate::pool::knowledge::{Exclusion, Stray};
+use crate::pool::leadership::Leadership;
 use crate::pool::member::Member;
 use crate::pool::route::RouteCandidate;
 use crate::record::Record;
@@ -38,6 +36,8 @@ use crate::server::agent_check::Share;
 use crate::server::health::{Phase, Thresholds};
 use crate::server::slow_start::SlowStart;
 use crate::server::stalls::{REPORT_DELAY_MAX, Stalls};
+use crate::verdict::answer::{Age, Answer};
+use crate::verdict::{Link, Reason, Usability};
 
 /// Servers of one pool.
 #[derive(Clone, Debug)]
@@ -52,11 +52,9 @@ pub struct Pool {
     /// time is unknown, so the next tick must look at all servers.
     no_expiry_before: Option<Instant>,
     settings: PoolSettings,
-    pub(crate) leader_state: LeaderState,
+    pub(crate) leadership: Leadership,
     /// What the next agent needs to know about the cluster.
     pub(crate) record: Record,
-    /// The servers that each connected balancer refuses without a term.
-    pub(crate) deposed_by_peers: BTreeMap<IpAddr, BTreeSet<SocketAddr>>,
     /// State of the requests for the cluster's member list.
     pub discovery: Discovery,
     /// Statistics about the checks.
@@ -119,9 +117,8 @@ impl Pool {
             index_by_name: index_by_name(&pool.servers),
             no_expiry_before: None,
             settings: PoolSettings::new(pool),
-            leader_state: LeaderState::new(pool),
+            leadership: Leadership::new(pool, now),
             record: Record::default(),
-            deposed_by_peers: BTreeMap::new(),
             discovery: Discovery::default(),
             checks: CheckStats::default(),
             has_missing_checks: false,
@@ -141,25 +138,39 @@ impl Pool {
     /// pool. If the server was the leader for any of these services, it stays the leader.
     /// `test` is the service's test for replicas.
     pub fn adopt(&mut self, server: SocketAddr, role: Role, test: Option<&Arc<ReplicaTest>>) {
-        let mut members = self.members.iter_mut();
-        let Some(member) = members.find(|member| member.server.address == server) else {
+        let Some(index) = self.index_at(server) else {
             return;
         };
+        let member = &mut self.members[index];
         member.phase = Phase::UP;
         let new_test = test.filter(|test| !member.passed_tests.contains(test));
         member.passed_tests.extend(new_test.cloned());
-        member.claim = match (role, member.claim) {
-            (Role::Leader, _) | (_, Claim::Adopted) => Claim::Adopted,
-            (Role::Replica, _) => Claim::Replica { term: None },
-            (Role::Unknown, claim) => claim,
+        let role = match (role, member.role()) {
+            (Role::Leader, _) | (_, Role::Leader) => Role::Leader,
+            (Role::Unknown, role) | (role, _) => role,
         };
+        if self.is_cluster() {
+            self.assume_role(index, role);
+        }
     }
 
-    /// Returns the leader, and its term if it reports one.
-    pub fn leader(&self) -> Option<(&Member, Option<u64>)> {
-        self.leader_state
-            .leader
-            .map(|(server, term)| (&self.members[server], term))
+    /// Gives a server a role until its first answer.
+    fn assume_role(&mut self, index: usize, role: Role) {
+        let now = self.members[index].last_checked;
+        let claim = self
+            .record
+            .servers
+            .get(&self.members[index].server.name)
+            .map(|word| &word.claim);
+        let cluster = claim.and_then(|claim| claim.cluster.clone());
+        self.members[index].answer = Some(Answer::assumed(now, role, None, cluster));
+        if role == Role::Leader && self.has_roles() {
+            self.leadership.selected = Some(index);
+            let claim = &mut self.word_mut(index).claim;
+            if claim.role != role {
+                (claim.role, claim.term) = (role, None);
+            }
+        }
     }
 
     /// Returns the server's `rise` and `fall`.
@@ -191,26 +202,26 @@ impl Pool {
 
     /// Returns the servers as input for the route selection.
     pub fn route_candidates(&self) -> Vec<RouteCandidate> {
-        let leader = self.leader_state.leader.map(|(server, _)| server);
-        let members = self.members.iter().enumerate();
-        members
-            .map(|(index, member)| (index, member, self.stray(member)))
-            .map(|(index, member, stray)| RouteCandidate {
+        let candidates = self.members.iter().map(|member| {
+            let verdict = &member.verdict;
+            RouteCandidate {
                 server: member.server.address,
                 usability: member.usability(),
-                role: match member.claim {
-                    _ if leader == Some(index) => Role::Leader,
-                    Claim::Replica { .. } => Role::Replica,
-                    Claim::Adopted | Claim::Leader { .. } | Claim::Unknown => Role::Unknown,
-                },
-                lagging: self.is_lagging(member) || stray == Some(Stray::OtherHistory),
-                tripped: member.circuit.is_tripped() || member.server.is_leaving || stray.is_some(),
+                role: verdict.role(),
+                is_outdated: self.is_lagging(member) || verdict.has_other_data(),
+                is_last_choice: member.circuit.is_tripped()
+                    || member.server.is_leaving
+                    || matches!(
+                        verdict.reason,
+                        Reason::Follows(Link::Disconnected | Link::OtherSite)
+                    ),
                 backup: member.server.backup || member.is_last_resort,
                 rejects_clients: member.suspicion.rejects_clients(),
-                awaits_election: self.leader_state.awaits_election,
-                suspect_leader: self.leader_state.is_suspect(member.server.address),
-            })
-            .collect()
+                awaits_election: self.leadership.awaits_election,
+                suspect_leader: verdict.is_in_doubt,
+            }
+        });
+        candidates.collect()
     }
 
     /// Returns three values for each server: the share that its agent check reports, its slow start
@@ -227,8 +238,7 @@ impl Pool {
     /// Returns the server's share during slow start, in percent. The leader always has its full
     /// share, because no other server can replace it.
     pub fn slow_start_percent(&self, member: &Member) -> u32 {
-        let leader = self.leader().map(|(leader, _)| &leader.server.name);
-        match leader == Some(&member.server.name) {
+        match member.verdict.role() == Role::Leader {
             true => SlowStart::FULL,
             false => member.slow_start.percent(),
         }
@@ -237,10 +247,12 @@ impl Pool {
     /// Returns true if a replica is too far behind the leader for reads. With `max_lag`, this is
     /// also true if it does not report its lag.
     pub fn is_lagging(&self, member: &Member) -> bool {
+        self.exceeds_max_lag(member.lag) && member.verdict.role() != Role::Leader
+    }
+
+    fn exceeds_max_lag(&self, lag: Option<u64>) -> bool {
         let max_lag = self.settings.role.as_ref().and_then(|role| role.max_lag);
-        let is_behind = max_lag.is_some_and(|max_lag| member.lag.is_none_or(|lag| lag > max_lag));
-        let leader = self.leader().map(|(leader, _)| &leader.server.name);
-        is_behind && leader != Some(&member.server.name)
+        max_lag.is_some_and(|max_lag| lag.is_none_or(|lag| lag > max_lag))
     }
 
     /// Marks servers as overdue if no check has had a result for too long. Every check has a
@@ -258,7 +270,7 @@ impl Pool {
                 continue;
             };
             let member = &mut self.members[index];
-            member.is_overdue = true;
+            (member.is_overdue, self.leadership.changed_at) = (true, now);
             let last_outcome = member.last_check.as_ref().map(|(report, _)| report.outcome);
             if last_outcome.is_none_or(|outcome| outcome.evidence().is_some()) {
                 let cause = member.first_check_error.take();
@@ -324,13 +336,9 @@ impl Pool {
         checked_now: Option<usize>,
         actions: &mut Vec<Action>,
     ) {
-        self.leader_state.first_checks_done |= !self.lacks_first_reports();
+        self.leadership.first_checks_done |= !self.lacks_first_reports();
         if self.is_cluster() {
-            self.update_knowledge(now, actions);
-        }
-        if self.has_roles() {
-            self.decide_leader(now, checked_now, actions);
-            self.leader_state.awaits_election = self.awaits_election(now);
+            self.update_verdicts(now, checked_now, actions);
         }
         self.update_check_intervals(actions);
     }
@@ -340,72 +348,17 @@ impl Pool {
         self.settings.role.is_some()
     }
 
-    /// Decides which server leads. Reports changes and problems, and requests the checks that the
-    /// next decision needs.
-    fn decide_leader(
-        &mut self,
-        now: Instant,
-        checked_now: Option<usize>,
-        actions: &mut Vec<Action>,
-    ) {
-        let has_sentinels = self.has_sentinels() || self.awaits_named_server(now);
-        self.withdraw_overdue_claims();
-        self.withdraw_adopted_claim();
-        let previous = self.leader_state.leader;
-        let candidates: Vec<_> = self.members.iter().map(Member::candidate).collect();
-        let decision = self.leader_state.decide(&candidates, has_sentinels);
-        self.leader_state.leader = match decision {
-            LeaderDecision::Leader { server, term } => Some((server, term)),
-            LeaderDecision::Waiting { .. }
-            | LeaderDecision::Conflict { .. }
-            | LeaderDecision::NoLeader => None,
-        };
-        self.leader_state.update_last_leader(&candidates, &decision);
-        if let Some((server, _)) = self.leader_state.leader {
-            // The first check with a newer term is enough: do not wait for `rise`.
-            let phase = self.members[server].phase;
-            let phase = if phase.is_up() { phase } else { Phase::UP };
-            self.set_phase(now, server, phase, actions);
-        }
-        self.withdraw_outdated_claim(previous);
-        self.record_leader();
-        self.report_leader_change(now, previous, actions);
-
-        let claims_to_lead = |member: &Member| matches!(member.claim, Claim::Leader { .. });
-        if self.members.iter().any(claims_to_lead) {
-            // There is no decision until all servers have been checked, so check the remaining
-            // servers now instead of at their next interval.
-            let mut unchecked: Vec<usize> = (0..self.members.len()).collect();
-            unchecked.retain(|&server| self.members[server].is_unchecked());
-            self.request_checks(unchecked, checked_now, actions);
-        }
-        let problem = self.describe_problem(&decision);
-        if self.leader_state.problem != problem {
-            self.leader_state.problem.clone_from(&problem);
-            actions.push(Action::Notice(Notice::Problem {
-                source: ProblemSource::Leader(self.name.clone()),
-                problem,
-            }));
-            if let LeaderDecision::Conflict { servers, .. } = decision {
-                self.request_checks(servers, checked_now, actions);
-            }
-        }
-        if previous.is_some() && self.leader_state.leader.is_none() {
-            self.request_checks(0..self.members.len(), checked_now, actions);
-        }
-    }
-
     /// Returns true until every server has finished its first check. With Sentinels, each Sentinel
     /// connection must also have delivered a message or failed.
     pub(crate) fn is_starting(&self) -> bool {
-        !self.leader_state.first_checks_done && self.lacks_first_reports()
+        !self.leadership.first_checks_done && self.lacks_first_reports()
     }
 
     fn lacks_first_reports(&self) -> bool {
         let has_sentinels = self.sentinel().is_some();
         let lacks_report =
             |member: &Member| member.is_unchecked() || (has_sentinels && member.watch.is_none());
-        !self.leader_state.unresolved.is_empty() || self.members.iter().any(lacks_report)
+        !self.leadership.unresolved.is_empty() || self.members.iter().any(lacks_report)
     }
 
     /// Reports a problem when a check first fails because of this host, and reports it as solved
@@ -434,55 +387,15 @@ impl Pool {
         }));
     }
 
-    /// Withdraws the leadership claims of overdue servers if a server that is not overdue claims to
-    /// lead in the current term. So a leader that this host can no longer check does not block a
-    /// new leader.
-    fn withdraw_overdue_claims(&mut self) {
-        let LeaderState {
-            terms,
-            first_checks_done,
-            ..
-        } = self.leader_state;
-        let is_confirmed = |member: &Member| {
-            !member.is_overdue
-                && member.exclusion.is_none()
-                && matches!(member.claim, Claim::Leader { term } if terms.is_current(term))
-        };
-        if first_checks_done && self.members.iter().any(is_confirmed) {
-            for member in self.members.iter_mut().filter(|member| member.is_overdue) {
-                if matches!(member.claim, Claim::Leader { .. } | Claim::Adopted) {
-                    member.claim = Claim::Unknown;
-                }
-            }
-        }
-    }
-
-    /// Removes the claim of a leader that was replaced. The next check shows if it still claims to
-    /// lead.
-    fn withdraw_outdated_claim(&mut self, previous: Option<(usize, Option<u64>)>) {
-        let Some((old_leader, _)) = previous else {
-            return;
-        };
-        let is_replaced = self
-            .leader_state
-            .leader
-            .is_some_and(|(server, _)| server != old_leader);
-        let is_outdated = match self.members[old_leader].claim {
-            Claim::Leader { term } => !self.leader_state.terms.is_current(term),
-            Claim::Adopted => is_replaced,
-            Claim::Replica { .. } | Claim::Unknown => false,
-        };
-        if is_outdated {
-            self.members[old_leader].claim = Claim::Unknown;
-        }
-    }
-
     /// Sets a server's health state and reports a change.
     fn set_phase(&mut self, now: Instant, index: usize, phase: Phase, actions: &mut Vec<Action>) {
         let member = &mut self.members[index];
         member.phase = phase;
         if phase == Phase::DOWN {
-            member.claim = Claim::Unknown;
+            member.answer.take_if(|answer| answer.age != Age::Latest);
+            if let Some(answer) = &mut member.answer {
+                answer.confirmed = Role::Unknown;
+            }
         }
         self.report_state_change(now, index, actions);
     }
@@ -491,7 +404,8 @@ impl Pool {
     fn report_state_change(&mut self, now: Instant, index: usize, actions: &mut Vec<Action>) {
         let member = &mut self.members[index];
         let state = member.state();
-        if member.reported_state == Some(state) || member.exclusion == Some(Exclusion::Unverified) {
+        if member.reported_state == Some(state) || member.verdict.usability == Usability::Unchecked
+        {
             return;
         }
         let previous = member.reported_state.replace(state);
@@ -502,7 +416,7 @@ impl Pool {
         self.no_expiry_before = None;
         let member = &self.members[index];
         let refusal = self
-            .refusal(member)
+            .refusal(index)
             .map(|refusal| ("", format!("it {refusal}")));
         let (code, detail) = refusal.unwrap_or_else(|| member.state_reason(state));
         actions.push(Action::Notice(Notice::Server {
@@ -516,12 +430,12 @@ impl Pool {
 
     /// Updates the interval of each server's checks.
     pub(crate) fn update_check_intervals(&mut self, actions: &mut Vec<Action>) {
-        let has_leader = !self.has_roles() || self.leader_state.leader.is_some();
+        let has_leader = !self.has_roles() || self.leadership.selected.is_some();
         let do_clients_wait = self.has_waiting_clients && self.has_roles();
         for (index, member) in self.members.iter_mut().enumerate() {
             // Clients also wait if the leader refuses them while its check hangs, as when Patroni
             // stops. Then any other server may be the next leader.
-            let is_awaited = do_clients_wait && !self.leader_state.is_leader(index);
+            let is_awaited = do_clients_wait && self.leadership.selected != Some(index);
             let interval = member.select_check_interval(has_leader, is_awaited);
             if std::mem::replace(&mut member.check_interval, interval) != interval {
                 actions.push(member.set_check_interval(&self.name));

@@ -122,11 +122,11 @@ enum Command {
     Remove(change::Remove),
     /// Undo the changes by set, drain, add and remove
     Clear(change::Clear),
-    /// Accept a leader that lb refuses because of servers that no longer answer
+    /// Accept a leader that lb refuses because it has lost against another server
     ///
-    /// lb refuses a server with an older term or another identity than its cluster had. After a
-    /// restore, lb follows by itself when the servers agree. This command is for the case that some of
-    /// them are lost. It fails if a running server of the same cluster leads or has a newer term.
+    /// After a restore, lb follows by itself when the servers agree. But a former leader that is
+    /// restored alone looks like one that has missed a failover. The command also selects one of two
+    /// equal claims. It fails if a running server of the same cluster has a newer term.
     Accept(accept::Arguments),
     /// Show what lb has stored about each cluster: identity, terms and members
     State(Connection),

@@ -65,6 +65,9 @@ fn print(pool: &PoolName, knowledge: &Knowledge, out: &mut dyn Write) -> io::Res
         .right("TERM", |report| or_dash(report.term))
         .right("SINCE", |report| duration(report.since_ms))
         .left("CLUSTER", |report| or_dash(report.cluster.as_ref()))
+        .left("LOST AGAINST", |report| {
+            or_dash(report.lost_against.as_ref())
+        })
         .print(out)
 }
 

@@ -50,8 +50,7 @@ fn a_deposed_leader_and_maintenance_are_remembered_after_a_reboot() {
     assert!(state.contains("term 2, witnesses: n2"), "{state}");
     let evidence = agent.lb(&["explain", "p/n2"]);
     assert!(
-        evidence.contains("leader, witness of term 2")
-            && evidence.contains("from the stored state"),
+        evidence.contains("last known role: leader in term 2"),
         "{evidence}"
     );
 

@@ -92,7 +92,13 @@ async fn compare(pool: &Pool, model: Word) -> Result<()> {
     let inspector = Inspector::new(pool, server);
     if pool.discover.is_some() && model.upstream.is_some() {
         let real = inspector.member_list().await.map_err(Error::msg)?;
-        compare_json("", &model.member_list(&[1, 2, 3]), &real)?;
+        // The list of MySQL only has the members of Group Replication.
+        let members = if model.system == System::Mysql {
+            &[][..]
+        } else {
+            &[1, 2, 3]
+        };
+        compare_json("", &model.member_list(members), &real)?;
     }
     // This finds a field that the check reads, and that the model lacks.
     let reports = [

@@ -77,19 +77,19 @@ fn check_failover(database: Database) {
     site.restart_lb(&toml);
     expect_targets(&mut site, &[1], &[2]);
 
-    // A writable replica is no rival. If its replication stops, nothing shows which is the primary.
+    // A writable replica is no rival. If its replication stops, it only loses its readers.
     site.administer(2, "SET GLOBAL read_only = OFF");
     expect_like(&site, 2, Role::Replica, true);
     let is_explained = || {
         site.balancer
             .lb(&["explain", "10.87.0.12"])
             .unwrap()
-            .contains("accepts writes, but replicates")
+            .contains("accepts writes, but still has a server of the pool as its source")
     };
     assert!(wait_until(WAIT_TIMEOUT, is_explained), "{}", site.logs());
     expect_targets(&mut site, &[1], &[2]);
     site.administer(2, "STOP REPLICA");
-    site.wait_for("no writes", |status| status.targets(WRITE).is_empty());
+    expect_targets(&mut site, &[1], &[1]);
     site.administer(2, "SET GLOBAL read_only = ON; START REPLICA");
     expect_targets(&mut site, &[1], &[2]);
 

@@ -254,7 +254,7 @@ fn check_two_primaries_without_sentinel(example: &mut Example<Redis>) {
             .balancer
             .lb(&["status"])
             .unwrap()
-            .contains("promoted in its place")
+            .contains("has replaced it")
     });
     assert!(is_refused, "{}", example.logs());
     let start = Instant::now();

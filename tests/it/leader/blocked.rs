@@ -110,6 +110,7 @@ fn a_connection_that_loses_its_server_during_the_handshake_is_counted_as_refused
     let client = site.client().background(|| request_node_id(address::WRITE));
     site.wait_for_packets("opened", 1);
     site.set_role(2, ReportedRole::replica(2));
+    site.set_role(3, ReportedRole::replica(2));
     assert_eq!(client.join().unwrap(), Err(path.rejection()));
     site.wait_for_stats("the refusal", |stats| {
         stats.service(WRITE_SERVICE).refused == 1

@@ -71,36 +71,22 @@ fn a_term_that_goes_backwards_is_not_accepted(path: DataPath) {
     site.expect_no_writer(
         "n1 claims to lead in term 5, but the cluster has already reached term 6",
     );
-    site.set_role(1, ReportedRole::none());
-    site.set_role(2, ReportedRole::leader(5));
-    site.expect_no_writer(
-        "n2 claims to lead in term 5, but the cluster has already reached term 6",
-    );
-    // The leader is also deposed if a replica reports a newer term.
     site.set_role(2, ReportedRole::leader(7));
     site.expect_writer(2);
+    // The leader is also deposed if most replicas report a newer term.
+    site.set_role(1, ReportedRole::replica(8));
     site.set_role(3, ReportedRole::replica(8));
     site.expect_no_writer(
         "n2 claims to lead in term 7, but the cluster has already reached term 8",
     );
     let accept = ["accept", "kv/n2"];
     let refused = site.balancer.lb(&accept).unwrap_err().to_string();
-    assert!(refused.contains("n3 is in a newer term"), "{refused}");
-    // The message suggests the command that is needed after a cluster was reinitialized.
-    site.set_role(3, ReportedRole::replica(7));
-    site.expect_no_writer(
-        "only if the cluster was reinitialized, for example by pg_upgrade: lb accept kv/n2",
-    );
+    assert!(refused.contains("is in a newer term"), "{refused}");
+    // Alone, it looks like a restored leader, and only the operator knows which it is.
+    site.set_role(1, ReportedRole::none());
+    site.set_role(3, ReportedRole::none());
+    site.expect_no_writer("for example after a restore: lb accept kv/n2");
     assert_eq!(site.balancer.lb(&accept).unwrap(), "kv/n2 leads, term 7\n");
-    site.expect_writer(2);
-    site.set_role(2, ReportedRole::leader(6));
-    site.expect_no_writer(
-        "n2 claims to lead in term 6, but the cluster has already reached term 7",
-    );
-    // A restarted agent does not remember the terms that the previous agent has seen.
-    site.set_role(3, ReportedRole::replica(6));
-    assert!(site.balancer.terminate().unwrap().success());
-    site.balancer.start_process().unwrap();
     site.expect_writer(2);
 }
 

@@ -245,8 +245,11 @@ mod endurance {
         privileged!();
         let mut group = Group::start(3, |_| {});
         let has_leader = |name: &'static str| move |s: &Status| s.targets(WRITE_SERVICE) == [name];
-        group.set_role(2, ReportedRole::replica(1));
-        group.set_role(1, ReportedRole::leader(1));
+        group.set_role(2, ReportedRole::leader(6));
+        for index in 0..3 {
+            group.wait_for(index, "the failover", has_leader("n2"));
+        }
+        group.set_role(2, ReportedRole::none());
         for index in 0..3 {
             group.wait_for(index, "the hint", |status| {
                 let problem = status.pools[0].problem.as_ref();
@@ -257,8 +260,7 @@ mod endurance {
         let output = group.lb(0, &format!("accept {POOL}/n1"));
         assert!(output.contains(&warning(2)), "{output}");
         group.wait_for(1, "the accepted leader", has_leader("n1"));
-        group.set_role(1, ReportedRole::replica(2));
-        group.set_role(2, ReportedRole::leader(2));
+        group.set_role(2, ReportedRole::leader(7));
         group.wait_for(1, "the next leader", has_leader("n2"));
         group.balancers[2].signal(Signal::CONT).unwrap();
         group.wait_for(2, "the next leader", has_leader("n2"));
@@ -266,8 +268,7 @@ mod endurance {
         // The old command does not make n1 valid again, not even for a new agent.
         group.power_off(1);
         group.start_again(1);
-        group.set_role(1, ReportedRole::leader(1));
-        group.set_role(2, ReportedRole::replica(2));
+        group.set_role(2, ReportedRole::replica(7));
         for index in 0..3 {
             group.wait_for_json(index, "the outdated claim", |status| {
                 let pool = &status["pools"][0];

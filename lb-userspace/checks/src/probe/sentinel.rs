@@ -143,10 +143,10 @@ impl SentinelWatch {
                             self.peer.redact_setting(self.primary().unwrap_or_default())
                         );
                     }
-                    ParsedLine::OurPrimary(sentinel, leader) => {
+                    ParsedLine::OurPrimary(leader) => {
                         (last_message, has_sentinel) = (Instant::now(), true);
                         if !report_sender
-                            .send(WatchReport::SentinelLeader(sentinel, leader))
+                            .send(WatchReport::SentinelLeader(leader))
                             .await
                         {
                             return Ok(());
@@ -173,7 +173,7 @@ impl SentinelWatch {
             return Err(format!("it answered {}", self.peer.quote(line)));
         }
         let fields: Vec<&str> = text.split(',').collect();
-        let [own_host, own_port, _, _, name, address, port, epoch] = fields[..] else {
+        let [_, _, _, _, name, address, port, epoch] = fields[..] else {
             return Ok(ParsedLine::Nothing);
         };
         if self.primary().is_some_and(|primary| primary != name) {
@@ -182,21 +182,16 @@ impl SentinelWatch {
         let (Ok(port), Ok(term)) = (port.parse(), epoch.parse()) else {
             return Ok(ParsedLine::Nothing);
         };
-        let ip = address.parse::<IpAddr>().ok();
-        let address = match ip {
-            Some(ip) => SocketAddr::new(ip, port),
-            None => self.resolve(address, port).await?,
+        let address = match address.parse::<IpAddr>() {
+            Ok(ip) => SocketAddr::new(ip, port),
+            Err(_) => self.resolve(address, port).await?,
         };
-        // Unlike its ID, the address stays if a Sentinel loses its file.
-        let sentinel = format!("{own_host}:{own_port}");
-        Ok(ParsedLine::OurPrimary(
-            sentinel,
-            SentinelLeader {
-                address,
-                term,
-                has_host_name: ip.is_none(),
-            },
-        ))
+        let name = self.peer.excerpt(name);
+        Ok(ParsedLine::OurPrimary(SentinelLeader {
+            name,
+            address,
+            term,
+        }))
     }
 
     async fn resolve(&self, name: &str, port: u16) -> Result<SocketAddr, String> {
@@ -224,7 +219,7 @@ pub enum ParsedLine {
     /// About a primary with another name.
     OtherPrimary(String),
     /// About our primary, from this Sentinel.
-    OurPrimary(String, SentinelLeader),
+    OurPrimary(SentinelLeader),
 }
 
 #[cfg(test)]
@@ -251,27 +246,23 @@ mod tests {
             hosts: MemberHosts::new(resolver),
             namespace: Some("shop".to_owned()),
         };
-        let our_primary = |sentinel: &str, leader: &str, term| {
-            let leader = leader.parse().unwrap();
-            Ok(ParsedLine::OurPrimary(
-                sentinel.to_owned(),
-                SentinelLeader {
-                    address: leader,
-                    term,
-                    has_host_name: false,
-                },
-            ))
+        let our_primary = |leader: &str, term| {
+            Ok(ParsedLine::OurPrimary(SentinelLeader {
+                name: "cache".to_owned(),
+                address: leader.parse().unwrap(),
+                term,
+            }))
         };
         let id = "953ae6a589449c13ddefaee3538d356d287f509b";
         // Messages as Redis 7.0 publishes them, and other lines that it sends.
         let table = [
             (
                 format!("10.0.0.12,26379,{id},6,cache,10.0.0.11,6379,6"),
-                our_primary("10.0.0.12:26379", "10.0.0.11:6379", 6),
+                our_primary("10.0.0.11:6379", 6),
             ),
             (
                 format!("fd00::12,26379,{id},0,cache,fd00::11,6379,0"),
-                our_primary("fd00::12:26379", "[fd00::11]:6379", 0),
+                our_primary("[fd00::11]:6379", 0),
             ),
             (
                 format!("10.0.0.12,26379,{id},6,mymaster,10.0.0.11,6379,6"),
@@ -300,11 +291,7 @@ mod tests {
             ),
             (
                 format!("redis-2.redis,26379,{id},6,cache,redis-1.redis,6379,6"),
-                Ok(ParsedLine::OurPrimary("redis-2.redis:26379".to_owned(), SentinelLeader {
-                    address: "10.0.0.13:6379".parse().unwrap(),
-                    term: 6,
-                    has_host_name: true,
-                })),
+                our_primary("10.0.0.13:6379", 6),
             ),
         ];
         for (line, expected) in table {

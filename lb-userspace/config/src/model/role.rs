@@ -12,7 +12,7 @@ words! {
     /// What stands behind a server's claim to lead.
     #[derive(Default)]
     pub enum Evidence {
-        /// An election. The term of a replica proves that older leaders are deposed.
+        /// An election. So the terms of replicas can prove that a leader is deposed.
         #[default]
         Election = "election",
         /// A lock. Only a term in which a server has led proves that.
@@ -134,9 +134,9 @@ pub struct RoleRequest {
 /// Which Redis Sentinels report the primary and its term.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Sentinel {
-    /// Those that monitor the primary under this name. There is no leader without them.
+    /// Those that monitor the primary under this name. `lb status` reports their silence.
     Named(String),
-    /// Any that monitor the servers. Without Sentinels, the servers' own reports decide.
+    /// Any that monitor the servers.
     IfPresent,
 }
 

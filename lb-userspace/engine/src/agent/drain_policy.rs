@@ -12,9 +12,9 @@ use crate::agent::Agent;
 use crate::agent::draining::{Deadline, DrainPolicy};
 use crate::event::Role;
 use crate::pool::Pool;
-use crate::pool::knowledge::Exclusion;
 use crate::pool::route::{self, RouteCandidate, Usability};
 use crate::pool::suspicion::Failure;
+use crate::verdict::Reason;
 
 /// With `"move"`, how long sessions are left alone while another server could take them. An election
 /// and a spike of lag end sooner.
@@ -84,7 +84,7 @@ impl Agent {
         // them here, so that the server keeps its existing connections.
         let mut candidates = pool.candidates_with(|member| member.may_pass_test_of(service));
         for candidate in &mut candidates {
-            candidate.tripped = false;
+            candidate.is_last_choice = false;
             if candidate.suspect_leader
                 && (candidate.usability != Usability::Down || service.on_down.is_none())
             {
@@ -104,6 +104,18 @@ impl Agent {
             _ => policy,
         };
         let policy = match server {
+            // Each of its servers takes writes, which must not continue beside those of the new cluster.
+            None if self
+                .former_clusters
+                .get(&id)
+                .zip(pool.record.cluster.as_ref())
+                .is_some_and(|(old, new)| old != new) =>
+            {
+                drain_timeout_policy(service).and(action_policy(
+                    service,
+                    service.on_down.unwrap_or(ConnectionAction::Reset),
+                ))
+            }
             None => policy_for_removed_server(service, leader_status(pool)),
             // The service is still allowed to use the server. So the reason why the target gets no
             // new connections must be temporary, such as a missing network route.
@@ -119,7 +131,7 @@ impl Agent {
                     && member.sole_failure().is_some() =>
             {
                 let is_cut_off = pool.evidence() == Some(Evidence::Election)
-                    || member.exclusion == Some(Exclusion::Minority);
+                    || member.verdict.reason == Reason::Minority;
                 let policy = policy_for_failure(member.failure, has_other_server, is_cut_off);
                 unless_pointless(policy)
             }
@@ -153,7 +165,7 @@ impl Agent {
         let servers: BTreeSet<SocketAddr> = targets.map(|target| target.server).collect();
         pool.route_candidates().iter().any(|candidate| {
             servers.contains(&service.server_address(candidate.server))
-                && !candidate.tripped
+                && !candidate.is_last_choice
                 && !candidate.rejects_clients
         })
     }
@@ -303,8 +315,8 @@ mod tests {
             server: server_address(1),
             usability,
             role,
-            lagging: false,
-            tripped: false,
+            is_outdated: false,
+            is_last_choice: false,
             backup: false,
             rejects_clients: false,
             suspect_leader: false,

@@ -7,13 +7,14 @@ use lb_api::Explanation;
 use lb_config::{Algorithm, Route, Service};
 
 use crate::agent::Agent;
-use crate::event::{CheckReport, Role, SentinelLeader};
+use crate::event::{CheckReport, Role};
 use crate::pool::Pool;
 use crate::pool::member::{LEAVING, Member};
 use crate::pool::route::{RouteCandidate, Usability};
 use crate::pool::suspicion::FULL_BACKLOG_GRACE;
 use crate::server::circuit::Circuit;
 use crate::server::health::{Phase, Thresholds};
+use crate::verdict::{Link, Reason};
 
 /// Data for the explanations of one pool's servers.
 pub struct Explainer<'a> {
@@ -55,17 +56,12 @@ impl<'a> Explainer<'a> {
         let mut reasons = explain_server(self.agent, self.pool, member, self.now);
         reasons.extend(
             self.pool
-                .explain_evidence(index, self.agent.unix_ms(self.now)),
+                .explain_verdict(index, self.agent.unix_ms(self.now)),
         );
         if let Some(candidate) = self.candidates.get(index) {
             let services = self.services.iter();
             let service_reasons = services.map(|(service, serving)| {
-                let text = explain_service(
-                    (self.agent, self.pool),
-                    service,
-                    serving,
-                    (member, candidate),
-                );
+                let text = explain_service(self.agent, service, serving, (member, candidate));
                 Explanation::Service(service.name.clone(), text)
             });
             reasons.extend(service_reasons);
@@ -121,7 +117,6 @@ fn explain_server(agent: &Agent, pool: &Pool, member: &Member, now: Instant) -> 
 /// Explains what decides about the use of the server, apart from its health.
 fn explain_usability(pool: &Pool, member: &Member, now: Instant) -> Vec<String> {
     let mut reasons = Vec::from_iter(role(pool, member));
-    reasons.extend(pool.why_ignored(member));
     if member.server.agent_address.is_some() {
         reasons.push(match &member.agent_check_error {
             Some(error) => format!(
@@ -161,7 +156,7 @@ fn health(pool: &Pool, member: &Member) -> String {
 }
 
 fn role(pool: &Pool, member: &Member) -> Option<String> {
-    let report = member.last_role.as_ref()?;
+    let report = member.present_role().filter(|_| pool.has_roles())?;
     let unreadable = report.unreadable_term.as_ref();
     let unreadable = unreadable.map(|text| format!(" in a term that cannot be read (\"{text}\")"));
     let term = report.term.map(|term| format!(" in term {term}"));
@@ -182,10 +177,12 @@ fn role(pool: &Pool, member: &Member) -> Option<String> {
 
 /// Explains the state of the watch connection, or the last message from the Sentinels.
 fn watch(pool: &Pool, member: &Member) -> Option<String> {
-    Some(match (member.watch.as_ref()?, pool.sentinel_leader()) {
-        (Ok(()), Some(sentinel_leader)) => {
-            let SentinelLeader { address, term, .. } = sentinel_leader;
-            format!("Sentinels: {address} is the primary in epoch {term}")
+    Some(match (member.watch.as_ref()?, &pool.leadership.vote) {
+        (Ok(()), Some(vote)) => {
+            format!(
+                "Sentinels: {} is the primary in epoch {}",
+                vote.address, vote.epoch
+            )
         }
         (Ok(()), None) => "watch: connected".to_owned(),
         (Err(error), _) => format!("watch: disconnected, retrying: {error}"),
@@ -217,7 +214,7 @@ fn circuit(pool: &Pool, member: &Member, now: Instant) -> Option<String> {
 
 /// Explains why a service sends new connections to the server or not.
 fn explain_service(
-    (agent, pool): (&Agent, &Pool),
+    agent: &Agent,
     service: &Service,
     serving: &[SocketAddr],
     (member, candidate): (&Member, &RouteCandidate),
@@ -229,7 +226,7 @@ fn explain_service(
     let reason = match (candidate.usability, service.route) {
         _ if service.pause.is_some() => "the service is paused",
         (Usability::Unchecked, _) => "not checked yet",
-        _ if member.exclusion.is_some() && member.has_passed() => {
+        _ if member.verdict.usability != Usability::Up && member.has_passed() => {
             "it does not count as a further server of the cluster"
         }
         (Usability::Down, _) => "DOWN",
@@ -257,12 +254,12 @@ fn explain_service(
         (Usability::Up, _) if !member.passes_test_of(service) => {
             "it does not pass the service's test in `replica`"
         }
-        (Usability::Up, _) if pool.stray(member).is_some() => {
+        (Usability::Up, _) if matches!(member.verdict.reason, Reason::Follows(link) if link != Link::Current) => {
             "it does not replicate from the leader"
         }
-        (Usability::Up, _) if candidate.lagging => "its lag is too large or unknown",
+        (Usability::Up, _) if candidate.is_outdated => "its lag is too large or unknown",
         (Usability::Up, _) if member.server.is_leaving => LEAVING,
-        (Usability::Up, _) if candidate.tripped => "its circuit is open",
+        (Usability::Up, _) if candidate.is_last_choice => "its circuit is open",
         (Usability::Up, _) if service.algorithm == Algorithm::First && has_servers => {
             "the service uses one server at a time, and another one is in use"
         }

@@ -10,7 +10,7 @@ use std::sync::Arc;
 use lb_config::{PoolName, Route};
 
 use crate::agent::Agent;
-use crate::event::Event;
+use crate::event::{Event, Role};
 use crate::pool::Pool;
 use crate::tables::installed::{KernelTables, Op};
 
@@ -24,9 +24,6 @@ pub(crate) struct BeforeEvent {
 #[derive(Debug)]
 struct PoolBefore {
     name: PoolName,
-    highest_term: Option<u64>,
-    /// `None` if only another balancer has heard that term.
-    restarts: Option<u64>,
     leader: Option<SocketAddr>,
 }
 
@@ -38,12 +35,6 @@ impl BeforeEvent {
         }
         let record = |pool: &Arc<Pool>| PoolBefore {
             name: pool.name.clone(),
-            highest_term: pool.leader_state.terms.highest_seen(),
-            restarts: pool
-                .record
-                .hearsay
-                .is_empty()
-                .then_some(pool.record.restarts),
             leader: leader_address(pool),
         };
         let pools = match event {
@@ -67,26 +58,32 @@ impl BeforeEvent {
         Self { pools, is_reload }
     }
 
-    /// Asserts that no term has decreased without a restart, and that no leader has an outdated term. Returns true if
-    /// a leader or the configuration has changed. Then the caller must call
+    /// Asserts that each leader is UP, claims to lead, has not lost, and is the only one. Returns true
+    /// if a leader or the configuration has changed. Then the caller must call
     /// [`assert_write_services`] after the plan.
-    pub(crate) fn assert_terms(&self, agent: &Agent) -> bool {
+    pub(crate) fn assert_leaders(&self, agent: &Agent) -> bool {
         let mut has_changed = self.is_reload;
         for before in &self.pools {
             let name = &before.name;
             let Some(pool) = agent.pools.get(name) else {
                 continue;
             };
-            let (old, new) = (before.highest_term, pool.leader_state.terms.highest_seen());
+            let leaders = pool
+                .members
+                .iter()
+                .filter(|member| member.verdict.role() == Role::Leader);
+            let leaders = Vec::from_iter(leaders.map(|member| member.server.address));
             debug_assert!(
-                new >= old || before.restarts != Some(pool.record.restarts),
-                "the term of pool {name} has decreased from {old:?} to {new:?}"
+                leaders == Vec::from_iter(leader_address(pool)),
+                "the verdicts of pool {name} have the leaders {leaders:?}"
             );
-            // The leader of the previous agent has no term until its first check.
-            let term = pool.leader().and_then(|(_, term)| term);
             debug_assert!(
-                term.is_none() || term == new,
-                "the leader of pool {name} has the outdated term {term:?} instead of {new:?}"
+                pool.leader().is_none_or(|(leader, _)| {
+                    let word = pool.record.servers.get(&leader.server.name);
+                    let has_lost = word.is_some_and(|word| word.defeat().is_some());
+                    leader.phase.is_up() && leader.role() == Role::Leader && !has_lost
+                }),
+                "the leader of pool {name} has no valid claim"
             );
             has_changed |= leader_address(pool) != before.leader;
         }

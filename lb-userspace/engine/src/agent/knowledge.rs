@@ -9,12 +9,12 @@ use lb_config::{Clock, PoolName, ServerName};
 
 use crate::action::Action;
 use crate::agent::Agent;
-use crate::leader::Leader;
 use crate::record::{Record, Testimony};
+use crate::verdict::Leader;
 
 impl Agent {
-    /// Makes a server the leader of its pool with the term that it reports, although a newer term
-    /// was seen. See `lb accept`. Returns the accepted term and the resulting actions.
+    /// Makes a server the leader of its pool with the claim that it makes now.
+    /// See `lb accept`. Returns the accepted term and the resulting actions.
     ///
     /// # Errors
     /// The reason why the server cannot be the leader.
@@ -35,7 +35,7 @@ impl Agent {
 
     /// Returns the highest term that was seen in a pool.
     pub fn highest_term(&self, pool: &PoolName) -> Option<u64> {
-        self.pools.get(pool)?.leader_state.terms.highest_seen()
+        self.pools.get(pool)?.highest_term()
     }
 
     /// Applies an `lb accept` that was given `age` ago on another balancer, which had seen terms up
@@ -81,7 +81,10 @@ impl Agent {
         self.clock = Some(clock);
         let pool = self.pools.get_mut(name).filter(|pool| pool.is_cluster())?;
         let record = &mut Arc::make_mut(pool).record;
-        for word in record.words.values_mut() {
+        if record.leader.is_some() {
+            record.since_unix_ms.get_or_insert(clock.unix_ms);
+        }
+        for word in record.servers.values_mut() {
             word.since_unix_ms.get_or_insert(clock.unix_ms);
         }
         Some(record)
@@ -119,19 +122,11 @@ impl Agent {
 
     /// Discards what only counts while `peer` is connected.
     pub(crate) fn lose_peer(&mut self, now: Instant, peer: IpAddr) -> Vec<Action> {
-        let pools = self
-            .pools
-            .values()
-            .filter(|pool| pool.deposed_by_peers.contains_key(&peer));
+        let pools = self.pools.values().filter(|pool| pool.has_peer(peer));
         let names: Vec<_> = pools.map(|pool| pool.name.clone()).collect();
-        let actions = names.iter().flat_map(|name| {
-            self.update_pool(name, |pool| {
-                let mut actions = Vec::new();
-                pool.deposed_by_peers.remove(&peer);
-                pool.update_leader(now, None, &mut actions);
-                actions
-            })
-        });
+        let actions = names
+            .iter()
+            .flat_map(|name| self.update_pool(name, |pool| pool.lose_peer(now, peer)));
         actions.collect()
     }
 }

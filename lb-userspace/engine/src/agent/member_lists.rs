@@ -18,8 +18,8 @@ use crate::agent::Agent;
 use crate::event::Role;
 use crate::layers::Discovered;
 use crate::pool::Pool;
-use crate::pool::knowledge::Exclusion;
 use crate::pool::member::Member as PoolMember;
+use crate::verdict::{Reason, Usability};
 
 /// How long a discovered server that is neither listed nor UP stays in its pool.
 const MISSING_TIME: Duration = Duration::from_hours(24);
@@ -71,7 +71,8 @@ impl Agent {
             pool.discovery.record_end(now, address, report.is_ok());
         }
         let is_leader = match pool.leader() {
-            Some((leader, _)) if leader.server.name == *server => true,
+            // A stranger's list must not remove the servers that may get the writes back.
+            Some((leader, _)) if leader.server.name == *server => !pool.record.is_stand_in,
             None if informed_servers(pool).contains(&server) => !pool.has_roles(),
             Some(_) | None => return actions,
         };
@@ -111,6 +112,9 @@ impl Agent {
             self.add_members(pool_name, list.members);
             return actions;
         }
+        let listed = list.members.iter().map(|member| member.address);
+        pool.discovery
+            .set_list((!is_search).then(|| listed.collect()));
         let keeps_missing = discover.members == ListedMembers::Running;
         let kept = pool
             .members
@@ -142,6 +146,17 @@ impl Agent {
         self.set_members(name, members);
     }
 
+    /// Removes the discovered servers of a cluster from which the pool's names have moved away.
+    pub(super) fn remove_servers_left_behind(&mut self, name: &PoolName) {
+        let members = &self.pools[name].members;
+        if members.iter().any(|member| member.is_left_behind) {
+            let kept = members.iter().filter(|member| !member.is_left_behind);
+            let kept = kept.map(|member| (&member.server).into()).collect();
+            self.discovered
+                .push(Discovered::Members(name.clone(), kept));
+        }
+    }
+
     /// Adds the primary that the Sentinels name, and removes former ones that have not returned.
     pub(super) fn add_named_server(&mut self, now: Instant, name: &PoolName) {
         let (Some(pool), Some(settings)) = (self.pools.get(name), self.config.pools.get(name))
@@ -149,9 +164,9 @@ impl Agent {
             return;
         };
         let named = pool
-            .leader_state
-            .sentinels
-            .newest()
+            .leadership
+            .vote
+            .as_ref()
             .filter(|_| settings.kubernetes.is_none());
         let Some(address) = named.map(|named| named.address) else {
             return;
@@ -208,31 +223,32 @@ fn address_of(pool: &Pool, server: &ServerName) -> Option<SocketAddr> {
 }
 
 fn may_return(member: &PoolMember, now: Instant) -> bool {
-    member.exclusion != Some(Exclusion::Foreign)
+    member.verdict.reason != Reason::Foreign
         && (member.phase.is_up()
             || member.server.admin != AdminState::Ready
             || now < member.state_since + MISSING_TIME)
 }
 
-/// Returns the servers that are asked while the pool has no leader: the replicas. Until there has
-/// been a list, any server that answers is asked, because it may be the only one that is configured.
+/// Returns the servers that are asked while the pool has no leader: those with a role, even if their
+/// claim is refused. Until there has been a list, any server that answers is asked, because it may be
+/// the only one that is configured.
 fn informed_servers(pool: &Pool) -> Vec<&ServerName> {
     let informed = pool.members.iter().filter(|member| {
-        let is_informed = match member.last_role.as_ref().map(|report| report.role) {
-            Some(role) => {
-                role == Role::Replica || role == Role::Unknown && !pool.discovery.has_list()
-            }
+        let is_informed = match member.present_role().filter(|_| pool.has_roles()) {
+            Some(report) => report.role != Role::Unknown || !pool.discovery.has_list(),
             None => member.has_passed(),
         };
         let cluster = member
-            .last_check
+            .answer
             .as_ref()
-            .and_then(|(report, _)| report.identity.cluster.as_ref());
-        let is_ours = match &pool.record.cluster {
-            Some(ours) => cluster.is_none_or(|cluster| cluster == ours),
-            None => cluster.is_none() || !pool.is_starting(),
+            .and_then(|answer| answer.identity.cluster.as_ref());
+        // A server without a role has no verdict about its cluster.
+        let is_ours = match (&pool.record.cluster, cluster) {
+            (_, None) => true,
+            (Some(ours), Some(own)) => ours == own || member.role() != Role::Unknown,
+            (None, Some(_)) => !pool.is_starting(),
         };
-        is_informed && is_ours && member.exclusion.is_none()
+        is_informed && is_ours && member.verdict.usability == Usability::Up
     });
     informed.map(|member| &member.server.name).collect()
 }

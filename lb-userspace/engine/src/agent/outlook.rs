@@ -7,9 +7,8 @@ use lb_api::{ServerState, ServiceState, is_answer};
 use lb_config::{PoolName, ServiceName};
 
 use crate::agent::Agent;
-use crate::event::Outcome;
-use crate::leader::Leader;
-use crate::leader::claim::Claim;
+use crate::event::{Outcome, Role};
+use crate::verdict::Leader;
 
 /// Whether this balancer reaches the servers.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -43,10 +42,9 @@ impl Agent {
     /// and does not select it.
     pub(crate) fn refuses(&self, pool: &PoolName, leader: &Leader) -> bool {
         self.pools.get(pool).is_some_and(|pool| {
-            let is_unselected = |index: usize| {
-                pool.members[index].has_passed() && !pool.leader_state.is_leader(index)
-            };
-            leader.term < pool.leader_state.terms.highest_seen()
+            let is_unselected =
+                |index: usize| pool.members[index].has_passed() && !pool.is_leader(index);
+            leader.term < pool.highest_term()
                 || pool.index_at(leader.address).is_some_and(is_unselected)
         })
     }
@@ -73,7 +71,9 @@ impl Agent {
                 }
                 // The leader of the previous agent is about to be DOWN.
                 Some((report, _)) if report.outcome == Outcome::ConnectTimeout => {
-                    reach.is_starting |= member.claim == Claim::Adopted && member.phase.is_up();
+                    reach.is_starting |= member.is_adopted()
+                        && member.role() == Role::Leader
+                        && member.phase.is_up();
                 }
                 Some((report, _)) => reach.is_refused |= report.outcome == Outcome::Refused,
             }

@@ -21,10 +21,12 @@ impl Agent {
     pub(crate) fn apply_config(&mut self, now: Instant, config: Config) -> Vec<Action> {
         let mut actions = Vec::new();
         self.touched_records.extend(self.pools.keys().cloned());
+        self.remember_clusters(|pool, is_member| pool.record.cluster.clone().filter(|_| is_member));
         self.pools.retain(|name, _| config.pools.contains_key(name));
         for pool in config.pools.values() {
             if let Some(existing) = self.pools.get_mut(&pool.name) {
                 actions.extend(Arc::make_mut(existing).reconfigure(now, pool));
+                self.remove_servers_left_behind(&pool.name);
             } else {
                 let mut new = Pool::new(pool, now);
                 new.update_leader(now, None, &mut actions);
@@ -46,6 +48,19 @@ impl Agent {
         self.update_service_records();
         self.compare_all_services();
         actions
+    }
+
+    /// Stores the cluster of each target in a pool without roles, whose server may be about to leave.
+    /// The second argument of `cluster_of` is true if the server is still in the pool.
+    pub(super) fn remember_clusters(&mut self, cluster_of: impl Fn(&Pool, bool) -> Option<String>) {
+        let clusters = self.installed.targets.iter().filter_map(|(&id, target)| {
+            let (service, pool) = self.service_of_target(target)?;
+            let is_member = || pool.member_of_target(service, target.server).is_some();
+            let is_needed = pool.is_cluster() && !pool.has_roles();
+            Some((id, is_needed.then(|| cluster_of(pool, is_member()))??))
+        });
+        let clusters = Vec::from_iter(clusters);
+        self.former_clusters.extend(clusters);
     }
 
     /// Makes the next plan compare all services with their tables, because their settings may have

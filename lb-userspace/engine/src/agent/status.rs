@@ -13,9 +13,9 @@ use crate::agent::Agent;
 use crate::agent::explain::Explainer;
 use crate::event::{CheckReport, Outcome};
 use crate::pool::Pool;
-use crate::pool::knowledge::Stray;
 use crate::pool::member::Member;
 use crate::server::slow_start::SlowStart;
+use crate::verdict::Reason;
 
 /// Numbers of services and servers.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -229,9 +229,12 @@ impl Agent {
         let explainer = Explainer::new(self, pool, services, now);
         let members = pool.members.iter().enumerate().map(|(index, member)| {
             let mut status = server_status(member, now);
-            status.lagging =
-                pool.is_lagging(member) || pool.stray(member) == Some(Stray::OtherHistory);
-            status.refusal = pool.refusal(member);
+            // Redis reports no term, so its leader shows the epoch of the Sentinels.
+            if pool.sentinel().is_some() && pool.is_leader(index) {
+                status.term = member.verdict.term;
+            }
+            status.lagging = pool.is_lagging(member) || member.verdict.has_other_data();
+            status.refusal = pool.refusal(index);
             status.warmth = pool.slow_start_percent(member);
             let address = member.server.address.ip();
             status.unreachable = self.why_unreachable(address).cloned();
@@ -278,14 +281,11 @@ fn server_status(member: &Member, now: Instant) -> ServerStatus {
         warmth: SlowStart::FULL,
         max_connections: member.max_connections(),
         state: member.state(),
-        role: member
-            .last_role
-            .as_ref()
-            .map_or(Role::Unknown, |role_report| role_report.role),
-        term: member
-            .last_role
-            .as_ref()
-            .and_then(|role_report| role_report.term),
+        role: match (member.present_role(), &member.verdict.reason) {
+            (Some(report), Reason::Follows(_)) if report.role == Role::Leader => Role::Replica,
+            (report, _) => report.map_or(Role::Unknown, |report| report.role),
+        },
+        term: member.present_role().and_then(|report| report.term),
         check: member.last_check.as_ref().map(check),
         first_failure: member.first_failure().map(check),
         since_ms: ago(member.state_since),

@@ -12,6 +12,7 @@ use super::{Balancer, BalancerAction, Report, StateFile};
 use crate::coordination::{Coordination, RequestId, Saved};
 use crate::layers::{HostNetwork, Layers, PodReports};
 use crate::record::Records;
+use crate::record::release_0_3::parse_records;
 use crate::{Agent, KernelTables};
 
 /// A balancer before its data paths exist. Its methods are in the order of their use, and each
@@ -46,7 +47,7 @@ impl Startup {
             StateFile::Pods => self.layers.pods = from_slice(content)?,
             StateFile::Overrides => self.layers.overrides = from_slice(content)?,
             StateFile::Pauses => self.layers.pauses = from_slice(content)?,
-            StateFile::Clusters => self.records = from_slice(content)?,
+            StateFile::Clusters => self.records = parse_records(content)?,
             StateFile::Peers => self.commands = from_slice(content)?,
             StateFile::Events | StateFile::VipInterfaces | StateFile::LastValid => {}
         }
@@ -77,9 +78,9 @@ impl Startup {
     fn follow_renames(&mut self) {
         let old = self.records.iter().flat_map(|(pool, record)| {
             record
-                .words
+                .servers
                 .iter()
-                .map(move |(name, word)| (pool, name, word.address))
+                .map(move |(name, word)| (pool, name, word.claim.address))
         });
         let renames = Renames::of(
             old,

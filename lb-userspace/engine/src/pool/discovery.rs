@@ -1,6 +1,6 @@
 //! Requests for a cluster's list of members, and their results.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::mem::replace;
 use std::net::SocketAddr;
 use std::time::{Duration, Instant};
@@ -25,6 +25,8 @@ pub struct Discovery {
     last_request: Option<(ServerName, Instant)>,
     /// The server that last returned a valid list, and when.
     last_list: Option<(ServerName, Instant)>,
+    /// The members in the last complete list of a leader.
+    listed: Option<BTreeSet<SocketAddr>>,
     /// Why the last answer is not used.
     error: Option<String>,
     /// Each server's oldest unanswered request, with its start.
@@ -119,6 +121,17 @@ impl Discovery {
             None => 0,
         };
         servers.get(start).or(servers.first()).copied().cloned()
+    }
+
+    pub fn set_list(&mut self, listed: Option<BTreeSet<SocketAddr>>) {
+        self.listed = listed;
+    }
+
+    /// Returns false if the last complete list of a leader lacks this server.
+    pub fn lists(&self, server: SocketAddr) -> bool {
+        self.listed
+            .as_ref()
+            .is_none_or(|listed| listed.contains(&server))
     }
 
     /// Returns true if a server has returned a valid list.

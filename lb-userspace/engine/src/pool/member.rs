@@ -7,16 +7,15 @@ use lb_api::ServerState;
 use lb_config::{AdminState, InitState, PoolName, ReplicaTest, Server, Service};
 
 use crate::action::{Action, CheckInterval};
-use crate::event::{CheckReport, Identity, Outcome, Role, RoleReport};
-use crate::leader::Candidate;
-use crate::leader::claim::Claim;
-use crate::pool::knowledge::Exclusion;
-use crate::pool::route::Usability;
+use crate::event::{CheckReport, Outcome, Role, RoleReport};
 use crate::pool::suspicion::{Failure, Suspicion};
 use crate::server::agent_check::{AgentCheckState, OperationalState};
 use crate::server::circuit::Circuit;
 use crate::server::health::{Evidence, Phase};
 use crate::server::slow_start::SlowStart;
+use crate::verdict::answer::{Age, Answer};
+use crate::verdict::parts::Company;
+use crate::verdict::{Reason, Usability, Verdict};
 
 /// Why a server with `is_leaving` is drained.
 pub(crate) const LEAVING: &str = "its pod is terminating or not ready";
@@ -34,8 +33,6 @@ pub struct Member {
     pub state_since: Instant,
     /// How often [`Self::state`] has changed.
     pub state_changes: u64,
-    /// Role that the server last reported.
-    pub last_role: Option<RoleReport>,
     /// Lag behind the leader that the server last reported.
     pub lag: Option<u64>,
     /// The tests of the pool's services that it passed in its last successful check.
@@ -56,26 +53,19 @@ pub struct Member {
     /// Whether the watch connection works, or why it does not. It is `None` if there is no watch
     /// connection, or if nothing has been reported about it yet.
     pub watch: Option<Result<(), String>>,
-    /// Claim about its role that the leader decision uses.
-    pub(crate) claim: Claim,
-    /// Who it was when it last had a role, or passed a check.
-    pub(crate) identity: Identity,
-    /// Why it does not count as a part of the cluster.
-    pub(crate) exclusion: Option<Exclusion>,
-    /// Since when all its checks have contradicted the pool's record.
-    pub(crate) contradicts_since: Option<Instant>,
-    /// The start of its last check that showed other nodes in its part, apart from `last_check`.
-    pub(crate) last_in_company: Option<Instant>,
-    /// While it is the only node of its part: the end of the first check that showed this.
-    pub(crate) became_alone: Option<Instant>,
-    /// True if it was a replica before it claimed to lead.
-    pub(crate) was_promoted: bool,
+    /// What it says about its place in the cluster.
+    pub(crate) answer: Option<Answer>,
+    /// True if its process has ended since its last claim.
+    pub(crate) has_restarted: bool,
+    pub(crate) company: Company,
+    /// True if the pool's names have moved away from its cluster.
+    pub(crate) is_left_behind: bool,
+    /// What its cluster allows for it.
+    pub(crate) verdict: Verdict,
     /// True if its last passed check has only met `last_resort`.
     pub(crate) is_last_resort: bool,
     /// What its last failed check has shown.
     pub(crate) failure: Failure,
-    /// Node ID of the server in its cluster.
-    pub(crate) node_id: Option<String>,
     /// The later of two times: the end of the last check that had a result, and the last time that
     /// the pool's configuration was applied.
     pub(crate) last_checked: Instant,
@@ -115,7 +105,6 @@ impl Member {
             suspicion: Suspicion::default(),
             state_since: now,
             state_changes: 0,
-            last_role: None,
             lag: None,
             passed_tests: Vec::new(),
             failing_tests: Vec::new(),
@@ -125,16 +114,13 @@ impl Member {
             circuit: Circuit::default(),
             slow_start: SlowStart::default(),
             watch: None,
-            claim: Claim::Unknown,
-            identity: Identity::default(),
-            exclusion: None,
-            contradicts_since: None,
-            last_in_company: None,
-            became_alone: None,
-            was_promoted: false,
+            answer: None,
+            has_restarted: false,
+            company: Company::default(),
+            is_left_behind: false,
+            verdict: Verdict::NONE,
             is_last_resort: false,
             failure: Failure::Gone,
-            node_id: None,
             last_checked: now,
             failed_checks: 0,
             first_check_error: None,
@@ -211,50 +197,34 @@ impl Member {
     pub(crate) fn sole_failure(&self) -> Option<Failure> {
         let is_wanted = self.admin() == AdminState::Ready
             && self.agent_check.operating == OperationalState::Up
-            && self.exclusion.is_none_or(|exclusion| {
-                matches!(exclusion, Exclusion::Unverified | Exclusion::Minority)
-            });
+            && (matches!(self.verdict.usability, Usability::Up | Usability::Unchecked)
+                || self.verdict.reason == Reason::Minority);
         (matches!(self.phase, Phase::Down { .. }) && is_wanted).then_some(self.failure)
     }
 
-    /// Returns true if a check repeats the previous result and changes nothing else: the server is
-    /// UP, and no watch message has arrived since the check began.
-    pub(crate) fn is_unchanged_by(&self, report: &CheckReport) -> bool {
-        let Some((last_report, _)) = &self.last_check else {
-            return false;
+    /// Returns true if a check has the outcome of the previous one, and changes nothing about the
+    /// server's health.
+    pub(crate) fn keeps_health(&self, report: &CheckReport) -> bool {
+        let is_repeated = |(last, _): &(CheckReport, Instant)| {
+            (last.outcome, last.service) == (report.outcome, report.service)
         };
-        let is_known = |role: &RoleReport| {
-            role.claim() == self.claim
-                && role.lag == self.lag
-                && role.passed_tests == self.passed_tests
+        let is_steady = match report.outcome.evidence() {
+            Some(Evidence::Passed) => self.phase == Phase::UP && self.failing_tests.is_empty(),
+            // Until the overload, each timeout of the service port is a step towards it.
+            Some(Evidence::Failed) => {
+                self.phase == Phase::DOWN
+                    && (report.outcome != Outcome::ServicePortTimeout
+                        || self.suspicion.is_overloaded())
+            }
+            None => false,
         };
-        report.repeats(last_report.outcome, self.last_role.as_ref())
-            // The record also has the answer of an outdated check, which `last_role` ignores.
-            && report.role == last_report.role
-            && self.phase == Phase::UP
-            && report.identity == last_report.identity
-            && self.contradicts_since.is_none()
-            && self.failing_tests.is_empty()
+        is_steady
+            && self.last_check.as_ref().is_some_and(is_repeated)
+            && !self.is_overdue
             && !self.circuit.is_tripped()
             && self
                 .last_watch_message
                 .is_none_or(|received| received <= report.began)
-            && report.role.as_ref().is_none_or(is_known)
-    }
-
-    /// Returns true if the server is DOWN, and a check fails as the previous check did.
-    pub(crate) fn stays_down(&self, report: &CheckReport) -> bool {
-        let is_repeated = |(last, _): &(CheckReport, Instant)| {
-            (last.outcome, last.service) == (report.outcome, report.service)
-        };
-        self.phase == Phase::DOWN
-            && report.outcome.evidence() == Some(Evidence::Failed)
-            && self.last_check.as_ref().is_some_and(is_repeated)
-            && (&report.role, &self.last_role) == (&None, &None)
-            && !self.is_overdue
-            && !self.circuit.is_tripped()
-            // Until then, each of these checks is a step towards the overload.
-            && (report.outcome != Outcome::ServicePortTimeout || self.suspicion.is_overloaded())
     }
 
     /// Counts a failed check, and stores what it shows.
@@ -265,41 +235,40 @@ impl Member {
         self.first_failed_check.get_or_insert_with(first);
     }
 
-    /// Returns what the leader decision needs to know about the server.
-    pub(crate) fn candidate(&self) -> Candidate {
-        let reported = self.last_role.as_ref().map(RoleReport::claim);
-        let claim = if self.exclusion.is_some() {
-            Claim::Unknown
-        } else {
-            self.claim
-        };
-        let has_denied = self
-            .last_role
+    /// Returns the role that a passed check has confirmed, whatever its verdict is.
+    pub(crate) fn role(&self) -> Role {
+        self.answer
             .as_ref()
-            .is_some_and(|role| role.role != Role::Leader);
-        Candidate {
-            address: self.server.address,
-            claim,
-            may_serve: self.exclusion.is_none()
-                && (!matches!(self.phase, Phase::Down { .. })
-                    || self.failure != Failure::Gone && !has_denied),
-            is_up: self.phase.is_up(),
-            claims_without_term: matches!(claim, Claim::Leader { .. })
-                && reported == Some(Claim::Leader { term: None }),
-        }
+            .map_or(Role::Unknown, |answer| answer.confirmed)
     }
 
-    /// Sets the term in which the server leads.
-    pub(crate) fn set_leader_term(&mut self, term: Option<u64>) {
-        self.claim = Claim::Leader { term };
-        if let Some(role) = &mut self.last_role {
-            role.term = term;
-        }
+    /// Returns its last report, unless a later check has got none.
+    pub(crate) fn present_role(&self) -> Option<&RoleReport> {
+        let answer = self
+            .answer
+            .as_ref()
+            .filter(|answer| answer.age == Age::Latest);
+        answer.map(|answer| &answer.report)
+    }
+
+    /// Returns true if it has its role from the previous agent, and has not answered yet.
+    pub(crate) fn is_adopted(&self) -> bool {
+        self.answer
+            .as_ref()
+            .is_some_and(|answer| answer.age == Age::Assumed)
+    }
+
+    /// Returns true if its open connections may still work, even if it is DOWN.
+    pub(crate) fn may_serve(&self) -> bool {
+        let has_denied = self
+            .present_role()
+            .is_some_and(|report| report.role != Role::Leader);
+        !matches!(self.phase, Phase::Down { .. }) || self.failure != Failure::Gone && !has_denied
     }
 
     /// Returns what the server may be used for.
     pub fn usability(&self) -> Usability {
-        let in_cluster = self.exclusion.map_or(Usability::Up, Exclusion::usability);
+        let in_cluster = self.verdict.usability;
         match (self.phase, &self.agent_check.operating, self.admin()) {
             _ if in_cluster == Usability::Down => Usability::Down,
             (Phase::Down { .. }, ..) | (_, OperationalState::Down(_), _) => Usability::Down,

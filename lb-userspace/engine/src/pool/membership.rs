@@ -11,17 +11,21 @@ use lb_config::{RoleCheck, Server};
 
 use super::{Pool, PoolSettings, index_by_name};
 use crate::action::{Action, Notice};
-use crate::leader::claim::Claim;
-use crate::leader::sentinels::Sentinels;
-use crate::leader::{Terms, unresolved_hosts};
+use crate::event::Role;
+use crate::pool::leadership::unresolved_hosts;
 use crate::pool::member::Member;
 use crate::server::agent_check::AgentCheckState;
+use crate::verdict::Verdict;
+use crate::verdict::sentinels::Sentinels;
 
 impl Pool {
     /// Applies a new configuration of the pool.
     pub fn reconfigure(&mut self, now: Instant, pool: &lb_config::Pool) -> Vec<Action> {
-        let previous_leader = self.leader();
-        let previous_leader = previous_leader.map(|(member, term)| (member.server.clone(), term));
+        let selected = self
+            .leadership
+            .selected
+            .map(|index| self.members[index].server.clone());
+        let previous_leader = selected.clone().filter(|_| self.has_roles());
         let members = self.keep_members(now, pool);
         let mut actions = Vec::new();
         let role_check_changed =
@@ -36,11 +40,10 @@ impl Pool {
                 ..Self::new(pool, now)
             };
         } else {
-            self.leader_state.leader = previous_leader.as_ref().and_then(|(leader, term)| {
-                let is_leader = |member: &Member| is_same_server(leader, &member.server);
+            self.leadership.selected = selected.and_then(|leader| {
+                let is_leader = |member: &Member| is_same_server(&leader, &member.server);
                 let mut kept = members.iter();
-                let index = kept.position(|member| member.as_ref().is_some_and(is_leader))?;
-                Some((index, *term))
+                kept.position(|member| member.as_ref().is_some_and(is_leader))
             });
             let servers = pool.servers.iter().zip(members);
             let members = servers.map(|(server, kept)| {
@@ -50,7 +53,7 @@ impl Pool {
             self.index_by_name = index_by_name(&pool.servers);
             self.no_expiry_before = None;
             self.settings = PoolSettings::new(pool);
-            self.leader_state
+            self.leadership
                 .unresolved
                 .retain(|host| unresolved_hosts(pool).contains(host));
             if role_check_changed {
@@ -58,9 +61,11 @@ impl Pool {
             }
         }
         self.align_record(pool);
+        self.merge_standings(now);
+        self.leadership.changed_at = now;
         self.discovery.resume();
-        if let (Some((leader, _)), None) = (previous_leader, self.leader_state.leader) {
-            self.leader_state.leaderless_since = Some(now);
+        if let (Some(leader), None) = (previous_leader, self.leadership.selected) {
+            self.leadership.leaderless_since = Some(now);
             actions.push(Action::Notice(Notice::Leader {
                 pool: self.name.clone(),
                 from: Some(leader.name),
@@ -113,33 +118,23 @@ impl Pool {
 
     /// Resets what the servers have reported about their roles. The current leader stays.
     fn reset_roles(&mut self) {
-        let leader = self.leader_state.leader.map(|(index, _)| index);
-        let has_roles = self.has_roles();
-        self.leader_state.terms = Terms::default();
-        self.leader_state.sentinels = Sentinels::default();
-        self.leader_state.first_checks_done = false;
-        self.leader_position = None;
-        self.leader_state.leader = leader.map(|index| (index, None));
-        for (index, member) in self.members.iter_mut().enumerate() {
-            member.last_check = None;
+        let state = &mut self.leadership;
+        let leader = state.selected.take();
+        (state.sentinels, state.vote, state.problem) = (Sentinels::default(), None, None);
+        (state.first_checks_done, self.leader_position) = (false, None);
+        for index in 0..self.members.len() {
+            let member = &mut self.members[index];
+            let role = member.verdict.role();
             // The leader decision waits for this server's first check again. Clear the flag, so
             // that `expire` can end that wait.
-            member.is_overdue = false;
-            member.last_role = None;
-            member.lag = None;
-            member.node_id = None;
-            member.exclusion = None;
-            member.last_watch_message = None;
-            member.watch = None;
-            member.claim = match member.claim {
-                _ if !has_roles => Claim::Unknown,
-                _ if leader == Some(index) => Claim::Adopted,
-                Claim::Replica { .. } => Claim::Replica { term: None },
-                Claim::Adopted | Claim::Leader { .. } | Claim::Unknown => Claim::Unknown,
-            };
-        }
-        if !has_roles {
-            (self.leader_state.leader, self.leader_state.problem) = (None, None);
+            (member.last_check, member.is_overdue) = (None, false);
+            (member.answer, member.lag, member.verdict) = (None, None, Verdict::NONE);
+            (member.last_watch_message, member.watch) = (None, None);
+            if self.has_roles()
+                && (role == Role::Replica || role == Role::Leader && leader == Some(index))
+            {
+                self.assume_role(index, role);
+            }
         }
     }
 }

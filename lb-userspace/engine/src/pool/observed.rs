@@ -1,8 +1,5 @@
 //! Updates a pool with observations about its servers: health checks, watch messages, agent
 //! checks and failed client connections.
-//!
-//! Only a passed check can confirm that a server leads. A failed check or a watch message can
-//! only withdraw this claim.
 
 use std::net::SocketAddr;
 use std::time::{Duration, Instant};
@@ -12,9 +9,9 @@ use lb_config::{Host, Observe, ServerName};
 
 use super::Pool;
 use crate::action::Action;
-use crate::event::{CheckReport, ClientFailure, Outcome, Role, RoleReport, WatchReport};
-use crate::leader::claim::Claim;
-use crate::pool::member::Member;
+use crate::event::{
+    CheckReport, ClientFailure, Outcome, Role, RoleReport, SentinelLeader, WatchReport,
+};
 use crate::pool::suspicion::{Suspicion, WATCHED_LEADER_GRACE};
 use crate::server::agent_check::AgentReport;
 use crate::server::health::Phase;
@@ -31,18 +28,27 @@ impl Pool {
         mut report: CheckReport,
     ) -> Option<CheckReport> {
         let index = self.index_of(name)?;
-        self.correct_role(index, &mut report);
-        self.add_sentinel_term(index, &mut report);
         self.add_lag(index, &mut report);
-        if self.only_repeats_failure(index, &report) {
-            self.members[index].count_failed_check(now, &report);
-            self.record_failure(index, &report);
-        } else if !self.members[index].is_unchanged_by(&report)
-            || self.contradicts_record(index, &report)
-            || self.can_release_witnesses(index)
-            || self.leader_state.awaits_election && !self.awaits_election(now)
-        {
+        let (role, member) = (self.answer_in(&report), &self.members[index]);
+        let is_unchanged = member.keeps_health(&report)
+            && self.repeats_answer(index, &report, role.as_ref())
+            && self.is_settled(index)
+            && (report.outcome.passed() || !self.has_missing_checks)
+            && (!self.leadership.awaits_election || self.awaits_election(now));
+        if !is_unchanged {
             return Some(report);
+        }
+        let member = &mut self.members[index];
+        member.company.record_check(&report);
+        if let Some((answer, role)) = member.answer.as_mut().zip(role) {
+            member.lag = role.lag.or(member.lag);
+            (answer.report, answer.asked) = (role, report.began);
+        }
+        if !report.outcome.passed() {
+            member.count_failed_check(now, &report);
+            self.record_failure(index, &report);
+        } else if self.leadership.selected == Some(index) {
+            self.leadership.last_led = Some(report.began);
         }
         let member = &mut self.members[index];
         member.last_checked = now;
@@ -51,10 +57,31 @@ impl Pool {
         None
     }
 
-    /// Returns true if a failed check changes nothing but the counters of its server. In a cluster,
-    /// each check can also end a wait of the leader decision or of the record.
-    fn only_repeats_failure(&self, index: usize, report: &CheckReport) -> bool {
-        !self.is_cluster() && !self.has_missing_checks && self.members[index].stays_down(report)
+    /// Returns true if the answer in a check changes no verdict. The position of a busy server changes
+    /// with each check, so only the effects of its lag count.
+    fn repeats_answer(
+        &self,
+        index: usize,
+        report: &CheckReport,
+        role: Option<&RoleReport>,
+    ) -> bool {
+        let member = &self.members[index];
+        let effect = |lag: Option<u64>| (lag.is_some(), lag > Some(0), self.exceeds_max_lag(lag));
+        match (&member.answer, role) {
+            (Some(answer), Some(role)) => {
+                // The record only has the answers of checks.
+                member
+                    .last_check
+                    .as_ref()
+                    .is_some_and(|(last, _)| last.began == answer.asked)
+                    && answer.repeats(role, &report.identity)
+                    && (!report.outcome.passed()
+                        || answer.confirmed == role.role
+                            && [member.lag, answer.report.lag].map(effect) == [effect(role.lag); 2]
+                            && role.passed_tests == member.passed_tests)
+            }
+            (answer, role) => answer.is_none() && role.is_none(),
+        }
     }
 
     /// Updates the server's health and role after a check, and the pool's leader.
@@ -72,8 +99,6 @@ impl Pool {
         let Some(index) = self.index_of(name) else {
             return Vec::new();
         };
-        self.correct_role(index, &mut report);
-        self.add_sentinel_term(index, &mut report);
         self.add_lag(index, &mut report);
         let passed = report.outcome.passed();
         let evidence = report.outcome.evidence();
@@ -96,9 +121,7 @@ impl Pool {
             member.count_failed_check(now, &report);
         }
 
-        self.record_word(index, &report);
-        self.correct_record(index, &report);
-        let servers_to_check = self.record_checked_role(index, &report);
+        let servers_to_check = self.record_checked_answer(now, index, &report);
         let counts = passed || evidence.is_some() && self.record_failure(index, &report);
         let thresholds = self.thresholds(&self.members[index].server);
         let missing = evidence.is_none().then(|| (index, report.detail.clone()));
@@ -125,33 +148,13 @@ impl Pool {
             self.set_phase(now, index, Phase::DOWN, &mut actions);
         }
         self.report_missing_checks(missing, &mut actions);
-        self.readmit(index);
         self.update_leader(now, Some(index), &mut actions);
-        if self.can_release_witnesses(index) {
-            self.release_witnesses(index);
-            self.update_leader(now, None, &mut actions);
-        }
         for server in servers_to_check {
-            if !self.leader_state.is_leader(server) {
+            if !self.is_leader(server) {
                 self.request_check(server, &mut actions);
             }
         }
         actions
-    }
-
-    /// Computes the lag of a replica that only reports its position. The leader's position is from an
-    /// earlier check, so the time between the two checks never counts as lag.
-    fn add_lag(&mut self, index: usize, report: &mut CheckReport) {
-        let Some(role) = &mut report.role else { return };
-        match (role.role, role.position) {
-            (Role::Leader, Some(_)) if self.leader_state.is_leader(index) => {
-                self.leader_position = role.position;
-            }
-            (Role::Replica, Some(position)) if role.lag.is_none() => {
-                role.lag = Some(self.leader_position.unwrap_or(0).saturating_sub(position));
-            }
-            _ => {}
-        }
     }
 
     /// Records a failed check. Returns true if it counts for the server's health.
@@ -164,9 +167,13 @@ impl Pool {
         let interval = member.server.check.interval.unwrap_or(Duration::MAX);
         let fast_interval = self.settings.fast_interval.min(interval);
         let counts = member.suspicion.record_failure(report, fall, fast_interval);
-        if member.suspicion.rejects_clients() {
+        if let Some(answer) = member
+            .answer
+            .as_mut()
+            .filter(|_| member.suspicion.rejects_clients())
+        {
             // The process may have ended, and may come back with another role.
-            member.claim = member.claim.withdraw_if_contradicted(Claim::Unknown);
+            answer.confirmed = answer.confirmed_after(&RoleReport::default(), false);
         }
         counts || !member.phase.is_up()
     }
@@ -184,41 +191,8 @@ impl Pool {
         let is_watched = member.watch == Some(Ok(())) && member.last_watch_message.is_some();
         let is_recent = (member.first_failed_check.as_ref())
             .is_some_and(|(first, _)| report.began < first.began + WATCHED_LEADER_GRACE);
-        let was_leader = self.leader_state.was_last_leader(member.server.address);
+        let was_leader = self.is_leader(index) || member.verdict.is_in_doubt;
         has_answered && has_no_role && is_watched && is_recent && was_leader
-    }
-
-    /// Updates the server's role after a check. Returns the servers that need another check.
-    fn record_checked_role(&mut self, index: usize, report: &CheckReport) -> Vec<usize> {
-        let mut servers_to_check = Vec::new();
-        let member = &self.members[index];
-        // A watch message that arrived after the check began may be newer than its answer.
-        let is_outdated = member
-            .last_watch_message
-            .is_some_and(|received| report.began < received);
-        if let Some(role) = &report.role {
-            let can_confirm = report.outcome.passed() && !is_outdated;
-            let claim = if can_confirm {
-                member.claim.after_passed_check(role.claim())
-            } else {
-                member.claim.withdraw_if_contradicted(role.claim())
-            };
-            servers_to_check = self.store_role(index, claim, role);
-            if can_confirm {
-                // Also clears the lag of a server that no longer reports it.
-                self.members[index].lag = role.lag;
-                let fall = self.thresholds(&self.members[index].server).fall;
-                self.members[index].record_tests(&role.passed_tests, fall);
-            }
-            // An outdated check cannot confirm a claim, so check again.
-            if is_outdated && role.claim() != claim {
-                servers_to_check.push(index);
-            }
-        }
-        if !is_outdated && (report.role.is_some() || report.outcome.evidence().is_some()) {
-            self.members[index].last_role.clone_from(&report.role);
-        }
-        servers_to_check
     }
 
     /// Records a message from the server's watch connection, or the loss of this connection.
@@ -233,15 +207,8 @@ impl Pool {
         };
         match report {
             WatchReport::Role(role) => self.record_watched_role(now, index, role),
-            WatchReport::SentinelLeader(sentinel, leader) => {
-                self.record_sentinel_leader(now, index, (sentinel, leader))
-            }
-            WatchReport::NoSentinel => {
-                let mut actions = Vec::new();
-                self.members[index].watch = Some(Ok(()));
-                self.update_leader(now, None, &mut actions);
-                actions
-            }
+            WatchReport::SentinelLeader(leader) => self.record_sentinel(now, index, Some(leader)),
+            WatchReport::NoSentinel => self.record_sentinel(now, index, None),
             WatchReport::Disconnected(reason) => self.record_lost_watch(now, index, reason),
         }
     }
@@ -251,22 +218,29 @@ impl Pool {
         let member = &mut self.members[index];
         member.watch = Some(Ok(()));
         member.last_watch_message = Some(now);
-        if role.claim() == member.claim {
-            return actions;
+        let servers_to_check = self.record_watched_answer(now, index, role);
+        if !servers_to_check.is_empty() {
+            self.update_leader(now, None, &mut actions);
         }
-        // A message has no identity, and the host of a server that was DOWN may have another use.
-        if self.record.cluster.is_some() && !member.phase.is_up() {
-            self.request_check(index, &mut actions);
-            return actions;
+        self.request_checks(servers_to_check, None, &mut actions);
+        actions
+    }
+
+    /// Records that the connection to a server for the Sentinels' messages works, and its message.
+    fn record_sentinel(
+        &mut self,
+        now: Instant,
+        index: usize,
+        message: Option<SentinelLeader>,
+    ) -> Vec<Action> {
+        let (mut actions, member) = (Vec::new(), &mut self.members[index]);
+        member.watch = Some(Ok(()));
+        if let Some(message) = message {
+            self.leadership
+                .sentinels
+                .add(now, member.server.address, message);
         }
-        let claim = member.claim.withdraw_if_contradicted(role.claim());
-        let mut servers_to_check = self.store_role(index, claim, &role);
-        servers_to_check.push(index);
-        self.members[index].last_role = Some(role);
         self.update_leader(now, None, &mut actions);
-        for server in servers_to_check {
-            self.request_check(server, &mut actions);
-        }
         actions
     }
 
@@ -342,68 +316,10 @@ impl Pool {
     /// longer waits for this host name.
     pub fn stop_waiting_for_host(&mut self, now: Instant, host: &Host) -> Vec<Action> {
         let mut actions = Vec::new();
-        if self.leader_state.unresolved.remove(host) {
+        if self.leadership.unresolved.remove(host) {
             self.update_leader(now, None, &mut actions);
         }
         actions
-    }
-
-    /// Stores what the server reported about itself, and the `claim` that follows from it.
-    /// Returns the servers to check because the report may name them as the new leader.
-    fn store_role(&mut self, index: usize, claim: Claim, role: &RoleReport) -> Vec<usize> {
-        self.store_claim(index, claim, role.claim());
-        let member = &mut self.members[index];
-        if role.node_id.is_some() {
-            member.node_id.clone_from(&role.node_id);
-        }
-        member.lag = role.lag.or(member.lag);
-        self.possible_leaders(index, role)
-    }
-
-    /// Stores the server's claim and updates the highest term seen.
-    fn store_claim(&mut self, index: usize, claim: Claim, reported: Claim) {
-        self.members[index].claim = claim;
-        if matches!(reported, Claim::Replica { .. }) {
-            self.leader_state
-                .record_replica(self.members[index].server.address);
-        }
-        // If the current leader reports a newer term, a passed check has to confirm it first. Until
-        // then, `claim` has the old term. If the newer term were stored as the highest term now,
-        // the claim would be outdated, and the leader would demote itself.
-        let is_leader = self.leader_state.is_leader(index);
-        let is_unconfirmed = matches!(reported, Claim::Leader { .. }) && reported != claim;
-        if !(is_leader && is_unconfirmed) {
-            self.record_term(index, reported);
-        }
-    }
-
-    /// Returns the servers that may be the leader named in `role`, or none if the previous report
-    /// of `reporter` already named this leader.
-    ///
-    /// If no server is known by that name, the leader may be any server without a known node ID.
-    fn possible_leaders(&self, reporter: usize, role: &RoleReport) -> Vec<usize> {
-        let Some(leader) = role.leader.as_ref() else {
-            return Vec::new();
-        };
-        let previous = self.members[reporter].last_role.as_ref();
-        if previous.and_then(|role| role.leader.as_ref()) == Some(leader) {
-            return Vec::new();
-        }
-        let has_name = |member: &Member| match &member.node_id {
-            Some(node_id) => node_id == leader,
-            None => member.server.name.as_str() == leader,
-        };
-        let is_known = self.members.iter().any(has_name);
-        let may_lead = |member: &Member| {
-            if is_known {
-                has_name(member)
-            } else {
-                member.node_id.is_none()
-            }
-        };
-        (0..self.members.len())
-            .filter(|&index| index != reporter && may_lead(&self.members[index]))
-            .collect()
     }
 }
 
@@ -501,7 +417,7 @@ mod tests {
         pool.record_watch_report(message, &server, report);
         check(&mut pool, outdated, checked(message, 1, leader));
         check(&mut pool, next, checked(next, 1, replica));
-        assert_eq!(pool.record.words[&server].role, Role::Replica);
+        assert_eq!(pool.record.servers[&server].claim.role, Role::Replica);
     }
 
     proptest! {
@@ -562,8 +478,9 @@ mod tests {
                     other => prop_assert!(false, "{:?}", other),
                 }
             }
-            // A long sequence without any use of the fast path would test nothing.
-            prop_assert!(fast_path_count > 0 || steps.len() < 60);
+            // A long sequence without any use of the fast path would test nothing. With roles, a
+            // contested claim may keep all of it on the slow path.
+            prop_assert!(fast_path_count > 0 || steps.len() < 60 || has_roles);
         }
     }
 }

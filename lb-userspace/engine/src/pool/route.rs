@@ -5,6 +5,7 @@ use std::net::SocketAddr;
 use lb_config::Route;
 
 use crate::event::Role;
+pub(crate) use crate::verdict::Usability;
 
 /// What the selection needs to know about a server.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -15,11 +16,11 @@ pub struct RouteCandidate {
     pub usability: Usability,
     /// Role according to the leader decision. At most one server is the leader.
     pub role: Role,
-    /// True if its lag is too large for reads.
-    pub lagging: bool,
-    /// True if its circuit is open, or if its pod is leaving. Such a server is only used if there
-    /// is no other server. As the leader, it still gets writes, because no other server accepts them.
-    pub tripped: bool,
+    /// True if its data is too old for reads, or has another history.
+    pub is_outdated: bool,
+    /// True if it is only used if there is no other server, for example because its circuit is open.
+    /// As the leader, it still gets writes, because no other server accepts them.
+    pub is_last_choice: bool,
     /// True for a backup server. It is only used if no regular server is available, but it is
     /// preferred to servers with an open circuit.
     pub backup: bool,
@@ -37,34 +38,17 @@ pub struct RouteCandidate {
 enum Priority {
     Regular,
     Backup,
-    Tripped,
+    LastChoice,
 }
 
 impl RouteCandidate {
     const fn priority(&self) -> Priority {
-        match (self.tripped, self.backup) {
-            (true, _) => Priority::Tripped,
+        match (self.is_last_choice, self.backup) {
+            (true, _) => Priority::LastChoice,
             (false, true) => Priority::Backup,
             (false, false) => Priority::Regular,
         }
     }
-}
-
-/// What a server may be used for.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Usability {
-    /// No check has finished yet.
-    Unchecked,
-    /// No connections: it is DOWN.
-    Down,
-    /// No connections: maintenance.
-    Maint,
-    /// No new connections: it is draining.
-    Draining,
-    /// No new connections: its agent check reports a weight of 0.
-    NoWeight,
-    /// New connections.
-    Up,
 }
 
 /// Returns the servers that the route may use.
@@ -81,13 +65,14 @@ pub fn select_servers(route: Route, candidates: &[RouteCandidate]) -> Vec<Socket
     let replicas = |priority| {
         up_servers(&|candidate| {
             candidate.role == Role::Replica
-                && !candidate.lagging
+                && !candidate.is_outdated
                 && candidate.priority() == priority
         })
     };
-    let any =
-        |priority| up_servers(&|candidate| !candidate.lagging && candidate.priority() == priority);
-    use Priority::{Backup, Regular, Tripped};
+    let any = |priority| {
+        up_servers(&|candidate| !candidate.is_outdated && candidate.priority() == priority)
+    };
+    use Priority::{Backup, LastChoice, Regular};
     match route {
         Route::Leader => leader(),
         Route::LeaderFirst if candidates.iter().any(|candidate| candidate.awaits_election) => {
@@ -96,15 +81,15 @@ pub fn select_servers(route: Route, candidates: &[RouteCandidate]) -> Vec<Socket
         Route::LeaderFirst => {
             first_non_empty([leader(), select_servers(Route::Replicas, candidates)])
         }
-        Route::Replicas => first_non_empty([Regular, Backup, Tripped].map(replicas)),
+        Route::Replicas => first_non_empty([Regular, Backup, LastChoice].map(replicas)),
         Route::ReplicasFirst => first_non_empty([
             replicas(Regular),
             regular_leader(),
             replicas(Backup),
             leader(),
-            replicas(Tripped),
+            replicas(LastChoice),
         ]),
-        Route::Any => first_non_empty([Regular, Backup, Tripped].map(any)),
+        Route::Any => first_non_empty([Regular, Backup, LastChoice].map(any)),
     }
 }
 
@@ -134,7 +119,7 @@ pub fn select_first_server(
 ) -> Option<SocketAddr> {
     let can_stay = |candidate: &&RouteCandidate| {
         Some(candidate.server) == current
-            && !candidate.tripped
+            && !candidate.is_last_choice
             && !select_servers(route, &[**candidate]).is_empty()
     };
     let serving = candidates
@@ -181,8 +166,8 @@ mod tests {
             server: server(number),
             usability,
             role,
-            lagging: false,
-            tripped: false,
+            is_outdated: false,
+            is_last_choice: false,
             backup: false,
             rejects_clients: false,
             suspect_leader: false,
@@ -191,17 +176,15 @@ mod tests {
     }
 
     fn lagging(candidate: RouteCandidate) -> RouteCandidate {
-        let lagging = true;
         RouteCandidate {
-            lagging,
+            is_outdated: true,
             ..candidate
         }
     }
 
     fn tripped(candidate: RouteCandidate) -> RouteCandidate {
-        let tripped = true;
         RouteCandidate {
-            tripped,
+            is_last_choice: true,
             ..candidate
         }
     }

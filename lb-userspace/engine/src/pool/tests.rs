@@ -11,13 +11,11 @@ use std::time::{Duration, Instant};
 
 use Response::{
     CheckPortRefused, Leader, LeaderWithServicePortRefused, LeaderWithServicePortTimeout, NoRole,
-    NotChecked, Refused, Replica, Timeout,
+    NotChecked, Refused, Replica, ReplicaOf, Timeout,
 };
 
 use super::Pool;
 use crate::event::{Event, Role};
-use crate::leader::claim::Claim;
-use crate::pool::member::Member;
 use crate::pool::suspicion::Suspicion;
 use crate::server::stalls::Stalls;
 use crate::tests::fixtures::{Response, checked, pool, server_address, watch_event};
@@ -33,13 +31,14 @@ enum Source {
     WatchMessage,
 }
 
-const RESPONSES: [Response; 13] = [
+const RESPONSES: [Response; 14] = [
     Leader(None),
     Replica(None),
     Leader(Some(5)),
     Leader(Some(6)),
     Replica(Some(5)),
     Replica(Some(6)),
+    ReplicaOf(3, 6),
     NoRole(Some(6)),
     Timeout,
     Refused,
@@ -52,30 +51,42 @@ const SERVERS: [u8; 2] = [1, 2];
 
 /// Returns everything that may affect the leader decision.
 fn state_key(pool: &Pool) -> String {
-    let members = pool.members.iter();
-    let members: Vec<_> = members
-        .map(|member| {
-            let (is_watched, is_checked) =
-                (member.last_watch_message.is_some(), !member.is_unchecked());
-            let lacks_term = member.candidate().claims_without_term;
+    let members = pool.members.iter().map(|member| {
+        let answer = member.answer.as_ref();
+        let answer = answer.map(|answer| {
             (
-                member.phase,
-                member.claim,
-                lacks_term,
-                is_watched,
-                is_checked,
-                member.is_overdue,
+                answer.confirmed,
+                answer.age,
+                answer.report.role,
+                answer.report.term,
             )
-        })
-        .collect();
+        });
+        let word = pool.record.servers.get(&member.server.name);
+        let word = word.map(|word| {
+            (
+                word.claim.role,
+                word.claim.term,
+                word.defeat().map(|defeat| defeat.claim.term),
+            )
+        });
+        let checks = (
+            member.last_watch_message.is_some(),
+            member.is_unchecked(),
+            member.is_overdue,
+        );
+        (member.phase, answer, word, checks)
+    });
+    let (leader, record) = (leader(pool), &pool.record);
     format!(
-        "{:?} {:?} {members:?}",
-        pool.leader_state.leader, pool.leader_state.terms
+        "{leader:?} {:?} {:?} {:?}",
+        record.leader,
+        record.term,
+        Vec::from_iter(members)
     )
 }
 
 fn leader(pool: &Pool) -> Option<u8> {
-    pool.leader_state.leader.map(|(server, _)| SERVERS[server])
+    pool.leadership.selected.map(|server| SERVERS[server])
 }
 
 /// Returns the pool after an event.
@@ -85,6 +96,8 @@ fn after(pool: &Pool, now: Instant, number: u8, response: Response, source: Sour
     for member in &mut pool.members {
         member.suspicion = Suspicion::default();
     }
+    // Otherwise each claim would seem to be older than the leader's last check.
+    pool.leadership.last_led = None;
     let event = match source {
         Source::Check => checked(now + Duration::from_secs(1), number, response),
         Source::OutdatedCheck => checked(now, number, response),
@@ -108,37 +121,27 @@ fn after_silence(pool: &Pool, now: Instant, number: u8) -> Pool {
         member.last_checked = if server == number { now } else { later };
     }
     pool.expire(later, &Stalls::new(now));
+    // The next event happens at `now` again.
+    for member in &mut pool.members {
+        member.last_checked = now;
+    }
     pool
 }
 
-/// Returns true if the invariant holds: the leader, if there is one, is UP and has the only valid
-/// claim.
+fn has_lost(pool: &Pool, index: usize) -> bool {
+    let word = pool.record.servers.get(&pool.members[index].server.name);
+    word.is_some_and(|word| word.defeat().is_some())
+}
+
+/// Returns true if the invariant holds: the leader, if there is one, is UP, and no other server has a
+/// claim that is as good.
 fn check_state(pool: &Pool) -> bool {
-    pool.leader_state.leader.is_none_or(|(server, term)| {
-        let member = &pool.members[server];
-        let count_claims = |claim| {
-            pool.members
-                .iter()
-                .filter(|pool_member| pool_member.claim == claim)
-                .count()
-        };
-        let newest = Claim::Leader {
-            term: pool.leader_state.terms.highest_seen(),
-        };
-        member.phase.is_up()
-            && match member.claim {
-                // Until all first checks have finished, other claims do not matter.
-                Claim::Adopted => {
-                    term.is_none()
-                        && count_claims(Claim::Adopted) == 1
-                        && (pool.is_starting() || count_claims(newest) == 0)
-                }
-                claim => {
-                    claim == newest
-                        && term == pool.leader_state.terms.highest_seen()
-                        && count_claims(newest) == 1
-                }
-            }
+    pool.leadership.selected.is_none_or(|index| {
+        let (leader, other) = (&pool.members[index], &pool.members[1 - index]);
+        let is_rival = other.role() == Role::Leader
+            && other.verdict.term >= leader.verdict.term
+            && !(pool.is_starting() || other.is_overdue || has_lost(pool, 1 - index));
+        leader.phase.is_up() && leader.role() == Role::Leader && !has_lost(pool, index) && !is_rival
     })
 }
 
@@ -150,90 +153,70 @@ fn check_step(
     source: Source,
     after: &Pool,
 ) -> Result<(), &'static str> {
-    let (old, new) = (leader(before), leader(after));
-    let highest_term = before.leader_state.terms.highest_seen();
-    let ensure =
-        |condition: bool, message: &'static str| if condition { Ok(()) } else { Err(message) };
+    let (index, old, new) = (usize::from(number) - 1, leader(before), leader(after));
+    let ensure = |condition: bool, message: &'static str| condition.then_some(()).ok_or(message);
     ensure(
         check_state(after),
-        "the leader is UP and the only server that claims the newest term",
+        "the leader is UP and has the best claim",
     )?;
+    let role = |pool: &Pool| pool.members[index].role();
+    let is_passed_claim = source == Source::Check && matches!(response, Leader(_));
     ensure(
-        after.leader_state.terms.highest_seen() >= highest_term,
-        "terms only go up",
-    )?;
-    let claims = |pool: &Pool| pool.members[usize::from(number) - 1].claim;
-    let added_claim =
-        claims(after) != claims(before) && matches!(claims(after), Claim::Leader { .. });
-    let may_add_claim = source == Source::Check && matches!(response, Leader(_));
-    ensure(
-        may_add_claim || !added_claim,
+        is_passed_claim || role(after) != Role::Leader || role(before) == Role::Leader,
         "only a check can add a claim to lead",
     )?;
+    let health_and_role = |pool: &Pool| (pool.members[index].phase, role(pool));
+    ensure(
+        response != NotChecked || health_and_role(before) == health_and_role(after),
+        "a server that this host cannot check keeps its state and its role",
+    )?;
     let contradicts = match response {
-        Replica(_) | NoRole(_) => true,
+        Replica(_) | ReplicaOf(..) | NoRole(_) => true,
         Refused | LeaderWithServicePortRefused(_) => source != Source::WatchMessage,
         Leader(_) | LeaderWithServicePortTimeout(_) | CheckPortRefused | Timeout | NotChecked => {
             false
         }
     };
-    let health_and_claim = |pool: &Pool| {
-        let member = &pool.members[usize::from(number) - 1];
-        (member.phase, member.claim)
-    };
     ensure(
-        response != NotChecked || health_and_claim(before) == health_and_claim(after),
-        "a server that this host cannot check keeps its state and its role",
+        old != Some(number) || !contradicts || new != old,
+        "a contradiction removes the leader at once",
     )?;
-    if old == Some(number) && contradicts {
-        ensure(new != old, "a contradiction removes the leader at once")?;
-    }
-    if let Leader(term)
-    | LeaderWithServicePortRefused(term)
-    | LeaderWithServicePortTimeout(term)
-    | Replica(term) = response
+    let terms = before.record.servers.values().map(|word| word.claim.term);
+    let terms = terms.chain(before.members.iter().map(|member| member.verdict.term));
+    let highest_term = terms.max().flatten().max(before.highest_term());
+    if let Leader(term) | LeaderWithServicePortRefused(term) | LeaderWithServicePortTimeout(term) =
+        response
+        && term > highest_term
+        && !after.is_starting()
+        && (is_passed_claim || old != Some(number))
     {
-        // An adopted leader stays until another server's claim wins or its own report contradicts.
-        let is_confirmed = |member: &Member| member.claim != Claim::Adopted;
-        let other = old.is_some_and(|old| old != number)
-            && before
-                .leader()
-                .is_some_and(|(leader, _)| is_confirmed(leader));
         ensure(
-            !other || term <= highest_term || new != old,
+            new.is_none_or(|new| new == number),
             "a newer term removes the leader at once",
+        )?;
+        ensure(
+            !is_passed_claim || new == Some(number),
+            "a newer term is accepted at its first check",
         )?;
     }
     if old == Some(number)
         && matches!(response, LeaderWithServicePortTimeout(_))
+        && before.members[1 - index].role() != Role::Leader
         && !before.is_starting()
     {
         ensure(
-            new == old || !after.members[usize::from(number) - 1].phase.is_up(),
+            new == old || !after.members[index].phase.is_up(),
             "the leader stays if it reports a newer term itself",
         )?;
     }
-    if let (Source::Check, Leader(None), Some(leader)) = (source, response, old) {
-        let rivals = before.members.iter().zip(SERVERS);
-        let mut rivals = rivals.filter(|(_, other)| *other != number);
-        let has_rival = rivals.any(|(rival, _)| rival.candidate().claims_without_term);
-        let claims = matches!(claims(before), Claim::Leader { .. });
+    if let (Some(old), Some(new)) = (old, new) {
+        let is_still_claiming = old != number || matches!(response, Leader(_));
         ensure(
-            leader != number || !claims || has_rival || new == old,
-            "a leader that omits its term stays the leader",
-        )?;
-    }
-    if let (Source::Check, Leader(term), false) = (source, response, after.is_starting()) {
-        ensure(
-            term <= highest_term || new == Some(number),
-            "a newer term is accepted at its first check",
+            old == new || !is_still_claiming || has_lost(after, usize::from(old) - 1),
+            "a replaced leader has lost",
         )?;
     }
     Ok(())
-}
-
-fn claims_to_lead(member: &Member) -> bool {
-    matches!(member.claim, Claim::Leader { .. } | Claim::Adopted)
 }
 
 fn has_watch_message(pool: &Pool, number: u8) -> bool {
@@ -284,15 +267,14 @@ fn explore(depth: usize) -> usize {
             };
             assert!(check_state(&pool), "{}", message());
             // Without a result of its first check, an adopted leader loses against another claim.
-            let has_conflict = before.members.iter().all(claims_to_lead);
+            let has_conflict = before.members.iter().all(|member| {
+                member
+                    .answer
+                    .as_ref()
+                    .is_some_and(|answer| answer.report.role == Role::Leader)
+            });
             assert!(
                 leader(&pool).is_some() || leader(&before).is_none() || has_conflict,
-                "{}",
-                message()
-            );
-            assert_eq!(
-                pool.leader_state.terms.highest_seen(),
-                before.leader_state.terms.highest_seen(),
                 "{}",
                 message()
             );
@@ -316,7 +298,7 @@ fn explore(depth: usize) -> usize {
                         state_key(&pool)
                     );
                 }
-                leaders.insert((leader(&pool), pool.leader_state.terms.highest_seen()));
+                leaders.insert((leader(&pool), pool.highest_term()));
                 if known_states.insert(state_key(&pool)) && events < depth {
                     queue.push_back((pool, events + 1));
                 }

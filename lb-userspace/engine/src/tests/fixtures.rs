@@ -175,6 +175,8 @@ pub enum Response {
     Leader(Option<u64>),
     /// 200 at `/replica`.
     Replica(Option<u64>),
+    /// The same, and it names the server with this number as its leader in this term.
+    ReplicaOf(u8, u64),
     /// 503 at both.
     NoRole(Option<u64>),
     /// No answer before the timeout.
@@ -203,6 +205,16 @@ fn outcome_and_role(response: Response) -> (Outcome, Option<RoleReport>) {
     match response {
         Response::Leader(term) => (Outcome::Answered, claim(Role::Leader, term)),
         Response::Replica(term) => (Outcome::Answered, claim(Role::Replica, term)),
+        Response::ReplicaOf(leader, term) => {
+            let name = |report| RoleReport {
+                leader: Some(format!("n{leader}")),
+                ..report
+            };
+            (
+                Outcome::Answered,
+                claim(Role::Replica, Some(term)).map(name),
+            )
+        }
         Response::NoRole(term) => (Outcome::UnexpectedStatus, claim(Role::Unknown, term)),
         Response::Timeout => (Outcome::AnswerTimeout, None),
         Response::NotChecked => (Outcome::NotChecked, None),

@@ -6,9 +6,10 @@
 //! wait until the agent handles them. After every step:
 //!
 //! - There is at most one writer, also after each operation of a plan.
-//! - The writer's term is the newest term that has arrived.
+//! - The writer's claim has not been replaced by one in a newer term.
 //! - The newest message from the writer is a claim to lead.
-//! - No other server has claimed the same term in its last check, without a watch message since.
+//! - No other server has claimed the same term in its last check, without a watch message since,
+//!   unless it has had the writes before.
 //!
 //! When all messages have arrived, the real leader gets the writes.
 
@@ -21,6 +22,7 @@ use proptest::prelude::*;
 use proptest::test_runner::TestCaseResult;
 
 use crate::tests::fixtures::*;
+use crate::verdict::STEADY_TIME;
 use crate::{Action, Agent, Event, KernelTables};
 
 const NODES: usize = 3;
@@ -99,6 +101,8 @@ struct Node {
     /// The node's claim in its last check, if this check passed and there was no watch message
     /// since.
     confirmed_claim: Option<Response>,
+    /// The last term in which it has had the writes, or `Some(None)` without terms.
+    led_in: Option<Option<u64>>,
 }
 
 struct Simulation {
@@ -111,9 +115,10 @@ struct Simulation {
     term: u64,
     leader: Option<usize>,
     message_count: u64,
-    /// Newest term that has arrived. Terms that the current leader reports for itself only count
-    /// after a passed check.
+    /// The newest term that has had the writes.
     highest_term: Option<u64>,
+    /// The last node that has had the writes.
+    writer: Option<usize>,
     now: Instant,
 }
 
@@ -131,6 +136,7 @@ impl Simulation {
             newest: None,
             last_watch_message: None,
             confirmed_claim: None,
+            led_in: None,
         };
         let mut simulation = Self {
             config,
@@ -143,6 +149,7 @@ impl Simulation {
             leader: None,
             message_count: 0,
             highest_term: None,
+            writer: None,
             now,
         };
         for number in 1..=3 {
@@ -181,8 +188,17 @@ impl Simulation {
                 newest
             );
             let term = self.agent.status(self.now).pools[0].term;
-            prop_assert_eq!(term, self.highest_term);
-            let others = (0..NODES).filter(|&other| other != node);
+            let is_replaced = term < self.highest_term && self.nodes[node].led_in == Some(term);
+            let is_new = self.writer.replace(node) != Some(node);
+            prop_assert!(
+                !(is_new && is_replaced),
+                "n{} leads in term {term:?} again",
+                node + 1
+            );
+            self.highest_term = self.highest_term.max(term);
+            self.nodes[node].led_in = Some(term);
+            let others =
+                (0..NODES).filter(|&other| other != node && self.nodes[other].led_in != Some(term));
             let rivals = others
                 .filter(|&other| self.nodes[other].confirmed_claim == Some(Response::Leader(term)));
             prop_assert_eq!(
@@ -242,7 +258,6 @@ impl Simulation {
 
     /// Updates the expected state before the agent handles an event.
     fn record_event(&mut self, node: usize, message: Option<Message>, event: &Event) {
-        let is_leader = self.writers().contains(&server_address(node as u8 + 1));
         let now = self.now;
         let node_state = &mut self.nodes[node];
         let is_confirmed = if let Event::Checked { report, .. } = event {
@@ -256,13 +271,6 @@ impl Simulation {
         };
         let response = message.map(|message| message.response);
         node_state.confirmed_claim = response.filter(|_| is_confirmed);
-        let is_ignored =
-            is_leader && !is_confirmed && matches!(response, Some(Response::Leader(_)));
-        if let Some(Response::Leader(term) | Response::Replica(term)) = response
-            && !is_ignored
-        {
-            self.highest_term = self.highest_term.max(term);
-        }
     }
 
     fn step(&mut self, step: Step) -> TestCaseResult {
@@ -339,9 +347,13 @@ impl Simulation {
             }
         }
         self.step(Step::ProcessEvents)?;
+        for node in 0..NODES {
+            self.step(Step::LoseAnswer(node))?;
+        }
         for _ in 0..3 {
+            // Without terms, a former leader needs a steady answer of its successor.
+            self.now += STEADY_TIME * u32::from(!self.with_terms);
             for node in 0..NODES {
-                self.step(Step::LoseAnswer(node))?;
                 self.step(Step::StartCheck(node))?;
                 self.step(Step::AnswerCheck(node))?;
                 self.step(Step::FinishCheck(node))?;

@@ -12,8 +12,8 @@
 //!
 //! After every event:
 //!
-//! - If write services use a server (the writer), its last report claims leadership with the
-//!   highest term since the start of the agent, and no other server claims it with that term.
+//! - If write services use a server (the writer), its last report claims leadership, and no
+//!   other server has just claimed it in a higher term than any before.
 //! - Until all servers have been checked, the writer is the one adopted from the previous agent.
 //! - Write services have no open connections to other servers. Without a leader, the last leader may
 //!   keep its connections while its checks have not reached `fall` and it has not reported that it
@@ -316,14 +316,11 @@ impl Simulation {
             Step::Check(number, response) => {
                 // Longer than a check takes, so the check began after all watch messages so far.
                 self.now += STEP_TIME;
-                let is_leader = self.agent_leader() == Some(server_address(number));
-                self.expected.record_check(number, response, is_leader);
+                self.expected.record_check(number, response);
                 self.handle(checked(self.now, number, response))
             }
             Step::WatchMessage(number, response) => {
-                let is_leader = self.agent_leader() == Some(server_address(number));
-                self.expected
-                    .record_watch_message(number, response, is_leader);
+                self.expected.record_watch_message(number, response);
                 self.handle(watch_event(number, response))
             }
             Step::RouteFound(number) => self.handle(route_event(number)),

@@ -91,13 +91,14 @@ pub fn look_up(name: &lb_config::Host, hosts: &[Host]) -> Option<SocketAddr> {
 }
 
 /// Returns the configuration with the addresses of its host names.
-pub fn resolve(config: &Config, hosts: &[Host]) -> Config {
-    let answers = config.host_servers().map(|servers| {
+pub fn resolve(mut config: Config, hosts: &[Host]) -> Config {
+    for servers in config
+        .pools
+        .values_mut()
+        .flat_map(|pool| &mut pool.host_servers)
+    {
         let found = BTreeSet::from_iter(look_up(&servers.host, hosts));
-        (
-            servers.host.clone(),
-            ResolvedAddresses::default().update(&found),
-        )
-    });
-    config.resolve_hosts(&answers.collect())
+        servers.addresses = ResolvedAddresses::default().update(&found);
+    }
+    config
 }

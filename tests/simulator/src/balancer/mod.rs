@@ -167,7 +167,7 @@ impl BalancerHost {
         if self.breaks(Sabotage::ForgetsMembers) {
             text += &format!("\n[pool.{POOL}.discover]\nmembers = 'all'");
         }
-        let config = file::resolve(&Config::parse(&text).expect("the file is valid"), hosts);
+        let config = file::resolve(Config::parse(&text).expect("the file is valid"), hosts);
         if self.agent.is_none() {
             self.start(config, servers);
         } else if self.loaded_text != text || self.loaded_edition != self.edition {
@@ -200,7 +200,7 @@ impl BalancerHost {
                 .load(file, content.as_bytes())
                 .expect("an agent reads its own files");
         }
-        let resolved = file::resolve(&startup.host_names().0, &self.view.file);
+        let resolved = file::resolve(startup.host_names().0, &self.view.file);
         startup.set_servers(&resolved, &PodReports::new());
         let network = HostNetwork {
             interfaces: vec!["eth0".to_owned()],
@@ -319,7 +319,8 @@ impl BalancerHost {
         if let Some((standing, peers)) = engine.peer_status(self.clock().now) {
             (status.standing, status.peers) = (Some(standing), peers);
         }
-        status.why_not_ready(&[]).is_none() || self.breaks(Sabotage::IsAlwaysReady)
+        status.why_not_ready(&[]).is_none()
+            || self.breaks(Sabotage::IsAlwaysReady)
     }
 
     fn execute(&mut self, agent: &mut Agent, servers: &Servers) {

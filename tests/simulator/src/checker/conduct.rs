@@ -69,7 +69,7 @@ impl Conduct {
             .extend(targets.filter_map(|&host| Some((host, confirmed(host)?.word.identity))));
         self.members.retain(|&(host, identity)| {
             servers.cluster().members.contains(&host)
-                && servers.word(host).identity == identity
+                && servers.word(servers.cluster().leader).identity == identity
                 && view.file_since + super::NOTICE_TIME < servers.now
         });
         let gone = self

@@ -79,6 +79,8 @@ words! {
         OldLeader = "the exception: a leader that has lost returns alone",
         /// A drain, maintenance or a pause.
         Command = "an operator's command",
+        /// Its reads are right, but it does not serve correctly.
+        WrongWriter = "a wrong writer, which the plain balancer has used, too",
         /// The plain balancer would be the second writer.
         OtherGaleraNode = "another balancer that writes to another Galera node",
     }
@@ -135,6 +137,8 @@ struct Record {
     /// The servers that it has ever checked.
     checked: BTreeSet<Host>,
     plain: PlainBalancer,
+    /// The last server that has been the only named one to claim the lead.
+    sole_claimant: Option<Host>,
     conduct: Conduct,
     readers: Readers,
     /// The sessions that must last, and when their clients were first sent to the server.
@@ -146,6 +150,8 @@ struct Record {
     bystander: Timer,
     deposed_for_peer: Timer,
     idle: Timer,
+    /// How many ways to servers all balancers together lack.
+    lost_ways: usize,
 }
 
 pub struct Checker {
@@ -224,6 +230,9 @@ impl Checker {
             .unwrap_or(self.holder);
         for subject in subjects(servers, views) {
             self.losers.advance(subject);
+            let record = &mut self.records[subject.index];
+            record.sole_claimant =
+                plain::sole_claimant(servers, subject.view).or(record.sole_claimant);
             self.check_safety(subject);
             self.check_sessions(subject);
             self.check_service(subject);

@@ -59,13 +59,23 @@ impl PlainBalancer {
         };
         let targets = &self.targets[service as usize];
         // It may not have noticed a second claim yet.
-        let is_rival =
-            |host: &Host| !targets.contains(host) && passes(servers, view, service, *host);
         let has_rival = service == Service::Write
             && servers.system != System::Galera
-            && view.file.iter().any(is_rival);
+            && sole_claimant(servers, view).is_none();
         view.are_right(servers, service, targets) && targets.iter().all(works) && !has_rival
     }
+}
+
+/// Returns the named server that claims to lead, if no other one does.
+pub(super) fn sole_claimant(servers: &Servers, view: &View) -> Option<Host> {
+    let mut claimants = view
+        .file
+        .iter()
+        .filter(|&&host| passes(servers, view, Service::Write, host));
+    claimants
+        .next()
+        .copied()
+        .filter(|_| claimants.next().is_none())
 }
 
 fn passes(servers: &Servers, view: &View, service: Service, host: Host) -> bool {

@@ -18,7 +18,7 @@ struct Connections {
     last_opened: Time,
     /// Since when only other servers get new connections.
     replaced_since: Option<Time>,
-    /// When the server last was the leader, or lagged.
+    /// When the server last was the leader, lagged, or was a backup server.
     last_unsuited: Option<Time>,
     /// Since when a running agent has had a reason to move them.
     due_since: Option<Time>,
@@ -63,9 +63,14 @@ impl Readers {
         for (&host, open) in &mut self.0 {
             let is_replaced = !targets.is_empty() && !targets.contains(&host);
             let is_unsuited = is_unsuited(servers, host);
-            let is_due = is_replaced && is_unsuited && can_move && view.reaches(servers, host);
+            let may_move = is_unsuited || servers.nodes[host].is_backup;
+            let is_due = is_replaced
+                && is_unsuited
+                && can_move
+                && view.reaches(servers, host)
+                && !view.disabled.contains(&host);
             open.replaced_since = open.replaced_since.or(Some(now)).filter(|_| is_replaced);
-            open.last_unsuited = is_unsuited.then_some(now).or(open.last_unsuited);
+            open.last_unsuited = may_move.then_some(now).or(open.last_unsuited);
             open.due_since = open.due_since.or(Some(now)).filter(|_| is_due);
             if open
                 .due_since

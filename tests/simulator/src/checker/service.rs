@@ -3,7 +3,7 @@
 use lb_engine::TICK;
 
 use super::{
-    Checker, Excuse, PATIENCE, Service, Situation, Subject, Symptom, View, names, subjects,
+    Checker, Excuse, PATIENCE, Service, Situation, Subject, Symptom, Timer, View, names, subjects,
 };
 use crate::seconds;
 use crate::servers::{Host, Role, Servers, System};
@@ -70,6 +70,8 @@ impl Checker {
             .any(|&host| subject.view.is_held(service, host))
         {
             Some(Excuse::Command)
+        } else if service == Service::Read && self.is_misled(subject) {
+            Some(Excuse::WrongWriter)
         } else if service == Service::Write && lacks_node_of_peers(subject) {
             Some(Excuse::OtherGaleraNode)
         } else {
@@ -77,6 +79,28 @@ impl Checker {
                 .all(|&host| self.losers.excuses(subject, host))
                 .then_some(Excuse::OldLeader)
         }
+    }
+
+    /// Returns true if the last named server to claim the lead alone is a wrong one, and a balancer
+    /// has followed it. Reads then follow that server, too.
+    pub(super) fn is_misled(
+        &self,
+        Subject {
+            servers,
+            views,
+            view,
+            index,
+        }: Subject<'_>,
+    ) -> bool {
+        self.records[index].sole_claimant.is_some_and(|host| {
+            let is_wrong = servers.nodes[host].role == Role::Leader
+                && !view.is_right(servers, Service::Write, host);
+            let is_used = views
+                .iter()
+                .any(|view| view.targets(Service::Write) == [host])
+                || view.is_held(Service::Write, host);
+            is_wrong && is_used && view.reaches(servers, host)
+        })
     }
 
     pub(super) fn check_second_pool(&mut self, subject: Subject<'_>) {
@@ -159,6 +183,11 @@ impl Checker {
             && !views.iter().any(is_deaf)
             && view.running_since.is_some()
             && view.serves(servers, Service::Write);
+        // Each balancer that loses a server can receive the VIP before it has noticed that.
+        let lost_ways = views.iter().map(|view| view.blocked.len()).sum();
+        if std::mem::replace(&mut self.records[index].lost_ways, lost_ways) < lost_ways {
+            self.records[index].idle = Timer::default();
+        }
         // keepalived needs time, too.
         if self.records[index]
             .idle

@@ -18,6 +18,7 @@ impl Checker {
             view,
             ..
         } = subject;
+        let is_misled = self.is_misled(subject);
         let (now, sessions) = (servers.now, &mut self.records[index].sessions);
         for service in Service::BOTH {
             for &host in view.targets(service) {
@@ -29,6 +30,7 @@ impl Checker {
             (is_offered || now >= since + SESSION_DELAY)
                 && servers.nodes[host].started <= since
                 && must_last(subject, service, host)
+                && !is_misled
         });
         if sessions.values().any(|&since| since < view.started) && now > view.started + PATIENCE {
             self.reach(Situation::SessionSurvives);
@@ -83,9 +85,11 @@ fn must_last(subject: Subject<'_>, service: Service, host: Host) -> bool {
             .any(|&other| other != host)
             || others.any(|&other| works(other) && view.is_right(servers, service, other))
     };
+    let is_removed = !view.pool.contains(&host) && servers.now < view.file_since + PATIENCE;
     view.targets.is_some()
         && view.is_right(servers, service, host)
         && servers.is_connected(host)
         && !view.disabled.contains(&host)
+        && !is_removed
         && (works(host) || !has_alternative())
 }

@@ -128,7 +128,8 @@ impl View {
     pub(super) fn is_right(&self, servers: &Servers, service: Service, host: Host) -> bool {
         let node = &servers.nodes[host];
         let has_diverged = node.has_diverged && !servers.looks_current(host);
-        let has_data = node.copied_at.is_none() && !has_diverged;
+        let has_data =
+            node.copied_at.is_none() && !has_diverged && !servers.follows_deposed_leader(host);
         let may_read = service == Service::Read && node.role != Role::Leader && has_data;
         self.reaches(servers, host)
             && node.cluster == servers.wanted

@@ -171,6 +171,16 @@ impl Servers {
             && (node.identity == cluster.identity || !self.system.has_identity())
     }
 
+    /// Returns true if a server has missed a failover, and the leader that it last followed still runs.
+    pub(crate) fn follows_deposed_leader(&self, host: Host) -> bool {
+        let source = self.nodes[host]
+            .source
+            .filter(|&source| source != self.cluster_of(host).leader);
+        source.is_some_and(|source| {
+            self.nodes[source].role == Role::Leader && self.nodes[source].power == Power::Running
+        })
+    }
+
     /// Returns what the server would say now.
     pub(crate) fn word(&self, host: Host) -> Word {
         let node = &self.nodes[host];

@@ -48,6 +48,9 @@ impl Servers {
         (cluster.term, cluster.lacks_store) = (0, false);
         self.promote(leader);
         self.rebuild(leader);
+        self.outside_replicas()
+            .into_iter()
+            .for_each(|host| self.rebuild(host));
     }
 
     pub(super) fn upgrade(&mut self, host: Host) -> String {

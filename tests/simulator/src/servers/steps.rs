@@ -88,6 +88,7 @@ impl Servers {
             ServerStep::Replace => {
                 self.stop(host);
                 self.nodes[host].power = Power::Off;
+                self.nodes[host].returned = now;
                 self.clusters[self.wanted]
                     .members
                     .retain(|&member| member != host);
@@ -171,7 +172,12 @@ impl Servers {
         match kind {
             ServerStep::Reuse => {
                 let is_free = |&host: &Host| {
-                    !self.cluster_of(host).members.contains(&host) && !self.nodes[host].is_outside
+                    // raft-node has no identity, so only the next member list can reveal a stranger.
+                    let is_installed = self.system != System::RaftNode
+                        || self.now >= self.nodes[host].returned + seconds(2);
+                    !self.cluster_of(host).members.contains(&host)
+                        && !self.nodes[host].is_outside
+                        && is_installed
                 };
                 return (1..self.nodes.len()).find(is_free);
             }
@@ -276,6 +282,11 @@ impl Servers {
         self.promote(leader);
         for host in self.cluster_of(leader).members.clone() {
             self.rebuild(host);
+        }
+        if self.nodes[leader].cluster == self.wanted {
+            self.outside_replicas()
+                .into_iter()
+                .for_each(|host| self.rebuild(host));
         }
     }
 

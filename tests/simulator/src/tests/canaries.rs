@@ -8,7 +8,7 @@ use crate::{seconds, world};
 
 const FAILOVER: &str = "0 postgresql 1 1: 0 Crash 0 0 0, 2000 Promote 1 0 0";
 const OLD_LEADER_RETURNS_ALONE: &str = "0 postgresql 1 1: 0 Crash 0 0 0, 2000 Promote 0 0 0, \
-    2000 PowerOff 0 0 0, 0 LbReboot 0 0 300, 0 Start 0 0 0";
+    5000 PowerOff 0 0 0, 1000 LbReboot 0 0 300, 1000 Start 1 0 0";
 
 fn canary(symptom: Symptom) -> (Sabotage, &'static str) {
     match symptom {
@@ -24,7 +24,10 @@ fn canary(symptom: Symptom) -> (Sabotage, &'static str) {
         Symptom::Outage | Symptom::NoRecovery => (Sabotage::NeverFailsOver, FAILOVER),
         Symptom::WorseWriter => (Sabotage::StopsChecking, FAILOVER),
         Symptom::NeedlessReset => (Sabotage::ResetsAll, "0 postgresql 1 1: 0 Crash 1 0 0"),
-        Symptom::NeedlessClose => (Sabotage::ClosesAll, "0 postgresql 1 1: 0 Crash 1 0 0"),
+        Symptom::NeedlessClose => (
+            Sabotage::ClosesAll,
+            "0 postgresql 1 1 second-site: 45000 LbToggleServer 2 0 300",
+        ),
         Symptom::StrandedReader => (
             Sabotage::KeepsConnections,
             "0 postgresql 1 1: 0 Lag 0 0 90000, 60000 LbClear 0 0 0",
@@ -82,8 +85,8 @@ fn new_connections_to_another_cluster_are_found() {
 #[test]
 fn the_exception_is_counted() {
     // The former leader is restored, and only looks as if it had returned.
-    let line = "0 postgresql 1 1: 0 Crash 0 0 0, 2000 Promote 0 0 0, 2000 PowerOff 0 0 0, \
-        0 RestoreOne 0 0 40000";
+    let line = "0 postgresql 1 1: 0 Crash 0 0 0, 2000 Promote 0 0 0, 5000 PowerOff 0 0 0, \
+        5000 RestoreOne 1 0 40000";
     let run = world::run(&Scenario::from_line(line).unwrap());
     assert_eq!(run.failures, []);
     assert_eq!(Vec::from_iter(run.excused.keys()), [&Excuse::OldLeader]);

@@ -66,7 +66,8 @@ impl History {
     fn any_address(&mut self) -> String {
         let port = lb_config::System::find(self.scenario.system.word())
             .unwrap()
-            .port();
+            .port()
+            .unwrap();
         format!("{}:{port}", address(self.rng.usize(HOSTS)))
     }
 

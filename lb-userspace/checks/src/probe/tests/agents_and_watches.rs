@@ -273,14 +273,12 @@ async fn each_message_about_the_primary_is_reported_with_its_sentinel() {
     tokio::spawn(sentinels.run(("kv".into(), "n1".into()), events));
     for term in [5, 5, 6] {
         let address = "10.0.0.11:6379".parse().unwrap();
-        let expected = WatchReport::SentinelLeader(
-            "10.0.0.12:26379".into(),
-            SentinelLeader {
-                address,
-                term,
-                has_host_name: false,
-            },
-        );
+        let name = "cache".to_owned();
+        let expected = WatchReport::SentinelLeader(SentinelLeader {
+            name,
+            address,
+            term,
+        });
         assert_eq!(next_report(&mut event_receiver).await, expected);
     }
     let report = next_report(&mut event_receiver).await;

@@ -1,25 +1,28 @@
-//! `lb accept`: overrides the witnesses that are absent.
+//! `lb accept`: an operator decides what `lb` cannot know.
 //!
 //! After a restore, a leader that runs alone looks like one that was replaced long ago, or like a
-//! host with another use. Only an operator can tell these cases apart.
+//! host with another use. The command overrides memory, and never a server that contradicts it now.
 
 use std::time::{Duration, Instant};
 
 use lb_config::{Evidence, ServerName};
 
 use crate::action::Action;
-use crate::event::{Role, RoleReport};
-use crate::leader::claim::Claim;
-use crate::leader::{Leader, Terms};
+use crate::event::Role;
 use crate::pool::Pool;
-use crate::pool::knowledge::Exclusion;
 use crate::pool::member::Member;
-use crate::record::{Announcement, Certainty};
+use crate::record::{Defeat, Promotion};
+use crate::verdict::{Leader, Reason, Wait, Witness};
 
 /// The checks of two balancers can show the end of a cluster this far apart.
 const CHECK_LAG_MAX: Duration = Duration::from_secs(30);
 
 impl Pool {
+    /// Returns the highest term that has had the writes, or has ended them.
+    pub(crate) fn highest_term(&self) -> Option<u64> {
+        self.record.newest_claim()?.term
+    }
+
     /// Returns the server to accept because an operator has accepted a rebuilt cluster on another
     /// balancer, or `None` if this balancer already follows that cluster. The arguments are
     /// those of `Agent::follow_accept`.
@@ -34,11 +37,10 @@ impl Pool {
             leaders.any(|leader| (leader.address, leader.term) == (member.server.address, term))
         };
         if !self.has_roles() {
-            return Ok(self
+            let is_acceptable = self
                 .index_of(server)
-                .and_then(|index| self.term_to_accept(index).ok())
-                .filter(|_| age < CHECK_LAG_MAX)
-                .map(|_| server.clone()));
+                .is_some_and(|index| self.term_to_accept(index).is_ok());
+            return Ok((is_acceptable && age < CHECK_LAG_MAX).then(|| server.clone()));
         }
         if self
             .leader()
@@ -46,10 +48,10 @@ impl Pool {
         {
             return Ok(None);
         }
-        let lost_leader = self.leader_state.leaderless_since;
+        let lost_leader = self.leadership.leaderless_since;
         let has_led_since =
             lost_leader.is_some_and(|at| now.saturating_duration_since(at) + CHECK_LAG_MAX < age);
-        if has_led_since || self.leader_state.terms.highest_seen() > old_term {
+        if has_led_since || self.highest_term() > old_term {
             return Err("it has seen a newer leader since".to_owned());
         }
         let mut problem = "the other balancers have no leader that it knows".to_owned();
@@ -67,8 +69,8 @@ impl Pool {
         Err(problem)
     }
 
-    /// Makes a server the leader with the term that it reports, although a newer term was seen.
-    /// Returns the accepted term and the resulting actions.
+    /// Makes a server the leader with the claim that it makes now. Returns the accepted term and the
+    /// resulting actions.
     ///
     /// # Errors
     /// The reason why the server cannot be the leader.
@@ -80,120 +82,118 @@ impl Pool {
         let index = self.index_of(name);
         let index = index.ok_or_else(|| format!("pool {} has no server {name}", self.name))?;
         let term = self.term_to_accept(index)?;
-        let (mut actions, has_sentinels) = (Vec::new(), self.has_sentinels());
-        let sentinels = self.record.announcement.map_or(1, |old| old.sentinels);
-        if let Some(cluster) = self.word_mut(index).cluster.clone() {
-            self.set_cluster(cluster, Certainty::Confirmed, &mut actions);
-        }
-        self.record.forget_terms();
-        self.deposed_by_peers.clear();
-        self.leader_state.terms = Terms::starting_at(term);
-        for absent in self
-            .members
-            .iter_mut()
-            .filter(|other| !other.has_passed() && other.server.name != *name)
-        {
-            absent.claim = Claim::Unknown;
-        }
-        if let Some(term) = term.filter(|_| has_sentinels) {
-            let address = self.members[index].server.address;
-            self.announce(
-                Announcement {
-                    address,
-                    term,
-                    sentinels,
-                },
-                &mut actions,
-            );
-        } else if term.is_none() && self.evidence() == Some(Evidence::Claim) {
-            for (other, word) in &mut self.record.words {
-                word.is_deposed = other != name && word.role == Role::Leader;
+        self.record_word(index, true);
+        let word = self.word_mut(index);
+        word.standing.recover();
+        (word.claim.term, word.is_member, word.promotion) = (term, true, Promotion::Promoted);
+        let winner = word.claim.clone();
+        for other in (0..self.members.len()).filter(|&other| other != index) {
+            let is_rival = self.word(other).is_some_and(|word| match self.has_roles() {
+                true => {
+                    word.claim.role == Role::Leader
+                        && self.members[other].verdict.role() != Role::Replica
+                }
+                false => word.claim.cluster != winner.cluster,
+            });
+            if is_rival {
+                let word = self.word_mut(other);
+                word.standing
+                    .lose(Defeat::new(word.claim.clone(), winner.clone(), true));
             }
         }
-        if self.has_roles() {
-            self.members[index].set_leader_term(term);
-        }
+        let record = &mut self.record;
+        (record.leader, record.cluster, record.term) = (Some(name.clone()), winner.cluster, term);
+        // The operator's choice counts as older than the leader of each peer.
+        (record.since_unix_ms, record.is_stand_in) = (Some(0), false);
+        record.restarts = record.restarts.saturating_add(1);
+        self.leadership.last_led = None;
+        let mut actions = Vec::new();
         self.update_leader(now, None, &mut actions);
         Ok((term, actions))
     }
 
-    /// Returns the term in which the server would lead if no newer term had been seen.
+    /// Returns the term in which the server would lead, or why the command would not help.
     pub(crate) fn term_to_accept(&self, index: usize) -> Result<Option<u64>, String> {
         let member = &self.members[index];
-        let name = &member.server.name;
-        let is_foreign = matches!(member.exclusion, Some(Exclusion::Foreign | Exclusion::Tie));
-        if !self.has_roles() && (is_foreign || member.exclusion == Some(Exclusion::Split)) {
-            return match self.is_outnumbered(member, |_| true) {
-                _ if !member.has_passed() => Err(format!("the check of {name} fails")),
-                true => Err("a larger part of its cluster still runs: stop that first".to_owned()),
-                false => Ok(None),
-            };
-        }
-        match self.leader().filter(|_| !is_foreign) {
+        let (name, verdict) = (&member.server.name, &member.verdict);
+        let is_older = |term| {
+            verdict.term < term
+                || matches!(
+                    verdict.reason,
+                    Reason::Lost(_) | Reason::Follows(_) | Reason::NoClaim
+                )
+        };
+        match self.leader() {
             Some((leader, _)) if leader.server.name == *name => {
                 return Err(format!("{name} is already the leader"));
             }
-            Some((leader, term)) => {
+            Some((leader, term)) if is_older(term) && verdict.reason != Reason::Foreign => {
                 let term = term.map_or(String::new(), |term| format!(" in term {term}"));
-                let leader = &leader.server.name;
-                return Err(format!("{leader} leads{term}, and its claim is valid"));
+                return Err(format!(
+                    "{} leads{term}, and its claim is valid",
+                    leader.server.name
+                ));
             }
-            None => {}
+            _ => {}
         }
-        let Claim::Leader { term } = member.claim else {
+        if !member.has_passed() || self.has_roles() && member.role() != Role::Leader {
             return Err(format!("{name} does not claim to lead, or its check fails"));
-        };
-        // Without terms, the operator may select one of two writable servers.
-        if is_foreign
-            || term.is_none() && self.evidence() == Some(Evidence::Claim) && !self.has_sentinels()
-        {
-            return Ok(term);
         }
-        if self.has_sentinels() {
-            return match self.leader_state.sentinels.newest() {
-                Some(named) if named.address == member.server.address => Ok(Some(named.term)),
-                Some(named) => Err(format!(
-                    "the Sentinels name {}: stop them first, or let them fail over",
-                    named.address
-                )),
-                None => Ok(self.leader_state.terms.highest_seen().or(Some(0))),
-            };
-        }
-        if self.leader_state.terms.is_current(term) || member.exclusion.is_some() {
-            let problem = self.problem().unwrap_or_default();
-            return Err(format!("the term of {name} is not the problem: {problem}"));
-        }
-        let others = self.members.iter().enumerate();
-        let mut others = others.filter(|&(at, other)| {
-            at != index
-                && other.exclusion.is_none()
-                && other.last_role.is_some()
-                && !other.is_overdue
-        });
-        if let Some((_, other)) =
-            others.find(|(_, other)| contradicts(other, term, self.evidence()))
-        {
-            let other = &other.server.name;
-            return Err(format!(
-                "{other} is in a newer term, or claims to lead in the same term: stop it first, \
-                 or make it a replica of {name}"
-            ));
-        }
-        Ok(term)
-    }
-}
-
-/// Returns true if the server's claim contradicts a leader in `term`.
-fn contradicts(member: &Member, term: Option<u64>, evidence: Option<Evidence>) -> bool {
-    let reported = member.last_role.as_ref().map(RoleReport::claim);
-    [Some(member.claim), reported]
-        .into_iter()
-        .flatten()
-        .any(|claim| match claim {
-            Claim::Leader { term: claimed_term } => claimed_term >= term,
-            Claim::Replica { term: claimed_term } => {
-                claimed_term > term && evidence == Some(Evidence::Election)
+        let vote = self.leadership.vote.as_ref();
+        let voted = vote
+            .and_then(|vote| self.index_at(vote.address))
+            .filter(|&voted| voted != index && self.members[voted].role() == Role::Leader);
+        match &verdict.reason {
+            _ if voted.is_some() => Err(format!(
+                "the Sentinels name {}: stop them first, or let them fail over",
+                vote.map_or(member.server.address, |vote| vote.address)
+            )),
+            Reason::Outvoted(_, Witness::Server(other)) => Err(format!(
+                "{} is in a newer term: stop it first, or make it a replica of {name}",
+                self.members[*other].server.name
+            )),
+            Reason::Outvoted(newer, Witness::Peer(peer)) => Err(format!(
+                "the balancer {peer} reaches {}, which leads in a newer term",
+                newer.address
+            )),
+            Reason::Minority | Reason::Lost(_) if self.has_larger_part(index) => {
+                Err("a larger part of its cluster still runs: stop that first".to_owned())
             }
-            Claim::Adopted | Claim::Unknown => false,
-        })
+            Reason::Conflict
+                if self.evidence() == Some(Evidence::Election) && self.has_one_cluster() =>
+            {
+                Err(format!(
+                    "the term of {name} is not the problem: {}",
+                    self.problem().unwrap_or_default()
+                ))
+            }
+            Reason::Belongs
+            | Reason::Alias(_)
+            | Reason::Waits(Wait::FirstChecks | Wait::Check | Wait::Rise) => Err(format!(
+                "nothing refuses {name}: it {}",
+                self.describe(index)
+            )),
+            _ => Ok(vote
+                .map(|vote| vote.epoch)
+                .or(member.answer.as_ref().and_then(|answer| answer.report.term))
+                .or(verdict.term)),
+        }
+    }
+
+    /// Returns true if a pool without roles uses another server of this server's cluster.
+    fn has_larger_part(&self, index: usize) -> bool {
+        !self.has_roles()
+            && self.is_working()
+            && self.cluster_of(index) == self.record.cluster.as_ref()
+    }
+
+    /// Returns true if all servers in conflict have the same identity.
+    pub(super) fn has_one_cluster(&self) -> bool {
+        let rivals = (0..self.members.len())
+            .filter(|&index| self.members[index].verdict.reason == Reason::Conflict);
+        let mut clusters = rivals.map(|index| self.cluster_of(index));
+        clusters
+            .next()
+            .is_none_or(|first| clusters.all(|cluster| cluster == first))
+    }
 }

@@ -18,7 +18,7 @@ const ELECTION_TIME: Duration = Duration::from_secs(5);
 
 impl Pool {
     pub(crate) fn awaits_election(&self, now: Instant) -> bool {
-        let since = self.leader_state.leaderless_since;
+        let since = self.leadership.leaderless_since;
         since.is_some_and(|since| now < since + ELECTION_TIME)
     }
 
@@ -29,7 +29,10 @@ impl Pool {
         previous: Option<(usize, Option<u64>)>,
         actions: &mut Vec<Action>,
     ) {
-        let leader = self.leader_state.leader;
+        let leader = self
+            .leadership
+            .selected
+            .map(|index| (index, self.members[index].verdict.term));
         let is_unchanged = match (previous, leader) {
             // If the server is the same, this is not a leader change: the agent has only learned
             // the term of a leader that it adopted at its start.
@@ -42,15 +45,15 @@ impl Pool {
         if let Some((old, _)) = previous {
             let is_replaced = leader.is_some_and(|(new, _)| new != old);
             let old = &self.members[old];
-            self.leader_state.leaderless_since = Some(match &old.first_failed_check {
+            self.leadership.leaderless_since = Some(match &old.first_failed_check {
                 Some((first, _)) => first.began,
                 None if is_replaced => old.last_checked,
                 None => now,
             });
         }
-        let leaderless_since = self.leader_state.leaderless_since;
+        let leaderless_since = self.leadership.leaderless_since;
         if leader.is_some() {
-            self.leader_state.leaderless_since = None;
+            self.leadership.leaderless_since = None;
         }
         let name = |(server, _): (usize, _)| self.members[server].server.name.clone();
         actions.push(Action::Notice(Notice::Leader {

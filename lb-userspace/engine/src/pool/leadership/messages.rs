@@ -1,16 +1,20 @@
-//! Messages about the leader decision.
+//! The verdicts in the words of a database administrator.
 
-use crate::event::{Role, RoleReport};
-use crate::leader::LeaderDecision;
-use crate::leader::claim::Claim;
+use std::net::SocketAddr;
+
+use lb_config::{Evidence, Origin, Sentinel};
+
+use crate::event::Role;
 use crate::pool::Pool;
 use crate::pool::member::Member;
+use crate::record::Defeat;
+use crate::verdict::{Link, Merit, Reason, Wait, Witness};
 
 impl Pool {
     /// Returns why there is no leader, or another problem of the pool.
     pub fn problem(&self) -> Option<String> {
-        let state = &self.leader_state;
-        if state.problem.is_some() || state.leader.is_some() || !self.has_roles() {
+        let state = &self.leadership;
+        if state.problem.is_some() || state.selected.is_some() || !self.has_roles() {
             return state.problem.clone();
         }
         let reason = if !self.is_starting() {
@@ -25,70 +29,323 @@ impl Pool {
         Some(reason.to_owned())
     }
 
-    /// Returns why a server is no longer the leader.
-    pub(crate) fn why_leader_lost(&self, index: usize) -> String {
+    pub(super) fn name_at(&self, address: SocketAddr) -> String {
+        let name = self
+            .index_at(address)
+            .map(|index| self.members[index].server.name.to_string());
+        name.unwrap_or_else(|| address.to_string())
+    }
+
+    /// Returns the reason for a server's verdict, what a plain balancer would do instead, and the way
+    /// out. The text continues the server's name.
+    pub(super) fn describe(&self, index: usize) -> String {
         let member = &self.members[index];
-        match (&member.last_role, self.leader_state.terms.highest_seen()) {
-            _ if member.exclusion.is_some() => {
-                "it no longer counts as a part of the cluster".to_owned()
+        let (reason, fix) = self.reason_and_fix(index);
+        let is_named = member.server.origin != Origin::Discovered;
+        let plain = match (&member.verdict.reason, member.role()) {
+            (Reason::Leads(_), _) if !is_named => " (a plain balancer would not find it)",
+            _ if !is_named || !member.has_passed() => "",
+            (
+                Reason::Leads(_)
+                | Reason::Belongs
+                | Reason::Alias(_)
+                | Reason::Waits(Wait::FirstChecks | Wait::Rise),
+                _,
+            ) => "",
+            (_, Role::Leader) => " (a plain balancer would send it writes)",
+            (Reason::Follows(Link::Current), _) => "",
+            _ => " (a plain balancer would send it clients)",
+        };
+        let fix = fix.map(|fix| format!(": {fix}"));
+        format!("{reason}{plain}{}", fix.unwrap_or_default())
+    }
+
+    fn reason_and_fix(&self, index: usize) -> (String, Option<String>) {
+        let member = &self.members[index];
+        let accept = format!("lb accept {}/{}", self.name, member.server.name);
+        let claims = format!("claims to lead{}", term_text(member));
+        let cluster = self.cluster_of(index).map_or("", String::as_str);
+        let name = |other: usize| {
+            self.members
+                .get(other)
+                .map_or("the leader of another balancer", |other| {
+                    other.server.name.as_str()
+                })
+        };
+        let (reason, fix) = match &member.verdict.reason {
+            Reason::NoClaim => return ("has no role".to_owned(), None),
+            Reason::Belongs => return ("belongs to the cluster".to_owned(), None),
+            Reason::Leads(merit) => return (self.why_it_leads(member, *merit).to_owned(), None),
+            Reason::Alias(first) => return (format!("is a second address of {}", name(*first)), None),
+            Reason::Waits(wait) => return (self.why_it_waits(*wait), None),
+            Reason::Lost(defeat) => self.why_it_has_lost(index, defeat, &accept),
+            Reason::Follows(Link::Current | Link::Disconnected | Link::Stopped) if member.role() == Role::Leader => (
+                "accepts writes, but still has a server of the pool as its source, so it is a replica".to_owned(),
+                match self.leader() {
+                    Some(_) => "set read_only on it".to_owned(),
+                    None => format!("to promote it, remove its source (RESET REPLICA ALL), or run {accept}"),
+                },
+            ),
+            Reason::Follows(Link::Current | Link::Stopped) => return ("is a replica".to_owned(), None),
+            Reason::Follows(Link::Disconnected) => (
+                "receives nothing from the leader, so it is the last choice for reads".to_owned(),
+                "check its replication".to_owned(),
+            ),
+            Reason::Follows(Link::OtherHistory) => (
+                "does not follow the leader's history, so it gets no reads".to_owned(),
+                "let it replicate from the leader, or rebuild it".to_owned(),
+            ),
+            Reason::Follows(Link::OtherSite) => (
+                format!("belongs to the cluster {cluster}, another site of the same database, so it is the last choice for reads"),
+                "for reads from both sites, set identity.cluster_name = false".to_owned(),
+            ),
+            Reason::Outvoted(newer, witness) => {
+                let witness = match *witness {
+                    Witness::Server(other) => format!("{} says", name(other)),
+                    Witness::Sentinels => format!("the Sentinels say, which name {}", self.name_at(newer.address)),
+                    Witness::Peer(peer) => format!("the balancer {peer} says"),
+                };
+                let term = newer.term.unwrap_or_default();
+                let fix = match self.term_to_accept(index) {
+                    Ok(_) => format!("make it a replica; only if it has all data: {accept}"),
+                    Err(_) => "stop it, or make it a replica".to_owned(),
+                };
+                (format!("{claims}, but the cluster has already reached term {term}, as {witness}"), fix)
             }
-            _ if !member.phase.is_up() => "it is DOWN".to_owned(),
-            _ if member.suspicion.rejects_clients() => "it accepts no connections".to_owned(),
-            (Some(report), Some(highest_term))
-                if report.role == Role::Leader
-                    && !self.leader_state.terms.is_current(report.term)
-                    && !(report.term.is_none() && self.has_other_claim(index)) =>
-            {
-                format!("the cluster has already reached term {highest_term}")
+            Reason::Beside(leader) => (
+                format!("{claims} beside {}, which keeps the writes while it works", name(*leader)),
+                format!("make it a replica; to move the writes to it, stop {}, or run {accept}", name(*leader)),
+            ),
+            Reason::Conflict if self.has_one_cluster() => (
+                format!("{claims}, and so does another server"),
+                "there is no writer until one of them steps down".to_owned(),
+            ),
+            Reason::Conflict => (
+                format!("belongs to the cluster {cluster}, and as many servers belong to another one"),
+                format!("remove the wrong ones from the file, or select its cluster: {accept}"),
+            ),
+            Reason::Uninvited => (
+                format!("{claims}, but the file does not name it, and no named server follows it, so it may be a copy"),
+                format!("if it is the leader, add it to the file, or run {accept}"),
+            ),
+            Reason::Unreachable(peer) => (
+                format!("leads according to the balancer {peer}, but does not answer this one"),
+                "check the network between them".to_owned(),
+            ),
+            Reason::Foreign if cluster.is_empty() => return ("belongs to a cluster that the named servers have left".to_owned(), None),
+            Reason::Foreign => (
+                format!("belongs to the cluster {cluster}, not to {}", self.record.cluster.as_deref().unwrap_or("that of most servers")),
+                format!("remove it from the pool; only to move all clients to its cluster: {accept}"),
+            ),
+            Reason::Unlisted => (
+                "is not in the cluster's member list".to_owned(),
+                format!("add it to the cluster, or remove it from the file; only if the list is outdated: lb forget {}", self.name),
+            ),
+            Reason::Minority => lone_node(&accept),
+        };
+        (reason, Some(fix))
+    }
+
+    fn why_it_leads(&self, member: &Member, merit: Merit) -> &'static str {
+        match (merit, self.evidence()) {
+            _ if member.present_role().is_none() => {
+                "stays the leader until a check shows otherwise"
             }
-            (Some(report), _) if report.role != Role::Leader => {
-                let term = report.term.map(|term| format!(" in term {term}"));
-                format!("{}{}", report.role.claim_text(), term.unwrap_or_default())
+            (Merit::HealthyCluster, _) => "leads, and all other named servers follow it",
+            (Merit::Vote, _) => "leads, because the Sentinels name it",
+            (Merit::OnlyClaim, Some(Evidence::Election)) => {
+                "leads, because it has won the last election"
             }
-            (Some(_) | None, _) => "another server also claims to lead".to_owned(),
+            (Merit::OnlyClaim, Some(Evidence::Lock)) => "leads, because it holds the lock",
+            (Merit::OnlyClaim, _) => "leads, because it accepts writes, and no other claim counts",
+            (Merit::HasWrites, _) => {
+                "leads, because it already has the writes, and no newer leader has replaced it"
+            }
+            (Merit::NoBackup, _) => "leads, because the other claim is that of a backup server",
+            (Merit::LargestCluster, _) => {
+                "leads, because its cluster has most of the named servers"
+            }
+            (Merit::FirstInFile, _) => {
+                "leads, because it comes first of two servers that replicate from each other"
+            }
         }
     }
 
-    /// Returns problems with the leader decision that an operator should know.
-    pub(crate) fn describe_problem(&self, decision: &LeaderDecision) -> Option<String> {
-        let name = |server: usize| self.members[server].server.name.as_str();
-        let problem = match decision {
-            LeaderDecision::Conflict { servers, term } => {
-                let names: Vec<&str> = servers.iter().map(|&server| name(server)).collect();
-                let names = names.join(" and ");
-                let term = match term {
-                    Some(term) => format!("in term {term}"),
-                    None => "without a term".to_owned(),
-                };
-                Some(format!(
-                    "{names} claim to lead {term}: no writer until one of them steps down"
-                ))
-            }
-            LeaderDecision::Waiting { server } => {
-                let reason = self.why_waiting(&self.members[*server]);
-                Some(format!("{} claims to lead, but {reason}", name(*server)))
-            }
-            LeaderDecision::NoLeader => self.leader_with_failed_check(),
-            LeaderDecision::Leader { server, .. } => self
-                .unreadable_term(*server)
-                .or_else(|| self.missing_sentinels()),
+    fn why_it_waits(&self, wait: Wait) -> String {
+        let claims = if self.has_roles() {
+            "claims to lead"
+        } else {
+            "answers"
         };
-        let outdated = (0..self.members.len()).filter_map(|index| self.outdated_claim(index));
-        // Beside a leader, a refused server is not a problem of the decision.
-        let claimants = self.members.iter().filter(|member| {
-            self.leader().is_none() && matches!(member.claim, Claim::Leader { .. })
-        });
-        let refused = claimants
-            .filter_map(|member| Some(format!("{} {}", member.server.name, self.refusal(member)?)));
-        let problems = problem.into_iter().chain(outdated).chain(refused);
-        let problems: Vec<String> = problems.chain(self.unknown_sentinel_leader()).collect();
+        match wait {
+            Wait::FirstChecks => format!("{claims}, but not every server has been checked yet"),
+            Wait::Check => format!("{claims}, but no check has confirmed that yet"),
+            Wait::Rise => format!("{claims}, but is not UP yet"),
+            Wait::Result => "cannot be checked, and another server claims to lead".to_owned(),
+            Wait::Majority => format!("{claims}, but most members name another leader"),
+            Wait::LastLeader => format!(
+                "{claims}, but the last leader may only be restarting, or its cluster may be electing a successor"
+            ),
+        }
+    }
+
+    fn why_it_has_lost(&self, index: usize, defeat: &Defeat, accept: &str) -> (String, String) {
+        let (member, winner) = (&self.members[index], self.name_at(defeat.winner.address));
+        let claims = format!("claims to lead{}", term_text(member));
+        let reason = match defeat.winner.term {
+            _ if !defeat.is_replaced
+                && self.cluster_of(index) != defeat.winner.cluster.as_ref() =>
+            {
+                let own = self.cluster_of(index).map_or("", String::as_str);
+                format!("belongs to the cluster {own}, which has run beside that of {winner}")
+            }
+            _ if !self.has_roles() => return lone_node(accept),
+            _ if !defeat.is_replaced => {
+                format!("{claims}, and already did so while {winner} had the writes")
+            }
+            Some(term) if Some(term) > member.verdict.term => {
+                format!("{claims}, but the cluster has already reached term {term}, with {winner}")
+            }
+            _ => format!("{claims}, but {winner} has replaced it"),
+        };
+        match self.leader() {
+            Some(_) => (reason, "stop it, or make it a replica".to_owned()),
+            None => (
+                reason,
+                format!(
+                    "start {winner} again; only if {} has all data, for example after a restore: {accept}",
+                    member.server.name
+                ),
+            ),
+        }
+    }
+
+    /// Returns why a server that passes its checks gets no clients, unless that is a problem of the pool.
+    pub(crate) fn refusal(&self, index: usize) -> Option<String> {
+        let member = &self.members[index];
+        let is_refused = match member.verdict.reason {
+            Reason::Foreign | Reason::Unlisted | Reason::Minority => true,
+            Reason::Lost(_) | Reason::Conflict | Reason::Uninvited => !self.has_roles(),
+            _ => false,
+        };
+        (is_refused && member.has_passed()).then(|| self.describe(index))
+    }
+
+    /// Returns why a server is no longer the leader.
+    pub(super) fn why_leader_lost(&self, index: usize) -> String {
+        let member = &self.members[index];
+        match (&member.verdict.reason, member.present_role()) {
+            _ if !member.phase.is_up() => "it is DOWN".to_owned(),
+            _ if member.suspicion.rejects_clients() => "it accepts no connections".to_owned(),
+            (_, Some(report)) if report.role != Role::Leader => {
+                let term = report.term.map(|term| format!(" in term {term}"));
+                format!("{}{}", report.role.claim_text(), term.unwrap_or_default())
+            }
+            (Reason::Outvoted(newer, _), _) => format!(
+                "the cluster has already reached term {}",
+                newer.term.unwrap_or_default()
+            ),
+            (Reason::Conflict, _) => "another server also claims to lead".to_owned(),
+            _ => format!("it {}", self.reason_and_fix(index).0),
+        }
+    }
+
+    /// Returns the problems with the decision that an operator should know.
+    pub(super) fn describe_problem(&self) -> Option<String> {
+        self.evidence()?;
+        let leader = self.leader().map(|(leader, _)| leader);
+        let claims = self
+            .members
+            .iter()
+            .enumerate()
+            .filter_map(|(index, member)| {
+                // A leader that has just been replaced may not make its claim any more.
+                let is_checked = |leader: &Member| {
+                    member
+                        .answer
+                        .as_ref()
+                        .zip(leader.answer.as_ref())
+                        .is_some_and(|(own, new)| own.since > new.since || own.asked >= new.since)
+                };
+                let is_problem = match member.verdict.reason {
+                    Reason::Outvoted(..)
+                    | Reason::Lost(_)
+                    | Reason::Beside(_)
+                    | Reason::Uninvited => {
+                        member.present_role().is_some() && leader.is_none_or(is_checked)
+                    }
+                    Reason::Waits(Wait::Check) | Reason::Follows(_)
+                        if has_failed_claim(member) && leader.is_none() =>
+                    {
+                        return Some(format!(
+                            "{} claims to lead, but its check fails",
+                            member.server.name
+                        ));
+                    }
+                    Reason::Waits(Wait::FirstChecks | Wait::Check) => false,
+                    Reason::Conflict => !self.has_one_cluster(),
+                    Reason::Waits(_) | Reason::Unreachable(_) => leader.is_none(),
+                    _ => leader.is_none() && member.role() == Role::Leader,
+                };
+                is_problem.then(|| format!("{} {}", member.server.name, self.describe(index)))
+            });
+        let problems = self
+            .conflict()
+            .into_iter()
+            .chain(claims)
+            .chain(leader.and_then(unreadable_term));
+        let problems = Vec::from_iter(problems.chain(self.sentinel_problem()));
         (!problems.is_empty()).then(|| problems.join("; "))
     }
 
-    /// Returns a message if the pool may have Sentinels, but their messages do not arrive.
-    fn missing_sentinels(&self) -> Option<String> {
-        self.sentinel()
-            .filter(|_| self.leader_state.sentinels.newest().is_none())?;
+    fn conflict(&self) -> Option<String> {
+        let mut rivals = self
+            .members
+            .iter()
+            .filter(|member| member.verdict.reason == Reason::Conflict);
+        let names = Vec::from_iter(rivals.clone().map(|member| member.server.name.as_str()));
+        let term = rivals
+            .next()
+            .filter(|_| self.has_one_cluster())?
+            .verdict
+            .term;
+        let term = term.map_or("without a term".to_owned(), |term| {
+            format!("in term {term}")
+        });
+        let fix = match self.evidence() {
+            Some(Evidence::Election) => String::new(),
+            _ => format!(", or you select one: lb accept {}/SERVER", self.name),
+        };
+        Some(format!(
+            "{} claim to lead {term}: no writer until one of them steps down{fix}",
+            names.join(" and ")
+        ))
+    }
+
+    /// Returns a message if the pool may have Sentinels, but their vote is missing or cannot be used.
+    fn sentinel_problem(&self) -> Option<String> {
+        let are_expected =
+            matches!(self.sentinel()?, Sentinel::Named(_)) || self.record.primary_name.is_some();
+        if let Some(vote) = &self.leadership.vote {
+            let address = vote.address;
+            return match self.index_at(address) {
+                None => Some(format!(
+                    "the Sentinels name {address}, but no server of the pool has this address"
+                )),
+                Some(index)
+                    if self.word(index).is_none()
+                        && !self.members[index].is_unchecked()
+                        && self.members[index].server.origin == Origin::Discovered =>
+                {
+                    Some(format!(
+                        "the Sentinels name {address}, which has never answered, so they are ignored; behind a NAT, set role.sentinel = false"
+                    ))
+                }
+                Some(_) => None,
+            };
+        }
+        self.leader()
+            .filter(|_| self.leadership.sentinels.is_empty() && !self.is_starting())?;
         let working = self.members.iter().filter(|member| member.has_passed());
         let errors = working.map(|member| member.watch.as_ref()?.as_ref().err());
         match errors.collect::<Option<Vec<_>>>().as_deref() {
@@ -97,120 +354,44 @@ impl Pool {
                  and that the user of the checks has `&__sentinel__:hello +subscribe`; without Sentinels, set \
                  role = {{ sentinel = false }}"
             )),
-            _ => self.has_sentinels().then(|| {
-                format!("no Sentinel is heard, so lb follows no failover; start them; only if they are gone for good: lb forget {}", self.name)
+            _ => are_expected.then(|| {
+                format!("no Sentinel is heard, so the servers' own claims decide; start them; only if they are gone for good: lb forget {}", self.name)
             }),
         }
     }
+}
 
-    /// Returns a message if the leader's term cannot be read.
-    fn unreadable_term(&self, leader: usize) -> Option<String> {
-        let member = &self.members[leader];
-        let text = member.last_role.as_ref()?.unreadable_term.as_ref()?;
-        let name = member.server.name.as_str();
-        let consequence = match self.leader_state.terms.highest_seen() {
-            Some(term) => format!("is still the leader in term {term}"),
-            None => "counts as a leader without a term".to_owned(),
-        };
-        Some(format!(
-            "the term of {name} cannot be read (\"{text}\"): it {consequence}"
-        ))
-    }
+fn has_failed_claim(member: &Member) -> bool {
+    member.first_failed_check.is_some()
+        && member
+            .present_role()
+            .is_some_and(|report| report.role == Role::Leader)
+}
 
-    /// Returns why a server's claim to lead is ignored, if its term is outdated, and how an
-    /// operator can accept the claim.
-    pub fn why_ignored(&self, member: &Member) -> Option<String> {
-        self.outdated_claim(self.index_of(&member.server.name)?)
-    }
+fn lone_node(accept: &str) -> (String, String) {
+    let fix = format!("restart it, so that it joins; only if that part is lost: {accept}");
+    ("has left a larger part of its cluster".to_owned(), fix)
+}
 
-    fn outdated_claim(&self, index: usize) -> Option<String> {
-        let member = &self.members[index];
-        let (Claim::Leader { term }, Some(highest_term)) = (
-            member.candidate().claim,
-            self.leader_state.terms.highest_seen(),
-        ) else {
-            return None;
-        };
-        // The Sentinels have just named this server, and its next check gives its claim their epoch.
-        let is_named = self.is_named(index, &member.identity);
-        if self.leader_state.terms.is_current(term) || is_named {
-            return None;
-        }
-        let name = &member.server.name;
-        let report = member.last_role.as_ref();
-        let term = match (
-            term,
-            report.and_then(|report| report.unreadable_term.as_ref()),
-        ) {
-            (Some(term), _) => format!("in term {term}"),
-            (None, Some(text)) => format!("in a term that cannot be read (\"{text}\")"),
-            (None, None) => "without a term".to_owned(),
-        };
-        // Only suggest the command if it would work.
-        let fix = match self.term_to_accept(index) {
-            Ok(_) => format!(
-                "start them; only if the cluster was reinitialized, for example by pg_upgrade: lb accept {}/{name}",
-                self.name
-            ),
-            Err(_) => format!("stop {name}, or make it a replica"),
-        };
-        Some(format!(
-            "{name} claims to lead {term}, but the cluster has already reached term \
-             {highest_term}: ignored (witnesses: {}); {fix}",
-            self.witnesses().join(", ")
-        ))
+/// Returns for example ` in term 5`.
+fn term_text(member: &Member) -> String {
+    let report = member.answer.as_ref().map(|answer| &answer.report);
+    match report.map(|report| (report.term, &report.unreadable_term)) {
+        Some((Some(term), _)) => format!(" in term {term}"),
+        Some((None, Some(text))) => format!(" in a term that cannot be read (\"{text}\")"),
+        _ => String::new(),
     }
+}
 
-    /// Returns why the only server that claims to lead is not the leader.
-    fn why_waiting(&self, member: &Member) -> String {
-        match &member.watch {
-            _ if !self.has_sentinels() && !member.phase.is_up()
-                || self.leader_state.terms.highest_seen().is_some() =>
-            {
-                "is not UP yet".to_owned()
-            }
-            Some(Err(reason)) => format!("no Sentinel has named it: {reason}"),
-            Some(Ok(())) | None => "no Sentinel has named it".to_owned(),
-        }
-    }
-
-    /// Returns a message if the Sentinels use an address that no server in the pool has.
-    fn unknown_sentinel_leader(&self) -> Option<String> {
-        let sentinel_leader = self.sentinel_leader().filter(|named| {
-            self.index_at(named.address).is_none() || self.record.announcement.is_none()
-        })?;
-        let leader = sentinel_leader.address;
-        Some(match self.index_at(leader) {
-            None => {
-                format!("the Sentinels name {leader}, but no server of the pool has this address")
-            }
-            Some(_) => format!(
-                "the Sentinels name {leader}, which has never answered, so they are ignored; behind a NAT, set role.sentinel = false"
-            ),
-        })
-    }
-
-    /// Returns true if another server also claims to lead.
-    fn has_other_claim(&self, index: usize) -> bool {
-        let mut others = self.members.iter().enumerate();
-        others.any(|(other, member)| other != index && matches!(member.claim, Claim::Leader { .. }))
-    }
-
-    /// Returns a message if a server claims to lead, but its check fails.
-    fn leader_with_failed_check(&self) -> Option<String> {
-        let terms = self.leader_state.terms;
-        let claims_to_lead =
-            |member: &Member| match member.last_role.as_ref().map(RoleReport::claim) {
-                Some(Claim::Leader { term }) => terms.is_current(term),
-                _ => false,
-            };
-        let has_failed = |member: &Member| {
-            let last = member.last_check.as_ref();
-            last.is_some_and(|(report, _)| !report.outcome.passed())
-        };
-        let mut members = self.members.iter();
-        let member = members.find(|member| claims_to_lead(member) && has_failed(member))?;
-        let name = &member.server.name;
-        Some(format!("{name} claims to lead, but its check fails"))
-    }
+/// Returns a message if the leader's term cannot be read.
+fn unreadable_term(leader: &Member) -> Option<String> {
+    let text = leader.present_role()?.unreadable_term.as_ref()?;
+    let consequence = match leader.verdict.term {
+        Some(term) => format!("is still the leader in term {term}"),
+        None => "counts as a leader without a term".to_owned(),
+    };
+    Some(format!(
+        "the term of {} cannot be read (\"{text}\"): it {consequence}",
+        leader.server.name
+    ))
 }

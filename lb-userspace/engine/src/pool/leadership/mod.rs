@@ -1,11 +1,304 @@
-//! What a pool does around the decision of [`crate::leader`].
+//! What a pool does around the decision of [`crate::verdict`]. This file gives it its input, and acts on
+//! its result.
 //!
-//! - `sentinels`: messages of Redis Sentinels, which name the leader
-//! - `accept`: `lb accept`, for a cluster that was created again
+//! - `memory`: keeps the record
+//! - `peers`: the exchange with other balancers
+//! - `accept`: `lb accept`
 //! - `leaderless_time`: reports of leader changes
-//! - `messages`: reasons and problems, for operators
+//! - `messages`, `knowledge`: the verdicts and the record in words, for operators
 
 mod accept;
+mod knowledge;
 mod leaderless_time;
+mod memory;
 mod messages;
-mod sentinels;
+mod peers;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
+use std::time::Instant;
+
+use lb_config::{Evidence, Host, ListedMembers, Sentinel};
+use peers::Hearsay;
+
+use crate::action::{Action, Notice, ProblemSource};
+use crate::event::Role;
+use crate::pool::Pool;
+use crate::pool::member::Member;
+use crate::server::health::Phase;
+use crate::verdict::case::{Case, Origin, Voice};
+use crate::verdict::sentinels::{Sentinels, Vote};
+use crate::verdict::{Reason, Ruling, SETTLE_TIME, Usability, Wait, decide};
+
+/// The state of a pool's decision, apart from the answers and the record.
+#[derive(Clone, Debug)]
+pub(crate) struct Leadership {
+    /// The index of [`Ruling::leader`] in the pool's members.
+    pub(super) selected: Option<usize>,
+    /// The start of the last check that the last leader has passed as the leader.
+    pub(super) last_led: Option<Instant>,
+    /// When an input of the decision last changed.
+    pub(super) changed_at: Instant,
+    /// See [`Case::told_at`].
+    told_at: Option<Instant>,
+    /// True if a claim is refused, so time alone can change a verdict.
+    is_contested: bool,
+    pub(super) sentinels: Sentinels,
+    pub(crate) vote: Option<Vote>,
+    peers: BTreeMap<IpAddr, Hearsay>,
+    /// True when all first checks have finished since the pool was created. Servers that were added
+    /// later do not matter.
+    pub(super) first_checks_done: bool,
+    /// Host names that have not been resolved yet. Their servers could claim to lead, so the first
+    /// leader decision waits for them.
+    pub(crate) unresolved: BTreeSet<Host>,
+    /// When the pool lost its leader, if known.
+    pub(super) leaderless_since: Option<Instant>,
+    /// True for a short time from `leaderless_since`.
+    pub(super) awaits_election: bool,
+    /// The last problem that was reported.
+    pub(super) problem: Option<String>,
+}
+
+impl Leadership {
+    pub(super) fn new(pool: &lb_config::Pool, now: Instant) -> Self {
+        Self {
+            selected: None,
+            last_led: None,
+            changed_at: now,
+            told_at: None,
+            is_contested: false,
+            sentinels: Sentinels::default(),
+            vote: None,
+            peers: BTreeMap::new(),
+            first_checks_done: false,
+            unresolved: unresolved_hosts(pool),
+            leaderless_since: None,
+            awaits_election: false,
+            problem: None,
+        }
+    }
+}
+
+/// Returns the host names in the configuration that were never resolved.
+pub(super) fn unresolved_hosts(pool: &lb_config::Pool) -> BTreeSet<Host> {
+    let host_servers = pool.host_servers.iter();
+    let unresolved = host_servers.filter(|servers| servers.addresses.is_empty());
+    unresolved.map(|servers| servers.host.clone()).collect()
+}
+
+impl Pool {
+    /// Returns true if the servers form a cluster, about which the pool keeps a record.
+    pub(crate) const fn is_cluster(&self) -> bool {
+        self.has_roles() || self.settings.identity.is_some()
+    }
+
+    pub(crate) fn evidence(&self) -> Option<Evidence> {
+        self.settings.role.as_ref().map(|role| role.evidence)
+    }
+
+    pub(crate) fn sentinel(&self) -> Option<&Sentinel> {
+        self.settings.role.as_ref()?.sentinel.as_ref()
+    }
+
+    /// Returns the leader, and its term if it has one.
+    pub fn leader(&self) -> Option<(&Member, Option<u64>)> {
+        let leader = &self.members[self.leadership.selected.filter(|_| self.has_roles())?];
+        Some((leader, leader.verdict.term))
+    }
+
+    pub(crate) fn is_leader(&self, index: usize) -> bool {
+        self.has_roles() && self.leadership.selected == Some(index)
+    }
+
+    /// Returns true if the verdicts stay the same when this server repeats its last answer.
+    pub(super) fn is_settled(&self, index: usize) -> bool {
+        let (state, last_check) = (&self.leadership, &self.members[index].last_check);
+        let asked = last_check.as_ref().map(|(report, _)| report.began);
+        match state.is_contested {
+            true => asked > Some(state.changed_at + SETTLE_TIME),
+            // The leader's first answer after a change shows what has happened beside it.
+            false => state.selected != Some(index) || asked > Some(state.changed_at),
+        }
+    }
+
+    /// Decides about all servers. Reports changes and problems, and requests the checks that the next
+    /// decision needs. `checked_now` is the server that has just been checked.
+    pub(super) fn update_verdicts(
+        &mut self,
+        now: Instant,
+        checked_now: Option<usize>,
+        actions: &mut Vec<Action>,
+    ) {
+        self.leadership.sentinels.expire(now);
+        let previous = self
+            .leadership
+            .selected
+            .map(|index| (index, self.members[index].verdict.term));
+        let mut ruling = decide(self.case(now));
+        if ruling.have_names_moved {
+            self.leave_discovered_servers();
+            ruling = decide(self.case(now));
+        }
+        let key = |vote: &Option<Vote>| {
+            vote.as_ref()
+                .map(|vote| (vote.address, vote.epoch, vote.since))
+        };
+        let has_new_vote = key(&ruling.vote) != key(&self.leadership.vote);
+        if has_new_vote {
+            self.leadership.changed_at = now;
+        }
+        // The reasons must be those that follow from the record as it is now.
+        if self.remember(&ruling, checked_now, actions) {
+            ruling = decide(self.case(now));
+            self.remember(&ruling, checked_now, actions);
+        }
+        let has_new_doubt = self.store_verdicts(now, ruling, actions);
+        let has_lost_leader =
+            self.has_roles() && previous.is_some() && self.leadership.selected.is_none();
+        if self.has_roles() {
+            self.report_leader_change(now, previous, actions);
+            self.leadership.awaits_election = self.awaits_election(now);
+        }
+        let problem = self.describe_problem();
+        if self.leadership.problem != problem {
+            self.leadership.problem.clone_from(&problem);
+            let source = ProblemSource::Leader(self.name.clone());
+            actions.push(Action::Notice(Notice::Problem { source, problem }));
+        }
+        // There is no decision until all servers have been checked, so do not wait for their interval.
+        let has_claim = self.has_roles()
+            && self
+                .members
+                .iter()
+                .any(|member| member.role() == Role::Leader && !member.is_unchecked());
+        let needs_all =
+            has_lost_leader || has_new_doubt || has_new_vote && self.leadership.vote.is_some();
+        let mut servers = Vec::from_iter(0..self.members.len());
+        servers.retain(|&index| needs_all || has_claim && self.members[index].is_unchecked());
+        self.request_checks(servers, checked_now, actions);
+    }
+
+    /// Forgets the cluster, as if the file had changed. The agent then removes its members.
+    fn leave_discovered_servers(&mut self) {
+        for member in &mut self.members {
+            member.is_left_behind = member.server.origin == lb_config::Origin::Discovered;
+        }
+        self.leadership.sentinels = Sentinels::default();
+        self.forget();
+    }
+
+    /// Stores the verdicts, and reports their effects. Returns true if a server has newly lost against
+    /// an answer that may be outdated.
+    fn store_verdicts(&mut self, now: Instant, ruling: Ruling, actions: &mut Vec<Action>) -> bool {
+        let mut has_new_doubt = false;
+        self.leadership.vote = ruling.vote;
+        // A later answer may show that the last leader has lost.
+        self.leadership.is_contested = ruling.leader.is_none() && self.record.leader.is_some();
+        for (index, verdict) in ruling
+            .verdicts
+            .into_iter()
+            .enumerate()
+            .take(self.members.len())
+        {
+            let member = &mut self.members[index];
+            let has_lost = self
+                .record
+                .servers
+                .get(&member.server.name)
+                .is_some_and(|word| word.defeat().is_some());
+            self.leadership.is_contested |= has_lost && member.answer.is_some()
+                || !matches!(
+                    verdict.reason,
+                    Reason::NoClaim
+                        | Reason::Leads(_)
+                        | Reason::Follows(_)
+                        | Reason::Belongs
+                        | Reason::Alias(_)
+                );
+            let is_doubtful = matches!(
+                verdict.reason,
+                Reason::Beside(_)
+                    | Reason::Conflict
+                    | Reason::Minority
+                    | Reason::Waits(Wait::LastLeader | Wait::Majority)
+            );
+            has_new_doubt |= is_doubtful && member.verdict.reason != verdict.reason;
+            let old = std::mem::replace(&mut member.verdict, verdict);
+            // The first check with a newer term is enough: do not wait for `rise`.
+            if member.verdict.role() == Role::Leader && !member.phase.is_up() {
+                self.set_phase(now, index, Phase::UP, actions);
+            } else if member.verdict.usability != old.usability && !member.is_unchecked() {
+                self.report_state_change(now, index, actions);
+            }
+        }
+        has_new_doubt
+    }
+
+    fn case(&self, now: Instant) -> Case<'_> {
+        let (state, list) = (&self.leadership, self.settings.discover.as_ref());
+        let has_list = list.is_some_and(|list| list.regex.is_none());
+        let removes = list.is_some_and(|list| list.members == ListedMembers::All);
+        // An election is the cluster's own word, wherever the address comes from.
+        let discovered = match self.evidence() {
+            Some(Evidence::Lock | Evidence::Claim) if !has_list => Origin::Found,
+            _ => Origin::Listed,
+        };
+        let last_leader = self
+            .record
+            .leader
+            .as_ref()
+            .and_then(|name| self.index_of(name));
+        let has_moved = self.members.iter().any(|member| member.is_left_behind);
+        let voices = self.members.iter().enumerate().map(|(index, member)| {
+            let (server, word) = (&member.server, self.record.servers.get(&member.server.name));
+            let is_unlisted = server.origin == lb_config::Origin::Unlisted && !has_moved;
+            let has_writes = (last_leader == Some(index)
+                || !self.has_roles() && self.record.cluster.is_some())
+                && word.is_some_and(|word| word.claim.cluster == self.record.cluster);
+            Voice {
+                name: Some(&server.name),
+                address: server.address,
+                origin: match server.origin {
+                    lb_config::Origin::Discovered => discovered,
+                    _ => Origin::Named,
+                },
+                is_listed: !has_list || !is_unlisted && self.discovery.lists(server.address),
+                is_removed: is_unlisted && removes,
+                is_left_behind: member.is_left_behind,
+                is_backup: server.backup,
+                is_up: member.phase.is_up() && !member.is_left_behind,
+                is_in_use: member.phase != Phase::Unchecked
+                    && member.verdict.usability != Usability::Unchecked,
+                is_unchecked: member.is_unchecked(),
+                has_passed: member.has_passed(),
+                is_overdue: member.is_overdue
+                    && member.last_watch_message < Some(member.last_checked),
+                may_serve: member.may_serve(),
+                answer: member.answer.as_ref().filter(|_| !member.is_left_behind),
+                word,
+                company: member.company,
+                heard_by: None,
+                has_writes_since: has_writes.then(|| self.record.since_unix_ms.unwrap_or(u64::MAX)),
+            }
+        });
+        let mut servers = voices.collect();
+        let peers = state.peers.iter();
+        for (&peer, hearsay) in peers.filter(|(_, hearsay)| !hearsay.may_be_late(self, now)) {
+            hearsay.add_leader(peer, self.has_roles(), &mut servers);
+        }
+        Case {
+            now,
+            evidence: self.evidence(),
+            servers,
+            record: &self.record,
+            sentinels: self.sentinel().map(|_| &state.sentinels),
+            writer: state.selected,
+            last_leader,
+            last_led: state.last_led,
+            told_at: state.told_at,
+            is_starting: !state.first_checks_done,
+            has_search: list.is_some() && !has_list,
+        }
+    }
+}

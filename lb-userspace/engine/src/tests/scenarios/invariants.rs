@@ -4,8 +4,8 @@ use std::sync::Arc;
 
 use super::*;
 use crate::agent::invariants::{BeforeEvent, assert_slots, assert_steps, assert_write_services};
-use crate::leader::Terms;
 use crate::pool::Pool;
+use crate::server::health::Phase;
 
 impl TestAgent {
     fn healthy() -> Self {
@@ -27,12 +27,12 @@ impl TestAgent {
     }
 }
 
-/// Sets the highest term while `event` is handled. The term was 5.
-fn set_term_during(event: &Event, term: u64) {
+/// Changes the pool while an event is handled.
+fn change_during_event(change: impl FnOnce(&mut Pool)) {
     let mut test_agent = TestAgent::healthy();
-    let before = BeforeEvent::record(&test_agent.agent, event);
-    test_agent.pool_mut().leader_state.terms = Terms::starting_at(Some(term));
-    before.assert_terms(&test_agent.agent);
+    let before = BeforeEvent::record(&test_agent.agent, &Event::Tick);
+    change(test_agent.pool_mut());
+    before.assert_leaders(&test_agent.agent);
 }
 
 /// Checks the plan of a leader change after `change` has modified it.
@@ -45,22 +45,15 @@ fn check_changed_plan(change: impl FnOnce(&mut Vec<Op>)) {
 }
 
 #[test]
-#[should_panic(expected = "has decreased from Some(5) to Some(4)")]
-fn a_check_must_not_decrease_the_term() {
-    set_term_during(&checked(Instant::now(), 1, Leader(Some(4))), 4);
+#[should_panic(expected = "have the leaders")]
+fn only_one_verdict_may_select_a_leader() {
+    change_during_event(|pool| pool.members[1].verdict = pool.members[0].verdict.clone());
 }
 
 #[test]
-#[should_panic(expected = "has decreased")]
-fn a_reload_of_the_same_cluster_must_not_decrease_the_term() {
-    let config = Box::new(write_and_read());
-    set_term_during(&Event::Configured { config }, 4);
-}
-
-#[test]
-#[should_panic(expected = "outdated term")]
-fn a_leader_must_not_survive_a_newer_term() {
-    set_term_during(&Event::Tick, 6);
+#[should_panic(expected = "has no valid claim")]
+fn a_leader_must_be_up() {
+    change_during_event(|pool| pool.members[0].phase = Phase::DOWN);
 }
 
 #[test]
@@ -85,7 +78,7 @@ fn a_write_service_must_not_use_a_replica() {
 #[should_panic(expected = "but the leader is None")]
 fn a_write_service_must_be_empty_without_a_leader() {
     let mut test_agent = TestAgent::healthy();
-    test_agent.pool_mut().leader_state.leader = None;
+    *test_agent.pool_mut() = Pool::new(&pool(), test_agent.now);
     assert_write_services(&test_agent.agent);
 }
 

@@ -51,7 +51,7 @@ fn the_time_starts_with_the_first_failed_check_of_the_old_leader() {
 fn the_time_starts_with_the_message_that_removes_the_old_leader() {
     for message in [
         watch_event(1, NoRole(Some(5))),
-        watch_event(3, Replica(Some(6))),
+        watch_event(3, ReplicaOf(2, 6)),
     ] {
         let mut test_agent = TestAgent::with_leader(write_and_read());
         test_agent.wait(INTERVAL);

@@ -91,10 +91,19 @@ fn a_leader_that_reports_no_role_is_removed_at_once_and_down_after_fall() {
 }
 
 #[test]
-fn a_replica_with_a_newer_term_removes_the_leader_at_once() {
+fn a_newer_term_of_replicas_that_name_no_leader_only_counts_in_a_majority() {
+    let mut test_agent = TestAgent::with_leader(write_and_read());
+    test_agent.check(3, Replica(Some(9)));
+    assert_eq!((test_agent.writer(), test_agent.problem()), (Some(1), None));
+    test_agent.check(2, Replica(Some(9)));
+    assert_eq!(test_agent.writer(), None);
+}
+
+#[test]
+fn a_replica_that_names_a_newer_leader_removes_the_leader_at_once() {
     let mut test_agent = TestAgent::with_leader(write_and_read());
     let old = test_agent.id(WRITE, 1);
-    let actions = test_agent.check(3, Replica(Some(6)));
+    let actions = test_agent.check(3, ReplicaOf(2, 6));
     assert_eq!(test_agent.writer(), None);
     assert_eq!(reset_targets(&actions), [old]);
     assert_eq!(requested_checks(&actions), ["n1", "n2"]);
@@ -111,7 +120,10 @@ fn a_newer_term_from_a_failed_check_removes_the_leader() {
         assert!(reset_targets(&actions).contains(&old), "{actions:?}");
         assert_eq!(requested_checks(&actions), ["n1", "n3"]);
         let problem = test_agent.problem().unwrap();
-        assert_eq!(problem, "n2 claims to lead, but its check fails");
+        assert!(
+            problem.ends_with("n2 claims to lead, but its check fails"),
+            "{problem}"
+        );
         test_agent.check(1, Leader(Some(5)));
         assert_eq!(test_agent.writer(), None);
         test_agent.check(2, Leader(Some(6)));
@@ -230,6 +242,7 @@ fn an_older_term_is_never_accepted_again_and_is_reported() {
         [],
         "the old leader has not been checked yet"
     );
+    test_agent.now += INTERVAL;
     let actions = test_agent.check(1, Leader(Some(5)));
     assert_eq!(test_agent.writer(), Some(2));
     assert!(
@@ -412,7 +425,7 @@ fn a_first_check_without_a_result_is_not_repeated_at_once() {
 fn another_server_with_a_newer_term_replaces_a_leader_that_cannot_be_checked() {
     let mut test_agent = TestAgent::with_leader(write_and_read());
     test_agent.check(1, NotChecked);
-    test_agent.check(3, Replica(Some(6)));
+    test_agent.check(3, ReplicaOf(2, 6));
     assert_eq!(test_agent.writer(), None);
     test_agent.check(2, Leader(Some(6)));
     assert_eq!(test_agent.writer(), Some(2));
@@ -511,7 +524,7 @@ fn the_reason_for_a_lost_leader_is_reported() {
         (&[(1, Replica(Some(6)))], "it reports replica in term 6"),
         (&[(1, NoRole(None))], "it reports no role"),
         (
-            &[(2, Replica(Some(6)))],
+            &[(2, ReplicaOf(3, 6))],
             "the cluster has already reached term 6",
         ),
         (&[(1, Refused)], "it accepts no connections"),
@@ -555,6 +568,7 @@ fn an_unreadable_term_is_reported() {
     );
 
     let mut test_agent = TestAgent::with_leader(write_and_read());
+    test_agent.now += INTERVAL;
     let problem = claim_to_lead(&mut test_agent, 2);
     assert_eq!(test_agent.writer(), Some(1));
     let expected = "n2 claims to lead in a term that cannot be read (\"1f\"), but the cluster has \

@@ -1,17 +1,18 @@
 //! Tests of the agent in typical situations, with simulated time.
 
 mod backup_and_slow_start;
+mod clusters;
 mod discovery;
 mod first_algorithm;
 mod health;
 mod hosts;
 #[cfg(debug_assertions)]
 mod invariants;
-mod knowledge;
 mod leaderless_time;
 mod leadership;
 mod logins;
 mod pauses;
+mod peers;
 mod readers;
 mod reloads;
 mod replicas;
@@ -20,6 +21,7 @@ mod restarts;
 mod sentinels;
 mod server_ports;
 mod services;
+mod sources;
 mod suspicion;
 mod terms;
 mod watch;
@@ -29,7 +31,7 @@ use std::time::{Duration, Instant};
 
 use Response::{
     CheckPortRefused, Leader, LeaderWithServicePortRefused, LeaderWithServicePortTimeout, NoRole,
-    NotChecked, Refused, Replica, Timeout,
+    NotChecked, Refused, Replica, ReplicaOf, Timeout,
 };
 use lb_api::{NOT_CHECKED, ServerState, ServiceState};
 use lb_common::tables::target::TargetId;

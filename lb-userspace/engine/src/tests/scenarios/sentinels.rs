@@ -13,23 +13,32 @@ fn watched(number: u8, report: WatchReport) -> Event {
 
 /// Returns a message in which the Sentinel at server `number` names server `leader` as the primary.
 fn sentinel_event(number: u8, leader: u8, term: u64) -> Event {
+    message(number, "cache", leader, term)
+}
+
+fn message(number: u8, name: &str, leader: u8, term: u64) -> Event {
     let leader = server_address(leader);
     watched(
         number,
-        WatchReport::SentinelLeader(
-            format!("s{number}"),
-            SentinelLeader {
-                address: leader,
-                term,
-                has_host_name: false,
-            },
-        ),
+        WatchReport::SentinelLeader(SentinelLeader {
+            name: name.to_owned(),
+            address: leader,
+            term,
+        }),
     )
 }
 
 fn disconnected_event(number: u8) -> Event {
     let reason = "no message of a Sentinel for 5s";
     watched(number, WatchReport::Disconnected(reason.into()))
+}
+
+impl TestAgent {
+    /// Runs a check that begins after all messages so far.
+    fn check_later(&mut self, number: u8, response: Response) -> Vec<Action> {
+        self.now += 2 * CHECK_DURATION;
+        self.check(number, response)
+    }
 }
 
 fn redis() -> Config {
@@ -44,9 +53,9 @@ fn redis() -> Config {
 /// Creates an agent with n1 as the leader in epoch 5, and n2 and n3 as its replicas.
 fn agent_with_named_leader() -> TestAgent {
     let mut test_agent = TestAgent::new(redis());
-    test_agent.check(1, Leader(None));
-    test_agent.check(2, Replica(None));
-    test_agent.check(3, Replica(None));
+    test_agent.check_later(1, Leader(None));
+    test_agent.check_later(2, Replica(None));
+    test_agent.check_later(3, Replica(None));
     assert_eq!(test_agent.writer(), None, "no message from a Sentinel");
     for number in 1..=3 {
         test_agent.handle(sentinel_event(number, 1, 5));
@@ -56,7 +65,7 @@ fn agent_with_named_leader() -> TestAgent {
         None,
         "a new leader needs a passed check"
     );
-    test_agent.check(1, Leader(None));
+    test_agent.check_later(1, Leader(None));
     assert_eq!(test_agent.writer(), Some(1));
     let pool = &test_agent.agent.status(test_agent.now).pools[0];
     assert_eq!((pool.term, &pool.problem), (Some(5), &None));
@@ -67,18 +76,31 @@ fn agent_with_named_leader() -> TestAgent {
 fn the_epoch_of_the_sentinels_is_the_leaders_term() {
     let mut test_agent = agent_with_named_leader();
     // n2 was promoted, but no Sentinel has reported this yet.
-    test_agent.check(1, Refused);
-    test_agent.check(2, Leader(None));
-    assert_eq!(test_agent.writer(), None);
+    test_agent.check_later(2, Leader(None));
+    assert_eq!(test_agent.writer(), Some(1));
     let actions = test_agent.handle(sentinel_event(3, 2, 6));
-    let problem = test_agent.problem().unwrap_or_default();
-    assert!(!problem.contains("n2 claims to lead without"), "{problem}");
+    assert_eq!(test_agent.writer(), None);
     assert!(
         requested_checks(&actions).contains(&"n2".to_owned()),
         "{actions:?}"
     );
-    test_agent.check(2, Leader(None));
-    assert_eq!(test_agent.writer(), Some(2));
+    test_agent.check_later(2, Leader(None));
+    let term = test_agent.agent.status(test_agent.now).pools[0].term;
+    assert_eq!((test_agent.writer(), term), (Some(2), Some(6)));
+}
+
+#[test]
+fn a_replica_that_is_promoted_by_hand_leads_but_one_that_restarts_as_a_primary_does_not() {
+    for (has_restarted, writer) in [(false, Some(2)), (true, None)] {
+        let mut test_agent = agent_with_named_leader();
+        test_agent.fail(1, Refused);
+        if has_restarted {
+            test_agent.check_later(2, Refused);
+        }
+        test_agent.handle(sentinel_event(3, 1, 5));
+        test_agent.check_later(2, Leader(None));
+        assert_eq!(test_agent.writer(), writer);
+    }
 }
 
 /// The old primary comes back with a replica that did not notice the failover. The new primary has
@@ -86,12 +108,12 @@ fn the_epoch_of_the_sentinels_is_the_leaders_term() {
 #[test]
 fn a_replaced_primary_never_becomes_the_leader_again() {
     let mut test_agent = agent_with_named_leader();
-    test_agent.check(1, Refused);
+    test_agent.check_later(1, Refused);
     test_agent.handle(sentinel_event(2, 2, 6));
-    test_agent.check(2, Leader(None));
+    test_agent.check_later(2, Leader(None));
     for _ in 0..3 {
-        test_agent.check(1, Leader(None));
-        test_agent.check(3, Replica(None));
+        test_agent.check_later(1, Leader(None));
+        test_agent.check_later(3, Replica(None));
         // The Sentinel at n1 has not noticed the failover either.
         test_agent.handle(sentinel_event(1, 1, 5));
         assert_eq!(test_agent.writer(), Some(2));
@@ -99,12 +121,12 @@ fn a_replaced_primary_never_becomes_the_leader_again() {
     let problem = test_agent.problem().unwrap();
     assert!(
         problem.contains(
-            "n1 claims to lead without a term, but the cluster has already reached term 6: ignored"
+            "n1 claims to lead, but the cluster has already reached term 6, as the Sentinels say"
         ),
         "{problem}"
     );
-    test_agent.check(2, Refused);
-    test_agent.check(1, Leader(None));
+    test_agent.check_later(2, Refused);
+    test_agent.check_later(1, Leader(None));
     assert_eq!(test_agent.writer(), None, "also without the new leader");
 }
 
@@ -120,7 +142,7 @@ fn a_newer_epoch_removes_the_old_leader() {
 }
 
 #[test]
-fn without_sentinels_only_an_adopted_leader_gets_writes() {
+fn silent_sentinels_leave_the_decision_to_the_servers() {
     let mut test_agent = agent_with_named_leader();
     let tables = test_agent.agent.installed().clone();
     let mut restarted = TestAgent::adopting(redis(), tables);
@@ -144,7 +166,7 @@ fn without_sentinels_only_an_adopted_leader_gets_writes() {
 
     test_agent = TestAgent::new(redis());
     for number in 1..=3 {
-        test_agent.check(
+        test_agent.check_later(
             number,
             if number == 1 {
                 Leader(None)
@@ -154,10 +176,11 @@ fn without_sentinels_only_an_adopted_leader_gets_writes() {
         );
         test_agent.handle(disconnected_event(number));
     }
-    assert_eq!(test_agent.writer(), None);
-    assert_eq!(
-        test_agent.problem().unwrap(),
-        "n1 claims to lead, but no Sentinel has named it: no message of a Sentinel for 5s"
+    assert_eq!(test_agent.writer(), Some(1));
+    let problem = test_agent.problem().unwrap();
+    assert!(
+        problem.starts_with("lb cannot listen to the Sentinels (no message"),
+        "{problem}"
     );
 }
 
@@ -187,30 +210,57 @@ fn an_unknown_address_from_the_sentinels_is_reported_and_changes_nothing() {
 }
 
 #[test]
-fn after_lb_accept_the_epochs_start_again() {
+fn sentinels_that_have_lost_their_epoch_are_followed() {
     let mut test_agent = agent_with_named_leader();
-    test_agent.check(1, Refused);
-    // Two of the Sentinels stay silent, so the third is no majority.
     test_agent.now += Duration::from_secs(3);
-    test_agent.handle(sentinel_event(2, 2, 0));
-    test_agent.check(2, Leader(None));
-    assert_eq!(test_agent.writer(), None);
-    let problem = test_agent.problem().unwrap();
-    assert!(problem.contains("lb accept kv/n2"), "{problem}");
-    let accepted = test_agent
-        .agent
-        .accept(test_agent.now, &"kv".into(), &"n2".into());
-    assert_eq!(accepted.unwrap().0, Some(0));
+    test_agent.handle(sentinel_event(2, 1, 0));
+    test_agent.fail(1, Refused);
+    test_agent.handle(sentinel_event(2, 2, 1));
+    test_agent.check_later(2, Leader(None));
     assert_eq!(test_agent.writer(), Some(2));
-    // Without a change, the Sentinels send no more messages.
-    test_agent.check(2, Refused);
+    test_agent.fail(2, Refused);
     for _ in 0..2 {
-        test_agent.check(2, Leader(None));
+        test_agent.check_later(1, Leader(None));
     }
-    assert_eq!(test_agent.writer(), Some(2));
-    test_agent.handle(sentinel_event(3, 1, 1));
-    test_agent.check(1, Leader(None));
+    assert_eq!(test_agent.writer(), None);
+}
+
+#[test]
+fn lb_accept_overrides_sentinels_that_name_a_silent_server() {
+    let mut test_agent = agent_with_named_leader();
+    test_agent.fail(2, Timeout);
+    test_agent.handle(sentinel_event(3, 2, 6));
+    assert_eq!(test_agent.writer(), None);
+    assert_eq!(accept(&mut test_agent, 1), Ok(Some(6)));
+    test_agent.handle(sentinel_event(3, 2, 6));
+    test_agent.check_later(1, Leader(None));
     assert_eq!(test_agent.writer(), Some(1));
+}
+
+#[test]
+fn the_sentinels_of_a_reused_host_do_not_count() {
+    for (name, primary) in [("other", 9), ("other", 3), ("cache", 9)] {
+        let mut test_agent = agent_with_named_leader();
+        test_agent.check_later(
+            3,
+            if primary == 3 {
+                Leader(None)
+            } else {
+                Replica(None)
+            },
+        );
+        test_agent.handle(message(3, name, primary, 90));
+        test_agent.check_later(
+            3,
+            if primary == 3 {
+                Leader(None)
+            } else {
+                Replica(None)
+            },
+        );
+        assert_eq!(test_agent.writer(), Some(1), "{name} at n{primary}");
+        assert!(test_agent.agent.discovered.is_empty());
+    }
 }
 
 fn agent_with_optional_sentinels() -> TestAgent {
@@ -218,9 +268,9 @@ fn agent_with_optional_sentinels() -> TestAgent {
     let role = config.pools.get_mut("kv").unwrap().role.as_mut().unwrap();
     role.sentinel = Some(lb_config::Sentinel::IfPresent);
     let mut test_agent = TestAgent::new(config);
-    test_agent.check(1, Leader(None));
-    test_agent.check(2, Replica(None));
-    test_agent.check(3, Replica(None));
+    test_agent.check_later(1, Leader(None));
+    test_agent.check_later(2, Replica(None));
+    test_agent.check_later(3, Replica(None));
     assert_eq!(test_agent.writer(), None, "there may be Sentinels");
     test_agent
 }
@@ -240,24 +290,26 @@ fn optional_sentinels_overrule_a_restarted_primary() {
     for number in 1..=3 {
         test_agent.handle(sentinel_event(number, 2, 6));
     }
-    test_agent.check(1, Leader(None));
+    test_agent.check_later(1, Leader(None));
     assert_eq!(test_agent.writer(), None);
-    test_agent.check(2, Leader(None));
+    test_agent.check_later(2, Leader(None));
     assert_eq!(test_agent.writer(), Some(2));
 }
 
 #[test]
-fn only_a_primary_with_a_host_name_can_change_its_address_within_an_epoch() {
-    for (has_host_name, writer) in [(false, None), (true, Some(2))] {
-        let mut test_agent = agent_with_named_leader();
-        test_agent.fail(1, Refused);
-        let moved = SentinelLeader {
-            address: server_address(2),
-            term: 5,
-            has_host_name,
-        };
-        test_agent.handle(watched(3, WatchReport::SentinelLeader("s3".into(), moved)));
-        test_agent.check(2, Leader(None));
-        assert_eq!(test_agent.writer(), writer);
+fn a_first_start_beside_the_old_primary_follows_the_primary_that_its_sentinels_name() {
+    let mut config = redis();
+    let pool = config.pools.values_mut().next().unwrap();
+    pool.role.as_mut().unwrap().evidence = lb_config::Evidence::Claim;
+    pool.servers.truncate(2);
+    pool.servers[1].origin = lb_config::Origin::Discovered;
+    let mut test_agent = TestAgent::new(config);
+    test_agent.check_later(1, Leader(None));
+    test_agent.handle(sentinel_event(1, 2, 1));
+    test_agent.handle(sentinel_event(2, 2, 1));
+    for _ in 0..2 {
+        test_agent.check_later(2, Leader(None));
+        test_agent.check_later(1, Leader(None));
     }
+    assert_eq!(test_agent.writer(), Some(2));
 }

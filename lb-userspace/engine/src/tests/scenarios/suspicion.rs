@@ -66,10 +66,9 @@ fn a_leader_that_recovers_before_fall_keeps_its_connections() {
 fn proof_resets_the_connections_of_a_suspect_leader() {
     let proofs = [
         (1, FOLLOWS),
-        (1, Leader(Some(4))),
         (2, Leader(Some(6))),
         (2, LEADS),
-        (2, Replica(Some(6))),
+        (2, ReplicaOf(3, 6)),
     ];
     for first_sign in FIRST_SIGNS {
         for (number, proof) in proofs {
@@ -119,7 +118,7 @@ fn a_watched_leader_keeps_its_connections_if_it_regains_its_role_within_a_second
 
 #[test]
 fn the_grace_of_a_watched_leader_delays_no_other_proof() {
-    for (number, proof) in [(1, FOLLOWS), (2, Leader(Some(6))), (2, Replica(Some(6)))] {
+    for (number, proof) in [(1, FOLLOWS), (2, Leader(Some(6))), (2, ReplicaOf(3, 6))] {
         let (mut test_agent, id) = with_lost_lease();
         assert_eq!(reset_targets(&test_agent.check(number, proof)), [id]);
     }

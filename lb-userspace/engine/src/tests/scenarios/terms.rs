@@ -20,7 +20,7 @@ fn a_leader_that_omits_its_term_keeps_the_last_one() {
 
 #[test]
 fn a_leader_that_omits_its_term_loses_to_a_newer_term() {
-    for newer in [Leader(Some(6)), Replica(Some(6))] {
+    for newer in [Leader(Some(6)), ReplicaOf(2, 6)] {
         let mut test_agent = TestAgent::with_leader(write_and_read());
         test_agent.check(1, Leader(None));
         test_agent.check(2, newer);
@@ -56,20 +56,66 @@ fn a_leader_that_omits_its_term_still_conflicts_in_its_last_term() {
     assert_eq!(test_agent.writer(), None);
 }
 
-#[test]
-fn lb_accept_restarts_the_terms() {
+/// Returns an agent that has seen n3 replace n1 and n2, and then all servers stop.
+fn after_two_failovers() -> TestAgent {
     let mut test_agent = TestAgent::with_leader(write_and_read());
-    // All servers are stopped, upgraded and started again.
+    test_agent.check(2, Leader(Some(6)));
+    test_agent.check(3, Leader(Some(7)));
     for number in 1..=3 {
         test_agent.fail(number, Refused);
     }
+    test_agent
+}
+
+#[test]
+fn a_restored_server_that_has_not_lost_leads_in_a_lower_term() {
+    for number in [1, 2] {
+        let mut test_agent = TestAgent::with_leader(write_and_read());
+        for number in 1..=3 {
+            test_agent.fail(number, Refused);
+        }
+        for _ in 0..2 {
+            test_agent.check(number, Leader(Some(1)));
+        }
+        assert_eq!(
+            (test_agent.writer(), test_agent.problem()),
+            (Some(number), None)
+        );
+    }
+}
+
+#[test]
+fn a_defeat_ends_when_the_last_leader_has_steadily_lost_its_data_or_follows() {
+    let table = [
+        (Replica(Some(7)), None),
+        (NoRole(Some(7)), None),
+        (NoRole(Some(0)), Some(1)),
+        (ReplicaOf(1, 1), Some(1)),
+    ];
+    for (last_leader, writer) in table {
+        let mut test_agent = after_two_failovers();
+        for round in 0..4 {
+            assert!(
+                round > 2 || test_agent.writer().is_none(),
+                "{last_leader:?}"
+            );
+            test_agent.now += Duration::from_secs(1);
+            test_agent.check(1, Leader(Some(1)));
+            test_agent.check(3, last_leader);
+        }
+        assert_eq!(test_agent.writer(), writer, "{last_leader:?}");
+    }
+}
+
+#[test]
+fn lb_accept_ends_the_exception() {
+    let mut test_agent = after_two_failovers();
     for _ in 0..2 {
         test_agent.check(1, Leader(Some(1)));
     }
     assert_eq!(test_agent.writer(), None);
     let problem = test_agent.problem().unwrap();
-    let command =
-        "only if the cluster was reinitialized, for example by pg_upgrade: lb accept kv/n1";
+    let command = "(a plain balancer would send it writes): start n3 again; only if n1 has all data, for example after a restore: lb accept kv/n1";
     assert!(problem.contains(command), "{problem}");
     let status = test_agent.agent.status(test_agent.now);
     let reasons = explanations(&status.pools[0].servers[0]).join("\n");
@@ -79,20 +125,21 @@ fn lb_accept_restarts_the_terms() {
     assert_eq!((test_agent.writer(), test_agent.problem()), (Some(1), None));
     test_agent.check(1, Leader(Some(1)));
     assert_eq!(test_agent.writer(), Some(1));
+    test_agent.check(2, Replica(Some(1)));
     test_agent.check(2, Leader(Some(2)));
     assert_eq!(test_agent.writer(), Some(2));
     test_agent.check(1, Leader(Some(1)));
     assert_eq!(test_agent.writer(), Some(2));
 }
 
-/// Applies an `lb accept` of another balancer, which had seen term 5, and now has `leader` in `term`.
+/// Applies an `lb accept` of another balancer, which had seen term 7, and now has `leader` in `term`.
 fn follow_accept(test_agent: &mut TestAgent, leader: u8, term: u64) -> Result<(), String> {
     let leader = crate::Leader {
         name: format!("n{leader}").into(),
         address: server_address(leader),
         term: Some(term),
     };
-    let (now, command) = (test_agent.now, (&"n1".into(), Some(5), Duration::ZERO));
+    let (now, command) = (test_agent.now, (&"n1".into(), Some(7), Duration::ZERO));
     let agent = &mut test_agent.agent;
     agent
         .follow_accept(now, &"kv".into(), command, &[leader])
@@ -101,10 +148,7 @@ fn follow_accept(test_agent: &mut TestAgent, leader: u8, term: u64) -> Result<()
 
 #[test]
 fn an_accept_of_another_balancer_only_accepts_its_current_leader() {
-    let mut test_agent = TestAgent::with_leader(write_and_read());
-    for number in 1..=3 {
-        test_agent.fail(number, Refused);
-    }
+    let mut test_agent = after_two_failovers();
     // The rebuilt cluster has had a failover before the command arrives.
     for _ in 0..2 {
         test_agent.check(2, Leader(Some(2)));
@@ -121,7 +165,7 @@ fn an_accept_of_another_balancer_only_accepts_its_current_leader() {
 #[test]
 fn an_accept_of_another_balancer_does_not_bring_back_a_replaced_leader() {
     let mut test_agent = TestAgent::with_leader(write_and_read());
-    test_agent.check(2, Leader(Some(6)));
+    test_agent.check(2, Leader(Some(8)));
     test_agent.fail(2, Refused);
     test_agent.check(1, Leader(Some(5)));
     let refusal = follow_accept(&mut test_agent, 1, 5).unwrap_err();
@@ -145,7 +189,7 @@ fn lb_accept_rejects_a_leader_that_was_replaced() {
         ),
         (&[(1, Refused)], 2, "n2 does not claim to lead"),
         (
-            &[(3, Replica(Some(6))), (1, Leader(Some(5)))],
+            &[(3, ReplicaOf(2, 6)), (1, Leader(Some(5)))],
             1,
             "n3 is in a newer term",
         ),

@@ -75,7 +75,7 @@ fn a_watch_message_without_changes_does_nothing() {
 #[test]
 fn a_watch_message_of_a_replica_with_a_newer_term_removes_the_leader() {
     let mut test_agent = TestAgent::with_leader(write_and_read());
-    test_agent.handle(watch_event(3, Replica(Some(6))));
+    test_agent.handle(watch_event(3, ReplicaOf(2, 6)));
     assert_eq!(test_agent.writer(), None);
 }
 

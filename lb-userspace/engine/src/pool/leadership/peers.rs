@@ -1,0 +1,301 @@
+//! What balancers tell each other about a cluster: their working leader, and who has lost. The word of
+//! a peer can refuse a claim, but only a balancer's own check selects a leader.
+
+use std::net::{IpAddr, SocketAddr};
+use std::time::Instant;
+
+use lb_config::Origin;
+
+use crate::action::Action;
+use crate::event::Role;
+use crate::pool::Pool;
+use crate::record::{Claim, Defeat, Testimony, Word, release_0_3};
+use crate::verdict::answer::{Age, Answer};
+use crate::verdict::case::{self, Voice};
+use crate::verdict::parts::Company;
+use crate::verdict::{Leader, Reason, STEADY_TIME};
+
+/// The last testimony of a connected peer.
+#[derive(Clone, Debug)]
+pub(super) struct Hearsay {
+    testimony: Testimony,
+    /// False while the operator may be moving the pool to another cluster.
+    has_same_file: bool,
+    /// What its leader has answered.
+    answer: Option<Answer>,
+}
+
+impl Hearsay {
+    /// Returns true if the peer has only just named a leader in another cluster than the working one.
+    /// An agent that was frozen needs a moment to notice that its cluster is gone.
+    pub(super) fn may_be_late(&self, pool: &Pool, now: Instant) -> bool {
+        self.answer.as_ref().is_some_and(|answer| {
+            now < answer.since + STEADY_TIME
+                && answer.identity.cluster != pool.record.cluster
+                && pool.is_working()
+                && !pool.record.is_stand_in
+        })
+    }
+
+    /// Adds the peer's leader to the input of the decision. Its answer counts if this balancer gets none.
+    pub(super) fn add_leader<'a>(
+        &'a self,
+        peer: IpAddr,
+        has_roles: bool,
+        servers: &mut Vec<Voice<'a>>,
+    ) {
+        let Some((leader, answer)) = self.testimony.leader.as_ref().zip(self.answer.as_ref())
+        else {
+            return;
+        };
+        if self.has_same_file && servers.iter().all(|voice| voice.address != leader.address) {
+            servers.push(unknown_server(leader.address));
+        }
+        let since = self.testimony.leader_since_unix_ms.unwrap_or(u64::MAX);
+        for voice in servers {
+            let is_heard = |own: &Answer| {
+                !voice.is_overdue && (own.age == Age::Latest || own.confirmed == Role::Leader)
+            };
+            if voice.is_left_behind {
+                continue;
+            }
+            if voice.address == leader.address
+                && !voice.answer.is_some_and(is_heard)
+                && (has_roles || !voice.is_up)
+            {
+                (voice.answer, voice.heard_by, voice.is_overdue) =
+                    (Some(answer), Some(peer), false);
+            }
+            let cluster = voice
+                .answer
+                .and_then(|answer| answer.identity.cluster.as_ref());
+            if (voice.address == leader.address || !has_roles) && cluster == leader.cluster.as_ref()
+            {
+                voice.has_writes_since =
+                    Some(voice.has_writes_since.map_or(since, |own| own.min(since)));
+            }
+        }
+    }
+}
+
+fn unknown_server<'a>(address: SocketAddr) -> Voice<'a> {
+    Voice {
+        name: None,
+        address,
+        origin: case::Origin::Listed,
+        is_listed: true,
+        is_removed: false,
+        is_left_behind: false,
+        is_backup: false,
+        is_up: false,
+        is_in_use: false,
+        is_unchecked: false,
+        has_passed: false,
+        is_overdue: false,
+        may_serve: false,
+        answer: None,
+        word: None,
+        company: Company::default(),
+        heard_by: None,
+        has_writes_since: None,
+    }
+}
+
+impl Pool {
+    /// Returns the leader or, without roles, a server of the cluster, if it has passed its last check.
+    fn working_server(&self) -> Option<usize> {
+        let selected = self
+            .leadership
+            .selected
+            .filter(|_| self.leadership.first_checks_done);
+        selected.filter(|&index| self.members[index].has_passed())
+    }
+
+    pub(crate) fn is_working(&self) -> bool {
+        self.working_server().is_some()
+    }
+
+    pub(crate) fn testimony(&self) -> Testimony {
+        // A peer that still reaches the leader must not leave it for a stand-in.
+        let is_shared = |word: &&Word| {
+            word.standing.has_history() && !(self.record.is_stand_in && word.defeat().is_some())
+        };
+        let words = self.record.servers.values().filter(is_shared);
+        let discovered = self.members.iter().filter(|member| {
+            self.is_working() && member.server.origin == Origin::Discovered && member.phase.is_up()
+        });
+        Testimony {
+            leader: self.working_server().and(self.record.newest_claim()),
+            leader_since_unix_ms: self.record.since_unix_ms,
+            standings: Some(
+                words
+                    .map(|word| (word.claim.address, word.standing.clone()))
+                    .collect(),
+            ),
+            discovered: discovered.map(|member| (&member.server).into()).collect(),
+            older: self.testimony_for_0_3(),
+        }
+    }
+
+    /// Stores the testimony of `peer`, which has this `leader`.
+    pub(crate) fn hear(
+        &mut self,
+        now: Instant,
+        (peer, has_same_file): (IpAddr, bool),
+        (theirs, leader): (&Testimony, Option<&Leader>),
+    ) -> Vec<Action> {
+        let (mut testimony, mut actions) = (theirs.clone(), Vec::new());
+        let has_same_leader = self.leader().map(|(own, term)| (own.server.address, term))
+            == leader.map(|leader| (leader.address, leader.term));
+        if has_same_leader && self.is_working() && theirs.older.cluster == self.record.cluster {
+            self.record.restarts = self.record.restarts.max(theirs.older.restarts);
+        }
+        if theirs.standings.is_none() {
+            testimony.leader = leader.map(|leader| Claim {
+                address: leader.address,
+                cluster: theirs.older.cluster.clone(),
+                role: Role::Leader,
+                term: leader.term,
+            });
+            // That release cannot yield to an older leader.
+            testimony.leader_since_unix_ms = Some(0);
+            self.hear_0_3(now, &testimony);
+        }
+        let old = self.leadership.peers.remove(&peer);
+        let is_same = old
+            .as_ref()
+            .is_some_and(|old| (&old.testimony, old.has_same_file) == (&testimony, has_same_file));
+        let answer = match old {
+            Some(old) if old.testimony.leader == testimony.leader => old.answer,
+            _ => {
+                self.leadership.changed_at = now;
+                let assume = |leader: &Claim| {
+                    Answer::assumed(now, Role::Leader, leader.term, leader.cluster.clone())
+                };
+                testimony.leader.as_ref().map(assume)
+            }
+        };
+        self.leadership.peers.insert(
+            peer,
+            Hearsay {
+                testimony,
+                has_same_file,
+                answer,
+            },
+        );
+        if !is_same || theirs.standings.is_none() {
+            self.merge_standings(now);
+            self.update_leader(now, None, &mut actions);
+        }
+        actions
+    }
+
+    /// Takes over the defeats that the peers have seen begin or end.
+    pub(in crate::pool) fn merge_standings(&mut self, now: Instant) {
+        let peers = std::mem::take(&mut self.leadership.peers);
+        for (address, theirs) in peers
+            .values()
+            .flat_map(|peer| &peer.testimony.standings)
+            .flatten()
+        {
+            if let Some(index) = self.index_at(*address)
+                && self.word_mut(index).standing.merge(theirs)
+            {
+                (self.leadership.changed_at, self.leadership.told_at) = (now, Some(now));
+            }
+        }
+        self.leadership.peers = peers;
+    }
+
+    pub(crate) fn has_peer(&self, peer: IpAddr) -> bool {
+        self.leadership.peers.contains_key(&peer)
+    }
+
+    /// Discards what only counts while `peer` is connected.
+    pub(crate) fn lose_peer(&mut self, now: Instant, peer: IpAddr) -> Vec<Action> {
+        let mut actions = Vec::new();
+        self.leadership.peers.remove(&peer);
+        self.update_leader(now, None, &mut actions);
+        actions
+    }
+
+    fn testimony_for_0_3(&self) -> release_0_3::Testimony {
+        let record = &self.record;
+        let witness = record.newest_claim().and_then(|newest| {
+            Some(release_0_3::Witness {
+                address: newest.address,
+                term: newest.term?,
+                sentinels: 1,
+            })
+        });
+        let answering = (0..self.members.len()).filter(|&index| {
+            self.members[index].has_passed() && (self.is_working() || !self.has_roles())
+        });
+        let refused = answering
+            .filter_map(|index| Some((&self.members[index].verdict.reason, self.word(index)?)));
+        let strangers = refused
+            .clone()
+            .filter(|(reason, _)| **reason == Reason::Foreign);
+        let deposed =
+            refused.filter(|(_, word)| word.defeat().is_some_and(|defeat| defeat.is_replaced));
+        release_0_3::Testimony {
+            cluster: record.cluster.clone(),
+            restarts: record.restarts,
+            witness: witness.filter(|_| self.sentinel().is_none()),
+            announcement: witness.filter(|_| record.primary_name.is_some()),
+            strangers: strangers
+                .filter_map(|(_, word)| word.claim.cluster.clone())
+                .collect(),
+            deposed: deposed.map(|(_, word)| word.claim.address).collect(),
+        }
+    }
+
+    /// Records the defeats that follow from the testimony of release 0.3.0.
+    fn hear_0_3(&mut self, now: Instant, Testimony { older, leader, .. }: &Testimony) {
+        if older.restarts < self.record.restarts {
+            return;
+        }
+        // If the witness answers here, its own answer decides.
+        let is_silent = |address| {
+            self.index_at(address).is_none_or(|index| {
+                self.members[index].answer.is_none() && !self.members[index].is_unchecked()
+            })
+        };
+        let witness = older
+            .witness
+            .or(older.announcement)
+            .filter(|witness| is_silent(witness.address));
+        for index in 0..self.members.len() {
+            let Some(word) = self
+                .word(index)
+                .filter(|word| word.claim.cluster == older.cluster && word.defeat().is_none())
+            else {
+                continue;
+            };
+            let claim = &word.claim;
+            let newer = witness.filter(|witness| {
+                claim.role == Role::Leader
+                    && witness.address != claim.address
+                    && Some(witness.term) > claim.term
+            });
+            let winner = match newer {
+                Some(witness) => Claim {
+                    address: witness.address,
+                    term: Some(witness.term),
+                    ..claim.clone()
+                },
+                // A pool without roles has no leader, and no server has the port 0.
+                None if older.deposed.contains(&claim.address) && claim.role != Role::Replica => {
+                    leader.clone().unwrap_or(Claim {
+                        address: SocketAddr::new(claim.address.ip(), 0),
+                        ..claim.clone()
+                    })
+                }
+                None => continue,
+            };
+            let defeat = Defeat::new(claim.clone(), winner, true);
+            self.word_mut(index).standing.lose(defeat);
+            (self.leadership.changed_at, self.leadership.told_at) = (now, Some(now));
+        }
+    }
+}

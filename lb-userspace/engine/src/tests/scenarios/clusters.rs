@@ -1,0 +1,258 @@
+//! Several clusters and sites in one pool, and stored records.
+
+use std::sync::Arc;
+
+use lb_config::{Evidence, Extractor, IdentityCheck};
+
+use super::*;
+use crate::event::CheckReport;
+use crate::record::release_0_3::parse_records;
+use crate::verdict::SETTLE_TIME;
+
+pub(super) fn start(evidence: Evidence) -> TestAgent {
+    TestAgent::new(config_with(evidence))
+}
+
+pub(super) fn config_with(evidence: Evidence) -> Config {
+    let mut config = write_and_read();
+    for pool in config.pools.values_mut() {
+        pool.identity = Some(IdentityCheck::default());
+        pool.role.as_mut().unwrap().evidence = evidence;
+    }
+    config
+}
+
+impl TestAgent {
+    pub(super) fn answer(
+        &mut self,
+        number: u8,
+        response: Response,
+        change: impl Fn(&mut CheckReport),
+    ) {
+        self.now += INTERVAL;
+        let mut event = checked(self.now, number, response);
+        if let Event::Checked { report, .. } = &mut event {
+            change(report);
+        }
+        self.handle(event);
+    }
+
+    fn answer_in(&mut self, cluster: &str, number: u8, response: Response) {
+        self.answer(number, response, |report| {
+            report.identity.cluster = Some(cluster.into())
+        });
+    }
+}
+
+#[test]
+fn a_tie_between_clusters_is_reported_and_an_operator_decides() {
+    let mut test = start(Evidence::Election);
+    test.answer_in("a", 1, Leader(Some(5)));
+    test.answer_in("b", 2, Leader(Some(9)));
+    test.fail(3, Refused);
+    assert_eq!(test.writer(), None);
+    assert!(test.problem().unwrap().contains("lb accept kv/n1"));
+    accept(&mut test, 1).unwrap();
+    assert_eq!(test.writer(), Some(1));
+}
+
+#[test]
+fn one_server_at_two_addresses_is_no_conflict() {
+    let mut test = start(Evidence::Election);
+    let answer = |test: &mut TestAgent, number| {
+        test.answer(number, Leader(Some(5)), |report| {
+            report.identity.server = Some("same".into())
+        })
+    };
+    test.check(3, Replica(Some(5)));
+    answer(&mut test, 1);
+    answer(&mut test, 2);
+    assert_eq!((test.writer(), test.problem()), (Some(1), None));
+    test.fail(1, Refused);
+    answer(&mut test, 2);
+    assert_eq!(test.writer(), Some(2));
+}
+
+#[test]
+fn a_replica_on_its_own_timeline_stops_no_writes_and_gets_no_reads() {
+    let mut test = start(Evidence::Lock);
+    test.check(1, Leader(Some(5)));
+    test.check(2, Replica(Some(5)));
+    test.check(3, Replica(Some(6)));
+    assert_eq!((test.writer(), test.targets(READ)), (Some(1), vec![2]));
+}
+
+/// Returns an agent in which n3 is a backup server, and claims a higher term beside n1.
+fn during_drill() -> TestAgent {
+    let mut config = config_with(Evidence::Lock);
+    config.pools.get_mut("kv").unwrap().servers[2].backup = true;
+    let mut test = TestAgent::with_leader(config);
+    test.answer(3, Leader(Some(6)), |_| ());
+    test.answer(1, Leader(Some(5)), |_| ());
+    assert_eq!(test.writer(), Some(1));
+    test
+}
+
+#[test]
+fn a_backup_server_displaces_no_leader_that_works_or_restarts() {
+    let mut test = during_drill();
+    let problem = test.problem().unwrap();
+    assert!(
+        problem.starts_with("n3 claims to lead in term 6 beside n1, which keeps the writes"),
+        "{problem}"
+    );
+    test.fail(1, Refused);
+    test.answer(3, Leader(Some(6)), |_| ());
+    assert_eq!(test.writer(), None);
+    test.answer(1, Leader(Some(5)), |_| ());
+    test.answer(1, Leader(Some(5)), |_| ());
+    assert_eq!(test.writer(), Some(1));
+}
+
+#[test]
+fn a_backup_server_takes_over_from_a_leader_that_is_gone_or_on_command() {
+    let mut test = during_drill();
+    test.fail(1, Refused);
+    test.now += SETTLE_TIME;
+    test.answer(3, Leader(Some(6)), |_| ());
+    assert_eq!(test.writer(), Some(3));
+
+    let mut test = during_drill();
+    accept(&mut test, 3).unwrap();
+    test.answer(1, Leader(Some(5)), |_| ());
+    assert_eq!(test.writer(), Some(3));
+}
+
+fn in_cluster_a() -> TestAgent {
+    let mut test = start(Evidence::Lock);
+    test.answer_in("a", 1, Leader(Some(5)));
+    test.answer_in("a", 2, Replica(Some(5)));
+    test.answer_in("a", 3, Replica(Some(5)));
+    test
+}
+
+#[test]
+fn a_stranger_beside_the_working_cluster_needs_half_of_the_named_servers() {
+    for (second, writer) in [("a", None), ("b", Some(3))] {
+        let mut test = in_cluster_a();
+        test.answer_in("b", 3, Leader(Some(9)));
+        test.answer_in(second, 2, Replica(Some(9)));
+        test.answer_in("a", 1, Leader(Some(5)));
+        assert_eq!(test.writer(), Some(1));
+        test.fail(1, Refused);
+        test.now += SETTLE_TIME;
+        test.answer_in("b", 3, Leader(Some(9)));
+        assert_eq!(test.writer(), writer);
+    }
+}
+
+#[test]
+fn a_stranger_stays_refused_while_the_last_leader_is_restored() {
+    let mut test = in_cluster_a();
+    test.answer_in("b", 3, Leader(Some(9)));
+    test.answer_in("a", 1, Leader(Some(5)));
+    test.fail(2, Refused);
+    for _ in 0..3 {
+        test.answer_in("c", 1, NoRole(None));
+        test.answer_in("b", 3, Leader(Some(9)));
+        test.now += SETTLE_TIME;
+    }
+    assert_eq!(test.writer(), None);
+}
+
+#[test]
+fn a_new_identity_is_followed_alone_and_yields_to_the_larger_cluster() {
+    let mut test = in_cluster_a();
+    test.fail(1, Refused);
+    test.answer_in("b", 3, Leader(Some(1)));
+    assert_eq!(test.writer(), None, "n2 may still be elected");
+    test.fail(2, Refused);
+    test.answer_in("b", 3, Leader(Some(1)));
+    assert_eq!(test.writer(), Some(3));
+    test.answer_in("a", 2, Leader(Some(6)));
+    assert_eq!(test.writer(), Some(3), "as many servers");
+    test.answer_in("a", 1, Replica(Some(6)));
+    assert_eq!(test.writer(), Some(2));
+}
+
+/// As release 0.3.0 has written it after a failover from n1 to n2. It drops the term of a silent server.
+const RECORD_OF_0_3: &str = r#"{"kv": {
+    "cluster": "a", "certainty": "confirmed", "restarts": 0, "leader": "n2",
+    "words": {
+        "n1": {"address": "10.0.0.11:8081", "cluster": "a", "membership": "member", "role": "leader",
+               "term": null, "node": null, "source": null, "is_deposed": false, "since_unix_ms": 1},
+        "n2": {"address": "10.0.0.12:8081", "cluster": "a", "membership": "member", "role": "leader",
+               "term": 6, "node": null, "source": null, "is_deposed": false, "since_unix_ms": 2},
+        "n3": {"address": "10.0.0.13:8081", "cluster": "b", "membership": "stranger", "role": "leader",
+               "term": null, "node": null, "source": null, "is_deposed": false, "since_unix_ms": 3}
+    },
+    "announcement": null, "hearsay": {}
+}}"#;
+
+#[test]
+fn the_refusals_in_a_record_of_release_0_3_continue() {
+    let without_terms = RECORD_OF_0_3
+        .replace(r#""term": 6"#, r#""term": null"#)
+        .replacen("false", "true", 1);
+    let only_by_a_peer = RECORD_OF_0_3
+        .replace(r#""leader": "n2""#, r#""leader": "n1""#)
+        .replace(r#""term": 6"#, r#""term": null"#);
+    let only_by_a_peer = only_by_a_peer.replace(
+        "{}",
+        r#"{"10.0.0.2": {"address": "10.0.0.12:8081", "term": 6}}"#,
+    );
+    for (text, term) in [
+        (RECORD_OF_0_3, Some(5)),
+        (&without_terms, None),
+        (&only_by_a_peer, Some(5)),
+    ] {
+        let mut config = config_with(Evidence::Claim);
+        let identity = config
+            .pools
+            .get_mut("kv")
+            .unwrap()
+            .identity
+            .as_mut()
+            .unwrap();
+        identity.cluster = Some(Extractor::Pointer("/cluster".into()));
+        // The second round opens what this release writes.
+        let old = parse_records(text.as_bytes()).unwrap();
+        let new = parse_records(serde_json::to_string(&old).unwrap().as_bytes()).unwrap();
+        assert_eq!(old, new);
+        let now = Instant::now();
+        let (agent, _) = Agent::with_records(config, KernelTables::default(), new, now);
+        let mut test = TestAgent { agent, now };
+        (1..=3).for_each(|number| drop(test.handle(route_event(number))));
+        test.answer_in("a", 1, Leader(term));
+        test.answer_in("b", 3, Leader(Some(9)));
+        test.fail(2, Refused);
+        assert_eq!(test.writer(), None);
+        assert!(test.problem().unwrap().contains("lb accept kv/n1"));
+        accept(&mut test, 1).unwrap();
+        assert_eq!(test.writer(), Some(1));
+    }
+}
+
+#[test]
+fn a_check_that_only_shows_progress_looks_at_no_other_server() {
+    let mut test = in_cluster_a();
+    for position in 1..5 {
+        test.now += INTERVAL;
+        for (number, response) in [(1, Leader(Some(5))), (2, Replica(Some(5)))] {
+            let Event::Checked {
+                server, mut report, ..
+            } = checked(test.now, number, response)
+            else {
+                unreachable!();
+            };
+            report.identity.cluster = Some("a".into());
+            report.role.as_mut().unwrap().position =
+                Some(1000 * position - position * u64::from(number));
+            let pool = Arc::make_mut(test.agent.pools.get_mut("kv").unwrap());
+            if let Some(report) = pool.record_unchanged_check(test.now, &server, report) {
+                assert_eq!(position, 1, "n{number}");
+                pool.record_check(test.now, &server, report);
+            }
+        }
+    }
+}

@@ -1,0 +1,82 @@
+//! What balancers of this release and of 0.3.0 learn from each other about a cluster.
+
+use serde_json::{Value as Json, json};
+
+use super::*;
+use crate::Testimony;
+
+impl TestAgent {
+    fn testimony(&self) -> Json {
+        serde_json::to_value(&self.agent.testimonies()["kv"]).unwrap()
+    }
+
+    fn hear(&mut self, testimony: &Json) {
+        let testimony: Testimony = serde_json::from_value(testimony.clone()).unwrap();
+        let peer = ([10, 0, 0, 2].into(), true);
+        drop(
+            self.agent
+                .hear(self.now, &"kv".into(), peer, (&testimony, None)),
+        );
+        drop(self.agent.handle_all(self.now, []));
+    }
+}
+
+fn after_failover() -> TestAgent {
+    let mut test = TestAgent::with_leader(write_and_read());
+    test.check(2, Leader(Some(6)));
+    test
+}
+
+/// Returns an agent that only reaches the old leader.
+fn behind_partition() -> TestAgent {
+    let mut test = TestAgent::with_leader(write_and_read());
+    test.fail(2, Timeout);
+    test.fail(3, Timeout);
+    test
+}
+
+#[test]
+fn a_defeat_that_only_a_peer_has_seen_outlasts_the_new_leader_and_the_peer() {
+    let (mut peer, mut test) = (after_failover(), behind_partition());
+    peer.fail(2, Refused);
+    test.hear(&peer.testimony());
+    drop(test.agent.lose_peer(test.now, [10, 0, 0, 2].into()));
+    test.check(1, Leader(Some(5)));
+    assert_eq!(test.writer(), None);
+}
+
+#[test]
+fn an_old_defeat_of_a_peer_does_not_return_after_its_end() {
+    let (peer, mut test) = (after_failover(), after_failover());
+    test.fail(2, Refused);
+    accept(&mut test, 1).unwrap();
+    let mut stale = peer.testimony();
+    stale["leader"] = Json::Null;
+    test.hear(&stale);
+    assert_eq!(test.writer(), Some(1));
+}
+
+#[test]
+fn the_witness_of_release_0_3_refuses_an_old_leader_until_an_operator_accepts_it() {
+    let mut test = behind_partition();
+    let older = json!({
+        "cluster": null, "restarts": 0, "witness": { "address": server_address(2), "term": 6 },
+        "announcement": null, "strangers": [], "deposed": [], "discovered": [],
+    });
+    test.hear(&older);
+    assert_eq!(test.writer(), None);
+    accept(&mut test, 1).unwrap();
+    test.hear(&older);
+    assert_eq!(test.writer(), Some(1));
+}
+
+#[test]
+fn release_0_3_finds_its_fields() {
+    let testimony = after_failover().testimony();
+    assert_eq!(testimony["witness"]["address"], json!(server_address(2)));
+    assert_eq!(
+        (&testimony["witness"]["term"], &testimony["restarts"]),
+        (&json!(6), &json!(0))
+    );
+    assert_eq!(testimony["deposed"], json!([server_address(1)]));
+}

@@ -1,0 +1,127 @@
+//! MySQL: servers without terms, whose replicas can accept writes.
+
+use lb_config::Evidence;
+
+use super::clusters::start;
+use super::*;
+
+/// What a server says.
+#[derive(Clone, Copy, Debug)]
+enum Says {
+    /// It is writable, and has no source.
+    Primary,
+    ReadOnly(u8),
+    /// It is writable, and replicates from this server.
+    Writable(u8),
+    /// It is writable, and cannot reach this source.
+    Calling(u8),
+    /// It is writable, and its replication from this server is stopped.
+    Stopped(u8),
+    Gone,
+}
+use Says::{Calling, Gone, Primary, ReadOnly, Stopped, Writable};
+
+fn writer_after(answers: &[(u8, Says)]) -> Option<u8> {
+    let mut test = start(Evidence::Claim);
+    for &(number, says) in answers {
+        let (response, source) = match says {
+            Gone => {
+                test.fail(number, Refused);
+                continue;
+            }
+            Primary => (Leader(None), None),
+            ReadOnly(source) => (Replica(None), Some(source)),
+            Writable(source) | Calling(source) | Stopped(source) => (Leader(None), Some(source)),
+        };
+        // The second check reaches `rise`.
+        for _ in 0..2 {
+            test.answer(number, response, |report| {
+                let role = report.role.as_mut().unwrap();
+                (role.node_id, role.leader) =
+                    (Some(number.to_string()), source.map(|id| id.to_string()));
+                role.has_both_roles = matches!(says, Writable(_) | Calling(_));
+                role.is_disconnected = matches!(says, Calling(_));
+            });
+        }
+    }
+    test.writer()
+}
+
+#[test]
+fn a_writable_replica_only_leads_after_a_promotion() {
+    type Row<'a> = (&'a str, &'a [(u8, Says)], Option<u8>);
+    let table: [Row<'_>; 12] = [
+        ("it lacks read_only", &[(2, Writable(1))], Some(1)),
+        (
+            "and its source fails",
+            &[(2, Writable(1)), (1, Primary), (1, Gone), (2, Calling(1))],
+            None,
+        ),
+        (
+            "a backup stops its replication",
+            &[(2, Writable(1)), (1, Primary), (2, Stopped(1))],
+            Some(1),
+        ),
+        (
+            "and the primary restarts",
+            &[(2, Writable(1)), (1, Primary), (2, Stopped(1)), (1, Gone)],
+            None,
+        ),
+        (
+            "it restarts without read_only",
+            &[(1, Gone), (2, Gone), (2, Calling(1))],
+            None,
+        ),
+        ("read_only goes off", &[(1, Gone), (2, Calling(1))], Some(2)),
+        (
+            "before its source is stopped",
+            &[(2, Stopped(1)), (1, Primary), (1, Gone)],
+            Some(2),
+        ),
+        (
+            "it stops calling a dead source",
+            &[(2, Writable(1)), (1, Primary), (1, Gone), (2, Stopped(1))],
+            Some(2),
+        ),
+        (
+            "a named server follows it",
+            &[(2, Writable(1)), (1, Primary), (1, Gone), (3, ReadOnly(2))],
+            Some(2),
+        ),
+        (
+            "and the old primary returns",
+            &[(1, Gone), (2, Calling(1)), (1, Primary), (2, Writable(1))],
+            Some(2),
+        ),
+        (
+            "a source from outside",
+            &[(1, Gone), (1, ReadOnly(9)), (1, Writable(9))],
+            Some(1),
+        ),
+        (
+            "all replicas leave the primary",
+            &[(2, Primary), (3, ReadOnly(2))],
+            None,
+        ),
+    ];
+    for (case, answers, expected) in table {
+        let healthy = [(1, Primary), (2, ReadOnly(1)), (3, ReadOnly(1))];
+        assert_eq!(
+            writer_after(&[&healthy, answers].concat()),
+            expected,
+            "{case}"
+        );
+    }
+}
+
+#[test]
+fn of_two_primaries_that_follow_each_other_the_first_gets_the_writes_until_it_fails() {
+    let mut answers = vec![(2, Writable(1)), (3, Gone), (1, Writable(2))];
+    assert_eq!(writer_after(&answers), Some(1));
+    answers.extend([(1, Gone), (2, Calling(1))]);
+    assert_eq!(writer_after(&answers), Some(2));
+    answers.extend([(1, Writable(2)), (2, Writable(1)), (1, Writable(2))]);
+    assert_eq!(writer_after(&answers), Some(2));
+    answers.extend([(2, Gone), (1, Calling(2))]);
+    assert_eq!(writer_after(&answers), Some(1));
+}

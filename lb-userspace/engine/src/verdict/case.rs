@@ -1,0 +1,339 @@
+//! The input of the decision, and the questions that all of its steps ask.
+
+use std::collections::HashMap;
+use std::net::{IpAddr, SocketAddr};
+use std::ops::{Deref, Range};
+use std::time::{Duration, Instant};
+
+use lb_config::{Evidence, ServerName};
+
+use super::answer::{Age, Answer};
+use super::parts::Company;
+use super::sentinels::{Sentinels, Vote};
+use crate::event::Role;
+use crate::record::{Claim, Record, Word};
+
+/// Who has named a server.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum Origin {
+    /// The file, the URL or the Service.
+    Named,
+    /// The cluster's own list.
+    Listed,
+    /// A search for replication partners, which also finds copies and outside sources.
+    Found,
+}
+
+/// All that the decision knows about a server.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Voice<'a> {
+    pub(crate) name: Option<&'a ServerName>,
+    pub(crate) address: SocketAddr,
+    pub(crate) origin: Origin,
+    /// False if the last list of a leader lacks it.
+    pub(crate) is_listed: bool,
+    /// True if that means that the cluster has removed it.
+    pub(crate) is_removed: bool,
+    /// True if the names have moved away from its cluster, so it is about to leave the pool.
+    pub(crate) is_left_behind: bool,
+    pub(crate) is_backup: bool,
+    pub(crate) is_up: bool,
+    /// True if it gets clients before the first checks have ended, as from the previous agent.
+    pub(crate) is_in_use: bool,
+    pub(crate) is_unchecked: bool,
+    pub(crate) has_passed: bool,
+    /// True if this host has not been able to check it for too long.
+    pub(crate) is_overdue: bool,
+    /// True if its open connections may still work, even if it is DOWN.
+    pub(crate) may_serve: bool,
+    pub(crate) answer: Option<&'a Answer>,
+    pub(crate) word: Option<&'a Word>,
+    pub(crate) company: Company,
+    /// The balancer whose word stands in `answer`, because this one gets no answer.
+    pub(crate) heard_by: Option<IpAddr>,
+    /// Since when it has had the writes of this balancer or of a peer, in Unix time.
+    pub(crate) has_writes_since: Option<u64>,
+}
+
+/// The input of the decision.
+#[derive(Clone, Debug)]
+pub(crate) struct Case<'a> {
+    pub(crate) now: Instant,
+    /// `None` without roles.
+    pub(crate) evidence: Option<Evidence>,
+    /// The members of the pool, and then the leaders of peers that it lacks.
+    pub(crate) servers: Vec<Voice<'a>>,
+    pub(crate) record: &'a Record,
+    pub(crate) sentinels: Option<&'a Sentinels>,
+    /// The server that gets the writes now.
+    pub(crate) writer: Option<usize>,
+    /// The server of `record.leader`, and the start of its last check as the leader.
+    pub(crate) last_leader: Option<usize>,
+    pub(crate) last_led: Option<Instant>,
+    /// When a peer last told of a defeat or of its end.
+    pub(crate) told_at: Option<Instant>,
+    /// True until each server has had its first check.
+    pub(crate) is_starting: bool,
+    /// True if the members come from a search, which can also find another balancer.
+    pub(crate) has_search: bool,
+}
+
+/// A case, with what follows from it before any claim is judged.
+pub(super) struct Facts<'a> {
+    case: Case<'a>,
+    /// For each second address of a server, the first one.
+    pub(super) aliases: Vec<Option<usize>>,
+    /// The servers whose answers count for a majority: the named ones. With a single named server,
+    /// the members count, too.
+    pub(super) voters: Vec<usize>,
+    pub(super) vote: Option<Vote>,
+    /// The server that the vote names.
+    pub(super) voted: Option<usize>,
+    /// When a claim, the vote or the word of a peer last changed.
+    changed_at: Option<Instant>,
+}
+
+impl<'a> Deref for Facts<'a> {
+    type Target = Case<'a>;
+
+    fn deref(&self) -> &Self::Target {
+        &self.case
+    }
+}
+
+impl Case<'_> {
+    pub(super) fn all(&self) -> Range<usize> {
+        0..self.servers.len()
+    }
+
+    pub(super) fn index_at(&self, address: SocketAddr) -> Option<usize> {
+        self.all()
+            .find(|&index| self.servers[index].address == address)
+    }
+
+    /// Returns the answer of a server that is not silent.
+    pub(super) fn present(&self, index: usize) -> Option<&Answer> {
+        let voice = &self.servers[index];
+        voice
+            .answer
+            .filter(|answer| answer.age == Age::Latest && !voice.is_overdue)
+    }
+
+    /// Returns the identity of a server's cluster. A server without a role may be starting, with an
+    /// identity that it does not keep.
+    pub(super) fn cluster(&self, index: usize) -> Option<&String> {
+        let voice = &self.servers[index];
+        let answer = voice
+            .answer
+            .filter(|answer| answer.report.role != Role::Unknown || voice.has_passed);
+        let remembered = || voice.word?.claim.cluster.as_ref();
+        answer
+            .and_then(|answer| answer.identity.cluster.as_ref())
+            .or_else(remembered)
+    }
+
+    /// Returns the role that a passed check has confirmed. Without roles, each server that is UP
+    /// offers to take writes.
+    pub(super) fn role(&self, index: usize) -> Role {
+        let voice = &self.servers[index];
+        match voice.answer {
+            _ if self.evidence.is_some() => voice
+                .answer
+                .map_or(Role::Unknown, |answer| answer.confirmed),
+            _ if voice.is_up || voice.heard_by.is_some() => Role::Leader,
+            _ => Role::Unknown,
+        }
+    }
+
+    /// Returns true if `node` is the node ID of a server, or else its name.
+    pub(super) fn has_node(&self, index: usize, node: &str) -> bool {
+        let voice = &self.servers[index];
+        let own = voice
+            .answer
+            .and_then(|answer| answer.report.node_id.as_deref());
+        let own = own.or(voice.word.and_then(|word| word.node.as_deref()));
+        own.or(voice.name.map(ServerName::as_str)) == Some(node)
+    }
+
+    /// Returns true if two servers are in different clusters, by their identity or by a member list.
+    pub(super) fn are_apart(&self, a: usize, b: usize) -> bool {
+        self.cluster(a) != self.cluster(b) || self.servers[a].is_listed != self.servers[b].is_listed
+    }
+
+    /// Finds the second addresses of servers. The leader's address, or else the first listed one,
+    /// stays in use, and stands for all of them.
+    fn merge_aliases(&mut self) -> Vec<Option<usize>> {
+        let mut order = Vec::from_iter(self.all());
+        order.sort_by_key(|&index| (Some(index) != self.writer, self.servers[index].is_removed));
+        let (mut first_addresses, mut aliases) = (HashMap::new(), vec![None; order.len()]);
+        for index in order {
+            let voice = self.servers[index];
+            let Some(answer) = voice.answer.filter(|_| voice.is_up || voice.has_passed) else {
+                continue;
+            };
+            let (id, claim) = (
+                answer.identity.server.as_ref(),
+                (answer.confirmed, answer.report.term),
+            );
+            // Vault has no ID for a server, and may name another balancer as its leader.
+            let may_be_balancer = self.has_search
+                && self.evidence == Some(Evidence::Election)
+                && claim == (Role::Leader, None);
+            if id.is_none() && !may_be_balancer {
+                continue;
+            }
+            let key = (id, &answer.identity.cluster, claim);
+            let first = *first_addresses.entry(key).or_insert(index);
+            let server = &mut self.servers[first];
+            if first != index && (id.is_some() || server.origin != voice.origin) {
+                aliases[index] = Some(first);
+                server.origin = server.origin.min(voice.origin);
+                server.is_listed |= voice.is_listed;
+            }
+        }
+        aliases
+    }
+
+    fn find_voters(&self, aliases: &[Option<usize>]) -> Vec<usize> {
+        let servers = self.all().filter(|&index| aliases[index].is_none());
+        let is_named = |&index: &usize| self.servers[index].origin == Origin::Named;
+        let is_member = |index: usize| self.servers[index].word.is_some_and(|word| word.is_member);
+        let named = Vec::from_iter(servers.clone().filter(is_named));
+        match named[..] {
+            // An operator has pointed the name at this server, so the known members say nothing.
+            [only]
+                if self.last_leader.is_some()
+                    && self.present(only).is_some()
+                    && !is_member(only) =>
+            {
+                named
+            }
+            [_] => servers
+                .filter(|&index| self.servers[index].origin != Origin::Found || is_member(index))
+                .collect(),
+            _ => named,
+        }
+    }
+}
+
+impl<'a> Facts<'a> {
+    pub(super) fn new(mut case: Case<'a>) -> Self {
+        let aliases = case.merge_aliases();
+        let voters = case.find_voters(&aliases);
+        let vote = case
+            .sentinels
+            .and_then(|sentinels| sentinels.vote(&case, &voters));
+        let voted = vote.as_ref().and_then(|vote| case.index_at(vote.address));
+        let voted = voted.map(|index| aliases[index].unwrap_or(index));
+        let answers = case.servers.iter().filter_map(|voice| voice.answer);
+        let claims = answers
+            .filter(|answer| answer.report.role != Role::Unknown)
+            .map(|answer| answer.since);
+        let changed_at = claims
+            .chain(vote.as_ref().map(|vote| vote.since))
+            .chain(case.told_at)
+            .max();
+        Self {
+            case,
+            aliases,
+            voters,
+            vote,
+            voted,
+            changed_at,
+        }
+    }
+
+    /// Returns the answer of a server if it has given it for `time`, in which no claim has changed.
+    pub(super) fn steady(&self, index: usize, time: Duration) -> Option<&Answer> {
+        let since = |answer: &Answer| {
+            self.changed_at
+                .map_or(answer.since, |at| at.max(answer.since))
+        };
+        self.present(index)
+            .filter(|answer| answer.asked >= since(answer) + time)
+    }
+
+    pub(super) fn is_voter(&self, index: usize) -> bool {
+        self.voters.binary_search(&index).is_ok()
+    }
+
+    /// Returns the term of a server. A leader that omits its term keeps the previous one: Patroni omits
+    /// the timeline if its own query fails. With Sentinels, a term is the last epoch in which the server
+    /// has led or followed.
+    pub(super) fn term(&self, index: usize) -> Option<u64> {
+        let voice = &self.servers[index];
+        let vote = self.vote.as_ref().filter(|_| self.voted == Some(index));
+        let reported = voice.answer.and_then(|answer| answer.report.term);
+        let remembered = voice.word.and_then(|word| word.claim.term);
+        vote.map(|vote| vote.epoch).or(reported).or(remembered)
+    }
+
+    /// Returns what a server claims now, even if no check has confirmed it.
+    pub(super) fn claim(&self, index: usize) -> Claim {
+        let voice = &self.servers[index];
+        let reported = voice
+            .answer
+            .map(|answer| answer.report.role)
+            .filter(|&role| role != Role::Unknown);
+        Claim {
+            address: voice.address,
+            cluster: self.cluster(index).cloned(),
+            role: reported
+                .or(voice.word.map(|word| word.claim.role))
+                .unwrap_or_default(),
+            term: self.term(index),
+        }
+    }
+
+    /// Like [`Self::claim`], with the remembered term if that is higher: Sentinels can lose their epoch.
+    pub(super) fn highest_claim(&self, index: usize) -> Claim {
+        let claim = self.claim(index);
+        let remembered = self.servers[index].word.and_then(|word| word.claim.term);
+        Claim {
+            term: claim.term.max(remembered),
+            ..claim
+        }
+    }
+
+    /// Returns true if the present answer of `replica` shows that it follows `leader`, or cannot show
+    /// otherwise.
+    pub(super) fn follows(&self, replica: usize, leader: usize) -> bool {
+        let Some(Answer { report, .. }) = self.present(replica) else {
+            return false;
+        };
+        let is_replica = report.role == Role::Replica || report.has_both_roles;
+        let has_its_term = report
+            .term
+            .zip(self.term(leader))
+            .is_none_or(|(own, term)| {
+                // A follower of ZooKeeper only shows a new term after the next write.
+                own == term || own < term && self.evidence == Some(Evidence::Election)
+            });
+        let names_it = match &report.leader {
+            Some(node) => self.has_node(leader, node),
+            None => !report.is_disconnected,
+        };
+        replica != leader
+            && is_replica
+            && has_its_term
+            && names_it
+            && self.cluster(replica) == self.cluster(leader)
+    }
+
+    /// Returns the number of voters that follow a server.
+    pub(super) fn followers(&self, leader: usize) -> usize {
+        self.voters
+            .iter()
+            .filter(|&&voter| self.follows(voter, leader))
+            .count()
+    }
+
+    /// Returns the number of voters that answer in the cluster of a server.
+    pub(super) fn size(&self, index: usize) -> usize {
+        let answers = |voter: usize| self.role(voter) != Role::Unknown;
+        self.voters
+            .iter()
+            .filter(|&&voter| answers(voter) && !self.are_apart(voter, index))
+            .count()
+    }
+}

@@ -1,0 +1,355 @@
+//! Turns the winning claim into a verdict for each server, and says what to remember.
+
+use std::collections::BTreeSet;
+
+use lb_config::Evidence;
+
+use super::case::{Case, Facts, Origin};
+use super::{Link, Merit, Note, Reason, Ruling, Usability, Verdict, Wait, Witness};
+use crate::event::Role;
+use crate::record::{Defeat, are_related};
+
+/// Returns the verdicts for a case.
+pub(crate) fn decide(case: Case<'_>) -> Ruling {
+    let facts = Facts::new(case);
+    let claims = facts.judge_claims();
+    let claimants = Vec::from_iter(claims.iter().map(|&(index, _)| index));
+    let mut reasons = vec![None; facts.servers.len()];
+    for (index, reason) in claims {
+        reasons[index] = Some(facts.final_reason(index, reason));
+    }
+    let leads = |&index: &usize| matches!(reasons[index], Some(Reason::Leads(_)));
+    let leader = facts.last_leader.into_iter().chain(facts.all()).find(leads);
+    let decision = Decision {
+        cluster: facts.select_cluster(leader, &reasons),
+        is_list_current: facts.is_list_current(),
+        facts: &facts,
+        leader,
+        claimants,
+        reasons,
+    };
+    let verdicts = Vec::from_iter(facts.all().map(|index| decision.verdict(index)));
+    let note = |index| Some((index, decision.note(index, &verdicts[index])?));
+    Ruling {
+        notes: facts.all().filter_map(note).collect(),
+        verdicts,
+        leader,
+        is_stand_in: leader.is_some_and(|leader| facts.is_stand_in(leader)),
+        have_names_moved: facts.have_names_moved(),
+        vote: facts.vote.clone(),
+    }
+}
+
+impl Facts<'_> {
+    /// Returns the reason of a claim after the waits.
+    fn final_reason(&self, index: usize, reason: Reason) -> Reason {
+        let (voice, keeps_writes) = (
+            &self.servers[index],
+            self.is_starting && self.writer == Some(index) && self.role(index) == Role::Leader,
+        );
+        match (reason, voice.heard_by) {
+            (Reason::Leads(_), Some(peer)) => Reason::Unreachable(peer),
+            (reason @ Reason::Leads(_), None) => self.wait_of(index).map_or(reason, Reason::Waits),
+            // A new agent may not know the term of its leader, and has not heard all servers yet.
+            (Reason::Outvoted(_, Witness::Server(_)), _)
+                if keeps_writes && self.term(index).is_none() =>
+            {
+                Reason::Leads(Merit::HasWrites)
+            }
+            (Reason::Beside(_) | Reason::Conflict | Reason::Uninvited, _) if keeps_writes => {
+                Reason::Leads(Merit::HasWrites)
+            }
+            (reason, _) => reason,
+        }
+    }
+
+    /// Returns the identity of the cluster that gets the clients, or `None` if any may. Without a leader,
+    /// that is the last one while it answers, and then the largest.
+    fn select_cluster(&self, leader: Option<usize>, reasons: &[Option<Reason>]) -> Option<&String> {
+        let last = self.record.cluster.as_ref();
+        let wins = |&index: &usize| {
+            matches!(
+                reasons[index],
+                Some(Reason::Unreachable(_) | Reason::Waits(Wait::Rise))
+            )
+        };
+        match leader.or(self.all().find(wins)) {
+            Some(leader) => return self.cluster(leader),
+            None if self.is_starting
+                || reasons.contains(&Some(Reason::Waits(Wait::LastLeader))) =>
+            {
+                return last;
+            }
+            None => {}
+        }
+        let answering = self
+            .all()
+            .filter(|&index| self.role(index) != Role::Unknown && self.defeat(index).is_none());
+        let clusters = answering.filter_map(|index| {
+            self.cluster(index)
+                .map(|own| (Some(own) == last, self.size(index), own))
+        });
+        let clusters = BTreeSet::from_iter(clusters);
+        let mut best = clusters.iter().rev();
+        match (best.next(), best.next()) {
+            (Some(first), Some(second)) if (first.0, first.1) == (second.0, second.1) => None,
+            (Some(&(.., cluster)), _) => Some(cluster),
+            (None, _) => last,
+        }
+    }
+
+    /// Returns true if the named servers that answer have all left the cluster that the discovered servers
+    /// form, as after a switch in DNS. One former member with another use is no sign of that.
+    fn have_names_moved(&self) -> bool {
+        let is_member = |index: usize| self.servers[index].word.is_some_and(|word| word.is_member);
+        let is_named = |index: usize| self.servers[index].origin == Origin::Named;
+        let old = self.last_leader.or(self
+            .all()
+            .find(|&index| !is_named(index) && self.role(index) != Role::Unknown));
+        let is_vouched = self
+            .vote
+            .as_ref()
+            .is_some_and(|vote| vote.is_from_named_server)
+            && self.voted.is_some_and(|voted| !is_named(voted));
+        let Some(old) = old.filter(|&old| !is_named(old) && !self.is_starting && !is_vouched)
+        else {
+            return false;
+        };
+        let is_new = |index: usize| {
+            !self.servers[index].is_backup && !is_member(index) && self.defeat(index).is_none()
+        };
+        let has_leader = |index: usize| {
+            self.all()
+                .any(|other| self.role(other) == Role::Leader && !self.are_apart(other, index))
+        };
+        let is_elsewhere = |index: usize| {
+            let is_standby = self.cluster(index).is_some()
+                && are_related(self.cluster(index), self.cluster(old))
+                && !has_leader(index);
+            let has_other_leader = || {
+                let is_its_leader = |other: usize| {
+                    is_named(other)
+                        && self.role(other) == Role::Leader
+                        && (other == index || self.follows(index, other))
+                };
+                self.evidence == Some(Evidence::Claim)
+                    && self.cluster(index).is_none()
+                    && (self.has_unknown_source(index) || self.all().any(is_its_leader))
+            };
+            !self.follows(index, old)
+                && (self.are_apart(index, old) && !is_standby
+                    || !is_member(index) && has_other_leader())
+        };
+        let mut named = self.all().filter(|&index| {
+            is_named(index) && self.aliases[index].is_none() && self.role(index) != Role::Unknown
+        });
+        named.clone().all(is_elsewhere)
+            && named.any(|index| {
+                is_new(index) || has_leader(index) && 2 * self.size(index) > self.voters.len()
+            })
+    }
+
+    /// Returns false if most servers that answer are not in the member list. It is then left over from a
+    /// lost cluster, or comes from a stranger.
+    fn is_list_current(&self) -> bool {
+        let answering = self.all().filter(|&index| {
+            self.servers[index].is_unchecked
+                || self.role(index) != Role::Unknown
+                    && self.cluster(index) == self.record.cluster.as_ref()
+        });
+        let (removed, listed): (Vec<_>, Vec<_>) = answering
+            .filter(|&index| self.aliases[index].is_none())
+            .partition(|&index| self.servers[index].is_removed);
+        !listed.is_empty() && listed.len() >= removed.len()
+    }
+}
+
+/// A case whose claims have been judged.
+struct Decision<'a> {
+    facts: &'a Facts<'a>,
+    claimants: Vec<usize>,
+    /// For each server that claims to lead.
+    reasons: Vec<Option<Reason>>,
+    leader: Option<usize>,
+    cluster: Option<&'a String>,
+    is_list_current: bool,
+}
+
+impl Decision<'_> {
+    fn verdict(&self, index: usize) -> Verdict {
+        let (facts, voice, claim) = (self.facts, &self.facts.servers[index], &self.reasons[index]);
+        let is_foreign = facts
+            .cluster(index)
+            .zip(self.cluster)
+            .is_some_and(|(own, selected)| own != selected);
+        let is_standby = is_foreign
+            && facts.evidence.is_some()
+            && are_related(facts.cluster(index), self.cluster);
+        let is_removed = voice.is_removed && self.is_list_current && self.leader != Some(index);
+        let is_replica = facts.role(index) == Role::Replica
+            || facts.role(index) == Role::Leader
+                && (claim.is_none() || self.leader.is_some() && facts.source(index) == self.leader);
+        let (reason, usability) = match (claim.clone(), facts.aliases[index]) {
+            _ if voice.is_left_behind => (Reason::Foreign, Usability::Down),
+            // Only the first checks of the others can show which cluster is the right one.
+            _ if facts.is_starting
+                && (is_foreign && self.leader.is_none()
+                    || facts.evidence.is_none() && !voice.is_in_use) =>
+            {
+                (Reason::Waits(Wait::FirstChecks), Usability::Unchecked)
+            }
+            (_, Some(first)) => (Reason::Alias(first), Usability::NoWeight),
+            // Without a leader, the operator needs to know why this claim does not count.
+            (Some(reason @ (Reason::Lost(_) | Reason::Conflict | Reason::Waits(_))), _)
+                if is_foreign && self.leader.is_none() =>
+            {
+                (reason, Usability::Down)
+            }
+            (None, _) if is_standby && !is_replica => (Reason::NoClaim, Usability::Up),
+            (None, _) if is_standby => {
+                let link = self
+                    .leader
+                    .map_or(Link::OtherSite, |_| facts.link(index, self.leader));
+                (Reason::Follows(link), Usability::Up)
+            }
+            _ if is_foreign => (Reason::Foreign, Usability::Down),
+            (Some(reason), _) if is_removed && self.leader.is_none() => {
+                (reason, Usability::Draining)
+            }
+            _ if is_removed => (Reason::Unlisted, Usability::Draining),
+            _ if is_replica => (
+                Reason::Follows(facts.link(index, self.leader)),
+                Usability::Up,
+            ),
+            (Some(reason), _) if facts.evidence.is_none() => without_roles(reason),
+            (reason, _) => (reason.unwrap_or(Reason::NoClaim), Usability::Up),
+        };
+        let term = match (&reason, &facts.vote) {
+            (Reason::Follows(_), Some(vote)) => Some(vote.epoch),
+            _ => facts.term(index),
+        };
+        Verdict {
+            is_in_doubt: usability == Usability::Up && self.is_in_doubt(index, &reason),
+            reason,
+            usability,
+            term,
+        }
+    }
+
+    fn is_in_doubt(&self, index: usize, reason: &Reason) -> bool {
+        let (facts, voice) = (self.facts, &self.facts.servers[index]);
+        let has_successor = |other: usize| {
+            other != index
+                && matches!(
+                    self.reasons[other],
+                    Some(Reason::Conflict | Reason::Unreachable(_) | Reason::Waits(Wait::Rise))
+                )
+        };
+        facts.last_leader == Some(index)
+            && self.leader.is_none()
+            && facts.evidence.is_some()
+            && voice.may_serve
+            && facts.claim(index).role == Role::Leader
+            && matches!(
+                reason,
+                Reason::NoClaim | Reason::Waits(_) | Reason::Unreachable(_) | Reason::Uninvited
+            )
+            && facts.defeat(index).is_none()
+            && facts.contradiction(index, &self.claimants).is_none()
+            && !facts.all().any(has_successor)
+    }
+
+    /// Returns what to remember about a server.
+    fn note(&self, index: usize, verdict: &Verdict) -> Option<Note> {
+        let (facts, voice) = (self.facts, &self.facts.servers[index]);
+        let since = voice.answer.map(|answer| answer.since);
+        let replaced_by = |winner| {
+            Some(Note::Loses(Defeat::new(
+                facts.highest_claim(index),
+                winner,
+                true,
+            )))
+        };
+        if matches!(verdict.reason, Reason::Leads(_)) || self.leader == Some(index) {
+            return Some(Note::Belongs);
+        }
+        if let Some(larger) = facts
+            .lasting_larger_part(index)
+            .filter(|_| verdict.reason == Reason::Minority)
+        {
+            return replaced_by(facts.claim(larger));
+        }
+        // The last leader also loses while it is silent.
+        let has_led = facts.last_leader == Some(index)
+            && facts.claim(index).role == Role::Leader
+            && !matches!(verdict.reason, Reason::Follows(_) | Reason::Alias(_));
+        if (has_led || matches!(verdict.reason, Reason::Outvoted(..)))
+            && !facts.is_starting
+            && let Some(newer) = facts
+                .contradiction(index, &self.claimants)
+                .filter(|newer| newer.as_of > since)
+        {
+            return replaced_by(newer.winner);
+        }
+        let leader = self.leader.filter(|_| !facts.is_starting)?;
+        if has_led {
+            return replaced_by(facts.claim(leader));
+        }
+        // An older answer of the leader may be from before a failover or a restore.
+        facts
+            .present(leader)
+            .filter(|answer| facts.servers[leader].has_passed && Some(answer.asked) > since)?;
+        self.note_beside(index, leader, &verdict.reason)
+    }
+
+    /// Returns what to remember about a server that is seen beside the working leader.
+    fn note_beside(&self, index: usize, leader: usize, reason: &Reason) -> Option<Note> {
+        let (facts, voice) = (self.facts, &self.facts.servers[index]);
+        let (claim, winner) = (facts.highest_claim(index), facts.claim(leader));
+        let claims = self.reasons[index].is_some() && facts.present(index).is_some();
+        let is_outvoted = claims && facts.voted == Some(leader);
+        let was_member = voice.word.is_some_and(|word| word.is_member);
+        let is_stranger = match reason {
+            Reason::Follows(Link::Current) if facts.has_unknown_source(index) => return None,
+            Reason::Follows(Link::Current) | Reason::Belongs => return Some(Note::Belongs),
+            Reason::Follows(Link::OtherHistory) if voice.origin == Origin::Found => {
+                return Some(Note::HasLeft);
+            }
+            Reason::Follows(_) | Reason::Alias(_) => return None,
+            Reason::Foreign if !claim.is_related_to(&winner) => voice.has_passed,
+            _ => {
+                claims
+                    && (voice.origin == Origin::Found
+                        || claim.cluster.is_none() && !voice.is_listed
+                        || is_outvoted && !was_member)
+            }
+        };
+        let is_replaced = !is_stranger
+            && claim.role == Role::Leader
+            && claim.is_related_to(&winner)
+            && match facts.sentinels {
+                Some(_) => is_outvoted,
+                None => claim.term.is_some() && claim.term < winner.term,
+            };
+        if is_stranger || is_replaced {
+            return Some(Note::Loses(Defeat::new(claim, winner, is_replaced)));
+        }
+        if let Some(old) = voice.word.and_then(|word| word.defeat()) {
+            return Some(Note::Loses(Defeat {
+                winner,
+                ..old.clone()
+            }));
+        }
+        (voice.origin == Origin::Found && !voice.is_up).then_some(Note::HasLeft)
+    }
+}
+
+/// Without roles, a refused server has to lose all its clients, because each of them can write.
+fn without_roles(reason: Reason) -> (Reason, Usability) {
+    match reason {
+        Reason::Leads(_) => (Reason::Belongs, Usability::Up),
+        Reason::Lost(_) | Reason::Uninvited => (reason, Usability::Down),
+        Reason::Minority => (reason, Usability::NoWeight),
+        _ => (reason, Usability::Up),
+    }
+}

@@ -1,0 +1,141 @@
+//! Redis Sentinels, which vote for the primary. They only count while they speak, and only for the
+//! pool's own primary.
+//!
+//! Redis servers report no term. The Sentinels agree on an epoch for each failover, which stands for it.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::SocketAddr;
+use std::time::{Duration, Instant};
+
+use super::case::{Case, Origin};
+use crate::event::{Role, SentinelLeader};
+
+/// A Sentinel repeats its message every two seconds.
+const SILENCE_MAX: Duration = Duration::from_secs(3);
+/// A primary that the Sentinels name joins the pool within this time, or cannot join it.
+const JOIN_TIME: Duration = Duration::from_secs(1);
+
+/// The recent messages of the Sentinels. A lagging replica delivers old messages after new ones, so the
+/// last one is not enough.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct Sentinels(BTreeMap<SentinelLeader, Heard>);
+
+#[derive(Clone, Debug)]
+struct Heard {
+    since: Instant,
+    /// The servers on which the message was published, and when.
+    on: BTreeMap<SocketAddr, Instant>,
+}
+
+/// The primary according to the Sentinels.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct Vote {
+    pub(crate) name: String,
+    pub(crate) address: SocketAddr,
+    pub(crate) epoch: u64,
+    pub(crate) since: Instant,
+    pub(super) last_heard: Instant,
+    /// True if it was published on a named server, which so belongs to that primary.
+    pub(super) is_from_named_server: bool,
+}
+
+impl Vote {
+    /// Returns true if the named server is about to get its first check. `voted` is its index.
+    pub(super) fn awaits_server(&self, case: &Case<'_>, voted: Option<usize>) -> bool {
+        voted.map_or(case.now < self.since + JOIN_TIME, |index| {
+            case.servers[index].is_unchecked
+        })
+    }
+}
+
+impl Sentinels {
+    /// Records a message that was published on `server`.
+    pub(crate) fn add(&mut self, now: Instant, server: SocketAddr, message: SentinelLeader) {
+        self.expire(now);
+        let first = || Heard {
+            since: now,
+            on: BTreeMap::new(),
+        };
+        self.0
+            .entry(message)
+            .or_insert_with(first)
+            .on
+            .insert(server, now);
+    }
+
+    pub(crate) fn expire(&mut self, now: Instant) {
+        self.0.retain(|_, heard| {
+            heard.on.retain(|_, at| now < *at + SILENCE_MAX);
+            !heard.on.is_empty()
+        });
+    }
+
+    pub(crate) fn is_empty(&self) -> bool {
+        self.0.is_empty()
+    }
+
+    /// Returns the message with the highest epoch among those about this pool. A reused host also
+    /// delivers those about another cluster.
+    pub(super) fn vote(&self, case: &Case<'_>, voters: &[usize]) -> Option<Vote> {
+        let address = |&index: &usize| case.servers[index].address;
+        let answering = voters
+            .iter()
+            .filter(|&&voter| case.present(voter).is_some())
+            .count();
+        let last_leader = case.last_leader.as_ref().map(address);
+        let voters = BTreeSet::from_iter(voters.iter().map(address));
+        let count = |is_counted: &dyn Fn(&SentinelLeader) -> bool| {
+            let heard = self.0.iter().filter(|(message, _)| is_counted(message));
+            let servers = heard.flat_map(|(_, heard)| heard.on.keys());
+            BTreeSet::from_iter(servers.filter(|server| voters.contains(server))).len()
+        };
+        let stored = case.record.primary_name.as_ref();
+        let names = self.0.keys().map(|message| {
+            let heard = count(&|other| other.name == message.name);
+            let is_common =
+                stored.is_none() && 2 * heard >= answering + usize::from(last_leader.is_some());
+            let is_own = stored == Some(&message.name) || last_leader == Some(message.address);
+            (is_own || is_common).then_some((heard, is_own, &message.name))
+        });
+        let (.., name) = names.max()??;
+        // Sentinels speak on all of their servers, so those of a reused host are only heard there.
+        let has_watched_replica = self
+            .0
+            .values()
+            .flat_map(|heard| heard.on.keys())
+            .filter_map(|&server| case.index_at(server))
+            .any(|index| {
+                case.servers[index].origin == Origin::Named
+                    && case
+                        .present(index)
+                        .is_some_and(|answer| answer.report.role != Role::Leader)
+            });
+        let messages = self.0.iter().filter_map(|(message, heard)| {
+            let servers = count(&|other| other == message);
+            let is_about_pool = voters.contains(&message.address)
+                || last_leader == Some(message.address)
+                || 2 * servers > answering;
+            let is_stranger = case
+                .index_at(message.address)
+                .is_some_and(|index| case.servers[index].origin == Origin::Found)
+                && heard.on.keys().eq([&message.address])
+                && has_watched_replica;
+            let order = (message.term, servers, last_leader == Some(message.address));
+            (message.name == *name && is_about_pool && !is_stranger)
+                .then_some((order, message, heard))
+        });
+        let (_, message, heard) = messages.max_by_key(|&(order, ..)| order)?;
+        Some(Vote {
+            name: name.clone(),
+            address: message.address,
+            epoch: message.term,
+            since: heard.since,
+            last_heard: *heard.on.values().max()?,
+            is_from_named_server: heard
+                .on
+                .keys()
+                .filter_map(|&server| case.index_at(server))
+                .any(|index| case.servers[index].origin == Origin::Named),
+        })
+    }
+}
