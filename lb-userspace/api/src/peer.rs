@@ -158,7 +158,8 @@ impl Status {
     }
 
     /// Returns the name of another balancer in a message, which ends with its address.
-    pub(super) fn name_peer(&self, address: IpAddr) -> String {
+    #[must_use]
+    pub fn name_peer(&self, address: IpAddr) -> String {
         match self.all_peers() {
             [_] => format!("the other balancer, {address}"),
             _ => format!("another balancer, {address}"),

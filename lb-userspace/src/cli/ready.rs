@@ -1,9 +1,10 @@
-//! `lb ready`: shows by its exit code whether this balancer can serve clients. `api::ready` has
-//! the conditions.
+//! `lb ready`: shows by its exit code whether this balancer can serve clients. The engine's
+//! `readiness` has the conditions.
 
 use std::io::Write;
 
 use lb_api::{Status, path, printable};
+use lb_engine::coordination::why_not_ready;
 use serde_json::json;
 
 use super::{Connection, Failure, client, completion, print_json};
@@ -27,7 +28,7 @@ pub(super) fn execute(arguments: &Arguments, out: &mut dyn Write) -> Result<(), 
     let Connection { socket, json } = &arguments.connection;
     let status = client::fetch::<Status>(socket, path::STATUS);
     let reason = match &status {
-        Ok(status) => status.why_not_ready(&arguments.services),
+        Ok(status) => why_not_ready(status, &arguments.services),
         Err(error) => Some(error.to_string()),
     };
     let reason = reason.map(|reason| printable(&reason));

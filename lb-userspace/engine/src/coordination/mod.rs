@@ -1,6 +1,7 @@
 //! Keeps the balancers of `[peers]` in agreement, through the notices that they exchange: ADR 49.
 //!
-//! `confirmations` follows the commands of operators. `standing` rates this balancer for `lb ready`.
+//! `confirmations` follows the commands of operators. `readiness` has the rules of `lb ready`, and
+//! `standing` the history that they need.
 //! `choices` finds the balancer that selects the server of `algorithm = "first"`. `peer` compares
 //! another balancer with this one, and `coverage` their services.
 
@@ -9,6 +10,7 @@ mod confirmations;
 mod coverage;
 mod notice;
 mod peer;
+mod readiness;
 mod standing;
 
 use std::collections::BTreeMap;
@@ -22,6 +24,7 @@ use lb_api::{PeerStatus, Standing};
 use lb_config::{Clock, CommandLog, Config, DueCommand, PoolName, ReportedCommand, ServiceName};
 pub use notice::{Notice, Outlook};
 use peer::Peer;
+pub use readiness::why_not_ready;
 use serde::{Deserialize, Serialize};
 pub use standing::HostHealth;
 use standing::Rating;

@@ -1,11 +1,11 @@
-//! Rates this balancer, so that `lb ready` can compare it with the other balancers.
+//! Keeps the grade of this balancer, and the history of its links that `readiness` needs.
 
 use std::time::{Duration, Instant};
 
-use lb_api::{Fitness, Grade, LinkFailure, PeerStatus, Standing};
+use lb_api::{Fitness, Grade, PeerStatus, Standing};
 
-use super::Coordination;
 use super::coverage::Coverage;
+use super::{Coordination, readiness};
 use crate::{Agent, Reach};
 
 /// The longest wait for the connections of another balancer.
@@ -93,7 +93,7 @@ pub(super) struct Rating {
     started: Instant,
     fitness_since: Instant,
     /// True if the connection table is that of the previous agent.
-    is_adopted: bool,
+    pub(super) is_adopted: bool,
     /// When this balancer last had all connections of another balancer.
     synced_at: Option<Instant>,
     contact: Contact,
@@ -125,32 +125,15 @@ impl Rating {
         }
     }
 
+    pub(super) const fn grade(&self) -> Grade {
+        self.standing.fitness.grade
+    }
+
     pub(super) fn update(&mut self, seen: &Observation, now: Instant) {
         self.follow_peers(seen, now);
         let Observation { reach, has_vip, .. } = *seen;
-        // The adopted tables forward packets before the first checks have finished.
-        let is_serving = has_vip && self.is_adopted;
-        let grade = match () {
-            () if seen.host.is_unreachable || seen.coverage.is_shadowed => Grade::Unreachable,
-            // The others send it no advertisements either, so it would take the VIP beside them.
-            () if !has_vip
-                && seen
-                    .links
-                    .iter()
-                    .any(|link| link.failure == Some(LinkFailure::Unlisted)) =>
-            {
-                Grade::Unreachable
-            }
-            () if reach.is_starting && !is_serving => Grade::Starting,
-            () if reach.last_answer.is_none() && !reach.is_starting => Grade::NoServer,
-            () if seen.host.is_unanswered => Grade::NoServer,
-            () if seen.coverage.is_behind(self.standing.fitness.grade, now) => Grade::NoTarget,
-            () if seen.host.has_failed_feature => Grade::FailedFeature,
-            () if self.lacks_connections(seen, now) => Grade::NotSynced,
-            () => Grade::Fit,
-        };
         let fitness = Fitness {
-            grade,
+            grade: readiness::grade(self, seen, now),
             has_vip,
             without_target: seen.coverage.lacking.clone(),
         };
@@ -212,7 +195,7 @@ impl Rating {
 
     /// Returns true if this balancer has just started or was isolated, and may still receive the
     /// connections of another balancer. If it got the VIPs now, clients would lose connections.
-    fn lacks_connections(&self, seen: &Observation, now: Instant) -> bool {
+    pub(super) fn lacks_connections(&self, seen: &Observation, now: Instant) -> bool {
         // A balancer only accepts connections to servers that are UP.
         let since = seen.reach.up_since.unwrap_or(self.started);
         let is_synced = self.synced_at >= Some(since);

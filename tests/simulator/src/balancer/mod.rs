@@ -319,7 +319,7 @@ impl BalancerHost {
         if let Some((standing, peers)) = engine.peer_status(self.clock().now) {
             (status.standing, status.peers) = (Some(standing), peers);
         }
-        status.why_not_ready(&[]).is_none()
+        lb_engine::coordination::why_not_ready(&status, &[]).is_none()
             || self.breaks(Sabotage::IsAlwaysReady)
     }
 

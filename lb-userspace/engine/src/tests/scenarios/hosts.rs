@@ -396,7 +396,7 @@ fn a_start_without_dns_uses_the_servers_with_an_address() {
         (db.state, db.unreachable.as_deref()),
         (ServerState::Down, Some(expected))
     );
-    assert_eq!(status.why_not_ready(&[]), None);
+    assert_eq!(crate::coordination::why_not_ready(&status, &[]), None);
 }
 
 #[test]

@@ -72,13 +72,15 @@ async fn readyz(
     });
     let services: Vec<String> = services.collect::<Result<_, _>>()?;
     let snapshot = state.snapshots.latest().await?;
-    Ok(match snapshot.status.why_not_ready(&services) {
-        None => (StatusCode::OK, "ready\n".to_owned()),
-        Some(reason) => {
-            let reason = format!("not ready: {}\n", printable(&reason));
-            (StatusCode::SERVICE_UNAVAILABLE, reason)
-        }
-    })
+    Ok(
+        match lb_engine::coordination::why_not_ready(&snapshot.status, &services) {
+            None => (StatusCode::OK, "ready\n".to_owned()),
+            Some(reason) => {
+                let reason = format!("not ready: {}\n", printable(&reason));
+                (StatusCode::SERVICE_UNAVAILABLE, reason)
+            }
+        },
+    )
 }
 
 /// Returns the metrics, as OpenMetrics if the client accepts that.

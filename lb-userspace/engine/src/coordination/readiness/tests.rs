@@ -1,9 +1,9 @@
 //! Which balancer yields to which.
 
+use lb_api::PeerReport;
 use serde_json::json;
 
 use super::*;
-use crate::PeerReport;
 
 const GRADES: [Grade; 5] = [
     Grade::NoServer,
@@ -80,7 +80,7 @@ fn paused(mut status: Status) -> Status {
 }
 
 fn is_ready(status: &Status) -> bool {
-    status.why_not_ready(&["write".to_owned()]).is_none()
+    why_not_ready(status, &["write".to_owned()]).is_none()
 }
 
 #[test]
@@ -106,15 +106,15 @@ fn a_problem_of_the_last_balancer_only_counts_if_clients_cannot_reach_it() {
     ] {
         let mut status = status(grade, &[off()]);
         status.problems.push("problem".to_owned());
-        assert_eq!(status.why_not_ready(&[]).as_deref(), expected);
+        assert_eq!(why_not_ready(&status, &[]).as_deref(), expected);
     }
 }
 
 #[test]
 fn a_service_only_counts_if_it_is_named_and_must_exist() {
     let status = status(Grade::NoTarget, &[connected(Grade::Fit)]);
-    assert_eq!(status.why_not_ready(&[]), None);
-    let reason = status.why_not_ready(&["web".to_owned()]).unwrap();
+    assert_eq!(why_not_ready(&status, &[]), None);
+    let reason = why_not_ready(&status, &["web".to_owned()]).unwrap();
     assert!(reason.starts_with("no service is named"), "{reason}");
 }
 
@@ -161,11 +161,16 @@ fn a_starting_balancer_keeps_the_vip_but_does_not_take_it() {
 fn without_peers_all_servers_may_be_stopped_during_a_pause() {
     let mut status = status(Grade::Fit, &[]);
     status.standing = None;
-    assert_eq!(status.why_not_ready(&[]).as_deref(), Some(NO_SERVER));
+    assert_eq!(why_not_ready(&status, &[]).as_deref(), Some(NO_SERVER));
     let mut status = paused(status);
-    assert_eq!(status.why_not_ready(&[]), None);
+    assert_eq!(why_not_ready(&status, &[]), None);
     let mut other = status.services[0].clone();
     (other.pool, other.state) = ("other".into(), ServiceState::NoTarget);
     status.services.push(other);
-    assert_eq!(status.why_not_ready(&[]).as_deref(), Some(NO_SERVER));
+    assert_eq!(why_not_ready(&status, &[]).as_deref(), Some(NO_SERVER));
+}
+
+#[test]
+fn the_table_has_the_order_in_which_peers_compare_grades() {
+    assert!(FAULTS.is_sorted_by(|worse, milder| worse.grade < milder.grade));
 }
