@@ -34,6 +34,8 @@ struct System {
     /// True if a former leader rejoins by itself, and `lb` finds a new member.
     is_managed: bool,
     has_identity: bool,
+    /// True if the system has the commands `mirror`, `detach` and `upgrade`.
+    is_postgresql: bool,
 }
 
 struct Life {
@@ -47,16 +49,19 @@ struct Life {
     wrong: Option<usize>,
 }
 
-fn file(system: System, nodes: &[usize]) -> String {
+fn file(system: System, nodes: &[usize], more: &str) -> String {
     let servers: Vec<_> = nodes
         .iter()
         .map(|&id| address::node(id).to_string())
         .collect();
     let (name, vip) = (system.name, address::VIP);
     format!(
-        r#"pool.db = {{ system = "{name}", server = {servers:?} }}
-        service.write = {{ listen = "{vip}:{WRITE}", pool = "db", route = "leader" }}
-        service.any = {{ listen = "{vip}:5001", pool = "db", route = "any" }}"#
+        r#"service.write = {{ listen = "{vip}:{WRITE}", pool = "db", route = "leader" }}
+        service.any = {{ listen = "{vip}:5001", pool = "db", route = "any" }}
+        [pool.db]
+        system = "{name}"
+        server = {servers:?}
+        {more}"#
     )
 }
 
@@ -244,6 +249,63 @@ impl Life {
         });
         route(&self.lab, "delete");
     }
+
+    fn reload(&self, file: &str) {
+        fs::write(self.balancer.configuration(), file).unwrap();
+        self.balancer.lb(&["reload"]).unwrap();
+    }
+
+    /// Promotes the node `copy` beside the leader: as a replica that `lb` has found by itself, and as
+    /// the second site, which the file names as a backup.
+    fn live_beside_copies(&mut self, leader: usize, copy: usize) {
+        let (system, address) = (self.system, address::node(copy).to_string());
+        let search = lb_config::System::find(system.name)
+            .unwrap()
+            .init
+            .members
+            .as_ref();
+        let search = search.map(|search| format!("[pool.db.discover]\n{}", search.to_discover()));
+        let unnamed = file(system, &self.members, &search.clone().unwrap_or_default());
+        let backup = format!("server = [{{ address = {address:?}, backup = true }}, ");
+        let named = file(system, &self.members, "").replace("server = [", &backup);
+        let steps = [
+            (
+                "promotion of a copy",
+                unnamed,
+                search.is_some(),
+                "claims to lead",
+            ),
+            ("drill in the second site", named, true, "plain balancer"),
+        ];
+        for (step, file, is_checked, verdict) in steps {
+            self.reload(&file);
+            self.spawn("mirror", copy, leader);
+            self.run(&format!("follows {copy} {leader}"));
+            let has_seen = |life: &Self, text| {
+                let explained = life.balancer.lb(&["explain", &format!("db/{address}")]);
+                (!is_checked || explained.ok()?.contains(text)).then_some(())
+            };
+            self.wait("a check of the copy", || has_seen(self, "replica"));
+            self.wrong = Some(copy);
+            self.run(&format!("detach {copy}"));
+            self.wait("a verdict on the copy", || has_seen(self, verdict));
+            self.expect_service(step);
+            self.stop(copy);
+            self.wrong = None;
+            self.expect_service("end of the copy");
+        }
+    }
+
+    /// The procedure of Patroni's manual. The replicas would be copied anew, which takes hours.
+    fn upgrade(&mut self, leader: usize) {
+        for id in self.others(leader).into_iter().chain([leader]) {
+            self.stop(id);
+        }
+        self.members = vec![leader];
+        self.spawn("upgrade", leader, leader);
+        self.run(&format!("leads {leader}"));
+        self.expect_service("pg_upgrade");
+    }
 }
 
 fn live(system: System) {
@@ -252,7 +314,7 @@ fn live(system: System) {
     }
     let lab = Lab::new(&Spec::for_test(SPARE + 1).without_peer_program()).unwrap();
     let members = vec![1, 2, 3];
-    let balancer = Balancer::with_configuration(&lab, &file(system, &members)).unwrap();
+    let balancer = Balancer::with_configuration(&lab, &file(system, &members, "")).unwrap();
     let mut life = Life {
         balancer,
         processes: Vec::new(),
@@ -296,12 +358,7 @@ fn live(system: System) {
 
     life.replace(old, SPARE);
     if !system.is_managed {
-        fs::write(
-            life.balancer.configuration(),
-            file(system, &[1, 2, 3, SPARE]),
-        )
-        .unwrap();
-        life.balancer.lb(&["reload"]).unwrap();
+        life.reload(&file(system, &[1, 2, 3, SPARE], ""));
     }
     if system.has_identity {
         life.wrong = Some(old);
@@ -327,12 +384,15 @@ fn live(system: System) {
         life.stop(id);
     }
     life.run("erase 0");
-    life.create();
+    let leader = life.create();
     life.expect_service("restore");
-    life.wrong
-        .into_iter()
-        .chain(life.members.clone())
-        .for_each(|id| life.stop(id));
+    life.wrong.take().into_iter().for_each(|id| life.stop(id));
+
+    if system.is_postgresql {
+        life.live_beside_copies(leader, old);
+        life.upgrade(leader);
+    }
+    life.members.iter().for_each(|&id| life.stop(id));
 }
 
 #[test]
@@ -352,6 +412,7 @@ pub fn of_patroni() {
         ],
         is_managed: true,
         has_identity: true,
+        is_postgresql: true,
     });
 }
 
@@ -364,6 +425,7 @@ pub fn of_postgresql() {
         requirements: &["postgres", "psql", "user postgres"],
         is_managed: false,
         has_identity: true,
+        is_postgresql: true,
     });
 }
 
@@ -376,6 +438,7 @@ fn of_mariadb() {
         requirements: &["mariadbd", "mariadb-install-db", "mariadb"],
         is_managed: false,
         has_identity: false,
+        is_postgresql: false,
     });
 }
 
@@ -388,6 +451,7 @@ pub fn of_redis_with_sentinel() {
         requirements: &["redis-server", "redis-sentinel", "redis-cli"],
         is_managed: false,
         has_identity: false,
+        is_postgresql: false,
     });
 }
 
@@ -400,5 +464,6 @@ fn of_etcd() {
         requirements: &["etcd", "etcdctl", "curl"],
         is_managed: true,
         has_identity: true,
+        is_postgresql: false,
     });
 }

@@ -6,12 +6,15 @@
 #   join N LEADER     an empty replica
 #   start N           with its old data
 #   reuse N           the leader of another cluster
+#   mirror N LEADER   a replica that no cluster manager promotes: a copy, or a second site
+#   upgrade N         converts the data of a stopped leader, and starts it
 #   store N           the store of a cluster manager
 # On the client, again after a failure:
 #   answers N, leads N, follows N LEADER
 #   write HOST PORT   prints the node that has got the write
 #   stop N            a clean shutdown; all remaining processes are killed afterwards
 #   promote N REPLICA
+#   detach N          promotes a mirror beside the leader
 #   expel N LEADER    removes a member
 #   erase             removes all data, except for a backup
 set -eu

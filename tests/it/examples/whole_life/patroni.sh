@@ -1,4 +1,4 @@
-# The restore creates the database again, as pg_upgrade does: the identity changes.
+# The restore creates the database again: the identity changes.
 . "$(dirname "$0")/postgresql.sh"
 etcd=http://${net}5:2379
 
@@ -13,7 +13,7 @@ name: n$n
 etcd3: { hosts: "${net}5:2379" }
 restapi: { listen: "0.0.0.0:8008", connect_address: "$net$n:8008" }
 bootstrap:
-  dcs: { ttl: 20, loop_wait: 1, retry_timeout: 9, maximum_lag_on_failover: 1000000000 }
+  dcs: { ttl: 20, loop_wait: 1, retry_timeout: 9, maximum_lag_on_failover: 1000000000${standby-} }
   initdb: [no-sync]
 postgresql:
   listen: "0.0.0.0:5432"
@@ -31,6 +31,17 @@ END
 join() { start; }
 create() { start; }
 reuse() { scope=staging && start; }
+mirror() {
+    rm -rf "n$n"
+    etcdctl --endpoints "$etcd" del --prefix /service/site/
+    scope=site standby=", standby_cluster: { host: $net$other, port: 5432 }" && start
+}
+detach() { leads || { curl -sfm 2 -X PATCH -d '{"standby_cluster": null}' "http://$net$n:8008/config" && false; }; }
+upgrade() {
+    convert "n$n/data"
+    etcdctl --endpoints "$etcd" del --prefix /service/main/
+    start
+}
 # Patroni releases its lock, so the test does not wait for `ttl`.
 stop() { [ ! -e "n$n/pid" ] || { kill "$(cat "n$n/pid")" && false; }; }
 promote() { :; }
