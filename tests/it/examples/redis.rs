@@ -88,11 +88,15 @@ impl Dialect for Redis {
 /// and the replicas through the primary within ten seconds. A replica that they do not know by then
 /// would continue to follow the failed primary.
 pub fn sentinels_are_ready() -> Result<bool> {
+    all_sentinels_report(&["status=ok", "slaves=2,sentinels=3"])
+}
+
+fn all_sentinels_report(facts: &[&str]) -> Result<bool> {
     let mut ready = true;
     for id in 1..=3 {
         let mut sentinel = Client::open((address::node(id), SENTINEL).into(), TIMEOUT)?;
         let known = sentinel.ask("INFO sentinel")?.concat();
-        ready &= known.contains("status=ok") && known.contains("slaves=2,sentinels=3");
+        ready &= facts.iter().all(|fact| known.contains(fact));
     }
     Ok(ready)
 }
@@ -280,6 +284,13 @@ fn check_previous_primary_with_a_replica(example: &mut Example<Redis>) {
     example.wait_for("the new primary", |status| {
         is_only_writer(status, new_primary)
     });
+    // `lb` sees the promotion up to a second before the Sentinels do. Until they have ended their
+    // failover, they would reconfigure a replica that returns.
+    let has_ended = wait_until(Redis::WAIT_TIMEOUT, || {
+        let address = format!("address={}:", address::node(new_primary));
+        example.in_client(|_| all_sentinels_report(&[&address]).unwrap_or(false))
+    });
+    assert!(has_ended, "the failover does not end; {}", example.logs());
     for id in [old_primary, stale_replica] {
         example.servers.start_node(&example.lab, id).unwrap();
     }
